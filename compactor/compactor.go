@@ -38,6 +38,8 @@ type Options struct {
 	// CheckIngesters returns nil only if no ingester has samples of the tenant before the given time in Unix
 	// milliseconds. If nil, there are no ingesters.
 	CheckIngesters func(ctx context.Context, tenant string, before int64) error
+	// Reload, if set, makes all queriers read the catalog of a tenant that is being erased, and clear their caches.
+	Reload func(ctx context.Context, tenant string) error
 	// Retention may return other rules at any time. A change restarts the undo window.
 	Retention  retention.Func
 	Logger     *slog.Logger
@@ -236,6 +238,9 @@ func (c *Compactor) compactTenant(
 			return false, 0, errors.Join(errs...)
 		}
 	}
+	if t.version.Erasing() {
+		return false, 0, errors.Join(errs...)
+	}
 	jobs, err := c.planJobs(ctx, t)
 	errs = append(errs, err)
 	tasks := make([]*task, len(jobs))
@@ -256,7 +261,7 @@ func (c *Compactor) compactTenant(
 // maintain runs all steps and returns the resulting view, or nil if a commit has failed or the catalog is damaged.
 func (c *Compactor) maintain(ctx context.Context, t *tenantView) (*tenantView, error) {
 	var errs []error
-	for _, step := range c.steps() {
+	for _, step := range slices.Concat(ifErasing(false, c.steps()), ifErasing(true, c.erasureSteps())) {
 		var err error
 		if t, err = c.runStep(ctx, t, step); t == nil {
 			return nil, err

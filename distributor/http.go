@@ -142,7 +142,7 @@ func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, req *reque
 		return nil, err
 	}
 	d.setTombstones(t, req)
-	return t, nil
+	return t, d.checkOpen(r.Context(), t)
 }
 
 func tooLarge(size int64, limit int) error {

@@ -49,6 +49,9 @@ func (d *Distributor) writeBatch(
 	req.privilege = privilegeRuler
 	req.memory = d.reserve(fair.Writer(ctx, tenant))
 	d.setTombstones(t, req)
+	if err := d.checkOpen(ctx, t); err != nil {
+		return err
+	}
 	req.decoded = encoder.AppendBody(req.decoded[:0])
 	if err := d.scan(t, req, remotewrite.Protocol1, req.decoded); err != nil {
 		return err

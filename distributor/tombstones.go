@@ -79,7 +79,7 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 
 func masksOf(v *catalog.Version) (masks []mask) {
 	for _, op := range v.Operations {
-		if !op.State.Active() {
+		if !op.State.Active() || op.Kind == catalog.KindTenantDeletion { // See checkOpen.
 			continue
 		}
 		for _, t := range op.Tombstones {
@@ -132,6 +132,14 @@ func (d *Distributor) setTombstones(t *tenantState, req *request) {
 	for _, tomb := range req.tombstones {
 		req.minUndeleted = max(req.minUndeleted, tomb.To)
 	}
+}
+
+// checkOpen rejects the writes of a deleted tenant. It relies on setTombstones to keep the catalog current.
+func (d *Distributor) checkOpen(ctx context.Context, t *tenantState) error {
+	if d.catalog == nil {
+		return nil
+	}
+	return d.catalog.Recheck(ctx, t.name).CheckOpen(t.name)
 }
 
 // errTombstonesPending delays the samples from before this process started, for at most tombstoneLoadTimeout. Later

@@ -134,6 +134,7 @@ type Ingester struct {
 	memFullSince atomic.Int64  // When memFull last changed, in Unix ms.
 	evictMu      sync.Mutex    // Serializes runEviction.
 	evictCh      chan struct{} // Requests a call to runEviction.
+	deletionCh   chan struct{} // Requests a call to applyDeletions.
 
 	snapshotMu sync.Mutex // Serializes UploadSnapshot, whose calls would delete each other's files.
 
@@ -194,6 +195,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		now:        opts.Now,
 		indexCache: local.NewCache(cfg.IndexCacheBytes),
 		evictCh:    make(chan struct{}, 1),
+		deletionCh: make(chan struct{}, 1),
 		tenants:    map[string]*tenantDB{},
 		held:       heldSlots{keys: opts.SlotKeys, onAdd: opts.OnSlotAdded},
 		watermark:  watermark{lower: opts.LowerWatermark},
@@ -244,6 +246,10 @@ func (i *Ingester) Start(ctx context.Context) error {
 	if err := i.openAll(); err != nil {
 		return errors.Join(err, i.closeAll())
 	}
+	checkCtx, cancel := context.WithTimeout(i.ctx, startupCheckTimeout)
+	defer cancel()
+	i.applyDeletions(checkCtx)
+	i.repeat(i.cfg.MaintenanceInterval, i.deletionCh, i.applyDeletions)
 	i.ownership.init(i.held.known())
 	i.held.lastRefresh = i.now()
 	i.repeat(i.cfg.MaintenanceInterval, nil, i.runMaintenance)
@@ -256,6 +262,9 @@ func (i *Ingester) Start(ctx context.Context) error {
 
 // openAll opens the tenants found on disk. It opens only two at a time because WAL replay is itself parallel.
 func (i *Ingester) openAll() error {
+	if err := os.RemoveAll(filepath.Join(i.cfg.Dir, erasedDir)); err != nil {
+		return fmt.Errorf("remove deleted tenant: %w", err)
+	}
 	entries, err := os.ReadDir(i.cfg.Dir)
 	if err != nil {
 		return fmt.Errorf("list tenants: %w", err)
@@ -349,6 +358,9 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
+	if i.catalog.Recheck(i.ctx, name).Erasing() {
+		return nil, errErased(name)
+	}
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if t := i.tenants[name]; t != nil {
@@ -367,6 +379,7 @@ func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 		return nil, err
 	}
 	i.tenants[name] = t
+	i.requestDeletionCheck() // It records the generation.
 	i.memory.shared.Store(len(i.tenants) > 1)
 	return t, nil
 }

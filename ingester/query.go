@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
@@ -104,8 +105,11 @@ func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[strin
 }
 
 // CheckNoSamplesBefore returns nil only if neither the tenant's head nor its local blocks start before the given time
-// in Unix ms.
-func (i *Ingester) CheckNoSamplesBefore(_ context.Context, tenant string, before int64) error {
+// in Unix ms. With catalog.EndOfTime, it asks about a tenant that is being erased, and has it dropped.
+func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, before int64) error {
+	if before == catalog.EndOfTime && i.checkReadable() == nil {
+		return i.checkDropped(ctx, tenant)
+	}
 	t, err := i.acquireForRead(tenant)
 	if t == nil || err != nil {
 		return err

@@ -161,6 +161,7 @@ func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 		Ranges:            block.Ranges(s.ing.cfg.BlockDuration.Milliseconds()),
 		KeepReplicaLabels: s.ing.opts.ReplicaLabels(s.name),
 		TargetFileSize:    min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20),
+		Admit:             s.checkNotErased,
 	}
 	written, err := converter.Upload(ctx, s.ing.catalog, s.name, dir, b)
 	s.update(id, func(b *blockState) {

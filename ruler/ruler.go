@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -51,6 +52,7 @@ type Ruler struct {
 	readyAt time.Time     // Valid once ready is closed.
 	// listedStored is set once the tenants in the bucket have been listed. Only poll uses it.
 	listedStored bool
+	deleted      sync.Map // The names of the suspended tenants.
 
 	mu             sync.Mutex
 	runners        map[string]*runner    // By groupID.
@@ -171,12 +173,13 @@ func (r *Ruler) Run(ctx context.Context) {
 	// number tells whether there are new ones.
 	var desired map[string]definition
 	for known := [2]int{-1}; ctx.Err() == nil; sleep(ctx, reconcileInterval) {
+		suspended := r.suspendedTenants() // First, so that the groups of a resumed tenant are current.
 		names, version := r.source.tenants()
 		tenants := r.knownTenants()
 		if current := [2]int{version, len(tenants)}; current != known {
 			known, desired = current, r.definitions(append(names, tenants...))
 		}
-		r.reconcile(ctx, &wg, desired)
+		r.reconcile(ctx, &wg, desired, suspended)
 	}
 }
 
@@ -193,6 +196,7 @@ func (r *Ruler) waitReady(ctx context.Context) bool {
 // poll reloads the stored groups, and looks for tenants that may need the GPU model.
 func (r *Ruler) poll(ctx context.Context) {
 	r.fail(ctx, "sync", "failed to reload stored rule groups", cmp.Or(r.source.sync(ctx, ""), r.source.storedErr()))
+	r.resume(ctx)
 	if r.model == nil {
 		return
 	}
@@ -299,7 +303,9 @@ func (r *Ruler) withModel(groups []*rules.Group) (merged []*rules.Group) {
 func isModel(g *rules.Group) bool { return g.File == gpu.File && g.Name == gpu.GroupName }
 
 // reconcile starts, updates and stops runners.
-func (r *Ruler) reconcile(ctx context.Context, wg *sync.WaitGroup, desired map[string]definition) {
+func (r *Ruler) reconcile(
+	ctx context.Context, wg *sync.WaitGroup, desired map[string]definition, suspended map[string]bool,
+) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.desired = desired
@@ -309,6 +315,8 @@ func (r *Ruler) reconcile(ctx context.Context, wg *sync.WaitGroup, desired map[s
 			delete(r.runners, id)
 		case r.shardOf(id, run.isModel) != run.shard:
 			run.stop() // The group has moved, so its series and alerts go on.
+		case suspended[run.tenant]:
+			run.stop() // Its checkpoint stays for an undo.
 		case !ok:
 			run.update(nil)
 		default:
@@ -316,7 +324,7 @@ func (r *Ruler) reconcile(ctx context.Context, wg *sync.WaitGroup, desired map[s
 		}
 	}
 	for id, d := range desired {
-		if shard := r.shardOf(id, isModel(d.group)); r.runners[id] == nil && shard.Count > 0 {
+		if shard := r.shardOf(id, isModel(d.group)); r.runners[id] == nil && shard.Count > 0 && !suspended[d.tenant] {
 			r.runners[id] = r.startRunner(ctx, wg, id, d, shard)
 		}
 	}
@@ -394,7 +402,12 @@ func (r *Ruler) query(ctx context.Context, q rules.Query) (promql.Matrix, error)
 	if err := slot.Wait(ctx); err != nil {
 		return nil, errors.Join(err, ctx.Err())
 	}
-	return r.opts.Query(ctx, q)
+	m, err := r.opts.Query(ctx, q)
+	name, _ := tenant.FromContext(ctx)
+	if deleted := r.opts.Catalog.LastSeen(name).CheckOpen(name); deleted != nil { // All GPUs would seem to be missing.
+		return nil, series.Errorf(series.Unavailable, "%v", deleted)
+	}
+	return m, err
 }
 
 // sleep returns false if ctx is done first.

@@ -74,7 +74,7 @@ func (r *Ruler) runWorkers(ctx context.Context) {
 // it would drop their gaps.
 func (r *Ruler) ownsQueue(name string) bool {
 	rank, _ := r.opts.Rank(modelID(name))
-	return rank == 0 && r.source.listed.Load() && tenant.Validate(name) == nil
+	return rank == 0 && r.source.listed.Load() && tenant.Validate(name) == nil && !r.suspended(name)
 }
 
 func (r *Ruler) newWorker(tenant string) *worker {

@@ -27,6 +27,8 @@ type Shipper struct {
 	Progress Progress
 	// Replaces are the results of an earlier upload of the same TSDB block, which have been damaged in the bucket.
 	Replaces []catalog.Ref
+	// Admit, if set, can refuse the version to which a block would be added.
+	Admit func(*catalog.Version) error
 }
 
 // Progress records what failed attempts have uploaded. No name may be uploaded twice, so without it, each attempt would
@@ -107,6 +109,11 @@ func (u *upload) write(ctx context.Context, cat *catalog.Catalog, tenant, dir st
 // edit retires what the block for tr replaces. If that has lost its manifest, nobody else can tell what it held.
 func (s Shipper) edit(meta tsdb.BlockMeta, tr block.TimeRange) catalog.Edit {
 	return func(v *catalog.Version) (*catalog.Commit, error) {
+		if s.Admit != nil {
+			if err := s.Admit(v); err != nil {
+				return nil, err
+			}
+		}
 		c := &catalog.Commit{Kind: catalog.KindUpload, Reason: "TSDB block " + meta.ULID.String()}
 		for _, ref := range s.Replaces {
 			if ref.TimeRange() == tr && slices.Contains(v.Blocks, ref) {

@@ -50,6 +50,8 @@ type Catalog struct {
 	saving sync.Mutex   // Guards the files in Dir.
 	mu     sync.Mutex   // Guards known.
 	known  map[string]*Version
+
+	rechecked sync.Map // The Unix second of the last read by Recheck, by tenant.
 }
 
 // New returns a Catalog with default settings.
@@ -200,6 +202,9 @@ func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Versio
 		commit, err := edit(v)
 		if commit == nil || err != nil {
 			return v, err
+		}
+		if err := v.admit(tenant, commit); err != nil {
+			return nil, err
 		}
 		if v, err = c.append(ctx, tenant, v, *commit); !errors.Is(err, ErrConflict) {
 			return v, err

@@ -172,7 +172,13 @@ func (c *Catalog) confirmWithdrawn(ctx context.Context, tenant string, v *Versio
 
 // Erase commits the Edit of that name for a user, and says what remains of the data.
 func (c *Catalog) Erase(ctx context.Context, tenant, id string) (outcome string, _ error) {
-	_, err := c.Update(ctx, tenant, Erase(id))
+	v, err := c.Update(ctx, tenant, Erase(id))
+	if err == nil && v.Erasing() {
+		return "tenant " + tenant + ` can no longer be brought back. Its data remains:
+- in the bucket, until the deletion is older than --compactor.deletion-delay
+- on ingesters that are down; the log shows the deletion as completed once all have dropped it
+- in backups, exports, older versions of objects and --rules.dir, which Varve does not change`, nil
+	}
 	return "operation " + id + ` can no longer be undone. Its data remains:
 - in the bucket, until a compactor has rewritten the blocks and --compactor.deletion-delay has passed
 - on ingesters, until their local copies expire; only then does the log show a deletion as completed

@@ -82,6 +82,9 @@ func applyOperations(ops []Operation, c *Commit) []Operation {
 	ops = slices.Concat(c.Operations, ops)
 	slices.SortStableFunc(ops, func(a, b Operation) int { return cmp.Compare(a.ID, b.ID) })
 	ops = slices.CompactFunc(ops, func(a, b Operation) bool { return a.ID == b.ID })
+	if v := (Version{Operations: ops}); v.Erasing() {
+		return []Operation{v.TenantDeletion()} // No other can be undone, or concerns the next tenant of this name.
+	}
 	gone := setOf(slices.Concat(c.Retire, c.Drop))
 	for i, op := range ops {
 		ops[i].Targets = slices.DeleteFunc(slices.Clone(op.Targets), func(t Target) bool { return gone[t.Ref] })

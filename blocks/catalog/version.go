@@ -159,6 +159,9 @@ func (v *Version) Waiting() []int64 {
 	for _, op := range v.Undoable() {
 		waiting[op.Since] = true
 	}
+	if v.Erasing() {
+		waiting[v.TenantDeletion().Since] = true
+	}
 	if !v.Settings.ReplicaLabelsFinal() {
 		waiting[v.Settings.Since] = true
 	}

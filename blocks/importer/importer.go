@@ -66,6 +66,9 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if err != nil {
 		return err
 	}
+	if err := v.CheckOpen(im.Tenant); err != nil {
+		return err
+	}
 	canceled := func(t *block.Tombstone) bool { return t.State == block.TombstoneCanceled }
 	im.tombstones = slices.DeleteFunc(v.AllTombstones(), canceled)
 	if len(im.Retention) == 0 {

@@ -145,7 +145,7 @@ type object struct {
 func (r *Reader) object(ctx context.Context, name string, size int64) *object {
 	o := &object{reader: r, ctx: ctx, stats: querystats.FromContext(ctx), name: name, size: size}
 	hash := sha256.Sum256(fmt.Appendf(nil, "%d %s", size, name))
-	copy(o.id[:], hash[:])
+	copy(o.id[:], append(ownerOf(name), hash[:]...))
 	return o
 }
 

@@ -54,7 +54,8 @@ var access = map[string]string{
 	"reader":            "status/tsdb/blocks status/tenant rules alerts gpu/suspects",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
-		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase`,
+		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
+		admin/delete_tenant`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
 		/cluster/leave /cluster/forget /ingester/flush
 		admin/active_queries status/config status/flags status/runtimeinfo`,

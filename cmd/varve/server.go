@@ -20,6 +20,7 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/store"
@@ -327,6 +328,9 @@ func (s *server) reloadTombstones(ctx context.Context, tenant string) (err error
 	if s.bucketStore != nil {
 		err = errors.Join(err, s.bucketStore.Sync(ctx, tenant))
 	}
+	if s.rangeCache != nil && s.catalog.LastSeen(tenant).Erasing() {
+		err = errors.Join(err, s.rangeCache.Erase(block.TenantPrefix(tenant)))
+	}
 	return err
 }
 
@@ -371,6 +375,7 @@ func (s *server) initCompactor() (err error) {
 	options := compactor.Options{
 		Bucket:        s.bucket,
 		Catalog:       s.catalog,
+		Reload:        s.reloadTombstonesEverywhere,
 		Uptime:        s.flags.uptime,
 		Retention:     s.retention,
 		ReplicaLabels: s.flags.ReplicaLabelsOf,

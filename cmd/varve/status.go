@@ -61,7 +61,9 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	}
 	p := auth.FromContext(r.Context())
 	others, _ := s.activeTenants(r.Context()) // They are only a hint, and the same failure shows in tooOldError.
-	others = slices.DeleteFunc(others, func(other string) bool { return other == name || !p.HasTenant(other) })
+	others = slices.DeleteFunc(others, func(other string) bool {
+		return other == name || !p.HasTenant(other) || s.catalog.LastSeen(other).Deleted()
+	})
 	if slices.Sort(others); len(others) > 0 {
 		status["otherTenants"] = slices.Compact(others)
 	}

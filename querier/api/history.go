@@ -42,6 +42,27 @@ func (a *API) erase(_ http.ResponseWriter, r *http.Request, tenant string) (any,
 	return map[string]string{"outcome": outcome}, a.reloadTombstones(r.Context(), tenant), nil
 }
 
+func (a *API) deleteTenant(
+	_ http.ResponseWriter, r *http.Request, tenant string,
+) (any, annotations.Annotations, error) {
+	ctx, cat := r.Context(), a.opts.Admin.Catalog
+	if r.Form.Get("tenant") != tenant || len(r.Form) != 1 { // A forgotten header must not delete the default tenant.
+		return nil, nil, series.Errorf(series.Invalid, "to delete tenant %s, pass exactly tenant=%[1]s", tenant)
+	}
+	rules, err := cat.RulerObjects(ctx, tenant)
+	if err == nil && len(rules) == 0 {
+		err = a.checkTenantExists(ctx, tenant)
+	}
+	if err != nil {
+		return nil, nil, catalogError(err)
+	}
+	entry, err := cat.DeleteTenant(ctx, tenant)
+	if err != nil {
+		return nil, nil, catalogError(err)
+	}
+	return entry, a.reloadTombstones(ctx, tenant), nil
+}
+
 // catalogError marks every error but a refusal as worth a retry.
 func catalogError(err error) error {
 	if err != nil && series.KindOf(err) != series.Invalid {

@@ -73,6 +73,7 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.admin(a.serveLog), nil, get, "/admin/log")
 	add(a.admin(a.undo), nil, postPut, "/admin/undo")
 	add(a.admin(a.erase), nil, postPut, "/admin/erase")
+	add(a.admin(a.deleteTenant), nil, postPut, "/admin/delete_tenant")
 	add(a.admin(rejectSnapshot), nil, postPut, "/admin/tsdb/snapshot")
 	add(a.wrap(a.serveMetadata), a.queryGate, get, "/metadata")
 	add(a.forTenant(a.tsdbStatus), a.queryGate, get, "/status/tsdb")

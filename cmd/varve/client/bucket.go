@@ -22,14 +22,15 @@ import (
 )
 
 type bucketCmd struct {
-	Ls               bucketLsCmd        `cmd:"" help:"List tenants, or the blocks of one tenant."`
-	Files            bucketFilesCmd     `cmd:"" help:"List the Parquet files that hold each sample once, for other readers."`
-	Inspect          bucketInspectCmd   `cmd:"" help:"Show storage usage by metric."`
-	Verify           bucketVerifyCmd    `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
-	Log              bucketLogCmd       `cmd:"" help:"Show what has changed, when, why and by whom, and what can still be undone."`
-	Undo             bucketUndoCmd      `cmd:"" help:"Bring back what an operation has removed, and keep everything written since."`
-	Erase            bucketEraseCmd     `cmd:"" help:"End the undo window of an operation, so that the compactor removes its data for good."`
-	RetentionPreview bucketRetentionCmd `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
+	Ls               bucketLsCmd           `cmd:"" help:"List tenants, or the blocks of one tenant."`
+	Files            bucketFilesCmd        `cmd:"" help:"List the Parquet files that hold each sample once, for other readers."`
+	Inspect          bucketInspectCmd      `cmd:"" help:"Show storage usage by metric."`
+	Verify           bucketVerifyCmd       `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
+	Log              bucketLogCmd          `cmd:"" help:"Show what has changed, when, why and by whom, and what can still be undone."`
+	Undo             bucketUndoCmd         `cmd:"" help:"Bring back what an operation has removed, and keep everything written since."`
+	Erase            bucketEraseCmd        `cmd:"" help:"End the undo window of an operation, so that the compactor removes its data for good."`
+	RetentionPreview bucketRetentionCmd    `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
+	DeleteTenant     bucketDeleteTenantCmd `cmd:"" help:"Delete all series and rule groups of a tenant. It can be undone."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
 	cli.DedupFlags
@@ -121,14 +122,16 @@ func (c *bucketLsCmd) list(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
-	rows := make([]inventory.Tenant, len(tenants))
+	var rows []inventory.Tenant
 	for i, name := range tenants {
 		e.showProgress(i, len(tenants), "tenants")
 		inv, err := inventory.Load(e.Ctx, e.catalog, name, nil)
 		if err != nil {
 			return err
 		}
-		rows[i] = inv.Summary()
+		if !e.catalog.LastSeen(name).Gone() {
+			rows = append(rows, inv.Summary())
+		}
 	}
 	return printRows(e, rows)
 }
@@ -300,6 +303,9 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 		return nil, nil
 	}
 	inv, err := e.load(name)
+	if e.catalog.LastSeen(name).Gone() {
+		return nil, nil
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // OneTenantFlag selects the tenant of a command on the catalog.
@@ -96,4 +97,18 @@ func (c *bucketEraseCmd) erase(e *bucketEnv) error {
 	}
 	return series.Errorf(series.Invalid, "pass --confirm to make %s of tenant %s irreversible: %s",
 		op, c.Tenant, op.Reason)
+}
+
+type bucketDeleteTenantCmd struct {
+	Tenant string `required:"" placeholder:"NAME" help:"Tenant to delete. If it has no blocks yet, use the HTTP API."`
+}
+
+func (c *bucketDeleteTenantCmd) Run(e cli.Env, parent *bucketCmd) error {
+	if err := tenant.Validate(c.Tenant); err != nil { // An empty name must not stand for the only tenant.
+		return err
+	}
+	return (&OneTenantFlag{c.Tenant}).run(e, parent, func(e *bucketEnv) error {
+		op, err := e.catalog.DeleteTenant(e.Ctx, c.Tenant)
+		return e.printOutcome(fmt.Sprintf("deleted tenant %s: operation %d is %s", c.Tenant, op.ID, op.State), err)
+	})
 }

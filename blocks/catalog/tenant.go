@@ -1,0 +1,109 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// KindTenantDeletion closes a tenant, and its tombstone masks everything. See docs/design/deletion.md.
+const KindTenantDeletion Kind = "tenant-deletion"
+
+// EndOfTime is where the tombstone of a tenant ends, in Unix milliseconds.
+const EndOfTime = 1 << 61
+
+// DeleteTenant begins the deletion of a tenant, unless one is active, and describes it.
+func (c *Catalog) DeleteTenant(ctx context.Context, tenant string) (Entry, error) {
+	all := block.Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")}
+	tombstone := block.Tombstone{ID: c.newID(), From: -EndOfTime, To: EndOfTime, Series: []block.Selector{all}}
+	op := Operation{Kind: KindTenantDeletion, Reason: "all series and rules", Tombstones: []block.Tombstone{tombstone}}
+	v, err := c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
+		if v.Deleted() {
+			return nil, nil
+		}
+		return Begin(op), nil
+	})
+	if err != nil {
+		return Entry{}, err
+	}
+	return v.TenantDeletion().Entry(), nil
+}
+
+// TenantDeletion returns the active deletion of the tenant, or the zero value.
+func (v *Version) TenantDeletion() Operation {
+	return append(v.Active(KindTenantDeletion), Operation{})[0]
+}
+
+// Deleted reports whether a deletion of the tenant is active.
+func (v *Version) Deleted() bool { return v.TenantDeletion().State.Active() }
+
+// Erasing reports whether a deletion of the tenant is active, and can no longer be undone.
+func (v *Version) Erasing() bool { return v.TenantDeletion().State == block.TombstoneCommitted }
+
+// Generation tells apart the tenants that have had the same name. It is the ID of the completed deletion, or 0.
+func (v *Version) Generation() int64 {
+	return append(v.Select(KindTenantDeletion, block.TombstoneCompleted), Operation{})[0].ID
+}
+
+// Gone reports whether only the commits remain of a deleted tenant.
+func (v *Version) Gone() bool { return v.Generation() > 0 && len(v.Blocks) == 0 && !v.Deleted() }
+
+// CheckOpen returns a series.Invalid error while the tenant is deleted.
+func (v *Version) CheckOpen(tenant string) error {
+	op := v.TenantDeletion()
+	switch op.State {
+	case block.TombstonePending:
+		return series.Errorf(series.Invalid,
+			`tenant %s has been deleted; "varve bucket undo --tenant=%[1]s %d" brings it back`, tenant, op.ID)
+	case block.TombstoneCommitted:
+		return series.Errorf(series.Invalid,
+			"tenant %s has been deleted; its name can be used again once %s has completed", tenant, op)
+	}
+	return nil
+}
+
+// admit refuses new data for a deleted tenant. What ingesters have accepted before must be stored for an undo.
+func (v *Version) admit(tenant string, c *Commit) error {
+	movesData := c.Kind == KindUpload || c.Kind == KindCompaction
+	if len(c.Add) == 0 || (movesData && !v.Erasing()) {
+		return nil
+	}
+	return v.CheckOpen(tenant)
+}
+
+// Recheck is like LastSeen, but reads the catalog of a deleted tenant up to once a second. Senders do not retry what
+// has been rejected, so the end of a deletion must be noticed at once.
+func (c *Catalog) Recheck(ctx context.Context, tenant string) *Version {
+	if v := c.LastSeen(tenant); !v.Deleted() {
+		return v
+	}
+	second := time.Now().Unix()
+	if last, _ := c.rechecked.Swap(tenant, second); last != second {
+		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+		defer cancel()
+		_, _ = c.Read(ctx, tenant) // After an error, the tenant stays deleted.
+	}
+	return c.LastSeen(tenant)
+}
+
+// RulerObjects returns what a tenant has outside its prefix: rule groups, checkpoints, notes, crashes and its queue.
+func (c *Catalog) RulerObjects(ctx context.Context, tenant string) (objects []string, _ error) {
+	for _, dir := range []string{"rules", "ruler", "quarantine", "late"} {
+		prefix := fmt.Sprintf("__varve__/%s/%s/", dir, tenant)
+		names, err := bucket.List(bucket.WithoutCache(ctx), c.Bucket, prefix, objstore.WithRecursiveIter())
+		if err != nil {
+			return nil, err
+		}
+		objects = slices.Concat(objects, names)
+	}
+	return objects, nil
+}

@@ -1,0 +1,38 @@
+package rangecache
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"strings"
+)
+
+// ownerOf returns the start of an object's ID. It is a hash of the first three elements of its name, which are the
+// prefix of its tenant.
+func ownerOf(name string) []byte {
+	elements := strings.SplitN(name, "/", 4)
+	hash := sha256.Sum256([]byte(strings.Join(elements[:min(3, len(elements))], "/")))
+	return hash[:3]
+}
+
+// Erase overwrites what the cache holds of the objects under a tenant's prefix.
+func (r *Reader) Erase(tenantPrefix string) error {
+	c, owner := r.cache, ownerOf(tenantPrefix)
+	c.resizeMu.Lock() // No write may take the slots meanwhile.
+	defer c.resizeMu.Unlock()
+	var slots []uint32
+	c.mu.Lock()
+	for k, e := range c.entries {
+		if bytes.HasPrefix(k.Object[:], owner) {
+			slots = append(slots, e.Value.(*record).Slot)
+			c.drop(e)
+		}
+	}
+	c.mu.Unlock()
+	zeros := make([]byte, segmentSize)
+	for _, slot := range slots {
+		if _, err := c.segments.WriteAt(zeros, int64(slot)*segmentSize); err != nil {
+			return err
+		}
+	}
+	return nil
+}

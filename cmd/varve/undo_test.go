@@ -1,0 +1,226 @@
+package main
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/auth"
+)
+
+func (s *simulation) catalogCommand(args ...string) (string, error) {
+	var out strings.Builder
+	env := cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}
+	err := run(env, append([]string{"bucket", "--storage.path=" + s.dir}, args...))
+	return out.String(), err
+}
+
+// logged returns the entries of a kind in "varve bucket log", newest first.
+func (s *simulation) logged(kind catalog.Kind, args ...string) (found []catalog.Entry) {
+	out, err := s.catalogCommand(append([]string{"log", "--json"}, args...)...)
+	require.NoError(s.t, err)
+	var entries []catalog.Entry
+	require.NoError(s.t, json.Unmarshal([]byte(out), &entries))
+	for _, e := range entries {
+		if e.Kind == kind {
+			found = append(found, e)
+		}
+	}
+	return found
+}
+
+func (s *simulation) mustAdmin(path string, params url.Values) {
+	s.t.Helper()
+	resp := s.post("/api/v1/admin/"+path, params, nil)
+	require.Less(s.t, resp.Code, 300, resp.Body)
+}
+
+func (s *simulation) deleteMatching(match string) (id string) {
+	s.mustAdmin("tsdb/delete_series", url.Values{"match[]": {match}})
+	return fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)
+}
+
+// compactFor makes a pass now and after each of the durations.
+func (s *simulation) compactFor(durations ...time.Duration) {
+	s.compact()
+	for _, d := range durations {
+		s.setTime(s.now.Add(d))
+		s.compact()
+	}
+}
+
+func TestUndoDeletion(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{`in{i="1"}`, pastDay(0), pastDay(1)}, pastSeries{`in{i="2"}`, pastDay(0), pastDay(1)})
+	s.compactFor(time.Hour)
+	s.sendSeries(pastSeries{`in{i="1"}`, s.now.Add(-10 * time.Minute), s.now})
+	const count = "count_over_time(in[20d])"
+	undo := func(id, want string) {
+		out, err := s.catalogCommand("undo", id)
+		require.NoError(t, err)
+		require.Contains(t, out, want)
+	}
+
+	id := s.deleteMatching("in")
+	s.requireValues("", count, pastDay(12))
+	undo(id, "undid deletion")
+	undo(id, "already been undone")
+	s.requireValues("2890", "sum("+count+")", pastDay(12)) // Ten are only in the head.
+
+	id = s.deleteMatching("in")
+	s.mustAdmin("erase", url.Values{"id": {s.deleteMatching(`in{i="2"}`)}, "confirm": {"true"}})
+	s.setTime(s.now.Add(5 * time.Minute))
+	s.sendSeries(pastSeries{`in{i="1"}`, s.now.Add(-3 * time.Minute), s.now})
+	require.NoError(t, s.server.ingester.Flush(t.Context()))
+	s.compactFor(2*day, 4*day)
+	s.requireValues("3", count, pastDay(12))
+	require.Equal(t, "undoable", s.logged(catalog.KindDeletion)[1].State)
+	undo(id, "undid deletion")
+	s.requireValues("1453", count, pastDay(12))
+	s.compactFully()
+	s.requireValues("1453", count, pastDay(12))
+	require.Contains(t, s.storedMetrics(0, time.Hour.Milliseconds()), "in")
+}
+
+func TestUndoBackfill(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{`r{i="1"}`, pastDay(8), pastDay(10)}, pastSeries{`r{i="2"}`, pastDay(8), pastDay(9)})
+	s.compactFor(time.Hour)
+	recent := s.now.Add(-30 * time.Minute)
+	s.sendSeries(pastSeries{`r{i="1"}`, recent, recent.Add(10 * time.Minute)})
+	out := s.requireBackfill(ruleFile("r", "vector(1)"), 8, "replaced replaced replaced")
+	ops := s.logged(catalog.KindBackfill)
+	require.Len(t, ops, 1)
+	id := fmt.Sprint(ops[0].ID)
+	require.Regexp(t, "bucket undo.* "+id, out)
+	sendFenced := func() int { return s.send(recent, recent.Add(time.Minute), 1, "__name__", "r", "i", "3") }
+	require.Equal(t, http.StatusBadRequest, sendFenced())
+	s.requireValues("", `count_over_time(r{i!=""}[20d])`, pastDay(12))
+	_, status := s.server.request(t, http.MethodGet, "/api/v1/status/tenant", "")
+	require.Regexp(t, `"kind":"backfill".*"estimatedBytes":[1-9]`, status)
+
+	s.mustAdmin("erase", url.Values{"id": {s.deleteMatching(`r{i="2"}`)}, "confirm": {"true"}})
+	s.setTime(s.now.Add(5 * time.Minute))
+	s.sendSeries(pastSeries{`r{i="1"}`, s.now.Add(-3 * time.Minute), s.now})
+	s.importSeries(pastSeries{`r{i="imported"}`, pastDay(8), pastDay(8).Add(7 * time.Minute)})
+	s.compactFor(day, 3*time.Hour)
+	s.mustAdmin("undo", url.Values{"id": {id}})
+	require.Equal(t, http.StatusNoContent, sendFenced())
+	const counts = `sort(count_over_time(r{i!="3"}[20d]))`
+	s.requireValues("7 2893", counts, pastDay(12))
+	s.compactFully()
+	s.requireValues("7 2893", counts, pastDay(12))
+}
+
+func TestEraseRemovesBytes(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"zq_secret", pastDay(0), pastDay(1)}, pastSeries{"kept", pastDay(0), pastDay(1)})
+	s.compactFor(time.Hour)
+	filesWithSecret := func() (names []string) {
+		require.NoError(t, filepath.Walk(filepath.Join(s.dir, "bucket"), func(name string, _ os.FileInfo, err error) error {
+			data, _ := os.ReadFile(name)
+			if strings.HasSuffix(name, ".parquet") && strings.Contains(string(data), "zq_secret") {
+				names = append(names, name)
+			}
+			return err
+		}))
+		return names
+	}
+	id := s.deleteMatching("zq_secret")
+	_, err := s.catalogCommand("erase", id)
+	require.ErrorContains(t, err, "--confirm")
+	require.Equal(t, http.StatusBadRequest, s.post("/api/v1/admin/erase", url.Values{"id": {id}}, nil).Code)
+	s.compactFor(3*time.Hour, 3*time.Hour)
+	require.NotEmpty(t, filesWithSecret())
+
+	require.Len(t, s.logged(catalog.KindDeletion, "--commits=1"), 1)
+	require.Empty(t, s.logged(catalog.KindImport, "--commits=1"))
+	require.Empty(t, s.logged(catalog.KindCompaction))
+	require.NotEmpty(t, s.logged(catalog.KindCompaction, "--all"))
+	for _, path := range []string{"admin/log", "status/tenant"} {
+		_, body := s.server.request(t, http.MethodGet, "/api/v1/"+path, "")
+		require.Contains(t, body, "zq_secret")
+	}
+	reader := auth.NewContext(t.Context(), &auth.Principal{Scopes: []auth.Scope{auth.Read}})
+	shown, err := s.server.undoable(reader, modelTenant)
+	require.NoError(t, err)
+	require.Empty(t, shown[0].Reason+shown[0].Writer)
+	require.Positive(t, shown[0].EstimatedBytes)
+
+	out, err := s.catalogCommand("erase", id, "--confirm")
+	require.NoError(t, err)
+	require.Contains(t, out, "in backups")
+	s.compactFor(3*time.Hour, 3*time.Hour)
+	require.Empty(t, filesWithSecret())
+	require.Equal(t, "completed", s.logged(catalog.KindDeletion)[0].State)
+	s.requireValues("1440", "count_over_time(kept[20d])", pastDay(12))
+	for id, want := range map[string]string{id: "has ended", "1": "no operation", "9999": "no operation", "x": "no op"} {
+		_, err = s.catalogCommand("undo", id)
+		require.ErrorContains(t, err, want)
+	}
+}
+
+// After its window, retention is only in the log, like one that was withdrawn.
+func TestUndoRetentionTooLate(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"brief", pastDay(0), pastDay(1)})
+	s.rules = []modelRule{{selector("brief"), day, 1000 * day}}
+	s.restart()
+	s.compactFor(time.Hour)
+	id := fmt.Sprint(s.logged(catalog.KindRetention)[0].ID)
+	_, err := s.catalogCommand("undo", id)
+	require.ErrorContains(t, err, "change --retention")
+	_, status := s.server.request(t, http.MethodGet, "/api/v1/status/tenant", "")
+	require.Regexp(t, `"kind":"retention".*"estimatedBytes":[1-9]`, status)
+	s.compactFully()
+	_, err = s.catalogCommand("undo", id)
+	require.ErrorContains(t, err, "has ended")
+}
+
+func TestTenantDeletionEndsWithItsWindow(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)})
+	s.sendSeries(pastSeries{"in", s.now.Add(-10 * time.Minute), s.now})
+	const count = "count_over_time(in[20d])"
+	s.mustAdmin("delete_tenant", url.Values{"tenant": {modelTenant}})
+	require.NoError(t, s.server.ingester.Flush(t.Context()))
+	s.compactFor(2*day, 4*day)
+	s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindTenantDeletion)[0].ID)}})
+	s.requireValues("1450", count, pastDay(12))
+
+	s.deleteMatching("in") // It must not outlive the tenant.
+	_, err := s.catalogCommand("delete-tenant", "--tenant="+modelTenant)
+	require.NoError(t, err)
+	s.compactFor(8 * day)
+	require.Eventually(t, func() bool { return len(s.server.ingester.Tenants()) == 0 }, time.Minute, time.Millisecond)
+	s.compact()
+	require.Equal(t, "completed", s.logged(catalog.KindTenantDeletion)[0].State)
+	s.requireValues("", count, pastDay(12))
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
+	s.requireValues("60", count, pastDay(12))
+}
+
+func TestNegativeUndoWindow(t *testing.T) {
+	for _, command := range []string{"serve", "bucket delete-tenant --tenant=a"} {
+		_, _, err := parse(strings.Fields(command+" --undo.window=-1h"), io.Discard, io.Discard)
+		require.ErrorContains(t, err, "must not be negative")
+	}
+	_, err := parseServe(t, "undo: {window: -1h}")
+	require.ErrorContains(t, err, "must not be negative")
+}

@@ -1,0 +1,85 @@
+package compactor
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+// erasureSteps replaces steps and all jobs once the deletion of a tenant is final.
+func (c *Compactor) erasureSteps() []step {
+	return []step{retireTenant, c.deleteGarbage, c.eraseTenant, c.saveAges}
+}
+
+// ifErasing makes each attempt of the steps depend on its own view, which may be that of the name's next tenant.
+func ifErasing(erasing bool, steps []step) []step {
+	for i, step := range steps {
+		steps[i] = func(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
+			if t.version.Erasing() != erasing {
+				return nil, nil
+			}
+			return step(ctx, t)
+		}
+	}
+	return steps
+}
+
+func retireTenant(_ context.Context, t *tenantView) (*catalog.Commit, error) {
+	if len(t.version.Blocks) == 0 {
+		return nil, nil
+	}
+	return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "the tenant is deleted", Retire: t.version.Blocks}, nil
+}
+
+// eraseTenant condemns all objects of blocks and uploads. Once those and the tenant's other data are gone, it completes
+// the deletion.
+func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
+	op := t.version.TenantDeletion()
+	hasLeft := c.hasLeftIngesters(ctx, t, &op.Tombstones[0]) // The question makes them drop the tenant.
+	if t.ages[op.Since] <= c.cfg.DeletionDelay || len(t.version.Garbage) > 0 {
+		return nil, nil // Some process may not have learned of the deletion.
+	}
+	objects, _, err := c.listObjects(bucket.WithoutCache(ctx), t.name)
+	if err != nil {
+		return nil, err
+	}
+	maps.DeleteFunc(objects, func(name string, _ time.Time) bool { return uploadOf(t.name, name) == "" })
+	if len(objects)+len(t.state.Retired) > 0 {
+		return &catalog.Commit{
+			Kind: catalog.KindCleanup, Reason: "the tenant is deleted",
+			Drop: catalog.Refs(t.state.Retired...), Condemn: slices.Sorted(maps.Keys(objects)),
+		}, nil
+	}
+	if err := c.eraseRulesAndCaches(ctx, t); err != nil || !hasLeft {
+		return nil, err
+	}
+	op.State, op.Tombstones = block.TombstoneCompleted, nil
+	reason := op.String() + ", completed"
+	return &catalog.Commit{Kind: catalog.KindErase, Reason: reason, Operations: []catalog.Operation{op}}, nil
+}
+
+func (c *Compactor) eraseRulesAndCaches(ctx context.Context, t *tenantView) error {
+	// The next tenant of this name may use the same object names, so a compactor that was paused must not go on.
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	objects, err := c.opts.Catalog.RulerObjects(ctx, t.name)
+	if err != nil {
+		return err
+	}
+	v, err := c.opts.Catalog.Reread(ctx, t.name)
+	if err != nil || v.ID != t.version.ID { // The caller's commit then conflicts.
+		return err
+	}
+	if err := bucket.Delete(ctx, c.opts.Bucket, objects...); err != nil || c.opts.Reload == nil {
+		return err
+	}
+	if err := c.opts.Reload(ctx, t.name); err != nil { // A querier that is down may never return.
+		c.opts.Logger.Warn("some queriers may keep a deleted tenant in their range cache", "tenant", t.name, "err", err)
+	}
+	return nil
+}

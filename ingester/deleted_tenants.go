@@ -1,0 +1,129 @@
+package ingester
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/prometheus/prometheus/tsdb/fileutil"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	// generationFile says which of the tenants that have had its name a directory belongs to.
+	generationFile = "generation.json"
+	// erasedDir holds a tenant's directory while it is being removed. The name is not a valid tenant ID.
+	erasedDir = "erased~"
+	// startupCheckTimeout is short, because an ingester must start while the bucket is down. Uploads check again.
+	startupCheckTimeout = 3 * time.Second
+)
+
+// generation is a catalog.Version.Generation, which can be compared only within its epoch.
+type generation struct {
+	Epoch  int64 `json:"epoch"`
+	Number int64 `json:"generation"`
+}
+
+// generationIn returns the generation of the tenant's directory, if one has been recorded in the epoch of v.
+func (t *tenantEnv) generationIn(v *catalog.Version) (_ int64, ok bool) {
+	var g generation
+	data, err := os.ReadFile(filepath.Join(t.dir, generationFile))
+	ok = err == nil && json.Unmarshal(data, &g) == nil && g.Epoch == v.Epoch
+	return g.Number, ok
+}
+
+// checkNotErased fails if the tenant that the directory belongs to has been deleted for good.
+func (t *tenantEnv) checkNotErased(v *catalog.Version) error {
+	if g, ok := t.generationIn(v); v.Erasing() || (ok && g < v.Generation()) {
+		return errErased(t.name)
+	}
+	return nil
+}
+
+func errErased(tenant string) error {
+	return series.Errorf(series.Unavailable, "tenant %s has been deleted, and is being erased", tenant)
+}
+
+// checkDropped returns nil if the ingester has nothing of a tenant that is being erased, and will accept nothing.
+func (i *Ingester) checkDropped(ctx context.Context, name string) error {
+	if _, err := i.catalog.Read(bucket.WithoutCache(ctx), name); err != nil {
+		return err
+	}
+	if t, _ := i.tenant(name, false); t != nil {
+		i.requestDeletionCheck()
+		return errErased(name)
+	}
+	return nil
+}
+
+func (i *Ingester) requestDeletionCheck() {
+	select {
+	case i.deletionCh <- struct{}{}:
+	default:
+	}
+}
+
+// applyDeletions drops the tenants that have been deleted for good. Calls must not overlap.
+func (i *Ingester) applyDeletions(ctx context.Context) {
+	for _, t := range i.sortedTenants() {
+		if err := i.applyDeletion(ctx, t); err != nil && ctx.Err() == nil {
+			t.log.Warn("failed to check or apply the deletion of a tenant, will retry", "err", err)
+		}
+	}
+}
+
+// applyDeletion reads the catalog only once for a tenant that stays. Uploads and checkDropped keep it current.
+func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
+	if v := i.catalog.Known(t.name); v != nil {
+		if _, ok := t.generationIn(v); ok && t.checkNotErased(v) == nil {
+			return nil
+		}
+	}
+	v, err := i.catalog.Read(bucket.WithoutCache(ctx), t.name)
+	if err != nil {
+		return err
+	}
+	if t.checkNotErased(v) != nil {
+		return i.drop(t, v)
+	}
+	if _, ok := t.generationIn(v); ok {
+		return nil
+	}
+	data, _ := json.Marshal(generation{v.Epoch, v.Generation()}) // It cannot fail.
+	return disk.WriteFile(filepath.Join(t.dir, generationFile), data)
+}
+
+// drop closes a deleted tenant and removes its directory. If the deletion has completed without this ingester, which an
+// operator must then have forgotten, the directory is only set aside: it may also have samples of the next tenant.
+func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
+	if err := i.checkLock(); err != nil {
+		return err
+	}
+	_ = t.close() // Its files no longer matter.
+	erased := filepath.Join(i.cfg.Dir, erasedDir)
+	dest := erased
+	if !v.Erasing() {
+		dest = fmt.Sprintf("%s~deleted-%d", t.dir, v.Generation())
+		t.log.Warn("tenant was deleted while this ingester was away, remove its old directory", "dir", dest)
+	}
+	if err := fileutil.Rename(t.dir, dest); err != nil && !os.IsNotExist(err) {
+		return err
+	}
+	if err := os.RemoveAll(erased); err != nil {
+		return err
+	}
+	t.recordOpenResult(true) // If it has never opened, its unknown slots no longer count.
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	delete(i.tenants, t.name)
+	i.memory.shared.Store(len(i.tenants) > 1)
+	t.log.Info("dropped deleted tenant")
+	return nil
+}

@@ -1,0 +1,38 @@
+package ruler
+
+import (
+	"context"
+
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+// suspended reports whether nothing may run for a tenant because it has been deleted. Only resume ends that.
+func (r *Ruler) suspended(tenant string) bool {
+	if r.opts.Catalog.LastSeen(tenant).Deleted() { // Queries and writes keep it current.
+		r.deleted.Store(tenant, nil)
+	}
+	_, ok := r.deleted.Load(tenant)
+	return ok
+}
+
+// resume ends the suspension of the tenants whose deletion has been undone or completed. It lists their groups first,
+// because erased ones would bring the tenant back.
+func (r *Ruler) resume(ctx context.Context) {
+	for key := range r.deleted.Range {
+		tenant := key.(string)
+		if !r.opts.Catalog.Recheck(ctx, tenant).Deleted() && r.source.sync(bucket.WithoutCache(ctx), tenant) == nil {
+			r.deleted.Delete(tenant)
+		}
+	}
+}
+
+func (r *Ruler) suspendedTenants() map[string]bool {
+	names, _ := r.source.tenants()
+	suspended := map[string]bool{}
+	for _, name := range append(names, r.knownTenants()...) {
+		if _, seen := suspended[name]; !seen {
+			suspended[name] = r.suspended(name)
+		}
+	}
+	return suspended
+}
