@@ -109,7 +109,7 @@ func (s *server) requirePost(want int, path, body string) {
 
 // waitCompactorPass waits until a whole pass has succeeded.
 func (s *server) waitCompactorPass() {
-	const metric = "varve_compactor_last_successful_run_timestamp_seconds"
+	const metric = "varve_compactor_last_success_timestamp_seconds"
 	for range 2 {
 		before := metricValue(s.t, s, metric)
 		waitFor(s.t, "the compactor finishes a pass", func() bool { return metricValue(s.t, s, metric) > before })

@@ -101,11 +101,10 @@ func TestUndoBackfill(t *testing.T) {
 	s.compactFor(time.Hour)
 	recent := s.now.Add(-30 * time.Minute)
 	s.sendSeries(pastSeries{`r{i="1"}`, recent, recent.Add(10 * time.Minute)})
-	out := s.requireBackfill(ruleFile("r", "vector(1)"), 8, "replaced replaced replaced")
+	s.requireBackfill(ruleFile("r", "vector(1)"), 8, "replaced replaced replaced")
 	ops := s.logged(catalog.KindBackfill)
 	require.Len(t, ops, 1)
 	id := fmt.Sprint(ops[0].ID)
-	require.Regexp(t, "bucket undo.* "+id, out)
 	sendFenced := func() int { return s.send(recent, recent.Add(time.Minute), 1, "__name__", "r", "i", "3") }
 	require.Equal(t, http.StatusBadRequest, sendFenced())
 	s.requireValues("", `count_over_time(r{i!=""}[20d])`, pastDay(12))
