@@ -58,7 +58,8 @@ func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Co
 	if err := c.eraseRulesAndCaches(ctx, t); err != nil || !hasLeft {
 		return nil, err
 	}
-	op.State, op.Tombstones = block.TombstoneCompleted, nil
+	// The tombstone loses its range, or rulers would never correct the GPU model of the next tenant.
+	op.State, op.Tombstones = block.TombstoneCompleted, []block.Tombstone{{ID: op.Tombstones[0].ID}}
 	reason := op.String() + ", completed"
 	return &catalog.Commit{Kind: catalog.KindErase, Reason: reason, Operations: []catalog.Operation{op}}, nil
 }

@@ -15,6 +15,9 @@ import (
 // differs from what queries see. replicaLabels apply until a compactor has recorded its own.
 func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (files, warnings []string) {
 	v := inv.listing.Version
+	if err := v.CheckOpen(inv.tenant); err != nil {
+		return nil, []string{err.Error()}
+	}
 	if v.Settings != nil {
 		replicaLabels = v.Settings.ReplicaLabels
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/auth"
@@ -213,6 +214,23 @@ func TestTenantDeletionEndsWithItsWindow(t *testing.T) {
 	s.requireValues("", count, pastDay(12))
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
 	s.requireValues("60", count, pastDay(12))
+}
+
+// An ingester that was cut off for a whole deletion first learns of it when it uploads.
+func TestTenantDeletionStopsLateUploads(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, "--ingester.maintenance-interval=1h")
+	s.sendSeries(pastSeries{"in", s.now.Add(-10 * time.Minute), s.now})
+	s.restart() // It records the generation.
+	op := catalog.Operation{Kind: catalog.KindTenantDeletion, State: block.TombstoneCompleted}
+	_, err := catalog.New(s.bucket).Update(t.Context(), modelTenant, func(*catalog.Version) (*catalog.Commit, error) {
+		return &catalog.Commit{Kind: op.Kind, Operations: []catalog.Operation{op}}, nil
+	})
+	require.NoError(t, err)
+	_ = s.server.ingester.Flush(t.Context()) // It fails unless the tenant has already been dropped.
+	s.restart()
+	s.requireValues("", "count_over_time(in[20d])", pastDay(12))
+	require.DirExists(t, filepath.Join(s.dir, "ingester", modelTenant+"~deleted-1"))
 }
 
 func TestNegativeUndoWindow(t *testing.T) {

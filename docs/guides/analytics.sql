@@ -52,7 +52,7 @@ SET VARIABLE manifest_files = (SELECT coalesce(list(DISTINCT name), error('the t
 -- The operations that PromQL queries reflect, but the macros do not.
 CREATE OR REPLACE TEMP TABLE unapplied AS
 SELECT id, kind, reason FROM operations
-WHERE state = 'pending' AND kind = 'backfill' OR state IN ('pending', 'committed') AND (kind = 'deletion'
+WHERE state = 'pending' AND kind = 'backfill' OR state IN ('pending', 'committed') AND (kind LIKE '%deletion'
     OR kind = 'retention' AND id IN (SELECT id FROM (SELECT id, unnest(targets) AS t FROM operations)
         JOIN live ON name = getvariable('bucket') || '/' || (t->>'manifest') AND min_time = (t->>'from')::BIGINT));
 
