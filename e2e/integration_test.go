@@ -62,6 +62,7 @@ type lifeCycle struct {
 	t *testing.T
 	objectStore
 	writtenDay, importedDay time.Time
+	dataDir                 string // Of a former member. A compactor with an empty one would wait for its cluster.
 }
 
 // varve runs a command with the given bucket configuration and returns its standard output.
@@ -118,6 +119,7 @@ func (l *lifeCycle) writeAndDelete() {
 	c.beforeStart = func(n *node) { n.skew = skew }
 	c.bucketConfig = l.writer
 	ingester := c.start("ingester", "ingester")
+	l.dataDir = ingester.dir()
 	c.bucketConfig = l.querier
 	front := c.start("front", "distributor,querier", "--web.enable-admin-api", shortUndoWindow)
 	c.waitSettled(1)
@@ -166,7 +168,7 @@ func (l *lifeCycle) startCompactor() *node {
 	c := newCluster(l.t, "--replication-factor=1", lifeCycleRule, "--compactor.downsample-all",
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--compactor.deletion-delay=1s", "--query.timeout=1s")
 	c.bucketConfig = l.writer
-	compactor := c.start("compactor", "compactor", shortUndoWindow)
+	compactor := c.start("compactor", "compactor", shortUndoWindow, "--storage.path="+l.dataDir)
 	compactor.waitReady()
 	return compactor
 }
