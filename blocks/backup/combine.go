@@ -97,8 +97,8 @@ func (b blocks) essential(ignored map[ulid.ULID]bool) blocks {
 var (
 	errBeyondBackup = errors.New(`a damaged block may have data that the backup lacks; restore a newer backup, ` +
 		`or accept the loss with "varve bucket rebuild" and restore again`)
-	errDiverged = errors.New("the bucket and the backup each have data that the other lacks, " +
-		"and retention or deduplication has made them impossible to merge; restore a newer backup")
+	errDiverged = errors.New("the bucket and the backup each have data that the other lacks, and retention or " +
+		"deduplication prevents a merge; to prefer this backup, make a new one, and then pass --backup and --replace")
 )
 
 // combine decides how a day comes to have all data of its intact blocks and of the saved ones, and no damaged block.

@@ -140,12 +140,50 @@ func copyFile(ctx context.Context, src, dst objstore.Bucket, tenant string, from
 // load returns a tenant's newest listing, unless a restarted process could not read or must not change it.
 func load(ctx context.Context, cat *catalog.Catalog, tenant string, known catalog.Listing) (catalog.Listing, error) {
 	if known.Version == nil {
-		if _, err := cat.Reread(ctx, tenant); err != nil {
+		if _, err := readChecked(ctx, cat, tenant); err != nil {
 			return known, err
 		}
 	}
 	l, err := cat.Load(ctx, tenant, known)
 	return l, cmp.Or(err, l.CheckVersion())
+}
+
+// readChecked is like Catalog.Reread, but also notices a rollback by the manifests of the lost commits.
+func readChecked(ctx context.Context, cat *catalog.Catalog, tenant string) (*catalog.Version, error) {
+	objects, err := listObjects(ctx, cat.Bucket, tenant)
+	if err != nil {
+		return nil, err
+	}
+	v, err := cat.Reread(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	for _, name := range unknownManifests(v, objects) {
+		m, err := catalog.ReadManifest(ctx, cat.Bucket, name)
+		if isCorrupt(err) {
+			continue
+		}
+		if err == nil {
+			err = cat.CheckUnknown(ctx, tenant, v, m)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return v, nil
+}
+
+func unknownManifests(v *catalog.Version, objects []string) []string {
+	known := map[string]bool{}
+	for _, ref := range v.Blocks {
+		known[ref.Manifest] = true
+	}
+	for _, ref := range v.Retired {
+		known[ref.Manifest] = true
+	}
+	return slices.DeleteFunc(slices.Clone(objects), func(name string) bool {
+		return !isManifest(name) || known[name] || slices.Contains(v.Garbage, name)
+	})
 }
 
 // listObjects returns the names of a tenant's files and manifests. The backup of a manifest counts as that.

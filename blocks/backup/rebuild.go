@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/thanos-io/objstore"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // Rebuild makes a tenant's catalog agree with the objects in the bucket, and starts a new epoch. It deletes nothing:
@@ -66,7 +68,7 @@ func (r *rebuilder) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	v, err := r.cat.Reread(ctx, r.tenant)
+	v, err := readChecked(ctx, r.cat, r.tenant)
 	if errors.Is(err, catalog.ErrDamaged) {
 		r.note("accept", strings.TrimSuffix(err.Error(), "; "+catalog.ErrDamaged.Error()))
 		v, err = r.salvage(ctx, last)
@@ -77,7 +79,11 @@ func (r *rebuilder) run(ctx context.Context) error {
 	if v, err = r.dropDamaged(ctx, v); err != nil {
 		return err
 	}
-	found, err := FindUnknown(ctx, r.cat.Bucket, r.tenant, v, r.Options)
+	objects, err := listObjects(ctx, r.cat.Bucket, r.tenant)
+	if err != nil {
+		return err
+	}
+	found, err := examine(ctx, r.cat.Bucket, r.tenant, v, objects, r.Options)
 	if err != nil {
 		return err
 	}
@@ -131,22 +137,33 @@ func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, 
 		v = v.Apply(c)
 	}
 	seen := r.cat.LastSeen(r.tenant)
+	v = v.Apply(&catalog.Commit{Operations: r.laterStates(v, seen)})
+	// A lost commit may have ended any operation, so none may remove data without a new undo window.
 	c := &catalog.Commit{Number: max(last, seen.Number)}
-	for _, op := range slices.Concat(v.Operations, seen.Operations) {
-		salvaged, known := counterpart(v, op)
-		switch {
-		case len(op.Tombstones) == 0: // A lost commit may have undone it. Otherwise, the compactor begins it again.
-			op.State = block.TombstoneCanceled
-		case known && (op.State == salvaged.State || op.State == block.TombstonePending || !salvaged.State.Active()):
-			continue
-		case op.State == block.TombstoneCompleted: // Its samples may be back, but others may have been written since.
-			op.State = block.TombstonePending
+	for _, op := range v.Operations {
+		if op.Kind.FollowsSettings() || op.Kind == catalog.KindOrphans {
+			c.Operations = append(c.Operations, op.With(block.TombstoneCanceled)) // The compactor begins it again.
+		} else if op.State == block.TombstoneCommitted && op.Kind != catalog.KindBackfill {
+			c.Operations = append(c.Operations, op.With(block.TombstonePending))
 		}
-		c.Operations = append(c.Operations, op)
 	}
 	v = v.Apply(c)
-	v.Retired = nil // A lost commit may have added them again.
+	v.Retired = nil // They become orphans, unless they are needed.
 	return v, nil
+}
+
+// laterStates returns the operations that have begun or ended in seen, but not in v.
+func (r *rebuilder) laterStates(v, seen *catalog.Version) (ops []catalog.Operation) {
+	for _, op := range seen.Operations {
+		if salvaged, known := counterpart(v, op); known && (op.State.Active() || !salvaged.State.Active()) {
+			continue
+		}
+		if op.State == block.TombstoneCompleted { // Repeating it would also delete what has been written since.
+			r.note("warn", fmt.Sprintf("the samples of %s may be back: %s", op, op.Reason))
+		}
+		ops = append(ops, op)
+	}
+	return ops
 }
 
 // counterpart finds an operation of another history in v. Their IDs may differ, but those of their tombstones do not.
@@ -200,39 +217,47 @@ type Unknown struct {
 	replaced blocks
 }
 
-// FindUnknown compares a tenant's manifests with a version.
-func FindUnknown(
-	ctx context.Context, bkt objstore.Bucket, tenant string, v *catalog.Version, o Options,
-) (Unknown, error) {
-	objects, err := listObjects(ctx, bkt, tenant)
+// FindAbandoned returns the manifests that the newest version does not have. It gives running uploads time to commit.
+func FindAbandoned(ctx context.Context, cat *catalog.Catalog, tenant string) (Unknown, error) {
+	objects, err := listObjects(ctx, cat.Bucket, tenant)
 	if err != nil {
 		return Unknown{}, err
 	}
-	return examine(ctx, bkt, tenant, v, objects, o)
+	for attempt := 0; ; attempt++ {
+		v, err := readChecked(ctx, cat, tenant)
+		if err != nil {
+			return Unknown{}, err
+		}
+		u, err := examine(ctx, cat.Bucket, tenant, v, objects, Options{})
+		if err != nil || len(u.Manifests) == 0 || attempt > 0 {
+			return u, err
+		}
+		if err := loop.Sleep(ctx, 2*time.Second); err != nil {
+			return u, err
+		}
+	}
 }
 
-// examine is FindUnknown for the given objects. It must follow the reading of v; see catalog.Catalog.Add.
+// examine compares objects with v. It checks their presence after v was read; see catalog.Catalog.Add. If only is
+// given, it considers just the blocks with any of those objects.
 func examine(
 	ctx context.Context, bkt objstore.Bucket, tenant string, v *catalog.Version, objects []string, o Options,
+	only ...string,
 ) (Unknown, error) {
-	u := Unknown{version: v}
+	u := Unknown{Manifests: unknownManifests(v, objects), version: v}
 	l, err := catalog.LoadVersion(ctx, bkt, v, catalog.Listing{})
 	if err != nil {
 		return u, err
 	}
-	known := catalog.Refs(l.All()...)
 	isGarbage := func(name string) bool { return slices.Contains(v.Garbage, name) }
+	isWanted := func(name string) bool { return slices.Contains(only, name) }
 	var candidates blocks
-	for _, name := range objects {
-		isKnown := func(r catalog.Ref) bool { return r.Manifest == name }
-		if !isManifest(name) || isGarbage(name) || slices.ContainsFunc(known, isKnown) {
-			continue
-		}
-		u.Manifests = append(u.Manifests, name)
+	for _, name := range u.Manifests {
 		switch m, err := catalog.ReadManifest(ctx, bkt, name); {
 		case isCorrupt(err) && !errors.Is(err, block.ErrUnsupportedVersion):
 		case err != nil:
 			return u, err
+		case only != nil && !slices.ContainsFunc(m.Objects(tenant), isWanted):
 		case !slices.ContainsFunc(m.Objects(tenant), isGarbage) && backfillOf(v, m).State != block.TombstoneCanceled:
 			candidates = append(candidates, m.SplitDays()...)
 		}
@@ -260,7 +285,7 @@ func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
 		masks := m.OnlyReplacements && len(m.Replacements) == 1 && len(m.Replacements[0].Series) > 0
 		if masks && backfillOf(u.version, m).ID == 0 {
 			op.Targets = append(op.Targets, catalog.Target{Ref: catalog.RefOf(m)})
-			op.Tombstones = append(op.Tombstones, *m.Replacements[0].Tombstone())
+			op.Tombstones = append(op.Tombstones, block.Tombstone{ID: m.Replacements[0].ID, From: m.From, To: m.To})
 		}
 	}
 	if len(op.Targets) > 0 {
@@ -283,16 +308,27 @@ func extendBackfills(v *catalog.Version, added blocks) (ops []catalog.Operation)
 	return ops
 }
 
-// Undo is like catalog.Undo, but adopts what it can of the objects of an operation of catalog.KindOrphans.
-func Undo(ctx context.Context, bkt objstore.Bucket, tenant, id string) catalog.Edit {
-	return func(v *catalog.Version) (*catalog.Commit, error) {
+// Undo is like catalog.Catalog.Undo, but adopts what it can of the objects of an operation of catalog.KindOrphans.
+func Undo(ctx context.Context, cat *catalog.Catalog, tenant, id string) (outcome string, _ error) {
+	_, err := cat.Update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		outcome = ""
 		op, _ := v.Find(id)
-		c, err := catalog.Undo(id)(v)
+		c, _ := catalog.Undo(id)(v) // Catalog.Undo explains a failure.
 		if c == nil || op.Kind != catalog.KindOrphans {
-			return c, err
+			return nil, nil
 		}
-		u, err := examine(ctx, bkt, tenant, v, op.Objects, Options{})
+		objects, err := listObjects(bucket.WithoutCache(ctx), cat.Bucket, tenant)
+		if err != nil {
+			return nil, err
+		}
+		// A block's manifest and its files may have been found in different passes.
+		u, err := examine(ctx, cat.Bucket, tenant, v, objects, Options{}, op.Objects...)
 		c.Reason += ", adopting " + cliutil.Plural(len(u.Adoptable), "block")
+		outcome = "undid " + c.Reason + "; objects that are incomplete or redundant stay for another undo window"
 		return u.commit(c), err
+	})
+	if err != nil || outcome != "" {
+		return outcome, err
 	}
+	return cat.Undo(ctx, tenant, id)
 }

@@ -33,6 +33,8 @@ type Selection struct {
 	Tenants []string
 	// Days, if set, selects the days that overlap it, and neither rules nor the repair of a catalog.
 	Days *block.TimeRange
+	// Replace prefers the backup of a day that cannot be merged with it, provided that another backup has that day.
+	Replace bool
 }
 
 // Restore adds to dst what it lacks of a backup in src, and keeps all that it has. Each day is one commit, so an
@@ -41,7 +43,10 @@ func Restore(
 	ctx context.Context, src objstore.Bucket, s Snapshot, dst *catalog.Catalog, sel Selection, o Options,
 ) (changes []Change, err error) {
 	ctx = bucket.WithoutCache(ctx)
-	tenants := slices.Collect(maps.Keys(s.Tenants))
+	if d := sel.Days; d != nil {
+		sel.Days = &block.TimeRange{From: block.UTCDays.Day(d.From).From, To: block.UTCDays.Day(d.To - 1).To}
+	}
+	tenants := slices.AppendSeq(slices.Clone(s.Failed), maps.Keys(s.Tenants))
 	for name := range s.Rules {
 		tenants = append(tenants, tenantOf(name))
 	}
@@ -55,9 +60,10 @@ func Restore(
 	}
 	for _, tenant := range slices.Compact(slices.Sorted(slices.Values(tenants))) {
 		r := &restorer{
-			report: report{tenant: tenant}, Options: o, src: src, dst: dst, faults: faults{}, copies: map[string]*block.Manifest{},
+			report: report{tenant: tenant}, Options: o, src: src, dst: dst, replace: sel.Replace,
+			faults: faults{}, copies: map[string]*block.Manifest{},
 		}
-		if tenantErr := r.run(ctx, s, sel.Days); tenantErr != nil {
+		if tenantErr := r.run(ctx, s, sel); tenantErr != nil {
 			err = errors.Join(err, fmt.Errorf("restore tenant %s: %w", tenant, tenantErr))
 		}
 		changes = append(changes, r.changes...)
@@ -70,20 +76,35 @@ type restorer struct {
 	Options
 	src         objstore.Bucket
 	dst         *catalog.Catalog
+	replace     bool // See Selection.
 	saved, live catalog.Listing
 	faults      faults                     // Of the blocks in dst.
 	copies      map[string]*block.Manifest // The uploaded blocks; see upload.
 	refused     int                        // Days.
 }
 
-func (r *restorer) run(ctx context.Context, s Snapshot, days *block.TimeRange) (err error) {
+func (r *restorer) run(ctx context.Context, s Snapshot, sel Selection) (err error) {
 	if slices.Contains(s.Failed, r.tenant) {
 		r.note("warn", "this backup failed for the tenant, so it has only what the one before had")
 	}
-	if _, hasBlocks := s.Tenants[r.tenant]; hasBlocks {
-		err = r.restoreBlocks(ctx, s, days)
+	if r.saved, err = s.load(ctx, r.src, r.tenant, r.saved); err != nil {
+		return fmt.Errorf("read the backup: %w", err)
 	}
-	if err == nil && days == nil {
+	if err := r.openCatalog(ctx, s.Tenants[r.tenant], sel.Days == nil); err != nil {
+		return err
+	}
+	if len(sel.Tenants) == 0 && isDeleted(r.saved.Version, r.live.Version) {
+		r.note("warn", "skipped, because the tenant has been deleted; name it with --tenant to bring it back")
+		return nil
+	}
+	if err := r.live.Version.CheckOpen(r.tenant); err != nil {
+		return err
+	}
+	if r.saved.Version.Erasing() { // It no longer has the masks of earlier deletions.
+		return errors.New("it was being erased during this backup; restore an earlier one")
+	}
+	err = r.restoreBlocks(ctx, *cmp.Or(sel.Days, &block.TimeRange{From: math.MinInt64, To: math.MaxInt64}))
+	if err == nil && sel.Days == nil {
 		err = r.restoreRules(ctx, s.Rules)
 	}
 	if err == nil && r.refused > 0 {
@@ -92,23 +113,19 @@ func (r *restorer) run(ctx context.Context, s Snapshot, days *block.TimeRange) (
 	return err
 }
 
-func (r *restorer) restoreBlocks(ctx context.Context, s Snapshot, days *block.TimeRange) (err error) {
-	if r.saved, err = s.load(ctx, r.src, r.tenant, r.saved); err != nil {
-		return fmt.Errorf("read the backup: %w", err)
-	}
-	tr := *cmp.Or(days, &block.TimeRange{From: math.MinInt64, To: math.MaxInt64})
+// isDeleted reports whether the tenant of a backup was deleted then, or has been since.
+func isDeleted(saved, live *catalog.Version) bool {
+	isNew := func(op catalog.Operation) bool { _, known := counterpart(saved, op); return !known }
+	return saved.Deleted() || live.Deleted() ||
+		slices.ContainsFunc(live.Select(catalog.KindTenantDeletion, block.TombstoneCompleted), isNew)
+}
+
+func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error {
 	saved := liveBlocks(r.saved).during(tr)
-	if len(saved) == 0 && days != nil {
-		r.note("warn", "the backup has no blocks for these days")
-		return nil
-	}
-	if err := r.openCatalog(ctx, s.Tenants[r.tenant], days == nil); err != nil {
-		return err
+	if len(saved) == 0 {
+		r.note("warn", "the backup has no blocks for the selected days")
 	}
 	selected := slices.Concat(saved, liveBlocks(r.live).during(tr)).days()
-	if days != nil {
-		tr = block.TimeRange{From: selected[0].From, To: selected[len(selected)-1].To}
-	}
 	if err := r.restoreOperations(ctx, tr); err != nil {
 		return err
 	}
@@ -133,9 +150,10 @@ func (r *restorer) restoreBlocks(ctx context.Context, s Snapshot, days *block.Ti
 // openCatalog loads r.live. It first rebuilds a catalog that is damaged, empty or older than the backup, because servers
 // that have seen more accept only a new epoch.
 func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool) error {
-	v, err := r.dst.Reread(ctx, r.tenant)
-	behind := err == nil && (v.Number == 0 || saved.after(v))
-	if behind || (mayRepair && errors.Is(err, catalog.ErrDamaged)) {
+	v, err := readChecked(ctx, r.dst, r.tenant)
+	empty := err == nil && v.Number == 0
+	damaged := errors.Is(err, catalog.ErrDamaged) || (err == nil && saved.after(v))
+	if empty || (damaged && mayRepair) {
 		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options)
 	}
 	if err == nil {
@@ -144,26 +162,32 @@ func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool)
 	return err
 }
 
-// restoreOperations brings back the masks that the saved blocks need, before any of these is visible.
+// restoreOperations brings back the masks that the saved blocks need, before any of these is visible. Finished
+// operations matter to a later restore of an earlier backup.
 func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) error {
 	overlaps := func(t block.Tombstone) bool { return tr.Overlaps(t.TimeRange()) }
 	for _, op := range r.saved.Version.Operations {
+		inRange := slices.ContainsFunc(op.Tombstones, overlaps)
+		if !inRange || (op.Kind != catalog.KindDeletion && op.Kind != catalog.KindBackfill) {
+			continue // The compactor begins the others again.
+		}
 		edit := func(v *catalog.Version) (*catalog.Commit, error) {
 			switch live, known := counterpart(v, op); {
 			case known && op.State == block.TombstoneCanceled && live.State == block.TombstonePending:
 				return catalog.Undo(fmt.Sprint(live.ID))(v) // A rollback has lost the undo.
-			case known || !op.State.Active():
+			case known:
 				return nil, nil
 			}
 			restored := op
 			restored.ID, restored.Since, restored.Targets = 0, 0, nil
-			if len(v.Blocks) > 0 && op.Kind != catalog.KindBackfill { // It may mask samples that it never applied to.
+			purging := op.Kind == catalog.KindDeletion && op.State == block.TombstoneCommitted
+			if purging && len(v.Blocks) > 0 { // It may mask samples that it never applied to.
 				restored.State = block.TombstonePending
 			}
 			return &catalog.Commit{Kind: op.Kind, Reason: op.Reason, Operations: []catalog.Operation{restored}}, nil
 		}
 		commit, err := edit(r.live.Version)
-		if commit == nil || !slices.ContainsFunc(op.Tombstones, overlaps) {
+		if commit == nil {
 			continue
 		}
 		if !r.DryRun {
@@ -172,7 +196,7 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 		if err != nil {
 			return err
 		}
-		r.note("restore", fmt.Sprintf("%s of %s", commit.Kind, commit.Reason))
+		r.note("restore", fmt.Sprintf("%s (%s): %s", op.Kind, commit.Operations[0].Entry().State, op.Reason))
 	}
 	return nil
 }
@@ -189,13 +213,17 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	}
 	deletions := map[ulid.ULID]bool{}
 	for _, t := range r.live.Version.AllTombstones() {
-		deletions[t.ID] = true
+		then, _ := r.saved.Version.Find(t.ID.String())
+		deletions[t.ID] = then.State != block.TombstoneCompleted // After a rollback, the purged block must win.
 	}
 	saved, revived, err := r.prepare(day, live, deletions)
 	if err != nil {
 		return err
 	}
 	add, retire, err := combine(live.where(r.faults.intact), live.where(r.faults.damaged), saved, deletions)
+	if err == errDiverged && r.replace {
+		add, retire, err = saved, live, r.requireBackedUp(ctx, live)
+	}
 	if err != nil {
 		return err
 	}
@@ -211,6 +239,18 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	detail := fmt.Sprintf("%s in place of %d%s", cliutil.Plural(len(add), "block"), len(retire), revived)
 	r.changes = append(r.changes, Change{r.tenant, cliutil.Day(day.From), "restore", add.bytes(), detail})
 	return nil
+}
+
+// requireBackedUp returns errDiverged unless the newest backup has intact copies of the live blocks.
+func (r *restorer) requireBackedUp(ctx context.Context, live blocks) error {
+	newest, err := catalog.New(r.src).Read(ctx, r.tenant)
+	for _, m := range live {
+		if err != nil || !slices.Contains(newest.Blocks, catalog.RefOf(m)) {
+			return cmp.Or(err, errDiverged)
+		}
+		err = catalog.Fetch(ctx, r.src, r.tenant, "", m)
+	}
+	return err
 }
 
 // prepare returns the saved blocks of a day as they are to be added, with the tombstones attached that must be applied
@@ -233,6 +273,7 @@ func (r *restorer) prepare(
 		masked := func(m *block.Manifest) bool { return len(m.MaskingTombstones(nil)) > 0 }
 		purged := func(m *block.Manifest) bool { return m.HasSource(t.ID) }
 		switch {
+		case now.Kind != catalog.KindDeletion:
 		case t.State == block.TombstoneCanceled || then.State == block.TombstoneCompleted:
 		case !slices.ContainsFunc(block.AttachTombstones(saved, []*block.Tombstone{t}), masked):
 		case t.State == block.TombstonePending:

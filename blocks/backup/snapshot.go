@@ -1,8 +1,10 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math"
 	"path"
@@ -72,6 +74,16 @@ func Read(ctx context.Context, bkt objstore.Bucket, number int) (s Snapshot, _ e
 	return s, nil
 }
 
+// CheckNewest fails if a tenant has vanished from the newest backup, which its catalog alone cannot show.
+func CheckNewest(ctx context.Context, bkt objstore.Bucket) error {
+	numbers, err := List(ctx, bkt)
+	if len(numbers) == 0 {
+		return cmp.Or(err, errors.New("no backup has finished"))
+	}
+	_, err = usedObjects(ctx, bkt, numbers[len(numbers)-1:])
+	return err
+}
+
 // Current describes the newest state of any bucket, so that a copy by other tools can be restored too.
 func Current(ctx context.Context, bkt objstore.Bucket) (s Snapshot, _ error) {
 	tenants, err := catalog.New(bkt).Tenants(ctx)
@@ -90,7 +102,9 @@ func Current(ctx context.Context, bkt objstore.Bucket) (s Snapshot, _ error) {
 func (s Snapshot) load(
 	ctx context.Context, bkt objstore.Bucket, tenant string, known catalog.Listing,
 ) (catalog.Listing, error) {
-	if s.Tenants[tenant].Commit == 0 {
+	if saved, ok := s.Tenants[tenant]; !ok {
+		return catalog.Listing{Version: &catalog.Version{}}, nil // It has only rules.
+	} else if saved.Commit == 0 {
 		return load(ctx, catalog.New(bkt), tenant, known)
 	}
 	commit, err := catalog.ReadCommit(ctx, bkt, tenant, s.Tenants[tenant].Commit)

@@ -123,8 +123,6 @@ func (c *Catalog) Undo(ctx context.Context, tenant, id string) (outcome string, 
 			outcome = fmt.Sprintf("%s has already been undone", op)
 		case op.State == block.TombstonePending && op.Kind.FollowsSettings() && !clockWasAhead:
 			return nil, errWouldRepeat(op)
-		case op.Kind == KindOrphans:
-			outcome = fmt.Sprintf("undid %s: the objects stay for another undo window, but queries do not read them", op)
 		default:
 			outcome = fmt.Sprintf("undid %s (%s)", op, op.Reason)
 		}

@@ -127,7 +127,7 @@ func TestBucketVerify(t *testing.T) {
 		require.NoError(t, os.WriteFile(name, content, 0o600))
 	}
 	out, err = execute(t, append(command, "--tenant=acme")...)
-	require.ErrorContains(t, err, "found 2 corrupt objects")
+	require.ErrorContains(t, err, "found 2 problems")
 	require.Contains(t, out, filepath.Base(files[0]))
 	require.Contains(t, out, filepath.Base(files[len(files)-1]))
 }

@@ -79,6 +79,16 @@ func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Buc
 	return nil
 }
 
+// Reclaim gives a bucket that has lost its record the ID of the data directory, if that has one.
+func Reclaim(ctx context.Context, dir string, bkt objstore.Bucket) error {
+	onDisk, diskErr := readDisk(dir)
+	current, err := Read(ctx, bkt)
+	if err = errors.Join(diskErr, err); err != nil || current.ID != "" || onDisk.ID == "" {
+		return err
+	}
+	return Record{ID: onDisk.ID}.replace(ctx, bkt, current)
+}
+
 // unclaimed is the ID in a backup of a bucket that no server has used yet.
 const unclaimed = "none"
 

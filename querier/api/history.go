@@ -6,6 +6,7 @@ import (
 
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/blocks/backup"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -24,7 +25,7 @@ func (a *API) serveLog(_ http.ResponseWriter, r *http.Request, tenant string) (a
 }
 
 func (a *API) undo(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
-	outcome, err := a.opts.Admin.Catalog.Undo(r.Context(), tenant, r.Form.Get("id"))
+	outcome, err := backup.Undo(r.Context(), a.opts.Admin.Catalog, tenant, r.Form.Get("id"))
 	if err != nil {
 		return nil, nil, catalogError(err)
 	}

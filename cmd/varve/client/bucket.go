@@ -25,12 +25,16 @@ type bucketCmd struct {
 	Ls               bucketLsCmd           `cmd:"" help:"List tenants, or the blocks of one tenant."`
 	Files            bucketFilesCmd        `cmd:"" help:"List the Parquet files that hold each sample once, for other readers."`
 	Inspect          bucketInspectCmd      `cmd:"" help:"Show storage usage by metric."`
-	Verify           bucketVerifyCmd       `cmd:"" help:"Verify the checksums of all blocks that have not been superseded."`
+	Verify           bucketVerifyCmd       `cmd:"" help:"Check the catalog, and that all of its blocks are present and intact."`
+	Backup           bucketBackupCmd       `cmd:"" help:"Make an incremental backup of all uploaded samples and stored rule groups."`
+	Backups          bucketBackupsCmd      `cmd:"" help:"List the backups at a destination."`
+	Restore          bucketRestoreCmd      `cmd:"" help:"Add what the bucket lacks of a backup, and keep newer data."`
+	Rebuild          bucketRebuildCmd      `cmd:"" help:"Repair the catalog from the objects that remain, and accept the loss of the others."`
 	Log              bucketLogCmd          `cmd:"" help:"Show what has changed, when, why and by whom, and what can still be undone."`
 	Undo             bucketUndoCmd         `cmd:"" help:"Bring back what an operation has removed, and keep everything written since."`
 	Erase            bucketEraseCmd        `cmd:"" help:"End the undo window of an operation, so that the compactor removes its data for good."`
-	RetentionPreview bucketRetentionCmd    `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
 	DeleteTenant     bucketDeleteTenantCmd `cmd:"" help:"Delete all series and rule groups of a tenant. It can be undone."`
+	RetentionPreview bucketRetentionCmd    `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
 
 	JSON bool `name:"json" help:"Print JSON instead of a table."`
 	cli.DedupFlags
@@ -69,6 +73,10 @@ func (c *bucketCmd) run(e cli.Env, f func(*bucketEnv) error) error {
 	if err != nil {
 		return err
 	}
+	return c.runOn(e, bkt, f)
+}
+
+func (c *bucketCmd) runOn(e cli.Env, bkt *bucket.Client, f func(*bucketEnv) error) error {
 	progress := cliutil.NewProgress(e.Stderr, time.Now)
 	defer progress.End()
 	reader := scan.NewReader(rangecache.Uncached(bkt), 64<<20, nil)
@@ -193,42 +201,6 @@ func (c *bucketInspectCmd) selectPeriods(periods []string) ([]string, error) {
 		return periods[len(periods)-1:], nil
 	}
 	return periods, nil
-}
-
-type bucketVerifyCmd struct {
-	Tenant string `placeholder:"NAME" help:"Verify only this tenant."`
-}
-
-func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.verify) }
-
-func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
-	if c.Tenant != "" {
-		if _, err := e.load(c.Tenant); err != nil {
-			return err
-		}
-	}
-	tenants, err := e.tenants(c.Tenant)
-	if err != nil {
-		return err
-	}
-	verifier := inventory.Verifier{Catalog: e.catalog, ReplicaLabels: e.flags.ReplicaLabelsOf, Progress: e.progress}
-	var rows []inventory.Corruption
-	for _, name := range tenants {
-		corrupt, err := verifier.Verify(e.Ctx, name)
-		if err != nil {
-			return fmt.Errorf("verify tenant %s: %w", name, err)
-		}
-		rows = append(rows, corrupt...)
-	}
-	e.progress.End()
-	fmt.Fprintf(e.Stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
-	if len(rows) > 0 || e.flags.JSON {
-		err = printRows(e, rows)
-	}
-	if err == nil && len(rows) > 0 {
-		err = series.Errorf(series.Corrupt, "found %s", cliutil.Plural(len(rows), "corrupt object"))
-	}
-	return err
 }
 
 type bucketRetentionCmd struct {

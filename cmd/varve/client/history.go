@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/varvedb/varve/blocks/backup"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -72,7 +73,7 @@ type bucketUndoCmd struct {
 func (c *bucketUndoCmd) Run(e cli.Env, parent *bucketCmd) error { return c.run(e, parent, c.undo) }
 
 func (c *bucketUndoCmd) undo(e *bucketEnv) error {
-	return e.printOutcome(e.catalog.Undo(e.Ctx, c.Tenant, c.ID))
+	return e.printOutcome(backup.Undo(e.Ctx, e.catalog, c.Tenant, c.ID))
 }
 
 type bucketEraseCmd struct {

@@ -1,0 +1,522 @@
+package backup_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/blocks/rangecache"
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/compactor"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+)
+
+const (
+	tenant    = "acme"
+	hour      = int64(3_600_000)
+	start     = int64(1_749_945_600_000) // 2025-06-15.
+	ruleGroup = "__varve__/rules/acme/1.json"
+)
+
+// env is a live bucket and the destination of its backups. A series is known by its label "id".
+type env struct {
+	*testing.T
+	live, saved          *objstore.InMemBucket
+	rules, replicaLabels []string
+	opts                 backup.Options
+}
+
+func newEnv(t *testing.T) *env {
+	t.Parallel()
+	return &env{T: t, live: objstore.NewInMemBucket(), saved: objstore.NewInMemBucket()}
+}
+
+// write uploads a block with a sample for each letter.
+func (e *env) write(atHour int64, ids string) {
+	buildtest.Upload(e, e.live, tenant, blocktest.Write(e, func(app storage.AppenderV2) {
+		for _, id := range ids {
+			ls := labels.FromStrings("__name__", "m", "id", string(id))
+			_, err := app.Append(0, ls, 0, start+atHour*hour+1000, 1, nil, nil, storage.AppendV2Options{})
+			require.NoError(e, err)
+		}
+	}))
+}
+
+func (e *env) update(edit catalog.Edit) {
+	require.NoError(e, catalogtest.Update(e.Context(), e.live, tenant, edit))
+}
+
+func selector(id string) block.Selector {
+	return block.Selector{labels.MustNewMatcher(labels.MatchEqual, "id", id)}
+}
+
+func (e *env) delete(id string) string {
+	tomb, err := block.NewTombstone(0, math.MaxInt64, time.Now(), selector(id))
+	require.NoError(e, err)
+	e.update(catalog.Delete(tomb))
+	return tomb.ID.String()
+}
+
+// settle runs a compactor until all undo windows have ended and all garbage is gone.
+func (e *env) settle() { e.compact(8, 8*24*time.Hour) }
+
+func (e *env) compact(passes int, pause time.Duration) {
+	rules, err := retention.Parse(e.rules)
+	require.NoError(e, err)
+	cfg, uptime := compactor.DefaultConfig(2*time.Hour), time.Duration(0)
+	cfg.Dir, cfg.DownsampleAll = e.TempDir(), true
+	c, err := compactor.New(cfg, compactor.Options{
+		Bucket: &bucket.Client{Bucket: e.live}, Retention: retention.Fixed(rules),
+		ReplicaLabels: func(string) []string { return e.replicaLabels },
+		Now:           func() time.Time { return time.Now().AddDate(0, 0, 2) }, Uptime: func() time.Duration { return uptime },
+	})
+	require.NoError(e, err)
+	for range passes {
+		for i := 0; c.RunOnce(e.Context()); i++ {
+			require.Less(e, i, 20)
+		}
+		uptime += pause
+	}
+}
+
+func (e *env) listing() catalog.Listing {
+	l, err := catalogtest.Load(e.Context(), e.live, tenant)
+	require.NoError(e, errors.Join(err, l.RawDamage, l.DownsampledDamage))
+	return l
+}
+
+// expect checks the visible raw samples, each as its ID and hour.
+func (e *env) expect(want string) {
+	e.Helper()
+	found, reader := map[string]bool{}, scan.NewReader(rangecache.Uncached(e.live), 1<<20, nil)
+	require.NoError(e, reader.EachSeries(e.Context(), tenant, nil, scan.FullRanges(catalog.Live(e.listing().Raw)), 0,
+		scan.MaxTime, func(ls labels.Labels, c *scan.Cursor, ref source.Ref) error {
+			times, _, err := c.Samples(ref, 0, scan.MaxTime, nil, nil)
+			for _, t := range times {
+				found[fmt.Sprint(ls.Get("id"), (t-start)/hour)] = true
+			}
+			return err
+		}))
+	require.Equal(e, want, strings.Join(slices.Sorted(maps.Keys(found)), " "))
+}
+
+// expectHourly is like expect for the first sample of each day in the 1h aggregates.
+func (e *env) expectHourly(want string) {
+	e.Helper()
+	found, reader := map[string]bool{}, scan.NewReader(rangecache.Uncached(e.live), 1<<20, nil)
+	for _, m := range catalog.Fallbacks(e.listing().Downsampled, nil, nil)[1] {
+		require.NoError(e, reader.EachAggregated(e.Context(), tenant, m, nil, func(labels.Labels) bool { return true },
+			m.TimeRange(), func(ls labels.Labels, t, _ int64) { found[fmt.Sprint(ls.Get("id"), (t-start)/hour)] = true }))
+	}
+	require.Equal(e, want, strings.Join(slices.Sorted(maps.Keys(found)), " "))
+}
+
+func (e *env) tryBackup(src objstore.Bucket, keep int) (copied int64, err error) {
+	_, copied, err = backup.Backup(e.Context(), catalog.New(src), catalog.New(e.saved), keep, e.opts)
+	return copied, err
+}
+
+func (e *env) backup() int64 {
+	copied, err := e.tryBackup(e.live, 0)
+	require.NoError(e, err)
+	return copied
+}
+
+func (e *env) tryRestore(src objstore.Bucket, number int, sel backup.Selection) (string, error) {
+	s, err := backup.Read(e.Context(), e.saved, number)
+	require.NoError(e, err)
+	changes, err := backup.Restore(e.Context(), src, s, catalog.New(e.live), sel, e.opts)
+	return fmt.Sprint(changes), err
+}
+
+// restore also checks that a dry run before it, and a repetition after it, change nothing.
+func (e *env) restore(number int) (changes string) {
+	e.Helper()
+	for i, dryRun := range []bool{true, false, false} {
+		before := len(e.live.Objects())
+		e.opts.DryRun = dryRun
+		out, err := e.tryRestore(e.saved, number, backup.Selection{})
+		require.NoError(e, err, out)
+		if i == 1 {
+			changes = out
+		} else {
+			require.Equal(e, before, len(e.live.Objects()), out)
+		}
+	}
+	return changes
+}
+
+func (e *env) rebuild() string {
+	changes, err := backup.Rebuild(e.Context(), catalog.New(e.live), tenant, e.opts)
+	require.NoError(e, err)
+	return fmt.Sprint(changes)
+}
+
+// lose deletes the live objects whose names contain part.
+func (e *env) lose(part string) {
+	for name := range e.live.Objects() {
+		if strings.Contains(name, part) {
+			require.NoError(e, e.live.Delete(e.Context(), name))
+		}
+	}
+}
+
+func (e *env) corrupt(bkt *objstore.InMemBucket, day string) {
+	for name, data := range bkt.Objects() {
+		if strings.Contains(name, "period="+day) {
+			require.NoError(e, bucket.WriteObject(e.Context(), bkt, name, make([]byte, len(data))))
+		}
+	}
+}
+
+// hooked calls a function before the nth read of a Parquet file.
+type hooked struct {
+	objstore.Bucket
+	n    int
+	hook func() error
+}
+
+func (h *hooked) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	if strings.HasSuffix(name, ".parquet") {
+		if h.n--; h.n == 0 {
+			if err := h.hook(); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return h.Bucket.Get(ctx, name)
+}
+
+func TestRestoreAfterLoss(t *testing.T) {
+	for name, lose := range map[string]func(*env){
+		"retention":      func(e *env) { e.rules = []string{"{} raw 1d"} },
+		"of raw samples": func(e *env) { e.rules = []string{`{id="a"} raw 1d, 1h forever`} },
+		"deduplication":  func(e *env) { e.replicaLabels = []string{"id"} },
+		"deletion":       func(e *env) { e.delete("a") },
+		"bucket":         func(e *env) { e.lose("") },
+		"day":            func(e *env) { e.lose("2025-06-15") },
+	} {
+		for _, compacted := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", compacted=", compacted), func(t *testing.T) {
+				e := newEnv(t)
+				e.write(1, "ab")
+				e.write(3, "ab")
+				if compacted {
+					e.settle()
+				}
+				e.backup()
+				lose(e)
+				e.settle()
+				e.rules, e.replicaLabels = nil, nil
+				e.write(25, "c")
+				require.Contains(t, e.restore(1), "2025-06-15 restore")
+				e.expect("a1 a3 b1 b3 c25")
+				for _, m := range e.listing().Raw {
+					require.Nil(t, e.saved.Objects()[m.Objects(tenant)[0]], "a name was used again")
+				}
+				e.settle()
+				e.expect("a1 a3 b1 b3 c25")
+				e.expectHourly("a1 b1 c25")
+				require.Equal(t, "[]", e.restore(1))
+			})
+		}
+	}
+}
+
+func TestRestoreKeepsLateSamples(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "abx")
+	e.delete("x")
+	e.backup()
+	e.write(3, "c")
+	e.delete("a")
+	e.settle()
+	e.write(5, "x") // Its deletion has completed.
+	e.update(catalog.Erase(e.delete("b")))
+	e.expect("c3 x5")
+	require.Contains(t, e.restore(1), "with the samples of deletion")
+	e.expect("a1 b1 c3 x5")
+	e.settle()
+	e.expect("a1 b1 c3 x5")
+	e.expectHourly("a1 b1 c3 x5")
+}
+
+func TestRestoreAggregates(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "abx")
+	e.write(25, "abx")
+	e.rules = []string{"{} raw 1d, 1h forever"}
+	e.settle()
+	e.expect("")
+	e.backup()
+	e.lose("")
+	_, err := e.tryRestore(e.saved, 1, backup.Selection{Days: &block.TimeRange{From: start, To: start + 1}})
+	require.NoError(t, err)
+	e.expectHourly("a1 b1 x1")
+	e.restore(1)
+	e.delete("x")
+	e.backup()
+	e.delete("a")
+	e.settle()
+	e.expectHourly("b1 b25")
+	e.restore(2)
+	e.settle()
+	e.expectHourly("a1 a25 b1 b25")
+}
+
+func TestRestoreRefusesDay(t *testing.T) {
+	for name, lose := range map[string]func(*env){
+		"will delete it":       func(e *env) { e.rules = []string{`{id="a"} raw 1d`} },
+		"deduplicated again":   func(e *env) { e.replicaLabels = []string{"id"} },
+		"accept the loss with": func(e *env) { e.lose("period=") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "ab")
+			e.write(25, "ab")
+			e.backup()
+			e.write(27, "c")
+			lose(e)
+			e.settle()
+			before := e.listing().Raw
+			changes, err := e.tryRestore(e.saved, 1, backup.Selection{Replace: true})
+			require.ErrorContains(t, err, "1 day could not be restored")
+			require.Regexp(t, "2025-06-16 refuse.*2025-06-15 restore", changes)
+			require.Contains(t, changes, name)
+			require.Equal(t, catalog.Refs(before[1:]...), catalog.Refs(e.listing().Raw[1:]...))
+
+			e.rebuild()
+			e.backup()
+			_, err = e.tryRestore(e.saved, 1, backup.Selection{Replace: true})
+			require.NoError(t, err)
+			e.expect("a1 a25 b1 b25")
+		})
+	}
+}
+
+// backfill replaces series a by series r.
+func (e *env) backfill() {
+	e.write(3, "r")
+	m := *e.listing().Raw[1]
+	require.NoError(e, catalogtest.Remove(e.Context(), e.live, tenant, &m))
+	require.NoError(e, catalog.DeleteObjects(e.Context(), e.live, []string{m.Name()}))
+	r := &block.Replacement{ID: ulid.Make(), From: start, To: start + 4*hour, Series: []block.Selector{selector("a")}}
+	m.Replacements, m.OnlyReplacements = []*block.Replacement{r}, true
+	_, err := catalog.New(e.live).Publish(e.Context(), tenant, &m, func(*catalog.Version) (*catalog.Commit, error) {
+		return catalog.Begin(catalog.Operation{
+			Kind: catalog.KindBackfill, Tombstones: []block.Tombstone{*r.Tombstone()},
+			Targets: []catalog.Target{{Ref: catalog.RefOf(&m)}},
+		}), nil
+	})
+	require.NoError(e, err)
+}
+
+func (e *env) undoAll() {
+	for _, op := range e.listing().Version.Undoable() {
+		_, err := backup.Undo(e.Context(), catalog.New(e.live), tenant, fmt.Sprint(op.ID))
+		require.NoError(e, err)
+	}
+}
+
+func TestOperationsStayUndoable(t *testing.T) {
+	for _, lost := range []string{"__varve__", "catalog"} {
+		t.Run(lost, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "abc")
+			e.backfill()
+			e.delete("b")
+			e.backup()
+			e.lose(lost)
+			e.restore(1)
+			e.expect("c1 r3")
+			e.undoAll()
+			e.restore(1)
+			e.expect("a1 b1 c1")
+		})
+	}
+}
+
+func TestRestoreDeletedTenant(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	e.backup()
+	_, err := catalog.New(e.live).DeleteTenant(t.Context(), tenant)
+	require.NoError(t, err)
+	e.settle()
+	require.Contains(t, e.restore(1), "has been deleted")
+	e.expect("")
+	_, err = e.tryRestore(e.saved, 1, backup.Selection{Tenants: []string{tenant}})
+	require.NoError(t, err)
+	e.settle()
+	e.expect("a1")
+}
+
+func TestCompactionDuringCopies(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "ab")
+	e.write(3, "b")
+	_, err := e.tryBackup(&hooked{e.live, 2, func() error { e.settle(); return nil }}, 0)
+	require.NoError(t, err)
+	e.delete("a")
+	e.settle()
+	_, err = e.tryRestore(&hooked{e.saved, 2, func() error { e.write(5, "c"); e.settle(); return nil }}, 1,
+		backup.Selection{})
+	require.NoError(t, err)
+	e.settle()
+	e.expect("a1 b1 b3 c5")
+}
+
+func TestBackupHistory(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "ab")
+	require.NoError(t, bucket.WriteObject(t.Context(), e.live, ruleGroup, []byte("{}")))
+	first := e.listing().Raw[0]
+	_, err := e.tryBackup(&hooked{e.live, 2, func() error { return io.ErrClosedPipe }}, 0)
+	require.ErrorIs(t, err, io.ErrClosedPipe)
+	require.Equal(t, first.Data[0].Bytes, e.backup(), "it resumes")
+	require.Zero(t, e.backup())
+
+	e.delete("a")
+	e.settle()
+	e.lose(ruleGroup)
+	_, err = e.tryBackup(e.live, 2)
+	require.NoError(t, err)
+	e.backup()
+	e.lose("")
+	e.restore(4)
+	e.expect("b1")
+	require.Nil(t, e.live.Objects()[ruleGroup])
+	e.restore(2)
+	e.expect("a1 b1")
+	require.NotNil(t, e.live.Objects()[ruleGroup])
+
+	_, err = e.tryBackup(e.live, 1)
+	require.NoError(t, err)
+	require.Nil(t, e.saved.Objects()[first.Objects(tenant)[0]])
+	e.lose("")
+	e.restore(5)
+	e.expect("a1 b1")
+}
+
+func TestBackupRefusesDamage(t *testing.T) {
+	for _, lost := range []string{"__varve__", "catalog", "002.json.gz", "003.json.gz", "2025-06-15", ".parquet"} {
+		t.Run(lost, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "a")
+			e.write(25, "a")
+			e.backup()
+			e.lose(lost)
+			before := e.saved.Objects()
+			_, err := e.tryBackup(e.live, 1)
+			require.ErrorIs(t, err, catalog.ErrDamaged)
+			require.Equal(t, before, e.saved.Objects())
+			e.restore(1)
+			e.expect("a1 a25")
+			e.backup()
+		})
+	}
+}
+
+func TestRestoreAfterRollback(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "abx")
+	e.delete("b")
+	old := e.live.Objects()
+	e.undoAll()
+	e.delete("x")
+	e.settle()
+	e.backup()
+	e.lose("")
+	for name, data := range old {
+		require.NoError(t, bucket.WriteObject(t.Context(), e.live, name, data))
+	}
+	e.expect("a1 x1")
+	e.restore(1)
+	e.expect("a1 b1")
+}
+
+func TestChecksums(t *testing.T) {
+	e := newEnv(t)
+	e.opts.Checksums = true
+	e.write(1, "a")
+	e.backup()
+	e.corrupt(e.saved, "2025-06-15")
+	require.NotZero(t, e.backup())
+	e.corrupt(e.live, "2025-06-15")
+	e.restore(1)
+	e.expect("a1")
+	e.corrupt(e.live, "2025-06-15")
+	_, err := e.tryBackup(e.live, 0)
+	require.ErrorContains(t, err, "does not match the hash")
+	e.corrupt(e.saved, "2025-06-15")
+	changes, err := e.tryRestore(e.saved, 1, backup.Selection{})
+	require.Error(t, err)
+	require.Contains(t, changes, "does not match the hash")
+}
+
+func TestRebuild(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "ab")
+	e.write(25, "ab")
+	e.write(49, "ab")
+	e.delete("b")
+	e.lose(catalog.CommitName(tenant, 2))
+	e.lose("2025-06-16")
+	require.Regexp(t, "2025-06-16 drop.*2025-06-15 adopt.*keep 0 deletion 5", e.rebuild())
+	e.expect("a1 a49")
+
+	// The inputs of a compaction take the place of its lost output.
+	e.compact(1, 0)
+	e.lose("resolution=raw/samples")
+	e.rebuild()
+	e.undoAll()
+	e.settle()
+	e.expect("a1 a49 b1 b49")
+}
+
+// Blocks that were copied back by hand win over those that have the same sources but less data.
+func TestAdoptBlocksWithMoreData(t *testing.T) {
+	for name, adopt := range map[string]func(*env){
+		"rebuild": func(e *env) { e.lose("catalog"); e.rebuild() },
+		"undo":    func(e *env) { e.compact(2, 3*time.Hour); e.undoAll() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "ab")
+			e.settle()
+			old := e.live.Objects()
+			e.rules = []string{`{id="a"} raw 1d`}
+			e.settle()
+			e.rules = nil
+			for name, data := range old {
+				require.NoError(t, bucket.WriteObject(t.Context(), e.live, name, data))
+			}
+			e.expect("b1")
+			adopt(e)
+			e.settle()
+			e.expect("a1 b1")
+			e.expectHourly("a1 b1")
+		})
+	}
+}

@@ -1,0 +1,267 @@
+package client
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/installation"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// CheckFlags say how backup, restore and rebuild deal with files.
+type CheckFlags struct {
+	Checksums   bool `help:"Read the files that are already in place, to find corrupt ones. By default, only their sizes are checked."`
+	Concurrency int  `default:"8" help:"Number of files to copy or check at a time."`
+}
+
+func (f CheckFlags) options(e *bucketEnv, dryRun bool) backup.Options {
+	show := func(tenant string, done, total int64) {
+		e.progress.Show(fmt.Sprintf("tenant %s: %s of %s", tenant, cliutil.Bytes(done), cliutil.Bytes(total)))
+	}
+	return backup.Options{DryRun: dryRun, Checksums: f.Checksums, Concurrency: f.Concurrency, Progress: show}
+}
+
+// openLocation opens a directory, or the bucket that a file configures.
+func openLocation(e cli.Env, name string, create bool) (*bucket.Client, error) {
+	info, err := os.Stat(name)
+	looksLikeFile := slices.Contains([]string{".yml", ".yaml"}, filepath.Ext(name))
+	switch {
+	case strings.Contains(name, ":/"):
+		return nil, series.Errorf(series.Invalid, "expected a directory or a file like --objstore.config-file, not a URL")
+	case err != nil && (!create || looksLikeFile):
+		return nil, err
+	case err != nil || info.IsDir():
+		return bucket.OpenDir(name)
+	}
+	config, err := os.ReadFile(name)
+	if err != nil {
+		return nil, err
+	}
+	return bucket.Open(e.Ctx, config)
+}
+
+// requireLive fails if the bucket is a backup.
+func (e *bucketEnv) requireLive() error {
+	record, err := installation.Read(e.Ctx, e.bucket)
+	if record.Backup {
+		return series.Errorf(series.Invalid, "the storage flags select a backup, but must select the live bucket; "+
+			"if this backup is to become that, first start a server on it")
+	}
+	return err
+}
+
+// existingTenants is like tenants, but fails if there are none, as after a typo.
+func (e *bucketEnv) existingTenants(name string) ([]string, error) {
+	tenants, err := e.catalog.Tenants(e.Ctx)
+	switch {
+	case err != nil:
+		return nil, err
+	case len(tenants) == 0:
+		return nil, series.Errorf(series.Invalid, "%s has nothing under %s/: check the location, or wait for the first upload",
+			cmp.Or(e.bucket.LocalDir, e.bucket.Location), block.RootPrefix)
+	case name != "" && !slices.Contains(tenants, name):
+		return nil, series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
+	}
+	return e.tenants(name)
+}
+
+// printChanges prints what a command has done, even if it then failed with err.
+func (e *bucketEnv) printChanges(changes []backup.Change, err error, summary string) error {
+	e.progress.End()
+	if len(changes) > 0 || e.flags.JSON {
+		err = errors.Join(err, printRows(e, changes))
+	}
+	if err == nil {
+		fmt.Fprintln(e.Stderr, summary)
+	}
+	return err
+}
+
+type bucketBackupCmd struct {
+	Dest string `arg:"" help:"Directory, or a file like --objstore.config-file."`
+	Keep uint16 `placeholder:"N" help:"After a successful backup, delete all but the newest N. By default, nothing is ever deleted."`
+	CheckFlags
+}
+
+func (c *bucketBackupCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.backup) }
+
+func (c *bucketBackupCmd) backup(e *bucketEnv) error {
+	_, err := e.existingTenants("")
+	if err = cmp.Or(err, e.requireLive()); err != nil {
+		return err
+	}
+	dst, err := openLocation(e.Env, c.Dest, true)
+	if err != nil {
+		return err
+	}
+	if err := claimForBackups(e, dst); err != nil {
+		return err
+	}
+	cat := e.flags.OpenCatalog(dst, e.Now)
+	cat.Dir = "" // It describes the source.
+	s, copied, err := backup.Backup(e.Ctx, e.catalog, cat, int(c.Keep), c.options(e, false))
+	if s.Number == 0 {
+		return err
+	}
+	s.Rules = nil
+	err = errors.Join(err, printRows(e, []backup.Snapshot{s}))
+	fmt.Fprintf(e.Stderr, "copied %s; samples that ingesters have yet to upload are not included\n", cliutil.Bytes(copied))
+	return err
+}
+
+func claimForBackups(e *bucketEnv, dst *bucket.Client) error {
+	record, err := installation.Read(e.Ctx, dst)
+	if err != nil {
+		return err
+	}
+	tenants, err := bucket.List(e.Ctx, dst, block.RootPrefix+"/")
+	if err != nil {
+		return err
+	}
+	if len(tenants) > 0 && !record.Backup {
+		return series.Errorf(series.Invalid, "the destination is not a backup, but a bucket with data of its own")
+	}
+	return installation.MarkBackup(e.Ctx, e.bucket, dst)
+}
+
+type bucketBackupsCmd struct {
+	Source string `arg:"" help:"Directory, or a file like --objstore.config-file."`
+}
+
+func (c *bucketBackupsCmd) Run(e cli.Env, parent *bucketCmd) error {
+	src, err := openLocation(e, c.Source, false)
+	if err != nil {
+		return err
+	}
+	numbers, err := listBackups(e, src)
+	if err != nil {
+		return err
+	}
+	var rows []backup.Snapshot
+	for _, n := range numbers {
+		s, readErr := backup.Read(e.Ctx, src, n)
+		s.Number, s.Rules = n, nil
+		rows, err = append(rows, s), errors.Join(err, readErr)
+	}
+	return errors.Join(err, cliutil.List(e.Stdout, parent.JSON, rows))
+}
+
+func listBackups(e cli.Env, src *bucket.Client) ([]int, error) {
+	numbers, err := backup.List(e.Ctx, src)
+	if err == nil && len(numbers) == 0 {
+		err = series.Errorf(series.Invalid, "%s has no finished backup", cmp.Or(src.LocalDir, src.Location))
+	}
+	return numbers, err
+}
+
+type bucketRestoreCmd struct {
+	Source  string           `arg:"" help:"Directory, or a file like --objstore.config-file. It holds backups, or any other copy of a bucket."`
+	Backup  int              `placeholder:"N" help:"Number of the backup, from \"varve bucket backups\". Defaults to the newest."`
+	Tenant  []string         `placeholder:"NAME" help:"Restore only these tenants."`
+	From    cliutil.TimeFlag `placeholder:"DATE" help:"First UTC day to restore, such as 2026-12-20. With --from or --to, rule groups are not restored."`
+	To      cliutil.TimeFlag `placeholder:"DATE" help:"Last UTC day to restore, inclusive."`
+	Replace bool             `help:"Replace the days that cannot be merged with the backup. Their newer samples then exist only in the newest backup, which must have them."`
+	DryRun  bool             `help:"Only show what would be restored."`
+	CheckFlags
+}
+
+func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
+	src, err := openLocation(e, c.Source, false)
+	if err != nil {
+		return err
+	}
+	s, err := c.snapshot(e, src)
+	if err != nil {
+		return err
+	}
+	dst, err := parent.OpenBucket(e.Ctx) // Unlike for other commands, it may be new.
+	if err != nil {
+		return err
+	}
+	return parent.runOn(e, dst, func(e *bucketEnv) error { return c.restore(e, src, s) })
+}
+
+func (c *bucketRestoreCmd) snapshot(e cli.Env, src *bucket.Client) (s backup.Snapshot, _ error) {
+	record, err := installation.Read(e.Ctx, src)
+	if err == nil && !record.Backup && c.Backup == 0 {
+		s, err = backup.Current(e.Ctx, src)
+	}
+	if err != nil || len(s.Tenants) > 0 {
+		return s, err
+	}
+	numbers, err := listBackups(e, src)
+	if err != nil {
+		return s, err
+	}
+	if s, err = backup.Read(e.Ctx, src, cmp.Or(c.Backup, slices.Max(numbers))); err == nil {
+		fmt.Fprintf(e.Stderr, "using backup %d of %s\n", s.Number, cliutil.Time(s.Time.UnixMilli()))
+	}
+	return s, err
+}
+
+func (c *bucketRestoreCmd) restore(e *bucketEnv, src *bucket.Client, s backup.Snapshot) error {
+	sel := backup.Selection{Tenants: c.Tenant, Replace: c.Replace}
+	if c.From != "" || c.To != "" {
+		from, to := c.From.Millis(e.Now(), math.MinInt64/2), c.To.Millis(e.Now(), math.MaxInt64/2)
+		sel.Days = &block.TimeRange{From: from, To: to + 1}
+		if from > to {
+			return series.Errorf(series.Invalid, "--from must not be after --to")
+		}
+	}
+	err := e.requireLive()
+	if err == nil && !c.DryRun {
+		err = installation.Reclaim(e.Ctx, e.flags.StoragePath, e.bucket)
+	}
+	if err != nil {
+		return err
+	}
+	changes, err := backup.Restore(e.Ctx, src, s, e.catalog, sel, c.options(e, c.DryRun))
+	summary := fmt.Sprintf("restored into %s; running servers apply changes within two minutes",
+		cmp.Or(e.bucket.LocalDir, e.bucket.Location))
+	if !slices.ContainsFunc(changes, func(c backup.Change) bool { return c.Action != "warn" }) {
+		summary = "nothing to restore; try an earlier --backup, or --checksums if files are corrupt"
+	} else if c.DryRun {
+		summary = "dry run: nothing was changed"
+	}
+	return e.printChanges(changes, err, summary)
+}
+
+type bucketRebuildCmd struct {
+	Tenant  string `placeholder:"NAME" help:"Rebuild only this tenant."`
+	Confirm bool   `help:"Make the changes. Without this flag, the command only shows them."`
+	CheckFlags
+}
+
+func (c *bucketRebuildCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.rebuild) }
+
+func (c *bucketRebuildCmd) rebuild(e *bucketEnv) error {
+	tenants, err := e.existingTenants("")
+	if c.Tenant != "" { // It may have vanished completely.
+		tenants, err = []string{c.Tenant}, tenant.Validate(c.Tenant)
+	}
+	if err = cmp.Or(err, e.requireLive()); err != nil {
+		return err
+	}
+	var all []backup.Change
+	for i, name := range tenants {
+		e.showProgress(i, len(tenants), "tenants")
+		changes, tenantErr := backup.Rebuild(e.Ctx, e.catalog, name, c.options(e, !c.Confirm))
+		all, err = append(all, changes...), errors.Join(err, tenantErr)
+	}
+	if !c.Confirm {
+		return e.printChanges(all, err, "preview only: pass --confirm to accept the bucket as it is, with any changes above")
+	}
+	return e.printChanges(all, err, "rebuilt; running servers apply changes within two minutes")
+}

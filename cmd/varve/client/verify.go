@@ -1,0 +1,85 @@
+package client
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/inventory"
+	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+type bucketVerifyCmd struct {
+	Backup string `arg:"" optional:"" help:"Verify the newest backup in this directory, or in the bucket that this file configures."`
+	Tenant string `placeholder:"NAME" help:"Verify only this tenant."`
+}
+
+func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error {
+	if c.Backup == "" {
+		return parent.run(e, c.verify)
+	}
+	bkt, err := openLocation(e, c.Backup, false)
+	if err != nil {
+		return err
+	}
+	return parent.runOn(e, bkt, func(e *bucketEnv) error {
+		e.catalog.Dir = "" // It describes the live bucket.
+		return errors.Join(c.verify(e), backup.CheckNewest(e.Ctx, bkt))
+	})
+}
+
+func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
+	tenants, err := e.existingTenants(c.Tenant)
+	if err != nil {
+		return err
+	}
+	verifier := inventory.Verifier{Catalog: e.catalog, Progress: e.progress}
+	var rows []inventory.Corruption
+	witnessed := c.Backup != ""
+	for _, name := range tenants {
+		witnessed = witnessed || e.catalog.LastSeen(name).Number > 0
+		corrupt, err := verifier.Verify(e.Ctx, name)
+		rows = append(rows, corrupt...)
+		if err == nil && e.requireLive() == nil { // A backup also has the manifests of earlier ones.
+			corrupt, err = e.unknownBlocks(name)
+			rows = append(rows, corrupt...)
+		}
+		if errors.Is(err, catalog.ErrDamaged) {
+			rows = append(rows, inventory.Corruption{Tenant: name, Object: catalog.LogPrefix(name), Error: err.Error()})
+		} else if err != nil {
+			return fmt.Errorf("verify tenant %s: %w", name, err)
+		}
+	}
+	e.progress.End()
+	fmt.Fprintf(e.Stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
+	if !witnessed {
+		fmt.Fprintln(e.Stderr, "to also detect a rollback of the whole bucket, pass the --storage.path of a server")
+	}
+	if len(rows) > 0 || e.flags.JSON {
+		err = printRows(e, rows)
+	}
+	if err == nil && len(rows) > 0 {
+		err = series.Errorf(series.Corrupt, `found %s; see "varve bucket restore" and "varve bucket rebuild"`,
+			cliutil.Plural(len(rows), "problem"))
+	}
+	return err
+}
+
+// unknownBlocks returns the blocks with samples that the catalog lacks, and mentions other manifests without a commit.
+func (e *bucketEnv) unknownBlocks(name string) (rows []inventory.Corruption, _ error) {
+	u, err := backup.FindAbandoned(e.Ctx, e.catalog, name)
+	e.progress.End()
+	for _, manifest := range u.Manifests {
+		fmt.Fprintf(e.Stderr, "warning: %s is not in the catalog, so queries ignore it\n", manifest)
+	}
+	for _, m := range u.Adoptable {
+		if m.Resolution == 0 && !m.OnlyReplacements {
+			rows = append(rows, inventory.Corruption{Tenant: name, From: cliutil.Time(m.From), Object: m.Name(),
+				Error: "the catalog lacks this block's samples: a commit was lost, or an upload has not finished"})
+		}
+	}
+	return rows, err
+}

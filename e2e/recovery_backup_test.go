@@ -1,0 +1,251 @@
+package e2e
+
+import (
+	"fmt"
+	"math"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
+)
+
+// archive is a single process with old days in its bucket. Each has four series that differ in the label "replica".
+type archive struct {
+	*server
+	t       *testing.T
+	bucket  *bucket.Client
+	dir     string
+	storage []string // Flags.
+	first   time.Time
+}
+
+func newArchive(t *testing.T) *archive {
+	t.Parallel()
+	s3, config := blocktest.NewS3(t), filepath.Join(t.TempDir(), "bucket.yml")
+	require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
+	return &archive{
+		t: t, bucket: s3.Client, dir: t.TempDir(), storage: []string{"--objstore.config-file=" + config},
+		first: time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -40),
+	}
+}
+
+// restart starts a server that deletes whatever it may within seconds.
+func (a *archive) restart(args ...string) {
+	if a.server != nil && !a.exited() {
+		a.interrupt()
+	}
+	fast := strings.Fields(`--compactor.interval=200ms --compactor.wait-period=1ms --compactor.deletion-delay=1s
+		--undo.window=1s --bucket-store.sync-interval=200ms --ingester.visible-after=1s --query.timeout=3s`)
+	a.server = startVarve(a.t, a.dir, slices.Concat(fast, a.storage, args)...)
+}
+
+func (a *archive) date(day int) string { return a.first.AddDate(0, 0, day).Format(time.DateOnly) }
+
+func (a *archive) upload(day int) {
+	buildtest.Upload(a.t, a.bucket, "anonymous", blocktest.Write(a.t, func(app storage.AppenderV2) {
+		for i := range 4 {
+			ls, at := labels.FromStrings("__name__", "m", "replica", fmt.Sprint(i)), a.first.AddDate(0, 0, day).Add(time.Hour)
+			_, err := app.Append(0, ls, 0, at.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
+			require.NoError(a.t, err)
+		}
+	}))
+}
+
+// command runs "varve bucket", and returns its output.
+func (a *archive) command(succeeds bool, args ...string) string {
+	a.t.Helper()
+	args = slices.Concat([]string{"bucket", "--storage.path=" + a.dir}, a.storage, args)
+	p := startProcess(a.t, filepath.Join(binDir, "varve"), args...)
+	<-p.done
+	require.Equal(a.t, succeeds, p.cmd.ProcessState.Success(), "%v: %s", args, p.log)
+	a.t.Log(args[1+1+len(a.storage):], "\n", p.log)
+	return p.log.String()
+}
+
+// await waits until the number of samples, in quotes, or else the query's error contains want.
+func (a *archive) await(want string) {
+	a.t.Helper()
+	waitFor(a.t, "the query returns "+want, func() bool {
+		resp := a.query("sum(count_over_time(m[5d1s]))", a.first.AddDate(0, 0, 4))
+		return strings.Contains(string(resp.Data)+resp.Error, want)
+	})
+}
+
+// awaitCompaction waits until each day has one block of each resolution, and no operation is left.
+func (a *archive) awaitCompaction(days int, swept bool) {
+	waitFor(a.t, "the days are compacted", func() bool {
+		l, err := catalogtest.Load(a.t.Context(), a.bucket, "anonymous")
+		require.NoError(a.t, err)
+		compacted := len(l.Raw) == days && len(l.Downsampled) == 2*days && len(l.Version.Operations) == 0
+		return compacted && (!swept || len(l.Retired)+len(l.Version.Garbage) == 0)
+	})
+}
+
+// objects returns the objects whose names contain part. The server must not be changing them.
+func (a *archive) objects(part string) map[string][]byte {
+	names, err := bucket.List(a.t.Context(), a.bucket, "", objstore.WithRecursiveIter())
+	require.NoError(a.t, err)
+	objects := map[string][]byte{}
+	for _, name := range names {
+		if strings.Contains(name, part) {
+			objects[name], err = bucket.ReadObject(a.t.Context(), a.bucket, name, math.MaxInt32)
+			require.NoError(a.t, err)
+		}
+	}
+	return objects
+}
+
+func (a *archive) lose(part string) {
+	for name := range a.objects(part) {
+		require.NoError(a.t, a.bucket.Delete(a.t.Context(), name))
+	}
+}
+
+func TestRecoveryRestoreAfterDeduplication(t *testing.T) {
+	a, saved := newArchive(t), t.TempDir()
+	a.upload(0)
+	a.restart()
+	a.command(true, "backup", saved)
+	a.restart("--deduplication.replica-label=replica")
+	waitFor(t, "only the deduplicated copy is left", func() bool {
+		raw, err := catalogtest.Raw(t.Context(), a.bucket, "anonymous")
+		return err == nil && len(raw) == 1 && len(raw[0].ReplicaLabels) > 0
+	})
+	a.restart()
+	a.upload(1)
+	a.await(`"5"`)
+
+	a.command(true, "backup", saved)
+	require.Regexp(t, `(?m)^1 .*\n2 `, a.command(true, "backups", saved))
+	require.Contains(t, a.command(true, "restore", saved), "nothing to restore")
+	a.command(true, "restore", saved, "--backup=1", "--tenant=anonymous", "--from="+a.date(0), "--to="+a.date(0))
+	a.await(`"8"`)
+	a.awaitCompaction(2, true)
+	a.await(`"8"`)
+	a.command(true, "verify")
+	a.command(true, "verify", saved)
+}
+
+func TestRecoveryRollback(t *testing.T) {
+	a := newArchive(t)
+	a.upload(0)
+	a.restart("--compactor.deletion-delay=1h")
+	a.awaitCompaction(1, false)
+	a.interrupt()
+	// A compactor that trusted the old catalog would delete this object in its first pass.
+	const garbage = "__varve__/blocks/anonymous/garbage"
+	require.NoError(t, bucket.WriteObject(t.Context(), a.bucket, garbage, []byte("x")))
+	condemn := func(*catalog.Version) (*catalog.Commit, error) {
+		return &catalog.Commit{Condemn: []string{garbage}}, nil
+	}
+	require.NoError(t, catalogtest.Update(t.Context(), a.bucket, "anonymous", condemn))
+	old := a.objects("__varve__/blocks/")
+	a.upload(1)
+	a.restart()
+	a.await(`"8"`)
+	saved := t.TempDir()
+	a.command(true, "backup", saved)
+	a.interrupt()
+
+	a.lose("__varve__/blocks/")
+	for name, data := range old {
+		require.NoError(t, bucket.WriteObject(t.Context(), a.bucket, name, data))
+	}
+	a.restart()
+	a.await("was rolled back: commits")
+	require.Contains(t, a.command(false, "verify"), "was rolled back: commits")
+	require.Contains(t, a.command(false, "backup", saved, "--keep=1"), "was rolled back")
+	require.Contains(t, a.command(true, "rebuild"), "preview only")
+	waitFor(t, "the compactor has tried", func() bool { return strings.Count(a.log.String(), "compaction failed") >= 3 })
+	require.Equal(t, old, a.objects("__varve__/blocks/"))
+
+	a.command(true, "rebuild", "--confirm")
+	a.await(`"4"`)
+	a.command(true, "restore", saved)
+	a.await(`"8"`)
+	a.command(true, "verify")
+}
+
+func TestRecoveryVanishedDay(t *testing.T) {
+	a, saved := newArchive(t), t.TempDir()
+	require.Contains(t, a.command(false, "verify"), "has nothing under")
+	a.upload(0)
+	a.upload(1)
+	a.restart()
+	a.awaitCompaction(2, true)
+	a.interrupt()
+	a.command(true, "backup", saved)
+	a.lose(a.date(0))
+	remains := a.objects(".parquet")
+	a.restart()
+	a.await(a.date(0))
+	require.Regexp(t, a.date(0)+".* is missing", a.command(false, "verify"))
+	require.Regexp(t, a.date(0)+" +drop", a.command(true, "rebuild"))
+	a.waitLog("compaction failed")
+	require.Subset(t, a.objects(".parquet"), remains)
+
+	a.command(true, "restore", saved)
+	a.await(`"8"`)
+	a.command(true, "verify")
+}
+
+func TestRecoveryMoveToS3AndLoseIt(t *testing.T) {
+	a := newArchive(t)
+	s3, s3Flags := a.bucket, a.storage
+	_, config, _ := strings.Cut(s3Flags[0], "=")
+	dir, err := bucket.OpenDir(filepath.Join(a.dir, "bucket"))
+	require.NoError(t, err)
+	a.bucket, a.storage = dir, nil
+	a.upload(0)
+	require.Contains(t, a.command(false, "backup", dir.LocalDir), "not a backup")
+	a.restart()
+	resp, err := http.Post(a.url+"/config/v1/rules/team", "application/yaml",
+		strings.NewReader("{name: vital, rules: [{alert: Down, expr: up == 0}]}"))
+	require.NoError(t, err)
+	resp.Body.Close()
+	require.Equal(t, http.StatusAccepted, resp.StatusCode)
+	complete := func() {
+		a.await(`"4"`)
+		waitFor(t, "the rule group is loaded", func() bool {
+			return strings.Contains(string(a.get("/api/v1/rules", nil).Data), "vital")
+		})
+		a.interrupt()
+	}
+	complete()
+	a.command(true, "backup", config)
+
+	a.bucket, a.storage = s3, s3Flags
+	a.server = startVarve(t, t.TempDir(), s3Flags[0], "--read-only")
+	a.await(`"4"`)
+	require.Contains(t, a.command(false, "restore", dir.LocalDir), "select a backup")
+	a.restart(takeOverFlag(t, refusal(t, a.dir, s3Flags...)))
+	complete()
+
+	saved := t.TempDir()
+	a.command(true, "backup", saved)
+	a.lose("")
+	a.command(true, "restore", saved, takeOverFlag(t, a.command(false, "restore", saved)))
+	a.restart()
+	complete()
+
+	// A new installation is restored from the old directory, which is a plain copy.
+	a.dir, a.storage = t.TempDir(), nil
+	a.command(true, "restore", dir.LocalDir)
+	a.restart()
+	complete()
+	require.Contains(t, a.command(false, "backup", saved), "another installation")
+}
