@@ -95,7 +95,23 @@ func TestAnalytics(t *testing.T) {
 		}
 	}
 	varve.interrupt()
+	requireSameFromListedFiles(t, dir, string(page))
 	requireSameFromRawSamples(t, bucket)
+}
+
+// requireSameFromListedFiles checks that a direct read, as the guide describes it, finds each sample once.
+func requireSameFromListedFiles(t *testing.T, dir, page string) {
+	files := runTool(t, nil, filepath.Join(binDir, "varve"),
+		"bucket", "files", "--tenant=anonymous", "--storage.path="+dir)
+	list, bucket := filepath.Join(dir, "samples.txt"), filepath.Join(dir, "bucket")
+	require.NoError(t, os.WriteFile(list, []byte(files), 0o666))
+	_, section, _ := strings.Cut(page, "## Read the files")
+	read := strings.NewReplacer("samples.txt", list, "\nFROM", "\nCREATE TABLE t AS FROM").
+		Replace(codeBlocks(section, "text")[0])
+	out, err := runAnalytics(t, bucket, read+`
+		SELECT if(count(*) = (SELECT count(*) FROM samples('DCGM_FI_DEV_GPU_UTIL')), 1, error('the counts differ'))
+		FROM t WHERE metric = 'DCGM_FI_DEV_GPU_UTIL' AND NOT isnan(value)`)
+	require.NoError(t, err, "%s", out)
 }
 
 // requireSameFromRawSamples checks that the macros return the same rows for days that are not downsampled.
@@ -140,7 +156,7 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 		{"HA replicas not deduplicated", "sent raw 0 24 xy ha, other raw 24 48 z", "other"},
 		{"backfill", daily + "late raw 0 24 y", ""},
 		{"backfill compacted but not downsampled", daily + "late raw 0 24 y, b raw 0 24 xy", "b"},
-		{"monthly block supersedes daily blocks", daily + month + "b raw 24 48 y, b-1h 1h 24 48 y", "a b month month"},
+		{"monthly block supersedes daily blocks", daily + "b raw 24 48 y, b-1h 1h 24 48 y, " + month, "a b month month"},
 		{"backfill into a monthly block", daily + month + "b raw 24 48 yz, b-1h 1h 24 48 yz", "a b b-1h month"},
 		{"raw data expired", month + "a-1h 1h 0 24 x, a-5m 5m 0 24 x", "a-5m month month"},
 	} {

@@ -183,7 +183,7 @@ func TestCancelDeletion(t *testing.T) {
 		require.Contains(t, l.Get("/api/v1/query", form).Body, `"5760"`, resolution)
 	}
 
-	for _, endWindow := range []func(){
+	for i, endWindow := range []func(){
 		func() { l.admin("clean_tombstones", 204) },
 		func() {
 			l.compactAll()
@@ -194,7 +194,7 @@ func TestCancelDeletion(t *testing.T) {
 		id = deleteBoth()
 		endWindow()
 		require.Contains(t, l.admin("cancel_deletion", 400, "id", id).Body, "undo window has ended")
-		require.Equal(t, "purging", l.deletions()[len(l.deletions())-1].State)
+		require.Equal(t, []string{"purging", "completed"}[i], l.deletions()[len(l.deletions())-1].State)
 	}
 	l.requireSum("count_over_time(x[3d])", 0)
 }

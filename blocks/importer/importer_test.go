@@ -322,7 +322,7 @@ func TestImportCorruptBlocks(t *testing.T) {
 	}
 }
 
-// interruptingBucket cancels the import just before or after the commit upload that brings remaining to 0.
+// interruptingBucket cancels the import just before or after the commit that brings remaining to 0.
 type interruptingBucket struct {
 	objstore.Bucket
 	remaining int
@@ -333,7 +333,7 @@ type interruptingBucket struct {
 func (b *interruptingBucket) Upload(
 	ctx context.Context, name string, r io.Reader, opts ...objstore.ObjectUploadOption,
 ) error {
-	if _, isCommit := block.ParsePeriod(name); isCommit {
+	if strings.Contains(name, "/catalog/") {
 		if b.remaining--; b.remaining == 0 {
 			defer b.stop()
 			if !b.after {
@@ -344,7 +344,7 @@ func (b *interruptingBucket) Upload(
 	return b.Bucket.Upload(ctx, name, r, opts...)
 }
 
-// A resumed import produces the same objects as an uninterrupted one.
+// A resumed import produces the same files as an uninterrupted one.
 func TestImportResume(t *testing.T) {
 	source := t.TempDir()
 	for i := range 5 {
