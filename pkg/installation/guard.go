@@ -77,7 +77,10 @@ func (g *Guard) Admit(ctx context.Context, peers Peers) error {
 		err = g.claim(ctx, current, next)
 	}
 	if err == nil {
-		err = g.save(func(d *diskRecord) { d.ID, d.SpentCode = next.ID, cmp.Or(g.cfg.TakeOver, d.SpentCode) })
+		err = g.save(func(d *diskRecord) {
+			d.ID, d.Single = next.ID, g.cfg.Single
+			d.SpentCode = cmp.Or(g.cfg.TakeOver, d.SpentCode)
+		})
 	}
 	if err == nil {
 		g.admitted.Store(&next)

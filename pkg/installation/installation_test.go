@@ -112,3 +112,11 @@ func TestGate(t *testing.T) {
 	require.ErrorIs(t, bucket.WriteObject(ctx, installation.ReadOnly(wrong), "x", nil), installation.ErrReadOnly)
 	require.NoFileExists(t, wrong.LocalDir+"/x")
 }
+
+func TestReclaimedBucketStaysWithSingleProcess(t *testing.T) {
+	cfg, restored := newSingle(t), newBucket(t)
+	require.NoError(t, start(t, cfg, newBucket(t)))
+	require.NoError(t, installation.Reclaim(t.Context(), cfg.Dir, restored))
+	require.ErrorContains(t, start(t, installation.Config{Dir: cfg.Dir}, restored), "belongs to a single process")
+	require.NoError(t, start(t, cfg, restored))
+}

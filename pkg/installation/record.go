@@ -86,7 +86,11 @@ func Reclaim(ctx context.Context, dir string, bkt objstore.Bucket) error {
 	if err = errors.Join(diskErr, err); err != nil || current.ID != "" || onDisk.ID == "" {
 		return err
 	}
-	return Record{ID: onDisk.ID}.replace(ctx, bkt, current)
+	r := Record{ID: onDisk.ID}
+	if onDisk.Single {
+		r.Holder = onDisk.Disk
+	}
+	return r.replace(ctx, bkt, current)
 }
 
 // unclaimed is the ID in a backup of a bucket that no server has used yet.
@@ -96,6 +100,8 @@ const unclaimed = "none"
 type diskRecord struct {
 	ID   string `json:"id,omitzero"` // Empty until the process is first admitted.
 	Disk string `json:"disk"`        // Random. An installation is named after the disk that founds it.
+	// Single is whether the process was last admitted as a single process.
+	Single bool `json:"single,omitzero"`
 	// Probed describes the configuration that has last worked.
 	Probed string `json:"probed,omitzero"`
 	// SpentCode is the last takeover code with which the process was admitted.
