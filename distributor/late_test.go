@@ -30,9 +30,9 @@ func TestReportsOnlyLateSamplesThatWereStored(t *testing.T) {
 		e.Sample(0, now-20*minute, 1)
 	}
 	s.post(remotewrite.Protocol1, e.Snappy())
-	s.bucket = unavailableBucket{bkt}
+	s.catalog.Bucket = unavailableBucket{bkt}
 	s.ReportLate(t.Context())
-	s.bucket = bkt
+	s.catalog.Bucket = bkt
 	s.ReportLate(t.Context())
 
 	names, err := late.List(t.Context(), bkt, "")

@@ -128,6 +128,9 @@ func (o memoryObjects) At(_ context.Context, name string, _ int64) io.ReaderAt {
 
 // reload applies the new blocks of results to the stored series.
 func (w *world) reload(ctx context.Context, tenant string) error {
+	if err := w.blocks.Sync(ctx, tenant); err != nil {
+		return err
+	}
 	stored, _, err := w.blocks.Stored(ctx, tenant)
 	require.NoError(w.t, err)
 	for _, m := range stored {
