@@ -72,7 +72,6 @@ func (a *archive) command(succeeds bool, args ...string) string {
 	p := startProcess(a.t, filepath.Join(binDir, "varve"), args...)
 	<-p.done
 	require.Equal(a.t, succeeds, p.cmd.ProcessState.Success(), "%v: %s", args, p.log)
-	a.t.Log(args[1+1+len(a.storage):], "\n", p.log)
 	return p.log.String()
 }
 

@@ -101,7 +101,8 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	base.Operations = slices.DeleteFunc(slices.Clone(base.Operations), func(op catalog.Operation) bool {
 		return op.Kind == catalog.KindOrphans
 	})
-	v, err := c.dst.Reset(ctx, tenant, last, base, KindBackup, fmt.Sprintf("backup %d of commit %d", s.Number, base.Number))
+	reason := fmt.Sprintf("backup %d of commit %d", s.Number, base.Number)
+	v, err := c.dst.Reset(ctx, tenant, last, base, KindBackup, reason)
 	if err != nil {
 		return err
 	}
@@ -204,7 +205,8 @@ func (c *copier) prune(ctx context.Context, keep int) error {
 	}
 	unused := slices.Concat(slices.Collect(maps.Values(c.prunable))...)
 	slices.Sort(unused)
-	return catalog.DeleteObjects(ctx, c.dst.Bucket, slices.DeleteFunc(unused, func(name string) bool { return used[name] }))
+	unused = slices.DeleteFunc(unused, func(name string) bool { return used[name] })
+	return catalog.DeleteObjects(ctx, c.dst.Bucket, unused)
 }
 
 func usedObjects(ctx context.Context, bkt objstore.Bucket, numbers []int) (map[string]bool, error) {

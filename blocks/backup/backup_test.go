@@ -89,7 +89,8 @@ func (e *env) compact(passes int, pause time.Duration) {
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: &bucket.Client{Bucket: e.live}, Retention: retention.Fixed(rules),
 		ReplicaLabels: func(string) []string { return e.replicaLabels },
-		Now:           func() time.Time { return time.Now().AddDate(0, 0, 2) }, Uptime: func() time.Duration { return uptime },
+		Now:           func() time.Time { return time.Now().AddDate(0, 0, 2) },
+		Uptime:        func() time.Duration { return uptime },
 	})
 	require.NoError(e, err)
 	for range passes {

@@ -71,8 +71,8 @@ func retains(m, o *block.Manifest) bool {
 	return m.Covers(o, nil) && !o.Exceeds(m, nil) && (!m.Partial() || o.Partial())
 }
 
-// contain reports whether the blocks have all that m has of its sources, apart from the ignored ones. Equal sources alone
-// prove nothing, because retention and deduplication keep them.
+// contain reports whether the blocks have all that m has of its sources, apart from the ignored ones. Equal sources
+// alone prove nothing, because retention and deduplication keep them.
 func (b blocks) contain(m *block.Manifest, ignored map[ulid.ULID]bool) bool {
 	b = b.during(m.TimeRange()).where(func(o *block.Manifest) bool { return retains(o, m) })
 	lack := func(id ulid.ULID) bool {

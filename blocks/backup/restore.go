@@ -147,8 +147,8 @@ func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error 
 	return nil
 }
 
-// openCatalog loads r.live. It first rebuilds a catalog that is damaged, empty or older than the backup, because servers
-// that have seen more accept only a new epoch.
+// openCatalog loads r.live. It first rebuilds a catalog that is damaged, empty or older than the backup, because
+// servers that have seen more accept only a new epoch.
 func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool) error {
 	v, err := readChecked(ctx, r.dst, r.tenant)
 	empty := err == nil && v.Number == 0

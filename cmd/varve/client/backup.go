@@ -69,7 +69,7 @@ func (e *bucketEnv) existingTenants(name string) ([]string, error) {
 	case err != nil:
 		return nil, err
 	case len(tenants) == 0:
-		return nil, series.Errorf(series.Invalid, "%s has nothing under %s/: check the location, or wait for the first upload",
+		return nil, series.Errorf(series.Invalid, "%s has nothing under %s/: check the location, or wait for an upload",
 			cmp.Or(e.bucket.LocalDir, e.bucket.Location), block.RootPrefix)
 	case name != "" && !slices.Contains(tenants, name):
 		return nil, series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
