@@ -521,3 +521,29 @@ func TestAdoptBlocksWithMoreData(t *testing.T) {
 		})
 	}
 }
+
+func TestRestoreKeepsDamagedDayBeyondTheBackup(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	e.backup()
+	e.write(25, "a")
+	e.lose(e.listing().Raw[1].Data[0].Name)
+	e.lose(catalog.CommitName(tenant, 2))
+	_, err := e.tryRestore(e.saved, 1, backup.Selection{})
+	require.ErrorContains(t, err, "2025-06-16: a damaged block may have data that the backup lacks")
+}
+
+func TestRestoreReplacedResults(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "ab")
+	e.backup()
+	e.backfill()
+	e.settle()
+	require.Contains(t, e.restore(1), "has replaced results")
+	e.expect("b1 r3")
+	e.backup()
+	_, err := e.tryRestore(e.saved, 1, backup.Selection{Replace: true})
+	require.NoError(t, err)
+	e.settle()
+	e.expect("a1 b1")
+}

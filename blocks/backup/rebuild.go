@@ -21,13 +21,15 @@ import (
 // Rebuild makes a tenant's catalog agree with the objects in the bucket, and starts a new epoch. It deletes nothing:
 // what it leaves out becomes orphans, which get an undo window.
 func Rebuild(ctx context.Context, cat *catalog.Catalog, tenant string, o Options) ([]Change, error) {
-	_, changes, err := rebuild(bucket.WithoutCache(ctx), cat, report{tenant: tenant}, o)
+	_, changes, err := rebuild(bucket.WithoutCache(ctx), cat, report{tenant: tenant}, o, nil)
 	return changes, err
 }
 
-// rebuild also returns the resulting version, even in a dry run.
-func rebuild(ctx context.Context, cat *catalog.Catalog, before report, o Options) (*catalog.Version, []Change, error) {
-	r := &rebuilder{Options: o, cat: cat, faults: faults{}}
+// rebuild also returns the resulting version, even in a dry run. saved is the backup about to be restored, if any.
+func rebuild(
+	ctx context.Context, cat *catalog.Catalog, before report, o Options, saved *catalog.Listing,
+) (*catalog.Version, []Change, error) {
+	r := &rebuilder{Options: o, cat: cat, saved: saved, faults: faults{}}
 	for {
 		r.report = before
 		switch err := r.run(ctx); {
@@ -61,6 +63,8 @@ type rebuilder struct {
 	cat    *catalog.Catalog
 	faults faults // Of live blocks.
 	result *catalog.Version
+	saved  *catalog.Listing
+	live   blocks // Before the rebuild.
 }
 
 func (r *rebuilder) run(ctx context.Context) error {
@@ -87,6 +91,9 @@ func (r *rebuilder) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := r.checkLosses(found.Adoptable); err != nil {
+		return err
+	}
 	for _, m := range found.Adoptable {
 		r.note("adopt", m.Name(), m)
 	}
@@ -104,6 +111,20 @@ func (r *rebuilder) run(ctx context.Context) error {
 	}
 	_, err = r.cat.Reset(ctx, r.tenant, last, *v, KindRebuild, "from the objects in the bucket")
 	return err
+}
+
+// checkLosses keeps a restore, which has no preview, from giving up the rest of a damaged block that nothing replaces.
+func (r *rebuilder) checkLosses(adopted blocks) error {
+	if r.saved == nil {
+		return nil
+	}
+	available := slices.Concat(r.live.where(r.faults.intact), adopted, liveBlocks(*r.saved))
+	for _, m := range r.live.where(r.faults.damaged) {
+		if m.Err() == nil && !m.Partial() && !available.contain(m, nil) {
+			return fmt.Errorf("%s: %w", cliutil.Day(m.From), errBeyondBackup)
+		}
+	}
+	return nil
 }
 
 // stamp prepares a commit to be folded into v, the base of a Reset.
@@ -194,7 +215,8 @@ func (r *rebuilder) dropDamaged(ctx context.Context, v *catalog.Version) (*catal
 		return nil, err
 	}
 	var gone blocks
-	for _, m := range liveBlocks(l) {
+	r.live = liveBlocks(l)
+	for _, m := range r.live {
 		if r.faults.damaged(m) {
 			r.note("drop", r.faults[m.Name()].Error(), m)
 			gone = slices.Concat(gone, blocks{m}, blocks(l.Retired).during(m.TimeRange()))

@@ -154,7 +154,7 @@ func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool)
 	empty := err == nil && v.Number == 0
 	damaged := errors.Is(err, catalog.ErrDamaged) || (err == nil && saved.after(v))
 	if empty || (damaged && mayRepair) {
-		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options)
+		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options, &r.saved)
 	}
 	if err == nil {
 		r.live, err = catalog.LoadVersion(ctx, r.dst.Bucket, v, r.live)
@@ -221,6 +221,11 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		return err
 	}
 	add, retire, err := combine(live.where(r.faults.intact), live.where(r.faults.damaged), saved, deletions)
+	if op, ok := r.replacedSince(saved, live); ok && r.replace {
+		err = errDiverged
+	} else if ok {
+		r.note("warn", op.String()+" has replaced results of rules, and stays; see --replace")
+	}
 	if err == errDiverged && r.replace {
 		add, retire, err = saved, live, r.requireBackedUp(ctx, live)
 	}
@@ -239,6 +244,18 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	detail := fmt.Sprintf("%s in place of %d%s", cliutil.Plural(len(add), "block"), len(retire), revived)
 	r.changes = append(r.changes, Change{r.tenant, cliutil.Day(day.From), "restore", add.bytes(), detail})
 	return nil
+}
+
+// replacedSince returns a backfill that can no longer be undone, and that masks saved samples but is not in the backup.
+func (r *restorer) replacedSince(saved, live blocks) (catalog.Operation, bool) {
+	for _, replacement := range block.Replacements(live...) {
+		op, _ := r.live.Version.Find(replacement.ID.String())
+		inBackup := slices.ContainsFunc(saved, func(m *block.Manifest) bool { return m.HasSource(replacement.ID) })
+		if op.State == block.TombstoneCommitted && len(saved) > 0 && !inBackup {
+			return op, true
+		}
+	}
+	return catalog.Operation{}, false
 }
 
 // requireBackedUp returns errDiverged unless the newest backup has intact copies of the live blocks.
@@ -279,6 +296,7 @@ func (r *restorer) prepare(
 		case t.State == block.TombstonePending:
 			r.note("warn", fmt.Sprintf("%s hides %s, unless you undo it", now, t.Selector()))
 		case then.State.Active():
+			r.note("warn", fmt.Sprintf("%s began before this backup, so only an earlier one can bring back %s", now, t.Selector()))
 			if t.State == block.TombstoneCompleted {
 				apply = append(apply, t)
 			}
