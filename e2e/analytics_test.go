@@ -158,7 +158,7 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 		{"backfill compacted but not downsampled", daily + "late raw 0 24 y, b raw 0 24 xy", "b"},
 		{"monthly block supersedes daily blocks", daily + "b raw 24 48 y, b-1h 1h 24 48 y, " + month, "a b month month"},
 		{"backfill into a monthly block", daily + month + "b raw 24 48 yz, b-1h 1h 24 48 yz", "a b b-1h month"},
-		{"raw data expired", month + "a-1h 1h 0 24 x, a-5m 5m 0 24 x", "a-5m month month"},
+		{"raw data expired", "a-1h 1h 0 24 x, a-5m 5m 0 24 x, " + month, "a-5m month month"},
 	} {
 		b := newAnalyticsCatalog(t)
 		for spec := range strings.SplitSeq(strings.TrimSuffix(c.manifests, ", "), ", ") {
