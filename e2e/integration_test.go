@@ -263,7 +263,7 @@ import pyarrow as pa, pyarrow.fs, pyarrow.parquet as pq
 schema = pa.schema([("metric", pa.string()), ("series", pa.binary(16)), ("period", pa.string()),
                     ("time", pa.timestamp("ms", "UTC")), ("value", pa.float64())])
 files = [name.removeprefix("s3://") for name in sys.argv[1:]]
-t = pq.read_table(files, schema=schema, filesystem=pyarrow.fs.S3FileSystem()).to_pandas()
+t = pq.read_table(files, schema=schema, filesystem=pyarrow.fs.FileSystem.from_uri(sys.argv[1])[0]).to_pandas()
 print(len(t), float(t.value.sum()))
 print(len(t := pl.read_parquet([f for f in sys.argv[1:] if "/type=fixed16.2/" in f])), float(t["value"].sum()))`
 	require.Equal(l.t, "7200 25200.0\n2880 720.0\n", l.python(script, samples...))

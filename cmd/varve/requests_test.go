@@ -52,6 +52,8 @@ func (b *countingBucket) Get(ctx context.Context, name string) (io.ReadCloser, e
 // figures in docs/guides/sizing.md.
 func TestIdleRequests(t *testing.T) {
 	const hours = 48
+	// The requests per hour that listing the blocks and tombstones would take. The catalog must not cost more.
+	budgets := map[string]struct{ lists, gets float64 }{"querier": {5, 61}, "distributor": {2, 120}, "compactor": {6.7, 17}}
 	mem := objstore.NewInMemBucket()
 	buildtest.Upload(t, mem, "a", blocktest.Write(t, func(app storage.AppenderV2) {
 		_, err := app.Append(0, labels.FromStrings("__name__", "x"), 0, time.Now().UnixMilli(), 1, nil, nil,
@@ -84,7 +86,7 @@ func TestIdleRequests(t *testing.T) {
 			assert.NoError(t, c.Run(ctx))
 		},
 	} {
-		var lists [2]float64
+		var lists, gets [2]float64
 		for i, wrap := range []func(objstore.Bucket) objstore.Bucket{
 			func(bkt objstore.Bucket) objstore.Bucket { return bkt }, bucket.CacheListings,
 		} {
@@ -93,18 +95,21 @@ func TestIdleRequests(t *testing.T) {
 				ctx, cancel := context.WithCancel(t.Context())
 				var wg sync.WaitGroup
 				wg.Go(func() { run(ctx, wrap(bkt)) })
-				time.Sleep(time.Hour) // Skip the first listings.
+				time.Sleep(time.Hour + time.Second) // Skip the first listings, and do not coincide with a poll.
 				bkt.lists.Store(0)
 				bkt.gets.Store(0)
 				time.Sleep(hours * time.Hour)
 				lists[i] = float64(bkt.lists.Load()) / hours
+				gets[i] = float64(bkt.gets.Load()) / hours
 				fmt.Fprintf(t.Output(), "%s, cache %t: %.1f LIST and %.1f GET requests per hour\n",
-					role, i == 1, lists[i], float64(bkt.gets.Load())/hours)
+					role, i == 1, lists[i], gets[i])
 				cancel()
 				wg.Wait()
 			})
 		}
 		require.Positive(t, lists[1], role)
 		require.Less(t, lists[1], lists[0]/10, role)
+		require.LessOrEqual(t, lists[1], budgets[role].lists, role)
+		require.LessOrEqual(t, gets[1], budgets[role].gets, role)
 	}
 }
