@@ -58,7 +58,7 @@ func (s *catalogServer) restart(dir string) {
 		Catalog: s.catalog, Objects: &s.Objects, Now: func() time.Time { return time.UnixMilli(s.elapsed.Load() * minute) },
 	})
 	require.NoError(s.T, err)
-	s.T.Cleanup(func() { opened.Close() })
+	require.NoError(s.T, s.Store.Close()) // The server closes only the last one.
 	s.Store = opened
 	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.IngesterRetention, o.Ingesters, o.Registerer = 6*time.Hour, s.ingester, nil
