@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
 	"github.com/varvedb/varve/blocks/catalog"
@@ -25,23 +26,16 @@ const (
 	startupCheckTimeout = 3 * time.Second
 )
 
-// generation is a catalog.Version.Generation, which can be compared only within its epoch.
-type generation struct {
-	Epoch  int64 `json:"epoch"`
-	Number int64 `json:"generation"`
-}
-
-// generationIn returns the generation of the tenant's directory, if one has been recorded in the epoch of v.
-func (t *tenantEnv) generationIn(v *catalog.Version) (_ int64, ok bool) {
-	var g generation
+// generation returns the catalog.Version.Generation of the tenant's directory, if one has been recorded.
+func (t *tenantEnv) generation() (g ulid.ULID, ok bool) {
 	data, err := os.ReadFile(filepath.Join(t.dir, generationFile))
-	ok = err == nil && json.Unmarshal(data, &g) == nil && g.Epoch == v.Epoch
-	return g.Number, ok
+	ok = err == nil && json.Unmarshal(data, &g) == nil
+	return g, ok
 }
 
 // checkNotErased fails if the tenant that the directory belongs to has been deleted for good.
 func (t *tenantEnv) checkNotErased(v *catalog.Version) error {
-	if g, ok := t.generationIn(v); v.Erasing() || (ok && g < v.Generation()) {
+	if g, ok := t.generation(); v.Erasing() || (ok && !v.Generation().IsZero() && g != v.Generation()) {
 		return errErased(t.name)
 	}
 	return nil
@@ -82,7 +76,7 @@ func (i *Ingester) applyDeletions(ctx context.Context) {
 // applyDeletion reads the catalog only once for a tenant that stays. Uploads and checkDropped keep it current.
 func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
 	if v := i.catalog.Known(t.name); v != nil {
-		if _, ok := t.generationIn(v); ok && t.checkNotErased(v) == nil {
+		if _, ok := t.generation(); ok && t.checkNotErased(v) == nil {
 			return nil
 		}
 	}
@@ -93,11 +87,28 @@ func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
 	if t.checkNotErased(v) != nil {
 		return i.drop(t, v)
 	}
-	if _, ok := t.generationIn(v); ok {
+	if _, ok := t.generation(); ok {
 		return nil
 	}
-	data, _ := json.Marshal(generation{v.Epoch, v.Generation()}) // It cannot fail.
+	data, _ := json.Marshal(v.Generation()) // It cannot fail.
 	return disk.WriteFile(filepath.Join(t.dir, generationFile), data)
+}
+
+// reportNextGeneration reports as lost what the directory has received since a completed deletion. That happens if an
+// ingester returns while the bucket is down.
+func (t *tenantDB) reportNextGeneration(v *catalog.Version) error {
+	h, _ := t.retainIfOpen()
+	if h == nil {
+		return nil
+	}
+	lost := series.LostRange{To: h.db.Head().MaxTime()}
+	h.release()
+	op, _ := v.Find(v.Generation().String())
+	lost.From = op.Time.UnixMilli()
+	if v.Erasing() || lost.To < lost.From {
+		return nil
+	}
+	return t.ing.opts.OnDataLoss(lost)
 }
 
 // drop closes a deleted tenant and removes its directory. If the deletion has completed without this ingester, which an
@@ -106,11 +117,14 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 	if err := i.checkLock(); err != nil {
 		return err
 	}
+	if err := t.reportNextGeneration(v); err != nil {
+		return err
+	}
 	_ = t.close() // Its files no longer matter.
 	erased := filepath.Join(i.cfg.Dir, erasedDir)
 	dest := erased
 	if !v.Erasing() {
-		dest = fmt.Sprintf("%s~deleted-%d", t.dir, v.Generation())
+		dest = fmt.Sprintf("%s~deleted-%s", t.dir, v.Generation())
 		t.log.Warn("tenant was deleted while this ingester was away, remove its old directory", "dir", dest)
 	}
 	if err := fileutil.Rename(t.dir, dest); err != nil && !os.IsNotExist(err) {

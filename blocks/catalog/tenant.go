@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/thanos-io/objstore"
@@ -49,13 +50,17 @@ func (v *Version) Deleted() bool { return v.TenantDeletion().State.Active() }
 // Erasing reports whether a deletion of the tenant is active, and can no longer be undone.
 func (v *Version) Erasing() bool { return v.TenantDeletion().State == block.TombstoneCommitted }
 
-// Generation tells apart the tenants that have had the same name. It is the ID of the completed deletion, or 0.
-func (v *Version) Generation() int64 {
-	return append(v.Select(KindTenantDeletion, block.TombstoneCompleted), Operation{})[0].ID
+// Generation tells apart the tenants that have had the same name, even across epochs. It is the ID of the completed
+// deletion's tombstone, or zero.
+func (v *Version) Generation() (id ulid.ULID) {
+	for _, op := range v.Select(KindTenantDeletion, block.TombstoneCompleted) {
+		id = op.Tombstones[0].ID
+	}
+	return id
 }
 
 // Gone reports whether only the commits remain of a deleted tenant.
-func (v *Version) Gone() bool { return v.Generation() > 0 && len(v.Blocks) == 0 && !v.Deleted() }
+func (v *Version) Gone() bool { return !v.Generation().IsZero() && len(v.Blocks) == 0 && !v.Deleted() }
 
 // CheckOpen returns a series.Invalid error while the tenant is deleted.
 func (v *Version) CheckOpen(tenant string) error {

@@ -95,6 +95,9 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 	if e.inventory, err = inventory.Load(ctx, cfg.Catalog, cfg.Tenant, nil); err != nil {
 		return err
 	}
+	if err := cfg.Catalog.LastSeen(cfg.Tenant).CheckOpen(cfg.Tenant); err != nil {
+		return err
+	}
 	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
 	if err != nil {
 		return fmt.Errorf("%w; is another export of tenant %s running?", err, cfg.Tenant)

@@ -84,7 +84,7 @@ func TestBlockStates(t *testing.T) {
 
 	verify := func() []inventory.Corruption {
 		v := inventory.Verifier{
-			Catalog: catalog.New(bkt), ReplicaLabels: replicaLabels, Progress: cliutil.NewProgress(io.Discard, time.Now),
+			Catalog: catalog.New(bkt), Progress: cliutil.NewProgress(io.Discard, time.Now),
 		}
 		corrupt, err := v.Verify(t.Context(), tenant)
 		require.NoError(t, err)

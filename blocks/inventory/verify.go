@@ -20,9 +20,8 @@ type Corruption struct {
 
 // Verifier checks block files against the hashes in their manifests.
 type Verifier struct {
-	Catalog       *catalog.Catalog
-	ReplicaLabels func(tenant string) []string
-	Progress      *cliutil.Progress
+	Catalog  *catalog.Catalog
+	Progress *cliutil.Progress
 
 	Blocks int   // Blocks read so far.
 	Bytes  int64 // Bytes read so far.

@@ -14,16 +14,22 @@ import (
 // refreshTimeout is short, because many requests must succeed while the bucket hangs. The sync goes on afterward.
 const refreshTimeout = 250 * time.Millisecond
 
-// closeToDeleted makes the routes reject deleted tenants, unless they manage the deletion. The distributor checks
-// writes itself.
+// closeToDeleted makes the routes reject deleted tenants, unless they manage the deletion. That takes a credential for
+// all tenants, so that a tenant cannot reverse its own offboarding. The distributor checks writes itself.
 func (s *server) closeToDeleted(routes []route) []route {
-	open := []string{"log", "undo", "erase", "delete_tenant", "tenant"}
 	for i, route := range routes {
-		if route.policy.Scope == auth.Write || s.bucketStore == nil || slices.Contains(open, path.Base(route.pattern)) {
+		name := path.Base(route.pattern)
+		if route.policy.Scope == auth.Write || s.bucketStore == nil || name == "log" || name == "tenant" {
 			continue
 		}
+		manages := slices.Contains([]string{"undo", "erase", "delete_tenant"}, name)
 		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if err := s.checkNotDeleted(r.Context()); err != nil {
+			isOperator := auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
+			if name == "delete_tenant" && !isOperator {
+				auth.WriteError(w, http.StatusForbidden, "forbidden", "deleting a tenant needs a credential for all tenants")
+				return
+			}
+			if err := s.checkNotDeleted(r.Context()); err != nil && !(manages && isOperator) {
 				auth.WriteError(w, http.StatusGone, "not_found", err.Error())
 				return
 			}

@@ -54,10 +54,9 @@ var access = map[string]string{
 	"reader":            "status/tsdb/blocks status/tenant rules alerts gpu/suspects",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
-		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
-		admin/delete_tenant`,
+		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
-		/cluster/leave /cluster/forget /ingester/flush
+		/cluster/leave /cluster/forget /ingester/flush admin/delete_tenant
 		admin/active_queries status/config status/flags status/runtimeinfo`,
 	"scraper": "/metrics status/self_metrics",
 }

@@ -141,7 +141,8 @@ func (g *Guard) Release(ctx context.Context) error {
 func (g *Guard) Probed() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.disk.Probed == g.configuration()
+	takingOver := g.cfg.TakeOver != "" && g.cfg.TakeOver != g.disk.SpentCode
+	return g.disk.Probed == g.configuration() && !takingOver
 }
 
 // SetProbed records that the bucket has worked.

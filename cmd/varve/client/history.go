@@ -33,6 +33,16 @@ func (c *OneTenantFlag) run(e cli.Env, parent *bucketCmd, f func(*bucketEnv) err
 	})
 }
 
+// change is like run for the commands that write to the catalog.
+func (c *OneTenantFlag) change(e cli.Env, parent *bucketCmd, f func(*bucketEnv) error) error {
+	return c.run(e, parent, func(e *bucketEnv) error {
+		if err := e.requireLive(); err != nil {
+			return err
+		}
+		return f(e)
+	})
+}
+
 // printOutcome prints the result of a change to the catalog, unless that has failed.
 func (e *bucketEnv) printOutcome(outcome string, err error) error {
 	if err != nil {
@@ -70,7 +80,7 @@ type bucketUndoCmd struct {
 	OneTenantFlag
 }
 
-func (c *bucketUndoCmd) Run(e cli.Env, parent *bucketCmd) error { return c.run(e, parent, c.undo) }
+func (c *bucketUndoCmd) Run(e cli.Env, parent *bucketCmd) error { return c.change(e, parent, c.undo) }
 
 func (c *bucketUndoCmd) undo(e *bucketEnv) error {
 	return e.printOutcome(backup.Undo(e.Ctx, e.catalog, c.Tenant, c.ID))
@@ -82,7 +92,7 @@ type bucketEraseCmd struct {
 	Confirm bool `help:"Erase the data for good. Without this flag, the command only describes the operation."`
 }
 
-func (c *bucketEraseCmd) Run(e cli.Env, parent *bucketCmd) error { return c.run(e, parent, c.erase) }
+func (c *bucketEraseCmd) Run(e cli.Env, parent *bucketCmd) error { return c.change(e, parent, c.erase) }
 
 func (c *bucketEraseCmd) erase(e *bucketEnv) error {
 	if c.Confirm {
@@ -108,7 +118,7 @@ func (c *bucketDeleteTenantCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err := tenant.Validate(c.Tenant); err != nil { // An empty name must not stand for the only tenant.
 		return err
 	}
-	return (&OneTenantFlag{c.Tenant}).run(e, parent, func(e *bucketEnv) error {
+	return (&OneTenantFlag{c.Tenant}).change(e, parent, func(e *bucketEnv) error {
 		op, err := e.catalog.DeleteTenant(e.Ctx, c.Tenant)
 		return e.printOutcome(fmt.Sprintf("deleted tenant %s: operation %d is %s", c.Tenant, op.ID, op.State), err)
 	})

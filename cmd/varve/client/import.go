@@ -42,6 +42,9 @@ func (c *importCmd) Run(e cli.Env) error {
 		return err
 	}
 	bkt, err := c.OpenBucket(e.Ctx)
+	if err == nil {
+		err = (&bucketEnv{Env: e, bucket: bkt}).requireLive()
+	}
 	if err != nil {
 		return err
 	}
