@@ -122,9 +122,10 @@ func TestUnsupportedVersion(t *testing.T) {
 		future := &block.Manifest{Version: block.Version + 1, Resolution: resolution}
 		future.From, future.To = testDay.UnixMilli(), testDay.UnixMilli()+24*hour
 		require.NoError(t, catalog.New(env.bucket).UploadManifest(t.Context(), tenant, future))
-		require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, func(*catalog.Version) (*catalog.Commit, error) {
+		err := catalogtest.Update(t.Context(), env.bucket, tenant, func(*catalog.Version) (*catalog.Commit, error) {
 			return &catalog.Commit{Add: catalog.Refs(future)}, nil
-		}))
+		})
+		require.NoError(t, err)
 		require.NoError(t, env.bucket.Upload(t.Context(), block.TenantPrefix(tenant)+"/v2/data", strings.NewReader("x")))
 		objects := func() (names []string) {
 			add := func(name string) error { names = append(names, name); return nil }

@@ -94,7 +94,7 @@ type tenantView struct {
 	raw           catalog.LiveSet
 	downsampled   []*block.Manifest                // Readable downsampled blocks.
 	unrecoverable []*block.Manifest                // Unreadable downsampled blocks that cannot be rebuilt.
-	tombstones    []*block.Tombstone               // Of deletions, and of held. Only the committed ones are attached to the blocks.
+	tombstones    []*block.Tombstone               // Of deletions, and of held. Only committed ones are attached.
 	deletable     map[*block.Manifest]block.Filter // Caches Compactor.deletable.
 }
 

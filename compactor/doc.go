@@ -5,6 +5,6 @@
 // tombstoned data.
 //
 // All durable state is in the catalog, and each change is conditional on what it was planned from. A compactor may thus
-// crash or pause at any point, and two may run the same job. A retired block is deleted only after Config.DeletionDelay,
-// and only once its replacements have been read back and verified.
+// crash or pause at any point, and two may run the same job. A retired block is deleted only after
+// Config.DeletionDelay, and only once its replacements have been read back and verified.
 package compactor

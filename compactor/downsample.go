@@ -170,7 +170,8 @@ func unrecoverable(blocks, readable, intact []*block.Manifest) (unreadable []*bl
 // retainedDownsampled returns the downsampled blocks that no earlier one in the list supersedes; see catalog.Listing.
 func retainedDownsampled(blocks []*block.Manifest) (kept []*block.Manifest) {
 	for _, m := range blocks {
-		if !slices.ContainsFunc(kept, func(o *block.Manifest) bool { return o.Resolution == m.Resolution && o.Supersedes(m) }) {
+		supersedes := func(o *block.Manifest) bool { return o.Resolution == m.Resolution && o.Supersedes(m) }
+		if !slices.ContainsFunc(kept, supersedes) {
 			kept = append(kept, m)
 		}
 	}

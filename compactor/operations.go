@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -16,7 +17,8 @@ import (
 // step returns a change to the catalog that needs no new block, or nil. The commit is valid even if there is an error.
 type step func(context.Context, *tenantView) (*catalog.Commit, error)
 
-// steps returns what the owner of a tenant does before any job, in order. Each step sees the result of the earlier ones.
+// steps returns what the owner of a tenant does before any job, in order. Each step sees the result of the earlier
+// ones.
 func (c *Compactor) steps() []step {
 	return []step{
 		c.findOrphans,
@@ -33,8 +35,8 @@ func (c *Compactor) steps() []step {
 	}
 }
 
-// recordSettings records a change of flags. It withdraws the operations of the old ones, because nothing may become final
-// under flags that have had no undo window: retention would otherwise leave only wrongly deduplicated aggregates.
+// recordSettings records a change of flags. It withdraws the operations of the old ones, because nothing may become
+// final under flags that have had no undo window: retention would otherwise leave only wrongly deduplicated aggregates.
 func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 	old := t.version.Settings
 	s := catalog.Settings{
@@ -118,8 +120,9 @@ func (c *Compactor) beginOperation(kind catalog.Kind) step {
 		if len(op.Targets) == 0 {
 			return nil, nil
 		}
-		slices.SortFunc(op.Targets, func(a, b catalog.Target) int { return int(a.From - b.From) })
-		op.Reason = fmt.Sprintf("%s to %s, ", cliutil.Day(op.Targets[0].From), cliutil.Day(op.Targets[len(op.Targets)-1].From))
+		slices.SortFunc(op.Targets, func(a, b catalog.Target) int { return cmp.Compare(a.From, b.From) })
+		first, last := op.Targets[0], op.Targets[len(op.Targets)-1]
+		op.Reason = fmt.Sprintf("%s to %s, ", cliutil.Day(first.From), cliutil.Day(last.From))
 		if kind == catalog.KindRetention {
 			op.Reason += "by " + strings.Join(t.version.Retention(), "; ")
 		} else {
@@ -130,7 +133,9 @@ func (c *Compactor) beginOperation(kind catalog.Kind) step {
 }
 
 func (c *Compactor) endUndoWindows(_ context.Context, t *tenantView) (*catalog.Commit, error) {
-	ended := slices.DeleteFunc(t.version.Undoable(), func(op catalog.Operation) bool { return t.ages[op.Since] < op.Window })
+	ended := slices.DeleteFunc(t.version.Undoable(), func(op catalog.Operation) bool {
+		return t.ages[op.Since] < op.Window
+	})
 	return catalog.EndWindows(ended, "at the end of the undo window"), nil
 }
 

@@ -307,10 +307,14 @@ type cheapFormat struct{}
 func (cheapFormat) ranges() block.Ranges { return 7000 }
 
 func (f cheapFormat) install(c *Compactor) {
-	c.hasMatchingSeries = func(_ context.Context, _ *scan.Reader, _ string, m *block.Manifest, t block.Tombstone) (bool, error) {
+	c.hasMatchingSeries = func(
+		_ context.Context, _ *scan.Reader, _ string, m *block.Manifest, t block.Tombstone,
+	) (bool, error) {
 		return m.HasMetric(t.Series[0][0].Value), nil
 	}
-	c.writeShard = func(w *workspace, ctx context.Context, p *build.Plan, _ int, _ []*block.Manifest) (*block.Manifest, error) {
+	c.writeShard = func(
+		w *workspace, ctx context.Context, p *build.Plan, _ int, _ []*block.Manifest,
+	) (*block.Manifest, error) {
 		m, replicaLabels := p.Header()
 		inputs := block.Overlapping(sorted(w.blocks), m.From, m.To)
 		found, err := f.read(ctx, c.opts.Bucket, inputs)

@@ -21,8 +21,8 @@ import (
 // scanPause is the time between two listings of a tenant for each thousand of its objects, which take one request.
 const scanPause = 10 * time.Second
 
-// findOrphans compares the catalog with the objects in the bucket. It repairs manifests, notes missing files, and starts
-// the undo window of what uploads have abandoned.
+// findOrphans compares the catalog with the objects in the bucket. It repairs manifests, notes missing files, and
+// starts the undo window of what uploads have abandoned.
 func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
 	if c.opts.Uptime() < t.state.nextScan {
 		return nil, nil

@@ -13,8 +13,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// splitTombstones returns the tombstones that constrain jobs (see tenantView.tombstones), and those that jobs may apply.
-// No job may remove samples on behalf of an operation that can still be undone.
+// splitTombstones returns the tombstones that constrain jobs (see tenantView.tombstones), and those that jobs may
+// apply. No job may remove samples on behalf of an operation that can still be undone.
 func splitTombstones(l catalog.Listing) (constraining, committed []*block.Tombstone) {
 	held, _ := l.Version.SplitHeld(l.Raw)
 	pending := block.Replacements(held...)

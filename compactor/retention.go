@@ -43,7 +43,8 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 // deletable returns the blocks with data that has expired by the rules and the clock, each with the filter for it.
 func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
 	rules := c.opts.Retention.For(t.name)
-	if t.deletable != nil || len(rules) == 0 {
+	// Rules that have not been recorded yet would escape the restart of undo windows.
+	if t.deletable != nil || len(rules) == 0 || !slices.Equal(rules.Strings(), t.version.Retention()) {
 		return t.deletable
 	}
 	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)

@@ -199,8 +199,8 @@ func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Mani
 	return part, nil
 }
 
-// edit returns the commit in which m replaces its inputs, or catalog.ErrConflict unless v is like the planned version in
-// all that the block depends on.
+// edit returns the commit in which m replaces its inputs, or catalog.ErrConflict unless v is like the planned version
+// in all that the block depends on.
 func (t *task) edit(v *catalog.Version, m *block.Manifest) (*catalog.Commit, error) {
 	replaced := t.tenant.replacedBy(m)
 	if !v.Unchanged(t.tenant.version, m.TimeRange(), m.Resolution, catalog.Refs(slices.Concat(t.inputs, t.reliesOn)...)) {
@@ -222,7 +222,9 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 		}
 		return err
 	}
-	_, err = c.opts.Catalog.Publish(ctx, tenant, m, func(v *catalog.Version) (*catalog.Commit, error) { return t.edit(v, m) })
+	_, err = c.opts.Catalog.Publish(ctx, tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
+		return t.edit(v, m)
+	})
 	if errors.Is(err, catalog.ErrAbandoned) {
 		return errors.Join(err, t.unstageAbandoned(ctx, parts))
 	}

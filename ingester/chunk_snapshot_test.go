@@ -38,7 +38,8 @@ func (ti *testIngester) startFromSnapshot() bool {
 	ti.t.Helper()
 	var mu sync.Mutex
 	logged := map[string]int{}
-	ti.startWith(Options{Catalog: catalog.New(ti.bkt), readHeap: func() heapStats { return *ti.heap.Load() }, collectGarbage: func() {},
+	ti.startWith(Options{Catalog: catalog.New(ti.bkt), readHeap: func() heapStats { return *ti.heap.Load() },
+		collectGarbage: func() {},
 		Logger: slog.New(logFunc(func(message string) {
 			mu.Lock()
 			defer mu.Unlock()

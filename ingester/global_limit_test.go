@@ -87,8 +87,9 @@ func (f *testCluster) start(name, dir string) {
 	cfg := DefaultConfig()
 	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.Limits = dir, time.Hour, 64, maxSeries(f.limit)
 	i, err := New(cfg, Options{
-		Catalog: catalog.New(objstore.NewInMemBucket()), Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry(),
-		Now: f.clock.now, SlotKeys: &f.keys, OwnedSlots: func() slots.Set { return f.owned(name) },
+		Catalog: catalog.New(objstore.NewInMemBucket()), Logger: slog.New(slog.DiscardHandler),
+		Registerer: prometheus.NewRegistry(),
+		Now:        f.clock.now, SlotKeys: &f.keys, OwnedSlots: func() slots.Set { return f.owned(name) },
 		PeerSlots: func() slots.Set { return f.heldByPeers(name) },
 	})
 	require.NoError(f.t, err)

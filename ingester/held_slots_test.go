@@ -31,7 +31,9 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	own := func(s slots.Set) { owned.Store(&s) }
 	own(slots.All())
 	bkt := &failingBucket{Bucket: ti.bkt, down: true}
-	ti.startWith(Options{Catalog: catalog.New(bkt), SlotKeys: &keys, OwnedSlots: func() slots.Set { return *owned.Load() }})
+	ti.startWith(Options{
+		Catalog: catalog.New(bkt), SlotKeys: &keys, OwnedSlots: func() slots.Set { return *owned.Load() },
+	})
 	moved, stays := metric("x", "node", "n1"), metric("x", "node", "n2")
 	both, one := slots.Of(keys.Slot("t", moved), keys.Slot("t", stays)), slots.Of(keys.Slot("t", stays))
 	heldAfter := func(d time.Duration) slots.Set {

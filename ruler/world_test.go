@@ -70,7 +70,9 @@ func simulate(t *testing.T, f func(*testing.T, *world)) {
 
 		t.Cleanup(func() { time.Sleep(time.Minute) }) // Let requests time out.
 		bkt := objstore.NewInMemBucket()
-		blocks, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(bkt), Objects: memoryObjects{bkt}})
+		blocks, err := store.Open(store.DefaultConfig(), store.Options{
+			Catalog: catalog.New(bkt), Objects: memoryObjects{bkt},
+		})
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = blocks.Close() })
 		f(t, &world{

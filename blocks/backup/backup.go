@@ -98,6 +98,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 			"has commit %d; %w", base.Number, before.SourceCommit, catalog.ErrDamaged)
 	}
 	base.Retired, base.Garbage = nil, nil
+	base.CopyOf = block.CommitRef{Epoch: base.Epoch, Number: base.Number, ID: base.ID}
 	base.Operations = slices.DeleteFunc(slices.Clone(base.Operations), func(op catalog.Operation) bool {
 		return op.Kind == catalog.KindOrphans
 	})

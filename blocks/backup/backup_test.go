@@ -547,3 +547,33 @@ func TestRestoreReplacedResults(t *testing.T) {
 	e.settle()
 	e.expect("a1 b1")
 }
+
+func TestRestoreTenantWhoseDeletionCanBeUndone(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	_, err := catalog.New(e.live).DeleteTenant(t.Context(), tenant)
+	require.NoError(t, err)
+	e.backup()
+	e.lose("")
+	e.restore(1)
+	e.expect("")
+	e.undoAll()
+	e.expect("a1")
+}
+
+// A server that is pointed at a backup notices if that lacks commits.
+func TestStaleBackupIsARollback(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	e.backup()
+	e.write(25, "a")
+	server := catalog.New(e.live)
+	_, err := server.Read(t.Context(), tenant)
+	require.NoError(t, err)
+	server.Bucket = e.saved
+	_, err = server.Reread(t.Context(), tenant)
+	require.ErrorContains(t, err, "rolled back")
+	e.backup()
+	_, err = server.Reread(t.Context(), tenant)
+	require.NoError(t, err)
+}

@@ -24,7 +24,6 @@ import (
 // Kinds of the commits that this package makes.
 const (
 	KindBackup  catalog.Kind = "backup"
-	KindRestore catalog.Kind = "restore"
 	KindRebuild catalog.Kind = "rebuild"
 )
 

@@ -101,6 +101,7 @@ func (r *rebuilder) run(ctx context.Context) error {
 	for _, op := range v.Undoable() {
 		r.note("keep", fmt.Sprintf("%s, whose undo window starts again: %s", op, op.Reason))
 	}
+	v.CopyOf = block.CommitRef{}
 	r.result = v
 	if r.DryRun {
 		return nil

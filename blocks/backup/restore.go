@@ -97,8 +97,8 @@ func (r *restorer) run(ctx context.Context, s Snapshot, sel Selection) (err erro
 		r.note("warn", "skipped, because the tenant has been deleted; name it with --tenant to bring it back")
 		return nil
 	}
-	if err := r.live.Version.CheckOpen(r.tenant); err != nil {
-		return err
+	if r.live.Version.Erasing() {
+		return r.live.Version.CheckOpen(r.tenant)
 	}
 	if r.saved.Version.Erasing() { // It no longer has the masks of earlier deletions.
 		return errors.New("it was being erased during this backup; restore an earlier one")
@@ -113,10 +113,10 @@ func (r *restorer) run(ctx context.Context, s Snapshot, sel Selection) (err erro
 	return err
 }
 
-// isDeleted reports whether the tenant of a backup was deleted then, or has been since.
+// isDeleted reports whether the tenant of a backup was deleted for good then, or has been since.
 func isDeleted(saved, live *catalog.Version) bool {
-	isNew := func(op catalog.Operation) bool { _, known := counterpart(saved, op); return !known }
-	return saved.Deleted() || live.Deleted() ||
+	isNew := func(op catalog.Operation) bool { then, _ := counterpart(saved, op); return then.State != op.State }
+	return saved.Erasing() || live.Erasing() ||
 		slices.ContainsFunc(live.Select(catalog.KindTenantDeletion, block.TombstoneCompleted), isNew)
 }
 
@@ -168,8 +168,8 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 	overlaps := func(t block.Tombstone) bool { return tr.Overlaps(t.TimeRange()) }
 	for _, op := range r.saved.Version.Operations {
 		inRange := slices.ContainsFunc(op.Tombstones, overlaps)
-		if !inRange || (op.Kind != catalog.KindDeletion && op.Kind != catalog.KindBackfill) {
-			continue // The compactor begins the others again.
+		if !inRange || (op.Kind == catalog.KindTenantDeletion && op.State == block.TombstoneCompleted) {
+			continue // The compactor begins those without tombstones again.
 		}
 		edit := func(v *catalog.Version) (*catalog.Commit, error) {
 			switch live, known := counterpart(v, op); {
@@ -294,9 +294,10 @@ func (r *restorer) prepare(
 		case t.State == block.TombstoneCanceled || then.State == block.TombstoneCompleted:
 		case !slices.ContainsFunc(block.AttachTombstones(saved, []*block.Tombstone{t}), masked):
 		case t.State == block.TombstonePending:
-			r.note("warn", fmt.Sprintf("%s hides %s, unless you undo it", now, t.Selector()))
+			r.note("warn", fmt.Sprintf("%s hides %s, except for what an import or restore has added since; you can undo it",
+				now, t.Selector()))
 		case then.State.Active():
-			r.note("warn", fmt.Sprintf("%s began before this backup, so only an earlier one can bring back %s", now, t.Selector()))
+			r.note("warn", fmt.Sprintf("%s began before this backup, so only an earlier one has %s", now, t.Selector()))
 			if t.State == block.TombstoneCompleted {
 				apply = append(apply, t)
 			}
@@ -362,7 +363,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 		if !slices.Equal(factsOf(v, day), factsOf(r.live.Version, day)) {
 			return nil, catalog.ErrConflict
 		}
-		c := &catalog.Commit{Kind: KindRestore, Reason: cliutil.Day(day.From), Retire: catalog.Refs(retire...)}
+		c := &catalog.Commit{Kind: catalog.KindRestore, Reason: cliutil.Day(day.From), Retire: catalog.Refs(retire...)}
 		c.Operations = extendBackfills(v, copies)
 		if v.Settings == nil && r.saved.Version.Settings != nil { // Other replica labels must get an undo window.
 			c.Settings = new(*r.saved.Version.Settings)

@@ -31,8 +31,8 @@ import (
 // DefaultUndoWindow is how long an operation can be undone by default.
 const DefaultUndoWindow = 7 * 24 * time.Hour
 
-// Catalog reads and writes the catalogs of a bucket's tenants. It remembers the newest version that it has seen of each,
-// and so notices a rollback. It is safe for concurrent use. Set its fields before the first call.
+// Catalog reads and writes the catalogs of a bucket's tenants. It remembers the newest version that it has seen of
+// each, and so notices a rollback. It is safe for concurrent use. Set its fields before the first call.
 type Catalog struct {
 	Bucket objstore.Bucket
 	// Dir, if set, keeps what has been seen across restarts. It is not written if DirReadOnly is set.
@@ -119,7 +119,7 @@ func (c *Catalog) Reread(ctx context.Context, tenant string) (_ *Version, err er
 	if err != nil {
 		return nil, err
 	}
-	if historyErr != nil && v.Epoch <= seen.Epoch {
+	if historyErr != nil && !v.overrides(seen) {
 		return nil, historyErr
 	}
 	return c.remember(tenant, v), nil
@@ -134,14 +134,17 @@ func (c *Catalog) countDamage(err error) {
 	}
 }
 
-// lastCommit is like LastCommit, but tells a missing catalog from a new tenant: the first commit precedes all manifests.
+// lastCommit is like LastCommit, but tells a missing catalog from a new tenant: the first commit precedes all
+// manifests.
 func (c *Catalog) lastCommit(ctx context.Context, tenant string) (int64, error) {
 	last, err := LastCommit(ctx, c.Bucket, tenant)
 	if err != nil || last > 0 {
 		return last, err
 	}
 	dirs, err := bucket.List(ctx, c.Bucket, block.TenantPrefix(tenant)+"/")
-	hasManifests := func(dir string) bool { return path.Base(dir) == block.RawDir || path.Base(dir) == block.DownsampledDir }
+	hasManifests := func(dir string) bool {
+		return path.Base(dir) == block.RawDir || path.Base(dir) == block.DownsampledDir
+	}
 	if !slices.ContainsFunc(dirs, hasManifests) {
 		return 0, err
 	}
@@ -170,18 +173,19 @@ func (c *Catalog) checkHistory(ctx context.Context, tenant string, seen *Version
 
 // CheckUnknown fails if a manifest that v does not know proves a rollback. It needs no memory of earlier versions.
 func (c *Catalog) CheckUnknown(ctx context.Context, tenant string, v *Version, m *block.Manifest) error {
-	if m.After.Epoch < v.Epoch {
+	seen := &Version{Epoch: m.After.Epoch, Number: m.After.Number, ID: m.After.ID}
+	if v.overrides(seen) {
 		return nil
 	}
 	last, err := LastCommit(bucket.WithoutCache(ctx), c.Bucket, tenant)
 	if err != nil {
 		return err
 	}
-	return c.checkHistory(ctx, tenant, &Version{Number: m.After.Number, ID: m.After.ID}, last)
+	return c.checkHistory(ctx, tenant, seen, last)
 }
 
-// Edit returns the commit to make on top of a version, or nil if there is nothing to do. It may be called several times.
-// A commit begins at most one operation.
+// Edit returns the commit to make on top of a version, or nil if there is nothing to do. It may be called several
+// times. A commit begins at most one operation.
 type Edit func(*Version) (*Commit, error)
 
 // Because returns the Edit that only gives a reason, for use with Publish.
@@ -227,8 +231,8 @@ func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, e
 }
 
 // Reset declares that a tenant's state is base, whatever the log says, which must end at the commit last. It starts a
-// new epoch, so that processes accept the result even if they have seen later commits. It returns ErrConflict if the log
-// has grown. The IDs of operations stay unique, and all ages start again.
+// new epoch, so that processes accept the result even if they have seen later commits. It returns ErrConflict if the
+// log has grown. The IDs of operations stay unique, and all ages start again.
 func (c *Catalog) Reset(
 	ctx context.Context, tenant string, last int64, base Version, kind Kind, reason string,
 ) (*Version, error) {
@@ -294,6 +298,13 @@ func (c *Catalog) LastSeen(tenant string) *Version {
 // After reports whether v is newer than o.
 func (v *Version) After(o *Version) bool {
 	return cmp.Or(cmp.Compare(v.Epoch, o.Epoch), cmp.Compare(v.Number, o.Number)) > 0
+}
+
+// overrides reports whether v may take the place of a version that its log lacks. An operator has accepted what a
+// rebuild loses, but a backup stands only for the commits that it has copied.
+func (v *Version) overrides(seen *Version) bool {
+	copied := &Version{Epoch: v.CopyOf.Epoch, Number: v.CopyOf.Number}
+	return v.Epoch > seen.Epoch && (copied.Number == 0 || !seen.After(copied))
 }
 
 // maxKnownTenants bounds the memory that requests for nonexistent tenants can take.

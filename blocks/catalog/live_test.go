@@ -43,7 +43,7 @@ func TestLiveSet(t *testing.T) {
 func parseBlock(t *testing.T, spec string) *block.Manifest {
 	t.Helper()
 	if spec == "corrupt-manifest" {
-		return block.CorruptManifest("1970-01-01.json", block.TimeRange{To: 24 * hour}, 0, errors.New("content hash mismatch"))
+		return block.CorruptManifest("1970-01-01.json", block.TimeRange{To: 24 * hour}, 0, errors.New("hash mismatch"))
 	}
 	var start, end int64
 	var sources string

@@ -112,8 +112,8 @@ func ReadManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	return m, err
 }
 
-// DeleteObjects deletes objects, and the backups of those that are manifests. These go first, because a manifest without
-// its files looks like a corrupt block to a rebuild.
+// DeleteObjects deletes objects, and the backups of those that are manifests. These go first, because a manifest
+// without its files looks like a corrupt block to a rebuild.
 func DeleteObjects(ctx context.Context, bkt objstore.Bucket, names []string) error {
 	var manifests, files []string
 	for _, name := range names {

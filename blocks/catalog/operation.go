@@ -193,8 +193,8 @@ func Undo(id string) Edit {
 	}
 }
 
-// Erase ends the undo window of an operation (see Version.Find), so that the compactor removes its data. It does nothing
-// if the window has ended, and fails with a series.Invalid error if the operation was undone.
+// Erase ends the undo window of an operation (see Version.Find), so that the compactor removes its data. It does
+// nothing if the window has ended, and fails with a series.Invalid error if the operation was undone.
 func Erase(id string) Edit {
 	return func(v *Version) (*Commit, error) {
 		op, err := v.Find(id)

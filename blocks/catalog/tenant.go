@@ -54,7 +54,9 @@ func (v *Version) Erasing() bool { return v.TenantDeletion().State == block.Tomb
 // deletion's tombstone, or zero.
 func (v *Version) Generation() (id ulid.ULID) {
 	for _, op := range v.Select(KindTenantDeletion, block.TombstoneCompleted) {
-		id = op.Tombstones[0].ID
+		for _, t := range op.Tombstones {
+			id = t.ID
+		}
 	}
 	return id
 }
@@ -78,7 +80,7 @@ func (v *Version) CheckOpen(tenant string) error {
 
 // admit refuses new data for a deleted tenant. What ingesters have accepted before must be stored for an undo.
 func (v *Version) admit(tenant string, c *Commit) error {
-	movesData := c.Kind == KindUpload || c.Kind == KindCompaction
+	movesData := c.Kind == KindUpload || c.Kind == KindCompaction || c.Kind == KindRestore
 	if len(c.Add) == 0 || (movesData && !v.Erasing()) {
 		return nil
 	}

@@ -17,6 +17,8 @@ type Version struct {
 	ID     ulid.ULID `json:"id"`     // Of the last commit.
 	// Epoch increases when an operator declares a new history; see Catalog.Reset.
 	Epoch int64 `json:"epoch,omitzero"`
+	// CopyOf is set if a backup has begun the epoch. It is the commit that was copied.
+	CopyOf block.CommitRef `json:"copy_of,omitzero"`
 
 	// Blocks are the live blocks, in the order in which they were added.
 	Blocks []Ref `json:"blocks,omitempty"`
@@ -119,6 +121,7 @@ const (
 	KindCompaction Kind = "compaction"
 	KindCleanup    Kind = "cleanup"
 	KindSettings   Kind = "settings"
+	KindRestore    Kind = "restore"
 	KindUndo       Kind = "undo"
 	KindErase      Kind = "erase" // The end of an undo window.
 )

@@ -25,10 +25,6 @@ func (s *server) closeToDeleted(routes []route) []route {
 		manages := slices.Contains([]string{"undo", "erase", "delete_tenant"}, name)
 		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			isOperator := auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
-			if name == "delete_tenant" && !isOperator {
-				auth.WriteError(w, http.StatusForbidden, "forbidden", "deleting a tenant needs a credential for all tenants")
-				return
-			}
 			if err := s.checkNotDeleted(r.Context()); err != nil && !(manages && isOperator) {
 				auth.WriteError(w, http.StatusGone, "not_found", err.Error())
 				return

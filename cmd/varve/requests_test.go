@@ -53,7 +53,9 @@ func (b *countingBucket) Get(ctx context.Context, name string) (io.ReadCloser, e
 func TestIdleRequests(t *testing.T) {
 	const hours = 48
 	// The requests per hour that listing the blocks and tombstones would take. The catalog must not cost more.
-	budgets := map[string]struct{ lists, gets float64 }{"querier": {5, 61}, "distributor": {2, 120}, "compactor": {6.7, 17}}
+	budgets := map[string]struct{ lists, gets float64 }{
+		"querier": {5, 61}, "distributor": {2, 120}, "compactor": {6.7, 17},
+	}
 	mem := objstore.NewInMemBucket()
 	buildtest.Upload(t, mem, "a", blocktest.Write(t, func(app storage.AppenderV2) {
 		_, err := app.Append(0, labels.FromStrings("__name__", "x"), 0, time.Now().UnixMilli(), 1, nil, nil,

@@ -102,7 +102,8 @@ func (s *server) routes() (routes []route) {
 			"scrape_pools", "scrape_pools/config", "targets", "targets/metadata", "targets/relabel_steps")
 		api(adminTenant, "admin/tsdb/delete_series", "admin/tsdb/deletions", "admin/tsdb/cancel_deletion",
 			"admin/tsdb/clean_tombstones", "admin/tsdb/snapshot")
-		api(adminTenant, "admin/log", "admin/undo", "admin/erase", "admin/delete_tenant")
+		api(adminTenant, "admin/log", "admin/undo", "admin/erase")
+		api(auth.Policy{Scope: auth.Admin, Operator: true}, "admin/delete_tenant")
 		api(adminServer, "admin/active_queries", "status/config", "status/flags", "status/runtimeinfo")
 		api(metrics, "status/self_metrics")
 	}

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -222,7 +223,8 @@ func TestTenantDeletionStopsLateUploads(t *testing.T) {
 	s := newSimulation(t, 0, "--ingester.maintenance-interval=1h")
 	s.sendSeries(pastSeries{"in", s.now.Add(-10 * time.Minute), s.now})
 	s.restart() // It records the generation.
-	op := catalog.Operation{Kind: catalog.KindTenantDeletion, State: block.TombstoneCompleted}
+	op := catalog.Operation{Kind: catalog.KindTenantDeletion, State: block.TombstoneCompleted, Since: 1, Time: s.now}
+	op.Tombstones = []block.Tombstone{{ID: ulid.Make()}}
 	_, err := catalog.New(s.bucket).Update(t.Context(), modelTenant, func(*catalog.Version) (*catalog.Commit, error) {
 		return &catalog.Commit{Kind: op.Kind, Operations: []catalog.Operation{op}}, nil
 	})
@@ -230,7 +232,7 @@ func TestTenantDeletionStopsLateUploads(t *testing.T) {
 	_ = s.server.ingester.Flush(t.Context()) // It fails unless the tenant has already been dropped.
 	s.restart()
 	s.requireValues("", "count_over_time(in[20d])", pastDay(12))
-	require.DirExists(t, filepath.Join(s.dir, "ingester", modelTenant+"~deleted-1"))
+	require.DirExists(t, filepath.Join(s.dir, "ingester", modelTenant+"~deleted-"+op.Tombstones[0].ID.String()))
 }
 
 func TestNegativeUndoWindow(t *testing.T) {

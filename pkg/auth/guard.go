@@ -28,6 +28,8 @@ type Policy struct {
 	// Matchers is set if the route enforces Principal.Matchers, or reveals nothing about series. Other routes deny
 	// principals with matchers.
 	Matchers bool
+	// Operator requires AnyTenant even of a route that concerns one tenant.
+	Operator bool
 }
 
 // Tenancy says which tenants a route accesses.
@@ -161,6 +163,8 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 		err = deny(http.StatusForbidden, "this endpoint cannot enforce the label matchers of credential %q", p.Name)
 	case policy.Tenancy == AllTenants && !p.HasTenant(AnyTenant):
 		err = deny(http.StatusForbidden, "this endpoint concerns all tenants, but credential %q has only some", p.Name)
+	case policy.Operator && !p.HasTenant(AnyTenant):
+		err = deny(http.StatusForbidden, "this endpoint needs a credential for all tenants, but %q has only some", p.Name)
 	case policy.Tenancy == OneTenant || policy.Tenancy == ManyTenants:
 		tenants, err = g.resolveTenants(policy, p, r)
 	}

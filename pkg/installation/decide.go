@@ -63,8 +63,9 @@ func (f facts) mismatch() error {
 		found = "has no " + Object
 	}
 	return f.explain(ErrRefused, fmt.Sprintf("%s, but %s belongs to installation %s. Check --storage.path, and the "+
-		"bucket and prefix in --objstore.config-file (for a directory: is it mounted?). To move this process to another "+
-		"installation, give it an empty data directory", found, f.Dir, f.disk.ID),
+		"bucket and prefix in --objstore.config-file (for a directory: is it mounted?). If the bucket is lost, keep the "+
+		`data directory and run "varve bucket restore". Only an empty data directory can join another installation`,
+		found, f.Dir, f.disk.ID),
 		"this bucket replaces the old one and nothing else uses it")
 }
 
@@ -91,7 +92,8 @@ func (f facts) takeOver() (Record, error) {
 		return Record{}, fmt.Errorf("%w: no ingester has taken over %s yet", ErrWaiting, f.location)
 	}
 	id := cmp.Or(f.disk.ID, f.bucket.ID, f.disk.Disk)
-	if id == unclaimed {
+	// With new disks, a backup becomes another installation, which thus cannot prune the backups of the original.
+	if f.bucket.Backup && f.disk.ID == "" {
 		id = f.bucket.Nonce // Members that take over at once must agree.
 	}
 	return Record{ID: id, Holder: f.disk.Disk}, nil

@@ -116,7 +116,7 @@ func TestGate(t *testing.T) {
 func TestReclaimedBucketStaysWithSingleProcess(t *testing.T) {
 	cfg, restored := newSingle(t), newBucket(t)
 	require.NoError(t, start(t, cfg, newBucket(t)))
-	require.NoError(t, installation.Reclaim(t.Context(), cfg.Dir, restored))
+	require.NoError(t, installation.Reclaim(t.Context(), cfg, restored))
 	require.ErrorContains(t, start(t, installation.Config{Dir: cfg.Dir}, restored), "belongs to a single process")
 	require.NoError(t, start(t, cfg, restored))
 }

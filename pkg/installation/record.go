@@ -80,8 +80,8 @@ func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Buc
 }
 
 // Reclaim gives a bucket that has lost its record the ID of the data directory, if that has one.
-func Reclaim(ctx context.Context, dir string, bkt objstore.Bucket) error {
-	onDisk, diskErr := readDisk(dir)
+func Reclaim(ctx context.Context, cfg Config, bkt objstore.Bucket) error {
+	onDisk, diskErr := readDisk(cfg.Dir)
 	current, err := Read(ctx, bkt)
 	if err = errors.Join(diskErr, err); err != nil || current.ID != "" || onDisk.ID == "" {
 		return err
@@ -90,7 +90,12 @@ func Reclaim(ctx context.Context, dir string, bkt objstore.Bucket) error {
 	if onDisk.Single {
 		r.Holder = onDisk.Disk
 	}
-	return r.replace(ctx, bkt, current)
+	if err := r.replace(ctx, bkt, current); err != nil {
+		return err
+	}
+	// The code must not work again when the bucket next looks empty.
+	g := &Guard{cfg: cfg, disk: onDisk}
+	return g.save(func(d *diskRecord) { d.SpentCode = cfg.TakeOver })
 }
 
 // unclaimed is the ID in a backup of a bucket that no server has used yet.

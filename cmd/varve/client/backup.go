@@ -222,7 +222,7 @@ func (c *bucketRestoreCmd) restore(e *bucketEnv, src *bucket.Client, s backup.Sn
 	}
 	err := e.requireLive()
 	if err == nil && !c.DryRun {
-		err = installation.Reclaim(e.Ctx, e.flags.StoragePath, e.bucket)
+		err = installation.Reclaim(e.Ctx, e.flags.Installation(), e.bucket)
 	}
 	if err != nil {
 		return err

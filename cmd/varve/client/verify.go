@@ -62,7 +62,7 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 		err = printRows(e, rows)
 	}
 	if err == nil && len(rows) > 0 {
-		err = series.Errorf(series.Corrupt, `found %s; see "varve bucket restore" and "varve bucket rebuild"`,
+		err = series.Errorf(series.Corrupt, `found %s; see "varve bucket restore --checksums" and "varve bucket rebuild"`,
 			cliutil.Plural(len(rows), "problem"))
 	}
 	return err
