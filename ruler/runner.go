@@ -47,6 +47,7 @@ type runner struct {
 	crashes     crashState
 	resolved    []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
 	lastError   string
+	jumpedAt    time.Time // When distrustsClock first saw the current jump, by the monotonic clock.
 	store       func(context.Context, promql.Matrix) error
 	rewoundBy   ulid.ULID // See rewind.
 	quarantined bool      // As last reported.
@@ -138,7 +139,7 @@ func (r *runner) run(ctx context.Context) {
 		interval := g.Interval.Milliseconds()
 		delay := g.Offset.Milliseconds() + int64(xxhash.Sum64String(r.id)%uint64(min(interval, 60_000)/4))
 		now := r.opts.Now().UnixMilli()
-		if t := (now - delay) / interval * interval; t > last {
+		if t := (now - delay) / interval * interval; !r.distrustsClock(d, last, t) && t > last {
 			missed := last > 0 && t > last+interval
 			if missed {
 				r.metrics.missed.WithLabelValues(r.tenant).Add(float64((t-last)/interval - 1))
@@ -152,17 +153,45 @@ func (r *runner) run(ctx context.Context) {
 			continue
 		}
 		if last > now-delay+max(interval, time.Minute.Milliseconds()) {
-			r.reportPause(d, last+delay)
+			r.reportPause(d, fmt.Errorf("evaluation resumes at %s, because query_offset was raised or the clock was set back",
+				cliutil.Time(last+delay)))
 		}
 		_ = loop.Sleep(d.ctx, time.Duration(interval-(now-delay)%interval)*time.Millisecond)
 	}
 	r.save(context.WithoutCancel(ctx), true)
 }
 
-// reportPause fails the rules of a group whose current step lies before those that it has evaluated.
-func (r *runner) reportPause(d *definition, until int64) {
-	errs := r.evaluator.Fail(fmt.Errorf("evaluation resumes at %s, because query_offset was raised or the clock was "+
-		"set back", cliutil.Time(until)))
+// A step that lies more than maxClockJump after the previous one is evaluated only once the clock has stayed there for
+// clockProbation. One result in the far future would make ingesters reject current samples as too old, and would pause
+// the group after the clock's correction.
+const (
+	maxClockJump   = 7 * 24 * time.Hour
+	clockProbation = 10 * time.Minute
+)
+
+// distrustsClock reports whether the step t must wait. last is the previous step of this runner, or 0.
+func (r *runner) distrustsClock(d *definition, last, t int64) bool {
+	if last == 0 && r.records() { // The checkpoints of other groups may be old.
+		last = r.progress.evaluated
+	}
+	if last == 0 || t-last <= (maxClockJump+r.evaluator.Group.Interval).Milliseconds() {
+		r.jumpedAt = time.Time{}
+		return false
+	}
+	if r.jumpedAt.IsZero() {
+		r.jumpedAt = time.Now()
+	}
+	if time.Since(r.jumpedAt) >= clockProbation {
+		return false
+	}
+	r.reportPause(d, fmt.Errorf("evaluation waits for %s in case the clock is wrong: the last step was at %s",
+		clockProbation, cliutil.Time(last)))
+	return true
+}
+
+// reportPause fails the rules of a group whose current step is not to be evaluated.
+func (r *runner) reportPause(d *definition, reason error) {
+	errs := r.evaluator.Fail(reason)
 	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
 	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), 0, r.quarantine(d)))
 }
@@ -175,7 +204,8 @@ func (r *runner) awaitSenders(ctx context.Context) {
 	if r.progress.version != g.Fingerprint() || !missed || len(g.Recording().Rules) < len(g.Rules) {
 		return
 	}
-	for end := r.readyAt.Add(min(g.Offset, r.cfg.Interval)); r.opts.Now().Before(end) && ctx.Err() == nil; {
+	// A clock that is set back ends the wait too.
+	for r.opts.Now().Sub(r.readyAt).Abs() < min(g.Offset, r.cfg.Interval) && ctx.Err() == nil {
 		sleep(ctx, reconcileInterval)
 	}
 }

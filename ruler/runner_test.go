@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -142,6 +143,32 @@ func TestNewOwnerWithLateClockDoesNotGoBack(t *testing.T) {
 		w.run("r1")
 		w.until(15)
 		w.requirePages("11-")
+	})
+}
+
+func TestClockThatJumpsAheadRecordsNothing(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var years atomic.Int64
+		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+			o.Now = func() time.Time { return time.Now().AddDate(int(years.Load()), 0, 0) }
+		}
+		w.setRules("{record: one, expr: vector(1)}")
+		w.until(1.5)
+		m := w.run("r1")
+		w.until(5.5)
+		years.Store(2)
+		w.until(7.5)
+		m.kill()
+		m = w.run("r1")
+		w.until(10.5)
+		years.Store(0)
+		w.until(30.5)
+		require.Equal(t, "0-29:1", w.points("one"))
+
+		before := m.metric("varve_ruler_evaluations_total")
+		years.Store(2) // This time it stays.
+		w.until(42.5)
+		require.Greater(t, m.metric("varve_ruler_evaluations_total"), before)
 	})
 }
 
