@@ -80,7 +80,7 @@ test-ui: build ## Check the web UI's types and run its browser tests (needs Node
 	cd web && npx tsc && node --test test/ui.test.js
 
 .PHONY: race
-race: ## Run the fast tests, and the binaries they start, with the race detector (needs a C compiler).
+race: ## Run the fast tests, and the servers they start, with the race detector (needs a C compiler).
 	CGO_ENABLED=1 VARVE_RACE=1 $(GOTEST) -race -short -timeout 40m ./e2e ./...
 
 .PHONY: faults

@@ -3,7 +3,7 @@
 //
 // With -short, a sample of them runs in about a minute. These environment variables control the tests:
 //
-//   - VARVE_RACE builds the binaries with the race detector.
+//   - VARVE_RACE builds Varve with the race detector.
 //   - VARVE_SEED repeats a randomized run.
 //   - VARVE_FAULTS sets the number of faults in TestClusterFaults, and VARVE_FAULT filters them by name.
 //   - VARVE_TOOLS_REQUIRED fails tests that would otherwise be skipped because a program in .tools is missing.

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"io"
@@ -40,13 +41,9 @@ func TestMain(m *testing.M) {
 		defer os.RemoveAll(dir)
 		binDir = dir
 		http.DefaultClient.Transport = withClusterToken{}
-		args := []string{"build", "-ldflags=-s -w", "-o", dir} // Debug information doubles the time to link.
-		if os.Getenv("VARVE_RACE") != "" {
-			args = append(args, "-race")
-		}
-		build := exec.Command("go", append(args, "../cmd/...")...)
-		build.Stderr = os.Stderr
-		if err := build.Run(); err != nil {
+		// With the race detector, fleetgen would miss the timeouts of scrapes on a busy machine.
+		err = errors.Join(buildBinary("varve", os.Getenv("VARVE_RACE") != ""), buildBinary("fleetgen", false))
+		if err != nil {
 			fmt.Fprintln(os.Stderr, "build the binaries under test:", err)
 			return 1
 		}
@@ -55,6 +52,16 @@ func TestMain(m *testing.M) {
 		}
 		return m.Run()
 	}())
+}
+
+func buildBinary(name string, race bool) error {
+	// Debug information doubles the time to link.
+	cmd := exec.Command("go", "build", "-ldflags=-s -w", fmt.Sprint("-race=", race), "-o", binDir, "../cmd/"+name)
+	if !race {
+		cmd.Env = append(os.Environ(), "CGO_ENABLED=0") // As in the Makefile, so that the build cache has the packages.
+	}
+	cmd.Stderr = os.Stderr
+	return cmd.Run()
 }
 
 // clusterToken has all scopes in the clusters that require credentials. Servers without a credentials file ignore it.

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"net/http"
@@ -16,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
@@ -84,12 +86,20 @@ func (a *archive) await(want string) {
 	})
 }
 
-// awaitCompaction waits until each day has one block of each resolution, and no operation is left.
+// awaitCompaction waits until each day has one block of each resolution, each month has one hourly block, and no
+// operation is left.
 func (a *archive) awaitCompaction(days int, swept bool) {
 	waitFor(a.t, "the days are compacted", func() bool {
 		l, err := catalogtest.Load(a.t.Context(), a.bucket, "anonymous")
 		require.NoError(a.t, err)
 		compacted := len(l.Raw) == days && len(l.Downsampled) == 2*days && len(l.Version.Operations) == 0
+		months := map[block.TimeRange]string{}
+		for _, m := range l.Downsampled {
+			if month := block.MonthRange(m.From); m.Resolution == time.Hour.Milliseconds() {
+				months[month] = cmp.Or(months[month], m.Name())
+				compacted = compacted && months[month] == m.Name()
+			}
+		}
 		return compacted && (!swept || len(l.Retired)+len(l.Version.Garbage) == 0)
 	})
 }
