@@ -123,7 +123,7 @@ func (s *simulation) sendSeries(series ...pastSeries) {
 	}
 	body, err := req.Marshal()
 	require.NoError(s.t, err)
-	resp := s.post("/api/v1/write", nil, snappy.Encode(nil, body))
+	resp := s.postWrite(body)
 	require.Equal(s.t, http.StatusNoContent, resp.Code, resp.Body)
 }
 

@@ -109,6 +109,10 @@ func (s *simulation) send(from, to time.Time, rate float64, pairs ...string) int
 	remotewrite.SetRequestHeaders(r.Header, remotewrite.Protocol2)
 	w := httptest.NewRecorder()
 	s.server.http.Handler.ServeHTTP(w, r)
+	if strings.Contains(w.Body.String(), "being flushed") { // The clock has just passed the idle timeout.
+		time.Sleep(10 * time.Millisecond)
+		return s.send(from, to, rate, pairs...)
+	}
 	s.logf("write %v %s: %d %s", pairs, describeRange(from.UnixMilli(), to.UnixMilli()), w.Code, w.Body)
 	return w.Code
 }

@@ -255,11 +255,7 @@ func (s *simulation) write() {
 	}
 	body, err := (&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series}}).Marshal()
 	require.NoError(s.t, err)
-	resp := s.post("/api/v1/write", nil, snappy.Encode(nil, body))
-	for strings.Contains(resp.Body.String(), "being flushed") { // The clock has just passed the idle timeout.
-		time.Sleep(10 * time.Millisecond)
-		resp = s.post("/api/v1/write", nil, snappy.Encode(nil, body))
-	}
+	resp := s.postWrite(body)
 	s.logf("write %s: %d %s", describe(samples), resp.Code, resp.Body)
 	if resp.Code == http.StatusBadRequest {
 		require.True(s.t, slices.ContainsFunc(s.deletions, func(d modelDeletion) bool {
@@ -600,4 +596,13 @@ func (s *simulation) checkAggregates(name string, step time.Duration) {
 			}
 		}
 	}
+}
+
+func (s *simulation) postWrite(body []byte) *httptest.ResponseRecorder {
+	resp := s.post("/api/v1/write", nil, snappy.Encode(nil, body))
+	for strings.Contains(resp.Body.String(), "being flushed") { // The clock has just passed the idle timeout.
+		time.Sleep(10 * time.Millisecond)
+		resp = s.post("/api/v1/write", nil, snappy.Encode(nil, body))
+	}
+	return resp
 }
