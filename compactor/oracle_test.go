@@ -50,6 +50,8 @@ type fate struct {
 	// Retention and deduplication may remove the sample from the time removable on, once they have hidden it.
 	hidden    bool
 	removable time.Duration
+	// expired is set once that has happened to a deduplicated copy. The block with the replicas may still have the sample.
+	expired bool
 }
 
 type mask struct {
@@ -198,8 +200,12 @@ func (o *oracle) compare() {
 		merged := sample{s.Metric, "", s.T}
 		expires := s.Metric == "debug" && len(settings.Retention) > 0
 		deduplicates := s.Replica != "" && len(settings.ReplicaLabels) > 0 && visible[merged]
+		rewritten := func(m *block.Manifest) bool { return s.in(m.TimeRange()) && len(m.Expired) > 0 }
+		if expires && stored[s] && f.hidden && o.now >= f.removable && slices.ContainsFunc(o.listing.Raw, rewritten) {
+			f.expired = true
+		}
 		switch {
-		case visible[s] == (len(f.maskedBy) == 0):
+		case visible[s] == (len(f.maskedBy) == 0), f.expired:
 		case !o.check(expires || deduplicates, "%v is visible: %t, masked by %v", s, visible[s], f.maskedBy):
 		case !stored[s]:
 			final := (f.hidden && o.now >= f.removable) || (deduplicates && o.isDeduplicated(s))
