@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/pkg/transport"
@@ -49,6 +50,9 @@ func (c *Cluster) CheckNoSamplesBefore(ctx context.Context, tenant string, befor
 	}
 	req := &clusterpb.NoSamplesRequest{Tenant: tenant, Before: before}
 	_, err := callAll(ctx, c, members, memberClient.CheckNoSamplesBefore, req)
+	if err != nil {
+		loop.Notify(c.wakeRegistryReader) // The ingester may have been forgotten, and compactors rarely read the registry.
+	}
 	return err
 }
 
