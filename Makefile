@@ -62,7 +62,7 @@ dist: ui web/dist/index.html ## Build release archives with the UI for PLATFORMS
 
 # e2e mostly waits, so it is listed first.
 .PHONY: test
-test: ## Run the fast tests, in five minutes.
+test: ## Run the fast tests, in five to ten minutes.
 	$(GOTEST) -short -timeout 20m ./e2e ./...
 
 .PHONY: test-long
