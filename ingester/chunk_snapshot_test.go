@@ -186,6 +186,9 @@ func TestChunkSnapshotWithDamagedFiles(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("old"), sampleAt(-3*time.Hour, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
+	// Keep background compactions from starting, because they would empty the WBL.
+	running := &ti.head("a").compactor.running
+	require.Eventually(t, func() bool { return running.CompareAndSwap(false, true) }, time.Minute, time.Millisecond)
 	ti.writeEveryKind(0)
 	want, env := ti.readWithST(), ti.head("a").tenantEnv
 	require.NoError(t, ti.Close())
