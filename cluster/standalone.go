@@ -36,6 +36,8 @@ type standaloneRecord struct {
 	LostRanges []series.LostRange `json:"lost_ranges,omitempty"`
 	// Checked is set once the record in the bucket, which may describe an earlier disk, has been taken into account.
 	Checked bool `json:"checked"`
+	// Uploaded is set once the bucket has a record of this disk. Until then, the loss of the disk would go unnoticed.
+	Uploaded bool `json:"uploaded,omitzero"`
 }
 
 // Standalone reports data loss for a single process as Cluster does for its members. It has no peers to recover from,
@@ -130,12 +132,19 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 			return err
 		}
 	}
-	data, err := json.Marshal(s.record.Load())
+	rec := *s.record.Load()
+	rec.Uploaded = true
+	data, err := json.Marshal(rec)
 	if err != nil || bytes.Equal(data, s.uploaded) {
 		return err
 	}
 	if err := s.bucket.Upload(ctx, standaloneObject, bytes.NewReader(data)); err != nil {
 		return fmt.Errorf("upload %s: %w", standaloneObject, err)
+	}
+	if !s.record.Load().Uploaded {
+		if err := s.change(func(rec *standaloneRecord) { rec.Uploaded = true }); err != nil {
+			return err
+		}
 	}
 	s.uploaded = data
 	return nil
@@ -172,10 +181,13 @@ func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
 	})
 }
 
-// Ready returns an error until a process with a new disk knows whether samples were lost.
+// Ready returns an error until a process with a new disk knows whether samples were lost, and its successor would.
 func (s *Standalone) Ready() error {
 	if !s.record.Load().Checked {
 		return series.Errorf(series.Unavailable, "checking the bucket for samples that were lost with an earlier disk")
+	}
+	if s.bucket != nil && !s.record.Load().Uploaded {
+		return series.Errorf(series.Unavailable, "uploading %s", standaloneObject)
 	}
 	return nil
 }

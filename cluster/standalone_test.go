@@ -36,6 +36,7 @@ func TestStandaloneReportsLossWithoutWriting(t *testing.T) {
 	for range 2 {
 		require.Error(t, s.sync(t.Context(), 1))
 		require.Equal(t, []series.LostRange{{From: 1, To: 2}}, s.LostRanges())
+		require.ErrorContains(t, s.Ready(), standaloneObject, "the loss of this disk would go unnoticed")
 	}
 }
 
@@ -52,6 +53,7 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	require.Equal(t, want, s.LostRanges())
 	require.NoError(t, s.sync(t.Context(), 15))
 	require.NoError(t, s.Ready())
+	require.NoError(t, newStandalone(unwritableBucket{bkt}, dir, 21).Ready())
 	require.Equal(t, want, s.LostRanges())
 
 	dir = t.TempDir()

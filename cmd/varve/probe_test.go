@@ -12,7 +12,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
@@ -139,7 +138,7 @@ func TestStandaloneDiskWiped(t *testing.T) {
 		srv, stop := startServer(t, args...)
 		srv.waitReady(t, 200, "ready")
 		if dir == second {
-			require.Eventually(t, func() bool { return len(srv.lostRanges()) == 1 }, time.Minute, 10*time.Millisecond)
+			require.Len(t, srv.lostRanges(), 1)
 		}
 		_, recent := srv.request(t, http.MethodGet, "/api/v1/query?query=x", "")
 		require.Equal(t, dir == second, strings.Contains(recent, "may be missing"), recent)
