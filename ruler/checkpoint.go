@@ -78,8 +78,9 @@ func (r *runner) restore(ctx context.Context) {
 		r.fail(ctx, "checkpoint", "ignoring corrupt checkpoint", err, "group", r.id)
 		return
 	}
+	c.capTimes(now.UnixMilli())
 	r.restoreRecorded(c, first)
-	switch c.Evaluated = min(c.Evaluated, now.UnixMilli()); { // The writer's clock may have been wrong.
+	switch {
 	case c.Evaluated > p.evaluated:
 		p.evaluated, p.takenOver = c.Evaluated, true
 	case !first:
@@ -97,6 +98,19 @@ func (r *runner) restore(ctx context.Context) {
 	}
 	r.outbox.postponeRenewal(time.Now())
 	r.outbox.replace(r.notifications())
+}
+
+// capTimes moves the times after now (Unix ms) to it, because the writer's clock may have been wrong.
+func (c *checkpoint) capTimes(now int64) {
+	c.Evaluated = min(c.Evaluated, now)
+	for _, alerts := range c.Alerts {
+		for _, a := range alerts {
+			if a != nil {
+				a.ActiveAt, a.FiredAt = min(a.ActiveAt, now), min(a.FiredAt, now)
+				a.ResolvedAt, a.KeepFiringSince = min(a.ResolvedAt, now), min(a.KeepFiringSince, now)
+			}
+		}
+	}
 }
 
 // restoreRecorded merges in what other runners have recorded with the same version of the group.

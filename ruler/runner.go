@@ -48,6 +48,7 @@ type runner struct {
 	resolved    []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
 	lastError   string
 	jumpedAt    time.Time // When distrustsClock first saw the current jump, by the monotonic clock.
+	setBackAt   time.Time // Likewise for clockWasAhead.
 	store       func(context.Context, promql.Matrix) error
 	rewoundBy   ulid.ULID // See rewind.
 	quarantined bool      // As last reported.
@@ -152,8 +153,11 @@ func (r *runner) run(ctx context.Context) {
 			r.evaluate(d.ctx, d, rules.Steps{Start: last, End: last, Interval: interval})
 			continue
 		}
+		if r.clockWasAhead(last, now) {
+			break // The next runner continues from the present.
+		}
 		if last > now-delay+max(interval, time.Minute.Milliseconds()) {
-			r.reportPause(d, fmt.Errorf("evaluation resumes at %s, because query_offset was raised or the clock was set back",
+			r.reportPause(d, fmt.Errorf("evaluation resumes by %s, because query_offset was raised or the clock was set back",
 				cliutil.Time(last+delay)))
 		}
 		_ = loop.Sleep(d.ctx, time.Duration(interval-(now-delay)%interval)*time.Millisecond)
@@ -162,8 +166,7 @@ func (r *runner) run(ctx context.Context) {
 }
 
 // A step that lies more than maxClockJump after the previous one is evaluated only once the clock has stayed there for
-// clockProbation. One result in the far future would make ingesters reject current samples as too old, and would pause
-// the group after the clock's correction.
+// clockProbation. One result in the far future makes ingesters store all current samples out of order, which is slower.
 const (
 	maxClockJump   = 7 * 24 * time.Hour
 	clockProbation = 10 * time.Minute
@@ -187,6 +190,18 @@ func (r *runner) distrustsClock(d *definition, last, t int64) bool {
 	r.reportPause(d, fmt.Errorf("evaluation waits for %s in case the clock is wrong: the last step was at %s",
 		clockProbation, cliutil.Time(last)))
 	return true
+}
+
+// clockWasAhead reports whether the step last has been in the future for clockProbation. Both times are in Unix ms.
+func (r *runner) clockWasAhead(last, now int64) bool {
+	if last <= now {
+		r.setBackAt = time.Time{}
+		return false
+	}
+	if r.setBackAt.IsZero() {
+		r.setBackAt = time.Now()
+	}
+	return time.Since(r.setBackAt) >= clockProbation
 }
 
 // reportPause fails the rules of a group whose current step is not to be evaluated.

@@ -172,6 +172,23 @@ func TestClockThatJumpsAheadRecordsNothing(t *testing.T) {
 	})
 }
 
+func TestAlertsResumeAfterClockIsSetBack(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		var years atomic.Int64
+		years.Store(2)
+		w.configure = func(_ *ruler.Config, o *ruler.Options) {
+			o.Now = func() time.Time { return time.Now().AddDate(int(years.Load()), 0, 0) }
+		}
+		w.setRules("{alert: Always, expr: vector(1), for: 5m}")
+		m := w.run("r1")
+		w.until(2.5)
+		require.Equal(t, "pending", m.get("a", "alerts").Data.Alerts[0].State)
+		years.Store(0)
+		w.until(22.5)
+		require.Equal(t, "firing", m.get("a", "alerts").Data.Alerts[0].State)
+	})
+}
+
 func TestUnreadableCheckpointIsMergedLater(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.temp(0, 30, 0, forever)
