@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -93,6 +94,27 @@ func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
 	return s.stores.bucket.Sync(ctx, p.GetTenant())
 }
 
+// masksHash identifies the tombstones of the tenant's active operations.
+func (s *splitter) masksHash(ctx context.Context, tenantID string) (hash uint64, _ error) {
+	view, err := s.stores.view(ctx, tenantID)
+	if err != nil {
+		return 0, err
+	}
+	for _, op := range view.Listing().Version.Operations {
+		if op.State.Active() && len(op.Tombstones) > 0 {
+			hash += xxhash.Sum64(op.Tombstones[0].ID[:])
+		}
+	}
+	return hash, nil
+}
+
+// masksChanged reports whether a deletion, a replacing backfill or an undo may apply to only some pieces of a query.
+// Pieces need not agree on other commits: uploads and compactions are frequent, and change no result.
+func (s *splitter) masksChanged(ctx context.Context, p *split.Piece) bool {
+	hash, err := s.masksHash(ctx, p.GetTenant())
+	return err == nil && hash != p.GetMasksHash() // A piece reports by itself that it lacks the bucket.
+}
+
 // evaluate evaluates a piece in this process.
 func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result, error) {
 	lookback := time.Duration(p.GetLookbackDelta()) * time.Millisecond
@@ -118,7 +140,7 @@ func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result,
 		}
 	}
 	result, _ := q.execLocally(ctx, false)
-	if errors.Is(result.Err, exec.ErrNeedsAllSeries) {
+	if errors.Is(result.Err, exec.ErrNeedsAllSeries) || s.masksChanged(ctx, p) {
 		return nil, split.ErrIndivisible
 	}
 	if result.Err != nil {

@@ -96,6 +96,10 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 			return nil, fmt.Sprintf("%s; by time: %s; by series: %s", reason, notByTime, notBySeries)
 		}
 	}
+	masks, err := s.masksHash(planCtx, tenantID) // First, so that no piece reads an older version.
+	if err != nil {
+		return nil, "failed to list blocks: " + err.Error()
+	}
 	hash, age, err := s.stores.bucket.ListVersion(planCtx, tenantID)
 	if err != nil {
 		return nil, "failed to list blocks: " + err.Error()
@@ -106,7 +110,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	}
 	for _, p := range pieces {
 		p.Tenant = tenantID
-		p.ConfigHash = s.configHash
+		p.ConfigHash, p.MasksHash = s.configHash, masks
 		p.BlocksHash, p.BlocksAge = hash, age.Milliseconds()
 		setRequestOptions(ctx, p)
 	}
@@ -242,12 +246,26 @@ func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *prom
 			return r
 		}
 		result, _ = q.execLocally(ctx, false)
+		if q.e.splitter.masksChanged(ctx, tasks[0].Piece) { // The nodes that are not sharded have only been read now.
+			return q.execAgain(ctx)
+		}
 	}
 	var annos []annotations.Annotations
 	for _, r := range results {
 		annos = append(annos, r.Annotations)
 	}
 	result.Warnings = steps.MergeAnnotations(append(annos, result.Warnings)...)
+	return result
+}
+
+// execAgain discards the results of the pieces, and evaluates the query as a whole.
+func (q *query) execAgain(ctx context.Context) *promql.Result {
+	parsed, err := q.parse() // Planning has modified the statement.
+	if err != nil {
+		return &promql.Result{Err: err}
+	}
+	q.Query, q.run = parsed, nil
+	result, _ := q.execLocally(ctx, false)
 	return result
 }
 

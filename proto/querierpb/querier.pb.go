@@ -7,11 +7,12 @@
 package querierpb
 
 import (
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
+
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -45,7 +46,8 @@ type Piece struct {
 	// A receiver whose block list differs from the sender's, and is older, first syncs it.
 	BlocksHash    uint64 `protobuf:"fixed64,16,opt,name=blocks_hash,json=blocksHash,proto3" json:"blocks_hash,omitempty"`
 	BlocksAge     int64  `protobuf:"varint,17,opt,name=blocks_age,json=blocksAge,proto3" json:"blocks_age,omitempty"`
-	Coordinator   string `protobuf:"bytes,18,opt,name=coordinator,proto3" json:"coordinator,omitempty"` // The sender's node name, for logs.
+	MasksHash     uint64 `protobuf:"fixed64,20,opt,name=masks_hash,json=masksHash,proto3" json:"masks_hash,omitempty"` // Of the sender's deletions and replacing backfills. All pieces must see the same.
+	Coordinator   string `protobuf:"bytes,18,opt,name=coordinator,proto3" json:"coordinator,omitempty"`                // The sender's node name, for logs.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -202,6 +204,13 @@ func (x *Piece) GetBlocksHash() uint64 {
 func (x *Piece) GetBlocksAge() int64 {
 	if x != nil {
 		return x.BlocksAge
+	}
+	return 0
+}
+
+func (x *Piece) GetMasksHash() uint64 {
+	if x != nil {
+		return x.MasksHash
 	}
 	return 0
 }
@@ -651,7 +660,7 @@ var File_querier_proto protoreflect.FileDescriptor
 
 const file_querier_proto_rawDesc = "" +
 	"\n" +
-	"\rquerier.proto\x12\x10varve.querier.v1\"\xe4\x04\n" +
+	"\rquerier.proto\x12\x10varve.querier.v1\"\x83\x05\n" +
 	"\x05Piece\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05query\x18\x02 \x01(\fR\x05query\x12\x14\n" +
@@ -677,7 +686,9 @@ const file_querier_proto_rawDesc = "" +
 	"\vblocks_hash\x18\x10 \x01(\x06R\n" +
 	"blocksHash\x12\x1d\n" +
 	"\n" +
-	"blocks_age\x18\x11 \x01(\x03R\tblocksAge\x12 \n" +
+	"blocks_age\x18\x11 \x01(\x03R\tblocksAge\x12\x1d\n" +
+	"\n" +
+	"masks_hash\x18\x14 \x01(\x06R\tmasksHash\x12 \n" +
 	"\vcoordinator\x18\x12 \x01(\tR\vcoordinatorB\x11\n" +
 	"\x0f_max_resolution\"n\n" +
 	"\x05Frame\x120\n" +

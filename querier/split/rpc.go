@@ -36,7 +36,7 @@ func (e *QueryError) Error() string { return e.Message }
 
 // ErrIndivisible is the answer to a piece if the data shows that the query must be evaluated as a whole. It is the
 // fault of neither the query nor the querier.
-var ErrIndivisible = errors.New("query cannot be split by series")
+var ErrIndivisible = errors.New("query cannot be split")
 
 // codeIndivisible stands for ErrIndivisible. Package transport has no other use for it.
 const codeIndivisible = codes.OutOfRange
