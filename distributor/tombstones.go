@@ -139,7 +139,11 @@ func (d *Distributor) checkOpen(ctx context.Context, t *tenantState) error {
 	if d.catalog == nil {
 		return nil
 	}
-	return d.catalog.Recheck(ctx, t.name).CheckOpen(t.name)
+	v, err := d.catalog.Recheck(ctx, t.name)
+	if err != nil {
+		return err
+	}
+	return v.CheckOpen(t.name)
 }
 
 // errTombstonesPending delays the samples from before this process started, for at most tombstoneLoadTimeout. Later

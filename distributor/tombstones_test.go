@@ -138,3 +138,20 @@ func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
 	require.NoError(t, s.ReloadTombstones(t.Context(), "anonymous"))
 	require.Equal(t, http.StatusBadRequest, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).code)
 }
+
+// The deletion of a tenant may have been undone while the catalog is unreadable, so senders must keep their samples.
+func TestUnconfirmedTenantDeletionIsRetryable(t *testing.T) {
+	for damaged, want := range map[bool]int{false: http.StatusBadRequest, true: http.StatusServiceUnavailable} {
+		s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
+		s.SetCatalog(catalog.New(bkt))
+		_, err := s.catalog.DeleteTenant(t.Context(), "anonymous")
+		require.NoError(t, err)
+		if damaged {
+			next := catalog.CommitName("anonymous", s.catalog.Known("anonymous").Number+1)
+			require.NoError(t, bkt.Upload(t.Context(), next, strings.NewReader("corrupt")))
+		}
+		for range 2 { // The second write shares the read of the first.
+			require.Equal(t, want, s.writeBefore(remotewrite.Protocol1, "x", 1, 1).code)
+		}
+	}
+}

@@ -129,11 +129,17 @@ func TestRecoveryFromWrongClock(t *testing.T) {
 		s.waitCompactorPass()
 		id = s.waitOperation(catalog.KindRetention, "undoable")
 		in.waitSeries(s, 0)
+		// A rule, or a sender on the same host, follows the wrong clock. Other senders must not be turned away.
+		for _, at := range []time.Time{time.Now().AddDate(1, 0, 0), time.Now()} {
+			code, text := s.write(newSeries(at, 1, "__name__", "new", "skew", skew))
+			require.Equal(t, http.StatusNoContent, code, text)
+		}
 		s.interrupt()
 	}
 
 	s = in.start("--retention=1y")
 	in.waitSeries(s, 4)
+	require.Len(t, s.instant("last_over_time(new[1h])", time.Now().Add(time.Second)), 2)
 	require.Contains(t, in.mustRun("bucket", "undo", id), "already been undone")
 	in.mustRun("bucket", "verify")
 }

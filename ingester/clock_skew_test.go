@@ -2,11 +2,14 @@ package ingester
 
 import (
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -111,4 +114,57 @@ func TestCompactionAfterFutureSample(t *testing.T) {
 		ti.waitForCompaction("a")
 	}
 	require.EqualValues(t, 120, ti.samplesInBucket(), "one compaction, of the first two hours")
+}
+
+// A clock that jumps ahead, and a sample that follows it, do not make the samples of other senders too old.
+func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
+	t.Parallel()
+	for _, jump := range []time.Duration{3 * time.Hour, 730 * day} {
+		ti := newTestIngester(t, twoHourWindow)
+		rules, err := retention.Parse([]string{"{} raw 30d"})
+		require.NoError(t, err)
+		var uptime atomic.Int64
+		restart := func() {
+			require.NoError(t, ti.Close())
+			opts := ti.opts
+			opts.Registerer, opts.Retention = prometheus.NewRegistry(), retention.Fixed(rules)
+			opts.Uptime = func() time.Duration { return time.Duration(uptime.Load()) }
+			ti.startWith(opts)
+		}
+		restart()
+		ti.clock.advance(jump)
+		accepts := func(ahead time.Duration) bool {
+			at := 3*time.Hour + time.Duration(uptime.Load()) + ahead
+			return ti.append("a", new(batch).floats(metric("x"), sampleAt(at, 1))).Samples == 1
+		}
+		for days := range 8 {
+			require.True(t, accepts(jump))
+			require.Equal(t, days < 7, accepts(0), "day %d", days)
+			require.False(t, accepts(-3*time.Hour), "the window still applies")
+			ti.clock.advance(day)
+			uptime.Add(int64(day))
+			if days%3 == 0 {
+				restart()
+			}
+		}
+	}
+}
+
+func TestSnapshotSkipsYearsBeforeFutureSample(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	h, err := ti.acquire("a", false)
+	require.NoError(t, err)
+	defer h.release()
+	h.compactor.running.Store(true) // Keep everything in the head.
+	for _, name := range []string{"x", "y"} {
+		ti.append("a", new(batch).floats(metric(name), sampleAt(100*day, 1), sampleAt(730*day, 1)))
+	}
+	ti.append("a", new(batch).floats(metric("z"), sampleAt(3*time.Hour, 1)))
+	ranges, err := h.headRanges(t.Context())
+	require.NoError(t, err)
+	require.Len(t, ranges, 4)
+	require.NoError(t, ti.UploadSnapshot(t.Context()))
+	require.EqualValues(t, 6, ti.samplesInBucket())
 }

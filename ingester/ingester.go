@@ -58,6 +58,8 @@ type Options struct {
 	Registerer prometheus.Registerer
 	// Now is the clock. It defaults to time.Now.
 	Now func() time.Time
+	// Uptime is a monotonic clock. It defaults to the time that Now has advanced, which is monotonic for time.Now.
+	Uptime func() time.Duration
 	// ReplicaLabels returns a tenant's HA replica labels. If it is nil, no tenant has any.
 	ReplicaLabels func(tenant string) []string
 	// Retention returns a tenant's retention rules, which limit the age of late samples. It may be nil.
@@ -110,6 +112,7 @@ type Ingester struct {
 	catalog   *catalog.Catalog
 	log       *slog.Logger
 	now       func() time.Time
+	steady    atomic.Pointer[steadyClock]
 	metrics   *metrics
 	appenders sync.Pool // Of *batchAppender.
 
@@ -175,6 +178,10 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	if opts.Now == nil {
 		opts.Now = time.Now
 	}
+	if opts.Uptime == nil {
+		start := opts.Now()
+		opts.Uptime = func() time.Duration { return opts.Now().Sub(start) }
+	}
 	if opts.freeDisk == nil {
 		opts.freeDisk = disk.Free
 	}
@@ -202,6 +209,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 	}
 	opts.Queries.AddCache(i.indexCache.Size)
 	budget.ExportCache(opts.Registerer, "index", i.indexCache.Size, cfg.IndexCacheBytes)
+	i.steady.Store(&steadyClock{Time: opts.Now().UnixMilli(), uptime: opts.Uptime()})
 	i.held.current.Store(new(atomicSlotSet))
 	i.watermark.enforced.Store(math.MinInt64)
 	if opts.LowerWatermark != nil {
@@ -241,6 +249,8 @@ func (i *Ingester) Start(ctx context.Context) error {
 		return err
 	}
 	i.checkDisk()
+	i.loadClock()
+	i.tickClock(ctx)
 	stop := context.AfterFunc(ctx, i.cancel)
 	defer stop()
 	if err := i.openAll(); err != nil {
@@ -254,6 +264,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.held.lastRefresh = i.now()
 	i.repeat(i.cfg.MaintenanceInterval, nil, i.runMaintenance)
 	i.repeat(i.cfg.MaintenanceInterval, i.evictCh, i.runEviction) // Separately, because it waits for running queries.
+	i.repeat(time.Minute, nil, i.tickClock)
 	i.repeat(cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
 	i.repeat(100*time.Millisecond, nil, func(context.Context) { i.checkMemory() }) // New series can take 100 MB/s.
 	i.ready.Store(true)
@@ -272,7 +283,7 @@ func (i *Ingester) openAll() error {
 	var names []string
 	for _, e := range entries {
 		switch {
-		case e.Name() == lockFile:
+		case e.Name() == lockFile || e.Name() == clockFile:
 		case !e.IsDir() || tenant.Validate(e.Name()) != nil:
 			i.log.Warn("ignoring unexpected file or directory in storage directory", "path", e.Name())
 		default:
@@ -358,7 +369,7 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	if i.catalog.Recheck(i.ctx, name).Erasing() {
+	if v, _ := i.catalog.Recheck(i.ctx, name); v.Erasing() { // The sender retries in any case.
 		return nil, errErased(name)
 	}
 	i.mu.Lock()
@@ -511,6 +522,9 @@ func (i *Ingester) Close() error {
 	i.stopping.Store(true)
 	i.cancel()
 	i.wg.Wait()
+	if i.dirLock != nil {
+		i.tickClock(i.ctx)
+	}
 	for _, t := range i.sortedTenants() {
 		t.saveTooOld()
 	}

@@ -33,12 +33,12 @@ import (
 // from the newest sample even if that is in the future. minOOOTime is the real limit.
 const tsdbOOOWindow = 1 << 50
 
-// referenceTime returns the time from which the out-of-order window is measured: the tenant's newest timestamp, capped
-// at now. Both are in Unix ms.
+// referenceTime returns the tenant's newest timestamp, capped at now. Both are in Unix ms.
 func (h *tenantHead) referenceTime(now int64) int64 { return min(h.db.Head().MaxTime(), now) }
 
 // minOOOTime returns the oldest timestamp accepted for an out-of-order sample, in Unix ms.
 func (h *tenantHead) minOOOTime(now int64) int64 {
+	now = h.ing.trustedTime(now)
 	cfg := &h.ing.cfg
 	window := cfg.OutOfOrderTimeWindow
 	if h.db.Head().MaxTime() > now+cfg.CreationGracePeriod.Milliseconds() {
@@ -72,7 +72,7 @@ func (h *tenantHead) minHeadTime() int64 {
 // samples may be gone, so its aggregates could not be updated. Times are in Unix ms.
 func (h *tenantHead) expiredBy(ls labels.Labels, at, now int64) *retention.Rule {
 	day := block.Ranges(h.ing.cfg.BlockDuration.Milliseconds()).Day(at)
-	return h.ing.opts.Retention.For(h.name).RawExpired(ls, day.To, time.UnixMilli(h.referenceTime(now)))
+	return h.ing.opts.Retention.For(h.name).RawExpired(ls, day.To, time.UnixMilli(h.referenceTime(h.ing.trustedTime(now))))
 }
 
 // oooHead tracks the contents of TSDB's out-of-order head. TSDB does not count its samples, and after a truncation it

@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -46,7 +47,11 @@ func (h *tenantHead) uploadSnapshot(ctx context.Context) (err error) {
 		}
 	}
 	h.gate.wait() // headRanges must include the samples of in-flight appends.
-	for _, r := range h.headRanges() {
+	ranges, err := h.headRanges(ctx)
+	if err != nil {
+		return err
+	}
+	for _, r := range ranges {
 		// Upload each range before writing the next, so that a snapshot needs disk space for only one block at a time.
 		if err := h.compactor.snapshot(ctx, dir, r); err != nil {
 			return err
@@ -98,15 +103,36 @@ func (s *shipper) uploadBlockDir(ctx context.Context, dir string) (err error) {
 }
 
 // headRanges splits the head's time range at block boundaries.
-func (h *tenantHead) headRanges() (ranges []headRange) {
+func (h *tenantHead) headRanges(ctx context.Context) (ranges []headRange, err error) {
 	head, width := h.db.Head(), h.ing.cfg.BlockDuration.Milliseconds()
-	mint, maxt := h.minHeadTime(), max(head.MaxTime(), head.MaxOOOTime())
-	for mint <= maxt {
-		from, to := firstBlockRange(mint, maxt, width)
-		ranges = append(ranges, headRange{head: head, mint: from, maxt: to, checkSpace: h.ing.checkSnapshotSpace})
-		mint = to + 1
+	rest := headRange{head, h.minHeadTime(), max(head.MaxTime(), head.MaxOOOTime()), h.ing.checkSnapshotSpace}
+	for rest.mint <= rest.maxt && err == nil {
+		r := rest
+		r.mint, r.maxt = firstBlockRange(rest.mint, rest.maxt, width)
+		ranges = append(ranges, r)
+		rest.mint = r.maxt + 1
+		if rest.maxt-rest.mint > dayMillis { // A sample from a wrong clock may be thousands of empty ranges away.
+			rest.mint, err = h.compactor.firstChunkTime(ctx, rest)
+		}
 	}
-	return ranges
+	return ranges, err
+}
+
+// firstChunkTime returns a time in r before which it has no samples, in Unix ms.
+func (c *headCompactor) firstChunkTime(ctx context.Context, r headRange) (int64, error) {
+	if err := c.lock(); err != nil {
+		return 0, err
+	}
+	defer c.mu.Unlock()
+	first := r.maxt
+	var metas []chunks.Meta
+	err := bucket.EachSeries(ctx, r, &metas, func(storage.SeriesRef, labels.Labels) error {
+		for _, m := range metas {
+			first = min(first, m.MinTime)
+		}
+		return nil
+	})
+	return max(first, r.mint), err
 }
 
 // snapshot writes r to a block in dir, unless r is empty. It leaves the head intact.

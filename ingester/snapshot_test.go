@@ -85,7 +85,9 @@ func TestSnapshotDiskUsage(t *testing.T) {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(m)*time.Minute-3*time.Hour, 1)))
 	}
 	a := ti.head("a")
-	require.Greater(t, len(a.headRanges()), 1)
+	ranges, rangesErr := a.headRanges(t.Context())
+	require.NoError(t, rangesErr)
+	require.Greater(t, len(ranges), 1)
 	maxBlocks := 0
 	ti.catalog.Bucket = &hookBucket{ti.bkt, func() {
 		maxBlocks = max(maxBlocks, len(blockDirs(filepath.Join(a.dir, snapshotDir))))

@@ -20,7 +20,8 @@ func (r *Ruler) suspended(tenant string) bool {
 func (r *Ruler) resume(ctx context.Context) {
 	for key := range r.deleted.Range {
 		tenant := key.(string)
-		if !r.opts.Catalog.Recheck(ctx, tenant).Deleted() && r.source.sync(bucket.WithoutCache(ctx), tenant) == nil {
+		v, _ := r.opts.Catalog.Recheck(ctx, tenant) // After an error, the tenant stays suspended.
+		if !v.Deleted() && r.source.sync(bucket.WithoutCache(ctx), tenant) == nil {
 			r.deleted.Delete(tenant)
 		}
 	}

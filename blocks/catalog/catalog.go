@@ -21,6 +21,7 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/singleflight"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -51,7 +52,8 @@ type Catalog struct {
 	mu     sync.Mutex   // Guards known.
 	known  map[string]*Version
 
-	rechecked sync.Map // The Unix second of the last read by Recheck, by tenant.
+	rechecks  singleflight.Group
+	rechecked sync.Map // The last recheck of each tenant.
 }
 
 // New returns a Catalog with default settings.

@@ -87,19 +87,34 @@ func (v *Version) admit(tenant string, c *Commit) error {
 	return v.CheckOpen(tenant)
 }
 
+// recheck is the outcome of a read of a deleted tenant's catalog.
+type recheck struct {
+	at  time.Time
+	err error
+}
+
 // Recheck is like LastSeen, but reads the catalog of a deleted tenant up to once a second. Senders do not retry what
-// has been rejected, so the end of a deletion must be noticed at once.
-func (c *Catalog) Recheck(ctx context.Context, tenant string) *Version {
+// has been rejected, so the end of a deletion must be noticed at once. If the deletion cannot be confirmed, it also
+// returns a series.Unavailable error.
+func (c *Catalog) Recheck(ctx context.Context, tenant string) (*Version, error) {
 	if v := c.LastSeen(tenant); !v.Deleted() {
-		return v
+		return v, nil
 	}
-	second := time.Now().Unix()
-	if last, _ := c.rechecked.Swap(tenant, second); last != second {
-		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	_, err, _ := c.rechecks.Do(tenant, func() (any, error) {
+		if last, ok := c.rechecked.Load(tenant); ok && time.Since(last.(recheck).at) < time.Second {
+			return nil, last.(recheck).err
+		}
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 		defer cancel()
-		_, _ = c.Read(ctx, tenant) // After an error, the tenant stays deleted.
+		_, err := c.Read(ctx, tenant)
+		c.rechecked.Store(tenant, recheck{time.Now(), err})
+		return nil, err
+	})
+	v := c.LastSeen(tenant)
+	if err != nil && v.Deleted() {
+		return v, series.Errorf(series.Unavailable, "check whether tenant %s is still deleted: %v", tenant, err)
 	}
-	return c.LastSeen(tenant)
+	return v, nil
 }
 
 // RulerObjects returns what a tenant has outside its prefix: rule groups, checkpoints, notes, crashes and its queue.

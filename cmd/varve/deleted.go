@@ -40,7 +40,8 @@ func (s *server) checkNotDeleted(ctx context.Context) error {
 	defer cancel()
 	for _, name := range tenant.AllFromContext(ctx) {
 		_, _ = s.bucketStore.View(refreshCtx, name) // It reads the catalog if that is due.
-		if err := s.catalog.Recheck(ctx, name).CheckOpen(name); err != nil {
+		v, _ := s.catalog.Recheck(ctx, name)        // Unlike a write, a request that is wrongly rejected loses nothing.
+		if err := v.CheckOpen(name); err != nil {
 			return err
 		}
 	}

@@ -158,7 +158,7 @@ type serveCmd struct {
 	capacity      capacity.Settings
 	limits        *cli.TenantLimits // At startup.
 	clock         func() time.Time
-	uptime        func() time.Duration // See compactor.Options. Only tests set it.
+	uptime        func() time.Duration // See server.uptime. Only tests set it.
 	memory        memoryShares
 	clusterSecret *transport.Secret // Nil without --cluster.secret-file.
 	hostDefaulted bool              // --node.host was not set.

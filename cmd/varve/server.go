@@ -14,6 +14,7 @@ import (
 	"runtime/debug"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
@@ -81,6 +82,7 @@ type server struct {
 	registry *prometheus.Registry
 	queries  *budget.Pool
 	reloader *reloader
+	started  time.Time
 
 	currentLimits atomic.Pointer[cli.TenantLimits]
 
@@ -113,6 +115,7 @@ type server struct {
 // reported before a long WAL replay.
 func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, err error) {
 	s := &server{log: log, flags: f, registry: prometheus.NewRegistry(), queries: budget.NewPool(f.memory.queries)}
+	s.started = time.Now()
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	s.registry.MustRegister(buildInfoMetric(), roleMetric(f.roles))
 	s.reloader = newReloader(log.With("component", "reloader"), s.registry)
@@ -161,6 +164,14 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	return s, nil
 }
 
+// uptime is monotonic, even with --clock-skew.
+func (s *server) uptime() time.Duration {
+	if s.flags.uptime != nil {
+		return s.flags.uptime()
+	}
+	return time.Since(s.started)
+}
+
 func (s *server) initCatalog() {
 	s.catalog = s.flags.OpenCatalog(s.bucket, s.flags.now)
 	s.catalog.DirReadOnly, s.catalog.Logger = false, s.log.With("component", "catalog")
@@ -187,6 +198,7 @@ func (s *server) initIngester() (err error) {
 		Logger:        s.log.With("component", "ingester"),
 		Registerer:    s.registry,
 		Now:           s.flags.now,
+		Uptime:        s.uptime,
 		ReplicaLabels: s.flags.ReplicaLabelsOf,
 		Retention:     s.retention,
 		Queries:       s.queries,
@@ -376,7 +388,7 @@ func (s *server) initCompactor() (err error) {
 		Bucket:        s.bucket,
 		Catalog:       s.catalog,
 		Reload:        s.reloadTombstonesEverywhere,
-		Uptime:        s.flags.uptime,
+		Uptime:        s.uptime,
 		Retention:     s.retention,
 		ReplicaLabels: s.flags.ReplicaLabelsOf,
 		Logger:        s.log.With("component", "compactor"),

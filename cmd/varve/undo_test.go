@@ -133,6 +133,9 @@ func TestEraseRemovesBytes(t *testing.T) {
 	s.compactFor(time.Hour)
 	filesWithSecret := func() (names []string) {
 		require.NoError(t, filepath.Walk(filepath.Join(s.dir, "bucket"), func(name string, _ os.FileInfo, err error) error {
+			if os.IsNotExist(err) { // The server is running.
+				return nil
+			}
 			data, _ := os.ReadFile(name)
 			if strings.HasSuffix(name, ".parquet") && strings.Contains(string(data), "zq_secret") {
 				names = append(names, name)
@@ -222,7 +225,10 @@ func TestTenantDeletionStopsLateUploads(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0, "--ingester.maintenance-interval=1h")
 	s.sendSeries(pastSeries{"in", s.now.Add(-10 * time.Minute), s.now})
-	s.restart() // It records the generation.
+	require.Eventually(t, func() bool {
+		_, err := os.Stat(filepath.Join(s.dir, "ingester", modelTenant, "generation.json"))
+		return err == nil
+	}, time.Minute, 10*time.Millisecond)
 	op := catalog.Operation{Kind: catalog.KindTenantDeletion, State: block.TombstoneCompleted, Since: 1, Time: s.now}
 	op.Tombstones = []block.Tombstone{{ID: ulid.Make()}}
 	_, err := catalog.New(s.bucket).Update(t.Context(), modelTenant, func(*catalog.Version) (*catalog.Commit, error) {
@@ -231,6 +237,7 @@ func TestTenantDeletionStopsLateUploads(t *testing.T) {
 	require.NoError(t, err)
 	_ = s.server.ingester.Flush(t.Context()) // It fails unless the tenant has already been dropped.
 	s.restart()
+	require.Eventually(t, func() bool { return len(s.server.ingester.Tenants()) == 0 }, time.Minute, 10*time.Millisecond)
 	s.requireValues("", "count_over_time(in[20d])", pastDay(12))
 	require.DirExists(t, filepath.Join(s.dir, "ingester", modelTenant+"~deleted-"+op.Tombstones[0].ID.String()))
 }

@@ -1,0 +1,73 @@
+package ingester
+
+import (
+	"context"
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/varvedb/varve/pkg/disk"
+)
+
+// Senders do not retry samples that are rejected as too old. If the clock is far ahead, a single result of a rule would
+// make all current samples look that old. Their age is therefore measured with a clock that does not jump.
+
+const (
+	// maxClockStep is the largest change of the wall clock that is believed at once.
+	maxClockStep = 10 * time.Minute
+	// clockProbation is the uptime after which a larger one is believed. Downtime cannot be told from such a change, so
+	// it extends the out-of-order window for this long.
+	clockProbation = 7 * 24 * time.Hour
+	// clockFile keeps the steadyClock across restarts. The name is not a valid tenant ID.
+	clockFile = "clock~"
+)
+
+// steadyClock is a reading of a clock that advances with the uptime, and follows only plausible changes of the wall
+// clock.
+type steadyClock struct {
+	Time    int64         `json:"time"`    // Unix ms.
+	Doubted time.Duration `json:"doubted"` // For how much uptime the wall clock has disagreed.
+	uptime  time.Duration // At the reading.
+}
+
+// at returns the reading for a later uptime, at which the wall clock shows now (Unix ms).
+func (c steadyClock) at(uptime time.Duration, now int64) steadyClock {
+	elapsed := uptime - c.uptime
+	next := steadyClock{Time: c.Time + elapsed.Milliseconds(), Doubted: c.Doubted + elapsed, uptime: uptime}
+	if max(now-next.Time, next.Time-now) <= maxClockStep.Milliseconds() || next.Doubted >= clockProbation {
+		return steadyClock{Time: now, uptime: uptime}
+	}
+	return next
+}
+
+// trustedTime returns the wall time now (Unix ms), less any jump ahead that is still in doubt.
+func (i *Ingester) trustedTime(now int64) int64 {
+	last := i.steady.Load()
+	if now-last.Time <= maxClockStep.Milliseconds() { // Spares each late sample a call to Uptime.
+		return now
+	}
+	return min(now, last.at(i.opts.Uptime(), now).Time)
+}
+
+// loadClock continues from the last reading of the previous process. Without one, the wall clock is believed.
+func (i *Ingester) loadClock() {
+	saved := steadyClock{uptime: i.opts.Uptime()}
+	if data, err := os.ReadFile(filepath.Join(i.cfg.Dir, clockFile)); err == nil && json.Unmarshal(data, &saved) == nil {
+		i.steady.Store(&saved)
+	}
+}
+
+// tickClock takes and saves a reading. Calls must not overlap.
+func (i *Ingester) tickClock(context.Context) {
+	now, last := i.now().UnixMilli(), i.steady.Load()
+	next := last.at(i.opts.Uptime(), now)
+	i.steady.Store(&next)
+	if last.Doubted == 0 && next.Time < now {
+		i.log.Info("extending the out-of-order window for a week, after downtime or a jump of the clock",
+			"by", time.Duration(now-next.Time)*time.Millisecond)
+	}
+	data, _ := json.Marshal(next) // It cannot fail.
+	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
+	_ = disk.WriteFile(filepath.Join(i.cfg.Dir, clockFile), data)
+}
