@@ -221,6 +221,7 @@ func TestRecoveryMoveToS3AndLoseIt(t *testing.T) {
 	a.bucket, a.storage = dir, nil
 	a.upload(0)
 	require.Contains(t, a.command(false, "backup", dir.LocalDir), "not a backup")
+	require.Contains(t, a.command(false, "backup", filepath.Join(dir.LocalDir, "copy")), "inside the bucket")
 	a.restart()
 	resp, err := http.Post(a.url+"/config/v1/rules/team", "application/yaml",
 		strings.NewReader("{name: vital, rules: [{alert: Down, expr: up == 0}]}"))

@@ -383,7 +383,7 @@ func (sel *selected) gapRanges(mint, maxt int64) []scan.Range {
 // annotate adds the annotations that are known before any series is read.
 func (sel *selected) annotate() {
 	r := &sel.read
-	sel.annos.Merge(sel.outage.report(r.start, r.end))
+	sel.annos.Merge(sel.outage.report(sel.view, r.start, r.end))
 	if r.promQL {
 		sel.annos.Merge(sel.SpellingAnnotations())
 	}

@@ -136,3 +136,48 @@ func TestRolledBackCatalogReachesUser(t *testing.T) {
 	s.elapsed.Add(1)
 	require.Equal(t, "120", s.Value("count_over_time(x[1d])", base+2*hour))
 }
+
+func TestUnfinishedRestoreWarns(t *testing.T) {
+	s := newCatalogServer(t)
+	day := []block.TimeRange{block.UTCDays.Day(base - 48*hour)}
+	form := queriertest.RangeParams(base-48*hour, base+hour, "query", "x", "step", "1h")
+	for _, commit := range []*catalog.Commit{nil, {Await: day}, {Restored: day}} {
+		v, err := s.catalog.Update(t.Context(), testTenant, func(*catalog.Version) (*catalog.Commit, error) {
+			return commit, nil
+		})
+		require.NoError(t, err)
+		for _, path := range []string{"query_range", "query_range", "labels"} {
+			require.Len(t, s.Get("/api/v1/"+path, form).Warnings, len(v.Awaited), path)
+		}
+		require.Empty(t, s.Query("x", base+hour).Warnings)
+	}
+}
+
+func TestDeletionAppliesToAllPiecesOrNone(t *testing.T) {
+	s := newCatalogServer(t)
+	before := s.QueryRange("sum(x)", base, base+hour, "60").Body
+	// The local piece reads its version before the deletion, and the others after it.
+	deleted := make(chan struct{})
+	s.ingester.f = func() { s.delete(`{team="a"}`); close(deleted) }
+	s.ingester.remaining.Store(1)
+	m := startQueriers(t, s.server, func(i int, _ *querier.Config, o *querier.Options) {
+		if i == 0 {
+			o.Ingesters = s.ingester
+		} else {
+			o.Bucket = delayedBucket{s.Store, deleted}
+		}
+	})[0]
+	got := m.QueryRange("sum(x)", base, base+hour, "60").Body
+	require.Positive(t, m.pieces("remote"))
+	require.Contains(t, []string{before, s.QueryRange("sum(x)", base, base+hour, "60").Body}, got)
+}
+
+type delayedBucket struct {
+	*store.Store
+	until chan struct{}
+}
+
+func (b delayedBucket) View(ctx context.Context, tenant string) (store.View, error) {
+	<-b.until
+	return b.Store.View(ctx, tenant)
+}

@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // Backup copies one version of each tenant to dst, where nothing but backups may write, and returns the record of that
@@ -92,11 +91,10 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	if err != nil {
 		return err
 	}
-	base, before := *l.Version, s.Tenants[tenant]
-	if before.after(&base) {
-		return series.Errorf(series.Corrupt, "its catalog was rolled back: it ends at commit %d, but an earlier backup "+
-			"has commit %d; %w", base.Number, before.SourceCommit, catalog.ErrDamaged)
+	if err := s.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
+		return err
 	}
+	base := *l.Version
 	base.Retired, base.Garbage = nil, nil
 	base.CopyOf = block.CommitRef{Epoch: base.Epoch, Number: base.Number, ID: base.ID}
 	base.Operations = slices.DeleteFunc(slices.Clone(base.Operations), func(op catalog.Operation) bool {
@@ -107,7 +105,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	if err != nil {
 		return err
 	}
-	s.Tenants[tenant] = Saved{v.Number, base.Epoch, base.Number}
+	s.Tenants[tenant] = Saved{v.Number, base.Epoch, base.Number, base.ID}
 	s.Bytes += liveBlocks(l).bytes()
 	return nil
 }

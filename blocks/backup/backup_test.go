@@ -577,3 +577,51 @@ func TestStaleBackupIsARollback(t *testing.T) {
 	_, err = server.Reread(t.Context(), tenant)
 	require.NoError(t, err)
 }
+
+// A bucket that was rolled back or copied, and has grown since, must not displace the backups of the other history.
+func TestBackupRefusesOtherHistory(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	old := e.live.Objects()
+	e.write(3, "b")
+	e.backup()
+	e.lose("")
+	for name, data := range old {
+		require.NoError(t, bucket.WriteObject(t.Context(), e.live, name, data))
+	}
+	e.write(5, "c")
+	e.write(7, "d")
+	_, err := e.tryBackup(e.live, 1)
+	require.ErrorContains(t, err, "has another commit")
+	e.restore(1)
+	e.expect("a1 b3 c5 d7")
+	e.backup()
+}
+
+func TestRestoreOfOneDayDeletesNothingFromOthers(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "ab")
+	e.delete("a")
+	e.backup()
+	e.lose("")
+	e.write(25, "a")
+	_, err := e.tryRestore(e.saved, 1, backup.Selection{Days: &block.TimeRange{From: start, To: start + 1}})
+	require.ErrorContains(t, err, "would also apply to 2025-06-16")
+	e.expect("a25")
+}
+
+func TestInterruptedRestoreAwaitsDays(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	e.write(25, "a")
+	e.backup()
+	for _, end := range []func(){func() { e.restore(1) }, func() { e.rebuild() }} {
+		e.lose("")
+		_, err := e.tryRestore(&hooked{e.saved, 3, func() error { return io.ErrClosedPipe }}, 1, backup.Selection{})
+		require.ErrorIs(t, err, io.ErrClosedPipe)
+		e.expect("a25")
+		require.Equal(t, []block.TimeRange{{From: start, To: start + 24*hour}}, e.listing().Version.Awaited)
+		end()
+		require.Empty(t, e.listing().Version.Awaited)
+	}
+}

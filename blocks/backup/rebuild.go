@@ -101,6 +101,10 @@ func (r *rebuilder) run(ctx context.Context) error {
 	for _, op := range v.Undoable() {
 		r.note("keep", fmt.Sprintf("%s, whose undo window starts again: %s", op, op.Reason))
 	}
+	if r.saved == nil && len(v.Awaited) > 0 {
+		r.note("accept", "an unfinished restore has left out "+cliutil.Plural(len(v.Awaited), "day"))
+		v.Awaited = nil
+	}
 	v.CopyOf = block.CommitRef{}
 	r.result = v
 	if r.DryRun {

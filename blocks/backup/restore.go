@@ -58,18 +58,30 @@ func Restore(
 	if len(sel.Tenants) > 0 {
 		tenants = sel.Tenants
 	}
+	// Queries of all tenants must warn before the copying begins, which can take hours.
+	var restorers []*restorer
 	for _, tenant := range slices.Compact(slices.Sorted(slices.Values(tenants))) {
 		r := &restorer{
 			report: report{tenant: tenant}, Options: o, src: src, dst: dst, replace: sel.Replace,
 			faults: faults{}, copies: map[string]*block.Manifest{},
+			selected: *cmp.Or(sel.Days, &block.TimeRange{From: math.MinInt64, To: math.MaxInt64}),
 		}
-		if tenantErr := r.run(ctx, s, sel); tenantErr != nil {
-			err = errors.Join(err, fmt.Errorf("restore tenant %s: %w", tenant, tenantErr))
+		r.err = r.begin(ctx, s, sel)
+		restorers = append(restorers, r)
+	}
+	for _, r := range restorers {
+		if r.err == nil {
+			r.err = r.finish(ctx, s, sel)
+		}
+		if r.err != nil && r.err != errSkipped {
+			err = errors.Join(err, fmt.Errorf("restore tenant %s: %w", r.tenant, r.err))
 		}
 		changes = append(changes, r.changes...)
 	}
 	return changes, err
 }
+
+var errSkipped = errors.New("skipped, because the tenant has been deleted; name it with --tenant to bring it back")
 
 type restorer struct {
 	report
@@ -77,13 +89,16 @@ type restorer struct {
 	src         objstore.Bucket
 	dst         *catalog.Catalog
 	replace     bool // See Selection.
+	selected    block.TimeRange
 	saved, live catalog.Listing
 	faults      faults                     // Of the blocks in dst.
 	copies      map[string]*block.Manifest // The uploaded blocks; see upload.
 	refused     int                        // Days.
+	err         error
 }
 
-func (r *restorer) run(ctx context.Context, s Snapshot, sel Selection) (err error) {
+// begin prepares the tenant's catalog for the blocks.
+func (r *restorer) begin(ctx context.Context, s Snapshot, sel Selection) (err error) {
 	if slices.Contains(s.Failed, r.tenant) {
 		r.note("warn", "this backup failed for the tenant, so it has only what the one before had")
 	}
@@ -94,8 +109,8 @@ func (r *restorer) run(ctx context.Context, s Snapshot, sel Selection) (err erro
 		return err
 	}
 	if len(sel.Tenants) == 0 && isDeleted(r.saved.Version, r.live.Version) {
-		r.note("warn", "skipped, because the tenant has been deleted; name it with --tenant to bring it back")
-		return nil
+		r.note("warn", errSkipped.Error())
+		return errSkipped
 	}
 	if r.live.Version.Erasing() {
 		return r.live.Version.CheckOpen(r.tenant)
@@ -103,7 +118,58 @@ func (r *restorer) run(ctx context.Context, s Snapshot, sel Selection) (err erro
 	if r.saved.Version.Erasing() { // It no longer has the masks of earlier deletions.
 		return errors.New("it was being erased during this backup; restore an earlier one")
 	}
-	err = r.restoreBlocks(ctx, *cmp.Or(sel.Days, &block.TimeRange{From: math.MinInt64, To: math.MaxInt64}))
+	if err := r.checkMasks(); err != nil {
+		return err
+	}
+	if err := r.restoreOperations(ctx, r.selected); err != nil {
+		return err
+	}
+	return r.awaitAbsentDays(ctx)
+}
+
+// checkMasks fails if an operation that the selected days need would also remove live data from other days.
+func (r *restorer) checkMasks() error {
+	others := liveBlocks(r.live).where(func(m *block.Manifest) bool { return !r.selected.Overlaps(m.TimeRange()) })
+	for _, op := range r.saved.Version.Operations {
+		if _, known := counterpart(r.live.Version, op); known || !op.State.Active() {
+			continue
+		}
+		for _, t := range op.Tombstones {
+			if masked := others.during(t.TimeRange()); len(masked) > 0 && r.selected.Overlaps(t.TimeRange()) {
+				return fmt.Errorf("the backup's %s (%s) is unknown here, and would also apply to %s; "+
+					"choose another backup, or accept that by restoring all days", op, op.Reason, cliutil.Day(masked[0].From))
+			}
+		}
+	}
+	return nil
+}
+
+// awaitAbsentDays makes queries warn of the selected days that only the backup has.
+func (r *restorer) awaitAbsentDays(ctx context.Context) error {
+	present := slices.Concat(liveBlocks(r.live).days(), r.live.Version.Awaited)
+	absent := slices.DeleteFunc(r.restorable(r.selected).days(), func(day block.TimeRange) bool {
+		return slices.Contains(present, day)
+	})
+	if len(absent) == 0 || r.DryRun {
+		return nil
+	}
+	reason := "begin to copy " + cliutil.Plural(len(absent), "day")
+	_, err := r.dst.Update(ctx, r.tenant, func(*catalog.Version) (*catalog.Commit, error) {
+		return &catalog.Commit{Kind: catalog.KindRestore, Reason: reason, Await: absent}, nil
+	})
+	return err
+}
+
+// restorable returns the saved blocks in tr, except those of backfills that have been undone since.
+func (r *restorer) restorable(tr block.TimeRange) blocks {
+	return liveBlocks(r.saved).during(tr).where(func(m *block.Manifest) bool {
+		return backfillOf(r.live.Version, m).State != block.TombstoneCanceled
+	})
+}
+
+// finish copies the blocks and rules.
+func (r *restorer) finish(ctx context.Context, s Snapshot, sel Selection) error {
+	err := r.restoreBlocks(ctx, r.selected)
 	if err == nil && sel.Days == nil {
 		err = r.restoreRules(ctx, s.Rules)
 	}
@@ -126,9 +192,6 @@ func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error 
 		r.note("warn", "the backup has no blocks for the selected days")
 	}
 	selected := slices.Concat(saved, liveBlocks(r.live).during(tr)).days()
-	if err := r.restoreOperations(ctx, tr); err != nil {
-		return err
-	}
 	done := int64(0)
 	for _, day := range slices.Backward(selected) { // Most queries are for recent days.
 		r.progress(r.tenant, done, saved.bytes())
@@ -147,13 +210,15 @@ func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error 
 	return nil
 }
 
-// openCatalog loads r.live. It first rebuilds a catalog that is damaged, empty or older than the backup, because
+// openCatalog loads r.live. It first rebuilds a catalog that is damaged, empty or lacks saved commits, because
 // servers that have seen more accept only a new epoch.
 func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool) error {
 	v, err := readChecked(ctx, r.dst, r.tenant)
 	empty := err == nil && v.Number == 0
-	damaged := errors.Is(err, catalog.ErrDamaged) || (err == nil && saved.after(v))
-	if empty || (damaged && mayRepair) {
+	if err == nil && mayRepair {
+		err = saved.checkAncestorOf(ctx, r.dst.Bucket, r.tenant, v)
+	}
+	if empty || (errors.Is(err, catalog.ErrDamaged) && mayRepair) {
 		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options, &r.saved)
 	}
 	if err == nil {
@@ -233,7 +298,7 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		return err
 	}
 	r.warnOfSettings(saved, live)
-	if len(add)+len(retire) == 0 {
+	if len(add)+len(retire) == 0 && !slices.Contains(r.live.Version.Awaited, day) {
 		return nil
 	}
 	if !r.DryRun {
@@ -276,9 +341,7 @@ func (r *restorer) prepare(
 	day block.TimeRange, live blocks, deletions map[ulid.ULID]bool,
 ) (saved blocks, revived string, _ error) {
 	v := r.live.Version
-	saved = liveBlocks(r.saved).during(day).where(func(m *block.Manifest) bool {
-		return backfillOf(v, m).State != block.TombstoneCanceled
-	})
+	saved = r.restorable(day)
 	if lost := saved.where(func(m *block.Manifest) bool { return m.Err() != nil }); len(lost) > 0 {
 		return nil, "", fmt.Errorf("the backup is damaged: %w", lost[0].Err())
 	}
@@ -364,6 +427,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 			return nil, catalog.ErrConflict
 		}
 		c := &catalog.Commit{Kind: catalog.KindRestore, Reason: cliutil.Day(day.From), Retire: catalog.Refs(retire...)}
+		c.Restored = []block.TimeRange{day}
 		c.Operations = extendBackfills(v, copies)
 		if v.Settings == nil && r.saved.Version.Settings != nil { // Other replica labels must get an undo window.
 			c.Settings = new(*r.saved.Version.Settings)

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/catalog"
@@ -36,12 +37,27 @@ type Snapshot struct {
 type Saved struct {
 	Commit int64 `json:"commit"` // In the backup's catalog.
 	// The version of the source, by which the next backup notices a rollback.
-	SourceEpoch  int64 `json:"source_epoch"`
-	SourceCommit int64 `json:"source_commit"`
+	SourceEpoch  int64     `json:"source_epoch"`
+	SourceCommit int64     `json:"source_commit"`
+	SourceID     ulid.ULID `json:"source_id"`
 }
 
-func (s Saved) after(v *catalog.Version) bool {
-	return (&catalog.Version{Epoch: s.SourceEpoch, Number: s.SourceCommit}).After(v)
+// checkAncestorOf returns an error that wraps catalog.ErrDamaged unless v, the newest version in bkt, continues the
+// history that was saved.
+func (s Saved) checkAncestorOf(ctx context.Context, bkt objstore.Bucket, tenant string, v *catalog.Version) error {
+	if (&catalog.Version{Epoch: s.SourceEpoch, Number: s.SourceCommit}).After(v) {
+		return series.Errorf(series.Corrupt, "its catalog was rolled back: it ends at commit %d, but an earlier backup "+
+			"has commit %d; %w", v.Number, s.SourceCommit, catalog.ErrDamaged)
+	}
+	if s.SourceCommit == 0 || s.SourceEpoch != v.Epoch {
+		return nil
+	}
+	commit, err := catalog.ReadCommit(ctx, bkt, tenant, s.SourceCommit)
+	if err == nil && commit.ID != s.SourceID {
+		return series.Errorf(series.Corrupt, "its catalog was rolled back, or is in a copy of the bucket: an earlier "+
+			"backup has another commit %d; %w", s.SourceCommit, catalog.ErrDamaged)
+	}
+	return err
 }
 
 func snapshotName(number int) string { return fmt.Sprintf("%s%06d.json", snapshotPrefix, number) }

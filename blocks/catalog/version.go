@@ -30,6 +30,8 @@ type Version struct {
 	Garbage []string `json:"garbage,omitempty"`
 	// Swept is the last commit that took objects off Garbage.
 	Swept int64 `json:"swept,omitzero"`
+	// Awaited lists the days that had no blocks when a restore began, and that it has yet to add. Queries warn of them.
+	Awaited []block.TimeRange `json:"awaited,omitempty"`
 
 	// Operations are sorted by ID. Those that an admin has requested stay for ever, and the others while they are active.
 	Operations []Operation `json:"operations,omitempty"`
@@ -105,6 +107,8 @@ type Commit struct {
 	Condemn    []string                `json:"condemn,omitempty"`    // Objects to add to Version.Garbage.
 	Deleted    []string                `json:"deleted,omitempty"`    // Objects to take off it.
 	Operations []Operation             `json:"operations,omitempty"` // Each replaces the one with its ID.
+	Await      []block.TimeRange       `json:"await,omitempty"`      // Days to add to Version.Awaited.
+	Restored   []block.TimeRange       `json:"restored,omitempty"`   // Days to take off it.
 	Settings   *Settings               `json:"settings,omitempty"`
 	Ages       map[int64]time.Duration `json:"ages,omitempty"`
 }
@@ -144,6 +148,10 @@ func (v *Version) Apply(c *Commit) *Version {
 	}
 	next.Operations = applyOperations(next.Operations, c)
 	next.Settings = cmp.Or(c.Settings, next.Settings)
+	next.Awaited = slices.Concat(without(next.Awaited, slices.Concat(c.Restored, c.Await)), c.Await)
+	if next.Erasing() {
+		next.Awaited = nil
+	}
 
 	ages := map[int64]time.Duration{}
 	for _, n := range next.Waiting() {

@@ -58,5 +58,8 @@ func (s *snapshot) items() map[versions.Item]bool {
 	for _, t := range s.Tombstones {
 		items[versions.Item{ID: t.ID.String(), MinTime: t.From, MaxTime: t.To - 1}] = true
 	}
+	for _, day := range s.Version.Awaited {
+		items[versions.Item{ID: "awaited", MinTime: day.From, MaxTime: day.To - 1}] = true
+	}
 	return items
 }

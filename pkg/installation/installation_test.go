@@ -120,3 +120,14 @@ func TestReclaimedBucketStaysWithSingleProcess(t *testing.T) {
 	require.ErrorContains(t, start(t, installation.Config{Dir: cfg.Dir}, restored), "belongs to a single process")
 	require.NoError(t, start(t, cfg, restored))
 }
+
+func TestReclaimSpendsTheCode(t *testing.T) {
+	ctx, bkt, cfg := t.Context(), newBucket(t), newSingle(t)
+	require.NoError(t, start(t, cfg, bkt))
+	require.NoError(t, bkt.Delete(ctx, installation.Object))
+	cfg.TakeOver = codeOf(t, installation.Compare(ctx, cfg, bkt))
+	require.NoError(t, installation.Reclaim(ctx, cfg, bkt))
+	require.NoError(t, installation.Compare(ctx, cfg, bkt))
+	require.NoError(t, bkt.Delete(ctx, installation.Object))
+	require.ErrorIs(t, installation.Compare(ctx, cfg, bkt), installation.ErrRefused)
+}

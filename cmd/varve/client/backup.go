@@ -133,7 +133,17 @@ func claimForBackups(e *bucketEnv, dst *bucket.Client) error {
 	if len(tenants) > 0 && !record.Backup {
 		return series.Errorf(series.Invalid, "the destination is not a backup, but a bucket with data of its own")
 	}
+	if isInside(dst.LocalDir, e.bucket.LocalDir) {
+		return series.Errorf(series.Invalid, "the destination is inside the bucket, and would be lost with it")
+	}
 	return installation.MarkBackup(e.Ctx, e.bucket, dst)
+}
+
+// isInside reports whether dir is below parent. Either may be empty, for a bucket that is no directory.
+func isInside(dir, parent string) bool {
+	absDir, _ := filepath.Abs(dir) // Both have been opened.
+	absParent, _ := filepath.Abs(parent)
+	return dir != "" && parent != "" && strings.HasPrefix(absDir, absParent+string(filepath.Separator))
 }
 
 type bucketBackupsCmd struct {
