@@ -48,7 +48,7 @@ type runner struct {
 	resolved    []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
 	lastError   string
 	jumpedAt    time.Time // When distrustsClock first saw the current jump, by the monotonic clock.
-	setBackAt   time.Time // Likewise for clockWasAhead.
+	leap        leap
 	store       func(context.Context, promql.Matrix) error
 	rewoundBy   ulid.ULID // See rewind.
 	quarantined bool      // As last reported.
@@ -148,16 +148,17 @@ func (r *runner) run(ctx context.Context) {
 			if missed || !r.progress.restored && last > 0 {
 				r.restore(ctx)
 			}
+			r.noteLeap(d, t)
 			// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
 			last = max(t, r.progress.evaluated/interval*interval)
 			r.evaluate(d.ctx, d, rules.Steps{Start: last, End: last, Interval: interval})
 			continue
 		}
-		if r.clockWasAhead(last, now) {
-			break // The next runner continues from the present.
+		if r.leap.version == d.fingerprint && r.leap.from < now && now < r.leap.to {
+			break // The clock was ahead. The next runner continues from the present.
 		}
 		if last > now-delay+max(interval, time.Minute.Milliseconds()) {
-			r.reportPause(d, fmt.Errorf("evaluation resumes by %s, because query_offset was raised or the clock was set back",
+			r.reportPause(d, fmt.Errorf("evaluation resumes at %s, because query_offset was raised or the clock was set back",
 				cliutil.Time(last+delay)))
 		}
 		_ = loop.Sleep(d.ctx, time.Duration(interval-(now-delay)%interval)*time.Millisecond)
@@ -192,16 +193,22 @@ func (r *runner) distrustsClock(d *definition, last, t int64) bool {
 	return true
 }
 
-// clockWasAhead reports whether the step last has been in the future for clockProbation. Both times are in Unix ms.
-func (r *runner) clockWasAhead(last, now int64) bool {
-	if last <= now {
-		r.setBackAt = time.Time{}
-		return false
+// leap is the last long time that a runner has skipped, in Unix ms. If the clock returns there, the group can go on. At
+// any other time in the past, it could record today's rules among the results of earlier ones.
+type leap struct {
+	from, to int64
+	version  string // Of the group.
+}
+
+// noteLeap is called before the step t is evaluated.
+func (r *runner) noteLeap(d *definition, t int64) {
+	from := r.progress.evaluated
+	if from == 0 && r.records() { // A new group must not record anything before its first step.
+		return
 	}
-	if r.setBackAt.IsZero() {
-		r.setBackAt = time.Now()
+	if t-from > (clockProbation + r.evaluator.Group.Interval).Milliseconds() {
+		r.leap = leap{from, t, d.fingerprint}
 	}
-	return time.Since(r.setBackAt) >= clockProbation
 }
 
 // reportPause fails the rules of a group whose current step is not to be evaluated.

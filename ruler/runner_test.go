@@ -169,6 +169,15 @@ func TestClockThatJumpsAheadRecordsNothing(t *testing.T) {
 		years.Store(2) // This time it stays.
 		w.until(42.5)
 		require.Greater(t, m.metric("varve_ruler_evaluations_total"), before)
+
+		years.Store(0)
+		w.until(50.5)
+		require.Contains(t, w.points("one"), "-49:1", "the group goes on after the correction")
+
+		years.Store(-1)
+		before = m.metric("varve_ruler_evaluations_total")
+		w.until(70.5)
+		require.Equal(t, before, m.metric("varve_ruler_evaluations_total"), "it does not rewrite the past")
 	})
 }
 
