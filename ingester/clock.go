@@ -27,18 +27,25 @@ const (
 // clock.
 type steadyClock struct {
 	Time    int64         `json:"time"`    // Unix ms.
-	Doubted time.Duration `json:"doubted"` // For how much uptime the wall clock has disagreed.
+	Offset  int64         `json:"offset"`  // Of the wall clock from Time, in ms, when it last jumped.
+	Doubted time.Duration `json:"doubted"` // The uptime since that jump.
 	uptime  time.Duration // At the reading.
 }
 
 // at returns the reading for a later uptime, at which the wall clock shows now (Unix ms).
 func (c steadyClock) at(uptime time.Duration, now int64) steadyClock {
+	near := func(a, b int64) bool { return max(a-b, b-a) <= maxClockStep.Milliseconds() }
 	elapsed := uptime - c.uptime
-	next := steadyClock{Time: c.Time + elapsed.Milliseconds(), Doubted: c.Doubted + elapsed, uptime: uptime}
-	if max(now-next.Time, next.Time-now) <= maxClockStep.Milliseconds() || next.Doubted >= clockProbation {
+	c.Time += elapsed.Milliseconds()
+	c.Doubted += elapsed
+	c.uptime = uptime
+	if !near(now, c.Time+c.Offset) {
+		c.Offset, c.Doubted = now-c.Time, 0
+	}
+	if near(now, c.Time) || c.Doubted >= clockProbation {
 		return steadyClock{Time: now, uptime: uptime}
 	}
-	return next
+	return c
 }
 
 // trustedTime returns the wall time now (Unix ms), less any jump ahead that is still in doubt.
@@ -63,7 +70,7 @@ func (i *Ingester) tickClock(context.Context) {
 	now, last := i.now().UnixMilli(), i.steady.Load()
 	next := last.at(i.opts.Uptime(), now)
 	i.steady.Store(&next)
-	if last.Doubted == 0 && next.Time < now {
+	if next.Offset != last.Offset && next.Offset > 0 {
 		i.log.Info("extending the out-of-order window for a week, after downtime or a jump of the clock",
 			"by", time.Duration(now-next.Time)*time.Millisecond)
 	}

@@ -132,7 +132,12 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 			ti.startWith(opts)
 		}
 		restart()
-		ti.clock.advance(jump)
+		ti.clock.advance(time.Hour) // An earlier jump does not shorten the week.
+		restart()
+		ti.clock.advance(6 * day)
+		uptime.Add(int64(6 * day))
+		ti.clock.advance(jump - time.Hour)
+		restart()
 		accepts := func(ahead time.Duration) bool {
 			at := 3*time.Hour + time.Duration(uptime.Load()) + ahead
 			return ti.append("a", new(batch).floats(metric("x"), sampleAt(at, 1))).Samples == 1
