@@ -135,7 +135,7 @@ func (s *stores) labels(
 	}
 	if err != nil {
 		err = o.ofListing(err, req.Start)
-		return recent, annos.Merge(o.report(view, req.Start, req.End)), err
+		return recent, annos.Merge(o.report(req.Start, req.End)), err
 	}
 	all := slices.Concat(view.DownsampledOnly(req.Start, req.End), view.Raw(req.Start, req.End))
 	if err := checkRestriction(ctx, all); err != nil {
@@ -148,9 +148,12 @@ func (s *stores) labels(
 	if err := o.ofBlocks(err); err != nil {
 		return nil, nil, err
 	}
+	if err := view.Listing().Version.CheckRestored(req.Start, req.End); err != nil {
+		annos.Add(err)
+	}
 	annos.Merge(warnings)
 	annos.Merge(removedLabelWarnings(all, slices.Concat(unrestricted...)))
-	annos.Merge(o.report(view, req.Start, req.End))
+	annos.Merge(o.report(req.Start, req.End))
 	return source.Union(recent, older), annos, nil
 }
 

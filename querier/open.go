@@ -164,6 +164,9 @@ func (sel *selected) scanRecent() (probed []block.TimeRange, err error) {
 // listBlocks sets sel.view.
 func (sel *selected) listBlocks() (err error) {
 	sel.view, err = sel.stores.view(sel.ctx, sel.read.tenant)
+	if err == nil { // A warning would not keep rules from recording wrong results.
+		err = sel.view.Listing().Version.CheckRestored(sel.read.start, sel.read.end)
+	}
 	from, _ := sel.rules.ReadRange(sel.read.start, sel.read.end)
 	return sel.outage.ofListing(err, from)
 }
@@ -383,7 +386,7 @@ func (sel *selected) gapRanges(mint, maxt int64) []scan.Range {
 // annotate adds the annotations that are known before any series is read.
 func (sel *selected) annotate() {
 	r := &sel.read
-	sel.annos.Merge(sel.outage.report(sel.view, r.start, r.end))
+	sel.annos.Merge(sel.outage.report(r.start, r.end))
 	if r.promQL {
 		sel.annos.Merge(sel.SpellingAnnotations())
 	}

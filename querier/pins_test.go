@@ -3,6 +3,7 @@ package querier_test
 import (
 	"context"
 	"net/http"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -137,7 +138,7 @@ func TestRolledBackCatalogReachesUser(t *testing.T) {
 	require.Equal(t, "120", s.Value("count_over_time(x[1d])", base+2*hour))
 }
 
-func TestUnfinishedRestoreWarns(t *testing.T) {
+func TestUnfinishedRestoreReachesUser(t *testing.T) {
 	s := newCatalogServer(t)
 	day := []block.TimeRange{block.UTCDays.Day(base - 48*hour)}
 	form := queriertest.RangeParams(base-48*hour, base+hour, "query", "x", "step", "1h")
@@ -146,9 +147,11 @@ func TestUnfinishedRestoreWarns(t *testing.T) {
 			return commit, nil
 		})
 		require.NoError(t, err)
-		for _, path := range []string{"query_range", "query_range", "labels"} {
-			require.Len(t, s.Get("/api/v1/"+path, form).Warnings, len(v.Awaited), path)
-		}
+		got := s.Get("/api/v1/query_range", form)
+		require.Equal(t, len(v.Awaited), strings.Count(got.Error, "has not been restored yet"), got.Body)
+		require.Len(t, s.QueryRange("x", base-48*hour, base, "1h", "partial_response", "true").Warnings, len(v.Awaited))
+		require.Len(t, s.Get("/api/v1/labels", form).Warnings, len(v.Awaited))
+		require.Equal(t, "2", s.Value("count(x)", base+hour))
 		require.Empty(t, s.Query("x", base+hour).Warnings)
 	}
 }

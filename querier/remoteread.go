@@ -56,9 +56,6 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	if err != nil {
 		return fmt.Errorf("query bucket: %w", err)
 	}
-	if err := checkRestored(view, r.start, r.end); err != nil {
-		return err
-	}
 	blocks, matchers := view.Compacted(s.tenantReplicaLabels(r.tenant)), r.Matchers
 	aggregates := blocks.Fallback[len(blocks.Fallback)-1] // the coarsest resolution outlives the others
 	candidates := slices.Concat(blocks.Live, aggregates)

@@ -171,15 +171,6 @@ func (s *stores) dataLossWarnings(mint, maxt int64) (warnings annotations.Annota
 	return warnings
 }
 
-// checkRestored fails if a restore has yet to add a day that overlaps [mint, maxt] (Unix ms). view may be nil.
-func checkRestored(view *store.View, mint, maxt int64) error {
-	overlaps := func(day block.TimeRange) bool { return day.From <= maxt && mint < day.To }
-	if view != nil && slices.ContainsFunc(view.Listing().Version.Awaited, overlaps) {
-		return series.Errorf(series.Unavailable, `some days are missing, because "varve bucket restore" has not finished`)
-	}
-	return nil
-}
-
 // outage decides whether a request can do without the ingesters or the bucket, and collects the warnings if it does.
 type outage struct {
 	ctx      context.Context
@@ -233,12 +224,8 @@ func (o *outage) blockContext() (context.Context, context.CancelFunc) {
 	return o.stores.withBucketTimeout(o.ctx)
 }
 
-// report returns the warnings, along with those about samples in [mint, maxt] (Unix ms) that were lost earlier. view
-// may be nil.
-func (o *outage) report(view *store.View, mint, maxt int64) annotations.Annotations {
-	if err := checkRestored(view, mint, maxt); err != nil {
-		o.warnings.Add(err)
-	}
+// report returns the warnings, along with those about samples in [mint, maxt] (Unix ms) that were lost earlier.
+func (o *outage) report(mint, maxt int64) annotations.Annotations {
 	o.warnings.Merge(o.stores.dataLossWarnings(mint, maxt))
 	if len(o.warnings) > 0 {
 		o.stores.metrics.partial.Inc()

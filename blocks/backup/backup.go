@@ -94,6 +94,9 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	if err := s.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
 		return err
 	}
+	if err := l.Version.CheckFullyRestored(); err != nil { // Pruning could delete the only copy of the other days.
+		return err
+	}
 	base := *l.Version
 	base.Retired, base.Garbage = nil, nil
 	base.CopyOf = block.CommitRef{Epoch: base.Epoch, Number: base.Number, ID: base.ID}

@@ -621,6 +621,8 @@ func TestInterruptedRestoreAwaitsDays(t *testing.T) {
 		require.ErrorIs(t, err, io.ErrClosedPipe)
 		e.expect("a25")
 		require.Equal(t, []block.TimeRange{{From: start, To: start + 24*hour}}, e.listing().Version.Awaited)
+		_, err = e.tryBackup(e.live, 1)
+		require.ErrorContains(t, err, "2025-06-15 has not been restored yet")
 		end()
 		require.Empty(t, e.listing().Version.Awaited)
 	}

@@ -58,7 +58,7 @@ func Restore(
 	if len(sel.Tenants) > 0 {
 		tenants = sel.Tenants
 	}
-	// Queries of all tenants must warn before the copying begins, which can take hours.
+	// All tenants must know what they lack before the copying begins, which can take hours.
 	var restorers []*restorer
 	for _, tenant := range slices.Compact(slices.Sorted(slices.Values(tenants))) {
 		r := &restorer{
@@ -144,7 +144,7 @@ func (r *restorer) checkMasks() error {
 	return nil
 }
 
-// awaitAbsentDays makes queries warn of the selected days that only the backup has.
+// awaitAbsentDays records the selected days that only the backup has.
 func (r *restorer) awaitAbsentDays(ctx context.Context) error {
 	present := slices.Concat(liveBlocks(r.live).days(), r.live.Version.Awaited)
 	absent := slices.DeleteFunc(r.restorable(r.selected).days(), func(day block.TimeRange) bool {
@@ -175,6 +175,9 @@ func (r *restorer) finish(ctx context.Context, s Snapshot, sel Selection) error 
 	}
 	if err == nil && r.refused > 0 {
 		err = fmt.Errorf("%s could not be restored", cliutil.Plural(r.refused, "day"))
+	}
+	if err == nil && !r.DryRun { // An interrupted restore of another backup may have had more days.
+		err = r.dst.LastSeen(r.tenant).CheckRestored(r.selected.From, r.selected.To-1)
 	}
 	return err
 }

@@ -49,7 +49,7 @@ func (s Saved) checkAncestorOf(ctx context.Context, bkt objstore.Bucket, tenant 
 		return series.Errorf(series.Corrupt, "its catalog was rolled back: it ends at commit %d, but an earlier backup "+
 			"has commit %d; %w", v.Number, s.SourceCommit, catalog.ErrDamaged)
 	}
-	if s.SourceCommit == 0 || s.SourceEpoch != v.Epoch {
+	if s.SourceID.IsZero() || s.SourceEpoch != v.Epoch {
 		return nil
 	}
 	commit, err := catalog.ReadCommit(ctx, bkt, tenant, s.SourceCommit)

@@ -9,6 +9,8 @@ import (
 	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Version is the state of a tenant's catalog after a commit. It is immutable. The zero value is an empty catalog.
@@ -30,7 +32,7 @@ type Version struct {
 	Garbage []string `json:"garbage,omitempty"`
 	// Swept is the last commit that took objects off Garbage.
 	Swept int64 `json:"swept,omitzero"`
-	// Awaited lists the days that had no blocks when a restore began, and that it has yet to add. Queries warn of them.
+	// Awaited lists the days that had no blocks when a restore began, and that it has yet to add.
 	Awaited []block.TimeRange `json:"awaited,omitempty"`
 
 	// Operations are sorted by ID. Those that an admin has requested stay for ever, and the others while they are active.
@@ -160,6 +162,20 @@ func (v *Version) Apply(c *Commit) *Version {
 	next.Ages = ages
 	return &next
 }
+
+// CheckRestored returns a series.Unavailable error if an awaited day overlaps [mint, maxt], in Unix milliseconds.
+func (v *Version) CheckRestored(mint, maxt int64) error {
+	for _, day := range slices.Backward(v.Awaited) {
+		if day.From <= maxt && mint < day.To {
+			return series.Errorf(series.Unavailable, `%s has not been restored yet; let "varve bucket restore" finish, `+
+				`or give up the missing days with "varve bucket rebuild"`, cliutil.Day(day.From))
+		}
+	}
+	return nil
+}
+
+// CheckFullyRestored is like CheckRestored for all time.
+func (v *Version) CheckFullyRestored() error { return v.CheckRestored(-EndOfTime, EndOfTime) }
 
 // Waiting returns the sorted commits whose age decides when something becomes irreversible.
 func (v *Version) Waiting() []int64 {

@@ -95,7 +95,8 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 	if e.inventory, err = inventory.Load(ctx, cfg.Catalog, cfg.Tenant, nil); err != nil {
 		return err
 	}
-	if err := cfg.Catalog.LastSeen(cfg.Tenant).CheckOpen(cfg.Tenant); err != nil {
+	v := cfg.Catalog.LastSeen(cfg.Tenant)
+	if err := cmp.Or(v.CheckOpen(cfg.Tenant), v.CheckFullyRestored()); err != nil {
 		return err
 	}
 	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))

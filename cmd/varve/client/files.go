@@ -24,6 +24,9 @@ func (c *bucketFilesCmd) list(e *bucketEnv) error {
 		return err
 	}
 	files, warnings := inv.Files(c.Resolution, c.Table, e.flags.ReplicaLabelsOf(c.Tenant))
+	if err := e.catalog.LastSeen(c.Tenant).CheckFullyRestored(); err != nil {
+		warnings = append(warnings, err.Error())
+	}
 	for _, warning := range warnings {
 		fmt.Fprintln(e.Stderr, "warning:", warning)
 	}

@@ -52,6 +52,9 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 		} else if err != nil {
 			return fmt.Errorf("verify tenant %s: %w", name, err)
 		}
+		if err := e.catalog.LastSeen(name).CheckFullyRestored(); err != nil {
+			rows = append(rows, inventory.Corruption{Tenant: name, Object: catalog.LogPrefix(name), Error: err.Error()})
+		}
 	}
 	e.progress.End()
 	fmt.Fprintf(e.Stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
