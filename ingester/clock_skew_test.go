@@ -139,6 +139,7 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 		ti.clock.advance(jump - time.Hour)
 		restart()
 		accepts := func(ahead time.Duration) bool {
+			defer func() { require.NoError(t, ti.head("a").compactor.compactDue(t.Context())) }() // Or writes are throttled.
 			at := 3*time.Hour + time.Duration(uptime.Load()) + ahead
 			return ti.append("a", new(batch).floats(metric("x"), sampleAt(at, 1))).Samples == 1
 		}
