@@ -125,7 +125,7 @@ func (c *Cluster) Ready() error {
 		}
 		return errJoining
 	}
-	if err := c.current.Load().ClockErr; err != nil {
+	if err := c.CheckClock(); err != nil {
 		return err
 	}
 	if err := c.checkDiscovery(); err != nil {

@@ -49,6 +49,9 @@ func (c *Cluster) RulerRank(key string) (rank, n int) {
 	return c.current.Load().rulers.Rank(key, c.cfg.NodeName)
 }
 
+// CheckClock returns a series.Unavailable error while the local clock is too far from the cluster median.
+func (c *Cluster) CheckClock() error { return c.current.Load().ClockErr }
+
 // HasRulers reports whether any ruler is active.
 func (c *Cluster) HasRulers() bool { return len(c.current.Load().rulers) > 0 }
 
@@ -60,7 +63,7 @@ func (c *Cluster) viewLoop(ctx context.Context) {
 	last := c.cfg.Now()
 	for {
 		last = c.detectPause(last)
-		if err := c.updateMeta(func(*gossip.Meta) {}); err != nil {
+		if err := c.updateMeta(func(m *gossip.Meta) { m.Skewed = c.CheckClock() != nil }); err != nil {
 			c.log.Error("failed to update gossip metadata", "err", err)
 		}
 		s := c.gossip.Snapshot()

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"fmt"
 	"testing"
 	"time"
 
@@ -32,4 +33,22 @@ func TestClusterClockSkew(t *testing.T) {
 	code, message = distributor.post(remotewrite.Protocol2, e.Snappy())
 	require.Equal(t, 204, code, message)
 	require.Len(t, querier.instant("now", now), 1)
+}
+
+// A member whose clock is ahead would find no samples for its alerts, and would delete samples that have yet to come.
+func TestClusterClockAhead(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, "--replication-factor=1", "--web.enable-admin-api", "--rules.poll-interval=200ms")
+	c.start("ingester", "ingester")
+	healthy := c.start("healthy", "querier,ruler")
+	c.waitSettled(1)
+	skewed := c.start("skewed", "querier,ruler", "--clock-skew=8h")
+	skewed.waitNotReady("ahead of the cluster median")
+	skewed.requirePost(503, "/api/v1/admin/tsdb/delete_series?match[]=x", "")
+	const groups = 16
+	for i := range groups {
+		group := fmt.Sprintf("{name: g%d, interval: 10s, rules: [{record: r%[1]d, expr: vector(1)}]}", i)
+		healthy.requirePost(202, "/config/v1/rules/team", group)
+	}
+	waitFor(t, "all groups record", func() bool { return len(healthy.instant(`{__name__=~"r.+"}`, time.Now())) == groups })
 }

@@ -106,23 +106,25 @@ type Meta struct {
 	Bucket uint64
 	// ReadOnly is set if the ingester is persistently rejecting writes because its disk is full.
 	ReadOnly bool
+	// Skewed is set while the member's clock is too far from the cluster median. It has no effect on membership.
+	Skewed bool
 	// Installation is the ID on the member's disk, if any. It has no effect on membership.
 	Installation string
 }
 
 // header holds the fields of a Meta that have a fixed size, for package binary.
 type header struct {
-	Format                        uint8
-	Roles                         Role
-	State                         State
-	FreshDisk, DataLoss, ReadOnly bool
-	PendingUploads                uint16
-	Process, Generation, Bucket   uint64
-	Started                       int64 // Unix milliseconds.
-	Held                          slots.Set
+	Format                                uint8
+	Roles                                 Role
+	State                                 State
+	FreshDisk, DataLoss, ReadOnly, Skewed bool
+	PendingUploads                        uint16
+	Process, Generation, Bucket           uint64
+	Started                               int64 // Unix milliseconds.
+	Held                                  slots.Set
 }
 
-const formatVersion = 1
+const formatVersion = 2
 
 func (s *Meta) stringFields() [7]*string {
 	return [7]*string{&s.Name, &s.Zone, &s.Host, &s.GRPC, &s.HTTP, &s.Version, &s.Installation}
@@ -160,7 +162,7 @@ func (s *Meta) precedes(o *Meta) bool {
 func (s *Meta) encode() []byte {
 	b, _ := binary.Append(nil, binary.BigEndian, header{ // This fails only if the size of a type is not fixed.
 		Format: formatVersion, Roles: s.Roles, State: s.State, Held: s.Held, PendingUploads: s.PendingUploads,
-		FreshDisk: s.FreshDisk, DataLoss: s.DataLoss, ReadOnly: s.ReadOnly,
+		FreshDisk: s.FreshDisk, DataLoss: s.DataLoss, ReadOnly: s.ReadOnly, Skewed: s.Skewed,
 		Process: s.Process, Generation: s.generation, Bucket: s.Bucket, Started: s.Started.UnixMilli(),
 	})
 	for _, t := range s.stringFields() {
@@ -178,7 +180,7 @@ func decode(b []byte) (Meta, error) {
 	}
 	s := Meta{
 		Roles: h.Roles, State: h.State, Held: h.Held, PendingUploads: h.PendingUploads,
-		FreshDisk: h.FreshDisk, DataLoss: h.DataLoss, ReadOnly: h.ReadOnly,
+		FreshDisk: h.FreshDisk, DataLoss: h.DataLoss, ReadOnly: h.ReadOnly, Skewed: h.Skewed,
 		Process: h.Process, generation: h.Generation, Bucket: h.Bucket, Started: time.UnixMilli(h.Started),
 	}
 	rest := string(b[n:])

@@ -170,9 +170,13 @@ func FormatNames(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// Rulers assigns the rule groups to the active rulers.
+// Rulers assigns the rule groups to the active rulers. Those with a skewed clock are the last resort.
 func Rulers(s *gossip.Snapshot) slots.Rendezvous {
-	return s.Names(func(m *gossip.Member) bool {
+	isRuler := func(m *gossip.Member) bool {
 		return m.Roles.Has(gossip.Ruler) && m.Alive && (m.State == gossip.Active || m.State == gossip.Leaving)
-	})
+	}
+	if rulers := s.Names(func(m *gossip.Member) bool { return isRuler(m) && !m.Skewed }); len(rulers) > 0 {
+		return rulers
+	}
+	return s.Names(isRuler)
 }

@@ -313,6 +313,9 @@ func (s *server) initQuerier() error {
 	}
 	if s.flags.Web.EnableAdminAPI {
 		apiOptions.Admin = &api.AdminOptions{Catalog: s.catalog, Reload: s.reloadTombstonesEverywhere}
+		if s.cluster != nil {
+			apiOptions.Admin.CheckClock = s.cluster.CheckClock
+		}
 	}
 	s.queryAPI, err = api.New(q, apiOptions)
 	if err == nil && s.cluster != nil {

@@ -23,6 +23,8 @@ type AdminOptions struct {
 	Catalog *catalog.Catalog
 	// Reload makes all queriers and distributors reload a tenant's tombstones. Its error says which have not.
 	Reload func(ctx context.Context, tenant string) error
+	// CheckClock, if set, fails while the clock is known to be wrong. A deletion could then reach into the future.
+	CheckClock func() error
 }
 
 // deletionIDHeader carries the ID of a new deletion, because Prometheus' response has no body.
@@ -45,6 +47,11 @@ func (a *API) deleteSeries(
 	dryRun, err := boolParam(r.Form, "dry_run", false)
 	if err != nil {
 		return nil, nil, err
+	}
+	if check := a.opts.Admin.CheckClock; check != nil {
+		if err := check(); err != nil {
+			return nil, nil, err
+		}
 	}
 	t, maxt, err := a.parseDeletion(r.Form)
 	if err != nil {
