@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"net/url"
 	"os/exec"
 	"path/filepath"
 	"strconv"
@@ -211,4 +212,35 @@ func (h *history) check() {
 		require.Equal(h.t, want, stored[key], "%s at %s", key.series, time.UnixMilli(key.t).UTC())
 	}
 	h.samples = stored
+}
+
+// A rule with the name of a scraped metric and a shorter interval would win the deduplication against an HA pair.
+func TestRulesDoNotDisplaceHAReplicas(t *testing.T) {
+	t.Parallel()
+	h := &history{t: t}
+	h.api = startVarve(t, t.TempDir(), "--rules.evaluation-interval=1s", "--rules.poll-interval=200ms")
+	start := time.Now().Truncate(time.Hour).Add(-3 * time.Hour)
+	for i, replica := range []string{"a", "b"} {
+		ls := labels.FromStrings("__name__", "load", "node", "scraped", "prometheus_replica", replica)
+		s := prompb.TimeSeries{Labels: prompb.FromLabels(ls, nil)}
+		// The samples end in the future, so that the current steps of the rules have some too.
+		for at := start; time.Until(at) < 5*time.Minute; at = at.Add(30 * time.Second) {
+			s.Samples = append(s.Samples, prompb.Sample{Timestamp: at.UnixMilli() + int64(i+1), Value: 1})
+		}
+		code, text := h.api.write(s)
+		require.Equal(t, http.StatusNoContent, code, text)
+	}
+	for _, offset := range []string{"0s", "2h"} {
+		const (
+			sameName = `{record: load, expr: 'load{node="scraped"} * 2 or label_replace(vector(2), "node", "%[1]s", "", "")'}`
+			posing   = `{record: load, expr: 'vector(2)', labels: {node: scraped, prometheus_replica: "0"}}`
+		)
+		h.setGroup(fmt.Sprintf("{name: %[1]s, query_offset: %[1]s, rules: ["+sameName+", "+posing+"]}", offset))
+	}
+	waitFor(t, "both groups have recorded their own series", func() bool {
+		return len(h.api.instant(`count_over_time(load{node!="scraped"}[4h]) > 3`, time.Now())) == 2
+	})
+	params := url.Values{"query": {`max_over_time(load{node="scraped"}[4h]) > 1`}, "dedup": {"false"}}
+	require.Empty(t, h.api.get("/api/v1/query", params).result(t))
+	require.Contains(t, string(h.api.get("/api/v1/rules", nil).Data), "result has the HA replica label")
 }

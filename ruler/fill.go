@@ -60,7 +60,7 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 	_, err := rules.Replay{
 		Groups: []*rules.Group{&j.group}, Query: w.queryBehindModel, MaxBytes: w.maxResultBytes(),
 		From: j.From, To: min(j.To, j.From+(maxFillSteps>>g.failures)*j.group.Interval.Milliseconds()) - 1,
-		Preserve: true, Missed: g.Missed, OnError: failed.add,
+		Preserve: true, Missed: g.Missed, ReplicaLabels: w.opts.ReplicaLabels(w.tenant), OnError: failed.add,
 		Write:    func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.write(ctx, m) },
 		Progress: func(t int64) { j.next = t + 1 },
 	}.Run(ctx)

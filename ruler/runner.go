@@ -70,7 +70,7 @@ func (r *Ruler) startRunner(
 	delete(r.unsavedCrashes, id)
 	env := rules.Env{
 		Query: r.query, Shard: shard, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
-		Quota:  r.quota(d.tenant, isModel(d.group)),
+		Quota: r.quota(d.tenant, isModel(d.group)), ReplicaLabels: r.opts.ReplicaLabels(d.tenant),
 		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
 			run.resolved = append(run.resolved, run.notification(rule, &a))

@@ -33,6 +33,8 @@ type Env struct {
 	Hold time.Duration
 	// OnResolve, if set, is called when a firing alert resolves.
 	OnResolve func(*Rule, Alert)
+	// ReplicaLabels tell HA replicas apart. Recording rules leave the series of such replicas alone.
+	ReplicaLabels []string
 	// Quota, if set, limits the rules that are not built in. Evaluator.Close returns their share.
 	Quota *Quota
 	// Throttle, if set, is called before a rule's templates do much work. It may wait, to limit how many do so at once.
@@ -249,6 +251,9 @@ func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
 		}
 		if err == nil && !r.Alerting {
 			m, err = e.admitSeries(s, m)
+		}
+		if err == nil && !r.Alerting && e.Group.Custom() == nil {
+			m, err = yieldToReplicas(ctx, e.query, r, m, steps, e.env.ReplicaLabels)
 		}
 	}
 	if err == nil && r.Alerting {

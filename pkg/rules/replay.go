@@ -24,6 +24,8 @@ type Replay struct {
 	// are known to have none of their own, so series that only share their name do not stop them.
 	Preserve bool
 	Missed   int64
+	// ReplicaLabels is as in Env.
+	ReplicaLabels []string
 	// Write, if set, takes the place of Append. As in live evaluation, it stores the result of each rule, and later rules
 	// read that from storage. See Env.Append.
 	Write func(context.Context, *Rule, promql.Matrix) error
@@ -73,7 +75,7 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	env := Env{
 		Query: r.Query, OnResolve: r.OnResolve, wrap: overlay.wrap, allowance: new(replayAllowance),
 		Quota:    NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
-		preserve: r.Preserve, missed: r.Missed,
+		preserve: r.Preserve, missed: r.Missed, ReplicaLabels: r.ReplicaLabels,
 	}
 	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
 		if r.OnResult != nil {

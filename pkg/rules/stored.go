@@ -4,7 +4,9 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 )
 
@@ -37,6 +39,40 @@ func readStored(ctx context.Context, query QueryFunc, r *Rule, steps Steps) (sto
 func (s stored) has(series uint64, step int64) bool {
 	_, found := slices.BinarySearch(s.series[series], step)
 	return found
+}
+
+// yieldToReplicas removes the results of r at the steps at which an HA replica has a value for the same series.
+// Deduplication would take the rule for one more replica, and might keep its results in place of the others' samples.
+// For the same reason, it fails if a result has a replica label.
+func yieldToReplicas(
+	ctx context.Context, query QueryFunc, r *Rule, m promql.Matrix, steps Steps, replicaLabels []string,
+) (promql.Matrix, error) {
+	if len(m) == 0 || len(replicaLabels) == 0 {
+		return m, nil
+	}
+	var selectors []string
+	for _, name := range replicaLabels {
+		if slices.ContainsFunc(m, func(s promql.Series) bool { return s.Metric.Has(name) }) {
+			return nil, fmt.Errorf("result has the HA replica label %q, which deduplication removes; "+
+				"drop it, or give it another name with label_replace", name)
+		}
+		hasLabel := labels.MustNewMatcher(labels.MatchNotEqual, name, "")
+		selectors = append(selectors, append(Named(r.Name), hasLabel).String())
+	}
+	replicas, err := query(ctx, Query{Expr: strings.Join(selectors, " or "), Steps: steps, Internal: true})
+	if err != nil {
+		return nil, fmt.Errorf("look for HA replicas of the results: %w", err)
+	}
+	if len(replicas) == 0 {
+		return m, nil
+	}
+	taken := stored{series: make(map[uint64][]int64, len(replicas))}
+	for _, s := range replicas {
+		hash := labels.NewBuilder(s.Metric).Del(replicaLabels...).Labels().Hash()
+		taken.series[hash] = append(taken.series[hash], timestamps(nil, s)...)
+		slices.Sort(taken.series[hash])
+	}
+	return dropSamples(m, taken.has), nil
 }
 
 // dropSamples removes the samples for which drop returns true, and the series that are left without any. drop receives
