@@ -337,6 +337,9 @@ func (b *backfill) compute(ctx context.Context, p *part) (_ *results, err error)
 		},
 		OnResult: h.noteResult,
 	}
+	if b.mode == adding {
+		replay.ReplicaLabels = b.opts.ReplicaLabels(b.tenant)
+	}
 	if b.mode == correcting {
 		replay.Query = b.queryBehindModel
 	}
@@ -563,15 +566,16 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 	tr := r.Tombstone().TimeRange()
 	v, err := b.opts.Catalog.Publish(ctx, b.tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
 		masks, reason, err := b.inspect(ctx, tr) // It sees v, or else a later version, and then the commit conflicts.
+		target := catalog.Target{Ref: catalog.RefOf(m)}
 		switch {
 		case err != nil:
 			return nil, err
 		case reason != "" || slices.ContainsFunc(masks, func(id ulid.ULID) bool { return !m.HasSource(id) }):
 			return nil, errChanged
 		case b.mode != replacing:
-			return &catalog.Commit{Kind: catalog.KindRules, Reason: b.describe(tr)}, nil
+			ops := joinBackfills(v, masks, target)
+			return &catalog.Commit{Kind: catalog.KindRules, Reason: b.describe(tr), Operations: ops}, nil
 		}
-		target := catalog.Target{Ref: catalog.RefOf(m)}
 		return b.extend(v, tr, func(op *catalog.Operation) {
 			op.Targets = append(op.Targets, target)
 			if isModel(b.groups[0]) { // It needs no fence, but a restore recognizes operations by the IDs of their tombstones.
@@ -583,4 +587,17 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 		b.noteOperation(v)
 	}
 	return err
+}
+
+// joinBackfills adds target to the backfills that can be undone and that have one of the masks. Its results build on
+// theirs, so an undo must withdraw them too. They would otherwise go on hiding, or compete with, the restored ones.
+func joinBackfills(v *catalog.Version, masks []ulid.ULID, target catalog.Target) (ops []catalog.Operation) {
+	isMask := func(t block.Tombstone) bool { return slices.Contains(masks, t.ID) }
+	for _, op := range v.Select(catalog.KindBackfill, block.TombstonePending) {
+		if slices.ContainsFunc(op.Tombstones, isMask) {
+			op.Targets = append(slices.Clip(op.Targets), target)
+			ops = append(ops, op)
+		}
+	}
+	return ops
 }

@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -124,6 +125,33 @@ func TestUndoBackfill(t *testing.T) {
 	s.requireValues("7 2893", counts, pastDay(12))
 	s.compactFully()
 	s.requireValues("7 2893", counts, pastDay(12))
+}
+
+// A correction after a backfill with the wrong settings has those settings too, and hides the results from before.
+func TestUndoBackfillWithdrawsLaterCorrections(t *testing.T) {
+	t.Parallel()
+	from, to := pastDay(7).Add(time.Hour), pastDay(7).Add(2*time.Hour)
+	flags := append(slices.Clip(gpuModelFlags), "--gpu.expiry=1h")
+	s := newSimulation(t, 0, flags...)
+	s.importSeries(gpuSeries("0", from, to))
+	s.settle()
+	const recorded = `{__name__=~"varve:.+"}[1h]`
+	want := s.result(recorded, to)
+
+	s.serveFlags = append(flags, "--gpu.team-labels=UUID")
+	s.restart()
+	s.requireBackfill("", 7, "replaced", "--gpu")
+	s.importSeries(gpuSeries("1", from, to))
+	s.settle()
+	require.Contains(t, s.result(recorded, to), `"uuid":"1"`)
+	s.compactFor(3 * time.Hour)
+
+	ops := s.logged(catalog.KindBackfill)
+	require.Len(t, ops, 1)
+	s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(ops[0].ID)}})
+	require.Equal(t, want, s.result(recorded, to))
+	s.compactFully()
+	require.Equal(t, want, s.result(recorded, to))
 }
 
 func TestEraseRemovesBytes(t *testing.T) {
