@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -61,6 +62,9 @@ type Distributor struct {
 	otlp       otlpDecoder
 	late       lateSamples
 	started    int64 // In Unix milliseconds.
+
+	loadAwaited atomic.Bool // See Ready.
+	loadedAll   atomic.Bool // LoadTombstones has succeeded.
 }
 
 // New returns a Distributor that passes valid data to app. The clock now is used to validate timestamps and to enforce

@@ -1,11 +1,13 @@
 package distributor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
 
@@ -26,6 +28,9 @@ const (
 	// maxTombstoneWait is how long a tenant's first write waits for the listing. Ingestion must continue while the
 	// bucket is unavailable.
 	maxTombstoneWait = 2 * time.Second
+	// maxStartupWait is how long a bucket outage can delay readiness.
+	maxStartupWait     = 5 * time.Second
+	maxConcurrentLoads = 16
 )
 
 // mask is an active tombstone or a fence.
@@ -48,6 +53,38 @@ type tombstoneCache struct {
 func (d *Distributor) SetCatalog(cat *catalog.Catalog) {
 	d.catalog, d.late.byTenant = cat, map[string]lateWindows{}
 	d.started = d.now().UnixMilli()
+}
+
+// LoadTombstones reads the tombstones of all tenants, so that no write has to wait for them if the bucket fails
+// afterward. Call it once, when the other members can reach this one with ReloadTombstones.
+func (d *Distributor) LoadTombstones(ctx context.Context) {
+	defer d.loadAwaited.Store(true)
+	timer := time.AfterFunc(maxStartupWait, func() { d.loadAwaited.Store(true) })
+	defer timer.Stop()
+	ctx, cancel := context.WithTimeout(ctx, tombstoneLoadTimeout)
+	defer cancel()
+	tenants, listErr := d.catalog.Tenants(ctx)
+	var reads errgroup.Group
+	reads.SetLimit(maxConcurrentLoads)
+	for _, tenant := range tenants {
+		reads.Go(func() error {
+			_, err := d.catalog.Read(ctx, tenant)
+			return err
+		})
+	}
+	if err := cmp.Or(listErr, reads.Wait()); err != nil {
+		d.logger.Warn("failed to list tombstones, will retry at each tenant's first write", "err", err)
+		return
+	}
+	d.loadedAll.Store(true)
+}
+
+// Ready returns an error until LoadTombstones has returned, or has taken maxStartupWait.
+func (d *Distributor) Ready() error {
+	if !d.loadAwaited.Load() {
+		return series.Errorf(series.Unavailable, "listing the deletions of all tenants")
+	}
+	return nil
 }
 
 // ReloadTombstones makes all later writes of the tenant observe the tombstones that are in the bucket now.
@@ -102,9 +139,6 @@ func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
 		done := c.refresh.DoChan("", func() (any, error) {
 			ctx, cancel := context.WithTimeout(context.Background(), tombstoneLoadTimeout)
 			defer cancel()
-			if c.active.Load() == nil {
-				c.active.CompareAndSwap(nil, new(masksOf(d.catalog.LastSeen(t.name))))
-			}
 			if err := d.loadTombstones(ctx, t); err != nil {
 				d.logger.Warn("failed to list tombstones, writes into newly deleted ranges may be accepted but stay hidden",
 					"tenant", t.name, "err", err)
@@ -123,6 +157,12 @@ func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
 
 // setTombstones makes the request reject the samples that the tenant's tombstones and fences cover.
 func (d *Distributor) setTombstones(t *tenantState, req *request) {
+	if c := t.tombstones; d.catalog != nil && c.active.Load() == nil {
+		loaded := d.loadedAll.Load() // Before LastSeen, which may otherwise be older.
+		if c.active.CompareAndSwap(nil, new(masksOf(d.catalog.LastSeen(t.name)))) && loaded {
+			c.attempted.Store(true)
+		}
+	}
 	d.refreshTombstones(t, req.now)
 	req.tombstonesPending = d.catalog != nil && !t.tombstones.attempted.Load()
 	req.tombstones, req.minUndeleted = nil, minTimestamp
@@ -146,8 +186,8 @@ func (d *Distributor) checkOpen(ctx context.Context, t *tenantState) error {
 	return v.CheckOpen(t.name)
 }
 
-// errTombstonesPending delays the samples from before this process started, for at most tombstoneLoadTimeout. Later
-// ones can only be covered by tombstones that it has been told of.
+// errTombstonesPending delays the samples from before this process started if LoadTombstones has not succeeded, for at
+// most tombstoneLoadTimeout. Later samples can only be covered by tombstones that the process has been told of.
 var errTombstonesPending = series.Errorf(series.Unavailable, "the tenant's deletions are still being listed")
 
 // checkNotDeleted reports whether no tombstone masks the sample of e at t. Otherwise it records the rejection.

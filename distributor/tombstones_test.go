@@ -139,6 +139,21 @@ func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
 	require.Equal(t, http.StatusBadRequest, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).code)
 }
 
+func TestWritesContinueIfTheBucketHangsAfterStartup(t *testing.T) {
+	s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
+	s.SetCatalog(catalog.New(bkt))
+	x := s.deleteMetric(bkt, "x")
+	require.Error(t, s.Ready())
+	s.LoadTombstones(t.Context())
+	require.NoError(t, s.Ready())
+
+	hanging := slowBucket{bkt, make(chan struct{})}
+	defer close(hanging.release)
+	s.catalog.Bucket = hanging
+	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
+	require.Contains(t, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).body, x.ID.String())
+}
+
 // The deletion of a tenant may have been undone while the catalog is unreadable, so senders must keep their samples.
 func TestUnconfirmedTenantDeletionIsRetryable(t *testing.T) {
 	for damaged, want := range map[bool]int{false: http.StatusBadRequest, true: http.StatusServiceUnavailable} {
