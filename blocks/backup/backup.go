@@ -23,7 +23,7 @@ import (
 // and the number of bytes that it has transferred. If only some tenants fail, it returns both a record and an error.
 //
 // Objects keep their names, so those of earlier and of interrupted backups are not copied again. If keep is positive
-// and all went well, only that many backups stay.
+// and all went well, only that many backups stay, and the last one before each rebuild of a catalog.
 func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options) (_ Snapshot, copied int64, _ error) {
 	ctx = bucket.WithoutCache(ctx)
 	c := &copier{Options: o, src: src, dst: dst, prunable: map[string][]string{}}
@@ -192,16 +192,25 @@ func (c *copier) finish(ctx context.Context, s Snapshot) error {
 	return bucket.Delete(ctx, c.dst.Bucket, slices.Sorted(maps.Keys(stale))...) // Earlier records have them.
 }
 
-// prune deletes the records of all but the newest backups, and then the objects that the remaining ones do not use.
+// prune deletes the records of the old backups, and then the objects that the remaining ones do not use.
 func (c *copier) prune(ctx context.Context, keep int) error {
 	numbers, err := List(ctx, c.dst.Bucket)
-	for ; err == nil && len(numbers) > keep; numbers = numbers[1:] {
-		err = bucket.Delete(ctx, c.dst.Bucket, snapshotName(numbers[0]))
-	}
 	if err != nil {
 		return err
 	}
-	used, err := usedObjects(ctx, c.dst.Bucket, numbers)
+	protected, err := protectedBackups(ctx, c.dst.Bucket, numbers)
+	if err != nil {
+		return fmt.Errorf("remove old backups: %w", err)
+	}
+	var kept []int
+	for i, n := range numbers {
+		if i >= len(numbers)-keep || slices.Contains(protected, n) {
+			kept = append(kept, n)
+		} else if err := bucket.Delete(ctx, c.dst.Bucket, snapshotName(n)); err != nil {
+			return err
+		}
+	}
+	used, err := usedObjects(ctx, c.dst.Bucket, kept)
 	if err != nil {
 		return fmt.Errorf("remove old backups: %w", err)
 	}

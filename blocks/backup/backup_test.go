@@ -317,17 +317,26 @@ func TestRestoreRefusesDay(t *testing.T) {
 }
 
 // backfill replaces series a by series r.
-func (e *env) backfill() {
-	e.write(3, "r")
-	m := *e.listing().Raw[1]
+func (e *env) backfill() { e.commitResults(catalog.New(e.live), e.results(3, "r")) }
+
+// results uploads the files of a block that replaces the series "a" in the first four hours. It must be the newest.
+func (e *env) results(atHour int64, ids string) *block.Manifest {
+	e.write(atHour, ids)
+	raw := e.listing().Raw
+	m := *raw[len(raw)-1]
 	require.NoError(e, catalogtest.Remove(e.Context(), e.live, tenant, &m))
 	require.NoError(e, catalog.DeleteObjects(e.Context(), e.live, []string{m.Name()}))
 	r := &block.Replacement{ID: ulid.Make(), From: start, To: start + 4*hour, Series: []block.Selector{selector("a")}}
 	m.Replacements, m.OnlyReplacements = []*block.Replacement{r}, true
-	_, err := catalog.New(e.live).Publish(e.Context(), tenant, &m, func(*catalog.Version) (*catalog.Commit, error) {
+	m.Sources = slices.SortedFunc(slices.Values(append(m.Sources, r.ID)), ulid.ULID.Compare)
+	return &m
+}
+
+func (e *env) commitResults(cat *catalog.Catalog, m *block.Manifest) {
+	_, err := cat.Publish(e.Context(), tenant, m, func(*catalog.Version) (*catalog.Commit, error) {
 		return catalog.Begin(catalog.Operation{
-			Kind: catalog.KindBackfill, Tombstones: []block.Tombstone{*r.Tombstone()},
-			Targets: []catalog.Target{{Ref: catalog.RefOf(&m)}},
+			Kind: catalog.KindBackfill, Tombstones: []block.Tombstone{*m.Replacements[0].Tombstone()},
+			Targets: []catalog.Target{{Ref: catalog.RefOf(m)}},
 		}), nil
 	})
 	require.NoError(e, err)
@@ -412,11 +421,13 @@ func TestBackupHistory(t *testing.T) {
 	e.expect("a1 b1")
 	require.NotNil(t, e.live.Objects()[ruleGroup])
 
+	e.backup()
+	require.NoError(t, backup.Forget(t.Context(), e.saved, 4)) // It is the last before a restore.
 	_, err = e.tryBackup(e.live, 1)
 	require.NoError(t, err)
 	require.Nil(t, e.saved.Objects()[first.Objects(tenant)[0]])
 	e.lose("")
-	e.restore(5)
+	e.restore(6)
 	e.expect("a1 b1")
 }
 
@@ -562,6 +573,71 @@ func TestRestoreTenantWhoseDeletionCanBeUndone(t *testing.T) {
 }
 
 // A server that is pointed at a backup notices if that lacks commits.
+func TestKeepSparesWhatTheBucketHasLost(t *testing.T) {
+	for name, lose := range map[string]func(*env){
+		"restore of one day": func(e *env) {
+			e.lose("")
+			_, err := e.tryRestore(e.saved, 2, backup.Selection{Days: &block.TimeRange{From: start, To: start + 1}})
+			require.NoError(e, err)
+		},
+		"rebuild without a block": func(e *env) { e.lose("period=2025-06-16"); e.rebuild() },
+		"rebuild of nothing":      func(e *env) { e.lose(""); e.rebuild() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "a")
+			e.backup()
+			e.write(25, "a")
+			e.backup()
+			lose(e)
+			for range 3 {
+				_, err := e.tryBackup(e.live, 1)
+				require.NoError(t, err)
+			}
+			numbers, err := backup.List(t.Context(), e.saved)
+			require.NoError(t, err)
+			require.Equal(t, []int{2, 5}, numbers)
+			e.restore(2)
+			e.expect("a1 a25")
+		})
+	}
+}
+
+// A backfill fails after it has uploaded its manifest, and is repeated. Each attempt would mask the other.
+func TestFailedBackfillIsNotAdopted(t *testing.T) {
+	for name, adopt := range map[string]func(*env){
+		"rebuild":      func(e *env) { e.rebuild() },
+		"lost catalog": func(e *env) { e.lose("catalog"); e.rebuild() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "ab")
+			cat := catalog.New(e.live)
+			require.NoError(t, cat.UploadManifest(t.Context(), tenant, e.results(2, "a")))
+			cat.Now = func() time.Time { return time.Now().Add(time.Minute) }
+			e.commitResults(cat, e.results(3, "a"))
+			e.expect("a3 b1")
+			adopt(e)
+			e.expect("a3 b1")
+			fences := e.listing().Version.Active(catalog.KindBackfill)[0].Tombstones
+			require.Equal(t, selector("a").String(), fences[0].Selector())
+			e.settle()
+			e.expect("a3 b1")
+		})
+	}
+}
+
+func TestRestoreRefusesResultsThatMaskEachOther(t *testing.T) {
+	e := newEnv(t)
+	e.commitResults(catalog.New(e.live), e.results(2, "a"))
+	e.backup()
+	e.lose("")
+	e.commitResults(catalog.New(e.live), e.results(3, "a"))
+	out, err := e.tryRestore(e.saved, 1, backup.Selection{})
+	require.ErrorContains(t, err, "1 day could not be restored", out)
+	e.expect("a3")
+}
+
 func TestStaleBackupIsARollback(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "a")

@@ -133,12 +133,40 @@ func mergeable(added, kept *block.Manifest, deletions map[ulid.ULID]bool) bool {
 	switch {
 	case !added.TimeRange().Overlaps(kept.TimeRange()):
 		return true
+	case maskEachOther(added, kept):
+		return false
 	case kept.Resolution > 0: // Aggregates do not reveal which samples they have in common.
 		return added.Resolution != kept.Resolution && !slices.ContainsFunc(kept.Sources, newer)
 	case added.Resolution > 0: // The raw block has late samples.
 		return true
 	}
 	return retains(kept, added) && (retains(added, kept) || !slices.ContainsFunc(kept.Sources, shared))
+}
+
+// maskEachOther reports whether two blocks have replaced the same results, each without knowing of the other. Together,
+// they would hide both versions.
+func maskEachOther(a, b *block.Manifest) bool {
+	for _, ra := range a.Replacements {
+		for _, rb := range b.Replacements {
+			ta, tb := ra.Tombstone(), rb.Tombstone()
+			shared := slices.ContainsFunc(ra.Series, func(s block.Selector) bool { return len(tb.SelectorsFor(s)) > 0 })
+			if shared && ta.TimeRange().Overlaps(tb.TimeRange()) && ta.Masks(b) && tb.Masks(a) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// withoutFailedAttempts omits the results of rules that were never committed, because another attempt took their place.
+func withoutFailedAttempts(candidates, live blocks) blocks {
+	return candidates.where(func(m *block.Manifest) bool {
+		prevails := func(o *block.Manifest) bool {
+			isLater := !o.OnlyReplacements || slices.Contains(live, o) || o.ID.Compare(m.ID) > 0
+			return isLater && maskEachOther(m, o)
+		}
+		return !m.OnlyReplacements || !slices.ContainsFunc(slices.Concat(live, candidates), prevails)
+	})
 }
 
 // replace reports whether the blocks provably make up for a damaged one.
@@ -154,7 +182,7 @@ func (b blocks) replace(m *block.Manifest, saved blocks, deletions map[ulid.ULID
 // choose returns the candidates that add data to the live blocks of a day, and the live blocks that they replace.
 func choose(live, candidates blocks) (add, retire blocks) {
 	// Of blocks with the same data, the last survives: a live one, or else the most compacted.
-	candidates = slices.Clone(candidates)
+	candidates = withoutFailedAttempts(candidates, live)
 	slices.SortStableFunc(candidates, func(a, b *block.Manifest) int {
 		return cmp.Or(cmp.Compare(a.WholeBlock().To-a.WholeBlock().From, b.WholeBlock().To-b.WholeBlock().From),
 			cmp.Compare(len(a.Sources), len(b.Sources)))

@@ -312,7 +312,7 @@ func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
 		masks := m.OnlyReplacements && len(m.Replacements) == 1 && len(m.Replacements[0].Series) > 0
 		if masks && backfillOf(u.version, m).ID == 0 {
 			op.Targets = append(op.Targets, catalog.Target{Ref: catalog.RefOf(m)})
-			op.Tombstones = append(op.Tombstones, block.Tombstone{ID: m.Replacements[0].ID, From: m.From, To: m.To})
+			op.Tombstones = append(op.Tombstones, *m.Replacements[0].Tombstone())
 		}
 	}
 	if len(op.Targets) > 0 {

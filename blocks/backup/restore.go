@@ -309,7 +309,10 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 			return err
 		}
 	}
-	detail := fmt.Sprintf("%s in place of %d%s", cliutil.Plural(len(add), "block"), len(retire), revived)
+	detail := fmt.Sprintf("adds %s and retires %d%s", cliutil.Plural(len(add), "block"), len(retire), revived)
+	if len(add)+len(retire) == 0 {
+		detail = "the bucket already has all data of this day"
+	}
 	r.changes = append(r.changes, Change{r.tenant, cliutil.Day(day.From), "restore", add.bytes(), detail})
 	return nil
 }

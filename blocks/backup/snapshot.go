@@ -90,6 +90,40 @@ func Read(ctx context.Context, bkt objstore.Bucket, number int) (s Snapshot, _ e
 	return s, nil
 }
 
+// protectedBackups returns those of the sorted backups that are the last before a tenant's catalog was rebuilt, as it
+// also is by a restore after a loss. Later backups may lack any part of their data, so only Forget deletes them.
+func protectedBackups(ctx context.Context, bkt objstore.Bucket, numbers []int) (protected []int, _ error) {
+	var previous Snapshot
+	for _, n := range numbers {
+		s, err := Read(ctx, bkt, n)
+		if err != nil {
+			return nil, err
+		}
+		for tenant, saved := range previous.Tenants {
+			if saved.SourceEpoch != s.Tenants[tenant].SourceEpoch {
+				protected = append(protected, previous.Number)
+				break
+			}
+		}
+		previous = s
+	}
+	return protected, nil
+}
+
+// Forget deletes the record of a backup other than the newest. Its objects stay until Backup next removes old ones.
+func Forget(ctx context.Context, bkt objstore.Bucket, number int) error {
+	numbers, err := List(ctx, bkt)
+	switch {
+	case err != nil:
+		return err
+	case !slices.Contains(numbers, number):
+		return series.Errorf(series.Invalid, "there is no backup %d", number)
+	case number == slices.Max(numbers):
+		return series.Errorf(series.Invalid, "backup %d is the newest; make another one first", number)
+	}
+	return bucket.Delete(ctx, bkt, snapshotName(number))
+}
+
 // CheckNewest fails if a tenant has vanished from the newest backup, which its catalog alone cannot show.
 func CheckNewest(ctx context.Context, bkt objstore.Bucket) error {
 	numbers, err := List(ctx, bkt)
