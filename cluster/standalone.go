@@ -156,7 +156,12 @@ func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
 	if s.record.Load().Checked {
 		return nil
 	}
-	entries, err := registry.NewReader(s.bucket).List(ctx)
+	return s.SucceedDisk(ctx, s.bucket, s.startedAt)
+}
+
+// SucceedDisk reports as lost what the disk that last used bkt had not uploaded by the time it stopped.
+func (s *Standalone) SucceedDisk(ctx context.Context, bkt objstore.Bucket, stopped time.Time) error {
+	entries, err := registry.NewReader(bkt).List(ctx)
 	if err != nil {
 		return err
 	}
@@ -166,13 +171,13 @@ func (s *Standalone) checkEarlierDisk(ctx context.Context) error {
 			lost = append(lost, *e.LostRange)
 		}
 	}
-	data, err := bucket.ReadObject(ctx, s.bucket, standaloneObject, bucket.MaxMetadataBytes)
+	data, err := bucket.ReadObject(ctx, bkt, standaloneObject, bucket.MaxMetadataBytes)
 	if err == nil {
 		earlier := s.decode(data)
-		notUploaded := series.LostRange{From: earlier.Watermark, To: s.startedAt.UnixMilli()}
+		notUploaded := series.LostRange{From: earlier.Watermark, To: stopped.UnixMilli()}
 		logLostRange(s.log, notUploaded)
 		lost = append(append(lost, earlier.LostRanges...), notUploaded)
-	} else if !s.bucket.IsObjNotFoundErr(err) {
+	} else if !bkt.IsObjNotFoundErr(err) {
 		return err
 	}
 	return s.change(func(rec *standaloneRecord) {

@@ -327,7 +327,8 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 func TestClusterDataLossAfterDiskRestore(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
+	// The first flag delays data loss recovery beyond the end of the test.
+	c := newCluster(t, "--ingester.visible-after=1h", "--ingester.heartbeat-interval=1s")
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
 	for range 3 {

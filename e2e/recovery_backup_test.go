@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -258,4 +259,24 @@ func TestRecoveryMoveToS3AndLoseIt(t *testing.T) {
 	a.restart()
 	complete()
 	require.Contains(t, a.command(false, "backup", saved), "another installation")
+	accept := regexp.MustCompile(`--source-installation=\w+`).FindString(a.command(false, "restore", saved))
+	a.command(true, "restore", saved, accept)
+}
+
+func TestRecoveryScheduledBackupAfterPartialRestore(t *testing.T) {
+	a, saved := newArchive(t), t.TempDir()
+	a.upload(0)
+	a.upload(1)
+	a.command(true, "backup", saved)
+	a.lose("")
+	a.command(true, "restore", saved, "--from="+a.date(1))
+	for range 2 {
+		require.Contains(t, a.command(true, "backup", saved, "--keep=1"), "kept backup 1")
+	}
+	a.command(true, "restore", saved, "--backup=1")
+	a.restart()
+	a.await(`"8"`)
+	require.Contains(t, a.command(false, "backups", saved, "--delete=3"), "is the newest")
+	a.command(true, "backups", saved, "--delete=1")
+	require.NotContains(t, a.command(true, "backup", saved, "--keep=1"), "kept backup")
 }

@@ -148,6 +148,26 @@ func TestRecoverySecondCluster(t *testing.T) {
 	require.NoError(t, l.check(querier))
 }
 
+func TestRecoveryCopiedDataDirectory(t *testing.T) {
+	t.Parallel()
+	_, _, bucketFlag := newClusterOnS3(t)
+	const fast = "--ingester.heartbeat-interval=200ms"
+	dir, copied := t.TempDir(), t.TempDir()
+	original, l := startWithSamples(t, dir, bucketFlag)
+	original.interrupt()
+	require.NoError(t, os.CopyFS(copied, os.DirFS(dir)))
+	original = &node{server: startVarve(t, dir, bucketFlag, fast)}
+	original.interrupt() // The copy is now outdated, however late the next heartbeat is.
+	original = &node{server: startVarve(t, dir, bucketFlag, fast)}
+	require.Contains(t, refusal(t, copied, bucketFlag), "another copy of the data directory")
+	require.NoError(t, l.check(original))
+
+	t.Log("the copy takes the place of a lost disk, and says that it may lack samples")
+	original.kill()
+	l.warnings = 1
+	require.NoError(t, l.check(&node{server: startVarve(t, copied, bucketFlag, fast)}))
+}
+
 func TestRecoveryMistypedPrefix(t *testing.T) {
 	t.Parallel()
 	c, s3, bucketFlag := newClusterOnS3(t)

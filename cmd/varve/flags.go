@@ -63,6 +63,7 @@ type serveCmd struct {
 		BlockDuration        time.Duration    `default:"2h" hidden:"" help:"Time range of TSDB blocks. For tests."`
 		HeadStripes          int              `hidden:"" help:"Size of each head's series map. 0 to choose it automatically. For tests."`
 		MaintenanceInterval  time.Duration    `default:"30s" hidden:"" help:"Interval between upload attempts. For tests."`
+		HeartbeatInterval    time.Duration    `default:"30s" hidden:"" help:"Interval at which the bucket is told that the disk is in use. For tests."`
 	} `embed:"" prefix:"ingester." group:"Ingester"`
 
 	Compactor struct {

@@ -8,7 +8,6 @@ import (
 
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -59,7 +58,7 @@ func (s *server) run(ctx context.Context) error {
 
 	s.shutdown()
 	stopBackground()
-	err = errors.Join(err, s.stop(), s.probing.Wait())
+	err = errors.Join(err, s.probing.Wait(), s.stop())
 	if s.cluster != nil {
 		err = errors.Join(s.cluster.Err(), err)
 	}
@@ -92,6 +91,14 @@ func (s *server) start(ctx context.Context) error {
 		}
 		return err
 	})
+	if s.probe.mayBeCopy {
+		if err := s.probe.await(ctx); err != nil {
+			return err
+		}
+	}
+	if s.distributor != nil {
+		s.background.Go(func() error { s.loadTombstones(ctx); return nil })
+	}
 	if s.ingester != nil {
 		if err := s.ingester.Start(ctx); err != nil {
 			return err
@@ -107,12 +114,17 @@ func (s *server) start(ctx context.Context) error {
 	return nil
 }
 
+// loadTombstones prepares the distributor for a bucket outage, as soon as the process may use the bucket.
+func (s *server) loadTombstones(ctx context.Context) {
+	if s.probe.await(ctx) == nil {
+		s.distributor.LoadTombstones(ctx)
+	}
+}
+
 // activate makes a member active once it may use the bucket.
 func (s *server) activate(ctx context.Context) error {
-	for s.probe.ready() != nil {
-		if err := loop.Sleep(ctx, 20*time.Millisecond); err != nil {
-			return err
-		}
+	if err := s.probe.await(ctx); err != nil {
+		return err
 	}
 	guard := s.probe.guard
 	if s.ingester != nil && (guard.Holds() || cluster.WasStandalone(s.flags.StoragePath)) {
@@ -140,10 +152,17 @@ func (s *server) ready() error {
 		}
 	}
 	if s.cluster != nil {
-		return s.cluster.Ready()
+		if err := s.cluster.Ready(); err != nil {
+			return err
+		}
 	}
 	if s.standalone != nil {
-		return s.standalone.Ready()
+		if err := s.standalone.Ready(); err != nil {
+			return err
+		}
+	}
+	if s.distributor != nil {
+		return s.distributor.Ready()
 	}
 	return nil
 }

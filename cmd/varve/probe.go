@@ -6,9 +6,12 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
@@ -34,6 +37,7 @@ type bucketProbe struct {
 	log          *slog.Logger
 	needsWrite   bool
 	passedBefore bool
+	mayBeCopy    bool                  // The data directory must accept no samples until the probe passes.
 	result       atomic.Pointer[error] // Of the last attempt.
 }
 
@@ -43,11 +47,12 @@ func (s *server) guardBucket(ctx context.Context) error {
 	f := s.flags
 	cfg := f.Installation()
 	cfg.Single, cfg.Ingester = !f.clustered(), f.roles.Has(gossip.Ingester)
+	cfg.Place, cfg.HeartbeatInterval = placeOf(f.StoragePath), f.Ingester.HeartbeatInterval
 	guard, err := installation.NewGuard(cfg, s.bucket)
 	if err != nil {
 		return err
 	}
-	guard.CheckNoCluster = cluster.CheckNoIngesters
+	guard.CheckNoCluster, guard.OnOutdated = cluster.CheckNoIngesters, s.reportOutdatedDisk
 	s.bucket.Bucket = guard.Gate()
 	s.probe = &bucketProbe{bucket: s.bucket, guard: guard, log: s.log}
 	s.probe.needsWrite = f.compacts() || f.roles.Has(gossip.Ruler)
@@ -59,23 +64,43 @@ func (s *server) guardBucket(ctx context.Context) error {
 	if err = guard.Admit(ctx, installation.Peers{}); errors.Is(err, installation.ErrRefused) {
 		return err
 	}
-	s.probe.passedBefore = guard.Probed() && !errors.Is(err, installation.ErrWaiting)
+	s.probe.mayBeCopy = errors.Is(err, installation.ErrMayBeCopy)
+	s.probe.passedBefore = guard.Probed() && !isWaiting(err)
 	return nil
 }
 
-// run probes the bucket until it succeeds, the process is refused or ctx is canceled. c is nil in a single process.
+// placeOf describes where a directory is, such as "host-1:/var/lib/varve".
+func placeOf(dir string) string {
+	host, _ := os.Hostname() // Without either, a copy is noticed up to one heartbeat later.
+	abs, _ := filepath.Abs(dir)
+	return host + ":" + abs
+}
+
+// reportOutdatedDisk implements installation.Guard.OnOutdated. A cluster member notices the loss by its registry entry.
+func (s *server) reportOutdatedDisk(ctx context.Context, bkt objstore.Bucket) error {
+	if s.standalone == nil {
+		return nil
+	}
+	return s.standalone.SucceedDisk(ctx, bkt, s.flags.now())
+}
+
+// run probes the bucket until it succeeds, and then writes heartbeats. It returns once the process is refused or ctx is
+// canceled. c is nil in a single process.
 func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 	lastLogged := ""
 	for start := time.Now(); ; {
 		err := p.try(ctx, c)
-		if err == nil || ctx.Err() != nil {
+		if err == nil {
+			return p.guard.RunHeartbeat(ctx, p.log)
+		}
+		if ctx.Err() != nil {
 			return nil
 		}
 		if errors.Is(err, installation.ErrRefused) {
 			return err
 		}
 		pause, routine := probeInterval, false
-		if waited := time.Since(start); errors.Is(err, installation.ErrWaiting) {
+		if waited := time.Since(start); isWaiting(err) {
 			pause, routine = min(100*time.Millisecond+waited/20, probeInterval), waited < 5*time.Second
 		}
 		if !routine && err.Error() != lastLogged {
@@ -88,12 +113,17 @@ func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 	}
 }
 
+// isWaiting reports whether admission depends on another process.
+func isWaiting(err error) bool {
+	return errors.Is(err, installation.ErrWaiting) || errors.Is(err, installation.ErrMayBeCopy)
+}
+
 func (p *bucketProbe) try(ctx context.Context, c *cluster.Cluster) (err error) {
 	defer func() { p.result.Store(&err) }()
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	switch err := p.admit(ctx, c); {
-	case errors.Is(err, installation.ErrRefused) || errors.Is(err, installation.ErrWaiting):
+	case errors.Is(err, installation.ErrRefused) || isWaiting(err):
 		return err
 	case err != nil:
 		return suggestReadOnly(p.bucket.ProbeError("identify", err))
@@ -130,4 +160,14 @@ func (p *bucketProbe) ready() error {
 		return nil
 	}
 	return *p.result.Load()
+}
+
+// await returns nil once ready does.
+func (p *bucketProbe) await(ctx context.Context) error {
+	for p.ready() != nil {
+		if err := loop.Sleep(ctx, 20*time.Millisecond); err != nil {
+			return err
+		}
+	}
+	return nil
 }

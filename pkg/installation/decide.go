@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 )
 
 var (
@@ -22,6 +23,9 @@ type Config struct {
 	Single   bool   // The process is not a cluster member.
 	Ingester bool   // Only ingesters write the record. Other roles may lack the permission and a persistent disk.
 	Embedded bool   // The bucket is in Dir, and so belongs to it.
+
+	Place             string        // The host and the absolute path of Dir.
+	HeartbeatInterval time.Duration // Zero for a process that is no server.
 }
 
 // Peers is what a member has learned through gossip. The zero value means nothing yet.

@@ -20,13 +20,16 @@ import (
 type Guard struct {
 	// CheckNoCluster is called before a single process becomes the holder of the bucket, and can prevent that.
 	CheckNoCluster func(context.Context, objstore.Bucket) error
+	// OnOutdated is called before a disk is admitted that lacks what another copy of it has received.
+	OnOutdated func(context.Context, objstore.Bucket) error
 
 	cfg      Config
 	bucket   bucket.Client // A copy, which Gate does not affect.
 	admitted atomic.Pointer[Record]
 
-	mu   sync.Mutex // Guards disk, and serializes writes of the record.
-	disk diskRecord
+	mu    sync.Mutex // Guards disk and watch, and serializes writes of the record.
+	disk  diskRecord
+	watch watch
 }
 
 // NewGuard reads the data directory. It changes nothing.
@@ -73,6 +76,9 @@ func (g *Guard) Admit(ctx context.Context, peers Peers) error {
 		return err
 	}
 	next, err := g.facts(current, peers).decide()
+	if err == nil {
+		err = g.checkCopies(ctx)
+	}
 	if err == nil && next != current {
 		err = g.claim(ctx, current, next)
 	}

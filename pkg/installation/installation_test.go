@@ -1,11 +1,17 @@
 package installation_test
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"log/slog"
+	"os"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
@@ -130,4 +136,110 @@ func TestReclaimSpendsTheCode(t *testing.T) {
 	require.NoError(t, installation.Compare(ctx, cfg, bkt))
 	require.NoError(t, bkt.Delete(ctx, installation.Object))
 	require.ErrorIs(t, installation.Compare(ctx, cfg, bkt), installation.ErrRefused)
+}
+
+// running is an admitted process that writes heartbeats.
+type running struct {
+	cancel   context.CancelFunc
+	done     chan error
+	outdated bool
+}
+
+func (r *running) stop() error { r.cancel(); return <-r.done }
+
+// run retries the admission like a server, and returns how long that took. The test must be in a bubble.
+func run(t *testing.T, cfg installation.Config, bkt *bucket.Client) (*running, time.Duration, error) {
+	cfg.Place, cfg.HeartbeatInterval = cmp.Or(cfg.Place, cfg.Dir), 30*time.Second
+	g, r, begin := newGuard(t, cfg, bkt), &running{done: make(chan error, 1)}, time.Now()
+	g.OnOutdated = func(context.Context, objstore.Bucket) error { r.outdated = true; return nil }
+	admit := func() error { return g.Admit(t.Context(), installation.Peers{Searched: true}) }
+	err := admit()
+	for ; errors.Is(err, installation.ErrMayBeCopy); err = admit() {
+		time.Sleep(time.Second)
+	}
+	if err != nil {
+		return nil, time.Since(begin), err
+	}
+	var ctx context.Context
+	ctx, r.cancel = context.WithCancel(t.Context())
+	go func() { r.done <- g.RunHeartbeat(ctx, slog.New(slog.DiscardHandler)) }()
+	synctest.Wait()
+	return r, time.Since(begin), nil
+}
+
+func copyDisk(t *testing.T, cfg installation.Config) installation.Config {
+	dir := t.TempDir()
+	require.NoError(t, os.CopyFS(dir, os.DirFS(cfg.Dir)))
+	cfg.Dir = dir
+	return cfg
+}
+
+func TestCopiedDisk(t *testing.T) {
+	for _, single := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			bkt, cfg := &bucket.Client{Bucket: objstore.NewInMemBucket()}, newSingle(t)
+			cfg.Single = single
+			mustRun := func(cfg installation.Config, wait time.Duration, outdated bool) *running {
+				t.Helper()
+				r, waited, err := run(t, cfg, bkt)
+				require.NoError(t, err)
+				require.Equal(t, wait, waited)
+				require.Equal(t, outdated, r.outdated)
+				return r
+			}
+			refused := func(cfg installation.Config) {
+				t.Helper()
+				_, _, err := run(t, cfg, bkt)
+				require.ErrorIs(t, err, installation.ErrRefused)
+				require.ErrorContains(t, err, "another copy")
+			}
+
+			require.NoError(t, mustRun(cfg, 0, false).stop())
+			cold := copyDisk(t, cfg)
+			original := mustRun(cfg, 0, false)
+			hot, clone := copyDisk(t, cfg), copyDisk(t, cfg)
+			clone.Place = cfg.Dir // As in a snapshot of the whole machine.
+			refused(hot)
+			refused(cold)
+			refused(clone)
+			require.NoError(t, original.stop())
+
+			t.Log("a directory that was shut down moves without a wait")
+			cfg = copyDisk(t, cfg)
+			moved := mustRun(cfg, 0, false)
+			crashed := copyDisk(t, cfg)
+			crashed.Place = cfg.Dir
+			stored := bkt.Bucket.(*objstore.InMemBucket).Objects()
+			require.NoError(t, moved.stop())
+			for name, data := range stored {
+				require.NoError(t, bucket.WriteObject(t.Context(), bkt, name, data))
+			}
+
+			t.Log("a crash causes no wait, and neither does a rollback of the bucket")
+			require.NoError(t, mustRun(crashed, 0, false).stop())
+			for name, data := range stored {
+				require.NoError(t, bucket.WriteObject(t.Context(), bkt, name, data))
+			}
+			require.NoError(t, mustRun(crashed, 0, false).stop())
+
+			t.Log("an old copy takes the place of a lost disk")
+			require.NoError(t, mustRun(hot, 90*time.Second, true).stop())
+			require.NoError(t, mustRun(hot, 0, false).stop())
+		})
+	}
+}
+
+// Two copies that cannot be told apart at startup do not both keep running.
+func TestOneOfTwoEqualDisksStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		bkt, cfg := &bucket.Client{Bucket: objstore.NewInMemBucket()}, newSingle(t)
+		cfg.Place = "same"
+		first, _, err := run(t, cfg, bkt)
+		require.NoError(t, err)
+		time.Sleep(time.Second)
+		second, _, err := run(t, copyDisk(t, cfg), bkt)
+		require.NoError(t, err)
+		require.ErrorIs(t, <-first.done, installation.ErrRefused)
+		require.NoError(t, second.stop())
+	})
 }

@@ -12,6 +12,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/thanos-io/objstore"
 
@@ -79,6 +80,22 @@ func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Buc
 	return nil
 }
 
+// CheckSource fails if src, a backup or a copy of a bucket, belongs to another installation than dst, unless that
+// installation is the accepted one.
+func CheckSource(ctx context.Context, src, dst objstore.BucketReader, accepted string) error {
+	from, srcErr := Read(ctx, src)
+	to, dstErr := Read(ctx, dst)
+	if err := errors.Join(srcErr, dstErr); err != nil {
+		return err
+	}
+	if to.ID == "" || slices.Contains([]string{"", unclaimed, to.ID, accepted}, from.ID) {
+		return nil
+	}
+	return fmt.Errorf("the backup is of installation %s, but the bucket belongs to installation %s. A restore would add "+
+		"the samples, rule groups and deletions of the one to the other, and cannot be undone. If that is right, for "+
+		"example because this installation replaces a lost one, add --source-installation=%[1]s", from.ID, to.ID)
+}
+
 // Reclaim gives a bucket that has lost its record the ID of the data directory, if that has one.
 func Reclaim(ctx context.Context, cfg Config, bkt objstore.Bucket) error {
 	onDisk, diskErr := readDisk(cfg.Dir)
@@ -111,6 +128,8 @@ type diskRecord struct {
 	Probed string `json:"probed,omitzero"`
 	// SpentCode is the last takeover code with which the process was admitted.
 	SpentCode string `json:"spent_code,omitzero"`
+	// INVARIANT: Heartbeat is saved before it is uploaded.
+	Heartbeat heartbeat `json:"heartbeat,omitzero"`
 }
 
 func readDisk(dir string) (r diskRecord, _ error) {

@@ -91,7 +91,7 @@ func (e *bucketEnv) printChanges(changes []backup.Change, err error, summary str
 
 type bucketBackupCmd struct {
 	Dest string `arg:"" help:"Directory, or a file like --objstore.config-file."`
-	Keep uint16 `placeholder:"N" help:"After a successful backup, delete all but the newest N. By default, nothing is ever deleted."`
+	Keep uint16 `placeholder:"N" help:"After a successful backup, delete all but the newest N, and the last one before each restore or rebuild of a catalog. By default, nothing is ever deleted."`
 	CheckFlags
 }
 
@@ -118,6 +118,19 @@ func (c *bucketBackupCmd) backup(e *bucketEnv) error {
 	s.Rules = nil
 	err = errors.Join(err, printRows(e, []backup.Snapshot{s}))
 	fmt.Fprintf(e.Stderr, "copied %s; samples that ingesters have yet to upload are not included\n", cliutil.Bytes(copied))
+	if err == nil && c.Keep > 0 {
+		err = c.explainProtected(e, dst)
+	}
+	return err
+}
+
+// explainProtected names the backups that have stayed in spite of --keep.
+func (c *bucketBackupCmd) explainProtected(e *bucketEnv, dst *bucket.Client) error {
+	numbers, err := backup.List(e.Ctx, dst)
+	for _, n := range numbers[:max(0, len(numbers)-int(c.Keep))] {
+		fmt.Fprintf(e.Stderr, "kept backup %d: a catalog was restored or rebuilt after it, so later backups may lack some "+
+			"of its data; once you no longer need it, run \"varve bucket backups %s --delete=%[1]d\"\n", n, c.Dest)
+	}
 	return err
 }
 
@@ -148,12 +161,18 @@ func isInside(dir, parent string) bool {
 
 type bucketBackupsCmd struct {
 	Source string `arg:"" help:"Directory, or a file like --objstore.config-file."`
+	Delete int    `placeholder:"N" help:"First delete backup N, which must not be the newest. The next backup with --keep frees its space."`
 }
 
 func (c *bucketBackupsCmd) Run(e cli.Env, parent *bucketCmd) error {
 	src, err := openLocation(e, c.Source, false)
 	if err != nil {
 		return err
+	}
+	if c.Delete != 0 {
+		if err := backup.Forget(e.Ctx, src, c.Delete); err != nil {
+			return err
+		}
 	}
 	numbers, err := listBackups(e, src)
 	if err != nil {
@@ -184,6 +203,8 @@ type bucketRestoreCmd struct {
 	To      cliutil.TimeFlag `placeholder:"DATE" help:"Last UTC day to restore, inclusive."`
 	Replace bool             `help:"Replace the days that cannot be merged with the backup. Their newer samples then exist only in the newest backup, which must have them."`
 	DryRun  bool             `help:"Only show what would be restored."`
+
+	SourceInstallation string `placeholder:"ID" help:"Accept a backup of this other installation, such as a lost one that the present one replaces."`
 	CheckFlags
 }
 
@@ -233,6 +254,9 @@ func (c *bucketRestoreCmd) restore(e *bucketEnv, src *bucket.Client, s backup.Sn
 	err := e.requireLive()
 	if err == nil && !c.DryRun {
 		err = installation.Reclaim(e.Ctx, e.flags.Installation(), e.bucket)
+	}
+	if err == nil {
+		err = installation.CheckSource(e.Ctx, src, e.bucket, c.SourceInstallation)
 	}
 	if err != nil {
 		return err

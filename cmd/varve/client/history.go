@@ -27,7 +27,7 @@ func (c *OneTenantFlag) run(e cli.Env, parent *bucketCmd, f func(*bucketEnv) err
 			c.Tenant = tenants[0]
 		}
 		if !slices.Contains(tenants, c.Tenant) {
-			return series.Errorf(series.Invalid, `--tenant must be one of those in "varve bucket ls", got %q`, c.Tenant)
+			return series.Errorf(series.Invalid, "--tenant must be one of the bucket's tenants %q, got %q", tenants, c.Tenant)
 		}
 		return f(e)
 	})

@@ -1,0 +1,148 @@
+package installation
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
+)
+
+// A copy of a data directory has the IDs of the original. To tell the two apart, a running ingester keeps changing a
+// heartbeat, first on its disk and then in the bucket.
+const (
+	heartbeatPrefix = "__varve__/heartbeats/"
+	// missedHeartbeats is the number of intervals without a heartbeat after which a process is taken to have stopped.
+	missedHeartbeats = 3
+	// lastHeartbeatTimeout is how long a bucket outage can delay a shutdown.
+	lastHeartbeatTimeout = 3 * time.Second
+)
+
+// ErrMayBeCopy means that admission depends on whether another process still uses a copy of the data directory.
+var ErrMayBeCopy = errors.New("the data directory may be a copy")
+
+type heartbeat struct {
+	Number int64  `json:"number"`
+	Nonce  string `json:"nonce"`
+	// Place is the Config.Place of the process that uses the disk. It is empty after a clean shutdown.
+	Place string `json:"place,omitzero"`
+}
+
+// next returns the heartbeat with which a process at place follows h.
+func (h heartbeat) next(place string) heartbeat {
+	return heartbeat{Number: h.Number + 1, Nonce: rand.Text()[:idLength], Place: place}
+}
+
+// outdatedBy reports whether another copy of the disk has written stored, the heartbeat in the bucket. An older one
+// proves nothing: an upload may have failed, or the bucket was rolled back.
+func (h heartbeat) outdatedBy(stored heartbeat) bool { return stored != h && stored.Number >= h.Number }
+
+// watch is the wait of a possible copy for a sign of life from the original.
+type watch struct {
+	first heartbeat
+	since time.Time // Zero until the wait begins.
+}
+
+// hasHeartbeat is false for disks without samples, and for those that contain their own bucket.
+func (c Config) hasHeartbeat() bool { return c.Ingester && !c.Embedded && c.HeartbeatInterval > 0 }
+
+// readHeartbeat returns the heartbeat of a disk in the bucket, or the zero value.
+func (g *Guard) readHeartbeat(ctx context.Context, disk string) (stored heartbeat, _ error) {
+	data, err := bucket.ReadObject(ctx, g.bucket, heartbeatPrefix+disk+".json", bucket.MaxMetadataBytes)
+	if g.bucket.IsObjNotFoundErr(err) || (err == nil && json.Unmarshal(data, &stored) != nil) {
+		return heartbeat{}, nil // The next heartbeat repairs it.
+	}
+	return stored, err
+}
+
+// checkCopies returns nil if no other process uses a copy of this disk. It requires mu.
+func (g *Guard) checkCopies(ctx context.Context) error {
+	if !g.cfg.hasHeartbeat() {
+		return nil
+	}
+	stored, err := g.readHeartbeat(ctx, g.disk.Disk)
+	if err != nil {
+		return err
+	}
+	own := g.disk.Heartbeat
+	outdated, usedElsewhere := own.outdatedBy(stored), own.Place != "" && own.Place != g.cfg.Place
+	if !outdated && !usedElsewhere {
+		return nil
+	}
+	if g.watch.since.IsZero() {
+		g.watch = watch{first: stored, since: time.Now()}
+	}
+	if stored != g.watch.first {
+		return g.refuseCopy(stored)
+	}
+	if patience := missedHeartbeats * g.cfg.HeartbeatInterval; time.Since(g.watch.since) < patience {
+		return fmt.Errorf("%w: waiting up to %s to see whether the original is in use", ErrMayBeCopy, patience)
+	}
+	if outdated {
+		if err := g.OnOutdated(ctx, g.bucket); err != nil {
+			return err
+		}
+		own = stored
+	}
+	return g.save(func(d *diskRecord) { d.Heartbeat = own.next(g.cfg.Place) })
+}
+
+func (g *Guard) refuseCopy(stored heartbeat) error {
+	return fmt.Errorf("%w: another copy of the data directory %s is in use (%s), and each would miss the recent samples "+
+		"of the other. A new cluster member needs an empty --storage.path. %s",
+		ErrRefused, g.cfg.Dir, cmp.Or(stored.Place, "it has just shut down"), strangerAdvice)
+}
+
+// RunHeartbeat shows that the disk is in use until ctx is canceled. Call it after admission, and hold the lock on the
+// data directory until it returns. It returns an ErrRefused if a copy has taken over, for example while this process
+// was cut off from the bucket.
+func (g *Guard) RunHeartbeat(ctx context.Context, log *slog.Logger) error {
+	if !g.cfg.hasHeartbeat() {
+		return nil
+	}
+	for ; ctx.Err() == nil; _ = loop.Sleep(ctx, g.cfg.HeartbeatInterval) {
+		err := g.beat(ctx, g.cfg.Place)
+		if errors.Is(err, ErrRefused) {
+			return err
+		}
+		if err != nil && ctx.Err() == nil {
+			log.Warn("failed to write heartbeat, will retry", "err", err)
+		}
+	}
+	// The last heartbeat outdates all earlier copies, and lets the directory start elsewhere without a wait.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastHeartbeatTimeout)
+	defer cancel()
+	if err := g.beat(ctx, ""); err != nil {
+		log.Warn("failed to write the last heartbeat", "err", err)
+	}
+	return nil
+}
+
+// beat holds mu only for the disk, so that a stalled bucket blocks nothing else. It must not be called concurrently.
+func (g *Guard) beat(ctx context.Context, place string) error {
+	g.mu.Lock()
+	disk, own := g.disk.Disk, g.disk.Heartbeat
+	g.mu.Unlock()
+	stored, err := g.readHeartbeat(ctx, disk)
+	if err != nil {
+		return err
+	}
+	if own.outdatedBy(stored) {
+		return g.refuseCopy(stored)
+	}
+	next := own.next(place)
+	g.mu.Lock()
+	err = g.save(func(d *diskRecord) { d.Heartbeat = next })
+	g.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	data, _ := json.Marshal(next) // Cannot fail.
+	return bucket.WriteObject(ctx, g.bucket, heartbeatPrefix+disk+".json", data)
+}
