@@ -145,11 +145,15 @@ func (o *object) attempt(dl *download, stallTimeout time.Duration) error {
 	return err
 }
 
+func (o *object) missingError(err error) error {
+	return series.Errorf(series.Corrupt, `%s is missing (run "varve bucket verify"): %w`, o.name, err)
+}
+
 // readError classifies a failed read. A missing object or a size mismatch is series.Corrupt, because retrying cannot
 // help.
 func (o *object) readError(err error, from int64) error {
 	if o.reader.bkt.IsObjNotFoundErr(err) {
-		return series.Errorf(series.Corrupt, "read %s: %w", o.name, err)
+		return o.missingError(err)
 	}
 	if bucket.IsRejection(err) || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		if attrs, err := o.reader.bkt.Attributes(o.ctx, o.name); err == nil && attrs.Size != o.size {

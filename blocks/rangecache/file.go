@@ -36,7 +36,7 @@ func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
 	case err == io.EOF && end < f.size:
 		return n, series.Errorf(series.Corrupt, "read %s: truncated at byte %d of %d", f.name, end, f.size)
 	case f.reader.bkt.IsObjNotFoundErr(err):
-		return n, series.Errorf(series.Corrupt, "read %s: %w", f.name, err)
+		return n, f.missingError(err)
 	case err != nil && err != io.EOF:
 		return n, series.Errorf(series.Unavailable, "read %s: %w", f.name, err)
 	}
