@@ -597,6 +597,8 @@ func TestKeepSparesWhatTheBucketHasLost(t *testing.T) {
 			numbers, err := backup.List(t.Context(), e.saved)
 			require.NoError(t, err)
 			require.Equal(t, []int{2, 5}, numbers)
+			require.NoError(t, bucket.WriteObject(t.Context(), e.saved, "__varve__/backups/000005.json", []byte("{")))
+			require.ErrorContains(t, backup.Forget(t.Context(), e.saved, 2), "the newest is damaged")
 			e.restore(2)
 			e.expect("a1 a25")
 		})

@@ -110,7 +110,8 @@ func protectedBackups(ctx context.Context, bkt objstore.Bucket, numbers []int) (
 	return protected, nil
 }
 
-// Forget deletes the record of a backup other than the newest. Its objects stay until Backup next removes old ones.
+// Forget deletes the record of an earlier backup, if the newest is readable. The objects stay until Backup next removes
+// old ones.
 func Forget(ctx context.Context, bkt objstore.Bucket, number int) error {
 	numbers, err := List(ctx, bkt)
 	switch {
@@ -120,6 +121,9 @@ func Forget(ctx context.Context, bkt objstore.Bucket, number int) error {
 		return series.Errorf(series.Invalid, "there is no backup %d", number)
 	case number == slices.Max(numbers):
 		return series.Errorf(series.Invalid, "backup %d is the newest; make another one first", number)
+	}
+	if err := CheckNewest(ctx, bkt); err != nil {
+		return fmt.Errorf("keeping backup %d, because the newest is damaged: %w", number, err)
 	}
 	return bucket.Delete(ctx, bkt, snapshotName(number))
 }
