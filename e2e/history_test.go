@@ -233,9 +233,11 @@ func TestRulesDoNotDisplaceHAReplicas(t *testing.T) {
 	for _, offset := range []string{"0s", "2h"} {
 		const (
 			sameName = `{record: load, expr: 'load{node="scraped"} * 2 or label_replace(vector(2), "node", "%[1]s", "", "")'}`
+			dropping = `{record: load, expr: 'vector(2)', labels: {node: scraped, prometheus_replica: ""}}`
 			posing   = `{record: load, expr: 'vector(2)', labels: {node: scraped, prometheus_replica: "0"}}`
+			list     = sameName + ", " + dropping + ", " + posing
 		)
-		h.setGroup(fmt.Sprintf("{name: %[1]s, query_offset: %[1]s, rules: ["+sameName+", "+posing+"]}", offset))
+		h.setGroup(fmt.Sprintf("{name: %[1]s, query_offset: %[1]s, rules: ["+list+"]}", offset))
 	}
 	waitFor(t, "both groups have recorded their own series", func() bool {
 		return len(h.api.instant(`count_over_time(load{node!="scraped"}[4h]) > 3`, time.Now())) == 2

@@ -168,6 +168,22 @@ func TestRecoveryCopiedDataDirectory(t *testing.T) {
 	require.NoError(t, l.check(&node{server: startVarve(t, copied, bucketFlag, fast)}))
 }
 
+// Queriers would know nothing of a clone's samples once it has been refused, because it is not in the registry.
+func TestRecoveryClonedMemberWaitsForTheBucket(t *testing.T) {
+	t.Parallel()
+	c, s3, _ := newClusterOnS3(t, "--replication-factor=1")
+	original := c.start("a", "all")
+	c.waitSettled(1)
+	original.interrupt()
+	require.NoError(t, os.CopyFS(filepath.Join(c.dir, "clone"), os.DirFS(original.dir())))
+	s3.Intercept(func(w http.ResponseWriter, _ *http.Request) bool {
+		w.WriteHeader(http.StatusForbidden)
+		return true
+	})
+	c.start("a", "all").waitReady()
+	c.start("clone", "all").waitNotReady("identify")
+}
+
 func TestRecoveryMistypedPrefix(t *testing.T) {
 	t.Parallel()
 	c, s3, bucketFlag := newClusterOnS3(t)

@@ -48,6 +48,9 @@ func (s *server) guardBucket(ctx context.Context) error {
 	cfg := f.Installation()
 	cfg.Single, cfg.Ingester = !f.clustered(), f.roles.Has(gossip.Ingester)
 	cfg.Place, cfg.HeartbeatInterval = placeOf(f.StoragePath), f.Ingester.HeartbeatInterval
+	if cfg.Ingester && !cfg.Single {
+		cfg.Member = f.Node.Name
+	}
 	guard, err := installation.NewGuard(cfg, s.bucket)
 	if err != nil {
 		return err
@@ -64,8 +67,8 @@ func (s *server) guardBucket(ctx context.Context) error {
 	if err = guard.Admit(ctx, installation.Peers{}); errors.Is(err, installation.ErrRefused) {
 		return err
 	}
-	s.probe.mayBeCopy = errors.Is(err, installation.ErrMayBeCopy)
-	s.probe.passedBefore = guard.Probed() && !isWaiting(err)
+	s.probe.mayBeCopy = guard.MayBeCopy()
+	s.probe.passedBefore = guard.Probed() && !isWaiting(err) && !s.probe.mayBeCopy
 	return nil
 }
 

@@ -24,6 +24,7 @@ type Config struct {
 	Ingester bool   // Only ingesters write the record. Other roles may lack the permission and a persistent disk.
 	Embedded bool   // The bucket is in Dir, and so belongs to it.
 
+	Member            string        // The name under which an ingester is registered in its cluster.
 	Place             string        // The host and the absolute path of Dir.
 	HeartbeatInterval time.Duration // Zero for a process that is no server.
 }

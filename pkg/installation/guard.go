@@ -159,5 +159,7 @@ func (g *Guard) SetProbed() error {
 }
 
 func (g *Guard) configuration() string {
-	return fmt.Sprintf("bucket=%s endpoint=%s single=%t", g.bucket.Location, g.bucket.Endpoint, g.cfg.Single)
+	// Under a new name, an ingester is not in the registry, whatever its disk says. Queriers would not miss it.
+	return fmt.Sprintf("bucket=%s endpoint=%s single=%t member=%s",
+		g.bucket.Location, g.bucket.Endpoint, g.cfg.Single, g.cfg.Member)
 }

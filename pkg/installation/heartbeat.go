@@ -61,6 +61,20 @@ func (g *Guard) readHeartbeat(ctx context.Context, disk string) (stored heartbea
 	return stored, err
 }
 
+// usedElsewhere reports whether the disk was copied or moved without a shutdown. It requires mu.
+func (g *Guard) usedElsewhere() bool {
+	place := g.disk.Heartbeat.Place
+	return g.cfg.hasHeartbeat() && place != "" && place != g.cfg.Place
+}
+
+// MayBeCopy reports whether Admit, or else the disk alone, has given reason to suspect a copy. The process must then
+// accept no samples until it is admitted, even if the bucket is unavailable.
+func (g *Guard) MayBeCopy() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.usedElsewhere() || !g.watch.since.IsZero()
+}
+
 // checkCopies returns nil if no other process uses a copy of this disk. It requires mu.
 func (g *Guard) checkCopies(ctx context.Context) error {
 	if !g.cfg.hasHeartbeat() {
@@ -71,8 +85,8 @@ func (g *Guard) checkCopies(ctx context.Context) error {
 		return err
 	}
 	own := g.disk.Heartbeat
-	outdated, usedElsewhere := own.outdatedBy(stored), own.Place != "" && own.Place != g.cfg.Place
-	if !outdated && !usedElsewhere {
+	outdated := own.outdatedBy(stored)
+	if !outdated && !g.usedElsewhere() {
 		return nil
 	}
 	if g.watch.since.IsZero() {

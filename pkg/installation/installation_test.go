@@ -199,6 +199,8 @@ func TestCopiedDisk(t *testing.T) {
 			original := mustRun(cfg, 0, false)
 			hot, clone := copyDisk(t, cfg), copyDisk(t, cfg)
 			clone.Place = cfg.Dir // As in a snapshot of the whole machine.
+			hot.HeartbeatInterval = time.Second
+			require.True(t, newGuard(t, hot, bkt).MayBeCopy(), "without asking the bucket")
 			refused(hot)
 			refused(cold)
 			refused(clone)

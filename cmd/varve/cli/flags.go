@@ -47,7 +47,9 @@ func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
 
 // Installation returns the settings that admit a process to the bucket.
 func (f *StorageFlags) Installation() installation.Config {
-	return installation.Config{Dir: f.StoragePath, TakeOver: f.TakeOver, Embedded: f.ObjstoreConfigFile == ""}
+	_, err := os.Readlink(filepath.Join(f.StoragePath, "bucket"))
+	isLink := err == nil // Copies of the data directory would share its target.
+	return installation.Config{Dir: f.StoragePath, TakeOver: f.TakeOver, Embedded: f.ObjstoreConfigFile == "" && !isLink}
 }
 
 // OpenAnyBucket opens the configured bucket, whoever it belongs to, or else creates one in the data directory.
