@@ -91,7 +91,7 @@ func (e *bucketEnv) printChanges(changes []backup.Change, err error, summary str
 
 type bucketBackupCmd struct {
 	Dest string `arg:"" help:"Directory, or a file like --objstore.config-file."`
-	Keep uint16 `placeholder:"N" help:"After a successful backup, delete all but the newest N, and the last one before each restore or rebuild of a catalog. By default, nothing is ever deleted."`
+	Keep uint16 `placeholder:"N" help:"After a successful backup, delete all but the newest N. The last backup before a catalog was rebuilt, or restored after a loss, also stays. By default, nothing is ever deleted."`
 	CheckFlags
 }
 
