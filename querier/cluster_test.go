@@ -60,7 +60,7 @@ func remoteIngester(
 ) func(*querier.Config, *querier.Options) {
 	return func(c *querier.Config, opts *querier.Options) {
 		view := &quorum.View{ReplicationFactor: 1 + unreachable}
-		view.Members = append(view.Members, serveIngester(t, "ingester-0", opts.Ingesters.(source.Recent)))
+		view.Members = append(view.Members, serveIngester(t, "ingester-0", opts.Ingesters))
 		for i := range unreachable {
 			name := fmt.Sprintf("ingester-%d", i+1)
 			view.Members = append(view.Members, quorum.Member{Name: name, Held: slots.All(), Reason: "unreachable"})

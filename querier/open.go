@@ -79,7 +79,7 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 			sel.Close()
 			return nil, err
 		}
-		if needs = sel.Needs.Or(sel.Found()); needs == sel.Needs {
+		if needs = sel.Found().Or(sel.Needs); needs == sel.Needs {
 			sel.annotate()
 			return sel, nil
 		}

@@ -254,7 +254,7 @@ func (w *writer) notify(desc block.File) error {
 
 // fileName returns the base name of a file with the given directory and content hash.
 func (w *writer) fileName(dir string, hash []byte) string {
-	key := fmt.Sprint(dir, w.out.shard, hash)
+	key := fmt.Sprintf("%s %v %x", dir, w.out.shard, hash)
 	name := cmp.Or(w.out.names[key], hex.EncodeToString(hash[:16])+"."+w.out.uploadID+".parquet")
 	if w.out.names != nil {
 		w.out.names[key] = name

@@ -24,8 +24,8 @@ func (s *server) closeToDeleted(routes []route) []route {
 		}
 		manages := slices.Contains([]string{"undo", "erase", "delete_tenant"}, name)
 		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			isOperator := auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
-			if err := s.checkNotDeleted(r.Context()); err != nil && !(manages && isOperator) {
+			exempt := manages && auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
+			if err := s.checkNotDeleted(r.Context()); err != nil && !exempt {
 				auth.WriteError(w, http.StatusGone, "not_found", err.Error())
 				return
 			}

@@ -109,7 +109,7 @@ func (s *selection) Close() {
 
 func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
 	for _, m := range s.members {
-		memberCtx, abandon := context.WithCancelCause(ctx) // It ends with the request.
+		memberCtx, abandon := context.WithCancelCause(ctx) //nolint:govet // It ends with the request.
 		for _, next := range m.value.Streams(memberCtx, ids) {
 			streams = append(streams, func() (*source.Batch, error) {
 				timer := time.AfterFunc(s.s.cfg.timeout, func() {
@@ -127,7 +127,7 @@ func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []
 			})
 		}
 	}
-	return streams
+	return streams //nolint:govet // See abandon.
 }
 
 // tryAbandon counts a slow ingester as failed, if the others, including the standbys, are a quorum. It decides and
