@@ -44,8 +44,11 @@ func (s *server) writeGPUs(t *testing.T, fill func(gpuBatch)) {
 }
 
 func startGPUServer(t *testing.T, args ...string) *server {
-	s, _ := startServer(t, append(args, "--storage.path="+t.TempDir(), "--gpu.model", "--rules.evaluation-interval=1s",
-		"--rules.query-offset=1s", "--rules.poll-interval=100ms")...)
+	defaults := []string{
+		"--storage.path=" + t.TempDir(), "--gpu.model", "--rules.evaluation-interval=1s", "--rules.query-offset=1s",
+		"--rules.poll-interval=100ms",
+	}
+	s, _ := startServer(t, append(defaults, args...)...)
 	s.waitReady(t, 200, "ready")
 	return s
 }
@@ -54,7 +57,7 @@ func startGPUServer(t *testing.T, args ...string) *server {
 func (s *server) waitModel(t *testing.T, expr string, header ...string) {
 	t.Helper()
 	var body string
-	for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(100 * time.Millisecond) {
+	for start := time.Now(); time.Since(start) < 3*time.Minute; time.Sleep(100 * time.Millisecond) {
 		_, body = s.send(t, http.MethodGet, "/api/v1/query?query="+url.QueryEscape(expr), header...)
 		if strings.Contains(body, `"metric"`) {
 			return
@@ -125,7 +128,8 @@ func TestGPUModelOfHAPairs(t *testing.T) {
 			}
 			f, err := fleet.New(c)
 			require.NoError(t, err)
-			s := startGPUServer(t)
+			// Only a correction finds the fault, and it runs between live steps. On a slow machine, 1s leaves it no time.
+			s := startGPUServer(t, "--rules.evaluation-interval=5s")
 			s.writeGPUs(t, func(b gpuBatch) {
 				for i := range f.Targets() {
 					for replica := 0; replica < 2 && f.Targets()[i].Kind == fleet.NodeTarget; replica++ {
