@@ -399,5 +399,8 @@ func (w *world) backUp(p *process) {
 	got, err := w.visible(w.backups, l)
 	w.check(cmp.Or(loadErr, err) == nil, "unreadable backup: %v", cmp.Or(loadErr, err))
 	n := s.Tenants[tenant].SourceCommit
+	if loadErr == nil && l.Version.Number != s.Tenants[tenant].Commit { // It was paused, and another has finished since.
+		n = l.Version.CopyOf.Number
+	}
 	w.check(n >= start && maps.Equal(got, w.versions[n]), "the backup of version %d has %v", n, got)
 }
