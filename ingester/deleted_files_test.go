@@ -29,7 +29,9 @@ func TestDirectoryDeletedWhileRunning(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
 			db := ti.head("a").db
-			require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)))
+			// The removal fails if the ingester creates a file at the same time.
+			remove := func() bool { return os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)) == nil }
+			require.Eventually(t, remove, time.Minute, time.Millisecond)
 			if f := notice[noticedBy]; f != nil {
 				f(ti)
 				require.Positive(t, ti.lossReports.Load())
