@@ -280,3 +280,25 @@ func TestRecoveryScheduledBackupAfterPartialRestore(t *testing.T) {
 	a.command(true, "backups", saved, "--delete=1")
 	require.NotContains(t, a.command(true, "backup", saved, "--keep=1"), "kept backup")
 }
+
+// A sample that arrives for a day whose raw samples are lost must not hide the aggregates, which are all that is left.
+func TestRecoveryLateSampleForLostDay(t *testing.T) {
+	a := newArchive(t)
+	a.upload(0)
+	a.restart("--compactor.downsample-all")
+	a.awaitCompaction(1, true)
+	a.interrupt()
+	a.lose("resolution=raw")
+	require.Regexp(t, a.date(0)+" +accept.*only aggregates", a.command(true, "rebuild", "--confirm"))
+	a.command(true, "verify")
+	buildtest.Upload(t, a.bucket, "anonymous", blocktest.Write(t, func(app storage.AppenderV2) {
+		ls, at := labels.FromStrings("__name__", "m", "replica", "0"), a.first.Add(5*time.Hour)
+		_, err := app.Append(0, ls, 0, at.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
+		require.NoError(t, err)
+	}))
+	a.restart()
+	a.waitLog("not compacting day")
+	resp := a.query("sum(count_over_time(m[5d]))", a.first.AddDate(0, 0, 4))
+	require.Contains(t, string(resp.Data), `"4"`, resp.Error)
+	require.NotEmpty(t, resp.Warnings, "the late sample is left out")
+}

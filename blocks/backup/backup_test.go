@@ -507,6 +507,74 @@ func TestRebuild(t *testing.T) {
 	e.expect("a1 a49 b1 b49")
 }
 
+// Without a record that the raw samples are gone, a late one would pass for the whole day and displace its aggregates.
+func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
+	for name, bringBack := range map[string]func(e *env, lost map[string][]byte){
+		"from a backup": func(e *env, _ map[string][]byte) { e.restore(1) },
+		"by hand": func(e *env, lost map[string][]byte) {
+			for name, data := range lost {
+				require.NoError(e, bucket.WriteObject(e.Context(), e.live, name, data))
+			}
+			e.rebuild()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "abx")
+			e.delete("x")
+			e.write(25, "ab")
+			e.settle()
+			e.backup()
+			lost, raw := map[string][]byte{}, e.listing().Raw[0]
+			for _, name := range raw.Objects(tenant) {
+				lost[name] = e.live.Objects()[name]
+			}
+			e.lose(raw.Data[0].Name)
+
+			e.opts.DryRun = true
+			before := len(e.live.Objects())
+			require.Regexp(t, "2025-06-15 drop.*2025-06-15 accept.*only aggregates", e.rebuild())
+			require.Len(t, e.live.Objects(), before)
+			e.opts.DryRun = false
+			e.rebuild()
+			require.Equal(t, "[]", e.rebuild())
+
+			e.write(3, "a")
+			e.settle()
+			e.expectHourly("a1 a25 b1 b25")
+			l := e.listing()
+			require.NotEmpty(t, catalog.DownsampledOnly(catalog.Live(l.Raw), l.Downsampled), "queries ignore the aggregates")
+
+			bringBack(e, lost)
+			e.settle()
+			e.expect("a1 a25 a3 b1 b25")
+			e.expectHourly("a1 a25 b1 b25")
+		})
+	}
+}
+
+func TestRebuildKeepsAggregatesIfOnlySomeInputsSurvive(t *testing.T) {
+	for want, lostInputs := range map[string]int{"a1 b3": 0, "b3": 1} {
+		t.Run(want, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "a")
+			e.write(3, "b")
+			inputs := e.listing().Raw
+			e.compact(1, 0)
+			require.NotEmpty(t, e.listing().Downsampled)
+			for _, m := range append(e.listing().Raw, inputs[:lostInputs]...) {
+				e.lose(m.Data[0].Name)
+			}
+			require.Equal(t, lostInputs > 0, strings.Contains(e.rebuild(), "only aggregates"))
+			e.settle()
+			e.expect(want)
+			e.expectHourly("a1 b3")
+			l := e.listing()
+			require.Len(t, catalog.DownsampledOnly(catalog.Live(l.Raw), l.Downsampled), lostInputs)
+		})
+	}
+}
+
 // Blocks that were copied back by hand win over those that have the same sources but less data.
 func TestAdoptBlocksWithMoreData(t *testing.T) {
 	for name, adopt := range map[string]func(*env){
@@ -703,5 +771,28 @@ func TestInterruptedRestoreAwaitsDays(t *testing.T) {
 		require.ErrorContains(t, err, "2025-06-15 has not been restored yet")
 		end()
 		require.Empty(t, e.listing().Version.Awaited)
+	}
+}
+
+func TestRebuildOfIntactBucketChangesNothing(t *testing.T) {
+	for name, change := range map[string]func(*env){
+		"raw expired":   func(e *env) { e.rules = []string{"{} raw 1d, 1h forever"} },
+		"all expired":   func(e *env) { e.rules = []string{"{} raw 1d"} },
+		"deduplicated":  func(e *env) { e.replicaLabels = []string{"id"} },
+		"all deleted":   func(e *env) { e.delete("a"); e.delete("b") },
+		"a late sample": func(e *env) { e.write(3, "c") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "ab")
+			e.write(25, "ab")
+			e.settle()
+			change(e)
+			e.opts.DryRun = true
+			for passes := range 4 {
+				e.compact(passes, 8*24*time.Hour)
+				require.NotRegexp(t, "accept|drop|adopt", e.rebuild())
+			}
+		})
 	}
 }

@@ -5,13 +5,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/oklog/ulid/v2"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -19,10 +22,79 @@ import (
 )
 
 // Rebuild makes a tenant's catalog agree with the objects in the bucket, and starts a new epoch. It deletes nothing:
-// what it leaves out becomes orphans, which get an undo window.
+// what it leaves out becomes orphans, which get an undo window. Lost raw samples count as expired if their aggregates
+// survive.
 func Rebuild(ctx context.Context, cat *catalog.Catalog, tenant string, o Options) ([]Change, error) {
-	_, changes, err := rebuild(bucket.WithoutCache(ctx), cat, report{tenant: tenant}, o, nil)
-	return changes, err
+	ctx = bucket.WithoutCache(ctx)
+	v, changes, err := rebuild(ctx, cat, report{tenant: tenant}, o, nil)
+	if err != nil {
+		return nil, err
+	}
+	l, err := catalog.LoadVersion(ctx, cat.Bucket, v, catalog.Listing{})
+	if err != nil {
+		return changes, err
+	}
+	r := report{tenant, changes}
+	for _, day := range blocks(l.Downsampled).days() {
+		lost := lostSources(l, day)
+		if len(lost) == 0 {
+			continue
+		}
+		r.note("accept", "raw samples are lost, so only aggregates remain", &block.Manifest{From: day.From})
+		if o.DryRun {
+			continue
+		}
+		if err := markExpired(ctx, cat, tenant, day, lost); err != nil {
+			return r.changes, fmt.Errorf("record the loss of %s of tenant %s: %w", cliutil.Day(day.From), tenant, err)
+		}
+	}
+	return r.changes, nil
+}
+
+// lostSources returns the sources that only the aggregates of a day still have, if the raw block that these were
+// computed from is gone.
+func lostSources(l catalog.Listing, day block.TimeRange) (lost []ulid.ULID) {
+	for _, m := range blocks(l.Downsampled).during(day) {
+		if !m.Partial() { // A partial block never stands in for raw samples.
+			lost = append(lost, m.Sources...)
+		}
+	}
+	raw := blocks(l.Raw).during(day)
+	isOrigin := func(m *block.Manifest) bool { return m.TimeRange() == day && slices.ContainsFunc(lost, m.HasSource) }
+	if slices.ContainsFunc(raw, isOrigin) {
+		return nil
+	}
+	for _, m := range raw { // Its inputs may have taken its place.
+		lost = slices.DeleteFunc(lost, m.HasSource)
+	}
+	hasSamples := func(id ulid.ULID) bool {
+		return !slices.ContainsFunc(l.Version.AllTombstones(), func(t *block.Tombstone) bool { return t.ID == id })
+	}
+	if !slices.ContainsFunc(lost, hasSamples) {
+		return nil
+	}
+	slices.SortFunc(lost, ulid.ULID.Compare)
+	return slices.Compact(lost)
+}
+
+// markExpired adds the empty raw block that retention would have left in place of the sources. Without it, a late
+// sample would pass for all of the day's data, and queries would ignore the aggregates.
+func markExpired(
+	ctx context.Context, cat *catalog.Catalog, tenant string, day block.TimeRange, sources []ulid.ULID,
+) error {
+	dir, err := os.MkdirTemp("", "varve-rebuild-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: day.From, To: day.To, Sources: sources})
+	if err != nil {
+		return err
+	}
+	m.Expired = []block.Filter{{{Hidden: true}}}
+	reason := "only aggregates remain of " + cliutil.Day(day.From)
+	_, err = cat.Upload(ctx, tenant, dir, m, catalog.Because(KindRebuild, reason))
+	return err
 }
 
 // rebuild also returns the resulting version, even in a dry run. saved is the backup about to be restored, if any.
