@@ -246,3 +246,32 @@ func TestRulesDoNotDisplaceHAReplicas(t *testing.T) {
 	require.Empty(t, h.api.get("/api/v1/query", params).result(t))
 	require.Contains(t, string(h.api.get("/api/v1/rules", nil).Data), "result has the HA replica label")
 }
+
+// A rule cannot yield to a backlog that has yet to arrive. Deduplication then selects one writer, but both are stored.
+func TestBacklogOfHAPairAfterRule(t *testing.T) {
+	t.Parallel()
+	h := &history{t: t}
+	h.api = startVarve(t, t.TempDir(), "--rules.evaluation-interval=1s", "--rules.poll-interval=200ms")
+	start := time.Now().Add(-time.Minute)
+	h.setGroup(`{name: g, rules: [{record: load, expr: 'vector(2)'}]}`)
+	waitFor(t, "the rule has recorded the series", func() bool {
+		return len(h.api.instant(`count_over_time(load[1h]) > 3`, time.Now())) == 1
+	})
+	for _, replica := range []string{"a", "b"} {
+		ls := labels.FromStrings("__name__", "load", "prometheus_replica", replica)
+		s := prompb.TimeSeries{Labels: prompb.FromLabels(ls, nil)}
+		for i := range int64(10) {
+			s.Samples = append(s.Samples, prompb.Sample{Timestamp: start.UnixMilli() + i*15_000, Value: 1})
+		}
+		code, text := h.api.write(s)
+		require.Equal(t, http.StatusNoContent, code, text)
+	}
+	for expr, want := range map[string]int{
+		`sum_over_time(load{prometheus_replica!=""}[1h]) == 10`: 2,
+		`sum_over_time(load{prometheus_replica=""}[1h]) >= 8`:   1,
+	} {
+		at := strconv.FormatInt(time.Now().Add(5*time.Minute).Unix(), 10)
+		params := url.Values{"query": {expr}, "time": {at}, "dedup": {"false"}}
+		require.Len(t, h.api.get("/api/v1/query", params).result(t), want, expr)
+	}
+}
