@@ -168,6 +168,21 @@ func TestRecoveryCopiedDataDirectory(t *testing.T) {
 	require.NoError(t, l.check(&node{server: startVarve(t, copied, bucketFlag, fast)}))
 }
 
+// A link makes copies of a data directory share the default bucket.
+func TestRecoveryCopiedLinkToBucket(t *testing.T) {
+	t.Parallel()
+	const fast = "--ingester.heartbeat-interval=200ms"
+	dir, copied := t.TempDir(), t.TempDir()
+	require.NoError(t, os.Symlink(t.TempDir(), filepath.Join(dir, "bucket")))
+	original, l := startWithSamples(t, dir)
+	original.interrupt()
+	require.NoError(t, os.CopyFS(copied, os.DirFS(dir)))
+	startVarve(t, dir, fast).interrupt() // The copy is now outdated, however late the next heartbeat is.
+	original = &node{server: startVarve(t, dir, fast)}
+	require.Contains(t, refusal(t, copied), "another copy of the data directory")
+	require.NoError(t, l.check(original))
+}
+
 // Queriers would know nothing of a clone's samples once it has been refused, because it is not in the registry.
 func TestRecoveryClonedMemberWaitsForTheBucket(t *testing.T) {
 	t.Parallel()
