@@ -15,6 +15,7 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
@@ -507,29 +508,30 @@ func TestRebuild(t *testing.T) {
 	e.expect("a1 a49 b1 b49")
 }
 
+// stash returns a function that puts the objects of a block back.
+func (e *env) stash(m *block.Manifest) (putBack func()) {
+	objects := e.live.Objects()
+	return func() {
+		for _, name := range m.Objects(tenant) {
+			require.NoError(e, bucket.WriteObject(e.Context(), e.live, name, objects[name]))
+		}
+	}
+}
+
 // Without a record that the raw samples are gone, a late one would pass for the whole day and displace its aggregates.
 func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
-	for name, bringBack := range map[string]func(e *env, lost map[string][]byte){
-		"from a backup": func(e *env, _ map[string][]byte) { e.restore(1) },
-		"by hand": func(e *env, lost map[string][]byte) {
-			for name, data := range lost {
-				require.NoError(e, bucket.WriteObject(e.Context(), e.live, name, data))
-			}
-			e.rebuild()
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
+	for _, fromBackup := range []bool{false, true} {
+		t.Run(fmt.Sprint("fromBackup=", fromBackup), func(t *testing.T) {
 			e := newEnv(t)
+			e.rules = []string{`{id="x"} raw 1d, 1h forever`}
 			e.write(1, "abx")
-			e.delete("x")
 			e.write(25, "ab")
 			e.settle()
+			e.delete("x") // Only the aggregates get this source.
+			e.settle()
 			e.backup()
-			lost, raw := map[string][]byte{}, e.listing().Raw[0]
-			for _, name := range raw.Objects(tenant) {
-				lost[name] = e.live.Objects()[name]
-			}
-			e.lose(raw.Data[0].Name)
+			putBack := e.stash(e.listing().Raw[0])
+			e.lose(e.listing().Raw[0].Data[0].Name)
 
 			e.opts.DryRun = true
 			before := len(e.live.Objects())
@@ -545,12 +547,40 @@ func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 			l := e.listing()
 			require.NotEmpty(t, catalog.DownsampledOnly(catalog.Live(l.Raw), l.Downsampled), "queries ignore the aggregates")
 
-			bringBack(e, lost)
+			if fromBackup {
+				e.restore(1)
+			} else {
+				putBack()
+				e.rebuild()
+			}
 			e.settle()
 			e.expect("a1 a25 a3 b1 b25")
 			e.expectHourly("a1 a25 b1 b25")
 		})
 	}
+}
+
+func TestLostDayClaimsNoSamples(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	e.settle()
+	older := e.listing().Raw[0]
+	putBack := e.stash(older)
+	e.write(3, "b")
+	e.settle()
+	e.lose(e.listing().Raw[0].Data[0].Name)
+	require.Contains(t, e.rebuild(), "only aggregates")
+
+	local := tsdb.BlockMeta{ULID: older.Sources[0], MinTime: start, MaxTime: start + 2*hour}
+	local.Compaction.Sources = older.Sources
+	missing, err := catalog.New(e.live).MissingTSDBBlocks(t.Context(), tenant, []tsdb.BlockMeta{local})
+	require.NoError(t, err)
+	require.Len(t, missing, 1, "an ingester would delete the last copy")
+
+	putBack()
+	e.rebuild()
+	e.settle()
+	e.expect("a1")
 }
 
 func TestRebuildKeepsAggregatesIfOnlySomeInputsSurvive(t *testing.T) {

@@ -36,58 +36,53 @@ func Rebuild(ctx context.Context, cat *catalog.Catalog, tenant string, o Options
 	}
 	r := report{tenant, changes}
 	for _, day := range blocks(l.Downsampled).days() {
-		lost := lostSources(l, day)
-		if len(lost) == 0 {
+		if !lacksRawSamples(l, day) {
 			continue
 		}
 		r.note("accept", "raw samples are lost, so only aggregates remain", &block.Manifest{From: day.From})
 		if o.DryRun {
 			continue
 		}
-		if err := markExpired(ctx, cat, tenant, day, lost); err != nil {
+		if err := markExpired(ctx, cat, tenant, day); err != nil {
 			return r.changes, fmt.Errorf("record the loss of %s of tenant %s: %w", cliutil.Day(day.From), tenant, err)
 		}
 	}
 	return r.changes, nil
 }
 
-// lostSources returns the sources that only the aggregates of a day still have, if the raw block that these were
-// computed from is gone.
-func lostSources(l catalog.Listing, day block.TimeRange) (lost []ulid.ULID) {
+// lacksRawSamples reports whether a day has aggregates of samples that no raw block has, or records as expired.
+func lacksRawSamples(l catalog.Listing, day block.TimeRange) bool {
+	var sources []ulid.ULID
 	for _, m := range blocks(l.Downsampled).during(day) {
 		if !m.Partial() { // A partial block never stands in for raw samples.
-			lost = append(lost, m.Sources...)
+			sources = append(sources, m.Sources...)
 		}
 	}
 	raw := blocks(l.Raw).during(day)
-	isOrigin := func(m *block.Manifest) bool { return m.TimeRange() == day && slices.ContainsFunc(lost, m.HasSource) }
+	isOrigin := func(m *block.Manifest) bool {
+		return m.TimeRange() == day && (!m.FullyRetained() || slices.ContainsFunc(sources, m.HasSource))
+	}
 	if slices.ContainsFunc(raw, isOrigin) {
-		return nil
+		return false
 	}
-	for _, m := range raw { // Its inputs may have taken its place.
-		lost = slices.DeleteFunc(lost, m.HasSource)
+	for _, m := range raw { // The inputs of the daily block may have taken its place.
+		sources = slices.DeleteFunc(sources, m.HasSource)
 	}
-	hasSamples := func(id ulid.ULID) bool {
-		return !slices.ContainsFunc(l.Version.AllTombstones(), func(t *block.Tombstone) bool { return t.ID == id })
+	for _, t := range l.Version.AllTombstones() {
+		sources = slices.DeleteFunc(sources, func(id ulid.ULID) bool { return id == t.ID })
 	}
-	if !slices.ContainsFunc(lost, hasSamples) {
-		return nil
-	}
-	slices.SortFunc(lost, ulid.ULID.Compare)
-	return slices.Compact(lost)
+	return len(sources) > 0
 }
 
-// markExpired adds the empty raw block that retention would have left in place of the sources. Without it, a late
-// sample would pass for all of the day's data, and queries would ignore the aggregates.
-func markExpired(
-	ctx context.Context, cat *catalog.Catalog, tenant string, day block.TimeRange, sources []ulid.ULID,
-) error {
+// markExpired adds an empty raw block in which all series have expired. Without it, a late sample would pass for all of
+// the day's data, and queries would ignore the aggregates. The block has no sources, so that it supersedes nothing.
+func markExpired(ctx context.Context, cat *catalog.Catalog, tenant string, day block.TimeRange) error {
 	dir, err := os.MkdirTemp("", "varve-rebuild-")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: day.From, To: day.To, Sources: sources})
+	m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: day.From, To: day.To})
 	if err != nil {
 		return err
 	}
