@@ -544,8 +544,9 @@ func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 			e.write(3, "a")
 			e.settle()
 			e.expectHourly("a1 a25 b1 b25")
-			l := e.listing()
-			require.NotEmpty(t, catalog.DownsampledOnly(catalog.Live(l.Raw), l.Downsampled), "queries ignore the aggregates")
+			compacted := catalog.Compacted{Live: catalog.Live(e.listing().Raw)}
+			_, expired := compacted.Expired(block.UTCDays.Day(start), selector("b"))
+			require.True(t, expired, "queries ignore the day's aggregates")
 
 			if fromBackup {
 				e.restore(1)
