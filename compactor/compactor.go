@@ -379,7 +379,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 			jobs = append(jobs, j)
 		}
 	}
-	usable := t.queryableDownsampled()
+	usable := t.lastingDownsampled()
 	// Days that still have the series of both HA replicas get a separate monthly block, because they would otherwise
 	// add replica labels to the block of the deduplicated days.
 	for _, deduplicated := range []bool{true, false} {

@@ -69,14 +69,17 @@ func isReusable(m, raw *block.Manifest) bool {
 func planDownsampling(t *tenantView, ranges block.Ranges) (jobs []job) {
 	compacted := catalog.NewCompacted(t.raw.Intact, t.raw.Live, t.downsampled, t.replicaLabels)
 	current := slices.Concat(compacted.Downsampled...)
-	for _, m := range slices.Backward(compacted.Raw) {
+	// These days cannot be compacted any further, but their aggregates must still follow deletions and late samples.
+	final := slices.DeleteFunc(slices.Clone(t.raw.Live), func(m *block.Manifest) bool {
+		return !t.lacksFormerLabel(m) || !m.SupersedesAll(t.raw.Live)
+	})
+	for _, m := range slices.Backward(sorted(compacted.Raw, final)) {
 		if m.TimeRange() != ranges.Day(m.From) || anyOverlaps(t.unrecoverable, m.From, m.To) {
 			continue
 		}
 		acceptable := current
-		// If some raw data has expired, the day cannot be rebuilt with the current replica labels, so a block that was
-		// deduplicated by other labels also counts.
-		if !m.FullyRetained() {
+		// If the day cannot be rebuilt with the current replica labels, a block that was deduplicated by others counts.
+		if !m.FullyRetained() || t.lacksFormerLabel(m) {
 			acceptable = t.downsampled
 		}
 		for _, res := range slices.Backward(downsample.Resolutions) {
@@ -181,9 +184,17 @@ func retainedDownsampled(blocks []*block.Manifest) (kept []*block.Manifest) {
 // queryableDownsampled returns the retained downsampled blocks that queriers use: those deduplicated by replicaLabels,
 // and those that cannot be rebuilt because their raw data has expired.
 func (t *tenantView) queryableDownsampled() []*block.Manifest {
-	return slices.DeleteFunc(retainedDownsampled(t.downsampled), func(m *block.Manifest) bool {
-		return !m.Deduplicated(t.replicaLabels) && !t.rawExpired(m)
-	})
+	return slices.DeleteFunc(retainedDownsampled(t.downsampled), func(m *block.Manifest) bool { return !t.isQueryable(m) })
+}
+
+func (t *tenantView) isQueryable(m *block.Manifest) bool {
+	return m.Deduplicated(t.replicaLabels) || t.rawExpired(m)
+}
+
+// lacksFormerLabel reports whether m was deduplicated by a label that is no longer a replica label. If m is live, that
+// is final.
+func (t *tenantView) lacksFormerLabel(m *block.Manifest) bool {
+	return !m.Deduplicated(t.replicaLabels) && !m.NeedsDeduplication(t.replicaLabels)
 }
 
 // rawExpired reports whether some or all of the raw data of the downsampled block m has expired.

@@ -48,6 +48,11 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 	return merges, errors.Join(errs...)
 }
 
+// isHeldBack reports whether the last call of holdBackLateSamples has left the day of m as it is.
+func (t *tenantView) isHeldBack(m *block.Manifest) bool {
+	return slices.ContainsFunc(t.state.heldDays, m.TimeRange().Overlaps)
+}
+
 // findLateSamples logs each input of j that has samples of an expired series, and reports whether there is any.
 func (c *Compactor) findLateSamples(
 	ctx context.Context, t *tenantView, j mergeJob, downsampled []*block.Manifest,

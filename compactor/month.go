@@ -27,9 +27,12 @@ func (j monthJob) plan(_ *Compactor, _ *tenantView, w *workspace) output {
 	return output{Plan: build.PlanMonth(w.open(j.days...))}
 }
 
-// isSplit reports whether the days are stored in more than one block.
+// isSplit reports whether the days are stored in more than one block, or in one that has other days too. Deleted
+// samples of those would otherwise stay in its files.
 func (j monthJob) isSplit() bool {
-	return slices.ContainsFunc(j.days, func(d *block.Manifest) bool { return d.Name() != j.days[0].Name() })
+	return slices.ContainsFunc(j.days, func(d *block.Manifest) bool {
+		return d.Name() != j.days[0].Name() || len(d.WholeBlock().Days) > len(j.days)
+	})
 }
 
 // monthWaitPeriod is how long to wait for backfill after a month ends. Later backfill rewrites the whole block.
@@ -76,8 +79,14 @@ func planMonths(
 // samples. They may never be downsampled, and a monthly block keeps the deleted data of other days until it is
 // rewritten.
 func (t *tenantView) awaitedRaw() []*block.Manifest {
-	return slices.DeleteFunc(slices.Clone(t.raw.Live), func(m *block.Manifest) bool {
-		return slices.ContainsFunc(t.state.heldDays, m.TimeRange().Overlaps)
+	return slices.DeleteFunc(slices.Clone(t.raw.Live), t.isHeldBack)
+}
+
+// lastingDownsampled returns the retained downsampled blocks, except those that are about to be rebuilt with the
+// current replica labels.
+func (t *tenantView) lastingDownsampled() []*block.Manifest {
+	return slices.DeleteFunc(retainedDownsampled(t.downsampled), func(m *block.Manifest) bool {
+		return !t.isQueryable(m) && !slices.ContainsFunc(block.Overlapping(t.raw.Live, m.From, m.To), t.lacksFormerLabel)
 	})
 }
 

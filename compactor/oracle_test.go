@@ -250,11 +250,19 @@ func (o *oracle) unfinished() string {
 		}
 	}
 	for _, m := range o.listing.Raw {
-		if m.TimeRange() != o.format.ranges().Day(m.From) {
+		if day := o.format.ranges().Day(m.From); m.TimeRange() != day && !o.hasLateSamples(day) {
 			return m.Name()
 		}
 	}
 	return ""
+}
+
+// hasLateSamples reports whether a day has samples of a metric of which only aggregates remain, which stop its merge.
+func (o *oracle) hasLateSamples(day block.TimeRange) bool {
+	raw := block.Overlapping(o.listing.Raw, day.From, day.To)
+	return anyOverlaps(o.listing.Downsampled, day.From, day.To) &&
+		slices.ContainsFunc(raw, func(m *block.Manifest) bool { return !m.FullyRetained() }) &&
+		slices.ContainsFunc(raw, func(m *block.Manifest) bool { return m.FullyRetained() && m.HasMetric("debug") })
 }
 
 // format stores the samples of TestSimulation.

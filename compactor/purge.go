@@ -83,21 +83,27 @@ func (c *Compactor) deduplicatedBeforePurge(t *tenantView, raw *block.Manifest) 
 	return t.beforePurge(raw, slices.DeleteFunc(slices.Clone(t.state.Retired), unusable))
 }
 
-// planPurges returns jobs that remove the data of committed tombstones from daily and monthly blocks. Shorter blocks
-// need none, because merging applies tombstones.
+// planPurges returns jobs that remove the data of committed tombstones from the blocks that no other job will replace.
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
 	masked, _, err := c.findMasked(ctx, t)
 	for _, m := range slices.Concat(t.raw.Live, retainedDownsampled(t.downsampled)) {
-		if !masked[m] || m.To < c.cfg.blockRanges.Day(m.From).To {
+		awaitsMerge := m.To < c.cfg.blockRanges.Day(m.From).To && !t.isHeldBack(m) // Merging applies tombstones.
+		if !masked[m] || awaitsMerge {
 			continue
 		}
 		// A downsampled block is rebuilt from its raw block once that is purged, unless raw data has expired.
 		overlaps := func(r rewriteJob) bool { return r.TimeRange().Overlaps(m.TimeRange()) }
-		if m.Resolution == 0 || t.rawExpired(m) && m.SupersedesAll(t.raw.Live) && !slices.ContainsFunc(jobs, overlaps) {
+		if m.Resolution == 0 || t.rawExpired(m) && !t.awaitsRebuild(m) && !slices.ContainsFunc(jobs, overlaps) {
 			jobs = append(jobs, rewriteJob{Manifest: m, original: m})
 		}
 	}
 	return jobs, err
+}
+
+// awaitsRebuild reports whether the day of the downsampled block m has yet to be downsampled to its resolution again.
+func (t *tenantView) awaitsRebuild(m *block.Manifest) bool {
+	isCurrent := func(o *block.Manifest) bool { return o.SupersedesAll(t.raw.Live) }
+	return !t.isHeldBack(m) && !slices.ContainsFunc(downsampledForDay(t.downsampled, m, m.Resolution), isCurrent)
 }
 
 // findMasked returns the blocks in which committed tombstones mask data, and the IDs of those tombstones. It includes

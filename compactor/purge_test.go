@@ -327,3 +327,48 @@ func TestDeletionBesideHeldDay(t *testing.T) {
 	require.Zero(t, env.countTombstones())
 	require.Equal(t, 5., env.seriesDays())
 }
+
+// A deletion completes on a held day, whose blocks are neither merged nor downsampled.
+func TestDeletionOnHeldDay(t *testing.T) {
+	env := newMonthEnv(t, `{team="guests"} raw 1d, 1h forever`)
+	env.uploadSeries(int(env.startHour), 11, "util/guests", "util/secret")
+	env.deleteTeam("secret", env.startHour, env.startHour+48, env.now)
+	env.advance()
+	env.advance()
+	require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.heldDays))
+	require.Zero(t, env.countTombstones())
+	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
+	require.Equal(t, 4., env.seriesDays())
+
+	env.deleteTeam("guests", env.startHour, env.startHour+24, env.now)
+	env.advance()
+	env.advance()
+	require.Zero(t, testutil.ToFloat64(env.c.metrics.heldDays))
+	require.Zero(t, env.countTombstones())
+	require.Equal(t, 3., env.seriesDays())
+}
+
+// Aggregates follow deletions and late samples even if their day was deduplicated for good by a former replica label.
+func TestDeletionAfterReplicaLabelRemoval(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	month := block.MonthRange(testDay.AddDate(0, 0, -70).UnixMilli())
+	env.c, env.startHour = env.newCompactor(env.now), (month.From-testDay.UnixMilli())/hour
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
+	env.uploadSeries(int(env.startHour), 48, "util/a", "util/b", "secret/a", "secret/b")
+	env.advance()
+	require.Equal(t, []string{"team"}, env.liveBlocks()[0].ReplicaLabels)
+	require.Equal(t, 4., env.seriesDays())
+
+	env.c.opts.ReplicaLabels = func(string) []string { return nil }
+	tomb, err := block.NewTombstone(month.From, month.From+6*hour-1, env.now, block.MetricSelector("secret"))
+	require.NoError(t, err)
+	env.delete(tomb, 0)
+	env.advance()
+	env.advance()
+	require.Zero(t, env.countTombstones())
+	require.Equal(t, 3.75, env.seriesDays())
+
+	env.uploadSeries(int(env.startHour), 24, "late/a")
+	env.advance()
+	require.Equal(t, 4.75, env.seriesDays())
+}
