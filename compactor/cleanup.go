@@ -53,12 +53,12 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 }
 
 // retainedRaw returns the raw (not downsampled) blocks to keep. A block with the series of both HA replicas is returned
-// in expired instead if it is older than haRetention and has a deduplicated version.
+// in expired instead if it is older than haRetention and has a deduplicated version that dropped only such replicas.
 func (t *tenantView) retainedRaw(haRetention time.Duration, now time.Time) (kept, expired []*block.Manifest) {
 	compacted := catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels)
 	for _, m := range t.raw.Live {
 		hasDeduplicated := slices.ContainsFunc(compacted, func(c *block.Manifest) bool {
-			return c.TimeRange() == m.TimeRange() && c != m
+			return c.TimeRange() == m.TimeRange() && c != m && len(c.MixedMetrics) == 0
 		})
 		if hasDeduplicated && len(m.ReplicaLabels) == 0 && now.Sub(time.UnixMilli(m.To)) > haRetention {
 			expired = append(expired, m)

@@ -10,6 +10,7 @@ type metrics struct {
 	jobSeconds, failures          prometheus.Counter
 	lastSuccess, pendingJobs      prometheus.Gauge
 	heldDays, unevaluable         prometheus.Gauge
+	mixedDays                     prometheus.Gauge
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -29,16 +30,24 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		pendingJobs: gauge("varve_compactor_todo_compactions", "Number of pending jobs across all compactors."),
 		heldDays: gauge("varve_compactor_days_with_late_samples",
 			"Number of days that cannot be compacted because samples arrived for a series whose raw samples had expired."),
+		mixedDays: gauge("varve_compactor_days_with_mixed_series",
+			"Number of days that keep their HA replicas because a series arrived both with and without a replica label."),
 		unevaluable: gauge("varve_compactor_retention_unevaluable_blocks",
 			"Number of blocks that retention preserves because deduplication removed a label that a rule matches on."),
 	}
 }
 
 func (m *metrics) observeTenants(tenants map[string]*tenantState) {
-	heldDays, unevaluable := 0, 0
+	heldDays, unevaluable, mixedDays := 0, 0, 0
 	for _, t := range tenants {
 		heldDays, unevaluable = heldDays+len(t.heldDays), unevaluable+t.unevaluable
+		for _, m := range t.Raw {
+			if len(m.MixedMetrics) > 0 {
+				mixedDays++
+			}
+		}
 	}
+	m.mixedDays.Set(float64(mixedDays))
 	m.heldDays.Set(float64(heldDays))
 	m.unevaluable.Set(float64(unevaluable))
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // Each shard of a job has its own owner, who uploads the shard's files and then stages its part (see build.Plan) in a
@@ -237,6 +238,10 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 		"from", time.UnixMilli(m.From).UTC(), "to", time.UnixMilli(m.To).UTC(),
 		"series", m.Series, "samples", m.Samples, "bytes", m.Bytes(), "shards", t.Shards,
 		"resolution", time.Duration(m.Resolution)*time.Millisecond, "replica_labels", strings.Join(m.ReplicaLabels, ","))
+	if m.Resolution == 0 && len(m.MixedMetrics) > 0 {
+		c.opts.Logger.Warn("keeping all samples of day, series arrived both with and without an HA replica label",
+			"tenant", tenant, "day", cliutil.Day(m.From), "metrics", len(m.MixedMetrics), "example", m.MixedMetrics[0])
+	}
 	// Should the block turn out to be corrupt, it must be rebuilt from scratch.
 	for i := 0; i < t.Shards && err == nil; i++ {
 		err = t.unstage(ctx, i)

@@ -19,7 +19,10 @@ type Shard struct {
 	Samples   int64 `json:"samples,omitzero"`    // Raw samples stored or represented.
 	// LargeMetrics holds the sample counts of a raw block's largest metrics, by which queries estimate their cost.
 	LargeMetrics map[string]int64 `json:"large_metrics,omitempty"`
-	SeriesTable  File             `json:"series_table,omitzero"`
+	// MixedMetrics lists the metrics, sorted, of which deduplication merged a series that had no replica label with
+	// HA replicas. It may have had another writer, such as a rule, so the day's samples must stay as they were received.
+	MixedMetrics []string `json:"mixed_metrics,omitempty"`
+	SeriesTable  File     `json:"series_table,omitzero"`
 }
 
 // NumShards returns the number of shards, which is a power of two.

@@ -23,6 +23,7 @@ func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manif
 		Version: block.Version, From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels,
 		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels,
 		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired, OmittedBytes: b.OmittedBytes,
+		Shard: block.Shard{MixedMetrics: b.MixedMetrics},
 	}}
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
 		return writeDownsampled(ctx, out, newRawBlockInput(b, out.shard, 0), p.newPart(), previous...)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
@@ -34,8 +35,9 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 	if err != nil {
 		return err
 	}
-	sections := sectionWriter{w: w, metric: metric}
+	sections, mixed := sectionWriter{w: w, metric: metric}, false
 	for copies := range source.Runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
+		mixed = mixed || w.isMixed(copies)
 		seriesScale, err := w.mergeAtBestScale(metric, copies, scale)
 		if err != nil {
 			return err
@@ -44,7 +46,24 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 			return err
 		}
 	}
+	if mixed {
+		w.manifest.MixedMetrics = source.Union(w.manifest.MixedMetrics, []string{metric})
+	}
 	return sections.end()
+}
+
+// isMixed reports whether a series was received both with and without a replica label in the block's time range.
+func (w *writer) isMixed(copies []inputSeries) bool {
+	var labeled, unlabeled bool
+	for _, s := range copies {
+		p, ok := w.inputs[s.input].(*parquetReader)
+		if ok && (len(p.ReplicaLabels) > 0 || !p.TimeRange().Overlaps(w.manifest.TimeRange())) {
+			continue
+		}
+		hasLabel := strings.Trim(w.haReplicas[s.haReplica], "\xff") != ""
+		labeled, unlabeled = labeled || hasLabel, unlabeled || !hasLabel
+	}
+	return labeled && unlabeled
 }
 
 // find returns a metric's series from all inputs, sorted by ID, HA replica and input.

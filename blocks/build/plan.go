@@ -181,6 +181,7 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 		m.Labels = source.Union(m.Labels, part.Labels)
 		m.ReplicaLabels = source.Union(m.ReplicaLabels, part.ReplicaLabels)
 		m.SingleReplicaLabels = source.Union(m.SingleReplicaLabels, part.SingleReplicaLabels)
+		m.MixedMetrics = source.Union(m.MixedMetrics, part.MixedMetrics)
 		mergeKinds(m.Kinds, part.Kinds)
 		m.Series += part.Series
 		m.LabelSets += part.LabelSets

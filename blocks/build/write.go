@@ -231,6 +231,7 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	for _, b := range inputs {
 		m.Replacements = block.Replacements(m, b.Manifest)
 		m.ImportedModel = m.ImportedModel || b.ImportedModel
+		m.MixedMetrics = source.Union(m.MixedMetrics, b.MixedMetrics)
 		m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, b.PartiallyExpired)
 		for _, f := range b.Expired {
 			if slices.ContainsFunc(inputs, func(o Block) bool { return !slices.ContainsFunc(o.Expired, f.Equal) }) {

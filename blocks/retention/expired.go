@@ -4,13 +4,17 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"regexp"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap to
@@ -49,7 +53,35 @@ func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now
 	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
 		return nil
 	}
-	return f
+	return rules.keepMixed(f, m, downsampled, now)
+}
+
+// keepMixed exempts from f, which has one clause per rule, the raw samples of mixed metrics for as long as their
+// aggregates are retained. Those may stand for only one of a series' writers; see block.Shard.MixedMetrics.
+func (rules Rules) keepMixed(
+	f block.Filter, m *block.Manifest, downsampled []*block.Manifest, now time.Time,
+) (exempted block.Filter) {
+	var names []string
+	for _, o := range downsampled {
+		if m.Resolution == 0 && o.TimeRange().Overlaps(m.TimeRange()) {
+			names = source.Union(names, o.MixedMetrics)
+		}
+	}
+	if len(names) == 0 {
+		return f
+	}
+	quoted := make([]string, len(names))
+	for i, name := range names {
+		quoted[i] = regexp.QuoteMeta(name)
+	}
+	isMixed := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|"))
+	for i, c := range f {
+		if c.Hidden && !rules[i].pastRetention(downsample.Coarsest().Width, m.To, now) {
+			exempted = append(exempted, block.Clause{Series: append(slices.Clip(c.Series), isMixed)})
+		}
+		exempted = append(exempted, c)
+	}
+	return exempted
 }
 
 // ExpiredByRule returns one filter per rule, hiding the series of m that have expired under that rule. If m has
@@ -69,6 +101,7 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifes
 		for k := range f {
 			filters[i][k].Hidden = f[k].Hidden && k == i
 		}
+		filters[i] = rules.keepMixed(filters[i], m, downsampled, now)
 	}
 	return filters
 }
