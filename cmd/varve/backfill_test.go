@@ -651,3 +651,31 @@ func TestBackfillKeepsSeriesOfOtherSchedules(t *testing.T) {
 	s.requireBackfill(file, 7, "replaced")
 	require.Equal(t, "2", s.values(`count(r{a=""})`, minute(5)))
 }
+
+// A rule records a series, and the backlog of an HA pair then arrives for it. Whichever of them deduplication selects,
+// the samples of both remain for as long as the series has aggregates.
+func TestRuleAndBacklogOfHAPairAreBothKept(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.rules = []modelRule{{selector: selector(`{__name__=~".+"}`), raw: 20 * day, hourly: 400 * day}}
+	s.restart()
+	s.requireBackfill("groups: [{name: g, interval: 30s, rules: [{record: load, expr: vector(2)}]}]", 8, "added")
+	for _, replica := range []string{"a", "b"} {
+		for _, metric := range []string{"load", "other"} {
+			s.sendSeries(pastSeries{fmt.Sprintf(`%s{prometheus_replica=%q}`, metric, replica), pastDay(8), pastDay(9)})
+		}
+	}
+	for range 4 {
+		s.compactFully()
+	}
+	require.Equal(t, []string{"load"}, slices.Compact(s.storedMetrics(8, 0)), "other raw samples must expire")
+	end := pastDay(9).Add(-time.Second)
+	require.Equal(t, "1440 1440 2880", s.values("sort(count_over_time(load[1d]))", end, "dedup", "false"))
+	require.Equal(t, "1440 1440", s.values(`count_over_time(load{prometheus_replica=~".+"}[1d])`, end))
+	s.requireValues("2880", "count_over_time(load[3d])", pastDay(10))
+	require.Equal(t, "1440", s.values("count_over_time(other[3d])", pastDay(10)))
+
+	s.setTime(s.now.Add(400 * day))
+	s.compactFully()
+	require.Empty(t, s.storedMetrics(8, 0))
+}
