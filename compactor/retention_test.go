@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -167,4 +168,27 @@ func TestMixedSeriesOutlastDeduplication(t *testing.T) {
 		require.Empty(t, env.seriesIn(env.liveBlocks()))
 		require.Zero(t, testutil.ToFloat64(env.c.metrics.mixedDays))
 	}
+}
+
+// Too many mixed metrics to list keep the whole day, until they are deleted.
+func TestManyMixedMetrics(t *testing.T) {
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+	env.c = env.newCompactor(env.now)
+	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
+	series := []string{"debug/a", "util/a"}
+	for i := range 101 {
+		series = append(series, fmt.Sprintf("load%d/a", i), fmt.Sprintf("load%d/", i))
+	}
+	env.uploadSeries(0, 1, series...)
+	env.applyRules("debug raw 1d", "{} raw 1d, 1h 1y")
+	env.advance()
+	require.ElementsMatch(t, series[1:], env.seriesIn(env.liveBlocks()))
+
+	loads := block.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "load.*")}
+	tomb, err := block.NewTombstone(testDay.UnixMilli(), testDay.UnixMilli()+24*hour-1, env.now, loads)
+	require.NoError(t, err)
+	env.delete(tomb, 0)
+	env.advance()
+	env.advance()
+	require.Empty(t, env.seriesIn(env.liveBlocks()))
 }

@@ -30,6 +30,7 @@ func PlanRewrite(blocks ...Block) *Plan {
 		}
 	}
 	m.Version, m.Resolution = block.Version, blocks[0].Resolution
+	m.MixedMetrics = blocks[0].MixedMetrics // Their raw samples have not expired.
 	in := Input{From: m.From, To: m.To, Blocks: blocks}
 	for _, b := range blocks { // Each version may hold a different HA replica of the same series.
 		in.ReplicaLabels = source.Union(in.ReplicaLabels, b.SingleReplicaLabels)

@@ -70,11 +70,7 @@ func (rules Rules) keepMixed(
 	if len(names) == 0 {
 		return f
 	}
-	quoted := make([]string, len(names))
-	for i, name := range names {
-		quoted[i] = regexp.QuoteMeta(name)
-	}
-	isMixed := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|"))
+	isMixed := matchAtLeast(names)
 	for i, c := range f {
 		if c.Hidden && !rules[i].pastRetention(downsample.Coarsest().Width, m.To, now) {
 			exempted = append(exempted, block.Clause{Series: append(slices.Clip(c.Series), isMixed)})
@@ -82,6 +78,21 @@ func (rules Rules) keepMixed(
 		exempted = append(exempted, c)
 	}
 	return exempted
+}
+
+// maxListedMetrics bounds the size of filters, which are stored in manifests and computed at each sync.
+const maxListedMetrics = 100
+
+// matchAtLeast returns a matcher for the given metrics, or for all metrics if they are too many.
+func matchAtLeast(metrics []string) *labels.Matcher {
+	if len(metrics) > maxListedMetrics {
+		return labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".*")
+	}
+	quoted := make([]string, len(metrics))
+	for i, name := range metrics {
+		quoted[i] = regexp.QuoteMeta(name)
+	}
+	return labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|"))
 }
 
 // ExpiredByRule returns one filter per rule, hiding the series of m that have expired under that rule. If m has
