@@ -42,24 +42,27 @@ type idleCount struct {
 	// The conditions of the scan.
 	cutoff     int64 // See idleCutoff.
 	headSeries uint64
+	created    uint64 // See limiter.seriesCreated.
 }
 
 // idleCountOutdated reports whether idle series must be counted again, given the newest timestamp of a request. A
-// backlog replays hours of churn per minute, so a count also expires by sample time, and when the head has grown by 1%.
+// backlog replays hours of churn per minute, so a count also expires by sample time, and when 1% of the series are
+// new. The size of the head does not show that, because a compaction may have removed as many.
 func (l *limiter) idleCountOutdated(newest int64) bool {
 	c, head := l.idleCache.count.Load(), l.head.Load()
 	return c == nil || !l.ing.now().Before(c.expires) ||
 		l.idleCutoff(max(head.MaxTime(), newest))-c.cutoff >= idleCountTTL.Milliseconds() ||
-		head.NumSeries() > c.headSeries+c.headSeries/100
+		l.seriesCreated.Load() > c.created+c.headSeries/100
 }
 
-// activeSeries returns an estimate of the number of active series in the head.
-func (l *limiter) activeSeries(head *tsdb.Head) uint64 {
+// activeSeries returns an estimate of the number of active series in the head. Unless idleCounted is set, it includes
+// the idle ones.
+func (l *limiter) activeSeries(head *tsdb.Head) (active uint64, idleCounted bool) {
 	total, inactive := head.NumSeries(), head.NumStaleSeries()
 	if s := l.idleCache.count.Load(); s != nil && l.ing.now().Before(s.expires) {
-		inactive += s.series
+		inactive, idleCounted = inactive+s.series, true
 	}
-	return total - min(total, inactive)
+	return total - min(total, inactive), idleCounted
 }
 
 // updateIdleCount counts the series that are idle as of a request whose newest timestamp is given, unless the cached
@@ -74,7 +77,7 @@ func (l *limiter) updateIdleCount(ctx context.Context, newest int64) error {
 	head := l.head.Load()
 	// stale is subtracted from the idle count below. Read it before the scan, because a staleness marker that arrives
 	// during the scan would otherwise lower the idle count and free no capacity until the next scan.
-	stale, headSeries := head.NumStaleSeries(), head.NumSeries()
+	stale, headSeries, created := head.NumStaleSeries(), head.NumSeries(), l.seriesCreated.Load()
 	since := l.idleCutoff(max(head.MaxTime(), newest))
 	owned := slots.All()
 	if l.seriesBySlot != nil {
@@ -100,7 +103,7 @@ func (l *limiter) updateIdleCount(ctx context.Context, newest int64) error {
 		idle = idle * head.NumSeries() / total // Extrapolate to the whole head, to be comparable with stale.
 	}
 	// A series can be both stale and idle. Assume that all stale series are, to avoid counting any twice.
-	s.count.Store(&idleCount{idle - min(idle, stale), now.Add(idleCountTTL), since, headSeries})
+	s.count.Store(&idleCount{idle - min(idle, stale), now.Add(idleCountTTL), since, headSeries, created})
 	return nil
 }
 

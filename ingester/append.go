@@ -690,6 +690,8 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 		a.rejectRetryable("create series", unannounced)
 	case errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
 		a.reject(series.ReasonConflict, err.Error)
+	case errors.As(err, &limit) && !limit.idleCounted: // The count has expired since recountAtLimit.
+		a.rejectRetryable("create series", limit)
 	case errors.As(err, &limit):
 		a.reject(series.ReasonSeriesLimit, limit.Error)
 	case errors.As(err, &invalid):

@@ -63,7 +63,8 @@ func (l *limiter) limitApplies(ls labels.Labels, limitErr *seriesLimitError) boo
 	gained := i.ownership.gainedAt(slot)
 	if gained >= l.limitLoweredAt.Load() && i.now().UnixMilli()-gained < i.cfg.SeriesLimitGracePeriod.Milliseconds() {
 		head := l.head.Load()
-		return l.reachesShare(head, l.activeSeries(head), handoverLimitFactor*float64(limitErr.limit))
+		active, _ := l.activeSeries(head)
+		return l.reachesShare(head, active, handoverLimitFactor*float64(limitErr.limit))
 	}
 	return true
 }
@@ -80,7 +81,7 @@ func (l *limiter) observeLimit(now time.Time) {
 // that the sum over all ingesters is the tenant's total.
 func (l *limiter) ownedSeries() float64 {
 	head := l.head.Load()
-	active := l.activeSeries(head)
+	active, _ := l.activeSeries(head)
 	if l.seriesBySlot == nil {
 		return float64(active)
 	}

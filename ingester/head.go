@@ -202,6 +202,7 @@ func (s seriesLifecycle) PreCreation(ls labels.Labels) error {
 
 func (s seriesLifecycle) PostCreation(ls labels.Labels) {
 	s.count(ls, 1)
+	s.seriesCreated.Add(1)
 	if s.replaying() {
 		s.owner.replay.seriesCreated.Add(1)
 	} else {

@@ -28,6 +28,8 @@ type limiter struct {
 	seriesBySlot *slotCounts  // Nil outside a cluster.
 	seriesMemory atomic.Int64 // Approximate bytes of the series in the head, including their labels.
 	idleCache    idleCountCache
+	// seriesCreated counts the series that have entered the head, including those that have since left.
+	seriesCreated atomic.Uint64
 
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
 	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
@@ -88,6 +90,7 @@ func (e *memoryFullError) Error() string {
 type seriesLimitError struct {
 	limit       int
 	clusterWide bool
+	idleCounted bool // Otherwise idle series were taken for active ones, so there may be room after all.
 }
 
 func (e *seriesLimitError) Error() string {
@@ -121,10 +124,14 @@ func (l *limiter) checkCapacity() error {
 // checkLimit returns an error if the tenant has reached its limit of active series.
 func (l *limiter) checkLimit() *seriesLimitError {
 	head, limit := l.head.Load(), l.maxSeries()
-	if head == nil || limit == 0 || !l.reachesShare(head, l.activeSeries(head), float64(limit)) {
+	if head == nil || limit == 0 {
 		return nil
 	}
-	return &seriesLimitError{limit: limit, clusterWide: l.seriesBySlot != nil}
+	active, idleCounted := l.activeSeries(head)
+	if !l.reachesShare(head, active, float64(limit)) {
+		return nil
+	}
+	return &seriesLimitError{limit: limit, clusterWide: l.seriesBySlot != nil, idleCounted: idleCounted}
 }
 
 // checkMemory returns an error if the process is short of memory, or the tenant's head is too large.

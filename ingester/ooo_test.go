@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -193,6 +194,30 @@ func TestBacklogChurnFitsSeriesLimit(t *testing.T) {
 			require.Len(t, ti.read("a", byName("x")), 4*generations)
 		})
 	}
+}
+
+// A compaction may discard the count of idle series between a request's scan and its check of the limit.
+func TestBacklogIsRetriedWithoutIdleCount(t *testing.T) {
+	t.Parallel()
+	var discard atomic.Pointer[idleCountCache]
+	ti := newTestIngester(t, func(c *Config) {
+		c.Limits = func(string) *tenant.Limits {
+			if cache := discard.Load(); cache != nil {
+				cache.count.Store(nil)
+			}
+			return &tenant.Limits{MaxSeries: 2}
+		}
+	})
+	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
+	ti.head("a").compactor.running.Store(true) // Keeps a compaction from starting.
+	defer ti.head("a").compactor.running.Store(false)
+	ti.append("a", new(batch).floats(metric("x", "pod", "1"), sampleAt(present-time.Hour, 1)))
+
+	discard.Store(&ti.head("a").limiter.idleCache)
+	next := new(batch).floats(metric("x", "pod", "2"), sampleAt(present-time.Hour, 1))
+	require.Equal(t, series.Unavailable, series.KindOf(ti.append("a", next).ShedErr))
+	discard.Store(nil)
+	require.Equal(t, 1, ti.append("a", next).Samples)
 }
 
 // A restart does not load the part of a backlog that is already in blocks.
