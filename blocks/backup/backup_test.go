@@ -827,3 +827,21 @@ func TestRebuildOfIntactBucketChangesNothing(t *testing.T) {
 		})
 	}
 }
+
+func TestDeletionOnLostDayWithSurvivingInputs(t *testing.T) {
+	e := newEnv(t)
+	e.write(1, "a")
+	e.write(3, "bc")
+	first := e.listing().Raw[0]
+	e.compact(1, 0)
+	for _, m := range append(e.listing().Raw, first) {
+		e.lose(m.Data[0].Name)
+	}
+	e.rebuild()
+	e.settle()
+	e.delete("b")
+	e.settle()
+	require.Empty(t, e.listing().Version.Tombstones())
+	e.expect("c3")
+	e.expectHourly("a1 c3")
+}
