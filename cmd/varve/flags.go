@@ -55,7 +55,7 @@ type serveCmd struct {
 	cli.RetentionFlags
 
 	Ingester struct {
-		OutOfOrderTimeWindow time.Duration    `default:"168h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted. It limits the backlog that a sender can deliver after an outage."`
+		OutOfOrderTimeWindow time.Duration    `default:"168h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted. It limits the backlog that a sender can deliver after an outage, and must not exceed --compactor.ha-replica-retention plus --undo.window."`
 		LocalRetention       time.Duration    `default:"6h" help:"How long to keep uploaded TSDB blocks on local disk. Raised to 4h if it is shorter."`
 		IdleTimeout          time.Duration    `default:"3h" help:"Upload and close the TSDB of a tenant that has received no samples for this long. 0 to disable."`
 		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size. Caches and work directories leave twice as much free."`
@@ -207,6 +207,9 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 			return err
 		}
 	}
+	if err := f.validateBacklogWindow(); err != nil {
+		return err
+	}
 	if f.aliases, err = f.ParseAliases(); err != nil {
 		return err
 	}
@@ -243,6 +246,17 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 		f.flagValues[flag.Name] = secret.Scrub(fmt.Sprint(flag.Target.Interface()))
 	}
 	return nil
+}
+
+// validateBacklogWindow rejects flags that let a backlog reach a day whose deduplication is final. The compactor could
+// no longer tell another writer's series from a replica there, and would keep only one of them.
+func (f *serveCmd) validateBacklogWindow() error {
+	window, retention := f.Ingester.OutOfOrderTimeWindow, f.Compactor.HAReplicaRetention
+	if retention < 0 || window-f.UndoWindow <= retention { // The compactor reports a negative retention.
+		return nil
+	}
+	return fmt.Errorf("--ingester.out-of-order-time-window (%s) must not exceed --compactor.ha-replica-retention (%s) "+
+		"plus --undo.window (%s), or deduplication could discard a backlog", window, retention, f.UndoWindow)
 }
 
 func (f *serveCmd) completeCluster() error {

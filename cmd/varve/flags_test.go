@@ -103,6 +103,8 @@ func TestInvalidFlags(t *testing.T) {
 		{"--target=distributor --write.max-decoded=49MiB", "--write.max-decoded: must be at most 48MiB in a cluster"},
 		{"--target=ingester --grpc.tls.cert-file=none.pem", "--grpc.tls"},
 		{"--memory.limit=1MiB", "--memory.limit: must be at least 128MiB, got 1MiB"},
+		{"--ingester.out-of-order-time-window=38d", "window (912h0m0s) must not exceed --compactor.ha-replica-retention"},
+		{"--compactor.ha-replica-retention=1d --undo.window=5d", "(24h0m0s) plus --undo.window (120h0m0s)"},
 	} {
 		_, err := parseServe(t, "", strings.Fields(c.args)...)
 		require.ErrorContains(t, err, c.want)
