@@ -181,6 +181,12 @@ func TestRun(t *testing.T) {
 	require.NotContains(t, out, "Notes")
 }
 
+func TestRunWith147Metrics(t *testing.T) {
+	out, err := report(t, smallRun(fakeTarget(t), "--profile=h100-147", "--no-restart")...)
+	require.NoError(t, err)
+	require.Contains(t, out, fmt.Sprintf("\n16 GPUs, %d active series", 16*147))
+}
+
 func TestRunFails(t *testing.T) {
 	fake := fakeTarget(t)
 	for want, args := range map[string][]string{

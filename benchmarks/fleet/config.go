@@ -15,6 +15,8 @@ const (
 	Default25 Profile = "default-25"
 	// Extended adds 14 metrics, such as throttled time and ECC errors.
 	Extended Profile = "extended"
+	// H100Full is the full metric set of an H100: 147 series per GPU.
+	H100Full Profile = "h100-147"
 )
 
 // Version is a dcgm-exporter release. It determines metric names, units and label names.
@@ -131,8 +133,8 @@ func (c *Config) validate() error {
 		return invalid("convention %q excludes the options of dcgm-exporter", c.Convention)
 	case c.WastefulTeam != "" && !slices.Contains(teams[:], c.WastefulTeam):
 		return invalid("invalid wasteful team %q: must be one of %q", c.WastefulTeam, teams)
-	case c.Profile != Default25 && c.Profile != Extended:
-		return invalid("invalid profile %q: must be %q or %q", c.Profile, Default25, Extended)
+	case c.Profile != Default25 && c.Profile != Extended && c.Profile != H100Full:
+		return invalid("invalid profile %q: must be %q, %q or %q", c.Profile, Default25, Extended, H100Full)
 	case !slices.Contains(versions, c.Exporter):
 		return invalid("invalid exporter version %q: must be one of %q", c.Exporter, versions)
 	case c.ScrapeInterval < time.Second || c.ScrapeInterval > time.Hour:

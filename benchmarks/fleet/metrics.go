@@ -67,8 +67,11 @@ func newMetricSet(cfg Config) (s metricSet, err error) {
 // dcgmMetrics returns the metrics that cfg selects, with the names and units of its version of dcgm-exporter.
 func dcgmMetrics(cfg Config) ([]*metric, error) {
 	metrics := defaultMetrics()
-	if cfg.Profile == Extended {
+	switch cfg.Profile {
+	case Extended:
 		metrics = append(metrics, extendedMetrics()...)
+	case H100Full:
+		metrics = slices.Concat(metrics, extendedMetrics(), h100Metrics())
 	}
 	if n := len(cfg.Metrics); n > 0 {
 		metrics = slices.DeleteFunc(metrics, func(m *metric) bool { return !slices.Contains(cfg.Metrics, m.name) })
