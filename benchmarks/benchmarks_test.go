@@ -19,6 +19,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/prompb"
+	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/require"
 
@@ -45,7 +46,8 @@ func TestMain(m *testing.M) {
 
 // fakeStore keeps the timestamps of two metrics in files, and answers every query with a count of them. It rejects its
 // first write with 503. Its faults are "drop", which loses a sample of each write of checkedMetric, "drop-written",
-// which does so for writtenMetric, and "forget", which loses everything in a restart.
+// which does so for writtenMetric, and "forget", which loses everything in a restart. It ignores remote write 2.0,
+// unless "v2" makes it accept that version, or "strict" makes it reject it.
 type fakeStore struct {
 	dir    string
 	faults []string
@@ -70,20 +72,27 @@ func (s *fakeStore) serve(address string) error {
 		case !s.ready:
 			s.ready = true
 			http.Error(w, "busy", http.StatusServiceUnavailable)
+		case slices.Contains(s.faults, "strict") && strings.Contains(r.Header.Get("Content-Type"), "v2"):
+			http.Error(w, "unknown message", http.StatusUnsupportedMediaType)
 		case r.Header.Get(tenant.Header) == "":
-			if err := s.write(r.Body); err != nil {
+			decode := decodeRequest
+			if slices.Contains(s.faults, "v2") && strings.Contains(r.Header.Get("Content-Type"), "v2") {
+				decode = decodeRequest2
+				w.Header().Set(samplesWrittenHeader, "1")
+			}
+			if err := s.write(r.Body, decode); err != nil {
 				http.Error(w, err.Error(), http.StatusBadRequest)
 			}
 		}
 	}))
 }
 
-func (s *fakeStore) write(body io.Reader) error {
+func (s *fakeStore) write(body io.Reader, decode func([]byte) (*prompb.WriteRequest, error)) error {
 	data, err := io.ReadAll(body)
 	if err != nil {
 		return err
 	}
-	req, err := decodeRequest(data)
+	req, err := decode(data)
 	if err != nil {
 		return err
 	}
@@ -131,6 +140,25 @@ func decodeRequest(body []byte) (*prompb.WriteRequest, error) {
 	}
 	var req prompb.WriteRequest
 	return &req, req.Unmarshal(data)
+}
+
+// decodeRequest2 converts the label values and timestamps of a 2.0 request to 1.0.
+func decodeRequest2(body []byte) (*prompb.WriteRequest, error) {
+	data, err := snappy.Decode(nil, body)
+	if err != nil {
+		return nil, err
+	}
+	var v2 writev2.Request
+	err = v2.Unmarshal(data)
+	var req prompb.WriteRequest
+	for _, ts := range v2.Timeseries {
+		v1 := prompb.TimeSeries{Samples: []prompb.Sample{{Timestamp: ts.Samples[0].Timestamp}}}
+		for pair := range slices.Chunk(ts.LabelsRefs, 2) {
+			v1.Labels = append(v1.Labels, prompb.Label{Value: v2.Symbols[pair[1]]})
+		}
+		req.Timeseries = append(req.Timeseries, v1)
+	}
+	return &req, err
 }
 
 func writeFile(t *testing.T, name, text string) string {
@@ -187,6 +215,17 @@ func TestRunWith147Metrics(t *testing.T) {
 	require.Contains(t, out, fmt.Sprintf("\n16 GPUs, %d active series", 16*147))
 }
 
+func TestRunWithProtocol2(t *testing.T) {
+	fake := fakeTarget(t)
+	out, err := report(t, smallRun(fake+",arg=v2", "--protocol=2", "--no-restart")...)
+	require.NoError(t, err)
+	require.Contains(t, out, ", remote write 2.0.\n")
+	_, err = report(t, smallRun(fake, "--protocol=2")...)
+	require.ErrorContains(t, err, "remote write 2.0: the store does not support this version")
+	_, err = report(t, smallRun(fake+",arg=strict", "--protocol=2")...)
+	require.ErrorContains(t, err, "remote write 2.0: status 415")
+}
+
 func TestRunFails(t *testing.T) {
 	fake := fakeTarget(t)
 	for want, args := range map[string][]string{
@@ -237,6 +276,10 @@ func TestCommands(t *testing.T) {
 		"run": {
 			smallRun("--ha", "--duration=3h20m", store("varve"), store("varve-cluster")),
 			[]string{"Samples lost per series after SIGKILL | 0 | 0", "Failed queries | 0 | 0"},
+		},
+		"remote write 2.0": {
+			smallRun("--ha", "--protocol=2", "--profile=h100-147", store("varve")),
+			[]string{"Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
 		},
 		"corpus": {
 			corpus("--ranges=rules,24h", "--run=gpu-temperature-average|gpu-heating-up", store("varve"),

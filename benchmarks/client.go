@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -22,12 +23,16 @@ type endpoint struct {
 	writeURL, queryURL string
 	noCache            map[string]string
 	tenant             string // empty for the default
+	protocol           remotewrite.Protocol
 	client             *http.Client
 }
 
 func newEndpoint(writeURL, queryURL string, noCache map[string]string) endpoint {
 	transport := &http.Transport{DisableCompression: true, MaxIdleConnsPerHost: 256}
-	return endpoint{writeURL: writeURL, queryURL: queryURL, noCache: noCache, client: &http.Client{Transport: transport}}
+	return endpoint{
+		writeURL: writeURL, queryURL: queryURL, noCache: noCache,
+		protocol: remotewrite.Protocol1, client: &http.Client{Transport: transport},
+	}
 }
 
 // as returns the endpoint of another tenant.
@@ -46,9 +51,16 @@ func (e *statusError) Error() string { return fmt.Sprintf("status %d: %.500s", e
 
 // do sends a request and returns the body of the response.
 func (e endpoint) do(ctx context.Context, method, url string, header http.Header, body []byte) ([]byte, error) {
+	body, _, err := e.exchange(ctx, method, url, header, body)
+	return body, err
+}
+
+// exchange is like do, and also returns the header of the response.
+func (e endpoint) exchange(ctx context.Context, method, url string, header http.Header, body []byte,
+) ([]byte, http.Header, error) {
 	req, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	maps.Copy(req.Header, header)
 	if e.tenant != "" {
@@ -56,14 +68,14 @@ func (e endpoint) do(ctx context.Context, method, url string, header http.Header
 	}
 	resp, err := e.client.Do(req)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer resp.Body.Close()
 	body, err = io.ReadAll(resp.Body)
 	if err == nil && resp.StatusCode/100 != 2 {
-		return nil, &statusError{resp.StatusCode, body}
+		return nil, nil, &statusError{resp.StatusCode, body}
 	}
-	return body, err
+	return body, resp.Header, err
 }
 
 func get(ctx context.Context, url string) ([]byte, error) {

@@ -93,7 +93,7 @@ func (c *tenantClient) panel(ctx context.Context, expr string) error {
 
 // push writes a sample for each of the given numbers of existing and new series. It does not retry.
 func (c *tenantClient) push(ctx context.Context, existing, created int) error {
-	enc, t := remotewrite.NewEncoder(remotewrite.Protocol1), c.start+c.writes.Add(1)
+	enc, t := remotewrite.NewEncoder(c.protocol), c.start+c.writes.Add(1)
 	for i := range existing + created {
 		id := int64(i)
 		if i >= existing {
@@ -143,7 +143,8 @@ func (r *runner) measureFloods(ctx context.Context) error {
 func (r *runner) measureFlood(ctx context.Context, s *store, name string) error {
 	const existing, created = 490, 10
 	d := r.stream.dashboard(r.stream.round)
-	stop, err := startFlood(ctx, floodJob{name, s.writeURL, s.queryURL, d.end, d.length, d.step, r.stream.nodes})
+	job := floodJob{name, s.writeURL, s.queryURL, s.protocol, d.end, d.length, d.step, r.stream.nodes}
+	stop, err := startFlood(ctx, job)
 	if err != nil {
 		return err
 	}
@@ -179,6 +180,7 @@ func (r *runner) measureFlood(ctx context.Context, s *store, name string) error 
 type floodJob struct {
 	Name               string
 	WriteURL, QueryURL string
+	Protocol           remotewrite.Protocol
 	End                time.Time
 	Length, Step       time.Duration
 	Nodes              int
@@ -231,6 +233,7 @@ func sendFlood(ctx context.Context, text string, w io.Writer) error {
 	}
 	d := dashboard{end: job.End, length: job.Length, step: job.Step}
 	noisy := newTenantClient(newEndpoint(job.WriteURL, job.QueryURL, nil).as(noisyTenant), d, job.Nodes)
+	noisy.protocol = job.Protocol
 	floods := allFloods()
 	f := floods[slices.IndexFunc(floods, func(f flood) bool { return f.name == job.Name })]
 	fmt.Fprintln(w, "started")

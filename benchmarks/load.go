@@ -225,7 +225,7 @@ type stream struct {
 func (l *load) newStream(e endpoint) *stream {
 	s := &stream{load: l, endpoint: e}
 	for range l.Senders {
-		s.senders = append(s.senders, &sender{load: l, enc: remotewrite.NewEncoder(remotewrite.Protocol1)})
+		s.senders = append(s.senders, &sender{load: l, enc: remotewrite.NewEncoder(e.protocol)})
 	}
 	return s
 }

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
 type runCommand struct {
@@ -18,6 +19,8 @@ type runCommand struct {
 	Load          loadFlags     `embed:""`
 	Settle        time.Duration `default:"3s" help:"Pause after writing. Its CPU time counts toward writes."`
 	VisibleWithin time.Duration `default:"30s" help:"Maximum time for samples to become queryable."`
+
+	Protocol remotewrite.Protocol `enum:"1,2" default:"1" help:"Major version of remote write: ${enum}."`
 
 	Sets    []string      `default:"recent" help:"Query sets: files, or the names of those in benchmarks/queries."`
 	Meter   meter         `embed:""`
@@ -44,10 +47,11 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 	if err != nil {
 		return fmt.Errorf("generate load: %w", err)
 	}
-	report := newRunReport(l, targets)
+	report := newRunReport(l, c.Protocol, targets)
 	defer report.write(stdout) // A large run takes long, so keep what it has measured before a failure.
 	for _, t := range targets {
 		err := withStore(ctx, t, nil, func(s *store) error {
+			s.protocol = c.Protocol
 			r := runner{runCommand: c, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
 			return r.run(ctx)
 		})

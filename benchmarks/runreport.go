@@ -4,12 +4,15 @@ import (
 	"fmt"
 	"io"
 	"slices"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
 // runReport holds the results of the run command.
 type runReport struct {
-	load    *load
-	targets []*target
+	load     *load
+	protocol remotewrite.Protocol
+	targets  []*target
 
 	titles   []string                       // of the figures, in the order in which they were first recorded
 	figures  map[string]map[*target]float64 // by title
@@ -18,9 +21,9 @@ type runReport struct {
 	notes    []string
 }
 
-func newRunReport(l *load, targets []*target) *runReport {
+func newRunReport(l *load, protocol remotewrite.Protocol, targets []*target) *runReport {
 	return &runReport{
-		load: l, targets: targets, floods: newFloodTable(),
+		load: l, protocol: protocol, targets: targets, floods: newFloodTable(),
 		figures: map[string]map[*target]float64{}, checkers: map[string]*checker{},
 	}
 }
@@ -51,8 +54,8 @@ func (r *runReport) check(t *target, q query, body []byte) error {
 
 func (r *runReport) write(w io.Writer) {
 	l := r.load
-	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s.\n",
-		l.gpus(), l.series(), l.HA, l.Interval, l.Duration)
+	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s, remote write %d.0.\n",
+		l.gpus(), l.series(), l.HA, l.Interval, l.Duration, r.protocol)
 	results := newTable(append([]string{"Figure"}, perStore(r.targets, "")...)...)
 	for _, title := range r.titles {
 		var values []float64

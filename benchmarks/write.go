@@ -14,11 +14,18 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// samplesWrittenHeader is mandatory in a response to remote write 2.0.
+const samplesWrittenHeader = "X-Prometheus-Remote-Write-Samples-Written"
+
 // post sends an encoded remote write request once.
 func (e endpoint) post(ctx context.Context, req []byte) error {
 	header := http.Header{}
-	remotewrite.SetRequestHeaders(header, remotewrite.Protocol1)
-	_, err := e.do(ctx, http.MethodPost, e.writeURL, header, req)
+	remotewrite.SetRequestHeaders(header, e.protocol)
+	_, response, err := e.exchange(ctx, http.MethodPost, e.writeURL, header, req)
+	// A store that knows only 1.0 may decode a 2.0 request as an empty one, and acknowledge it.
+	if err == nil && e.protocol == remotewrite.Protocol2 && response.Get(samplesWrittenHeader) == "" {
+		return errors.New("the store does not support this version: its response lacks " + samplesWrittenHeader)
+	}
 	return err
 }
 
@@ -33,7 +40,7 @@ func (e endpoint) write(ctx context.Context, req []byte) (retries int, _ error) 
 		var rejected *statusError
 		retryable := errors.As(err, &rejected) && (rejected.status == http.StatusTooManyRequests || rejected.status >= 500)
 		if !retryable || retries == maxRetries {
-			return retries, fmt.Errorf("write samples: %w", err)
+			return retries, fmt.Errorf("send remote write %d.0: %w", e.protocol, err)
 		}
 		if err := loop.Sleep(ctx, backoff); err != nil {
 			return retries, err
@@ -44,7 +51,7 @@ func (e endpoint) write(ctx context.Context, req []byte) (retries int, _ error) 
 // writeSeries sends one series after another, so Varve accepts only a short time range this way.
 func (e endpoint) writeSeries(ctx context.Context, set []memSeries) error {
 	const batchSize = 100_000
-	enc, pending := remotewrite.NewEncoder(remotewrite.Protocol1), 0
+	enc, pending := remotewrite.NewEncoder(e.protocol), 0
 	for i, s := range set {
 		enc.Series(series.AppendLabels(nil, s.Labels))
 		for k, t := range s.Times {

@@ -5,6 +5,8 @@ processes:
     args:
       - --config.file=/dev/null
       - --web.enable-remote-write-receiver
+      - --web.remote-write-receiver.accepted-protobuf-messages=prometheus.WriteRequest
+      - --web.remote-write-receiver.accepted-protobuf-messages=io.prometheus.write.v2.Request
       - --web.listen-address={{http}}
       - --storage.tsdb.path={{dir}}/data
     ready: /-/ready
