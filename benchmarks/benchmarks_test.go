@@ -44,6 +44,9 @@ func TestMain(m *testing.M) {
 	}
 }
 
+// startsEnv names a file to which each fakeStore appends its faults when it starts.
+const startsEnv = "VARVE_BENCH_STARTS"
+
 // fakeStore keeps the timestamps of two metrics in files, and answers every query with a count of them. It rejects its
 // first write with 503. Its faults are "drop", which loses a sample of each write of checkedMetric, "drop-written",
 // which does so for writtenMetric, and "forget", which loses everything in a restart. It ignores remote write 2.0,
@@ -57,6 +60,12 @@ type fakeStore struct {
 }
 
 func (s *fakeStore) serve(address string) error {
+	if path := os.Getenv(startsEnv); path != "" {
+		text, _ := os.ReadFile(path)
+		if err := os.WriteFile(path, fmt.Append(text, s.faults), 0o666); err != nil {
+			return err
+		}
+	}
 	if slices.Contains(s.faults, "forget") {
 		os.RemoveAll(s.dir)
 	}
@@ -226,10 +235,44 @@ func TestRunWithProtocol2(t *testing.T) {
 	require.ErrorContains(t, err, "remote write 2.0: status 415")
 }
 
+func TestRunRepeats(t *testing.T) {
+	fake := fakeTarget(t) + ",fake=1"
+	starts := filepath.Join(t.TempDir(), "starts")
+	t.Setenv(startsEnv, starts)
+	out, err := report(t, smallRun(fake+",name=a,arg=a", fake+",name=b,arg=b", "--repeat=3", "--no-restart")...)
+	require.NoError(t, err)
+	require.Contains(t, out, " of 3 repetitions.\n")
+	require.Contains(t, out, "\n| Failed writes | 1.00 [1.00 to 1.00] | 1.00 [1.00 to 1.00] (×1.00 [1.00 to 1.00]) |\n")
+	order, err := os.ReadFile(starts)
+	require.NoError(t, err)
+	require.Equal(t, "[a][b][b][a][a][b]", string(order))
+}
+
+func TestRunReport(t *testing.T) {
+	a, b := &target{name: "a"}, &target{name: "b"}
+	r := newRunReport(&load{}, 1, []*target{a, b})
+	for i, pair := range [][2]float64{{40, 20}, {10, 30}, {20, 80}, {100, 100}} {
+		r.repetition = i
+		r.add(a, "both", pair[0])
+		r.add(b, "both", pair[1])
+		r.add(a, "once zero", float64(i))
+		r.add(b, "once zero", 1)
+	}
+	r.add(b, "only b", 7)
+	var out strings.Builder
+	r.write(&out)
+	require.Contains(t, out.String(), `
+| both | 30.0 [10.0 to 100] | 55.0 [20.0 to 100] (×2.00 [0.50 to 4.00]) |
+| once zero | 1.50 [0 to 3.00] | 1.00 [1.00 to 1.00] |
+| only b | none | 7.00 |
+`)
+}
+
 func TestRunFails(t *testing.T) {
 	fake := fakeTarget(t)
 	for want, args := range map[string][]string{
 		"lacks 8 acknowledged":       {fake + ",arg=drop"},
+		"--repeat must be positive":  {fake, "--repeat=0"},
 		"exited unexpectedly":        {fake + ",binary=false"},
 		"two stores are called fake": {fake, fake},
 		`unknown key or process "x"`: {fake + ",x=1"},

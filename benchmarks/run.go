@@ -17,6 +17,7 @@ import (
 type runCommand struct {
 	GPUs          int           `name:"gpus" default:"4000" help:"Fleet size."`
 	Load          loadFlags     `embed:""`
+	Repeat        int           `default:"1" help:"Runs per store, in alternating order."`
 	Settle        time.Duration `default:"3s" help:"Pause after writing. Its CPU time counts toward writes."`
 	VisibleWithin time.Duration `default:"30s" help:"Maximum time for samples to become queryable."`
 
@@ -37,8 +38,11 @@ const (
 	fullHead = blockDue - 2*time.Minute
 )
 
-// Run measures each store on the same load, in a new directory.
+// Run measures each store on the same load, in a new directory for each repetition.
 func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
+	if c.Repeat < 1 {
+		return errors.New("--repeat must be positive")
+	}
 	queries, err := readQueries(c.Sets, "")
 	if err != nil {
 		return err
@@ -49,7 +53,11 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 	}
 	report := newRunReport(l, c.Protocol, targets)
 	defer report.write(stdout) // A large run takes long, so keep what it has measured before a failure.
-	for _, t := range targets {
+	for i := range c.Repeat * len(targets) {
+		report.repetition = i / len(targets)
+		// Each repetition starts with the next store, so that a drift in the machine's speed favors none.
+		t := targets[(i+report.repetition)%len(targets)]
+		slog.Info("measuring", "store", t.name, "repetition", 1+report.repetition)
 		err := withStore(ctx, t, nil, func(s *store) error {
 			s.protocol = c.Protocol
 			r := runner{runCommand: c, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}

@@ -14,26 +14,69 @@ type runReport struct {
 	protocol remotewrite.Protocol
 	targets  []*target
 
-	titles   []string                       // of the figures, in the order in which they were first recorded
-	figures  map[string]map[*target]float64 // by title
+	repetition int // the current one, from 0
+
+	titles   []string // of the figures, in the order in which they were first recorded
+	figures  map[figure]float64
 	checkers map[string]*checker
 	floods   table
 	notes    []string
 }
 
+// figure identifies a measured value.
+type figure struct {
+	title      string
+	store      *target
+	repetition int
+}
+
 func newRunReport(l *load, protocol remotewrite.Protocol, targets []*target) *runReport {
 	return &runReport{
 		load: l, protocol: protocol, targets: targets, floods: newFloodTable(),
-		figures: map[string]map[*target]float64{}, checkers: map[string]*checker{},
+		figures: map[figure]float64{}, checkers: map[string]*checker{},
 	}
 }
 
 func (r *runReport) add(t *target, title string, value float64) {
-	if r.figures[title] == nil {
+	if !slices.Contains(r.titles, title) {
 		r.titles = append(r.titles, title)
-		r.figures[title] = map[*target]float64{}
 	}
-	r.figures[title][t] = value
+	r.figures[figure{title, t, r.repetition}] = value
+}
+
+// cell summarizes a store's values of a figure, and their ratios to the first store's. Each ratio is taken within a
+// repetition, where the machine's speed differs least.
+func (r *runReport) cell(title string, t *target) string {
+	var values, ratios []float64
+	for i := range r.repetition + 1 {
+		value, ok := r.figures[figure{title, t, i}]
+		if !ok {
+			continue
+		}
+		values = append(values, value)
+		if base := r.figures[figure{title, r.targets[0], i}]; base > 0 {
+			ratios = append(ratios, value/base)
+		}
+	}
+	if len(values) == 0 {
+		return "none"
+	}
+	cell := formatSpread(values, formatNumber)
+	if t == r.targets[0] || len(ratios) < len(values) { // The ratios of only some repetitions would mislead.
+		return cell
+	}
+	return cell + " (×" + formatSpread(ratios, func(v float64) string { return fmt.Sprintf("%.2f", v) }) + ")"
+}
+
+// formatSpread formats the median of values and, if there are several, their range.
+func formatSpread(values []float64, format func(float64) string) string {
+	sorted := slices.Sorted(slices.Values(values))
+	n := len(sorted)
+	if n == 1 {
+		return format(sorted[0])
+	}
+	median := (sorted[(n-1)/2] + sorted[n/2]) / 2 // Unlike quantile, this does not favor the lower of two runs.
+	return fmt.Sprintf("%s [%s to %s]", format(median), format(sorted[0]), format(sorted[n-1]))
 }
 
 // check compares a response with those of the other stores.
@@ -56,17 +99,14 @@ func (r *runReport) write(w io.Writer) {
 	l := r.load
 	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s, remote write %d.0.\n",
 		l.gpus(), l.series(), l.HA, l.Interval, l.Duration, r.protocol)
+	if r.repetition > 0 {
+		fmt.Fprintf(w, "Figures and ratios are the median [minimum to maximum] of %d repetitions.\n", r.repetition+1)
+	}
 	results := newTable(append([]string{"Figure"}, perStore(r.targets, "")...)...)
 	for _, title := range r.titles {
-		var values []float64
+		var cells []any
 		for _, t := range r.targets {
-			values = append(values, r.figures[title][t])
-		}
-		cells := withRatios(values)
-		for i, t := range r.targets {
-			if _, ok := r.figures[title][t]; !ok {
-				cells[i] = "none"
-			}
+			cells = append(cells, r.cell(title, t))
 		}
 		results.add(append([]any{title}, cells...)...)
 	}
