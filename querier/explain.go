@@ -177,7 +177,7 @@ func (o *scanOpener) describeFallback(n *plan.Node) (lines []string) {
 	selectors := parser.ExtractSelectors(n.Expr)
 	for _, matchers := range selectors {
 		sc := plan.Select(matchers, o.usages.Of(matchers), o.q.stores.replicaLabels(o.ctx))
-		sc.Projection.All = true
+		sc.UsedLabels.All = true
 		lines = append(lines, "selector: "+sc.Selector())
 		details := sc.Details()
 		for _, s := range o.byTenant(sc) {

@@ -191,15 +191,15 @@ func (sel *selected) selectors() [][]*labels.Matcher {
 // here, so no source can return other series.
 func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) source.Request {
 	ctx, r := sel.ctx, &sel.read
-	projection := r.Projection.Names
-	if alias.Named(projection...) != (alias.Spellings{}) || sel.rules.LabelAliases {
+	used := r.UsedLabels.Names
+	if alias.Named(used...) != (alias.Spellings{}) || sel.rules.LabelAliases {
 		for _, pair := range alias.RenamedLabels { // The merge looks at both names of a renamed label.
-			projection = slices.Concat(projection, pair[:])
+			used = slices.Concat(used, pair[:])
 		}
 	}
 	return source.Request{
 		Tenant: r.tenant, Selectors: restrict(ctx, selectors), Start: mint, End: maxt, Shard: r.Shard,
-		Identity: sel.rules.Identity(), LabelsOnly: sel.rules.LabelsOnly, Projection: projection, Limit: r.limit,
+		Identity: sel.rules.Identity(), LabelsOnly: sel.rules.LabelsOnly, UsedLabels: used, Limit: r.limit,
 		Retain: r.mode == retained, Partial: requestOptions(ctx).Partial, AllReplicas: r.allReplicas,
 	}
 }

@@ -173,7 +173,7 @@ func (r *rawRows) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 type pinnedLabels struct {
 	table      *SeriesTable
 	groups     []func() *encoding.LabelSets // By row group.
-	projected  []pinnedColumn
+	used       []pinnedColumn
 	haReplicas func() haReplicas
 }
 
@@ -188,10 +188,10 @@ func (s *selection) pinLabels(table *SeriesTable) *pinnedLabels {
 		p.groups = append(p.groups, pin(s, func() (*encoding.LabelSets, error) { return table.labelSets(s.ctx, group) }))
 	}
 	p.haReplicas = pin(s, func() (haReplicas, error) { return table.haReplicas(s.ctx, s.req.ReplicaLabels) })
-	for _, name := range s.req.Projection {
+	for _, name := range s.req.UsedLabels {
 		if table.Has(name) {
 			load := pin(s, func() (*encoding.LabelColumn, error) { return table.Column(s.ctx, name) })
-			p.projected = append(p.projected, pinnedColumn{name, load})
+			p.used = append(p.used, pinnedColumn{name, load})
 		}
 	}
 	return p
@@ -219,9 +219,9 @@ func pin[T interface{ MemorySize() int64 }](s *selection, load func() (T, error)
 func (p *pinnedLabels) all(row uint32) *encoding.LabelSets { return p.groups[p.table.Group(row)]() }
 
 func (p *pinnedLabels) get(row uint32, name string) string {
-	for i := range p.projected {
-		if p.projected[i].name == name {
-			if c := p.projected[i].load(); c != nil {
+	for i := range p.used {
+		if p.used[i].name == name {
+			if c := p.used[i].load(); c != nil {
 				return c.Value(row)
 			}
 			return ""

@@ -52,8 +52,8 @@ type Request struct {
 
 	// LabelsOnly promises that no samples will be read.
 	LabelsOnly bool
-	// Projection lists the labels that the caller expects to get one by one. It affects only speed.
-	Projection []string
+	// UsedLabels lists the labels that the caller expects to get one by one. It affects only speed.
+	UsedLabels []string
 	// Limit, unless zero, lets the source stop after any Limit series, or after the first Limit label names or values.
 	Limit int
 	// Retain keeps the samples of a Batch readable after it is done, until the selection is closed.

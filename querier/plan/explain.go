@@ -61,7 +61,7 @@ func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
 			e.Details = append(e.Details, "steps: "+n.Steps.String())
 		}
 		if n.Scan != nil {
-			e.Details = append(e.Details, "labels: "+n.Scan.Projection.String())
+			e.Details = append(e.Details, "labels: "+n.Scan.UsedLabels.String())
 			e.Details = append(e.Details, n.Scan.Details()...)
 		}
 		if n.Op == OpFallback {
@@ -232,14 +232,14 @@ func (s *Scan) Selector() string {
 	return s.Matchers[i].Value + block.Selector(slices.Concat(s.Matchers[:i], s.Matchers[i+1:])).String()
 }
 
-func (p Projection) String() string {
+func (u UsedLabels) String() string {
 	switch {
-	case p.All:
+	case u.All:
 		return "all"
-	case len(p.Names) == 0:
+	case len(u.Names) == 0:
 		return "none"
 	}
-	return strings.Join(p.Names, ", ")
+	return strings.Join(u.Names, ", ")
 }
 
 // Details describes how the scan deduplicates HA replicas and names renamed labels.
@@ -252,7 +252,7 @@ func (s *Scan) Details() []string {
 	for i, pair := range alias.RenamedLabels {
 		switch both := pair[0] + "/" + pair[1]; s.Spellings[i] {
 		case alias.AsStored:
-			if s.Projection.All {
+			if s.UsedLabels.All {
 				aliases = append(aliases, both+" as stored")
 			}
 		case alias.OldName:

@@ -212,30 +212,30 @@ func shareSubexpressions(root *Node) *Node {
 	return root
 }
 
-// Projection lists the labels that the consumers of a scan look at, apart from the metric name. It only determines
+// UsedLabels lists the labels that the consumers of a scan look at, apart from the metric name. It only determines
 // which labels are loaded together: any other label is still available on demand.
-type Projection struct {
+type UsedLabels struct {
 	All   bool
 	Names []string // sorted; empty if All is set
 }
 
-func (p Projection) with(names ...string) Projection {
-	if p.All {
-		return p
+func (u UsedLabels) with(names ...string) UsedLabels {
+	if u.All {
+		return u
 	}
-	names = source.Union(p.Names, names)
-	return Projection{Names: slices.DeleteFunc(names, func(name string) bool { return name == model.MetricNameLabel })}
+	names = source.Union(u.Names, names)
+	return UsedLabels{Names: slices.DeleteFunc(names, func(name string) bool { return name == model.MetricNameLabel })}
 }
 
-// projectLabels tells each scan which labels are needed.
-func projectLabels(root *Node) {
-	needs := map[*Node]Projection{root: {All: true}}
+// markUsedLabels tells each scan which labels are needed.
+func markUsedLabels(root *Node) {
+	needs := map[*Node]UsedLabels{root: {All: true}}
 	for _, n := range root.Nodes() {
 		if n.Scan != nil {
-			n.Scan.Projection = needs[n]
+			n.Scan.UsedLabels = needs[n]
 		}
 		for i, input := range n.Inputs {
-			if p := inputProjection(n, i, needs[n]); p.All {
+			if p := inputLabels(n, i, needs[n]); p.All {
 				needs[input] = p
 			} else {
 				needs[input] = needs[input].with(p.Names...)
@@ -244,19 +244,19 @@ func projectLabels(root *Node) {
 	}
 }
 
-// inputProjection returns the labels that n needs from input i, if out is needed from n.
-func inputProjection(n *Node, i int, out Projection) Projection {
-	all := Projection{All: true}
+// inputLabels returns the labels that n needs from input i, if out is needed from n.
+func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
+	all := UsedLabels{All: true}
 	switch n.Op {
 	case OpAbsent, OpScalar:
-		return Projection{}
+		return UsedLabels{}
 	case OpRelabel:
 		return out.with(SourceLabels(n.Expr.(*parser.Call))...)
 	case OpFallback, OpSort, OpHistogramQuantile:
 		return all
 	case OpAggregate:
 		if e := n.Expr.(*parser.AggregateExpr); !e.Without && !SelectsSeries(e.Op) {
-			return Projection{}.with(e.Grouping...)
+			return UsedLabels{}.with(e.Grouping...)
 		}
 		return all
 	case OpBinary:
@@ -270,7 +270,7 @@ func inputProjection(n *Node, i int, out Projection) Projection {
 		}
 		if oneSide := (i == 0) == (m.Card == parser.CardOneToMany); oneSide && e.Op != parser.LOR ||
 			m.On && m.Card == parser.CardOneToOne {
-			out = Projection{}.with(m.Include...)
+			out = UsedLabels{}.with(m.Include...)
 		}
 		return out.with(m.MatchingLabels...) // default matching compares series IDs
 	}

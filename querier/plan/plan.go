@@ -102,7 +102,7 @@ func New(s *parser.EvalStmt, o Options) *Node {
 		root = rewrite(root, pass)
 	}
 	root = shareSubexpressions(root)
-	projectLabels(root)
+	markUsedLabels(root)
 	return root
 }
 

@@ -179,7 +179,7 @@ type Scan struct {
 	// of the tenant's replica labels.
 	ReplicaLabels []string
 	KeepsReplicas bool
-	Projection    Projection
+	UsedLabels    UsedLabels
 	// SkipBuckets is set if the query needs only the count and sum of native histograms.
 	SkipBuckets bool
 	Shard       encoding.Shard // the series to read; all unless the query is split
@@ -244,7 +244,7 @@ func Select(matchers []*labels.Matcher, usage Usage, replicaLabels []string) *Sc
 func (s *Scan) WithSelector(matchers []*labels.Matcher, replicaLabels []string) *Scan {
 	sc := Select(matchers, s.Usage, replicaLabels)
 	sc.Window, sc.Threshold = s.Window, s.Threshold
-	sc.Projection = s.Projection
+	sc.UsedLabels = s.UsedLabels
 	sc.SkipBuckets = s.SkipBuckets
 	sc.Shard = s.Shard
 	return sc

@@ -128,7 +128,7 @@ func readAll(
 	rules := merge.Rules{Spellings: req.Spellings}
 	rules.Start, rules.End = req.Bounds()
 	selection, err := scan.Blocks{Reader: r, Ranges: req.Ranges}.Scan(t.Context(), source.Request{
-		Tenant: "t", Selectors: req.Selectors(), Start: rules.Start, End: rules.End, Projection: req.Projection.Names,
+		Tenant: "t", Selectors: req.Selectors(), Start: rules.Start, End: rules.End, UsedLabels: req.UsedLabels.Names,
 	})
 	if err != nil {
 		return nil, err
