@@ -31,9 +31,7 @@ func (j downsampleJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	raw, complete := w.open(j.day)[0], j.complete || c.cfg.DownsampleAll
 	old := downsampledForDay(t.downsampled, j.day, j.res.Width)
 	if base := t.beforePurge(j.day, old); base != nil && isReusable(base, j.day) && (!complete || !base.Partial()) {
-		raw.Manifest = raw.OnlyMetrics(base.MetricNames())
-		raw.OmittedBytes = base.OmittedBytes
-		return output{Plan: build.PlanDownsample(raw, j.res), base: base}
+		return output{Plan: build.PlanLike(raw, base), base: base}
 	}
 	old = slices.DeleteFunc(old, (*block.Manifest).Partial)
 	switch {

@@ -21,6 +21,9 @@ func (j rewriteJob) key() string      { return fmt.Sprintf("retention/%s/%d", j.
 func (j rewriteJob) describe() string { return "rewrite block " + j.original.Name() }
 
 func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output) {
+	if raw := t.projectedFrom(j.original); raw != nil && j.forRetention {
+		return output{Plan: build.PlanLike(w.open(raw.WithoutTombstones().Without(j.Expired...))[0], j.Manifest)}
+	}
 	inputs := w.open(j.Manifest)
 	if j.Resolution > 0 {
 		out.Plan = build.PlanRewrite(inputs...)
@@ -38,6 +41,20 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 		out.base = j.Manifest
 	}
 	return out
+}
+
+// projectedFrom returns the raw block from which a partial block with projections was derived, or nil. Only that can
+// supply the projections of the metrics that the partial block has no aggregates of.
+func (t *tenantView) projectedFrom(m *block.Manifest) *block.Manifest {
+	if !m.Partial() || len(m.Projections()) == 0 {
+		return nil
+	}
+	for _, raw := range catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels) {
+		if raw.Supersedes(m) && m.Supersedes(raw) {
+			return raw
+		}
+	}
+	return nil
 }
 
 // deletable returns the blocks with data that has expired by the rules and the clock, each with the filter for it.

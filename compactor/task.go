@@ -219,7 +219,7 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 	}
 	if err != nil {
 		if t.Shards == 1 { // Staged parts are not written again.
-			c.discard(ctx, tenant, parts[0].Files())
+			c.discard(ctx, tenant, parts[0].AllFiles())
 		}
 		return err
 	}

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"path"
 	"slices"
 	"sync/atomic"
 
@@ -146,15 +147,11 @@ func (c *copier) copyBlock(ctx context.Context, tenant string, m *block.Manifest
 	if m.Err() != nil {
 		return m.Err()
 	}
-	err := each(ctx, c.Options, m.Files(), func(ctx context.Context, f block.File) error {
-		switch err := c.checkFile(ctx, c.dst.Bucket, tenant, f); {
-		case err == nil:
-			return Options{}.checkFile(ctx, c.src.Bucket, tenant, f) // Report a loss while it is easy to repair.
-		case !isCorrupt(err):
+	err := each(ctx, c.Options, m.AllFiles(), func(ctx context.Context, f block.File) error {
+		if err := c.copyMissing(ctx, tenant, f); !isLostProjection(f, err) {
 			return err
 		}
-		c.copied.Add(f.Bytes)
-		return copyFile(ctx, c.src.Bucket, c.dst.Bucket, tenant, f, f)
+		return nil
 	})
 	if err != nil {
 		return err
@@ -163,6 +160,23 @@ func (c *copier) copyBlock(ctx context.Context, tenant string, m *block.Manifest
 		return nil
 	}
 	return catalog.CopyManifest(ctx, c.src.Bucket, c.dst.Bucket, m.Name())
+}
+
+// copyMissing copies a file unless the backup has it.
+func (c *copier) copyMissing(ctx context.Context, tenant string, f block.File) error {
+	switch err := c.checkFile(ctx, c.dst.Bucket, tenant, f); {
+	case err == nil:
+		return Options{}.checkFile(ctx, c.src.Bucket, tenant, f) // Report a loss while it is easy to repair.
+	case !isCorrupt(err):
+		return err
+	}
+	c.copied.Add(f.Bytes)
+	return copyFile(ctx, c.src.Bucket, c.dst.Bucket, tenant, f, f)
+}
+
+// isLostProjection reports whether err is about a missing or corrupt file that its block can do without.
+func isLostProjection(f block.File, err error) bool {
+	return isCorrupt(err) && path.Ext(f.Name) == block.ProjectionExt
 }
 
 // finish records the backup, and puts its rules where servers look for them.

@@ -845,3 +845,35 @@ func TestDeletionOnLostDayWithSurvivingInputs(t *testing.T) {
 	e.expect("c3")
 	e.expectHourly("a1 c3")
 }
+
+// Projections are copied with their blocks, but no block is lost or left out because its projection is.
+func TestProjections(t *testing.T) {
+	e := newEnv(t)
+	var ids []rune
+	for id := range rune(1000) { // as many as make a day worth projecting
+		ids = append(ids, '一'+id)
+	}
+	e.write(1, string(ids))
+	e.write(25, string(ids))
+	e.settle()
+	projections := func(bkt *objstore.InMemBucket) (n int) {
+		for name := range bkt.Objects() {
+			if strings.HasSuffix(name, block.ProjectionExt) {
+				n++
+			}
+		}
+		return n
+	}
+	require.Equal(t, 2, projections(e.live))
+	e.lose("projection/period=2025-06-15")
+	e.rebuild()
+	require.Len(t, e.listing().Downsampled, 4)
+	e.backup()
+	require.Equal(t, 1, projections(e.saved))
+
+	e.lose("")
+	e.restore(1)
+	require.Len(t, e.listing().Downsampled, 4)
+	e.settle()
+	require.Equal(t, 1, projections(e.live))
+}

@@ -491,19 +491,25 @@ func (r *restorer) copyFiles(ctx context.Context, m *block.Manifest) (*block.Man
 	c.Shards, c.Data = slices.Clone(m.Shards), slices.Clone(m.Data)
 	var files []*block.File
 	if len(c.Shards) == 0 {
-		files = append(files, &c.SeriesTable)
+		files = append(files, &c.SeriesTable, &c.Projection)
 	}
 	for i := range c.Shards {
-		files = append(files, &c.Shards[i].SeriesTable)
+		files = append(files, &c.Shards[i].SeriesTable, &c.Shards[i].Projection)
 	}
 	for i := range c.Data {
 		files = append(files, &c.Data[i])
 	}
+	files = slices.DeleteFunc(files, func(f *block.File) bool { return f.Name == "" })
 	return &c, each(ctx, r.Options, files, func(ctx context.Context, f *block.File) error {
 		from := *f
 		hash, _, _ := strings.Cut(path.Base(f.Name), ".")
-		f.Name = path.Join(path.Dir(f.Name), hash+"."+id+".parquet")
-		return copyFile(ctx, r.src, r.dst.Bucket, r.tenant, from, *f)
+		f.Name = path.Join(path.Dir(f.Name), hash+"."+id+path.Ext(f.Name))
+		err := copyFile(ctx, r.src, r.dst.Bucket, r.tenant, from, *f)
+		if isLostProjection(from, err) {
+			*f = block.File{}
+			return nil
+		}
+		return err
 	})
 }
 

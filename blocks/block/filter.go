@@ -166,7 +166,7 @@ func (m *Manifest) FullyRetained() bool { return len(m.Expired)+len(m.PartiallyE
 
 // AffectedBy reports whether f may hide series that are still visible in the block.
 func (m *Manifest) AffectedBy(f Filter) bool {
-	for _, file := range m.Data {
+	for _, file := range m.filesWithSamples() {
 		for _, metric := range file.Metrics {
 			restricted := f.Restrict(MetricSelector(metric))
 			if len(restricted) > 0 && !slices.ContainsFunc(m.Hidden(MetricSelector(metric)), restricted.Equal) {

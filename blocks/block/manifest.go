@@ -106,7 +106,7 @@ func (m *Manifest) TimeRange() TimeRange { return TimeRange{m.From, m.To} }
 // Err is non-nil if the manifest is corrupt, in which case only its name, range and resolution are known.
 func (m *Manifest) Err() error { return m.err }
 
-// File describes one Parquet file of a block. Its base name starts with a hash of its content.
+// File describes one file of a block. Its base name starts with a hash of its content.
 type File struct {
 	Name             string `json:"name"` // Relative to TenantPrefix.
 	Bytes            int64  `json:"bytes"`
@@ -159,7 +159,7 @@ func (f *File) MatchingMetrics(matchers []*labels.Matcher) []string {
 	return names
 }
 
-// Files returns the series tables followed by the data files.
+// Files returns the series tables followed by the data files. The block needs all of them.
 func (m *Manifest) Files() (files []File) {
 	if len(m.Shards) == 0 {
 		files = append(files, m.SeriesTable)
@@ -169,6 +169,9 @@ func (m *Manifest) Files() (files []File) {
 	}
 	return append(files, m.Data...)
 }
+
+// AllFiles returns Files followed by Projections.
+func (m *Manifest) AllFiles() []File { return append(m.Files(), m.Projections()...) }
 
 // MetricNames returns the sorted, distinct names of the block's metrics.
 func (m *Manifest) MetricNames() (names []string) {
@@ -181,7 +184,7 @@ func (m *Manifest) MetricNames() (names []string) {
 
 // Bytes returns the total size of the block's files.
 func (m *Manifest) Bytes() (sum int64) {
-	for _, f := range m.Files() {
+	for _, f := range m.AllFiles() {
 		sum += f.Bytes
 	}
 	return sum

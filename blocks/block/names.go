@@ -30,6 +30,15 @@ const (
 	SamplesTable = "samples"
 )
 
+// ProjectionTable is the name of the directory of projections, which is next to those of the tables.
+const ProjectionTable = "projection"
+
+// The extensions of a block's files.
+const (
+	ParquetExt    = ".parquet"
+	ProjectionExt = ".projection"
+)
+
 // FileDir returns the directory for a file of the block, relative to TenantPrefix. typeName identifies the file's
 // schema if the table has several, and replicaLabels are the tenant's HA replica labels.
 //
@@ -75,7 +84,7 @@ func (m *Manifest) Objects(tenant string) (names []string) {
 	if m.err != nil {
 		return []string{m.name}
 	}
-	for _, f := range m.Files() {
+	for _, f := range m.AllFiles() {
 		names = append(names, path.Join(TenantPrefix(tenant), f.Name))
 	}
 	return append(names, m.name)
@@ -88,7 +97,7 @@ func NewUploadID() string { return strings.ToLower(rand.Text()[:12]) }
 // UploadID returns the upload ID in the name of a block's file. ok is false for any other object.
 func UploadID(object string) (id string, ok bool) {
 	parts := strings.Split(path.Base(object), ".")
-	if len(parts) != 3 || len(parts[0]) != 32 || parts[2] != "parquet" {
+	if len(parts) != 3 || len(parts[0]) != 32 || !slices.Contains([]string{ParquetExt, ProjectionExt}, path.Ext(object)) {
 		return "", false
 	}
 	return parts[1], true

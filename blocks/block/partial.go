@@ -10,6 +10,15 @@ import (
 // speeds up queries. It never replaces raw samples, so retention does not count it, and it can be dropped at any time.
 func (m *Manifest) Partial() bool { return m.OmittedBytes > 0 }
 
+// filesWithSamples returns the files that a deletion or retention must consider. Those include the projections of a
+// partial block, which have values that none of its data files has.
+func (m *Manifest) filesWithSamples() []File {
+	if !m.Partial() {
+		return m.Data
+	}
+	return slices.Concat(m.Data, m.Projections())
+}
+
 // HasMetric reports whether the block stores a metric.
 func (m *Manifest) HasMetric(metric string) bool {
 	return !Contains(m.Omitted, metric) &&

@@ -23,6 +23,28 @@ type Shard struct {
 	// HA replicas. It may have had another writer, such as a rule, so the day's samples must stay as they were received.
 	MixedMetrics []string `json:"mixed_metrics,omitempty"`
 	SeriesTable  File     `json:"series_table,omitzero"`
+	// Projection is the shard's projection, which only a daily 5m block may have; see encoding.Projection. It has all
+	// that the shard has of the metrics that it lists, which may be nothing. In a partial block, that includes metrics
+	// without aggregates.
+	Projection File `json:"projection,omitzero"`
+}
+
+// Projections returns the projection files. They only speed up queries, so a block is intact without them.
+func (m *Manifest) Projections() (files []File) {
+	for _, s := range append([]Shard{m.Shard}, m.Shards...) {
+		if s.Projection.Name != "" {
+			files = append(files, s.Projection)
+		}
+	}
+	return files
+}
+
+// Projects reports whether the projections of all shards list a metric.
+func (m *Manifest) Projects(metric string) bool {
+	if len(m.Shards) == 0 {
+		return Contains(m.Projection.Metrics, metric)
+	}
+	return !slices.ContainsFunc(m.Shards, func(s Shard) bool { return !Contains(s.Projection.Metrics, metric) })
 }
 
 // NumShards returns the number of shards, which is a power of two.

@@ -141,7 +141,7 @@ func (m *Manifest) Tombstones() []*Tombstone { return m.tombstones }
 // MaskingTombstones returns the tombstones that may mask matching series, based on the manifest alone.
 func (m *Manifest) MaskingTombstones(matchers []*labels.Matcher) (masking []*Tombstone) {
 	mayMask := func(s Selector) bool {
-		return m.err != nil || slices.ContainsFunc(m.Data, func(f File) bool {
+		return m.err != nil || slices.ContainsFunc(m.filesWithSamples(), func(f File) bool {
 			f.Metrics = f.MatchingMetrics(matchers) // Usually one name, which spares testing a regexp against all.
 			return len(f.Metrics) > 0 && len(f.MatchingMetrics(s)) > 0
 		})

@@ -90,7 +90,7 @@ func downsampleWithinBudget(
 
 // releaseStaged passes the files of m to out.OnFile if m is accepted, and deletes them otherwise.
 func releaseStaged(out Output, m *block.Manifest, accepted bool) (err error) {
-	for _, f := range m.Files() {
+	for _, f := range m.AllFiles() {
 		if accepted {
 			err = out.OnFile(f)
 		} else {
@@ -103,10 +103,14 @@ func releaseStaged(out Output, m *block.Manifest, accepted bool) (err error) {
 	return nil
 }
 
-// StoredBytes returns the size of a block's files, plus an allowance for its manifest and its backup.
-func StoredBytes(m *block.Manifest) int64 {
+// StoredBytes returns what a block takes of the budget: its files other than projections, plus an allowance for its
+// manifest and its backup.
+func StoredBytes(m *block.Manifest) (bytes int64) {
+	for _, f := range m.Files() {
+		bytes += f.Bytes
+	}
 	data, _ := json.Marshal(m) // An error would recur when the manifest is published.
-	return m.Bytes() + int64(len(data))*3/2
+	return bytes + int64(len(data))*3/2
 }
 
 // metricCost is what it takes to downsample a metric.
@@ -197,9 +201,9 @@ func downsampleSubset(
 func downsampleWithout(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []string, omittedBytes int64,
 ) (*block.Manifest, error) {
-	b.Manifest = b.WithoutMetrics(func(metric string) bool { return block.Contains(omitted, metric) })
+	b.Manifest = new(*b.Manifest)
 	b.OmittedBytes = omittedBytes
-	m, err := PlanDownsample(b, res).write(ctx, out)
+	m, err := planDownsample(b, res, omitted, nil).write(ctx, out)
 	if err == nil && b.NumShards() > 1 {
 		m.Omitted = omitted
 	}
@@ -224,7 +228,8 @@ func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Reso
 	for _, metric := range b.MetricNames() {
 		in.metrics[metric] = &trialMetric{}
 	}
-	m, err := writeDownsampled(ctx, out, in, &block.Manifest{From: b.From, To: b.To, Resolution: res.Width})
+	header := &block.Manifest{From: b.From, To: b.To, Resolution: res.Width}
+	m, err := writeDownsampled(ctx, out, in, header, downsampleOptions{})
 	if err != nil {
 		return nil, err
 	}

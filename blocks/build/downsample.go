@@ -19,6 +19,19 @@ import (
 // previous lists earlier versions at this resolution; if some of a metric's series have expired, they tell whether it
 // is a counter or histogram.
 func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manifest) *Plan {
+	return planDownsample(b, res, nil, previous)
+}
+
+// PlanLike is like PlanDownsample, but has the resolution of an earlier version, and omits the metrics that it omits.
+func PlanLike(b Block, earlier *block.Manifest) *Plan {
+	res, _ := downsample.ByWidth(earlier.Resolution)
+	b.Manifest = new(*b.Manifest)
+	b.OmittedBytes = earlier.OmittedBytes
+	return planDownsample(b, res, slices.DeleteFunc(b.MetricNames(), earlier.HasMetric), nil)
+}
+
+// planDownsample plans a block that has no aggregates of the given sorted metrics.
+func planDownsample(b Block, res downsample.Resolution, omitted []string, previous []*block.Manifest) *Plan {
 	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{
 		Version: block.Version, From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels,
 		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels,
@@ -26,7 +39,12 @@ func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manif
 		Shard: block.Shard{MixedMetrics: b.MixedMetrics},
 	}}
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
-		return writeDownsampled(ctx, out, newRawBlockInput(b, out.shard, 0), p.newPart(), previous...)
+		read, part := b, p.newPart()
+		if !isProjected(part, p.Shards, b.LabelSets) {
+			read.Manifest = b.WithoutMetrics(func(metric string) bool { return block.Contains(omitted, metric) })
+		}
+		opts := downsampleOptions{omitted: omitted, projected: floatMetrics(b), previous: previous}
+		return writeDownsampled(ctx, out, newRawBlockInput(read, out.shard, 0), part, opts)
 	}
 	return p
 }
@@ -50,9 +68,15 @@ type (
 	pointsFunc  = func(id encoding.ID, row uint32, points []downsample.Point) error
 )
 
+type downsampleOptions struct {
+	omitted   []string          // Sorted metrics that get no aggregates.
+	projected []string          // See writer.beginProjection.
+	previous  []*block.Manifest // See PlanDownsample.
+}
+
 // writeDownsampled writes the part described by m and fills in the rest of m.
 func writeDownsampled(
-	ctx context.Context, out Output, src downsampleInput, m *block.Manifest, previous ...*block.Manifest,
+	ctx context.Context, out Output, src downsampleInput, m *block.Manifest, opts downsampleOptions,
 ) (_ *block.Manifest, err error) {
 	res, _ := downsample.ByWidth(m.Resolution)
 	if !res.HasDistribution(m.From, m.To) {
@@ -64,8 +88,11 @@ func writeDownsampled(
 	if err := src.writeTable(ctx, w); err != nil {
 		return nil, fmt.Errorf("write series table: %w", err)
 	}
+	if err := w.beginProjection(opts.projected); err != nil {
+		return nil, err
+	}
 	d := &downsampleWriter{
-		writer: w, src: src, res: res, previous: previous,
+		writer: w, downsampleOptions: opts, src: src, res: res,
 		builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
 	}
 	return m, w.writeAll(ctx, src.MetricNames(), d.writeMetric)
@@ -143,15 +170,18 @@ func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f poin
 
 type downsampleWriter struct {
 	*writer
-	src      downsampleInput
-	res      downsample.Resolution
-	builder  downsample.Builder
-	previous []*block.Manifest // See PlanDownsample.
-	isGauge  bool              // The current metric is a gauge, so it never uses the monotonic schema.
+	downsampleOptions
+	src     downsampleInput
+	res     downsample.Resolution
+	builder downsample.Builder
+	isGauge bool // The current metric is a gauge, so it never uses the monotonic schema.
 }
 
 // writeMetric reads a metric twice: first to find out how it behaves, then to downsample it.
 func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error {
+	if block.Contains(w.omitted, metric) {
+		return w.project(ctx, metric)
+	}
 	var profile downsample.Profile
 	onlyFloats, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, _ uint32, s *downsample.Samples) error {
 		profile.Add(s)
@@ -181,6 +211,26 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 	return errors.Join(err, sections.end())
 }
 
+// project adds a metric to the projection without storing its aggregates.
+func (w *downsampleWriter) project(ctx context.Context, metric string) error {
+	_, err := w.src.eachSeries(ctx, metric, func(_ encoding.ID, row uint32, s *downsample.Samples) error {
+		w.aggregate(s)
+		kind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows}
+		w.projector.add(row, kind, w.builder.Aggregates.Project(kind.Columns()))
+		return nil
+	})
+	return err
+}
+
+// aggregate runs w.builder on a series, which it may convert to floats.
+func (w *downsampleWriter) aggregate(s *downsample.Samples) {
+	if !w.builder.Build(s) { // A decimal sum might overflow.
+		downsample.ToFloats(s.Values, s.Scale)
+		s.Scale = encoding.FloatScale
+		w.builder.Build(s)
+	}
+}
+
 func (w *downsampleWriter) writeHistograms(ctx context.Context, metric string) error {
 	w.manifest.Kinds[metric] = block.KindHistogram
 	sections := sectionWriter{w: w.writer, metric: metric}
@@ -197,11 +247,7 @@ func (w *downsampleWriter) writeHistograms(ctx context.Context, metric string) e
 func (w *downsampleWriter) writeSeries(
 	sections *sectionWriter, id encoding.ID, row uint32, s *downsample.Samples,
 ) error {
-	if !w.builder.Build(s) { // A decimal sum might overflow.
-		downsample.ToFloats(s.Values, s.Scale)
-		s.Scale = encoding.FloatScale
-		w.builder.Build(s)
-	}
+	w.aggregate(s)
 	w.manifest.Samples += int64(len(s.Values))
 	b := &w.builder
 	if b.Distribution.Rounded {

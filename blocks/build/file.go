@@ -61,6 +61,7 @@ func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsam
 	if len(points) == 0 {
 		return nil
 	}
+	s.w.projector.exclude(s.metric)
 	for _, point := range points {
 		s.w.manifest.Samples += int64(1 + point.Skipped)
 	}
@@ -78,6 +79,9 @@ func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsam
 func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32, columns ...[]int64) error {
 	if len(columns[0]) == 0 {
 		return nil
+	}
+	if kind.RowType == encoding.AggregateRows {
+		s.w.projector.add(row, kind, columns)
 	}
 	f, err := s.file(kind, id)
 	if err != nil {
@@ -157,7 +161,7 @@ func (w *writer) writeTableFile(write func(io.Writer) error, verify verifyFunc) 
 	if err := write(f); err != nil {
 		return err
 	}
-	if w.manifest.SeriesTable, err = w.commit(f, w.fileDir(block.SeriesTable, ""), verify); err != nil {
+	if w.manifest.SeriesTable, err = w.commit(f, w.fileDir(block.SeriesTable, ""), block.ParquetExt, verify); err != nil {
 		return err
 	}
 	return w.notify(w.manifest.SeriesTable)
@@ -202,7 +206,8 @@ func (w *writer) finish(kind encoding.Kind) error {
 		return err
 	}
 	footer := int64(0)
-	desc, err := w.commit(f, w.fileDir(w.table(kind), kind.TypeName()), func(r io.ReaderAt, size int64) error {
+	dir := w.fileDir(w.table(kind), kind.TypeName())
+	desc, err := w.commit(f, dir, block.ParquetExt, func(r io.ReaderAt, size int64) error {
 		written, err := encoding.Open(r, size)
 		if err != nil {
 			return err
@@ -252,10 +257,10 @@ func (w *writer) notify(desc block.File) error {
 	return w.out.OnFile(desc)
 }
 
-// fileName returns the base name of a file with the given directory and content hash.
-func (w *writer) fileName(dir string, hash []byte) string {
+// fileName returns the base name of a file with the given directory, extension and content hash.
+func (w *writer) fileName(dir, ext string, hash []byte) string {
 	key := fmt.Sprintf("%s %v %x", dir, w.out.shard, hash)
-	name := cmp.Or(w.out.names[key], hex.EncodeToString(hash[:16])+"."+w.out.uploadID+".parquet")
+	name := cmp.Or(w.out.names[key], hex.EncodeToString(hash[:16])+"."+w.out.uploadID+ext)
 	if w.out.names != nil {
 		w.out.names[key] = name
 	}
@@ -266,7 +271,7 @@ func (w *writer) fileName(dir string, hash []byte) string {
 type verifyFunc func(r io.ReaderAt, size int64) error
 
 // commit flushes f, verifies it and moves it to its final name. dir is its directory in the bucket.
-func (w *writer) commit(f *file, dir string, verify verifyFunc) (desc block.File, err error) {
+func (w *writer) commit(f *file, dir, ext string, verify verifyFunc) (desc block.File, err error) {
 	if err := f.out.Flush(); err != nil {
 		return desc, err
 	}
@@ -274,7 +279,7 @@ func (w *writer) commit(f *file, dir string, verify verifyFunc) (desc block.File
 	if err != nil {
 		return desc, err
 	}
-	desc = block.File{Name: path.Join(dir, w.fileName(dir, f.hash.Sum(nil))), Bytes: info.Size()}
+	desc = block.File{Name: path.Join(dir, w.fileName(dir, ext, f.hash.Sum(nil))), Bytes: info.Size()}
 	if err := verify(f.tmp, desc.Bytes); err != nil {
 		return desc, fmt.Errorf("verify %s: %w", desc.Name, err)
 	}

@@ -31,7 +31,8 @@ func DownsampleFloats(
 		From: tr.From, To: tr.To, Resolution: res.Width, Sources: []ulid.ULID{source},
 	}}
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
-		return writeDownsampled(ctx, out, floatInput{shards[out.shard.Index]}, p.newPart())
+		src := shards[out.shard.Index]
+		return writeDownsampled(ctx, out, floatInput{src}, p.newPart(), downsampleOptions{projected: src.Metrics()})
 	}
 	return p.Write(ctx, Output{Dir: dir})
 }

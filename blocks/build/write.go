@@ -129,6 +129,9 @@ func planCopy(header *block.Manifest, in Input, bind func(w *writer) metricFunc)
 		if err != nil {
 			return nil, err
 		}
+		if err := w.beginProjection(floatMetrics(in.Blocks...)); err != nil {
+			return nil, err
+		}
 		return w.manifest, w.writeAll(ctx, metrics, bind(w))
 	}
 	return p
@@ -200,6 +203,7 @@ func (w *writer) writeAll(ctx context.Context, metrics []string, write metricFun
 		if err := cmp.Or(write(ctx, metric), ctx.Err()); err != nil {
 			return fmt.Errorf("write %s: %w", metric, err)
 		}
+		w.projector.endMetric(metric)
 		counts[metric] = m.Samples - before
 		for _, release := range releases[metric] {
 			release()
@@ -215,7 +219,7 @@ func (w *writer) writeAll(ctx context.Context, metrics []string, write metricFun
 			return err
 		}
 	}
-	return nil
+	return w.finishProjection()
 }
 
 // These limit block.Manifest.LargeMetrics.
@@ -259,6 +263,7 @@ type writer struct {
 	haReplicaIndex map[string]int32        // Inverse of haReplicas.
 	tableRows      map[encoding.ID]uint32  // Row in the series table, by ID.
 	files          map[encoding.Kind]*file // Open files.
+	projector      *projector              // Nil unless the block gets a projection.
 
 	// Buffers reused across series.
 	replicaValues []string
@@ -315,6 +320,9 @@ func (w *writer) close() error {
 	}
 	for _, f := range w.files { // They remain open only after an error.
 		errs = append(errs, f.tmp.Close())
+	}
+	if w.projector != nil {
+		errs = append(errs, w.projector.tmp.Close(), removeIfExists(w.projector.tmp.Name()))
 	}
 	return errors.Join(errs...)
 }

@@ -17,7 +17,7 @@ import (
 
 // Upload uploads a block's files from dir, and then calls Publish.
 func (c *Catalog) Upload(ctx context.Context, tenant, dir string, m *block.Manifest, edit Edit) (*Version, error) {
-	for _, file := range m.Files() {
+	for _, file := range m.AllFiles() {
 		if err := UploadFile(ctx, c.Bucket, tenant, dir, file); err != nil {
 			return nil, err
 		}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"slices"
 
 	"github.com/parquet-go/parquet-go"
 	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
@@ -27,8 +28,9 @@ const maxInlineBytes = 384
 
 // blobWriter buffers the blobs of a file. It stores equal ones once, because most metrics have the same series.
 type blobWriter struct {
-	data   []byte
-	byHash map[[sha256.Size]byte]blob
+	data    []byte
+	flushed int64 // Bytes that precede data.
+	byHash  map[[sha256.Size]byte]blob
 }
 
 // add takes ownership of content.
@@ -41,10 +43,9 @@ func (w *blobWriter) add(content []byte) blob {
 	if ok {
 		return b
 	}
-	b.offset = int64(len(w.data))
+	start := len(w.data)
 	w.data = compress(w.data, content)
-	b.size = int64(len(w.data)) - b.offset
-	b.crc = crc32.ChecksumIEEE(w.data[b.offset:])
+	b = blob{offset: w.flushed + int64(start), size: int64(len(w.data) - start), crc: crc32.ChecksumIEEE(w.data[start:])}
 	if w.byHash == nil {
 		w.byHash = map[[sha256.Size]byte]blob{}
 	}
@@ -52,10 +53,17 @@ func (w *blobWriter) add(content []byte) blob {
 	return b
 }
 
+// flush writes the buffered blobs. Nothing else may be written between them and later ones.
+func (w *blobWriter) flush(out *countingWriter) {
+	out.write(w.data)
+	w.flushed += int64(len(w.data))
+	w.data = w.data[:0]
+}
+
 // finish writes the blobs, and returns the metadata value for a directory that refers to them.
 func (w *blobWriter) finish(out *countingWriter, directory []byte) string {
 	directory = append(appendUvarints(nil, out.n), directory...)
-	out.write(w.data)
+	w.flush(out)
 	return base64.RawStdEncoding.EncodeToString(compress(nil, directory)) // Metadata values must be text.
 }
 
@@ -71,14 +79,23 @@ func (b blob) read(r io.ReaderAt) ([]byte, error) {
 	if b.size == 0 {
 		return b.inline, nil
 	}
-	raw := make([]byte, b.size)
+	return b.readInto(r, nil, new([]byte))
+}
+
+// readInto is like read, but overwrites dst, and uses buf for the compressed bytes.
+func (b blob) readInto(r io.ReaderAt, dst []byte, buf *[]byte) ([]byte, error) {
+	if b.size == 0 {
+		return append(dst[:0], b.inline...), nil
+	}
+	*buf = slices.Grow((*buf)[:0], int(b.size))
+	raw := (*buf)[:b.size]
 	if n, err := r.ReadAt(raw, b.offset); n < len(raw) {
 		return nil, fmt.Errorf("read %d bytes at offset %d: %w", b.size, b.offset, err)
 	}
 	if crc := crc32.ChecksumIEEE(raw); crc != b.crc {
 		return nil, fmt.Errorf("corrupt index at offset %d: got checksum %08x, want %08x", b.offset, crc, b.crc)
 	}
-	return decompress(nil, raw)
+	return decompress(dst, raw)
 }
 
 // directoryReader decodes a directory. The caller must check Err at the end.

@@ -126,9 +126,12 @@ func (c *LabelColumn) MemorySize() int64 {
 }
 
 // Value returns the value of a row, which is empty if the row lacks the label.
-func (c *LabelColumn) Value(row uint32) string {
+func (c *LabelColumn) Value(row uint32) string { return c.Values[c.Index(row)] }
+
+// Index returns the index in c.Values of a row's value.
+func (c *LabelColumn) Index(row uint32) uint32 {
 	started := bits.OnesCount64(c.starts[row/64] << (63 - row%64))
-	return c.Values[c.indexes[int(c.runsBefore[row/64])+started-1]]
+	return c.indexes[int(c.runsBefore[row/64])+started-1]
 }
 
 // LabelRun says that rows [From, To) have the value with the given index in LabelColumn.Values.

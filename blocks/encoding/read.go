@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"sync/atomic"
 
 	"github.com/parquet-go/parquet-go"
@@ -93,41 +92,11 @@ func (f *File) Section(metric string) ([]Part, bool) {
 	return nil, false
 }
 
-// ByteRanges returns the half-open byte ranges that hold the given columns of rows [first, end), coalescing nearby
-// ranges. If no columns are given, it covers all except the metric name and series ID columns.
-func (f *File) ByteRanges(first, end int64, cols ...Column) (ranges [][2]int64) {
-	wanted := func(column int) bool {
-		return column != f.indexes.metric && column != f.indexes.series &&
-			(len(cols) == 0 || slices.ContainsFunc(cols, func(c Column) bool { return f.indexes.numeric[c] == column }))
-	}
-	for i, group := range f.file.Metadata().RowGroups {
-		if f.groupStarts[i] >= end || f.groupStarts[i+1] <= first {
-			continue
-		}
-		for column := range group.Columns {
-			if !wanted(column) {
-				continue
-			}
-			data := &group.Columns[column].MetaData
-			from := chunkStart(data)
-			if n := len(ranges); n > 0 && from-ranges[n-1][1] <= maxCoalesceGap {
-				from, ranges = ranges[n-1][0], ranges[:n-1]
-			}
-			ranges = append(ranges, [2]int64{from, chunkEnd(data)})
-		}
-	}
-	return ranges
-}
-
 // chunkStart and chunkEnd return the half-open byte range of a column chunk, including its dictionary page.
 func chunkStart(c *format.ColumnMetaData) int64 {
 	return cmp.Or(c.DictionaryPageOffset, c.DataPageOffset)
 }
 func chunkEnd(c *format.ColumnMetaData) int64 { return chunkStart(c) + c.TotalCompressedSize }
-
-// maxCoalesceGap is the largest gap that is read instead of starting a new range. Transferring this many bytes from an
-// object store takes about as long as making another request.
-const maxCoalesceGap = 1 << 20
 
 // FooterSize returns the combined size in bytes of the offset indexes and metadata at the end of the file.
 func (f *File) FooterSize() int64 {

@@ -344,20 +344,28 @@ func open(r io.ReaderAt, size int64) (*parquet.File, error) {
 
 // MetadataChecksum returns the CRC-32C of a file's trailing metadata. Parquet itself checksums only pages.
 func MetadataChecksum(r io.ReaderAt, size int64) (uint32, error) {
-	const trailerSize = 8 // Metadata length and magic bytes.
+	metadata, err := readMetadata(r, size)
+	return crc32.Checksum(metadata, crc32.MakeTable(crc32.Castagnoli)), err
+}
+
+// trailerSize is the size of the metadata's length and of the magic bytes, which end a file.
+const trailerSize = 8
+
+// readMetadata returns a file's metadata, including the trailer.
+func readMetadata(r io.ReaderAt, size int64) ([]byte, error) {
 	trailer := make([]byte, trailerSize)
 	if n, err := r.ReadAt(trailer, size-trailerSize); n < trailerSize {
-		return 0, fmt.Errorf("read last %d of %d bytes: %w", trailerSize, size, err)
+		return nil, fmt.Errorf("read last %d of %d bytes: %w", trailerSize, size, err)
 	}
 	length := int64(binary.LittleEndian.Uint32(trailer)) + trailerSize
 	if length > size {
-		return 0, fmt.Errorf("metadata length %d exceeds file size %d", length, size)
+		return nil, fmt.Errorf("metadata length %d exceeds file size %d", length, size)
 	}
 	metadata := make([]byte, length)
 	if n, err := r.ReadAt(metadata, size-length); int64(n) < length {
-		return 0, fmt.Errorf("read last %d of %d bytes: %w", length, size, err)
+		return nil, fmt.Errorf("read last %d of %d bytes: %w", length, size, err)
 	}
-	return crc32.Checksum(metadata, crc32.MakeTable(crc32.Castagnoli)), nil
+	return metadata, nil
 }
 
 // wrapReadError adds context to err, or to a panic recovered from the Parquet reader. Callers use bucket.Classify to

@@ -74,7 +74,12 @@ func (o *object) execute(fl *flight) {
 		return
 	}
 	dl := &download{obj: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
-	dl.data = make([]byte, min(dl.end-dl.off, maxReadSegments*segmentSize))
+	size := min(dl.end-dl.off, maxReadSegments*segmentSize)
+	if fl.err = o.reader.buffers.Acquire(o.ctx, size); fl.err != nil {
+		return
+	}
+	defer o.reader.buffers.Release(size)
+	dl.data = make([]byte, size)
 	fl.err = o.getWithRetries(dl)
 	fl.abandoned = o.ctx.Err() != nil && fl.err != nil
 	if fl.err == nil && fl.end-fl.first <= maxReadSegments {

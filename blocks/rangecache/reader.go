@@ -19,6 +19,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/querystats"
@@ -29,9 +30,11 @@ const (
 	// was fastest (4.8 s, against 5.3 s for 64 KiB, 5.5 s for 256 KiB and 8.4 s for 1 MiB). It fetched 461 MB for
 	// queries that needed 338 MB in ranges of 8 KiB to 1 MiB.
 	segmentSize = 128 << 10
-	// The limits on buffered segments per request and on concurrent requests bound download memory to 64 MiB.
-	maxReadSegments = 32
-	maxRequests     = 16
+	// maxReadSegments limits what a request buffers, and maxDownloadBytes what all of them do. Most requests are for a
+	// segment or two, so many can wait for the object store at once.
+	maxReadSegments  = 32
+	maxDownloadBytes = 64 << 20
+	maxRequests      = 256
 	// maxPrefetchSegments limits a Prefetch request to 64 MiB, which is streamed to disk.
 	maxPrefetchSegments = 512
 )
@@ -54,8 +57,9 @@ type Reader struct {
 	openFiles    atomic.Int64 // files held open by queries
 	cache        *cache
 	metrics      *metrics
-	stallTimeout time.Duration // time allowed per segment in a download's first attempt
-	requests     *fair.Gate    // semaphore for bucket requests
+	stallTimeout time.Duration       // time allowed per segment in a download's first attempt
+	requests     *fair.Gate          // semaphore for bucket requests
+	buffers      *semaphore.Weighted // for their bytes
 
 	mu       sync.Mutex // guards inflight
 	inflight map[key]*flight
@@ -70,7 +74,8 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 	r := &Reader{
 		bkt: bkt, local: provider != nil && provider.Provider() == objstore.FILESYSTEM,
 		metrics: newMetrics(reg), stallTimeout: 2 * time.Second,
-		requests: fair.NewGate(maxRequests, nil), inflight: map[key]*flight{},
+		requests: fair.NewGate(maxRequests, nil), buffers: semaphore.NewWeighted(maxDownloadBytes),
+		inflight: map[key]*flight{},
 	}
 	if r.local {
 		cfg.Bytes = 0
@@ -107,10 +112,13 @@ func (r *Reader) Evict(name string, size int64) {
 	r.cache.evict(r.object(context.Background(), name, size).id)
 }
 
+// Prefetches reports whether Prefetch does anything.
+func (r *Reader) Prefetches() bool { return r.cache.numSlots.Load() > 0 }
+
 // Prefetch caches the bytes [from, to) of an object using large, concurrent requests. It does nothing if the cache is
 // disabled or has no space.
 func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64) error {
-	if r.cache.numSlots.Load() == 0 {
+	if !r.Prefetches() {
 		return nil
 	}
 	group, ctx := errgroup.WithContext(ctx)

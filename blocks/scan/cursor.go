@@ -51,8 +51,8 @@ func (c *Cursor) read(column encoding.Column, dst []int64, first int64, n int) (
 	}
 	f := c.frag
 	if bucket.Classify(err) == bucket.Corrupt { // As in retryCorrupt, whose closure would cost too much here.
-		f.reader.objects.Evict(f.object, f.fileSize)
-		c.columns.Reset(f.File, f.reader.objects.At(c.ctx, f.object, f.fileSize)) // Discards page locations too.
+		f.reader.objects.Evict(f.object, f.desc.Bytes)
+		c.columns.Reset(f.File, f.reader.objects.At(c.ctx, f.object, f.desc.Bytes)) // Discards page locations too.
 		values, err = c.columns.Read(column, dst, first, int64(n))
 	}
 	return values, f.readError(c.ctx, err)
@@ -172,7 +172,7 @@ func (c *Cursor) Distribution(
 // Histograms appends the unmasked downsampled histograms of rr within the scan range to dst.
 func (c *Cursor) Histograms(rr source.Ref, dst []downsample.Point) ([]downsample.Point, error) {
 	f, start := c.frag, len(dst)
-	err := f.reader.retryCorrupt(f.object, f.fileSize, func() error {
+	err := f.reader.retryCorrupt(f.object, f.desc.Bytes, func() error {
 		dst = dst[:start]
 		return f.EachChunk(f.readerAt, rr.First, int64(rr.N), func(b []byte) (err error) {
 			dst, err = downsample.DecodePoints(dst, b)

@@ -91,7 +91,7 @@ type Fragment struct {
 	masks     []mask // Tombstones that apply to the metric.
 	manifest  *block.Manifest
 	object    string
-	fileSize  int64 // Size of object.
+	desc      block.File // Of object.
 	reader    *Reader
 	readerAt  io.ReaderAt // Shared by all cursors; opening it costs as much as reading a page.
 }
@@ -114,7 +114,12 @@ func (f *Fragment) readError(ctx context.Context, err error) error {
 
 func isTruncated(f *Fragment) bool { return f.truncated }
 
-const maxConcurrentLookups = 16
+// maxConcurrentLookups limits how many shards of blocks a request searches at a time. Up to maxWaitingLookups may wait
+// for a round of requests meanwhile.
+const (
+	maxConcurrentLookups = 16
+	maxWaitingLookups    = 256
+)
 
 // Fragments finds the matching series with data in [mint, maxt], in Unix milliseconds. The result is ordered by scan
 // range and shard. If prefetch is set, Fragments also fetches the pages that hold the series. It reserves the
@@ -127,12 +132,19 @@ func (r *Reader) Fragments(
 	perRange := make([][]*Fragment, len(ranges))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentLookups)
+	if prefetch = prefetch && r.prefetches(); prefetch {
+		group.SetLimit(maxWaitingLookups)
+	}
+	running := make(lookupSlots, maxConcurrentLookups)
+	groupCtx = context.WithValue(groupCtx, lookupSlotsKey{}, running)
 	var truncated atomic.Bool
 	for i, sr := range ranges {
 		if sr.TimeRange.From > maxt || sr.TimeRange.To <= mint || truncated.Load() {
 			continue
 		}
 		group.Go(func() (err error) {
+			running.acquire()
+			defer running.release()
 			perRange[i], err = r.findInBlock(groupCtx, memory, tenant, matchers, sr, mint, maxt, prefetch)
 			if slices.ContainsFunc(perRange[i], isTruncated) {
 				truncated.Store(true)
@@ -154,7 +166,7 @@ func (r *Reader) Fragments(
 		if i > 0 && frag.object == fragments[i-1].object {
 			frag.readerAt = fragments[i-1].readerAt
 		} else {
-			frag.readerAt = r.objects.At(ctx, frag.object, frag.fileSize)
+			frag.readerAt = r.objects.At(ctx, frag.object, frag.desc.Bytes)
 		}
 	}
 	return fragments, nil
@@ -220,9 +232,19 @@ func (r *Reader) findInBlock(
 	if sr.Err() == nil && !slices.ContainsFunc(sr.Data, hasMetric) {
 		return nil, nil
 	}
+	if prefetch && sr.Err() == nil {
+		if err := r.prefetchTable(ctx, tenant, sr.Manifest); err != nil {
+			return nil, err
+		}
+	}
 	t, rows, err := r.matchingRows(ctx, tenant, sr.Manifest, matchers)
 	if t == nil {
 		return nil, err
+	}
+	if prefetch {
+		if err := t.prefetchIndexes(ctx, sr, matchers, rows, mint, maxt); err != nil {
+			return nil, err
+		}
 	}
 	found := map[string]int{} // By file, because a series can be in several.
 	err = t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
@@ -234,7 +256,7 @@ func (r *Reader) findInBlock(
 		if err != nil {
 			return false, err
 		}
-		if err := frag.load(ctx, s, limit, prefetch); err != nil || len(frag.Series) == 0 {
+		if err := frag.load(ctx, s, limit); err != nil || len(frag.Series) == 0 {
 			return true, err
 		}
 		if err := memory.Reserve(frag.MemorySize()); err != nil {
@@ -244,6 +266,9 @@ func (r *Reader) findInBlock(
 		fragments = append(fragments, frag)
 		return !frag.truncated, nil
 	})
+	if prefetch && err == nil {
+		err = t.prefetchPages(ctx, fragments)
+	}
 	return fragments, err
 }
 
@@ -265,7 +290,7 @@ func (t *SeriesTable) eachSection(
 		for _, name := range names {
 			frag := &Fragment{
 				File: file, Metric: name, Table: t,
-				scanRange: sr, manifest: t.manifest, object: object, fileSize: desc.Bytes, reader: t.reader,
+				scanRange: sr, manifest: t.manifest, object: object, desc: desc, reader: t.reader,
 			}
 			if frag.visible, err = t.visibleRows(ctx, name); err != nil {
 				return err
@@ -307,20 +332,6 @@ func (f *Fragment) Range() *Range { return &f.scanRange }
 // Resolution returns the block's resolution in milliseconds, or 0 for a raw block.
 func (f *Fragment) Resolution() int64 { return f.manifest.Resolution }
 
-// prefetchColumns returns the physical columns to prefetch, or nil for all.
-func (f *Fragment) prefetchColumns() []encoding.Column {
-	if f.RowType != encoding.AggregateRows {
-		return nil
-	}
-	cols := []encoding.Column{encoding.Time}
-	for _, c := range f.scanRange.Columns {
-		if c = f.PhysicalColumn(c); c >= 0 {
-			cols = append(cols, c)
-		}
-	}
-	return cols
-}
-
 // Bounds converts the sample range [mint, maxt] to inclusive bounds on row timestamps, clipped to the scan range.
 // Downsampled rows are stamped with the end of their interval, up to a day after their samples. A sample exactly at the
 // start of a block has a row of its own, stamped downsample.MidnightOffset later.
@@ -341,7 +352,6 @@ type search struct {
 
 	parts     []encoding.Part // Those that may have selected series.
 	maxSeries int
-	totalRows int64 // Of the whole section.
 }
 
 // newSearch prepares to find the visible series in a mask that have rows in [mint, maxt].
@@ -359,7 +369,6 @@ func (f *Fragment) newSearch(ctx context.Context, rows []bool, mint, maxt int64)
 		if int(part.LastRow) >= f.Table.Len() {
 			return s, f.readError(ctx, fmt.Errorf("series row %d out of range: table has %d rows", part.LastRow, f.Table.Len()))
 		}
-		s.totalRows += part.Rows
 		from, to := max(s.from, part.FirstRow), min(s.to, part.LastRow+1)
 		if from >= to || part.From > s.maxt || part.To < s.mint {
 			continue
@@ -379,7 +388,7 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 	runs := runBuffers.Get().(*[]encoding.Run)
 	defer runBuffers.Put(runs)
 	for _, part := range s.parts {
-		err := f.reader.read(ctx, f.object, f.fileSize, f.fileSize, func(r io.ReaderAt) (err error) {
+		err := f.reader.read(ctx, f.object, f.desc.Bytes, f.desc.Bytes, func(r io.ReaderAt) (err error) {
 			*runs, err = f.ReadRuns(r, &part, *runs)
 			return cmp.Or(err, ctx.Err())
 		})
@@ -407,7 +416,7 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 }
 
 // load sets f.Series to the series that s selects. It stops once there are more than limit.
-func (f *Fragment) load(ctx context.Context, s search, limit int, prefetch bool) error {
+func (f *Fragment) load(ctx context.Context, s search, limit int) error {
 	f.Series = make([]source.Ref, 0, min(s.maxSeries, limit))
 	err := f.find(ctx, s, func(ref source.Ref) bool {
 		f.Series = append(f.Series, ref)
@@ -418,34 +427,14 @@ func (f *Fragment) load(ctx context.Context, s search, limit int, prefetch bool)
 		return err
 	}
 	f.truncated = len(f.Series) > limit
-	// Sparse selections read their pages on demand.
-	if share := float64(s.to-s.from) / float64(f.Table.Len()); prefetch && float64(f.rows) > share*float64(s.totalRows)/8 {
-		if err := f.prefetch(ctx, share == 1 && len(s.parts) > 1); err != nil {
-			return err
-		}
-	}
 	return f.Table.setIDs(f.Series, func(group int) (encoding.IDs, error) { return f.Table.ids(ctx, group) })
-}
-
-// prefetch fetches the pages of f.Series, and optionally the series table.
-func (f *Fragment) prefetch(ctx context.Context, table bool) error {
-	last := f.Series[len(f.Series)-1]
-	for _, byteRange := range f.ByteRanges(f.Series[0].First, last.First+int64(last.N), f.prefetchColumns()...) {
-		if err := f.reader.objects.Prefetch(ctx, f.object, f.fileSize, byteRange[0], byteRange[1]); err != nil {
-			return f.readError(ctx, err)
-		}
-	}
-	if !table {
-		return nil
-	}
-	return f.Table.prefetch(ctx)
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.
 func (f *Fragment) histograms(ctx context.Context, rr source.Ref) (chks []replicas.Chunk, err error) {
-	err = f.reader.retryCorrupt(f.object, f.fileSize, func() error {
+	err = f.reader.retryCorrupt(f.object, f.desc.Bytes, func() error {
 		chks = nil
-		return f.EachChunk(f.reader.objects.At(ctx, f.object, f.fileSize), rr.First, int64(rr.N), func(b []byte) error {
+		return f.EachChunk(f.reader.objects.At(ctx, f.object, f.desc.Bytes), rr.First, int64(rr.N), func(b []byte) error {
 			if len(b) < 3 { // Encoding byte and sample count.
 				return fmt.Errorf("truncated chunk of %d bytes", len(b))
 			}

@@ -157,14 +157,18 @@ func (r *Reader) read(ctx context.Context, object string, size, from int64, deco
 // Files up to this size are fetched whole, which is faster than separate requests for the footer and each column.
 const smallFileSize = 1 << 20
 
+// footerStart returns the offset from which a data file is fetched when it is opened.
+func footerStart(file block.File) int64 {
+	if file.Bytes <= smallFileSize && file.RowType != "" { // Small downsampled files are fetched whole.
+		return 0
+	}
+	return file.Bytes - file.FooterBytes
+}
+
 // openFile returns a data file with verified metadata.
 func (r *Reader) openFile(ctx context.Context, object string, file block.File) (*encoding.File, error) {
-	from := file.Bytes - file.FooterBytes
-	if file.Bytes <= smallFileSize && file.RowType != "" { // Small downsampled files are fetched whole.
-		from = 0
-	}
 	return getOrLoad(ctx, r, cacheKey{object: object}, func() (f *encoding.File, bytes int64, err error) {
-		err = r.read(ctx, object, file.Bytes, from, func(ra io.ReaderAt) (err error) {
+		err = r.read(ctx, object, file.Bytes, footerStart(file), func(ra io.ReaderAt) (err error) {
 			if err = file.VerifyMetadata(ra); err == nil {
 				f, err = encoding.Open(ra, file.Bytes)
 			}

@@ -74,12 +74,6 @@ func cachedPart[T interface{ MemorySize() int64 }](
 	})
 }
 
-// prefetch fetches the whole table, for a caller that will read most of its row groups.
-func (t *SeriesTable) prefetch(ctx context.Context) error {
-	_, err := readPart(ctx, t, true, func(io.ReaderAt) (any, error) { return nil, nil })
-	return err
-}
-
 // values returns the distinct values of a label, including "" if a row lacks it.
 func (t *SeriesTable) values(ctx context.Context, label string) (encoding.LabelValues, error) {
 	if !t.Has(label) {
@@ -228,6 +222,9 @@ func (r *Reader) matchingRows(
 ) (*SeriesTable, []bool, error) {
 	t, err := r.SeriesTable(ctx, tenant, m)
 	if err != nil {
+		return nil, nil, err
+	}
+	if err := t.prefetchMatched(ctx, matchers); err != nil {
 		return nil, nil, err
 	}
 	if ok, err := t.mayMatch(ctx, matchers); !ok {

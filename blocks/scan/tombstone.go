@@ -151,6 +151,9 @@ func (r *Reader) MatchesTombstone(
 		if err = r.EachFragment(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
 			err = readErr
 		}
+		if err == nil && !found && m.Partial() && tomb.TimeRange().Overlaps(m.TimeRange()) {
+			found, err = r.projectsOmitted(ctx, tenant, m, tomb.Series[i])
+		}
 	}
 	return found, err
 }

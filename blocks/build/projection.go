@@ -1,0 +1,139 @@
+package build
+
+import (
+	"errors"
+	"io"
+	"io/fs"
+	"math"
+	"os"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/value"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// The projection of a day is derived from its 5m aggregates as they are written, whether those are new or copied. The
+// last sample of an interval is what an instant selector returns at its end. See docs/design/projections.md.
+
+// minProjectedSeries is the number of series in a day from which a metric is projected. A sharded block projects all
+// of its metrics, because its shards are written independently and must agree.
+const minProjectedSeries = 1000
+
+// isProjected reports whether the block with the given header may get a projection.
+func isProjected(m *block.Manifest, shards, labelSets int) bool {
+	return m.Resolution == encoding.InstantInterval && m.TimeRange() == block.UTCDays.Day(m.From) &&
+		(shards > 1 || labelSets >= minProjectedSeries)
+}
+
+// floatMetrics returns the sorted names of the metrics that have no native histograms in any of the blocks.
+func floatMetrics(blocks ...Block) (names []string) {
+	var histograms []string
+	for _, b := range blocks {
+		names = source.Union(names, b.MetricNames())
+		histograms = source.Union(histograms, b.HistogramMetrics())
+	}
+	return slices.DeleteFunc(names, func(name string) bool { return block.Contains(histograms, name) })
+}
+
+// projector writes the projection of a shard. Its methods do nothing if it is nil.
+type projector struct {
+	*file
+	encoder   *encoding.ProjectionWriter
+	from      int64 // Start of the day, in Unix ms.
+	minSeries int
+	series    int // Of the current metric.
+}
+
+// beginProjection sets w.projector if the block gets a projection. It must follow the series table. metrics are the
+// sorted float metrics of all shards.
+func (w *writer) beginProjection(metrics []string) error {
+	if len(metrics) == 0 || !isProjected(w.manifest, int(w.out.shard.Count), w.manifest.LabelSets) {
+		return nil
+	}
+	f, err := w.create()
+	if err != nil {
+		return err
+	}
+	f.metrics = slices.Clone(metrics)
+	w.projector = &projector{file: f, encoder: encoding.NewProjectionWriter(f), from: w.manifest.From}
+	if w.out.shard.Count == 1 {
+		w.projector.minSeries = minProjectedSeries
+	}
+	return nil
+}
+
+// add adds the aggregates of a series, in the order of kind.Columns.
+func (p *projector) add(row uint32, kind encoding.Kind, columns [][]int64) {
+	if p == nil {
+		return
+	}
+	p.series++
+	column := func(c encoding.Column) []int64 { return columns[slices.Index(kind.Columns(), c)] }
+	last, stale := column(encoding.Last), column(encoding.Stale)
+	for i, end := range column(encoding.Time) {
+		switch instant := int((end - p.from) / encoding.InstantInterval); {
+		case stale[i] == 0:
+			p.encoder.Add(row, instant, encoding.Float(last[i], kind.Scale))
+		case instant == 0:
+			p.encoder.Add(row, instant, math.Float64frombits(value.StaleNaN))
+		}
+	}
+}
+
+// exclude keeps the projection from listing a metric.
+func (p *projector) exclude(metric string) {
+	if p == nil {
+		return
+	}
+	if i, ok := slices.BinarySearch(p.metrics, metric); ok {
+		p.metrics = slices.Delete(p.metrics, i, i+1)
+	}
+}
+
+func (p *projector) endMetric(metric string) {
+	if p == nil {
+		return
+	}
+	if p.series < p.minSeries {
+		p.exclude(metric)
+	}
+	if block.Contains(p.metrics, metric) {
+		p.encoder.End(metric)
+	} else {
+		p.encoder.Discard()
+	}
+	p.series = 0
+}
+
+// finishProjection adds the projection to the manifest, unless it has no metrics.
+func (w *writer) finishProjection() error {
+	p := w.projector
+	if p == nil || len(p.metrics) == 0 {
+		return nil
+	}
+	footer, err := p.encoder.Close()
+	if err != nil {
+		return err
+	}
+	verify := func(r io.ReaderAt, size int64) error {
+		_, err := encoding.OpenProjection(r, size)
+		return err
+	}
+	desc, err := w.commit(p.file, w.fileDir(block.ProjectionTable, ""), block.ProjectionExt, verify)
+	if err != nil {
+		return err
+	}
+	desc.Metrics, desc.FooterBytes = p.metrics, footer
+	w.manifest.Projection = desc
+	return w.notify(desc)
+}
+
+func removeIfExists(name string) error {
+	if err := os.Remove(name); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}

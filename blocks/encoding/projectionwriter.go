@@ -1,0 +1,188 @@
+package encoding
+
+import (
+	"cmp"
+	"encoding/binary"
+	"io"
+	"math"
+	"slices"
+)
+
+// ProjectionWriter writes a projection, one metric at a time.
+type ProjectionWriter struct {
+	// MaxPartValues is the number of values after which the next series starts a new part. It bounds the writer's memory.
+	MaxPartValues int
+
+	out       countingWriter
+	blobs     blobWriter
+	directory []byte
+	index     []byte // Of the metric's finished parts.
+
+	// The current part.
+	rows      []uint32
+	instants  [LastInstant + 1]instantBuffer
+	numValues int
+
+	// Encoders for pages of decimals and of floats.
+	decimals, floats *numericWriter
+}
+
+type instantBuffer struct {
+	series []uint32 // Indexes into ProjectionWriter.rows.
+	values []float64
+}
+
+// NewProjectionWriter returns a ProjectionWriter.
+func NewProjectionWriter(out io.Writer) *ProjectionWriter {
+	return &ProjectionWriter{
+		MaxPartValues: 4 << 20, out: countingWriter{w: out},
+		decimals: newNumericWriter(Value, 0, nil), floats: newNumericWriter(Value, FloatScale, nil),
+	}
+}
+
+// Add adds the value that the series in a row of the series table has at an instant. Rows must not decrease within a
+// metric, and a series has at most one value per instant.
+func (w *ProjectionWriter) Add(row uint32, instant int, v float64) {
+	if len(w.rows) == 0 || w.rows[len(w.rows)-1] != row {
+		if w.numValues >= w.MaxPartValues {
+			w.writePart()
+		}
+		w.rows = append(w.rows, row)
+	}
+	b := &w.instants[instant]
+	b.series = append(b.series, uint32(len(w.rows)-1))
+	b.values = append(b.values, v)
+	w.numValues++
+}
+
+// End stores the values that were added since the last End or Discard under a metric name.
+func (w *ProjectionWriter) End(metric string) {
+	w.writePart()
+	if len(w.index) > 0 {
+		w.directory = w.blobs.add(w.index).appendTo(appendString(w.directory, metric))
+	}
+	w.index = nil
+}
+
+// Discard is like End, but leaves the metric out.
+func (w *ProjectionWriter) Discard() {
+	w.resetPart()
+	w.index = nil
+}
+
+func (w *ProjectionWriter) resetPart() {
+	w.rows, w.numValues = w.rows[:0], 0
+	for i := range w.instants {
+		b := &w.instants[i]
+		b.series, b.values = b.series[:0], b.values[:0]
+	}
+}
+
+// pageOrder returns the pages in the order in which they are stored. Those that long steps need come last, next to each
+// other and to the index, so that one request fetches them.
+func pageOrder() []int {
+	longestStep := func(page int) int {
+		for step := pageStride; ; step-- {
+			if pageStride%step == 0 && page%step == 0 {
+				return step
+			}
+		}
+	}
+	var pages []int
+	for page := range projectionPages {
+		pages = append(pages, page)
+	}
+	slices.SortStableFunc(pages, func(a, b int) int { return cmp.Compare(longestStep(a), longestStep(b)) })
+	return pages
+}
+
+func (w *ProjectionWriter) writePart() {
+	if len(w.rows) == 0 {
+		return
+	}
+	var pages [projectionPages][]byte
+	var values []float64
+	width := bitmapBytes(len(w.rows))
+	for _, page := range pageOrder() {
+		instants := pageInstants(page)
+		presence := make([]byte, width*len(instants))
+		values = values[:0]
+		for i, instant := range instants {
+			for _, series := range w.instants[instant].series {
+				presence[i*width+int(series/8)] |= 1 << (series % 8)
+			}
+			values = append(values, w.instants[instant].values...)
+		}
+		pages[page] = w.blobs.add(presence).appendTo(nil)
+		pages[page] = w.blobs.add(w.encodeValues(values)).appendTo(pages[page])
+	}
+	var deltas []byte
+	last := uint32(0)
+	for _, row := range w.rows {
+		deltas = appendUvarints(deltas, int64(row-last))
+		last = row
+	}
+	w.index = appendUvarints(w.index, int64(len(w.rows)))
+	w.index = w.blobs.add(deltas).appendTo(w.index)
+	w.index = append(w.index, slices.Concat(pages[:]...)...)
+	w.blobs.flush(&w.out)
+	w.resetPart()
+}
+
+// encodeValues encodes values like a page of a data file, preceded by its scale, its dictionary, and the outliers that
+// do not fit the scale.
+func (w *ProjectionWriter) encodeValues(values []float64) []byte {
+	if len(values) == 0 {
+		return nil
+	}
+	const sampleSize = 256
+	var sample []float64
+	for i := 0; i < len(values); i += 1 + len(values)/sampleSize {
+		sample = append(sample, values[i])
+	}
+	scale, page := DetectScale(sample), w.decimals
+	var outliers []byte
+	if scale == FloatScale {
+		page = w.floats
+		page.values = page.values[:0]
+		for _, v := range values {
+			page.values = append(page.values, int64(math.Float64bits(v)))
+		}
+	} else {
+		page.values, outliers = toDecimals(page.values[:0], values, scale)
+	}
+	page.truncateDictionary(0)
+	page.runTrial()
+	b := binary.AppendVarint(nil, int64(scale))
+	b = appendUvarints(b, int64(page.layout.encoding()), 8*int64(len(page.entries)))
+	b = appendBytes(b, page.entries, 8)
+	b = appendString(b, string(outliers))
+	return append(b, page.best.raw...)
+}
+
+// toDecimals appends values to dst. It repeats the previous decimal for those that have none, and lists them in
+// outliers.
+func toDecimals(dst []int64, values []float64, scale int) (_ []int64, outliers []byte) {
+	previous, lastOutlier := int64(0), 0
+	for i, v := range values {
+		if d, ok := ToDecimal(v, scale); ok {
+			previous = d
+		} else {
+			outliers = appendUvarints(outliers, int64(i-lastOutlier))
+			outliers = binary.LittleEndian.AppendUint64(outliers, math.Float64bits(v))
+			lastOutlier = i
+		}
+		dst = append(dst, previous)
+	}
+	return dst, outliers
+}
+
+// Close writes the directory, and returns the size of the file's metadata. The file ends like a Parquet file, so that
+// MetadataChecksum applies to it.
+func (w *ProjectionWriter) Close() (footerBytes int64, err error) {
+	w.blobs.flush(&w.out)
+	footer := compress(nil, w.directory)
+	footer = append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), projectionMagic...)
+	w.out.write(footer)
+	return int64(len(footer)), w.out.err
+}

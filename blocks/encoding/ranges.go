@@ -1,0 +1,106 @@
+package encoding
+
+import (
+	"cmp"
+	"io"
+	"iter"
+	"slices"
+	"sort"
+)
+
+// ByteRange is the bytes of a file from offset From up to To, exclusive. The functions that return them tell a caller
+// what to fetch ahead of a read. Their results may be unordered, empty or overlapping.
+type ByteRange struct{ From, To int64 }
+
+// maxCoalesceGap is the largest gap that is read instead of starting a new range. A request costs more than
+// transferring this many bytes.
+const maxCoalesceGap = 256 << 10
+
+// Coalesce sorts ranges in place, drops the empty ones, and joins those that are close together.
+func Coalesce(ranges []ByteRange) (joined []ByteRange) {
+	slices.SortFunc(ranges, func(a, b ByteRange) int { return cmp.Compare(a.From, b.From) })
+	for _, r := range ranges {
+		switch last := len(joined) - 1; {
+		case r.From >= r.To:
+		case last >= 0 && r.From-joined[last].To <= maxCoalesceGap:
+			joined[last].To = max(joined[last].To, r.To)
+		default:
+			joined = append(joined, r)
+		}
+	}
+	return joined
+}
+
+func (b blob) byteRange() ByteRange { return ByteRange{b.offset, b.offset + b.size} }
+
+// LabelRanges returns what ReadLabel reads for the given labels.
+func (t *SeriesTable) LabelRanges(names []string) (ranges []ByteRange) {
+	for _, name := range names {
+		ranges = append(ranges, t.index[name].values.byteRange(), t.index[name].runs.byteRange())
+	}
+	return ranges
+}
+
+// GroupRange returns what ReadIDs and ReadLabelSets read for a row group.
+func (t *SeriesTable) GroupRange(group int) ByteRange {
+	columns := t.file.Metadata().RowGroups[group].Columns
+	return ByteRange{chunkStart(&columns[0].MetaData), chunkEnd(&columns[len(columns)-1].MetaData)}
+}
+
+// IndexRanges returns what File.ReadRuns reads for the parts.
+func IndexRanges(parts []Part) (ranges []ByteRange) {
+	for _, p := range parts {
+		ranges = append(ranges, p.runs.byteRange())
+	}
+	return ranges
+}
+
+// PageRanges returns what a Cursor reads for the given columns of sorted, half-open ranges of rows. Without columns, it
+// covers all but the metric name and the series ID. It reads offset indexes from r, and omits the columns for which
+// that fails.
+func (f *File) PageRanges(r io.ReaderAt, rows iter.Seq2[int64, int64], cols []Column) (ranges []ByteRange) {
+	var columns []int
+	for column := range f.file.Schema().Columns() {
+		isWanted := len(cols) == 0 || slices.ContainsFunc(cols, func(c Column) bool { return f.indexes.numeric[c] == column })
+		if isWanted && column != f.indexes.metric && column != f.indexes.series {
+			columns = append(columns, column)
+		}
+	}
+	for _, column := range columns {
+		covered := int64(0) // The rows before it are in ranges.
+		for first, end := range rows {
+			for first = max(first, covered); first < min(end, f.numRows()); first = covered {
+				ranges, covered = f.appendPageRanges(ranges, r, column, first)
+			}
+		}
+	}
+	return ranges
+}
+
+// appendPageRanges appends the page of a column that holds a row, and its dictionary. It returns the row after that
+// page.
+func (f *File) appendPageRanges(dst []ByteRange, r io.ReaderAt, column int, row int64) (_ []ByteRange, end int64) {
+	group := sort.Search(len(f.groupStarts), func(i int) bool { return f.groupStarts[i] > row }) - 1
+	first, end := f.groupStarts[group], f.groupStarts[group+1]
+	pages, _ := f.pageLocations(r, group, column) // The read will report the error.
+	next := sort.Search(len(pages), func(i int) bool { return first+pages[i].FirstRowIndex > row })
+	if next == 0 {
+		return dst, end
+	}
+	if next < len(pages) {
+		end = first + pages[next].FirstRowIndex
+	}
+	chunk, page := &f.file.Metadata().RowGroups[group].Columns[column].MetaData, pages[next-1]
+	// A cursor that reads two pages in a row reads ahead.
+	pageEnd := min(page.Offset+max(int64(page.CompressedPageSize), readAheadBytes), chunkEnd(chunk))
+	return append(dst, ByteRange{chunkStart(chunk), chunk.DataPageOffset}, ByteRange{page.Offset, pageEnd}), end
+}
+
+// ByteRanges returns what ReadRows reads, and ProjectionPage.Read for the given pages.
+func (p *ProjectionPart) ByteRanges(pages []int) []ByteRange {
+	ranges := []ByteRange{p.rows.byteRange()}
+	for _, page := range pages {
+		ranges = append(ranges, p.pages[page].presence.byteRange(), p.pages[page].values.byteRange())
+	}
+	return ranges
+}

@@ -1,0 +1,222 @@
+package scan
+
+import (
+	"context"
+	"iter"
+	"path"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// Readers decode on demand, which in an object store would take one request after the other. A lookup therefore fetches
+// ahead, in rounds: each requests at once all that the previous one has located. For a block, those are
+//
+//  1. the footer of the series table,
+//  2. the index of the labels that the matchers name,
+//  3. the footers of the data files, and the labels of the matching series,
+//  4. the indexes of the metrics, and
+//  5. the pages of the matching series.
+
+// remoteObjects is implemented by an ObjectReader that may have to wait for an object store.
+type remoteObjects interface {
+	// Prefetches reports whether Prefetch makes later reads faster.
+	Prefetches() bool
+}
+
+func (r *Reader) prefetches() bool {
+	remote, ok := r.objects.(remoteObjects)
+	return ok && remote.Prefetches()
+}
+
+// round fetches byte ranges concurrently. The ObjectReader limits the requests in flight.
+type round struct {
+	ctx    context.Context
+	reader *Reader
+	tenant string
+	group  errgroup.Group
+}
+
+func (r *Reader) newRound(ctx context.Context, tenant string) *round {
+	return &round{ctx: ctx, reader: r, tenant: tenant}
+}
+
+// fetch starts to fetch half-open byte ranges of a file.
+func (r *round) fetch(file block.File, ranges ...encoding.ByteRange) {
+	object := path.Join(block.TenantPrefix(r.tenant), file.Name)
+	for _, b := range encoding.Coalesce(ranges) {
+		r.group.Go(func() error { return r.reader.objects.Prefetch(r.ctx, object, file.Bytes, b.From, b.To) })
+	}
+}
+
+// wait ends the round, and returns its first error. If the caller holds one of the lookupSlots, another can use it.
+func (r *round) wait() error {
+	if slots, ok := r.ctx.Value(lookupSlotsKey{}).(lookupSlots); ok {
+		slots.release()
+		defer slots.acquire()
+	}
+	return r.group.Wait()
+}
+
+// lookupSlots is a semaphore for the lookups of a request. It keeps hundreds of them from competing with other requests
+// for the CPU once their data has arrived.
+type lookupSlots chan struct{}
+
+// lookupSlotsKey is in the context of a goroutine that holds a slot.
+type lookupSlotsKey struct{}
+
+func (s lookupSlots) acquire() { s <- struct{}{} }
+func (s lookupSlots) release() { <-s }
+
+// tableFooterBytes exceeds the metadata of all but the largest series tables.
+const tableFooterBytes = 64 << 10
+
+// prefetchTable fetches the footer of a shard's series table.
+func (r *Reader) prefetchTable(ctx context.Context, tenant string, m *block.Manifest) error {
+	file := m.SeriesTable
+	object := path.Join(block.TenantPrefix(tenant), file.Name)
+	if _, isOpen := r.cache.Get(cacheKey{object: object}); isOpen {
+		return nil
+	}
+	footer := r.newRound(ctx, tenant)
+	footer.fetch(file, encoding.ByteRange{From: file.Bytes - tableFooterBytes, To: file.Bytes})
+	return r.readError(ctx, tenant, m, object, footer.wait())
+}
+
+// prefetchMatched fetches the index of the labels that matchers name.
+func (t *SeriesTable) prefetchMatched(ctx context.Context, matchers []*labels.Matcher) error {
+	if !t.reader.prefetches() || !hasLabelMatcher(matchers) {
+		return nil
+	}
+	var names []string
+	for _, m := range matchers {
+		names = append(names, m.Name)
+	}
+	r := t.reader.newRound(ctx, t.tenant)
+	r.fetch(t.manifest.SeriesTable, t.LabelRanges(names)...)
+	return t.reader.readError(ctx, t.tenant, t.manifest, t.object, r.wait())
+}
+
+// prefetchIndexes fetches what it takes to find and label the series in a mask that have rows in [mint, maxt].
+func (t *SeriesTable) prefetchIndexes(
+	ctx context.Context, sr Range, matchers []*labels.Matcher, rows []bool, mint, maxt int64,
+) error {
+	r := t.reader.newRound(ctx, t.tenant)
+	tableRanges := t.LabelRanges(t.Names())
+	for group, last := range t.LastIDs() {
+		first, end := t.GroupRows(group)
+		inShard := sr.shard.Compare(last) >= 0 && (group == 0 || sr.shard.Compare(t.LastIDs()[group-1]) <= 0)
+		if inShard && count(rows, int(first), int(end)) > 0 {
+			tableRanges = append(tableRanges, t.GroupRange(group))
+		}
+	}
+	r.fetch(t.manifest.SeriesTable, tableRanges...)
+	for _, file := range sr.Data {
+		if sr.needsFile(file) && len(file.MatchingMetrics(matchers)) > 0 {
+			r.fetch(file, encoding.ByteRange{From: footerStart(file), To: file.Bytes})
+		}
+	}
+	if err := r.wait(); err != nil {
+		return t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), err)
+	}
+	err := t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
+		s, err := frag.newSearch(ctx, rows, mint, maxt)
+		r.fetch(frag.desc, encoding.IndexRanges(s.parts)...)
+		return true, err
+	})
+	if waitErr := r.wait(); err == nil {
+		err = t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), waitErr)
+	}
+	return err
+}
+
+// prefetchPages fetches the pages that hold the series of the fragments, which must belong to the table.
+func (t *SeriesTable) prefetchPages(ctx context.Context, fragments []*Fragment) error {
+	r := t.reader.newRound(ctx, t.tenant)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	for _, f := range fragments {
+		r.fetch(f.desc, f.PageRanges(t.reader.objects.At(ctx, f.object, f.desc.Bytes), f.rowRanges(), f.prefetchColumns())...)
+	}
+	return t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), r.wait())
+}
+
+// rowRanges yields the rows [first, end) of each series.
+func (f *Fragment) rowRanges() iter.Seq2[int64, int64] {
+	return func(yield func(first, end int64) bool) {
+		for _, ref := range f.Series {
+			if !yield(ref.First, ref.First+int64(ref.N)) {
+				return
+			}
+		}
+	}
+}
+
+// prefetchColumns returns the physical columns to prefetch, or nil for all.
+func (f *Fragment) prefetchColumns() []encoding.Column {
+	if f.RowType != encoding.AggregateRows {
+		return nil
+	}
+	cols := []encoding.Column{encoding.Time}
+	for _, c := range f.scanRange.Columns {
+		if c = f.PhysicalColumn(c); c >= 0 {
+			cols = append(cols, c)
+		}
+	}
+	return cols
+}
+
+// PrefetchVectors fetches what Vectors needs to read the given instants and labels. It fails if the index of one of the
+// day's projections is unreadable.
+func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instants []int, names []string) error {
+	var pages []int
+	for _, instant := range instants {
+		pages = append(pages, encoding.InstantPage(instant))
+	}
+	slices.Sort(pages)
+	pages = slices.Compact(pages)
+	all := r.newRound(ctx, req.Tenant)
+	if r.prefetches() && req.Next != nil && slices.Contains(instants, encoding.LastInstant) {
+		all.group.Go(func() error { return r.prefetchMidnight(ctx, req, all) })
+	}
+	err := r.eachProjection(ctx, req.Tenant, req.Day, req.Metric, func(_ int, s *projectedShard) error {
+		if !r.prefetches() {
+			return nil
+		}
+		for i := range s.index {
+			all.fetch(s.manifest.Projection, s.index[i].ByteRanges(pages)...)
+		}
+		if len(names) == 0 {
+			return nil
+		}
+		t, err := r.SeriesTable(ctx, req.Tenant, s.manifest)
+		if err == nil {
+			all.fetch(s.manifest.SeriesTable, t.LabelRanges(names)...)
+		}
+		return err
+	})
+	_ = all.wait() // The reads report these errors, for the day that they concern.
+	return err
+}
+
+// prefetchMidnight fetches the series tables that it takes to match the samples at the start of req.Next to req.Day.
+func (r *Reader) prefetchMidnight(ctx context.Context, req VectorRequest, all *round) error {
+	return r.eachProjection(ctx, req.Tenant, req.Next, req.Metric, func(i int, s *projectedShard) error {
+		hasSamples := func(p encoding.ProjectionPart) bool { return p.HasValues(encoding.InstantPage(0)) }
+		if !slices.ContainsFunc(s.index, hasSamples) {
+			return nil
+		}
+		for k := range s.index {
+			all.fetch(s.manifest.Projection, s.index[k].ByteRanges([]int{encoding.InstantPage(0)})...)
+		}
+		shard := encoding.Shard{Index: uint32(i), Count: uint32(req.Next.NumShards())}
+		for _, m := range append(req.Day.SplitShards(shard), s.manifest) {
+			all.fetch(m.SeriesTable, encoding.ByteRange{To: m.SeriesTable.Bytes})
+		}
+		return nil
+	})
+}

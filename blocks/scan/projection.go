@@ -1,0 +1,183 @@
+package scan
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"path"
+	"slices"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// projectedShard is one metric in the projection of a shard.
+type projectedShard struct {
+	reader   *Reader
+	tenant   string
+	manifest *block.Manifest // A view of the shard.
+	object   string
+	firstRow uint32 // The number of rows in the series tables of the earlier shards.
+	index    encoding.ProjectionIndex
+}
+
+// openProjection reads the index of a metric in the projection of a shard.
+func (r *Reader) openProjection(
+	ctx context.Context, tenant string, shard *block.Manifest, metric string,
+) (*projectedShard, error) {
+	file := shard.Projection
+	s := &projectedShard{reader: r, tenant: tenant, manifest: shard}
+	s.object = path.Join(block.TenantPrefix(tenant), file.Name)
+	p, err := getOrLoad(ctx, r, cacheKey{object: s.object}, func() (p *encoding.Projection, _ int64, err error) {
+		err = s.read(ctx, func(ra io.ReaderAt) (err error) {
+			if err = file.VerifyMetadata(ra); err == nil {
+				p, err = encoding.OpenProjection(ra, file.Bytes)
+			}
+			return err
+		})
+		if err != nil {
+			return nil, 0, err
+		}
+		return p, p.MemorySize(), nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	key := cacheKey{object: s.object, kind: "index", name: metric}
+	s.index, err = getOrLoad(ctx, r, key, func() (index encoding.ProjectionIndex, _ int64, err error) {
+		err = s.read(ctx, func(ra io.ReaderAt) (err error) {
+			index, err = p.ReadIndex(ra, metric)
+			return err
+		})
+		return index, index.MemorySize(), err
+	})
+	return s, err
+}
+
+// read is like Reader.read. A corrupt projection does not make its block corrupt.
+func (s *projectedShard) read(ctx context.Context, decode func(io.ReaderAt) error) error {
+	size := s.manifest.Projection.Bytes
+	if err := s.reader.read(ctx, s.object, size, size, decode); err != nil {
+		return fmt.Errorf("read %s: %w", s.object, err)
+	}
+	return nil
+}
+
+// rows returns the row of each series of a part in the shard's series table.
+func (s *projectedShard) rows(ctx context.Context, part *encoding.ProjectionPart) (rows []uint32, err error) {
+	err = s.read(ctx, func(ra io.ReaderAt) (err error) {
+		rows, err = part.ReadRows(ra, nil)
+		if err == nil && len(rows) > 0 && int(rows[len(rows)-1]) >= s.manifest.LabelSets {
+			err = fmt.Errorf("series row %d out of range: table has %d rows", rows[len(rows)-1], s.manifest.LabelSets)
+		}
+		return err
+	})
+	return rows, err
+}
+
+// eachProjection calls f concurrently for the shards of m in which a metric has values.
+func (r *Reader) eachProjection(
+	ctx context.Context, tenant string, m *block.Manifest, metric string, f func(i int, s *projectedShard) error,
+) error {
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentLookups)
+	rows := 0
+	for i, shard := range m.SplitShards(encoding.Shard{}) {
+		firstRow := uint32(rows)
+		rows += shard.LabelSets
+		if !block.Contains(shard.Projection.Metrics, metric) {
+			continue
+		}
+		group.Go(func() error {
+			s, err := r.openProjection(ctx, tenant, shard, metric)
+			if err != nil || len(s.index) == 0 {
+				return err
+			}
+			s.firstRow = firstRow
+			return f(i, s)
+		})
+	}
+	return group.Wait()
+}
+
+// selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors.
+func (s *projectedShard) selectRows(ctx context.Context, metric string, selectors [][]*labels.Matcher) ([]bool, error) {
+	if len(s.manifest.Expired) == 0 && !slices.ContainsFunc(selectors, hasLabelMatcher) {
+		return nil, nil
+	}
+	t, err := s.reader.SeriesTable(ctx, s.tenant, s.manifest)
+	if err != nil {
+		return nil, err
+	}
+	visible, err := t.visibleRows(ctx, metric)
+	if err != nil {
+		return nil, err
+	}
+	selected := make([]bool, t.Len())
+	for _, matchers := range selectors {
+		matching, rows, err := s.reader.matchingRows(ctx, s.tenant, s.manifest, matchers)
+		if err != nil {
+			return nil, err
+		}
+		for i := 0; matching != nil && i < len(selected); i++ {
+			selected[i] = selected[i] || (rows == nil || rows[i]) && (visible == nil || visible[i])
+		}
+	}
+	return selected, nil
+}
+
+// projectsOmitted reports whether the projections of a partial block have a series that satisfies matchers, of a metric
+// that the block has no aggregates of.
+func (r *Reader) projectsOmitted(
+	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
+) (bool, error) {
+	for _, shard := range m.SplitShards(encoding.Shard{}) {
+		for _, metric := range shard.Projection.MatchingMetrics(matchers) {
+			if shard.HasMetric(metric) {
+				continue
+			}
+			req := VectorRequest{Tenant: tenant, Metric: metric, Selectors: [][]*labels.Matcher{matchers}, Day: shard}
+			v, err := r.Vectors(ctx, req)
+			if err != nil {
+				return false, r.readError(ctx, tenant, m, m.Name(), err)
+			}
+			if v.Len() > 0 {
+				return true, nil
+			}
+		}
+	}
+	return false, nil
+}
+
+// MatchingRows returns the number of rows in the series tables of a block that satisfy one of the disjoint selectors.
+// It ignores their matchers on __name__.
+func (r *Reader) MatchingRows(
+	ctx context.Context, tenant string, m *block.Manifest, selectors [][]*labels.Matcher,
+) (int, error) {
+	if !slices.ContainsFunc(selectors, hasLabelMatcher) {
+		return m.LabelSets, nil
+	}
+	var group errgroup.Group
+	var total atomic.Int64
+	for _, shard := range m.SplitShards(encoding.Shard{}) {
+		for _, matchers := range selectors {
+			group.Go(func() error {
+				t, rows, err := r.matchingRows(ctx, tenant, shard, matchers)
+				if t != nil {
+					total.Add(int64(count(rows, 0, t.Len())))
+				}
+				return err
+			})
+		}
+	}
+	err := group.Wait()
+	return int(total.Load()), err
+}
+
+func hasLabelMatcher(matchers []*labels.Matcher) bool {
+	return slices.ContainsFunc(matchers, isLabelMatcher)
+}

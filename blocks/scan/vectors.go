@@ -1,0 +1,378 @@
+package scan
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/budget"
+)
+
+// VectorRequest selects the series of one metric in the projection of a day.
+type VectorRequest struct {
+	Tenant, Metric string
+	Selectors      [][]*labels.Matcher // A series must satisfy one of them. Matchers on __name__ are ignored.
+	// Day must project the metric or lack it, and no tombstone may mask the selected series. Next is the following day. It
+	// is needed only for encoding.LastInstant, on which its samples at exactly midnight have the last word.
+	Day, Next *block.Manifest
+}
+
+// Vectors reads the values of the selected series, one instant at a time. It numbers the series from 0 to Len()-1. A
+// series that has a sample at the closing midnight may have a second number, which is used for that instant alone.
+//
+// It is not safe for concurrent use. The memory for pages is reserved from the budget in its context, and not released.
+type Vectors struct {
+	ctx   context.Context
+	req   VectorRequest
+	parts []*vectorPart // Those of Day, and then those of Next.
+	len   int
+
+	// The samples at the closing midnight.
+	midnightSeries []uint32
+	midnightValues []float64
+	superseded     []bool // By identity, the series that have such a sample or a staleness marker; nil if none does.
+
+	identities []uint32
+}
+
+// vectorPart holds the selected series of an encoding.ProjectionPart.
+type vectorPart struct {
+	*projectedShard
+	*encoding.ProjectionPart
+	first uint32 // Number of its first selected series.
+	len   int
+	// tableRows has the row of each selected series in the series table. It is loaded on demand if all are selected.
+	tableRows []uint32
+	// positions has the index in tableRows of each stored series, or -1. It is nil if all are selected.
+	positions []int32
+
+	identities []uint32 // Set only for the parts of VectorRequest.Next.
+
+	file   io.ReaderAt
+	page   encoding.ProjectionPage
+	loaded int // The number of page, or -1.
+}
+
+// Vectors selects series from a projection. ctx must remain valid while the result is in use.
+func (r *Reader) Vectors(ctx context.Context, req VectorRequest) (*Vectors, error) {
+	v := &Vectors{ctx: ctx, req: req}
+	byShard := make([][]*vectorPart, req.Day.NumShards())
+	err := r.eachProjection(ctx, req.Tenant, req.Day, req.Metric, func(i int, s *projectedShard) (err error) {
+		byShard[i], err = v.selectParts(s)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, part := range slices.Concat(byShard...) {
+		v.add(part)
+	}
+	if req.Next != nil {
+		err = v.addMidnight(r)
+	}
+	return v, err
+}
+
+func (v *Vectors) add(part *vectorPart) {
+	if part.len > 0 {
+		part.first = uint32(v.len)
+		v.parts = append(v.parts, part)
+		v.len += part.len
+	}
+}
+
+// selectParts applies the request's selectors to a shard.
+func (v *Vectors) selectParts(s *projectedShard) (parts []*vectorPart, err error) {
+	selected, err := s.selectRows(v.ctx, v.req.Metric, v.req.Selectors)
+	if err != nil {
+		return nil, err
+	}
+	for i := range s.index {
+		part := &vectorPart{projectedShard: s, ProjectionPart: &s.index[i], len: s.index[i].Series, loaded: -1}
+		parts = append(parts, part)
+		if selected == nil {
+			continue
+		}
+		if err := part.loadRows(v.ctx); err != nil {
+			return nil, err
+		}
+		part.narrow(selected)
+	}
+	return parts, nil
+}
+
+func (p *vectorPart) loadRows(ctx context.Context) (err error) {
+	if p.tableRows == nil {
+		p.tableRows, err = p.rows(ctx, p.ProjectionPart)
+	}
+	return err
+}
+
+// narrow keeps the series whose rows a mask selects. All must be selected so far.
+func (p *vectorPart) narrow(selected []bool) {
+	p.positions = make([]int32, len(p.tableRows))
+	kept := p.tableRows[:0]
+	for i, row := range p.tableRows {
+		p.positions[i] = -1
+		if selected[row] {
+			p.positions[i] = int32(len(kept))
+			kept = append(kept, row)
+		}
+	}
+	p.tableRows, p.len = kept, len(kept)
+}
+
+// Len returns the number of series.
+func (v *Vectors) Len() int { return v.len }
+
+// Append appends the series that have a value at an instant from 1 to encoding.LastInstant, and their values. It is
+// fastest if the instants of one encoding.InstantPage follow each other.
+func (v *Vectors) Append(instant int, series []uint32, values []float64) (_ []uint32, _ []float64, err error) {
+	start := len(series)
+	for _, part := range v.parts {
+		if part.identities != nil {
+			break
+		}
+		if series, values, err = v.appendPart(part, instant, series, values); err != nil {
+			return nil, nil, err
+		}
+	}
+	if instant < encoding.LastInstant || v.superseded == nil {
+		return series, values, nil
+	}
+	identities, err := v.Identities()
+	if err != nil {
+		return nil, nil, err
+	}
+	n := start
+	for i := start; i < len(series); i++ {
+		if !v.superseded[identities[series[i]]] {
+			series[n], values[n] = series[i], values[i]
+			n++
+		}
+	}
+	return append(series[:n], v.midnightSeries...), append(values[:n], v.midnightValues...), nil
+}
+
+func (v *Vectors) appendPart(p *vectorPart, instant int, series []uint32, values []float64) (
+	_ []uint32, _ []float64, err error,
+) {
+	if err := v.loadPage(p, encoding.InstantPage(instant)); err != nil {
+		return nil, nil, err
+	}
+	if p.positions == nil {
+		return p.page.Append(instant, p.first, series, values)
+	}
+	n := len(series)
+	if series, values, err = p.page.Append(instant, 0, series, values); err != nil {
+		return nil, nil, err
+	}
+	for i := n; i < len(series); i++ {
+		position := p.positions[series[i]]
+		series[n], values[n] = p.first+uint32(position), values[i]
+		n += int(^position >> 31 & 1) // Without a branch, which would often be mispredicted.
+	}
+	return series[:n], values[:n], nil
+}
+
+func (v *Vectors) loadPage(p *vectorPart, page int) error {
+	if p.loaded == page {
+		return nil
+	}
+	size, before := p.manifest.Projection.Bytes, p.page.MemorySize()
+	if p.file == nil {
+		p.file = p.reader.objects.At(v.ctx, p.object, size)
+	}
+	err := p.reader.retryCorrupt(p.object, size, func() error { return p.page.Read(p.file, p.ProjectionPart, page) })
+	if err != nil {
+		return fmt.Errorf("read %s: %w", p.object, err)
+	}
+	p.loaded = page
+	return budget.FromContext(v.ctx).Reserve(p.page.MemorySize() - before)
+}
+
+// Column returns a label of all series, as an index into values for each. values may have duplicates, and has "" for
+// series without the label.
+func (v *Vectors) Column(name string) (values []string, index []uint32, err error) {
+	index = make([]uint32, v.len)
+	var table *SeriesTable
+	var column *encoding.LabelColumn
+	var first uint32 // Of column.Values in values.
+	for i, part := range v.parts {
+		if i == 0 || part.projectedShard != v.parts[i-1].projectedShard {
+			if table, err = part.reader.SeriesTable(v.ctx, part.tenant, part.manifest); err == nil {
+				column, err = table.Column(v.ctx, name)
+			}
+			if err != nil {
+				return nil, nil, err
+			}
+			first = uint32(len(values))
+			if column == nil {
+				values = append(values, "")
+			} else {
+				values = append(values, column.Values...)
+			}
+		}
+		if err := part.loadRows(v.ctx); err != nil {
+			return nil, nil, err
+		}
+		dst := index[part.first:]
+		for k, row := range part.tableRows {
+			dst[k] = first
+			if column != nil {
+				dst[k] += column.Index(row)
+			}
+		}
+	}
+	return values, index, nil
+}
+
+// Identities returns a number for each series that stands for its labels other than the metric name. They can be
+// compared among all Vectors of the same day. The caller must not modify the result.
+func (v *Vectors) Identities() ([]uint32, error) {
+	if v.identities != nil {
+		return v.identities, nil
+	}
+	identities := make([]uint32, 0, v.len)
+	for _, part := range v.parts {
+		if part.identities != nil {
+			identities = append(identities, part.identities...)
+			continue
+		}
+		if err := part.loadRows(v.ctx); err != nil {
+			return nil, err
+		}
+		for _, row := range part.tableRows {
+			identities = append(identities, part.firstRow+row)
+		}
+	}
+	v.identities = identities
+	return identities, nil
+}
+
+// addMidnight adds the series that have a sample at the start of the next day.
+func (v *Vectors) addMidnight(r *Reader) error {
+	byShard := make([]*projectedShard, v.req.Next.NumShards())
+	err := r.eachProjection(v.ctx, v.req.Tenant, v.req.Next, v.req.Metric, func(i int, s *projectedShard) error {
+		byShard[i] = s
+		return nil
+	})
+	finder := &rowFinder{ctx: v.ctx, reader: r, tenant: v.req.Tenant, shards: v.req.Day.SplitShards(encoding.Shard{})}
+	for _, s := range byShard {
+		for i := 0; s != nil && i < len(s.index) && err == nil; i++ {
+			err = v.addMidnightPart(&vectorPart{projectedShard: s, ProjectionPart: &s.index[i], loaded: -1}, finder)
+		}
+	}
+	return err
+}
+
+func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
+	if !p.HasValues(encoding.InstantPage(0)) { // Few series are scraped at exactly midnight.
+		return nil
+	}
+	series, values, err := v.appendPart(p, 0, nil, nil)
+	if err != nil {
+		return err
+	}
+	selected, err := p.selectRows(v.ctx, v.req.Metric, v.req.Selectors)
+	if err != nil {
+		return err
+	}
+	rows, err := p.rows(v.ctx, p.ProjectionPart)
+	if err != nil {
+		return err
+	}
+	table, err := p.reader.SeriesTable(v.ctx, p.tenant, p.manifest)
+	if err != nil {
+		return err
+	}
+	if v.superseded == nil {
+		v.superseded = make([]bool, v.req.Day.LabelSets)
+	}
+	ids := &idCursor{table: table}
+	for i, n := range series {
+		row := rows[n]
+		if selected != nil && !selected[row] {
+			continue
+		}
+		if err := ids.load(v.ctx, table.Group(row)); err != nil {
+			return err
+		}
+		identity, found, err := finder.find(ids.ids[row-ids.first])
+		if err != nil {
+			return err
+		}
+		if found {
+			v.superseded[identity] = true
+		} else {
+			identity = uint32(v.req.Day.LabelSets) + p.firstRow + row
+		}
+		if !value.IsStaleNaN(values[i]) {
+			v.midnightSeries = append(v.midnightSeries, uint32(v.len+p.len))
+			v.midnightValues = append(v.midnightValues, values[i])
+			p.tableRows = append(p.tableRows, row)
+			p.identities = append(p.identities, identity)
+			p.len++
+		}
+	}
+	v.add(p)
+	return nil
+}
+
+// idCursor holds the IDs of one row group of a table.
+type idCursor struct {
+	table *SeriesTable
+	first uint32 // Row of ids[0].
+	ids   encoding.IDs
+}
+
+func (c *idCursor) load(ctx context.Context, group int) (err error) {
+	if first, _ := c.table.GroupRows(group); c.ids == nil || first != c.first {
+		c.first = first
+		c.ids, err = c.table.ids(ctx, group)
+	}
+	return err
+}
+
+// rowFinder finds series in the tables of a block. It is fastest if their IDs are sorted.
+type rowFinder struct {
+	ctx    context.Context
+	reader *Reader
+	tenant string
+	shards []*block.Manifest
+
+	shard    uint32 // Of cursor.
+	firstRow uint32 // See projectedShard.
+	cursor   *idCursor
+}
+
+// find returns the row of a series, counted across all shards.
+func (f *rowFinder) find(id encoding.ID) (row uint32, found bool, err error) {
+	if shard := id.ShardIndex(uint32(len(f.shards))); f.cursor == nil || shard != f.shard {
+		table, err := f.reader.SeriesTable(f.ctx, f.tenant, f.shards[shard])
+		if err != nil {
+			return 0, false, err
+		}
+		f.shard, f.firstRow, f.cursor = shard, 0, &idCursor{table: table}
+		for _, earlier := range f.shards[:shard] {
+			f.firstRow += uint32(earlier.LabelSets)
+		}
+	}
+	last := f.cursor.table.LastIDs()
+	group := sort.Search(len(last), func(i int) bool { return last[i].Compare(id) >= 0 })
+	if group == len(last) {
+		return 0, false, nil
+	}
+	if err := f.cursor.load(f.ctx, group); err != nil {
+		return 0, false, err
+	}
+	i, found := slices.BinarySearchFunc(f.cursor.ids, id, encoding.ID.Compare)
+	return f.firstRow + f.cursor.first + uint32(i), found, nil
+}
