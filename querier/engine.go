@@ -29,7 +29,8 @@ type engine struct {
 	metrics    *metrics
 	splitter   *splitter // may be nil
 
-	checkLength func(ctx context.Context, millis float64) error
+	checkLength    func(ctx context.Context, millis float64) error
+	mixesSpellings func(ctx context.Context, query string, mint, maxt int64) bool
 	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
 	wrap func(storage.Queryable) storage.Queryable
 	keep func(*stream.Labels) labels.Labels // See rules.Query.Keep. It may be nil.
@@ -183,9 +184,13 @@ func (q *query) attempt(
 	defer func() { endScope(retained) }()
 	defer scans.close()
 	root := q.plan(ctx, parsed)
-	// The executor reads storage only through these two callbacks, which are in scans.go and fallback.go.
+	if q.run == nil { // The shards of a split query and their merge must agree on the plan.
+		root = scans.vectorize(ctx, root)
+	}
+	// The executor reads storage only through these callbacks, which are in scans.go, projections.go and fallback.go.
 	env := exec.Env{
-		Open: scans.openScan, Fallback: scans.fallback, Analyze: scans.analyze, Keep: q.e.keep,
+		Open: scans.openScan, Projection: scans.projection, Fallback: scans.fallback,
+		Analyze: scans.analyze, Keep: q.e.keep,
 		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
 		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
 	}
@@ -199,6 +204,7 @@ func (q *query) attempt(
 	} else {
 		result.Value, result.Warnings, result.Err = x.Run(ctx, q.isInstant())
 	}
+	scans.finishVectors(root, result)
 	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, "") { // Only once, or a slow query might never finish.
 		*result = promql.Result{Err: errPinMoved}
 		scans.lessons.learn(nil, errPinMoved)

@@ -85,6 +85,8 @@ func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanatio
 	root, result := q.plan(ctx, q.Query), &promql.Result{}
 	scans := q.newScanOpener(ctx, q.Query, &lessons{}, false)
 	defer scans.close()
+	scans.planOnly = true
+	root = scans.vectorize(scans.ctx, root)
 	var parts []tenantScan
 	for _, n := range root.Nodes() {
 		if n.Op == plan.OpScan && q.stores != nil {

@@ -11,6 +11,8 @@ type metrics struct {
 	partial   prometheus.Counter
 	scans     *prometheus.CounterVec
 	fallbacks *prometheus.CounterVec
+
+	unreadableProjections prometheus.Counter
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -22,8 +24,12 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		}),
 		scans: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_scans_total",
-			Help: "Total number of scans, by the most compact data they read: downsampled, raw (compacted) or recent.",
+			Help: "Total number of scans, by the most compact data they read: projection, downsampled, raw or recent.",
 		}, []string{"source"}),
+		unreadableProjections: factory.NewCounter(prometheus.CounterOpts{
+			Name: "varve_query_unreadable_projections_total",
+			Help: "Total number of times that a query read a day more slowly, because its projection was unreadable.",
+		}),
 		fallbacks: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_fallbacks_total",
 			Help: "Total number of plan nodes that Prometheus' engine evaluated, by reason.",

@@ -8,6 +8,7 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -191,17 +192,22 @@ func (sel *selected) selectors() [][]*labels.Matcher {
 // here, so no source can return other series.
 func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) source.Request {
 	ctx, r := sel.ctx, &sel.read
-	used := r.UsedLabels.Names
+	return source.Request{
+		Tenant: r.tenant, Selectors: restrict(ctx, selectors), Start: mint, End: maxt, Shard: r.Shard,
+		Identity: sel.rules.Identity(), LabelsOnly: sel.rules.LabelsOnly, UsedLabels: sel.usedLabels(), Limit: r.limit,
+		Retain: r.mode == retained, Partial: requestOptions(ctx).Partial, AllReplicas: r.allReplicas,
+	}
+}
+
+// usedLabels returns the stored labels that the read is expected to get one by one.
+func (sel *selected) usedLabels() []string {
+	used := sel.read.UsedLabels.Names
 	if alias.Named(used...) != (alias.Spellings{}) || sel.rules.LabelAliases {
 		for _, pair := range alias.RenamedLabels { // The merge looks at both names of a renamed label.
 			used = slices.Concat(used, pair[:])
 		}
 	}
-	return source.Request{
-		Tenant: r.tenant, Selectors: restrict(ctx, selectors), Start: mint, End: maxt, Shard: r.Shard,
-		Identity: sel.rules.Identity(), LabelsOnly: sel.rules.LabelsOnly, UsedLabels: used, Limit: r.limit,
-		Retain: r.mode == retained, Partial: requestOptions(ctx).Partial, AllReplicas: r.allReplicas,
-	}
+	return used
 }
 
 func (sel *selected) compacted() catalog.Compacted {
@@ -286,17 +292,8 @@ func (sel *selected) planRanges(probed []block.TimeRange) {
 		sel.noteNoRanges()
 		return
 	}
-	blocks, occupied := sel.compacted(), sel.recent().Occupied
-	complete := slices.DeleteFunc(slices.Clone(ranges), func(tr block.TimeRange) bool {
-		return slices.Contains(occupied, tr) || !slices.Contains(probed, tr)
-	})
-	req.NoteExcluded(ranges, complete, "the ingesters hold samples that the block may lack")
-	clean := complete
-	for _, matchers := range restrict(ctx, req.Selectors()) {
-		clean = sel.stores.bucket.Reader().UnmaskedRanges(sel.blockContext(), sel.read.tenant, blocks, clean, matchers)
-	}
-	req.NoteExcluded(complete, clean, "a tombstone has not been applied to the block yet")
-	annos := req.Plan(blocks, ranges, clean)
+	blocks := sel.compacted()
+	annos := req.Plan(blocks, ranges, sel.cleanRanges(blocks, ranges, probed))
 	if slices.ContainsFunc(req.Ranges, func(r scan.Range) bool { return restrictedBy(ctx, r.ReplicaLabels) != "" }) {
 		req.Ranges = nil
 		sel.noteAll("the credential is restricted by a replica label")
@@ -307,6 +304,21 @@ func (sel *selected) planRanges(probed []block.TimeRange) {
 	if sel.read.mode == rawOnly {
 		sel.noteAll("aggregates do not give the exact result for these series")
 	}
+}
+
+// cleanRanges returns the ranges in which compacted blocks have all samples, and no tombstone masks one.
+func (sel *selected) cleanRanges(blocks catalog.Compacted, ranges, probed []block.TimeRange) []block.TimeRange {
+	req, occupied := &sel.plan, sel.recent().Occupied
+	complete := slices.DeleteFunc(slices.Clone(ranges), func(tr block.TimeRange) bool {
+		return slices.Contains(occupied, tr) || !slices.Contains(probed, tr)
+	})
+	req.NoteExcluded(ranges, complete, "the ingesters hold samples that the block may lack")
+	clean := complete
+	for _, matchers := range restrict(sel.ctx, req.Selectors()) {
+		clean = sel.stores.bucket.Reader().UnmaskedRanges(sel.blockContext(), sel.read.tenant, blocks, clean, matchers)
+	}
+	req.NoteExcluded(complete, clean, "a tombstone has not been applied to the block yet")
+	return clean
 }
 
 func (sel *selected) noteNoRanges() {
@@ -330,35 +342,40 @@ func (sel *selected) blockContext() context.Context {
 	return sel.blockCtx
 }
 
-// scanBlocks scans the planned ranges, and the raw blocks in each gap between them.
+// maxConcurrentRanges limits how many of a read's gaps are looked up at a time.
+const maxConcurrentRanges = 4
+
+// scanBlocks scans the planned ranges, and the raw blocks in each gap between them. It does so concurrently, because
+// each takes several rounds of requests.
 func (sel *selected) scanBlocks() (err error) {
 	r := &sel.read
-	req := sel.request(sel.plan.Selectors(), r.start, r.end)
-	if sel.inputs.Compacted, err = sel.scanRanges(req, sel.plan.Ranges); err != nil {
-		return err
-	}
-	for _, bounds := range plan.Gaps(sel.plan.Ranges, r.start, r.end) {
-		gap := merge.Gap{From: bounds[0], To: bounds[1]}
-		from, to := sel.rules.ReadRange(gap.From, gap.To)
-		if gap.Blocks, err = sel.scanRanges(sel.request(sel.selectors(), from, to), sel.gapRanges(from, to)); err != nil {
-			return err
+	gaps := plan.Gaps(sel.plan.Ranges, r.start, r.end)
+	sel.inputs.Gaps = make([]merge.Gap, len(gaps))
+	errs := make([]error, 1+len(gaps))
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentRanges)
+	start := func(i int, dst *source.Selection, req source.Request, ranges []scan.Range) {
+		if len(ranges) == 0 {
+			return
 		}
-		sel.inputs.Gaps = append(sel.inputs.Gaps, gap)
+		ctx, blocks := sel.blockContext(), scan.Blocks{Reader: sel.stores.bucket.Reader(), Ranges: ranges}
+		group.Go(func() error {
+			*dst, errs[i] = blocks.Scan(ctx, req)
+			return nil
+		})
 	}
-	return nil
-}
-
-// scanRanges returns nil if there is nothing to read, or if the request can do without it.
-func (sel *selected) scanRanges(req source.Request, ranges []scan.Range) (source.Selection, error) {
-	if len(ranges) == 0 {
-		return nil, nil
+	start(0, &sel.inputs.Compacted, sel.request(sel.plan.Selectors(), r.start, r.end), sel.plan.Ranges)
+	for i, bounds := range gaps {
+		gap := &sel.inputs.Gaps[i]
+		gap.From, gap.To = bounds[0], bounds[1]
+		from, to := sel.rules.ReadRange(gap.From, gap.To)
+		start(1+i, &gap.Blocks, sel.request(sel.selectors(), from, to), sel.gapRanges(from, to))
 	}
-	blocks := scan.Blocks{Reader: sel.stores.bucket.Reader(), Ranges: ranges}
-	selection, err := blocks.Scan(sel.blockContext(), req)
-	if err != nil {
-		return nil, sel.outage.ofBlocks(err)
+	_ = group.Wait() // The errors are in errs.
+	for i := 0; i < len(errs) && err == nil; i++ {
+		err = sel.outage.ofBlocks(errs[i])
 	}
-	return selection, nil
+	return err
 }
 
 // gapRanges returns the blocks to read for [mint, maxt] (Unix ms), except those that the ingesters serve.

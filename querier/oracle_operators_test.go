@@ -134,6 +134,12 @@ var (
 			`label_join(V, "<target>", "-", "<source>", "<source>") | label_replace(V, "pod", "", "", "")`,
 		"text": `$1 | $1 | x$1 | 0 | `, "regexp": `(.*) | (.*) | (.+) | ([01a]) | .*`,
 		"map": `abs(V) | clamp(V, <scalar>, 4) | round(V, 2) | timestamp(-V) % 1000 | hour(V) | histogram_count(V)`,
+		// These omit what cannot be vectorized.
+		"vby": ` | by (cluster) | by (cluster, gpu) | by (pod) | by (team) | by (<host>) | ` +
+			`without (gpu) | without (pod, team)`,
+		"vmatch": `on (cluster, gpu) | on (cluster, gpu, pod) | on (cluster) | on () | on (<host>, gpu) | ` +
+			`ignoring (pod, team) | ignoring (pod, team, <host>) | ignoring (gpu) | ignoring ()`,
+		"vinclude": ` | team | team | pod | pod, team | gpu | <host>`, "vtarget": `value | gpu | pod | cluster`,
 	}
 	placeholder = regexp.MustCompile(`<[a-z]+>|\b[UV]\b`)
 )

@@ -209,6 +209,11 @@ func newHeadServer(t testing.TB, data []oracleSeries) *server {
 // newBucketServer uploads two TSDB blocks per complete day, one of them with the backfilled samples, and then calls
 // process on the bucket if it is not nil. The remaining samples go to the ingester.
 func newBucketServer(t testing.TB, data []oracleSeries, process func(*bucket.Client)) *server {
+	return newOverlappingServer(t, data, process, 10*minute)
+}
+
+// newOverlappingServer is like newBucketServer, given how many ms of the last complete day the ingester has too.
+func newOverlappingServer(t testing.TB, data []oracleSeries, process func(*bucket.Client), overlap int64) *server {
 	s := newServer(t, nil)
 	s.Registry = prometheus.NewRegistry()
 	s.Listen(nil)
@@ -229,7 +234,7 @@ func newBucketServer(t testing.TB, data []oracleSeries, process func(*bucket.Cli
 		t.Fatal(err)
 	}
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
-		appendOracle(t, app, data, func(p sample) bool { return p.at >= lastMidnight-10*minute })
+		appendOracle(t, app, data, func(p sample) bool { return p.at >= lastMidnight-overlap })
 	})
 	return s
 }

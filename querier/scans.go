@@ -37,17 +37,19 @@ type lessons struct {
 // lesson is a fact about a selector, or about the whole query.
 type lesson struct {
 	kind    lessonKind
-	subject string // The selector, or the error of a corrupt block.
+	subject string // The selector, the error of a corrupt block, or as its kind says.
 }
 
 type lessonKind int
 
 const (
-	needsRaw      lessonKind = iota // Aggregates do not give the exact result.
-	hasHistograms                   // A metric has series of floats as well as of native histograms.
-	unconfirmed                     // A quorum of ingesters did not settle the query.
-	quarantined                     // A block is corrupt. The store now lists others in its place, if there are any.
-	pinMoved                        // See pins.moved.
+	needsRaw             lessonKind = iota // Aggregates do not give the exact result.
+	hasHistograms                          // A metric has series of floats as well as of native histograms.
+	unconfirmed                            // A quorum of ingesters did not settle the query.
+	quarantined                            // A block is corrupt. The store now lists any others in its place.
+	pinMoved                               // See pins.moved.
+	unreadableProjection                   // The subject is the block's manifest.
+	needsStreams                           // The query must not be vectorized.
 )
 
 // maxLessons bounds the attempts at a query.
@@ -73,8 +75,26 @@ func (l *lessons) learn(sc *plan.Scan, err error) {
 	if next.kind == quarantined && l.count.Load() >= maxLessons {
 		return
 	}
+	l.add(next)
+}
+
+func (l *lessons) add(next lesson) {
 	if _, known := l.learned.LoadOrStore(next, nil); !known {
 		l.count.Add(1)
+	}
+}
+
+// maxProjectionLessons is the number of attempts after which an unreadable projection rules out all of them.
+const maxProjectionLessons = 3
+
+// learnFromVectors records what the error of a vectorized attempt, which may be nil, says about the next one.
+func (l *lessons) learnFromVectors(err error) {
+	unreadable, ok := errors.AsType[projectionError](err)
+	switch exceeded := errors.Is(err, budget.ErrExceeded); {
+	case ok && !exceeded && l.count.Load() < maxProjectionLessons:
+		l.add(lesson{unreadableProjection, unreadable.manifest})
+	case ok || exceeded || errors.Is(err, exec.ErrNeedsStreams):
+		l.add(lesson{kind: needsStreams})
 	}
 }
 
@@ -92,6 +112,10 @@ type scanOpener struct {
 	pins    *pins // Each attempt has its own, so that it sees which blocks have been quarantined.
 	analyze bool
 
+	planOnly       bool                          // The plan will not be executed, so nothing is prefetched.
+	mixesSpellings func() bool                   // See Querier.mixesSpellings.
+	projections    map[*plan.Scan]*projectedScan // Not modified once the plan is executed.
+
 	mu      sync.Mutex // guards the fields below
 	leaves  map[*plan.Scan]*leaf
 	divided map[*plan.Scan][]tenantScan // see byTenant
@@ -101,9 +125,14 @@ type scanOpener struct {
 func (q *query) newScanOpener(ctx context.Context, parsed promql.Query, learned *lessons, analyze bool) *scanOpener {
 	usages := plan.FindUsages(parsed.Statement().(*parser.EvalStmt).Expr, q.planOptions(ctx))
 	p := &pins{}
+	mixesSpellings := sync.OnceValue(func() bool {
+		mint, maxt := promql.FindMinMaxTime(parsed.Statement().(*parser.EvalStmt))
+		return q.e.mixesSpellings(withPins(ctx, p), q.String(), mint, maxt)
+	})
 	return &scanOpener{
 		ctx: withPins(ctx, p), pins: p, q: q, usages: usages, lessons: learned, analyze: analyze,
 		leaves: map[*plan.Scan]*leaf{}, divided: map[*plan.Scan][]tenantScan{},
+		mixesSpellings: mixesSpellings, projections: map[*plan.Scan]*projectedScan{},
 	}
 }
 

@@ -160,7 +160,7 @@ func scanCount(t testing.TB, reg prometheus.Gatherer, source string) float64 {
 	return counterValue(t, reg, "varve_query_scans_total", source)
 }
 
-// counterValue returns the value of a counter with one label.
+// counterValue returns the value of a counter with one label, or with none if label is empty.
 func counterValue(t testing.TB, reg prometheus.Gatherer, name, label string) float64 {
 	t.Helper()
 	families, err := reg.Gather()
@@ -169,7 +169,7 @@ func counterValue(t testing.TB, reg prometheus.Gatherer, name, label string) flo
 	}
 	for _, f := range families {
 		for _, m := range f.Metric {
-			if f.GetName() == name && m.Label[0].GetValue() == label {
+			if f.GetName() == name && (label == "" || m.Label[0].GetValue() == label) {
 				return m.Counter.GetValue()
 			}
 		}

@@ -22,7 +22,8 @@ var layerings = []string{
 		"blocks/catalog blocks/late blocks/local blocks/retention > blocks/source > blocks/block > blocks/downsample > " +
 		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
-		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream > querier/internal",
+		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
+		"querier/internal",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry > cluster/slots",
 	"pkg > pkg/series",

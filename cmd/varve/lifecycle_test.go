@@ -542,6 +542,7 @@ func (s *simulation) check() {
 	for _, name := range modelMetrics {
 		s.checkRaw(name)
 		s.checkAggregates(name, pick(s, time.Hour, day))
+		s.checkProjections(name)
 	}
 }
 
@@ -596,6 +597,19 @@ func (s *simulation) checkAggregates(name string, step time.Duration) {
 			}
 		}
 	}
+}
+
+// checkProjections compares an aggregation that may read projections with one that cannot, because it names a metadata
+// label.
+func (s *simulation) checkProjections(name string) {
+	var results [2]map[sampleID]float64
+	for i, without := range []string{"", "__unit__"} {
+		results[i], _ = s.query("/api/v1/query_range", name, url.Values{
+			"query": {fmt.Sprintf("max without (%s) (%s)", without, name)}, "step": {"900"},
+			"start": {seconds(earliest.UnixMilli())}, "end": {seconds(s.now.UnixMilli())},
+		})
+	}
+	require.Equal(s.t, results[1], results[0], name)
 }
 
 func (s *simulation) postWrite(body []byte) *httptest.ResponseRecorder {

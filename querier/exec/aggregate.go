@@ -15,46 +15,76 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
+	"github.com/varvedb/varve/querier/vector"
 )
 
 // aggregate evaluates an aggregation. param is nil if it has no scalar parameter.
 func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
 	e := n.Expr.(*parser.AggregateExpr)
 	by := newGrouping(e.Grouping, e.Without)
-	switch e.Op {
-	case parser.SUM:
-		result := func(c *sum, _ int) (float64, bool) { return c.sum + c.comp, c.n > 0 }
-		return reduce(n, in, by, addTerms(false), (*sum).merge, result)
-	case parser.AVG:
-		return reduce(n, in, by, addTerms(true), (*sum).mergeScaling, (*sum).mean)
-	case parser.COUNT, parser.GROUP:
-		return count(n, in, by, e.Op == parser.GROUP)
-	case parser.MIN, parser.MAX:
-		return extremes(n, in, by, e.Op == parser.MAX)
-	case parser.STDDEV, parser.STDVAR:
-		return reduce(n, in, by, addMoments, (*moments).merge, func(c *moments, _ int) (float64, bool) {
-			if e.Op == parser.STDDEV {
-				return math.Sqrt(c.squares / c.n), c.n > 0
-			}
-			return c.squares / c.n, c.n > 0
-		})
-	case parser.QUANTILE:
-		return quantile(n, in, by, param)
-	case parser.COUNT_VALUES:
+	switch {
+	case !isValidParameter(e.Op, param):
+		return value{}, needsEngineError{reason: plan.ReasonParameter}
+	case e.Op == parser.COUNT_VALUES:
 		return countValues(n, in, e)
+	case plan.SelectsSeries(e.Op):
+		return n.topK(in, by, param, e.Op)
 	}
-	return n.topK(in, by, param, e.Op)
+	return newReducer(e.Op, param).onStream(n, in, by)
 }
 
-// reduce aggregates each group into one series. C is the state of a group at one step. add adds the points of a series
-// to the cells of a window that starts at step first, and returns the bytes that it has allocated.
-func reduce[C any](
-	n *node, in stream.Stream, by grouping,
-	add func(cells []C, first int, points []stream.Point) int, merge func(dst, src *C),
-	result func(c *C, step int) (float64, bool),
-) (value, error) {
+// isValidParameter reports whether an aggregation's parameter causes neither an error nor an annotation.
+func isValidParameter(op parser.ItemType, param scalar) bool {
+	invalid := func(k float64) bool { return !(math.Abs(k) < 1<<62) }
+	if op == parser.QUANTILE {
+		invalid = func(q float64) bool { return !(q >= 0 && q <= 1) }
+	}
+	return !slices.ContainsFunc(param, invalid)
+}
+
+// reducer aggregates each group into one series.
+type reducer interface {
+	onStream(n *node, in stream.Stream, by grouping) (value, error)
+	onVectors(groups vector.Groups) vectorFunc
+}
+
+// reduction implements reducer. C is the state of a group at one step, which is empty if it is zero.
+type reduction[C any] struct {
+	// add adds each point to the cell at its Step minus first, and returns the bytes that it has allocated.
+	add func(cells []C, first int, points []stream.Point) int
+	// addAll is like add for the values of one cell, whose state it can keep in registers.
+	addAll func(c *C, values []float64)
+	merge  func(dst, src *C)
+	result func(c *C, step int) (float64, bool)
+}
+
+// newReducer returns the reducer of an aggregation that neither selects series nor adds a label.
+func newReducer(op parser.ItemType, param scalar) reducer {
+	switch op {
+	case parser.SUM:
+		result := func(c *sum, _ int) (float64, bool) { return c.sum + c.comp, c.n > 0 }
+		return reduction[sum]{addTerms(false), addAllTerms((*sum).merge), (*sum).merge, result}
+	case parser.AVG:
+		return reduction[sum]{addTerms(true), addAllTerms((*sum).mergeScaling), (*sum).mergeScaling, (*sum).mean}
+	case parser.COUNT, parser.GROUP:
+		return count(op == parser.GROUP)
+	case parser.MIN, parser.MAX:
+		return extremes(op == parser.MAX)
+	case parser.QUANTILE:
+		return quantile(param)
+	}
+	return reduction[moments]{addMoments, (*moments).addAll, (*moments).merge, func(c *moments, _ int) (float64, bool) {
+		if op == parser.STDDEV {
+			return math.Sqrt(c.squares / c.n), c.n > 0
+		}
+		return c.squares / c.n, c.n > 0
+	}}
+}
+
+// onStream implements reducer.
+func (r reduction[C]) onStream(n *node, in stream.Stream, by grouping) (value, error) {
 	if n.merging {
-		add = addStates(merge)
+		r.add = addStates(r.merge)
 	}
 	if !n.isInstant() {
 		in = unranked(in)
@@ -62,8 +92,8 @@ func reduce[C any](
 	steps := n.Steps.Len()
 	groups, err := groupBy(n, in, by, func(w *window[C], s *stream.Series, m *meter) {
 		w.cover(s.Points, steps, m)
-		m.bytes += add(w.cells, w.first, s.Points)
-	}, mergeWindows(merge))
+		m.bytes += r.add(w.cells, w.first, s.Points)
+	}, mergeWindows(r.merge))
 	list := sortedGroups(groups)
 	return value{Stream: generated(by.schema(in.Schema), len(list), func(i int, out *stream.Series) {
 		g := list[i]
@@ -72,7 +102,7 @@ func reduce[C any](
 		for k := range g.state.cells {
 			if n.partial {
 				out.Points = appendState(out.Points, g.state.first+k, &g.state.cells[k])
-			} else if v, ok := result(&g.state.cells[k], g.state.first+k); ok {
+			} else if v, ok := r.result(&g.state.cells[k], g.state.first+k); ok {
 				out.Points = append(out.Points, stream.Point{Step: g.state.first + k, V: v})
 			}
 		}
@@ -94,7 +124,8 @@ func twoSum(a, b float64) (total, err float64) {
 	return total, (a - (total - rounded)) + (b - rounded)
 }
 
-// addTerms returns the function for reduce that adds points to sums. With scaling, it does so as mergeScaling does.
+// addTerms returns the function for a reduction that adds points to sums. With scaling, it does so as mergeScaling
+// does.
 func addTerms(scaling bool) func(cells []sum, first int, points []stream.Point) int {
 	return func(cells []sum, first int, points []stream.Point) int {
 		for _, p := range points {
@@ -110,6 +141,27 @@ func addTerms(scaling bool) func(cells []sum, first int, points []stream.Point) 
 			}
 		}
 		return 0
+	}
+}
+
+// addAllTerms returns the function for a reduction that adds values to a sum, with merge if it may overflow.
+func addAllTerms(merge func(dst, src *sum)) func(c *sum, values []float64) {
+	return func(c *sum, values []float64) {
+		total, comp := c.sum, c.comp
+		for _, v := range values {
+			var err float64
+			total, err = twoSum(total, v)
+			comp += err
+		}
+		if !c.scaled && !math.IsNaN(comp) {
+			*c = sum{sum: total, comp: comp, n: c.n + int32(len(values))}
+			return
+		}
+		term := new(sum)
+		for _, v := range values {
+			*term = sum{sum: v, n: 1}
+			merge(c, term)
+		}
 	}
 }
 
@@ -148,13 +200,14 @@ func (c *sum) mean(int) (float64, bool) {
 }
 
 // count counts the series of each group. With presence, it returns 1 instead.
-func count(n *node, in stream.Stream, by grouping, presence bool) (value, error) {
-	return reduce(n, in, by, addCounts, mergeCounts, func(c *int32, _ int) (float64, bool) {
+func count(presence bool) reducer {
+	addAll := func(c *int32, values []float64) { *c += int32(len(values)) }
+	return reduction[int32]{addCounts, addAll, mergeCounts, func(c *int32, _ int) (float64, bool) {
 		if presence {
 			return 1, *c > 0
 		}
 		return float64(*c), *c > 0
-	})
+	}}
 }
 
 func addCounts(cells []int32, first int, points []stream.Point) int {
@@ -178,32 +231,49 @@ func (c *extreme) add(v float64, isMax bool) {
 	}
 }
 
-func extremes(n *node, in stream.Stream, by grouping, isMax bool) (value, error) {
-	return reduce(n, in, by, func(cells []extreme, first int, points []stream.Point) int {
+func extremes(isMax bool) reducer {
+	return reduction[extreme]{func(cells []extreme, first int, points []stream.Point) int {
 		for _, p := range points {
 			cells[p.Step-first].add(p.V, isMax)
 		}
 		return 0
+	}, func(c *extreme, values []float64) {
+		for _, v := range values {
+			c.add(v, isMax)
+		}
 	}, func(dst, src *extreme) {
 		if src.ok {
 			dst.add(src.v, isMax)
 		}
-	}, func(c *extreme, _ int) (float64, bool) { return c.v, c.ok })
+	}, func(c *extreme, _ int) (float64, bool) { return c.v, c.ok }}
 }
 
 // moments holds the mean of n values and the sum of their squared deviations from it.
 type moments struct{ n, mean, squares float64 }
 
-// addMoments uses Welford's algorithm.
+// with returns the moments after adding v, by Welford's algorithm.
+func (c moments) with(v float64) moments {
+	delta := v - c.mean
+	c.n++
+	c.mean += delta / c.n
+	c.squares += delta * (v - c.mean)
+	return c
+}
+
 func addMoments(cells []moments, first int, points []stream.Point) int {
 	for _, p := range points {
 		c := &cells[p.Step-first]
-		delta := p.V - c.mean
-		c.n++
-		c.mean += delta / c.n
-		c.squares += delta * (p.V - c.mean)
+		*c = c.with(p.V)
 	}
 	return 0
+}
+
+func (c *moments) addAll(values []float64) {
+	result := *c
+	for _, v := range values {
+		result = result.with(v)
+	}
+	*c = result
 }
 
 // merge uses the pairwise formula of Chan, Golub and LeVeque.
@@ -218,11 +288,8 @@ func (c *moments) merge(o *moments) {
 	*c = moments{n, c.mean + delta*o.n/n, c.squares + o.squares + delta*delta*c.n*o.n/n}
 }
 
-func quantile(n *node, in stream.Stream, by grouping, q scalar) (value, error) {
-	if slices.ContainsFunc(q, func(v float64) bool { return !(v >= 0 && v <= 1) }) {
-		return value{}, needsEngineError{reason: plan.ReasonParameter}
-	}
-	return reduce(n, in, by, func(cells [][]float64, first int, points []stream.Point) (bytes int) {
+func quantile(q scalar) reducer {
+	add := func(cells [][]float64, first int, points []stream.Point) (bytes int) {
 		for _, p := range points {
 			c := &cells[p.Step-first]
 			before := cap(*c)
@@ -230,12 +297,15 @@ func quantile(n *node, in stream.Stream, by grouping, q scalar) (value, error) {
 			bytes += 8 * (cap(*c) - before)
 		}
 		return bytes
-	}, func(dst, src *[]float64) { *dst = append(*dst, *src...) }, func(c *[]float64, step int) (float64, bool) {
+	}
+	addAll := func(c *[]float64, values []float64) { *c = append(*c, values...) }
+	merge := func(dst, src *[]float64) { addAll(dst, *src) }
+	return reduction[[]float64]{add, addAll, merge, func(c *[]float64, step int) (float64, bool) {
 		if len(*c) == 0 {
 			return 0, false
 		}
 		return rangefn.Quantile(q.at(step), *c), true
-	})
+	}}
 }
 
 // valueBlock identifies blockSteps consecutive counts of a value. Blocks suit both the values that recur at every step
@@ -296,7 +366,7 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 		with, rest = newGrouping(e.Grouping, true), newGrouping(append(names, label), true)
 	}
 	if n.merging || !with.keeps(label) { // The shards have added the label, or the grouping drops it.
-		return count(n, unranked(in), with, false)
+		return count(false).onStream(n, unranked(in), with)
 	}
 	groups, err := groupBy(n, in, rest, (*valueCounts).add, (*valueCounts).merge)
 	type result struct {

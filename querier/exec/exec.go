@@ -48,6 +48,8 @@ type Leaf interface {
 type Env struct {
 	// Open opens a scan. It is called concurrently. It returns nil if native histograms require the fallback.
 	Open func(ctx context.Context, sc *plan.Scan) (Leaf, error)
+	// Projection returns the projection of a scan under a plan.Vectorized node.
+	Projection func(sc *plan.Scan) Projection
 	// Fallback evaluates expr with Prometheus' engine, as an instant query if steps ends at its start. If precomputed
 	// is set, every selector in expr already has its series, with samples exactly at the steps.
 	Fallback func(ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string) *promql.Result
@@ -554,6 +556,10 @@ func (n *node) operator(in []value) (value, error) {
 		return n.absent(in[0].Stream)
 	case plan.OpScalar:
 		return n.toScalar(in[0].Stream)
+	case plan.OpVectorized:
+		return n.vectorized(in)
+	case plan.OpSlice:
+		return n.slice(in[0])
 	case plan.OpFallback:
 		return value{}, needsEngineError{reason: n.Reason}
 	}

@@ -149,7 +149,7 @@ type caller struct {
 	helper   promql.EvalNodeHelper
 }
 
-func (n *node) newCaller() *caller {
+func newCaller(n *plan.Node) *caller {
 	c := &caller{function: promql.FunctionCalls[n.FuncName()], args: n.Expr.(*parser.Call).Args}
 	for range c.args {
 		c.values = append(c.values, make(promql.Vector, 1))
@@ -178,7 +178,7 @@ func (n *node) mapSamples(in stream.Stream, params []value) value {
 		batch = 1
 	}
 	out := transform(in, func() func(*stream.Series) error {
-		c := n.newCaller()
+		c := newCaller(n.Node)
 		return func(s *stream.Series) error {
 			kept := s.Points[:0]
 			for points := s.Points; len(points) > 0; points = points[len(c.values[0]):] {
@@ -228,7 +228,7 @@ func (n *node) newScalar(at func(step int) float64) (scalar, error) {
 
 // generate evaluates a function of scalars and the time.
 func (n *node) generate(params []value) (value, error) {
-	c := n.newCaller()
+	c := newCaller(n.Node)
 	s, err := n.newScalar(func(step int) float64 {
 		c.helper.Ts = n.Steps.At(step)
 		return c.call(params, step)[0].F
@@ -307,7 +307,7 @@ func (n *node) sort(in stream.Stream) (value, error) {
 	if err != nil {
 		return value{}, err
 	}
-	c := n.newCaller()
+	c := newCaller(n.Node)
 	c.values[0] = toVector(matrix)
 	t, err := n.fromEngine(c.call(nil, 0))
 	t.Schema = stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata}

@@ -106,45 +106,59 @@ func (n *node) requireUnique(in stream.Stream, errDuplicate error) stream.Stream
 // maxCachedEdits limits how many results of a label function each goroutine remembers.
 const maxCachedEdits = 1 << 12
 
-// relabel evaluates label_replace and label_join.
-func (n *node) relabel(in stream.Stream) (value, error) {
-	call := n.Expr.(*parser.Call)
-	target, sources := plan.StringArg(call.Args[1]), plan.SourceLabels(call)
-	separator := plan.StringArg(call.Args[2])
-	compute := func(joined string) (string, bool) { return joined, true }
-	valid := model.UTF8Validation.IsValidLabelName(target)
-	if call.Func.Name == "label_replace" {
-		template := separator
-		pattern, err := regexp.Compile("^(?s:" + plan.StringArg(call.Args[4]) + ")$")
-		valid, compute = valid && err == nil, func(source string) (string, bool) {
-			match := pattern.FindStringSubmatchIndex(source)
-			if match == nil {
-				return "", false
-			}
-			return string(pattern.ExpandString(nil, template, source, match)), true
-		}
-	} else {
-		for _, source := range sources {
+// labelFunc is a call of label_replace or label_join.
+type labelFunc struct {
+	target    string
+	sources   []string
+	separator string
+	// compute takes the joined values of the sources. It returns false if the target label stays as it is.
+	compute func(joined string) (string, bool)
+}
+
+// newLabelFunc returns false if an argument is invalid.
+func newLabelFunc(call *parser.Call) (f labelFunc, valid bool) {
+	f = labelFunc{plan.StringArg(call.Args[1]), plan.SourceLabels(call), plan.StringArg(call.Args[2]), nil}
+	valid = model.UTF8Validation.IsValidLabelName(f.target)
+	if call.Func.Name == "label_join" {
+		f.compute = func(joined string) (string, bool) { return joined, true }
+		for _, source := range f.sources {
 			valid = valid && model.UTF8Validation.IsValidLabelName(source)
 		}
+		return f, valid
 	}
+	template := f.separator
+	pattern, err := regexp.Compile("^(?s:" + plan.StringArg(call.Args[4]) + ")$")
+	f.compute = func(source string) (string, bool) {
+		match := pattern.FindStringSubmatchIndex(source)
+		if match == nil {
+			return "", false
+		}
+		return string(pattern.ExpandString(nil, template, source, match)), true
+	}
+	return f, valid && err == nil
+}
+
+// relabel evaluates label_replace and label_join.
+func (n *node) relabel(in stream.Stream) (value, error) {
+	f, valid := newLabelFunc(n.Expr.(*parser.Call))
 	if !valid {
 		return value{}, needsEngineError{reason: plan.ReasonParameter} // it reports the error
 	}
+	target := f.target
 	out := transform(in, func() func(*stream.Series) error {
-		values, cache := make([]string, len(sources)), map[string][]labels.Label{}
+		values, cache := make([]string, len(f.sources)), map[string][]labels.Label{}
 		m := &meter{n: n}
 		return func(s *stream.Series) error {
-			for i, name := range sources {
+			for i, name := range f.sources {
 				values[i] = s.Labels.Get(name)
 			}
-			input := strings.Join(values, separator)
+			input := strings.Join(values, f.separator)
 			edits, ok := cache[input]
 			if !ok {
 				if err := n.x.ctx.Err(); err != nil { // A pattern can take milliseconds to match.
 					return err
 				}
-				if output, changed := compute(input); changed {
+				if output, changed := f.compute(input); changed {
 					edits = []labels.Label{{Name: target, Value: output}}
 					m.bytes += len(output)
 				}

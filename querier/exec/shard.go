@@ -119,7 +119,7 @@ func setState(cell any, state []stream.Point) int {
 	return 0
 }
 
-// addStates returns a function for reduce that merges the results of partial aggregations.
+// addStates returns a function for a reduction that merges the results of partial aggregations.
 func addStates[C any](merge func(dst, src *C)) func(cells []C, first int, points []stream.Point) int {
 	return func(cells []C, first int, points []stream.Point) (bytes int) {
 		var cell C

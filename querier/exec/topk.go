@@ -2,14 +2,11 @@ package exec
 
 import (
 	"cmp"
-	"math"
-	"slices"
 	"unsafe"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 
-	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
 
@@ -39,6 +36,15 @@ type ranking struct {
 	sign float64 // 1, -1 or 0
 }
 
+func newRanking(op parser.ItemType) ranking {
+	return ranking{map[parser.ItemType]float64{parser.TOPK: 1, parser.BOTTOMK: -1}[op]}
+}
+
+// rejects reports whether its value alone keeps an entry out of a heap; see offer.
+func (r ranking) rejects(heap []entry, k int, v float64) bool {
+	return len(heap) >= k && (k < 1 || r.sign*v < r.sign*heap[0].v)
+}
+
 // compare is negative if a ranks before b. NaN ranks last. Ties go to the earlier series of the input, as they
 // mostly do in Prometheus. That makes the result independent of the order in which series are read.
 func (r ranking) compare(a, b entry) int {
@@ -64,7 +70,7 @@ func (r ranking) offer(heap *[]entry, k int, e entry) bool {
 		*heap = h
 		return true
 	}
-	if k < 1 || r.sign*e.v < r.sign*h[0].v || r.compare(e, h[0]) >= 0 {
+	if r.rejects(h, k, e.v) || r.compare(e, h[0]) >= 0 {
 		return false
 	}
 	i := 0
@@ -92,11 +98,7 @@ const entryBytes = 4 * int(unsafe.Sizeof(entry{}))
 
 // topK evaluates topk, bottomk and limitk. It holds k entries per group and step, however many series there are.
 func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemType) (value, error) {
-	invalid := func(k float64) bool { return !(math.Abs(k) < 1<<62) }
-	if slices.ContainsFunc(param, invalid) {
-		return value{}, needsEngineError{reason: plan.ReasonParameter}
-	}
-	r := ranking{map[parser.ItemType]float64{parser.TOPK: 1, parser.BOTTOMK: -1}[op]}
+	r := newRanking(op)
 	// For an ordered input, Prometheus' choice among ties is repeatable, but only its own heap reproduces it. The engine
 	// needs no more than the first k series of each rank for that.
 	by.perRank = n.isInstant() && in.MaxRank > 0

@@ -95,7 +95,8 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 		omits := func(matchers []*labels.Matcher) bool {
 			return m.Omits(block.Overlapping(blocks.Live, s.From, s.To), matchers)
 		}
-		if m.Partial() && slices.ContainsFunc(selectors, omits) {
+		needsAggregates := !req.projected || !m.Projects(req.Metric)
+		if needsAggregates && m.Partial() && slices.ContainsFunc(selectors, omits) {
 			continue
 		}
 		c.downsampled = append(c.downsampled, m)

@@ -67,6 +67,12 @@ func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
 		if n.Op == OpFallback {
 			e.Details = append(e.Details, DescribeFallback(n.Reason))
 		}
+		if n.Note != "" {
+			e.Details = append(e.Details, n.Note)
+		}
+		if n.Op == OpVectorized {
+			e.Details = append(e.Details, n.Vectorized.describe()...)
+		}
 		for _, observe := range observers {
 			observe(n, e)
 		}
@@ -81,6 +87,18 @@ func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
 		return e
 	}
 	return explain(root, Steps{})
+}
+
+// describe returns a line for each run of adjacent periods.
+func (v *Vectorized) describe() (lines []string) {
+	for rest := v.Periods; len(rest) > 0; rest = rest[1:] {
+		from := rest[0].From
+		for len(rest) > 1 && rest[1].From == rest[0].To {
+			rest = rest[1:]
+		}
+		lines = append(lines, DescribeRead(v.Steps.At(from), v.Steps.At(rest[0].To-1), "projections"))
+	}
+	return lines
 }
 
 // DescribeFallback returns the line for a node that Prometheus' engine evaluates.
@@ -154,11 +172,13 @@ func (n *Node) String() string {
 			return n.Scan.format(operand, ":"+formatDuration(t.Steps.Step))
 		}
 		return n.Scan.format(operand, "")
+	case n.Op == OpSlice:
+		return ""
 	case n.Op == OpSubquery:
 		return n.Window.format("", ":"+formatDuration(n.Inputs[n.SubqueryInput()].Steps.Step))
 	case n.Op == OpAbsent:
 		return strings.TrimSuffix(AbsentLabels(n.Expr.(*parser.Call)).String(), "{}")
-	case n.Op == OpFallback && len(n.Inputs) == 0:
+	case n.Op == OpVectorized, n.Op == OpFallback && len(n.Inputs) == 0:
 		return n.Expr.String()
 	}
 	switch e := n.Expr.(type) {

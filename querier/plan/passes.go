@@ -203,13 +203,18 @@ func shareSubexpressions(root *Node) *Node {
 		return canonical[string(key)]
 	}
 	root = share(root)
+	markShared(root)
+	return root
+}
+
+// markShared sets Node.Shared throughout a plan.
+func markShared(root *Node) {
 	used := map[*Node]bool{}
 	for _, n := range root.Nodes() {
 		for _, input := range n.Inputs {
 			input.Shared, used[input] = used[input], true
 		}
 	}
-	return root
 }
 
 // UsedLabels lists the labels that the consumers of a scan look at, apart from the metric name. It only determines

@@ -34,6 +34,11 @@ const (
 	OpScalar            Op = "scalar"
 	OpSort              Op = "sort"
 	OpHistogramQuantile Op = "histogram_quantile"
+	// OpVectorized evaluates Node.Vectorized. Its inputs are the operands that have no projections, and then the same
+	// expression for each run of steps outside its periods.
+	OpVectorized Op = "vectorized"
+	OpInput      Op = "input" // within Node.Vectorized, the input of the OpVectorized node with the index Node.Input
+	OpSlice      Op = "slice" // a run of the steps of its input
 	// OpFallback is evaluated by Prometheus' engine, for Node.Reason. If it has no inputs, the engine evaluates the
 	// whole expression and reads the selectors in it.
 	OpFallback Op = "fallback"
@@ -64,10 +69,13 @@ type Node struct {
 	Steps  Steps
 	Inputs []*Node
 
-	Value  float64 // OpNumber
-	Scan   *Scan   // OpScan
-	Window *Window // OpSubquery
-	Reason string  // OpFallback
+	Value      float64     // OpNumber
+	Scan       *Scan       // OpScan
+	Window     *Window     // OpSubquery
+	Reason     string      // OpFallback
+	Vectorized *Vectorized // OpVectorized
+	Input      int         // OpInput
+	Note       string      // for the explanation
 	// Shared is set if the node is the input of more than one node, or more than once of the same node.
 	Shared bool
 }

@@ -25,6 +25,8 @@ type Request struct {
 	DownsampledOnly bool
 	// Notes say why periods are not read from more compact data. Where they overlap, the last one applies.
 	Notes []Note
+
+	projected bool // See Projection.
 }
 
 // metricNames returns the queried metric name followed by its aliases.

@@ -3,8 +3,8 @@ package rangefn
 import (
 	"math"
 	"math/bits"
-	"slices"
 	"time"
+	"unsafe"
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/querier/plan"
@@ -107,7 +107,7 @@ func (f *fastPath) loadQuantile(w *plan.Window, reference rangeFunc) rangeFunc {
 		case !(q >= 0 && q <= 1):
 			return reference(low, low+1, at) // The result and its warning do not depend on the samples.
 		case slides:
-			return f.sortedQuantile(q, f.sorted.slide(f.keys, low, high)), true
+			return sortedQuantile(q, f.sorted.slide(f.keys, low, high), f.Scale), true
 		default:
 			return f.quantile(q, low, high), true
 		}
@@ -131,7 +131,7 @@ func (f *fastPath) loadExtreme(w *plan.Window, sign int64) rangeFunc {
 // extremeValue returns the value of the extreme key in [low, high). As in Prometheus, the first zero wins whatever its
 // sign, and the last NaN if there are no numbers.
 func (f *fastPath) extremeValue(key int64, low, high int) float64 {
-	switch v := f.keyValue(key); {
+	switch v := keyValue(key, f.Scale); {
 	case f.special && math.IsNaN(v):
 		return f.At(high - 1)
 	case f.special && v == 0 && f.contains(low, high, isZero):
@@ -302,23 +302,29 @@ func (f *fastPath) buildKeys(sign int64) {
 // flip converts between float bits and order-preserving integers. It is its own inverse.
 func flip(v int64) int64 { return v ^ v>>63&math.MaxInt64 }
 
-func (f *fastPath) keyValue(key int64) float64 {
-	if f.Scale == encoding.FloatScale {
+// keyValue returns the value that a key stands for, given the scale of the samples.
+func keyValue(key int64, scale int) float64 {
+	if scale == encoding.FloatScale {
 		key = flip(key)
 	}
-	return encoding.Float(key, f.Scale)
+	return encoding.Float(key, scale)
 }
 
 // quantile returns the q-quantile of samples [low, high) with linear interpolation, for 0 <= q <= 1.
 func (f *fastPath) quantile(q float64, low, high int) float64 {
 	f.scratch = append(f.scratch[:0], f.keys[low:high]...)
-	// Only the two keys around the quantile need to be in their sorted positions.
-	below := int(q * float64(high-low-1))
-	quickselect(f.scratch, below)
-	if above := f.scratch[below+1:]; len(above) > 0 {
+	return selectQuantile(q, f.scratch, f.Scale)
+}
+
+// selectQuantile is like sortedQuantile, but reorders keys. Only the two around the quantile reach their sorted
+// position.
+func selectQuantile(q float64, keys []int64, scale int) float64 {
+	below := int(q * float64(len(keys)-1))
+	quickselect(keys, below)
+	if above := keys[below+1:]; len(above) > 0 {
 		above[0] = extremeKey(-1, above)
 	}
-	return f.sortedQuantile(q, f.scratch)
+	return sortedQuantile(q, keys, scale)
 }
 
 // quickselect partitions keys around the element that belongs at index n. The inner loops are branch-free.
@@ -472,13 +478,15 @@ func ExtrapolationFactor(
 	return (sampled + toStart + toEnd) / sampled
 }
 
-// Quantile returns the q-quantile of values with linear interpolation, for 0 <= q <= 1. It reorders values. NaN sorts
+// Quantile returns the q-quantile of values with linear interpolation, for 0 <= q <= 1. It overwrites values. NaN sorts
 // first, as in Prometheus.
 func Quantile(q float64, values []float64) float64 {
-	slices.Sort(values)
-	below, frac := math.Modf(q * float64(len(values)-1))
-	if frac == 0 {
-		return values[int(below)]
+	keys := unsafe.Slice((*int64)(unsafe.Pointer(unsafe.SliceData(values))), len(values))
+	for i, v := range values {
+		keys[i] = flip(keys[i])
+		if math.IsNaN(v) {
+			keys[i] = math.MinInt64
+		}
 	}
-	return values[int(below)]*(1-frac) + values[int(below)+1]*frac
+	return selectQuantile(q, keys, encoding.FloatScale)
 }

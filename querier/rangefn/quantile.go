@@ -56,12 +56,12 @@ func lowerBound(sorted []int64, key int64) int {
 }
 
 // sortedQuantile returns the q-quantile of sorted keys with linear interpolation, for 0 <= q <= 1.
-func (f *fastPath) sortedQuantile(q float64, keys []int64) float64 {
+func sortedQuantile(q float64, keys []int64, scale int) float64 {
 	rank := q * float64(len(keys)-1)
 	below := int(rank)
-	value, frac := f.keyValue(keys[below]), rank-float64(below)
+	value, frac := keyValue(keys[below], scale), rank-float64(below)
 	if frac == 0 {
 		return value
 	}
-	return value*(1-frac) + f.keyValue(keys[below+1])*frac
+	return value*(1-frac) + keyValue(keys[below+1], scale)*frac
 }

@@ -1,0 +1,123 @@
+package exec
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/querier/stream"
+	"github.com/varvedb/varve/querier/vector"
+)
+
+// An operand of a vectorized aggregation that has no projections, such as a small metric or a range function, is
+// evaluated as a stream for all steps and held in memory. Each period transposes its share.
+
+// heldOperand is a scalar, or else the series of a vector.
+type heldOperand struct {
+	scalar scalar
+	series [][]stream.Series
+	// mixed is set if series may differ in their metric name alone.
+	mixed bool
+}
+
+// holdOperands reads the operands. It returns ErrNeedsStreams if one is too large to keep.
+func (n *node) holdOperands(inputs []value) (operands []heldOperand, err error) {
+	for _, in := range inputs {
+		if in.scalar != nil {
+			operands = append(operands, heldOperand{scalar: in.scalar})
+			continue
+		}
+		if in.Histograms {
+			return nil, ErrNeedsStreams
+		}
+		t, err := n.materialize(in.Stream, n.x.env.MaxShared)
+		if errors.Is(err, errTooLarge) {
+			return nil, ErrNeedsStreams
+		} else if err != nil {
+			return nil, err
+		}
+		operands = append(operands, heldOperand{series: slices.Concat(t.parts...), mixed: in.MixedMetadata})
+	}
+	return operands, nil
+}
+
+// pointsIn returns the points at steps [from, to).
+func pointsIn(points []stream.Point, from, to int) []stream.Point {
+	search := func(step int) int {
+		return sort.Search(len(points), func(i int) bool { return points[i].Step >= step })
+	}
+	return points[search(from):search(to)]
+}
+
+// transpose returns the period's part of an operand.
+func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
+	var rows []*stream.Labels
+	vectors := make([]vector.Vector, p.To-p.From)
+	names := map[string]bool{}
+	var list []labels.Label
+	for _, chunk := range in.series {
+		for i := range chunk {
+			points := pointsIn(chunk[i].Points, p.From, p.To)
+			if len(points) == 0 {
+				continue
+			}
+			if err := p.reserve(2 * pointBytes * len(points)); err != nil {
+				return out, err
+			}
+			for _, point := range points {
+				v := &vectors[point.Step-p.From]
+				v.Rows = append(v.Rows, uint32(len(rows)))
+				v.Values = append(v.Values, point.V)
+			}
+			rows = append(rows, &chunk[i].Labels)
+			list = chunk[i].Labels.List(list)
+			for _, l := range list {
+				names[l.Name] = true
+			}
+		}
+	}
+	if names[model.MetricTypeLabel] || names[model.MetricUnitLabel] {
+		return out, ErrNeedsStreams
+	}
+	out.Table = tableOf(rows, slices.Sorted(maps.Keys(names)))
+	out.At = func(step int) (vector.Vector, error) { return vectors[step-p.From], nil }
+	if in.mixed {
+		out = requireUniqueVectors(out)
+	}
+	return out, nil
+}
+
+// tableOf returns a table of label sets, given the sorted names of all their labels.
+func tableOf(rows []*stream.Labels, names []string) *vector.Table {
+	return &vector.Table{Len: len(rows), Names: names, Load: func(name string) vector.Column {
+		c := vector.Column{Values: make([]string, len(rows)), Index: make([]uint32, len(rows))}
+		for row, ls := range rows {
+			c.Values[row], c.Index[row] = ls.Get(name), uint32(row)
+		}
+		return c
+	}}
+}
+
+// slice evaluates a plan.OpSlice node.
+func (n *node) slice(in value) (value, error) {
+	from := n.Inputs[0].Steps.Ceil(n.Steps.Start)
+	to := from + n.Steps.Len()
+	switch {
+	case len(in.scalar) == 1:
+		return in, nil
+	case in.scalar != nil:
+		return value{scalar: in.scalar[from:to]}, nil
+	case in.Histograms:
+		return in, ErrNeedsStreams
+	}
+	return value{Stream: each(in.Stream, func(s *stream.Series) {
+		s.Points = append(s.Points[:0], pointsIn(s.Points, from, to)...)
+		for i := range s.Points {
+			s.Points[i].Step -= from
+		}
+	})}, nil
+}

@@ -1,0 +1,215 @@
+package exec
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/vector"
+)
+
+// join evaluates an operator between vectors.
+func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand, error) {
+	e := n.Expr.(*parser.BinaryExpr)
+	m := e.VectorMatching
+	by := newGrouping(m.MatchingLabels, !m.On)
+	if m.Card == parser.CardOneToMany {
+		left, right = right, left
+	}
+	groups := vector.GroupBy(by.keeps, left.Table, right.Table)
+	if e.Op.IsSetOperator() {
+		return setOperationVectors(e.Op, groups, left, right), nil
+	}
+	j := &vectorJoin{BinaryExpr: e, many: left, one: right, groups: groups}
+	j.matched, j.partners = newMarks(groups.Len), make([]uint32, groups.Len)
+	t := left.Table
+	if !isFilter(e) {
+		t = t.WithoutName()
+	}
+	switch {
+	case m.Card == parser.CardOneToOne:
+		j.taken = newMarks(groups.Len)
+		t = t.Keep(grouping{names: m.MatchingLabels, without: !m.On}.keeps)
+	case len(m.Include) > 0:
+		return p.include(j, t)
+	}
+	return j.apply(vector.Operand{Table: t, At: j.match}), nil
+}
+
+// setOperationVectors is setOperation for vectors.
+func setOperationVectors(op parser.ItemType, groups vector.Groups, left, right vector.Operand) vector.Operand {
+	present := newMarks(groups.Len)
+	// filter keeps the samples of v for which it equals want whether other has a matching one.
+	filter := func(v, other vector.Vector, groupOf, otherGroupOf []uint32, want bool) vector.Vector {
+		present.clear()
+		for _, row := range other.Rows {
+			present.add(otherGroupOf[row])
+		}
+		kept := 0
+		for i, row := range v.Rows {
+			v.Rows[kept], v.Values[kept] = row, v.Values[i]
+			if present.has(groupOf[row]) == want {
+				kept++
+			}
+		}
+		return v.Truncate(kept)
+	}
+	t := left.Table
+	if op == parser.LOR {
+		t = vector.Concat(left.Table, right.Table)
+	}
+	var union vector.Vector
+	return transformVectors(left, t, func(step int, l vector.Vector) (vector.Vector, error) {
+		r, err := right.At(step)
+		if err != nil || op != parser.LOR {
+			return filter(l, r, groups.Of[0], groups.Of[1], op == parser.LAND), err
+		}
+		r = filter(r, l, groups.Of[1], groups.Of[0], false)
+		for i := range r.Rows {
+			r.Rows[i] += uint32(left.Len)
+		}
+		union.Rows = append(append(union.Rows[:0], l.Rows...), r.Rows...)
+		union.Values = append(append(union.Values[:0], l.Values...), r.Values...)
+		return union, nil
+	})
+}
+
+// vectorJoin is join for vectors. It first finds the samples that have a partner, and then applies the operator,
+// because samples that a comparison filters out still count as duplicates.
+type vectorJoin struct {
+	*parser.BinaryExpr
+	many, one vector.Operand
+	groups    vector.Groups // of many and one
+
+	// The state of the current step.
+	matched  *marks        // the groups that have a sample on the "one" side
+	partners []uint32      // by group, the index of that sample in oneSide
+	oneSide  vector.Vector // the samples of the "one" side
+	taken    *marks        // the groups that have a sample on both sides; nil unless the join is one-to-one
+	paired   []uint32      // for each sample that match has returned, the index of its partner in oneSide
+}
+
+// match returns the samples of the "many" side that have a partner.
+func (j *vectorJoin) match(step int) (v vector.Vector, err error) {
+	if j.oneSide, err = j.one.At(step); err != nil {
+		return v, err
+	}
+	j.matched.clear()
+	for i, row := range j.oneSide.Rows {
+		group := j.groups.Of[1][row]
+		if !j.matched.add(group) {
+			return v, ErrNeedsStreams
+		}
+		j.partners[group] = uint32(i)
+	}
+	if v, err = j.many.At(step); err != nil {
+		return v, err
+	}
+	if j.taken != nil {
+		j.taken.clear()
+	}
+	paired := j.paired[:0]
+	for i, row := range v.Rows {
+		group := j.groups.Of[0][row]
+		if !j.matched.has(group) {
+			continue
+		}
+		if j.taken != nil && !j.taken.add(group) {
+			return v, ErrNeedsStreams
+		}
+		v.Rows[len(paired)], v.Values[len(paired)] = row, v.Values[i]
+		paired = append(paired, j.partners[group])
+	}
+	j.paired = paired
+	return v.Truncate(len(paired)), nil
+}
+
+// apply evaluates the operator on the samples that match has returned, in their order.
+func (j *vectorJoin) apply(matches vector.Operand) vector.Operand {
+	swapped := j.VectorMatching.Card == parser.CardOneToMany
+	return transformVectors(matches, matches.Table, func(_ int, v vector.Vector) (vector.Vector, error) {
+		kept := 0
+		for i, a := range v.Values {
+			b := j.oneSide.Values[j.paired[i]]
+			if swapped {
+				a, b = b, a
+			}
+			result, ok := plan.Apply(j.Op, j.ReturnBool, a, b)
+			v.Rows[kept], v.Values[kept] = v.Rows[i], result
+			if ok {
+				kept++
+			}
+		}
+		return v.Truncate(kept), nil
+	})
+}
+
+// variants lists the combinations of copied labels that each match group has on the "one" side of a join.
+type variants struct {
+	of       []uint32 // the variant, by row
+	position []uint32 // among the variants of its group, by variant
+	rows     []uint32 // a row for each variant, sorted by group and position
+	starts   []uint32 // index into rows, by group
+}
+
+// newVariants takes the sorted names of the copied labels.
+func (j *vectorJoin) newVariants(names []string) variants {
+	by := newGrouping(j.VectorMatching.MatchingLabels, !j.VectorMatching.On)
+	all := vector.GroupBy(func(name string) bool { return by.keeps(name) || slices.Contains(names, name) }, j.one.Table)
+	v := variants{of: all.Of[0], position: make([]uint32, all.Len), starts: make([]uint32, j.groups.Len+1)}
+	groupOf, seen := j.groups.Of[1], newMarks(all.Len)
+	for row, variant := range v.of {
+		if count := &v.starts[groupOf[row]+1]; seen.add(variant) {
+			v.position[variant] = *count
+			*count++
+		}
+	}
+	for group := range j.groups.Len {
+		v.starts[group+1] += v.starts[group]
+	}
+	v.rows = make([]uint32, v.starts[j.groups.Len])
+	for row, variant := range v.of {
+		v.rows[v.starts[groupOf[row]]+v.position[variant]] = uint32(row)
+	}
+	return v
+}
+
+// in returns a row for each variant of a group.
+func (v variants) in(group uint32) []uint32 { return v.rows[v.starts[group]:v.starts[group+1]] }
+
+// include evaluates a join that copies labels from the "one" side. t has the labels that the "many" side keeps. The
+// partner of a series may change within the period, so the result has a row for each row of t and variant of its group.
+func (p *period) include(j *vectorJoin, t *vector.Table) (vector.Operand, error) {
+	names := source.Union(j.VectorMatching.Include)
+	variants := j.newVariants(names)
+	total := 0
+	for _, group := range j.groups.Of[0] {
+		total += len(variants.in(group))
+	}
+	if err := p.reserve(total * rowBytes); err != nil {
+		return j.many, err
+	}
+	first := make([]uint32, t.Len) // The first row of the result, by row of t.
+	manyRows, oneRows := make([]uint32, 0, total), make([]uint32, 0, total)
+	for row, group := range j.groups.Of[0] {
+		first[row] = uint32(len(manyRows))
+		for _, partner := range variants.in(group) {
+			manyRows = append(manyRows, uint32(row))
+			oneRows = append(oneRows, partner)
+		}
+	}
+	table := t.Gather(manyRows).With(names, j.one.Gather(oneRows).Column)
+	out := transformVectors(vector.Operand{At: j.match}, table, func(_ int, v vector.Vector) (vector.Vector, error) {
+		for i, row := range v.Rows {
+			partner := j.oneSide.Rows[j.paired[i]]
+			v.Rows[i] = first[row] + variants.position[variants.of[partner]]
+		}
+		return v, nil
+	})
+	if slices.ContainsFunc(names, t.Has) {
+		out = requireUniqueVectors(out)
+	}
+	return j.apply(out), nil
+}

@@ -1,0 +1,230 @@
+package exec
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/stream"
+	"github.com/varvedb/varve/querier/vector"
+)
+
+// vectorFunc computes an operator's result at a step from that of its input, which it may overwrite.
+type vectorFunc func(step int, v vector.Vector) (vector.Vector, error)
+
+// transformVectors returns an operand with the rows of t, and f applied to each vector of in.
+func transformVectors(in vector.Operand, t *vector.Table, f vectorFunc) vector.Operand {
+	return vector.Operand{Table: t, At: func(step int) (vector.Vector, error) {
+		v, err := in.At(step)
+		if err != nil {
+			return v, err
+		}
+		return f(step, v)
+	}}
+}
+
+func negateVectors(in vector.Operand) vector.Operand {
+	return transformVectors(in, in.WithoutName(), func(_ int, v vector.Vector) (vector.Vector, error) {
+		for i := range v.Values {
+			v.Values[i] = -v.Values[i]
+		}
+		return v, nil
+	})
+}
+
+// mapVectors is mapSamples for vectors.
+func mapVectors(n *plan.Node, in vector.Operand, params []value) vector.Operand {
+	c := newCaller(n)
+	return transformVectors(in, in.WithoutName(), func(step int, v vector.Vector) (vector.Vector, error) {
+		at := n.Steps.At(step)
+		for batch := range slices.Chunk(v.Values, mapBatch) {
+			c.values[0] = c.values[0][:0]
+			for _, f := range batch {
+				c.values[0] = append(c.values[0], promql.Sample{T: at, F: f})
+			}
+			results := c.call(params, step)
+			if len(results) == 0 {
+				return v.Truncate(0), nil
+			}
+			for i := range results {
+				batch[i] = results[i].F
+			}
+		}
+		return v, nil
+	})
+}
+
+// vectorsWithScalar is withScalar for vectors.
+func vectorsWithScalar(n *plan.Node, in vector.Operand, operand scalar, swap bool) vector.Operand {
+	e := n.Expr.(*parser.BinaryExpr)
+	t, filter := in.Table, isFilter(e)
+	if !filter {
+		t = t.WithoutName()
+	}
+	return transformVectors(in, t, func(step int, v vector.Vector) (vector.Vector, error) {
+		kept, number := 0, operand.at(step)
+		for i, f := range v.Values {
+			a, b := f, number
+			if swap {
+				a, b = b, a
+			}
+			result, ok := plan.Apply(e.Op, e.ReturnBool, a, b)
+			if !filter {
+				f = result
+			}
+			v.Rows[kept], v.Values[kept] = v.Rows[i], f
+			if ok {
+				kept++
+			}
+		}
+		return v.Truncate(kept), nil
+	})
+}
+
+// relabel evaluates label_replace and label_join, once for each distinct combination of their source labels.
+func (p *period) relabel(n *plan.Node, in vector.Operand) (vector.Operand, error) {
+	f, ok := newLabelFunc(n.Expr.(*parser.Call))
+	if !ok || slices.ContainsFunc(f.sources, isName) {
+		return in, ErrNeedsStreams
+	}
+	groups := vector.GroupBy(newGrouping(append([]string{f.target}, f.sources...), false).keeps, in.Table)
+	column := vector.Column{Index: groups.Of[0]}
+	values := make([]string, len(f.sources))
+	for _, row := range groups.Representatives(0)[:groups.Len*min(1, in.Len)] {
+		for i, name := range f.sources {
+			values[i] = in.Get(row, name)
+		}
+		output, changed := f.compute(strings.Join(values, f.separator))
+		if !changed {
+			output = in.Get(row, f.target)
+		}
+		column.Values = append(column.Values, output)
+		if err := p.reserve(len(output)); err != nil {
+			return in, err
+		}
+	}
+	out := vector.Operand{Table: in.With([]string{f.target}, func(string) vector.Column { return column }), At: in.At}
+	if in.Has(f.target) { // Series can become equal only if they differed in the target label.
+		out = requireUniqueVectors(out)
+	}
+	return out, nil
+}
+
+// reserve reserves memory until the end of the period, and checks for cancellation.
+func (p *period) reserve(bytes int) error {
+	if err := p.ctx.Err(); err != nil {
+		return err
+	}
+	return p.budget.Reserve(int64(bytes))
+}
+
+// marks is a set of small numbers that can be emptied in constant time.
+type marks struct {
+	rounds []uint32 // in which each number was last added
+	round  uint32
+}
+
+func newMarks(n int) *marks { return &marks{rounds: make([]uint32, n), round: 1} }
+
+func (m *marks) clear()            { m.round++ }
+func (m *marks) has(i uint32) bool { return m.rounds[i] == m.round }
+
+// add reports whether i is new.
+func (m *marks) add(i uint32) bool {
+	isNew := !m.has(i)
+	m.rounds[i] = m.round
+	return isNew
+}
+
+// requireUniqueVectors restores the invariant of vector.Operand, or fails.
+func requireUniqueVectors(in vector.Operand) vector.Operand {
+	groups := vector.GroupBy(grouping{without: true}.keeps, in.Table)
+	seen := newMarks(groups.Len)
+	return transformVectors(in, in.Table, func(_ int, v vector.Vector) (vector.Vector, error) {
+		seen.clear()
+		for _, row := range v.Rows {
+			if !seen.add(groups.Of[0][row]) {
+				return v, ErrNeedsStreams
+			}
+		}
+		return v, nil
+	})
+}
+
+func aggregation(n *plan.Node) *parser.AggregateExpr { return n.Expr.(*parser.AggregateExpr) }
+
+// aggregateVectors is aggregate for vectors. param is nil if it has no parameter.
+func aggregateVectors(e *parser.AggregateExpr, param scalar, in vector.Operand) (vector.Operand, error) {
+	by := newGrouping(e.Grouping, e.Without)
+	groups := vector.GroupBy(by.keeps, in.Table)
+	if !isValidParameter(e.Op, param) {
+		return in, ErrNeedsStreams
+	}
+	if plan.SelectsSeries(e.Op) {
+		return firstKVectors(in, groups, param, newRanking(e.Op)), nil
+	}
+	t := &vector.Table{Len: groups.Len}
+	if kept := in.Keep(by.keeps); len(kept.Names) > 0 && in.Len > 0 {
+		t = kept.Gather(groups.Representatives(0))
+	}
+	return transformVectors(in, t, newReducer(e.Op, param).onVectors(groups)), nil
+}
+
+// onVectors implements reducer. It has a cell for each group, where a stream has one for each step.
+func (r reduction[C]) onVectors(groups vector.Groups) vectorFunc {
+	cells, groupOf := make([]C, groups.Len), groups.Of[0]
+	return func(step int, v vector.Vector) (vector.Vector, error) {
+		for start := 0; start < len(v.Rows); {
+			group, end := groupOf[v.Rows[start]], start+1
+			if groups.Len == 1 {
+				end = len(v.Rows)
+			}
+			for end < len(v.Rows) && groupOf[v.Rows[end]] == group {
+				end++
+			}
+			r.addAll(&cells[group], v.Values[start:end])
+			start = end
+		}
+		out := v.Truncate(0)
+		for group := range cells {
+			if result, ok := r.result(&cells[group], step); ok {
+				out.Rows = append(out.Rows, uint32(group))
+				out.Values = append(out.Values, result)
+			}
+		}
+		clear(cells)
+		return out, nil
+	}
+}
+
+// firstKVectors is firstK for vectors.
+func firstKVectors(in vector.Operand, groups vector.Groups, param scalar, r ranking) vector.Operand {
+	heaps := make([][]entry, groups.Len)
+	spare := &contender{}
+	return transformVectors(in, in.Table, func(step int, v vector.Vector) (vector.Vector, error) {
+		k := int(param.at(step))
+		for i, row := range v.Rows {
+			heap := &heaps[groups.Of[0][row]]
+			if r.rejects(*heap, k, v.Values[i]) {
+				continue
+			}
+			spare.labels = stream.Labels{Name: in.Get(row, metadataLabels[0]), Table: in.Table, Row: row}
+			spare.list = spare.list[:0]
+			if r.offer(heap, k, entry{v.Values[i], spare}) {
+				spare = &contender{}
+			}
+		}
+		out := v.Truncate(0)
+		for group, heap := range heaps {
+			for _, e := range heap {
+				out.Rows = append(out.Rows, e.labels.Row)
+				out.Values = append(out.Values, e.v)
+			}
+			heaps[group] = heap[:0]
+		}
+		return out, nil
+	})
+}

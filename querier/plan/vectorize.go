@@ -1,0 +1,248 @@
+package plan
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/schema"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// Period is the steps from From to To-1.
+type Period struct{ From, To int }
+
+// Vectorized is an aggregation that is evaluated on projections, a step at a time. See docs/design/projections.md.
+type Vectorized struct {
+	*Node // Its leaves are numbers, scans that read projections, and OpInput nodes.
+	// Periods are sorted and disjoint. Within one of them, each scan reads a single day.
+	Periods []Period
+	// Operands is the number of inputs of the OpVectorized node that OpInput nodes refer to. They come first.
+	Operands int
+}
+
+// Vectorize replaces the highest aggregations that can read projections by OpVectorized nodes, and returns the new
+// root. Other aggregations get a Note. projected returns the periods that a scan can read from the projection of one
+// day each, or else why there are none.
+func Vectorize(root *Node, projected func(*Scan) (_ []Period, reason string)) *Node {
+	v := vectorizer{projected: projected, replaced: map[*Node]*Node{}, coverage: map[*Node]coverage{}}
+	root = v.replace(root)
+	markShared(root)
+	return root
+}
+
+type vectorizer struct {
+	projected func(*Scan) ([]Period, string)
+	replaced  map[*Node]*Node
+	coverage  map[*Node]coverage
+}
+
+// coverage holds the periods in which a node can be evaluated on vectors, or else why there are none.
+type coverage struct {
+	periods []Period
+	reason  string
+}
+
+// replace returns the node that evaluates n. It does not modify n, which may also be part of a vectorized aggregation.
+func (v *vectorizer) replace(n *Node) *Node {
+	if out := v.replaced[n]; out != nil {
+		return out
+	}
+	var c coverage
+	if n.Op == OpAggregate && n.Steps.End-n.Steps.Start >= minVectorizedRange && n.Steps.Len() > 1 {
+		c = v.cover(n)
+	}
+	if len(c.periods) > 0 {
+		v.replaced[n] = v.vectorized(n, c.periods)
+		return v.replaced[n]
+	}
+	out := new(*n)
+	out.Inputs = nil
+	for _, input := range n.Inputs {
+		out.Inputs = append(out.Inputs, v.replace(input))
+	}
+	if c.reason != "" {
+		out.Note = "not vectorized: " + c.reason
+	}
+	v.replaced[n] = out
+	return out
+}
+
+// minVectorizedRange is the shortest range, in ms, for which projections are considered.
+const minVectorizedRange = 2 * encoding.InstantInterval
+
+// cover finds the periods of a node. An operator needs projections for only one of its operands, because the others
+// can be evaluated as usual and transposed.
+func (v *vectorizer) cover(n *Node) coverage {
+	c, ok := v.coverage[n]
+	if ok {
+		return c
+	}
+	switch c.reason = obstacle(n); {
+	case c.reason != "":
+	case n.Op == OpScan:
+		c.periods, c.reason = v.projected(n.Scan)
+	default:
+		c = v.coverInputs(n)
+	}
+	v.coverage[n] = c
+	return c
+}
+
+func (v *vectorizer) coverInputs(n *Node) (c coverage) {
+	for _, input := range n.Inputs {
+		switch own := v.cover(input); {
+		case len(own.periods) == 0:
+			if input.Expr.Type() != parser.ValueTypeScalar {
+				c.reason = cmp.Or(c.reason, own.reason)
+			}
+		case c.periods == nil:
+			c.periods = own.periods
+		default:
+			if c.periods = overlaps(c.periods, own.periods); len(c.periods) == 0 {
+				return coverage{reason: "the operands have projections on different days"}
+			}
+		}
+	}
+	return c
+}
+
+// overlaps returns the intersections of two lists of sorted and disjoint periods.
+func overlaps(a, b []Period) (common []Period) {
+	for len(a) > 0 && len(b) > 0 {
+		if p := (Period{max(a[0].From, b[0].From), min(a[0].To, b[0].To)}); p.From < p.To {
+			common = append(common, p)
+		}
+		if a[0].To < b[0].To {
+			a = a[1:]
+		} else {
+			b = b[1:]
+		}
+	}
+	return common
+}
+
+// obstacle returns what keeps a node from being evaluated on vectors, whatever its inputs, or "". Vectorized operators
+// never group by, match on or set the metric name, so that they need not check for the conflicts that dropping it could
+// then cause.
+func obstacle(n *Node) string {
+	var names []string
+	switch {
+	case n.Op == OpScan:
+		return n.Scan.obstacle()
+	case n.Expr.Type() == parser.ValueTypeScalar:
+		return "a scalar has no series"
+	case n.Op == OpNegate || n.Op == OpMap:
+	case n.Op == OpRelabel:
+		names = []string{StringArg(n.Expr.(*parser.Call).Args[1])}
+	case n.Op == OpBinary:
+		if m := n.Expr.(*parser.BinaryExpr).VectorMatching; m != nil {
+			names = slices.Concat(m.MatchingLabels, m.Include)
+		}
+	case n.Op == OpAggregate:
+		e := n.Expr.(*parser.AggregateExpr)
+		if e.Op == parser.COUNT_VALUES {
+			return "count_values has no vectorized operator"
+		}
+		if SelectsSeries(e.Op) && isOrdered(n.Inputs[1]) {
+			return "the order of or would break ties"
+		}
+		names = e.Grouping
+	case n.Op == OpRepeat:
+		return "an operand has an @ modifier"
+	default:
+		return cmp.Or(n.FuncName(), string(n.Op)) + " has no vectorized operator"
+	}
+	if i := slices.IndexFunc(names, schema.IsMetadataLabel); i >= 0 {
+		return "the query names the label " + names[i]
+	}
+	return ""
+}
+
+// isOrdered reports whether the series of n may have an order at several steps.
+func isOrdered(n *Node) bool {
+	if e, ok := n.Expr.(*parser.AggregateExpr); ok && !SelectsSeries(e.Op) {
+		return false
+	}
+	return isOr(n) || slices.ContainsFunc(n.Inputs, isOrdered)
+}
+
+func (s *Scan) obstacle() string {
+	const interval = encoding.InstantInterval
+	switch {
+	case s.Func != "":
+		return s.Func + " cannot be computed from projections"
+	case s.Metric == "":
+		return "a selector has no single metric name"
+	case s.Range != interval:
+		return "the lookback delta is not 5m"
+	case s.Steps != s.Steps.Dense() || s.Steps.Step%interval != 0 || (s.Steps.Start-s.Offset)%interval != 0:
+		return "steps are not multiples of 5m"
+	}
+	return ""
+}
+
+// vectorized returns the node that evaluates n on vectors in the given periods, and as usual between them.
+func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
+	out := &Node{Op: OpVectorized, Expr: n.Expr, Steps: n.Steps, Vectorized: &Vectorized{Periods: periods}}
+	out.Vectorized.Node = v.copyCovered(n, n.Steps, map[*Node]*Node{}, func(operand *Node) *Node {
+		out.Inputs = append(out.Inputs, v.replace(operand))
+		return &Node{Op: OpInput, Expr: operand.Expr, Steps: n.Steps, Input: len(out.Inputs) - 1}
+	})
+	out.Vectorized.Operands = len(out.Inputs)
+	from := 0
+	for _, p := range append(slices.Clip(periods), Period{From: n.Steps.Len()}) {
+		if from < p.From {
+			steps := n.Steps.Slice(from, p.From)
+			out.Inputs = append(out.Inputs, v.copyCovered(n, steps, map[*Node]*Node{}, func(operand *Node) *Node {
+				return &Node{Op: OpSlice, Expr: operand.Expr, Steps: steps, Inputs: []*Node{v.replace(operand)}}
+			}))
+		}
+		from = p.To
+	}
+	return out
+}
+
+// copyCovered returns a copy of a node that has periods, which is evaluated at the given steps. other returns what
+// stands for an operand that has none.
+func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, other func(*Node) *Node) *Node {
+	if c := copies[n]; c != nil {
+		return c
+	}
+	if n.Op != OpNumber && len(v.cover(n).periods) == 0 {
+		copies[n] = other(n)
+		return copies[n]
+	}
+	c := &Node{Op: n.Op, Expr: n.Expr, Steps: steps, Value: n.Value, Scan: n.Scan}
+	if n.Scan != nil && steps != n.Steps {
+		c.Scan = new(*n.Scan)
+		c.Scan.Steps = steps
+	}
+	for _, input := range n.Inputs {
+		c.Inputs = append(c.Inputs, v.copyCovered(input, steps, copies, other))
+	}
+	copies[n] = c
+	return c
+}
+
+// Projection returns the 5m block of a clean day if its projection has the result of the scan, or if the day lacks the
+// metric, and otherwise nil. That block must have the same series as those that Plan would choose from.
+func (req *Request) Projection(blocks catalog.Compacted, day block.TimeRange) *block.Manifest {
+	viaProjection := *req
+	viaProjection.projected = true
+	c := viaProjection.candidates(blocks, day, true)
+	if c.fallback || len(c.downsampled) == 0 {
+		return nil
+	}
+	m := c.downsampled[0]
+	if m.Err() != nil || m.Resolution != encoding.InstantInterval || m.TimeRange() != block.UTCDays.Day(day.From) {
+		return nil
+	}
+	if m.HasMetric(req.Metric) && !m.Projects(req.Metric) {
+		return nil
+	}
+	return m
+}

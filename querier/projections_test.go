@@ -1,0 +1,212 @@
+package querier_test
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+)
+
+// projectedServer has three compacted days of the metrics x and y. They are too sparse to get 5m aggregates, so the 5m
+// blocks have nothing but their projections.
+type projectedServer struct {
+	*lifecycle
+	days []*block.Manifest // the 5m blocks
+}
+
+func newProjectedServer(t *testing.T) *projectedServer {
+	t.Parallel()
+	s, rng := &projectedServer{lifecycle: newLifecycle(t)}, rand.New(rand.NewPCG(1, 2))
+	for _, name := range []string{"x", "y"} { // Merging the two uploads shards the days.
+		s.Upload(func(app storage.AppenderV2) {
+			for node := range 100 {
+				ls := labelSet("__name__", name, "node", fmt.Sprint("n", node), "team", fmt.Sprint(node%3))
+				for at := midnight + 2*hour; at < midnight+threeDays; at += 2 * hour { // Some are at midnight.
+					mustAppend(t, app, ls, at-int64(node%2)*minute, float64(rng.IntN(100)))
+				}
+			}
+		})
+	}
+	s.settle()
+	require.Len(t, s.days, 3)
+	for _, m := range s.days {
+		require.True(t, m.Projects("x"))
+		require.Empty(t, m.Data)
+	}
+	return s
+}
+
+// settle compacts with the given retention rules, and restarts the querier.
+func (s *projectedServer) settle(rules ...string) {
+	s.compactFully(&s.now, rules...)
+	listing, err := catalogtest.Load(s.T.Context(), s.Bucket, testTenant)
+	require.NoError(s.T, err)
+	s.days = catalog.Fallbacks(listing.Downsampled, nil, nil)[0]
+}
+
+func (s *server) panel(path, query string, params ...string) queriertest.Response {
+	s.T.Helper()
+	params = append(params, "query", query, "step", "2h")
+	resp := s.Get(path, queriertest.RangeParams(midnight+2*hour, midnight+threeDays-hour, params...))
+	require.Equal(s.T, http.StatusOK, resp.Code, resp.Body)
+	return resp
+}
+
+// check returns the response for "sum by (team) (operand)", which must be the same as without projections.
+func (s *projectedServer) check(operand string) string {
+	s.T.Helper()
+	got := s.panel("/api/v1/query_range", "sum by (team) ("+operand+")").Body
+	want := s.panel("/api/v1/query_range", "sum by (team, __unit__) ("+operand+")").Body // This is never vectorized.
+	require.JSONEq(s.T, want, got)
+	return got
+}
+
+func (s *server) explainPanel(query string, params ...string) string {
+	return s.panel("/api/v1/explain", query, params...).Body
+}
+
+func projectedRead(from, to int64) string {
+	return fmt.Sprintf("read %s to %s: projections", rfc3339(from), rfc3339(to))
+}
+
+// projectedSeries returns how many series of a metric the projection files hold, whether they are visible or not.
+func (s *projectedServer) projectedSeries(metric string) (n int) {
+	for _, m := range s.days {
+		m.Expired = nil
+		v, err := s.Store.Reader().Vectors(s.T.Context(), scan.VectorRequest{Tenant: testTenant, Metric: metric, Day: m})
+		require.NoError(s.T, err)
+		n += v.Len()
+	}
+	return n
+}
+
+func TestExplainProjections(t *testing.T) {
+	s := newProjectedServer(t)
+	require.Contains(t, s.explainPanel("avg(x / y)"), projectedRead(2*hour, threeDays-2*hour))
+	require.Contains(t, s.explainPanel("avg(x / y)", "analyze", "true"), `"samplesRead":7000`)
+	for query, reason := range map[string]string{
+		`sum(rate(x[1h]))`:                 "rate cannot be computed from projections",
+		`sum(x offset 1m)`:                 "steps are not multiples of 5m",
+		`sum({team="1"})`:                  "a selector has no single metric name",
+		`sum(x{node="n1"})`:                "a selector matches too few series",
+		`sum(other)`:                       "no day has a usable projection of other",
+		`sum by (__name__) (x)`:            "the query names the label __name__",
+		`topk(1, x or y)`:                  "the order of or would break ties",
+		`sum(sort(x))`:                     "sort has no vectorized operator",
+		`sum(x{prometheus_replica=~".+"})`: "no compacted day can be read directly",
+	} {
+		require.Contains(t, s.explainPanel(query), "not vectorized: "+reason, query)
+	}
+	for _, query := range []string{`sum(x * time())`, `sum(x or other)`, `sum(x / max_over_time(y[4h]))`} {
+		require.Contains(t, s.explainPanel(query), projectedRead(2*hour, threeDays-2*hour), query)
+	}
+	require.Contains(t, s.explainPanel("sum(x)", "lookback_delta", "10m"), "the lookback delta is not 5m")
+	require.NotContains(t, s.explainPanel("sum(x)", "max_source_resolution", "0s"), ": projections")
+}
+
+func TestProjectionsOfRestrictedCredential(t *testing.T) {
+	s := newProjectedServer(t)
+	restricted := s.view(`{team="1"}`, testTenant)
+	require.Contains(t, restricted.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+	require.JSONEq(t, s.check(`x{team="1"}`), restricted.panel("/api/v1/query_range", "sum by (team) (x)").Body)
+
+	// The plan must not tell whether a metric exists for others.
+	nobody := s.view(`{team="none"}`, testTenant)
+	for _, query := range []string{"sum(x)", "sum(other)"} {
+		require.Contains(t, nobody.explainPanel(query), "projections do not apply to the series that the credential may read")
+	}
+}
+
+func TestProjectionsAfterLateSamples(t *testing.T) {
+	s := newProjectedServer(t)
+	before := s.check("x")
+	// It also changes the last step of the day before.
+	late := queriertest.Sample(midnight+2*day, 1000, nil, "x", "node", "n1", "team", "1")
+	queriertest.Fill(t, s.Ingester.DB, late)
+	after := s.check("x")
+	require.NotEqual(t, before, after)
+	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, 2*day-2*hour))
+
+	s.Upload(late)
+	s.Ingester.DB = queriertest.OpenDB(t, chunkenc.EncXOR2)
+	s.setRetention(400)
+	require.Equal(t, after, s.check("x"))
+	s.settle()
+	require.Equal(t, after, s.check("x"))
+	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+}
+
+func TestDeletionErasesProjections(t *testing.T) {
+	s := newProjectedServer(t)
+	before := s.check("x")
+	s.enableDeletion(func() time.Time { return s.now })
+	id := s.admin("delete_series", 204, "match[]", `x{node="n4"}`).Header.Get("X-Varve-Deletion-Id")
+	deleted := s.check("x")
+	require.NotEqual(t, before, deleted)
+	s.admin("cancel_deletion", 204, "id", id)
+	require.Equal(t, before, s.check("x"))
+	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+
+	s.admin("delete_series", 204, "match[]", `x{node="n4"}`) // The other shard is reused.
+	s.settle()
+	require.Empty(t, s.tombstones())
+	require.Equal(t, deleted, s.check("x"))
+	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+	require.Equal(t, 3*99, s.projectedSeries("x"))
+	require.Equal(t, 3*100, s.projectedSeries("y"))
+}
+
+func TestRetentionErasesProjections(t *testing.T) {
+	s := newProjectedServer(t)
+	const rule = `{__name__="x",team="0"} raw 1d`
+	y := s.check("y")
+	s.setRetention(400, rule)
+	expired := s.check("x")
+	require.NotContains(t, expired, `"team":"0"`)
+	require.Contains(t, expired, "have expired")
+
+	s.settle(rule)
+	require.Equal(t, expired, s.check("x"))
+	require.Equal(t, y, s.check("y"))
+	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+	require.Equal(t, 3*66, s.projectedSeries("x"))
+}
+
+// Whichever byte of a projection is wrong, results stay the same, and the block stays in use.
+func TestCorruptProjection(t *testing.T) {
+	s := newProjectedServer(t)
+	want := s.check("x + y")
+	name := filepath.Join(s.Bucket.LocalDir, path.Join(block.TenantPrefix(testTenant), s.days[1].Projections()[0].Name))
+	intact, err := os.ReadFile(name)
+	require.NoError(t, err)
+	unreadable := func() float64 { return counterValue(t, s.Registry, "varve_query_unreadable_projections_total", "") }
+	noticed := 0
+	for i := len(intact) - 1; i >= 0; i -= len(intact) / size(12, 200) {
+		corrupt := append([]byte(nil), intact...)
+		corrupt[i] ^= 1 << (i % 8)
+		require.NoError(t, os.WriteFile(name, corrupt, 0o666))
+		s.setRetention(400) // empties the caches
+		require.Equal(t, want, s.check("x + y"), "byte %d", i)
+		noticed += int(min(1, unreadable()))
+	}
+	require.Greater(t, noticed, 5)
+
+	require.NoError(t, os.Remove(name))
+	s.setRetention(400)
+	require.Equal(t, want, s.check("x + y"))
+	require.Contains(t, s.explainPanel("sum(x)", "analyze", "true"), projectedRead(2*day+2*hour, threeDays-2*hour))
+}

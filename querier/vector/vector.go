@@ -1,0 +1,318 @@
+// Package vector defines what flows between vectorized operators: the values of many series, one step at a time.
+//
+// The series of an operand are the rows of a Table, which is fixed for up to a day of steps. Whatever depends on
+// labels, such as the group of each row, is therefore computed once for all of those steps, and from label columns
+// instead of label sets. See docs/design/projections.md.
+package vector
+
+import (
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// Vector holds the samples at one step, in any order: Values[i] belongs to row Rows[i] of a Table.
+type Vector struct {
+	Rows   []uint32
+	Values []float64
+}
+
+// Truncate returns the first n samples of v.
+func (v Vector) Truncate(n int) Vector { return Vector{v.Rows[:n], v.Values[:n]} }
+
+// Operand is the value of an expression at some steps.
+//
+// INVARIANT: No two samples of a step have the same labels, even apart from the metric name. Dropping the name thus
+// never causes a conflict.
+type Operand struct {
+	*Table
+	// At returns the samples at a step. The caller may modify them until the next call, and asks
+	// for each step at most once.
+	At func(step int) (Vector, error)
+}
+
+// Column holds one label of all rows. Values may have duplicates, and has "" for rows without the label.
+type Column struct {
+	Values []string
+	Index  []uint32 // into Values, by row; nil if all rows have Values[0]
+}
+
+// Constant returns a column in which all rows have one value.
+func Constant(value string) Column { return Column{Values: []string{value}} }
+
+func (c Column) index(row uint32) uint32 {
+	if c.Index == nil {
+		return 0
+	}
+	return c.Index[row]
+}
+
+// Value returns the value of a row.
+func (c Column) Value(row uint32) string { return c.Values[c.index(row)] }
+
+// Table holds the labels of series, one per row. Several rows may have the same labels. It loads each column on first
+// use, and is not safe for concurrent use. If a column cannot be loaded, its methods panic with the error.
+//
+// A Table implements stream.LabelTable.
+type Table struct {
+	Len   int
+	Names []string // of all labels that a row may have, including the metric name; sorted
+	Load  func(name string) Column
+
+	// Scheme, if not empty, promises that IDs returns a small number for each row that stands for all of its labels but
+	// the metric name. Tables with equal schemes agree on the numbers, so they can be matched without loading a column.
+	Scheme string
+	IDs    func() []uint32
+
+	columns map[string]Column
+}
+
+// Has reports whether a row may have the label.
+func (t *Table) Has(name string) bool {
+	_, ok := slices.BinarySearch(t.Names, name)
+	return ok
+}
+
+// Column returns a label's column, which the caller must not modify.
+func (t *Table) Column(name string) Column {
+	c, ok := t.columns[name]
+	if ok {
+		return c
+	}
+	c = Constant("")
+	if t.Has(name) {
+		c = t.Load(name)
+	}
+	if t.columns == nil {
+		t.columns = map[string]Column{}
+	}
+	t.columns[name] = c
+	return c
+}
+
+// Get returns the value of a label, or "".
+func (t *Table) Get(row uint32, name string) string { return t.Column(name).Value(row) }
+
+// Append appends the labels of a row other than the metric name, sorted by name.
+func (t *Table) Append(dst []labels.Label, row uint32) []labels.Label {
+	for _, name := range t.Names {
+		if value := t.Get(row, name); value != "" && name != model.MetricNameLabel {
+			dst = append(dst, labels.Label{Name: name, Value: value})
+		}
+	}
+	return dst
+}
+
+// namesWhere returns the names that keep accepts.
+func (t *Table) namesWhere(keep func(name string) bool) []string {
+	return slices.DeleteFunc(slices.Clone(t.Names), func(name string) bool { return !keep(name) })
+}
+
+// keepsIDs reports whether keep accepts all labels but perhaps the metric name, so that the rows' IDs remain valid.
+func (t *Table) keepsIDs(keep func(name string) bool) bool {
+	drops := func(name string) bool { return name != model.MetricNameLabel && !keep(name) }
+	return t.Scheme != "" && !slices.ContainsFunc(t.Names, drops)
+}
+
+// Keep returns the same rows with only the labels that keep accepts.
+func (t *Table) Keep(keep func(name string) bool) *Table {
+	out := &Table{Len: t.Len, Names: t.namesWhere(keep), Load: t.Column}
+	if t.keepsIDs(keep) {
+		out.Scheme, out.IDs = t.Scheme, t.IDs
+	}
+	return out
+}
+
+// WithoutName returns the same rows without the metric name.
+func (t *Table) WithoutName() *Table {
+	return t.Keep(func(name string) bool { return name != model.MetricNameLabel })
+}
+
+// With returns the same rows with the sorted labels set to the columns that load returns.
+func (t *Table) With(names []string, load func(name string) Column) *Table {
+	return &Table{Len: t.Len, Names: source.Union(t.Names, names), Load: func(name string) Column {
+		if slices.Contains(names, name) {
+			return load(name)
+		}
+		return t.Column(name)
+	}}
+}
+
+// Gather returns a table of the given rows of t.
+func (t *Table) Gather(rows []uint32) *Table {
+	return &Table{Len: len(rows), Names: t.Names, Load: func(name string) Column {
+		c := t.Column(name)
+		if c.Index == nil {
+			return c
+		}
+		index := make([]uint32, len(rows))
+		for i, row := range rows {
+			index[i] = c.Index[row]
+		}
+		return Column{c.Values, index}
+	}}
+}
+
+// Concat returns the rows of a followed by those of b.
+func Concat(a, b *Table) *Table {
+	out := &Table{Len: a.Len + b.Len, Names: source.Union(a.Names, b.Names)}
+	out.Load = func(name string) Column {
+		c := Column{Index: make([]uint32, 0, out.Len)}
+		for _, t := range []*Table{a, b} {
+			part, first := t.Column(name), uint32(len(c.Values))
+			c.Values = append(c.Values, part.Values...)
+			for row := range uint32(t.Len) {
+				c.Index = append(c.Index, first+part.index(row))
+			}
+		}
+		return c
+	}
+	if a.Scheme != "" && a.Scheme == b.Scheme {
+		out.Scheme, out.IDs = a.Scheme, func() []uint32 { return slices.Concat(a.IDs(), b.IDs()) }
+	}
+	return out
+}
+
+// Groups assigns rows to groups, which are numbered from 0 to Len-1. Some numbers may be unused.
+type Groups struct {
+	Len int
+	Of  [][]uint32 // by table and row; must not be modified
+}
+
+// GroupBy gives two rows of any of the tables the same group if they agree on the labels that keep accepts. It ignores
+// the metric name. Like Prometheus, it assumes that hashes of 64 bits do not collide within a query.
+func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
+	needsLabels := func(t *Table) bool { return t.Scheme != tables[0].Scheme || !t.keepsIDs(keep) }
+	if !slices.ContainsFunc(tables, needsLabels) {
+		for _, t := range tables {
+			ids := t.IDs()
+			g.Of = append(g.Of, ids)
+			if len(ids) > 0 {
+				g.Len = max(g.Len, int(slices.Max(ids))+1)
+			}
+		}
+		return g
+	}
+	numbers := &numbering{slots: make([]uint32, 1<<10)}
+	for i, t := range tables {
+		var groups []uint32
+		if i > 0 {
+			groups = tables[0].translate(g.Of[0], t)
+		}
+		if groups == nil {
+			groups = numbers.number(t.keys(keep), t.Len)
+		}
+		g.Of = append(g.Of, groups)
+	}
+	g.Len = len(numbers.keys)
+	return g
+}
+
+// translate takes a number for each row of t, and returns that of the same series for each row of other. It returns nil
+// unless their IDs show that t has all of them, which is common for two metrics of one exporter.
+func (t *Table) translate(numbers []uint32, other *Table) []uint32 {
+	if t.Scheme == "" || t.Scheme != other.Scheme || t.Len == 0 {
+		return nil
+	}
+	ids := t.IDs()
+	byID := make([]uint32, slices.Max(ids)+1) // 1 plus the number
+	for row, id := range ids {
+		byID[id] = numbers[row] + 1
+	}
+	translated := make([]uint32, other.Len)
+	for row, id := range other.IDs() {
+		if int(id) >= len(byID) || byID[id] == 0 {
+			return nil
+		}
+		translated[row] = byID[id] - 1
+	}
+	return translated
+}
+
+// keys returns for each row the sum of the hashes of the labels that keep accepts, or nil if there are none.
+func (t *Table) keys(keep func(name string) bool) (keys []uint64) {
+	var buf []byte
+	var hashes []uint64
+	for _, name := range t.WithoutName().namesWhere(keep) {
+		if keys == nil {
+			keys = make([]uint64, t.Len)
+		}
+		c := t.Column(name)
+		hashes = append(hashes[:0], make([]uint64, len(c.Values))...)
+		for i, value := range c.Values {
+			if value != "" {
+				buf = append(append(append(buf[:0], name...), 0xff), value...)
+				hashes[i] = xxhash.Sum64(buf)
+			}
+		}
+		for row := range keys {
+			keys[row] += hashes[c.index(uint32(row))]
+		}
+	}
+	return keys
+}
+
+// Representatives returns a row of table i for each group. It is 0 for a group that has none.
+func (g Groups) Representatives(i int) []uint32 {
+	rows := make([]uint32, g.Len)
+	for row, group := range g.Of[i] {
+		rows[group] = uint32(row)
+	}
+	return rows
+}
+
+// numbering numbers hashes in the order in which they first occur. A Go map takes several times as long for the half
+// million series of a large fleet's day.
+type numbering struct {
+	keys  []uint64 // by number
+	slots []uint32 // a hash table with linear probing, of 1 plus a number; its length is a power of two
+}
+
+// number returns the numbers of count keys. If keys is nil, all of them are 0.
+func (n *numbering) number(keys []uint64, count int) []uint32 {
+	numbers := make([]uint32, count)
+	if keys == nil {
+		if only := n.of(0); only > 0 {
+			return slices.Repeat([]uint32{only}, count)
+		}
+	}
+	var number uint32
+	for i, key := range keys {
+		if i == 0 || key != keys[i-1] { // The series of a node or a GPU are adjacent.
+			number = n.of(key)
+		}
+		numbers[i] = number
+	}
+	return numbers
+}
+
+func (n *numbering) of(key uint64) uint32 {
+	slot := n.find(key)
+	if *slot > 0 {
+		return *slot - 1
+	}
+	n.keys = append(n.keys, key)
+	*slot = uint32(len(n.keys))
+	if 2*len(n.keys) > len(n.slots) {
+		n.slots = make([]uint32, 8*len(n.slots))
+		n.keys = slices.Grow(n.keys, len(n.keys))
+		for i, key := range n.keys {
+			*n.find(key) = uint32(i) + 1
+		}
+	}
+	return uint32(len(n.keys)) - 1
+}
+
+// find returns the slot that has a key, or else the empty one where it belongs.
+func (n *numbering) find(key uint64) *uint32 {
+	for i := key; ; i++ {
+		slot := &n.slots[i&uint64(len(n.slots)-1)]
+		if *slot == 0 || n.keys[*slot-1] == key {
+			return slot
+		}
+	}
+}
