@@ -335,7 +335,7 @@ func TestCommands(t *testing.T) {
 		},
 		"history": {
 			corpus("--ranges=90d", "--sets=history", store("varve")),
-			[]string{"history | 90d | varve | 8 | 0", "history | 90d, refresh | varve | 4 | 0"},
+			[]string{"history | 90d | varve | 15 | 0", "history | 90d, refresh | varve | 11 | 0"},
 		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},

@@ -63,7 +63,7 @@ func (c *corpusCommand) datasets() []dataset {
 			Name: "year", Ranges: []string{"1y"}, Nodes: 8, Copies: 16, Days: 365, RawDays: 7, Interval: 4 * time.Minute,
 			GPUOnly: true,
 		},
-		{Name: "history", Ranges: []string{historyRange}, Nodes: 625, Days: 90, Interval: 30 * time.Minute, History: true},
+		{Name: "history", Ranges: []string{historyRange}, Nodes: 625, Days: 90, Interval: 5 * time.Minute, History: true},
 	}
 	for i := range sets {
 		d := &sets[i]

@@ -152,18 +152,20 @@ func (d *dataset) open(ctx context.Context, root string) error {
 
 // load returns a store in the state of one that has been running until d.End. Each binary writes its own, so builds
 // with different formats can be compared.
-func (d *dataset) load(ctx context.Context, t *target) (loaded, error) {
-	l := loaded{dir: filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))}
-	err := loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() (err error) {
+func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
+	switch {
+	case d.History && t.Kind != varveKind:
+		return l, errors.New("only Varve can load aggregates")
+	case d.History: // The harness writes these blocks, so all binaries share them.
+		l.dir = filepath.Join(d.dir, "blocks")
+		l.Samples, err = d.writeHistory(ctx, bucketDir(l.dir))
+		return l, err
+	}
+	l.dir = filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))
+	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() (err error) {
 		slog.Info("loading", "dataset", d.Name, "store", t.name)
-		switch {
-		case t.Kind != varveKind && d.History:
-			return errors.New("only Varve can load aggregates")
-		case t.Kind != varveKind:
+		if t.Kind != varveKind {
 			return d.loadPeer(ctx, t, &l)
-		case d.History:
-			l.Samples, err = d.writeHistory(ctx, bucketDir(l.dir))
-			return err
 		}
 		single, err := parseStore("varve,binary=" + t.Binary)
 		if err != nil {

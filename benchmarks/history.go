@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"log/slog"
 	"slices"
 	"sort"
 
@@ -21,34 +22,47 @@ import (
 // historyMetric is the only metric of a data set with History.
 const historyMetric = "DCGM_FI_DEV_GPU_UTIL"
 
-// writeHistory uploads the whole days of a data set with History to a bucket directory, and returns their number of
-// samples.
+// writeHistory uploads the whole days of a data set with History that a bucket directory lacks, and returns the number
+// of samples in all days. An interrupted call can thus be resumed.
 func (d *dataset) writeHistory(ctx context.Context, dir string) (int, error) {
 	bkt, err := bucket.OpenDir(dir)
 	if err != nil {
 		return 0, err
 	}
+	written, err := listBlocks(ctx, dir)
+	if err != nil {
+		return 0, err
+	}
 	err = inParallel(ctx, d.Days, func(i int) error {
-		return writeDownsampled(ctx, bkt, d.day(i), newHistoryDay(d, d.day(i)).shards(d.Nodes)...)
+		day := d.day(d.Days - 1 - i)
+		if len(block.Overlapping(written.Raw, day.From, day.To)) > 0 {
+			return nil
+		}
+		slog.Info("generating aggregates", "dataset", d.Name, "day", i+1, "days", d.Days)
+		return writeDownsampled(ctx, bkt, day, newHistoryDay(d, day).shards(d.Nodes)...)
 	})
 	return d.Days * d.Nodes * gpusPerNode * int(dayLength/d.Interval), err
 }
 
-// writeDownsampled uploads a day whose raw samples have expired: a block at 1h resolution, and an empty raw block.
-// It uses the production writer without ever storing the raw samples, so the blocks have the format of this commit.
+// writeDownsampled uploads a day whose raw samples have expired: a block at each resolution, and last an empty raw
+// block. It uses the production writer without ever storing the raw samples, so the blocks have the format of this
+// commit.
 func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, shards ...build.FloatSource) error {
 	return withTempDir(func(dir string) error {
 		source := ulid.MustNew(uint64(tr.From), nil)
-		m, err := build.DownsampleFloats(ctx, dir, tr, source, downsample.Coarsest(), shards...)
-		if err != nil {
-			return err
-		}
-		expired, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{From: tr.From, To: tr.To, Sources: m.Sources})
-		if err != nil {
-			return err
-		}
 		cat, reason := catalog.New(bkt), catalog.Because(catalog.KindImport, "benchmark")
-		if _, err := cat.Upload(ctx, tenant.Default, dir, m, reason); err != nil {
+		for _, res := range downsample.Resolutions {
+			m, err := build.DownsampleFloats(ctx, dir, tr, source, res, shards...)
+			if err != nil {
+				return err
+			}
+			if _, err := cat.Upload(ctx, tenant.Default, dir, m, reason); err != nil {
+				return err
+			}
+		}
+		in := build.Input{From: tr.From, To: tr.To, Sources: []ulid.ULID{source}}
+		expired, err := build.Write(ctx, build.Output{Dir: dir}, in)
+		if err != nil {
 			return err
 		}
 		// A filter without a selector marks all series as expired.

@@ -2,6 +2,27 @@
 - name: average utilization
   kind: panel
   query: avg(DCGM_FI_DEV_GPU_UTIL)
+- name: busy GPUs
+  kind: panel
+  query: count(DCGM_FI_DEV_GPU_UTIL > 50)
+- name: utilization by team
+  kind: panel
+  query: avg by (namespace) (DCGM_FI_DEV_GPU_UTIL)
+- name: 95th percentile
+  kind: panel
+  query: quantile(0.95, DCGM_FI_DEV_GPU_UTIL)
+- name: ratio
+  kind: panel
+  query: avg(DCGM_FI_DEV_GPU_UTIL / (DCGM_FI_DEV_GPU_UTIL + 1))
+- name: distinct GPUs
+  kind: panel
+  query: count(count by (UUID) (DCGM_FI_DEV_GPU_UTIL))
+- name: join by pod
+  kind: panel
+  query: count(DCGM_FI_DEV_GPU_UTIL > 10 and on (pod, gpu) DCGM_FI_DEV_GPU_UTIL < 90)
+- name: one team
+  kind: panel
+  query: avg(DCGM_FI_DEV_GPU_UTIL{namespace="speech"})
 - name: mean utilization by team
   kind: panel
   query: avg by (namespace) (avg_over_time(DCGM_FI_DEV_GPU_UTIL[$__interval]))
