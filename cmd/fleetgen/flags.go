@@ -23,7 +23,7 @@ type fleetFlags struct {
 	GPUs            int           `default:"8" name:"gpus-per-node" help:"GPUs per node."`
 	NodesPerRack    int           `default:"4" help:"Nodes per rack."`
 	Convention      string        `default:"mixed" enum:"mixed,operator,operator-honor,standalone,slurm,amd,nvidia-smi" help:"GPU exporter and its labels: ${enum}."`
-	Profile         string        `default:"default-25" enum:"default-25,extended" help:"Metrics per GPU: ${enum}."`
+	Profile         string        `default:"default-25" enum:"default-25,extended,h100-147" help:"Metrics per GPU: ${enum}."`
 	Interval        time.Duration `default:"15s" help:"Scrape interval."`
 	Collect         time.Duration `default:"30s" help:"Exporter collection interval. Values repeat between collections."`
 	ExporterVersion string        `default:"4.8.3" enum:"1.7,4.8.2,4.8.3,4.9.0" help:"dcgm-exporter version, which determines names and units: ${enum}."`
