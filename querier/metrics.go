@@ -12,7 +12,7 @@ type metrics struct {
 	scans     *prometheus.CounterVec
 	fallbacks *prometheus.CounterVec
 
-	unreadableProjections prometheus.Counter
+	unreadableProjections, vectorRestarts prometheus.Counter
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -29,6 +29,10 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		unreadableProjections: factory.NewCounter(prometheus.CounterOpts{
 			Name: "varve_query_unreadable_projections_total",
 			Help: "Total number of times that a query read a day more slowly, because its projection was unreadable.",
+		}),
+		vectorRestarts: factory.NewCounter(prometheus.CounterOpts{
+			Name: "varve_query_vectorized_restarts_total",
+			Help: "Total number of queries that could not be completed on projections, and started again without them.",
 		}),
 		fallbacks: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_fallbacks_total",

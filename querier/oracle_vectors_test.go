@@ -36,13 +36,14 @@ func TestOracleVectors(t *testing.T) {
 			g.tryVectorized(pick(rng, vectorTemplates...))
 		}
 	}
-	scans := 0.0
+	var scans, restarts float64
 	for _, s := range m.layouts[0].queriers {
 		scans += counterValue(t, s.Registry, "varve_query_scans_total", "projection")
+		restarts += counterValue(t, s.Registry, "varve_query_vectorized_restarts_total", "")
 	}
-	t.Logf("%v projected scans and %d results in %d queries", scans, m.results, m.queries)
-	if scans < float64(m.queries)/3 {
-		t.Errorf("VARVE_SEED=%d: too few queries have read projections", testSeed(t))
+	t.Logf("%v projected scans, %v restarts and %d errors in %d queries", scans, restarts, m.errors, m.queries)
+	if scans < float64(m.queries)/3 || restarts > float64(m.queries)/8 {
+		t.Errorf("VARVE_SEED=%d: too few queries were completed on projections", testSeed(t))
 	}
 }
 

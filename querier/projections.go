@@ -36,8 +36,6 @@ type projectedScan struct {
 	lessons  *lessons
 	planOnly bool            // See scanOpener.
 	days     []*projectedDay // Sorted by time.
-	reason   string          // Why there are no days.
-	annos    annotations.Annotations
 }
 
 // projectedDay is a day that a scan can read from a projection.
@@ -51,71 +49,83 @@ func (d *projectedDay) hasMetric() bool { return d.Day.Projects(d.Metric) }
 
 // vectorize returns a plan that reads projections where it can.
 func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node {
-	if o.q.stores == nil || o.q.e.wrap != nil || hasSeveralTenants(ctx) {
+	if o.q.stores == nil || o.q.e.wrap != nil {
 		return root
 	}
 	return plan.Vectorize(root, func(sc *plan.Scan) (periods []plan.Period, reason string) {
-		if o.lessons.has(needsStreams, "") {
-			return nil, "an attempt has failed"
+		switch {
+		case hasSeveralTenants(ctx):
+			return nil, "the query has several tenants"
+		case requestOptions(ctx).explanation != nil && tenant.RestrictionFromContext(ctx).Applies():
+			// Whether they apply depends on which other series exist.
+			return nil, "a restricted credential is shown the plan without projections, which its query may still read"
+		case o.lessons.has(needsStreams, ""):
+			return nil, "a first attempt met duplicate matches, an invalid parameter, native histograms, " +
+				"unreadable projections or the memory limit"
 		}
-		if o.projections[sc] == nil {
-			o.projections[sc] = o.findProjections(ctx, sc)
+		p, err := o.findProjections(ctx, sc)
+		if err != nil {
+			return nil, err.Error()
 		}
-		for _, day := range o.projections[sc].days {
+		o.projections[sc] = p
+		for _, day := range p.days {
 			periods = append(periods, day.steps)
 		}
-		return periods, o.projections[sc].reason
+		return periods, ""
 	})
 }
 
 // projection implements exec.Env.Projection.
 func (o *scanOpener) projection(sc *plan.Scan) exec.Projection { return o.projections[sc] }
 
-// finishVectors adds the annotations of the projections that a plan has read to its result, and learns from its error.
+// finishVectors adds the annotations of the projections that a plan has read to its result, or learns from its error.
 func (o *scanOpener) finishVectors(root *plan.Node, result *promql.Result) {
 	if len(o.projections) == 0 {
 		return
 	}
+	var scans []*plan.Scan
 	for _, n := range root.Nodes() {
-		if n.Op != plan.OpVectorized {
-			continue
+		if n.Op == plan.OpVectorized {
+			scans = append(scans, n.Vectorized.Scans()...)
 		}
-		o.lessons.learnFromVectors(result.Err)
-		for _, sc := range n.Vectorized.Scans() {
-			o.q.e.metrics.scans.WithLabelValues("projection").Inc()
-			result.Warnings.Merge(o.projections[sc].annos)
+	}
+	if result.Err != nil {
+		if len(scans) > 0 && o.lessons.learnFromVectors(result.Err) {
+			o.q.e.metrics.vectorRestarts.Inc()
 		}
+		return
+	}
+	for _, sc := range scans {
+		o.q.e.metrics.scans.WithLabelValues("projection").Inc()
+		result.Warnings.Merge(o.projections[sc].annotations())
 	}
 }
 
-func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) *projectedScan {
+// findProjections returns the days that a scan can read from projections. Its error says why there are none, and is
+// only for the explanation: the usual read reports what has failed.
+func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*projectedScan, error) {
 	r, err := o.newRead(ctx, sc)
+	if err != nil {
+		return nil, err
+	}
 	p := &projectedScan{sel: o.q.stores.newSelected(ctx, r, merge.Needs{}), lessons: o.lessons, planOnly: o.planOnly}
 	defer p.sel.Close()
-	for _, step := range []func() error{
-		p.sel.listBlocks, p.chooseDays, p.requireManySeries, o.requireOneSpelling,
-		p.keepCleanDays, p.inspectDays, p.assignSteps,
-	} {
-		if err == nil {
-			err = step()
-		}
+	if err := p.chooseDays(); err != nil {
+		return nil, err
 	}
-	if err != nil {
-		p.days, p.reason = nil, err.Error()
+	if err := p.requireManySeries(); err != nil {
+		return nil, err
 	}
-	if err != nil && tenant.RestrictionFromContext(ctx).Applies() { // The reason may be about other series.
-		p.reason = "projections do not apply to the series that the credential may read"
+	if o.mixesSpellings() { // The labels of the result depend on the range, so days cannot be evaluated alone.
+		return nil, errors.New("the range may have both names of a renamed label")
 	}
-	return p
-}
-
-// requireOneSpelling fails if the labels of the query's result depend on its range, so that days cannot be evaluated
-// alone.
-func (o *scanOpener) requireOneSpelling() error {
-	if o.mixesSpellings() {
-		return errors.New("the range may have both names of a renamed label")
+	if err := p.keepCleanDays(); err != nil {
+		return nil, err
 	}
-	return nil
+	if err := p.inspectDays(); err != nil {
+		return nil, err
+	}
+	return p, p.assignSteps()
 }
 
 // usesProjections reports whether a query would read projections if it were evaluated by this querier alone.
@@ -142,6 +152,9 @@ func (p *projectedScan) keepDays(reason string, keep func(*projectedDay) bool) e
 func (p *projectedScan) chooseDays() error {
 	sel := p.sel
 	r := &sel.read
+	if err := sel.listBlocks(); err != nil {
+		return err
+	}
 	days := sel.compactedRanges()
 	if len(days) == 0 {
 		return errors.New("no compacted day can be read directly")
@@ -163,11 +176,11 @@ func (p *projectedScan) chooseDays() error {
 	})
 }
 
-// maxUnselected is the number of stored series per selected one from which decoding them all, as a projection requires,
-// costs more than reading the selected ones by themselves.
-const maxUnselected = 64
+// minSelectivity is the fraction of a metric's series below which reading them one by one is cheaper than decoding all,
+// as a projection requires.
+const minSelectivity = 1.0 / 64
 
-// requireManySeries fails if the scan's matchers select too few of the label sets of the metric's last day.
+// requireManySeries fails if the scan selects too few of the metric's series on its last day.
 func (p *projectedScan) requireManySeries() error {
 	last := p.days[0]
 	for _, d := range p.days {
@@ -175,17 +188,18 @@ func (p *projectedScan) requireManySeries() error {
 			last = d
 		}
 	}
-	rows, err := p.sel.stores.bucket.Reader().MatchingRows(p.sel.blockContext(), last.Tenant, last.Day, last.Selectors)
-	if err == nil && rows*maxUnselected < last.Day.LabelSets {
+	selectivity, err := p.sel.stores.bucket.Reader().Selectivity(p.sel.blockContext(), last.VectorRequest)
+	if err == nil && selectivity < minSelectivity {
 		return errors.New("a selector matches too few series to gain from projections")
 	}
-	return err
+	return nil // If the day is unreadable, inspectDays drops it.
 }
 
 // keepCleanDays drops the days with samples in the ingesters, or with tombstones.
 func (p *projectedScan) keepCleanDays() error {
 	sel := p.sel
 	view := sel.view
+	// The ingesters have nothing to say about the other times, for which looking up their series would be expensive.
 	sel.read.start = max(sel.read.start, p.days[0].Day.From)
 	sel.read.end = min(sel.read.end, p.days[len(p.days)-1].Day.To-1)
 	probed, err := sel.scanRecent()
@@ -222,8 +236,12 @@ func (p *projectedScan) inspectDays() error {
 		})
 	}
 	_ = group.Wait() // It has no errors.
-	return p.keepDays("the projections are unreadable, or their series have a type, a unit or both names of a label",
-		func(d *projectedDay) bool { return d.labels != nil && p.isRegular(d.labels) })
+	isReadable := func(d *projectedDay) bool { return d.labels != nil }
+	if err := p.keepDays("the projections are unreadable", isReadable); err != nil {
+		return err
+	}
+	isRegular := func(d *projectedDay) bool { return p.isRegular(d.labels) }
+	return p.keepDays("the series have a type, a unit or both names of a renamed label", isRegular)
 }
 
 // next returns the block of the day after p.days[i], or nil if that day is not among them.
@@ -249,24 +267,28 @@ func (p *projectedScan) inspect(ctx context.Context, d *projectedDay, next *bloc
 		return names, nil
 	}
 	v, err := reader.Vectors(ctx, d.VectorRequest)
-	suspects := []string{model.MetricTypeLabel, model.MetricUnitLabel}
-	for _, pair := range alias.RenamedLabels {
-		suspects = append(suspects, pair[:]...)
-	}
-	for i := 0; i < len(suspects) && err == nil; i++ {
-		if !block.Contains(names, suspects[i]) {
-			continue
-		}
-		var c vector.Column
-		c.Values, c.Index, err = v.Column(suspects[i])
-		if !slices.ContainsFunc(c.Index, func(i uint32) bool { return c.Values[i] != "" }) {
-			names = slices.DeleteFunc(names, func(name string) bool { return name == suspects[i] })
-		}
-	}
 	if err != nil {
 		return nil, err
 	}
-	return names, nil
+	return withoutUnusedLabels(v, names)
+}
+
+// withoutUnusedLabels removes from names the labels that can make a day irregular, unless a series of v has them.
+func withoutUnusedLabels(v *scan.Vectors, names []string) (kept []string, err error) {
+	for _, name := range names {
+		isSuspect := name == model.MetricTypeLabel || name == model.MetricUnitLabel || alias.Named(name) != alias.Spellings{}
+		if isSuspect {
+			values, index, err := v.Column(name)
+			if err != nil {
+				return nil, err
+			}
+			if !slices.ContainsFunc(index, func(i uint32) bool { return values[i] != "" }) {
+				continue
+			}
+		}
+		kept = append(kept, name)
+	}
+	return kept, nil
 }
 
 // isRegular reports whether series with the given sorted labels are neither merged nor told apart by their metadata.
@@ -314,7 +336,7 @@ func (p *projectedScan) instants(d *projectedDay) (instants []int) {
 	return instants
 }
 
-// assignSteps gives each day its steps. That at its end also depends on the next day.
+// assignSteps gives each day its steps. The step at 24:00 also needs the next day.
 func (p *projectedScan) assignSteps() error {
 	for i, d := range p.days {
 		d.steps = plan.Period{From: p.stepsUntil(d.Day.From), To: p.stepsUntil(d.Day.To - 1)}
@@ -326,14 +348,18 @@ func (p *projectedScan) assignSteps() error {
 			d.steps.To++
 		}
 	}
-	sel := p.sel
-	for _, d := range p.days {
-		sel.plan.Ranges = append(sel.plan.Ranges, scan.Range{TimeRange: d.Day.TimeRange(), Manifest: d.Day})
-	}
-	p.annos.Merge(sel.plan.RetentionAnnotations(sel.read.aliases))
-	p.annos.Merge(sel.outage.report(sel.read.start, sel.read.end))
 	hasSteps := func(d *projectedDay) bool { return d.steps.From < d.steps.To }
 	return p.keepDays("no step falls within a projected day", hasSteps)
+}
+
+// annotations returns those that the usual read would add for the scan's days.
+func (p *projectedScan) annotations() annotations.Annotations {
+	r, req := &p.sel.read, p.sel.plan
+	for _, d := range p.days {
+		req.Ranges = append(req.Ranges, scan.Range{TimeRange: d.Day.TimeRange(), Manifest: d.Day})
+	}
+	annos := req.RetentionAnnotations(r.aliases)
+	return annos.Merge(p.sel.outage.report(r.start, r.end))
 }
 
 // noteUnreadable counts a failure to read a day, unless it is the query's own.
@@ -360,7 +386,7 @@ func (p *projectedScan) MaxRows() (rows int) {
 }
 
 // Open implements exec.Projection.
-func (p *projectedScan) Open(ctx context.Context, steps plan.Period) (vector.Operand, error) {
+func (p *projectedScan) Open(ctx context.Context, steps plan.Period, reserve func(int)) (vector.Operand, error) {
 	d := p.days[sort.Search(len(p.days), func(i int) bool { return p.days[i].steps.To > steps.From })]
 	fail := func(err error) error {
 		p.noteUnreadable(ctx, err)
@@ -375,7 +401,7 @@ func (p *projectedScan) Open(ctx context.Context, steps plan.Period) (vector.Ope
 	stats := querystats.FromContext(ctx)
 	stats.Series.Add(int64(v.Len()))
 	var out vector.Vector
-	return vector.Operand{Table: p.table(ctx, d, v, fail), At: func(step int) (_ vector.Vector, err error) {
+	return vector.Operand{Table: p.table(d, v, reserve, fail), At: func(step int) (_ vector.Vector, err error) {
 		if out.Rows, out.Values, err = v.Append(p.instant(d, step), out.Rows[:0], out.Values[:0]); err != nil {
 			return out, fail(err)
 		}
@@ -386,25 +412,25 @@ func (p *projectedScan) Open(ctx context.Context, steps plan.Period) (vector.Ope
 
 // table returns the labels that a query sees of the series of v. fail wraps the errors of reading them.
 func (p *projectedScan) table(
-	ctx context.Context, d *projectedDay, v *scan.Vectors, fail func(error) error,
+	d *projectedDay, v *scan.Vectors, reserve func(int), fail func(error) error,
 ) *vector.Table {
 	stored := p.storedNames(d)
-	t := &vector.Table{Len: v.Len(), Names: slices.Sorted(maps.Keys(stored)), Scheme: d.Day.Name()}
-	if slices.ContainsFunc(t.Names, func(name string) bool { return stored[name] != name }) {
-		t.Scheme += fmt.Sprint(p.sel.read.Spellings) // The same row has other labels in a scan that does not rename them.
+	t := &vector.Table{Len: v.Len(), Names: slices.Sorted(maps.Keys(stored)), Reserve: reserve, Scheme: d.Day.Name()}
+	for _, name := range t.Names {
+		if stored[name] != name { // Only scans that rename the same labels in the same way agree on what a row is.
+			t.Scheme += fmt.Sprint(" ", name, "=", stored[name], p.sel.read.Spellings)
+		}
 	}
-	t.Load = func(name string) (c vector.Column) {
+	t.Load = func(name string) vector.Column {
 		if name == model.MetricNameLabel {
 			return vector.Constant(d.Metric)
 		}
-		var err error
-		if c.Values, c.Index, err = v.Column(stored[name]); err == nil {
-			err = budget.FromContext(ctx).Reserve(4*int64(len(c.Index)) + encoding.LabelValues(c.Values).MemorySize())
-		}
+		values, index, err := v.Column(stored[name])
 		if err != nil {
 			panic(fail(err))
 		}
-		return c
+		reserve(4*len(index) + int(encoding.LabelValues(values).MemorySize()))
+		return vector.Column{Values: values, Index: index}
 	}
 	t.IDs = func() []uint32 {
 		ids, err := v.Identities()

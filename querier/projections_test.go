@@ -7,9 +7,11 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
@@ -18,6 +20,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
@@ -75,6 +78,12 @@ func (s *projectedServer) check(operand string) string {
 	return got
 }
 
+// requireProjected checks that a query reads projections at the steps from 2h to the given time.
+func (s *server) requireProjected(query string, until int64) {
+	s.T.Helper()
+	require.Contains(s.T, s.explainPanel(query, "analyze", "true"), projectedRead(2*hour, until), query)
+}
+
 func (s *server) explainPanel(query string, params ...string) string {
 	return s.panel("/api/v1/explain", query, params...).Body
 }
@@ -96,7 +105,7 @@ func (s *projectedServer) projectedSeries(metric string) (n int) {
 
 func TestExplainProjections(t *testing.T) {
 	s := newProjectedServer(t)
-	require.Contains(t, s.explainPanel("avg(x / y)"), projectedRead(2*hour, threeDays-2*hour))
+	s.requireProjected("avg(x / y)", threeDays-2*hour)
 	require.Contains(t, s.explainPanel("avg(x / y)", "analyze", "true"), `"samplesRead":7000`)
 	for query, reason := range map[string]string{
 		`sum(rate(x[1h]))`:                 "rate cannot be computed from projections",
@@ -105,14 +114,14 @@ func TestExplainProjections(t *testing.T) {
 		`sum(x{node="n1"})`:                "a selector matches too few series",
 		`sum(other)`:                       "no day has a usable projection of other",
 		`sum by (__name__) (x)`:            "the query names the label __name__",
-		`topk(1, x or y)`:                  "the order of or would break ties",
+		`topk(1, x or y)`:                  "topk breaks ties by the order of",
 		`sum(sort(x))`:                     "sort has no vectorized operator",
 		`sum(x{prometheus_replica=~".+"})`: "no compacted day can be read directly",
 	} {
 		require.Contains(t, s.explainPanel(query), "not vectorized: "+reason, query)
 	}
 	for _, query := range []string{`sum(x * time())`, `sum(x or other)`, `sum(x / max_over_time(y[4h]))`} {
-		require.Contains(t, s.explainPanel(query), projectedRead(2*hour, threeDays-2*hour), query)
+		s.requireProjected(query, threeDays-2*hour)
 	}
 	require.Contains(t, s.explainPanel("sum(x)", "lookback_delta", "10m"), "the lookback delta is not 5m")
 	require.NotContains(t, s.explainPanel("sum(x)", "max_source_resolution", "0s"), ": projections")
@@ -121,14 +130,47 @@ func TestExplainProjections(t *testing.T) {
 func TestProjectionsOfRestrictedCredential(t *testing.T) {
 	s := newProjectedServer(t)
 	restricted := s.view(`{team="1"}`, testTenant)
-	require.Contains(t, restricted.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
-	require.JSONEq(t, s.check(`x{team="1"}`), restricted.panel("/api/v1/query_range", "sum by (team) (x)").Body)
+	want := s.check(`x{team="1"}`)
+	before := scanCount(t, s.Registry, "projection")
+	require.JSONEq(t, want, restricted.panel("/api/v1/query_range", "sum by (team) (x)").Body)
+	require.Equal(t, before+1, scanCount(t, s.Registry, "projection"))
 
 	// The plan must not tell whether a metric exists for others.
-	nobody := s.view(`{team="none"}`, testTenant)
 	for _, query := range []string{"sum(x)", "sum(other)"} {
-		require.Contains(t, nobody.explainPanel(query), "projections do not apply to the series that the credential may read")
+		require.Contains(t, restricted.explainPanel(query), "not vectorized: a restricted credential is shown the plan")
 	}
+}
+
+// Series can be equal although they are stored with different names of a label, and so in different rows.
+func TestProjectionsOfRenamedLabels(t *testing.T) {
+	s := newProjectedServer(t)
+	s.Upload(func(app storage.AppenderV2) {
+		for _, pairs := range [][]string{
+			{"__name__", "DCGM_FI_A", "Hostname", "n", "DCGM_FI_SYSTEM_DRIVER_VERSION", "1"},
+			{"__name__", "DCGM_FI_B", "hostname", "n", "DCGM_FI_DRIVER_VERSION", "1"},
+		} {
+			mustAppend(t, app, labelSet(pairs...), midnight+4*hour, 2)
+		}
+	})
+	s.settle()
+	s.requireProjected("sum(DCGM_FI_A + DCGM_FI_B)", threeDays-2*hour)
+	require.Contains(t, s.check("DCGM_FI_A + DCGM_FI_B"), `"4"`)
+	require.Contains(t, s.check("DCGM_FI_A or DCGM_FI_B"), `"2"`)
+}
+
+// Each label that a query adds is a column for all rows, in each operator.
+func TestLabelColumnsCountAgainstMemoryLimit(t *testing.T) {
+	s := newProjectedServer(t)
+	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
+	s.Registry = prometheus.NewRegistry()
+	s.Listen(func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 8 << 20 })
+	names := make([]string, 2000)
+	for i := range names {
+		names[i] = fmt.Sprint("l", i)
+	}
+	operand := "x * on () group_left (" + strings.Join(names, ",") + ") vector(1)" + strings.Repeat(" or on () y", 12)
+	s.QueryRange("count(sum without () ("+operand+"))", midnight+2*hour, midnight+6*hour, "2h")
+	require.Equal(t, 1.0, counterValue(t, s.Registry, "varve_query_vectorized_restarts_total", ""))
 }
 
 func TestProjectionsAfterLateSamples(t *testing.T) {
@@ -139,7 +181,7 @@ func TestProjectionsAfterLateSamples(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, late)
 	after := s.check("x")
 	require.NotEqual(t, before, after)
-	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, 2*day-2*hour))
+	s.requireProjected("sum(x)", 2*day-2*hour)
 
 	s.Upload(late)
 	s.Ingester.DB = queriertest.OpenDB(t, chunkenc.EncXOR2)
@@ -147,7 +189,7 @@ func TestProjectionsAfterLateSamples(t *testing.T) {
 	require.Equal(t, after, s.check("x"))
 	s.settle()
 	require.Equal(t, after, s.check("x"))
-	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+	s.requireProjected("sum(x)", threeDays-2*hour)
 }
 
 func TestDeletionErasesProjections(t *testing.T) {
@@ -159,13 +201,13 @@ func TestDeletionErasesProjections(t *testing.T) {
 	require.NotEqual(t, before, deleted)
 	s.admin("cancel_deletion", 204, "id", id)
 	require.Equal(t, before, s.check("x"))
-	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+	s.requireProjected("sum(x)", threeDays-2*hour)
 
 	s.admin("delete_series", 204, "match[]", `x{node="n4"}`) // The other shard is reused.
 	s.settle()
 	require.Empty(t, s.tombstones())
 	require.Equal(t, deleted, s.check("x"))
-	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+	s.requireProjected("sum(x)", threeDays-2*hour)
 	require.Equal(t, 3*99, s.projectedSeries("x"))
 	require.Equal(t, 3*100, s.projectedSeries("y"))
 }
@@ -182,7 +224,7 @@ func TestRetentionErasesProjections(t *testing.T) {
 	s.settle(rule)
 	require.Equal(t, expired, s.check("x"))
 	require.Equal(t, y, s.check("y"))
-	require.Contains(t, s.explainPanel("sum(x)"), projectedRead(2*hour, threeDays-2*hour))
+	s.requireProjected("sum(x)", threeDays-2*hour)
 	require.Equal(t, 3*66, s.projectedSeries("x"))
 }
 
@@ -209,4 +251,19 @@ func TestCorruptProjection(t *testing.T) {
 	s.setRetention(400)
 	require.Equal(t, want, s.check("x + y"))
 	require.Contains(t, s.explainPanel("sum(x)", "analyze", "true"), projectedRead(2*day+2*hour, threeDays-2*hour))
+}
+
+// A deletion cannot tell what a lost projection held, so it has the block rebuilt.
+func TestDeletionWithLostProjection(t *testing.T) {
+	s := newProjectedServer(t)
+	for _, file := range s.days[1].Projections() {
+		require.NoError(t, s.Bucket.Delete(t.Context(), path.Join(block.TenantPrefix(testTenant), file.Name)))
+	}
+	s.delete(midnight, midnight+threeDays, "node", "none")
+	s.setRetention(400)
+	want := s.check("x")
+	s.settle()
+	require.Empty(t, s.tombstones())
+	require.Equal(t, want, s.check("x"))
+	s.requireProjected("sum(x)", threeDays-2*hour)
 }

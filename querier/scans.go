@@ -87,15 +87,19 @@ func (l *lessons) add(next lesson) {
 // maxProjectionLessons is the number of attempts after which an unreadable projection rules out all of them.
 const maxProjectionLessons = 3
 
-// learnFromVectors records what the error of a vectorized attempt, which may be nil, says about the next one.
-func (l *lessons) learnFromVectors(err error) {
+// learnFromVectors records what the error of a vectorized attempt says about the next one, and reports whether that
+// is anything.
+func (l *lessons) learnFromVectors(err error) bool {
 	unreadable, ok := errors.AsType[projectionError](err)
 	switch exceeded := errors.Is(err, budget.ErrExceeded); {
 	case ok && !exceeded && l.count.Load() < maxProjectionLessons:
 		l.add(lesson{unreadableProjection, unreadable.manifest})
 	case ok || exceeded || errors.Is(err, exec.ErrNeedsStreams):
 		l.add(lesson{kind: needsStreams})
+	default:
+		return false
 	}
+	return true
 }
 
 func (l *lessons) has(kind lessonKind, subject string) bool {

@@ -61,7 +61,7 @@ func (s *sectionWriter) writePoints(id encoding.ID, row uint32, points []downsam
 	if len(points) == 0 {
 		return nil
 	}
-	s.w.projector.exclude(s.metric)
+	s.w.projector.exclude(s.metric) // Its raw samples may be floats, if the native histograms have expired.
 	for _, point := range points {
 		s.w.manifest.Samples += int64(1 + point.Skipped)
 	}

@@ -114,8 +114,7 @@ func (w *writer) finishProjection() error {
 	if p == nil || len(p.metrics) == 0 {
 		return nil
 	}
-	footer, err := p.encoder.Close()
-	if err != nil {
+	if err := p.encoder.Close(); err != nil {
 		return err
 	}
 	verify := func(r io.ReaderAt, size int64) error {
@@ -126,7 +125,7 @@ func (w *writer) finishProjection() error {
 	if err != nil {
 		return err
 	}
-	desc.Metrics, desc.FooterBytes = p.metrics, footer
+	desc.Metrics = p.metrics
 	w.manifest.Projection = desc
 	return w.notify(desc)
 }

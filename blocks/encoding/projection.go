@@ -134,14 +134,14 @@ func (p *ProjectionPart) HasValues(page int) bool {
 	return values.size > 0 || len(values.inline) > 0
 }
 
-// ReadRows appends to dst the row of each series in the series table. They are sorted.
-func (p *ProjectionPart) ReadRows(r io.ReaderAt, dst []uint32) (_ []uint32, err error) {
+// ReadRows returns the row of each series in the series table. They are sorted.
+func (p *ProjectionPart) ReadRows(r io.ReaderAt) (_ []uint32, err error) {
 	defer func() { err = wrapReadError("projected rows", recover(), err) }()
 	b, err := p.rows.read(r)
 	if err != nil {
 		return nil, err
 	}
-	dst = slices.Grow(dst, p.Series)
+	dst := make([]uint32, 0, p.Series)
 	var row, delta uint64
 	for i, pos := 0, 0; i < p.Series; i++ {
 		delta, pos = uvarint(b, pos)

@@ -46,8 +46,7 @@ func TestProjectionRoundTrip(t *testing.T) {
 		w.Add(0, 1, 1)
 		w.Discard()
 	}
-	_, err := w.Close()
-	require.NoError(t, err)
+	require.NoError(t, w.Close())
 
 	r := bytes.NewReader(file.Bytes())
 	p, err := encoding.OpenProjection(r, r.Size())
@@ -72,7 +71,7 @@ func readInstants(t *testing.T, rng *rand.Rand, r *bytes.Reader, index encoding.
 	}
 	var page encoding.ProjectionPage
 	for _, part := range index {
-		rows, err := part.ReadRows(r, nil)
+		rows, err := part.ReadRows(r)
 		require.NoError(t, err)
 		for number, inPage := range byPage {
 			require.NoError(t, page.Read(r, &part, number))

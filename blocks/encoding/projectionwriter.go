@@ -177,12 +177,10 @@ func toDecimals(dst []int64, values []float64, scale int) (_ []int64, outliers [
 	return dst, outliers
 }
 
-// Close writes the directory, and returns the size of the file's metadata. The file ends like a Parquet file, so that
-// MetadataChecksum applies to it.
-func (w *ProjectionWriter) Close() (footerBytes int64, err error) {
+// Close writes the directory. The file ends like a Parquet file, so that MetadataChecksum applies to it.
+func (w *ProjectionWriter) Close() error {
 	w.blobs.flush(&w.out)
 	footer := compress(nil, w.directory)
-	footer = append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), projectionMagic...)
-	w.out.write(footer)
-	return int64(len(footer)), w.out.err
+	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), projectionMagic...))
+	return w.out.err
 }

@@ -22,8 +22,9 @@ type flight struct {
 }
 
 // fetch waits for the flight that includes the segment with index first. If there is none, it starts one, which also
-// covers the following segments up to end (exclusive) or to the first that is already cached or in flight.
-func (o *object) fetch(first, end int64) (*flight, error) {
+// covers the following segments up to end (exclusive) or to the first that is already cached or in flight. That
+// one has a buffer of up to the given number of segments.
+func (o *object) fetch(first, end, buffered int64) (*flight, error) {
 	r := o.reader
 	for {
 		r.mu.Lock()
@@ -43,7 +44,7 @@ func (o *object) fetch(first, end int64) (*flight, error) {
 				r.inflight[next] = fl
 			}
 			r.mu.Unlock()
-			o.execute(fl)
+			o.execute(fl, buffered)
 			return fl, fl.err
 		}
 		r.mu.Unlock()
@@ -59,7 +60,7 @@ func (o *object) fetch(first, end int64) (*flight, error) {
 }
 
 // execute downloads a flight's segments and wakes its waiters.
-func (o *object) execute(fl *flight) {
+func (o *object) execute(fl *flight, buffered int64) {
 	defer func() {
 		o.reader.mu.Lock()
 		for segment := fl.first; segment < fl.end; segment++ {
@@ -74,15 +75,10 @@ func (o *object) execute(fl *flight) {
 		return
 	}
 	dl := &download{obj: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
-	size := min(dl.end-dl.off, maxReadSegments*segmentSize)
-	if fl.err = o.reader.buffers.Acquire(o.ctx, size); fl.err != nil {
-		return
-	}
-	defer o.reader.buffers.Release(size)
-	dl.data = make([]byte, size)
+	dl.data = make([]byte, min(dl.end-dl.off, buffered*segmentSize))
 	fl.err = o.getWithRetries(dl)
 	fl.abandoned = o.ctx.Err() != nil && fl.err != nil
-	if fl.err == nil && fl.end-fl.first <= maxReadSegments {
+	if fl.err == nil && fl.end-fl.first <= buffered {
 		fl.data = dl.data
 	}
 }
@@ -91,7 +87,7 @@ func (o *object) execute(fl *flight) {
 type download struct {
 	obj      *object
 	off, end int64  // remaining byte range of the object
-	data     []byte // holds up to maxReadSegments segments; longer downloads wrap around and overwrite it
+	data     []byte // longer downloads wrap around and overwrite it
 	dataOff  int64  // offset of the current segment in data
 }
 
@@ -104,7 +100,7 @@ func (d *download) readSegment(body io.Reader) error {
 	d.obj.countFetched(n)
 	if err == nil {
 		d.obj.reader.cache.write(d.obj.key(idx), segment)
-		d.dataOff = (d.dataOff + segmentSize) % (maxReadSegments * segmentSize)
+		d.dataOff = (d.dataOff + segmentSize) % int64(len(d.data))
 	}
 	return err
 }

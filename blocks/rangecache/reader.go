@@ -19,7 +19,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/querystats"
@@ -30,11 +29,10 @@ const (
 	// was fastest (4.8 s, against 5.3 s for 64 KiB, 5.5 s for 256 KiB and 8.4 s for 1 MiB). It fetched 461 MB for
 	// queries that needed 338 MB in ranges of 8 KiB to 1 MiB.
 	segmentSize = 128 << 10
-	// maxReadSegments limits what a request buffers, and maxDownloadBytes what all of them do. Most requests are for a
-	// segment or two, so many can wait for the object store at once.
-	maxReadSegments  = 32
-	maxDownloadBytes = 64 << 20
-	maxRequests      = 256
+	// A request of ReadAt buffers the segments that its caller has asked for, up to maxReadSegments. One of Prefetch
+	// buffers a single segment, so many can wait for the object store at once.
+	maxReadSegments = 32
+	maxRequests     = 128
 	// maxPrefetchSegments limits a Prefetch request to 64 MiB, which is streamed to disk.
 	maxPrefetchSegments = 512
 )
@@ -57,9 +55,8 @@ type Reader struct {
 	openFiles    atomic.Int64 // files held open by queries
 	cache        *cache
 	metrics      *metrics
-	stallTimeout time.Duration       // time allowed per segment in a download's first attempt
-	requests     *fair.Gate          // semaphore for bucket requests
-	buffers      *semaphore.Weighted // for their bytes
+	stallTimeout time.Duration // time allowed per segment in a download's first attempt
+	requests     *fair.Gate    // semaphore for bucket requests
 
 	mu       sync.Mutex // guards inflight
 	inflight map[key]*flight
@@ -74,8 +71,7 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 	r := &Reader{
 		bkt: bkt, local: provider != nil && provider.Provider() == objstore.FILESYSTEM,
 		metrics: newMetrics(reg), stallTimeout: 2 * time.Second,
-		requests: fair.NewGate(maxRequests, nil), buffers: semaphore.NewWeighted(maxDownloadBytes),
-		inflight: map[key]*flight{},
+		requests: fair.NewGate(maxRequests, nil), inflight: map[key]*flight{},
 	}
 	if r.local {
 		cfg.Bytes = 0
@@ -128,7 +124,7 @@ func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64
 	for first := max(from, 0) / segmentSize; first < end; first += maxPrefetchSegments {
 		group.Go(func() error {
 			for segment, end := first, min(first+maxPrefetchSegments, end); segment < end; {
-				fl, err := o.fetch(segment, end)
+				fl, err := o.fetch(segment, end, 1)
 				if err != nil {
 					return err
 				}
@@ -181,7 +177,7 @@ func (o *object) ReadAt(p []byte, off int64) (n int, err error) {
 			n += len(dst)
 			continue
 		}
-		fl, err := o.fetch(segment, min(segment+maxReadSegments, (off+int64(len(p))-1)/segmentSize+1))
+		fl, err := o.fetch(segment, min(segment+maxReadSegments, (off+int64(len(p))-1)/segmentSize+1), maxReadSegments)
 		if err != nil {
 			return n, err
 		}

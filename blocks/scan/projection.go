@@ -70,7 +70,7 @@ func (s *projectedShard) read(ctx context.Context, decode func(io.ReaderAt) erro
 // rows returns the row of each series of a part in the shard's series table.
 func (s *projectedShard) rows(ctx context.Context, part *encoding.ProjectionPart) (rows []uint32, err error) {
 	err = s.read(ctx, func(ra io.ReaderAt) (err error) {
-		rows, err = part.ReadRows(ra, nil)
+		rows, err = part.ReadRows(ra)
 		if err == nil && len(rows) > 0 && int(rows[len(rows)-1]) >= s.manifest.LabelSets {
 			err = fmt.Errorf("series row %d out of range: table has %d rows", rows[len(rows)-1], s.manifest.LabelSets)
 		}
@@ -104,7 +104,7 @@ func (r *Reader) eachProjection(
 	return group.Wait()
 }
 
-// selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors.
+// selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors, or nil for all.
 func (s *projectedShard) selectRows(ctx context.Context, metric string, selectors [][]*labels.Matcher) ([]bool, error) {
 	if len(s.manifest.Expired) == 0 && !slices.ContainsFunc(selectors, hasLabelMatcher) {
 		return nil, nil
@@ -131,7 +131,8 @@ func (s *projectedShard) selectRows(ctx context.Context, metric string, selector
 }
 
 // projectsOmitted reports whether the projections of a partial block have a series that satisfies matchers, of a metric
-// that the block has no aggregates of.
+// that the block has no aggregates of. If a projection is corrupt, the block must be rebuilt for a deletion to be sure,
+// so it counts as corrupt here. A partial block has no data of its own.
 func (r *Reader) projectsOmitted(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
 ) (bool, error) {
@@ -153,29 +154,35 @@ func (r *Reader) projectsOmitted(
 	return false, nil
 }
 
-// MatchingRows returns the number of rows in the series tables of a block that satisfy one of the disjoint selectors.
-// It ignores their matchers on __name__.
-func (r *Reader) MatchingRows(
-	ctx context.Context, tenant string, m *block.Manifest, selectors [][]*labels.Matcher,
-) (int, error) {
-	if !slices.ContainsFunc(selectors, hasLabelMatcher) {
-		return m.LabelSets, nil
+// Selectivity estimates the fraction of a projected metric's series that req selects, from two rounds of requests. It
+// also counts the matching series of other metrics, so the estimate is never too low. The selectors must be disjoint.
+func (r *Reader) Selectivity(ctx context.Context, req VectorRequest) (float64, error) {
+	if !slices.ContainsFunc(req.Selectors, hasLabelMatcher) {
+		return 1, nil
 	}
 	var group errgroup.Group
-	var total atomic.Int64
-	for _, shard := range m.SplitShards(encoding.Shard{}) {
-		for _, matchers := range selectors {
+	var matching, stored atomic.Int64
+	group.Go(func() error {
+		return r.eachProjection(ctx, req.Tenant, req.Day, req.Metric, func(_ int, s *projectedShard) error {
+			for i := range s.index {
+				stored.Add(int64(s.index[i].Series))
+			}
+			return nil
+		})
+	})
+	for _, shard := range req.Day.SplitShards(encoding.Shard{}) {
+		for _, matchers := range req.Selectors {
 			group.Go(func() error {
-				t, rows, err := r.matchingRows(ctx, tenant, shard, matchers)
+				t, rows, err := r.matchingRows(ctx, req.Tenant, shard, matchers)
 				if t != nil {
-					total.Add(int64(count(rows, 0, t.Len())))
+					matching.Add(int64(count(rows, 0, t.Len())))
 				}
 				return err
 			})
 		}
 	}
 	err := group.Wait()
-	return int(total.Load()), err
+	return min(1, float64(matching.Load())/float64(max(1, stored.Load()))), err
 }
 
 func hasLabelMatcher(matchers []*labels.Matcher) bool {

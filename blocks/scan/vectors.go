@@ -29,10 +29,11 @@ type VectorRequest struct {
 //
 // It is not safe for concurrent use. The memory for pages is reserved from the budget in its context, and not released.
 type Vectors struct {
-	ctx   context.Context
-	req   VectorRequest
-	parts []*vectorPart // Those of Day, and then those of Next.
-	len   int
+	ctx      context.Context
+	req      VectorRequest
+	parts    []*vectorPart // Those of Day, and then those of Next.
+	dayParts int           // How many are of Day.
+	len      int
 
 	// The samples at the closing midnight.
 	midnightSeries []uint32
@@ -74,6 +75,7 @@ func (r *Reader) Vectors(ctx context.Context, req VectorRequest) (*Vectors, erro
 	for _, part := range slices.Concat(byShard...) {
 		v.add(part)
 	}
+	v.dayParts = len(v.parts)
 	if req.Next != nil {
 		err = v.addMidnight(r)
 	}
@@ -136,10 +138,7 @@ func (v *Vectors) Len() int { return v.len }
 // fastest if the instants of one encoding.InstantPage follow each other.
 func (v *Vectors) Append(instant int, series []uint32, values []float64) (_ []uint32, _ []float64, err error) {
 	start := len(series)
-	for _, part := range v.parts {
-		if part.identities != nil {
-			break
-		}
+	for _, part := range v.parts[:v.dayParts] {
 		if series, values, err = v.appendPart(part, instant, series, values); err != nil {
 			return nil, nil, err
 		}

@@ -83,7 +83,7 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 	if names[model.MetricTypeLabel] || names[model.MetricUnitLabel] {
 		return out, ErrNeedsStreams
 	}
-	out.Table = tableOf(rows, slices.Sorted(maps.Keys(names)))
+	out.Table = p.tableOf(rows, slices.Sorted(maps.Keys(names)))
 	out.At = func(step int) (vector.Vector, error) { return vectors[step-p.From], nil }
 	if in.mixed {
 		out = requireUniqueVectors(out)
@@ -92,8 +92,9 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 }
 
 // tableOf returns a table of label sets, given the sorted names of all their labels.
-func tableOf(rows []*stream.Labels, names []string) *vector.Table {
-	return &vector.Table{Len: len(rows), Names: names, Load: func(name string) vector.Column {
+func (p *period) tableOf(rows []*stream.Labels, names []string) *vector.Table {
+	return &vector.Table{Len: len(rows), Names: names, Reserve: p.mustReserve, Load: func(name string) vector.Column {
+		p.mustReserve((4 + vector.StringBytes) * len(rows))
 		c := vector.Column{Values: make([]string, len(rows)), Index: make([]uint32, len(rows))}
 		for row, ls := range rows {
 			c.Values[row], c.Index[row] = ls.Get(name), uint32(row)

@@ -28,8 +28,9 @@ var ErrNeedsStreams = errors.New("query cannot be evaluated on vectors")
 
 // Projection is a scan that reads projections.
 type Projection interface {
-	// Open returns the scan's value at the steps of a period. Its memory is reserved from the budget in ctx.
-	Open(ctx context.Context, p plan.Period) (vector.Operand, error)
+	// Open returns the scan's value at the steps of a period. Its pages are reserved from the budget in ctx, and its
+	// columns with reserve; see vector.Table.
+	Open(ctx context.Context, p plan.Period, reserve func(bytes int)) (vector.Operand, error)
 	// MaxRows estimates the most rows that Open returns.
 	MaxRows() int
 }
@@ -122,6 +123,21 @@ type period struct {
 	operands []heldOperand
 }
 
+// reserve reserves memory until the end of the period, and checks for cancellation.
+func (p *period) reserve(bytes int) error {
+	if err := p.ctx.Err(); err != nil {
+		return err
+	}
+	return p.budget.Reserve(int64(bytes))
+}
+
+// mustReserve implements vector.Table.Reserve. See protect.
+func (p *period) mustReserve(bytes int) {
+	if err := p.reserve(bytes); err != nil {
+		panic(err)
+	}
+}
+
 // evaluatePeriod returns the results of a vectorized aggregation in a period.
 func (n *node) evaluatePeriod(steps plan.Period, operands []heldOperand) (results []stream.Series, err error) {
 	ctx, cancel := context.WithCancel(n.x.ctx) // Closes the files.
@@ -149,7 +165,7 @@ func (n *node) evaluatePeriod(steps plan.Period, operands []heldOperand) (result
 			s := &results[positions[row]-1]
 			s.Points = append(s.Points, stream.Point{Step: step, V: v.Values[i]})
 		}
-		if err := p.budget.Reserve(int64(bytes)); err != nil {
+		if err := p.reserve(bytes); err != nil {
 			return nil, err
 		}
 	}
@@ -205,14 +221,14 @@ func (p *period) build(n *plan.Node) (out vector.Operand, err error) {
 		if err != nil {
 			return out, err
 		}
-		if err := p.budget.Reserve(int64(operand.Len) * rowBytes); err != nil {
+		if err := p.reserve(operand.Len * rowBytes); err != nil {
 			return out, err
 		}
 		operands = append(operands, operand)
 	}
 	switch {
 	case n.Op == plan.OpScan:
-		return p.x.env.Projection(n.Scan).Open(p.ctx, p.Period)
+		return p.x.env.Projection(n.Scan).Open(p.ctx, p.Period, p.mustReserve)
 	case n.Op == plan.OpInput:
 		return p.transpose(p.operands[n.Input])
 	case n.Op == plan.OpNegate:
@@ -222,7 +238,7 @@ func (p *period) build(n *plan.Node) (out vector.Operand, err error) {
 	case n.Op == plan.OpRelabel:
 		return p.relabel(n, operands[0])
 	case n.Op == plan.OpAggregate:
-		return aggregateVectors(aggregation(n), append(scalars, value{})[0].scalar, operands[0])
+		return aggregateVectors(aggregation(n), p.scalar(n.Inputs[0]), operands[0])
 	case n.Op == plan.OpBinary && len(scalars) > 0:
 		return vectorsWithScalar(n, operands[0], scalars[0].scalar, p.scalar(n.Inputs[0]) != nil), nil
 	case n.Op == plan.OpBinary:

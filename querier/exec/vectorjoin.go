@@ -31,7 +31,7 @@ func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand,
 	switch {
 	case m.Card == parser.CardOneToOne:
 		j.taken = newMarks(groups.Len)
-		t = t.Keep(grouping{names: m.MatchingLabels, without: !m.On}.keeps)
+		t = t.Keep(grouping{names: m.MatchingLabels, without: !m.On}.keeps) // Unlike by, it may keep the name.
 	case len(m.Include) > 0:
 		return p.include(j, t)
 	}

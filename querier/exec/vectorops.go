@@ -87,13 +87,16 @@ func vectorsWithScalar(n *plan.Node, in vector.Operand, operand scalar, swap boo
 // relabel evaluates label_replace and label_join, once for each distinct combination of their source labels.
 func (p *period) relabel(n *plan.Node, in vector.Operand) (vector.Operand, error) {
 	f, ok := newLabelFunc(n.Expr.(*parser.Call))
-	if !ok || slices.ContainsFunc(f.sources, isName) {
+	if !ok {
 		return in, ErrNeedsStreams
+	}
+	if in.Len == 0 {
+		return in, nil
 	}
 	groups := vector.GroupBy(newGrouping(append([]string{f.target}, f.sources...), false).keeps, in.Table)
 	column := vector.Column{Index: groups.Of[0]}
 	values := make([]string, len(f.sources))
-	for _, row := range groups.Representatives(0)[:groups.Len*min(1, in.Len)] {
+	for _, row := range groups.Representatives() {
 		for i, name := range f.sources {
 			values[i] = in.Get(row, name)
 		}
@@ -111,14 +114,6 @@ func (p *period) relabel(n *plan.Node, in vector.Operand) (vector.Operand, error
 		out = requireUniqueVectors(out)
 	}
 	return out, nil
-}
-
-// reserve reserves memory until the end of the period, and checks for cancellation.
-func (p *period) reserve(bytes int) error {
-	if err := p.ctx.Err(); err != nil {
-		return err
-	}
-	return p.budget.Reserve(int64(bytes))
 }
 
 // marks is a set of small numbers that can be emptied in constant time.
@@ -166,9 +161,9 @@ func aggregateVectors(e *parser.AggregateExpr, param scalar, in vector.Operand) 
 	if plan.SelectsSeries(e.Op) {
 		return firstKVectors(in, groups, param, newRanking(e.Op)), nil
 	}
-	t := &vector.Table{Len: groups.Len}
+	t := &vector.Table{Len: groups.Len, Reserve: in.Reserve}
 	if kept := in.Keep(by.keeps); len(kept.Names) > 0 && in.Len > 0 {
-		t = kept.Gather(groups.Representatives(0))
+		t = kept.Gather(groups.Representatives())
 	}
 	return transformVectors(in, t, newReducer(e.Op, param).onVectors(groups)), nil
 }

@@ -137,7 +137,8 @@ func obstacle(n *Node) string {
 		return "a scalar has no series"
 	case n.Op == OpNegate || n.Op == OpMap:
 	case n.Op == OpRelabel:
-		names = []string{StringArg(n.Expr.(*parser.Call).Args[1])}
+		call := n.Expr.(*parser.Call)
+		names = append(SourceLabels(call), StringArg(call.Args[1]))
 	case n.Op == OpBinary:
 		if m := n.Expr.(*parser.BinaryExpr).VectorMatching; m != nil {
 			names = slices.Concat(m.MatchingLabels, m.Include)
@@ -148,7 +149,7 @@ func obstacle(n *Node) string {
 			return "count_values has no vectorized operator"
 		}
 		if SelectsSeries(e.Op) && isOrdered(n.Inputs[1]) {
-			return "the order of or would break ties"
+			return e.Op.String() + ` breaks ties by the order of "or"`
 		}
 		names = e.Grouping
 	case n.Op == OpRepeat:

@@ -41,6 +41,9 @@ type Column struct {
 	Index  []uint32 // into Values, by row; nil if all rows have Values[0]
 }
 
+// StringBytes is the size of an element of Column.Values, without the bytes that it refers to.
+const StringBytes = 16
+
 // Constant returns a column in which all rows have one value.
 func Constant(value string) Column { return Column{Values: []string{value}} }
 
@@ -62,6 +65,9 @@ type Table struct {
 	Len   int
 	Names []string // of all labels that a row may have, including the metric name; sorted
 	Load  func(name string) Column
+	// Reserve accounts for the memory of a column before it is built. It panics with an error if the query is canceled
+	// or exceeds its limit. A table that is derived from another inherits it.
+	Reserve func(bytes int)
 
 	// Scheme, if not empty, promises that IDs returns a small number for each row that stands for all of its labels but
 	// the metric name. Tables with equal schemes agree on the numbers, so they can be matched without loading a column.
@@ -120,7 +126,7 @@ func (t *Table) keepsIDs(keep func(name string) bool) bool {
 
 // Keep returns the same rows with only the labels that keep accepts.
 func (t *Table) Keep(keep func(name string) bool) *Table {
-	out := &Table{Len: t.Len, Names: t.namesWhere(keep), Load: t.Column}
+	out := &Table{Len: t.Len, Names: t.namesWhere(keep), Load: t.Column, Reserve: t.Reserve}
 	if t.keepsIDs(keep) {
 		out.Scheme, out.IDs = t.Scheme, t.IDs
 	}
@@ -134,7 +140,7 @@ func (t *Table) WithoutName() *Table {
 
 // With returns the same rows with the sorted labels set to the columns that load returns.
 func (t *Table) With(names []string, load func(name string) Column) *Table {
-	return &Table{Len: t.Len, Names: source.Union(t.Names, names), Load: func(name string) Column {
+	return &Table{Len: t.Len, Names: source.Union(t.Names, names), Reserve: t.Reserve, Load: func(name string) Column {
 		if slices.Contains(names, name) {
 			return load(name)
 		}
@@ -144,11 +150,12 @@ func (t *Table) With(names []string, load func(name string) Column) *Table {
 
 // Gather returns a table of the given rows of t.
 func (t *Table) Gather(rows []uint32) *Table {
-	return &Table{Len: len(rows), Names: t.Names, Load: func(name string) Column {
+	return &Table{Len: len(rows), Names: t.Names, Reserve: t.Reserve, Load: func(name string) Column {
 		c := t.Column(name)
 		if c.Index == nil {
 			return c
 		}
+		t.Reserve(4 * len(rows))
 		index := make([]uint32, len(rows))
 		for i, row := range rows {
 			index[i] = c.Index[row]
@@ -159,8 +166,9 @@ func (t *Table) Gather(rows []uint32) *Table {
 
 // Concat returns the rows of a followed by those of b.
 func Concat(a, b *Table) *Table {
-	out := &Table{Len: a.Len + b.Len, Names: source.Union(a.Names, b.Names)}
+	out := &Table{Len: a.Len + b.Len, Names: source.Union(a.Names, b.Names), Reserve: a.Reserve}
 	out.Load = func(name string) Column {
+		out.Reserve(4*out.Len + StringBytes*(len(a.Column(name).Values)+len(b.Column(name).Values)))
 		c := Column{Index: make([]uint32, 0, out.Len)}
 		for _, t := range []*Table{a, b} {
 			part, first := t.Column(name), uint32(len(c.Values))
@@ -184,7 +192,7 @@ type Groups struct {
 }
 
 // GroupBy gives two rows of any of the tables the same group if they agree on the labels that keep accepts. It ignores
-// the metric name. Like Prometheus, it assumes that hashes of 64 bits do not collide within a query.
+// the metric name. Like the operators on streams, it assumes that hashes of 64 bits do not collide within a query.
 func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
 	needsLabels := func(t *Table) bool { return t.Scheme != tables[0].Scheme || !t.keepsIDs(keep) }
 	if !slices.ContainsFunc(tables, needsLabels) {
@@ -241,6 +249,7 @@ func (t *Table) keys(keep func(name string) bool) (keys []uint64) {
 		if keys == nil {
 			keys = make([]uint64, t.Len)
 		}
+		t.Reserve(0) // Checks for cancellation.
 		c := t.Column(name)
 		hashes = append(hashes[:0], make([]uint64, len(c.Values))...)
 		for i, value := range c.Values {
@@ -256,17 +265,17 @@ func (t *Table) keys(keep func(name string) bool) (keys []uint64) {
 	return keys
 }
 
-// Representatives returns a row of table i for each group. It is 0 for a group that has none.
-func (g Groups) Representatives(i int) []uint32 {
+// Representatives returns a row of the first table for each group. It is 0 for a group that has none.
+func (g Groups) Representatives() []uint32 {
 	rows := make([]uint32, g.Len)
-	for row, group := range g.Of[i] {
+	for row, group := range g.Of[0] {
 		rows[group] = uint32(row)
 	}
 	return rows
 }
 
-// numbering numbers hashes in the order in which they first occur. A Go map takes several times as long for the half
-// million series of a large fleet's day.
+// numbering numbers hashes in the order in which they first occur. With a Go map, and without Table.translate, a join
+// by pod and GPU over 100,000 GPUs took 1.7 times the CPU.
 type numbering struct {
 	keys  []uint64 // by number
 	slots []uint32 // a hash table with linear probing, of 1 plus a number; its length is a power of two
