@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"net/url"
 	"os"
 	"path"
 	"path/filepath"
@@ -266,4 +267,16 @@ func TestDeletionWithLostProjection(t *testing.T) {
 	require.Empty(t, s.tombstones())
 	require.Equal(t, want, s.check("x"))
 	s.requireProjected("sum(x)", threeDays-2*hour)
+}
+
+// The shards of a split query read no projections, so they would take longer than one querier that does.
+func TestProjectionsAreNotSplitBySeries(t *testing.T) {
+	s := newProjectedServer(t)
+	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
+	m := startSplitting(t, s.server, 1, nil)[0]
+	explain := func(query string) string {
+		return m.Get("/api/v1/explain", url.Values{"query": {query}, "time": {rfc3339(threeDays - hour)}}).Body
+	}
+	require.Contains(t, explain("max_over_time(sum(x)[2d:2h])"), "by series: shards are not evaluated on projections")
+	require.Contains(t, explain("max_over_time(sum(x)[2d:7m])"), "split by series")
 }

@@ -52,20 +52,20 @@ func h100Metrics() (metrics []*metric) {
 	add(gauge, fixed(3), "DEV_FABRIC_MANAGER_STATUS")
 	add(gauge, fixed(1), "DEV_BAR1_USED", "DEV_ECC_CURRENT", "DEV_PERSISTENCE_MODE")
 	add(gauge, zero, "DEV_PSTATE", "DEV_COMPUTE_MODE", "DEV_CC_MODE", "DEV_VIRTUAL_MODE")
-	add(gauge, zero, expand("PROF_PIPE_%s_ACTIVE", "FP64 TENSOR_IMMA TENSOR_DFMA")...)
-	add(gauge, zero, expand("DEV_BANKS_REMAP_ROWS_AVAIL_%s", "HIGH PARTIAL LOW NONE")...)
-	add(counter, zero, expand("DEV_%s_VIOLATION", "SYNC_BOOST BOARD_LIMIT LOW_UTIL RELIABILITY")...)
-	add(counter, zero, expand("DEV_TOTAL_%s_CLOCKS_VIOLATION", "APP BASE")...)
-	add(counter, zero, expand("DEV_RETIRED_%s", "SBE DBE PENDING")...)
+	add(gauge, zero, formatEach("PROF_PIPE_%s_ACTIVE", "FP64 TENSOR_IMMA TENSOR_DFMA")...)
+	add(gauge, zero, formatEach("DEV_BANKS_REMAP_ROWS_AVAIL_%s", "HIGH PARTIAL LOW NONE")...)
+	add(counter, zero, formatEach("DEV_%s_VIOLATION", "SYNC_BOOST BOARD_LIMIT LOW_UTIL RELIABILITY")...)
+	add(counter, zero, formatEach("DEV_TOTAL_%s_CLOCKS_VIOLATION", "APP BASE")...)
+	add(counter, zero, formatEach("DEV_RETIRED_%s", "SBE DBE PENDING")...)
 	for _, bits := range []string{"SBE", "DBE"} {
-		add(counter, zero, expand("DEV_ECC_"+bits+"_VOL_%s", "DEV L2 REG SRM")...)
-		add(counter, zero, expand("DEV_ECC_"+bits+"_AGG_%s", "TOTAL DEV L2 REG SRM")...)
+		add(counter, zero, formatEach("DEV_ECC_"+bits+"_VOL_%s", "DEV L2 REG SRM")...)
+		add(counter, zero, formatEach("DEV_ECC_"+bits+"_AGG_%s", "TOTAL DEV L2 REG SRM")...)
 	}
 	return metrics
 }
 
-// expand formats each of the space-separated words.
-func expand(format, words string) (names []string) {
+// formatEach formats each of the space-separated words.
+func formatEach(format, words string) (names []string) {
 	for word := range strings.FieldsSeq(words) {
 		names = append(names, fmt.Sprintf(format, word))
 	}

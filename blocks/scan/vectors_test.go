@@ -1,0 +1,80 @@
+package scan_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+)
+
+// allDay gives each series a sample every five minutes from midnight on, and one just before the day ends. Its value is
+// ten times the day plus the team.
+type allDay struct {
+	churn
+	from int64
+}
+
+func (d allDay) EachSeries(metric string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
+	var s downsample.Samples
+	for t := d.from; t < d.from+day; t += encoding.InstantInterval {
+		s.Times = append(s.Times, t)
+	}
+	s.Times = append(s.Times, d.from+day-1)
+	return d.churn.EachSeries(metric, func(id encoding.ID, row uint32, _ *downsample.Samples) error {
+		value := 10*d.from/day + int64(d.churn[row].labels.Get("team")[0]-'0')
+		s.Values = slices.Repeat([]int64{value}, len(s.Times))
+		return f(id, row, &s)
+	})
+}
+
+// The first day has so many values that its projection has several parts, and the second has the same series in two
+// shards. Their samples at midnight must find them across both.
+func TestVectorsAcrossPartsAndShards(t *testing.T) {
+	const pods = 520 // 30 nodes have the metric
+	all, dir := newChurn(0, pods), t.TempDir()
+	write := func(from int64, shards uint32) *block.Manifest {
+		var sources []build.FloatSource
+		for i := range shards {
+			shard := encoding.Shard{Index: i, Count: shards}
+			own := slices.DeleteFunc(slices.Clone(all), func(s oneSample) bool {
+				return !shard.Contains(s.id) || s.labels.Get("__name__") != "gpu" || (from > 0 && s.labels.Get("node") > "n2")
+			})
+			sources = append(sources, allDay{churn: own, from: from})
+		}
+		tr := block.TimeRange{From: from, To: from + day}
+		m, err := build.DownsampleFloats(t.Context(), dir, tr, ulid.Make(), downsample.Resolutions[0], sources...)
+		require.NoError(t, err)
+		return m
+	}
+	req := scan.VectorRequest{
+		Tenant: "t", Metric: "gpu", Day: write(0, 1), Next: write(day, 2),
+		Selectors: [][]*labels.Matcher{selector(t, `{team!="0"}`)},
+	}
+	v, err := scan.NewReader(scan.Dir(dir), 1<<30, nil).Vectors(t.Context(), req)
+	require.NoError(t, err)
+	teams, teamOf, err := v.Column("team")
+	require.NoError(t, err)
+	counts := func(instant int) map[string]int {
+		series, values, err := v.Append(instant, nil, nil)
+		require.NoError(t, err)
+		counts := map[string]int{}
+		for i, n := range series {
+			counts[fmt.Sprint(teams[teamOf[n]], "=", values[i])]++
+		}
+		return counts
+	}
+	const perNode, continued = pods / 4, 13 // the nodes up to "n2" are n0, n1, n10 to n19, and n2
+	require.Equal(t, map[string]int{"1=1": 30 * perNode, "2=2": 30 * perNode, "3=3": 30 * perNode}, counts(100))
+	const next, ended = continued * perNode, (30 - continued) * perNode
+	want := map[string]int{"1=11": next, "2=12": next, "3=13": next, "1=1": ended, "2=2": ended, "3=3": ended}
+	require.Equal(t, want, counts(encoding.LastInstant))
+}
