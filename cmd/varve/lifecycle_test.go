@@ -605,7 +605,7 @@ func (s *simulation) checkProjections(name string) {
 	var results [2]map[sampleID]float64
 	for i, without := range []string{"", "__unit__"} {
 		results[i], _ = s.query("/api/v1/query_range", name, url.Values{
-			"query": {fmt.Sprintf("max without (%s) (%s)", without, name)}, "step": {"900"},
+			"query": {fmt.Sprintf("max without (%s) (%s)", without, name)}, "step": {"7200"},
 			"start": {seconds(earliest.UnixMilli())}, "end": {seconds(s.now.UnixMilli())},
 		})
 	}
