@@ -35,7 +35,7 @@ func (c *compactCommand) Run(ctx context.Context, targets []*target, stdout io.W
 		return err
 	}
 	results := newTable("Store", "GPUs", "Samples, millions", "Input, MB", "Shards", "Wall, s", "CPU, s", "Peak RSS, MB",
-		"Peak scratch, MB")
+		"Peak scratch, MB", "Output, MB", "Projections, MB")
 	defer func() { results.write(stdout) }()
 	return withTempDir(func(input string) error {
 		if err := c.shipDay(ctx, input); err != nil {
@@ -153,8 +153,15 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 	if len(raw) != 1 || raw[0].Samples != samples || len(after.Downsampled) < 2 {
 		return fmt.Errorf("compaction did not result in one day of %d samples, at all resolutions", samples)
 	}
+	var output, projections int64 // The output includes the projections, but not the HA replicas.
+	for _, m := range append(catalog.FullyCompacted(after.Raw, raw, []string{fleet.ReplicaLabel}), after.Downsampled...) {
+		output += m.Bytes()
+		for _, f := range m.Projections() {
+			projections += f.Bytes
+		}
+	}
 	results.add(t.name, c.GPUs, float64(samples)/1e6, megabytes(bytes), raw[0].NumShards(), wall.Seconds(),
-		u.cpu.Seconds(), megabytes(u.peakRSS), megabytes(peakScratch))
+		u.cpu.Seconds(), megabytes(u.peakRSS), megabytes(peakScratch), megabytes(output), megabytes(projections))
 	return nil
 }
 
