@@ -451,6 +451,24 @@ func TestBackupRefusesDamage(t *testing.T) {
 	}
 }
 
+// A repair gives an erased deletion a new undo window, but an undo cannot bring back what has been purged meanwhile.
+func TestReopenedDeletionSaysSo(t *testing.T) {
+	for name, lost := range map[string]string{"catalog": "catalog", "commit": catalog.CommitName(tenant, 2)} {
+		t.Run(name, func(t *testing.T) {
+			e := newEnv(t)
+			e.write(1, "ab")
+			id := e.delete("b")
+			e.update(catalog.Erase(id))
+			e.backup()
+			e.lose(lost)
+			require.Regexp(t, "deletion.*was final", e.restore(1))
+			outcome, err := backup.Undo(t.Context(), catalog.New(e.live), tenant, id)
+			require.NoError(t, err)
+			require.Contains(t, outcome, "was final, so an undo brings back only what is still stored")
+		})
+	}
+}
+
 func TestRestoreAfterRollback(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "abx")

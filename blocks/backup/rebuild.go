@@ -237,7 +237,7 @@ func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, 
 		if op.Kind.FollowsSettings() || op.Kind == catalog.KindOrphans {
 			c.Operations = append(c.Operations, op.With(block.TombstoneCanceled)) // The compactor begins it again.
 		} else if op.State == block.TombstoneCommitted && op.Kind != catalog.KindBackfill {
-			c.Operations = append(c.Operations, op.With(block.TombstonePending))
+			c.Operations = append(c.Operations, op.Reopened())
 		}
 	}
 	v = v.Apply(c)

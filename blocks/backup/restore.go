@@ -250,7 +250,7 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 			restored.ID, restored.Since, restored.Targets = 0, 0, nil
 			purging := op.Kind == catalog.KindDeletion && op.State == block.TombstoneCommitted
 			if purging && len(v.Blocks) > 0 { // It may mask samples that it never applied to.
-				restored.State = block.TombstonePending
+				restored = restored.Reopened()
 			}
 			return &catalog.Commit{Kind: op.Kind, Reason: op.Reason, Operations: []catalog.Operation{restored}}, nil
 		}
@@ -264,7 +264,8 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 		if err != nil {
 			return err
 		}
-		r.note("restore", fmt.Sprintf("%s (%s): %s", op.Kind, commit.Operations[0].Entry().State, op.Reason))
+		restored := commit.Operations[0].Entry()
+		r.note("restore", fmt.Sprintf("%s (%s): %s", op.Kind, restored.State, restored.Reason))
 	}
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -15,7 +16,8 @@ import (
 // Operation is anything that removes data. It has the states of a tombstone.
 //
 // INVARIANT: A pending operation only hides data. No block is rewritten for it, and its own blocks are not merged with
-// others. Undoing it is therefore exact, whatever has been written, compacted or deleted since.
+// others. Undoing it is therefore exact, whatever has been written, compacted or deleted since. The exception is an
+// operation that was Reopened.
 type Operation struct {
 	// ID is the commit that began the operation. If it is 0, Catalog.Update sets it.
 	ID     int64                `json:"id"`
@@ -64,6 +66,16 @@ func (k Kind) FollowsSettings() bool { return k == KindRetention || k == KindDed
 func (op Operation) With(state block.TombstoneState) Operation {
 	op.State = state
 	return op
+}
+
+// reopenedNote ends the Reason of an operation that has been reopened.
+const reopenedNote = "; was final, so an undo brings back only what is still stored"
+
+// Reopened returns a committed operation with a new undo window, for a repair that cannot tell what else it would now
+// remove. Compactors may have carried out part of it, which its Reason says from then on.
+func (op Operation) Reopened() Operation {
+	op.Reason = strings.TrimSuffix(op.Reason, reopenedNote) + reopenedNote
+	return op.With(block.TombstonePending)
 }
 
 // UndoableUntil returns the earliest end of the undo window. Time in which no compactor runs extends it.

@@ -118,7 +118,7 @@ func (b *fsBucket) checkRoot(ctx context.Context) error {
 	}
 	info, err := os.Stat(b.root)
 	if err == nil && !os.SameFile(b.info, info) {
-		err = errors.New("directory replaced since startup")
+		err = errors.New("directory replaced since startup; if that was intended, restart Varve")
 	}
 	if err != nil {
 		// Do not wrap err, or IsObjNotFoundErr would report a missing object.
