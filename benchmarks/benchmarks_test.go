@@ -334,8 +334,10 @@ func TestCommands(t *testing.T) {
 			[]string{"long | 1y | varve | 2 | 0"},
 		},
 		"history": {
-			corpus("--ranges=90d", "--sets=history", store("varve")),
-			[]string{"history | 90d | varve | 15 | 0", "history | 90d, refresh | varve | 11 | 0"},
+			corpus("--ranges=90d,90d-past,90d-india", "--sets=history", store("varve")),
+			[]string{
+				"history | 90d | varve | 18 | 0", "history | 90d-india | varve | 18 | 0", "history | 90d, refresh | varve | 13 | 0",
+			},
 		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},

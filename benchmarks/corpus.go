@@ -26,7 +26,7 @@ type corpusCommand struct {
 
 	Sets   []string `default:"tuned" help:"Query sets: files, or the names of those in benchmarks/queries."`
 	Match  string   `name:"run" placeholder:"REGEX" help:"Run only the queries whose names match."`
-	Ranges []string `enum:"rules,1h,6h,24h,7d,30d,90d,1y" default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query: ${enum}."`
+	Ranges []string `enum:"rules,1h,6h,24h,7d,30d,1y,90d,90d-past,90d-india,90d-last-30d,90d-last-6h" default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query: ${enum}."`
 	Meter  meter    `embed:""`
 	All    bool     `help:"List every query, not only those with notes or with CPU times that are 1.5 times apart."`
 
@@ -47,8 +47,13 @@ var dashboardRanges = map[string]dashboard{
 	refreshRange: {length: dayLength, step: 2 * time.Minute},
 	"7d":         {length: 7 * dayLength, step: 10 * time.Minute},
 	"30d":        {length: 30 * dayLength, step: time.Hour},
-	historyRange: {length: 90 * dayLength, step: 2 * time.Hour},
 	"1y":         {length: 360 * dayLength, step: 12 * time.Hour},
+
+	historyRange:   {length: 90 * dayLength, step: 2 * time.Hour},
+	"90d-past":     {length: 90 * dayLength, step: 2 * time.Hour, age: endOfData + time.Minute},
+	"90d-india":    {length: 90 * dayLength, step: 2 * time.Hour, zone: 5*time.Hour + 30*time.Minute},
+	"90d-last-30d": {length: 30 * dayLength, step: 30 * time.Minute}, // a wider panel
+	"90d-last-6h":  {length: 6 * time.Hour, step: scrapeInterval},
 }
 
 // datasets returns the data sets to create if they do not exist.
@@ -63,7 +68,10 @@ func (c *corpusCommand) datasets() []dataset {
 			Name: "year", Ranges: []string{"1y"}, Nodes: 8, Copies: 16, Days: 365, RawDays: 7, Interval: 4 * time.Minute,
 			GPUOnly: true,
 		},
-		{Name: "history", Ranges: []string{historyRange}, Nodes: 625, Days: 90, Interval: 5 * time.Minute, History: true},
+		{
+			Name: "history", Ranges: []string{historyRange, "90d-past", "90d-india", "90d-last-30d", "90d-last-6h"},
+			Nodes: 625, Days: 90, Interval: 5 * time.Minute, History: true,
+		},
 	}
 	for i := range sets {
 		d := &sets[i]
@@ -154,7 +162,7 @@ func (s *session) measureRanges(ctx context.Context, ranges []string) error {
 	case s.Cold:
 	case slices.Contains(ranges, refreshRange):
 		return s.measureRefresh(ctx, refreshRange, s.data.End)
-	case s.data.History:
+	case slices.Contains(ranges, historyRange):
 		return s.measureRefresh(ctx, historyRange, s.data.End.Add(-dashboardRanges[historyRange].step))
 	}
 	return nil
@@ -177,9 +185,6 @@ func (s *session) addStore(ctx context.Context, t *target, l loaded, dir string)
 func (s *session) start(ctx context.Context, t *target, dir string) (*store, error) {
 	// Right after the end, the deduplication of the newest samples would still change as the clock advances.
 	now := s.data.End.Add(15 * time.Minute)
-	if s.data.History { // Varve expects the last hours in the ingester, which has nothing.
-		now = now.Add(endOfData)
-	}
 	st, err := s.data.startAt(ctx, t, dir, now)
 	if err != nil {
 		return nil, err
@@ -202,10 +207,10 @@ func (s *session) restart(ctx context.Context, i int) error {
 	return err
 }
 
-// requests binds the queries that apply to the named range. Like Grafana, it aligns end to the step.
+// requests binds the queries that apply to the named range. Like Grafana, it aligns end to the step, in local time.
 func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]request, error) {
 	board := dashboardRanges[rangeName]
-	board.end = end.Truncate(board.step)
+	board.end = end.Add(board.zone - board.age).Truncate(board.step).Add(-board.zone)
 	board.node = firstNode
 	if d.Copies > 1 {
 		board.node += "-0"

@@ -32,7 +32,7 @@ type dataset struct {
 	RawDays  int           // if positive, Varve's retention of raw samples; older days have 1h aggregates only
 	Interval time.Duration // scrape interval of Days; the last day has scrapeInterval
 	GPUOnly  bool          // only dcgm-exporter is scraped, and only for yearMetrics
-	History  bool          // the fleet is that of the run command, and has only whole days of historyMetric
+	History  bool          // the fleet is that of the run command, and has only historyMetric
 
 	End     time.Time
 	Samples int // of checkedMetric in the TSDB blocks
@@ -139,7 +139,6 @@ func (d *dataset) open(ctx context.Context, root string) error {
 	return loadOrCreate(filepath.Join(d.dir, "dataset.json"), d, func() (err error) {
 		d.End = time.Now().UTC().Add(-endOfData).Truncate(dayLength).Add(endOfData)
 		if d.History {
-			d.End = d.End.Truncate(dayLength)
 			return nil
 		}
 		d.Samples, err = d.writeDays(ctx, func(set []memSeries) error {
@@ -156,10 +155,8 @@ func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
 	switch {
 	case d.History && t.Kind != varveKind:
 		return l, errors.New("only Varve can load aggregates")
-	case d.History: // The harness writes these blocks, so all binaries share them.
-		l.dir = filepath.Join(d.dir, "blocks")
-		l.Samples, err = d.writeHistory(ctx, bucketDir(l.dir))
-		return l, err
+	case d.History:
+		return d.loadHistory(ctx, t)
 	}
 	l.dir = filepath.Join(d.dir, strings.ReplaceAll(t.Binary[1:], "/", "-"))
 	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() (err error) {
@@ -245,6 +242,9 @@ func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error 
 // writeLive sends the samples in tr as Prometheus would, and returns their number for checkedMetric. Varve receives an
 // HA pair, and VictoriaMetrics only the first replica, which is as much as its deduplication keeps.
 func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (int, error) {
+	if d.History {
+		return d.writeLiveHistory(ctx, s, tr)
+	}
 	first, err := d.generate(0, tr)
 	if err != nil {
 		return 0, err
@@ -256,8 +256,7 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 	if err != nil {
 		return 0, err
 	}
-	pair := slices.Concat(
-		withLabel(first, fleet.ReplicaLabel, "prometheus-k8s-0"), withLabel(second, fleet.ReplicaLabel, "prometheus-k8s-1"))
+	pair := slices.Concat(withLabel(first, fleet.ReplicaLabel, haPair[0]), withLabel(second, fleet.ReplicaLabel, haPair[1]))
 	return countChecked(first), s.replay(ctx, pair, nil)
 }
 

@@ -3,11 +3,16 @@ package main
 import (
 	"context"
 	"log/slog"
+	"math"
+	"path/filepath"
 	"slices"
 	"sort"
+	"time"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
@@ -15,12 +20,85 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // historyMetric is the only metric of a data set with History.
 const historyMetric = "DCGM_FI_DEV_GPU_UTIL"
+
+// loadHistory is dataset.load for a data set with History. All binaries share it: the harness writes the whole days,
+// and the first binary receives the last one.
+func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err error) {
+	days := filepath.Join(d.dir, "blocks")
+	samples, err := d.writeHistory(ctx, bucketDir(days))
+	if err != nil {
+		return l, err
+	}
+	l.dir = filepath.Join(d.dir, "recent")
+	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() error {
+		slog.Info("sending the last day", "dataset", d.Name, "store", t.name)
+		single, err := parseStore("varve,binary=" + t.Binary)
+		if err != nil {
+			return err
+		}
+		if err := copyData(l.dir, days); err != nil {
+			return err
+		}
+		l.Samples = samples
+		return d.writeLastDay(ctx, single, &l)
+	})
+	return l, err
+}
+
+// writeLiveHistory is dataset.writeLive for a data set with History. It sends the scrapes of the run command, but half
+// an hour of each series at once, which takes a tenth of the time.
+func (d *dataset) writeLiveHistory(ctx context.Context, s *store, tr block.TimeRange) (int, error) {
+	const roundsPerRequest, nodesPerRequest = 60, 100
+	l := &load{loadFlags: loadFlags{Interval: scrapeInterval}, start: tr.From}
+	rounds := l.rounds(time.Duration(tr.To-tr.From) * time.Millisecond)
+	for first := 0; first < rounds; first += roundsPerRequest {
+		err := inParallel(ctx, (d.Nodes+nodesPerRequest-1)/nodesPerRequest, func(i int) error {
+			enc := remotewrite.NewEncoder(s.protocol)
+			for node := i * nodesPerRequest; node < min((i+1)*nodesPerRequest, d.Nodes); node++ {
+				for replica := range haPair {
+					l.encodeHistory(enc, node, replica, first, min(first+roundsPerRequest, rounds))
+				}
+			}
+			_, err := s.write(ctx, enc.Snappy())
+			return err
+		})
+		if err != nil {
+			return 0, err
+		}
+	}
+	return rounds * d.Nodes * gpusPerNode, nil
+}
+
+// encodeHistory adds what an HA replica scrapes of historyMetric from a node in the rounds [first, end).
+func (l *load) encodeHistory(enc *remotewrite.Encoder, node, replica, first, end int) {
+	name := series.FromStrings(model.MetricNameLabel, historyMetric)
+	podIn := func(round int) int { return podAt(node, l.roundStart(round)) }
+	var g gpuLabels
+	for gpu := node * gpusPerNode; gpu < (node+1)*gpusPerNode; gpu++ {
+		for pod := podIn(first - 1); pod <= podIn(end-1); pod++ {
+			g.set(gpu, pod, haPair[replica])
+			enc.Series(g.with(nil, name))
+			for round := first; round < end; round++ {
+				switch t := l.scrapeTime(node, replica, round); pod {
+				case podIn(round):
+					enc.Sample(0, t, float64(noise(gpu, l.roundStart(round))))
+				case podIn(round - 1):
+					enc.Sample(0, t, math.Float64frombits(value.StaleNaN))
+				}
+			}
+		}
+	}
+}
+
+// noise returns a utilization that is unrelated to any other, which is the slowest to decode.
+func noise(gpu int, t int64) int64 { return mix(gpu, int(t)) % 101 }
 
 // writeHistory uploads the whole days of a data set with History that a bucket directory lacks, and returns the number
 // of samples in all days. An interrupted call can thus be resumed.
@@ -132,7 +210,7 @@ func (day *historyDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 func (day *historyDay) Metrics() []string { return []string{historyMetric} }
 
 // EachSeries scrapes each node shortly before the end of each interval, so that a query sees what it would with a
-// real scrape interval. Values are noise, which is the slowest to decode.
+// real scrape interval.
 func (day *historyDay) EachSeries(_ string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
 	var buf downsample.Samples
 	for row, s := range day.series {
@@ -142,7 +220,7 @@ func (day *historyDay) EachSeries(_ string, f func(encoding.ID, uint32, *downsam
 			switch {
 			case podAt(node, t) == s.pod:
 				buf.Times = append(buf.Times, t)
-				buf.Values = append(buf.Values, mix(s.gpu, int(t))%101)
+				buf.Values = append(buf.Values, noise(s.gpu, t))
 			case podAt(node, t-day.interval) == s.pod:
 				buf.Times = append(buf.Times, t)
 				buf.Values = append(buf.Values, downsample.StaleMarker)

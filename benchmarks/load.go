@@ -38,6 +38,9 @@ const (
 	nodesPerRack  = 4
 )
 
+// haPair holds the values of fleet.ReplicaLabel.
+var haPair = []string{"prometheus-k8s-0", "prometheus-k8s-1"}
+
 // load generates the scrapes of a fleet of any size. Labels and timestamps are functions of the node and the round (a
 // scrape of all nodes), so it holds no state per series. It is safe for concurrent use.
 type load struct {
@@ -59,9 +62,9 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	if gpus < 1 || f.Senders < 1 || f.Interval < time.Second || f.Duration < f.Interval {
 		return nil, errors.New("--gpus and --senders must be positive, --interval at least 1s, and --duration no shorter")
 	}
-	l := &load{loadFlags: f, nodes: (gpus + gpusPerNode - 1) / gpusPerNode, replicas: []string{"prometheus-k8s-0"}}
+	l := &load{loadFlags: f, nodes: (gpus + gpusPerNode - 1) / gpusPerNode, replicas: haPair[:1]}
 	if f.HA {
-		l.replicas = append(l.replicas, "prometheus-k8s-1")
+		l.replicas = haPair
 	}
 	start := now.Add(-f.Duration - 2*f.Interval).Truncate(ingesterBlockDuration)
 	l.start = start.UnixMilli()

@@ -56,6 +56,9 @@ type dashboard struct {
 	end          time.Time
 	length, step time.Duration
 	node         string
+
+	age  time.Duration // of end, which is usually now
+	zone time.Duration // the user's offset from UTC
 }
 
 // request is a query that is bound to a dashboard.

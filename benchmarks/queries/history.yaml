@@ -1,4 +1,4 @@
-# Queries for the 90d range, whose data set has one metric. See tuned.yaml for the format.
+# Queries for the 90d ranges, whose data set has one metric. See tuned.yaml for the format.
 - name: average utilization
   kind: panel
   query: avg(DCGM_FI_DEV_GPU_UTIL)
@@ -26,6 +26,15 @@
 - name: mean utilization by team
   kind: panel
   query: avg by (namespace) (avg_over_time(DCGM_FI_DEV_GPU_UTIL[$__interval]))
+- name: mean utilization
+  kind: panel
+  query: avg(avg_over_time(DCGM_FI_DEV_GPU_UTIL[$__interval]))
+- name: rate over ten minutes
+  kind: panel
+  query: sum(rate(DCGM_FI_DEV_GPU_UTIL[10m]))
+- name: current utilization
+  kind: stat
+  query: avg(DCGM_FI_DEV_GPU_UTIL)
 - name: one node
   kind: panel
   query: DCGM_FI_DEV_GPU_UTIL{node="$node"}
