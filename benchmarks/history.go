@@ -29,7 +29,7 @@ import (
 const historyMetric = "DCGM_FI_DEV_GPU_UTIL"
 
 // loadHistory is dataset.load for a data set with History. All binaries share it: the harness writes the whole days,
-// and the first binary receives the last one.
+// and the first binary compacts them and receives the last one.
 func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err error) {
 	days := filepath.Join(d.dir, "blocks")
 	samples, err := d.writeHistory(ctx, bucketDir(days))
@@ -44,6 +44,9 @@ func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err err
 			return err
 		}
 		if err := copyData(l.dir, days); err != nil {
+			return err
+		}
+		if err := compactAll(ctx, single, l.dir); err != nil { // It combines the months.
 			return err
 		}
 		l.Samples = samples
