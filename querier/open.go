@@ -242,6 +242,8 @@ func (sel *selected) scanIngesters(probed []block.TimeRange) error {
 	req.Probe = probed
 	if sel.view != nil {
 		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
+		// A read that depends on the bucket anyway takes all it can from there, because Parquet is faster to scan.
+		req.SkipUploaded = !req.Partial && !sel.stores.ingestersCover(from)
 	}
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
 	if err == nil {

@@ -52,8 +52,12 @@ func TestOverlappingHeadAndBlocks(t *testing.T) {
 	}
 }
 
+// An uploaded block is read from the ingester, unless the query depends on the bucket anyway.
 func TestIngesterBlocksSkippedInBucket(t *testing.T) {
-	s := newServer(t, nil)
+	s := newServer(t, func(c *querier.Config, o *querier.Options) {
+		c.IngesterRetention = 6 * time.Hour
+		o.Now = func() time.Time { return time.UnixMilli(base + 2*hour) }
+	})
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	if err := s.Ingester.DB.CompactHead(rangeHead(s.Ingester.DB, base, base+hour)); err != nil {
 		t.Fatal(err)
@@ -68,6 +72,9 @@ func TestIngesterBlocksSkippedInBucket(t *testing.T) {
 	}
 	if got := s.Objects.Opens.Load(); got != 0 {
 		t.Errorf("got %d opened objects, want 0 because the ingester covers the block", got)
+	}
+	if got := s.Value("count_over_time(x[1d])", base+hour-1); got != "120" || s.Objects.Opens.Load() == 0 {
+		t.Errorf("got %s samples from %d objects, want 120 from the bucket", got, s.Objects.Opens.Load())
 	}
 }
 

@@ -90,14 +90,16 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 		}
 		planners.Put(p)
 	}()
-	runs, err := p.plan(s)
+	runs, err := p.plan(s, dst.Needed)
 	for i := 0; i < len(runs) && err == nil; i++ {
 		r := &p.replicas[runs[i].replica]
 		from := max(runs[i].from, s.From)
 		to := min(runs[i].to, s.To)
 		if r.hasHistograms {
 			err = samples.Append(dst, r.Samples, from, to, samples.All)
-		} else {
+			continue
+		}
+		for from, to := range dst.Needed.Within(from, to) {
 			first, end := r.buf.Between(0, r.buf.Len(), from, to)
 			dst.AppendRange(&r.buf.Floats, first, end)
 		}
@@ -121,9 +123,11 @@ type planner struct {
 	final int // the number of runs that end too early for a later switch to affect them
 }
 
-// plan returns the runs of a series, which may extend beyond its range. The replicas that they refer to are complete.
-// The result is valid until the next call.
-func (p *planner) plan(in Series) ([]run, error) {
+// plan returns the runs of a series, which may extend beyond its range. The replicas that they refer to are complete,
+// and have their values at the needed timestamps. The result is valid until the next call.
+//
+// Selecting runs takes only timestamps and stale markers, so other values are read only to switch between replicas.
+func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	n := len(in.Replicas)
 	p.replicas, p.win.points = slices.Grow(p.replicas[:0], n)[:n], slices.Grow(p.win.points[:0], n)[:n]
 	for i, r := range in.Replicas {
@@ -137,7 +141,7 @@ func (p *planner) plan(in Series) ([]run, error) {
 	if n == 0 || in.From > in.To {
 		return nil, nil
 	}
-	if err := p.load(0, p.from); err != nil { // the first replica is selected unless it has gaps
+	if err := p.loadValues(0, p.from, needed); err != nil { // the first replica is selected unless it has gaps
 		return nil, err
 	}
 	for t := p.from; t <= p.to; t = p.win.limit {
@@ -152,12 +156,19 @@ func (p *planner) plan(in Series) ([]run, error) {
 			p.final++
 		}
 	}
+	for _, r := range p.runs {
+		if err := p.loadValues(r.replica, p.replicas[r.replica].from, needed); err != nil {
+			return nil, err
+		}
+	}
 	return p.runs, nil
 }
 
 // planWindow plans the first non-empty window at or after t, and reports whether there is one.
 func (p *planner) planWindow(t int64) (found bool, err error) {
-	if r, ok := p.selectFirst(t); ok {
+	if r, ok, err := p.selectFirst(t); err != nil {
+		return false, err
+	} else if ok {
 		return true, p.addRun(r)
 	}
 	if found, err = p.openWindow(t); !found {
@@ -172,6 +183,18 @@ func (p *planner) load(replica int, from int64) error {
 		return r.read(from, p.to, samples.All)
 	}
 	return nil
+}
+
+// loadValues is like load, but also makes sure of the values at the needed timestamps, and keeps those that it has.
+func (p *planner) loadValues(replica int, from int64, needed samples.Spans) error {
+	r := &p.replicas[replica]
+	if has := r.buf.NeededValues; has != needed && has != (samples.Spans{}) {
+		r.buf.NeededValues = needed
+		if r.complete && r.buf.Incomplete {
+			from, r.complete = min(from, r.from), false
+		}
+	}
+	return p.load(replica, from)
 }
 
 // openWindow moves p.win to the first non-empty window at or after t, with at least the first probeSamples points of
@@ -266,7 +289,8 @@ func (p *planner) splice(r, next *run) (bool, error) {
 	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
 	from := max(next.from-switchMargin(interval), windowStart(r.to, p.now))
 	to := min(next.from+switchMargin(interval), windowEnd(windowStart(next.from, p.now), p.now)-1)
-	if err := cmp.Or(p.load(r.replica, from), p.load(next.replica, from)); err != nil {
+	all := samples.Spans{}
+	if err := cmp.Or(p.loadValues(r.replica, from, all), p.loadValues(next.replica, from, all)); err != nil {
 		return false, err
 	}
 	outgoing, incoming := out.points.since(from).before(min(to, r.to)+1), in.points.since(from).before(to+1)

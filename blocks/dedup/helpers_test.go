@@ -195,6 +195,34 @@ func requireSameInBulk(t testing.TB, want []sample, in dedup.Series) {
 	}
 	require.NoError(t, err)
 	requireSamples(t, want, read(t, &bulk))
+
+	// The same holds for a part of the samples, from sources that leave out every value that they may.
+	in.Replicas = slices.Clone(in.Replicas)
+	for i, r := range in.Replicas {
+		in.Replicas[i].Samples = frugal{r.Samples}
+	}
+	for _, needed := range []samples.Spans{{}, {Origin: -1e12, Period: 1_000_000, Length: 200_000}} {
+		part := samples.Iterator{Floats: samples.Floats{Needed: needed}}
+		require.NoError(t, in.AppendFloats(&part.Floats, math.MinInt64, math.MaxInt64, samples.All))
+		unneeded := func(s sample) bool { return !needed.Overlaps(s.t, s.t) }
+		requireSamples(t, slices.DeleteFunc(slices.Clone(want), unneeded), read(t, &part))
+	}
+}
+
+// frugal is a samples.Reader of floats that follows the hint samples.Floats.NeededValues.
+type frugal struct{ chunkenc.Iterable }
+
+func (frugal) HasHistograms() bool { return false }
+
+func (f frugal) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
+	start := dst.Len()
+	err := samples.Append(dst, f.Iterable, mint, maxt, limit)
+	for i := start; i < dst.Len(); i++ {
+		if !dst.NeededValues.Overlaps(dst.Times[i], dst.Times[i]) && !value.IsStaleNaN(dst.At(i)) {
+			dst.Values[i], dst.Incomplete = 0, true
+		}
+	}
+	return err
 }
 
 // requireSamples compares samples bit for bit.

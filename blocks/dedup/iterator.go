@@ -6,6 +6,7 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -15,7 +16,7 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	if !ok {
 		s = &iterator{}
 	}
-	s.rest, s.err = s.planner.plan(in)
+	s.rest, s.err = s.planner.plan(in, samples.Spans{})
 	s.it = nil
 	s.typ = chunkenc.ValNone
 	s.from = in.From

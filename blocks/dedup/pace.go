@@ -66,31 +66,50 @@ func MeasurePace(src chunkenc.Iterable, lastWindow int64) Pace {
 		if hour > lastWindow || rest.len() < probeSamples || rest.times[probeSamples-1] >= hour+window {
 			return Pace{}
 		}
-		for i := 1; i < probeSamples; i++ {
-			pace.Step = min(pace.Step, rest.times[i]-rest.times[i-1])
-		}
+		pace.Step = min(pace.Step, rest.shortestStep())
 		pace.First, pace.Last = min(pace.First, hour), hour
 	}
 	return pace
 }
 
 // selectFirst plans the window at start like selectRuns, provided that the first replica is certain to be selected. It
-// reads no other replica.
-func (p *planner) selectFirst(start int64) (r run, ok bool) {
+// reads only the first few samples of the others, and none if their pace is known.
+func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {
 	limit := windowEnd(start, p.now)
 	points := p.replicas[0].points.since(start).before(limit)
 	interval, regular := estimateInterval(points)
-	if !regular || points.missing(0) || points.times[0] >= start+min(interval, window) {
-		return run{}, false
+	if !regular || points.missing(0) || points.times[0] >= start+min(interval, window) ||
+		!withinInterval(min(limit, p.now)-points.times[points.len()-1], interval) {
+		return run{}, false, nil
 	}
 	if r = points.runFrom(0, interval); !r.reaches(min(limit, p.now)) {
-		return run{}, false
+		return run{}, false, nil
 	}
 	for i := 1; i < len(p.replicas); i++ {
-		if other := p.replicas[i].pacer; other == nil || isSlower(interval, other.ShortestStep()) {
-			return run{}, false
+		if faster, err := p.mayBeFaster(&p.replicas[i], interval, start, limit); faster || err != nil {
+			return run{}, false, err
 		}
 	}
 	p.win.limit = limit
-	return r, true
+	return r, true, nil
+}
+
+// mayBeFaster reports whether a replica may have a substantially shorter interval in the window [start, limit).
+func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, error) {
+	if r.pacer != nil && !isSlower(interval, r.pacer.ShortestStep()) {
+		return false, nil
+	}
+	points, err := r.probe(start, p.to)
+	switch {
+	case err != nil || points.len() == 0 || points.times[0] >= limit:
+		return false, err
+	case points.len() < probeSamples || points.times[probeSamples-1] >= limit:
+		return true, nil
+	}
+	return isSlower(interval, points.shortestStep()), nil
+}
+
+// shortestStep returns the shortest step between the first probeSamples points, which must exist.
+func (p points) shortestStep() int64 {
+	return min(p.times[1]-p.times[0], p.times[2]-p.times[1], p.times[3]-p.times[2])
 }

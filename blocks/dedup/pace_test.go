@@ -41,7 +41,12 @@ func TestPaceChangesNoResult(t *testing.T) {
 			from, to := dedup.ReadRange(mint, maxt, now)
 			in := newReplicas(t, s.between(from, min(to, now))...)
 			series := dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}
-			want := read(t, dedup.Iterate(nil, series))
+			// With an empty replica in front, no window is decided by the first replica alone.
+			slow := series
+			slow.Replicas = append([]dedup.Replica{{ID: " ", Samples: joinChunks(nil)}}, in...)
+			want := read(t, dedup.Iterate(nil, slow))
+			requireSamples(t, want, read(t, dedup.Iterate(nil, series)), "seed %d, [%d, %d] at %d", seed, mint, maxt, now)
+			requireSameInBulk(t, want, series)
 			for i, r := range in {
 				in[i].Samples = &paced{samples: r.Samples, step: dedup.MeasurePace(r.Samples, dedup.LastWindow(from, to, now)).Step}
 			}

@@ -31,19 +31,19 @@ func estimateInterval(points points) (interval int64, regular bool) {
 	if n < 1 {
 		return window, false
 	}
-	var steps [probeSamples - 1]int64
+	times := points.times
+	shortest, longest := times[1]-times[0], int64(0)
 	for i := range n {
-		steps[i] = points.times[i+1] - points.times[i]
+		shortest, longest = min(shortest, times[i+1]-times[i]), max(longest, times[i+1]-times[i])
 	}
-	slices.Sort(steps[:n])
-	interval = steps[0]
-	if n < len(steps) {
-		return interval, false
+	if n < probeSamples-1 {
+		return shortest, false
 	}
-	if withinInterval(steps[2], steps[1]) {
-		interval = steps[1]
+	interval = shortest
+	if median := times[n] - times[0] - shortest - longest; withinInterval(longest, median) {
+		interval = median
 	}
-	return interval, steps[2] <= longestStep(steps[0])
+	return interval, longest <= longestStep(shortest)
 }
 
 // longestStep returns the longest time between two samples, in ms, that does not indicate a missing scrape.

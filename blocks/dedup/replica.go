@@ -40,6 +40,9 @@ func (r *replica) reset(in Replica, up bool) {
 	r.complete = false
 	r.exhausted = false
 	r.hasHistograms = false
+	if r.buf.NeededValues = samples.NoSpans(); up {
+		r.buf.NeededValues = samples.Spans{}
+	}
 }
 
 // isDeduplicated reports whether all of the replica's label values are empty, as in blocks that the compactor has
@@ -59,6 +62,7 @@ func (r *replica) probe(from, to int64) (_ points, err error) {
 // read replaces the buffer with the samples in [from, to]. It may stop after limit samples.
 func (r *replica) read(from, to int64, limit int) (err error) {
 	dst := &r.buf.Floats
+	dst.Incomplete = false
 	if !r.hasHistograms {
 		dst.Truncate(0)
 		err = samples.Append(dst, r.Samples, from, to, limit)

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
@@ -15,6 +16,10 @@ type Floats struct {
 	Starts []int64 // start timestamps in Unix ms; usually empty, because missing entries are 0
 	// Needed is a hint to a Reader that appends to the buffer. It may omit any samples at other timestamps.
 	Needed Spans
+	// NeededValues is a weaker hint. At other timestamps, a Reader may append 0 in place of any value but a stale marker.
+	// It then sets Incomplete.
+	NeededValues Spans
+	Incomplete   bool
 
 	it chunkenc.Iterator // kept for reuse by AppendByIterator
 }
@@ -94,7 +99,7 @@ func (f *Floats) Clip(from int, mint, maxt int64) {
 }
 
 // Merge merges the sorted samples [from, mid) and [mid, Len()). Of two samples with the same timestamp it keeps the
-// first, and it reports whether all such samples have the same value.
+// first, and it reports whether all such samples agree.
 func (f *Floats) Merge(from, mid int) (agree bool) {
 	end := f.Len()
 	if from == mid || mid == end || f.Times[mid-1] < f.Times[mid] {
@@ -102,7 +107,7 @@ func (f *Floats) Merge(from, mid int) (agree bool) {
 	}
 	from, _ = f.Between(from, mid, f.Times[mid], math.MaxInt64)
 	if n := min(mid-from, end-mid); slices.Equal(f.Times[from:from+n], f.Times[mid:mid+n]) { // copies of the same data
-		agree = slices.Equal(f.Values[from:from+n], f.Values[mid:mid+n])
+		agree = f.agree(from, mid, n)
 		f.Delete(mid, mid+n)
 		return agree
 	}
@@ -120,9 +125,10 @@ func (f *Floats) Merge(from, mid int) (agree bool) {
 			j = next
 		default:
 			first := i
-			for ; i < mid && j < end && f.Times[i] == f.Times[j]; i, j = i+1, j+1 {
-				agree = agree && f.Values[i] == f.Values[j]
+			for i < mid && j < end && f.Times[i] == f.Times[j] {
+				i, j = i+1, j+1
 			}
+			agree = agree && f.agree(first, j-(i-first), i-first)
 			f.AppendRange(f, first, i)
 		}
 	}
@@ -130,6 +136,22 @@ func (f *Floats) Merge(from, mid int) (agree bool) {
 	f.AppendRange(f, j, end)
 	f.Delete(from, end)
 	return agree
+}
+
+// agree reports whether the n samples from index i on have the same values as those from j on, which have the same
+// timestamps. Values that may have been left out are only compared by whether they are stale markers.
+func (f *Floats) agree(i, j, n int) bool {
+	if slices.Equal(f.Values[i:i+n], f.Values[j:j+n]) {
+		return true
+	}
+	const stale = int64(value.StaleNaN)
+	for k, t := range f.Times[i : i+n] {
+		a, b := f.Values[i+k], f.Values[j+k]
+		if a != b && (!f.Incomplete || a == stale || b == stale || f.NeededValues.Overlaps(t, t)) {
+			return false
+		}
+	}
+	return true
 }
 
 // Iterator is a chunkenc.Iterator over sorted Floats.

@@ -152,6 +152,18 @@ func TestMerge(t *testing.T) {
 	}
 }
 
+func TestMergeWithOmittedValues(t *testing.T) {
+	stale := int64(value.StaleNaN)
+	for _, c := range []struct {
+		second [2]int64
+		agree  bool
+	}{{[2]int64{1, 0}, true}, {[2]int64{0, 2}, false}, {[2]int64{1, stale}, false}} {
+		f := &samples.Floats{Times: []int64{10, 20, 10, 20}, Values: []int64{1, 2, c.second[0], c.second[1]}}
+		f.NeededValues, f.Incomplete = samples.Spans{Origin: 10, Period: 100, Length: 1}, true
+		require.Equal(t, c.agree, f.Merge(0, 2), c.second)
+	}
+}
+
 func TestIterator(t *testing.T) {
 	var it samples.Iterator
 	require.Equal(t, chunkenc.ValNone, it.Seek(0))

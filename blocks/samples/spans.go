@@ -9,6 +9,9 @@ import (
 // value contains every timestamp. A query whose ranges are shorter than its step needs only such a set of samples.
 type Spans struct{ Origin, Period, Length int64 }
 
+// NoSpans returns a set that contains no timestamp of a sample.
+func NoSpans() Spans { return Spans{Origin: math.MaxInt64 - 1, Period: 1, Length: 1} }
+
 // Next returns the first timestamp at or after t in the set, and the last one in the same span.
 func (s Spans) Next(t int64) (from, to int64) {
 	if s.Period == 0 {

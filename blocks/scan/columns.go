@@ -105,10 +105,8 @@ func voteWeight(m *block.Manifest) int {
 	return weight
 }
 
-// Pace implements source.Loader.
-func (c *Columns) Pace(ref source.Ref, lastWindow int64) dedup.Pace {
-	return dedup.MeasurePace(c.chunk(ref, c.req.Start, c.req.End).Samples, lastWindow)
-}
+// Pace implements source.Loader. It is unknown, because measuring it costs as much as the reads that it would save.
+func (*Columns) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }
 
 // HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).
 // It needs the columns Count, FirstTime and LastTime. A file without aggregates cannot tell, so it reports true unless

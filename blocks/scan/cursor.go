@@ -72,20 +72,33 @@ func (c *Cursor) Samples(rr source.Ref, mint, maxt int64, times, values []int64)
 func (c *Cursor) SamplesIn(
 	needed samples.Spans, rr source.Ref, mint, maxt int64, times, values []int64,
 ) (_, _ []int64, err error) {
-	start := len(times)
-	if times, err = c.readTimes(rr, mint, maxt, times); err != nil || c.numRows == 0 {
+	if times, err = c.readTimes(rr, mint, maxt, times); err != nil {
 		return times, values, err
 	}
+	times, err = c.keepNeeded(needed, times, func(first int64, n int) (err error) {
+		values, err = c.read(encoding.Value, values, first, n)
+		return err
+	})
+	return times, values, err
+}
+
+// keepNeeded removes the timestamps that are not needed from those that readTimes has just appended to times. It calls
+// read for each run of n rows that remain.
+func (c *Cursor) keepNeeded(needed samples.Spans, times []int64, read func(first int64, n int) error) ([]int64, error) {
+	if c.numRows == 0 {
+		return times, nil
+	}
+	start := len(times) - c.numRows
 	all, next := samples.Floats{Times: times}, start
 	times = times[:start]
 	for from, to := range needed.Within(all.Times[start], all.Times[all.Len()-1]) {
 		i, j := all.Between(next, all.Len(), from, to)
-		if values, err = c.read(encoding.Value, values, c.firstRow+int64(i-start), j-i); err != nil {
-			break
+		if err := read(c.firstRow+int64(i-start), j-i); err != nil {
+			return times, err
 		}
 		times, next = append(times, all.Times[i:j]...), j
 	}
-	return times, values, err
+	return times, nil
 }
 
 // readTimes appends the timestamps of rr in [mint, maxt] and records their rows in c.firstRow and c.numRows.
@@ -107,23 +120,28 @@ func (c *Cursor) readTimes(rr source.Ref, mint, maxt int64, times []int64) (_ []
 }
 
 // Aggregates appends the unmasked aggregates of rr that overlap [mint, maxt] to dst. It reads only Range.Columns.
-func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Aggregates) (err error) {
-	start := dst.Len()
+func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Aggregates) error {
+	return c.AggregatesIn(samples.Spans{}, rr, mint, maxt, dst)
+}
+
+// AggregatesIn is like Aggregates, but may omit those whose intervals have none of the needed timestamps.
+func (c *Cursor) AggregatesIn(
+	needed samples.Spans, rr source.Ref, mint, maxt int64, dst *downsample.Aggregates,
+) (err error) {
+	start, width := dst.Len(), c.frag.width()
 	if dst.Columns[encoding.Time], err = c.readTimes(rr, mint, maxt, dst.Columns[encoding.Time]); err != nil {
 		return err
 	}
-	for _, column := range c.frag.scanRange.Columns {
-		switch physical := c.frag.PhysicalColumn(column); {
-		case physical < 0:
-			dst.Columns[column] = append(dst.Columns[column], make([]int64, c.numRows)...)
-		case physical != column && slices.Contains(c.frag.scanRange.Columns, physical):
-			// Copy instead of rewinding to decode the column again.
-			dst.Columns[column] = append(dst.Columns[column], dst.Columns[physical][start:]...)
-		default:
-			if dst.Columns[column], err = c.read(physical, dst.Columns[column], c.firstRow, c.numRows); err != nil {
-				return err
-			}
-		}
+	needed.Length += width - 1 // A row is stamped with the end of its interval.
+	if needed = needed.IfGapsReach(minSkippedRows * width); needed.Period == 0 {
+		err = c.appendAggregates(dst, c.firstRow, c.numRows)
+	} else {
+		dst.Columns[encoding.Time], err = c.keepNeeded(needed, dst.Columns[encoding.Time], func(first int64, n int) error {
+			return c.appendAggregates(dst, first, n)
+		})
+	}
+	if err != nil {
+		return err
 	}
 	if c.frag.Masked() {
 		c.frag.dropMasked(rr.Row, start, dst.Columns[:])
@@ -139,6 +157,28 @@ func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Agg
 		scale = downsample.Convert(scaled, scale, c.frag.Factor)
 	}
 	dst.MergeTail(start, scale)
+	return nil
+}
+
+// minSkippedRows is the number of aggregates from which skipping them is faster than evaluating them.
+const minSkippedRows = 4
+
+// appendAggregates appends rows [first, first+n) of Range.Columns to dst.
+func (c *Cursor) appendAggregates(dst *downsample.Aggregates, first int64, n int) (err error) {
+	for _, column := range c.frag.scanRange.Columns {
+		switch physical := c.frag.PhysicalColumn(column); {
+		case physical < 0:
+			dst.Columns[column] = append(dst.Columns[column], make([]int64, n)...)
+		case physical != column && slices.Contains(c.frag.scanRange.Columns, physical):
+			// Copy instead of rewinding to decode the column again.
+			read := dst.Columns[physical]
+			dst.Columns[column] = append(dst.Columns[column], read[len(read)-n:]...)
+		default:
+			if dst.Columns[column], err = c.read(physical, dst.Columns[column], first, n); err != nil {
+				return err
+			}
+		}
+	}
 	return nil
 }
 
@@ -195,15 +235,36 @@ func (c *Cursor) Values(rr source.Ref, dst []int64) ([]int64, error) {
 // floats appends the samples of rr in [mint, maxt] to dst. It does not apply tombstones.
 func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (err error) {
 	start := dst.Len()
-	if dst.Times, dst.Values, err = c.Samples(rr, mint, maxt, dst.Times, dst.Values); err == nil && c.frag.HasStarts {
+	if dst.Times, err = c.readTimes(rr, mint, maxt, dst.Times); err == nil && c.numRows > 0 {
+		err = c.readFloats(dst, start)
+	}
+	if err == nil && c.frag.HasStarts {
 		dst.PadStarts(start)
 		dst.Starts, err = c.read(encoding.Start, dst.Starts, c.firstRow, c.numRows)
 	}
 	if err != nil {
 		dst.Truncate(start)
-		return err
 	}
-	downsample.ToFloats(dst.Values[start:], c.frag.Scale)
+	return err
+}
+
+// readFloats appends the values for the last call to readTimes, whose timestamps are in dst from index start on.
+func (c *Cursor) readFloats(dst *samples.Floats, start int) (err error) {
+	needed := dst.NeededValues
+	if c.frag.Scale == encoding.FloatScale { // Only such a file can have stale markers.
+		needed = samples.Spans{}
+	}
+	dst.Incomplete = dst.Incomplete || needed != samples.Spans{}
+	padTo := func(n int) { dst.Values = append(dst.Values, make([]int64, n-len(dst.Values))...) }
+	for from, to := range needed.Within(dst.Times[start], dst.Times[dst.Len()-1]) {
+		i, j := dst.Between(len(dst.Values), dst.Len(), from, to)
+		padTo(i)
+		if dst.Values, err = c.read(encoding.Value, dst.Values, c.firstRow+int64(i-start), j-i); err != nil {
+			return err
+		}
+		downsample.ToFloats(dst.Values[i:], c.frag.Scale)
+	}
+	padTo(dst.Len())
 	return nil
 }
 

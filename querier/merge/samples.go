@@ -3,7 +3,6 @@ package merge
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -67,16 +66,29 @@ func (s *Set) deduplicate(copies []source.Copy) (chunkenc.Iterable, error) {
 	if !s.HAReplicas || s.gapOf(copies[0]) == nil {
 		return s.mergeCopies(copies, from, to)
 	}
-	d := &deduplicated{dedup.Series{Now: s.Now, Up: copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"}}
+	d := &deduplicated{Series: dedup.Series{Now: s.Now, Up: copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"}}
 	d.From, d.To = s.aliasRange(mint, maxt)
-	compare := func(a, b source.Copy) int { return strings.Compare(a.Table.HAReplica(a.Row), b.Table.HAReplica(b.Row)) }
-	slices.SortStableFunc(copies, compare)
-	d.Replicas = make([]dedup.Replica, 0, 2)
-	for same := range runs(copies, func(a, b *source.Copy) bool { return compare(*a, *b) == 0 }) {
-		lazy := &lazyReplica{set: s, copies: same, from: from, to: to, step: -1}
-		d.Replicas = append(d.Replicas, dedup.Replica{ID: same[0].Table.HAReplica(same[0].Row), Samples: lazy})
+	d.Replicas = d.pair[:0]
+	for len(copies) > 0 {
+		id, n := gatherReplica(copies)
+		lazy := &lazyReplica{set: s, copies: copies[:n], from: from, to: to, step: -1}
+		d.Replicas = append(d.Replicas, dedup.Replica{ID: id, Samples: lazy})
+		copies = copies[n:]
 	}
 	return d, nil
+}
+
+// gatherReplica moves the n copies of one HA replica to the front, and keeps the order otherwise.
+func gatherReplica(copies []source.Copy) (id string, n int) {
+	id, n = copies[0].Table.HAReplica(copies[0].Row), 1
+	for i := 1; i < len(copies); i++ {
+		if c := copies[i]; c.Table.HAReplica(c.Row) == id {
+			copy(copies[n+1:], copies[n:i])
+			copies[n] = c
+			n++
+		}
+	}
+	return id, n
 }
 
 // mergeCopies merges the unmasked samples in [mint, maxt] that the sources have of one HA replica.
@@ -129,7 +141,10 @@ func (s *Set) IsDeleted(copies []source.Copy) (bool, error) {
 }
 
 // deduplicated skips the hours that a query does not need.
-type deduplicated struct{ dedup.Series }
+type deduplicated struct {
+	dedup.Series
+	pair [2]dedup.Replica // Backs Replicas.
+}
 
 // minSkippedGap is the shortest gap, in ms, that is worth skipping in HA replicas. Deduplication reads whole hours, so
 // even a short span usually takes two.

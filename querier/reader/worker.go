@@ -24,6 +24,7 @@ type worker struct {
 	ctx        context.Context
 	reader     *Reader
 	mint, maxt int64
+	ranges     samples.Spans // the timestamps whose aggregates the scan needs
 	needed     samples.Spans // the raw samples that the scan's ranges may contain
 	rawStep    int           // the first step that sees only the raw samples after the last downsampled range
 	// outer evaluates the scan's window. inner is the same, except in a threshold scan, where it evaluates the selector.
@@ -56,6 +57,9 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	w.mint, w.maxt = rd.Bounds()
 	if !rd.distributions { // They widen the ranges.
 		w.needed = rd.Inner().Spans().IfGapsReach(minGap)
+	}
+	if !rd.distributions && !rd.coarse {
+		w.ranges = rd.Inner().Spans()
 	}
 	newCall := func(window *plan.Window) *call {
 		c := &call{Func: rangefn.New(window), scaled: slices.Contains(scaledFuncs, window.Func)}
@@ -330,7 +334,7 @@ func (w *worker) loadDownsampled(copies []source.Copy) error {
 		if err != nil {
 			return err
 		}
-		if err := cursor.Aggregates(s.Ref, w.mint, w.maxt, &w.aggregates.Aggregates); err != nil {
+		if err := cursor.AggregatesIn(w.ranges, s.Ref, w.mint, w.maxt, &w.aggregates.Aggregates); err != nil {
 			return err
 		}
 		w.aggregates.pad()
