@@ -84,6 +84,7 @@ func (s *selection) find(ranges []Range) error {
 		}
 		if ranges[i].shard == s.req.Shard {
 			ranges[i].limit = s.req.Limit
+			ranges[i].mayDefer = s.req.Limit == 0 && r.hasIDsOf(s.req.Identity)
 		}
 	}
 	var found []*Fragment
@@ -100,7 +101,7 @@ func (s *selection) find(ranges []Range) error {
 		}
 	}
 	for _, frag := range found {
-		if len(frag.Series) > 0 {
+		if frag.numSeries() > 0 {
 			s.fragments = append(s.fragments, frag)
 		} else {
 			release(s.budget, frag)
@@ -113,6 +114,14 @@ func (s *selection) find(ranges []Range) error {
 func (sr *Range) storedWith(replicaLabels []string) bool {
 	isOther := func(name string) bool { return !slices.Contains(replicaLabels, name) }
 	return !slices.ContainsFunc(sr.SingleReplicaLabels, isOther)
+}
+
+// hasIDsOf reports whether the block's stored IDs are those that identity defines.
+func (sr *Range) hasIDsOf(identity source.Identity) bool {
+	replicaLabels := sr.Deduplicable(identity.ReplicaLabels)
+	isRenamed := func(pair [2]string) bool { return slices.Contains(sr.Labels, pair[0]) }
+	return sr.storedWith(replicaLabels) && !sr.HasHAReplicas(replicaLabels) &&
+		!slices.ContainsFunc(identity.Renames, isRenamed)
 }
 
 // Deduplicable returns those of the replica labels by which the block's series can be deduplicated. Aggregates cannot,
@@ -129,9 +138,10 @@ func (sr *Range) Deduplicable(replicaLabels []string) []string {
 func (s *selection) identify(frag *Fragment) error {
 	r, identity := frag.Range(), s.req.Identity
 	identity.ReplicaLabels = r.Deduplicable(identity.ReplicaLabels)
-	isRenamed := func(pair [2]string) bool { return frag.Table.Has(pair[0]) && alias.IsDCGM(frag.Metric) }
-	if !r.storedWith(identity.ReplicaLabels) || r.HasHAReplicas(identity.ReplicaLabels) ||
-		slices.ContainsFunc(identity.Renames, isRenamed) {
+	if !alias.IsDCGM(frag.Metric) {
+		identity.Renames = nil
+	}
+	if !r.hasIDsOf(identity) {
 		identifier := source.NewIdentifier(identity, frag.Metric)
 		load := func(group int) (encoding.IDs, error) { return frag.Table.idsBy(s.ctx, group, identifier) }
 		if err := frag.Table.setIDs(frag.Series, load); err != nil {
@@ -179,11 +189,11 @@ func (s *selection) summarize() {
 			}
 		}
 		metrics[frag.Metric] = true
-		s.summary.Series += len(frag.Series)
+		s.summary.Series += frag.numSeries()
 		s.summary.Histograms = s.summary.Histograms || frag.Scale == encoding.ChunkScale
 		s.summary.Rows += frag.rows
 		s.summary.Truncated = s.summary.Truncated || frag.truncated
-		if len(frag.Series) > len(longest.Series) {
+		if frag.numSeries() > longest.numSeries() {
 			longest = frag
 		}
 	}
@@ -194,12 +204,13 @@ func (s *selection) summarize() {
 
 // sampleShards returns evenly spaced series of a fragment and of its counterparts in the block's other shards.
 func (s *selection) sampleShards(of *Fragment) (refs []source.Ref) {
-	step := 1 + len(of.Series)/256
-	for _, frag := range s.fragments {
-		if frag.Metric == of.Metric && frag.Kind == of.Kind && frag.scanRange.TimeRange == of.scanRange.TimeRange {
-			for i := 0; i < len(frag.Series); i += step {
-				refs = append(refs, frag.Series[i])
-			}
+	shards := slices.DeleteFunc(slices.Clone(s.fragments), func(frag *Fragment) bool {
+		return frag.Metric != of.Metric || frag.Kind != of.Kind || frag.scanRange.TimeRange != of.scanRange.TimeRange
+	})
+	for _, frag := range shards {
+		const total = 128
+		if sample, err := frag.sample(s.ctx, 1+total*frag.numSeries()/of.numSeries()/len(shards)); err == nil {
+			refs = append(refs, sample...) // Otherwise the fragment's stream fails.
 		}
 	}
 	sortByID(refs)
@@ -215,23 +226,41 @@ func (s *selection) HasLabel(name string) bool {
 			s.fail(err)
 			return err != nil
 		}
-		return slices.ContainsFunc(frag.Series, func(ref source.Ref) bool { return c.Value(ref.Row) != "" })
+		found := false
+		s.fail(frag.each(s.ctx, func(ref source.Ref) bool {
+			found = c.Value(ref.Row) != ""
+			return !found
+		}))
+		return found
 	})
 }
 
 func (s *selection) HAReplicas() (distinct []string) {
 	for _, frag := range s.fragments {
 		table := s.tables[frag.Table.SeriesTable]
-		for i := 0; i < len(frag.Series) && len(distinct) < 2; i++ {
-			distinct = source.AddHAReplica(distinct, table.HAReplica(frag.Series[i].Row))
-		}
+		s.fail(frag.each(s.ctx, func(ref source.Ref) bool {
+			distinct = source.AddHAReplica(distinct, table.HAReplica(ref.Row))
+			return len(distinct) < 2
+		}))
 	}
 	return distinct
 }
 
-// Streams returns a stream for each data file, whose fragments are in the order of their metrics.
+// Streams returns a stream for each data file, whose fragments are in the order of their metrics, and for each chain of
+// deferred fragments.
 func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
-	for rest := s.fragments; len(rest) > 0; {
+	var listed, deferred []*Fragment
+	for _, frag := range s.fragments {
+		if frag.deferred == nil {
+			listed = append(listed, frag)
+		} else {
+			deferred = append(deferred, frag)
+		}
+	}
+	for _, chain := range chainShards(deferred) {
+		streams = append(streams, (&deferredStream{selection: s, ctx: ctx, ids: ids, rest: chain}).next)
+	}
+	for rest := listed; len(rest) > 0; {
 		n := 1
 		for n < len(rest) && !s.req.IgnoreMetric && rest[n].File == rest[0].File && rest[n].Metric > rest[n-1].Metric {
 			n++
@@ -246,19 +275,24 @@ func (s *selection) stream(ctx context.Context, fragments []*Fragment, ids sourc
 		for len(fragments) > 0 && ctx.Err() == nil {
 			frag := fragments[0]
 			fragments = fragments[1:]
-			refs := ids.Clip(frag.Series)
-			if len(refs) == 0 {
-				continue
+			if refs := ids.Clip(frag.Series); len(refs) > 0 {
+				return s.batch(s.columns(ctx, frag), refs), nil
 			}
-			c := &Columns{Fragment: *frag, labels: s.tables[frag.Table.SeriesTable], ctx: ctx, req: &s.req}
-			b := &source.Batch{From: frag.scanRange.TimeRange.From, Table: c, Refs: refs, Done: c.Close}
-			if !s.req.IgnoreMetric {
-				b.Metric = frag.Metric
-			}
-			return b, nil
 		}
 		return nil, ctx.Err()
 	}
+}
+
+func (s *selection) columns(ctx context.Context, frag *Fragment) *Columns {
+	return &Columns{Fragment: *frag, labels: s.tables[frag.Table.SeriesTable], ctx: ctx, req: &s.req}
+}
+
+func (s *selection) batch(c *Columns, refs []source.Ref) *source.Batch {
+	b := &source.Batch{From: c.scanRange.TimeRange.From, Table: c, Refs: refs, Done: c.Close}
+	if !s.req.IgnoreMetric {
+		b.Metric = c.Metric
+	}
+	return b
 }
 
 // fail records an error, if any, that a caller has no way to return.

@@ -38,6 +38,7 @@ type Range struct {
 
 	shard    encoding.Shard // Selects series by their stored IDs.
 	limit    int            // Unless zero, the lookup may stop once a file has more series.
+	mayDefer bool           // See Fragment.deferred. It needs the stored IDs, and no limit.
 	allFiles bool           // Read files of every row type.
 }
 
@@ -84,8 +85,9 @@ type Fragment struct {
 	// Factor converts values to another unit as they are read. Zero means no conversion.
 	Factor float64
 
-	rows      int64 // Of all Series.
-	truncated bool  // The lookup has stopped here, because of Range.limit.
+	deferred  *search // If set, it finds the series, and Series is empty.
+	rows      int64   // Of all series; an estimate if they are deferred.
+	truncated bool    // The lookup has stopped here, because of Range.limit.
 	scanRange Range
 	visible   []bool // The rows of the table that have not expired for the metric.
 	masks     []mask // Tombstones that apply to the metric.
@@ -98,7 +100,11 @@ type Fragment struct {
 
 // MemorySize returns the bytes that the fragment holds, apart from what it shares with the Reader's cache.
 func (f *Fragment) MemorySize() int64 {
-	return int64(unsafe.Sizeof(*f)) + int64(cap(f.Series))*int64(unsafe.Sizeof(source.Ref{}))
+	size := int64(unsafe.Sizeof(*f)) + int64(cap(f.Series))*int64(unsafe.Sizeof(source.Ref{}))
+	if s := f.deferred; s != nil {
+		size += int64(len(s.rows)) + int64(cap(s.parts))*int64(unsafe.Sizeof(encoding.Part{}))
+	}
+	return size
 }
 
 // release returns the memory that Fragments has reserved for fragments.
@@ -256,7 +262,12 @@ func (r *Reader) findInBlock(
 		if err != nil {
 			return false, err
 		}
-		if err := frag.load(ctx, s, limit); err != nil || len(frag.Series) == 0 {
+		if sr.mayDefer && s.maxSeries > maxListedSeries {
+			err = frag.loadOrDefer(ctx, s)
+		} else {
+			err = frag.load(ctx, s, limit)
+		}
+		if err != nil || frag.numSeries() == 0 {
 			return true, err
 		}
 		if err := memory.Reserve(frag.MemorySize()); err != nil {
@@ -427,7 +438,12 @@ func (f *Fragment) load(ctx context.Context, s search, limit int) error {
 		return err
 	}
 	f.truncated = len(f.Series) > limit
-	return f.Table.setIDs(f.Series, func(group int) (encoding.IDs, error) { return f.Table.ids(ctx, group) })
+	return f.setStoredIDs(ctx, f.Series)
+}
+
+// setStoredIDs sets the IDs of refs, which are sorted by row.
+func (f *Fragment) setStoredIDs(ctx context.Context, refs []source.Ref) error {
+	return f.Table.setIDs(refs, func(group int) (encoding.IDs, error) { return f.Table.ids(ctx, group) })
 }
 
 // histograms returns the TSDB chunks of a raw native histogram series.

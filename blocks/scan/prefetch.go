@@ -11,6 +11,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // Readers decode on demand, which in an object store would take one request after the other. A lookup therefore fetches
@@ -140,19 +141,16 @@ func (t *SeriesTable) prefetchPages(ctx context.Context, fragments []*Fragment) 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	for _, f := range fragments {
-		r.fetch(f.desc, f.PageRanges(t.reader.objects.At(ctx, f.object, f.desc.Bytes), f.rowRanges(), f.prefetchColumns())...)
+		file := t.reader.objects.At(ctx, f.object, f.desc.Bytes)
+		r.fetch(f.desc, f.PageRanges(file, f.rowRanges(ctx), f.prefetchColumns())...)
 	}
 	return t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), r.wait())
 }
 
-// rowRanges yields the rows [first, end) of each series.
-func (f *Fragment) rowRanges() iter.Seq2[int64, int64] {
+// rowRanges yields the rows [first, end) of each series. It leaves errors to the read of those.
+func (f *Fragment) rowRanges(ctx context.Context) iter.Seq2[int64, int64] {
 	return func(yield func(first, end int64) bool) {
-		for _, ref := range f.Series {
-			if !yield(ref.First, ref.First+int64(ref.N)) {
-				return
-			}
-		}
+		_ = f.each(ctx, func(ref source.Ref) bool { return yield(ref.First, ref.First+int64(ref.N)) })
 	}
 }
 

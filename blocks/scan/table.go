@@ -163,6 +163,18 @@ func (t *SeriesTable) ShardRows(ctx context.Context, shard encoding.Shard) (from
 	return from, to, err
 }
 
+// rowsIn returns the rows [from, to) whose stored IDs are in a range.
+func (t *SeriesTable) rowsIn(ctx context.Context, ids source.IDRange) (from, to uint32, err error) {
+	to = uint32(t.Len())
+	if ids.From != nil {
+		from, err = t.search(ctx, func(id encoding.ID) bool { return id.Compare(*ids.From) >= 0 })
+	}
+	if ids.To != nil && err == nil {
+		to, err = t.search(ctx, func(id encoding.ID) bool { return id.Compare(*ids.To) >= 0 })
+	}
+	return from, to, err
+}
+
 // search is like sort.Search over the IDs of all rows. It reads at most one row group.
 func (t *SeriesTable) search(ctx context.Context, f func(encoding.ID) bool) (uint32, error) {
 	search := func(ids []encoding.ID) int { return sort.Search(len(ids), func(i int) bool { return f(ids[i]) }) }

@@ -109,7 +109,7 @@ type Selection interface {
 
 // Summary describes a Selection.
 type Summary struct {
-	Series  int      // Counts a series once for each block or ingester that has it.
+	Series  int      // Counts a series once for each block or ingester that has it. It may be too high for blocks.
 	Rows    int64    // Estimates the samples or aggregates.
 	Metrics []string // Sorted.
 	Labels  []string // Sorted. It excludes __name__, and may include names that no series has.
@@ -185,7 +185,7 @@ type Batch struct {
 	Metric string // Empty if Identity.IgnoreMetric is set.
 	From   int64  // Orders the batches that have the same series, in Unix milliseconds.
 	Table  Table
-	Refs   []Ref // INVARIANT: not empty.
+	Refs   []Ref // INVARIANT: not empty. The stream may reuse it for its next batch.
 	// Done, if set, frees what was needed to read the samples. Labels stay valid.
 	Done func()
 }

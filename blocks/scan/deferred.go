@@ -1,0 +1,179 @@
+package scan
+
+import (
+	"context"
+	"slices"
+	"unsafe"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/budget"
+)
+
+// Under churn, a long query reads tens of millions of series. Listing them all beforehand would take gigabytes, so a
+// selection defers that for a large fragment: it keeps the search instead, and its streams repeat that a part at a
+// time.
+
+// maxListedSeries is the number of series beyond which a fragment may be deferred.
+const maxListedSeries = 512
+
+// loadOrDefer is like load, but leaves f.Series empty if they are many.
+func (f *Fragment) loadOrDefer(ctx context.Context, s search) error {
+	var listed []source.Ref
+	err := f.find(ctx, s, func(ref source.Ref) bool {
+		listed = append(listed, ref)
+		f.rows += int64(ref.N)
+		return len(listed) <= maxListedSeries
+	})
+	if err != nil {
+		return err
+	}
+	if len(listed) > maxListedSeries {
+		f.deferred = &s
+		f.rows = f.rows * int64(s.maxSeries) / int64(len(listed))
+		return nil
+	}
+	f.Series = listed
+	return f.setStoredIDs(ctx, listed)
+}
+
+// numSeries returns the number of series, or an upper bound if they are deferred.
+func (f *Fragment) numSeries() int {
+	if f.deferred != nil {
+		return f.deferred.maxSeries
+	}
+	return len(f.Series)
+}
+
+// each calls yield with the series, which may lack their IDs, until it returns false.
+func (f *Fragment) each(ctx context.Context, yield func(source.Ref) bool) error {
+	if f.deferred != nil {
+		return f.find(ctx, *f.deferred, yield)
+	}
+	slices.Values(f.Series)(yield)
+	return nil
+}
+
+// sample returns about n evenly spaced series, with only their IDs and rows. If they are deferred, it also counts the
+// matching series of other metrics.
+func (f *Fragment) sample(ctx context.Context, n int) (refs []source.Ref, _ error) {
+	s := f.deferred
+	if s == nil {
+		for i := 0; i < len(f.Series); i += 1 + len(f.Series)/n {
+			refs = append(refs, f.Series[i])
+		}
+		return refs, nil
+	}
+	from, to := max(s.from, s.parts[0].FirstRow), min(s.to, s.parts[len(s.parts)-1].LastRow+1)
+	step, seen := 1+count(s.rows, int(from), int(to))/n, 0
+	for row := from; row < to; row++ {
+		if s.rows != nil && !s.rows[row] {
+			continue
+		}
+		if seen%step == 0 {
+			refs = append(refs, source.Ref{Row: row})
+		}
+		seen++
+	}
+	return refs, f.setStoredIDs(ctx, refs)
+}
+
+// chainShards arranges deferred fragments in lists whose series are in the order of their IDs. Each has one metric in
+// successive shards of a block, so that only one of those is open at a time.
+func chainShards(fragments []*Fragment) (chains [][]*Fragment) {
+	type key struct {
+		block, metric string
+		from          int64
+		kind          encoding.Kind
+	}
+	open := map[key]int{} // Index into chains.
+	for _, f := range fragments {
+		k := key{f.manifest.Name(), f.Metric, f.scanRange.TimeRange.From, f.Kind}
+		i, ok := open[k]
+		if !ok || !f.Table.follows(chains[i][len(chains[i])-1].Table) {
+			i, chains = len(chains), append(chains, nil)
+		}
+		open[k], chains[i] = i, append(chains[i], f)
+	}
+	return chains
+}
+
+// follows reports whether t belongs to a later shard than another table of its block.
+func (t *SeriesTable) follows(other *SeriesTable) bool {
+	last := other.LastIDs()
+	return t.LastIDs()[0].Compare(last[len(last)-1]) > 0
+}
+
+// deferredStream lists the series of a result of chainShards.
+type deferredStream struct {
+	*selection
+	ctx  context.Context
+	ids  source.IDRange
+	rest []*Fragment
+
+	table    *Columns
+	search   search // Has the parts of table that remain.
+	refs     []source.Ref
+	reserved int64 // For refs, in bytes.
+}
+
+// next implements source.Stream.
+func (d *deferredStream) next() (*source.Batch, error) {
+	for len(d.search.parts)+len(d.rest) > 0 {
+		if len(d.search.parts) == 0 {
+			if err := d.openFragment(); err != nil {
+				return nil, err
+			}
+			continue
+		}
+		if err := d.listPart(); err != nil {
+			return nil, err
+		}
+		if len(d.refs) > 0 {
+			return d.batch(d.table, d.refs), nil
+		}
+	}
+	budget.FromContext(d.ctx).Release(d.reserved)
+	d.refs, d.reserved = nil, 0
+	return nil, d.ctx.Err()
+}
+
+// openFragment starts the search of the next fragment, within the stream's range of IDs.
+func (d *deferredStream) openFragment() error {
+	f := d.rest[0]
+	d.rest = d.rest[1:]
+	from, to, err := f.Table.rowsIn(d.ctx, d.ids)
+	if err != nil {
+		return err
+	}
+	if int(to) < f.Table.Len() { // The range ends in this shard.
+		d.rest = nil
+	}
+	s := *f.deferred
+	s.from, s.to = max(s.from, from), min(s.to, to)
+	s.parts = slices.DeleteFunc(slices.Clone(s.parts), func(p encoding.Part) bool {
+		return p.LastRow < s.from || p.FirstRow >= s.to
+	})
+	d.table, d.search = d.columns(d.ctx, f), s
+	return nil
+}
+
+// listPart replaces d.refs with the series of the next part.
+func (d *deferredStream) listPart() error {
+	s := d.search
+	s.parts, d.search.parts = s.parts[:1], s.parts[1:]
+	d.refs = d.refs[:0]
+	err := d.table.find(d.ctx, s, func(ref source.Ref) bool {
+		d.refs = append(d.refs, ref)
+		return true
+	})
+	if err != nil {
+		return err
+	}
+	size := int64(cap(d.refs)) * int64(unsafe.Sizeof(source.Ref{}))
+	if err := budget.FromContext(d.ctx).Reserve(size - d.reserved); err != nil {
+		return err
+	}
+	d.reserved = size
+	return d.table.setStoredIDs(d.ctx, d.refs)
+}

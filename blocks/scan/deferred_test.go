@@ -1,0 +1,90 @@
+package scan_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/budget"
+)
+
+// writeSharded writes a day of newChurn in four shards.
+func writeSharded(t *testing.T, dir string, from int64, all churn) *block.Manifest {
+	var sources []build.FloatSource
+	for i := range uint32(4) {
+		isOther := func(s oneSample) bool { return !(encoding.Shard{Index: i, Count: 4}).Contains(s.id) }
+		sources = append(sources, slices.DeleteFunc(slices.Clone(all), isOther))
+	}
+	tr := block.TimeRange{From: from, To: from + day}
+	m, err := build.DownsampleFloats(t.Context(), dir, tr, ulid.Make(), downsample.Coarsest(), sources...)
+	require.NoError(t, err)
+	return m
+}
+
+// A large selection lists its series while they are read, and must still divide them among its readers.
+func TestLargeSelection(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	first, second := newChurn(0, 3000), newChurn(day, 60) // The second has both large and small fragments.
+	blocks := []*block.Manifest{writeSharded(t, dir, 0, first), writeSharded(t, dir, day, second)}
+	src := scan.Blocks{Reader: scan.NewReader(scan.Dir(dir), 1<<30, nil)}
+	for _, m := range blocks {
+		columns := []encoding.Column{encoding.Count}
+		src.Ranges = append(src.Ranges, scan.Range{TimeRange: m.TimeRange(), Manifest: m, Columns: columns})
+	}
+	for _, selectors := range [][]string{
+		{`gpu`}, {`gpu{team="1"}`}, {`{team!="2"}`}, {`gpu{team="1"}`, `gpu{team="2"}`}, {`{node=~"n[13]."}`},
+	} {
+		req := scantest.Request("t", 0, 2*day)
+		req.Selectors = nil
+		want := map[encoding.ID]string{}
+		for _, text := range selectors {
+			matchers := selector(t, text)
+			req.Selectors = append(req.Selectors, matchers)
+			for _, s := range slices.Concat(first, second) {
+				if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(s.labels.Get(m.Name)) }) {
+					want[s.id] = s.labels.Get("pod")
+				}
+			}
+		}
+		memory := budget.NewPool(1 << 30).NewBudget(1 << 30)
+		ctx := budget.NewContext(t.Context(), memory)
+		sel, err := src.Scan(ctx, req)
+		require.NoError(t, err)
+		require.Equal(t, slices.Contains(sel.Summary().Metrics, "host"), sel.HasLabel("disk"), selectors)
+
+		quantiles := sel.Summary().Quantiles
+		bounds := []*encoding.ID{nil, &quantiles[len(quantiles)/3], &quantiles[2*len(quantiles)/3], nil}
+		got := map[encoding.ID]string{}
+		for i := range 3 {
+			before := len(got)
+			join := source.NewJoin(sel.Streams(ctx, source.IDRange{From: bounds[i], To: bounds[i+1]}))
+			var last source.Copy
+			for metric := ""; join.Next(); metric = join.Metric {
+				c := join.Copies[0]
+				if _, repeated := got[c.ID]; repeated || metric == join.Metric && c.ID.Compare(last.ID) < 0 {
+					t.Fatalf("%s: series %v is repeated or out of order", selectors, c.ID)
+				}
+				got[c.ID], last = c.Table.Get(c.Row, "pod"), c
+			}
+			require.NoError(t, join.Err())
+			require.Greater(t, len(got)-before, len(want)/8, "%s: part %d", selectors, i)
+		}
+		require.Equal(t, want, got, selectors)
+		if selectors[0] == `gpu` {
+			require.Less(t, memory.Peak(), int64(10*len(want)), "listing a series takes 40 bytes")
+		}
+		sel.Close()
+		require.Zero(t, memory.Used(), selectors)
+	}
+}
