@@ -52,24 +52,21 @@ type keyer struct {
 
 func (g grouping) newKeyer() *keyer { return &keyer{grouping: g} }
 
-// maxLookups is the number of labels up to which looking each up is faster than listing all.
-const maxLookups = 4
-
 // key hashes the selected labels. Like Prometheus, it assumes that 64 bits do not collide within a query.
 func (k *keyer) key(ls *stream.Labels) uint64 {
-	if k.without || len(k.names) > maxLookups {
+	if k.without {
 		k.list = ls.List(k.list)
 		names, kept := k.names, k.list[:0]
 		for _, l := range k.list {
 			for len(names) > 0 && names[0] < l.Name {
 				names = names[1:]
 			}
-			if named := len(names) > 0 && names[0] == l.Name; named != k.without {
+			if len(names) == 0 || names[0] != l.Name {
 				kept = append(kept, l)
 			}
 		}
 		k.list = kept
-	} else {
+	} else { // Blocks have an index of each label, which is far smaller than their label sets.
 		k.list = k.list[:0]
 		for _, name := range k.names {
 			if value := ls.Get(name); value != "" {
