@@ -341,6 +341,10 @@ func TestCommands(t *testing.T) {
 		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
+		"capacity": {
+			[]string{"capacity", "--dir=" + t.TempDir(), "--nodes=20", "--days=3", store("varve")},
+			[]string{"Report | varve | 160", "Report of one team | varve | 160"},
+		},
 		"rules": {
 			[]string{"rules", "--gpus=400", "--duration=4s", "--interval=2s", store("varve")},
 			[]string{"varve | 400 | true", "varve | 400 | false"},

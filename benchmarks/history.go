@@ -120,7 +120,7 @@ func (d *dataset) writeHistory(ctx context.Context, dir string) (int, error) {
 			return nil
 		}
 		slog.Info("generating aggregates", "dataset", d.Name, "day", i+1, "days", d.Days)
-		return writeDownsampled(ctx, bkt, day, newHistoryDay(d, day).shards(d.Nodes)...)
+		return writeDownsampled(ctx, bkt, day, downsample.Resolutions, newHistoryDay(d, day).shards(d.Nodes)...)
 	})
 	return d.Days * d.Nodes * gpusPerNode * int(dayLength/d.Interval), err
 }
@@ -128,11 +128,14 @@ func (d *dataset) writeHistory(ctx context.Context, dir string) (int, error) {
 // writeDownsampled uploads a day whose raw samples have expired: a block at each resolution, and last an empty raw
 // block. It uses the production writer without ever storing the raw samples, so the blocks have the format of this
 // commit.
-func writeDownsampled(ctx context.Context, bkt *bucket.Client, tr block.TimeRange, shards ...build.FloatSource) error {
+func writeDownsampled(
+	ctx context.Context, bkt *bucket.Client, tr block.TimeRange, resolutions []downsample.Resolution,
+	shards ...build.FloatSource,
+) error {
 	return withTempDir(func(dir string) error {
 		source := ulid.MustNew(uint64(tr.From), nil)
 		cat, reason := catalog.New(bkt), catalog.Because(catalog.KindImport, "benchmark")
-		for _, res := range downsample.Resolutions {
+		for _, res := range resolutions {
 			m, err := build.DownsampleFloats(ctx, dir, tr, source, res, shards...)
 			if err != nil {
 				return err
@@ -186,18 +189,24 @@ func newHistoryDay(d *dataset, tr block.TimeRange) *historyDay {
 	return day
 }
 
-// shards divides the day about as the compactor would if the nodes had all their metrics and samples.
 func (day *historyDay) shards(nodes int) (shards []build.FloatSource) {
+	for _, own := range splitShards(nodes, day.series, func(s historySeries) encoding.ID { return s.id }) {
+		shards = append(shards, &historyDay{day.TimeRange, day.interval, own})
+	}
+	return shards
+}
+
+// splitShards divides rows that are sorted by ID about as the compactor would if the nodes had all their metrics.
+func splitShards[T any](nodes int, rows []T, id func(T) encoding.ID) (shards [][]T) {
 	const maxNodes = 800
 	count := uint32(1)
 	for int(count)*maxNodes < nodes && count < encoding.MaxShards {
 		count *= 2
 	}
-	for rest := day.series; len(shards) < int(count); {
-		shard := encoding.Shard{Index: uint32(len(shards)), Count: count}
-		n := sort.Search(len(rest), func(i int) bool { return !shard.Contains(rest[i].id) })
-		shards = append(shards, &historyDay{day.TimeRange, day.interval, rest[:n]})
-		rest = rest[n:]
+	for index := range count {
+		shard := encoding.Shard{Index: index, Count: count}
+		n := sort.Search(len(rows), func(i int) bool { return !shard.Contains(id(rows[i])) })
+		shards, rows = append(shards, rows[:n]), rows[n:]
 	}
 	return shards
 }

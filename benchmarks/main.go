@@ -16,11 +16,12 @@ import (
 type commands struct {
 	Stores []string `name:"store" sep:"none" default:"varve" placeholder:"TARGET[,KEY=VALUE...]" help:"Store to measure: a file, or the name of one in benchmarks/targets. Repeat the flag to compare stores with the first. The keys are name, binary, arg (a further argument), cpus (as in taskset -c), and the name of a process, to set its replicas."`
 
-	Run     runCommand     `cmd:"" help:"Take a fleet through its steady state: writes, queries, a block cut and restarts."`
-	Corpus  corpusCommand  `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`
-	Size    sizeCommand    `cmd:"" help:"Measure the stored bytes per sample on real data."`
-	Compact compactCommand `cmd:"" help:"Measure the compaction of a day."`
-	Rules   rulesCommand   `cmd:"" help:"Measure the CPU time and memory of the GPU model and its alerts."`
+	Run      runCommand      `cmd:"" help:"Take a fleet through its steady state: writes, queries, a block cut and restarts."`
+	Corpus   corpusCommand   `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`
+	Size     sizeCommand     `cmd:"" help:"Measure the stored bytes per sample on real data."`
+	Compact  compactCommand  `cmd:"" help:"Measure the compaction of a day."`
+	Capacity capacityCommand `cmd:"" help:"Measure the capacity report and the fleet page on a simulated ledger."`
+	Rules    rulesCommand    `cmd:"" help:"Measure the CPU time and memory of the GPU model and its alerts."`
 }
 
 func main() {

@@ -1,0 +1,130 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/url"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+type capacityCommand struct {
+	Dir     string        `required:"" type:"path" help:"Directory of the ledger, for one fleet size. Existing days are reused."`
+	Nodes   int           `default:"1250" help:"Simulated nodes of 8 GPUs."`
+	Days    int           `default:"90" help:"Days in the report."`
+	End     time.Time     `format:"2006-01-02" default:"2026-10-01" help:"Day at whose start the ledger ends."`
+	Timeout time.Duration `default:"10m" help:"Maximum duration of a request."`
+}
+
+// Run measures the capacity report and the history of the fleet page, each as the first request of a new process.
+func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
+	if err := requireKinds(targets, varveKind); err != nil {
+		return err
+	}
+	if err := c.writeLedger(ctx); err != nil {
+		return err
+	}
+	if err := compactAll(ctx, targets[0], c.Dir); err != nil { // It combines the months.
+		return err
+	}
+	results := newTable("Request", "Store", "GPUs", "Wall, s", "CPU, s", "Peak RSS, MB")
+	defer func() { results.write(stdout) }()
+	for _, req := range c.requests() {
+		for _, t := range targets {
+			if err := c.measure(ctx, t, req, &results); err != nil {
+				return fmt.Errorf("%s, %s: %w", t.name, req.Name, err)
+			}
+		}
+	}
+	return nil
+}
+
+// writeLedger uploads the days that the bucket lacks. They have only hourly aggregates, which is what a report reads.
+func (c *capacityCommand) writeLedger(ctx context.Context) error {
+	bkt, err := bucket.OpenDir(bucketDir(c.Dir))
+	if err != nil {
+		return err
+	}
+	written, err := listBlocks(ctx, bucketDir(c.Dir))
+	if err != nil {
+		return err
+	}
+	return inParallel(ctx, c.Days, func(i int) error {
+		day := block.UTCDays.Day(c.End.AddDate(0, 0, -1-i).UnixMilli())
+		if len(block.Overlapping(written.Raw, day.From, day.To)) > 0 {
+			return nil
+		}
+		slog.Info("generating the ledger", "day", i+1, "days", c.Days)
+		hourly := []downsample.Resolution{downsample.Coarsest()}
+		return writeDownsampled(ctx, bkt, day, hourly, newLedgerDay(c.Nodes, day).shards(c.Nodes)...)
+	})
+}
+
+const capacityPath = "/api/v1/capacity"
+
+func (c *capacityCommand) requests() []request {
+	report := func(name, key, value string) request {
+		start := c.End.AddDate(0, 0, -c.Days)
+		return request{query: query{Name: name}, path: capacityPath, params: url.Values{
+			"start": {start.Format(time.RFC3339)}, "end": {c.End.Format(time.RFC3339)}, "price": {"2"}, key: {value},
+			"limit": {"1000"}, // as in the web UI
+		}}
+	}
+	sum := func(by, metric string) string {
+		return fmt.Sprintf("sum by (%s) (sum_over_time(%s[$__interval]))", by, metric)
+	}
+	states := query{Name: "Fleet page, GPUs by state over 30 days", Kind: "panel"}
+	states.Query = sum("state", gpu.LedgerTeamSeconds) + " / on () group_left () " + sum("", gpu.LedgerRecordedSeconds)
+	return []request{
+		report("Report", "timezone", "UTC"),
+		report("Report of one team", "team", ledgerTeam(0)),
+		states.bind(dashboard{end: c.End, length: 30 * dayLength, step: time.Hour}),
+	}
+}
+
+// measure adds one row.
+func (c *capacityCommand) measure(ctx context.Context, t *target, req request, results *table) error {
+	s, err := startStore(ctx, t, c.Dir, "--compactor.interval=24h", fmt.Sprint("--query.timeout=", c.Timeout))
+	if err != nil {
+		return err
+	}
+	defer s.kill()
+	if err := s.waitIdle(ctx, 200*time.Millisecond); err != nil {
+		return err
+	}
+	cost, body, err := meter{Timeout: c.Timeout}.once(ctx, s, req)
+	if err == nil && req.path == capacityPath && !req.params.Has("team") {
+		err = c.checkHours(body)
+	}
+	u, usageErr := s.usage()
+	if err = errors.Join(err, usageErr); err != nil {
+		return err
+	}
+	results.add(req.Name, t.name, c.Nodes*gpusPerNode, cost.wall.Seconds(), cost.cpu.Seconds(), megabytes(u.peakRSS))
+	return s.stop()
+}
+
+// checkHours verifies that a report accounts for all GPUs.
+func (c *capacityCommand) checkHours(body []byte) error {
+	var report struct {
+		Data struct{ Summary []struct{ Value float64 } }
+	}
+	if err := json.Unmarshal(body, &report); err != nil {
+		return fmt.Errorf("parse report: %w", err)
+	}
+	want := float64(c.Nodes * gpusPerNode * 24 * c.Days)
+	for _, total := range report.Data.Summary {
+		if within(total.Value, want, 1e-9) {
+			return nil
+		}
+	}
+	return fmt.Errorf("the report's summary lacks %g GPU-hours: %v", want, report.Data.Summary)
+}

@@ -1,0 +1,155 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const hourMillis = int64(time.Hour / time.Millisecond)
+
+// ledgerDay provides a day of a simulated ledger to build.DownsampleFloats, with one sample per hour.
+type ledgerDay struct {
+	from int64
+	rows []*ledgerRow // sorted by ID
+}
+
+// ledgerRow holds the series that have one label set.
+type ledgerRow struct {
+	id     encoding.ID
+	labels labels.Labels
+	hours  map[string]*[24]int64 // by metric; 0 stands for no sample
+}
+
+// ledgerBuilder sums amounts into rows.
+type ledgerBuilder struct {
+	rows    map[encoding.ID]*ledgerRow
+	hasher  encoding.Hasher
+	builder labels.ScratchBuilder
+}
+
+// add adds an amount to each of the hours [from, to) of a series.
+func (b *ledgerBuilder) add(metric string, from, to int, amount int64, pairs ...[]string) {
+	ls := series.FromStrings(slices.Concat(pairs...)...).Labels(&b.builder)
+	id := b.hasher.ID(ls)
+	row := b.rows[id]
+	if row == nil {
+		row = &ledgerRow{id, ls, map[string]*[24]int64{}}
+		b.rows[id] = row
+	}
+	if row.hours[metric] == nil {
+		row.hours[metric] = new([24]int64)
+	}
+	for hour := from; hour < to; hour++ {
+		row.hours[metric][hour] += amount
+	}
+}
+
+func ledgerTeam(i int64) string { return fmt.Sprint("team-", i) }
+
+// newLedgerDay simulates nodes that each start a workload every 12 hours, for one of 20 teams. A fifth of the nodes
+// are free, and a quarter of the workloads are partly idle. A GPU fails once in 1,000 days, until its workload ends.
+func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
+	const workloadHours = 12
+	b := &ledgerBuilder{rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16)}
+	b.add(gpu.LedgerRecordedSeconds, 0, 24, 3600)
+	for node := range nodes {
+		for from, to := 0, 0; from < 24; from = to {
+			sinceEpoch := int(tr.From/hourMillis) + from + node
+			to = min(24, from+workloadHours-sinceEpoch%workloadHours)
+			b.addWorkload(node, sinceEpoch/workloadHours, from, to)
+		}
+	}
+	day := &ledgerDay{from: tr.From}
+	for _, row := range b.rows {
+		day.rows = append(day.rows, row)
+	}
+	slices.SortFunc(day.rows, func(a, b *ledgerRow) int { return a.id.Compare(b.id) })
+	return day
+}
+
+// addWorkload books the hours [from, to) of a node.
+func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
+	team := []string{"team", ledgerTeam(mix(node, workload, 0) % 20)}
+	name := []string{"workload", fmt.Sprint("job-", node, "-", workload), "user", fmt.Sprint("user-", node%200)}
+	states := map[string]int64{gpu.Busy: 3600}
+	if mix(node, workload, 1)%5 == 0 {
+		states, team, name = map[string]int64{gpu.Free: 3600}, nil, nil
+	} else if idle := 60 * (mix(node, workload, 2) % 200); idle > 0 && idle <= 3000 {
+		states = map[string]int64{gpu.Busy: 3600 - idle, gpu.Idle: idle}
+	}
+	model := []string{"cluster", clusterName(node), "model", fmt.Sprint("model-", node%2)}
+	rack := []string{"rack", fmt.Sprint("r", node/nodesPerRack)}
+	sums := map[string]int64{} // by state
+	for i := range gpusPerNode {
+		own, id := states, []string{"node", nodeName(node), "gpu", fmt.Sprint(i), "uuid", fmt.Sprint("GPU-", node, "-", i)}
+		if mix(node, workload, i, from)%3000 == 0 {
+			own = map[string]int64{gpu.Unhealthy: 3600}
+			b.add(gpu.LedgerFailures, from, from+1, 1, model, rack, id, []string{"reason", "xid"})
+		}
+		for state, seconds := range own {
+			b.add(gpu.LedgerGPUSeconds, from, to, seconds, model, []string{"state", state}, team, name, rack, id)
+			sums[state] += seconds
+		}
+	}
+	for state, seconds := range sums {
+		common := slices.Concat(model, []string{"state", state})
+		b.add(gpu.LedgerRackSeconds, from, to, seconds, common, rack)
+		b.add(gpu.LedgerTeamSeconds, from, to, seconds, common, team)
+		b.add(gpu.LedgerTeamJoules, from, to, 500*seconds, common, team)
+		if name != nil {
+			b.add(gpu.LedgerWorkloadSeconds, from, to, seconds, common, team, name)
+		}
+	}
+}
+
+func (day *ledgerDay) shards(nodes int) (shards []build.FloatSource) {
+	for _, rows := range splitShards(nodes, day.rows, func(row *ledgerRow) encoding.ID { return row.id }) {
+		shards = append(shards, &ledgerDay{day.from, rows})
+	}
+	return shards
+}
+
+func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
+	for _, row := range day.rows {
+		ids, sets = append(ids, row.id), append(sets, row.labels)
+	}
+	return ids, sets
+}
+
+func (day *ledgerDay) Metrics() []string {
+	return []string{
+		gpu.LedgerFailures, gpu.LedgerGPUSeconds, gpu.LedgerRackSeconds, gpu.LedgerRecordedSeconds, gpu.LedgerTeamJoules,
+		gpu.LedgerTeamSeconds, gpu.LedgerWorkloadSeconds,
+	}
+}
+
+func (day *ledgerDay) EachSeries(metric string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
+	var buf downsample.Samples
+	for i, row := range day.rows {
+		amounts := row.hours[metric]
+		if amounts == nil {
+			continue
+		}
+		buf = downsample.Samples{Times: buf.Times[:0], Values: buf.Values[:0]}
+		for hour, amount := range amounts {
+			if amount > 0 {
+				buf.Times = append(buf.Times, day.from+int64(hour)*hourMillis+hourMillis/2)
+				buf.Values = append(buf.Values, amount)
+			}
+		}
+		if err := f(row.id, uint32(i), &buf); err != nil {
+			return err
+		}
+	}
+	return nil
+}
