@@ -256,7 +256,8 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 	if err != nil {
 		return 0, err
 	}
-	pair := slices.Concat(withLabel(first, fleet.ReplicaLabel, haPair[0]), withLabel(second, fleet.ReplicaLabel, haPair[1]))
+	pair := slices.Concat(
+		withLabel(first, fleet.ReplicaLabel, haPair[0]), withLabel(second, fleet.ReplicaLabel, haPair[1]))
 	return countChecked(first), s.replay(ctx, pair, nil)
 }
 

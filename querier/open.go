@@ -242,8 +242,9 @@ func (sel *selected) scanIngesters(probed []block.TimeRange) error {
 	req.Probe = probed
 	if sel.view != nil {
 		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
-		// A read that depends on the bucket anyway takes all it can from there, because Parquet is faster to scan.
-		req.SkipUploaded = !req.Partial && !sel.stores.ingestersCover(from)
+		// A read of compacted days takes all it can from the bucket, because Parquet is faster to scan in bulk.
+		isDay := func(tr block.TimeRange) bool { return tr == block.UTCDays.Day(tr.From) }
+		req.SkipUploaded = slices.ContainsFunc(probed, isDay) && !req.Partial
 	}
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
 	if err == nil {

@@ -52,12 +52,8 @@ func TestOverlappingHeadAndBlocks(t *testing.T) {
 	}
 }
 
-// An uploaded block is read from the ingester, unless the query depends on the bucket anyway.
 func TestIngesterBlocksSkippedInBucket(t *testing.T) {
-	s := newServer(t, func(c *querier.Config, o *querier.Options) {
-		c.IngesterRetention = 6 * time.Hour
-		o.Now = func() time.Time { return time.UnixMilli(base + 2*hour) }
-	})
+	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	if err := s.Ingester.DB.CompactHead(rangeHead(s.Ingester.DB, base, base+hour)); err != nil {
 		t.Fatal(err)
@@ -73,8 +69,32 @@ func TestIngesterBlocksSkippedInBucket(t *testing.T) {
 	if got := s.Objects.Opens.Load(); got != 0 {
 		t.Errorf("got %d opened objects, want 0 because the ingester covers the block", got)
 	}
-	if got := s.Value("count_over_time(x[1d])", base+hour-1); got != "120" || s.Objects.Opens.Load() == 0 {
-		t.Errorf("got %s samples from %d objects, want 120 from the bucket", got, s.Objects.Opens.Load())
+
+	// A query that reaches back to a compacted day reads the uploaded copy, although that day lacks the metric.
+	s.Upload(queriertest.Gauge("y", base-2*day, base-2*day+hour))
+	runCompactor(t)(s.Bucket)
+	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("z", base+2*day, base+2*day+hour))
+	require.NoError(t, s.Ingester.DB.CompactHead(rangeHead(s.Ingester.DB, base+2*day, base+2*day+hour)))
+	s.UploadDir(s.Ingester.DB.Blocks()[1].Dir())
+	for window, readsBucket := range map[string]bool{"1h": false, "9d": true} {
+		before := s.Objects.Opens.Load()
+		require.Equal(t, "120", s.Value("count_over_time(z["+window+"])", base+2*day+hour-1))
+		require.Equal(t, readsBucket, s.Objects.Opens.Load() > before, window)
+	}
+}
+
+// If two blocks disagree on a sample, the same one must win however many series a query selects from each.
+func TestConflictIndependentOfSelector(t *testing.T) {
+	for _, sizes := range [][]int{{400, 700}, {700, 400}} {
+		s := newServer(t, nil)
+		for value, size := range sizes {
+			s.Upload(func(app storage.AppenderV2) {
+				for pod := range size {
+					mustAppend(t, app, labelSet("__name__", "x", "pod", fmt.Sprint(pod)), base, float64(value))
+				}
+			})
+		}
+		require.Equal(t, s.Value(`sum(x{pod=~".*[0-4]"}) + sum(x{pod=~".*[5-9]"})`, base), s.Value("sum(x)", base), sizes)
 	}
 }
 

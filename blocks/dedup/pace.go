@@ -111,5 +111,9 @@ func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, e
 
 // shortestStep returns the shortest step between the first probeSamples points, which must exist.
 func (p points) shortestStep() int64 {
-	return min(p.times[1]-p.times[0], p.times[2]-p.times[1], p.times[3]-p.times[2])
+	step := int64(math.MaxInt64)
+	for i := 1; i < probeSamples; i++ {
+		step = min(step, p.times[i]-p.times[i-1])
+	}
+	return step
 }

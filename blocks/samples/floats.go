@@ -17,7 +17,7 @@ type Floats struct {
 	// Needed is a hint to a Reader that appends to the buffer. It may omit any samples at other timestamps.
 	Needed Spans
 	// NeededValues is a weaker hint. At other timestamps, a Reader may append 0 in place of any value but a stale marker.
-	// It then sets Incomplete.
+	// It then sets Incomplete, which only the buffer's owner clears.
 	NeededValues Spans
 	Incomplete   bool
 

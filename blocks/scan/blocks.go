@@ -70,6 +70,7 @@ type selection struct {
 	summary   source.Summary
 	warnings  annotations.Annotations
 
+	listBytes  atomic.Int64 // Reserved by deferred streams.
 	labelBytes atomic.Int64 // Total size of the pinned labels.
 	labelErr   atomic.Pointer[error]
 }
@@ -84,7 +85,8 @@ func (s *selection) find(ranges []Range) error {
 		}
 		if ranges[i].shard == s.req.Shard {
 			ranges[i].limit = s.req.Limit
-			ranges[i].mayDefer = s.req.Limit == 0 && r.hasIDsOf(s.req.Identity)
+			// A partial response can skip only the blocks whose lookup fails.
+			ranges[i].mayDefer = s.req.Limit == 0 && !s.req.Partial && r.hasIDsOf(s.req.Identity)
 		}
 	}
 	var found []*Fragment
@@ -209,8 +211,9 @@ func (s *selection) sampleShards(of *Fragment) (refs []source.Ref) {
 	})
 	for _, frag := range shards {
 		const total = 128
+		// After an error, the work is only divided less evenly.
 		if sample, err := frag.sample(s.ctx, 1+total*frag.numSeries()/of.numSeries()/len(shards)); err == nil {
-			refs = append(refs, sample...) // Otherwise the fragment's stream fails.
+			refs = append(refs, sample...)
 		}
 	}
 	sortByID(refs)
@@ -240,34 +243,34 @@ func (s *selection) HAReplicas() (distinct []string) {
 		table := s.tables[frag.Table.SeriesTable]
 		s.fail(frag.each(s.ctx, func(ref source.Ref) bool {
 			distinct = source.AddHAReplica(distinct, table.HAReplica(ref.Row))
-			return len(distinct) < 2
+			return len(distinct) < 2 && len(table.haReplicas()) > 1
 		}))
 	}
 	return distinct
 }
 
 // Streams returns a stream for each data file, whose fragments are in the order of their metrics, and for each chain of
-// deferred fragments.
+// deferred fragments. They are in the order of their blocks, which decides a tie between conflicting samples.
 func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
-	var listed, deferred []*Fragment
-	for _, frag := range s.fragments {
-		if frag.deferred == nil {
-			listed = append(listed, frag)
-		} else {
-			deferred = append(deferred, frag)
-		}
-	}
-	for _, chain := range chainShards(deferred) {
-		streams = append(streams, (&deferredStream{selection: s, ctx: ctx, ids: ids, rest: chain}).next)
-	}
-	for rest := listed; len(rest) > 0; {
+	chains := chainShards(s.fragments)
+	for rest := s.fragments; len(rest) > 0; {
 		n := 1
-		for n < len(rest) && !s.req.IgnoreMetric && rest[n].File == rest[0].File && rest[n].Metric > rest[n-1].Metric {
-			n++
+		if chain := chains[rest[0]]; chain != nil {
+			streams = append(streams, (&deferredStream{selection: s, ctx: ctx, ids: ids, rest: chain}).next)
+		} else if rest[0].deferred == nil {
+			for n < len(rest) && !s.req.IgnoreMetric && rest[n].continues(rest[n-1]) {
+				n++
+			}
+			streams = append(streams, s.stream(ctx, rest[:n], ids))
 		}
-		streams, rest = append(streams, s.stream(ctx, rest[:n], ids)), rest[n:]
+		rest = rest[n:]
 	}
 	return streams
+}
+
+// continues reports whether f lists a later metric of the same file.
+func (f *Fragment) continues(previous *Fragment) bool {
+	return f.deferred == nil && f.File == previous.File && f.Metric > previous.Metric
 }
 
 func (s *selection) stream(ctx context.Context, fragments []*Fragment, ids source.IDRange) source.Stream {
@@ -311,5 +314,6 @@ func (s *selection) Status() (annotations.Annotations, error) {
 
 func (s *selection) Close() {
 	release(s.budget, s.fragments...)
+	s.budget.Release(s.listBytes.Swap(0))
 	s.fragments = nil
 }

@@ -251,7 +251,7 @@ func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (e
 // readFloats appends the values for the last call to readTimes, whose timestamps are in dst from index start on.
 func (c *Cursor) readFloats(dst *samples.Floats, start int) (err error) {
 	needed := dst.NeededValues
-	if c.frag.Scale == encoding.FloatScale { // Only such a file can have stale markers.
+	if c.frag.Scale == encoding.FloatScale { // INVARIANT: No other file of raw samples has stale markers.
 		needed = samples.Spans{}
 	}
 	dst.Incomplete = dst.Incomplete || needed != samples.Spans{}

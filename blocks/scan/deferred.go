@@ -7,15 +7,32 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/pkg/budget"
 )
 
 // Under churn, a long query reads tens of millions of series. Listing them all beforehand would take gigabytes, so a
 // selection defers that for a large fragment: it keeps the search instead, and its streams repeat that a part at a
 // time.
 
-// maxListedSeries is the number of series beyond which a fragment may be deferred.
-const maxListedSeries = 512
+const (
+	// maxListedSeries is the number of series beyond which a fragment may be deferred.
+	maxListedSeries = 512
+	// maxMaskBytes limits the size of a deferred search's mask, per series. Its memory is reserved at this rate, which
+	// tells a restricted credential nothing about the other series.
+	maxMaskBytes = 8
+)
+
+// worthDeferring reports whether s may select so many series that it is much smaller than their list.
+func (s *search) worthDeferring() bool {
+	return s.maxSeries > maxListedSeries && len(s.rows) <= maxMaskBytes*s.maxSeries
+}
+
+func (s *search) memorySize() int64 {
+	size := int64(len(s.parts)) * int64(unsafe.Sizeof(encoding.Part{}))
+	if s.rows != nil {
+		size += maxMaskBytes * int64(s.maxSeries)
+	}
+	return size
+}
 
 // loadOrDefer is like load, but leaves f.Series empty if they are many.
 func (f *Fragment) loadOrDefer(ctx context.Context, s search) error {
@@ -78,22 +95,24 @@ func (f *Fragment) sample(ctx context.Context, n int) (refs []source.Ref, _ erro
 	return refs, f.setStoredIDs(ctx, refs)
 }
 
-// chainShards arranges deferred fragments in lists whose series are in the order of their IDs. Each has one metric in
-// successive shards of a block, so that only one of those is open at a time.
-func chainShards(fragments []*Fragment) (chains [][]*Fragment) {
+// chainShards arranges the deferred fragments in lists whose series are in the order of their IDs, and returns each
+// under its first element. A list has one metric in successive shards of a block, so only one is open at a time.
+func chainShards(fragments []*Fragment) map[*Fragment][]*Fragment {
 	type key struct {
 		block, metric string
 		from          int64
 		kind          encoding.Kind
 	}
-	open := map[key]int{} // Index into chains.
+	chains, firsts := map[*Fragment][]*Fragment{}, map[key]*Fragment{}
 	for _, f := range fragments {
-		k := key{f.manifest.Name(), f.Metric, f.scanRange.TimeRange.From, f.Kind}
-		i, ok := open[k]
-		if !ok || !f.Table.follows(chains[i][len(chains[i])-1].Table) {
-			i, chains = len(chains), append(chains, nil)
+		if f.deferred == nil {
+			continue
 		}
-		open[k], chains[i] = i, append(chains[i], f)
+		k := key{f.manifest.Name(), f.Metric, f.scanRange.TimeRange.From, f.Kind}
+		if chain := chains[firsts[k]]; chain == nil || !f.Table.follows(chain[len(chain)-1].Table) {
+			firsts[k] = f
+		}
+		chains[firsts[k]] = append(chains[firsts[k]], f)
 	}
 	return chains
 }
@@ -133,7 +152,8 @@ func (d *deferredStream) next() (*source.Batch, error) {
 			return d.batch(d.table, d.refs), nil
 		}
 	}
-	budget.FromContext(d.ctx).Release(d.reserved)
+	d.listBytes.Add(-d.reserved)
+	d.budget.Release(d.reserved)
 	d.refs, d.reserved = nil, 0
 	return nil, d.ctx.Err()
 }
@@ -171,9 +191,10 @@ func (d *deferredStream) listPart() error {
 		return err
 	}
 	size := int64(cap(d.refs)) * int64(unsafe.Sizeof(source.Ref{}))
-	if err := budget.FromContext(d.ctx).Reserve(size - d.reserved); err != nil {
+	if err := d.budget.Reserve(size - d.reserved); err != nil {
 		return err
 	}
+	d.listBytes.Add(size - d.reserved)
 	d.reserved = size
 	return d.table.setStoredIDs(d.ctx, d.refs)
 }

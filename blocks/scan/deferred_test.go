@@ -1,6 +1,10 @@
 package scan_test
 
 import (
+	"bytes"
+	"os"
+	"path"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -29,6 +33,31 @@ func writeSharded(t *testing.T, dir string, from int64, all churn) *block.Manife
 	m, err := build.DownsampleFloats(t.Context(), dir, tr, ulid.Make(), downsample.Coarsest(), sources...)
 	require.NoError(t, err)
 	return m
+}
+
+// A partial response skips a block whose index is corrupt, also beyond its first series.
+func TestLargePartialSelection(t *testing.T) {
+	dir, tr := t.TempDir(), block.TimeRange{To: day}
+	m, err := build.DownsampleFloats(t.Context(), dir, tr, ulid.Make(), downsample.Coarsest(), newChurn(0, 600))
+	require.NoError(t, err)
+	isAggregates := func(f block.File) bool { return f.RowType == block.AggregateRows }
+	name := filepath.Join(dir, path.Base(m.Data[slices.IndexFunc(m.Data, isAggregates)].Name))
+	data, err := os.ReadFile(name)
+	require.NoError(t, err)
+	file, err := encoding.Open(bytes.NewReader(data), int64(len(data)))
+	require.NoError(t, err)
+	parts, _ := file.Section("gpu")
+	data[encoding.IndexRanges(parts)[1].From] ^= 1
+	require.NoError(t, os.WriteFile(name, data, 0o666))
+
+	req := scantest.Request("t", 0, day, selector(t, "gpu")...)
+	req.Partial = true
+	src := scan.Blocks{Reader: scan.NewReader(scan.Dir(dir), 1<<30, nil), Ranges: scan.FullRanges([]*block.Manifest{m})}
+	sel, err := src.Scan(t.Context(), req)
+	require.NoError(t, err)
+	warnings, err := sel.Status()
+	require.NoError(t, err)
+	require.Len(t, warnings, 1)
 }
 
 // A large selection lists its series while they are read, and must still divide them among its readers.
@@ -84,6 +113,7 @@ func TestLargeSelection(t *testing.T) {
 		if selectors[0] == `gpu` {
 			require.Less(t, memory.Peak(), int64(10*len(want)), "listing a series takes 40 bytes")
 		}
+		require.True(t, source.NewJoin(sel.Streams(ctx, source.IDRange{})).Next()) // Abandons the streams.
 		sel.Close()
 		require.Zero(t, memory.Used(), selectors)
 	}

@@ -101,8 +101,8 @@ type Fragment struct {
 // MemorySize returns the bytes that the fragment holds, apart from what it shares with the Reader's cache.
 func (f *Fragment) MemorySize() int64 {
 	size := int64(unsafe.Sizeof(*f)) + int64(cap(f.Series))*int64(unsafe.Sizeof(source.Ref{}))
-	if s := f.deferred; s != nil {
-		size += int64(len(s.rows)) + int64(cap(s.parts))*int64(unsafe.Sizeof(encoding.Part{}))
+	if f.deferred != nil {
+		size += f.deferred.memorySize()
 	}
 	return size
 }
@@ -262,7 +262,7 @@ func (r *Reader) findInBlock(
 		if err != nil {
 			return false, err
 		}
-		if sr.mayDefer && s.maxSeries > maxListedSeries {
+		if sr.mayDefer && s.worthDeferring() {
 			err = frag.loadOrDefer(ctx, s)
 		} else {
 			err = frag.load(ctx, s, limit)

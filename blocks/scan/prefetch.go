@@ -147,10 +147,22 @@ func (t *SeriesTable) prefetchPages(ctx context.Context, fragments []*Fragment) 
 	return t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), r.wait())
 }
 
-// rowRanges yields the rows [first, end) of each series. It leaves errors to the read of those.
+// rowRanges yields the rows [first, end) of each run of adjacent series. It leaves errors to the read of those.
 func (f *Fragment) rowRanges(ctx context.Context) iter.Seq2[int64, int64] {
+	var runs [][2]int64
+	_ = f.each(ctx, func(ref source.Ref) bool {
+		if n := len(runs); n == 0 || runs[n-1][1] != ref.First {
+			runs = append(runs, [2]int64{ref.First, ref.First})
+		}
+		runs[len(runs)-1][1] += int64(ref.N)
+		return true
+	})
 	return func(yield func(first, end int64) bool) {
-		_ = f.each(ctx, func(ref source.Ref) bool { return yield(ref.First, ref.First+int64(ref.N)) })
+		for _, run := range runs {
+			if !yield(run[0], run[1]) {
+				return
+			}
+		}
 	}
 }
 

@@ -66,9 +66,9 @@ func (s *Set) deduplicate(copies []source.Copy) (chunkenc.Iterable, error) {
 	if !s.HAReplicas || s.gapOf(copies[0]) == nil {
 		return s.mergeCopies(copies, from, to)
 	}
-	d := &deduplicated{Series: dedup.Series{Now: s.Now, Up: copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"}}
+	d := &deduplicated{dedup.Series{Now: s.Now, Up: copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"}}
 	d.From, d.To = s.aliasRange(mint, maxt)
-	d.Replicas = d.pair[:0]
+	d.Replicas = make([]dedup.Replica, 0, 2)
 	for len(copies) > 0 {
 		id, n := gatherReplica(copies)
 		lazy := &lazyReplica{set: s, copies: copies[:n], from: from, to: to, step: -1}
@@ -141,10 +141,7 @@ func (s *Set) IsDeleted(copies []source.Copy) (bool, error) {
 }
 
 // deduplicated skips the hours that a query does not need.
-type deduplicated struct {
-	dedup.Series
-	pair [2]dedup.Replica // Backs Replicas.
-}
+type deduplicated struct{ dedup.Series }
 
 // minSkippedGap is the shortest gap, in ms, that is worth skipping in HA replicas. Deduplication reads whole hours, so
 // even a short span usually takes two.
