@@ -222,7 +222,7 @@ func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error 
 		return err
 	}
 	l.Samples += samples
-	const wantUploaded, wantLocal = 8, 3 // at endOfData
+	const wantUploaded, maxLocal = 8, 3 // At endOfData. The clock runs on while a large fleet is sent.
 	ctx, cancel := context.WithTimeout(ctx, processTimeout)
 	defer cancel()
 	err = poll(ctx, 200*time.Millisecond, func() (bool, error) {
@@ -231,10 +231,10 @@ func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error 
 			return false, err
 		}
 		local, err := filepath.Glob(filepath.Join(s.dataDir(), "ingester", tenant.Default, "*", "meta.json"))
-		return uploaded == wantUploaded && len(local) == wantLocal, err
+		return uploaded == wantUploaded && len(local) <= maxLocal, err
 	})
 	if err != nil {
-		return fmt.Errorf("wait for %d uploaded and %d local blocks: %w", wantUploaded, wantLocal, err)
+		return fmt.Errorf("wait for %d uploaded and at most %d local blocks: %w", wantUploaded, maxLocal, err)
 	}
 	return s.stop()
 }
