@@ -12,7 +12,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
@@ -82,7 +81,7 @@ func (c *capacityCommand) requests() []request {
 		return fmt.Sprintf("sum by (%s) (sum_over_time(%s[$__interval]))", by, metric)
 	}
 	states := query{Name: "Fleet page, GPUs by state over 30 days", Kind: "panel"}
-	states.Query = sum("state", gpu.LedgerTeamSeconds) + " / on () group_left () " + sum("", gpu.LedgerRecordedSeconds)
+	states.Query = sum("state", teamSeconds) + " / on () group_left () " + sum("", recordedSeconds)
 	return []request{
 		report("Report", "timezone", "UTC"),
 		report("Report of one team", "team", ledgerTeam(0)),

@@ -11,8 +11,18 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/series"
+)
+
+// The metrics of the ledger that a report reads.
+const (
+	gpuFailures     = "varve:ledger_gpu_failures"
+	gpuSeconds      = "varve:ledger_gpu_seconds"
+	rackSeconds     = "varve:ledger_rack_seconds"
+	recordedSeconds = "varve:ledger_recorded_seconds"
+	teamJoules      = "varve:ledger_team_joules"
+	teamSeconds     = "varve:ledger_team_seconds"
+	workloadSeconds = "varve:ledger_workload_seconds"
 )
 
 const hourMillis = int64(time.Hour / time.Millisecond)
@@ -61,7 +71,7 @@ func ledgerTeam(i int64) string { return fmt.Sprint("team-", i) }
 func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 	const workloadHours = 12
 	b := &ledgerBuilder{rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16)}
-	b.add(gpu.LedgerRecordedSeconds, 0, 24, 3600)
+	b.add(recordedSeconds, 0, 24, 3600)
 	for node := range nodes {
 		for from, to := 0, 0; from < 24; from = to {
 			sinceEpoch := int(tr.From/hourMillis) + from + node
@@ -81,11 +91,11 @@ func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 	team := []string{"team", ledgerTeam(mix(node, workload, 0) % 20)}
 	name := []string{"workload", fmt.Sprint("job-", node, "-", workload), "user", fmt.Sprint("user-", node%200)}
-	states := map[string]int64{gpu.Busy: 3600}
+	states := map[string]int64{"busy": 3600}
 	if mix(node, workload, 1)%5 == 0 {
-		states, team, name = map[string]int64{gpu.Free: 3600}, nil, nil
+		states, team, name = map[string]int64{"free": 3600}, nil, nil
 	} else if idle := 60 * (mix(node, workload, 2) % 200); idle > 0 && idle <= 3000 {
-		states = map[string]int64{gpu.Busy: 3600 - idle, gpu.Idle: idle}
+		states = map[string]int64{"busy": 3600 - idle, "idle": idle}
 	}
 	model := []string{"cluster", clusterName(node), "model", fmt.Sprint("model-", node%2)}
 	rack := []string{"rack", fmt.Sprint("r", node/nodesPerRack)}
@@ -93,21 +103,21 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 	for i := range gpusPerNode {
 		own, id := states, []string{"node", nodeName(node), "gpu", fmt.Sprint(i), "uuid", fmt.Sprint("GPU-", node, "-", i)}
 		if mix(node, workload, i, from)%3000 == 0 {
-			own = map[string]int64{gpu.Unhealthy: 3600}
-			b.add(gpu.LedgerFailures, from, from+1, 1, model, rack, id, []string{"reason", "xid"})
+			own = map[string]int64{"unhealthy": 3600}
+			b.add(gpuFailures, from, from+1, 1, model, rack, id, []string{"reason", "xid"})
 		}
 		for state, seconds := range own {
-			b.add(gpu.LedgerGPUSeconds, from, to, seconds, model, []string{"state", state}, team, name, rack, id)
+			b.add(gpuSeconds, from, to, seconds, model, []string{"state", state}, team, name, rack, id)
 			sums[state] += seconds
 		}
 	}
 	for state, seconds := range sums {
 		common := slices.Concat(model, []string{"state", state})
-		b.add(gpu.LedgerRackSeconds, from, to, seconds, common, rack)
-		b.add(gpu.LedgerTeamSeconds, from, to, seconds, common, team)
-		b.add(gpu.LedgerTeamJoules, from, to, 500*seconds, common, team)
+		b.add(rackSeconds, from, to, seconds, common, rack)
+		b.add(teamSeconds, from, to, seconds, common, team)
+		b.add(teamJoules, from, to, 500*seconds, common, team)
 		if name != nil {
-			b.add(gpu.LedgerWorkloadSeconds, from, to, seconds, common, team, name)
+			b.add(workloadSeconds, from, to, seconds, common, team, name)
 		}
 	}
 }
@@ -127,10 +137,7 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 }
 
 func (day *ledgerDay) Metrics() []string {
-	return []string{
-		gpu.LedgerFailures, gpu.LedgerGPUSeconds, gpu.LedgerRackSeconds, gpu.LedgerRecordedSeconds, gpu.LedgerTeamJoules,
-		gpu.LedgerTeamSeconds, gpu.LedgerWorkloadSeconds,
-	}
+	return []string{gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds, workloadSeconds}
 }
 
 func (day *ledgerDay) EachSeries(metric string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
