@@ -16,7 +16,7 @@ import (
 )
 
 type capacityCommand struct {
-	Dir     string        `required:"" type:"path" help:"Directory of the ledger, for one fleet size. Existing days are reused."`
+	Dir     string        `required:"" type:"path" help:"Directory for one fleet size. Existing days are reused."`
 	Nodes   int           `default:"1250" help:"Simulated nodes of 8 GPUs."`
 	Days    int           `default:"90" help:"Days in the report."`
 	End     time.Time     `format:"2006-01-02" default:"2026-10-01" help:"Day at whose start the ledger ends."`

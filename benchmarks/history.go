@@ -56,7 +56,7 @@ func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err err
 }
 
 // writeLiveHistory is dataset.writeLive for a data set with History. It sends the scrapes of the run command, but half
-// an hour of each series at once, which takes a tenth of the time.
+// an hour of each series at once, so that its labels are encoded less often.
 func (d *dataset) writeLiveHistory(ctx context.Context, s *store, tr block.TimeRange) (int, error) {
 	const roundsPerRequest, nodesPerRequest = 60, 100
 	l := &load{loadFlags: loadFlags{Interval: scrapeInterval}, start: tr.From}

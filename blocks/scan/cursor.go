@@ -160,7 +160,7 @@ func (c *Cursor) AggregatesIn(
 	return nil
 }
 
-// minSkippedRows is the number of aggregates from which skipping them is faster than evaluating them.
+// minSkippedRows is the shortest run of aggregates that is skipped, because each run that remains takes a read.
 const minSkippedRows = 4
 
 // appendAggregates appends rows [first, first+n) of Range.Columns to dst.
