@@ -74,6 +74,7 @@ test-long: ## Run the exhaustive tests with a new seed, and fuzz. It takes hours
 test-stores: ## Run the tests of the catalog and of recovery on MinIO and Azurite (needs scripts/integration-tools.sh).
 	./scripts/with-stores.sh $(GOTEST) -count=1 -short -timeout 20m ./blocks/catalog ./pkg/bucket
 	./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 20m -run TestRecovery ./e2e
+	./scripts/with-stores.sh $(GOTEST) -count=1 -run TestColdCorpusOnMinIO ./benchmarks
 
 .PHONY: test-ui
 test-ui: build ## Check the web UI's types and run its browser tests (needs Node.js and Chromium).

@@ -297,8 +297,8 @@ func TestFloodCountsLostSamples(t *testing.T) {
 	require.Regexp(t, `\n\| fake \| small queries \|.* \| 0 of 20 \| 0 of 2 \| 2 \|\n`, out)
 }
 
-// TestCommands runs every command against Varve at a tiny size.
-func TestCommands(t *testing.T) {
+// varveBinary returns the binary in $VARVE, or builds one.
+func varveBinary(t *testing.T) string {
 	if testing.Short() {
 		t.Skip("builds and runs Varve")
 	}
@@ -308,6 +308,33 @@ func TestCommands(t *testing.T) {
 		out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", binary, "../cmd/varve").CombinedOutput()
 		require.NoError(t, err, "%s", out)
 	}
+	return binary
+}
+
+// A cold query must fetch its data again, although the check of the data set and the same query have read it before.
+func TestColdCorpusOnMinIO(t *testing.T) {
+	if os.Getenv(minioEnv) == "" {
+		t.Skip("runs in make test-stores")
+	}
+	query := `{name: node, kind: panel, query: 'DCGM_FI_DEV_GPU_UTIL{node="$node"}'}`
+	out, err := report(t, "corpus", "--dir="+t.TempDir(), "--nodes=1", "--days=2", "--ranges=90d-past", "--cold",
+		"--sets="+writeFile(t, "twice.yaml", "["+query+", "+query+"]"), "--s3-latency=1ms",
+		"--store=varve,binary="+varveBinary(t))
+	require.NoError(t, err)
+	require.Contains(t, out, " | 90d-past | varve | 2 | 0 |")
+	require.NotContains(t, out, "no data")
+	rows := regexp.MustCompile(`\| node \| 90d-past \| varve \| [\d.]+ \| (\d+) \|`).FindAllStringSubmatch(out, -1)
+	require.Len(t, rows, 2, out)
+	for _, row := range rows {
+		requests, err := strconv.Atoi(row[1])
+		require.NoError(t, err)
+		require.GreaterOrEqual(t, requests, 4, "want the series and the samples of two days:\n%s", out)
+	}
+}
+
+// TestCommands runs every command against Varve at a tiny size.
+func TestCommands(t *testing.T) {
+	binary := varveBinary(t)
 	store := func(spec string) string { return "--store=" + spec + ",binary=" + binary }
 	corpus := func(args ...string) []string {
 		return append([]string{"corpus", "--dir=" + t.TempDir(), "--nodes=1", "--days=2", "--min-cpu=1ns"}, args...)
@@ -341,6 +368,9 @@ func TestCommands(t *testing.T) {
 		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
+		"compact recorded values": {
+			[]string{"compact", "--gpus=8", "--recorded", store("varve")}, []string{"varve | 8 | 0.876"},
+		},
 		"capacity": {
 			[]string{"capacity", "--dir=" + t.TempDir(), "--nodes=20", "--days=3", store("varve")},
 			[]string{"Report | varve | 160", "Report of one team | varve | 160"},

@@ -5,9 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
+	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 
@@ -17,14 +20,16 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
 type compactCommand struct {
 	GPUs     int           `name:"gpus" default:"1024" help:"Fleet size."`
-	Metrics  int           `default:"25" help:"Metrics per GPU, at most 25."`
+	Metrics  int           `default:"25" help:"Maximum number of metrics per GPU."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Shards   int           `help:"Shards of the 2h blocks, if more than their size calls for."`
+	Recorded bool          `help:"Use the metrics and values of recorded A100s, instead of simulated ones."`
 }
 
 const ingesterBlockDuration = 2 * time.Hour
@@ -61,6 +66,11 @@ func (c *compactCommand) shipDay(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
+	if c.Recorded {
+		if l.metrics, err = recordedMetrics(l.gpus(), l.rounds(dayLength)); err != nil {
+			return err
+		}
+	}
 	l.metrics = l.metrics[:min(c.Metrics, len(l.metrics))]
 	// Give each metric its own file, as the 2h blocks of a large fleet do.
 	shipper := build.Shipper{Ranges: block.UTCDays, TargetFileSize: 1, MinShards: c.Shards}
@@ -80,6 +90,27 @@ func (c *compactCommand) shipDay(ctx context.Context, dir string) error {
 			return err
 		})
 	})
+}
+
+// recordedMetrics returns real values for each GPU and round. The recordings of a metric are joined into a ring, and
+// each GPU starts at its own place in it. If GPUs repeated each other, a projection would compress too well.
+func recordedMetrics(gpus, rounds int) (metrics []templateMetric, err error) {
+	set, err := realdata.Load("dcgm-10m")
+	byMetric := map[string][]float64{}
+	for _, s := range set {
+		name := s.Labels.Get(model.MetricNameLabel)
+		byMetric[name] = append(byMetric[name], s.Values...)
+	}
+	for _, name := range slices.Sorted(maps.Keys(byMetric)) {
+		recorded := byMetric[name]
+		ring := slices.Repeat(recorded, 2+rounds/len(recorded))
+		m := templateMetric{label: series.FromStrings(model.MetricNameLabel, name)}
+		for gpu := range gpus {
+			m.values = append(m.values, ring[mix(gpu)%int64(len(recorded)):])
+		}
+		metrics = append(metrics, m)
+	}
+	return metrics, err
 }
 
 // seriesIn returns the samples of the rounds in [from, to).

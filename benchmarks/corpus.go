@@ -30,7 +30,8 @@ type corpusCommand struct {
 	Meter  meter    `embed:""`
 	All    bool     `help:"List every query, not only those with notes or with CPU times that are 1.5 times apart."`
 
-	Cold bool `help:"Restart before each query, run it once, and measure its memory."`
+	Cold      bool          `help:"Restart before each query with empty caches, run it once, and measure its memory."`
+	S3Latency time.Duration `name:"s3-latency" help:"Serve Varve's bucket from MinIO, and delay each request by this."`
 }
 
 const (
@@ -95,6 +96,16 @@ func (c *corpusCommand) Run(ctx context.Context, targets []*target, stdout io.Wr
 	if err != nil {
 		return err
 	}
+	var s3 *slowS3
+	if c.S3Latency > 0 {
+		if err := requireKinds(targets, varveKind); err != nil {
+			return err
+		}
+		if s3, err = startSlowS3(c.S3Latency); err != nil {
+			return err
+		}
+		defer s3.Close()
+	}
 	if err := os.MkdirAll(c.Dir, 0o777); err != nil {
 		return err
 	}
@@ -103,12 +114,15 @@ func (c *corpusCommand) Run(ctx context.Context, targets []*target, stdout io.Wr
 		if len(ranges) == 0 {
 			continue
 		}
-		s := session{corpusCommand: c, data: &d, queries: queries, report: corpusReport{targets: targets}}
+		s := session{corpusCommand: c, data: &d, queries: queries, s3: s3, report: corpusReport{targets: targets}}
 		if err := s.run(ctx, targets, ranges); err != nil {
 			return fmt.Errorf("data set %s: %w", d.Name, err)
 		}
 		fmt.Fprintf(stdout, "\n## Data set %s\n\n%s.\n", d.Name, &d)
 		s.report.write(stdout, c.All, c.Cold)
+		if s3 != nil {
+			s.report.waits().write(stdout)
+		}
 	}
 	return nil
 }
@@ -118,6 +132,7 @@ type session struct {
 	*corpusCommand
 	data    *dataset
 	queries []query
+	s3      *slowS3 // nil for buckets in directories
 	stores  []*store
 	report  corpusReport
 }
@@ -173,6 +188,11 @@ func (s *session) addStore(ctx context.Context, t *target, l loaded, dir string)
 	if err := copyData(dir, l.dir); err != nil {
 		return err
 	}
+	if s.s3 != nil {
+		if err := s.s3.moveBucket(ctx, dir); err != nil {
+			return fmt.Errorf("move the bucket to MinIO: %w", err)
+		}
+	}
 	st, err := s.start(ctx, t, dir)
 	if err != nil {
 		return err
@@ -185,7 +205,11 @@ func (s *session) addStore(ctx context.Context, t *target, l loaded, dir string)
 func (s *session) start(ctx context.Context, t *target, dir string) (*store, error) {
 	// Right after the end, the deduplication of the newest samples would still change as the clock advances.
 	now := s.data.End.Add(15 * time.Minute)
-	st, err := s.data.startAt(ctx, t, dir, now)
+	var args []string
+	if s.s3 != nil {
+		args = append(args, "--objstore.config-file="+s3Config(dir))
+	}
+	st, err := s.data.startAt(ctx, t, dir, now, args...)
 	if err != nil {
 		return nil, err
 	}
@@ -196,10 +220,13 @@ func (s *session) start(ctx context.Context, t *target, dir string) (*store, err
 	return st, nil
 }
 
-// restart replaces the ith store with a new one on the same data.
+// restart replaces the ith store with a new one on the same data, with empty caches.
 func (s *session) restart(ctx context.Context, i int) error {
 	old := s.stores[i]
 	old.kill()
+	if err := removeRangeCaches(old.dir); err != nil {
+		return err
+	}
 	st, err := s.start(ctx, old.target, old.dir)
 	if err == nil {
 		s.stores[i] = st
@@ -288,9 +315,13 @@ func (s *session) measure(ctx context.Context, i int, req request, results *chec
 	if err != nil {
 		return err
 	}
+	requests := s.bucketRequests()
 	c, body, failure := run(ctx, st, req)
 	after, _ := st.usage() // If the store has crashed, the query has failed too.
-	o.runs = append(o.runs, queryRun{cost: c, memory: max(0, after.peakRSS-before.peakRSS), failed: failure != nil})
+	o.runs = append(o.runs, queryRun{
+		cost: c, memory: max(0, after.peakRSS-before.peakRSS), requests: s.bucketRequests() - requests,
+		failed: failure != nil,
+	})
 	if failure != nil {
 		o.notes = append(o.notes, fmt.Sprintf("%s failed: %.200v", st.name, failure))
 		return s.restart(ctx, i) // It may have crashed, or still be working on the query.
@@ -301,6 +332,14 @@ func (s *session) measure(ctx context.Context, i int, req request, results *chec
 	notes, err := results.check(st.target, body)
 	o.notes = append(o.notes, notes...)
 	return err
+}
+
+// bucketRequests returns the number of requests that all stores have sent to MinIO, including background work.
+func (s *session) bucketRequests() int {
+	if s.s3 == nil {
+		return 0
+	}
+	return int(s.s3.requests.Load())
 }
 
 // fallbacks returns Varve's count of fallbacks to Prometheus' engine, or 0.

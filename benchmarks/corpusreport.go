@@ -26,8 +26,9 @@ type outcome struct {
 
 type queryRun struct {
 	cost
-	memory int64 // growth of the peak RSS in bytes, which is meaningful only with --cold
-	failed bool
+	memory   int64 // growth of the peak RSS in bytes, which is meaningful only with --cold
+	requests int   // to MinIO, which is also meaningful only with --cold
+	failed   bool
 }
 
 // ratio returns the CPU time of the ith store relative to the first.
@@ -65,6 +66,17 @@ func (r *corpusReport) write(w io.Writer, all, withMemory bool) {
 		details.add(slices.Concat([]any{o.Name, o.rangeName}, withRatios(cpu), rest)...)
 	}
 	details.write(w)
+}
+
+// waits returns the wall time and the bucket requests of each query.
+func (r *corpusReport) waits() table {
+	waits := newTable("Query", "Range", "Store", "Wall, ms", "Bucket requests")
+	for _, o := range r.outcomes {
+		for i, run := range o.runs {
+			waits.add(o.Name, o.rangeName, r.targets[i].name, milliseconds(run.wall), run.requests)
+		}
+	}
+	return waits
 }
 
 // totals returns one row for each set, range and store. A query that fails counts with the time that it took.

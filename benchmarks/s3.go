@@ -1,0 +1,97 @@
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/credentials"
+
+	"github.com/varvedb/varve/pkg/loop"
+)
+
+// These are set by scripts/with-stores.sh, which also deletes the buckets afterward.
+const (
+	minioEnv                       = "VARVE_MINIO"
+	minioAccessKey, minioSecretKey = "test", "testsecret"
+)
+
+// slowS3 is a proxy for MinIO that delays and counts requests.
+type slowS3 struct {
+	*httptest.Server
+	direct   *minio.Client
+	requests atomic.Int64
+}
+
+// startSlowS3 starts a proxy for the MinIO server in minioEnv. The caller must close it.
+func startSlowS3(latency time.Duration) (*slowS3, error) {
+	address := os.Getenv(minioEnv)
+	if address == "" {
+		return nil, errors.New("--s3-latency needs MinIO: run this command with scripts/with-stores.sh")
+	}
+	direct, err := minio.New(address, &minio.Options{Creds: credentials.NewStaticV4(minioAccessKey, minioSecretKey, "")})
+	if err != nil {
+		return nil, err
+	}
+	// The proxy keeps the Host header, which is signed. Stores are killed during requests, so it does not log.
+	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
+	proxy.Transport = &http.Transport{MaxIdleConnsPerHost: 1000, DisableCompression: true}
+	proxy.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
+	s := &slowS3{direct: direct}
+	s.Server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		s.requests.Add(1)
+		if loop.Sleep(r.Context(), latency) == nil {
+			proxy.ServeHTTP(w, r)
+		}
+	}))
+	return s, nil
+}
+
+// moveBucket moves the bucket of the Varve store in dir to MinIO. It writes s3Config(dir), which names the proxy.
+func (s *slowS3) moveBucket(ctx context.Context, dir string) error {
+	name := "varve-" + strings.ToLower(rand.Text())
+	if err := s.direct.MakeBucket(ctx, name, minio.MakeBucketOptions{}); err != nil {
+		return err
+	}
+	err := fs.WalkDir(os.DirFS(bucketDir(dir)), ".", func(object string, e fs.DirEntry, err error) error {
+		if err == nil && !e.IsDir() {
+			_, err = s.direct.FPutObject(ctx, name, object, filepath.Join(bucketDir(dir), object), minio.PutObjectOptions{})
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	config := fmt.Appendf(nil,
+		"{type: S3, config: {bucket: %s, endpoint: %q, insecure: true, access_key: %s, secret_key: %s}}",
+		name, s.Listener.Addr(), minioAccessKey, minioSecretKey)
+	return errors.Join(os.WriteFile(s3Config(dir), config, 0o666), os.RemoveAll(bucketDir(dir)))
+}
+
+func s3Config(dir string) string { return filepath.Join(dir, "s3.yaml") }
+
+// removeRangeCaches deletes what the processes of a stopped Varve store in dir have cached of a remote bucket.
+func removeRangeCaches(dir string) error {
+	return filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
+		if err != nil || e.Name() != "range-cache" {
+			return err
+		}
+		if err := os.RemoveAll(path); err != nil {
+			return err
+		}
+		return fs.SkipDir
+	})
+}
