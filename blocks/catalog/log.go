@@ -70,15 +70,19 @@ func LastCommit(ctx context.Context, bkt objstore.BucketReader, tenant string) (
 // block.ErrUnsupportedVersion if a newer release has written it.
 func ReadCommit(ctx context.Context, bkt objstore.BucketReader, tenant string, number int64) (*Commit, error) {
 	name := CommitName(tenant, number)
-	data, err := bucket.ReadObject(ctx, bkt, name, maxManifestBytes)
+	decode := func(data []byte) (*Commit, error) { return decodeCommit(tenant, number, data) }
+	c, err := bucket.DecodeObject(ctx, bkt, name, maxManifestBytes, decode)
 	if bkt.IsObjNotFoundErr(err) {
 		return nil, damaged(tenant, "is damaged: %s is missing", name)
 	}
-	if err != nil {
-		return nil, err
-	}
+	return c, err
+}
+
+func decodeCommit(tenant string, number int64, data []byte) (*Commit, error) {
+	name := CommitName(tenant, number)
 	var c Commit
-	if data, err = decompress(data); err == nil {
+	data, err := decompress(data)
+	if err == nil {
 		err = json.Unmarshal(data, &c) // Format comes first, so it is set even if other fields have changed their types.
 	}
 	switch {

@@ -50,14 +50,16 @@ func writeManifest(ctx context.Context, bkt objstore.Bucket, name string, data [
 // readManifest returns a manifest and its JSON. If the manifest is missing or corrupt, it reads the backup and records
 // the fault in Manifest.Damage. If neither is intact, it returns a series.Corrupt error.
 func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (*block.Manifest, []byte, error) {
-	data, err := bucket.ReadObject(ctx, bkt, name, maxManifestBytes)
+	var data []byte
+	m, err := bucket.DecodeObject(ctx, bkt, name, maxManifestBytes, func(content []byte) (*block.Manifest, error) {
+		data = content
+		return block.DecodeManifest(name, data)
+	})
+	if err == nil {
+		return m, data, nil
+	}
 	if bkt.IsObjNotFoundErr(err) {
 		err = series.Errorf(series.Corrupt, "manifest %s is missing", name)
-	} else if err == nil {
-		var m *block.Manifest
-		if m, err = block.DecodeManifest(name, data); err == nil {
-			return m, data, nil
-		}
 	}
 	if series.KindOf(err) != series.Corrupt {
 		return nil, nil, err
@@ -67,7 +69,7 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 		return nil, nil, backupErr
 	}
 	data, _ = decompress(backup) // The hash in the manifest's name detects any fault.
-	m, backupErr := block.DecodeManifest(name, data)
+	m, backupErr = block.DecodeManifest(name, data)
 	if backupErr != nil {
 		return nil, nil, err
 	}

@@ -131,6 +131,48 @@ func TestStoresOrderCommitsOfProcesses(t *testing.T) {
 	c.requireChain(t, writers*commits)
 }
 
+// uploadFiles returns the ith of several blocks that are ready to be published for the tenant "a".
+func uploadFiles(t *testing.T, cat *catalog.Catalog, i int) *block.Manifest {
+	m := &block.Manifest{Version: block.Version, To: 7_200_000, Sources: []ulid.ULID{ulid.Make()}}
+	m.SeriesTable = block.File{Name: fmt.Sprintf("%d.parquet", i), Bytes: 1}
+	name := path.Join(block.TenantPrefix("a"), m.SeriesTable.Name)
+	require.NoError(t, bucket.WriteObject(t.Context(), cat.Bucket, name, []byte{0}))
+	return m
+}
+
+// TestRoundsOfANewReader counts calls of the bucket, so each of those must be a single HTTP request. A truncated
+// response must still not be taken for damage.
+func TestStoresReadEachObjectWithOneRequest(t *testing.T) {
+	const blocks, commits, listings = 3, 4, 2
+	s3 := blocktest.NewS3(t)
+	config := storeConfig(s3.Config)
+	writer := config.open(t)
+	for i := range blocks {
+		_, err := writer.Publish(t.Context(), "a", uploadFiles(t, writer, i), catalog.Because(catalog.KindUpload, "test"))
+		require.NoError(t, err)
+	}
+	var requests atomic.Int64
+	s3.Intercept(func(http.ResponseWriter, *http.Request) bool {
+		requests.Add(1)
+		return false
+	})
+	load := func() {
+		reader := config.open(t)
+		l, err := reader.Load(t.Context(), "a", catalog.Listing{})
+		require.NoError(t, errors.Join(err, l.RawDamage))
+		require.Len(t, l.Raw, blocks)
+		require.Zero(t, reader.DamagedReads())
+	}
+	load()
+	require.EqualValues(t, listings+commits+blocks, requests.Load())
+
+	for _, name := range []string{catalog.CommitName("a", commits), writer.Known("a").Blocks[0].Manifest} {
+		s3.TruncateResponses(name, 3)
+		load()
+		require.Zero(t, s3.PendingTruncations(), name)
+	}
+}
+
 // With -v, this prints the figures in docs/guides/object-storage.md.
 func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
@@ -138,10 +180,7 @@ func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range blocks {
 			cat := c.open(t)
-			m := &block.Manifest{Version: block.Version, To: 7_200_000, Sources: []ulid.ULID{ulid.Make()}}
-			m.SeriesTable = block.File{Name: fmt.Sprintf("%d.parquet", i), Bytes: 1}
-			name := path.Join(block.TenantPrefix("a"), m.SeriesTable.Name)
-			require.NoError(t, bucket.WriteObject(t.Context(), cat.Bucket, name, []byte{0}))
+			m := uploadFiles(t, cat, i)
 			blocks[i] = m
 			wg.Go(func() {
 				<-start

@@ -50,3 +50,24 @@ func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, lim
 	}
 	return data, nil
 }
+
+type trustEOFKey struct{}
+
+// DecodeObject is like ReadObject for a format with a checksum, and returns the result of decode. That must fail for a
+// truncated object. A remote bucket then needs one request instead of two, because it asks for the size of the object
+// only in a second attempt, after decode has failed.
+func DecodeObject[T any](
+	ctx context.Context, bkt objstore.BucketReader, name string, limit int64, decode func([]byte) (T, error),
+) (zero T, _ error) {
+	data, err := ReadObject(context.WithValue(ctx, trustEOFKey{}, true), bkt, name, limit)
+	if err != nil {
+		return zero, err
+	}
+	if v, err := decode(data); err == nil {
+		return v, nil
+	}
+	if data, err = ReadObject(ctx, bkt, name, limit); err != nil {
+		return zero, err
+	}
+	return decode(data)
+}

@@ -28,7 +28,8 @@ func (b remoteBucket) Get(ctx context.Context, name string) (io.ReadCloser, erro
 	if err != nil {
 		return nil, b.Redact(err)
 	}
-	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, end: -1}, nil
+	trustEOF := ctx.Value(trustEOFKey{}) != nil
+	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, end: -1, trustEOF: trustEOF}, nil
 }
 
 func (b remoteBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
