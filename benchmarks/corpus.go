@@ -213,11 +213,29 @@ func (s *session) start(ctx context.Context, t *target, dir string) (*store, err
 	if err != nil {
 		return nil, err
 	}
-	if err := st.waitIdle(ctx, 200*time.Millisecond); err != nil {
+	if err := errors.Join(s.awaitCatalog(ctx, st), st.waitIdle(ctx, 200*time.Millisecond)); err != nil {
 		st.kill()
 		return nil, err
 	}
 	return st, nil
+}
+
+// awaitCatalog makes a store on MinIO load its catalog, which a querier does only once, and waits until it sends no
+// more requests.
+func (s *session) awaitCatalog(ctx context.Context, st *store) error {
+	if s.s3 == nil {
+		return nil
+	}
+	day := s.data.day(0)
+	if _, err := st.countSamples(ctx, "no_such_metric", day.From, day.To); err != nil {
+		return err
+	}
+	requests := -1
+	return poll(ctx, 200*time.Millisecond+2*s.S3Latency, func() (bool, error) {
+		before := requests
+		requests = s.bucketRequests()
+		return requests == before, nil
+	})
 }
 
 // restart replaces the ith store with a new one on the same data, with empty caches.
