@@ -173,6 +173,25 @@ func TestStoresReadEachObjectWithOneRequest(t *testing.T) {
 	}
 }
 
+// Only damage can be repaired. Any other error would stop a restore or a rebuild.
+func TestStoresReportEmptyObjectsAsDamage(t *testing.T) {
+	onEachStore(t, func(t *testing.T, c storeConfig) {
+		ctx, cat := t.Context(), c.open(t)
+		_, err := cat.Publish(ctx, "a", uploadFiles(t, cat, 0), catalog.Because(catalog.KindUpload, "test"))
+		require.NoError(t, err)
+		v := cat.Known("a")
+
+		require.NoError(t, bucket.WriteObject(ctx, cat.Bucket, v.Blocks[0].Manifest, nil))
+		l, err := c.open(t).Load(ctx, "a", catalog.Listing{})
+		require.NoError(t, err)
+		require.ErrorContains(t, l.RawDamage, "using its backup")
+
+		require.NoError(t, bucket.WriteObject(ctx, cat.Bucket, catalog.CommitName("a", v.Number), nil))
+		_, err = c.open(t).Read(ctx, "a")
+		require.ErrorIs(t, err, catalog.ErrDamaged)
+	})
+}
+
 // With -v, this prints the figures in docs/guides/object-storage.md.
 func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"net/http"
 
 	"github.com/thanos-io/objstore"
 
@@ -25,6 +26,9 @@ func (b remoteBucket) IterWithAttributes(
 
 func (b remoteBucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	r, err := b.Bucket.Get(ctx, name)
+	if err == io.EOF { // The S3 provider reads ahead, and so fails for an empty object.
+		r, err = http.NoBody, nil
+	}
 	if err != nil {
 		return nil, b.Redact(err)
 	}

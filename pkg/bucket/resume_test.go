@@ -35,6 +35,12 @@ func TestResumeTruncatedResponses(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, content[99_990:], got, "range extends past the end of the object")
 
+	require.NoError(t, s.Upload(ctx, "t/byte", strings.NewReader("x")))
+	s.TruncateResponses("t/byte", 1)
+	got, err = read(s.Get(ctx, "t/byte"))
+	require.NoError(t, err)
+	require.Equal(t, "x", got, "an empty response for an object that is not empty")
+
 	s.TruncateResponses("t/object", 1000)
 	_, err = read(s.Get(ctx, "t/object"))
 	require.Equal(t, series.Unavailable, series.KindOf(err))
