@@ -44,8 +44,11 @@ func onEachStore(t *testing.T, test func(*testing.T, storeConfig)) {
 	t.Run("S3", func(t *testing.T) {
 		s3 := blocktest.NewS3(t)
 		var requests atomic.Int64
-		s3.Intercept(func(http.ResponseWriter, *http.Request) bool {
+		s3.Intercept(func(_ http.ResponseWriter, r *http.Request) bool {
 			requests.Add(1)
+			if r.Method == http.MethodPut && r.ContentLength < 0 { // The fake needs it even for an empty object.
+				r.Header.Set("Content-Length", "0")
+			}
 			return false
 		})
 		test(t, s3.Config)
