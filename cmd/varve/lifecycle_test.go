@@ -195,6 +195,8 @@ func (s *simulation) start() {
 	ctx, cancel := context.WithCancel(context.Background())
 	srv, err := newServer(ctx, f, slog.New(slog.NewTextHandler(s.serverLog, nil)))
 	require.NoError(s.t, err)
+	// Only settle and stop report late samples, or settle could miss a report in flight. The ruler has its own copy.
+	srv.flags.Rules.PollInterval = day
 	s.bucket = &crashingBucket{Bucket: srv.bucket.Bucket}
 	s.server, s.compactor, srv.compactor, srv.bucket.Bucket = srv, srv.compactor, nil, s.bucket
 	done := make(chan error, 1)
