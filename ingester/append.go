@@ -212,7 +212,10 @@ func (a *batchAppender) commit() error {
 	if a.holdsCreateMu {
 		err = a.head.backup.write(a.app.(storage.GetRef))
 	}
-	err = errors.Join(err, a.app.Commit())
+	if a.ref != 0 { // The current entry may have samples already.
+		a.pending.add(uint64(a.ref))
+	}
+	err = errors.Join(err, a.head.commits.run(&a.pending, a.app.Commit))
 	a.app = nil
 	if len(a.batch.Exemplars) > 0 {
 		err = errors.Join(err, a.head.exemplars.commit())

@@ -4,7 +4,10 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"os"
+	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -203,6 +206,50 @@ func TestConcurrentAppends(t *testing.T) {
 	for name, samples := range got {
 		require.Len(t, samples, rounds, name)
 	}
+}
+
+// One long commit races many short ones with older samples of its series. A replay of the WAL must keep them all.
+func TestConcurrentCommitsSurviveReplay(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	const rounds, nSeries = 20, 2000
+	name := func(s int) series.LabelBytes { return metric("m", "s", fmt.Sprint(s)) }
+	var acknowledged atomic.Int64
+	send := func(b *batch) {
+		res, err := ti.tryAppend("a", b)
+		if err != nil || res.Samples != len(b.Entries) {
+			t.Errorf("%v, stored %d, rejected %s", err, res.Samples, res.Rejected.First)
+		}
+		acknowledged.Add(int64(res.Samples))
+	}
+	for round := range rounds {
+		older := time.Duration(2*round) * time.Second
+		long := new(batch)
+		for s := range nSeries {
+			long.floats(name(s), sampleAt(older+time.Second, 1))
+		}
+		var done atomic.Bool
+		var wg sync.WaitGroup
+		wg.Go(func() {
+			for s := nSeries - 1; s >= 0 && !done.Load(); s-- {
+				send(new(batch).floats(name(s), sampleAt(older, 1)))
+			}
+		})
+		send(long)
+		done.Store(true)
+		wg.Wait()
+	}
+	require.NoError(t, ti.Close())
+	snapshots, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", "chunk_snapshot.*"))
+	require.NoError(t, err)
+	require.Len(t, snapshots, 1)
+	require.NoError(t, os.RemoveAll(snapshots[0])) // A crash leaves none.
+	ti.start()
+	stored := 0
+	for _, samples := range ti.read("a", byName("m")) {
+		stored += len(samples)
+	}
+	require.EqualValues(t, acknowledged.Load(), stored)
 }
 
 func TestCachedReferences(t *testing.T) {

@@ -62,6 +62,7 @@ type tenantHead struct {
 	markedBacklog int64 // The time in backlogFile, or 0.
 	// loggedRef is a series reference up to which all series records are in the WAL. It changes only under createMu.
 	loggedRef atomic.Uint64
+	commits   commitOrder
 	// deletedSeries counts the series that have left the head.
 	deletedSeries atomic.Uint64
 
