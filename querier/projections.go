@@ -83,12 +83,7 @@ func (o *scanOpener) finishVectors(root *plan.Node, result *promql.Result) {
 	if len(o.projections) == 0 {
 		return
 	}
-	var scans []*plan.Scan
-	for _, n := range root.Nodes() {
-		if n.Op == plan.OpVectorized {
-			scans = append(scans, n.Vectorized.Scans()...)
-		}
-	}
+	scans := root.ProjectedScans()
 	if result.Err != nil {
 		if len(scans) > 0 && o.lessons.learnFromVectors(result.Err) {
 			o.q.e.metrics.vectorRestarts.Inc()
@@ -136,8 +131,7 @@ func (q *query) usesProjections(ctx context.Context) bool {
 	}
 	scans := q.newScanOpener(ctx, parsed, &lessons{}, false)
 	scans.planOnly = true
-	nodes := scans.vectorize(scans.ctx, q.plan(ctx, parsed)).Nodes()
-	return slices.ContainsFunc(nodes, func(n *plan.Node) bool { return n.Op == plan.OpVectorized })
+	return len(scans.vectorize(scans.ctx, q.plan(ctx, parsed)).ProjectedScans()) > 0
 }
 
 // keepDays keeps the days that satisfy keep, and returns an error with the given reason if there are none.

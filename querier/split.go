@@ -139,7 +139,7 @@ func (s *splitter) estimate(
 			}
 		}
 	}
-	work := map[*plan.Scan]split.Work{}
+	work, vectorizable := map[*plan.Scan]split.Work{}, plan.VectorizableScans(root)
 	for _, sc := range scans {
 		req := plan.Request{Scan: sc, Aliases: s.stores.metricAliases(ctx, sc.Matchers)}
 		blocks := s.stores.compacted(ctx, view, tenantID, req.Selectors())
@@ -147,7 +147,7 @@ func (s *splitter) estimate(
 		if sc.KeepsReplicas || requestOptions(ctx).NoDedup {
 			usable = catalog.Compacted{Live: blocks.Live}
 		}
-		w := split.Estimate(sc, req.Aliases, usable)
+		w := split.Estimate(sc, req.Aliases, usable, slices.Contains(vectorizable, sc))
 		if r := w.RecentRange(blocks, s.opts.Now().UnixMilli()); r.From < r.To {
 			n, err := s.recentSeries(ctx, tenantID, sc)
 			if err != nil {

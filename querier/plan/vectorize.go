@@ -34,6 +34,22 @@ func Vectorize(root *Node, projected func(*Scan) (_ []Period, reason string)) *N
 	return root
 }
 
+// VectorizableScans returns the scans of a plan that would read projections if every day had one.
+func VectorizableScans(root *Node) []*Scan {
+	allSteps := func(sc *Scan) ([]Period, string) { return []Period{{To: sc.Steps.Len()}}, "" }
+	return Vectorize(root, allSteps).ProjectedScans()
+}
+
+// ProjectedScans returns the scans at and below n that read projections.
+func (n *Node) ProjectedScans() (scans []*Scan) {
+	for _, node := range n.Nodes() {
+		if node.Op == OpVectorized {
+			scans = append(scans, node.Vectorized.Scans()...)
+		}
+	}
+	return scans
+}
+
 type vectorizer struct {
 	projected func(*Scan) ([]Period, string)
 	replaced  map[*Node]*Node

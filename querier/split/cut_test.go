@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -26,7 +27,7 @@ func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matc
 	blocks.Live = blocks.Raw
 	sc := plan.Select(append(block.MetricSelector("x"), extra...), plan.Usage{}, nil)
 	sc.Window = plan.Window{Func: "rate", Steps: plan.Steps(r), Range: window}
-	w := Estimate(sc, nil, blocks)
+	w := Estimate(sc, nil, blocks, false)
 	if r := w.RecentRange(blocks, int64(len(samples))*day+hour); r.To-r.From > 1 {
 		w.AddRecent(r, 10)
 	}
@@ -75,4 +76,27 @@ func TestAssign(t *testing.T) {
 		used[names(2)] = true
 	}
 	require.Equal(t, map[string]bool{"ac": true, "bd": true}, used)
+}
+
+func TestEstimateFollowsChurnAndProjections(t *testing.T) {
+	const samples = 10 * 2880 // Of ten targets that are scraped every 30s.
+	total := func(series int, function string, vectorized bool) float64 {
+		m := &block.Manifest{
+			To: day, Resolution: encoding.InstantInterval, Data: []block.File{{Metrics: []string{"x"}}},
+			Shard: block.Shard{Samples: samples, Series: series, LabelSets: series},
+		}
+		m.Projection = m.Data[0]
+		raw := &block.Manifest{To: day, Shard: block.Shard{Samples: samples, Series: 10}, Data: m.Data}
+		blocks := catalog.Compacted{
+			Raw: []*block.Manifest{raw}, Live: []*block.Manifest{raw},
+			Downsampled: [][]*block.Manifest{{m}}, Fallback: [][]*block.Manifest{nil},
+		}
+		sc := plan.Select(block.MetricSelector("x"), plan.Usage{}, nil)
+		steps := plan.Steps{Start: encoding.InstantInterval, End: day, Step: encoding.InstantInterval}
+		sc.Window = plan.Window{Func: function, Steps: steps, Range: encoding.InstantInterval}
+		return Estimate(sc, nil, blocks, vectorized).Total()
+	}
+	require.InDelta(t, 90*seriesCost, total(100, "max_over_time", false)-total(10, "max_over_time", false), 1)
+	require.InDelta(t, 288*100*projectedCost, total(100, "", true), 1)
+	require.Greater(t, total(100, "", false), 2*total(100, "", true))
 }

@@ -46,6 +46,8 @@ func (w Work) Total() (samples float64) {
 const (
 	defaultInterval  = 30_000        // between scrapes, in ms
 	aggregateCost    = 6             // of one aggregate, in samples
+	seriesCost       = 150           // of finding a series among aggregates, of which churn leaves it only a few
+	projectedCost    = 0.5           // of one step of a projection, for each label set of its day
 	uncompactedCost  = 4             // of one sample that must be merged, counting each of its copies
 	recentSeriesCost = 400           // of fetching a series from an ingester, apart from its samples
 	headRange        = 3 * 3_600_000 // the most that ingesters hold beyond the newest block, in ms
@@ -53,16 +55,18 @@ const (
 )
 
 // Estimate estimates the work of a scan in the bucket, from manifests alone. aliases are those of its metric.
-func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted) Work {
+// vectorized is set if the scan would read the projections that exist.
+func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, vectorized bool) Work {
 	w := Work{Request: plan.Request{Scan: sc}}
 	mint, maxt := sc.Bounds()
-	if ranges := plan.SplitRanges(blocks, mint, maxt); len(ranges) > 0 {
+	ranges := plan.SplitRanges(blocks, mint, maxt)
+	if len(ranges) > 0 {
 		if plan.HasAliases(aliases, blocks, ranges) {
 			w.Aliases = aliases
 		}
 		annos := w.Plan(blocks, ranges, ranges)
 		omitsDays := w.DownsampledOnly &&
-			slices.ContainsFunc(w.DownsampledOnlyRanges(blocks, ranges), func(r block.TimeRange) bool { return !w.reads(r) })
+			slices.ContainsFunc(w.DownsampledOnlyRanges(blocks, ranges), func(r block.TimeRange) bool { return w.reads(r) == nil })
 		w.Annotated = omitsDays || len(annos)+len(w.RetentionAnnotations(aliases)) > 0 ||
 			slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
 	}
@@ -70,19 +74,23 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted) Wo
 	share, interval := w.share(blocks, aliases), scrapeInterval(blocks)
 	add := func(r block.TimeRange, samplesPerMilli float64) {
 		if from, to := max(r.From, mint), min(r.To, maxt+1); from < to {
-			w.Loads = append(w.Loads, Load{from, to, share * samplesPerMilli * float64(to-from)})
+			w.Loads = append(w.Loads, Load{from, to, samplesPerMilli * float64(to-from)})
 		}
 	}
-	for _, r := range w.Ranges {
-		if r.Resolution > 0 {
-			add(r.TimeRange, density(r.WholeBlock())*aggregateCost*interval/float64(r.Resolution))
-		} else {
-			add(r.TimeRange, density(r.Manifest))
+	for _, r := range ranges {
+		var projection *block.Manifest
+		if vectorized {
+			projection = w.Projection(blocks, r)
+		}
+		if projection != nil { // All series are decoded, whichever are selected.
+			add(r, projectedCost*float64(projection.LabelSets)/float64(sc.Steps.Step))
+		} else if m := w.reads(r); m != nil {
+			add(r, share*costPerMilli(m.WholeBlock(), interval))
 		}
 	}
 	for _, m := range blocks.Live {
-		if m.To > mint && m.From <= maxt && !w.reads(m.TimeRange()) {
-			add(m.TimeRange(), density(m)*uncompactedCost)
+		if m.To > mint && m.From <= maxt && w.reads(m.TimeRange()) == nil {
+			add(m.TimeRange(), share*costPerMilli(m, interval)*uncompactedCost)
 		}
 	}
 	return w
@@ -106,16 +114,19 @@ func (w *Work) AddRecent(r block.TimeRange, series int) {
 	w.Loads = append(w.Loads, Load{r.From, r.To, w.Recent})
 }
 
-// reads reports whether the scan reads compacted blocks for the start of r.
-func (w *Work) reads(r block.TimeRange) bool {
+// reads returns the compacted block that the scan reads for the start of r, or nil.
+func (w *Work) reads(r block.TimeRange) *block.Manifest {
 	mint, _ := w.Bounds()
 	t := max(r.From, mint)
 	i := sort.Search(len(w.Ranges), func(i int) bool { return w.Ranges[i].TimeRange.To > t })
-	return i < len(w.Ranges) && w.Ranges[i].TimeRange.From <= t
+	if i == len(w.Ranges) || w.Ranges[i].TimeRange.From > t {
+		return nil
+	}
+	return w.Ranges[i].Manifest
 }
 
 // scrapeInterval estimates the time between a series' samples, in ms, from the newest daily block. Series churn makes
-// it longer, and indeed makes aggregates more costly to read.
+// it too long.
 func scrapeInterval(blocks catalog.Compacted) float64 {
 	for _, m := range slices.Backward(blocks.Raw) {
 		if m.To-m.From == plan.DayMillis && m.Samples > 0 {
@@ -125,9 +136,13 @@ func scrapeInterval(blocks catalog.Compacted) float64 {
 	return defaultInterval
 }
 
-// density returns the samples per ms that a block stores or represents.
-func density(m *block.Manifest) float64 {
-	return float64(m.Samples) / float64(cmp.Or(int64(len(m.Days))*plan.DayMillis, m.To-m.From))
+// costPerMilli returns the cost of reading all series of a block for 1 ms, given the scrape interval in ms.
+func costPerMilli(m *block.Manifest, interval float64) float64 {
+	cost := float64(m.Samples)
+	if m.Resolution > 0 {
+		cost = cost*aggregateCost*interval/float64(m.Resolution) + seriesCost*float64(m.Series)
+	}
+	return cost / float64(cmp.Or(int64(len(m.Days))*plan.DayMillis, m.To-m.From))
 }
 
 // share returns the fraction of all samples that the scan selects, judging by the last block that it reads.
