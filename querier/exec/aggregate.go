@@ -61,15 +61,14 @@ type reduction[C any] struct {
 // newReducer returns the reducer of an aggregation that neither selects series nor adds a label.
 func newReducer(op parser.ItemType, param scalar) reducer {
 	switch op {
-	case parser.SUM:
-		result := func(c *sum, _ int) (float64, bool) { return c.sum + c.comp, c.n > 0 }
-		return reduction[sum]{addTerms(false), addAllTerms((*sum).merge), (*sum).merge, result}
-	case parser.AVG:
-		return reduction[sum]{addTerms(true), addAllTerms((*sum).mergeScaling), (*sum).mergeScaling, (*sum).mean}
+	case parser.SUM, parser.AVG:
+		s := summation{mean: op == parser.AVG}
+		return reduction[sum]{s.add, s.addAll, s.merge, s.result}
 	case parser.COUNT, parser.GROUP:
 		return count(op == parser.GROUP)
 	case parser.MIN, parser.MAX:
-		return extremes(op == parser.MAX)
+		e := extremum{isMax: op == parser.MAX}
+		return reduction[extreme]{e.add, e.addAll, e.merge, e.result}
 	case parser.QUANTILE:
 		return quantile(param)
 	}
@@ -124,45 +123,57 @@ func twoSum(a, b float64) (total, err float64) {
 	return total, (a - (total - rounded)) + (b - rounded)
 }
 
-// addTerms returns the function for a reduction that adds points to sums. With scaling, it does so as mergeScaling
-// does.
-func addTerms(scaling bool) func(cells []sum, first int, points []stream.Point) int {
-	return func(cells []sum, first int, points []stream.Point) int {
-		for _, p := range points {
-			c := &cells[p.Step-first]
-			switch total, err := twoSum(c.sum, p.V); {
-			case !c.scaled && !math.IsNaN(err):
-				c.sum, c.comp = total, c.comp+err
-				c.n++
-			case scaling:
-				c.mergeScaling(&sum{sum: p.V, n: 1})
-			default:
-				c.merge(&sum{sum: p.V, n: 1})
-			}
+// summation holds the functions of a reduction to sums, or to their means. They are not closures, because the compiler
+// inlines no calls into a closure whose parent it has inlined.
+type summation struct{ mean bool }
+
+func (s summation) add(cells []sum, first int, points []stream.Point) int {
+	for _, p := range points {
+		c := &cells[p.Step-first]
+		if total, err := twoSum(c.sum, p.V); !c.scaled && !math.IsNaN(err) {
+			c.sum, c.comp = total, c.comp+err
+			c.n++
+		} else {
+			s.merge(c, &sum{sum: p.V, n: 1})
 		}
-		return 0
+	}
+	return 0
+}
+
+func (s summation) addAll(c *sum, values []float64) {
+	total, comp := c.sum, c.comp
+	for _, v := range values {
+		var err float64
+		total, err = twoSum(total, v)
+		comp += err
+	}
+	if !c.scaled && !math.IsNaN(comp) {
+		*c = sum{sum: total, comp: comp, n: c.n + int32(len(values))}
+		return
+	}
+	for _, v := range values {
+		s.merge(c, &sum{sum: v, n: 1})
 	}
 }
 
-// addAllTerms returns the function for a reduction that adds values to a sum, with merge if it may overflow.
-func addAllTerms(merge func(dst, src *sum)) func(c *sum, values []float64) {
-	return func(c *sum, values []float64) {
-		total, comp := c.sum, c.comp
-		for _, v := range values {
-			var err float64
-			total, err = twoSum(total, v)
-			comp += err
-		}
-		if !c.scaled && !math.IsNaN(comp) {
-			*c = sum{sum: total, comp: comp, n: c.n + int32(len(values))}
-			return
-		}
-		term := new(sum)
-		for _, v := range values {
-			*term = sum{sum: v, n: 1}
-			merge(c, term)
-		}
+// merge scales the terms of a mean down instead of overflowing.
+func (s summation) merge(dst, src *sum) {
+	if s.mean && (dst.scaled || src.scaled || math.IsInf(dst.sum+src.sum, 0)) {
+		dst.scale()
+		src.scale()
 	}
+	dst.merge(src)
+}
+
+func (s summation) result(c *sum, _ int) (float64, bool) {
+	if !s.mean {
+		return c.sum + c.comp, c.n > 0
+	}
+	v := c.sum/float64(c.n) + c.comp/float64(c.n)
+	if c.scaled {
+		v /= overflowScale
+	}
+	return v, c.n > 0
 }
 
 func (c *sum) merge(o *sum) {
@@ -176,27 +187,10 @@ func (c *sum) merge(o *sum) {
 // overflowScale is small enough for any number of terms. As a power of two, it causes no rounding.
 const overflowScale = 0x1p-32
 
-// mergeScaling is like merge, but scales the terms down instead of overflowing, as their mean requires.
-func (c *sum) mergeScaling(o *sum) {
-	if c.scaled || o.scaled || math.IsInf(c.sum+o.sum, 0) {
-		c.scale()
-		o.scale()
-	}
-	c.merge(o)
-}
-
 func (c *sum) scale() {
 	if !c.scaled {
 		*c = sum{sum: c.sum * overflowScale, comp: c.comp * overflowScale, n: c.n, scaled: true}
 	}
-}
-
-func (c *sum) mean(int) (float64, bool) {
-	v := c.sum/float64(c.n) + c.comp/float64(c.n)
-	if c.scaled {
-		v /= overflowScale
-	}
-	return v, c.n > 0
 }
 
 // count counts the series of each group. With presence, it returns 1 instead.
@@ -231,22 +225,29 @@ func (c *extreme) add(v float64, isMax bool) {
 	}
 }
 
-func extremes(isMax bool) reducer {
-	return reduction[extreme]{func(cells []extreme, first int, points []stream.Point) int {
-		for _, p := range points {
-			cells[p.Step-first].add(p.V, isMax)
-		}
-		return 0
-	}, func(c *extreme, values []float64) {
-		for _, v := range values {
-			c.add(v, isMax)
-		}
-	}, func(dst, src *extreme) {
-		if src.ok {
-			dst.add(src.v, isMax)
-		}
-	}, func(c *extreme, _ int) (float64, bool) { return c.v, c.ok }}
+// extremum is like summation, for extremes.
+type extremum struct{ isMax bool }
+
+func (e extremum) add(cells []extreme, first int, points []stream.Point) int {
+	for _, p := range points {
+		cells[p.Step-first].add(p.V, e.isMax)
+	}
+	return 0
 }
+
+func (e extremum) addAll(c *extreme, values []float64) {
+	for _, v := range values {
+		c.add(v, e.isMax)
+	}
+}
+
+func (e extremum) merge(dst, src *extreme) {
+	if src.ok {
+		dst.add(src.v, e.isMax)
+	}
+}
+
+func (extremum) result(c *extreme, _ int) (float64, bool) { return c.v, c.ok }
 
 // moments holds the mean of n values and the sum of their squared deviations from it.
 type moments struct{ n, mean, squares float64 }

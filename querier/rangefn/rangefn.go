@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -63,20 +64,20 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 		}
 		return dst, nil
 	}
-	w, times := f.Window, s.Times
+	steps, offset, length, times := f.Steps, f.Offset, f.Range, s.Times // As in evalInstant.
 	var low, high, work int
 	size, stride := 0, 0 // size and advance of the previous range in samples, used as search hints
-	for step, steps := w.Steps.Ceil(times[0]+w.Offset), w.Steps.Len(); step < steps; step++ {
-		at := w.Steps.At(step)
-		end, prevHigh := at-w.Offset, high
+	for step, numSteps := steps.Ceil(times[0]+offset), steps.Len(); step < numSteps; step++ {
+		at := steps.At(step)
+		end, prevHigh := at-offset, high
 		high = after(times, end, high, high+stride)
-		low = after(times, end-w.Range, low, high-size)
+		low = after(times, end-length, low, high-size)
 		size, stride = high-low, high-prevHigh
 		if low == high {
 			if high == len(times) {
 				break
 			}
-			step = max(step, w.Steps.Ceil(times[high]+w.Offset)-1)
+			step = max(step, steps.Ceil(times[high]+offset)-1)
 			continue
 		}
 		if v, ok := eval(low, high, at); ok {
@@ -97,24 +98,26 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 
 // evalInstant implements Eval for a window that looks only at the latest sample.
 func (f *Func) evalInstant(s *Samples, dst []stream.Point) []stream.Point {
-	w, times := f.Window, s.Times
+	// The compiler cannot tell that appending to dst leaves these unchanged.
+	steps, offset := f.Steps, f.Offset
+	times, values, scale := s.Times, s.Values[:len(s.Times)], s.Scale
 	timestamp := f.Func == "timestamp"
 	var high, stride int
-	lookback := max(1, w.Range) // Even if it is under 1 ms, a sample at the step counts.
-	for step, steps := w.Steps.Ceil(times[0]+w.Offset), w.Steps.Len(); step < steps; step++ {
-		end, prevHigh := w.Steps.At(step)-w.Offset, high
+	lookback := max(1, f.Range) // Even if it is under 1 ms, a sample at the step counts.
+	for step, numSteps := steps.Ceil(times[0]+offset), steps.Len(); step < numSteps; step++ {
+		end, prevHigh := steps.At(step)-offset, high
 		high = after(times, end, high, high+stride)
 		stride = high - prevHigh
-		switch t := times[high-1]; {
+		switch t, v := times[high-1], values[high-1]; {
 		case t <= end-lookback && high == len(times):
 			return dst
 		case t <= end-lookback:
-			step = w.Steps.Ceil(times[high]+w.Offset) - 1
-		case downsample.IsStale(s.Values[high-1], s.Scale):
+			step = steps.Ceil(times[high]+offset) - 1
+		case downsample.IsStale(v, scale):
 		case timestamp:
 			dst = append(dst, stream.Point{Step: step, V: float64(t) / 1000})
 		default:
-			dst = append(dst, stream.Point{Step: step, V: s.At(high - 1)})
+			dst = append(dst, stream.Point{Step: step, V: encoding.Float(v, scale)})
 		}
 	}
 	return dst
