@@ -50,9 +50,7 @@ func setOperationVectors(op parser.ItemType, groups vector.Groups, left, right v
 		kept := 0
 		for i, row := range v.Rows {
 			v.Rows[kept], v.Values[kept] = row, v.Values[i]
-			if present.has(groupOf[row]) == want {
-				kept++
-			}
+			kept += toInt(present.has(groupOf[row]) == want)
 		}
 		return v.Truncate(kept)
 	}
@@ -96,31 +94,32 @@ func (j *vectorJoin) match(step int) (v vector.Vector, err error) {
 	if j.oneSide, err = j.one.At(step); err != nil {
 		return v, err
 	}
-	j.matched.clear()
+	matched, taken, partners, groupOf := j.matched, j.taken, j.partners, j.groups.Of[1]
+	matched.clear()
 	for i, row := range j.oneSide.Rows {
-		group := j.groups.Of[1][row]
-		if !j.matched.add(group) {
+		group := groupOf[row]
+		if !matched.add(group) {
 			return v, ErrNeedsStreams
 		}
-		j.partners[group] = uint32(i)
+		partners[group] = uint32(i)
 	}
 	if v, err = j.many.At(step); err != nil {
 		return v, err
 	}
-	if j.taken != nil {
-		j.taken.clear()
+	if taken != nil {
+		taken.clear()
 	}
-	paired := j.paired[:0]
+	paired, groupOf := slices.Grow(j.paired[:0], len(v.Rows)), j.groups.Of[0]
 	for i, row := range v.Rows {
-		group := j.groups.Of[0][row]
-		if !j.matched.has(group) {
+		group := groupOf[row]
+		if !matched.has(group) {
 			continue
 		}
-		if j.taken != nil && !j.taken.add(group) {
+		if taken != nil && !taken.add(group) {
 			return v, ErrNeedsStreams
 		}
 		v.Rows[len(paired)], v.Values[len(paired)] = row, v.Values[i]
-		paired = append(paired, j.partners[group])
+		paired = append(paired, partners[group])
 	}
 	j.paired = paired
 	return v.Truncate(len(paired)), nil
@@ -128,21 +127,16 @@ func (j *vectorJoin) match(step int) (v vector.Vector, err error) {
 
 // apply evaluates the operator on the samples that match has returned, in their order.
 func (j *vectorJoin) apply(matches vector.Operand) vector.Operand {
-	swapped := j.VectorMatching.Card == parser.CardOneToMany
+	var others []float64
 	return transformVectors(matches, matches.Table, func(_ int, v vector.Vector) (vector.Vector, error) {
-		kept := 0
-		for i, a := range v.Values {
-			b := j.oneSide.Values[j.paired[i]]
-			if swapped {
-				a, b = b, a
-			}
-			result, ok := plan.Apply(j.Op, j.ReturnBool, a, b)
-			v.Rows[kept], v.Values[kept] = v.Rows[i], result
-			if ok {
-				kept++
-			}
+		others = slices.Grow(others[:0], len(j.paired))[:len(j.paired)]
+		for i, partner := range j.paired {
+			others[i] = j.oneSide.Values[partner]
 		}
-		return v.Truncate(kept), nil
+		if j.VectorMatching.Card == parser.CardOneToMany { // A filter returns the value on the left.
+			return applyPairwise(j.BinaryExpr, vector.Vector{Rows: v.Rows, Values: others}, others, v.Values), nil
+		}
+		return applyPairwise(j.BinaryExpr, v, v.Values, others), nil
 	})
 }
 

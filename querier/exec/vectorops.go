@@ -60,28 +60,54 @@ func mapVectors(n *plan.Node, in vector.Operand, params []value) vector.Operand 
 // vectorsWithScalar is withScalar for vectors.
 func vectorsWithScalar(n *plan.Node, in vector.Operand, operand scalar, swap bool) vector.Operand {
 	e := n.Expr.(*parser.BinaryExpr)
-	t, filter := in.Table, isFilter(e)
-	if !filter {
+	t := in.Table
+	if !isFilter(e) {
 		t = t.WithoutName()
 	}
+	var numbers []float64
 	return transformVectors(in, t, func(step int, v vector.Vector) (vector.Vector, error) {
-		kept, number := 0, operand.at(step)
-		for i, f := range v.Values {
-			a, b := f, number
-			if swap {
-				a, b = b, a
-			}
-			result, ok := plan.Apply(e.Op, e.ReturnBool, a, b)
-			if !filter {
-				f = result
-			}
-			v.Rows[kept], v.Values[kept] = v.Rows[i], f
-			if ok {
-				kept++
-			}
+		number := operand.at(step)
+		numbers = slices.Grow(numbers[:0], len(v.Values))[:len(v.Values)]
+		for i := range numbers {
+			numbers[i] = number
 		}
-		return v.Truncate(kept), nil
+		if swap {
+			return applyPairwise(e, v, numbers, v.Values), nil
+		}
+		return applyPairwise(e, v, v.Values, numbers), nil
 	})
+}
+
+// applyPairwise evaluates an operator on a[i] and b[i] for each sample i of v, which it overwrites. A filter leaves the
+// values of v as they are.
+func applyPairwise(e *parser.BinaryExpr, v vector.Vector, a, b []float64) vector.Vector {
+	op, rows := e.Op, v.Rows
+	values, a, b := v.Values[:len(rows)], a[:len(rows)], b[:len(rows)]
+	if !isFilter(e) {
+		for i := range values {
+			result, ok := basicArithmetic(op, a[i], b[i])
+			if !ok {
+				result, _ = plan.Apply(op, true, a[i], b[i])
+			}
+			values[i] = result
+		}
+		return v
+	}
+	kept := 0
+	for i := range values {
+		holds := plan.Holds(op, a[i], b[i])
+		rows[kept], values[kept] = rows[i], values[i]
+		kept += toInt(holds)
+	}
+	return v.Truncate(kept)
+}
+
+// toInt compiles to no branch, which would often be mispredicted.
+func toInt(b bool) (n int) {
+	if b {
+		n = 1
+	}
+	return n
 }
 
 // relabel evaluates label_replace and label_join, once for each distinct combination of their source labels.

@@ -285,7 +285,6 @@ func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
 // Apply evaluates a binary operator on two floats. It returns false if a comparison without the bool modifier filters
 // the sample out; otherwise the value of such a comparison is a.
 func Apply(op parser.ItemType, returnBool bool, a, b float64) (float64, bool) {
-	var holds bool
 	switch op {
 	case parser.ADD:
 		return a + b, true
@@ -301,26 +300,31 @@ func Apply(op parser.ItemType, returnBool bool, a, b float64) (float64, bool) {
 		return math.Mod(a, b), true
 	case parser.ATAN2:
 		return math.Atan2(a, b), true
-	case parser.EQLC:
-		holds = a == b
-	case parser.NEQ:
-		holds = a != b
-	case parser.GTR:
-		holds = a > b
-	case parser.LSS:
-		holds = a < b
-	case parser.GTE:
-		holds = a >= b
-	case parser.LTE:
-		holds = a <= b
 	}
-	switch {
+	switch holds := Holds(op, a, b); {
 	case !returnBool:
 		return a, holds
 	case holds:
 		return 1, true
 	}
 	return 0, true
+}
+
+// Holds evaluates a comparison operator. Unlike Apply, it is small enough to be inlined.
+func Holds(op parser.ItemType, a, b float64) bool {
+	switch op {
+	case parser.EQLC:
+		return a == b
+	case parser.NEQ:
+		return a != b
+	case parser.GTR:
+		return a > b
+	case parser.LSS:
+		return a < b
+	case parser.GTE:
+		return a >= b
+	}
+	return op == parser.LTE && a <= b
 }
 
 // AbsentLabels returns the labels of the result of absent or absent_over_time. As in Prometheus, they come from a

@@ -6,6 +6,7 @@
 package vector
 
 import (
+	"math/bits"
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
@@ -277,12 +278,14 @@ func (g Groups) Representatives() []uint32 {
 // numbering numbers hashes in the order in which they first occur. With a Go map, and without Table.translate, a join
 // by pod and GPU over 100,000 GPUs took 1.7 times the CPU.
 type numbering struct {
-	keys  []uint64 // by number
-	slots []uint32 // a hash table with linear probing, of 1 plus a number; its length is a power of two
+	keys    []uint64 // by number
+	slots   []uint32 // a hash table with linear probing, of 1 plus a number; its length is a power of two
+	maxKeys int      // by the end of the current call to number
 }
 
 // number returns the numbers of count keys. If keys is nil, all of them are 0.
 func (n *numbering) number(keys []uint64, count int) []uint32 {
+	n.maxKeys = len(n.keys) + count
 	numbers := make([]uint32, count)
 	if keys == nil {
 		if only := n.of(0); only > 0 {
@@ -307,8 +310,9 @@ func (n *numbering) of(key uint64) uint32 {
 	n.keys = append(n.keys, key)
 	*slot = uint32(len(n.keys))
 	if 2*len(n.keys) > len(n.slots) {
-		n.slots = make([]uint32, 8*len(n.slots))
-		n.keys = slices.Grow(n.keys, len(n.keys))
+		capacity := min(16*len(n.keys), max(n.maxKeys, len(n.keys))) // Large steps save rehashing.
+		n.slots = make([]uint32, 1<<bits.Len(uint(2*capacity-1)))
+		n.keys = slices.Grow(n.keys, capacity-len(n.keys))
 		for i, key := range n.keys {
 			*n.find(key) = uint32(i) + 1
 		}
