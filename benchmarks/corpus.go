@@ -168,17 +168,18 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 }
 
 func (s *session) measureRanges(ctx context.Context, ranges []string) error {
+	end, _ := s.data.queryTimes()
 	for _, name := range ranges {
-		if err := s.compare(ctx, s.queries, name, s.data.End, ""); err != nil {
+		if err := s.compare(ctx, s.queries, name, end, ""); err != nil {
 			return err
 		}
 	}
 	switch {
 	case s.Cold:
 	case slices.Contains(ranges, refreshRange):
-		return s.measureRefresh(ctx, refreshRange, s.data.End)
+		return s.measureRefresh(ctx, refreshRange, end)
 	case slices.Contains(ranges, historyRange):
-		return s.measureRefresh(ctx, historyRange, s.data.End.Add(-dashboardRanges[historyRange].step))
+		return s.measureRefresh(ctx, historyRange, end.Add(-dashboardRanges[historyRange].step))
 	}
 	return nil
 }
@@ -203,8 +204,7 @@ func (s *session) addStore(ctx context.Context, t *target, l loaded, dir string)
 
 // start starts a store and waits for its startup work to end.
 func (s *session) start(ctx context.Context, t *target, dir string) (*store, error) {
-	// Right after the end, the deduplication of the newest samples would still change as the clock advances.
-	now := s.data.End.Add(15 * time.Minute)
+	_, now := s.data.queryTimes()
 	var args []string
 	if s.s3 != nil {
 		args = append(args, "--objstore.config-file="+s3Config(dir))
@@ -218,6 +218,18 @@ func (s *session) start(ctx context.Context, t *target, dir string) (*store, err
 		return nil, err
 	}
 	return st, nil
+}
+
+// queryTimes returns the time at which queries end, and the time on a store's clock when it starts.
+func (d *dataset) queryTimes() (end, now time.Time) {
+	const margin = 15 * time.Minute
+	if d.History {
+		// Samples continue while the clock advances, as in production. After the end of the data, both HA replicas would
+		// appear to have failed, and deduplication would read both.
+		return d.End.Add(-margin), d.End.Add(-margin)
+	}
+	// These HA replicas have gaps, so the deduplication of the newest samples would change as the clock passes them.
+	return d.End, d.End.Add(margin)
 }
 
 // awaitCatalog makes a store on MinIO load its catalog, which a querier does only once, and waits until it sends no
