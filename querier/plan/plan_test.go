@@ -69,3 +69,12 @@ func newPlan(t *testing.T, d *datadriven.TestData, query string) *plan.Node {
 	require.NoError(t, err)
 	return plan.New(s, opts)
 }
+
+func TestVectorizableScans(t *testing.T) {
+	d := &datadriven.TestData{CmdArgs: []datadriven.CmdArg{{Key: "step", Vals: []string{"5m"}}}}
+	for query, want := range map[string]int{
+		`avg(x)`: 1, `avg(x / y)`: 2, `avg(x) > y`: 1, `x`: 0, `x > scalar(avg(x))`: 0,
+	} {
+		require.Len(t, plan.VectorizableScans(newPlan(t, d, query)), want, query)
+	}
+}

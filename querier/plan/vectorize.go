@@ -34,10 +34,12 @@ func Vectorize(root *Node, projected func(*Scan) (_ []Period, reason string)) *N
 	return root
 }
 
-// VectorizableScans returns the scans of a plan that would read projections if every day had one.
+// VectorizableScans returns the scans of a plan that would read only projections if every day had one.
 func VectorizableScans(root *Node) []*Scan {
 	allSteps := func(sc *Scan) ([]Period, string) { return []Period{{To: sc.Steps.Len()}}, "" }
-	return Vectorize(root, allSteps).ProjectedScans()
+	root = Vectorize(root, allSteps)
+	streamed := root.Scans() // One scan can be read both ways, as in x > scalar(avg(x)).
+	return slices.DeleteFunc(root.ProjectedScans(), func(sc *Scan) bool { return slices.Contains(streamed, sc) })
 }
 
 // ProjectedScans returns the scans at and below n that read projections.

@@ -80,6 +80,7 @@ func TestAssign(t *testing.T) {
 
 func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 	const samples = 10 * 2880 // Of ten targets that are scraped every 30s.
+	metric := "x"
 	total := func(series int, function string, vectorized bool) float64 {
 		m := &block.Manifest{
 			To: day, Resolution: encoding.InstantInterval, Data: []block.File{{Metrics: []string{"x"}}},
@@ -91,7 +92,7 @@ func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 			Raw: []*block.Manifest{raw}, Live: []*block.Manifest{raw},
 			Downsampled: [][]*block.Manifest{{m}}, Fallback: [][]*block.Manifest{nil},
 		}
-		sc := plan.Select(block.MetricSelector("x"), plan.Usage{}, nil)
+		sc := plan.Select(block.MetricSelector(metric), plan.Usage{}, nil)
 		steps := plan.Steps{Start: encoding.InstantInterval, End: day, Step: encoding.InstantInterval}
 		sc.Window = plan.Window{Func: function, Steps: steps, Range: encoding.InstantInterval}
 		return Estimate(sc, nil, blocks, vectorized).Total()
@@ -99,4 +100,6 @@ func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 	require.InDelta(t, 90*seriesCost, total(100, "max_over_time", false)-total(10, "max_over_time", false), 1)
 	require.InDelta(t, 288*100*projectedCost, total(100, "", true), 1)
 	require.Greater(t, total(100, "", false), 2*total(100, "", true))
+	metric = "missing"
+	require.Zero(t, total(100, "", true))
 }

@@ -65,8 +65,8 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, ve
 			w.Aliases = aliases
 		}
 		annos := w.Plan(blocks, ranges, ranges)
-		omitsDays := w.DownsampledOnly &&
-			slices.ContainsFunc(w.DownsampledOnlyRanges(blocks, ranges), func(r block.TimeRange) bool { return w.reads(r) == nil })
+		omitted := func(r block.TimeRange) bool { return w.reads(r) == nil }
+		omitsDays := w.DownsampledOnly && slices.ContainsFunc(w.DownsampledOnlyRanges(blocks, ranges), omitted)
 		w.Annotated = omitsDays || len(annos)+len(w.RetentionAnnotations(aliases)) > 0 ||
 			slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
 	}
@@ -78,15 +78,18 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, ve
 		}
 	}
 	for _, r := range ranges {
-		var projection *block.Manifest
+		m := w.reads(r)
+		if m == nil {
+			continue
+		}
+		cost := share * costPerMilli(m.WholeBlock(), interval)
 		if vectorized {
-			projection = w.Projection(blocks, r)
+			if projection := w.Projection(blocks, r); projection != nil {
+				// LabelSets counts all metrics, so it overestimates a small one.
+				cost = min(cost, projectedCost*float64(projection.LabelSets)/float64(sc.Steps.Step))
+			}
 		}
-		if projection != nil { // All series are decoded, whichever are selected.
-			add(r, projectedCost*float64(projection.LabelSets)/float64(sc.Steps.Step))
-		} else if m := w.reads(r); m != nil {
-			add(r, share*costPerMilli(m.WholeBlock(), interval))
-		}
+		add(r, cost)
 	}
 	for _, m := range blocks.Live {
 		if m.To > mint && m.From <= maxt && w.reads(m.TimeRange()) == nil {
