@@ -86,6 +86,7 @@ var (
 		`V <op> on (cluster) group_left (<vinclude>) topk by (cluster) (1, V)`,
 		`V <op> <scalar>`, `<scalar> <op> V`, `clamp(V, <scalar>, 4)`, `count_values("value", V)`,
 		`~sum(abs(count by (gpu) (V))) + sum(sort(abs(count by (gpu) (U))))`,
+		`~avg <vby> (huge)`, `~sum <vby> (huge)`, `~sum(2 ^ (V % 4))`, `~sum(V atan2 <vmatch> V)`,
 		`V <op> 2`, `3 <op> V`, `-V`, `<agg> <vby> (V)`, `<agg> <vby> (V)`, `~<moment> <vby> (V)`,
 		`quantile <vby> (0.75, V)`, `~quantile(<q>, V)`, `<top> <vby> (2, V)`, `<top> <vby> (<k>, V)`,
 		`label_replace(V, "<vtarget>", "<text>", "<source>", "<regexp>")`, `label_replace(V, "pod", "", "", "")`,
@@ -96,13 +97,14 @@ var (
 )
 
 // midnightData returns series whose samples, staleness markers, beginnings and ends fall on or next to midnight, and
-// series with values that fit no single scale.
+// series with values that fit no single scale or whose sum overflows.
 func midnightData(rng *rand.Rand) []oracleSeries {
 	b := &oracleBuilder{rng: rng}
 	for i, pairs := range labelSets() {
 		b.add(b.timestamps(i), func() point {
 			return point{v: pick(rng, 0.25, 1.5, 2, 3.75, 4, 0.5, 1, math.Copysign(0, -1), 1.0/1024/1024)}
 		}, "decimal", pairs...)
+		b.add(b.timestamps(i), func() point { return point{v: pick(rng, 1, 1e308, 1.5e308)} }, "huge", pairs...)
 		for pod := range 5 {
 			b.add(nil, nil, "shift", append([]string{"pod", string(rune('0' + pod))}, pairs...)...)
 			s := &b.series[len(b.series)-1]
