@@ -58,22 +58,6 @@ func (n *node) binary(left, right value) (value, error) {
 	return value{Stream: out}, err
 }
 
-// basicArithmetic is the part of plan.Apply that is small enough to be inlined. For other operators it returns a and
-// false.
-func basicArithmetic(op parser.ItemType, a, b float64) (float64, bool) {
-	switch op {
-	case parser.DIV:
-		return a / b, true
-	case parser.MUL:
-		return a * b, true
-	case parser.SUB:
-		return a - b, true
-	case parser.ADD:
-		return a + b, true
-	}
-	return a, false
-}
-
 // withScalar evaluates an operator between a vector and a scalar. swap is set if the scalar is on the left.
 func (n *node) withScalar(e *parser.BinaryExpr, in stream.Stream, operand scalar, swap bool) stream.Stream {
 	op, returnBool := e.Op, e.ReturnBool
@@ -85,7 +69,7 @@ func (n *node) withScalar(e *parser.BinaryExpr, in stream.Stream, operand scalar
 			if swap {
 				a, b = b, a
 			}
-			v, ok := basicArithmetic(op, a, b)
+			v, ok := plan.BasicArithmetic(op, a, b)
 			if !ok {
 				v, ok = plan.Apply(op, returnBool, a, b)
 			}
@@ -183,7 +167,7 @@ func combine(op parser.ItemType, returnBool bool, left, right []stream.Point) []
 		case op == parser.LUNLESS:
 			ok = !ok
 		case ok && op != parser.LAND:
-			if p.V, ok = basicArithmetic(op, p.V, right[i].V); !ok {
+			if p.V, ok = plan.BasicArithmetic(op, p.V, right[i].V); !ok {
 				p.V, ok = plan.Apply(op, returnBool, p.V, right[i].V)
 			}
 		}
@@ -211,7 +195,7 @@ func unionSchema(left, right stream.Schema) stream.Schema {
 // setOperation evaluates and, or and unless. It notes the steps at which each match group occurs in one operand, and
 // filters the other.
 func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (stream.Stream, error) {
-	by := newGrouping(e.VectorMatching.MatchingLabels, !e.VectorMatching.On)
+	by := matchedBy(e.VectorMatching)
 	if e.Op != parser.LOR {
 		return n.filterBy(by, left, right, e.Op == parser.LAND)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/stream"
@@ -28,6 +29,14 @@ func newGrouping(names []string, without bool) grouping {
 		names = slices.Concat(names, metadataLabels)
 	}
 	return grouping{names: source.Union(names), without: without}
+}
+
+// matchedBy returns the labels by which a binary operator matches series.
+func matchedBy(m *parser.VectorMatching) grouping { return newGrouping(m.MatchingLabels, !m.On) }
+
+// keptOneToOne returns the labels that a one-to-one match keeps. With ignoring, they include the metadata.
+func keptOneToOne(m *parser.VectorMatching) grouping {
+	return grouping{names: source.Union(m.MatchingLabels), without: !m.On}
 }
 
 func (g grouping) keeps(name string) bool { return slices.Contains(g.names, name) != g.without }

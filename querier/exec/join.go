@@ -55,7 +55,7 @@ type join struct {
 func (n *node) hashJoin(e *parser.BinaryExpr, many, one stream.Stream) (out stream.Stream, err error) {
 	m := e.VectorMatching
 	j := &join{
-		node: n, BinaryExpr: e, by: newGrouping(m.MatchingLabels, !m.On), swapped: m.Card == parser.CardOneToMany,
+		node: n, BinaryExpr: e, by: matchedBy(m), swapped: m.Card == parser.CardOneToMany,
 		duplicates: map[int][]*partner{},
 	}
 	if j.swapped {
@@ -166,7 +166,7 @@ func (j *join) apply(dst []stream.Point, p stream.Point, c *match) []stream.Poin
 // oneToOne returns series with the labels of the match group, and the metadata that a filter keeps.
 func (j *join) oneToOne(left stream.Stream) stream.Stream {
 	m := j.VectorMatching
-	kept := grouping{names: source.Union(m.MatchingLabels), without: !m.On}
+	kept := keptOneToOne(m)
 	var deleted []labels.Label
 	if !m.On {
 		deleted = deletions(kept.names, left.Has)

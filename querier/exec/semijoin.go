@@ -26,7 +26,7 @@ func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 		return nil, err
 	}
 	m := e.VectorMatching
-	target, by, unique := operands[1-small].reducibleScan(newGrouping(m.MatchingLabels, !m.On))
+	target, by, unique := operands[1-small].reducibleScan(matchedBy(m))
 	if ok && target != nil && !values[small].Histograms {
 		// Duplicates on the "one" side are an error even if they have no match.
 		checksDuplicates := !e.Op.IsSetOperator()

@@ -14,7 +14,7 @@ import (
 func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand, error) {
 	e := n.Expr.(*parser.BinaryExpr)
 	m := e.VectorMatching
-	by := newGrouping(m.MatchingLabels, !m.On)
+	by := matchedBy(m)
 	if m.Card == parser.CardOneToMany {
 		left, right = right, left
 	}
@@ -31,7 +31,7 @@ func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand,
 	switch {
 	case m.Card == parser.CardOneToOne:
 		j.taken = newMarks(groups.Len)
-		t = t.Keep(grouping{names: m.MatchingLabels, without: !m.On}.keeps) // Unlike by, it may keep the name.
+		t = t.Keep(keptOneToOne(m).keeps)
 	case len(m.Include) > 0:
 		return p.include(j, t)
 	}
@@ -150,7 +150,7 @@ type variants struct {
 
 // newVariants takes the sorted names of the copied labels.
 func (j *vectorJoin) newVariants(names []string) variants {
-	by := newGrouping(j.VectorMatching.MatchingLabels, !j.VectorMatching.On)
+	by := matchedBy(j.VectorMatching)
 	all := vector.GroupBy(func(name string) bool { return by.keeps(name) || slices.Contains(names, name) }, j.one.Table)
 	v := variants{of: all.Of[0], position: make([]uint32, all.Len), starts: make([]uint32, j.groups.Len+1)}
 	groupOf, seen := j.groups.Of[1], newMarks(all.Len)

@@ -85,7 +85,7 @@ func applyPairwise(e *parser.BinaryExpr, v vector.Vector, a, b []float64) vector
 	values, a, b := v.Values[:len(rows)], a[:len(rows)], b[:len(rows)]
 	if !isFilter(e) {
 		for i := range values {
-			result, ok := basicArithmetic(op, a[i], b[i])
+			result, ok := plan.BasicArithmetic(op, a[i], b[i])
 			if !ok {
 				result, _ = plan.Apply(op, true, a[i], b[i])
 			}

@@ -285,15 +285,10 @@ func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
 // Apply evaluates a binary operator on two floats. It returns false if a comparison without the bool modifier filters
 // the sample out; otherwise the value of such a comparison is a.
 func Apply(op parser.ItemType, returnBool bool, a, b float64) (float64, bool) {
+	if v, ok := BasicArithmetic(op, a, b); ok {
+		return v, true
+	}
 	switch op {
-	case parser.ADD:
-		return a + b, true
-	case parser.SUB:
-		return a - b, true
-	case parser.MUL:
-		return a * b, true
-	case parser.DIV:
-		return a / b, true
 	case parser.POW:
 		return math.Pow(a, b), true
 	case parser.MOD:
@@ -308,6 +303,22 @@ func Apply(op parser.ItemType, returnBool bool, a, b float64) (float64, bool) {
 		return 1, true
 	}
 	return 0, true
+}
+
+// BasicArithmetic evaluates +, -, * or /, and returns a and false for other operators. Unlike Apply, it is small enough
+// to be inlined.
+func BasicArithmetic(op parser.ItemType, a, b float64) (float64, bool) {
+	switch op {
+	case parser.DIV:
+		return a / b, true
+	case parser.MUL:
+		return a * b, true
+	case parser.SUB:
+		return a - b, true
+	case parser.ADD:
+		return a + b, true
+	}
+	return a, false
 }
 
 // Holds evaluates a comparison operator. Unlike Apply, it is small enough to be inlined.

@@ -64,7 +64,7 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 		}
 		return dst, nil
 	}
-	steps, offset, length, times := f.Steps, f.Offset, f.Range, s.Times // As in evalInstant.
+	steps, offset, length, times := f.Steps, f.Offset, f.Range, s.Times // Else they are reloaded at each step.
 	var low, high, work int
 	size, stride := 0, 0 // size and advance of the previous range in samples, used as search hints
 	for step, numSteps := steps.Ceil(times[0]+offset), steps.Len(); step < numSteps; step++ {
