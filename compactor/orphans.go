@@ -32,7 +32,7 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 		return nil, err
 	}
 	live := slices.DeleteFunc(slices.Concat(t.state.Raw, t.state.Downsampled), c.isCorrupt)
-	c.markBlocksWithMissingFiles(t.name, live, objects)
+	c.markBlocksWithMissingFiles(t, live, objects)
 	if err := c.repairManifests(ctx, live, copies); err != nil {
 		return nil, err
 	}
@@ -86,15 +86,19 @@ func (c *Compactor) listObjects(
 	return objects, copies, nil
 }
 
-// markBlocksWithMissingFiles marks blocks as corrupt if any of their files is absent from objects.
-func (c *Compactor) markBlocksWithMissingFiles(tenant string, kept []*block.Manifest, objects map[string]time.Time) {
+// markBlocksWithMissingFiles marks blocks as corrupt if any of their files is absent from objects. A block is intact
+// without its projection, so then it is marked only if that has it rebuilt.
+func (c *Compactor) markBlocksWithMissingFiles(t *tenantView, kept []*block.Manifest, objects map[string]time.Time) {
+	exists := func(name string) bool { _, ok := objects[name]; return ok }
+	isRequired := func(name string) bool { return path.Ext(name) != block.ProjectionExt }
 	for _, m := range kept {
-		for _, name := range m.Objects(tenant) {
-			if _, ok := objects[name]; !ok {
-				c.opts.Logger.Error("block file is missing, treating block as corrupt", "tenant", tenant, "file", name)
-				c.markCorrupt(m)
-				break
-			}
+		missing := slices.DeleteFunc(m.Objects(t.name), exists)
+		if i := slices.IndexFunc(missing, isRequired); i >= 0 {
+			c.opts.Logger.Error("block file is missing, treating block as corrupt", "tenant", t.name, "file", missing[i])
+			c.markCorrupt(m)
+		} else if len(missing) > 0 && len(unrecoverable([]*block.Manifest{m}, nil, t.raw.Intact)) == 0 {
+			c.opts.Logger.Warn("projection is missing, downsampling its day again", "tenant", t.name, "file", missing[0])
+			c.markCorrupt(m)
 		}
 	}
 }
