@@ -20,13 +20,35 @@ func TestOracleVectors(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testSeed(t), 3))
 	data := slices.Concat(operatorData(rng), midnightData(rng))
 	canonical, renamed := renamedData(rng)
+	m := &oracleMatrix{t: t, oracle: newVectorOracle(t, slices.Concat(data, canonical))}
+	m.addLayout("compacted", newOverlappingServer(t, slices.Concat(data, renamed), runCompactor(t), 0))
+	m.checkVectors(rng, size(600, 10_000))
+
+	// A restricted credential gets the results that it would if only its series existed.
+	permitted := slices.DeleteFunc(slices.Concat(data, canonical), func(s oracleSeries) bool {
+		name := s.labels.Get("__name__")
+		return name == "b" || name == "shift" || s.labels.Get("gpu") == "1"
+	})
+	m.oracle = newVectorOracle(t, permitted)
+	queriers := m.layouts[0].queriers
+	for mode, s := range queriers {
+		queriers[mode] = s.view(`{__name__!~"b|shift",gpu!="1"}`, testTenant)
+	}
+	m.checkVectors(rng, size(150, 2000))
+}
+
+func newVectorOracle(t *testing.T, data []oracleSeries) *oracle {
 	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
 	queriertest.Fill(t, db, func(app storage.AppenderV2) {
-		appendOracle(t, app, slices.Concat(data, canonical), func(sample) bool { return true })
+		appendOracle(t, app, data, func(sample) bool { return true })
 	})
-	m := &oracleMatrix{t: t, oracle: &oracle{engine: referenceEngine(), db: db, singleFault: true}}
-	m.addLayout("compacted", newOverlappingServer(t, slices.Concat(data, renamed), runCompactor(t), 0))
-	for m.queries < size(600, 10_000) {
+	return &oracle{engine: referenceEngine(), db: db, singleFault: true}
+}
+
+// checkVectors checks at least n more queries, and fails if too few of all have read projections.
+func (m *oracleMatrix) checkVectors(rng *rand.Rand, n int) {
+	t := m.t
+	for end := m.queries + n; m.queries < end; {
 		g := &composer{rng: rng, matrix: m, times: vectorTimes(rng), host: pick(rng, "Hostname", "hostname")}
 		for len(g.operands) < 5 {
 			g.tryVectorized(pick(rng, vectorLeaves...))

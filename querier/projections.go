@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sort"
+	"sync/atomic"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
@@ -14,12 +15,14 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/exec"
 	"github.com/varvedb/varve/querier/merge"
@@ -36,13 +39,17 @@ type projectedScan struct {
 	lessons  *lessons
 	planOnly bool            // See scanOpener.
 	days     []*projectedDay // Sorted by time.
+	omitted  string          // Why some of the other compacted days are not among them, if there are any.
 }
 
 // projectedDay is a day that a scan can read from a projection.
 type projectedDay struct {
-	scan.VectorRequest
-	steps  plan.Period
-	labels []string // The sorted names of the stored labels that the selected series may have.
+	scan.VectorRequest // Its metric may be an alias of the scan's.
+
+	factor    float64 // Converts values to the unit of the scan's metric.
+	steps     plan.Period
+	labels    []string    // The sorted names of the stored labels that the selected series may have.
+	hasValues atomic.Bool // Some have been read.
 }
 
 func (d *projectedDay) hasMetric() bool { return d.Day.Projects(d.Metric) }
@@ -71,7 +78,7 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 		for _, day := range p.days {
 			periods = append(periods, day.steps)
 		}
-		return periods, ""
+		return periods, p.omitted
 	})
 }
 
@@ -136,38 +143,65 @@ func (q *query) usesProjections(ctx context.Context) bool {
 
 // keepDays keeps the days that satisfy keep, and returns an error with the given reason if there are none.
 func (p *projectedScan) keepDays(reason string, keep func(*projectedDay) bool) error {
-	if p.days = slices.DeleteFunc(p.days, func(d *projectedDay) bool { return !keep(d) }); len(p.days) == 0 {
+	before := len(p.days)
+	p.days = slices.DeleteFunc(p.days, func(d *projectedDay) bool { return !keep(d) })
+	if len(p.days) == 0 {
 		return errors.New(reason)
+	}
+	if len(p.days) < before {
+		p.omitted = reason
 	}
 	return nil
 }
 
+// unreadableReason explains why days are not read from their projections.
+const unreadableReason = "the projections are unreadable"
+
 // chooseDays finds the days that have a projection of the metric, from their manifests.
 func (p *projectedScan) chooseDays() error {
 	sel := p.sel
-	r := &sel.read
 	if err := sel.listBlocks(); err != nil {
 		return err
 	}
+	if sel.keepsReplicas() {
+		return errors.New("the query keeps HA replicas separate")
+	}
 	days := sel.compactedRanges()
 	if len(days) == 0 {
-		return errors.New("no compacted day can be read directly")
+		return errors.New("the range has no compacted day")
 	}
 	blocks := sel.compacted()
-	selectors := restrict(sel.ctx, sel.plan.Selectors())
 	for _, day := range days {
-		if m := sel.plan.Projection(blocks, day); m != nil && !p.lessons.has(unreadableProjection, m.Name()) {
-			req := scan.VectorRequest{Tenant: r.tenant, Metric: r.Metric, Selectors: selectors, Day: m}
-			p.days = append(p.days, &projectedDay{VectorRequest: req})
-		}
+		p.days = append(p.days, p.newDay(blocks, day))
 	}
-	if !slices.ContainsFunc(p.days, (*projectedDay).hasMetric) {
-		p.days = nil
+	hasOneName := func(d *projectedDay) bool { return d != nil }
+	if err := p.keepDays("the metric is stored under several names", hasOneName); err != nil {
+		return err
 	}
-	return p.keepDays("no day has a usable projection of "+r.Metric, func(d *projectedDay) bool {
-		hasAliases := plan.HasAliases(r.aliases, blocks, []block.TimeRange{d.Day.TimeRange()})
-		return !hasAliases && restrictedBy(sel.ctx, d.Day.ReplicaLabels) == ""
+	anyHasMetric := slices.ContainsFunc(p.days, func(d *projectedDay) bool { return d.Day != nil && d.hasMetric() })
+	isProjected := func(d *projectedDay) bool {
+		return anyHasMetric && d.Day != nil && restrictedBy(sel.ctx, d.Day.ReplicaLabels) == ""
+	}
+	if err := p.keepDays("no projection of "+sel.read.Metric+" is stored", isProjected); err != nil {
+		return err
+	}
+	return p.keepDays(unreadableReason, func(d *projectedDay) bool {
+		return !p.lessons.has(unreadableProjection, d.Day.Name())
 	})
+}
+
+// newDay returns nil if a day's samples must be merged from several aliases. Its block is nil if it has no projection.
+func (p *projectedScan) newDay(blocks catalog.Compacted, day block.TimeRange) *projectedDay {
+	r := &p.sel.read
+	stored, ok := plan.StoredAs(r.Metric, r.aliases, blocks, day)
+	if !ok {
+		return nil
+	}
+	req := p.sel.plan.WithMetric(stored.Name)
+	return &projectedDay{factor: stored.Factor, VectorRequest: scan.VectorRequest{
+		Tenant: r.tenant, Metric: stored.Name, Selectors: restrict(p.sel.ctx, req.Selectors()),
+		Day: req.Projection(blocks, day),
+	}}
 }
 
 // minSelectivity is the fraction of a metric's series below which reading them one by one is cheaper than decoding all,
@@ -206,6 +240,7 @@ func (p *projectedScan) keepCleanDays() error {
 	if err := sel.checkRestriction(); err != nil {
 		return err
 	}
+	sel.plan.Aliases = sel.read.aliases // A tombstone may name the metric as it is stored.
 	clean := sel.cleanRanges(sel.compacted(), probed, probed)
 	return p.keepDays("late samples or a tombstone have not been applied to the projections yet",
 		func(d *projectedDay) bool { return slices.Contains(clean, d.Day.TimeRange()) })
@@ -231,16 +266,17 @@ func (p *projectedScan) inspectDays() error {
 	}
 	_ = group.Wait() // It has no errors.
 	isReadable := func(d *projectedDay) bool { return d.labels != nil }
-	if err := p.keepDays("the projections are unreadable", isReadable); err != nil {
+	if err := p.keepDays(unreadableReason, isReadable); err != nil {
 		return err
 	}
 	isRegular := func(d *projectedDay) bool { return p.isRegular(d.labels) }
 	return p.keepDays("the series have a type, a unit or both names of a renamed label", isRegular)
 }
 
-// next returns the block of the day after p.days[i], or nil if that day is not among them.
+// next returns the block of the day after p.days[i], or nil unless that day is among them and has the metric under the
+// same name.
 func (p *projectedScan) next(i int) *block.Manifest {
-	if i+1 == len(p.days) || p.days[i+1].Day.From != p.days[i].Day.To {
+	if i+1 == len(p.days) || p.days[i+1].Day.From != p.days[i].Day.To || p.days[i+1].Metric != p.days[i].Metric {
 		return nil
 	}
 	return p.days[i+1].Day
@@ -342,8 +378,11 @@ func (p *projectedScan) assignSteps() error {
 			d.steps.To++
 		}
 	}
-	hasSteps := func(d *projectedDay) bool { return d.steps.From < d.steps.To }
-	return p.keepDays("no step falls within a projected day", hasSteps)
+	p.days = slices.DeleteFunc(p.days, func(d *projectedDay) bool { return d.steps.From >= d.steps.To })
+	if len(p.days) == 0 {
+		return errors.New("no step falls within a projected day")
+	}
+	return nil
 }
 
 // annotations returns those that the usual read would add for the scan's days.
@@ -353,6 +392,11 @@ func (p *projectedScan) annotations() annotations.Annotations {
 		req.Ranges = append(req.Ranges, scan.Range{TimeRange: d.Day.TimeRange(), Manifest: d.Day})
 	}
 	annos := req.RetentionAnnotations(r.aliases)
+	for _, d := range p.days {
+		if d.Metric != r.Metric && d.hasValues.Load() {
+			annos.Add(alias.Annotation(r.Metric, d.Metric))
+		}
+	}
 	return annos.Merge(p.sel.outage.report(r.start, r.end))
 }
 
@@ -360,6 +404,9 @@ func (p *projectedScan) annotations() annotations.Annotations {
 func (p *projectedScan) noteUnreadable(ctx context.Context, err error) {
 	if ctx.Err() == nil && !errors.Is(err, budget.ErrExceeded) {
 		p.sel.stores.metrics.unreadableProjections.Inc()
+	}
+	if series.KindOf(err) == series.Corrupt { // An outage is logged elsewhere, and would be logged for each day.
+		p.sel.stores.logger.Warn("reading a day without its projection", "tenant", p.sel.read.tenant, "err", err)
 	}
 }
 
@@ -400,8 +447,19 @@ func (p *projectedScan) Open(ctx context.Context, steps plan.Period, reserve fun
 			return out, fail(err)
 		}
 		stats.Samples.Add(int64(len(out.Rows)))
+		d.convert(out.Values)
 		return out, nil
 	}}, nil
+}
+
+// convert converts values that have been read to the unit of the scan's metric, in place.
+func (d *projectedDay) convert(values []float64) {
+	if len(values) > 0 {
+		d.hasValues.Store(true)
+	}
+	for i := 0; d.factor != 1 && i < len(values); i++ {
+		values[i] = alias.Multiply(values[i], d.factor)
+	}
 }
 
 // table returns the labels that a query sees of the series of v. fail wraps the errors of reading them.
@@ -417,7 +475,7 @@ func (p *projectedScan) table(
 	}
 	t.Load = func(name string) vector.Column {
 		if name == model.MetricNameLabel {
-			return vector.Constant(d.Metric)
+			return vector.Constant(p.sel.read.Metric)
 		}
 		values, index, err := v.Column(stored[name])
 		if err != nil {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
@@ -97,7 +98,8 @@ func projectedRead(from, to int64) string {
 func (s *projectedServer) projectedSeries(metric string) (n int) {
 	for _, m := range s.days {
 		m.Expired = nil
-		v, err := s.Store.Reader().Vectors(s.T.Context(), scan.VectorRequest{Tenant: testTenant, Metric: metric, Day: m})
+		req := scan.VectorRequest{Tenant: testTenant, Metric: metric, Selectors: [][]*labels.Matcher{nil}, Day: m}
+		v, err := s.Store.Reader().Vectors(s.T.Context(), req)
 		require.NoError(s.T, err)
 		n += v.Len()
 	}
@@ -110,14 +112,14 @@ func TestExplainProjections(t *testing.T) {
 	require.Contains(t, s.explainPanel("avg(x / y)", "analyze", "true"), `"samplesRead":7000`)
 	for query, reason := range map[string]string{
 		`sum(rate(x[1h]))`:                 "rate cannot be computed from projections",
-		`sum(x offset 1m)`:                 "steps are not multiples of 5m",
+		`sum(x offset 1m)`:                 "the start, the step or an offset is not a multiple of 5m",
 		`sum({team="1"})`:                  "a selector has no single metric name",
 		`sum(x{node="n1"})`:                "a selector matches too few series",
-		`sum(other)`:                       "no day has a usable projection of other",
+		`sum(other)`:                       "no projection of other is stored",
 		`sum by (__name__) (x)`:            "the query names the label __name__",
 		`topk(1, x or y)`:                  "topk breaks ties by the order of",
 		`sum(sort(x))`:                     "sort has no vectorized operator",
-		`sum(x{prometheus_replica=~".+"})`: "no compacted day can be read directly",
+		`sum(x{prometheus_replica=~".+"})`: "the query keeps HA replicas separate",
 	} {
 		require.Contains(t, s.explainPanel(query), "not vectorized: "+reason, query)
 	}
@@ -135,6 +137,11 @@ func TestProjectionsOfRestrictedCredential(t *testing.T) {
 	before := scanCount(t, s.Registry, "projection")
 	require.JSONEq(t, want, restricted.panel("/api/v1/query_range", "sum by (team) (x)").Body)
 	require.Equal(t, before+1, scanCount(t, s.Registry, "projection"))
+
+	for _, restriction := range []string{`{__name__="y"}`, `{__name__!="x",team="1"}`} {
+		body := s.view(restriction, testTenant).panel("/api/v1/query_range", "sum(x)").Body
+		require.Contains(t, body, `"result":[]`, restriction)
+	}
 
 	// The plan must not tell whether a metric exists for others.
 	for _, query := range []string{"sum(x)", "sum(other)"} {
@@ -157,6 +164,48 @@ func TestProjectionsOfRenamedLabels(t *testing.T) {
 	s.requireProjected("sum(DCGM_FI_A + DCGM_FI_B)", threeDays-2*hour)
 	require.Contains(t, s.check("DCGM_FI_A + DCGM_FI_B"), `"4"`)
 	require.Contains(t, s.check("DCGM_FI_A or DCGM_FI_B"), `"2"`)
+}
+
+// A dashboard keeps the old name of a metric after its exporter has been upgraded, or uses the new one for the past.
+func TestProjectionsOfAliases(t *testing.T) {
+	const percent, ratio = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_UTIL_RATIO"
+	s := newProjectedServer(t)
+	upload := func(name string, from, to int64, divisor float64) {
+		s.Upload(func(app storage.AppenderV2) {
+			for node := range 10 {
+				ls := labelSet("__name__", name, "node", fmt.Sprint("n", node), "team", fmt.Sprint(node%3))
+				for at := midnight + from; at < midnight+to; at += 2 * hour {
+					mustAppend(t, app, ls, at, float64(57+node)/divisor)
+				}
+			}
+		})
+	}
+	upload(percent, 2*hour, day, 1)
+	upload(ratio, day, threeDays, 100)
+	s.settle()
+	for _, name := range []string{percent, ratio} {
+		require.Contains(t, s.check(name), `"infos"`)
+		analyzed := s.explainPanel("sum("+name+")", "analyze", "true")
+		require.Contains(t, analyzed, projectedRead(2*hour, day-2*hour))
+		require.Contains(t, analyzed, projectedRead(day+2*hour, threeDays-2*hour))
+	}
+	require.Contains(t, s.check(percent+`{node=~"n0"}`), `"57"`)
+	require.Contains(t, s.panel("/api/v1/query_range", "topk(1, "+percent+")").Body, `"__name__":"`+percent+`"`)
+
+	// A restriction applies to the stored name.
+	restricted := s.view(`{__name__="`+percent+`"}`, testTenant)
+	require.JSONEq(t, restricted.panel("/api/v1/query_range", "sum by (__unit__) ("+percent+")").Body,
+		restricted.panel("/api/v1/query_range", "sum("+percent+")").Body)
+
+	before := s.check(percent)
+	s.delete(midnight+2*day, midnight+threeDays, "__name__", ratio)
+	s.setRetention(400)
+	require.NotEqual(t, before, s.check(percent))
+
+	upload(percent, day+hour, day+2*hour, 1)
+	s.settle()
+	s.check(percent)
+	require.Contains(t, s.explainPanel("sum("+percent+")"), "on some days: the metric is stored under several names")
 }
 
 // Each label that a query adds is a column for all rows, in each operator.
@@ -251,7 +300,37 @@ func TestCorruptProjection(t *testing.T) {
 	require.NoError(t, os.Remove(name))
 	s.setRetention(400)
 	require.Equal(t, want, s.check("x + y"))
-	require.Contains(t, s.explainPanel("sum(x)", "analyze", "true"), projectedRead(2*day+2*hour, threeDays-2*hour))
+	analyzed := s.explainPanel("sum(x)", "analyze", "true")
+	require.Contains(t, analyzed, projectedRead(2*day+2*hour, threeDays-2*hour))
+	require.Contains(t, analyzed, "not vectorized on some days: the projections are unreadable")
+
+	s.settle() // The raw samples still exist, so the compactor rebuilds it.
+	require.Equal(t, want, s.check("x + y"))
+	s.requireProjected("sum(x)", threeDays-2*hour)
+}
+
+// Without raw samples, a lost projection cannot be rebuilt. It must not keep retention from removing the block.
+func TestRetentionWithLostProjection(t *testing.T) {
+	t.Parallel()
+	s := &projectedServer{lifecycle: newLifecycle(t)}
+	for _, team := range []string{"0", "1"} {
+		s.Upload(func(app storage.AppenderV2) { // The samples take more space than their aggregates, so they can expire.
+			for at := midnight; at < midnight+threeDays; at += 10 * second {
+				mustAppend(t, app, labelSet("__name__", "x", "team", team), at, float64(s.rng.IntN(1<<20)))
+			}
+		})
+	}
+	s.settle("{} raw 1d, 5m 90y, 1h forever")
+	want := s.check("x")
+	lost := path.Join(block.TenantPrefix(testTenant), s.days[1].Projections()[0].Name)
+	require.NoError(t, s.Bucket.Delete(t.Context(), lost))
+	s.settle("{} raw 1d, 5m 90y, 1h forever")
+	require.Equal(t, want, s.check("x"))
+	require.NotEmpty(t, s.days[1].Data)
+	s.settle("{} raw 1d, 1h forever")
+	for _, m := range s.days {
+		require.Empty(t, m.Data)
+	}
 }
 
 // A deletion cannot tell what a lost projection held, so it has the block rebuilt.

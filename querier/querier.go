@@ -75,7 +75,7 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	q.stores = &stores{
 		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
 		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges,
-		aliases: alias.NewTable(cfg.MetricAliases),
+		aliases: alias.NewTable(cfg.MetricAliases), logger: opts.Logger,
 	}
 	q.opts.Ingesters, q.opts.Bucket = nil, nil // Only stores applies a request's restriction to them.
 	q.engine = engine{

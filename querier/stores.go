@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sort"
 	"sync"
@@ -47,6 +48,7 @@ type stores struct {
 	cfg       Config
 	now       func() time.Time
 	metrics   *metrics
+	logger    *slog.Logger
 	aliases   *alias.Table
 
 	completeSince func() time.Time          // see Options.IngestersCompleteSince; may be nil

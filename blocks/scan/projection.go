@@ -106,7 +106,10 @@ func (r *Reader) eachProjection(
 
 // selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors, or nil for all.
 func (s *projectedShard) selectRows(ctx context.Context, metric string, selectors [][]*labels.Matcher) ([]bool, error) {
-	if len(s.manifest.Expired) == 0 && !slices.ContainsFunc(selectors, hasLabelMatcher) {
+	only := block.File{Metrics: []string{metric}}
+	rejectsMetric := func(matchers []*labels.Matcher) bool { return len(only.MatchingMetrics(matchers)) == 0 }
+	selectors = slices.DeleteFunc(slices.Clone(selectors), rejectsMetric)
+	if len(selectors) > 0 && len(s.manifest.Expired) == 0 && !slices.ContainsFunc(selectors, hasLabelMatcher) {
 		return nil, nil
 	}
 	t, err := s.reader.SeriesTable(ctx, s.tenant, s.manifest)

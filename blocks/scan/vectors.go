@@ -18,7 +18,7 @@ import (
 // VectorRequest selects the series of one metric in the projection of a day.
 type VectorRequest struct {
 	Tenant, Metric string
-	Selectors      [][]*labels.Matcher // A series must satisfy one of them. Matchers on __name__ are ignored.
+	Selectors      [][]*labels.Matcher // A series must satisfy one of them.
 	// Day must project the metric or lack it, and no tombstone may mask the selected series. Next is the following day. It
 	// is needed only for encoding.LastInstant, on which its samples at exactly midnight have the last word.
 	Day, Next *block.Manifest

@@ -29,6 +29,19 @@ type Request struct {
 	projected bool // See Projection.
 }
 
+// WithMetric returns a request for the same series under another metric name, without aliases.
+func (req *Request) WithMetric(name string) *Request {
+	sc := *req.Scan
+	sc.Metric, sc.Matchers = name, withName(slices.Clone(sc.Matchers), name)
+	return &Request{Scan: &sc}
+}
+
+// withName replaces the matchers on the metric name, in place.
+func withName(matchers []*labels.Matcher, name string) []*labels.Matcher {
+	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
+	return append(slices.DeleteFunc(matchers, isName), block.MetricSelector(name)...)
+}
+
 // metricNames returns the queried metric name followed by its aliases.
 func (req *Request) metricNames() []string {
 	return append([]string{req.Metric}, alias.Names(req.Aliases)...)
@@ -63,10 +76,9 @@ func (req *Request) selectorsByName() [][]*labels.Matcher {
 
 // selectorsFor returns labelSelectors with the metric name replaced.
 func (req *Request) selectorsFor(name string) [][]*labels.Matcher {
-	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 	selectors := req.labelSelectors()
 	for i, matchers := range selectors {
-		selectors[i] = append(slices.DeleteFunc(matchers, isName), block.MetricSelector(name)...)
+		selectors[i] = withName(matchers, name)
 	}
 	return selectors
 }
@@ -105,6 +117,19 @@ func metricsIn(m *block.Manifest, names []string) (found []string) {
 		}
 	}
 	return found
+}
+
+// StoredAs returns the name under which a day has a metric, which is its own unless the day has one of its aliases. It
+// fails if the day has several of those names, or one to which other label aliases apply.
+func StoredAs(metric string, aliases []alias.Alias, blocks catalog.Compacted, day block.TimeRange) (alias.Alias, bool) {
+	own := alias.Alias{Name: metric, Factor: 1}
+	stored := slices.DeleteFunc(append(slices.Clone(aliases), own), func(a alias.Alias) bool {
+		return !HasAliases([]alias.Alias{a}, blocks, []block.TimeRange{day})
+	})
+	if len(stored) == 0 {
+		return own, true
+	}
+	return stored[0], len(stored) == 1 && alias.IsDCGM(stored[0].Name) == alias.IsDCGM(metric)
 }
 
 // HasAliases reports whether any block from the first to the last of the sorted ranges contains one of the aliases.

@@ -26,7 +26,7 @@ type Vectorized struct {
 
 // Vectorize replaces the highest aggregations that can read projections by OpVectorized nodes, and returns the new
 // root. Other aggregations get a Note. projected returns the periods that a scan can read from the projection of one
-// day each, or else why there are none.
+// day each, and why there are none or some days are left out.
 func Vectorize(root *Node, projected func(*Scan) (_ []Period, reason string)) *Node {
 	v := vectorizer{projected: projected, replaced: map[*Node]*Node{}, coverage: map[*Node]coverage{}}
 	root = v.replace(root)
@@ -58,7 +58,7 @@ type vectorizer struct {
 	coverage  map[*Node]coverage
 }
 
-// coverage holds the periods in which a node can be evaluated on vectors, or else why there are none.
+// coverage holds the periods in which a node can be evaluated on vectors, and why there are none or no more.
 type coverage struct {
 	periods []Period
 	reason  string
@@ -199,7 +199,7 @@ func (s *Scan) obstacle() string {
 	case s.Range != interval:
 		return "the lookback delta is not 5m"
 	case s.Steps != s.Steps.Dense() || s.Steps.Step%interval != 0 || (s.Steps.Start-s.Offset)%interval != 0:
-		return "steps are not multiples of 5m"
+		return "the start, the step or an offset is not a multiple of 5m"
 	}
 	return ""
 }
@@ -212,6 +212,11 @@ func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 		return &Node{Op: OpInput, Expr: operand.Expr, Steps: n.Steps, Input: len(out.Inputs) - 1}
 	})
 	out.Vectorized.Operands = len(out.Inputs)
+	for _, node := range n.Nodes() {
+		if c := v.coverage[node]; node.Op == OpScan && len(c.periods) > 0 && c.reason != "" {
+			out.Note = "not vectorized on some days: " + c.reason
+		}
+	}
 	from := 0
 	for _, p := range append(slices.Clip(periods), Period{From: n.Steps.Len()}) {
 		if from < p.From {
