@@ -132,12 +132,23 @@ func (w *numericWriter) endChunk() {
 	}
 }
 
-// flushPage writes the buffered rows. To save CPU time, it keeps the previous layout while the pages stay within a
-// factor of two in size.
+// flushPage writes the buffered rows.
 func (w *numericWriter) flushPage() {
 	if len(w.values) == 0 {
 		return
 	}
+	w.encodeBest()
+	if *w.effort > 0 {
+		*w.effort -= len(w.best.compressed)
+		w.best.recompress()
+	}
+	w.addPage(&w.best, w.layout.encoding(), len(w.values))
+	w.values = w.values[:0]
+}
+
+// encodeBest encodes the buffered rows into w.best. To save CPU time, it keeps the previous layout while the pages stay
+// within a factor of two in size.
+func (w *numericWriter) encodeBest() {
 	entries := len(w.entries)
 	w.untilTrial--
 	if w.untilTrial < 0 || !w.encode(&w.best, w.layout) ||
@@ -145,12 +156,6 @@ func (w *numericWriter) flushPage() {
 		w.truncateDictionary(entries)
 		w.runTrial()
 	}
-	if *w.effort > 0 {
-		*w.effort -= len(w.best.compressed)
-		w.best.recompress()
-	}
-	w.addPage(&w.best, w.layout.encoding(), len(w.values))
-	w.values = w.values[:0]
 }
 
 // runTrial encodes the page in every layout and leaves the best result in w.best.

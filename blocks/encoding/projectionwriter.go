@@ -103,6 +103,7 @@ func (w *ProjectionWriter) writePart() {
 	var pages [projectionPages][]byte
 	var values []float64
 	width := bitmapBytes(len(w.rows))
+	w.decimals.untilTrial, w.floats.untilTrial = 0, 0 // Only the pages of one part are alike.
 	for _, page := range pageOrder() {
 		instants := pageInstants(page)
 		presence := make([]byte, width*len(instants))
@@ -152,7 +153,7 @@ func (w *ProjectionWriter) encodeValues(values []float64) []byte {
 		page.values, outliers = toDecimals(page.values[:0], values, scale)
 	}
 	page.truncateDictionary(0)
-	page.runTrial()
+	page.encodeBest()
 	b := binary.AppendVarint(nil, int64(scale))
 	b = appendUvarints(b, int64(page.layout.encoding()), 8*int64(len(page.entries)))
 	b = appendBytes(b, page.entries, 8)
