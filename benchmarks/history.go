@@ -228,12 +228,14 @@ func (day *historyDay) EachSeries(_ string, f func(encoding.ID, uint32, *downsam
 	for row, s := range day.series {
 		buf = downsample.Samples{Times: buf.Times[:0], Values: buf.Values[:0]}
 		node := s.gpu / gpusPerNode
+		start, end := podStart(node, s.pod), podStart(node, s.pod+1)
 		for t := day.From + day.interval - 1 - mix(node)%scrapeInterval.Milliseconds(); t < day.To; t += day.interval {
 			switch {
-			case podAt(node, t) == s.pod:
+			case t < start:
+			case t < end:
 				buf.Times = append(buf.Times, t)
 				buf.Values = append(buf.Values, noise(s.gpu, t))
-			case podAt(node, t-day.interval) == s.pod:
+			case t < end+day.interval:
 				buf.Times = append(buf.Times, t)
 				buf.Values = append(buf.Values, downsample.StaleMarker)
 			}

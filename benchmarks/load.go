@@ -126,8 +126,11 @@ func (l *load) scrapeTime(node, replica, round int) int64 {
 }
 
 // podAt numbers the pod that occupies a node at t, in Unix milliseconds.
-func podAt(node int, t int64) int {
-	return int((t + mix(node)%podLifetime.Milliseconds()) / podLifetime.Milliseconds())
+func podAt(node int, t int64) int { return int((t - podStart(node, 0)) / podLifetime.Milliseconds()) }
+
+// podStart returns the first time at which a pod occupies a node, in Unix milliseconds.
+func podStart(node, pod int) int64 {
+	return int64(pod)*podLifetime.Milliseconds() - mix(node)%podLifetime.Milliseconds()
 }
 
 func clusterName(node int) string { return fmt.Sprintf("gpu-eu-%02d", 1+node/nodesPerRack%3) }
