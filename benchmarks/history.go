@@ -43,10 +43,10 @@ func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err err
 		if err != nil {
 			return err
 		}
-		if err := copyData(l.dir, days); err != nil {
+		if err := compactAll(ctx, single, days); err != nil { // It combines the months.
 			return err
 		}
-		if err := compactAll(ctx, single, l.dir); err != nil { // It combines the months.
+		if err := copyData(l.dir, days); err != nil {
 			return err
 		}
 		l.Samples = samples
