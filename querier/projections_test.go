@@ -8,6 +8,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -149,6 +150,15 @@ func TestProjectionsOfRestrictedCredential(t *testing.T) {
 	}
 }
 
+// A proxy may enforce access by adding a matcher on the metric name.
+func TestProjectionsWithSeveralNameMatchers(t *testing.T) {
+	s := newProjectedServer(t)
+	for _, selector := range []string{`{__name__="x",__name__!="x"}`, `{__name__="y",__name__="x"}`} {
+		require.Contains(t, s.check(selector), `"result":[]`, selector)
+	}
+	require.Equal(t, s.check("x"), s.check(`{__name__="x",__name__=~"x|y"}`))
+}
+
 // Series can be equal although they are stored with different names of a label, and so in different rows.
 func TestProjectionsOfRenamedLabels(t *testing.T) {
 	s := newProjectedServer(t)
@@ -206,6 +216,34 @@ func TestProjectionsOfAliases(t *testing.T) {
 	s.settle()
 	s.check(percent)
 	require.Contains(t, s.explainPanel("sum("+percent+")"), "on some days: the metric is stored under several names")
+}
+
+// A monthly block has both names of a metric that was renamed in that month, but each day has only one.
+func TestProjectionsOfAliasesInOneMonth(t *testing.T) {
+	t.Parallel()
+	const percent, ratio = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_UTIL_RATIO"
+	s := &projectedServer{lifecycle: newLifecycle(t)}
+	for _, team := range []string{"0", "1"} {
+		s.uploadDense(0, day, percent, team)
+		s.uploadDense(day, threeDays, ratio, team)
+	}
+	s.settle("{} raw 1d, 5m 90y, 1h forever")
+	listing, err := catalogtest.Load(t.Context(), s.Bucket, testTenant)
+	require.NoError(t, err)
+	require.True(t, slices.ContainsFunc(listing.Downsampled, (*block.Manifest).IsPartOfMonth))
+	s.check(percent)
+	require.Contains(t, s.explainPanel("sum("+percent+")"), projectedRead(day+2*hour, threeDays-2*hour))
+}
+
+// uploadDense uploads a series whose samples take more space than their aggregates, so that they can expire. from and
+// to are in ms after midnight.
+func (s *projectedServer) uploadDense(from, to int64, metric, team string) {
+	s.Upload(func(app storage.AppenderV2) {
+		ls := labelSet("__name__", metric, "team", team)
+		for at := midnight + from; at < midnight+to; at += 10 * second {
+			mustAppend(s.T, app, ls, at, float64(s.rng.IntN(1<<20)))
+		}
+	})
 }
 
 // Each label that a query adds is a column for all rows, in each operator.
@@ -314,11 +352,7 @@ func TestRetentionWithLostProjection(t *testing.T) {
 	t.Parallel()
 	s := &projectedServer{lifecycle: newLifecycle(t)}
 	for _, team := range []string{"0", "1"} {
-		s.Upload(func(app storage.AppenderV2) { // The samples take more space than their aggregates, so they can expire.
-			for at := midnight; at < midnight+threeDays; at += 10 * second {
-				mustAppend(t, app, labelSet("__name__", "x", "team", team), at, float64(s.rng.IntN(1<<20)))
-			}
-		})
+		s.uploadDense(0, threeDays, "x", team)
 	}
 	s.settle("{} raw 1d, 5m 90y, 1h forever")
 	want := s.check("x")
@@ -328,9 +362,8 @@ func TestRetentionWithLostProjection(t *testing.T) {
 	require.Equal(t, want, s.check("x"))
 	require.NotEmpty(t, s.days[1].Data)
 	s.settle("{} raw 1d, 1h forever")
-	for _, m := range s.days {
-		require.Empty(t, m.Data)
-	}
+	require.False(t, slices.ContainsFunc(s.days, func(m *block.Manifest) bool { return len(m.Data) > 0 }))
+	require.Equal(t, want, s.check("x"))
 }
 
 // A deletion cannot tell what a lost projection held, so it has the block rebuilt.

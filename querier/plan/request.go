@@ -32,7 +32,9 @@ type Request struct {
 // WithMetric returns a request for the same series under another metric name, without aliases.
 func (req *Request) WithMetric(name string) *Request {
 	sc := *req.Scan
-	sc.Metric, sc.Matchers = name, withName(slices.Clone(sc.Matchers), name)
+	if name != sc.Metric { // A selector with further matchers on the name has no aliases, and must keep them.
+		sc.Metric, sc.Matchers = name, withName(slices.Clone(sc.Matchers), name)
+	}
 	return &Request{Scan: &sc}
 }
 
@@ -124,12 +126,27 @@ func metricsIn(m *block.Manifest, names []string) (found []string) {
 func StoredAs(metric string, aliases []alias.Alias, blocks catalog.Compacted, day block.TimeRange) (alias.Alias, bool) {
 	own := alias.Alias{Name: metric, Factor: 1}
 	stored := slices.DeleteFunc(append(slices.Clone(aliases), own), func(a alias.Alias) bool {
-		return !HasAliases([]alias.Alias{a}, blocks, []block.TimeRange{day})
+		return !dayMayHave(a, blocks, day)
 	})
 	if len(stored) == 0 {
 		return own, true
 	}
 	return stored[0], len(stored) == 1 && alias.IsDCGM(stored[0].Name) == alias.IsDCGM(metric)
+}
+
+// dayMayHave reports whether a day may have a metric. It prefers to ask a daily block that lacks none of its series,
+// because a monthly one lists the metrics of all its days.
+func dayMayHave(metric alias.Alias, blocks catalog.Compacted, day block.TimeRange) bool {
+	for _, manifests := range append(slices.Clone(blocks.Downsampled), blocks.Raw) {
+		switch m := covering(manifests, day); {
+		case m == nil || m.Err() != nil || m.IsPartOfMonth():
+		case m.HasMetric(metric.Name) || m.Projects(metric.Name):
+			return true
+		case !m.Partial() && len(m.Missing(block.MetricSelector(metric.Name))) == 0:
+			return false
+		}
+	}
+	return HasAliases([]alias.Alias{metric}, blocks, []block.TimeRange{day})
 }
 
 // HasAliases reports whether any block from the first to the last of the sorted ranges contains one of the aliases.
