@@ -242,9 +242,10 @@ func (sel *selected) scanIngesters(probed []block.TimeRange) error {
 	req.Probe = probed
 	if sel.view != nil {
 		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
-		// A read of compacted days takes all it can from the bucket, because Parquet is faster to scan in bulk.
+		// A query of compacted days takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		isDay := func(tr block.TimeRange) bool { return tr == block.UTCDays.Day(tr.From) }
-		req.SkipUploaded = slices.ContainsFunc(probed, isDay) && !req.Partial
+		readsDays := sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
+		req.SkipUploaded = readsDays && !req.Partial
 	}
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
 	if err == nil {

@@ -183,6 +183,8 @@ type Scan struct {
 	// SkipBuckets is set if the query needs only the count and sum of native histograms.
 	SkipBuckets bool
 	Shard       encoding.Shard // the series to read; all unless the query is split
+	// BesideProjections is set if the selector reads projections at the other steps of the query.
+	BesideProjections bool
 }
 
 // Usage says how a query uses the labels of a selector's series. The zero value is for a selector on its own.

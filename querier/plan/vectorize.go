@@ -243,7 +243,7 @@ func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, o
 	c := &Node{Op: n.Op, Expr: n.Expr, Steps: steps, Value: n.Value, Scan: n.Scan}
 	if n.Scan != nil && steps != n.Steps {
 		c.Scan = new(*n.Scan)
-		c.Scan.Steps = steps
+		c.Scan.Steps, c.Scan.BesideProjections = steps, true
 	}
 	for _, input := range n.Inputs {
 		c.Inputs = append(c.Inputs, v.copyCovered(input, steps, copies, other))
