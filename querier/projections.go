@@ -7,6 +7,8 @@ import (
 	"maps"
 	"slices"
 	"sort"
+	"strings"
+	"sync"
 	"sync/atomic"
 
 	"github.com/prometheus/common/model"
@@ -39,7 +41,7 @@ type projectedScan struct {
 	lessons  *lessons
 	planOnly bool            // See scanOpener.
 	days     []*projectedDay // Sorted by time.
-	omitted  string          // Why some of the other compacted days are not among them, if there are any.
+	omitted  []string        // Why other compacted days are not among them.
 }
 
 // projectedDay is a day that a scan can read from a projection.
@@ -78,7 +80,7 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 		for _, day := range p.days {
 			periods = append(periods, day.steps)
 		}
-		return periods, p.omitted
+		return periods, strings.Join(source.Union(p.omitted), "; ")
 	})
 }
 
@@ -149,7 +151,7 @@ func (p *projectedScan) keepDays(reason string, keep func(*projectedDay) bool) e
 		return errors.New(reason)
 	}
 	if len(p.days) < before {
-		p.omitted = reason
+		p.omitted = append(p.omitted, reason)
 	}
 	return nil
 }
@@ -426,8 +428,12 @@ func (p *projectedScan) MaxRows() (rows int) {
 	return rows
 }
 
+var vectorBuffers = sync.Pool{New: func() any { return new(vector.Vector) }}
+
 // Open implements exec.Projection.
-func (p *projectedScan) Open(ctx context.Context, steps plan.Period, reserve func(int)) (vector.Operand, error) {
+func (p *projectedScan) Open(
+	ctx context.Context, steps plan.Period, reserve func(int),
+) (_ vector.Operand, done func(), _ error) {
 	d := p.days[sort.Search(len(p.days), func(i int) bool { return p.days[i].steps.To > steps.From })]
 	fail := func(err error) error {
 		p.noteUnreadable(ctx, err)
@@ -437,19 +443,23 @@ func (p *projectedScan) Open(ctx context.Context, steps plan.Period, reserve fun
 	context.AfterFunc(ctx, cancel)
 	v, err := p.sel.stores.bucket.Reader().Vectors(blockCtx, d.VectorRequest)
 	if err != nil {
-		return vector.Operand{}, fail(err)
+		return vector.Operand{}, nil, fail(err)
 	}
 	stats := querystats.FromContext(ctx)
 	stats.Series.Add(int64(v.Len()))
-	var out vector.Vector
+	out := vectorBuffers.Get().(*vector.Vector)
+	done = func() {
+		v.Close()
+		vectorBuffers.Put(out)
+	}
 	return vector.Operand{Table: p.table(d, v, reserve, fail), At: func(step int) (_ vector.Vector, err error) {
 		if out.Rows, out.Values, err = v.Append(p.instant(d, step), out.Rows[:0], out.Values[:0]); err != nil {
-			return out, fail(err)
+			return *out, fail(err)
 		}
 		stats.Samples.Add(int64(len(out.Rows)))
 		d.convert(out.Values)
-		return out, nil
-	}}, nil
+		return *out, nil
+	}}, done, nil
 }
 
 // convert converts values that have been read to the unit of the scan's metric, in place.

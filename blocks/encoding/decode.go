@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/parquet-go/bitpack"
 	"github.com/parquet-go/parquet-go/format"
@@ -85,12 +86,13 @@ func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
 	}
 	src := d.rest[:int(n)*d.width]
 	out := dst[:n]
-	dictionary := d.dictionary
+	dictionary := slices.Clip(d.dictionary)
 	d.rest = d.rest[len(src):]
 	switch d.width { // An index beyond the dictionary panics, which columnReader.append reports as an error.
 	case 1:
 		for i, index := range src[:len(out)] {
-			out[i] = int64(binary.LittleEndian.Uint64(dictionary[8*int(index):]))
+			pos := 8 * int(index)
+			out[i] = int64(binary.LittleEndian.Uint64(dictionary[pos : pos+8]))
 		}
 	case 2:
 		for i := range out {

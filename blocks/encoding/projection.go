@@ -197,10 +197,8 @@ func (p *ProjectionPage) bitmap(i int) []byte {
 	return p.presence[min(i*p.width, len(p.presence)):min((i+1)*p.width, len(p.presence))]
 }
 
-// MemorySize returns the memory held by p, in bytes.
-func (p *ProjectionPage) MemorySize() int64 {
-	return int64(cap(p.presence) + cap(p.raw) + cap(p.data) + 16*cap(p.outliers))
-}
+// MemorySize returns the memory that the current page needs, in bytes. Earlier ones may have left larger buffers.
+func (p *ProjectionPage) MemorySize() int64 { return int64(len(p.presence) + 2*len(p.data)) }
 
 // Append appends the series that have a value at an instant of the page, numbered from base, and their values. It is
 // fastest if the instants increase.

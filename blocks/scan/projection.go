@@ -126,6 +126,9 @@ func (s *projectedShard) selectRows(ctx context.Context, metric string, selector
 		if err != nil {
 			return nil, err
 		}
+		if matching != nil && len(selectors) == 1 && visible == nil {
+			return rows, nil
+		}
 		for i := 0; matching != nil && i < len(selected); i++ {
 			selected[i] = selected[i] || (rows == nil || rows[i]) && (visible == nil || visible[i])
 		}

@@ -6,6 +6,7 @@ import (
 	"io"
 	"slices"
 	"sort"
+	"sync"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
@@ -56,9 +57,10 @@ type vectorPart struct {
 
 	identities []uint32 // Set only for the parts of VectorRequest.Next.
 
-	file   io.ReaderAt
-	page   encoding.ProjectionPage
-	loaded int // The number of page, or -1.
+	file     io.ReaderAt
+	page     *encoding.ProjectionPage // From projectionPages; nil until one is loaded.
+	reserved int64                    // For page, in bytes.
+	loaded   int                      // The number of page, or -1.
 }
 
 // Vectors selects series from a projection. ctx must remain valid while the result is in use.
@@ -185,16 +187,30 @@ func (v *Vectors) loadPage(p *vectorPart, page int) error {
 	if p.loaded == page {
 		return nil
 	}
-	size, before := p.manifest.Projection.Bytes, p.page.MemorySize()
-	if p.file == nil {
-		p.file = p.reader.objects.At(v.ctx, p.object, size)
+	size := p.manifest.Projection.Bytes
+	if p.page == nil {
+		p.file, p.page = p.reader.objects.At(v.ctx, p.object, size), projectionPages.Get().(*encoding.ProjectionPage)
 	}
 	err := p.reader.retryCorrupt(p.object, size, func() error { return p.page.Read(p.file, p.ProjectionPart, page) })
 	if err != nil {
 		return fmt.Errorf("read %s: %w", p.object, err)
 	}
 	p.loaded = page
-	return budget.FromContext(v.ctx).Reserve(p.page.MemorySize() - before)
+	growth := max(0, p.page.MemorySize()-p.reserved)
+	p.reserved += growth
+	return budget.FromContext(v.ctx).Reserve(growth)
+}
+
+var projectionPages = sync.Pool{New: func() any { return new(encoding.ProjectionPage) }}
+
+// Close releases the buffers of v for the next day. Calling it is optional.
+func (v *Vectors) Close() {
+	for _, p := range v.parts {
+		if p.page != nil {
+			projectionPages.Put(p.page)
+		}
+		p.page, p.loaded = nil, -1
+	}
 }
 
 // Column returns a label of all series, as an index into values for each. values may have duplicates, and has "" for
@@ -216,6 +232,9 @@ func (v *Vectors) Column(name string) (values []string, index []uint32, err erro
 			if column == nil {
 				values = append(values, "")
 			} else {
+				if i == 0 { // Shards are about equally large.
+					values = make([]string, 0, len(column.Values)*v.req.Day.NumShards()*9/8)
+				}
 				values = append(values, column.Values...)
 			}
 		}

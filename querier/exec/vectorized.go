@@ -29,8 +29,8 @@ var ErrNeedsStreams = errors.New("query cannot be evaluated on vectors")
 // Projection is a scan that reads projections.
 type Projection interface {
 	// Open returns the scan's value at the steps of a period. Its pages are reserved from the budget in ctx, and its
-	// columns with reserve; see vector.Table.
-	Open(ctx context.Context, p plan.Period, reserve func(bytes int)) (vector.Operand, error)
+	// columns with reserve; see vector.Table. done invalidates the vectors, and recycles their memory.
+	Open(ctx context.Context, p plan.Period, reserve func(bytes int)) (_ vector.Operand, done func(), _ error)
 	// MaxRows estimates the most rows that Open returns.
 	MaxRows() int
 }
@@ -121,6 +121,7 @@ type period struct {
 	ctx      context.Context
 	budget   *budget.Budget
 	operands []heldOperand
+	done     []func() // Of the open scans.
 }
 
 // reserve reserves memory until the end of the period, and checks for cancellation.
@@ -138,6 +139,21 @@ func (p *period) mustReserve(bytes int) {
 	}
 }
 
+// open returns the value of a scan, which is valid until close.
+func (p *period) open(sc *plan.Scan) (vector.Operand, error) {
+	out, done, err := p.x.env.Projection(sc).Open(p.ctx, p.Period, p.mustReserve)
+	if err == nil {
+		p.done = append(p.done, done)
+	}
+	return out, err
+}
+
+func (p *period) close() {
+	for _, done := range p.done {
+		done()
+	}
+}
+
 // evaluatePeriod returns the results of a vectorized aggregation in a period.
 func (n *node) evaluatePeriod(steps plan.Period, operands []heldOperand) (results []stream.Series, err error) {
 	ctx, cancel := context.WithCancel(n.x.ctx) // Closes the files.
@@ -145,6 +161,7 @@ func (n *node) evaluatePeriod(steps plan.Period, operands []heldOperand) (result
 	ctx, release := budget.Scope(ctx)
 	defer release(0)
 	p := &period{Period: steps, x: n.x, ctx: ctx, budget: budget.FromContext(ctx), operands: operands}
+	defer p.close()
 	out, err := p.build(n.Vectorized.Node)
 	if err != nil {
 		return nil, err
@@ -228,7 +245,7 @@ func (p *period) build(n *plan.Node) (out vector.Operand, err error) {
 	}
 	switch {
 	case n.Op == plan.OpScan:
-		return p.x.env.Projection(n.Scan).Open(p.ctx, p.Period, p.mustReserve)
+		return p.open(n.Scan)
 	case n.Op == plan.OpInput:
 		return p.transpose(p.operands[n.Input])
 	case n.Op == plan.OpNegate:

@@ -180,34 +180,29 @@ func aggregation(n *plan.Node) *parser.AggregateExpr { return n.Expr.(*parser.Ag
 // aggregateVectors is aggregate for vectors. param is nil if it has no parameter.
 func aggregateVectors(e *parser.AggregateExpr, param scalar, in vector.Operand) (vector.Operand, error) {
 	by := newGrouping(e.Grouping, e.Without)
-	groups := vector.GroupBy(by.keeps, in.Table)
 	if !isValidParameter(e.Op, param) {
 		return in, ErrNeedsStreams
 	}
 	if plan.SelectsSeries(e.Op) {
-		return firstKVectors(in, groups, param, newRanking(e.Op)), nil
+		return firstKVectors(in, vector.GroupBy(by.keeps, in.Table), param, newRanking(e.Op)), nil
 	}
-	t := &vector.Table{Len: groups.Len, Reserve: in.Reserve}
+	groups, t := vector.Groups{Len: 1}, &vector.Table{Len: 1, Reserve: in.Reserve}
 	if kept := in.Keep(by.keeps); len(kept.Names) > 0 && in.Len > 0 {
+		groups = vector.GroupBy(by.keeps, in.Table)
 		t = kept.Gather(groups.Representatives())
 	}
 	return transformVectors(in, t, newReducer(e.Op, param).onVectors(groups)), nil
 }
 
-// onVectors implements reducer. It has a cell for each group, where a stream has one for each step.
+// onVectors implements reducer. It has a cell for each group, where a stream has one for each step. A single group
+// needs no groups.Of.
 func (r reduction[C]) onVectors(groups vector.Groups) vectorFunc {
-	cells, groupOf := make([]C, groups.Len), groups.Of[0]
+	cells := make([]C, groups.Len)
 	return func(step int, v vector.Vector) (vector.Vector, error) {
-		for start := 0; start < len(v.Rows); {
-			group, end := groupOf[v.Rows[start]], start+1
-			if groups.Len == 1 {
-				end = len(v.Rows)
-			}
-			for end < len(v.Rows) && groupOf[v.Rows[end]] == group {
-				end++
-			}
-			r.addAll(&cells[group], v.Values[start:end])
-			start = end
+		if groups.Len == 1 {
+			r.addAll(&cells[0], v.Values)
+		} else {
+			r.addRuns(cells, groups.Of[0], v)
 		}
 		out := v.Truncate(0)
 		for group := range cells {
@@ -218,6 +213,17 @@ func (r reduction[C]) onVectors(groups vector.Groups) vectorFunc {
 		}
 		clear(cells)
 		return out, nil
+	}
+}
+
+// addRuns adds each run of samples in the same group to that group's cell.
+func (r reduction[C]) addRuns(cells []C, groupOf []uint32, v vector.Vector) {
+	for start, end := 0, 0; start < len(v.Rows); start = end {
+		group := groupOf[v.Rows[start]]
+		for end++; end < len(v.Rows) && groupOf[v.Rows[end]] == group; {
+			end++
+		}
+		r.addAll(&cells[group], v.Values[start:end])
 	}
 }
 

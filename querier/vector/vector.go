@@ -213,7 +213,7 @@ func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
 			groups = tables[0].translate(g.Of[0], t)
 		}
 		if groups == nil {
-			groups = numbers.number(t.keys(keep), t.Len)
+			groups = numbers.numberRows(t, t.WithoutName().namesWhere(keep))
 		}
 		g.Of = append(g.Of, groups)
 	}
@@ -242,28 +242,18 @@ func (t *Table) translate(numbers []uint32, other *Table) []uint32 {
 	return translated
 }
 
-// keys returns for each row the sum of the hashes of the labels that keep accepts, or nil if there are none.
-func (t *Table) keys(keep func(name string) bool) (keys []uint64) {
-	var buf []byte
-	var hashes []uint64
-	for _, name := range t.WithoutName().namesWhere(keep) {
-		if keys == nil {
-			keys = make([]uint64, t.Len)
-		}
-		t.Reserve(0) // Checks for cancellation.
-		c := t.Column(name)
-		hashes = append(hashes[:0], make([]uint64, len(c.Values))...)
-		for i, value := range c.Values {
-			if value != "" {
-				buf = append(append(append(buf[:0], name...), 0xff), value...)
-				hashes[i] = xxhash.Sum64(buf)
-			}
-		}
-		for row := range keys {
-			keys[row] += hashes[c.index(uint32(row))]
+// hashes returns the hash of each value of a label, together with its name. It is 0 for a missing label.
+func (t *Table) hashes(name string) []uint64 {
+	t.Reserve(0) // Checks for cancellation.
+	values, buf := t.Column(name).Values, append([]byte(name), 0xff)
+	hashes := make([]uint64, len(values))
+	for i, value := range values {
+		if value != "" {
+			buf = append(buf[:len(name)+1], value...)
+			hashes[i] = xxhash.Sum64(buf)
 		}
 	}
-	return keys
+	return hashes
 }
 
 // Representatives returns a row of the first table for each group. It is 0 for a group that has none.
@@ -280,35 +270,53 @@ func (g Groups) Representatives() []uint32 {
 type numbering struct {
 	keys    []uint64 // by number
 	slots   []uint32 // a hash table with linear probing, of 1 plus a number; its length is a power of two
-	maxKeys int      // by the end of the current call to number
+	maxKeys int      // by the end of the current call to numberRows
 }
 
-// number returns the numbers of count keys. If keys is nil, all of them are 0.
-func (n *numbering) number(keys []uint64, count int) []uint32 {
-	n.maxKeys = len(n.keys) + count
-	numbers := make([]uint32, count)
-	if keys == nil {
-		if only := n.of(0); only > 0 {
-			return slices.Repeat([]uint32{only}, count)
-		}
+// numberRows returns the number of each row's key, which is the sum of the hashes of the named labels.
+func (n *numbering) numberRows(t *Table, names []string) []uint32 {
+	columns, hashes := make([]Column, len(names)), make([][]uint64, len(names))
+	combinations := 1
+	for i, name := range names {
+		columns[i], hashes[i] = t.Column(name), t.hashes(name)
+		combinations = min(t.Len, combinations*len(hashes[i]))
 	}
-	var number uint32
-	for i, key := range keys {
-		if i == 0 || key != keys[i-1] { // The series of a node or a GPU are adjacent.
-			number = n.of(key)
+	n.maxKeys = len(n.keys) + combinations
+	numbers := make([]uint32, t.Len)
+	var batch [1024]uint64 // Stays in the CPU's cache.
+	for first := 0; first < t.Len; first += len(batch) {
+		keys := batch[:min(len(batch), t.Len-first)]
+		clear(keys)
+		for i, c := range columns {
+			c.addHashes(keys, first, hashes[i])
 		}
-		numbers[i] = number
+		n.number(numbers[first:], keys)
 	}
 	return numbers
 }
 
-func (n *numbering) of(key uint64) uint32 {
-	slot := n.find(key)
-	if *slot > 0 {
-		return *slot - 1
+// addHashes adds the hash of each row's value to keys, which starts at row first.
+func (c Column) addHashes(keys []uint64, first int, hashes []uint64) {
+	for i := range keys {
+		keys[i] += hashes[c.index(uint32(first+i))]
 	}
+}
+
+// number sets dst to the numbers of keys.
+func (n *numbering) number(dst []uint32, keys []uint64) {
+	for i, key := range keys {
+		if slot := *n.find(key); slot > 0 {
+			dst[i] = slot - 1
+		} else {
+			dst[i] = n.add(key)
+		}
+	}
+}
+
+// add returns the number of a new key.
+func (n *numbering) add(key uint64) uint32 {
 	n.keys = append(n.keys, key)
-	*slot = uint32(len(n.keys))
+	*n.find(key) = uint32(len(n.keys))
 	if 2*len(n.keys) > len(n.slots) {
 		capacity := min(16*len(n.keys), max(n.maxKeys, len(n.keys))) // Large steps save rehashing.
 		n.slots = make([]uint32, 1<<bits.Len(uint(2*capacity-1)))
