@@ -35,6 +35,14 @@ func (f *File) CachePages(c *PageCache) {
 	}
 }
 
+// ReadOnce returns a view of f for a scan that is too large to gain from the page cache. It uses cached pages, but adds
+// only those that a cursor goes back to.
+func (f *File) ReadOnce() *File {
+	view := *f
+	view.readOnce = true
+	return &view
+}
+
 type pageKey struct {
 	file   uint64
 	offset int64

@@ -48,8 +48,11 @@ func TestReadsInAnyOrder(t *testing.T) {
 			cache = NewPageCache(size)
 		}
 		f.CachePages(cache)
-		for _, jump := range []int{10, 3000, 100_000} {
+		for i, jump := range []int{10, 3000, 100_000, 10, 3000, 100_000} {
 			cursor, first := f.Cursor(r), 0
+			if i < 3 {
+				cursor = f.ReadOnce().Cursor(r)
+			}
 			for range 500 {
 				first = min(max(0, first+rng.IntN(2*jump)-jump*2/3), len(all)-1)
 				n := min(rng.IntN(2*jump), len(all)-first)
@@ -71,4 +74,17 @@ func TestCachedPagesAreNotReadAgain(t *testing.T) {
 		require.NoError(t, err)
 	}
 	require.Zero(t, r.bytes)
+}
+
+// A scan that turns out not to be sequential must not decompress a page for every read.
+func TestReadOnceCachesPagesThatAreReadAgain(t *testing.T) {
+	f, r, all := writeColumn(t, rand.New(rand.NewPCG(7, 8)))
+	f.CachePages(NewPageCache(1 << 30))
+	cursor := f.ReadOnce().Cursor(r)
+	for _, isCached := range []bool{false, false, true} {
+		r.bytes = 0
+		_, err := cursor.Read(Time, nil, 0, int64(len(all)))
+		require.NoError(t, err)
+		require.Equal(t, isCached, r.bytes == 0)
+	}
 }

@@ -28,6 +28,7 @@ type columnReader struct {
 	buf         []byte                // Read buffer.
 	bufOffset   int64                 // File offset of buf.
 	lastPageEnd int64                 // File offset just past the last page read.
+	furthest    int64                 // Highest file offset of a page that has bypassed the cache.
 	page        []byte                // Decompressed current page.
 	encoding    format.Encoding       // Of the current page.
 	first, end  int64                 // The page holds rows [first, end).
@@ -257,6 +258,9 @@ func (cr *columnReader) fetch(offset int64, buf *[]byte, read func() ([]byte, er
 		if p, ok := cache.pages.Get(key); ok {
 			return p, nil
 		}
+	}
+	if cr.file.readOnce && offset > cr.furthest {
+		cache, cr.furthest = nil, offset
 	}
 	raw, err := read()
 	if err != nil {

@@ -22,6 +22,7 @@ type File struct {
 	offsetIndexes [][]atomic.Pointer[[]format.PageLocation] // Cached offset indexes by row group and column.
 	cache         *PageCache                                // May be nil.
 	cacheID       uint64
+	readOnce      bool // See ReadOnce.
 }
 
 // Open reads the metadata of the data file in r.

@@ -140,7 +140,7 @@ func (f *File) readBlob(r io.ReaderAt, b blob) ([]byte, error) {
 		return p.data, nil
 	}
 	data, err := b.read(r)
-	if err == nil {
+	if err == nil && !f.readOnce {
 		f.cache.pages.Put(key, page{data: data}, int64(cap(data))+pageOverhead)
 	}
 	return data, err

@@ -78,8 +78,8 @@ type IDs []ID
 // MemorySize returns the memory held by ids, in bytes.
 func (ids IDs) MemorySize() int64 { return 16 * int64(len(ids)) }
 
-// ReadIDs reads the IDs of a row group from r.
-func (t *SeriesTable) ReadIDs(r io.ReaderAt, group int) (ids IDs, err error) {
+// ReadIDs reads the IDs of a row group from r, into buf if that has room.
+func (t *SeriesTable) ReadIDs(r io.ReaderAt, group int, buf IDs) (ids IDs, err error) {
 	defer func() { err = wrapReadError(fmt.Sprint("IDs of row group ", group), recover(), err) }()
 	c := tableChunks.Get().(*tableChunk)
 	defer tableChunks.Put(c)
@@ -89,7 +89,7 @@ func (t *SeriesTable) ReadIDs(r io.ReaderAt, group int) (ids IDs, err error) {
 	if len(c.page) != 16*c.rows {
 		return nil, fmt.Errorf("got %d bytes for %d IDs", len(c.page), c.rows)
 	}
-	ids = make(IDs, c.rows)
+	ids = slices.Grow(buf[:0], c.rows)[:c.rows]
 	for i := range ids {
 		ids[i] = decodeID(c.page[16*i:])
 	}
@@ -316,7 +316,7 @@ func (s *LabelSets) Labels(b *labels.ScratchBuilder, metric string, row uint32) 
 func (t *SeriesTable) Verify(r io.ReaderAt, want []ID) error {
 	var all []ID
 	for group := range t.lastIDs {
-		ids, err := t.ReadIDs(r, group)
+		ids, err := t.ReadIDs(r, group, nil)
 		if err != nil {
 			return err
 		}

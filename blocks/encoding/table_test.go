@@ -89,7 +89,7 @@ func TestCorruptTable(t *testing.T) {
 		if err != nil {
 			return "", err
 		}
-		ids, idErr := table.ReadIDs(r, 0)
+		ids, idErr := table.ReadIDs(r, 0, nil)
 		sets, setErr := table.ReadLabelSets(r, 0, 1)
 		column, err := table.ReadLabel(r, "b")
 		if err := errors.Join(idErr, setErr, err); err != nil {

@@ -37,6 +37,7 @@ func (b Blocks) Scan(ctx context.Context, req source.Request) (source.Selection,
 		return nil, err
 	}
 	s.summarize()
+	s.readOnce = s.exceedsCaches()
 	return s, nil
 }
 
@@ -69,6 +70,7 @@ type selection struct {
 	tables    map[*encoding.SeriesTable]*pinnedLabels
 	summary   source.Summary
 	warnings  annotations.Annotations
+	readOnce  bool // Its streams bypass the Reader's caches.
 
 	listBytes  atomic.Int64 // Reserved by deferred streams.
 	labelBytes atomic.Int64 // Total size of the pinned labels.
@@ -204,6 +206,18 @@ func (s *selection) summarize() {
 	s.summary.Quantiles = source.Quantiles(s.sampleShards(longest))
 }
 
+// exceedsCaches reports whether the selected rows would take more than a quarter of the page cache, the share from
+// which PostgreSQL also keeps a scan out of its buffers. Such a scan would evict what other queries reuse, and it is
+// faster to decompress each page into the same memory.
+func (s *selection) exceedsCaches() bool {
+	const bytesPerValue = 2 // Typical of a decompressed page.
+	var values int64
+	for _, frag := range s.fragments {
+		values += frag.rows * int64(1+max(1, len(frag.scanRange.Columns)))
+	}
+	return s.reader.pages != nil && values*bytesPerValue > s.reader.pagesSize/4
+}
+
 // sampleShards returns evenly spaced series of a fragment and of its counterparts in the block's other shards.
 func (s *selection) sampleShards(of *Fragment) (refs []source.Ref) {
 	shards := slices.DeleteFunc(slices.Clone(s.fragments), func(frag *Fragment) bool {
@@ -286,8 +300,15 @@ func (s *selection) stream(ctx context.Context, fragments []*Fragment, ids sourc
 	}
 }
 
+// minRowsReadOnce is about a page of timestamps. Smaller fragments share their pages with those of other metrics.
+const minRowsReadOnce = 1 << 16
+
 func (s *selection) columns(ctx context.Context, frag *Fragment) *Columns {
-	return &Columns{Fragment: *frag, labels: s.tables[frag.Table.SeriesTable], ctx: ctx, req: &s.req}
+	c := &Columns{Fragment: *frag, labels: s.tables[frag.Table.SeriesTable], ctx: ctx, req: &s.req}
+	if s.readOnce && frag.rows >= minRowsReadOnce {
+		c.File = c.ReadOnce()
+	}
+	return c
 }
 
 func (s *selection) batch(c *Columns, refs []source.Ref) *source.Batch {

@@ -2,7 +2,9 @@ package scan
 
 import (
 	"context"
+	"io"
 	"slices"
+	"sync"
 	"unsafe"
 
 	"github.com/varvedb/varve/blocks/encoding"
@@ -148,8 +150,16 @@ func (d *deferredStream) next() (*source.Batch, error) {
 		if err := d.listPart(); err != nil {
 			return nil, err
 		}
+		isLastPart := len(d.search.parts) == 0
 		if len(d.refs) > 0 {
-			return d.batch(d.table, d.refs), nil
+			b := d.batch(d.table, d.refs)
+			if !isLastPart { // The next one continues in the same pages.
+				b.Done = nil
+			}
+			return b, nil
+		}
+		if isLastPart {
+			d.table.Close()
 		}
 	}
 	d.listBytes.Add(-d.reserved)
@@ -183,6 +193,9 @@ func (d *deferredStream) listPart() error {
 	s := d.search
 	s.parts, d.search.parts = s.parts[:1], s.parts[1:]
 	d.refs = d.refs[:0]
+	if s.rows == nil {
+		d.refs = slices.Grow(d.refs, s.parts[0].Series)
+	}
 	err := d.table.find(d.ctx, s, func(ref source.Ref) bool {
 		d.refs = append(d.refs, ref)
 		return true
@@ -196,5 +209,22 @@ func (d *deferredStream) listPart() error {
 	}
 	d.listBytes.Add(size - d.reserved)
 	d.reserved = size
+	if d.readOnce {
+		return d.table.setUncachedIDs(d.ctx, d.refs)
+	}
 	return d.table.setStoredIDs(d.ctx, d.refs)
+}
+
+var idBuffers = sync.Pool{New: func() any { return new(encoding.IDs) }}
+
+// setUncachedIDs is like setStoredIDs, but bypasses the Reader's cache.
+func (f *Fragment) setUncachedIDs(ctx context.Context, refs []source.Ref) error {
+	buf := idBuffers.Get().(*encoding.IDs)
+	defer idBuffers.Put(buf)
+	return f.Table.setIDs(refs, func(group int) (_ encoding.IDs, err error) {
+		*buf, err = readPart(ctx, f.Table, false, func(r io.ReaderAt) (encoding.IDs, error) {
+			return f.Table.ReadIDs(r, group, *buf)
+		})
+		return *buf, err
+	})
 }

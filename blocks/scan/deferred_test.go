@@ -118,3 +118,40 @@ func TestLargeSelection(t *testing.T) {
 		require.Zero(t, memory.Used(), selectors)
 	}
 }
+
+// A scan that is large for the caches leaves them to other queries, and returns the same series.
+func TestLargeSelectionBypassesCaches(t *testing.T) {
+	t.Parallel()
+	dir, tr := t.TempDir(), block.TimeRange{To: day}
+	m, err := build.DownsampleFloats(t.Context(), dir, tr, ulid.Make(), downsample.Coarsest(), newChurn(0, 2500))
+	require.NoError(t, err)
+	ranges := []scan.Range{{TimeRange: tr, Manifest: m, Columns: []encoding.Column{encoding.Count}}}
+	read := func(pageCacheBytes int64) (ids []encoding.ID, rows downsample.Aggregates, cached int64) {
+		reader, memory := scan.NewReader(scan.Dir(dir), 1<<30, nil), budget.NewPool(1<<30).NewBudget(1<<30)
+		reader.CachePages(pageCacheBytes)
+		ctx := budget.NewContext(t.Context(), memory)
+		src := scan.Blocks{Reader: reader, Ranges: ranges}
+		sel, err := src.Scan(ctx, scantest.Request("t", 0, day, selector(t, "gpu")...))
+		require.NoError(t, err)
+		before := reader.CachedBytes()
+		join := source.NewJoin(sel.Streams(ctx, source.IDRange{}))
+		for join.Next() {
+			c := join.Copies[0]
+			cursor, err := c.Table.(*scan.Columns).Open()
+			require.NoError(t, err)
+			require.NoError(t, cursor.Aggregates(c.Ref, 0, day, &rows))
+			ids = append(ids, c.ID)
+		}
+		require.NoError(t, join.Err())
+		sel.Close()
+		require.Zero(t, memory.Used())
+		return ids, rows, reader.CachedBytes() - before
+	}
+	wantIDs, wantRows, cached := read(1 << 30)
+	require.Len(t, wantIDs, 30*2500)
+	require.Positive(t, cached)
+	ids, rows, cached := read(1 << 20)
+	require.Equal(t, wantIDs, ids)
+	require.Equal(t, wantRows, rows)
+	require.Zero(t, cached)
+}

@@ -32,12 +32,15 @@ type Reader struct {
 	cache   *lru.Cache[cacheKey, any]
 	loading sync.Map // Holds a channel for each cacheKey that is being loaded, which is closed afterward.
 
-	pages   *encoding.PageCache // May be nil.
-	cursors sync.Pool           // Holds *encoding.Cursor; allocating one costs more than reading a page.
+	pages     *encoding.PageCache // May be nil.
+	pagesSize int64               // The capacity of pages, in bytes.
+	cursors   sync.Pool           // Holds *encoding.Cursor; allocating one costs more than reading a page.
 }
 
 // CachePages makes r keep up to maxBytes of decompressed pages. It must be called before r is used.
-func (r *Reader) CachePages(maxBytes int64) { r.pages = encoding.NewPageCache(maxBytes) }
+func (r *Reader) CachePages(maxBytes int64) {
+	r.pages, r.pagesSize = encoding.NewPageCache(maxBytes), maxBytes
+}
 
 // MetadataBytes returns the approximate size of the cached series tables and file metadata.
 func (r *Reader) MetadataBytes() int64 { return r.cache.Bytes() }

@@ -111,7 +111,7 @@ func (t *SeriesTable) UncachedLabelSets(ctx context.Context, from, to uint32) (*
 // ids returns the stored IDs of a row group.
 func (t *SeriesTable) ids(ctx context.Context, group int) (encoding.IDs, error) {
 	return cachedPart(ctx, t, cacheKey{kind: "ids", index: group}, func(r io.ReaderAt) (encoding.IDs, error) {
-		return t.ReadIDs(r, group)
+		return t.ReadIDs(r, group, nil)
 	})
 }
 
@@ -119,7 +119,10 @@ func (t *SeriesTable) ids(ctx context.Context, group int) (encoding.IDs, error) 
 func (t *SeriesTable) idsBy(ctx context.Context, group int, identifier *source.Identifier) (encoding.IDs, error) {
 	key := cacheKey{t.object, "ids by", identifier.Key(), group}
 	return getOrLoad(ctx, t.reader, key, func() (ids encoding.IDs, _ int64, _ error) {
-		sets, err := t.labelSets(ctx, group)
+		// The labels are not cached: they are far larger than the IDs, and an aggregation does not need them again.
+		sets, err := readPart(ctx, t, false, func(r io.ReaderAt) (*encoding.LabelSets, error) {
+			return t.ReadLabelSets(r, group, group+1)
+		})
 		if err != nil {
 			return nil, 0, err
 		}
