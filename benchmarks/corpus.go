@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -26,7 +27,7 @@ type corpusCommand struct {
 
 	Sets   []string `default:"tuned" help:"Query sets: files, or the names of those in benchmarks/queries."`
 	Match  string   `name:"run" placeholder:"REGEX" help:"Run only the queries whose names match."`
-	Ranges []string `enum:"rules,1h,6h,24h,7d,30d,1y,90d,90d-past,90d-india,90d-last-30d,90d-last-6h" default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query: ${enum}."`
+	Ranges []string `default:"rules,1h,6h,24h,7d,30d,1y" help:"Ranges to query; see benchmarks/README.md."`
 	Meter  meter    `embed:""`
 	All    bool     `help:"List every query, not only those with notes or with CPU times that are 1.5 times apart."`
 
@@ -38,6 +39,9 @@ const (
 	rulesRange   = "rules" // stands for no range: rules are evaluated once, at the end of the data
 	refreshRange = "24h"
 	historyRange = "90d"
+
+	india         = 5*time.Hour + 30*time.Minute
+	beforeLastDay = endOfData + time.Minute
 )
 
 // dashboardRanges have the steps that Grafana chooses for a panel 900 pixels wide.
@@ -51,10 +55,23 @@ var dashboardRanges = map[string]dashboard{
 	"1y":         {length: 360 * dayLength, step: 12 * time.Hour},
 
 	historyRange:   {length: 90 * dayLength, step: 2 * time.Hour},
-	"90d-past":     {length: 90 * dayLength, step: 2 * time.Hour, age: endOfData + time.Minute},
-	"90d-india":    {length: 90 * dayLength, step: 2 * time.Hour, zone: 5*time.Hour + 30*time.Minute},
+	"90d-india":    {length: 90 * dayLength, step: 2 * time.Hour, zone: india},
 	"90d-last-30d": {length: 30 * dayLength, step: 30 * time.Minute}, // a wider panel
 	"90d-last-6h":  {length: 6 * time.Hour, step: scrapeInterval},
+
+	"90d-past":       {length: 90 * dayLength, step: 2 * time.Hour, age: beforeLastDay},
+	"90d-past-india": {length: 90 * dayLength, step: 2 * time.Hour, age: beforeLastDay, zone: india},
+	"90d-past-30d":   {length: 30 * dayLength, step: 30 * time.Minute, age: beforeLastDay},
+}
+
+// Validate is called by the flag parser.
+func (c *corpusCommand) Validate() error {
+	for _, name := range c.Ranges {
+		if _, ok := dashboardRanges[name]; !ok {
+			return fmt.Errorf("--ranges: %q is not one of %q", name, slices.Sorted(maps.Keys(dashboardRanges)))
+		}
+	}
+	return nil
 }
 
 // datasets returns the data sets to create if they do not exist.
@@ -70,8 +87,10 @@ func (c *corpusCommand) datasets() []dataset {
 			GPUOnly: true,
 		},
 		{
-			Name: "history", Ranges: []string{historyRange, "90d-past", "90d-india", "90d-last-30d", "90d-last-6h"},
-			Nodes: 625, Days: 90, Interval: 5 * time.Minute, History: true,
+			Name: "history", Nodes: 625, Days: 90, Interval: 5 * time.Minute, History: true,
+			Ranges: []string{
+				historyRange, "90d-india", "90d-last-30d", "90d-last-6h", "90d-past", "90d-past-india", "90d-past-30d",
+			},
 		},
 	}
 	for i := range sets {
