@@ -127,6 +127,8 @@ func TestExplainProjections(t *testing.T) {
 	for _, query := range []string{`sum(x * time())`, `sum(x or other)`, `sum(x / max_over_time(y[4h]))`} {
 		s.requireProjected(query, threeDays-2*hour)
 	}
+	require.Contains(t, s.explainPanel("sum(x or other)"), "not vectorized in input 1: no projection of other")
+	require.Contains(t, s.explainPanel("sum(x offset 1d)"), "evaluates the steps that have no projection")
 	require.Contains(t, s.explainPanel("sum(x)", "lookback_delta", "10m"), "the lookback delta is not 5m")
 	require.NotContains(t, s.explainPanel("sum(x)", "max_source_resolution", "0s"), ": projections")
 }

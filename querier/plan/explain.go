@@ -89,7 +89,7 @@ func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
 	return explain(root, Steps{})
 }
 
-// describe returns a line for each run of adjacent periods.
+// describe returns a line for each run of adjacent periods, and for each operand without projections.
 func (v *Vectorized) describe() (lines []string) {
 	for rest := v.Periods; len(rest) > 0; rest = rest[1:] {
 		from := rest[0].From
@@ -97,6 +97,11 @@ func (v *Vectorized) describe() (lines []string) {
 			rest = rest[1:]
 		}
 		lines = append(lines, DescribeRead(v.Steps.At(from), v.Steps.At(rest[0].To-1), "projections"))
+	}
+	for _, n := range v.Nodes() {
+		if n.Op == OpInput && n.Note != "" {
+			lines = append(lines, fmt.Sprintf("not vectorized in input %d: %s", n.Input+1, n.Note))
+		}
 	}
 	return lines
 }

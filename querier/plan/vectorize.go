@@ -209,7 +209,11 @@ func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 	out := &Node{Op: OpVectorized, Expr: n.Expr, Steps: n.Steps, Vectorized: &Vectorized{Periods: periods}}
 	out.Vectorized.Node = v.copyCovered(n, n.Steps, map[*Node]*Node{}, func(operand *Node) *Node {
 		out.Inputs = append(out.Inputs, v.replace(operand))
-		return &Node{Op: OpInput, Expr: operand.Expr, Steps: n.Steps, Input: len(out.Inputs) - 1}
+		input := &Node{Op: OpInput, Expr: operand.Expr, Steps: n.Steps, Input: len(out.Inputs) - 1}
+		if operand.Expr.Type() != parser.ValueTypeScalar {
+			input.Note = v.cover(operand).reason
+		}
+		return input
 	})
 	out.Vectorized.Operands = len(out.Inputs)
 	for _, node := range n.Nodes() {
@@ -221,9 +225,11 @@ func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 	for _, p := range append(slices.Clip(periods), Period{From: n.Steps.Len()}) {
 		if from < p.From {
 			steps := n.Steps.Slice(from, p.From)
-			out.Inputs = append(out.Inputs, v.copyCovered(n, steps, map[*Node]*Node{}, func(operand *Node) *Node {
+			rest := v.copyCovered(n, steps, map[*Node]*Node{}, func(operand *Node) *Node {
 				return &Node{Op: OpSlice, Expr: operand.Expr, Steps: steps, Inputs: []*Node{v.replace(operand)}}
-			}))
+			})
+			rest.Note = "evaluates the steps that have no projection"
+			out.Inputs = append(out.Inputs, rest)
 		}
 		from = p.To
 	}
