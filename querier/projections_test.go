@@ -124,13 +124,31 @@ func TestExplainProjections(t *testing.T) {
 	} {
 		require.Contains(t, s.explainPanel(query), "not vectorized: "+reason, query)
 	}
-	for _, query := range []string{`sum(x * time())`, `sum(x or other)`, `sum(x / max_over_time(y[4h]))`} {
+	for _, query := range []string{`sum(x * time())`, `sum(x or other)`, `sum(x / on (node) max_over_time(y[4h]))`} {
 		s.requireProjected(query, threeDays-2*hour)
 	}
 	require.Contains(t, s.explainPanel("sum(x or other)"), "not vectorized in input 1: no projection of other")
 	require.Contains(t, s.explainPanel("sum(x offset 1d)"), "evaluates the steps that have no projection")
 	require.Contains(t, s.explainPanel("sum(x)", "lookback_delta", "10m"), "the lookback delta is not 5m")
 	require.NotContains(t, s.explainPanel("sum(x)", "max_source_resolution", "0s"), ": projections")
+}
+
+// Transposing an operand as large as the projected one takes three times the CPU of joining their streams, and memory
+// for the whole range.
+func TestLargeOperandsAreNotTransposed(t *testing.T) {
+	s := newProjectedServer(t)
+	for _, operand := range []string{
+		`x * rate(y[4h])`, `x > 1 and rate(y[4h]) > 0`, `x or on (node) rate(y[4h])`,
+		`rate(y[4h]) * on (node) group_left x`, `x * on (node) group_right rate(y[4h])`, `x + (x + -rate(y[4h]))`,
+	} {
+		require.Contains(t, s.explainPanel("sum("+operand+")"), "not vectorized: rate cannot be computed", operand)
+	}
+	for _, operand := range []string{
+		`x * on (node) group_left rate(y[4h])`, `rate(y[4h]) * on (node) group_right x`, `x and topk(3, rate(y[4h]))`,
+		`sum by (team) (rate(y[4h])) / sum by (team) (x)`, `x or vector(0)`,
+	} {
+		s.requireProjected("sum("+operand+")", threeDays-2*hour)
+	}
 }
 
 func TestProjectionsOfRestrictedCredential(t *testing.T) {

@@ -62,6 +62,9 @@ type vectorizer struct {
 type coverage struct {
 	periods []Period
 	reason  string
+	// mayBeLarge is set if a node without periods may return all series of a large metric. A selector that merely lacks
+	// projections is assumed to be small.
+	mayBeLarge bool
 }
 
 // replace returns the node that evaluates n. It does not modify n, which may also be part of a vectorized aggregation.
@@ -92,8 +95,8 @@ func (v *vectorizer) replace(n *Node) *Node {
 // minVectorizedRange is the shortest range, in ms, for which projections are considered.
 const minVectorizedRange = 2 * encoding.InstantInterval
 
-// cover finds the periods of a node. An operator needs projections for only one of its operands, because the others
-// can be evaluated as usual and transposed.
+// cover finds the periods of a node. An operator needs projections for only one of its operands, if the others
+// are worth evaluating as usual and transposing.
 func (v *vectorizer) cover(n *Node) coverage {
 	c, ok := v.coverage[n]
 	if ok {
@@ -101,18 +104,22 @@ func (v *vectorizer) cover(n *Node) coverage {
 	}
 	switch c.reason = obstacle(n); {
 	case c.reason != "":
+		c.mayBeLarge = true
 	case n.Op == OpScan:
 		c.periods, c.reason = v.projected(n.Scan)
 	default:
 		c = v.coverInputs(n)
 	}
+	c.mayBeLarge = c.mayBeLarge && returnsStoredSeries(n)
 	v.coverage[n] = c
 	return c
 }
 
 func (v *vectorizer) coverInputs(n *Node) (c coverage) {
-	for _, input := range n.Inputs {
+	for i, input := range n.Inputs {
 		switch own := v.cover(input); {
+		case own.mayBeLarge && !isLookupSide(n, i): // A stream passes through, whereas a transposed operand is held.
+			return own
 		case len(own.periods) == 0:
 			if input.Expr.Type() != parser.ValueTypeScalar {
 				c.reason = cmp.Or(c.reason, own.reason)
@@ -121,11 +128,31 @@ func (v *vectorizer) coverInputs(n *Node) (c coverage) {
 			c.periods = own.periods
 		default:
 			if c.periods = overlaps(c.periods, own.periods); len(c.periods) == 0 {
-				return coverage{reason: "the operands have projections on different days"}
+				return coverage{reason: "the operands have projections on different days", mayBeLarge: true}
 			}
 		}
 	}
 	return c
+}
+
+// returnsStoredSeries reports whether the series of some scan reach the output of n without being aggregated.
+func returnsStoredSeries(n *Node) bool {
+	if n.Op == OpAggregate || n.Op == OpAbsent || n.Expr.Type() == parser.ValueTypeScalar {
+		return false
+	}
+	return n.Op == OpScan || n.Op == OpFallback || slices.ContainsFunc(n.Inputs, returnsStoredSeries)
+}
+
+// isLookupSide reports whether input i of n is the side of a join that streams would hold in a hash table too.
+func isLookupSide(n *Node, i int) bool {
+	e, ok := n.Expr.(*parser.BinaryExpr)
+	if !ok || e.VectorMatching == nil || !e.VectorMatching.On || e.Op == parser.LOR {
+		return false
+	}
+	if e.VectorMatching.Card == parser.CardOneToMany {
+		return i == 0
+	}
+	return i == 1
 }
 
 // overlaps returns the intersections of two lists of sorted and disjoint periods.
