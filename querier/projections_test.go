@@ -160,9 +160,11 @@ func TestProjectionsOfRestrictedCredential(t *testing.T) {
 	require.Equal(t, before+1, scanCount(t, s.Registry, "projection"))
 
 	for _, restriction := range []string{`{__name__="y"}`, `{__name__!="x",team="1"}`} {
-		body := s.view(restriction, testTenant).panel("/api/v1/query_range", "sum(x)").Body
-		require.Contains(t, body, `"result":[]`, restriction)
+		for _, query := range []string{`sum(x)`, `sum(x{team="1"})`} {
+			require.Contains(t, s.view(restriction, testTenant).panel("/api/v1/query_range", query).Body, `"result":[]`)
+		}
 	}
+	require.Equal(t, before+1, scanCount(t, s.Registry, "projection"), "statistics would tell which label values x has")
 
 	// The plan must not tell whether a metric exists for others.
 	for _, query := range []string{"sum(x)", "sum(other)"} {

@@ -104,11 +104,16 @@ func (r *Reader) eachProjection(
 	return group.Wait()
 }
 
-// selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors, or nil for all.
-func (s *projectedShard) selectRows(ctx context.Context, metric string, selectors [][]*labels.Matcher) ([]bool, error) {
+// selectorsOf returns the selectors that accept a metric name.
+func selectorsOf(metric string, selectors [][]*labels.Matcher) [][]*labels.Matcher {
 	only := block.File{Metrics: []string{metric}}
 	rejectsMetric := func(matchers []*labels.Matcher) bool { return len(only.MatchingMetrics(matchers)) == 0 }
-	selectors = slices.DeleteFunc(slices.Clone(selectors), rejectsMetric)
+	return slices.DeleteFunc(slices.Clone(selectors), rejectsMetric)
+}
+
+// selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors, or nil for all.
+func (s *projectedShard) selectRows(ctx context.Context, metric string, selectors [][]*labels.Matcher) ([]bool, error) {
+	selectors = selectorsOf(metric, selectors)
 	if len(selectors) > 0 && len(s.manifest.Expired) == 0 && !slices.ContainsFunc(selectors, hasLabelMatcher) {
 		return nil, nil
 	}
@@ -163,6 +168,10 @@ func (r *Reader) projectsOmitted(
 // Selectivity estimates the fraction of a projected metric's series that req selects, from two rounds of requests. It
 // also counts the matching series of other metrics, so the estimate is never too low. The selectors must be disjoint.
 func (r *Reader) Selectivity(ctx context.Context, req VectorRequest) (float64, error) {
+	req.Selectors = selectorsOf(req.Metric, req.Selectors)
+	if len(req.Selectors) == 0 {
+		return 0, nil
+	}
 	if !slices.ContainsFunc(req.Selectors, hasLabelMatcher) {
 		return 1, nil
 	}
