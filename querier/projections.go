@@ -445,6 +445,7 @@ func (p *projectedScan) Open(
 	if err != nil {
 		return vector.Operand{}, nil, fail(err)
 	}
+	reserve(v.SelectionSize())
 	stats := querystats.FromContext(ctx)
 	stats.Series.Add(int64(v.Len()))
 	out := vectorBuffers.Get().(*vector.Vector)

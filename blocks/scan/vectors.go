@@ -136,6 +136,15 @@ func (p *vectorPart) narrow(selected []bool) {
 // Len returns the number of series.
 func (v *Vectors) Len() int { return v.len }
 
+// SelectionSize returns the bytes that v holds for telling its series from the day's others, however few they are.
+func (v *Vectors) SelectionSize() int {
+	size := len(v.superseded)
+	for _, p := range v.parts {
+		size += 4 * (cap(p.positions) + cap(p.tableRows))
+	}
+	return size
+}
+
 // Append appends the series that have a value at an instant from 1 to encoding.LastInstant, and their values. It is
 // fastest if the instants of one encoding.InstantPage follow each other.
 func (v *Vectors) Append(instant int, series []uint32, values []float64) (_ []uint32, _ []float64, err error) {

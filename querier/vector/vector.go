@@ -187,6 +187,8 @@ func Concat(a, b *Table) *Table {
 }
 
 // Groups assigns rows to groups, which are numbered from 0 to Len-1. Some numbers may be unused.
+//
+// INVARIANT: Len is at most twice the number of rows, because operators reserve memory by row.
 type Groups struct {
 	Len int
 	Of  [][]uint32 // by table and row; must not be modified
@@ -197,16 +199,9 @@ type Groups struct {
 func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
 	needsLabels := func(t *Table) bool { return t.Scheme != tables[0].Scheme || !t.keepsIDs(keep) }
 	if !slices.ContainsFunc(tables, needsLabels) {
-		for _, t := range tables {
-			ids := t.IDs()
-			g.Of = append(g.Of, ids)
-			if len(ids) > 0 {
-				g.Len = max(g.Len, int(slices.Max(ids))+1)
-			}
-		}
-		return g
+		return groupByID(tables)
 	}
-	numbers := &numbering{slots: make([]uint32, 1<<10)}
+	numbers := newNumbering()
 	for i, t := range tables {
 		var groups []uint32
 		if i > 0 {
@@ -216,6 +211,34 @@ func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
 			groups = numbers.numberRows(t, t.WithoutName().namesWhere(keep))
 		}
 		g.Of = append(g.Of, groups)
+	}
+	g.Len = len(numbers.keys)
+	return g
+}
+
+// groupByID uses the IDs as groups, and renumbers them if the tables have only a few of them.
+func groupByID(tables []*Table) (g Groups) {
+	rows := 0
+	for _, t := range tables {
+		ids := t.IDs()
+		g.Of = append(g.Of, ids)
+		rows += len(ids)
+		if len(ids) > 0 {
+			g.Len = max(g.Len, int(slices.Max(ids))+1)
+		}
+	}
+	if g.Len <= 2*rows {
+		return g
+	}
+	numbers := newNumbering()
+	numbers.maxKeys = rows
+	for i, ids := range g.Of {
+		keys := make([]uint64, len(ids))
+		for row, id := range ids {
+			keys[row] = bits.RotateLeft64(uint64(id)*0x9e3779b97f4a7c15, 32) // Fibonacci hashing, which never collides.
+		}
+		g.Of[i] = make([]uint32, len(ids))
+		numbers.number(g.Of[i], keys)
 	}
 	g.Len = len(numbers.keys)
 	return g
@@ -270,8 +293,10 @@ func (g Groups) Representatives() []uint32 {
 type numbering struct {
 	keys    []uint64 // by number
 	slots   []uint32 // a hash table with linear probing, of 1 plus a number; its length is a power of two
-	maxKeys int      // by the end of the current call to numberRows
+	maxKeys int      // limits how much room is made in advance
 }
+
+func newNumbering() *numbering { return &numbering{slots: make([]uint32, 1<<10)} }
 
 // numberRows returns the number of each row's key, which is the sum of the hashes of the named labels.
 func (n *numbering) numberRows(t *Table, names []string) []uint32 {

@@ -39,3 +39,12 @@ func TestGroupByMatchesLabels(t *testing.T) {
 		require.Len(t, want, groups.Len)
 	}
 }
+
+// Operators allocate by group, so a few rows of a large series table must not make many groups.
+func TestGroupBySparseIDs(t *testing.T) {
+	table := func(ids ...uint32) *Table {
+		return &Table{Len: len(ids), Scheme: "day", IDs: func() []uint32 { return ids }}
+	}
+	got := GroupBy(func(string) bool { return true }, table(7, 1<<20, 1<<21), table(1<<21, 0, 7))
+	require.Equal(t, Groups{Len: 4, Of: [][]uint32{{0, 1, 2}, {2, 3, 0}}}, got)
+}
