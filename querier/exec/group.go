@@ -1,7 +1,6 @@
 package exec
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 	"unsafe"
@@ -176,7 +175,14 @@ func (k *keyer) labels(ls *stream.Labels, deleted []labels.Label) stream.Labels 
 
 // sortedGroups returns the groups in order of their keys.
 func sortedGroups[S any](groups map[uint64]*group[S]) []*group[S] {
-	return slices.SortedFunc(maps.Values(groups), func(a, b *group[S]) int { return cmp.Compare(a.key, b.key) })
+	// Comparing the groups themselves would miss the CPU's cache each time if there are millions.
+	keys := slices.AppendSeq(make([]uint64, 0, len(groups)), maps.Keys(groups))
+	slices.Sort(keys)
+	sorted := make([]*group[S], len(keys))
+	for i, key := range keys {
+		sorted[i] = groups[key]
+	}
+	return sorted
 }
 
 // window holds a cell for each of a range of steps. It grows on demand, so that a group of short-lived series costs
