@@ -54,6 +54,10 @@ func TestLifecycleMatchesModel(t *testing.T) {
 				steps[s.rng.IntN(len(steps))]()
 				s.check()
 			}
+			t.Log("read projections:", s.hasReadProjections)
+			if seed == incomparableFilters {
+				require.True(t, s.hasReadProjections, "the seed no longer covers projections")
+			}
 		})
 	}
 }
@@ -104,6 +108,8 @@ type simulation struct {
 	days      []time.Time // days with samples
 	blocks    []importedBlock
 	deletions []modelDeletion
+
+	hasReadProjections bool
 }
 
 type importedBlock struct {
@@ -612,6 +618,12 @@ func (s *simulation) checkProjections(name string) {
 		})
 	}
 	require.Equal(s.t, results[1], results[0], name)
+	if !s.hasReadProjections {
+		w := httptest.NewRecorder()
+		s.server.http.Handler.ServeHTTP(w, httptest.NewRequestWithContext(s.t.Context(), http.MethodGet, "/metrics", nil))
+		_, count, ok := strings.Cut(w.Body.String(), `varve_query_scans_total{source="projection"} `)
+		s.hasReadProjections = ok && !strings.HasPrefix(count, "0")
+	}
 }
 
 func (s *simulation) postWrite(body []byte) *httptest.ResponseRecorder {
