@@ -8,7 +8,7 @@ import (
 )
 
 // Whether a GPU is stalled or blocked depends on the other GPUs of its workload, which other rulers may record. So each
-// step records what is unusual as metricActivity, and the next one reads that from all shards. A single ruler does the
+// step puts what is unusual into its checkpoint, and the next one reads that from all shards. A single ruler does the
 // same from memory, which keeps the results independent of the number of rulers.
 
 // Values of metricActivity's "activity" label. Unless noted, the value is the last step at which the GPU worked.
@@ -81,15 +81,6 @@ func (b *bulletin) add(j job, activity string, f failure) {
 	}
 }
 
-// read adds a recorded sample of metricActivity or metricIdlePower.
-func (b *bulletin) read(metric string, get func(label string) string, v float64) {
-	if metric == metricActivity {
-		b.add(job{get("cluster"), workloadOf(get)}, get("activity"), failure{millis(v), get("node"), get("uuid")})
-	} else if shard := get("shard"); shard != "" {
-		b.idlePower[modelShard{get("model"), shard}] = v
-	}
-}
-
 func workloadOf(get func(label string) string) workloadKey {
 	return workloadKey{get("namespace"), get("workload")}
 }
@@ -118,20 +109,6 @@ func (d *device) task(workload workloadKey) *task {
 		d.tasks = append(d.tasks, task{workloadKey: workload})
 	}
 	return &d.tasks[i]
-}
-
-// restoreTask applies a recorded sample of the ledger, or after those one of metricActivity.
-func (d *device) restoreTask(get func(label string) string, v float64, step int64) {
-	switch k, activity := d.task(workloadOf(get)), get("activity"); {
-	case get("state") == Busy:
-		k.worked = step
-	case activity == activityBlocked:
-		k.blockedBy = failure{millis(v), get("failed_node"), get("failed_uuid")}
-	case activity == activitySilent:
-		k.silent = true
-	case activity != "" && activity != activityFailed:
-		k.worked = millis(v)
-	}
 }
 
 // classifier finds the stalled and blocked time of one step.
@@ -252,6 +229,7 @@ func (c *classifier) record(d *device, k *task, activity string, at int64) {
 		pairs = append(pairs, "failed_node", k.blockedBy.node, "failed_uuid", k.blockedBy.uuid)
 	}
 	c.out.add(metricActivity, seconds(at), pairs...)
+	c.out.save(recordActivity, seconds(at), pairs...)
 	c.next.add(job{d.cluster, k.workloadKey}, activity, failure{at, d.node, d.id})
 }
 

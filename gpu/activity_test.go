@@ -243,9 +243,9 @@ func activityFleet(setup func(memDB)) memDB {
 
 func TestStalledAndBlockedTime(t *testing.T) {
 	t.Parallel()
-	g := defaultGroup(t, time.Minute)
+	g := defaultSpec(t, time.Minute)
 	for name, c := range activityCases {
-		o := replayGroup(t, g, activityFleet(c.setup), minute(0), minute(lastMinute))
+		o := replayModel(t, g, activityFleet(c.setup), minute(0), minute(lastMinute))
 		lost := fmt.Sprintf(`sum_over_time(%s{state=~"stalled|blocked|idle"}[2h]) / 60`, LedgerGPUSeconds)
 		got := o.by(minute(lastMinute), lost, "workload", "state", "failed_node")
 		assert.True(t, maps.Equal(c.minutes, got), "%s: got %v, want %v", name, got, c.minutes)
@@ -269,7 +269,7 @@ func TestPodsOfOneWorkload(t *testing.T) {
 			db.constant("kube_pod_labels{"+ls+`, label_varve_ignore_stalls="true"}`, 0, 2, 1)
 		}
 	}
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(2))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(2))
 	assert.Equal(t, map[string]float64{"set": 2, "big": 2}, o.by(minute(2), metricShare, "workload"))
 	assert.Equal(t, map[string]float64{"big": 1}, o.by(minute(2), "varve:workload_ignores_stalls", "workload"))
 }
@@ -277,24 +277,20 @@ func TestPodsOfOneWorkload(t *testing.T) {
 // Rulers learn of each other's GPUs only from what they record, and are replaced every few steps.
 func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 	t.Parallel()
-	tracker := defaultGroup(t, time.Minute).Rules[0].Custom
+	spec := defaultSpec(t, time.Minute)
 	for name, c := range activityCases {
 		if testing.Short() && name != "failure takes the exporter down" && name != "short hang" {
 			continue
 		}
 		db, want, got := activityFleet(c.setup), memDB{}, memDB{}
-		steps := rules.StepsIn(minute(0), minute(60), time.Minute)
-		m, err := tracker.New(rules.Shard{}, 0).Record(t.Context(), db.query, steps)
-		require.NoError(t, err)
-		want.insert(m...)
-		rulers := make([]rules.Recorder, 3)
+		want.insert(recordMinutes(t, NewRecorder(spec, Options{}), db.query, 0, 60)...)
+		rulers := make([]*Recorder, 3)
 		for n := 0; n <= 60; n++ {
 			for i := range rulers {
 				if n == 0 || n%5 == i {
-					rulers[i] = tracker.New(rules.Shard{Index: i, Count: len(rulers)}, 0)
+					rulers[i] = NewRecorder(spec, Options{Rank: Rank{i, len(rulers)}})
 				}
-				m, err := rulers[i].Record(t.Context(), db.query, rules.StepsIn(minute(n), minute(n), time.Minute))
-				require.NoError(t, err)
+				m := recordMinutes(t, rulers[i], db.query, n, n)
 				db.insert(m...)
 				got.insert(m...)
 			}
@@ -317,7 +313,7 @@ func TestSpinningWithHeldReadings(t *testing.T) {
 			db.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(0) + at*1000, F: v}}})
 		}
 	}
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(40))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
 	assert.Equal(t, "10-40", o.spans(LedgerGPUSeconds+`{state="stalled"}`))
 }
 
@@ -332,7 +328,7 @@ func TestRealHang(t *testing.T) {
 	const step = 10 * time.Minute
 	episodes := func(data []realdata.Series) (list []string) {
 		from, to, _ := realdata.Bounds(data)
-		o := replayGroup(t, defaultGroup(t, step), realDB(data), from, to)
+		o := replayModel(t, defaultSpec(t, step), realDB(data), from, to)
 		expr := fmt.Sprintf(`count by (node, state, failed_node) (%s{state=~"stalled|blocked"})`, LedgerGPUSeconds)
 		m, err := o.recorded.query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})
 		require.NoError(t, err)

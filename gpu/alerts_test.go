@@ -24,7 +24,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 	runbook, err := os.ReadFile("../docs/guides/gpu-alerts.md")
 	require.NoError(t, err)
 	names := map[string]bool{}
-	for _, r := range defaultGroup(t, time.Minute).Rules {
+	for _, r := range defaultSpec(t, time.Minute).Group.Rules {
 		if !r.Alerting {
 			continue
 		}
@@ -139,7 +139,7 @@ func TestInjectedFailures(t *testing.T) {
 		{kind: "blocked_job", target: one, want: "Lost:critical WorkloadBlocked:warning"},
 		{kind: "slow_node", target: node, want: "NodeSlow:warning"},
 	}
-	g, kinds := defaultGroup(t, time.Minute), []string(nil)
+	g, kinds := defaultSpec(t, time.Minute), []string(nil)
 	for _, c := range cases {
 		kinds = append(kinds, c.kind)
 		t.Run(strings.TrimSpace(fmt.Sprintln(c.kind, c.target, c.xid, c.convention, c.profile)), func(t *testing.T) {
@@ -152,7 +152,7 @@ func TestInjectedFailures(t *testing.T) {
 				end = minute(120)
 			}
 			_, db := scrapeFleet(t, cfg, end)
-			o := replayGroup(t, g, db, minute(0), end)
+			o := replayModel(t, g, db, minute(0), end)
 			assert.Equal(t, c.want, strings.NewReplacer("GPU", "", "=1", "").Replace(o.alerts()))
 			for _, f := range o.firings {
 				t.Logf("%s after %s", f.Labels.Get("alertname"), f.Start.Sub(start))
@@ -191,7 +191,7 @@ func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 			})
 		}
 	}
-	o := replayGroup(t, modelGroup(t, cfg, ""), db, minute(0), minute(70))
+	o := replayModel(t, modelSpec(t, cfg, ""), db, minute(0), minute(70))
 	require.Equal(t, "GPUAllocatedButIdle:info=1 GPUStraggler:warning=1", o.alerts())
 	all := o.recorded.matrix()
 	for _, f := range o.firings {
@@ -214,7 +214,7 @@ func TestRackFailureIsOnePage(t *testing.T) {
 		c.NodesPerRack, c.Metrics, c.ScrapeInterval = 9, thermalMetrics, interval
 		c.Inject = []fleet.Injection{{Kind: "coolant_loss", Target: "r0002", Start: start, Duration: 30 * time.Minute}}
 		_, db := scrapeFleet(t, c, minute(90))
-		o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(90))
+		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(90))
 		require.Equal(t, "GPURackCoolingFailure:critical=1", o.alerts(), interval)
 		assert.Equal(t, 72.0, o.by(minute(50), "varve:node_hot_gpus")[""])
 		assert.False(t, o.firings[0].Ongoing)
@@ -241,7 +241,7 @@ func TestHealthyFleetIsSilent(t *testing.T) {
 			cfg.ScrapeInterval, cfg.NodesPerRack, cfg.Churn, cfg.MIG, cfg.TimeSlicing = c.interval, 2, 10, 0.17, 0.5
 			cfg.PowerCaps = true
 			_, db := scrapeFleet(t, cfg, end)
-			o := replayGroup(t, defaultGroup(t, c.interval), db, minute(0), end)
+			o := replayModel(t, defaultSpec(t, c.interval), db, minute(0), end)
 			assert.Empty(t, o.firings)
 			workloads := o.by(end, "last_over_time("+metricShare+"[8d])", "workload")
 			t.Logf("%d workloads in %d hours", len(workloads), c.hours)
@@ -260,7 +260,7 @@ func TestMemoryOfAClusterOverheats(t *testing.T) {
 	c.NodesPerRack, c.Metrics, c.MIG, c.TimeSlicing = 9, thermalMetrics, 0, 0
 	c.Inject = []fleet.Injection{{Kind: "memory_hot", Target: "all", Start: start}}
 	_, db := scrapeFleet(t, c, minute(125))
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(125))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(125))
 	require.Len(t, o.at(minute(125), "varve:gpu_memory_temperature_celsius > 95"), 1200)
 
 	reached := func(expr string) time.Time {
@@ -291,7 +291,7 @@ func TestRealIncidents(t *testing.T) {
 	require.NoError(t, err)
 	from, to, _ := realdata.Bounds(data)
 	const step = 10 * time.Minute
-	o := replayGroup(t, defaultGroup(t, step), realDB(data), from, to)
+	o := replayModel(t, defaultSpec(t, step), realDB(data), from, to)
 
 	others := outcome{firings: slices.Clone(o.firings)}
 	for _, incident := range incidents[1:] {

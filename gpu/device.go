@@ -28,6 +28,7 @@ type device struct {
 	history
 	// arrivals holds the first sample from each position, while its ID is reported from several. See hasTwin.
 	arrivals map[string]float64
+	isTwin   bool // The last step has shown that several GPUs have its ID.
 
 	xid            event // The last XID, while the exporter reports it.
 	fault          event // The latched XID.
@@ -37,10 +38,10 @@ type device struct {
 	tasks          []task
 
 	observation
-	series []deviceSeries
+	series *seriesGroup // Caches the lookup in the output.
 }
 
-// history summarizes the recent samples of a GPU. The model's series do not hold it, so a restore recomputes it.
+// history summarizes the recent samples of a GPU. Checkpoints do not hold it, so a restore recomputes it.
 type history struct {
 	// sampleTime is the timestamp of its newest sample, and previousTime that of the newest before it.
 	sampleTime, previousTime int64
@@ -72,22 +73,17 @@ type observation struct {
 	partitions, memories                    []*row // One per field and partition.
 	unhealthy                               bool
 	holders                                 []holder
+	attributed                              bool // Some GPU of its cluster and scrape job names a workload.
 }
 
+// reset clears the slices as well, because a row behind the end of one would keep the table of its read alive.
 func (o *observation) reset() {
-	o.release()
-	o.info, o.holders = slices.Delete(o.info, 0, len(o.info)), nil
-}
-
-// release drops the rows of the fields. The rows of a read share their memory, so a single one that is left behind the
-// end of a slice would keep those of all GPUs.
-func (o *observation) release() {
-	for _, rows := range []*[]*row{
-		&o.partitionInfo, &o.utilizations, &o.xids, &o.holds, &o.checks, &o.readings, &o.partitions, &o.memories,
+	for _, rows := range [...]*[]*row{
+		&o.info, &o.partitionInfo, &o.utilizations, &o.xids, &o.holds, &o.checks, &o.readings, &o.partitions, &o.memories,
 	} {
 		*rows = slices.Delete(*rows, 0, len(*rows))
 	}
-	o.unhealthy = false
+	o.unhealthy, o.holders = false, nil
 }
 
 // reading returns the value of a field, or NaN.
@@ -106,9 +102,9 @@ func (o *observation) reading(f field) float64 {
 func (o *observation) choose(rows []*row, r *row, conflicts func(*row) bool) []*row {
 	i := slices.IndexFunc(rows, conflicts)
 	if i < 0 {
-		return append(rows, r)
+		return insertRow(rows, r)
 	}
-	old, traits, newer := rows[i], fields[r.field], 0
+	old, traits, newer := rows[i], r.traits, 0
 	if r.read != old.read && traits&isFault == 0 {
 		return rows
 	}
@@ -124,21 +120,17 @@ func (o *observation) choose(rows []*row, r *row, conflicts func(*row) bool) []*
 // scrapeTime returns the timestamp of a row's sample in seconds, or 0. It is the value of the info row that has all of
 // its labels and the fewest others.
 func (o *observation) scrapeTime(r *row) float64 {
-	if r.info == nil {
-		for _, info := range o.info {
-			matches := true
-			r.Metric.Range(func(l labels.Label) {
-				matches = matches && info.Metric.Get(l.Name) == l.Value
-			})
-			if matches && (r.info == nil || info.Metric.Len() < r.info.Metric.Len()) {
-				r.info = info
-			}
+	var best *row
+	for _, info := range o.info {
+		differs := func(l labels.Label) bool { return info.get(l.Name) != l.Value }
+		if !slices.ContainsFunc(r.labels, differs) && (best == nil || len(info.labels) < len(best.labels)) {
+			best = info
 		}
 	}
-	if r.info == nil {
+	if best == nil {
 		return 0
 	}
-	return r.info.value
+	return best.value
 }
 
 // twinID identifies a GPU that has the same ID as another.
@@ -156,7 +148,7 @@ func (t *tracker) findTwins() {
 	for _, d := range t.order {
 		if serial, _, isTwin := strings.Cut(d.id, "@"); isTwin && serial != "" {
 			t.twins[serial] = true
-		} else if d.hasTwin(&t.cfg) {
+		} else if d.isTwin {
 			t.twins[d.id], d.removed = true, true
 		}
 	}

@@ -39,12 +39,12 @@ const (
 )
 
 // newDirectory indexes the inventory. It uses only what every ruler knows of all GPUs.
-func (t *tracker) newDirectory(out *output) *directory {
+func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 	dir := &directory{tracker: t, subjects: map[name][]*subject{}, hosts: map[string][]*row{}}
 	var wanted trait
-	for _, r := range t.signals.rows {
-		wanted |= fields[r.field]
-		if fields[r.field]&ofHost == 0 {
+	for _, r := range signals {
+		wanted |= r.traits
+		if r.traits&ofHost == 0 {
 			continue
 		}
 		if _, ok := r.advance(t.time, 0); ok {
@@ -189,10 +189,10 @@ func (dir *directory) locateLoop(key *signalKey, r *row) {
 // workloadOf returns the workload of a row, or nil. The place counts only if the row names none: a job that has ended,
 // or a pod without GPUs, is not the workload that has the GPUs of its node.
 func (dir *directory) workloadOf(r *row) *subject {
-	c := r.claims(dir.stems)
+	c := r.claims()
 	if c.job != "" || c.pod.name != "" && !r.ExporterPods.matches(c.pod.name) {
 		return dir.find(r.first(dir.cfg.ClusterLabels), name{holderName, "", c.job},
-			name{holderName, c.pod.namespace, c.pod.name}, name{workloadName, c.pod.namespace, c.stem.name})
+			name{holderName, c.pod.namespace, c.pod.name}, name{workloadName, c.pod.namespace, c.stem().name})
 	}
 	node, _ := dir.nodeOf(r)
 	return dir.find(node.cluster, name{gpuName, node.node, r.first(r.Labels.Index)})

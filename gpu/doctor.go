@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/alias"
@@ -60,7 +61,7 @@ type Problem struct {
 
 // Patient is what a server says about a tenant, apart from its samples.
 type Patient struct {
-	Sources      string   // The Source of its model's group.
+	Sources      string   // See Spec.Sources.
 	OtherTenants []string // Those that have recent samples.
 }
 
@@ -93,19 +94,23 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	if p.Sources != "" {
 		custom = bytes.Split([]byte(p.Sources), []byte(sourceSeparator))
 	}
-	r := &recorder{cfg: m.cfg, readers: m.readers(custom), shards: shardsOf(rules.Shard{})}
-	rows, err := r.readSources(ctx, query, anyTrait, steps, false)
+	spec := m.Spec(nil, custom)
+	scanner := newScanner(spec, Options{})
+	in, err := scanner.readFields(ctx, query, anyTrait, steps, false)
 	if err != nil {
 		return nil, err
 	}
+	rows := slices.Collect(in.rows)
 	d.checkUnits(rows)
 	d.checkScrapes(rows)
-	t := r.newTracker()
-	ended := func(s promql.Series) bool { return s.Floats[len(s.Floats)-1].T != steps.End }
-	computed := slices.DeleteFunc(t.run(rows, nil, steps), ended)
+	t, out := newTracker(spec, scanner.shards), newOutput()
+	t.run(in, out)
+	var computed promql.Matrix
+	_ = out.flush(ctx, appendTo(&computed)) // That cannot fail.
+	computed = slices.DeleteFunc(computed, func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) })
 	d.checkJoins(t, rows)
 	d.count(d.modelSeries(computed))
-	for _, from := range r.readers {
+	for _, from := range spec.readers {
 		d.checkExporter(from, rows)
 	}
 	d.checkIgnored(rows, t.skipped)
@@ -146,8 +151,8 @@ func (d *doctor) reportOnce(fix, format string, args ...any) {
 func (d *doctor) checkExporter(from reader, rows []*row) {
 	ids, conventions := map[string]bool{}, map[string]bool{}
 	for _, r := range rows {
-		if r.read == from.presence && r.device != nil && r.device.reporting(d.Time.UnixMilli()) {
-			ids[r.id] = true
+		if r.read == from.presence && r.showsGPU() && r.device != nil && r.device.reporting(d.Time.UnixMilli()) {
+			ids[r.device.id] = true
 			r.addConventions(conventions, d.cfg)
 		}
 	}
@@ -157,9 +162,9 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 	name := cmp.Or(from.presence.Exporter, from.presence.Name)
 	d.Exporters = append(d.Exporters, Exporter{name, len(ids), slices.Sorted(maps.Keys(conventions))})
 	for _, r := range from.reads { // The rows do not tell, because they are only those that satisfy a condition.
-		for _, s := range d.instant("%s", maxBy(r.grouping(*d.cfg, 0), r.inputs[0][:1].String())) {
-			found := &row{Metric: s.Metric, read: r}
-			found.id = found.identify(d.cfg)
+		for _, s := range d.instant("%s", r.scan.inputs[0][:1]) {
+			found := &row{labelSet: newLabelSet(r.schema.appendKey(nil, s.Metric)), read: r}
+			found.identify(d.cfg)
 			d.has[gpuField{found.id, r.field}], d.has[gpuField{found.twinID(d.cfg), r.field}] = true, true
 		}
 	}
@@ -252,7 +257,7 @@ func (d *doctor) checkJoins(t *tracker, rows []*row) {
 	for _, r := range rows {
 		if j := (join{r.field, len(r.Labels.Job) > 0}); example[j] != "" && !matched[j] {
 			d.report("Make the labels for clusters, nodes and workloads agree. Until then, racks or teams are unknown.",
-				"%s matches no GPU: it has %s, but the GPUs have names such as %s.", r.Selector[0].Value, r.Metric, example[j])
+				"%s matches no GPU: it has %s, but the GPUs have names such as %s.", r.Selector[0].Value, r.labelSet, example[j])
 			matched[j] = true
 		}
 	}
@@ -285,13 +290,13 @@ var misreadings = []misreading{
 func (d *doctor) checkUnits(rows []*row) {
 	power := map[string]float64{}
 	for _, r := range rows {
-		if v := r.Floats[len(r.Floats)-1].F; r.field == fieldPower && v > 1 && v <= 5e3 {
+		if v := r.points[len(r.points)-1].F; r.field == fieldPower && v > 1 && v <= 5e3 {
 			power[r.id] = v
 		}
 	}
 	reported := map[*read]bool{}
 	for _, r := range rows {
-		first, last := r.Floats[0], r.Floats[len(r.Floats)-1]
+		first, last := r.points[0], r.points[len(r.points)-1]
 		v := last.F
 		if r.field == fieldEnergy {
 			v = (last.F - first.F) / seconds(last.T-first.T) / power[r.id]
@@ -310,7 +315,7 @@ func (d *doctor) checkUnits(rows []*row) {
 func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
 	var names, aliases []string
 	for _, p := range alias.DCGM() {
-		if r.inputs[0][0].Value == p.Alias && d.stored(p.Name) {
+		if r.scan.inputs[0][0].Value == p.Alias && d.stored(p.Name) {
 			names = append(names, p.Name)
 			aliases = append(aliases, fmt.Sprintf("%s=%s*%.7g", p.Name, p.Alias, p.Factor*factor))
 		}
@@ -319,7 +324,7 @@ func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
 		return strings.Join(names, " or "),
 			fmt.Sprintf("Start Varve with --query.metric-aliases='dcgm,%s'.", strings.Join(aliases, ","))
 	}
-	return r.inputs[0][0].Value, fmt.Sprintf("Override the field %s of the source %s with the factor %.7g; "+
+	return r.scan.inputs[0][0].Value, fmt.Sprintf("Override the field %s of the source %s with the factor %.7g; "+
 		"see varve gpu rules --help.", r.field, r.Name, cmp.Or(r.Factor, 1)/factor)
 }
 
@@ -334,10 +339,10 @@ var unread = [][2]string{
 // checkIgnored reports the series that identify no GPU, the metrics that no source reads, and those whose values are
 // so far off that they were not stored under their own name.
 func (d *doctor) checkIgnored(rows []*row, skipped int) {
-	if i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldPresence && r.id == "" }); skipped > 0 {
+	if i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldPresence && !r.showsGPU() }); skipped > 0 {
 		d.report("Keep the label that holds the UUID or serial number when relabeling. If an application happens to use "+
 			"the same metric name, nothing is wrong.", "The model ignores %d series that do not identify a GPU, such as "+
-			"%s of the source %s.", skipped, rows[i].Metric, rows[i].Name)
+			"%s of the source %s.", skipped, rows[i].labelSet, rows[i].Name)
 	}
 	for _, u := range unread {
 		if d.stored(u[0]) {
@@ -383,12 +388,12 @@ func (d *doctor) explainSilence(others []string) {
 func (d *doctor) checkScrapes(rows []*row) {
 	nodes, ids := map[[2]string]string{}, map[[3]string]string{}
 	for _, r := range rows {
-		if r.field != fieldPresence || r.id == "" {
+		if !r.showsGPU() {
 			continue
 		}
 		cluster, node, target := r.first(d.cfg.ClusterLabels), r.node(d.cfg), r.get(model.InstanceLabel)
-		for i := 1; i < len(r.Floats); i++ {
-			if gap := r.Floats[i].F - r.Floats[i-1].F; gap > (frozenAfter + time.Minute).Seconds() {
+		for i := 1; i < len(r.points); i++ {
+			if gap := r.points[i].F - r.points[i-1].F; gap > (frozenAfter + time.Minute).Seconds() {
 				d.reportOnce("Scrape at least every ten minutes, or GPUs may seem missing.",
 					"The GPU %s had no sample for %.0f minutes.", r.id, gap/60)
 			}
@@ -398,7 +403,7 @@ func (d *doctor) checkScrapes(rows []*row) {
 			d.reportOnce("Scrape each exporter, not a load-balanced Service. Otherwise GPUs seem to come and go.",
 				"The target %s serves several nodes, such as %s and %s.", target, nodes[key], node)
 		}
-		if r.position() == "" || r.Floats[len(r.Floats)-1].T != d.Time.UnixMilli() {
+		if r.position() == "" || r.points[len(r.points)-1].T != d.Time.UnixMilli() {
 			continue
 		}
 		place := [3]string{cluster, node, r.position()}

@@ -61,7 +61,7 @@ const (
 	isCounter                     // Its metric is a counter.
 	isRecent                      // Its value is the recent increase of that counter.
 	isMemory                      // It adds up over partitions.
-	ofOwner                       // Its series keep the labels of their workload.
+	ofOwner                       // Its series are told apart by the labels of their workload.
 	ofScheduler                   // It belongs to no GPU.
 	ofHealth                      // The identity or the health of a GPU depends on it.
 	ofSpinning                    // It tells a GPU that spins from one that works.
@@ -145,12 +145,6 @@ func (f *field) UnmarshalYAML(n *yaml.Node) error {
 	return nil
 }
 
-// isReading reports whether the labels of a field say nothing but which GPU and partition it is from.
-func (f field) isReading() bool {
-	return fields[f]&ofScheduler == 0 &&
-		!slices.Contains([]field{fieldXID, fieldFailedCheck, fieldHolder, fieldPartitionInfo}, f)
-}
-
 // metricName returns the name under which a reading or a signal is recorded.
 func (f field) metricName() string {
 	if fields[f]&isSignal != 0 {
@@ -165,10 +159,10 @@ const maxHeadroom = 10
 // recordReadings returns the utilization, or NaN. That of a partitioned GPU is the weighted sum of its partitions'.
 func recordReadings(out *output, d *device) (utilization float64) {
 	for _, r := range d.readings {
-		switch traits := fields[r.field]; {
-		case traits&isRecent != 0:
+		switch {
+		case r.traits&isRecent != 0:
 			out.add(r.name, math.Round(r.value))
-		case traits&isRecorded != 0:
+		case r.traits&isRecorded != 0:
 			out.add(r.name, r.value)
 		}
 	}

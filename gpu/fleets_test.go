@@ -234,11 +234,11 @@ func (o outcome) ledgerUntil(last int) map[string]float64 {
 
 func TestReportedFleets(t *testing.T) {
 	t.Parallel()
-	g := defaultGroup(t, time.Minute)
+	g := defaultSpec(t, time.Minute)
 	for name, c := range fleetCases {
 		db := memDB{}
 		db.page(c.page, 0, 9)
-		o := replayGroup(t, g, db, minute(0), minute(9))
+		o := replayModel(t, g, db, minute(0), minute(9))
 		assert.Equal(t, c.ledger, o.ledgerUntil(9), name)
 		for _, expr := range c.holds {
 			assert.NotEmpty(t, o.at(minute(9), expr), "%s: %s", name, expr)
@@ -346,11 +346,11 @@ var fleetStories = map[string]struct {
 
 func TestFleetStories(t *testing.T) {
 	t.Parallel()
-	g := defaultGroup(t, time.Minute)
+	g := defaultSpec(t, time.Minute)
 	for name, c := range fleetStories {
 		db := memDB{}
 		c.setup(db)
-		o := replayGroup(t, g, db, minute(0), minute(60))
+		o := replayModel(t, g, db, minute(0), minute(60))
 		assert.Equal(t, c.ledger, o.ledgerUntil(60), name)
 		assert.Equal(t, c.alerts, o.alerts(), name)
 		for expr, want := range c.spans {
@@ -359,10 +359,7 @@ func TestFleetStories(t *testing.T) {
 
 		shared := outcome{t: t, recorded: memDB{}}
 		for i := range 4 {
-			ruler := g.Rules[0].Custom.New(rules.Shard{Index: i, Count: 4}, 0)
-			m, err := ruler.Record(t.Context(), db.query, rules.StepsIn(minute(0), minute(60), time.Minute))
-			require.NoError(t, err)
-			shared.recorded.insert(m...)
+			shared.recorded.insert(recordMinutes(t, NewRecorder(g, Options{Rank: Rank{i, 4}}), db.query, 0, 60)...)
 		}
 		assert.Equal(t, c.ledger, shared.ledgerUntil(60), "%s, with four rulers", name)
 
@@ -371,14 +368,14 @@ func TestFleetStories(t *testing.T) {
 			s.Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return p.T > minute(50) })
 			db.insert(s)
 		}
-		assert.Equal(t, c.ledger, replayGroup(t, g, db, minute(51), minute(60)).ledgerUntil(60), name)
+		assert.Equal(t, c.ledger, replayModel(t, g, db, minute(51), minute(60)).ledgerUntil(60), name)
 	}
 }
 
 func TestHealthCodes(t *testing.T) {
 	t.Parallel()
 	const warning, page = "GPUHealthCheckFailing:warning=1", "GPUUnhealthy:critical=2"
-	g := defaultGroup(t, time.Minute)
+	g := defaultSpec(t, time.Minute)
 	for code, want := range map[string]string{
 		"IMEX_UNHEALTHY": warning, "NVLINK_DOWN": warning, "GPU_RECOVERY_IMEX_DOMAIN": warning,
 		"PENDING_ROW_REMAP": warning, "CONTAINED_ERROR": warning, "XID_ERROR": "",
@@ -390,7 +387,7 @@ func TestHealthCodes(t *testing.T) {
 			db.working(gpu, 0, 9)
 			db.constant(fmt.Sprintf(`DCGM_EXP_GPU_HEALTH_STATUS{%s, health_error_code="DCGM_FR_%s"}`, gpu, code), 0, 9, 20)
 		}
-		assert.Equal(t, want, replayGroup(t, g, db, minute(0), minute(9)).alerts(), code)
+		assert.Equal(t, want, replayModel(t, g, db, minute(0), minute(9)).alerts(), code)
 	}
 }
 
@@ -402,25 +399,27 @@ func TestEngineActivityInPlaceOfUtilization(t *testing.T) {
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{UUID="GPU-01",namespace="ml",pod="notebook-0"} 0`, 0, 9)
 	const source = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
 	for file, state := range map[string]string{"": Unknown, source: Idle} {
-		o := replayGroup(t, modelGroup(t, DefaultConfig(), file), db, minute(0), minute(9))
+		o := replayModel(t, modelSpec(t, DefaultConfig(), file), db, minute(0), minute(9))
 		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, o.ledgerUntil(9))
 	}
 }
 
 func TestFailingSource(t *testing.T) {
 	t.Parallel()
-	g := modelGroup(t, DefaultConfig(), "{source: acme, presence: [acme_up], labels: {id: [serial]}}")
+	g := modelSpec(t, DefaultConfig(), "{source: acme, presence: [acme_up], labels: {id: [serial]}}")
 	db := memDB{}
 	backtest := func(kind series.Kind) (outcome, error) {
-		firings, err := rules.Backtest(t.Context(), rules.Replay{
-			Groups: []*rules.Group{g}, From: minute(0), To: minute(9),
+		replay := rules.Replay{
+			From: minute(0), To: minute(9),
 			Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				if strings.Contains(q.Expr, "acme_up") {
 					return nil, series.Errorf(kind, "too many samples")
 				}
 				return db.query(ctx, q)
 			},
-		})
+		}
+		g.AddTo(&replay)
+		firings, err := rules.Backtest(t.Context(), replay)
 		return outcome{firings: firings}, err
 	}
 	_, err := backtest(series.Invalid)
@@ -474,7 +473,7 @@ func TestMemoryWithoutStalenessMarkers(t *testing.T) {
 		db.constant("DCGM_FI_DEV_FB_FREE"+labels, 10*i, 10*i+9, []float64{1000, 9990}[i])
 	}
 	db.dropStaleMarkers()
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(19))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(19))
 	assert.Equal(t, "0-9", o.spans(metricAllocated+" == 1"))
 	assert.Equal(t, "0-19", o.spans("varve:gpu_memory_total_bytes == 10000 * 2^20"))
 }

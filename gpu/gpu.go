@@ -6,7 +6,6 @@
 package gpu
 
 import (
-	"bytes"
 	"embed"
 	"errors"
 	"fmt"
@@ -17,7 +16,6 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -30,7 +28,7 @@ var files embed.FS
 func Files() fs.FS { return files }
 
 const (
-	// GroupName names the group in which the model and its alerts are evaluated. The groups of the rule files, whose
+	// GroupName names the group of the rules and alerts that read the model. The groups of the rule files, whose
 	// names continue with a dot, are merged into it.
 	GroupName = "varve.gpu"
 	// File is the file name under which the rules API lists that group.
@@ -67,10 +65,11 @@ func DefaultConfig() Config {
 	}
 }
 
-// Model creates the rule groups of the model.
+// Model holds what the models of all tenants have in common. It is immutable.
 type Model struct {
 	cfg     Config
 	builtin []member
+	plain   *Spec // Of the tenants without overrides.
 }
 
 // New parses the built-in rules.
@@ -95,8 +94,11 @@ func New(cfg Config) (*Model, error) {
 			}
 		}
 	}
-	_, err := loadSources()
-	return m, err
+	if _, err := loadSources(); err != nil {
+		return nil, err
+	}
+	m.plain = m.newSpec(nil, nil)
+	return m, nil
 }
 
 // isRaw reports whether a selector reads series that the model has not recorded at each of its steps.
@@ -143,13 +145,13 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 // Parse is like rules.Parse, but also checks the names of recording rules. Only the groups that extend the model may
 // use reserved names. Recomputation replaces their series, so they must not have the names of other metrics.
 //
-// A source file becomes a group without rules that extends the model.
+// A source file is only checked, and has no groups; see IsSource.
 func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group, error) {
-	if name := sourceName(content); name != "" {
+	if IsSource(content) {
 		if _, err := loadSources(content); err != nil {
 			return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
 		}
-		return []*rules.Group{{File: file, Name: GroupName + ".source." + name, Source: content}}, nil
+		return nil, nil
 	}
 	groups, err := rules.Parse(file, content, defaults)
 	for _, g := range groups {
@@ -165,6 +167,9 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 	}
 	return groups, err
 }
+
+// IsSource reports whether a file describes an exporter, instead of holding rules.
+func IsSource(content []byte) bool { return sourceName(content) != "" }
 
 // Errors that say why a client may not write a metric.
 var (
@@ -190,11 +195,8 @@ func NeedsAdmin(g *rules.Group) error {
 // Extends reports whether a tenant's group is part of the model rather than a group of its own.
 func Extends(g *rules.Group) bool { return strings.HasPrefix(g.Name+".", GroupName+".") }
 
-// sourceSeparator joins a tenant's source files into one YAML stream.
-const sourceSeparator = "\n--- # Next file.\n"
-
-// Group returns the model and its alerts as one group. A rule in overrides that replaces no other rule is added.
-func (m *Model) Group(overrides []*rules.Group) *rules.Group {
+// group merges the rules into one group. A rule in overrides that replaces no other rule is added.
+func (m *Model) group(overrides []*rules.Group) *rules.Group {
 	members := slices.Clone(m.builtin)
 	for _, g := range overrides {
 		members = override(members, g)
@@ -207,16 +209,9 @@ func (m *Model) Group(overrides []*rules.Group) *rules.Group {
 			recording = append(recording, r.Rule)
 		}
 	}
-	var custom [][]byte
-	for _, g := range overrides {
-		if g.Source != nil {
-			custom = append(custom, g.Source)
-		}
-	}
 	return &rules.Group{
 		File: File, Name: GroupName, Interval: m.cfg.Interval, Offset: m.cfg.Offset,
-		Source: bytes.Join(custom, []byte(sourceSeparator)),
-		Rules:  slices.Concat([]*rules.Rule{m.trackerRule(custom, recording)}, recording, alerting),
+		Exclusive: true, Rules: slices.Concat(recording, alerting),
 	}
 }
 
@@ -267,50 +262,6 @@ func (m *Model) Clashes(groups ...*rules.Group) (warnings []string) {
 	return warnings
 }
 
-// readers returns the queries of the sources, given a tenant's source files.
-func (m *Model) readers(custom [][]byte) (readers []reader) {
-	sources, _ := loadSources(custom...) // New and Parse have checked the files.
-	for _, s := range sources {
-		readers = append(readers, s.readers(m.cfg)...)
-	}
-	if len(custom) > 0 {
-		builtin := allReads(m.readers(nil))
-		for _, r := range allReads(readers) {
-			r.custom = !slices.ContainsFunc(builtin, func(b *read) bool { return b.expr == r.expr })
-		}
-	}
-	return readers
-}
-
-func (m *Model) trackerRule(custom [][]byte, recording []*rules.Rule) *rules.Rule {
-	r := &rules.Rule{
-		Name: metricInfo, Expr: &parser.VectorSelector{Name: metricInfo},
-		Labels: labels.EmptyLabels(), Annotations: labels.EmptyLabels(),
-	}
-	readers, settings := m.readers(custom), m.hashSettings(custom, recording)
-	var context []rules.Selector
-	for _, read := range allReads(readers) {
-		// Any late sender has the series of targets and hosts. The ones that matter come with other samples.
-		if read.field != fieldTargetInfo && fields[read.field]&ofHost == 0 {
-			r.Inputs = append(r.Inputs, read.inputs...)
-		} else {
-			context = append(context, read.inputs...)
-		}
-	}
-	r.Inputs = append(r.Inputs, rules.Named(ActionMetric))
-	r.Output = rules.Named(trackedMetrics()...)
-	r.Custom = &rules.Custom{
-		New: func(shard rules.Shard, until int64) rules.Recorder {
-			return &recorder{cfg: m.cfg, readers: readers, shards: shardsOf(shard), until: until, settings: settings}
-		},
-		Heartbeat: rules.Named(metricHeartbeat), Await: awaitShards,
-		State: rules.Named(metricInfo, metricFault, metricAllocated, metricActivity, metricPortDown,
-			metricPortExpectedRate),
-		Observed: rules.Named(metricReporting), Context: context, Settings: settings,
-	}
-	return r
-}
-
 // Metrics that the tracker computes.
 const (
 	metricInfo          = modelPrefix + "info"
@@ -333,6 +284,8 @@ const (
 	metricNodeSilent    = reservedPrefix + "node_silent_gpus"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 	metricSettings      = modelPrefix + "model_settings_hash"
+	metricCheckpoint    = modelPrefix + "model_checkpoint"
+	metricDigest        = modelPrefix + "model_checkpoint_hash"
 )
 
 // trackedMetrics returns the sorted names of all series that the tracker records.
@@ -343,7 +296,7 @@ func trackedMetrics() []string {
 		metricNodeReporting, metricNodeSilent, metricHeartbeat, fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
 		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
 		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
-		metricLossNotFinite, metricUnmatched, metricSettings,
+		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

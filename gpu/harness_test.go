@@ -62,6 +62,12 @@ func (db memDB) insert(m ...promql.Series) {
 	}
 }
 
+// write is a WriteFunc.
+func (db memDB) write(_ context.Context, m promql.Matrix) error {
+	db.insert(m...)
+	return nil
+}
+
 // Sample implements fleet.Appender.
 func (db memDB) Sample(ls series.LabelBytes, t int64, v float64) {
 	s := db.seriesOf(ls)
@@ -158,25 +164,29 @@ func scrapeFleet(t *testing.T, c fleet.Config, until int64) (*fleet.Fleet, memDB
 	return f, db
 }
 
-// modelGroup returns the model with the given rule and source files.
-func modelGroup(t *testing.T, cfg Config, files ...string) *rules.Group {
+// modelSpec returns the model with the given rule and source files.
+func modelSpec(t *testing.T, cfg Config, files ...string) *Spec {
 	t.Helper()
 	m, err := New(cfg)
 	require.NoError(t, err)
 	var overrides []*rules.Group
+	var sources [][]byte
 	for _, file := range files {
+		if IsSource([]byte(file)) {
+			sources = append(sources, []byte(file))
+		}
 		groups, err := Parse("test.yml", []byte(file), cfg.Defaults)
 		require.NoError(t, err)
 		overrides = append(overrides, groups...)
 	}
-	return m.Group(overrides)
+	return m.Spec(overrides, sources)
 }
 
-func defaultGroup(t *testing.T, interval time.Duration) *rules.Group {
+func defaultSpec(t *testing.T, interval time.Duration) *Spec {
 	t.Helper()
 	cfg := DefaultConfig()
 	cfg.Interval = interval
-	return modelGroup(t, cfg, "")
+	return modelSpec(t, cfg, "")
 }
 
 // outcome is what a group has recorded, and when its alerts fired.
@@ -186,19 +196,32 @@ type outcome struct {
 	firings  []rules.Firing
 }
 
-func replayGroup(t *testing.T, g *rules.Group, db memDB, from, to int64) outcome {
+func replayModel(t *testing.T, spec *Spec, db memDB, from, to int64) outcome {
 	t.Helper()
 	o := outcome{t: t, recorded: memDB{}}
+	replay := rules.Replay{From: from, To: to, Query: db.query, Append: o.recorded.write}
+	spec.AddTo(&replay)
 	var err error
-	o.firings, err = rules.Backtest(t.Context(), rules.Replay{
-		Groups: []*rules.Group{g}, From: from, To: to, Query: db.query,
-		Append: func(_ context.Context, m promql.Matrix) error {
-			o.recorded.insert(m...)
-			return nil
-		},
-	})
+	o.firings, err = rules.Backtest(t.Context(), replay)
 	require.NoError(t, err)
 	return o
+}
+
+// recordMinutes returns the values that a recorder writes from one minute to another, without staleness markers.
+func recordMinutes(t *testing.T, r *Recorder, query rules.QueryFunc, from, to int) (m promql.Matrix) {
+	t.Helper()
+	_, err := r.Record(t.Context(), query, rules.StepsIn(minute(from), minute(to), time.Minute), appendTo(&m))
+	require.NoError(t, err)
+	return filter(m, func(p promql.FPoint) bool { return !value.IsStaleNaN(p.F) })
+}
+
+// recordedNames returns the names of all series of a model.
+func recordedNames(spec *Spec) []string {
+	names := trackedMetrics()
+	for _, r := range spec.Recording().Group.Rules {
+		names = append(names, r.Name)
+	}
+	return names
 }
 
 // at evaluates an expression on the recorded series.

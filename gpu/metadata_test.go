@@ -4,17 +4,13 @@ import (
 	"maps"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
 func TestMetadataIsComplete(t *testing.T) {
-	m, err := New(DefaultConfig())
-	require.NoError(t, err)
-	recorded := trackedMetrics()
-	for _, r := range m.Group(nil).Recording().Rules {
-		recorded = append(recorded, r.Name)
-	}
+	recorded := recordedNames(defaultSpec(t, time.Minute))
 	slices.Sort(recorded)
 	all, err := Metadata()
 	require.NoError(t, err)

@@ -1,7 +1,6 @@
 package gpu
 
 import (
-	"context"
 	"fmt"
 	"maps"
 	"os"
@@ -13,13 +12,11 @@ import (
 	"time"
 	"weak"
 
-	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
-	"github.com/varvedb/varve/pkg/rules"
 )
 
 var allConventions = []fleet.Convention{
@@ -37,9 +34,9 @@ func TestModelOfExporterPages(t *testing.T) {
 		"amd": {1, unknown},
 	}
 	require.Len(t, pages, len(want))
-	g := defaultGroup(t, time.Minute)
+	g := defaultSpec(t, time.Minute)
 	for name, page := range pages {
-		o := replayGroup(t, g, realDB(page), minute(0), minute(0))
+		o := replayModel(t, g, realDB(page), minute(0), minute(0))
 		get := func(expr string) float64 { return o.by(minute(0), expr)[""] }
 		assert.Equal(t, want[name], [2]float64{get(metricInfo), get("sum(varve:gpu_allocated) or vector(-1)")}, name)
 		assert.Equal(t, want[name][0], get(metricHealthy), name)
@@ -66,7 +63,7 @@ func TestModelMatchesSimulator(t *testing.T) {
 				{Kind: "vanished", Target: "node-00002/0", Start: origin.Add(45 * time.Minute), Duration: time.Hour},
 			}
 			f, db := scrapeFleet(t, c, minute(180))
-			o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(180))
+			o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(180))
 			seen := map[string]bool{}
 			for at := minute(5); at <= minute(180); at += minute(7) - minute(0) {
 				compareWithSimulator(t, f, o, at, seen)
@@ -88,7 +85,7 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 	}
 	named := byGPU(metricShare + `{workload!=""}`)
 	nodes, count := o.by(at, metricInfo, "uuid", "cluster", "node"), map[string]int{}
-	for _, s := range o.at(at, `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_(workload|activity)_.*"}`) {
+	for _, s := range o.at(at, `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_(workload|activity|model)_.*"}`) {
 		count[s.Metric.Get("uuid")]++
 	}
 	require.Len(t, healthy, c.Nodes*c.GPUsPerNode)
@@ -157,7 +154,7 @@ func TestMIGShares(t *testing.T) {
 		db.constant("DCGM_FI_DEV_GPU_TEMP"+instance, 0, 0, 40)
 		db.constant("DCGM_FI_PROF_GR_ENGINE_ACTIVE"+instance, 0, 0, 1)
 	}
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(0))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
 	for _, metric := range []string{metricShare, metricUtilization, metricWorkloadBusy} {
 		assert.InDeltaMapValues(t, want, o.by(minute(0), metric, "uuid"), 1e-9, metric)
 	}
@@ -189,7 +186,7 @@ func TestSchedulerLabels(t *testing.T) {
 	} {
 		db.constant(series, 0, 0, v)
 	}
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(0))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(0))
 	assert.Equal(t,
 		map[string]float64{
 			"r1/n1/vision/train/": 1, "/n2/web/llm/": 1, "/n3/physics/17/al": 1, "/n4//18/bo": 1, "/n5/old/job/": 1,
@@ -214,9 +211,9 @@ func TestOverrideExample(t *testing.T) {
 	db.constant(`acme_power_milliwatts{serial="b", card="3", instance="n2:9000"}`, 0, 70, 250_000)
 	db.constant(`acme_memory_celsius{serial="b", card="3", instance="n2:9000"}`, 0, 70, 86)
 
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(70))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(70))
 	assert.Equal(t, "GPUAllocatedButIdle:info=1", o.alerts())
-	o = replayGroup(t, modelGroup(t, DefaultConfig(), examples...), db, minute(0), minute(70))
+	o = replayModel(t, modelSpec(t, DefaultConfig(), examples...), db, minute(0), minute(70))
 	assert.Equal(t, "GPUMemoryTemperatureHigh:warning=1 GPUTemperatureHigh:warning=1", o.alerts())
 	assert.Equal(t, map[string]float64{"n2/3/b/acme": 250},
 		o.by(minute(70), "varve:gpu_power_watts * on (uuid) group_right varve:gpu_info", "node", "gpu", "uuid", "vendor"))
@@ -236,7 +233,7 @@ func TestOverridesMatchByName(t *testing.T) {
 	} {
 		const file = "groups: [{name: %s, rules: [{%s: %q, expr: a}, {%[2]s: %[3]q, expr: b}]}]"
 		byBuiltIn := map[bool]int{true: 0}
-		for _, r := range modelGroup(t, DefaultConfig(), fmt.Sprintf(file, c.group, c.kind, c.name)).Rules {
+		for _, r := range modelSpec(t, DefaultConfig(), fmt.Sprintf(file, c.group, c.kind, c.name)).Group.Rules {
 			if r.Name == c.name {
 				byBuiltIn[r.BuiltIn]++
 			}
@@ -248,23 +245,21 @@ func TestOverridesMatchByName(t *testing.T) {
 func TestAlertsDoNotReplaceRecordingRules(t *testing.T) {
 	const overrides = `groups:
 - {name: varve.gpu.alerts, rules: [{alert: "varve:node_hot_gpus", expr: up}]}`
-	assert.Equal(t, defaultGroup(t, time.Minute).Recording().Fingerprint(),
-		modelGroup(t, DefaultConfig(), overrides).Recording().Fingerprint())
+	assert.Equal(t, defaultSpec(t, time.Minute).Recording().Group.Fingerprint(),
+		modelSpec(t, DefaultConfig(), overrides).Recording().Group.Fingerprint())
 }
 
 func TestReferenceListsAllSeries(t *testing.T) {
 	doc, err := os.ReadFile("../docs/reference/gpu-model.md")
 	require.NoError(t, err)
-	for _, r := range defaultGroup(t, time.Minute).Recording().Rules {
-		for name := range strings.SplitSeq(r.Output[0].Value, "|") {
-			assert.True(t, strings.HasPrefix(name, "varve:ledger_") || strings.Contains(string(doc), "`"+name+"`"), name)
-		}
+	for _, name := range recordedNames(defaultSpec(t, time.Minute)) {
+		assert.True(t, strings.HasPrefix(name, "varve:ledger_") || strings.Contains(string(doc), "`"+name+"`"), name)
 	}
 }
 
 // A rule that read a later one would lag by a step, and make backfills evaluate each step on its own.
 func TestRulesReadOnlyEarlierRules(t *testing.T) {
-	all := defaultGroup(t, time.Minute).Rules
+	all := defaultSpec(t, time.Minute).Group.Rules
 	for i, r := range all {
 		for _, later := range all[i:] {
 			require.False(t, r.Reads(later), "%s reads %s", r.Name, later.Name)
@@ -272,33 +267,30 @@ func TestRulesReadOnlyEarlierRules(t *testing.T) {
 	}
 }
 
-// TestModelReleasesItsInputs guards against a leak that grew by 2 kB per GPU at each step at which a workload ended.
+// The recorder caches labels and rows across steps, but must let go of those of workloads that have ended.
 func TestModelReleasesItsInputs(t *testing.T) {
 	t.Parallel()
-	c := quietFleet(fleet.Operator, 6, 4)
-	c.Churn = 50
-	_, db := scrapeFleet(t, c, minute(60))
-	db.dropStaleMarkers() // A GPU then has more series than usual for a while.
-	recorder := defaultGroup(t, time.Minute).Custom().New(rules.Shard{}, 0)
-	samples := map[int64][]weak.Pointer[promql.FPoint]{}
-	query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-		m, err := db.query(ctx, q)
-		if len(m) > 0 {
-			m[0].Floats = append(make([]promql.FPoint, 0, 8), m[0].Floats...)
-			samples[q.Steps.Start] = append(samples[q.Steps.Start], weak.Make(&m[0].Floats[0]))
-		}
-		return m, err
+	db := memDB{}
+	for n := range 30 {
+		db.working(fmt.Sprintf(`%s, pod="p%d"`, gpuA, n), n, n)
+		db.constant(fmt.Sprintf(`kube_pod_labels{pod="p%d"}`, n), n, n, 1)
 	}
-	for n := 1; n <= 60; n++ {
-		_, err := recorder.Record(t.Context(), query, rules.StepsIn(minute(n), minute(n), time.Minute))
-		require.NoError(t, err)
+	r := NewRecorder(defaultSpec(t, time.Minute), Options{})
+	var early []weak.Pointer[labelSet]
+	for n := range 30 {
+		recordMinutes(t, r, db.query, n, n)
+		for _, c := range r.scanner.caches {
+			for _, set := range c.byKey {
+				if n < 10 {
+					early = append(early, weak.Make(set))
+				}
+			}
+		}
 	}
 	runtime.GC()
-	for n := 1; n < 60; n++ {
-		require.NotEmpty(t, samples[minute(n)])
-		for _, p := range samples[minute(n)] {
-			require.Nil(t, p.Value(), "step %d", n)
-		}
+	require.NotEmpty(t, early)
+	for _, set := range early {
+		require.Nil(t, set.Value())
 	}
-	runtime.KeepAlive(recorder)
+	require.Less(t, len(r.out.byGPU["a"].series), 20)
 }

@@ -19,6 +19,7 @@ func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
 	group := rules.Group{Interval: c.Interval, Rules: recording}
 	fmt.Fprintf(h, "%q", []any{
 		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, group.Fingerprint(),
+		checkpointVersion,
 	})
 	names, _ := fs.Glob(files, "sources/*") // It fails only for an invalid pattern.
 	for _, name := range names {
@@ -46,14 +47,14 @@ const (
 // maxInterval is the longest interval of earlier settings that Origins allows for.
 const maxInterval = time.Hour
 
-// Origins returns the origin of each of the given steps of g, a result of Model.Group.
-func Origins(ctx context.Context, query rules.QueryFunc, g *rules.Group, steps rules.Steps) ([]Origin, error) {
+// Origins returns the origin of each of the given steps.
+func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.Steps) ([]Origin, error) {
 	over := func(f, metric string) string {
 		return fmt.Sprintf("%s(%[1]s_over_time(%s[%dms]))", f, metric, steps.Interval)
 	}
 	// The result is 0 for the same settings, and otherwise the seconds that the recorded step stands for.
 	expr := fmt.Sprintf("0 * (%s == %s == %.0f) or %s or group(%s)", over("min", metricSettings),
-		over("max", metricSettings), g.Custom().Settings, over("max", LedgerRecordedSeconds), over("max", metricHeartbeat))
+		over("max", metricSettings), s.settings, over("max", LedgerRecordedSeconds), over("max", metricHeartbeat))
 	ahead := steps
 	ahead.End += maxInterval.Milliseconds() / steps.Interval * steps.Interval
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: ahead, Internal: true})
@@ -61,8 +62,8 @@ func Origins(ctx context.Context, query rules.QueryFunc, g *rules.Group, steps r
 		return nil, fmt.Errorf("read the settings of recorded steps: %w", err)
 	}
 	origins := make([]Origin, ahead.Len())
-	for _, s := range m {
-		for _, p := range s.Floats {
+	for _, result := range m {
+		for _, p := range result.Floats {
 			origins[ahead.Index(p.T)] = SameSettings
 			for t := p.T; t >= steps.Start && seconds(p.T-t) < p.F; t -= steps.Interval {
 				origins[ahead.Index(t)] = OtherSettings

@@ -1,6 +1,9 @@
 package gpu
 
 import (
+	"cmp"
+	"context"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -8,59 +11,77 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// output collects the series of one call of tracker.run.
-type output struct {
-	steps     rules.Steps
-	series    promql.Matrix
-	totals    map[uint64]int // Indexes the series that belong to no GPU, by the hash of their labels.
-	builder   *labels.Builder
-	heartbeat []promql.FPoint
-	points    []promql.FPoint // Room for the samples of further series.
+// WriteFunc stores series of the model, which are valid only during the call. An error that is not rules.Retryable
+// means that some samples were rejected, and the others stored.
+type WriteFunc func(context.Context, promql.Matrix) error
 
-	// The step and the GPU that are being recorded.
-	time   int64
-	device *device
-	place  uint64 // A hash of the GPU's labels.
-	next   int    // In device.series, follows the one that was added last. Steps usually add theirs in the same order.
-	key    []byte
+// output collects the samples of a tracker. It remembers the series that have a value, so it builds their labels only
+// once, writes them in the same order each time, and ends them with staleness markers. It outlives the tracker's state.
+type output struct {
+	groups     []*seriesGroup
+	byGPU      map[string]*seriesGroup
+	totals     map[uint64]*seriesGroup // A series that belongs to no GPU is a group of its own.
+	heartbeats seriesGroup
+	// discards is set while the tracker repeats steps that have been stored.
+	discards bool
+
+	builder      *labels.Builder // See symbolLifetime.
+	builderSince int64
+
+	// The steps since the last flush, and the step and the GPU that are being recorded.
+	steps   rules.Steps
+	time    int64
+	device  *device
+	place   uint64  // A hash of the GPU's labels.
+	digests digests // Of the step's checkpoint so far.
+	key     []byte
 }
 
-// deviceSeries is a series that a GPU has had since the last run, so that its labels are not built at each step.
-type deviceSeries struct {
+// seriesGroup holds the series of one GPU. It is dropped once it is empty.
+type seriesGroup struct {
+	series []outputSeries
+	next   int // Follows the series that was used last. Steps usually add theirs in the same order.
+}
+
+type outputSeries struct {
 	key    uint64
 	labels labels.Labels
-	index  int // In output.series, or -1.
+	points []promql.FPoint // Since the last flush.
+	isOpen bool            // Its last stored sample may be a value.
 }
 
-// symbolLifetime is how long the model's labels share a symbol table, which never shrinks. With one for each run, a
-// workload would keep that of its first step until it ends.
-const symbolLifetime = 6 * time.Hour
-
-// newOutput makes room for about as many series as the last run had.
-func (t *tracker) newOutput(steps rules.Steps) *output {
-	if t.builder == nil || steps.Start-t.builderSince >= symbolLifetime.Milliseconds() {
-		t.builder, t.builderSince = labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()), steps.Start
-		for _, d := range t.order {
-			d.series = nil
-		}
-	}
-	series := make(promql.Matrix, 0, t.outputs+t.outputs/16)
-	return &output{steps: steps, series: series, totals: map[uint64]int{}, builder: t.builder}
+func newOutput() *output {
+	return &output{byGPU: map[string]*seriesGroup{}, totals: map[uint64]*seriesGroup{}, digests: digests{}}
 }
 
-// begin selects the GPU that add records.
+// begin selects the GPU that add and save record.
 func (o *output) begin(d *device) {
-	o.device, o.next = d, 0
-	o.place = o.hash("", []string{"cluster", d.cluster, "rack", d.rack, "node", d.node, "gpu", d.index})
+	o.device = d
+	o.place = o.hash(d.id, []string{"cluster", d.cluster, "rack", d.rack, "node", d.node, "gpu", d.index})
+	if !o.discards && (d.series == nil || len(d.series.series) == 0) {
+		d.series = groupOf(o, o.byGPU, d.id)
+	}
 }
 
-func (o *output) hash(metric string, pairs []string) uint64 {
-	o.key = append(o.key[:0], metric...)
+func groupOf[K comparable](o *output, groups map[K]*seriesGroup, key K) *seriesGroup {
+	g := groups[key]
+	if g == nil {
+		g = &seriesGroup{}
+		groups[key] = g
+		o.groups = append(o.groups, g)
+	}
+	return g
+}
+
+// hash identifies a name, and the names and values of labels.
+func (o *output) hash(name string, pairs []string) uint64 {
+	o.key = append(o.key[:0], name...)
 	for i := 0; i < len(pairs); i += 2 {
 		if pairs[i+1] != "" {
 			o.key = append(append(o.key, 0xff), pairs[i]...)
@@ -70,49 +91,61 @@ func (o *output) hash(metric string, pairs []string) uint64 {
 	return xxhash.Sum64(o.key)
 }
 
-// add records a value, unless it is NaN. extra holds the names and values of labels other than those of the GPU.
-func (o *output) add(metric string, v float64, extra ...string) {
-	if math.IsNaN(v) {
+// add adds a value to a series of the selected GPU, unless it is NaN. pairs holds the names and values of its further
+// labels.
+func (o *output) add(metric string, v float64, pairs ...string) {
+	if math.IsNaN(v) || o.discards {
 		return
 	}
-	d, key := o.device, o.place+o.hash(metric, extra)
-	i := o.next
-	if i == len(d.series) || d.series[i].key != key {
-		i = slices.IndexFunc(d.series, func(s deviceSeries) bool { return s.key == key })
+	d := o.device
+	s, isNew := d.series.find(o.place + o.hash(metric, pairs))
+	if isNew {
+		b := o.newLabels(metric, pairs).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
+		s.labels = b.Set("gpu", d.index).Set("uuid", d.id).Labels()
 	}
-	if i < 0 {
-		b := o.reset(metric, extra).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
-		i, d.series = len(d.series), append(d.series, deviceSeries{key, b.Set("gpu", d.index).Set("uuid", d.id).Labels(), -1})
-	}
-	s := &d.series[i]
-	if o.next = i + 1; s.index < 0 {
-		s.index = o.create(s.labels)
-	}
-	o.accumulate(s.index, v)
-}
-
-// accumulate adds v to the current sample of a series.
-func (o *output) accumulate(index int, v float64) {
-	s := &o.series[index]
-	if n := len(s.Floats); n > 0 && s.Floats[n-1].T == o.time {
-		s.Floats[n-1].F += v
-	} else {
-		s.Floats = append(s.Floats, promql.FPoint{T: o.time, F: v})
-	}
+	o.accumulate(s, v)
 }
 
 // addTotal is like add for a series that belongs to no GPU.
 func (o *output) addTotal(metric string, v float64, pairs ...string) {
-	ls := o.reset(metric, pairs).Labels()
-	index, ok := o.totals[ls.Hash()]
-	if !ok {
-		index = o.create(ls)
-		o.totals[ls.Hash()] = index
+	if !o.discards {
+		o.addTo(groupOf(o, o.totals, o.hash(metric, pairs)), metric, v, pairs...)
 	}
-	o.accumulate(index, v)
 }
 
-func (o *output) reset(metric string, pairs []string) *labels.Builder {
+// addHeartbeat declares that the step of a shard is complete. It is stored after all other series.
+func (o *output) addHeartbeat(shard string) {
+	if !o.discards {
+		o.addTo(&o.heartbeats, metricHeartbeat, seconds(o.time), "shard", shard)
+	}
+}
+
+func (o *output) addTo(g *seriesGroup, metric string, v float64, pairs ...string) {
+	s, isNew := g.find(o.hash(metric, pairs))
+	if isNew {
+		s.labels = o.newLabels(metric, pairs).Labels()
+	}
+	o.accumulate(s, v)
+}
+
+// find returns the series with a key, which it adds if necessary.
+func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {
+	i := g.next
+	if i >= len(g.series) || g.series[i].key != key {
+		i = slices.IndexFunc(g.series, func(s outputSeries) bool { return s.key == key })
+	}
+	if isNew = i < 0; isNew {
+		i = len(g.series)
+		g.series = append(g.series, outputSeries{key: key})
+	}
+	g.next = i + 1
+	return &g.series[i], isNew
+}
+
+func (o *output) newLabels(metric string, pairs []string) *labels.Builder {
+	if o.builder == nil {
+		o.builder, o.builderSince = labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()), o.time
+	}
 	o.builder.Reset(labels.EmptyLabels())
 	for pair := range slices.Chunk(pairs, 2) {
 		o.builder.Set(pair[0], pair[1])
@@ -120,25 +153,104 @@ func (o *output) reset(metric string, pairs []string) *labels.Builder {
 	return o.builder.Set(model.MetricNameLabel, metric)
 }
 
-// create adds a series, with room for the remaining steps of a short run.
-func (o *output) create(ls labels.Labels) (index int) {
-	const maxReserved = 64
-	n := min(maxReserved, o.steps.Len()-o.steps.Index(o.time))
-	if len(o.points) < n {
-		o.points = make([]promql.FPoint, 16*maxReserved)
+// accumulate adds v to the current sample of a series.
+func (o *output) accumulate(s *outputSeries, v float64) {
+	if n := len(s.points); n > 0 && s.points[n-1].T == o.time {
+		s.points[n-1].F += v
+		return
 	}
-	o.series = append(o.series, promql.Series{Metric: ls, Floats: o.points[:0:n]})
-	o.points = o.points[n:]
-	return len(o.series) - 1
+	o.markGap(s, o.time)
+	s.points = append(s.points, promql.FPoint{T: o.time, F: v})
 }
 
-// matrix returns the series, which end with the heartbeats of the given shards.
-func (o *output) matrix(shards shardSet) promql.Matrix {
-	for i, digit := range shardDigits {
-		if shards[i] && len(o.heartbeat) > 0 {
-			ls := o.reset(metricHeartbeat, []string{"shard", string(digit)}).Labels()
-			o.series = append(o.series, promql.Series{Metric: ls, Floats: o.heartbeat})
+// markGap adds a staleness marker if a series has lost its value at a step before next.
+func (o *output) markGap(s *outputSeries, next int64) {
+	due := o.steps.Start
+	if n := len(s.points); n > 0 {
+		due = s.points[n-1].T + o.steps.Interval
+	} else if !s.isOpen {
+		return
+	}
+	if due < next {
+		s.points = append(s.points, promql.FPoint{T: due, F: math.Float64frombits(value.StaleNaN)})
+	}
+}
+
+// flush writes the samples of o.steps.
+func (o *output) flush(ctx context.Context, write WriteFunc) error {
+	err := o.write(ctx, write, o.groups...)
+	if !rules.Retryable(err) {
+		err = cmp.Or(o.write(ctx, write, &o.heartbeats), err)
+	}
+	stored := !rules.Retryable(err)
+	o.heartbeats.finish(stored)
+	for _, g := range o.groups {
+		g.finish(stored)
+	}
+	o.dropEmptyGroups()
+	o.renewSymbols()
+	return err
+}
+
+// batchSize is the number of series from which a batch is written.
+const batchSize = 8192
+
+// write stops at the first retryable error.
+func (o *output) write(ctx context.Context, write WriteFunc, groups ...*seriesGroup) (err error) {
+	var batch promql.Matrix
+	for n, g := range groups {
+		for i := range g.series {
+			s := &g.series[i]
+			o.markGap(s, o.steps.End+o.steps.Interval)
+			batch = append(batch, promql.Series{Metric: s.labels, Floats: s.points})
+		}
+		if len(batch) >= batchSize || (n == len(groups)-1 && len(batch) > 0) {
+			if err = cmp.Or(write(ctx, batch), err); rules.Retryable(err) {
+				break
+			}
+			batch = batch[:0]
 		}
 	}
-	return o.series
+	return err
+}
+
+// finish drops the samples of a group, and the series that have ended. If their markers may not have been stored, the
+// next step writes them again.
+func (g *seriesGroup) finish(stored bool) {
+	for i := range g.series {
+		s := &g.series[i]
+		s.isOpen = !stored || !value.IsStaleNaN(s.points[len(s.points)-1].F)
+		s.points = s.points[:0]
+	}
+	g.series = slices.DeleteFunc(g.series, func(s outputSeries) bool { return !s.isOpen })
+	if cap(g.series) > len(g.series)*5/4 { // A fleet has millions.
+		g.series = slices.Clone(g.series)
+	}
+}
+
+func (o *output) dropEmptyGroups() {
+	n := len(o.groups)
+	o.groups = slices.DeleteFunc(o.groups, func(g *seriesGroup) bool { return len(g.series) == 0 })
+	if len(o.groups) < n {
+		maps.DeleteFunc(o.byGPU, func(_ string, g *seriesGroup) bool { return len(g.series) == 0 })
+		maps.DeleteFunc(o.totals, func(_ uint64, g *seriesGroup) bool { return len(g.series) == 0 })
+	}
+}
+
+// symbolLifetime is how long the model's labels share a symbol table, which never shrinks.
+const symbolLifetime = 6 * time.Hour
+
+// renewSymbols moves all labels to a new symbol table if that is due.
+func (o *output) renewSymbols() {
+	if o.builder == nil || o.time-o.builderSince < symbolLifetime.Milliseconds() {
+		return
+	}
+	o.builder = nil
+	for _, g := range append(slices.Clip(o.groups), &o.heartbeats) {
+		for i, s := range g.series {
+			b := o.newLabels("", nil)
+			s.labels.Range(func(l labels.Label) { b.Set(l.Name, l.Value) })
+			g.series[i].labels = b.Labels()
+		}
+	}
 }

@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 )
 
 // workloadKey identifies a pod or, without a namespace, a batch job within a cluster.
@@ -19,8 +18,7 @@ type claim struct {
 	pod workloadKey
 	// targetPod is the label that may also have come from the scrape target, whose pod is the exporter's.
 	targetPod targetKey
-	// stem is the pod without its generated suffix.
-	stem workloadKey
+	stemName  string // Caches stem.
 }
 
 type targetKey struct{ instance, pod string }
@@ -36,8 +34,8 @@ type hostKey struct {
 var generatedSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief)(-\d+)?|-\d{1,3})?` +
 	`((-[b-df-hj-np-tv-z2-9]{8,10})?-[b-df-hj-np-tv-z2-9]{5})?$`)
 
-// claims parses the labels of a row. stems caches the names of pods without their suffixes.
-func (r *row) claims(stems map[string]string) *claim {
+// claims parses the labels of a row.
+func (r *row) claims() *claim {
 	if r.claim != nil {
 		return r.claim
 	}
@@ -48,14 +46,16 @@ func (r *row) claims(stems map[string]string) *claim {
 	if c.job == "0" || c.job != "" && placeholder.MatchString(c.job) {
 		c.job = ""
 	}
-	stem, ok := stems[c.pod.name]
-	if !ok && fields[r.field]&ofScheduler == 0 {
-		stem = generatedSuffix.ReplaceAllString(c.pod.name, "")
-		stems[c.pod.name] = stem
-	}
-	c.stem = workloadKey{c.pod.namespace, stem}
 	r.claim = c
 	return c
+}
+
+// stem returns the pod without its generated suffix.
+func (c *claim) stem() workloadKey {
+	if c.stemName == "" {
+		c.stemName = generatedSuffix.ReplaceAllString(c.pod.name, "")
+	}
+	return workloadKey{c.pod.namespace, c.stemName}
 }
 
 // key identifies the innermost workload.
@@ -68,16 +68,16 @@ func (c *claim) key() workloadKey {
 
 // observeClaim notes the pods that a GPU's row shows to be no workloads.
 func (t *tracker) observeClaim(r *row) {
-	c := r.claims(t.stems)
+	c := r.claims()
 	if c.pod.name != c.targetPod.pod { // The scrape has renamed the workload's label, because the target has its own.
 		t.exporterPods[c.targetPod] = true
 	}
 	if c.job != "" && c.pod.name != "" {
-		t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] = t.time
+		t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem()}] = t.time
 	}
 }
 
-// recordJobHosts lets a restore know the pods that only wait for jobs, even if none of them runs one at the time.
+// recordJobHosts records the sets of pods that only wait for jobs, and forgets those that have expired.
 func (t *tracker) recordJobHosts(out *output) {
 	for k, lastJob := range t.jobHosts {
 		if t.time-lastJob > t.cfg.Expiry.Milliseconds() {
@@ -140,11 +140,11 @@ func (t *tracker) findHolders(d *device) (holders []holder) {
 
 // namesWorkload rules out the exporter's own pod, and pods such as Slurm's workers that only wait for jobs.
 func (t *tracker) namesWorkload(r *row) bool {
-	switch c := r.claims(t.stems); {
+	switch c := r.claims(); {
 	case c.job != "":
 		return true
 	case c.pod.name == "" || c.pod.name == "N/A",
-		len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem}] != 0:
+		len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem()}] != 0:
 		return false
 	default:
 		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod] && !r.ExporterPods.matches(c.pod.name)
@@ -153,12 +153,18 @@ func (t *tracker) namesWorkload(r *row) bool {
 
 // ownerOf describes the workload of a row, with the help of what its scheduler reports.
 func (t *tracker) ownerOf(d *device, r *row) *owner {
-	c := r.claims(t.stems)
+	c := r.claims()
 	key := c.key()
 	info := t.inCluster(t.workloads[key], d.cluster)
 	targets := t.inCluster(t.targets[c.targetPod.instance], d.cluster)
-	if joined := slices.Concat(info, targets); r.owner == nil || !slices.Equal(joined, r.ownerInfo) {
-		r.ownerInfo, r.owner = joined, &owner{}
+	joined := make([]*labelSet, 0, 8)
+	for _, rows := range [...][]*row{info, targets} {
+		for _, i := range rows {
+			joined = append(joined, i.labelSet)
+		}
+	}
+	if r.owner == nil || !slices.Equal(joined, r.ownerInfo) {
+		r.ownerInfo, r.owner = append(r.ownerInfo[:0], joined...), &owner{}
 		if !r.ReservationNamespaces.matches(key.namespace) {
 			r.owner = &owner{key: key, labels: t.ownerLabels(r, info, targets)}
 			r.owner.workload = workloadOf(r.owner.get)
@@ -178,7 +184,7 @@ func (t *tracker) ownerLabels(r *row, info, targets []*row) []string {
 		workload = cmp.Or(workload, i.first(i.Labels.Workload))
 		user = cmp.Or(user, i.first(i.Labels.User))
 	}
-	pairs := []string{"workload", cmp.Or(workload, c.stem.name), "namespace", namespace, "pod", pod, "user", user}
+	pairs := []string{"workload", cmp.Or(workload, c.stem().name), "namespace", namespace, "pod", pod, "user", user}
 	var team, targetTeam string
 	for _, name := range t.cfg.TeamLabels { // A credential may be restricted by any of them.
 		value := ""
@@ -272,7 +278,7 @@ func (d *device) activity(h holder, utilization float64) float64 {
 		return math.NaN()
 	}
 	for _, u := range d.utilizations {
-		if len(d.utilizations) > 1 && labels.Equal(u.Metric, h.row.Metric) {
+		if len(d.utilizations) > 1 && u.labelSet == h.row.labelSet {
 			return u.value
 		}
 	}

@@ -4,124 +4,244 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"math"
-	"slices"
-	"strconv"
+	"log/slog"
+	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// lookback is the lookback delta of sources. It allows for scrape intervals of up to ten minutes. GPUs that are
-// scraped more often go missing sooner; see device.reporting.
-const lookback = 15 * time.Minute
-
-// recorder implements rules.Recorder. It runs the queries on behalf of a tracker.
-type recorder struct {
-	cfg      Config
-	readers  []reader
-	shards   shardSet
-	until    int64    // See rules.Custom.New.
-	settings float64  // See rules.Custom.
-	tracker  *tracker // Nil until it has been restored.
-
-	hasSignals map[int]bool // The readers that had any in the last run.
+// Options configure a Recorder. The zero value is valid.
+type Options struct {
+	Rank Rank
+	// MaxBytes limits the memory of what the tenant's own sources read at once, unless it is zero.
+	MaxBytes int64
+	Logger   *slog.Logger
 }
 
-func (r *recorder) newTracker() *tracker {
-	return &tracker{
-		cfg: r.cfg, shards: r.shards, devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
-		signals: signals{fallen: map[signalKey]float64{}}, settings: r.settings,
+// Recorder computes a tenant's model, or one ruler's part of it. It does the I/O around the tracker: it restores a
+// checkpoint, scans the sources, and writes the results. It is not safe for concurrent use.
+type Recorder struct {
+	spec *Spec
+	opts Options
+	out  *output
+
+	// These are nil until a checkpoint has been restored.
+	tracker *tracker
+	scanner *scanner
+	// chainedSince is the first step since which the stored checkpoints lead to the tracker's state.
+	chainedSince int64
+}
+
+// NewRecorder returns a recorder that continues from the last checkpoint before its first step.
+func NewRecorder(spec *Spec, opts Options) *Recorder {
+	opts.Logger = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler))
+	return &Recorder{spec: spec, opts: opts, out: newOutput()}
+}
+
+// Update applies a changed model from the next step on.
+func (r *Recorder) Update(spec *Spec) {
+	if spec.settings != r.spec.settings {
+		r.tracker = nil
 	}
+	r.spec = spec
 }
 
-func (r *recorder) Record(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (promql.Matrix, error) {
+// Record computes and writes the given steps, which must follow those of the last call. It reports whether the tenant
+// has any GPU at them. If so, an error is that of write.
+func (r *Recorder) Record(
+	ctx context.Context, query rules.QueryFunc, steps rules.Steps, write WriteFunc,
+) (active bool, _ error) {
 	if r.tracker == nil || r.tracker.time == 0 { // Without any step so far, history may yet be computed.
-		t, err := r.restore(ctx, query, min(cmp.Or(r.until, steps.Start), steps.Start-1))
-		if err != nil {
-			return nil, fmt.Errorf("restore GPU inventory: %w", err)
-		}
-		r.tracker = t
-	} else if slices.Contains(r.shards[:], false) {
-		err := readRecorded(ctx, query, r.tracker.time, r.tracker.bulletin.read, metricActivity, metricIdlePower)
-		if err != nil {
-			return nil, fmt.Errorf("read the activity of other shards: %w", err)
+		if err := r.restoreLast(ctx, query, steps.Start-1); err != nil {
+			return false, fmt.Errorf("restore the checkpoint: %w", err)
 		}
 	}
+	active, err := r.advance(ctx, query, steps)
+	if err != nil {
+		return false, err
+	}
+	if err = r.out.flush(ctx, write); err != nil {
+		r.chainedSince = steps.End + 1
+	}
+	return active, err
+}
+
+// advance runs the tracker, and leaves its results in r.out.
+func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (active bool, _ error) {
 	t := r.tracker
-	rows, err := r.readSources(ctx, query, anyTrait, steps, len(t.devices) > 0)
+	r.out.steps = steps
+	in, err := r.scanner.readFields(ctx, query, anyTrait, steps, len(t.devices) > 0)
 	if err != nil {
-		return nil, err
+		return false, err
 	}
-	if len(t.devices) == 0 && !slices.ContainsFunc(rows, isIdentified) {
-		if i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldFailure }); i >= 0 {
-			return nil, fmt.Errorf("source %s: %s", rows[i].Name, rows[i].get("error")) // No series is there to show it.
-		}
-		return nil, rules.ErrInactive
+	if len(t.devices) == 0 && !in.hasGPUs {
+		return false, in.firstFailure() // No series is there to show it.
 	}
-	// An action can be written a while after its timestamp, and applying it twice is harmless.
-	since := time.Duration(max(steps.Interval, steps.Start-cmp.Or(t.time, steps.Start))) * time.Millisecond
-	expr := fmt.Sprintf("max_over_time(%s[%s])", ActionMetric, model.Duration(since+lookback))
-	actions, err := query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
-	if err != nil {
-		return nil, fmt.Errorf("read operator actions: %w", err)
+	if in.actions, err = readActions(ctx, query, t.time, steps); err != nil {
+		return false, fmt.Errorf("read operator actions: %w", err)
 	}
-	if r.shards[0] {
-		if t.signals.rows, err = r.readSignals(ctx, query, steps); err != nil {
-			return nil, err
+	if t.shards[0] {
+		if in.signals, err = r.scanner.readSignals(ctx, query, steps); err != nil {
+			return false, err
 		}
 	}
-	if m := t.run(rows, actions, steps); len(m) > 0 || len(t.devices) > 0 {
-		return m, nil
+	if !t.shards.isComplete() && t.time != 0 {
+		kinds := labels.MustNewMatcher(labels.MatchRegexp, "record", strings.Join(bulletinRecords, "|"))
+		records, err := readRecords(ctx, query, t.time, append(versioned(metricCheckpoint), kinds))
+		if err != nil {
+			return false, fmt.Errorf("read the activity of other shards: %w", err)
+		}
+		t.bulletin.load(records)
 	}
-	return nil, rules.ErrInactive
+	t.run(in, r.out)
+	return r.out.time >= steps.Start, nil
 }
 
-// restore returns a tracker with the state of the last step that was recorded up to the given time. The model's own
-// series hold that state, so a new ruler and a recomputation start in the same way, at any step.
-func (r *recorder) restore(ctx context.Context, query rules.QueryFunc, until int64) (*tracker, error) {
-	t := r.newTracker()
-	var err error
-	if t.time, err = r.lastStep(ctx, query, until); err != nil || t.time == 0 {
-		return t, err
-	}
-	wanted := ofHealth
-	restore := func(metric string, get func(label string) string, v float64) {
-		if t.restore(metric, get, v); get("activity") == activitySuspect || get("activity") == activitySpinning {
-			wanted |= ofSpinning
+func (in *input) firstFailure() error {
+	for r := range in.rows {
+		if r.field == fieldFailure {
+			return fmt.Errorf("source %s: %s", r.Name, r.get("error"))
 		}
 	}
-	err = readRecorded(ctx, query, t.time, restore, metricInfo, metricFault, metricXID, metricEnergy, metricAllocated,
-		metricJobHost, ledgerOfWorkloads, metricActivity, metricIdlePower, metricPortDown, metricPortExpectedRate)
-	if err != nil || len(t.devices) == 0 {
-		return t, err
-	}
-	t.restoreMissing()
-	return t, r.restoreHistory(ctx, query, t, wanted)
+	return nil
 }
 
-const ledgerOfWorkloads = LedgerGPUSeconds + `{workload!=""}`
+// readActions includes those since the last step, which may be 0. An action can be written a while after its
+// timestamp, and applying it twice is harmless.
+func readActions(ctx context.Context, query rules.QueryFunc, last int64, steps rules.Steps) (promql.Matrix, error) {
+	window := max(steps.Interval, steps.Start-cmp.Or(last, steps.Start)) + lookback.Milliseconds()
+	expr := fmt.Sprintf("max_over_time(%s[%dms])", ActionMetric, window)
+	return query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
+}
 
-// readRecorded calls f with each sample that the selectors have at a step.
-func readRecorded(
-	ctx context.Context, query rules.QueryFunc, step int64,
-	f func(selector string, get func(label string) string, v float64), selectors ...string,
-) error {
-	for _, selector := range selectors {
-		// The short lookback leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
-		m, err := query(ctx, rules.Query{Expr: selector, Steps: rules.At(step), Lookback: time.Millisecond, Internal: true})
+// FollowWindow is the age up to which Follow notices a recomputed step. A recomputation that ends with an older one
+// must go on if it diverges.
+const FollowWindow = 15 * time.Minute
+
+// Follow prepares the step next. If recent steps have been computed again with another outcome, as when a backlog shows
+// a fault, the recorder continues from their checkpoint.
+func (r *Recorder) Follow(ctx context.Context, query rules.QueryFunc, next int64) error {
+	if r.tracker == nil || len(r.tracker.devices) == 0 { // Record looks for the last checkpoint.
+		r.tracker = nil
+		return nil
+	}
+	last := r.tracker.time
+	recent := rules.StepsIn(max(r.chainedSince, next-FollowWindow.Milliseconds()), last, r.spec.cfg.Interval)
+	if recent.Len() == 0 {
+		return nil
+	}
+	links, err := readLinks(ctx, query, recent)
+	if err != nil {
+		return err
+	}
+	replaced := r.tracker.firstReplaced(links, recent)
+	if replaced == 0 {
+		return nil
+	}
+	r.opts.Logger.Info("continuing the GPU model from a recomputed step", "step", cliutil.Time(replaced))
+	rewound := NewRecorder(r.spec, r.opts)
+	if err := rewound.catchUp(ctx, query, replaced, last); err != nil {
+		return fmt.Errorf("continue from a recomputed step: %w", err)
+	}
+	r.tracker, r.scanner, r.chainedSince = rewound.tracker, rewound.scanner, next
+	return nil
+}
+
+// catchUp restores the checkpoint of the step from, and computes the later ones up to the step to without results.
+func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, from, to int64) error {
+	r.out.discards = true
+	err := r.restore(ctx, query, from)
+	interval := r.spec.cfg.Interval
+	// One step at a time, because each needs the bulletins of the other shards.
+	for at := from + interval.Milliseconds(); at <= to && err == nil; at += interval.Milliseconds() {
+		_, err = r.advance(ctx, query, rules.StepsIn(at, at, interval))
+	}
+	return err
+}
+
+// Diverges reports whether the stored steps after last, which is the recorder's last one, were computed from another
+// state than the recorder has. It compares the clusters that scope selects.
+func (r *Recorder) Diverges(
+	ctx context.Context, query rules.QueryFunc, last int64, scope rules.Selector,
+) (bool, error) {
+	expiry := r.spec.cfg.Expiry.Milliseconds()
+	expr := fmt.Sprintf("min(min_over_time(%s[%dms]))", metricHeartbeat, expiry)
+	next, err := readStep(ctx, query, expr, last+expiry)
+	if err != nil {
+		return false, err
+	}
+	step := max(last, next) // Without a later step, live evaluation is about to continue from the last one.
+	links, err := readLinks(ctx, query, rules.At(step))
+	stored, isComplete := links[step]
+	assumed := stored.before
+	if step == last {
+		assumed = stored.after
+	}
+	inScope := func(p partition) bool { return scope.Matches(labels.FromStrings("cluster", p.cluster)) }
+	return (isComplete || step > last) && differ(r.tracker.digests, assumed, inScope), err
+}
+
+// restoreLast restores the last checkpoint up to the given time, unless its inventory would have expired.
+func (r *Recorder) restoreLast(ctx context.Context, query rules.QueryFunc, until int64) error {
+	step, err := lastStep(ctx, query, r.spec.cfg, until)
+	if err != nil {
+		return err
+	}
+	return r.restore(ctx, query, step)
+}
+
+// restore gives the recorder the state after a step, or an empty one if that is 0.
+func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int64) error {
+	c, err := readCheckpoint(ctx, query, step)
+	if err != nil {
+		return err
+	}
+	scanner := newScanner(r.spec, r.opts)
+	t := newTracker(r.spec, scanner.shards)
+	t.load(c)
+	if len(t.devices) > 0 {
+		if len(c.digests) == 0 {
+			r.opts.Logger.Warn("the GPU model has no checkpoint of this version, so it keeps its inventory but forgets "+
+				"earlier faults", "step", cliutil.Time(step), "version", checkpointVersion)
+		}
+		if err := r.restoreHistory(ctx, query, t, c.historyTraits()); err != nil {
+			return err
+		}
+		steps := rules.Steps{Start: step, End: step, Interval: r.spec.cfg.Interval.Milliseconds()}
+		in, err := scanner.readFields(ctx, query, anyTrait, steps, true)
 		if err != nil {
 			return err
 		}
-		for _, s := range m {
-			if len(s.Floats) > 0 {
-				f(selector, s.Metric.Get, s.Floats[0].F)
-			}
-		}
+		t.repeat(c, in)
 	}
+	r.tracker, r.scanner, r.chainedSince = t, scanner, step
+	return nil
+}
+
+// historyWindow holds three samples at the longest scrape interval, which is what it takes to find a GPU frozen.
+const historyWindow = 30 * time.Minute
+
+// restoreHistory recomputes the history of the GPUs from the samples up to the tracker's last step.
+func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker, wanted trait) error {
+	steps := rules.StepsIn(max(0, t.time-historyWindow.Milliseconds()), t.time, t.cfg.Interval)
+	if steps.Len() == 0 {
+		return nil
+	}
+	in, err := newScanner(r.spec, r.opts).readFields(ctx, query, wanted, steps, false)
+	if err != nil {
+		return err
+	}
+	past := newTracker(r.spec, t.shards)
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		past.updateDevices(at, in)
+	}
+	t.loadHistory(past, steps.Start)
 	return nil
 }
 
@@ -130,114 +250,90 @@ func readRecorded(
 //
 // The value of a heartbeat is its own timestamp. An import can hold others, and restoring from a step that was never
 // recorded would lose the inventory.
-func (r *recorder) lastStep(ctx context.Context, query rules.QueryFunc, until int64) (int64, error) {
-	window := model.Duration(r.cfg.Expiry + lookback)
-	recent := fmt.Sprintf("last_over_time(%s[%s])", metricHeartbeat, window)
+func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int64) (int64, error) {
+	window := cfg.Expiry + lookback
+	recent := fmt.Sprintf("last_over_time(%s[%s])", metricHeartbeat, model.Duration(window))
 	last := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, MaxShards)
 	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()) == %d)[%s:%s])", // It is slower.
-		metricHeartbeat, MaxShards, window, model.Duration(r.cfg.Interval))
+		metricHeartbeat, MaxShards, model.Duration(window), model.Duration(cfg.Interval))
 	for _, expr := range []string{last, lastValid} {
-		m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(until), Internal: true})
-		if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
-			return 0, err
-		}
-		if age := seconds(until) - m[0].Floats[0].F; age >= 0 && age <= time.Duration(window).Seconds() {
-			return millis(m[0].Floats[0].F), nil
+		step, err := readStep(ctx, query, expr, until)
+		if err != nil || step == 0 || step >= until-window.Milliseconds() {
+			return step, err
 		}
 	}
 	return 0, nil
 }
 
-// restoreMissing marks the missing GPUs that have been counted as failures: those that stopped reporting before the
-// rest of their node.
-func (t *tracker) restoreMissing() {
-	newest := map[nodeKey]int64{}
-	for _, d := range t.devices {
-		key := nodeKey{d.cluster, d.node}
-		newest[key] = max(newest[key], d.sampleTime)
+// readStep converts the result of an expression from Unix seconds to milliseconds. It returns 0 if there is none, and
+// -1 unless it is a time up to that of the query.
+func readStep(ctx context.Context, query rules.QueryFunc, expr string, at int64) (int64, error) {
+	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(at), Internal: true})
+	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
+		return 0, err
 	}
-	for _, d := range t.devices {
-		d.failed = d.failed || d.sampleTime < newest[nodeKey{d.cluster, d.node}]
+	if v := m[0].Floats[0].F; v >= 1 && v <= seconds(at) {
+		return millis(v), nil
 	}
+	return -1, nil
 }
 
-// historyWindow holds three samples at the longest scrape interval, which is what it takes to find a GPU frozen.
-const historyWindow = 30 * time.Minute
+// versioned selects the series of a metric that this version of Varve understands.
+func versioned(metric string) rules.Selector {
+	return append(rules.Named(metric), labels.MustNewMatcher(labels.MatchEqual, "version", checkpointVersion))
+}
 
-// restoreHistory recomputes the history of the GPUs from the samples that precede the tracker's last step.
-func (r *recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker, wanted trait) error {
-	steps := rules.StepsIn(max(0, t.time-historyWindow.Milliseconds()), t.time, r.cfg.Interval)
-	if steps.Len() == 0 {
-		return nil
+func readCheckpoint(ctx context.Context, query rules.QueryFunc, step int64) (c *checkpoint, err error) {
+	c = &checkpoint{time: step}
+	if step == 0 {
+		return c, nil
 	}
-	rows, err := r.readSources(ctx, query, wanted, steps, false)
+	if c.inventory, err = readRecords(ctx, query, step, rules.Named(metricInfo)); err != nil {
+		return nil, err
+	}
+	if c.records, err = readRecords(ctx, query, step, versioned(metricCheckpoint)); err != nil {
+		return nil, err
+	}
+	links, err := readLinks(ctx, query, rules.At(step))
+	c.digests = links[step].after
+	return c, err
+}
+
+// readExactly leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
+func readExactly(ctx context.Context, query rules.QueryFunc, expr string, steps rules.Steps) (promql.Matrix, error) {
+	return query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: time.Millisecond, Internal: true})
+}
+
+func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules.Selector) (list []record, _ error) {
+	m, err := readExactly(ctx, query, s.String(), rules.At(step))
+	for _, found := range m {
+		for _, p := range found.Floats {
+			list = append(list, record{found.Metric, p.F})
+		}
+	}
+	return list, err
+}
+
+// readLinks returns the digests of those steps that all shards have stored.
+func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (map[int64]link, error) {
+	expr := fmt.Sprintf("%s and on () count(%s) >= %d", versioned(metricDigest), metricHeartbeat, MaxShards)
+	m, err := readExactly(ctx, query, expr, steps)
 	if err != nil {
-		return err
+		return nil, fmt.Errorf("read the hashes of checkpoints: %w", err)
 	}
-	past := r.newTracker()
-	for past.time = steps.Start; past.time <= steps.End; past.time += steps.Interval {
-		past.observe(rows)
-		for _, d := range past.order {
-			d.update()
+	links := map[int64]link{}
+	for _, s := range m {
+		of, key := s.Metric.Get("of"), partition{s.Metric.Get("cluster"), s.Metric.Get("shard")}
+		for _, p := range s.Floats {
+			if _, ok := links[p.T]; !ok {
+				links[p.T] = link{digests{}, digests{}}
+			}
+			if of == digestBefore {
+				links[p.T].before[key] = uint32(p.F)
+			} else {
+				links[p.T].after[key] = uint32(p.F)
+			}
 		}
 	}
-	for id, p := range past.devices {
-		d := t.devices[id]
-		if d == nil {
-			continue
-		}
-		if math.IsNaN(p.last.energy) {
-			p.last.energy = d.last.energy
-		}
-		if d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince && p.unchangedSince <= p.added {
-			p.unchangedSince, p.repeats = d.unchangedSince, d.repeats // It froze before the window.
-		}
-		if d.history = p.history; p.added > steps.Start {
-			d.added = p.added
-		}
-	}
-	return nil
-}
-
-// restore applies one recorded sample. Those of metricInfo must come first.
-func (t *tracker) restore(metric string, get func(label string) string, v float64) {
-	d := t.devices[get("uuid")]
-	code, _ := strconv.Atoi(get("xid"))
-	if d != nil && metric == metricFault && get("reason") != reasonMissing {
-		d.failed = true
-	}
-	if metric == metricActivity || metric == metricIdlePower {
-		t.bulletin.read(metric, get, v)
-	}
-	switch {
-	case metric == metricInfo && get("uuid") != "" && d == nil:
-		d = t.add(get("uuid"))
-		d.identity = identity{
-			cluster: get("cluster"), rack: get("rack"), node: get("node"), index: get("gpu"),
-			model: get("model"), vendor: get("vendor"), slot: get("pci_bus_id"), scheduler: get("scheduler"),
-		}
-		d.sampleTime, d.added = t.time, 0
-		d.listedIn = d.cluster
-	case metric == metricJobHost:
-		t.jobHosts[hostKey{get("cluster"), workloadOf(get)}] = millis(v)
-	case metric == metricPortDown || metric == metricPortExpectedRate:
-		t.signals.restore(metric, get, v)
-	case d == nil:
-	case metric == ledgerOfWorkloads || metric == metricActivity:
-		d.restoreTask(get, v, t.time)
-	case metric == metricXID:
-		d.xid = event{code, millis(v)}
-	case metric == metricEnergy:
-		d.last.energy = v
-	case metric == metricAllocated:
-		d.ownershipKnown = true
-	case get("reason") == reasonMissing:
-		d.sampleTime, d.ownershipKnown = millis(v), get("ownership") != ""
-	case get("reason") == reasonFrozen:
-		d.unchangedSince, d.repeats = millis(v), minFrozenRepeats
-	case get("reason") == reasonXID:
-		d.fault = event{code, millis(v)}
-	case get("reason") == reasonReported:
-		d.reportedSince = millis(v)
-	}
+	return links, nil
 }

@@ -2,6 +2,7 @@ package gpu
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"time"
 
@@ -34,12 +35,15 @@ func shardOf(id string) int {
 	return int(xxhash.Sum64String(id) % uint64(MaxShards))
 }
 
+// Rank is a ruler's place among those that share a model. The zero value is that of a sole ruler.
+type Rank struct{ Index, Count int }
+
 // shardSet says which shards a ruler has.
 type shardSet [MaxShards]bool
 
 // shardsOf deals the shards in turn, which also balances decimal serial numbers. The first ruler evaluates the rules as
 // well, so it sits out two rounds of three.
-func shardsOf(ruler rules.Shard) (own shardSet) {
+func shardsOf(ruler Rank) (own shardSet) {
 	n, dealt := max(1, ruler.Count), 0
 	for round := 1; dealt < MaxShards; round++ {
 		for i := n - 1; i >= 0 && dealt < MaxShards; i-- {
@@ -52,14 +56,16 @@ func shardsOf(ruler rules.Shard) (own shardSet) {
 	return own
 }
 
+func (s shardSet) isComplete() bool { return !slices.Contains(s[:], false) }
+
 // matcher returns a matcher that leaves out most series of other shards, given the presence rows of a source, or nil.
-func (s shardSet) matcher(presence []*row) *labels.Matcher {
-	if len(presence) == 0 || len(presence[0].Labels.ID) == 0 {
+func (s shardSet) matcher(presence []row) *labels.Matcher {
+	if s.isComplete() || len(presence) == 0 || len(presence[0].Labels.ID) == 0 {
 		return nil
 	}
 	name, needed := presence[0].Labels.ID[0], s
 	for _, r := range presence { // A placeholder ends in another digit than the GPU's position hashes to.
-		if v := r.get(name); v != "" && r.id != "" && s[shardOf(r.id)] {
+		if v := r.get(name); v != "" && r.showsGPU() && s[shardOf(r.id)] {
 			needed[shardOf(v[len(v)-1:])] = true
 		}
 	}
@@ -75,11 +81,11 @@ func (s shardSet) matcher(presence []*row) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchNotRegexp, name, ".*["+others+"]")
 }
 
-// awaitShards polls the heartbeats for up to an interval.
-func awaitShards(ctx context.Context, query rules.QueryFunc, step rules.Steps) error {
+// AwaitShards returns nil once all rulers have stored a step. It waits for up to an interval.
+func AwaitShards(ctx context.Context, query rules.QueryFunc, step rules.Steps) error {
 	interval := time.Duration(step.Interval) * time.Millisecond
 	for deadline := time.Now().Add(interval); ; {
-		m, err := query(ctx, rules.Query{Expr: metricHeartbeat, Steps: step, Lookback: time.Millisecond, Internal: true})
+		m, err := readExactly(ctx, query, metricHeartbeat, step)
 		if err != nil || len(m) >= MaxShards {
 			return err
 		}
@@ -91,4 +97,10 @@ func awaitShards(ctx context.Context, query rules.QueryFunc, step rules.Steps) e
 			return series.Errorf(series.Unavailable, "wait for other rulers: %w", err)
 		}
 	}
+}
+
+// writes reports whether a ruler with these shards writes a partition of the checkpoint.
+func (s shardSet) writes(p partition) bool {
+	i := strings.Index(shardDigits, p.shard) // It is 0 for what all rulers know.
+	return i >= 0 && s[i]
 }

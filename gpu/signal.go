@@ -5,13 +5,6 @@ import (
 	"math"
 )
 
-// signals is the part of a tracker that records signals.
-type signals struct {
-	rows []*row // Of the current run.
-	// fallen holds the level to which a port has yet to return.
-	fallen map[signalKey]float64
-}
-
 // signalKey identifies a recorded series: that of a workload, or else the one with the other labels.
 type signalKey struct {
 	metric                                             string
@@ -29,26 +22,18 @@ func (k *signalKey) labels() []string {
 	}
 }
 
-// restore applies a recorded sample of a level that has fallen.
-func (s *signals) restore(metric string, get func(label string) string, v float64) {
-	s.fallen[signalKey{
-		metric: metric, cluster: get("cluster"), rack: get("rack"), node: get("node"), device: get("device"),
-		port: get("port"),
-	}] = v
-}
-
 // advance moves a row to a step, and reports whether it has a value there. previous is that of the step before, or NaN.
 func (r *row) advance(t, interval int64) (previous float64, ok bool) {
 	previous = math.NaN()
-	for ; len(r.Floats) > 0 && r.Floats[0].T < t; r.Floats = r.Floats[1:] {
-		if r.Floats[0].T == t-interval {
-			previous = r.Floats[0].F
+	for ; len(r.points) > 0 && r.points[0].T < t; r.points = r.points[1:] {
+		if r.points[0].T == t-interval {
+			previous = r.points[0].F
 		}
 	}
-	if len(r.Floats) == 0 || r.Floats[0].T != t {
+	if len(r.points) == 0 || r.points[0].T != t {
 		return previous, false
 	}
-	r.value = r.Floats[0].F
+	r.value = r.points[0].F
 	return previous, true
 }
 
@@ -87,19 +72,19 @@ func combine(values map[signalKey]*combination, key signalKey, r *row, v float64
 }
 
 // recordSignals adds the signals of the current step to out.
-func (t *tracker) recordSignals(out *output) {
-	fallen := t.signals.fallen
-	t.signals.fallen = map[signalKey]float64{}
-	if len(t.signals.rows) == 0 {
+func (t *tracker) recordSignals(rows []*row, out *output) {
+	fallen := t.fallen
+	t.fallen = map[signalKey]float64{}
+	if len(rows) == 0 {
 		return
 	}
-	dir := t.newDirectory(out)
+	dir := t.newDirectory(rows, out)
 	values := map[signalKey]*combination{}
-	wasDown := map[uint64]bool{} // By the labels of a port's rows. Fields are read in alphabetical order.
-	for _, r := range t.signals.rows {
+	wasDown := map[*labelSet]bool{} // By the labels of a port's rows. Fields are read in alphabetical order.
+	for _, r := range rows {
 		previous, ok := r.advance(t.time, out.steps.Interval)
 		key := signalKey{metric: r.name}
-		v, traits := r.value, fields[r.field]
+		v, traits := r.value, r.traits
 		switch {
 		case !ok || traits&ofHost != 0 || !isFinite(v) && r.field != fieldLoss:
 			continue
@@ -120,11 +105,11 @@ func (t *tracker) recordSignals(out *output) {
 			dir.locateLoop(&key, r)
 		case levels[r.field] == "":
 			// A port without a link, such as an unused one, counts all kinds of errors while it tries to get one.
-			ok = (r.Kind == "" || !wasDown[r.Metric.Hash()]) && dir.locatePort(&key, r)
+			ok = (r.Kind == "" || !wasDown[r.labelSet]) && dir.locatePort(&key, r)
 		default:
 			if r.field == fieldPortActive && previous == 0 {
-				wasDown[r.Metric.Hash()] = true
-			} else if v < previous && wasDown[r.Metric.Hash()] { // Without a link, a port reports an arbitrary rate.
+				wasDown[r.labelSet] = true
+			} else if v < previous && wasDown[r.labelSet] { // Without a link, a port reports an arbitrary rate.
 				previous = math.NaN()
 			}
 			if !(v < previous) && len(fallen) == 0 || !dir.locatePort(&key, r) {
@@ -136,7 +121,7 @@ func (t *tracker) recordSignals(out *output) {
 			}
 			ok = r.value < v
 			if ok {
-				t.signals.fallen[key] = max(v, t.signals.fallen[key])
+				t.fallen[key] = max(v, t.fallen[key])
 			}
 		}
 		if ok {

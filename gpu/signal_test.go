@@ -95,7 +95,7 @@ func TestWorkloadSignals(t *testing.T) {
 	}
 	db.insert(native)
 
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(end))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(end))
 	assert.InDeltaMapValues(t, map[string]float64{
 		"varve:workload_tokens_per_second/chat":   210,
 		"varve:workload_first_token_seconds/chat": 2,
@@ -123,7 +123,7 @@ func TestSignalsEndWithTheirWorkload(t *testing.T) {
 	db.working(`UUID="GPU-1", Hostname="n1", hpc_job="2"`, 8, 15)
 	db.observations("train_step_seconds", `node="n1"`, 7, 10, 6)
 	db.constant(`train_loss{node="n1", slurm_job_id="1"}`, 0, 15, 2) // As a gateway would keep it.
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(15))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(15))
 	assert.Equal(t, "1-7", o.spans("varve:workload_step_seconds"))
 	assert.Equal(t, "0-7", o.spans("varve:workload_loss"))
 }
@@ -141,7 +141,7 @@ func TestSignalsOfTheSimulator(t *testing.T) {
 				}
 			}
 		}
-		o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(10))
+		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(10))
 		found := o.by(minute(10), `{__name__=~"varve:(workload|coolant|port|gpu_model_unm).*"}`, "__name__")
 		t.Log(convention, found)
 		assert.Contains(t, found, "varve:workload_step_seconds", convention)
@@ -241,8 +241,8 @@ func TestPorts(t *testing.T) {
 			db.busyGPU(1, 0, "", portEnd)
 			db.constant(`node_uname_info{instance="10.9.9.9:9100", nodename="n1.example.org"}`, 0, portEnd, 1)
 			c.setup(db)
-			g := modelGroup(t, DefaultConfig(), "{source: infiniband, excluded_devices: n1/mgmt.*}")
-			o := replayGroup(t, g, db, minute(0), minute(portEnd))
+			g := modelSpec(t, DefaultConfig(), "{source: infiniband, excluded_devices: n1/mgmt.*}")
+			o := replayModel(t, g, db, minute(0), minute(portEnd))
 			assert.Equal(t, c.alerts, o.alerts())
 			assert.Equal(t, c.spans, o.spans(c.expr))
 			for _, f := range o.firings {
@@ -254,10 +254,7 @@ func TestPorts(t *testing.T) {
 			const takeover = 16
 			stored, resumed := maps.Clone(db), memDB{}
 			stored.insert(filter(o.recorded.matrix(), func(p promql.FPoint) bool { return p.T < minute(takeover) })...)
-			m, err := g.Rules[0].Custom.New(rules.Shard{}, 0).Record(t.Context(), stored.query,
-				rules.StepsIn(minute(takeover), minute(portEnd), time.Minute))
-			require.NoError(t, err)
-			resumed.insert(m...)
+			resumed.insert(recordMinutes(t, NewRecorder(g, Options{}), stored.query, takeover, portEnd)...)
 			o.recorded.dropStaleMarkers()
 			ports := labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:port_.*")
 			want := filter(o.recorded.matrix(ports), func(p promql.FPoint) bool { return p.T >= minute(takeover) })
@@ -284,7 +281,7 @@ func TestRealPortsAreSilent(t *testing.T) {
 	}
 	db.insert(gpu)
 	require.Len(t, db["node_infiniband_state_id"], 2)
-	o := replayGroup(t, defaultGroup(t, 10*time.Minute), db, from, to)
+	o := replayModel(t, defaultSpec(t, 10*time.Minute), db, from, to)
 	assert.Empty(t, o.firings)
 	assert.Empty(t, o.recorded.matrix(labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:port_.*")))
 }
@@ -308,7 +305,7 @@ source: coolant
 labels: {rack: [cabinet]}
 fields:
   coolant_flow_liters_per_minute: [{metric: acme_flow_m3h, factor: 16.667}]`
-	o := replayGroup(t, modelGroup(t, DefaultConfig(), file), db, minute(0), minute(end))
+	o := replayModel(t, modelSpec(t, DefaultConfig(), file), db, minute(0), minute(end))
 	assert.Equal(t, "CoolantFlowLow:critical=1 CoolantLeak:critical=1 CoolantSupplyTemperatureHigh:warning=1", o.alerts())
 	for _, f := range o.firings {
 		assert.Equal(t, "c/r1", f.Labels.Get("cluster")+"/"+f.Labels.Get("rack"))
@@ -320,7 +317,7 @@ func TestSignalsDoNotBurdenTheModel(t *testing.T) {
 	db := memDB{}
 	db.busyGPU(1, 0, "", 5)
 	var portQueries int
-	record := func(shard rules.Shard) outcome {
+	record := func(rank Rank) outcome {
 		query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 			if strings.Contains(q.Expr, "infiniband") {
 				portQueries++
@@ -330,14 +327,12 @@ func TestSignalsDoNotBurdenTheModel(t *testing.T) {
 			}
 			return db.query(ctx, q)
 		}
-		recorder := defaultGroup(t, time.Minute).Rules[0].Custom.New(shard, 0)
-		m, err := recorder.Record(t.Context(), query, rules.StepsIn(minute(5), minute(5), time.Minute))
-		require.NoError(t, err)
+		m := recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{Rank: rank}), query, 5, 5)
 		o := outcome{t: t, recorded: memDB{}}
 		o.recorded.insert(m...)
 		return o
 	}
-	assert.Equal(t, map[string]float64{"training": 1}, record(rules.Shard{}).by(minute(5), metricFailedReads, "source"))
-	assert.Empty(t, record(rules.Shard{Index: 0, Count: 2}).at(minute(5), metricFailedReads))
+	assert.Equal(t, map[string]float64{"training": 1}, record(Rank{}).by(minute(5), metricFailedReads, "source"))
+	assert.Empty(t, record(Rank{Index: 0, Count: 2}).at(minute(5), metricFailedReads))
 	assert.Equal(t, 1, portQueries, "an absent source takes one query of one ruler")
 }

@@ -1,11 +1,13 @@
 package gpu
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
@@ -25,7 +27,7 @@ const (
 )
 
 // levels are the signals of a port that matter only once they have fallen. The series that is named here then holds
-// the level to which the port has yet to return, which is also all that a restore needs.
+// the level to which the port has yet to return.
 var levels = map[field]string{fieldPortActive: metricPortDown, "port_rate_bytes_per_second": metricPortExpectedRate}
 
 const (
@@ -34,9 +36,6 @@ const (
 	metricLossNotFinite    = reservedPrefix + "workload_loss_not_finite"
 	metricUnmatched        = modelPrefix + "model_unmatched_series"
 )
-
-// histogramMean is the mean of the recent observations of a histogram. Several series count by their observations.
-const histogramMean function = "histogram_mean"
 
 // Ways to combine the series of one subject. The default is the maximum.
 const (
@@ -57,76 +56,74 @@ func (m metric) checkSignal(f field) error {
 	return nil
 }
 
-// signalReads returns the queries for one entry of a signal. They drop the labels that the model does not know, so a
-// series that is scraped twice counts once.
-func (s *source) signalReads(cfg Config, name field, m metric, prefix, suffix string) []*read {
-	l, traits := &s.Labels, fields[name]
-	input := m.Selector.renamed(prefix, suffix)
-	grouping := slices.Concat(s.grouping(cfg, ofOwner), l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Replica)
-	grouping = slices.DeleteFunc(grouping, func(label string) bool {
-		return label == model.JobLabel || slices.Contains(cfg.TeamLabels, label) && !slices.Contains(l.Namespace, label)
-	})
-	newRead := func(expr string, inputs ...rules.Selector) *read {
-		return &read{
-			source: s, metric: m, field: name, name: name.metricName(), inputs: inputs, expr: maxBy(grouping, expr),
-		}
-	}
-	// Unlike a plain selector, this bridges a failed scrape.
-	last := fmt.Sprintf("last_over_time(%s[%s]", input, model.Duration(lookback))
-	expr := input.String()
-	switch {
-	case m.Function == histogramMean:
-		window := "5m"
-		if traits&isEvent != 0 {
-			window = "2m"
-		}
-		sum, count := m.Selector.renamed(prefix, "_sum"), m.Selector.renamed(prefix, "_count")
-		// "and" ends a rate with its series, or it would count for the next workload on the node.
-		rate := "(rate(%[1]s[%[3]s]) and %[1]s or histogram_%[4]s(rate(%[2]s[%[3]s]) and %[2]s))"
-		sumRate := fmt.Sprintf(rate, sum, input, window, "sum")
-		weight := newRead(fmt.Sprintf(rate, count, input, window, "count")+" + 0 * "+sumRate, count) // NaN if the sum is.
-		weight.Factor, weight.weighs = 1, true
-		return []*read{newRead(sumRate, sum, input), weight}
-	case m.Function != "":
-		expr = fmt.Sprintf("(%s and %s)", fmt.Sprintf(functions[m.Function], input), input)
-	case traits&isCounter != 0: // The increase in one step. At a reset it is negative, and is left out.
-		expr = fmt.Sprintf("%s) - %[1]s offset %s)", last, model.Duration(cfg.Interval))
-	case traits&(ofPort|ofHost) != 0:
-		expr = last + ")"
-	}
-	if m.If == "" && traits&isFault != 0 {
-		m.If = "> 0"
-	}
-	return []*read{newRead(expr+" "+string(m.If), input)}
+// signalSchema omits the labels of scrape jobs, so that a series that is scraped twice counts once.
+func (s *source) signalSchema(cfg Config) *schema {
+	l := &s.Labels
+	names := slices.Concat(s.fieldSchema(cfg).names, l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Replica)
+	return newSchema(slices.DeleteFunc(names, func(name string) bool {
+		namesTeam := slices.Contains(cfg.TeamLabels, name) && !slices.Contains(l.Namespace, name)
+		return name == model.JobLabel || namesTeam
+	}))
 }
 
-// readSignals returns the rows of all signals. Those of levels begin a step earlier.
-func (r *recorder) readSignals(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (rows []*row, _ error) {
+// signalReads returns the reads for one entry of a signal.
+func (s *source) signalReads(schema *schema, name field, m metric, prefix, suffix string) []*read {
+	traits := fields[name]
+	if traits&isFault != 0 {
+		m.If = cmp.Or(m.If, isPositive)
+	}
+	sc := scan{inputs: []rules.Selector{m.Selector.renamed(prefix, suffix)}, condition: m.If}
+	switch {
+	case m.Function == histogramMean:
+		sc.inputs = append(sc.inputs, m.Selector.renamed(prefix, "_sum"), m.Selector.renamed(prefix, "_count"))
+		sc.window = 5 * time.Minute
+		if traits&isEvent != 0 {
+			sc.window = 2 * time.Minute
+		}
+		sum, weight := s.newRead(name, m, schema, sc), s.newRead(name, m, schema, sc)
+		sum.scan.function, weight.scan.function = histogramSum, histogramCount
+		weight.Factor, weight.weighs = 1, true
+		return []*read{sum, weight}
+	case m.Function != "":
+		sc.function, sc.endsWithSeries = m.Function, true
+	case traits&isCounter != 0:
+		sc.function = stepIncrease
+	case traits&(ofPort|ofHost) != 0:
+		sc.function = lastValue
+	}
+	return []*read{s.newRead(name, m, schema, sc)}
+}
+
+// readSignals returns the rows of all signals, with those of each read in the order of their labels.
+func (s *scanner) readSignals(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (rows []*row, _ error) {
 	var ofHosts []*read
 	run := func(reads []*read) error {
 		for _, read := range reads {
 			steps := steps
-			if levels[read.field] != "" {
+			if levels[read.field] != "" { // A level is compared with that of the step before.
 				steps.Start -= steps.Interval
 			}
-			only, needed := r.changedTargets(ctx, query, steps, read)
+			only, needed := changedTargets(ctx, query, steps, read)
 			if !needed {
 				continue
 			}
-			found, err := read.run(ctx, &r.cfg, query, steps, presence{only: only})
+			found, err := s.read(ctx, query, read, steps, only)
 			if err != nil {
 				return err
 			}
-			rows = append(rows, found...)
+			for i := range found {
+				rows = append(rows, &found[i])
+			}
+			slices.SortFunc(rows[len(rows)-len(found):], func(a, b *row) int { return strings.Compare(a.key, b.key) })
 		}
 		return nil
 	}
-	hadRows := r.hasSignals
-	r.hasSignals = map[int]bool{}
-	for i, reader := range r.readers {
+	hadRows := s.hasSignals
+	s.hasSignals = map[int]bool{}
+	for i, reader := range s.readers {
 		var reads []*read
 		for _, read := range reader.signals {
-			if fields[read.field]&ofHost != 0 {
+			if read.traits&ofHost != 0 {
 				ofHosts = append(ofHosts, read)
 			} else {
 				reads = append(reads, read)
@@ -139,7 +136,7 @@ func (r *recorder) readSignals(ctx context.Context, query rules.QueryFunc, steps
 		if err := run(reads); err != nil {
 			return nil, err
 		}
-		r.hasSignals[i] = len(rows) > before
+		s.hasSignals[i] = len(rows) > before
 	}
 	if len(rows) == 0 {
 		return nil, nil
@@ -150,14 +147,15 @@ func (r *recorder) readSignals(ctx context.Context, query rules.QueryFunc, steps
 
 // changedTargets returns a matcher for the targets on which a port's counter has changed, or nil for all. Most never
 // change, and finding that out is much cheaper than subtracting. It leaves errors to the read.
-func (r *recorder) changedTargets(
+func changedTargets(
 	ctx context.Context, query rules.QueryFunc, steps rules.Steps, of *read,
 ) (_ *labels.Matcher, changed bool) {
 	const maxTargets = 500 // It keeps the matcher within the limits of a query.
-	if fields[of.field]&isCounter == 0 || of.Function != "" || of.If != "> 0" {
+	if of.scan.function != stepIncrease || of.If != isPositive {
 		return nil, true
 	}
-	expr := fmt.Sprintf("group by (instance) (changes(%s[%s]) > 0)", of.inputs[0], model.Duration(lookback+r.cfg.Interval))
+	window := lookback.Milliseconds() + steps.Interval
+	expr := fmt.Sprintf("group by (instance) (changes(%s[%dms]) > 0)", of.scan.inputs[0], window)
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps})
 	if err != nil || len(m) > maxTargets {
 		return nil, true
@@ -174,7 +172,7 @@ func (r *recorder) changedTargets(
 func isAbsent(ctx context.Context, query rules.QueryFunc, steps rules.Steps, reads []*read) bool {
 	var names []string
 	for _, r := range reads {
-		for _, input := range r.inputs {
+		for _, input := range r.scan.inputs {
 			names = append(names, input[0].Value)
 		}
 	}

@@ -61,7 +61,7 @@ type metric struct {
 	Kind     string  // Of a port's errors.
 }
 
-func (m metric) isCounter(f field) bool { return fields[f]&isCounter != 0 || m.Function == "rate" }
+func (m metric) isCounter(f field) bool { return fields[f]&isCounter != 0 || m.Function == rate }
 
 // goType matches the name of a type in an error of the YAML decoder. yamlTerms rewords what its group leaves of it.
 var (
@@ -167,6 +167,8 @@ func (p pattern) matches(s string) bool { return p.Regexp != nil && p.MatchStrin
 // condition compares a sample with a number.
 type condition string
 
+const isPositive condition = "> 0"
+
 var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)( bool)? *-?\d+(\.\d+)?$`)
 
 func (c *condition) UnmarshalYAML(n *yaml.Node) error {
@@ -176,21 +178,10 @@ func (c *condition) UnmarshalYAML(n *yaml.Node) error {
 	return nil
 }
 
-// function turns the recent samples of a series into a value.
-type function string
-
-// functions are in PromQL. 25 minutes hold two samples at the longest scrape interval.
-var functions = map[function]string{
-	"increase": "increase(%s[25m])",
-	"rate":     "(rate(%s[5m]) or irate(%[1]s[25m]))",
-	"average":  "(avg_over_time(%s[5m]) or %[1]s)",
-
-	histogramMean: "%s", // See signalReads.
-}
-
 func (f *function) UnmarshalYAML(n *yaml.Node) error {
-	if *f = function(n.Value); functions[*f] == "" {
-		return errorAt(n, "unknown function %q, want one of %v", n.Value, slices.Sorted(maps.Keys(functions)))
+	*f = function(n.Value)
+	if valid := []function{average, histogramMean, increase, rate}; !slices.Contains(valid, *f) {
+		return errorAt(n, "unknown function %q, want one of %v", n.Value, valid)
 	}
 	return nil
 }
@@ -211,7 +202,7 @@ func (s *source) share(model, profile string) float64 {
 	return math.NaN()
 }
 
-// reader holds the queries of a source for one of its prefixes. If presence finds no GPU, the others are skipped.
+// reader holds the reads of a source for one of its prefixes. If presence finds no GPU, the others are skipped.
 type reader struct {
 	presence *read // Nil for a source without GPUs.
 	reads    []*read
@@ -227,29 +218,32 @@ func allReads(readers []reader) (reads []*read) {
 	return reads
 }
 
-// read is the query for one metric. It keeps only the labels that the model needs, and reads a single metric name per
-// operand, so no series can make it fail.
+// read supplies a field from one metric.
 type read struct {
 	*source
 	metric
+	scan   scan
 	field  field
-	name   string // Under which a reading is recorded.
-	inputs []rules.Selector
-	expr   string
-	// projection lists the labels that the model needs, if expr leaves it to read.run to remove the others.
-	projection []string
-	custom     bool // A tenant has written or changed the query.
-	weighs     bool // Its values are the weights of a histogramMean.
+	traits trait
+	name   string  // Under which a reading is recorded.
+	schema *schema // The labels that the model keeps. Series that differ only in others count once.
+	custom bool    // A tenant has written or changed the scan.
+	weighs bool    // Its values are the weights of a histogramMean.
 }
 
-// readers returns the queries of a source.
+func (s *source) newRead(name field, m metric, schema *schema, sc scan) *read {
+	return &read{source: s, metric: m, scan: sc, field: name, traits: fields[name], name: name.metricName(), schema: schema}
+}
+
+// readers returns the reads of a source.
 func (s *source) readers(cfg Config) (readers []reader) {
 	prefixes := s.Prefixes
 	if len(prefixes) == 0 {
 		prefixes = []string{""}
 	}
+	ofFields, ofSignals := s.fieldSchema(cfg), s.signalSchema(cfg)
 	for _, prefix := range prefixes {
-		r := reader{presence: s.presenceRead(cfg, prefix)}
+		r := reader{presence: s.presenceRead(ofFields, prefix)}
 		for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
 			for _, m := range s.Fields[name] {
 				suffixes := []string{""}
@@ -258,9 +252,9 @@ func (s *source) readers(cfg Config) (readers []reader) {
 				}
 				for _, suffix := range suffixes {
 					if fields[name]&isSignal != 0 {
-						r.signals = append(r.signals, s.signalReads(cfg, name, m, prefix, suffix)...)
+						r.signals = append(r.signals, s.signalReads(ofSignals, name, m, prefix, suffix)...)
 					} else {
-						r.reads = append(r.reads, s.fieldRead(cfg, name, m, m.Selector.renamed(prefix, suffix)))
+						r.reads = append(r.reads, s.fieldRead(ofFields, name, m, m.Selector.renamed(prefix, suffix)))
 					}
 				}
 			}
@@ -271,56 +265,32 @@ func (s *source) readers(cfg Config) (readers []reader) {
 }
 
 // presenceRead returns the time of each GPU's last scrape, in seconds.
-func (s *source) presenceRead(cfg Config, prefix string) *read {
+func (s *source) presenceRead(schema *schema, prefix string) *read {
 	if len(s.Presence) == 0 {
 		return nil
 	}
-	r := &read{source: s, field: fieldPresence}
-	var operands []string
+	sc := scan{function: scrapeTime}
 	for _, m := range s.Presence {
-		r.inputs = append(r.inputs, m.renamed(prefix, ""))
-		operands = append(operands, fmt.Sprintf("timestamp(%s)", m.renamed(prefix, "")))
+		sc.inputs = append(sc.inputs, m.renamed(prefix, ""))
 	}
-	r.expr = maxBy(s.grouping(cfg, ofOwner), strings.Join(operands, " or "))
-	return r
+	return s.newRead(fieldPresence, metric{}, schema, sc)
 }
 
-func (s *source) fieldRead(cfg Config, name field, m metric, input rules.Selector) *read {
-	traits, expr := fields[name], input.String()
-	if traits&isRecent != 0 {
-		m.Function = cmp.Or(m.Function, "increase")
+func (s *source) fieldRead(schema *schema, name field, m metric, input rules.Selector) *read {
+	if fields[name]&isRecent != 0 {
+		m.Function = cmp.Or(m.Function, increase)
 	}
-	if traits&isFault != 0 {
-		m.If = cmp.Or(m.If, "> 0")
+	if fields[name]&isFault != 0 {
+		m.If = cmp.Or(m.If, isPositive)
 	}
-	if m.Function != "" {
-		expr = fmt.Sprintf(functions[m.Function], expr)
-	}
-	r := &read{source: s, metric: m, field: name, name: name.metricName(), inputs: []rules.Selector{input}}
-	r.expr = expr + " " + string(m.If)
-	if r.projection = s.grouping(cfg, traits); !name.isReading() {
-		r.expr, r.projection = maxBy(r.projection, r.expr), nil
-	}
-	return r
+	return s.newRead(name, m, schema, scan{inputs: []rules.Selector{input}, function: m.Function, condition: m.If})
 }
 
-func maxBy(names []string, expr string) string {
-	var quoted []string
-	for _, name := range names {
-		quoted = append(quoted, strconv.Quote(name))
-	}
-	return fmt.Sprintf("max by (%s) (%s)", strings.Join(quoted, ", "), expr)
-}
-
-// grouping lists the labels that the model reads from a field.
-func (s *source) grouping(cfg Config, traits trait) []string {
+// fieldSchema lists the labels that the model reads from the fields of GPUs and schedulers.
+func (s *source) fieldSchema(cfg Config) *schema {
 	l := &s.Labels
-	names := slices.Concat(cfg.ClusterLabels, cfg.NodeLabels, []string{model.InstanceLabel}, l.ID, l.Index, l.Slot,
-		l.Partition, l.XID, l.Check)
-	if traits&(ofOwner|ofScheduler) != 0 {
-		names = slices.Concat(names, cfg.RackLabels, cfg.TeamLabels, []string{model.JobLabel}, l.Model, l.Profile, l.Job,
-			l.User, l.Pod, l.Namespace, l.Workload)
-	}
-	slices.Sort(names)
-	return slices.DeleteFunc(slices.Compact(names), func(name string) bool { return name == "" })
+	return newSchema(slices.Concat(
+		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
+		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
+	))
 }

@@ -6,29 +6,23 @@ import (
 	"slices"
 	"sort"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
-
-	"github.com/varvedb/varve/pkg/rules"
 )
 
-// tracker keeps the inventory of a tenant's GPUs and computes the model from the rows of the sources. It performs
-// no I/O.
+// tracker holds the state of a tenant's model. Its method step is the whole computation: it performs no I/O, and its
+// results depend only on that state and its input. See checkpoint.go for how the state is saved.
 type tracker struct {
 	cfg      Config
-	settings float64  // See rules.Custom.
+	settings float64  // See Spec.
 	shards   shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
 	time     int64    // The last step, in Unix milliseconds, or 0.
-	devices  map[string]*device
-	// order lists the devices. Series that are written in the same order each time are much cheaper to store and to read.
-	order    []*device
-	jobHosts map[hostKey]int64 // The last step at which each ran a job.
-	bulletin *bulletin         // Of the last step.
-	outputs  int               // The number of series of the last run.
-	signals  signals
 
-	builder      *labels.Builder // See symbolLifetime.
-	builderSince int64
+	devices  map[string]*device
+	order    []*device             // The same, in a stable order.
+	jobHosts map[hostKey]int64     // The last step at which each ran a job.
+	bulletin *bulletin             // Of the last step.
+	fallen   map[signalKey]float64 // The level to which a port has yet to return.
+	digests  digests               // Of the last checkpoint.
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
@@ -38,8 +32,13 @@ type tracker struct {
 	twins                   map[string]bool // See findTwins.
 	failures                []*row
 	skipped                 int // Series that identify no GPU.
+}
 
-	stems map[string]string // See row.claims.
+func newTracker(spec *Spec, shards shardSet) *tracker {
+	return &tracker{
+		cfg: spec.cfg, settings: spec.settings, shards: shards,
+		devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
+	}
 }
 
 type nodeKey struct{ cluster, node string }
@@ -64,43 +63,48 @@ func (t *tracker) sweep() {
 	})
 }
 
-// run advances the tracker through the steps and returns the model's series.
-func (t *tracker) run(rows []*row, actions promql.Matrix, steps rules.Steps) promql.Matrix {
-	out := t.newOutput(steps)
-	for t.time = steps.Start; ; t.time += steps.Interval {
-		t.observe(rows)
-		for _, d := range t.order {
-			if d.update(); d.reporting(t.time) {
-				t.identify(d)
-			}
-		}
-		before := len(t.devices)
-		t.apply(actions)
-		t.prune()
-		if before > 0 { // The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
-			t.record(out)
-		}
-		if t.time >= steps.End {
-			return t.finish(out)
-		}
+// run advances the tracker through the steps of an input.
+func (t *tracker) run(in *input, out *output) {
+	out.steps = in.steps
+	for at := in.steps.Start; at <= in.steps.End; at += in.steps.Interval {
+		t.step(at, in, out)
 	}
 }
 
-// finish returns the series of a run, and forgets what only the run needed.
-func (t *tracker) finish(out *output) promql.Matrix {
-	for _, d := range t.order {
-		d.release()
-		d.series = slices.DeleteFunc(d.series, func(s deviceSeries) bool { return s.index < 0 })
-		for i := range d.series {
-			d.series[i].index = -1
-		}
+// step consumes the samples that the input has at a time, and adds the model's series at that time to out.
+func (t *tracker) step(at int64, in *input, out *output) {
+	t.updateDevices(at, in)
+	if len(t.devices) == 0 {
+		t.digests = nil
+		return
 	}
-	t.outputs, t.signals.rows = len(out.series), nil
-	return out.matrix(t.shards)
+	t.apply(in.actions)
+	t.prune() // The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
+	t.record(in, out)
+	t.recordCheckpoint(out)
+}
+
+// updateDevices moves to the step at the given time, and applies its samples to the GPUs.
+func (t *tracker) updateDevices(at int64, in *input) {
+	t.time = at
+	t.observe(in)
+	for _, d := range t.order {
+		d.update()
+	}
+	t.identifyAll()
+}
+
+func (t *tracker) identifyAll() {
+	for _, d := range t.order {
+		if d.reporting(t.time) {
+			t.identify(d)
+		}
+		d.isTwin = d.hasTwin(&t.cfg)
+	}
 }
 
 // observe distributes the rows that have a value at the current step.
-func (t *tracker) observe(rows []*row) {
+func (t *tracker) observe(in *input) {
 	t.nodes = make(map[string][]*row, len(t.nodes))
 	t.aliases = map[string][]*row{}
 	t.targets = make(map[string][]*row, len(t.targets))
@@ -109,76 +113,72 @@ func (t *tracker) observe(rows []*row) {
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
 	t.failures = nil
 	t.skipped = 0
-	if t.stems == nil || len(t.stems) > 2*len(t.order) {
-		t.stems = map[string]string{}
-	}
 	t.findTwins()
 	for _, d := range t.order {
 		d.reset()
 	}
-	for _, r := range rows {
-		if len(r.Floats) == 0 || r.Floats[0].T != t.time {
-			continue
-		}
-		if r.value, r.Floats = r.Floats[0].F, r.Floats[1:]; math.IsNaN(r.value) || math.IsInf(r.value, 0) {
+	for r := range in.rows {
+		if _, ok := r.advance(t.time, 0); !ok || !isFinite(r.value) {
 			continue
 		}
 		switch r.field {
 		case fieldFailure:
 			t.failures = append(t.failures, r)
 		case fieldNodeInfo:
-			t.nodes[r.get("node")] = append(t.nodes[r.get("node")], r)
+			t.nodes[r.get("node")] = insertRow(t.nodes[r.get("node")], r)
 			t.clusters[r.first(t.cfg.ClusterLabels)] = true
 		case fieldNodeAlias:
 			pod := r.first(r.Labels.Pod)
-			t.aliases[pod] = append(t.aliases[pod], r)
+			t.aliases[pod] = insertRow(t.aliases[pod], r)
 		case fieldTargetInfo:
-			target := r.claims(t.stems).targetPod
-			t.targets[target.instance] = append(t.targets[target.instance], r)
+			target := r.claims().targetPod
+			t.targets[target.instance] = insertRow(t.targets[target.instance], r)
 			t.exporterPods[target] = true
 		case fieldWorkloadInfo:
-			key := r.claims(t.stems).key()
-			t.workloads[key] = append(t.workloads[key], r)
+			key := r.claims().key()
+			t.workloads[key] = insertRow(t.workloads[key], r)
 		default:
 			t.observeDevice(r)
 		}
 	}
 }
 
-func (t *tracker) observeDevice(r *row) {
-	if r.info != nil && r.device == nil { // It saves a lookup for most rows.
-		r.device = r.info.device
-	}
-	if len(t.twins) > 0 && t.twins[r.id] {
-		r.id, r.device = r.twinID(&t.cfg), nil
+// deviceOf returns the GPU of a row, which it adds to the inventory if the row shows it to be new. It may return nil.
+func (t *tracker) deviceOf(r *row) *device {
+	id := r.id
+	if len(t.twins) > 0 && t.twins[id] {
+		id, r.device = r.twinID(&t.cfg), nil
 	}
 	if r.device == nil || r.device.removed {
-		r.device = t.devices[r.id]
+		r.device = t.devices[id]
 	}
 	// A GPU that has left the inventory must not return because its last sample is still within the lookback.
-	if r.device == nil && r.id != "" && r.field == fieldPresence &&
-		t.time-millis(r.value) < max(minSilence, t.cfg.Interval).Milliseconds() {
-		r.device = t.add(r.id)
+	if r.device == nil && r.showsGPU() && t.time-millis(r.value) < max(minSilence, t.cfg.Interval).Milliseconds() {
+		r.device = t.add(id)
 	}
-	d := r.device
+	return r.device
+}
+
+func (t *tracker) observeDevice(r *row) {
+	d := t.deviceOf(r)
 	samePartition := func(o *row) bool { return o.field == r.field && o.partition == r.partition }
 	switch {
-	case r.id == "" && r.field == fieldPresence:
+	case r.field == fieldPresence && !r.showsGPU():
 		t.skipped++
 	case d == nil:
 	case r.field == fieldPresence:
-		d.info = append(d.info, r)
+		d.info = insertRow(d.info, r)
 		t.observeClaim(r)
 	case r.field == fieldHolder: // Signals need the workloads of all GPUs.
-		d.holds = append(d.holds, r)
+		d.holds = insertRow(d.holds, r)
 	case !d.own:
 	case r.field == fieldFailedCheck:
 		d.checks = d.choose(d.checks, r, func(o *row) bool { return o.first(o.Labels.Check) == r.first(r.Labels.Check) })
 	case r.field == fieldPartitionInfo:
-		d.partitionInfo = append(d.partitionInfo, r)
+		d.partitionInfo = insertRow(d.partitionInfo, r)
 	case r.field == fieldPartition:
 		d.partitions = d.choose(d.partitions, r, samePartition)
-	case fields[r.field]&isMemory != 0:
+	case r.traits&isMemory != 0:
 		d.memories = d.choose(d.memories, r, samePartition)
 	case r.field == fieldXID:
 		d.xids = d.choose(d.xids, r, func(o *row) bool { return o.first(o.Labels.XID) == r.first(r.Labels.XID) })
@@ -281,13 +281,14 @@ func (d *device) replaces(missing *device) bool {
 }
 
 // record adds the current step to out.
-func (t *tracker) record(out *output) {
+func (t *tracker) record(in *input, out *output) {
 	out.time = t.time
 	t.recordJobHosts(out)
 	for i, digit := range shardDigits { // Rulers may have different settings, and a read may fail on only one.
 		if !t.shards[i] {
 			continue
 		}
+		out.addHeartbeat(string(digit))
 		out.addTotal(metricSettings, t.settings, "shard", string(digit))
 		for _, r := range t.failures {
 			out.addTotal(metricFailedReads, 1, "shard", string(digit), "source", r.Name, "error", r.get("error"))
@@ -309,7 +310,8 @@ func (t *tracker) record(out *output) {
 		if !d.own {
 			continue
 		}
-		d.ownershipKnown = d.ownershipKnown || attributed[[2]string{d.cluster, d.job}]
+		d.attributed = attributed[[2]string{d.cluster, d.job}]
+		d.ownershipKnown = d.ownershipKnown || d.attributed
 		out.begin(d)
 		t.recordHealth(out, d, d.reporting(t.time))
 		out.add(metricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
@@ -322,9 +324,8 @@ func (t *tracker) record(out *output) {
 	t.bulletin = ledger.classifier.finish()
 	if t.shards[0] {
 		t.recordTotals(out, reporting)
-		t.recordSignals(out)
+		t.recordSignals(in.signals, out)
 	}
-	out.heartbeat = append(out.heartbeat, promql.FPoint{T: t.time, F: seconds(t.time)})
 }
 
 // recordTotals records what the presence of the GPUs tells, given how many of each node report.
@@ -374,7 +375,7 @@ func (t *tracker) recordHealth(out *output, d *device, reporting bool) {
 		out.add(metricFault, seconds(since), append(more, "reason", reason)...)
 	}
 	switch {
-	case !reporting && d.ownershipKnown: // A restore cannot tell from metricAllocated, which is absent.
+	case !reporting && d.ownershipKnown:
 		fault(reasonMissing, d.sampleTime, "ownership", "known")
 	case !reporting:
 		fault(reasonMissing, d.sampleTime)

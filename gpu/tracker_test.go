@@ -221,19 +221,19 @@ var inventoryCases = map[string]struct {
 	}, "0-60", "", ""},
 }
 
-func inventoryGroup(t *testing.T) *rules.Group {
+func inventorySpec(t *testing.T) *Spec {
 	cfg := DefaultConfig()
 	cfg.Expiry = 45 * time.Minute
-	return modelGroup(t, cfg, "")
+	return modelSpec(t, cfg, "")
 }
 
 func TestInventory(t *testing.T) {
 	t.Parallel()
-	g := inventoryGroup(t)
+	g := inventorySpec(t)
 	for name, c := range inventoryCases {
 		db := memDB{}
 		c.setup(db)
-		o := replayGroup(t, g, db, minute(0), minute(60))
+		o := replayModel(t, g, db, minute(0), minute(60))
 		assert.Equal(t, c.listed, o.spans(`varve:gpu_info{uuid="a"}`), name)
 		assert.Equal(t, c.unhealthy, o.spans(`varve:gpu_healthy{uuid="a"} == 0`), name)
 		assert.Equal(t, c.alerts, o.alerts(), name)
@@ -248,7 +248,7 @@ func TestFailuresAreCountedOnce(t *testing.T) {
 	} {
 		db := memDB{}
 		inventoryCases[name].setup(db)
-		o := replayGroup(t, inventoryGroup(t), db, minute(0), minute(60))
+		o := replayModel(t, inventorySpec(t), db, minute(0), minute(60))
 		first, last, _ := strings.Cut(o.spans(LedgerFailures+`{uuid="a"}`), "-")
 		assert.Equal(t, [2]string{want, want}, [2]string{first, last}, name)
 	}
@@ -268,7 +268,7 @@ func filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix)
 // A ruler that takes over at any step records the same series as one that never stopped.
 func TestRestore(t *testing.T) {
 	t.Parallel()
-	tracker := inventoryGroup(t).Rules[0].Custom
+	spec := inventorySpec(t)
 	for name, c := range inventoryCases {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -288,10 +288,7 @@ func TestRestore(t *testing.T) {
 					wanted := func(p promql.FPoint) bool { return q.Steps.Start <= p.T && p.T <= q.Steps.End }
 					return filter(sources[q.Expr], wanted), err
 				}
-				steps := rules.StepsIn(minute(from), minute(60), time.Minute)
-				m, err := tracker.New(rules.Shard{}, 0).Record(t.Context(), query, steps)
-				require.NoError(t, err)
-				return m
+				return recordMinutes(t, NewRecorder(spec, Options{}), query, from, 60)
 			}
 			want := record(db, 0)
 			for from := 1; from <= 60; from++ {
@@ -307,10 +304,10 @@ func TestRestore(t *testing.T) {
 
 func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	t.Parallel()
-	g, db := defaultGroup(t, time.Minute), memDB{}
+	g, db := defaultSpec(t, time.Minute), memDB{}
 	db.working(gpuA, 0, 40)
 	db.working(gpuB, 0, 5) // Only the restored inventory knows it.
-	before := replayGroup(t, g, db, minute(0), minute(29)).recorded
+	before := replayModel(t, g, db, minute(0), minute(29)).recorded
 	for _, v := range []float64{4e9, 1, -1, math.Inf(1), math.NaN()} {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
@@ -318,9 +315,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 			ls, err := parser.NewParser(parser.Options{}).ParseMetric(metricHeartbeat + more)
 			require.NoError(t, err)
 			stored.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
-			steps := rules.StepsIn(minute(30), minute(40), time.Minute)
-			m, err := g.Rules[0].Custom.New(rules.Shard{}, 0).Record(t.Context(), stored.query, steps)
-			require.NoError(t, err)
+			m := recordMinutes(t, NewRecorder(g, Options{}), stored.query, 30, 40)
 			after := outcome{t: t, recorded: memDB{}}
 			after.recorded.insert(m...)
 			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
@@ -331,7 +326,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 
 func TestScrapeIntervals(t *testing.T) {
 	t.Parallel()
-	g := defaultGroup(t, time.Minute)
+	g := defaultSpec(t, time.Minute)
 	for _, interval := range []time.Duration{5 * time.Second, 90 * time.Second, 5 * time.Minute, 10 * time.Minute} {
 		for _, markers := range []bool{true, false} {
 			c := quietFleet(fleet.Operator, 4, 2)
@@ -345,7 +340,7 @@ func TestScrapeIntervals(t *testing.T) {
 			if !markers {
 				db.dropStaleMarkers()
 			}
-			o, name := replayGroup(t, g, db, minute(0), minute(110)), fmt.Sprint(interval, " markers=", markers)
+			o, name := replayModel(t, g, db, minute(0), minute(110)), fmt.Sprint(interval, " markers=", markers)
 			assert.Equal(t, "GPULost:critical=1 GPUMissing:critical=1 GPUNodeTelemetryFrozen:warning=1", o.alerts(), name)
 			assert.Regexp(t, `^[67]\d-110$`, o.spans("varve:gpu_healthy == 0"), name)
 		}
@@ -359,7 +354,7 @@ func TestOwnershipWithoutStalenessMarkers(t *testing.T) {
 	db.working(gpuA+`, pod="second"`, 10, 19)
 	db.working(gpuA, 20, 40)
 	db.dropStaleMarkers()
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(40))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
 	assert.Equal(t, "0-9", o.spans(metricShare+`{workload="first"} == 1`))
 	assert.Equal(t, "10-19", o.spans(metricShare+`{workload="second"} == 1`))
 	assert.Equal(t, "20-40", o.spans(metricAllocated+" == 0"))
@@ -379,7 +374,7 @@ func TestReadingsWithoutStalenessMarkers(t *testing.T) {
 			db.scrape(e.power+labels, 20*i, 20*i+19, 1, func(m int) float64 { return 500.5 - float64(200*i+m%2) })
 		}
 		db.dropStaleMarkers()
-		o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(59))
+		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(59))
 		assert.Equal(t, "0-19", o.spans(LedgerGPUSeconds+`{state="busy"}`), e.util)
 		assert.Equal(t, "40-59", o.spans("varve:gpu_power_watts < 200"), e.util)
 		assert.Empty(t, o.spans(metricFault), e.util)
@@ -394,7 +389,7 @@ func TestTwoExporters(t *testing.T) {
 	db.constant(`nvidia_smi_gpu_info{uuid="a", index="0", instance="10.0.0.1:9835"}`, 0, 30, 1)
 	db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 30, 41)
 	db.constant(`nvidia_smi_power_draw_watts{uuid="a"}`, 0, 30, 300)
-	o := replayGroup(t, defaultGroup(t, time.Minute), db, minute(0), minute(30))
+	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(30))
 	assert.Len(t, o.recorded[metricInfo], 1)
 	assert.Equal(t, "0-30", o.spans(`varve:gpu_temperature_celsius{node="n1"} == 40`))
 	assert.Equal(t, "0-30", o.spans(metricWorkloadPower+`{workload="train"} == 300`))

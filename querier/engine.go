@@ -14,11 +14,11 @@ import (
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/querier/exec"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/split"
 	"github.com/varvedb/varve/querier/steps"
-	"github.com/varvedb/varve/querier/stream"
 )
 
 // engine implements promql.QueryEngine with plans and the executor. Prometheus' engine parses and validates queries,
@@ -33,7 +33,7 @@ type engine struct {
 	mixesSpellings func(ctx context.Context, query string, mint, maxt int64) bool
 	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
 	wrap func(storage.Queryable) storage.Queryable
-	keep func(*stream.Labels) labels.Labels // See rules.Query.Keep. It may be nil.
+	sink rules.Sink // It may be nil.
 }
 
 func (e engine) NewInstantQuery(
@@ -190,7 +190,7 @@ func (q *query) attempt(
 	// The executor reads storage only through these callbacks, which are in scans.go, projections.go and fallback.go.
 	env := exec.Env{
 		Open: scans.openScan, Projection: scans.projection, Fallback: scans.fallback,
-		Analyze: scans.analyze, Keep: q.e.keep,
+		Analyze: scans.analyze, Sink: q.e.sink,
 		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
 		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
 	}
@@ -211,11 +211,12 @@ func (q *query) attempt(
 	}
 	// Series can share a long label, but the results cache and a split query copy it for each of them.
 	memory := budget.FromContext(ctx)
-	if q.e.keep == nil { // Otherwise the caller has the labels already.
-		retained = resultBytes(result)
-	}
+	retained = resultBytes(result)
 	if err := memory.Reserve(max(0, retained-memory.ScopePeak())); err != nil {
 		*result, retained = promql.Result{Err: err}, 0
+	}
+	if result.Err != nil && q.e.sink != nil {
+		q.e.sink.Retract(root.Steps.Start)
 	}
 	if !scans.analyze {
 		return result, nil

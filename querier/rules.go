@@ -6,14 +6,12 @@ import (
 	"fmt"
 	"net/http"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/querier/stream"
 )
 
 // Evaluate is a rules.QueryFunc for the tenant of ctx. It bypasses the results cache. The caller must limit
@@ -34,9 +32,6 @@ func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	if int64(m.TotalSamples()+rest.TotalSamples())*sampleBytes > q.cfg.MaxMemory {
 		return nil, fmt.Errorf("%w: the result is larger than --query.max-memory", budget.ErrExceeded)
 	}
-	if query.Keep != nil { // Series with the same labels need not be one.
-		return append(m, rest...), err
-	}
 	return rules.Concat(m, rest), err
 }
 
@@ -48,9 +43,7 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	defer memory.Close()
 	engine := q.engine
 	engine.wrap, query.Wrap = query.Wrap, nil // The engine wraps the storage of each selector.
-	if keep := query.Keep; keep != nil {
-		engine.keep, query.Keep = func(ls *stream.Labels) labels.Labels { return keep(ls) }, nil
-	}
+	engine.sink = query.Sink
 	if query.Internal {
 		engine.checkLength = func(context.Context, float64) error { return nil }
 	}

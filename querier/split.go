@@ -51,7 +51,7 @@ func newSplitter(q *Querier) *splitter {
 // split returns the tasks of a query, or nil if it should run in this querier alone, and the reason for the decision.
 // Errors are left for that run to report.
 func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason string) {
-	if s == nil || q.stores != s.stores || q.e.wrap != nil || q.e.keep != nil {
+	if s == nil || q.stores != s.stores || q.e.wrap != nil || q.e.sink != nil {
 		return nil, ""
 	}
 	tenantID, err := tenant.FromContext(ctx)

@@ -26,19 +26,42 @@ import (
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // backfill computes recording rules over the past, and publishes the results as a block. Its block.Replacement hides
 // the old results, if there are any to replace, wherever they are.
 type backfill struct {
 	*Ruler
-	tenant   string
-	groups   []*rules.Group // Without alerts. The GPU model is computed alone.
-	mode     mode
-	clusters []string // Those to correct; see clusterSelector.
+	tenant string
+	mode   mode
 	// operation is the ID under which all that a request has replaced can be undone, or 0 before its first commit.
 	operation *int64
+
+	subject subject
+	groups  []*rules.Group // Without alerts.
+	flows   []flow
+	slots   *fair.Gate
+}
+
+// subject is what a backfill computes: a tenant's rules, or its GPU model. The backfill sees to deletions, retention
+// and the commit.
+type subject interface {
+	fmt.Stringer
+	// veto returns the reason why the stored blocks rule out a range, or "".
+	veto(stored []*block.Manifest, _ block.TimeRange) string
+	// plan may shorten p, and reports whether there is anything to compute in it.
+	plan(_ context.Context, p *part) (bool, error)
+	// compute adds the results for p to made, and returns the stored series that they replace. It may skip p instead.
+	compute(_ context.Context, p *part, made *results) ([]block.Selector, error)
+	// published is called once the results of p are in place.
+	published(_ context.Context, p *part) error
+}
+
+// flow says which stored series a result is computed from.
+type flow struct {
+	inputs []rules.Selector // Under any of their names.
+	output rules.Selector   // It starts with the matcher for the metric name.
+	reach  time.Duration    // See rules.Rule.Reach.
 }
 
 // mode says what a backfill does to steps that have results.
@@ -47,7 +70,7 @@ type mode int
 const (
 	adding     mode = iota // It leaves them alone.
 	replacing              // It replaces them, at the request of someone who may delete series.
-	correcting             // It replaces those of the GPU model that planModel allows.
+	correcting             // It replaces those of the GPU model that its plan allows.
 )
 
 // part is a range within one day that a backfill computes and publishes at once, and its outcome.
@@ -55,11 +78,12 @@ type part struct {
 	block.TimeRange
 	scope rules.Selector // Limits the series, unless it is nil.
 
-	skipped             string // The reason, if the range cannot be computed.
-	published, diverged bool
-	samples             int64
-	failures            failures
-	empty               []string // The rules that replace nothing, because they have no results.
+	skipped   string // The reason, if the range cannot be computed.
+	published bool
+	diverged  bool // Later results were computed from another state than these end with.
+	samples   int64
+	failures  failures
+	empty     []string // The rules that replace nothing, because they have no results.
 }
 
 // DayResult reports the backfill of one day.
@@ -107,28 +131,28 @@ func (d *DayResult) add(p part, m mode) {
 	}
 }
 
-func (b *backfill) rules() (all []*rules.Rule) {
-	for _, g := range b.groups {
-		all = append(all, g.Rules...)
+func (b *backfill) addGroup(g *rules.Group) {
+	b.groups = append(b.groups, g)
+	for _, r := range g.Rules {
+		b.addFlow(flow{r.Inputs, r.Output, r.Reach()})
 	}
-	return all
 }
 
-// inputsOf selects the stored series that a rule reads, under any of their names.
-func (b *backfill) inputsOf(r *rules.Rule) []rules.Selector {
-	inputs := slices.Clip(r.Inputs)
-	if r.Custom != nil {
-		inputs = append(inputs, r.Custom.Context...)
-	}
-	for _, s := range inputs {
+// addFlow adds f with the aliases of its inputs.
+func (b *backfill) addFlow(f flow) {
+	f.inputs = slices.Clip(f.inputs)
+	for _, s := range f.inputs {
 		for _, m := range s {
 			if names := alias.Names(b.cfg.Aliases.Aliases(m.Value)); m.Name == model.MetricNameLabel && len(names) > 0 {
-				inputs = append(inputs, rules.Named(names...))
+				f.inputs = append(f.inputs, rules.Named(names...))
 			}
 		}
 	}
-	return inputs
+	b.flows = append(b.flows, f)
 }
+
+// isExclusive reports whether no client can write the series of the results.
+func (b *backfill) isExclusive() bool { return b.groups[0].Exclusive }
 
 // day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
 func (b *backfill) day(ctx context.Context, day block.TimeRange, res *DayResult) error {
@@ -137,8 +161,8 @@ func (b *backfill) day(ctx context.Context, day block.TimeRange, res *DayResult)
 	}
 	for day.From < day.To {
 		p, err := b.run(ctx, day)
-		if err == nil && p.published && b.mode == replacing && isModel(b.groups[0]) {
-			err = b.clearNotes(ctx, b.tenant, p.TimeRange)
+		if err == nil && p.published {
+			err = b.subject.published(ctx, &p)
 		}
 		if err != nil {
 			return err
@@ -154,14 +178,11 @@ var errChanged = series.Errorf(series.Unavailable, "the data changed during the 
 
 // run computes the first part of tr, which must lie within one day.
 func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err error) {
-	gate := b.backfills
-	if isModel(b.groups[0]) {
-		if rules.StepsIn(tr.From, tr.To-1, b.groups[0].Interval).Len() == 0 {
-			return part{TimeRange: tr}, nil
-		}
-		gate = b.modelBackfills
+	hasSteps := func(g *rules.Group) bool { return rules.StepsIn(tr.From, tr.To-1, g.Interval).Len() > 0 }
+	if !slices.ContainsFunc(b.groups, hasSteps) {
+		return part{TimeRange: tr}, nil
 	}
-	slot := gate.Request(fair.Reader(ctx))
+	slot := b.slots.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return p, err
@@ -184,32 +205,20 @@ func (b *backfill) try(ctx context.Context, p *part) (err error) {
 	if masks, p.skipped, err = b.inspect(ctx, p.TimeRange); err != nil || p.skipped != "" {
 		return err
 	}
-	if isModel(b.groups[0]) && b.mode != replacing {
-		if compute, err := b.planModel(ctx, p); !compute {
-			return err
-		}
+	if compute, err := b.subject.plan(ctx, p); !compute {
+		return err
 	}
-	made, err := b.compute(ctx, p)
-	if errors.Is(err, errIrreproducible) {
-		p.skipped = err.Error()
-		return nil
-	}
+	made, err := newResults(filepath.Join(b.cfg.Dir, b.newID().String()))
 	if err != nil {
 		return err
 	}
 	defer made.close()
-	if made.custom != nil {
-		if lacks, err := b.lacksInputs(ctx, p, made); err != nil || lacks {
-			p.skipped = reasonNoInputs
-			return err
-		}
-	}
-	replacement, err := b.newReplacement(ctx, p, made)
-	if err != nil || made.samples == 0 {
+	replaced, err := b.subject.compute(ctx, p, made)
+	if err != nil || p.skipped != "" || made.samples == 0 {
 		return err
 	}
-	p.published, p.diverged, p.samples = true, replacement.Diverged, made.samples
-	return b.publish(ctx, made, replacement, masks)
+	p.published, p.samples = true, made.samples
+	return b.publish(ctx, made, &block.Replacement{ID: b.newID(), From: p.From, To: p.To, Series: replaced}, masks)
 }
 
 // reasonDeletion rules out a range for now. Results that lack the deleted samples would be wrong after a cancellation.
@@ -225,23 +234,19 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 	if err != nil {
 		return nil, "", err
 	}
-	reason = b.checkRetention(visible, tr)
-	isImported := func(m *block.Manifest) bool { return m.ImportedModel && m.TimeRange().Overlaps(tr) }
-	if isModel(b.groups[0]) && b.mode != replacing && slices.ContainsFunc(stored, isImported) {
-		reason = cmp.Or(reason, reasonImported)
-	}
+	reason = cmp.Or(b.checkRetention(visible, tr), b.subject.veto(stored, tr))
 	tombstones := b.opts.Blocks.Tombstones(b.tenant, tr.From, tr.To-1)
 	for _, r := range block.Replacements(stored...) {
 		tombstones = append(tombstones, r.Tombstone())
 	}
 	for _, t := range tombstones {
 		selects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
-		for _, r := range b.rules() {
+		for _, f := range b.flows {
 			switch {
 			case !t.TimeRange().Overlaps(tr):
-			case t.State == block.TombstonePending && (selects(r.Output) || slices.ContainsFunc(b.inputsOf(r), selects)):
+			case t.State == block.TombstonePending && (selects(f.output) || slices.ContainsFunc(f.inputs, selects)):
 				reason = cmp.Or(reason, reasonDeletion)
-			case selects(r.Output):
+			case selects(f.output):
 				masks = append(masks, t.ID)
 			}
 		}
@@ -260,14 +265,14 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 		if m.Resolution != 0 || m.FullyRetained() || m.From >= tr.To {
 			continue
 		}
-		for _, r := range b.rules() {
+		for _, f := range b.flows {
 			var needed []rules.Selector
 			// Short ranges must not rule out the oldest day that has raw samples.
-			if reach := r.Reach(); within || reach > time.Hour && m.To > tr.From-reach.Milliseconds() {
-				needed = b.inputsOf(r)
+			if within || (f.reach > time.Hour && m.To > tr.From-f.reach.Milliseconds()) {
+				needed = f.inputs
 			}
 			// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
-			if name := r.Output[:1]; within {
+			if name := f.output[:1]; within {
 				needed = append(needed, name)
 			}
 			for _, selector := range needed {
@@ -289,124 +294,24 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 type results struct {
 	*tsdb.Head
 	dir     string
-	samples int64          // Without staleness markers.
-	scope   rules.Selector // Other series are discarded.
-	empty   []*rules.Rule  // Those that have had no result so far.
+	samples int64 // Without staleness markers.
+}
 
-	// These describe the results of a custom rule; see rules.Custom.
-	custom   *rules.Custom
-	observed int    // The number of steps.
-	lastStep int64  // In Unix milliseconds.
-	state    uint64 // At lastStep; see hashState.
+func newResults(dir string) (*results, error) {
+	head, err := build.NewHead(dir)
+	if err != nil {
+		return nil, errors.Join(err, os.RemoveAll(dir))
+	}
+	return &results{Head: head, dir: dir}, nil
 }
 
 func (h *results) close() { _, _ = h.Close(), os.RemoveAll(h.dir) }
 
-// computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
-const computeTimeout = time.Hour
-
-// compute evaluates the rules over p.
-func (b *backfill) compute(ctx context.Context, p *part) (_ *results, err error) {
-	h := &results{scope: p.scope, custom: b.groups[0].Custom()}
-	if h.custom != nil {
-		h.lastStep = rules.StepsIn(p.From, p.To-1, b.groups[0].Interval).End
-	} else {
-		h.empty = b.rules()
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, computeTimeout,
-			invalid("computing one day takes longer than %s", computeTimeout))
-		defer cancel()
-	}
-	h.dir = filepath.Join(b.cfg.Dir, b.newID().String())
-	if h.Head, err = build.NewHead(h.dir); err != nil {
-		return nil, errors.Join(err, os.RemoveAll(h.dir))
-	}
-	replay := rules.Replay{
-		Groups: b.groups, From: p.From, To: p.To - 1, Query: b.query, Append: h.append, MaxBytes: b.maxResultBytes(),
-		Preserve: b.mode == adding && h.custom == nil,
-		OnError: func(r *rules.Rule, steps rules.Steps, err error) error {
-			if b.mode == replacing || r.BuiltIn || r.Custom != nil { // Nothing would take the place of the old results.
-				return err
-			}
-			if h.custom != nil {
-				if err := b.checkUnrecorded(ctx, r, steps); err != nil {
-					return err
-				}
-			}
-			return p.failures.add(r, steps, err)
-		},
-		OnResult: h.noteResult,
-	}
-	if b.mode == adding {
-		replay.ReplicaLabels = b.opts.ReplicaLabels(b.tenant)
-	}
-	if b.mode == correcting {
-		replay.Query = b.queryBehindModel
-	}
-	if _, err = replay.Run(ctx); err != nil {
-		h.close()
-		return nil, cmp.Or(context.Cause(ctx), err)
-	}
-	return h, nil
-}
-
-var errIrreproducible = errors.New("a rule of the model's group fails at steps that it has recorded")
-
-// checkUnrecorded returns errIrreproducible if a failing rule has results that the model's replacement would hide.
-func (b *backfill) checkUnrecorded(ctx context.Context, r *rules.Rule, steps rules.Steps) error {
-	old, err := b.stored(ctx, r.Output, block.TimeRange{From: steps.Start - steps.Interval + 1, To: steps.End + 1})
-	if len(old) > 0 {
-		return errIrreproducible
-	}
-	return err
-}
-
-// queryBehindModel makes the work on gaps wait for the current step of the tenant's GPU model. On a busy machine,
-// it would otherwise delay alerts, and the steps that are missed would have to be computed again in turn.
-func (r *Ruler) queryBehindModel(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-	name, _ := tenant.FromContext(ctx)
-	r.mu.Lock()
-	live := r.runners[modelID(name)]
-	r.mu.Unlock()
-	for live != nil && live.evaluating.Load() {
-		if !sleep(ctx, 50*time.Millisecond) {
-			return nil, ctx.Err()
-		}
-	}
-	return r.query(ctx, q)
-}
-
-// hashState combines the labels of the series that match and have a value at a step, in any order.
-func hashState(m promql.Matrix, selector rules.Selector, step int64) (sum uint64) {
-	for _, s := range m {
-		if n := len(s.Floats) - 1; n >= 0 && s.Floats[n].T == step && !value.IsStaleNaN(s.Floats[n].F) &&
-			selector.Matches(s.Metric) {
-			sum += s.Metric.Hash()
-		}
-	}
-	return sum
-}
-
 func (h *results) append(ctx context.Context, m promql.Matrix) error {
-	m = slices.DeleteFunc(m, func(s promql.Series) bool { return !h.scope.Matches(s.Metric) })
-	if h.custom != nil {
-		h.state += hashState(m, h.custom.State, h.lastStep)
-	}
 	for _, s := range m {
-		n := countValues(s)
-		h.samples += int64(n)
-		if h.custom != nil && h.custom.Observed.Matches(s.Metric) {
-			h.observed += n
-		}
+		h.samples += int64(countValues(s))
 	}
 	return build.Append(ctx, h.Head, m)
-}
-
-// noteResult goes by the rule rather than by the series, because another rule may record the same name.
-func (h *results) noteResult(r *rules.Rule, m promql.Matrix) {
-	if slices.ContainsFunc(m, func(s promql.Series) bool { return countValues(s) > 0 }) {
-		h.empty = slices.DeleteFunc(h.empty, func(o *rules.Rule) bool { return o == r })
-	}
 }
 
 func countValues(s promql.Series) int {
@@ -425,32 +330,9 @@ func (b *backfill) stored(ctx context.Context, selector rules.Selector, tr block
 	return b.query(ctx, rules.Query{Expr: expr, Steps: rules.At(tr.To - 1), Internal: true})
 }
 
-// newReplacement says which stored series the results replace. A tenant's rule without results replaces none, so that a
-// typo in its expression erases nothing.
-func (b *backfill) newReplacement(ctx context.Context, p *part, made *results) (_ *block.Replacement, err error) {
-	replacement := &block.Replacement{ID: b.newID(), From: p.From, To: p.To}
-	for _, r := range b.rules() {
-		switch {
-		case made.custom == nil && b.mode != replacing:
-		case slices.Contains(made.empty, r):
-			p.empty = append(p.empty, r.Name)
-		default:
-			replacement.Series = append(replacement.Series, block.Selector(slices.Concat(r.Output, p.scope)))
-		}
-	}
-	if made.custom != nil {
-		replacement.Diverged, err = b.diverges(ctx, p, made)
-	}
-	return replacement, err
-}
-
 // describe returns the reason for the commits of a range.
 func (b *backfill) describe(tr block.TimeRange) string {
-	what := "the GPU model"
-	if all := b.rules(); !isModel(b.groups[0]) {
-		what = fmt.Sprintf("%s, starting with %s,", cliutil.Plural(len(all), "rule"), all[0].Name)
-	}
-	return fmt.Sprintf("%s from %s", what, cliutil.Time(tr.From))
+	return fmt.Sprintf("%s from %s", b.subject, cliutil.Time(tr.From))
 }
 
 // extend returns the commit that applies change to the request's operation, and restarts its undo window. It begins
@@ -540,7 +422,7 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 			return err
 		}
 	}
-	if made.custom == nil && b.mode == replacing { // No client can write the model's series.
+	if !b.isExclusive() && b.mode == replacing {
 		ctx = context.WithoutCancel(ctx) // A client that disconnects must not leave the fence without its results.
 		err = b.commitFenced(ctx, m, r)
 	} else {
@@ -578,7 +460,7 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 		}
 		return b.extend(v, tr, func(op *catalog.Operation) {
 			op.Targets = append(op.Targets, target)
-			if isModel(b.groups[0]) { // It needs no fence, but a restore recognizes operations by the IDs of their tombstones.
+			if b.isExclusive() { // It needs no fence, but a restore recognizes operations by the IDs of their tombstones.
 				op.Tombstones = append(op.Tombstones, block.Tombstone{ID: r.ID, From: r.From, To: r.To})
 			}
 		})

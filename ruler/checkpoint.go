@@ -59,7 +59,7 @@ type progress struct {
 // another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
 // unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
 func (r *runner) restore(ctx context.Context) {
-	if r.shard.Index > 0 {
+	if r.rank.index > 0 {
 		return
 	}
 	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
@@ -79,14 +79,12 @@ func (r *runner) restore(ctx context.Context) {
 		return
 	}
 	c.capTimes(now.UnixMilli())
-	r.restoreRecorded(c, first)
+	r.driver.resume(c, first)
 	switch {
 	case c.Evaluated > p.evaluated:
 		p.evaluated, p.takenOver = c.Evaluated, true
 	case !first:
 		return
-	case c.Evaluated > 0 && r.isModel: // The gap also covers the steps that this runner has evaluated.
-		p.gaps = append(p.gaps, late.Gap{Group: r.id, From: c.Evaluated + 1, To: p.evaluated})
 	}
 	outage := now.Sub(time.UnixMilli(c.SavedAt))
 	if outage <= alertValidity+max(r.evaluator.Group.Interval, resendInterval) {
@@ -110,23 +108,6 @@ func (c *checkpoint) capTimes(now int64) {
 				a.ResolvedAt, a.KeepFiringSince = min(a.ResolvedAt, now), min(a.KeepFiringSince, now)
 			}
 		}
-	}
-}
-
-// restoreRecorded merges in what other runners have recorded with the same version of the group.
-func (r *runner) restoreRecorded(c checkpoint, first bool) {
-	p, list := &r.progress, r.evaluator.Group.Rules
-	if p.version == "" {
-		p.version, p.recorded = c.Version, c.Recorded
-	}
-	if p.version != c.Version || len(c.Recorded) != len(list) || len(p.recorded) != len(list) {
-		return
-	}
-	for i, step := range c.Recorded {
-		if first && step < p.first && !list[i].Alerting { // This runner has started without the checkpoint.
-			r.addRuleGap(i, step, p.first)
-		}
-		p.recorded[i] = min(max(p.recorded[i], step), r.opts.Now().UnixMilli())
 	}
 }
 

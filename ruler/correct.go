@@ -11,6 +11,7 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
@@ -29,10 +30,11 @@ const (
 
 // correct computes up to a day of the GPU model again. No other results are ever replaced without a request.
 func (w *worker) correct(ctx context.Context, j *job) (err error) {
-	b := &backfill{Ruler: w.Ruler, tenant: w.tenant, groups: []*rules.Group{&j.group}, mode: correcting}
+	var clusters []string
 	for _, g := range j.gaps {
-		b.clusters = append(b.clusters, g.Cluster)
+		clusters = append(clusters, g.Cluster)
 	}
+	b := backfill{Ruler: w.Ruler, tenant: w.tenant, mode: correcting}.ofModel(j.model, clusters)
 	tr := block.TimeRange{From: j.From, To: min(j.To, w.cfg.BlockRanges.Day(j.From).To)}
 	var p part
 	panicked := w.guard(asModel(ctx), modelID(w.tenant), "", func(ctx context.Context) { p, err = b.run(ctx, tr) })
@@ -68,12 +70,51 @@ func (w *worker) correctThrottled(ctx context.Context, j *job) error {
 	return err
 }
 
-// planModel shortens p to its first steps that have one origin, and decides what to do with them. Those that have not
+// modelSubject computes a tenant's GPU model and the recording rules of its group.
+type modelSubject struct {
+	*backfill
+	spec     *gpu.Spec // Without alerts.
+	clusters []string  // Those to correct; see clusterSelector.
+}
+
+// ofModel returns a backfill like b for a GPU model.
+func (b backfill) ofModel(spec *gpu.Spec, clusters []string) *backfill {
+	b.subject, b.slots = &modelSubject{&b, spec, clusters}, b.modelBackfills
+	b.addFlow(flow{inputs: slices.Concat(spec.Inputs, spec.Context), output: spec.Output})
+	b.addGroup(spec.Group)
+	return &b
+}
+
+func (*modelSubject) String() string { return "the GPU model" }
+
+func (b *modelSubject) veto(stored []*block.Manifest, tr block.TimeRange) string {
+	isImported := func(m *block.Manifest) bool { return m.ImportedModel && m.TimeRange().Overlaps(tr) }
+	if b.mode != replacing && slices.ContainsFunc(stored, isImported) {
+		return reasonImported
+	}
+	return ""
+}
+
+func (b *modelSubject) published(ctx context.Context, p *part) error {
+	if b.mode != replacing {
+		return nil
+	}
+	return b.clearNotes(ctx, b.tenant, p.TimeRange)
+}
+
+func (b *modelSubject) stepsOf(p *part) rules.Steps {
+	return rules.StepsIn(p.From, p.To-1, b.spec.Group.Interval)
+}
+
+// plan shortens p to its first steps that have one origin, and decides what to do with them. Those that have not
 // been recorded are computed for all clusters. Recorded ones are replaced only by a correction, and only if the same
 // computation would give them again, but for the late samples.
-func (b *backfill) planModel(ctx context.Context, p *part) (compute bool, _ error) {
-	steps := rules.StepsIn(p.From, p.To-1, b.groups[0].Interval)
-	origins, err := gpu.Origins(ctx, b.query, b.groups[0], steps)
+func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error) {
+	if b.mode == replacing {
+		return true, nil
+	}
+	steps := b.stepsOf(p)
+	origins, err := b.spec.Origins(ctx, b.query, steps)
 	if err != nil {
 		return false, err
 	}
@@ -128,12 +169,12 @@ func clusterSelector(clusters []string) rules.Selector {
 // deletedRanges returns the times at which any deletion so far may have affected the model. One in another
 // cluster counts too, because it would change the fleet's totals. erased are those at which one has taken the
 // heartbeat, so that recorded steps look unrecorded.
-func (b *backfill) deletedRanges(ctx context.Context) (ranges, erased []block.TimeRange, _ error) {
+func (b *modelSubject) deletedRanges(ctx context.Context) (ranges, erased []block.TimeRange, _ error) {
 	v, err := b.opts.Catalog.Read(ctx, b.tenant)
 	if err != nil {
 		return nil, nil, err
 	}
-	heartbeat := labels.FromStrings(model.MetricNameLabel, b.groups[0].Custom().Heartbeat[0].Value)
+	heartbeat := labels.FromStrings(model.MetricNameLabel, gpu.HeartbeatMetric)
 	for _, t := range v.AllTombstones() {
 		if t.State == block.TombstoneCanceled {
 			continue
@@ -142,9 +183,9 @@ func (b *backfill) deletedRanges(ctx context.Context) (ranges, erased []block.Ti
 			erased = append(erased, t.TimeRange())
 		}
 		affects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
-		for _, r := range b.rules() {
-			if affects(r.Output) || slices.ContainsFunc(b.inputsOf(r), affects) {
-				ranges = append(ranges, block.TimeRange{From: t.From, To: t.To + reach(b.rules())})
+		for _, f := range b.flows {
+			if affects(f.output) || slices.ContainsFunc(f.inputs, affects) {
+				ranges = append(ranges, block.TimeRange{From: t.From, To: t.To + reach(b.spec.Group.Rules)})
 			}
 		}
 	}
@@ -155,29 +196,73 @@ func (b *backfill) deletedRanges(ctx context.Context) (ranges, erased []block.Ti
 // take away a little. More means that the inputs are gone, or were never imported with the results.
 const maxLoss = 45 * time.Minute
 
-// lacksInputs reports whether new results of the model would destroy what cannot be computed again.
-func (b *backfill) lacksInputs(ctx context.Context, p *part, made *results) (bool, error) {
-	g := b.groups[0]
+// lacksInputs reports whether new results would destroy what cannot be computed again. observed is the number of steps
+// at which they have reporting GPUs.
+func (b *modelSubject) lacksInputs(ctx context.Context, p *part, observed int) (bool, error) {
+	interval := b.spec.Group.Interval
 	m, err := b.query(ctx, rules.Query{
-		Expr: "count(" + made.custom.Observed.String() + ")", Steps: rules.StepsIn(p.From, p.To-1, g.Interval),
-		Lookback: g.Interval, Internal: true,
+		Expr: "count(" + gpu.ReportingMetric + ")", Steps: b.stepsOf(p), Lookback: interval, Internal: true,
 	})
-	return time.Duration(m.TotalSamples()-made.observed)*g.Interval > maxLoss, err
+	return time.Duration(m.TotalSamples()-observed)*interval > maxLoss, err
 }
 
-// diverges reports whether later steps of the model were recorded from another state than the results end with.
-func (b *backfill) diverges(ctx context.Context, p *part, made *results) (bool, error) {
-	for _, t := range b.opts.Blocks.Tombstones(b.tenant, p.To-1, p.To-1) { // A retry would compare with its own results.
-		if t.Replacement != nil && t.Replacement.Diverged && t.To == p.To {
-			return true, nil
+func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (replaced []block.Selector, _ error) {
+	recorder, observed, err := b.replay(ctx, p, made)
+	if errors.Is(err, errIrreproducible) {
+		p.skipped = err.Error()
+		return nil, nil
+	}
+	if err != nil {
+		return nil, cmp.Or(context.Cause(ctx), err)
+	}
+	if lacks, err := b.lacksInputs(ctx, p, observed); err != nil || lacks {
+		p.skipped = reasonNoInputs
+		return nil, err
+	}
+	for _, f := range b.flows {
+		replaced = append(replaced, block.Selector(slices.Concat(f.output, p.scope)))
+	}
+	if made.samples > 0 {
+		p.diverged, err = recorder.Diverges(ctx, b.query, b.stepsOf(p).End, p.scope)
+	}
+	return replaced, err
+}
+
+// replay adds the results that are in the scope of p to made. See lacksInputs for observed.
+func (b *modelSubject) replay(ctx context.Context, p *part, made *results) (_ *gpu.Recorder, observed int, _ error) {
+	replay := rules.Replay{From: p.From, To: p.To - 1, Query: b.query, MaxBytes: b.maxResultBytes()}
+	if b.mode == correcting {
+		replay.Query = b.queryBehindModel
+	}
+	replay.Append = func(ctx context.Context, m promql.Matrix) error {
+		for _, s := range m {
+			if s.Metric.Get(model.MetricNameLabel) == gpu.ReportingMetric {
+				observed += countValues(s)
+			}
 		}
+		return made.append(ctx, slices.DeleteFunc(m, func(s promql.Series) bool { return !p.scope.Matches(s.Metric) }))
 	}
-	last := block.TimeRange{From: made.lastStep, To: made.lastStep + 1}
-	state, err := b.stored(ctx, slices.Concat(made.custom.State, p.scope), last)
-	if err != nil || hashState(state, nil, made.lastStep) == made.state {
-		return false, err
+	replay.OnError = func(r *rules.Rule, steps rules.Steps, err error) error {
+		if b.mode == replacing || r.BuiltIn { // Nothing would take the place of the old results.
+			return err
+		}
+		if err := b.checkUnrecorded(ctx, r, steps); err != nil {
+			return err
+		}
+		return p.failures.add(r, steps, err)
 	}
-	last.To += b.cfg.GPU.Expiry.Milliseconds()
-	later, err := b.stored(ctx, made.custom.Heartbeat, last)
-	return len(later) > 0, err
+	recorder := b.spec.AddTo(&replay)
+	_, err := replay.Run(ctx)
+	return recorder, observed, err
+}
+
+var errIrreproducible = errors.New("a rule of the model's group fails at steps that it has recorded")
+
+// checkUnrecorded returns errIrreproducible if a failing rule has results that the model's replacement would hide.
+func (b *modelSubject) checkUnrecorded(ctx context.Context, r *rules.Rule, steps rules.Steps) error {
+	old, err := b.stored(ctx, r.Output, block.TimeRange{From: steps.Start - steps.Interval + 1, To: steps.End + 1})
+	if len(old) > 0 {
+		return errIrreproducible
+	}
+	return err
 }

@@ -63,6 +63,7 @@ func (g *gap) kind() gapKind {
 // schedule decides which of a tenant's steps are computed, and when. It performs no I/O.
 type schedule struct {
 	modelID string
+	model   *gpu.Spec               // Without alerts. It is nil if the model is disabled.
 	groups  map[string]*rules.Group // By ID.
 	aliases *alias.Table
 	// unit scales the waits. It is a minute, or the default interval of rules if that is shorter.
@@ -72,8 +73,6 @@ type schedule struct {
 	running []*gap
 	senders []*lateSender
 }
-
-func modelID(tenant string) string { return groupID(tenant, gpu.File, gpu.GroupName) }
 
 func (s *schedule) all() []*gap { return slices.Concat(s.gaps, s.running) }
 
@@ -118,9 +117,10 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	if len(samples.Metrics) > 0 {
 		metrics = rules.Named(withAliases(samples.Metrics, s.aliases)...)
 	}
-	reads := func(r *rules.Rule) bool { return slices.ContainsFunc(r.Inputs, metrics.Overlaps) }
-	if model := s.groups[s.modelID]; model != nil && slices.ContainsFunc(model.Recording().Rules, reads) {
-		to := min(samples.To+reach(model.Recording().Rules), samples.Stored-model.Offset.Milliseconds())
+	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
+	m := s.model
+	if m != nil && (slices.ContainsFunc(m.Inputs, metrics.Overlaps) || slices.ContainsFunc(m.Group.Rules, reads)) {
+		to := min(samples.To+reach(m.Group.Rules), samples.Stored-m.Group.Offset.Milliseconds())
 		g := late.Gap{Group: s.modelID, From: samples.From, To: to, Cluster: samples.Cluster, Lagging: lagging}
 		s.addGap(&gap{Gap: g, since: now, lastSample: now})
 	}
@@ -163,8 +163,8 @@ func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
 	group := s.groups[g.Group]
 	switch {
 	case group == nil:
-	case isModel(group):
-		return group.Recording().Rules
+	case g.Group == s.modelID:
+		return group.Rules
 	case group.Fingerprint() == g.Version:
 		for i, r := range group.Rules {
 			if slices.Contains(g.Rules, i) {
@@ -173,6 +173,17 @@ func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
 		}
 	}
 	return list
+}
+
+// outputsOf selects the series that a gap lacks.
+func (s *schedule) outputsOf(g *gap) (outputs []rules.Selector) {
+	if g.Group == s.modelID && s.model != nil {
+		outputs = append(outputs, s.model.Output)
+	}
+	for _, r := range s.rulesOf(g) {
+		outputs = append(outputs, r.Output)
+	}
+	return outputs
 }
 
 // horizon returns the time up to which live evaluation of a gap's group has certainly been.
@@ -218,11 +229,11 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 		others = slices.DeleteFunc(others, func(o *gap) bool { return o == g }) // This ends a cycle.
 		readers := s.rulesOf(g)
 		from := g.From - reach(readers)
-		isRead := func(o *rules.Rule) bool {
-			return slices.ContainsFunc(readers, func(r *rules.Rule) bool { return r.Reads(o) })
+		isRead := func(output rules.Selector) bool {
+			return slices.ContainsFunc(readers, func(r *rules.Rule) bool { return r.ReadsSeries(output) })
 		}
 		i := slices.IndexFunc(others, func(o *gap) bool {
-			return !o.Lagging && o.From <= g.Missed && o.To >= from && slices.ContainsFunc(s.rulesOf(o), isRead)
+			return !o.Lagging && o.From <= g.Missed && o.To >= from && slices.ContainsFunc(s.outputsOf(o), isRead)
 		})
 		if i < 0 {
 			break
@@ -269,8 +280,8 @@ func (s *schedule) finish(j *job, now time.Time) {
 // growing steps, until the states agree or live evaluation has taken over the new one.
 func (g *gap) followState(j *job, now time.Time) {
 	g.From = j.next
-	g.To = max(g.To, min(j.next+2*(j.next-j.From)+maxRewind.Milliseconds(), now.UnixMilli()))
-	if j.next >= j.horizon-maxRewind.Milliseconds() {
+	g.To = max(g.To, min(j.next+2*(j.next-j.From)+gpu.FollowWindow.Milliseconds(), now.UnixMilli()))
+	if j.next >= j.horizon-gpu.FollowWindow.Milliseconds() {
 		g.Lagging = g.Lagging || g.rewound // Live evaluation still sees less than a correction, and may always.
 		g.Cluster, g.rewound = "", true    // It rewinds all clusters.
 	}

@@ -352,7 +352,7 @@ type replayRequest struct {
 	from, to int64 // Inclusive Unix milliseconds.
 	// model is the tenant's GPU model, with the file's groups that extend it. It is nil unless the file has such
 	// groups or the request has the parameter gpu=true.
-	model *rules.Group
+	model *gpu.Spec
 }
 
 // minTime is the earliest timestamp that distributors accept, 2000-01-01.
@@ -374,8 +374,13 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 	if err != nil {
 		return p, err
 	}
-	if params.Get("gpu") != "true" && !slices.ContainsFunc(groups, gpu.Extends) {
-		p.groups = groups
+	var overrides []*rules.Group
+	p.groups, overrides = splitOverrides(groups)
+	var sources [][]byte
+	if gpu.IsSource(body) {
+		sources = append(sources, body)
+	}
+	if params.Get("gpu") != "true" && len(overrides)+len(sources) == 0 {
 		return p, nil
 	}
 	if r.model == nil {
@@ -386,10 +391,11 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 		if err := r.source.sync(req.Context(), tenantID); err != nil {
 			return p, err
 		}
-		groups = append(r.source.overrides(tenantID), groups...)
+		stored, _ := r.source.groups(tenantID)
+		_, stored = splitOverrides(stored)
+		overrides, sources = append(stored, overrides...), append(r.source.exporters(tenantID), sources...)
 	}
-	groups = r.withModel(groups)
-	p.groups, p.model = groups[:len(groups)-1], groups[len(groups)-1]
+	p.model = r.model.Spec(overrides, sources)
 	return p, nil
 }
 
@@ -412,11 +418,13 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
+	replay := rules.Replay{Groups: p.groups, From: p.from, To: p.to, Query: r.query, MaxBytes: r.maxResultBytes()}
 	if p.model != nil && len(alertNames(p.groups)) > 0 {
-		p.groups = append(p.groups, p.model.Recording())
+		p.model.Recording().AddTo(&replay)
 	} else if p.model != nil {
-		p.groups = append(p.groups, p.model)
+		p.model.AddTo(&replay)
 	}
+	p.groups = replay.Groups
 	names := alertNames(p.groups)
 	if len(names) == 0 {
 		return invalid("the file has no alerting rules")
@@ -426,10 +434,8 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	}
 	send, finish := stream(w)
 	send(Event{Alerts: names})
-	firings, err := rules.Backtest(ctx, rules.Replay{
-		Groups: p.groups, From: p.from, To: p.to, Query: r.query, MaxBytes: r.maxResultBytes(),
-		Progress: func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) },
-	})
+	replay.Progress = func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) }
+	firings, err := rules.Backtest(ctx, replay)
 	for chunk := range slices.Chunk(firings, 1000) {
 		if ctx.Err() == nil { // A client that reads slowly must not keep the slot either.
 			send(Event{Firings: chunk})
@@ -517,17 +523,12 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 
 // newBackfills returns one for the GPU model, and then one for the other groups, which may read it.
 func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*backfill) {
-	operation := new(int64)
-	for _, groups := range [][]*rules.Group{{p.model}, p.groups} {
-		b := &backfill{Ruler: r, tenant: tenant, mode: m, operation: operation}
-		for _, g := range groups {
-			if g != nil && len(g.Recording().Rules) > 0 {
-				b.groups = append(b.groups, g.Recording())
-			}
-		}
-		if len(b.groups) > 0 {
-			list = append(list, b)
-		}
+	base := backfill{Ruler: r, tenant: tenant, mode: m, operation: new(int64)}
+	if p.model != nil {
+		list = append(list, base.ofModel(p.model.Recording(), nil))
+	}
+	if b := base.ofRules(p.groups); len(b.groups) > 0 {
+		list = append(list, b)
 	}
 	return list
 }
@@ -536,22 +537,22 @@ func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*ba
 const maxListedSeries = 100
 
 // listSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
-// replace. Those of the GPU model are not listed, because they have no other writer.
+// replace. Those that have no other writer are not listed.
 func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
 	tr := block.TimeRange{From: days[0].From, To: min(days[len(days)-1].To, b.opts.Now().UnixMilli()+1)}
 	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
-	for _, r := range b.rules() {
-		if b.mode != replacing || isModel(b.groups[0]) {
-			for _, s := range r.Output.ByMetric() {
+	for _, f := range b.flows {
+		if b.mode != replacing || b.isExclusive() {
+			for _, s := range f.output.ByMetric() {
 				lines = append(lines, s.String())
 			}
 			continue
 		}
-		m, err := b.stored(ctx, r.Output, tr)
+		m, err := b.stored(ctx, f.output, tr)
 		if err != nil {
-			return nil, fmt.Errorf("list the stored series of %s: %w", r.Output, err)
+			return nil, fmt.Errorf("list the stored series of %s: %w", f.output, err)
 		}
-		lines = append(lines, fmt.Sprintf("%s: %d stored series", r.Output, len(m)))
+		lines = append(lines, fmt.Sprintf("%s: %d stored series", f.output, len(m)))
 		for _, s := range m[:min(len(m), maxListedSeries)] {
 			lines = append(lines, "  "+s.Metric.String())
 		}

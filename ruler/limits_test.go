@@ -374,7 +374,7 @@ func TestBacktestsEndAndLeaveRoomForOtherTenants(t *testing.T) {
 
 func TestLargeResultsFailTheirRules(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		const want = "the results of recording rules take too much memory"
+		const want = "take too much memory"
 		w.failGPUs(1, 30)
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			query := o.Query
@@ -393,7 +393,7 @@ func TestLargeResultsFailTheirRules(t *testing.T) {
 		path := fmt.Sprintf("/api/v1/rules/backtest?start=%d&end=%d", w.start.Unix(), w.minute(1).Unix())
 		for _, file := range []string{
 			"groups: [{name: g, rules: [{record: r, expr: large}, {alert: A, expr: up}]}]",
-			"{source: x, presence: [large], labels: {id: [id]}}",
+			"{source: x, presence: [large], labels: {id: [id], user: [l]}}",
 		} {
 			require.Contains(t, m.request("a", "POST", path, file).Body.String(), want)
 		}

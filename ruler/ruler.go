@@ -18,7 +18,6 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
@@ -58,7 +57,7 @@ type Ruler struct {
 	runners        map[string]*runner    // By groupID.
 	desired        map[string]definition // By groupID, whoever owns them.
 	tenants        map[string]bool       // Those that have had samples.
-	quotas         map[quotaKey]*rules.Quota
+	quotas         map[fair.Client]*rules.Quota
 	unsavedCrashes map[string]crashRecord // By groupID, until the group's runner starts.
 }
 
@@ -96,7 +95,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		uploads:        fair.NewGate(2, func(string) int { return 1 }),
 		templates:      fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
 		trials:         semaphore.NewWeighted(1),
-		quotas:         map[quotaKey]*rules.Quota{},
+		quotas:         map[fair.Client]*rules.Quota{},
 		metrics:        newMetrics(opts.Registerer),
 	}
 	if cfg.GPU != nil {
@@ -238,69 +237,40 @@ type definition struct {
 	fingerprint string
 	// version identifies the rules that a crash would quarantine. It is empty if there are none.
 	version string
-	// fallback is set for the GPU model, and runs while that is quarantined. It lacks only the tenant's alerts,
-	// because the built-in alerts depend on the recording rules.
+	// fallback, if set, runs while the group is quarantined.
 	fallback *rules.Group
+	kind     kind
 
 	// The runner sets these. ctx covers the work on this definition, and ends when it is replaced or deleted.
 	ctx    context.Context
 	cancel context.CancelFunc
 }
 
-// define gives the model a version only if the tenant has added alerts to it, because built-in rules must keep running.
-func (r *Ruler) define(tenant string, g *rules.Group) definition {
-	d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint()}
-	if slices.ContainsFunc(g.Rules, func(rule *rules.Rule) bool { return !isModel(g) || rule.Alerting && !rule.BuiltIn }) {
-		d.version = d.fingerprint
-	}
-	if isModel(g) {
-		var overrides []*rules.Group
-		for _, o := range r.source.overrides(tenant) {
-			overrides = append(overrides, o.Recording())
+// definitionsOf returns the groups of a tenant, and the errors of loading them.
+func (r *Ruler) definitionsOf(tenant string) (list []definition, errs []error) {
+	groups, errs := r.source.groups(tenant)
+	own, overrides := splitOverrides(groups)
+	for _, g := range own {
+		d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint(), kind: ruleKind{}}
+		if len(g.Rules) > 0 {
+			d.version = d.fingerprint
 		}
-		d.fallback = r.model.Group(overrides)
+		list = append(list, d)
 	}
-	return d
+	return append(list, r.defineModel(tenant, overrides)...), errs
 }
 
 func (r *Ruler) definitions(tenants []string) map[string]definition {
 	desired := map[string]definition{}
 	slices.Sort(tenants)
 	for _, name := range slices.Compact(tenants) {
-		groups, _ := r.groups(name)
-		for _, g := range groups {
-			// Stored groups may override the model's rules, so it would send the wrong alerts without them.
-			if !isModel(g) || r.source.listed.Load() {
-				desired[groupID(name, g.File, g.Name)] = r.define(name, g)
-			}
+		list, _ := r.definitionsOf(name)
+		for _, d := range list {
+			desired[groupID(name, d.group.File, d.group.Name)] = d
 		}
 	}
 	return desired
 }
-
-// groups returns the groups of a tenant, and the errors of loading them. The GPU model is last.
-func (r *Ruler) groups(tenant string) (groups []*rules.Group, errs []error) {
-	groups, errs = r.source.groups(tenant)
-	return r.withModel(groups), errs
-}
-
-// withModel replaces the groups that extend the GPU model with the model itself, which it adds last.
-func (r *Ruler) withModel(groups []*rules.Group) (merged []*rules.Group) {
-	var overrides []*rules.Group
-	for _, g := range groups {
-		if gpu.Extends(g) {
-			overrides = append(overrides, g)
-		} else {
-			merged = append(merged, g)
-		}
-	}
-	if r.model == nil {
-		return merged
-	}
-	return append(merged, r.model.Group(overrides))
-}
-
-func isModel(g *rules.Group) bool { return g.File == gpu.File && g.Name == gpu.GroupName }
 
 // reconcile starts, updates and stops runners.
 func (r *Ruler) reconcile(
@@ -313,7 +283,7 @@ func (r *Ruler) reconcile(
 		switch d, ok := desired[id]; {
 		case run.done.Load():
 			delete(r.runners, id)
-		case r.shardOf(id, run.isModel) != run.shard:
+		case r.rankFor(id, run.maxRulers) != run.rank:
 			run.stop() // The group has moved, so its series and alerts go on.
 		case suspended[run.tenant]:
 			run.stop() // Its checkpoint stays for an undo.
@@ -324,37 +294,34 @@ func (r *Ruler) reconcile(
 		}
 	}
 	for id, d := range desired {
-		if shard := r.shardOf(id, isModel(d.group)); r.runners[id] == nil && shard.Count > 0 && !suspended[d.tenant] {
-			r.runners[id] = r.startRunner(ctx, wg, id, d, shard)
+		if r.runners[id] != nil || suspended[d.tenant] {
+			continue
+		}
+		if rank := r.rankFor(id, d.kind.maxRulers()); rank.count > 0 {
+			r.runners[id] = r.startRunner(ctx, wg, id, d, rank)
 		}
 	}
 	r.metrics.groups.Set(float64(len(r.runners)))
 }
 
-// shardOf returns the part of a group that this ruler evaluates. Its Count is 0 if there is none.
-func (r *Ruler) shardOf(id string, model bool) rules.Shard {
-	rank, n := r.opts.Rank(id)
-	if n = min(n, gpu.MaxShards); !model {
-		n = 1
+// rank is a ruler's place among those that work on a group. The first evaluates the rules, and has the alerts, the
+// checkpoint and the status.
+type rank struct{ index, count int }
+
+// rankFor returns the zero rank if this ruler has no part in a group.
+func (r *Ruler) rankFor(id string, maxRulers int) rank {
+	index, count := r.opts.Rank(id)
+	count = min(count, maxRulers)
+	if index < 0 || index >= count {
+		return rank{}
 	}
-	if rank < 0 || rank >= n {
-		return rules.Shard{}
-	}
-	return rules.Shard{Index: rank, Count: n}
+	return rank{index, count}
 }
 
-// quotaKey gives the alerts that a tenant adds to the GPU model a quota of their own, because they may replace built-in
-// ones.
-type quotaKey struct {
-	tenant string
-	model  bool
-}
-
-// quota returns the limits on a tenant's alerts and results. The caller must hold r.mu.
-func (r *Ruler) quota(tenant string, model bool) *rules.Quota {
-	key := quotaKey{tenant, model}
+// quota returns the limits on the alerts and results of a tenant's principal. The caller must hold r.mu.
+func (r *Ruler) quota(key fair.Client) *rules.Quota {
 	if r.quotas[key] == nil {
-		maxAlerts := func() int { return r.opts.Limits.For(tenant).MaxAlerts }
+		maxAlerts := func() int { return r.opts.Limits.For(key.Tenant).MaxAlerts }
 		r.quotas[key] = rules.NewQuota("max_alerts", maxAlerts, r.maxResultBytes())
 	}
 	return r.quotas[key]
@@ -380,14 +347,6 @@ func (r *Ruler) throttleTemplates(ctx context.Context) (release func(), _ error)
 		return nil, err
 	}
 	return slot.Release, nil
-}
-
-// modelPrincipal is who the work of the GPU model is charged to. No credential's name starts with a colon.
-const modelPrincipal = ":gpu-model"
-
-// asModel gives the GPU model its own query slots, and its own part of the tenant's memory.
-func asModel(ctx context.Context) context.Context {
-	return auth.NewContext(ctx, &auth.Principal{Name: modelPrincipal})
 }
 
 // query is a rules.QueryFunc that takes turns with the other tenants' rules.

@@ -2,7 +2,6 @@ package ruler
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -11,12 +10,11 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
-	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -27,13 +25,12 @@ import (
 type runner struct {
 	*Ruler
 	id, tenant string
-	isModel    bool
-	// shard is the part of the group to evaluate. Only the first has the alerts, the checkpoint and the status.
-	shard rules.Shard
-	log   *slog.Logger
-	ctx   context.Context
-	stop  context.CancelFunc
-	done  atomic.Bool
+	rank       rank
+	maxRulers  int
+	log        *slog.Logger
+	ctx        context.Context
+	stop       context.CancelFunc
+	done       atomic.Bool
 	// evaluating is set during a step.
 	evaluating atomic.Bool
 
@@ -43,6 +40,7 @@ type runner struct {
 
 	// Only the goroutine of run uses these.
 	evaluator   *rules.Evaluator
+	driver      driver
 	progress    progress
 	crashes     crashState
 	resolved    []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
@@ -50,8 +48,7 @@ type runner struct {
 	jumpedAt    time.Time // When distrustsClock first saw the current jump, by the monotonic clock.
 	leap        leap
 	store       func(context.Context, promql.Matrix) error
-	rewoundBy   ulid.ULID // See rewind.
-	quarantined bool      // As last reported.
+	quarantined bool // As last reported.
 	lastLink    struct {
 		rule *rules.Rule
 		url  string
@@ -59,45 +56,38 @@ type runner struct {
 }
 
 // startRunner adds a runner to wg. The caller must hold r.mu.
-func (r *Ruler) startRunner(
-	ctx context.Context, wg *sync.WaitGroup, id string, d definition, shard rules.Shard,
-) *runner {
+func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition, rank rank) *runner {
 	run := &runner{
-		Ruler: r, id: id, tenant: d.tenant, isModel: isModel(d.group), shard: shard,
+		Ruler: r, id: id, tenant: d.tenant, rank: rank, maxRulers: d.kind.maxRulers(),
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
 	delete(r.unsavedCrashes, id)
 	env := rules.Env{
-		Query: r.query, Shard: shard, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
-		Quota: r.quota(d.tenant, isModel(d.group)), ReplicaLabels: r.opts.ReplicaLabels(d.tenant),
-		Append: func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
+		Query: r.query, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
+		ReplicaLabels: r.opts.ReplicaLabels(d.tenant),
+		Append:        func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
 			run.resolved = append(run.resolved, run.notification(rule, &a))
 		},
 	}
-	if isModel(d.group) {
-		ctx = asModel(ctx)
-	} else { // The built-in alerts must not wait for the templates of other groups.
-		env.Throttle = r.throttleTemplates
-	}
+	ctx, run.driver = d.kind.start(tenant.NewContext(ctx, d.tenant), run, &env)
+	env.Quota = r.quota(fair.Reader(ctx))
 	d = run.ownPart(d)
 	run.evaluator = rules.NewEvaluator(d.group, env)
-	run.ctx, run.stop = context.WithCancel(tenant.NewContext(ctx, d.tenant))
+	run.ctx, run.stop = context.WithCancel(ctx)
 	d.ctx, d.cancel = context.WithCancel(run.ctx)
 	run.wanted.Store(&d)
 	wg.Go(func() { run.run(run.ctx) })
 	return run
 }
 
-// ownPart leaves only the custom rule in the definition of any shard but the first.
+// ownPart exempts a ruler that evaluates no rules from their quarantine.
 func (r *runner) ownPart(d definition) definition {
-	if r.shard.Index == 0 {
-		return d
+	if r.rank.index > 0 {
+		d.version, d.fallback = "", nil
 	}
-	g := *d.group
-	g.Rules = g.Rules[:1]
-	return definition{tenant: d.tenant, group: &g, fingerprint: d.fingerprint}
+	return d
 }
 
 // update replaces the group's definition, and cancels the work on the old one.
@@ -215,7 +205,14 @@ func (r *runner) noteLeap(d *definition, t int64) {
 func (r *runner) reportPause(d *definition, reason error) {
 	errs := r.evaluator.Fail(reason)
 	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
-	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), 0, r.quarantine(d)))
+	r.setStatus(d, r.opts.Now(), 0)
+}
+
+func (r *runner) setStatus(d *definition, at time.Time, seconds float64) {
+	s := newGroupStatus(r.evaluator, at, seconds, r.quarantine(d))
+	d.kind.describe(s)
+	r.driver.describe(s)
+	r.status.Store(s)
 }
 
 // awaitSenders gives senders the query offset to reconnect after an outage of this process. The current step lies
@@ -241,7 +238,7 @@ func (r *runner) apply(d *definition) *rules.Group {
 	if g != r.evaluator.Group {
 		r.evaluator.Update(g)
 		if s := r.status.Load(); s != nil {
-			r.status.Store(newGroupStatus(r.evaluator, s.LastEvaluation, s.EvaluationTime, r.quarantine(d)))
+			r.setStatus(d, s.LastEvaluation, s.EvaluationTime)
 		}
 	}
 	return g
@@ -261,8 +258,7 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 		version = "" // The fallback is never quarantined.
 	}
 	r.apply(d)
-	r.rewind(step)
-	err := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.evaluator.Eval(ctx, step) })
+	err := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.driver.eval(ctx, d, step) })
 	if stopWatching() {
 		r.setRecord(ctx, crashRecord{})
 	}
@@ -273,23 +269,6 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 		r.setRecord(ctx, crashRecord{version, "its evaluation panicked at " + r.timestamp()})
 	}
 	return r.evaluator.Fail(err)
-}
-
-// maxRewind is the age up to which a recomputed state replaces the current one. A recomputation that ends with an
-// older one goes on.
-const maxRewind = 15 * time.Minute
-
-// rewind makes the GPU model continue from a recomputation that has ended with another state than was recorded.
-func (r *runner) rewind(step rules.Steps) {
-	if !r.isModel {
-		return
-	}
-	for _, t := range r.opts.Blocks.Tombstones(r.tenant, step.Start-maxRewind.Milliseconds(), step.Start) {
-		if t.Replacement != nil && t.Replacement.Diverged && t.ID.Compare(r.rewoundBy) > 0 {
-			r.evaluator.Rewind(t.To - 1)
-			r.rewoundBy = t.ID
-		}
-	}
 }
 
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
@@ -318,7 +297,7 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	if r.progress.failing || took > r.evaluator.Group.Interval {
 		r.restore(ctx) // Another ruler may be doing better. This one must not contradict it.
 	}
-	r.status.Store(newGroupStatus(r.evaluator, r.opts.Now(), took.Seconds(), r.quarantine(d)))
+	r.setStatus(d, r.opts.Now(), took.Seconds())
 	r.notify()
 	r.save(ctx, false)
 }
@@ -329,73 +308,12 @@ func (r *runner) advance(d *definition, step rules.Steps) {
 	// A slow alert does not make the results of recording rules incomplete.
 	failed := func(s *rules.State) bool { return rules.Retryable(s.Err) && (!s.Rule.Alerting || !records) }
 	p.failing = slices.ContainsFunc(r.evaluator.States, failed)
-	switch {
-	case step.Start <= p.evaluated:
-	case !r.isModel:
-		r.advanceRules(d.fingerprint, step)
-	case !p.failing && !r.evaluator.Inactive:
-		r.advanceModel(step)
+	if step.Start > p.evaluated {
+		r.driver.advance(d, step)
 	}
 	if !p.failing {
 		p.takenOver, p.evaluated = false, max(p.evaluated, step.Start)
 	}
-}
-
-// advanceRules gives each rule that has recorded the step a gap for the steps since its last one. A new version of the
-// group fills none.
-func (r *runner) advanceRules(version string, step rules.Steps) {
-	p, states := &r.progress, r.evaluator.States
-	previous := step.Start - step.Interval
-	if p.version != version || len(p.recorded) != len(states) {
-		if p.version != "" && p.takenOver && p.evaluated < previous && r.records() { // The worker reports and drops it.
-			p.gaps = append(p.gaps, late.Gap{
-				Group: r.id, From: p.evaluated + 1, To: previous, Version: p.version, Missed: previous,
-			})
-		}
-		p.advanced = p.version != "" || r.records()
-		p.version, p.first, p.takenOver = version, step.Start, false
-		p.recorded = slices.Repeat([]int64{previous}, len(states))
-	}
-	for i, s := range states {
-		if s.Rule.Alerting || s.Err != nil {
-			continue
-		}
-		if p.recorded[i] < previous || (p.takenOver && !p.failing) {
-			r.addRuleGap(i, p.recorded[i], step.Start)
-		}
-		p.recorded[i], p.advanced = max(p.recorded[i], step.Start), true
-	}
-}
-
-// addRuleGap notes that rule i has recorded the two steps, but none between them. The gap includes the second one, at
-// which only a fill knows which series have ended.
-func (r *runner) addRuleGap(i int, before, after int64) {
-	p := &r.progress
-	for k, g := range p.gaps {
-		if g.From == before+1 && g.To == after {
-			p.gaps[k].Rules = append(g.Rules, i)
-			return
-		}
-	}
-	missed := after - r.evaluator.Group.Interval.Milliseconds()
-	p.gaps = append(p.gaps,
-		late.Gap{Group: r.id, From: before + 1, To: after, Version: p.version, Rules: []int{i}, Missed: missed})
-}
-
-// advanceModel makes a gap of the GPU model's steps since the last complete one.
-func (r *runner) advanceModel(step rules.Steps) {
-	p := &r.progress
-	isIncomplete := func(s *rules.State) bool { // The ledger must be complete even if ingesters reject a part of it.
-		rejected := s.Rule.BuiltIn && !s.Rule.Alerting && errors.As(s.Err, new(*series.Rejections))
-		return rejected || (s.Rule.Custom != nil && s.Err != nil)
-	}
-	switch {
-	case p.evaluated > 0 && (p.takenOver || step.Start > p.evaluated+step.Interval):
-		p.gaps = append(p.gaps, late.Gap{Group: r.id, From: p.evaluated + 1, To: step.Start})
-	case slices.ContainsFunc(r.evaluator.States, isIncomplete) || (r.shard.Index > 0 && p.evaluated == 0):
-		p.gaps = append(p.gaps, late.Gap{Group: r.id, From: step.Start, To: step.Start})
-	}
-	p.advanced = true
 }
 
 // records reports whether the group has recording rules.

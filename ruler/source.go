@@ -42,8 +42,9 @@ type source struct {
 
 // entry is a rule file, or an object that holds one group. It is immutable.
 type entry struct {
-	groups []*rules.Group
-	err    error
+	groups   []*rules.Group
+	exporter []byte // The content of a file that describes an exporter instead.
+	err      error
 
 	key string // In source.files or source.objects.
 	// stored is the object as it was last read, even if its rules are invalid.
@@ -141,7 +142,9 @@ func (s *source) loadDir(content []byte) (errs error) {
 			e.groups, e.err = gpu.Parse(file, files[key], s.defaults)
 		}
 		if old := s.files[key]; e.err != nil && old != nil {
-			e.groups = old.groups
+			e.groups, e.exporter = old.groups, old.exporter
+		} else if e.err == nil && gpu.IsSource(files[key]) {
+			e.exporter = files[key]
 		}
 		if next[key] = e; e.err != nil {
 			errs = errors.Join(errs, fmt.Errorf("tenant %s: %w", name, e.err))
@@ -301,8 +304,13 @@ func (s *source) groups(tenant string) (groups []*rules.Group, errs []error) {
 	return groups, errs
 }
 
-// overrides returns a tenant's groups that extend the GPU model.
-func (s *source) overrides(tenant string) []*rules.Group {
-	groups, _ := s.groups(tenant)
-	return slices.DeleteFunc(groups, func(g *rules.Group) bool { return !gpu.Extends(g) })
+// exporters returns a tenant's files that describe exporters.
+func (s *source) exporters(tenant string) (contents [][]byte) {
+	files, _ := s.entries(tenant)
+	for _, e := range files {
+		if e.exporter != nil {
+			contents = append(contents, e.exporter)
+		}
+	}
+	return contents
 }

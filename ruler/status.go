@@ -40,6 +40,8 @@ type groupStatus struct {
 	Inactive bool `json:"inactive,omitempty"`
 	// Sources holds the tenant's source files for the GPU model.
 	Sources string `json:"sources,omitempty"`
+
+	warning string // For the response as a whole.
 }
 
 type ruleStatus struct {
@@ -83,11 +85,10 @@ func (a *alertStatus) UnmarshalJSON(data []byte) error {
 func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64, quarantine error) *groupStatus {
 	g := &groupStatus{
 		Name: e.Group.Name, File: e.Group.File, Rules: []*ruleStatus{}, Interval: e.Group.Interval.Seconds(),
-		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at, Sources: string(e.Group.Source),
-		Inactive: e.Inactive || at.IsZero() && isModel(e.Group),
+		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at,
 	}
 	if quarantine != nil {
-		g.Quarantine = quarantine.Error()
+		g.Quarantine, g.warning = quarantine.Error(), quarantine.Error()
 	}
 	for _, s := range e.States {
 		r := &ruleStatus{
@@ -150,23 +151,26 @@ const (
 func (r *Ruler) Status(tenant string) ([]byte, error) { return json.Marshal(r.localStatus(tenant)) }
 
 func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
-	groups, errs := r.groups(tenant)
+	definitions, errs := r.definitionsOf(tenant)
 	for _, err := range errs {
 		s.Warnings = append(s.Warnings, err.Error())
 	}
-	s.Warnings = append(s.Warnings, r.model.Clashes(groups...)...)
 	s.Alertmanagers = r.sender.urls()
-	for _, g := range groups {
+	for _, d := range definitions {
+		g := d.group
+		s.Warnings = append(s.Warnings, r.model.Clashes(g)...)
 		r.mu.Lock()
 		run := r.runners[groupID(tenant, g.File, g.Name)]
 		r.mu.Unlock()
-		if run == nil || run.shard.Index > 0 || run.status.Load() == nil {
-			s.Groups = append(s.Groups, newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil))
+		if run == nil || run.rank.index > 0 || run.status.Load() == nil {
+			status := newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
+			d.kind.describe(status)
+			s.Groups = append(s.Groups, status)
 			continue
 		}
 		status := run.status.Load()
-		if status.Quarantine != "" {
-			s.Warnings = append(s.Warnings, fmt.Sprintf("%s: %q: %s", g.File, g.Name, status.Quarantine))
+		if status.warning != "" {
+			s.Warnings = append(s.Warnings, fmt.Sprintf("%s: %q: %s", g.File, g.Name, status.warning))
 		}
 		isFiring := func(rule *ruleStatus) bool { return rule.State == "firing" }
 		if len(r.cfg.AlertmanagerURLs) == 0 && slices.ContainsFunc(status.Rules, isFiring) {

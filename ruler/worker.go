@@ -11,6 +11,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
@@ -37,13 +38,14 @@ type job struct {
 	block.TimeRange
 	gaps    []*gap
 	group   rules.Group // With only the rules to compute.
+	model   *gpu.Spec   // See schedule.
 	horizon int64       // See schedule.horizon.
 	cancel  context.CancelFunc
 	loadErr error // See worker.
 
 	// The outcome.
 	next     int64 // The steps before it are done.
-	diverged bool  // See block.Replacement.
+	diverged bool  // See part.
 	notes    []note
 	err      error
 }
@@ -132,7 +134,12 @@ func (w *worker) read(ctx context.Context) error {
 			return err
 		}
 	}
-	groups, errs := w.groups(w.tenant)
+	groups, errs := w.source.groups(w.tenant)
+	groups, overrides := splitOverrides(groups)
+	if w.model != nil {
+		w.schedule.model = w.model.Spec(overrides, w.source.exporters(w.tenant)).Recording()
+		groups = append(groups, w.schedule.model.Group)
+	}
 	w.loadErr = errors.Join(errs...)
 	w.schedule.groups = map[string]*rules.Group{}
 	for _, g := range groups {
@@ -201,7 +208,7 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 		return nil
 	}
 	first := gaps[0]
-	j := &job{gaps: gaps, horizon: s.horizon(first, now), loadErr: w.loadErr}
+	j := &job{gaps: gaps, model: s.model, horizon: s.horizon(first, now), loadErr: w.loadErr}
 	j.group = *cmp.Or(s.groups[first.Group], &rules.Group{})
 	j.group.Rules, j.From = s.rulesOf(first), first.From
 	for _, g := range gaps {

@@ -14,8 +14,6 @@ type Replacement struct {
 	From   int64      `json:"from"` // Unix milliseconds, inclusive.
 	To     int64      `json:"to"`   // Unix milliseconds, exclusive.
 	Series []Selector `json:"series"`
-	// Diverged is set if the rules have state, and later results were computed from another one than these end with.
-	Diverged bool `json:"diverged,omitempty"`
 }
 
 // Replacements returns the distinct replacements of the blocks, sorted by ID.

@@ -85,13 +85,13 @@ func (s *store) record(from, to time.Time, interval time.Duration) {
 	cfg.Interval = interval
 	model, err := gpu.New(cfg)
 	require.NoError(s.t, err)
-	group := model.Group(nil).Recording()
-	group.Rules = slices.DeleteFunc(group.Rules, func(r *rules.Rule) bool {
-		return r.Custom == nil && !strings.HasPrefix(r.Name, "varve:ledger_")
+	spec := model.Spec(nil, nil).Recording()
+	spec.Group.Rules = slices.DeleteFunc(spec.Group.Rules, func(r *rules.Rule) bool {
+		return !strings.HasPrefix(r.Name, "varve:ledger_")
 	})
-	_, err = rules.Replay{
-		Groups: []*rules.Group{group}, From: from.UnixMilli() + 1, To: to.UnixMilli(), Query: s.query, Append: s.append,
-	}.Run(s.t.Context())
+	replay := rules.Replay{From: from.UnixMilli() + 1, To: to.UnixMilli(), Query: s.query, Append: s.append}
+	spec.AddTo(&replay)
+	_, err = replay.Run(s.t.Context())
 	require.NoError(s.t, err)
 }
 

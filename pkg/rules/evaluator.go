@@ -3,7 +3,6 @@ package rules
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/url"
 	"slices"
@@ -24,8 +23,6 @@ type Env struct {
 	// Append receives the result of each rule, with staleness markers, before the next rule is evaluated. An error that
 	// is not Retryable means that some samples were rejected and the others stored.
 	Append func(context.Context, *Rule, promql.Matrix) error
-	// Shard is passed to Custom.New. The evaluator with the index 0 waits for the others before the later rules.
-	Shard Shard
 	// Live enables annotations and the series ALERTS and ALERTS_FOR_STATE.
 	Live        bool
 	ExternalURL *url.URL // For templates.
@@ -52,8 +49,6 @@ type Evaluator struct {
 	Group *Group
 	// States is parallel to Group.Rules.
 	States []*State
-	// Inactive is set if a Recorder returned ErrInactive in the last evaluation.
-	Inactive bool
 
 	env     Env
 	removed []*State // Rules whose series and alerts have yet to be ended.
@@ -73,9 +68,8 @@ type State struct {
 	Duration time.Duration
 
 	previous []labels.Labels // The series that had a value at the last step.
-	recorder Recorder
-	share    share // Of Env.Quota.
-	skipped  bool  // The last evaluation stored no result.
+	share    share           // Of Env.Quota.
+	skipped  bool            // The last evaluation stored no result.
 	// advancedAt is the step that Alerts reflect, and resumedAt the first one after the last long pause.
 	advancedAt, resumedAt int64
 }
@@ -101,22 +95,13 @@ func (e *Evaluator) Update(g *Group) {
 			s = old[i]
 			old = slices.Delete(old, i, i+1)
 		}
-		if s.Rule, s.recorder = r, nil; r.Custom != nil {
-			s.recorder = r.Custom.New(e.env.Shard, 0)
-		}
+		s.Rule = r
 		e.States = append(e.States, s)
 	}
 	for _, s := range old {
 		e.env.Quota.releaseAlerts(&s.share) // Its series are retained until they have been ended.
 	}
 	e.removed = append(e.removed, old...)
-}
-
-// Rewind makes a custom rule continue from the state that is stored at a step.
-func (e *Evaluator) Rewind(step int64) {
-	if c := e.Group.Custom(); c != nil {
-		e.States[0].recorder = c.New(e.env.Shard, step)
-	}
 }
 
 // Close returns the evaluator's share of Env.Quota.
@@ -165,8 +150,20 @@ func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.D
 // Eval evaluates the rules at the given steps, and returns their errors. A rule that fails keeps its series and alerts
 // as they are, and so do the rules that read its result.
 func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
+	return e.evalAll(ctx, steps, e.result)
+}
+
+// EvalEmpty is like Eval for steps at which no rule has a result. It ends series and resolves alerts without queries.
+func (e *Evaluator) EvalEmpty(ctx context.Context, steps Steps) (errs []error) {
+	return e.evalAll(ctx, steps, func(context.Context, *State, Steps) (promql.Matrix, error) { return nil, nil })
+}
+
+// resultFunc returns the series to record, or those of an alert's expression.
+type resultFunc func(context.Context, *State, Steps) (promql.Matrix, error)
+
+func (e *Evaluator) evalAll(ctx context.Context, steps Steps, result resultFunc) (errs []error) {
 	for i, s := range e.States {
-		e.evalState(ctx, i, steps)
+		e.evalState(ctx, i, steps, result)
 		if s.Err != nil {
 			errs = append(errs, fmt.Errorf("rule %s: %w", s.Rule.Name, s.Err))
 		}
@@ -182,14 +179,13 @@ func (e *Evaluator) Eval(ctx context.Context, steps Steps) (errs []error) {
 }
 
 // evalState evaluates rule i, and records the outcome in its state.
-func (e *Evaluator) evalState(ctx context.Context, i int, steps Steps) {
+func (e *Evaluator) evalState(ctx context.Context, i int, steps Steps, result resultFunc) {
 	s, start := e.States[i], time.Now()
-	e.Inactive = e.Inactive && i > 0
 	s.Ran = true
 	s.skipped = true
 	s.Err = e.checkInputs(s.Rule, e.States[:i])
 	if s.Err == nil {
-		s.Err = e.evalRule(ctx, s, steps)
+		s.Err = e.evalRule(ctx, s, steps, result)
 	}
 	s.Duration = time.Since(start)
 }
@@ -213,62 +209,51 @@ func (e *Evaluator) Fail(err error) (errs []error) {
 }
 
 // checkInputs fails if r depends on an earlier rule that has stored no result. It would otherwise take the missing
-// series for ended ones, and resolve alerts. All rules depend on a Recorder, which decides whether the group runs.
+// series for ended ones, and resolve alerts.
 func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {
 	for _, s := range earlier {
-		if s.skipped && s.Err != nil && (r.Reads(s.Rule) || s.recorder != nil) {
+		if s.skipped && s.Err != nil && r.Reads(s.Rule) {
 			return series.Errorf(series.KindOf(s.Err), "not evaluated, because rule %s failed", s.Rule.Name)
 		}
 	}
 	return nil
 }
 
-func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps) error {
-	r := s.Rule
-	var limitedBytes int64
-	query := func(ctx context.Context, q Query) (promql.Matrix, error) {
-		if e.env.wrap != nil {
-			e.env.wrap(r, &q)
-		}
-		m, err := e.query(ctx, q)
-		if err == nil && q.Limited {
-			limitedBytes += labelBytes(m) + sampleBytes(m)
-			err = e.env.Quota.grow(&s.share, limitedBytes)
-		}
-		return m, err
-	}
-	var m promql.Matrix
-	var err error
-	switch {
-	case e.Inactive:
-	case s.recorder != nil:
-		if m, err = s.recorder.Record(ctx, query, steps); errors.Is(err, ErrInactive) {
-			e.Inactive, err = true, nil
-		}
-	default:
-		if m, err = query(ctx, Query{Expr: r.Text(), Steps: steps, Lookback: r.Lookback}); err == nil {
-			err = checkLimit(m, steps, e.Group.Limit)
-		}
-		if err == nil && !r.Alerting {
-			m, err = e.admitSeries(s, m)
-		}
-		if err == nil && !r.Alerting && e.Group.Custom() == nil {
-			m, err = yieldToReplicas(ctx, e.query, r, m, steps, e.env.ReplicaLabels)
-		}
-	}
-	if err == nil && r.Alerting {
-		m, err = e.evalAlerts(ctx, s, m, steps, query)
+func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps, result resultFunc) error {
+	m, err := result(ctx, s, steps)
+	if err == nil && s.Rule.Alerting {
+		m, err = e.evalAlerts(ctx, s, m, steps, e.queryFor(s.Rule))
 	}
 	if err != nil {
 		return err
 	}
-	err = e.store(ctx, s, m, steps)
-	if s.skipped || r.Custom == nil || e.Inactive || e.env.Shard.Index > 0 || e.env.Shard.Count <= 1 {
-		return err
+	return e.store(ctx, s, m, steps)
+}
+
+// queryFor returns the function that runs the queries of a rule and of its templates.
+func (e *Evaluator) queryFor(r *Rule) QueryFunc {
+	return func(ctx context.Context, q Query) (promql.Matrix, error) {
+		if e.env.wrap != nil {
+			e.env.wrap(r, &q)
+		}
+		return e.query(ctx, q)
 	}
-	waitErr := r.Custom.Await(ctx, query, steps)
-	s.skipped = waitErr != nil
-	return cmp.Or(waitErr, err)
+}
+
+// result is the resultFunc that evaluates a rule's expression.
+func (e *Evaluator) result(ctx context.Context, s *State, steps Steps) (promql.Matrix, error) {
+	r := s.Rule
+	m, err := e.queryFor(r)(ctx, Query{Expr: r.Text(), Steps: steps, Lookback: r.Lookback})
+	if err != nil {
+		return nil, err
+	}
+	if err := checkLimit(m, steps, e.Group.Limit); err != nil || r.Alerting {
+		return m, err
+	}
+	if m, err = e.admitSeries(s, m); err != nil || e.Group.Exclusive {
+		return m, err
+	}
+	return yieldToReplicas(ctx, e.query, r, m, steps, e.env.ReplicaLabels)
 }
 
 // checkLimit applies the limit to each step, so that a range fails exactly when live evaluation would have.
@@ -336,14 +321,8 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 	if err != nil {
 		return err
 	}
-	n := len(m)
-	for s.Rule.Custom != nil && n > 0 && s.Rule.Custom.Heartbeat.Matches(m[n-1].Metric) {
-		n--
-	}
-	for _, part := range []promql.Matrix{m[:n], m[n:]} {
-		if len(part) > 0 && !Retryable(err) {
-			err = cmp.Or(e.env.Append(ctx, s.Rule, part), err)
-		}
+	if len(m) > 0 {
+		err = e.env.Append(ctx, s.Rule, m)
 	}
 	// After a retryable error nothing may have been stored, so the same series still need their markers.
 	if !Retryable(err) {
@@ -362,7 +341,7 @@ const maxUncheckedAge = 10 * time.Minute
 func (e *Evaluator) samplesToStore(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps,
 ) (_ promql.Matrix, current []labels.Labels, _ error) {
-	isOld := e.env.Live && e.Group.Custom() == nil && e.Group.Offset+e.Group.Interval > maxUncheckedAge
+	isOld := e.env.Live && !e.Group.Exclusive && e.Group.Offset+e.Group.Interval > maxUncheckedAge
 	if preserve := e.env.preserve || isOld; !preserve || s.Rule.Output == nil {
 		m, current = markStale(m, s.previous, steps)
 		return m, current, nil
@@ -406,11 +385,10 @@ func markStale(m promql.Matrix, previous []labels.Labels, steps Steps) (_ promql
 			slices.SortFunc(s.Floats, func(a, b promql.FPoint) int { return cmp.Compare(a.T, b.T) })
 		}
 	}
-	var ended promql.Matrix
 	for _, ls := range gone {
-		ended = append(ended, promql.Series{Metric: ls, Floats: []promql.FPoint{staleAt(steps.Start)}})
+		m = append(m, promql.Series{Metric: ls, Floats: []promql.FPoint{staleAt(steps.Start)}})
 	}
-	return slices.Insert(m, 0, ended...), current // The heartbeat of a Recorder stays last.
+	return m, current
 }
 
 // compare reports for each series of m whether previous has it, and returns those that only previous has. Results keep

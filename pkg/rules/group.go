@@ -7,7 +7,6 @@ package rules
 
 import (
 	"cmp"
-	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -21,7 +20,6 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/rulefmt"
-	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"go.yaml.in/yaml/v3"
 
@@ -40,9 +38,8 @@ type Group struct {
 	// Limit is the most series or alerts that a rule may produce at one step. Zero means no limit.
 	Limit int
 	Rules []*Rule
-	// Source is set in place of Rules for a file that describes an exporter to the GPU model. The model's own group
-	// holds all such files.
-	Source []byte
+	// Exclusive is set if nobody else can write the series that the rules record, so there is no need to check.
+	Exclusive bool
 	// Bytes is the approximate memory of the parsed rules.
 	Bytes int64
 }
@@ -60,8 +57,6 @@ type Rule struct {
 	// and otherwise starts with the matcher for the metric name.
 	Inputs []Selector
 	Output Selector
-	// Custom, if set, computes the rule's result in place of Expr.
-	Custom *Custom
 	// BuiltIn exempts a rule that ships with Varve from the limits on templates, alerts and results.
 	BuiltIn bool
 	// Lookback replaces the lookback delta of Expr, unless it is zero.
@@ -81,42 +76,8 @@ func (r *Rule) Text() string {
 	return r.text
 }
 
-// limited reports whether a tenant has written the rule. A Recorder answers for its queries; see Query.Limited.
-func (r *Rule) limited() bool { return !r.BuiltIn && r.Custom == nil }
-
-// Custom describes a recording rule that is implemented in Go, because it needs state. Its recorded series hold that
-// state. It is the first rule of its group, and several evaluators can share its work; see Env.Shard.
-type Custom struct {
-	// New returns a recorder that continues from the last step that was recorded before its first one, or up to until if
-	// that is not zero.
-	New func(shard Shard, until int64) Recorder
-	// Heartbeat selects the series that say that a shard has stored a step. They end the result, and are appended last.
-	Heartbeat Selector
-	// Await returns nil once all shards have stored a step.
-	Await func(ctx context.Context, query QueryFunc, step Steps) error
-	// State selects the series whose labels at one step affect the results of later steps.
-	State Selector
-	// Observed selects series that have samples only at steps at which the rule had inputs.
-	Observed Selector
-	// Context selects the series that the rule reads in addition to its Inputs, but that mean nothing without those.
-	Context []Selector
-	// Settings identifies what, apart from samples, determines the results of the group. Each step records it.
-	Settings float64
-}
-
-// Shard is one of Count parts of the work of a custom rule. The zero value is all of it.
-type Shard struct{ Index, Count int }
-
-// Recorder computes the result of a custom rule.
-type Recorder interface {
-	// Record returns named series with samples at the given steps, which never move backward between calls. It may
-	// return ErrInactive.
-	Record(ctx context.Context, query QueryFunc, steps Steps) (promql.Matrix, error)
-}
-
-// ErrInactive means that a Recorder has nothing to watch at any step. The later rules of its group are not evaluated,
-// so their series end and their alerts resolve.
-var ErrInactive = errors.New("rule group is inactive")
+// limited reports whether a tenant has written the rule.
+func (r *Rule) limited() bool { return !r.BuiltIn }
 
 // Defaults are the settings of groups that do not specify them.
 type Defaults struct{ Interval, Offset time.Duration }
@@ -312,7 +273,7 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 // Fingerprint is a hash that is equal for groups that give the same results.
 func (g *Group) Fingerprint() string {
 	h := sha256.New()
-	fmt.Fprintf(h, "%s %s %d %q", g.Interval, g.Offset, g.Limit, g.Source)
+	fmt.Fprintf(h, "%s %s %d", g.Interval, g.Offset, g.Limit)
 	for _, r := range g.Rules {
 		h.Write(r.digest[:])
 	}
@@ -326,18 +287,13 @@ func (g *Group) Recording() *Group {
 	return &clone
 }
 
-// Custom returns that of the first rule, or nil.
-func (g *Group) Custom() *Custom {
-	if len(g.Rules) == 0 {
-		return nil
-	}
-	return g.Rules[0].Custom
-}
-
 // Reads reports whether r may read series that o records.
 func (r *Rule) Reads(o *Rule) bool {
-	return o.Output != nil && slices.ContainsFunc(r.Inputs, o.Output.Overlaps)
+	return o.Output != nil && r.ReadsSeries(o.Output)
 }
+
+// ReadsSeries reports whether r may read series that s selects.
+func (r *Rule) ReadsSeries(s Selector) bool { return slices.ContainsFunc(r.Inputs, s.Overlaps) }
 
 // rangeDependent matches the PromQL whose result depends on the bounds of a range query. A match inside a string only
 // costs time.

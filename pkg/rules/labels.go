@@ -27,17 +27,6 @@ func labelsFromMap(m map[string]string) labels.Labels {
 	return ls
 }
 
-// Project returns the labels with the given names.
-func Project(ls LabelReader, names []string) labels.Labels {
-	m := map[string]string{}
-	for _, name := range names {
-		if v := ls.Get(name); v != "" {
-			m[name] = v
-		}
-	}
-	return labelsFromMap(m)
-}
-
 // copyLabels returns ls in the symbol table of b. Its own may hold any amount of text from the query that made it.
 func copyLabels(b *labels.ScratchBuilder, ls labels.Labels) labels.Labels {
 	b.Reset()

@@ -37,13 +37,18 @@ type keptMetric struct {
 // maxLookback is the largest lookback delta that the overlay allows for.
 const maxLookback = time.Hour
 
-func newOverlay(rules []*Rule, from int64) *overlay {
+func newOverlay(rules []*Rule, feed *Feed, from int64) *overlay {
 	o := &overlay{from: from, readers: map[*Rule]bool{}, metrics: map[string]*keptMetric{}}
+	if feed != nil {
+		o.outputs = append(o.outputs, feed.Output)
+	}
 	for _, r := range rules {
 		if r.Output != nil {
 			o.outputs = append(o.outputs, r.Output)
 		}
-		if slices.ContainsFunc(rules, r.Reads) {
+	}
+	for _, r := range rules {
+		if slices.ContainsFunc(o.outputs, r.ReadsSeries) {
 			o.readers[r] = true
 		}
 	}
@@ -82,8 +87,8 @@ func (o *overlay) metric(name string) *keptMetric {
 	return o.metrics[name]
 }
 
-// add keeps what other rules read of a rule's result. It returns how many bytes that adds at most to the quota.
-func (o *overlay) add(r *Rule, m promql.Matrix) (bytes int64) {
+// add keeps what rules read of a result. It returns how many bytes that adds at most to the quota.
+func (o *overlay) add(m promql.Matrix, limited bool) (bytes int64) {
 	added := map[*keptMetric]promql.Matrix{}
 	for _, s := range m {
 		if k := o.metric(s.Metric.Get(model.MetricNameLabel)); k.reach > 0 {
@@ -91,7 +96,8 @@ func (o *overlay) add(r *Rule, m promql.Matrix) (bytes int64) {
 		}
 	}
 	for k, m := range added {
-		if k.limited = k.limited || r.limited(); k.limited {
+		k.limited = k.limited || limited
+		if k.limited {
 			bytes += labelBytes(m) + sampleBytes(m)
 		}
 		all := append(k.series, m...)

@@ -52,19 +52,43 @@ type Query struct {
 	Lookback time.Duration
 	// Internal exempts a query that Varve has written from the tenant's maximum query length.
 	Internal bool
-	// Limited charges the result to Env.Quota. A Recorder sets it for the expressions that a tenant has written.
-	Limited bool
 	// OnAnnotations, if set, receives the warnings and infos of the query.
 	OnAnnotations func(annotations.Annotations)
-	// Keep, if set, returns the labels for a series of the result, which may then have duplicates and any order. Sharing
-	// label sets among results is much faster than building them. It is called concurrently.
-	Keep func(LabelReader) labels.Labels
+	// Sink is set by Into. A QueryFunc may pass series to it instead of returning them.
+	Sink Sink
 	// Wrap, if set, returns the storage to query in place of the given one.
 	Wrap func(storage.Queryable) storage.Queryable
 }
 
 // LabelReader returns the value of a label, or "".
 type LabelReader interface{ Get(name string) string }
+
+// Sink receives the result of a range query series by series. That is much cheaper than building a matrix if the caller
+// knows most label sets already. Calls do not overlap.
+type Sink interface {
+	// Retract withdraws the series that begin at or after from (Unix ms), because the query is starting over there. Their
+	// labels may have been incomplete.
+	Retract(from int64)
+	// Add receives float samples of a series, in any order of series. Several calls may have other steps of the same one.
+	// Series with equal IDs have equal labels, apart from the metric name. ls and points are valid only during the call.
+	Add(id uint64, ls LabelReader, points []promql.FPoint)
+}
+
+// Into runs q and passes its result to sink.
+func (q Query) Into(ctx context.Context, query QueryFunc, sink Sink) error {
+	q.Sink = sink
+	m, err := query(ctx, q)
+	if err != nil {
+		sink.Retract(q.Steps.Start)
+		return err
+	}
+	for i, s := range m {
+		if len(s.Floats) > 0 {
+			sink.Add(s.Metric.Hash(), &m[i].Metric, s.Floats)
+		}
+	}
+	return nil
+}
 
 // QueryFunc evaluates a query. It fails rather than return a partial result. The caller may modify the result.
 type QueryFunc func(context.Context, Query) (promql.Matrix, error)
@@ -82,11 +106,7 @@ func (q Query) Exec(ctx context.Context, engine promql.QueryEngine, source stora
 	if q.OnAnnotations != nil {
 		q.OnAnnotations(result.Warnings)
 	}
-	m, err := toMatrix(result)
-	for i := 0; q.Keep != nil && i < len(m); i++ {
-		m[i].Metric = q.Keep(m[i].Metric)
-	}
-	return m, err
+	return toMatrix(result)
 }
 
 func (q Query) prepare(ctx context.Context, engine promql.QueryEngine, source storage.Queryable) (promql.Query, error) {

@@ -16,6 +16,8 @@ import (
 // memory, unless Write is set.
 type Replay struct {
 	Groups []*Group
+	// Feed, if set, is computed before the groups in each window. It cannot be combined with Write.
+	Feed *Feed
 	// From and To are the inclusive time range in Unix milliseconds.
 	From, To int64
 	Query    QueryFunc
@@ -45,6 +47,16 @@ type Replay struct {
 	MaxBytes int64
 }
 
+// Feed supplies a replay with series that are computed outside of PromQL. They are treated like the results of rules.
+type Feed struct {
+	// Output selects the series.
+	Output Selector
+	// Group is one of the replay's groups. The feed has its steps, and it has no results while the feed is not active.
+	Group *Group
+	// Next returns the series at the steps that follow those of the previous call, with staleness markers.
+	Next func(context.Context, QueryFunc, Steps) (_ promql.Matrix, active bool, _ error)
+}
+
 // A window is sized to read about windowPoints samples, at 16 bytes each. It is shorter while there is no data, because
 // the next one may have any amount.
 const (
@@ -65,7 +77,7 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	for _, g := range groups {
 		all, interval = append(all, g.Rules...), min(interval, g.Interval.Milliseconds())
 	}
-	overlay := newOverlay(all, r.From)
+	overlay := newOverlay(all, r.Feed, r.From)
 	if r.Preserve {
 		overlay.from = math.MaxInt64
 	}
@@ -77,18 +89,21 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		Quota:    NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
 		preserve: r.Preserve, missed: r.Missed, ReplicaLabels: r.ReplicaLabels,
 	}
-	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
-		if r.OnResult != nil {
-			r.OnResult(rule, m)
-		}
-		added := overlay.add(rule, m)
+	keep := func(m promql.Matrix, limited bool) error {
+		added := overlay.add(m, limited)
 		if r.Append != nil {
-			if rule.limited() {
+			if limited {
 				added += appended.intern(m) + sampleBytes(m)
 			}
 			window = append(window, m...)
 		}
 		return env.Quota.grow(&held, held.bytes+added)
+	}
+	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
+		if r.OnResult != nil {
+			r.OnResult(rule, m)
+		}
+		return keep(m, rule.limited())
 	}
 	if r.Write != nil {
 		env.Append, env.wrap = r.Write, nil
@@ -106,15 +121,9 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 			n = 1
 		}
 		to := min(r.To, from+n*interval-1, from-from%day+day-1) // Blocks hold one day each.
-		points := 0
-		for _, e := range evaluators {
-			if steps := StepsIn(from, to, e.Group.Interval); steps.Len() > 0 {
-				e.points = 0
-				if err := r.eval(ctx, e, 0, steps); err != nil {
-					return nil, err
-				}
-				points += e.points
-			}
+		points, err := r.evalWindow(ctx, evaluators, from, to, keep)
+		if err != nil {
+			return nil, err
 		}
 		if len(window) > 0 {
 			merged, _ := merge(window) // As in live evaluation, the first rule's value wins.
@@ -131,6 +140,60 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		from = to + 1
 	}
 	return evaluators, nil
+}
+
+// evalWindow evaluates the feed and then the groups in [from, to], and returns the number of samples that they yield.
+func (r Replay) evalWindow(
+	ctx context.Context, evaluators []*Evaluator, from, to int64, keep func(_ promql.Matrix, limited bool) error,
+) (points int, _ error) {
+	fed, idle, err := r.nextOfFeed(ctx, from, to)
+	if err != nil {
+		return 0, err
+	}
+	points = 2 * fed.TotalSamples() // The feed has read about as many.
+	if err := keep(fed, false); err != nil {
+		return 0, err
+	}
+	for _, e := range evaluators {
+		e.points = 0
+		switch steps := StepsIn(from, to, e.Group.Interval); {
+		case steps.Len() == 0:
+		case e.Group == idle:
+			err = errors.Join(e.EvalEmpty(ctx, steps)...)
+		default:
+			err = r.eval(ctx, e, 0, steps)
+		}
+		if err != nil {
+			return 0, err
+		}
+		points += e.points
+	}
+	return points, ctx.Err()
+}
+
+// nextOfFeed returns the series of the feed in [from, to], and its group if it is not active.
+func (r Replay) nextOfFeed(ctx context.Context, from, to int64) (_ promql.Matrix, idle *Group, _ error) {
+	if r.Feed == nil {
+		return nil, nil, nil
+	}
+	g := r.Feed.Group
+	steps := StepsIn(from, to, g.Interval)
+	if steps.Len() == 0 {
+		return nil, nil, nil
+	}
+	m, active, err := r.Feed.Next(ctx, r.Query, steps)
+	switch {
+	case err != nil:
+		return nil, nil, groupError(ctx, g, steps, err)
+	case !active:
+		return m, g, nil
+	}
+	return m, nil, nil
+}
+
+func groupError(ctx context.Context, g *Group, steps Steps, err error) error {
+	start := time.UnixMilli(steps.Start).UTC().Format(time.RFC3339)
+	return fmt.Errorf("evaluate group %q from %s: %w", g.Name, start, errors.Join(err, ctx.Err()))
 }
 
 // labelSets holds one copy of each distinct label set.
@@ -159,6 +222,11 @@ func (l *labelSets) intern(m promql.Matrix) (added int64) {
 func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 	g, env := e.Group, e.env
 	steps := StepsIn(r.From-g.Interval.Milliseconds(), r.From-1, g.Interval)
+	if r.Feed != nil && r.Feed.Group == g {
+		if _, idle, err := r.nextOfFeed(ctx, steps.Start, steps.End); Retryable(err) || idle != nil {
+			return err
+		}
+	}
 	states := e.States
 	defer func() { e.States, e.env = states, env }()
 	e.States = slices.DeleteFunc(slices.Clone(states), func(s *State) bool { return s.Rule.Alerting })
@@ -171,13 +239,13 @@ func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 // the range to find them. It never skips a retryable error, because the caller would take the range for complete.
 func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) error {
 	for i := first; i < len(e.States) && ctx.Err() == nil; i++ {
-		e.evalState(ctx, i, steps)
+		e.evalState(ctx, i, steps, e.result)
 		s := e.States[i]
 		err := s.Err
 		overflows := r.Write == nil && errors.Is(err, errResultsTooLarge)
 		switch {
 		case err == nil || r.OnError == nil || Retryable(err) || overflows:
-		case s.skipped && s.recorder == nil && steps.Len() > 1:
+		case s.skipped && steps.Len() > 1:
 			early, late := steps.Halves()
 			if err := r.eval(ctx, e, i, early); err != nil {
 				return err
@@ -187,8 +255,7 @@ func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) 
 			err = r.OnError(s.Rule, steps, err)
 		}
 		if err != nil {
-			return fmt.Errorf("evaluate group %q from %s: rule %s: %w", e.Group.Name,
-				time.UnixMilli(steps.Start).UTC().Format(time.RFC3339), s.Rule.Name, errors.Join(err, ctx.Err()))
+			return groupError(ctx, e.Group, steps, fmt.Errorf("rule %s: %w", s.Rule.Name, err))
 		}
 	}
 	return ctx.Err()

@@ -20,7 +20,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -28,6 +27,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
@@ -58,9 +58,8 @@ type Env struct {
 	RowsPerWorker int64
 	// MaxShared limits the bytes that are kept of the result of a shared node. Zero means no limit.
 	MaxShared int64
-	// Keep, if set, returns the labels of a series of a range query's result, which is then neither sorted nor free of
-	// duplicates. It is called concurrently.
-	Keep func(*stream.Labels) labels.Labels
+	// Sink, if set, receives the series of a range query, whose result is then empty.
+	Sink rules.Sink
 	// Analyze collects the statistics for Observe.
 	Analyze bool
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"unsafe"
 
@@ -12,8 +13,10 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 
+	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
@@ -57,12 +60,13 @@ func (n *node) evaluate() (parser.Value, error) {
 	if v.scalar != nil && instant {
 		return promql.Scalar{T: n.Steps.Start, V: v.scalar[0]}, nil
 	}
+	if n.x.env.Sink != nil && v.scalar == nil && !instant {
+		return promql.Matrix{}, n.drainTo(n.x.env.Sink, v.Stream)
+	}
 	instant = instant && kind == parser.ValueTypeVector
 	order := byLabels
 	if instant {
 		order = byRank
-	} else if n.x.env.Keep != nil {
-		order = asKept
 	}
 	matrix, err := n.collect(v, source.Steps, order)
 	if source != n {
@@ -73,6 +77,34 @@ func (n *node) evaluate() (parser.Value, error) {
 		return matrix, err
 	}
 	return toVector(matrix), nil
+}
+
+// drainTo passes the float samples of a stream to sink. They count against the budget as if they were the result.
+func (n *node) drainTo(sink rules.Sink, in stream.Stream) error {
+	var mu sync.Mutex
+	return n.drain(in, func(_ int, m *meter) func(*stream.Series) error {
+		var hasher encoding.Hasher
+		var list []labels.Label
+		var points []promql.FPoint
+		return func(s *stream.Series) error {
+			if len(s.Points) == 0 {
+				return nil
+			}
+			if in.IDScheme == "" {
+				list = s.Labels.List(list)
+				s.ID = hasher.SliceID(list)
+			}
+			points = points[:0]
+			for _, p := range s.Points {
+				points = append(points, promql.FPoint{T: n.Steps.At(p.Step), F: p.V})
+			}
+			m.bytes += sizeOf(s)
+			mu.Lock()
+			defer mu.Unlock()
+			sink.Add(s.ID.Hash, &s.Labels, points)
+			return nil
+		}
+	})
 }
 
 // count records the size of a result that did not pass through buildMeasured.
@@ -112,7 +144,6 @@ type seriesOrder int
 
 const (
 	anyOrder seriesOrder = iota
-	asKept               // like anyOrder, and with the labels that Env.Keep returns
 	byLabels
 	byRank // and then by labels; only for a single step, because fragments may differ in rank
 )
@@ -134,9 +165,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 			if order == byRank {
 				out.rank = s.Rank
 			}
-			if order == asKept {
-				out.Metric = n.x.env.Keep(&s.Labels)
-			} else if list = s.Labels.List(list); len(list) > 0 {
+			if list = s.Labels.List(list); len(list) > 0 {
 				out.Metric = source.BuildLabels(list)
 			}
 			if len(s.Points) > 0 {
@@ -152,9 +181,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 				parts[part] = slices.Grow(parts[part], len(parts[part]))
 			}
 			parts[part] = append(parts[part], out)
-			if m.bytes += sizeOf(s); order != asKept {
-				m.bytes += labelBytes*len(list) + max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
-			}
+			m.bytes += sizeOf(s) + labelBytes*len(list) + max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
 			return nil
 		}
 	})
@@ -162,7 +189,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 		return nil, err
 	}
 	all := slices.Concat(parts...)
-	if order > asKept {
+	if order != anyOrder {
 		sortFunc(n, all, func(a, b rankedSeries) int {
 			if a.rank != b.rank {
 				return a.rank - b.rank
@@ -174,7 +201,7 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 	for i := range all {
 		matrix[i] = all[i].Series
 	}
-	if v.Fragmented && order != asKept {
+	if v.Fragmented {
 		matrix = joinFragments(matrix)
 	}
 	return matrix, nil

@@ -44,13 +44,15 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 		return nil, err
 	}
 	var firings promql.Matrix
-	evaluators, err := rules.Replay{
-		Groups: []*rules.Group{m.Group(nil)}, From: p.From.UnixMilli() + 1, To: p.To.UnixMilli(), Append: store,
+	r := rules.Replay{
+		From: p.From.UnixMilli() + 1, To: p.To.UnixMilli(), Append: store,
 		Query: func(ctx context.Context, query rules.Query) (promql.Matrix, error) {
 			return query.Exec(ctx, q.Engine(), stored)
 		},
 		OnResolve: func(_ *rules.Rule, a rules.Alert) { firings = append(firings, firing(a, p.To)) },
-	}.Run(ctx)
+	}
+	m.Spec(nil, nil).AddTo(&r)
+	evaluators, err := r.Run(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -48,7 +48,7 @@ func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 				n += len(g.Rules)
 			}
 			contents := cliutil.Plural(n, "rule")
-			if len(groups) == 1 && groups[0].Source != nil {
+			if gpu.IsSource(content) {
 				contents = "a source of the GPU model"
 			}
 			fmt.Fprintf(e.Stdout, "%s is valid: %s\n", file, contents)

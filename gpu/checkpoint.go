@@ -1,0 +1,336 @@
+package gpu
+
+import (
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// Each step writes a checkpoint: what the tracker remembers, but could not learn again from the samples of the last
+// historyWindow. Apart from the inventory, which is metricInfo, that is nothing for a healthy GPU at work.
+//
+// A checkpoint is stored as series instead of an object, so that it shares the life cycle of the results. Whatever
+// replaces, undoes, deletes, exports or backs up a step does the same to its state, and any step can be continued.
+// This file converts between the tracker and those series, and performs no I/O.
+
+// checkpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
+// change of the computation that must not be applied to recorded steps.
+const checkpointVersion = "1"
+
+// record is one series of a checkpoint. Its labels are its fields, and its label "record" says which kind it is.
+type record struct {
+	labels.Labels
+	value float64
+}
+
+// Kinds of records. Unless noted, they belong to a GPU, and their value is the time since which they hold.
+const (
+	recordMissing   = "missing"
+	recordFrozen    = "frozen"
+	recordReported  = "reported"
+	recordFault     = "fault"
+	recordXID       = "xid"
+	recordEnergy    = "energy"     // The last reading, while there is none.
+	recordFailed    = "failed"     // 1 if the ledger has counted its failure.
+	recordOwnership = "ownership"  // 1 if it is known, although no workload shows that.
+	recordActivity  = "activity"   // As in metricActivity.
+	recordIdlePower = "idle_power" // Of a model and shard, in watts.
+	recordJobHost   = "job_host"   // Of a set of pods; the time of its last job.
+	recordLevel     = "level"      // Of a port; see tracker.fallen.
+)
+
+// checkpoint is the state after a step. The zero value is that before the first one.
+type checkpoint struct {
+	time      int64
+	inventory []record
+	records   []record
+	digests   digests
+}
+
+// digests summarize a checkpoint. Each step records those of the state that it started from and of the one that it
+// left. If two consecutive steps disagree, the first has been computed again, and the second is out of date.
+//
+// They cover the labels of the records. Their values would differ after nearly every late sample, to no effect.
+type digests map[partition]uint32
+
+// partition is a part of the state that one writer can replace. Its shard is empty for what all rulers know.
+type partition struct{ cluster, shard string }
+
+// Values of metricDigest's label "of".
+const (
+	digestBefore = "before"
+	digestAfter  = "after"
+)
+
+// save adds a record of the selected GPU to the checkpoint.
+func (o *output) save(kind string, v float64, pairs ...string) {
+	o.digests[o.device.partition()] += mix(o.place, o.hash(kind, pairs))
+	o.add(metricCheckpoint, v, append([]string{"version", checkpointVersion, "record", kind}, pairs...)...)
+}
+
+// saveTotal is like save for a record that belongs to no GPU, and leaves the digests alone.
+func (o *output) saveTotal(kind string, v float64, pairs ...string) {
+	o.addTotal(metricCheckpoint, v, append([]string{"version", checkpointVersion, "record", kind}, pairs...)...)
+}
+
+// mix combines two hashes. A sum would not notice if two GPUs swapped their records.
+func mix(a, b uint64) uint32 { return uint32((a | 1) * (b | 1) >> 32) }
+
+func (d *device) partition() partition { return partition{d.cluster, shardDigits[d.shard : d.shard+1]} }
+
+// recordCheckpoint completes the checkpoint of the current step. The classifier has saved the activities.
+func (t *tracker) recordCheckpoint(out *output) {
+	for _, d := range t.order {
+		if d.own {
+			d.save(out)
+		}
+	}
+	for key, watts := range t.bulletin.idlePower {
+		out.saveTotal(recordIdlePower, watts, "model", key.model, "shard", key.shard)
+	}
+	if t.shards[0] {
+		t.saveShared(out)
+	}
+	for of, all := range map[string]digests{digestBefore: t.digests, digestAfter: out.digests} {
+		for p, digest := range all {
+			out.addTotal(metricDigest, float64(digest),
+				"version", checkpointVersion, "of", of, "cluster", p.cluster, "shard", p.shard)
+		}
+	}
+	t.digests, out.digests = out.digests, digests{}
+}
+
+func (d *device) save(out *output) {
+	out.begin(d)
+	reporting := d.reporting(out.time)
+	if !reporting {
+		out.save(recordMissing, seconds(d.sampleTime), "scrape_job", d.job, "listed_in", d.listedIn)
+	}
+	if d.frozen() {
+		out.save(recordFrozen, seconds(d.unchangedSince))
+	}
+	if d.reportedSince != 0 {
+		out.save(recordReported, seconds(d.reportedSince))
+	}
+	if d.fault.code != 0 {
+		out.save(recordFault, seconds(d.fault.time), "xid", strconv.Itoa(d.fault.code))
+	}
+	if d.xid.code != 0 {
+		out.save(recordXID, seconds(d.xid.time), "xid", strconv.Itoa(d.xid.code))
+	}
+	if math.IsNaN(d.reading(fieldEnergy)) && !math.IsNaN(d.last.energy) {
+		out.save(recordEnergy, d.last.energy)
+	}
+	if d.failed {
+		out.save(recordFailed, 1)
+	}
+	if d.ownershipKnown && !d.attributed && len(d.holders) == 0 {
+		out.save(recordOwnership, 1)
+	}
+}
+
+// saveShared saves what all rulers know, and the state of the signals.
+func (t *tracker) saveShared(out *output) {
+	for _, d := range t.order {
+		pairs := []string{"rack", d.rack, "node", d.node, "gpu", d.index, "model", d.model, "scheduler", d.scheduler}
+		out.digests[partition{cluster: d.cluster}] += uint32(out.hash(d.id, pairs))
+	}
+	save := func(kind, cluster string, v float64, pairs ...string) {
+		out.digests[partition{cluster: cluster}] += uint32(out.hash(kind, pairs))
+		out.saveTotal(kind, v, pairs...)
+	}
+	for k, lastJob := range t.jobHosts {
+		save(recordJobHost, k.cluster, seconds(lastJob),
+			"cluster", k.cluster, "namespace", k.stem.namespace, "workload", k.stem.name)
+	}
+	for k, level := range t.fallen {
+		save(recordLevel, k.cluster, level, append(k.labels(), "metric", k.metric)...)
+	}
+}
+
+// load applies a checkpoint to a new tracker.
+func (t *tracker) load(c *checkpoint) {
+	t.time = c.time
+	for _, r := range c.inventory {
+		if id := r.Get("uuid"); id != "" && t.devices[id] == nil {
+			t.add(id).loadIdentity(r, c.time)
+		}
+	}
+	for _, r := range c.records {
+		if d := t.devices[r.Get("uuid")]; d != nil {
+			d.loadHealth(r)
+		} else if r.Get("record") == recordJobHost {
+			t.jobHosts[hostKey{r.Get("cluster"), workloadOf(r.Get)}] = millis(r.value)
+		}
+	}
+	t.loadLedger(c)
+}
+
+func (d *device) loadIdentity(r record, step int64) {
+	d.identity = identity{
+		cluster: r.Get("cluster"), rack: r.Get("rack"), node: r.Get("node"), index: r.Get("gpu"),
+		model: r.Get("model"), vendor: r.Get("vendor"), slot: r.Get("pci_bus_id"), scheduler: r.Get("scheduler"),
+	}
+	d.sampleTime, d.added = step, 0
+	d.listedIn = d.cluster
+}
+
+func (d *device) loadHealth(r record) {
+	code, _ := strconv.Atoi(r.Get("xid"))
+	switch since := millis(r.value); r.Get("record") {
+	case recordMissing:
+		d.sampleTime = since
+		d.job, d.listedIn = r.Get("scrape_job"), r.Get("listed_in")
+	case recordFrozen:
+		d.unchangedSince, d.repeats = since, minFrozenRepeats
+	case recordReported:
+		d.reportedSince = since
+	case recordFault:
+		d.fault = event{code, since}
+	case recordXID:
+		d.xid = event{code, since}
+	case recordEnergy:
+		d.last.energy = r.value
+	case recordOwnership:
+		d.ownershipKnown = true
+	}
+}
+
+// loadLedger sets the part of the state that tracker.record advances.
+func (t *tracker) loadLedger(c *checkpoint) {
+	t.bulletin, t.fallen = newBulletin(), map[signalKey]float64{}
+	t.bulletin.load(c.records)
+	t.digests = maps.Clone(c.digests)
+	maps.DeleteFunc(t.digests, func(p partition, _ uint32) bool { return !t.shards.writes(p) })
+	for _, d := range t.order {
+		d.failed = false
+		for i := range d.tasks {
+			d.tasks[i].blockedBy, d.tasks[i].silent = failure{}, false
+		}
+	}
+	for _, r := range c.records {
+		switch d, kind := t.devices[r.Get("uuid")], r.Get("record"); {
+		case kind == recordLevel:
+			t.fallen[signalKey{
+				metric: r.Get("metric"), cluster: r.Get("cluster"), rack: r.Get("rack"), node: r.Get("node"),
+				device: r.Get("device"), port: r.Get("port"),
+			}] = r.value
+		case d == nil:
+		case kind == recordFailed:
+			d.failed = true
+		case kind == recordActivity:
+			d.task(workloadOf(r.Get)).load(r)
+		}
+	}
+}
+
+func (k *task) load(r record) {
+	switch r.Get("activity") {
+	case activityBlocked:
+		k.blockedBy = failure{millis(r.value), r.Get("failed_node"), r.Get("failed_uuid")}
+	case activitySilent:
+		k.silent = true
+	case activityFailed:
+	default:
+		k.worked = millis(r.value)
+	}
+}
+
+// bulletinRecords are the kinds of records that concern other shards.
+var bulletinRecords = []string{recordActivity, recordIdlePower}
+
+func (b *bulletin) load(records []record) {
+	for _, r := range records {
+		switch r.Get("record") {
+		case recordActivity:
+			f := failure{millis(r.value), r.Get("node"), r.Get("uuid")}
+			b.add(job{r.Get("cluster"), workloadOf(r.Get)}, r.Get("activity"), f)
+		case recordIdlePower:
+			b.idlePower[modelShard{r.Get("model"), r.Get("shard")}] = r.value
+		}
+	}
+}
+
+// historyTraits returns the fields from which the history of the GPUs must be recomputed.
+func (c *checkpoint) historyTraits() trait {
+	looksHung := func(r record) bool {
+		return r.Get("activity") == activitySuspect || r.Get("activity") == activitySpinning
+	}
+	if slices.ContainsFunc(c.records, looksHung) {
+		return ofHealth | ofSpinning
+	}
+	return ofHealth
+}
+
+// loadHistory takes the history of the GPUs from a tracker that has seen only the steps since the given time.
+func (t *tracker) loadHistory(past *tracker, since int64) {
+	for id, p := range past.devices {
+		d := t.devices[id]
+		if d == nil {
+			continue
+		}
+		p.last.energy = known(p.last.energy, d.last.energy)
+		if d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince && p.unchangedSince <= p.added {
+			p.unchangedSince, p.repeats = d.unchangedSince, d.repeats // It froze before the window.
+		}
+		d.history, d.arrivals = p.history, p.arrivals
+		if p.added > since {
+			d.added = p.added
+		}
+	}
+}
+
+// repeat learns from the input of a checkpoint's step what that omits, such as who works on each GPU.
+func (t *tracker) repeat(c *checkpoint, in *input) {
+	t.observe(in)
+	for _, d := range t.order {
+		if d.sampleTime == 0 { // Its samples have arrived since the step was recorded, so the next one adds it.
+			d.removed = true
+		}
+	}
+	t.sweep()
+	t.identifyAll()
+	t.record(in, &output{discards: true, steps: in.steps, digests: digests{}})
+	t.loadLedger(c)
+}
+
+// link holds the digests that a complete step has stored.
+type link struct{ before, after digests }
+
+// differ reports whether the digests that a step has left and those that the next one has started from disagree in a
+// partition that matters.
+func differ(left, assumed digests, matters func(partition) bool) bool {
+	for _, all := range []digests{left, assumed} {
+		for p := range all {
+			if left[p] != assumed[p] && matters(p) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// firstReplaced returns the first of the steps that has been computed again with another outcome for the tracker, or 0.
+func (t *tracker) firstReplaced(links map[int64]link, steps rules.Steps) int64 {
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		next, hasNext := links[at+steps.Interval]
+		concerns := func(p partition) bool { return p.shard == "" || t.shards.writes(p) }
+		if at == t.time {
+			next.before, hasNext, concerns = t.digests, true, t.shards.writes
+		}
+		left := links[at].after
+		matters := func(p partition) bool {
+			_, isStored := left[partition{cluster: p.cluster}] // If it has been deleted, the state in memory is better.
+			return isStored && concerns(p)
+		}
+		if hasNext && differ(left, next.before, matters) {
+			return at
+		}
+	}
+	return 0
+}

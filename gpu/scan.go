@@ -1,0 +1,135 @@
+package gpu
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// lookback is the lookback delta of sources. It allows for scrape intervals of up to ten minutes. GPUs that are
+// scraped more often go missing sooner; see device.reporting.
+const lookback = 15 * time.Minute
+
+// scan describes how stored series become one value per step. It combines no series that have different labels, so no
+// input can make it fail, and narrowing it leaves the other results as they are.
+type scan struct {
+	inputs    []rules.Selector // Each names one metric. Only scrapeTime and the functions of histograms have several.
+	function  function
+	window    time.Duration // Of the functions of histograms.
+	condition condition     // It may be empty.
+	// endsWithSeries drops the result once the series is stale, or it would count for the next workload on the node.
+	endsWithSeries bool
+}
+
+// function turns the recent samples of a series into a value. The empty one takes the current sample.
+type function string
+
+// The functions of source files.
+const (
+	average  function = "average"
+	increase function = "increase"
+	rate     function = "rate"
+	// histogramMean is the mean of the recent observations of a histogram. Several series count by their observations.
+	histogramMean function = "histogram_mean"
+)
+
+// The functions that only the model uses.
+const (
+	scrapeTime   function = "scrape_time"   // The timestamp of the first input that has a sample, in seconds.
+	lastValue    function = "last_value"    // Unlike the current sample, it bridges a failed scrape.
+	stepIncrease function = "step_increase" // It is negative at a counter reset.
+	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic ones.
+	histogramSum   function = "histogram_sum"
+	histogramCount function = "histogram_count"
+)
+
+// narrow returns the scan of those series that also satisfy m, which may be nil.
+func (s scan) narrow(m *labels.Matcher) scan {
+	if m == nil {
+		return s
+	}
+	s.inputs = slices.Clone(s.inputs)
+	for i, input := range s.inputs {
+		s.inputs[i] = append(slices.Clip(input), m)
+	}
+	return s
+}
+
+// expr returns the scan in PromQL, for steps that are interval milliseconds apart. Going through the query engine gives
+// it deduplication, aliases and deletions, and lets the doctor run it over HTTP.
+func (s scan) expr(interval int64) string {
+	input := s.inputs[0].String()
+	expr := input
+	switch s.function { // 25 minutes hold two samples at the longest scrape interval.
+	case average:
+		expr = fmt.Sprintf("(avg_over_time(%s[5m]) or %[1]s)", input)
+	case increase:
+		expr = fmt.Sprintf("increase(%s[25m])", input)
+	case rate:
+		expr = fmt.Sprintf("(rate(%s[5m]) or irate(%[1]s[25m]))", input)
+	case scrapeTime:
+		expr = fmt.Sprintf("timestamp(%s)", input)
+		for _, next := range s.inputs[1:] {
+			expr += fmt.Sprintf(" or timestamp(%s)", next)
+		}
+	case lastValue:
+		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(lookback))
+	case stepIncrease:
+		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",
+			input, model.Duration(lookback), interval)
+	case histogramSum:
+		expr = s.histogramRate(histogramSum, s.inputs[1])
+	case histogramCount: // It is NaN if the sum is.
+		expr = s.histogramRate(histogramCount, s.inputs[2]) + " + 0 * " + s.histogramRate(histogramSum, s.inputs[1])
+	}
+	if s.endsWithSeries {
+		expr = fmt.Sprintf("(%s and %s)", expr, input)
+	}
+	return expr + " " + string(s.condition)
+}
+
+func (s scan) histogramRate(f function, classic rules.Selector) string {
+	return fmt.Sprintf("(rate(%[1]s[%[3]s]) and %[1]s or %[4]s(rate(%[2]s[%[3]s]) and %[2]s))",
+		classic, s.inputs[0], model.Duration(s.window), f)
+}
+
+// schema lists the sorted names of the labels that some reads of a source keep.
+type schema struct{ names []string }
+
+func newSchema(names []string) *schema {
+	slices.Sort(names)
+	return &schema{slices.DeleteFunc(slices.Compact(names), func(name string) bool {
+		return name == "" || name == model.MetricNameLabel // The ID of a series does not cover that.
+	})}
+}
+
+// keySeparator is not valid UTF-8, and makes keys sort like their labels.
+const keySeparator = "\x00\xff"
+
+// appendKey appends the labelSet.key of a series.
+func (s *schema) appendKey(dst []byte, ls rules.LabelReader) []byte {
+	for _, name := range s.names {
+		if v := ls.Get(name); v != "" {
+			dst = append(append(dst, name...), keySeparator...)
+			dst = append(append(dst, v...), keySeparator...)
+		}
+	}
+	return dst
+}
+
+func newLabelSet(key []byte) *labelSet {
+	s := &labelSet{key: string(key)}
+	s.labels = make([]labels.Label, strings.Count(s.key, keySeparator)/2)
+	rest := s.key
+	for i := range s.labels {
+		s.labels[i].Name, rest, _ = strings.Cut(rest, keySeparator)
+		s.labels[i].Value, rest, _ = strings.Cut(rest, keySeparator)
+	}
+	return s
+}

@@ -1,0 +1,278 @@
+package gpu
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// input holds what the sources say at some steps.
+type input struct {
+	steps   rules.Steps
+	tables  [][]row // One for each read. Those of presence come first, because they add GPUs to the inventory.
+	hasGPUs bool    // Some row shows a GPU.
+	signals []*row
+	actions promql.Matrix
+}
+
+// rows yields the rows of all tables.
+func (in *input) rows(yield func(*row) bool) {
+	for _, table := range in.tables {
+		for i := range table {
+			if !yield(&table[i]) {
+				return
+			}
+		}
+	}
+}
+
+// scanner reads the inputs of one tracker. It looks at the labels of a series only when its ID is new, and reuses the
+// memory of its rows, so each run invalidates the previous input.
+type scanner struct {
+	cfg      Config
+	readers  []reader
+	shards   shardSet
+	maxBytes int64 // See Options.
+
+	run         int
+	customBytes int64 // What the tenant's own reads have returned in this run.
+	caches      map[*schema]*labelCache
+	tables      map[*read]*table
+	hasSignals  map[int]bool // The readers that had any in the last run.
+}
+
+func newScanner(spec *Spec, opts Options) *scanner {
+	return &scanner{
+		cfg: spec.cfg, readers: spec.readers, shards: shardsOf(opts.Rank), maxBytes: cmp.Or(opts.MaxBytes, math.MaxInt64),
+		caches: map[*schema]*labelCache{}, tables: map[*read]*table{},
+	}
+}
+
+// readFields starts a run, and reads the fields that have some traits. Those of schedulers are read only if a GPU is
+// reporting or in the inventory.
+func (s *scanner) readFields(
+	ctx context.Context, query rules.QueryFunc, wanted trait, steps rules.Steps, hasInventory bool,
+) (*input, error) {
+	s.startRun()
+	in := &input{steps: steps}
+	var ofSchedulers []*read
+	var ofFields [][]row
+	readAll := func(reads []*read, only *labels.Matcher) error {
+		for _, r := range reads {
+			if wanted != anyTrait && r.traits&wanted == 0 {
+				continue
+			}
+			rows, err := s.read(ctx, query, r, steps, only)
+			if err != nil {
+				return err
+			}
+			ofFields = append(ofFields, rows)
+		}
+		return nil
+	}
+	for _, reader := range s.readers {
+		if reader.presence == nil {
+			ofSchedulers = append(ofSchedulers, reader.reads...)
+			continue
+		}
+		presence, err := s.read(ctx, query, reader.presence, steps, nil)
+		if err != nil {
+			return nil, err
+		}
+		in.tables = append(in.tables, presence)
+		if !slices.ContainsFunc(presence, func(r row) bool { return r.showsGPU() }) {
+			continue
+		}
+		in.hasGPUs = true
+		if err := readAll(reader.reads, s.shards.matcher(presence)); err != nil {
+			return nil, err
+		}
+	}
+	if in.hasGPUs || hasInventory {
+		if err := readAll(ofSchedulers, nil); err != nil {
+			return nil, err
+		}
+	}
+	in.tables = append(in.tables, ofFields...)
+	return in, nil
+}
+
+// startRun forgets what the last run has not used.
+func (s *scanner) startRun() {
+	maps.DeleteFunc(s.tables, func(_ *read, t *table) bool { return t.run != s.run })
+	for _, c := range s.caches {
+		c.sweep(s.run)
+	}
+	s.run++
+	s.customBytes = 0
+}
+
+// read returns one row for each label set of a read. only, unless it is nil, leaves out series of GPUs and signals.
+func (s *scanner) read(
+	ctx context.Context, query rules.QueryFunc, r *read, steps rules.Steps, only *labels.Matcher,
+) ([]row, error) {
+	if r.traits&ofScheduler != 0 {
+		only = nil
+	}
+	q := rules.Query{Expr: r.scan.narrow(only).expr(steps.Interval), Steps: steps, Lookback: lookback}
+	if r.traits&ofWorkload != 0 { // A series that ends without a staleness marker must not count for the next workload.
+		q.Lookback = minSilence
+	}
+	t := s.emptyTable(r)
+	err := q.Into(ctx, query, t)
+	if err == nil && t.bytes > t.maxBytes {
+		err = fmt.Errorf("the series of the tenant's own sources take too much memory: the limit is %d bytes", s.maxBytes)
+	}
+	isOptional := r.custom || r.traits&isSignal != 0
+	switch {
+	case err != nil && isOptional && ctx.Err() == nil && !rules.Retryable(err):
+		return r.failure(err, steps), nil
+	case err != nil:
+		return nil, fmt.Errorf("read %s of source %s: %w", r.field, r.Name, err)
+	case r.custom:
+		s.customBytes += t.bytes
+	}
+	if len(t.rows) > 0 && steps.Len() <= 2 { // Longer runs are rare, and their tables large.
+		s.tables[r] = t
+	}
+	return t.finish(), nil
+}
+
+// failure returns the row that stands in for a read that a retry would not help, and that the model can do without.
+func (r *read) failure(err error, steps rules.Steps) []row {
+	reason := labels.Label{Name: "error", Value: fmt.Sprintf("%s: %.200s", r.field, err)}
+	failed := row{labelSet: &labelSet{labels: []labels.Label{reason}}, read: &read{source: r.source, field: fieldFailure}}
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		failed.points = append(failed.points, promql.FPoint{T: at, F: 1})
+	}
+	return []row{failed}
+}
+
+// labelCache holds the label sets of a schema.
+type labelCache struct {
+	byID  map[uint64]*labelSet // Several series have the same set if they differ only in labels that the schema lacks.
+	byKey map[string]*labelSet
+	added int // The series of the current run, counted once for each read.
+	key   []byte
+}
+
+// sweep drops the label sets that a run did not have.
+func (c *labelCache) sweep(run int) {
+	if len(c.byID) > 2*c.added { // IDs come and go while their label sets stay.
+		clear(c.byID)
+	}
+	c.added = 0
+	maps.DeleteFunc(c.byID, func(_ uint64, s *labelSet) bool { return s.run != run })
+	maps.DeleteFunc(c.byKey, func(_ string, s *labelSet) bool { return s.run != run })
+}
+
+// table collects the rows of a read. It implements rules.Sink.
+type table struct {
+	cfg   *Config
+	read  *read
+	cache *labelCache
+	run   int
+
+	rows            []row
+	points          []promql.FPoint // Backs those of the rows.
+	bytes, maxBytes int64
+}
+
+func (s *scanner) emptyTable(r *read) *table {
+	if s.caches[r.schema] == nil {
+		s.caches[r.schema] = &labelCache{byID: map[uint64]*labelSet{}, byKey: map[string]*labelSet{}}
+	}
+	t := &table{cfg: &s.cfg, read: r, cache: s.caches[r.schema], run: s.run, maxBytes: math.MaxInt64}
+	if r.custom {
+		t.maxBytes = s.maxBytes - s.customBytes
+	}
+	if old := s.tables[r]; old != nil {
+		clear(old.rows)
+		t.rows, t.points = old.rows[:0], old.points[:0]
+	}
+	return t
+}
+
+// Approximate sizes in memory.
+const (
+	rowBytes   = 64
+	pointBytes = 16
+)
+
+// Add implements rules.Sink.
+func (t *table) Add(id uint64, ls rules.LabelReader, points []promql.FPoint) {
+	if t.bytes > t.maxBytes {
+		return
+	}
+	set := t.labelSet(id, ls)
+	set.run = t.run
+	t.bytes += int64(rowBytes + len(set.key) + pointBytes*len(points))
+	if len(t.points)+len(points) > cap(t.points) { // The earlier rows keep the old array.
+		t.points = make([]promql.FPoint, 0, max(len(points), min(2*cap(t.points), maxTablePoints)))
+	}
+	start := len(t.points)
+	t.points = append(t.points, points...)
+	t.rows = append(t.rows, row{labelSet: set, read: t.read, points: slices.Clip(t.points[start:])})
+}
+
+// maxTablePoints limits the unused room of a table.
+const maxTablePoints = 1 << 18
+
+func (t *table) labelSet(id uint64, ls rules.LabelReader) *labelSet {
+	c := t.cache
+	c.added++
+	if set := c.byID[id]; set != nil {
+		return set
+	}
+	c.key = t.read.schema.appendKey(c.key[:0], ls)
+	set := c.byKey[string(c.key)]
+	if set == nil {
+		set = newLabelSet(c.key)
+		(&row{labelSet: set, read: t.read}).identify(t.cfg)
+		c.byKey[set.key] = set
+	}
+	c.byID[id] = set
+	return set
+}
+
+// Retract implements rules.Sink.
+func (t *table) Retract(from int64) {
+	n := len(t.rows)
+	t.rows = slices.DeleteFunc(t.rows, func(r row) bool { return r.points[0].T >= from })
+	if len(t.rows) < n {
+		clear(t.cache.byID)
+	}
+}
+
+// finish converts the rows to the unit of their field, and merges those that have the same label set.
+func (t *table) finish() []row {
+	merged := t.rows[:0]
+	for _, r := range t.rows {
+		for i, p := range r.points {
+			r.points[i].F = alias.Multiply(p.F, cmp.Or(r.Factor, 1))
+		}
+		if i := r.rowIndex; i < len(merged) && merged[i].labelSet == r.labelSet {
+			merged[i].points = maxPoints(merged[i].points, r.points)
+			continue
+		}
+		r.rowIndex = len(merged)
+		merged = append(merged, r)
+	}
+	return merged
+}
+
+// maxPoints returns the larger value at each time. Any number is larger than NaN.
+func maxPoints(a, b []promql.FPoint) []promql.FPoint {
+	all := slices.Concat(a, b)
+	slices.SortFunc(all, func(p, q promql.FPoint) int { return cmp.Or(cmp.Compare(p.T, q.T), cmp.Compare(q.F, p.F)) })
+	return slices.CompactFunc(all, func(p, q promql.FPoint) bool { return p.T == q.T })
+}

@@ -1,0 +1,114 @@
+package gpu
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// Spec defines the model of one tenant. It is immutable.
+type Spec struct {
+	// Group has the rules and alerts that read the model's series. It must be evaluated after each step of a Recorder.
+	Group *rules.Group
+	// Sources holds the tenant's source files as one YAML stream.
+	Sources string
+	// Inputs select the series that a Recorder reads, and Output those that it writes. It reads Context too, but those
+	// series mean nothing without the others, and any sender has them.
+	Inputs, Context []rules.Selector
+	Output          rules.Selector
+
+	cfg      Config
+	readers  []reader
+	settings float64 // Identifies what determines the recorded series, apart from samples. Each step records it.
+}
+
+// Names of the series that say which steps have been recorded, and at which of those any GPU was reporting.
+const (
+	HeartbeatMetric = metricHeartbeat
+	ReportingMetric = metricReporting
+)
+
+// sourceSeparator joins a tenant's source files into one YAML stream.
+const sourceSeparator = "\n--- # Next file.\n"
+
+// Spec returns the model of a tenant, given the groups that extend it and the source files. Parse must have accepted
+// them.
+func (m *Model) Spec(overrides []*rules.Group, sources [][]byte) *Spec {
+	if len(overrides)+len(sources) == 0 {
+		return m.plain
+	}
+	return m.newSpec(overrides, sources)
+}
+
+func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
+	s := &Spec{
+		Group: m.group(overrides), Sources: string(bytes.Join(sources, []byte(sourceSeparator))),
+		Inputs: []rules.Selector{rules.Named(ActionMetric)}, Output: rules.Named(trackedMetrics()...),
+		cfg: m.cfg, readers: m.readers(sources),
+	}
+	s.settings = m.hashSettings(sources, s.Group.Recording().Rules)
+	for _, r := range allReads(s.readers) {
+		if r.field == fieldTargetInfo || r.traits&ofHost != 0 {
+			s.Context = append(s.Context, r.scan.inputs...)
+		} else {
+			s.Inputs = append(s.Inputs, r.scan.inputs...)
+		}
+	}
+	return s
+}
+
+// readers returns the reads of all sources, given a tenant's source files.
+func (m *Model) readers(custom [][]byte) (readers []reader) {
+	if len(custom) == 0 && m.plain != nil {
+		return m.plain.readers
+	}
+	sources, _ := loadSources(custom...) // New and Parse have checked the files.
+	for _, s := range sources {
+		readers = append(readers, s.readers(m.cfg)...)
+	}
+	if len(custom) > 0 {
+		describe := func(r *read) string { return fmt.Sprint(r.scan.expr(0), r.schema.names) }
+		builtin := map[string]bool{}
+		for _, r := range allReads(m.plain.readers) {
+			builtin[describe(r)] = true
+		}
+		for _, r := range allReads(readers) {
+			r.custom = !builtin[describe(r)]
+		}
+	}
+	return readers
+}
+
+// Recording returns a copy of s without alerts.
+func (s *Spec) Recording() *Spec {
+	clone := *s
+	clone.Group = s.Group.Recording()
+	return &clone
+}
+
+// AddTo makes a replay compute the model and its group, starting from the stored checkpoint before its time range.
+func (s *Spec) AddTo(replay *rules.Replay) *Recorder {
+	r := NewRecorder(s, Options{MaxBytes: replay.MaxBytes})
+	next := func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m promql.Matrix, _ bool, _ error) {
+		active, err := r.Record(ctx, query, steps, appendTo(&m))
+		return m, active, err
+	}
+	replay.Groups = append(slices.Clip(replay.Groups), s.Group)
+	replay.Feed = &rules.Feed{Output: s.Output, Group: s.Group, Next: next}
+	return r
+}
+
+// appendTo returns a WriteFunc that collects the series in dst.
+func appendTo(dst *promql.Matrix) WriteFunc {
+	return func(_ context.Context, m promql.Matrix) error {
+		for _, s := range m {
+			*dst = append(*dst, promql.Series{Metric: s.Metric, Floats: slices.Clone(s.Floats)})
+		}
+		return nil
+	}
+}

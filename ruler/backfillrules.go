@@ -1,0 +1,75 @@
+package ruler
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// ruleSubject computes a tenant's own recording rules.
+type ruleSubject struct {
+	*backfill
+	rules []*rules.Rule
+}
+
+// ofRules returns a backfill like b for the recording rules of some groups.
+func (b backfill) ofRules(groups []*rules.Group) *backfill {
+	s := &ruleSubject{backfill: &b}
+	for _, g := range groups {
+		if g = g.Recording(); len(g.Rules) > 0 {
+			b.addGroup(g)
+			s.rules = append(s.rules, g.Rules...)
+		}
+	}
+	b.subject, b.slots = s, b.backfills
+	return &b
+}
+
+func (s *ruleSubject) String() string {
+	return fmt.Sprintf("%s, starting with %s,", cliutil.Plural(len(s.rules), "rule"), s.rules[0].Name)
+}
+
+func (*ruleSubject) veto([]*block.Manifest, block.TimeRange) string { return "" }
+func (*ruleSubject) plan(context.Context, *part) (bool, error)      { return true, nil }
+func (*ruleSubject) published(context.Context, *part) error         { return nil }
+
+// computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
+const computeTimeout = time.Hour
+
+func (s *ruleSubject) compute(ctx context.Context, p *part, made *results) (replaced []block.Selector, _ error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, computeTimeout,
+		invalid("computing one day takes longer than %s", computeTimeout))
+	defer cancel()
+	hasResults := map[*rules.Rule]bool{} // Not by name, because another rule may record the same one.
+	replay := rules.Replay{
+		Groups: s.groups, From: p.From, To: p.To - 1, Query: s.query, Append: made.append, MaxBytes: s.maxResultBytes(),
+		OnResult: func(r *rules.Rule, m promql.Matrix) {
+			hasResults[r] = hasResults[r] || slices.ContainsFunc(m, func(s promql.Series) bool { return countValues(s) > 0 })
+		},
+		// Nothing would take the place of the old results.
+		OnError: func(_ *rules.Rule, _ rules.Steps, err error) error { return err },
+	}
+	if s.mode == adding {
+		replay.Preserve, replay.OnError = true, p.failures.add
+		replay.ReplicaLabels = s.opts.ReplicaLabels(s.tenant)
+	}
+	if _, err := replay.Run(ctx); err != nil || s.mode == adding {
+		return nil, cmp.Or(context.Cause(ctx), err)
+	}
+	for _, r := range s.rules {
+		if hasResults[r] {
+			replaced = append(replaced, block.Selector(r.Output))
+		} else { // A typo in its expression must erase nothing.
+			p.empty = append(p.empty, r.Name)
+		}
+	}
+	return replaced, nil
+}

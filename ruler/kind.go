@@ -1,0 +1,110 @@
+package ruler
+
+import (
+	"context"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// kind holds what differs between a tenant's own groups and the built-in one. The runner has what they share: the
+// schedule, the alerts, the quarantine and the takeover.
+type kind interface {
+	// maxRulers returns how many rulers can share the work.
+	maxRulers() int
+	// start returns the context and the driver of a new runner. It may change the environment of its rules.
+	start(context.Context, *runner, *rules.Env) (context.Context, driver)
+	// describe completes the status of the group, whether or not this ruler evaluates it.
+	describe(*groupStatus)
+}
+
+// driver performs the steps of one runner, and knows which of them have to be computed later.
+type driver interface {
+	// eval evaluates a step, and returns its errors.
+	eval(context.Context, *definition, rules.Steps) []error
+	// advance adds gaps to the runner's progress after a new step.
+	advance(*definition, rules.Steps)
+	// resume merges the checkpoint of another runner into the progress. first is set for the first one.
+	resume(_ checkpoint, first bool)
+	// describe adds the outcome of the last step to the status.
+	describe(*groupStatus)
+}
+
+// ruleKind is that of a tenant's own groups. The steps that their rules miss are filled.
+type ruleKind struct{}
+
+func (ruleKind) maxRulers() int        { return 1 }
+func (ruleKind) describe(*groupStatus) {}
+
+func (ruleKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
+	env.Throttle = r.throttleTemplates
+	return ctx, ruleDriver{r}
+}
+
+type ruleDriver struct{ *runner }
+
+func (ruleDriver) describe(*groupStatus) {}
+
+func (r ruleDriver) eval(ctx context.Context, _ *definition, step rules.Steps) []error {
+	return r.evaluator.Eval(ctx, step)
+}
+
+// advance gives each rule that has recorded the step a gap for the steps since its last one. A new version of the
+// group fills none.
+func (r ruleDriver) advance(d *definition, step rules.Steps) {
+	version := d.fingerprint
+	p, states := &r.progress, r.evaluator.States
+	previous := step.Start - step.Interval
+	if p.version != version || len(p.recorded) != len(states) {
+		if p.version != "" && p.takenOver && p.evaluated < previous && r.records() { // The worker reports and drops it.
+			p.gaps = append(p.gaps, late.Gap{
+				Group: r.id, From: p.evaluated + 1, To: previous, Version: p.version, Missed: previous,
+			})
+		}
+		p.advanced = p.version != "" || r.records()
+		p.version, p.first, p.takenOver = version, step.Start, false
+		p.recorded = slices.Repeat([]int64{previous}, len(states))
+	}
+	for i, s := range states {
+		if s.Rule.Alerting || s.Err != nil {
+			continue
+		}
+		if p.recorded[i] < previous || (p.takenOver && !p.failing) {
+			r.addRuleGap(i, p.recorded[i], step.Start)
+		}
+		p.recorded[i], p.advanced = max(p.recorded[i], step.Start), true
+	}
+}
+
+// addRuleGap notes that rule i has recorded the two steps, but none between them. The gap includes the second one, at
+// which only a fill knows which series have ended.
+func (r ruleDriver) addRuleGap(i int, before, after int64) {
+	p := &r.progress
+	for k, g := range p.gaps {
+		if g.From == before+1 && g.To == after {
+			p.gaps[k].Rules = append(g.Rules, i)
+			return
+		}
+	}
+	missed := after - r.evaluator.Group.Interval.Milliseconds()
+	p.gaps = append(p.gaps,
+		late.Gap{Group: r.id, From: before + 1, To: after, Version: p.version, Rules: []int{i}, Missed: missed})
+}
+
+// resume merges in what other runners have recorded with the same version of the group.
+func (r ruleDriver) resume(c checkpoint, first bool) {
+	p, list := &r.progress, r.evaluator.Group.Rules
+	if p.version == "" {
+		p.version, p.recorded = c.Version, c.Recorded
+	}
+	if p.version != c.Version || len(c.Recorded) != len(list) || len(p.recorded) != len(list) {
+		return
+	}
+	for i, step := range c.Recorded {
+		if first && step < p.first && !list[i].Alerting { // This runner has started without the checkpoint.
+			r.addRuleGap(i, step, p.first)
+		}
+		p.recorded[i] = min(max(p.recorded[i], step), r.opts.Now().UnixMilli())
+	}
+}

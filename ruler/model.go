@@ -1,0 +1,163 @@
+package ruler
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// This file runs the GPU model live, and correct.go over the past. Package gpu has all of its logic and state.
+
+// modelPrincipal is who the work of the GPU model is charged to. No credential's name starts with a colon.
+const modelPrincipal = ":gpu-model"
+
+// asModel gives the GPU model its own query slots, quota of alerts, and part of the tenant's memory.
+func asModel(ctx context.Context) context.Context {
+	return auth.NewContext(ctx, &auth.Principal{Name: modelPrincipal})
+}
+
+func modelID(tenant string) string { return groupID(tenant, gpu.File, gpu.GroupName) }
+
+// queryBehindModel makes the work on gaps wait for the current step of the tenant's GPU model. On a busy machine,
+// it would otherwise delay alerts, and the steps that are missed would have to be computed again in turn.
+func (r *Ruler) queryBehindModel(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	name, _ := tenant.FromContext(ctx)
+	r.mu.Lock()
+	live := r.runners[modelID(name)]
+	r.mu.Unlock()
+	for live != nil && live.evaluating.Load() {
+		if !sleep(ctx, 50*time.Millisecond) {
+			return nil, ctx.Err()
+		}
+	}
+	return r.query(ctx, q)
+}
+
+// splitOverrides separates the groups that run on their own from those that extend the GPU model.
+func splitOverrides(groups []*rules.Group) (own, overrides []*rules.Group) {
+	for _, g := range groups {
+		if gpu.Extends(g) {
+			overrides = append(overrides, g)
+		} else {
+			own = append(own, g)
+		}
+	}
+	return own, overrides
+}
+
+// defineModel returns the definition of a tenant's GPU model, unless that is disabled or cannot run yet. Stored groups
+// may override its rules, so it would send the wrong alerts without them.
+func (r *Ruler) defineModel(tenant string, overrides []*rules.Group) []definition {
+	if r.model == nil || (r.cfg.Evaluates && !r.source.listed.Load()) {
+		return nil
+	}
+	spec := r.model.Spec(overrides, r.source.exporters(tenant))
+	g := spec.Group
+	d := definition{tenant: tenant, group: g, fingerprint: g.Fingerprint() + spec.Sources, kind: modelKind{spec}}
+	// Only the tenant's alerts can be quarantined, because the built-in ones must go on, and need the recording rules.
+	if slices.ContainsFunc(g.Rules, func(rule *rules.Rule) bool { return rule.Alerting && !rule.BuiltIn }) {
+		var recording []*rules.Group
+		for _, o := range overrides {
+			recording = append(recording, o.Recording())
+		}
+		d.version, d.fallback = g.Fingerprint(), r.model.Spec(recording, nil).Group
+	}
+	return []definition{d}
+}
+
+// modelKind is that of the built-in group. All rulers record their part of the model, and then the first evaluates the
+// rules. Incomplete steps are corrected.
+type modelKind struct{ *gpu.Spec }
+
+func (modelKind) maxRulers() int { return gpu.MaxShards }
+
+func (k modelKind) describe(s *groupStatus) {
+	s.Sources, s.Inactive = k.Sources, s.LastEvaluation.IsZero()
+}
+
+func (k modelKind) start(ctx context.Context, r *runner, _ *rules.Env) (context.Context, driver) {
+	opts := gpu.Options{Rank: gpu.Rank{Index: r.rank.index, Count: r.rank.count}, MaxBytes: r.maxResultBytes(), Logger: r.log}
+	return asModel(ctx), &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts)}
+}
+
+type modelDriver struct {
+	*runner
+	recorder *gpu.Recorder
+
+	// The outcome of the last step.
+	inactive bool // The tenant has no GPUs.
+	err      error
+}
+
+func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
+	active, err := m.record(ctx, d.kind.(modelKind).Spec, step)
+	m.inactive, m.err = !active && err == nil, err
+	if err != nil {
+		errs = append(errs, fmt.Errorf("record the GPU model: %w", err))
+	}
+	switch {
+	case err != nil && !isRejection(err):
+		return m.evaluator.Fail(errs[0])
+	case !active || m.rank.index > 0:
+		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
+	case m.rank.count > 1:
+		if err := gpu.AwaitShards(ctx, m.query, step); err != nil {
+			m.err = err
+			return m.evaluator.Fail(err)
+		}
+	}
+	return append(errs, m.evaluator.Eval(ctx, step)...)
+}
+
+func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Steps) (active bool, _ error) {
+	m.recorder.Update(spec)
+	if err := m.recorder.Follow(ctx, m.query, step.Start); err != nil {
+		return false, err
+	}
+	return m.recorder.Record(ctx, m.query, step, m.store)
+}
+
+func isRejection(err error) bool { return errors.As(err, new(*series.Rejections)) }
+
+// advance makes a gap of the steps since the last complete one.
+func (m *modelDriver) advance(_ *definition, step rules.Steps) {
+	p := &m.progress
+	if p.failing || m.inactive {
+		return
+	}
+	// The ledger must be complete even if ingesters reject a part of it.
+	isRejected := func(s *rules.State) bool { return s.Rule.BuiltIn && !s.Rule.Alerting && isRejection(s.Err) }
+	incomplete := m.err != nil || slices.ContainsFunc(m.evaluator.States, isRejected)
+	switch {
+	case p.evaluated > 0 && (p.takenOver || step.Start > p.evaluated+step.Interval):
+		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: p.evaluated + 1, To: step.Start})
+	case incomplete || (m.rank.index > 0 && p.evaluated == 0):
+		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: step.Start, To: step.Start})
+	}
+	p.advanced = true
+}
+
+// resume makes a gap if the runner has had to start without the checkpoint. It covers the steps since, too.
+func (m *modelDriver) resume(c checkpoint, first bool) {
+	if p := &m.progress; first && c.Evaluated > 0 && c.Evaluated <= p.evaluated {
+		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: c.Evaluated + 1, To: p.evaluated})
+	}
+}
+
+func (m *modelDriver) describe(s *groupStatus) {
+	s.Inactive = m.inactive
+	if isRejection(m.err) { // Any other error shows in the rules.
+		s.warning = "the GPU model is incomplete: " + m.err.Error()
+	}
+}
