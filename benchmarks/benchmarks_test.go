@@ -376,8 +376,8 @@ func TestCommands(t *testing.T) {
 			[]string{"Report | varve | 160", "Report of one team | varve | 160"},
 		},
 		"rules": {
-			[]string{"rules", "--gpus=400", "--duration=4s", "--interval=2s", store("varve")},
-			[]string{"varve | 400 | true", "varve | 400 | false"},
+			[]string{"rules", "--gpus=400", "--warm-up=10s", "--duration=4s", "--interval=2s", "--offset=2s", store("varve")},
+			[]string{"varve | 1 | 400 | true", "varve | 1 | 400 | false"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -46,6 +46,7 @@ var haPair = []string{"prometheus-k8s-0", "prometheus-k8s-1"}
 type load struct {
 	loadFlags
 	nodes    int
+	nodeSize int      // the GPUs that each node reports, at most gpusPerNode
 	replicas []string // the values of fleet.ReplicaLabel
 	start    int64    // of round 0, in Unix milliseconds
 	metrics  []templateMetric
@@ -63,6 +64,7 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 		return nil, errors.New("--gpus and --senders must be positive, --interval at least 1s, and --duration no shorter")
 	}
 	l := &load{loadFlags: f, nodes: (gpus + gpusPerNode - 1) / gpusPerNode, replicas: haPair[:1]}
+	l.nodeSize = gpusPerNode
 	if f.HA {
 		l.replicas = haPair
 	}
@@ -86,7 +88,7 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	return l, err
 }
 
-func (l *load) gpus() int { return l.nodes * gpusPerNode }
+func (l *load) gpus() int { return l.nodes * l.nodeSize }
 
 // series returns the number of active series, which is also that of the samples in a round without stale markers.
 func (l *load) series() int { return l.gpus() * len(l.metrics) * len(l.replicas) }
@@ -199,12 +201,12 @@ func (s *sender) request(round, i int) []byte {
 
 // encodePod adds a sample, or a stale marker, to each series of a pod.
 func (s *sender) encodePod(node, replica, round, pod int, stale bool) {
-	for i := range s.gpus {
+	for i := range s.nodeSize {
 		s.gpus[i].set(node*gpusPerNode+i, pod, s.replicas[replica])
 	}
 	t := s.scrapeTime(node, replica, round)
 	for _, m := range s.metrics {
-		for i := range s.gpus {
+		for i := range s.nodeSize {
 			values := m.values[(node*gpusPerNode+i)%len(m.values)]
 			v := values[min(round, len(values)-1)]
 			if stale {
