@@ -2,6 +2,7 @@ package distributor
 
 import (
 	"context"
+	"sync"
 
 	"github.com/prometheus/prometheus/promql"
 
@@ -13,12 +14,16 @@ import (
 // resultBatchBytes is the size from which a batch of rule results is written.
 const resultBatchBytes = 512 << 10
 
+var resultEncoders = sync.Pool{New: func() any { return remotewrite.NewEncoder(remotewrite.Protocol1) }}
+
 // WriteResults writes the results of rules in order, as if they had been sent by remote write. They count toward the
 // ingestion rate, but are not rejected by it, so that a flood of samples cannot stop alerts. They may have reserved
 // names. It returns the samples that were permanently rejected. An error is retryable, and means that later series were
 // not written.
 func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
-	rejected, encoder := &series.Rejections{}, remotewrite.NewEncoder(remotewrite.Protocol1)
+	rejected, encoder := &series.Rejections{}, resultEncoders.Get().(*remotewrite.Encoder)
+	defer resultEncoders.Put(encoder)
+	encoder.Reset()
 	var ls []byte
 	for i, s := range m {
 		ls = series.AppendLabels(ls[:0], s.Metric)

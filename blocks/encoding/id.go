@@ -21,7 +21,11 @@ type ID struct{ Locality, Hash uint64 }
 
 // Compare orders IDs by Locality, then by Hash.
 func (i ID) Compare(o ID) int {
-	return cmp.Or(cmp.Compare(i.Locality, o.Locality), cmp.Compare(i.Hash, o.Hash))
+	a, b := i.Locality, o.Locality
+	if a == b {
+		a, b = i.Hash, o.Hash
+	}
+	return cmp.Compare(a, b)
 }
 
 // Bytes returns the stored form of the ID, which sorts in the same order as Compare.

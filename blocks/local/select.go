@@ -56,8 +56,7 @@ type chain struct{ first, last int32 }
 type piece struct {
 	part   *part
 	ref    storage.SeriesRef
-	chunks []chunkMeta // Nil for the head, which is asked when the series is loaded.
-	memo   *memo
+	series *cachedSeries
 	next   int32 // The series' next piece, or 0.
 }
 
@@ -146,7 +145,7 @@ func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.
 		if c.postings, err = tsdb.PostingsForMatchers(ctx, r, lookups...); err != nil {
 			return c, err
 		}
-		if refs := take(c.postings, maxFiltered+1); len(refs) <= maxFiltered && c.postings.Err() == nil {
+		if refs := take(nil, c.postings, maxFiltered+1); len(refs) <= maxFiltered && c.postings.Err() == nil {
 			return candidates{index.NewListPostings(refs), c.filters}, nil
 		}
 	}
@@ -170,13 +169,15 @@ func matchingRefs(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Ma
 	return index.ExpandPostings(postings)
 }
 
-// take returns up to n further series. If they are fewer, the postings have ended or failed.
-func take(p index.Postings, n int) (refs []storage.SeriesRef) {
+// take appends series until refs has n. If they are fewer, the postings have ended or failed.
+func take(refs []storage.SeriesRef, p index.Postings, n int) []storage.SeriesRef {
 	for len(refs) < n && p.Next() {
 		refs = append(refs, p.At())
 	}
 	return refs
 }
+
+var refBuffers = sync.Pool{New: func() any { return new([]storage.SeriesRef) }}
 
 // addCandidates adds the selected series of a part, except those without chunks in the time range.
 func (s *selection) addCandidates(ctx context.Context, p *part, c candidates) error {
@@ -184,8 +185,11 @@ func (s *selection) addCandidates(ctx context.Context, p *part, c candidates) er
 	if s.limit > 0 {
 		n = batchSize
 	}
+	buf := refBuffers.Get().(*[]storage.SeriesRef)
+	defer refBuffers.Put(buf)
 	for {
-		refs := take(c.postings, n)
+		refs := take((*buf)[:0], c.postings, n)
+		*buf = refs
 		if err := s.addRefs(ctx, p, refs, c.filters); err != nil || s.truncated {
 			return err
 		}
@@ -231,8 +235,8 @@ func (s *selection) addCandidate(
 	if shardKeys&(1<<e.shardKey) == 0 || slices.ContainsFunc(filters, rejects) {
 		return nil
 	}
-	found := piece{part: p, ref: ref, chunks: s.clip(e.chunks), memo: &e.memo}
-	inRange := len(found.chunks) > 0
+	found := piece{part: p, ref: ref, series: e.cachedSeries}
+	inRange := len(s.clip(e.chunks)) > 0
 	if p.isHead {
 		inRange, err = s.inHeadRange(&found)
 	}
@@ -263,7 +267,7 @@ func (s *selection) decode(p *part, ref storage.SeriesRef) (entry, error) {
 // inHeadRange reports whether a series of the head has chunks in the time range. Looking it up takes several CPU cache
 // misses, so a known sample in the range settles it.
 func (s *selection) inHeadRange(p *piece) (bool, error) {
-	t := p.memo.sampleTime.Load()
+	t := p.series.sampleTime.Load()
 	if t != math.MinInt64 && max(p.part.mint, s.req.Start) <= t && t <= min(p.part.maxt, s.req.End) {
 		return true, nil
 	}
@@ -350,7 +354,7 @@ func (s *selection) Pace(ref source.Ref, lastWindow int64) dedup.Pace {
 
 // pace returns the pace of a piece, and reads its chunks only if no earlier query has measured the same hours.
 func (s *selection) pace(p *piece, lastWindow int64) dedup.Pace {
-	m := p.memo
+	m := &p.series.memo
 	if p.part.late != nil { // Late samples can change the first ones of an hour.
 		return dedup.Pace{}
 	}
@@ -380,7 +384,7 @@ func (s *selection) appendPiece(dst []replicas.Chunk, p *piece, since int64) (_ 
 	if p.part.isHead {
 		return s.appendHeadChunks(dst, p, since)
 	}
-	for _, c := range p.chunks {
+	for _, c := range s.clip(p.series.chunks) {
 		if c.maxt < since {
 			continue
 		}
@@ -395,6 +399,8 @@ func (s *selection) appendPiece(dst []replicas.Chunk, p *piece, since int64) (_ 
 
 // headLookup holds the buffers for looking up a series in the head.
 type headLookup struct {
+	part    *part
+	index   tsdb.IndexReader // Of part, whose own is not safe for concurrent use. That of a head need not be closed.
 	builder labels.ScratchBuilder
 	metas   []chunks.Meta
 }
@@ -402,14 +408,16 @@ type headLookup struct {
 var headLookups = sync.Pool{New: func() any { return &headLookup{} }}
 
 func (s *selection) appendHeadChunks(dst []replicas.Chunk, p *piece, since int64) ([]replicas.Chunk, error) {
-	index, err := p.part.openIndex() // The part's own is not safe for concurrent use.
-	if err != nil {
-		return nil, err
-	}
-	defer index.Close()
 	lookup := headLookups.Get().(*headLookup)
 	defer headLookups.Put(lookup)
-	if err := index.Series(p.ref, &lookup.builder, &lookup.metas); errors.Is(err, storage.ErrNotFound) {
+	if lookup.part != p.part {
+		index, err := p.part.openIndex()
+		if err != nil {
+			return nil, err
+		}
+		lookup.part, lookup.index = p.part, index
+	}
+	if err := lookup.index.Series(p.ref, &lookup.builder, &lookup.metas); errors.Is(err, storage.ErrNotFound) {
 		return dst, nil // It has left the head, which it can do only if it has no samples that the querier may read.
 	} else if err != nil {
 		return nil, fmt.Errorf("get series %d: %w", p.ref, err)
@@ -427,9 +435,9 @@ func (s *selection) appendHeadChunks(dst []replicas.Chunk, p *piece, since int64
 	}
 	last := metas[len(metas)-1]
 	if last.MaxTime <= s.req.End {
-		p.memo.sampleTime.Store(last.MaxTime)
+		p.series.sampleTime.Store(last.MaxTime)
 	} else {
-		p.memo.sampleTime.Store(last.MinTime)
+		p.series.sampleTime.Store(last.MinTime)
 	}
 	for _, m := range metas {
 		dst = append(dst, replicas.FromMeta(m))
@@ -439,7 +447,7 @@ func (s *selection) appendHeadChunks(dst []replicas.Chunk, p *piece, since int64
 
 // loadHeadChunks sets the Chunk and the MaxTime of each of metas, and caches the closed ones.
 func (s *selection) loadHeadChunks(p *piece, metas []chunks.Meta) (err error) {
-	cached := p.memo.closedChunks()
+	cached := p.series.closedChunks()
 	numClosed, missed := 0, false
 	for i := range metas {
 		m := &metas[i]
@@ -460,7 +468,7 @@ func (s *selection) loadHeadChunks(p *piece, metas []chunks.Meta) (err error) {
 		}
 	}
 	if missed {
-		return s.cache.setClosed(p.memo, metas[:numClosed])
+		return s.cache.setClosed(&p.series.memo, metas[:numClosed])
 	}
 	return nil
 }

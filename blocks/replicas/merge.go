@@ -51,10 +51,17 @@ var ErrUnconfirmed = errors.New("all replicas must be read")
 
 // Merge merges chunks into a series limited to [mint, maxt] (Unix ms). It modifies and retains the slice.
 func Merge(all []Chunk, mint, maxt int64) *Series {
+	s := &Series{}
+	s.Reset(all, mint, maxt)
+	return s
+}
+
+// Reset makes s the result of Merge.
+func (s *Series) Reset(all []Chunk, mint, maxt int64) {
 	if !slices.IsSortedFunc(all, compareChunks) {
 		slices.SortStableFunc(all, compareChunks)
 	}
-	return &Series{chunks: collapseIdentical(all), mint: mint, maxt: maxt}
+	*s = Series{chunks: collapseIdentical(all), mint: mint, maxt: maxt}
 }
 
 // compareChunks orders by time, and then by content, so that the order of the replicas does not decide a tie.

@@ -60,10 +60,14 @@ type List struct {
 // NewList returns those of the named series that are in the request's shard. Ref.Row is the index into names.
 func NewList(req Request, names []Name, loader Loader) (*List, error) {
 	l := &List{}
+	if len(names) == 0 {
+		return l, nil
+	}
 	table := &NameTable{Names: names, HAReplicas: make([]string, len(names)), Loader: loader}
 	refs := l.identify(req, table)
+	byMetric := len(l.Info.Metrics) > 1 && !req.IgnoreMetric
 	slices.SortFunc(refs, func(a, b Ref) int {
-		if len(l.Info.Metrics) > 1 && !req.IgnoreMetric {
+		if byMetric {
 			if c := strings.Compare(names[a.Row].Metric, names[b.Row].Metric); c != 0 {
 				return c
 			}

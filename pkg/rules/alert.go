@@ -231,7 +231,7 @@ func (e *Evaluator) resolve(s *State, a *Alert, t int64) {
 }
 
 func alertSeries(alerts map[uint64]*Alert, t int64) (m promql.Matrix) {
-	b := labels.NewBuilder(labels.EmptyLabels())
+	var b labels.Builder // NewBuilder would allocate a symbol table.
 	for _, a := range alerts {
 		if a.ResolvedAt != 0 {
 			continue

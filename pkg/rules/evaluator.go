@@ -293,7 +293,7 @@ func (e *Evaluator) admitSeries(s *State, m promql.Matrix) (promql.Matrix, error
 
 // relabel gives the result of a recording rule its name and labels.
 func relabel(m promql.Matrix, r *Rule) (promql.Matrix, error) {
-	b := labels.NewBuilder(labels.EmptyLabels())
+	var b labels.Builder // NewBuilder would allocate a symbol table.
 	for i := range m {
 		b.Reset(m[i].Metric)
 		b.Set(model.MetricNameLabel, r.Name)

@@ -63,7 +63,7 @@ func (s *Set) mergeAliases(period []source.Copy) (chunkenc.Iterable, error) {
 	s.SortByPrecedence(period)
 	merged := &aliasSeries{now: s.Now}
 	for same := range runs(period, func(a, b *source.Copy) bool { return s.StoredName(*a) == s.StoredName(*b) }) {
-		stored, err := s.deduplicate(same)
+		stored, err := s.deduplicate(&Scratch{}, same)
 		if err != nil {
 			return nil, err
 		}
@@ -136,7 +136,7 @@ func (s *Set) hasSample(c source.Copy) (bool, error) {
 	if IsDownsampled(c) {
 		return Columns(c).HasAggregatedSample(c.Ref, from, to)
 	}
-	merged, err := s.mergeCopies([]source.Copy{c}, from, to)
+	merged, err := s.mergeCopies(&mergedCopies{}, []source.Copy{c}, from, to)
 	if err != nil {
 		return false, err
 	}

@@ -59,14 +59,14 @@ func (t *editedLabels) Get(row uint32, name string) string {
 }
 
 func (t *editedLabels) Append(dst []labels.Label, row uint32) []labels.Label {
-	own := t.stored.Append(dst[len(dst):], row)
-	own = slices.DeleteFunc(own, func(l labels.Label) bool { return slices.Contains(t.dropped, l.Name) })
+	all := t.stored.Append(dst, row) // The caller reuses this array, so it must have room for the dropped labels too.
+	own := slices.DeleteFunc(all[len(dst):], func(l labels.Label) bool { return slices.Contains(t.dropped, l.Name) })
 	for i := 0; t.renames && i < len(alias.RenamedLabels); i++ {
 		for k, value := range t.values(row, i) {
 			own = stream.Set(own, labels.Label{Name: alias.RenamedLabels[i][k], Value: value})
 		}
 	}
-	return append(dst, own...)
+	return append(all[:len(dst)], own...)
 }
 
 // Schema describes the series. They have their metric name, whatever function is applied to them.

@@ -53,25 +53,42 @@ func (s *Set) IsClean(period []source.Copy) bool {
 // Samples returns the merged raw samples of one period. Only those within Bounds are valid. The result implements
 // samples.Reader, and is valid as long as the copies. Samples reorders the copies.
 func (s *Set) Samples(period []source.Copy) (chunkenc.Iterable, error) {
+	return s.SamplesWith(&Scratch{}, period)
+}
+
+// Scratch holds the memory of a result of SamplesWith. The zero value is ready to use.
+type Scratch struct {
+	merged       mergedCopies
+	deduplicated deduplicated
+	replicas     []*lazyReplica
+}
+
+// SamplesWith is like Samples, but invalidates the previous result that it has returned for scratch.
+func (s *Set) SamplesWith(scratch *Scratch, period []source.Copy) (chunkenc.Iterable, error) {
 	if s.MergesAliases() {
 		return s.mergeAliases(period)
 	}
-	return s.deduplicate(period)
+	return s.deduplicate(scratch, period)
 }
 
 // deduplicate merges the copies of a series that is stored under one name.
-func (s *Set) deduplicate(copies []source.Copy) (chunkenc.Iterable, error) {
+func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iterable, error) {
 	mint, maxt := s.Bounds(copies[0])
 	from, to := s.ReadRange(mint, maxt)
 	if !s.HAReplicas || s.gapOf(copies[0]) == nil {
-		return s.mergeCopies(copies, from, to)
+		return s.mergeCopies(&scratch.merged, copies, from, to)
 	}
-	d := &deduplicated{dedup.Series{Now: s.Now, Up: copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"}}
+	d := &scratch.deduplicated
+	d.Series = dedup.Series{Now: s.Now, Replicas: d.Replicas[:0]}
+	d.Up = copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"
 	d.From, d.To = s.aliasRange(mint, maxt)
-	d.Replicas = make([]dedup.Replica, 0, 2)
-	for len(copies) > 0 {
+	for i := 0; len(copies) > 0; i++ {
+		if i == len(scratch.replicas) {
+			scratch.replicas = append(scratch.replicas, &lazyReplica{})
+		}
 		id, n := gatherReplica(copies)
-		lazy := &lazyReplica{set: s, copies: copies[:n], from: from, to: to, step: -1}
+		lazy := scratch.replicas[i]
+		*lazy = lazyReplica{set: s, copies: copies[:n], from: from, to: to, step: -1, first: lazy.first}
 		d.Replicas = append(d.Replicas, dedup.Replica{ID: id, Samples: lazy})
 		copies = copies[n:]
 	}
@@ -91,9 +108,15 @@ func gatherReplica(copies []source.Copy) (id string, n int) {
 	return id, n
 }
 
+// mergedCopies holds the memory of a result of mergeCopies.
+type mergedCopies struct {
+	series replicas.Series
+	chunks []replicas.Chunk
+}
+
 // mergeCopies merges the unmasked samples in [mint, maxt] that the sources have of one HA replica.
-func (s *Set) mergeCopies(copies []source.Copy, mint, maxt int64) (_ *replicas.Series, err error) {
-	chunks := make([]replicas.Chunk, 0, 2*len(copies))
+func (s *Set) mergeCopies(dst *mergedCopies, copies []source.Copy, mint, maxt int64) (_ *replicas.Series, err error) {
+	chunks := slices.Grow(dst.chunks[:0], 2*len(copies))
 	for _, c := range copies {
 		start := len(chunks)
 		if chunks, err = c.Table.AppendChunks(chunks, c.Ref, mint); err != nil {
@@ -101,9 +124,10 @@ func (s *Set) mergeCopies(copies []source.Copy, mint, maxt int64) (_ *replicas.S
 		}
 		source.Mask(chunks[start:], s.deleted(c))
 	}
-	merged := replicas.Merge(chunks, mint, maxt)
-	merged.Unconfirmed = s.Summary.Unconfirmed
-	return merged, nil
+	dst.chunks = chunks
+	dst.series.Reset(chunks, mint, maxt)
+	dst.series.Unconfirmed = s.Summary.Unconfirmed
+	return &dst.series, nil
 }
 
 // deleted returns the time ranges that tombstones mask in a copy.
@@ -129,7 +153,7 @@ func (s *Set) IsDeleted(copies []source.Copy) (bool, error) {
 		if IsDownsampled(c) || len(s.deleted(c)) == 0 {
 			return false, nil
 		}
-		unmasked, err := s.mergeCopies([]source.Copy{c}, s.Start, s.End)
+		unmasked, err := s.mergeCopies(&mergedCopies{}, []source.Copy{c}, s.Start, s.End)
 		if err != nil {
 			return false, err
 		}
@@ -167,6 +191,7 @@ type lazyReplica struct {
 	copies   []source.Copy
 	from, to int64
 
+	first  mergedCopies     // For the first load.
 	merged *replicas.Series // Nil until loaded.
 	since  int64            // merged lacks earlier samples.
 	step   int64            // Negative until measured.
@@ -174,8 +199,12 @@ type lazyReplica struct {
 
 func (r *lazyReplica) load(since int64) (err error) {
 	if since = max(since, r.from); r.merged == nil || since < r.since {
+		dst := &r.first
+		if r.merged != nil { // An iterator may still be reading it.
+			dst = &mergedCopies{}
+		}
 		r.since = since
-		r.merged, err = r.set.mergeCopies(r.copies, since, r.to)
+		r.merged, err = r.set.mergeCopies(dst, r.copies, since, r.to)
 	}
 	return err
 }

@@ -108,16 +108,22 @@ func (rd *Reader) Split(n int) (bounds []encoding.ID) {
 // series that keep accepts. The iterator may return ErrNeedsRaw, or samples.ErrHistograms if the reader must be created
 // again with histograms.
 func (rd *Reader) Read(ctx context.Context, from, to *encoding.ID, keep func(*stream.Labels) bool) stream.Iterator {
-	w, merged := newWorker(ctx, rd), rd.set.Read(ctx, source.IDRange{From: from, To: to})
+	var w *worker // It is large, and most scans of alerts find nothing.
+	merged := rd.set.Read(ctx, source.IDRange{From: from, To: to})
 	return func() (*stream.Series, error) {
 		for {
 			s, err := merged.Next()
 			if s == nil {
-				w.finish()
+				if w != nil {
+					w.finish()
+				}
 				return nil, err
 			}
 			if keep != nil && !keep(&s.Labels) {
 				continue
+			}
+			if w == nil {
+				w = newWorker(ctx, rd)
 			}
 			if err := cmp.Or(w.evaluate(s), w.grow(0)); err != nil {
 				return nil, err

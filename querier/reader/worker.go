@@ -32,6 +32,7 @@ type worker struct {
 
 	samples      rangefn.Samples
 	floats       samples.Floats // a view of samples, which would otherwise be allocated for each series
+	scratch      merge.Scratch
 	aggregates   aggregates
 	dist         distSeries
 	points       []downsample.Point                   // native histograms
@@ -241,7 +242,7 @@ func (w *worker) load(copies []source.Copy) error {
 
 // appendMerged appends the samples of one period, with all rules of package merge applied.
 func (w *worker) appendMerged(period []source.Copy) error {
-	merged, err := w.reader.set.Samples(period)
+	merged, err := w.reader.set.SamplesWith(&w.scratch, period)
 	if err != nil {
 		return err
 	}
