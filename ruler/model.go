@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -88,7 +89,7 @@ func (k modelKind) describe(s *groupStatus) {
 
 func (k modelKind) start(ctx context.Context, r *runner, _ *rules.Env) (context.Context, driver) {
 	opts := gpu.Options{Rank: gpu.Rank{Index: r.rank.index, Count: r.rank.count}, MaxBytes: r.maxResultBytes(), Logger: r.log}
-	return asModel(ctx), &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts)}
+	return budget.Routine(asModel(ctx)), &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts)}
 }
 
 type modelDriver struct {

@@ -73,7 +73,7 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 // to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
 // gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows back to Go's default while they
 // account for much of the garbage. A small heap may then grow further, because one collection costs as much as several
-// queries.
+// queries. The GPU model's own queries do not count: they never stop, so they would double the heap for good.
 const (
 	minHeadroom      = 64 << 20  // bytes
 	headroomPercent  = 16        // of the live heap

@@ -33,6 +33,7 @@ type Budget struct {
 	tenantLimit int64                   // The lowest limit of its tenants. Zero means none.
 	cancel      context.CancelCauseFunc // Nil unless the budget is from Pool.Admit or Pool.AdmitRead.
 	isRead      bool
+	isRoutine   bool
 	parent      *Budget // Nil unless the budget is from Scope.
 
 	exceeded  atomic.Bool
@@ -76,7 +77,11 @@ func (b *Budget) take(bytes int64) error {
 				ErrExceeded, format(limit), tenantLimitName)
 		}
 	}
-	return b.pool.take(b.account, bytes, b.used+bytes)
+	err := b.pool.take(b.account, bytes, b.used+bytes)
+	if err == nil && !b.isRoutine {
+		b.pool.total.Add(bytes)
+	}
+	return err
 }
 
 // giveBack returns reserved bytes to the parent or the pool. b.mu must be held.

@@ -48,7 +48,8 @@ func (p *Pool) SetLimit(bytes int64) { p.limit.Store(min(bytes, p.capacity)) }
 // Used returns the number of bytes that queries have reserved.
 func (p *Pool) Used() int64 { return p.quota.Used() }
 
-// Total returns the sum of all reservations so far in bytes, including those that have been released.
+// Total returns the sum of all reservations so far in bytes, including those that have been released. It leaves out
+// the queries that are Routine.
 func (p *Pool) Total() int64 { return p.total.Load() }
 
 // ResetPeak returns the highest value that Used has had since the previous call.
@@ -85,6 +86,11 @@ func (p *Pool) Admit(ctx context.Context, limit int64) (context.Context, *Budget
 	return p.admit(ctx, &Budget{limit: limit, pool: p})
 }
 
+type routineKey struct{}
+
+// Routine marks the queries of ctx as part of the steady state, rather than a load that comes and goes.
+func Routine(ctx context.Context) context.Context { return context.WithValue(ctx, routineKey{}, true) }
+
 // AdmitRead is like Admit, for a read on behalf of a query that may be running in this process. Drain waits for such
 // queries, so their reads are held back only when none are left. A read has no limit of its own.
 func (p *Pool) AdmitRead(ctx context.Context) (context.Context, *Budget, error) {
@@ -102,6 +108,7 @@ func (p *Pool) admit(ctx context.Context, b *Budget) (context.Context, *Budget, 
 		}
 	}
 	b.account = p.quota.Open(client)
+	b.isRoutine = ctx.Value(routineKey{}) != nil
 	ctx, b.cancel = context.WithCancelCause(ctx)
 	if err := p.add(ctx, b); err != nil {
 		b.Close()
@@ -217,7 +224,6 @@ func (p *Pool) take(account *fair.Account, bytes, total int64) error {
 		return series.Errorf(series.Unavailable, "%w: all queries together may use %s (a share of --memory.limit); "+
 			"retry later", ErrExceeded, format(p.Limit()))
 	}
-	p.total.Add(bytes)
 	if used := p.Used(); used > p.peak.Load() {
 		p.peak.Store(used) // A lost update is harmless, because the peak only feeds an estimate.
 	}
