@@ -20,6 +20,7 @@ const (
 	activityBlocked  = "blocked" // The value is the time of the failure.
 	activityFailed   = "failed"  // Likewise.
 	activitySilent   = "silent"  // It has failed or only missed scrapes. The value is the time of its last sample.
+	activityLost     = "lost"    // Likewise, once its node has been silent for long or has left the scheduler.
 )
 
 const (
@@ -33,51 +34,70 @@ const (
 	failureMemory = time.Hour
 )
 
-// job identifies a workload. It has no name if that is unknown.
+// job identifies GPUs that work in step. It has no name if their workload is unknown.
 type job struct {
 	cluster string
-	workloadKey
+	peerGroup
 }
 
 // task is the part that a GPU has in a workload.
 type task struct {
-	workloadKey
+	peerGroup
 	worked    int64 // The last step at which the GPU worked for it, or 0.
 	blockedBy failure
 	silent    bool // The GPU was silent at the last step.
 }
 
-// failure is that of a GPU. The zero value means none. It has no uuid while the GPU is only silent.
+// failure is that of a GPU or a port. The zero value means none. It has no uuid while a GPU is only silent.
 type failure struct {
-	time       int64
-	node, uuid string
+	time         int64
+	node, uuid   string
+	workedBefore time.Duration // See the constant.
+}
+
+// precedes reports whether f is an earlier explanation than o, which may be zero.
+func (f failure) precedes(o failure) bool {
+	return o.time == 0 || cmp.Or(cmp.Compare(f.time, o.time), cmp.Compare(f.uuid, o.uuid), cmp.Compare(f.node, o.node)) < 0
 }
 
 // bulletin is what one step tells the next about the GPUs of all shards.
 type bulletin struct {
-	suspect, working map[job]bool
-	failures         map[job][]failure
-	idlePower        map[modelShard]float64
+	suspect, working, blocked map[job]bool
+	failures                  map[job][]failure
+	incidents                 map[nodeKey][]notice
+	causes                    map[string]bool // The GPUs and ports whose failure costs time.
+	hints                     map[string]hint // By GPU.
+	idlePower                 map[modelShard]float64
 }
 
 type modelShard struct{ model, shard string }
 
 func newBulletin() *bulletin {
-	return &bulletin{map[job]bool{}, map[job]bool{}, map[job][]failure{}, map[modelShard]float64{}}
+	return &bulletin{
+		suspect: map[job]bool{}, working: map[job]bool{}, blocked: map[job]bool{}, failures: map[job][]failure{},
+		incidents: map[nodeKey][]notice{}, causes: map[string]bool{}, hints: map[string]hint{},
+		idlePower: map[modelShard]float64{},
+	}
 }
 
 // add notes an activity. f describes the GPU and holds the value.
 func (b *bulletin) add(j job, activity string, f failure) {
-	switch {
-	case j.name == "": // Nothing says that such GPUs work together.
-	case activity == activityWorking:
+	if j.name == "" { // Nothing says that such GPUs work together.
+		return
+	}
+	switch activity {
+	case activityWorking:
 		b.working[j] = true
-	case activity == activitySuspect || activity == activitySpinning:
+	case activitySuspect, activitySpinning:
 		b.suspect[j] = true
-	case activity == activityFailed:
-		b.failures[j] = append(b.failures[j], f)
-	case activity == activitySilent:
-		b.failures[j] = append(b.failures[j], failure{time: f.time, node: f.node})
+	case activityBlocked:
+		b.blocked[j] = true
+	case activityFailed:
+		b.failures[j] = append(b.failures[j], failure{f.time, f.node, f.uuid, workedBefore})
+	case activityLost:
+		b.failures[j] = append(b.failures[j], failure{f.time, f.node, f.uuid, workedBeforeSilence})
+	case activitySilent:
+		b.failures[j] = append(b.failures[j], failure{f.time, f.node, "", workedBeforeSilence})
 	}
 }
 
@@ -88,13 +108,8 @@ func workloadOf(get func(label string) string) workloadKey {
 // cause returns the first failure that explains why a task has stopped working.
 func (b *bulletin) cause(j job, k *task) (first failure) {
 	for _, f := range b.failures[j] {
-		before := workedBefore
-		if f.uuid == "" {
-			before = workedBeforeSilence
-		}
-		explains := k.worked >= f.time-before.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
-		order := cmp.Or(cmp.Compare(f.time, first.time), cmp.Compare(f.uuid, first.uuid), cmp.Compare(f.node, first.node))
-		if explains && (first.time == 0 || order < 0) {
+		explains := k.worked >= f.time-f.workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
+		if explains && f.precedes(first) {
 			first = f
 		}
 	}
@@ -102,11 +117,11 @@ func (b *bulletin) cause(j job, k *task) (first failure) {
 }
 
 // task returns the GPU's task in a workload, which it adds if necessary.
-func (d *device) task(workload workloadKey) *task {
-	i := slices.IndexFunc(d.tasks, func(k task) bool { return k.workloadKey == workload })
+func (d *device) task(peers peerGroup) *task {
+	i := slices.IndexFunc(d.tasks, func(k task) bool { return k.peerGroup == peers })
 	if i < 0 {
 		i = len(d.tasks)
-		d.tasks = append(d.tasks, task{workloadKey: workload})
+		d.tasks = append(d.tasks, task{peerGroup: peers})
 	}
 	return &d.tasks[i]
 }
@@ -126,27 +141,20 @@ func newClassifier(out *output, previous *bulletin) *classifier {
 		byModel[key.model] = append(byModel[key.model], watts)
 	}
 	for model, values := range byModel {
-		c.maxSpinPower[model] = maxSpinPowerRatio * median(values)
+		c.maxSpinPower[model] = maxSpinPower(median(values))
 	}
 	return c
 }
 
 // classify changes those busy and idle entries of the selected GPU that are stalled or blocked.
-func (c *classifier) classify(d *device, nodeReports bool, entries []entry) {
-	failedSince := d.failedSince(c.out.time)
-	c.addEmptyPower(d, failedSince == 0 && d.isEmpty())
-	if failedSince != 0 {
-		// A node that is silent for some minutes may only have missed scrapes.
-		c.fail(d, failedSince, d.failed || nodeReports || d.overdue(c.out.time))
-		return
-	}
+func (c *classifier) classify(d *device, entries []entry) {
 	// A workload may restart its pods after a failure, and then go on waiting.
 	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool {
-		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.workloadKey}, &k).time == 0
+		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.peerGroup}, &k).time == 0
 	})
 	for _, e := range entries {
 		if e.isHeld() {
-			d.task(e.workload())
+			d.task(e.peers())
 		}
 	}
 	for i := range d.tasks {
@@ -160,24 +168,55 @@ func (c *classifier) classify(d *device, nodeReports bool, entries []entry) {
 	}
 }
 
-func (k task) has(e entry) bool { return e.isHeld() && e.workload() == k.workloadKey }
+func (k task) has(e entry) bool { return e.isHeld() && e.peers() == k.peerGroup }
 
-// fail tells the workloads that a GPU had when it failed, once that is certain. Its exporter may no longer name them.
-func (c *classifier) fail(d *device, since int64, certain bool) {
+// classifyMissing tells the workloads of a GPU that does not report what its silence means.
+func (c *classifier) classifyMissing(d *device, disabledSince int64) {
+	switch {
+	case disabledSince != 0:
+		c.announce(d, activityFailed, disabledSince)
+	case d.host.ready:
+		c.assumeWork(d)
+	case d.overdue(c.out.time):
+		c.announce(d, activityLost, d.sampleTime)
+	default: // It may only have missed scrapes.
+		c.announce(d, activitySilent, d.sampleTime)
+	}
+}
+
+// assumeWork carries the tasks of a GPU through an outage of its exporter.
+func (c *classifier) assumeWork(d *device) {
+	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool {
+		return !slices.ContainsFunc(d.leases, func(l lease) bool { return l.peers == k.peerGroup })
+	})
+	for _, l := range d.leases {
+		d.task(l.peers)
+	}
+	for i := range d.tasks {
+		k := &d.tasks[i]
+		k.silent = false
+		c.record(d, k, activityIdle, k.worked)
+		if k.blockedBy.time != 0 {
+			c.record(d, k, activityBlocked, k.blockedBy.time)
+		}
+	}
+}
+
+// announce tells the workloads that a GPU had when it failed or fell silent. Its exporter may no longer name them.
+func (c *classifier) announce(d *device, activity string, since int64) {
 	if c.out.time-since > failureMemory.Milliseconds() {
 		d.tasks = nil
 	}
 	for i := range d.tasks {
 		k := &d.tasks[i]
-		k.silent = !certain
+		k.silent = activity == activitySilent
 		if k.silent {
 			c.record(d, k, activityIdle, k.worked)
-			c.record(d, k, activitySilent, since)
 		} else {
 			k.worked = 0 // GPUs that have all been out of sight do not block each other.
-			if k.name != "" {
-				c.record(d, k, activityFailed, since)
-			}
+		}
+		if k.silent || k.name != "" {
+			c.record(d, k, activity, since)
 		}
 		if k.blockedBy.time != 0 {
 			c.record(d, k, activityBlocked, k.blockedBy.time)
@@ -187,11 +226,10 @@ func (c *classifier) fail(d *device, since int64, certain bool) {
 
 // advance records what a task does, and returns Stalled, Blocked or "".
 func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
-	j, now := job{d.cluster, k.workloadKey}, c.out.time
-	limit, isLimited := c.maxSpinPower[d.model]
-	suspect := len(d.suspect) > 0 && (!isLimited || d.last.power < limit)
+	j, now := job{d.cluster, k.peerGroup}, c.out.time
+	suspect := d.looksHung() && d.last.power < cmp.Or(c.maxSpinPower[d.model], maxSpinPower(math.NaN()))
 	wasSilent := k.silent
-	k.silent = d.late(now)
+	k.silent = d.late(now) && !d.host.ready
 	if k.silent { // Without staleness markers, it keeps its state for some minutes.
 		c.record(d, k, activitySilent, d.sampleTime)
 	}
@@ -224,13 +262,36 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 }
 
 func (c *classifier) record(d *device, k *task, activity string, at int64) {
-	pairs := []string{"activity", activity, "namespace", k.namespace, "workload", k.name}
+	pairs := []string{"activity", activity, "namespace", k.namespace, "workload", k.name, "peers", k.replica}
 	if activity == activityBlocked {
 		pairs = append(pairs, "failed_node", k.blockedBy.node, "failed_uuid", k.blockedBy.uuid)
+		c.next.causes[k.blockedBy.uuid] = true
 	}
 	c.out.add(metricActivity, seconds(at), pairs...)
 	c.out.save(recordActivity, seconds(at), pairs...)
-	c.next.add(job{d.cluster, k.workloadKey}, activity, failure{at, d.node, d.id})
+	c.next.add(job{d.cluster, k.peerGroup}, activity, failure{time: at, node: d.node, uuid: d.id})
+}
+
+// note adds what the next step needs of any GPU to the bulletin.
+func (c *classifier) note(d *device, entries []entry) {
+	c.addEmptyPower(d, d.reporting(c.out.time) && !d.failed && d.isEmpty())
+	if id := d.closure.cause.uuid; id != "" {
+		c.next.causes[id] = true
+	}
+	if !d.host.wantsHints() {
+		return
+	}
+	h := hintUnused
+	switch {
+	case d.failed:
+		h = hintFailed
+	case d.xid.code != 0 && d.host.withdrawn > 0:
+		h = hintXID
+	case slices.ContainsFunc(entries, func(e entry) bool { return e.state == Busy && e.share > 0 }):
+		h = hintBusy
+	}
+	c.next.hints[d.id] = h
+	c.out.save(recordHint, float64(h))
 }
 
 func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
@@ -251,16 +312,4 @@ func (c *classifier) finish() *bulletin {
 		}
 	}
 	return c.next
-}
-
-// failedSince returns the time of a GPU's latest fault, or 0 if it is healthy at time t.
-func (d *device) failedSince(t int64) int64 {
-	since := max(d.fault.time, d.reportedSince)
-	switch {
-	case !d.reporting(t):
-		return d.sampleTime
-	case d.frozen():
-		return max(since, d.unchangedSince)
-	}
-	return since
 }

@@ -34,11 +34,11 @@ type phases map[int]load
 
 const lastMinute = 110
 
-// run adds GPUs to a node, which a Slurm job holds unless its name is empty.
+// run adds GPUs to a node, which a job or a pod holds unless its name is empty. See ownerLabelsOf.
 func (db memDB) run(node string, first, count int, job string, p phases) {
 	for i := first; i < first+count; i++ {
-		ls := fmt.Sprintf(`{UUID="GPU-%s-%x", Hostname=%q, gpu="%d", modelName="H100", hpc_job=%q}`,
-			node, (i+int(node[1]))%16, node, i, job)
+		ls := fmt.Sprintf(`{UUID="GPU-%s-%x", Hostname=%q, gpu="%d", modelName="H100", %s}`,
+			node, (i+int(node[1]))%16, node, i, ownerLabelsOf(job))
 		starts, energy := slices.Sorted(maps.Keys(p)), 1e9
 		for k, from := range starts {
 			l, to := p[from], append(starts, lastMinute+1)[k+1]-1
@@ -274,7 +274,6 @@ func TestPodsOfOneWorkload(t *testing.T) {
 	assert.Equal(t, map[string]float64{"big": 1}, o.by(minute(2), "varve:workload_ignores_stalls", "workload"))
 }
 
-// Rulers learn of each other's GPUs only from what they record, and are replaced every few steps.
 func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)
@@ -282,21 +281,35 @@ func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 		if testing.Short() && name != "failure takes the exporter down" && name != "short hang" {
 			continue
 		}
-		db, want, got := activityFleet(c.setup), memDB{}, memDB{}
-		want.insert(recordMinutes(t, NewRecorder(spec, Options{}), db.query, 0, 60)...)
-		rulers := make([]*Recorder, 3)
-		for n := 0; n <= 60; n++ {
-			for i := range rulers {
-				if n == 0 || n%5 == i {
-					rulers[i] = NewRecorder(spec, Options{Rank: Rank{i, len(rulers)}})
-				}
-				m := recordMinutes(t, rulers[i], db.query, n, n)
-				db.insert(m...)
-				got.insert(m...)
-			}
-		}
-		require.Equal(t, want.matrix().String(), got.matrix().String(), name)
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			requireSameOnAnyRulers(t, spec, activityFleet(c.setup), 18, 52)
+		})
 	}
+}
+
+// requireSameOnAnyRulers compares one recorder with three that take over at a minute. They learn of each other's GPUs
+// only from checkpoints, and are replaced every few steps.
+func requireSameOnAnyRulers(t *testing.T, spec *Spec, db memDB, from, to int) {
+	all := recordMinutes(t, NewRecorder(spec, Options{}), db.query, 0, to)
+	want, got := memDB{}, memDB{}
+	db.insert(filter(all, func(p promql.FPoint) bool { return p.T < minute(from) })...)
+	want.insert(filter(all, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
+	rulers := make([]*Recorder, 3)
+	for n := from; n <= to; n++ {
+		for i := range rulers {
+			if n == from || n%4 == i {
+				rulers[i] = NewRecorder(spec, Options{Rank: Rank{i, len(rulers)}})
+			}
+			tracker := rulers[i].tracker
+			require.NoError(t, rulers[i].Follow(t.Context(), db.query, minute(n)))
+			require.True(t, tracker == rulers[i].tracker, "nothing has been recomputed before minute %d", n)
+			m := recordMinutes(t, rulers[i], db.query, n, n)
+			db.insert(m...)
+			got.insert(m...)
+		}
+	}
+	require.Equal(t, want.matrix().String(), got.matrix().String())
 }
 
 // dcgm-exporter collects every 30 s, whenever it is scraped, so the energy counter seems to grow unevenly.

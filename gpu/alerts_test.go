@@ -50,6 +50,13 @@ func TestAlertsAreDocumented(t *testing.T) {
 			names[name] = false
 		}
 	}
+	for _, need := range fleetNeeds {
+		assert.Contains(t, fields, need.field)
+		for name := range strings.FieldsSeq(need.alerts) {
+			assert.Contains(t, names, name)
+			names[name] = false
+		}
+	}
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
 	assert.Equal(t, []string{"GPUClusterSilent", "GPUMissing", "GPUNodeSilent", "GPUSourceFailing"},
 		slices.Sorted(maps.Keys(names)))
@@ -90,7 +97,7 @@ func TestInjectedFailures(t *testing.T) {
 		},
 		{
 			kind: "throttling", target: one, convention: fleet.AMD,
-			want: "Straggler:warning TemperatureHigh:warning ThermalThrottling:warning",
+			want: "TemperatureHigh:warning ThermalThrottling:warning", // The simulated exporter has no clocks.
 		},
 		{
 			kind: "throttling", target: one, convention: fleet.NvidiaSMI,
@@ -186,6 +193,7 @@ func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 				`cost_center="secret", account="secret"`, i, job.name, job.utilization)
 			db.constant("DCGM_FI_DEV_GPU_TEMP{"+ls+"}", 0, 70, 40)
 			db.constant("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", 0, 70, job.utilization)
+			db.constant("DCGM_FI_DEV_SM_CLOCK{"+ls+"}", 0, 70, float64(990+990*min(i, 1)))
 			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+ls+"}", 0, 70, 1, func(m int) float64 {
 				return float64(200 + 400*min(i, 1) + m%2)
 			})

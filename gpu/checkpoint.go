@@ -20,7 +20,7 @@ import (
 
 // checkpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
 // change of the computation that must not be applied to recorded steps.
-const checkpointVersion = "1"
+const checkpointVersion = "2"
 
 // record is one series of a checkpoint. Its labels are its fields, and its label "record" says which kind it is.
 type record struct {
@@ -35,10 +35,14 @@ const (
 	recordReported  = "reported"
 	recordFault     = "fault"
 	recordXID       = "xid"
-	recordEnergy    = "energy"     // The last reading, while there is none.
-	recordFailed    = "failed"     // 1 if the ledger has counted its failure.
-	recordOwnership = "ownership"  // 1 if it is known, although no workload shows that.
-	recordActivity  = "activity"   // As in metricActivity.
+	recordEnergy    = "energy"    // The last reading, while there is none.
+	recordFailed    = "failed"    // 1 if the ledger has counted its failure.
+	recordOwnership = "ownership" // 1 if it is known, although no workload shows that.
+	recordActivity  = "activity"  // As in metricActivity.
+	recordHint      = "hint"      // The hint itself.
+	recordClosure   = "closure"
+	recordLease     = "lease"      // When it was last confirmed, unless the exporter names the owner.
+	recordIncident  = "incident"   // Of a GPU or a port; when it last held.
 	recordIdlePower = "idle_power" // Of a model and shard, in watts.
 	recordJobHost   = "job_host"   // Of a set of pods; the time of its last job.
 	recordLevel     = "level"      // Of a port; see tracker.fallen.
@@ -93,6 +97,14 @@ func (t *tracker) recordCheckpoint(out *output) {
 	for key, watts := range t.bulletin.idlePower {
 		out.saveTotal(recordIdlePower, watts, "model", key.model, "shard", key.shard)
 	}
+	for k, i := range t.incidents {
+		pairs := []string{
+			"cluster", k.cluster, "node", k.node, "id", k.id, "shard", k.shard,
+			"reason", i.reason, "counted", strconv.FormatBool(i.counted),
+		}
+		out.digests[partition{k.cluster, k.shard}] += uint32(out.hash(recordIncident, pairs))
+		out.saveTotal(recordIncident, seconds(i.seen), append(pairs, "since", strconv.FormatInt(i.since, 10))...)
+	}
 	if t.shards[0] {
 		t.saveShared(out)
 	}
@@ -132,6 +144,51 @@ func (d *device) save(out *output) {
 	if d.ownershipKnown && !d.attributed && len(d.holders) == 0 {
 		out.save(recordOwnership, 1)
 	}
+	if c := d.closure; c.since != 0 {
+		out.save(recordClosure, seconds(c.since), "failed_node", c.cause.node, "failed_uuid", c.cause.uuid)
+	}
+	for _, l := range d.leases {
+		if l.basis != byExporter {
+			l.save(out)
+		}
+	}
+}
+
+func (l lease) save(out *output) {
+	out.save(recordLease, seconds(l.confirmed), append([]string{
+		"holder", l.key.name, "peers", l.peers.replica, "basis", l.basis, "scheduled", strconv.FormatBool(l.scheduled),
+		"share", strconv.FormatFloat(l.share, 'g', -1, 64), "unused", strconv.FormatBool(l.unused),
+	}, l.labels...)...)
+}
+
+func (r record) lease(teamLabels []string) lease {
+	values := map[string]string{}
+	for _, name := range append([]string{"workload", "namespace", "pod", "user", "team"}, teamLabels...) {
+		values[name] = r.Get(name)
+	}
+	share, _ := strconv.ParseFloat(r.Get("share"), 64)
+	return lease{
+		owner: newOwner(workloadKey{r.Get("namespace"), r.Get("holder")}, values, r.Get("peers")),
+		basis: r.Get("basis"), confirmed: millis(r.value), scheduled: r.Get("scheduled") == "true",
+		share: share, unused: r.Get("unused") == "true",
+	}
+}
+
+func (r record) notice() notice {
+	since, _ := strconv.ParseInt(r.Get("since"), 10, 64)
+	return notice{
+		incidentKey{nodeKey{r.Get("cluster"), r.Get("node")}, r.Get("id"), r.Get("shard")},
+		incident{since: since, seen: millis(r.value), reason: r.Get("reason"), counted: r.Get("counted") == "true"},
+	}
+}
+
+func (r record) peers() peerGroup { return peerGroup{workloadOf(r.Get), r.Get("peers")} }
+
+func (r record) cause() failure {
+	if r.Get("record") == recordClosure && !r.Has("failed_uuid") { // It is maintenance.
+		return failure{}
+	}
+	return failure{time: millis(r.value), node: r.Get("failed_node"), uuid: r.Get("failed_uuid")}
 }
 
 // saveShared saves what all rulers know, and the state of the signals.
@@ -205,10 +262,12 @@ func (d *device) loadHealth(r record) {
 func (t *tracker) loadLedger(c *checkpoint) {
 	t.bulletin, t.fallen = newBulletin(), map[signalKey]float64{}
 	t.bulletin.load(c.records)
+	clear(t.incidents)
 	t.digests = maps.Clone(c.digests)
 	maps.DeleteFunc(t.digests, func(p partition, _ uint32) bool { return !t.shards.writes(p) })
 	for _, d := range t.order {
-		d.failed = false
+		d.failed, d.closure = false, closure{}
+		d.leases = slices.DeleteFunc(d.leases, func(l lease) bool { return l.basis != byExporter })
 		for i := range d.tasks {
 			d.tasks[i].blockedBy, d.tasks[i].silent = failure{}, false
 		}
@@ -220,11 +279,18 @@ func (t *tracker) loadLedger(c *checkpoint) {
 				metric: r.Get("metric"), cluster: r.Get("cluster"), rack: r.Get("rack"), node: r.Get("node"),
 				device: r.Get("device"), port: r.Get("port"),
 			}] = r.value
+		case kind == recordIncident && t.shards.writes(partition{shard: r.Get("shard")}):
+			n := r.notice()
+			t.incidents[n.incidentKey] = n.incident
 		case d == nil:
+		case kind == recordClosure:
+			d.closure = closure{millis(r.value), r.cause()}
+		case kind == recordLease && (len(d.leases) == 0 || d.leases[0].basis != byExporter): // Late samples may name one.
+			d.leases = append(d.leases, r.lease(t.cfg.TeamLabels))
 		case kind == recordFailed:
 			d.failed = true
 		case kind == recordActivity:
-			d.task(workloadOf(r.Get)).load(r)
+			d.task(r.peers()).load(r)
 		}
 	}
 }
@@ -232,43 +298,39 @@ func (t *tracker) loadLedger(c *checkpoint) {
 func (k *task) load(r record) {
 	switch r.Get("activity") {
 	case activityBlocked:
-		k.blockedBy = failure{millis(r.value), r.Get("failed_node"), r.Get("failed_uuid")}
+		k.blockedBy = r.cause()
 	case activitySilent:
 		k.silent = true
-	case activityFailed:
+	case activityFailed, activityLost:
 	default:
 		k.worked = millis(r.value)
 	}
 }
 
 // bulletinRecords are the kinds of records that concern other shards.
-var bulletinRecords = []string{recordActivity, recordIdlePower}
+var bulletinRecords = []string{recordActivity, recordHint, recordClosure, recordIncident, recordIdlePower}
 
 func (b *bulletin) load(records []record) {
 	for _, r := range records {
+		b.causes[r.Get("failed_uuid")] = true
 		switch r.Get("record") {
 		case recordActivity:
-			f := failure{millis(r.value), r.Get("node"), r.Get("uuid")}
-			b.add(job{r.Get("cluster"), workloadOf(r.Get)}, r.Get("activity"), f)
+			f := failure{time: millis(r.value), node: r.Get("node"), uuid: r.Get("uuid")}
+			b.add(job{r.Get("cluster"), r.peers()}, r.Get("activity"), f)
+		case recordHint:
+			b.hints[r.Get("uuid")] = hint(r.value)
+		case recordIncident:
+			n := r.notice()
+			b.incidents[n.nodeKey] = append(b.incidents[n.nodeKey], n)
 		case recordIdlePower:
 			b.idlePower[modelShard{r.Get("model"), r.Get("shard")}] = r.value
 		}
 	}
 }
 
-// historyTraits returns the fields from which the history of the GPUs must be recomputed.
-func (c *checkpoint) historyTraits() trait {
-	looksHung := func(r record) bool {
-		return r.Get("activity") == activitySuspect || r.Get("activity") == activitySpinning
-	}
-	if slices.ContainsFunc(c.records, looksHung) {
-		return ofHealth | ofSpinning
-	}
-	return ofHealth
-}
-
-// loadHistory takes the history of the GPUs from a tracker that has seen only the steps since the given time.
+// loadHistory takes the history of GPUs and schedulers from a tracker that has seen only the steps since the given time.
 func (t *tracker) loadHistory(past *tracker, since int64) {
+	t.snapshots = past.snapshots
 	for id, p := range past.devices {
 		d := t.devices[id]
 		if d == nil {

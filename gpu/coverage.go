@@ -3,6 +3,8 @@ package gpu
 import (
 	"slices"
 	"strings"
+
+	"github.com/varvedb/varve/pkg/rules"
 )
 
 // AlertCoverage says how an alert is limited on some of the reporting GPUs.
@@ -57,9 +59,9 @@ var alertNeeds = []struct {
 	{"GPUWorkloadStalled", cannotFire, []field{fieldUtilization}},
 	{"GPUWorkloadStalled", cannotFire, []field{fieldMemoryActivity}},
 	{"GPUWorkloadStalled", cannotFire, []field{fieldEnergy}},
-	{"GPUNodeSlow", cannotFire, []field{"clock_hertz"}},
+	{"GPUNodeSlow GPUStraggler", cannotFire, []field{"clock_hertz"}},
 	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{fieldUtilization, fieldPartition}},
-	{"GPUStraggler GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, []field{fieldPower}},
+	{"GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, []field{fieldPower}},
 }
 
 // checkAlerts lists the alerts that are limited on some GPUs of a source, and the configuration that would help.
@@ -110,4 +112,39 @@ func (s *source) supply(wanted []field) (names, lines []string) {
 		}
 	}
 	return names, lines
+}
+
+// fleetNeeds lists the alerts that need a field of another source than the GPU's exporter.
+var fleetNeeds = []struct {
+	alerts string
+	field  field
+}{
+	{"GPUExporterDown", fieldNodeReady},
+	{"GPUWithdrawn", fieldNodeCapacity},
+	{"PortDown", fieldPortActive},
+	{"PortLinkDowned PortFlapping", fieldPortLinkDowns},
+	{"PortRateDegraded", "port_rate_bytes_per_second"},
+	{"PortFailing PortErrors", "port_errors"},
+	{"CoolantFlowLow", "coolant_flow_liters_per_minute"},
+	{"CoolantSupplyTemperatureHigh", "coolant_supply_temperature_celsius"},
+	{"CoolantLeak", "coolant_leak"},
+}
+
+// checkFleetAlerts lists the alerts that cannot fire because the tenant has none of the metrics of a field.
+func (d *doctor) checkFleetAlerts(readers []reader) {
+	for _, need := range fleetNeeds {
+		var names []string
+		for _, r := range allReads(readers) {
+			if r.field == need.field {
+				names = append(names, r.scan.inputs[0][0].Value)
+			}
+		}
+		names = slices.Compact(names)
+		if len(names) == 0 || len(d.instant("count(%s)", rules.Named(names...))) > 0 {
+			continue
+		}
+		for alert := range strings.FieldsSeq(need.alerts) {
+			d.Alerts = append(d.Alerts, AlertCoverage{alert, cannotFire, d.GPUs.Reporting, names[:min(2, len(names))]})
+		}
+	}
 }

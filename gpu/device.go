@@ -36,6 +36,8 @@ type device struct {
 	ownershipKnown bool
 	failed         bool // The ledger has counted its current failure.
 	tasks          []task
+	leases         []lease
+	closure        closure
 
 	observation
 	series *seriesGroup // Caches the lookup in the output.
@@ -55,7 +57,7 @@ type history struct {
 
 	xidSeen int64 // The last sample with an XID since the GPU was reset.
 
-	suspect []powerSample // The latest samples, if it has looked hung in all of them.
+	suspect []powerSample // The samples in which it has looked hung since it last worked.
 }
 
 // identity holds the labels of a GPU.
@@ -68,11 +70,13 @@ type identity struct {
 // observation holds what the sources say about a GPU at the current step.
 type observation struct {
 	info, partitionInfo, utilizations, xids []*row
-	holds, checks                           []*row
+	holds, checks, counters                 []*row
 	readings                                []*row // One per field.
 	partitions, memories                    []*row // One per field and partition.
 	unhealthy                               bool
 	holders                                 []holder
+	host                                    *host
+	withdrawn                               bool // See host.withdraw.
 	attributed                              bool // Some GPU of its cluster and scrape job names a workload.
 }
 
@@ -80,10 +84,12 @@ type observation struct {
 func (o *observation) reset() {
 	for _, rows := range [...]*[]*row{
 		&o.info, &o.partitionInfo, &o.utilizations, &o.xids, &o.holds, &o.checks, &o.readings, &o.partitions, &o.memories,
+		&o.counters,
 	} {
 		*rows = slices.Delete(*rows, 0, len(*rows))
 	}
-	o.unhealthy, o.holders = false, nil
+	o.unhealthy, o.withdrawn = false, false
+	o.holders = nil
 }
 
 // reading returns the value of a field, or NaN.
@@ -220,6 +226,8 @@ type event struct {
 func (e event) labels() []string {
 	return []string{"xid", strconv.Itoa(e.code), "class", xidClass(e.code)}
 }
+
+func (e event) reason() string { return reasonXID + " " + strconv.Itoa(e.code) }
 
 // Reasons for which a GPU is unhealthy.
 const (
@@ -364,6 +372,15 @@ func (d *device) frozen() bool {
 	p := d.last.power
 	return !math.IsNaN(p) && (!math.IsNaN(d.last.energy) || p != math.Trunc(p)) &&
 		d.repeats >= minFrozenRepeats && d.sampleTime-d.unchangedSince >= frozenAfter.Milliseconds()
+}
+
+func (d *device) isFaulty() bool { return d.fault.code != 0 || d.reportedSince != 0 || d.frozen() }
+
+// works reports whether a workload evidently computes on the GPU, whatever faults it has had.
+func (d *device) works() bool {
+	isLive := d.changes > minLiveChanges && d.repeats < minFrozenRepeats
+	return len(d.holders) > 0 && isLive && d.reading(fieldUtilization) >= busyThreshold &&
+		known(d.reading(fieldMemoryActivity), 1) > maxSpinActivity
 }
 
 // lost reports whether the GPU has fallen off the bus, after which an exporter keeps reporting its last readings.

@@ -73,17 +73,12 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 			if h.labels == nil {
 				continue
 			}
-			pairs := []string{"cluster", d.cluster}
-			for pair := range slices.Chunk(h.labels, 2) {
-				if pair[0] != "pod" {
-					pairs = append(pairs, pair...)
-				}
-			}
+			pairs := h.appendWorkloadLabels([]string{"cluster", d.cluster})
 			hash := out.hash("", pairs)
 			workloads[hash] = cmp.Or(workloads[hash], &subject{cluster: d.cluster, labels: pairs})
 			pod := h.row.claim.pod
 			dir.add(workloads[hash], name{holderName, h.key.namespace, h.key.name}, name{holderName, pod.namespace, pod.name},
-				name{holderName, "", pod.name}, name{workloadName, h.workload.namespace, h.workload.name},
+				name{holderName, "", pod.name}, name{workloadName, h.peers.namespace, h.peers.name},
 				name{gpuName, d.node, d.index}, name{gpuName, d.node, ""})
 		}
 	}
@@ -190,7 +185,7 @@ func (dir *directory) locateLoop(key *signalKey, r *row) {
 // or a pod without GPUs, is not the workload that has the GPUs of its node.
 func (dir *directory) workloadOf(r *row) *subject {
 	c := r.claims()
-	if c.job != "" || c.pod.name != "" && !r.ExporterPods.matches(c.pod.name) {
+	if c.job != "" || c.pod.name != "" {
 		return dir.find(r.first(dir.cfg.ClusterLabels), name{holderName, "", c.job},
 			name{holderName, c.pod.namespace, c.pod.name}, name{workloadName, c.pod.namespace, c.stem().name})
 	}

@@ -109,6 +109,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	_ = out.flush(ctx, appendTo(&computed)) // That cannot fail.
 	computed = slices.DeleteFunc(computed, func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) })
 	d.checkJoins(t, rows)
+	d.checkOwners(t)
 	d.count(d.modelSeries(computed))
 	for _, from := range spec.readers {
 		d.checkExporter(from, rows)
@@ -116,6 +117,8 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	d.checkIgnored(rows, t.skipped)
 	if d.Silent() {
 		d.explainSilence(p.OtherTenants)
+	} else {
+		d.checkFleetAlerts(spec.readers)
 	}
 	return &d.Diagnosis, d.err
 }
@@ -263,6 +266,46 @@ func (d *doctor) checkJoins(t *tracker, rows []*row) {
 	}
 }
 
+// checkOwners reports where exporters and schedulers disagree on who holds a GPU.
+func (d *doctor) checkOwners(t *tracker) {
+	describesJobs := false
+	for key := range t.workloads {
+		describesJobs = describesJobs || key.namespace == ""
+	}
+	for _, g := range t.order {
+		for _, h := range g.holders {
+			d.checkHolder(t, g, h, describesJobs)
+		}
+		if len(g.host.unnamed) == 0 || g.host.reporting == 0 {
+			continue
+		}
+		pod := g.host.unnamed[0].claims().pod
+		const summary = "The running pod %s/%s has requested a GPU of %s, but the exporter names it on none."
+		if g.host.isSliced {
+			d.reportOnce("The node shares its GPUs, so set KUBERNETES_VIRTUAL_GPUS=true for dcgm-exporter. Until then, such "+
+				"pods pay nothing.", summary, pod.namespace, pod.name, g.node)
+		} else {
+			d.reportOnce("Unless the pod has just started, check that the exporter can read the kubelet's pod-resources "+
+				"socket. Until then, such pods get the node's GPUs that have no owner.", summary, pod.namespace, pod.name, g.node)
+		}
+	}
+}
+
+func (d *doctor) checkHolder(t *tracker, g *device, h holder, describesJobs bool) {
+	isJob, hasTeam := h.row.claims().job != "", slices.Contains(h.labels, "team")
+	isBusy := g.reading(fieldUtilization) >= busyThreshold // A pod that is still starting has its GPUs already.
+	switch {
+	case h.labels == nil:
+	case isJob && !hasTeam && !describesJobs:
+		d.reportOnce("Export slurm_job_info, as the script deploy/examples/slurm/job-info.sh does.",
+			"Slurm jobs such as %s have no team.", h.key.name)
+	case !isJob && isBusy && len(t.running) > 0 && g.host.ready && !t.isRunning(g.cluster, h.key):
+		d.reportOnce("Unless the pod has just started or ended, restart the exporter. Its team pays until then.",
+			"The exporter names the pod %s/%s on %s, but the scheduler does not list it as running.",
+			h.key.namespace, h.key.name, g.node)
+	}
+}
+
 // misreading is a range of values that a field has only if its metric is in the wrong unit.
 type misreading struct {
 	fields     string // A glob.
@@ -328,9 +371,11 @@ func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
 		"see varve gpu rules --help.", r.field, r.Name, cmp.Or(r.Factor, 1)/factor)
 }
 
-// unread lists a metric of each accelerator or sharing scheme that has no source.
+// unread lists a pattern for the metrics of each accelerator, scheduler or sharing scheme that has no source.
 var unread = [][2]string{
 	{"volcano_vgpu_device_memory_allocation_for_a_certain_pod", "Volcano, so the GPUs that it shares may seem free"},
+	{"slurm_node_job", "Soperator, such as slurm_node_job"},
+	{"hw_gpu_.+", "OpenTelemetry's hardware conventions, hw_gpu_*"},
 	{"npu_chip_info_power", "Ascend NPUs"},
 	{"neuroncore_utilization_ratio", "AWS Neuron"},
 	{"habanalabs_utilization", "Intel Gaudi"},

@@ -27,6 +27,14 @@ const (
 	fieldWorkloadInfo  field = "workload_info"
 	fieldTargetInfo    field = "target_info"
 
+	fieldNodeReady       field = "node_ready"
+	fieldNodeClosed      field = "node_closed"
+	fieldNodeCapacity    field = "node_capacity_gpus"
+	fieldNodeAllocatable field = "node_allocatable_gpus"
+	fieldRequest         field = "workload_requested_gpus"
+	fieldWorkloadRunning field = "workload_running"
+
+	fieldMediaActivity     field = "media_activity_ratio"
 	fieldUtilization       field = "utilization_ratio"
 	fieldMemoryActivity    field = "memory_activity_ratio"
 	fieldTensorActivity    field = "tensor_activity_ratio"
@@ -63,42 +71,52 @@ const (
 	isMemory                      // It adds up over partitions.
 	ofOwner                       // Its series are told apart by the labels of their workload.
 	ofScheduler                   // It belongs to no GPU.
-	ofHealth                      // The identity or the health of a GPU depends on it.
-	ofSpinning                    // It tells a GPU that spins from one that works.
+	isFact                        // It is the current state of a scheduler; see snapshot.
+	listsNodes                    // Every node has it.
+	ofHistory                     // The history of a GPU or a scheduler depends on it, so a restore reads its recent samples.
 	ofPort                        // It belongs to a network port.
 	ofLoop                        // It belongs to a coolant loop.
 	ofWorkload                    // It belongs to a workload.
 	ofHost                        // It describes the host that other signals come from.
 	isEvent                       // Its histogram has few observations, whose times matter.
 
-	anyTrait     trait = 0
-	isSignal           = ofPort | ofLoop | ofWorkload | ofHost
-	recentErrors       = isRecorded | isFault | isCounter | isRecent
+	anyTrait      trait = 0
+	isSignal            = ofPort | ofLoop | ofWorkload | ofHost
+	schedulerFact       = ofScheduler | isFact | ofHistory
+	recentErrors        = isRecorded | isFault | isCounter | isRecent
 )
 
 var fields = map[field]trait{
-	fieldXID:           isFault | ofHealth,
-	fieldUnhealthy:     isFault | ofHealth,
+	fieldXID:           isFault | ofHistory,
+	fieldUnhealthy:     isFault | ofHistory,
 	fieldFailedCheck:   isRecorded | isFault,
 	fieldHolder:        ofOwner,
 	fieldPartitionInfo: ofOwner,
 	fieldPartition:     ofOwner,
-	fieldNodeInfo:      ofScheduler | ofHealth,
-	fieldNodeAlias:     ofScheduler | ofHealth,
+	fieldNodeInfo:      schedulerFact | listsNodes,
+	fieldNodeAlias:     schedulerFact,
 	fieldWorkloadInfo:  ofScheduler,
 	fieldTargetInfo:    ofScheduler,
 
-	fieldUtilization:       isRecorded | ofOwner | ofSpinning,
-	fieldMemoryActivity:    ofSpinning,
-	fieldTensorActivity:    isRecorded | ofSpinning,
+	fieldNodeReady:       schedulerFact | listsNodes,
+	fieldNodeClosed:      schedulerFact | isFault,
+	fieldNodeCapacity:    schedulerFact | listsNodes,
+	fieldNodeAllocatable: schedulerFact | listsNodes,
+	fieldRequest:         schedulerFact | isFault,
+	fieldWorkloadRunning: schedulerFact | isFault,
+
+	fieldMediaActivity:     isFault | ofOwner,
+	fieldUtilization:       isRecorded | ofOwner | ofHistory,
+	fieldMemoryActivity:    ofHistory,
+	fieldTensorActivity:    isRecorded | ofHistory,
 	"clock_hertz":          isRecorded,
-	fieldPower:             isRecorded | ofOwner | ofHealth,
-	fieldEnergy:            isCounter | ofHealth,
+	fieldPower:             isRecorded | ofOwner | ofHistory,
+	fieldEnergy:            isCounter | ofHistory,
 	fieldMemoryUsed:        isMemory | ofOwner,
 	fieldMemoryFree:        isMemory | ofOwner,
 	fieldMemoryReserved:    isMemory | ofOwner,
 	fieldMemoryTotal:       isMemory | ofOwner,
-	fieldTemperature:       isRecorded | ofOwner | ofHealth,
+	fieldTemperature:       isRecorded | ofOwner | ofHistory,
 	fieldTemperatureLimit:  0,
 	fieldHeadroom:          0,
 	fieldMemoryTemperature: isRecorded,
@@ -109,7 +127,7 @@ var fields = map[field]trait{
 	"thermal_throttling_ratio":           isRecorded | isFault,
 	"uncorrected_ecc_errors":             isRecorded | isFault | isCounter,
 	"row_remap_pending":                  isRecorded | isFault,
-	fieldRemapFailed:                     isRecorded | isFault | ofHealth,
+	fieldRemapFailed:                     isRecorded | isFault | ofHistory,
 	"recent_corrected_ecc_errors":        recentErrors,
 	"recent_uncorrectable_remapped_rows": recentErrors,
 	"recent_pcie_replays":                recentErrors,
@@ -119,7 +137,7 @@ var fields = map[field]trait{
 	fieldHostBoot:                ofHost,
 	fieldPortActive:              ofPort | isRecorded,
 	"port_rate_bytes_per_second": ofPort | isRecorded,
-	"port_link_downs":            ofPort | isRecorded | isFault | isCounter,
+	fieldPortLinkDowns:           ofPort | isRecorded | isFault | isCounter,
 	"port_errors":                ofPort | isRecorded | isFault | isCounter,
 
 	"coolant_flow_liters_per_minute":     ofLoop | isRecorded,
@@ -158,6 +176,7 @@ const maxHeadroom = 10
 
 // recordReadings returns the utilization, or NaN. That of a partitioned GPU is the weighted sum of its partitions'.
 func recordReadings(out *output, d *device) (utilization float64) {
+	d.addRecentErrors()
 	for _, r := range d.readings {
 		switch {
 		case r.traits&isRecent != 0:
@@ -191,6 +210,41 @@ func recordReadings(out *output, d *device) (utilization float64) {
 	}
 	out.add(metricUtilization, min(1, utilization))
 	return min(1, utilization)
+}
+
+// addRecentErrors adds the recent increase of each counter to the readings. It compares all series of the GPU, because
+// an error often ends the job whose labels the counter had.
+func (d *device) addRecentErrors() {
+	for _, r := range d.counters {
+		if r.then == nil || !d.isLatest(r) {
+			continue
+		}
+		lowest := r.value
+		for _, o := range d.counters {
+			if o.read == r.then && o.partition == r.partition {
+				lowest = min(lowest, o.value)
+			}
+		}
+		if r.value -= lowest; r.value > 0 {
+			d.readings = d.choose(d.readings, r, func(o *row) bool { return o.field == r.field })
+		}
+	}
+}
+
+// mediaActivity returns that of the GPU's video engines, which utilization leaves out.
+func (d *device) mediaActivity() float64 {
+	for _, r := range d.readings {
+		if r.field == fieldMediaActivity && d.isLatest(r) {
+			return r.value
+		}
+	}
+	return 0
+}
+
+// isLatest reports whether a row is from the latest scrape, as far as its labels tell.
+func (d *device) isLatest(r *row) bool {
+	at := millis(d.scrapeTime(r))
+	return at == 0 || at > d.previousTime
 }
 
 // known returns v, or fallback if that is NaN.

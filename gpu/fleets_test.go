@@ -194,6 +194,29 @@ var fleetCases = map[string]struct {
 		amd_gpu_gfx_activity{CPX,gpu_id="47",pod="default-metrics-exporter-bcdfg"} 0
 		amd_gpu_gfx_activity{serial_number="8",gpu_compute_partition_type="spx",gpu_partition_id="0",pod="load-57ls6"} 99`,
 		map[string]float64{"busy//load": 600, "free//": 75, "unknown//": 525}, []string{"count(varve:gpu_info) == 2"}},
+	"AMD GPUs with neither a serial number nor a model": {`
+		gpu_gfx_activity{hostname="n1",gpu_id="0",gpu_partition_id="4294967295",gpu_compute_partition_type="spx"} 0
+		gpu_gfx_activity{hostname="n1",gpu_id="1",gpu_partition_id="4294967295",gpu_compute_partition_type="spx"} 0`,
+		map[string]float64{"free//": 1200}, nil},
+	"the exporter's pod is in another label, and its host name is that of a container": {`
+		DCGM_FI_DEV_GPU_UTIL{UUID="1",pod_name="nvidia-dcgm-exporter-bcdf2",instance="n1:9400",Hostname="0a1b2c3d4e5f"} 0
+		DCGM_FI_DEV_GPU_UTIL{UUID="2",pod_name="nvidia-dcgm-exporter-bcdf2",pod="train-0",exported_namespace="ml"} 90`,
+		map[string]float64{"free//": 600, "busy/ml/train": 600}, []string{`varve:gpu_info{uuid="1",node="n1"}`}},
+	"Deployments whose names end in numbers": {`
+		DCGM_FI_DEV_GPU_UTIL{UUID="1",namespace="ml",pod="llama-3-7d9f8b6c5d-x2k4b"} 90
+		DCGM_FI_DEV_GPU_UTIL{UUID="2",namespace="ml",pod="llama-4-7d9f8b-x2k4b"} 90
+		kube_pod_owner{namespace="ml",pod="llama-4-7d9f8b-x2k4b",owner_kind="ReplicaSet",owner_name="llama-4-7d9f8b"} 1`,
+		map[string]float64{"busy/ml/llama-3": 600, "busy/ml/llama-4": 600}, []string{"sum(varve:workload_replicas) == 2"}},
+	"Redfish, SGLang and Slurm's queue": {`
+		DCGM_FI_DEV_GPU_UTIL{UUID="1",rack="r1",namespace="ml",pod="chat"} 90
+		redfish_chassis_leak_detector_health{rack="r1"} 3
+		redfish_chassis_leak_detector_health{rack="r2"} 1
+		sglang:num_queue_reqs{namespace="ml",pod="chat",is_streaming="true"} 2
+		sglang:num_queue_reqs{namespace="ml",pod="chat",is_streaming="false"} 3
+		slurm_queue_pending{user="a"} 1
+		slurm_queue_pending{user="b"} 2`,
+		map[string]float64{"busy/ml/chat": 600},
+		[]string{"count(varve:coolant_leak) == 1", "varve:workload_waiting_requests == 5", "varve:scheduler_queued_jobs == 3"}},
 	"HAMi": {`
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="ml",exported_pod="train-0"} 90
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-09"} 0

@@ -282,6 +282,8 @@ const (
 	metricActivity      = modelPrefix + "activity_timestamp_seconds"
 	metricNodeReporting = reservedPrefix + "node_reporting_gpus"
 	metricNodeSilent    = reservedPrefix + "node_silent_gpus"
+	metricNodeWithdrawn = reservedPrefix + "node_withdrawn_gpus"
+	metricReplicas      = reservedPrefix + "workload_replicas"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 	metricSettings      = modelPrefix + "model_settings_hash"
 	metricCheckpoint    = modelPrefix + "model_checkpoint"
@@ -297,6 +299,7 @@ func trackedMetrics() []string {
 		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
 		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
 		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,
+		metricNodeWithdrawn, metricReplicas,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

@@ -2,7 +2,6 @@ package gpu
 
 import (
 	"math"
-	"slices"
 )
 
 // The ledger accounts for the time and energy of every GPU in the inventory. Each sample holds the amount for the
@@ -25,14 +24,19 @@ const (
 
 // Values of the ledger's "state" label.
 const (
-	Busy      = "busy"
-	Idle      = "idle"    // Allocated, but not busy.
-	Stalled   = "stalled" // Spinning, while no GPU of its workload works.
-	Blocked   = "blocked" // Idle or hung since another GPU of its workload has failed.
-	Free      = "free"
-	Unhealthy = "unhealthy"
-	Unknown   = "unknown"
+	Busy        = "busy"
+	Idle        = "idle"    // Allocated, but not busy.
+	Stalled     = "stalled" // Spinning, while no GPU of its workload works.
+	Blocked     = "blocked" // Idle or hung since a hardware fault has stopped its workload.
+	Free        = "free"
+	Unavailable = "unavailable" // Not allocated, and not offered by the scheduler.
+	Unhealthy   = "unhealthy"
+	Unknown     = "unknown"
 )
+
+// Unobserved is the value of the ledger's label "ownership" for the time of a GPU that is only thought to go on as
+// before, because its exporter is silent.
+const Unobserved = "unobserved"
 
 // busyThreshold is the utilization from which a GPU or a partition is busy.
 const busyThreshold = 0.05
@@ -46,26 +50,26 @@ type entry struct {
 	state string
 	owner *owner // Nil if no workload holds this part.
 	share float64
-	cause failure // If it is blocked.
+	cause failure // If it is blocked, or unavailable after a fault.
 }
 
 // isHeld reports whether a workload has this part, even an unknown one.
 func (e entry) isHeld() bool { return e.share > 0 && (e.owner != nil || e.state == Busy) }
 
-func (e entry) workload() workloadKey {
+func (e entry) peers() peerGroup {
 	if e.owner == nil {
-		return workloadKey{}
+		return peerGroup{}
 	}
-	return e.owner.workload
+	return e.owner.peers
 }
 
-// divide splits the current step of a GPU. The shares add up to 1. utilization is NaN if it is unknown.
-func divide(entries []entry, d *device, reporting bool, utilization float64, usages []usage) []entry {
+// divide splits the current step of a reporting GPU. The shares add up to 1. utilization is NaN if it is unknown.
+func divide(entries []entry, d *device, disabled bool, utilization float64, usages []usage) []entry {
 	rest, state := 1.0, ""
 	switch {
-	case reporting && (d.fault.code != 0 || d.frozen() || d.reportedSince != 0):
+	case disabled:
 		state = Unhealthy
-	case !reporting || math.IsNaN(utilization):
+	case math.IsNaN(utilization):
 		state = Unknown
 	}
 	add := func(state string, o *owner, share float64) {
@@ -113,11 +117,64 @@ type ledger struct {
 	labels     []string
 }
 
-// add records the GPU that is selected in the output. power is NaN if it is unknown. A missing GPU has failed only if
-// the rest of its node reports.
-func (l *ledger) add(d *device, reporting, nodeReports bool, utilization, power float64, usages []usage) {
-	l.entries = divide(l.entries[:0], d, reporting, utilization, usages)
-	l.classifier.classify(d, nodeReports, l.entries)
+// addReporting records the GPU that is selected in the output. power is NaN if it is unknown.
+func (l *ledger) addReporting(d *device, disabledSince int64, utilization, power float64, usages []usage) {
+	if d.isFaulty() && !d.failed {
+		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.failure())
+	}
+	d.failed = d.isFaulty()
+	disabled := d.failed && !d.works()
+	l.entries = divide(l.entries[:0], d, disabled, utilization, usages)
+	if disabled {
+		l.classifier.announce(d, activityFailed, disabledSince)
+	} else {
+		l.classifier.classify(d, l.entries)
+	}
+	if len(usages) > 0 || len(d.holders) == 0 { // Otherwise the size of the unheld part is unknown.
+		l.markUnavailable(d)
+	}
+	l.bookAll(d, power)
+}
+
+// addMissing is like addReporting for a GPU that does not report. Its owners go on paying unless it has failed, or its
+// peers have stopped.
+func (l *ledger) addMissing(d *device, disabledSince int64) {
+	if d.host.reporting > 0 && !d.failed {
+		l.out.add(LedgerFailures, 1, "model", d.model, "reason", reasonMissing)
+		d.failed = true
+	}
+	l.classifier.classifyMissing(d, disabledSince)
+	l.entries = l.entries[:0]
+	rest := 1.0
+	for _, held := range d.leases {
+		if disabledSince != 0 || d.host.down || l.classifier.previous.blocked[job{d.cluster, held.peers}] {
+			continue
+		}
+		e := entry{state: Busy, owner: held.owner, share: held.share}
+		if held.unused {
+			e.state = Idle
+		}
+		l.entries, rest = append(l.entries, e), rest-e.share
+	}
+	l.entries = append(l.entries, entry{state: Unknown, share: rest})
+	if d.host.closed {
+		l.markUnavailable(d)
+	}
+	l.bookAll(d, math.NaN())
+}
+
+// markUnavailable changes the unheld entries of a GPU that is out of service.
+func (l *ledger) markUnavailable(d *device) {
+	for i, e := range l.entries {
+		if d.closure.since != 0 && e.owner == nil && (e.state == Free || e.state == Unknown) {
+			l.entries[i].state, l.entries[i].cause = Unavailable, d.closure.cause
+		}
+	}
+}
+
+// bookAll records the entries, and passes on what other GPUs need to know of them.
+func (l *ledger) bookAll(d *device, power float64) {
+	l.classifier.note(d, l.entries)
 	total, booked := 0.0, 0.0
 	for i, e := range l.entries {
 		// Rounding the running total, rather than each entry, keeps the sum exact.
@@ -132,22 +189,13 @@ func (l *ledger) add(d *device, reporting, nodeReports bool, utilization, power 
 		l.book(d, e, upTo-booked, math.Round((upTo-booked)*power))
 		booked = upTo
 	}
-	unhealthy := l.entries[len(l.entries)-1].state == Unhealthy
-	switch {
-	case d.failed:
-	case unhealthy:
-		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.failure())
-	case !reporting && nodeReports:
-		l.out.add(LedgerFailures, 1, "model", d.model, "reason", reasonMissing)
-	}
-	d.failed = unhealthy || !reporting && (d.failed || nodeReports)
 }
 
 // failure returns the reason for which a GPU is unhealthy.
 func (d *device) failure() string {
 	switch {
 	case d.fault.code != 0:
-		return reasonXID + " " + d.fault.labels()[1]
+		return d.fault.reason()
 	case d.reportedSince != 0:
 		return reasonReported
 	}
@@ -156,17 +204,17 @@ func (d *device) failure() string {
 
 func (l *ledger) book(d *device, e entry, seconds, joules float64) {
 	ownership := ""
-	if !d.ownershipKnown && e.state != Unknown {
+	switch {
+	case e.state == Unavailable:
+	case d.host.reporting == 0 && !d.failed && (e.owner != nil || d.host.ready):
+		ownership = Unobserved
+	case !d.ownershipKnown && e.state != Unknown:
 		ownership = "unknown"
 	}
 	l.labels = append(l.labels[:0], "model", d.model, "state", e.state, "ownership", ownership,
 		"failed_node", e.cause.node, "failed_uuid", e.cause.uuid)
 	if e.owner != nil {
-		for pair := range slices.Chunk(e.owner.labels, 2) {
-			if pair[0] != "pod" { // Its name would only multiply the series.
-				l.labels = append(l.labels, pair...)
-			}
-		}
+		l.labels = e.owner.appendWorkloadLabels(l.labels)
 	}
 	l.out.add(LedgerGPUSeconds, seconds, l.labels...)
 	l.out.add(LedgerGPUJoules, joules, l.labels...)

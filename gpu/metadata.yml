@@ -45,6 +45,9 @@ gpu_workload_busy_ratio: A workload's share of the GPU times its utilization.
 gpu_workload_power_watts: A workload's share of the GPU's power.
 gpu_activity_timestamp_seconds: When a GPU that may be stalled or blocked last worked, or when the failure occurred.
 workload_ignores_stalls: 1 for each workload that has opted out of the alert for stalls.
+workload_replicas: Independent replicas of a service that hold GPUs.
+gpu_slow_clock_ratio: Clock of a busy GPU relative to its peers on the node, while it is low.
+node_slow_clock_ratio: Clock of a node's slowest busy GPU relative to the workload's nodes, while it is low.
 node_workload_clock_hertz: Clock of a workload's slowest busy GPU on the node.
 
 scheduler_gpus: GPUs as the scheduler counts them, by state.
@@ -55,6 +58,7 @@ rack_cooling_fault: 1 while the rack's cooling appears to have failed.
 node_reporting_gpus: GPUs of the node that are not missing.
 node_hot_gpus: GPUs of the node that are near a temperature limit, if any.
 node_frozen_gpus: GPUs of the node whose readings are frozen without an XID, if any.
+node_withdrawn_gpus: GPUs of the node that its scheduler has stopped offering, if any.
 node_silent_gpus: GPUs of a node on which all are missing.
 cluster_silent_nodes: Nodes of a cluster in which all are silent.
 

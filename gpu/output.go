@@ -102,6 +102,7 @@ func (o *output) add(metric string, v float64, pairs ...string) {
 	if isNew {
 		b := o.newLabels(metric, pairs).Set("cluster", d.cluster).Set("rack", d.rack).Set("node", d.node)
 		s.labels = b.Set("gpu", d.index).Set("uuid", d.id).Labels()
+		s = d.series.mergeLast()
 	}
 	o.accumulate(s, v)
 }
@@ -140,6 +141,19 @@ func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {
 	}
 	g.next = i + 1
 	return &g.series[i], isNew
+}
+
+// mergeLast returns the series that has the labels of the last one. Two keys give the same labels if one pair overrides
+// another, and the staleness marker of the old series would then displace the value of the new one.
+func (g *seriesGroup) mergeLast() *outputSeries {
+	n := len(g.series) - 1
+	last := g.series[n]
+	i := slices.IndexFunc(g.series, func(s outputSeries) bool { return labels.Equal(s.labels, last.labels) })
+	if i < n {
+		g.series = g.series[:n]
+		g.series[i].key = last.key
+	}
+	return &g.series[i]
 }
 
 func (o *output) newLabels(metric string, pairs []string) *labels.Builder {

@@ -2,6 +2,7 @@ package gpu
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"regexp"
 	"slices"
@@ -29,10 +30,13 @@ type hostKey struct {
 	stem    workloadKey
 }
 
-// generatedSuffix matches what Kubernetes controllers and training operators append to the name of a workload to name
-// its pods. Generated names contain no vowels.
-var generatedSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief)(-\d+)?|-\d{1,3})?` +
-	`((-[b-df-hj-np-tv-z2-9]{8,10})?-[b-df-hj-np-tv-z2-9]{5})?$`)
+// These match what Kubernetes appends to the name of a workload. Generated names contain no vowels.
+var (
+	deploymentSuffix = regexp.MustCompile(`-[b-df-hj-np-tv-z2-9]{8,10}-[b-df-hj-np-tv-z2-9]{5}$`) // Of its pods.
+	replicaSetSuffix = regexp.MustCompile(`-[b-df4-9]{5,10}$|-[b-df-hj-np-tv-z2-9]{8,10}$`)
+	// Of the pods of other controllers, and of training operators.
+	memberSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief)(-\d+)?|-\d{1,3})?(-[b-df-hj-np-tv-z2-9]{5})?$`)
+)
 
 // claims parses the labels of a row.
 func (r *row) claims() *claim {
@@ -40,7 +44,7 @@ func (r *row) claims() *claim {
 		return r.claim
 	}
 	c := &claim{
-		job: r.first(r.Labels.Job), pod: workloadKey{r.first(r.Labels.Namespace), r.first(r.Labels.Pod)},
+		job: r.first(r.Labels.Job), pod: workloadKey{r.first(r.Labels.Namespace), r.podName()},
 		targetPod: targetKey{r.get(model.InstanceLabel), r.get("pod")},
 	}
 	if c.job == "0" || c.job != "" && placeholder.MatchString(c.job) {
@@ -50,10 +54,24 @@ func (r *row) claims() *claim {
 	return c
 }
 
+// podName returns the first pod in the labels that is not known to be an exporter's.
+func (r *row) podName() string {
+	for _, name := range r.Labels.Pod {
+		if pod := r.get(name); pod != "" && !r.ExporterPods.matches(pod) {
+			return pod
+		}
+	}
+	return ""
+}
+
 // stem returns the pod without its generated suffix.
 func (c *claim) stem() workloadKey {
 	if c.stemName == "" {
-		c.stemName = generatedSuffix.ReplaceAllString(c.pod.name, "")
+		suffix := memberSuffix
+		if deploymentSuffix.MatchString(c.pod.name) {
+			suffix = deploymentSuffix
+		}
+		c.stemName = suffix.ReplaceAllString(c.pod.name, "")
 	}
 	return workloadKey{c.pod.namespace, c.stemName}
 }
@@ -91,18 +109,35 @@ func (t *tracker) recordJobHosts(out *output) {
 
 // owner is a workload that holds a GPU or one of its partitions.
 type owner struct {
-	key      workloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
-	labels   []string    // Names and values.
-	workload workloadKey // As in those.
+	key    workloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
+	labels []string    // Names and values, sorted by name.
+	peers  peerGroup
 }
 
-func (o *owner) get(label string) string {
-	for pair := range slices.Chunk(o.labels, 2) {
-		if pair[0] == label {
-			return pair[1]
+// peerGroup identifies the GPUs of a cluster that work in step: those of a job, or of one replica of a service.
+type peerGroup struct {
+	workloadKey
+	replica string
+}
+
+func newOwner(key workloadKey, values map[string]string, replica string) *owner {
+	o := &owner{key: key, peers: peerGroup{workloadKey{values["namespace"], values["workload"]}, replica}}
+	for _, name := range slices.Sorted(maps.Keys(values)) {
+		if values[name] != "" {
+			o.labels = append(o.labels, name, values[name])
 		}
 	}
-	return ""
+	return o
+}
+
+// appendWorkloadLabels omits the pod, whose name would only multiply the series.
+func (o *owner) appendWorkloadLabels(dst []string) []string {
+	for pair := range slices.Chunk(o.labels, 2) {
+		if pair[0] != "pod" {
+			dst = append(dst, pair...)
+		}
+	}
+	return dst
 }
 
 // holder is the hold of an owner on one partition, or on a whole GPU.
@@ -147,7 +182,7 @@ func (t *tracker) namesWorkload(r *row) bool {
 		len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem()}] != 0:
 		return false
 	default:
-		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod] && !r.ExporterPods.matches(c.pod.name)
+		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod]
 	}
 }
 
@@ -166,25 +201,51 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 	if r.owner == nil || !slices.Equal(joined, r.ownerInfo) {
 		r.ownerInfo, r.owner = append(r.ownerInfo[:0], joined...), &owner{}
 		if !r.ReservationNamespaces.matches(key.namespace) {
-			r.owner = &owner{key: key, labels: t.ownerLabels(r, info, targets)}
-			r.owner.workload = workloadOf(r.owner.get)
+			r.owner = newOwner(key, t.ownerLabels(r, info, targets), replicaOf(c, info))
 		}
 	}
 	return r.owner
 }
 
+// replicaOf names the replica of a service that a pod belongs to, or returns "" for a member of a job. The pod's name
+// decides only if no scheduler says what controls it.
+func replicaOf(c *claim, info []*row) string {
+	independent := c.job == "" && deploymentSuffix.MatchString(c.pod.name)
+	for _, i := range info {
+		if replica := i.first(i.Labels.Replica); replica != "" {
+			return replica
+		}
+		if kind := i.first(i.Labels.Kind); kind != "" {
+			independent = i.IndependentKinds.matches(kind)
+		}
+	}
+	if independent {
+		return c.pod.name
+	}
+	return ""
+}
+
+// workloadName returns the name that a row of fieldWorkloadInfo has for a workload, or "".
+func (r *row) workloadName() string {
+	if r.first(r.Labels.Kind) == "ReplicaSet" { // Its Deployment outlasts it.
+		return replicaSetSuffix.ReplaceAllString(r.first(r.Labels.Workload), "")
+	}
+	return r.first(r.Labels.Workload)
+}
+
 // ownerLabels combines the labels of a GPU's row with those of the scheduler's rows for its workload.
-func (t *tracker) ownerLabels(r *row, info, targets []*row) []string {
+func (t *tracker) ownerLabels(r *row, info, targets []*row) map[string]string {
 	c := r.claim
 	namespace, pod, workload, user := "", "", c.job, r.first(r.Labels.User)
 	if c.job == "" {
 		namespace, pod = c.pod.namespace, c.pod.name
 	}
 	for _, i := range info {
-		workload = cmp.Or(workload, i.first(i.Labels.Workload))
+		workload = cmp.Or(workload, i.workloadName())
 		user = cmp.Or(user, i.first(i.Labels.User))
 	}
-	pairs := []string{"workload", cmp.Or(workload, c.stem().name), "namespace", namespace, "pod", pod, "user", user}
+	workload = cmp.Or(workload, c.stem().name)
+	values := map[string]string{"workload": workload, "namespace": namespace, "pod": pod, "user": user}
 	var team, targetTeam string
 	for _, name := range t.cfg.TeamLabels { // A credential may be restricted by any of them.
 		value := ""
@@ -199,9 +260,10 @@ func (t *tracker) ownerLabels(r *row, info, targets []*row) []string {
 		if name == "namespace" {
 			value = namespace
 		}
-		team, pairs = cmp.Or(team, value), append(pairs, name, value)
+		team, values[name] = cmp.Or(team, value), value
 	}
-	return append(pairs, "team", cmp.Or(team, targetTeam))
+	values["team"] = cmp.Or(team, targetTeam)
+	return values
 }
 
 // inCluster returns the rows of a scheduler that apply to a cluster. Either side may lack the label, as long as that is
@@ -229,7 +291,7 @@ func (t *tracker) inCluster(rows []*row, cluster string) []*row {
 // shareOf returns the fraction of the GPU that the partition of a row has, or NaN if that is unknown.
 func (d *device) shareOf(r *row) float64 {
 	if r.field == fieldHolder { // It does not say which partition it holds.
-		if slices.ContainsFunc(d.info, func(i *row) bool { return d.shareOf(i) != 1 }) {
+		if !d.isWhole() {
 			return math.NaN()
 		}
 		return 1

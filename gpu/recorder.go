@@ -210,7 +210,7 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 			r.opts.Logger.Warn("the GPU model has no checkpoint of this version, so it keeps its inventory but forgets "+
 				"earlier faults", "step", cliutil.Time(step), "version", checkpointVersion)
 		}
-		if err := r.restoreHistory(ctx, query, t, c.historyTraits()); err != nil {
+		if err := r.restoreHistory(ctx, query, t); err != nil {
 			return err
 		}
 		steps := rules.Steps{Start: step, End: step, Interval: r.spec.cfg.Interval.Milliseconds()}
@@ -228,12 +228,12 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 const historyWindow = 30 * time.Minute
 
 // restoreHistory recomputes the history of the GPUs from the samples up to the tracker's last step.
-func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker, wanted trait) error {
+func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t *tracker) error {
 	steps := rules.StepsIn(max(0, t.time-historyWindow.Milliseconds()), t.time, t.cfg.Interval)
 	if steps.Len() == 0 {
 		return nil
 	}
-	in, err := newScanner(r.spec, r.opts).readFields(ctx, query, wanted, steps, false)
+	in, err := newScanner(r.spec, r.opts).readFields(ctx, query, ofHistory, steps, true)
 	if err != nil {
 		return err
 	}

@@ -22,6 +22,7 @@ type row struct {
 	*read
 	points []promql.FPoint // Those that are still to come.
 	value  float64         // At the current step.
+	lapsed bool            // It is the last word of a scheduler that has fallen silent.
 }
 
 // labelSet holds the labels of a series that its schema names. All fields of a GPU usually have the same, and keep it
@@ -75,10 +76,13 @@ func insertRow(rows []*row, r *row) []*row {
 	return slices.Insert(rows, i, r)
 }
 
+// containerID matches the default host name of a container, which changes when that is created again.
+var containerID = regexp.MustCompile(`^[0-9a-f]{12}$`)
+
 // node returns the name of the row's node, or else the host of its scrape target.
 func (r *row) node(cfg *Config) string {
 	for _, name := range cfg.NodeLabels {
-		if v := r.get(name); series.IsHostName(v) {
+		if v := r.get(name); series.IsHostName(v) && (!containerID.MatchString(v) || r.host() == "") {
 			return v
 		}
 	}
@@ -121,9 +125,9 @@ func (r *row) identify(cfg *Config) {
 }
 
 // showsGPU reports whether the row proves that a GPU exists. The names of AMD's metrics are also those of many
-// applications, so a place counts only together with a model.
+// applications, so a place counts only together with a model or a partition profile.
 func (r *row) showsGPU() bool {
-	return r.field == fieldPresence && r.id != "" && (!r.idIsPlace || r.first(r.Labels.Model) != "")
+	return r.field == fieldPresence && r.id != "" && (!r.idIsPlace || r.first(r.Labels.Model)+r.first(r.Labels.Profile) != "")
 }
 
 func (r *row) position() string { return cmp.Or(r.slot(), r.first(r.Labels.Index)) }

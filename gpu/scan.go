@@ -22,6 +22,7 @@ type scan struct {
 	inputs    []rules.Selector // Each names one metric. Only scrapeTime and the functions of histograms have several.
 	function  function
 	window    time.Duration // Of the functions of histograms.
+	ahead     time.Duration // How long after each step it is evaluated.
 	condition condition     // It may be empty.
 	// endsWithSeries drops the result once the series is stale, or it would count for the next workload on the node.
 	endsWithSeries bool
@@ -41,9 +42,10 @@ const (
 
 // The functions that only the model uses.
 const (
-	scrapeTime   function = "scrape_time"   // The timestamp of the first input that has a sample, in seconds.
-	lastValue    function = "last_value"    // Unlike the current sample, it bridges a failed scrape.
-	stepIncrease function = "step_increase" // It is negative at a counter reset.
+	scrapeTime    function = "scrape_time" // The timestamp of the first input that has a sample, in seconds.
+	lastValue     function = "last_value"  // Unlike the current sample, it bridges a failed scrape.
+	recentMinimum function = "recent_minimum"
+	stepIncrease  function = "step_increase" // It is negative at a counter reset.
 	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic ones.
 	histogramSum   function = "histogram_sum"
 	histogramCount function = "histogram_count"
@@ -71,6 +73,8 @@ func (s scan) expr(interval int64) string {
 		expr = fmt.Sprintf("(avg_over_time(%s[5m]) or %[1]s)", input)
 	case increase:
 		expr = fmt.Sprintf("increase(%s[25m])", input)
+	case recentMinimum:
+		expr = fmt.Sprintf("min_over_time(%s[25m])", input)
 	case rate:
 		expr = fmt.Sprintf("(rate(%s[5m]) or irate(%[1]s[25m]))", input)
 	case scrapeTime:
@@ -79,7 +83,7 @@ func (s scan) expr(interval int64) string {
 			expr += fmt.Sprintf(" or timestamp(%s)", next)
 		}
 	case lastValue:
-		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(lookback))
+		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(lookback+s.ahead))
 	case stepIncrease:
 		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",
 			input, model.Duration(lookback), interval)

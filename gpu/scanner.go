@@ -72,6 +72,10 @@ func (s *scanner) readFields(
 				continue
 			}
 			rows, err := s.read(ctx, query, r, steps, only)
+			if err == nil && r.then != nil && r.needsMore(rows) {
+				ofFields = append(ofFields, rows)
+				rows, err = s.read(ctx, query, r.then, steps, only)
+			}
 			if err != nil {
 				return err
 			}
@@ -124,7 +128,9 @@ func (s *scanner) read(
 		only = nil
 	}
 	q := rules.Query{Expr: r.scan.narrow(only).expr(steps.Interval), Steps: steps, Lookback: lookback}
-	if r.traits&ofWorkload != 0 { // A series that ends without a staleness marker must not count for the next workload.
+	q.Steps.Start += r.scan.ahead.Milliseconds()
+	q.Steps.End += r.scan.ahead.Milliseconds()
+	if r.traits&(ofWorkload|isFact) != 0 { // These must not outlast their workload for long, even without a marker.
 		q.Lookback = minSilence
 	}
 	t := s.emptyTable(r)
@@ -253,12 +259,12 @@ func (t *table) Retract(from int64) {
 	}
 }
 
-// finish converts the rows to the unit of their field, and merges those that have the same label set.
+// finish converts the rows to the steps and the unit of their field, and merges those that have the same label set.
 func (t *table) finish() []row {
 	merged := t.rows[:0]
 	for _, r := range t.rows {
 		for i, p := range r.points {
-			r.points[i].F = alias.Multiply(p.F, cmp.Or(r.Factor, 1))
+			r.points[i] = promql.FPoint{T: p.T - r.scan.ahead.Milliseconds(), F: alias.Multiply(p.F, cmp.Or(r.Factor, 1))}
 		}
 		if i := r.rowIndex; i < len(merged) && merged[i].labelSet == r.labelSet {
 			merged[i].points = maxPoints(merged[i].points, r.points)

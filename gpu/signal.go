@@ -127,6 +127,9 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 		if ok {
 			combine(values, key, r, v)
 		}
+		if ok && (r.field == fieldPortActive || r.field == fieldPortLinkDowns) {
+			t.notePort(key)
+		}
 	}
 	for key, c := range values {
 		if c.Function == histogramMean || c.Combine == combineMean {

@@ -102,6 +102,7 @@ func TestWorkloadSignals(t *testing.T) {
 		"varve:workload_request_seconds/chat":     8,
 		"varve:workload_kv_cache_ratio/chat":      0.75,
 		"varve:workload_waiting_requests/chat":    7,
+		"varve:workload_replicas/chat":            2,
 		"varve:workload_loss/41":                  3,
 		"varve:workload_loss/42":                  5,
 		"varve:workload_step_seconds/42":          6,

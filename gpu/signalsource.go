@@ -20,10 +20,11 @@ import (
 
 // The signals that have a meaning to the tracker.
 const (
-	fieldHostInfo   field = "host_info"
-	fieldHostBoot   field = "host_boot_timestamp_seconds"
-	fieldPortActive field = "port_active"
-	fieldLoss       field = "workload_loss"
+	fieldHostInfo      field = "host_info"
+	fieldHostBoot      field = "host_boot_timestamp_seconds"
+	fieldPortActive    field = "port_active"
+	fieldPortLinkDowns field = "port_link_downs"
+	fieldLoss          field = "workload_loss"
 )
 
 // levels are the signals of a port that matter only once they have fallen. The series that is named here then holds
@@ -59,7 +60,7 @@ func (m metric) checkSignal(f field) error {
 // signalSchema omits the labels of scrape jobs, so that a series that is scraped twice counts once.
 func (s *source) signalSchema(cfg Config) *schema {
 	l := &s.Labels
-	names := slices.Concat(s.fieldSchema(cfg).names, l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Replica)
+	names := slices.Concat(s.fieldSchema(cfg).names, l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop)
 	return newSchema(slices.DeleteFunc(names, func(name string) bool {
 		namesTeam := slices.Contains(cfg.TeamLabels, name) && !slices.Contains(l.Namespace, name)
 		return name == model.JobLabel || namesTeam

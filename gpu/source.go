@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
@@ -30,7 +31,7 @@ type source struct {
 	Presence  []selector
 	Labels    struct {
 		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
-		Job, User, Pod, Namespace, Workload                    []string
+		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
 		Host, Device, Port, Rack, CDU, Loop, Replica           []string
 	}
 	Fields map[field][]metric
@@ -40,6 +41,7 @@ type source struct {
 	PlaceholderIDs        pattern `yaml:"placeholder_ids"`
 	ExporterPods          pattern `yaml:"exporter_pods"`
 	ReservationNamespaces pattern `yaml:"reservation_namespaces"`
+	IndependentKinds      pattern `yaml:"independent_kinds"`
 	ExcludedDevices       pattern `yaml:"excluded_devices"`
 	Partitions            []struct {
 		Model, Profile pattern
@@ -227,6 +229,7 @@ type read struct {
 	traits trait
 	name   string  // Under which a reading is recorded.
 	schema *schema // The labels that the model keeps. Series that differ only in others count once.
+	then   *read   // Completes its rows; see needsMore. It may be nil.
 	custom bool    // A tenant has written or changed the scan.
 	weighs bool    // Its values are the weights of a histogramMean.
 }
@@ -277,13 +280,41 @@ func (s *source) presenceRead(schema *schema, prefix string) *read {
 }
 
 func (s *source) fieldRead(schema *schema, name field, m metric, input rules.Selector) *read {
-	if fields[name]&isRecent != 0 {
+	isRecent := fields[name]&isRecent != 0
+	if isRecent && m.If != "" { // The condition is on the increase.
 		m.Function = cmp.Or(m.Function, increase)
 	}
 	if fields[name]&isFault != 0 {
 		m.If = cmp.Or(m.If, isPositive)
 	}
-	return s.newRead(name, m, schema, scan{inputs: []rules.Selector{input}, function: m.Function, condition: m.If})
+	sc := scan{inputs: []rules.Selector{input}, function: m.Function, condition: m.If}
+	r := s.newRead(name, m, schema, sc)
+	switch {
+	case m.Function != "":
+	case isRecent:
+		r.then = s.newRead(name, m, schema, scan{inputs: sc.inputs, function: recentMinimum})
+	case name == fieldWorkloadInfo:
+		r.scan.function, r.scan.ahead = lastValue, descriptionDelay
+		r.then = s.newRead(name, m, schema, sc)
+	}
+	return r
+}
+
+// descriptionDelay is how much later than the exporter a scheduler may tell of a workload. Live evaluation sees only as
+// far ahead as its query offset.
+const descriptionDelay = 2 * time.Minute
+
+// needsMore reports whether the rows of a read call for those of r.then: the earlier values of counters that are not
+// zero, or the current description of a workload that has had several.
+func (r *read) needsMore(rows []row) bool {
+	if r.field != fieldWorkloadInfo {
+		return len(rows) > 0
+	}
+	workloads := make(map[workloadKey]bool, len(rows))
+	for i := range rows {
+		workloads[rows[i].claims().key()] = true
+	}
+	return len(workloads) < len(rows)
 }
 
 // fieldSchema lists the labels that the model reads from the fields of GPUs and schedulers.
@@ -292,5 +323,6 @@ func (s *source) fieldSchema(cfg Config) *schema {
 	return newSchema(slices.Concat(
 		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
+		l.Kind, l.Resource, l.Replica,
 	))
 }

@@ -79,6 +79,9 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 		}
 		for _, r := range allReads(readers) {
 			r.custom = !builtin[describe(r)]
+			if r.then != nil {
+				r.then.custom = r.custom
+			}
 		}
 	}
 	return readers

@@ -9,18 +9,26 @@ import (
 // A rank that waits in a collective keeps a kernel running, so its GPU is fully utilized. It is spinning if it also
 // leaves its memory alone and draws little, constant power. The limits were chosen on data of A100s.
 const (
-	spinWindow        = 10 * time.Minute
-	minSpinSamples    = 3
-	minSpinUtilized   = 0.95
-	maxSpinActivity   = 0.01 // Of the memory and of the tensor cores.
-	maxSpinPowerSpan  = 0.05 // Relative to the mean.
-	maxSpinPowerRatio = 2.5  // To the power of an empty GPU.
+	spinWindow       = 10 * time.Minute
+	minSpinSamples   = 3
+	minSpinUtilized  = 0.95
+	maxSpinActivity  = 0.01 // Of the memory and of the tensor cores.
+	maxSpinPowerSpan = 0.05 // Relative to the mean.
+	// maxSpinPause allows for a watchdog that restarts a hung job, which then hangs again.
+	maxSpinPause = 5 * time.Minute
 
 	// maxSampleAge is how much older than its scrape a reading may be. It is dcgm-exporter's default collection interval.
 	maxSampleAge = 30 * time.Second
 	// maxEmptyBytes is the memory in use up to which a GPU that nobody holds has no process.
 	maxEmptyBytes = 1 << 30
 )
+
+// maxSpinPower returns the watts below which a GPU may be spinning, given those of an empty one of its model or NaN.
+// Spinning takes A100s and H100s up to about twice their idle power, and more for a model that sleeps when it is empty.
+func maxSpinPower(idle float64) float64 {
+	const usual, unknown = 160, 240
+	return known(min(max(usual, 2.5*idle), 4*idle), unknown)
+}
 
 // powerSample is in Unix milliseconds, watts and joules.
 type powerSample struct {
@@ -33,14 +41,32 @@ func (d *device) updateSuspicion() {
 	s := powerSample{d.sampleTime, d.reading(fieldPower), d.reading(fieldEnergy)}
 	looksHung := d.reading(fieldUtilization) >= minSpinUtilized && d.reading(fieldMemoryActivity) <= maxSpinActivity &&
 		known(d.reading(fieldTensorActivity), 0) <= maxSpinActivity
-	if !looksHung || math.IsNaN(s.power+s.energy) {
+	var last powerSample
+	if n := len(d.suspect); n > 0 {
+		last = d.suspect[n-1]
+	}
+	switch {
+	case d.reading(fieldUtilization) < busyThreshold && s.time-last.time <= maxSpinPause.Milliseconds():
+		return
+	case !looksHung || math.IsNaN(s.power+s.energy):
 		d.suspect = nil
 		return
+	case last.time != 0 && last.time < d.previousTime: // Cut the pause out, so that s takes the place of last.
+		d.suspect = d.suspect[:len(d.suspect)-1]
+		for i := range d.suspect {
+			d.suspect[i].time += s.time - last.time
+			d.suspect[i].energy += s.energy - last.energy
+		}
 	}
 	d.suspect = append(d.suspect, s)
 	for coversWindow(d.suspect[1:]) {
 		d.suspect = d.suspect[1:]
 	}
+}
+
+// looksHung reports whether the latest sample is suspect.
+func (d *device) looksHung() bool {
+	return len(d.suspect) > 0 && d.suspect[len(d.suspect)-1].time == d.sampleTime
 }
 
 func coversWindow(s []powerSample) bool {

@@ -17,27 +17,34 @@ type tracker struct {
 	shards   shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
 	time     int64    // The last step, in Unix milliseconds, or 0.
 
-	devices  map[string]*device
-	order    []*device             // The same, in a stable order.
-	jobHosts map[hostKey]int64     // The last step at which each ran a job.
-	bulletin *bulletin             // Of the last step.
-	fallen   map[signalKey]float64 // The level to which a port has yet to return.
-	digests  digests               // Of the last checkpoint.
+	devices   map[string]*device
+	order     []*device                // The same, in a stable order.
+	jobHosts  map[hostKey]int64        // The last step at which each ran a job.
+	bulletin  *bulletin                // Of the last step.
+	fallen    map[signalKey]float64    // The level to which a port has yet to return.
+	incidents map[incidentKey]incident // Of the own shards.
+	snapshots map[feed]*snapshot
+	digests   digests // Of the last checkpoint.
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
-	workloads               map[workloadKey][]*row
+	nodeFacts               map[string][]*row // By node.
+	workloads, running      map[workloadKey][]*row
 	clusters                map[string]bool // Those that have nodes.
 	exporterPods            map[targetKey]bool
 	twins                   map[string]bool // See findTwins.
 	failures                []*row
 	skipped                 int // Series that identify no GPU.
+
+	hosts    map[nodeKey]*host
+	departed []*device // Those whose node has just left its scheduler.
 }
 
 func newTracker(spec *Spec, shards shardSet) *tracker {
 	return &tracker{
 		cfg: spec.cfg, settings: spec.settings, shards: shards,
 		devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
+		incidents: map[incidentKey]incident{}, snapshots: map[feed]*snapshot{},
 	}
 }
 
@@ -109,6 +116,8 @@ func (t *tracker) observe(in *input) {
 	t.aliases = map[string][]*row{}
 	t.targets = make(map[string][]*row, len(t.targets))
 	t.workloads = make(map[workloadKey][]*row, len(t.workloads))
+	t.nodeFacts = make(map[string][]*row, len(t.nodeFacts))
+	t.running = make(map[workloadKey][]*row, len(t.running))
 	t.clusters = map[string]bool{}
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
 	t.failures = nil
@@ -117,30 +126,27 @@ func (t *tracker) observe(in *input) {
 	for _, d := range t.order {
 		d.reset()
 	}
+	heard := map[feed]*snapshot{}
 	for r := range in.rows {
 		if _, ok := r.advance(t.time, 0); !ok || !isFinite(r.value) {
 			continue
 		}
-		switch r.field {
-		case fieldFailure:
+		switch {
+		case r.field == fieldFailure:
 			t.failures = append(t.failures, r)
-		case fieldNodeInfo:
-			t.nodes[r.get("node")] = insertRow(t.nodes[r.get("node")], r)
-			t.clusters[r.first(t.cfg.ClusterLabels)] = true
-		case fieldNodeAlias:
-			pod := r.first(r.Labels.Pod)
-			t.aliases[pod] = insertRow(t.aliases[pod], r)
-		case fieldTargetInfo:
+		case r.traits&isFact != 0:
+			t.hear(r, heard)
+		case r.field == fieldTargetInfo:
 			target := r.claims().targetPod
 			t.targets[target.instance] = insertRow(t.targets[target.instance], r)
 			t.exporterPods[target] = true
-		case fieldWorkloadInfo:
-			key := r.claims().key()
-			t.workloads[key] = insertRow(t.workloads[key], r)
+		case r.field == fieldWorkloadInfo:
+			t.describe(r)
 		default:
 			t.observeDevice(r)
 		}
 	}
+	t.indexFacts()
 }
 
 // deviceOf returns the GPU of a row, which it adds to the inventory if the row shows it to be new. It may return nil.
@@ -172,6 +178,8 @@ func (t *tracker) observeDevice(r *row) {
 	case r.field == fieldHolder: // Signals need the workloads of all GPUs.
 		d.holds = insertRow(d.holds, r)
 	case !d.own:
+	case r.traits&isRecent != 0 && r.Function == "":
+		d.counters = append(d.counters, r)
 	case r.field == fieldFailedCheck:
 		d.checks = d.choose(d.checks, r, func(o *row) bool { return o.first(o.Labels.Check) == r.first(r.Labels.Check) })
 	case r.field == fieldPartitionInfo:
@@ -251,12 +259,16 @@ func (t *tracker) apply(actions promql.Matrix) {
 
 // prune removes the missing GPUs that have been retired, replaced or scaled down, or have expired.
 func (t *tracker) prune() {
+	t.departed = nil
 	missing := map[nodeKey][]*device{}
 	for _, d := range t.order {
 		if key := (nodeKey{d.cluster, d.node}); !d.reporting(t.time) {
 			missing[key] = append(missing[key], d)
 			isListed := func(r *row) bool { return r.first(t.cfg.ClusterLabels) == d.listedIn }
 			scaledDown := d.scheduler != "" && t.clusters[d.listedIn] && !slices.ContainsFunc(t.nodes[d.node], isListed)
+			if scaledDown && d.own {
+				t.departed = append(t.departed, d)
+			}
 			d.removed = d.removed || scaledDown || t.time-d.sampleTime > t.cfg.Expiry.Milliseconds()
 		}
 	}
@@ -283,8 +295,56 @@ func (d *device) replaces(missing *device) bool {
 // record adds the current step to out.
 func (t *tracker) record(in *input, out *output) {
 	out.time = t.time
+	t.allocateAll()
+	t.spreadIncidents()
+	ledger := &ledger{out: out, classifier: newClassifier(out, t.bulletin), seconds: seconds(out.steps.Interval)}
+	for _, d := range t.order {
+		if d.own {
+			t.recordDevice(ledger, d)
+		}
+	}
+	for _, d := range t.departed {
+		out.begin(d)
+		ledger.classifier.announce(d, activityLost, d.sampleTime)
+	}
 	t.recordJobHosts(out)
-	for i, digit := range shardDigits { // Rulers may have different settings, and a read may fail on only one.
+	if t.shards[0] {
+		t.recordTotals(out)
+		t.recordServices(out)
+		t.recordSignals(in.signals, out)
+	}
+	next := ledger.classifier.finish()
+	t.recordIncidents(out, next)
+	t.bulletin = next
+	t.recordShards(out)
+}
+
+// allocateAll decides who holds each GPU, and whether that can be known.
+func (t *tracker) allocateAll() {
+	t.groupHosts()
+	for _, h := range t.hosts {
+		t.findJobHost(h)
+	}
+	for _, h := range t.hosts {
+		t.allocate(h)
+		h.withdraw(t.bulletin.hints)
+	}
+	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
+	for _, d := range t.order {
+		names := func(r *row) bool { return d.current(r) && t.namesWorkload(r) }
+		if key := [2]string{d.cluster, d.job}; !attributed[key] && slices.ContainsFunc(d.info, names) {
+			attributed[key] = true
+		}
+	}
+	for _, d := range t.order {
+		d.attributed = attributed[[2]string{d.cluster, d.job}]
+		d.ownershipKnown = d.ownershipKnown || d.attributed || len(d.holders) > 0
+	}
+}
+
+// recordShards records what each shard has of its own. Rulers may have different settings, and a read may fail on one.
+func (t *tracker) recordShards(out *output) {
+	for i, digit := range shardDigits {
 		if !t.shards[i] {
 			continue
 		}
@@ -294,51 +354,23 @@ func (t *tracker) record(in *input, out *output) {
 			out.addTotal(metricFailedReads, 1, "shard", string(digit), "source", r.Name, "error", r.get("error"))
 		}
 	}
-	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
-	reporting := map[nodeKey]int{}
-	for _, d := range t.order {
-		names := func(r *row) bool { return d.current(r) && t.namesWorkload(r) }
-		if key := [2]string{d.cluster, d.job}; !attributed[key] && slices.ContainsFunc(d.info, names) {
-			attributed[key] = true
-		}
-		if d.reporting(t.time) {
-			reporting[nodeKey{d.cluster, d.node}]++
-		}
-	}
-	ledger := &ledger{out: out, classifier: newClassifier(out, t.bulletin), seconds: seconds(out.steps.Interval)}
-	for _, d := range t.order {
-		if !d.own {
-			continue
-		}
-		d.attributed = attributed[[2]string{d.cluster, d.job}]
-		d.ownershipKnown = d.ownershipKnown || d.attributed
-		out.begin(d)
-		t.recordHealth(out, d, d.reporting(t.time))
-		out.add(metricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
-		if d.reporting(t.time) {
-			t.recordUse(ledger, d)
-		} else {
-			ledger.add(d, false, reporting[nodeKey{d.cluster, d.node}] > 0, math.NaN(), math.NaN(), nil)
-		}
-	}
-	t.bulletin = ledger.classifier.finish()
-	if t.shards[0] {
-		t.recordTotals(out, reporting)
-		t.recordSignals(in.signals, out)
-	}
 }
 
-// recordTotals records what the presence of the GPUs tells, given how many of each node report.
-func (t *tracker) recordTotals(out *output, reporting map[nodeKey]int) {
+// recordTotals records what the presence of the GPUs and the schedulers tell.
+func (t *tracker) recordTotals(out *output) {
 	out.addTotal(LedgerRecordedSeconds, seconds(out.steps.Interval))
-	total, done := 0, make(map[nodeKey]bool, len(reporting))
+	total := 0
 	for _, d := range t.order {
-		switch key := (nodeKey{d.cluster, d.node}); {
-		case reporting[key] == 0:
-			out.addTotal(metricNodeSilent, 1, "cluster", d.cluster, "rack", d.rack, "node", d.node, "scheduler", d.scheduler)
-		case !done[key]:
-			out.addTotal(metricNodeReporting, float64(reporting[key]), "cluster", d.cluster, "node", d.node)
-			done[key], total = true, total+reporting[key]
+		switch h := d.host; {
+		case h.reporting == 0:
+			out.addTotal(metricNodeSilent, 1,
+				"cluster", d.cluster, "rack", d.rack, "node", d.node, "scheduler", d.scheduler, "status", h.status())
+		case d == h.devices[0]:
+			total += h.reporting
+			out.addTotal(metricNodeReporting, float64(h.reporting), "cluster", d.cluster, "node", d.node)
+			if h.withdrawn > 0 && !h.closed {
+				out.addTotal(metricNodeWithdrawn, float64(h.withdrawn), "cluster", d.cluster, "rack", d.rack, "node", d.node)
+			}
 		}
 	}
 	if total > 0 {
@@ -349,22 +381,48 @@ func (t *tracker) recordTotals(out *output, reporting map[nodeKey]int) {
 	}
 }
 
-// recordUse records the readings, the owners and the time of a GPU that reports.
-func (t *tracker) recordUse(ledger *ledger, d *device) {
+// recordServices counts the replicas of each service.
+func (t *tracker) recordServices(out *output) {
+	seen := map[job]bool{}
+	for _, d := range t.order {
+		for _, l := range d.leases {
+			if j := (job{d.cluster, l.peers}); j.replica != "" && l.confirmed == t.time && !seen[j] {
+				seen[j] = true
+				out.addTotal(metricReplicas, 1, l.appendWorkloadLabels([]string{"cluster", d.cluster})...)
+			}
+		}
+	}
+}
+
+// recordDevice records the health, the readings, the owners and the time of a GPU.
+func (t *tracker) recordDevice(ledger *ledger, d *device) {
+	out := ledger.out
+	out.begin(d)
+	t.recordHealth(out, d, d.reporting(t.time))
+	out.add(metricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
+	disabledSince := t.noteFaults(d)
+	t.updateClosure(d)
+	if !d.reporting(t.time) {
+		ledger.addMissing(d, disabledSince)
+		return
+	}
 	utilization, power := math.NaN(), math.NaN()
 	if !d.frozen() && !d.lost() {
-		utilization, power = recordReadings(ledger.out, d), d.reading(fieldPower)
+		utilization, power = recordReadings(out, d), d.reading(fieldPower)
+	}
+	if utilization < busyThreshold {
+		utilization = max(utilization, d.mediaActivity())
 	}
 	var usages []usage
-	d.holders = t.findHolders(d)
-	if d.ownershipKnown = d.ownershipKnown || len(d.holders) > 0; d.ownershipKnown {
-		ledger.out.add(metricAllocated, float64(min(1, len(d.holders))))
+	if d.ownershipKnown {
+		out.add(metricAllocated, float64(min(1, len(d.holders))))
 		var sized bool
-		if usages, sized = recordOwners(ledger.out, d, utilization, power); !sized {
+		if usages, sized = recordOwners(out, d, utilization, power); !sized {
 			utilization = math.NaN()
 		}
 	}
-	ledger.add(d, true, true, utilization, power, usages)
+	d.remember(usages)
+	ledger.addReporting(d, disabledSince, utilization, power, usages)
 }
 
 func (t *tracker) recordHealth(out *output, d *device, reporting bool) {

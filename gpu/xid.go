@@ -27,6 +27,10 @@ func xidRank(code int) int {
 	return 0
 }
 
+// xidMayStopJobs reports whether a code is a hardware fault that leaves the GPU usable: that of a link, or a contained
+// memory error.
+func xidMayStopJobs(code int) bool { return xidClass(code) == classLink || code == 94 }
+
 func xidClass(code int) string {
 	switch code {
 	case 8, 11, 13, 25, 31, 32, 69, 94:

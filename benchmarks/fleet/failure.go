@@ -45,7 +45,7 @@ const (
 	xidOnly
 	// pcieErrors causes ten PCIe replays a minute.
 	pcieErrors
-	// straggler gives one GPU of a training job 60% of the activity and power of the others.
+	// straggler gives one GPU of a training job a low clock, and 60% of the activity and power of the others.
 	straggler
 	// idleJob allocates GPUs to a job that does not use them.
 	idleJob

@@ -237,7 +237,7 @@ func (g *gpuReading) setClocks(uncapped float64) {
 			if failure.ramp(g.t, 20*minute) > 0.3 {
 				g.throttleReasons |= reasonSoftThermal | reasonHardThermal
 			}
-		case slowNode:
+		case slowNode, straggler:
 			g.smClock = clockStep * math.Floor(slowPace*smClockMax/clockStep)
 		case coolantLoss:
 			if failure.flowFactor(g.t) < 0.7 {

@@ -11,7 +11,7 @@ import (
 // states are those of the ledger, with their colors.
 var states = []struct{ name, color string }{
 	{gpu.Busy, blue}, {gpu.Idle, orange}, {gpu.Stalled, yellow}, {gpu.Blocked, purple}, {gpu.Free, skyBlue},
-	{gpu.Unhealthy, vermillion}, {gpu.Unknown, gray},
+	{gpu.Unhealthy, vermillion}, {gpu.Unknown, gray}, {gpu.Unavailable, green},
 }
 
 // Patterns for sets of states. Blocked time is neither charged to a team nor its waste.

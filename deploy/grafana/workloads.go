@@ -27,15 +27,10 @@ func workloads() *board {
 		query{name: "GPUs", unit: "none", expr: largest(share)},
 		query{name: "Utilization", unit: "percentunit", expr: largest(sum("varve:gpu_workload_busy_ratio") + " / " + share)},
 		query{name: "Power", unit: "watt", expr: largest(sum("varve:gpu_workload_power_watts"))})
-	const power = "avg_over_time(varve:gpu_workload_power_watts" + ofTeam + "[15m])"
-	const peers = "(cluster, node, namespace, workload)"
 	b.table(12, "Stragglers",
-		"GPUs that drew over 25% less power in 15 minutes than their busy peers in the node, as in the GPUStraggler alert.",
-		"node gpu workload cluster", query{name: "Shortfall", unit: "percentunit", expr: `topk(10,
-			1 - (` + power + ` and varve:gpu_workload_share_ratio` + ofTeam + ` == 1)
-			/ on ` + peers + ` group_left () quantile by ` + peers + ` (0.5, ` + power + `) > 0.25
-			and on ` + peers + `
-			count by ` + peers + ` (avg_over_time(varve:gpu_workload_busy_ratio` + ofTeam + `[15m]) > 0.7) >= 3)`})
+		"GPUs whose clock was over 20% below that of their busy peers in the node at any time in the last 15 minutes.",
+		"node gpu workload cluster", query{name: "Shortfall", unit: "percentunit",
+			expr: "topk(10, 1 - avg_over_time(varve:gpu_slow_clock_ratio" + ofTeam + "[15m]))"})
 
 	b.row("Training")
 	const ofRun = `{$filter, run=~"$run"}`

@@ -101,7 +101,7 @@ func TestCosts(t *testing.T) {
 	require.Equal(t, []record{{
 		"from": "2026-03-30T10:00:00Z", "to": "2026-03-30T20:00:00Z", "cluster": "", "node": "n1", "gpu": "3",
 		"reasons": "xid", "team": "a", "workload": "train",
-		"failureCost": 240.0, "lost": 80.0, "unhealthy": 10.0, "missing": 0.0, "blocked": 70.0,
+		"failureCost": 240.0, "lost": 80.0, "unhealthy": 10.0, "missing": 0.0, "blocked": 70.0, "unavailable": 0.0,
 	}}, report.records("failures"))
 
 	for _, table := range []string{"teams", "users", "workloads"} {

@@ -22,8 +22,8 @@ func (r *Request) everyHour() rules.Steps {
 }
 
 // readLosses starts to read, for each hour, the failures of GPUs, which have no state, and the seconds that were lost
-// to them. Unknown time counts only for a missing GPU, and not if its whole cluster was silent for half of that
-// time, which is more likely a failure of the monitoring.
+// to them. Unknown time counts only for a missing GPU. It does not if its node was up, or its whole cluster was silent
+// for half of that time, because those are failures of the monitoring.
 func (r *Request) readLosses(rd *reader) timeline {
 	sum := func(metric, by string, matchers ...string) string {
 		return r.sumOver(metric, time.Hour, strings.Fields("cluster model "+by), matchers...)
@@ -35,9 +35,10 @@ func (r *Request) readLosses(rd *reader) timeline {
 	for _, expr := range []string{
 		sum(gpu.LedgerFailures, ofGPU),
 		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unhealthy)),
-		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unknown)) +
+		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unknown), `ownership=""`) +
 			fmt.Sprintf(" and on (uuid) (%s unless %[1]s <= on (cluster) group_left () 2 * %s)", missing, clusterSilent),
 		sum(gpu.LedgerWorkloadSeconds, "failed_node failed_uuid team workload state", inState(gpu.Blocked)),
+		sum(gpu.LedgerTeamSeconds, "failed_node failed_uuid state", inState(gpu.Unavailable), `failed_uuid!=""`),
 	} {
 		rd.startTimeline(losses, expr, r.everyHour())
 	}
@@ -65,7 +66,7 @@ func (o *outage) reasons(rangeStart time.Time) string {
 }
 
 // lostStates are those of the seconds in an outage.
-var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked}
+var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked, gpu.Unavailable}
 
 // outagesOf groups the result of readLosses, which begins at from, in the order of time. An outage lasts while each
 // hour adds to it. GPUs of a node that fail in the same hour or the next have failed together.
@@ -131,13 +132,14 @@ func (b builder) failureCosts() *Table {
 		}, keySeparator)] = o.losses
 	}
 	measures := b.lossMeasures(groups, "Lost", "Cost")
-	for i, id := range []string{gpu.Unhealthy, "missing", gpu.Blocked} {
+	for i, id := range []string{gpu.Unhealthy, "missing", gpu.Blocked, gpu.Unavailable} {
 		m := b.hours(id, titleOf(id), "", nil, groups, lostStates[i])
 		m.Query = ""
 		measures = append(measures, m)
 	}
 	by := strings.Fields("from to cluster node gpu reasons team workload")
 	t := table("failures", "Cost of each failure", by, keys(groups), measures, measures[0])
-	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for them."
+	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for " +
+		"them, and unavailable ones were drained for the repair."
 	return t
 }

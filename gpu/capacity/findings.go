@@ -94,8 +94,8 @@ func (r *Report) failureCost() Finding {
 	if i := slices.IndexFunc(r.Summary, func(f Figure) bool { return f.ID == "failureCost" }); i >= 0 {
 		answer = cmp.Or(r.money(r.Summary[i].Value), answer)
 	}
-	detail := fmt.Sprintf("Failures: %d. GPU-hours lost: %s unhealthy, %s missing and %s blocked.",
-		len(failures), hours(gpu.Unhealthy), hours("missing"), hours(gpu.Blocked))
+	detail := fmt.Sprintf("Failures: %d. GPU-hours lost: %s unhealthy, %s missing, %s blocked and %s unavailable.",
+		len(failures), hours(gpu.Unhealthy), hours("missing"), hours(gpu.Blocked), hours(gpu.Unavailable))
 	return Finding{ID: "failures", Title: "Cost of failures", Answer: answer, Detail: detail}
 }
 

@@ -2,6 +2,7 @@ package capacity
 
 import (
 	"context"
+	"fmt"
 	"math"
 	"net/url"
 	"slices"
@@ -186,11 +187,20 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 				}
 			}
 		}
+		// No scheduler says that the three nodes went down, so their owners pay for the first five minutes.
+		const unobserved = `sum by (%s) (sum_over_time(varve:ledger_gpu_seconds{ownership="unobserved", state=~%q}[12h]))`
+		assumedBusy := s.vector(fmt.Sprintf(unobserved, "team", "busy"), to, "team")
+		assumedIdle := s.vector(fmt.Sprintf(unobserved, "team", "idle"), to, "team")
+		assumed := s.vector(fmt.Sprintf(unobserved, "", "busy|idle"), to, "")[""]
+		require.LessOrEqual(t, assumed, 3*8*300.0)
+
 		rows := report.records("teams")
 		require.Len(t, rows, len(teams))
 		for _, row := range rows {
 			got := usage{row.number("busy"), row.number("idle"), row.number("energy")}
-			want := teams[row["team"].(string)]
+			want := teams[row.text("team")]
+			want.busy += assumedBusy[row.text("team")] / 3600
+			want.idle += assumedIdle[row.text("team")] / 3600
 			t.Logf("%s: %.2f, truth %.2f", row["team"], got, want)
 			tolerance := 0.005 * (want.busy + want.idle)
 			assert.InDelta(t, want.busy+want.idle, got.busy+got.idle, tolerance, row["team"])
@@ -199,7 +209,8 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			assert.InEpsilon(t, want.kWh, got.kWh, 0.01, row["team"]) // Power is sampled only once a minute.
 		}
 		require.Equal(t, 64*12.0, report.figure("total"))
-		require.InDelta(t, health[fleet.Dead]+health[fleet.Missing], report.figure("unhealthy")+report.figure("unknown"), .3)
+		down := report.figure("unhealthy") + report.figure("unknown") + assumed/3600
+		require.InDelta(t, health[fleet.Dead]+health[fleet.Missing], down, .3)
 		require.InDelta(t, 3, report.figure("unhealthy"), .2)
 		require.InEpsilon(t, energy, report.figure("energy"), 0.005)
 	})

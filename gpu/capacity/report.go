@@ -80,10 +80,10 @@ var (
 	wastedStates = []string{gpu.Idle, gpu.Stalled}
 	// Teams pay for chargedStates, and the operator carries operatorStates.
 	chargedStates   = []string{gpu.Busy, gpu.Idle, gpu.Stalled}
-	operatorStates  = []string{gpu.Blocked, gpu.Free, gpu.Unhealthy, gpu.Unknown}
+	operatorStates  = []string{gpu.Blocked, gpu.Free, gpu.Unavailable, gpu.Unhealthy, gpu.Unknown}
 	allocatedStates = append(slices.Clip(chargedStates), gpu.Blocked)
 	healthyStates   = append(slices.Clip(allocatedStates), gpu.Free)
-	observedStates  = append(slices.Clip(healthyStates), gpu.Unhealthy)
+	observedStates  = append(slices.Clip(healthyStates), gpu.Unavailable, gpu.Unhealthy)
 	allStates       = slices.Concat(chargedStates, operatorStates)
 )
 
@@ -290,6 +290,7 @@ func (b builder) fleetMeasures(by ...string) []measure {
 		b.usage(gpu.LedgerTeamSeconds, by, groups),
 		[]measure{
 			free, ratio("fragmentation", "Fragmentation", b.hours("", "", gpu.LedgerStrandedSeconds, by, stranded), free),
+			hours("unavailable", "Unavailable", gpu.Unavailable),
 			hours("unhealthy", "Unhealthy", gpu.Unhealthy), hours("unknown", "Unknown", gpu.Unknown),
 		},
 		b.energyMeasures(by),
@@ -413,6 +414,7 @@ func (b builder) offenders() *Table {
 		return recent.value(id) < minRepeats || status(id) == statusRemoved
 	})
 	ids := slices.Compact(slices.Sorted(slices.Values(slices.Concat(keys(failures), keys(downtime), repeating))))
+	ids = slices.DeleteFunc(ids, func(id string) bool { return id == "" }) // Ports fail too.
 	slices.SortStableFunc(ids, func(x, y string) int {
 		return cmp.Or(cmp.Compare(max(count.value(y), recent.value(y)), max(count.value(x), recent.value(x))),
 			cmp.Compare(hours.value(y), hours.value(x)))
@@ -496,6 +498,11 @@ func (b builder) notes() []string {
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
 			"exporter reports no workloads.", hours))
+	}
+	unobserved := b.data.teams.where("ownership", gpu.Unobserved).where("state", chargedStates...)
+	if hours := unobserved.sum() / 3600; hours >= 0.5 {
+		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
+			"busy, or as idle if the workload was idle before.", hours))
 	}
 	for _, name := range slices.Sorted(maps.Keys(b.data.teams.groups("model"))) {
 		if len(b.prices) > 0 && math.IsNaN(b.priceOf(name)) {

@@ -175,7 +175,7 @@ func TestAsOf(t *testing.T) {
 	}
 	require.Equal(t, []string{
 		hostile + ": 13,608 GPU-hours were idle or stalled, 100.0% of its allocation.",
-		"0 GPU-hours: Failures: 3. GPU-hours lost: 0 unhealthy, 0 missing and 0 blocked.",
+		"0 GPU-hours: Failures: 3. GPU-hours lost: 0 unhealthy, 0 missing, 0 blocked and 0 unavailable.",
 		"often: It has failed 4 times in six months, and is down (xid).",
 		"Around 2026-02-24: Past errors suggest 2026-02-24 to 2026-02-24.",
 	}, findings)

@@ -227,7 +227,9 @@ groups:
 
       # Missing and frozen GPUs.
       - record: varve:cluster_silent_nodes
-        expr: count by (cluster) (varve:node_silent_gpus unless on (cluster) varve:node_reporting_gpus) > 1
+        expr: |
+          count by (cluster) (
+            varve:node_silent_gpus{status!="unavailable"} unless on (cluster) varve:node_reporting_gpus) > 1
       # Several GPUs of a node are one alert.
       - alert: GPUMissing
         expr: |
@@ -251,12 +253,29 @@ groups:
             removed on purpose, run varve gpu retire.
       # Only a scheduler can tell a failed node from one that an autoscaler has removed. 15 minutes allow for a reboot.
       - alert: GPUNodeSilent
-        expr: varve:node_silent_gpus unless on (cluster) varve:cluster_silent_nodes
+        expr: varve:node_silent_gpus{status=""} unless on (cluster) varve:cluster_silent_nodes
         for: 15m
         labels: {severity: "{{ if $labels.scheduler }}critical{{ else }}warning{{ end }}"}
         annotations:
           summary: None of the {{ $value }} GPUs of {{ $labels.node }} is reporting.
           action: Check the node and its exporter. If the node was removed on purpose, run varve gpu retire --node.
+      - alert: GPUExporterDown
+        expr: |
+          sum by (cluster, rack, node) (varve:node_silent_gpus{status="ready"})
+          unless on (cluster) varve:cluster_silent_nodes
+        for: 10m
+        keep_firing_for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The scheduler says that {{ $labels.node }} is up, but none of its {{ $value }} GPUs is reporting.
+          action: Check the node's GPU exporter and its scrape. If nvidia-smi fails too, drain and reboot the node.
+      - alert: GPUWithdrawn
+        expr: varve:node_withdrawn_gpus unless on (cluster, node) varve:gpu_fault_timestamp_seconds
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The scheduler no longer offers {{ $value }} of the GPUs of {{ $labels.node }}.
+          action: Look for an XID in the logs of the device plugin and the kernel. Reset the GPU and restart the plugin.
       - alert: GPUClusterSilent
         expr: varve:cluster_silent_nodes and on (cluster) varve:node_silent_gpus{scheduler!=""}
         for: 10m
@@ -301,43 +320,53 @@ groups:
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
 
       # Workloads. These keep the labels that name a team, because credentials are restricted by them.
-      # Utilization stays high while a GPU waits for its peers, so this compares power. It does so within a node, whose
-      # GPUs are sampled at the same moment of the job.
+      # GPUs of one job can have different roles, so their power and utilization say nothing about their speed.
+      - record: varve:gpu_slow_clock_ratio
+        expr: |
+          max without (state, ownership) (
+            (varve:gpu_clock_hertz * on (uuid) group_right ()
+              (varve:ledger_gpu_seconds{state="busy", workload!=""} > bool 0))
+            / ignoring (gpu, uuid) group_left () quantile without (gpu, uuid) (0.5,
+              varve:gpu_clock_hertz * on (uuid) group_right ()
+                (varve:ledger_gpu_seconds{state="busy", workload!=""} > bool 0))
+            < 0.8
+          )
+          and on (uuid) varve:gpu_utilization_ratio > 0.5
+          unless on (cluster, namespace, workload) varve:workload_replicas > 1
+      # Unlike "for", the count is not reset when the job pauses for a checkpoint.
       - alert: GPUStraggler
         expr: |
-          max without (pod) (
-            (avg_over_time(varve:gpu_workload_power_watts[15m]) and varve:gpu_workload_share_ratio{workload!=""} == 1)
-            / on (cluster, node, namespace, workload) group_left ()
-            quantile by (cluster, node, namespace, workload) (0.5, avg_over_time(varve:gpu_workload_power_watts[15m]))
-            < 0.75
-            and on (cluster, node, namespace, workload)
-            count by (cluster, node, namespace, workload) (avg_over_time(varve:gpu_workload_busy_ratio[15m]) > 0.7) >= 3
-          )
-          unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state=~"stalled|blocked"}
+          varve:gpu_slow_clock_ratio
+          and count_over_time(varve:gpu_slow_clock_ratio[30m]) * scalar(varve:ledger_recorded_seconds) > 15 * 60
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
-        for: 15m
         keep_firing_for: 10m
         labels: {severity: warning}
         annotations:
           summary: >-
-            GPU {{ $labels.gpu }} of {{ $labels.node }} draws {{ $value | humanizePercentage }} of the power of its
+            GPU {{ $labels.gpu }} of {{ $labels.node }} runs at {{ $value | humanizePercentage }} of the clock of its
             peers in {{ $labels.workload }}.
-          action: Look for throttling or link errors on the GPU. If there are none, check how the job divides its work.
+          action: Check the GPU's cooling, power limit and clock settings. Replace it in the job if they are in order.
       - record: varve:node_workload_clock_hertz
         expr: |
           min without (gpu, uuid, state, ownership) (
             varve:gpu_clock_hertz * on (uuid) group_right ()
               (varve:ledger_gpu_seconds{state="busy", workload!=""} > bool 0))
       # Of two nodes, the median would include the slow one.
-      - alert: GPUNodeSlow
+      - record: varve:node_slow_clock_ratio
         expr: |
           varve:node_workload_clock_hertz / ignoring (rack, node) group_left () (
             max without (rack, node) (varve:node_workload_clock_hertz)
               and count without (rack, node) (varve:node_workload_clock_hertz) == 2
             or quantile without (rack, node) (0.5, varve:node_workload_clock_hertz)
           ) < 0.8
+          unless on (cluster, namespace, workload) varve:workload_replicas > 1
+      - alert: GPUNodeSlow
+        expr: |
+          varve:node_slow_clock_ratio
+          and count_over_time(varve:node_slow_clock_ratio[30m]) * scalar(varve:ledger_recorded_seconds) > 15 * 60
+          unless on (cluster, node, namespace, workload)
+            count_over_time(varve:gpu_slow_clock_ratio[30m]) * scalar(varve:ledger_recorded_seconds) > 15 * 60
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
-        for: 15m
         keep_firing_for: 10m
         labels: {severity: warning}
         annotations:
@@ -373,7 +402,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.workload }} has held {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }} without working
-            since a GPU of {{ $labels.failed_node }} failed.
+            since a hardware fault on {{ $labels.failed_node }}.
           action: Restart the job on other nodes, or end it to free its GPUs.
       - alert: GPUAllocatedButIdle
         expr: |

@@ -11,4 +11,6 @@ groups:
       # Slurm counts queued jobs, not GPUs. Each needs at least one, if it needs any.
       - record: varve:scheduler_queued_jobs
         labels: {scheduler: slurm}
-        expr: max by (cluster) (slurm_jobs_pending)
+        expr: |
+          max by (cluster) (slurm_jobs_pending)
+          or sum by (cluster) (max by (cluster, user, partition, reason) (slurm_queue_pending))

@@ -5,4 +5,6 @@ fields:
   coolant_flow_liters_per_minute: [{metric: coolant_flow_liters_per_minute}]
   coolant_supply_temperature_celsius: [{metric: coolant_supply_temperature_celsius}]
   coolant_return_temperature_celsius: [{metric: coolant_return_temperature_celsius}]
-  coolant_leak: [{metric: coolant_leak_detected}]
+  coolant_leak:
+    - {metric: coolant_leak_detected}
+    - {metric: redfish_chassis_leak_detector_health, if: "> 1"} # 1 is OK, 2 a warning and 3 critical.

@@ -29,6 +29,7 @@ fields:
   utilization_ratio: [{metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}]
   partition_utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}'}]
   memory_activity_ratio: [{metric: DCGM_FI_DEV_MEM_COPY_UTIL, factor: 0.01}]
+  media_activity_ratio: [{metric: DCGM_FI_DEV_ENC_UTIL, factor: 0.01}, {metric: DCGM_FI_DEV_DEC_UTIL, factor: 0.01}]
   tensor_activity_ratio: [{metric: 'DCGM_FI_PROF_PIPE_TENSOR_ACTIVE{GPU_I_ID=""}'}]
   memory_used_bytes: [{metric: DCGM_FI_DEV_FB_USED, factor: 1048576}]
   memory_free_bytes: [{metric: DCGM_FI_DEV_FB_FREE, factor: 1048576}]

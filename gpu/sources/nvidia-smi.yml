@@ -17,6 +17,7 @@ enable:
 fields:
   utilization_ratio: [{metric: nvidia_smi_utilization_gpu_ratio}]
   memory_activity_ratio: [{metric: nvidia_smi_utilization_memory_ratio}]
+  media_activity_ratio: [{metric: nvidia_smi_utilization_encoder_ratio}, {metric: nvidia_smi_utilization_decoder_ratio}]
   partition_info: [{metric: nvidia_smi_mig_info}]
   partition_utilization_ratio: [{metric: nvidia_smi_mig_graphics_activity_ratio}]
   memory_used_bytes: [{metric: nvidia_smi_memory_used_bytes}]

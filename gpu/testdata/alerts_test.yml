@@ -144,16 +144,28 @@ tests:
           - {labels: '{alertname="GPUTelemetryFrozen"}', value: 1}
           - {labels: '{alertname="GPUSourceFailing"}', value: 1}
 
+  - name: the scheduler and the exporter disagree
+    interval: 1m
+    input_series:
+      - {series: 'varve:node_silent_gpus{node="a", status="ready"}', values: 8x15}
+      - {series: 'varve:node_silent_gpus{node="b", status="unavailable"}', values: 8x15}
+      - {series: 'varve:node_withdrawn_gpus{node="c"}', values: 1x15}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="GPUExporterDown"}', value: 1}
+          - {labels: '{alertname="GPUWithdrawn"}', value: 1}
+
   - name: a GPU and a node lag behind their peers
     interval: 1m
     input_series:
-      - {series: 'varve:gpu_workload_power_watts{workload="w", uuid="a"}', values: 300x15}
-      - {series: 'varve:gpu_workload_busy_ratio{workload="w", uuid="a"}', values: 1x15}
-      - {series: 'varve:gpu_workload_power_watts{workload="w", uuid="b"}', values: 600x15}
-      - {series: 'varve:gpu_workload_busy_ratio{workload="w", uuid="b"}', values: 1x15}
-      - {series: 'varve:gpu_workload_power_watts{workload="w", uuid="c"}', values: 600x15}
-      - {series: 'varve:gpu_workload_busy_ratio{workload="w", uuid="c"}', values: 1x15}
-      - {series: 'varve:gpu_workload_share_ratio{workload="w", uuid="a"}', values: 1x15}
+      - {series: 'varve:ledger_recorded_seconds', values: 60x15}
+      - {series: 'varve:gpu_utilization_ratio{uuid="a"}', values: 1x15}
+      - {series: 'varve:gpu_clock_hertz{uuid="a"}', values: 1000x15}
+      - {series: 'varve:ledger_gpu_seconds{workload="w", state="busy", uuid="a"}', values: 60x15}
+      - {series: 'varve:gpu_clock_hertz{uuid="b"}', values: 2000x15}
+      - {series: 'varve:ledger_gpu_seconds{workload="w", state="busy", uuid="b"}', values: 60x15}
       - {series: 'varve:gpu_clock_hertz{uuid="d"}', values: 1000x15}
       - {series: 'varve:ledger_gpu_seconds{workload="v", state="busy", node="d", uuid="d"}', values: 60x15}
       - {series: 'varve:gpu_clock_hertz{uuid="e"}', values: 2000x15}

@@ -1,0 +1,146 @@
+package gpu
+
+import (
+	"cmp"
+	"slices"
+	"time"
+)
+
+// incident is a recent fault of a GPU or a port. It explains why a node is drained afterward. One that leaves the GPUs
+// usable also blocks the workloads that stop with it, and only then counts as a failure.
+type incident struct {
+	since, seen int64  // The latter is the last step at which it held.
+	reason      string // Empty if it disables its GPU, which then accounts for the failure itself.
+	counted     bool
+}
+
+// incidentKey identifies the part that has had an incident.
+type incidentKey struct {
+	nodeKey
+	id    string // Of a GPU, or "node/device" for a port.
+	shard string // Empty for a port.
+}
+
+// notice is an incident as all rulers know it.
+type notice struct {
+	incidentKey
+	incident
+}
+
+func (n notice) failure() failure {
+	return failure{time: n.since, node: n.node, uuid: n.id, workedBefore: incidentDelay}
+}
+
+// incidentDelay is how much later than its effects an incident may show, given different scrapes.
+const incidentDelay = 5 * time.Minute
+
+// noteIncident returns the time since which an incident has held. since is 0 if only its first step tells that.
+func (t *tracker) noteIncident(key incidentKey, since int64, reason string) int64 {
+	i, continues := t.incidents[key]
+	if continues && t.time-i.seen <= t.cfg.Interval.Milliseconds() {
+		since = cmp.Or(since, i.since)
+	}
+	i.since, i.seen, i.reason = cmp.Or(since, t.time), t.time, reason
+	t.incidents[key] = i
+	return i.since
+}
+
+// notePort notes that a port is down, or has been since the last step.
+func (t *tracker) notePort(k signalKey) {
+	if node := (nodeKey{k.cluster, k.node}); t.hosts[node] != nil {
+		t.noteIncident(incidentKey{nodeKey: node, id: k.node + "/" + k.device}, 0, "port "+k.device)
+	}
+}
+
+// noteFaults notes the incident that a GPU has, and returns the time of the fault that disables it, or 0. Silence is a
+// fault only if the node's other GPUs report, or its scheduler has lost it too.
+func (t *tracker) noteFaults(d *device) (disabledSince int64) {
+	key, h := incidentKey{nodeKey{d.cluster, d.node}, d.id, d.partition().shard}, d.host
+	reporting := d.reporting(t.time)
+	isNewXID := d.xid.time != 0 && t.time-d.xid.time <= lookback.Milliseconds()
+	switch {
+	case !reporting && (d.failed || h.reporting > 0):
+		return t.noteIncident(key, d.sampleTime, "")
+	case !reporting && h.down && !h.closed:
+		return t.noteIncident(key, 0, "")
+	case !reporting:
+	case d.frozen():
+		return t.noteIncident(key, max(d.fault.time, d.reportedSince, d.unchangedSince), "")
+	case d.isFaulty():
+		return t.noteIncident(key, max(d.fault.time, d.reportedSince), "")
+	case isNewXID && (d.withdrawn || xidMayStopJobs(d.xid.code)):
+		t.noteIncident(key, d.xid.time, d.xid.reason())
+	}
+	return 0
+}
+
+// spreadIncidents tells the workloads of the incidents of the last step that have left their GPUs usable.
+func (t *tracker) spreadIncidents() {
+	for node, notices := range t.bulletin.incidents {
+		for _, n := range notices {
+			if n.reason == "" || t.hosts[node] == nil {
+				continue
+			}
+			for _, d := range t.hosts[node].devices {
+				for _, l := range d.leases {
+					if n.shard == "" || n.id == d.id {
+						j := job{d.cluster, l.peers}
+						t.bulletin.failures[j] = append(t.bulletin.failures[j], n.failure())
+					}
+				}
+			}
+		}
+	}
+}
+
+// recordIncidents counts the incidents that have begun to cost time, passes them on to the next step, and forgets the
+// old ones.
+func (t *tracker) recordIncidents(out *output, next *bulletin) {
+	for key, i := range t.incidents {
+		if t.time-i.seen > failureMemory.Milliseconds() {
+			delete(t.incidents, key)
+			continue
+		}
+		if i.reason != "" && !i.counted && t.bulletin.causes[key.id] {
+			t.countFailure(out, key, i.reason)
+		}
+		i.counted = i.counted || t.bulletin.causes[key.id]
+		t.incidents[key] = i
+		next.incidents[key.nodeKey] = append(next.incidents[key.nodeKey], notice{key, i})
+	}
+}
+
+func (t *tracker) countFailure(out *output, key incidentKey, reason string) {
+	if d := t.devices[key.id]; d != nil {
+		out.begin(d)
+		out.add(LedgerFailures, 1, "model", d.model, "reason", reason)
+	} else if h := t.hosts[key.nodeKey]; h != nil {
+		d := slices.MinFunc(h.devices, func(a, b *device) int { return cmp.Compare(a.id, b.id) })
+		out.addTotal(LedgerFailures, 1,
+			"cluster", d.cluster, "rack", d.rack, "node", d.node, "model", d.model, "reason", reason)
+	}
+}
+
+// closure is a period in which the scheduler does not offer a GPU. The zero value means none.
+type closure struct {
+	since int64
+	cause failure // Zero for maintenance.
+}
+
+// updateClosure finds out whether a GPU is out of service, and why. A fault during maintenance is not its cause.
+func (t *tracker) updateClosure(d *device) {
+	if !d.host.closed && !d.host.down && !d.withdrawn {
+		d.closure = closure{}
+		return
+	}
+	c := &d.closure
+	c.since = cmp.Or(c.since, t.time)
+	if c.cause.uuid != "" {
+		return
+	}
+	for _, n := range t.bulletin.incidents[nodeKey{d.cluster, d.node}] {
+		if n.since <= c.since+t.cfg.Interval.Milliseconds() && n.failure().precedes(c.cause) {
+			c.cause = n.failure()
+		}
+	}
+}

@@ -1,0 +1,188 @@
+package gpu
+
+import (
+	"cmp"
+	"slices"
+)
+
+// An exporter usually names the owners of a GPU. If it does not, the GPU belongs to the running pod that has requested
+// it, or stays with its last owner until there is evidence that this has ended.
+
+// maxGap is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that long,
+// as it is anyway without staleness markers.
+const maxGap = minSilence
+
+// lease is what is remembered of an owner of a GPU.
+type lease struct {
+	*owner
+	basis     string
+	confirmed int64 // The last step at which the exporter or the scheduler did.
+	scheduled bool  // The scheduler has listed it as running, and so will tell when it ends.
+
+	// As last observed. Only the GPU's own ruler knows these.
+	share  float64
+	unused bool
+}
+
+// Values of lease.basis.
+const (
+	byExporter = "exporter"
+	byRequest  = "request"
+	byMemory   = "memory"
+)
+
+// allocate sets the holders of a node's reporting GPUs, and the leases of all.
+func (t *tracker) allocate(h *host) {
+	for _, d := range h.devices {
+		t.expireLeases(d)
+		if d.reporting(t.time) {
+			d.holders = t.findHolders(d)
+		}
+		if len(d.holders) > 0 {
+			d.leases = d.leases[:0]
+		}
+		for _, holder := range d.holders {
+			if holder.labels != nil && d.lease(holder.key) == nil {
+				running := t.isRunning(d.cluster, holder.key)
+				d.leases = append(d.leases, lease{owner: holder.owner, basis: byExporter, confirmed: t.time, scheduled: running})
+			}
+		}
+	}
+	for _, q := range h.requests {
+		if !t.isNamed(h, q) {
+			h.unnamed = append(h.unnamed, q)
+			t.place(h, q)
+		}
+	}
+	for _, d := range h.devices {
+		if d.reporting(t.time) && len(d.holders) == 0 {
+			d.keepOwnersWhileBusy()
+		}
+	}
+}
+
+// expireLeases ends the leases of workloads that have ended, or that nobody has confirmed for too long.
+func (t *tracker) expireLeases(d *device) {
+	kept := d.leases[:0]
+	for _, l := range d.leases {
+		running := t.isRunning(d.cluster, l.key)
+		// Slurm ends the jobs of a dead node, but Kubernetes goes on listing its pods.
+		if isJob := l.key.namespace == ""; running && !d.reporting(t.time) && (d.host.ready || isJob) {
+			l.confirmed = t.time
+		}
+		if l.basis == byExporter {
+			l.basis = byMemory
+		}
+		l.scheduled = l.scheduled || running
+		if running == l.scheduled && t.time-l.confirmed <= maxGap.Milliseconds() {
+			kept = append(kept, l)
+		}
+	}
+	d.leases = kept
+}
+
+// lease returns that of a pod or job, or nil.
+func (d *device) lease(key workloadKey) *lease {
+	for i := range d.leases {
+		if d.leases[i].key == key {
+			return &d.leases[i]
+		}
+	}
+	return nil
+}
+
+// isNamed reports whether the exporter accounts for a pod: it names the pod, or the pod only hosts batch jobs.
+func (t *tracker) isNamed(h *host, q request) bool {
+	c := q.claims()
+	for _, d := range h.devices {
+		names := func(r *row) bool { return d.current(r) && r.claims().pod == c.pod }
+		holds := func(o holder) bool { return o.key == c.key() }
+		if slices.ContainsFunc(d.holders, holds) || (d.reporting(t.time) && slices.ContainsFunc(d.info, names)) {
+			return true
+		}
+	}
+	return t.jobHosts[hostKey{h.devices[0].cluster, c.stem()}] != 0
+}
+
+// findJobHost notes a pod that has all GPUs of a node on which batch jobs run.
+func (t *tracker) findJobHost(h *host) {
+	if len(h.requests) != 1 || h.requests[0].gpus < len(h.devices) {
+		return
+	}
+	for _, d := range h.devices {
+		if slices.ContainsFunc(d.info, func(r *row) bool { return d.current(r) && r.claims().job != "" }) {
+			t.jobHosts[hostKey{d.cluster, h.requests[0].claims().stem()}] = t.time
+		}
+	}
+}
+
+// place gives a pod as many GPUs without an owner as it has requested.
+func (t *tracker) place(h *host, q request) {
+	if h.isSliced || h.down {
+		return
+	}
+	key, wanted := q.claims().key(), q.gpus
+	var candidates []*device
+	for _, d := range h.devices {
+		l, reporting := d.lease(key), d.reporting(t.time)
+		switch {
+		case !reporting && l != nil:
+			wanted--
+		case h.lapsed && (l == nil || l.basis != byRequest): // The pod may have ended since.
+		case reporting && len(d.holders) == 0 && d.isWhole(), h.lacksOnlyExporter() && len(d.leases) == 0:
+			candidates = append(candidates, d)
+		}
+	}
+	slices.SortStableFunc(candidates, func(a, b *device) int { return cmp.Compare(t.misfit(a, key), t.misfit(b, key)) })
+	for _, d := range candidates[:max(0, min(wanted, len(candidates)))] {
+		o := t.ownerOf(d, q.row)
+		if l := d.lease(key); l != nil { // The exporter may have known more about it.
+			o = l.owner
+		}
+		if o.labels != nil {
+			d.leases = append(d.leases[:0], lease{owner: o, basis: byRequest, confirmed: t.time, scheduled: true, share: 1})
+		}
+		if d.reporting(t.time) {
+			d.holders = []holder{{o, q.row}}
+		}
+	}
+}
+
+// misfit ranks the GPUs that a pod may have. The lowest is the most likely.
+func (t *tracker) misfit(d *device, pod workloadKey) int {
+	wasOwn, hint := d.lease(pod) != nil, t.bulletin.hints[d.id]
+	switch {
+	case !wasOwn && (len(d.leases) > 0 || hint == hintFailed):
+		return 4
+	case hint == hintBusy && wasOwn:
+		return 0
+	case hint == hintBusy:
+		return 1
+	case wasOwn:
+		return 2
+	}
+	return 3
+}
+
+func (d *device) isWhole() bool {
+	return !slices.ContainsFunc(d.info, func(r *row) bool { return d.shareOf(r) != 1 })
+}
+
+// keepOwnersWhileBusy bridges the scrapes in which an exporter has failed to name the workload of a GPU.
+func (d *device) keepOwnersWhileBusy() {
+	if len(d.leases) == 0 || known(d.reading(fieldUtilization), 0) < busyThreshold || !d.isWhole() {
+		d.leases = nil
+	}
+	for _, l := range d.leases {
+		d.holders = append(d.holders, holder{l.owner, d.info[0]})
+	}
+}
+
+// remember notes what the owners of a reporting GPU do with it.
+func (d *device) remember(usages []usage) {
+	for _, u := range usages {
+		if l := d.lease(u.key); l != nil {
+			l.share, l.unused = u.share-u.unknown, u.active == 0
+		}
+	}
+}

@@ -1,0 +1,227 @@
+package gpu
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/prometheus/common/model"
+)
+
+// Schedulers say who holds a GPU and whether its node is usable. Exporters say what it does. This file collects what
+// schedulers say about each node, which all rulers know.
+
+// host is a node of the inventory at one step.
+type host struct {
+	devices   []*device
+	reporting int // How many of them do.
+
+	// A node that no scheduler describes has none of these.
+	ready  bool // It responds to its scheduler.
+	down   bool // It does not.
+	closed bool // It has been cordoned, drained or powered down.
+	lapsed bool // Its scheduler is silent, so these are the last known facts.
+
+	isSliced  bool // The scheduler counts slices of its GPUs.
+	withdrawn int  // The GPUs that the scheduler has stopped offering.
+	requests  []request
+	unnamed   []request // Those whose pod the exporter names on no GPU.
+}
+
+// request is the number of GPUs that a running pod has on a node.
+type request struct {
+	*row
+	gpus int
+}
+
+// feed identifies the scheduler of a cluster.
+type feed struct{ source, cluster, scrapeJob string }
+
+// snapshot holds the facts that a feed had at its last step with any.
+type snapshot struct {
+	time       int64
+	rows       []row
+	listsNodes bool // So the feed cannot have ended just because nothing is running.
+}
+
+// hear adds a fact of the current step to the snapshot of its feed.
+func (t *tracker) hear(r *row, heard map[feed]*snapshot) {
+	key := feed{r.Name, r.first(t.cfg.ClusterLabels), r.get(model.JobLabel)}
+	s := heard[key]
+	if s == nil {
+		s = cmp.Or(t.snapshots[key], &snapshot{})
+		clear(s.rows)
+		*s = snapshot{time: t.time, rows: s.rows[:0]}
+		heard[key], t.snapshots[key] = s, s
+	}
+	s.rows = append(s.rows, row{labelSet: r.labelSet, read: r.read, value: r.value})
+	s.listsNodes = s.listsNodes || r.traits&listsNodes != 0
+}
+
+// indexFacts indexes the snapshots. Those of a silent scheduler stay in force for a while, so that its restart changes
+// nothing.
+func (t *tracker) indexFacts() {
+	byName := func(a, b feed) int {
+		return cmp.Or(cmp.Compare(a.source, b.source), cmp.Compare(a.cluster, b.cluster), cmp.Compare(a.scrapeJob, b.scrapeJob))
+	}
+	for _, key := range slices.SortedFunc(maps.Keys(t.snapshots), byName) {
+		s := t.snapshots[key]
+		age := t.time - s.time
+		if age > lookback.Milliseconds() || (age > 0 && !s.listsNodes) {
+			delete(t.snapshots, key)
+			continue
+		}
+		for i := range s.rows {
+			s.rows[i].lapsed = age > 0
+			t.indexFact(&s.rows[i], key.cluster)
+		}
+	}
+}
+
+func (t *tracker) indexFact(r *row, cluster string) {
+	switch node := r.get("node"); r.field {
+	case fieldNodeInfo:
+		t.nodes[node] = insertRow(t.nodes[node], r)
+		t.clusters[cluster] = t.clusters[cluster] || !r.lapsed
+	case fieldNodeAlias:
+		pod := r.first(r.Labels.Pod)
+		t.aliases[pod] = insertRow(t.aliases[pod], r)
+	case fieldWorkloadRunning:
+		key := r.claims().key()
+		t.running[key] = append(t.running[key], r)
+	default:
+		t.nodeFacts[node] = insertRow(t.nodeFacts[node], r)
+	}
+}
+
+// describe adds a row of fieldWorkloadInfo. One of the current step takes the place of those from around it.
+func (t *tracker) describe(r *row) {
+	key := r.claims().key()
+	superseded := func(o *row) bool {
+		return o.then == r.read && o.first(t.cfg.ClusterLabels) == r.first(t.cfg.ClusterLabels)
+	}
+	t.workloads[key] = insertRow(slices.DeleteFunc(t.workloads[key], superseded), r)
+}
+
+// isRunning reports whether a scheduler says that a pod or job runs.
+func (t *tracker) isRunning(cluster string, key workloadKey) bool {
+	return len(t.inCluster(t.running[key], cluster)) > 0
+}
+
+// groupHosts gives each GPU its host.
+func (t *tracker) groupHosts() {
+	t.hosts = make(map[nodeKey]*host, len(t.hosts))
+	for _, d := range t.order {
+		key := nodeKey{d.cluster, d.node}
+		if d.host = t.hosts[key]; d.host == nil {
+			d.host = &host{}
+			t.hosts[key] = d.host
+		}
+		d.host.devices = append(d.host.devices, d)
+		if d.reporting(t.time) {
+			d.host.reporting++
+		}
+	}
+	for key, h := range t.hosts {
+		facts := t.nodeFacts[key.node]
+		if len(facts) == 0 && len(t.nodeFacts) > 0 { // Slurm omits the domain.
+			facts = t.nodeFacts[shortName(key.node)]
+		}
+		if len(facts) > 0 && key.node != "" {
+			t.applyFacts(h, key.cluster, t.inCluster(facts, key.cluster))
+		}
+	}
+}
+
+func (t *tracker) applyFacts(h *host, cluster string, facts []*row) {
+	slices.SortFunc(h.devices, func(a, b *device) int { return cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id)) })
+	capacity, allocatable := math.NaN(), math.NaN()
+	for i, r := range facts {
+		if slices.ContainsFunc(facts[:i], r.repeats) {
+			continue
+		}
+		h.lapsed = h.lapsed || r.lapsed
+		switch r.field {
+		case fieldNodeReady:
+			h.ready, h.down = h.ready || r.value > 0, h.down || r.value == 0
+		case fieldNodeClosed:
+			h.closed = true
+		case fieldNodeCapacity:
+			capacity = known(capacity, 0) + r.value
+		case fieldNodeAllocatable:
+			allocatable = known(allocatable, 0) + r.value
+		case fieldRequest:
+			if t.isRunning(cluster, r.claims().key()) {
+				h.addRequest(r)
+			}
+		}
+	}
+	h.ready = h.ready && !h.down
+	gpus := float64(len(h.devices))
+	h.isSliced = known(capacity, allocatable) >= 2*gpus
+	if allocatable < capacity {
+		h.withdrawn = int(math.Round(min(gpus, capacity) * (capacity - max(0, allocatable)) / capacity))
+	}
+}
+
+// repeats reports whether two rows state the same fact, as they do if the scheduler's exporter has several replicas.
+func (r *row) repeats(o *row) bool {
+	differs := func(name string) bool { return r.get(name) != o.get(name) }
+	sameSubject := r.field != fieldRequest || r.claims().key() == o.claims().key()
+	return r.read == o.read && sameSubject && !slices.ContainsFunc(r.Labels.Resource, differs)
+}
+
+func (h *host) addRequest(r *row) {
+	i := slices.IndexFunc(h.requests, func(q request) bool { return q.claims().key() == r.claims().key() })
+	if i < 0 {
+		i = len(h.requests)
+		h.requests = append(h.requests, request{row: r})
+	}
+	h.requests[i].gpus += int(min(r.value, float64(len(h.devices))))
+}
+
+// lacksOnlyExporter reports whether a node is known to be up, although none of its GPUs reports.
+func (h *host) lacksOnlyExporter() bool { return h.ready && h.reporting == 0 }
+
+// status returns the label of metricNodeSilent that explains the silence, or "".
+func (h *host) status() string {
+	switch {
+	case h.closed:
+		return Unavailable
+	case h.ready && !h.lapsed:
+		return "ready"
+	}
+	return ""
+}
+
+// hint says what a GPU did at the last step. A scheduler gives only the number of GPUs that a pod has or that it has
+// withdrawn, and hints tell all rulers which those probably are.
+type hint int
+
+const (
+	hintNone hint = iota
+	hintBusy
+	hintUnused
+	hintXID
+	hintFailed
+)
+
+// wantsHints reports whether there is a choice among the GPUs of a node.
+func (h *host) wantsHints() bool {
+	isPartial := func(q request) bool { return q.gpus < len(h.devices) }
+	return h.withdrawn > 0 || (!h.isSliced && slices.ContainsFunc(h.unnamed, isPartial))
+}
+
+// withdraw marks the GPUs that a scheduler has probably withdrawn. It waits a step for their hints.
+func (h *host) withdraw(hints map[string]hint) {
+	if h.withdrawn == 0 {
+		return
+	}
+	likely := slices.SortedStableFunc(slices.Values(h.devices), func(a, b *device) int {
+		return cmp.Or(cmp.Compare(hints[b.id], hints[a.id]), cmp.Compare(len(a.holders), len(b.holders)))
+	})
+	for _, d := range likely[:min(h.withdrawn, len(likely))] {
+		d.withdrawn = hints[d.id] != hintNone
+	}
+}

@@ -1,0 +1,18 @@
+# SGLang. Some collectors replace the colon in its names.
+source: sglang
+prefixes: ["sglang:", sglang_]
+labels:
+  job: [slurm_job_id, hpc_job, job_id]
+  pod: [exported_pod, pod, k8s_pod_name, kubernetes_pod_name, pod_name]
+  namespace: [exported_namespace, namespace, k8s_namespace_name, kubernetes_namespace, pod_namespace]
+  host: [host_name]
+  index: [gpu]
+  replica: [dp_rank, model_name, is_streaming]
+# These pods pass on the metrics of others.
+exporter_pods: .*(node-exporter|pushgateway|collector).*
+fields:
+  workload_tokens_per_second: [{metric: generation_tokens_total, function: rate, combine: sum}]
+  workload_first_token_seconds: [{metric: time_to_first_token_seconds, function: histogram_mean}]
+  workload_request_seconds: [{metric: e2e_request_latency_seconds, function: histogram_mean}]
+  workload_waiting_requests: [{metric: num_queue_reqs, combine: sum}]
+  workload_kv_cache_ratio: [{metric: token_usage}]
