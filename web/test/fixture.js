@@ -9,8 +9,8 @@ const train = { namespace: "vision", pod: "train" };
 const busy = { utilization: 95, power: 600, temperature: 70 };
 const idle = { utilization: 0, power: 70, temperature: 35 };
 const gpus = [
-  ...[0, 1, 2].map((gpu) => ({ node: "node-a", gpu, owner: train, ...busy })),
-  { node: "node-a", gpu: 3, owner: train, ...busy, power: 300 }, // A straggler.
+  ...[0, 1, 2].map((gpu) => ({ node: "node-a", gpu, owner: train, ...busy, more: { SM_CLOCK: 1980 } })),
+  { node: "node-a", gpu: 3, owner: train, ...busy, power: 300, more: { SM_CLOCK: 990 } }, // A straggler.
   ...[0, 1].map((gpu) => ({ node: "node-b", gpu, owner: { namespace: "robotics", pod: "notebook" }, ...idle })),
   { node: "node-b", gpu: 2, ...idle },
   { node: "node-b", gpu: 3, ...idle, xid: 79 },
@@ -43,6 +43,7 @@ const jobs = [
     job("slow", node, 2, () => ({ more: { SM_CLOCK: (i) => (node === "slow-3" && i >= 30 ? 1000 : 1980) } })),
   ),
   ...job("chat", "chat", 1, () => ({ id: UUID.slice(4), more: { ECC_DBE_VOL_TOTAL: (i) => +(i >= 50) } })),
+  ...job("", "drained", 2, () => ({ ...idle, owner: {} })),
   // One workload ends, and another takes its GPU.
   ...job("early", "turns", 1, () => ({ minutes: [0, 10] })),
   ...job("late", "turns", 1, () => ({ minutes: [10] })),
@@ -64,6 +65,8 @@ function jobSeries() {
     series("train_tokens_per_second", hung, () => 5000),
     series("vllm:generation_tokens_total", chat, (i) => 60_000 * i),
     series("vllm:num_requests_waiting", chat, () => 7),
+    series("kube_node_info", { node: "drained" }, () => 1),
+    series("kube_node_spec_unschedulable", { node: "drained" }, () => 1),
     series("ALERTS", flapping, () => 1, [30, 40]),
   ];
 }

@@ -290,14 +290,16 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await shows(tile(page, "Cost"), /^[678]$/); // Two GPUs for an hour.
   await laneHas(page, "Throughput", "0"); // Its gauge is stuck at 5,000.
   await page.goto(`./${workload("broken")}`);
-  await shows(alert(page), /This workload is blocked.*a GPU of broken/);
+  await shows(alert(page), /This workload is blocked.*hardware of broken/);
   await shows(alerts(page), /GPULost.*broken \/ 3/);
   await hoverShows(page, card(page, "Power"), "GPULost");
   assert.equal(await alerts(page).getByText("fallen off the bus").count(), 1, "the alert stands for its fault");
-  await link(page, "a GPU of broken").click();
-  await shows(page.locator("h1"), "broken / 3");
+  await link(page, "hardware of broken").click();
+  await shows(alerts(page), /GPULost.*broken \/ 3/);
+  assert.equal(param(page, "node"), "broken");
   for (const cells of ["", 4]) {
     await page.goto(`./?tenant=jobs&cells=${cells}`);
+    await shows(tile(page, "Unavailable"), /^2$/);
     await shows(tile(page, "Stalled"), /^2$/);
     await shows(tile(page, "Blocked"), /^3$/);
   }

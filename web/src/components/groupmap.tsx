@@ -26,6 +26,7 @@ export function looksOf(group: Group, mode: Mode): Look[] {
     look("stalled", states.stalled),
     look("blocked", states.blocked),
     look("free", states.free, { utilization: 0 }),
+    look("unavailable", states.unavailable),
     look("unknown", unknown),
   ];
   if (states.busy === undefined || mode === "power" || mode === "temperature") {

@@ -182,7 +182,10 @@ export function GPUTiles({ totals }: { totals: Totals }) {
         <Tile label="Stalled" color="stalled" value={format(count("stalled"))} detail="doing no work" />
       )}
       {count("blocked") > 0 && (
-        <Tile label="Blocked" color="blocked" value={format(count("blocked"))} detail="by a failed GPU" />
+        <Tile label="Blocked" color="blocked" value={format(count("blocked"))} detail="by a hardware fault" />
+      )}
+      {count("unavailable") > 0 && (
+        <Tile label="Unavailable" color="unavailable" value={format(count("unavailable"))} detail="to the scheduler" />
       )}
       <Tile
         label="Power"

@@ -1,7 +1,7 @@
 // What the heat map's colors can stand for.
 import { type Unit, compareText, format } from "./format";
 import { clamp, groupBy, max, sum } from "./math";
-import { type GPU, type State, WAITING, severities, severityOf, states } from "./model";
+import { BOOKED, type GPU, type State, WAITING, severities, severityOf, states } from "./model";
 import { CATEGORIES, category, cssValue, rampColor } from "./theme";
 
 /** What decides a GPU's color. With a count, it stands for that many GPUs. */
@@ -29,10 +29,10 @@ function scale(field: "utilization" | "temperature" | "power", unit: Unit, low: 
 
 const keysOf = (some: State[]) => some.map((state) => ({ label: states[state], color: state }));
 
-/** Waste must look like neither free capacity nor work, so GPUs that are held to no use have their own colors. */
+/** Waste must look like neither free capacity nor work, so GPUs that are of no use have their own colors. */
 function byUtilization(): Coloring {
   const base = scale("utilization", "ratio", 0, 1);
-  const useless: State[] = ["idle", ...WAITING];
+  const useless: State[] = ["idle", ...BOOKED];
   return {
     ...base,
     color: (gpu) => (useless.includes(gpu.state) ? cssValue(gpu.state) : base.color(gpu)),
@@ -53,7 +53,7 @@ function byHealth(): Coloring {
       return WAITING.includes(gpu.state) ? cssValue(gpu.state) : (alertColor(gpu) ?? cssValue(gpu.state));
     },
     text: (gpu) => (alertColor(gpu) && !WAITING.includes(gpu.state) ? "alert" : gpu.state),
-    keys: keysOf(["busy", "idle", ...WAITING, "free"]),
+    keys: keysOf(["busy", "idle", ...WAITING, "free", "unavailable"]),
   };
 }
 

@@ -12,10 +12,6 @@ export const sum = statistic((v) => v.reduce((a, b) => a + b));
 export const mean = statistic((v) => sum(v) / v.length);
 export const max = statistic((v) => v.reduce((a, b) => Math.max(a, b)));
 export const min = statistic((v) => v.reduce((a, b) => Math.min(a, b)));
-export const median = statistic((v) => {
-  v.sort((a, b) => a - b);
-  return (v[(v.length - 1) >> 1] + v[v.length >> 1]) / 2;
-});
 
 export const clamp = (v: number, low: number, high: number) => Math.max(low, Math.min(high, v));
 

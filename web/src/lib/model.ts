@@ -12,6 +12,7 @@ export const states = {
   stalled: "Stalled",
   blocked: "Blocked by a failure",
   free: "Free",
+  unavailable: "Unavailable",
   unhealthy: "Unhealthy",
   unknown: "Unknown",
 };
@@ -44,8 +45,10 @@ export const MODEL_DELAY = 2 * MINUTE;
 export const SHARE = "varve:gpu_workload_share_ratio";
 export const FAULT = "varve:gpu_fault_timestamp_seconds";
 
-/** The states that readings alone do not reveal, so that they are taken from the ledger. */
+/** The states of a workload that is stuck. */
 export const WAITING: State[] = ["stalled", "blocked"];
+/** The states that readings alone do not reveal, so that they are taken from the ledger. */
+export const BOOKED: State[] = [...WAITING, "unavailable"];
 /** The states for which a team pays. */
 export const PAID: State[] = ["busy", "idle", "stalled"];
 export const LEDGER = "varve:ledger_gpu_seconds";
@@ -172,11 +175,11 @@ export class Snapshot {
     const location = "cluster, rack, node, gpu, uuid";
     const own = this.restricted ? ` or on (uuid) group by (${location}) (${SHARE}${match})` : "";
     fields = ["utilization", ...fields];
-    const [gpus, owners, faults, waiting, allocated, ...values] = await Promise.all([
+    const [gpus, owners, faults, booked, allocated, ...values] = await Promise.all([
       this.query(`group by (${location}, model) (varve:gpu_info${match})${own}`).then(inventory),
       this.query(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
       this.query(`max by (uuid, reason, xid) (${FAULT}${match})`),
-      this.query(`group by (uuid, state) (${LEDGER}${selector({ ...this.labels, state: WAITING })})`),
+      this.query(`group by (uuid, state) (${LEDGER}${selector({ ...this.labels, state: BOOKED })})`),
       // A restricted credential may see that a GPU is allocated, but not to whom.
       this.restricted ? this.query(`max by (uuid) (varve:gpu_allocated${match}) > 0`) : [],
       ...fields.map(this.read),
@@ -187,9 +190,10 @@ export class Snapshot {
     assign(gpus, fields, values);
     const taken = new Set(allocated.map((s) => s.labels.uuid));
     for (const gpu of gpus.values()) gpu.state = stateOf(gpu, gpu.owners.length > 0 || taken.has(gpu.labels.uuid));
-    for (const { labels } of waiting) {
+    for (const { labels } of booked) {
       const gpu = gpus.get(labels.uuid);
-      if (gpu && gpu.state !== "unknown" && !gpu.faults.length) gpu.state = labels.state as State;
+      if (!gpu || gpu.state === "unhealthy") continue;
+      if (gpu.state !== "unknown" || labels.state === "unavailable") gpu.state = labels.state as State;
     }
     return [...gpus.values()];
   }
@@ -225,7 +229,7 @@ function assign(gpus: Map<string, GPU>, fields: Reading[], values: Sample[][]) {
   });
 }
 
-/** Follows the ledger, for which a GPU that does not report is unknown, whatever its last fault. */
+/** Returns what a GPU is seen to do. One that does not report is unknown, whatever its last fault and whoever pays. */
 function stateOf({ faults, utilization }: GPU, allocated: boolean): State {
   if (faults.length) return faults.some((f) => f.labels.reason === "missing") ? "unknown" : "unhealthy";
   if (utilization === undefined) return "unknown";

@@ -2,6 +2,7 @@
 import { type Client, type Labels, type Sample, also, containing, selector } from "./api";
 import { groupBy, max, sum } from "./math";
 import {
+  BOOKED,
   BUSY_RATIO,
   FAULT,
   LEDGER,
@@ -11,7 +12,6 @@ import {
   type Severity,
   type State,
   type Totals,
-  WAITING,
   alertsOf,
   compareLocations,
   hotGPUs,
@@ -103,7 +103,8 @@ export class Overview {
   private booked = (m: string, states: State[]) => LEDGER + also(m, `state=~"${states.join("|")}"`);
   private waiting = (m: string, states: State[]) =>
     `group by (${LOCATION}) (${this.booked(m, states)}) unless on (uuid) ${FAULT}${m}`;
-  private running = (m: string, test: string) => `${this.working(m, test)} unless on (uuid) ${this.booked(m, WAITING)}`;
+  private inService = (expr: string, m: string) => `${expr} unless on (uuid) ${this.booked(m, ["unavailable"])}`;
+  private running = (m: string, test: string) => `${this.working(m, test)} unless on (uuid) ${this.booked(m, BOOKED)}`;
 
   /** The GPUs in each state, as in a Snapshot. */
   private states: Record<State, Expr> = {
@@ -112,8 +113,13 @@ export class Overview {
     stalled: (m) => this.waiting(m, ["stalled"]),
     blocked: (m) => this.waiting(m, ["blocked"]),
     free: (m) => `${this.running(m, `< ${BUSY_RATIO}`)} unless on (uuid) ${this.held(m)}`,
+    unavailable: (m) =>
+      `group by (${LOCATION}) (${this.booked(m, ["unavailable"])}) unless on (uuid) (${this.states.unhealthy(m)})`,
     unhealthy: (m) => `group by (${LOCATION}) (${FAULT}${m}) unless on (uuid) ${this.missing(m)}`,
-    unknown: (m) => `(${this.inventory(m)}) unless on (uuid) (${this.working(m, "")} or (${this.states.unhealthy(m)}))`,
+    unknown: (m) => {
+      const known = `${this.working(m, "")} or (${this.states.unhealthy(m)})`;
+      return this.inService(`(${this.inventory(m)}) unless on (uuid) (${known})`, m);
+    },
   };
 
   /** Returns the GPUs that have a word in their location, owners, faults or state. */
@@ -192,7 +198,7 @@ export class Overview {
     const [sizes, unhealthy, missing, shown, alerts] = await Promise.all([
       byNode ? each("count", this.inventory) : groupBy(racks, (s) => nodeKey(s.labels)),
       each("count", this.states.unhealthy),
-      each("count", this.missing),
+      each("count", (m) => this.inService(this.missing(m), m)),
       readings[first](),
       this.query(`count by (cluster, rack, ${byNode ? "node, " : ""}severity) (${this.firing()})`),
     ]);
@@ -223,19 +229,20 @@ export class Overview {
     };
     if (first === color) preview(summary());
 
-    const [working, idle, stalls, blocks, teams] = await Promise.all([
+    const [working, idle, stalls, blocks, closed, teams] = await Promise.all([
       each("count_values", (m) => this.running(m, `>= bool ${BUSY_RATIO}`), "", '"busy", '),
       each("count", this.states.idle),
       each("count", this.states.stalled),
       each("count", this.states.blocked),
+      each("count", this.states.unavailable),
       color === "team" ? each("sum", (m) => `${SHARE}${m} unless on (uuid) ${FAULT}${m}`, ", team") : undefined,
     ]);
     groups = groups.map((g) => {
       const [busy, low] = ["1", "0"].map((value) => valueOf(working, g, value) ?? 0);
       const wasted = valueOf(idle, g) ?? 0;
-      const [stalled, blocked] = [stalls, blocks].map((results) => valueOf(results, g) ?? 0);
-      const unknown = Math.max(0, g.gpus - busy - low - stalled - blocked - g.states.unhealthy);
-      const states = { ...g.states, busy, idle: wasted, stalled, blocked, free: low - wasted, unknown };
+      const [stalled, blocked, unavailable] = [stalls, blocks, closed].map((results) => valueOf(results, g) ?? 0);
+      const unknown = Math.max(0, g.gpus - busy - low - stalled - blocked - unavailable - g.states.unhealthy);
+      const states = { ...g.states, busy, idle: wasted, stalled, blocked, free: low - wasted, unavailable, unknown };
       return { ...g, states, teams: teams && (teams.get(nodeKey(g.labels)) ?? []) };
     });
     preview(summary());

@@ -1,6 +1,6 @@
 // Queries of a workload's page. Only those for small workloads return a time series for each GPU.
 import { type Client, type Labels, type Matchers, type Series, type Value, selector } from "./api";
-import { groupBy, median, sum } from "./math";
+import { groupBy, sum } from "./math";
 import {
   LEDGER,
   PAID,
@@ -10,7 +10,6 @@ import {
   compareLocations,
   heldReading,
   ledger,
-  nodeKey,
   overStep,
   reading,
 } from "./model";
@@ -25,14 +24,13 @@ export interface Member {
   utilization?: number;
   power?: number;
   history?: Value[];
-  /** Its power relative to the median of the workload's GPUs in its node, if they are comparable. */
-  relativePower?: number;
+  /** Its clock relative to the median of its peers in the node, if it is a straggler. */
+  relativeClock?: number;
 }
 
-// The thresholds of the GPUStraggler alert.
-const [STRAGGLER_POWER, PEER_UTILIZATION, MIN_PEERS] = [0.75, 0.7, 3];
-export const STRAGGLER_TIME = 15 * MINUTE;
-export const isStraggler = (m: Member) => m.relativePower! < STRAGGLER_POWER;
+/** As for the GPUStraggler alert, a straggler's clock has been low for more than half of this time. */
+export const STRAGGLER_TIME = 30 * MINUTE;
+export const isStraggler = (m: Member) => m.relativeClock !== undefined;
 
 /** The most GPUs whose utilization is loaded singly. */
 const MAX_HISTORIES = 64;
@@ -95,26 +93,26 @@ async function loadMembers(api: Client, labels: Labels, window: Window, last: nu
   const read = async (query: string, time: number) =>
     new Map((await api.query(query, time)).map((s) => [s.labels.uuid, s.value]));
   const recent = overLast(Math.max(STRAGGLER_TIME, window.step));
-  const whole = `and on (uuid) ${recent(SHARE + match, "max")} > 0.99`;
+  const slow = `varve:gpu_slow_clock_ratio${match}`;
+  const samples = (series: string) => `sum by (uuid) (${recent(series, "count")})`;
   const overall = overLast(window.range);
-  const [seconds, utilization, power, recentUtilization, recentPower] = await Promise.all([
+  const [seconds, utilization, power, clocks] = await Promise.all([
     api.query(ledger("gpu_seconds", match, `${GPU}, state`, window.range), window.end),
     read(heldReading("utilization_ratio", match, "uuid", overall), window.end),
     read(heldReading("power_watts", match, "uuid", overall), window.end),
-    read(`${heldReading("utilization_ratio", match, "uuid", recent)} ${whole}`, last),
-    read(`${heldReading("power_watts", match, "uuid", recent)} ${whole}`, last),
+    read(`min by (uuid) (${recent(slow, "avg")}) and ${samples(slow)} > ${samples(SHARE + match)} / 2`, last),
   ]);
   const members = [...groupBy(seconds, (s) => s.labels.uuid)].map(([uuid, parts]): Member => {
     const observed = sum(parts.map((s) => (s.labels.state === "unknown" ? 0 : s.value)));
     const busyShare = (parts.find((s) => s.labels.state === "busy")?.value ?? 0) / observed;
-    return { labels: parts[0].labels, busyShare, utilization: utilization.get(uuid), power: power.get(uuid) };
+    return {
+      labels: parts[0].labels,
+      busyShare,
+      utilization: utilization.get(uuid),
+      power: power.get(uuid),
+      relativeClock: clocks.get(uuid),
+    };
   });
-  // A GPU that holds its peers up draws less power than they do.
-  for (const peers of groupBy(members, (m) => nodeKey(m.labels)).values()) {
-    if (peers.filter((m) => recentUtilization.get(m.labels.uuid)! > PEER_UTILIZATION).length < MIN_PEERS) continue;
-    const typical = median(peers.map((m) => recentPower.get(m.labels.uuid)));
-    for (const m of peers) m.relativePower = recentPower.get(m.labels.uuid)! / typical;
-  }
   if (members.length <= MAX_HISTORIES) {
     const query = heldReading("utilization_ratio", match, "uuid", overStep(window));
     const series = await api.queryRange(query, withLastStep(window));

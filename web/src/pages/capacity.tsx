@@ -33,9 +33,10 @@ export function CapacityPage() {
   );
 }
 
-const usage = "total busy idle stalled blocked free unhealthy unknown busyShare wasteRatio fragmentation energy".split(
-  " ",
-);
+const usage =
+  "total busy idle stalled blocked free unavailable unhealthy unknown busyShare wasteRatio fragmentation energy".split(
+    " ",
+  );
 
 function ReportView({ report }: { report: Report }) {
   // While no cluster has a history to chart, one card says so for all.

@@ -79,7 +79,7 @@ function Wait({
   hours,
   cluster,
 }: Workload["waits"][number] & { cluster: string }) {
-  const failed: Labels = { cluster, node: labels.failed_node, uuid: labels.failed_uuid };
+  const failed: Labels = { cluster, node: labels.failed_node };
   const span = formatSpan(start, ongoing ? undefined : end);
   return (
     <Notice tone={ongoing ? "bad" : "warning"}>
@@ -93,7 +93,7 @@ function Wait({
       ) : (
         <>
           Its GPUs {ongoing ? "wait" : "waited"} for{" "}
-          <a href={links.gpu(failed, around(start, end))}>a GPU of {failed.node}</a> that failed. The team is not
+          <a href={links.node(failed, around(start, end))}>hardware of {failed.node}</a> that failed. The team is not
           charged for this.
         </>
       )}{" "}
@@ -112,8 +112,8 @@ function Summary({ workload: { members, hours, energy, cost } }: { workload: Wor
     <>
       {stragglers > 0 && (
         <Notice tone="warning">
-          <b>{plural(stragglers, "straggler")}.</b> A GPU that draws much less power than its peers may be holding up
-          the whole job.
+          <b>{plural(stragglers, "straggler")}.</b> A GPU with a much lower clock than its peers may be holding up the
+          whole job.
         </Notice>
       )}
       <div class="tiles narrow">
@@ -149,7 +149,7 @@ function Members({ workload: { members, window } }: { workload: Workload }) {
   const recently = formatDuration(Math.max(STRAGGLER_TIME, window.step));
   const peers = `Peers are the workload's busy GPUs in the same node, in its last ${recently}.`;
   return (
-    <Card title="GPUs side by side" note={members.some((m) => m.relativePower) ? peers : undefined}>
+    <Card title="GPUs side by side" note={members.some(isStraggler) ? peers : undefined}>
       <Table
         id="members"
         rows={members}
@@ -166,13 +166,13 @@ function Members({ workload: { members, window } }: { workload: Workload }) {
           { title: "Utilization", unit: "ratio", value: (m) => m.utilization },
           { title: "Power", unit: "watts", value: (m) => m.power },
           {
-            title: "Power vs. peers",
+            title: "Clock vs. peers",
             unit: "ratio",
-            value: (m) => m.relativePower,
+            value: (m) => m.relativeClock,
             render: (m) => [
               isStraggler(m) && <Badge tone="warning">Straggler</Badge>,
               " ",
-              format(m.relativePower, "ratio"),
+              format(m.relativeClock, "ratio"),
             ],
           },
         ]}
