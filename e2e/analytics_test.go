@@ -71,10 +71,24 @@ func TestAnalytics(t *testing.T) {
 	})
 	varve.interrupt() // Restart, so that the queries below are sure to see the new blocks.
 	varve = startVarve(t, dir)
-	page, err := os.ReadFile("../docs/guides/analytics.md")
-	require.NoError(t, err)
-	examples := strings.Split(string(page), "\n### ")[1:]
+	page, examples := analyticsExamples(t, false)
 	require.Len(t, examples, 5)
+	requireExamplesAgree(t, varve, bucket, examples)
+	varve.interrupt()
+	require.Empty(t, queryDuckDB(t, bucket, "FROM gpu_hours"))
+	requireSameFromListedFiles(t, dir, page)
+	requireSameFromRawSamples(t, bucket)
+}
+
+// analyticsExamples returns the guide, and either its examples that read the ledger or the others.
+func analyticsExamples(t *testing.T, ofLedger bool) (page string, examples []string) {
+	content, err := os.ReadFile("../docs/guides/analytics.md")
+	require.NoError(t, err)
+	isOther := func(example string) bool { return strings.Contains(example, "FROM gpu_hours") != ofLedger }
+	return string(content), slices.DeleteFunc(strings.Split(string(content), "\n### ")[1:], isOther)
+}
+
+func requireExamplesAgree(t *testing.T, varve *server, bucket string, examples []string) {
 	for _, example := range examples {
 		title, _, _ := strings.Cut(example, "\n")
 		promQL := codeBlocks(example, "promql")
@@ -94,9 +108,6 @@ func TestAnalytics(t *testing.T) {
 			}
 		}
 	}
-	varve.interrupt()
-	requireSameFromListedFiles(t, dir, string(page))
-	requireSameFromRawSamples(t, bucket)
 }
 
 // requireSameFromListedFiles checks that a direct read, as the guide describes it, finds each sample once.

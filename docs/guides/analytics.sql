@@ -226,6 +226,29 @@ FROM (SELECT series, time, day, last - first + reset_correction + CASE
         FROM aggregate_rows('1h', metric_name))) AS r
 JOIN series_labels('1h aggregates', metric_name) AS l USING (series);
 
+-- The GPU ledger by hour. A label may occur in no series, and a tenant may have no ledger, so this cannot use
+-- aggregates, whose columns depend on the data.
+CREATE OR REPLACE TEMP MACRO ledger_hours(metric_name) AS TABLE
+SELECT time, day, labels, sum FROM aggregate_rows('1h', metric_name)
+JOIN (SELECT series, any_value(labels) AS labels
+    FROM read_parquet(list_concat(getvariable('files')['1h aggregates ' || metric_name].series,
+        getvariable('files')['1h aggregates from raw ' || metric_name].series, [getvariable('any_series_table')]),
+        union_by_name = true)
+    GROUP BY series) USING (series);
+
+CREATE OR REPLACE TEMP VIEW gpu_hours AS
+SELECT time, day, coalesce(COLUMNS(* EXCLUDE (time, day, seconds, joules)), ''),
+    state IN ('busy', 'idle', 'stalled') AND team IS NOT NULL AS charged,
+    seconds / 3600 AS hours, joules / 3.6e6 AS kwh
+FROM (SELECT time, day, labels['cluster'] AS cluster, labels['rack'] AS rack, labels['node'] AS node,
+        labels['gpu'] AS gpu, labels['uuid'] AS uuid, labels['model'] AS model, labels['team'] AS team,
+        labels['namespace'] AS namespace, labels['workload'] AS workload, labels['user'] AS "user",
+        labels['state'] AS state, sum(seconds) AS seconds, sum(joules) AS joules
+    FROM (SELECT time, day, labels, sum AS seconds, 0 AS joules FROM ledger_hours('varve:ledger_gpu_seconds')
+        UNION ALL
+        SELECT time, day, labels, 0, sum FROM ledger_hours('varve:ledger_gpu_joules'))
+    GROUP BY ALL);
+
 -- Report the available time range at each resolution, the days that are not fully compacted yet, and any
 -- operations that the macros do not reflect.
 SELECT resolution, to_timestamp(min(min_time) / 1000) AS "from", to_timestamp(max(max_time) / 1000) AS "to",
