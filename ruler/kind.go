@@ -2,6 +2,7 @@ package ruler
 
 import (
 	"context"
+	"net/url"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/late"
@@ -17,6 +18,8 @@ type kind interface {
 	start(context.Context, *runner, *rules.Env) (context.Context, driver)
 	// describe completes the status of the group, whether or not this ruler evaluates it.
 	describe(*groupStatus)
+	// page returns where the web UI shows the cause of an alert, if that is not the result of its rule.
+	page(*rules.Alert) (path string, params url.Values, ok bool)
 }
 
 // driver performs the steps of one runner, and knows which of them have to be computed later.
@@ -36,6 +39,8 @@ type ruleKind struct{}
 
 func (ruleKind) maxRulers() int        { return 1 }
 func (ruleKind) describe(*groupStatus) {}
+
+func (ruleKind) page(*rules.Alert) (string, url.Values, bool) { return "", nil, false }
 
 func (ruleKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
 	env.Throttle = r.throttleTemplates

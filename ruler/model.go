@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/url"
 	"slices"
 	"time"
 
@@ -82,6 +83,8 @@ func (r *Ruler) defineModel(tenant string, overrides []*rules.Group) []definitio
 type modelKind struct{ *gpu.Spec }
 
 func (modelKind) maxRulers() int { return gpu.MaxShards }
+
+func (modelKind) page(a *rules.Alert) (string, url.Values, bool) { return gpu.Page(a) }
 
 func (k modelKind) describe(s *groupStatus) {
 	s.Sources, s.Inactive = k.Sources, s.LastEvaluation.IsZero()

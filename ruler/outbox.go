@@ -2,6 +2,7 @@ package ruler
 
 import (
 	"context"
+	"net/url"
 	"sync"
 	"time"
 
@@ -121,7 +122,7 @@ func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
 		b.Set(tenantLabel, r.tenant)
 	}
 	n := notification{
-		Labels: b.Labels(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt), GeneratorURL: r.link(rule),
+		Labels: b.Labels(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt), GeneratorURL: r.link(rule, a),
 		weight: rules.Weight(a.Labels, a.Annotations), lane: laneKey{r.tenant, rule.BuiltIn},
 	}
 	n.hash = n.Labels.Hash()
@@ -131,13 +132,20 @@ func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
 	return n
 }
 
-// link returns the URL of a rule's expression. The alerts of a rule are converted in a row, and share the string.
-func (r *runner) link(rule *rules.Rule) string {
+// link returns the URL of an alert's page, or else of its rule's expression. The alerts of a rule are converted in a
+// row, and share that string.
+func (r *runner) link(rule *rules.Rule, a *rules.Alert) string {
+	if path, params, ok := r.page(a); ok {
+		params.Set("tenant", r.tenant)
+		if query := params.Encode(); len(query) <= maxLinkBytes {
+			return r.cfg.ExternalURL.String() + path + "?" + query
+		}
+	}
 	if r.lastLink.rule != rule {
 		r.lastLink.rule = rule
 		r.lastLink.url = r.cfg.ExternalURL.String()
 		if path := strutil.TableLinkForExpression(rule.Text()); len(path) <= maxLinkBytes {
-			r.lastLink.url += path
+			r.lastLink.url += path + "&tenant=" + url.QueryEscape(r.tenant)
 		}
 	}
 	return r.lastLink.url

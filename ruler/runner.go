@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net/url"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -27,6 +28,7 @@ type runner struct {
 	id, tenant string
 	rank       rank
 	maxRulers  int
+	page       func(*rules.Alert) (string, url.Values, bool)
 	log        *slog.Logger
 	ctx        context.Context
 	stop       context.CancelFunc
@@ -58,7 +60,7 @@ type runner struct {
 // startRunner adds a runner to wg. The caller must hold r.mu.
 func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, d definition, rank rank) *runner {
 	run := &runner{
-		Ruler: r, id: id, tenant: d.tenant, rank: rank, maxRulers: d.kind.maxRulers(),
+		Ruler: r, id: id, tenant: d.tenant, rank: rank, maxRulers: d.kind.maxRulers(), page: d.kind.page,
 		log: r.opts.Logger.With("tenant", d.tenant, "file", d.group.File, "group", d.group.Name),
 	}
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]

@@ -1,4 +1,6 @@
 # Routes the built-in GPU alerts, which docs/guides/gpu-alerts.md lists. Replace the webhooks with your own receivers.
+templates: [varve.tmpl]
+
 route:
   receiver: tickets
   group_by: [alertname, cluster, rack, node] # A fault often hits several GPUs of a node.
@@ -41,5 +43,9 @@ receivers:
   - name: team-inference
     webhook_configs: [{url: "https://hooks.example.net/inference"}]
   - name: other-teams
-    webhook_configs: [{url: "https://hooks.example.net/gpu-users"}]
+    slack_configs:
+      - api_url: https://hooks.example.net/gpu-users
+        title: '{{ template "varve.title" . }}'
+        title_link: '{{ template "varve.link" . }}'
+        text: '{{ template "varve.slack" . }}'
   - name: discard

@@ -75,7 +75,9 @@ export const timeParam = (name: string) => (/^\d{1,10}$/.test(param(name)) ? Num
 
 /** Returns the window in the parameters range and end, with steps no finer than the GPU model's. */
 export function useWindow(defaultRange = 6 * HOUR) {
-  return makeWindow(parseDuration(param("range")) || defaultRange, timeParam("end"), useNow(), MINUTE);
+  const [end, now] = [timeParam("end"), useNow()];
+  // The link in a notification ends some time after the alert, which may not have come yet.
+  return makeWindow(parseDuration(param("range")) || defaultRange, end! > clock() ? undefined : end, now, MINUTE);
 }
 
 export const setWindow: SetWindow = (range, end) => setParams({ range: formatDuration(range), end, at: undefined });
