@@ -14,6 +14,8 @@ const (
 	LedgerTeamSeconds     = "varve:ledger_team_seconds"
 	LedgerTeamJoules      = "varve:ledger_team_joules"
 	LedgerRackSeconds     = "varve:ledger_rack_seconds"
+	// LedgerTotalSeconds is the sum of LedgerTeamSeconds when it was recorded, so it reveals a later loss.
+	LedgerTotalSeconds = "varve:ledger_total_seconds"
 	// LedgerStrandedSeconds is the free time of GPUs in nodes whose other GPUs are in use.
 	LedgerStrandedSeconds = "varve:ledger_stranded_seconds"
 	// LedgerFailures is 1 at the step at which a GPU fails.

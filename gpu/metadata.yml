@@ -86,6 +86,7 @@ ledger_gpu_joules: Energy of a GPU in each state during one step. Add it up with
 ledger_gpu_failures: 1 at the step at which a GPU fails. Add it up with sum_over_time.
 ledger_workload_seconds: GPU time of a workload in each state during one step. Add it up with sum_over_time.
 ledger_team_seconds: GPU time of a team in each state during one step. Add it up with sum_over_time.
+ledger_total_seconds: Time of all GPUs during one step. Add it up with sum_over_time.
 ledger_team_joules: GPU energy of a team in each state during one step. Add it up with sum_over_time.
 ledger_rack_seconds: GPU time of a rack in each state during one step. Add it up with sum_over_time.
 ledger_stranded_seconds: Free GPU time in nodes that are in use, during one step. Add it up with sum_over_time.

@@ -556,6 +556,9 @@ func (r *restorer) restoreRules(ctx context.Context, objects map[string][]byte) 
 		if err != nil && !r.dst.Bucket.IsConditionNotMetErr(err) {
 			return err
 		}
+		if !exists && strings.HasPrefix(name, "__varve__/statements/") {
+			r.note("restore", "statement "+path.Base(name))
+		}
 		var group struct{ Namespace, Name string }
 		if !exists && json.Unmarshal(objects[name], &group) == nil && group.Namespace != "" {
 			r.note("restore", fmt.Sprintf("rule group %s of namespace %s", group.Name, group.Namespace))

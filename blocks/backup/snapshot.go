@@ -9,6 +9,7 @@ import (
 	"math"
 	"path"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -29,7 +30,7 @@ type Snapshot struct {
 	Tenants map[string]Saved `json:"tenants"`
 	// Failed lists the tenants that could not be copied. They are as in the previous backup.
 	Failed []string `json:"failed,omitempty" column:"FAILED TENANTS"`
-	// Rules holds the objects of the rulers by name. Unlike blocks, they are overwritten in place.
+	// Rules holds the objects of the rulers and the statements by name. Unlike blocks, they are in no catalog.
 	Rules map[string][]byte `json:"rules,omitempty"`
 }
 
@@ -168,13 +169,14 @@ func (s Snapshot) load(
 	return catalog.LoadVersion(ctx, bkt, new(catalog.Version).Apply(commit), known)
 }
 
-// readRules returns the checkpoints, the queue and the rule groups. Each is in a directory named after its tenant.
+// readRules returns the checkpoints, the queue, the rule groups and the statements of closed months. Each is in a
+// directory named after its tenant.
 func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, error) {
 	objects := map[string][]byte{}
-	for dirs := []string{"ruler", "late", "rules"}; len(dirs) > 0; {
+	for dirs := []string{"ruler", "late", "rules", "statements"}; len(dirs) > 0; {
 		names, err := bucket.List(ctx, bkt, "__varve__/"+dirs[0]+"/", objstore.WithRecursiveIter())
 		for _, name := range names {
-			if err != nil || path.Ext(name) != ".json" || objects[name] != nil {
+			if err != nil || path.Ext(strings.TrimSuffix(name, ".gz")) != ".json" || objects[name] != nil {
 				continue
 			}
 			if objects[name], err = bucket.ReadObject(ctx, bkt, name, math.MaxInt32); err != nil {

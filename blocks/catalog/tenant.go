@@ -117,9 +117,10 @@ func (c *Catalog) Recheck(ctx context.Context, tenant string) (*Version, error) 
 	return v, nil
 }
 
-// RulerObjects returns what a tenant has outside its prefix: rule groups, checkpoints, notes, crashes and its queue.
+// RulerObjects returns what a tenant has outside its prefix: rule groups, checkpoints, notes, crashes, its queue
+// and its statements.
 func (c *Catalog) RulerObjects(ctx context.Context, tenant string) (objects []string, _ error) {
-	for _, dir := range []string{"rules", "ruler", "quarantine", "late"} {
+	for _, dir := range []string{"rules", "ruler", "quarantine", "late", "statements"} {
 		prefix := fmt.Sprintf("__varve__/%s/%s/", dir, tenant)
 		names, err := bucket.List(bucket.WithoutCache(ctx), c.Bucket, prefix, objstore.WithRecursiveIter())
 		if err != nil {

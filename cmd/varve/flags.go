@@ -171,7 +171,8 @@ type serveCmd struct {
 type capacityFlags struct {
 	Capacity struct {
 		Timezone    string   `default:"UTC" placeholder:"ZONE" help:"Time zone of the days and months in capacity reports, such as Europe/Berlin."`
-		Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Repeat the flag for several models. Without it, reports show no costs."`
+		PricesFile  string   `xor:"prices" type:"path" placeholder:"FILE" help:"File of the prices of a GPU-hour by tenant, cluster and model, each with a start date. It is reloaded when it changes. Without prices, reports show no costs."`
+		Price       []string `xor:"prices" sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour at all times, for the models whose name has the words MODEL, or else for all others. Can be repeated. For bills, use --capacity.prices-file instead."`
 		EnergyPrice float64  `placeholder:"PRICE" help:"Price of a kWh."`
 		Currency    string   `default:"USD" placeholder:"NAME" help:"Currency of the prices."`
 		Operator    string   `default:"Operator" placeholder:"NAME" help:"Name of the provider and invoice issuer in FOCUS exports."`
@@ -180,10 +181,14 @@ type capacityFlags struct {
 
 func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
 	c := f.Capacity
+	prices, err := capacity.ParsePrices(c.Price)
 	s := capacity.Settings{
-		Timezone: c.Timezone, Prices: c.Price, EnergyPrice: c.EnergyPrice, Currency: c.Currency, Operator: c.Operator,
+		Timezone: c.Timezone, Prices: prices, EnergyPrice: c.EnergyPrice, Currency: c.Currency, Operator: c.Operator,
 	}
-	if _, err := capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now()); err != nil {
+	if err == nil {
+		_, err = capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now())
+	}
+	if err != nil {
 		return s, fmt.Errorf("invalid --capacity flag: %w", err)
 	}
 	return s, nil

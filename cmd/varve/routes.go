@@ -93,8 +93,12 @@ func (s *server) routes() (routes []route) {
 			"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
 			"parse_query", "status/active_queries")
 		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
-		reports := capacity.NewHandler(s.flags.capacity, s.querier.Evaluate, s.ruler.ModelGaps, s.flags.now)
-		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity")
+		reports := capacity.NewHandler(capacity.Options{
+			Settings: s.reportSettings.Load, Query: s.querier.Evaluate, Gaps: s.ruler.ModelGaps, Bucket: s.bucket,
+			Now: s.flags.now,
+		})
+		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath)
+		add(adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)
 		add(readTenant, reports.ServeHTTP, capacity.SuspectsPath) // A ranking of only some nodes would mislead.
 		api(readTenant, "status/tsdb/blocks")
 		add(readTenant, s.serveTenantStatus, "/api/v1/status/tenant")

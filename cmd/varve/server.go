@@ -32,6 +32,7 @@ import (
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -84,7 +85,8 @@ type server struct {
 	reloader *reloader
 	started  time.Time
 
-	currentLimits atomic.Pointer[cli.TenantLimits]
+	currentLimits  atomic.Pointer[cli.TenantLimits]
+	reportSettings atomic.Pointer[capacity.Settings]
 
 	bucket      *bucket.Client
 	catalog     *catalog.Catalog
@@ -119,7 +121,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	s.registry.MustRegister(buildInfoMetric(), roleMetric(f.roles))
 	s.reloader = newReloader(log.With("component", "reloader"), s.registry)
-	if err := s.initLimits(); err != nil {
+	if err := errors.Join(s.initLimits(), s.initPrices()); err != nil {
 		return nil, err
 	}
 	s.queries.Limits = s.limits

@@ -29,7 +29,7 @@ func TestSessionAndTenantStatus(t *testing.T) {
 		return body
 	}
 	require.Contains(t, get("session", "restricted"), `"credential":"restricted","currency":"USD","defaultTenant":"",`+
-		`"matchers":["team=\"x\""],"prices":[],"querier":true,"tenants":["a"]`)
+		`"matchers":["team=\"x\""],"querier":true,"tenants":["a"]`)
 	require.Contains(t, get("session", "operator"), `"defaultTenant":"anonymous"`)
 
 	own := get("tenant", "reader")

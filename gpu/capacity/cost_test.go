@@ -37,10 +37,9 @@ func (s *store) book(from, to int, gpus float64, labels string) {
 }
 
 func (s *store) get(path string, code int) string {
-	now := func() time.Time { return monday.AddDate(0, 0, 7) }
 	r := httptest.NewRequestWithContext(tenant.NewContext(s.t.Context(), "acme"), http.MethodGet, path, nil)
 	w := httptest.NewRecorder()
-	NewHandler(Settings{Currency: "EUR", Operator: "IT"}, s.query, noGaps, now).ServeHTTP(w, r)
+	s.handler(Settings{Currency: "EUR", Operator: "IT"}, monday.AddDate(0, 0, 7)).ServeHTTP(w, r)
 	require.Equal(s.t, code, w.Code, w.Body)
 	return w.Body.String()
 }
@@ -100,7 +99,7 @@ func TestCosts(t *testing.T) {
 	require.Equal(t, "240 EUR", report.Findings[1].Answer)
 	require.Equal(t, []record{{
 		"from": "2026-03-30T10:00:00Z", "to": "2026-03-30T20:00:00Z", "cluster": "", "node": "n1", "gpu": "3",
-		"reasons": "xid", "team": "a", "workload": "train",
+		"status": "", "reasons": "xid", "team": "a", "workload": "train",
 		"failureCost": 240.0, "lost": 80.0, "unhealthy": 10.0, "missing": 0.0, "blocked": 70.0, "unavailable": 0.0,
 	}}, report.records("failures"))
 
@@ -143,7 +142,8 @@ func TestFOCUS(t *testing.T) {
 	require.Equal(t, map[string]float64{"a": 1730, "b": 16, "": 317}, sums(t, rows, "BilledCost", "SubAccountId"))
 	for _, name := range strings.Fields(`BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd
 		BillingPeriodStart ChargeCategory ChargeDescription ChargePeriodEnd ChargePeriodStart ContractedCost EffectiveCost
-		InvoiceIssuerName ListCost PricingQuantity PricingUnit ProviderName PublisherName ServiceCategory ServiceName`) {
+		InvoiceIssuerName ListCost PricingQuantity PricingUnit ProviderName PublisherName ServiceCategory ServiceName
+		SkuId SkuMeter SkuPriceDetails SkuPriceId`) {
 		require.NotEmpty(t, rows[0][name], name)
 	}
 	require.Contains(t, rows[0], "ChargeClass")
@@ -161,13 +161,52 @@ func TestFOCUS(t *testing.T) {
 	}, slices.Compact(periods))
 }
 
-func TestFOCUSOfSeveralTenants(t *testing.T) {
-	ctx := tenant.NewContext(t.Context(), "a", "b")
-	r := httptest.NewRequestWithContext(ctx, http.MethodGet, "/?table=focus&"+prices, nil)
-	w := httptest.NewRecorder()
-	now := func() time.Time { return monday.AddDate(0, 0, 7) }
-	NewHandler(Settings{Currency: "EUR", Operator: "IT"}, newCosts(t).query, noGaps, now).ServeHTTP(w, r)
-	require.Contains(t, w.Body.String(), "a|b")
+func TestAbbreviatedModels(t *testing.T) {
+	s := newStore(t)
+	s.book(0, 2, 1, "team=a model=NVIDIA-L40S state=busy")
+	for prices, want := range map[string]float64{"price=L4=0.5&price=2": 4, "price=l40s=4": 8} {
+		require.Equal(t, want, s.report(prices, monday.AddDate(0, 0, 7)).figure("teamCost"), prices)
+	}
+	require.Contains(t, s.get("/?price=L4=0.5&price=2", http.StatusOK), "of L4 matches no GPU")
+}
+
+func TestMisspelledNames(t *testing.T) {
+	s := newStore(t)
+	for _, team := range strings.Fields("a b c d e robotics vision") {
+		s.book(0, 2, 1, "cluster=east state=busy team="+team)
+	}
+	for params, want := range map[string]string{"team=Robotics": "robotics", "team=vison": "vision", "cluster=e": "east"} {
+		require.Contains(t, s.get("/?"+params, http.StatusBadRequest), `similar are [\"`+want)
+	}
+	s.get("/?team=robotics&range=1d", http.StatusOK)
+}
+
+func TestOngoingFailure(t *testing.T) {
+	s, onset := newStore(t), monday.Add(3*time.Hour+24*time.Minute)
+	s.book(3, 4, 0.1, "team=a workload=train state=unhealthy node=n1 uuid=u1")
+	s.during(3, 4, float64(onset.Unix()), faultMetric, "node=n1 uuid=u1 reason=xid")
+	for age, want := range map[time.Duration]string{6 * time.Minute: "ongoing", time.Hour: "2026-03-30T04:00:00Z"} {
+		row := s.report("", onset.Add(age)).records("failures")[0]
+		require.Equal(t, "2026-03-30T03:24:00Z", row["from"])
+		require.Equal(t, want, row.text("to")+row.text("status"))
+		require.Equal(t, "train", row["workload"])
+	}
+}
+
+func TestForecastOfEachModel(t *testing.T) {
+	const days = 30
+	s := newStore(t)
+	s.during(0, 24*days, 3600, gpu.LedgerRecordedSeconds, "")
+	s.book(0, 24*days, 1000, "model=A100 state=free")
+	for day := range days {
+		s.book(24*day, 24*day+24, float64(day), "model=H100 state=busy")
+		s.book(24*day, 24*day+24, 39.5-float64(day), "model=H100 state=free")
+	}
+	runsOut := map[string]string{}
+	for _, f := range s.report("", monday.AddDate(0, 0, days)).Forecasts {
+		runsOut[f.Model] = f.Trend.RunsOut
+	}
+	require.Equal(t, map[string]string{"": "", "A100": "", "H100": "2026-05-09"}, runsOut)
 }
 
 func TestExportsAreComplete(t *testing.T) {

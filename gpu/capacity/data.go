@@ -22,12 +22,18 @@ import (
 
 // data holds the results of a report's queries.
 type data struct {
-	// Totals over the report's range.
+	charges []*charge
+	// The closed days that cannot be corrected.
+	lostDays []billedDay
+	// Totals over the report's range. Those with a price can have several amounts with the same labels.
 	teams, energy, users, workloads, racks, stranded amounts
 	// The number of workloads, of which workloads may have only the first.
 	workloadCount amounts
 	// Sums over each hour of the range; see readLosses.
 	losses timeline
+	// The start of each GPU's fault, by hour, and the failures that time is still being lost to at AsOf.
+	onsets  timeline
+	ongoing amounts
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
@@ -61,6 +67,7 @@ type amounts []amount
 type amount struct {
 	labels.Labels
 	value float64
+	price float64 // Of a GPU-hour, if value is in GPU-seconds.
 }
 
 // where returns the amounts whose label has one of the values.
@@ -92,11 +99,14 @@ const keySeparator = "\xff"
 
 // sumOver returns PromQL for the sum of a ledger metric over a duration.
 func (r *Request) sumOver(metric string, d time.Duration, by []string, matchers ...string) string {
-	grouping := ""
-	if len(by) > 0 {
-		grouping = " by (" + strings.Join(by, ", ") + ") "
+	return fmt.Sprintf("sum%s(sum_over_time(%s[%s]))", grouping(by), r.selector(metric, matchers...), model.Duration(d))
+}
+
+func grouping(by []string) string {
+	if len(by) == 0 {
+		return ""
 	}
-	return fmt.Sprintf("sum%s(sum_over_time(%s[%s]))", grouping, r.selector(metric, matchers...), model.Duration(d))
+	return " by (" + strings.Join(by, ", ") + ") "
 }
 
 // total is sumOver for the report's range.
@@ -125,26 +135,6 @@ func inState(states ...string) string {
 		return fmt.Sprintf("state=%q", states[0])
 	}
 	return fmt.Sprintf("state=~%q", strings.Join(states, "|"))
-}
-
-// costQuery returns PromQL for the cost of the time in a metric, with one term for each price.
-func (r *Request) costQuery(metric string, by []string, common ...string) string {
-	var terms, earlier []string
-	for _, p := range r.prices {
-		matchers := slices.Clone(common)
-		if len(earlier) > 0 {
-			matchers = append(matchers, fmt.Sprintf("model!~%q", ".*("+strings.Join(earlier, "|")+").*"))
-		}
-		if earlier = append(earlier, regexp.QuoteMeta(p.model)); p.model != "" {
-			matchers = append(matchers, fmt.Sprintf("model=~%q", ".*"+regexp.QuoteMeta(p.model)+".*"))
-		}
-		seconds := r.total(metric, append(slices.Clip(by), "model"), matchers...)
-		terms = append(terms, fmt.Sprintf("%g * %s", p.perHour, seconds))
-	}
-	if len(by) == 0 {
-		return "sum(" + strings.Join(terms, " or ") + ") / 3600"
-	}
-	return fmt.Sprintf("sum by (%s) (%s) / 3600", strings.Join(by, ", "), strings.Join(terms, " or "))
 }
 
 const (
@@ -178,7 +168,7 @@ func (rd *reader) run(expr string, steps rules.Steps, store func(t int64, a amou
 	for _, s := range m {
 		for _, p := range s.Floats {
 			if !math.IsNaN(p.F) {
-				store(p.T, amount{s.Metric, p.F})
+				store(p.T, amount{Labels: s.Metric, value: p.F})
 			}
 		}
 	}
@@ -219,16 +209,27 @@ func (rd *reader) wait() ([]string, error) {
 
 // read runs the report's queries.
 func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err error) {
-	d, rd := &data{}, newReader(ctx, query)
+	d := &data{}
+	if err := r.readCharges(ctx, query, d); err != nil {
+		return nil, err
+	}
+	r.products = d.teams.products()
+	r.spans = r.priceSpans()
+
+	rd := newReader(ctx, query)
+	rd.warnings = d.warnings
 	if r.Table == "" || r.Table == "workloads" {
 		rd.group.Go(func() error { return r.readWorkloads(rd, d) })
 	}
 	d.losses = r.readLosses(rd)
-	total := func(dst *amounts, metric, by string, matchers ...string) {
-		rd.startInstant(dst, r.total(metric, strings.Fields(by), matchers...), r.End)
+	r.readFailureTimes(rd, d)
+	rd.group.Go(func() error {
+		by := strings.Fields("cluster team user model state")
+		return r.readPriced(rd, &d.users, r.spans, gpu.LedgerWorkloadSeconds, by, inState(allocatedStates...))
+	})
+	total := func(dst *amounts, metric, by string) {
+		rd.startInstant(dst, r.total(metric, strings.Fields(by)), r.End)
 	}
-	total(&d.users, gpu.LedgerWorkloadSeconds, "team user model state", inState(allocatedStates...))
-	total(&d.teams, gpu.LedgerTeamSeconds, "cluster team model state ownership")
 	total(&d.energy, gpu.LedgerTeamJoules, "cluster team")
 	total(&d.racks, gpu.LedgerRackSeconds, "cluster rack model state")
 	total(&d.stranded, gpu.LedgerStrandedSeconds, "cluster")
@@ -245,15 +246,14 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	sums := func(metric string, by ...string) timeline {
 		return daily(func(length time.Duration) string { return r.sumOver(metric, length, by) })
 	}
-	by := []string{"cluster", "state"}
-	if r.Table == focusTable {
-		by = append(by, "team", "model")
-	}
-	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, by...), sums(gpu.LedgerTeamJoules)
+	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, "cluster", "model", "state"), sums(gpu.LedgerTeamJoules)
 	d.recorded, d.queued = sums(gpu.LedgerRecordedSeconds), daily(r.queuedSeconds)
 	d.failures = sums(gpu.LedgerFailures, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
 	d.warnings, err = rd.wait()
+	for hour, seconds := range d.losses {
+		r.setPrices(seconds, time.Unix(hour, 0))
+	}
 	return d, err
 }
 
@@ -281,27 +281,18 @@ func (r *Request) readWorkloads(rd *reader, d *data) error {
 		}
 		matchers = append(matchers, fmt.Sprintf("workload=~%q", strings.Join(names, "|")))
 	}
-	return rd.instant(&d.workloads, r.total(metric, append(slices.Clip(byWorkload), "model", "state"), matchers...), r.End)
+	return r.readPriced(rd, &d.workloads, r.spans, metric, append(slices.Clip(byWorkload), "model", "state"), matchers...)
 }
 
-// intervals divides the range and the forecast's history at local midnights, and at the range's own ends. Each step is
-// the end of an interval. Consecutive intervals of one length share their Steps, so a year takes only a few queries.
-func (r *Request) intervals() (runs []rules.Steps) {
-	end := hourEnd(r.AsOf)
-	bounds := []int64{r.Start.UnixMilli(), r.End.UnixMilli(), end.UnixMilli()}
-	first := slices.MinFunc([]time.Time{r.Start, r.historyStart()}, time.Time.Compare)
-	for t := first; t.Before(end); t = nextDay(t) {
-		bounds = append(bounds, t.UnixMilli())
-	}
-	bounds = slices.Compact(slices.Sorted(slices.Values(bounds)))
-	for i, t := range bounds[1:] {
-		if n, length := len(runs), t-bounds[i]; n > 0 && runs[n-1].Interval == length {
-			runs[n-1].End = t
-		} else {
-			runs = append(runs, rules.Steps{Start: t, End: t, Interval: length})
-		}
-	}
-	return runs
+// withHistory returns the span of the range and the forecast's history.
+func (r *Request) withHistory() span {
+	return span{slices.MinFunc([]time.Time{r.Start, r.historyStart()}, time.Time.Compare), hourEnd(r.AsOf)}
+}
+
+// intervals divides withHistory at local midnights, and at the range's own ends. Each step is the end of an interval.
+func (r *Request) intervals() []rules.Steps {
+	all := r.withHistory()
+	return stepsOf(all.split(append(all.starts("day"), r.Start, r.End)))
 }
 
 // queuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for. A step of the model

@@ -9,17 +9,10 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/rules"
 )
 
 // minSilence is how long GPUs must be missing for that alone to be a failure. It allows for a reboot.
 const minSilence = 30 * time.Minute
-
-// everyHour returns the end of each hour of the range.
-func (r *Request) everyHour() rules.Steps {
-	hour := time.Hour.Milliseconds()
-	return rules.Steps{Start: r.Start.UnixMilli() + hour, End: r.End.UnixMilli(), Interval: hour}
-}
 
 // readLosses starts to read, for each hour, the failures of GPUs, which have no state, and the seconds that were lost
 // to them. Unknown time counts only for a missing GPU. It does not if its node was up, or its whole cluster was silent
@@ -34,15 +27,42 @@ func (r *Request) readLosses(rd *reader) timeline {
 	losses := timeline{}
 	for _, expr := range []string{
 		sum(gpu.LedgerFailures, ofGPU),
-		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unhealthy)),
+		sum(gpu.LedgerGPUSeconds, ofGPU+" team workload", inState(gpu.Unhealthy)),
 		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unknown), `ownership=""`) +
 			fmt.Sprintf(" and on (uuid) (%s unless %[1]s <= on (cluster) group_left () 2 * %s)", missing, clusterSilent),
 		sum(gpu.LedgerWorkloadSeconds, "failed_node failed_uuid team workload state", inState(gpu.Blocked)),
 		sum(gpu.LedgerTeamSeconds, "failed_node failed_uuid state", inState(gpu.Unavailable), `failed_uuid!=""`),
 	} {
-		rd.startTimeline(losses, expr, r.everyHour())
+		rd.startTimeline(losses, expr, r.span().everyHour())
 	}
 	return losses
+}
+
+// readFailureTimes starts to read when failures began, and which have not ended.
+func (r *Request) readFailureTimes(rd *reader, d *data) {
+	d.onsets = timeline{}
+	rd.startTimeline(d.onsets, "min by (uuid) (min_over_time("+faultMetric+"[1h]))", r.span().everyHour())
+	rd.startInstant(&d.ongoing, fmt.Sprintf("group by (failed_uuid) (%s) or group by (uuid) (%s)",
+		r.selector(gpu.LedgerTeamSeconds, `failed_uuid!=""`), faultMetric), r.AsOf)
+}
+
+// times returns the start of an outage, which is exact if a GPU had a fault, and its status.
+func (b builder) times(o *outage) (start time.Time, status string) {
+	idOf := func(x amount) string { return cmp.Or(x.Get("failed_uuid"), x.Get("uuid")) }
+	ids := map[string]bool{}
+	for _, x := range o.losses {
+		ids[idOf(x)] = true
+	}
+	isOwn := func(x amount) bool { return ids[idOf(x)] }
+	for _, x := range b.onsets[o.start.Unix()] {
+		if t := time.Unix(int64(x.value), 0); isOwn(x) && (start.IsZero() || t.Before(start)) {
+			start = t.In(o.start.Location())
+		}
+	}
+	if o.end.After(b.AsOf.Add(-maxLag)) && slices.ContainsFunc(b.ongoing, isOwn) {
+		status = "ongoing"
+	}
+	return cmp.Or(start, o.start), status
 }
 
 // outage is one failure of a node, however many of its GPUs take part, with all that was lost to it.
@@ -126,8 +146,13 @@ func (b builder) failureCosts() *Table {
 		if b.partial() { // The failures themselves belong to no team, so they may be hidden.
 			reasons = o.losses.list("reason")
 		}
+		start, status := b.times(o)
+		end := ""
+		if status == "" {
+			end = o.end.Format(time.RFC3339)
+		}
 		groups[strings.Join([]string{
-			o.start.Format(time.RFC3339), o.end.Format(time.RFC3339), o.cluster, o.node,
+			start.Format(time.RFC3339), end, status, o.cluster, o.node,
 			o.losses.where("state", "", gpu.Unhealthy).list("gpu"), reasons, o.losses.list("team"), o.losses.list("workload"),
 		}, keySeparator)] = o.losses
 	}
@@ -137,9 +162,9 @@ func (b builder) failureCosts() *Table {
 		m.Query = ""
 		measures = append(measures, m)
 	}
-	by := strings.Fields("from to cluster node gpu reasons team workload")
+	by := strings.Fields("from to status cluster node gpu reasons team workload")
 	t := table("failures", "Cost of each failure", by, keys(groups), measures, measures[0])
 	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for " +
-		"them, and unavailable ones were drained for the repair."
+		"them, and unavailable ones were drained for the repair. Ends are rounded up to the hour."
 	return t
 }

@@ -120,7 +120,7 @@ func (r *Report) worstGPU() Finding {
 	return Finding{}
 }
 
-// runOut reports on the cluster that runs out first.
+// runOut reports on the cluster or model that runs out first.
 func (r *Report) runOut() Finding {
 	forecasts := slices.DeleteFunc(slices.Clone(r.Forecasts), func(f Forecast) bool { return f.Trend == nil })
 	if len(forecasts) == 0 {
@@ -131,7 +131,7 @@ func (r *Report) runOut() Finding {
 	})
 	t, finding := f.Trend, Finding{ID: "runOut", Title: "Capacity runs out"}
 	if len(r.Forecasts) > 1 && t.RunsOut != "" {
-		finding.Title += " first in " + cmp.Or(f.Cluster, "the unnamed cluster")
+		finding.Title += " first for " + cmp.Or(f.Subject, "the unnamed cluster")
 	}
 	switch {
 	case t.Demand >= t.Capacity:
@@ -139,7 +139,7 @@ func (r *Report) runOut() Finding {
 		finding.Detail = fmt.Sprintf("Demand is %.0f GPUs, and capacity is %.0f.", t.Demand, t.Capacity)
 	case t.RunsOut == "":
 		finding.Answer = "Not within two years"
-		finding.Detail = fmt.Sprintf("%d of %d clusters have a forecast.", len(forecasts), len(r.Forecasts))
+		finding.Detail = fmt.Sprintf("%d of %d clusters and models have a forecast.", len(forecasts), len(r.Forecasts))
 		if len(forecasts) == len(r.Forecasts) {
 			finding.Detail = "Demand is not growing fast enough to reach it."
 		}

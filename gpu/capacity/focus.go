@@ -1,6 +1,8 @@
 package capacity
 
 import (
+	"cmp"
+	"encoding/json"
 	"fmt"
 	"maps"
 	"math"
@@ -13,12 +15,14 @@ import (
 // focusTable is the ID of the table in version 1.2 of the FinOps Open Cost and Usage Specification.
 const focusTable = "focus"
 
-// focusColumns are the mandatory columns, those that apply to usage with subaccounts, and our own.
-const focusColumns = `BillingPeriodStart BillingPeriodEnd ChargePeriodStart ChargePeriodEnd
-	BilledCost EffectiveCost ListCost ContractedCost ListUnitPrice BillingCurrency
-	PricingQuantity PricingUnit ConsumedQuantity ConsumedUnit
+// focusColumns are the mandatory columns, those that apply to usage with unit prices and subaccounts, and our own.
+const focusColumns = `BillingPeriodStart BillingPeriodEnd ChargePeriodStart ChargePeriodEnd InvoiceId
+	BilledCost EffectiveCost ListCost ContractedCost ListUnitPrice ContractedUnitPrice BillingCurrency
+	PricingQuantity PricingUnit ConsumedQuantity ConsumedUnit PricingCategory
+	SkuId SkuPriceId SkuMeter SkuPriceDetails
 	BillingAccountId BillingAccountName SubAccountId SubAccountName ProviderName PublisherName InvoiceIssuerName
-	ChargeCategory ChargeClass ChargeDescription ServiceCategory ServiceName x_Cluster x_Team x_Model x_State`
+	ChargeCategory ChargeClass ChargeFrequency ChargeDescription ServiceCategory ServiceName
+	x_Cluster x_Team x_Model x_State`
 
 var currencyCode = regexp.MustCompile(`^[A-Z]{3}$`)
 
@@ -29,41 +33,50 @@ func (b builder) focus() (*Table, error) {
 		return nil, fmt.Errorf("FOCUS needs a currency code such as USD, got %q", b.currency)
 	}
 	t := table(focusTable, "FOCUS 1.2", strings.Fields(focusColumns), nil, nil, measure{})
-	utc := func(t time.Time) string { return t.UTC().Format(time.RFC3339) }
-	days := b.seconds.between(b.Start, b.End, "day")
-	for _, start := range slices.Sorted(maps.Keys(days)) {
-		day := time.Unix(start, 0).In(b.Start.Location())
-		from := slices.MaxFunc([]time.Time{day, b.Start}, time.Time.Compare)
-		to := slices.MinFunc([]time.Time{nextDay(day), b.End}, time.Time.Compare)
-		month := periodStart(day, "month")
-		nextMonth := periodStart(month.AddDate(0, 1, 1), "month")
-		groups := days[start].groups("cluster", "team", "model", "state")
+	for _, c := range b.data.charges {
+		groups := c.seconds.groups("cluster", "team", "model", "state")
 		for _, key := range slices.Sorted(maps.Keys(groups)) {
-			x, hours := groups[key][0], groups[key].sum()/3600
-			price := b.priceOf(x.Get("model"))
-			if math.IsNaN(price) {
-				return nil, fmt.Errorf("FOCUS needs a price for the model %q: give one, or start Varve with "+
-					"--capacity.price", x.Get("model"))
+			x := groups[key][0]
+			if math.IsNaN(x.price) {
+				return nil, fmt.Errorf("FOCUS needs a price for the %s on %s: give one, or add it to --capacity.prices-file",
+					x.product(), c.Start.Format(time.DateOnly))
 			}
-			cost, payer := hours*price, ""
-			if slices.Contains(chargedStates, x.Get("state")) {
-				payer = x.Get("team")
+			if x.value = groups[key].sum(); !c.isCorrection || math.Abs(x.value) > tolerance {
+				t.Rows = append(t.Rows, b.focusRow(c, x))
 			}
-			row := []any{
-				utc(month), utc(nextMonth), utc(from), utc(to),
-				cost, cost, cost, cost, price, b.currency,
-				hours, "GPU-Hours", hours, "GPU-Hours",
-				b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
-				"Usage", "", strings.TrimSpace(x.Get("model") + " GPU time, " + x.Get("state")), "Compute", "GPU",
-				x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"),
-			}
-			for i := range row {
-				if row[i] == "" { // The format forbids empty strings.
-					row[i] = nil
-				}
-			}
-			t.Rows = append(t.Rows, row)
 		}
 	}
 	return t, nil
+}
+
+func (b builder) focusRow(c *charge, x amount) []any {
+	var payer, invoice, class string
+	if slices.Contains(chargedStates, x.Get("state")) {
+		payer = x.Get("team")
+	}
+	if c.number > 0 {
+		invoice = fmt.Sprintf("%s-%s-%d", b.Tenant, c.month, c.number)
+	}
+	if c.isCorrection {
+		class = "Correction"
+	}
+	hours, sku := x.value/3600, cmp.Or(x.Get("model"), "GPU")
+	cost := hours * x.price
+	details, _ := json.Marshal(map[string]any{"GpuCount": 1, "x_Model": sku}) // It cannot fail for these types.
+	utc := func(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+	row := []any{
+		utc(c.period.Start), utc(c.period.End), utc(c.Start), utc(c.End), invoice,
+		cost, cost, cost, cost, x.price, x.price, b.currency,
+		hours, "GPU-Hours", hours, "GPU-Hours", "Standard",
+		sku, fmt.Sprintf("%s@%g", sku, x.price), "GPU Time", string(details),
+		b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
+		"Usage", class, "Usage-Based", strings.TrimSpace(x.Get("model") + " GPU time, " + x.Get("state")), "Compute", "GPU",
+		x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"),
+	}
+	for i := range row {
+		if row[i] == "" { // The format forbids empty strings.
+			row[i] = nil
+		}
+	}
+	return row
 }

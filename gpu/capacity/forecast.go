@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/gpu"
@@ -14,6 +15,10 @@ import (
 // in GPUs.
 type Forecast struct {
 	Cluster string `json:"cluster"`
+	// Model is empty for the whole cluster. A cluster with several models also has a forecast for each.
+	Model string `json:"model,omitempty"`
+	// Subject names both, for people to read.
+	Subject string `json:"subject"`
 	// Summary states the result, or why there is none.
 	Summary string `json:"summary"`
 	History []Day  `json:"history"`
@@ -84,24 +89,41 @@ func (b builder) forecasts() []Forecast {
 	recorded := days(b.recorded)
 	queued := days(b.queued)
 	queues := b.queued.all().groups("cluster")
-	for _, name := range slices.Sorted(maps.Keys(b.seconds.all().groups("cluster"))) {
-		f := Forecast{
-			Cluster: name, History: b.history(name, seconds, recorded, queued), IncludesQueue: queues[name] != nil,
-			Queries: b.forecastQueries(),
+	clusters := b.seconds.all().groups("cluster")
+	for _, name := range slices.Sorted(maps.Keys(clusters)) {
+		forecasts = append(forecasts, Forecast{Cluster: name, Subject: name, IncludesQueue: queues[name] != nil})
+		products := clusters[name].products()
+		for _, of := range products {
+			if len(products) > 1 && of.model != "" {
+				subject := strings.TrimSuffix(of.model+" in "+name, " in ")
+				forecasts = append(forecasts, Forecast{Cluster: name, Model: of.model, Subject: subject})
+			}
 		}
+	}
+	for i := range forecasts {
+		f := &forecasts[i]
+		f.History = b.history(f, seconds, recorded, queued)
+		f.Queries = b.forecastQueries(f)
 		f.predict(b.historyEnd())
-		forecasts = append(forecasts, f)
 	}
 	return forecasts
 }
 
-// history converts a cluster's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity. Days with
+// own returns the amounts of the forecast's GPUs. Queues have no model.
+func (f *Forecast) own(a amounts) amounts {
+	if f.Model != "" {
+		a = a.where("model", f.Model)
+	}
+	return a.where("cluster", f.Cluster)
+}
+
+// history converts a forecast's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity. Days with
 // unusually many of them are left out, because a gap in the telemetry would look like a drop in both.
-func (b builder) history(cluster string, seconds, recorded, queued timeline) []Day {
+func (b builder) history(f *Forecast, seconds, recorded, queued timeline) []Day {
 	days, observed := []Day{}, []float64(nil)
 	for _, start := range slices.Sorted(maps.Keys(recorded)) {
 		date, length := time.Unix(start, 0).In(b.Start.Location()), recorded[start].sum()
-		own := seconds[start].where("cluster", cluster)
+		own := f.own(seconds[start])
 		gpus := func(states ...string) float64 { return own.where("state", states...).sum() / length }
 		known := gpus(observedStates...)
 		if length < minRecorded*24*3600 || known == 0 {
@@ -112,7 +134,7 @@ func (b builder) history(cluster string, seconds, recorded, queued timeline) []D
 		}
 		days = append(days, Day{
 			Date: date.Format(time.DateOnly), Allocated: gpus(allocatedStates...),
-			Capacity: gpus(healthyStates...), Queued: queued[start].where("cluster", cluster).sum() / length,
+			Capacity: gpus(healthyStates...), Queued: f.own(queued[start]).sum() / length,
 			index: math.Round(date.Sub(b.historyStart()).Hours() / 24),
 		})
 	}
@@ -124,16 +146,18 @@ func median(values []float64) float64 {
 	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
 }
 
-func (r *Request) forecastQueries() map[string]string {
+func (r *Request) forecastQueries(f *Forecast) map[string]string {
 	const day = 24 * time.Hour
 	perSecond := fmt.Sprintf(" / scalar(%s)", r.sumOver(gpu.LedgerRecordedSeconds, day, nil))
-	gpus := func(states ...string) string {
-		return r.sumOver(gpu.LedgerTeamSeconds, day, []string{"cluster"}, inState(states...)) + perSecond
+	queries, by := map[string]string{}, []string{"cluster"}
+	if f.Model == "" {
+		queries["queued"] = r.queuedSeconds(day) + perSecond
+	} else {
+		by = append(by, "model")
 	}
-	return map[string]string{
-		"allocated": gpus(allocatedStates...), "capacity": gpus(healthyStates...),
-		"queued": r.queuedSeconds(day) + perSecond,
-	}
+	queries["allocated"] = r.sumOver(gpu.LedgerTeamSeconds, day, by, inState(allocatedStates...)) + perSecond
+	queries["capacity"] = r.sumOver(gpu.LedgerTeamSeconds, day, by, inState(healthyStates...)) + perSecond
+	return queries
 }
 
 // predict sets the trend and the summary from the history, which should reach up to end.
@@ -175,7 +199,9 @@ func (f *Forecast) predict(end time.Time) {
 	t.Earliest = date(t.Demand + t.Error)
 	t.Latest = date(t.Demand - t.Error)
 	f.Trend, f.Summary = t, t.describe()
-	if !f.IncludesQueue {
+	if f.Model != "" {
+		f.Summary += " Queues do not say which model they wait for, so the demand is a lower bound."
+	} else if !f.IncludesQueue {
 		f.Summary += " No scheduler reports queued GPUs, so the demand is a lower bound."
 	}
 }

@@ -6,8 +6,12 @@ import (
 	"encoding/json"
 	"math"
 	"net/http"
+	"net/url"
+	"slices"
 	"strings"
 	"time"
+
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/auth"
@@ -17,37 +21,50 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Handler serves /api/v1/capacity and SuspectsPath. The caller must authorize requests and put their tenant into the
+// Handler serves reports at any path but those below. The caller must authorize requests and put their tenant into the
 // context.
 type Handler struct {
-	settings Settings
-	query    rules.QueryFunc
-	gaps     GapsFunc
-	now      func() time.Time
-	gate     *fair.Gate
+	opts Options
+	gate *fair.Gate
 }
 
-// SuspectsPath is where Handler serves Suspects.
-const SuspectsPath = "/api/v1/gpu/suspects"
+// The other endpoints of Handler; see docs/reference/http-api.md.
+const (
+	SuspectsPath = "/api/v1/gpu/suspects"
+	PricesPath   = "/api/v1/capacity/prices"
+	ClosePath    = "/api/v1/admin/billing/close"
+	ReopenPath   = "/api/v1/admin/billing/reopen"
+)
 
-// GapsFunc returns Request.Gaps for a tenant.
-type GapsFunc func(ctx context.Context, tenant string) ([]block.TimeRange, error)
+// Options are the dependencies of a Handler. All are required.
+type Options struct {
+	// Settings returns the current defaults of requests.
+	Settings func() *Settings
+	Query    rules.QueryFunc
+	// Gaps returns Request.Gaps for a tenant.
+	Gaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
+	// Bucket holds the statements.
+	Bucket objstore.Bucket
+	Now    func() time.Time
+}
 
-// maxConcurrent limits the reports that are built at once. Further ones wait their tenant's turn.
+// maxConcurrent limits the requests that are served at once. Further ones wait their tenant's turn.
 const maxConcurrent = 4
 
-// NewHandler returns a handler that uses settings as the defaults of requests.
-func NewHandler(settings Settings, query rules.QueryFunc, gaps GapsFunc, now func() time.Time) *Handler {
-	return &Handler{settings, query, gaps, now, fair.NewGate(maxConcurrent, nil)}
-}
+// NewHandler returns a handler.
+func NewHandler(opts Options) *Handler { return &Handler{opts, fair.NewGate(maxConcurrent, nil)} }
 
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if r.Method != http.MethodGet && r.Method != http.MethodPost {
-		w.Header().Set("Allow", "GET, POST")
-		auth.WriteError(w, http.StatusMethodNotAllowed, "bad_data", "method not allowed, use GET")
+	serve, methods := h.render, []string{http.MethodGet, http.MethodPost}
+	if r.URL.Path == ClosePath || r.URL.Path == ReopenPath {
+		serve, methods = h.changeMonth, []string{http.MethodPost}
+	}
+	if !slices.Contains(methods, r.Method) {
+		w.Header().Set("Allow", strings.Join(methods, ", "))
+		auth.WriteError(w, http.StatusMethodNotAllowed, "bad_data", "method not allowed, use "+methods[0])
 		return
 	}
-	contentType, body, err := h.render(r)
+	contentType, body, err := h.admit(r, serve)
 	switch kind := series.KindOf(err); {
 	case err == nil:
 		w.Header().Set("Content-Type", contentType)
@@ -63,38 +80,95 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
+// admit parses the form, and calls serve in the tenant's turn.
+func (h *Handler) admit(r *http.Request, serve func(*http.Request) (string, []byte, error)) (string, []byte, error) {
 	if err := r.ParseForm(); err != nil {
 		return "", nil, series.Errorf(series.Invalid, "parse parameters: %w", err)
 	}
-	params := r.Form
-	req, err := ParseRequest(params, h.settings, h.now())
-	if err != nil {
-		return "", nil, err
-	}
-	req.Restriction = tenant.RestrictionFromContext(r.Context()).Selector
 	slot := h.gate.Request(fair.Reader(r.Context()))
 	defer slot.Release()
 	if err := slot.Wait(r.Context()); err != nil {
 		return "", nil, err
 	}
-	tenants := tenant.AllFromContext(r.Context())
-	req.Tenant = strings.Join(tenants, "|")
-	for _, name := range tenants {
-		gaps, err := h.gaps(r.Context(), name)
-		if err != nil { // Any hour may be affected.
-			gaps = []block.TimeRange{{To: math.MaxInt64}}
-		}
-		req.Gaps = append(req.Gaps, gaps...)
+	return serve(r)
+}
+
+// newRequest returns a request for the context's tenant, without its statements.
+func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, error) {
+	name, _ := tenant.FromContext(ctx) // The caller guarantees one.
+	settings := *h.opts.Settings()
+	settings.Prices = settings.Prices.ofTenant(name)
+	req, err := ParseRequest(params, settings, h.opts.Now())
+	if err != nil {
+		return req, err
+	}
+	req.Tenant = name
+	req.Restriction = tenant.RestrictionFromContext(ctx).Selector
+	if req.Gaps, err = h.opts.Gaps(ctx, name); err != nil { // Any hour may be affected.
+		req.Gaps = []block.TimeRange{{To: math.MaxInt64}}
+	}
+	return req, nil
+}
+
+// changeMonth closes or reopens a month, with the server's own settings.
+func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte, err error) {
+	ctx, month := r.Context(), r.Form.Get("month")
+	if start, err := time.Parse(monthFormat, month); err != nil || start.After(h.opts.Now()) {
+		return "", nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
+	}
+	req, err := h.newRequest(ctx, url.Values{"range": {month}})
+	if err != nil {
+		return "", nil, err
+	}
+	j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
+	if req.statements, err = j.load(ctx, span{End: req.End}); err != nil {
+		return "", nil, err
+	}
+	s := &statement{Month: month, Reopened: true}
+	switch last := req.lastStatement(); {
+	case r.URL.Path == ClosePath:
+		s, err = req.close(ctx, h.opts.Query)
+	case last == nil:
+		err = series.Errorf(series.Invalid, "cannot reopen %s: tenant %s has no closed month", month, req.Tenant)
+	case last.Month != month:
+		err = series.Errorf(series.Invalid, "cannot reopen %s: the last closed month is %s", month, last.Month)
+	}
+	if err != nil {
+		return "", nil, err
+	}
+	s.Time = req.Now
+	if err := j.append(ctx, s); err != nil {
+		return "", nil, err
+	}
+	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number})
+}
+
+func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
+	ctx, params := r.Context(), r.Form
+	req, err := h.newRequest(ctx, params)
+	if err != nil {
+		return "", nil, err
 	}
 	if r.URL.Path == SuspectsPath {
-		suspects, err := FindSuspects(r.Context(), h.query, req)
+		suspects, err := FindSuspects(ctx, h.opts.Query, req)
 		if err != nil {
 			return "", nil, err
 		}
 		return encodeJSON(suspects)
 	}
-	report, err := Build(r.Context(), h.query, req)
+	if !req.isEstimate {
+		j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
+		if req.statements, err = j.load(ctx, req.span()); err != nil {
+			return "", nil, err
+		}
+	}
+	if r.URL.Path == PricesPath {
+		if len(params["model"]) > maxPrices {
+			return "", nil, series.Errorf(series.Invalid, "at most %d models are allowed", maxPrices)
+		}
+		return encodeJSON(req.schedule(params["model"]))
+	}
+	report, err := Build(ctx, h.opts.Query, req)
 	if err != nil {
 		return "", nil, err
 	}

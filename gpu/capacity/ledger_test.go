@@ -252,7 +252,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			}
 		}
 		for _, table := range report.Tables {
-			require.NotEmpty(t, table.Rows, table.ID)
+			require.Equal(t, table.ID == "corrections", len(table.Rows) == 0, table.ID)
 			for i, row := range report.records(table.ID) {
 				for _, c := range table.Columns {
 					if c.Query != "" && row[c.ID] != nil && i < 2 {

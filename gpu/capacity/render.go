@@ -22,6 +22,8 @@ func (r *Report) format(c Column, value any) string {
 		return ""
 	case !ok:
 		return cmp.Or(printable(text), "-")
+	case v < 0:
+		return "-" + r.format(c, -v)
 	case c.Unit == unitRatio:
 		return fmt.Sprintf("%.1f%%", 100*v)
 	case v == math.Trunc(v) || v >= 100 && c.Unit != unitRate || v >= 1 && c.Unit == unitCurrency:
@@ -155,8 +157,8 @@ var shortTitles = map[string]string{
 
 func (r *Report) forecastTitle(f Forecast) string {
 	title := "Forecast"
-	if f.Cluster != "" {
-		title += " for " + r.format(Column{}, f.Cluster)
+	if f.Subject != "" {
+		title += " for " + printable(f.Subject)
 	}
 	return title + ", as of " + r.AsOf.Format(time.DateOnly)
 }

@@ -115,6 +115,9 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		r.perGPU = true
 		d, err = r.read(ctx, query)
 	}
+	if err == nil && len(d.teams) == 0 {
+		err = r.checkNames(ctx, query)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -124,11 +127,11 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
 		Team: r.Team, Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
-	for _, m := range slices.Concat(b.charges(), b.fleetMeasures(), b.failureTotals()) {
+	for _, m := range slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals()) {
 		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
 	}
 	report.Tables = []*Table{
-		b.teams(), b.users(), b.workloads(), b.failureCosts(), b.offenders(),
+		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.failureCosts(), b.offenders(),
 		b.failureRates("models", "Failures by model", "model"),
 		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.periods(),
 	}
@@ -222,13 +225,13 @@ func (r *Request) hours(id, title, metric string, by []string, groups map[string
 // cost is like hours, for the cost of that time.
 func (r *Request) cost(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
 	return measure{Column{id, title, unitCurrency, r.costQuery(metric, by, inState(states...))}, func(key string) float64 {
-		return r.costOf(groups[key].where("state", states...))
+		return groups[key].where("state", states...).cost()
 	}}
 }
 
 // ifPriced returns the measures if there is a price, and otherwise none.
 func (r *Request) ifPriced(measures ...measure) []measure {
-	if len(r.prices) == 0 {
+	if !r.isPriced() {
 		return nil
 	}
 	return measures
@@ -254,13 +257,13 @@ func (b builder) usage(metric string, by []string, groups map[string]amounts) (m
 
 // order returns the measure by which teams, users and workloads are sorted.
 func (r *Request) order(metric string, by []string, groups map[string]amounts) measure {
-	switch {
-	case !r.byCost:
+	if !r.byCost {
 		return r.hours("", "", metric, by, groups, wastedStates...)
-	case len(r.prices) == 0:
-		return r.hours("", "", metric, by, groups, chargedStates...)
 	}
-	return r.cost("", "", metric, by, groups, chargedStates...)
+	if cost := r.cost("", "", metric, by, groups, chargedStates...); cost.Query != "" {
+		return cost
+	}
+	return r.hours("", "", metric, by, groups, chargedStates...)
 }
 
 func (b builder) energyMeasures(by []string) []measure {
@@ -298,8 +301,8 @@ func (b builder) fleetMeasures(by ...string) []measure {
 	)
 }
 
-// charges divide the total cost by who pays.
-func (b builder) charges() []measure {
+// payers divide the total cost by who pays.
+func (b builder) payers() []measure {
 	const metric = gpu.LedgerTeamSeconds
 	owned := slices.DeleteFunc(slices.Clone(b.data.teams), func(x amount) bool { return !x.Has("team") })
 	charge := func(id, title, matcher string, seconds amounts) measure {
@@ -492,7 +495,8 @@ func (b builder) coverageNotes() (notes []string) {
 
 func (b builder) notes() []string {
 	if len(b.data.teams) == 0 {
-		return []string{"The ledger has no entries in this time range. If GPUs were reporting, run varve gpu doctor."}
+		return append(b.statementNotes(),
+			"The ledger has no entries in this time range. If GPUs were reporting, run varve gpu doctor.")
 	}
 	notes := append([]string{}, b.coverageNotes()...)
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
@@ -504,14 +508,7 @@ func (b builder) notes() []string {
 		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
 			"busy, or as idle if the workload was idle before.", hours))
 	}
-	for _, name := range slices.Sorted(maps.Keys(b.data.teams.groups("model"))) {
-		if len(b.prices) > 0 && math.IsNaN(b.priceOf(name)) {
-			notes = append(notes, fmt.Sprintf("The model %q has no price, so costs that include it are blank.", name))
-		}
-	}
-	if len(b.prices) == 0 {
-		notes = append(notes, "There are no costs, because no price is set. Give one, or start Varve with --capacity.price.")
-	}
+	notes = append(notes, slices.Concat(b.priceNotes(), b.statementNotes())...)
 	return append(notes, b.warnings...)
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
@@ -27,6 +28,7 @@ func TestParseRequest(t *testing.T) {
 		"":                           "2026-10-05T00:00:00Z 2026-11-04T11:00:00Z day",
 		"start=-1y":                  "2025-11-04T10:00:00Z 2026-11-04T11:00:00Z month",
 		"range=last-month":           "2026-10-01T00:00:00Z 2026-11-01T00:00:00Z day",
+		"range=2026-09":              "2026-09-01T00:00:00Z 2026-10-01T00:00:00Z day",
 		"range=7d":                   "2026-10-28T10:00:00Z 2026-11-04T11:00:00Z day",
 		"range=1d12h&end=2026-11-03": "2026-11-01T12:00:00Z 2026-11-03T00:00:00Z day",
 		"range=this-year":            "2026-01-01T00:00:00Z 2026-11-04T11:00:00Z month",
@@ -50,7 +52,7 @@ func TestParseRequest(t *testing.T) {
 		"energy_price=NaN":   "a price must be",
 
 		"price=2&price=50":                    "the price 50 would never apply, because 2 precedes it",
-		"price=1&price=A1%3D2&price=A100%3D3": "the price A100=3 would never apply, because A1=2 precedes it",
+		"price=1&price=a1%3D2&price=A1+X%3D3": "the price A1 X=3 would never apply, because a1=2 precedes it",
 		"range=last-week&start=-1d":           "cannot be combined",
 	} {
 		values, err := url.ParseQuery(params)
@@ -199,7 +201,7 @@ func TestRestrictedCredential(t *testing.T) {
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text"))
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	w := httptest.NewRecorder()
-	NewHandler(Settings{}, s.query, noGaps, func() time.Time { return end }).ServeHTTP(w, r)
+	s.handler(Settings{}, end).ServeHTTP(w, r)
 	require.Contains(t, w.Body.String(), `restricted to {team=~"a|"}`)
 	require.NotRegexp(t, "Forecast", w.Body.String())
 }
@@ -219,7 +221,7 @@ func TestCredentialRestrictedToAUser(t *testing.T) {
 
 func TestFormats(t *testing.T) {
 	s, end := newLedger(t, 35, func(day int) float64 { return 50 + float64(day) })
-	h := NewHandler(Settings{Prices: []string{"2"}, Currency: "EUR"}, s.query, noGaps, func() time.Time { return end })
+	h := s.handler(Settings{Prices: Prices{{PerHour: 2}}, Currency: "EUR"}, end)
 	get := func(params string, code int) string {
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?range=last-week&"+params, nil))
@@ -248,7 +250,13 @@ func TestFormats(t *testing.T) {
 
 	require.Contains(t, get("format=csv&table=x", http.StatusBadRequest), "table must be one of teams")
 	require.Contains(t, get("format=x", http.StatusBadRequest), "format must be")
-	require.Contains(t, get("cluster=none&format=html", http.StatusOK), "The ledger has no entries")
+	require.Contains(t, get("cluster=none&format=html", http.StatusBadRequest), "the ledger has no cluster")
 }
 
-func noGaps(context.Context, string) ([]block.TimeRange, error) { return nil, nil }
+func (s *store) handler(settings Settings, now time.Time) *Handler {
+	return NewHandler(Options{
+		Settings: func() *Settings { return &settings }, Query: s.query, Bucket: objstore.NewInMemBucket(),
+		Gaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
+		Now:  func() time.Time { return now },
+	})
+}

@@ -1,12 +1,12 @@
 // Package capacity builds capacity and cost reports, and the list of suspect nodes, from the GPU ledger. Each is a
-// function of the results of a few PromQL queries. See docs/guides/capacity.md.
+// function of the results of a few PromQL queries, and of the statements of closed months. See docs/guides/capacity.md
+// and docs/guides/billing.md.
 package capacity
 
 import (
 	"cmp"
 	"errors"
 	"fmt"
-	"math"
 	"net/url"
 	"slices"
 	"strconv"
@@ -24,9 +24,7 @@ import (
 // Settings are the choices that a server configures and a request may override.
 type Settings struct {
 	Timezone string
-	// Prices are those of a GPU-hour, as PRICE or MODEL=PRICE. MODEL is any part of a GPU's model name. The first that
-	// matches applies, and a price without a model applies to the rest.
-	Prices []string
+	Prices   Prices
 	// EnergyPrice is that of a kWh, or 0.
 	EnergyPrice float64
 	Currency    string
@@ -51,30 +49,26 @@ type Request struct {
 	// Restriction is the selector to which the credential is restricted, if any.
 	Restriction string
 
-	prices      []price // Those with a model come first.
+	prices      Prices
+	isEstimate  bool         // The request has its own prices, so statements do not apply.
+	statements  []*statement // Oldest first; see journal.load.
 	energyPrice float64
 	currency    string
 	operator    string
 	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
 	limit       int  // The most rows in a table, or 0 for all.
 	perGPU      bool // Read the series of GPUs in place of their sums by team or workload.
+
+	// These are known once the charges have been read.
+	products []product
+	spans    []span // See priceSpans.
 }
 
 // partial reports whether the request sees only some of the fleet.
 func (r *Request) partial() bool { return r.Restriction != "" || r.Team != "" }
 
-type price struct {
-	model   string
-	perHour float64
-}
-
-func (p price) String() string {
-	return strings.TrimPrefix(fmt.Sprintf("%s=%g", p.model, p.perHour), "=")
-}
-
 const (
 	maxLength = 10 * 366 * 24 * time.Hour
-	maxPrices = 32
 	// textRows is the default limit in text. Other formats are complete by default.
 	textRows = 20
 	// maxParameterBytes keeps the queries small, which repeat the cluster and the models many times.
@@ -101,7 +95,7 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	r = Request{
 		Now: now.In(location), Cluster: params.Get("cluster"), Team: params.Get("team"), Table: params.Get("table"),
 		currency: cmp.Or(params.Get("currency"), defaults.Currency), energyPrice: defaults.EnergyPrice,
-		operator: defaults.Operator,
+		operator: defaults.Operator, prices: defaults.Prices, isEstimate: params.Has("price"),
 	}
 	if err := cmp.Or(r.parseRange(params), r.parseRows(params)); err != nil {
 		return r, err
@@ -119,27 +113,10 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 			return r, err
 		}
 	}
-	if params.Has("price") {
-		defaults.Prices = params["price"]
+	if r.isEstimate {
+		r.prices, err = ParsePrices(params["price"])
 	}
-	if len(defaults.Prices) > maxPrices {
-		return r, fmt.Errorf("at most %d prices are allowed", maxPrices)
-	}
-	for _, text := range defaults.Prices {
-		i := strings.LastIndex(text, "=")
-		p := price{model: text[:max(0, i)]}
-		if p.perHour, err = parsePrice(text[i+1:]); err != nil {
-			return r, err
-		}
-		r.prices = append(r.prices, p)
-	}
-	slices.SortStableFunc(r.prices, func(a, b price) int { return min(len(b.model), 1) - min(len(a.model), 1) })
-	for i, p := range r.prices {
-		if k := slices.IndexFunc(r.prices, func(o price) bool { return strings.Contains(p.model, o.model) }); k < i {
-			return r, fmt.Errorf("the price %s would never apply, because %s precedes it", p, r.prices[k])
-		}
-	}
-	return r, nil
+	return r, err
 }
 
 func (r *Request) parseRows(params url.Values) (err error) {
@@ -162,25 +139,19 @@ func (r *Request) parseRows(params url.Values) (err error) {
 	return nil
 }
 
-func parsePrice(text string) (float64, error) {
-	v, err := strconv.ParseFloat(text, 64)
-	if err != nil || !(v >= 0) || math.IsInf(v, 0) {
-		return 0, fmt.Errorf("a price must be a number such as 2.50, got %q", text)
-	}
-	return v, nil
-}
-
 func (r *Request) parseRange(params url.Values) (err error) {
 	name := params.Get("range")
 	length, notDuration := model.ParseDuration(name)
 	if name != "" && (params.Get("start") != "" || params.Get("end") != "" && notDuration != nil) {
 		return errors.New("range cannot be combined with start, nor with end unless it is a duration")
 	}
-	if name != "" && notDuration != nil {
+	if first, notMonth := parseDate(name+"-01", r.Now.Location()); notMonth == nil {
+		r.Start, r.End = first, monthOf(first).End
+	} else if name != "" && notDuration != nil {
 		which, period, _ := strings.Cut(name, "-")
 		if which != "this" && which != "last" || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
-			return fmt.Errorf("range must be a duration such as 7d, or this- or last- followed by day, week, month or "+
-				"year, got %q", name)
+			return fmt.Errorf("range must be a duration such as 7d, a month such as 2026-11, or this- or last- "+
+				"followed by day, week, month or year, got %q", name)
 		}
 		if r.Start, r.End = periodStart(r.Now, period), r.Now; which == "last" {
 			r.Start, r.End = periodStart(r.Start.Add(-time.Hour), period), r.Start
@@ -215,14 +186,20 @@ func (r *Request) parseRange(params url.Values) (err error) {
 // parseTime is like cliutil.ParseTime, but a date is one in the report's time zone.
 func (r *Request) parseTime(name, text string, fallback time.Time) (time.Time, error) {
 	location := r.Now.Location()
-	if noon, err := time.ParseInLocation(time.DateTime, text+" 12:00:00", location); err == nil {
-		return periodStart(noon, "day"), nil // The day may have no midnight.
+	if date, err := parseDate(text, location); err == nil {
+		return date, nil
 	}
 	ms, err := cliutil.ParseTime(text, r.Now, fallback.UnixMilli())
 	if err != nil {
 		return fallback, fmt.Errorf("%s: %w", name, err)
 	}
 	return time.UnixMilli(ms).In(location), nil
+}
+
+// parseDate returns the start of a day, which may have no midnight.
+func parseDate(text string, location *time.Location) (time.Time, error) {
+	noon, err := time.ParseInLocation(time.DateTime, text+" 12:00:00", location)
+	return periodStart(noon, "day"), err
 }
 
 // hourStart differs from Truncate, which rounds in UTC, in the time zones whose offset is not a whole number of hours.
@@ -254,41 +231,4 @@ func periodStart(t time.Time, period string) time.Time {
 		return start.Add(time.Hour)
 	}
 	return start
-}
-
-// describePrices returns a line that states the prices, or "" if there are none.
-func (r *Request) describePrices() string {
-	var parts []string
-	for _, p := range r.prices {
-		part := fmt.Sprintf("%g %s per GPU-hour", p.perHour, r.currency)
-		if p.model != "" {
-			part += " of " + p.model
-		}
-		parts = append(parts, part)
-	}
-	if r.energyPrice > 0 {
-		parts = append(parts, fmt.Sprintf("%g %s per kWh", r.energyPrice, r.currency))
-	}
-	if len(parts) == 0 {
-		return ""
-	}
-	return "Prices: " + strings.Join(parts, ", ")
-}
-
-// priceOf returns the price of a GPU-hour, or NaN, which makes every sum with it undefined too.
-func (r *Request) priceOf(gpuModel string) float64 {
-	for _, p := range r.prices {
-		if strings.Contains(gpuModel, p.model) {
-			return p.perHour
-		}
-	}
-	return math.NaN()
-}
-
-// costOf returns the cost of some seconds of the ledger.
-func (r *Request) costOf(seconds amounts) (sum float64) {
-	for _, x := range seconds {
-		sum += x.value / 3600 * r.priceOf(x.Get("model"))
-	}
-	return sum
 }

@@ -63,7 +63,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	rd.startInstant(&recorded, r.total(gpu.LedgerRecordedSeconds, nil), r.End)
 	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
 	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
-		r.everyHour())
+		r.span().everyHour())
 	// If a whole cluster is silent, its monitoring has more likely failed, and automation must not drain every node.
 	const unmonitored = faultMetric + `{reason="missing"} and on (cluster) varve:cluster_silent_nodes`
 	rd.startInstant(&faults, r.selector(faultMetric)+" unless ("+unmonitored+")", r.AsOf)

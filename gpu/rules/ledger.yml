@@ -8,6 +8,9 @@ groups:
         expr: |
           sum without (rack, node, gpu, uuid, workload, user) (
             varve:ledger_workload_seconds or varve:ledger_gpu_seconds{workload=""})
+      # The control total, by which bills tell a recomputation from a deletion.
+      - record: varve:ledger_total_seconds
+        expr: sum(varve:ledger_team_seconds)
       - record: varve:ledger_team_joules
         expr: sum without (rack, node, gpu, uuid, workload, user) (varve:ledger_gpu_joules)
       - record: varve:ledger_rack_seconds

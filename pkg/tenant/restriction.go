@@ -38,6 +38,12 @@ func Restrict(ctx context.Context, matchers []*labels.Matcher) context.Context {
 	return context.WithValue(ctx, restrictionKey{}, Restriction{selector, matchers})
 }
 
+// Unrestrict returns a context in which all series can be read. The caller must apply the restriction of ctx to
+// whatever it reveals of them.
+func Unrestrict(ctx context.Context) context.Context {
+	return context.WithValue(ctx, restrictionKey{}, Restriction{})
+}
+
 // RestrictionFromContext returns the restriction of ctx.
 func RestrictionFromContext(ctx context.Context) Restriction {
 	r, _ := ctx.Value(restrictionKey{}).(Restriction)

@@ -403,7 +403,7 @@ uiTest(
   "the cost of a failure, and of a team",
   { path: "capacity?range=7d&price=A100=1", statuses: [400] },
   async (page) => {
-    await shows(page.locator("main"), '"H100" has no price');
+    await shows(page.locator("main"), '"H100" in cluster "east" has no price');
     await shows(tile(page, "Cost of failures"), "GPU-hours");
     await button(page, "FOCUS").click();
     await shows(alert(page), "FOCUS needs a price");

@@ -12,7 +12,7 @@ import (
 )
 
 type capacityCmd struct {
-	Range       string   `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
+	Range       string   `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
 	Start       string   `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
 	End         string   `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. The forecast is made as of this time. Defaults to now."`
 	Timezone    string   `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
@@ -21,12 +21,12 @@ type capacityCmd struct {
 	Team        string   `placeholder:"NAME" help:"Report on one team only."`
 	Sort        string   `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost."`
 	Limit       string   `xor:"rows" placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
-	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name contains MODEL, or else for all others. Can be repeated. Defaults to the server's --capacity.price."`
+	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name has the words MODEL, or else for all others. Can be repeated. The report is then an estimate that ignores the server's prices and closed months."`
 	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
 	JSON   bool   `xor:"format" help:"Print the API's response."`
-	Table  string `xor:"format,rows" placeholder:"NAME" help:"Print all rows of one table as CSV: teams, users, workloads, failures, offenders, models, racks, clusters, periods, or focus for FinOps FOCUS 1.2."`
+	Table  string `xor:"format,rows" placeholder:"NAME" help:"Print all rows of one table as CSV: teams, months, corrections, users, workloads, failures, offenders, models, racks, clusters, periods, or focus for FinOps FOCUS 1.2."`
 	HTML   bool   `xor:"format" help:"Print a self-contained web page with charts."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 
@@ -39,7 +39,7 @@ func (*capacityCmd) Help() string {
 	varve capacity --range=last-week
 	varve capacity --range=last-month --timezone=America/New_York --price=H100=2.50 --price=1.20 --html > report.html
 	varve capacity --range=7d --team=robotics --sort=cost
-	varve capacity --range=last-month --table=focus > focus.csv`
+	varve capacity --range=2026-11 --table=focus > focus.csv`
 }
 
 func (c *capacityCmd) Run(e cli.Env) error {

@@ -29,7 +29,7 @@ interface ReportTable {
 }
 
 export interface Forecast {
-  cluster: string;
+  subject: string;
   summary: string;
   history: { date: string; allocated: number; queued: number; capacity: number }[];
   queries: Record<string, string>;
@@ -224,7 +224,7 @@ export function Figures(props: { report: Report; ids: string[]; renamed?: Record
 export function targetsOf(report: Report): Record<string, (labels: Labels) => string | undefined> {
   const [start, end, asOf] = [report.start, report.end, report.asOf].map(parseTime);
   // A failure has its own times. Otherwise, links to hardware end at the time of its status.
-  const ofFailure = (l: Labels) => (l.from ? around(parseTime(l.from), parseTime(l.to)) : undefined);
+  const ofFailure = (l: Labels) => (l.from ? around(parseTime(l.from), l.to ? parseTime(l.to) : asOf) : undefined);
   const latest = during(asOf - Math.max(30 * DAY, Math.ceil((asOf - start) / DAY) * DAY), asOf);
   const several = (l: Labels) => l.from && `${l.team}${l.workload}`.includes(", ");
   return {
@@ -233,6 +233,14 @@ export function targetsOf(report: Report): Record<string, (labels: Labels) => st
     node: (l) => links.node(l, ofFailure(l) ?? latest),
     uuid: (l) => links.gpu(l, latest),
     team: (l) => (several(l) ? undefined : href("team", { team: l.team, ...sameReport() })),
+    month: (l) =>
+      href(report.team ? "team" : "capacity", {
+        team: report.team,
+        ...sameReport(),
+        range: l.month,
+        start: "",
+        end: "",
+      }),
     rack: ({ cluster, rack }) => links.fleet({ cluster, rack, ...during(start, end) }),
   };
 }
@@ -282,10 +290,11 @@ export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean
 
 export const tableOf = (report: Report, id: string) => report.tables.find((t) => t.id === id)!;
 
-/** Shows a table. One of users is left out if no exporter names any. */
+/** Shows a table. One of users is left out if no exporter names any, as is one without corrections. */
 export function TableCard({ id, report }: { id: string; report: Report }) {
   const table = tableOf(report, id);
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
+  if (id === "corrections" && !table.rows.length) return null;
   const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
   const targets = targetsOf(report);
   const oneCluster = id !== "clusters" && tableOf(report, "clusters").rows.length === 1;
@@ -295,7 +304,7 @@ export function TableCard({ id, report }: { id: string; report: Report }) {
     if (c.id === "status") {
       return {
         ...column,
-        render: (row) => <Badge tone={String(row[i]).startsWith("down") ? "bad" : undefined}>{row[i]}</Badge>,
+        render: (row) => <Badge tone={/^(down|ongoing)/.test(String(row[i])) ? "bad" : undefined}>{row[i]}</Badge>,
       };
     }
     if (c.id === "from") return { ...column, render: (row) => formatTime(wallClock(row[i] as string)) };

@@ -7,7 +7,7 @@ import { sum } from "../lib/math";
 import { PAID, WAITING, links, overStep } from "../lib/model";
 import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
 import { param, setParams } from "../lib/url";
-import { type Workload, linkDowns, loadBand, memberReading, priceOf } from "../lib/workload";
+import { type Charges, type Workload, linkDowns, loadBand, memberReading } from "../lib/workload";
 import { Chart, type ChartProps, type Line } from "./chart";
 import { Field } from "./controls";
 import { Card, Loaded } from "./layout";
@@ -45,7 +45,7 @@ interface Request {
   window: Window;
   nodes: string[];
   restricted: boolean;
-  prices: string[];
+  prices: Charges["prices"];
   currency: string;
 }
 
@@ -71,11 +71,12 @@ async function loadCost(api: Client, request: Request, tokens: Row): Promise<Row
   const { labels, restricted, prices, currency } = request;
   const held = heldGPUs("workload_seconds", { ...labels, state: PAID }, "model", request.window, restricted);
   const models = await api.queryRange(held.query, held.window);
-  const price = (model: Series) => priceOf(model.labels.model ?? "", prices);
-  const priced = models.every((model) => price(model)! >= 0);
   const times = steps(held.window);
   const values = times.map((time, i) => {
-    const perHour = sum(models.map((model) => model.values[i] && model.values[i] * price(model)!));
+    const period = prices.find((p) => time <= p.end) ?? prices.at(-1);
+    const price = (model: Series) => period?.models[model.labels.model ?? ""] ?? NaN;
+    const priced = models.every((model) => !model.values[i] || price(model) >= 0);
+    const perHour = sum(models.map((model) => model.values[i] && model.values[i] * price(model)));
     const rate = tokens.lines[0].values[tokens.times.indexOf(time)];
     return priced && rate && perHour >= 0 ? (1e6 * perHour) / (rate * HOUR) : null;
   });
@@ -115,20 +116,22 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
   return Promise.all([...readings.map(band), ports(), states()]);
 }
 
-/** Returns the prices that the user has entered, or else the server's. */
-export function usePrices() {
-  const { prices } = useSession();
-  return param("price") ? param("price").split(/\s*,\s*/) : prices;
-}
-
-export function Timeline({ labels, workload: { window, members } }: { labels: Labels; workload: Workload }) {
+export function Timeline({
+  labels,
+  workload: { window, members },
+  charges,
+}: {
+  labels: Labels;
+  workload: Workload;
+  charges?: Charges;
+}) {
   const session = useSession();
   const request: Request = {
     labels,
     window,
     nodes: [...new Set(members.map((m) => m.labels.node ?? ""))],
     restricted: session.matchers.length > 0,
-    prices: usePrices(),
+    prices: charges?.prices ?? [],
     currency: session.currency,
   };
   const signals = useLoad((api) => loadSignals(api, request), [request]);

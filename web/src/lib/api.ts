@@ -27,8 +27,7 @@ export interface Session {
   matchers: string[];
   querier: boolean;
   cluster: boolean;
-  /** The defaults of capacity reports. */
-  prices: string[];
+  /** That of capacity reports. */
   currency: string;
 }
 

@@ -32,7 +32,7 @@ const formats = {
   },
   compact: (v: number) => scaled(v, 1000, si),
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
-  money: (v: number) => plain(v >= 1 ? Math.round(v) : v),
+  money: (v: number) => plain(Math.abs(v) >= 1 ? Math.round(v) : v),
   ratio: (v: number) => `${Math.round(100 * v)}%`,
   celsius: (v: number) => `${Math.round(v)} °C`,
   watts: withUnit(1000, si, "W"),

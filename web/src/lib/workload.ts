@@ -13,7 +13,8 @@ import {
   overStep,
   reading,
 } from "./model";
-import { HOUR, MINUTE, type Window, formatDuration, steps, withLastStep } from "./time";
+import { HOUR, MINUTE, type Window, formatDuration, parseTime, steps, withLastStep } from "./time";
+import { search } from "./url";
 
 const GPU = "cluster, node, gpu, uuid";
 
@@ -43,12 +44,11 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
   const match = selector(labels);
   const stepped = withLastStep(window);
   const by = "state, failed_node, failed_uuid";
-  const [history, current, seconds, joules, paid] = await Promise.all([
+  const [history, current, seconds, joules] = await Promise.all([
     api.queryRange(`group by (${by}) (${overStep(window)(`varve:ledger_workload_seconds${match}`, "sum")})`, stepped),
     api.query(`group by (${by}) (varve:ledger_workload_seconds${match})`, window.end),
     api.query(ledger("workload_seconds", match, by, window.range), window.end),
     api.query(ledger("gpu_joules", match, "", window.range), window.end),
-    api.query(ledger("workload_seconds", selector({ ...labels, state: PAID }), "model", window.range), window.end),
   ]);
   if (!seconds.length || !history.length) return null;
   const times = steps(stepped);
@@ -77,9 +77,6 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
     last,
     waits: waits.sort((a, b) => b.end - a.end),
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
-    /** It is NaN if a model has no price. */
-    cost: (prices: string[]) =>
-      paid.reduce((total, s) => total + (s.value / HOUR) * (priceOf(s.labels.model ?? "", prices) ?? NaN), 0),
     energy: joules[0]?.value / 3.6e6,
     members: await loadMembers(api, labels, window, last),
   };
@@ -187,11 +184,42 @@ function longestRun({ values }: Series) {
   return longest;
 }
 
-/** Returns the price of a GPU-hour by the rules of capacity reports. Each of prices is PRICE or MODEL=PRICE. */
-export function priceOf(model: string, prices: string[]) {
-  const parsed = prices.map((text) => {
-    const i = text.lastIndexOf("=");
-    return { part: text.slice(0, Math.max(0, i)), price: Number(text.slice(i + 1)) };
-  });
-  return (parsed.find(({ part }) => part && model.includes(part)) ?? parsed.find(({ part }) => !part))?.price;
+/** The prices of a GPU-hour by model, from start to end. */
+interface PricePeriod {
+  start: number;
+  end: number;
+  models: Record<string, number | null>;
 }
+
+/** Returns the prices in a window, which are the server's unless the user has entered some. */
+async function loadPrices(api: Client, cluster: string, models: string[], window: Window, entered: string) {
+  const [start, end] = [window.end - window.range, window.end];
+  const params = new URLSearchParams(search({ cluster, start, end }));
+  for (const model of models) params.append("model", model);
+  for (const part of entered.split(",")) if (part.trim()) params.append("price", part.trim());
+  type Raw = Pick<PricePeriod, "models"> & { start: string; end: string };
+  return (await api.get<Raw[]>(`capacity/prices?${params}`))
+    .map((p): PricePeriod => ({
+      ...p,
+      start: Math.max(start, parseTime(p.start)),
+      end: Math.min(end, parseTime(p.end)),
+    }))
+    .filter((p) => p.start < p.end);
+}
+
+/** Returns the prices of a workload's GPUs, and its cost, which is NaN if a model has no price. */
+export async function loadCharges(api: Client, labels: Labels, window: Window, entered: string) {
+  const paid = (seconds: number, end: number) =>
+    api.query(ledger("workload_seconds", selector({ ...labels, state: PAID }), "model", seconds), end);
+  const all = await paid(window.range, window.end);
+  const models = all.map((s) => s.labels.model ?? "");
+  const prices = await loadPrices(api, labels.cluster, models, window, entered);
+  let cost = 0;
+  for (const { start, end, models } of prices) {
+    const samples = prices.length > 1 ? await paid(end - start, end) : all;
+    for (const s of samples) cost += (s.value / HOUR) * (models[s.labels.model ?? ""] ?? NaN);
+  }
+  return { prices, cost };
+}
+
+export type Charges = Awaited<ReturnType<typeof loadCharges>>;

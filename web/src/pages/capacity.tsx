@@ -17,6 +17,7 @@ import {
   useReport,
 } from "../components/report";
 import { formatDate } from "../lib/format";
+import { states } from "../lib/model";
 import { DAY } from "../lib/time";
 
 export function CapacityPage() {
@@ -33,15 +34,12 @@ export function CapacityPage() {
   );
 }
 
-const usage =
-  "total busy idle stalled blocked free unavailable unhealthy unknown busyShare wasteRatio fragmentation energy".split(
-    " ",
-  );
+const usage = ["total", ...Object.keys(states), "busyShare", "wasteRatio", "fragmentation", "energy"];
 
 function ReportView({ report }: { report: Report }) {
   // While no cluster has a history to chart, one card says so for all.
   const young = report.forecasts.length > 1 && report.forecasts.every((f) => f.history.length < 2);
-  const forecasts = young ? [{ ...report.forecasts[0], cluster: "" }] : report.forecasts;
+  const forecasts = young ? [{ ...report.forecasts[0], subject: "" }] : report.forecasts;
   const cards = (...ids: string[]) => ids.map((id) => <TableCard key={id} id={id} report={report} />);
   const unattributed = report.summary.filter((f) => f.id === "unattributedCost" && f.value !== 0).map((f) => f.id);
   return (
@@ -59,10 +57,10 @@ function ReportView({ report }: { report: Report }) {
       <div class="grid">
         <PeriodChart table={tableOf(report, "periods")} wide={forecasts.length % 2 === 0} />
         {forecasts.map((forecast) => (
-          <ForecastCard key={forecast.cluster} forecast={forecast} report={report} />
+          <ForecastCard key={forecast.subject} forecast={forecast} report={report} />
         ))}
       </div>
-      {cards("workloads", "users", "offenders")}
+      {cards("months", "corrections", "workloads", "users", "offenders")}
       <div class="grid">{cards("models", "racks")}</div>
       {cards("clusters", "periods")}
     </>
@@ -91,7 +89,7 @@ function Findings({ report }: { report: Report }) {
 }
 
 function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report }) {
-  const { history, trend, cluster, summary } = forecast;
+  const { history, trend, subject, summary } = forecast;
   const chart = useMemo(() => {
     const past = history.map((day) => dayOf(day.date));
     const last = past.at(-1)!;
@@ -124,7 +122,7 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
   const [outcome, ...details] = summary.split(/(?<=\.) /);
   return (
     <Card
-      title={cluster ? `Forecast for ${cluster}` : "Forecast"}
+      title={subject ? `Forecast for ${subject}` : "Forecast"}
       note={history.at(-1) && `From the daily averages up to ${formatDate(dayOf(history.at(-1)!.date))}`}
     >
       {history.length > 1 ? (

@@ -52,6 +52,8 @@ function Team({ team }: { team: string }) {
             <Figures report={report} ids={["busy", "idle", "stalled", "blocked", "wasteRatio", "energy"]} />
             <TableCard id="workloads" report={report} />
             <TableCard id="users" report={report} />
+            <TableCard id="months" report={report} />
+            <TableCard id="corrections" report={report} />
             <PeriodChart table={tableOf(report, "periods")} wide />
             <TableCard id="failures" report={report} />
           </>

@@ -6,19 +6,21 @@ import { Badge, Card, Empty, Loaded, Notice, PageHeader, Tile } from "../compone
 import { Crumbs, columns } from "../components/panels";
 import { Strip } from "../components/strip";
 import { Table } from "../components/table";
-import { Timeline, usePrices } from "../components/timeline";
+import { Timeline } from "../components/timeline";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { format, formatSpan, plural } from "../lib/format";
 import { sum } from "../lib/math";
 import { type State, WAITING, around, during, links, states } from "../lib/model";
 import { HOUR, formatDuration, setWindow, useWindow } from "../lib/time";
 import { param, setParams } from "../lib/url";
-import { STRAGGLER_TIME, type Workload, isStraggler, loadWorkload } from "../lib/workload";
+import { type Charges, STRAGGLER_TIME, type Workload, isStraggler, loadCharges, loadWorkload } from "../lib/workload";
 
 export function WorkloadPage() {
   const labels = { cluster: param("cluster"), team: param("team"), workload: param("workload") };
   const window = useWindow();
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
+  const price = param("price");
+  const { data: charges, error } = useLoad((api) => loadCharges(api, labels, window, price), [labels, window, price]);
   const episodes = useEpisodes({ labels, window });
   const { first, last } = load.data ?? {};
   // An alert can be older than the workload.
@@ -47,14 +49,15 @@ export function WorkloadPage() {
                 <Wait {...wait} cluster={labels.cluster} />
               ))}
               <AlertBanner load={episodes} {...{ labels, window }} />
-              <Summary workload={workload} />
+              {error && <Notice tone="warning">Cannot show costs: {error.message}</Notice>}
+              <Summary {...{ workload, charges }} />
               <div class="with-aside">
                 <AlertsCard
                   load={episodes}
                   note="Of the workload, and of its GPUs, nodes and racks while it held them"
                 />
                 <MarksContext value={marks}>
-                  <Timeline {...{ labels, workload }} />
+                  <Timeline {...{ labels, workload, charges }} />
                 </MarksContext>
               </div>
               <Members workload={workload} />
@@ -102,8 +105,8 @@ function Wait({
   );
 }
 
-function Summary({ workload: { members, hours, energy, cost } }: { workload: Workload }) {
-  const [prices, { currency }] = [usePrices(), useSession()];
+function Summary({ workload: { members, hours, energy }, charges }: { workload: Workload; charges?: Charges }) {
+  const { currency } = useSession();
   const observed = sum((Object.keys(states) as State[]).filter((state) => state !== "unknown").map(hours));
   const stragglers = members.filter(isStraggler).length;
   const nodes = new Set(members.map((m) => m.labels.node)).size;
@@ -132,10 +135,10 @@ function Summary({ workload: { members, hours, energy, cost } }: { workload: Wor
             detail={`GPU-hours, ${format(hours(state) / observed, "ratio")} of its time`}
           />
         ))}
-        {prices.length > 0 && (
+        {charges?.prices[0] && (
           <Tile
             label="Cost"
-            value={format(cost(prices), "money")}
+            value={format(charges.cost, "money")}
             detail={`${currency} for busy, idle and stalled time`}
           />
         )}

@@ -1,0 +1,145 @@
+package main
+
+import (
+	"encoding/csv"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/cmd/varve/cli"
+)
+
+func (s *simulation) client(args ...string) (string, error) {
+	var out strings.Builder
+	env := cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}
+	err := run(env, append(args, "--url=http://"+s.server.listener.Addr().String()))
+	return out.String(), err
+}
+
+// requireBill checks the costs of a month in its FOCUS export, by team and with a "*" for corrections, and that the
+// tables of teams and months agree.
+func (s *simulation) requireBill(month string, want map[string]float64) {
+	s.t.Helper()
+	costs := func(table, team, cost string) map[string]float64 {
+		out, err := s.client("capacity", "--range="+month, "--table="+table)
+		require.NoError(s.t, err)
+		rows, err := csv.NewReader(strings.NewReader(out)).ReadAll()
+		require.NoError(s.t, err)
+		sums := map[string]float64{}
+		for _, row := range rows[1:] {
+			v, err := strconv.ParseFloat(row[slices.Index(rows[0], cost)], 64)
+			require.NoError(s.t, err, out)
+			name := row[slices.Index(rows[0], team)]
+			if name != "" && slices.Contains(row, "Correction") {
+				name += "*"
+			}
+			sums[name] += math.Round(v)
+		}
+		delete(sums, "")
+		return sums
+	}
+	require.Equal(s.t, want, costs("focus", "SubAccountId", "BilledCost"), month)
+	totals := map[string]float64{}
+	for name, v := range want {
+		totals[strings.TrimSuffix(name, "*")] += v
+	}
+	require.Equal(s.t, totals, costs("teams", "team", "cost"), month)
+	require.Equal(s.t, totals, costs("months", "team", "cost"), month)
+}
+
+func TestClosedMonths(t *testing.T) {
+	t.Parallel()
+	type bill = map[string]float64
+	start := time.Date(simulationStart.Year(), simulationStart.Month()-3, 1, 0, 0, 0, 0, time.UTC)
+	month := func(n int) string { return start.AddDate(0, n, 0).Format("2006-01") }
+	prices := writeConfig(t, "- {from: 2000-01-01, model: other, price: 1}")
+	s := newSimulation(t, 0, append(slices.Clip(gpuModelFlags), "--capacity.prices-file="+prices)...)
+	setPrice := func(perMinute int) {
+		require.NoError(t, os.WriteFile(prices, fmt.Appendf(nil, "- {from: 2000-01-01, price: %d}", 60*perMinute), 0o666))
+		require.Equal(t, http.StatusOK, s.post("/-/reload", nil, nil).Code)
+	}
+	// use bills a team for 60 minutes: its pod is named for 55, and the GPU stays busy.
+	use := func(team string) {
+		name := func(pod string) string {
+			return fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID=%q,gpu="0",Hostname=%[1]q,namespace=%q,pod=%[2]q}`, team, pod)
+		}
+		from, to := start.Add(60*time.Minute), start.Add(115*time.Minute)
+		s.importSeries(pastSeries{name(team), from, to}, pastSeries{name(""), to, to.Add(time.Hour)})
+	}
+	billing := func(action string, n int) error {
+		_, err := s.client("billing", action, month(n))
+		return err
+	}
+
+	use("a")
+	require.ErrorContains(t, billing("close", 0), "is being computed")
+	s.settle()
+	require.ErrorContains(t, billing("close", 0), "has no price")
+	require.ErrorContains(t, billing("close", 1), "no entries")
+	require.ErrorContains(t, billing("close", 3), "wait until")
+	setPrice(2)
+	require.NoError(t, billing("close", 0))
+	require.ErrorContains(t, billing("close", 0), "the next to close is "+month(1))
+	setPrice(3)
+	s.requireBill(month(0), bill{"a": 120})
+	s.requireBill(month(1), bill{})
+
+	// Late samples are billed once, in the open month and at the old price.
+	use("b")
+	s.settle()
+	s.requireBill(month(1), bill{"b*": 120})
+	require.NoError(t, billing("close", 1))
+	requireUnchanged := func() {
+		t.Helper()
+		s.requireBill(month(0), bill{"a": 120})
+		s.requireBill(month(1), bill{"b*": 120})
+		s.requireBill(month(2), bill{})
+	}
+	requireUnchanged()
+
+	// Reopening makes the correction pending again.
+	require.ErrorContains(t, billing("reopen", 0), "the last closed month is "+month(1))
+	require.NoError(t, billing("reopen", 1))
+	requireUnchanged()
+	require.NoError(t, billing("close", 1))
+
+	// Neither a team nor some minutes of the ledger are refunded when they are deleted.
+	minutes := url.Values{"match[]": {`{__name__=~".+"}`}, "end": {start.Add(90 * time.Minute).Format(time.RFC3339)}}
+	for _, params := range []url.Values{minutes, {"match[]": {`{team="a"}`}}} {
+		s.mustAdmin("tsdb/delete_series", params)
+		requireUnchanged()
+		out, err := s.client("capacity", "--range="+month(2))
+		require.NoError(t, err)
+		require.Contains(t, out, "no corrections for 1 closed day")
+		s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)}})
+	}
+
+	for _, rule := range []modelRule{{selector(`{__name__=~".+"}`), day, 1000 * day}, {selector(`{team="b"}`), day, day}} {
+		s.rules = []modelRule{rule}
+		s.restart()
+		s.compactFully()
+		requireUnchanged()
+	}
+
+	backup := t.TempDir()
+	_, err := s.catalogCommand("backup", backup)
+	require.NoError(t, err)
+	require.NoError(t, os.Remove(filepath.Join(s.dir, "bucket/__varve__/statements", modelTenant, "000001.json.gz")))
+	_, err = s.client("capacity", "--range="+month(0))
+	require.ErrorContains(t, err, "000001.json.gz is missing")
+	_, err = s.catalogCommand("restore", backup)
+	require.NoError(t, err)
+	requireUnchanged()
+}

@@ -1,0 +1,223 @@
+package capacity
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// charge has the teams' time during a span in which no price changes. It is the source of all that a team is billed.
+type charge struct {
+	span
+	seconds amounts
+	bill
+	isCorrection bool
+}
+
+// bill is the month in which a charge is billed.
+type bill struct {
+	month  string
+	period span
+	number int // That of its statement, or 0 if the charge is in none.
+}
+
+// readCharges sets d.charges and d.teams. Whole days of closed months come from their statements, and the remaining
+// time from the ledger. A range has a month's corrections if it has the start of that month.
+func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *data) (err error) {
+	var billed []span
+	if !r.perGPU { // Otherwise, the credential may see no line of any statement.
+		if billed, err = r.readStatements(ctx, query, d); err != nil {
+			return err
+		}
+	}
+	bounds := append(r.priceChanges(), r.span().starts("month")...)
+	if r.Table == focusTable {
+		bounds = append(bounds, r.span().starts("day")...)
+	}
+	for _, day := range billed {
+		bounds = append(bounds, day.Start, day.End)
+	}
+	rd, by := newReader(ctx, query), strings.Fields("cluster team model state ownership")
+	for _, s := range r.span().split(bounds) {
+		if slices.ContainsFunc(billed, s.overlaps) {
+			continue
+		}
+		c := &charge{span: s, bill: bill{month: s.Start.Format(monthFormat), period: monthOf(s.Start)}}
+		d.charges = append(d.charges, c)
+		rd.group.Go(func() error { return r.readPriced(rd, &c.seconds, []span{s}, gpu.LedgerTeamSeconds, by) })
+	}
+	if d.warnings, err = rd.wait(); err != nil {
+		return err
+	}
+	slices.SortStableFunc(d.charges, func(a, b *charge) int {
+		return cmp.Or(strings.Compare(a.month, b.month), a.Start.Compare(b.Start))
+	})
+	for _, c := range d.charges {
+		d.teams = append(d.teams, c.seconds...)
+	}
+	return nil
+}
+
+// readPriced appends the seconds of a metric in each span, with their prices.
+func (r *Request) readPriced(
+	rd *reader, dst *amounts, spans []span, metric string, by []string, matchers ...string,
+) error {
+	for _, s := range spans {
+		first := len(*dst)
+		if err := rd.instant(dst, r.sumOver(metric, s.length(), by, matchers...), s.End); err != nil {
+			return err
+		}
+		r.setPrices((*dst)[first:], s.Start)
+	}
+	return nil
+}
+
+// readStatements adds the charges of closed months and their corrections, and returns the days that it has covered.
+func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *data) (billed []span, _ error) {
+	add := func(b bill, isCorrection bool, days ...billedDay) {
+		for _, day := range days {
+			seconds := r.visible(day.Lines, tenant.RestrictionFromContext(ctx).Matchers)
+			d.charges = append(d.charges, &charge{day.span, seconds, b, isCorrection})
+		}
+	}
+	for _, s := range r.statements {
+		if s.overlaps(r.span()) && s.Currency != r.currency {
+			return nil, series.Errorf(series.Invalid, "%s was closed in %s; ask for that currency, or give prices in %s",
+				s.Month, s.Currency, r.currency)
+		}
+		b := bill{s.Month, s.span, s.Number}
+		for _, day := range s.Days {
+			if r.span().contains(day.span) {
+				add(b, false, day)
+				billed = append(billed, day.span)
+			}
+		}
+		if r.span().has(s.Start) {
+			add(b, true, s.Corrections...)
+		}
+	}
+	if last := r.lastStatement(); last != nil && r.span().has(last.End) {
+		pending, lost, err := r.readCorrections(ctx, query)
+		if err != nil {
+			return nil, err
+		}
+		month, period := last.openMonth(r.Start.Location())
+		add(bill{month: month, period: period}, true, pending...)
+		d.lostDays = lost
+	}
+	return billed, nil
+}
+
+// visible returns the lines of the request's cluster and team whose series a credential may read.
+func (r *Request) visible(lines []lineItem, restriction []*labels.Matcher) (seconds amounts) {
+	b := labels.NewScratchBuilder(0)
+	for _, l := range lines {
+		if r.Cluster != "" && l.Labels["cluster"] != r.Cluster || r.Team != "" && l.Labels["team"] != r.Team {
+			continue
+		}
+		b.Reset()
+		b.Add(model.MetricNameLabel, gpu.LedgerTeamSeconds)
+		for name, v := range l.Labels {
+			b.Add(name, v)
+		}
+		b.Sort()
+		if ls := b.Labels(); rules.Selector(restriction).Matches(ls) {
+			seconds = append(seconds, amount{ls, l.Seconds, l.PerHour})
+		}
+	}
+	return seconds
+}
+
+// monthStatus says, for each month of the charges, whether they are the whole of a statement.
+func (b builder) monthStatus() map[string]string {
+	status := map[string]string{}
+	for _, c := range b.data.charges {
+		isWhole := b.span().has(c.period.Start) && (b.span().contains(c.period) || !b.End.Before(b.Now))
+		switch {
+		case !isWhole:
+			status[c.month] = "partial"
+		case c.number == 0:
+			status[c.month] = "open"
+		case status[c.month] == "":
+			status[c.month] = "closed"
+		}
+	}
+	return status
+}
+
+// months returns what each team is charged in each month, the latest month first.
+func (b builder) months() *Table {
+	all, corrections, status := map[string]amounts{}, map[string]amounts{}, b.monthStatus()
+	for _, c := range b.data.charges {
+		for team, seconds := range c.seconds.where("state", chargedStates...).groups("team") {
+			key := strings.Join([]string{c.month, status[c.month], team}, keySeparator)
+			all[key] = append(all[key], seconds...)
+			if c.isCorrection {
+				corrections[key] = append(corrections[key], seconds...)
+			}
+		}
+	}
+	measures := append(b.ifPriced(costOf("cost", "Cost", all), costOf("corrected", "Of which corrections", corrections)),
+		hoursOf("charged", "Charged", all))
+	t := table("months", "Teams by month", []string{"month", "status", "team"}, keys(all), measures, measures[0])
+	slices.SortStableFunc(t.Rows, func(x, y []any) int { return strings.Compare(y[0].(string), x[0].(string)) })
+	t.Note = "A closed month never changes. A partial one is not wholly within this time range."
+	return t
+}
+
+func (b builder) corrections() *Table {
+	by := []string{"month", "day", "cluster", "team", "model", "state"}
+	groups := map[string]amounts{}
+	for _, c := range b.data.charges {
+		if !c.isCorrection {
+			continue
+		}
+		for key, seconds := range c.seconds.groups(by[2:]...) {
+			if math.Abs(seconds.sum()) > tolerance {
+				groups[strings.Join([]string{c.month, c.Start.Format(time.DateOnly), key}, keySeparator)] = seconds
+			}
+		}
+	}
+	measures := []measure{costOf("cost", "Cost", groups), hoursOf("change", "Change", groups)}
+	t := table("corrections", "Corrections", by, keys(groups), measures, measures[0])
+	t.Note = "The ledger of these days has changed since they were closed. They keep their prices, and are billed in " +
+		"the given month."
+	return t
+}
+
+// hoursOf and costOf return measures that no query gives.
+func hoursOf(id, title string, groups map[string]amounts) measure {
+	return measure{Column{id, title, unitHours, ""}, func(key string) float64 { return groups[key].sum() / 3600 }}
+}
+
+func costOf(id, title string, groups map[string]amounts) measure {
+	return measure{Column{id, title, unitCurrency, ""}, func(key string) float64 { return groups[key].cost() }}
+}
+
+func (b builder) statementNotes() (notes []string) {
+	isBilled := func(c *charge) bool { return len(c.seconds) > 0 && (c.number > 0 || c.isCorrection) }
+	if slices.ContainsFunc(b.data.charges, isBilled) {
+		notes = append(notes, fmt.Sprintf("The last closed month is %s. The hours and costs of teams and clusters are "+
+			"as billed, with any corrections. Other tables and all queries show the ledger as it is now.",
+			b.lastStatement().Month))
+	}
+	if lost := b.lostDays; len(lost) > 0 && b.Restriction == "" {
+		notes = append(notes, fmt.Sprintf("Parts of the ledger were deleted or have expired, so there are no corrections "+
+			"for %s from %s to %s.", cliutil.Plural(len(lost), "closed day"),
+			lost[0].Start.Format(time.DateOnly), lost[len(lost)-1].Start.Format(time.DateOnly)))
+	}
+	return notes
+}

@@ -1,0 +1,120 @@
+package capacity
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"path"
+	"slices"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const statementVersion = 1
+
+// journal holds a tenant's statements in the bucket. They have consecutive numbers and are never overwritten, so of two
+// concurrent changes, one fails.
+type journal struct {
+	bucket objstore.Bucket
+	tenant string
+	last   int // The highest number, as of load.
+}
+
+func (j *journal) name(number int) string {
+	return fmt.Sprintf("__varve__/statements/%s/%06d.json.gz", j.tenant, number)
+}
+
+// load returns the statements in force that a range needs, oldest first: the last one, those that end after its start,
+// and if it has the start of the open month, those that may need corrections.
+func (j *journal) load(ctx context.Context, of span) (statements []*statement, _ error) {
+	names, err := bucket.List(bucket.WithoutCache(ctx), j.bucket, path.Dir(j.name(0))+"/")
+	if err != nil {
+		return nil, series.Errorf(series.Unavailable, "list the statements: %w", err)
+	}
+	for _, name := range names {
+		var n int
+		if _, err := fmt.Sscanf(path.Base(name), "%d.json.gz", &n); err == nil && name == j.name(n) {
+			j.last = max(j.last, n)
+		}
+	}
+	for n, withdrawn := j.last, 0; n > 0 && !isEnough(statements, of); n-- {
+		switch s, err := j.read(ctx, n); {
+		case err != nil:
+			return nil, err
+		case s.Reopened:
+			withdrawn++
+		case withdrawn > 0:
+			withdrawn--
+		default:
+			statements = slices.Insert(statements, 0, s)
+		}
+	}
+	return statements, nil
+}
+
+func isEnough(statements []*statement, of span) bool {
+	if len(statements) == 0 || statements[0].Start.After(of.Start) {
+		return false
+	}
+	return len(statements) >= correctedMonths || !of.has(statements[len(statements)-1].End)
+}
+
+func (j *journal) read(ctx context.Context, number int) (*statement, error) {
+	name := j.name(number)
+	data, err := bucket.ReadObject(ctx, j.bucket, name, math.MaxInt32)
+	if err != nil && j.bucket.IsObjNotFoundErr(err) {
+		return nil, series.Errorf(series.Corrupt, "the statement %s is missing; restore it from a backup", name)
+	}
+	if err != nil {
+		return nil, series.Errorf(series.Unavailable, "read %s: %w", name, err)
+	}
+	s, err := decodeStatement(data)
+	if err != nil {
+		return nil, series.Errorf(series.Corrupt, "the statement %s is corrupt; move it away, and restore it from a "+
+			"backup: %w", name, err)
+	}
+	if s.Version != statementVersion {
+		return nil, fmt.Errorf("the statement %s has version %d, but this Varve reads only version %d",
+			name, s.Version, statementVersion)
+	}
+	return s, nil
+}
+
+func decodeStatement(data []byte) (*statement, error) {
+	r, err := gzip.NewReader(bytes.NewReader(data))
+	if err != nil {
+		return nil, err
+	}
+	text, err := io.ReadAll(r) // This verifies the checksum.
+	if err != nil {
+		return nil, err
+	}
+	s := &statement{}
+	return s, json.Unmarshal(text, s)
+}
+
+// append stores a statement, unless another has been stored since load.
+func (j *journal) append(ctx context.Context, s *statement) error {
+	s.Version, s.Number = statementVersion, j.last+1
+	var data bytes.Buffer
+	w := gzip.NewWriter(&data)
+	if err := errors.Join(json.NewEncoder(w).Encode(s), w.Close()); err != nil {
+		return err
+	}
+	switch err := bucket.CreateObject(ctx, j.bucket, j.name(s.Number), data.Bytes()); {
+	case err == nil:
+		return nil
+	case j.bucket.IsConditionNotMetErr(err):
+		return series.Errorf(series.Unavailable, "another request has just closed or reopened a month; try again")
+	default:
+		return series.Errorf(series.Unavailable, "store the statement: %w", err)
+	}
+}

@@ -1,0 +1,74 @@
+package capacity
+
+import (
+	"net/url"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/require"
+)
+
+func TestPriceFile(t *testing.T) {
+	prices, err := ParsePriceFile([]byte(`
+- {from: 2026-01-01, price: 1}
+- {from: 2026-04-01, model: H100, price: 3}
+- {from: 2026-01-01, model: H100, price: 2}
+- {from: 2026-03-31, cluster: west, price: 10}
+- {from: 2026-01-01, tenant: lab, price: 0.5}
+`), time.UTC)
+	require.NoError(t, err)
+	s := newStore(t) // From March 30 to April 1.
+	s.book(0, 72, 1, "team=a user=u workload=w state=busy cluster=east model=H100")
+	s.book(0, 72, 1, "team=b user=u workload=w state=busy cluster=west model=H100")
+	s.book(0, 72, 1, "team=c user=u workload=w state=busy cluster=east model=H100-NVL")
+	for name, want := range map[string]map[string]float64{
+		"acme": {"a": 24 * (2 + 2 + 3), "b": 24 * (2 + 10 + 10), "c": 72},
+		"lab":  {"a": 36, "b": 36, "c": 36},
+	} {
+		settings := Settings{Prices: prices.ofTenant(name)}
+		req, err := ParseRequest(url.Values{"timezone": {"Asia/Tokyo"}}, settings, monday.AddDate(0, 0, 7))
+		require.NoError(t, err)
+		report, err := Build(t.Context(), s.query, req)
+		require.NoError(t, err)
+		for _, id := range []string{"teams", "months", "users", "workloads"} {
+			costs := map[string]float64{}
+			for _, row := range report.records(id) {
+				costs[row.text("team")] += row.number("cost")
+			}
+			require.Equal(t, want, costs, "%s of %s", id, name)
+		}
+		require.Equal(t, want, s.vector(report.Tables[0].Columns[1].Query, report.End, "team"))
+	}
+}
+
+func TestInvalidPriceFiles(t *testing.T) {
+	const valid = "- {from: 2026-01-01, price: 1}\n"
+	for file, want := range map[string]string{
+		"":                      "at least one price",
+		"price: 1":              "want a list",
+		valid + "---\n" + valid: "one YAML document",
+		valid + valid:           "entries 1 and 2",
+		valid + "- {price: 1}":  "entry 2: from must be",
+		"- {from: 2026-01-01}":  "entry 1: a price must be",
+		valid + "- {team: a}":   "line 2: field team",
+	} {
+		_, err := ParsePriceFile([]byte(file), time.UTC)
+		require.ErrorContains(t, err, want, file)
+	}
+}
+
+func TestStatementsKeepRestrictions(t *testing.T) {
+	lines := []lineItem{
+		{Labels: map[string]string{"team": "a", "namespace": "secret"}, Seconds: 1},
+		{Labels: map[string]string{"team": "a", "namespace": "open"}, Seconds: 2},
+		{Labels: map[string]string{"team": "b"}, Seconds: 4},
+	}
+	for m, want := range map[*labels.Matcher]float64{
+		labels.MustNewMatcher(labels.MatchEqual, "team", "a"):                3,
+		labels.MustNewMatcher(labels.MatchNotEqual, "namespace", "secret"):   6,
+		labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "varve:.*"): 0,
+	} {
+		require.Equal(t, want, new(Request).visible(lines, []*labels.Matcher{m}).sum(), m)
+	}
+}

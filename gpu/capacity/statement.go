@@ -1,0 +1,231 @@
+package capacity
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Closing a month copies the teams' sums of the ledger into a statement, with their prices. Whatever the ledger says
+// differently later is a correction, which belongs to the first open month, and is stored when that is closed.
+//
+// The ledger also changes when parts of it are deleted or expire, and that must not be billed. Each step therefore
+// records a control total. A recomputation replaces the total together with its parts, whereas a loss either leaves
+// the parts short of the total, or takes steps of the total too. Only days that show neither are corrected.
+
+// statement is the bill of one month. docs/reference/storage-format.md specifies its encoding.
+type statement struct {
+	Version int       `json:"version"`
+	Number  int       `json:"number"`
+	Time    time.Time `json:"time"`
+	Month   string    `json:"month"`
+	// Reopened withdraws the last statement that is in force. The remaining fields are then empty.
+	Reopened bool `json:"reopened,omitempty"`
+
+	span
+	Currency string      `json:"currency,omitempty"`
+	Prices   Prices      `json:"prices,omitempty"`
+	Days     []billedDay `json:"days,omitempty"`
+	// Corrections has the differences to what has been billed for days of earlier months.
+	Corrections []billedDay `json:"corrections,omitempty"`
+}
+
+const (
+	monthFormat = "2006-01"
+	// correctedMonths is the number of closed months, from the last one back, that are compared with the ledger.
+	correctedMonths = 12
+	// tolerance is in GPU-seconds. It is far above the rounding errors of a day's sum, and below any step.
+	tolerance = 0.5
+)
+
+type billedDay struct {
+	span
+	// Steps counts the samples of the control total in each hour.
+	Steps []int      `json:"steps"`
+	Lines []lineItem `json:"lines"`
+
+	total float64 // The control total, if the day has just been read.
+}
+
+// lineItem is the sum of a series of gpu.LedgerTeamSeconds. It keeps all labels, because any may restrict a credential.
+type lineItem struct {
+	Labels  map[string]string `json:"labels"`
+	Seconds float64           `json:"seconds"`
+	PerHour float64           `json:"per_hour"`
+}
+
+// readDays returns what the ledger has for consecutive days, and the warnings of the queries. It reads all of the
+// tenant's series, whatever the restriction of ctx.
+func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []span) ([]billedDay, []string, error) {
+	rd := newReader(tenant.Unrestrict(ctx), query)
+	parts, totals := timeline{}, timeline{}
+	for _, steps := range stepsOf(days) {
+		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", gpu.LedgerTeamSeconds, steps.Interval), steps)
+	}
+	// One query, so that the count and the sum are of the same samples.
+	control := fmt.Sprintf(`sum(sum_over_time(%s[1h])) or label_replace(sum(count_over_time(%[1]s[1h])), `+
+		`"of", "steps", "", "")`, gpu.LedgerTotalSeconds)
+	rd.startTimeline(totals, control, span{days[0].Start, days[len(days)-1].End}.everyHour())
+	warnings, err := rd.wait()
+	if err != nil {
+		return nil, nil, err
+	}
+	var result []billedDay
+	for _, s := range days {
+		day := billedDay{span: s}
+		for hour := s.Start; hour.Before(s.End); hour = hour.Add(time.Hour) {
+			day.Steps = append(day.Steps, int(totals[hour.Unix()].where("of", "steps").sum()))
+			day.total += totals[hour.Unix()].where("of", "").sum()
+		}
+		r.setPrices(parts[s.Start.Unix()], s.Start)
+		for _, x := range parts[s.Start.Unix()] {
+			day.Lines = append(day.Lines, lineItem{x.Map(), x.value, x.price})
+		}
+		result = append(result, day)
+	}
+	return result, warnings, nil
+}
+
+// hasLostData reports whether the ledger of a day, as it has just been read, may lack anything that was billed.
+func (d billedDay) hasLostData(billed billedDay) bool {
+	sum := 0.0
+	for _, l := range d.Lines {
+		sum += l.Seconds
+	}
+	hasAllSteps := slices.EqualFunc(d.Steps, billed.Steps, func(now, then int) bool { return now >= then })
+	// Imported or old results may never have had a control total, and could then vanish without a trace.
+	lacksControl := len(billed.Lines) > 0 && len(d.Lines) == 0
+	return !hasAllSteps || lacksControl || math.Abs(sum-d.total) > tolerance
+}
+
+// minus returns the lines that must be added to the billed ones to give those of d.
+func (d billedDay) minus(billed billedDay) (differences []lineItem) {
+	bySeries := map[string]lineItem{}
+	add := func(lines []lineItem, sign float64) {
+		for _, l := range lines {
+			key := fmt.Sprintf("%q", l.Labels)
+			l.Seconds = bySeries[key].Seconds + sign*l.Seconds
+			bySeries[key] = l
+		}
+	}
+	add(d.Lines, 1)
+	add(billed.Lines, -1) // Last, so that their prices count.
+	for _, key := range slices.Sorted(maps.Keys(bySeries)) {
+		if math.Abs(bySeries[key].Seconds) > tolerance {
+			differences = append(differences, bySeries[key])
+		}
+	}
+	return differences
+}
+
+// billedSoFar returns the days of the statements with their corrections, by the Unix time of their start.
+func billedSoFar(statements []*statement) map[int64]billedDay {
+	billed := map[int64]billedDay{}
+	for _, s := range statements {
+		for _, day := range slices.Concat(s.Days, s.Corrections) {
+			day.Lines = slices.Concat(billed[day.Start.Unix()].Lines, day.Lines)
+			billed[day.Start.Unix()] = day
+		}
+	}
+	return billed
+}
+
+// readCorrections returns the corrections that no statement has yet, and the days that differ but have lost data.
+func (r *Request) readCorrections(ctx context.Context, query rules.QueryFunc) (pending, lost []billedDay, _ error) {
+	recent := r.statements[max(0, len(r.statements)-correctedMonths):]
+	billed := billedSoFar(recent)
+	for _, s := range recent {
+		if s.Currency != r.currency {
+			continue
+		}
+		var spans []span
+		for _, day := range s.Days {
+			spans = append(spans, day.span)
+		}
+		days, _, err := r.readDays(ctx, query, spans) // The control total reveals what warnings would.
+		if err != nil {
+			return nil, nil, fmt.Errorf("compare %s with its statement: %w", s.Month, err)
+		}
+		for _, day := range days {
+			before := billed[day.Start.Unix()]
+			switch differences := day.minus(before); {
+			case len(differences) == 0:
+			case day.hasLostData(before):
+				lost = append(lost, day)
+			default:
+				day.Lines = differences
+				pending = append(pending, day)
+			}
+		}
+	}
+	return pending, lost, nil
+}
+
+// openMonth returns the name and the span of the month after a statement. It begins where the statement ends, even if
+// the time zone has changed.
+func (s *statement) openMonth(location *time.Location) (string, span) {
+	month := monthOf(s.End.In(location).AddDate(0, 0, 15))
+	return month.Start.Format(monthFormat), span{s.End.In(location), month.End}
+}
+
+// closeDelay is how long after its end a month can be closed. It lets the model record the last steps.
+const closeDelay = time.Hour
+
+// close returns the statement of the month that is the request's range.
+func (r Request) close(ctx context.Context, query rules.QueryFunc) (*statement, error) {
+	s := &statement{Month: r.Start.Format(monthFormat), span: monthOf(r.Start), Currency: r.currency, Prices: r.prices}
+	refuse := func(format string, args ...any) error {
+		return series.Errorf(series.Invalid, "cannot close %s: %s", s.Month, fmt.Sprintf(format, args...))
+	}
+	if last := r.lastStatement(); last != nil {
+		var next string
+		if next, s.span = last.openMonth(r.Start.Location()); next != s.Month {
+			return nil, refuse("the last closed month is %s, so the next to close is %s", last.Month, next)
+		}
+	}
+	if ready := s.End.Add(closeDelay); r.Now.Before(ready) {
+		return nil, refuse("wait until %s, an hour after it ends", ready.Format(time.RFC3339))
+	}
+	if gap := r.firstGap(s.Start, s.End); !gap.IsZero() {
+		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on",
+			s.Month, gap.Format(timeFormat))
+	}
+	days, warnings, err := r.readDays(ctx, query, s.split(s.starts("day")))
+	if err != nil {
+		return nil, err
+	}
+	if len(warnings) > 0 {
+		return nil, refuse("its totals would not be exact: %s", warnings[0])
+	}
+	hasLines := slices.ContainsFunc(days, func(d billedDay) bool { return len(d.Lines) > 0 })
+	if !hasLines && len(r.statements) == 0 {
+		return nil, refuse("the ledger of tenant %s has no entries in it", r.Tenant)
+	}
+	s.Days = days
+	if s.Corrections, _, err = r.readCorrections(ctx, query); err != nil {
+		return nil, err
+	}
+	for _, day := range slices.Concat(s.Days, s.Corrections) {
+		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
+			of := product{day.Lines[i].Labels["cluster"], day.Lines[i].Labels["model"]}
+			return nil, refuse("the %s has no price on %s; add one to --capacity.prices-file",
+				of, day.Start.Format(time.DateOnly))
+		}
+	}
+	return s, nil
+}
+
+func (r *Request) lastStatement() *statement {
+	if len(r.statements) == 0 {
+		return nil
+	}
+	return r.statements[len(r.statements)-1]
+}
