@@ -144,6 +144,30 @@ var billingCases = map[string]struct {
 		db.kubePod("n1", "ml/a", 2, 0, 40)
 		db.kubePod("n1", "lab/b", 1, 51, lastMinute)
 	}, minutes: map[string]float64{"busy/ml/": 60, "busy/lab/": 60, "unknown//": 80}, alerts: "GPUExporterDown:warning=1"},
+	"pod moves away while the exporter is down": {setup: func(db memDB) {
+		db.kubeJob(phases{0: training}, phases{0: training, 31: absent}, never)
+		db.interrupt(`resource_requests.*node="n2"`, 61, lastMinute)
+		db.constant(`kube_pod_container_resource_requests{namespace="ml", pod="train-worker-1", node="n3", `+
+			`resource="nvidia_com_gpu"}`, 61, lastMinute, 2)
+	}, minutes: map[string]float64{"busy/ml/": 300, "unknown//": 100}, alerts: "GPUExporterDown:warning=1"},
+	"Slurm misses a scrape while the exporter is down": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "7", phases{0: training, 31: absent})
+		db.constant(`slurm_node_status{node="n1", status="allocated"}`, 0, lastMinute, 1)
+		db.constant(`slurm_job_info{job="textfile", job_id="7", account="physics"}`, 0, lastMinute, 1)
+		db.interrupt("slurm_job_info", 41, 41)
+	}, minutes: map[string]float64{"busy/physics/": 99, "unknown//": 1}, alerts: "GPUExporterDown:warning=1"},
+	"unnamed pod replaces another beside an idle one": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "", phases{0: training, 61: resting})
+		db.run("n1", 1, 1, "", phases{0: training})
+		db.kubePod("n1", "a/p", 1, 0, lastMinute)
+		db.kubePod("n1", "b/p", 1, 0, 70)
+		db.kubePod("n1", "c/p", 1, 71, lastMinute)
+	}, minutes: map[string]float64{"busy/a/": 50, "idle/a/": 50, "busy/b/": 60, "busy/c/": 40}},
+	"scheduler counts nonsense": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "", phases{0: resting})
+		db.constant(`kube_node_status_capacity{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, -1)
+		db.constant(`kube_node_status_allocatable{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, -2)
+	}, minutes: map[string]float64{"free//": 100}},
 	"job idles before its exporter is down": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a-0", phases{0: training, 21: resting, 61: training})
 		db.run("n2", 0, 1, "ml/a-1", phases{0: training, 21: resting, 31: absent, 38: resting, 61: training})
@@ -204,6 +228,12 @@ var billingCases = map[string]struct {
 		db.portFails("n2", 31)
 	}, minutes: map[string]float64{"busy/ml/": 84, "blocked/ml/n2": 316},
 		failures: 1, alerts: "GPUWorkloadBlocked:warning=1 PortDown:critical=1"},
+	"port stops two jobs in a row": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "ml/a", phases{0: training, 31: hanging, 35: absent})
+		db.run("n1", 0, 1, "ml/b", phases{35: training, 81: hanging, 85: training})
+		db.scrape(`node_infiniband_state_id{node="n1", device="mlx5_0"}`, 0, lastMinute, 1,
+			stairs(4, 31, 1, 32, 4, 81, 1, 82, 4))
+	}, minutes: map[string]float64{"busy/ml/": 94, "blocked/ml/n1": 6}, failures: 2},
 	"job outlives a port": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a", phases{0: training, 61: resting})
 		db.portFails("n1", 31)
@@ -262,7 +292,8 @@ var billingCases = map[string]struct {
 	}, minutes: map[string]float64{"busy/ml/": 100}},
 	"watchdog restarts a hung job": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a", cycles(12, phases{0: hanging, 10: resting}))
-	}, minutes: map[string]float64{"busy/ml/": 1, "idle/ml/": 17, "stalled/ml/": 82}, alerts: "GPUWorkloadStalled:warning=1"},
+	}, minutes: map[string]float64{"busy/ml/": 1, "idle/ml/": 17, "stalled/ml/": 82},
+		alerts: "GPUWorkloadStalled:warning=1"},
 	"video encoding": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a", phases{0: {utilization: 3, power: 90}})
 		db.constant(`DCGM_FI_DEV_ENC_UTIL{UUID="GPU-n1-1"}`, 0, lastMinute, 95)

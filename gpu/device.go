@@ -380,7 +380,7 @@ func (d *device) isFaulty() bool { return d.fault.code != 0 || d.reportedSince !
 func (d *device) works() bool {
 	isLive := d.changes > minLiveChanges && d.repeats < minFrozenRepeats
 	return len(d.holders) > 0 && isLive && d.reading(fieldUtilization) >= busyThreshold &&
-		known(d.reading(fieldMemoryActivity), 1) > maxSpinActivity
+		d.reading(fieldMemoryActivity) > maxSpinActivity
 }
 
 // lost reports whether the GPU has fallen off the bus, after which an exporter keeps reporting its last readings.

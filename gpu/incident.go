@@ -39,6 +39,8 @@ func (t *tracker) noteIncident(key incidentKey, since int64, reason string) int6
 	i, continues := t.incidents[key]
 	if continues && t.time-i.seen <= t.cfg.Interval.Milliseconds() {
 		since = cmp.Or(since, i.since)
+	} else if !t.bulletin.causes[key.id] { // Nothing waits for the last one any more, so this is another.
+		i.counted = false
 	}
 	i.since, i.seen, i.reason = cmp.Or(since, t.time), t.time, reason
 	t.incidents[key] = i

@@ -29,6 +29,8 @@ const (
 	byExporter = "exporter"
 	byRequest  = "request"
 	byMemory   = "memory"
+	// The job on a silent GPU is no longer listed. It pays nothing, but may be back after a missed scrape.
+	dormant = "dormant"
 )
 
 // allocate sets the holders of a node's reporting GPUs, and the leases of all.
@@ -43,7 +45,7 @@ func (t *tracker) allocate(h *host) {
 		}
 		for _, holder := range d.holders {
 			if holder.labels != nil && d.lease(holder.key) == nil {
-				running := t.isRunning(d.cluster, holder.key)
+				running := t.runsOn(d, holder.key)
 				d.leases = append(d.leases, lease{owner: holder.owner, basis: byExporter, confirmed: t.time, scheduled: running})
 			}
 		}
@@ -51,8 +53,19 @@ func (t *tracker) allocate(h *host) {
 	for _, q := range h.requests {
 		if !t.isNamed(h, q) {
 			h.unnamed = append(h.unnamed, q)
+		}
+	}
+	// New pods choose first, or an idle one would move to the busy GPU that a new one has taken over.
+	var settled []request
+	for _, q := range h.unnamed {
+		if slices.ContainsFunc(h.devices, func(d *device) bool { own, _ := t.lastHeld(d, q.claims().key()); return own }) {
+			settled = append(settled, q)
+		} else {
 			t.place(h, q)
 		}
+	}
+	for _, q := range settled {
+		t.place(h, q)
 	}
 	for _, d := range h.devices {
 		if d.reporting(t.time) && len(d.holders) == 0 {
@@ -65,20 +78,32 @@ func (t *tracker) allocate(h *host) {
 func (t *tracker) expireLeases(d *device) {
 	kept := d.leases[:0]
 	for _, l := range d.leases {
-		running := t.isRunning(d.cluster, l.key)
+		running, isSilent, isJob := t.runsOn(d, l.key), !d.reporting(t.time), l.key.namespace == ""
 		// Slurm ends the jobs of a dead node, but Kubernetes goes on listing its pods.
-		if isJob := l.key.namespace == ""; running && !d.reporting(t.time) && (d.host.ready || isJob) {
+		if running && isSilent && (d.host.ready || isJob) {
 			l.confirmed = t.time
 		}
-		if l.basis == byExporter {
+		l.scheduled = l.scheduled || running
+		switch hasEnded := l.scheduled && !running; {
+		case hasEnded && isSilent && isJob:
+			l.basis = dormant
+		case hasEnded:
+			continue
+		case l.basis != byRequest:
 			l.basis = byMemory
 		}
-		l.scheduled = l.scheduled || running
-		if running == l.scheduled && t.time-l.confirmed <= maxGap.Milliseconds() {
+		if t.time-l.confirmed <= maxGap.Milliseconds() {
 			kept = append(kept, l)
 		}
 	}
 	d.leases = kept
+}
+
+// runsOn reports whether a scheduler says that a pod or job runs, and not that it has moved away from a GPU's node.
+func (t *tracker) runsOn(d *device, key workloadKey) bool {
+	isHere := slices.ContainsFunc(d.host.requests, func(q request) bool { return q.claims().key() == key })
+	hasMoved := !isHere && d.host.ready && len(t.inCluster(t.requested[key], d.cluster)) > 0
+	return !hasMoved && t.isRunning(d.cluster, key)
 }
 
 // lease returns that of a pod or job, or nil.
@@ -148,11 +173,22 @@ func (t *tracker) place(h *host, q request) {
 	}
 }
 
+// lastHeld reports whether a pod, and whether anyone, was confirmed to hold a GPU at the last step. Older leases must
+// not count, because only the GPU's own ruler knows whether it has stayed busy since.
+func (t *tracker) lastHeld(d *device, pod workloadKey) (byPod, byAny bool) {
+	for _, l := range d.leases {
+		if t.time-l.confirmed <= t.cfg.Interval.Milliseconds() {
+			byPod, byAny = byPod || l.key == pod, true
+		}
+	}
+	return byPod, byAny
+}
+
 // misfit ranks the GPUs that a pod may have. The lowest is the most likely.
 func (t *tracker) misfit(d *device, pod workloadKey) int {
-	wasOwn, hint := d.lease(pod) != nil, t.bulletin.hints[d.id]
-	switch {
-	case !wasOwn && (len(d.leases) > 0 || hint == hintFailed):
+	wasOwn, wasHeld := t.lastHeld(d, pod)
+	switch hint := t.bulletin.hints[d.id]; {
+	case !wasOwn && (wasHeld || hint == hintFailed):
 		return 4
 	case hint == hintBusy && wasOwn:
 		return 0

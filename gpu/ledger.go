@@ -149,7 +149,8 @@ func (l *ledger) addMissing(d *device, disabledSince int64) {
 	l.entries = l.entries[:0]
 	rest := 1.0
 	for _, held := range d.leases {
-		if disabledSince != 0 || d.host.down || l.classifier.previous.blocked[job{d.cluster, held.peers}] {
+		hasStopped := held.basis == dormant || l.classifier.previous.blocked[job{d.cluster, held.peers}]
+		if disabledSince != 0 || d.host.down || hasStopped {
 			continue
 		}
 		e := entry{state: Busy, owner: held.owner, share: held.share}

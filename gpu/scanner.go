@@ -221,13 +221,17 @@ func (t *table) Add(id uint64, ls rules.LabelReader, points []promql.FPoint) {
 	}
 	set := t.labelSet(id, ls)
 	set.run = t.run
-	t.bytes += int64(rowBytes + len(set.key) + pointBytes*len(points))
+	t.bytes += rowSize(set, points)
 	if len(t.points)+len(points) > cap(t.points) { // The earlier rows keep the old array.
 		t.points = make([]promql.FPoint, 0, max(len(points), min(2*cap(t.points), maxTablePoints)))
 	}
 	start := len(t.points)
 	t.points = append(t.points, points...)
 	t.rows = append(t.rows, row{labelSet: set, read: t.read, points: slices.Clip(t.points[start:])})
+}
+
+func rowSize(set *labelSet, points []promql.FPoint) int64 {
+	return int64(rowBytes + len(set.key) + pointBytes*len(points))
 }
 
 // maxTablePoints limits the unused room of a table.
@@ -253,6 +257,11 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *labelSet {
 // Retract implements rules.Sink.
 func (t *table) Retract(from int64) {
 	n := len(t.rows)
+	for _, r := range t.rows {
+		if r.points[0].T >= from {
+			t.bytes -= rowSize(r.labelSet, r.points)
+		}
+	}
 	t.rows = slices.DeleteFunc(t.rows, func(r row) bool { return r.points[0].T >= from })
 	if len(t.rows) < n {
 		clear(t.cache.byID)

@@ -63,7 +63,8 @@ func (t *tracker) hear(r *row, heard map[feed]*snapshot) {
 // nothing.
 func (t *tracker) indexFacts() {
 	byName := func(a, b feed) int {
-		return cmp.Or(cmp.Compare(a.source, b.source), cmp.Compare(a.cluster, b.cluster), cmp.Compare(a.scrapeJob, b.scrapeJob))
+		return cmp.Or(cmp.Compare(a.source, b.source), cmp.Compare(a.cluster, b.cluster),
+			cmp.Compare(a.scrapeJob, b.scrapeJob))
 	}
 	for _, key := range slices.SortedFunc(maps.Keys(t.snapshots), byName) {
 		s := t.snapshots[key]
@@ -90,6 +91,10 @@ func (t *tracker) indexFact(r *row, cluster string) {
 	case fieldWorkloadRunning:
 		key := r.claims().key()
 		t.running[key] = append(t.running[key], r)
+	case fieldRequest:
+		key := r.claims().key()
+		t.requested[key] = append(t.requested[key], r)
+		fallthrough
 	default:
 		t.nodeFacts[node] = insertRow(t.nodeFacts[node], r)
 	}
@@ -135,7 +140,9 @@ func (t *tracker) groupHosts() {
 }
 
 func (t *tracker) applyFacts(h *host, cluster string, facts []*row) {
-	slices.SortFunc(h.devices, func(a, b *device) int { return cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id)) })
+	slices.SortFunc(h.devices, func(a, b *device) int {
+		return cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id))
+	})
 	capacity, allocatable := math.NaN(), math.NaN()
 	for i, r := range facts {
 		if slices.ContainsFunc(facts[:i], r.repeats) {
@@ -160,8 +167,8 @@ func (t *tracker) applyFacts(h *host, cluster string, facts []*row) {
 	h.ready = h.ready && !h.down
 	gpus := float64(len(h.devices))
 	h.isSliced = known(capacity, allocatable) >= 2*gpus
-	if allocatable < capacity {
-		h.withdrawn = int(math.Round(min(gpus, capacity) * (capacity - max(0, allocatable)) / capacity))
+	if allocatable >= 0 && allocatable < capacity {
+		h.withdrawn = int(math.Round(min(gpus, capacity) * (1 - allocatable/capacity)))
 	}
 }
 
