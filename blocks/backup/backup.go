@@ -27,7 +27,7 @@ import (
 // and all went well, only that many backups stay, and the last one before each rebuild of a catalog.
 func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options) (_ Snapshot, copied int64, _ error) {
 	ctx = bucket.WithoutCache(ctx)
-	c := &copier{Options: o, src: src, dst: dst, prunable: map[string][]string{}}
+	c := &copier{Options: o, src: src, dst: dst, prunable: map[string][]string{}, erased: map[string]bool{}}
 	s, tenants, err := c.begin(ctx)
 	if err != nil {
 		return Snapshot{}, 0, err
@@ -41,6 +41,7 @@ func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options)
 	if len(errs) > 0 && len(errs) == len(tenants) {
 		return Snapshot{}, c.copied.Load(), errors.Join(errs...)
 	}
+	errs = append(errs, c.keepStatements(s)...)
 	if err := c.finish(ctx, s); err != nil {
 		return Snapshot{}, c.copied.Load(), err
 	}
@@ -58,6 +59,8 @@ type copier struct {
 	// prunable holds each tenant's objects in dst from before its version was read. A concurrent backup of a later
 	// version needs none of them that this one does not.
 	prunable map[string][]string
+	// erased holds the tenants that have ever been deleted for good.
+	erased map[string]bool
 }
 
 // begin reads the rulers' objects before any blocks, so that a restored ruler repeats work rather than skips it.
@@ -92,6 +95,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	if err != nil {
 		return err
 	}
+	c.erased[tenant] = isDeleted(&catalog.Version{}, l.Version)
 	if err := s.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
 		return err
 	}
@@ -177,6 +181,20 @@ func (c *copier) copyMissing(ctx context.Context, tenant string, f block.File) e
 // isLostProjection reports whether err is about a missing or corrupt file that its block can do without.
 func isLostProjection(f block.File, err error) bool {
 	return isCorrupt(err) && path.Ext(f.Name) == block.ProjectionExt
+}
+
+// keepStatements gives s the statements of the previous backup that the bucket has lost or changed, and returns an error
+// for each. Only the deletion of their tenant may remove them.
+func (c *copier) keepStatements(s Snapshot) (errs []error) {
+	for _, name := range slices.Sorted(maps.Keys(c.previous.Rules)) {
+		saved := c.previous.Rules[name]
+		if isStatement(name) && !bytes.Equal(saved, s.Rules[name]) && !c.erased[tenantOf(name)] {
+			s.Rules[name] = saved
+			errs = append(errs, fmt.Errorf("the statement %s is missing or has changed; remove it if it exists, and "+
+				"restore it from this backup", name))
+		}
+	}
+	return errs
 }
 
 // finish records the backup, and puts its rules where servers look for them.

@@ -556,7 +556,7 @@ func (r *restorer) restoreRules(ctx context.Context, objects map[string][]byte) 
 		if err != nil && !r.dst.Bucket.IsConditionNotMetErr(err) {
 			return err
 		}
-		if !exists && strings.HasPrefix(name, "__varve__/statements/") {
+		if !exists && isStatement(name) {
 			r.note("restore", "statement "+path.Base(name))
 		}
 		var group struct{ Namespace, Name string }

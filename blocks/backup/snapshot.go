@@ -194,3 +194,5 @@ func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, err
 }
 
 func tenantOf(ruleObject string) string { return path.Base(path.Dir(ruleObject)) }
+
+func isStatement(name string) bool { return strings.HasPrefix(name, "__varve__/statements/") }

@@ -6,6 +6,7 @@ import (
 	"io"
 	"math"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -19,6 +20,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 func (s *simulation) client(args ...string) (string, error) {
@@ -29,11 +31,11 @@ func (s *simulation) client(args ...string) (string, error) {
 }
 
 // requireBill checks the costs of a month in its FOCUS export, by team and with a "*" for corrections, and that the
-// tables of teams and months agree.
+// tables of teams and months agree. It asks in another time zone than the server's, which must not matter.
 func (s *simulation) requireBill(month string, want map[string]float64) {
 	s.t.Helper()
 	costs := func(table, team, cost string) map[string]float64 {
-		out, err := s.client("capacity", "--range="+month, "--table="+table)
+		out, err := s.client("capacity", "--range="+month, "--table="+table, "--timezone=America/Los_Angeles")
 		require.NoError(s.t, err)
 		rows, err := csv.NewReader(strings.NewReader(out)).ReadAll()
 		require.NoError(s.t, err)
@@ -78,8 +80,8 @@ func TestClosedMonths(t *testing.T) {
 		from, to := start.Add(60*time.Minute), start.Add(115*time.Minute)
 		s.importSeries(pastSeries{name(team), from, to}, pastSeries{name(""), to, to.Add(time.Hour)})
 	}
-	billing := func(action string, n int) error {
-		_, err := s.client("billing", action, month(n))
+	billing := func(action string, n int, flags ...string) error {
+		_, err := s.client(append([]string{"billing", action, month(n)}, flags...)...)
 		return err
 	}
 
@@ -90,6 +92,12 @@ func TestClosedMonths(t *testing.T) {
 	require.ErrorContains(t, billing("close", 1), "no entries")
 	require.ErrorContains(t, billing("close", 3), "wait until")
 	setPrice(2)
+	deletion := s.deleteMatching(`{team="a", state="busy"}`)
+	require.ErrorContains(t, billing("close", 0), "time may be missing on 1 day")
+	require.NoError(t, billing("close", 0, "--force"))
+	s.mustAdmin("undo", url.Values{"id": {deletion}})
+	s.requireBill(month(1), bill{"a*": 120})
+	require.NoError(t, billing("reopen", 0))
 	require.NoError(t, billing("close", 0))
 	require.ErrorContains(t, billing("close", 0), "the next to close is "+month(1))
 	setPrice(3)
@@ -109,6 +117,17 @@ func TestClosedMonths(t *testing.T) {
 	}
 	requireUnchanged()
 
+	// A team's own credential sees the same.
+	for n, want := range []bool{false, true} {
+		ctx := tenant.Restrict(t.Context(), selector(`{team="b"}`))
+		r := httptest.NewRequestWithContext(tenant.NewContext(ctx, modelTenant), http.MethodGet,
+			"/api/v1/capacity?table=teams&format=csv&range="+month(n), nil)
+		w, routes := httptest.NewRecorder(), s.server.routes()
+		routes[slices.IndexFunc(routes, func(o route) bool { return o.pattern == r.URL.Path })].handler.ServeHTTP(w, r)
+		require.Equal(t, want, strings.Contains(w.Body.String(), "\nb,120,"), w.Body)
+		require.NotContains(t, w.Body.String(), "\na,")
+	}
+
 	// Reopening makes the correction pending again.
 	require.ErrorContains(t, billing("reopen", 0), "the last closed month is "+month(1))
 	require.NoError(t, billing("reopen", 1))
@@ -122,7 +141,8 @@ func TestClosedMonths(t *testing.T) {
 		requireUnchanged()
 		out, err := s.client("capacity", "--range="+month(2))
 		require.NoError(t, err)
-		require.Contains(t, out, "no corrections for 1 closed day")
+		require.Contains(t, out, "no corrections for 1 day")
+		require.ErrorContains(t, billing("reopen", 1), "without --force")
 		s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)}})
 	}
 
@@ -136,9 +156,17 @@ func TestClosedMonths(t *testing.T) {
 	backup := t.TempDir()
 	_, err := s.catalogCommand("backup", backup)
 	require.NoError(t, err)
-	require.NoError(t, os.Remove(filepath.Join(s.dir, "bucket/__varve__/statements", modelTenant, "000001.json.gz")))
+	remove := func(name string) {
+		require.NoError(t, os.Remove(filepath.Join(s.dir, "bucket/__varve__/statements", modelTenant, name)))
+	}
+	remove("000006.json.gz") // The last one.
+	remove("000003.json.gz")
+	requireUnchanged()
+	remove("000003.copy.json.gz")
 	_, err = s.client("capacity", "--range="+month(0))
-	require.ErrorContains(t, err, "000001.json.gz is missing")
+	require.ErrorContains(t, err, "000003.json.gz is missing")
+	_, err = s.catalogCommand("backup", backup, "--keep=1")
+	require.ErrorContains(t, err, "000003.json.gz is missing")
 	_, err = s.catalogCommand("restore", backup)
 	require.NoError(t, err)
 	requireUnchanged()

@@ -214,10 +214,26 @@ func (b builder) statementNotes() (notes []string) {
 			"as billed, with any corrections. Other tables and all queries show the ledger as it is now.",
 			b.lastStatement().Month))
 	}
-	if lost := b.lostDays; len(lost) > 0 && b.Restriction == "" {
-		notes = append(notes, fmt.Sprintf("Parts of the ledger were deleted or have expired, so there are no corrections "+
-			"for %s from %s to %s.", cliutil.Plural(len(lost), "closed day"),
-			lost[0].Start.Format(time.DateOnly), lost[len(lost)-1].Start.Format(time.DateOnly)))
+	if b.perGPU && len(b.statements) > 0 {
+		notes = append(notes, "Statements are by team, and this credential cannot read them. These figures are not the bill.")
 	}
-	return notes
+	if b.Restriction != "" {
+		return notes
+	}
+	for _, s := range b.statements {
+		if s.overlaps(b.span()) && len(s.Notes) > 0 {
+			notes = append(notes, fmt.Sprintf("When %s was closed: %s", s.Month, strings.Join(s.Notes, " ")))
+		}
+	}
+	return append(notes, describeLoss("there are no corrections for", b.lostDays)...)
+}
+
+// describeLoss returns a note on the effect of an incomplete ledger, unless there are no such days.
+func describeLoss(effect string, days []billedDay) []string {
+	if len(days) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("The ledger is incomplete, as after a deletion or retention, so %s %s from %s to %s.",
+		effect, cliutil.Plural(len(days), "day"),
+		days[0].Start.Format(time.DateOnly), days[len(days)-1].Start.Format(time.DateOnly))}
 }

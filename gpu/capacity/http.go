@@ -124,15 +124,11 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if req.statements, err = j.load(ctx, span{End: req.End}); err != nil {
 		return "", nil, err
 	}
-	s := &statement{Month: month, Reopened: true}
-	switch last := req.lastStatement(); {
-	case r.URL.Path == ClosePath:
-		s, err = req.close(ctx, h.opts.Query)
-	case last == nil:
-		err = series.Errorf(series.Invalid, "cannot reopen %s: tenant %s has no closed month", month, req.Tenant)
-	case last.Month != month:
-		err = series.Errorf(series.Invalid, "cannot reopen %s: the last closed month is %s", month, last.Month)
+	change := req.close
+	if r.URL.Path == ReopenPath {
+		change = req.reopen
 	}
+	s, err := change(ctx, h.opts.Query, r.Form.Get("force") == "true")
 	if err != nil {
 		return "", nil, err
 	}
@@ -140,7 +136,7 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if err := j.append(ctx, s); err != nil {
 		return "", nil, err
 	}
-	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number})
+	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number, "notes": append([]string{}, s.Notes...)})
 }
 
 func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
@@ -158,7 +154,11 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	}
 	if !req.isEstimate {
 		j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
-		if req.statements, err = j.load(ctx, req.span()); err != nil {
+		req.statements, err = j.load(ctx, req.span())
+		if err == nil && req.alignMonth() {
+			req.statements, err = j.load(ctx, req.span())
+		}
+		if err != nil {
 			return "", nil, err
 		}
 	}
@@ -166,7 +166,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		if len(params["model"]) > maxPrices {
 			return "", nil, series.Errorf(series.Invalid, "at most %d models are allowed", maxPrices)
 		}
-		return encodeJSON(req.schedule(params["model"]))
+		return encodeJSON(req.schedule(params["model"], tenant.RestrictionFromContext(ctx).Matchers))
 	}
 	report, err := Build(ctx, h.opts.Query, req)
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	"math"
 	"path"
 	"slices"
+	"strings"
 
 	"github.com/thanos-io/objstore"
 
@@ -21,7 +22,7 @@ import (
 const statementVersion = 1
 
 // journal holds a tenant's statements in the bucket. They have consecutive numbers and are never overwritten, so of two
-// concurrent changes, one fails.
+// concurrent changes, one fails. Each has a copy, because the loss of the last one would silently reopen its month.
 type journal struct {
 	bucket objstore.Bucket
 	tenant string
@@ -30,6 +31,10 @@ type journal struct {
 
 func (j *journal) name(number int) string {
 	return fmt.Sprintf("__varve__/statements/%s/%06d.json.gz", j.tenant, number)
+}
+
+func (j *journal) copyName(number int) string {
+	return strings.TrimSuffix(j.name(number), ".json.gz") + ".copy.json.gz"
 }
 
 // load returns the statements in force that a range needs, oldest first: the last one, those that end after its start,
@@ -41,7 +46,7 @@ func (j *journal) load(ctx context.Context, of span) (statements []*statement, _
 	}
 	for _, name := range names {
 		var n int
-		if _, err := fmt.Sscanf(path.Base(name), "%d.json.gz", &n); err == nil && name == j.name(n) {
+		if _, err := fmt.Sscanf(path.Base(name), "%d.", &n); err == nil && (name == j.name(n) || name == j.copyName(n)) {
 			j.last = max(j.last, n)
 		}
 	}
@@ -68,7 +73,16 @@ func isEnough(statements []*statement, of span) bool {
 }
 
 func (j *journal) read(ctx context.Context, number int) (*statement, error) {
-	name := j.name(number)
+	s, err := j.readObject(ctx, j.name(number))
+	if err != nil && series.KindOf(err) == series.Corrupt {
+		if s, err := j.readObject(ctx, j.copyName(number)); err == nil {
+			return s, nil
+		}
+	}
+	return s, err
+}
+
+func (j *journal) readObject(ctx context.Context, name string) (*statement, error) {
 	data, err := bucket.ReadObject(ctx, j.bucket, name, math.MaxInt32)
 	if err != nil && j.bucket.IsObjNotFoundErr(err) {
 		return nil, series.Errorf(series.Corrupt, "the statement %s is missing; restore it from a backup", name)
@@ -109,12 +123,16 @@ func (j *journal) append(ctx context.Context, s *statement) error {
 	if err := errors.Join(json.NewEncoder(w).Encode(s), w.Close()); err != nil {
 		return err
 	}
-	switch err := bucket.CreateObject(ctx, j.bucket, j.name(s.Number), data.Bytes()); {
-	case err == nil:
-		return nil
-	case j.bucket.IsConditionNotMetErr(err):
+	err := bucket.CreateObject(ctx, j.bucket, j.name(s.Number), data.Bytes())
+	if err != nil && j.bucket.IsConditionNotMetErr(err) {
 		return series.Errorf(series.Unavailable, "another request has just closed or reopened a month; try again")
-	default:
+	}
+	if err != nil {
 		return series.Errorf(series.Unavailable, "store the statement: %w", err)
 	}
+	if err := bucket.CreateObject(ctx, j.bucket, j.copyName(s.Number), data.Bytes()); err != nil {
+		return fmt.Errorf("the change is in force, but %s could not be copied to %s: %w",
+			j.name(s.Number), j.copyName(s.Number), err)
+	}
+	return nil
 }

@@ -15,6 +15,7 @@ import (
 	"unicode"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
 )
 
@@ -152,7 +153,7 @@ func (ps Prices) ofTenant(name string) Prices {
 func (r *Request) priceOf(of product, at time.Time) Price {
 	var closed Prices
 	for _, s := range r.statements {
-		if s.has(at) {
+		if s.has(at) && s.Currency == r.currency {
 			closed = s.Prices
 		}
 	}
@@ -314,13 +315,19 @@ type pricePeriod struct {
 }
 
 // schedule returns the prices of some models in the request's cluster and range. It is empty if nothing has a price.
-func (r Request) schedule(models []string) []pricePeriod {
+// It leaves out the models and clusters that a restriction hides.
+func (r Request) schedule(models []string, restriction []*labels.Matcher) []pricePeriod {
 	periods := []pricePeriod{}
 	if !r.isPriced() {
 		return periods
 	}
 	for _, name := range models {
-		r.products = append(r.products, product{r.Cluster, name})
+		hides := func(m *labels.Matcher) bool {
+			return m.Name == "cluster" && !m.Matches(r.Cluster) || m.Name == "model" && !m.Matches(name)
+		}
+		if !slices.ContainsFunc(restriction, hides) {
+			r.products = append(r.products, product{r.Cluster, name})
+		}
 	}
 	for _, s := range r.priceSpans() {
 		period := pricePeriod{s, map[string]any{}}

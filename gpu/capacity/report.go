@@ -11,10 +11,12 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Report is a capacity report. Its queries are instant queries at End, unless their table says otherwise.
@@ -110,11 +112,8 @@ const (
 
 // Build runs the queries of a report and computes it.
 func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
+	r.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
 	d, err := r.read(ctx, query)
-	if err == nil && len(d.teams) == 0 && r.Restriction != "" { // It may use a label that the sums lack, such as user.
-		r.perGPU = true
-		d, err = r.read(ctx, query)
-	}
 	if err == nil && len(d.teams) == 0 {
 		err = r.checkNames(ctx, query)
 	}
@@ -150,6 +149,15 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		}
 	}
 	return report, nil
+}
+
+// hidesSums reports whether a restriction requires a label that the sums by team lack, such as user.
+func hidesSums(r tenant.Restriction) bool {
+	differing := strings.Fields("__name__ rack node gpu uuid workload user")
+	return slices.ContainsFunc(r.Matchers, func(m *labels.Matcher) bool {
+		inSums := map[string]string{model.MetricNameLabel: gpu.LedgerTeamSeconds}[m.Name]
+		return slices.Contains(differing, m.Name) && !m.Matches(inSums)
+	})
 }
 
 type builder struct {

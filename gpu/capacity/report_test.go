@@ -212,8 +212,8 @@ func TestCredentialRestrictedToAUser(t *testing.T) {
 	s.add(now, 7200, gpu.LedgerGPUSeconds, "state", gpu.Idle, "team", "a", "user", "bob")
 	req, err := ParseRequest(nil, Settings{}, now)
 	require.NoError(t, err)
-	req.Restriction = `{user="bob"}`
-	report, err := Build(t.Context(), s.query, req)
+	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "user", "bob")})
+	report, err := Build(ctx, s.query, req)
 	require.NoError(t, err)
 	require.Equal(t, 2.0, report.figure("idle"))
 	require.Equal(t, map[string]float64{"": 2}, s.vector(report.Summary[0].Query, now, ""))

@@ -52,6 +52,7 @@ type Request struct {
 	prices      Prices
 	isEstimate  bool         // The request has its own prices, so statements do not apply.
 	statements  []*statement // Oldest first; see journal.load.
+	month       string       // If the range names one.
 	energyPrice float64
 	currency    string
 	operator    string
@@ -115,6 +116,8 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	}
 	if r.isEstimate {
 		r.prices, err = ParsePrices(params["price"])
+	} else if r.currency != defaults.Currency { // Only months that were closed in it have prices.
+		r.prices = nil
 	}
 	return r, err
 }
@@ -147,6 +150,7 @@ func (r *Request) parseRange(params url.Values) (err error) {
 	}
 	if first, notMonth := parseDate(name+"-01", r.Now.Location()); notMonth == nil {
 		r.Start, r.End = first, monthOf(first).End
+		r.month = name
 	} else if name != "" && notDuration != nil {
 		which, period, _ := strings.Cut(name, "-")
 		if which != "this" && which != "last" || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
@@ -155,6 +159,9 @@ func (r *Request) parseRange(params url.Values) (err error) {
 		}
 		if r.Start, r.End = periodStart(r.Now, period), r.Now; which == "last" {
 			r.Start, r.End = periodStart(r.Start.Add(-time.Hour), period), r.Start
+		}
+		if period == "month" {
+			r.month = r.Start.Format(monthFormat)
 		}
 	} else {
 		if r.End, err = r.parseTime("end", params.Get("end"), r.Now); err != nil {

@@ -48,7 +48,8 @@ func (s span) split(times []time.Time) (parts []span) {
 // everyHour returns the end of each hour.
 func (s span) everyHour() rules.Steps {
 	hour := time.Hour.Milliseconds()
-	return rules.Steps{Start: s.Start.UnixMilli() + hour, End: s.End.UnixMilli(), Interval: hour}
+	last := s.Start.Add(s.length().Truncate(time.Hour))
+	return rules.Steps{Start: s.Start.UnixMilli() + hour, End: last.UnixMilli(), Interval: hour}
 }
 
 // stepsOf returns the ends of consecutive spans. Those of one length share their Steps, so that the days of a year take

@@ -36,6 +36,8 @@ type statement struct {
 	Days     []billedDay `json:"days,omitempty"`
 	// Corrections has the differences to what has been billed for days of earlier months.
 	Corrections []billedDay `json:"corrections,omitempty"`
+	// Notes say what the statement is known to lack.
+	Notes []string `json:"notes,omitempty"`
 }
 
 const (
@@ -67,13 +69,15 @@ type lineItem struct {
 func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []span) ([]billedDay, []string, error) {
 	rd := newReader(tenant.Unrestrict(ctx), query)
 	parts, totals := timeline{}, timeline{}
-	for _, steps := range stepsOf(days) {
-		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", gpu.LedgerTeamSeconds, steps.Interval), steps)
-	}
 	// One query, so that the count and the sum are of the same samples.
 	control := fmt.Sprintf(`sum(sum_over_time(%s[1h])) or label_replace(sum(count_over_time(%[1]s[1h])), `+
 		`"of", "steps", "", "")`, gpu.LedgerTotalSeconds)
-	rd.startTimeline(totals, control, span{days[0].Start, days[len(days)-1].End}.everyHour())
+	for _, steps := range stepsOf(days) {
+		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", gpu.LedgerTeamSeconds, steps.Interval), steps)
+		if s := (span{time.UnixMilli(steps.Start - steps.Interval), time.UnixMilli(steps.End)}); s.length() >= time.Hour {
+			rd.startTimeline(totals, control, s.everyHour())
+		}
+	}
 	warnings, err := rd.wait()
 	if err != nil {
 		return nil, nil, err
@@ -94,16 +98,21 @@ func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []sp
 	return result, warnings, nil
 }
 
-// hasLostData reports whether the ledger of a day, as it has just been read, may lack anything that was billed.
-func (d billedDay) hasLostData(billed billedDay) bool {
+// isBalanced reports whether the lines of a day that has just been read add up to its control total.
+func (d billedDay) isBalanced() bool {
 	sum := 0.0
 	for _, l := range d.Lines {
 		sum += l.Seconds
 	}
+	return math.Abs(sum-d.total) <= tolerance
+}
+
+// hasLostData reports whether a day that has just been read may lack anything that was billed.
+func (d billedDay) hasLostData(billed billedDay) bool {
 	hasAllSteps := slices.EqualFunc(d.Steps, billed.Steps, func(now, then int) bool { return now >= then })
 	// Imported or old results may never have had a control total, and could then vanish without a trace.
 	lacksControl := len(billed.Lines) > 0 && len(d.Lines) == 0
-	return !hasAllSteps || lacksControl || math.Abs(sum-d.total) > tolerance
+	return !hasAllSteps || lacksControl || !d.isBalanced()
 }
 
 // minus returns the lines that must be added to the billed ones to give those of d.
@@ -179,9 +188,9 @@ func (s *statement) openMonth(location *time.Location) (string, span) {
 // closeDelay is how long after its end a month can be closed. It lets the model record the last steps.
 const closeDelay = time.Hour
 
-// close returns the statement of the month that is the request's range.
-func (r Request) close(ctx context.Context, query rules.QueryFunc) (*statement, error) {
-	s := &statement{Month: r.Start.Format(monthFormat), span: monthOf(r.Start), Currency: r.currency, Prices: r.prices}
+// close returns the statement of the month that is the request's range. With force, its ledger may be incomplete.
+func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
+	s := &statement{Month: r.month, span: monthOf(r.Start), Currency: r.currency, Prices: r.prices}
 	refuse := func(format string, args ...any) error {
 		return series.Errorf(series.Invalid, "cannot close %s: %s", s.Month, fmt.Sprintf(format, args...))
 	}
@@ -202,17 +211,21 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc) (*statement, 
 	if err != nil {
 		return nil, err
 	}
-	if len(warnings) > 0 {
-		return nil, refuse("its totals would not be exact: %s", warnings[0])
+	unbalanced := slices.DeleteFunc(slices.Clone(days), billedDay.isBalanced)
+	s.Notes = append(describeLoss("time may be missing on", unbalanced), warnings...)
+	if len(s.Notes) > 0 && !force {
+		return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Notes[0])
 	}
 	hasLines := slices.ContainsFunc(days, func(d billedDay) bool { return len(d.Lines) > 0 })
 	if !hasLines && len(r.statements) == 0 {
 		return nil, refuse("the ledger of tenant %s has no entries in it", r.Tenant)
 	}
-	s.Days = days
-	if s.Corrections, _, err = r.readCorrections(ctx, query); err != nil {
+	pending, lost, err := r.readCorrections(ctx, query)
+	if err != nil {
 		return nil, err
 	}
+	s.Days, s.Corrections = days, pending
+	s.Notes = append(s.Notes, describeLoss("there are no corrections for", lost)...)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
 			of := product{day.Lines[i].Labels["cluster"], day.Lines[i].Labels["model"]}
@@ -221,6 +234,43 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc) (*statement, 
 		}
 	}
 	return s, nil
+}
+
+// reopen returns the statement that withdraws the request's month. Without force, the ledger must still have all that
+// was billed in it.
+func (r Request) reopen(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
+	last := r.lastStatement()
+	if last == nil {
+		return nil, series.Errorf(series.Invalid, "cannot reopen %s: tenant %s has no closed month", r.month, r.Tenant)
+	}
+	if last.Month != r.month {
+		return nil, series.Errorf(series.Invalid, "cannot reopen %s: the last closed month is %s", r.month, last.Month)
+	}
+	r.currency = last.Currency
+	_, lost, err := r.readCorrections(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	own := billedSoFar([]*statement{last})
+	lost = slices.DeleteFunc(lost, func(d billedDay) bool { return len(own[d.Start.Unix()].Lines) == 0 })
+	if notes := describeLoss("a new statement would lack time on", lost); notes != nil && !force {
+		return nil, series.Errorf(series.Invalid, "cannot reopen %s without --force: %s", r.month, notes[0])
+	}
+	return &statement{Month: r.month, Reopened: true}, nil
+}
+
+// alignMonth gives a range that names a month the bounds with which that is billed, so that no time zone changes a
+// bill. It reports whether they differ.
+func (r *Request) alignMonth() bool {
+	before, location := r.span(), r.Start.Location()
+	for _, s := range r.statements {
+		if next, _ := s.openMonth(location); next == r.month {
+			r.Start = s.End.In(location)
+		} else if s.Month == r.month {
+			r.Start, r.End = s.Start.In(location), s.End.In(location)
+		}
+	}
+	return !r.Start.Equal(before.Start) || !r.End.Equal(before.End)
 }
 
 func (r *Request) lastStatement() *statement {

@@ -1,8 +1,10 @@
 package client
 
 import (
+	"encoding/json"
 	"fmt"
 	"net/url"
+	"strconv"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 )
@@ -14,6 +16,7 @@ type billingCmd struct {
 
 type monthFlags struct {
 	Month string `arg:"" help:"The month, such as 2026-11."`
+	Force bool   `help:"Go ahead although parts of the month's ledger were deleted or have expired."`
 
 	serverFlags
 }
@@ -31,10 +34,19 @@ func (c *billingReopenCmd) Run(e cli.Env) error {
 }
 
 func (f *monthFlags) change(e cli.Env, action, outcome string) error {
-	body, err := f.call(e.Ctx, "admin/billing/"+action, url.Values{"month": {f.Month}}, nil, nil)
+	params := url.Values{"month": {f.Month}, "force": {strconv.FormatBool(f.Force)}}
+	body, err := f.call(e.Ctx, "admin/billing/"+action, params, nil, nil)
 	if err != nil {
 		return err
 	}
+	defer body.Close()
+	var response struct{ Data struct{ Notes []string } }
+	if err := json.NewDecoder(body).Decode(&response); err != nil {
+		return fmt.Errorf("read the response: %w", err)
+	}
+	for _, note := range response.Data.Notes {
+		fmt.Fprintln(e.Stderr, note)
+	}
 	fmt.Fprintf(e.Stdout, outcome, f.Month)
-	return body.Close()
+	return nil
 }
