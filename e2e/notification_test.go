@@ -48,15 +48,17 @@ receivers:
 
 	varve := startVarve(t, t.TempDir(), "--gpu.model", "--alertmanager.url="+alertmanager.url,
 		"--rules.evaluation-interval=1s", "--rules.query-offset=0s", "--rules.poll-interval=200ms").withTenant("acme")
-	write := func(metric string, v float64) {
-		status, body := varve.write(newSeries(time.Now(), v,
-			"Hostname", "n1", "UUID", "GPU-abc", "__name__", "DCGM_FI_DEV_"+metric, "cluster", "east", "gpu", "3"))
-		require.Less(t, status, 300, body)
+	scrape := func(xid float64) {
+		now := time.Now()
+		for _, metric := range []string{"XID_ERRORS", "GPU_UTIL"} { // The second shows the model that there is a scrape.
+			status, body := varve.write(newSeries(now, xid,
+				"Hostname", "n1", "UUID", "GPU-abc", "__name__", "DCGM_FI_DEV_"+metric, "cluster", "east", "gpu", "3"))
+			require.Less(t, status, 300, body)
+		}
 	}
-	write("GPU_UTIL", 0)
-	write("XID_ERRORS", 0)
+	scrape(0)
 	waitFor(t, "the model has the GPU", func() bool { return len(varve.instant("varve:gpu_info", time.Now())) > 0 })
-	write("XID_ERRORS", 79)
+	scrape(79)
 	waitFor(t, "Slack is notified", func() bool { return received.Load() != nil })
 
 	message := received.Load()
