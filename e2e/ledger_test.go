@@ -22,7 +22,7 @@ func TestLedger(t *testing.T) {
 	block := writeFleetBlock(t, start, start.AddDate(0, 0, 1))
 	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
 	varve := startVarve(t, dir, "--gpu.model", "--compactor.interval=24h")
-	varve.waitLog(`group=varve.gpu from="2025-06-11`) // The last samples count for some minutes of the next day.
+	varve.waitLog(`series="" from="2025-06-11`) // The last samples count for some minutes of the next day.
 
 	report := func() (valuesByLabels, string) {
 		cmd := exec.Command(filepath.Join(binDir, "varve"), "capacity", "--url="+varve.url, "--table=teams",
