@@ -137,6 +137,8 @@ func TestInjectedFailures(t *testing.T) {
 		{kind: "vanished", target: one, want: "Missing:critical"},
 		{kind: "node_down", target: node, want: "NodeSilent:warning"},
 		{kind: "node_down", target: "all", want: "ClusterSilent:warning"},
+		{kind: "exporter_down", target: node, want: "NodeSilent:warning"}, // No scheduler says that it is up.
+		{kind: "drain", target: node},
 		{kind: "firmware", target: one, want: "TelemetryFrozen:warning"},
 		{kind: "hang", target: node, want: "NodeTelemetryFrozen:warning"},
 		{kind: "straggler", target: one, want: "Straggler:warning"},

@@ -63,7 +63,7 @@ type Config struct {
 	// Event rate multipliers: 0 disables the event and 1 matches the rates reported for production fleets.
 	Failures float64
 	Churn    float64 // job and pod turnover
-	Rollouts float64 // 0 or 1: driver rollouts and GPU replacements
+	Rollouts float64 // exporter restarts, board swaps and replacements; unless 0, drivers are upgraded quarterly
 
 	// Inject adds failures at fixed times. Random failures that would overlap them on a node are dropped.
 	Inject []Injection

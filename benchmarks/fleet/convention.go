@@ -34,7 +34,7 @@ func (c Convention) isDCGM() bool     { return c != AMD && c != NvidiaSMI }
 func (c Convention) isOperator() bool { return c == Operator || c == OperatorHonor }
 
 // targetLabels returns the labels of n's GPU exporter, without those of its pod. It does not apply to Mixed.
-func (c Convention) targetLabels(n *gpuNode) []label {
+func (c Convention) targetLabels(n *gpuNode, podAddress string) []label {
 	cluster := label{"cluster", n.cluster}
 	node := label{"node", n.name}
 	rack := label{"rack", n.rack.name}
@@ -44,11 +44,11 @@ func (c Convention) targetLabels(n *gpuNode) []label {
 	case Slurm:
 		return []label{{"job", "dcgm"}, {"instance", n.name + ":9400"}, cluster, node, rack}
 	case AMD:
-		return []label{{"job", "amd-metrics-exporter"}, {"instance", n.exporterAddress() + ":5000"}, cluster, rack}
+		return []label{{"job", "amd-metrics-exporter"}, {"instance", podAddress + ":5000"}, cluster, rack}
 	case NvidiaSMI:
 		return []label{{"job", "nvidia-gpu-exporter"}, {"instance", n.name + ":9835"}, cluster, rack}
 	default:
-		return []label{{"job", "nvidia-dcgm-exporter"}, {"instance", n.exporterAddress() + ":9400"}, cluster, node, rack}
+		return []label{{"job", "nvidia-dcgm-exporter"}, {"instance", podAddress + ":9400"}, cluster, node, rack}
 	}
 }
 

@@ -17,7 +17,7 @@ type dcgmSource struct {
 
 	driver         driver
 	failure        *Failure // the node's latest failure, which may already be repaired
-	nodeStateValid span     // scrape times for which the two fields above are valid
+	nodeStateValid span     // scrape times for which the two fields above and the target are valid
 
 	coolantLoss *Failure // the rack's active coolant loss, or nil
 	gpus        []gpuReading
@@ -27,6 +27,9 @@ type dcgmSource struct {
 
 func newDCGMSource(base baseSource) source {
 	s := &dcgmSource{baseSource: base}
+	if s.target == nil { // It is not scraped.
+		s.target = &Target{Kind: NodeTarget, fleet: s.fleet, node: s.node}
+	}
 	s.interval = s.fleet.cfg.CollectInterval.Milliseconds()
 	s.collectOffset = int64(s.node.key.child(50).uniform() * float64(s.interval))
 	s.gpus = make([]gpuReading, s.fleet.cfg.GPUsPerNode)
@@ -38,7 +41,7 @@ func (s *dcgmSource) refresh(t int64) bool {
 	if !s.nodeStateValid.contains(t) {
 		s.updateNodeState(t)
 	}
-	if s.isDown(t) {
+	if s.isDown(t) || s.isSilent(t) {
 		return false
 	}
 	at := s.collectionTime(t)
@@ -72,11 +75,18 @@ func (s *dcgmSource) isDown(t int64) bool {
 	return s.failure.is(nodeDown, t) || s.driver.down.contains(t)
 }
 
-// updateNodeState looks up the node's driver and failure at t.
+// isSilent reports whether the exporter is down, whatever the node does.
+func (s *dcgmSource) isSilent(t int64) bool {
+	return s.failure.is(exporterDown, t) || s.target.exporter.down.contains(t)
+}
+
+// updateNodeState looks up the node's exporter, driver and failure at t.
 func (s *dcgmSource) updateNodeState(t int64) {
 	var v span
 	s.driver, s.nodeStateValid = s.fleet.driverAt(s.node, t)
 	s.failure, v = s.fleet.failureAt(s.node, t)
+	s.nodeStateValid = s.nodeStateValid.intersect(v)
+	s.target, v = s.target.at(t)
 	s.nodeStateValid = s.nodeStateValid.intersect(v)
 	s.groupsValid, s.filled = span{}, false
 }

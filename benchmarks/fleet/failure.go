@@ -57,12 +57,16 @@ const (
 	slowNode
 	// portFlap takes the node's first InfiniBand port down for a moment, every few minutes. See Config.InfiniBand.
 	portFlap
+	// exporterDown makes the GPU exporter unreachable, while the node and its jobs go on.
+	exporterDown
+	// drain cordons the node, and evicts its workloads. See Config.Kubelet.
+	drain
 )
 
 var failureNames = [...]string{
 	"", "off_the_bus", "memory_error", "thermal", "link_error", "firmware", "node_down", "hang", "narrow_link",
 	"coolant_loss", "vanished", "gpu_hot", "memory_hot", "throttling", "remap_failure", "xid", "pcie_replays",
-	"straggler", "idle", "hung_job", "blocked_job", "slow_node", "port_flap",
+	"straggler", "idle", "hung_job", "blocked_job", "slow_node", "port_flap", "exporter_down", "drain",
 }
 
 // String returns the kind's name.
@@ -81,8 +85,9 @@ type Failure struct {
 
 // reboots reports whether the node reboots when the failure is repaired.
 func (f *Failure) reboots() bool {
-	return !slices.Contains(
-		[]FailureKind{hostEngineHang, hotDie, hotMemory, straggler, idleJob, hungJob, slowNode, portFlap}, f.Kind)
+	return !slices.Contains([]FailureKind{
+		hostEngineHang, hotDie, hotMemory, straggler, idleJob, hungJob, slowNode, portFlap, exporterDown, drain,
+	}, f.Kind)
 }
 
 // overlaps reports whether f and o, each followed by a reboot, have any time in common.

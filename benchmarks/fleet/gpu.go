@@ -402,7 +402,7 @@ func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, failure *Failure) 
 // A board with maxRemappedRows reports a remapping failure.
 const maxRemappedRows = 8
 
-// remappedRows counts the memory rows of b that were remapped after errors.
+// remappedRows counts the memory rows of b that were remapped after errors, in n or its neighbor.
 func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	rows := 0.0
 	if k := b.key.child(30); k.uniform() < 0.03 {
@@ -411,9 +411,17 @@ func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	if f.cfg.Failures == 0 {
 		rows = min(rows, maxRemappedRows-1)
 	}
-	for x := range f.failures(n, b.installedAt, t) {
-		if x.Kind == memoryError && x.affects(gpu) && x.At <= t && x.At >= b.installedAt {
-			rows++
+	for _, host := range []*gpuNode{n, f.neighbor(n)} {
+		if host == nil {
+			continue
+		}
+		for x := range f.failures(host, b.installedAt, t) {
+			if x.Kind != memoryError || !x.affects(gpu) || x.At > t {
+				continue
+			}
+			if hosted, _ := f.boardAt(host, gpu, x.At); hosted.key == b.key {
+				rows++
+			}
 		}
 	}
 	return min(rows, 16)

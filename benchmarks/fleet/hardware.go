@@ -36,35 +36,68 @@ func periodAt(t, length int64) span {
 	return span{from, from + length}
 }
 
-// board is a physical GPU. Its UUID and lifetime counters last until it is replaced.
+// board is a physical GPU. It keeps its UUID and lifetime counters when it moves to another node.
 type board struct {
 	key         randKey
 	uuid        string
 	installedAt int64
 }
 
-// boardAt returns the board in slot gpu of n at t. Each week, 0.1% of boards are replaced.
+// boardAt returns the board in slot gpu of n at t. Each week, 0.1% of boards are swapped with the neighboring node, and
+// 0.1% are replaced.
 func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
-	slot := func(k randKey) randKey {
-		return k.child(uint64(n.clusterIndex)).child(uint64(n.indexInCluster)).child(uint64(gpu))
+	slot := func(stream uint64, node int) randKey {
+		return f.key.child(stream).child(uint64(n.clusterIndex)).child(uint64(node)).child(uint64(gpu))
 	}
-	b := board{installedAt: epoch}
-	valid := always
-	replacements := uint64(0)
+	home := n.indexInCluster // The node whose slot the board belongs to.
+	swaps, _, swapsValid := f.weeklyEvents(slot(26, home/2), 0.001, t)
+	if f.neighbor(n) != nil {
+		home ^= swaps % 2
+	}
+	replacements, installedAt, valid := f.weeklyEvents(slot(20, home), 0.001, t)
+	k := slot(21, home).child(uint64(replacements))
+	return board{key: k, uuid: "GPU-" + uuid4(k), installedAt: installedAt}, valid.intersect(swapsValid)
+}
+
+// neighbor returns the node with which n swaps boards, or nil. Nodes 2i and 2i+1 of a cluster are neighbors.
+func (f *Fleet) neighbor(n *gpuNode) *gpuNode {
+	if i := n.index - n.indexInCluster + (n.indexInCluster ^ 1); i < len(f.nodes) && f.nodes[i].cluster == n.cluster {
+		return &f.nodes[i]
+	}
+	return nil
+}
+
+// weeklyEvents counts the events up to t that have a chance, times Config.Rollouts, of occurring in each week. last is
+// the time of the latest, or the epoch.
+func (f *Fleet) weeklyEvents(k randKey, chance float64, t int64) (count int, last int64, valid span) {
+	last, valid = epoch, always
 	for w := epoch; w <= t && f.cfg.Rollouts != 0; w += week {
 		valid.to = w + week
-		if draw := slot(f.key.child(20)).child(uint64(w / week)); draw.uniform() < 0.001 {
+		if draw := k.child(uint64(w / week)); draw.uniform() < chance*f.cfg.Rollouts {
 			at := w + int64(draw.child(1).uniform()*float64(week))
 			valid = valid.intersect(splitAt(at, t))
 			if at <= t {
-				replacements++
-				b.installedAt = at
+				count++
+				last = at
 			}
 		}
 	}
-	b.key = slot(f.key.child(21)).child(replacements)
-	b.uuid = "GPU-" + uuid4(b.key)
-	return b, valid
+	return count, last, valid
+}
+
+// restartDuration is the downtime of a GPU exporter whose pod is replaced.
+const restartDuration = 90 * second
+
+// exporter is the pod of a node's GPU exporter.
+type exporter struct {
+	restarts int  // Each gives it another name and address.
+	down     span // The last restart.
+}
+
+// exporterAt returns the exporter of n at t. It restarts about once a quarter.
+func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
+	restarts, last, valid := f.weeklyEvents(n.key.child(27), 1.0/13, t)
+	return exporter{restarts, span{last, last + restartDuration}}, valid
 }
 
 func uuid4(k randKey) string {

@@ -31,6 +31,8 @@ var defaultXIDs = map[FailureKind]int{
 	offTheBus: 79, vanished: 79, blockedJob: 79, firmwareHang: 119, memoryError: 48, remapFailure: 64, linkError: 74,
 }
 
+var ofWholeNodes = []FailureKind{nodeDown, hostEngineHang, coolantLoss, hungJob, portFlap, exporterDown, drain}
+
 // inject adds a failure to each node or rack that in targets.
 func (f *Fleet) inject(in Injection, k randKey) error {
 	x := Failure{Kind: FailureKind(slices.Index(FailureKinds(), in.Kind) + 1), GPU: -1}
@@ -52,7 +54,7 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 		return errors.New("XID must be positive")
 	case in.XID != 0 && !slices.Contains([]FailureKind{xidOnly, memoryError, remapFailure, linkError}, x.Kind):
 		return errors.New("kind does not take an XID")
-	case oneGPU && slices.Contains([]FailureKind{nodeDown, hostEngineHang, coolantLoss, hungJob, portFlap}, x.Kind):
+	case oneGPU && slices.Contains(ofWholeNodes, x.Kind):
 		return errors.New("kind cannot affect a single GPU")
 	case !oneGPU && (x.Kind == straggler || x.Kind == blockedJob):
 		return errors.New("kind needs a single GPU")
@@ -105,7 +107,7 @@ const healthyLead = 2 * hour
 func (f *Fleet) injectJob(n *gpuNode, x Failure) error {
 	j := injectedJob{span: span{x.At, x.Until}, cause: x, firstNode: n.indexInCluster, nodes: 1}
 	switch x.Kind {
-	case throttling, straggler, idleJob:
+	case throttling, straggler, idleJob, drain:
 	case hungJob, blockedJob, slowNode:
 		j.from -= healthyLead
 		j.firstNode, j.nodes = n.indexInCluster&^1, 2
@@ -132,14 +134,17 @@ func (f *Fleet) injectJob(n *gpuNode, x Failure) error {
 	return nil
 }
 
-// on returns the job as it runs on n: a notebook, or training on whole nodes.
+// on returns the job as it runs on n: none, a notebook, or training on whole nodes.
 func (in *injectedJob) on(f *Fleet, n *gpuNode) *job {
 	x := &in.cause
 	kind := jobTraining
 	first := 0
 	units := f.cfg.GPUsPerNode
-	if x.Kind == idleJob {
+	switch x.Kind {
+	case idleJob:
 		kind = jobIdle
+	case drain:
+		kind = jobNone
 	}
 	if n.role == roleTraining {
 		first, units = in.firstNode, in.nodes

@@ -66,9 +66,11 @@ func TestInject(t *testing.T) {
 		"hung_job": {
 			target: "node-00002", above: values{"GPU_UTIL": 99}, below: values{"MEM_COPY_UTIL": 1, "POWER_USAGE": 140},
 		},
-		"blocked_job": {health: Dead, frozen: true, above: values{"XID_ERRORS": 78}},
-		"slow_node":   {target: "node-00002", above: values{"SM_CLOCK": 1000}, below: values{"SM_CLOCK": 1300}},
-		"port_flap":   {target: "node-00002"},
+		"blocked_job":   {health: Dead, frozen: true, above: values{"XID_ERRORS": 78}},
+		"slow_node":     {target: "node-00002", above: values{"SM_CLOCK": 1000}, below: values{"SM_CLOCK": 1300}},
+		"port_flap":     {target: "node-00002"},
+		"exporter_down": {target: "node-00002"},
+		"drain":         {target: "node-00002", below: values{"GPU_UTIL": 1, "FB_USED": 10}},
 	}
 	require.ElementsMatch(t, FailureKinds(), slices.Collect(maps.Keys(tests)))
 	for kind, tt := range tests {
@@ -92,7 +94,7 @@ func TestInject(t *testing.T) {
 				require.Contains(t, late, name)
 				require.Less(t, late[name], limit, name)
 			}
-			require.Equal(t, tt.health == Missing, len(late) == 0)
+			require.Equal(t, tt.health == Missing || kind == "exporter_down", len(late) == 0)
 			require.Equal(t, tt.frozen, len(late) > 0 && maps.Equal(early, late))
 
 			truth := f.GPUAt(1, 3, testTime+2*hour)
@@ -108,7 +110,7 @@ func TestInject(t *testing.T) {
 			const energy = "TOTAL_ENERGY_CONSUMPTION"
 			for _, name := range []string{energy, "FB_USED"} {
 				_, ok := late[name]
-				require.Equal(t, kind != "off_the_bus" && tt.health != Missing, ok, name)
+				require.Equal(t, kind != "off_the_bus" && len(late) > 0, ok, name)
 			}
 			after := readings(s, 3, testTime+3*hour+10*minute)
 			require.Len(t, after, len(before))

@@ -28,6 +28,7 @@ type job struct {
 	start, allocatedAt, end int64
 	firstUnit, numUnits     int // range of nodes in a training pool; otherwise, range of GPUs on one node
 	numGPUs                 int
+	spansNodes              bool
 
 	name, namespace, container string
 	slurmID                    string // empty for Kubernetes jobs
@@ -51,7 +52,9 @@ type job struct {
 func (j *job) holdsGPUs(t int64) bool { return j.kind != jobNone && t >= j.allocatedAt }
 
 // timeSlices returns the number of pods that share each of the job's GPUs on a time-sliced node.
-func (j *job) timeSlices() int { return 2 + j.key.child(70).pick(3) }
+func (j *job) timeSlices() int { return 2 + j.key.child(70).pick(maxTimeSlices-1) }
+
+const maxTimeSlices = 4
 
 // workload returns the job's container on n. slice is -1 without time slicing.
 func (j *job) workload(n *gpuNode, slice int) *workload {
@@ -185,6 +188,7 @@ func (f *Fleet) newJob(n *gpuNode, k randKey, kind jobKind, when span, firstUnit
 	gap := int64(k.child(1).between(45, 600)) * second
 	j.allocatedAt = start + min(gap, (end-start)/10)
 	if n.role == roleTraining {
+		j.spansNodes = numUnits > 1
 		j.numGPUs = numUnits * f.cfg.GPUsPerNode
 	} else {
 		j.numGPUs = min(numUnits, f.cfg.GPUsPerNode-firstUnit)
@@ -248,7 +252,7 @@ func slurmID(k randKey) string { return fmt.Sprint(1_000_000 + uint64(k.child(20
 
 // pod returns the name of the job's pod on a node. Training jobs have one worker per node.
 func (j *job) pod(indexInCluster int) string {
-	if j.container == "trainer" {
+	if j.container == "trainer" || j.spansNodes {
 		return fmt.Sprintf("%s-worker-%d", j.name, indexInCluster-j.firstUnit)
 	}
 	return fmt.Sprintf("%s-%s", j.name, podSuffix(j.key.child(26), 5))

@@ -3,6 +3,7 @@ package fleet
 import (
 	"math"
 	"slices"
+	"strings"
 )
 
 // kubeletSource simulates what cAdvisor and kube-state-metrics report about a node and its pods. A real cluster has one
@@ -16,9 +17,6 @@ type kubeletSource struct {
 func (s *kubeletSource) refresh(t int64) bool {
 	if !s.valid.contains(t) {
 		s.build(t)
-	}
-	if s.nodeDownAt(t) {
-		return false
 	}
 	if s.startCollection(t) {
 		for i, g := range s.current {
@@ -37,33 +35,33 @@ func (s *kubeletSource) build(t int64) {
 	s.current = nil
 	s.readers = nil
 	s.filled = false
-	s.valid = always
 	state, usage := seriesList{help: "Kubernetes metric."}, seriesList{help: "Kubernetes metric."}
 	node := label{"node", n.name}
 	const allocatable = "kube_node_status_allocatable"
 	state.add(allocatable, gauge, constantly(112), node, label{"resource", "cpu"})
 	state.add(allocatable, gauge, constantly(2<<40), node, label{"resource", "memory"})
-	state.add(allocatable, gauge, constantly(float64(s.fleet.cfg.GPUsPerNode)), node, label{"resource", "nvidia_com_gpu"})
+	gpus := s.fleet.cfg.GPUsPerNode
+	if n.timeSliced {
+		gpus *= maxTimeSlices
+	}
+	state.add(allocatable, gauge, constantly(float64(gpus)), node, label{"resource", gpuResource})
+	failure, failureValid := s.fleet.failureAt(n, t)
+	driver, driverValid := s.fleet.driverAt(n, t)
+	s.valid = failureValid.intersect(driverValid).intersect(driver.down.steadyAround(t))
+	down := failure.is(nodeDown, t) || driver.down.contains(t)
 	ready := label{"condition", "Ready"}
-	state.add("kube_node_status_condition", gauge, constantly(1), node, ready, label{"status", "true"})
-	state.add("kube_node_status_condition", gauge, constantly(0), node, ready, label{"status", "false"})
+	state.add("kube_node_status_condition", gauge, constantly(boolToFloat(!down)), node, ready, label{"status", "true"})
+	state.add("kube_node_status_condition", gauge, constantly(boolToFloat(down)), node, ready, label{"status", "false"})
+	state.add("kube_node_spec_unschedulable", gauge, constantly(boolToFloat(failure.is(drain, t))), node)
 
 	daemon := &job{key: n.key.child(311), name: "node-agent", namespace: "kube-system", container: "agent"}
 	daemon.allocatedAt = epoch
-	s.addPod(daemon, "DaemonSet", 0, &state, &usage)
-	for gpu := 0; gpu < s.fleet.cfg.GPUsPerNode; {
-		j := s.fleet.jobAt(n, gpu, t)
-		gpus, owner := j.numGPUs, "ReplicaSet"
-		if n.role == roleTraining {
-			gpus, owner = s.fleet.cfg.GPUsPerNode, "Job"
-		}
-		gpu += gpus
-		s.valid = s.valid.intersect(span{j.start, j.end}).intersect(splitAt(j.allocatedAt, t))
-		// Only training jobs have a pod on each of their nodes.
-		elsewhere := n.role == roleTraining && j.kind != jobTraining && n.indexInCluster != j.firstUnit
-		if j.kind != jobNone && j.slurmID == "" && t >= j.allocatedAt && !elsewhere {
-			s.addPod(j, owner, float64(gpus), &state, &usage)
-		}
+	s.addPod(kubePod{daemon, daemon.workload(n, -1), "DaemonSet", "", 0}, &state, &usage)
+	for _, p := range s.gpuPods(t) {
+		s.addPod(p, &state, &usage)
+	}
+	if down { // Only kube-state-metrics runs elsewhere.
+		usage = seriesList{}
 	}
 
 	spec := s.target.groupSpec(s.replica, nil)
@@ -75,17 +73,65 @@ func (s *kubeletSource) build(t int64) {
 	s.readers = [][]hostReader{usage.readers, state.readers}
 }
 
+const gpuResource = "nvidia_com_gpu"
+
+// kubePod is a pod of a job, and what it requests.
+type kubePod struct {
+	of *job
+	*workload
+	owner, resource string
+	gpus            float64
+}
+
+// gpuPods returns the pods that the node's GPU exporter names at t, and narrows s.valid.
+func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
+	n := s.node
+	add := func(j *job, w *workload, owner, resource string) {
+		if i := slices.IndexFunc(pods, func(p kubePod) bool { return p.pod == w.pod }); i >= 0 {
+			pods[i].gpus++
+		} else if w.slurmID == "" {
+			pods = append(pods, kubePod{j, w, owner, resource, 1})
+		}
+	}
+	for gpu := range s.fleet.cfg.GPUsPerNode {
+		j := s.fleet.jobAt(n, gpu, t)
+		valid := span{j.start, j.end}.intersect(splitAt(j.allocatedAt, t))
+		switch {
+		case n.role == roleMIG:
+			var instances []migInstance
+			instances, valid = s.fleet.migLayout(n, gpu, t)
+			for _, in := range instances {
+				if in.pod != nil {
+					server := &job{key: n.key.child(313).child(uint64(gpu)).child(uint64(in.id)), allocatedAt: valid.from}
+					add(server, in.pod, "Job", "nvidia_com_mig_"+strings.ReplaceAll(in.profile.name, ".", "_"))
+				}
+			}
+		case !j.holdsGPUs(t):
+		case n.timeSliced:
+			for slice := range j.timeSlices() {
+				add(j, j.workload(n, slice), "ReplicaSet", gpuResource)
+			}
+		case n.role == roleTraining:
+			add(j, j.workload(n, -1), "Job", gpuResource)
+		default:
+			add(j, j.workload(n, -1), "ReplicaSet", gpuResource)
+		}
+		s.valid = s.valid.intersect(valid)
+	}
+	return pods
+}
+
 // addPod adds a pod's kube-state-metrics series to state, and its cAdvisor series to usage.
-func (s *kubeletSource) addPod(j *job, owner string, gpus float64, state, usage *seriesList) {
+func (s *kubeletSource) addPod(p kubePod, state, usage *seriesList) {
+	j, gpus := p.of, p.gpus
 	k := j.key.child(312).child(uint64(s.node.index))
-	node, container := label{"node", s.node.name}, label{"container", j.container}
+	node, container := label{"node", s.node.name}, label{"container", p.container}
 	pod := func(ls ...label) []label {
-		return append(ls, label{"namespace", j.namespace}, label{"pod", j.pod(s.node.indexInCluster)},
-			label{"uid", podSuffix(k, 32)})
+		return append(ls, label{"namespace", p.namespace}, label{"pod", p.pod}, label{"uid", podSuffix(k, 32)})
 	}
 	cores, memory := 0.5+12*gpus, (1+128*gpus)*(1<<30)
 	state.add("kube_pod_info", gauge, constantly(1), pod(node, label{"host_ip", s.node.address()})...)
-	state.add("kube_pod_owner", gauge, constantly(1), pod(label{"owner_kind", owner}, label{"owner_name", j.name})...)
+	state.add("kube_pod_owner", gauge, constantly(1), pod(label{"owner_kind", p.owner}, label{"owner_name", p.job})...)
 	for _, phase := range []string{"Pending", "Running"} {
 		state.add("kube_pod_status_phase", gauge, func(t int64, _ randKey) float64 {
 			return boolToFloat(t < j.readyAt() == (phase == "Pending"))
@@ -97,7 +143,7 @@ func (s *kubeletSource) addPod(j *job, owner string, gpus float64, state, usage 
 	resource("requests", "cpu", cores)
 	resource("requests", "memory", memory)
 	if gpus > 0 {
-		resource("requests", "nvidia_com_gpu", gpus)
+		resource("requests", p.resource, gpus)
 	}
 	resource("limits", "memory", 1.25*memory)
 	state.add("kube_pod_container_status_restarts_total", counter, func(t int64, _ randKey) float64 {
@@ -110,7 +156,7 @@ func (s *kubeletSource) addPod(j *job, owner string, gpus float64, state, usage 
 			return roundTo(perSecond*max(0, seconds(t-j.allocatedAt)-noise.child(uint64(k)).uniform()), decimals)
 		}
 	}
-	ls := pod(container, label{"image", "registry.example.com/" + j.container + ":1.0"})
+	ls := pod(container, label{"image", "registry.example.com/" + p.container + ":1.0"})
 	usage.add("container_cpu_usage_seconds_total", counter, total(cores*k.child(3).between(0.05, 0.95), 6), ls...)
 	usage.add("container_cpu_cfs_periods_total", counter, total(10, 0), ls...)
 	usage.add("container_cpu_cfs_throttled_periods_total", counter, total(max(0, k.child(4).between(-6, 6)), 0), ls...)

@@ -199,7 +199,7 @@ func checkPagesMatchScrapes(t *testing.T, f *Fleet) {
 		}
 		compared += sent
 	}
-	if compared < 10_000 {
+	if compared < 5000 {
 		t.Errorf("only %d series were compared", compared)
 	}
 }

@@ -26,6 +26,7 @@ type Scraper struct {
 	replica int
 	src     source
 	up      *group
+	upValid span // times for which its labels are valid
 
 	scheduledAt int64    // scheduled time of the next scrape
 	nextAt      int64    // scheduledAt plus jitter
@@ -37,7 +38,6 @@ type Scraper struct {
 // in Unix milliseconds, but no earlier than a day after Epoch.
 func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 	s := &Scraper{fleet: f, target: tg, replica: replica, src: tg.newSource(replica)}
-	s.up = newGroup(tg.groupSpec(replica, nil), nil, []extraSeries{{family: &family{name: "up"}, name: "up"}})
 	interval := f.cfg.ScrapeInterval.Milliseconds()
 	offset := int64(tg.key.child(1).child(uint64(replica)).uniform() * float64(interval))
 	s.schedule(floorDiv(max(from, epoch+day)-offset+interval-1, interval)*interval + offset)
@@ -91,9 +91,22 @@ func (s *Scraper) ScrapeAt(t int64, app Appender) {
 	}
 	s.prevGroups = append(s.prevGroups[:0], current...)
 	if s.fleet.cfg.TargetSeries {
-		s.up.vals[0] = boolToFloat(up)
-		s.emit(s.up, t, false, app)
+		s.emitUp(t, up, app)
 	}
+}
+
+func (s *Scraper) emitUp(t int64, up bool, app Appender) {
+	if !s.upValid.contains(t) {
+		tg, valid := s.target.at(t)
+		next := newGroup(tg.groupSpec(s.replica, nil), nil, []extraSeries{{family: &family{name: "up"}, name: "up"}})
+		if s.up != nil {
+			s.up.transferSent([]*group{next})
+			s.emit(s.up, t, true, app)
+		}
+		s.up, s.upValid = next, valid
+	}
+	s.up.vals[0] = boolToFloat(up)
+	s.emit(s.up, t, false, app)
 }
 
 var staleNaN = math.Float64frombits(value.StaleNaN)

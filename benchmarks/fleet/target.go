@@ -31,13 +31,25 @@ type Target struct {
 	key   randKey
 	node  *gpuNode
 	rack  *rack
+
+	exporter exporter // See at.
+}
+
+// at returns the target with the labels that it has at t, and the span in which it keeps them.
+func (tg Target) at(t int64) (_ *Target, valid span) {
+	if tg.Kind != NodeTarget {
+		return &tg, always
+	}
+	tg.exporter, valid = tg.fleet.exporterAt(tg.node, t)
+	return &tg, valid
 }
 
 // Path returns the URL path at which `fleetgen serve` exposes the target.
 func (tg *Target) Path() string { return "/" + string(tg.Kind) + "/" + tg.Name + "/metrics" }
 
-// Labels returns the target's service discovery labels, excluding external labels.
-func (tg *Target) Labels() map[string]string {
+// Labels returns the target's service discovery labels at t, in Unix milliseconds, excluding external labels.
+func (tg *Target) Labels(t int64) map[string]string {
+	tg, _ = tg.at(t)
 	ls := map[string]string{}
 	for _, p := range tg.labels(noReplica) {
 		ls[p.name] = p.value
@@ -78,7 +90,7 @@ func (tg *Target) labels(replica int) []label {
 		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
 			label{"instance", fmt.Sprintf("kube-state-metrics:%d", targetPorts[tg.Kind])})
 	} else if n := tg.node; n != nil {
-		address := n.exporterAddress()
+		address := n.exporterAddress(tg.exporter)
 		if tg.Kind != NodeTarget {
 			address = n.address()
 		}
@@ -86,10 +98,10 @@ func (tg *Target) labels(replica int) []label {
 			label{"rack", n.rack.name}, label{"zone", n.rack.zone}, label{"partition", n.role.String()},
 			label{"team", n.rack.team}, label{"instance", fmt.Sprintf("%s:%d", address, targetPorts[tg.Kind])})
 		if tg.Kind == NodeTarget && cfg.Convention != Mixed {
-			ls = cfg.Convention.targetLabels(n)
+			ls = cfg.Convention.targetLabels(n, address)
 		}
 		if tg.Kind == NodeTarget && cfg.Convention.isOperator() {
-			pod := "nvidia-dcgm-exporter-" + podSuffix(n.key.child(25), 5)
+			pod := "nvidia-dcgm-exporter-" + podSuffix(n.key.child(uint64(25+1000*tg.exporter.restarts)), 5)
 			ls = append(ls, label{"namespace", "gpu-operator"}, label{"pod", pod},
 				label{"container", "nvidia-dcgm-exporter"}, label{"endpoint", "gpu-metrics"},
 				label{"service", "nvidia-dcgm-exporter"})
@@ -110,8 +122,8 @@ func (n *gpuNode) address() string {
 }
 
 // exporterAddress returns the IP address of the pod of the node's GPU exporter.
-func (n *gpuNode) exporterAddress() string {
-	host := 4 * n.indexInCluster
+func (n *gpuNode) exporterAddress(e exporter) string {
+	host := 4*n.indexInCluster + e.restarts%4
 	return fmt.Sprintf("10.%d.%d.%d", 20+n.clusterIndex, host>>8&255, host&255)
 }
 

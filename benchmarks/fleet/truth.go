@@ -10,7 +10,7 @@ const (
 	Healthy Health = "healthy"
 	// Dead is a GPU that is still reported, but needs a reset or a reboot.
 	Dead Health = "dead"
-	// Missing is a GPU that is not reported, because it vanished or its node or exporter is down.
+	// Missing is a GPU that is not reported, because it vanished or its node is down.
 	Missing Health = "missing"
 )
 
@@ -22,6 +22,7 @@ type GPU struct {
 	Model               string
 
 	Health  Health
+	Silent  bool     // the exporter is down, but the GPU is not
 	Frozen  bool     // the exporter repeats old readings
 	Failure *Failure // active failure of the GPU, its node or its rack, or nil
 	// Owners is empty for a free or missing GPU. A dead GPU keeps its owners.
@@ -62,7 +63,7 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	n := &f.nodes[node]
 	s := newDCGMSource(baseSource{fleet: f, node: n}).(*dcgmSource)
 	s.updateNodeState(t)
-	down := s.isDown(t)
+	down, silent := s.isDown(t), s.isSilent(t)
 	hung := s.failure.is(hostEngineHang, t)
 	nodeFailure := s.failure
 	s.failure = nil // The GPUs keep working during a hang.
@@ -85,6 +86,7 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 		return gpu
 	}
 	gpu.Health = Dead
+	gpu.Silent = silent
 	gpu.Frozen = hung || g.frozenAt != 0
 	gpu.Owners = g.owners(cmp.Or(g.frozenAt, at))
 	if g.frozenAt != 0 {

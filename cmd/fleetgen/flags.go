@@ -34,10 +34,11 @@ type fleetFlags struct {
 	NoIdleJobs      bool          `help:"Omit the notebooks that hold GPUs without using them."`
 	WastefulTeam    string        `placeholder:"TEAM" help:"Team, such as robotics, that leaves its GPUs idle in 60% of its jobs."`
 	Churn           float64       `default:"1" help:"Job churn multiplier; 1 is about 3 label changes per GPU-day."`
-	Rollouts        float64       `default:"1" help:"Simulate driver rollouts and GPU replacements: 1 or 0."`
+	Rollouts        float64       `default:"1" help:"Rate multiplier of exporter restarts, board swaps and replacements. 0 also stops driver rollouts."`
 	Garbage         float64       `default:"1e-6" help:"Fraction of GPU_UTIL samples that are out of range."`
 	OnlyGPUs        bool          `name:"only-gpus" help:"Omit the training, vLLM and cooling targets."`
 	HostSeries      int           `default:"0" help:"node_exporter-like series per node."`
+	Kubernetes      bool          `help:"Add the series of kube-state-metrics and cAdvisor for each node and its pods."`
 	InfiniBand      bool          `name:"infiniband" help:"Add the state and errors of InfiniBand ports. Injecting port_flap implies it."`
 }
 
@@ -49,7 +50,7 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 		Profile: fleet.Profile(f.Profile), ScrapeInterval: f.Interval, CollectInterval: f.Collect,
 		Inference: f.Inference, MIG: f.MIG, Video: defaults.Video, TimeSlicing: defaults.TimeSlicing, Liquid: defaults.Liquid,
 		Failures: f.Failures, Churn: f.Churn, Rollouts: f.Rollouts, Garbage: f.Garbage,
-		NoIdleJobs: f.NoIdleJobs, WastefulTeam: f.WastefulTeam, InfiniBand: f.InfiniBand,
+		NoIdleJobs: f.NoIdleJobs, WastefulTeam: f.WastefulTeam, InfiniBand: f.InfiniBand, Kubelet: f.Kubernetes,
 		Cooling: !f.OnlyGPUs, Training: !f.OnlyGPUs, VLLM: !f.OnlyGPUs, TargetSeries: true, HostSeries: f.HostSeries,
 	}
 	for _, s := range f.Inject {

@@ -86,7 +86,7 @@ type targetGroup struct {
 
 func targetGroups(f *fleet.Fleet, address string) (groups []targetGroup) {
 	for _, tg := range f.Targets() {
-		labels := tg.Labels()
+		labels := tg.Labels(time.Now().UnixMilli())
 		labels["__metrics_path__"] = tg.Path()
 		groups = append(groups, targetGroup{Targets: []string{address}, Labels: labels})
 	}
