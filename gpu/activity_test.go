@@ -309,7 +309,31 @@ func requireSameOnAnyRulers(t *testing.T, spec *Spec, db memDB, from, to int) {
 			got.insert(m...)
 		}
 	}
-	require.Equal(t, want.matrix().String(), got.matrix().String())
+	require.Equal(t, want.matrix().String(), mergeShards(got).String())
+}
+
+// mergeShards combines the parts of the usage that rulers have recorded.
+func mergeShards(db memDB) promql.Matrix {
+	merged := memDB{}
+	for _, s := range db.matrix() {
+		merged.insert(promql.Series{Metric: labels.NewBuilder(s.Metric).Del("shards").Labels(), Floats: s.Floats})
+	}
+	m := merged.matrix()
+	for i, s := range m {
+		name := s.Metric.Get("__name__")
+		m[i].Floats = nil
+		for _, p := range s.Floats {
+			switch last := len(m[i].Floats) - 1; {
+			case last < 0 || m[i].Floats[last].T != p.T || !strings.HasPrefix(name, "varve:usage_"):
+				m[i].Floats = append(m[i].Floats, p)
+			case strings.HasSuffix(name, "_bytes"):
+				m[i].Floats[last].F = max(m[i].Floats[last].F, p.F)
+			default:
+				m[i].Floats[last].F += p.F
+			}
+		}
+	}
+	return m
 }
 
 // dcgm-exporter collects every 30 s, whenever it is scraped, so the energy counter seems to grow unevenly.

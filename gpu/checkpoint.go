@@ -232,6 +232,7 @@ func (d *device) loadIdentity(r record, step int64) {
 	d.identity = identity{
 		cluster: r.Get("cluster"), rack: r.Get("rack"), node: r.Get("node"), index: r.Get("gpu"),
 		model: r.Get("model"), vendor: r.Get("vendor"), slot: r.Get("pci_bus_id"), scheduler: r.Get("scheduler"),
+		driver: r.Get("driver"), serial: r.Get("serial"),
 	}
 	d.sampleTime, d.added = step, 0
 	d.listedIn = d.cluster

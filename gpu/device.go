@@ -64,6 +64,7 @@ type history struct {
 type identity struct {
 	cluster, rack, node, index     string
 	model, vendor, slot, scheduler string
+	driver, serial                 string
 	job                            string // The scrape job, which is not recorded.
 }
 
@@ -72,7 +73,7 @@ type observation struct {
 	info, partitionInfo, utilizations, xids []*row
 	holds, checks, counters                 []*row
 	readings                                []*row // One per field.
-	partitions, memories                    []*row // One per field and partition.
+	partitions, partReadings                []*row // One per field and partition.
 	unhealthy                               bool
 	holders                                 []holder
 	host                                    *host
@@ -83,8 +84,8 @@ type observation struct {
 // reset clears the slices as well, because a row behind the end of one would keep the table of its read alive.
 func (o *observation) reset() {
 	for _, rows := range [...]*[]*row{
-		&o.info, &o.partitionInfo, &o.utilizations, &o.xids, &o.holds, &o.checks, &o.readings, &o.partitions, &o.memories,
-		&o.counters,
+		&o.info, &o.partitionInfo, &o.utilizations, &o.xids, &o.holds, &o.checks, &o.readings, &o.partitions,
+		&o.partReadings, &o.counters,
 	} {
 		*rows = slices.Delete(*rows, 0, len(*rows))
 	}

@@ -37,6 +37,7 @@ const (
 	fieldMediaActivity     field = "media_activity_ratio"
 	fieldUtilization       field = "utilization_ratio"
 	fieldMemoryActivity    field = "memory_activity_ratio"
+	fieldSMActivity        field = "sm_activity_ratio"
 	fieldTensorActivity    field = "tensor_activity_ratio"
 	fieldPower             field = "power_watts"
 	fieldEnergy            field = "energy_joules_total"
@@ -69,6 +70,7 @@ const (
 	isCounter                     // Its metric is a counter.
 	isRecent                      // Its value is the recent increase of that counter.
 	isMemory                      // It adds up over partitions.
+	isProfiled                    // Under MIG, each instance has its own.
 	ofOwner                       // Its series are told apart by the labels of their workload.
 	ofScheduler                   // It belongs to no GPU.
 	isFact                        // It is the current state of a scheduler; see snapshot.
@@ -108,7 +110,8 @@ var fields = map[field]trait{
 	fieldMediaActivity:     isFault | ofOwner,
 	fieldUtilization:       isRecorded | ofOwner | ofHistory,
 	fieldMemoryActivity:    ofHistory,
-	fieldTensorActivity:    isRecorded | ofHistory,
+	fieldSMActivity:        isRecorded | isProfiled | ofOwner,
+	fieldTensorActivity:    isRecorded | isProfiled | ofOwner | ofHistory,
 	"clock_hertz":          isRecorded,
 	fieldPower:             isRecorded | ofOwner | ofHistory,
 	fieldEnergy:            isCounter | ofHistory,
@@ -188,10 +191,8 @@ func recordReadings(out *output, d *device) (utilization float64) {
 	for _, r := range d.checks {
 		out.add(r.name, 1, "check", r.first(r.Labels.Check))
 	}
-	used := d.memory(fieldMemoryUsed)
-	out.add(modelPrefix+string(fieldMemoryUsed), used)
-	out.add(modelPrefix+string(fieldMemoryTotal),
-		known(d.memory(fieldMemoryTotal), used+d.memory(fieldMemoryFree)+known(d.memory(fieldMemoryReserved), 0)))
+	out.add(modelPrefix+string(fieldMemoryUsed), d.memory(fieldMemoryUsed))
+	out.add(modelPrefix+string(fieldMemoryTotal), d.totalMemory())
 	if h := known(d.reading(fieldHeadroom), d.headroom(fieldTemperature, fieldTemperatureLimit)); h <= maxHeadroom {
 		out.add(fieldHeadroom.metricName(), h)
 	}
@@ -259,12 +260,17 @@ func known(v, fallback float64) float64 {
 func (d *device) memory(f field) float64 {
 	var first *read
 	sum := math.NaN()
-	for _, r := range d.memories {
+	for _, r := range d.partReadings {
 		if r.field == f && cmp.Or(first, r.read) == r.read {
 			first, sum = r.read, known(sum, 0)+r.value
 		}
 	}
 	return sum
+}
+
+func (d *device) totalMemory() float64 {
+	sum := d.memory(fieldMemoryUsed) + d.memory(fieldMemoryFree) + known(d.memory(fieldMemoryReserved), 0)
+	return known(d.memory(fieldMemoryTotal), sum)
 }
 
 // headroom returns the distance of a temperature from its limit, or NaN.

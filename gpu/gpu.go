@@ -299,7 +299,8 @@ func trackedMetrics() []string {
 		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
 		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
 		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,
-		metricNodeWithdrawn, metricReplicas,
+		metricNodeWithdrawn, metricReplicas, WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes,
+		WorkloadOversizedSeconds, TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

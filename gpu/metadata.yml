@@ -17,6 +17,7 @@ gpu_model_job_host_timestamp_seconds: When a set of pods last ran a Slurm job.
 gpu_model_idle_power_watts: Median power of the empty GPUs of a model.
 
 gpu_utilization_ratio: Fraction of the time in which a kernel ran.
+gpu_sm_activity_ratio: Fraction of cycles in which a streaming multiprocessor had work, averaged over all.
 gpu_tensor_activity_ratio: Fraction of cycles in which the tensor cores were active.
 gpu_memory_used_bytes: GPU memory in use.
 gpu_memory_total_bytes: Size of the GPU's memory.
@@ -91,3 +92,11 @@ ledger_team_joules: GPU energy of a team in each state during one step. Add it u
 ledger_rack_seconds: GPU time of a rack in each state during one step. Add it up with sum_over_time.
 ledger_stranded_seconds: Free GPU time in nodes that are in use, during one step. Add it up with sum_over_time.
 ledger_recorded_seconds: Length of each recorded step.
+
+usage_workload_active_seconds: GPU time of a workload during one step, times a reading such as its utilization.
+usage_workload_measured_seconds: GPU time of a workload during one step for which a reading is known.
+usage_workload_memory_bytes: Memory in use on a workload's fullest GPU or partition.
+usage_workload_oversized_seconds: GPU time of a workload during one step in which a smaller MIG profile would have done.
+usage_team_active_seconds: GPU time of a team during one step, times a reading such as its utilization.
+usage_team_measured_seconds: GPU time of a team during one step for which a reading is known.
+usage_team_memory_bytes: Memory in use on a team's fullest GPU or partition.

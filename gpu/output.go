@@ -110,23 +110,40 @@ func (o *output) add(metric string, v float64, pairs ...string) {
 // addTotal is like add for a series that belongs to no GPU.
 func (o *output) addTotal(metric string, v float64, pairs ...string) {
 	if !o.discards {
-		o.addTo(groupOf(o, o.totals, o.hash(metric, pairs)), metric, v, pairs...)
+		o.accumulate(o.total(metric, pairs), v)
 	}
+}
+
+// maxTotal is like addTotal, but keeps the largest value, and at least 0.
+func (o *output) maxTotal(metric string, v float64, pairs ...string) {
+	if o.discards {
+		return
+	}
+	s := o.total(metric, pairs)
+	o.accumulate(s, 0)
+	last := &s.points[len(s.points)-1]
+	last.F = max(last.F, v)
+}
+
+func (o *output) total(metric string, pairs []string) *outputSeries {
+	key := o.hash(metric, pairs)
+	return o.seriesIn(groupOf(o, o.totals, key), key, metric, pairs)
 }
 
 // addHeartbeat declares that the step of a shard is complete. It is stored after all other series.
 func (o *output) addHeartbeat(shard string) {
 	if !o.discards {
-		o.addTo(&o.heartbeats, metricHeartbeat, seconds(o.time), "shard", shard)
+		pairs := []string{"shard", shard}
+		o.accumulate(o.seriesIn(&o.heartbeats, o.hash(metricHeartbeat, pairs), metricHeartbeat, pairs), seconds(o.time))
 	}
 }
 
-func (o *output) addTo(g *seriesGroup, metric string, v float64, pairs ...string) {
-	s, isNew := g.find(o.hash(metric, pairs))
+func (o *output) seriesIn(g *seriesGroup, key uint64, metric string, pairs []string) *outputSeries {
+	s, isNew := g.find(key)
 	if isNew {
 		s.labels = o.newLabels(metric, pairs).Labels()
 	}
-	o.accumulate(s, v)
+	return s
 }
 
 // find returns the series with a key, which it adds if necessary.

@@ -165,7 +165,7 @@ func (t *tracker) findHolders(d *device) (holders []holder) {
 			add(t.ownerOf(d, r), r)
 		}
 	}
-	for _, r := range d.memories {
+	for _, r := range d.partReadings {
 		if r.field == fieldMemoryUsed && r.partition != "" && r.IdlePartitionBytes > 0 && r.value > r.IdlePartitionBytes {
 			add(&owner{}, r)
 		}
@@ -299,6 +299,11 @@ func (d *device) shareOf(r *row) float64 {
 	if r.partition == "" {
 		return 1
 	}
+	return r.share(d.model, d.profileOf(r))
+}
+
+// profileOf returns the name of the profile of a row's partition, or "".
+func (d *device) profileOf(r *row) string {
 	profile := r.first(r.Labels.Profile)
 	for _, rows := range [][]*row{d.partitionInfo, d.info} {
 		for _, i := range rows {
@@ -307,7 +312,17 @@ func (d *device) shareOf(r *row) float64 {
 			}
 		}
 	}
-	return r.share(d.model, profile)
+	return profile
+}
+
+// sharers returns the number of holders that have the same partition or whole GPU as h, including h.
+func (d *device) sharers(h holder) (n float64) {
+	for _, other := range d.holders {
+		if other.row.partition == h.row.partition {
+			n++
+		}
+	}
+	return n
 }
 
 // unseenShare returns the fraction of a GPU that belongs to partitions that its exporter omits.
@@ -336,7 +351,7 @@ func (d *device) activity(h holder, utilization float64) float64 {
 			return p.value
 		}
 	}
-	if h.row.partition != "" && len(h.row.Fields[fieldPartition]) > 0 { // The GPU's average says nothing about it.
+	if h.row.isOfInstance() { // The GPU's average says nothing about it.
 		return math.NaN()
 	}
 	for _, u := range d.utilizations {
@@ -360,17 +375,11 @@ type usage struct {
 func recordOwners(out *output, d *device, utilization, power float64) (usages []usage, ok bool) {
 	total := 0.0
 	for _, h := range d.holders {
-		sharers := 0.0
-		for _, other := range d.holders {
-			if other.row.partition == h.row.partition {
-				sharers++
-			}
-		}
 		i := slices.IndexFunc(usages, func(u usage) bool { return u.key == h.key })
 		if i < 0 {
 			i, usages = len(usages), append(usages, usage{owner: h.owner})
 		}
-		share, activity := d.shareOf(h.row)/sharers, d.activity(h, utilization)
+		share, activity := d.shareOf(h.row)/d.sharers(h), d.activity(h, utilization)
 		usages[i].share += share
 		usages[i].busy += share * activity
 		total += share

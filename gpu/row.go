@@ -101,12 +101,18 @@ var placeholder = regexp.MustCompile(`^(?i:[\[<]*(n/?a|none|null|nil|unknown.*|n
 	`(0x)?(0{4}[0:.]*|f{8,}))$`)
 
 // slot returns the PCI address of the row's GPU, if it has a usable one.
-func (r *row) slot() string {
-	if slot := r.first(r.Labels.Slot); slot != "" && !placeholder.MatchString(slot) {
-		return slot
+func (r *row) slot() string { return r.knownLabel(r.Labels.Slot) }
+
+// knownLabel is like first, but ignores a placeholder.
+func (r *row) knownLabel(names []string) string {
+	if v := r.first(names); v != "" && !placeholder.MatchString(v) {
+		return v
 	}
 	return ""
 }
+
+// isOfInstance reports whether the row is that of a partition whose activity the exporter measures on its own.
+func (r *row) isOfInstance() bool { return r.partition != "" && len(r.Fields[fieldPartition]) > 0 }
 
 // identify sets the partition of a new label set, and its GPU: the UUID or serial number, or else the place.
 func (r *row) identify(cfg *Config) {

@@ -58,6 +58,17 @@ func shardsOf(ruler Rank) (own shardSet) {
 
 func (s shardSet) isComplete() bool { return !slices.Contains(s[:], false) }
 
+// label returns the digits of the shards, or "" for all.
+func (s shardSet) label() string {
+	var digits []byte
+	for i, has := range s {
+		if has && !s.isComplete() {
+			digits = append(digits, shardDigits[i])
+		}
+	}
+	return string(digits)
+}
+
 // matcher returns a matcher that leaves out most series of other shards, given the presence rows of a source, or nil.
 func (s shardSet) matcher(presence []row) *labels.Matcher {
 	if s.isComplete() || len(presence) == 0 || len(presence[0].Labels.ID) == 0 {

@@ -31,6 +31,7 @@ type source struct {
 	Presence  []selector
 	Labels    struct {
 		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
+		Driver, Serial                                         []string
 		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
 		Host, Device, Port, Rack, CDU, Loop, Replica           []string
 	}
@@ -323,6 +324,6 @@ func (s *source) fieldSchema(cfg Config) *schema {
 	return newSchema(slices.Concat(
 		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
-		l.Kind, l.Resource, l.Replica,
+		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial,
 	))
 }

@@ -188,8 +188,8 @@ func (t *tracker) observeDevice(r *row) {
 		d.partitionInfo = insertRow(d.partitionInfo, r)
 	case r.field == fieldPartition:
 		d.partitions = d.choose(d.partitions, r, samePartition)
-	case r.traits&isMemory != 0:
-		d.memories = d.choose(d.memories, r, samePartition)
+	case r.traits&isMemory != 0, r.traits&isProfiled != 0 && r.isOfInstance():
+		d.partReadings = d.choose(d.partReadings, r, samePartition)
 	case r.field == fieldXID:
 		d.xids = d.choose(d.xids, r, func(o *row) bool { return o.first(o.Labels.XID) == r.first(r.Labels.XID) })
 	case r.field == fieldUnhealthy:
@@ -220,7 +220,7 @@ func (t *tracker) identify(d *device) {
 		r.identity = &identity{
 			cluster: r.first(t.cfg.ClusterLabels), rack: r.first(t.cfg.RackLabels), node: r.node(&t.cfg),
 			index: r.first(r.Labels.Index), model: r.first(r.Labels.Model), vendor: r.Vendor, slot: r.slot(),
-			job: r.get("job"),
+			driver: r.knownLabel(r.Labels.Driver), serial: r.knownLabel(r.Labels.Serial), job: r.get("job"),
 		}
 	}
 	id := *r.identity
@@ -300,9 +300,10 @@ func (t *tracker) record(in *input, out *output) {
 	t.allocateAll()
 	t.spreadIncidents()
 	ledger := &ledger{out: out, classifier: newClassifier(out, t.bulletin), seconds: seconds(out.steps.Interval)}
+	usage := t.newUsageRecorder(out)
 	for _, d := range t.order {
 		if d.own {
-			t.recordDevice(ledger, d)
+			t.recordDevice(ledger, usage, d)
 		}
 	}
 	for _, d := range t.departed {
@@ -397,7 +398,7 @@ func (t *tracker) recordServices(out *output) {
 }
 
 // recordDevice records the health, the readings, the owners and the time of a GPU.
-func (t *tracker) recordDevice(ledger *ledger, d *device) {
+func (t *tracker) recordDevice(ledger *ledger, totals *usageRecorder, d *device) {
 	out := ledger.out
 	out.begin(d)
 	t.recordHealth(out, d, d.reporting(t.time))
@@ -425,10 +426,12 @@ func (t *tracker) recordDevice(ledger *ledger, d *device) {
 	}
 	d.remember(usages)
 	ledger.addReporting(d, disabledSince, utilization, power, usages)
+	totals.add(d, utilization, ledger.entries)
 }
 
 func (t *tracker) recordHealth(out *output, d *device, reporting bool) {
-	out.add(metricInfo, 1, "model", d.model, "vendor", d.vendor, "pci_bus_id", d.slot, "scheduler", d.scheduler)
+	out.add(metricInfo, 1, "model", d.model, "vendor", d.vendor, "pci_bus_id", d.slot, "scheduler", d.scheduler,
+		"driver", d.driver, "serial", d.serial)
 	healthy := 1.0
 	fault := func(reason string, since int64, more ...string) {
 		healthy = 0

@@ -293,7 +293,7 @@ func TestPortStateFollowsLateSamples(t *testing.T) {
 }
 
 func TestShardsGiveTheSameResults(t *testing.T) {
-	run := func(rulers int, killed ...int) (results map[string]string, pages []string, written []int) {
+	run := func(rulers int, killed ...int) (results map[string]map[int64]float64, pages []string, written []int) {
 		simulate(t, func(t *testing.T, w *world) {
 			w.withModel()
 			for i := range 24 {
@@ -331,13 +331,18 @@ func TestShardsGiveTheSameResults(t *testing.T) {
 			w.requireEmptyQueue()
 			require.Equal(t, http.StatusOK, members[rulers-1].request("a", http.MethodGet, "/api/v1/rules", "").Code)
 			require.Empty(t, members[rulers-1].get("a", "rules").Warnings)
-			results, pages = map[string]string{}, w.allPages()
+			results, pages = map[string]map[int64]float64{}, w.allPages()
 			model := rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:.*")}
 			for _, s := range w.selectSeries("a", model) {
+				key := labels.NewBuilder(s.Metric).Del("shards").Labels().String() // Each ruler has a part of the usage.
 				for _, p := range s.Floats {
-					if !value.IsStaleNaN(p.F) {
-						results[s.Metric.String()] += fmt.Sprint(p.T/60_000%1000, ":", math.Round(p.F*1e9), " ")
+					if value.IsStaleNaN(p.F) {
+						continue
 					}
+					if results[key] == nil {
+						results[key] = map[int64]float64{}
+					}
+					results[key][p.T/60_000%1000] += math.Round(p.F * (1 << 30))
 				}
 			}
 		})

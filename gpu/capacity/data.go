@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"math"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -28,7 +27,9 @@ type data struct {
 	// Totals over the report's range. Those with a price can have several amounts with the same labels.
 	teams, energy, users, workloads, racks, stranded amounts
 	// The number of workloads, of which workloads may have only the first.
-	workloadCount amounts
+	workloadCount            amounts
+	teamUsage, workloadUsage usage
+	candidates               candidates
 	// Sums over each hour of the range; see readLosses.
 	losses timeline
 	// The start of each GPU's fault, by hour, and the failures that time is still being lost to at AsOf.
@@ -122,13 +123,17 @@ func (r *Request) selector(metric string, matchers ...string) string {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", r.Team))
 	}
 	if r.perGPU {
-		metric = strings.NewReplacer("ledger_team_", "ledger_gpu_", "ledger_workload_", "ledger_gpu_").Replace(metric)
+		metric = finestMetric.Replace(metric)
 	}
 	if len(matchers) == 0 {
 		return metric
 	}
 	return metric + "{" + strings.Join(matchers, ", ") + "}"
 }
+
+// finestMetric replaces the name of a sum by that of the metric with the most labels.
+var finestMetric = strings.NewReplacer(
+	"ledger_team_", "ledger_gpu_", "ledger_workload_", "ledger_gpu_", "usage_team_", "usage_workload_")
 
 func inState(states ...string) string {
 	if len(states) == 1 {
@@ -221,6 +226,10 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	if r.Table == "" || r.Table == "workloads" {
 		rd.group.Go(func() error { return r.readWorkloads(rd, d) })
 	}
+	if r.Table == "" || r.Table == oversizedTable {
+		rd.group.Go(func() error { return r.readCandidates(rd, &d.candidates) })
+	}
+	rd.group.Go(func() error { return r.readUsage(rd, &d.teamUsage, teamUsage, []string{"team"}) })
 	d.losses = r.readLosses(rd)
 	r.readFailureTimes(rd, d)
 	rd.group.Go(func() error {
@@ -263,25 +272,26 @@ const maxUnranked = 5000
 // readWorkloads ranks the workloads before it reads their details if there are many. A year can have millions.
 func (r *Request) readWorkloads(rd *reader, d *data) error {
 	const metric = gpu.LedgerWorkloadSeconds
-	matchers := []string{inState(allocatedStates...)}
+	allocated := inState(allocatedStates...)
 	if r.limit > 0 && r.limit < maxUnranked {
-		if err := rd.instant(&d.workloadCount, "count("+r.total(metric, byWorkload, matchers...)+")", r.End); err != nil {
+		if err := rd.instant(&d.workloadCount, "count("+r.total(metric, byWorkload, allocated)+")", r.End); err != nil {
 			return err
 		}
 	}
+	var named []string
 	if d.workloadCount.sum() > maxUnranked {
 		var top amounts
 		ranking := fmt.Sprintf("topk(%d, %s)", r.limit, r.order(metric, byWorkload, nil).Query)
 		if err := rd.instant(&top, ranking, r.End); err != nil {
 			return err
 		}
-		var names []string
-		for _, a := range top {
-			names = append(names, regexp.QuoteMeta(a.Get("workload")))
-		}
-		matchers = append(matchers, fmt.Sprintf("workload=~%q", strings.Join(names, "|")))
+		named = append(named, isOneOf("workload", keys(top.groups("workload"))))
 	}
-	return r.readPriced(rd, &d.workloads, r.spans, metric, append(slices.Clip(byWorkload), "model", "state"), matchers...)
+	if err := r.readUsage(rd, &d.workloadUsage, workloadUsage, byWorkload, named...); err != nil {
+		return err
+	}
+	by := append(slices.Clip(byWorkload), "model", "state")
+	return r.readPriced(rd, &d.workloads, r.spans, metric, by, append(named, allocated)...)
 }
 
 // withHistory returns the span of the range and the forecast's history.

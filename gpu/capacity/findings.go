@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 // Finding is the short answer to one of the questions for which people open a report.
@@ -21,7 +22,7 @@ type Finding struct {
 
 // findings derives the findings from the report's tables and forecasts. It leaves out those without data.
 func (r *Report) findings() []Finding {
-	all := []Finding{r.mostWaste(), r.failureCost(), r.worstGPU(), r.runOut()}
+	all := []Finding{r.mostWaste(), r.failureCost(), r.worstGPU(), r.runOut(), r.saving()}
 	return slices.DeleteFunc(all, func(f Finding) bool { return f.Answer == "" })
 }
 
@@ -97,6 +98,26 @@ func (r *Report) failureCost() Finding {
 	detail := fmt.Sprintf("Failures: %d. GPU-hours lost: %s unhealthy, %s missing, %s blocked and %s unavailable.",
 		len(failures), hours(gpu.Unhealthy), hours("missing"), hours(gpu.Blocked), hours(gpu.Unavailable))
 	return Finding{ID: "failures", Title: "Cost of failures", Answer: answer, Detail: detail}
+}
+
+func (r *Report) saving() Finding {
+	workloads := r.records(oversizedTable)
+	if len(workloads) == 0 {
+		return Finding{}
+	}
+	hours, cost := 0.0, 0.0
+	for _, w := range workloads {
+		hours += w.number("freed")
+		cost += w.number("saving")
+	}
+	freed := r.format(Column{}, hours) + " GPU-hours"
+	f := Finding{ID: "saving", Title: "Saving with MIG", Answer: freed}
+	if !slices.ContainsFunc(workloads, func(w record) bool { return w["saving"] == nil }) {
+		f.Answer = r.money(cost)
+	}
+	f.Detail = fmt.Sprintf("%s would fit a smaller profile, which frees %s.",
+		cliutil.Plural(len(workloads), "workload"), freed)
+	return f
 }
 
 func (r *Report) worstGPU() Finding {

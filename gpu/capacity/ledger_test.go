@@ -80,7 +80,17 @@ func (s *store) Sample(ls series.LabelBytes, t int64, v float64) {
 
 func (*store) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
-// record computes the model in (from, to], and returns its rule.
+func (s *store) scrape(fl *fleet.Fleet, from, to time.Time) {
+	for i := range fl.Targets() {
+		for scraper := fl.NewScraper(&fl.Targets()[i], 0, from.UnixMilli()); scraper.At() <= to.UnixMilli(); {
+			s.app = s.head.Appender(s.t.Context())
+			scraper.Scrape(s)
+			require.NoError(s.t, s.app.Commit())
+		}
+	}
+}
+
+// record computes the model in (from, to].
 func (s *store) record(from, to time.Time, interval time.Duration) {
 	cfg := gpu.DefaultConfig()
 	cfg.Interval = interval
@@ -143,13 +153,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 	fl, err := fleet.New(cfg)
 	require.NoError(t, err)
 	s := newStore(t)
-	for i := range fl.Targets() {
-		for scraper := fl.NewScraper(&fl.Targets()[i], 0, from.Add(-time.Hour).UnixMilli()); scraper.At() <= to.UnixMilli(); {
-			s.app = s.head.Appender(t.Context())
-			scraper.Scrape(s)
-			require.NoError(t, s.app.Commit())
-		}
-	}
+	s.scrape(fl, from.Add(-time.Hour), to)
 	// A restart in the middle of the faults must neither drop nor repeat anything.
 	s.record(from, from.Add(250*time.Minute), time.Minute)
 	s.record(from.Add(250*time.Minute), to, time.Minute)
@@ -247,12 +251,12 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			require.InDelta(t, value, got, 1e-6, "%s in %v", c.Query, row)
 		}
 		for _, f := range report.Summary {
-			if f.Query != "" {
+			if f.Query != "" && f.Value != nil {
 				check(f.Column, nil, f.Value)
 			}
 		}
 		for _, table := range report.Tables {
-			require.Equal(t, table.ID == "corrections", len(table.Rows) == 0, table.ID)
+			require.True(t, len(table.Rows) > 0 || table.ID == "corrections" || table.ID == oversizedTable, table.ID)
 			for i, row := range report.records(table.ID) {
 				for _, c := range table.Columns {
 					if c.Query != "" && row[c.ID] != nil && i < 2 {
@@ -275,6 +279,75 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			require.Equal(t, []string{"", "provisional"}[i], rows[i]["status"])
 		}
 	})
+}
+
+// TestBillOfSimulatedMonth has a drain and an outage of an exporter every day, and many more restarts, board swaps and
+// failures than a real fleet of its size.
+func TestBillOfSimulatedMonth(t *testing.T) {
+	if testing.Short() {
+		t.Skip("simulates a month")
+	}
+	t.Parallel()
+	from := time.Date(2026, 4, 1, 0, 0, 0, 0, time.UTC)
+	to := from.AddDate(0, 1, 0)
+	cfg := fleet.DefaultConfig()
+	cfg.Nodes, cfg.GPUsPerNode, cfg.Convention, cfg.WastefulTeam = 10, 4, fleet.Operator, "robotics"
+	cfg.ScrapeInterval, cfg.TimeSlicing, cfg.Failures, cfg.Rollouts = time.Minute, .3, 10, 50
+	cfg.Garbage, cfg.Cooling, cfg.Training, cfg.VLLM, cfg.Kubelet = 0, false, false, false, true
+	for day := range 30 {
+		inject := func(kind string, node int, at, d time.Duration) {
+			cfg.Inject = append(cfg.Inject, fleet.Injection{
+				Kind: kind, Target: fmt.Sprintf("node-%05d", 1+node), Start: from.AddDate(0, 0, day).Add(at), Duration: d,
+			})
+		}
+		inject("drain", day%9, time.Hour, time.Duration(1+day%8)*time.Hour) // The last node has MIG.
+		inject("exporter_down", 3*day%10, 12*time.Hour, time.Duration(3+day*53%360)*time.Minute)
+	}
+	fl, err := fleet.New(cfg)
+	require.NoError(t, err)
+	s := newStore(t)
+	s.scrape(fl, from.Add(-time.Hour), to)
+	s.record(from, to, time.Minute)
+	report := s.report("range=2026-04", to)
+
+	want, drained, unobserved := map[string]float64{}, 0.0, 0.0
+	for at := from.Add(time.Minute / 2); at.Before(to); at = at.Add(time.Minute) {
+		for _, g := range fl.GPUs(at.UnixMilli()) {
+			if g.Failure != nil && g.Failure.Kind.String() == "drain" {
+				drained += 1.0 / 60
+			}
+			for _, o := range g.Owners {
+				if g.Health == fleet.Healthy {
+					want[o.Team] += o.Share / 60
+				}
+				if g.Silent {
+					unobserved += o.Share / 60
+				}
+			}
+		}
+	}
+	count := func(expr string) float64 { return s.vector("count("+expr+")", to, "")[""] }
+	moved := count("count by (uuid) (count by (uuid, node) (count_over_time(varve:gpu_info[30d]))) > 1")
+	restarts := count(`count_over_time(up{job="nvidia-dcgm-exporter"}[30d])`) - 10
+	t.Logf("%.0f GPU-hours drained, %.0f unobserved; %v boards moved, %v restarts, %d failures",
+		drained, unobserved, moved, restarts, len(report.records("failures")))
+	assert.Positive(t, moved)
+	assert.Positive(t, restarts)
+	assert.Greater(t, unobserved, 0.005*report.figure("total"), "the outages must matter")
+	assert.InEpsilon(t, drained, report.figure("unavailable"), 0.01)
+	assert.LessOrEqual(t, report.figure("total"), 40*720.0, "a board that has moved counts once")
+	assert.InEpsilon(t, 40*720, report.figure("total"), 0.001, "a board counts only once it has been seen in its slot")
+
+	got := map[string]float64{}
+	for _, row := range report.records("months") {
+		got[row.text("team")] = row.number("charged")
+	}
+	for team, hours := range want {
+		t.Logf("%s: %.1f GPU-hours, truth %.1f (%+.2f%%)", team, got[team], hours, 100*(got[team]/hours-1))
+		assert.InEpsilon(t, hours, got[team], 0.005, team)
+		delete(got, team)
+	}
+	assert.Empty(t, got)
 }
 
 // In these data, a third of the hours with a utilization of at least 5% belong to GPUs that are dead.

@@ -28,12 +28,16 @@ func (r Request) checkNames(ctx context.Context, query rules.QueryFunc) error {
 	if _, err := rd.wait(); err != nil || len(known) == 0 {
 		return err
 	}
+	subject := "the ledger has"
+	if r.Restriction != "" {
+		subject = "this credential sees"
+	}
 	for _, label := range by {
 		name, groups := wanted[label], known.groups(label)
 		if name != "" && groups[name] == nil {
 			delete(groups, "")
-			return series.Errorf(series.Invalid, "the ledger has no %s %q since %s; the most similar are %q",
-				label, name, all.Start.Format(time.DateOnly), mostSimilar(name, keys(groups)))
+			return series.Errorf(series.Invalid, "%s no %s %q since %s; the most similar are %q",
+				subject, label, name, all.Start.Format(time.DateOnly), mostSimilar(name, keys(groups)))
 		}
 	}
 	return nil

@@ -153,6 +153,7 @@ func (r *Report) WriteText(out io.Writer, queries bool) error {
 // shortTitles keep text tables narrow.
 var shortTitles = map[string]string{
 	"idle": "Idle", "wasteCost": "Waste cost", "energyCost": "Energy cost", "fragmentation": "Fragm.",
+	"utilization": "Util.", "smActivity": "SM", "tensorActivity": "Tensor",
 }
 
 func (r *Report) forecastTitle(f Forecast) string {

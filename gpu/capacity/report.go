@@ -55,6 +55,7 @@ const (
 	unitHours    = "GPU-hours"
 	unitRatio    = "ratio"
 	unitEnergy   = "kWh"
+	unitMemory   = "GiB"
 	unitCurrency = "currency"
 	unitCount    = "count"
 	unitRate     = "per 1,000 GPU-days"
@@ -126,11 +127,12 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
 		Team: r.Team, Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
-	for _, m := range slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals()) {
+	efficiency := b.efficiency(b.teamUsage, teamUsage)
+	for _, m := range slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), efficiency) {
 		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
 	}
 	report.Tables = []*Table{
-		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.failureCosts(), b.offenders(),
+		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.failureCosts(), b.offenders(),
 		b.failureRates("models", "Failures by model", "model"),
 		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.periods(),
 	}
@@ -252,8 +254,8 @@ func ratio(id, title string, numerator, denominator measure) measure {
 	}}
 }
 
-// usage returns the measures of allocated time. Blocked time is no part of the waste, nor of what that is a share of.
-func (b builder) usage(metric string, by []string, groups map[string]amounts) (measures []measure) {
+// allocation returns the measures of allocated time. Blocked time is no part of the waste, nor of what that is a share of.
+func (b builder) allocation(metric string, by []string, groups map[string]amounts) (measures []measure) {
 	for _, state := range allocatedStates {
 		measures = append(measures, b.hours(state, titleOf(state), metric, by, groups, state))
 	}
@@ -298,7 +300,7 @@ func (b builder) fleetMeasures(by ...string) []measure {
 	free, observed := hours("free", "Free", gpu.Free), hours("", "", observedStates...)
 	return slices.Concat(
 		[]measure{hours("total", "Inventory"), ratio("busyShare", "Busy share", hours("", "", gpu.Busy), observed)},
-		b.usage(gpu.LedgerTeamSeconds, by, groups),
+		b.allocation(gpu.LedgerTeamSeconds, by, groups),
 		[]measure{
 			free, ratio("fragmentation", "Fragmentation", b.hours("", "", gpu.LedgerStrandedSeconds, by, stranded), free),
 			hours("unavailable", "Unavailable", gpu.Unavailable),
@@ -331,13 +333,14 @@ func keys(groups map[string]amounts) []string { return slices.Collect(maps.Keys(
 func (b builder) owners(id, metric string, by []string, seconds amounts, more ...measure) *Table {
 	groups := seconds.where("state", allocatedStates...).groups(by...)
 	cost := b.ifPriced(b.cost("cost", "Cost", metric, by, groups, chargedStates...))
-	measures := slices.Concat(cost, b.usage(metric, by, groups), more)
+	measures := slices.Concat(cost, b.allocation(metric, by, groups), more)
 	return table(id, titleOf(id), by, keys(groups), measures, b.order(metric, by, groups))
 }
 
 func (b builder) teams() *Table {
 	by := []string{"team"}
-	t := b.owners("teams", gpu.LedgerTeamSeconds, by, b.data.teams, b.energyMeasures(by)...)
+	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by))
+	t := b.owners("teams", gpu.LedgerTeamSeconds, by, b.data.teams, more...)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
 	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
 		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
@@ -350,7 +353,8 @@ func (b builder) users() *Table {
 }
 
 func (b builder) workloads() *Table {
-	t := b.owners("workloads", gpu.LedgerWorkloadSeconds, byWorkload, b.data.workloads)
+	efficiency := b.efficiency(b.workloadUsage, workloadUsage, byWorkload...)
+	t := b.owners("workloads", gpu.LedgerWorkloadSeconds, byWorkload, b.data.workloads, efficiency...)
 	t.TotalRows = int(b.workloadCount.sum())
 	return t
 }

@@ -242,8 +242,11 @@ func TestFormats(t *testing.T) {
 	records, err := csv.NewReader(strings.NewReader(get("format=csv&table=teams", http.StatusOK))).ReadAll()
 	require.NoError(t, err)
 	require.Equal(t, [][]string{
-		{"team", "cost", "busy", "idle", "stalled", "blocked", "wasteRatio", "wasteCost", "energy"},
-		{"'" + hostile, "27216", "0", "13608", "0", "0", "1", "27216", "0"},
+		{
+			"team", "cost", "busy", "idle", "stalled", "blocked", "wasteRatio", "wasteCost",
+			"utilization", "smActivity", "tensorActivity", "peakMemory", "energy",
+		},
+		{"'" + hostile, "27216", "0", "13608", "0", "0", "1", "27216", "", "", "", "", "0"},
 	}, records)
 	require.Contains(t, get("format=csv", http.StatusBadRequest), "needs a table")
 	require.Contains(t, get("", http.StatusOK), `"runsOut":"2026-02-2`)

@@ -10,6 +10,8 @@ labels:
   id: [serial_number, SERIAL_NUMBER]
   index: [gpu_id]
   model: [card_series, card_model]
+  driver: [driver_version]
+  serial: [serial_number, SERIAL_NUMBER]
   partition: [gpu_partition_id]
   profile: [gpu_compute_partition_type]
   job: [job_id]
@@ -33,6 +35,7 @@ enable: {where: Add to GPUConfig.Fields in the config.json of device-metrics-exp
 fields:
   utilization_ratio: [{metric: gpu_gfx_activity, factor: 0.01}]
   memory_activity_ratio: [{metric: gpu_umc_activity, factor: 0.01}]
+  sm_activity_ratio: [{metric: gpu_prof_sm_active, factor: 0.01}]
   tensor_activity_ratio: [{metric: gpu_prof_tensor_active_percent, factor: 0.01}]
   memory_used_bytes: [{metric: gpu_used_vram, factor: 1048576}]
   memory_total_bytes: [{metric: gpu_total_vram, factor: 1048576}]

@@ -8,6 +8,8 @@ labels:
   index: [index]
   slot: [pci_bus_id]
   model: [name]
+  driver: [driver_version]
+  serial: [serial]
   partition: [gpu_instance_id]
   profile: [profile]
   xid: [xid]

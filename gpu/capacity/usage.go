@@ -1,0 +1,188 @@
+package capacity
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/common/model"
+
+	"github.com/varvedb/varve/gpu"
+)
+
+// usageMetrics names the series that say how much teams or workloads use of their GPUs.
+type usageMetrics struct{ active, measured, memory string }
+
+var (
+	teamUsage     = usageMetrics{gpu.TeamActiveSeconds, gpu.TeamMeasuredSeconds, gpu.TeamMemoryBytes}
+	workloadUsage = usageMetrics{gpu.WorkloadActiveSeconds, gpu.WorkloadMeasuredSeconds, gpu.WorkloadMemoryBytes}
+)
+
+// usage holds the totals of usageMetrics over the report's range, and the peak of the memory.
+type usage struct{ active, measured, memory amounts }
+
+// readUsage appends to dst.
+func (r *Request) readUsage(rd *reader, dst *usage, m usageMetrics, by []string, matchers ...string) error {
+	byReading := append(slices.Clip(by), "reading")
+	if err := rd.instant(&dst.active, r.total(m.active, byReading, matchers...), r.End); err != nil {
+		return err
+	}
+	if err := rd.instant(&dst.measured, r.total(m.measured, byReading, matchers...), r.End); err != nil {
+		return err
+	}
+	return rd.instant(&dst.memory, r.peak(m.memory, by, matchers...), r.End)
+}
+
+// peak returns PromQL for the largest sample in the report's range.
+func (r *Request) peak(metric string, by []string, matchers ...string) string {
+	return fmt.Sprintf("max%s(max_over_time(%s[%s]))",
+		grouping(by), r.selector(metric, matchers...), model.Duration(r.span().length()))
+}
+
+// peak returns the largest value, or NaN.
+func (a amounts) peak() float64 {
+	if len(a) == 0 {
+		return math.NaN()
+	}
+	return slices.MaxFunc(a, func(x, y amount) int { return cmp.Compare(x.value, y.value) }).value
+}
+
+// efficiency returns the mean of each reading, and the peak memory.
+func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
+	mean := func(id, title, reading string) measure {
+		total := func(metric string, seconds amounts) measure {
+			groups, query := seconds.where("reading", reading).groups(by...), r.total(metric, by, `reading="`+reading+`"`)
+			return measure{Column{Query: query}, func(key string) float64 { return groups[key].sum() }}
+		}
+		return ratio(id, title, total(m.active, u.active), total(m.measured, u.measured))
+	}
+	memory := u.memory.groups(by...)
+	return []measure{
+		mean("utilization", "Utilization", gpu.ReadingUtilization),
+		mean("smActivity", "SM activity", gpu.ReadingSM),
+		mean("tensorActivity", "Tensor activity", gpu.ReadingTensor),
+		{
+			Column{"peakMemory", "Peak memory", unitMemory, r.peak(m.memory, by) + " / 2^30"},
+			func(key string) float64 { return memory[key].peak() / (1 << 30) },
+		},
+	}
+}
+
+// candidates holds the evidence on the workloads that were oversized for a while.
+type candidates struct {
+	usage
+	oversized, busy amounts
+	isPartial       bool // There were too many to read all.
+}
+
+var byCandidate = []string{"cluster", "team", "workload", "model"}
+
+const (
+	oversizedTable = "oversized"
+	// minOversized is the GPU-seconds for which a workload must have been oversized. Any may be while it starts.
+	minOversized = 1800
+	// maxCramped is the fraction of its busy time in which a workload may need more compute than a profile has.
+	maxCramped = 0.05
+	// namesPerQuery limits the length of a matcher.
+	namesPerQuery = 1000
+)
+
+// readCandidates finds their names first, because most workloads are none.
+func (r *Request) readCandidates(rd *reader, c *candidates) error {
+	var found amounts
+	expr := fmt.Sprintf("%s >= %d", r.total(gpu.WorkloadOversizedSeconds, byCandidate), minOversized)
+	if r.limit > 0 {
+		expr = fmt.Sprintf("topk(%d, %s)", maxUnranked, expr)
+	}
+	if err := rd.instant(&found, expr, r.End); err != nil {
+		return err
+	}
+	c.isPartial = r.limit > 0 && len(found) == maxUnranked
+	byProfile := append(slices.Clip(byCandidate), "held", "fits")
+	for names := range slices.Chunk(keys(found.groups("workload")), namesPerQuery) {
+		named := isOneOf("workload", names)
+		if err := r.readPriced(rd, &c.oversized, r.spans, gpu.WorkloadOversizedSeconds, byProfile, named); err != nil {
+			return err
+		}
+		if err := r.readUsage(rd, &c.usage, workloadUsage, byCandidate, named); err != nil {
+			return err
+		}
+		busy := r.total(gpu.LedgerWorkloadSeconds, byCandidate, named, inState(gpu.Busy))
+		if err := rd.instant(&c.busy, busy, r.End); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func isOneOf(label string, values []string) string {
+	patterns := make([]string, len(values))
+	for i, v := range values {
+		patterns[i] = regexp.QuoteMeta(v)
+	}
+	return fmt.Sprintf("%s=~%q", label, strings.Join(patterns, "|"))
+}
+
+// downsizing is a smaller profile for a workload.
+type downsizing struct {
+	profile        gpu.Profile
+	fitting, saved amounts // The seconds in which it would have sufficed, and the part of them that it frees.
+}
+
+// smallestFit returns the smallest profile that holds a workload's peak memory, and suffices for the needed seconds.
+func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, ok bool) {
+	for _, name := range slices.Sorted(maps.Keys(oversized.groups("fits"))) { // They start with their slices.
+		p, isValid := gpu.ParseProfile(name)
+		if !isValid || !p.Holds(peakMemory) {
+			continue
+		}
+		f := downsizing{profile: p}
+		for _, x := range oversized {
+			if held, _ := gpu.ParseProfile(x.Get("held")); x.Get("fits") <= name && p.Slices < held.Slices {
+				f.fitting = append(f.fitting, x)
+				x.value *= 1 - float64(p.Slices)/float64(held.Slices)
+				f.saved = append(f.saved, x)
+			}
+		}
+		if f.fitting.sum() >= needed {
+			return f, true
+		}
+	}
+	return downsizing{}, false
+}
+
+// oversized lists the workloads that would fit a smaller MIG profile.
+func (b builder) oversized() *Table {
+	c := b.candidates
+	active := c.active.where("reading", gpu.ReadingUtilization).groups(byCandidate...)
+	measured := c.measured.where("reading", gpu.ReadingUtilization).groups(byCandidate...)
+	memory, busy := c.memory.groups(byCandidate...), c.busy.groups(byCandidate...)
+	fitting, saved, workloadOf := map[string]amounts{}, map[string]amounts{}, map[string]string{}
+	for workload, seconds := range c.oversized.groups(byCandidate...) {
+		needed := max(minOversized, measured[workload].sum()-maxCramped*busy[workload].sum())
+		f, ok := smallestFit(seconds, memory[workload].peak(), needed)
+		if ok && active[workload].sum() > 0 { // One that has never computed has not shown what it needs.
+			row := strings.Join([]string{workload, f.fitting.list("held"), f.profile.String()}, keySeparator)
+			fitting[row], saved[row], workloadOf[row] = f.fitting, f.saved, workload
+		}
+	}
+	measures := append(b.ifPriced(costOf("saving", "Saving", saved)), hoursOf("freed", "Freed", saved), measure{
+		Column{ID: "fitRatio", Title: "Time that fits", Unit: unitRatio},
+		func(row string) float64 { return fitting[row].sum() / measured[workloadOf[row]].sum() },
+	})
+	for _, m := range b.efficiency(c.usage, workloadUsage, byCandidate...) {
+		measures = append(measures, measure{m.Column, func(row string) float64 { return m.value(workloadOf[row]) }})
+	}
+	by := append(slices.Clip(byCandidate), "held", "fits")
+	t := table(oversizedTable, "Workloads that fit a smaller MIG profile", by, keys(saved), measures, measures[0])
+	t.Note = "Their peak memory, and their load in 95% of their busy time, stay within 80% of that profile. Test their " +
+		"latency before you move them."
+	if c.isPartial {
+		t.Note += fmt.Sprintf(" Only the %d likeliest workloads were examined; the CSV covers all.", maxUnranked)
+	}
+	return t
+}

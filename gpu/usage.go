@@ -1,0 +1,191 @@
+package gpu
+
+import (
+	"fmt"
+	"math"
+	"slices"
+)
+
+// These series say how much workloads use of the GPUs that they pay for. Like the ledger's, their samples hold the
+// amount for one step. They are not recorded for each GPU, which would add a quarter to the model. If rulers share it,
+// each records the sums of its own GPUs, with the label "shards".
+const (
+	// Active seconds are GPU-seconds times the reading that the label "reading" names. Dividing them by the measured
+	// seconds, in which that reading was known, gives its mean.
+	WorkloadActiveSeconds   = "varve:usage_workload_active_seconds"
+	WorkloadMeasuredSeconds = "varve:usage_workload_measured_seconds"
+	TeamActiveSeconds       = "varve:usage_team_active_seconds"
+	TeamMeasuredSeconds     = "varve:usage_team_measured_seconds"
+	// These are the memory in use on the fullest GPU or partition.
+	WorkloadMemoryBytes = "varve:usage_workload_memory_bytes"
+	TeamMemoryBytes     = "varve:usage_team_memory_bytes"
+	// WorkloadOversizedSeconds are the GPU-seconds in which a workload had the MIG profile in the label "held", but
+	// would have fitted that in "fits".
+	WorkloadOversizedSeconds = "varve:usage_workload_oversized_seconds"
+)
+
+// Values of the label "reading".
+const (
+	ReadingUtilization = "utilization"
+	ReadingSM          = "sm"
+	ReadingTensor      = "tensor"
+)
+
+// Profile is a size of a MIG instance. A whole GPU has the largest.
+type Profile struct{ Slices, GiB int }
+
+// ParseProfile parses a name such as 1g.10gb.
+func ParseProfile(name string) (p Profile, ok bool) {
+	_, err := fmt.Sscanf(name, "%dg.%dgb", &p.Slices, &p.GiB)
+	return p, err == nil && p.Slices > 0
+}
+
+func (p Profile) String() string { return fmt.Sprintf("%dg.%dgb", p.Slices, p.GiB) }
+
+// maxFill is how much of a profile's memory and compute a workload may use to fit it. An instance has up to a tenth
+// less memory than its name says, and samples miss short peaks.
+const maxFill = 0.8
+
+// Holds reports whether some bytes of memory fit the profile.
+func (p Profile) Holds(bytes float64) bool { return bytes <= maxFill*float64(p.GiB<<30) }
+
+// profileMemory has, by the compute slices of a GPU, the fractions of its memory that come with one slice, two, and so
+// on. They are from NVIDIA's MIG user guide.
+var profileMemory = map[int][]float64{7: {1. / 8, 2. / 8, 4. / 8, 4. / 8}, 4: {1. / 4, 2. / 4}}
+
+// usageRecorder records the usage of one step.
+type usageRecorder struct {
+	out     *output
+	seconds float64 // The length of the step.
+	shards  string
+	gpus    map[job]int    // How many work in step, on all rulers.
+	slices  map[string]int // Caches slicesOf by model.
+
+	workload, team []string // The labels of the current holder.
+}
+
+func (t *tracker) newUsageRecorder(out *output) *usageRecorder {
+	u := &usageRecorder{
+		out: out, seconds: seconds(out.steps.Interval), shards: t.shards.label(),
+		gpus: map[job]int{}, slices: map[string]int{},
+	}
+	for _, d := range t.order {
+		for _, l := range d.leases {
+			if l.confirmed == t.time {
+				u.gpus[job{d.cluster, l.peers}]++
+			}
+		}
+	}
+	return u
+}
+
+// add records the usage of those holders of a GPU who pay for one of its entries in the ledger.
+func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
+	for _, h := range d.holders {
+		pays := func(e entry) bool {
+			return e.owner != nil && e.owner.key == h.key && e.share > 0 && (e.state == Busy || e.state == Idle || e.state == Stalled)
+		}
+		if h.labels == nil || !slices.ContainsFunc(entries, pays) {
+			continue
+		}
+		u.selectHolder(d, h)
+		sharers := d.sharers(h)
+		share := d.shareOf(h.row) / sharers
+		activity, sm := d.activity(h, utilization), d.readingOf(h, fieldSMActivity)
+		u.addReading(ReadingUtilization, share, activity)
+		u.addReading(ReadingSM, share, sm)
+		u.addReading(ReadingTensor, share, d.readingOf(h, fieldTensorActivity))
+
+		memory := d.partReading(h, fieldMemoryUsed)
+		if sharers > 1 || math.IsNaN(memory) { // The exporter does not say whose it is.
+			continue
+		}
+		u.out.maxTotal(WorkloadMemoryBytes, memory, u.workload...)
+		u.out.maxTotal(TeamMemoryBytes, memory, u.team...)
+		if sm > 0 { // It is more precise, but can be stuck at 0.
+			activity = sm
+		}
+		u.addOversized(d, h, share, memory, max(activity, d.mediaActivity(), known(d.reading(fieldMemoryActivity), 0)))
+	}
+}
+
+func (u *usageRecorder) selectHolder(d *device, h holder) {
+	u.workload = h.appendWorkloadLabels(append(u.workload[:0], "cluster", d.cluster, "model", d.model, "shards", u.shards))
+	u.team = u.team[:0]
+	for pair := range slices.Chunk(u.workload, 2) {
+		if pair[0] != "workload" && pair[0] != "user" {
+			u.team = append(u.team, pair...)
+		}
+	}
+	u.workload, u.team = slices.Grow(u.workload, 2), slices.Grow(u.team, 2) // For the name of a reading.
+}
+
+func (u *usageRecorder) addReading(name string, share, v float64) {
+	if math.IsNaN(v) {
+		return
+	}
+	measured, active := u.secondsOf(share), u.secondsOf(share*min(1, max(0, v)))
+	u.out.addTotal(WorkloadMeasuredSeconds, measured, append(u.workload, "reading", name)...)
+	u.out.addTotal(WorkloadActiveSeconds, active, append(u.workload, "reading", name)...)
+	u.out.addTotal(TeamMeasuredSeconds, measured, append(u.team, "reading", name)...)
+	u.out.addTotal(TeamActiveSeconds, active, append(u.team, "reading", name)...)
+}
+
+// secondsOf rounds a fraction of the step, so that sums do not depend on their order.
+func (u *usageRecorder) secondsOf(fraction float64) float64 {
+	const unit = quantum / 16
+	return math.Round(fraction*u.seconds/unit) * unit
+}
+
+// addOversized records the smallest profile that has room for a holder's memory and load, if it has a larger one.
+func (u *usageRecorder) addOversized(d *device, h holder, share, memory, load float64) {
+	if u.gpus[job{d.cluster, h.peers}] != 1 { // MIG instances cannot work in step.
+		return
+	}
+	total := u.slicesOf(d)
+	fractions := profileMemory[total]
+	held := Profile{total, int(math.Ceil(known(d.totalMemory(), 0) / (1 << 30)))}
+	if h.row.partition != "" {
+		held, _ = ParseProfile(d.profileOf(h.row))
+	}
+	wholeGiB := float64(held.GiB)
+	if i := held.Slices - 1; i >= 0 && i < len(fractions) {
+		wholeGiB /= fractions[i]
+	}
+	for i, fraction := range fractions {
+		p := Profile{i + 1, int(math.Round(fraction * wholeGiB))}
+		if p.Slices < held.Slices && p.GiB > 0 && p.Holds(memory) && load*float64(held.Slices) <= maxFill*float64(p.Slices) {
+			pairs := slices.Concat(u.workload, []string{"held", held.String(), "fits", p.String()})
+			u.out.addTotal(WorkloadOversizedSeconds, u.secondsOf(share), pairs...)
+			return
+		}
+	}
+}
+
+// slicesOf returns the number of a GPU's compute slices, or 0 if its source knows no MIG profiles for its model.
+func (u *usageRecorder) slicesOf(d *device) int {
+	n, ok := u.slices[d.model]
+	if !ok {
+		n = int(math.Round(known(1/d.info[0].share(d.model, Profile{Slices: 1}.String()), 0)))
+		u.slices[d.model] = n
+	}
+	return n
+}
+
+// readingOf returns a reading of what a holder has, or NaN.
+func (d *device) readingOf(h holder, f field) float64 {
+	if h.row.isOfInstance() {
+		return d.partReading(h, f)
+	}
+	return d.reading(f)
+}
+
+// partReading returns a field of the partition or the whole GPU that a holder has, or NaN.
+func (d *device) partReading(h holder, f field) float64 {
+	for _, r := range d.partReadings {
+		if r.field == f && (r.partition == h.row.partition || (h.row.partition == "" && d.isWhole())) {
+			return r.value
+		}
+	}
+	return math.NaN()
+}
