@@ -8,12 +8,13 @@ export const HOSTILE = `<img src=x onerror=alert(1)>"}\\ &#'`;
 const train = { namespace: "vision", pod: "train" };
 const busy = { utilization: 95, power: 600, temperature: 70 };
 const idle = { utilization: 0, power: 70, temperature: 35 };
+const identity = { pci_bus_id: "0000:53:00.0", DCGM_FI_DEV_SERIAL: "1654922", DCGM_FI_DRIVER_VERSION: "580.95.05" };
 const gpus = [
   ...[0, 1, 2].map((gpu) => ({ node: "node-a", gpu, owner: train, ...busy, more: { SM_CLOCK: 1980 } })),
   { node: "node-a", gpu: 3, owner: train, ...busy, power: 300, more: { SM_CLOCK: 990 } }, // A straggler.
   ...[0, 1].map((gpu) => ({ node: "node-b", gpu, owner: { namespace: "robotics", pod: "notebook" }, ...idle })),
   { node: "node-b", gpu: 2, ...idle },
-  { node: "node-b", gpu: 3, ...idle, xid: 79 },
+  { node: "node-b", gpu: 3, ...idle, xid: 79, identity },
 ].map((g) => ({ ...g, cluster: "east", rack: g.node.replace("node", "rack"), model: "H100", id: g.node + g.gpu }));
 
 const hostileGPU = {
@@ -43,6 +44,10 @@ const jobs = [
     job("slow", node, 2, () => ({ more: { SM_CLOCK: (i) => (node === "slow-3" && i >= 30 ? 1000 : 1980) } })),
   ),
   ...job("chat", "chat", 1, () => ({ id: UUID.slice(4), more: { ECC_DBE_VOL_TOTAL: (i) => +(i >= 50) } })),
+  ...job("small", "small", 1, () => ({
+    utilization: 6,
+    more: { FB_USED: 1536, FB_FREE: 80_000, PROF_SM_ACTIVE: 0.04, PROF_PIPE_TENSOR_ACTIVE: 0.01 },
+  })),
   ...job("", "drained", 2, () => ({ ...idle, owner: {} })),
   // One workload ends, and another takes its GPU.
   ...job("early", "turns", 1, () => ({ minutes: [0, 10] })),
@@ -87,7 +92,7 @@ function exporterSeries({ cluster, rack, node, gpu, model, id, owner, ...g }) {
     ...g.more,
   };
   return Object.entries(readings).map(([name, value]) => ({
-    labels: { __name__: `DCGM_FI_DEV_${name}`, ...labels },
+    labels: { __name__: `DCGM_FI_${name.startsWith("PROF") ? "" : "DEV_"}${name}`, ...labels, ...g.identity },
     samples: samples(typeof value === "number" ? () => value : value).slice(...(g.minutes ?? [])),
   }));
 }

@@ -146,6 +146,7 @@ uiTest("a large fleet is drawn by rack", { path: "status" }, async (page) => {
   await shows(card(page, "Workloads").locator("tbody"), /^robotics \/ notebook2$/);
   await visitCells(page, /rack-a.*Busy4.*95%.*70 °C.*525 W/, /rack-b.*idle2Free1Unhealthy1/);
   const named = new Set((await Promise.all(responses)).join().match(/(?<="uuid":")[^"]+/g));
+  named.delete("node-a3"); // It has an alert.
   assert.ok(named.has("node-b3") && named.size <= 2, "only the faulty and the hottest GPU are downloaded");
   for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
     await button(page.getByRole("group", { name: "Color by" }), mode).click();
@@ -283,6 +284,22 @@ uiTest("the timeline of an inference server", { path: workload("chat") }, async 
   await costs("2.5");
 });
 
+uiTest("a busy workload that uses little of its GPU", { path: workload("small") }, async (page) => {
+  await shows(tile(page, "Busy share"), /^100%$/);
+  await shows(tile(page, "Mean utilization"), /^6%$/);
+  await shows(tile(page, "Peak memory"), /^1.5 GiB$/);
+  await laneHas(page, "SM activity", "4%");
+  await laneHas(page, "Tensor activity", "1%");
+  await laneHas(page, "Memory", "1.5 GiB");
+  await page.goto("./team?tenant=jobs&team=research");
+  await shows(card(page, "Workloads that fit a smaller MIG profile"), /small.*7g.80gb.*1g.10gb/s);
+});
+
+uiTest("a GPU's identity and earlier failures", { path: "gpu?uuid=node-b3&range=5m" }, async (page) => {
+  await shows(card(page, "Hardware"), /0000:53:00.0.*1654922.*580.95.05/s);
+  await shows(card(page, "Failures"), /XID 79.*node-b/s);
+});
+
 uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async (page) => {
   await shows(alert(page), "This workload is stalled");
   await shows(tile(page, "Stalled"), /^1\.\d$/);
@@ -331,7 +348,7 @@ uiTest("past alerts belong to what was there", { path: "gpu?tenant=jobs&uuid=tur
   await page.goto(`./${workload("late")}`.replace("1h", "7d"));
   await link(alerts(page), "turns mlx5_0").click();
   await shows(page.locator("h1"), /^turns$/);
-  assert.match(param(page, "range"), /^1h/);
+  assert.match(param(page, "range"), /^[12]h/);
   await shows(alerts(page), "PortFlapping");
 });
 
@@ -412,7 +429,7 @@ uiTest(
     await shows(tile(page, "Cost of failures"), /^\d{3} USD$/); // One GPU for some 20 minutes.
     await link(card(page, "Cost of each failure"), "node-b").click();
     await shows(page.locator("h1"), "node-b");
-    assert.match(param(page, "range"), /^[123]h/);
+    assert.match(param(page, "range"), /^(5\dm|1h)/);
     await page.goBack();
 
     await link(card(page, "Teams"), "vision").click();
@@ -448,7 +465,7 @@ uiTest("suspect nodes", { path: "suspects" }, async (page) => {
   await shows(first, /^1node-b1.*XID 79GPULost.*xid 79$/);
   await first.getByRole("link").last().click();
   await shows(page.locator("h1"), "node-b");
-  assert.match(param(page, "range"), /^[123]h/);
+  assert.match(param(page, "range"), /^(5\dm|1h)/);
 });
 
 uiTest("query: completion, views and several expressions", { path: "graph", statuses: [400] }, async (page) => {
@@ -530,7 +547,7 @@ uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) =
   await visit("Alerts", page.locator("main"), "You do not have access to the rules and alerts");
   await visit("Status", card(page, "Members"), "You do not have access");
   await page.goto("./team?team=vision");
-  await shows(page.locator("main"), "The ledger has no entries");
+  await shows(page.locator("main"), 'this credential sees no team "vision"');
   await button(page, "Sign out").click();
   await shows(page.locator("h1"), "Sign in");
 });

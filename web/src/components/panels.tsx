@@ -97,6 +97,7 @@ const readings: [string, string, Unit][] = [
   ["Peak temperature", "temperature_celsius", "celsius"],
   ["Peak memory temperature", "memory_temperature_celsius", "celsius"],
   ["Memory used", "memory_used_bytes", "bytes"],
+  ["SM activity", "sm_activity_ratio", "ratio"],
   ["Tensor activity", "tensor_activity_ratio", "ratio"],
   ["Clock", "clock_hertz", "hertz"],
 ];

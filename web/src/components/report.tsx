@@ -190,6 +190,10 @@ const explanations: Labels = {
   busyShare: "of observed time",
   wasteRatio: "of charged time",
   fragmentation: "of free time is in used nodes",
+  utilization: "mean over charged time",
+  smActivity: "mean, where it is exported",
+  tensorActivity: "mean, where it is exported",
+  peakMemory: "on one GPU",
   energy: "drawn by the GPUs",
   totalCost: "for all GPU-hours",
   teamCost: "for busy, idle and stalled time",
@@ -198,6 +202,12 @@ const explanations: Labels = {
   wasteCost: "for idle and stalled time",
   energyCost: "that teams do not pay",
 };
+
+/** Returns the figures of efficiency that the exporters provide. */
+export const efficiencyOf = (report: Report) =>
+  ["utilization", "smActivity", "tensorActivity", "peakMemory"].filter((id) =>
+    report.summary.some((f) => f.id === id && f.value !== null),
+  );
 
 /** Shows those of the figures that the report has. renamed gives some of them another title and explanation. */
 export function Figures(props: { report: Report; ids: string[]; renamed?: Record<string, [string, string]> }) {
@@ -290,11 +300,11 @@ export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean
 
 export const tableOf = (report: Report, id: string) => report.tables.find((t) => t.id === id)!;
 
-/** Shows a table. One of users is left out if no exporter names any, as is one without corrections. */
+/** Shows a table. One of users is left out if no exporter names any, as are some that are usually empty. */
 export function TableCard({ id, report }: { id: string; report: Report }) {
   const table = tableOf(report, id);
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
-  if (id === "corrections" && !table.rows.length) return null;
+  if (["corrections", "oversized"].includes(id) && !table.rows.length) return null;
   const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
   const targets = targetsOf(report);
   const oneCluster = id !== "clusters" && tableOf(report, "clusters").rows.length === 1;

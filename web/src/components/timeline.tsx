@@ -7,7 +7,15 @@ import { sum } from "../lib/math";
 import { PAID, WAITING, links, overStep } from "../lib/model";
 import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
 import { param, setParams } from "../lib/url";
-import { type Charges, type Workload, linkDowns, loadBand, memberReading } from "../lib/workload";
+import {
+  type Charges,
+  type Workload,
+  linkDowns,
+  loadBand,
+  meanUsage,
+  memberReading,
+  peakMemory,
+} from "../lib/workload";
 import { Chart, type ChartProps, type Line } from "./chart";
 import { Field } from "./controls";
 import { Card, Loaded } from "./layout";
@@ -113,7 +121,20 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
     const lines = stateLines(await api.queryRange(query, window));
     return { title: "GPUs by state", kind: "areas", query, times: steps(window), lines };
   };
-  return Promise.all([...readings.map(band), ports(), states()]);
+  const single = async (title: string, note: string, unit: Unit, query: string): Promise<Row> => {
+    const lines = (await api.queryRange(query, window)).map(({ values }) => ({ label: "", values }));
+    return { title, note, unit, query, times, lines };
+  };
+  const mean = (title: string, reading: string) =>
+    single(title, "Mean of its GPUs", "ratio", meanUsage({ ...labels, reading }, overStep(window)));
+  return Promise.all([
+    ...readings.map(band),
+    mean("SM activity", "sm"),
+    mean("Tensor activity", "tensor"),
+    single("Memory", "In use on its fullest GPU", "bytes", peakMemory(labels, overStep(window))),
+    ports(),
+    states(),
+  ]);
 }
 
 export function Timeline({

@@ -39,6 +39,33 @@ const MAX_HISTORIES = 64;
 const overLast = (seconds: number) => (series: string, fn: string) =>
   `${fn}_over_time(${series}[${formatDuration(seconds)}])`;
 
+type Over = ReturnType<typeof overLast>;
+
+/** Returns the expression of a workload's mean readings, by the label "reading". */
+export function meanUsage(labels: Matchers, over: Over) {
+  const total = (kind: string) =>
+    `sum by (reading) (${over(`varve:usage_workload_${kind}_seconds${selector(labels)}`, "sum")})`;
+  return `${total("active")} / ${total("measured")}`;
+}
+
+/** Returns the expression of the memory in use on a workload's fullest GPU. */
+export const peakMemory = (labels: Matchers, over: Over) =>
+  `max(${over(`varve:usage_workload_memory_bytes${selector(labels)}`, "max")})`;
+
+/** uuid is that of one of the workload's GPUs. */
+async function loadUsage(api: Client, labels: Labels, window: Window, uuid = "") {
+  const over = overLast(window.range);
+  const [means, memory, size] = await Promise.all([
+    api.query(meanUsage(labels, over), window.end),
+    api.query(peakMemory(labels, over), window.end),
+    api.query(`max(${over(`varve:gpu_memory_total_bytes${selector({ uuid })}`, "max")})`, window.end),
+  ]);
+  const [utilization, sm, tensor] = ["utilization", "sm", "tensor"].map(
+    (name) => means.find((s) => s.labels.reading === name)?.value,
+  );
+  return { utilization, sm, tensor, memory: memory.at(0)?.value, size: size.at(0)?.value };
+}
+
 /** Returns what a workload has held and done in a window, or null if it held nothing. */
 export async function loadWorkload(api: Client, labels: Labels, window: Window) {
   const match = selector(labels);
@@ -71,6 +98,7 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
         hours: seconds.find(sameWait(labels))?.value! / HOUR,
       };
     });
+  const members = await loadMembers(api, labels, window, last);
   return {
     window,
     first: times[active[0]] - window.step,
@@ -78,7 +106,8 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
     waits: waits.sort((a, b) => b.end - a.end),
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
     energy: joules[0]?.value / 3.6e6,
-    members: await loadMembers(api, labels, window, last),
+    members,
+    usage: await loadUsage(api, labels, window, members[0]?.labels.uuid),
   };
 }
 

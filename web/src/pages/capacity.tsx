@@ -60,7 +60,7 @@ function ReportView({ report }: { report: Report }) {
           <ForecastCard key={forecast.subject} forecast={forecast} report={report} />
         ))}
       </div>
-      {cards("months", "corrections", "workloads", "users", "offenders")}
+      {cards("months", "corrections", "workloads", "oversized", "users", "offenders")}
       <div class="grid">{cards("models", "racks")}</div>
       {cards("clusters", "periods")}
     </>

@@ -15,11 +15,12 @@ import {
 } from "../components/panels";
 import { Table } from "../components/table";
 import type { Episode } from "../lib/alerts";
-import { type Labels, type Load, useLoad, useSession } from "../lib/api";
+import { type Labels, type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
 import {
   type GPU,
   Snapshot,
+  around,
   faultName,
   gpuName,
   links,
@@ -29,7 +30,7 @@ import {
   withAlerts,
   workloadName,
 } from "../lib/model";
-import { type Window, setWindow, useWindow } from "../lib/time";
+import { DAY, HOUR, type Window, formatDuration, setWindow, steps, useWindow, withLastStep } from "../lib/time";
 import { param } from "../lib/url";
 
 /** Loads the GPUs that have the labels at the end of the window. */
@@ -117,6 +118,10 @@ export function GPUPage() {
       <Loaded load={load} what="the GPU">
         {([gpu]) => (gpu ? <GPUSummary gpu={gpu} /> : absent("GPU"))}
       </Loaded>
+      <div class="grid">
+        <Identity {...{ labels, window }} />
+        <Failures {...{ labels, window }} />
+      </div>
       <History {...{ labels, window, episodes }} />
     </>
   );
@@ -131,6 +136,74 @@ function GPUSummary({ gpu }: { gpu: GPU }) {
       <Tile label="Power" value={format(gpu.power, "watts")} detail={when} />
       <Tile label="Temperature" value={format(gpu.temperature, "celsius")} detail={when} />
     </div>
+  );
+}
+
+/** What a ticket to the vendor needs. A GPU that has moved, or has had another driver, has several rows. */
+function Identity({ labels, window }: Scope) {
+  const info = `varve:gpu_info${selector(labels)}`;
+  const by = "group by (cluster, node, pci_bus_id, serial, driver)";
+  const query = `${by} (${info}) or 0 * ${by} (count_over_time(${info}[${formatDuration(window.range)}]))`;
+  const load = useLoad((api) => api.query(query, window.end), [query, window.end]);
+  const column = (title: string, name: string) => ({ title, value: (s: Sample) => s.labels[name] ?? "Not exported" });
+  return (
+    <Card title="Hardware" note="In this time range">
+      <Loaded load={load} what="the GPU's identity">
+        {(rows) => (
+          <Table
+            id="identity"
+            rows={rows.toSorted((a, b) => b.value - a.value)}
+            columns={[
+              { ...column("Node", "node"), link: (s) => links.node(s.labels) },
+              column("PCI address", "pci_bus_id"),
+              column("Serial number", "serial"),
+              column("Driver", "driver"),
+              { title: "Status", value: (s) => (s.value ? "" : "Earlier") },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Failures({ labels, window }: Scope) {
+  const year = withLastStep({ ...window, range: 365 * DAY, step: HOUR });
+  const query = `group by (cluster, node, reason) (sum_over_time(varve:ledger_gpu_failures${selector(labels)}[1h]))`;
+  const load = useLoad(
+    async (api) => {
+      const times = steps(year);
+      return (await api.queryRange(query, year))
+        .flatMap((s) => s.values.flatMap((v, i) => (v ? { labels: s.labels, hour: times[i] - HOUR } : [])))
+        .sort((a, b) => b.hour - a.hour);
+    },
+    [query, window.end],
+  );
+  const restricted = useSession().matchers.length > 0;
+  return (
+    <Card title="Failures" note="In the year up to the end of this time range, in any node">
+      <Loaded load={load} what="the GPU's failures">
+        {(rows) => (
+          <Table
+            id="failures"
+            rows={rows}
+            limit={5}
+            empty={restricted ? "None that your credential may see." : "None."}
+            columns={[
+              {
+                title: "In the hour from",
+                value: (f) => f.hour,
+                render: (f) => (
+                  <a href={links.gpu(labels as Labels, around(f.hour, f.hour + HOUR))}>{formatTime(f.hour)}</a>
+                ),
+              },
+              { title: "Reason", value: (f) => faultName(f.labels).replace("xid", "XID") },
+              { title: "Node", value: (f) => f.labels.node },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
   );
 }
 

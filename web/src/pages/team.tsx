@@ -6,6 +6,7 @@ import {
   ReportControls,
   TableCard,
   describePeriod,
+  efficiencyOf,
   sameReport,
   tableOf,
   useReport,
@@ -49,8 +50,10 @@ function Team({ team }: { team: string }) {
               <Notice>{note}</Notice>
             ))}
             <Figures report={report} ids={["teamCost", "wasteCost", "operatorCost"]} renamed={renamed} />
-            <Figures report={report} ids={["busy", "idle", "stalled", "blocked", "wasteRatio", "energy"]} />
+            <Figures report={report} ids={["busy", "idle", "stalled", "blocked", "wasteRatio"]} />
+            <Figures report={report} ids={[...efficiencyOf(report), "energy"]} />
             <TableCard id="workloads" report={report} />
+            <TableCard id="oversized" report={report} />
             <TableCard id="users" report={report} />
             <TableCard id="months" report={report} />
             <TableCard id="corrections" report={report} />

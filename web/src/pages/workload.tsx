@@ -105,7 +105,32 @@ function Wait({
   );
 }
 
-function Summary({ workload: { members, hours, energy }, charges }: { workload: Workload; charges?: Charges }) {
+function Usage({ utilization, sm, tensor, memory, size }: Workload["usage"]) {
+  const activities = Object.entries({ SM: sm, tensor }).flatMap(([name, v]) =>
+    v === undefined ? [] : `${name} ${format(v, "ratio")}`,
+  );
+  return (
+    <>
+      {utilization !== undefined && (
+        <Tile
+          label="Mean utilization"
+          value={format(utilization, "ratio")}
+          detail={activities.join(", ") || "of its charged time"}
+        />
+      )}
+      {memory !== undefined && (
+        <Tile
+          label="Peak memory"
+          value={format(memory, "bytes")}
+          detail={size ? `on a GPU of ${format(size, "bytes")}` : "on one GPU"}
+        />
+      )}
+    </>
+  );
+}
+
+function Summary({ workload, charges }: { workload: Workload; charges?: Charges }) {
+  const { members, hours, energy, usage } = workload;
   const { currency } = useSession();
   const observed = sum((Object.keys(states) as State[]).filter((state) => state !== "unknown").map(hours));
   const stragglers = members.filter(isStraggler).length;
@@ -135,6 +160,7 @@ function Summary({ workload: { members, hours, energy }, charges }: { workload: 
             detail={`GPU-hours, ${format(hours(state) / observed, "ratio")} of its time`}
           />
         ))}
+        <Usage {...usage} />
         {charges?.prices[0] && (
           <Tile
             label="Cost"
