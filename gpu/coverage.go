@@ -39,7 +39,7 @@ var alertNeeds = []struct {
 	{"GPUTemperatureHigh GPUTemperatureCritical", fallback, []field{fieldTemperatureLimit, fieldHeadroom}},
 	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", cannotFire, []field{fieldMemoryTemperature}},
 	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallback, []field{fieldMemoryLimit}},
-	{"GPUThermalThrottling", cannotFire, []field{"thermal_throttling_ratio", "clock_hertz"}},
+	{"GPUThermalThrottling", cannotFire, []field{"thermal_throttling_ratio", fieldClock}},
 	{"GPUThermalThrottling", fallback, []field{"thermal_throttling_ratio"}},
 	{"GPULost GPUNeedsReset GPUApplicationError GPUDegrading GPUUnclassifiedXID", unconfirmed, []field{fieldXID}},
 	{"GPURowRemapFailed", cannotFire, []field{fieldRemapFailed}},
@@ -59,7 +59,7 @@ var alertNeeds = []struct {
 	{"GPUWorkloadStalled", cannotFire, []field{fieldUtilization}},
 	{"GPUWorkloadStalled", cannotFire, []field{fieldMemoryActivity}},
 	{"GPUWorkloadStalled", cannotFire, []field{fieldEnergy}},
-	{"GPUNodeSlow GPUStraggler", cannotFire, []field{"clock_hertz"}},
+	{"GPUNodeSlow GPUStraggler", cannotFire, []field{fieldClock}},
 	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{fieldUtilization, fieldPartition}},
 	{"GPUTelemetryFrozen GPUNodeTelemetryFrozen", cannotFire, []field{fieldPower}},
 }

@@ -39,6 +39,7 @@ const (
 	fieldMemoryActivity    field = "memory_activity_ratio"
 	fieldSMActivity        field = "sm_activity_ratio"
 	fieldTensorActivity    field = "tensor_activity_ratio"
+	fieldClock             field = "clock_hertz"
 	fieldPower             field = "power_watts"
 	fieldEnergy            field = "energy_joules_total"
 	fieldRemapFailed       field = "row_remap_failed"
@@ -112,7 +113,7 @@ var fields = map[field]trait{
 	fieldMemoryActivity:    ofHistory,
 	fieldSMActivity:        isRecorded | isProfiled | ofOwner,
 	fieldTensorActivity:    isRecorded | isProfiled | ofOwner | ofHistory,
-	"clock_hertz":          isRecorded,
+	fieldClock:             isRecorded,
 	fieldPower:             isRecorded | ofOwner | ofHistory,
 	fieldEnergy:            isCounter | ofHistory,
 	fieldMemoryUsed:        isMemory | ofOwner,

@@ -272,6 +272,7 @@ const (
 	metricShare         = modelPrefix + "workload_share_ratio"
 	metricWorkloadBusy  = modelPrefix + "workload_busy_ratio"
 	metricWorkloadPower = modelPrefix + "workload_power_watts"
+	metricBusyClock     = modelPrefix + "busy_clock_hertz"
 	metricUtilization   = modelPrefix + string(fieldUtilization)
 	metricEnergy        = modelPrefix + string(fieldEnergy)
 	metricReporting     = modelPrefix + "model_reporting_gpus"
@@ -300,7 +301,7 @@ func trackedMetrics() []string {
 		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
 		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,
 		metricNodeWithdrawn, metricReplicas, WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes,
-		WorkloadOversizedSeconds, TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes,
+		WorkloadOversizedSeconds, TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes, metricBusyClock,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

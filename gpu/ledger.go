@@ -136,6 +136,17 @@ func (l *ledger) addReporting(d *device, disabledSince int64, utilization, power
 		l.markUnavailable(d)
 	}
 	l.bookAll(d, power)
+	l.recordBusyClock(d)
+}
+
+// recordBusyClock records the clock once for each workload that is busy on a GPU, which spares the rules three joins.
+func (l *ledger) recordBusyClock(d *device) {
+	for _, e := range l.entries {
+		if e.state == Busy && e.share > 0 && e.peers().name != "" {
+			l.labels = e.owner.appendWorkloadLabels(append(l.labels[:0], "model", d.model))
+			l.out.addMax(metricBusyClock, d.reading(fieldClock), l.labels...)
+		}
+	}
 }
 
 // addMissing is like addReporting for a GPU that does not report. Its owners go on paying unless it has failed, or its

@@ -47,6 +47,7 @@ gpu_workload_power_watts: A workload's share of the GPU's power.
 gpu_activity_timestamp_seconds: When a GPU that may be stalled or blocked last worked, or when the failure occurred.
 workload_ignores_stalls: 1 for each workload that has opted out of the alert for stalls.
 workload_replicas: Independent replicas of a service that hold GPUs.
+gpu_busy_clock_hertz: Clock of a GPU, with the labels of each workload that is busy on it.
 gpu_slow_clock_ratio: Clock of a busy GPU relative to its peers on the node, while it is low.
 node_slow_clock_ratio: Clock of a node's slowest busy GPU relative to the workload's nodes, while it is low.
 node_workload_clock_hertz: Clock of a workload's slowest busy GPU on the node.

@@ -85,7 +85,8 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 	}
 	named := byGPU(metricShare + `{workload!=""}`)
 	nodes, count := o.by(at, metricInfo, "uuid", "cluster", "node"), map[string]int{}
-	for _, s := range o.at(at, `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_(workload|activity|model)_.*"}`) {
+	const perGPU = `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_(workload|busy|activity|model)_.*"}`
+	for _, s := range o.at(at, perGPU) {
 		count[s.Metric.Get("uuid")]++
 	}
 	require.Len(t, healthy, c.Nodes*c.GPUsPerNode)

@@ -94,9 +94,19 @@ func (o *output) hash(name string, pairs []string) uint64 {
 // add adds a value to a series of the selected GPU, unless it is NaN. pairs holds the names and values of its further
 // labels.
 func (o *output) add(metric string, v float64, pairs ...string) {
-	if math.IsNaN(v) || o.discards {
-		return
+	if !math.IsNaN(v) && !o.discards {
+		o.accumulate(o.ofDevice(metric, pairs), v)
 	}
+}
+
+// addMax is like add, but keeps the largest value.
+func (o *output) addMax(metric string, v float64, pairs ...string) {
+	if !math.IsNaN(v) && !o.discards {
+		o.raise(o.ofDevice(metric, pairs), v)
+	}
+}
+
+func (o *output) ofDevice(metric string, pairs []string) *outputSeries {
 	d := o.device
 	s, isNew := d.series.find(o.place + o.hash(metric, pairs))
 	if isNew {
@@ -104,7 +114,7 @@ func (o *output) add(metric string, v float64, pairs ...string) {
 		s.labels = b.Set("gpu", d.index).Set("uuid", d.id).Labels()
 		s = d.series.mergeLast()
 	}
-	o.accumulate(s, v)
+	return s
 }
 
 // addTotal is like add for a series that belongs to no GPU.
@@ -114,12 +124,15 @@ func (o *output) addTotal(metric string, v float64, pairs ...string) {
 	}
 }
 
-// maxTotal is like addTotal, but keeps the largest value, and at least 0.
+// maxTotal is like addTotal, but keeps the largest value.
 func (o *output) maxTotal(metric string, v float64, pairs ...string) {
-	if o.discards {
-		return
+	if !o.discards {
+		o.raise(o.total(metric, pairs), v)
 	}
-	s := o.total(metric, pairs)
+}
+
+// raise makes the current sample of a series at least v, and at least 0.
+func (o *output) raise(s *outputSeries, v float64) {
 	o.accumulate(s, 0)
 	last := &s.points[len(s.points)-1]
 	last.F = max(last.F, v)

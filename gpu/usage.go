@@ -58,7 +58,7 @@ type usageRecorder struct {
 	out     *output
 	seconds float64 // The length of the step.
 	shards  string
-	gpus    map[job]int    // How many work in step, on all rulers.
+	gpus    map[job]int    // The number of GPUs in each job, on all rulers.
 	slices  map[string]int // Caches slicesOf by model.
 
 	workload, team []string // The labels of the current holder.
@@ -83,7 +83,8 @@ func (t *tracker) newUsageRecorder(out *output) *usageRecorder {
 func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 	for _, h := range d.holders {
 		pays := func(e entry) bool {
-			return e.owner != nil && e.owner.key == h.key && e.share > 0 && (e.state == Busy || e.state == Idle || e.state == Stalled)
+			isCharged := e.state == Busy || e.state == Idle || e.state == Stalled
+			return isCharged && e.share > 0 && e.owner != nil && e.owner.key == h.key
 		}
 		if h.labels == nil || !slices.ContainsFunc(entries, pays) {
 			continue
@@ -105,7 +106,8 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 		if sm > 0 { // It is more precise, but can be stuck at 0.
 			activity = sm
 		}
-		u.addOversized(d, h, share, memory, max(activity, d.mediaActivity(), known(d.reading(fieldMemoryActivity), 0)))
+		load := max(activity, d.mediaActivity(), known(d.reading(fieldMemoryActivity), 0))
+		u.addOversized(d, h, share, memory, load)
 	}
 }
 
@@ -154,7 +156,9 @@ func (u *usageRecorder) addOversized(d *device, h holder, share, memory, load fl
 	}
 	for i, fraction := range fractions {
 		p := Profile{i + 1, int(math.Round(fraction * wholeGiB))}
-		if p.Slices < held.Slices && p.GiB > 0 && p.Holds(memory) && load*float64(held.Slices) <= maxFill*float64(p.Slices) {
+		isSmaller := p.Slices < held.Slices && p.GiB > 0
+		hasCompute := load*float64(held.Slices) <= maxFill*float64(p.Slices)
+		if isSmaller && hasCompute && p.Holds(memory) {
 			pairs := slices.Concat(u.workload, []string{"held", held.String(), "fits", p.String()})
 			u.out.addTotal(WorkloadOversizedSeconds, u.secondsOf(share), pairs...)
 			return
@@ -166,13 +170,14 @@ func (u *usageRecorder) addOversized(d *device, h holder, share, memory, load fl
 func (u *usageRecorder) slicesOf(d *device) int {
 	n, ok := u.slices[d.model]
 	if !ok {
-		n = int(math.Round(known(1/d.info[0].share(d.model, Profile{Slices: 1}.String()), 0)))
+		sliceShare := d.info[0].share(d.model, Profile{Slices: 1}.String())
+		n = int(math.Round(known(1/sliceShare, 0)))
 		u.slices[d.model] = n
 	}
 	return n
 }
 
-// readingOf returns a reading of what a holder has, or NaN.
+// readingOf returns a reading of a holder's MIG instance, or else of the GPU. It may be NaN.
 func (d *device) readingOf(h holder, f field) float64 {
 	if h.row.isOfInstance() {
 		return d.partReading(h, f)
@@ -180,7 +185,7 @@ func (d *device) readingOf(h holder, f field) float64 {
 	return d.reading(f)
 }
 
-// partReading returns a field of the partition or the whole GPU that a holder has, or NaN.
+// partReading returns a holder's value of a field that is kept for each partition, or NaN.
 func (d *device) partReading(h holder, f field) float64 {
 	for _, r := range d.partReadings {
 		if r.field == f && (r.partition == h.row.partition || (h.row.partition == "" && d.isWhole())) {

@@ -323,14 +323,8 @@ groups:
       # GPUs of one job can have different roles, so their power and utilization say nothing about their speed.
       - record: varve:gpu_slow_clock_ratio
         expr: |
-          max without (state, ownership) (
-            (varve:gpu_clock_hertz * on (uuid) group_right ()
-              (varve:ledger_gpu_seconds{state="busy", workload!=""} > bool 0))
-            / ignoring (gpu, uuid) group_left () quantile without (gpu, uuid) (0.5,
-              varve:gpu_clock_hertz * on (uuid) group_right ()
-                (varve:ledger_gpu_seconds{state="busy", workload!=""} > bool 0))
-            < 0.8
-          )
+          varve:gpu_busy_clock_hertz / ignoring (gpu, uuid) group_left ()
+            quantile without (gpu, uuid) (0.5, varve:gpu_busy_clock_hertz) < 0.8
           and on (uuid) varve:gpu_utilization_ratio > 0.5
           unless on (cluster, namespace, workload) varve:workload_replicas > 1
       # Unlike "for", the count is not reset when the job pauses for a checkpoint.
@@ -347,10 +341,7 @@ groups:
             peers in {{ $labels.workload }}.
           action: Check the GPU's cooling, power limit and clock settings. Replace it in the job if they are in order.
       - record: varve:node_workload_clock_hertz
-        expr: |
-          min without (gpu, uuid, state, ownership) (
-            varve:gpu_clock_hertz * on (uuid) group_right ()
-              (varve:ledger_gpu_seconds{state="busy", workload!=""} > bool 0))
+        expr: min without (gpu, uuid) (varve:gpu_busy_clock_hertz)
       # Of two nodes, the median would include the slow one.
       - record: varve:node_slow_clock_ratio
         expr: |
