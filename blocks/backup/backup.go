@@ -95,7 +95,8 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	if err != nil {
 		return err
 	}
-	c.erased[tenant] = isDeleted(&catalog.Version{}, l.Version)
+	wasEverDeleted := isDeleted(&catalog.Version{}, l.Version)
+	c.erased[tenant] = wasEverDeleted && isDeleted(c.savedVersion(ctx, tenant), l.Version)
 	if err := s.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
 		return err
 	}
@@ -116,6 +117,16 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	s.Tenants[tenant] = Saved{v.Number, base.Epoch, base.Number, base.ID}
 	s.Bytes += liveBlocks(l).bytes()
 	return nil
+}
+
+// savedVersion returns a tenant's version in the previous backup. It is empty if that cannot be read, because damage
+// to an old backup must not stop a new one.
+func (c *copier) savedVersion(ctx context.Context, tenant string) *catalog.Version {
+	saved, err := c.previous.load(ctx, c.dst.Bucket, tenant, catalog.Listing{})
+	if err != nil {
+		return &catalog.Version{}
+	}
+	return saved.Version
 }
 
 // catchUp copies versions until it has all of one. It pins nothing, so a compactor may delete blocks meanwhile.
@@ -183,8 +194,8 @@ func isLostProjection(f block.File, err error) bool {
 	return isCorrupt(err) && path.Ext(f.Name) == block.ProjectionExt
 }
 
-// keepStatements gives s the statements of the previous backup that the bucket has lost or changed, and returns an error
-// for each. Only the deletion of their tenant may remove them.
+// keepStatements gives s the statements of the previous backup that the bucket has lost or changed, and returns an
+// error for each. Only the deletion of their tenant may remove them.
 func (c *copier) keepStatements(s Snapshot) (errs []error) {
 	for _, name := range slices.Sorted(maps.Keys(c.previous.Rules)) {
 		saved := c.previous.Rules[name]
