@@ -187,6 +187,13 @@ func (r *Recorder) Diverges(
 	return (isComplete || step > last) && differ(r.tracker.digests, assumed, inScope), err
 }
 
+// RecordedUntil returns the last stored step that can depend on the state at the given one, or else that step.
+func (r *Recorder) RecordedUntil(ctx context.Context, query rules.QueryFunc, step int64) (int64, error) {
+	expiry := r.spec.cfg.Expiry.Milliseconds()
+	last, err := readStep(ctx, query, fmt.Sprintf("max(max_over_time(%s[%dms]))", metricHeartbeat, expiry), step+expiry)
+	return max(step, last), err
+}
+
 // restoreLast restores the last checkpoint up to the given time, unless its inventory would have expired.
 func (r *Recorder) restoreLast(ctx context.Context, query rules.QueryFunc, until int64) error {
 	step, err := lastStep(ctx, query, r.spec.cfg, until)

@@ -78,12 +78,12 @@ type part struct {
 	block.TimeRange
 	scope rules.Selector // Limits the series, unless it is nil.
 
-	skipped   string // The reason, if the range cannot be computed.
-	published bool
-	diverged  bool // Later results were computed from another state than these end with.
-	samples   int64
-	failures  failures
-	empty     []string // The rules that replace nothing, because they have no results.
+	skipped    string // The reason, if the range cannot be computed.
+	published  bool
+	staleUntil int64 // Unless 0, the results up to this step were computed from another state than these end with.
+	samples    int64
+	failures   failures
+	empty      []string // The rules that replace nothing, because they have no results.
 }
 
 // DayResult reports the backfill of one day.

@@ -49,7 +49,7 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 		w.opts.Logger.Info("recomputed the GPU model", "tenant", w.tenant, "series", p.scope,
 			"from", cliutil.Time(p.From), "to", cliutil.Time(p.To), "samples", p.samples)
 	}
-	j.next, j.diverged = p.To, p.diverged
+	j.next, j.staleUntil = p.To, p.staleUntil
 	w.reportFailures(j, p.failures)
 	return nil
 }
@@ -222,8 +222,13 @@ func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (rep
 	for _, f := range b.flows {
 		replaced = append(replaced, block.Selector(slices.Concat(f.output, p.scope)))
 	}
-	if made.samples > 0 {
-		p.diverged, err = recorder.Diverges(ctx, b.query, b.stepsOf(p).End, p.scope)
+	if made.samples == 0 {
+		return replaced, nil
+	}
+	last := b.stepsOf(p).End
+	diverges, err := recorder.Diverges(ctx, b.query, last, p.scope)
+	if err == nil && diverges {
+		p.staleUntil, err = recorder.RecordedUntil(ctx, b.query, last)
 	}
 	return replaced, err
 }

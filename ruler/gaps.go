@@ -266,7 +266,7 @@ func (s *schedule) finish(j *job, now time.Time) {
 		} else {
 			g.failures = max(g.failures-1, 0)
 		}
-		if j.diverged {
+		if j.staleUntil != 0 {
 			g.followState(j, now)
 		}
 		if j.err == nil && j.next > j.horizon-j.group.Interval.Milliseconds() { // Do not follow live evaluation step by step.
@@ -279,8 +279,12 @@ func (s *schedule) finish(j *job, now time.Time) {
 // followState extends a gap whose job has ended with another state of the model than was recorded. It goes on, in
 // growing steps, until the states agree or live evaluation has taken over the new one.
 func (g *gap) followState(j *job, now time.Time) {
+	end := now.UnixMilli()
+	if j.staleUntil < j.horizon-gpu.FollowWindow.Milliseconds() { // Imported history must not grow.
+		end = j.staleUntil
+	}
 	g.From = j.next
-	g.To = max(g.To, min(j.next+2*(j.next-j.From)+gpu.FollowWindow.Milliseconds(), now.UnixMilli()))
+	g.To = max(g.To, min(j.next+2*(j.next-j.From)+gpu.FollowWindow.Milliseconds(), end))
 	if j.next >= j.horizon-gpu.FollowWindow.Milliseconds() {
 		g.Lagging = g.Lagging || g.rewound // Live evaluation still sees less than a correction, and may always.
 		g.Cluster, g.rewound = "", true    // It rewinds all clusters.

@@ -44,10 +44,10 @@ type job struct {
 	loadErr error // See worker.
 
 	// The outcome.
-	next     int64 // The steps before it are done.
-	diverged bool  // See part.
-	notes    []note
-	err      error
+	next       int64 // The steps before it are done.
+	staleUntil int64 // See part.
+	notes      []note
+	err        error
 }
 
 // runWorkers starts a worker for each queue that is this ruler's.
