@@ -53,6 +53,7 @@ type failure struct {
 	time         int64
 	node, uuid   string
 	workedBefore time.Duration // See the constant.
+	lasts        bool          // It still holds, so it also explains a hang that began much later.
 }
 
 // precedes reports whether f is an earlier explanation than o, which may be zero.
@@ -93,11 +94,14 @@ func (b *bulletin) add(j job, activity string, f failure) {
 	case activityBlocked:
 		b.blocked[j] = true
 	case activityFailed:
-		b.failures[j] = append(b.failures[j], failure{f.time, f.node, f.uuid, workedBefore})
-	case activityLost:
-		b.failures[j] = append(b.failures[j], failure{f.time, f.node, f.uuid, workedBeforeSilence})
+		f.workedBefore = workedBefore
+		b.failures[j] = append(b.failures[j], f)
 	case activitySilent:
-		b.failures[j] = append(b.failures[j], failure{f.time, f.node, "", workedBeforeSilence})
+		f.uuid = ""
+		fallthrough
+	case activityLost:
+		f.workedBefore = workedBeforeSilence
+		b.failures[j] = append(b.failures[j], f)
 	}
 }
 
@@ -106,10 +110,10 @@ func workloadOf(get func(label string) string) workloadKey {
 }
 
 // cause returns the first failure that explains why a task has stopped working.
-func (b *bulletin) cause(j job, k *task) (first failure) {
+func (b *bulletin) cause(j job, k *task, isStalled bool) (first failure) {
 	for _, f := range b.failures[j] {
-		explains := k.worked >= f.time-f.workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
-		if explains && f.precedes(first) {
+		coincides := k.worked >= f.time-f.workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
+		if (coincides || (f.lasts && isStalled)) && f.precedes(first) {
 			first = f
 		}
 	}
@@ -150,7 +154,7 @@ func newClassifier(out *output, previous *bulletin) *classifier {
 func (c *classifier) classify(d *device, entries []entry) {
 	// A workload may restart its pods after a failure, and then go on waiting.
 	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool {
-		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.peerGroup}, &k).time == 0
+		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.peerGroup}, &k, false).time == 0
 	})
 	for _, e := range entries {
 		if e.isHeld() {
@@ -240,13 +244,14 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 		}
 		return ""
 	}
+	isStalled := busy && d.spinning() && !c.previous.working[j]
 	if k.blockedBy.uuid == "" && !wasSilent { // Silence blocks only while it lasts, and only others.
-		k.blockedBy = c.previous.cause(j, k)
+		k.blockedBy = c.previous.cause(j, k, isStalled)
 	}
 	switch {
 	case busy && d.spinning():
 		c.record(d, k, activitySpinning, k.worked)
-		if !c.previous.working[j] {
+		if isStalled {
 			state = Stalled
 		}
 	case busy:

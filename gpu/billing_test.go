@@ -200,6 +200,30 @@ var billingCases = map[string]struct {
 		db.kubeJob(phases{0: training}, phases{0: training}, never)
 		db.interrupt("kube_pod.*worker-1", 31, lastMinute)
 	}, minutes: map[string]float64{"busy/ml/": 400}, doctor: "does not list it as running"},
+	"exporter names a pod that has succeeded": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "ml/a", phases{0: training, 31: resting})
+		db.kubePod("n1", "ml/a", 1, 0, 30)
+		db.constant(`kube_pod_status_phase{phase="Succeeded", namespace="ml", pod="a"}`, 31, lastMinute, 1)
+	}, minutes: map[string]float64{"busy/ml/": 20, "free//": 80}, doctor: "it has left"},
+	"exporter names a deleted pod instead of its successor": {setup: func(db memDB) {
+		db.run("n1", 0, 2, "ml/a", phases{0: training})
+		db.kubePod("n1", "ml/a", 2, 0, 30)
+		db.interrupt("kube_pod", 31, lastMinute)
+		db.kubePod("n1", "lab/b", 2, 31, lastMinute)
+	}, minutes: map[string]float64{"busy/ml/": 40, "busy/lab/": 160}},
+	"exporter names a pod on one of its GPUs": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "ml/a", phases{0: training})
+		db.run("n1", 1, 1, "", phases{0: resting})
+		db.run("n1", 2, 1, "", phases{0: training, 31: resting, 36: training})
+		db.kubePod("n1", "ml/a", 2, 0, lastMinute)
+	}, minutes: map[string]float64{"busy/ml/": 195, "idle/ml/": 5, "free//": 100}},
+	"schedulers are silent for an hour": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "ml/a", phases{0: training})
+		db.run("n2", 0, 1, "7", phases{0: training})
+		db.constant(`kube_pod_labels{namespace="ml", pod="a", label_team="speech"}`, 0, lastMinute, 1)
+		db.constant(`slurm_job_info{job_id="7", account="physics"}`, 0, lastMinute, 1)
+		db.interrupt("kube_|slurm_", 18, 78)
+	}, minutes: map[string]float64{"busy/speech/": 100, "busy/physics/": 100}},
 	"kube-state-metrics restarts, and a pod changes its team": {setup: func(db memDB) {
 		db.kubeNode("n1", never)
 		db.cordon("n1", 0, lastMinute)
@@ -234,6 +258,18 @@ var billingCases = map[string]struct {
 		db.scrape(`node_infiniband_state_id{node="n1", device="mlx5_0"}`, 0, lastMinute, 1,
 			stairs(4, 31, 1, 32, 4, 81, 1, 82, 4))
 	}, minutes: map[string]float64{"busy/ml/": 94, "blocked/ml/n1": 6}, failures: 2},
+	"job hangs on a port that was down before": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "", phases{0: resting, 26: absent})
+		db.run("n1", 0, 1, "ml/a", phases{26: hanging})
+		db.portFails("n1", 5)
+	}, minutes: map[string]float64{"free//": 15, "busy/ml/": 10, "blocked/ml/n1": 75},
+		failures: 1, alerts: "GPUWorkloadBlocked:warning=1 PortDown:critical=1"},
+	"withdrawn GPU takes the exporter down": {setup: func(db memDB) {
+		db.kubeJob(phases{0: training, 31: hanging}, phases{0: training, 31: absent}, never)
+		db.constant(`kube_node_status_capacity{node="n2", resource="nvidia_com_gpu"}`, 0, lastMinute, 2)
+		db.scrape(`kube_node_status_allocatable{node="n2", resource="nvidia_com_gpu"}`, 0, lastMinute, 1, switchAt(31, 2, 1))
+	}, minutes: map[string]float64{"busy/ml/": 88, "blocked/ml/n2": 156, "unknown//": 156},
+		alerts: "GPUExporterDown:warning=1 GPUWorkloadBlocked:warning=1"},
 	"job outlives a port": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a", phases{0: training, 61: resting})
 		db.portFails("n1", 31)

@@ -158,6 +158,7 @@ func (l lease) save(out *output) {
 	out.save(recordLease, seconds(l.confirmed), append([]string{
 		"holder", l.key.name, "peers", l.peers.replica, "basis", l.basis, "scheduled", strconv.FormatBool(l.scheduled),
 		"share", strconv.FormatFloat(l.share, 'g', -1, 64), "unused", strconv.FormatBool(l.unused),
+		"described", strconv.FormatBool(l.described),
 	}, l.labels...)...)
 }
 
@@ -167,9 +168,10 @@ func (r record) lease(teamLabels []string) lease {
 		values[name] = r.Get(name)
 	}
 	share, _ := strconv.ParseFloat(r.Get("share"), 64)
+	o := newOwner(workloadKey{r.Get("namespace"), r.Get("holder")}, values, r.Get("peers"))
+	o.described = r.Get("described") == "true"
 	return lease{
-		owner: newOwner(workloadKey{r.Get("namespace"), r.Get("holder")}, values, r.Get("peers")),
-		basis: r.Get("basis"), confirmed: millis(r.value), scheduled: r.Get("scheduled") == "true",
+		owner: o, basis: r.Get("basis"), confirmed: millis(r.value), scheduled: r.Get("scheduled") == "true",
 		share: share, unused: r.Get("unused") == "true",
 	}
 }
@@ -286,7 +288,7 @@ func (t *tracker) loadLedger(c *checkpoint) {
 		case d == nil:
 		case kind == recordClosure:
 			d.closure = closure{millis(r.value), r.cause()}
-		case kind == recordLease && (len(d.leases) == 0 || d.leases[0].basis != byExporter): // Late samples may name one.
+		case kind == recordLease && d.mayHave(workloadKey{r.Get("namespace"), r.Get("holder")}):
 			d.leases = append(d.leases, r.lease(t.cfg.TeamLabels))
 		case kind == recordFailed:
 			d.failed = true
@@ -294,6 +296,13 @@ func (t *tracker) loadLedger(c *checkpoint) {
 			d.task(r.peers()).load(r)
 		}
 	}
+}
+
+// mayHave reports whether a saved lease agrees with the exporter, which may have named others in late samples.
+func (d *device) mayHave(key workloadKey) bool {
+	namesOthers := slices.ContainsFunc(d.leases, func(l lease) bool { return l.basis == byExporter })
+	holds := slices.ContainsFunc(d.holders, func(h holder) bool { return h.key == key })
+	return d.lease(key) == nil && (holds || !namesOthers)
 }
 
 func (k *task) load(r record) {

@@ -276,11 +276,18 @@ func (d *doctor) checkOwners(t *tracker) {
 		for _, h := range g.holders {
 			d.checkHolder(t, g, h, describesJobs)
 		}
+		for _, r := range g.info {
+			if pod := r.claims().key(); g.current(r) && t.namesWorkload(r) && t.hasLeft(g, pod) {
+				d.reportOnce("Unless the pod has just ended, restart the exporter. The ledger follows the scheduler.",
+					"The exporter names the pod %s/%s on %s, but the scheduler says that it has left.",
+					pod.namespace, pod.name, g.node)
+			}
+		}
 		if len(g.host.unnamed) == 0 || g.host.reporting == 0 {
 			continue
 		}
 		pod := g.host.unnamed[0].claims().pod
-		const summary = "The running pod %s/%s has requested a GPU of %s, but the exporter names it on none."
+		const summary = "The running pod %s/%s has requested more GPUs of %s than the exporter names it on."
 		if g.host.isSliced {
 			d.reportOnce("The node shares its GPUs, so set KUBERNETES_VIRTUAL_GPUS=true for dcgm-exporter. Until then, such "+
 				"pods pay nothing.", summary, pod.namespace, pod.name, g.node)

@@ -33,6 +33,7 @@ const (
 	fieldNodeAllocatable field = "node_allocatable_gpus"
 	fieldRequest         field = "workload_requested_gpus"
 	fieldWorkloadRunning field = "workload_running"
+	fieldWorkloadEnded   field = "workload_ended"
 
 	fieldMediaActivity     field = "media_activity_ratio"
 	fieldUtilization       field = "utilization_ratio"
@@ -106,6 +107,7 @@ var fields = map[field]trait{
 	fieldNodeCapacity:    schedulerFact | listsNodes,
 	fieldNodeAllocatable: schedulerFact | listsNodes,
 	fieldRequest:         schedulerFact | isFault,
+	fieldWorkloadEnded:   schedulerFact | isFault,
 	fieldWorkloadRunning: schedulerFact | isFault,
 
 	fieldMediaActivity:     isFault | ofOwner,

@@ -2,6 +2,7 @@ package gpu
 
 import (
 	"cmp"
+	"path"
 	"slices"
 	"time"
 )
@@ -17,7 +18,7 @@ type incident struct {
 // incidentKey identifies the part that has had an incident.
 type incidentKey struct {
 	nodeKey
-	id    string // Of a GPU, or "node/device" for a port.
+	id    string // Of a GPU, or "cluster/node/device" for a port.
 	shard string // Empty for a port.
 }
 
@@ -50,20 +51,21 @@ func (t *tracker) noteIncident(key incidentKey, since int64, reason string) int6
 // notePort notes that a port is down, or has been since the last step.
 func (t *tracker) notePort(k signalKey) {
 	if node := (nodeKey{k.cluster, k.node}); t.hosts[node] != nil {
-		t.noteIncident(incidentKey{nodeKey: node, id: k.node + "/" + k.device}, 0, "port "+k.device)
+		t.noteIncident(incidentKey{nodeKey: node, id: path.Join(k.cluster, k.node, k.device)}, 0, "port "+k.device)
 	}
 }
 
 // noteFaults notes the incident that a GPU has, and returns the time of the fault that disables it, or 0. Silence is a
-// fault only if the node's other GPUs report, or its scheduler has lost it too.
+// fault only if the node's other GPUs report, or its scheduler has lost the node or singled out the GPU.
 func (t *tracker) noteFaults(d *device) (disabledSince int64) {
 	key, h := incidentKey{nodeKey{d.cluster, d.node}, d.id, d.partition().shard}, d.host
 	reporting := d.reporting(t.time)
 	isNewXID := d.xid.time != 0 && t.time-d.xid.time <= lookback.Milliseconds()
+	isSingledOut := d.withdrawn && h.withdrawn < len(h.devices) // A restart of the device plugin withdraws all.
 	switch {
 	case !reporting && (d.failed || h.reporting > 0):
 		return t.noteIncident(key, d.sampleTime, "")
-	case !reporting && h.down && !h.closed:
+	case !reporting && (h.down || isSingledOut) && !h.closed:
 		return t.noteIncident(key, 0, "")
 	case !reporting:
 	case d.frozen():
@@ -83,11 +85,13 @@ func (t *tracker) spreadIncidents() {
 			if n.reason == "" || t.hosts[node] == nil {
 				continue
 			}
+			f := n.failure()
+			f.lasts = t.time-n.seen <= t.cfg.Interval.Milliseconds()
 			for _, d := range t.hosts[node].devices {
 				for _, l := range d.leases {
 					if n.shard == "" || n.id == d.id {
 						j := job{d.cluster, l.peers}
-						t.bulletin.failures[j] = append(t.bulletin.failures[j], n.failure())
+						t.bulletin.failures[j] = append(t.bulletin.failures[j], f)
 					}
 				}
 			}

@@ -36,22 +36,18 @@ const (
 // allocate sets the holders of a node's reporting GPUs, and the leases of all.
 func (t *tracker) allocate(h *host) {
 	for _, d := range h.devices {
-		t.expireLeases(d)
 		if d.reporting(t.time) {
 			d.holders = t.findHolders(d)
 		}
 		if len(d.holders) > 0 {
-			d.leases = d.leases[:0]
-		}
-		for _, holder := range d.holders {
-			if holder.labels != nil && d.lease(holder.key) == nil {
-				running := t.runsOn(d, holder.key)
-				d.leases = append(d.leases, lease{owner: holder.owner, basis: byExporter, confirmed: t.time, scheduled: running})
-			}
+			t.renewLeases(d)
+		} else {
+			t.expireLeases(d)
 		}
 	}
 	for _, q := range h.requests {
-		if !t.isNamed(h, q) {
+		q.named = t.countNamed(h, q)
+		if q.named == 0 || (q.named < q.gpus && !h.isSliced) {
 			h.unnamed = append(h.unnamed, q)
 		}
 	}
@@ -74,6 +70,23 @@ func (t *tracker) allocate(h *host) {
 	}
 }
 
+// renewLeases gives a GPU to the holders that its exporter names. One that its scheduler no longer describes keeps its
+// team and name.
+func (t *tracker) renewLeases(d *device) {
+	renewed := make([]lease, 0, 8)
+	for i, h := range d.holders {
+		next := lease{owner: h.owner, basis: byExporter, confirmed: t.time, scheduled: t.runsOn(d, h.key)}
+		if last := d.lease(h.key); last != nil && last.described && !h.described {
+			next.owner, next.basis = last.owner, byMemory
+			d.holders[i].owner = last.owner
+		}
+		if h.labels != nil && !slices.ContainsFunc(renewed, func(l lease) bool { return l.key == h.key }) {
+			renewed = append(renewed, next)
+		}
+	}
+	d.leases = append(d.leases[:0], renewed...)
+}
+
 // expireLeases ends the leases of workloads that have ended, or that nobody has confirmed for too long.
 func (t *tracker) expireLeases(d *device) {
 	kept := d.leases[:0]
@@ -92,7 +105,11 @@ func (t *tracker) expireLeases(d *device) {
 		case l.basis != byRequest:
 			l.basis = byMemory
 		}
-		if t.time-l.confirmed <= maxGap.Milliseconds() {
+		since := l.confirmed
+		if isSilent && !l.scheduled && d.overdue(t.time) { // Without staleness markers, it has had its gap already.
+			since = d.sampleTime
+		}
+		if t.time-since <= maxGap.Milliseconds() {
 			kept = append(kept, l)
 		}
 	}
@@ -116,17 +133,20 @@ func (d *device) lease(key workloadKey) *lease {
 	return nil
 }
 
-// isNamed reports whether the exporter accounts for a pod: it names the pod, or the pod only hosts batch jobs.
-func (t *tracker) isNamed(h *host, q request) bool {
+// countNamed returns how many of a pod's GPUs the exporter accounts for: all if the pod only hosts batch jobs.
+func (t *tracker) countNamed(h *host, q request) (n int) {
 	c := q.claims()
+	if t.jobHosts[hostKey{h.devices[0].cluster, c.stem()}] != 0 {
+		return len(h.devices)
+	}
 	for _, d := range h.devices {
 		names := func(r *row) bool { return d.current(r) && r.claims().pod == c.pod }
 		holds := func(o holder) bool { return o.key == c.key() }
 		if slices.ContainsFunc(d.holders, holds) || (d.reporting(t.time) && slices.ContainsFunc(d.info, names)) {
-			return true
+			n++
 		}
 	}
-	return t.jobHosts[hostKey{h.devices[0].cluster, c.stem()}] != 0
+	return n
 }
 
 // findJobHost notes a pod that has all GPUs of a node on which batch jobs run.
@@ -146,7 +166,7 @@ func (t *tracker) place(h *host, q request) {
 	if h.isSliced || h.down {
 		return
 	}
-	key, wanted := q.claims().key(), q.gpus
+	key, wanted := q.claims().key(), q.gpus-q.named
 	var candidates []*device
 	for _, d := range h.devices {
 		l, reporting := d.lease(key), d.reporting(t.time)
@@ -154,6 +174,7 @@ func (t *tracker) place(h *host, q request) {
 		case !reporting && l != nil:
 			wanted--
 		case h.lapsed && (l == nil || l.basis != byRequest): // The pod may have ended since.
+		case q.named > 0 && t.misfit(d, key) > maxLikelyMisfit: // Its other GPU may have vanished.
 		case reporting && len(d.holders) == 0 && d.isWhole(), h.lacksOnlyExporter() && len(d.leases) == 0:
 			candidates = append(candidates, d)
 		}
@@ -183,6 +204,9 @@ func (t *tracker) lastHeld(d *device, pod workloadKey) (byPod, byAny bool) {
 	}
 	return byPod, byAny
 }
+
+// maxLikelyMisfit is the highest rank of a GPU that was busy or was the pod's.
+const maxLikelyMisfit = 2
 
 // misfit ranks the GPUs that a pod may have. The lowest is the most likely.
 func (t *tracker) misfit(d *device, pod workloadKey) int {

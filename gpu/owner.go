@@ -109,9 +109,10 @@ func (t *tracker) recordJobHosts(out *output) {
 
 // owner is a workload that holds a GPU or one of its partitions.
 type owner struct {
-	key    workloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
-	labels []string    // Names and values, sorted by name.
-	peers  peerGroup
+	key       workloadKey // Zero if the GPU is in use, but the exporter does not say by whom.
+	labels    []string    // Names and values, sorted by name.
+	peers     peerGroup
+	described bool // A scheduler has contributed to the labels.
 }
 
 // peerGroup identifies the GPUs of a cluster that work in step: those of a job, or of one replica of a service.
@@ -156,7 +157,7 @@ func (t *tracker) findHolders(d *device) (holders []holder) {
 		}
 	}
 	for _, r := range d.info {
-		if d.current(r) && t.namesWorkload(r) {
+		if d.current(r) && t.namesWorkload(r) && !t.hasLeft(d, r.claims().key()) {
 			add(t.ownerOf(d, r), r)
 		}
 	}
@@ -202,6 +203,7 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 		r.ownerInfo, r.owner = append(r.ownerInfo[:0], joined...), &owner{}
 		if !r.ReservationNamespaces.matches(key.namespace) {
 			r.owner = newOwner(key, t.ownerLabels(r, info, targets), replicaOf(c, info))
+			r.owner.described = len(info) > 0
 		}
 	}
 	return r.owner

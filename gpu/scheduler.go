@@ -26,13 +26,14 @@ type host struct {
 	isSliced  bool // The scheduler counts slices of its GPUs.
 	withdrawn int  // The GPUs that the scheduler has stopped offering.
 	requests  []request
-	unnamed   []request // Those whose pod the exporter names on no GPU.
+	unnamed   []request // Those whose pod the exporter names on too few GPUs.
 }
 
 // request is the number of GPUs that a running pod has on a node.
 type request struct {
 	*row
-	gpus int
+	gpus  int
+	named int // Those of them on which the exporter names the pod.
 }
 
 // feed identifies the scheduler of a cluster.
@@ -91,6 +92,9 @@ func (t *tracker) indexFact(r *row, cluster string) {
 	case fieldWorkloadRunning:
 		key := r.claims().key()
 		t.running[key] = append(t.running[key], r)
+	case fieldWorkloadEnded:
+		key := r.claims().key()
+		t.ended[key] = append(t.ended[key], r)
 	case fieldRequest:
 		key := r.claims().key()
 		t.requested[key] = append(t.requested[key], r)
@@ -112,6 +116,26 @@ func (t *tracker) describe(r *row) {
 // isRunning reports whether a scheduler says that a pod or job runs.
 func (t *tracker) isRunning(cluster string, key workloadKey) bool {
 	return len(t.inCluster(t.running[key], cluster)) > 0
+}
+
+// hasLeft reports whether a scheduler contradicts an exporter that names a pod: the pod has ended, or it is unknown
+// and others have all GPUs of the node.
+func (t *tracker) hasLeft(d *device, pod workloadKey) bool {
+	if pod.namespace == "" || d.host.lapsed || t.isRunning(d.cluster, pod) {
+		return false
+	}
+	hasEnded := len(t.inCluster(t.ended[pod], d.cluster)) > 0
+	isUnknown := len(t.inCluster(t.requested[pod], d.cluster)) == 0
+	return hasEnded || (isUnknown && d.host.isFull() && d.isWhole())
+}
+
+// isFull reports whether running pods have requested all GPUs of a node.
+func (h *host) isFull() bool {
+	requested := 0
+	for _, q := range h.requests {
+		requested += q.gpus
+	}
+	return !h.isSliced && requested >= len(h.devices)
 }
 
 // groupHosts gives each GPU its host.
@@ -216,7 +240,7 @@ const (
 
 // wantsHints reports whether there is a choice among the GPUs of a node.
 func (h *host) wantsHints() bool {
-	isPartial := func(q request) bool { return q.gpus < len(h.devices) }
+	isPartial := func(q request) bool { return q.gpus < len(h.devices) || q.named > 0 }
 	return h.withdrawn > 0 || (!h.isSliced && slices.ContainsFunc(h.unnamed, isPartial))
 }
 

@@ -30,7 +30,7 @@ type tracker struct {
 	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
 	nodeFacts               map[string][]*row // By node.
 	workloads, running      map[workloadKey][]*row
-	requested               map[workloadKey][]*row
+	requested, ended        map[workloadKey][]*row
 	clusters                map[string]bool // Those that have nodes.
 	exporterPods            map[targetKey]bool
 	twins                   map[string]bool // See findTwins.
@@ -120,6 +120,7 @@ func (t *tracker) observe(in *input) {
 	t.nodeFacts = make(map[string][]*row, len(t.nodeFacts))
 	t.running = make(map[workloadKey][]*row, len(t.running))
 	t.requested = make(map[workloadKey][]*row, len(t.requested))
+	t.ended = make(map[workloadKey][]*row, len(t.ended))
 	t.clusters = map[string]bool{}
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
 	t.failures = nil

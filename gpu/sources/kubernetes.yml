@@ -18,6 +18,7 @@ fields:
   node_alias: [{metric: 'kube_pod_info{pod=~".*(dcgm|metrics)-exporter.*", node!=""}'}]
   workload_info: [{metric: kube_pod_labels}, {metric: 'kube_pod_owner{owner_kind!~"Node|<none>|"}'}]
   workload_running: [{metric: 'kube_pod_status_phase{phase="Running"}'}]
+  workload_ended: [{metric: 'kube_pod_status_phase{phase=~"Succeeded|Failed"}'}]
   workload_requested_gpus:
     - metric: kube_pod_container_resource_requests{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
   node_ready: [{metric: 'kube_node_status_condition{condition="Ready", status="true"}'}]

@@ -11,4 +11,5 @@ fields:
   node_ready:
     - {metric: 'slurm_node_status{status!~"(?i)(down|unknown|no_respond|power).*|.*[*~%#^]"}'}
     - {metric: 'slurm_node_status{status=~"(?i)(down|no_respond).*|.*[*]"}', if: == bool 0}
-  node_closed: [{metric: 'slurm_node_status{status=~"(?i)(drain|drng|fail|maint|inval|power|reboot).*|.*[$~%#^]"}'}]
+  node_closed:
+    - metric: 'slurm_node_status{status=~"(?i)(.*[+])?(drain|drng|fail|maint|inval|power|reboot).*|.*[$~%#^]"}'
