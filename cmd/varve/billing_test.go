@@ -91,6 +91,8 @@ func TestClosedMonths(t *testing.T) {
 	require.ErrorContains(t, billing("close", 0), "has no price")
 	require.ErrorContains(t, billing("close", 1), "no entries")
 	require.ErrorContains(t, billing("close", 3), "wait until")
+	require.NoError(t, os.WriteFile(prices, []byte("- {prize: 2}"), 0o666))
+	require.ErrorContains(t, billing("close", 0), "prices-file is invalid")
 	setPrice(2)
 	deletion := s.deleteMatching(`{team="a", state="busy"}`)
 	require.ErrorContains(t, billing("close", 0), "time may be missing on 1 day")
@@ -105,8 +107,16 @@ func TestClosedMonths(t *testing.T) {
 	s.requireBill(month(1), bill{})
 
 	// Late samples are billed once, in the open month and at the old price.
+	recorded := func() string {
+		out, err := s.client("query", "--time="+start.Add(day).Format(time.RFC3339),
+			"sum_over_time(varve:ledger_recorded_seconds[1d])")
+		require.NoError(t, err)
+		return out
+	}
+	before := recorded()
 	use("b")
 	s.settle()
+	require.Equal(t, before, recorded(), "a correction does not extend the history")
 	s.requireBill(month(1), bill{"b*": 120})
 	require.NoError(t, billing("close", 1))
 	requireUnchanged := func() {
@@ -116,6 +126,22 @@ func TestClosedMonths(t *testing.T) {
 		s.requireBill(month(2), bill{})
 	}
 	requireUnchanged()
+
+	// In a longer range too, the hours around a closed month belong to its neighbors in any time zone.
+	for _, zone := range []string{"America/New_York", "Asia/Tokyo"} {
+		out, err := s.client("capacity", "--start="+month(-1)+"-01", "--table=months", "--timezone="+zone)
+		require.NoError(t, err)
+		require.Contains(t, out, month(0)+",closed,a,120,")
+		require.Contains(t, out, month(1)+",closed,b,120,")
+	}
+	out, err := s.client("capacity", "--start="+month(0)+"-01", "--currency=CHF")
+	require.NoError(t, err)
+	require.Contains(t, out, month(0)+" was closed in USD")
+	require.Contains(t, out, "was closed: The ledger had no entries for")
+
+	out, err = s.client("capacity", "--start="+start.Add(time.Hour).Format(time.RFC3339), "--table=teams")
+	require.NoError(t, err)
+	require.Contains(t, out, "\nb,120,", "a range that cuts a corrected day counts the late samples once")
 
 	// A team's own credential sees the same.
 	for n, want := range []bool{false, true} {
@@ -154,7 +180,7 @@ func TestClosedMonths(t *testing.T) {
 	}
 
 	backup := t.TempDir()
-	_, err := s.catalogCommand("backup", backup)
+	_, err = s.catalogCommand("backup", backup)
 	require.NoError(t, err)
 	remove := func(name string) {
 		require.NoError(t, os.Remove(filepath.Join(s.dir, "bucket/__varve__/statements", modelTenant, name)))

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity"
@@ -21,4 +22,20 @@ func (s *server) initPrices() error {
 		s.reportSettings.Store(&settings)
 		return nil
 	})
+}
+
+// reloadPrices applies --capacity.prices-file now, so that a month is not closed with the prices before an edit.
+func (s *server) reloadPrices() error {
+	r := s.reloader
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	i := slices.IndexFunc(r.files, func(f *watchedFile) bool { return f.name == "prices" })
+	if i < 0 {
+		return nil
+	}
+	err := r.load(r.files[i], r.files[i].state())
+	if err != nil {
+		r.log.Error("failed to reload the prices", "err", err)
+	}
+	return err
 }

@@ -95,7 +95,7 @@ func (s *server) routes() (routes []route) {
 		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
 		reports := capacity.NewHandler(capacity.Options{
 			Settings: s.reportSettings.Load, Query: s.querier.Evaluate, Gaps: s.ruler.ModelGaps, Bucket: s.bucket,
-			Now: s.flags.now,
+			Now: s.flags.now, Reload: s.reloadPrices,
 		})
 		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath)
 		add(adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)

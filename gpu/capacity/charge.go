@@ -55,7 +55,7 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 		if slices.ContainsFunc(billed, s.overlaps) {
 			continue
 		}
-		c := &charge{span: s, bill: bill{month: s.Start.Format(monthFormat), period: monthOf(s.Start)}}
+		c := &charge{span: s, bill: r.billOf(s.Start)}
 		d.charges = append(d.charges, c)
 		rd.group.Go(func() error { return r.readPriced(rd, &c.seconds, []span{s}, gpu.LedgerTeamSeconds, by) })
 	}
@@ -69,6 +69,24 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 		d.teams = append(d.teams, c.seconds...)
 	}
 	return nil
+}
+
+// billOf returns the month of time that is read from the ledger. A closed month keeps its bounds in any time zone, so
+// the months next to it end and begin at those.
+func (r *Request) billOf(t time.Time) bill {
+	b := bill{month: t.Format(monthFormat), period: monthOf(t)}
+	for _, s := range r.statements {
+		switch next, period := s.openMonth(t.Location()); {
+		case s.has(t):
+			return bill{month: s.Month, period: s.span}
+		case period.has(t):
+			b = bill{month: next, period: period}
+		case t.Before(s.Start) && b.month == s.Month:
+			start := monthOf(t.AddDate(0, 0, -15)).Start
+			return bill{month: start.Format(monthFormat), period: span{start, s.Start}}
+		}
+	}
+	return b
 }
 
 // readPriced appends the seconds of a metric in each span, with their prices.
@@ -87,26 +105,31 @@ func (r *Request) readPriced(
 
 // readStatements adds the charges of closed months and their corrections, and returns the days that it has covered.
 func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *data) (billed []span, _ error) {
-	add := func(b bill, isCorrection bool, days ...billedDay) {
+	add := func(b bill, currency string, isCorrection bool, days ...billedDay) {
 		for _, day := range days {
 			seconds := r.visible(day.Lines, tenant.RestrictionFromContext(ctx).Matchers)
+			if currency != r.currency {
+				for i := range seconds {
+					seconds[i].price = math.NaN()
+				}
+			}
 			d.charges = append(d.charges, &charge{day.span, seconds, b, isCorrection})
 		}
 	}
 	for _, s := range r.statements {
-		if s.overlaps(r.span()) && s.Currency != r.currency {
+		if s.Month == r.month && s.Currency != r.currency {
 			return nil, series.Errorf(series.Invalid, "%s was closed in %s; ask for that currency, or give prices in %s",
 				s.Month, s.Currency, r.currency)
 		}
 		b := bill{s.Month, s.span, s.Number}
 		for _, day := range s.Days {
 			if r.span().contains(day.span) {
-				add(b, false, day)
+				add(b, s.Currency, false, day)
 				billed = append(billed, day.span)
 			}
 		}
 		if r.span().has(s.Start) {
-			add(b, true, s.Corrections...)
+			add(b, s.Currency, true, s.Corrections...)
 		}
 	}
 	if last := r.lastStatement(); last != nil && r.span().has(last.End) {
@@ -115,7 +138,7 @@ func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *
 			return nil, err
 		}
 		month, period := last.openMonth(r.Start.Location())
-		add(bill{month: month, period: period}, true, pending...)
+		add(bill{month: month, period: period}, r.currency, true, pending...)
 		d.lostDays = lost
 	}
 	return billed, nil
@@ -174,7 +197,7 @@ func (b builder) months() *Table {
 		hoursOf("charged", "Charged", all))
 	t := table("months", "Teams by month", []string{"month", "status", "team"}, keys(all), measures, measures[0])
 	slices.SortStableFunc(t.Rows, func(x, y []any) int { return strings.Compare(y[0].(string), x[0].(string)) })
-	t.Note = "A closed month never changes. A partial one is not wholly within this time range."
+	t.Note = "A closed month never changes, and an open one still can. A partial one extends beyond this time range."
 	return t
 }
 
@@ -217,11 +240,16 @@ func (b builder) statementNotes() (notes []string) {
 	if b.perGPU && len(b.statements) > 0 {
 		notes = append(notes, "Statements are by team, and this credential cannot read them. These figures are not the bill.")
 	}
-	if b.Restriction != "" {
-		return notes
-	}
 	for _, s := range b.statements {
-		if s.overlaps(b.span()) && len(s.Notes) > 0 {
+		if s.overlaps(b.span()) && s.Currency != b.currency {
+			notes = append(notes, fmt.Sprintf("%s was closed in %s, so it has no costs or corrections in %s.",
+				s.Month, s.Currency, b.currency))
+		}
+		switch {
+		case !s.overlaps(b.span()) || len(s.Notes) == 0:
+		case b.Restriction != "": // Warnings can name other teams' series.
+			notes = append(notes, fmt.Sprintf("When %s was closed, the ledger was incomplete.", s.Month))
+		default:
 			notes = append(notes, fmt.Sprintf("When %s was closed: %s", s.Month, strings.Join(s.Notes, " ")))
 		}
 	}

@@ -42,11 +42,13 @@ func (r *Request) readLosses(rd *reader) timeline {
 func (r *Request) readFailureTimes(rd *reader, d *data) {
 	d.onsets = timeline{}
 	rd.startTimeline(d.onsets, "min by (uuid) (min_over_time("+faultMetric+"[1h]))", r.span().everyHour())
+	const blockedSince = `varve:gpu_activity_timestamp_seconds{activity="blocked", failed_uuid!=""}`
+	rd.startTimeline(d.onsets, "min by (failed_uuid) (min_over_time("+blockedSince+"[1h]))", r.span().everyHour())
 	rd.startInstant(&d.ongoing, fmt.Sprintf("group by (failed_uuid) (%s) or group by (uuid) (%s)",
 		r.selector(gpu.LedgerTeamSeconds, `failed_uuid!=""`), faultMetric), r.AsOf)
 }
 
-// times returns the start of an outage, which is exact if a GPU had a fault, and its status.
+// times returns the start of an outage, which is exact if a GPU had a fault or was blocked, and its status.
 func (b builder) times(o *outage) (start time.Time, status string) {
 	idOf := func(x amount) string { return cmp.Or(x.Get("failed_uuid"), x.Get("uuid")) }
 	ids := map[string]bool{}

@@ -41,7 +41,8 @@ func (b builder) focus() (*Table, error) {
 				return nil, fmt.Errorf("FOCUS needs a price for the %s on %s: give one, or add it to --capacity.prices-file",
 					x.product(), c.Start.Format(time.DateOnly))
 			}
-			if x.value = groups[key].sum(); !c.isCorrection || math.Abs(x.value) > tolerance {
+			x.value = groups[key].sum()
+			if !c.isCorrection || math.Abs(x.value) > tolerance {
 				t.Rows = append(t.Rows, b.focusRow(c, x))
 			}
 		}

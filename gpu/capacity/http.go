@@ -40,7 +40,9 @@ const (
 type Options struct {
 	// Settings returns the current defaults of requests.
 	Settings func() *Settings
-	Query    rules.QueryFunc
+	// Reload brings the settings up to date, or says why they are not.
+	Reload func() error
+	Query  rules.QueryFunc
 	// Gaps returns Request.Gaps for a tenant.
 	Gaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
 	// Bucket holds the statements.
@@ -116,6 +118,10 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if start, err := time.Parse(monthFormat, month); err != nil || start.After(h.opts.Now()) {
 		return "", nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
+	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath { // The error may quote another tenant's prices.
+		return "", nil, series.Errorf(series.Invalid, "cannot close %s: --capacity.prices-file is invalid; "+
+			"the server's log says why", month)
+	}
 	req, err := h.newRequest(ctx, url.Values{"range": {month}})
 	if err != nil {
 		return "", nil, err
@@ -136,7 +142,8 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if err := j.append(ctx, s); err != nil {
 		return "", nil, err
 	}
-	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number, "notes": append([]string{}, s.Notes...)})
+	notes := append([]string{}, slices.Concat(s.Notes, req.review(s))...)
+	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number, "notes": notes})
 }
 
 func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {

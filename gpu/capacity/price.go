@@ -19,7 +19,7 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// Price is that of a GPU-hour from a time on. Fields that are empty match everything.
+// Price is the cost of a GPU-hour from a given date. Fields that are empty match everything.
 type Price struct {
 	From    time.Time `json:"from,omitzero"`
 	Tenant  string    `json:"tenant,omitempty"`
@@ -105,7 +105,7 @@ func parsePrice(text string) (float64, error) {
 	return v, nil
 }
 
-// product is what has one price at a time within a tenant.
+// product is a GPU model in a cluster.
 type product struct{ cluster, model string }
 
 func (x amount) product() product { return product{x.Get("cluster"), x.Get("model")} }
@@ -243,9 +243,13 @@ type rate struct {
 
 // rates returns the prices of the request's products at a time. It names a cluster only where that matters.
 func (r *Request) rates(at time.Time) (rates []rate) {
+	perHour := map[product]float64{}
 	for _, of := range r.products {
-		next := rate{r.priceOf(of, at).PerHour, []string{fmt.Sprintf("model=%q", of.model)}}
-		differs := func(o product) bool { return o.model == of.model && r.priceOf(o, at).PerHour != next.perHour }
+		perHour[of] = r.priceOf(of, at).PerHour
+	}
+	for _, of := range r.products {
+		next := rate{perHour[of], []string{fmt.Sprintf("model=%q", of.model)}}
+		differs := func(o product) bool { return o.model == of.model && perHour[o] != next.perHour }
 		if slices.ContainsFunc(r.products, differs) {
 			next.matchers = append(next.matchers, fmt.Sprintf("cluster=%q", of.cluster))
 		}
@@ -292,8 +296,10 @@ func (b builder) priceNotes() (notes []string) {
 	}
 	for _, p := range b.prices {
 		if p.From.Before(b.End) && !slices.ContainsFunc(b.products, p.covers) {
-			notes = append(notes, fmt.Sprintf("The price of %s matches no GPU in this time range. The models are %s.",
-				printable(p.describe(b.currency)), printable(b.data.teams.list("model"))))
+			notes = append(notes, fmt.Sprintf("The price of %s matches no GPU in this time range. The models are %s; "+
+				"the clusters are %s.",
+				printable(p.describe(b.currency)), printable(b.data.teams.list("model")),
+				printable(cmp.Or(b.data.teams.list("cluster"), "unnamed"))))
 		}
 	}
 	return notes

@@ -84,7 +84,7 @@ func (r *Report) Caveats() []string {
 		return r.Notes
 	}
 	return append(slices.Clip(r.Notes), fmt.Sprintf(
-		"Hours from %s on are provisional: some have yet to be recomputed after late samples or an outage.",
+		"Hours from %s on are provisional: some have yet to be recomputed after an import, late samples or an outage.",
 		r.ProvisionalFrom.Format(timeFormat)))
 }
 

@@ -506,6 +506,9 @@ func (b builder) coverageNotes() (notes []string) {
 }
 
 func (b builder) notes() []string {
+	if len(b.data.teams) == 0 && !b.firstGap(b.Start, b.End).IsZero() {
+		return []string{"The ledger has no entries in this time range yet. They are being computed, so try again later."}
+	}
 	if len(b.data.teams) == 0 {
 		return append(b.statementNotes(),
 			"The ledger has no entries in this time range. If GPUs were reporting, run varve gpu doctor.")

@@ -7,7 +7,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// span is a range of time without its end.
+// span is a half-open range of time.
 type span struct {
 	Start time.Time `json:"start,omitzero"`
 	End   time.Time `json:"end,omitzero"`

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -111,8 +112,8 @@ func (d billedDay) isBalanced() bool {
 func (d billedDay) hasLostData(billed billedDay) bool {
 	hasAllSteps := slices.EqualFunc(d.Steps, billed.Steps, func(now, then int) bool { return now >= then })
 	// Imported or old results may never have had a control total, and could then vanish without a trace.
-	lacksControl := len(billed.Lines) > 0 && len(d.Lines) == 0
-	return !hasAllSteps || lacksControl || !d.isBalanced()
+	isEmptied := len(billed.Lines) > 0 && len(d.Lines) == 0
+	return !hasAllSteps || isEmptied || !d.isBalanced()
 }
 
 // minus returns the lines that must be added to the billed ones to give those of d.
@@ -195,16 +196,22 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 		return series.Errorf(series.Invalid, "cannot close %s: %s", s.Month, fmt.Sprintf(format, args...))
 	}
 	if last := r.lastStatement(); last != nil {
-		var next string
-		if next, s.span = last.openMonth(r.Start.Location()); next != s.Month {
+		next, period := last.openMonth(r.Start.Location())
+		s.span = period
+		if s.Month == last.Month {
+			return nil, refuse("it is already closed, so the next to close is %s", next)
+		}
+		if next != s.Month {
 			return nil, refuse("the last closed month is %s, so the next to close is %s", last.Month, next)
 		}
 	}
 	if ready := s.End.Add(closeDelay); r.Now.Before(ready) {
 		return nil, refuse("wait until %s, an hour after it ends", ready.Format(time.RFC3339))
 	}
-	if gap := r.firstGap(s.Start, s.End); !gap.IsZero() {
-		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on",
+	gap := r.firstGap(s.Start, s.End)
+	if !gap.IsZero() && !force {
+		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on, "+
+			"which waits while a deletion can be undone; with --force, the rest becomes a correction",
 			s.Month, gap.Format(timeFormat))
 	}
 	days, warnings, err := r.readDays(ctx, query, s.split(s.starts("day")))
@@ -216,6 +223,9 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	if len(s.Notes) > 0 && !force {
 		return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Notes[0])
 	}
+	if !gap.IsZero() {
+		s.Notes = append(s.Notes, "Hours from "+gap.Format(timeFormat)+" on were provisional.")
+	}
 	hasLines := slices.ContainsFunc(days, func(d billedDay) bool { return len(d.Lines) > 0 })
 	if !hasLines && len(r.statements) == 0 {
 		return nil, refuse("the ledger of tenant %s has no entries in it", r.Tenant)
@@ -226,6 +236,7 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	}
 	s.Days, s.Corrections = days, pending
 	s.Notes = append(s.Notes, describeLoss("there are no corrections for", lost)...)
+	s.Notes = append(s.Notes, r.describeOmissions(days)...)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
 			of := product{day.Lines[i].Labels["cluster"], day.Lines[i].Labels["model"]}
@@ -234,6 +245,41 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 		}
 	}
 	return s, nil
+}
+
+// describeOmissions says what a new statement lacks for reasons that may be harmless, such as a fleet's first day.
+func (r *Request) describeOmissions(days []billedDay) (notes []string) {
+	empty := 0
+	for _, day := range days {
+		for _, steps := range day.Steps {
+			if steps == 0 {
+				empty++
+			}
+		}
+	}
+	if empty > 0 {
+		notes = append(notes, fmt.Sprintf("The ledger had no entries for %s of the month. Either no GPU was reporting, or "+
+			"the entries had been deleted or had expired.", cliutil.Plural(empty, "hour")))
+	}
+	if last := r.lastStatement(); last != nil && last.Currency != r.currency {
+		notes = append(notes, fmt.Sprintf("The months that were closed in %s are no longer corrected.", last.Currency))
+	}
+	return notes
+}
+
+// review returns what an operator should check in a new statement: its total, and the prices that it has not used.
+func (r Request) review(s *statement) []string {
+	if s.Reopened {
+		return nil
+	}
+	var seconds amounts
+	for _, day := range slices.Concat(s.Days, s.Corrections) {
+		seconds = append(seconds, r.visible(day.Lines, nil)...)
+	}
+	r.products = seconds.products()
+	charged := slices.DeleteFunc(seconds.where("state", chargedStates...), func(x amount) bool { return !x.Has("team") })
+	total := fmt.Sprintf("Teams are charged %.2f %s for %.2f GPU-hours.", charged.cost(), s.Currency, charged.sum()/3600)
+	return append(builder{Request: &r, data: &data{teams: seconds}}.priceNotes(), total)
 }
 
 // reopen returns the statement that withdraws the request's month. Without force, the ledger must still have all that
@@ -260,7 +306,8 @@ func (r Request) reopen(ctx context.Context, query rules.QueryFunc, force bool) 
 }
 
 // alignMonth gives a range that names a month the bounds with which that is billed, so that no time zone changes a
-// bill. It reports whether they differ.
+// bill. A range that can have corrections starts with a whole billed day, because the ledger would give a part of that
+// day with its corrections already in it. alignMonth reports whether the range has changed.
 func (r *Request) alignMonth() bool {
 	before, location := r.span(), r.Start.Location()
 	for _, s := range r.statements {
@@ -268,6 +315,10 @@ func (r *Request) alignMonth() bool {
 			r.Start = s.End.In(location)
 		} else if s.Month == r.month {
 			r.Start, r.End = s.Start.In(location), s.End.In(location)
+		}
+		i := slices.IndexFunc(s.Days, func(day billedDay) bool { return day.has(r.Start) })
+		if i >= 0 && r.End.After(s.End) {
+			r.Start = s.Days[i].Start.In(location)
 		}
 	}
 	return !r.Start.Equal(before.Start) || !r.End.Equal(before.End)

@@ -75,6 +75,7 @@ func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 // candidates holds the evidence on the workloads that were oversized for a while.
 type candidates struct {
 	usage
+	steps           amounts // It lists the candidates. The others can also have their namesakes in other teams.
 	oversized, busy amounts
 	isPartial       bool // There were too many to read all.
 }
@@ -83,27 +84,28 @@ var byCandidate = []string{"cluster", "team", "workload", "model"}
 
 const (
 	oversizedTable = "oversized"
-	// minOversized is the GPU-seconds for which a workload must have been oversized. Any may be while it starts.
-	minOversized = 1800
+	// minOversized is the number of steps at which a workload must have been oversized. Any can look so at startup.
+	minOversized = 30
 	// maxCramped is the fraction of its busy time in which a workload may need more compute than a profile has.
 	maxCramped = 0.05
 	// namesPerQuery limits the length of a matcher.
 	namesPerQuery = 1000
 )
 
-// readCandidates finds their names first, because most workloads are none.
+// readCandidates finds their names first, because few workloads qualify.
 func (r *Request) readCandidates(rd *reader, c *candidates) error {
-	var found amounts
-	expr := fmt.Sprintf("%s >= %d", r.total(gpu.WorkloadOversizedSeconds, byCandidate), minOversized)
+	samples := fmt.Sprintf("count_over_time(%s[%s])",
+		r.selector(gpu.WorkloadOversizedSeconds), model.Duration(r.span().length()))
+	expr := fmt.Sprintf("max%s(sum without (fits) (%s)) >= %d", grouping(byCandidate), samples, minOversized)
 	if r.limit > 0 {
 		expr = fmt.Sprintf("topk(%d, %s)", maxUnranked, expr)
 	}
-	if err := rd.instant(&found, expr, r.End); err != nil {
+	if err := rd.instant(&c.steps, expr, r.End); err != nil {
 		return err
 	}
-	c.isPartial = r.limit > 0 && len(found) == maxUnranked
+	c.isPartial = r.limit > 0 && len(c.steps) == maxUnranked
 	byProfile := append(slices.Clip(byCandidate), "held", "fits")
-	for names := range slices.Chunk(keys(found.groups("workload")), namesPerQuery) {
+	for names := range slices.Chunk(keys(c.steps.groups("workload")), namesPerQuery) {
 		named := isOneOf("workload", names)
 		if err := r.readPriced(rd, &c.oversized, r.spans, gpu.WorkloadOversizedSeconds, byProfile, named); err != nil {
 			return err
@@ -135,7 +137,7 @@ type downsizing struct {
 
 // smallestFit returns the smallest profile that holds a workload's peak memory, and suffices for the needed seconds.
 func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, ok bool) {
-	for _, name := range slices.Sorted(maps.Keys(oversized.groups("fits"))) { // They start with their slices.
+	for _, name := range slices.Sorted(maps.Keys(oversized.groups("fits"))) { // Names sort by their number of slices.
 		p, isValid := gpu.ParseProfile(name)
 		if !isValid || !p.Holds(peakMemory) {
 			continue
@@ -162,9 +164,10 @@ func (b builder) oversized() *Table {
 	measured := c.measured.where("reading", gpu.ReadingUtilization).groups(byCandidate...)
 	memory, busy := c.memory.groups(byCandidate...), c.busy.groups(byCandidate...)
 	fitting, saved, workloadOf := map[string]amounts{}, map[string]amounts{}, map[string]string{}
-	for workload, seconds := range c.oversized.groups(byCandidate...) {
-		needed := max(minOversized, measured[workload].sum()-maxCramped*busy[workload].sum())
-		f, ok := smallestFit(seconds, memory[workload].peak(), needed)
+	oversized := c.oversized.groups(byCandidate...)
+	for workload := range c.steps.groups(byCandidate...) {
+		needed := measured[workload].sum() - maxCramped*busy[workload].sum()
+		f, ok := smallestFit(oversized[workload], memory[workload].peak(), needed)
 		if ok && active[workload].sum() > 0 { // One that has never computed has not shown what it needs.
 			row := strings.Join([]string{workload, f.fitting.list("held"), f.profile.String()}, keySeparator)
 			fitting[row], saved[row], workloadOf[row] = f.fitting, f.saved, workload
@@ -182,7 +185,7 @@ func (b builder) oversized() *Table {
 	t.Note = "Their peak memory, and their load in 95% of their busy time, stay within 80% of that profile. Test their " +
 		"latency before you move them."
 	if c.isPartial {
-		t.Note += fmt.Sprintf(" Only the %d likeliest workloads were examined; the CSV covers all.", maxUnranked)
+		t.Note += fmt.Sprintf(" Only the %d longest-running workloads were examined; the CSV covers all.", maxUnranked)
 	}
 	return t
 }

@@ -69,6 +69,8 @@ func TestEfficiency(t *testing.T) {
 	s.record(monday, end, time.Minute)
 	report := s.report("price=3.5", end)
 
+	assert.Empty(t, s.report("end=2026-03-30T00:15:00Z&timezone=Asia/Kathmandu", end).records(oversizedTable),
+		"15 minutes say too little, however many replicas there are")
 	fits := map[string]string{}
 	for _, row := range report.records(oversizedTable) {
 		fits[row.text("workload")] = fmt.Sprintf("%s %s %.2f", row["held"], row["fits"], row["saving"])

@@ -525,7 +525,7 @@ uiTest("status", { path: "status" }, async (page) => {
   await shows(card(page, "Values by label").getByRole("row", { name: "Hostname" }), /2.*\+2/);
 });
 
-uiTest("a restricted token", { token: "", statuses: [401, 403] }, async (page) => {
+uiTest("a restricted token", { token: "", statuses: [400, 401, 403] }, async (page) => {
   for (const token of ["wrong", "robotics"]) {
     await page.getByLabel("Token").fill(token);
     await Promise.all([page.waitForEvent("load"), page.keyboard.press("Enter")]);

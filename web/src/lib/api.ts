@@ -27,7 +27,7 @@ export interface Session {
   matchers: string[];
   querier: boolean;
   cluster: boolean;
-  /** That of capacity reports. */
+  /** The currency of capacity reports. */
   currency: string;
 }
 

@@ -52,13 +52,16 @@ export function meanUsage(labels: Matchers, over: Over) {
 export const peakMemory = (labels: Matchers, over: Over) =>
   `max(${over(`varve:usage_workload_memory_bytes${selector(labels)}`, "max")})`;
 
-/** uuid is that of one of the workload's GPUs. */
-async function loadUsage(api: Client, labels: Labels, window: Window, uuid = "") {
+/** Its size is that of the workload's GPUs, if they are whole and all alike. */
+async function loadUsage(api: Client, labels: Labels, window: Window, members: Member[]) {
   const over = overLast(window.range);
+  const uuid = members.slice(0, MAX_HISTORIES).map((m) => m.labels.uuid);
+  const sizes = over(`varve:gpu_memory_total_bytes${selector({ uuid })}`, "max");
+  const shares = over(SHARE + selector({ ...labels, uuid }), "min");
   const [means, memory, size] = await Promise.all([
     api.query(meanUsage(labels, over), window.end),
     api.query(peakMemory(labels, over), window.end),
-    api.query(`max(${over(`varve:gpu_memory_total_bytes${selector({ uuid })}`, "max")})`, window.end),
+    api.query(`max(${sizes}) < 1.05 * min(${sizes}) and min(${shares}) == 1`, window.end),
   ]);
   const [utilization, sm, tensor] = ["utilization", "sm", "tensor"].map(
     (name) => means.find((s) => s.labels.reading === name)?.value,
@@ -107,7 +110,7 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
     energy: joules[0]?.value / 3.6e6,
     members,
-    usage: await loadUsage(api, labels, window, members[0]?.labels.uuid),
+    usage: await loadUsage(api, labels, window, members),
   };
 }
 

@@ -11,6 +11,7 @@ import {
   TableCard,
   dayOf,
   describePeriod,
+  efficiencyOf,
   midnight,
   tableOf,
   targetsOf,
@@ -53,7 +54,7 @@ function ReportView({ report }: { report: Report }) {
         ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
       />
       {cards("teams", "failures")}
-      <Figures report={report} ids={usage} />
+      <Figures report={report} ids={[...usage, ...efficiencyOf(report).filter((id) => id !== "peakMemory")]} />
       <div class="grid">
         <PeriodChart table={tableOf(report, "periods")} wide={forecasts.length % 2 === 0} />
         {forecasts.map((forecast) => (

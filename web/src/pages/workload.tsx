@@ -122,7 +122,7 @@ function Usage({ utilization, sm, tensor, memory, size }: Workload["usage"]) {
         <Tile
           label="Peak memory"
           value={format(memory, "bytes")}
-          detail={size ? `on a GPU of ${format(size, "bytes")}` : "on one GPU"}
+          detail={size ? `of ${format(size, "bytes")} per GPU` : "on one GPU or partition"}
         />
       )}
     </>
