@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -45,6 +46,9 @@ func queryDuckDB(t *testing.T, bucket, query string) (rows []map[string]any) {
 func runAnalytics(t *testing.T, bucket, statement string) ([]byte, error) {
 	prelude, err := os.ReadFile("../docs/guides/analytics.sql")
 	require.NoError(t, err)
+	if strings.Contains(statement, "FROM chosen") { // Such tests have no Parquet files, which a view opens at once.
+		prelude, _, _ = bytes.Cut(prelude, []byte("-- The files and days to read"))
+	}
 	duckdb := exec.Command(toolPath(t, "duckdb"))
 	duckdb.Stdin = strings.NewReader(fmt.Sprintf("SET VARIABLE bucket = '%s'; %s %s", bucket, prelude, statement))
 	return duckdb.CombinedOutput()
@@ -205,8 +209,14 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	b.commit(&catalog.Commit{Retire: a})
 	require.Equal(t, "month pair", b.chosen())
 
+	pending := newAnalyticsCatalog(t)
+	pending.commit(&catalog.Commit{Add: slices.Concat(pending.write("a raw 0 2 x"), pending.write("b raw 0 2 y"))})
+	out, err := runAnalytics(t, pending.dir, "FROM gpu_hours")
+	require.Error(t, err)
+	require.Contains(t, string(out), "no day has been compacted yet")
+
 	require.NoError(t, b.Bucket.Delete(t.Context(), catalog.CommitName("anonymous", 52)))
-	out, err := runAnalytics(t, b.dir, "FROM chosen")
+	out, err = runAnalytics(t, b.dir, "FROM chosen")
 	require.Error(t, err)
 	require.Contains(t, string(out), "at commit 53")
 

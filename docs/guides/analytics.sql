@@ -120,7 +120,10 @@ SET VARIABLE files = (
         SELECT source || ' ' || metric AS key,
             {data: list(DISTINCT filename), series: list(DISTINCT table_file)} AS files
         FROM contents GROUP BY key));
-SET VARIABLE any_series_table = (SELECT getvariable('prefix') || any_value(shards[1].series_table.name) FROM chosen);
+SET VARIABLE any_series_table = (
+    SELECT coalesce(getvariable('prefix') || any_value(shards[1].series_table.name),
+        error('no day has been compacted yet; run varve bucket files to see why'))
+    FROM chosen);
 SET VARIABLE label_columns = (
     SELECT string_agg(format(', coalesce(labels[''{}''], '''') AS "{}"', replace(name, '''', ''''''),
         replace(name, '"', '""')), '' ORDER BY name)
