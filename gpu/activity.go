@@ -113,7 +113,8 @@ func workloadOf(get func(label string) string) workloadKey {
 func (b *bulletin) cause(j job, k *task, isStalled bool) (first failure) {
 	for _, f := range b.failures[j] {
 		coincides := k.worked >= f.time-f.workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
-		if (coincides || (f.lasts && isStalled)) && f.precedes(first) {
+		cameFirst := k.worked == 0 || k.worked >= f.time
+		if (coincides || (f.lasts && isStalled && cameFirst)) && f.precedes(first) {
 			first = f
 		}
 	}
