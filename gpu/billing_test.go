@@ -77,7 +77,8 @@ func (db memDB) cordon(node string, from, to int) {
 }
 
 func (db memDB) portFails(node string, at int) {
-	db.scrape(fmt.Sprintf(`node_infiniband_state_id{node=%q, device="mlx5_0"}`, node), 0, lastMinute, 1, switchAt(at, 4, 1))
+	db.scrape(fmt.Sprintf(`node_infiniband_state_id{node=%q, device="mlx5_0"}`, node), 0, lastMinute, 1,
+		switchAt(at, 4, 1))
 }
 
 // cycles repeats some phases with a period.

@@ -107,7 +107,8 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	t.run(in, out)
 	var computed promql.Matrix
 	_ = out.flush(ctx, appendTo(&computed)) // That cannot fail.
-	computed = slices.DeleteFunc(computed, func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) })
+	hasEnded := func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) }
+	computed = slices.DeleteFunc(computed, hasEnded)
 	d.checkJoins(t, rows)
 	d.checkOwners(t)
 	d.count(d.modelSeries(computed))

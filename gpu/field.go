@@ -77,7 +77,7 @@ const (
 	ofScheduler                   // It belongs to no GPU.
 	isFact                        // It is the current state of a scheduler; see snapshot.
 	listsNodes                    // Every node has it.
-	ofHistory                     // The history of a GPU or a scheduler depends on it, so a restore reads its recent samples.
+	ofHistory                     // A restore reads its recent samples, for the history of GPUs and schedulers.
 	ofPort                        // It belongs to a network port.
 	ofLoop                        // It belongs to a coolant loop.
 	ofWorkload                    // It belongs to a workload.

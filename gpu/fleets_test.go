@@ -216,7 +216,9 @@ var fleetCases = map[string]struct {
 		slurm_queue_pending{user="a"} 1
 		slurm_queue_pending{user="b"} 2`,
 		map[string]float64{"busy/ml/chat": 600},
-		[]string{"count(varve:coolant_leak) == 1", "varve:workload_waiting_requests == 5", "varve:scheduler_queued_jobs == 3"}},
+		[]string{
+			"count(varve:coolant_leak) == 1", "varve:workload_waiting_requests == 5", "varve:scheduler_queued_jobs == 3",
+		}},
 	"HAMi": {`
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-01",exported_namespace="ml",exported_pod="train-0"} 90
 		DCGM_FI_DEV_GPU_UTIL{OP,UUID="GPU-09"} 0

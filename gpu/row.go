@@ -133,7 +133,10 @@ func (r *row) identify(cfg *Config) {
 // showsGPU reports whether the row proves that a GPU exists. The names of AMD's metrics are also those of many
 // applications, so a place counts only together with a model or a partition profile.
 func (r *row) showsGPU() bool {
-	return r.field == fieldPresence && r.id != "" && (!r.idIsPlace || r.first(r.Labels.Model)+r.first(r.Labels.Profile) != "")
+	if r.field != fieldPresence || r.id == "" {
+		return false
+	}
+	return !r.idIsPlace || r.first(r.Labels.Model) != "" || r.first(r.Labels.Profile) != ""
 }
 
 func (r *row) position() string { return cmp.Or(r.slot(), r.first(r.Labels.Index)) }

@@ -236,7 +236,9 @@ type read struct {
 }
 
 func (s *source) newRead(name field, m metric, schema *schema, sc scan) *read {
-	return &read{source: s, metric: m, scan: sc, field: name, traits: fields[name], name: name.metricName(), schema: schema}
+	return &read{
+		source: s, metric: m, scan: sc, field: name, traits: fields[name], name: name.metricName(), schema: schema,
+	}
 }
 
 // readers returns the reads of a source.

@@ -57,11 +57,11 @@ func Merge(all []Chunk, mint, maxt int64) *Series {
 }
 
 // Reset makes s the result of Merge.
-func (s *Series) Reset(all []Chunk, mint, maxt int64) {
+func (r *Series) Reset(all []Chunk, mint, maxt int64) {
 	if !slices.IsSortedFunc(all, compareChunks) {
 		slices.SortStableFunc(all, compareChunks)
 	}
-	*s = Series{chunks: collapseIdentical(all), mint: mint, maxt: maxt}
+	*r = Series{chunks: collapseIdentical(all), mint: mint, maxt: maxt}
 }
 
 // compareChunks orders by time, and then by content, so that the order of the replicas does not decide a tie.

@@ -254,7 +254,7 @@ func ratio(id, title string, numerator, denominator measure) measure {
 	}}
 }
 
-// allocation returns the measures of allocated time. Blocked time is no part of the waste, nor of what that is a share of.
+// allocation returns the measures of allocated time. The wasted share leaves out blocked time.
 func (b builder) allocation(metric string, by []string, groups map[string]amounts) (measures []measure) {
 	for _, state := range allocatedStates {
 		measures = append(measures, b.hours(state, titleOf(state), metric, by, groups, state))
