@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/budget"
@@ -63,4 +64,23 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 		err = series.Errorf(series.Limited, "%w", err)
 	}
 	return nil, err
+}
+
+// MetricNames returns at least the stored names of the tenant's metrics that have samples from mint to maxt, in Unix
+// milliseconds. It fails rather than return a partial result.
+func (q *Querier) MetricNames(ctx context.Context, mint, maxt int64) ([]string, error) {
+	ctx, memory, err := q.opts.Memory.Admit(ctx, q.cfg.MaxMemory)
+	if err != nil {
+		return nil, err
+	}
+	defer memory.Close()
+	ctx, cancel := context.WithTimeout(ctx, q.cfg.Timeout)
+	defer cancel()
+	querier, err := q.Queryable().Querier(mint, maxt)
+	if err != nil {
+		return nil, err
+	}
+	defer querier.Close()
+	names, warnings, err := querier.LabelValues(ctx, model.MetricNameLabel, nil)
+	return names, errors.Join(append(warnings.AsErrors(), err)...)
 }

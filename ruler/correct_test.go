@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -382,5 +384,34 @@ func TestRejectedSumsOfTheLedgerAreRecomputed(t *testing.T) {
 		w.until(12.5)
 		w.requireEmptyQueue()
 		require.Equal(t, "0-11:60", w.points(metric))
+	})
+}
+
+func TestModelSkipsAbsentMetrics(t *testing.T) {
+	simulate(t, func(t *testing.T, w *world) {
+		w.withModel()
+		var asked sync.Map
+		w.also(func(c *ruler.Config, o *ruler.Options) {
+			c.Aliases = alias.NewTable([]alias.Pair{{Name: "DCGM_FI_DEV_SM_CLOCK", Alias: "clock", Factor: 1}})
+			query := o.Query
+			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if q.Steps.Start == w.minute(8).UnixMilli() {
+					asked.Store(strings.TrimSpace(q.Expr), true)
+				}
+				return query(ctx, q)
+			}
+		})
+		w.sendGPU(0, 0, 20)
+		w.send("clock", 0, 20, constant(1))
+		w.run("r")
+		w.until(10.5)
+		for name, want := range map[string]bool{"DCGM_FI_DEV_SM_CLOCK": true, "kube_node_info": false} {
+			_, ok := asked.Load(rules.Named(name).String())
+			require.Equal(t, want, ok, name)
+		}
+
+		w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(0)+"}", 11, 20, constant(48))
+		w.until(12.5)
+		require.Equal(t, 1.0, w.value(`ALERTS{alertname="GPUNeedsReset"}`, 11), "a new metric counts at its first step")
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/late"
@@ -90,14 +91,26 @@ func (k modelKind) describe(s *groupStatus) {
 	s.Sources, s.Inactive = k.Sources, s.LastEvaluation.IsZero()
 }
 
-func (k modelKind) start(ctx context.Context, r *runner, _ *rules.Env) (context.Context, driver) {
-	opts := gpu.Options{Rank: gpu.Rank{Index: r.rank.index, Count: r.rank.count}, MaxBytes: r.maxResultBytes(), Logger: r.log}
-	return budget.Routine(asModel(ctx)), &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts)}
+func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
+	rank := gpu.Rank{Index: r.rank.index, Count: r.rank.count}
+	opts := gpu.Options{Rank: rank, MaxBytes: r.maxResultBytes(), Logger: r.log}
+	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
+	env.Query = d.pruner.query
+	env.Append = func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error {
+		for _, s := range m {
+			if name := s.Metric.Get(model.MetricNameLabel); !d.pruner.present[name] {
+				d.pruner.add(name)
+			}
+		}
+		return r.store(ctx, m)
+	}
+	return budget.Routine(asModel(ctx)), d
 }
 
 type modelDriver struct {
 	*runner
 	recorder *gpu.Recorder
+	pruner   pruner
 
 	// The outcome of the last step.
 	inactive bool // The tenant has no GPUs.
@@ -121,6 +134,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 			return m.evaluator.Fail(err)
 		}
 	}
+	m.pruner.list(ctx, step.Start) // Any ruler may have recorded a new metric.
 	return append(errs, m.evaluator.Eval(ctx, step)...)
 }
 
@@ -129,7 +143,8 @@ func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Ste
 	if err := m.recorder.Follow(ctx, m.query, step.Start); err != nil {
 		return false, err
 	}
-	return m.recorder.Record(ctx, m.query, step, m.store)
+	m.pruner.list(ctx, step.Start)
+	return m.recorder.Record(ctx, m.pruner.query, step, m.store)
 }
 
 func isRejection(err error) bool { return errors.As(err, new(*series.Rejections)) }

@@ -129,6 +129,7 @@ func TestQuarantineKeepsBuiltInAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		calls := w.onBomb(func(context.Context) { panic("bug") })
 		w.failGPUs(1, 3)
+		w.send("bomb", 0, 10, constant(1)) // Otherwise the model would skip its query.
 		require.NoError(t, w.setFile("a/f.yml",
 			"groups: [{name: varve.gpu.alerts, rules: [{alert: GPURowRemapFailed, expr: bomb}]}]"))
 		w.until(1.5)

@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -36,6 +37,7 @@ type Ruler struct {
 	metrics metrics
 	// modelGate takes the place of gate for the GPU models, which must not wait for the slow queries of other groups.
 	modelGate *fair.Gate
+	needs     *lru.Cache[string, rules.Needs] // By expression; see pruner.
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
 	// cannot stop the others' backtests.
 	backtests, backfills, modelBackfills, fills *fair.Gate
@@ -86,6 +88,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
 		gate:           fair.NewGate(cfg.MaxConcurrent, tenantLimit),
+		needs:          lru.New[string, rules.Needs](needsCacheBytes),
 		modelGate:      fair.NewGate(cfg.MaxConcurrent, nil),
 		backtests:      fair.NewGate(2, func(string) int { return 1 }),
 		backfills:      fair.NewGate(1, func(string) int { return 1 }),

@@ -307,6 +307,15 @@ func (w *world) run(name string, prepare ...func(*member)) *member {
 		Logger: slog.New(slog.DiscardHandler), ReplicaLabels: func(string) []string { return nil },
 		Blocks: w.blocks, Reload: w.reload,
 		Ready: func() error { return errIf(m.notReady.Load()) },
+		MetricNames: func(ctx context.Context, _, _ int64) (names []string, _ error) {
+			id, _ := tenant.FromContext(ctx)
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			for _, s := range w.series[id] {
+				names = append(names, s.Metric.Get("__name__"))
+			}
+			return names, errIf(m.dead.Load() || m.failQueries.Load())
+		},
 		Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 			if m.dead.Load() || m.failQueries.Load() {
 				return nil, errDown

@@ -97,6 +97,7 @@ func (s *server) initRuler() (err error) {
 		Bucket: s.bucket, Catalog: s.catalog, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
 		Reload: s.reloadTombstonesEverywhere, ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
 		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now, Tenants: s.activeTenants,
+		MetricNames: s.querier.MetricNames,
 	}
 	if s.distributor != nil {
 		options.Write = s.distributor.WriteResults

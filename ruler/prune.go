@@ -1,0 +1,72 @@
+package ruler
+
+import (
+	"context"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/promparser"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// pruner skips the queries of a step that cannot have a result. Most of the GPU model's ask for exporters that a tenant
+// does not run, or for faults that it does not have, and each would go to all ingesters.
+type pruner struct {
+	ruler   *Ruler
+	step    int64
+	present map[string]bool // The metrics with samples around the step, or nil if they are unknown.
+}
+
+// The metrics are listed for this long before and after a step.
+const (
+	pruneBehind = time.Hour
+	pruneAhead  = 5 * time.Minute
+)
+
+// needsCacheBytes holds the built-in expressions many times over.
+const needsCacheBytes = 4 << 20
+
+// list finds the metrics of a step. After an error, all queries run, and report it themselves.
+func (p *pruner) list(ctx context.Context, step int64) {
+	p.step, p.present = step, nil
+	names, err := p.ruler.opts.MetricNames(ctx, step-pruneBehind.Milliseconds(), step+pruneAhead.Milliseconds())
+	id, _ := tenant.FromContext(ctx)
+	if err != nil || p.ruler.opts.Catalog.LastSeen(id).CheckOpen(id) != nil {
+		return
+	}
+	p.present = map[string]bool{}
+	p.add(names...)
+}
+
+// add notes metrics that have been written since list.
+func (p *pruner) add(names ...string) {
+	if p.present == nil {
+		return
+	}
+	for _, name := range withAliases(names, p.ruler.cfg.Aliases) {
+		p.present[name] = true
+	}
+}
+
+func (p *pruner) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	isOfStep := q.Steps.Start >= p.step && q.Steps.End <= p.step+pruneAhead.Milliseconds()
+	isCovered := p.present != nil && isOfStep && q.Lookback <= pruneBehind
+	if isCovered && !q.Instant && !p.needsOf(q.Expr).AreMet(p.present) { // Instant queries are rarely repeated.
+		return nil, nil
+	}
+	return p.ruler.query(ctx, q)
+}
+
+func (p *pruner) needsOf(text string) rules.Needs {
+	needs, ok := p.ruler.needs.Get(text)
+	if ok {
+		return needs
+	}
+	if expr, err := (promparser.Parser{}).ParseExpr(text); err == nil {
+		needs = rules.NeedsOf(expr, pruneBehind)
+	}
+	p.ruler.needs.Put(text, needs, int64(4*len(text)+128))
+	return needs
+}
