@@ -205,6 +205,8 @@ var billingCases = map[string]struct {
 		db.run("n1", 0, 1, "ml/a", phases{0: training, 31: resting})
 		db.kubePod("n1", "ml/a", 1, 0, 30)
 		db.constant(`kube_pod_status_phase{phase="Succeeded", namespace="ml", pod="a"}`, 31, lastMinute, 1)
+		db.kubeNode("n1", never)
+		db.interrupt("kube_", 41, 45)
 	}, minutes: map[string]float64{"busy/ml/": 20, "free//": 80}, doctor: "it has left"},
 	"exporter names a deleted pod instead of its successor": {setup: func(db memDB) {
 		db.run("n1", 0, 2, "ml/a", phases{0: training})
@@ -212,6 +214,13 @@ var billingCases = map[string]struct {
 		db.interrupt("kube_pod", 31, lastMinute)
 		db.kubePod("n1", "lab/b", 2, 31, lastMinute)
 	}, minutes: map[string]float64{"busy/ml/": 40, "busy/lab/": 160}},
+	"exporter sees a new pod before the scheduler": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "ml/a", phases{0: training, 31: absent})
+		db.run("n1", 0, 1, "lab/b", phases{31: training})
+		db.kubePod("n1", "ml/a", 1, 0, 31)
+		db.kubePod("n1", "lab/b", 1, 32, lastMinute)
+		db.constant(`kube_pod_owner{namespace="lab", pod="b", owner_kind="Job", owner_name="b"}`, 32, lastMinute, 1)
+	}, minutes: map[string]float64{"busy/ml/": 20, "busy/lab/": 80}},
 	"exporter names a pod on one of its GPUs": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a", phases{0: training})
 		db.run("n1", 1, 1, "", phases{0: resting})

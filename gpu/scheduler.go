@@ -121,12 +121,13 @@ func (t *tracker) isRunning(cluster string, key workloadKey) bool {
 // hasLeft reports whether a scheduler contradicts an exporter that names a pod: the pod has ended, or it is unknown
 // and others have all GPUs of the node.
 func (t *tracker) hasLeft(d *device, pod workloadKey) bool {
-	if pod.namespace == "" || d.host.lapsed || t.isRunning(d.cluster, pod) {
+	if pod.namespace == "" || t.isRunning(d.cluster, pod) {
 		return false
 	}
 	hasEnded := len(t.inCluster(t.ended[pod], d.cluster)) > 0
-	isUnknown := len(t.inCluster(t.requested[pod], d.cluster)) == 0
-	return hasEnded || (isUnknown && d.host.isFull() && d.isWhole())
+	// Descriptions are read ahead, so they include a pod that the exporter has seen first.
+	isUnknown := len(t.inCluster(t.requested[pod], d.cluster))+len(t.inCluster(t.workloads[pod], d.cluster)) == 0
+	return hasEnded || (isUnknown && !d.host.lapsed && d.host.isFull() && d.isWhole())
 }
 
 // isFull reports whether running pods have requested all GPUs of a node.

@@ -56,7 +56,7 @@ func Merge(all []Chunk, mint, maxt int64) *Series {
 	return s
 }
 
-// Reset makes s the result of Merge.
+// Reset makes r the result of Merge.
 func (r *Series) Reset(all []Chunk, mint, maxt int64) {
 	if !slices.IsSortedFunc(all, compareChunks) {
 		slices.SortStableFunc(all, compareChunks)
