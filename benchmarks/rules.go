@@ -64,7 +64,7 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	u, err := s.during(func() error { return l.sendLive(ctx, streams, l.Duration) })
 	elapsed := time.Since(start).Seconds()
 	if err == nil && model {
-		err = checkModel(ctx, s, streams)
+		err = checkModel(ctx, s, streams, time.Now().Add(-c.Offset))
 	}
 	if err != nil {
 		return err
@@ -94,15 +94,15 @@ func (l *load) sendLive(ctx context.Context, streams []*stream, d time.Duration)
 	})
 }
 
-// checkModel verifies that the rules have worked.
-func checkModel(ctx context.Context, s *store, streams []*stream) error {
+// checkModel verifies that the rules have worked up to the given time.
+func checkModel(ctx context.Context, s *store, streams []*stream, at time.Time) error {
 	failures, err := s.metric(ctx, "varve_ruler_rule_failures_total")
 	if err != nil {
 		return err
 	}
 	for _, stream := range streams {
 		const expr = "count(count by (uuid) (varve:gpu_workload_power_watts))"
-		gpus, err := stream.endpoint.value(ctx, expr, time.Now().UnixMilli())
+		gpus, err := stream.endpoint.value(ctx, expr, at.UnixMilli())
 		if err != nil {
 			return err
 		}
