@@ -162,14 +162,10 @@ tests:
     input_series:
       - {series: 'varve:ledger_recorded_seconds', values: 60x15}
       - {series: 'varve:gpu_utilization_ratio{uuid="a"}', values: 1x15}
-      - {series: 'varve:gpu_clock_hertz{uuid="a"}', values: 1000x15}
-      - {series: 'varve:ledger_gpu_seconds{workload="w", state="busy", uuid="a"}', values: 60x15}
-      - {series: 'varve:gpu_clock_hertz{uuid="b"}', values: 2000x15}
-      - {series: 'varve:ledger_gpu_seconds{workload="w", state="busy", uuid="b"}', values: 60x15}
-      - {series: 'varve:gpu_clock_hertz{uuid="d"}', values: 1000x15}
-      - {series: 'varve:ledger_gpu_seconds{workload="v", state="busy", node="d", uuid="d"}', values: 60x15}
-      - {series: 'varve:gpu_clock_hertz{uuid="e"}', values: 2000x15}
-      - {series: 'varve:ledger_gpu_seconds{workload="v", state="busy", node="e", uuid="e"}', values: 60x15}
+      - {series: 'varve:gpu_busy_clock_hertz{workload="w", uuid="a"}', values: 1000x15}
+      - {series: 'varve:gpu_busy_clock_hertz{workload="w", uuid="b"}', values: 2000x15}
+      - {series: 'varve:gpu_busy_clock_hertz{workload="v", node="d", uuid="d"}', values: 1000x15}
+      - {series: 'varve:gpu_busy_clock_hertz{workload="v", node="e", uuid="e"}', values: 2000x15}
     promql_expr_test:
       - eval_time: 15m
         expr: *firing
