@@ -7,7 +7,7 @@ import (
 )
 
 // These series say how much workloads use of the GPUs that they pay for. Like the ledger's, their samples hold the
-// amount for one step. They are not recorded for each GPU, which would add a quarter to the model. If rulers share it,
+// amount for one step. They are not recorded for each GPU, which would take many more series. If rulers share it,
 // each records the sums of its own GPUs, with the label "shards".
 const (
 	// Active seconds are GPU-seconds times the reading that the label "reading" names. Dividing them by the measured
