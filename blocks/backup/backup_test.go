@@ -383,6 +383,27 @@ func TestRestoreDeletedTenant(t *testing.T) {
 	e.expect("a1")
 }
 
+// Only the deletion of their tenant removes statements from backups, and that does not extend to its successor's.
+func TestStatementsOfReusedTenant(t *testing.T) {
+	const statement = "__varve__/statements/" + tenant + "/000001.json.gz"
+	e := newEnv(t)
+	e.write(1, "a")
+	require.NoError(t, e.live.Upload(t.Context(), statement, strings.NewReader("first")))
+	e.backup()
+	_, err := catalog.New(e.live).DeleteTenant(t.Context(), tenant)
+	require.NoError(t, err)
+	e.settle()
+	require.NotContains(t, e.live.Objects(), statement)
+
+	require.NoError(t, e.live.Upload(t.Context(), statement, strings.NewReader("second")))
+	e.backup()
+	e.lose("statements")
+	_, err = e.tryBackup(e.live, 1)
+	require.ErrorContains(t, err, "000001.json.gz is missing")
+	e.restore(3)
+	require.Equal(t, "second", string(e.live.Objects()[statement]))
+}
+
 func TestCompactionDuringCopies(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "ab")
