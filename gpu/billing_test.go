@@ -214,6 +214,19 @@ var billingCases = map[string]struct {
 		db.interrupt("kube_pod", 31, lastMinute)
 		db.kubePod("n1", "lab/b", 2, 31, lastMinute)
 	}, minutes: map[string]float64{"busy/ml/": 40, "busy/lab/": 160}},
+	"epilog leaves a job's label behind": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "7", phases{0: training, 31: resting})
+		db.constant(`slurm_job_info{job_id="7", account="physics"}`, 0, 30, 1)
+		db.constant(`slurm_node_status{node="n1", status="allocated"}`, 0, 30, 1)
+		db.constant(`slurm_node_status{node="n1", status="idle"}`, 31, lastMinute, 1)
+	}, minutes: map[string]float64{"busy/physics/": 20, "idle/physics/": 14, "free//": 66}, doctor: "epilog"},
+	"device plugin dies on one node, and another never had one": {setup: func(db memDB) {
+		db.run("n1", 0, 1, "", phases{0: resting})
+		db.run("n2", 0, 1, "", phases{0: resting})
+		db.scrape(`kube_node_status_capacity{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, 1, switchAt(36, 1, 0))
+		db.scrape(`kube_node_status_allocatable{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, 1, switchAt(31, 1, 0))
+		db.constant(`kube_node_status_capacity{node="n2", resource="nvidia_com_gpu"}`, 0, lastMinute, 0)
+	}, minutes: map[string]float64{"free//": 121, "unavailable//": 79}},
 	"exporter sees a new pod before the scheduler": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a", phases{0: training, 31: absent})
 		db.run("n1", 0, 1, "lab/b", phases{31: training})
@@ -293,6 +306,13 @@ var billingCases = map[string]struct {
 		db.kubeJob(phases{0: training, 31: hanging}, phases{0: training, 31: absent}, 32)
 	}, minutes: map[string]float64{"busy/ml/": 86, "blocked/ml/n2": 156, "unknown//": 158},
 		alerts: "GPUNodeSilent:critical=1 GPUWorkloadBlocked:warning=1"},
+	"job hangs as its node becomes unready": {setup: func(db memDB) {
+		db.kubeJob(phases{0: training, 31: hanging}, phases{0: training, 31: hanging}, 31)
+	}, minutes: map[string]float64{"busy/ml/": 84, "blocked/ml/n2": 316},
+		failures: 1, alerts: "GPUWorkloadBlocked:warning=1"},
+	"job trains on an unready node": {setup: func(db memDB) {
+		db.kubeJob(phases{0: training}, phases{0: training}, 31)
+	}, minutes: map[string]float64{"busy/ml/": 400}},
 	"node vanishes from its scheduler": {setup: func(db memDB) {
 		db.kubeJob(phases{0: training, 31: hanging}, phases{0: training, 31: absent}, never)
 		db.interrupt(`node="n2"`, 34, lastMinute)

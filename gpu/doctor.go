@@ -278,10 +278,15 @@ func (d *doctor) checkOwners(t *tracker) {
 			d.checkHolder(t, g, h, describesJobs)
 		}
 		for _, r := range g.info {
-			if pod := r.claims().key(); g.current(r) && t.namesWorkload(r) && t.hasLeft(g, pod) {
+			switch key := r.claims().key(); {
+			case !g.current(r) || !t.namesWorkload(r) || !t.hasLeft(g, key):
+			case key.namespace == "":
+				d.reportOnce("Make the epilog remove the job's mapping files. The ledger follows the scheduler.",
+					"The exporter names the job %s on %s, but the scheduler says that the node is idle.", key.name, g.node)
+			default:
 				d.reportOnce("Unless the pod has just ended, restart the exporter. The ledger follows the scheduler.",
 					"The exporter names the pod %s/%s on %s, but the scheduler says that it has left.",
-					pod.namespace, pod.name, g.node)
+					key.namespace, key.name, g.node)
 			}
 		}
 		if len(g.host.unnamed) == 0 || g.host.reporting == 0 {

@@ -29,6 +29,7 @@ const (
 
 	fieldNodeReady       field = "node_ready"
 	fieldNodeClosed      field = "node_closed"
+	fieldNodeEmpty       field = "node_empty"
 	fieldNodeCapacity    field = "node_capacity_gpus"
 	fieldNodeAllocatable field = "node_allocatable_gpus"
 	fieldRequest         field = "workload_requested_gpus"
@@ -104,6 +105,7 @@ var fields = map[field]trait{
 
 	fieldNodeReady:       schedulerFact | listsNodes,
 	fieldNodeClosed:      schedulerFact | isFault,
+	fieldNodeEmpty:       schedulerFact | isFault,
 	fieldNodeCapacity:    schedulerFact | listsNodes,
 	fieldNodeAllocatable: schedulerFact | listsNodes,
 	fieldRequest:         schedulerFact | isFault,

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// incident is a recent fault of a GPU or a port. It explains why a node is drained afterward. One that leaves the GPUs
-// usable also blocks the workloads that stop with it, and only then counts as a failure.
+// incident is a recent fault of a GPU, a port or a node. It explains why a node is drained afterward. One that leaves
+// the GPUs usable also blocks the workloads that stop with it, and only then counts as a failure.
 type incident struct {
 	since, seen int64  // The latter is the last step at which it held.
 	reason      string // Empty if it disables its GPU, which then accounts for the failure itself.
@@ -18,8 +18,8 @@ type incident struct {
 // incidentKey identifies the part that has had an incident.
 type incidentKey struct {
 	nodeKey
-	id    string // Of a GPU, or "cluster/node/device" for a port.
-	shard string // Empty for a port.
+	id    string // Of a GPU, "cluster/node/device" for a port, or "cluster/node" for a node.
+	shard string // Only a GPU has one.
 }
 
 // notice is an incident as all rulers know it.
@@ -52,6 +52,19 @@ func (t *tracker) noteIncident(key incidentKey, since int64, reason string) int6
 func (t *tracker) notePort(k signalKey) {
 	if node := (nodeKey{k.cluster, k.node}); t.hosts[node] != nil {
 		t.noteIncident(incidentKey{nodeKey: node, id: path.Join(k.cluster, k.node, k.device)}, 0, "port "+k.device)
+	}
+}
+
+const reasonUnready = "node not ready"
+
+// noteUnreadyNodes notes the nodes that their scheduler has lost while they run workloads and their exporter answers.
+func (t *tracker) noteUnreadyNodes() {
+	lastStep := t.time - t.cfg.Interval.Milliseconds()
+	isSeenInUse := func(d *device) bool { return len(d.holders) > 0 && d.sampleTime > lastStep }
+	for node, h := range t.hosts {
+		if h.down && !h.closed && slices.ContainsFunc(h.devices, isSeenInUse) {
+			t.noteIncident(incidentKey{nodeKey: node, id: path.Join(node.cluster, node.node)}, 0, reasonUnready)
+		}
 	}
 }
 
@@ -135,7 +148,9 @@ type closure struct {
 
 // updateClosure finds out whether a GPU is out of service, and why. A fault during maintenance is not its cause.
 func (t *tracker) updateClosure(d *device) {
-	if !d.host.closed && !d.host.down && !d.withdrawn {
+	// The kubelet withdraws the GPUs of a dead device plugin, and stops counting them five minutes later.
+	isStillOut := d.closure.since != 0 && d.host.countsNone && d.isWhole() && len(d.holders) == 0
+	if !d.host.closed && !d.host.down && !d.withdrawn && !isStillOut {
 		d.closure = closure{}
 		return
 	}
@@ -145,6 +160,9 @@ func (t *tracker) updateClosure(d *device) {
 		return
 	}
 	for _, n := range t.bulletin.incidents[nodeKey{d.cluster, d.node}] {
+		if n.reason == reasonUnready && !t.bulletin.causes[n.id] { // Only its kubelet may be down.
+			continue
+		}
 		if n.since <= c.since+t.cfg.Interval.Milliseconds() && n.failure().precedes(c.cause) {
 			c.cause = n.failure()
 		}

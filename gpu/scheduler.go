@@ -21,12 +21,14 @@ type host struct {
 	ready  bool // It responds to its scheduler.
 	down   bool // It does not.
 	closed bool // It has been cordoned, drained or powered down.
+	empty  bool // It runs no batch job.
 	lapsed bool // Its scheduler is silent, so these are the last known facts.
 
-	isSliced  bool // The scheduler counts slices of its GPUs.
-	withdrawn int  // The GPUs that the scheduler has stopped offering.
-	requests  []request
-	unnamed   []request // Those whose pod the exporter names on too few GPUs.
+	isSliced   bool // The scheduler counts slices of its GPUs.
+	countsNone bool // The scheduler counts no whole GPU: under MIG or DRA, or after losing its device plugin.
+	withdrawn  int  // The GPUs that the scheduler has stopped offering.
+	requests   []request
+	unnamed    []request // Those whose pod the exporter names on too few GPUs.
 }
 
 // request is the number of GPUs that a running pod has on a node.
@@ -118,16 +120,20 @@ func (t *tracker) isRunning(cluster string, key workloadKey) bool {
 	return len(t.inCluster(t.running[key], cluster)) > 0
 }
 
-// hasLeft reports whether a scheduler contradicts an exporter that names a pod: the pod has ended, or it is unknown
-// and others have all GPUs of the node.
-func (t *tracker) hasLeft(d *device, pod workloadKey) bool {
-	if pod.namespace == "" || t.isRunning(d.cluster, pod) {
+// hasLeft reports whether a scheduler contradicts an exporter that names a pod or job: it has ended, or it is unknown
+// and cannot be on that node.
+func (t *tracker) hasLeft(d *device, key workloadKey) bool {
+	if t.isRunning(d.cluster, key) {
 		return false
 	}
-	hasEnded := len(t.inCluster(t.ended[pod], d.cluster)) > 0
-	// Descriptions are read ahead, so they include a pod that the exporter has seen first.
-	isUnknown := len(t.inCluster(t.requested[pod], d.cluster))+len(t.inCluster(t.workloads[pod], d.cluster)) == 0
-	return hasEnded || (isUnknown && !d.host.lapsed && d.host.isFull() && d.isWhole())
+	hasEnded := len(t.inCluster(t.ended[key], d.cluster)) > 0
+	// Descriptions are read ahead, so they include a workload that the exporter has seen first.
+	isUnknown := len(t.inCluster(t.requested[key], d.cluster))+len(t.inCluster(t.workloads[key], d.cluster)) == 0
+	isRuledOut := d.host.empty
+	if key.namespace != "" {
+		isRuledOut = d.host.isFull() && d.isWhole()
+	}
+	return hasEnded || (isUnknown && isRuledOut && !d.host.lapsed)
 }
 
 // isFull reports whether running pods have requested all GPUs of a node.
@@ -179,6 +185,8 @@ func (t *tracker) applyFacts(h *host, cluster string, facts []*row) {
 			h.ready, h.down = h.ready || r.value > 0, h.down || r.value == 0
 		case fieldNodeClosed:
 			h.closed = true
+		case fieldNodeEmpty:
+			h.empty = true
 		case fieldNodeCapacity:
 			capacity = known(capacity, 0) + r.value
 		case fieldNodeAllocatable:
@@ -192,6 +200,7 @@ func (t *tracker) applyFacts(h *host, cluster string, facts []*row) {
 	h.ready = h.ready && !h.down
 	gpus := float64(len(h.devices))
 	h.isSliced = known(capacity, allocatable) >= 2*gpus
+	h.countsNone = capacity == 0
 	if allocatable >= 0 && allocatable < capacity {
 		h.withdrawn = int(math.Round(min(gpus, capacity) * (1 - allocatable/capacity)))
 	}

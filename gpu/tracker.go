@@ -315,6 +315,7 @@ func (t *tracker) record(in *input, out *output) {
 	if t.shards[0] {
 		t.recordTotals(out)
 		t.recordServices(out)
+		t.noteUnreadyNodes()
 		t.recordSignals(in.signals, out)
 	}
 	next := ledger.classifier.finish()

@@ -13,3 +13,4 @@ fields:
     - {metric: 'slurm_node_status{status=~"(?i)(down|no_respond).*|.*[*]"}', if: == bool 0}
   node_closed:
     - metric: 'slurm_node_status{status=~"(?i)(.*[+])?(drain|drng|fail|maint|inval|power|reboot).*|.*[$~%#^]"}'
+  node_empty: [{metric: 'slurm_node_status{status=~"(?i)(idle|drained|planned).*", status!~"(?i).*comp.*"}'}]
