@@ -9,10 +9,10 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Quorum reads are only correct if queriers know every ingester that may have data for a slot (a shard of the series),

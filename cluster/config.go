@@ -12,9 +12,9 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/transport"
 )
 

@@ -11,8 +11,8 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // If data loss cannot be recorded on disk because the disk is full, it is still kept in memory and in the registry.

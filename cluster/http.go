@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Register adds the /cluster endpoints to mux. GET /cluster calls ready to show the readiness of the process.

@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // leaveGrace is how long a leaving ingester keeps accepting writes while distributors learn of the change. A write

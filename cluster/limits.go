@@ -3,8 +3,8 @@ package cluster
 import (
 	"time"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Tenant limits are cluster-wide. An ingester derives its share of a limit from the slots (shards) that it and its

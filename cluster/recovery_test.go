@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Data loss is cleared from the registry once every peer has uploaded all its data (a recovery upload) and queriers

@@ -15,9 +15,9 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/ingester"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // registration maintains the local ingester's entry in the registry (a directory in the bucket), which tells queriers

@@ -7,8 +7,8 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 func markerName(name string) string { return name + registry.MarkerSuffix }

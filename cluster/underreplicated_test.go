@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // A host crash can truncate the WAL, so the ingester adds an under-replication marker to the registry. Queriers then

@@ -6,10 +6,10 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/querier/quorum"
 	"github.com/varvedb/varve/querier/split"
 )

@@ -13,10 +13,10 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // The upload watermark is the time before which all of an ingester's samples are in the bucket. The ingester publishes

@@ -3,7 +3,7 @@ package distributor
 import (
 	"slices"
 
-	"github.com/varvedb/varve/gpu/outofrange"
+	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/series"
 )
 

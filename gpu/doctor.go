@@ -15,9 +15,9 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/gpu/alias"
-	"github.com/varvedb/varve/gpu/outofrange"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/rules"
 )
 

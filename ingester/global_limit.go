@@ -10,7 +10,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // In a cluster, the series limit applies to a tenant's series on all ingesters. Series are hashed into shards called

@@ -42,11 +42,11 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 

@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/versions"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/cache"
 	"github.com/varvedb/varve/querier/plan"

@@ -27,9 +27,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/ingester/rpc"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 	"github.com/varvedb/varve/querier/quorum"

@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"

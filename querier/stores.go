@@ -22,7 +22,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/blocks/versions"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"

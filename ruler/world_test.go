@@ -36,9 +36,9 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
 )

@@ -4,7 +4,7 @@ import (
 	"math"
 
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
 // A decimal stands for exactly one float, that of the sample. Readers compare values across days, files and ingesters,

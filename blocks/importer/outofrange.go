@@ -14,7 +14,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
 
-	"github.com/varvedb/varve/gpu/outofrange"
+	"github.com/varvedb/varve/pkg/outofrange"
 )
 
 // divertedBit turns the reference of a series or chunk into that of its out-of-range readings. Real references are

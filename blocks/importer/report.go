@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/varvedb/varve/gpu/outofrange"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/series"
 )
 

@@ -8,8 +8,8 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
-	"github.com/varvedb/varve/gpu/outofrange"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/series"
 )
 

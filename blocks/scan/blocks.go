@@ -14,7 +14,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
 )
 

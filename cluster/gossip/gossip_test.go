@@ -19,8 +19,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/leaks"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // An in-flight memberlist probe can outlive Shutdown by up to 10 s.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Role is a bit set of process roles.

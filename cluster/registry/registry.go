@@ -23,8 +23,8 @@ import (
 
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 const dir = "__varve__/ingesters"

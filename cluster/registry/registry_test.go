@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // put writes e with a new Writer, as a restarted process would.

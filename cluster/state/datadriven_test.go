@@ -14,7 +14,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // TestDataDriven runs the files in testdata; pass -rewrite to update their expected output. Each command calls one

@@ -7,7 +7,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // HeartbeatInterval is how often an ingester rewrites its registry entry to show that it is running. Each time, it also

@@ -7,8 +7,8 @@ import (
 	"strings"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // diskLoss is the data that one ingester has lost.

@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 func TestLostRanges(t *testing.T) {

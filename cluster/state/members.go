@@ -8,8 +8,8 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // suspectPeriod is how long a member is still used after gossip declares it dead. The failure detector has false

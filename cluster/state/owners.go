@@ -8,7 +8,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // HandoverPeriod is how long a slot (shard) still counts as belonging to its former owner after it is reassigned.

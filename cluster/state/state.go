@@ -13,8 +13,8 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Config holds the settings of the local member.

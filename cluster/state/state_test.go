@@ -8,7 +8,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/registry"
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 var noon = time.Date(2026, 12, 9, 12, 0, 0, 0, time.UTC)

@@ -16,7 +16,6 @@ import (
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/compactor"
 	"github.com/varvedb/varve/distributor"
@@ -24,6 +23,7 @@ import (
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/secret"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/transport"
 	"github.com/varvedb/varve/querier"
 )

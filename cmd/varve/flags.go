@@ -13,8 +13,8 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/gpu/alias"
 	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/transport"

@@ -14,10 +14,10 @@ const module = "github.com/varvedb/varve/"
 
 // layerings order the packages from top to bottom, with layers separated by ">". A package may import only from lower
 // layers, so packages in the same layer never import each other. A name also covers its subpackages, unless they are
-// listed themselves.
+// listed themselves. The first layering names only top-level folders, so no two of those import each other.
 var layerings = []string{
 	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
-		"blocks > cluster/slots gpu/alias > gpu/outofrange > pkg > proto",
+		"blocks > pkg > proto",
 	"blocks/exporter > blocks/backup blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
 		"blocks/catalog blocks/late blocks/local blocks/retention > blocks/source > blocks/block > blocks/downsample > " +
 		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
@@ -25,7 +25,7 @@ var layerings = []string{
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
 		"querier/internal",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
-	"cluster > cluster/state > cluster/gossip cluster/registry > cluster/slots",
+	"cluster > cluster/state > cluster/gossip cluster/registry",
 	"pkg > pkg/series",
 }
 
@@ -43,7 +43,7 @@ var restricted = map[string]string{
 	"github.com/prometheus/prometheus/storage/remote/otlptranslator": "distributor",
 	"github.com/prometheus/prometheus/web/api/v1":                    "querier",
 	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor ruler blocks benchmarks " +
-		"pkg/bucket pkg/rules gpu/alias",
+		"pkg/bucket pkg/rules pkg/alias",
 }
 
 func within(pkg, dir string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }
@@ -117,6 +117,7 @@ func TestImportRulesRejectViolations(t *testing.T) {
 		{"blocks/store", module + "blocks/importer"},
 		{"querier/plan", module + "querier/reader"},
 		{"cluster/state", module + "cluster"},
+		{"blocks/importer", module + "gpu/capacity"},
 		{"pkg/series", module + "pkg/tenant"},
 		{"ingester", "google.golang.org/grpc/codes"},
 	} {

@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // refTable holds a record for each of a tenant's series, with its slot (shard). It deals with two kinds of series.Ref:

@@ -22,9 +22,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Ingester creates calls to a local or remote ingester.

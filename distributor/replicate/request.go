@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // request is the state of one Append call. Each batch entry (a series with its samples) goes to the owners of its slot,

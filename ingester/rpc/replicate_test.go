@@ -8,9 +8,9 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // owner adapts WriteClient to replicate.Ingester.

@@ -15,7 +15,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/versions"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/querier/plan"

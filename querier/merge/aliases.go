@@ -10,7 +10,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
 // StoredName tells apart the stored series that make up a merged one. Lower values take precedence: the queried metric

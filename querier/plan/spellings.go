@@ -3,7 +3,7 @@ package plan
 import (
 	"github.com/prometheus/prometheus/promql/parser"
 
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
 // markSpellings decides from the text of a query, never from the data, under which name each selector returns the

@@ -13,8 +13,8 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // read holds what the calls of one request have in common: a view, the slots, and the ingesters that have failed.

@@ -11,9 +11,9 @@ import (
 
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Scan implements source.Source. The result has the streams of each ingester, and leaves it to the caller to merge the

@@ -15,7 +15,7 @@ import (
 	"github.com/prometheus/prometheus/model/metadata"
 
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/querier/internal/exemplars"
 )
 

@@ -21,9 +21,9 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/versions"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }

@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/versions"
-	"github.com/varvedb/varve/cluster/slots"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // AddVersions adds the versions of the tenant's samples on the ingesters to dst. They reflect every acknowledged write.

@@ -19,8 +19,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/cluster/slots"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 // Member is a snapshot of an ingester's state.

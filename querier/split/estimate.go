@@ -12,7 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/querier/plan"
 )
 

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/varvedb/varve/blocks/retention"
-	"github.com/varvedb/varve/gpu/alias"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 

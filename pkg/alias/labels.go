@@ -9,7 +9,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/gpu/outofrange"
+	"github.com/varvedb/varve/pkg/outofrange"
 )
 
 // RenamedLabels lists the labels that dcgm-exporter has renamed on all of its series, as {old, new} pairs. On a DCGM
