@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Quorum reads are only correct if queriers know every ingester that may have data for a slot (a shard of the series),
+// Quorum reads are only correct if queriers know every ingester that may have data for a slot,
 // even when gossip is delayed. An ingester therefore first announces the slot by listing it in its registry entry, and
 // accepts the slot's first series only after queriers have had time to read the entry (the propagation delay). In a
 // stable cluster, all owned slots are already announced, so writes continue during a bucket outage. The sets are:

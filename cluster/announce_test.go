@@ -14,7 +14,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// setOwned sets the slots (shards) assigned to the member, and whether it suspects a network partition.
+// setOwned sets the slots assigned to the member, and whether it suspects a network partition.
 func (c *testMember) setOwned(partitioned bool, owned slots.Set) {
 	v := *c.current.Load()
 	v.Owned, v.PartitionedSince = map[string]slots.Set{"i": owned}, time.Time{}
@@ -34,7 +34,7 @@ func (c *testMember) accepts(t *testing.T, tenant string) bool {
 	return err == nil
 }
 
-// During a bucket outage, an ingester accepts series only for the slots (shards) that are already in its registry
+// During a bucket outage, an ingester accepts series only for the slots that are already in its registry
 // entry, even after a restart.
 func TestUnregisteredSlotsRejected(t *testing.T) {
 	t.Parallel()

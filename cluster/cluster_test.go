@@ -353,7 +353,7 @@ func TestReregisterAfterPause(t *testing.T) {
 	require.NotNil(t, c.lookup(t, "i"), "a long pause triggers a write")
 }
 
-// A slot (shard) that has moved to another ingester is removed from the registry entry after state.HandoverPeriod.
+// A slot that has moved to another ingester is removed from the registry entry after state.HandoverPeriod.
 func TestStaleSlotsUnregistered(t *testing.T) {
 	t.Parallel()
 	c, ctx := newMember(t), t.Context()

@@ -27,7 +27,7 @@ type Config struct {
 	Version  string // Build version shown on the status page.
 	Dir      string // Directory for an ingester's state files.
 
-	// These must be the same on all members. SlotKeys are the labels used for sharding.
+	// These must be the same on all members. SlotKeys are the labels that determine the slot.
 	ClusterName       string
 	ReplicationFactor int
 	SlotKeys          slots.Keys
@@ -92,7 +92,7 @@ func (cfg *Config) clusterID() string {
 }
 
 // gossipLabel returns the label that members must share in order to gossip. It includes SlotKeys, because a querier
-// that shards series differently would skip ingesters that it needs.
+// that hashes series differently would skip ingesters that it needs.
 func (cfg *Config) gossipLabel() string {
 	hash := xxhash.Sum64String(fmt.Sprintf("%q %q", cfg.SlotKeys.Cluster, cfg.SlotKeys.Node))
 	return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), hash)

@@ -21,7 +21,7 @@ import (
 
 // localLoss records that the local ingester is missing samples that it acknowledged, for example because its disk was
 // replaced or corrupted. The ingester keeps serving, but does not count toward the read quorum of the affected slots
-// (shards) until its peers have uploaded their replicas of those samples; see recovery.go.
+// until its peers have uploaded their replicas of those samples; see recovery.go.
 type localLoss struct {
 	slots      slots.Set
 	detectedAt time.Time // Zero if the loss is open-ended; see closeOpenEnded.

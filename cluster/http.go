@@ -31,7 +31,7 @@ type clusterStatus struct {
 	Members           []memberStatus `json:"members"`
 }
 
-// slotStatus counts slots (shards) by how many of the ingesters assigned to them accept writes.
+// slotStatus counts slots by how many of the ingesters assigned to them accept writes.
 type slotStatus struct {
 	Total       int `json:"total"`
 	Healthy     int `json:"healthy"`     // All of them.

@@ -18,7 +18,7 @@ import (
 // rejected after that either reaches a quorum on the other ingesters or is retried by the client.
 const leaveGrace = 5 * time.Second
 
-// leave permanently removes the member. An ingester gives up its slots (shards), stops accepting writes, uploads all
+// leave permanently removes the member. An ingester gives up its slots, stops accepting writes, uploads all
 // data and deregisters; if any step fails, it returns to service. Unless force is set, it does not leave if that would
 // break a write quorum, and it waits until any data that it has lost is recovered.
 func (c *Cluster) leave(ctx context.Context, force bool) error {

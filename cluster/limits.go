@@ -7,7 +7,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Tenant limits are cluster-wide. An ingester derives its share of a limit from the slots (shards) that it and its
+// Tenant limits are cluster-wide. An ingester derives its share of a limit from the slots that it and its
 // peers have, and a distributor from the number of distributors.
 
 func (c *Cluster) ownedSlots() slots.Set { return c.current.Load().Owned[c.cfg.NodeName] }

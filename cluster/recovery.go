@@ -14,7 +14,7 @@ import (
 // When an ingester loses data, its peers may hold the last replica of acknowledged samples. Recovery does not copy
 // those samples back, but gets them into the bucket:
 //
-//  1. The loss appears in the registry, with the affected slots (shards); see state.Loss.
+//  1. The loss appears in the registry, with the affected slots; see state.Loss.
 //  2. Each peer that has one of those slots uploads all of its data, including the TSDB head, and notes this "recovery
 //     upload" in its own registry entry.
 //  3. Once all queriers have had time to discover the uploads, resolveLosses removes the loss from the registry.

@@ -24,7 +24,7 @@ import (
 // what data the ingester may have, and the related files on disk. Only this process writes the entry, but peers may
 // remove it. Updates are ordered so that the entry remains correct after a crash at any point:
 //
-//   - Queriers get time to see a slot (shard) in the entry before its first series is accepted, and new series are
+//   - Queriers get time to see a slot in the entry before its first series is accepted, and new series are
 //     rejected before the slot is removed. See announce.go, which also defines the held, required and announced slots.
 //   - The upload watermark (the time before which all samples are in the bucket) is lowered in the entry before older
 //     samples are accepted, and raised in the entry only after the ingester enforces the higher value; see

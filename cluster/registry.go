@@ -71,7 +71,7 @@ func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) err
 }
 
 // registryWriteLoop keeps the local ingester's registry entry up to date. It is woken for urgent changes, such as new
-// slots (shards), and otherwise runs every registryInterval.
+// slots, and otherwise runs every registryInterval.
 func (c *Cluster) registryWriteLoop(ctx context.Context) {
 	tick := time.NewTicker(registryInterval)
 	defer tick.Stop()

@@ -14,7 +14,7 @@ import (
 func markerName(name string) string { return name + registry.MarkerSuffix }
 
 // markUnderReplicated adds a marker to the registry to say that the named ingester may be missing samples in the held
-// slots (shards), after a host crash or /cluster/forget. A quorum read could miss a sample's only remaining replica, so
+// slots, after a host crash or /cluster/forget. A quorum read could miss a sample's only remaining replica, so
 // queriers read all replicas until the remaining ones are uploaded and the marker is removed; see recovery.go.
 // lost is the data that is given up, if any.
 func (cfg *Config) markUnderReplicated(

@@ -23,7 +23,7 @@ type views struct {
 	rulers   slots.Rendezvous
 }
 
-// WriteView returns the ingesters that currently own each slot (shard), for distributors.
+// WriteView returns the ingesters that currently own each slot, for distributors.
 func (c *Cluster) WriteView() *replicate.View { return c.current.Load().write }
 
 // ReadView returns the ingesters that may hold samples not yet visible in the bucket, for queriers.

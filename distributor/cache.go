@@ -25,7 +25,7 @@ import (
 // their series: evicting one to admit another would make every lookup a miss, instead of only those of the excess.
 type labelCache struct {
 	hash      func([]byte) uint64
-	shards    [cacheShards]cacheShard
+	stripes   [cacheStripes]cacheStripe
 	fragments fragmentTable
 	budget    cacheBudget
 	closed    atomic.Bool // If set, inserted entries are not stored.
@@ -43,7 +43,7 @@ type cacheEntry struct {
 	flags atomic.Uint32
 
 	// epoch and id are the fields of the Appender's series.Ref. A seqlock lets readers load both without locking:
-	// writers hold the shard's lock, and version is odd during a write.
+	// writers hold the stripe's lock, and version is odd during a write.
 	version   atomic.Uint32
 	epoch, id atomic.Uint64
 
@@ -68,8 +68,8 @@ type nonCanonical struct {
 	needs   privilege
 }
 
-// cacheShard is an open-addressing hash table with linear probing.
-type cacheShard struct {
+// cacheStripe is an open-addressing hash table with linear probing.
+type cacheStripe struct {
 	mu    sync.Mutex
 	slots []*cacheEntry // INVARIANT: The length is zero or a power of two.
 	n     int           // Occupied slots. INVARIANT: At most 3/4 of len(slots).
@@ -82,7 +82,7 @@ type cacheBudget struct {
 }
 
 const (
-	cacheShards = 64
+	cacheStripes = 64
 	// entryOverhead is the size of an entry and its share of the hash table, in bytes.
 	entryOverhead = 80
 	// maxCachedLabelBytes is the size above which label sets are not cached, because they are probably invalid.
@@ -192,7 +192,7 @@ func (e *cacheEntry) size() int64 {
 
 // find returns the entry for raw, whose hash is h, or nil.
 func (c *labelCache) find(h uint64, raw []byte) *cacheEntry {
-	s := c.shard(h)
+	s := c.stripe(h)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	e := s.find(h, raw)
@@ -209,7 +209,7 @@ func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 	e := &cacheEntry{hash: h, nonCanonical: x}
 	e.name, e.rest = splitLabels(raw)
 	e.touch()
-	s := c.shard(h)
+	s := c.stripe(h)
 	if len(raw) > maxCachedLabelBytes {
 		e.markEvicted()
 		return e
@@ -225,14 +225,14 @@ func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 	return e
 }
 
-func (c *labelCache) shard(h uint64) *cacheShard {
-	return &c.shards[h>>32%cacheShards]
+func (c *labelCache) stripe(h uint64) *cacheStripe {
+	return &c.stripes[h>>32%cacheStripes]
 }
 
 // size returns the number of entries and their size in bytes.
 func (c *labelCache) size() (entries int, bytes int64) {
-	for i := range c.shards {
-		s := &c.shards[i]
+	for i := range c.stripes {
+		s := &c.stripes[i]
 		s.mu.Lock()
 		entries += s.n
 		s.mu.Unlock()
@@ -240,7 +240,7 @@ func (c *labelCache) size() (entries int, bytes int64) {
 	return entries, c.budget.Used()
 }
 
-func (s *cacheShard) find(h uint64, raw []byte) *cacheEntry {
+func (s *cacheStripe) find(h uint64, raw []byte) *cacheEntry {
 	if s.n == 0 {
 		return nil
 	}
@@ -252,10 +252,10 @@ func (s *cacheShard) find(h uint64, raw []byte) *cacheEntry {
 	return nil
 }
 
-func (s *cacheShard) home(h uint64) int  { return int(h) & (len(s.slots) - 1) }
-func (s *cacheShard) nextSlot(i int) int { return (i + 1) & (len(s.slots) - 1) }
+func (s *cacheStripe) home(h uint64) int  { return int(h) & (len(s.slots) - 1) }
+func (s *cacheStripe) nextSlot(i int) int { return (i + 1) & (len(s.slots) - 1) }
 
-func (s *cacheShard) put(e *cacheEntry) {
+func (s *cacheStripe) put(e *cacheEntry) {
 	if s.n*4 >= len(s.slots)*3 {
 		s.grow()
 	}
@@ -267,7 +267,7 @@ func (s *cacheShard) put(e *cacheEntry) {
 	s.n++
 }
 
-func (s *cacheShard) grow() {
+func (s *cacheStripe) grow() {
 	old := s.slots
 	s.slots = make([]*cacheEntry, max(8, 2*len(old)))
 	s.n = 0
@@ -279,7 +279,7 @@ func (s *cacheShard) grow() {
 }
 
 // store adds e to s if it fits, and reports whether it did.
-func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
+func (c *labelCache) store(s *cacheStripe, e *cacheEntry) bool {
 	// Its fragments are counted in full, because finding out whether they are new takes a lock.
 	if c.closed.Load() || !c.budget.Allows(e.size()+e.name.size()+e.rest.size(), c.budget.max) {
 		return false
@@ -291,8 +291,8 @@ func (c *labelCache) store(s *cacheShard, e *cacheEntry) bool {
 
 // retain rebuilds the tables with the entries that keep accepts. It evicts the others, and returns their references.
 func (c *labelCache) retain(keep func(*cacheEntry) bool) (unused []series.Ref) {
-	for i := range c.shards {
-		s := &c.shards[i]
+	for i := range c.stripes {
+		s := &c.stripes[i]
 		s.mu.Lock()
 		old := s.slots
 		// A smaller table would take the entries in the order of their slots, which makes probing quadratic.
@@ -329,7 +329,7 @@ func (e *cacheEntry) ref() series.Ref {
 // setRef stores r in e for later requests. It returns the reference that is no longer used: the previous one, which may
 // be zero, or r itself if e has been evicted.
 func (c *labelCache) setRef(e *cacheEntry, r series.Ref) (unused series.Ref) {
-	s := c.shard(e.hash)
+	s := c.stripe(e.hash)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if e.evicted() {

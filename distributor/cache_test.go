@@ -122,8 +122,8 @@ func TestFullCacheAdmitsOtherTenants(t *testing.T) {
 // actualBytes recomputes the size of the cache's entries and fragments.
 func (c *labelCache) actualBytes() int64 {
 	total := int64(0)
-	for i := range c.shards {
-		for _, e := range c.shards[i].slots {
+	for i := range c.stripes {
+		for _, e := range c.stripes[i].slots {
 			if e != nil {
 				total += e.size()
 			}
@@ -194,8 +194,8 @@ func TestCacheMatchesModel(t *testing.T) {
 				t.Fatalf("got %d entries and %d bytes (actually %d), want at most %d bytes",
 					n, bytes, c.actualBytes(), c.budget.max)
 			}
-			for _, e := range c.shards[0].slots {
-				if e != nil && c.shards[0].find(e.hash, e.appendRaw(nil)) != e {
+			for _, e := range c.stripes[0].slots {
+				if e != nil && c.stripes[0].find(e.hash, e.appendRaw(nil)) != e {
 					t.Fatalf("%s is not reachable from its home slot", e)
 				}
 			}

@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// If an ingester's disk stays full, its slots (shards of the series) are reassigned to other ingesters, so that the
+// If an ingester's disk stays full, its slots are reassigned to other ingesters, so that the
 // cluster can tolerate another failure.
 func TestClusterReassignsSlotsOfFullDisk(t *testing.T) {
 	skipIfShort(t)

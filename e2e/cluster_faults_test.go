@@ -500,7 +500,7 @@ func (c *chaos) waitReconnect(g guarantee) {
 	}
 }
 
-// waitSlotsHealthy waits until all distributors can write every replica of every slot (shard), so that the next fault
+// waitSlotsHealthy waits until all distributors can write every replica of every slot, so that the next fault
 // does not overlap with this one. An ingester whose disk was full takes 10s to announce that it accepts writes again.
 func (c *chaos) waitSlotsHealthy() {
 	c.t.Helper()

@@ -12,7 +12,7 @@ import (
 )
 
 // With six ingesters in three zones and a custom node label, a query for one GPU node reads only the ingesters that own
-// the node's slot (shard), and the cluster tolerates the loss of a whole zone.
+// the node's slot, and the cluster tolerates the loss of a whole zone.
 func TestClusterZones(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -76,7 +76,7 @@ func TestClusterZones(t *testing.T) {
 	})
 	waitFor(t, "unrestricted queries read two of three zones", func() bool { return fanout("") == 4 })
 	require.Equal(t, `"5"`, sum(`cluster="c",machine="m-7"`))
-	// Series are sharded by machine, which comes first in --slots.node-labels. A matcher on the node label therefore does
+	// Series are hashed by machine, which comes first in --slots.node-labels. A matcher on the node label therefore does
 	// not identify a slot, and the query must read two whole zones of two ingesters each.
 	waitFor(t, "a query by node reads two zones", func() bool { return fanout(`cluster="c",node="pod"`) == 4 })
 

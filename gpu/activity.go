@@ -8,7 +8,7 @@ import (
 )
 
 // Whether a GPU is stalled or blocked depends on the other GPUs of its workload, which other rulers may record. So each
-// step puts what is unusual into its checkpoint, and the next one reads that from all shards. A single ruler does the
+// step puts what is unusual into its checkpoint, and the next one reads that from all lanes. A single ruler does the
 // same from memory, which keeps the results independent of the number of rulers.
 
 // Values of metricActivity's "activity" label. Unless noted, the value is the last step at which the GPU worked.
@@ -61,23 +61,23 @@ func (f failure) precedes(o failure) bool {
 	return o.time == 0 || cmp.Or(cmp.Compare(f.time, o.time), cmp.Compare(f.uuid, o.uuid), cmp.Compare(f.node, o.node)) < 0
 }
 
-// bulletin is what one step tells the next about the GPUs of all shards.
+// bulletin is what one step tells the next about the GPUs of all lanes.
 type bulletin struct {
 	suspect, working, blocked map[job]bool
 	failures                  map[job][]failure
 	incidents                 map[nodeKey][]notice
 	causes                    map[string]bool // The GPUs and ports whose failure costs time.
 	hints                     map[string]hint // By GPU.
-	idlePower                 map[modelShard]float64
+	idlePower                 map[modelLane]float64
 }
 
-type modelShard struct{ model, shard string }
+type modelLane struct{ model, lane string }
 
 func newBulletin() *bulletin {
 	return &bulletin{
 		suspect: map[job]bool{}, working: map[job]bool{}, blocked: map[job]bool{}, failures: map[job][]failure{},
 		incidents: map[nodeKey][]notice{}, causes: map[string]bool{}, hints: map[string]hint{},
-		idlePower: map[modelShard]float64{},
+		idlePower: map[modelLane]float64{},
 	}
 }
 
@@ -136,11 +136,11 @@ type classifier struct {
 	out            *output
 	previous, next *bulletin
 	maxSpinPower   map[string]float64 // By model, if it is known.
-	emptyPower     map[modelShard][]float64
+	emptyPower     map[modelLane][]float64
 }
 
 func newClassifier(out *output, previous *bulletin) *classifier {
-	c := &classifier{out, previous, newBulletin(), map[string]float64{}, map[modelShard][]float64{}}
+	c := &classifier{out, previous, newBulletin(), map[string]float64{}, map[modelLane][]float64{}}
 	byModel := map[string][]float64{}
 	for key, watts := range previous.idlePower {
 		byModel[key.model] = append(byModel[key.model], watts)
@@ -301,7 +301,7 @@ func (c *classifier) note(d *device, entries []entry) {
 }
 
 func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
-	key := modelShard{d.model, shardDigits[d.shard : d.shard+1]}
+	key := modelLane{d.model, laneDigits[d.lane : d.lane+1]}
 	values := c.emptyPower[key]
 	if isEmpty {
 		values = append(values, d.last.power)
@@ -309,11 +309,11 @@ func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
 	c.emptyPower[key] = values
 }
 
-// finish records the idle power of each model and shard, which keeps its value while none of those GPUs is empty.
+// finish records the idle power of each model and lane, which keeps its value while none of those GPUs is empty.
 func (c *classifier) finish() *bulletin {
 	for key, values := range c.emptyPower {
 		if watts := known(math.Round(median(values)), c.previous.idlePower[key]); watts > 0 {
-			c.out.addTotal(metricIdlePower, watts, "model", key.model, "shard", key.shard)
+			c.out.addTotal(metricIdlePower, watts, "model", key.model, "lane", key.lane)
 			c.next.idlePower[key] = watts
 		}
 	}

@@ -309,14 +309,14 @@ func requireSameOnAnyRulers(t *testing.T, spec *Spec, db memDB, from, to int) {
 			got.insert(m...)
 		}
 	}
-	require.Equal(t, want.matrix().String(), mergeShards(got).String())
+	require.Equal(t, want.matrix().String(), mergeLanes(got).String())
 }
 
-// mergeShards combines the parts of the usage that rulers have recorded.
-func mergeShards(db memDB) promql.Matrix {
+// mergeLanes combines the parts of the usage that rulers have recorded.
+func mergeLanes(db memDB) promql.Matrix {
 	merged := memDB{}
 	for _, s := range db.matrix() {
-		merged.insert(promql.Series{Metric: labels.NewBuilder(s.Metric).Del("shards").Labels(), Floats: s.Floats})
+		merged.insert(promql.Series{Metric: labels.NewBuilder(s.Metric).Del("lanes").Labels(), Floats: s.Floats})
 	}
 	m := merged.matrix()
 	for i, s := range m {

@@ -43,7 +43,7 @@ const (
 	recordClosure   = "closure"
 	recordLease     = "lease"      // When it was last confirmed, unless the exporter names the owner.
 	recordIncident  = "incident"   // Of a GPU or a port; when it last held.
-	recordIdlePower = "idle_power" // Of a model and shard, in watts.
+	recordIdlePower = "idle_power" // Of a model and lane, in watts.
 	recordJobHost   = "job_host"   // Of a set of pods; the time of its last job.
 	recordLevel     = "level"      // Of a port; see tracker.fallen.
 )
@@ -62,8 +62,8 @@ type checkpoint struct {
 // They cover the labels of the records. Their values would differ after nearly every late sample, to no effect.
 type digests map[partition]uint32
 
-// partition is a part of the state that one writer can replace. Its shard is empty for what all rulers know.
-type partition struct{ cluster, shard string }
+// partition is a part of the state that one writer can replace. Its lane is empty for what all rulers know.
+type partition struct{ cluster, lane string }
 
 // Values of metricDigest's label "of".
 const (
@@ -85,7 +85,7 @@ func (o *output) saveTotal(kind string, v float64, pairs ...string) {
 // mix combines two hashes. A sum would not notice if two GPUs swapped their records.
 func mix(a, b uint64) uint32 { return uint32((a | 1) * (b | 1) >> 32) }
 
-func (d *device) partition() partition { return partition{d.cluster, shardDigits[d.shard : d.shard+1]} }
+func (d *device) partition() partition { return partition{d.cluster, laneDigits[d.lane : d.lane+1]} }
 
 // recordCheckpoint completes the checkpoint of the current step. The classifier has saved the activities.
 func (t *tracker) recordCheckpoint(out *output) {
@@ -95,23 +95,23 @@ func (t *tracker) recordCheckpoint(out *output) {
 		}
 	}
 	for key, watts := range t.bulletin.idlePower {
-		out.saveTotal(recordIdlePower, watts, "model", key.model, "shard", key.shard)
+		out.saveTotal(recordIdlePower, watts, "model", key.model, "lane", key.lane)
 	}
 	for k, i := range t.incidents {
 		pairs := []string{
-			"cluster", k.cluster, "node", k.node, "id", k.id, "shard", k.shard,
+			"cluster", k.cluster, "node", k.node, "id", k.id, "lane", k.lane,
 			"reason", i.reason, "counted", strconv.FormatBool(i.counted),
 		}
-		out.digests[partition{k.cluster, k.shard}] += uint32(out.hash(recordIncident, pairs))
+		out.digests[partition{k.cluster, k.lane}] += uint32(out.hash(recordIncident, pairs))
 		out.saveTotal(recordIncident, seconds(i.seen), append(pairs, "since", strconv.FormatInt(i.since, 10))...)
 	}
-	if t.shards[0] {
+	if t.lanes[0] {
 		t.saveShared(out)
 	}
 	for of, all := range map[string]digests{digestBefore: t.digests, digestAfter: out.digests} {
 		for p, digest := range all {
 			out.addTotal(metricDigest, float64(digest),
-				"version", checkpointVersion, "of", of, "cluster", p.cluster, "shard", p.shard)
+				"version", checkpointVersion, "of", of, "cluster", p.cluster, "lane", p.lane)
 		}
 	}
 	t.digests, out.digests = out.digests, digests{}
@@ -179,7 +179,7 @@ func (r record) lease(teamLabels []string) lease {
 func (r record) notice() notice {
 	since, _ := strconv.ParseInt(r.Get("since"), 10, 64)
 	return notice{
-		incidentKey{nodeKey{r.Get("cluster"), r.Get("node")}, r.Get("id"), r.Get("shard")},
+		incidentKey{nodeKey{r.Get("cluster"), r.Get("node")}, r.Get("id"), r.Get("lane")},
 		incident{since: since, seen: millis(r.value), reason: r.Get("reason"), counted: r.Get("counted") == "true"},
 	}
 }
@@ -267,7 +267,7 @@ func (t *tracker) loadLedger(c *checkpoint) {
 	t.bulletin.load(c.records)
 	clear(t.incidents)
 	t.digests = maps.Clone(c.digests)
-	maps.DeleteFunc(t.digests, func(p partition, _ uint32) bool { return !t.shards.writes(p) })
+	maps.DeleteFunc(t.digests, func(p partition, _ uint32) bool { return !t.lanes.writes(p) })
 	for _, d := range t.order {
 		d.failed, d.closure = false, closure{}
 		d.leases = slices.DeleteFunc(d.leases, func(l lease) bool { return l.basis != byExporter })
@@ -282,7 +282,7 @@ func (t *tracker) loadLedger(c *checkpoint) {
 				metric: r.Get("metric"), cluster: r.Get("cluster"), rack: r.Get("rack"), node: r.Get("node"),
 				device: r.Get("device"), port: r.Get("port"),
 			}] = r.value
-		case kind == recordIncident && t.shards.writes(partition{shard: r.Get("shard")}):
+		case kind == recordIncident && t.lanes.writes(partition{lane: r.Get("lane")}):
 			n := r.notice()
 			t.incidents[n.incidentKey] = n.incident
 		case d == nil:
@@ -317,7 +317,7 @@ func (k *task) load(r record) {
 	}
 }
 
-// bulletinRecords are the kinds of records that concern other shards.
+// bulletinRecords are the kinds of records that concern other lanes.
 var bulletinRecords = []string{recordActivity, recordHint, recordClosure, recordIncident, recordIdlePower}
 
 func (b *bulletin) load(records []record) {
@@ -333,7 +333,7 @@ func (b *bulletin) load(records []record) {
 			n := r.notice()
 			b.incidents[n.nodeKey] = append(b.incidents[n.nodeKey], n)
 		case recordIdlePower:
-			b.idlePower[modelShard{r.Get("model"), r.Get("shard")}] = r.value
+			b.idlePower[modelLane{r.Get("model"), r.Get("lane")}] = r.value
 		}
 	}
 }
@@ -391,9 +391,9 @@ func differ(left, assumed digests, matters func(partition) bool) bool {
 func (t *tracker) firstReplaced(links map[int64]link, steps rules.Steps) int64 {
 	for at := steps.Start; at <= steps.End; at += steps.Interval {
 		next, hasNext := links[at+steps.Interval]
-		concerns := func(p partition) bool { return p.shard == "" || t.shards.writes(p) }
+		concerns := func(p partition) bool { return p.lane == "" || t.lanes.writes(p) }
 		if at == t.time {
-			next.before, hasNext, concerns = t.digests, true, t.shards.writes
+			next.before, hasNext, concerns = t.digests, true, t.lanes.writes
 		}
 		left := links[at].after
 		matters := func(p partition) bool {

@@ -18,8 +18,8 @@ type device struct {
 	id string
 	identity
 	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
-	shard   int
-	own     bool // It is in one of the tracker's shards.
+	lane    int
+	own     bool // It is in one of the tracker's lanes.
 	removed bool // It is no longer in the inventory.
 
 	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.

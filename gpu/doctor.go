@@ -103,7 +103,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	rows := slices.Collect(in.rows)
 	d.checkUnits(rows)
 	d.checkScrapes(rows)
-	t, out := newTracker(spec, scanner.shards), newOutput()
+	t, out := newTracker(spec, scanner.lanes), newOutput()
 	t.run(in, out)
 	var computed promql.Matrix
 	_ = out.flush(ctx, appendTo(&computed)) // That cannot fail.

@@ -18,8 +18,8 @@ type incident struct {
 // incidentKey identifies the part that has had an incident.
 type incidentKey struct {
 	nodeKey
-	id    string // Of a GPU, "cluster/node/device" for a port, or "cluster/node" for a node.
-	shard string // Only a GPU has one.
+	id   string // Of a GPU, "cluster/node/device" for a port, or "cluster/node" for a node.
+	lane string // Only a GPU has one.
 }
 
 // notice is an incident as all rulers know it.
@@ -71,7 +71,7 @@ func (t *tracker) noteUnreadyNodes() {
 // noteFaults notes the incident that a GPU has, and returns the time of the fault that disables it, or 0. Silence is a
 // fault only if the node's other GPUs report, or its scheduler has lost the node or singled out the GPU.
 func (t *tracker) noteFaults(d *device) (disabledSince int64) {
-	key, h := incidentKey{nodeKey{d.cluster, d.node}, d.id, d.partition().shard}, d.host
+	key, h := incidentKey{nodeKey{d.cluster, d.node}, d.id, d.partition().lane}, d.host
 	reporting := d.reporting(t.time)
 	isNewXID := d.xid.time != 0 && t.time-d.xid.time <= lookback.Milliseconds()
 	isSingledOut := d.withdrawn && h.withdrawn < len(h.devices) // A restart of the device plugin withdraws all.
@@ -102,7 +102,7 @@ func (t *tracker) spreadIncidents() {
 			f.lasts = t.time-n.seen <= t.cfg.Interval.Milliseconds()
 			for _, d := range t.hosts[node].devices {
 				for _, l := range d.leases {
-					if n.shard == "" || n.id == d.id {
+					if n.lane == "" || n.id == d.id {
 						j := job{d.cluster, l.peers}
 						t.bulletin.failures[j] = append(t.bulletin.failures[j], f)
 					}

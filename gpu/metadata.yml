@@ -8,7 +8,7 @@ gpu_xid_timestamp_seconds: When the GPU's last XID was first seen.
 gpu_model_settings_hash: Hash of the sources, recording rules and flags with which the GPU model recorded a step.
 gpu_model_checkpoint: Internal state from which the GPU model continues after a step.
 gpu_model_checkpoint_hash: Hash of the internal state of the GPU model before and after a step.
-gpu_model_timestamp_seconds: Time of the last evaluation of a shard of the GPU model.
+gpu_model_timestamp_seconds: Time of the last evaluation of a lane of the GPU model.
 gpu_model_reporting_gpus: GPUs that report.
 gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
 gpu_model_unmatched_series: Series of training jobs and inference servers that match no workload.

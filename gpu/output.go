@@ -143,10 +143,10 @@ func (o *output) total(metric string, pairs []string) *outputSeries {
 	return o.seriesIn(groupOf(o, o.totals, key), key, metric, pairs)
 }
 
-// addHeartbeat declares that the step of a shard is complete. It is stored after all other series.
-func (o *output) addHeartbeat(shard string) {
+// addHeartbeat declares that the step of a lane is complete. It is stored after all other series.
+func (o *output) addHeartbeat(lane string) {
 	if !o.discards {
-		pairs := []string{"shard", shard}
+		pairs := []string{"lane", lane}
 		o.accumulate(o.seriesIn(&o.heartbeats, o.hash(metricHeartbeat, pairs), metricHeartbeat, pairs), seconds(o.time))
 	}
 }

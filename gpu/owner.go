@@ -100,7 +100,7 @@ func (t *tracker) recordJobHosts(out *output) {
 	for k, lastJob := range t.jobHosts {
 		if t.time-lastJob > t.cfg.Expiry.Milliseconds() {
 			delete(t.jobHosts, k)
-		} else if t.shards[0] {
+		} else if t.lanes[0] {
 			out.addTotal(metricJobHost, seconds(lastJob), "cluster", k.cluster, "namespace", k.stem.namespace,
 				"workload", k.stem.name)
 		}

@@ -86,16 +86,16 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 	if in.actions, err = readActions(ctx, query, t.time, steps); err != nil {
 		return false, fmt.Errorf("read operator actions: %w", err)
 	}
-	if t.shards[0] {
+	if t.lanes[0] {
 		if in.signals, err = r.scanner.readSignals(ctx, query, steps); err != nil {
 			return false, err
 		}
 	}
-	if !t.shards.isComplete() && t.time != 0 {
+	if !t.lanes.isComplete() && t.time != 0 {
 		kinds := labels.MustNewMatcher(labels.MatchRegexp, "record", strings.Join(bulletinRecords, "|"))
 		records, err := readRecords(ctx, query, t.time, append(versioned(metricCheckpoint), kinds))
 		if err != nil {
-			return false, fmt.Errorf("read the activity of other shards: %w", err)
+			return false, fmt.Errorf("read the activity of other lanes: %w", err)
 		}
 		t.bulletin.load(records)
 	}
@@ -158,7 +158,7 @@ func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, from, to 
 	r.out.discards = true
 	err := r.restore(ctx, query, from)
 	interval := r.spec.cfg.Interval
-	// One step at a time, because each needs the bulletins of the other shards.
+	// One step at a time, because each needs the bulletins of the other lanes.
 	for at := from + interval.Milliseconds(); at <= to && err == nil; at += interval.Milliseconds() {
 		_, err = r.advance(ctx, query, rules.StepsIn(at, at, interval))
 	}
@@ -210,7 +210,7 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 		return err
 	}
 	scanner := newScanner(r.spec, r.opts)
-	t := newTracker(r.spec, scanner.shards)
+	t := newTracker(r.spec, scanner.lanes)
 	t.load(c)
 	if len(t.devices) > 0 {
 		if len(c.digests) == 0 {
@@ -244,7 +244,7 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 	if err != nil {
 		return err
 	}
-	past := newTracker(r.spec, t.shards)
+	past := newTracker(r.spec, t.lanes)
 	for at := steps.Start; at <= steps.End; at += steps.Interval {
 		past.updateDevices(at, in)
 	}
@@ -252,7 +252,7 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 	return nil
 }
 
-// lastStep returns the last step that all shards have recorded up to the given time, or 0 if its inventory would have
+// lastStep returns the last step that all lanes have recorded up to the given time, or 0 if its inventory would have
 // expired.
 //
 // The value of a heartbeat is its own timestamp. An import can hold others, and restoring from a step that was never
@@ -260,9 +260,9 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int64) (int64, error) {
 	window := cfg.Expiry + lookback
 	recent := fmt.Sprintf("last_over_time(%s[%s])", metricHeartbeat, model.Duration(window))
-	last := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, MaxShards)
+	last := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, NumLanes)
 	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()) == %d)[%s:%s])", // It is slower.
-		metricHeartbeat, MaxShards, model.Duration(window), model.Duration(cfg.Interval))
+		metricHeartbeat, NumLanes, model.Duration(window), model.Duration(cfg.Interval))
 	for _, expr := range []string{last, lastValid} {
 		step, err := readStep(ctx, query, expr, until)
 		if err != nil || step == 0 || step >= until-window.Milliseconds() {
@@ -321,16 +321,16 @@ func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules
 	return list, err
 }
 
-// readLinks returns the digests of those steps that all shards have stored.
+// readLinks returns the digests of those steps that all lanes have stored.
 func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (map[int64]link, error) {
-	expr := fmt.Sprintf("%s and on () count(%s) >= %d", versioned(metricDigest), metricHeartbeat, MaxShards)
+	expr := fmt.Sprintf("%s and on () count(%s) >= %d", versioned(metricDigest), metricHeartbeat, NumLanes)
 	m, err := readExactly(ctx, query, expr, steps)
 	if err != nil {
 		return nil, fmt.Errorf("read the hashes of checkpoints: %w", err)
 	}
 	links := map[int64]link{}
 	for _, s := range m {
-		of, key := s.Metric.Get("of"), partition{s.Metric.Get("cluster"), s.Metric.Get("shard")}
+		of, key := s.Metric.Get("of"), partition{s.Metric.Get("cluster"), s.Metric.Get("lane")}
 		for _, p := range s.Floats {
 			if _, ok := links[p.T]; !ok {
 				links[p.T] = link{digests{}, digests{}}

@@ -40,7 +40,7 @@ func (in *input) rows(yield func(*row) bool) {
 type scanner struct {
 	cfg      Config
 	readers  []reader
-	shards   shardSet
+	lanes    laneSet
 	maxBytes int64 // See Options.
 
 	run         int
@@ -52,7 +52,7 @@ type scanner struct {
 
 func newScanner(spec *Spec, opts Options) *scanner {
 	return &scanner{
-		cfg: spec.cfg, readers: spec.readers, shards: shardsOf(opts.Rank), maxBytes: cmp.Or(opts.MaxBytes, math.MaxInt64),
+		cfg: spec.cfg, readers: spec.readers, lanes: lanesOf(opts.Rank), maxBytes: cmp.Or(opts.MaxBytes, math.MaxInt64),
 		caches: map[*schema]*labelCache{}, tables: map[*read]*table{},
 	}
 }
@@ -97,7 +97,7 @@ func (s *scanner) readFields(
 			continue
 		}
 		in.hasGPUs = true
-		if err := readAll(reader.reads, s.shards.matcher(presence)); err != nil {
+		if err := readAll(reader.reads, s.lanes.matcher(presence)); err != nil {
 			return nil, err
 		}
 	}

@@ -89,7 +89,7 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 		case !ok || traits&ofHost != 0 || !isFinite(v) && r.field != fieldLoss:
 			continue
 		case r.field == fieldFailure:
-			out.addTotal(metricFailedReads, 1, "shard", "0", "source", r.Name, "error", r.get("error"))
+			out.addTotal(metricFailedReads, 1, "lane", "0", "source", r.Name, "error", r.get("error"))
 			continue
 		case traits&ofWorkload != 0:
 			if key.workload = dir.workloadOf(r); key.workload == nil {

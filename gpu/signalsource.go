@@ -16,7 +16,7 @@ import (
 )
 
 // A signal is a field that belongs to a port, a coolant loop or a workload instead of a GPU. The ruler that has the
-// first shard reads all signals, and records each under its own name. This file has the queries.
+// first lane reads all signals, and records each under its own name. This file has the queries.
 
 // The signals that have a meaning to the tracker.
 const (

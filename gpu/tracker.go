@@ -13,16 +13,16 @@ import (
 // results depend only on that state and its input. See checkpoint.go for how the state is saved.
 type tracker struct {
 	cfg      Config
-	settings float64  // See Spec.
-	shards   shardSet // Those to record. Of the other GPUs, it knows only what their presence tells.
-	time     int64    // The last step, in Unix milliseconds, or 0.
+	settings float64 // See Spec.
+	lanes    laneSet // Those to record. Of the other GPUs, it knows only what their presence tells.
+	time     int64   // The last step, in Unix milliseconds, or 0.
 
 	devices   map[string]*device
 	order     []*device                // The same, in a stable order.
 	jobHosts  map[hostKey]int64        // The last step at which each ran a job.
 	bulletin  *bulletin                // Of the last step.
 	fallen    map[signalKey]float64    // The level to which a port has yet to return.
-	incidents map[incidentKey]incident // Of the own shards.
+	incidents map[incidentKey]incident // Of the own lanes.
 	snapshots map[feed]*snapshot
 	digests   digests // Of the last checkpoint.
 
@@ -41,9 +41,9 @@ type tracker struct {
 	departed []*device // Those whose node has just left its scheduler.
 }
 
-func newTracker(spec *Spec, shards shardSet) *tracker {
+func newTracker(spec *Spec, lanes laneSet) *tracker {
 	return &tracker{
-		cfg: spec.cfg, settings: spec.settings, shards: shards,
+		cfg: spec.cfg, settings: spec.settings, lanes: lanes,
 		devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
 		incidents: map[incidentKey]incident{}, snapshots: map[feed]*snapshot{},
 	}
@@ -54,8 +54,8 @@ type nodeKey struct{ cluster, node string }
 func (t *tracker) add(id string) *device {
 	nan := math.NaN()
 	d := &device{id: id, added: t.time, history: history{interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}}
-	d.shard = shardOf(id)
-	d.own = t.shards[d.shard]
+	d.lane = laneOf(id)
+	d.own = t.lanes[d.lane]
 	t.devices[id] = d
 	t.order = append(t.order, d)
 	return d
@@ -312,7 +312,7 @@ func (t *tracker) record(in *input, out *output) {
 		ledger.classifier.announce(d, activityLost, d.sampleTime)
 	}
 	t.recordJobHosts(out)
-	if t.shards[0] {
+	if t.lanes[0] {
 		t.recordTotals(out)
 		t.recordServices(out)
 		t.noteUnreadyNodes()
@@ -321,7 +321,7 @@ func (t *tracker) record(in *input, out *output) {
 	next := ledger.classifier.finish()
 	t.recordIncidents(out, next)
 	t.bulletin = next
-	t.recordShards(out)
+	t.recordLanes(out)
 }
 
 // allocateAll decides who holds each GPU, and whether that can be known.
@@ -347,16 +347,16 @@ func (t *tracker) allocateAll() {
 	}
 }
 
-// recordShards records what each shard has of its own. Rulers may have different settings, and a read may fail on one.
-func (t *tracker) recordShards(out *output) {
-	for i, digit := range shardDigits {
-		if !t.shards[i] {
+// recordLanes records what each lane has of its own. Rulers may have different settings, and a read may fail on one.
+func (t *tracker) recordLanes(out *output) {
+	for i, digit := range laneDigits {
+		if !t.lanes[i] {
 			continue
 		}
 		out.addHeartbeat(string(digit))
-		out.addTotal(metricSettings, t.settings, "shard", string(digit))
+		out.addTotal(metricSettings, t.settings, "lane", string(digit))
 		for _, r := range t.failures {
-			out.addTotal(metricFailedReads, 1, "shard", string(digit), "source", r.Name, "error", r.get("error"))
+			out.addTotal(metricFailedReads, 1, "lane", string(digit), "source", r.Name, "error", r.get("error"))
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 
 // These series say how much workloads use of the GPUs that they pay for. Like the ledger's, their samples hold the
 // amount for one step. They are not recorded for each GPU, which would take many more series. If rulers share it,
-// each records the sums of its own GPUs, with the label "shards".
+// each records the sums of its own GPUs, with the label "lanes".
 const (
 	// Active seconds are GPU-seconds times the reading that the label "reading" names. Dividing them by the measured
 	// seconds, in which that reading was known, gives its mean.
@@ -57,7 +57,7 @@ var profileMemory = map[int][]float64{7: {1. / 8, 2. / 8, 4. / 8, 4. / 8}, 4: {1
 type usageRecorder struct {
 	out     *output
 	seconds float64 // The length of the step.
-	shards  string
+	lanes   string
 	gpus    map[job]int    // The number of GPUs in each job, on all rulers.
 	slices  map[string]int // Caches slicesOf by model.
 
@@ -66,7 +66,7 @@ type usageRecorder struct {
 
 func (t *tracker) newUsageRecorder(out *output) *usageRecorder {
 	u := &usageRecorder{
-		out: out, seconds: seconds(out.steps.Interval), shards: t.shards.label(),
+		out: out, seconds: seconds(out.steps.Interval), lanes: t.lanes.label(),
 		gpus: map[job]int{}, slices: map[string]int{},
 	}
 	for _, d := range t.order {
@@ -112,7 +112,7 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 }
 
 func (u *usageRecorder) selectHolder(d *device, h holder) {
-	u.workload = h.appendWorkloadLabels(append(u.workload[:0], "cluster", d.cluster, "model", d.model, "shards", u.shards))
+	u.workload = h.appendWorkloadLabels(append(u.workload[:0], "cluster", d.cluster, "model", d.model, "lanes", u.lanes))
 	u.team = u.team[:0]
 	for pair := range slices.Chunk(u.workload, 2) {
 		if pair[0] != "workload" && pair[0] != "user" {

@@ -10,7 +10,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// New series get a retryable error until queriers know that this ingester may have data for their slot (shard). The
+// New series get a retryable error until queriers know that this ingester may have data for their slot. The
 // rest of the request is stored.
 func TestSeriesInUnannouncedSlotsAreRejected(t *testing.T) {
 	t.Parallel()

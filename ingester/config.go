@@ -38,7 +38,7 @@ type Config struct {
 	// this ingester or, if Options.OwnedSlots is set, to the whole cluster, counting replicated series once. Only new
 	// series are rejected. Active and inactive series together are limited to twice this number.
 	Limits tenant.LimitsFunc
-	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot (a shard of series) after it moves to this
+	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration
 	// MaxTenants limits the tenants with local samples or metadata. Writes from further tenants are rejected. An open

@@ -13,7 +13,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// In a cluster, the series limit applies to a tenant's series on all ingesters. Series are hashed into shards called
+// In a cluster, the series limit applies to a tenant's series on all ingesters. Series are hashed into
 // slots, and each ingester enforces the share of the limit that corresponds to the slots that it owns. When a slot
 // moves to another ingester, its series stay in the old owner's head until it is compacted, but only the new owner
 // counts them.

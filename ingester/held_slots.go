@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// heldSlots tracks the slots (shards of series) for which this ingester has samples that queriers may not be able to
+// heldSlots tracks the slots for which this ingester has samples that queriers may not be able to
 // read from the bucket yet. It can include slots that the ingester no longer owns.
 //
 // When in doubt, a slot is included. An extra slot costs an unnecessary request, and can fail a query if this ingester

@@ -19,7 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// After a slot (a shard of series) moves to another ingester, it stays in HeldSlots only until queriers can read its
+// After a slot moves to another ingester, it stays in HeldSlots only until queriers can read its
 // samples from the bucket. Otherwise, long after a scale-up, queries would fail whenever two ingesters that once shared
 // a slot were both down.
 func TestMovedSlotsAreReleased(t *testing.T) {

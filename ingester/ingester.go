@@ -10,7 +10,7 @@
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
 //   - Data loss is reported before the corrupt files are repaired or quarantined, so that a crash cannot hide it.
 //   - Reading a tenant whose data is unavailable returns an error, never an empty result.
-//   - A series is created only after queriers have learned to query this ingester for its slot (shard of series).
+//   - A series is created only after queriers have learned to query this ingester for its slot.
 //   - All samples before the watermark, a time published to queriers, are in the bucket. The watermark is lowered
 //     before an older sample is stored.
 package ingester

@@ -101,7 +101,7 @@ type Options struct {
 	Limits        tenant.LimitsFunc
 
 	// Rank returns this ruler's place among the n rulers for the group with the given key, or -1. The first evaluates the
-	// group, and the others take shards of it if it is a GPU model. Peers calls Status on the other rulers, and its result
+	// group, and the others take lanes of it if it is a GPU model. Peers calls Status on the other rulers, and its result
 	// is valid in spite of an error. Both are nil outside a cluster.
 	Rank  func(key string) (rank, n int)
 	Peers func(ctx context.Context, tenant string) ([][]byte, error)

@@ -294,7 +294,7 @@ func TestPortStateFollowsLateSamples(t *testing.T) {
 	})
 }
 
-func TestShardsGiveTheSameResults(t *testing.T) {
+func TestLanesGiveTheSameResults(t *testing.T) {
 	run := func(rulers int, killed ...int) (results map[string]map[int64]float64, pages []string, written []int) {
 		simulate(t, func(t *testing.T, w *world) {
 			w.withModel()
@@ -305,7 +305,7 @@ func TestShardsGiveTheSameResults(t *testing.T) {
 			w.send(`DCGM_FI_DEV_POWER_USAGE{UUID="GPU-new", Hostname="n1", rack="r0", gpu="1"}`, 25, 40, constant(70))
 			w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(2)+"}", 8, 12, constant(119))
 			w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(10)+"}", 17, 40, constant(48))
-			for i := range 24 { // Signals need the nodes and workloads of all shards.
+			for i := range 24 { // Signals need the nodes and workloads of all lanes.
 				w.send(fmt.Sprintf(`train_loss{node="n%d", gpu="%d"}`, i/4, i%4), 0, 40, constant(float64(i)))
 			}
 			w.send(`node_infiniband_state_id{instance="n3:9100", device="mlx5_0"}`, 0, 40, func(n int) float64 {
@@ -336,7 +336,7 @@ func TestShardsGiveTheSameResults(t *testing.T) {
 			results, pages = map[string]map[int64]float64{}, w.allPages()
 			model := rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:.*")}
 			for _, s := range w.selectSeries("a", model) {
-				key := labels.NewBuilder(s.Metric).Del("shards").Labels().String() // Each ruler has a part of the usage.
+				key := labels.NewBuilder(s.Metric).Del("lanes").Labels().String() // Each ruler has a part of the usage.
 				for _, p := range s.Floats {
 					if value.IsStaleNaN(p.F) {
 						continue

@@ -83,7 +83,7 @@ func (r *Ruler) defineModel(tenant string, overrides []*rules.Group) []definitio
 // rules. Incomplete steps are corrected.
 type modelKind struct{ *gpu.Spec }
 
-func (modelKind) maxRulers() int { return gpu.MaxShards }
+func (modelKind) maxRulers() int { return gpu.NumLanes }
 
 func (modelKind) page(a *rules.Alert) (string, url.Values, bool) { return gpu.Page(a) }
 
@@ -129,7 +129,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	case !active || m.rank.index > 0:
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
 	case m.rank.count > 1:
-		if err := gpu.AwaitShards(ctx, m.query, step); err != nil {
+		if err := gpu.AwaitLanes(ctx, m.query, step); err != nil {
 			m.err = err
 			return m.evaluator.Fail(err)
 		}

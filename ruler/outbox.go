@@ -123,7 +123,7 @@ func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
 	}
 	n := notification{
 		Labels: b.Labels(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt), GeneratorURL: r.link(rule, a),
-		weight: rules.Weight(a.Labels, a.Annotations), lane: laneKey{r.tenant, rule.BuiltIn},
+		weight: rules.Weight(a.Labels, a.Annotations), subqueue: subqueueKey{r.tenant, rule.BuiltIn},
 	}
 	n.hash = n.Labels.Hash()
 	if a.ResolvedAt != 0 {

@@ -14,76 +14,76 @@ type notification struct {
 	EndsAt       time.Time     `json:"endsAt"`
 	GeneratorURL string        `json:"generatorURL"`
 
-	hash   uint64 // Of Labels.
-	weight int    // See rules.Weight.
-	lane   laneKey
+	hash     uint64 // Of Labels.
+	weight   int    // See rules.Weight.
+	subqueue subqueueKey
 }
 
-// laneKey names the notifications that wait behind each other. The built-in alerts of a tenant have a lane of their
+// subqueueKey names the notifications that wait behind each other. The built-in alerts of a tenant have their
 // own, so that its other alerts cannot crowd them out.
-type laneKey struct {
+type subqueueKey struct {
 	tenant  string
 	builtIn bool
 }
 
 const (
-	// laneCapacity is the weight that can wait in one lane. A fleet-wide event makes one alert per GPU.
-	laneCapacity = 200_000
+	// subqueueCapacity is the weight that can wait in one subqueue. A fleet-wide event makes one alert per GPU.
+	subqueueCapacity = 200_000
 	// batchWeight is the weight from which a request is full.
 	batchWeight = 256
 )
 
-// fairQueue holds the notifications for one Alertmanager. Its lanes take turns. The zero value is an empty queue.
+// fairQueue holds the notifications for one Alertmanager. Its subqueues take turns. The zero value is an empty queue.
 type fairQueue struct {
-	lanes map[laneKey]*lane
-	turns []*lane // INVARIANT: These are the values of lanes, and none is empty.
-	len   int
+	subqueues map[subqueueKey]*subqueue
+	turns     []*subqueue // INVARIANT: These are the values of subqueues, and none is empty.
+	len       int
 }
 
-// lane holds the latest notification of each alert, in the order in which the alerts began to wait.
-type lane struct {
+// subqueue holds the latest notification of each alert, in the order in which the alerts began to wait.
+type subqueue struct {
 	order  []uint64
 	latest map[uint64]*notification
 	weight int
 }
 
 // push adds a notification, or replaces an earlier one of the same alert. It returns how many of the oldest it has
-// dropped from a full lane.
+// dropped from a full subqueue.
 func (q *fairQueue) push(n *notification) (dropped int) {
-	l := q.lanes[n.lane]
-	if l == nil {
-		if q.lanes == nil {
-			q.lanes = map[laneKey]*lane{}
+	s := q.subqueues[n.subqueue]
+	if s == nil {
+		if q.subqueues == nil {
+			q.subqueues = map[subqueueKey]*subqueue{}
 		}
-		l = &lane{latest: map[uint64]*notification{}}
-		q.lanes[n.lane] = l
-		q.turns = append(q.turns, l)
+		s = &subqueue{latest: map[uint64]*notification{}}
+		q.subqueues[n.subqueue] = s
+		q.turns = append(q.turns, s)
 	}
-	if old := l.latest[n.hash]; old != nil {
-		l.weight -= old.weight
+	if old := s.latest[n.hash]; old != nil {
+		s.weight -= old.weight
 	} else {
-		l.order = append(l.order, n.hash)
+		s.order = append(s.order, n.hash)
 		q.len++
 	}
-	l.latest[n.hash] = n
-	l.weight += n.weight
-	for ; l.weight > laneCapacity && len(l.order) > 1; dropped++ {
-		l.pop()
+	s.latest[n.hash] = n
+	s.weight += n.weight
+	for ; s.weight > subqueueCapacity && len(s.order) > 1; dropped++ {
+		s.pop()
 	}
 	q.len -= dropped
 	return dropped
 }
 
-// popBatch removes the notifications for one request, one from each lane in turn.
+// popBatch removes the notifications for one request, one from each subqueue in turn.
 func (q *fairQueue) popBatch() (batch []*notification) {
 	for weight := 0; weight < batchWeight && len(q.turns) > 0; {
-		l := q.turns[0]
+		s := q.turns[0]
 		q.turns = q.turns[1:]
-		n := l.pop()
-		if len(l.order) > 0 {
-			q.turns = append(q.turns, l)
+		n := s.pop()
+		if len(s.order) > 0 {
+			q.turns = append(q.turns, s)
 		} else {
-			delete(q.lanes, n.lane)
+			delete(q.subqueues, n.subqueue)
 		}
 		batch = append(batch, n)
 		weight += n.weight
@@ -92,10 +92,10 @@ func (q *fairQueue) popBatch() (batch []*notification) {
 	return batch
 }
 
-func (l *lane) pop() *notification {
-	n := l.latest[l.order[0]]
-	l.order = l.order[1:]
-	delete(l.latest, n.hash)
-	l.weight -= n.weight
+func (s *subqueue) pop() *notification {
+	n := s.latest[s.order[0]]
+	s.order = s.order[1:]
+	delete(s.latest, n.hash)
+	s.weight -= n.weight
 	return n
 }

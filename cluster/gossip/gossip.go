@@ -1,4 +1,4 @@
-// Package gossip tracks cluster membership: each member's name, roles, addresses and state, and the slots (shards) for
+// Package gossip tracks cluster membership: each member's name, roles, addresses and state, and the slots for
 // which it has data. It is the only package that imports hashicorp/memberlist.
 //
 // Membership is eventually consistent, so a Snapshot may be stale and differ between members. A member that stops

@@ -96,7 +96,7 @@ type Meta struct {
 	GRPC           string    // Advertised host:port.
 	HTTP           string    // Advertised host:port.
 	Version        string    // Build version.
-	Held           slots.Set // Slots (shards) with samples that queriers cannot yet read from the bucket.
+	Held           slots.Set // Slots with samples that queriers cannot yet read from the bucket.
 	PendingUploads uint16    // Number of blocks awaiting upload.
 	// FreshDisk is set if the ingester started with a new disk, one that it has never used to join the cluster.
 	FreshDisk bool

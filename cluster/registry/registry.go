@@ -39,7 +39,7 @@ type Entry struct {
 	Host string `json:"host,omitzero"`
 	// Cluster identifies the ingester's cluster. It is empty if the entry is corrupt.
 	Cluster string `json:"cluster,omitzero"`
-	// Held lists the slots (shards) that the ingester owns or for which it may have samples not yet in the bucket.
+	// Held lists the slots that the ingester owns or for which it may have samples not yet in the bucket.
 	Held    slots.Set `json:"held"`
 	Written time.Time `json:"written"`
 	// Lost is the set of slots affected by data loss at LostAt. Until recovery completes, the ingester does not count

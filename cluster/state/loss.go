@@ -24,7 +24,7 @@ const abandonAfter = 3 * HeartbeatInterval
 type Loss struct {
 	Name        string    // Name of the registry entry.
 	Time        int64     // Unix ms on the clock of the entry's writer. Orders losses with the same name.
-	Slots       slots.Set // Slots (shards) that may be affected.
+	Slots       slots.Set // Slots that may be affected.
 	RemoveEntry bool      // Whether recovery deletes the entry, because no running ingester maintains it.
 }
 

@@ -102,7 +102,7 @@ func Queriers(s *gossip.Snapshot, self string) (queriers []gossip.Member) {
 	return queriers
 }
 
-// HeldByPeers returns the slots (shards) for which ingesters other than the named one have data. It uses the registry
+// HeldByPeers returns the slots for which ingesters other than the named one have data. It uses the registry
 // only for ingesters unknown to gossip, because registry entries also list owned slots that have no samples.
 func HeldByPeers(name string, s *gossip.Snapshot, entries []registry.Entry) (held slots.Set) {
 	for i := range s.Members {

@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// HandoverPeriod is how long a slot (shard) still counts as belonging to its former owner after it is reassigned.
+// HandoverPeriod is how long a slot still counts as belonging to its former owner after it is reassigned.
 // Distributors with a stale view may still write to that ingester, which needs time to gossip that it has the data.
 const HandoverPeriod = 30 * time.Second
 

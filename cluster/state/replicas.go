@@ -12,7 +12,7 @@ import (
 )
 
 // Replica describes an ingester that queriers must account for, because it may hold replicas of acknowledged samples
-// that are not yet visible in the bucket. It does not necessarily own any slots (shards).
+// that are not yet visible in the bucket. It does not necessarily own any slots.
 type Replica struct {
 	Name        string
 	Held        slots.Set // Slots for which it may have samples.

@@ -1,4 +1,4 @@
-// Package state decides which ingesters own each slot (shard), which ones a query needs, and which have lost data. Its
+// Package state decides which ingesters own each slot, which ones a query needs, and which have lost data. Its
 // inputs are gossip, the registry of ingesters in the bucket, and the current time. It performs no I/O, so members with
 // the same inputs reach the same decisions without coordination.
 //

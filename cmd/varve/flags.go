@@ -149,7 +149,7 @@ type serveCmd struct {
 		ServerName    string `name:"tls.server-name" placeholder:"NAME" help:"Name expected in the certificates of all members."`
 	} `embed:"" prefix:"grpc." group:"Cluster"`
 	Slots struct {
-		ClusterLabels []string `default:"cluster" placeholder:"LABEL" help:"Labels that identify the GPU cluster of a series; the first one present is used. Series are sharded by GPU cluster and node. Must be the same on all members, so changing it requires stopping them all."`
+		ClusterLabels []string `default:"cluster" placeholder:"LABEL" help:"Labels that identify the GPU cluster of a series; the first one present is used. Series are hashed to slots by GPU cluster and node. Must be the same on all members, so changing it requires stopping them all."`
 		NodeLabels    []string `default:"node,Hostname,hostname,kubernetes_node" placeholder:"LABEL" help:"Labels that identify the node of a series. See --slots.cluster-labels."`
 	} `embed:"" prefix:"slots." group:"Cluster"`
 

@@ -10,7 +10,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// refTable holds a record for each of a tenant's series, with its slot (shard). It deals with two kinds of series.Ref:
+// refTable holds a record for each of a tenant's series, with its slot. It deals with two kinds of series.Ref:
 //
 //   - A table reference identifies a record. The distributor caches it, so a known series is routed without reading
 //     its labels. Its ID holds the record's generation in the upper 32 bits and its 1-based index in the lower 32.

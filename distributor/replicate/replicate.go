@@ -1,4 +1,4 @@
-// Package replicate implements quorum writes. Each series hashes to a slot (a shard), and each slot is assigned to
+// Package replicate implements quorum writes. Each series hashes to a slot, and each slot is assigned to
 // several ingesters, its owners. A Replicator splits a batch into one sub-batch per owner, and returns as soon as
 // enough owners have responded to decide the outcome of every sample.
 //

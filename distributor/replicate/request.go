@@ -10,7 +10,7 @@ import (
 )
 
 // request is the state of one Append call. Each batch entry (a series with its samples) goes to the owners of its slot,
-// that is, the ingesters assigned to its shard. Their responses are tallied as votes.
+// that is, the ingesters assigned to its slot. Their responses are tallied as votes.
 type request struct {
 	r      *Replicator
 	tenant string

@@ -313,7 +313,7 @@ groups:
           action: Read the node's kernel log. Reset the GPU if it does not respond, and otherwise restart the exporter.
           workloads: *workloads
       - alert: GPUSourceFailing
-        expr: max without (shard) (varve:gpu_model_failed_reads)
+        expr: max without (lane) (varve:gpu_model_failed_reads)
         labels: {severity: warning}
         annotations:
           summary: The model cannot read all of the source {{ $labels.source }}.

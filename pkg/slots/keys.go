@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Keys names the labels that determine a series' slot (its shard). Cluster and Node are lists of alternatives, of which
+// Keys names the labels that determine a series' slot. Cluster and Node are lists of alternatives, of which
 // the first one present in the series is used. A node label whose value is not a host name (see series.IsHostName)
 // counts as absent. All Varve processes must use the same Keys.
 type Keys struct {
@@ -35,15 +35,15 @@ func DefaultKeys() Keys {
 // Validate checks for missing, empty and duplicate label names.
 func (k *Keys) Validate() error {
 	if len(k.Cluster) == 0 || len(k.Node) == 0 {
-		return errors.New("invalid sharding labels: a cluster label and a node label are required")
+		return errors.New("invalid slot labels: a cluster label and a node label are required")
 	}
 	seen := map[string]bool{}
 	for _, name := range slices.Concat(k.Cluster, k.Node, k.replica) {
 		switch {
 		case name == "":
-			return errors.New("invalid sharding labels: label name is empty")
+			return errors.New("invalid slot labels: label name is empty")
 		case seen[name]:
-			return fmt.Errorf("invalid sharding labels: duplicate label %s", name)
+			return fmt.Errorf("invalid slot labels: duplicate label %s", name)
 		}
 		seen[name] = true
 	}

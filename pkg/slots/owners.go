@@ -19,7 +19,7 @@ type Member struct {
 // hostKey identifies the member's machine. Without a Host, it has a dedicated one.
 func (m *Member) hostKey() string { return cmp.Or(m.Host, "\xff"+m.Name) }
 
-// Owners maps each slot (a shard of the series) to the ingesters that receive its writes.
+// Owners maps each slot to the ingesters that receive its writes.
 type Owners struct {
 	members []Member        // sorted by name
 	bySlot  [Count][]uint16 // see Of

@@ -1,4 +1,4 @@
-// Package slots hashes series into 1,024 shards, called slots, and assigns the slots to ingesters. Both mappings are
+// Package slots hashes series into 1,024 slots, and assigns the slots to ingesters. Both mappings are
 // pure functions, so all processes agree without coordination.
 //
 // The hash functions must never change: slot sets are persisted in the bucket, and different versions must agree during

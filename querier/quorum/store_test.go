@@ -250,7 +250,7 @@ func eq(name, value string) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchEqual, name, value)
 }
 
-// addSeries stores a series, given as "name node gpu", on the ingesters that hold its slot (shard). missing lists the
+// addSeries stores a series, given as "name node gpu", on the ingesters that hold its slot. missing lists the
 // replicas to skip, numbered from 0 among those ingesters.
 func (fx *fixture) addSeries(text string, points []point, missing ...int) {
 	ls := (&fakeIngester{}).parse(text)

@@ -1,6 +1,6 @@
 // Package quorum reads recent data from a cluster's ingesters and presents them to the querier as a single source.
 //
-// Series are sharded into slots, and each slot is replicated to RF (the replication factor) ingesters. A write is
+// Series are hashed into slots, and each slot is replicated to RF (the replication factor) ingesters. A write is
 // acknowledged by RF/2+1 of them, so a read sees every acknowledged sample as long as at most RF/2 replicas of each
 // slot are missing. Otherwise the read fails, or returns a warning if partial responses are allowed. See
 // docs/design/replication.md.
