@@ -32,7 +32,7 @@ cluster:
 '''
 
 Durations are written as '90s', '2h' or '30d', and sizes as '256MiB' or '16GiB'. The other commands read the same file,
-and accept the storage and deduplication flags where they apply. Flags are shown with their defaults.
+and accept the storage and deduplication flags where they apply.
 `, "'", "`")
 
 var metricsIntro = strings.ReplaceAll(`# Metrics
@@ -41,6 +41,8 @@ Every process serves the metrics of its roles at '/metrics', along with the stan
 also expose the 'prometheus_tsdb_*' metrics of each open tenant, with a 'tenant' label. For what to alert on, see the
 [operations guide](../guides/operations.md).
 
+| Name | Type | Labels | Description |
+| --- | --- | --- | --- |
 `, "'", "`")
 
 func checkGenerated(t *testing.T, name, want string) {
@@ -54,7 +56,7 @@ func checkGenerated(t *testing.T, name, want string) {
 	require.True(t, generatedNotice+want == string(got), "%s is out of date; run make generate", path)
 }
 
-var escapeMarkdown = strings.NewReplacer("*", `\*`, "_", `\_`, "<", `\<`).Replace
+var escapeMarkdown = strings.NewReplacer("*", `\*`, "_", `\_`, "<", `\<`, "|", `\|`).Replace
 
 func TestConfigurationReference(t *testing.T) {
 	var b strings.Builder
@@ -92,25 +94,45 @@ func writeFlags(b *strings.Builder, flags []*kong.Flag, args ...*kong.Positional
 	if len(flags)+len(args) == 0 {
 		return
 	}
-	b.WriteString("\n")
+	b.WriteString("\n| Name | Default | Description |\n| --- | --- | --- |\n")
 	for _, arg := range args {
-		fmt.Fprintf(b, "- `%s`: %s\n", strings.ToUpper(arg.Name), escapeMarkdown(arg.Help))
+		writeFlag(b, strings.ToUpper(arg.Name), arg)
 	}
 	for _, f := range flags {
-		usage := "`--" + f.Name + "`"
-		if f.HasDefault {
-			usage = "`--" + f.Name + "=" + f.Default + "`"
-		} else if f.Required {
-			usage += " (required)"
-		}
 		if !f.Hidden {
-			fmt.Fprintf(b, "- %s: %s\n", usage, escapeMarkdown(f.Help))
+			writeFlag(b, "--"+f.Name, f.Value)
 		}
 	}
 }
 
+func writeFlag(b *strings.Builder, name string, v *kong.Value) {
+	var defaultValue string
+	switch {
+	case v.Default != "":
+		defaultValue = "`" + strings.ReplaceAll(v.Default, "|", `\|`) + "`"
+	case v.Required:
+		defaultValue = "required"
+	}
+	fmt.Fprintf(b, "| `%s` | %s | %s |\n", name, defaultValue, escapeMarkdown(v.Help))
+}
+
 // prometheus.Desc has no accessors.
-var descPattern = regexp.MustCompile(`fqName: "(varve_\w+)", help: "(.*?)", .*variableLabels: \{(.*)\}\}`)
+var (
+	descPattern = regexp.MustCompile(
+		`fqName: "(varve_\w+)", help: "(.*?)", .*constLabels: \{(.*)\}, variableLabels: \{(.*)\}\}`)
+	labelPattern = regexp.MustCompile(`(\w+)(?:="[^"]*")?`)
+)
+
+// metricType goes by naming conventions, because a registry does not reveal the type of a vector without series.
+func metricType(name string) string {
+	switch {
+	case strings.HasSuffix(name, "_total"):
+		return "counter"
+	case strings.HasSuffix(name, "_duration_seconds"), name == "varve_querier_ingesters_queried":
+		return "histogram"
+	}
+	return "gauge"
+}
 
 func TestMetricsReference(t *testing.T) {
 	// A cluster member with all roles registers every metric.
@@ -124,14 +146,26 @@ func TestMetricsReference(t *testing.T) {
 	}()
 	var rows []string
 	for desc := range descs {
-		if m := descPattern.FindStringSubmatch(desc.String()); m != nil {
-			name := m[1]
-			if m[3] != "" {
-				name += "{" + m[3] + "}"
-			}
-			rows = append(rows, fmt.Sprintf("- `%s`: %s\n", name, escapeMarkdown(m[2])))
+		m := descPattern.FindStringSubmatch(desc.String())
+		if m == nil {
+			continue
 		}
+		name, help := m[1], escapeMarkdown(m[2])
+		var labels []string
+		for _, label := range labelPattern.FindAllStringSubmatch(m[3]+","+m[4], -1) {
+			labels = append(labels, "`"+label[1]+"`")
+		}
+		row := fmt.Sprintf("| `%s` | %s | %s | %s |\n", name, metricType(name), strings.Join(labels, ", "), help)
+		rows = append(rows, row)
 	}
 	slices.Sort(rows)
 	checkGenerated(t, "metrics.md", metricsIntro+strings.Join(slices.Compact(rows), ""))
+
+	families, err := s.registry.Gather()
+	require.NoError(t, err)
+	for _, f := range families {
+		if name := f.GetName(); strings.HasPrefix(name, "varve_") {
+			require.Equal(t, strings.ToLower(f.GetType().String()), metricType(name), "type of %s", name)
+		}
+	}
 }
