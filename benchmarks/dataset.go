@@ -85,7 +85,8 @@ func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error)
 		cfg.HostSeries = 50
 	}
 	set, err := scrape(cfg, replica, tr.From, tr.To)
-	if set = withLabel(set, fleet.ReplicaLabel, ""); d.Copies <= 1 {
+	set = withLabel(set, fleet.ReplicaLabel, "")
+	if d.Copies <= 1 {
 		return set, err
 	}
 	var clones []memSeries

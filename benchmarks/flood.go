@@ -270,7 +270,8 @@ func repeat(duration, interval time.Duration, f func() error) (a attempts) {
 			elapsed := time.Since(start)
 			mu.Lock()
 			defer mu.Unlock()
-			if a.latencies = append(a.latencies, elapsed); err != nil {
+			a.latencies = append(a.latencies, elapsed)
+			if err != nil {
 				a.failed++
 			}
 		})

@@ -89,7 +89,8 @@ func (l *load) encodeHistory(enc *remotewrite.Encoder, node, replica, first, end
 			g.set(gpu, pod, haPair[replica])
 			enc.Series(g.with(nil, name))
 			for round := first; round < end; round++ {
-				switch t := l.scrapeTime(node, replica, round); pod {
+				t := l.scrapeTime(node, replica, round)
+				switch pod {
 				case podIn(round):
 					enc.Sample(0, t, float64(noise(gpu, l.roundStart(round))))
 				case podIn(round - 1):

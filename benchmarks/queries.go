@@ -40,7 +40,8 @@ func readQueries(sets []string, pattern string) (queries []query, err error) {
 				return nil, fmt.Errorf("%s, query %d: want a name, a query, a kind in %q, and a label for the kind labels only",
 					set, i+1, queryKinds)
 			}
-			if q.set = set; re.MatchString(q.Name) {
+			q.set = set
+			if re.MatchString(q.Name) {
 				queries = append(queries, q)
 			}
 		}

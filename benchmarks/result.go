@@ -71,7 +71,8 @@ func (r *result) summary() (points int, magnitude float64) {
 			if math.IsNaN(p.v) {
 				continue
 			}
-			if points++; !math.IsInf(p.v, 0) {
+			points++
+			if !math.IsInf(p.v, 0) {
 				magnitude += math.Abs(p.v)
 			}
 		}
@@ -122,5 +123,5 @@ func samePoints(a, b []point) bool {
 
 // within reports whether x and y are equal up to a relative tolerance. NaN equals NaN.
 func within(x, y, tolerance float64) bool {
-	return x == y || math.IsNaN(x) && math.IsNaN(y) || math.Abs(x-y)/max(math.Abs(x), math.Abs(y)) <= tolerance
+	return x == y || (math.IsNaN(x) && math.IsNaN(y)) || math.Abs(x-y)/max(math.Abs(x), math.Abs(y)) <= tolerance
 }

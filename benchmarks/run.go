@@ -246,7 +246,8 @@ func (r *runner) writeAndQuery(ctx context.Context, end time.Duration, untilUplo
 	var dashboards errgroup.Group
 	dashboards.SetLimit(1)
 	next := func() error {
-		if d := r.stream.dashboard(r.stream.round); r.stream.round%r.stream.rounds(r.Refresh) == 0 {
+		d := r.stream.dashboard(r.stream.round)
+		if r.stream.round%r.stream.rounds(r.Refresh) == 0 {
 			dashboards.Go(func() error { r.refresh(ctx, d); return ctx.Err() })
 		}
 		return r.stream.sendUntil(ctx, r.stream.round+1)

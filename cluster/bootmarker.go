@@ -38,7 +38,10 @@ func (m BootMarker) HostCrashed() (bool, error) {
 
 // Set records the current boot ID.
 func (m BootMarker) Set() error {
-	if stored, err := os.ReadFile(m.file); len(m.bootID) == 0 || err == nil && bytes.Equal(stored, m.bootID) {
+	if len(m.bootID) == 0 {
+		return nil
+	}
+	if stored, err := os.ReadFile(m.file); err == nil && bytes.Equal(stored, m.bootID) {
 		return nil
 	}
 	return disk.WriteFile(m.file, m.bootID)

@@ -160,7 +160,7 @@ func (c *Cluster) checkDiscovery() error {
 	switch {
 	case v.BucketErr != nil:
 		return v.BucketErr
-	case registryUnread && (needsRegistry || c.firstContact.Load() == nil && !c.isAlone()):
+	case registryUnread && (needsRegistry || (c.firstContact.Load() == nil && !c.isAlone())):
 		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Err)
 	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
 		return clusterNotFoundError(v.OtherIngesters)

@@ -71,7 +71,10 @@ func (r *registration) invalidate() { r.entrySlots.Store(nil) }
 
 // syncEntry rewrites the entry if it is out of date.
 func (r *registration) syncEntry(ctx context.Context) error {
-	if !r.isActive() || r.deregistered.Load() || !r.needsWrite() && !r.hasStaleSlots() {
+	if !r.isActive() || r.deregistered.Load() {
+		return nil
+	}
+	if !r.needsWrite() && !r.hasStaleSlots() {
 		return nil
 	}
 	err := r.writeEntry(ctx)
@@ -97,7 +100,7 @@ func (r *registration) needsWrite() bool {
 // registry, where it may be the only record of a compactor that is restarting.
 func (r *registration) hasCompactor() bool {
 	s := r.current.Load()
-	return s.HasCompactor || s.RegistryReadAt.IsZero() && r.entryHasCompactor.Load()
+	return s.HasCompactor || (s.RegistryReadAt.IsZero() && r.entryHasCompactor.Load())
 }
 
 // hasStaleSlots reports whether the entry lists slots that are no longer required. Stale slots reduce availability,

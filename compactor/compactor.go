@@ -251,7 +251,8 @@ func (c *Compactor) compactTenant(
 	}
 	for _, task := range tasks {
 		done, err := c.tryTask(ctx, task)
-		if errs = append(errs, err); done {
+		errs = append(errs, err)
+		if done {
 			return true, len(jobs), errors.Join(errs...)
 		}
 	}

@@ -44,7 +44,8 @@ func (j downsampleJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	spent := int64(0)
 	for _, res := range downsample.Resolutions {
 		for _, m := range downsampledForDay(t.downsampled, j.day, res.Width) {
-			if whole := m.WholeBlock(); res.Width > j.res.Width {
+			if res.Width > j.res.Width {
+				whole := m.WholeBlock()
 				spent += build.StoredBytes(whole) / int64(max(1, len(whole.Days)))
 			}
 		}
@@ -119,7 +120,8 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 			t.state.reclaimable[key] = bytes
 			return bytes, nil
 		})
-		if err = errors.Join(err, dayErr); len(complete) == 0 || anyOverlaps(t.unrecoverable, m.From, m.To) {
+		err = errors.Join(err, dayErr)
+		if len(complete) == 0 || anyOverlaps(t.unrecoverable, m.From, m.To) {
 			continue
 		}
 		// A partial block may list more tombstones as sources than the raw block. Its replacement needs them all.

@@ -40,7 +40,8 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 				return true
 			}
 		}
-		if t.state.lateSamples[key] = late; late {
+		t.state.lateSamples[key] = late
+		if late {
 			t.state.heldDays = append(t.state.heldDays, j.TimeRange)
 		}
 		return late

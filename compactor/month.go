@@ -68,7 +68,7 @@ func planMonths(
 			j.days = append(j.days, input)
 		}
 		ended := now.Sub(time.UnixMilli(j.To)) >= monthWaitPeriod
-		if dropsData || ended && j.isSplit() && !j.awaitsDownsampling(live, byMonth[from]) {
+		if dropsData || (ended && j.isSplit() && !j.awaitsDownsampling(live, byMonth[from])) {
 			jobs = append(jobs, j)
 		}
 	}

@@ -93,7 +93,7 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewri
 		}
 		// A downsampled block is rebuilt from its raw block once that is purged, unless raw data has expired.
 		overlaps := func(r rewriteJob) bool { return r.TimeRange().Overlaps(m.TimeRange()) }
-		if m.Resolution == 0 || t.rawExpired(m) && !t.awaitsRebuild(m) && !slices.ContainsFunc(jobs, overlaps) {
+		if m.Resolution == 0 || (t.rawExpired(m) && !t.awaitsRebuild(m) && !slices.ContainsFunc(jobs, overlaps)) {
 			jobs = append(jobs, rewriteJob{Manifest: m, original: m})
 		}
 	}

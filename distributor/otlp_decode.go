@@ -161,7 +161,8 @@ func (m otlpMessage) decodedSize(msg []byte, depth int) (total int, _ error) {
 			return 0, fmt.Errorf("field %d: %w", n, protowire.ParseError(size))
 		}
 		value := msg[tagSize : tagSize+size]
-		if msg = msg[tagSize+size:]; typ != protowire.BytesType {
+		msg = msg[tagSize+size:]
+		if typ != protowire.BytesType {
 			total += 8
 			continue
 		}

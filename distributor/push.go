@@ -250,7 +250,7 @@ func (req *request) labelsOf(i int) series.LabelBytes {
 // s.MatchedPrediction in remote write 1.0, and by the symbol references s.Refs in 2.0, without resolving the labels.
 func (d *Distributor) lookup(t *tenantState, req *request, s *remotewrite.Series) (*cacheEntry, error) {
 	e := req.prediction
-	if e != nil && (s.MatchedPrediction || len(s.Refs) > 0 && req.symbols.matches(e, s.Refs)) && !e.evicted() {
+	if e != nil && (s.MatchedPrediction || (len(s.Refs) > 0 && req.symbols.matches(e, s.Refs))) && !e.evicted() {
 		return req.recordPredictedHit(e), nil
 	}
 	raw, ok := req.cursor.Labels()
@@ -446,7 +446,7 @@ func (req *request) filterExemplars(s *remotewrite.Series, enabled bool) error {
 		switch {
 		case !enabled:
 			reason = series.ReasonExemplarsDisabled
-		case reason == "" && (x.T > req.maxTime || x.T != 0 && x.T < minTimestamp):
+		case reason == "" && (x.T > req.maxTime || (x.T != 0 && x.T < minTimestamp)):
 			reason = series.ReasonExemplarInvalid
 		}
 		if reason != "" {

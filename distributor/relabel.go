@@ -57,7 +57,8 @@ func (lv *labelValidator) load(raw []byte) bool {
 	lv.builder.Reset(labels.EmptyLabels())
 	for n := 0; len(raw) > 0; {
 		name, value, rest, err := remotewrite.NextLabel(raw)
-		if raw = rest; err == nil && len(value) == 0 {
+		raw = rest
+		if err == nil && len(value) == 0 {
 			continue
 		}
 		if n++; err != nil || n > 2*lv.maxLabels || lv.builder.Get(string(name)) != "" {

@@ -166,7 +166,7 @@ func (c *classifier) classify(d *device, entries []entry) {
 		k := &d.tasks[i]
 		state := c.advance(d, k, slices.ContainsFunc(entries, func(e entry) bool { return e.state == Busy && k.has(e) }))
 		for n, e := range entries {
-			if k.has(e) && (state == Stalled && e.state == Busy || state == Blocked && e.state != Unknown) {
+			if k.has(e) && ((state == Stalled && e.state == Busy) || (state == Blocked && e.state != Unknown)) {
 				entries[n].state, entries[n].cause = state, k.blockedBy
 			}
 		}

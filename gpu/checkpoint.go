@@ -242,7 +242,8 @@ func (d *device) loadIdentity(r record, step int64) {
 
 func (d *device) loadHealth(r record) {
 	code, _ := strconv.Atoi(r.Get("xid"))
-	switch since := millis(r.value); r.Get("record") {
+	since := millis(r.value)
+	switch r.Get("record") {
 	case recordMissing:
 		d.sampleTime = since
 		d.job, d.listedIn = r.Get("scrape_job"), r.Get("listed_in")

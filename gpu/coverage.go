@@ -77,7 +77,8 @@ func (d *doctor) checkAlerts(s *source, ids []string) {
 		}
 		status := need.status
 		lacks, enable := s.supply(need.oneOf)
-		if lines = append(lines, enable...); len(lacks) == 0 {
+		lines = append(lines, enable...)
+		if len(lacks) == 0 {
 			lacks = []string{"support by the exporter"}
 			status = strings.Replace(status, unconfirmed, cannotFire, 1)
 		}
@@ -91,7 +92,8 @@ func (d *doctor) checkAlerts(s *source, ids []string) {
 			}
 		}
 	}
-	if slices.Sort(lines); len(lines) > 0 && s.Enable.Line != "" {
+	slices.Sort(lines)
+	if len(lines) > 0 && s.Enable.Line != "" {
 		d.report(strings.Join(slices.Compact(lines), "\n"), "%s:", s.Enable.Where)
 	}
 }

@@ -284,7 +284,10 @@ func (d *device) updateVitals() {
 		{&d.last.power, &now.power}, {&d.last.temperature, &now.temperature}, {&d.last.energy, &now.energy},
 	} {
 		if last, value := v[0], *v[1]; !math.IsNaN(value) {
-			changed, *last = changed || !math.IsNaN(*last) && *last != value, value
+			if !math.IsNaN(*last) && *last != value {
+				changed = true
+			}
+			*last = value
 		}
 	}
 	if changed || d.unchangedSince == 0 {
@@ -328,7 +331,9 @@ func (d *device) eventOf(r *row) event {
 	old := d.previousTime == 0
 	if code, err := strconv.Atoi(r.first(r.Labels.XID)); err == nil { // The value is then the time of the event.
 		e = event{code, millis(r.value)}
-		old = old || d.xid.code != 0 && d.xid.time == 0 && e.time <= d.previousTime
+		if d.xid.code != 0 && d.xid.time == 0 && e.time <= d.previousTime {
+			old = true
+		}
 	} else if e.code == d.xid.code {
 		e, old = d.xid, d.xid.time == 0
 	}

@@ -214,7 +214,8 @@ func (d *doctor) count(series promql.Matrix) {
 		switch name, id := s.Metric.Get(model.MetricNameLabel), s.Metric.Get("uuid"); {
 		case name == metricInfo:
 			d.has[gpuField{id, needRack}] = s.Metric.Has("rack")
-			if c.Reporting++; !s.Metric.Has("rack") {
+			c.Reporting++
+			if !s.Metric.Has("rack") {
 				d.reportOnce("Add the label rack to the exporter's targets, or name another label with --gpu.rack-labels.",
 					"Some GPUs have no rack, such as %s.", id)
 			}
@@ -397,7 +398,8 @@ var unread = [][2]string{
 // checkIgnored reports the series that identify no GPU, the metrics that no source reads, and those whose values are
 // so far off that they were not stored under their own name.
 func (d *doctor) checkIgnored(rows []*row, skipped int) {
-	if i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldPresence && !r.showsGPU() }); skipped > 0 {
+	if skipped > 0 {
+		i := slices.IndexFunc(rows, func(r *row) bool { return r.field == fieldPresence && !r.showsGPU() })
 		d.report("Keep the label that holds the UUID or serial number when relabeling. If an application happens to use "+
 			"the same metric name, nothing is wrong.", "The model ignores %d series that do not identify a GPU, such as "+
 			"%s of the source %s.", skipped, rows[i].labelSet, rows[i].Name)

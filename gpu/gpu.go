@@ -84,7 +84,8 @@ func New(cfg Config) (*Model, error) {
 		}
 		for _, g := range groups {
 			for _, r := range g.Rules {
-				if r.BuiltIn = true; r.Alerting {
+				r.BuiltIn = true
+				if r.Alerting {
 					r.Annotations = labels.NewBuilder(r.Annotations).Set("runbook_url", runbook+strings.ToLower(r.Name)).Labels()
 				}
 				if !slices.ContainsFunc(r.Inputs, isRaw) { // A series that has ended may lack its staleness marker.
@@ -135,7 +136,8 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 		errs = errors.Join(errs, err)
 	}
 	for _, s := range sources { // The sizes of partitions depend on the hardware, not on its exporter.
-		if i := slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor }); s.Partitions == nil {
+		if s.Partitions == nil {
+			i := slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor })
 			s.Partitions = sources[i].Partitions
 		}
 	}

@@ -79,7 +79,8 @@ func divide(entries []entry, d *device, disabled bool, utilization float64, usag
 	}
 	active := 0.0
 	for _, u := range usages {
-		if rest, active = rest-u.share, active+u.active; state != "" {
+		rest, active = rest-u.share, active+u.active
+		if state != "" {
 			add(state, u.owner, u.share)
 		} else {
 			add(Busy, u.owner, u.active)

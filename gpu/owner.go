@@ -47,7 +47,7 @@ func (r *row) claims() *claim {
 		job: r.first(r.Labels.Job), pod: workloadKey{r.first(r.Labels.Namespace), r.podName()},
 		targetPod: targetKey{r.get(model.InstanceLabel), r.get("pod")},
 	}
-	if c.job == "0" || c.job != "" && placeholder.MatchString(c.job) {
+	if c.job == "0" || (c.job != "" && placeholder.MatchString(c.job)) {
 		c.job = ""
 	}
 	r.claim = c

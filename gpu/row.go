@@ -163,7 +163,10 @@ const maxPositionLength = 1024
 // NormalizeID returns the value of a GPU's "uuid" label. Exporters disagree on the prefix and the case of a UUID.
 func NormalizeID(id string) string {
 	uuid := strings.TrimPrefix(strings.ToLower(id), "gpu-")
-	if strings.HasPrefix(id, "GPU-") || len(uuid) == 36 && strings.Count(uuid, "-") == 4 && !strings.Contains(id, "/") {
+	if strings.HasPrefix(id, "GPU-") {
+		return uuid
+	}
+	if len(uuid) == 36 && strings.Count(uuid, "-") == 4 && !strings.Contains(id, "/") {
 		return uuid
 	}
 	return id

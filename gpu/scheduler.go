@@ -84,7 +84,8 @@ func (t *tracker) indexFacts() {
 }
 
 func (t *tracker) indexFact(r *row, cluster string) {
-	switch node := r.get("node"); r.field {
+	node := r.get("node")
+	switch r.field {
 	case fieldNodeInfo:
 		t.nodes[node] = insertRow(t.nodes[node], r)
 		t.clusters[cluster] = t.clusters[cluster] || !r.lapsed

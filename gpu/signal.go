@@ -86,7 +86,7 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 		key := signalKey{metric: r.name}
 		v, traits := r.value, r.traits
 		switch {
-		case !ok || traits&ofHost != 0 || !isFinite(v) && r.field != fieldLoss:
+		case !ok || traits&ofHost != 0 || (!isFinite(v) && r.field != fieldLoss):
 			continue
 		case r.field == fieldFailure:
 			out.addTotal(metricFailedReads, 1, "lane", "0", "source", r.Name, "error", r.get("error"))
@@ -112,7 +112,8 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 			} else if v < previous && wasDown[r.labelSet] { // Without a link, a port reports an arbitrary rate.
 				previous = math.NaN()
 			}
-			if !(v < previous) && len(fallen) == 0 || !dir.locatePort(&key, r) {
+			fell := v < previous || len(fallen) > 0
+			if !fell || !dir.locatePort(&key, r) {
 				continue
 			}
 			v = fallen[key]

@@ -130,7 +130,7 @@ func (s *scanner) readSignals(ctx context.Context, query rules.QueryFunc, steps 
 				reads = append(reads, read)
 			}
 		}
-		if len(reads) == 0 || !hadRows[i] && isAbsent(ctx, query, steps, reads) {
+		if len(reads) == 0 || (!hadRows[i] && isAbsent(ctx, query, steps, reads)) {
 			continue
 		}
 		before := len(rows)

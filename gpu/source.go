@@ -175,7 +175,8 @@ const isPositive condition = "> 0"
 var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)( bool)? *-?\d+(\.\d+)?$`)
 
 func (c *condition) UnmarshalYAML(n *yaml.Node) error {
-	if *c = condition(n.Value); !validCondition.MatchString(n.Value) {
+	*c = condition(n.Value)
+	if !validCondition.MatchString(n.Value) {
 		return errorAt(n, "invalid condition %q, want a comparison with a number such as \"> 0\"", n.Value)
 	}
 	return nil
@@ -192,7 +193,7 @@ func (f *function) UnmarshalYAML(n *yaml.Node) error {
 // share returns the fraction of a GPU that a partition has, or NaN if that is unknown.
 func (s *source) share(model, profile string) float64 {
 	for _, p := range s.Partitions {
-		if p.Model.Regexp != nil && !p.Model.matches(model) || !p.Profile.matches(profile) {
+		if (p.Model.Regexp != nil && !p.Model.matches(model)) || !p.Profile.matches(profile) {
 			continue
 		}
 		numerator, denominator, _ := strings.Cut(p.Profile.ReplaceAllString(profile, p.Share), "/")
@@ -214,7 +215,8 @@ type reader struct {
 
 func allReads(readers []reader) (reads []*read) {
 	for _, r := range readers {
-		if reads = slices.Concat(reads, r.reads, r.signals); r.presence != nil {
+		reads = slices.Concat(reads, r.reads, r.signals)
+		if r.presence != nil {
 			reads = append(reads, r.presence)
 		}
 	}

@@ -207,10 +207,13 @@ func (t *tracker) observeDevice(r *row) {
 // identify updates the labels of a reporting GPU.
 func (t *tracker) identify(d *device) {
 	var r *row
+	precedes := func(a, b *row) bool {
+		return a.read == b.read && cmp.Or(
+			cmp.Compare(a.get("job"), b.get("job")), cmp.Compare(b.value, a.value), cmp.Compare(a.partition, b.partition),
+		) < 0
+	}
 	for _, c := range d.info { // If several exporters or partitions report the GPU, always choose the same one.
-		if d.current(c) && (r == nil || c.read == r.read && cmp.Or(
-			cmp.Compare(c.get("job"), r.get("job")), cmp.Compare(r.value, c.value), cmp.Compare(c.partition, r.partition),
-		) < 0) {
+		if d.current(c) && (r == nil || precedes(c, r)) {
 			r = c
 		}
 	}
@@ -249,9 +252,10 @@ func (t *tracker) apply(actions promql.Matrix) {
 		if d == nil || due == 0 {
 			continue
 		}
-		switch at := millis(a.Floats[due-1].F); a.Metric.Get("action") {
+		at := millis(a.Floats[due-1].F)
+		switch a.Metric.Get("action") {
 		case ActionRetire:
-			d.removed = d.removed || d.sampleTime <= at && !d.reporting(t.time)
+			d.removed = d.removed || (d.sampleTime <= at && !d.reporting(t.time))
 		case ActionClear:
 			if d.fault.time <= at {
 				d.fault = event{}
@@ -265,7 +269,8 @@ func (t *tracker) prune() {
 	t.departed = nil
 	missing := map[nodeKey][]*device{}
 	for _, d := range t.order {
-		if key := (nodeKey{d.cluster, d.node}); !d.reporting(t.time) {
+		if !d.reporting(t.time) {
+			key := nodeKey{d.cluster, d.node}
 			missing[key] = append(missing[key], d)
 			isListed := func(r *row) bool { return r.first(t.cfg.ClusterLabels) == d.listedIn }
 			scaledDown := d.scheduler != "" && t.clusters[d.listedIn] && !slices.ContainsFunc(t.nodes[d.node], isListed)
@@ -277,7 +282,7 @@ func (t *tracker) prune() {
 	}
 	for _, d := range t.order {
 		for _, m := range missing[nodeKey{d.cluster, d.node}] {
-			m.removed = m.removed || d.reporting(t.time) && d.replaces(m)
+			m.removed = m.removed || (d.reporting(t.time) && d.replaces(m))
 		}
 	}
 	t.sweep()

@@ -97,7 +97,8 @@ const compactionBackoff = time.Second
 
 // trigger starts compacting the head in the background if that is due and no compaction is running.
 func (c *headCompactor) trigger() {
-	if !c.head.blockDue() && !c.head.oooDue() || c.ing.failed() != nil || !c.running.CompareAndSwap(false, true) {
+	due := c.head.blockDue() || c.head.oooDue()
+	if !due || c.ing.failed() != nil || !c.running.CompareAndSwap(false, true) {
 		return
 	}
 	if h, _ := c.head.tenant.retainIfOpen(); h == nil { // The reference makes close wait for the compaction.

@@ -32,7 +32,8 @@ func (i *Ingester) failed() error {
 // checkLock fails the ingester if its lock file was deleted, because another process could then use the directory.
 func (i *Ingester) checkLock() error {
 	info, err := os.Stat(filepath.Join(i.cfg.Dir, lockFile))
-	if errors.Is(err, fs.ErrNotExist) || err == nil && !os.SameFile(info, i.lockInfo) {
+	replaced := err == nil && !os.SameFile(info, i.lockInfo)
+	if errors.Is(err, fs.ErrNotExist) || replaced {
 		return i.fail(series.Errorf(series.Unavailable, "lock file in %s was deleted", i.cfg.Dir))
 	}
 	return nil

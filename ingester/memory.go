@@ -101,7 +101,7 @@ func (r *seriesReserve) add(tenant string, bytes int64) {
 
 // memoryAdmits reports whether there is memory for another series of the tenant.
 func (l *limiter) memoryAdmits() bool {
-	return !l.ing.memFull.Load() || l.belowShare() && l.ing.memory.reserve.admits(l.name)
+	return !l.ing.memFull.Load() || (l.belowShare() && l.ing.memory.reserve.admits(l.name))
 }
 
 // belowShare reports whether memory is full because of other tenants.
@@ -266,8 +266,10 @@ func (i *Ingester) heapExceeds(bytes int64) (exceeds bool) {
 func (l *limiter) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
 	i, e := l.ing, l.eviction
 	mustWait := func() bool {
-		return i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent) ||
-			e.removingSince.Load() != 0 && time.Since(*e.writtenAt.Load()) < maxEvictionWait
+		if i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent) {
+			return true
+		}
+		return e.removingSince.Load() != 0 && time.Since(*e.writtenAt.Load()) < maxEvictionWait
 	}
 	if mustWait() && slices.ContainsFunc(b.Entries, func(e series.Entry) bool { return e.Ref.ID == 0 }) {
 		for ctx.Err() == nil && mustWait() {

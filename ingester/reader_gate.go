@@ -66,7 +66,8 @@ func (g *readerGate) cycle(ctx context.Context, writing *atomic.Bool) {
 				return
 			}
 		}
-		if g.open(); !writing.Load() {
+		g.open()
+		if !writing.Load() {
 			_ = loop.Sleep(ctx, hold)
 			hold = min(2*hold, maxGateHold)
 		}

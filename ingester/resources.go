@@ -35,7 +35,8 @@ func (i *Ingester) checkDisk() {
 	prev := i.diskErr.Load()
 	switch {
 	case err == nil:
-		if i.diskErr.Store(nil); prev != nil {
+		i.diskErr.Store(nil)
+		if prev != nil {
 			i.log.Info("disk is writable again", "dir", dir, "free_bytes", free)
 		}
 	case prev == nil || (*prev).Error() != err.Error():

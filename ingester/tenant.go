@@ -131,7 +131,7 @@ func (t *tenantDB) retain(write bool) (*tenantHead, error) {
 func (t *tenantDB) needsReopen() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.state == stateFailed || t.state == stateOpen && t.head.writeErr() != nil
+	return t.state == stateFailed || (t.state == stateOpen && t.head.writeErr() != nil)
 }
 
 // retainIfOpen is like retain, but returns nil instead of an error, and also the state that the tenant was in.

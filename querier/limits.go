@@ -84,7 +84,7 @@ func labelSizes(node parser.Node) (map[string]int, error) {
 		}
 	}
 	call, ok := node.(*parser.Call)
-	if !ok || call.Func.Name != "label_join" && call.Func.Name != "label_replace" {
+	if !ok || (call.Func.Name != "label_join" && call.Func.Name != "label_replace") {
 		return sizes, nil
 	}
 	labelSize := func(name string) int {

@@ -78,7 +78,7 @@ func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Res
 	}
 	code, classified := StatusCode(err)
 	_, isStorage := errors.AsType[promql.ErrStorage](err)
-	if !classified && !isStorage || code == http.StatusBadRequest || code == http.StatusUnprocessableEntity {
+	if (!classified && !isStorage) || code == http.StatusBadRequest || code == http.StatusUnprocessableEntity {
 		return nil, &split.QueryError{Message: err.Error(), BadData: code == http.StatusBadRequest}
 	}
 	return nil, err

@@ -288,7 +288,8 @@ func (p *projectedScan) next(i int) *block.Manifest {
 // by all metrics, so inspect looks at the selected series if that could make the day regular.
 func (p *projectedScan) inspect(ctx context.Context, d *projectedDay, next *block.Manifest) ([]string, error) {
 	reader := p.sel.stores.bucket.Reader()
-	if req := d.VectorRequest; !p.planOnly {
+	if !p.planOnly {
+		req := d.VectorRequest
 		req.Next = next
 		if err := reader.PrefetchVectors(ctx, req, p.instants(d), p.usedLabels(d)); err != nil {
 			return nil, err

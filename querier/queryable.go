@@ -182,7 +182,10 @@ func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
 	isLookup, memory := sel.read.mode == lookup, budget.FromContext(l.ctx)
 	it := sel.Read(s.ctx, source.IDRange{})
 	var list []labels.Label
-	for n := 0; !isLookup || (sel.read.limit == 0 || n < sel.read.limit) && (maxSeries == 0 || n <= maxSeries); {
+	withinLimits := func(n int) bool {
+		return (sel.read.limit == 0 || n < sel.read.limit) && (maxSeries == 0 || n <= maxSeries)
+	}
+	for n := 0; !isLookup || withinLimits(n); {
 		merged, err := it.Next()
 		if merged == nil {
 			if err != nil {

@@ -20,7 +20,9 @@ import (
 func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matrix, error) {
 	m, err := q.evaluate(ctx, query)
 	steps := query.Steps
-	if kind := series.KindOf(err); err == nil || steps.Len() == 1 || kind != series.Limited && kind != series.Invalid {
+	kind := series.KindOf(err)
+	mayExceedLimit := kind == series.Limited || kind == series.Invalid
+	if err == nil || steps.Len() == 1 || !mayExceedLimit {
 		return m, err
 	}
 	early, late := steps.Halves()
@@ -57,8 +59,9 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 		return m, nil
 	}
 	// Failures of storage and timeouts say nothing about the rule, so they are all retryable.
-	if code, ok := StatusCode(err); ok && code >= http.StatusInternalServerError || ctx.Err() != nil ||
-		errors.As(err, new(promql.ErrQueryTimeout)) {
+	code, classified := StatusCode(err)
+	serverError := classified && code >= http.StatusInternalServerError
+	if serverError || ctx.Err() != nil || errors.As(err, new(promql.ErrQueryTimeout)) {
 		err = series.Errorf(series.Unavailable, "%w", err)
 	} else if errors.Is(err, budget.ErrExceeded) {
 		err = series.Errorf(series.Limited, "%w", err)

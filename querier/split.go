@@ -155,7 +155,8 @@ func (s *splitter) estimate(
 			}
 			w.AddRecent(r, n)
 		}
-		if work[sc] = w; ctx.Err() != nil {
+		work[sc] = w
+		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 	}

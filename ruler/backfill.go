@@ -261,7 +261,10 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 	var raw, downsampled bool
 	for _, m := range visible {
 		within := m.TimeRange().Overlaps(tr)
-		raw, downsampled = raw || within && m.Resolution == 0, downsampled || within && m.Resolution != 0
+		if within {
+			raw = raw || m.Resolution == 0
+			downsampled = downsampled || m.Resolution != 0
+		}
 		if m.Resolution != 0 || m.FullyRetained() || m.From >= tr.To {
 			continue
 		}
@@ -272,7 +275,8 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 				needed = f.inputs
 			}
 			// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
-			if name := f.output[:1]; within {
+			if within {
+				name := f.output[:1]
 				needed = append(needed, name)
 			}
 			for _, selector := range needed {

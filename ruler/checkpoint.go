@@ -70,7 +70,8 @@ func (r *runner) restore(ctx context.Context) {
 	p := &r.progress
 	now := r.opts.Now()
 	first := !r.progress.restored
-	if p.restored = true; err != nil {
+	p.restored = true
+	if err != nil {
 		return
 	}
 	var c checkpoint
@@ -91,7 +92,8 @@ func (r *runner) restore(ctx context.Context) {
 		outage = 0
 	}
 	p.saved, p.savedAt = c.hash(), time.Now()
-	if r.evaluator.Restore(c.Alerts, c.Evaluated, outage); !first {
+	r.evaluator.Restore(c.Alerts, c.Evaluated, outage)
+	if !first {
 		p.saved = r.snapshot().hash() // The other ruler keeps saving.
 	}
 	r.outbox.postponeRenewal(time.Now())
@@ -161,7 +163,8 @@ func (r *runner) save(ctx context.Context, force bool) {
 	p.gaps = nil
 	c := r.snapshot()
 	var due bool
-	switch age := time.Since(p.savedAt); {
+	age := time.Since(p.savedAt)
+	switch {
 	case p.advanced:
 		due = true
 	case len(c.Alerts) > 0 && p.failing:
@@ -170,14 +173,15 @@ func (r *runner) save(ctx context.Context, force bool) {
 		due = force || age >= alertCheckpointInterval
 	}
 	state := c.hash()
-	if !p.restored || state == p.saved && !due {
+	if !p.restored || (state == p.saved && !due) {
 		return
 	}
 	data, err := json.Marshal(c)
 	if err == nil {
 		err = bucket.WriteObject(writeCtx, r.opts.Bucket, checkpointPrefix+r.id, data)
 	}
-	if r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id); err == nil {
+	r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id)
+	if err == nil {
 		p.saved, p.savedAt, p.advanced = state, time.Now(), false
 	}
 }

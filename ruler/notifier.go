@@ -60,13 +60,14 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 		}
 		// An unescaped delimiter in a password would move the rest of it to where it is not redacted.
 		misparsed := strings.Contains(u.Path+u.RawQuery+u.Fragment, "@")
-		if u.Host == "" || u.Scheme != "http" && u.Scheme != "https" || misparsed {
+		if u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") || misparsed {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d is invalid: expected a value such as "+
 				"http://alertmanager:9093, optionally with the prefix dns+ or dnssrv+", i+1)
 		}
 		am.config = *client
 		client := &am.config
-		if password, _ := u.User.Password(); u.User != nil {
+		if u.User != nil {
+			password, _ := u.User.Password()
 			client.BasicAuth = &commonconfig.BasicAuth{Username: u.User.Username(), Password: commonconfig.Secret(password)}
 		}
 		if am.lookup == "dns" {

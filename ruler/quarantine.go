@@ -80,7 +80,8 @@ func (r *runner) syncRecord(ctx context.Context, version string) {
 	case !r.crashes.read || applies:
 		record, err = r.readRecord(ctx, r.id)
 	}
-	if r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id); err == nil {
+	r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
+	if err == nil {
 		r.crashes = crashState{record: record, read: true}
 	}
 }
@@ -211,7 +212,8 @@ func (r *Ruler) startTrial(ctx context.Context) (end func()) {
 
 // reportQuarantine logs and counts a change of whether the group is quarantined. err is the result of quarantine.
 func (r *runner) reportQuarantine(err error) {
-	switch gauge := r.metrics.quarantined; {
+	gauge := r.metrics.quarantined
+	switch {
 	case err != nil && !r.quarantined:
 		r.log.Error("rule group is quarantined", "object", quarantinePrefix+r.id, "err", err)
 		gauge.WithLabelValues(r.tenant).Inc()

@@ -96,7 +96,7 @@ func (r *runner) ownPart(d definition) definition {
 // Nil deletes the group, which is final for this runner.
 func (r *runner) update(d *definition) {
 	old := r.wanted.Load()
-	if old == nil || d != nil && old.fingerprint == d.fingerprint {
+	if old == nil || (d != nil && old.fingerprint == d.fingerprint) {
 		return
 	}
 	if d != nil {
@@ -137,7 +137,7 @@ func (r *runner) run(ctx context.Context) {
 			if missed {
 				r.metrics.missed.WithLabelValues(r.tenant).Add(float64((t-last)/interval - 1))
 			}
-			if missed || !r.progress.restored && last > 0 {
+			if missed || (!r.progress.restored && last > 0) {
 				r.restore(ctx)
 			}
 			r.noteLeap(d, t)

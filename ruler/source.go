@@ -146,7 +146,8 @@ func (s *source) loadDir(content []byte) (errs error) {
 		} else if e.err == nil && gpu.IsSource(files[key]) {
 			e.exporter = files[key]
 		}
-		if next[key] = e; e.err != nil {
+		next[key] = e
+		if e.err != nil {
 			errs = errors.Join(errs, fmt.Errorf("tenant %s: %w", name, e.err))
 		}
 	}
@@ -184,7 +185,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	changed := len(next) != n
 	for key, modified := range listed {
 		old := cmp.Or(next[key], &entry{})
-		if old.confirmed && old.modified.Equal(modified) || ctx.Err() != nil {
+		if (old.confirmed && old.modified.Equal(modified)) || ctx.Err() != nil {
 			continue
 		}
 		e := s.load(ctx, key, old, modified)
@@ -192,7 +193,9 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.objects = next; tenant == "" && !s.listed.Swap(true) || changed {
+	s.objects = next
+	firstListing := tenant == "" && !s.listed.Swap(true)
+	if firstListing || changed {
 		s.version++
 	}
 	return ctx.Err()

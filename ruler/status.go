@@ -100,7 +100,8 @@ func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64, quarantin
 		} else if s.Err != nil {
 			r.Health, r.LastError = "err", s.Err.Error()
 		}
-		if g.Rules = append(g.Rules, r); s.Rule.Alerting {
+		g.Rules = append(g.Rules, r)
+		if s.Rule.Alerting {
 			r.addAlerts(s)
 		}
 	}
@@ -127,7 +128,8 @@ func (r *ruleStatus) addAlerts(s *rules.State) {
 		if a.KeepFiringSince != 0 {
 			status.KeepFiringSince = time.UnixMilli(a.KeepFiringSince).UTC()
 		}
-		if r.Alerts = append(r.Alerts, status); r.State != "firing" {
+		r.Alerts = append(r.Alerts, status)
+		if r.State != "firing" {
 			r.State = status.State
 		}
 	}
@@ -237,7 +239,8 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 		return err
 	}
 	limit, err := strconv.Atoi(cmp.Or(params.Get("group_limit"), "0"))
-	if err != nil || limit <= 0 && (params.Has("group_limit") || params.Has("group_next_token")) {
+	paginated := params.Has("group_limit") || params.Has("group_next_token")
+	if err != nil || (paginated && limit <= 0) {
 		return invalid("group_limit must be a positive integer, got %q", params.Get("group_limit"))
 	}
 	status := r.clusterStatus(req.Context(), tenant)
@@ -325,8 +328,11 @@ func (f ruleFilter) apply(g *groupStatus) *groupStatus {
 	filtered.Rules = nil
 	for _, r := range g.Rules {
 		matches := func(s []*labels.Matcher) bool { return rules.Selector(s).Matches(r.Labels) }
-		if f.kind != "" && f.kind+"ing" != r.Type || !allows("rule_name[]", r.Name) ||
-			len(f.selectors) > 0 && !slices.ContainsFunc(f.selectors, matches) {
+		otherKind := f.kind != "" && f.kind+"ing" != r.Type
+		if otherKind || !allows("rule_name[]", r.Name) {
+			continue
+		}
+		if len(f.selectors) > 0 && !slices.ContainsFunc(f.selectors, matches) {
 			continue
 		}
 		if f.excludeAlerts {

@@ -220,7 +220,8 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 		defer j.cancel()
 		w.metrics.jobs.Inc()
 		defer w.metrics.jobs.Dec()
-		if err := w.compute(ctx, j); ctx.Err() == nil {
+		err := w.compute(ctx, j)
+		if ctx.Err() == nil {
 			j.err = err
 		}
 	}

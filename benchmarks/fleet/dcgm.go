@@ -216,7 +216,7 @@ func (s *dcgmSource) deviceLabels(gpu *gpuReading) []label {
 }
 
 func (s *dcgmSource) hostLabel() label {
-	if v := s.fleet.cfg.Exporter; v == v482 || v == v483 && s.fleet.cfg.Convention != Mixed {
+	if v := s.fleet.cfg.Exporter; v == v482 || (v == v483 && s.fleet.cfg.Convention != Mixed) {
 		return label{"Hostname", s.node.name}
 	}
 	return label{"hostname", s.node.name}

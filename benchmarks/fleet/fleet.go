@@ -136,7 +136,8 @@ func (f *Fleet) addCluster(cluster, numNodes int) {
 	roles := f.assignRoles(numNodes)
 	perRack := cmp.Or(f.cfg.NodesPerRack, 4)
 	for i := range numNodes {
-		if number := i / perRack; i%perRack == 0 {
+		if i%perRack == 0 {
+			number := i / perRack
 			f.racks = append(f.racks, &rack{
 				name:    fmt.Sprintf("%s-r%04d", name, number+1),
 				cluster: name,

@@ -50,7 +50,7 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 		return fmt.Errorf("kind must be one of %q", FailureKinds())
 	case x.At < epoch || in.Duration < 0:
 		return errors.New("start is before 2024 or duration is negative")
-	case x.XID < 0 || x.Kind == xidOnly && x.XID == 0:
+	case x.XID < 0 || (x.Kind == xidOnly && x.XID == 0):
 		return errors.New("XID must be positive")
 	case in.XID != 0 && !slices.Contains([]FailureKind{xidOnly, memoryError, remapFailure, linkError}, x.Kind):
 		return errors.New("kind does not take an XID")

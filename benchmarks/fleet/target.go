@@ -152,7 +152,8 @@ func (f *Fleet) addTargets() {
 	}
 	// A target's random key depends on its index. Add these last, so that enabling them does not affect other targets.
 	for i := range f.nodes {
-		if n := &f.nodes[i]; f.cfg.Kubelet {
+		if f.cfg.Kubelet {
+			n := &f.nodes[i]
 			add(kubeletTarget, n.name, "kubelet", n, nil)
 		}
 	}

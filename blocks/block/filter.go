@@ -194,7 +194,10 @@ func allWithin(filters, others []Filter) bool {
 
 // within reports whether o provably hides every series that f hides.
 func (f Filter) within(o Filter) bool {
-	return o.hidesAll() || len(f) <= len(o) && slices.EqualFunc(f, o[:len(f)], func(a, b Clause) bool {
+	if o.hidesAll() {
+		return true
+	}
+	return len(f) <= len(o) && slices.EqualFunc(f, o[:len(f)], func(a, b Clause) bool {
 		return (!a.Hidden || b.Hidden) && a.Series.String() == b.Series.String()
 	})
 }

@@ -140,7 +140,8 @@ func budget(raw *block.Manifest, costs []metricCost, res downsample.Resolution) 
 		pages += f.Bytes - f.FooterBytes
 	}
 	for _, c := range costs {
-		if all += c.samples; c.rows*res.Width < c.samples*denseInterval {
+		all += c.samples
+		if c.rows*res.Width < c.samples*denseInterval {
 			dense += c.samples
 		}
 	}

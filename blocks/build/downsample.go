@@ -195,7 +195,7 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 	hadKind := func(kind block.AggregateKind) bool {
 		return slices.ContainsFunc(w.previous, func(old *block.Manifest) bool { return old.Kind(metric) == kind })
 	}
-	if !onlyFloats || someExpired && hadKind(block.KindHistogram) {
+	if !onlyFloats || (someExpired && hadKind(block.KindHistogram)) {
 		return w.writeHistograms(ctx, metric)
 	}
 	w.builder.DistributionWidth = w.res.DistributionWidth

@@ -35,7 +35,7 @@ func Append(ctx context.Context, head *tsdb.Head, m promql.Matrix) error {
 		app, ref := head.Appender(ctx), storage.SeriesRef(0)
 		var err error
 		for floats, histograms := s.Floats, s.Histograms; err == nil && len(floats)+len(histograms) > 0; {
-			if len(histograms) == 0 || len(floats) > 0 && floats[0].T < histograms[0].T {
+			if len(histograms) == 0 || (len(floats) > 0 && floats[0].T < histograms[0].T) {
 				ref, err = app.Append(ref, s.Metric, floats[0].T, floats[0].F)
 				floats = floats[1:]
 			} else {

@@ -191,7 +191,8 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
 	sections := sectionWriter{w: w.writer, metric: metric}
 	for run := range source.Runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
-		if first := run[0].input; len(w.manifest.Days) == 0 { // The inputs are versions of one day.
+		if len(w.manifest.Days) == 0 { // The inputs are versions of one day.
+			first := run[0].input
 			run = slices.DeleteFunc(run, func(r inputRange) bool { return r.input != first })
 		}
 		if err := errors.Join(w.writeSeries(&sections, run), ctx.Err()); err != nil {

@@ -102,7 +102,8 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 // overlaps.
 func FullyCompacted(blocks, live []*block.Manifest, replicaLabels []string) (compacted []*block.Manifest) {
 	for _, m := range blocks {
-		if n := len(compacted); n > 0 && compacted[n-1].To > m.From || !m.Deduplicated(replicaLabels) {
+		overlapsPrevious := len(compacted) > 0 && compacted[len(compacted)-1].To > m.From
+		if overlapsPrevious || !m.Deduplicated(replicaLabels) {
 			continue
 		}
 		for len(live) > 0 && live[0].To <= m.From {

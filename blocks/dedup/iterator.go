@@ -68,7 +68,8 @@ func (s *iterator) Seek(t int64) chunkenc.ValueType {
 		return s.typ
 	}
 	r := &s.planner.replicas[s.rest[0].replica]
-	if s.it = &r.buf; r.hasHistograms {
+	s.it = &r.buf
+	if r.hasHistograms {
 		s.it = r.it
 	}
 	return s.load(s.it.Seek(max(t, s.rest[0].from)))
@@ -82,7 +83,8 @@ func (s *iterator) load(typ chunkenc.ValueType) chunkenc.ValueType {
 		s.err = series.Errorf(series.Internal, "deduplicate: HA replica %q ended early, before timestamp %d",
 			s.planner.replicas[s.rest[0].replica].ID, s.rest[0].to)
 	}
-	if s.typ = typ; s.err != nil || s.t > s.to {
+	s.typ = typ
+	if s.err != nil || s.t > s.to {
 		s.typ, s.rest = chunkenc.ValNone, nil
 	}
 	return s.typ

@@ -56,7 +56,8 @@ func MeasurePace(src chunkenc.Iterable, lastWindow int64) Pace {
 	defer measurers.Put(r)
 	r.reset(Replica{Samples: src}, false)
 	err := r.read(earliest, math.MaxInt64-1, samples.All)
-	if r.Samples, r.pacer = nil, nil; err != nil {
+	r.Samples, r.pacer = nil, nil
+	if err != nil {
 		return Pace{}
 	}
 	pace := EmptyPace()

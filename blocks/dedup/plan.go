@@ -120,7 +120,7 @@ func (s *windowPoints) candidates(t int64) []run {
 		if t < s.start { // a replica without a gap has a sample within the window's first interval
 			last, maxGap = s.start, r.interval-1
 		}
-		return r.from-first >= r.interval || first-last <= maxGap && r.from-last > maxGap
+		return r.from-first >= r.interval || (first-last <= maxGap && r.from-last > maxGap)
 	})
 	for _, r := range s.runs {
 		fastest = min(fastest, r.interval)
@@ -208,8 +208,10 @@ func (s *windowPoints) hasValueAt(t int64, exclude int) bool {
 			continue
 		}
 		i, interval := points.search(t), s.interval(points)
-		if i < points.len() && !points.missing(i) && withinInterval(points.times[i]-t, interval) ||
-			i == points.len() && !points.missing(i-1) && s.end-points.times[i-1] <= interval+interval/2+deliveryDelay {
+		if i < points.len() && !points.missing(i) && withinInterval(points.times[i]-t, interval) {
+			return true
+		}
+		if i == points.len() && !points.missing(i-1) && s.end-points.times[i-1] <= interval+interval/2+deliveryDelay {
 			return true
 		}
 	}

@@ -40,7 +40,8 @@ func (r *replica) reset(in Replica, up bool) {
 	r.complete = false
 	r.exhausted = false
 	r.hasHistograms = false
-	if r.buf.NeededValues = samples.NoSpans(); up {
+	r.buf.NeededValues = samples.NoSpans()
+	if up {
 		r.buf.NeededValues = samples.Spans{}
 	}
 }
@@ -74,7 +75,8 @@ func (r *replica) read(from, to int64, limit int) (err error) {
 	r.points = points{dst.Times, dst.Values}
 	r.complete = limit == samples.All
 	r.exhausted = dst.Len() < limit
-	if r.from = from; r.isUpMetric { // 0 means only that this replica's scrape failed
+	r.from = from
+	if r.isUpMetric { // 0 means only that this replica's scrape failed
 		r.upValues = append(r.upValues[:0], dst.Values...)
 		for i := range r.upValues {
 			if dst.At(i) == 0 {

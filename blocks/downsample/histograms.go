@@ -46,12 +46,14 @@ func (r Resolution) DownsampleHistograms(points []Point) (kept []Point, err erro
 	for i, p := range points {
 		nextContinues := i+1 < len(points) && r.continues(p, points[i+1])
 		skip := continuesPrev && nextContinues && IntervalEnd(p.T, r.Width)-p.T >= r.BoundaryWidth
-		if continuesPrev = nextContinues; !skip {
+		continuesPrev = nextContinues
+		if !skip {
 			kept = append(kept, p)
 			continue
 		}
 		prev := &kept[len(kept)-1]
-		if prev.Skipped++; prev.Sum == nil {
+		prev.Skipped++
+		if prev.Sum == nil {
 			prev.Sum = p.H.Copy()
 		} else if _, _, _, err := prev.Sum.Add(p.H); err != nil {
 			return nil, fmt.Errorf("add histogram at %d: %w", p.T, err)

@@ -55,7 +55,7 @@ func (s *Samples) MergeTail(start, scale int) {
 	head, tail := 0, start-first
 	for i := first; i < len(s.Times); i++ {
 		next := &head
-		if head == start-first || tail < len(times) && times[tail] < times[head] {
+		if head == start-first || (tail < len(times) && times[tail] < times[head]) {
 			next = &tail
 		}
 		s.Times[i], s.Values[i] = times[*next], values[*next]
@@ -77,7 +77,8 @@ func ToFloats(values []int64, scale int) {
 		return
 	}
 	for i, d := range values {
-		if values[i] = int64(math.Float64bits(encoding.FromDecimal(d, scale))); d == StaleMarker {
+		values[i] = int64(math.Float64bits(encoding.FromDecimal(d, scale)))
+		if d == StaleMarker {
 			values[i] = int64(value.StaleNaN)
 		}
 	}
@@ -138,7 +139,8 @@ func (s *Samples) DropStale(start, scale int) {
 		if IsStale(s.Values[i], scale) {
 			continue
 		}
-		if s.Values[n] = s.Values[i]; len(s.Times) > 0 {
+		s.Values[n] = s.Values[i]
+		if len(s.Times) > 0 {
 			s.Times[n] = s.Times[i]
 		}
 		n++

@@ -148,7 +148,8 @@ func uvarint(b []byte, pos int) (n uint64, next int) {
 	for shift := uint(0); ; shift += 7 {
 		c := b[pos]
 		pos++
-		if n |= uint64(c&0x7f) << (shift & 63); c < 0x80 {
+		n |= uint64(c&0x7f) << (shift & 63)
+		if c < 0x80 {
 			return n, pos
 		}
 	}

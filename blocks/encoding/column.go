@@ -200,7 +200,8 @@ type bytesWriter struct {
 func (w *bytesWriter) write(value []byte) {
 	const pageSize = 128 << 10
 	w.page.raw = append(binary.LittleEndian.AppendUint32(w.page.raw, uint32(len(value))), value...)
-	if w.rows++; len(w.page.raw) >= pageSize {
+	w.rows++
+	if len(w.page.raw) >= pageSize {
 		w.flushPage()
 	}
 }

@@ -91,7 +91,10 @@ func (s Shard) Contains(id ID) bool { return s.Compare(id) == 0 }
 
 // Overlaps reports whether a series may be in both s and o.
 func (s Shard) Overlaps(o Shard) bool {
-	return s.Count == 0 || o.Count == 0 || s.Index*o.Count < (o.Index+1)*s.Count && o.Index*s.Count < (s.Index+1)*o.Count
+	if s.Count == 0 || o.Count == 0 {
+		return true
+	}
+	return s.Index*o.Count < (o.Index+1)*s.Count && o.Index*s.Count < (s.Index+1)*o.Count
 }
 
 // Hasher computes series IDs. It is not safe for concurrent use.

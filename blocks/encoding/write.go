@@ -45,7 +45,8 @@ type countingWriter struct {
 }
 
 func (c *countingWriter) write(p []byte) {
-	if c.n += int64(len(p)); c.err == nil {
+	c.n += int64(len(p))
+	if c.err == nil {
 		_, c.err = c.w.Write(p)
 	}
 }
@@ -158,7 +159,8 @@ func (w *Writer) writeRows(id ID, data [][]int64) error {
 	}
 	w.minTime, w.maxTime = min(w.minTime, times[0]), max(w.maxTime, times[len(times)-1])
 	w.section().rows += int64(len(times))
-	if w.rows += int64(len(times)); w.groupRows() < w.MaxRowGroupRows {
+	w.rows += int64(len(times))
+	if w.groupRows() < w.MaxRowGroupRows {
 		return nil
 	}
 	return w.endGroup()

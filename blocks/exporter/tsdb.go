@@ -61,9 +61,11 @@ func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerpr
 	for _, f := range entries {
 		name, isTmp := strings.CutSuffix(f.Name(), tmpSuffix)
 		id, err := ulid.ParseStrict(name)
-		if dir := filepath.Join(t.dir, f.Name()); err != nil {
+		if err != nil {
 			continue
-		} else if !isTmp {
+		}
+		dir := filepath.Join(t.dir, f.Name())
+		if !isTmp {
 			err = w.adopt(dir)
 		} else if bytes.Equal(id.Entropy(), w.id.Entropy()) { // Left over from an interrupted export.
 			err = os.RemoveAll(dir)

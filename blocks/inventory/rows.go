@@ -67,7 +67,8 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 			BytesPerSample: perSample(m.Bytes(), m.Samples),
 			HAReplicas:     haStatus(m, replicaLabels), State: states[m.Name()],
 		}
-		if b.Detail = b.Resolution; b.Partial {
+		b.Detail = b.Resolution
+		if b.Partial {
 			b.Detail += " (partial)"
 		}
 		rows = append(rows, b)

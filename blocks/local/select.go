@@ -135,7 +135,8 @@ const maxFiltered = 4096
 func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) (c candidates, err error) {
 	var lookups []*labels.Matcher
 	for _, m := range matchers {
-		if (m.Type == labels.MatchEqual || m.Type == labels.MatchRegexp && len(m.SetMatches()) > 0) && !m.Matches("") {
+		listsValues := m.Type == labels.MatchEqual || (m.Type == labels.MatchRegexp && len(m.SetMatches()) > 0)
+		if listsValues && !m.Matches("") {
 			lookups = append(lookups, m)
 		} else {
 			c.filters = append(c.filters, m)

@@ -14,7 +14,7 @@ func Compact(all []Chunk) ([]Chunk, error) {
 	all = merged.chunks
 	for i := range all {
 		all[i].Weight = 1
-		if encoding, _ := all[i].encoded(); encoding == chunkenc.EncNone || i > 0 && all[i].MinTime <= all[i-1].MaxTime {
+		if encoding, _ := all[i].encoded(); encoding == chunkenc.EncNone || (i > 0 && all[i].MinTime <= all[i-1].MaxTime) {
 			return Encode(merged)
 		}
 	}

@@ -144,7 +144,7 @@ func (m *mergeIterator) Next() chunkenc.ValueType {
 	}
 	cur := &m.open[0] // Fast path: stay in the only open chunk until it ends or the next one overlaps.
 	if !m.step(cur, m.t+1) || cur.t > m.series.maxt ||
-		m.next < len(m.series.chunks) && m.series.chunks[m.next].MinTime <= cur.t {
+		(m.next < len(m.series.chunks) && m.series.chunks[m.next].MinTime <= cur.t) {
 		return m.advance(m.t + 1)
 	}
 	m.typ, m.t = cur.typ, cur.t
@@ -192,7 +192,7 @@ func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 func (m *mergeIterator) skip(t int64) {
 	kept := m.open[:0]
 	for _, cur := range m.open {
-		if cur.end < t || (cur.typ == chunkenc.ValNone || cur.t < t) && !m.step(&cur, t) {
+		if cur.end < t || ((cur.typ == chunkenc.ValNone || cur.t < t) && !m.step(&cur, t)) {
 			m.free = append(m.free, cur.it)
 			continue
 		}

@@ -42,13 +42,18 @@ func (r *Rule) implies(m *labels.Matcher) bool {
 	if values, finite := r.values(m.Name); finite {
 		return !slices.ContainsFunc(values, func(v string) bool { return !m.Matches(v) })
 	}
-	anyValue := m.Type == labels.MatchRegexp && m.Value == ".+" || m.Type == labels.MatchNotEqual && m.Value == ""
-	if m.Type == labels.MatchRegexp && m.Value == ".*" || anyValue && m.Name == model.MetricNameLabel {
+	anyValue := (m.Type == labels.MatchRegexp && m.Value == ".+") || (m.Type == labels.MatchNotEqual && m.Value == "")
+	if (m.Type == labels.MatchRegexp && m.Value == ".*") || (anyValue && m.Name == model.MetricNameLabel) {
 		return true
 	}
 	return slices.ContainsFunc(r.matchers, func(o *labels.Matcher) bool {
-		return o.Name == m.Name && (o.Type == m.Type && o.Value == m.Value || anyValue && !o.Matches("") ||
-			m.Type == labels.MatchNotEqual && !o.Matches(m.Value) || impliesPrefix(o, m))
+		if o.Name != m.Name {
+			return false
+		}
+		same := o.Type == m.Type && o.Value == m.Value
+		requiresValue := anyValue && !o.Matches("")
+		excludesValue := m.Type == labels.MatchNotEqual && !o.Matches(m.Value)
+		return same || requiresValue || excludesValue || impliesPrefix(o, m)
 	})
 }
 
@@ -61,7 +66,7 @@ func impliesPrefix(o, m *labels.Matcher) bool {
 	prefix, _ := regexp.MustCompile(m.Value).LiteralPrefix()
 	known, _ := regexp.MustCompile(o.Value).LiteralPrefix()
 	quoted := regexp.QuoteMeta(prefix)
-	return strings.HasPrefix(known, prefix) && (m.Value == quoted+".*" || m.Value == quoted+".+" && known != prefix)
+	return strings.HasPrefix(known, prefix) && (m.Value == quoted+".*" || (m.Value == quoted+".+" && known != prefix))
 }
 
 // values returns the values that a label can have in the series that r matches, if they can be enumerated.

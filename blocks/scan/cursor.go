@@ -193,7 +193,7 @@ func (c *Cursor) Distribution(
 	}
 	for i, column := range c.frag.Columns()[1:] {
 		cols[i+1] = cols[i+1][:0]
-		if column == encoding.Value || column == encoding.Count && counts || column != encoding.Count && minutes {
+		if column == encoding.Value || (column == encoding.Count && counts) || (column != encoding.Count && minutes) {
 			if cols[i+1], err = c.read(column, cols[i+1], c.firstRow, c.numRows); err != nil {
 				return err
 			}

@@ -410,12 +410,12 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 		for _, run := range *runs {
 			first := next
 			next += int64(run.N)
-			if s.rows != nil && !s.rows[run.Row] || f.visible != nil && !f.visible[run.Row] ||
-				run.Row < s.from || run.Row >= s.to {
+			excluded := (s.rows != nil && !s.rows[run.Row]) || (f.visible != nil && !f.visible[run.Row])
+			if excluded || run.Row < s.from || run.Row >= s.to {
 				continue
 			}
 			overlap := block.TimeRange{From: max(run.From, s.mint), To: min(run.To, s.maxt) + 1}
-			if run.N == 0 || overlap.From >= overlap.To || len(f.masks) > 0 && f.fullyMasked(run.Row, overlap) {
+			if run.N == 0 || overlap.From >= overlap.To || (len(f.masks) > 0 && f.fullyMasked(run.Row, overlap)) {
 				continue
 			}
 			if !yield(source.Ref{First: first, N: run.N, Row: run.Row, Inside: run.From >= s.mint && run.To <= s.maxt}) {

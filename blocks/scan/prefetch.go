@@ -129,7 +129,8 @@ func (t *SeriesTable) prefetchIndexes(
 		r.fetch(frag.desc, encoding.IndexRanges(s.parts)...)
 		return true, err
 	})
-	if waitErr := r.wait(); err == nil {
+	waitErr := r.wait()
+	if err == nil {
 		err = t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), waitErr)
 	}
 	return err

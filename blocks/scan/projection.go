@@ -135,7 +135,7 @@ func (s *projectedShard) selectRows(ctx context.Context, metric string, selector
 			return rows, nil
 		}
 		for i := 0; matching != nil && i < len(selected); i++ {
-			selected[i] = selected[i] || (rows == nil || rows[i]) && (visible == nil || visible[i])
+			selected[i] = selected[i] || ((rows == nil || rows[i]) && (visible == nil || visible[i]))
 		}
 	}
 	return selected, nil

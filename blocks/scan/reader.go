@@ -101,7 +101,8 @@ func (r *Reader) readError(ctx context.Context, tenant string, m *block.Manifest
 	}
 	kind := series.Unavailable
 	if bucket.Classify(err) != bucket.Transient {
-		if kind = series.Corrupt; r.onCorrupt != nil {
+		kind = series.Corrupt
+		if r.onCorrupt != nil {
 			r.onCorrupt(tenant, m, err)
 		}
 	}

@@ -317,7 +317,7 @@ func valuesIn(column *encoding.LabelColumn, rows []bool) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		seen := make([]bool, len(column.Values))
 		for run := range column.Runs() {
-			if seen[run.Index] || rows != nil && !slices.Contains(rows[run.From:run.To], true) {
+			if seen[run.Index] || (rows != nil && !slices.Contains(rows[run.From:run.To], true)) {
 				continue
 			}
 			seen[run.Index] = true

@@ -151,7 +151,7 @@ func (p *position) less(o *position) bool {
 	case p.id.Hash != o.id.Hash:
 		return p.id.Hash < o.id.Hash
 	}
-	return p.from < o.from || p.from == o.from && p.input < o.input
+	return p.from < o.from || (p.from == o.from && p.input < o.input)
 }
 
 // siftDown restores the heap order. The interface calls of container/heap are too slow for millions of series.

@@ -158,7 +158,7 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 	c.AdvertisePort = c.BindPort
 	if g.cfg.Advertise != "" {
 		c.AdvertiseAddr, c.AdvertisePort, _ = splitAddress(g.cfg.Advertise)
-	} else if ip, err := netip.ParseAddr(c.BindAddr); c.BindAddr == "" || err == nil && ip.IsUnspecified() {
+	} else if ip, err := netip.ParseAddr(c.BindAddr); c.BindAddr == "" || (err == nil && ip.IsUnspecified()) {
 		c.AdvertiseAddr = detectAddress().String()
 	}
 	c.EnableCompression = false // Metadata is mostly an incompressible bitmap; compression took 20% of the CPU time.

@@ -266,7 +266,9 @@ func readVersion(ctx context.Context, bkt objstore.Bucket, object, name string) 
 		return nil, err
 	}
 	var d entryJSON
-	if json.Unmarshal(content, &d) != nil || d.Name != name || d.Held == nil || !d.LostAt.IsZero() && d.Lost.Empty() {
+	err = json.Unmarshal(content, &d)
+	lossWithoutSlots := !d.LostAt.IsZero() && d.Lost.Empty()
+	if err != nil || d.Name != name || d.Held == nil || lossWithoutSlots {
 		return &Entry{Name: name, Held: slots.All(), Written: writtenAt(object)}, nil
 	}
 	d.Entry.Held = *d.Held

@@ -28,7 +28,7 @@ func compactorSeenAt(prev *State, in Input) time.Time {
 	isRunning := func(m gossip.Member) bool { return m.Alive && m.Roles.Has(gossip.Compactor) }
 	hasCompactor := func(e registry.Entry) bool { return e.HasCompactor }
 	if slices.ContainsFunc(in.Gossip.Members, isRunning) ||
-		prev.RegistryReadAt.IsZero() && slices.ContainsFunc(in.Registry, hasCompactor) {
+		(prev.RegistryReadAt.IsZero() && slices.ContainsFunc(in.Registry, hasCompactor)) {
 		return in.Now
 	}
 	return prev.compactorSeenAt

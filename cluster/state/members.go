@@ -95,7 +95,7 @@ func Queriers(s *gossip.Snapshot, self string) (queriers []gossip.Member) {
 	}
 	for _, m := range s.Members {
 		serves := m.Roles.Has(gossip.Querier) && m.Alive && m.State == gossip.Active && m.GRPC != ""
-		if m.Name == self || serves && m.Version == local.Version {
+		if m.Name == self || (serves && m.Version == local.Version) {
 			queriers = append(queriers, m)
 		}
 	}

@@ -72,7 +72,7 @@ func candidates(
 		if !m.Alive && now.Sub(m.Since) > restartTimeout {
 			continue
 		}
-		down := m.State != gossip.Active || m.ReadOnly || !m.Alive && !IsSuspect(&m, now)
+		down := m.State != gossip.Active || m.ReadOnly || (!m.Alive && !IsSuspect(&m, now))
 		members = append(members, slots.Member{Name: m.Name, Zone: m.Zone, Host: m.Host, Down: down})
 	}
 	if now.Sub(startedAt) > restartTimeout {

@@ -162,7 +162,7 @@ func boundMissingData(replicas []Replica, firstContact *time.Time, cfg Config) {
 		if r.Unreachable && since.IsZero() && firstContact != nil {
 			since = *firstContact
 		}
-		if since.IsZero() || r.Unreachable && partitioned {
+		if since.IsZero() || (r.Unreachable && partitioned) {
 			continue
 		}
 		r.MissingUntil = since.Add(cfg.CreationGracePeriod + maxClockSkew).UnixMilli()

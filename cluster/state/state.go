@@ -109,9 +109,9 @@ func Next(prev *State, cfg Config, in Input) *State {
 // NeedsRegistryRead reports whether the change from prev to s calls for reading the registry immediately. That
 // includes the end of a partition, during which peers may have removed the local entry.
 func (s *State) NeedsRegistryRead(prev *State) bool {
-	return registryChanged(prev.Gossip, s.Gossip) ||
-		prev.mismatchSince.IsZero() && !s.mismatchSince.IsZero() ||
-		prev.PartitionedSince.IsZero() != s.PartitionedSince.IsZero()
+	mismatchBegan := prev.mismatchSince.IsZero() && !s.mismatchSince.IsZero()
+	partitionChanged := prev.PartitionedSince.IsZero() != s.PartitionedSince.IsZero()
+	return registryChanged(prev.Gossip, s.Gossip) || mismatchBegan || partitionChanged
 }
 
 // registryChanged reports whether gossip implies a registry update: a member left, or an ingester became active,

@@ -103,7 +103,8 @@ func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 			return err
 		}
 		pause, routine := probeInterval, false
-		if waited := time.Since(start); isWaiting(err) {
+		if isWaiting(err) {
+			waited := time.Since(start)
 			pause, routine = min(100*time.Millisecond+waited/20, probeInterval), waited < 5*time.Second
 		}
 		if !routine && err.Error() != lastLogged {

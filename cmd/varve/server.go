@@ -301,7 +301,8 @@ func (s *server) initQuerier() error {
 		options.Ingesters = noIngesters{}
 	}
 	q, err := querier.New(s.flags.querierConfig(), options)
-	if s.querier = q; err != nil || !s.flags.roles.Has(gossip.Querier) {
+	s.querier = q
+	if err != nil || !s.flags.roles.Has(gossip.Querier) {
 		return err
 	}
 	apiOptions := api.Options{

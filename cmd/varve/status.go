@@ -64,7 +64,8 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	others = slices.DeleteFunc(others, func(other string) bool {
 		return other == name || !p.HasTenant(other) || s.catalog.LastSeen(other).Deleted()
 	})
-	if slices.Sort(others); len(others) > 0 {
+	slices.Sort(others)
+	if len(others) > 0 {
 		status["otherTenants"] = slices.Compact(others)
 	}
 	if p.HasTenant(auth.AnyTenant) && slices.Contains(p.Scopes, auth.Admin) {

@@ -106,7 +106,7 @@ func addAll(tallies []sampleTally, v vote, overrides []sampleVote) {
 		x := overrides[0]
 		overrides = overrides[1:]
 		s.add(x.vote)
-		if x.vote == voteReject && (s.reason == "" || s.msg == "" && x.msg != "") {
+		if x.vote == voteReject && (s.reason == "" || (s.msg == "" && x.msg != "")) {
 			s.reason, s.msg = x.reason, x.msg
 		}
 	}

@@ -117,7 +117,7 @@ func newRefTable(maxSeries int) *refTable {
 // add allocates a record for a new series and returns its reference. A full table is reset first, after which every
 // series is sent with labels again, as after a restart.
 func (t *refTable) add(slot slots.Slot) series.Ref {
-	if t.free == 0 && t.n >= t.max || len(t.ownerEpochs) == maxOwnerEpochs {
+	if (t.free == 0 && t.n >= t.max) || len(t.ownerEpochs) == maxOwnerEpochs {
 		t.epoch = rand.Uint64() | 1 // Never 0, the epoch of the zero Ref.
 		t.pages, t.ownerEpochs = nil, nil
 		t.n, t.free = 0, 0

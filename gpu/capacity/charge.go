@@ -148,7 +148,9 @@ func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *
 func (r *Request) visible(lines []lineItem, restriction []*labels.Matcher) (seconds amounts) {
 	b := labels.NewScratchBuilder(0)
 	for _, l := range lines {
-		if r.Cluster != "" && l.Labels["cluster"] != r.Cluster || r.Team != "" && l.Labels["team"] != r.Team {
+		otherCluster := r.Cluster != "" && l.Labels["cluster"] != r.Cluster
+		otherTeam := r.Team != "" && l.Labels["team"] != r.Team
+		if otherCluster || otherTeam {
 			continue
 		}
 		b.Reset()

@@ -105,7 +105,7 @@ func outagesOf(losses timeline, from time.Time) (outages []*outage) {
 			if o == nil || o.end.Before(hour) || failed {
 				o = byNode[node]
 			}
-			if o == nil || o.end.Before(hour) || failed && hour.Sub(o.start) > time.Hour {
+			if o == nil || o.end.Before(hour) || (failed && hour.Sub(o.start) > time.Hour) {
 				o = &outage{start: hour, cluster: node[0], node: node[1]}
 				byNode[node] = o
 				outages = append(outages, o)

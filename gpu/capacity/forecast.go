@@ -189,7 +189,9 @@ func (f *Forecast) predict(end time.Time) {
 		if demand < t.Capacity {
 			remaining = math.Ceil((t.Capacity - demand) / t.PerDay)
 		}
-		if !(remaining >= 0 && remaining <= maxRunOutDays) || demand < t.Capacity && t.PerDay <= 0 {
+		withinHorizon := remaining >= 0 && remaining <= maxRunOutDays // False for NaN.
+		neverRunsOut := demand < t.Capacity && t.PerDay <= 0
+		if !withinHorizon || neverRunsOut {
 			return ""
 		}
 		day, _ := time.Parse(time.DateOnly, last.Date)

@@ -70,7 +70,8 @@ func (r *Report) periodChart(t *Table) (c chart) {
 	for _, row := range t.Rows {
 		sum := 0.0
 		for i, column := range t.Columns {
-			if v, _ := row[i].(float64); column.Unit == unitHours {
+			if column.Unit == unitHours {
+				v, _ := row[i].(float64)
 				sum += v
 			}
 		}

@@ -121,7 +121,7 @@ func (p Price) covers(of product) bool {
 	if p.Cluster != "" && p.Cluster != of.cluster {
 		return false
 	}
-	return p.Model == "" || p.Model == of.model || p.Abbreviated && strings.Contains(words(of.model), words(p.Model))
+	return p.Model == "" || p.Model == of.model || (p.Abbreviated && strings.Contains(words(of.model), words(p.Model)))
 }
 
 // words returns the words of a name in lower case, with a space before and after each.
@@ -329,7 +329,7 @@ func (r Request) schedule(models []string, restriction []*labels.Matcher) []pric
 	}
 	for _, name := range models {
 		hides := func(m *labels.Matcher) bool {
-			return m.Name == "cluster" && !m.Matches(r.Cluster) || m.Name == "model" && !m.Matches(name)
+			return (m.Name == "cluster" && !m.Matches(r.Cluster)) || (m.Name == "model" && !m.Matches(name))
 		}
 		if !slices.ContainsFunc(restriction, hides) {
 			r.products = append(r.products, product{r.Cluster, name})

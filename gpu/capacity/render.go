@@ -26,7 +26,7 @@ func (r *Report) format(c Column, value any) string {
 		return "-" + r.format(c, -v)
 	case c.Unit == unitRatio:
 		return fmt.Sprintf("%.1f%%", 100*v)
-	case v == math.Trunc(v) || v >= 100 && c.Unit != unitRate || v >= 1 && c.Unit == unitCurrency:
+	case v == math.Trunc(v) || (v >= 100 && c.Unit != unitRate) || (v >= 1 && c.Unit == unitCurrency):
 		digits := fmt.Sprintf("%.0f", math.Round(v))
 		for i := len(digits) - 3; i > 0; i -= 3 {
 			digits = digits[:i] + "," + digits[i:]

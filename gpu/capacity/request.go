@@ -145,7 +145,8 @@ func (r *Request) parseRows(params url.Values) (err error) {
 func (r *Request) parseRange(params url.Values) (err error) {
 	name := params.Get("range")
 	length, notDuration := model.ParseDuration(name)
-	if name != "" && (params.Get("start") != "" || params.Get("end") != "" && notDuration != nil) {
+	endConflicts := params.Get("end") != "" && notDuration != nil
+	if name != "" && (params.Get("start") != "" || endConflicts) {
 		return errors.New("range cannot be combined with start, nor with end unless it is a duration")
 	}
 	if first, notMonth := parseDate(name+"-01", r.Now.Location()); notMonth == nil {
@@ -153,11 +154,12 @@ func (r *Request) parseRange(params url.Values) (err error) {
 		r.month = name
 	} else if name != "" && notDuration != nil {
 		which, period, _ := strings.Cut(name, "-")
-		if which != "this" && which != "last" || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
+		if (which != "this" && which != "last") || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
 			return fmt.Errorf("range must be a duration such as 7d, a month such as 2026-11, or this- or last- "+
 				"followed by day, week, month or year, got %q", name)
 		}
-		if r.Start, r.End = periodStart(r.Now, period), r.Now; which == "last" {
+		r.Start, r.End = periodStart(r.Now, period), r.Now
+		if which == "last" {
 			r.Start, r.End = periodStart(r.Start.Add(-time.Hour), period), r.Start
 		}
 		if period == "month" {

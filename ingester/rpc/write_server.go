@@ -133,10 +133,10 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 	refs, counts := in.GetRefs(), in.GetCounts()
 	times, values := in.GetTimestamps(), in.GetValues()
 	starts := in.GetStartOffsets()
-	if len(times) != len(values) || len(starts) != 0 && len(starts) != len(values) {
+	if len(times) != len(values) || (len(starts) != 0 && len(starts) != len(values)) {
 		return fmt.Errorf("got %d timestamps and %d start offsets for %d values", len(times), len(starts), len(values))
 	}
-	if len(counts) != 0 && len(counts) != len(refs) || len(counts) == 0 && len(refs) != len(values) {
+	if (len(counts) != 0 && len(counts) != len(refs)) || (len(counts) == 0 && len(refs) != len(values)) {
 		return fmt.Errorf("mismatched lengths: %d references, %d counts, %d values", len(refs), len(counts), len(values))
 	}
 	b := &req.batch

@@ -74,7 +74,7 @@ func (h *hole) torn(s scanResult) bool {
 		return true
 	}
 	last := h.spans[len(h.spans)-1]
-	return s.dataEnd < h.end || h.end == 0 && s.dataEnd-last.off < headerLen
+	return s.dataEnd < h.end || (h.end == 0 && s.dataEnd-last.off < headerLen)
 }
 
 func (h *hole) toFault(dir string, segment int, dataEnd int64) Fault {
@@ -232,7 +232,8 @@ func parseFrame(b []byte, pageLeft int) frame {
 		return frame{state: frameBad, cause: "nonzero byte in page padding"}
 	}
 	typ, flags := b[0]&typeMask, b[0]&^typeMask
-	if typ < frameFull || typ > frameLast || flags != 0 && flags != snappyFlag && flags != zstdFlag {
+	knownFlags := flags == 0 || flags == snappyFlag || flags == zstdFlag
+	if typ < frameFull || typ > frameLast || !knownFlags {
 		return frame{state: frameBad, cause: fmt.Sprintf("invalid frame type %#x", b[0])}
 	}
 	if pageLeft < headerLen {

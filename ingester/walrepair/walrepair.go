@@ -217,7 +217,8 @@ func (l *logDir) findMissing(indexes []int, after int) error {
 	if l.role == outOfOrder && len(indexes) > 0 {
 		next = indexes[0] // The WBL is truncated without checkpoints, so it can start at any index.
 	}
-	if len(indexes) == 0 && (l.role == checkpoint || l.role == inOrder && after >= 0) {
+	followsCheckpoint := l.role == inOrder && after >= 0
+	if len(indexes) == 0 && (l.role == checkpoint || followsCheckpoint) {
 		// Segment next must exist: a checkpoint always contains segment 0, and if no segment follows a checkpoint, the
 		// TSDB numbers new segments from 0 and never replays them. Pretend that next+1 exists, so that the loop below
 		// reports next as missing.

@@ -173,7 +173,7 @@ func (s Spellings) renames(i int) (wanted [2]bool, ok bool) {
 // Renames reports whether Values can change a series whose label names all satisfy has.
 func (s Spellings) Renames(has func(name string) bool) bool {
 	for i, pair := range RenamedLabels {
-		if wanted, _ := s.renames(i); wanted[0] && has(pair[1]) || wanted[1] && has(pair[0]) {
+		if wanted, _ := s.renames(i); (wanted[0] && has(pair[1])) || (wanted[1] && has(pair[0])) {
 			return true
 		}
 	}

@@ -43,7 +43,7 @@ func NewTable(pairs []Pair) *Table {
 	edges := map[string][]Alias{}
 	for i, p := range pairs {
 		overridden := slices.ContainsFunc(pairs[i+1:], func(q Pair) bool {
-			return q.Name == p.Name && q.Alias == p.Alias || q.Name == p.Alias && q.Alias == p.Name
+			return (q.Name == p.Name && q.Alias == p.Alias) || (q.Name == p.Alias && q.Alias == p.Name)
 		})
 		if overridden || p.Factor == 0 {
 			continue

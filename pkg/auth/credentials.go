@@ -58,7 +58,7 @@ func (g *grant) expired(now time.Time) bool { return !g.expires.IsZero() && !now
 // orRenewal chooses between the grant that a client has matched so far, which may be nil, and the next match. The first
 // applies. Once it has expired, only one with the same name replaces it, because another may grant more.
 func (g *grant) orRenewal(next *grant, now time.Time) *grant {
-	if g == nil || g.expired(now) && next.Name == g.Name {
+	if g == nil || (g.expired(now) && next.Name == g.Name) {
 		return next
 	}
 	return g

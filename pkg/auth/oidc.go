@@ -53,8 +53,8 @@ func (o *OIDC) validate() error {
 
 func checkSecureURL(text string) error {
 	u, err := url.Parse(text)
-	if err != nil || u.Host == "" || u.User != nil ||
-		u.Scheme != "https" && (u.Scheme != "http" || !IsLoopback(u.Hostname())) {
+	secure := err == nil && (u.Scheme == "https" || (u.Scheme == "http" && IsLoopback(u.Hostname())))
+	if !secure || u.Host == "" || u.User != nil {
 		return errors.New("an issuer's URLs must use https, except on loopback, and have no user name")
 	}
 	return nil
@@ -145,7 +145,7 @@ func newIssuer(url string) *issuer {
 
 func (s *keySet) find(id string) *jose.JSONWebKey {
 	for i, key := range s.keys {
-		if key.KeyID == id || id == "" && len(s.keys) == 1 {
+		if key.KeyID == id || (id == "" && len(s.keys) == 1) {
 			return &s.keys[i]
 		}
 	}

@@ -235,7 +235,8 @@ func (c *listCache) write(ctx context.Context, name string, f func() error) erro
 	// Readers must learn of the write even if its caller has given up.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), markTimeout)
 	defer cancel()
-	if markErr := c.mark(ctx, marker); err == nil { // A write that reports an error may still have taken effect.
+	markErr := c.mark(ctx, marker)
+	if err == nil { // A write that reports an error may still have taken effect.
 		err = markErr
 	}
 	return err
@@ -254,7 +255,7 @@ func (c *listCache) mark(ctx context.Context, marker string) error {
 		err := c.Bucket.Upload(ctx, marker, strings.NewReader(rand.Text()))
 		// GCS throttles writes to one object at one per second. Another writer's update is as good as this one.
 		throttled := err != nil && httpStatus(err) == http.StatusTooManyRequests
-		if err == nil || throttled && c.awaitChange(ctx, marker) {
+		if err == nil || (throttled && c.awaitChange(ctx, marker)) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			c.markedAt[marker] = start

@@ -25,7 +25,7 @@ const maxResumes = 3
 func (b *resumingReader) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	b.offset += int64(n)
-	if err == nil || err == io.EOF && (b.trustEOF || b.offset == b.end) {
+	if err == nil || (err == io.EOF && (b.trustEOF || b.offset == b.end)) {
 		return n, err
 	}
 	return n, b.resume(b.bucket.Redact(err))

@@ -70,10 +70,10 @@ func ForMetric(name string) *Range { return ranges[name] }
 
 // Excludes reports whether v is out of range. NaN never is, so stale markers stay with their series.
 func (r *Range) Excludes(v float64) bool {
-	return v < r.min || v > r.max || v >= int32Blank && r.isBlank(v)
+	return v < r.min || v > r.max || (v >= int32Blank && r.isBlank(v))
 }
 
 func (r *Range) isBlank(v float64) bool {
 	return v == math.Trunc(v) &&
-		(v <= int32Blank+3 && !r.reaches2G || v >= float64Blank && v <= float64Blank+3 || v == int64Blank)
+		((v <= int32Blank+3 && !r.reaches2G) || (v >= float64Blank && v <= float64Blank+3) || v == int64Blank)
 }

@@ -171,7 +171,8 @@ func measure(text string) cost {
 		case item.Typ == parser.LEFT_BRACE || item.Typ == parser.RIGHT_BRACE:
 			inBraces = item.Typ == parser.LEFT_BRACE
 		case item.Typ == parser.STRING && inBraces:
-			if c.matchers++; previous == parser.EQL_REGEX || previous == parser.NEQ_REGEX {
+			c.matchers++
+			if previous == parser.EQL_REGEX || previous == parser.NEQ_REGEX {
 				pattern, _ := strutil.Unquote(item.Val) // the parser reports errors
 				c.addMatcherRegexp(pattern)
 			}
@@ -234,7 +235,8 @@ func repeatedTerms(pattern string) int {
 }
 
 func countTerms(tree *syntax.Regexp) (written, expanded int) {
-	if written = 1; tree.Op == syntax.OpLiteral {
+	written = 1
+	if tree.Op == syntax.OpLiteral {
 		written = len(tree.Rune)
 	}
 	expanded = written

@@ -77,7 +77,7 @@ func (p *Prediction) match(msg []byte) int {
 	i := len(p.Before)
 	j := i + len(p.Name)
 	n := j + len(p.After)
-	if n == 0 || n > len(msg) || n < len(msg) && msg[n] == 1<<3|wireBytes { // The last case is an additional label.
+	if n == 0 || n > len(msg) || (n < len(msg) && msg[n] == 1<<3|wireBytes) { // The last case is an additional label.
 		return 0
 	}
 	if !bytes.Equal(msg[i:j], p.Name) || !bytes.Equal(msg[:i], p.Before) || !bytes.Equal(msg[j:n], p.After) {

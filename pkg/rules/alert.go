@@ -139,7 +139,8 @@ func (e *Evaluator) evalAlerts(
 				a = nil
 			}
 		}
-		if s.Alerts[hash] = a; a == nil {
+		s.Alerts[hash] = a
+		if a == nil {
 			delete(s.Alerts, hash)
 		}
 	}
@@ -225,7 +226,8 @@ func (e *Evaluator) resolve(s *State, a *Alert, t int64) {
 	if a.FiredAt == 0 || a.ResolvedAt != 0 {
 		return
 	}
-	if a.ResolvedAt = t; e.env.OnResolve != nil {
+	a.ResolvedAt = t
+	if e.env.OnResolve != nil {
 		e.env.OnResolve(s.Rule, *a)
 	}
 }

@@ -122,7 +122,8 @@ const outageTolerance = time.Hour
 func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.Duration) {
 	states := map[string]*State{}
 	for _, s := range e.States {
-		if states[s.Key] = s; step > s.advancedAt {
+		states[s.Key] = s
+		if step > s.advancedAt {
 			s.Alerts, s.advancedAt = map[uint64]*Alert{}, step
 		}
 	}
@@ -133,11 +134,11 @@ func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.D
 			e.removed = append(e.removed, s)
 		}
 		for _, a := range alerts {
-			if a == nil || outage > 0 && !a.resume(outage) {
+			if a == nil || (outage > 0 && !a.resume(outage)) {
 				continue
 			}
 			hash := a.Labels.Hash()
-			if own := s.Alerts[hash]; own == nil || a.ResolvedAt == 0 && own.ResolvedAt == 0 && own.FiredAt == 0 {
+			if own := s.Alerts[hash]; own == nil || (a.ResolvedAt == 0 && own.ResolvedAt == 0 && own.FiredAt == 0) {
 				s.Alerts[hash] = a
 			}
 		}
@@ -406,7 +407,8 @@ func compare(m promql.Matrix, previous []labels.Labels) (continues []bool, gone 
 			hash := m[i].Metric.Hash()
 			_, found := gone[hash]
 			continues[i] = found
-			if i++; found {
+			i++
+			if found {
 				delete(gone, hash)
 				continue
 			}

@@ -200,12 +200,14 @@ func withPosition(document *yaml.Node, err error) error {
 		}
 		_ = node.Decode(&g) // Such errors have positions.
 		for i, rule := range g.Rules {
-			if invalid != nil && invalid.Group == g.Name && invalid.Rule == i+1 || causes(rule, new(rulefmt.Rule)) {
+			namedByError := invalid != nil && invalid.Group == g.Name && invalid.Rule == i+1
+			if namedByError || causes(rule, new(rulefmt.Rule)) {
 				return at(rule)
 			}
 		}
-		if causes(node, new(rulefmt.RuleGroup)) || g.Name == "" && strings.HasPrefix(text, "Groupname") ||
-			seen[g.Name] && strings.HasPrefix(text, `groupname: "`+g.Name+`"`) {
+		unnamed := g.Name == "" && strings.HasPrefix(text, "Groupname")
+		duplicate := seen[g.Name] && strings.HasPrefix(text, `groupname: "`+g.Name+`"`)
+		if causes(node, new(rulefmt.RuleGroup)) || unnamed || duplicate {
 			return at(node)
 		}
 		seen[g.Name] = true

@@ -166,7 +166,8 @@ func sizeOf(v reflect.Value) (s size) {
 
 // add stops once no expansion could afford the value, because one that shares its parts can be exponentially large.
 func (s *size) add(v reflect.Value) {
-	if s.elements++; s.work() > maxExpansionWork {
+	s.elements++
+	if s.work() > maxExpansionWork {
 		return
 	}
 	switch v.Kind() {

@@ -164,7 +164,8 @@ func (q *overlayQuerier) Select(
 			s, err = q.o.readStored(set.At())
 			m = append(m, s)
 		}
-		if warnings = set.Warnings(); err != nil || set.Err() != nil {
+		warnings = set.Warnings()
+		if err != nil || set.Err() != nil {
 			return storage.ErrSeriesSet(errors.Join(err, set.Err()))
 		}
 	}

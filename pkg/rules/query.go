@@ -137,7 +137,8 @@ func toMatrix(result *promql.Result) (promql.Matrix, error) {
 	case promql.Vector:
 		m := make(promql.Matrix, len(v))
 		for i, s := range v {
-			if m[i].Metric = s.Metric; s.H != nil {
+			m[i].Metric = s.Metric
+			if s.H != nil {
 				m[i].Histograms = []promql.HPoint{{T: s.T, H: s.H}}
 			} else {
 				m[i].Floats = []promql.FPoint{{T: s.T, F: s.F}}

@@ -131,7 +131,8 @@ func (l *Limits) set(key string, value *yaml.Node) (err error) {
 		l.MaxConcurrentQueries, err = parseNumber[int](value)
 	case "max_query_memory":
 		size, err := units.ParseBase2Bytes(value.Value)
-		if l.MaxQueryMemory = int64(size); err != nil || size < 0 || value.Value == "" {
+		l.MaxQueryMemory = int64(size)
+		if err != nil || size < 0 || value.Value == "" {
 			return fmt.Errorf("expected a size such as 512MiB, got %q", value.Value)
 		}
 	case "max_query_length":

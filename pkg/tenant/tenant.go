@@ -47,7 +47,7 @@ func Validate(name string) error {
 const punctuation = "!-_.*'()"
 
 func isValidChar(c byte) bool {
-	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' ||
+	return ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z') || ('0' <= c && c <= '9') ||
 		strings.IndexByte(punctuation, c) >= 0
 }
 

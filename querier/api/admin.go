@@ -116,7 +116,8 @@ func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, er
 		if !slices.Contains(deletionParams, name) {
 			return nil, 0, series.Errorf(series.Invalid, "unknown parameter %q: expected one of %q", name, deletionParams)
 		}
-		if name != "match[]" && len(values) > 1 || name == "dry_run" && values[0] == "" {
+		repeated := name != "match[]" && len(values) > 1
+		if repeated || (name == "dry_run" && values[0] == "") {
 			return nil, 0, series.Errorf(series.Invalid, "invalid parameter %q: must have exactly one value", name)
 		}
 	}

@@ -80,7 +80,7 @@ func (q *request) setParameters(form url.Values) {
 	if seconds, err := strconv.ParseFloat(q.desc.Step, 64); err == nil && seconds >= .001 && seconds < 1e9 {
 		q.desc.Step = formatStep(int64(math.Round(seconds * 1000)))
 	}
-	if q.desc.Endpoint == "query" || q.desc.Endpoint == "explain" && q.desc.Step == "" {
+	if q.desc.Endpoint == "query" || (q.desc.Endpoint == "explain" && q.desc.Step == "") {
 		q.desc.Time = cmp.Or(truncate(form.Get("time")), formatTime(q.started.UnixMilli()))
 	}
 }
@@ -227,7 +227,9 @@ func (q *request) status() requestStatus {
 // text of a query can reveal labels, so a restricted client gets only the requests that have the same restriction.
 func (a *API) serveActiveQueries(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
 	tenants, own := joinTenants(r.Context()), tenant.RestrictionFromContext(r.Context())
-	hidden := func(s requestStatus) bool { return s.Tenant != tenants || own.Applies() && s.Matchers != own.Selector }
+	hidden := func(s requestStatus) bool {
+		return s.Tenant != tenants || (own.Applies() && s.Matchers != own.Selector)
+	}
 	return slices.DeleteFunc(a.activeQueries(), hidden), nil, nil
 }
 

@@ -268,7 +268,7 @@ func (q *query) cutStart(r plan.Steps) []plan.Steps {
 func isConfirmed(annos annotations.Annotations, cached, evaluated []note) bool {
 	for text, anno := range annos {
 		has := func(n note) bool { return n.exact && n.annos[text] != nil }
-		if steps.IsSummary(anno) || !slices.ContainsFunc(cached, has) && !slices.ContainsFunc(evaluated, has) {
+		if steps.IsSummary(anno) || (!slices.ContainsFunc(cached, has) && !slices.ContainsFunc(evaluated, has)) {
 			return false
 		}
 	}

@@ -220,7 +220,7 @@ type extreme struct {
 }
 
 func (c *extreme) add(v float64, isMax bool) {
-	if !c.ok || isMax && v > c.v || !isMax && v < c.v || c.v != c.v {
+	if !c.ok || (isMax && v > c.v) || (!isMax && v < c.v) || c.v != c.v {
 		*c = extreme{v, true}
 	}
 }
@@ -386,7 +386,7 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 		}
 	}
 	schema := stream.Schema{
-		Has:           func(name string) bool { return name == label || rest.keeps(name) && in.Has(name) },
+		Has:           func(name string) bool { return name == label || (rest.keeps(name) && in.Has(name)) },
 		MixedMetadata: rest.schema(in.Schema).MixedMetadata || slices.Contains(metadataLabels, label),
 	}
 	return value{Stream: generated(schema, len(results), func(i int, out *stream.Series) {

@@ -23,7 +23,7 @@ func (n *node) negate(in value) (_ value, err error) {
 
 // isFilter reports whether an operator returns samples of one operand unchanged, including their metric name.
 func isFilter(e *parser.BinaryExpr) bool {
-	return e.Op.IsComparisonOperator() && !e.ReturnBool || e.Op.IsSetOperator()
+	return (e.Op.IsComparisonOperator() && !e.ReturnBool) || e.Op.IsSetOperator()
 }
 
 func (n *node) binary(left, right value) (value, error) {
@@ -130,7 +130,7 @@ func (j *merger) iterate() (_ *stream.Series, err error) {
 		switch {
 		case left == nil && right == nil:
 			return nil, nil
-		case right == nil || left != nil && left.ID.Compare(right.ID) < 0:
+		case right == nil || (left != nil && left.ID.Compare(right.ID) < 0):
 			j.used[0] = true
 			if op == parser.LOR || op == parser.LUNLESS {
 				out = left

@@ -220,7 +220,7 @@ func (x *Execution) openScans() error {
 	var scans []*node
 	needed := map[*plan.Node]bool{}
 	for _, n := range x.root.Nodes() {
-		if !needed[n] && !slices.Contains(x.outputs, n) || x.nodes[n].shards != nil {
+		if (!needed[n] && !slices.Contains(x.outputs, n)) || x.nodes[n].shards != nil {
 			continue
 		}
 		for _, input := range n.Inputs {
@@ -271,7 +271,8 @@ func (x *Execution) parallel(n, limit int, f func(i int) error) error {
 			return err
 		})
 	}
-	if err := group.Wait(); x.ctx.Err() == nil {
+	err := group.Wait()
+	if x.ctx.Err() == nil {
 		return err
 	}
 	return context.Cause(x.ctx)

@@ -213,7 +213,8 @@ func (w *window[C]) cover(points []stream.Point, steps int, m *meter) {
 		return
 	}
 	// Overshoot in the direction of growth, which amortizes the copying.
-	if slack := len(w.cells) / 2; from < w.first {
+	slack := len(w.cells) / 2
+	if from < w.first {
 		from = max(0, from-slack)
 	} else {
 		to = min(steps, to+slack)

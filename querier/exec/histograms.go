@@ -83,7 +83,7 @@ func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
 		for i := range g.state.cells {
 			c := &g.state.cells[i]
 			c.compensate()
-			if c.irregular || c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset] {
+			if c.irregular || (c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset]) {
 				return value{}, errIrregular
 			}
 		}

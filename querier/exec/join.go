@@ -218,7 +218,7 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 	if !filter {
 		dropped = deletions(metadataLabels[1:], many.Has)
 	}
-	mayCollide := !filter && many.MixedMetadata || slices.ContainsFunc(include, many.Has)
+	mayCollide := (!filter && many.MixedMetadata) || slices.ContainsFunc(include, many.Has)
 	// A sample that a comparison filters out still counts as a duplicate, so it is only marked at first.
 	out := fragments(many, func() func(s, out *stream.Series) int {
 		keyer := j.by.newKeyer()
@@ -260,7 +260,7 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 		return (filter || !slices.Contains(metadataLabels, name)) && many.Has(name)
 	}
 	isMetadata := func(name string) bool { return slices.Contains(metadataLabels, name) }
-	out.MixedMetadata = filter && many.MixedMetadata || slices.ContainsFunc(include, isMetadata)
+	out.MixedMetadata = (filter && many.MixedMetadata) || slices.ContainsFunc(include, isMetadata)
 	if len(include) > 0 {
 		out.IDScheme, out.Fragmented = "", true
 	}

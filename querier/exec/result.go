@@ -384,7 +384,7 @@ func definesOrder(n *plan.Node) bool {
 		return e.Op == parser.TOPK || e.Op == parser.BOTTOMK
 	case *parser.BinaryExpr: // The series that only the right operand has come last.
 		m := e.VectorMatching
-		return e.Op == parser.LOR || m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil)
+		return e.Op == parser.LOR || (m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil))
 	}
 	return n.Op == plan.OpSort || n.FuncName() == "info" // The engine evaluates the operand of info too.
 }

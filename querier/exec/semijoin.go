@@ -84,7 +84,7 @@ func (n *node) size() (int64, bool) {
 	for _, input := range n.Inputs {
 		size, aggregated := n.x.nodes[input].size()
 		n.scanSize = min(n.scanSize+size, 1<<60)
-		n.aggregated = n.aggregated && aggregated || n.Op == plan.OpAggregate
+		n.aggregated = (n.aggregated && aggregated) || n.Op == plan.OpAggregate
 	}
 	return n.scanSize, n.aggregated
 }
@@ -96,13 +96,15 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 		var next *plan.Node
 		switch n.Op {
 		case plan.OpScan:
-			if n.leaf == nil || n.Scan.Metric == "" || n.Scan.DoubtsCounter(n.Scan.Metric) || !by.without && len(by.names) == 0 {
+			noLabels := !by.without && len(by.names) == 0
+			if n.leaf == nil || n.Scan.Metric == "" || n.Scan.DoubtsCounter(n.Scan.Metric) || noLabels {
 				return nil, by, false
 			}
 			if schema := n.leaf.Schema(); schema.Histograms || schema.MixedMetadata || len(n.Inputs) > 0 {
 				return nil, by, false
 			}
-			return n, by, unique || !aggregated && by.without && len(by.names) == len(metadataLabels)
+			ignoresOnlyMetadata := by.without && len(by.names) == len(metadataLabels)
+			return n, by, unique || (!aggregated && ignoresOnlyMetadata)
 		case plan.OpMap, plan.OpNegate, plan.OpRepeat:
 			next = n.Inputs[0]
 		case plan.OpSubquery:
@@ -120,7 +122,7 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 			}
 			// Only the labels of the groups can still match.
 			kept := slices.DeleteFunc(slices.Clone(e.Grouping), func(name string) bool { return !by.keeps(name) })
-			unique = unique || !aggregated && len(kept) == len(e.Grouping)
+			unique = unique || (!aggregated && len(kept) == len(e.Grouping))
 			next = n.Inputs[0]
 			by = newGrouping(kept, false)
 			aggregated = true

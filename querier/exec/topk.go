@@ -124,7 +124,8 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 		charged := m.bytes
 		for _, p := range s.Points {
 			heap := l.at(p.Step)
-			if before := len(*heap); r.offer(heap, int(param.at(p.Step)), entry{p.V, c}) {
+			before := len(*heap)
+			if r.offer(heap, int(param.at(p.Step)), entry{p.V, c}) {
 				l.spare = nil
 				m.bytes += entryBytes * (len(*heap) - before)
 			}

@@ -155,7 +155,8 @@ func (j *vectorJoin) newVariants(names []string) variants {
 	v := variants{of: all.Of[0], position: make([]uint32, all.Len), starts: make([]uint32, j.groups.Len+1)}
 	groupOf, seen := j.groups.Of[1], newMarks(all.Len)
 	for row, variant := range v.of {
-		if count := &v.starts[groupOf[row]+1]; seen.add(variant) {
+		if seen.add(variant) {
+			count := &v.starts[groupOf[row]+1]
 			v.position[variant] = *count
 			*count++
 		}

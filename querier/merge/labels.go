@@ -73,10 +73,10 @@ func (t *editedLabels) Append(dst []labels.Label, row uint32) []labels.Label {
 func (s *Set) Schema() stream.Schema {
 	schema := stream.Schema{Histograms: s.Summary.Histograms}
 	schema.Has = func(name string) bool {
-		return name == model.MetricNameLabel || s.renames && alias.Named(name) != (alias.Spellings{}) || s.HasLabel(name)
+		return name == model.MetricNameLabel || (s.renames && alias.Named(name) != (alias.Spellings{})) || s.HasLabel(name)
 	}
-	schema.MixedMetadata = len(s.Summary.Metrics) > 1 && len(s.Aliases) == 0 ||
-		s.HasLabel(model.MetricTypeLabel) || s.HasLabel(model.MetricUnitLabel)
+	severalNames := len(s.Summary.Metrics) > 1 && len(s.Aliases) == 0
+	schema.MixedMetadata = severalNames || s.HasLabel(model.MetricTypeLabel) || s.HasLabel(model.MetricUnitLabel)
 	if !schema.MixedMetadata {
 		schema.IDScheme = s.idScheme()
 	}

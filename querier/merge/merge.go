@@ -291,7 +291,7 @@ func (s *Set) assignToGaps(copies []source.Copy) []source.Copy {
 		}
 		copies[i].From = s.in.Gaps[0].From
 	}
-	if len(s.in.Gaps) > 1 || start > 0 && copies[start-1].From > copies[start].From {
+	if len(s.in.Gaps) > 1 || (start > 0 && copies[start-1].From > copies[start].From) {
 		slices.SortStableFunc(copies, func(a, b source.Copy) int { return cmp.Compare(a.From, b.From) })
 	}
 	return copies

@@ -47,7 +47,7 @@ func (s *Set) IsClean(period []source.Copy) bool {
 			return false
 		}
 	}
-	return s.gapOf(period[0]) == nil || s.Needs == Needs{} && !first.Masked()
+	return s.gapOf(period[0]) == nil || (s.Needs == Needs{} && !first.Masked())
 }
 
 // Samples returns the merged raw samples of one period. Only those within Bounds are valid. The result implements

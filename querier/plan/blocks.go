@@ -103,12 +103,12 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 		// The coarsest block has every series that is left. After a change of rules, the filters may not prove that,
 		// because a block does not record one that finds nothing to remove.
 		coarsest := i == len(blocks.Downsampled)-1
-		if !m.Partial() && (best == nil || exceeds(m, best) || coarsest && !covers(best, m)) {
+		if !m.Partial() && (best == nil || exceeds(m, best) || (coarsest && !covers(best, m))) {
 			best, c.downsampledOnly = m, true
 		}
 	}
 	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
-		return !covers(m, best) || c.downsampledOnly && (m.Partial() || exceeds(best, m))
+		return !covers(m, best) || (c.downsampledOnly && (m.Partial() || exceeds(best, m)))
 	})
 	isFallback := func(m *block.Manifest) bool { return slices.Contains(fallback, m) }
 	current := slices.DeleteFunc(slices.Clone(c.downsampled), isFallback)
@@ -125,7 +125,7 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 // from the neighboring blocks, which only a gap reads.
 func (req *Request) mergesAliasesIn(m *block.Manifest) bool {
 	hasLabel := func(name string) bool { return slices.Contains(m.Labels, name) }
-	return len(metricsIn(m, req.metricNames())) > 1 || req.MergesLabels && req.Spellings.Merges(hasLabel)
+	return len(metricsIn(m, req.metricNames())) > 1 || (req.MergesLabels && req.Spellings.Merges(hasLabel))
 }
 
 // DownsampledOnlyRanges returns those of the ranges in which matching series may have aggregates but no raw samples. It
@@ -321,7 +321,8 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 	downsampled := int64(0)
 	raw := min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis)
 	for _, r := range scanRanges {
-		if length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint); r.Resolution > 0 {
+		length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint)
+		if r.Resolution > 0 {
 			downsampled += length
 		} else {
 			raw += length

@@ -80,7 +80,7 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 			accurate = req.thresholdsExact(m)
 		}
 		aligned, _ := req.isAligned(DayMillis, 0, c.TimeRange)
-		if aligned && accurate || c.downsampledOnly {
+		if (aligned && accurate) || c.downsampledOnly {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Distributions: true, Coarse: !aligned}
 		}
 	}
@@ -96,9 +96,11 @@ func (req *Request) thresholdsExact(m *block.Manifest) bool {
 	if t.Steps.Step != downsample.DistributionStep || t.Range != downsample.DistributionLookback {
 		return false
 	}
+	if !req.hasKind(m, block.KindRounded) {
+		return true
+	}
 	sumsValues := !t.ReturnBool && req.Func != "count_over_time"
-	return !req.hasKind(m, block.KindRounded) ||
-		!sumsValues && downsample.SurvivesRounding(t.Number) && !slices.ContainsFunc(req.Aliases, shiftsDigits)
+	return !sumsValues && downsample.SurvivesRounding(t.Number) && !slices.ContainsFunc(req.Aliases, shiftsDigits)
 }
 
 // annotateDistributions describes how results from the distributions in m may be inexact.

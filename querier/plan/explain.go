@@ -275,7 +275,8 @@ func (s *Scan) Details() []string {
 	}
 	var aliases []string
 	for i, pair := range alias.RenamedLabels {
-		switch both := pair[0] + "/" + pair[1]; s.Spellings[i] {
+		both := pair[0] + "/" + pair[1]
+		switch s.Spellings[i] {
 		case alias.AsStored:
 			if s.UsedLabels.All {
 				aliases = append(aliases, both+" as stored")

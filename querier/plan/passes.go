@@ -51,7 +51,8 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 	name := call.Func.Name
 	at := slices.IndexFunc(call.Args, func(arg parser.Expr) bool {
 		_, isSelector := arg.(*parser.VectorSelector)
-		return arg.Type() == parser.ValueTypeMatrix || isSelector && (name == "timestamp" || name == "start_timestamp")
+		readsTimestamp := isSelector && (name == "timestamp" || name == "start_timestamp")
+		return arg.Type() == parser.ValueTypeMatrix || readsTimestamp
 	})
 	if at < 0 {
 		return n
@@ -273,8 +274,9 @@ func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
 		if !m.On && len(m.MatchingLabels) > 0 {
 			return all
 		}
-		if oneSide := (i == 0) == (m.Card == parser.CardOneToMany); oneSide && e.Op != parser.LOR ||
-			m.On && m.Card == parser.CardOneToOne {
+		oneSide := (i == 0) == (m.Card == parser.CardOneToMany)
+		keepsOnlyMatching := m.On && m.Card == parser.CardOneToOne
+		if (oneSide && e.Op != parser.LOR) || keepsOnlyMatching {
 			out = UsedLabels{}.with(m.Include...)
 		}
 		return out.with(m.MatchingLabels...) // default matching compares series IDs

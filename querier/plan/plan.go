@@ -277,7 +277,7 @@ func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
 		inner.Start += inner.Step
 	}
 	// If a subquery starts at the same time as its parent, the engine shifts each @ inside it by the subquery's offset.
-	if !ok || inner.Start == n.Steps.Start && offset != 0 && Contains(s.Expr, hasAt) {
+	if !ok || (inner.Start == n.Steps.Start && offset != 0 && Contains(s.Expr, hasAt)) {
 		return wholeFallback(n, ReasonModifier)
 	}
 	if inner.End < inner.Start {

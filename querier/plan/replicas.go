@@ -32,7 +32,7 @@ func (p replicaMarker) mark(node parser.Node, keep []string) {
 	case *parser.Call:
 		for i, arg := range n.Args {
 			// The second argument of info only selects labels.
-			if dropsLabels[n.Func.Name] || n.Func.Name == "info" && i > 0 {
+			if dropsLabels[n.Func.Name] || (n.Func.Name == "info" && i > 0) {
 				p.mark(arg, nil)
 			} else {
 				p.mark(arg, keep)

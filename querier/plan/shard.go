@@ -32,13 +32,13 @@ func FindShardable(root *Node) (found []Shardable) {
 		constantInputs := !slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !constant[in] })
 		constant[n] = mayBeConstant(n) && constantInputs
 		losesOrder := ordered[n] && isOr(n) // The results of shards do not say which operand a series came from.
-		withinShard[n] = n.Op == OpScan && constantInputs || sharded(n) && keepsShard(n) && !losesOrder
+		withinShard[n] = (n.Op == OpScan && constantInputs) || (sharded(n) && keepsShard(n) && !losesOrder)
 	}
 	needed := map[*Node]bool{root: true}
 	for _, n := range nodes {
 		switch {
 		case !needed[n]:
-		case withinShard[n] || n.Op == OpAggregate && sharded(n):
+		case withinShard[n] || (n.Op == OpAggregate && sharded(n)):
 			found = append(found, Shardable{n, !withinShard[n]})
 		default:
 			for _, input := range n.Inputs {
@@ -69,7 +69,8 @@ func needOrder(root *Node) map[*Node]bool {
 func needsInputOrder(n *Node, i int, needed bool) bool {
 	switch e := n.Expr.(type) {
 	case *parser.AggregateExpr:
-		return SelectsSeries(e.Op) || needed && n.Steps.Len() == 1 && (e.Without || len(e.Grouping) > 0)
+		grouped := e.Without || len(e.Grouping) > 0
+		return SelectsSeries(e.Op) || (needed && n.Steps.Len() == 1 && grouped)
 	case *parser.BinaryExpr:
 		if m := e.VectorMatching; m != nil && n.Op == OpBinary && e.Op != parser.LOR {
 			return needed && (i == 1) == (m.Card == parser.CardOneToMany)
@@ -83,8 +84,13 @@ func needsInputOrder(n *Node, i int, needed bool) bool {
 
 // mayBeConstant reports whether n is a scalar that depends at most on the time, provided that its inputs are.
 func mayBeConstant(n *Node) bool {
-	return n.Op == OpNumber || n.Op == OpBinary || n.Op == OpNegate || n.Op == OpRepeat ||
-		n.Op == OpGenerate && n.Expr.Type() == parser.ValueTypeScalar
+	switch n.Op {
+	case OpNumber, OpBinary, OpNegate, OpRepeat:
+		return true
+	case OpGenerate:
+		return n.Expr.Type() == parser.ValueTypeScalar
+	}
+	return false
 }
 
 // keepsShard reports whether each result of n depends only on input series with the same shard labels.
@@ -99,7 +105,7 @@ func keepsShard(n *Node) bool {
 		return keeps(StringArg(n.Expr.(*parser.Call).Args[1]))
 	case OpBinary:
 		m := n.Expr.(*parser.BinaryExpr).VectorMatching
-		return m == nil || !m.On && keeps(m.MatchingLabels...)
+		return m == nil || (!m.On && keeps(m.MatchingLabels...))
 	case OpAggregate: // The order of topk is part of its result, and count_values sets a label.
 		e := n.Expr.(*parser.AggregateExpr)
 		return e.Without && keeps(e.Grouping...) && !SelectsSeries(e.Op) && e.Op != parser.COUNT_VALUES

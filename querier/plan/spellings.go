@@ -135,7 +135,7 @@ func StoredSpellings(expr parser.Expr) map[*parser.VectorSelector][][2]string {
 	selectors := map[*parser.VectorSelector][][2]string{}
 	for selector, scope := range scopes {
 		for i, spelling := range usages[selector].Spellings {
-			if spelling == alias.Separate || spelling == alias.AsStored && !scope.dropped {
+			if spelling == alias.Separate || (spelling == alias.AsStored && !scope.dropped) {
 				selectors[selector] = append(selectors[selector], alias.RenamedLabels[i])
 			}
 		}

@@ -157,7 +157,8 @@ func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
 			return reference(low, high, at)
 		}
 		total := f.floatSum.eval(f.Samples, low, high)
-		if n := float64(high - low); mean {
+		if mean {
+			n := float64(high - low)
 			return total.sum/n + total.err/n, true
 		}
 		return total.sum + total.err, true

@@ -30,7 +30,7 @@ func (r *sortedRange) slide(keys []int64, low, high int) []int64 {
 	leaving, entering := r.leaving, r.entering
 	for len(leaving)+len(entering) > 0 {
 		switch {
-		case len(leaving) == 0 || len(entering) > 0 && entering[0] < leaving[0]:
+		case len(leaving) == 0 || (len(entering) > 0 && entering[0] < leaving[0]):
 			i := lowerBound(rest, entering[0])
 			merged = append(append(merged, rest[:i]...), entering[0])
 			rest, entering = rest[i:], entering[1:]

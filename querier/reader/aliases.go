@@ -42,7 +42,7 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 			return false
 		}
 		later, earlier := lasts[i]-lasts[k], firsts[k]-firsts[i]
-		if later > aliasTolerance || later >= -aliasTolerance && earlier > aliasTolerance {
+		if later > aliasTolerance || (later >= -aliasTolerance && earlier > aliasTolerance) {
 			w.countDuplicates(preferred, cols[encoding.Time][k], counts[k])
 			counts[k], firsts[k] = 0, starts[k]
 			return false

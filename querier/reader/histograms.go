@@ -200,7 +200,8 @@ func (w *worker) fill(points []downsample.Point, withSums bool) (n float64) {
 		default:
 			s.Floats = append(s.Floats, promql.FPoint{T: p.T, F: p.F})
 		}
-		if n += float64(1 + p.Skipped); withSums && p.Sum != nil {
+		n += float64(1 + p.Skipped)
+		if withSums && p.Sum != nil {
 			s.Histograms = append(s.Histograms, promql.HPoint{T: p.T, H: p.Sum})
 		}
 	}

@@ -51,8 +51,10 @@ func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 	}
 	s.Start, s.End = time.UnixMilli(0), time.UnixMilli(0)
 	from, to := promql.FindMinMaxTime(&s)
-	if from > to || from < -maxTime || to > maxTime ||
-		end+to-(start+from) > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
+	if from > to || from < -maxTime || to > maxTime {
+		return Reach{}, false
+	}
+	if span := end + to - (start + from); span > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
 		return Reach{}, false
 	}
 	return Reach{from, to, hasGaps(s), plan.Contains(s.Expr, isHistogramQuantile)}, true
@@ -103,7 +105,7 @@ func usesRange(expr parser.Expr) bool {
 			return n.Func.Name == "start" || n.Func.Name == "end" || n.Func.Name == "range"
 		case *parser.AggregateExpr:
 			// limitk depends on the order of its input. Parameters are validated over all steps at once.
-			return n.Op == parser.LIMITK || n.Param != nil && plan.Contains(n.Param, isCall)
+			return n.Op == parser.LIMITK || (n.Param != nil && plan.Contains(n.Param, isCall))
 		}
 		return false
 	})

@@ -72,7 +72,7 @@ func (c *exportCmd) Run(e cli.Env) error {
 	}
 	cfg.Out = &report
 	err = c.exportFile(e, cfg)
-	if err == nil || c.Format == "openmetrics" && series.KindOf(err) == series.Corrupt {
+	if err == nil || (c.Format == "openmetrics" && series.KindOf(err) == series.Corrupt) {
 		fmt.Fprint(out, report.String())
 	}
 	return err

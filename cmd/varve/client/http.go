@@ -83,7 +83,7 @@ func (f *serverFlags) fetch(ctx context.Context, endpoint string, params url.Val
 		Warnings []string
 	}{Data: data}
 	err = json.NewDecoder(resp.Body).Decode(&body)
-	if resp.StatusCode == http.StatusNotFound || resp.StatusCode == http.StatusOK && err != nil {
+	if resp.StatusCode == http.StatusNotFound || (resp.StatusCode == http.StatusOK && err != nil) {
 		return nil, fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
 	}
 	return body.Warnings, err

@@ -42,7 +42,8 @@ func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 		if err == nil {
 			groups, err = gpu.Parse(file, content, gpu.DefaultConfig().Defaults)
 		}
-		if errs = errors.Join(errs, err); err == nil {
+		errs = errors.Join(errs, err)
+		if err == nil {
 			n := 0
 			for _, g := range groups {
 				n += len(g.Rules)
@@ -113,7 +114,8 @@ func readEvents(e cli.Env, body io.Reader, handle func(ruler.Event)) error {
 		case event.Day != nil:
 			progress.End()
 		}
-		if handle(event); event.Progress > 0 {
+		handle(event)
+		if event.Progress > 0 {
 			progress.Show(fmt.Sprintf("%.0f%%%s", 100*event.Progress, progress.ETA(int64(event.Progress*1e6), 1e6)))
 		}
 	}

@@ -35,7 +35,8 @@ Examples:
 func (c *tokenCreateCmd) Run(e cli.Env) error {
 	credential := auth.Credential{Name: c.Name, Tenants: c.Tenant, Scopes: c.Scope}
 	if c.Matchers != nil {
-		if credential.Matchers = *c.Matchers; *c.Matchers == "" { // Probably an unset shell variable.
+		credential.Matchers = *c.Matchers
+		if *c.Matchers == "" { // Probably an unset shell variable.
 			return errors.New("--matchers is empty")
 		}
 	}

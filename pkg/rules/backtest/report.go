@@ -106,7 +106,8 @@ func parseIncident(header, record []string) (in Incident, err error) {
 			return in, fmt.Errorf("%s must be a time such as 2026-01-31T14:00:00Z, got %q", name, record[i])
 		}
 	}
-	if in.Labels = b.Labels(); in.End.IsZero() {
+	in.Labels = b.Labels()
+	if in.End.IsZero() {
 		in.End = in.Start.Add(time.Hour)
 	} else if in.End.Before(in.Start) {
 		return in, errors.New("end is before start")
@@ -207,7 +208,8 @@ func (r *Report) printIncidents(w io.Writer) (hits int) {
 		result := "missed\t-"
 		if in.DetectedBy != "" {
 			hits++
-			if result = in.DetectedBy + "\t" + duration(in.LeadSeconds) + " before"; in.LeadSeconds <= 0 {
+			result = in.DetectedBy + "\t" + duration(in.LeadSeconds) + " before"
+			if in.LeadSeconds <= 0 {
 				result = in.DetectedBy + "\t" + duration(-in.LeadSeconds) + " after"
 			}
 		}
