@@ -341,7 +341,7 @@ func (b *bulletin) load(records []record) {
 
 // loadHistory takes the history of GPUs and schedulers from a tracker that has seen only the steps since a time.
 func (t *tracker) loadHistory(past *tracker, since int64) {
-	t.snapshots = past.snapshots
+	t.factSets = past.factSets
 	for id, p := range past.devices {
 		d := t.devices[id]
 		if d == nil {

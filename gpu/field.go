@@ -76,7 +76,7 @@ const (
 	isProfiled                    // Under MIG, each instance has its own.
 	ofOwner                       // Its series are told apart by the labels of their workload.
 	ofScheduler                   // It belongs to no GPU.
-	isFact                        // It is the current state of a scheduler; see snapshot.
+	isFact                        // It is the current state of a scheduler; see factSet.
 	listsNodes                    // Every node has it.
 	ofHistory                     // A restore reads its recent samples, for the history of GPUs and schedulers.
 	ofPort                        // It belongs to a network port.

@@ -41,39 +41,39 @@ type request struct {
 // feed identifies the scheduler of a cluster.
 type feed struct{ source, cluster, scrapeJob string }
 
-// snapshot holds the facts that a feed had at its last step with any.
-type snapshot struct {
+// factSet holds the facts that a feed had at its last step with any.
+type factSet struct {
 	time       int64
 	rows       []row
 	listsNodes bool // So the feed cannot have ended just because nothing is running.
 }
 
-// hear adds a fact of the current step to the snapshot of its feed.
-func (t *tracker) hear(r *row, heard map[feed]*snapshot) {
+// hear adds a fact of the current step to the fact set of its feed.
+func (t *tracker) hear(r *row, heard map[feed]*factSet) {
 	key := feed{r.Name, r.first(t.cfg.ClusterLabels), r.get(model.JobLabel)}
 	s := heard[key]
 	if s == nil {
-		s = cmp.Or(t.snapshots[key], &snapshot{})
+		s = cmp.Or(t.factSets[key], &factSet{})
 		clear(s.rows)
-		*s = snapshot{time: t.time, rows: s.rows[:0]}
-		heard[key], t.snapshots[key] = s, s
+		*s = factSet{time: t.time, rows: s.rows[:0]}
+		heard[key], t.factSets[key] = s, s
 	}
 	s.rows = append(s.rows, row{labelSet: r.labelSet, read: r.read, value: r.value})
 	s.listsNodes = s.listsNodes || r.traits&listsNodes != 0
 }
 
-// indexFacts indexes the snapshots. Those of a silent scheduler stay in force for a while, so that its restart changes
+// indexFacts indexes the fact sets. Those of a silent scheduler stay in force for a while, so that its restart changes
 // nothing.
 func (t *tracker) indexFacts() {
 	byName := func(a, b feed) int {
 		return cmp.Or(cmp.Compare(a.source, b.source), cmp.Compare(a.cluster, b.cluster),
 			cmp.Compare(a.scrapeJob, b.scrapeJob))
 	}
-	for _, key := range slices.SortedFunc(maps.Keys(t.snapshots), byName) {
-		s := t.snapshots[key]
+	for _, key := range slices.SortedFunc(maps.Keys(t.factSets), byName) {
+		s := t.factSets[key]
 		age := t.time - s.time
 		if age > lookback.Milliseconds() || (age > 0 && !s.listsNodes) {
-			delete(t.snapshots, key)
+			delete(t.factSets, key)
 			continue
 		}
 		for i := range s.rows {

@@ -23,7 +23,7 @@ type tracker struct {
 	bulletin  *bulletin                // Of the last step.
 	fallen    map[signalKey]float64    // The level to which a port has yet to return.
 	incidents map[incidentKey]incident // Of the own lanes.
-	snapshots map[feed]*snapshot
+	factSets  map[feed]*factSet
 	digests   digests // Of the last checkpoint.
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
@@ -45,7 +45,7 @@ func newTracker(spec *Spec, lanes laneSet) *tracker {
 	return &tracker{
 		cfg: spec.cfg, settings: spec.settings, lanes: lanes,
 		devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
-		incidents: map[incidentKey]incident{}, snapshots: map[feed]*snapshot{},
+		incidents: map[incidentKey]incident{}, factSets: map[feed]*factSet{},
 	}
 }
 
@@ -129,7 +129,7 @@ func (t *tracker) observe(in *input) {
 	for _, d := range t.order {
 		d.reset()
 	}
-	heard := map[feed]*snapshot{}
+	heard := map[feed]*factSet{}
 	for r := range in.rows {
 		if _, ok := r.advance(t.time, 0); !ok || !isFinite(r.value) {
 			continue

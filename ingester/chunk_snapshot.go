@@ -24,8 +24,8 @@ import (
 // depends on has changed since. Otherwise it is deleted. That loses nothing, because the logs have all samples.
 const chunkSnapshotDirs = "chunk_snapshot.*"
 
-// canSnapshot reports whether loading a chunk snapshot would restore the head as it is now.
-func (h *tenantHead) canSnapshot() bool {
+// canUseChunkSnapshot reports whether loading a chunk snapshot would restore the head as it is now.
+func (h *tenantHead) canUseChunkSnapshot() bool {
 	head, r := h.db.Head(), h.replay
 	// If a series was deleted and recreated, a replay merges its two references. A snapshot has only one of them, and
 	// would orphan the other's head chunks and log records, until all replayed samples have been compacted.

@@ -148,7 +148,7 @@ func (h *tenantHead) close(shutdown bool) error {
 	defer h.ing.releaseStripes(h.stripes)
 	err := h.checkFiles()
 	if err == nil {
-		err = h.closeTSDB(shutdown && h.canSnapshot())
+		err = h.closeTSDB(shutdown && h.canUseChunkSnapshot())
 	}
 	if err := errors.Join(err, h.backup.close(), h.exemplars.close()); err != nil {
 		return fmt.Errorf("close tenant %s: %w", h.name, err)
@@ -156,12 +156,12 @@ func (h *tenantHead) close(shutdown bool) error {
 	return nil
 }
 
-func (h *tenantHead) closeTSDB(keepSnapshot bool) error {
+func (h *tenantHead) closeTSDB(keepChunkSnapshot bool) error {
 	err := h.db.Close()
 	switch {
 	case err != nil && !strings.HasPrefix(err.Error(), "chunk snapshot:"): // TSDB's last step, if all others succeeded.
 		return err
-	case !keepSnapshot:
+	case !keepChunkSnapshot:
 		return h.removeChunkSnapshots()
 	case err == nil:
 		err = h.sealChunkSnapshot(h.db.Head().NumSeries())

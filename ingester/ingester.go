@@ -139,7 +139,7 @@ type Ingester struct {
 	evictCh      chan struct{} // Requests a call to runEviction.
 	deletionCh   chan struct{} // Requests a call to applyDeletions.
 
-	snapshotMu sync.Mutex // Serializes UploadSnapshot, whose calls would delete each other's files.
+	headSnapshotMu sync.Mutex // Serializes UploadSnapshot, whose calls would delete each other's files.
 
 	mu      sync.RWMutex // Guards tenants and stripes.
 	tenants map[string]*tenantDB

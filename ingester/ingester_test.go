@@ -161,7 +161,7 @@ func TestRepairCountsSeries(t *testing.T) {
 	for _, snapshot := range []bool{true, false} {
 		r, err := tenant.repair()
 		require.NoError(t, err)
-		require.Equal(t, snapshot, r.snapshot)
+		require.Equal(t, snapshot, r.chunkSnapshot)
 		require.EqualValues(t, 50, r.series)
 		require.NoError(t, tenant.removeChunkSnapshots())
 	}

@@ -18,7 +18,7 @@ import (
 
 // Scan implements source.Source for the tenant's head and local blocks.
 func (i *Ingester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
-	snapshot, err := i.openSnapshot(ctx, req)
+	snapshot, err := i.openForQuery(ctx, req)
 	if snapshot == nil {
 		return &source.List{}, err
 	}
@@ -29,7 +29,7 @@ func (i *Ingester) Scan(ctx context.Context, req source.Request) (source.Selecti
 func (i *Ingester) Labels(
 	ctx context.Context, req source.Request, name string,
 ) ([]string, annotations.Annotations, error) {
-	snapshot, err := i.openSnapshot(ctx, req)
+	snapshot, err := i.openForQuery(ctx, req)
 	if snapshot == nil {
 		return nil, nil, err
 	}
@@ -37,8 +37,8 @@ func (i *Ingester) Labels(
 	return values, nil, err
 }
 
-// openSnapshot returns nil on an error, or if the tenant has no local samples.
-func (i *Ingester) openSnapshot(ctx context.Context, req source.Request) (snapshot *local.Snapshot, err error) {
+// openForQuery returns nil on an error, or if the tenant has no local samples.
+func (i *Ingester) openForQuery(ctx context.Context, req source.Request) (snapshot *local.Snapshot, err error) {
 	t, err := i.acquireForRead(req.Tenant)
 	if t == nil || err != nil {
 		return nil, err

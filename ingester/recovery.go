@@ -26,9 +26,9 @@ import (
 
 // replay describes how a head is loaded, and tracks the progress. It is safe for concurrent use.
 type replay struct {
-	snapshot bool  // The head is loaded from a chunk snapshot instead of the WAL.
-	series   int64 // An upper bound on the series to load.
-	segments int64 // Of the WAL and WBL.
+	chunkSnapshot bool  // The head is loaded from a chunk snapshot instead of the WAL.
+	series        int64 // An upper bound on the series to load.
+	segments      int64 // Of the WAL and WBL.
 
 	seriesRead, seriesCreated, segmentsRead atomic.Int64
 
@@ -38,7 +38,7 @@ type replay struct {
 func (r *replay) String() string {
 	series := r.seriesCreated.Load()
 	step, percent := "replaying WAL", 100*r.segmentsRead.Load()/max(r.segments, 1)
-	if r.snapshot {
+	if r.chunkSnapshot {
 		step, percent = "loading snapshot", 100*series/max(r.series, 1)
 	}
 	return fmt.Sprintf("%s (%d%%, %d series)", step, min(percent, 99), series)
@@ -55,7 +55,7 @@ func (t *tenantDB) repair() (*replay, error) {
 	if t.hasFile(chunkSnapshotDirs) {
 		numSeries, err := t.prepareChunkSnapshot()
 		if err == nil {
-			return &replay{snapshot: true, series: numSeries}, nil
+			return &replay{chunkSnapshot: true, series: numSeries}, nil
 		}
 		t.log.Info("not using chunk snapshot", "reason", err)
 		if err := t.removeChunkSnapshots(); err != nil {

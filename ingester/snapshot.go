@@ -25,17 +25,17 @@ import (
 // it returns nil, every sample acknowledged before the call is in the bucket, except for quarantined data. The heads
 // are left intact, so their samples are uploaded again after compaction, and the compactor removes the duplicates.
 func (i *Ingester) UploadSnapshot(ctx context.Context) error {
-	i.snapshotMu.Lock()
-	defer i.snapshotMu.Unlock()
-	return i.uploadAll("upload snapshot of", func(h *tenantHead) error { return h.uploadSnapshot(ctx) })
+	i.headSnapshotMu.Lock()
+	defer i.headSnapshotMu.Unlock()
+	return i.uploadAll("upload snapshot of", func(h *tenantHead) error { return h.uploadHeadSnapshot(ctx) })
 }
 
-// uploadSnapshot implements UploadSnapshot for one tenant.
-func (h *tenantHead) uploadSnapshot(ctx context.Context) (err error) {
+// uploadHeadSnapshot implements UploadSnapshot for one tenant.
+func (h *tenantHead) uploadHeadSnapshot(ctx context.Context) (err error) {
 	if err := h.writeErr(); err != nil {
 		return err
 	}
-	dir := filepath.Join(h.dir, snapshotDir)
+	dir := filepath.Join(h.dir, headSnapshotDir)
 	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o777)); err != nil {
 		return err
 	}
@@ -77,8 +77,8 @@ func (s *shipper) uploadAndDelete(ctx context.Context, dir string) error {
 	return nil
 }
 
-// checkSnapshotSpace returns an error if a snapshot is close to using up the disk space that writes need.
-func (i *Ingester) checkSnapshotSpace() error {
+// checkHeadSnapshotSpace returns an error if a snapshot is close to using up the disk space that writes need.
+func (i *Ingester) checkHeadSnapshotSpace() error {
 	if free := i.freeBytes.Load(); free < 2*i.cfg.MinFreeDisk {
 		return series.Errorf(series.Unavailable, "insufficient disk space: %d bytes free in %s, need %d",
 			free, i.cfg.Dir, 2*i.cfg.MinFreeDisk)
@@ -105,7 +105,7 @@ func (s *shipper) uploadBlockDir(ctx context.Context, dir string) (err error) {
 // headRanges splits the head's time range at block boundaries.
 func (h *tenantHead) headRanges(ctx context.Context) (ranges []headRange, err error) {
 	head, width := h.db.Head(), h.ing.cfg.BlockDuration.Milliseconds()
-	rest := headRange{head, h.minHeadTime(), max(head.MaxTime(), head.MaxOOOTime()), h.ing.checkSnapshotSpace}
+	rest := headRange{head, h.minHeadTime(), max(head.MaxTime(), head.MaxOOOTime()), h.ing.checkHeadSnapshotSpace}
 	for rest.mint <= rest.maxt && err == nil {
 		r := rest
 		r.mint, r.maxt = firstBlockRange(rest.mint, rest.maxt, width)

@@ -49,7 +49,7 @@ func TestUploadSnapshot(t *testing.T) {
 	writing.Wait()
 	require.Equal(t, before, ti.read("a", byName("x")))
 	require.GreaterOrEqual(t, ti.headSeries(), series, "head is not truncated")
-	require.NoDirExists(t, filepath.Join(ti.tenants["a"].dir, snapshotDir))
+	require.NoDirExists(t, filepath.Join(ti.tenants["a"].dir, headSnapshotDir))
 
 	copied := ti.readBucket()
 	delete(copied, `{__name__="y"}`)
@@ -90,7 +90,7 @@ func TestSnapshotDiskUsage(t *testing.T) {
 	require.Greater(t, len(ranges), 1)
 	maxBlocks := 0
 	ti.catalog.Bucket = &hookBucket{ti.bkt, func() {
-		maxBlocks = max(maxBlocks, len(blockDirs(filepath.Join(a.dir, snapshotDir))))
+		maxBlocks = max(maxBlocks, len(blockDirs(filepath.Join(a.dir, headSnapshotDir))))
 	}}
 
 	ti.freeDisk = func(string) (int64, error) { return ti.cfg.MinFreeDisk * 3 / 2, nil }
@@ -98,7 +98,7 @@ func TestSnapshotDiskUsage(t *testing.T) {
 	require.ErrorContains(t, ti.UploadSnapshot(t.Context()), "insufficient disk space")
 	require.NoError(t, ti.Admit())
 	require.Zero(t, maxBlocks)
-	require.NoDirExists(t, filepath.Join(a.dir, snapshotDir))
+	require.NoDirExists(t, filepath.Join(a.dir, headSnapshotDir))
 
 	ti.freeDisk = func(string) (int64, error) { return ti.cfg.MinFreeDisk * 2, nil }
 	ti.checkDisk()

@@ -76,7 +76,7 @@ func (t *tenantDB) initDir() (err error) {
 	if err := os.MkdirAll(t.dir, 0o777); err != nil {
 		return err
 	}
-	for _, name := range []string{trashDir, snapshotDir, uploadDir} {
+	for _, name := range []string{trashDir, headSnapshotDir, uploadDir} {
 		if err := os.RemoveAll(filepath.Join(t.dir, name)); err != nil {
 			return fmt.Errorf("remove temporary directory: %w", err)
 		}
@@ -187,7 +187,7 @@ func (t *tenantDB) open() (*tenantHead, error) {
 	t.replay.Store(r)
 	defer t.replay.Store(nil)
 	h, err := openHead(t, r)
-	if r.snapshot && (err != nil || h.suspect.Load()) {
+	if r.chunkSnapshot && (err != nil || h.suspect.Load()) {
 		// TSDB falls back to the WAL by itself, but then counts stale series twice.
 		if err == nil {
 			err = h.close(false)
@@ -209,7 +209,7 @@ func (t *tenantDB) open() (*tenantHead, error) {
 		return nil, errors.Join(err, h.close(false))
 	}
 	t.log.Info("opened tenant", "series", h.db.Head().NumSeries(), "blocks", len(h.db.Blocks()),
-		"from_snapshot", r.snapshot, "duration", time.Since(started).Round(time.Millisecond))
+		"from_snapshot", r.chunkSnapshot, "duration", time.Since(started).Round(time.Millisecond))
 	return h, nil
 }
 

@@ -26,8 +26,8 @@ const (
 	trashDir = "trash"
 	// uploadDir holds Parquet files while they are written and uploaded.
 	uploadDir = "upload"
-	// snapshotDir holds snapshots of the head, as TSDB blocks, while they are uploaded.
-	snapshotDir = "snapshot"
+	// headSnapshotDir holds snapshots of the head, as TSDB blocks, while they are uploaded.
+	headSnapshotDir = "snapshot"
 	// logSegments matches the segments of the WAL and the WBL.
 	logSegments = "w[ab]l/[0-9]*"
 )

@@ -94,7 +94,7 @@ func (r *runner) restore(ctx context.Context) {
 	p.saved, p.savedAt = c.hash(), time.Now()
 	r.evaluator.Restore(c.Alerts, c.Evaluated, outage)
 	if !first {
-		p.saved = r.snapshot().hash() // The other ruler keeps saving.
+		p.saved = r.currentCheckpoint().hash() // The other ruler keeps saving.
 	}
 	r.outbox.postponeRenewal(time.Now())
 	r.outbox.replace(r.notifications())
@@ -122,7 +122,7 @@ func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.
 	return bucket.WriteObject(ctx, bkt, checkpointPrefix+groupID(tenant, e.Group.File, e.Group.Name), data)
 }
 
-func (r *runner) snapshot() checkpoint {
+func (r *runner) currentCheckpoint() checkpoint {
 	c := newCheckpoint(r.evaluator, r.progress.evaluated, r.opts.Now())
 	c.Version, c.Recorded = r.progress.version, r.progress.recorded
 	return c
@@ -161,7 +161,7 @@ func (r *runner) save(ctx context.Context, force bool) {
 		return
 	}
 	p.gaps = nil
-	c := r.snapshot()
+	c := r.currentCheckpoint()
 	var due bool
 	age := time.Since(p.savedAt)
 	switch {

@@ -219,10 +219,10 @@ func (c *Cursor) Histograms(rr source.Ref, dst []downsample.Point) ([]downsample
 			return err
 		})
 	})
-	gaps := f.MaskedRanges(rr.Row)
+	masked := f.MaskedRanges(rr.Row)
 	kept := slices.DeleteFunc(dst[start:], func(p downsample.Point) bool {
 		return p.T < f.scanRange.TimeRange.From || p.T >= f.scanRange.TimeRange.To ||
-			slices.ContainsFunc(gaps, f.rowInterval(downsample.IntervalEnd(p.T, f.width())).Overlaps)
+			slices.ContainsFunc(masked, f.rowInterval(downsample.IntervalEnd(p.T, f.width())).Overlaps)
 	})
 	return dst[:start+len(kept)], f.readError(c.ctx, err)
 }

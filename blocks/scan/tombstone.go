@@ -41,13 +41,13 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 func (f *Fragment) Masked() bool { return len(f.masks) > 0 }
 
 // MaskedRanges returns the masked time ranges of the series in the given table row.
-func (f *Fragment) MaskedRanges(row uint32) (gaps []block.TimeRange) {
+func (f *Fragment) MaskedRanges(row uint32) (masked []block.TimeRange) {
 	for _, m := range f.masks {
 		if m.rows == nil || m.rows[row] {
-			gaps = append(gaps, m.TimeRange)
+			masked = append(masked, m.TimeRange)
 		}
 	}
-	return gaps
+	return masked
 }
 
 // fullyMasked reports whether a single tombstone masks all of a series' rows with timestamps in tr.
@@ -62,15 +62,15 @@ func (f *Fragment) fullyMasked(row uint32, tr block.TimeRange) bool {
 // dropMasked removes the rows, starting at index from, that overlap a masked range. Aggregates cannot be split, so any
 // overlap removes the whole row. columns[0] holds the timestamps; empty columns stay empty.
 func (f *Fragment) dropMasked(row uint32, from int, columns [][]int64) {
-	gaps := f.MaskedRanges(row)
-	if len(gaps) == 0 {
+	masked := f.MaskedRanges(row)
+	if len(masked) == 0 {
 		return
 	}
 	times := slices.Clone(columns[0][from:])
 	for c, column := range columns {
 		kept := column[:min(from, len(column))]
 		for i := from; i < len(column); i++ {
-			if !slices.ContainsFunc(gaps, f.rowInterval(times[i-from]).Overlaps) {
+			if !slices.ContainsFunc(masked, f.rowInterval(times[i-from]).Overlaps) {
 				kept = append(kept, column[i])
 			}
 		}
