@@ -6,9 +6,11 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Spec defines the model of one tenant. It is immutable.
@@ -85,6 +87,21 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 		}
 	}
 	return readers
+}
+
+// InputMetrics returns the sorted names of the exporters' metrics that the model and its rules read.
+func (s *Spec) InputMetrics() (names []string) {
+	selectors := slices.Concat(s.Inputs, s.Context)
+	for _, r := range s.Group.Rules {
+		selectors = append(selectors, r.Inputs...)
+	}
+	for _, m := range slices.Concat(selectors...) {
+		if m.Name == model.MetricNameLabel {
+			names = append(names, series.PossibleValues(m)...)
+		}
+	}
+	slices.Sort(names)
+	return slices.DeleteFunc(slices.Compact(names), series.IsModelMetric)
 }
 
 // Recording returns a copy of s without alerts.

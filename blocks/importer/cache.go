@@ -130,14 +130,19 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 	if err = c.applyTombstones(ctx, o); err != nil || o.block == nil {
 		return o, err
 	}
-	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, c.im.Labels)}
-	if !c.im.KeepOutOfRange {
+	return o, c.im.addView(ctx, b, o)
+}
+
+// addView applies the options of the import to a block that has been opened for b.
+func (im *importer) addView(ctx context.Context, b *sourceBlock, o *openBlock) (err error) {
+	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, im.Labels)}
+	if !im.KeepOutOfRange {
 		err = o.view.divertOutOfRange(ctx)
 	}
 	if err == nil {
-		c.im.diverted.Add(o.view.readings)
+		im.diverted.Add(o.view.readings)
 	}
-	return o, err
+	return err
 }
 
 func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, err error) {

@@ -1,5 +1,5 @@
-// Package importer converts TSDB blocks from Prometheus, Thanos, Mimir and Cortex into daily Parquet blocks and adds
-// them to a tenant.
+// Package importer converts TSDB blocks from Prometheus, Thanos, Mimir and Cortex, or the samples of a running server,
+// into daily Parquet blocks and adds them to a tenant.
 //
 // Each day is published atomically, so an interrupted import can be run again and skips the days it has completed. The
 // source is never modified.
@@ -25,6 +25,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/importer/pull"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -36,7 +37,11 @@ import (
 
 // Config configures an import.
 type Config struct {
-	Source  *bucket.Client   // See OpenSource.
+	// The source is either TSDB blocks (see OpenSource), or a time range of a server.
+	Source *bucket.Client
+	Server *pull.Client
+	Range  block.TimeRange
+
 	Bucket  *bucket.Client   // Destination bucket.
 	Catalog *catalog.Catalog // Defaults to one of its own for Bucket.
 	Tenant  string           // Destination tenant.
@@ -80,6 +85,10 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		return err
 	}
 	im.existingDays = im.plan.existingDays
+	if im.Server != nil {
+		im.Concurrency = min(im.Concurrency, 2) // One day is read while another is converted.
+		im.printSource()
+	}
 	if cfg.DryRun {
 		im.printPlan()
 		im.printSkipped()
@@ -92,7 +101,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	defer func() { err = errors.Join(err, cleanup()) }()
 	im.workDir = workDir
 	for { // Reduce concurrency until the import fits on disk.
-		err := checkDiskSpace(im.workDir, im.plan.peakDiskUsage(cfg.Source.LocalDir == "", im.Concurrency))
+		err := checkDiskSpace(im.workDir, im.peakDiskUsage())
 		if err == nil {
 			break
 		}
@@ -111,7 +120,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		return fmt.Errorf("%w; run the same command again to resume", err)
 	}
 	im.printSkipped()
-	return errors.Join(im.corruptionError(), im.reportRetention())
+	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportPull())
 }
 
 type importer struct {
@@ -129,6 +138,10 @@ type importer struct {
 	plan       plan
 	progress   *cliutil.Progress
 
+	pulling   sync.Mutex // Guards Server and the next two fields.
+	omissions omissions
+	emptyDays []int64 // Those of which the server has no samples.
+
 	mu            sync.Mutex     // Guards the fields below while days are imported.
 	finishedDays  map[int64]bool // By start of day.
 	finishedBytes int64          // Their input size.
@@ -141,15 +154,19 @@ type importer struct {
 
 // replan lists the source and the destination and updates im.plan.
 func (im *importer) replan(ctx context.Context) error {
+	if err := im.listDestination(ctx); err != nil {
+		return err
+	}
+	if im.Server != nil {
+		im.plan = im.planPull()
+		return nil
+	}
 	blocks, err := listBlocks(ctx, im.Source, im.sourceBlocks)
 	if err != nil {
 		return err
 	}
 	for _, b := range blocks {
 		im.sourceBlocks[b.ULID] = b
-	}
-	if err := im.listDestination(ctx); err != nil {
-		return err
 	}
 	im.plan = newPlan(blocks, im.existing, im.fingerprint, im.Now())
 	im.plan.days = slices.DeleteFunc(im.plan.days, func(d dayPlan) bool { return im.finishedDays[d.from] })
@@ -185,6 +202,14 @@ func (im *importer) filterComplete(ctx context.Context, blocks []*block.Manifest
 	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool {
 		return slices.ContainsFunc(m.Objects(im.Tenant), isMissing)
 	}), nil
+}
+
+// peakDiskUsage is 0 for a server, whose size is not known in advance.
+func (im *importer) peakDiskUsage() int64 {
+	if im.Server != nil {
+		return 0
+	}
+	return im.plan.peakDiskUsage(im.Source.LocalDir == "", im.Concurrency)
 }
 
 const reservedDiskBytes = 1 << 30
@@ -234,7 +259,19 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	m, err := im.buildDay(ctx, cache, d, dir)
+	var inputs []*openBlock
+	if im.Server == nil {
+		inputs, err = im.openBlocks(ctx, cache, d)
+	} else {
+		inputs, err = im.pull(ctx, d.blocks[0], dir)
+		for _, o := range inputs {
+			defer func() { err = errors.Join(err, o.close()) }()
+		}
+	}
+	if err != nil {
+		return err
+	}
+	m, err := im.buildDay(ctx, d, inputs, dir)
 	if series.KindOf(err) == series.Corrupt {
 		im.finishDay(d, &block.Manifest{}, fmt.Errorf("write %s: %w", cliutil.Day(d.from), err))
 		return nil
@@ -328,11 +365,8 @@ func lateSamples(d dayPlan, m *block.Manifest, now time.Time) late.Entries {
 	return late.Entries{Samples: []late.Samples{s}}
 }
 
-// buildDay writes the Parquet block for d into dir, leaving HA deduplication to the compactor. It returns a
-// series.Corrupt error if an input is unreadable despite having passed verification.
-func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, dir string) (*block.Manifest, error) {
-	in := build.Input{From: d.from, To: d.to, Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli()}
-	in.TenantReplicaLabels = im.ReplicaLabels
+// openBlocks returns the TSDB blocks of a day that have samples.
+func (im *importer) openBlocks(ctx context.Context, cache *blockCache, d dayPlan) (blocks []*openBlock, _ error) {
 	for _, b := range d.blocks {
 		opened, err := cache.get(ctx, b)
 		if errors.Is(err, errBlockUnavailable) || series.KindOf(err) == series.Corrupt {
@@ -343,8 +377,22 @@ func (im *importer) buildDay(ctx context.Context, cache *blockCache, d dayPlan, 
 			return nil, err
 		}
 		if opened.block != nil {
-			in.TSDBBlocks = append(in.TSDBBlocks, opened.view)
+			blocks = append(blocks, opened)
 		}
+	}
+	return blocks, nil
+}
+
+// buildDay writes the Parquet block for d into dir, leaving HA deduplication to the compactor. It returns a
+// series.Corrupt error if an input is unreadable despite having passed verification.
+func (im *importer) buildDay(ctx context.Context, d dayPlan, blocks []*openBlock, dir string) (*block.Manifest, error) {
+	if len(blocks) == 0 {
+		return &block.Manifest{}, nil
+	}
+	in := build.Input{From: d.from, To: d.to, Sources: slices.Clone(d.sources), Now: im.Now().UnixMilli()}
+	in.TenantReplicaLabels = im.ReplicaLabels
+	for _, o := range blocks {
+		in.TSDBBlocks = append(in.TSDBBlocks, o.view)
 	}
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return &block.Manifest{}, err

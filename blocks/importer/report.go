@@ -20,7 +20,11 @@ func location(b *bucket.Client) string { return cmp.Or(b.Location, b.LocalDir) }
 func (im *importer) printPlan() {
 	bytes := int64(0)
 	for _, d := range im.plan.days {
-		im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Plural(len(d.blocks), "block"), cliutil.Bytes(d.bytes))
+		if im.Server != nil {
+			im.printf("%s", cliutil.Day(d.from))
+		} else {
+			im.printf("%s  %s, %s", cliutil.Day(d.from), cliutil.Plural(len(d.blocks), "block"), cliutil.Bytes(d.bytes))
+		}
 		bytes += d.bytes
 		c := im.newRetentionCheck(d)
 		if c.isExpired != nil {
@@ -30,10 +34,14 @@ func (im *importer) printPlan() {
 			im.printf("  for some or all series, this day is older than every retention period")
 		}
 	}
-	im.printf("would import %s from %s (%s) into tenant %s in %s", cliutil.Plural(len(im.plan.days), "day"),
-		location(im.Source), cliutil.Bytes(bytes), im.Tenant, location(im.Bucket))
-	diskBytes := im.plan.peakDiskUsage(im.Source.LocalDir == "", im.Concurrency)
-	im.printf("would use up to %s of temporary space in %s", cliutil.Bytes(diskBytes), im.Dir)
+	days := cliutil.Plural(len(im.plan.days), "day")
+	if im.Server != nil {
+		im.printf("would import %s into tenant %s in %s", days, im.Tenant, location(im.Bucket))
+	} else {
+		im.printf("would import %s from %s (%s) into tenant %s in %s",
+			days, location(im.Source), cliutil.Bytes(bytes), im.Tenant, location(im.Bucket))
+		im.printf("would use up to %s of temporary space in %s", cliutil.Bytes(im.peakDiskUsage()), im.Dir)
+	}
 	im.printOverridden("would override", im.plan.days)
 }
 
@@ -116,7 +124,7 @@ func (im *importer) printSkipped() {
 		im.printf("skipped: %s (too recent; run the import again at least %.0f hours after the day ends)",
 			cliutil.Day(from), minDayAge.Hours())
 	}
-	if hasWAL(im.Source) {
+	if im.Source != nil && hasWAL(im.Source) {
 		end := int64(0)
 		for _, b := range im.sourceBlocks {
 			end = max(end, b.MaxTime)

@@ -32,8 +32,20 @@ func TestImportUsesServerConfigFile(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, blocks, 1)
 
-	_, err = execute(t, "import", dir)
-	require.ErrorContains(t, err, "--tenant")
-	_, err = execute(t, "import", "--tenant=a", dir)
-	require.ErrorContains(t, err, "no TSDB blocks in")
+	config = writeConfig(t, "tenant: {default: lab}\nstorage: {path: "+dir+"}\n")
+	out, err = execute(t, "import", "--config.file", config, filepath.Dir(block))
+	require.NoError(t, err)
+	require.Contains(t, out, "imported 1 day into tenant lab")
+
+	for want, args := range map[string][]string{
+		"no TSDB blocks in":         {dir},
+		"apply only to a URL":       {"--gpu", dir},
+		"must start with http":      {"prometheus:9090"},
+		"--match":                   {"--match=up{", "http://127.0.0.1:1"},
+		"--min-time must be before": {"--min-time=-1d", "--max-time=-2d", "http://127.0.0.1:1"},
+		"--load must be":            {"--load=0", "http://127.0.0.1:1"},
+	} {
+		_, err = execute(t, append([]string{"import", "--config.file", config}, args...)...)
+		require.ErrorContains(t, err, want)
+	}
 }

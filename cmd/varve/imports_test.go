@@ -34,7 +34,7 @@ var restricted = map[string]string{
 	module + "benchmarks": "benchmarks cmd/fleetgen",
 
 	"github.com/alecthomas/kong":                "cmd benchmarks",
-	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks ingester/walrepair querier",
+	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks blocks/importer ingester/walrepair querier",
 	"github.com/grafana/grafana-foundation-sdk": "deploy/grafana",
 	"github.com/hashicorp/memberlist":           "cluster/gossip",
 	"github.com/thanos-io/objstore/providers":   "pkg/bucket",

@@ -6,7 +6,7 @@ type Commands struct {
 	Query    queryCmd    `cmd:"" help:"Run a PromQL query on a server, or show its plan."`
 	Capacity capacityCmd `cmd:"" help:"Report on the use, waste, cost, failures and future of a GPU fleet."`
 	Billing  billingCmd  `cmd:"" help:"Close and reopen the months of the GPU ledger."`
-	Import   importCmd   `cmd:"" help:"Import TSDB blocks from Prometheus, Thanos, Mimir or Cortex."`
+	Import   importCmd   `cmd:"" help:"Import history from Prometheus, Thanos, Mimir or VictoriaMetrics."`
 	Export   exportCmd   `cmd:"" help:"Export samples as TSDB blocks, OpenMetrics text, or a Parquet or CSV table."`
 	Bucket   bucketCmd   `cmd:"" help:"Examine the bucket."`
 	Rules    rulesCmd    `cmd:"" help:"Check rules, and evaluate them over the past."`

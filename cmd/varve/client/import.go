@@ -1,19 +1,48 @@
 package client
 
 import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/http"
+	"net/url"
 	"path/filepath"
 	"runtime"
+	"slices"
+	"strings"
+	"time"
 
+	"github.com/prometheus/common/config"
+	"golang.org/x/time/rate"
+
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/importer"
+	"github.com/varvedb/varve/blocks/importer/pull"
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/promparser"
+	"github.com/varvedb/varve/pkg/rules"
 )
 
 type importCmd struct {
-	Source     string            `arg:"" type:"path" help:"Directory of TSDB blocks, such as Prometheus' data directory, or the object store configuration file of a Thanos, Mimir or Cortex bucket."`
-	Tenant     string            `required:"" placeholder:"NAME" help:"Tenant to import into."`
-	FromTenant string            `placeholder:"NAME" help:"Tenant to import from, if the source is a Mimir or Cortex bucket."`
-	Label      map[string]string `mapsep:"none" placeholder:"NAME=VALUE" help:"Label to add to series that lack it. Prometheus does not store its external labels in blocks, so pass them here to make imported series match remote-written ones. Can be repeated."`
-	DryRun     bool              `help:"Print what would be imported without writing anything."`
+	Source        string            `arg:"" help:"URL of a Prometheus, Thanos, Mimir or VictoriaMetrics server; a directory of TSDB blocks; or the object store configuration file of a Thanos, Mimir or Cortex bucket."`
+	Tenant        string            `placeholder:"NAME" help:"Tenant to import into. Defaults to tenant.default in --config.file, or else anonymous."`
+	DefaultTenant string            `name:"tenant.default" default:"anonymous" hidden:""`
+	FromTenant    string            `placeholder:"NAME" help:"Tenant to import from: the X-Scope-OrgID header for a URL, or the directory in a Mimir or Cortex bucket."`
+	Label         map[string]string `mapsep:"none" placeholder:"NAME=VALUE" help:"Label to add to series that lack it. Prometheus does not store its external labels in blocks, so pass them here to make imported series match remote-written ones. Can be repeated."`
+	DryRun        bool              `help:"Print what would be imported without writing anything."`
+
+	GPU            bool             `name:"gpu" group:"From a URL" help:"Import only the metrics that the built-in GPU model and its alerts read. --match narrows them further."`
+	Match          []string         `sep:"none" placeholder:"SELECTOR" group:"From a URL" help:"Series selector, such as '{job=\"dcgm\"}'. Can be repeated to import the series that match any selector. Defaults to all series."`
+	MinTime        cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -90d. Defaults to the day before last month."`
+	MaxTime        cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"End of the time range, exclusive, in the same formats. Defaults to now."`
+	FromTokenFile  string           `type:"path" placeholder:"FILE" group:"From a URL" help:"File that contains a bearer token for the source."`
+	FromHTTPConfig string           `name:"from-http-config" type:"path" placeholder:"FILE" group:"From a URL" help:"YAML file with Prometheus' HTTP client settings for the source, such as basic_auth, oauth2, tls_config and http_headers."`
+	Load           int              `default:"50" placeholder:"PERCENT" group:"From a URL" help:"Share of the time in which the source works on a request. There is never more than one request at a time."`
 
 	cli.OutOfRangeFlags
 	cli.DedupFlags
@@ -22,14 +51,17 @@ type importCmd struct {
 }
 
 func (*importCmd) Help() string {
-	return `Pass the server's --config.file or storage flags to select the destination. The server can keep running.
-Days that were already imported with the same options are skipped, so running an interrupted import again resumes it.
+	return `Pass Varve's --config.file or storage flags to select the destination. Varve can keep running, and can receive
+live samples meanwhile. Days that were already imported with the same options are skipped, so running an interrupted
+import again resumes it.
 
 Examples:
 
-	varve import --tenant=anonymous --label=cluster=eu-1 /var/lib/prometheus/data
-	varve import --tenant=anonymous thanos-bucket.yaml
-	varve import --tenant=team-a --from-tenant=team-a mimir-bucket.yaml`
+	varve import --gpu http://prometheus:9090
+	varve import --min-time=-1y --match='{job="dcgm"}' http://victoria-metrics:8428
+	varve import --tenant=team-a --from-tenant=team-a http://mimir:8080/prometheus
+	varve import --label=cluster=eu-1 /var/lib/prometheus/data
+	varve import thanos-bucket.yaml`
 }
 
 func (c *importCmd) Run(e cli.Env) error {
@@ -37,21 +69,149 @@ func (c *importCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
-	source, err := importer.OpenSource(e.Ctx, c.Source, c.FromTenant)
-	if err != nil {
-		return err
-	}
-	bkt, err := c.OpenBucket(e.Ctx)
-	if err == nil {
-		err = (&bucketEnv{Env: e, bucket: bkt}).requireLive()
-	}
-	if err != nil {
-		return err
-	}
-	return importer.Run(e.Ctx, importer.Config{
-		Source: source, Bucket: bkt, Tenant: c.Tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(c.Tenant),
+	tenant := cmp.Or(c.Tenant, c.DefaultTenant)
+	cfg := importer.Config{
+		Tenant: tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(tenant), Retention: tenants.Retention(tenant),
 		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
 		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange,
-		Catalog: c.OpenCatalog(bkt, e.Now), Retention: tenants.Retention(c.Tenant),
+	}
+	if strings.Contains(c.Source, "://") {
+		err = c.openServer(e, &cfg)
+	} else {
+		err = c.openBlocks(e, &cfg)
+	}
+	if err != nil {
+		return err
+	}
+	if cfg.Bucket, err = c.OpenBucket(e.Ctx); err != nil {
+		return err
+	}
+	if err := (&bucketEnv{Env: e, bucket: cfg.Bucket}).requireLive(); err != nil {
+		return err
+	}
+	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)
+	err = importer.Run(e.Ctx, cfg)
+	if err == nil && c.GPU && !c.DryRun {
+		fmt.Fprintln(e.Stdout, `next: a running Varve now computes the GPU model for these days; "varve capacity" and the `+
+			"Capacity page say which hours are still missing")
+	}
+	return err
+}
+
+func (c *importCmd) openBlocks(e cli.Env, cfg *importer.Config) (err error) {
+	cfg.Source, err = importer.OpenSource(e.Ctx, c.Source, c.FromTenant)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return fmt.Errorf("%w; a URL must start with http:// or https://", err)
+	case c.GPU || len(c.Match) > 0 || c.MinTime != "" || c.MaxTime != "":
+		return errors.New("--gpu, --match, --min-time and --max-time apply only to a URL; TSDB blocks are imported whole")
+	}
+	return err
+}
+
+func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
+	address, err := url.Parse(c.Source)
+	if err != nil || !strings.HasPrefix(address.Scheme, "http") || address.Host == "" || address.RawQuery != "" {
+		return errors.New("the source must be a URL without parameters, such as http://prometheus:9090")
+	}
+	if c.Load < 1 || c.Load > 100 {
+		return fmt.Errorf("--load must be between 1 and 100, got %d", c.Load)
+	}
+	if cfg.Range, err = c.timeRange(e.Now()); err != nil {
+		return err
+	}
+	selectors, err := c.selectors()
+	if err != nil {
+		return err
+	}
+	client, err := c.sourceClient()
+	if err != nil {
+		return err
+	}
+	sometimes, statusLine := &rate.Sometimes{Interval: 30 * time.Second}, cliutil.NewProgress(e.Stderr, e.Now)
+	cfg.Server, err = pull.Connect(e.Ctx, pull.Config{
+		URL: address, HTTP: client, Tenant: c.FromTenant, Selectors: selectors, Load: float64(c.Load) / 100,
+		Now: time.Now, Sleep: loop.Sleep,
+		OnRetry: func(err error) {
+			sometimes.Do(func() {
+				statusLine.End()
+				fmt.Fprintln(e.Stderr, "retrying, with smaller requests if necessary:", err)
+			})
+		},
 	})
+	if pull.IsDenied(err) {
+		return fmt.Errorf("%w; see --from-token-file, --from-http-config and --from-tenant", err)
+	}
+	return err
+}
+
+// timeRange by default covers last month in every time zone.
+func (c *importCmd) timeRange(now time.Time) (block.TimeRange, error) {
+	year, month, _ := now.UTC().Date()
+	tr := block.TimeRange{
+		From: c.MinTime.Millis(now, time.Date(year, month-1, 0, 0, 0, 0, 0, time.UTC).UnixMilli()),
+		To:   min(c.MaxTime.Millis(now, now.UnixMilli()), now.UnixMilli()),
+	}
+	if tr.From < 0 || tr.From >= tr.To {
+		return tr, fmt.Errorf("--min-time must be before --max-time and now, and not before 1970; got %s to %s",
+			cliutil.Time(tr.From), cliutil.Time(tr.To))
+	}
+	return tr, nil
+}
+
+func (c *importCmd) selectors() (selectors []block.Selector, _ error) {
+	texts := c.Match
+	if len(texts) == 0 && !c.GPU {
+		texts = []string{`{__name__=~".+"}`}
+	}
+	matches, err := promparser.Parser{}.ParseMetricSelectors(texts)
+	if err != nil {
+		return nil, fmt.Errorf("--match: %w", err)
+	}
+	var metrics block.Selector
+	if c.GPU {
+		if metrics, err = c.gpuMetrics(); err != nil {
+			return nil, err
+		}
+	}
+	if len(matches) == 0 {
+		return []block.Selector{metrics}, nil
+	}
+	for _, m := range matches {
+		selectors = append(selectors, slices.Concat(metrics, m))
+	}
+	return selectors, nil
+}
+
+// gpuMetrics selects the inputs of the GPU model under all of their names.
+func (c *importCmd) gpuMetrics() (block.Selector, error) {
+	pairs, err := c.ParseAliases()
+	if err != nil {
+		return nil, err
+	}
+	model, err := gpu.New(gpu.DefaultConfig())
+	if err != nil {
+		return nil, err
+	}
+	names, aliases := model.Spec(nil, nil).InputMetrics(), alias.NewTable(pairs)
+	for _, name := range names {
+		names = append(names, alias.Names(aliases.Aliases(name))...)
+	}
+	slices.Sort(names) // The selector identifies the import when it is resumed.
+	return block.Selector(rules.Named(slices.Compact(names)...)), nil
+}
+
+// sourceClient ignores VARVE_TOKEN, which is not meant for another server.
+func (c *importCmd) sourceClient() (_ *http.Client, err error) {
+	cfg := &config.HTTPClientConfig{EnableHTTP2: true, ProxyConfig: config.ProxyConfig{ProxyFromEnvironment: true}}
+	if c.FromHTTPConfig != "" {
+		if cfg, _, err = config.LoadHTTPConfigFile(c.FromHTTPConfig); err != nil {
+			return nil, fmt.Errorf("--from-http-config: %w", err)
+		}
+	}
+	if c.FromTokenFile != "" {
+		cfg.Authorization = &config.Authorization{Type: "Bearer", CredentialsFile: c.FromTokenFile}
+	}
+	cfg.FollowRedirects = false // A redirect drops the body of a POST, and usually leads to a login page.
+	return config.NewClientFromConfig(*cfg, "import")
 }

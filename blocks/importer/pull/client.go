@@ -1,0 +1,257 @@
+// Package pull reads raw samples from a running Prometheus, Thanos, Mimir or VictoriaMetrics.
+//
+// It sends one request at a time, and divides those that the server rejects until they fit the server's limits.
+package pull
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Config says what to read from which server.
+type Config struct {
+	URL       *url.URL     // Without /api/v1.
+	HTTP      *http.Client // It adds the credentials.
+	Tenant    string       // The value of X-Scope-OrgID, or "".
+	Selectors []block.Selector
+	// Load is the fraction of the time in which a request may be running, in (0, 1].
+	Load float64
+
+	Now   func() time.Time
+	Sleep func(context.Context, time.Duration) error
+	// OnRetry is told why a request will be repeated or divided.
+	OnRetry func(error)
+}
+
+// Client reads from one server. It is not safe for concurrent use.
+type Client struct {
+	Config
+	API API
+
+	// INVARIANT: parts together select exactly the series of Selectors. They only get smaller, so a limit of the server
+	// is hit once, and not in every window.
+	parts     []part
+	idleUntil time.Time
+}
+
+// Sink receives the series of responses. A sample can be in several responses, because selectors can overlap and
+// requests are repeated, but no response skips samples of a series that no earlier response has had.
+type Sink interface {
+	// Begin starts a response. The sink must ignore its samples outside the range.
+	Begin(block.TimeRange)
+	// Add takes the next samples of a series.
+	Add(context.Context, labels.Labels, chunkenc.Iterator) error
+	// OmitHistograms notes a series with native histograms that the API cannot deliver.
+	OmitHistograms(labels.Labels)
+}
+
+const (
+	requestTimeout = 10 * time.Minute
+	// A request that keeps failing is divided after quickAttempts. One that cannot be divided, or that is only rate
+	// limited, gets patientAttempts, which outlast a restart of the server.
+	quickAttempts   = 3
+	patientAttempts = 10
+	maxBackoff      = time.Minute
+)
+
+// Connect finds the best API that the server offers.
+func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
+	c := &Client{Config: cfg}
+	now := cfg.Now().UnixMilli()
+	nothing := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "__name__", "varve_import_probe")}
+	probe := func(ctx context.Context) error {
+		return c.API.read(c, ctx, nothing, block.TimeRange{From: now - 1, To: now}, discard{})
+	}
+	for _, c.API = range apis() {
+		err = c.retry(ctx, quickAttempts, probe)
+		if err == nil || errors.As(err, new(*url.Error)) {
+			break
+		}
+	}
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", c, err)
+	}
+	for _, s := range cfg.Selectors {
+		c.parts = append(c.parts, part{selector: s, span: c.API.Window.Milliseconds()})
+	}
+	return c, nil
+}
+
+// String returns the server's URL without credentials.
+func (c *Client) String() string {
+	u := url.URL{Scheme: c.URL.Scheme, Host: c.URL.Host, Path: strings.TrimRight(c.URL.Path, "/")}
+	return u.String()
+}
+
+// Read passes all selected samples in a window to sink. The window should not exceed that of the API.
+func (c *Client) Read(ctx context.Context, window block.TimeRange, sink Sink) error {
+	for i := 0; i < len(c.parts); {
+		err := c.readPart(ctx, c.parts[i], window, sink)
+		if err == nil {
+			i++
+			continue
+		}
+		failure := fmt.Errorf("read from %s at %s: %w", c, cliutil.Time(window.From), err)
+		if ctx.Err() != nil || !mayBeTooLarge(err) {
+			return failure
+		}
+		c.OnRetry(err)
+		smaller, err := c.divide(ctx, c.parts[i], window)
+		if err != nil || len(smaller) == 0 {
+			return errors.Join(failure, err)
+		}
+		c.parts = slices.Replace(c.parts, i, i+1, smaller...)
+	}
+	return nil
+}
+
+func (c *Client) readPart(ctx context.Context, p part, window block.TimeRange, sink Sink) error {
+	for from := window.From; from < window.To; from += p.span {
+		tr := block.TimeRange{From: from, To: min(from+p.span, window.To)}
+		err := c.retry(ctx, quickAttempts, func(ctx context.Context) error {
+			sink.Begin(tr)
+			return c.API.read(c, ctx, p.selector, tr, sink)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// retry runs a request until it succeeds or has used up its attempts, and keeps the server's load within Config.Load.
+func (c *Client) retry(ctx context.Context, attempts int, request func(context.Context) error) error {
+	for n := 1; ; n++ {
+		if err := c.Sleep(ctx, c.idleUntil.Sub(c.Now())); err != nil {
+			return err
+		}
+		start := c.Now()
+		requestCtx, cancel := context.WithTimeout(ctx, requestTimeout)
+		err := request(requestCtx)
+		cancel()
+		c.idleUntil = start.Add(time.Duration(float64(c.Now().Sub(start)) / c.Load))
+
+		status := statusOf(err)
+		isThrottled := status.code == http.StatusTooManyRequests
+		if isThrottled {
+			attempts = patientAttempts
+		}
+		isTransient := isThrottled || status.code == 0 || status.code >= http.StatusInternalServerError
+		if err == nil || ctx.Err() != nil || !isTransient || n >= attempts {
+			return err
+		}
+		c.OnRetry(err)
+		c.idleUntil = c.idleUntil.Add(cmp.Or(status.retryAfter, min(time.Second<<(n-1), maxBackoff)))
+	}
+}
+
+// statusError is a response that has no samples to read.
+type statusError struct {
+	code       int
+	message    string
+	retryAfter time.Duration
+}
+
+func (e statusError) Error() string { return e.message }
+
+// statusOf returns the zero value for other errors, such as a broken connection.
+func statusOf(err error) statusError {
+	status, _ := errors.AsType[statusError](err)
+	return status
+}
+
+// mayBeTooLarge reports whether a smaller request could succeed. Servers report their limits with 400, 413, 422, 500 or
+// 503, or by ending a response early.
+func mayBeTooLarge(err error) bool {
+	switch statusOf(err).code {
+	case http.StatusUnauthorized, http.StatusForbidden, http.StatusNotFound, http.StatusTooManyRequests:
+		return false
+	}
+	return true
+}
+
+// IsDenied reports whether the server wants other credentials or a tenant.
+func IsDenied(err error) bool {
+	code := statusOf(err).code
+	return code == http.StatusUnauthorized || code == http.StatusForbidden
+}
+
+// request is an HTTP request to the server: a POST if it has a body.
+type request struct {
+	endpoint string // Under /api/v1.
+	params   url.Values
+	header   http.Header
+	body     string
+	accept   string // The prefix of the response's content type.
+}
+
+func formRequest(endpoint, accept string, form url.Values) request {
+	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
+	return request{endpoint: endpoint, header: header, body: form.Encode(), accept: accept}
+}
+
+// send returns the body of a successful response, which the caller must close.
+func (c *Client) send(ctx context.Context, r request) (io.ReadCloser, error) {
+	target, method := c.URL.JoinPath("api/v1", r.endpoint), http.MethodGet
+	target.RawQuery = r.params.Encode()
+	if r.body != "" {
+		method = http.MethodPost
+	}
+	req, err := http.NewRequestWithContext(ctx, method, target.String(), strings.NewReader(r.body))
+	if err != nil {
+		return nil, err
+	}
+	if r.header != nil {
+		req.Header = r.header
+	}
+	req.Header.Set("User-Agent", "varve-import")
+	if c.Tenant != "" {
+		req.Header.Set(tenant.Header, c.Tenant)
+	}
+	resp, err := c.HTTP.Do(req)
+	if err != nil {
+		return nil, err
+	}
+	if resp.StatusCode == http.StatusOK && strings.HasPrefix(resp.Header.Get("Content-Type"), r.accept) {
+		return resp.Body, nil
+	}
+	defer resp.Body.Close()
+	return nil, newStatusError(r, resp)
+}
+
+func newStatusError(r request, resp *http.Response) error {
+	body, _ := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
+	text := strings.TrimSpace(string(body))
+	const kept = 300
+	if len(text) > 2*kept { // Servers quote the whole selector before they give the reason.
+		text = text[:kept] + " ... " + text[len(text)-kept:]
+	}
+	message := fmt.Sprintf("/api/v1/%s: %s: %q", r.endpoint, resp.Status, text)
+	if resp.StatusCode < http.StatusBadRequest || resp.StatusCode == http.StatusNotFound {
+		message += "; use the URL that a Prometheus data source in Grafana would have, such as http://mimir:8080/prometheus"
+	}
+	seconds, _ := strconv.Atoi(resp.Header.Get("Retry-After"))
+	return statusError{resp.StatusCode, message, min(time.Duration(max(seconds, 0))*time.Second, requestTimeout)}
+}
+
+type discard struct{}
+
+func (discard) Begin(block.TimeRange)                                       {}
+func (discard) Add(context.Context, labels.Labels, chunkenc.Iterator) error { return nil }
+func (discard) OmitHistograms(labels.Labels)                                {}

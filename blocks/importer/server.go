@@ -1,0 +1,242 @@
+package importer
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"path/filepath"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// An import from a running server treats each day as a TSDB block that has yet to be downloaded. Resumption, retention
+// and deletions then work as they do for real blocks.
+
+// planPull returns the days to read from the server. The oldest comes first, because the server's retention may be
+// about to delete it, and because the GPU model works forward.
+func (im *importer) planPull() (p plan) {
+	for _, day := range block.UTCDays.Days(im.Range) {
+		d := planDay([]*sourceBlock{im.serverBlock(day)}, im.existing, day.From, im.fingerprint, im.Now())
+		if len(d.blocks) == 0 {
+			p.existingDays++
+		} else {
+			p.days = append(p.days, d)
+		}
+	}
+	return p
+}
+
+// serverBlock stands for what the server has of a day. Its ID is a hash of the request.
+func (im *importer) serverBlock(day block.TimeRange) *sourceBlock {
+	b := &sourceBlock{Meta: &bucket.Meta{}, bytes: 1} // For the progress, all days weigh the same.
+	b.MinTime, b.MaxTime = max(day.From, im.Range.From), min(day.To, im.Range.To)
+	// Until a day has settled, the server may get more of its samples, so every import reads it again.
+	asOf := min(im.Now().UnixMilli(), b.MaxTime+minDayAge.Milliseconds())
+	s := im.Server
+	hash := sha256.Sum256(fmt.Appendln(nil, s, s.Tenant, s.API.Name, s.Selectors, b.MinTime, b.MaxTime, asOf))
+	copy(b.ULID[:], hash[:])
+	b.Compaction.Sources = []ulid.ULID{b.ULID}
+	return b
+}
+
+// pull downloads b into dir. The caller must close the blocks, even after an error.
+func (im *importer) pull(ctx context.Context, b *sourceBlock, dir string) (blocks []*openBlock, _ error) {
+	im.pulling.Lock()
+	defer im.pulling.Unlock()
+	for from := b.MinTime; from < b.MaxTime; {
+		ids, next, err := im.pullBlock(ctx, block.TimeRange{From: from, To: b.MaxTime}, dir)
+		if err != nil {
+			return blocks, err
+		}
+		for _, id := range ids {
+			o := &openBlock{}
+			if o.block, err = tsdb.OpenBlock(nil, filepath.Join(dir, id.String()), nil, nil); err != nil {
+				return blocks, err
+			}
+			blocks = append(blocks, o)
+			if err := im.addView(ctx, b, o); err != nil {
+				return blocks, err
+			}
+		}
+		from = next
+	}
+	if len(blocks) == 0 {
+		im.emptyDays = append(im.emptyDays, b.MinTime)
+	}
+	return blocks, nil
+}
+
+// maxBufferedSamples is the number of samples after which a window ends a temporary block, to free their memory.
+const maxBufferedSamples = 100e6
+
+// pullBlock writes the samples of tr before next as a TSDB block, unless there are none.
+func (im *importer) pullBlock(
+	ctx context.Context, tr block.TimeRange, dir string,
+) (_ []ulid.ULID, next int64, err error) {
+	head, err := build.NewHead(filepath.Join(dir, fmt.Sprint("head-", tr.From)))
+	if err != nil {
+		return nil, 0, err
+	}
+	defer func() { err = errors.Join(err, head.Close()) }()
+	buf := &buffer{head: head, series: map[string]*bufferedSeries{}, omissions: &im.omissions}
+	width := im.Server.API.Window.Milliseconds()
+	for next = tr.From; next < tr.To && buf.samples < maxBufferedSamples; {
+		window := block.TimeRange{From: next, To: min(next-next%width+width, tr.To)}
+		im.showProgress("reading " + cliutil.Time(window.From))
+		if err := im.Server.Read(ctx, window, buf); err != nil {
+			return nil, 0, err
+		}
+		next = window.To
+	}
+	if buf.samples == 0 {
+		return nil, next, nil
+	}
+	writer, err := tsdb.NewLeveledCompactor(ctx, nil, slog.New(slog.DiscardHandler), []int64{dayMillis}, nil, nil)
+	if err != nil {
+		return nil, 0, err
+	}
+	ids, err := writer.Write(dir, head, tr.From, next, nil)
+	return ids, next, err
+}
+
+// buffer is a pull.Sink that stores each sample once.
+type buffer struct {
+	*omissions
+	head    *tsdb.Head
+	series  map[string]*bufferedSeries // By encoded labels.
+	key     []byte
+	samples int
+
+	response int // Counts the calls of Begin.
+	within   block.TimeRange
+}
+
+type bufferedSeries struct {
+	ref      storage.SeriesRef
+	stored   int64 // The last timestamp in the head.
+	response int   // The last one that had the series.
+	received int64 // The highest timestamp in that response.
+}
+
+// omissions holds an example of each kind of series that has not been imported in full, or "".
+type omissions struct{ repeated, unordered, histograms string }
+
+func (b *buffer) Begin(tr block.TimeRange) {
+	b.response++
+	b.within = tr
+}
+
+func (b *buffer) OmitHistograms(ls labels.Labels) { b.histograms = ls.String() }
+
+func (b *buffer) Add(ctx context.Context, ls labels.Labels, it chunkenc.Iterator) (err error) {
+	ls = ls.WithoutEmpty()
+	s, app := b.seriesOf(ls), b.head.Appender(ctx)
+	var isRepeated, isUnordered bool
+	for kind := it.Next(); kind != chunkenc.ValNone && err == nil; kind = it.Next() {
+		switch t := it.AtT(); {
+		case t < b.within.From || t >= b.within.To:
+		case t == s.received:
+			isRepeated = true
+		case t < s.received:
+			isUnordered = true
+		case t <= s.stored: // An earlier response had it.
+			s.received = t
+		default:
+			err = s.append(app, ls, kind, it)
+			b.samples++
+		}
+	}
+	if isRepeated {
+		b.repeated = ls.String()
+	}
+	if isUnordered {
+		b.unordered = ls.String()
+	}
+	if err := errors.Join(err, it.Err(), app.Commit()); err != nil {
+		return fmt.Errorf("buffer %s: %w", ls, err)
+	}
+	return nil
+}
+
+func (b *buffer) seriesOf(ls labels.Labels) *bufferedSeries {
+	b.key = series.AppendLabels(b.key[:0], ls)
+	s := b.series[string(b.key)]
+	if s == nil {
+		s = &bufferedSeries{stored: math.MinInt64}
+		b.series[string(b.key)] = s
+	}
+	if s.response != b.response {
+		s.response, s.received = b.response, math.MinInt64
+	}
+	return s
+}
+
+// append adds the current sample of an iterator.
+func (s *bufferedSeries) append(
+	app storage.Appender, ls labels.Labels, kind chunkenc.ValueType, it chunkenc.Iterator,
+) (err error) {
+	switch kind {
+	case chunkenc.ValHistogram:
+		t, h := it.AtHistogram(nil)
+		s.ref, err = app.AppendHistogram(s.ref, ls, t, h, nil)
+	case chunkenc.ValFloatHistogram:
+		t, h := it.AtFloatHistogram(nil)
+		s.ref, err = app.AppendHistogram(s.ref, ls, t, nil, h)
+	default:
+		t, v := it.At()
+		s.ref, err = app.Append(s.ref, ls, t, v)
+	}
+	if err == nil {
+		s.stored = it.AtT()
+		s.received = s.stored
+	}
+	return err
+}
+
+// printSource says what an import from a server covers.
+func (im *importer) printSource() {
+	im.printf("source: %s by %s, from %s to %s UTC (see --min-time and --max-time)", im.Server, im.Server.API.Name,
+		cliutil.Time(im.Range.From), cliutil.Time(im.Range.To))
+	if caveat := im.Server.API.Caveat; caveat != "" {
+		im.printf("note: %s", caveat)
+	}
+}
+
+// reportPull lists what the server has not delivered, and returns an error if that is all samples, or some that it has.
+func (im *importer) reportPull() (err error) {
+	if im.Server == nil {
+		return nil
+	}
+	if len(im.emptyDays) == len(block.UTCDays.Days(im.Range)) && im.omissions == (omissions{}) {
+		return series.Errorf(series.Invalid, "%s has no matching samples in this time range", im.Server)
+	}
+	if n := len(im.emptyDays); n > 0 {
+		im.printf("no samples in the source: %s between %s and %s", cliutil.Plural(n, "day"),
+			cliutil.Day(slices.Min(im.emptyDays)), cliutil.Day(slices.Max(im.emptyDays)))
+	}
+	if example := im.omissions.repeated; example != "" {
+		im.printf("kept only the first of several samples with the same timestamp, for example in %s", example)
+	}
+	if example := im.omissions.unordered; example != "" {
+		err = series.Errorf(series.Invalid, "skipped samples that the source sent out of order, for example in %s", example)
+	}
+	if example := im.omissions.histograms; example != "" {
+		err = errors.Join(err, series.Errorf(series.Invalid,
+			"skipped native histograms, such as %s; import the source's TSDB blocks to get them", example))
+	}
+	return err
+}

@@ -1,0 +1,199 @@
+package importer
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/importer/pull"
+	"github.com/varvedb/varve/pkg/promparser"
+	"github.com/varvedb/varve/pkg/rules"
+)
+
+// fakeServer has VictoriaMetrics' export API, and four series with a sample every ten minutes. Package e2e tests real
+// servers, which do not fail on demand.
+type fakeServer struct {
+	*testEnv
+	url *url.URL
+
+	mu sync.Mutex
+	// respond writes the lines of an export that starts at the given time.
+	respond       func(w http.ResponseWriter, start time.Time, lines []string)
+	requests      int
+	worked, slept time.Duration // They add up to the client's clock.
+}
+
+func sendAll(w http.ResponseWriter, _ time.Time, lines []string) {
+	fmt.Fprint(w, strings.Join(lines, ""))
+}
+
+func newFakeServer(t *testing.T) *fakeServer {
+	t.Parallel()
+	s := &fakeServer{testEnv: newTestEnv(t), respond: sendAll}
+	s.Concurrency = 2
+	s.Range = block.TimeRange{From: baseTime.UnixMilli(), To: baseTime.UnixMilli() + 2*dayMillis}
+	mux := http.NewServeMux()
+	mux.HandleFunc("/api/v1/export", s.export)
+	mux.HandleFunc("/api/v1/label/instance/values", func(w http.ResponseWriter, _ *http.Request) {
+		fmt.Fprint(w, `{"data": ["n.1", "n.10"]}`) // The list is incomplete.
+	})
+	server := httptest.NewServer(mux)
+	t.Cleanup(server.Close)
+	s.url, _ = url.Parse(server.URL)
+	return s
+}
+
+func (s *fakeServer) export(w http.ResponseWriter, r *http.Request) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.requests++
+	s.worked += time.Second
+	matchers, err := promparser.Parser{}.ParseMetricSelector(r.FormValue("match[]"))
+	assert.NoError(s, err)
+	start, _ := strconv.ParseInt(r.FormValue("start"), 10, 64)
+	end, _ := strconv.ParseInt(r.FormValue("end"), 10, 64)
+	times := []int64{}
+	for t := (start + 599) / 600 * 600; t <= end; t += 600 {
+		times = append(times, t*1000)
+	}
+	var lines []string
+	for _, instance := range []string{"", "n.1", "n.10", "ü"} {
+		if ls := labels.FromStrings("__name__", "m", "instance", instance); rules.Selector(matchers).Matches(ls) {
+			metric, _ := json.Marshal(ls)
+			list, _ := json.Marshal(times)
+			lines = append(lines, fmt.Sprintf(`{"metric":%s,"values":%s,"timestamps":%[2]s}`+"\n", metric, list))
+		}
+	}
+	w.Header().Set("Content-Type", "application/stream+json")
+	if len(lines) > 0 {
+		s.respond(w, time.Unix(start, 0), lines)
+	}
+}
+
+func (s *fakeServer) sleep(d time.Duration) time.Time {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.slept += max(d, 0)
+	return baseTime.Add(s.worked + s.slept)
+}
+
+func (s *fakeServer) pull(selectors ...string) error {
+	cfg := pull.Config{
+		URL: s.url, HTTP: http.DefaultClient, Load: 0.25, OnRetry: func(error) {},
+		Now:   func() time.Time { return s.sleep(0) },
+		Sleep: func(ctx context.Context, d time.Duration) error { s.sleep(d); return ctx.Err() },
+	}
+	parsed, err := promparser.Parser{}.ParseMetricSelectors(selectors)
+	require.NoError(s, err)
+	for _, matchers := range parsed {
+		cfg.Selectors = append(cfg.Selectors, matchers)
+	}
+	s.Server, err = pull.Connect(s.Context(), cfg)
+	require.NoError(s, err)
+	s.out.Reset()
+	return Run(s.Context(), s.Config)
+}
+
+func (s *fakeServer) requireDays(n int) {
+	s.Helper()
+	counts := s.sampleCounts()
+	require.Len(s, counts, 4*n)
+	for name, count := range counts {
+		require.Equal(s, 144, count, name)
+	}
+}
+
+func TestPullPausesAndStoresOverlapsOnce(t *testing.T) {
+	s := newFakeServer(t)
+	require.NoError(t, s.pull(`{instance="n.1"}`, "m"))
+	s.requireDays(2)
+	require.Equal(t, 3*(s.worked-time.Second), s.slept)
+	require.ErrorContains(t, s.pull("other"), "no matching samples")
+}
+
+func TestPullLearnsLimits(t *testing.T) {
+	s := newFakeServer(t)
+	rejected := 0
+	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		if len(lines) > 2 || strings.Count(lines[0], ",") > 20 {
+			rejected++
+			w.WriteHeader(http.StatusUnprocessableEntity)
+		}
+		sendAll(w, start, lines)
+	}
+	require.NoError(t, s.pull("m"))
+	s.requireDays(2)
+	require.Equal(t, 3, rejected, "one division by series, and one of each half by time")
+}
+
+func TestPullSurvivesFaults(t *testing.T) {
+	s := newFakeServer(t)
+	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		switch s.requests % 7 {
+		case 0:
+			w.Header().Set("Retry-After", "300")
+			w.WriteHeader(http.StatusTooManyRequests)
+		case 2:
+			fmt.Fprint(w, lines[0], "timeout exceeded")
+		case 4:
+			fmt.Fprint(w, lines[0])
+			w.(http.Flusher).Flush()
+			panic(http.ErrAbortHandler)
+		default:
+			sendAll(w, start, lines)
+		}
+	}
+	require.NoError(t, s.pull("m"))
+	s.requireDays(2)
+	require.Greater(t, s.slept, time.Duration(s.requests/7)*300*time.Second)
+}
+
+func TestPullResumes(t *testing.T) {
+	s := newFakeServer(t)
+	s.Concurrency = 1
+	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		if start.After(baseTime.Add(30 * time.Hour)) {
+			http.Error(w, "store is down", http.StatusInternalServerError)
+		}
+		sendAll(w, start, lines)
+	}
+	require.ErrorContains(t, s.pull("m"), "store is down")
+	s.requireDays(1)
+
+	s.respond = sendAll
+	require.NoError(t, s.pull("m"))
+	require.Contains(t, s.out.String(), "already imported: 1 day")
+	s.requireDays(2)
+}
+
+func TestPullRepeatsDaysUntilTheyHaveSettled(t *testing.T) {
+	s := newFakeServer(t)
+	for i, want := range []string{"2 days", "1 day", "1 day", "0 days"} {
+		s.Now = func() time.Time { return time.UnixMilli(s.Range.To).Add(time.Duration(2*i) * time.Hour) }
+		require.NoError(t, s.pull("m"))
+		require.Contains(t, s.out.String(), "imported "+want+" into")
+	}
+}
+
+func TestPullReportsSamplesThatItCannotStore(t *testing.T) {
+	s := newFakeServer(t)
+	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		sendAll(w, start, append(lines, lines[1]))
+	}
+	require.ErrorContains(t, s.pull("m"), "out of order")
+	require.Contains(t, s.out.String(), "same timestamp")
+	s.requireDays(2)
+}

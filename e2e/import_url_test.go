@@ -1,0 +1,171 @@
+package e2e
+
+import (
+	"fmt"
+	"log/slog"
+	"math"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/tsdbutil"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// sourceHistory is what the source of an import has: a sample every five minutes for 25 hours, some of them on the
+// bounds of the import's requests, and then a staleness marker.
+type sourceHistory struct{ start time.Time }
+
+const sourceSteps, sourceNodes = 300, 6
+
+func (h sourceHistory) at(step int) time.Time {
+	return h.start.Add(time.Duration(step) * 5 * time.Minute)
+}
+
+func (h sourceHistory) each(from, to int, add func(ls labels.Labels, t int64, v float64)) {
+	for step := from; step < to; step++ {
+		for node := range sourceNodes {
+			// The second name is an alias of one that the GPU model reads.
+			values := map[string]float64{"DCGM_FI_DEV_POWER_USAGE": float64(step), "dcgm_gpu_temp": 40.5, "other": math.Inf(1)}
+			for name, v := range values {
+				if step == sourceSteps {
+					v = math.Float64frombits(value.StaleNaN)
+				}
+				ls := labels.FromStrings("__name__", name, "instance", fmt.Sprintf("10.0.0.%d:9400", 7+node))
+				add(ls, h.at(step).UnixMilli()+int64(node%3-1), v)
+			}
+		}
+	}
+}
+
+// send writes some steps as a Prometheus with an external label would.
+func (h sourceHistory) send(s *server, from, to int) {
+	enc := remotewrite.NewEncoder(remotewrite.Protocol1)
+	h.each(from, to, func(ls labels.Labels, t int64, v float64) {
+		enc.Series(series.AppendLabels(nil, labels.NewBuilder(ls).Set("cluster", "eu").Labels()))
+		enc.Sample(0, t, v)
+	})
+	s.writeWithRetry(remotewrite.Protocol1, enc.Snappy())
+}
+
+func (h sourceHistory) startPrometheus(t *testing.T, tool string, args ...string) string {
+	binary, config := toolPath(t, tool), filepath.Join(t.TempDir(), "prometheus.yml")
+	require.NoError(t, os.WriteFile(config, []byte("global: {external_labels: {cluster: eu}}"), 0o666))
+	dir := t.TempDir()
+	w, err := tsdb.NewBlockWriter(slog.New(slog.DiscardHandler), dir, 1<<40) // Prometheus 2 can read its chunks.
+	require.NoError(t, err)
+	defer w.Close()
+	app, histogram := w.Appender(t.Context()), tsdbutil.GenerateTestHistogram(0)
+	_, err = app.AppendHistogram(0, labels.FromStrings("__name__", "latency"), h.start.UnixMilli(), histogram, nil)
+	require.NoError(t, err)
+	h.each(0, sourceSteps+1, func(ls labels.Labels, at int64, v float64) {
+		_, err := app.Append(0, ls, at, v)
+		require.NoError(t, err)
+	})
+	require.NoError(t, app.Commit())
+	_, err = w.Flush(t.Context())
+	require.NoError(t, err)
+	addr := freeAddress(t)
+	args = append(args, "--config.file="+config, "--storage.tsdb.path="+dir, "--web.listen-address="+addr)
+	s := &server{url: "http://" + addr, process: startProcess(t, binary, args...)}
+	s.waitReady()
+	return s.url
+}
+
+func (h sourceHistory) startVictoriaMetrics(t *testing.T) string {
+	addr := freeAddress(t)
+	s := &server{url: "http://" + addr, process: startProcess(t, toolPath(t, "victoria-metrics"),
+		"-httpListenAddr="+addr, "-storageDataPath="+t.TempDir(), "-search.maxExportSeries=4", "-memory.allowedBytes=200MB")}
+	s.waitReady()
+	h.send(s, 0, sourceSteps+1)
+	resp, err := http.Get(s.url + "/internal/force_flush")
+	require.NoError(t, err)
+	require.NoError(t, resp.Body.Close())
+	return s.url
+}
+
+// startGateway forwards requests with a token and a tenant. Like Thanos, it offers no remote read.
+func startGateway(t *testing.T, upstream string) string {
+	target, err := url.Parse(upstream)
+	require.NoError(t, err)
+	proxy := http.StripPrefix("/prometheus", httputil.NewSingleHostReverseProxy(target))
+	gateway := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch {
+		case r.Header.Get("Authorization") != "Bearer secret" || r.Header.Get("X-Scope-OrgID") != "lab":
+			w.WriteHeader(http.StatusUnauthorized)
+		case strings.HasSuffix(r.URL.Path, "/read"):
+			http.NotFound(w, r)
+		default:
+			proxy.ServeHTTP(w, r)
+		}
+	}))
+	t.Cleanup(gateway.Close)
+	return gateway.URL + "/prometheus"
+}
+
+// check imports the history into a Varve that gets some of it by remote write, before and after the import.
+func (h sourceHistory) check(t *testing.T, wantOutput string, hasMarkers bool, args ...string) *server {
+	dir := t.TempDir()
+	varve := startVarve(t, dir, "--bucket-store.sync-interval=200ms")
+	h.send(varve, sourceSteps-10, sourceSteps-5)
+	out := runImport(t, append(args, "--storage.path="+dir, "--min-time=-27h", "--load=100")...)
+	require.Contains(t, out, wantOutput)
+	h.send(varve, sourceSteps-5, sourceSteps)
+	h.send(varve, sourceSteps+1, sourceSteps+2)
+
+	const power = `DCGM_FI_DEV_POWER_USAGE{cluster="eu"}`
+	holds := func(format string, want int) bool {
+		return len(varve.instant(fmt.Sprintf(format, power, want), time.Now())) == sourceNodes
+	}
+	waitFor(t, "Varve has every sample once", func() bool { return holds("count_over_time(%s[2d]) == %d", sourceSteps+1) })
+	require.True(t, holds("sum_over_time(%s[2d]) == %d", sourceSteps*(sourceSteps+1)/2+1))
+	require.Len(t, varve.instant("dcgm_gpu_temp == 40.5", h.at(1)), sourceNodes)
+	afterEnd := url.Values{
+		"query": {power}, "time": {formatTime(h.at(sourceSteps).Add(time.Second))}, "lookback_delta": {"10m"},
+	}
+	require.Equal(t, hasMarkers, len(varve.get("/api/v1/query", afterEnd).result(t)) == 0)
+	return varve
+}
+
+func TestImportFromURL(t *testing.T) {
+	t.Parallel()
+	h := sourceHistory{time.Now().Add(-25*time.Hour - 10*time.Minute).Truncate(5 * time.Minute)}
+	samples := func(n int) string { return fmt.Sprintf(": %d samples", n) }
+	t.Run("Prometheus 3", func(t *testing.T) {
+		varve := h.check(t, samples(3*sourceNodes*(sourceSteps+1)+1), true, h.startPrometheus(t, "prometheus-3"))
+		require.Len(t, varve.instant("histogram_count(latency) == 12", h.start), 1)
+	})
+	t.Run("Prometheus 2, only GPUs", func(t *testing.T) {
+		h.check(t, samples(2*sourceNodes*(sourceSteps+1)), true, "--gpu", h.startPrometheus(t, "prometheus-2"))
+	})
+	t.Run("VictoriaMetrics with a limit on series", func(t *testing.T) {
+		source := h.startVictoriaMetrics(t)
+		varve := h.check(t, samples(3*sourceNodes*(sourceSteps+1)), true, source)
+		require.Len(t, varve.instant("other == +Inf", h.at(1)), sourceNodes)
+		h.check(t, samples(2*sourceNodes*(sourceSteps+1)), true, "--gpu", source)
+	})
+	t.Run("query API with a limit on samples", func(t *testing.T) {
+		source := startGateway(t, h.startPrometheus(t, "prometheus-3", "--query.max-samples=30"))
+		token := filepath.Join(t.TempDir(), "token")
+		require.NoError(t, os.WriteFile(token, []byte("secret\n"), 0o600))
+		args := []string{source, "--from-tenant=lab", "--from-token-file=" + token, "--label=cluster=eu"}
+		h.check(t, samples(2*sourceNodes*sourceSteps), false, append(args, "--gpu")...)
+
+		for want, args := range map[string][]string{"--from-token-file": args[:2], "skipped native histograms": args} {
+			args = append([]string{"import", "--match=latency", "--min-time=-27h", "--storage.path=" + t.TempDir()}, args...)
+			startProcess(t, filepath.Join(binDir, "varve"), args...).waitLog(want)
+		}
+	})
+}
