@@ -26,7 +26,7 @@ run: ui ## Build bin/varve, and run it on 127.0.0.1:9433 with its data in ./data
 
 .PHONY: demo
 demo: build ## Run Varve with a simulated GPU fleet.
-	./scripts/demo.sh
+	@./bin/fleetgen demo
 
 .PHONY: cluster
 cluster: build ## Run an eight-process cluster on loopback with a simulated GPU fleet.

@@ -81,8 +81,13 @@ type Period struct {
 	Sparse bool
 }
 
-// Periods returns the history up to a recent midnight, and the time from then to the start.
-func (s Scenario) Periods() []Period {
+// Recent returns the hours before the start, in which the current incidents begin.
+func (s Scenario) Recent() Period {
+	return Period{From: s.Start.Add(-detailed), To: s.Start, Config: s.Config(), Step: time.Minute}
+}
+
+// Past returns the periods before Recent, oldest first. No failure spans two, so they can be recorded in any order.
+func (s Scenario) Past() []Period {
 	midnight, from := s.midnight(), s.Start.Add(-detailed)
 	oldest := s.coarse(s.first(), midnight.Add(-workloadDays*day), 15*time.Minute, 30*time.Minute)
 	oldest.Config.Training, oldest.Config.VLLM = false, false
@@ -90,7 +95,6 @@ func (s Scenario) Periods() []Period {
 		oldest,
 		s.coarse(oldest.To, midnight, 15*time.Minute, 30*time.Minute),
 		s.coarse(midnight, from, 2*time.Minute, time.Minute),
-		{From: from, To: s.Start, Config: s.Config(), Step: time.Minute},
 	}
 }
 

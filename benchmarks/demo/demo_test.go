@@ -30,7 +30,7 @@ func TestStory(t *testing.T) {
 			require.GreaterOrEqual(t, idle["robotics"], idle[team], "%s: %v", s.Start, idle)
 		}
 		// The queue makes up for any lack of jobs, so demand grows unless there were too many at first.
-		allocated, first := 0.0, s.Periods()[0].From
+		allocated, first := 0.0, s.Past()[0].From
 		for i := range 14 {
 			for _, gpu := range f.GPUs(first.Add(time.Duration(i) * day).UnixMilli()) {
 				allocated += min(1, float64(len(gpu.Owners))) / 14 / 128

@@ -51,6 +51,15 @@ func Monitor(ctx context.Context, url string, t time.Time) error {
 	return err
 }
 
+// IsReady reports whether the Varve at url serves requests.
+func IsReady(ctx context.Context, url string) bool {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/-/ready", nil)
+	if err == nil {
+		_, err = do(req)
+	}
+	return err == nil
+}
+
 func do(req *http.Request) ([]byte, error) {
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {

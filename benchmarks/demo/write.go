@@ -32,9 +32,9 @@ type Recorder func(ctx context.Context, p Period, stored storage.Queryable, stor
 // Store appends series.
 type Store func(context.Context, promql.Matrix) error
 
-// Write uploads consecutive periods, with what record makes of them, as one block for each UTC day. This takes a
-// fraction of the time of remote write.
-func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Period, record Recorder) error {
+// Write uploads a period, with what record makes of it, as one block for each UTC day. This takes a fraction of the
+// time of remote write. record may be nil.
+func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Period, record Recorder) error {
 	dir, err := os.MkdirTemp("", "fleetgen")
 	if err != nil {
 		return err
@@ -45,26 +45,19 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, periods []Pe
 		return err
 	}
 	defer head.Close()
-	for _, p := range periods {
-		if err := scrape(ctx, head, p); err != nil {
-			return err
-		}
+	if err := scrape(ctx, head, p); err != nil || head.NumSeries() == 0 {
+		return err
 	}
 	stored := storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
 		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(head, mint, maxt), mint, maxt)
 	})
 	store := func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, head, m) }
-	from := periods[0].From
-	for i, p := range periods {
-		if i+1 < len(periods) && periods[i+1].Step == p.Step {
-			continue // Alerts would start over with each period.
-		}
-		p.From, from = from, p.To
+	if record != nil {
 		if err := record(ctx, p, stored, store); err != nil {
 			return err
 		}
 	}
-	for _, tr := range block.UTCDays.Days(block.TimeRange{From: periods[0].From.UnixMilli(), To: head.MaxTime() + 1}) {
+	for _, tr := range block.UTCDays.Days(block.TimeRange{From: p.From.UnixMilli(), To: head.MaxTime() + 1}) {
 		m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
 			From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{ulid.Make()},
 			KeepReplicaLabels: []string{fleet.ReplicaLabel},

@@ -2,64 +2,237 @@ package main
 
 import (
 	"context"
-	"errors"
+	"fmt"
+	"io"
 	"log/slog"
 	"math"
-	"sync"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
 	"time"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/storage"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/benchmarks/demo"
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/cmd/fleetgen/model"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 type demoCommand struct {
-	Part   string `arg:"" enum:"past,live" help:"What to generate: the weeks up to the start (past), or the time since (live)."`
-	Start  int64  `required:"" placeholder:"SECONDS" help:"Unix time at which the demo starts."`
-	Bucket string `type:"path" placeholder:"DIR" help:"Bucket directory that receives the past as blocks."`
-	URL    string `default:"http://127.0.0.1:9433" help:"Server that receives the live samples, along with its own metrics."`
+	Listen  string   `default:"127.0.0.1:9433" env:"LISTEN" placeholder:"HOST:PORT" help:"Address at which Varve listens. Default: ${default}."`
+	History bool     `default:"true" negatable:"" help:"Fill in the time since the start of last month, behind the live fleet."`
+	Args    []string `arg:"" optional:"" help:"Further flags for Varve, after --."`
 }
 
-// Run generates one part of the demo. The live part continues until ctx is canceled.
-func (c *demoCommand) Run(ctx context.Context) error {
-	scenario := demo.Scenario{Start: time.Unix(c.Start, 0)}
-	if c.Part == "live" {
-		return c.live(ctx, scenario)
+const demoTenant = "anonymous"
+
+// demoRun is one run of the demo. Each starts over in a temporary directory, so that its incidents are current.
+type demoRun struct {
+	*demoCommand
+	demo.Scenario
+	out    io.Writer
+	varve  string // The path of the binary.
+	url    string
+	dir    string
+	bucket *bucket.Client
+}
+
+// Run serves the demo until ctx is canceled.
+func (c *demoCommand) Run(ctx context.Context, stdout io.Writer) (err error) {
+	d := &demoRun{demoCommand: c, Scenario: demo.Scenario{Start: time.Now()}, out: stdout, url: "http://" + c.Listen}
+	if d.varve, err = findVarve(); err != nil {
+		return err
 	}
-	if c.Bucket == "" {
-		return errors.New("--bucket is required")
+	if err := checkFree(c.Listen); err != nil {
+		return err
 	}
-	bkt, err := bucket.OpenDir(c.Bucket)
+	if d.dir, err = os.MkdirTemp("", "varve-demo-"); err != nil {
+		return err
+	}
+	defer os.RemoveAll(d.dir)
+	if d.bucket, err = bucket.OpenDir(filepath.Join(d.dir, "bucket")); err != nil {
+		return err
+	}
+	debug.SetGCPercent(400) // The simulation allocates much and keeps little.
+	if err := d.run(ctx); ctx.Err() == nil {
+		return err
+	}
+	return nil
+}
+
+func findVarve() (string, error) {
+	self, err := os.Executable()
+	if err != nil {
+		return "", err
+	}
+	path, err := exec.LookPath(filepath.Join(filepath.Dir(self), "varve"))
+	if err != nil {
+		return "", fmt.Errorf("the demo needs varve in the same directory as fleetgen: %w", err)
+	}
+	return path, nil
+}
+
+// checkFree keeps the demo from sending its samples to another Varve.
+func checkFree(address string) error {
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		return fmt.Errorf("%w; to use another address, set --listen or LISTEN, for example to 127.0.0.1:9533", err)
+	}
+	return listener.Close()
+}
+
+func (d *demoRun) run(ctx context.Context) error {
+	fmt.Fprintln(d.out, "Simulating the last three hours of 128 GPUs...")
+	if err := d.writeRecent(ctx); err != nil {
+		return err
+	}
+	if err := checkFree(d.Listen); err != nil {
+		return err
+	}
+	group, ctx := errgroup.WithContext(ctx)
+	group.Go(func() error { return d.serve(ctx) })
+	if d.awaitReady(ctx) {
+		fmt.Fprintf(d.out, demoWelcome, d.url, time.Since(d.Start).Seconds(), d.dir)
+		group.Go(func() error { return d.sendLive(ctx) })
+		group.Go(func() error { return d.monitor(ctx) })
+		group.Go(func() error { return d.writeHistory(ctx) })
+	}
+	return group.Wait()
+}
+
+const demoWelcome = `
+Varve is running at %s (after %.0f s). Some things to find out:
+
+  Why did diffusion-xl-pretrain-tgjh7 slow down in the last two hours?
+  Which job hangs, and which rack is overheating?
+
+Alerts go to a stand-in for Alertmanager, which discards them. The data and varve.log are in %s,
+which is deleted at the end. Press Ctrl-C to stop.
+
+`
+
+const demoComplete = `
+The history is complete (after %.0f s). Now you can also find out:
+
+  What did last week's failures cost, and which node should be drained?
+  What does the team robotics owe for last month?
+
+Open Capacity, or run: %s capacity --range=last-week --url=%s
+`
+
+// writeRecent writes the hours with the current incidents. If that was slow, it adds the samples since, because Varve
+// would otherwise find all GPUs missing before the live samples have caught up.
+func (d *demoRun) writeRecent(ctx context.Context) error {
+	p := d.Recent()
+	err := demo.Write(ctx, d.bucket, demoTenant, p, model.Recorder(d.bucket, demoTenant))
+	for err == nil && time.Since(p.To.Round(0)) > time.Minute { // The monotonic clock stops while a laptop sleeps.
+		p.From, p.To = p.To, time.Now()
+		err = demo.Write(ctx, d.bucket, demoTenant, p, nil)
+	}
+	return err
+}
+
+// serve runs Varve and a receiver of its alerts. It never returns nil, so the end of Varve ends the demo.
+func (d *demoRun) serve(ctx context.Context) error {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return err
 	}
-	return demo.Write(ctx, bkt, "anonymous", scenario.Periods(), model.Recorder(bkt, "anonymous"))
+	discard := func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) }
+	receiver := &http.Server{Handler: http.HandlerFunc(discard), ReadHeaderTimeout: time.Minute}
+	defer receiver.Close()
+	go func() { _ = receiver.Serve(listener) }()
+
+	log, err := os.Create(filepath.Join(d.dir, "varve.log"))
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	args := []string{
+		"--storage.path=" + d.dir, "--web.listen-address=" + d.Listen,
+		"--alertmanager.url=http://" + listener.Addr().String(), "--capacity.price=2.50", "--capacity.energy-price=0.12",
+		"--query.lookback-delta=30m", // It spans the interval of the GPU model in the history.
+		"--bucket-store.sync-interval=2s",
+	}
+	cmd := exec.CommandContext(ctx, d.varve, append(args, d.Args...)...)
+	cmd.Stderr = log
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	_ = cmd.Wait() // The state says how it ended.
+	text, _ := os.ReadFile(log.Name())
+	return fmt.Errorf("varve has stopped (%s); its log ends with:\n%s", cmd.ProcessState, text[max(0, len(text)-2000):])
 }
 
-func (c *demoCommand) live(ctx context.Context, scenario demo.Scenario) error {
-	f, err := fleet.New(scenario.Config())
-	if err = errors.Join(err, checkURL(c.URL, false)); err != nil {
+// awaitReady returns false if ctx is canceled first.
+func (d *demoRun) awaitReady(ctx context.Context) bool {
+	for loop.Sleep(ctx, 100*time.Millisecond) == nil {
+		if demo.IsReady(ctx, d.url) {
+			return true
+		}
+	}
+	return false
+}
+
+func (d *demoRun) sendLive(ctx context.Context) error {
+	f, err := fleet.New(d.Config())
+	if err != nil {
 		return err
 	}
 	l := &load{
-		cmd:   &loadCommand{URL: c.URL + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000},
-		fleet: f, from: scenario.Start.UnixMilli(), to: math.MaxInt64,
+		cmd:   &loadCommand{URL: d.url + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000},
+		fleet: f, from: d.Start.UnixMilli(), to: math.MaxInt64, quiet: true,
 	}
 	if err := l.connect(); err != nil {
 		return err
 	}
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	wg.Go(func() { l.run(ctx) })
-	for tick := time.Tick(15 * time.Second); ; {
-		if err := demo.Monitor(ctx, c.URL, time.Now()); err != nil && ctx.Err() == nil {
+	l.run(ctx)
+	return nil
+}
+
+// monitor stores Varve's own metrics, for its Grafana dashboard.
+func (d *demoRun) monitor(ctx context.Context) error {
+	for loop.Sleep(ctx, 15*time.Second) == nil {
+		if err := demo.Monitor(ctx, d.url, time.Now()); err != nil && ctx.Err() == nil {
 			slog.Warn("failed to scrape Varve", "err", err)
 		}
-		select {
-		case <-tick:
-		case <-ctx.Done():
-			return nil
+	}
+	return nil
+}
+
+// writeHistory writes the newest period first.
+func (d *demoRun) writeHistory(ctx context.Context) error {
+	if !d.History {
+		return nil
+	}
+	for _, p := range slices.Backward(d.Past()) {
+		fmt.Fprintf(d.out, "Filling in the history back to %s...\n", cliutil.Day(p.From.UnixMilli()))
+		if err := demo.Write(ctx, d.bucket, demoTenant, p, d.recordWithProgress); err != nil {
+			return err
 		}
 	}
+	fmt.Fprintf(d.out, demoComplete, time.Since(d.Start).Seconds(), d.varve, d.url)
+	return nil
+}
+
+func (d *demoRun) recordWithProgress(ctx context.Context, p demo.Period, in storage.Queryable, store demo.Store) error {
+	progress := cliutil.NewProgress(d.out, time.Now)
+	defer progress.End()
+	done, total := int64(0), p.To.Sub(p.From).Milliseconds()
+	return model.Record(ctx, p, in, func(ctx context.Context, m promql.Matrix) error {
+		if len(m) > 0 && len(m[0].Floats) > 0 {
+			done = max(done, m[0].Floats[0].T-p.From.UnixMilli())
+			progress.Show(fmt.Sprintf("  %d%%", 100*done/total))
+		}
+		return store(ctx, m)
+	})
 }

@@ -66,6 +66,7 @@ type load struct {
 	from, to int64 // inclusive Unix milliseconds
 	client   *http.Client
 	api      *remote.API
+	quiet    bool // Log no progress.
 
 	accepted, rejected atomic.Int64 // samples
 	retries            atomic.Int64
@@ -140,6 +141,9 @@ func (l *load) run(ctx context.Context) {
 }
 
 func (l *load) logProgress(t int64) {
+	if l.quiet {
+		return
+	}
 	l.progress.Do(func() {
 		slog.Info("load progress", "accepted", l.accepted.Load(), "rejected", l.rejected.Load(),
 			"retries", l.retries.Load(), "sample_time", time.UnixMilli(t).UTC().Format(time.RFC3339))

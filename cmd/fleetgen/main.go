@@ -18,7 +18,7 @@ import (
 )
 
 func main() {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
 	defer stop()
 	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, nil)))
 	if err := run(ctx, os.Args[1:], os.Stdout); err != nil {
@@ -30,7 +30,7 @@ func main() {
 type commands struct {
 	Serve serveCommand `cmd:"" help:"Serve all exporter endpoints and service discovery on one port."`
 	Load  loadCommand  `cmd:"" help:"Send historical or live samples by remote write."`
-	Demo  demoCommand  `cmd:"" help:"Generate the data of 'make demo'."`
+	Demo  demoCommand  `cmd:"" help:"Run Varve with a simulated fleet, its incidents and its history."`
 }
 
 func run(ctx context.Context, args []string, stdout io.Writer) error {

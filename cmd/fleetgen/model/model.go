@@ -31,6 +31,12 @@ func Recorder(bkt objstore.Bucket, tenant string) demo.Recorder {
 	}
 }
 
+// Record is a demo.Recorder for a period that the server does not continue.
+func Record(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) error {
+	_, err := replay(ctx, p, stored, store)
+	return err
+}
+
 // replay stores the results of the built-in rules, and returns their final state.
 func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) (*rules.Evaluator, error) {
 	cfg := gpu.DefaultConfig()

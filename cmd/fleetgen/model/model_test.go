@@ -2,6 +2,7 @@ package model
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -9,12 +10,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/benchmarks/demo"
+	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/querier"
 )
@@ -24,24 +28,31 @@ const (
 	hung           = "llm-7b-pretrain-8brwh"
 	blocked        = "llm-7b-pretrain-fvvjs"
 	blockedEarlier = "diffusion-xl-pretrain-bpv8c"
-	slow           = "diffusion-xl-pretrain-tgjh7" // The README and scripts/demo.sh name it.
+	slow           = "diffusion-xl-pretrain-tgjh7" // The README and the demo name it.
 )
 
 // TestDemo checks that each incident in the last three days of the demo gives its state and alerts, and nothing else
 // does.
 func TestDemo(t *testing.T) {
 	start := time.Date(2026, 11, 2, 4, 0, 0, 0, time.UTC)
-	periods := demo.Scenario{Start: start}.Periods()[1:]
+	scenario := demo.Scenario{Start: start}
+	periods := append(scenario.Past()[1:], scenario.Recent())
 	periods[0].From = periods[0].To.Add(-72 * time.Hour)
-	bkt := objstore.NewInMemBucket()
+	results, err := build.NewHead(t.TempDir())
+	require.NoError(t, err)
+	defer results.Close()
+	collect := func(ctx context.Context, m promql.Matrix) error { return build.Append(ctx, results, m) }
 	record := func(ctx context.Context, p demo.Period, stored storage.Queryable, store demo.Store) error {
-		err := Recorder(bkt, "demo")(ctx, p, stored, store)
-		if err == nil && p.To.Equal(start) {
-			checkStory(t, stored, start)
-		}
-		return err
+		return Record(ctx, p, stored, func(ctx context.Context, m promql.Matrix) error {
+			return errors.Join(collect(ctx, m), store(ctx, m))
+		})
 	}
-	require.NoError(t, demo.Write(t.Context(), bkt, "demo", periods, record))
+	for _, p := range periods {
+		require.NoError(t, demo.Write(t.Context(), objstore.NewInMemBucket(), "demo", p, record))
+	}
+	checkStory(t, storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
+		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(results, mint, maxt), mint, maxt)
+	}), start)
 }
 
 func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {

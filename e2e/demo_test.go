@@ -1,0 +1,48 @@
+package e2e
+
+import (
+	"net"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// TestDemo runs the demo as a release archive has it: two binaries in one directory.
+func TestDemo(t *testing.T) {
+	t.Parallel()
+	addr, fleetgen := freeAddress(t), filepath.Join(binDir, "fleetgen")
+	args := []string{"demo", "--listen=" + addr}
+	if testing.Short() {
+		args = append(args, "--no-history")
+	}
+	varve := &server{url: "http://" + addr, process: startProcess(t, fleetgen, args...)}
+	t.Cleanup(func() { // SIGKILL would leave Varve behind.
+		varve.signal(os.Interrupt)
+		varve.exitsWithin(time.Minute)
+	})
+	varve.waitLog("Press Ctrl-C")
+	startProcess(t, fleetgen, args...).waitLog("to use another address")
+
+	waitFor(t, "the incidents fire", func() bool {
+		return strings.Contains(string(varve.get("/api/v1/alerts", nil).Data), "GPUWorkloadStalled")
+	})
+	require.Empty(t, varve.get("/api/v1/alerts", nil).Warnings, "the UI would show a banner")
+	require.Len(t, varve.instant("varve:gpu_model_reporting_gpus == 128", time.Now()), 1)
+	if !testing.Short() {
+		varve.waitLog("The history is complete")
+		const complete = `abs(sum(sum_over_time(varve:ledger_team_seconds[30d] offset 1h)) / (30 * 86400) - 128) < 0.2`
+		waitFor(t, "the ledger has a month", func() bool { return len(varve.instant(complete, time.Now())) == 1 })
+	}
+
+	dir := regexp.MustCompile(`are in (.+),\n`).FindStringSubmatch(varve.log.String())[1]
+	require.DirExists(t, dir)
+	varve.interrupt()
+	require.NoDirExists(t, dir)
+	_, err := net.Dial("tcp", addr)
+	require.Error(t, err)
+}
