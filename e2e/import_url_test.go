@@ -86,7 +86,7 @@ func (h sourceHistory) startPrometheus(t *testing.T, tool string, args ...string
 
 func (h sourceHistory) startVictoriaMetrics(t *testing.T) string {
 	addr := freeAddress(t)
-	s := &server{url: "http://" + addr, process: startProcess(t, toolPath(t, "victoria-metrics"),
+	s := &server{url: "http://" + addr, process: startProcess(t, toolPath(t, "victoria-metrics-debian"),
 		"-httpListenAddr="+addr, "-storageDataPath="+t.TempDir(), "-search.maxExportSeries=4", "-memory.allowedBytes=200MB")}
 	s.waitReady()
 	h.send(s, 0, sourceSteps+1)

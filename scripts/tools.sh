@@ -5,7 +5,7 @@
 #   .tools/alertmanager  Debian's Alertmanager, used to count the notifications that rulers cause
 #   .tools/prometheus-3  the Prometheus version that Varve links, used as the PromQL reference
 #   .tools/duckdb        DuckDB, used as an independent reader of the bucket (requires a C compiler)
-#   .tools/victoria-metrics  Debian's VictoriaMetrics, used as a source of imports
+#   .tools/victoria-metrics-debian  Debian's VictoriaMetrics, used as a source of imports
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .tools
@@ -26,9 +26,9 @@ if [ ! -x .tools/prometheus-2 ] || [ ! -x .tools/promtool-2 ]; then
   cp "$tmp/usr/bin/promtool" .tools/promtool-2
 fi
 
-if [ ! -x .tools/victoria-metrics ]; then
+if [ ! -x .tools/victoria-metrics-debian ]; then
   unpack victoria-metrics
-  cp "$tmp/usr/bin/victoria-metrics" .tools/victoria-metrics
+  cp "$tmp/usr/bin/victoria-metrics" .tools/victoria-metrics-debian
 fi
 
 # Debian's Alertmanager reads its templates from a fixed directory in /usr/share. To run it without installing it,
