@@ -1,10 +1,13 @@
 package deploy_test
 
 import (
+	"bytes"
+	"encoding/csv"
 	"log/slog"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"testing"
 
 	"github.com/prometheus/prometheus/config"
@@ -70,4 +73,22 @@ slurm_job_info{job_id="8",account="",user="bob"} 1
 `, string(readFile(t, file)), "a failure must keep the last jobs")
 	require.NoError(t, run("true"))
 	require.Empty(t, readFile(t, file))
+}
+
+func TestCountersFileHasEveryField(t *testing.T) {
+	// dcgm-exporter parses the file in the same way.
+	r := csv.NewReader(bytes.NewReader(readFile(t, "examples/dcgm-exporter/counters.csv")))
+	r.Comment = '#'
+	r.FieldsPerRecord = 3
+	records, err := r.ReadAll()
+	require.NoError(t, err)
+	var listed []string
+	for _, record := range records {
+		listed = append(listed, record[0])
+	}
+
+	_, fields, _ := bytes.Cut(readFile(t, "../gpu/sources/dcgm.yml"), []byte("\nfields:\n"))
+	needed := regexp.MustCompile(`DCGM_(FI|EXP)_\w+`).FindAllString(string(fields), -1)
+	require.NotEmpty(t, needed)
+	require.Subset(t, listed, needed)
 }
