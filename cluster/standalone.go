@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -81,7 +82,7 @@ func (s *Standalone) change(f func(*standaloneRecord)) error {
 	defer s.mu.Unlock()
 	rec := *s.record.Load()
 	f(&rec)
-	data, err := json.Marshal(rec)
+	data, err := format.Marshal(rec)
 	if err == nil {
 		err = os.MkdirAll(filepath.Dir(s.file), 0o777) // The loss may be that the directory was deleted.
 	}
@@ -134,7 +135,7 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 	}
 	rec := *s.record.Load()
 	rec.Uploaded = true
-	data, err := json.Marshal(rec)
+	data, err := format.Marshal(rec)
 	if err != nil || bytes.Equal(data, s.uploaded) {
 		return err
 	}
@@ -172,6 +173,9 @@ func (s *Standalone) SucceedDisk(ctx context.Context, bkt objstore.Bucket, stopp
 		}
 	}
 	data, err := bucket.ReadObject(ctx, bkt, standaloneObject, bucket.MaxMetadataBytes)
+	if err := format.Check(data); err != nil {
+		return fmt.Errorf("%s: %w", standaloneObject, err)
+	}
 	if err == nil {
 		earlier := s.decode(data)
 		notUploaded := series.LostRange{From: earlier.Watermark, To: stopped.UnixMilli()}

@@ -196,7 +196,10 @@ func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Mani
 		return nil, err
 	}
 	header, manifest, _ := bytes.Cut(data, []byte("\n"))
-	part, _ := block.DecodeManifest(string(header), manifest)
+	part, err := block.DecodeManifest(string(header), manifest)
+	if errors.Is(err, block.ErrUnsupportedVersion) {
+		return nil, err
+	}
 	return part, nil
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -68,6 +69,11 @@ func (r *runner) restore(ctx context.Context) {
 		return
 	}
 	p := &r.progress
+	if err := format.Check(data); err != nil {
+		p.restored = false
+		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
+		return
+	}
 	now := r.opts.Now()
 	first := !r.progress.restored
 	p.restored = true
@@ -115,11 +121,15 @@ func (c *checkpoint) capTimes(now int64) {
 
 // HandOver makes the next ruler that evaluates a tenant's group continue with the alerts of e.
 func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.Evaluator, now time.Time) error {
-	data, err := json.Marshal(newCheckpoint(e, 0, now))
+	data, err := format.Marshal(newCheckpoint(e, 0, now))
 	if err != nil {
 		return err
 	}
-	return bucket.WriteObject(ctx, bkt, checkpointPrefix+groupID(tenant, e.Group.File, e.Group.Name), data)
+	name := checkpointPrefix + groupID(tenant, e.Group.File, e.Group.Name)
+	if err := format.CheckObjects(ctx, bkt, name); err != nil {
+		return err
+	}
+	return bucket.WriteObject(ctx, bkt, name, data)
 }
 
 func (r *runner) currentCheckpoint() checkpoint {
@@ -176,7 +186,7 @@ func (r *runner) save(ctx context.Context, force bool) {
 	if !p.restored || (state == p.saved && !due) {
 		return
 	}
-	data, err := json.Marshal(c)
+	data, err := format.Marshal(c)
 	if err == nil {
 		err = bucket.WriteObject(writeCtx, r.opts.Bucket, checkpointPrefix+r.id, data)
 	}

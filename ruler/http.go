@@ -25,6 +25,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -196,7 +197,7 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err := r.checkUpload(req.Context(), tenant, group); err != nil {
 		return err
 	}
-	data, err := json.Marshal(s)
+	data, err := format.Marshal(s)
 	if err != nil {
 		return err
 	}
@@ -206,6 +207,9 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	ctx, cancel := context.WithTimeout(req.Context(), bucketTimeout)
 	defer cancel()
 	name := groupsPrefix + groupID(tenant, s.Namespace, s.Name)
+	if err := format.CheckObjects(ctx, r.opts.Bucket, name); err != nil {
+		return fmt.Errorf("store rule group: %w", err)
+	}
 	if err := bucket.WriteObject(ctx, r.opts.Bucket, name, data); err != nil {
 		return fmt.Errorf("store rule group: %w", err)
 	}
@@ -295,6 +299,9 @@ func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant st
 		return err
 	}
 	for _, e := range found {
+		if errors.Is(e.readErr, format.ErrNewer) {
+			return e.readErr
+		}
 		name := cmp.Or(req.PathValue("group"), e.stored.Name)
 		if name == "" { // Whether it belongs to the namespace is unknown.
 			return series.Errorf(series.Unavailable, "%w", e.readErr)

@@ -2,7 +2,7 @@ package ruler
 
 import (
 	"context"
-	"encoding/json"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/format"
 )
 
 // note tells a tenant about steps that have not been computed, or about a lagging sender. Notes only inform the rules
@@ -33,15 +34,24 @@ const (
 	maxNotes        = 20                  // For each group, and for senders.
 )
 
+// storedNotes is the content of notesObject.
+type storedNotes struct {
+	Notes []note `json:"notes"`
+}
+
 func notesObject(tenant string) string { return checkpointPrefix + tenant + "/notes.json" }
 
-func (r *Ruler) readNotes(ctx context.Context, tenant string) (notes []note, _ error) {
+func (r *Ruler) readNotes(ctx context.Context, tenant string) ([]note, error) {
 	data, err := readObject(ctx, r.opts.Bucket, notesObject(tenant), maxCheckpointBytes)
 	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
 		return nil, err
 	}
-	_ = json.Unmarshal(data, &notes) // The next note replaces a corrupt object.
-	return slices.DeleteFunc(notes, func(n note) bool { return n.Expires.Before(r.opts.Now()) }), nil
+	var stored storedNotes
+	err = format.Unmarshal(data, &stored)
+	if errors.Is(err, format.ErrNewer) { // Other errors mean corruption, which the next note repairs.
+		return nil, fmt.Errorf("%s: %w", notesObject(tenant), err)
+	}
+	return slices.DeleteFunc(stored.Notes, func(n note) bool { return n.Expires.Before(r.opts.Now()) }), nil
 }
 
 func (r *Ruler) updateNotes(ctx context.Context, tenant string, update func([]note) []note) error {
@@ -50,7 +60,7 @@ func (r *Ruler) updateNotes(ctx context.Context, tenant string, update func([]no
 		return err
 	}
 	notes := update(slices.Clone(old))
-	data, err := json.Marshal(notes)
+	data, err := format.Marshal(storedNotes{notes})
 	if err != nil || slices.Equal(notes, old) {
 		return err
 	}

@@ -2,7 +2,6 @@ package ruler
 
 import (
 	"context"
-	"encoding/json"
 	"path"
 	"regexp"
 	"runtime/debug"
@@ -10,6 +9,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -89,7 +89,7 @@ func (r *runner) syncRecord(ctx context.Context, version string) {
 func (r *Ruler) readRecord(ctx context.Context, id string) (record crashRecord, _ error) {
 	data, err := readObject(ctx, r.opts.Bucket, quarantinePrefix+id, maxRecordBytes)
 	if err == nil {
-		err = json.Unmarshal(data, &record)
+		err = format.Unmarshal(data, &record)
 	} else if r.opts.Bucket.IsObjNotFoundErr(err) {
 		err = nil
 	}
@@ -99,10 +99,13 @@ func (r *Ruler) readRecord(ctx context.Context, id string) (record crashRecord, 
 func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
+	if err := format.CheckObjects(ctx, r.opts.Bucket, quarantinePrefix+id); err != nil {
+		return err
+	}
 	if record == (crashRecord{}) {
 		return bucket.Delete(ctx, r.opts.Bucket, quarantinePrefix+id)
 	}
-	data, err := json.Marshal(record)
+	data, err := format.Marshal(record)
 	if err != nil {
 		return err
 	}

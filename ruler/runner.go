@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -337,7 +338,11 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.setRecord(ctx, crashRecord{})
 	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	err := bucket.Delete(deleteCtx, r.opts.Bucket, checkpointPrefix+r.id, quarantinePrefix+r.id+fillSuffix)
+	objects := []string{checkpointPrefix + r.id, quarantinePrefix + r.id + fillSuffix}
+	err := format.CheckObjects(deleteCtx, r.opts.Bucket, objects...)
+	if err == nil {
+		err = bucket.Delete(deleteCtx, r.opts.Bucket, objects...)
+	}
 	if err != nil {
 		r.log.Warn("failed to delete checkpoint", "err", err)
 	}

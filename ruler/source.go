@@ -22,6 +22,7 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -245,7 +246,7 @@ func (s *source) readGroup(ctx context.Context, key string) (stored storedGroup,
 	if err != nil {
 		return stored, err
 	}
-	if err := json.Unmarshal(data, &stored); err != nil {
+	if err := format.Unmarshal(data, &stored); err != nil {
 		return stored, err
 	}
 	if key != groupID(path.Dir(key), stored.Namespace, stored.Name) {

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -18,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/format"
 )
 
 // Backup copies one version of each tenant to dst, where nothing but backups may write, and returns the record of that
@@ -215,7 +215,7 @@ func (c *copier) finish(ctx context.Context, s Snapshot) error {
 			s.Rules[name] = data
 		}
 	}
-	data, err := json.Marshal(s)
+	data, err := format.Marshal(s)
 	if err != nil {
 		return err
 	}

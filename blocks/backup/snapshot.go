@@ -3,7 +3,6 @@ package backup
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -85,7 +85,11 @@ func Read(ctx context.Context, bkt objstore.Bucket, number int) (s Snapshot, _ e
 	if err != nil {
 		return s, err
 	}
-	if err := json.Unmarshal(data, &s); err != nil {
+	err = format.Unmarshal(data, &s)
+	if errors.Is(err, format.ErrNewer) {
+		return s, fmt.Errorf("%s: %w", snapshotName(number), err)
+	}
+	if err != nil {
 		return s, series.Errorf(series.Corrupt, "%s is corrupt, delete it: %w", snapshotName(number), err)
 	}
 	return s, nil

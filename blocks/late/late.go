@@ -4,7 +4,6 @@ package late
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"path"
@@ -13,6 +12,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 )
 
 // Entries are the content of one object of the queue. All ranges are inclusive, and in Unix milliseconds.
@@ -60,7 +60,7 @@ func Add(ctx context.Context, bkt objstore.Bucket, tenant string, e Entries) (na
 	if len(e.Samples)+len(e.Gaps) == 0 {
 		return "", nil
 	}
-	data, err := json.Marshal(e)
+	data, err := format.Marshal(e)
 	if err != nil {
 		return "", err
 	}
@@ -90,7 +90,11 @@ func Read(ctx context.Context, bkt objstore.BucketReader, name string) (e Entrie
 	if err != nil {
 		return e, err
 	}
-	if err := json.Unmarshal(data, &e); err != nil {
+	err = format.Unmarshal(data, &e)
+	if errors.Is(err, format.ErrNewer) {
+		return Entries{}, fmt.Errorf("%s: %w", name, err)
+	}
+	if err != nil {
 		return Entries{}, fmt.Errorf("%w %s: %w", ErrCorrupt, name, err)
 	}
 	return e, nil

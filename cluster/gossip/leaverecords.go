@@ -2,9 +2,10 @@ package gossip
 
 import (
 	"cmp"
-	"encoding/json"
 	"slices"
 	"time"
+
+	"github.com/varvedb/varve/pkg/format"
 )
 
 // A member that misses a leave broadcast would treat the departed member as unreachable. To repair this, every
@@ -15,6 +16,11 @@ const (
 	maxSyncedLeaves   = 512
 	maxSyncedLeaveAge = time.Hour
 )
+
+// syncedState is what a member adds to a push/pull sync.
+type syncedState struct {
+	Leaves []syncedLeave
+}
 
 // syncedLeave is a leaveRecord as it is sent. It has an age instead of a time, because clocks differ.
 type syncedLeave struct {
@@ -32,16 +38,16 @@ func encodeLeaveRecords(left map[uint64]leaveRecord, now time.Time) []byte {
 		}
 	}
 	slices.SortFunc(list, func(a, b syncedLeave) int { return cmp.Compare(a.Age, b.Age) })
-	b, _ := json.Marshal(list[:min(len(list), maxSyncedLeaves)]) // These types always marshal.
+	b, _ := format.Marshal(syncedState{list[:min(len(list), maxSyncedLeaves)]}) // These types always marshal.
 	return b
 }
 
 // decodeLeaveRecords is the inverse of encodeLeaveRecords.
 func decodeLeaveRecords(b []byte, now time.Time) (map[uint64]leaveRecord, error) {
-	var list []syncedLeave
-	err := json.Unmarshal(b, &list)
+	var state syncedState
+	err := format.Unmarshal(b, &state)
 	left := map[uint64]leaveRecord{}
-	for _, l := range list {
+	for _, l := range state.Leaves {
 		left[l.Process] = leaveRecord{l.Name, now.Add(-max(0, l.Age))}
 	}
 	return left, err

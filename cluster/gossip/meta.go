@@ -124,7 +124,9 @@ type header struct {
 	Held                                  slots.Set
 }
 
-const formatVersion = 2
+// formatVersion is the version of the whole cluster protocol. It also covers gRPC, because a member calls only the
+// processes whose metadata it has decoded. See docs/reference/compatibility.md.
+const formatVersion = 3
 
 func (s *Meta) stringFields() [7]*string {
 	return [7]*string{&s.Name, &s.Zone, &s.Host, &s.GRPC, &s.HTTP, &s.Version, &s.Installation}
@@ -173,10 +175,14 @@ func (s *Meta) encode() []byte {
 
 // decode is the inverse of encode. It ignores trailing bytes so that later versions can append fields.
 func decode(b []byte) (Meta, error) {
+	if len(b) > 0 && b[0] != formatVersion {
+		return Meta{}, fmt.Errorf("it speaks version %d of the cluster protocol, but this release speaks version %d",
+			b[0], formatVersion)
+	}
 	var h header
 	n, err := binary.Decode(b, binary.BigEndian, &h)
-	if err != nil || h.Format != formatVersion {
-		return Meta{}, fmt.Errorf("metadata of %d bytes is too short or has an unknown format", len(b))
+	if err != nil {
+		return Meta{}, fmt.Errorf("metadata of %d bytes is too short", len(b))
 	}
 	s := Meta{
 		Roles: h.Roles, State: h.State, Held: h.Held, PendingUploads: h.PendingUploads,

@@ -23,6 +23,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -92,7 +93,6 @@ func (e *Entry) HeldOrLost() slots.Set { return e.Held.Union(e.Lost) }
 
 // entryJSON is the stored form of an Entry.
 type entryJSON struct {
-	Version int `json:"version"` // Always 1.
 	Entry
 	Held *slots.Set `json:"held"` // Shadows Entry.Held, because a missing field must not pass for the empty set.
 }
@@ -111,7 +111,7 @@ type Writer struct {
 // Write stores e as a version newer than all existing ones, even if those have timestamps after now. A failed write may
 // still take effect, until the next write supersedes it.
 func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now time.Time) error {
-	versions, err := listVersions(ctx, bkt, e.Name)
+	versions, err := listReplaceable(ctx, bkt, e.Name)
 	if err != nil {
 		return fmt.Errorf("write registry entry %s: %w", e.Name, err)
 	}
@@ -124,7 +124,7 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 	if e.Lost.Empty() {
 		e.LostAt = time.Time{}
 	}
-	content, err := json.Marshal(entryJSON{Version: 1, Entry: e, Held: &e.Held})
+	content, err := format.Marshal(entryJSON{Entry: e, Held: &e.Held})
 	if err != nil {
 		return err
 	}
@@ -148,6 +148,15 @@ func listVersions(ctx context.Context, bkt objstore.Bucket, name string) (versio
 	})
 	slices.Sort(versions)
 	return versions, err
+}
+
+// listReplaceable is like listVersions, but fails if the current version has a newer format.
+func listReplaceable(ctx context.Context, bkt objstore.Bucket, name string) ([]string, error) {
+	versions, err := listVersions(ctx, bkt, name)
+	if err != nil || len(versions) == 0 {
+		return nil, err
+	}
+	return versions, format.CheckObjects(ctx, bkt, versions[len(versions)-1])
 }
 
 // writtenAt parses the timestamp in an object name. It returns the zero time for unrelated objects.
@@ -186,7 +195,7 @@ func Remove(ctx context.Context, bkt objstore.Bucket, name string) error {
 
 // RemoveIf deletes the named entry if it satisfies cond, or if cond is nil. A concurrent write is preserved.
 func RemoveIf(ctx context.Context, bkt objstore.Bucket, name string, cond func(*Entry) bool) (removed bool, err error) {
-	versions, err := listVersions(ctx, bkt, name) // List first, so that versions cond has not seen are not deleted.
+	versions, err := listReplaceable(ctx, bkt, name) // List first, so that versions cond has not seen are kept.
 	if err != nil {
 		return false, fmt.Errorf("remove registry entry %s: %w", name, err)
 	}
@@ -264,6 +273,9 @@ func readVersion(ctx context.Context, bkt objstore.Bucket, object, name string) 
 	content, err := io.ReadAll(io.LimitReader(r, 1<<20))
 	if err != nil {
 		return nil, err
+	}
+	if err := format.Check(content); err != nil {
+		return nil, fmt.Errorf("%s: %w", object, err)
 	}
 	var d entryJSON
 	err = json.Unmarshal(content, &d)

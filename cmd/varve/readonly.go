@@ -34,6 +34,9 @@ func (f *serveCmd) completeReadOnly() error {
 // one is most likely mistyped.
 func (s *server) protectBucket(ctx context.Context) error {
 	s.bucket.Bucket = installation.ReadOnly(s.bucket.Bucket)
+	if err := installation.CheckFormats(ctx, s.flags.StoragePath, s.bucket); err != nil {
+		return err
+	}
 	tenants, err := bucket.List(ctx, s.bucket, block.RootPrefix+"/")
 	if err == nil && len(tenants) == 0 {
 		return fmt.Errorf("--read-only: bucket %s has nothing under %s/; check --objstore.config-file",

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"compress/gzip"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -16,10 +15,9 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
 )
-
-const statementVersion = 1
 
 // journal holds a tenant's statements in the bucket. They have consecutive numbers and are never overwritten, so of two
 // concurrent changes, one fails. Each has a copy, because the loss of the last one would silently reopen its month.
@@ -91,13 +89,12 @@ func (j *journal) readObject(ctx context.Context, name string) (*statement, erro
 		return nil, series.Errorf(series.Unavailable, "read %s: %w", name, err)
 	}
 	s, err := decodeStatement(data)
+	if errors.Is(err, format.ErrNewer) {
+		return nil, fmt.Errorf("statement %s: %w", name, err)
+	}
 	if err != nil {
 		return nil, series.Errorf(series.Corrupt, "the statement %s is corrupt; move it away, and restore it from a "+
 			"backup: %w", name, err)
-	}
-	if s.Version != statementVersion {
-		return nil, fmt.Errorf("the statement %s has version %d, but this Varve reads only version %d",
-			name, s.Version, statementVersion)
 	}
 	return s, nil
 }
@@ -112,18 +109,23 @@ func decodeStatement(data []byte) (*statement, error) {
 		return nil, err
 	}
 	s := &statement{}
-	return s, json.Unmarshal(text, s)
+	return s, format.Unmarshal(text, s)
 }
 
 // append stores a statement, unless another has been stored since load.
 func (j *journal) append(ctx context.Context, s *statement) error {
-	s.Version, s.Number = statementVersion, j.last+1
-	var data bytes.Buffer
-	w := gzip.NewWriter(&data)
-	if err := errors.Join(json.NewEncoder(w).Encode(s), w.Close()); err != nil {
+	s.Number = j.last + 1
+	text, err := format.Marshal(s)
+	if err != nil {
 		return err
 	}
-	err := bucket.CreateObject(ctx, j.bucket, j.name(s.Number), data.Bytes())
+	var data bytes.Buffer
+	w := gzip.NewWriter(&data)
+	_, err = w.Write(text)
+	if err := errors.Join(err, w.Close()); err != nil {
+		return err
+	}
+	err = bucket.CreateObject(ctx, j.bucket, j.name(s.Number), data.Bytes())
 	if err != nil && j.bucket.IsConditionNotMetErr(err) {
 		return series.Errorf(series.Unavailable, "another request has just closed or reopened a month; try again")
 	}

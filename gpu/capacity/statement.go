@@ -24,10 +24,9 @@ import (
 
 // statement is the bill of one month. docs/reference/storage-format.md specifies its encoding.
 type statement struct {
-	Version int       `json:"version"`
-	Number  int       `json:"number"`
-	Time    time.Time `json:"time"`
-	Month   string    `json:"month"`
+	Number int       `json:"number"`
+	Time   time.Time `json:"time"`
+	Month  string    `json:"month"`
 	// Reopened withdraws the last statement that is in force. The remaining fields are then empty.
 	Reopened bool `json:"reopened,omitempty"`
 

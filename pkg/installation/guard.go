@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"fmt"
 	"path/filepath"
 	"sync"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/format"
 )
 
 // Guard admits a process to its bucket. It is safe for concurrent use.
@@ -43,11 +43,15 @@ func (g *Guard) facts(r Record, peers Peers) facts {
 	return facts{g.cfg, cmp.Or(g.bucket.LocalDir, g.bucket.Location), g.disk, r, peers}
 }
 
-// Compare is the check of commands. It fails if the data directory has an ID that the bucket does not have.
+// Compare is the check of commands. It fails if the data directory has an ID that the bucket does not have, or if
+// either has a newer format.
 func Compare(ctx context.Context, cfg Config, bkt *bucket.Client) error {
 	g, err := NewGuard(cfg, bkt)
-	if err != nil || g.disk.ID == "" {
+	if err != nil {
 		return err
+	}
+	if g.disk.ID == "" {
+		return format.CheckObjects(ctx, bkt, Object)
 	}
 	r, err := Read(ctx, g.bucket)
 	f := g.facts(r, Peers{})
@@ -114,7 +118,7 @@ func (g *Guard) save(change func(*diskRecord)) error {
 	if next == g.disk {
 		return nil
 	}
-	data, _ := json.Marshal(next) // Cannot fail.
+	data, _ := format.Marshal(next) // Cannot fail.
 	if err := disk.WriteFile(filepath.Join(g.cfg.Dir, File), data); err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/loop"
 )
 
@@ -55,6 +56,9 @@ func (c Config) hasHeartbeat() bool { return c.Ingester && !c.Embedded && c.Hear
 // readHeartbeat returns the heartbeat of a disk in the bucket, or the zero value.
 func (g *Guard) readHeartbeat(ctx context.Context, disk string) (stored heartbeat, _ error) {
 	data, err := bucket.ReadObject(ctx, g.bucket, heartbeatPrefix+disk+".json", bucket.MaxMetadataBytes)
+	if err := format.Check(data); err != nil {
+		return stored, fmt.Errorf("%w: heartbeat of disk %s: %w", ErrRefused, disk, err)
+	}
 	if g.bucket.IsObjNotFoundErr(err) || (err == nil && json.Unmarshal(data, &stored) != nil) {
 		return heartbeat{}, nil // The next heartbeat repairs it.
 	}
@@ -157,6 +161,6 @@ func (g *Guard) beat(ctx context.Context, place string) error {
 	if err != nil {
 		return err
 	}
-	data, _ := json.Marshal(next) // Cannot fail.
+	data, _ := format.Marshal(next) // Cannot fail.
 	return bucket.WriteObject(ctx, g.bucket, heartbeatPrefix+disk+".json", data)
 }

@@ -17,12 +17,13 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 )
 
 const (
-	// File is the name of the record in a data directory.
+	// File is the name of the record in a data directory. Its format is that of the whole directory.
 	File = "installation.json"
-	// Object is the name of the record in a bucket.
+	// Object is the name of the record in a bucket. No other object in the bucket has a newer format.
 	Object = "__varve__/" + File
 
 	idLength = 12 // 60 bits. IDs are gossiped, where space is scarce.
@@ -46,16 +47,27 @@ func Read(ctx context.Context, bkt objstore.BucketReader) (r Record, _ error) {
 	if bkt.IsObjNotFoundErr(err) {
 		return r, nil
 	}
+	if err := format.Check(data); err != nil {
+		return r, fmt.Errorf("%w: %s: %w", ErrRefused, Object, err)
+	}
 	if err == nil && (json.Unmarshal(data, &r) != nil || r.ID == "") {
 		err = fmt.Errorf("%w: %s is corrupt; delete it and try again", ErrRefused, Object)
 	}
 	return r, err
 }
 
+// CheckFormats fails if a newer release has written the data directory or the bucket, whoever they belong to.
+func CheckFormats(ctx context.Context, dir string, bkt objstore.BucketReader) error {
+	if _, err := readDisk(dir); errors.Is(err, format.ErrNewer) {
+		return err
+	}
+	return format.CheckObjects(ctx, bkt, Object)
+}
+
 // replace writes r in place of old. Of several processes that find a bucket unclaimed, only one succeeds.
 func (r Record) replace(ctx context.Context, bkt objstore.Bucket, old Record) error {
 	r.Nonce = rand.Text()[:idLength]
-	data, _ := json.Marshal(r) // Cannot fail.
+	data, _ := format.Marshal(r) // Cannot fail.
 	if old.ID == "" {
 		return bucket.CreateObject(ctx, bkt, Object, data)
 	}
@@ -137,6 +149,9 @@ func readDisk(dir string) (r diskRecord, _ error) {
 	data, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return r, nil
+	}
+	if err := format.Check(data); err != nil {
+		return r, fmt.Errorf("data directory %s: %w", dir, err)
 	}
 	if err == nil && json.Unmarshal(data, &r) != nil {
 		err = fmt.Errorf("%s is corrupt; delete it and try again", name)
