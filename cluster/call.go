@@ -57,18 +57,14 @@ func (c *Cluster) CheckNoSamplesBefore(ctx context.Context, tenant string, befor
 }
 
 // RuleStates returns what Options.RuleStates returns on each of the other rulers. The error names those that failed.
-func (c *Cluster) RuleStates(ctx context.Context, tenant string) (states [][]byte, err error) {
+func (c *Cluster) RuleStates(ctx context.Context, tenant string) ([]*clusterpb.RuleStatesResponse, error) {
 	if !c.isActive() {
 		return nil, errJoining
 	}
 	rulers := c.members(func(m gossip.Member) bool {
 		return m.Process != c.processID && m.Roles.Has(gossip.Ruler) && m.Alive && m.State != gossip.Starting
 	})
-	responses, err := callAll(ctx, c, rulers, memberClient.RuleStates, &clusterpb.TenantRequest{Tenant: tenant})
-	for _, r := range responses {
-		states = append(states, r.States)
-	}
-	return states, err
+	return callAll(ctx, c, rulers, memberClient.RuleStates, &clusterpb.TenantRequest{Tenant: tenant})
 }
 
 // Tenants returns the tenants of all reachable ingesters, with duplicates. The error names the ingesters that failed.
@@ -180,8 +176,7 @@ func (s memberServer) RuleStates(
 	if err := s.check(gossip.Ruler, req.Tenant); err != nil {
 		return nil, err
 	}
-	states, err := s.c.opts.RuleStates(req.Tenant)
-	return &clusterpb.RuleStatesResponse{States: states}, err
+	return s.c.opts.RuleStates(req.Tenant), nil
 }
 
 func (s memberServer) Tenants(context.Context, *clusterpb.Empty) (*clusterpb.TenantsResponse, error) {

@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/proto/clusterpb"
 )
 
 // Config configures a cluster member.
@@ -62,8 +63,8 @@ type Options struct {
 	Shutdown func()   // Called to stop the process when a running one has the same node name.
 	// ReloadTombstones is called when another member has created or canceled a deletion.
 	ReloadTombstones func(ctx context.Context, tenant string) error
-	// RuleStates is called on a ruler to get the state of a tenant's rule groups as JSON.
-	RuleStates func(tenant string) ([]byte, error)
+	// RuleStates is called on a ruler to get the state of a tenant's rule groups.
+	RuleStates func(tenant string) *clusterpb.RuleStatesResponse
 }
 
 // Validate returns an error if another host could use a cluster port without authentication, unless Insecure is set.

@@ -24,6 +24,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/proto/clusterpb"
 )
 
 // Config configures a Ruler.
@@ -104,7 +105,7 @@ type Options struct {
 	// group, and the others take lanes of it if it is a GPU model. Peers calls Status on the other rulers, and its result
 	// is valid in spite of an error. Both are nil outside a cluster.
 	Rank  func(key string) (rank, n int)
-	Peers func(ctx context.Context, tenant string) ([][]byte, error)
+	Peers func(ctx context.Context, tenant string) ([]*clusterpb.RuleStatesResponse, error)
 
 	// Memory, if set, returns the bytes that the process uses, and its limit.
 	Memory func() (used, limit int64)

@@ -3,8 +3,6 @@ package ruler
 import (
 	"cmp"
 	"context"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -71,16 +69,6 @@ type alertStatus struct {
 	Value           rules.Value   `json:"value"`
 }
 
-// UnmarshalJSON implements json.Unmarshaler.
-func (a *alertStatus) UnmarshalJSON(data []byte) error {
-	type plain alertStatus
-	return json.Unmarshal(data, &struct {
-		*plain
-		Labels      *rules.SharedLabels `json:"labels"`
-		Annotations *rules.SharedLabels `json:"annotations"`
-	}{(*plain)(a), (*rules.SharedLabels)(&a.Labels), (*rules.SharedLabels)(&a.Annotations)})
-}
-
 // newGroupStatus describes a group that was last evaluated at the given time, or never if that is zero.
 func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64, quarantine error) *groupStatus {
 	g := &groupStatus{
@@ -138,9 +126,9 @@ func (r *ruleStatus) addAlerts(s *rules.State) {
 
 // tenantStatus is what one process knows about a tenant's groups.
 type tenantStatus struct {
-	Groups        []*groupStatus `json:"groups"`
-	Warnings      []string       `json:"warnings"`
-	Alertmanagers []string       `json:"alertmanagers"`
+	Groups        []*groupStatus
+	Warnings      []string
+	Alertmanagers []string
 }
 
 // Warnings of the rules and alerts APIs. The UI and the doctor recognize them by their text.
@@ -148,9 +136,6 @@ const (
 	NoAlertmanager = "alerts are firing, but nobody is notified: set --alertmanager.url"
 	NoDelivery     = "alerts reach no Alertmanager, so nobody is notified: check --alertmanager.url and the rulers' logs"
 )
-
-// Status returns the state of a tenant's groups on this ruler, for Options.Peers.
-func (r *Ruler) Status(tenant string) ([]byte, error) { return json.Marshal(r.localStatus(tenant)) }
 
 func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 	definitions, errs := r.definitionsOf(tenant)
@@ -193,9 +178,8 @@ func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatu
 	var unreachable bool
 	if r.opts.Peers != nil {
 		responses, err := r.opts.Peers(ctx, tenant)
-		for _, data := range responses {
-			parts = append(parts, tenantStatus{})
-			err = errors.Join(err, json.Unmarshal(data, &parts[len(parts)-1]))
+		for _, response := range responses {
+			parts = append(parts, statusFromProto(response))
 		}
 		if unreachable = err != nil; unreachable {
 			s.Warnings = append(s.Warnings, fmt.Sprint("failed to get the state of some rulers: ", err))

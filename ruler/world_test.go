@@ -29,6 +29,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -40,6 +41,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler"
 )
 
@@ -387,13 +389,15 @@ func (m *member) rank(key string) (rank, n int) {
 	return slots.Rendezvous(slices.Collect(maps.Keys(m.view()))).Rank(key, m.name)
 }
 
-func (m *member) peers(_ context.Context, tenant string) (responses [][]byte, errs error) {
+func (m *member) peers(_ context.Context, tenant string) (responses []*clusterpb.RuleStatesResponse, errs error) {
 	for _, o := range m.view() {
 		if o.dead.Load() {
 			errs = errors.Join(errs, errors.New(o.name+": unreachable"))
 		} else if o != m {
-			data, err := o.Status(tenant)
-			responses, errs = append(responses, data), errors.Join(errs, err)
+			data, err := proto.Marshal(o.Status(tenant))
+			response := &clusterpb.RuleStatesResponse{}
+			errs = errors.Join(errs, err, proto.Unmarshal(data, response))
+			responses = append(responses, response)
 		}
 	}
 	return responses, errs

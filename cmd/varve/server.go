@@ -38,6 +38,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/api"
 	"github.com/varvedb/varve/querier/quorum"
@@ -249,7 +250,7 @@ func (s *server) initCluster() (err error) {
 		Shutdown: func() { s.shutdown() },
 
 		ReloadTombstones: s.reloadTombstones,
-		RuleStates:       func(tenant string) ([]byte, error) { return s.ruler.Status(tenant) },
+		RuleStates:       func(tenant string) *clusterpb.RuleStatesResponse { return s.ruler.Status(tenant) },
 	})
 	return err
 }

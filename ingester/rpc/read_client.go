@@ -2,9 +2,10 @@ package rpc
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
+	"maps"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
@@ -82,9 +83,12 @@ func (c *ReadClient) Metadata(ctx context.Context, tenant, family string) (map[s
 	if err != nil {
 		return nil, c.rpcError(ctx, err)
 	}
-	var families map[string][]metadata.Metadata
-	if err := json.Unmarshal(out.GetFamilies(), &families); err != nil {
-		return nil, c.invalidResponse(err)
+	families := map[string][]metadata.Metadata{}
+	for _, m := range out.GetMetadata() {
+		name := m.GetMetricFamilyName()
+		families[name] = append(families[name], metadata.Metadata{
+			Type: model.MetricType(m.GetType()), Unit: m.GetUnit(), Help: m.GetHelp(),
+		})
 	}
 	return families, nil
 }
@@ -97,9 +101,22 @@ func (c *ReadClient) HeadStats(
 	if err != nil {
 		return nil, c.rpcError(ctx, err)
 	}
-	var stats *source.HeadStats
-	if err := json.Unmarshal(out.GetStats(), &stats); err != nil {
-		return nil, c.invalidResponse(err)
+	return fromHeadStats(out.GetStats()), nil
+}
+
+func fromHeadStats(in *storepb.HeadStats) *source.HeadStats {
+	if in == nil {
+		return nil
 	}
-	return stats, nil
+	s := source.NewHeadStats()
+	s.Series, s.Chunks = in.GetSeries(), in.GetChunks()
+	s.MinTime, s.MaxTime = in.GetMinTime(), in.GetMaxTime()
+	s.Truncated, s.Estimated = in.GetTruncated(), in.GetEstimated()
+	maps.Copy(s.Metrics, in.GetSeriesByMetric())
+	maps.Copy(s.Pairs, in.GetSeriesByPair())
+	maps.Copy(s.Bytes, in.GetBytesByLabel())
+	for name, d := range in.GetValuesByLabel() {
+		s.Values[name] = source.Distinct{Count: d.GetCount(), Hashes: d.GetHashes()}
+	}
+	return s
 }

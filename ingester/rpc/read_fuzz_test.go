@@ -61,7 +61,7 @@ func FuzzReadResponses(f *testing.F) {
 	for _, m := range []proto.Message{
 		&storepb.LabelsFrame{Values: [][]byte{{1}}},
 		&storepb.ExemplarsResponse{Series: []*storepb.ExemplarSeries{{Labels: lbls, Exemplars: []*storepb.Exemplar{{}}}}},
-		&storepb.HeadStatsResponse{Stats: []byte(`{"Series":1}`)},
+		&storepb.HeadStatsResponse{Stats: &storepb.HeadStats{Series: 1}},
 		&storepb.VersionsResponse{Versions: []uint64{1}},
 	} {
 		f.Add(transporttest.Encode(m), []byte{})

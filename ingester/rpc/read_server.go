@@ -2,7 +2,6 @@ package rpc
 
 import (
 	"context"
-	"encoding/json"
 	"sync"
 
 	"google.golang.org/grpc"
@@ -83,8 +82,15 @@ func (s *readServer) Metadata(ctx context.Context, in *storepb.MetadataRequest) 
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	encoded, err := json.Marshal(families)
-	return &storepb.MetadataResponse{Families: encoded}, transport.ToStatus(err)
+	out := &storepb.MetadataResponse{}
+	for name, list := range families {
+		for _, m := range list {
+			out.Metadata = append(out.Metadata, &storepb.MetricMetadata{
+				MetricFamilyName: name, Type: string(m.Type), Unit: m.Unit, Help: m.Help,
+			})
+		}
+	}
+	return out, nil
 }
 
 func (s *readServer) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest) (*storepb.HeadStatsResponse, error) {
@@ -96,6 +102,20 @@ func (s *readServer) HeadStats(ctx context.Context, in *storepb.HeadStatsRequest
 	if err != nil {
 		return nil, transport.ToStatus(err)
 	}
-	encoded, err := json.Marshal(stats)
-	return &storepb.HeadStatsResponse{Stats: encoded}, transport.ToStatus(err)
+	return &storepb.HeadStatsResponse{Stats: toHeadStats(stats)}, nil
+}
+
+func toHeadStats(s *source.HeadStats) *storepb.HeadStats {
+	if s == nil {
+		return nil
+	}
+	values := map[string]*storepb.Distinct{}
+	for name, d := range s.Values {
+		values[name] = &storepb.Distinct{Count: d.Count, Hashes: d.Hashes}
+	}
+	return &storepb.HeadStats{
+		Series: s.Series, Chunks: s.Chunks, MinTime: s.MinTime, MaxTime: s.MaxTime,
+		SeriesByMetric: s.Metrics, SeriesByPair: s.Pairs, BytesByLabel: s.Bytes, ValuesByLabel: values,
+		Truncated: s.Truncated, Estimated: s.Estimated,
+	}
 }

@@ -262,7 +262,7 @@ func checkMetadataAPIs(t *testing.T, reader source.Recent) {
 	require.Len(t, meta, 2)
 	meta, err = reader.Metadata(ctx, "a", "none")
 	require.NoError(t, err)
-	require.Nil(t, meta)
+	require.Empty(t, meta)
 	stats, err := reader.HeadStats(ctx, "a", nil)
 	require.NoError(t, err)
 	require.EqualValues(t, fixtureSeries, stats.Series)

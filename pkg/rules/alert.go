@@ -300,7 +300,7 @@ func (x *expander) timelineOf(s promql.Sample, timelines map[uint64]*timeline) (
 	maps.Copy(ls, expanded)
 	ls[model.AlertNameLabel] = x.rule.Name
 	maps.DeleteFunc(ls, func(_, value string) bool { return value == "" })
-	line := &timeline{labels: labelsFromMap(ls)} // In the series' symbol table, the text could not be freed.
+	line := &timeline{labels: LabelsFromMap(ls)} // In the series' symbol table, the text could not be freed.
 	hash := line.labels.Hash()
 	if known := timelines[hash]; known != nil {
 		return known, nil
@@ -317,7 +317,7 @@ func (x *expander) annotate(m promql.Matrix, timelines map[uint64]*timeline) err
 			if err != nil {
 				return err
 			}
-			annotations := labelsFromMap(expanded)
+			annotations := LabelsFromMap(expanded)
 			line.annotations = append(line.annotations, annotations)
 			if err := x.weigh(line, annotations); err != nil {
 				return err

@@ -240,7 +240,7 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 		maps.Copy(merged, s.Labels)
 		r := &Rule{
 			Name: s.Record + s.Alert, Expr: expr, text: expr.String(), Alerting: s.Alert != "",
-			Labels: labelsFromMap(merged), Annotations: labelsFromMap(s.Annotations),
+			Labels: LabelsFromMap(merged), Annotations: LabelsFromMap(s.Annotations),
 			For: time.Duration(s.For), KeepFiringFor: time.Duration(s.KeepFiringFor),
 		}
 		if t := expr.Type(); t != parser.ValueTypeVector && t != parser.ValueTypeScalar {

@@ -13,7 +13,8 @@ const maxSharedSymbols = 1000
 
 var symbolTables = sync.Pool{New: func() any { return labels.NewSymbolTable() }}
 
-func labelsFromMap(m map[string]string) labels.Labels {
+// LabelsFromMap is like labels.FromMap, for one of many label sets.
+func LabelsFromMap(m map[string]string) labels.Labels {
 	table := symbolTables.Get().(*labels.SymbolTable)
 	b := labels.NewScratchBuilderWithSymbolTable(table, len(m))
 	for name, value := range m {
@@ -34,14 +35,14 @@ func copyLabels(b *labels.ScratchBuilder, ls labels.Labels) labels.Labels {
 	return b.Labels()
 }
 
-// SharedLabels is a destination for decoding one of many label sets.
-type SharedLabels labels.Labels
+// sharedLabels is a destination for decoding one of many label sets.
+type sharedLabels labels.Labels
 
 // UnmarshalJSON implements json.Unmarshaler.
-func (ls *SharedLabels) UnmarshalJSON(data []byte) error {
+func (ls *sharedLabels) UnmarshalJSON(data []byte) error {
 	var m map[string]string
 	err := json.Unmarshal(data, &m)
-	*ls = SharedLabels(labelsFromMap(m))
+	*ls = sharedLabels(LabelsFromMap(m))
 	return err
 }
 
@@ -50,9 +51,9 @@ func (a *Alert) UnmarshalJSON(data []byte) error {
 	type plain Alert
 	return json.Unmarshal(data, &struct {
 		*plain
-		Labels      *SharedLabels `json:"labels"`
-		Annotations *SharedLabels `json:"annotations"`
-	}{(*plain)(a), (*SharedLabels)(&a.Labels), (*SharedLabels)(&a.Annotations)})
+		Labels      *sharedLabels `json:"labels"`
+		Annotations *sharedLabels `json:"annotations"`
+	}{(*plain)(a), (*sharedLabels)(&a.Labels), (*sharedLabels)(&a.Annotations)})
 }
 
 // UnmarshalJSON implements json.Unmarshaler.
@@ -60,6 +61,6 @@ func (f *Firing) UnmarshalJSON(data []byte) error {
 	type plain Firing
 	return json.Unmarshal(data, &struct {
 		*plain
-		Labels *SharedLabels `json:"labels"`
-	}{(*plain)(f), (*SharedLabels)(&f.Labels)})
+		Labels *sharedLabels `json:"labels"`
+	}{(*plain)(f), (*sharedLabels)(&f.Labels)})
 }

@@ -199,7 +199,9 @@ func (x *NoSamplesRequest) GetBefore() int64 {
 
 type RuleStatesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	States        []byte                 `protobuf:"bytes,1,opt,name=states,proto3" json:"states,omitempty"` // Only rulers and queriers interpret them.
+	Groups        []*RuleGroup           `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
+	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Alertmanagers []string               `protobuf:"bytes,4,rep,name=alertmanagers,proto3" json:"alertmanagers,omitempty"` // URLs.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -234,11 +236,405 @@ func (*RuleStatesResponse) Descriptor() ([]byte, []int) {
 	return file_cluster_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *RuleStatesResponse) GetStates() []byte {
+func (x *RuleStatesResponse) GetGroups() []*RuleGroup {
 	if x != nil {
-		return x.States
+		return x.Groups
 	}
 	return nil
+}
+
+func (x *RuleStatesResponse) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+func (x *RuleStatesResponse) GetAlertmanagers() []string {
+	if x != nil {
+		return x.Alertmanagers
+	}
+	return nil
+}
+
+// RuleGroup is the state of a rule group on one ruler.
+type RuleGroup struct {
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	Name                string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	File                string                 `protobuf:"bytes,2,opt,name=file,proto3" json:"file,omitempty"`
+	Rules               []*Rule                `protobuf:"bytes,3,rep,name=rules,proto3" json:"rules,omitempty"`
+	IntervalSeconds     float64                `protobuf:"fixed64,4,opt,name=interval_seconds,json=intervalSeconds,proto3" json:"interval_seconds,omitempty"`
+	Limit               int64                  `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
+	EvaluationSeconds   float64                `protobuf:"fixed64,6,opt,name=evaluation_seconds,json=evaluationSeconds,proto3" json:"evaluation_seconds,omitempty"`
+	LastEvaluationNanos *int64                 `protobuf:"varint,7,opt,name=last_evaluation_nanos,json=lastEvaluationNanos,proto3,oneof" json:"last_evaluation_nanos,omitempty"` // Unix time. Absent if this ruler has not evaluated the group.
+	Quarantine          string                 `protobuf:"bytes,8,opt,name=quarantine,proto3" json:"quarantine,omitempty"`                                                       // The reason, if the group is quarantined.
+	Inactive            bool                   `protobuf:"varint,9,opt,name=inactive,proto3" json:"inactive,omitempty"`                                                          // Set for the GPU model of a tenant without GPUs.
+	Sources             string                 `protobuf:"bytes,10,opt,name=sources,proto3" json:"sources,omitempty"`                                                            // The tenant's source files for the GPU model.
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
+}
+
+func (x *RuleGroup) Reset() {
+	*x = RuleGroup{}
+	mi := &file_cluster_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RuleGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RuleGroup) ProtoMessage() {}
+
+func (x *RuleGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RuleGroup.ProtoReflect.Descriptor instead.
+func (*RuleGroup) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RuleGroup) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RuleGroup) GetFile() string {
+	if x != nil {
+		return x.File
+	}
+	return ""
+}
+
+func (x *RuleGroup) GetRules() []*Rule {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+func (x *RuleGroup) GetIntervalSeconds() float64 {
+	if x != nil {
+		return x.IntervalSeconds
+	}
+	return 0
+}
+
+func (x *RuleGroup) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *RuleGroup) GetEvaluationSeconds() float64 {
+	if x != nil {
+		return x.EvaluationSeconds
+	}
+	return 0
+}
+
+func (x *RuleGroup) GetLastEvaluationNanos() int64 {
+	if x != nil && x.LastEvaluationNanos != nil {
+		return *x.LastEvaluationNanos
+	}
+	return 0
+}
+
+func (x *RuleGroup) GetQuarantine() string {
+	if x != nil {
+		return x.Quarantine
+	}
+	return ""
+}
+
+func (x *RuleGroup) GetInactive() bool {
+	if x != nil {
+		return x.Inactive
+	}
+	return false
+}
+
+func (x *RuleGroup) GetSources() string {
+	if x != nil {
+		return x.Sources
+	}
+	return ""
+}
+
+// Rule is the state of a rule. Health and states have the values of Prometheus' HTTP API.
+type Rule struct {
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	Name                string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Query               string                 `protobuf:"bytes,2,opt,name=query,proto3" json:"query,omitempty"`
+	Labels              map[string]string      `protobuf:"bytes,3,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Health              string                 `protobuf:"bytes,4,opt,name=health,proto3" json:"health,omitempty"`
+	LastError           string                 `protobuf:"bytes,5,opt,name=last_error,json=lastError,proto3" json:"last_error,omitempty"`
+	EvaluationSeconds   float64                `protobuf:"fixed64,6,opt,name=evaluation_seconds,json=evaluationSeconds,proto3" json:"evaluation_seconds,omitempty"`
+	LastEvaluationNanos *int64                 `protobuf:"varint,7,opt,name=last_evaluation_nanos,json=lastEvaluationNanos,proto3,oneof" json:"last_evaluation_nanos,omitempty"`
+	Alerting            *Alerting              `protobuf:"bytes,8,opt,name=alerting,proto3" json:"alerting,omitempty"` // Absent for a recording rule.
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
+}
+
+func (x *Rule) Reset() {
+	*x = Rule{}
+	mi := &file_cluster_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rule) ProtoMessage() {}
+
+func (x *Rule) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rule.ProtoReflect.Descriptor instead.
+func (*Rule) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Rule) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Rule) GetQuery() string {
+	if x != nil {
+		return x.Query
+	}
+	return ""
+}
+
+func (x *Rule) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
+func (x *Rule) GetHealth() string {
+	if x != nil {
+		return x.Health
+	}
+	return ""
+}
+
+func (x *Rule) GetLastError() string {
+	if x != nil {
+		return x.LastError
+	}
+	return ""
+}
+
+func (x *Rule) GetEvaluationSeconds() float64 {
+	if x != nil {
+		return x.EvaluationSeconds
+	}
+	return 0
+}
+
+func (x *Rule) GetLastEvaluationNanos() int64 {
+	if x != nil && x.LastEvaluationNanos != nil {
+		return *x.LastEvaluationNanos
+	}
+	return 0
+}
+
+func (x *Rule) GetAlerting() *Alerting {
+	if x != nil {
+		return x.Alerting
+	}
+	return nil
+}
+
+// Alerting holds what only alerting rules have.
+type Alerting struct {
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	State                string                 `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	ForSeconds           float64                `protobuf:"fixed64,2,opt,name=for_seconds,json=forSeconds,proto3" json:"for_seconds,omitempty"`
+	KeepFiringForSeconds float64                `protobuf:"fixed64,3,opt,name=keep_firing_for_seconds,json=keepFiringForSeconds,proto3" json:"keep_firing_for_seconds,omitempty"`
+	Annotations          map[string]string      `protobuf:"bytes,4,rep,name=annotations,proto3" json:"annotations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Alerts               []*Alert               `protobuf:"bytes,5,rep,name=alerts,proto3" json:"alerts,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *Alerting) Reset() {
+	*x = Alerting{}
+	mi := &file_cluster_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Alerting) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Alerting) ProtoMessage() {}
+
+func (x *Alerting) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Alerting.ProtoReflect.Descriptor instead.
+func (*Alerting) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Alerting) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *Alerting) GetForSeconds() float64 {
+	if x != nil {
+		return x.ForSeconds
+	}
+	return 0
+}
+
+func (x *Alerting) GetKeepFiringForSeconds() float64 {
+	if x != nil {
+		return x.KeepFiringForSeconds
+	}
+	return 0
+}
+
+func (x *Alerting) GetAnnotations() map[string]string {
+	if x != nil {
+		return x.Annotations
+	}
+	return nil
+}
+
+func (x *Alerting) GetAlerts() []*Alert {
+	if x != nil {
+		return x.Alerts
+	}
+	return nil
+}
+
+// Alert is a pending or firing alert.
+type Alert struct {
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	Labels               map[string]string      `protobuf:"bytes,1,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Annotations          map[string]string      `protobuf:"bytes,2,rep,name=annotations,proto3" json:"annotations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	State                string                 `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
+	ActiveAtNanos        *int64                 `protobuf:"varint,4,opt,name=active_at_nanos,json=activeAtNanos,proto3,oneof" json:"active_at_nanos,omitempty"`
+	KeepFiringSinceNanos *int64                 `protobuf:"varint,5,opt,name=keep_firing_since_nanos,json=keepFiringSinceNanos,proto3,oneof" json:"keep_firing_since_nanos,omitempty"`
+	Value                float64                `protobuf:"fixed64,6,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *Alert) Reset() {
+	*x = Alert{}
+	mi := &file_cluster_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Alert) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Alert) ProtoMessage() {}
+
+func (x *Alert) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Alert.ProtoReflect.Descriptor instead.
+func (*Alert) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Alert) GetLabels() map[string]string {
+	if x != nil {
+		return x.Labels
+	}
+	return nil
+}
+
+func (x *Alert) GetAnnotations() map[string]string {
+	if x != nil {
+		return x.Annotations
+	}
+	return nil
+}
+
+func (x *Alert) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *Alert) GetActiveAtNanos() int64 {
+	if x != nil && x.ActiveAtNanos != nil {
+		return *x.ActiveAtNanos
+	}
+	return 0
+}
+
+func (x *Alert) GetKeepFiringSinceNanos() int64 {
+	if x != nil && x.KeepFiringSinceNanos != nil {
+		return *x.KeepFiringSinceNanos
+	}
+	return 0
+}
+
+func (x *Alert) GetValue() float64 {
+	if x != nil {
+		return x.Value
+	}
+	return 0
 }
 
 type TenantsResponse struct {
@@ -250,7 +646,7 @@ type TenantsResponse struct {
 
 func (x *TenantsResponse) Reset() {
 	*x = TenantsResponse{}
-	mi := &file_cluster_proto_msgTypes[5]
+	mi := &file_cluster_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -262,7 +658,7 @@ func (x *TenantsResponse) String() string {
 func (*TenantsResponse) ProtoMessage() {}
 
 func (x *TenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[5]
+	mi := &file_cluster_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -275,7 +671,7 @@ func (x *TenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantsResponse.ProtoReflect.Descriptor instead.
 func (*TenantsResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{5}
+	return file_cluster_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TenantsResponse) GetNames() []string {
@@ -298,7 +694,7 @@ type TooOldResponse struct {
 
 func (x *TooOldResponse) Reset() {
 	*x = TooOldResponse{}
-	mi := &file_cluster_proto_msgTypes[6]
+	mi := &file_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -310,7 +706,7 @@ func (x *TooOldResponse) String() string {
 func (*TooOldResponse) ProtoMessage() {}
 
 func (x *TooOldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cluster_proto_msgTypes[6]
+	mi := &file_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -323,7 +719,7 @@ func (x *TooOldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TooOldResponse.ProtoReflect.Descriptor instead.
 func (*TooOldResponse) Descriptor() ([]byte, []int) {
-	return file_cluster_proto_rawDescGZIP(), []int{6}
+	return file_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TooOldResponse) GetSamples() int64 {
@@ -366,9 +762,65 @@ const file_cluster_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\"B\n" +
 	"\x10NoSamplesRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
-	"\x06before\x18\x02 \x01(\x03R\x06before\",\n" +
-	"\x12RuleStatesResponse\x12\x16\n" +
-	"\x06states\x18\x01 \x01(\fR\x06states\"'\n" +
+	"\x06before\x18\x02 \x01(\x03R\x06before\"\x91\x01\n" +
+	"\x12RuleStatesResponse\x123\n" +
+	"\x06groups\x18\x02 \x03(\v2\x1b.varve.cluster.v1.RuleGroupR\x06groups\x12\x1a\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12$\n" +
+	"\ralertmanagers\x18\x04 \x03(\tR\ralertmanagersJ\x04\b\x01\x10\x02\"\xfa\x02\n" +
+	"\tRuleGroup\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04file\x18\x02 \x01(\tR\x04file\x12,\n" +
+	"\x05rules\x18\x03 \x03(\v2\x16.varve.cluster.v1.RuleR\x05rules\x12)\n" +
+	"\x10interval_seconds\x18\x04 \x01(\x01R\x0fintervalSeconds\x12\x14\n" +
+	"\x05limit\x18\x05 \x01(\x03R\x05limit\x12-\n" +
+	"\x12evaluation_seconds\x18\x06 \x01(\x01R\x11evaluationSeconds\x127\n" +
+	"\x15last_evaluation_nanos\x18\a \x01(\x03H\x00R\x13lastEvaluationNanos\x88\x01\x01\x12\x1e\n" +
+	"\n" +
+	"quarantine\x18\b \x01(\tR\n" +
+	"quarantine\x12\x1a\n" +
+	"\binactive\x18\t \x01(\bR\binactive\x12\x18\n" +
+	"\asources\x18\n" +
+	" \x01(\tR\asourcesB\x18\n" +
+	"\x16_last_evaluation_nanos\"\x98\x03\n" +
+	"\x04Rule\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05query\x18\x02 \x01(\tR\x05query\x12:\n" +
+	"\x06labels\x18\x03 \x03(\v2\".varve.cluster.v1.Rule.LabelsEntryR\x06labels\x12\x16\n" +
+	"\x06health\x18\x04 \x01(\tR\x06health\x12\x1d\n" +
+	"\n" +
+	"last_error\x18\x05 \x01(\tR\tlastError\x12-\n" +
+	"\x12evaluation_seconds\x18\x06 \x01(\x01R\x11evaluationSeconds\x127\n" +
+	"\x15last_evaluation_nanos\x18\a \x01(\x03H\x00R\x13lastEvaluationNanos\x88\x01\x01\x126\n" +
+	"\balerting\x18\b \x01(\v2\x1a.varve.cluster.v1.AlertingR\balerting\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x18\n" +
+	"\x16_last_evaluation_nanos\"\xb8\x02\n" +
+	"\bAlerting\x12\x14\n" +
+	"\x05state\x18\x01 \x01(\tR\x05state\x12\x1f\n" +
+	"\vfor_seconds\x18\x02 \x01(\x01R\n" +
+	"forSeconds\x125\n" +
+	"\x17keep_firing_for_seconds\x18\x03 \x01(\x01R\x14keepFiringForSeconds\x12M\n" +
+	"\vannotations\x18\x04 \x03(\v2+.varve.cluster.v1.Alerting.AnnotationsEntryR\vannotations\x12/\n" +
+	"\x06alerts\x18\x05 \x03(\v2\x17.varve.cluster.v1.AlertR\x06alerts\x1a>\n" +
+	"\x10AnnotationsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd0\x03\n" +
+	"\x05Alert\x12;\n" +
+	"\x06labels\x18\x01 \x03(\v2#.varve.cluster.v1.Alert.LabelsEntryR\x06labels\x12J\n" +
+	"\vannotations\x18\x02 \x03(\v2(.varve.cluster.v1.Alert.AnnotationsEntryR\vannotations\x12\x14\n" +
+	"\x05state\x18\x03 \x01(\tR\x05state\x12+\n" +
+	"\x0factive_at_nanos\x18\x04 \x01(\x03H\x00R\ractiveAtNanos\x88\x01\x01\x12:\n" +
+	"\x17keep_firing_since_nanos\x18\x05 \x01(\x03H\x01R\x14keepFiringSinceNanos\x88\x01\x01\x12\x14\n" +
+	"\x05value\x18\x06 \x01(\x01R\x05value\x1a9\n" +
+	"\vLabelsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
+	"\x10AnnotationsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x12\n" +
+	"\x10_active_at_nanosB\x1a\n" +
+	"\x18_keep_firing_since_nanos\"'\n" +
 	"\x0fTenantsResponse\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\"\x85\x01\n" +
 	"\x0eTooOldResponse\x12\x18\n" +
@@ -398,34 +850,50 @@ func file_cluster_proto_rawDescGZIP() []byte {
 	return file_cluster_proto_rawDescData
 }
 
-var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_cluster_proto_goTypes = []any{
 	(*Empty)(nil),              // 0: varve.cluster.v1.Empty
 	(*DefendNameRequest)(nil),  // 1: varve.cluster.v1.DefendNameRequest
 	(*TenantRequest)(nil),      // 2: varve.cluster.v1.TenantRequest
 	(*NoSamplesRequest)(nil),   // 3: varve.cluster.v1.NoSamplesRequest
 	(*RuleStatesResponse)(nil), // 4: varve.cluster.v1.RuleStatesResponse
-	(*TenantsResponse)(nil),    // 5: varve.cluster.v1.TenantsResponse
-	(*TooOldResponse)(nil),     // 6: varve.cluster.v1.TooOldResponse
+	(*RuleGroup)(nil),          // 5: varve.cluster.v1.RuleGroup
+	(*Rule)(nil),               // 6: varve.cluster.v1.Rule
+	(*Alerting)(nil),           // 7: varve.cluster.v1.Alerting
+	(*Alert)(nil),              // 8: varve.cluster.v1.Alert
+	(*TenantsResponse)(nil),    // 9: varve.cluster.v1.TenantsResponse
+	(*TooOldResponse)(nil),     // 10: varve.cluster.v1.TooOldResponse
+	nil,                        // 11: varve.cluster.v1.Rule.LabelsEntry
+	nil,                        // 12: varve.cluster.v1.Alerting.AnnotationsEntry
+	nil,                        // 13: varve.cluster.v1.Alert.LabelsEntry
+	nil,                        // 14: varve.cluster.v1.Alert.AnnotationsEntry
 }
 var file_cluster_proto_depIdxs = []int32{
-	1, // 0: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
-	2, // 1: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
-	2, // 2: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
-	0, // 3: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
-	2, // 4: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
-	3, // 5: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
-	0, // 6: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0, // 7: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4, // 8: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	5, // 9: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	6, // 10: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	0, // 11: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
-	6, // [6:12] is the sub-list for method output_type
-	0, // [0:6] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	5,  // 0: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
+	6,  // 1: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
+	11, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
+	7,  // 3: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
+	12, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
+	8,  // 5: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
+	13, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
+	14, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
+	1,  // 8: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
+	2,  // 9: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
+	2,  // 10: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
+	0,  // 11: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
+	2,  // 12: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
+	3,  // 13: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
+	0,  // 14: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	0,  // 15: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	4,  // 16: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	9,  // 17: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	10, // 18: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	0,  // 19: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
+	14, // [14:20] is the sub-list for method output_type
+	8,  // [8:14] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_cluster_proto_init() }
@@ -433,13 +901,16 @@ func file_cluster_proto_init() {
 	if File_cluster_proto != nil {
 		return
 	}
+	file_cluster_proto_msgTypes[5].OneofWrappers = []any{}
+	file_cluster_proto_msgTypes[6].OneofWrappers = []any{}
+	file_cluster_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_proto_rawDesc), len(file_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1074,7 +1074,7 @@ func (x *MetadataRequest) GetMetricFamilyName() string {
 
 type MetadataResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Families      []byte                 `protobuf:"bytes,1,opt,name=families,proto3" json:"families,omitempty"` // The lists of metadata.Metadata by family name, as JSON.
+	Metadata      []*MetricMetadata      `protobuf:"bytes,2,rep,name=metadata,proto3" json:"metadata,omitempty"` // A family may occur more than once.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1109,11 +1109,80 @@ func (*MetadataResponse) Descriptor() ([]byte, []int) {
 	return file_store_proto_rawDescGZIP(), []int{15}
 }
 
-func (x *MetadataResponse) GetFamilies() []byte {
+func (x *MetadataResponse) GetMetadata() []*MetricMetadata {
 	if x != nil {
-		return x.Families
+		return x.Metadata
 	}
 	return nil
+}
+
+// MetricMetadata describes a metric family.
+type MetricMetadata struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	MetricFamilyName string                 `protobuf:"bytes,1,opt,name=metric_family_name,json=metricFamilyName,proto3" json:"metric_family_name,omitempty"`
+	Type             string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
+	Unit             string                 `protobuf:"bytes,3,opt,name=unit,proto3" json:"unit,omitempty"`
+	Help             string                 `protobuf:"bytes,4,opt,name=help,proto3" json:"help,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *MetricMetadata) Reset() {
+	*x = MetricMetadata{}
+	mi := &file_store_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetricMetadata) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetricMetadata) ProtoMessage() {}
+
+func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
+func (*MetricMetadata) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *MetricMetadata) GetMetricFamilyName() string {
+	if x != nil {
+		return x.MetricFamilyName
+	}
+	return ""
+}
+
+func (x *MetricMetadata) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *MetricMetadata) GetUnit() string {
+	if x != nil {
+		return x.Unit
+	}
+	return ""
+}
+
+func (x *MetricMetadata) GetHelp() string {
+	if x != nil {
+		return x.Help
+	}
+	return ""
 }
 
 type HeadStatsRequest struct {
@@ -1126,7 +1195,7 @@ type HeadStatsRequest struct {
 
 func (x *HeadStatsRequest) Reset() {
 	*x = HeadStatsRequest{}
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1138,7 +1207,7 @@ func (x *HeadStatsRequest) String() string {
 func (*HeadStatsRequest) ProtoMessage() {}
 
 func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1151,7 +1220,7 @@ func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsRequest.ProtoReflect.Descriptor instead.
 func (*HeadStatsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{16}
+	return file_store_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *HeadStatsRequest) GetTenant() string {
@@ -1170,14 +1239,14 @@ func (x *HeadStatsRequest) GetSelectors() []*LabelMatchers {
 
 type HeadStatsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Stats         []byte                 `protobuf:"bytes,1,opt,name=stats,proto3" json:"stats,omitempty"` // A source.HeadStats as JSON, or null if the tenant has no open TSDB.
+	Stats         *HeadStats             `protobuf:"bytes,2,opt,name=stats,proto3" json:"stats,omitempty"` // Absent if the tenant has no open TSDB.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeadStatsResponse) Reset() {
 	*x = HeadStatsResponse{}
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1258,7 @@ func (x *HeadStatsResponse) String() string {
 func (*HeadStatsResponse) ProtoMessage() {}
 
 func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,12 +1271,182 @@ func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsResponse.ProtoReflect.Descriptor instead.
 func (*HeadStatsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{17}
+	return file_store_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *HeadStatsResponse) GetStats() []byte {
+func (x *HeadStatsResponse) GetStats() *HeadStats {
 	if x != nil {
 		return x.Stats
+	}
+	return nil
+}
+
+// HeadStats mirrors source.HeadStats.
+type HeadStats struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Series         uint64                 `protobuf:"varint,1,opt,name=series,proto3" json:"series,omitempty"`
+	Chunks         uint64                 `protobuf:"varint,2,opt,name=chunks,proto3" json:"chunks,omitempty"`
+	MinTime        int64                  `protobuf:"varint,3,opt,name=min_time,json=minTime,proto3" json:"min_time,omitempty"`
+	MaxTime        int64                  `protobuf:"varint,4,opt,name=max_time,json=maxTime,proto3" json:"max_time,omitempty"`
+	SeriesByMetric map[string]uint64      `protobuf:"bytes,5,rep,name=series_by_metric,json=seriesByMetric,proto3" json:"series_by_metric,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	SeriesByPair   map[string]uint64      `protobuf:"bytes,6,rep,name=series_by_pair,json=seriesByPair,proto3" json:"series_by_pair,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // Keyed by "name=value".
+	BytesByLabel   map[string]uint64      `protobuf:"bytes,7,rep,name=bytes_by_label,json=bytesByLabel,proto3" json:"bytes_by_label,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	ValuesByLabel  map[string]*Distinct   `protobuf:"bytes,8,rep,name=values_by_label,json=valuesByLabel,proto3" json:"values_by_label,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Truncated      bool                   `protobuf:"varint,9,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	Estimated      bool                   `protobuf:"varint,10,opt,name=estimated,proto3" json:"estimated,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *HeadStats) Reset() {
+	*x = HeadStats{}
+	mi := &file_store_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeadStats) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeadStats) ProtoMessage() {}
+
+func (x *HeadStats) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeadStats.ProtoReflect.Descriptor instead.
+func (*HeadStats) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *HeadStats) GetSeries() uint64 {
+	if x != nil {
+		return x.Series
+	}
+	return 0
+}
+
+func (x *HeadStats) GetChunks() uint64 {
+	if x != nil {
+		return x.Chunks
+	}
+	return 0
+}
+
+func (x *HeadStats) GetMinTime() int64 {
+	if x != nil {
+		return x.MinTime
+	}
+	return 0
+}
+
+func (x *HeadStats) GetMaxTime() int64 {
+	if x != nil {
+		return x.MaxTime
+	}
+	return 0
+}
+
+func (x *HeadStats) GetSeriesByMetric() map[string]uint64 {
+	if x != nil {
+		return x.SeriesByMetric
+	}
+	return nil
+}
+
+func (x *HeadStats) GetSeriesByPair() map[string]uint64 {
+	if x != nil {
+		return x.SeriesByPair
+	}
+	return nil
+}
+
+func (x *HeadStats) GetBytesByLabel() map[string]uint64 {
+	if x != nil {
+		return x.BytesByLabel
+	}
+	return nil
+}
+
+func (x *HeadStats) GetValuesByLabel() map[string]*Distinct {
+	if x != nil {
+		return x.ValuesByLabel
+	}
+	return nil
+}
+
+func (x *HeadStats) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+func (x *HeadStats) GetEstimated() bool {
+	if x != nil {
+		return x.Estimated
+	}
+	return false
+}
+
+// Distinct is a k-minimum-values sketch of a set of strings.
+type Distinct struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	Hashes        []uint64               `protobuf:"fixed64,2,rep,packed,name=hashes,proto3" json:"hashes,omitempty"` // The smallest xxhash64 values, sorted.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Distinct) Reset() {
+	*x = Distinct{}
+	mi := &file_store_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Distinct) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Distinct) ProtoMessage() {}
+
+func (x *Distinct) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
+func (*Distinct) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *Distinct) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *Distinct) GetHashes() []uint64 {
+	if x != nil {
+		return x.Hashes
 	}
 	return nil
 }
@@ -1223,7 +1462,7 @@ type VersionsRequest struct {
 
 func (x *VersionsRequest) Reset() {
 	*x = VersionsRequest{}
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1235,7 +1474,7 @@ func (x *VersionsRequest) String() string {
 func (*VersionsRequest) ProtoMessage() {}
 
 func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1248,7 +1487,7 @@ func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsRequest.ProtoReflect.Descriptor instead.
 func (*VersionsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{18}
+	return file_store_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *VersionsRequest) GetTenant() string {
@@ -1281,7 +1520,7 @@ type VersionsResponse struct {
 
 func (x *VersionsResponse) Reset() {
 	*x = VersionsResponse{}
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1293,7 +1532,7 @@ func (x *VersionsResponse) String() string {
 func (*VersionsResponse) ProtoMessage() {}
 
 func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1306,7 +1545,7 @@ func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsResponse.ProtoReflect.Descriptor instead.
 func (*VersionsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{19}
+	return file_store_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *VersionsResponse) GetVersions() []uint64 {
@@ -1407,14 +1646,46 @@ const file_store_proto_rawDesc = "" +
 	"\x06series\x18\x01 \x03(\v2\x1e.varve.store.v1.ExemplarSeriesR\x06series\"W\n" +
 	"\x0fMetadataRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12,\n" +
-	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\".\n" +
-	"\x10MetadataResponse\x12\x1a\n" +
-	"\bfamilies\x18\x01 \x01(\fR\bfamilies\"g\n" +
+	"\x12metric_family_name\x18\x02 \x01(\tR\x10metricFamilyName\"T\n" +
+	"\x10MetadataResponse\x12:\n" +
+	"\bmetadata\x18\x02 \x03(\v2\x1e.varve.store.v1.MetricMetadataR\bmetadataJ\x04\b\x01\x10\x02\"z\n" +
+	"\x0eMetricMetadata\x12,\n" +
+	"\x12metric_family_name\x18\x01 \x01(\tR\x10metricFamilyName\x12\x12\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\x12\x12\n" +
+	"\x04unit\x18\x03 \x01(\tR\x04unit\x12\x12\n" +
+	"\x04help\x18\x04 \x01(\tR\x04help\"g\n" +
 	"\x10HeadStatsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
-	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\")\n" +
-	"\x11HeadStatsResponse\x12\x14\n" +
-	"\x05stats\x18\x01 \x01(\fR\x05stats\"^\n" +
+	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\"J\n" +
+	"\x11HeadStatsResponse\x12/\n" +
+	"\x05stats\x18\x02 \x01(\v2\x19.varve.store.v1.HeadStatsR\x05statsJ\x04\b\x01\x10\x02\"\xa3\x06\n" +
+	"\tHeadStats\x12\x16\n" +
+	"\x06series\x18\x01 \x01(\x04R\x06series\x12\x16\n" +
+	"\x06chunks\x18\x02 \x01(\x04R\x06chunks\x12\x19\n" +
+	"\bmin_time\x18\x03 \x01(\x03R\aminTime\x12\x19\n" +
+	"\bmax_time\x18\x04 \x01(\x03R\amaxTime\x12W\n" +
+	"\x10series_by_metric\x18\x05 \x03(\v2-.varve.store.v1.HeadStats.SeriesByMetricEntryR\x0eseriesByMetric\x12Q\n" +
+	"\x0eseries_by_pair\x18\x06 \x03(\v2+.varve.store.v1.HeadStats.SeriesByPairEntryR\fseriesByPair\x12Q\n" +
+	"\x0ebytes_by_label\x18\a \x03(\v2+.varve.store.v1.HeadStats.BytesByLabelEntryR\fbytesByLabel\x12T\n" +
+	"\x0fvalues_by_label\x18\b \x03(\v2,.varve.store.v1.HeadStats.ValuesByLabelEntryR\rvaluesByLabel\x12\x1c\n" +
+	"\ttruncated\x18\t \x01(\bR\ttruncated\x12\x1c\n" +
+	"\testimated\x18\n" +
+	" \x01(\bR\testimated\x1aA\n" +
+	"\x13SeriesByMetricEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a?\n" +
+	"\x11SeriesByPairEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a?\n" +
+	"\x11BytesByLabelEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aZ\n" +
+	"\x12ValuesByLabelEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12.\n" +
+	"\x05value\x18\x02 \x01(\v2\x18.varve.store.v1.DistinctR\x05value:\x028\x01\"8\n" +
+	"\bDistinct\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x16\n" +
+	"\x06hashes\x18\x02 \x03(\x06R\x06hashes\"^\n" +
 	"\x0fVersionsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1d\n" +
 	"\n" +
@@ -1443,7 +1714,7 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
@@ -1461,10 +1732,17 @@ var file_store_proto_goTypes = []any{
 	(*ExemplarsResponse)(nil), // 13: varve.store.v1.ExemplarsResponse
 	(*MetadataRequest)(nil),   // 14: varve.store.v1.MetadataRequest
 	(*MetadataResponse)(nil),  // 15: varve.store.v1.MetadataResponse
-	(*HeadStatsRequest)(nil),  // 16: varve.store.v1.HeadStatsRequest
-	(*HeadStatsResponse)(nil), // 17: varve.store.v1.HeadStatsResponse
-	(*VersionsRequest)(nil),   // 18: varve.store.v1.VersionsRequest
-	(*VersionsResponse)(nil),  // 19: varve.store.v1.VersionsResponse
+	(*MetricMetadata)(nil),    // 16: varve.store.v1.MetricMetadata
+	(*HeadStatsRequest)(nil),  // 17: varve.store.v1.HeadStatsRequest
+	(*HeadStatsResponse)(nil), // 18: varve.store.v1.HeadStatsResponse
+	(*HeadStats)(nil),         // 19: varve.store.v1.HeadStats
+	(*Distinct)(nil),          // 20: varve.store.v1.Distinct
+	(*VersionsRequest)(nil),   // 21: varve.store.v1.VersionsRequest
+	(*VersionsResponse)(nil),  // 22: varve.store.v1.VersionsResponse
+	nil,                       // 23: varve.store.v1.HeadStats.SeriesByMetricEntry
+	nil,                       // 24: varve.store.v1.HeadStats.SeriesByPairEntry
+	nil,                       // 25: varve.store.v1.HeadStats.BytesByLabelEntry
+	nil,                       // 26: varve.store.v1.HeadStats.ValuesByLabelEntry
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
@@ -1480,26 +1758,33 @@ var file_store_proto_depIdxs = []int32{
 	1,  // 10: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
 	11, // 11: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
 	12, // 12: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
-	1,  // 13: varve.store.v1.HeadStatsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	2,  // 14: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
-	5,  // 15: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
-	8,  // 16: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
-	10, // 17: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	14, // 18: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	16, // 19: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	18, // 20: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	7,  // 21: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
-	7,  // 22: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
-	9,  // 23: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
-	13, // 24: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	15, // 25: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	17, // 26: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	19, // 27: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	21, // [21:28] is the sub-list for method output_type
-	14, // [14:21] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	16, // 13: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
+	1,  // 14: varve.store.v1.HeadStatsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	19, // 15: varve.store.v1.HeadStatsResponse.stats:type_name -> varve.store.v1.HeadStats
+	23, // 16: varve.store.v1.HeadStats.series_by_metric:type_name -> varve.store.v1.HeadStats.SeriesByMetricEntry
+	24, // 17: varve.store.v1.HeadStats.series_by_pair:type_name -> varve.store.v1.HeadStats.SeriesByPairEntry
+	25, // 18: varve.store.v1.HeadStats.bytes_by_label:type_name -> varve.store.v1.HeadStats.BytesByLabelEntry
+	26, // 19: varve.store.v1.HeadStats.values_by_label:type_name -> varve.store.v1.HeadStats.ValuesByLabelEntry
+	20, // 20: varve.store.v1.HeadStats.ValuesByLabelEntry.value:type_name -> varve.store.v1.Distinct
+	2,  // 21: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	5,  // 22: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	8,  // 23: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	10, // 24: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	14, // 25: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	17, // 26: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	21, // 27: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	7,  // 28: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	7,  // 29: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	9,  // 30: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	13, // 31: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	15, // 32: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	18, // 33: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	22, // 34: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	28, // [28:35] is the sub-list for method output_type
+	21, // [21:28] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }
@@ -1513,7 +1798,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
