@@ -202,3 +202,14 @@ func TestBackfillWithWrongReplicaLabel(t *testing.T) {
 	env.advance()
 	require.Equal(t, 8., env.seriesDays())
 }
+
+// A newer release may have uploaded a block that it has yet to commit. Its files are unknown, so none is an orphan.
+func TestUncommittedBlockOfUnsupportedVersion(t *testing.T) {
+	env := newReplicatedEnv(t, newMemBucket())
+	future := &block.Manifest{Version: block.Version + 1}
+	future.From, future.To = testDay.UnixMilli(), testDay.UnixMilli()+24*hour
+	require.NoError(t, catalog.New(env.bucket).UploadManifest(t.Context(), tenant, future))
+	c := env.newCompactor(afterWait)
+	c.RunOnce(t.Context())
+	require.Positive(t, testutil.ToFloat64(c.metrics.failures))
+}

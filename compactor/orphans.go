@@ -2,6 +2,7 @@ package compactor
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"path"
@@ -159,7 +160,7 @@ func (c *Compactor) checkUnknownManifests(ctx context.Context, t *tenantView, un
 			continue
 		}
 		m, err := catalog.ReadManifest(ctx, c.opts.Bucket, name)
-		if series.KindOf(err) == series.Corrupt {
+		if series.KindOf(err) == series.Corrupt && !errors.Is(err, block.ErrUnsupportedVersion) {
 			continue
 		}
 		if err == nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
@@ -130,6 +131,17 @@ func TestCorruptEntries(t *testing.T) {
 		got[0].Written = time.Time{}
 		require.Equal(t, []Entry{{Name: "x", Held: slots.All()}}, got, content)
 	}
+}
+
+func TestNewerEntryIsLeftAlone(t *testing.T) {
+	ctx, bkt := t.Context(), objstore.NewInMemBucket()
+	require.NoError(t, bkt.Upload(ctx, objectName("x", time.Now()), strings.NewReader(`{"format":2}`)))
+	before := bkt.Objects()
+	_, err := NewReader(bkt).List(ctx)
+	require.ErrorIs(t, err, format.ErrNewer)
+	require.ErrorIs(t, new(Writer).Write(ctx, bkt, Entry{Name: "x"}, time.Now()), format.ErrNewer)
+	require.ErrorIs(t, Remove(ctx, bkt, "x"), format.ErrNewer)
+	require.Equal(t, before, bkt.Objects())
 }
 
 type failingBucket struct{ objstore.Bucket }
