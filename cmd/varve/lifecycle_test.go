@@ -123,8 +123,15 @@ type modelDeletion struct {
 }
 
 func newSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation {
+	s := newStoppedSimulation(t, seed, serveFlags...)
+	s.start()
+	return s
+}
+
+func newStoppedSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation {
 	s := &simulation{t: t, rng: rand.New(rand.NewPCG(seed, 23)), dir: t.TempDir(), downsampleAll: seed%3 != 2}
 	s.samples, s.serveFlags = map[sampleID]*sampleState{}, serveFlags
+	s.stop = func() {}
 	s.setTime(simulationStart)
 	var err error
 	s.serverLog, err = os.Create(filepath.Join(t.TempDir(), "log"))
@@ -136,7 +143,6 @@ func newSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation 
 			t.Logf("operations:\n%s\nend of the server's log:\n%s", strings.Join(s.log, "\n"), text[max(0, len(text)-4096):])
 		}
 	})
-	s.start()
 	return s
 }
 
