@@ -76,6 +76,11 @@ test-stores: ## Run the tests of the catalog and of recovery on MinIO and Azurit
 	./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 20m -run TestRecovery ./e2e
 	./scripts/with-stores.sh $(GOTEST) -count=1 -run TestColdCorpusOnMinIO ./benchmarks
 
+.PHONY: test-upgrade
+test-upgrade: ## Upgrade a cluster member by member from the Git revision FROM, and roll it back.
+	VARVE_UPGRADE_FROM='$(or $(FROM),$(error set FROM to a Git revision))' \
+	  $(GOTEST) -count=1 -timeout 60m -v -run TestClusterUpgrade ./e2e
+
 .PHONY: test-ui
 test-ui: build ## Check the web UI's types and run its browser tests (needs Node.js and Chromium).
 	cd web && npx tsc && node --test test/ui.test.js

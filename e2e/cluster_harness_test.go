@@ -27,6 +27,7 @@ import (
 type cluster struct {
 	t            *testing.T
 	dir          string
+	binary       string   // Path of the program that start runs.
 	args         []string // Flags for every node.
 	seeds        []string // Gossip addresses of all nodes.
 	nodes        map[string]*node
@@ -56,6 +57,7 @@ type node struct {
 
 func newCluster(t *testing.T, args ...string) *cluster {
 	c := &cluster{t: t, dir: t.TempDir(), nodes: map[string]*node{}, args: args}
+	c.binary = filepath.Join(binDir, "varve")
 	c.bucketConfig = filepath.Join(c.dir, "bucket.yaml")
 	writeBucketConfig(t, c.bucketConfig, filepath.Join(c.dir, "bucket"))
 	c.secretFile = c.writeFile("secret", newSecret())
@@ -106,7 +108,7 @@ func (c *cluster) start(name, role string, args ...string) *node {
 		}
 	}
 	argv := slices.Concat([]string{
-		filepath.Join(binDir, "varve"),
+		c.binary,
 		"--target=" + n.role, "--node.name=" + n.name, "--node.host=host-of-" + n.name,
 		"--web.listen-address=" + n.http, "--gossip.listen-address=" + n.gossip, "--grpc.listen-address=" + n.grpc,
 		"--cluster.join=" + strings.Join(c.seeds, ","), "--cluster.secret-file=" + c.secretFile, "--gossip.fast",

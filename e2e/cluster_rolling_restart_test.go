@@ -8,6 +8,8 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -107,6 +109,39 @@ func (b *balancer) rewrite(r *httputil.ProxyRequest) {
 func TestClusterRollingRestart(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
+	current := filepath.Join(binDir, "varve")
+	rollingRestarts(t, current, current)
+}
+
+// TestClusterUpgrade is like TestClusterRollingRestart, but upgrades from a Git revision to the working tree, and then
+// rolls back.
+func TestClusterUpgrade(t *testing.T) {
+	skipIfShort(t)
+	revision := os.Getenv("VARVE_UPGRADE_FROM")
+	if revision == "" {
+		t.Skip("runs in make test-upgrade")
+	}
+	old := buildRevision(t, revision)
+	rollingRestarts(t, old, filepath.Join(binDir, "varve"), old)
+}
+
+// buildRevision builds Varve as of a Git revision, and returns the path of the binary.
+func buildRevision(t *testing.T, revision string) string {
+	run := func(dir, name string, args ...string) {
+		cmd := exec.CommandContext(t.Context(), name, args...)
+		cmd.Dir = dir
+		out, err := cmd.CombinedOutput()
+		require.NoError(t, err, "%s: %s", cmd, out)
+	}
+	dir := t.TempDir()
+	run("..", "git", "archive", "--output="+filepath.Join(dir, "source.tar"), revision)
+	run(dir, "tar", "-xf", "source.tar")
+	run(dir, "go", "build", "-ldflags=-s -w -X main.version=old", "-o", "varve", "./cmd/varve")
+	return filepath.Join(dir, "varve")
+}
+
+// rollingRestarts starts clusters with the first binary, and restarts all members with each of the others in turn.
+func rollingRestarts(t *testing.T, binaries ...string) {
 	for name, roles := range map[string][]string{
 		"separate roles": {
 			"ingester", "ingester", "ingester", "distributor", "distributor", "querier", "querier", "compactor",
@@ -115,13 +150,14 @@ func TestClusterRollingRestart(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			rollingRestart(t, roles)
+			rollingRestart(t, roles, binaries)
 		})
 	}
 }
 
-func rollingRestart(t *testing.T, roles []string) {
+func rollingRestart(t *testing.T, roles, binaries []string) {
 	c := newCluster(t, "--shutdown-delay=3s")
+	c.binary = binaries[0]
 	var names, distributors, queriers []string
 	for i, role := range roles {
 		name := fmt.Sprintf("%s-%d", role, i)
@@ -202,14 +238,17 @@ func rollingRestart(t *testing.T, roles []string) {
 		}
 		return nil
 	})
-	for i, name := range names {
-		n, before := c.nodes[name], rounds()
-		n.signal(syscall.SIGTERM)
-		<-n.done
-		n.requireSuccess()
-		c.start(name, roles[i]).waitReady()
-		c.waitSettled(3) // Returns immediately unless the machine stalled. See TestClusterReadinessGatesNextRestart.
-		waitFor(t, "more writes and queries complete", func() bool { return rounds() >= before+5 })
+	for _, binary := range binaries[1:] {
+		c.binary = binary
+		for i, name := range names {
+			n, before := c.nodes[name], rounds()
+			n.signal(syscall.SIGTERM)
+			<-n.done
+			n.requireSuccess()
+			c.start(name, roles[i]).waitReady()
+			c.waitSettled(3) // Returns immediately unless the machine stalled. See TestClusterReadinessGatesNextRestart.
+			waitFor(t, "more writes and queries complete", func() bool { return rounds() >= before+5 })
+		}
 	}
 	close(stop)
 	wg.Wait()
