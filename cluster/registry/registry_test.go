@@ -186,7 +186,7 @@ func TestReaderCachesEntries(t *testing.T) {
 		require.Equal(t, []slots.Set{slots.Of(1), slots.Of(2)}, list())
 		require.Equal(t, 2, bkt.gets)
 	}
-	put(t, bkt, Entry{Name: "b", Held: slots.Of(3)})
+	put(t, bkt.Bucket, Entry{Name: "b", Held: slots.Of(3)})
 	require.Equal(t, []slots.Set{slots.Of(1), slots.Of(3)}, list())
 	require.Equal(t, 3, bkt.gets)
 	require.NoError(t, Remove(t.Context(), bkt, "a"))

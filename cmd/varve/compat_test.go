@@ -142,6 +142,15 @@ func TestReadsFixtures(t *testing.T) {
 			s.requireFixture()
 			s.requireValues("1440", "count_over_time(hidden[1d])", fixtureDay.Add(day))
 		})
+		t.Run(filepath.Base(file)+" from the WAL", func(t *testing.T) {
+			s := openFixture(t, file)
+			snapshots, err := filepath.Glob(filepath.Join(s.dir, "ingester", modelTenant, "chunk_snapshot.*"))
+			require.NoError(t, err)
+			require.Len(t, snapshots, 1)
+			require.NoError(t, os.RemoveAll(snapshots[0]))
+			s.start()
+			s.requireFixture()
+		})
 	}
 }
 
