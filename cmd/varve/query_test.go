@@ -34,7 +34,7 @@ func TestQuery(t *testing.T) {
 		{args: "--step=1m x", output: "^$", err: "require --start"},
 		{args: "--time=0 --start=0 x", output: "^$", err: "can't be used together"},
 		{args: "--start=yesterday x", output: "^$", err: `--start: invalid time "yesterday"`},
-		{args: "--url=localhost:9433 x", output: "^$", err: "--url: expected"},
+		{args: "--url=localhost:9433 x", output: "^$", err: "--url or VARVE_URL: expected"},
 	} {
 		out, err := query(strings.Fields(c.args)...)
 		if c.err == "" {

@@ -53,6 +53,8 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	}
 	if _, err := c.fetch(e.Ctx, "status/session", nil, nil); errors.Is(err, errNoEndpoint) {
 		return fmt.Errorf("%s is not a Varve server: %w", c.URL.Redacted(), err)
+	} else if err != nil {
+		return err
 	}
 	// A restricted credential may read neither of these, which is no finding.
 	var patient gpu.Patient

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net"
 	"net/http"
 	"net/url"
 	"strings"
@@ -22,7 +23,7 @@ import (
 
 // serverFlags select a server and a tenant, for the commands that use the HTTP API.
 type serverFlags struct {
-	URL    *url.URL `default:"http://127.0.0.1:9433" placeholder:"URL" help:"Address of a server with the querier role."`
+	URL    *url.URL `default:"http://127.0.0.1:9433" env:"VARVE_URL" placeholder:"URL" help:"Address of a server with the querier role. The environment variable VARVE_URL also sets it."`
 	Tenant string   `placeholder:"NAME" help:"Tenant. Defaults to the credential's only tenant, or else the server's default tenant."`
 
 	cliutil.ClientFlags
@@ -33,7 +34,8 @@ func (f *serverFlags) do(
 	ctx context.Context, method, endpoint string, params url.Values, header http.Header, body []byte,
 ) (*http.Response, error) {
 	if f.URL.Host == "" {
-		return nil, fmt.Errorf("--url: expected a value such as http://127.0.0.1:9433, got %q", f.URL.Redacted())
+		return nil, fmt.Errorf("--url or VARVE_URL: expected a value such as http://127.0.0.1:9433, got %q",
+			f.URL.Redacted())
 	}
 	target := f.URL.JoinPath("api/v1", endpoint)
 	target.RawQuery = params.Encode()
@@ -47,7 +49,16 @@ func (f *serverFlags) do(
 	if err != nil {
 		return nil, err
 	}
-	return client.Do(req)
+	resp, err := client.Do(req)
+	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" && ctx.Err() == nil {
+		return nil, fmt.Errorf("no server answers at %s (%w); start Varve, or set its address with --url or VARVE_URL",
+			f.URL.Redacted(), op.Err)
+	}
+	if err == nil && resp.StatusCode == http.StatusUnauthorized {
+		defer resp.Body.Close()
+		return nil, fmt.Errorf("%w; pass a valid token with --token-file or VARVE_TOKEN", responseError(resp))
+	}
+	return resp, err
 }
 
 // call is like do for a POST request, but returns the message of an unsuccessful response as an error.
@@ -62,10 +73,15 @@ func (f *serverFlags) call(
 		return resp.Body, nil
 	}
 	defer resp.Body.Close()
+	return nil, responseError(resp)
+}
+
+// responseError returns the status and the message of an unsuccessful response.
+func responseError(resp *http.Response) error {
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
 	failure := struct{ Error string }{strings.TrimSpace(string(text))}
 	_ = json.Unmarshal(text, &failure) // Not all errors are JSON.
-	return nil, fmt.Errorf("%s: %s", resp.Status, failure.Error)
+	return fmt.Errorf("%s: %s", resp.Status, failure.Error)
 }
 
 var errNoEndpoint = errors.New("no such endpoint")
@@ -78,15 +94,18 @@ func (f *serverFlags) fetch(ctx context.Context, endpoint string, params url.Val
 		return nil, err
 	}
 	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusNotFound {
+		return nil, responseError(resp)
+	}
 	body := struct {
 		Data     any
 		Warnings []string
 	}{Data: data}
 	err = json.NewDecoder(resp.Body).Decode(&body)
-	if resp.StatusCode == http.StatusNotFound || (resp.StatusCode == http.StatusOK && err != nil) {
+	if resp.StatusCode == http.StatusNotFound || err != nil {
 		return nil, fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
 	}
-	return body.Warnings, err
+	return body.Warnings, nil
 }
 
 // vector runs an instant query. params may set further parameters, such as the time.
