@@ -165,7 +165,7 @@ func TestClosedMonths(t *testing.T) {
 	for _, params := range []url.Values{minutes, {"match[]": {`{team="a"}`}}} {
 		s.mustAdmin("tsdb/delete_series", params)
 		requireUnchanged()
-		out, err := s.client("capacity", "--range="+month(2))
+		out, err := s.client("capacity", "--range="+month(2), "--width=1000")
 		require.NoError(t, err)
 		require.Contains(t, out, "no corrections for 1 day")
 		require.ErrorContains(t, billing("reopen", 1), "without --force")

@@ -96,7 +96,7 @@ func TestCosts(t *testing.T) {
 		require.Equal(t, want, report.figure(id), id)
 	}
 	require.Equal(t, "b", report.Findings[0].Answer, "blocked time is no waste")
-	require.Equal(t, "240 EUR", report.Findings[1].Answer)
+	require.Equal(t, "240.00 EUR", report.Findings[1].Answer)
 	require.Equal(t, []record{{
 		"from": "2026-03-30T10:00:00Z", "to": "2026-03-30T20:00:00Z", "cluster": "", "node": "n1", "gpu": "3",
 		"status": "", "reasons": "xid", "team": "a", "workload": "train",

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -175,6 +176,10 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		}
 		return encodeJSON(req.schedule(params["model"], tenant.RestrictionFromContext(ctx).Matchers))
 	}
+	width, err := parseWidth(params.Get("width"))
+	if err != nil {
+		return "", nil, err
+	}
 	report, err := Build(ctx, h.opts.Query, req)
 	if err != nil {
 		return "", nil, err
@@ -184,7 +189,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	case "", "json":
 		return encodeJSON(report)
 	case "text":
-		contentType, err = "text/plain; charset=utf-8", report.WriteText(&out, params.Get("promql") == "true")
+		contentType, err = "text/plain; charset=utf-8", report.WriteText(&out, width, params.Get("promql") == "true")
 	case "html":
 		contentType, err = "text/html; charset=utf-8", report.WriteHTML(&out)
 	case "csv":
@@ -196,6 +201,17 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
 	}
 	return contentType, out.Bytes(), err
+}
+
+func parseWidth(text string) (int, error) {
+	if text == "" {
+		return DefaultWidth, nil
+	}
+	width, err := strconv.Atoi(text)
+	if err != nil || width < MinWidth {
+		return 0, series.Errorf(series.Invalid, "width must be an integer of at least %d, got %.80q", MinWidth, text)
+	}
+	return width, nil
 }
 
 func encodeJSON(data any) (contentType string, body []byte, err error) {

@@ -131,7 +131,7 @@ func words(name string) string {
 }
 
 func (p Price) describe(currency string) string {
-	text := fmt.Sprintf("%g %s per GPU-hour", p.PerHour, currency)
+	text := fmt.Sprintf("%s %s per GPU-hour", formatPrice(p.PerHour), currency)
 	if p.Model != "" {
 		text += " of " + p.Model
 	}
@@ -273,7 +273,7 @@ func (r *Request) describePrices() string {
 		}
 	}
 	if r.energyPrice > 0 {
-		parts = append(parts, fmt.Sprintf("%g %s per kWh", r.energyPrice, r.currency))
+		parts = append(parts, fmt.Sprintf("%s %s per kWh", formatPrice(r.energyPrice), r.currency))
 	}
 	if len(parts) == 0 {
 		return ""

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 	"unicode"
 )
@@ -22,20 +21,38 @@ func (r *Report) format(c Column, value any) string {
 		return ""
 	case !ok:
 		return cmp.Or(printable(text), "-")
+	case c.Unit == unitCurrency:
+		return formatMoney(v)
 	case v < 0:
 		return "-" + r.format(c, -v)
 	case c.Unit == unitRatio:
 		return fmt.Sprintf("%.1f%%", 100*v)
-	case v == math.Trunc(v) || (v >= 100 && c.Unit != unitRate) || (v >= 1 && c.Unit == unitCurrency):
-		digits := fmt.Sprintf("%.0f", math.Round(v))
-		for i := len(digits) - 3; i > 0; i -= 3 {
-			digits = digits[:i] + "," + digits[i:]
-		}
-		return digits
+	case v == math.Trunc(v) || (v >= 100 && c.Unit != unitRate):
+		return withCommas(fmt.Sprintf("%.0f", math.Round(v)))
 	case v < 1:
 		return fmt.Sprintf("%.2f", v)
 	}
 	return fmt.Sprintf("%.1f", v)
+}
+
+// formatMoney rounds an amount to two decimals, as in 1,234.50. web/src/lib/format.ts does the same.
+func formatMoney(v float64) string { return formatPrice(math.Round(100*v) / 100) }
+
+// formatPrice is like formatMoney, but keeps further decimals, as in 0.085 per kWh.
+func formatPrice(v float64) string {
+	whole, fraction, _ := strings.Cut(strconv.FormatFloat(math.Abs(v), 'f', -1, 64), ".")
+	text := withCommas(whole) + "." + fraction + strings.Repeat("0", max(0, 2-len(fraction)))
+	if v < 0 {
+		return "-" + text
+	}
+	return text
+}
+
+func withCommas(digits string) string {
+	for i := len(digits) - 3; i > 0; i -= 3 {
+		digits = digits[:i] + "," + digits[i:]
+	}
+	return digits
 }
 
 // printable keeps a label's value from controlling the terminal.
@@ -86,74 +103,6 @@ func (r *Report) Caveats() []string {
 	return append(slices.Clip(r.Notes), fmt.Sprintf(
 		"Hours from %s on are provisional: some have yet to be recomputed after an import, late samples or an outage.",
 		r.ProvisionalFrom.Format(timeFormat)))
-}
-
-// WriteText writes the report as text tables. With queries set, it adds the PromQL of each figure.
-func (r *Report) WriteText(out io.Writer, queries bool) error {
-	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	line := func(text string) {
-		if text != "" {
-			fmt.Fprintln(w, text)
-		}
-	}
-	query := func(title, expr string) {
-		if queries && expr != "" {
-			fmt.Fprintf(w, "  # %s: %s\n", title, expr)
-		}
-	}
-	fmt.Fprintf(w, "GPU capacity, %s\n", r.heading())
-	line(printable(r.Prices))
-	for _, f := range r.Findings {
-		fmt.Fprintf(w, "\n%s: %s\n  %s\n", printable(f.Title), printable(f.Answer), printable(f.Detail))
-	}
-	fmt.Fprintln(w)
-	for _, f := range r.Summary {
-		fmt.Fprintf(w, "%s\t%s\n", f.Title, strings.TrimSpace(r.format(f.Column, f.Value)+" "+r.unit(f.Column)))
-	}
-	for _, f := range r.Summary {
-		query(f.Title, f.Query)
-	}
-	for _, f := range r.Forecasts {
-		fmt.Fprintf(w, "\n%s\n%s\n", r.forecastTitle(f), strings.ReplaceAll(f.Summary, ". ", ".\n"))
-		for _, name := range []string{"allocated", "queued", "capacity"} {
-			query(name, f.Queries[name])
-		}
-	}
-	for _, t := range r.Tables {
-		if t.TotalRows == 0 {
-			continue
-		}
-		var titles, units []string
-		for _, c := range t.Columns {
-			titles, units = append(titles, strings.ToUpper(cmp.Or(shortTitles[c.ID], c.Title))), append(units, r.unit(c))
-		}
-		fmt.Fprintf(w, "\n%s\n%s\n%s\n", t.Title, strings.Join(titles, "\t"), strings.Join(units, "\t"))
-		for _, row := range t.Rows {
-			cells := make([]string, len(row))
-			for i, value := range row {
-				cells[i] = r.format(t.Columns[i], value)
-			}
-			line(strings.Join(cells, "\t"))
-		}
-		line(t.Omission())
-		if queries || t.ID != "periods" { // Its note is about the queries.
-			line(t.Note)
-		}
-		for _, c := range t.Columns {
-			query(c.Title, c.Query)
-		}
-	}
-	fmt.Fprintln(w)
-	for _, note := range r.Caveats() {
-		line(note)
-	}
-	return w.Flush()
-}
-
-// shortTitles keep text tables narrow.
-var shortTitles = map[string]string{
-	"idle": "Idle", "wasteCost": "Waste cost", "energyCost": "Energy cost", "fragmentation": "Fragm.",
-	"utilization": "Util.", "smActivity": "SM", "tensorActivity": "Tensor",
 }
 
 func (r *Report) forecastTitle(f Forecast) string {

@@ -230,12 +230,17 @@ func TestFormats(t *testing.T) {
 	}
 	// The demand on the last seven days is 78 to 84 GPUs.
 	text := get("format=text&promql=true", http.StatusOK)
-	require.Regexp(t, `Cost of waste +27,216 EUR`, text)
+	require.Regexp(t, `Cost of waste +27,216\.00 EUR`, text)
+	require.Contains(t, text, "2.00 EUR per GPU-hour")
+	require.NotRegexp(t, `.{81}`, get("format=text", http.StatusOK))
+	require.Regexp(t, `.{81}`, get("format=text&width=200", http.StatusOK))
+	require.Contains(t, get("format=text&width=3", http.StatusBadRequest), "width must be")
 	require.Contains(t, text, "sum_over_time(varve:ledger_team_seconds")
 	require.NotContains(t, text, "\x1b")
 
 	page := get("format=html", http.StatusOK)
 	require.Equal(t, 2, strings.Count(page, "<svg"))
+	require.Contains(t, page, ">27,216.00<")
 	require.Contains(t, page, "&lt;img src=x")
 	require.NotRegexp(t, `<img|<script|https?://|ZgotmplZ|NaN`, page)
 

@@ -277,7 +277,8 @@ func (r Request) review(s *statement) []string {
 	}
 	r.products = seconds.products()
 	charged := slices.DeleteFunc(seconds.where("state", chargedStates...), func(x amount) bool { return !x.Has("team") })
-	total := fmt.Sprintf("Teams are charged %.2f %s for %.2f GPU-hours.", charged.cost(), s.Currency, charged.sum()/3600)
+	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
+		formatMoney(charged.cost()), s.Currency, charged.sum()/3600)
 	return append(builder{Request: &r, data: &data{teams: seconds}}.priceNotes(), total)
 }
 

@@ -80,7 +80,7 @@ func TestEfficiency(t *testing.T) {
 		"spike": "7g.80gb 3g.40gb 4.00", "serve": "7g.80gb 1g.10gb 12.00", "large": "7g.141gb 1g.18gb 6.00",
 		"old": "4g.24gb 1g.6gb 5.25", "roomy": "3g.40gb 1g.10gb 2.00",
 	}, fits)
-	assert.Equal(t, "46 EUR", report.Findings[len(report.Findings)-1].Answer)
+	assert.Equal(t, "46.10 EUR", report.Findings[len(report.Findings)-1].Answer)
 
 	figures := map[string]string{}
 	for _, row := range append(report.records("teams"), report.records("workloads")...) {

@@ -1,11 +1,15 @@
 package client
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
 	"net/url"
+	"os"
 	"strconv"
+
+	"golang.org/x/term"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
@@ -29,6 +33,7 @@ type capacityCmd struct {
 	Table  string `xor:"format,rows" placeholder:"NAME" help:"Print all rows of one table as CSV: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, failures, offenders, models, racks, clusters, periods, or focus for FinOps FOCUS 1.2."`
 	HTML   bool   `xor:"format" help:"Print a self-contained web page with charts."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
+	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 
 	serverFlags
 }
@@ -54,6 +59,7 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		"cluster": {c.Cluster}, "price": c.Price, "energy_price": {c.EnergyPrice}, "currency": {c.Currency},
 		"team": {c.Team}, "sort": {c.Sort}, "limit": {c.Limit}, "table": {c.Table},
 		"format": {format}, "promql": {strconv.FormatBool(c.PromQL)},
+		"width": {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
 	}
 	body, err := c.call(e.Ctx, "capacity", params, nil, nil)
 	if err != nil {
@@ -76,6 +82,15 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		return fmt.Errorf("read the report: it has %d tables instead of one", len(response.Data.Tables))
 	}
 	return response.Data.Tables[0].WriteCSV(e.Stdout)
+}
+
+func terminalWidth(out io.Writer) int {
+	if file, ok := out.(*os.File); ok {
+		if width, _, err := term.GetSize(int(file.Fd())); err == nil && width > 0 {
+			return max(width, capacity.MinWidth)
+		}
+	}
+	return capacity.DefaultWidth
 }
 
 type gpuSuspectsCmd struct {

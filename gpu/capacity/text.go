@@ -1,0 +1,213 @@
+package capacity
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+// Widths of a text report, in characters.
+const (
+	DefaultWidth = 80
+	MinWidth     = 40
+)
+
+// WriteText writes the report in lines of at most width characters, which must be at least MinWidth. With queries set,
+// it adds the PromQL of each figure, which is not wrapped so that it can be copied.
+func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
+	w := &textWriter{width: width}
+	query := func(title, expr string) {
+		if queries && expr != "" {
+			fmt.Fprintf(w, "  # %s: %s\n", title, expr)
+		}
+	}
+	w.paragraph("", "GPU capacity, "+r.heading())
+	w.paragraph("", r.Prices)
+	for _, f := range r.Findings {
+		w.section(f.Title + ": " + f.Answer)
+		w.paragraph("  ", f.Detail)
+	}
+	w.section("")
+	w.table(r.summaryColumns())
+	for _, f := range r.Summary {
+		query(f.Title, f.Query)
+	}
+	for _, f := range r.Forecasts {
+		w.section(r.forecastTitle(f))
+		w.paragraph("", f.Summary)
+		for _, name := range []string{"allocated", "queued", "capacity"} {
+			query(name, f.Queries[name])
+		}
+	}
+	for _, t := range r.Tables {
+		if t.TotalRows == 0 {
+			continue
+		}
+		w.section(t.Title)
+		w.table(r.textColumns(t))
+		w.paragraph("", t.Omission())
+		if queries || t.ID != "periods" { // Its note is about the queries.
+			w.paragraph("", t.Note)
+		}
+		for _, c := range t.Columns {
+			query(c.Title, c.Query)
+		}
+	}
+	for _, note := range r.Caveats() {
+		w.section(note)
+	}
+	_, err := io.WriteString(out, w.String())
+	return err
+}
+
+// shortTitles keep text tables narrow.
+var shortTitles = map[string]string{
+	"idle": "Idle", "wasteCost": "Waste cost", "energyCost": "Energy cost", "fragmentation": "Fragm.",
+	"utilization": "Util.", "smActivity": "SM", "tensorActivity": "Tensor",
+}
+
+type textColumn struct {
+	title, unit string
+	cells       []string
+	numeric     bool
+	width       int
+}
+
+func (r *Report) summaryColumns() []textColumn {
+	var titles, values []string
+	for _, f := range r.Summary {
+		titles = append(titles, f.Title)
+		values = append(values, r.format(f.Column, f.Value)+" "+r.unit(f.Column))
+	}
+	return []textColumn{{cells: titles}, {cells: values}}
+}
+
+func (r *Report) textColumns(t *Table) (columns []textColumn) {
+	for i, c := range t.Columns {
+		title := strings.ToUpper(cmp.Or(shortTitles[c.ID], c.Title))
+		column := textColumn{title: title, unit: r.unit(c), numeric: c.Unit != ""}
+		for _, row := range t.Rows {
+			column.cells = append(column.cells, r.format(c, row[i]))
+		}
+		columns = append(columns, column)
+	}
+	return columns
+}
+
+// textWriter lays out text for a terminal. It never leaves anything out.
+type textWriter struct {
+	strings.Builder
+	width int
+}
+
+const columnGap = "  "
+
+func (w *textWriter) section(title string) {
+	fmt.Fprintln(w)
+	w.paragraph("", title)
+}
+
+func (w *textWriter) paragraph(indent, text string) {
+	for _, line := range wrap(text, w.width-len(indent)) {
+		fmt.Fprintln(w, indent+line)
+	}
+}
+
+// table writes a table that is too wide in several parts, one below the other.
+func (w *textWriter) table(columns []textColumn) {
+	for i, c := range columns {
+		for _, text := range slices.Concat(strings.Fields(c.title), strings.Fields(c.unit), c.cells) {
+			columns[i].width = max(columns[i].width, utf8.RuneCountInString(text))
+		}
+	}
+	if tableWidth(columns) <= w.width {
+		w.tablePart(columns)
+		return
+	}
+	repeated, rest := w.rowNames(columns)
+	part := slices.Clone(repeated)
+	for _, c := range rest {
+		c.width = min(c.width, w.width-tableWidth(repeated)-len(columnGap))
+		if tableWidth(part)+len(columnGap)+c.width > w.width {
+			w.tablePart(part)
+			fmt.Fprintln(w)
+			part = slices.Clone(repeated)
+		}
+		part = append(part, c)
+	}
+	w.tablePart(part)
+}
+
+// rowNames returns the columns that identify a row in each part of a table, and the others. The former are the leading
+// labels if those take at most half of a line, and otherwise row numbers.
+func (w *textWriter) rowNames(columns []textColumn) (repeated, rest []textColumn) {
+	n := slices.IndexFunc(columns, func(c textColumn) bool { return c.numeric })
+	if n > 0 && tableWidth(columns[:n]) <= w.width/2 {
+		return columns[:n], columns[n:]
+	}
+	rows := len(columns[0].cells)
+	numbers := textColumn{title: "#", numeric: true, width: len(strconv.Itoa(rows))}
+	for i := range rows {
+		numbers.cells = append(numbers.cells, strconv.Itoa(i+1))
+	}
+	return []textColumn{numbers}, columns
+}
+
+func tableWidth(columns []textColumn) int {
+	width := len(columnGap) * (len(columns) - 1)
+	for _, c := range columns {
+		width += c.width
+	}
+	return width
+}
+
+func (w *textWriter) tablePart(columns []textColumn) {
+	w.row(columns, func(c textColumn) string { return c.title })
+	w.row(columns, func(c textColumn) string { return c.unit })
+	for i := range columns[0].cells {
+		w.row(columns, func(c textColumn) string { return c.cells[i] })
+	}
+}
+
+// row takes as many lines as its tallest cell needs.
+func (w *textWriter) row(columns []textColumn, cell func(textColumn) string) {
+	wrapped := make([][]string, len(columns))
+	height := 0
+	for i, c := range columns {
+		wrapped[i] = wrap(cell(c), c.width)
+		height = max(height, len(wrapped[i]))
+	}
+	for line := range height {
+		texts := make([]string, len(columns))
+		for i, c := range columns {
+			if line < len(wrapped[i]) {
+				texts[i] = wrapped[i][line]
+			}
+			if c.numeric {
+				texts[i] = fmt.Sprintf("%*s", c.width, texts[i])
+			} else {
+				texts[i] = fmt.Sprintf("%-*s", c.width, texts[i])
+			}
+		}
+		fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, columnGap), " "))
+	}
+}
+
+// wrap breaks text into printable lines. It breaks a word only if that is longer than a line.
+func wrap(text string, width int) (lines []string) {
+	for word := range strings.FieldsSeq(printable(text)) {
+		for piece := range slices.Chunk([]rune(word), max(1, width)) {
+			last := len(lines) - 1
+			if last >= 0 && utf8.RuneCountInString(lines[last])+1+len(piece) <= width {
+				lines[last] += " " + string(piece)
+			} else {
+				lines = append(lines, string(piece))
+			}
+		}
+	}
+	return lines
+}
