@@ -274,6 +274,7 @@ const (
 	metricShare         = modelPrefix + "workload_share_ratio"
 	metricWorkloadBusy  = modelPrefix + "workload_busy_ratio"
 	metricWorkloadPower = modelPrefix + "workload_power_watts"
+	metricHeldMemory    = modelPrefix + "workload_memory_used_bytes"
 	metricBusyClock     = modelPrefix + "busy_clock_hertz"
 	metricUtilization   = modelPrefix + string(fieldUtilization)
 	metricEnergy        = modelPrefix + string(fieldEnergy)
@@ -304,6 +305,7 @@ func trackedMetrics() []string {
 		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,
 		metricNodeWithdrawn, metricReplicas, WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes,
 		WorkloadOversizedSeconds, TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes, metricBusyClock,
+		metricHeldMemory,
 	}
 	for f, traits := range fields {
 		if traits&isRecorded != 0 {

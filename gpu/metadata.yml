@@ -44,6 +44,7 @@ gpu_allocated: 1 if a workload holds any part of the GPU, and otherwise 0.
 gpu_workload_share_ratio: Fraction of the GPU that a workload holds.
 gpu_workload_busy_ratio: A workload's share of the GPU times its utilization.
 gpu_workload_power_watts: A workload's share of the GPU's power.
+gpu_workload_memory_used_bytes: Memory in use on the GPU, or on the MIG instances, that a workload has to itself.
 gpu_activity_timestamp_seconds: When a GPU that may be stalled or blocked last worked, or when the failure occurred.
 workload_ignores_stalls: 1 for each workload that has opted out of the alert for stalls.
 workload_replicas: Independent replicas of a service that hold GPUs.

@@ -101,6 +101,7 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 		if sharers > 1 || math.IsNaN(memory) { // The exporter does not say whose it is.
 			continue
 		}
+		u.out.add(metricHeldMemory, memory, h.labels...)
 		u.out.maxTotal(WorkloadMemoryBytes, memory, u.workload...)
 		u.out.maxTotal(TeamMemoryBytes, memory, u.team...)
 		if sm > 0 { // It is more precise, but can be stuck at 0.

@@ -95,6 +95,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	rank := gpu.Rank{Index: r.rank.index, Count: r.rank.count}
 	opts := gpu.Options{Rank: rank, MaxBytes: r.maxResultBytes(), Logger: r.log}
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
+	d.workloadAlerts = r.model.NewWorkloadAlerts()
 	env.Query = d.pruner.query
 	env.Append = func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error {
 		for _, s := range m {
@@ -109,8 +110,9 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 
 type modelDriver struct {
 	*runner
-	recorder *gpu.Recorder
-	pruner   pruner
+	recorder       *gpu.Recorder
+	pruner         pruner
+	workloadAlerts *gpu.WorkloadAlerts
 
 	// The outcome of the last step.
 	inactive bool // The tenant has no GPUs.
@@ -135,7 +137,11 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 		}
 	}
 	m.pruner.list(ctx, step.Start) // Any ruler may have recorded a new metric.
-	return append(errs, m.evaluator.Eval(ctx, step)...)
+	errs = append(errs, m.evaluator.Eval(ctx, step)...)
+	if err := m.workloadAlerts.Record(ctx, m.query, step, m.evaluator.States, m.store); err != nil {
+		errs = append(errs, fmt.Errorf("record the alerts of workloads: %w", err))
+	}
+	return errs
 }
 
 func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Steps) (active bool, _ error) {

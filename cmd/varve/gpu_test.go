@@ -114,6 +114,65 @@ func TestGPUCommands(t *testing.T) {
 	require.ErrorContains(t, err, "dcgm.yml")
 }
 
+// A faulty GPU goes from one team to the token's team, and on to a third.
+func TestTeamSeesGPUWhileItHoldsIt(t *testing.T) {
+	t.Parallel()
+	file := fmt.Sprintf("- {name: team, tenants: [default], scopes: [read], matchers: '{namespace=\"own\"}', "+
+		"token_sha256: %x}\n", sha256.Sum256([]byte("token")))
+	s := startGPUServer(t, "--tenant.default=default", "--auth.credentials-file="+writeConfig(t, file),
+		"--auth.anonymous-scopes=read,write")
+	scrape := func(b gpuBatch, at int64, id, namespace string, v float64) {
+		readings := map[string]float64{"GPU_UTIL": v, "FB_USED": v, "SM_CLOCK": v}
+		if id != "healthy" {
+			readings["ROW_REMAP_FAILURE"] = 1
+		}
+		for metric, reading := range readings {
+			if value.IsStaleNaN(v) {
+				reading = v
+			}
+			ls := labels.FromStrings("__name__", "DCGM_FI_DEV_"+metric, "UUID", "GPU-"+id, "Hostname", "n1", "gpu", id,
+				"namespace", namespace, "pod", namespace+"-job")
+			b.Sample(series.AppendLabels(nil, ls), at, reading)
+		}
+	}
+	teams := []string{"secret-before", "own", "secret-after"}
+	for i, team := range teams {
+		s.writeGPUs(t, func(b gpuBatch) {
+			now := time.Now().UnixMilli()
+			scrape(b, now, "secret-broken", "secret-neighbor", 90)
+			for _, id := range []string{"healthy", "broken"} {
+				scrape(b, now, id, team, float64(60-10*i))
+				if i > 0 {
+					scrape(b, now, id, teams[i-1], math.Float64frombits(value.StaleNaN))
+				}
+			}
+		})
+		s.waitModel(t, fmt.Sprintf(`ALERTS_FOR_WORKLOAD{uuid="broken", namespace=%q}`, team))
+	}
+
+	query := func(expr string, header ...string) string {
+		status, body := s.send(t, http.MethodGet, "/api/v1/query?query="+url.QueryEscape(expr), header...)
+		require.Equal(t, http.StatusOK, status, body)
+		return body
+	}
+	asTeam := func(expr string) string { return query(expr, "Authorization", "Bearer token") }
+	for metric, want := range map[string]int{
+		`varve:gpu_workload_memory_used_bytes{uuid="healthy"}`: 50 << 20,
+		`varve:gpu_busy_clock_hertz{uuid="healthy"}`:           50e6,
+		`ALERTS_FOR_WORKLOAD{alertname="GPURowRemapFailed"}`:   1,
+	} {
+		constant := fmt.Sprintf("min(min_over_time(%s[1h])) == max(max_over_time(%[1]s[1h])) == %d", metric, want)
+		require.Contains(t, asTeam(constant), `"metric"`, asTeam(metric+"[1h]"))
+		require.NotContains(t, asTeam(metric), `"metric"`, "the team has released the GPU")
+	}
+	require.NotContains(t, asTeam(`{uuid!=""}[1h]`), "secret")
+	require.NotContains(t, asTeam(`{uuid!="", namespace!="own"}[1h]`), `"metric"`)
+	require.NotContains(t, query(`(count by (uuid, alertname) (ALERTS_FOR_WORKLOAD) > 1)[5m:1s]`), `"metric"`)
+
+	const changes = `changes(ALERTS_FOR_STATE{alertname="GPURowRemapFailed", uuid="broken"}[1h])`
+	require.Contains(t, query("count("+changes+") == 1 and sum("+changes+") == 0"), `"metric"`, "it must fire only once")
+}
+
 // The model relies on the querier for the names of other dcgm-exporter releases, and for deduplicating HA pairs.
 func TestGPUModelOfHAPairs(t *testing.T) {
 	t.Parallel()
