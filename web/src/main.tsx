@@ -1,10 +1,10 @@
 import { type FunctionComponent, render } from "preact";
 import { useEffect, useErrorBoundary, useState } from "preact/hooks";
-import { Field, IconButton } from "./components/controls";
+import { Field, IconButton, Search } from "./components/controls";
 import { Loaded, Notice, UnheardAlerts } from "./components/layout";
-import { type Session, SessionContext, getToken, setToken, useLoad } from "./lib/api";
+import { type Session, SessionContext, getToken, reloadIfTokenChanged, setToken, useLoad } from "./lib/api";
 import { ThemeContext, useThemeSetting } from "./lib/theme";
-import { currentPage, href, interceptLink, param, setParams, useLocation } from "./lib/url";
+import { currentPage, href, interceptLink, navigate, param, setParams, useLocation } from "./lib/url";
 import { AlertsPage } from "./pages/alerts";
 import { CapacityPage } from "./pages/capacity";
 import { FleetPage } from "./pages/fleet";
@@ -70,6 +70,7 @@ function App() {
             </a>
           ))}
         </nav>
+        {session.data?.querier && <FleetSearch />}
         <div class="controls">
           {session.data && <Identity session={session.data} />}
           {getToken() && <button onClick={() => setToken("")}>Sign out</button>}
@@ -101,6 +102,25 @@ function Page({ session }: { session: Session }) {
       {!session.matchers.length && <UnheardAlerts />}
       <Content />
     </SessionContext>
+  );
+}
+
+/** Filters the fleet page as the user types. On any other page, Enter leads there. */
+function FleetSearch() {
+  const placeholder = "Search jobs, teams, nodes, UUIDs";
+  const submit = (event: Event) => {
+    event.preventDefault();
+    const q = new FormData(event.target as HTMLFormElement).get("q");
+    if (q) navigate(href("", { q: String(q) }));
+  };
+  return (
+    <form role="search" onSubmit={submit}>
+      {currentPage() ? (
+        <input type="search" name="q" aria-label="Search" placeholder={placeholder} />
+      ) : (
+        <Search label="Search" placeholder={placeholder} />
+      )}
+    </form>
   );
 }
 
@@ -136,8 +156,8 @@ function SignIn({ reason }: { reason: string }) {
     <form class="card sign-in" onSubmit={submit}>
       <h1>Sign in</h1>
       <p class="muted">
-        Enter a token with the read scope. It is kept only in this tab. An administrator can make one with{" "}
-        <code>varve token create</code>.
+        Enter a token with the read scope. This browser keeps it until you sign out. An administrator can make one with{" "}
+        <code>varve token create</code>. If you use single sign-on, reload this page instead.
       </p>
       {getToken() && <Notice tone="bad">The token was rejected: {reason}</Notice>}
       <input name="token" type="password" aria-label="Token" placeholder="Token" pattern="[ -~]+" required autofocus />
@@ -146,6 +166,8 @@ function SignIn({ reason }: { reason: string }) {
   );
 }
 
+addEventListener("storage", reloadIfTokenChanged);
+addEventListener("pageshow", reloadIfTokenChanged); // A page in the back/forward cache misses storage events.
 addEventListener("click", interceptLink);
 addEventListener("keydown", (event) => {
   const search = document.querySelector<HTMLElement>("input[type=search]");

@@ -101,6 +101,7 @@ function exporterSeries({ cluster, rack, node, gpu, model, id, owner, ...g }) {
 const credentials = Object.entries({
   admin: { tenants: ["*"], scopes: ["read", "write", "rules", "admin"] },
   robotics: { tenants: ["anonymous"], scopes: ["read"], matchers: '{team="robotics"}' },
+  research: { tenants: ["jobs"], scopes: ["read"], matchers: '{namespace="research"}' },
 }).map(([name, grant]) => ({ name, token_sha256: createHash("sha256").update(name).digest("hex"), ...grant }));
 
 const hostileRules = {

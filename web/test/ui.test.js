@@ -30,7 +30,7 @@ function uiTest(name, { path = "", token = "admin", statuses = [], base, ...opti
     page.on("pageerror", (error) => problems.push(error.stack));
     page.on("dialog", (dialog) => (problems.push(`dialog: ${dialog.message()}`), dialog.dismiss()));
     page.on("request", (r) => r.url().replace("blob:", "").startsWith(`${url}/`) || problems.push(r.url()));
-    if (token) await page.addInitScript(([k, v]) => sessionStorage.setItem(k, v), [`varve.token:${url}`, token]);
+    if (token) await page.addInitScript(([k, v]) => localStorage.setItem(k, v), [`varve.token:${url}`, token]);
     try {
       await page.goto(`./${path}`);
       await run(page);
@@ -278,10 +278,10 @@ uiTest("the timeline of an inference server", { path: workload("chat") }, async 
   await shows(alerts(page), "GPUUncorrectableMemoryErrors");
   await laneHas(page, "Queue", "7");
   const costs = (text) => laneHas(page, "Cost per million tokens", text);
-  await costs("1"); // 3.60 an hour, for 1,000 tokens a second.
+  await costs("1.00"); // 3.60 an hour, for 1,000 tokens a second.
   await page.getByPlaceholder("Price per GPU-hour").fill("1, H100=9");
   await page.keyboard.press("Enter");
-  await costs("2.5");
+  await costs("2.50");
 });
 
 uiTest("a busy workload that uses little of its GPU", { path: workload("small") }, async (page) => {
@@ -304,7 +304,7 @@ uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async
   await shows(alert(page), "This workload is stalled");
   await shows(tile(page, "Stalled"), /^1\.\d$/);
   await shows(tile(page, "Busy share"), /^\d\d?%$/);
-  await shows(tile(page, "Cost"), /^[678]$/); // Two GPUs for an hour.
+  await shows(tile(page, "Cost"), /^[678]\.\d\d$/); // Two GPUs for an hour.
   await laneHas(page, "Throughput", "0"); // Its gauge is stuck at 5,000.
   await page.goto(`./${workload("broken")}`);
   await shows(alert(page), /This workload is blocked.*hardware of broken/);
@@ -401,7 +401,7 @@ uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (p
   await shows(card(page, "Repeat offenders"), "down (xid)");
   await page.getByPlaceholder("Price per GPU-hour").fill("H100=1000, 1");
   await page.keyboard.press("Enter");
-  await shows(tile(page, "Cost of waste"), /^[12],\d{3}$/); // Two GPUs for an hour.
+  await shows(tile(page, "Cost of waste"), /^[12],\d{3}\.\d\d$/); // Two GPUs for an hour.
   assert.match(await download(page, button(card(page, "Teams"), "CSV")), /^robotics,/m);
   assert.match(await download(page, button(page, "Report")), /<html[^]*robotics/);
   await page.getByLabel("Time range").selectOption("last-year");
@@ -426,7 +426,7 @@ uiTest(
     await shows(alert(page), "FOCUS needs a price");
     await page.getByPlaceholder("Price per GPU-hour").fill("1000");
     await page.keyboard.press("Enter");
-    await shows(tile(page, "Cost of failures"), /^\d{3} USD$/); // One GPU for some 20 minutes.
+    await shows(tile(page, "Cost of failures"), /^\d{3}\.\d\d USD$/); // One GPU for some 20 minutes.
     await link(card(page, "Cost of each failure"), "node-b").click();
     await shows(page.locator("h1"), "node-b");
     assert.match(param(page, "range"), /^(5\dm|1h)/);
@@ -434,7 +434,7 @@ uiTest(
 
     await link(card(page, "Teams"), "vision").click();
     await shows(page.locator("h1"), "vision");
-    await shows(tile(page, "Owed"), /^[345],\d{3}$/); // Four GPUs for an hour.
+    await shows(tile(page, "Owed"), /^[345],\d{3}\.\d\d$/); // Four GPUs for an hour.
     assert.doesNotMatch(await page.locator("main").innerText(), /robotics|notebook/);
     const focus = await download(page, button(page, "FOCUS"));
     assert.match(focus, /^BillingPeriodStart,[^]*,anonymous,vision,vision,/);
@@ -501,7 +501,7 @@ uiTest("alerts, rules and backtests", { path: "alerts", statuses: [400] }, async
   await shows(card(page, "Query"), "the time since each");
   await page.goBack();
   await button(page, "Rules").click();
-  await page.getByRole("searchbox").fill("GPULost");
+  await page.getByRole("searchbox", { name: "Filter" }).fill("GPULost");
   await page.locator("summary", { hasText: "GPUTemperatureHigh" }).waitFor({ state: "detached" });
   await page.locator("summary", { hasText: "GPULost" }).click();
   await link(page, "Backtest").click();
@@ -544,12 +544,52 @@ uiTest("a restricted token", { token: "", statuses: [400, 401, 403] }, async (pa
   await visit("Capacity", card(page, "Teams"), "robotics");
   await visit("robotics", card(page, "Workloads"), "notebook");
   await visit("Suspects", page.locator("main"), "You do not have access to the suspect nodes");
-  await visit("Alerts", page.locator("main"), "You do not have access to the rules and alerts");
+  await visit("Alerts", page.locator("main"), "Of your workloads");
+  assert.doesNotMatch(await page.locator("main").innerText(), /GPULost/); // It is about another GPU of its node.
   await visit("Status", card(page, "Members"), "You do not have access");
   await page.goto("./team?team=vision");
   await shows(page.locator("main"), 'this credential sees no team "vision"');
   await button(page, "Sign out").click();
   await shows(page.locator("h1"), "Sign in");
+});
+
+uiTest("a team sees the memory, clocks and alerts of its GPUs", { path: "alerts", token: "research" }, async (page) => {
+  await shows(card(page, "Firing alerts"), /criticalGPULostbroken \/ 3/);
+  await link(page, "broken / 3").click();
+  await shows(tile(page, "State"), "Unhealthy");
+  await shows(alerts(page), /GPULost.*XID 79/);
+  await link(page, "Fleet").click();
+  await shows(card(page, "Needs attention"), /broken \/ 3.*GPULost/);
+  await page.goto("./gpu?uuid=small-0&range=1h");
+  await hoverShows(page, card(page, "Memory used"), "1.5 GiB");
+  await page.goto("./node?node=slow-3&range=1h");
+  await hoverShows(page, card(page, "Clock"), "1 GHz");
+  await page.goto(`./${workload("slow")}`);
+  await shows(card(page, "Clock"), "Below the others: slow-3");
+  await page.goto(`./${workload("broken")}`);
+  await shows(alerts(page), /GPULost.*broken \/ 3/);
+});
+
+uiTest("all tabs share a login", { token: "", statuses: [401] }, async (page) => {
+  await page.getByLabel("Token").fill("robotics");
+  await page.keyboard.press("Enter");
+  await shows(tile(page, "GPUs"), /^2$/);
+  const other = await page.context().newPage();
+  await other.goto("./");
+  await shows(tile(other, "GPUs"), /^2$/);
+  await button(other, "Sign out").click();
+  for (const tab of [other, page]) await shows(tab.locator("h1"), "Sign in");
+  assert.doesNotMatch(await page.evaluate(() => JSON.stringify(localStorage)), /robotics/);
+});
+
+uiTest("search from other pages", { path: "runbook" }, async (page) => {
+  for (const path of ["alerts", "runbook"]) {
+    await page.goto(`./${path}?tenant=jobs`);
+    await page.getByRole("searchbox", { name: "Search" }).fill("early");
+    await page.keyboard.press("Enter");
+    await shows(card(page, "Found"), "research / early");
+    assert.equal(await page.getByRole("searchbox").inputValue(), "early");
+  }
 });
 
 // The policy is off, because it must not be the only defense.

@@ -57,11 +57,11 @@ export function useDraft<T>(value: T, commit: (value: T) => void, delay = 150) {
   return [draft, change] as const;
 }
 
-/** Edits the parameter q. The key / focuses it. */
-export function Search({ placeholder }: { placeholder: string }) {
+/** Edits the parameter q. */
+export function Search({ label, placeholder }: { label: string; placeholder: string }) {
   const [text, setText] = useDraft(param("q"), (q) => setParams({ q }, "replaceState"));
   const onInput = (e: Event) => setText((e.currentTarget as HTMLInputElement).value);
-  return <input type="search" aria-label="Search" placeholder={placeholder} value={text} onInput={onInput} />;
+  return <input type="search" aria-label={label} placeholder={placeholder} value={text} onInput={onInput} />;
 }
 
 export const searchWords = () => param("q").toLowerCase().split(/\s+/).filter(Boolean).map(modelUUID);

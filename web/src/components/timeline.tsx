@@ -89,7 +89,7 @@ async function loadCost(api: Client, request: Request, tokens: Row): Promise<Row
     return priced && rate && perHour >= 0 ? (1e6 * perHour) / (rate * HOUR) : null;
   });
   const note = `In ${currency}, from the price of its GPUs`;
-  return { title: "Cost per million tokens", note, query: "", times, lines: [{ label: "", values }] };
+  return { title: "Cost per million tokens", note, unit: "price", query: "", times, lines: [{ label: "", values }] };
 }
 
 async function loadHardware(api: Client, { labels, nodes, restricted, ...request }: Request): Promise<Row[]> {
@@ -97,7 +97,7 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
   const times = steps(window);
   const by = nodes.length > 1 ? "node" : "gpu";
   const band = async ([title, name, unit, fraction]: (typeof readings)[number]) => {
-    const read = memberReading(name, labels, nodes, window);
+    const read = memberReading(name, labels, nodes, window, restricted);
     const { low, middle, high, outliers } = await loadBand(api, read, window, by, fraction);
     const nameOf = (s: Series) => s.labels.node ?? `GPU ${s.labels.gpu}`;
     const lines: Line[] = [

@@ -45,11 +45,21 @@ class APIError extends Error {
 
 // Other Varves can share this origin under other prefixes, and must not be sent this one's token.
 const tokenKey = `varve.token:${baseURL()}`;
-export const getToken = () => sessionStorage.getItem(tokenKey);
+// All tabs share the stored token. A page reloads when that changes, so that nothing that the previous credential has
+// read stays in memory.
+const token = localStorage.getItem(tokenKey);
+export const getToken = () => token;
 
-export function setToken(token: string) {
-  sessionStorage.setItem(tokenKey, token);
-  location.reload(); // Nothing that the previous credential has read stays in memory.
+/** An empty token signs out. */
+export function setToken(next: string) {
+  if (next) localStorage.setItem(tokenKey, next);
+  else localStorage.removeItem(tokenKey);
+  location.reload();
+}
+
+/** Follows a sign-in or sign-out in another tab. */
+export function reloadIfTokenChanged() {
+  if (localStorage.getItem(tokenKey) !== token) location.reload();
 }
 
 /** Like fetch, with the credential and the tenant. A 401 response also dispatches "unauthorized" on the window. */

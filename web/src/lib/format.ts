@@ -21,6 +21,9 @@ const withUnit = (base: number, prefixes: string[], unit: string) => (v: number)
     prefixes.map((prefix) => ` ${prefix}${unit}`),
   );
 
+/** The price of a unit can need more decimals than an amount of money. */
+const price = (v: number) => v.toLocaleString("en-US", { minimumFractionDigits: 2, maximumFractionDigits: 4 });
+
 const si = ["", "k", "M", "G", "T", "P"];
 
 const formats = {
@@ -32,7 +35,9 @@ const formats = {
   },
   compact: (v: number) => scaled(v, 1000, si),
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
-  money: (v: number) => plain(Math.abs(v) >= 1 ? Math.round(v) : v),
+  /** Two decimals, rounded as in gpu/capacity/render.go. */
+  money: (v: number) => price((Math.sign(v) * Math.round(100 * Math.abs(v))) / 100 || 0),
+  price,
   ratio: (v: number) => `${Math.round(100 * v)}%`,
   celsius: (v: number) => `${Math.round(v)} °C`,
   watts: withUnit(1000, si, "W"),

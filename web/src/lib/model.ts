@@ -69,9 +69,18 @@ export function heldReading(name: "utilization_ratio" | "power_watts", match: st
   return `${total(`varve:gpu_workload_${name === "power_watts" ? name : "busy_ratio"}`)} / ${total(SHARE)}`;
 }
 
+/** The metrics that repeat a reading with the labels of a workload. */
+const workloadMetrics: Record<string, string> = {
+  memory_used_bytes: "varve:gpu_workload_memory_used_bytes",
+  clock_hertz: "varve:gpu_busy_clock_hertz",
+};
+
 /** Returns the expression of a reading for each GPU. A restricted credential may see only its workloads' series. */
 export function reading(name: string, match: string, by: string, restricted: boolean, over: Over = (s) => s) {
   const direct = `max by (${by}) (${over(`varve:gpu_${name}${match}`, name.endsWith("celsius") ? "max" : "avg")})`;
+  const own = restricted && workloadMetrics[name];
+  // A sum would count twice where pods follow each other within a step.
+  if (own) return `(${direct} or max by (${by}) (${over(own + match, "avg")}))`;
   const derivable = name === "utilization_ratio" || name === "power_watts";
   return restricted && derivable ? `${direct} or ${heldReading(name, match, by, over)}` : direct;
 }
@@ -107,6 +116,19 @@ function nearby({ cluster, rack, node, uuid }: Matchers) {
   return selector({ cluster: orNone(cluster), rack: orNone(rack), node: orNone(node), uuid: orNone(uuid) });
 }
 
+/** The labels that gpu/workloadalerts.go copies from a hardware alert. */
+const ALERT_LABELS = "alertname, severity, cluster, rack, node, gpu, uuid, xid, device, port, kind, cdu, loop";
+
+/**
+ * Returns the expression of the firing alerts that match a selector's braces. A team's credential cannot see hardware
+ * alerts, so the copies for its workloads stand in for them.
+ */
+export function firingAlerts(match: string, over = (series: string) => series) {
+  const firing = also(match, 'alertstate="firing"');
+  const copies = `group by (alertstate, ${ALERT_LABELS}) (${over(`ALERTS_FOR_WORKLOAD${firing}`)})`;
+  return `(${over(`ALERTS${firing}`)} or on (${ALERT_LABELS}) ${copies})`;
+}
+
 /**
  * Returns the expression of the firing alerts that concern some GPUs: their own, and those of their nodes, racks,
  * clusters and workloads. entries are those of the GPUs in the ledger, which says where each is and who holds it.
@@ -120,7 +142,7 @@ export function alertsOf(labels: Matchers, entries: string, over = (series: stri
     "cluster, team, workload": 'uuid="", node="", rack="", workload!=""',
     cluster: 'uuid="", node="", rack="", workload="", alertname=~"GPU.*"', // Any other alert may have a cluster too.
   };
-  const firing = (matchers: string) => over(`ALERTS${also(nearby(labels), `alertstate="firing", ${matchers}`)}`);
+  const firing = (matchers: string) => firingAlerts(also(nearby(labels), matchers), over);
   return Object.entries(levels)
     .map(([on, matchers]) => `(${firing(matchers)} and on (${on}) ${gpus})`)
     .join(" or ");
@@ -128,8 +150,8 @@ export function alertsOf(labels: Matchers, entries: string, over = (series: stri
 
 /** Gives alerts the time at which they became active as their value. It stays 1 where that was not recorded. */
 export function withStart(labels: Matchers, alerts: string, over = (series: string) => series) {
-  const firing = `ALERTS${also(nearby(labels), 'alertstate="firing"')}`;
-  const values = `${over(`ALERTS_FOR_STATE${nearby(labels)}`)} or ignoring (alertstate) ${over(firing)}`;
+  const firing = firingAlerts(nearby(labels), over);
+  const values = `${over(`ALERTS_FOR_STATE${nearby(labels)}`)} or ignoring (alertstate) ${firing}`;
   return `max without (alertstate) ((${values}) and ignoring (alertstate) (${alerts}))`;
 }
 
@@ -174,12 +196,14 @@ export class Snapshot {
     const { match } = this;
     const location = "cluster, rack, node, gpu, uuid";
     const own = this.restricted ? ` or on (uuid) group by (${location}) (${SHARE}${match})` : "";
+    // Only the ledger tells a team that its GPU has failed.
+    const state = this.restricted ? [...BOOKED, "unhealthy"] : BOOKED;
     fields = ["utilization", ...fields];
     const [gpus, owners, faults, booked, allocated, ...values] = await Promise.all([
       this.query(`group by (${location}, model) (varve:gpu_info${match})${own}`).then(inventory),
       this.query(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
       this.query(`max by (uuid, reason, xid) (${FAULT}${match})`),
-      this.query(`group by (uuid, state) (${LEDGER}${selector({ ...this.labels, state: BOOKED })})`),
+      this.query(`group by (uuid, state) (${LEDGER}${selector({ ...this.labels, state })})`),
       // A restricted credential may see that a GPU is allocated, but not to whom.
       this.restricted ? this.query(`max by (uuid) (varve:gpu_allocated${match}) > 0`) : [],
       ...fields.map(this.read),
@@ -193,7 +217,7 @@ export class Snapshot {
     for (const { labels } of booked) {
       const gpu = gpus.get(labels.uuid);
       if (!gpu || gpu.state === "unhealthy") continue;
-      if (gpu.state !== "unknown" || labels.state === "unavailable") gpu.state = labels.state as State;
+      if (gpu.state !== "unknown" || !WAITING.includes(labels.state as State)) gpu.state = labels.state as State;
     }
     return [...gpus.values()];
   }

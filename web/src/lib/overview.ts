@@ -13,6 +13,7 @@ import {
   type State,
   type Totals,
   alertsOf,
+  firingAlerts,
   compareLocations,
   hotGPUs,
   nodeKey,
@@ -141,7 +142,7 @@ export class Overview {
   private firing() {
     const { cluster, rack } = this.labels;
     if (rack || this.conditions.length) return alertsOf(this.labels, this.narrow(LEDGER + this.match));
-    return `ALERTS${selector({ cluster, alertstate: "firing" })}`;
+    return firingAlerts(selector({ cluster }));
   }
 
   /** Returns all firing alerts, for when the GPUs are few enough. */

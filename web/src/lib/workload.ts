@@ -159,11 +159,11 @@ type Read = (only: Matchers) => string;
 
 /** Reads GPUs while the workload holds them. */
 export const memberReading =
-  (name: string, labels: Labels, nodes: string[], window: Window): Read =>
+  (name: string, labels: Labels, nodes: string[], window: Window, restricted: boolean): Read =>
   (only) => {
     const [match, over] = [selector({ ...labels, ...only }), overStep(window)];
     if (name === "utilization_ratio" || name === "power_watts") return heldReading(name, match, GPU, over);
-    const all = reading(name, selector({ cluster: labels.cluster, node: nodes, ...only }), GPU, false, over);
+    const all = reading(name, selector({ cluster: labels.cluster, node: nodes, ...only }), GPU, restricted, over);
     return `${all} and on (uuid) ${over(SHARE + match, "max")}`;
   };
 

@@ -3,11 +3,11 @@ import { useContext } from "preact/hooks";
 import { Search, Segmented, searchFilter } from "../components/controls";
 import { Badge, Card, Empty, Facts, LabelList, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { Table } from "../components/table";
-import { type Labels, useLoad } from "../lib/api";
+import { type Labels, useLoad, useSession } from "../lib/api";
 import { compareText, format, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { min } from "../lib/math";
-import { severities, severityOf, subjectOf } from "../lib/model";
+import { bySeverity, firingAlerts, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { formatAge, formatDuration, parseTime, useNow } from "../lib/time";
 import { choice, href, setParams } from "../lib/url";
@@ -46,14 +46,51 @@ const tabs = { active: "Active", rules: "Rules", backtest: "Backtest" };
 
 export function AlertsPage() {
   const tab = choice("tab", tabs);
+  const restricted = useSession().matchers.length > 0;
   return (
     <>
       <PageHeader title="Alerts">
-        {tab !== "backtest" && <Search placeholder="Search alerts, rules and labels" />}
+        {tab !== "backtest" && <Search label="Filter" placeholder="Filter alerts, rules and labels" />}
         <Segmented label="View" options={tabs} value={tab} onChange={(tab) => setParams({ tab })} />
       </PageHeader>
-      {tab === "backtest" ? <Backtest /> : <Current tab={tab} />}
+      {tab === "backtest" ? <Backtest /> : tab === "active" && restricted ? <TeamAlerts /> : <Current tab={tab} />}
     </>
+  );
+}
+
+/** A restricted credential may not use the rules API, so this reads the series of its alerts. */
+function TeamAlerts() {
+  const now = useNow(30);
+  const load = useLoad(async (api) => (await api.query(firingAlerts("{}"), now)).map((s) => s.labels), [now]);
+  const runbook = useRunbook().data;
+  const matches = searchFilter();
+  return (
+    <Card title="Firing alerts" note="Of your workloads, and of the GPUs, nodes and racks that they use">
+      <Loaded load={load} what="the alerts">
+        {(alerts) => (
+          <Table
+            id="alerts"
+            rows={alerts.filter((l) => matches(() => Object.values(l))).sort(bySeverity)}
+            limit={25}
+            empty={alerts.length ? "No alert matches." : "No alerts are firing."}
+            columns={[
+              {
+                title: "Severity",
+                value: (l) => severityOf(l),
+                render: (l) => <Badge tone={severities[severityOf(l)].tone}>{severityOf(l)}</Badge>,
+              },
+              {
+                title: "Alert",
+                value: (l) => l.alertname,
+                link: (l) => runbook?.alert(l.alertname) && runbookLink(l.alertname),
+              },
+              { title: "Subject", value: (l) => subjectOf(l)?.name, link: (l) => subjectOf(l)?.link },
+              { title: "Meaning", wrap: true, value: (l) => runbook?.alert(l.alertname)?.meaning },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
   );
 }
 

@@ -3,7 +3,7 @@ import { useMemo } from "preact/hooks";
 
 import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
 import { MarksContext } from "../components/chart";
-import { Search, Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
+import { Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
 import { Found } from "../components/found";
 import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
@@ -68,7 +68,6 @@ export function FleetPage() {
             {name}: {param(name)} <Icon name="close" />
           </button>
         ))}
-        <Search placeholder="Search jobs, teams, nodes, UUIDs" />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       {searchWords().length > 0 && <Found words={searchWords()} window={window} />}
