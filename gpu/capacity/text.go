@@ -166,8 +166,7 @@ func tableWidth(columns []textColumn) int {
 }
 
 func (w *textWriter) tablePart(columns []textColumn) {
-	w.row(columns, func(c textColumn) string { return c.title })
-	w.row(columns, func(c textColumn) string { return c.unit })
+	w.row(columns, func(c textColumn) string { return c.title + " " + c.unit })
 	for i := range columns[0].cells {
 		w.row(columns, func(c textColumn) string { return c.cells[i] })
 	}
