@@ -156,7 +156,7 @@ function SignIn({ reason }: { reason: string }) {
     <form class="card sign-in" onSubmit={submit}>
       <h1>Sign in</h1>
       <p class="muted">
-        Enter a token with the read scope. This browser keeps it until you sign out. An administrator can make one with{" "}
+        Enter a token with the read scope. It is kept until you sign out. An administrator can make one with{" "}
         <code>varve token create</code>. If you use single sign-on, reload this page instead.
       </p>
       {getToken() && <Notice tone="bad">The token was rejected: {reason}</Notice>}

@@ -43,7 +43,9 @@ export function Tile(props: { label: string; value: string; detail?: ComponentCh
         {props.color && <Swatch color={props.color} />}
         {props.label}
       </div>
-      <div class="value" style={{ "--length": props.value.split(" ")[0].length }}>{props.value}</div>
+      <div class="value" style={{ "--length": props.value.split(" ")[0].length }}>
+        {props.value}
+      </div>
       <div class="detail">{props.detail || "\u00a0"}</div>
     </div>
   );
