@@ -8,9 +8,11 @@ export CGO_ENABLED := 0
 # make lint runs go vet, which would otherwise analyze every dependency again.
 GOTEST := $(GO) test -vet=off
 SEED := $(or $(VARVE_SEED),$(shell date +%s))
-VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null)
+VERSION ?= $(patsubst v%,%,$(shell git describe --tags --always --dirty 2>/dev/null))
 LDFLAGS := -s -w -X main.version=$(VERSION)
 PLATFORMS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64
+IMAGE ?= varve
+GOVULNCHECK_VERSION := v1.11.0
 GOLANGCI_LINT_VERSION := v2.15.0
 GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
 INSTALL_TOOL := GOFLAGS=-trimpath GOBIN=$(CURDIR)/.tools/bin $(GO) install
@@ -60,6 +62,15 @@ tools: ## Install Prometheus and DuckDB, which some tests compare against, into 
 dist: ui web/dist/index.html ## Build release archives with the UI for PLATFORMS, and their checksums, in dist/.
 	GO='$(GO)' ./scripts/dist.sh '$(VERSION)' '$(LDFLAGS)' $(PLATFORMS)
 
+.PHONY: release
+release: ## Build the archives, SBOMs, Helm chart and notes of VERSION in dist/ (needs micromamba). Publishes nothing.
+	./scripts/release.sh '$(VERSION)' '$(IMAGE)'
+
+.PHONY: image
+image: ## Build IMAGE:VERSION for amd64 and arm64, with an SBOM (needs Docker Buildx). IMAGEFLAGS=--push publishes it.
+	docker buildx build --file deploy/Dockerfile --platform linux/amd64,linux/arm64 --sbom=true \
+	  --build-arg VERSION='$(VERSION)' --tag '$(IMAGE):$(VERSION)' $(IMAGEFLAGS) .
+
 # e2e mostly waits, so it is listed first.
 .PHONY: test
 test: ## Run the fast tests, in five to ten minutes.
@@ -81,9 +92,13 @@ test-upgrade: ## Upgrade a cluster member by member from the Git revision FROM, 
 	VARVE_UPGRADE_FROM='$(or $(FROM),$(error set FROM to a Git revision))' \
 	  $(GOTEST) -count=1 -timeout 60m -v -run TestClusterUpgrade ./e2e
 
+.PHONY: check-ui
+check-ui: web/dist/index.html ## Build the web UI and check its types (needs Node.js).
+	cd web && npx tsc
+
 .PHONY: test-ui
-test-ui: build ## Check the web UI's types and run its browser tests (needs Node.js and Chromium).
-	cd web && npx tsc && node --test test/ui.test.js
+test-ui: check-ui build ## Check the web UI's types and run its browser tests (needs Node.js and Chromium).
+	cd web && node --test test/ui.test.js
 
 .PHONY: race
 race: ## Run the fast tests, and the servers they start, with the race detector (needs a C compiler).
@@ -101,6 +116,15 @@ lint: $(GOLANGCI_LINT) ## Run golangci-lint and check go.mod.
 $(GOLANGCI_LINT):
 	$(INSTALL_TOOL) github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(GOLANGCI_LINT_VERSION)
 	mv .tools/bin/golangci-lint $@
+
+# Prometheus' iterators have a Seek method that is not io.Seeker's, which stdmethods would report.
+.PHONY: vet
+vet: ## Run go vet alone. make lint includes it.
+	$(GO) vet -stdmethods=false ./...
+
+.PHONY: vulncheck
+vulncheck: ## Report known vulnerabilities in the Go code that the binaries can reach (needs internet access).
+	$(GO) run golang.org/x/vuln/cmd/govulncheck@$(GOVULNCHECK_VERSION) ./cmd/varve ./cmd/fleetgen
 
 .PHONY: generate
 generate: ## Regenerate the configuration and metrics references, and the Grafana dashboards.

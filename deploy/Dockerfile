@@ -1,22 +1,34 @@
 # Builds an image with varve and fleetgen and no shell. Run from the repository root:
 #   docker build -f deploy/Dockerfile -t varve .
-FROM node:22-bookworm-slim AS ui
-WORKDIR /src/web
-COPY web .
-RUN npm ci && node scripts/build.js
+# The build stages run natively and cross-compile, so that building for another platform needs no emulator.
+FROM --platform=$BUILDPLATFORM node:22-bookworm-slim AS ui
+WORKDIR /src
+COPY web web
+RUN cd web && npm ci && node scripts/build.js
+COPY scripts/licenses.sh scripts/
+RUN scripts/licenses.sh npm /out/licenses
 
-FROM golang:1.26-bookworm AS build
+FROM --platform=$BUILDPLATFORM golang:1.26-bookworm AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
 COPY --from=ui /src/web/dist web/dist
 ARG VERSION=dev
-RUN CGO_ENABLED=0 go build -trimpath -tags dedupelabels,disable_grpc_modules \
-    -ldflags "-s -w -X main.version=${VERSION}" -o /out/ ./cmd/varve ./cmd/fleetgen \
+ARG TARGETARCH
+ENV CGO_ENABLED=0 GOARCH=$TARGETARCH GOFLAGS="-trimpath -tags=dedupelabels,disable_grpc_modules"
+RUN go build -ldflags "-s -w -X main.version=${VERSION}" -o /out/ ./cmd/varve ./cmd/fleetgen \
+    && scripts/licenses.sh go /out/licenses \
     && mkdir /out/data
 
 FROM gcr.io/distroless/static-debian12:nonroot
+ARG VERSION=dev
+LABEL org.opencontainers.image.source=https://github.com/varvedb/varve \
+    org.opencontainers.image.version=$VERSION \
+    org.opencontainers.image.licenses=Apache-2.0
+COPY LICENSE NOTICE /usr/share/doc/varve/
+COPY --from=ui /out/licenses /usr/share/doc/varve/third-party-licenses
+COPY --from=build /out/licenses /usr/share/doc/varve/third-party-licenses
 COPY --from=build /out/varve /out/fleetgen /usr/bin/
 # A named volume inherits this directory's owner, which makes it writable by the nonroot user.
 COPY --from=build --chown=nonroot:nonroot /out/data /var/lib/varve

@@ -328,7 +328,7 @@ func TestDockerfile(t *testing.T) {
 	}
 	mod := readFile(t, "../go.mod")
 	version := regexp.MustCompile(`(?m)^go (\d+\.\d+)`).FindStringSubmatch(string(mod))
-	if version == nil || !strings.Contains(string(b), fmt.Sprintf("FROM golang:%s-", version[1])) {
+	if version == nil || !strings.Contains(string(b), fmt.Sprintf(" golang:%s-", version[1])) {
 		t.Errorf("Dockerfile does not use the Go version from go.mod (%v)", version)
 	}
 }

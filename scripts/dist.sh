@@ -12,8 +12,11 @@ for platform in "$@"; do
   name=varve-$version.${platform/\//-}
   echo "Building dist/$name.tar.gz"
   mkdir -p "dist/$name"
-  GOOS=${platform%/*} GOARCH=${platform#*/} "${GO:-go}" build -ldflags "$ldflags" -o "dist/$name/" ./cmd/varve
-  cp LICENSE README.md CHANGELOG.md "dist/$name"
+  export GOOS=${platform%/*} GOARCH=${platform#*/}
+  "${GO:-go}" build -ldflags "$ldflags" -o "dist/$name/" ./cmd/varve ./cmd/fleetgen
+  ./scripts/licenses.sh go "dist/$name/third-party-licenses"
+  ./scripts/licenses.sh npm "dist/$name/third-party-licenses"
+  cp LICENSE NOTICE README.md CHANGELOG.md "dist/$name"
   # Without COPYFILE_DISABLE, the tar of macOS adds a file of attributes for each file.
   COPYFILE_DISABLE=1 tar -C dist --owner=0 --group=0 --numeric-owner -czf "dist/$name.tar.gz" "$name"
   rm -r "dist/$name"

@@ -4,6 +4,7 @@
 #   .tools/helm        Helm (from conda-forge)
 #   .tools/kubernetes  The control plane of Kubernetes, and etcd (from conda-forge, on Linux only)
 #   .tools/npm         Azurite, the Azure Storage emulator (from npm)
+# With the argument "release", it installs only what make release needs: Helm, and Syft in .tools/syft.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .tools
@@ -28,10 +29,15 @@ conda_env() {
   fi
 }
 
+conda_env helm Helm kubernetes-helm=4.2.0
+if [ "${1:-}" = release ]; then
+  conda_env syft Syft syft=1.44.0
+  exit
+fi
+
 conda_env conda "MinIO, DuckDB, pandas and Polars" \
   minio-server=2025.01.20 minio-client=2025.08.13 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1 \
   pandas=3 pyarrow=24 polars=1
-conda_env helm Helm kubernetes-helm=4.2.0
 if [ "$(uname)" = Linux ]; then
   conda_env kubernetes Kubernetes kubernetes-server=1.34.3 etcd=3.4.16
 fi

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [test-long, test-stores, faults, race, lint test-ui]
+        targets: [test-long, test-stores, faults, race, lint vulncheck test-ui]
     runs-on: ubuntu-latest
     # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
     container:

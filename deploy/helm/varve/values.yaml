@@ -5,7 +5,7 @@ mode: single
 fullnameOverride: ""
 
 image:
-  # Required. Build the image from deploy/Dockerfile and push it to your registry.
+  # Required. A released chart names its release's image. Otherwise, build deploy/Dockerfile and push it to a registry.
   repository: ""
   tag: "" # Defaults to the chart's appVersion.
   pullPolicy: IfNotPresent
