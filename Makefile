@@ -2,7 +2,7 @@ SHELL := /bin/bash
 GO ?= go
 # Every target, and every binary that a test builds, uses these settings, so that each package is compiled once.
 # dedupelabels interns label strings, which halves the memory per series. disable_grpc_modules drops the GCS client's
-# gRPC transport, which Varve does not use. The code also works without the tags.
+# xDS support, which Varve does not use. The code also works without the tags.
 export GOFLAGS := $(GOFLAGS) -trimpath -tags=dedupelabels,disable_grpc_modules
 export CGO_ENABLED := 0
 # make lint runs go vet, which would otherwise analyze every dependency again.
