@@ -41,6 +41,7 @@ type Config struct {
 	Source *bucket.Client
 	Server *pull.Client
 	Range  block.TimeRange
+	Name   string // An import from a server resumes only those with the same name.
 
 	Bucket  *bucket.Client   // Destination bucket.
 	Catalog *catalog.Catalog // Defaults to one of its own for Bucket.
@@ -117,7 +118,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		if ctx.Err() != nil {
 			err = errors.New("import interrupted")
 		}
-		return fmt.Errorf("%w; run the same command again to resume", err)
+		return errors.Join(im.reportPull(), fmt.Errorf("%w; run the same command again to resume", err))
 	}
 	im.printSkipped()
 	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportPull())
@@ -138,9 +139,9 @@ type importer struct {
 	plan       plan
 	progress   *cliutil.Progress
 
-	pulling   sync.Mutex // Guards Server and the next two fields.
-	omissions omissions
-	emptyDays []int64 // Those of which the server has no samples.
+	pulling      sync.Mutex // Guards Server and the next two fields.
+	omissions    omissions
+	emptyWindows []block.TimeRange // Those of which the server has no samples.
 
 	mu            sync.Mutex     // Guards the fields below while days are imported.
 	finishedDays  map[int64]bool // By start of day.

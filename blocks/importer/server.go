@@ -1,6 +1,7 @@
 package importer
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -47,7 +49,8 @@ func (im *importer) serverBlock(day block.TimeRange) *sourceBlock {
 	// Until a day has settled, the server may get more of its samples, so every import reads it again.
 	asOf := min(im.Now().UnixMilli(), b.MaxTime+minDayAge.Milliseconds())
 	s := im.Server
-	hash := sha256.Sum256(fmt.Appendln(nil, s, s.Tenant, s.API.Name, s.Selectors, b.MinTime, b.MaxTime, asOf))
+	origin := []string{im.Name, s.String(), s.URL.User.Username(), s.Tenant, s.API.Name}
+	hash := sha256.Sum256(fmt.Appendln(nil, origin, s.Selectors, b.MinTime, b.MaxTime, asOf))
 	copy(b.ULID[:], hash[:])
 	b.Compaction.Sources = []ulid.ULID{b.ULID}
 	return b
@@ -74,16 +77,13 @@ func (im *importer) pull(ctx context.Context, b *sourceBlock, dir string) (block
 		}
 		from = next
 	}
-	if len(blocks) == 0 {
-		im.emptyDays = append(im.emptyDays, b.MinTime)
-	}
 	return blocks, nil
 }
 
 // maxBufferedSamples is the number of samples after which a window ends a temporary block, to free their memory.
 const maxBufferedSamples = 100e6
 
-// pullBlock writes the samples of tr before next as a TSDB block, unless there are none.
+// pullBlock writes the samples of tr before next as TSDB blocks.
 func (im *importer) pullBlock(
 	ctx context.Context, tr block.TimeRange, dir string,
 ) (_ []ulid.ULID, next int64, err error) {
@@ -97,19 +97,16 @@ func (im *importer) pullBlock(
 	for next = tr.From; next < tr.To && buf.samples < maxBufferedSamples; {
 		window := block.TimeRange{From: next, To: min(next-next%width+width, tr.To)}
 		im.showProgress("reading " + cliutil.Time(window.From))
+		before := buf.samples
 		if err := im.Server.Read(ctx, window, buf); err != nil {
 			return nil, 0, err
 		}
+		if buf.samples == before {
+			im.emptyWindows = append(im.emptyWindows, window)
+		}
 		next = window.To
 	}
-	if buf.samples == 0 {
-		return nil, next, nil
-	}
-	writer, err := tsdb.NewLeveledCompactor(ctx, nil, slog.New(slog.DiscardHandler), []int64{dayMillis}, nil, nil)
-	if err != nil {
-		return nil, 0, err
-	}
-	ids, err := writer.Write(dir, head, tr.From, next, nil)
+	ids, err := buf.write(ctx, dir, block.TimeRange{From: tr.From, To: next})
 	return ids, next, err
 }
 
@@ -130,10 +127,13 @@ type bufferedSeries struct {
 	stored   int64 // The last timestamp in the head.
 	response int   // The last one that had the series.
 	received int64 // The highest timestamp in that response.
+	// strays are the samples that a response had out of order. That happens if Prometheus' external labels make two of
+	// its series the same.
+	strays *promql.Series
 }
 
 // omissions holds an example of each kind of series that has not been imported in full, or "".
-type omissions struct{ repeated, unordered, histograms string }
+type omissions struct{ merged, histograms string }
 
 func (b *buffer) Begin(tr block.TimeRange) {
 	b.response++
@@ -145,14 +145,16 @@ func (b *buffer) OmitHistograms(ls labels.Labels) { b.histograms = ls.String() }
 func (b *buffer) Add(ctx context.Context, ls labels.Labels, it chunkenc.Iterator) (err error) {
 	ls = ls.WithoutEmpty()
 	s, app := b.seriesOf(ls), b.head.Appender(ctx)
-	var isRepeated, isUnordered bool
+	isMerged := false
 	for kind := it.Next(); kind != chunkenc.ValNone && err == nil; kind = it.Next() {
 		switch t := it.AtT(); {
 		case t < b.within.From || t >= b.within.To:
 		case t == s.received:
-			isRepeated = true
+			isMerged = true
 		case t < s.received:
-			isUnordered = true
+			isMerged = true
+			s.addStray(ls, kind, it)
+			b.samples++
 		case t <= s.stored: // An earlier response had it.
 			s.received = t
 		default:
@@ -160,11 +162,8 @@ func (b *buffer) Add(ctx context.Context, ls labels.Labels, it chunkenc.Iterator
 			b.samples++
 		}
 	}
-	if isRepeated {
-		b.repeated = ls.String()
-	}
-	if isUnordered {
-		b.unordered = ls.String()
+	if isMerged {
+		b.merged = ls.String()
 	}
 	if err := errors.Join(err, it.Err(), app.Commit()); err != nil {
 		return fmt.Errorf("buffer %s: %w", ls, err)
@@ -207,6 +206,55 @@ func (s *bufferedSeries) append(
 	return err
 }
 
+func (s *bufferedSeries) addStray(ls labels.Labels, kind chunkenc.ValueType, it chunkenc.Iterator) {
+	if s.strays == nil {
+		s.strays = &promql.Series{Metric: ls}
+	}
+	if kind == chunkenc.ValFloat {
+		t, v := it.At()
+		s.strays.Floats = append(s.strays.Floats, promql.FPoint{T: t, F: v})
+	} else {
+		t, h := it.AtFloatHistogram(nil)
+		s.strays.Histograms = append(s.strays.Histograms, promql.HPoint{T: t, H: h})
+	}
+}
+
+// write returns the IDs of up to two blocks in dir: that of the head, and that of the strays.
+func (b *buffer) write(ctx context.Context, dir string, tr block.TimeRange) ([]ulid.ULID, error) {
+	if b.samples == 0 {
+		return nil, nil
+	}
+	var strays []storage.Series
+	for _, s := range b.series {
+		if s.strays != nil {
+			s.strays.Floats = inOrder(s.strays.Floats, func(p promql.FPoint) int64 { return p.T })
+			s.strays.Histograms = inOrder(s.strays.Histograms, func(p promql.HPoint) int64 { return p.T })
+			strays = append(strays, promql.NewStorageSeries(*s.strays))
+		}
+	}
+	log := slog.New(slog.DiscardHandler)
+	writer, err := tsdb.NewLeveledCompactor(ctx, nil, log, []int64{dayMillis}, nil, nil)
+	if err != nil {
+		return nil, err
+	}
+	ids, err := writer.Write(dir, b.head, tr.From, tr.To, nil)
+	if err != nil || len(strays) == 0 {
+		return ids, err
+	}
+	path, err := tsdb.CreateBlock(strays, dir, 4*dayMillis, log) // It accepts samples within half of this range.
+	if err != nil {
+		return nil, err
+	}
+	id, err := ulid.Parse(filepath.Base(path))
+	return append(ids, id), err
+}
+
+// inOrder sorts points, and keeps the first of each timestamp.
+func inOrder[P any](points []P, timeOf func(P) int64) []P {
+	slices.SortStableFunc(points, func(a, b P) int { return cmp.Compare(timeOf(a), timeOf(b)) })
+	return slices.CompactFunc(points, func(a, b P) bool { return timeOf(a) == timeOf(b) })
+}
+
 // printSource says what an import from a server covers.
 func (im *importer) printSource() {
 	im.printf("source: %s by %s, from %s to %s UTC (see --min-time and --max-time)", im.Server, im.Server.API.Name,
@@ -217,26 +265,41 @@ func (im *importer) printSource() {
 }
 
 // reportPull lists what the server has not delivered, and returns an error if that is all samples, or some that it has.
-func (im *importer) reportPull() (err error) {
+func (im *importer) reportPull() error {
 	if im.Server == nil {
 		return nil
 	}
-	if len(im.emptyDays) == len(block.UTCDays.Days(im.Range)) && im.omissions == (omissions{}) {
-		return series.Errorf(series.Invalid, "%s has no matching samples in this time range", im.Server)
+	if im.existingDays > 0 {
+		im.printf("to read the imported days again, or another server at the same URL, pass a new --name")
 	}
-	if n := len(im.emptyDays); n > 0 {
-		im.printf("no samples in the source: %s between %s and %s", cliutil.Plural(n, "day"),
-			cliutil.Day(slices.Min(im.emptyDays)), cliutil.Day(slices.Max(im.emptyDays)))
+	const maxListed = 10
+	empty := joinAdjacent(im.emptyWindows)
+	for _, tr := range empty[:min(len(empty), maxListed)] {
+		im.printf("no samples in the source: %s to %s", cliutil.Time(tr.From), cliutil.Time(tr.To))
 	}
-	if example := im.omissions.repeated; example != "" {
-		im.printf("kept only the first of several samples with the same timestamp, for example in %s", example)
+	if len(empty) > maxListed {
+		im.printf("no samples in the source: %s", cliutil.Plural(len(empty)-maxListed, "more range"))
 	}
-	if example := im.omissions.unordered; example != "" {
-		err = series.Errorf(series.Invalid, "skipped samples that the source sent out of order, for example in %s", example)
+	if example := im.omissions.merged; example != "" {
+		im.printf("kept one value per timestamp in series with repeated or unordered samples, such as %s", example)
 	}
 	if example := im.omissions.histograms; example != "" {
-		err = errors.Join(err, series.Errorf(series.Invalid,
-			"skipped native histograms, such as %s; import the source's TSDB blocks to get them", example))
+		return series.Errorf(series.Invalid,
+			"skipped native histograms, such as %s; import the source's TSDB blocks to get them", example)
 	}
-	return err
+	if slices.Contains(empty, im.Range) {
+		return series.Errorf(series.Invalid, "%s has no matching samples in this time range", im.Server)
+	}
+	return nil
+}
+
+func joinAdjacent(ranges []block.TimeRange) (joined []block.TimeRange) {
+	for _, tr := range inOrder(ranges, func(tr block.TimeRange) int64 { return tr.From }) {
+		if n := len(joined); n > 0 && joined[n-1].To == tr.From {
+			joined[n-1].To = tr.To
+		} else {
+			joined = append(joined, tr)
+		}
+	}
+	return joined
 }

@@ -33,6 +33,7 @@ type fakeServer struct {
 	// respond writes the lines of an export that starts at the given time.
 	respond       func(w http.ResponseWriter, start time.Time, lines []string)
 	requests      int
+	maxSeconds    int64         // Of a request, unless it is 0.
 	worked, slept time.Duration // They add up to the client's clock.
 }
 
@@ -65,6 +66,9 @@ func (s *fakeServer) export(w http.ResponseWriter, r *http.Request) {
 	assert.NoError(s, err)
 	start, _ := strconv.ParseInt(r.FormValue("start"), 10, 64)
 	end, _ := strconv.ParseInt(r.FormValue("end"), 10, 64)
+	if s.maxSeconds > 0 && end-start > s.maxSeconds {
+		w.WriteHeader(http.StatusBadRequest)
+	}
 	times := []int64{}
 	for t := (start + 599) / 600 * 600; t <= end; t += 600 {
 		times = append(times, t*1000)
@@ -188,12 +192,54 @@ func TestPullRepeatsDaysUntilTheyHaveSettled(t *testing.T) {
 	}
 }
 
-func TestPullReportsSamplesThatItCannotStore(t *testing.T) {
+func TestPullMergesSeriesWithTheSameLabels(t *testing.T) {
 	s := newFakeServer(t)
 	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
-		sendAll(w, start, append(lines, lines[1]))
+		middle := start.Add(time.Hour + time.Second).UnixMilli()
+		twin := fmt.Sprintf(`{"metric":{"__name__":"m"},"values":[1],"timestamps":[%d]}`+"\n", middle)
+		sendAll(w, start, append([]string{twin}, append(lines, lines[0])...))
 	}
-	require.ErrorContains(t, s.pull("m"), "out of order")
-	require.Contains(t, s.out.String(), "same timestamp")
+	require.NoError(t, s.pull("m"))
+	require.Contains(t, s.out.String(), "one value per timestamp")
 	s.requireDays(2)
+}
+
+func TestPullShortensRequestsThatAreTooLong(t *testing.T) {
+	s := newFakeServer(t)
+	s.maxSeconds = 4000
+	require.NoError(t, s.pull("m"))
+	s.requireDays(2)
+	require.Equal(t, 48+3, s.requests, "one for each hour, one that fails, and two probes")
+}
+
+func TestPullReportsHolesAndReadsThemAgainUnderANewName(t *testing.T) {
+	s := newFakeServer(t)
+	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		if start.After(baseTime.Add(3 * time.Hour)) {
+			sendAll(w, start, lines)
+		}
+	}
+	require.NoError(t, s.pull("m"))
+	require.Regexp(t, `no samples in the source: \S+ 00:00:00 to \S+ 04:00:00`, s.out.String())
+	s.respond, s.Config.Name = sendAll, "second"
+	require.NoError(t, s.pull("m"))
+	require.Contains(t, s.out.String(), fmt.Sprint(2*4*144, " samples"))
+}
+
+func TestOutageDoesNotChangeTheAPI(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		user, _, _ := r.BasicAuth()
+		assert.Equal(t, "/api/v1/read secret", r.URL.Path+" "+user)
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}))
+	cfg := pull.Config{
+		URL:  &url.URL{Scheme: "http", User: url.User("secret"), Host: server.Listener.Addr().String()},
+		HTTP: server.Client(), Load: 1, OnRetry: func(error) {},
+		Now: time.Now, Sleep: func(context.Context, time.Duration) error { return nil },
+	}
+	_, err := pull.Connect(t.Context(), cfg)
+	require.ErrorContains(t, err, "503")
+	server.Close()
+	_, err = pull.Connect(t.Context(), cfg)
+	require.NotContains(t, err.Error(), "secret")
 }

@@ -74,13 +74,10 @@ const (
 func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 	c := &Client{Config: cfg}
 	now := cfg.Now().UnixMilli()
-	nothing := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "__name__", "varve_import_probe")}
-	probe := func(ctx context.Context) error {
-		return c.API.read(c, ctx, nothing, block.TimeRange{From: now - 1, To: now}, discard{})
-	}
 	for _, c.API = range apis() {
-		err = c.retry(ctx, quickAttempts, probe)
-		if err == nil || errors.As(err, new(*url.Error)) {
+		// An outage must not change the API, because the same series can have other labels in the next one.
+		err = c.probe(ctx, quickAttempts, block.TimeRange{From: now - 1, To: now})
+		if err == nil || isTransient(err) {
 			break
 		}
 	}
@@ -91,6 +88,12 @@ func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 		c.parts = append(c.parts, part{selector: s, span: c.API.Window.Milliseconds()})
 	}
 	return c, nil
+}
+
+// probe asks for a metric that does not exist.
+func (c *Client) probe(ctx context.Context, attempts int, tr block.TimeRange) error {
+	nothing := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "__name__", "varve_import_probe")}
+	return c.retry(ctx, attempts, func(ctx context.Context) error { return c.API.read(c, ctx, nothing, tr, discard{}) })
 }
 
 // String returns the server's URL without credentials.
@@ -148,12 +151,10 @@ func (c *Client) retry(ctx context.Context, attempts int, request func(context.C
 		c.idleUntil = start.Add(time.Duration(float64(c.Now().Sub(start)) / c.Load))
 
 		status := statusOf(err)
-		isThrottled := status.code == http.StatusTooManyRequests
-		if isThrottled {
+		if status.code == http.StatusTooManyRequests {
 			attempts = patientAttempts
 		}
-		isTransient := isThrottled || status.code == 0 || status.code >= http.StatusInternalServerError
-		if err == nil || ctx.Err() != nil || !isTransient || n >= attempts {
+		if !isTransient(err) || ctx.Err() != nil || n >= attempts {
 			return err
 		}
 		c.OnRetry(err)
@@ -174,6 +175,13 @@ func (e statusError) Error() string { return e.message }
 func statusOf(err error) statusError {
 	status, _ := errors.AsType[statusError](err)
 	return status
+}
+
+// isTransient reports whether a request has failed, but could succeed unchanged.
+func isTransient(err error) bool {
+	code := statusOf(err).code
+	isServerFault := code >= http.StatusInternalServerError && code != http.StatusNotImplemented
+	return err != nil && (code == 0 || code == http.StatusTooManyRequests || isServerFault)
 }
 
 // mayBeTooLarge reports whether a smaller request could succeed. Servers report their limits with 400, 413, 422, 500 or
@@ -210,6 +218,7 @@ func formRequest(endpoint, accept string, form url.Values) request {
 func (c *Client) send(ctx context.Context, r request) (io.ReadCloser, error) {
 	target, method := c.URL.JoinPath("api/v1", r.endpoint), http.MethodGet
 	target.RawQuery = r.params.Encode()
+	target.User = nil // Errors quote the URL, and a user name can be a token.
 	if r.body != "" {
 		method = http.MethodPost
 	}
@@ -221,6 +230,10 @@ func (c *Client) send(ctx context.Context, r request) (io.ReadCloser, error) {
 		req.Header = r.header
 	}
 	req.Header.Set("User-Agent", "varve-import")
+	if user := c.URL.User; user != nil {
+		password, _ := user.Password()
+		req.SetBasicAuth(user.Username(), password)
+	}
 	if c.Tenant != "" {
 		req.Header.Set(tenant.Header, c.Tenant)
 	}

@@ -23,22 +23,32 @@ type part struct {
 const minSpan = int64(time.Minute / time.Millisecond)
 
 // divide returns smaller parts that together replace p, or none if there are none. It prefers fewer series to less
-// time, because that helps with every kind of limit, and the server then reads each chunk only once.
+// time, because that helps with every limit on size, and the server then reads each chunk only once.
 func (c *Client) divide(ctx context.Context, p part, tr block.TimeRange) ([]part, error) {
+	err := c.probe(ctx, patientAttempts, block.TimeRange{From: tr.From, To: min(tr.To, tr.From+p.span)})
+	if isTransient(err) { // The server is down.
+		return nil, nil
+	}
+	if err != nil { // It rejects this time range even without any series.
+		return p.shorten(), nil
+	}
 	for _, label := range []string{"__name__", "instance", "pod"} {
 		values, err := c.labelValues(ctx, label, tr)
-		code := statusOf(err).code
-		if err != nil && code/100 != 4 { // A server that refuses to list values may still accept a shorter span.
+		if isTransient(err) { // A server that only refuses to list values may still accept a shorter span.
 			return nil, fmt.Errorf("list the values of %s: %w", label, err)
 		}
 		if halves := p.halve(label, values); halves != nil {
 			return halves, nil
 		}
 	}
+	return p.shorten(), nil
+}
+
+func (p part) shorten() []part {
 	if p.span <= minSpan {
-		return nil, nil
+		return nil
 	}
-	return []part{{p.selector, p.span / 2}}, nil
+	return []part{{p.selector, p.span / 2}}
 }
 
 // labelValues sends no selector, because servers apply their limit on series to that too.

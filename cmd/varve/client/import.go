@@ -42,6 +42,7 @@ type importCmd struct {
 	MaxTime        cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"End of the time range, exclusive, in the same formats. Defaults to now."`
 	FromTokenFile  string           `type:"path" placeholder:"FILE" group:"From a URL" help:"File that contains a bearer token for the source."`
 	FromHTTPConfig string           `name:"from-http-config" type:"path" placeholder:"FILE" group:"From a URL" help:"YAML file with Prometheus' HTTP client settings for the source, such as basic_auth, oauth2, tls_config and http_headers."`
+	Name           string           `placeholder:"NAME" group:"From a URL" help:"Name of this import. Only days that were imported under the same name are skipped. Choose a new one to read them again, or if the URL now leads to another server."`
 	Load           int              `default:"50" placeholder:"PERCENT" group:"From a URL" help:"Share of the time in which the source works on a request. There is never more than one request at a time."`
 
 	cli.OutOfRangeFlags
@@ -73,7 +74,7 @@ func (c *importCmd) Run(e cli.Env) error {
 	cfg := importer.Config{
 		Tenant: tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(tenant), Retention: tenants.Retention(tenant),
 		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
-		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange,
+		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange, Name: c.Name,
 	}
 	if strings.Contains(c.Source, "://") {
 		err = c.openServer(e, &cfg)
@@ -101,8 +102,8 @@ func (c *importCmd) Run(e cli.Env) error {
 func (c *importCmd) openBlocks(e cli.Env, cfg *importer.Config) (err error) {
 	cfg.Source, err = importer.OpenSource(e.Ctx, c.Source, c.FromTenant)
 	switch {
-	case errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("%w; a URL must start with http:// or https://", err)
+	case errors.Is(err, fs.ErrNotExist): // Do not quote what may be a URL with a password.
+		return fmt.Errorf("open source: %w; a URL must start with http:// or https://", cli.WithoutPath(err))
 	case c.GPU || len(c.Match) > 0 || c.MinTime != "" || c.MaxTime != "":
 		return errors.New("--gpu, --match, --min-time and --max-time apply only to a URL; TSDB blocks are imported whole")
 	}
