@@ -4,6 +4,7 @@
 package pull
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -48,6 +49,7 @@ type Client struct {
 	// is hit once, and not in every window.
 	parts     []part
 	idleUntil time.Time
+	answered  time.Time // When the current response had arrived in full, or zero if that is not known.
 }
 
 // Sink receives the series of responses. A sample can be in several responses, because selectors can overlap and
@@ -145,10 +147,12 @@ func (c *Client) retry(ctx context.Context, attempts int, request func(context.C
 			return err
 		}
 		start := c.Now()
+		c.answered = time.Time{}
 		requestCtx, cancel := context.WithTimeout(ctx, requestTimeout)
 		err := request(requestCtx)
 		cancel()
-		c.idleUntil = start.Add(time.Duration(float64(c.Now().Sub(start)) / c.Load))
+		busy := cmp.Or(c.answered, c.Now()).Sub(start)
+		c.idleUntil = start.Add(time.Duration(float64(busy) / c.Load))
 
 		status := statusOf(err)
 		if status.code == http.StatusTooManyRequests {
@@ -242,10 +246,28 @@ func (c *Client) send(ctx context.Context, r request) (io.ReadCloser, error) {
 		return nil, err
 	}
 	if resp.StatusCode == http.StatusOK && strings.HasPrefix(resp.Header.Get("Content-Type"), r.accept) {
-		return resp.Body, nil
+		return c.readAhead(resp.Body)
 	}
 	defer resp.Body.Close()
 	return nil, newStatusError(r, resp)
+}
+
+const readAheadBytes = 64 << 20
+
+// readAhead lets the server finish all but the largest responses at its own speed. Decoding, which is slower, then
+// takes place during the server's pause.
+func (c *Client) readAhead(body io.ReadCloser) (io.ReadCloser, error) {
+	start, err := io.ReadAll(io.LimitReader(body, readAheadBytes))
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("read response: %w", err), body.Close())
+	}
+	if len(start) < readAheadBytes {
+		c.answered = c.Now()
+	}
+	return struct {
+		io.Reader
+		io.Closer
+	}{io.MultiReader(bytes.NewReader(start), body), body}, nil
 }
 
 func newStatusError(r request, resp *http.Response) error {
