@@ -2,7 +2,6 @@
 prometheus:
   prometheusSpec:
     replicas: 2 # The operator adds the label prometheus_replica, by which Varve deduplicates.
-    retention: 1d
     externalLabels:
       cluster: gpu-1
     remoteWrite:
