@@ -2,8 +2,9 @@ SHELL := /bin/bash
 GO ?= go
 # Every target, and every binary that a test builds, uses these settings, so that each package is compiled once.
 # dedupelabels interns label strings, which halves the memory per series. disable_grpc_modules drops the GCS client's
-# xDS support, which Varve does not use. The code also works without the tags.
-export GOFLAGS := $(GOFLAGS) -trimpath -tags=dedupelabels,disable_grpc_modules
+# xDS support, which Varve does not use, and stdlibjson a JSON library that is slow to compile. The code also works
+# without the tags.
+export GOFLAGS := $(GOFLAGS) -trimpath -tags=dedupelabels,disable_grpc_modules,stdlibjson
 export CGO_ENABLED := 0
 # make lint runs go vet, which would otherwise analyze every dependency again.
 GOTEST := $(GO) test -vet=off
@@ -127,7 +128,7 @@ vulncheck: ## Report known vulnerabilities in the Go code that the binaries can 
 	$(GO) run golang.org/x/vuln/cmd/govulncheck@$(GOVULNCHECK_VERSION) ./cmd/varve ./cmd/fleetgen
 
 .PHONY: generate
-generate: ## Regenerate the configuration and metrics references, and the Grafana dashboards.
+generate: ## Regenerate the configuration and metrics references, the Grafana dashboards and the README's chart.
 	$(GOTEST) -run 'Reference$$' ./cmd/varve -update
 	$(GO) run ./deploy/grafana deploy/grafana/dashboards
 

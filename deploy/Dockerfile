@@ -16,7 +16,7 @@ COPY . .
 COPY --from=ui /src/web/dist web/dist
 ARG VERSION=dev
 ARG TARGETARCH
-ENV CGO_ENABLED=0 GOARCH=$TARGETARCH GOFLAGS="-trimpath -tags=dedupelabels,disable_grpc_modules"
+ENV CGO_ENABLED=0 GOARCH=$TARGETARCH GOFLAGS="-trimpath -tags=dedupelabels,disable_grpc_modules,stdlibjson"
 RUN go build -ldflags "-s -w -X main.version=${VERSION}" -o /out/ ./cmd/varve ./cmd/fleetgen \
     && scripts/licenses.sh go /out/licenses \
     && mkdir /out/data
