@@ -87,9 +87,9 @@ func TestYAMLFilesParse(t *testing.T) {
 			return err
 		}
 		n++
-		var doc map[string]any
+		var doc any // A credentials file is a list.
 		decodeYAML(t, path, &doc)
-		if len(doc) == 0 {
+		if doc == nil {
 			t.Errorf("%s is empty", path)
 		}
 		return nil
