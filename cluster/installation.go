@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/cluster/registry"
 	"github.com/varvedb/varve/cluster/state"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/installation"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
@@ -68,6 +69,9 @@ func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Co
 			if err := c.recordLostRange(ctx, lost); err != nil {
 				return err
 			}
+		}
+		if err := format.CheckObjects(ctx, c.bucket, standaloneObject); err != nil {
+			return err
 		}
 		if err := bucket.Delete(ctx, c.bucket, standaloneObject); err != nil {
 			return err

@@ -139,6 +139,9 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 	if err != nil || bytes.Equal(data, s.uploaded) {
 		return err
 	}
+	if err := format.CheckObjects(ctx, s.bucket, standaloneObject); err != nil {
+		return err
+	}
 	if err := s.bucket.Upload(ctx, standaloneObject, bytes.NewReader(data)); err != nil {
 		return fmt.Errorf("upload %s: %w", standaloneObject, err)
 	}

@@ -212,4 +212,10 @@ func TestUncommittedBlockOfUnsupportedVersion(t *testing.T) {
 	c := env.newCompactor(afterWait)
 	c.RunOnce(t.Context())
 	require.Positive(t, testutil.ToFloat64(c.metrics.failures))
+
+	// The manifest's backup has the version too.
+	require.NoError(t, env.bucket.Upload(t.Context(), future.Name(), strings.NewReader("damaged")))
+	c = env.newCompactor(afterWait)
+	c.RunOnce(t.Context())
+	require.Positive(t, testutil.ToFloat64(c.metrics.failures))
 }

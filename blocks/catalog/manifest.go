@@ -3,6 +3,7 @@ package catalog
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"path"
@@ -70,6 +71,9 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	}
 	data, _ = decompress(backup) // The hash in the manifest's name detects any fault.
 	m, backupErr = block.DecodeManifest(name, data)
+	if errors.Is(backupErr, block.ErrUnsupportedVersion) { // A rebuild must not take the block for lost.
+		return nil, nil, backupErr
+	}
 	if backupErr != nil {
 		return nil, nil, err
 	}

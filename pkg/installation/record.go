@@ -71,6 +71,9 @@ func (r Record) replace(ctx context.Context, bkt objstore.Bucket, old Record) er
 	if old.ID == "" {
 		return bucket.CreateObject(ctx, bkt, Object, data)
 	}
+	if err := format.CheckObjects(ctx, bkt, Object); err != nil { // old may have been read long ago.
+		return err
+	}
 	return bucket.WriteObject(ctx, bkt, Object, data)
 }
 
