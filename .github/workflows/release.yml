@@ -30,6 +30,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          fetch-depth: 0 # For the previous release.
       - uses: actions/setup-go@v5
         with:
           go-version-file: go.mod
@@ -45,6 +46,11 @@ jobs:
         run: |
           echo "VERSION=${GITHUB_REF_NAME#v}" >>"$GITHUB_ENV"
           echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_ENV"
+      - name: Upgrade from the previous release, if there is one
+        run: |
+          if previous=$(git describe --tags --abbrev=0 --match 'v*' --exclude '*-*' HEAD^); then
+            make test-upgrade FROM="$previous"
+          fi
       - run: make release
       # Helm uses Docker's credentials too.
       - uses: docker/login-action@v3
