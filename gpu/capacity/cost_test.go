@@ -193,6 +193,19 @@ func TestOngoingFailure(t *testing.T) {
 	}
 }
 
+func TestFailureOutlastsAJobOnItsGPU(t *testing.T) {
+	s := newStore(t)
+	for _, hour := range []int{3, 6, 9} {
+		s.book(hour, hour+1, 1, "state=unhealthy node=n1 uuid=u1")
+		if hour != 6 {
+			s.during(hour, hour+1, 1, gpu.LedgerFailures, "node=n1 uuid=u1 reason=xid")
+		}
+	}
+	rows := s.report("", monday.AddDate(0, 0, 1)).records("failures")
+	require.Len(t, rows, 2)
+	require.Equal(t, "2026-03-30T07:00:00Z", rows[0].text("to"))
+}
+
 func TestForecastOfEachModel(t *testing.T) {
 	const days = 30
 	s := newStore(t)

@@ -87,6 +87,12 @@ func (o *outage) reasons(rangeStart time.Time) string {
 	return cmp.Or(o.losses.list("reason"), "node not reporting")
 }
 
+// resumesWith reports whether a later loss of one of its GPUs still belongs to the outage. A faulty GPU loses no time
+// while a job works on it, and a new fault would have been counted as a failure.
+func (o *outage) resumesWith(x amount) bool {
+	return x.Get("state") == gpu.Unhealthy && o.losses.list("reason") != ""
+}
+
 // lostStates are those of the seconds in an outage.
 var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked, gpu.Unavailable}
 
@@ -102,6 +108,9 @@ func outagesOf(losses timeline, from time.Time) (outages []*outage) {
 			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), x.Get("failed_node"))
 			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
 			o, failed := byGPU[id], !x.Has("state")
+			if o != nil && o.end.Before(hour) && o.resumesWith(x) {
+				o.end = hour
+			}
 			if o == nil || o.end.Before(hour) || failed {
 				o = byNode[node]
 			}

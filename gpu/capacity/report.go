@@ -511,7 +511,8 @@ func (b builder) notes() []string {
 	}
 	if len(b.data.teams) == 0 {
 		return append(b.statementNotes(),
-			"The ledger has no entries in this time range. If GPUs were reporting, run varve gpu doctor.")
+			"The ledger has no entries in this time range. Check the tenant, and try a later range, such as the last 7 days. "+
+				"If GPUs were reporting, run varve gpu doctor.")
 	}
 	notes := append([]string{}, b.coverageNotes()...)
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
