@@ -150,7 +150,7 @@ func (l *load) logProgress(t int64) {
 	})
 }
 
-// sender scrapes a shard of the targets and sends one request at a time.
+// sender scrapes some of the targets and sends one request at a time.
 type sender struct {
 	load     *load
 	scrapers []*fleet.Scraper

@@ -32,6 +32,10 @@ func TestSessionAndTenantStatus(t *testing.T) {
 		`"matchers":["team=\"x\""],"querier":true,"tenants":["a"]`)
 	require.Contains(t, get("session", "operator"), `"defaultTenant":"anonymous"`)
 
+	_, err := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String(),
+		"--token-file="+writeConfig(t, "restricted"))
+	require.ErrorContains(t, err, "use an unrestricted one")
+
 	own := get("tenant", "reader")
 	require.Contains(t, own, `"max_series":7,`)
 	require.Contains(t, own, `"retention":["{} raw 3d"]`)

@@ -51,7 +51,8 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
-	if _, err := c.fetch(e.Ctx, "status/session", nil, nil); errors.Is(err, errNoEndpoint) {
+	var session struct{ Matchers []string }
+	if _, err := c.fetch(e.Ctx, "status/session", nil, &session); errors.Is(err, errNoEndpoint) {
 		return fmt.Errorf("%s is not a Varve server: %w", c.URL.Redacted(), err)
 	} else if err != nil {
 		return err
@@ -70,6 +71,9 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	d, err := m.Diagnose(e.Ctx, c.evaluate, time.UnixMilli(at), patient)
 	if err != nil {
 		return err
+	}
+	if len(session.Matchers) > 0 && d.Silent() {
+		return errors.New("this token is restricted to some series, and sees no exporter; use an unrestricted one")
 	}
 	d.Problems = slices.Insert(d.Problems, 0, listed.Problems...)
 	for _, warning := range warnings {

@@ -94,7 +94,7 @@ func (c *importCmd) Run(e cli.Env) error {
 	err = importer.Run(e.Ctx, cfg)
 	if err == nil && c.GPU && !c.DryRun {
 		fmt.Fprintln(e.Stdout, `next: a running Varve now computes the GPU model for these days; "varve capacity" and the `+
-			"Capacity page say which hours are still missing")
+			"Capacity page say which hours are still provisional")
 	}
 	return err
 }
