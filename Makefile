@@ -131,6 +131,7 @@ vulncheck: ## Report known vulnerabilities in the Go code that the binaries can 
 generate: ## Regenerate the configuration and metrics references, the Grafana dashboards and the README's chart.
 	$(GOTEST) -run 'Reference$$' ./cmd/varve -update
 	$(GO) run ./deploy/grafana deploy/grafana/dashboards
+	$(GO) run ./docs/chart <README.md >docs/images/benchmarks.svg
 
 .PHONY: proto
 proto: ## Regenerate code from proto/*.proto (needs protoc).

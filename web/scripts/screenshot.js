@@ -1,31 +1,21 @@
-// Saves the README's picture of the fleet page. It starts the demo, unless it is given the URL of a page.
-import { spawn } from "node:child_process";
-import { createInterface } from "node:readline";
-import { eventually, launchBrowser, settled } from "../test/harness.js";
+// Saves the pictures in docs/images. Pass the URL of a demo whose history is complete, unless it has the default one.
+import { launchBrowser, settled } from "../test/harness.js";
 
-async function startDemo() {
-  const env = { ...process.env, LISTEN: "127.0.0.1:9533" };
-  const demo = spawn("../scripts/demo.sh", { env, stdio: ["ignore", "pipe", "inherit"] });
-  process.on("exit", () => demo.kill());
-  for await (const line of createInterface(demo.stdout)) {
-    if (line.includes("Press Ctrl-C")) return `http://${env.LISTEN}`;
-  }
-  throw new Error("The demo did not start.");
-}
+const url = process.argv[2] ?? "http://127.0.0.1:9433";
+const query = 'varve:ledger_workload_seconds{workload="diffusion-xl-pretrain-tgjh7"}';
+const { data } = await (await fetch(`${url}/api/v1/query?${new URLSearchParams({ query })}`)).json();
+const { cluster, team, workload } = data.result[0].metric;
+const pictures = {
+  job: { path: `workload?${new URLSearchParams({ cluster, team, workload, range: "3h" })}`, height: 860 },
+  fleet: { path: "?range=6h", height: 900 },
+  capacity: { path: "capacity?range=last-month", height: 900 },
+};
 
-const url = process.argv[2] ?? `${await startDemo()}/?range=6h`;
 const browser = await launchBrowser();
-const viewport = { width: 1360, height: 900 };
-const page = await browser.newPage({ viewport, colorScheme: "dark" });
-await eventually(async () => {
-  await page.goto(url);
-  await page.getByRole("application").waitFor({ timeout: 15_000 });
-});
-await settled(page);
-// This banner is about the demo's setup, not about its fleet.
-await page.getByRole("alert", { name: "No Alertmanager" }).evaluateAll((all) => all.forEach((e) => e.remove()));
-const { y, height } = await page.getByRole("region", { name: "GPUs by state" }).boundingBox();
-const clip = { x: 0, y: 0, width: viewport.width, height: y + height + 15 };
-await page.screenshot({ path: "../docs/images/fleet.png", fullPage: true, clip });
+for (const [name, { path, height }] of Object.entries(pictures)) {
+  const page = await browser.newPage({ viewport: { width: 1360, height }, colorScheme: "dark" });
+  await page.goto(`${url}/${path}`);
+  await settled(page);
+  await page.screenshot({ path: `../docs/images/${name}.png` });
+}
 await browser.close();
-process.exit(); // This stops the demo.
