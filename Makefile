@@ -13,6 +13,7 @@ VERSION ?= $(patsubst v%,%,$(shell git describe --tags --always --dirty 2>/dev/n
 LDFLAGS := -s -w -X main.version=$(VERSION)
 PLATFORMS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64
 IMAGE ?= varve
+DURATION ?= 2h
 GOVULNCHECK_VERSION := v1.11.0
 GOLANGCI_LINT_VERSION := v2.15.0
 GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
@@ -108,6 +109,11 @@ race: ## Run the fast tests, and the servers they start, with the race detector 
 .PHONY: faults
 faults: ## Inject 100 faults into a cluster in network namespaces (needs root). Set VARVE_SEED to reproduce a run.
 	VARVE_SEED=$(SEED) VARVE_FAULTS=100 $(GOTEST) -count=1 -timeout 60m -v -run TestClusterFaults ./e2e
+
+.PHONY: soak
+soak: ## Run a cluster on MinIO with Prometheus and Alertmanager for DURATION (2h). BINARY selects a release binary.
+	VARVE_SOAK='$(DURATION)' VARVE_SOAK_BINARY='$(abspath $(BINARY))' VARVE_TOOLS_REQUIRED=1 \
+	  ./scripts/with-stores.sh $(GOTEST) -count=1 -timeout 0 -v -run TestSoak ./e2e
 
 .PHONY: lint
 lint: $(GOLANGCI_LINT) ## Run golangci-lint and check go.mod.

@@ -30,8 +30,7 @@ func TestNotificationLinksToItsGPU(t *testing.T) {
 	t.Cleanup(slack.Close)
 	template, err := filepath.Abs("../deploy/examples/alertmanager/varve.tmpl")
 	require.NoError(t, err)
-	config, address := filepath.Join(t.TempDir(), "alertmanager.yml"), freeAddress(t)
-	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, `
+	alertmanager := startAlertmanagerWith(t, fmt.Sprintf(`
 templates: [%q]
 route: {receiver: slack, group_wait: 0s}
 receivers:
@@ -41,10 +40,7 @@ receivers:
         title: '{{ template "varve.title" . }}'
         title_link: '{{ template "varve.link" . }}'
         text: '{{ template "varve.slack" . }}'
-        fallback: '{{ template "varve.text" . }}'`, template, slack.URL), 0o666))
-	alertmanager := &server{url: "http://" + address, process: startProcess(t, toolPath(t, "alertmanager"),
-		"--config.file="+config, "--storage.path="+t.TempDir(), "--web.listen-address="+address, "--cluster.listen-address=")}
-	alertmanager.waitReady()
+        fallback: '{{ template "varve.text" . }}'`, template, slack.URL))
 
 	varve := startVarve(t, t.TempDir(), "--gpu.model", "--alertmanager.url="+alertmanager.url,
 		"--rules.evaluation-interval=1s", "--rules.query-offset=0s", "--rules.poll-interval=200ms").withTenant("acme")
@@ -67,4 +63,15 @@ receivers:
 	for _, text := range []string{message.Text, message.Fallback} {
 		require.Regexp(t, `(?s)GPU 3 of n1 has lost.*`+link+`.*Drain and reboot.*/runbook#`, text)
 	}
+}
+
+// startAlertmanagerWith starts an Alertmanager with the given configuration, and waits until it is ready.
+func startAlertmanagerWith(t *testing.T, yaml string) *server {
+	t.Helper()
+	config, address := filepath.Join(t.TempDir(), "alertmanager.yml"), freeAddress(t)
+	require.NoError(t, os.WriteFile(config, []byte(yaml), 0o666))
+	alertmanager := &server{url: "http://" + address, process: startProcess(t, toolPath(t, "alertmanager"),
+		"--config.file="+config, "--storage.path="+t.TempDir(), "--web.listen-address="+address, "--cluster.listen-address=")}
+	alertmanager.waitReady()
+	return alertmanager
 }

@@ -168,7 +168,6 @@ func startPrometheus(
 	t *testing.T, binary, fleetAddr, trainerAddr, varveAddr, tenant, write, scrape string, args ...string,
 ) *server {
 	t.Helper()
-	dir := t.TempDir()
 	config := fmt.Sprintf(`
 global: {scrape_interval: 1s, scrape_timeout: 900ms}
 scrape_configs:
@@ -186,6 +185,13 @@ remote_write:
     metadata_config: {send: %v, send_interval: 2s}
     %s
 `, fleetAddr, trainerAddr, scrape, varveAddr, tenant, write == "", write)
+	return startPrometheusWith(t, binary, config, args...)
+}
+
+// startPrometheusWith starts a Prometheus with the given configuration, and waits until it is ready.
+func startPrometheusWith(t *testing.T, binary, config string, args ...string) *server {
+	t.Helper()
+	dir := t.TempDir()
 	file := filepath.Join(dir, "prometheus.yml")
 	require.NoError(t, os.WriteFile(file, []byte(config), 0o666))
 	addr := freeAddress(t)
