@@ -184,6 +184,7 @@ func TestSyncRepairsMissedLeave(t *testing.T) {
 	a, b, c := tc.start("a", nil), tc.start("b", nil), tc.start("c", nil)
 	tc.waitFor(a, "all members", alive("a", "b", "c"))
 	tc.waitFor(c, "all members", alive("a", "b", "c"))
+	tc.waitFor(b, "all members", alive("a", "b", "c")) // It can only tell those that it knows.
 	require.NoError(t, b.Leave(context.Background()))
 	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
 	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
