@@ -60,8 +60,8 @@ type Config struct {
 	Retention retention.Rules
 }
 
-// Run imports the days that the tenant does not have yet. It skips corrupt TSDB blocks and the series that retention
-// rules out, and returns an error for them after importing the rest.
+// Run imports the days that the tenant does not have yet. It skips corrupt TSDB blocks, the days that a server cannot
+// read and the series that retention rules out, and returns an error for them after importing the rest.
 func Run(ctx context.Context, cfg Config) (err error) {
 	if err := tenant.Validate(cfg.Tenant); err != nil {
 		return err
@@ -269,12 +269,12 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 			defer func() { err = errors.Join(err, o.close()) }()
 		}
 	}
-	if err != nil {
-		return err
+	var m *block.Manifest
+	if err == nil {
+		m, err = im.buildDay(ctx, d, inputs, dir)
 	}
-	m, err := im.buildDay(ctx, d, inputs, dir)
 	if series.KindOf(err) == series.Corrupt {
-		im.finishDay(d, &block.Manifest{}, fmt.Errorf("write %s: %w", cliutil.Day(d.from), err))
+		im.finishDay(d, &block.Manifest{}, fmt.Errorf("%s: %w", cliutil.Day(d.from), err))
 		return nil
 	}
 	if err == nil && m.Samples > 0 {

@@ -33,6 +33,7 @@ type fakeServer struct {
 	// respond writes the lines of an export that starts at the given time.
 	respond       func(w http.ResponseWriter, start time.Time, lines []string)
 	requests      int
+	isDown        bool
 	maxSeconds    int64         // Of a request, unless it is 0.
 	worked, slept time.Duration // They add up to the client's clock.
 }
@@ -60,6 +61,10 @@ func newFakeServer(t *testing.T) *fakeServer {
 func (s *fakeServer) export(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.isDown {
+		http.Error(w, "store is down", http.StatusInternalServerError)
+		return
+	}
 	s.requests++
 	s.worked += time.Second
 	matchers, err := promparser.Parser{}.ParseMetricSelector(r.FormValue("match[]"))
@@ -169,17 +174,37 @@ func TestPullResumes(t *testing.T) {
 	s := newFakeServer(t)
 	s.Concurrency = 1
 	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
-		if start.After(baseTime.Add(30 * time.Hour)) {
-			http.Error(w, "store is down", http.StatusInternalServerError)
-		}
+		s.isDown = start.After(baseTime.Add(30 * time.Hour))
 		sendAll(w, start, lines)
 	}
 	require.ErrorContains(t, s.pull("m"), "store is down")
 	s.requireDays(1)
 
-	s.respond = sendAll
+	s.respond, s.isDown = sendAll, false
 	require.NoError(t, s.pull("m"))
 	require.Contains(t, s.out.String(), "already imported: 1 day")
+	s.requireDays(2)
+}
+
+func TestPullSkipsAnUnreadableDay(t *testing.T) {
+	s := newFakeServer(t)
+	s.Concurrency = 1
+	delivered := 0
+	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		if start.Sub(baseTime).Round(time.Hour) == 4*time.Hour {
+			http.Error(w, "checksum mismatch", http.StatusInternalServerError)
+			return
+		}
+		delivered++
+		sendAll(w, start, lines)
+	}
+	require.ErrorContains(t, s.pull("m"), "failed to import 1 day")
+	require.Regexp(t, `skipped: .* 04:00:00: .*checksum mismatch`, s.out.String())
+	require.Equal(t, 2+12, delivered, "the next day must be read with undivided requests")
+	s.requireDays(1)
+
+	s.respond = sendAll
+	require.NoError(t, s.pull("m"))
 	s.requireDays(2)
 }
 

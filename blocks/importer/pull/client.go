@@ -22,6 +22,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -45,8 +46,8 @@ type Client struct {
 	Config
 	API API
 
-	// INVARIANT: parts together select exactly the series of Selectors. They only get smaller, so a limit of the server
-	// is hit once, and not in every window.
+	// INVARIANT: parts together select exactly the series of Selectors. They stay divided, so a limit of the server is
+	// hit once, and not in every window.
 	parts     []part
 	idleUntil time.Time
 	answered  time.Time // When the current response had arrived in full, or zero if that is not known.
@@ -75,10 +76,9 @@ const (
 // Connect finds the best API that the server offers.
 func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 	c := &Client{Config: cfg}
-	now := cfg.Now().UnixMilli()
 	for _, c.API = range apis() {
 		// An outage must not change the API, because the same series can have other labels in the next one.
-		err = c.probe(ctx, quickAttempts, block.TimeRange{From: now - 1, To: now})
+		err = c.probePresent(ctx)
 		if err == nil || isTransient(err) {
 			break
 		}
@@ -90,6 +90,12 @@ func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 		c.parts = append(c.parts, part{selector: s, span: c.API.Window.Milliseconds()})
 	}
 	return c, nil
+}
+
+// probePresent checks that the server answers, without reading any of its history.
+func (c *Client) probePresent(ctx context.Context) error {
+	now := c.Now().UnixMilli()
+	return c.probe(ctx, quickAttempts, block.TimeRange{From: now - 1, To: now})
 }
 
 // probe asks for a metric that does not exist.
@@ -104,8 +110,22 @@ func (c *Client) String() string {
 	return u.String()
 }
 
-// Read passes all selected samples in a window to sink. The window should not exceed that of the API.
+// Read passes all selected samples in a window to sink. The window should not exceed that of the API. Read returns a
+// series.Corrupt error if the server is up but cannot deliver this window, so that others are worth trying.
 func (c *Client) Read(ctx context.Context, window block.TimeRange, sink Sink) error {
+	undivided := slices.Clone(c.parts)
+	err := c.readParts(ctx, window, sink)
+	if err == nil {
+		return nil
+	}
+	c.parts = undivided // Smaller requests did not help.
+	if mayBeTooLarge(err) && c.probePresent(ctx) == nil {
+		return series.Errorf(series.Corrupt, "%w", err)
+	}
+	return err
+}
+
+func (c *Client) readParts(ctx context.Context, window block.TimeRange, sink Sink) error {
 	for i := 0; i < len(c.parts); {
 		err := c.readPart(ctx, c.parts[i], window, sink)
 		if err == nil {

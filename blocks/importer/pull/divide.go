@@ -26,7 +26,7 @@ const minSpan = int64(time.Minute / time.Millisecond)
 // time, because that helps with every limit on size, and the server then reads each chunk only once.
 func (c *Client) divide(ctx context.Context, p part, tr block.TimeRange) ([]part, error) {
 	err := c.probe(ctx, patientAttempts, block.TimeRange{From: tr.From, To: min(tr.To, tr.From+p.span)})
-	if isTransient(err) { // The server is down.
+	if isTransient(err) { // The server is down, or cannot read this time range.
 		return nil, nil
 	}
 	if err != nil { // It rejects this time range even without any series.
