@@ -109,6 +109,8 @@ const (
 	statusRemoved = "removed"
 	// maxLag is how far the ledger can be behind the clock without a note.
 	maxLag = 10 * time.Minute
+	// minNotedUnknown is the share of unknown time from which a report explains it.
+	minNotedUnknown = 0.05
 )
 
 // Build runs the queries of a report and computes it.
@@ -518,6 +520,11 @@ func (b builder) notes() []string {
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
 		notes = append(notes, fmt.Sprintf("%.0f GPU-hours count as free but may have been allocated, because their "+
 			"exporter reports no workloads.", hours))
+	}
+	if share := b.data.teams.where("state", gpu.Unknown).sum() / b.data.teams.sum(); share >= minNotedUnknown {
+		notes = append(notes, fmt.Sprintf("%.0f%% of the GPU-hours are unknown, because those GPUs reported no "+
+			"utilization. The operator carries them. After an import, all GPUs are unknown until live samples arrive.",
+			100*share))
 	}
 	unobserved := b.data.teams.where("ownership", gpu.Unobserved).where("state", chargedStates...)
 	if hours := unobserved.sum() / 3600; hours >= 0.5 {

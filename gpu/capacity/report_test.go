@@ -268,3 +268,22 @@ func (s *store) handler(settings Settings, now time.Time) *Handler {
 		Now:  func() time.Time { return now },
 	})
 }
+
+func TestReportExplainsWhatItLacks(t *testing.T) {
+	s, end := newLedger(t, 1, func(int) float64 { return 50 })
+	text := func(params string) string {
+		var out strings.Builder
+		require.NoError(t, s.report(params, end).WriteText(&out, 200, false))
+		return out.String()
+	}
+	require.Contains(t, text("range=last-month"), "no entries in this time range")
+	require.NotContains(t, text("range=last-month"), "Inventory", "zeros would look like a result")
+	require.Contains(t, text("range=1d"), "Inventory")
+	require.NotContains(t, text("range=1d"), "are unknown")
+
+	require.NoError(t, s.append(t.Context(), promql.Matrix{{
+		Metric: labels.FromStrings("__name__", gpu.LedgerTeamSeconds, "state", gpu.Unknown),
+		Floats: []promql.FPoint{{T: end.UnixMilli(), F: 800 * 3600}},
+	}}))
+	require.Contains(t, text("range=1d"), "25% of the GPU-hours are unknown")
+}

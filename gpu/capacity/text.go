@@ -31,8 +31,10 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 		w.section(f.Title + ": " + f.Answer)
 		w.paragraph("  ", f.Detail)
 	}
-	w.section("")
-	w.table(r.summaryColumns())
+	if slices.ContainsFunc(r.Summary, func(f Figure) bool { return f.Value != nil && f.Value != 0.0 }) {
+		w.section("")
+		w.table(r.summaryColumns())
+	}
 	for _, f := range r.Summary {
 		query(f.Title, f.Query)
 	}
