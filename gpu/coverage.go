@@ -65,27 +65,27 @@ var alertNeeds = []struct {
 }
 
 // checkAlerts lists the alerts that are limited on some GPUs of a source, and the configuration that would help.
-func (d *doctor) checkAlerts(s *source, ids []string) {
+func (d *doctor) checkAlerts(s *source, devices []*device) {
 	var lines []string
 	limited := map[[2]string]bool{} // By alert and GPU.
 	for _, need := range alertNeeds {
-		lacking := slices.DeleteFunc(slices.Clone(ids), func(id string) bool {
-			return slices.ContainsFunc(need.oneOf, func(f field) bool { return d.has[gpuField{id, f}] })
-		})
+		lacking, onWholeNode := d.lacking(devices, need.oneOf)
 		if len(lacking) == 0 {
 			continue
 		}
 		status := need.status
 		lacks, enable := s.supply(need.oneOf)
-		lines = append(lines, enable...)
+		if onWholeNode { // Otherwise the exporters have the field enabled, and a GPU does not deliver it.
+			lines = append(lines, enable...)
+		}
 		if len(lacks) == 0 {
 			lacks = []string{"support by the exporter"}
 			status = strings.Replace(status, unconfirmed, cannotFire, 1)
 		}
 		for alert := range strings.FieldsSeq(need.alerts) {
 			before := len(limited)
-			for _, id := range lacking {
-				limited[[2]string{alert, id}] = true
+			for _, g := range lacking {
+				limited[[2]string{alert, g.id}] = true
 			}
 			if n := len(limited) - before; n > 0 {
 				d.Alerts = append(d.Alerts, AlertCoverage{alert, status, n, lacks})
@@ -96,6 +96,19 @@ func (d *doctor) checkAlerts(s *source, ids []string) {
 	if len(lines) > 0 && s.Enable.Line != "" {
 		d.report(strings.Join(slices.Compact(lines), "\n"), "%s:", s.Enable.Where)
 	}
+}
+
+// lacking returns the GPUs that have none of the fields, and whether they include all GPUs of some node.
+func (d *doctor) lacking(devices []*device, oneOf []field) (lacking []*device, onWholeNode bool) {
+	supplied := map[[2]string]bool{} // By cluster and node.
+	for _, g := range devices {
+		if slices.ContainsFunc(oneOf, func(f field) bool { return d.has[gpuField{g.id, f}] }) {
+			supplied[[2]string{g.cluster, g.node}] = true
+		} else {
+			lacking = append(lacking, g)
+		}
+	}
+	return lacking, slices.ContainsFunc(lacking, func(g *device) bool { return !supplied[[2]string{g.cluster, g.node}] })
 }
 
 // supply returns the metrics or labels that would supply some fields, and the lines that enable the metrics.

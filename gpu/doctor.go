@@ -153,18 +153,18 @@ func (d *doctor) reportOnce(fix, format string, args ...any) {
 
 // checkExporter describes the reporting GPUs that a reader finds, and what they lack.
 func (d *doctor) checkExporter(from reader, rows []*row) {
-	ids, conventions := map[string]bool{}, map[string]bool{}
+	devices, conventions := map[string]*device{}, map[string]bool{}
 	for _, r := range rows {
 		if r.read == from.presence && r.showsGPU() && r.device != nil && r.device.reporting(d.Time.UnixMilli()) {
-			ids[r.device.id] = true
+			devices[r.device.id] = r.device
 			r.addConventions(conventions, d.cfg)
 		}
 	}
-	if len(ids) == 0 {
+	if len(devices) == 0 {
 		return
 	}
 	name := cmp.Or(from.presence.Exporter, from.presence.Name)
-	d.Exporters = append(d.Exporters, Exporter{name, len(ids), slices.Sorted(maps.Keys(conventions))})
+	d.Exporters = append(d.Exporters, Exporter{name, len(devices), slices.Sorted(maps.Keys(conventions))})
 	for _, r := range from.reads { // The rows do not tell, because they are only those that satisfy a condition.
 		for _, s := range d.instant("%s", r.scan.inputs[0][:1]) {
 			found := &row{labelSet: newLabelSet(r.schema.appendKey(nil, s.Metric)), read: r}
@@ -172,7 +172,7 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 			d.has[gpuField{found.id, r.field}], d.has[gpuField{found.twinID(d.cfg), r.field}] = true, true
 		}
 	}
-	d.checkAlerts(from.presence.source, slices.Collect(maps.Keys(ids)))
+	d.checkAlerts(from.presence.source, slices.Collect(maps.Values(devices)))
 }
 
 // addConventions notes the labels in which a presence row names its node, its workload and the like.

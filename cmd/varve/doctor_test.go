@@ -313,3 +313,18 @@ func TestDoctorAsksTheRuler(t *testing.T) {
 	assert.Regexp(t, `GPUUnhealthy +cannot fire +1 +bad`, out)
 	assert.Contains(t, out, "ALERTS ARE FIRING, BUT NOBODY IS NOTIFIED")
 }
+
+func TestDoctorAsksOnlyForFieldsThatAnExporterLacks(t *testing.T) {
+	p := startClinic(t)(t)
+	add := func(metric, node, index string) { p.add(metric, 50, 0, "Hostname", node, "gpu", index, "UUID", node+index) }
+	const advice = "DCGM_FI_DEV_MEMORY_TEMP, gauge, "
+	add("DCGM_FI_DEV_GPU_UTIL", "a", "0")
+	add("DCGM_FI_DEV_GPU_UTIL", "a", "1")
+	add("DCGM_FI_DEV_MEMORY_TEMP", "a", "0")
+	out := p.examine()
+	require.Contains(t, out, "cannot fire 1 DCGM_FI_DEV_MEMORY_TEMP")
+	require.NotContains(t, out, advice)
+
+	add("DCGM_FI_DEV_GPU_UTIL", "b", "0")
+	require.Contains(t, p.examine(), advice)
+}
