@@ -165,6 +165,9 @@ func TestTeamSeesGPUWhileItHoldsIt(t *testing.T) {
 		require.Contains(t, asTeam(constant), `"metric"`, asTeam(metric+"[1h]"))
 		require.NotContains(t, asTeam(metric), `"metric"`, "the team has released the GPU")
 	}
+	status, body := s.send(t, http.MethodGet, "/api/v1/alerts", "Authorization", "Bearer token")
+	require.Equal(t, http.StatusForbidden, status)
+	require.Contains(t, body, "ALERTS_FOR_WORKLOAD instead")
 	require.NotContains(t, asTeam(`{uuid!=""}[1h]`), "secret")
 	require.NotContains(t, asTeam(`{uuid!="", namespace!="own"}[1h]`), `"metric"`)
 	require.NotContains(t, query(`(count by (uuid, alertname) (ALERTS_FOR_WORKLOAD) > 1)[5m:1s]`), `"metric"`)

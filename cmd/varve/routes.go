@@ -113,7 +113,8 @@ func (s *server) routes() (routes []route) {
 	}
 	if s.ruler != nil {
 		rules := s.ruler.Handler().ServeHTTP
-		add(readTenant, rules, "/api/v1/rules", "/api/v1/alerts")
+		alerts := auth.Policy{Scope: auth.Read, Instead: "query ALERTS and ALERTS_FOR_WORKLOAD"}
+		add(alerts, rules, "/api/v1/rules", "/api/v1/alerts")
 		add(info, rules, "/api/v1/alertmanagers")
 		add(auth.Policy{Scope: auth.Read, Matchers: true}, rules, "/api/v1/rules/backtest")
 		add(adminTenant, rules, "/api/v1/rules/backfill") // It bypasses the limits of writes.

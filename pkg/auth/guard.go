@@ -28,6 +28,8 @@ type Policy struct {
 	// Matchers is set if the route enforces Principal.Matchers, or reveals nothing about series. Other routes deny
 	// principals with matchers.
 	Matchers bool
+	// Instead tells a principal that is denied for its matchers what to use, such as "query up".
+	Instead string
 	// Operator requires AnyTenant even of a route that concerns one tenant.
 	Operator bool
 }
@@ -160,7 +162,8 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 	case !hasScope:
 		err = deny(http.StatusForbidden, "credential %q lacks the %s scope", p.Name, policy.Scope)
 	case len(p.Matchers) > 0 && !policy.Matchers:
-		err = deny(http.StatusForbidden, "this endpoint cannot enforce the label matchers of credential %q", p.Name)
+		err = deny(http.StatusForbidden, "this endpoint cannot enforce the label matchers of credential %q; %s instead",
+			p.Name, cmp.Or(policy.Instead, "use a credential without matchers"))
 	case policy.Tenancy == AllTenants && !p.HasTenant(AnyTenant):
 		err = deny(http.StatusForbidden, "this endpoint concerns all tenants, but credential %q has only some", p.Name)
 	case policy.Operator && !p.HasTenant(AnyTenant):
