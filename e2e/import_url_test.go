@@ -84,9 +84,9 @@ func (h sourceHistory) startPrometheus(t *testing.T, tool string, args ...string
 	return s.url
 }
 
-func (h sourceHistory) startVictoriaMetrics(t *testing.T) string {
+func (h sourceHistory) startVictoriaMetrics(t *testing.T, binary string) string {
 	addr := freeAddress(t)
-	s := &server{url: "http://" + addr, process: startProcess(t, toolPath(t, "victoria-metrics-debian"),
+	s := &server{url: "http://" + addr, process: startProcess(t, binary,
 		"-httpListenAddr="+addr, "-storageDataPath="+t.TempDir(), "-search.maxExportSeries=4", "-memory.allowedBytes=200MB")}
 	s.waitReady()
 	h.send(s, 0, sourceSteps+1)
@@ -94,6 +94,30 @@ func (h sourceHistory) startVictoriaMetrics(t *testing.T) string {
 	require.NoError(t, err)
 	require.NoError(t, resp.Body.Close())
 	return s.url
+}
+
+// startThanos starts a querier in front of a Prometheus and its sidecar.
+func (h sourceHistory) startThanos(t *testing.T) string {
+	binary, sidecar := peerPath(t, "thanos"), freeAddress(t)
+	start := func(args ...string) *server {
+		addr := freeAddress(t)
+		s := &server{url: "http://" + addr, process: startProcess(t, binary, append(args, "--http-address="+addr)...)}
+		s.waitReady()
+		return s
+	}
+	start("sidecar", "--grpc-address="+sidecar, "--prometheus.url="+h.startPrometheus(t, "prometheus-3"),
+		"--store.limits.request-series=4")
+	querier := start("query", "--grpc-address="+freeAddress(t), "--endpoint="+sidecar)
+	querier.waitLog("adding new sidecar")
+	return querier.url
+}
+
+// peerPath is like toolPath for a store that has to be built from source, and so is never required.
+func peerPath(t *testing.T, name string) string {
+	if _, err := os.Stat(filepath.Join("..", ".tools", name)); err != nil {
+		t.Skipf("%s has not been built into .tools", name)
+	}
+	return toolPath(t, name)
 }
 
 // startGateway forwards requests with a token and a tenant. Like Thanos, it offers no remote read.
@@ -150,11 +174,16 @@ func TestImportFromURL(t *testing.T) {
 	t.Run("Prometheus 2, only GPUs", func(t *testing.T) {
 		h.check(t, samples(2*sourceNodes*(sourceSteps+1)), true, "--gpu", h.startPrometheus(t, "prometheus-2"))
 	})
-	t.Run("VictoriaMetrics with a limit on series", func(t *testing.T) {
-		source := h.startVictoriaMetrics(t)
+	withLimitOnSeries := func(t *testing.T, binary string) {
+		source := h.startVictoriaMetrics(t, binary)
 		varve := h.check(t, samples(3*sourceNodes*(sourceSteps+1)), true, source)
 		require.Len(t, varve.instant("other == +Inf", h.at(1)), sourceNodes)
 		h.check(t, samples(2*sourceNodes*(sourceSteps+1)), true, "--gpu", source)
+	}
+	t.Run("Debian's VictoriaMetrics", func(t *testing.T) { withLimitOnSeries(t, toolPath(t, "victoria-metrics-debian")) })
+	t.Run("current VictoriaMetrics", func(t *testing.T) { withLimitOnSeries(t, peerPath(t, "victoria-metrics")) })
+	t.Run("Thanos with a limit on series", func(t *testing.T) {
+		h.check(t, samples(2*sourceNodes*sourceSteps), false, "--gpu", h.startThanos(t))
 	})
 	t.Run("query API with a limit on samples", func(t *testing.T) {
 		source := startGateway(t, h.startPrometheus(t, "prometheus-3", "--query.max-samples=30"))
