@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -69,4 +70,18 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 
 	require.NoError(t, os.WriteFile(filepath.Join(dir, standaloneFile), []byte("{"), 0o666))
 	require.Equal(t, []series.LostRange{{To: 50}}, newStandalone(nil, dir, 50).LostRanges(), "corrupt record")
+}
+
+func TestStandaloneLeavesNewerRecordAlone(t *testing.T) {
+	t.Parallel()
+	bkt := objstore.NewInMemBucket()
+	running := newStandalone(bkt, t.TempDir(), 10)
+	require.NoError(t, running.sync(t.Context(), 5))
+	require.NoError(t, bkt.Upload(t.Context(), standaloneObject, strings.NewReader(`{"format":2}`)))
+	before := bkt.Objects()
+	require.ErrorIs(t, running.sync(t.Context(), 4), format.ErrNewer)
+	successor := newStandalone(bkt, t.TempDir(), 20)
+	require.ErrorIs(t, successor.sync(t.Context(), 15), format.ErrNewer)
+	require.Error(t, successor.Ready())
+	require.Equal(t, before, bkt.Objects())
 }

@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"crypto/sha256"
 	"fmt"
 	"math"
 	"path"
@@ -156,6 +157,28 @@ func TestJobResumes(t *testing.T) {
 			env.requireSamples()
 		})
 	}
+}
+
+func TestNewerShardIsLeftAlone(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadShards(4, 0, fleetSeries("x"))
+	env.uploadShards(4, 1, fleetSeries("x"))
+	c := env.newCompactor(afterWait)
+	c.opts.Owns, c.opts.Catalog.UndoWindow = ownsShards(0, 1), 0
+	env.compactAt(c, afterWait)
+	const manifest = `{"version":2}`
+	hash := sha256.Sum256([]byte(manifest))
+	name, newer := env.objectsWith("/staged/")[0], fmt.Appendf(nil, "part-%x.json\n%s", hash[:8], manifest)
+	require.NoError(t, bucket.WriteObject(t.Context(), env.bucket, name, newer))
+	files := env.objectsWith(".parquet")
+	c.opts.Owns = ownsShards(0, 1, 2, 3)
+	for hours := range time.Duration(4) {
+		env.compactAt(c, afterWait.Add(3*hours*time.Hour))
+	}
+	stored, err := bucket.ReadObject(t.Context(), env.bucket, name, 1<<20)
+	require.NoError(t, err)
+	require.Equal(t, newer, stored)
+	require.Subset(t, env.objectsWith(".parquet"), files)
 }
 
 func TestShardsOfOutdatedJobAreDeleted(t *testing.T) {

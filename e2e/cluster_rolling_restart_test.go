@@ -238,6 +238,15 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 		}
 		return nil
 	})
+	repeat("other RPCs", func() error {
+		for _, path := range []string{"labels", "metadata", "rules", "status/tsdb"} {
+			if resp := pastReader.get("/api/v1/"+path, nil); resp.Status != "success" {
+				return fmt.Errorf("%s: %s", path, resp.Error)
+			}
+		}
+		time.Sleep(100 * time.Millisecond)
+		return nil
+	})
 	for _, binary := range binaries[1:] {
 		c.binary = binary
 		for i, name := range names {

@@ -13,6 +13,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
@@ -47,6 +48,26 @@ func TestRoundTrip(t *testing.T) {
 	got, err = NewReader(bkt).List(ctx)
 	require.NoError(t, err)
 	require.Equal(t, []Entry{b}, got)
+}
+
+// All later releases must read this entry, which has every field of release 0.1.
+func TestReadsFormat1(t *testing.T) {
+	zeros := strings.Repeat("0", 252)
+	stored := `{"format":1,"name":"a","zone":"z","host":"h","cluster":"c","held":"02` + zeros + `80",
+		"written":"1970-01-01T00:00:02Z","lost":"80` + zeros + `00","lost_at":"1970-01-01T00:00:01Z","joining":true,
+		"disk_generation":3,"watermark":5,"lost_watermark":4,"under_replicated":true,"lost_range":{"from":6,"to":7},
+		"recovery_uploads":{"b":8},"has_compactor":true}`
+	const name = "__varve__/ingesters/a.d/00000000000000002000.json"
+	bkt := objstore.NewInMemBucket()
+	require.NoError(t, bkt.Upload(t.Context(), name, strings.NewReader(stored)))
+	got, err := NewReader(bkt).List(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, []Entry{{
+		Name: "a", Zone: "z", Host: "h", Cluster: "c", Held: slots.Of(1, 1023), Written: time.Unix(2, 0).UTC(),
+		Lost: slots.Of(7), LostAt: time.Unix(1, 0).UTC(), Joining: true, DiskGeneration: 3, Watermark: 5, LostWatermark: 4,
+		UnderReplicated: true, LostRange: &series.LostRange{From: 6, To: 7}, RecoveryUploads: map[string]int64{"b": 8},
+		HasCompactor: true,
+	}}, got)
 }
 
 func TestRemoveIfKeepsConcurrentWrite(t *testing.T) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"archive/zip"
+	"compress/gzip"
 	"errors"
 	"flag"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -66,9 +68,10 @@ func TestWriteFixture(t *testing.T) {
 	s.deleteMatching("hidden")
 
 	status, body := s.server.request(t, http.MethodPost, "/prometheus/config/v1/rules/team",
-		"{name: stored, rules: [{alert: Hot, expr: temperature > 90}]}")
+		"{name: stored, interval: 10s, query_offset: 0s, rules: [{alert: Hot, expr: vector(95) > 90}]}")
 	require.Equal(t, http.StatusAccepted, status, body)
-	for _, age := range []time.Duration{4, 1, 2} { // The last sample is out of order.
+	s.requireFixtureAlert()
+	for _, age := range []time.Duration{256, 4, 1, 2} { // The last sample is out of order.
 		request, err := (&prompb.WriteRequest{
 			Timeseries: []prompb.TimeSeries{{
 				Labels:  []prompb.Label{{Name: "__name__", Value: "recent"}},
@@ -78,8 +81,13 @@ func TestWriteFixture(t *testing.T) {
 		}).Marshal()
 		require.NoError(t, err)
 		require.Equal(t, http.StatusNoContent, s.postWrite(request).Code)
+		if age == 256 { // This leaves an uploaded TSDB block on the disk.
+			require.NoError(t, s.server.ingester.Flush(t.Context()))
+		}
 	}
 	s.stop()
+	out, err := s.catalogCommand("backup", filepath.Join(s.dir, "backup"))
+	require.NoError(t, err, out)
 
 	require.NoError(t, os.RemoveAll(filepath.Join(s.dir, "querier"))) // A cache would hide the bucket.
 	file, err := os.OpenFile(filepath.Join(fixtureDir, *newFixture+".zip"), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
@@ -101,6 +109,11 @@ func (s *simulation) importFixtureDay() {
 					storage.AppendV2Options{})
 				require.NoError(s.t, err)
 			}
+			for id := 0; i == 119 && id < 1000; id++ { // Enough series for a projection.
+				_, err := app.Append(0, labels.FromStrings("__name__", "wide", "id", fmt.Sprint(id)), 0, at, float64(id), nil, nil,
+					storage.AppendV2Options{})
+				require.NoError(s.t, err)
+			}
 		}
 	})
 	env := cli.Env{Ctx: s.t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}
@@ -116,7 +129,7 @@ func openFixture(t *testing.T, file string) *simulation {
 	s := newStoppedSimulation(t, 0)
 	require.NoError(t, os.CopyFS(s.dir, archive))
 	s.rules = fixtureRetention()
-	s.setTime(fixtureEnd)
+	s.setTime(fixtureEnd.Add(2 * time.Minute))
 	return s
 }
 
@@ -132,6 +145,7 @@ func TestReadsFixtures(t *testing.T) {
 			out, err := s.catalogCommand("verify")
 			require.NoError(t, err, out)
 			s.requireFixture()
+			s.requireFixtureAlert()
 			_, body := s.server.request(t, http.MethodGet, "/api/v1/metadata?metric=recent", "")
 			require.Contains(t, body, "Only on disk.")
 			s.requireValues("", "count_over_time(hidden[1d])", fixtureDay.Add(day))
@@ -151,10 +165,36 @@ func TestReadsFixtures(t *testing.T) {
 			s.start()
 			s.requireFixture()
 		})
+		t.Run(filepath.Base(file)+" from its backup", func(t *testing.T) {
+			s := openFixture(t, file)
+			backup := filepath.Join(s.dir, "backup")
+			s.dir = t.TempDir()
+			out, err := s.catalogCommand("restore", backup)
+			require.NoError(t, err, out)
+			s.start()
+			s.requireFixtureBucket()
+			s.requireFixtureAlert() // Without the disk, only the ruler's checkpoint knows when it began.
+		})
 	}
 }
 
+// requireFixtureAlert waits for the stored rule's alert, which must have begun while the fixture was written.
+func (s *simulation) requireFixtureAlert() {
+	var body string
+	require.Eventually(s.t, func() bool {
+		s.setTime(s.now.Add(100 * time.Millisecond))
+		_, body = s.server.request(s.t, http.MethodGet, "/api/v1/alerts", "")
+		return strings.Contains(body, "firing")
+	}, 5*time.Minute, 100*time.Millisecond)
+	require.Regexp(s.t, `"activeAt":"2100-02-10T00:(29|30)`, body)
+}
+
 func (s *simulation) requireFixture() {
+	s.requireFixtureBucket()
+	require.Equal(s.t, "7", s.values("sum_over_time(recent[10m])", fixtureEnd))
+}
+
+func (s *simulation) requireFixtureBucket() {
 	end := fixtureDay.Add(day)
 	for query, want := range map[string]string{
 		`sum_over_time(decimal{node="n"}[1d])`: "540",
@@ -168,12 +208,20 @@ func (s *simulation) requireFixture() {
 	}
 	require.Equal(s.t, "1036080", s.values("sum_over_time(expired[1d])", end), "only its aggregates are left")
 	require.Equal(s.t, "543", s.values("histogram_count(hist)", fixtureDay.Add(2*time.Hour)))
-	require.Equal(s.t, "7", s.values("sum_over_time(recent[10m])", fixtureEnd))
+	require.Equal(s.t, "256", s.values("sum_over_time(recent[1h] offset 4h)", fixtureEnd))
 	ledger := `sum(sum_over_time(varve:ledger_team_seconds{team="a"}[1d]))`
 	require.Equal(s.t, "3600", s.values(ledger, fixtureMonth.Add(day)))
 	s.requireBill("2099-10", map[string]float64{"a": 120}) // Only the statement has the price.
 	_, body := s.server.request(s.t, http.MethodGet, "/prometheus/config/v1/rules/team/stored", "")
-	require.Contains(s.t, body, "temperature > 90")
+	require.Contains(s.t, body, "vector(95) > 90")
+
+	wide := s.post("/api/v1/query_range", url.Values{
+		"query": {"sum(wide)"}, "start": {fixtureDay.Format(time.RFC3339)}, "end": {end.Format(time.RFC3339)}, "step": {"2h"},
+	}, nil)
+	require.Contains(s.t, wide.Body.String(), `"499500"`)
+	_, metrics := s.server.request(s.t, http.MethodGet, "/metrics", "")
+	require.Regexp(s.t, `varve_query_scans_total{source="projection"} [1-9]`, metrics)
+	require.Contains(s.t, metrics, "varve_query_unreadable_projections_total 0")
 }
 
 func TestRefusesNewerFormats(t *testing.T) {
@@ -197,4 +245,29 @@ func TestRefusesNewerFormats(t *testing.T) {
 			require.NoDirExists(t, filepath.Join(s.dir, "ingester"))
 		}
 	}
+}
+
+func TestRefusesNewerBackupsAndStatements(t *testing.T) {
+	t.Parallel()
+	const newer = `{"format":2}`
+	s := openFixture(t, fixtureDir+"/v0.1.zip")
+	replace := func(pattern, content string) {
+		files, _ := filepath.Glob(filepath.Join(s.dir, pattern))
+		require.Len(t, files, 1)
+		require.NoError(t, os.WriteFile(files[0], []byte(content), 0o666))
+	}
+	replace("backup/__varve__/backups/*.json", newer)
+	for _, command := range []string{"backup", "restore"} {
+		_, err := s.catalogCommand(command, filepath.Join(s.dir, "backup"))
+		require.ErrorIs(t, err, format.ErrNewer, command)
+	}
+
+	var compressed strings.Builder
+	w := gzip.NewWriter(&compressed)
+	fmt.Fprint(w, newer)
+	require.NoError(t, w.Close())
+	replace("bucket/__varve__/statements/*/*[0-9].json.gz", compressed.String()) // Its copy must not stand in.
+	s.start()
+	_, err := s.client("capacity", "--range=2099-10")
+	require.ErrorContains(t, err, format.ErrNewer.Error())
 }

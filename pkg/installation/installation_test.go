@@ -245,3 +245,22 @@ func TestOneOfTwoEqualDisksStops(t *testing.T) {
 		require.NoError(t, second.stop())
 	})
 }
+
+func TestStoredHeartbeats(t *testing.T) {
+	for stored, want := range map[string]string{
+		`{"format":1,"number":99,"nonce":"N","place":"host-2"}`: "is in use (host-2)", // As release 0.1 writes it.
+		`{"format":2}`: "newer release",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			objects := objstore.NewInMemBucket()
+			r, _, err := run(t, newSingle(t), &bucket.Client{Bucket: objects})
+			require.NoError(t, err)
+			names, err := bucket.List(t.Context(), objects, "__varve__/heartbeats/")
+			require.NoError(t, err)
+			require.NoError(t, bucket.WriteObject(t.Context(), objects, names[0], []byte(stored)))
+			time.Sleep(time.Minute)
+			require.ErrorContains(t, r.stop(), want)
+			require.Equal(t, stored, string(objects.Objects()[names[0]]))
+		})
+	}
+}
