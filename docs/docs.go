@@ -7,8 +7,8 @@ import (
 	"io/fs"
 )
 
-//go:embed guides/*.md reference/*.md
+//go:embed glossary.md guides/*.md reference/*.md
 var files embed.FS
 
-// Files returns the guides and the references, in Markdown.
+// Files returns the glossary, the guides and the references, in Markdown.
 func Files() fs.FS { return files }

@@ -5,10 +5,11 @@ import { href } from "../lib/url";
 
 const REPOSITORY = "https://github.com/varvedb/varve/blob/main/";
 
-/** Resolves a link on a page of the documentation. Varve has the guides and the references; see docs/docs.go. */
+/** Resolves a link on a page of the documentation. docs/docs.go lists the pages that Varve has. */
 function target(link: string, from: string) {
   const url = new URL(link, `${REPOSITORY}docs/${from}`);
-  const page = url.href.startsWith(REPOSITORY) && url.pathname.match(/\/docs\/((guides|reference)\/.+\.md)$/)?.[1];
+  const embedded = /\/docs\/((glossary|guides\/.+|reference\/.+)\.md)$/;
+  const page = url.href.startsWith(REPOSITORY) && url.pathname.match(embedded)?.[1];
   return page ? href("runbook", { page: page === RUNBOOK ? undefined : page }) + url.hash : url.href;
 }
 
