@@ -23,10 +23,13 @@ const (
 	unconfirmed = "unconfirmed" // Exporters omit the field until the first error.
 )
 
-// Labels that alerts need like fields.
+// Labels and properties that alerts need like fields.
 const (
 	needRack     field = "rack label"
 	needWorkload field = "workload labels"
+	needWhole    field = "a GPU without MIG"
+	// inMIGMode stands in for the fields that such a GPU lacks whatever the exporter's configuration.
+	inMIGMode field = "MIG"
 )
 
 // alertNeeds lists the status of alerts on a GPU that has none of some fields. The first entry that applies counts.
@@ -56,8 +59,9 @@ var alertNeeds = []struct {
 	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeMaxWidth}},
 	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{needWorkload}},
 	{"GPUWorkloadStalled GPUWorkloadBlocked GPUNodeSlow", cannotFire, []field{needWorkload}},
-	{"GPUWorkloadStalled", cannotFire, []field{fieldUtilization}},
-	{"GPUWorkloadStalled", cannotFire, []field{fieldMemoryActivity}},
+	{"GPUWorkloadStalled", cannotFire, []field{needWhole}},
+	{"GPUWorkloadStalled", cannotFire, []field{fieldUtilization, inMIGMode}},
+	{"GPUWorkloadStalled", cannotFire, []field{fieldMemoryActivity, inMIGMode}},
 	{"GPUWorkloadStalled", cannotFire, []field{fieldEnergy}},
 	{"GPUNodeSlow GPUStraggler", cannotFire, []field{fieldClock}},
 	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{fieldUtilization, fieldPartition}},
@@ -114,7 +118,7 @@ func (d *doctor) lacking(devices []*device, oneOf []field) (lacking []*device, o
 // supply returns the metrics or labels that would supply some fields, and the lines that enable the metrics.
 func (s *source) supply(wanted []field) (names, lines []string) {
 	for _, f := range wanted {
-		if f == needRack || f == needWorkload {
+		if f == needRack || f == needWorkload || f == needWhole {
 			names = append(names, string(f))
 		}
 		for _, m := range s.Fields[f] {

@@ -172,6 +172,10 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 			d.has[gpuField{found.id, r.field}], d.has[gpuField{found.twinID(d.cfg), r.field}] = true, true
 		}
 	}
+	for id, g := range devices {
+		isMIG := slices.ContainsFunc(g.info, (*row).isOfInstance) && !d.has[gpuField{id, fieldUtilization}]
+		d.has[gpuField{id, inMIGMode}], d.has[gpuField{id, needWhole}] = isMIG, !isMIG
+	}
 	d.checkAlerts(from.presence.source, slices.Collect(maps.Values(devices)))
 }
 
@@ -200,8 +204,9 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}
 	if len(computed) > 0 {
-		d.report("Allow three minutes after the first samples. Check that a server has the ruler role and lacks "+
-			"--no-gpu.model. For history, see varve rules backfill --gpu.",
+		d.report("Allow three minutes after the first samples, and longer after an import.\n"+
+			"If this persists, check that a server has the ruler role and lacks --no-gpu.model.\n"+
+			"To compute a time in which the model was off, see varve rules backfill --gpu.",
 			"The model is not recorded, so no alert is evaluated.")
 	}
 	return computed

@@ -156,7 +156,7 @@ func TestDoctorOnConventions(t *testing.T) {
 				}
 			}
 			out := p.examine()
-			for _, text := range append(c.want, "16 reporting", "Model: not running") {
+			for _, text := range append(c.want, "16 reporting", "Model: not recorded yet") {
 				assert.Contains(t, out, text)
 			}
 			for _, text := range append(c.unwanted, "seems to hold", "impossible", "matches no GPU", "had no sample") {
@@ -327,4 +327,11 @@ func TestDoctorAsksOnlyForFieldsThatAnExporterLacks(t *testing.T) {
 
 	add("DCGM_FI_DEV_GPU_UTIL", "b", "0")
 	require.Contains(t, p.examine(), advice)
+
+	p.add("DCGM_FI_DEV_POWER_USAGE", 100, 0, "Hostname", "c", "gpu", "0", "UUID", "c0", "GPU_I_ID", "1",
+		"GPU_I_PROFILE", "1g.10gb", "namespace", "team", "pod", "job")
+	p.add("DCGM_FI_PROF_GR_ENGINE_ACTIVE", 0.5, 0, "Hostname", "c", "gpu", "0", "UUID", "c0", "GPU_I_ID", "1")
+	out = p.examine()
+	require.Contains(t, out, "cannot fire 1 a GPU without MIG")
+	require.NotContains(t, out, "DCGM_FI_DEV_GPU_UTIL")
 }

@@ -97,12 +97,11 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 
 func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	state := "not running"
-	if d.ModelRunning {
-		state = "running"
-	}
-	if !d.LastRecorded.IsZero() {
-		state += ", last recorded for " + d.LastRecorded.Format(time.RFC3339)
+	state := "not recorded yet (it starts about three minutes after the first samples)"
+	if last := d.LastRecorded.Format(time.RFC3339); d.ModelRunning {
+		state = "running, last recorded for " + last
+	} else if !d.LastRecorded.IsZero() {
+		state = "not running, last recorded for " + last
 	}
 	fmt.Fprintf(w, "Time:\t%s\nModel:\t%s\n", d.Time.Format(time.RFC3339), state)
 	for _, e := range d.Exporters {
@@ -114,9 +113,9 @@ func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 		c.Reporting, c.Allocated, c.Free, c.AllocationUnknown, c.Missing)
 	for i, a := range d.Alerts {
 		if i == 0 {
-			fmt.Fprint(w, "\nALERT\tSTATUS\tGPUS\tLACKS\n")
+			fmt.Fprint(w, "\nThese alerts lack some input. All others have what they need.\nALERT\tSTATUS\tGPUS\tLACKS\n")
 		}
-		fmt.Fprintf(w, "%s\t%s\t%d\t%s\n", a.Alert, a.Status, a.GPUs, strings.Join(a.Lacks, ", "))
+		fmt.Fprintf(w, "%s\t%s\t%d\t%s\n", a.Alert, a.Status, a.GPUs, strings.Join(a.Lacks, ",\n\t\t\t"))
 	}
 	for _, p := range d.Problems {
 		fmt.Fprintf(w, "\n%s\n  %s\n", p.Summary, strings.ReplaceAll(p.Fix, "\n", "\n  "))
