@@ -164,7 +164,7 @@ func (r *Request) forecastQueries(f *Forecast) map[string]string {
 func (f *Forecast) predict(end time.Time) {
 	days := f.History
 	if len(days) < minHistoryDays {
-		f.Summary = fmt.Sprintf("No forecast: it needs %d days of history, and there are %d.", minHistoryDays, len(days))
+		f.Summary = fmt.Sprintf("No forecast: it needs %d days of history, but has %d.", minHistoryDays, len(days))
 		return
 	}
 	last := days[len(days)-1]

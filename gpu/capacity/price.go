@@ -284,7 +284,7 @@ func (r *Request) describePrices() string {
 // priceNotes name the GPUs without a price, and the prices without a GPU, which are often misspelled.
 func (b builder) priceNotes() (notes []string) {
 	if !b.isPriced() {
-		return []string{"There are no costs, because no price is set. Give one, or start Varve with --capacity.prices-file."}
+		return []string{"There are no costs, because no price is set. Give one, or start Varve with --capacity.price."}
 	}
 	unpriced := slices.DeleteFunc(slices.Clone(b.data.teams), func(x amount) bool { return !math.IsNaN(x.price) })
 	for _, of := range unpriced.products() {

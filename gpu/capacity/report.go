@@ -494,8 +494,12 @@ func (b builder) coverageNotes() (notes []string) {
 	}
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
 	if missing := length - b.recorded.within(b.Start, b.End).sum()/3600; missing > maxLag.Hours() {
-		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range, "+
-			"because no GPU was reporting or their history has yet to be computed.", missing, length))
+		reason := "No GPU was reporting then, or the GPU model was off."
+		if !b.firstGap(b.Start, b.End).IsZero() {
+			reason = "Varve is still computing it, so try again later."
+		}
+		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range. %s",
+			missing, length, reason))
 	}
 	clusters := b.seconds.all().groups("cluster")
 	for _, name := range slices.Sorted(maps.Keys(b.queued.all().groups("cluster"))) {

@@ -122,7 +122,7 @@ func TestForecast(t *testing.T) {
 
 	f = forecast(27, func(day int) float64 { return float64(day) + 1 })
 	require.Nil(t, f.Trend)
-	require.Equal(t, "No forecast: it needs 28 days of history, and there are 27.", f.Summary)
+	require.Equal(t, "No forecast: it needs 28 days of history, but has 27.", f.Summary)
 }
 
 // GPUs that stay silent are not capacity, but a gap in the telemetry of the whole fleet changes nothing.

@@ -27,6 +27,9 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 	}
 	w.paragraph("", "GPU capacity, "+r.heading())
 	w.paragraph("", r.Prices)
+	for _, note := range r.Caveats() {
+		w.section(note)
+	}
 	for _, f := range r.Findings {
 		w.section(f.Title + ": " + f.Answer)
 		w.paragraph("  ", f.Detail)
@@ -34,6 +37,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 	if slices.ContainsFunc(r.Summary, func(f Figure) bool { return f.Value != nil && f.Value != 0.0 }) {
 		w.section("")
 		w.table(r.summaryColumns())
+		w.paragraph("", "The busy share leaves out unknown time. The wasted share is that of the time that teams pay for.")
 	}
 	for _, f := range r.Summary {
 		query(f.Title, f.Query)
@@ -58,9 +62,6 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 		for _, c := range t.Columns {
 			query(c.Title, c.Query)
 		}
-	}
-	for _, note := range r.Caveats() {
-		w.section(note)
 	}
 	_, err := io.WriteString(out, w.String())
 	return err

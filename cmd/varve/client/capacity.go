@@ -16,9 +16,9 @@ import (
 )
 
 type capacityCmd struct {
-	Range       string   `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday."`
+	Range       string   `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
 	Start       string   `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
-	End         string   `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. The forecast is made as of this time. Defaults to now."`
+	End         string   `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now. The forecast is made as of this flag, whatever --range is."`
 	Timezone    string   `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
 	Period      string   `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
 	Cluster     string   `placeholder:"NAME" help:"Report on one cluster only."`
