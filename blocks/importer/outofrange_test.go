@@ -40,7 +40,7 @@ func TestImportDivertsOutOfRangeReadings(t *testing.T) {
 		day + "varve_out_of_range{cluster=eu,gpu=0,source_metric=" + temp + "}": 1000,
 		day + "varve_out_of_range{cluster=eu,gpu=1,source_metric=" + util + "}": 1000,
 	}, env.sampleCounts())
-	require.Regexp(t, "diverted to varve_out_of_range: 1,?003 out-of-range readings", env.out.String())
+	require.Regexp(t, "stored 1,?003 impossible GPU readings as varve_out_of_range", env.out.String())
 
 	env = newTestEnv(t)
 	env.KeepOutOfRange = true

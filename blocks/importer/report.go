@@ -96,7 +96,8 @@ func (im *importer) printOverridden(verb string, days []dayPlan) {
 
 func (im *importer) printSkipped() {
 	if n := im.diverted.Load(); n > 0 {
-		im.printf("diverted to %s: %s", outofrange.MetricName, cliutil.Plural(int(n), "out-of-range reading"))
+		im.printf("note: stored %s as %s, apart from the valid ones",
+			cliutil.Plural(int(n), "impossible GPU reading"), outofrange.MetricName)
 	}
 	if im.existingDays > 0 {
 		im.printf("already imported: %s", cliutil.Plural(im.existingDays, "day"))

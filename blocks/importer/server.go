@@ -275,7 +275,7 @@ func (im *importer) reportPull() error {
 	const maxListed = 10
 	empty := joinAdjacent(im.emptyWindows)
 	for _, tr := range empty[:min(len(empty), maxListed)] {
-		im.printf("no samples in the source: at least %s to %s", cliutil.Time(tr.From), cliutil.Time(tr.To))
+		im.printf("no samples in the source: %s to %s", cliutil.Time(tr.From), cliutil.Time(tr.To))
 	}
 	if len(empty) > maxListed {
 		im.printf("no samples in the source: %s", cliutil.Plural(len(empty)-maxListed, "more range"))

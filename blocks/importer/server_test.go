@@ -245,7 +245,7 @@ func TestPullReportsHolesAndReadsThemAgainUnderANewName(t *testing.T) {
 		}
 	}
 	require.NoError(t, s.pull("m"))
-	require.Regexp(t, `no samples in the source: at least \S+ 00:00:00 to \S+ 04:00:00`, s.out.String())
+	require.Regexp(t, `no samples in the source: \S+ 00:00:00 to \S+ 04:00:00`, s.out.String())
 	s.respond, s.Config.Name = sendAll, "second"
 	require.NoError(t, s.pull("m"))
 	require.Contains(t, s.out.String(), fmt.Sprint(2*4*144, " samples"))

@@ -93,8 +93,8 @@ func (c *importCmd) Run(e cli.Env) error {
 	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)
 	err = importer.Run(e.Ctx, cfg)
 	if err == nil && c.GPU && !c.DryRun {
-		fmt.Fprintln(e.Stdout, `next: a running Varve now computes the GPU model for these days; "varve capacity" and the `+
-			"Capacity page say which hours are still provisional")
+		fmt.Fprintln(e.Stdout, "next: start Varve on the same storage, unless it is running. It computes the ledger of "+
+			`these days, and until then "varve capacity" calls them provisional`)
 	}
 	return err
 }
