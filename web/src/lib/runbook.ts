@@ -6,7 +6,7 @@ import { href } from "./url";
 export const RUNBOOK = "guides/gpu-alerts.md";
 
 export async function loadPage(api: Client, page: string): Promise<Token[]> {
-  if (!/^\w+\/[\w-]+\.md$/.test(page)) throw new Error(`${page} is not a page of the documentation.`);
+  if (!/^(\w+\/)?[\w-]+\.md$/.test(page)) throw new Error(`${page} is not a page of the documentation.`);
   const [{ Lexer }, response] = await Promise.all([import("marked"), api.send(`docs/${page}`)]);
   return Lexer.lex(await response.text());
 }
