@@ -45,7 +45,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 	// The doctor knows what each alert needs, unless it needs nothing.
 	for _, need := range alertNeeds {
 		assert.Subset(t, slices.Collect(maps.Keys(names)), strings.Fields(need.alerts))
-		assert.Subset(t, append(slices.Collect(maps.Keys(fields)), needRack, needWorkload), need.oneOf)
+		assert.Subset(t, append(slices.Collect(maps.Keys(fields)), needRack, needWorkload, needWhole, inMIGMode), need.oneOf)
 		for name := range strings.FieldsSeq(need.alerts) {
 			names[name] = false
 		}
