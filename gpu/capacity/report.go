@@ -494,9 +494,9 @@ func (b builder) coverageNotes() (notes []string) {
 	}
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
 	if missing := length - b.recorded.within(b.Start, b.End).sum()/3600; missing > maxLag.Hours() {
-		reason := "No GPU was reporting then, or the GPU model was off."
+		reason := "Varve has no GPU samples of that time, or the GPU model was off."
 		if !b.firstGap(b.Start, b.End).IsZero() {
-			reason = "Varve is still computing it, so try again later."
+			reason = "Some of them may have yet to be computed."
 		}
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range. %s",
 			missing, length, reason))
