@@ -114,13 +114,13 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	err = disk.Guard(ctx, workDir, disk.DefaultReserve, im.importAll)
 	im.progress.End()
 	im.printSummary()
+	im.printSkipped()
 	if err != nil {
 		if ctx.Err() != nil {
 			err = errors.New("import interrupted")
 		}
 		return errors.Join(im.reportPull(), fmt.Errorf("%w; run the same command again to resume", err))
 	}
-	im.printSkipped()
 	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportPull())
 }
 

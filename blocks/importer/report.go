@@ -173,7 +173,8 @@ func (im *importer) corruptionError() error {
 		return series.Errorf(series.Corrupt, "skipped %s; see above", cliutil.Plural(n, "corrupt block"))
 	}
 	if n := len(im.failed); n > 0 {
-		return series.Errorf(series.Corrupt, "failed to import %s; see above", cliutil.Plural(n, "day"))
+		return series.Errorf(series.Corrupt, "failed to import %s; see above, and run the same command again to retry",
+			cliutil.Plural(n, "day"))
 	}
 	return nil
 }
