@@ -316,7 +316,9 @@ func TestDoctorAsksTheRuler(t *testing.T) {
 
 func TestDoctorAsksOnlyForFieldsThatAnExporterLacks(t *testing.T) {
 	p := startClinic(t)(t)
-	add := func(metric, node, index string) { p.add(metric, 50, 0, "Hostname", node, "gpu", index, "UUID", node+index) }
+	add := func(metric, node, index string) {
+		p.add(metric, 50, 0, "Hostname", node, "gpu", index, "UUID", node+index)
+	}
 	const advice = "DCGM_FI_DEV_MEMORY_TEMP, gauge, "
 	add("DCGM_FI_DEV_GPU_UTIL", "a", "0")
 	add("DCGM_FI_DEV_GPU_UTIL", "a", "1")
