@@ -45,7 +45,7 @@ const (
 )
 
 // hasWindow reports whether the function of the read is known, which is what allows choosing one block for each day.
-// Other reads are a single gap.
+// Other reads are a single merged range.
 func (m readMode) hasWindow() bool { return m == evaluate || m == rawOnly }
 
 // selected holds the series of a read, and the steps that found them.
@@ -284,7 +284,7 @@ func (sel *selected) checkRestriction() error {
 	return checkRestriction(sel.ctx, slices.Concat(sel.view.Raw(from, to), sel.view.DownsampledOnly(from, to)))
 }
 
-// planRanges chooses a block and a resolution for each range that needs no merging. The other times become gaps.
+// planRanges chooses a block and a resolution for each range that needs no merging. The rest is merged.
 func (sel *selected) planRanges(probed []block.TimeRange) {
 	ctx, req := sel.ctx, &sel.plan
 	if sel.rules.MetricAliases {
@@ -346,16 +346,16 @@ func (sel *selected) blockContext() context.Context {
 	return sel.blockCtx
 }
 
-// maxConcurrentRanges limits how many of a read's gaps are looked up at a time.
+// maxConcurrentRanges limits how many of a read's merged ranges are looked up at a time.
 const maxConcurrentRanges = 4
 
-// scanBlocks scans the planned ranges, and the raw blocks in each gap between them. It does so concurrently, because
+// scanBlocks scans the planned ranges, and the raw blocks of each merged range. It does so concurrently, because
 // each takes several rounds of requests.
 func (sel *selected) scanBlocks() (err error) {
 	r := &sel.read
-	gaps := plan.Gaps(sel.plan.Ranges, r.start, r.end)
-	sel.inputs.Gaps = make([]merge.Gap, len(gaps))
-	errs := make([]error, 1+len(gaps))
+	remaining := plan.MergedRanges(sel.plan.Ranges, r.start, r.end)
+	sel.inputs.Merged = make([]merge.Range, len(remaining))
+	errs := make([]error, 1+len(remaining))
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentRanges)
 	start := func(i int, dst *source.Selection, req source.Request, ranges []scan.Range) {
@@ -369,11 +369,11 @@ func (sel *selected) scanBlocks() (err error) {
 		})
 	}
 	start(0, &sel.inputs.Compacted, sel.request(sel.plan.Selectors(), r.start, r.end), sel.plan.Ranges)
-	for i, bounds := range gaps {
-		gap := &sel.inputs.Gaps[i]
-		gap.From, gap.To = bounds[0], bounds[1]
-		from, to := sel.rules.ReadRange(gap.From, gap.To)
-		start(1+i, &gap.Blocks, sel.request(sel.selectors(), from, to), sel.gapRanges(from, to))
+	for i, bounds := range remaining {
+		merged := &sel.inputs.Merged[i]
+		merged.From, merged.To = bounds[0], bounds[1]
+		from, to := sel.rules.ReadRange(merged.From, merged.To)
+		start(1+i, &merged.Blocks, sel.request(sel.selectors(), from, to), sel.blocksToMerge(from, to))
 	}
 	_ = group.Wait() // The errors are in errs.
 	for i := 0; i < len(errs) && err == nil; i++ {
@@ -382,8 +382,8 @@ func (sel *selected) scanBlocks() (err error) {
 	return err
 }
 
-// gapRanges returns the blocks to read for [mint, maxt] (Unix ms), except those that the ingesters serve.
-func (sel *selected) gapRanges(mint, maxt int64) []scan.Range {
+// blocksToMerge returns the blocks to read for [mint, maxt] (Unix ms), except those that the ingesters serve.
+func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 	if sel.view == nil {
 		return nil
 	}
@@ -411,11 +411,11 @@ func (sel *selected) annotate() {
 	if r.promQL {
 		sel.annos.Merge(sel.SpellingAnnotations())
 	}
-	for i := 0; sel.view != nil && i < len(sel.inputs.Gaps); i++ {
-		gap := sel.inputs.Gaps[i]
-		blocks := sel.view.Raw(gap.From, gap.To)
+	for i := 0; sel.view != nil && i < len(sel.inputs.Merged); i++ {
+		merged := sel.inputs.Merged[i]
+		blocks := sel.view.Raw(merged.From, merged.To)
 		if r.mode == lookup {
-			blocks = slices.Concat(sel.view.DownsampledOnly(gap.From, gap.To), blocks)
+			blocks = slices.Concat(sel.view.DownsampledOnly(merged.From, merged.To), blocks)
 		}
 		for _, matchers := range sel.selectors() {
 			sel.annos.Merge(removedLabelWarnings(blocks, matchers))
@@ -424,20 +424,20 @@ func (sel *selected) annotate() {
 			}
 		}
 		if r.promQL {
-			sel.warnIfExpired(gap)
+			sel.warnIfExpired(merged)
 		}
 	}
 }
 
-// warnIfExpired warns if a gap omits series that only have aggregates.
-func (sel *selected) warnIfExpired(gap merge.Gap) {
+// warnIfExpired warns if a merged range omits series that only have aggregates.
+func (sel *selected) warnIfExpired(merged merge.Range) {
 	s := sel.stores
-	if s.ingestersCover(gap.From) || requestOptions(sel.ctx).NoDedup {
+	if s.ingestersCover(merged.From) || requestOptions(sel.ctx).NoDedup {
 		return
 	}
 	blocks, req := s.compacted(sel.ctx, sel.view, sel.read.tenant, sel.selectors()), sel.plan
 	req.Aliases = sel.read.aliases
-	if days := req.DownsampledOnlyRanges(blocks, plan.SplitRanges(blocks, gap.From, gap.To)); len(days) > 0 {
+	if days := req.DownsampledOnlyRanges(blocks, plan.SplitRanges(blocks, merged.From, merged.To)); len(days) > 0 {
 		sel.annos.Add(fmt.Errorf("%w: the query needs raw samples of %s, and omits those that have expired from %s to %s",
 			annotations.PromQLWarning, block.Selector(req.Matchers),
 			plan.FormatTime(days[0].From), plan.FormatTime(days[len(days)-1].To)))

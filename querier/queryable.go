@@ -256,7 +256,7 @@ type storedSeries struct {
 	labels labels.Labels
 	list   *seriesList
 	set    *merge.Set
-	copies []source.Copy   // All in one gap.
+	copies []source.Copy   // All in one merged range.
 	floats *samples.Floats // Replaces copies if the series was preloaded.
 }
 

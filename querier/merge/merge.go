@@ -85,25 +85,25 @@ func (r *Rules) aliasRange(mint, maxt int64) (from, to int64) {
 	return mint, maxt
 }
 
-// Inputs holds the selections of one selector. Time is divided into the ranges of Compacted and the Gaps between them.
+// Inputs holds the selections of one selector. Time is divided into the ranges of Compacted and those of Merged.
 type Inputs struct {
 	// Compacted reads blocks that hold all there is to know about their ranges. It may be nil.
 	Compacted source.Selection
-	Gaps      []Gap // Sorted by time.
-	// Recent has samples for any of the gaps. It may be nil.
+	Merged    []Range // Sorted by time.
+	// Recent has samples for any of the merged ranges. It may be nil.
 	Recent source.Selection
 }
 
-// Gap is a period in which samples must be merged from several sources.
-type Gap struct {
+// Range is a merged range: a period whose samples must be merged from several sources.
+type Range struct {
 	From, To int64            // Inclusive, in Unix ms.
-	Blocks   source.Selection // Covers Rules.ReadRange of the gap. It may be nil.
+	Blocks   source.Selection // Covers Rules.ReadRange of the period. It may be nil.
 }
 
 func (in *Inputs) selections() (all []source.Selection) {
 	all = append(all, in.Recent, in.Compacted)
-	for _, gap := range in.Gaps {
-		all = append(all, gap.Blocks)
+	for _, merged := range in.Merged {
+		all = append(all, merged.Blocks)
 	}
 	return slices.DeleteFunc(all, func(s source.Selection) bool { return s == nil })
 }
@@ -143,7 +143,7 @@ func New(rules Rules, in Inputs) *Set {
 // Rules for the tombstones.
 func AsStored(sel source.Selection, start, end int64, tombstones []*block.Tombstone) *Set {
 	rules := Rules{Start: start, End: end, Tombstones: tombstones, Spellings: alias.Disabled()}
-	return New(rules, Inputs{Recent: sel, Gaps: []Gap{{From: start, To: end}}})
+	return New(rules, Inputs{Recent: sel, Merged: []Range{{From: start, To: end}}})
 }
 
 // Close invalidates all samples.
@@ -155,7 +155,8 @@ func (s *Set) Found() (found Needs) {
 		return slices.Contains(s.Summary.Metrics, a.Name)
 	})
 	found.LabelAliases = s.hasDCGM() && s.Spellings.Merges(s.mayHaveLabel) && s.Spellings.Merges(s.HasLabel)
-	if found.HAReplicas = s.HAReplicas; found.HAReplicas || s.LabelsOnly || len(s.in.Gaps) == 0 {
+	found.HAReplicas = s.HAReplicas
+	if found.HAReplicas || s.LabelsOnly || len(s.in.Merged) == 0 {
 		return found
 	}
 	var distinct []string
@@ -205,7 +206,7 @@ func (s *Set) Status() (annos annotations.Annotations, err error) {
 type Series struct {
 	ID     encoding.ID
 	Labels stream.Labels
-	// Copies holds what the sources have, in time order. Those of one compacted range or gap have its start as From.
+	// Copies holds what the sources have, in time order. Those of one compacted or merged range have its start as From.
 	Copies []source.Copy
 }
 
@@ -217,7 +218,7 @@ type Iterator struct {
 	edited *editedLabels // Of the last series.
 }
 
-// recent is the source.Batch.From of Inputs.Recent, which sorts after all gaps.
+// recent is the source.Batch.From of Inputs.Recent, which sorts after all merged ranges.
 const recent = math.MaxInt64
 
 // Read returns the series in a range of IDs.
@@ -229,9 +230,9 @@ func (s *Set) Read(ctx context.Context, ids source.IDRange) *Iterator {
 	if s.in.Compacted != nil {
 		streams = append(streams, s.in.Compacted.Streams(ctx, ids)...)
 	}
-	for _, gap := range s.in.Gaps {
-		if gap.Blocks != nil {
-			streams = append(streams, startingAt(gap.From, gap.Blocks.Streams(ctx, ids))...)
+	for _, merged := range s.in.Merged {
+		if merged.Blocks != nil {
+			streams = append(streams, startingAt(merged.From, merged.Blocks.Streams(ctx, ids))...)
 		}
 	}
 	return &Iterator{set: s, join: source.NewJoin(streams)}
@@ -255,7 +256,7 @@ func startingAt(from int64, streams []source.Stream) []source.Stream {
 func (it *Iterator) Next() (*Series, error) {
 	for it.join.Next() {
 		s := &it.series
-		if s.Copies = it.set.assignToGaps(it.join.Copies); len(s.Copies) == 0 {
+		if s.Copies = it.set.assignToRanges(it.join.Copies); len(s.Copies) == 0 {
 			continue
 		}
 		it.join.Copies = s.Copies // Reuses the memory.
@@ -273,31 +274,31 @@ func (it *Iterator) Next() (*Series, error) {
 	return nil, it.join.Err()
 }
 
-// assignToGaps replaces each recent copy by one for each gap.
-func (s *Set) assignToGaps(copies []source.Copy) []source.Copy {
+// assignToRanges replaces each recent copy by one for each merged range.
+func (s *Set) assignToRanges(copies []source.Copy) []source.Copy {
 	end := len(copies)
 	start := end
 	for start > 0 && copies[start-1].From == recent {
 		start--
 	}
-	if start == end || len(s.in.Gaps) == 0 {
+	if start == end || len(s.in.Merged) == 0 {
 		return copies[:start]
 	}
 	for i := start; i < end; i++ {
-		for _, gap := range s.in.Gaps[1:] {
+		for _, merged := range s.in.Merged[1:] {
 			c := copies[i]
-			c.From = gap.From
+			c.From = merged.From
 			copies = append(copies, c)
 		}
-		copies[i].From = s.in.Gaps[0].From
+		copies[i].From = s.in.Merged[0].From
 	}
-	if len(s.in.Gaps) > 1 || (start > 0 && copies[start-1].From > copies[start].From) {
+	if len(s.in.Merged) > 1 || (start > 0 && copies[start-1].From > copies[start].From) {
 		slices.SortStableFunc(copies, func(a, b source.Copy) int { return cmp.Compare(a.From, b.From) })
 	}
 	return copies
 }
 
-// Periods yields the copies of each compacted range and gap.
+// Periods yields the copies of each compacted or merged range.
 func Periods(copies []source.Copy) iter.Seq[[]source.Copy] {
 	return runs(copies, func(a, b *source.Copy) bool { return a.From == b.From })
 }

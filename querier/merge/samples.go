@@ -17,20 +17,22 @@ import (
 
 // Bounds returns the part of the query's time range that belongs to the period of a copy. It is inclusive, in Unix ms.
 func (s *Set) Bounds(c source.Copy) (from, to int64) {
-	if gap := s.gapOf(c); gap != nil {
-		return gap.From, gap.To
+	if merged := s.mergedRangeOf(c); merged != nil {
+		return merged.From, merged.To
 	}
 	r := Columns(c).Range().TimeRange
 	return max(r.From, s.Start), min(r.To-1, s.End)
 }
 
-// gapOf returns nil for a copy in a compacted range.
-func (s *Set) gapOf(c source.Copy) *Gap {
-	i, ok := slices.BinarySearchFunc(s.in.Gaps, c.From, func(g Gap, from int64) int { return cmp.Compare(g.From, from) })
+// mergedRangeOf returns nil for a copy in a compacted range.
+func (s *Set) mergedRangeOf(c source.Copy) *Range {
+	i, ok := slices.BinarySearchFunc(s.in.Merged, c.From, func(r Range, from int64) int {
+		return cmp.Compare(r.From, from)
+	})
 	if !ok {
 		return nil
 	}
-	return &s.in.Gaps[i]
+	return &s.in.Merged[i]
 }
 
 // IsClean reports whether no rule applies to the copies of one period, because they are the float samples of one series
@@ -47,7 +49,7 @@ func (s *Set) IsClean(period []source.Copy) bool {
 			return false
 		}
 	}
-	return s.gapOf(period[0]) == nil || (s.Needs == Needs{} && !first.Masked())
+	return s.mergedRangeOf(period[0]) == nil || (s.Needs == Needs{} && !first.Masked())
 }
 
 // Samples returns the merged raw samples of one period. Only those within Bounds are valid. The result implements
@@ -75,7 +77,7 @@ func (s *Set) SamplesWith(scratch *Scratch, period []source.Copy) (chunkenc.Iter
 func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iterable, error) {
 	mint, maxt := s.Bounds(copies[0])
 	from, to := s.ReadRange(mint, maxt)
-	if !s.HAReplicas || s.gapOf(copies[0]) == nil {
+	if !s.HAReplicas || s.mergedRangeOf(copies[0]) == nil {
 		return s.mergeCopies(&scratch.merged, copies, from, to)
 	}
 	d := &scratch.deduplicated

@@ -56,14 +56,14 @@ func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
 // only the blocks that retain the most matching series qualify. Whichever is read, the result has the same series.
 type candidates struct {
 	block.TimeRange
-	raw             *block.Manifest   // nil if expired, or if the range must be a gap
+	raw             *block.Manifest   // nil if expired, or if the range must be merged
 	downsampled     []*block.Manifest // finest resolution first
 	downsampledOnly bool              // some series' raw samples have expired
 	fallback        bool              // the downsampled blocks may lack backfilled samples
 }
 
 // candidates returns the blocks usable for s. clean means that compacted blocks hold all samples in s and no tombstone
-// applies. An unclean range becomes a gap, which is merged from all sources, but only from their raw samples.
+// applies. An unclean range is merged from all sources, but only from their raw samples.
 // If those have expired, the range is served from blocks.Fallback, which may be out of date.
 func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
 	c, selectors := candidates{TimeRange: s}, req.selectorsByName()
@@ -122,7 +122,7 @@ func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clea
 }
 
 // mergesAliasesIn reports whether a block may hold a series under several names. Merging their raw samples takes some
-// from the neighboring blocks, which only a gap reads.
+// from the neighboring blocks, which only a merged range reads.
 func (req *Request) mergesAliasesIn(m *block.Manifest) bool {
 	hasLabel := func(name string) bool { return slices.Contains(m.Labels, name) }
 	return len(metricsIn(m, req.metricNames())) > 1 || (req.MergesLabels && req.Spellings.Merges(hasLabel))
@@ -374,16 +374,16 @@ func (req *Request) chooseHistograms(c candidates) scan.Range {
 	return r
 }
 
-// Gaps returns the closed intervals within [mint, maxt] that ranges do not cover.
-func Gaps(ranges []scan.Range, mint, maxt int64) (gaps [][2]int64) {
+// MergedRanges returns the closed intervals within [mint, maxt] that ranges do not cover.
+func MergedRanges(ranges []scan.Range, mint, maxt int64) (merged [][2]int64) {
 	for _, r := range ranges {
 		if r.TimeRange.From > mint {
-			gaps = append(gaps, [2]int64{mint, r.TimeRange.From - 1})
+			merged = append(merged, [2]int64{mint, r.TimeRange.From - 1})
 		}
 		mint = max(mint, r.TimeRange.To)
 	}
 	if mint <= maxt {
-		gaps = append(gaps, [2]int64{mint, maxt})
+		merged = append(merged, [2]int64{mint, maxt})
 	}
-	return gaps
+	return merged
 }

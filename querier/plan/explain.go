@@ -403,7 +403,7 @@ func (req *Request) Describe() (lines []string) {
 	return lines
 }
 
-// MergedSamples describes the data in the gaps between compacted ranges.
+// MergedSamples describes the data in the merged ranges, which lie between the compacted ones.
 const MergedSamples = "samples merged from the ingesters and the bucket"
 
 // DescribeRead returns the line for a closed interval in Unix ms. It omits milliseconds that would only reflect
