@@ -287,7 +287,11 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 }
 
 func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
-	defer im.showProgress("finished " + cliutil.Day(d.from))
+	outcome := "finished "
+	if err != nil {
+		outcome = "skipped "
+	}
+	defer im.showProgress(outcome + cliutil.Day(d.from))
 	im.mu.Lock()
 	defer im.mu.Unlock()
 	im.finishedDays[d.from] = true

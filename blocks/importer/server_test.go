@@ -188,7 +188,13 @@ func TestPullResumes(t *testing.T) {
 
 func TestPullSkipsAnUnreadableDay(t *testing.T) {
 	s := newFakeServer(t)
-	s.Concurrency = 1
+	var progress strings.Builder
+	now := s.Now()
+	s.Concurrency, s.Progress = 1, &progress
+	s.Now = func() time.Time {
+		now = now.Add(time.Minute) // Every update of the progress is printed.
+		return now
+	}
 	delivered := 0
 	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
 		if start.Sub(baseTime).Round(time.Hour) == 4*time.Hour {
@@ -200,6 +206,7 @@ func TestPullSkipsAnUnreadableDay(t *testing.T) {
 	}
 	require.ErrorContains(t, s.pull("m"), "failed to import 1 day")
 	require.Regexp(t, `skipped: .* 04:00:00: .*checksum mismatch`, s.out.String())
+	require.Regexp(t, `(?s)1 of 2 days[^\n]*; skipped .*2 of 2 days[^\n]*; finished `, progress.String())
 	require.Equal(t, 2+12, delivered, "the next day must be read with undivided requests")
 	s.requireDays(1)
 
