@@ -197,6 +197,7 @@ func TestFailureOutlastsAJobOnItsGPU(t *testing.T) {
 	s := newStore(t)
 	for _, hour := range []int{3, 6, 9} {
 		s.book(hour, hour+1, 1, "state=unhealthy node=n1 uuid=u1")
+		s.during(hour, hour+1, 60, gpu.LedgerWorkloadSeconds, "state=blocked failed_node=n1 failed_uuid=u1 workload=w")
 		if hour != 6 {
 			s.during(hour, hour+1, 1, gpu.LedgerFailures, "node=n1 uuid=u1 reason=xid")
 		}

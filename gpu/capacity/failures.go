@@ -93,17 +93,19 @@ func (o *outage) resumesWith(x amount) bool {
 	return x.Get("state") == gpu.Unhealthy && o.losses.list("reason") != ""
 }
 
-// lostStates are those of the seconds in an outage.
+// lostStates are those of the seconds in an outage, in the order in which outagesOf assigns them.
 var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked, gpu.Unavailable}
 
 // outagesOf groups the result of readLosses, which begins at from, in the order of time. An outage lasts while each
-// hour adds to it. GPUs of a node that fail in the same hour or the next have failed together.
+// hour adds to it, or resumes it. GPUs of a node that fail in the same hour or the next have failed together.
 func outagesOf(losses timeline, from time.Time) (outages []*outage) {
 	byGPU, byNode := map[string]*outage{}, map[[2]string]*outage{}
 	for _, start := range slices.Sorted(maps.Keys(losses)) {
 		hour := time.Unix(start, 0).In(from.Location())
-		// Failures have no state and so come first, before the time that is lost to them.
-		slices.SortFunc(losses[start], func(a, b amount) int { return strings.Compare(a.Get("state"), b.Get("state")) })
+		// Failures have no state and so come first. The time of faulty GPUs follows, because it can resume an outage.
+		slices.SortFunc(losses[start], func(a, b amount) int {
+			return slices.Index(lostStates, a.Get("state")) - slices.Index(lostStates, b.Get("state"))
+		})
 		for _, x := range losses[start] {
 			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), x.Get("failed_node"))
 			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
