@@ -50,7 +50,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 		}
 	}
 	for _, t := range r.Tables {
-		if t.TotalRows == 0 {
+		if t.TotalRows == 0 || repeatsTeams(t) {
 			continue
 		}
 		w.section(t.Title)
@@ -65,6 +65,11 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 	}
 	_, err := io.WriteString(out, w.String())
 	return err
+}
+
+// repeatsTeams reports whether t is the table of users, but no exporter has named a user.
+func repeatsTeams(t *Table) bool {
+	return t.ID == "users" && !slices.ContainsFunc(t.Rows, func(row []any) bool { return row[1] != "" })
 }
 
 // shortTitles keep text tables narrow.

@@ -36,3 +36,15 @@ func TestTextFitsWidth(t *testing.T) {
 		}
 	}
 }
+
+func TestTextOmitsUsersWithoutNames(t *testing.T) {
+	for user, wantTable := range map[string]bool{"": false, "ada": true} {
+		users := &Table{
+			ID: "users", Title: "Users", Columns: []Column{{Title: "Team"}, {Title: "User"}},
+			Rows: [][]any{{"vision", ""}, {"speech", user}}, TotalRows: 2,
+		}
+		var out strings.Builder
+		require.NoError(t, (&Report{Tables: []*Table{users}}).WriteText(&out, DefaultWidth, false))
+		require.Equal(t, wantTable, strings.Contains(out.String(), "Users"), out.String())
+	}
+}
