@@ -97,7 +97,7 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 
 func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	state := "not recorded yet (it starts about three minutes after the first samples)"
+	state := "not recorded yet (if it is on, it starts about three minutes after the first samples)"
 	if last := d.LastRecorded.Format(time.RFC3339); d.ModelRunning {
 		state = "running, last recorded for " + last
 	} else if !d.LastRecorded.IsZero() {
