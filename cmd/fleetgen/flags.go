@@ -80,7 +80,8 @@ func parseInjection(s string, now time.Time) (in fleet.Injection, err error) {
 	}
 	start, duration, _ := strings.Cut(rest[:colon], "/")
 	at, err := cliutil.ParseTime(start, now, 0)
-	if in.Start = time.UnixMilli(at); err != nil || duration == "" {
+	in.Start = time.UnixMilli(at)
+	if err != nil || duration == "" {
 		return in, err
 	}
 	d, err := model.ParseDuration(duration)
