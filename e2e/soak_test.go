@@ -14,6 +14,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -71,13 +72,15 @@ func TestSoak(t *testing.T) {
 	midnight := start.Add(duration).UTC().Truncate(24*time.Hour).AddDate(0, 0, 1)
 	s := &soak{scrape: scrape, skew: midnight.Sub(start.Add(3 * period)).Truncate(time.Second)}
 	s.cluster = newCluster(t, "--gpu.model", "--alertmanager.url="+alertmanager, "--shutdown-delay=3s",
-		fmt.Sprint("--rules.evaluation-interval=", step), fmt.Sprint("--rules.query-offset=", step),
+		"--gossip.fast=false", fmt.Sprint("--rules.evaluation-interval=", step), fmt.Sprint("--rules.query-offset=", step),
 		fmt.Sprint("--ingester.block-duration=", blockDuration), fmt.Sprint("--ingester.visible-after=", blockDuration),
 		fmt.Sprint("--compactor.interval=", blockDuration/5), fmt.Sprint("--compactor.wait-period=", blockDuration/6),
 		// Ingesters must delete blocks during the run, or open files could not level off.
-		"--ingester.local-retention=1s", fmt.Sprint("--ingester.out-of-order-time-window=", 4*blockDuration))
+		"--ingester.local-retention=1s", fmt.Sprint("--ingester.out-of-order-time-window=", 4*blockDuration),
+		"--compactor.deletion-delay=1s") // Varve raises it to the time for which a query can still read a block.
 	s.binary = cmp.Or(os.Getenv("VARVE_SOAK_BINARY"), s.binary)
 	s.bucketConfig = s.writeFile("minio.yaml", string(s3.Config))
+	bucketFlag := "--objstore.config-file=" + s.bucketConfig
 	s.beforeStart = func(n *node) { n.skew = s.skew }
 	for i := range 3 {
 		s.start(fmt.Sprint("ingester-", i), "ingester")
@@ -87,7 +90,7 @@ func TestSoak(t *testing.T) {
 	s.start("compactor", "compactor")
 	s.waitSettled(3)
 	s.front = s.balance("front-0", "front-1").server
-	s.front.requirePost(202, "/config/v1/rules/soak", `{name: control, rules: [{alert: Control, expr: count(up)}]}`)
+	s.addAlert("AtStart")
 
 	fleet := freeAddress(t)
 	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleet, fmt.Sprint("--nodes=", soakNodes),
@@ -102,17 +105,24 @@ func TestSoak(t *testing.T) {
 	var viewer sync.WaitGroup
 	defer viewer.Wait()
 	defer stop()
-	viewer.Go(func() { t.Run("dashboards", func(t *testing.T) { s.viewDashboards(ctx, t) }) })
+	viewer.Go(func() {
+		for ctx.Err() == nil { // The load goes on after a failure.
+			t.Run("dashboards", func(t *testing.T) { s.viewDashboards(ctx, t) })
+		}
+	})
 
 	lows := resourceLows{}
 	backup := t.TempDir()
+	var early []*block.Manifest
 	for i := range soakPeriods {
 		t.Logf("period %d starts at %s", i+1, s.now().UTC().Format(time.DateTime))
 		switch i {
 		case 2: // Early, so that leaks have time to show afterward.
+			early = rawBlocks(t, s3)
 			s.restartAll()
 		case 6:
-			s.bucketCommand("backup", backup)
+			s.bucketCommand("backup", backup, bucketFlag)
+			s.addAlert("NearEnd")
 		}
 		lows.observe(s.cluster, i)
 		for time.Since(start) < time.Duration(i+1)*period {
@@ -126,24 +136,67 @@ func TestSoak(t *testing.T) {
 	lows.report(t, long)
 
 	day := block.Ranges(blockDuration.Milliseconds()).Day(midnight.UnixMilli() - 1)
-	blocks, err := catalogtest.Raw(t.Context(), s3.Client, "anonymous")
-	require.NoError(t, err)
+	blocks := rawBlocks(t, s3)
 	assert.True(t, slices.ContainsFunc(blocks, func(m *block.Manifest) bool {
 		return m.TimeRange() == day && len(m.ReplicaLabels) > 0
 	}), "the day before midnight was not compacted and deduplicated")
 	assert.True(t, slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return m.From >= day.To }),
 		"no block was cut after midnight")
-	s.checkCounters()
-	s.bucketCommand("verify")
-	s.bucketCommand("verify", backup)
-	saved, err := exec.Command("find", backup, "-name", "*.parquet").Output()
-	require.NoError(t, err)
-	assert.NotEmpty(t, saved, "the backup has no blocks")
-	s.checkLedger(end.Add(s.skew), end.Add(s.skew).Sub(modeledFrom).Truncate(step))
-	for replica, prometheus := range pair {
-		s.checkCounts(replica, prometheus, end, end.Sub(start))
+	s.bucketCommand("verify", bucketFlag)
+	// Subtests keep one failure from hiding the other results of a long run.
+	t.Run("cleanup", func(t *testing.T) { waitDeleted(t, s3, early) })
+	t.Run("counts", func(t *testing.T) { s.checkCounts(s.front.in(t), pair, start, end) })
+	t.Run("restored counts", func(t *testing.T) {
+		s.checkCounts(s.restore(t, backup, blockDuration), pair, start, midnight.Add(-s.skew-time.Millisecond))
+	})
+	t.Run("ledger", func(t *testing.T) {
+		s.checkLedger(t, end.Add(s.skew), end.Add(s.skew).Sub(modeledFrom).Truncate(step))
+	})
+	for _, n := range s.nodes {
+		checkCounters(t, n)
 	}
-	assert.Equal(t, []string{"Control"}, notified(), "alerts that Alertmanager delivered")
+	assert.Equal(t, []string{"AtStart", "NearEnd"}, notified(), "alerts that Alertmanager delivered")
+}
+
+// addAlert adds a rule that fires at once. Its delivery shows that false alerts would have been delivered too.
+func (s *soak) addAlert(name string) {
+	s.front.requirePost(202, "/config/v1/rules/soak",
+		fmt.Sprintf(`{name: %s, rules: [{alert: %[1]s, expr: count(up)}]}`, name))
+}
+
+// in returns a client of s that reports failures to t.
+func (s *server) in(t *testing.T) *server { return &server{process: &process{t: t}, url: s.url} }
+
+func rawBlocks(t *testing.T, s3 *blocktest.S3) []*block.Manifest {
+	blocks, err := catalogtest.Raw(t.Context(), s3.Client, "anonymous")
+	require.NoError(t, err)
+	return blocks
+}
+
+// waitDeleted waits until the objects of blocks that compaction has replaced are gone.
+func waitDeleted(t *testing.T, s3 *blocktest.S3, replaced []*block.Manifest) {
+	require.NotEmpty(t, replaced)
+	for _, m := range replaced {
+		for _, name := range m.Objects("anonymous") {
+			waitFor(t, name+" is deleted", func() bool {
+				exists, err := s3.Client.Exists(t.Context(), name)
+				require.NoError(t, err)
+				return !exists
+			})
+		}
+	}
+}
+
+// restore returns a single process that serves only what a backup has.
+func (s *soak) restore(t *testing.T, backup string, blockDuration time.Duration) *server {
+	storage, address := "--storage.path="+t.TempDir(), freeAddress(t)
+	out, err := exec.Command(s.binary, "bucket", "restore", backup, storage).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	restored := &server{url: "http://" + address}
+	restored.process = startProcess(t, s.binary, storage, "--web.listen-address="+address, "--no-gpu.model",
+		fmt.Sprint("--clock-skew=", s.skew), fmt.Sprint("--ingester.block-duration=", blockDuration))
+	restored.waitReady()
+	return restored
 }
 
 // startSoakAlertmanager returns the URL of an Alertmanager, and a function that lists the alerts it has delivered.
@@ -214,21 +267,21 @@ func shiftTimestamps(body io.Reader, d time.Duration) ([]byte, error) {
 
 // viewDashboards refreshes the dashboards until ctx is canceled. No query may fail or warn, even during restarts.
 func (s *soak) viewDashboards(ctx context.Context, t *testing.T) {
-	front := &server{process: &process{t: t}, url: s.front.url}
+	front := s.front.in(t)
 	for i := 0; ctx.Err() == nil; i++ {
+		time.Sleep(time.Second)
 		name := gpuDashboards[i%len(gpuDashboards)]
 		v := openDashboard(t, front, name, s.now(), time.Hour)
 		if name == "fleet" {
 			assert.EqualValues(t, soakGPUs, v.value(t, "GPUs", 0), "at %s", s.now())
 		}
-		time.Sleep(time.Second)
 	}
 }
 
 func (s *soak) restartAll() {
-	s.checkCounters() // A restart resets them.
 	for _, name := range slices.Sorted(maps.Keys(s.nodes)) {
 		n := s.nodes[name]
+		checkCounters(s.t, n) // A restart resets them.
 		n.signal(syscall.SIGTERM)
 		waitFor(s.t, name+" exits", n.exited)
 		n.requireSuccess()
@@ -238,65 +291,84 @@ func (s *soak) restartAll() {
 }
 
 func (s *soak) bucketCommand(args ...string) {
-	flags := []string{"bucket", "--storage.path=" + s.t.TempDir(), "--objstore.config-file=" + s.bucketConfig}
+	flags := []string{"bucket", "--storage.path=" + s.t.TempDir()}
 	out, err := exec.Command(s.binary, append(flags, args...)...).CombinedOutput()
 	assert.NoError(s.t, err)
 	s.t.Logf("varve bucket %v:\n%s", args, out)
 }
 
-// checkCounters looks for failures that retries would hide.
-func (s *soak) checkCounters() {
-	for _, n := range s.nodes {
-		for _, name := range []string{
-			"varve_compactor_failures_total", "varve_ingester_shipper_upload_failures_total",
-			"varve_ruler_rule_failures_total", "varve_distributor_unaccounted_samples_total",
-		} {
-			assert.Zero(s.t, metricValue(s.t, n.server, name), "%s of %s", name, n.name)
+// checkCounters looks for failures that retries would hide, and prints the node's warnings and errors.
+func checkCounters(t *testing.T, n *node) {
+	for line := range strings.Lines(n.log.String()) {
+		if strings.Contains(line, "level=WARN") || strings.Contains(line, "level=ERROR") {
+			t.Log(n.name, line)
 		}
+	}
+	reference, err := os.ReadFile("../docs/reference/metrics.md")
+	require.NoError(t, err)
+	for _, name := range []string{
+		"varve_compactor_failures_total", "varve_ingester_shipper_upload_failures_total",
+		"varve_ruler_rule_failures_total", "varve_distributor_unaccounted_samples_total",
+	} {
+		assert.Contains(t, string(reference), name, "a counter that does not exist is always zero")
+		assert.Zero(t, metricValue(t, n.server, name), "%s of %s", name, n.name)
 	}
 }
 
 // checkLedger checks that every second of every GPU is booked once, in a known state.
-func (s *soak) checkLedger(end time.Time, length time.Duration) {
-	waitFor(s.t, "the model passes the end", func() bool {
-		return len(s.front.instant("timestamp(varve:ledger_total_seconds) > "+formatTime(end), s.now())) > 0
+func (s *soak) checkLedger(t *testing.T, end time.Time, length time.Duration) {
+	front := s.front.in(t)
+	waitFor(t, "the model passes the end", func() bool {
+		return len(front.instant("timestamp(varve:ledger_total_seconds) > "+formatTime(end), s.now())) > 0
 	})
 	seconds := int(length.Seconds())
 	const query = `sum by (uuid) (sum_over_time(varve:ledger_gpu_seconds{state!="unknown"}[%ds]))`
 	gpus := map[string]int{}
-	for _, gpu := range s.front.instant(fmt.Sprintf(query, seconds), end) {
+	for _, gpu := range front.instant(fmt.Sprintf(query, seconds), end) {
 		gpus[string(gpu.Value[1])]++
 	}
-	assert.Equal(s.t, map[string]int{fmt.Sprintf(`"%d"`, seconds): soakGPUs}, gpus, "GPUs by seconds in the ledger")
+	assert.Equal(t, map[string]int{fmt.Sprintf(`"%d"`, seconds): soakGPUs}, gpus, "GPUs by seconds in the ledger")
 	total := fmt.Sprintf("sum_over_time(varve:ledger_total_seconds[%ds])", seconds)
-	assert.Equal(s.t, soakGPUs*seconds, s.front.undeduplicatedSum(total, end), "the ledger's total")
-	s.t.Log("GPUs by seconds in the ledger:", gpus)
+	assert.Equal(t, soakGPUs*seconds, front.sum(total, end, false), "the ledger's total")
+	t.Log("GPUs by seconds in the ledger:", gpus)
 }
 
-// checkCounts compares the number of samples of each metric in Varve and in one Prometheus. end is a real time.
-func (s *soak) checkCounts(replica string, prometheus *server, end time.Time, length time.Duration) {
-	waitFor(s.t, "replica "+replica+" has sent all scrapes that began before the end", func() bool {
-		sent := metricValue(s.t, prometheus, "prometheus_remote_storage_queue_highest_sent_timestamp_seconds")
-		return int64(sent) > end.Add(2*s.scrape).Unix()
-	})
-	var names []string
-	mustUnmarshal(s.t, prometheus.get("/api/v1/label/__name__/values", nil).Data, &names)
-	total := 0
-	for _, name := range names {
-		const query = "count_over_time(%s{prometheus_replica=%q}[%dms])"
-		want := prometheus.undeduplicatedSum(fmt.Sprintf(query, name, "", length.Milliseconds()), end)
-		got := s.front.undeduplicatedSum(fmt.Sprintf(query, name, replica, length.Milliseconds()), end.Add(s.skew))
-		assert.Equal(s.t, want, got, "samples of %s from replica %s", name, replica)
-		total += want
+// checkCounts compares the number of samples of each metric in Varve and in each Prometheus. The times are real ones.
+func (s *soak) checkCounts(varve *server, pair map[string]*server, start, end time.Time) {
+	t, window := varve.t, end.Sub(start).Milliseconds()
+	for replica, prometheus := range pair {
+		prometheus = prometheus.in(t)
+		waitFor(t, "replica "+replica+" has sent all scrapes that began before the end", func() bool {
+			sent := metricValue(t, prometheus, "prometheus_remote_storage_queue_highest_sent_timestamp_seconds")
+			return int64(sent) > end.Add(2*s.scrape).Unix()
+		})
+		var names []string
+		mustUnmarshal(t, prometheus.get("/api/v1/label/__name__/values", nil).Data, &names)
+		total, totalDeduplicated := 0, 0
+		for _, name := range names {
+			all := fmt.Sprintf("count_over_time(%s[%dms])", name, window)
+			ofReplica := fmt.Sprintf("count_over_time(%s{prometheus_replica=%q}[%dms])", name, replica, window)
+			want := prometheus.sum(all, end, false)
+			assert.Equal(t, want, varve.sum(ofReplica, end.Add(s.skew), false), "samples of %s from %s", name, replica)
+
+			// The replicas scrape at different times, so a series can gain or lose a sample at either end, and in each
+			// hour, for which Varve may select another replica.
+			slack := (3 + int(end.Sub(start).Hours())) * prometheus.sum("count("+all+")", end, false)
+			deduplicated := varve.sum(all, end.Add(s.skew), true)
+			assert.InDelta(t, want, deduplicated, float64(slack), "deduplicated samples of %s", name)
+			total, totalDeduplicated = total+want, totalDeduplicated+deduplicated
+		}
+		assert.NotZero(t, total)
+		t.Logf("replica %s: %d metrics with %d samples; %d after deduplication",
+			replica, len(names), total, totalDeduplicated)
 	}
-	assert.NotZero(s.t, total)
-	s.t.Logf("replica %s: compared the counts of %d metrics with %d samples", replica, len(names), total)
 }
 
-// undeduplicatedSum returns the sum of a query's results, which must be an integer, on series as they were written.
-func (s *server) undeduplicatedSum(query string, at time.Time) (sum int) {
+// sum returns the sum of a query's results, which must be an integer. Metrics have the names that they were sent with.
+func (s *server) sum(query string, at time.Time, dedup bool) (sum int) {
 	resp := s.get("/api/v1/query", url.Values{
-		"query": {"sum(" + query + ") or vector(0)"}, "time": {formatTime(at)}, "dedup": {"false"}, "aliases": {"false"},
+		"query": {"sum(" + query + ") or vector(0)"}, "time": {formatTime(at)},
+		"dedup": {strconv.FormatBool(dedup)}, "aliases": {"false"},
 	})
 	require.Equal(s.t, "success", resp.Status, "%s: %s", query, resp.Error)
 	require.Empty(s.t, resp.Warnings, query)
@@ -305,14 +377,18 @@ func (s *server) undeduplicatedSum(query string, at time.Time) (sum int) {
 	return sum
 }
 
-// soakResources may each grow by a fifth, plus slack, in the second half of a run.
+// soakResources may each grow to factor times their usage in the middle of a run, plus slack. Those without a factor
+// are only shown.
 var soakResources = [...]struct {
-	name, metric string
-	unit, slack  float64
+	name, metric        string
+	unit, factor, slack float64
 }{
-	{"heap MiB", "go_memstats_heap_alloc_bytes", 1 << 20, 8},
-	{"goroutines", "go_goroutines", 1, 5},
-	{"open files", "process_open_fds", 1, 5},
+	{"heap MiB", "go_memstats_heap_alloc_bytes", 1 << 20, 1.2, 8},
+	{"caches MiB", "varve_cache_bytes", 1 << 20, 0, 0},
+	{"RSS MiB", "process_resident_memory_bytes", 1 << 20, 0, 0},
+	// The second half has nine block cuts, so a leak of one per cut exceeds the slack.
+	{"goroutines", "go_goroutines", 1, 1, 6},
+	{"open files", "process_open_fds", 1, 1, 6},
 }
 
 // resourceLows holds each process's lowest usage by resource and period. A leak raises it, but garbage and work in
@@ -325,7 +401,7 @@ func (l resourceLows) observe(c *cluster, period int) {
 		lows := l[name]
 		for i, r := range soakResources {
 			v := metricValue(c.t, n.server, r.metric) / r.unit
-			require.Positive(c.t, v, r.metric)
+			require.True(c.t, v > 0 || r.factor == 0, "%s is missing", r.metric)
 			lows[i][period] = min(v, cmp.Or(lows[i][period], v))
 		}
 		l[name] = lows
@@ -338,8 +414,9 @@ func (l resourceLows) report(t *testing.T, mustLevelOff bool) {
 		for i, r := range soakResources {
 			lows := l[name][i]
 			fmt.Fprintf(&table, "%-11s %-11s %5.0f\n", name, r.name, lows)
-			if mustLevelOff {
-				assert.LessOrEqual(t, lows[soakPeriods-1], 1.2*lows[soakPeriods/2]+r.slack, "%s of %s", r.name, name)
+			if mustLevelOff && r.factor > 0 {
+				limit := r.factor*lows[soakPeriods/2] + r.slack
+				assert.LessOrEqual(t, lows[soakPeriods-1], limit, "%s of %s", r.name, name)
 			}
 		}
 	}
