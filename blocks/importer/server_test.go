@@ -1,6 +1,7 @@
 package importer
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -10,10 +11,13 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/prompb"
+	"github.com/prometheus/prometheus/storage/remote"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -241,7 +245,7 @@ func TestPullShortensRequestsThatAreTooLong(t *testing.T) {
 	s.maxSeconds = 4000
 	require.NoError(t, s.pull("m"))
 	s.requireDays(2)
-	require.Equal(t, 48+3, s.requests, "one for each hour, one that fails, and two probes")
+	require.Equal(t, 48+4, s.requests, "one for each hour, one that fails, and three probes")
 }
 
 func TestPullReportsHolesAndReadsThemAgainUnderANewName(t *testing.T) {
@@ -258,20 +262,76 @@ func TestPullReportsHolesAndReadsThemAgainUnderANewName(t *testing.T) {
 	require.Contains(t, s.out.String(), fmt.Sprint(2*4*144, " samples"))
 }
 
+func connect(t *testing.T, server *httptest.Server) (*pull.Client, error) {
+	return pull.Connect(t.Context(), pull.Config{
+		URL:  &url.URL{Scheme: "http", User: url.User("secret"), Host: server.Listener.Addr().String()},
+		HTTP: server.Client(), Load: 1, OnRetry: func(error) {},
+		Now: time.Now, Sleep: func(context.Context, time.Duration) error { return nil },
+	})
+}
+
 func TestOutageDoesNotChangeTheAPI(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		user, _, _ := r.BasicAuth()
 		assert.Equal(t, "/api/v1/read secret", r.URL.Path+" "+user)
 		w.WriteHeader(http.StatusServiceUnavailable)
 	}))
-	cfg := pull.Config{
-		URL:  &url.URL{Scheme: "http", User: url.User("secret"), Host: server.Listener.Addr().String()},
-		HTTP: server.Client(), Load: 1, OnRetry: func(error) {},
-		Now: time.Now, Sleep: func(context.Context, time.Duration) error { return nil },
-	}
-	_, err := pull.Connect(t.Context(), cfg)
+	_, err := connect(t, server)
 	require.ErrorContains(t, err, "503")
 	server.Close()
-	_, err = pull.Connect(t.Context(), cfg)
+	_, err = connect(t, server)
 	require.NotContains(t, err.Error(), "secret")
+}
+
+func TestProxyThatIsStartingDoesNotChangeTheAPI(t *testing.T) {
+	var requests atomic.Int32
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch {
+		case requests.Add(1) == 1:
+			http.NotFound(w, r)
+		case r.URL.Path == "/api/v1/read":
+			w.Header().Set("Content-Type", "application/x-streamed-protobuf")
+		default:
+			w.Header().Set("Content-Type", "application/stream+json")
+		}
+	}))
+	defer server.Close()
+	client, err := connect(t, server)
+	require.NoError(t, err)
+	require.Equal(t, "remote read", client.API.Name)
+}
+
+func TestIncompleteResponsesFail(t *testing.T) {
+	// read fetches a response. Connect checks it like any other.
+	read := func(endpoint, contentType, body string) error {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path != "/api/v1/"+endpoint {
+				http.NotFound(w, r)
+				return
+			}
+			w.Header().Set("Content-Type", contentType)
+			fmt.Fprint(w, body)
+		}))
+		defer server.Close()
+		_, err := connect(t, server)
+		return err
+	}
+
+	message, err := (&prompb.ChunkedReadResponse{ChunkedSeries: []*prompb.ChunkedSeries{{}}}).Marshal()
+	require.NoError(t, err)
+	var frame bytes.Buffer
+	_, err = remote.NewChunkedWriter(&frame, httptest.NewRecorder()).Write(message)
+	require.NoError(t, err)
+	for n := range frame.Len() + 1 {
+		err := read("read", "application/x-streamed-protobuf", frame.String()+frame.String()[:n])
+		require.Equal(t, n == 0 || n == frame.Len(), err == nil, "%d bytes of the second frame: %v", n, err)
+	}
+
+	for fields, isComplete := range map[string]bool{
+		`"status": "success"`: true, `"status": "error"`: false,
+		`"status": "success", "isPartial": true`: false, `"status": "success", "warnings": ["store is down"]`: false,
+	} {
+		err := read("query", "application/json", `{`+fields+`, "data": {"resultType": "matrix"}}`)
+		require.Equal(t, isComplete, err == nil, "%s: %v", fields, err)
+	}
 }

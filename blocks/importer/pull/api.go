@@ -77,12 +77,17 @@ func (c *Client) remoteRead(ctx context.Context, selector block.Selector, tr blo
 		return err
 	}
 	defer body.Close()
-	frames, builder := remote.NewChunkedReader(body, maxMessageBytes, nil), labels.NewScratchBuilder(0)
+	// ChunkedReader also returns io.EOF within a frame, so look for the end in the buffer, which it shares.
+	buffered := bufio.NewReader(body)
+	frames, builder := remote.NewChunkedReader(buffered, maxMessageBytes, nil), labels.NewScratchBuilder(0)
 	for {
-		var frame prompb.ChunkedReadResponse
-		if err := frames.NextProto(&frame); errors.Is(err, io.EOF) {
+		if _, err := buffered.Peek(1); errors.Is(err, io.EOF) {
 			return nil
 		} else if err != nil {
+			return fmt.Errorf("read response: %w", err)
+		}
+		var frame prompb.ChunkedReadResponse
+		if err := frames.NextProto(&frame); err != nil {
 			return fmt.Errorf("read response: %w", err)
 		}
 		for _, s := range frame.ChunkedSeries {
@@ -181,8 +186,10 @@ func (c *Client) query(ctx context.Context, selector block.Selector, tr block.Ti
 	}
 	defer body.Close()
 	var resp struct {
-		Warnings []string
-		Data     struct {
+		Status, Error string
+		IsPartial     bool // From a VictoriaMetrics cluster.
+		Warnings      []string
+		Data          struct {
 			ResultType string
 			Result     []struct {
 				Metric     map[string]string
@@ -196,6 +203,10 @@ func (c *Client) query(ctx context.Context, selector block.Selector, tr block.Ti
 		return statusError{code: http.StatusRequestEntityTooLarge, message: "the response is too large"}
 	case err != nil:
 		return fmt.Errorf("read response: %w", err)
+	case resp.Status != "success":
+		return fmt.Errorf("the response has the status %.20q: %.300q", resp.Status, resp.Error)
+	case resp.IsPartial:
+		return errors.New("the response is partial")
 	case resp.Data.ResultType != "matrix":
 		return errors.New("the response has no range vector")
 	case len(resp.Warnings) > 0:

@@ -76,12 +76,11 @@ const (
 // Connect finds the best API that the server offers.
 func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 	c := &Client{Config: cfg}
-	for _, c.API = range apis() {
-		// An outage must not change the API, because the same series can have other labels in the next one.
-		err = c.probePresent(ctx)
-		if err == nil || isTransient(err) {
-			break
-		}
+	// An outage must not change the API, because the same series can have other labels in the next one. A proxy may
+	// respond with 404 until its server is up, so rejections count only once the server has answered.
+	err = c.selectAPI(ctx)
+	if err == nil && c.API.Name != apis()[0].Name {
+		err = c.selectAPI(ctx)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", c, err)
@@ -90,6 +89,17 @@ func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 		c.parts = append(c.parts, part{selector: s, span: c.API.Window.Milliseconds()})
 	}
 	return c, nil
+}
+
+// selectAPI sets c.API to the first one that the server does not reject.
+func (c *Client) selectAPI(ctx context.Context) (err error) {
+	for _, c.API = range apis() {
+		err = c.probePresent(ctx)
+		if err == nil || isTransient(err) {
+			break
+		}
+	}
+	return err
 }
 
 // probePresent checks that the server answers, without reading any of its history.
