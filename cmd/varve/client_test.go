@@ -26,3 +26,22 @@ func TestClientConnectionErrors(t *testing.T) {
 	_, err := execute(t, "query", "up", "--token-file="+writeConfig(t, "token"))
 	require.NoError(t, err)
 }
+
+func TestMalformedURLsDoNotRevealPasswords(t *testing.T) {
+	for _, address := range []string{
+		"https://admin:CANARY/CANARY@127.0.0.1:1", "http://admin:/CANARY@127.0.0.1:1", "admin:CANARY@127.0.0.1:1",
+		"http://admin:CANARY#1@127.0.0.1:1", "http://admin:1?CANARY@127.0.0.1:1",
+	} {
+		t.Setenv("VARVE_URL", address)
+		for _, args := range [][]string{{"capacity"}, {"import", "--storage.path=" + t.TempDir(), address}} {
+			_, err := execute(t, args...)
+			require.ErrorContains(t, err, "URL", args)
+			require.NotContains(t, err.Error(), "CANARY")
+		}
+	}
+}
+
+func TestImportRejectsLabelWithoutName(t *testing.T) {
+	_, err := execute(t, "import", "--storage.path="+t.TempDir(), "--label==x", t.TempDir())
+	require.ErrorContains(t, err, "--label: expected NAME=VALUE")
+}

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"errors"
 	"io"
+	"net/url"
 	"regexp"
 	"slices"
 	"strings"
@@ -26,6 +27,17 @@ func Scrub(text string) string {
 		return text
 	}
 	return paramRE.ReplaceAllString(userinfoRE.ReplaceAllString(text, "${1}"+Mask+"@"), "${1}"+Mask)
+}
+
+// ParseURL parses the HTTP or HTTPS URL of a server. Its errors quote nothing, because Scrub cannot find the password
+// in a malformed URL. It rejects an @ after the host, which is the sign of a password with unescaped punctuation.
+func ParseURL(text string) (*url.URL, error) {
+	u, err := url.Parse(text)
+	isHTTP := err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != ""
+	if !isHTTP || strings.Contains(u.EscapedPath()+u.RawQuery+u.Fragment, "@") {
+		return nil, errors.New("expected a URL such as http://host:port; in a password, write / ? # as %2F %3F %23")
+	}
+	return u, nil
 }
 
 // Writer returns a writer that applies Scrub to each write, which must consist of whole lines.

@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler"
 )
@@ -53,7 +54,7 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	}
 	var session struct{ Matchers []string }
 	if _, err := c.fetch(e.Ctx, "status/session", nil, &session); errors.Is(err, errNoEndpoint) {
-		return fmt.Errorf("%s is not a Varve server: %w", c.URL.Redacted(), err)
+		return fmt.Errorf("%s is not a Varve server: %w", secret.Scrub(c.URL), err)
 	} else if err != nil {
 		return err
 	}
@@ -130,7 +131,7 @@ type gpuActionFlags struct {
 	Rack     string   `help:"Select the GPUs of a rack."`
 	Cluster  string   `help:"Select the GPUs of a cluster."`
 	DryRun   bool     `help:"List the GPUs without changing anything."`
-	WriteURL *url.URL `placeholder:"URL" help:"Address of a server with the distributor role. Defaults to --url."`
+	WriteURL string   `placeholder:"URL" help:"Address of a server with the distributor role. Defaults to --url."`
 
 	serverFlags
 }

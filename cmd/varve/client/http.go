@@ -19,12 +19,13 @@ import (
 
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/secret"
 )
 
 // serverFlags select a server and a tenant, for the commands that use the HTTP API.
 type serverFlags struct {
-	URL    *url.URL `default:"http://127.0.0.1:9433" env:"VARVE_URL" placeholder:"URL" help:"Address of a server with the querier role. The environment variable VARVE_URL also sets it."`
-	Tenant string   `placeholder:"NAME" help:"Tenant. Defaults to the credential's only tenant, or else the server's default tenant."`
+	URL    string `default:"http://127.0.0.1:9433" env:"VARVE_URL" placeholder:"URL" help:"Address of a server with the querier role. The environment variable VARVE_URL also sets it."`
+	Tenant string `placeholder:"NAME" help:"Tenant. Defaults to the credential's only tenant, or else the server's default tenant."`
 
 	cliutil.ClientFlags
 }
@@ -33,11 +34,11 @@ type serverFlags struct {
 func (f *serverFlags) do(
 	ctx context.Context, method, endpoint string, params url.Values, header http.Header, body []byte,
 ) (*http.Response, error) {
-	if f.URL.Host == "" {
-		return nil, fmt.Errorf("--url or VARVE_URL: expected a value such as http://127.0.0.1:9433, got %q",
-			f.URL.Redacted())
+	address, err := secret.ParseURL(f.URL)
+	if err != nil {
+		return nil, fmt.Errorf("--url or VARVE_URL: %w", err)
 	}
-	target := f.URL.JoinPath("api/v1", endpoint)
+	target := address.JoinPath("api/v1", endpoint)
 	target.RawQuery = params.Encode()
 	req, err := http.NewRequestWithContext(ctx, method, target.String(), bytes.NewReader(body))
 	if err != nil {
@@ -52,7 +53,7 @@ func (f *serverFlags) do(
 	resp, err := client.Do(req)
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" && ctx.Err() == nil {
 		return nil, fmt.Errorf("no server answers at %s (%w); start Varve, or set its address with --url or VARVE_URL",
-			f.URL.Redacted(), op.Err)
+			secret.Scrub(f.URL), op.Err)
 	}
 	if err == nil && resp.StatusCode == http.StatusUnauthorized {
 		defer resp.Body.Close()

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io/fs"
 	"net/http"
-	"net/url"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -26,6 +25,7 @@ import (
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/secret"
 )
 
 type importCmd struct {
@@ -70,11 +70,15 @@ func (c *importCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
+	if value, ok := c.Label[""]; ok {
+		return fmt.Errorf("--label: expected NAME=VALUE, got %q", "="+value)
+	}
 	tenant := cmp.Or(c.Tenant, c.DefaultTenant)
 	cfg := importer.Config{
 		Tenant: tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(tenant), Retention: tenants.Retention(tenant),
 		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
-		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange, Name: c.Name,
+		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange,
+		Name: fmt.Sprintln(c.Name, c.FromTokenFile, c.FromHTTPConfig), // Other credentials may select other data.
 	}
 	if strings.Contains(c.Source, "://") {
 		err = c.openServer(e, &cfg)
@@ -93,8 +97,8 @@ func (c *importCmd) Run(e cli.Env) error {
 	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)
 	err = importer.Run(e.Ctx, cfg)
 	if err == nil && c.GPU && !c.DryRun {
-		fmt.Fprintln(e.Stdout, "next: start Varve on the same storage, unless it is running. It computes the ledger of "+
-			`these days, and until then "varve capacity" calls them provisional`)
+		fmt.Fprintln(e.Stdout, "next: start Varve on the same storage, unless it is running. After a minute or two, it "+
+			`computes the ledger of these days. Then run "varve capacity" with a --range that has samples, such as 14d`)
 	}
 	return err
 }
@@ -111,8 +115,11 @@ func (c *importCmd) openBlocks(e cli.Env, cfg *importer.Config) (err error) {
 }
 
 func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
-	address, err := url.Parse(c.Source)
-	if err != nil || !strings.HasPrefix(address.Scheme, "http") || address.Host == "" || address.RawQuery != "" {
+	address, err := secret.ParseURL(c.Source)
+	if err != nil {
+		return fmt.Errorf("source: %w", err)
+	}
+	if address.RawQuery != "" {
 		return errors.New("the source must be a URL without parameters, such as http://prometheus:9090")
 	}
 	if c.Load < 1 || c.Load > 100 {

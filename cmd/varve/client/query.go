@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/secret"
 )
 
 type queryCmd struct {
@@ -79,7 +80,7 @@ func (c *queryCmd) Run(e cli.Env) error {
 	}
 	var resp queryResponse
 	if json.Unmarshal(body, &resp) != nil || resp.Status == "" {
-		return fmt.Errorf("unexpected response from %s: %s: %.200q", c.URL.Redacted(), reply.Status, body)
+		return fmt.Errorf("unexpected response from %s: %s: %.200q", secret.Scrub(c.URL), reply.Status, body)
 	}
 	switch {
 	case c.Format == "json":
