@@ -13,6 +13,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -235,5 +236,21 @@ func TestExportsAreComplete(t *testing.T) {
 		require.Contains(t, text, fmt.Sprintf("first 20 of %d rows", n))
 		require.Contains(t, text, fmt.Sprintf("job%d ", n-19))
 		require.NotContains(t, text, fmt.Sprintf("job%d ", n-20))
+	}
+}
+
+func TestCaveatSaysWhetherWaitingHelps(t *testing.T) {
+	s := newStore(t)
+	s.book(23, 24, 1, "state=busy node=n1 uuid=u1 team=a")
+	now := monday.AddDate(0, 0, 1)
+	for pending, want := range map[time.Duration]string{
+		2 * time.Minute: "no GPU samples of that time", 10 * time.Hour: "yet to compute up to 10.0 of them",
+	} {
+		req, err := ParseRequest(nil, Settings{}, now)
+		require.NoError(t, err)
+		req.Gaps = []block.TimeRange{{From: now.Add(-pending).UnixMilli(), To: now.UnixMilli()}}
+		report, err := Build(t.Context(), s.query, req)
+		require.NoError(t, err)
+		require.Contains(t, strings.Join(report.Caveats(), " "), want)
 	}
 }

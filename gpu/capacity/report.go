@@ -495,8 +495,9 @@ func (b builder) coverageNotes() (notes []string) {
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
 	if missing := length - b.recorded.within(b.Start, b.End).sum()/3600; missing > maxLag.Hours() {
 		reason := "Varve has no GPU samples of that time, or the GPU model was off."
-		if !b.firstGap(b.Start, b.End).IsZero() {
-			reason = "Some of them may have yet to be computed."
+		if pending := min(missing, b.gapHours()); pending > maxLag.Hours() {
+			reason = fmt.Sprintf("Varve has yet to compute up to %.1f of them, so the figures may be far too low. "+
+				"Try again in a few minutes.", pending)
 		}
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.1f of the %.1f hours in this time range. %s",
 			missing, length, reason))
@@ -517,8 +518,8 @@ func (b builder) notes() []string {
 	}
 	if len(b.data.teams) == 0 {
 		return append(b.statementNotes(),
-			"The ledger has no entries in this time range. Check the tenant, and try a later range, such as the last 7 days. "+
-				"If GPUs were reporting, run varve gpu doctor.")
+			"The ledger has no entries in this time range. If your samples begin later, choose another range, such as 14d. "+
+				"If GPUs were reporting, check the tenant, and run varve gpu doctor.")
 	}
 	notes := append([]string{}, b.coverageNotes()...)
 	if hours := b.data.teams.where("ownership", "unknown").where("state", gpu.Free).sum() / 3600; hours >= 0.5 {
@@ -537,6 +538,16 @@ func (b builder) notes() []string {
 	}
 	notes = append(notes, slices.Concat(b.priceNotes(), b.statementNotes())...)
 	return append(notes, b.warnings...)
+}
+
+// gapHours returns the length of the gaps within the report. Those that overlap count twice.
+func (r *Request) gapHours() float64 {
+	var sum time.Duration
+	for _, gap := range r.Gaps {
+		millis := min(gap.To, r.End.UnixMilli()) - max(gap.From, r.Start.UnixMilli())
+		sum += time.Duration(max(0, millis)) * time.Millisecond
+	}
+	return sum.Hours()
 }
 
 // firstGap returns the first time from start to end that is in the report and in one of its gaps, or zero.
