@@ -368,7 +368,8 @@ func (d *device) late(t int64) bool { return t-d.sampleTime > d.interval*3/2 }
 // current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without
 // staleness markers, a series whose labels have changed would otherwise count for the whole lookback.
 func (d *device) current(r *row) bool {
-	return millis(r.value) > d.previousTime || !slices.ContainsFunc(d.info, func(i *row) bool {
+	since := cmp.Or(d.previousTime, d.sampleTime-time.Minute.Milliseconds()) // The first step has no previous one.
+	return millis(r.value) > since || !slices.ContainsFunc(d.info, func(i *row) bool {
 		return i.value > r.value && i.read == r.read && i.get("job") == r.get("job")
 	})
 }

@@ -502,3 +502,17 @@ func TestMemoryWithoutStalenessMarkers(t *testing.T) {
 	assert.Equal(t, "0-9", o.spans(metricAllocated+" == 1"))
 	assert.Equal(t, "0-19", o.spans("varve:gpu_memory_total_bytes == 10000 * 2^20"))
 }
+
+func TestFirstStepIgnoresEarlierOwners(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	for i, team := range []string{"a", "b"} {
+		db.constant(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="a", namespace=%q, pod=%[1]q}`, team), 10*i, 10*i+9, 90)
+	}
+	db.dropStaleMarkers()
+	teams := map[string]bool{}
+	for _, s := range recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{}), db.query, 15, 19) {
+		teams[s.Metric.Get("team")] = true
+	}
+	assert.Equal(t, map[string]bool{"": true, "b": true}, teams)
+}
