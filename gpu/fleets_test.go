@@ -507,11 +507,13 @@ func TestFirstStepIgnoresEarlierOwners(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
 	for i, team := range []string{"a", "b"} {
-		db.constant(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="a", namespace=%q, pod=%[1]q}`, team), 10*i, 10*i+9, 90)
+		labels := fmt.Sprintf(`{UUID="a", modelName="A100", Hostname="n1", namespace=%q, pod=%[1]q}`, team)
+		db.constant("DCGM_FI_DEV_GPU_TEMP"+labels, 10*i, 10*i+9, 40)
+		db.constant("DCGM_FI_DEV_GPU_UTIL"+labels, 10*i, 10*i+9, 90)
 	}
 	db.dropStaleMarkers()
 	teams := map[string]bool{}
-	for _, s := range recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{}), db.query, 15, 19) {
+	for _, s := range recordMinutes(t, NewRecorder(defaultSpec(t, time.Minute), Options{}), db.query, 12, 19) {
 		teams[s.Metric.Get("team")] = true
 	}
 	assert.Equal(t, map[string]bool{"": true, "b": true}, teams)
