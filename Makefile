@@ -124,10 +124,11 @@ $(GOLANGCI_LINT):
 	$(INSTALL_TOOL) github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(GOLANGCI_LINT_VERSION)
 	mv .tools/bin/golangci-lint $@
 
-# Prometheus' iterators have a Seek method that is not io.Seeker's, which stdmethods would report.
+# Prometheus' iterators have a Seek method that is not io.Seeker's, which stdmethods would report. make lint runs
+# lostcancel, because go vet cannot exempt a line.
 .PHONY: vet
 vet: ## Run go vet alone. make lint includes it.
-	$(GO) vet -stdmethods=false ./...
+	$(GO) vet -stdmethods=false -lostcancel=false ./...
 
 .PHONY: vulncheck
 vulncheck: ## Report known vulnerabilities in the Go code that the binaries can reach (needs internet access).
