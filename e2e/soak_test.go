@@ -377,8 +377,11 @@ func (s *server) sum(query string, at time.Time, dedup bool) (sum int) {
 	return sum
 }
 
+// soakCacheMiB is the capacity of a querier's caches at the cluster's --memory.limit. Two hours do not fill them.
+const soakCacheMiB = 64 + 16 + 16
+
 // soakResources may each grow to factor times their usage in the middle of a run, plus slack. Those without a factor
-// are only shown.
+// are only shown. The heap may also grow as much as the caches do, which must be second in the list.
 var soakResources = [...]struct {
 	name, metric        string
 	unit, factor, slack float64
@@ -416,6 +419,10 @@ func (l resourceLows) report(t *testing.T, mustLevelOff bool) {
 			fmt.Fprintf(&table, "%-11s %-11s %5.0f\n", name, r.name, lows)
 			if mustLevelOff && r.factor > 0 {
 				limit := r.factor*lows[soakPeriods/2] + r.slack
+				if caches := l[name][1]; i == 0 {
+					assert.LessOrEqual(t, caches[soakPeriods-1], float64(soakCacheMiB), "caches of %s", name)
+					limit += max(0, caches[soakPeriods-1]-caches[soakPeriods/2])
+				}
 				assert.LessOrEqual(t, lows[soakPeriods-1], limit, "%s of %s", r.name, name)
 			}
 		}
