@@ -81,7 +81,13 @@ func TestSoak(t *testing.T) {
 	s.binary = cmp.Or(os.Getenv("VARVE_SOAK_BINARY"), s.binary)
 	s.bucketConfig = s.writeFile("minio.yaml", string(s3.Config))
 	bucketFlag := "--objstore.config-file=" + s.bucketConfig
-	s.beforeStart = func(n *node) { n.skew = s.skew }
+	s.beforeStart = func(n *node) {
+		n.skew = s.skew
+		if strings.Contains(n.role, "querier") {
+			// The heap levels off only once the caches are full. Larger caches would not fill in two hours.
+			n.args = append(n.args, "--memory.limit=128MiB")
+		}
+	}
 	for i := range 3 {
 		s.start(fmt.Sprint("ingester-", i), "ingester")
 	}
@@ -377,17 +383,17 @@ func (s *server) sum(query string, at time.Time, dedup bool) (sum int) {
 	return sum
 }
 
-// soakCacheMiB is the capacity of a querier's caches at the cluster's --memory.limit. Two hours do not fill them.
-const soakCacheMiB = 64 + 16 + 16
-
 // soakResources may each grow to factor times their usage in the middle of a run, plus slack. Those without a factor
-// are only shown. The heap may also grow as much as the caches do, which must be second in the list.
+// are only shown.
 var soakResources = [...]struct {
 	name, metric        string
 	unit, factor, slack float64
 }{
 	{"heap MiB", "go_memstats_heap_alloc_bytes", 1 << 20, 1.2, 8},
 	{"caches MiB", "varve_cache_bytes", 1 << 20, 0, 0},
+	{"- metadata", `varve_cache_bytes{cache="metadata"}`, 1 << 20, 0, 0},
+	{"- pages", `varve_cache_bytes{cache="pages"}`, 1 << 20, 0, 0},
+	{"- results", `varve_cache_bytes{cache="results"}`, 1 << 20, 0, 0},
 	{"RSS MiB", "process_resident_memory_bytes", 1 << 20, 0, 0},
 	// The second half has nine block cuts, so a leak of one per cut exceeds the slack.
 	{"goroutines", "go_goroutines", 1, 1, 6},
@@ -419,10 +425,6 @@ func (l resourceLows) report(t *testing.T, mustLevelOff bool) {
 			fmt.Fprintf(&table, "%-11s %-11s %5.0f\n", name, r.name, lows)
 			if mustLevelOff && r.factor > 0 {
 				limit := r.factor*lows[soakPeriods/2] + r.slack
-				if caches := l[name][1]; i == 0 {
-					assert.LessOrEqual(t, caches[soakPeriods-1], float64(soakCacheMiB), "caches of %s", name)
-					limit += max(0, caches[soakPeriods-1]-caches[soakPeriods/2])
-				}
 				assert.LessOrEqual(t, lows[soakPeriods-1], limit, "%s of %s", r.name, name)
 			}
 		}
