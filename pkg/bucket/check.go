@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/thanos-io/objstore/providers/filesystem"
 	"go.yaml.in/yaml/v3"
 	"golang.org/x/sys/unix"
 )
@@ -21,7 +20,7 @@ func Check(ctx context.Context, data []byte, inspect func(*Client) error) error 
 		return err
 	}
 	if cfg.kind == "FILESYSTEM" {
-		return checkDir(filepath.Join(cfg.public["directory"], filepath.FromSlash(cfg.prefix)), inspect)
+		return checkDir(cfg.localDir(), inspect)
 	}
 	if cfg.provider, err = offline(cfg.kind, cfg.provider); err != nil {
 		return cfg.redact(err)
@@ -53,11 +52,7 @@ func offline(kind string, provider []byte) ([]byte, error) {
 
 // checkDir checks that a filesystem bucket exists, or can be created.
 func checkDir(dir string, inspect func(*Client) error) error {
-	bkt, err := filesystem.NewBucket(dir)
-	if err == nil {
-		err = inspect(newClient(uncheckedDir{bkt}, dir))
-	}
-	if err != nil {
+	if err := inspect(newClient(&dirBucket{dir: dir}, dir)); err != nil {
 		return err
 	}
 	if _, err := os.Stat(dir + "/."); !errors.Is(err, fs.ErrNotExist) {
@@ -73,8 +68,3 @@ func checkDir(dir string, inspect func(*Client) error) error {
 		}
 	}
 }
-
-// uncheckedDir reads a directory that may not exist.
-type uncheckedDir struct{ *filesystem.Bucket }
-
-func (uncheckedDir) IsObjNotFoundErr(err error) bool { return errors.Is(err, fs.ErrNotExist) }

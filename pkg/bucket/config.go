@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -39,6 +40,11 @@ type config struct {
 	redactor     secret.Redactor   // Masks all other values.
 }
 
+// localDir returns the root of a filesystem bucket.
+func (c *config) localDir() string {
+	return filepath.Join(c.public["directory"], filepath.FromSlash(c.prefix))
+}
+
 // publicKeys are the provider keys whose values may appear in messages.
 var publicKeys = []string{"bucket", "container", "directory", "endpoint", "region", "storage_account"}
 
@@ -51,6 +57,9 @@ func parseConfig(data []byte) (*config, error) {
 	cfg := &config{kind: strings.ToUpper(doc.Type), prefix: strings.Trim(doc.Prefix, "/"), public: map[string]string{}}
 	if strings.ContainsAny(cfg.prefix, " \n") {
 		return nil, errors.New("prefix must not contain whitespace")
+	}
+	if !validDir(cfg.prefix) {
+		return nil, errors.New(`prefix must not contain backslashes, or elements that are empty, "." or ".."`)
 	}
 	var secrets []string
 	for pairs := doc.Config.Content; len(pairs) > 1; pairs = pairs[2:] {

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -29,7 +30,7 @@ const (
 )
 
 // watchedBucket fails the calls that make no progress, and counts all failures. Only waiting for the bucket counts, not
-// the time that the caller takes between reads or in a callback.
+// the time that the caller takes between reads or in a callback. It neither accepts nor lists invalid names.
 type watchedBucket struct {
 	objstore.Bucket
 	log       *slog.Logger
@@ -131,6 +132,14 @@ func (c *call) stall() error {
 // finish is await for a call without a body.
 func finish[T any](c *call, f func(context.Context) (T, error)) (T, error) {
 	defer c.cancel(nil)
+	return begin(c, f)
+}
+
+// begin is await for the request itself, which it refuses if the name is invalid.
+func begin[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error) {
+	if !validDir(c.name) {
+		return zero, errInvalidName(c.name)
+	}
 	return await(c, f)
 }
 
@@ -144,10 +153,19 @@ func (b *watchedBucket) IterWithAttributes(
 	objects, err := finish(b.newCall(ctx, "list", dir), func(ctx context.Context) (listing, error) {
 		return listAll(ctx, b.Bucket, dir, o)
 	})
-	for i := 0; i < len(objects) && err == nil; i++ {
-		err = f(objects[i])
+	if err != nil {
+		return err
 	}
-	return err
+	for _, object := range objects {
+		// S3 can hold a key such as "a/../b", which Varve cannot have written.
+		if !validDir(object.Name) || !strings.HasPrefix(object.Name, dir) {
+			continue
+		}
+		if err := f(object); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (b *watchedBucket) Exists(ctx context.Context, name string) (bool, error) {
@@ -189,7 +207,7 @@ func (b *watchedBucket) GetRange(ctx context.Context, name string, off, length i
 }
 
 func (c *call) open(get func(context.Context) (io.ReadCloser, error)) (io.ReadCloser, error) {
-	r, err := await(c, get)
+	r, err := begin(c, get)
 	if err != nil {
 		c.cancel(nil)
 		return nil, err
@@ -239,9 +257,6 @@ func OpenFile(ctx context.Context, bkt objstore.BucketReader, name string) (*os.
 	if body, ok := r.(*watchedBody); ok {
 		body.cancel(nil)
 		r = body.r
-	}
-	if sized, ok := r.(objstore.ObjectSizerReadCloser); ok {
-		r = sized.ReadCloser
 	}
 	f, ok := r.(*os.File)
 	if !ok {
