@@ -73,7 +73,7 @@ func (c *Cluster) Tenants(ctx context.Context) (names []string, err error) {
 	for _, r := range responses {
 		names = append(names, r.Names...)
 	}
-	return names, err
+	return slices.DeleteFunc(names, func(name string) bool { return tenant.Validate(name) != nil }), err
 }
 
 // TooOld returns the tenant's samples that the reachable ingesters have rejected as too old. Their number is an

@@ -156,7 +156,7 @@ func (c *Compactor) dropReferenced(ctx context.Context, t *tenantView, objects m
 // checkUnknownManifests notices a rollback even if the compactor has lost its disk.
 func (c *Compactor) checkUnknownManifests(ctx context.Context, t *tenantView, unreferenced map[string]time.Time) error {
 	for name := range unreferenced {
-		if _, isManifest := block.ParsePeriod(name); !isManifest {
+		if !block.IsManifest(name) {
 			continue
 		}
 		m, err := catalog.ReadManifest(ctx, c.opts.Bucket, name)
@@ -209,14 +209,13 @@ func isStagedPart(tenant, object string) bool {
 // uploadOf returns what an object has in common with the others of its upload, or "" if no upload has written it.
 func uploadOf(tenant, object string) string {
 	dir, _ := path.Split(strings.TrimPrefix(object, block.TenantPrefix(tenant)+"/"))
-	_, isManifest := block.ParsePeriod(object)
 	id, isFile := block.UploadID(object)
 	switch {
 	case isStagedPart(tenant, object):
 		return dir
-	case isFile && strings.HasPrefix(dir, "resolution="):
+	case isFile && strings.HasPrefix(dir, block.FileDirPrefix):
 		return id
-	case isManifest && (dir == block.RawDir+"/" || dir == block.DownsampledDir+"/"):
+	case block.IsManifest(object):
 		return object
 	case strings.HasPrefix(path.Base(object), bucket.TempPrefix):
 		return object

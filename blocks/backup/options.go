@@ -181,7 +181,7 @@ func unknownManifests(v *catalog.Version, objects []string) []string {
 		known[ref.Manifest] = true
 	}
 	return slices.DeleteFunc(slices.Clone(objects), func(name string) bool {
-		return !isManifest(name) || known[name] || slices.Contains(v.Garbage, name)
+		return !block.IsManifest(name) || known[name] || slices.Contains(v.Garbage, name)
 	})
 }
 
@@ -192,16 +192,10 @@ func listObjects(ctx context.Context, bkt objstore.Bucket, tenant string) (objec
 		if manifest, ok := catalog.BackupOf(tenant, name); ok {
 			name = manifest
 		}
-		if _, isFile := block.UploadID(name); isFile || isManifest(name) {
+		if _, isFile := block.UploadID(name); isFile || block.IsManifest(name) {
 			objects = append(objects, name)
 		}
 	}
 	slices.Sort(objects)
 	return slices.Compact(objects), err
-}
-
-func isManifest(name string) bool {
-	_, ok := block.ParsePeriod(name)
-	dir := path.Base(path.Dir(name))
-	return ok && (dir == block.RawDir || dir == block.DownsampledDir)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"path"
 	"slices"
@@ -18,6 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 const snapshotPrefix = "__varve__/backups/"
@@ -92,7 +94,28 @@ func Read(ctx context.Context, bkt objstore.Bucket, number int) (s Snapshot, _ e
 	if err != nil {
 		return s, series.Errorf(series.Corrupt, "%s is corrupt, delete it: %w", snapshotName(number), err)
 	}
+	if err := s.validate(number); err != nil {
+		return Snapshot{}, series.Errorf(series.Corrupt, "%s is invalid, correct or delete it: %w", snapshotName(number), err)
+	}
 	return s, nil
+}
+
+// validate checks the names in a decoded record, under which a restore would read and create objects.
+func (s Snapshot) validate(number int) error {
+	if s.Number != number {
+		return fmt.Errorf("it describes backup %d", s.Number)
+	}
+	for _, name := range slices.Concat(slices.Sorted(maps.Keys(s.Tenants)), s.Failed) {
+		if err := tenant.Validate(name); err != nil {
+			return err
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Rules)) {
+		if !isRuleObject(name) {
+			return fmt.Errorf("%.200q is not the name of a tenant's rule group, rule state or statement", name)
+		}
+	}
+	return nil
 }
 
 // protectedBackups returns those of the sorted backups that are the last before a tenant's catalog was rebuilt, as it
@@ -177,10 +200,10 @@ func (s Snapshot) load(
 // directory named after its tenant.
 func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, error) {
 	objects := map[string][]byte{}
-	for dirs := []string{"ruler", "late", "rules", "statements"}; len(dirs) > 0; {
+	for dirs := ruleDirs(); len(dirs) > 0; {
 		names, err := bucket.List(ctx, bkt, "__varve__/"+dirs[0]+"/", objstore.WithRecursiveIter())
 		for _, name := range names {
-			if err != nil || path.Ext(strings.TrimSuffix(name, ".gz")) != ".json" || objects[name] != nil {
+			if err != nil || !isRuleObject(name) || objects[name] != nil {
 				continue
 			}
 			if objects[name], err = bucket.ReadObject(ctx, bkt, name, math.MaxInt32); err != nil {
@@ -195,6 +218,20 @@ func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, err
 		} // Otherwise list again, because a newer object has what is left of a deleted entry of the queue.
 	}
 	return objects, nil
+}
+
+// ruleDirs returns the directories of Snapshot.Rules, in the order in which they are read.
+func ruleDirs() []string { return []string{"ruler", "late", "rules", "statements"} }
+
+// isRuleObject reports whether name is like "__varve__/rules/acme/1f3c.json", and so can be in Snapshot.Rules.
+func isRuleObject(name string) bool {
+	elements := strings.Split(name, "/")
+	if !bucket.ValidName(name) || len(elements) != 4 {
+		return false
+	}
+	inRuleDir := elements[0] == "__varve__" && slices.Contains(ruleDirs(), elements[1])
+	isJSON := path.Ext(strings.TrimSuffix(name, ".gz")) == ".json"
+	return inRuleDir && isJSON && tenant.Validate(tenantOf(name)) == nil
 }
 
 func tenantOf(ruleObject string) string { return path.Base(path.Dir(ruleObject)) }

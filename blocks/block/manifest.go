@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -228,13 +229,45 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 	switch {
 	case m.Version != Version:
 		err = fmt.Errorf("%w %d: this release reads version %d, upgrade Varve", ErrUnsupportedVersion, m.Version, Version)
-	case err == nil && m.From >= m.To:
-		err = fmt.Errorf("invalid time range [%d, %d)", m.From, m.To)
+	case err == nil:
+		err = m.validate()
 	}
 	if err != nil {
 		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
 	}
 	return m, nil
+}
+
+// validate checks a decoded manifest. Its hash proves only that it is intact, so it may still name another tenant's
+// files, which queries would read and the compactor would delete.
+func (m *Manifest) validate() error {
+	if slices.Contains(m.Days, nil) {
+		return errors.New("a day is null")
+	}
+	files := m.AllFiles()
+	for _, part := range append([]*Manifest{m}, m.Days...) {
+		if part.From >= part.To {
+			return fmt.Errorf("invalid time range [%d, %d)", part.From, part.To)
+		}
+		if slices.Contains(part.Replacements, nil) {
+			return errors.New("a replacement is null")
+		}
+	}
+	for _, day := range m.Days {
+		if len(day.Days) > 0 {
+			return errors.New("a day has days of its own")
+		}
+		files = append(files, day.Projections()...) // SplitDays takes all other files from the month.
+	}
+	if m.SeriesTable.Name != "" { // AllFiles omits it if there are shards.
+		files = append(files, m.SeriesTable)
+	}
+	for _, f := range files {
+		if !bucket.ValidName(f.Name) || !strings.HasPrefix(f.Name, FileDirPrefix) {
+			return fmt.Errorf("invalid file name %.200q", f.Name)
+		}
+	}
+	return nil
 }
 
 // CorruptManifest returns a placeholder for a block, or a day of a monthly one, whose manifest is unreadable.

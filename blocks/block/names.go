@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/pkg/bucket"
 )
 
 // RootPrefix is the bucket prefix of all blocks. No tenant can be named "__varve__", so it cannot collide with one.
@@ -23,6 +24,19 @@ const (
 	RawDir         = "manifests"
 	DownsampledDir = "downsampled"
 )
+
+// IsManifest reports whether name is like "__varve__/blocks/acme/manifests/2026-11-03-5f0c2a91d7e3b684.json", the name
+// of a manifest of any tenant.
+func IsManifest(name string) bool {
+	if _, ok := ParsePeriod(name); !ok || !bucket.ValidName(name) {
+		return false
+	}
+	tenantPrefix, dir := path.Split(path.Dir(name))
+	return path.Dir(path.Clean(tenantPrefix)) == RootPrefix && (dir == RawDir || dir == DownsampledDir)
+}
+
+// FileDirPrefix begins the name of every file of a block, relative to TenantPrefix; see Manifest.FileDir.
+const FileDirPrefix = "resolution="
 
 // Tables of raw blocks. The data files of downsampled blocks belong to the table named by File.RowType.
 const (
@@ -58,7 +72,7 @@ func (m *Manifest) FileDir(table, typeName string, replicaLabels []string) strin
 	if typeName != "" {
 		table = path.Join(table, "type="+typeName)
 	}
-	return path.Join("resolution="+resolution, table, m.periodDir())
+	return path.Join(FileDirPrefix+resolution, table, m.periodDir())
 }
 
 // periodDir names the month of a monthly block, and the day on which any other block starts.

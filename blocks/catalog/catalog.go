@@ -27,6 +27,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // DefaultUndoWindow is how long an operation can be undone by default.
@@ -72,10 +73,11 @@ func (c *Catalog) Tenants(ctx context.Context) (tenants []string, err error) {
 	}
 	files, _ := os.ReadDir(c.Dir) // It may not exist.
 	for _, f := range files {
-		if tenant, ok := strings.CutSuffix(f.Name(), ".json"); ok {
-			tenants = append(tenants, tenant)
+		if name, ok := strings.CutSuffix(f.Name(), ".json"); ok {
+			tenants = append(tenants, name)
 		}
 	}
+	tenants = slices.DeleteFunc(tenants, func(name string) bool { return tenant.Validate(name) != nil })
 	slices.Sort(tenants)
 	return slices.Compact(tenants), err
 }
@@ -291,7 +293,7 @@ func (c *Catalog) LastSeen(tenant string) *Version {
 	}
 	var v Version
 	data, err := os.ReadFile(filepath.Join(c.Dir, tenant+".json"))
-	if err != nil || json.Unmarshal(data, &v) != nil {
+	if err != nil || json.Unmarshal(data, &v) != nil || v.validate(tenant) != nil {
 		return &Version{}
 	}
 	return &v

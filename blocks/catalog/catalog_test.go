@@ -45,7 +45,7 @@ func (b hookedBucket) IterWithAttributes(
 
 func publishDay(t *testing.T, c *Catalog, day int64) *block.Manifest {
 	m := &block.Manifest{Version: block.Version, From: day * 24 * hour, To: (day + 1) * 24 * hour}
-	m.Sources, m.SeriesTable.Name = []ulid.ULID{ulid.Make()}, "table"
+	m.Sources, m.SeriesTable.Name = []ulid.ULID{ulid.Make()}, validFile
 	require.NoError(t, bucket.WriteObject(t.Context(), c.Bucket, m.Objects("t")[0], nil))
 	_, err := c.Publish(t.Context(), "t", m, Because(KindUpload, ""))
 	require.NoError(t, err)

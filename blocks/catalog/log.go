@@ -93,6 +93,9 @@ func decodeCommit(tenant string, number int64, data []byte) (*Commit, error) {
 	case c.Number != number:
 		return nil, damaged(tenant, "is damaged: %s holds commit %d", name, c.Number)
 	}
+	if err := c.validate(tenant); err != nil {
+		return nil, damaged(tenant, "is damaged: %s is invalid: %v", name, err)
+	}
 	return &c, nil
 }
 
@@ -149,6 +152,9 @@ var ErrConflict = errors.New("the catalog has changed")
 
 // writeCommit creates a commit, or returns ErrConflict. After any other error, the commit may still appear.
 func writeCommit(ctx context.Context, bkt objstore.Bucket, tenant string, c *Commit) error {
+	if err := c.validate(tenant); err != nil {
+		return fmt.Errorf("invalid commit: %w", err)
+	}
 	data, err := json.Marshal(c)
 	if err == nil {
 		err = json.Unmarshal(data, new(Commit)) // A commit that nobody can read would stop the tenant.

@@ -123,7 +123,7 @@ func ReadManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 func DeleteObjects(ctx context.Context, bkt objstore.Bucket, names []string) error {
 	var manifests, files []string
 	for _, name := range names {
-		if _, isManifest := block.ParsePeriod(name); isManifest {
+		if block.IsManifest(name) {
 			manifests = append(manifests, backupName(name), name)
 		} else {
 			files = append(files, name)

@@ -137,7 +137,7 @@ func TestStoresOrderCommitsOfProcesses(t *testing.T) {
 // uploadFiles returns the ith of several blocks that are ready to be published for the tenant "a".
 func uploadFiles(t *testing.T, cat *catalog.Catalog, i int) *block.Manifest {
 	m := &block.Manifest{Version: block.Version, To: 7_200_000, Sources: []ulid.ULID{ulid.Make()}}
-	m.SeriesTable = block.File{Name: fmt.Sprintf("%d.parquet", i), Bytes: 1}
+	m.SeriesTable = block.File{Name: fmt.Sprintf("resolution=raw/%d.parquet", i), Bytes: 1}
 	name := path.Join(block.TenantPrefix("a"), m.SeriesTable.Name)
 	require.NoError(t, bucket.WriteObject(t.Context(), cat.Bucket, name, []byte{0}))
 	return m

@@ -41,7 +41,7 @@ func (b *sourceBlock) statFiles(ctx context.Context, bkt objstore.BucketReader) 
 		return err
 	}
 	for i, f := range b.files {
-		if !filepath.IsLocal(filepath.FromSlash(f.RelPath)) {
+		if !bucket.ValidName(f.RelPath) {
 			return series.Errorf(series.Corrupt, "invalid file path %q in meta.json", f.RelPath)
 		}
 		attrs, err := bkt.Attributes(ctx, path.Join(b.ULID.String(), f.RelPath))

@@ -84,8 +84,7 @@ func listBlocks(ctx context.Context, source *bucket.Client, known map[ulid.ULID]
 	return blocks, group.Wait()
 }
 
-// listDirs returns the top-level directories of source. It bypasses the filesystem provider, which opens every
-// subdirectory and fails on unreadable ones such as lost+found.
+// listDirs returns the top-level directories of source, including the empty ones of a local directory.
 func listDirs(ctx context.Context, source *bucket.Client) (names []string, err error) {
 	if source.LocalDir != "" {
 		entries, err := os.ReadDir(source.LocalDir)

@@ -1,0 +1,43 @@
+package backup_test
+
+import (
+	"encoding/json"
+	"path"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/bucket"
+)
+
+func FuzzRecordNames(f *testing.F) {
+	for _, name := range []string{
+		"acme", "__varve__/rules/acme/1f.json", "", "..", "a/../b", "../../../.ssh/authorized_keys",
+		"__varve__/installation.json", "__varve__/rules/../installation.json", "__varve__/blocks/acme/x.json",
+		"__varve__/rules/other/acme/1f.json", "__varve__/rules/acme/../other/1f.json",
+	} {
+		f.Add(name)
+	}
+	f.Fuzz(func(t *testing.T, name string) {
+		accepts := func(s backup.Snapshot) bool {
+			s.Number = 1
+			data, err := json.Marshal(s)
+			require.NoError(t, err)
+			bkt := objstore.NewInMemBucket()
+			require.NoError(t, bucket.WriteObject(t.Context(), bkt, "__varve__/backups/000001.json", data))
+			_, err = backup.Read(t.Context(), bkt, 1)
+			return err == nil
+		}
+		if accepts(backup.Snapshot{Tenants: map[string]backup.Saved{name: {}}}) {
+			require.Equal(t, block.RootPrefix, path.Dir(block.TenantPrefix(name)))
+			require.Equal(t, name, path.Base(block.TenantPrefix(name)))
+		}
+		if accepts(backup.Snapshot{Rules: map[string][]byte{name: nil}}) {
+			require.Equal(t, path.Clean(name), name)
+			require.Regexp(t, "^__varve__/(rules|ruler|late|statements)/[^/]+/[^/]+$", name)
+		}
+	})
+}
