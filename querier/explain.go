@@ -14,6 +14,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -210,8 +211,8 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 	selectors := req.Selectors()
 	view, _ := s.view(sc.ctx, tenantID) // The read itself reports an outage.
 	tombstones := s.tombstones(view, tenantID, mint, maxt)
-	if tenant.RestrictionFromContext(sc.ctx).Applies() {
-		tombstones = nil // They may name other series.
+	if !auth.FromContext(sc.ctx).HasScope(auth.Admin) {
+		tombstones = nil // Their selectors name the very data that was deleted.
 	}
 	for _, t := range tombstones {
 		var deleted []string

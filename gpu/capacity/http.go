@@ -174,7 +174,11 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		if len(params["model"]) > maxPrices {
 			return "", nil, series.Errorf(series.Invalid, "at most %d models are allowed", maxPrices)
 		}
-		return encodeJSON(req.schedule(params["model"], tenant.RestrictionFromContext(ctx).Matchers))
+		products, err := req.visibleProducts(ctx, h.opts.Query, params["model"])
+		if err != nil {
+			return "", nil, err
+		}
+		return encodeJSON(req.schedule(products))
 	}
 	width, err := parseWidth(params.Get("width"))
 	if err != nil {

@@ -3,6 +3,7 @@ package capacity
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -15,8 +16,11 @@ import (
 	"unicode"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Price is the cost of a GPU-hour from a given date. Fields that are empty match everything.
@@ -320,21 +324,35 @@ type pricePeriod struct {
 	Models map[string]any `json:"models"`
 }
 
-// schedule returns the prices of some models in the request's cluster and range. It is empty if nothing has a price.
-// It leaves out the models and clusters that a restriction hides.
-func (r Request) schedule(models []string, restriction []*labels.Matcher) []pricePeriod {
+// visibleProducts returns those of the models in the request's cluster whose prices the credential may see. A
+// restricted one sees only what its own report would show: the prices of GPUs that it has in the ledger of the range.
+func (r Request) visibleProducts(ctx context.Context, query rules.QueryFunc, models []string) ([]product, error) {
+	var products []product
+	for _, name := range models {
+		products = append(products, product{r.Cluster, name})
+	}
+	restriction := tenant.RestrictionFromContext(ctx)
+	if !restriction.Applies() {
+		return products, nil
+	}
+	r.perGPU = hidesSums(restriction)
+	var seconds amounts
+	rd := newReader(ctx, query)
+	rd.startInstant(&seconds, r.total(gpu.LedgerTeamSeconds, []string{"cluster", "model"}), r.End)
+	if _, err := rd.wait(); err != nil {
+		return nil, err
+	}
+	own := seconds.products()
+	return slices.DeleteFunc(products, func(p product) bool { return !slices.Contains(own, p) }), nil
+}
+
+// schedule returns the prices of some products in the request's range. It is empty if nothing has a price.
+func (r Request) schedule(products []product) []pricePeriod {
 	periods := []pricePeriod{}
 	if !r.isPriced() {
 		return periods
 	}
-	for _, name := range models {
-		hides := func(m *labels.Matcher) bool {
-			return (m.Name == "cluster" && !m.Matches(r.Cluster)) || (m.Name == "model" && !m.Matches(name))
-		}
-		if !slices.ContainsFunc(restriction, hides) {
-			r.products = append(r.products, product{r.Cluster, name})
-		}
-	}
+	r.products = products
 	for _, s := range r.priceSpans() {
 		period := pricePeriod{s, map[string]any{}}
 		for _, of := range r.products {
