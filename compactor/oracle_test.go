@@ -240,7 +240,7 @@ func (o *oracle) visible(bkt objstore.Bucket, l catalog.Listing) (map[sample]boo
 // unfinished describes work that is left for a compactor.
 func (o *oracle) unfinished() string {
 	v := o.listing.Version
-	if len(v.Waiting())+len(v.Garbage)+len(v.Tombstones()) > 0 {
+	if len(v.Waiting())+len(v.Garbage)+len(v.Active(catalog.KindDeletion)) > 0 {
 		return fmt.Sprintf("%+v", v)
 	}
 	live := o.liveObjects()

@@ -158,7 +158,7 @@ func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*cata
 	}
 	commit := &catalog.Commit{Kind: catalog.KindErase}
 	for _, op := range t.version.Select(catalog.KindDeletion, block.TombstoneCommitted) {
-		if tomb := &op.Tombstones[0]; !inUse[tomb.ID] && c.hasLeftIngesters(ctx, t, tomb) {
+		if tomb := op.Tombstones[0]; !inUse[tomb.ID] && c.hasLeftIngesters(ctx, t, tomb) {
 			commit.Operations = append(commit.Operations, op.With(block.TombstoneCompleted))
 			commit.Reason += op.String() + ", "
 		}
@@ -172,7 +172,7 @@ func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*cata
 
 // hasLeftIngesters reports whether no ingester has samples that tomb masks. If one has uploaded some since the view was
 // made, a commit on top of that view fails.
-func (c *Compactor) hasLeftIngesters(ctx context.Context, t *tenantView, tomb *block.Tombstone) bool {
+func (c *Compactor) hasLeftIngesters(ctx context.Context, t *tenantView, tomb block.StoredTombstone) bool {
 	if c.opts.CheckIngesters == nil {
 		return true
 	}

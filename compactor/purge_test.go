@@ -64,7 +64,7 @@ func (env *testEnv) countTombstones() int {
 	env.t.Helper()
 	v, err := catalog.New(env.bucket).Read(env.t.Context(), tenant)
 	require.NoError(env.t, err)
-	return len(v.Tombstones())
+	return len(v.Active(catalog.KindDeletion))
 }
 
 // sampleCounts returns the number of samples in the raw block and the number represented by each downsampled block.

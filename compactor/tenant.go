@@ -40,7 +40,7 @@ func retireTenant(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 // the deletion.
 func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
 	op := t.version.TenantDeletion()
-	hasLeft := c.hasLeftIngesters(ctx, t, &op.Tombstones[0]) // The question makes them drop the tenant.
+	hasLeft := c.hasLeftIngesters(ctx, t, op.Tombstones[0]) // The question makes them drop the tenant.
 	if t.ages[op.Since] <= c.cfg.DeletionDelay || len(t.version.Garbage) > 0 {
 		return nil, nil // Some process may not have learned of the deletion.
 	}
@@ -59,7 +59,7 @@ func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Co
 		return nil, err
 	}
 	// The tombstone loses its range, or rulers would never correct the GPU model of the next tenant.
-	op.State, op.Tombstones = block.TombstoneCompleted, []block.Tombstone{{ID: op.Tombstones[0].ID}}
+	op.State, op.Tombstones = block.TombstoneCompleted, []block.StoredTombstone{{ID: op.Tombstones[0].ID}}
 	reason := op.String() + ", completed"
 	return &catalog.Commit{Kind: catalog.KindErase, Reason: reason, Operations: []catalog.Operation{op}}, nil
 }

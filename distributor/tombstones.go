@@ -119,13 +119,14 @@ func masksOf(v *catalog.Version) (masks []mask) {
 		if !op.State.Active() || op.Kind == catalog.KindTenantDeletion { // See checkOpen.
 			continue
 		}
-		for _, t := range op.Tombstones {
+		tombstones, _ := v.Compile(op) // Queries report an invalid selector. It must not stop all writes.
+		for _, t := range tombstones {
 			cause := fmt.Sprintf(`deletion %s, which is still in progress; cancel it, wait until it has completed, `+
 				`or use "varve import"`, t.ID)
 			if op.Kind == catalog.KindBackfill {
 				cause = fmt.Sprintf(`%s, which has replaced the series; use "varve import"`, op)
 			}
-			masks = append(masks, mask{&t, cause})
+			masks = append(masks, mask{t, cause})
 		}
 	}
 	return masks

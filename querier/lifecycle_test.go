@@ -97,7 +97,9 @@ func (l *lifecycle) backfill() {
 func (l *lifecycle) tombstones() []*block.Tombstone {
 	v, err := catalog.New(l.Bucket).Read(l.T.Context(), testTenant)
 	require.NoError(l.T, err)
-	return v.Tombstones()
+	tombstones, err := v.Tombstones()
+	require.NoError(l.T, err)
+	return tombstones
 }
 
 // uptime returns a compactor's monotonic clock that follows *now.

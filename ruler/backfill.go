@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/fair"
@@ -370,10 +371,18 @@ func (b *backfill) noteOperation(v *catalog.Version) {
 
 // fence makes all distributors reject the samples that a replacement will mask.
 func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
-	fence := r.Tombstone()
+	fence := r.Tombstone().Stored()
 	v, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
-		return b.extend(v, fence.TimeRange(), func(op *catalog.Operation) { op.Tombstones = append(op.Tombstones, *fence) })
+		if !auth.FromContext(ctx).HasTenant(auth.AnyTenant) {
+			if err := v.CheckRoomInHistory(); err != nil {
+				return nil, err
+			}
+		}
+		return b.extend(v, fence.TimeRange(), func(op *catalog.Operation) { op.Tombstones = append(op.Tombstones, fence) })
 	})
+	if err != nil && series.KindOf(err) == series.Invalid {
+		return err
+	}
 	if err == nil {
 		b.noteOperation(v)
 		err = b.reload(ctx)
@@ -391,7 +400,8 @@ func (b *backfill) unfence(ctx context.Context, r *block.Replacement, m *block.M
 		if op.State != block.TombstonePending || slices.Contains(v.Blocks, catalog.RefOf(m)) {
 			return nil, nil
 		}
-		op.Tombstones = slices.DeleteFunc(slices.Clone(op.Tombstones), func(t block.Tombstone) bool { return t.ID == r.ID })
+		isFence := func(t block.StoredTombstone) bool { return t.ID == r.ID }
+		op.Tombstones = slices.DeleteFunc(slices.Clone(op.Tombstones), isFence)
 		return &catalog.Commit{Kind: op.Kind, Reason: "a part has failed", Operations: []catalog.Operation{op}}, nil
 	})
 	return err
@@ -465,7 +475,7 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 		return b.extend(v, tr, func(op *catalog.Operation) {
 			op.Targets = append(op.Targets, target)
 			if b.isExclusive() { // It needs no fence, but a restore recognizes operations by the IDs of their tombstones.
-				op.Tombstones = append(op.Tombstones, block.Tombstone{ID: r.ID, From: r.From, To: r.To})
+				op.Tombstones = append(op.Tombstones, block.StoredTombstone{ID: r.ID, From: r.From, To: r.To})
 			}
 		})
 	})
@@ -478,7 +488,7 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 // joinBackfills adds target to the backfills that can be undone and that have one of the masks. Its results build on
 // theirs, so an undo must withdraw them too. They would otherwise go on hiding, or compete with, the restored ones.
 func joinBackfills(v *catalog.Version, masks []ulid.ULID, target catalog.Target) (ops []catalog.Operation) {
-	isMask := func(t block.Tombstone) bool { return slices.Contains(masks, t.ID) }
+	isMask := func(t block.StoredTombstone) bool { return slices.Contains(masks, t.ID) }
 	for _, op := range v.Select(catalog.KindBackfill, block.TombstonePending) {
 		if slices.ContainsFunc(op.Tombstones, isMask) {
 			op.Targets = append(slices.Clip(op.Targets), target)

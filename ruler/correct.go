@@ -119,7 +119,7 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error
 		return false, err
 	}
 	scope := clusterSelector(b.clusters)
-	deleted, erased, err := b.deletedRanges(ctx)
+	deleted, erased, err := b.deletedRanges(ctx, p.TimeRange)
 	if err != nil {
 		return false, err
 	}
@@ -166,19 +166,27 @@ func clusterSelector(clusters []string) rules.Selector {
 	return rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "cluster", pattern.String())}
 }
 
-// deletedRanges returns the times at which any deletion so far may have affected the model. One in another
+// deletedRanges returns the times at which any deletion so far may have affected the model in tr. One in another
 // cluster counts too, because it would change the fleet's totals. erased are those at which one has taken the
 // heartbeat, so that recorded steps look unrecorded.
-func (b *modelSubject) deletedRanges(ctx context.Context) (ranges, erased []block.TimeRange, _ error) {
+func (b *modelSubject) deletedRanges(
+	ctx context.Context, tr block.TimeRange,
+) (ranges, erased []block.TimeRange, _ error) {
 	v, err := b.opts.Catalog.Read(ctx, b.tenant)
 	if err != nil {
 		return nil, nil, err
 	}
 	heartbeat := labels.FromStrings(model.MetricNameLabel, gpu.HeartbeatMetric)
-	for _, t := range v.AllTombstones() {
-		if t.State == block.TombstoneCanceled {
+	inputs := block.TimeRange{From: tr.From - reach(b.spec.Group.Rules), To: tr.To}
+	for _, op := range v.Deletions() {
+		if op.State == block.TombstoneCanceled || !op.Overlaps(inputs) {
 			continue
 		}
+		tombstones, err := v.Compile(op)
+		if err != nil {
+			return nil, nil, err
+		}
+		t := tombstones[0]
 		if t.Matches(heartbeat.Get) {
 			erased = append(erased, t.TimeRange())
 		}

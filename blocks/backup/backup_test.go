@@ -336,7 +336,7 @@ func (e *env) results(atHour int64, ids string) *block.Manifest {
 func (e *env) commitResults(cat *catalog.Catalog, m *block.Manifest) {
 	_, err := cat.Publish(e.Context(), tenant, m, func(*catalog.Version) (*catalog.Commit, error) {
 		return catalog.Begin(catalog.Operation{
-			Kind: catalog.KindBackfill, Tombstones: []block.Tombstone{*m.Replacements[0].Tombstone()},
+			Kind: catalog.KindBackfill, Tombstones: []block.StoredTombstone{m.Replacements[0].Tombstone().Stored()},
 			Targets: []catalog.Target{{Ref: catalog.RefOf(m)}},
 		}), nil
 	})
@@ -880,7 +880,7 @@ func TestDeletionOnLostDayWithSurvivingInputs(t *testing.T) {
 	e.settle()
 	e.delete("b")
 	e.settle()
-	require.Empty(t, e.listing().Version.Tombstones())
+	require.Empty(t, e.listing().Version.Active(catalog.KindDeletion))
 	e.expect("c3")
 	e.expectHourly("a1 c3")
 }

@@ -68,8 +68,8 @@ func lacksRawSamples(l catalog.Listing, day block.TimeRange) bool {
 	for _, m := range raw { // The inputs of the daily block may have taken its place.
 		sources = slices.DeleteFunc(sources, m.HasSource)
 	}
-	for _, t := range l.Version.AllTombstones() {
-		sources = slices.DeleteFunc(sources, func(id ulid.ULID) bool { return id == t.ID })
+	for _, op := range l.Version.Deletions() {
+		sources = slices.DeleteFunc(sources, func(id ulid.ULID) bool { return id == op.Tombstones[0].ID })
 	}
 	return len(sources) > 0
 }
@@ -379,7 +379,7 @@ func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
 		masks := m.OnlyReplacements && len(m.Replacements) == 1 && len(m.Replacements[0].Series) > 0
 		if masks && backfillOf(u.version, m).ID == 0 {
 			op.Targets = append(op.Targets, catalog.Target{Ref: catalog.RefOf(m)})
-			op.Tombstones = append(op.Tombstones, *m.Replacements[0].Tombstone())
+			op.Tombstones = append(op.Tombstones, m.Replacements[0].Tombstone().Stored())
 		}
 	}
 	if len(op.Targets) > 0 {

@@ -233,10 +233,8 @@ func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool)
 // restoreOperations brings back the masks that the saved blocks need, before any of these is visible. Finished
 // operations matter to a later restore of an earlier backup.
 func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) error {
-	overlaps := func(t block.Tombstone) bool { return tr.Overlaps(t.TimeRange()) }
 	for _, op := range r.saved.Version.Operations {
-		inRange := slices.ContainsFunc(op.Tombstones, overlaps)
-		if !inRange || (op.Kind == catalog.KindTenantDeletion && op.State == block.TombstoneCompleted) {
+		if !op.Overlaps(tr) || (op.Kind == catalog.KindTenantDeletion && op.State == block.TombstoneCompleted) {
 			continue // The compactor begins those without tombstones again.
 		}
 		edit := func(v *catalog.Version) (*catalog.Commit, error) {
@@ -281,7 +279,8 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		return err
 	}
 	deletions := map[ulid.ULID]bool{}
-	for _, t := range r.live.Version.AllTombstones() {
+	for _, op := range r.live.Version.Deletions() {
+		t := op.Tombstones[0]
 		then, _ := r.saved.Version.Find(t.ID.String())
 		deletions[t.ID] = then.State != block.TombstoneCompleted // After a rollback, the purged block must win.
 	}
@@ -354,20 +353,27 @@ func (r *restorer) prepare(
 	}
 	var apply []*block.Tombstone
 	var sources []ulid.ULID
-	for _, t := range v.AllTombstones() {
-		now, _ := v.Find(t.ID.String())
-		then, _ := r.saved.Version.Find(t.ID.String())
+	for _, now := range v.Deletions() {
+		then, _ := counterpart(r.saved.Version, now)
+		hasNoEffect := now.State == block.TombstoneCanceled || then.State == block.TombstoneCompleted
+		if now.Kind != catalog.KindDeletion || hasNoEffect || !now.Overlaps(day) {
+			continue
+		}
+		tombstones, err := v.Compile(now)
+		if err != nil {
+			return nil, "", err
+		}
+		t := tombstones[0]
+		selector := now.Tombstones[0].Selector()
 		masked := func(m *block.Manifest) bool { return len(m.MaskingTombstones(nil)) > 0 }
 		purged := func(m *block.Manifest) bool { return m.HasSource(t.ID) }
 		switch {
-		case now.Kind != catalog.KindDeletion:
-		case t.State == block.TombstoneCanceled || then.State == block.TombstoneCompleted:
 		case !slices.ContainsFunc(block.AttachTombstones(saved, []*block.Tombstone{t}), masked):
 		case t.State == block.TombstonePending:
 			r.note("warn", fmt.Sprintf("%s hides %s, except for what an import or restore has added since; you can undo it",
-				now, t.Selector()))
+				now, selector))
 		case then.State.Active():
-			r.note("warn", fmt.Sprintf("%s began before this backup, so only an earlier one has %s", now, t.Selector()))
+			r.note("warn", fmt.Sprintf("%s began before this backup, so only an earlier one has %s", now, selector))
 			if t.State == block.TombstoneCompleted {
 				apply = append(apply, t)
 			}

@@ -11,20 +11,54 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Tombstone is a stored delete request. While it is active, it masks (hides from queries) the matching samples in all
+// Tombstone is a delete request. While it is active, it masks (hides from queries) the matching samples in all
 // ingesters and in every block that does not list its ID as a source, and distributors reject the samples that it would
 // mask. A block that is rewritten without the masked samples lists the ID, so it supersedes the original and is
 // downsampled again. See docs/design/deletion.md.
 type Tombstone struct {
-	ID     ulid.ULID  `json:"id"`     // Encodes the creation time.
-	From   int64      `json:"from"`   // Unix milliseconds, inclusive.
-	To     int64      `json:"to"`     // Unix milliseconds, exclusive. Never after the creation time.
-	Series []Selector `json:"series"` // A series is deleted if any selector matches its stored labels.
+	ID     ulid.ULID  // Encodes the creation time.
+	From   int64      // Unix milliseconds, inclusive.
+	To     int64      // Unix milliseconds, exclusive. Never after the creation time.
+	Series []Selector // A series is deleted if any selector matches its stored labels.
 
-	State TombstoneState `json:"-"`
+	State TombstoneState
 	// Replacement is set if the tombstone stands for one. It is then always committed.
-	Replacement *Replacement `json:"-"`
+	Replacement *Replacement
 }
+
+// StoredTombstone is a Tombstone as the catalog holds it, with its selectors in PromQL syntax.
+type StoredTombstone struct {
+	ID     ulid.ULID `json:"id"`
+	From   int64     `json:"from"`
+	To     int64     `json:"to"`
+	Series []string  `json:"series"`
+}
+
+// Stored returns the stored form of t.
+func (t *Tombstone) Stored() StoredTombstone {
+	stored := StoredTombstone{ID: t.ID, From: t.From, To: t.To}
+	for _, s := range t.Series {
+		stored.Series = append(stored.Series, s.String())
+	}
+	return stored
+}
+
+// ParseSeries compiles the selectors.
+func (t StoredTombstone) ParseSeries() ([]Selector, error) {
+	selectors := make([]Selector, len(t.Series))
+	for i, text := range t.Series {
+		if err := selectors[i].UnmarshalText([]byte(text)); err != nil {
+			return nil, err
+		}
+	}
+	return selectors, nil
+}
+
+// TimeRange returns the deleted time range.
+func (t StoredTombstone) TimeRange() TimeRange { return TimeRange{t.From, t.To} }
+
+// Selector describes the deleted series for users.
+func (t StoredTombstone) Selector() string { return strings.Join(t.Series, " or ") }
 
 // TombstoneState is a stage in the life of a tombstone: pending, and then either canceled, or committed and eventually
 // completed.
@@ -70,15 +104,6 @@ func NewTombstone(mint, maxt int64, now time.Time, selectors ...Selector) (*Tomb
 
 // TimeRange returns the deleted time range.
 func (t *Tombstone) TimeRange() TimeRange { return TimeRange{t.From, t.To} }
-
-// Selector describes the deleted series for users.
-func (t *Tombstone) Selector() string {
-	var selectors []string
-	for _, s := range t.Series {
-		selectors = append(selectors, s.String())
-	}
-	return strings.Join(selectors, " or ")
-}
 
 // Matches reports whether any selector matches a series; see Selector.Matches.
 func (t *Tombstone) Matches(value func(name string) string) bool {

@@ -207,6 +207,9 @@ func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Versio
 			return nil, err
 		}
 		readTime := min(time.Since(start), time.Second)
+		if actsAsTenant(ctx) && v.Deleted() {
+			return nil, v.CheckOpen(tenant)
+		}
 		commit, err := edit(v)
 		if commit == nil || err != nil {
 			return v, err
@@ -338,8 +341,7 @@ func (c *Catalog) save(tenant string) error {
 	c.saving.Lock()
 	defer c.saving.Unlock()
 	v := c.Known(tenant)
-	ops := slices.DeleteFunc(slices.Clone(v.Operations), func(op Operation) bool { return len(op.Tombstones) == 0 })
-	data, err := json.Marshal(Version{Number: v.Number, ID: v.ID, Epoch: v.Epoch, Operations: ops})
+	data, err := json.Marshal(Version{Number: v.Number, ID: v.ID, Epoch: v.Epoch, Operations: v.withTombstones()})
 	if err != nil {
 		return err
 	}

@@ -61,7 +61,7 @@ func (c *Catalog) History(ctx context.Context, tenant string, n int64, all bool)
 		return nil, err
 	}
 	h := history{}
-	for first := max(1, v.Number-n+1); first <= v.Number; first += checkpointInterval {
+	for first := max(v.firstVisibleCommit(ctx), v.Number-n+1); first <= v.Number; first += checkpointInterval {
 		if err := c.readHistory(ctx, tenant, h, first, v.Number, all); err != nil {
 			return nil, err
 		}
@@ -81,11 +81,14 @@ type history map[int64]Entry
 func (c *Catalog) readHistory(ctx context.Context, tenant string, h history, first, last int64, all bool) error {
 	commits, errs := ReadCommits(ctx, c.Bucket, tenant, first, min(last, first+checkpointInterval-1))
 	for i, commit := range commits {
-		if errs[i] == nil {
+		switch err := errs[i]; {
+		case err == nil && commit.endsTenant() && actsAsTenant(ctx):
+			clear(h)
+		case err == nil:
 			h.add(commit, all)
-		} else if !errors.Is(errs[i], ErrDamaged) {
-			return errs[i]
-		} else if all { // A rebuild or a restore leaves such gaps.
+		case !errors.Is(err, ErrDamaged):
+			return err
+		case all: // A rebuild or a restore leaves such gaps.
 			h[first+int64(i)] = Entry{ID: int(first) + i, Kind: "unreadable"}
 		}
 	}
@@ -144,7 +147,7 @@ func errWouldRepeat(op Operation) error {
 func (c *Catalog) confirmWithdrawn(ctx context.Context, tenant string, v *Version, id string) (string, error) {
 	n, _ := strconv.ParseInt(id, 10, 64) // No commit has the number 0.
 	h := history{}
-	for first := max(1, n); first <= v.Number; first += checkpointInterval {
+	for first := max(v.firstVisibleCommit(ctx), n); first <= v.Number; first += checkpointInterval {
 		if err := c.readHistory(ctx, tenant, h, first, v.Number, false); err != nil {
 			return "", err
 		}
@@ -189,11 +192,11 @@ func (c *Catalog) Erase(ctx context.Context, tenant, id string) (outcome string,
 // file are equally large, and that the operation hides all series of those that it affects.
 func (l Listing) HiddenBytes(op Operation) int64 {
 	targets, sum := Targets([]Operation{op}), op.Bytes
-	masks := slices.Clone(op.Tombstones)
-	if op.Kind == KindBackfill { // The GPU model has replacements, but no fences.
+	masks, _ := l.Version.Compile(op) // An error only lowers the estimate.
+	if op.Kind == KindBackfill {      // The GPU model has replacements, but no fences.
 		isOther := func(m *block.Manifest) bool { _, ok := targets[RefOf(m)]; return !ok }
 		for _, r := range block.Replacements(slices.DeleteFunc(slices.Clone(l.Raw), isOther)...) {
-			masks = append(masks, *r.Tombstone())
+			masks = append(masks, r.Tombstone())
 		}
 		targets = nil
 	}

@@ -65,13 +65,17 @@ func LoadVersion(ctx context.Context, bkt objstore.BucketReader, v *Version, kno
 func loadRange(
 	ctx context.Context, bkt objstore.BucketReader, v *Version, known Listing, tr block.TimeRange,
 ) (Listing, error) {
+	tombstones, err := v.Tombstones()
+	if err != nil {
+		return known, err
+	}
 	refs, live := slices.Clone(v.Blocks), setOf(v.Blocks)
 	for _, r := range v.Retired {
 		refs = append(refs, r.Ref)
 	}
 	refs = slices.DeleteFunc(refs, func(r Ref) bool { return !r.TimeRange().Overlaps(tr) })
 	blocks, err := readBlocks(ctx, bkt, refs, known.All())
-	l := Listing{Version: v, Tombstones: v.Tombstones()}
+	l := Listing{Version: v, Tombstones: tombstones}
 	for _, ref := range slices.Backward(refs) {
 		switch m := blocks[ref]; {
 		case m == nil: // See err.

@@ -32,10 +32,10 @@ type Operation struct {
 	Writer string        `json:"writer"`
 
 	// The kinds describe these fields.
-	Tombstones []block.Tombstone `json:"tombstones,omitempty"`
-	Targets    []Target          `json:"targets,omitempty"`
-	Objects    []string          `json:"objects,omitempty"`
-	Bytes      int64             `json:"bytes,omitzero"` // Of Objects.
+	Tombstones []block.StoredTombstone `json:"tombstones,omitempty"`
+	Targets    []Target                `json:"targets,omitempty"`
+	Objects    []string                `json:"objects,omitempty"`
+	Bytes      int64                   `json:"bytes,omitzero"` // Of Objects.
 }
 
 // Target is a block of an operation. A commit that retires the block takes it off the operation.
@@ -80,6 +80,11 @@ func (op Operation) Reopened() Operation {
 
 // UndoableUntil returns the earliest end of the undo window. Time in which no compactor runs extends it.
 func (op Operation) UndoableUntil() time.Time { return op.Time.Add(op.Window) }
+
+// Overlaps reports whether any tombstone of the operation overlaps tr.
+func (op Operation) Overlaps(tr block.TimeRange) bool {
+	return slices.ContainsFunc(op.Tombstones, func(t block.StoredTombstone) bool { return t.TimeRange().Overlaps(tr) })
+}
 
 // String names the operation in messages, such as "deletion 17".
 func (op Operation) String() string { return fmt.Sprintf("%s %d", op.Kind, op.ID) }
@@ -128,7 +133,7 @@ func (v *Version) Undoable() []Operation {
 
 // Find returns the operation with the given ID, which may also be that of its tombstone, or a series.Invalid error.
 func (v *Version) Find(id string) (Operation, error) {
-	hasID := func(t block.Tombstone) bool { return t.ID.String() == id }
+	hasID := func(t block.StoredTombstone) bool { return t.ID.String() == id }
 	for _, op := range v.Operations {
 		if strconv.FormatInt(op.ID, 10) == id || slices.ContainsFunc(op.Tombstones, hasID) {
 			return op, nil
@@ -148,39 +153,27 @@ func Targets(ops []Operation) map[Ref]block.Filter {
 	return targets
 }
 
-// AllTombstones returns the tombstones of the deletions in any state, oldest first.
-func (v *Version) AllTombstones() (tombstones []*block.Tombstone) {
-	for _, op := range v.Operations {
-		if op.Kind == KindBackfill {
-			continue
-		}
-		for _, t := range op.Tombstones {
-			t.State = op.State
-			tombstones = append(tombstones, &t)
-		}
-	}
-	return tombstones
-}
-
-// Tombstones returns the tombstones of the active deletions, oldest first.
-func (v *Version) Tombstones() []*block.Tombstone {
-	return slices.DeleteFunc(v.AllTombstones(), func(t *block.Tombstone) bool { return !t.State.Active() })
-}
-
 // Begin returns the commit that begins an operation.
 func Begin(op Operation) *Commit {
 	return &Commit{Kind: op.Kind, Reason: op.Reason, Operations: []Operation{op.With(block.TombstonePending)}}
 }
 
-// Delete begins the deletion of what t masks.
+// Delete begins the deletion of what t masks. It fails with a series.Invalid error beyond the limits on deletions.
 func Delete(t *block.Tombstone) Edit {
-	reason := t.Selector()
+	stored := t.Stored()
+	reason := stored.Selector()
 	if t.From > 0 {
 		reason += " from " + cliutil.Time(t.From)
 	}
 	reason += " until " + cliutil.Time(t.To)
-	return func(*Version) (*Commit, error) {
-		return Begin(Operation{Kind: KindDeletion, Reason: reason, Tombstones: []block.Tombstone{*t}}), nil
+	return func(v *Version) (*Commit, error) {
+		if err := v.checkRoomForDeletion(stored); err != nil {
+			return nil, err
+		}
+		if _, err := stored.ParseSeries(); err != nil { // A tombstone that nobody can read would stop the tenant.
+			return nil, series.Errorf(series.Invalid, "delete series: %w", err)
+		}
+		return Begin(Operation{Kind: KindDeletion, Reason: reason, Tombstones: []block.StoredTombstone{stored}}), nil
 	}
 }
 

@@ -2,13 +2,12 @@ package catalog
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -22,11 +21,15 @@ const KindTenantDeletion Kind = "tenant-deletion"
 // EndOfTime is where the tombstone of a tenant ends, in Unix milliseconds.
 const EndOfTime = 1 << 61
 
+const allSeries = `{__name__=~".+"}`
+
 // DeleteTenant begins the deletion of a tenant, unless one is active, and describes it.
 func (c *Catalog) DeleteTenant(ctx context.Context, tenant string) (Entry, error) {
-	all := block.Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")}
-	tombstone := block.Tombstone{ID: c.newID(), From: -EndOfTime, To: EndOfTime, Series: []block.Selector{all}}
-	op := Operation{Kind: KindTenantDeletion, Reason: "all series and rules", Tombstones: []block.Tombstone{tombstone}}
+	op := Operation{
+		Kind:       KindTenantDeletion,
+		Reason:     "all series and rules",
+		Tombstones: []block.StoredTombstone{{ID: c.newID(), From: -EndOfTime, To: EndOfTime, Series: []string{allSeries}}},
+	}
 	v, err := c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
 		if v.Deleted() {
 			return nil, nil
@@ -64,18 +67,47 @@ func (v *Version) Generation() (id ulid.ULID) {
 // Gone reports whether only the commits remain of a deleted tenant.
 func (v *Version) Gone() bool { return !v.Generation().IsZero() && len(v.Blocks) == 0 && !v.Deleted() }
 
+// ErrDeleted marks the errors of CheckOpen.
+var ErrDeleted = errors.New("has been deleted")
+
 // CheckOpen returns a series.Invalid error while the tenant is deleted.
 func (v *Version) CheckOpen(tenant string) error {
 	op := v.TenantDeletion()
 	switch op.State {
 	case block.TombstonePending:
 		return series.Errorf(series.Invalid,
-			`tenant %s has been deleted; "varve bucket undo --tenant=%[1]s %d" brings it back`, tenant, op.ID)
+			`tenant %s %w; "varve bucket undo --tenant=%s %d" brings it back`, tenant, ErrDeleted, tenant, op.ID)
 	case block.TombstoneCommitted:
 		return series.Errorf(series.Invalid,
-			"tenant %s has been deleted; its name can be used again once %s has completed", tenant, op)
+			"tenant %s %w; its name can be used again once %s has completed", tenant, ErrDeleted, op)
 	}
 	return nil
+}
+
+type asTenantKey struct{}
+
+// AsTenant returns a context for a request by a tenant's own admin, as opposed to an operator. With it, Update fails
+// while the tenant is deleted, and the log omits the earlier tenants that had the same name.
+func AsTenant(ctx context.Context) context.Context {
+	return context.WithValue(ctx, asTenantKey{}, true)
+}
+
+func actsAsTenant(ctx context.Context) bool { return ctx.Value(asTenantKey{}) != nil }
+
+// firstVisibleCommit returns a number before which all commits are hidden from the caller; see AsTenant.
+func (v *Version) firstVisibleCommit(ctx context.Context) int64 {
+	predecessors := v.Select(KindTenantDeletion, block.TombstoneCompleted)
+	if !actsAsTenant(ctx) || len(predecessors) == 0 {
+		return 1
+	}
+	return predecessors[len(predecessors)-1].ID + 1
+}
+
+// endsTenant reports whether the commit completes the deletion of a tenant, so that later ones belong to the next.
+func (c *Commit) endsTenant() bool {
+	return slices.ContainsFunc(c.Operations, func(op Operation) bool {
+		return op.Kind == KindTenantDeletion && op.State == block.TombstoneCompleted
+	})
 }
 
 // admit refuses new data for a deleted tenant. What ingesters have accepted before must be stored for an undo.

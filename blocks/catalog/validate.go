@@ -35,9 +35,8 @@ func (v *Version) validate(tenant string) error {
 // validateNames may append to refs and objects.
 func validateNames(tenant string, refs []Ref, objects []string, ops []Operation) error {
 	for _, op := range ops {
-		isDeletion := op.Kind == KindDeletion || op.Kind == KindTenantDeletion
-		if isDeletion && len(op.Tombstones) == 0 {
-			return fmt.Errorf("%s has no tombstone", op)
+		if op.Kind.isDeletion() && len(op.Tombstones) != 1 {
+			return fmt.Errorf("%s has %d tombstones, want 1", op, len(op.Tombstones))
 		}
 		objects = append(objects, op.Objects...)
 		for _, t := range op.Targets {

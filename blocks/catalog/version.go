@@ -41,6 +41,8 @@ type Version struct {
 	Settings *Settings `json:"settings,omitempty"`
 	// Ages holds, for the commits in Waiting, how long compactors have run since they first saw them.
 	Ages map[int64]time.Duration `json:"ages,omitempty"`
+
+	selectors selectorCache
 }
 
 // Ref identifies a block, or one day of a monthly block.
@@ -149,6 +151,7 @@ func (v *Version) Apply(c *Commit) *Version {
 		next.Swept = c.Number
 	}
 	next.Operations = applyOperations(next.Operations, c)
+	next.selectors = v.selectors.next(next.Operations)
 	next.Settings = cmp.Or(c.Settings, next.Settings)
 	next.Awaited = slices.Concat(without(next.Awaited, slices.Concat(c.Restored, c.Await)), c.Await)
 	if next.Erasing() {
@@ -211,8 +214,7 @@ func (v *Version) Unchanged(old *Version, tr block.TimeRange, resolution int64, 
 			}
 		}
 		for _, op := range v.Operations {
-			masks := slices.ContainsFunc(op.Tombstones, func(t block.Tombstone) bool { return t.TimeRange().Overlaps(tr) })
-			if masks {
+			if op.Overlaps(tr) {
 				facts = append(facts, op.ID)
 			}
 			for _, t := range op.Targets {

@@ -40,7 +40,7 @@ func (im *importer) fingerprint(b *sourceBlock, day block.TimeRange) string {
 }
 
 // touchedBy reports whether the time range of a deletion overlaps the part of b that lies within day.
-func (b *sourceBlock) touchedBy(t *block.Tombstone, day block.TimeRange) bool {
+func (b *sourceBlock) touchedBy(t block.StoredTombstone, day block.TimeRange) bool {
 	return t.TimeRange().Overlaps(day) && t.TimeRange().Overlaps(block.TSDBRange(b.BlockMeta))
 }
 

@@ -75,8 +75,14 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if err := v.CheckOpen(im.Tenant); err != nil {
 		return err
 	}
-	canceled := func(t *block.Tombstone) bool { return t.State == block.TombstoneCanceled }
-	im.tombstones = slices.DeleteFunc(v.AllTombstones(), canceled)
+	for _, op := range v.Deletions() {
+		if op.State != block.TombstoneCanceled {
+			im.tombstones = append(im.tombstones, op.Tombstones...)
+		}
+	}
+	if im.active, err = v.Tombstones(); err != nil {
+		return err
+	}
 	if len(im.Retention) == 0 {
 		if im.Retention, err = retention.Parse(v.Retention()); err != nil {
 			return fmt.Errorf("read recorded retention rules: %w", err)
@@ -133,11 +139,12 @@ type importer struct {
 	manifestErr  error // Corrupt manifests in the destination.
 	// The tenant's complete raw blocks, those of them that are live, and its current downsampled blocks.
 	existing, live, downsampled []*block.Manifest
-	// tombstones are the tenant's deletions at the start of the import, except canceled ones. Imported blocks list them
-	// as sources, so that they do not mask the imported samples.
-	tombstones []*block.Tombstone
-	plan       plan
-	progress   *cliutil.Progress
+	// tombstones are the tenant's deletions at the start of the import, except canceled ones.
+	tombstones []block.StoredTombstone
+	// active are those of them that still mask samples. Imported blocks list them as sources, and so are exempt.
+	active   []*block.Tombstone
+	plan     plan
+	progress *cliutil.Progress
 
 	pulling      sync.Mutex // Guards Server and the next two fields.
 	omissions    omissions
@@ -186,7 +193,7 @@ func (im *importer) listDestination(ctx context.Context) (err error) {
 	downsampled := slices.DeleteFunc(listing.Downsampled, func(m *block.Manifest) bool { return m.Err() != nil })
 	// Aggregates make way for imported samples only if their deletion cannot be canceled anymore.
 	uncommitted := func(t *block.Tombstone) bool { return t.State != block.TombstoneCommitted }
-	downsampled = block.AttachTombstones(downsampled, slices.DeleteFunc(slices.Clone(im.tombstones), uncommitted))
+	downsampled = block.AttachTombstones(downsampled, slices.DeleteFunc(slices.Clone(im.active), uncommitted))
 	im.live, im.downsampled = catalog.Live(im.existing), slices.Concat(catalog.Fallbacks(downsampled, nil, nil)...)
 	block.Sort(im.downsampled)
 	return nil
@@ -402,8 +409,8 @@ func (im *importer) buildDay(ctx context.Context, d dayPlan, blocks []*openBlock
 	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
 		return &block.Manifest{}, err
 	}
-	for _, tomb := range im.tombstones {
-		if tomb.State.Active() && tomb.TimeRange().Overlaps(d.timeRange()) {
+	for _, tomb := range im.active {
+		if tomb.TimeRange().Overlaps(d.timeRange()) {
 			in.Sources = append(in.Sources, tomb.ID)
 		}
 	}

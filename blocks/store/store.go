@@ -158,7 +158,8 @@ func (s *Store) Tombstones(tenant string, mint, maxt int64) []*block.Tombstone {
 	if snap := s.tenant(tenant).current.Load(); snap != nil {
 		return overlapping(snap.Tombstones, mint, maxt)
 	}
-	return overlapping(s.opts.Catalog.LastSeen(tenant).Tombstones(), mint, maxt)
+	tombstones, _ := s.opts.Catalog.LastSeen(tenant).Tombstones() // LastSeen ignores a corrupt copy too.
+	return overlapping(tombstones, mint, maxt)
 }
 
 func overlapping(all []*block.Tombstone, mint, maxt int64) (tombstones []*block.Tombstone) {

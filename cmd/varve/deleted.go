@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -25,6 +26,9 @@ func (s *server) closeToDeleted(routes []route) []route {
 		manages := slices.Contains([]string{"undo", "erase", "delete_tenant"}, name)
 		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			exempt := manages && auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
+			if changesState(route.policy, r) {
+				s.readCatalogs(r.Context())
+			}
 			if err := s.checkNotDeleted(r.Context()); err != nil && !exempt {
 				auth.WriteError(w, http.StatusGone, "not_found", err.Error())
 				return
@@ -33,6 +37,20 @@ func (s *server) closeToDeleted(routes []route) []route {
 		})
 	}
 	return routes
+}
+
+func changesState(policy auth.Policy, r *http.Request) bool {
+	return (policy.Scope == auth.Admin || policy.Scope == auth.Rules) && r.Method != http.MethodGet
+}
+
+// readCatalogs brings the catalogs of a request's tenants up to date. A commit checks for a deletion itself (see
+// catalog.AsTenant), but rule groups and statements are stored without one.
+func (s *server) readCatalogs(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(bucket.WithoutCache(ctx), 5*time.Second)
+	defer cancel()
+	for _, name := range tenant.AllFromContext(ctx) {
+		_, _ = s.catalog.Read(ctx, name) // The handler reports an outage of the bucket.
+	}
 }
 
 func (s *server) checkNotDeleted(ctx context.Context) error {

@@ -258,7 +258,7 @@ func TestTenantDeletionStopsLateUploads(t *testing.T) {
 		return err == nil
 	}, time.Minute, 10*time.Millisecond)
 	op := catalog.Operation{Kind: catalog.KindTenantDeletion, State: block.TombstoneCompleted, Since: 1, Time: s.now}
-	op.Tombstones = []block.Tombstone{{ID: ulid.Make()}}
+	op.Tombstones = []block.StoredTombstone{{ID: ulid.Make()}}
 	_, err := catalog.New(s.bucket).Update(t.Context(), modelTenant, func(*catalog.Version) (*catalog.Commit, error) {
 		return &catalog.Commit{Kind: op.Kind, Operations: []catalog.Operation{op}}, nil
 	})

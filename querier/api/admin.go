@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -32,13 +33,21 @@ const deletionIDHeader = "X-Varve-Deletion-Id"
 
 // admin is like forTenant, unless the admin API is disabled.
 func (a *API) admin(handle tenantFunc) http.Handler {
-	if a.opts.Admin != nil {
-		return a.forTenant(handle)
+	if a.opts.Admin == nil {
+		return a.compress(func(w http.ResponseWriter, _ *http.Request) {
+			a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
+		})
 	}
-	return a.compress(func(w http.ResponseWriter, _ *http.Request) {
-		a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
+	return a.forTenant(func(w http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
+		if !isOperator(r.Context()) {
+			r = r.WithContext(catalog.AsTenant(r.Context()))
+		}
+		return handle(w, r, tenant)
 	})
 }
+
+// isOperator reports whether an admin's credential is for all tenants.
+func isOperator(ctx context.Context) bool { return auth.FromContext(ctx).HasTenant(auth.AnyTenant) }
 
 func (a *API) deleteSeries(
 	w http.ResponseWriter, r *http.Request, tenant string,
@@ -69,7 +78,14 @@ func (a *API) deleteSeries(
 		preview, extra, err := checked.Preview(ctx)
 		return preview, warnings.Merge(extra), err
 	}
-	v, err := a.update(ctx, tenant, catalog.Delete(t))
+	v, err := a.update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		if !isOperator(ctx) {
+			if err := v.CheckRoomInHistory(); err != nil {
+				return nil, err
+			}
+		}
+		return catalog.Delete(t)(v)
+	})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -124,6 +140,9 @@ func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, er
 	if len(form["match[]"]) == 0 {
 		return nil, 0, series.Errorf(series.Invalid, "no match[] parameter provided")
 	}
+	if err := checkDeletionSize(form["match[]"]); err != nil {
+		return nil, 0, err
+	}
 	var selectors []block.Selector
 	for _, text := range form["match[]"] {
 		matchers, err := a.querier.Parser().ParseMetricSelector(text)
@@ -141,6 +160,21 @@ func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, er
 	}
 	t, err = block.NewTombstone(mint, maxt, a.deps.Now(), selectors...)
 	return t, maxt, err
+}
+
+// maxDeletionBytes limits the selectors of one deletion, which the catalog keeps forever. It allows for 1,500 UUIDs.
+const maxDeletionBytes = 64 << 10
+
+func checkDeletionSize(selectors []string) error {
+	size := 0
+	for _, text := range selectors {
+		size += len(text)
+	}
+	if size > maxDeletionBytes {
+		return series.Errorf(series.Invalid, "invalid parameter %q: the selectors total %d bytes, limit is %d; "+
+			"split the deletion, or match on a label that the series share", "match[]", size, maxDeletionBytes)
+	}
+	return nil
 }
 
 // timeParam parses Unix seconds or RFC 3339, and returns Unix milliseconds. unbounded is the default.
@@ -175,13 +209,13 @@ func (a *API) reloadTombstones(ctx context.Context, tenant string) (warnings ann
 
 // deletion describes a tombstone to users.
 type deletion struct {
-	ID              string           `json:"id"`
-	State           string           `json:"state"`
-	Selectors       []block.Selector `json:"selectors,omitempty"`
-	Start           time.Time        `json:"start,omitzero"` // zero if unbounded
-	End             time.Time        `json:"end,omitzero"`
-	Created         time.Time        `json:"created"`
-	CancelableUntil time.Time        `json:"cancelableUntil,omitzero"`
+	ID              string    `json:"id"`
+	State           string    `json:"state"`
+	Selectors       []string  `json:"selectors,omitempty"`
+	Start           time.Time `json:"start,omitzero"` // zero if unbounded
+	End             time.Time `json:"end,omitzero"`
+	Created         time.Time `json:"created"`
+	CancelableUntil time.Time `json:"cancelableUntil,omitzero"`
 }
 
 func describeDeletion(op catalog.Operation) deletion {

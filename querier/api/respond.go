@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
@@ -67,6 +68,10 @@ func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
 	if tooLarge, ok := errors.AsType[*http.MaxBytesError](err); ok {
 		message := fmt.Sprintf("request body exceeds the limit of %d bytes", tooLarge.Limit)
 		a.writeError(w, http.StatusRequestEntityTooLarge, "bad_data", message)
+		return
+	}
+	if errors.Is(err, catalog.ErrDeleted) {
+		a.writeError(w, http.StatusGone, "not_found", err.Error())
 		return
 	}
 	err = cmp.Or(budget.Preempted(r.Context()), err)
