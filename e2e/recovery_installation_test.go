@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -252,4 +253,40 @@ func TestRecoveryReadOnlyCopy(t *testing.T) {
 	}
 	reader.interrupt()
 	require.Zero(t, attempts.Load())
+}
+
+// TestRecoveryOldClusterReturns follows "Save the samples on an old disk" in docs/guides/recovery.md.
+func TestRecoveryOldClusterReturns(t *testing.T) {
+	t.Parallel()
+	a, _, bucketFlag := newClusterOnS3(t, "--replication-factor=1")
+	old, l := a.start("a", "all"), newLedger(t, 40)
+	a.waitSettled(1)
+	waitFor(t, "writes succeed", func() bool { return l.write(old) == 204 })
+	old.kill()
+
+	b := newCluster(t, "--replication-factor=1", takeOverFlag(t, refusal(t, t.TempDir(), bucketFlag)))
+	b.bucketConfig = a.bucketConfig
+	successor := b.start("b", "all")
+	waitFor(t, "the old member is forgotten", func() bool {
+		return postStatus(successor.url+"/cluster/forget?name=a")/100 == 2
+	})
+	b.waitSettled(1)
+
+	require.Contains(t, a.start("a", "all").waitFailure(), "To save them")
+	require.Empty(t, successor.instant("m", l.at(0)))
+
+	rescue := t.TempDir()
+	require.NoError(t, os.CopyFS(filepath.Join(rescue, "ingester"), os.DirFS(filepath.Join(old.dir(), "ingester"))))
+	rescuer := startVarve(t, rescue, "--no-gpu.model")
+	require.Equal(t, http.StatusOK, postStatus(rescuer.url+"/ingester/flush"))
+	rescuer.interrupt()
+	varve := filepath.Join(binDir, "varve")
+	restore := []string{"bucket", "restore", filepath.Join(rescue, "bucket"), "--storage.path=" + successor.dir(), bucketFlag}
+	sourceFlag := regexp.MustCompile(`--source-installation=\w+`).FindString(startProcess(t, varve, restore...).waitFailure())
+	out, err := exec.CommandContext(t.Context(), varve, append(restore, sourceFlag)...).CombinedOutput()
+	require.NoError(t, err, string(out))
+	successor.interrupt()
+	successor = b.start("b", "all")
+	b.waitSettled(1)
+	require.Len(t, successor.instant("last_over_time(m[1h])", l.at(100)), l.series)
 }

@@ -276,7 +276,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 func TestConcurrentBackfills(t *testing.T) {
 	t.Parallel()
 	flag := "--objstore.config-file=" + writeConfig(t, "{type: FILESYSTEM, config: {directory: "+t.TempDir()+"}}")
-	s := newSimulation(t, 0, flag)
+	s := newSimulation(t, 0, flag, "--ingester.heartbeat-interval=0s") // It must not notice the takeover.
 	other := newSimulation(t, 0, flag, takeOverFlag(t, flag, "--storage.path="+t.TempDir()))
 	const old = `label_replace(vector(1), "old", "true", "", "")`
 	s.requireBackfill(ruleFile("a", old, "b", old), 0, "replaced")

@@ -60,7 +60,7 @@ func (f facts) explain(kind error, problem, takeOverIf string) error {
 
 // mismatch returns an error if the disk belongs to an installation, and the bucket does not belong to the same.
 func (f facts) mismatch() error {
-	if f.disk.ID == "" || f.disk.ID == f.bucket.ID {
+	if f.disk.ID == "" || nameOf(f.disk.ID) == nameOf(f.bucket.ID) {
 		return nil
 	}
 	found := "belongs to installation " + f.bucket.ID
@@ -72,6 +72,25 @@ func (f facts) mismatch() error {
 		`data directory and run "varve bucket restore". Only an empty data directory can join another installation`,
 		found, f.Dir, f.disk.ID),
 		"this bucket replaces the old one and nothing else uses it")
+}
+
+// superseded reports whether other disks have taken the installation over since this one was last admitted.
+func (f facts) superseded() bool {
+	return f.disk.ID != f.bucket.ID && nameOf(f.disk.ID) == nameOf(f.bucket.ID) && !f.bucket.Backup
+}
+
+func (f facts) explainSuperseded(kind error, advice string) error {
+	problem := fmt.Sprintf("has been taken over: its installation now runs on other disks as %s, and %s is left from %s. %s",
+		f.bucket.ID, f.Dir, f.disk.ID, advice)
+	return f.explain(kind, problem, "the processes on those other disks have stopped for good")
+}
+
+func (f facts) refuseSuperseded() error {
+	return f.explainSuperseded(ErrRefused, `The samples that it has not uploaded are still there. To save them, copy `+
+		`its subdirectory "ingester" into an empty directory DIR, run "varve --no-gpu.model --storage.path=DIR", POST `+
+		`/ingester/flush, and run "varve bucket restore DIR/bucket" with the flags of the running installation; see `+
+		`"Save the samples on an old disk" in docs/guides/recovery.md. To join that installation, use an empty `+
+		`--storage.path`)
 }
 
 // decide returns the record that the bucket must have for the process to use it, or the reason why it must not.
@@ -86,6 +105,8 @@ func (f facts) decide() (Record, error) {
 		return Record{}, f.mismatch()
 	case f.bucket.ID == "":
 		return f.found()
+	case f.superseded() && f.Ingester && !f.Embedded:
+		return Record{}, f.refuseSuperseded()
 	case f.Single:
 		return f.admitSingle()
 	}
@@ -96,12 +117,18 @@ func (f facts) takeOver() (Record, error) {
 	if !f.Ingester {
 		return Record{}, fmt.Errorf("%w: no ingester has taken over %s yet", ErrWaiting, f.location)
 	}
-	id := cmp.Or(f.disk.ID, f.bucket.ID, f.disk.Disk)
-	// With new disks, a backup becomes another installation, which thus cannot prune the backups of the original.
-	if f.bucket.Backup && f.disk.ID == "" {
-		id = f.bucket.Nonce // Members that take over at once must agree.
+	next := Record{Holder: f.disk.Disk}
+	switch {
+	case f.disk.ID != "": // The other surviving disks stay members.
+		next.ID = f.disk.ID
+	case f.bucket.ID == "":
+		next.ID = f.disk.Disk
+	case f.bucket.Backup: // It becomes another installation, which thus cannot prune the backups of the original.
+		next.ID = f.bucket.Nonce // Members that take over at once must agree.
+	default:
+		next.ID = f.bucket.successorID()
 	}
-	return Record{ID: id, Holder: f.disk.Disk}, nil
+	return next, nil
 }
 
 // found decides about a new disk and an unclaimed bucket.
@@ -150,6 +177,8 @@ func (f facts) admitMember() error {
 			"process with its disk as an ingester of this cluster, which uploads them. "+strangerAdvice, disksGone)
 	case vouchedFor || cmp.Or(f.disk.ID, f.disk.Disk) == f.bucket.ID:
 		return nil
+	case f.superseded(): // This member has no samples, so it may join the successors like a new one.
+		return f.explainSuperseded(kind, "To join the running installation, correct --cluster.join")
 	}
 	return f.explain(kind, fmt.Sprintf("belongs to installation %s, and this member's disk is new (cluster not found). "+
 		"Start the other members, and check --cluster.join, --cluster.name, --cluster.secret-file, --replication-factor "+

@@ -118,8 +118,8 @@ func (g *Guard) refuseCopy(stored heartbeat) error {
 }
 
 // RunHeartbeat shows that the disk is in use until ctx is canceled. Call it after admission, and hold the lock on the
-// data directory until it returns. It returns an ErrRefused if a copy has taken over, for example while this process
-// was cut off from the bucket.
+// data directory until it returns. It returns an ErrRefused if a copy or a new disk has taken over, for example while
+// this process was cut off from the bucket.
 func (g *Guard) RunHeartbeat(ctx context.Context, log *slog.Logger) error {
 	if !g.cfg.hasHeartbeat() {
 		return nil
@@ -142,8 +142,25 @@ func (g *Guard) RunHeartbeat(ctx context.Context, log *slog.Logger) error {
 	return nil
 }
 
+// checkNotSuperseded returns an ErrRefused if the bucket has been taken over since the process was admitted.
+func (g *Guard) checkNotSuperseded(ctx context.Context) error {
+	current, err := Read(ctx, g.bucket)
+	if err != nil {
+		return nil //nolint:nilerr // A damaged bucket must not stop writes.
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if f := g.facts(current, Peers{}); f.superseded() {
+		return f.refuseSuperseded()
+	}
+	return nil
+}
+
 // beat holds mu only for the disk, so that a stalled bucket blocks nothing else. It must not be called concurrently.
 func (g *Guard) beat(ctx context.Context, place string) error {
+	if err := g.checkNotSuperseded(ctx); err != nil {
+		return err
+	}
 	g.mu.Lock()
 	disk, own := g.disk.Disk, g.disk.Heartbeat
 	g.mu.Unlock()

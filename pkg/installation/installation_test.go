@@ -264,3 +264,69 @@ func TestStoredHeartbeats(t *testing.T) {
 		})
 	}
 }
+
+// startCluster admits new ingesters. The first takes the bucket over, if it has been claimed.
+func startCluster(t *testing.T, bkt *bucket.Client) (members []installation.Config, peers installation.Peers) {
+	first := installation.Config{Dir: t.TempDir(), Ingester: true}
+	if err := start(t, first, bkt); err != nil {
+		first.TakeOver = codeOf(t, err)
+	}
+	peers = admitAndRelease(t, first, bkt)
+	second := installation.Config{Dir: t.TempDir(), Ingester: true}
+	require.NoError(t, newGuard(t, second, bkt).Admit(t.Context(), peers))
+	return []installation.Config{first, second}, peers
+}
+
+func admitAndRelease(t *testing.T, cfg installation.Config, bkt *bucket.Client) installation.Peers {
+	g := newGuard(t, cfg, bkt)
+	require.NoError(t, g.Admit(t.Context(), installation.Peers{}))
+	require.NoError(t, g.Release(t.Context()))
+	return installation.Peers{IDs: []string{g.ID()}}
+}
+
+func TestTakeOverWithNewDisksShutsOutOldOnes(t *testing.T) {
+	ctx, bkt, backup := t.Context(), newBucket(t), newBucket(t)
+	a, peersOfA := startCluster(t, bkt)
+	querier := installation.Config{Dir: t.TempDir()}
+	require.NoError(t, newGuard(t, querier, bkt).Admit(ctx, peersOfA))
+	require.NoError(t, installation.MarkBackup(ctx, bkt, backup))
+	b, peersOfB := startCluster(t, bkt)
+
+	for _, old := range a {
+		require.ErrorContains(t, newGuard(t, old, bkt).Admit(ctx, peersOfA), "To save them")
+		require.ErrorIs(t, newGuard(t, old, bkt).Admit(ctx, peersOfB), installation.ErrRefused)
+		old.Single = true
+		require.ErrorIs(t, start(t, old, bkt), installation.ErrRefused)
+	}
+	require.NoError(t, start(t, b[1], bkt))
+
+	t.Log("a member without samples can join only the successors")
+	require.ErrorIs(t, newGuard(t, querier, bkt).Admit(ctx, peersOfA), installation.ErrWaiting)
+	require.NoError(t, newGuard(t, querier, bkt).Admit(ctx, peersOfB))
+
+	t.Log("backups and commands go on")
+	require.NoError(t, installation.CheckSource(ctx, backup, bkt, ""))
+	require.NoError(t, installation.MarkBackup(ctx, bkt, backup))
+	require.NoError(t, installation.Compare(ctx, a[0], bkt))
+
+	t.Log("a second takeover shuts out the first successors")
+	c, _ := startCluster(t, bkt)
+	require.ErrorIs(t, start(t, b[0], bkt), installation.ErrRefused)
+
+	t.Log("a surviving disk takes the bucket back for its whole cluster")
+	a[1].TakeOver = codeOf(t, start(t, a[1], bkt))
+	admitAndRelease(t, a[1], bkt)
+	require.NoError(t, start(t, a[0], bkt))
+	require.ErrorIs(t, start(t, c[1], bkt), installation.ErrRefused)
+}
+
+func TestRunningIngesterStopsAfterTakeOver(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}
+		old, _, err := run(t, newSingle(t), bkt)
+		require.NoError(t, err)
+		startCluster(t, bkt)
+		time.Sleep(time.Minute)
+		require.ErrorContains(t, old.stop(), "has been taken over")
+	})
+}

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/thanos-io/objstore"
 
@@ -31,6 +33,8 @@ const (
 
 // Record says whom a bucket belongs to. It is zero if the bucket has not been claimed.
 type Record struct {
+	// ID is the installation's name, such as "5QX2". After a takeover with new disks it has a suffix, as in "5QX2-K7",
+	// which shuts out the old disks. Backups and commands go by the name alone.
 	ID string `json:"id"`
 	// Holder is the only disk that may use the bucket, because no other knows of its recent samples. It is empty in a
 	// running cluster.
@@ -39,6 +43,18 @@ type Record struct {
 	Backup bool `json:"backup,omitzero"`
 	// Nonce changes with every write, so that a takeover code works only once.
 	Nonce string `json:"nonce"`
+}
+
+// nameOf returns an ID without its suffix.
+func nameOf(id string) string {
+	name, _, _ := strings.Cut(id, "-")
+	return name
+}
+
+// successorID returns the ID after a takeover with new disks. It is the same for members that take over at once.
+func (r Record) successorID() string {
+	sum := sha256.Sum256([]byte(r.Nonce))
+	return fmt.Sprintf("%s-%X", nameOf(r.ID), sum[:3])
 }
 
 // Read returns the record of a bucket.
@@ -89,7 +105,7 @@ func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Buc
 		return fmt.Errorf("the destination is not a backup, but the bucket of installation %s", to.ID)
 	case to.ID == "" || to.ID == unclaimed:
 		return Record{ID: cmp.Or(from.ID, unclaimed), Backup: true}.replace(ctx, dst, to)
-	case to.ID != from.ID:
+	case nameOf(to.ID) != nameOf(from.ID):
 		return fmt.Errorf("the destination is a backup of another installation, %s; choose a new one", to.ID)
 	}
 	return nil
@@ -103,7 +119,7 @@ func CheckSource(ctx context.Context, src, dst objstore.BucketReader, accepted s
 	if err := errors.Join(srcErr, dstErr); err != nil {
 		return err
 	}
-	if to.ID == "" || slices.Contains([]string{"", unclaimed, to.ID, accepted}, from.ID) {
+	if to.ID == "" || slices.Contains([]string{"", unclaimed, nameOf(to.ID), nameOf(accepted)}, nameOf(from.ID)) {
 		return nil
 	}
 	return fmt.Errorf("the backup is of installation %s, but the bucket belongs to installation %s. A restore would add "+
