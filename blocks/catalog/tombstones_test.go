@@ -1,0 +1,72 @@
+package catalog
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+func deletionOf(id int64, selector string) Operation {
+	tombstone := block.StoredTombstone{ID: ulid.Make(), To: 1, Series: []string{selector}}
+	return Operation{
+		ID: id, Kind: KindDeletion, State: block.TombstonePending, Tombstones: []block.StoredTombstone{tombstone},
+	}
+}
+
+// A selector that does not compile shows whether anything has tried to.
+func TestOnlyActiveDeletionsAreCompiled(t *testing.T) {
+	bkt := objstore.NewInMemBucket()
+	op := deletionOf(1, `{a=~"("}`)
+	mustCommit(t, New(bkt), *Begin(op))
+	_, err := New(bkt).Load(t.Context(), "t", Listing{})
+	require.ErrorContains(t, err, "deletion 1 has an invalid selector")
+
+	for _, state := range []block.TombstoneState{block.TombstoneCanceled, block.TombstoneCompleted} {
+		mustCommit(t, New(bkt), Commit{Operations: []Operation{op.With(state)}})
+		l, err := New(bkt).Load(t.Context(), "t", Listing{})
+		require.NoError(t, err)
+		require.Equal(t, op.Tombstones, l.Version.Deletions()[0].Tombstones)
+	}
+}
+
+func TestLimitOnActiveDeletions(t *testing.T) {
+	v := &Version{}
+	for id := range int64(maxActiveDeletions) {
+		v.Operations = append(v.Operations, deletionOf(id+1, "x"))
+	}
+	tombstone, err := block.NewTombstone(0, 1, time.Now(), block.MetricSelector("x"))
+	require.NoError(t, err)
+	_, err = Delete(tombstone)(v)
+	require.ErrorContains(t, err, "limit is 1000")
+	v.Operations[0].State = block.TombstoneCompleted
+	_, err = Delete(tombstone)(v)
+	require.NoError(t, err)
+}
+
+func TestLimitOnHistory(t *testing.T) {
+	half := deletionOf(1, strings.Repeat("x", maxHistoryBytes/2)).With(block.TombstoneCanceled)
+	require.NoError(t, (&Version{Operations: []Operation{half}}).CheckRoomInHistory())
+	require.ErrorContains(t, (&Version{Operations: []Operation{half, half}}).CheckRoomInHistory(), "for all tenants")
+}
+
+func TestTenantCannotCommitAfterItsDeletion(t *testing.T) {
+	bkt := objstore.NewInMemBucket()
+	server := New(bkt)
+	var deletion Entry
+	_, err := server.Update(AsTenant(t.Context()), "t", func(*Version) (_ *Commit, err error) {
+		deletion, err = New(bkt).DeleteTenant(t.Context(), "t") // The operator comes first.
+		return Begin(deletionOf(0, "x")), err
+	})
+	require.ErrorIs(t, err, ErrDeleted)
+	_, err = server.Undo(AsTenant(t.Context()), "t", fmt.Sprint(deletion.ID))
+	require.ErrorIs(t, err, ErrDeleted)
+	_, err = server.Undo(t.Context(), "t", fmt.Sprint(deletion.ID))
+	require.NoError(t, err)
+}

@@ -1,0 +1,172 @@
+package main
+
+import (
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/catalog"
+)
+
+// newSimulationWithTokens starts a server at which anonymous requests act as an operator. The tokens "reader", "team"
+// and "admin" belong to the simulation's tenant.
+func newSimulationWithTokens(t *testing.T, flags ...string) *simulation {
+	var file strings.Builder
+	for _, c := range []struct{ token, permissions string }{
+		{"reader", "scopes: [read]"},
+		{"team", `scopes: [read], matchers: '{team="a"}'`},
+		{"admin", "scopes: [read, rules, admin]"},
+	} {
+		fmt.Fprintf(&file, "- {name: %s, tenants: [%s], %s, token_sha256: %x}\n",
+			c.token, modelTenant, c.permissions, sha256.Sum256([]byte(c.token)))
+	}
+	flags = append(flags, "--auth.credentials-file="+writeConfig(t, file.String()))
+	return newSimulation(t, 0, append(flags, "--auth.anonymous-scopes=read,write,admin,metrics")...)
+}
+
+func (s *simulation) requestAs(token, method, path string) (int, string) {
+	s.t.Helper()
+	return s.server.requestWith(s.t, method, path, "", "Authorization", "Bearer "+token)
+}
+
+func TestRestoreStaysInsideTheBucket(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
+	backup := t.TempDir()
+	_, err := s.catalogCommand("backup", backup)
+	require.NoError(t, err)
+
+	name := filepath.Join(backup, "__varve__/backups/000001.json")
+	data, err := os.ReadFile(name)
+	require.NoError(t, err)
+	var record map[string]any
+	require.NoError(t, json.Unmarshal(data, &record))
+	record["rules"] = map[string][]byte{"../.ssh/authorized_keys": []byte("key")}
+	data, err = json.Marshal(record)
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(name, data, 0o666))
+
+	_, err = s.catalogCommand("restore", backup)
+	require.ErrorContains(t, err, "000001.json")
+	require.ErrorContains(t, err, "../.ssh/authorized_keys")
+	require.NoDirExists(t, filepath.Join(s.dir, ".ssh"))
+}
+
+func TestDeletedTenantChangesNothing(t *testing.T) {
+	t.Parallel()
+	s := newSimulationWithTokens(t)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
+	for _, c := range []struct{ name, path string }{
+		{"undo", "/api/v1/admin/undo?id=$id"},
+		{"erase", "/api/v1/admin/erase?confirm=true&id=$id"},
+		{"delete series", "/api/v1/admin/tsdb/delete_series?match[]=in"},
+		{"store rules", "/config/v1/rules/namespace"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s.requireValues("60", "count_over_time(in[20d])", pastDay(12)) // The server now has a recent view.
+			_, err := s.catalogCommand("delete-tenant", "--tenant="+modelTenant)
+			require.NoError(t, err)
+			id := fmt.Sprint(s.logged(catalog.KindTenantDeletion)[0].ID)
+
+			code, body := s.requestAs("admin", http.MethodPost, strings.ReplaceAll(c.path, "$id", id))
+			require.Equal(t, http.StatusGone, code, body)
+			require.Equal(t, "undoable", s.logged(catalog.KindTenantDeletion)[0].State)
+			s.mustAdmin("undo", url.Values{"id": {id}})
+		})
+	}
+}
+
+func TestLimitsOnDeletions(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
+	regexpOf := func(bytes int) string { return fmt.Sprintf("in{i=~%q}", strings.Repeat("ab.", bytes/3)) }
+	requireRefused := func(match, why string) {
+		t.Helper()
+		resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {match}}, nil)
+		require.Equal(t, http.StatusBadRequest, resp.Code)
+		require.Contains(t, resp.Body.String(), why)
+	}
+	requireRefused(regexpOf(180_000), "limit is 65536")
+	id := s.deleteMatching(regexpOf(40_000))
+	requireRefused(regexpOf(40_000), "1 deletion in progress")
+	s.mustAdmin("undo", url.Values{"id": {id}})
+	s.deleteMatching(regexpOf(40_000))
+	require.Len(t, s.logged(catalog.KindDeletion), 2)
+}
+
+func TestOnlyAdminsSeeDeletions(t *testing.T) {
+	t.Parallel()
+	s := newSimulationWithTokens(t)
+	s.importSeries(pastSeries{`in{team="a",user="alice"}`, pastDay(0), pastDay(0).Add(time.Hour)})
+	s.deleteMatching(`{user="alice"}`)
+	for _, token := range []string{"admin", "reader", "team"} {
+		code, body := s.requestAs(token, http.MethodGet, "/api/v1/explain?query=count_over_time(in[20d])")
+		require.Equal(t, http.StatusOK, code, body)
+		require.Equal(t, token == "admin", strings.Contains(body, "alice"), "%s: %s", token, body)
+	}
+}
+
+func TestTeamSeesOnlyThePricesOfItsGPUs(t *testing.T) {
+	t.Parallel()
+	prices := writeConfig(t, `
+- {from: 2000-01-01, cluster: own, model: H100, price: 1.25}
+- {from: 2000-01-01, cluster: own, model: B200, price: 2.25}
+- {from: 2000-01-01, cluster: other, price: 3.25}`)
+	s := newSimulationWithTokens(t, "--capacity.prices-file="+prices)
+	used := func(labels string) pastSeries {
+		return pastSeries{"varve:ledger_team_seconds" + labels, pastDay(0), pastDay(0).Add(time.Hour)}
+	}
+	s.importSeries(used(`{team="a",cluster="own",model="H100"}`), used(`{team="b",cluster="own",model="B200"}`),
+		used(`{team="b",cluster="other",model="H100"}`))
+	require.NoError(t, s.server.bucketStore.Sync(t.Context(), modelTenant))
+	for _, c := range []struct {
+		name, token, params, price string
+		visible                    bool
+	}{
+		{"own GPUs", "team", "cluster=own&model=H100", "1.25", true},
+		{"another model", "team", "cluster=own&model=B200", "2.25", false},
+		{"another cluster", "team", "cluster=other&model=H100", "3.25", false},
+		{"another team", "team", "cluster=other&model=H100&team=b", "3.25", false},
+		{"no restriction", "reader", "cluster=other&model=H100", "3.25", true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			code, body := s.requestAs(c.token, http.MethodGet, "/api/v1/capacity/prices?"+c.params)
+			require.Equal(t, http.StatusOK, code, body)
+			require.Equal(t, c.visible, strings.Contains(body, c.price), body)
+		})
+	}
+}
+
+func TestTenantDoesNotSeeItsPredecessorsLog(t *testing.T) {
+	t.Parallel()
+	s := newSimulationWithTokens(t)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
+	oldDeletion := s.deleteMatching(`{user="alice"}`)
+	s.mustAdmin("undo", url.Values{"id": {oldDeletion}})
+	s.mustAdmin("delete_tenant", url.Values{"tenant": {modelTenant}})
+	s.compactFor(8*day, day, day)
+	require.Equal(t, "completed", s.logged(catalog.KindTenantDeletion)[0].State)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
+	s.deleteMatching(`{user="bob"}`)
+
+	const log = "/api/v1/admin/log?all=true"
+	_, body := s.requestAs("admin", http.MethodGet, log)
+	require.Contains(t, body, "bob")
+	require.NotContains(t, body, "alice")
+	require.NotContains(t, body, "tenant")
+	_, body = s.requestAs("admin", http.MethodPost, "/api/v1/admin/undo?id="+oldDeletion)
+	require.Contains(t, body, "no operation")
+	_, body = s.server.request(t, http.MethodGet, log, "")
+	require.Contains(t, body, "alice", "for an operator")
+}
