@@ -80,6 +80,7 @@ type tenantState struct {
 	lateSamples map[string]bool   // Whether a merge would add samples to an expired series, by its blocks.
 	heldDays    []block.TimeRange // Days that are not compacted because of such samples.
 	unevaluable int               // Blocks on which a retention rule cannot be evaluated.
+	overdue     overdueWork
 }
 
 // tenantView is a tenant's blocks at the time that its jobs are planned.
@@ -174,6 +175,9 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		}
 		if ctx.Err() != nil {
 			return false
+		}
+		if state.Version != nil {
+			c.reportOverdue(c.newView(tenant, state))
 		}
 		more, jobs = more || ran, jobs+pending
 	}

@@ -11,6 +11,7 @@ type metrics struct {
 	lastSuccess, pendingJobs      prometheus.Gauge
 	heldDays, unevaluable         prometheus.Gauge
 	mixedDays                     prometheus.Gauge
+	overdueDays, overdueErasures  prometheus.Gauge
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -32,21 +33,30 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Number of days that cannot be compacted because samples arrived for a series whose raw samples had expired."),
 		mixedDays: gauge("varve_compactor_days_with_mixed_series",
 			"Number of days that keep their HA replicas because a series arrived both with and without a replica label."),
+		overdueDays: gauge("varve_compactor_overdue_days",
+			"Number of days that are not compacted three days after their end and their last upload."),
+		overdueErasures: gauge("varve_compactor_overdue_erasures",
+			"Number of deletions that have not completed three days after their undo window ended."),
 		unevaluable: gauge("varve_compactor_retention_unevaluable_blocks",
 			"Number of blocks that retention preserves because deduplication removed a label that a rule matches on."),
 	}
 }
 
 func (m *metrics) observeTenants(tenants map[string]*tenantState) {
-	heldDays, unevaluable, mixedDays := 0, 0, 0
+	var heldDays, unevaluable, mixedDays, overdueDays, overdueErasures int
 	for _, t := range tenants {
-		heldDays, unevaluable = heldDays+len(t.heldDays), unevaluable+t.unevaluable
+		heldDays += len(t.heldDays)
+		unevaluable += t.unevaluable
+		overdueDays += len(t.overdue.days)
+		overdueErasures += len(t.overdue.erasures)
 		for _, m := range t.Raw {
 			if len(m.MixedMetrics) > 0 {
 				mixedDays++
 			}
 		}
 	}
+	m.overdueDays.Set(float64(overdueDays))
+	m.overdueErasures.Set(float64(overdueErasures))
 	m.mixedDays.Set(float64(mixedDays))
 	m.heldDays.Set(float64(heldDays))
 	m.unevaluable.Set(float64(unevaluable))

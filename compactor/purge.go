@@ -87,7 +87,9 @@ func (c *Compactor) deduplicatedBeforePurge(t *tenantView, raw *block.Manifest) 
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
 	masked, _, err := c.findMasked(ctx, t)
 	for _, m := range slices.Concat(t.raw.Live, retainedDownsampled(t.downsampled)) {
-		awaitsMerge := m.To < c.cfg.blockRanges.Day(m.From).To && !t.isHeldBack(m) // Merging applies tombstones.
+		// Merging applies tombstones. But if a clock was ahead, the block's day may not even begin for years.
+		day := c.cfg.blockRanges.Day(m.From)
+		awaitsMerge := m.To < day.To && !t.isHeldBack(m) && day.From <= t.now.UnixMilli()
 		if !masked[m] || awaitsMerge {
 			continue
 		}

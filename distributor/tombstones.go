@@ -136,7 +136,9 @@ func masksOf(v *catalog.Version) (masks []mask) {
 // waits for that only if the tenant is new or has been idle.
 func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
 	c, interval := t.tombstones, tombstoneRefreshInterval.Milliseconds()
-	if checkedAt := c.checkedAt.Load(); d.catalog != nil && now-checkedAt >= interval {
+	checkedAt := c.checkedAt.Load()
+	age := max(now-checkedAt, checkedAt-now) // The clock may have been set back.
+	if d.catalog != nil && age >= interval {
 		done := c.refresh.DoChan("", func() (any, error) {
 			ctx, cancel := context.WithTimeout(context.Background(), tombstoneLoadTimeout)
 			defer cancel()
@@ -146,7 +148,7 @@ func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
 			}
 			return nil, nil
 		})
-		if now-checkedAt >= 2*interval {
+		if age >= 2*interval {
 			select {
 			case <-done:
 			case <-time.After(maxTombstoneWait):

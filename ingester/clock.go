@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 	"time"
 
 	"github.com/varvedb/varve/pkg/disk"
@@ -77,4 +78,29 @@ func (i *Ingester) tickClock(context.Context) {
 	data, _ := json.Marshal(next) // It cannot fail.
 	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
 	_ = disk.WriteFile(filepath.Join(i.cfg.Dir, clockFile), data)
+}
+
+// rewindTimers moves the times that the head has noted back to now (Unix ms), if the clock has been set back since.
+// Whatever waits for one of them to age then starts its wait again, instead of waiting for the clock to catch up.
+func (h *tenantHead) rewindTimers(now int64) {
+	for _, noted := range []*atomic.Int64{&h.lastWrite, &h.ooo.since, &h.progress.advancedAt} {
+		if t := noted.Load(); isFuture(t, now) {
+			noted.CompareAndSwap(t, now)
+		}
+	}
+	h.shipper.rewindTimers(now)
+}
+
+// isFuture reports whether t can only have come from a clock that was ahead. Times are in Unix ms.
+func isFuture(t, now int64) bool { return t > now+maxClockStep.Milliseconds() }
+
+// hasStrandedSamples reports whether the head has samples from a clock that was far ahead. No newer sample would ever
+// push them into a block, so they could be neither uploaded nor erased.
+func (h *tenantHead) hasStrandedSamples(now int64) bool {
+	newest := h.db.Head().MaxTime()
+	if newest <= now+dayMillis+h.ing.cfg.CreationGracePeriod.Milliseconds() {
+		return false
+	}
+	// After its compaction, a head reports the first time that it accepts as both its minimum and its maximum.
+	return newest > h.minInOrderTime()
 }

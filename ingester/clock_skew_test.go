@@ -113,7 +113,7 @@ func TestCompactionAfterFutureSample(t *testing.T) {
 		ti.runMaintenance(t.Context())
 		ti.waitForCompaction("a")
 	}
-	require.EqualValues(t, 120, ti.samplesInBucket(), "one compaction, of the first two hours")
+	require.EqualValues(t, 2+120, ti.samplesInBucket(), "the head with the future sample, and the next two hours")
 }
 
 // A clock that jumps ahead, and a sample that follows it, do not make the samples of other senders too old.
@@ -173,4 +173,27 @@ func TestSnapshotSkipsYearsBeforeFutureSample(t *testing.T) {
 	require.Len(t, ranges, 4)
 	require.NoError(t, ti.UploadSnapshot(t.Context()))
 	require.EqualValues(t, 6, ti.samplesInBucket())
+}
+
+// After the correction of a running process' clock, all samples are uploaded and leave the disk as usual.
+func TestCorrectedClockPostponesNoUpload(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, func(c *Config) { c.IdleTimeout = 0 })
+	ti.clock.advance(730 * day)
+	ti.append("a", new(batch).floats(metric("future"), sampleAt(730*day, 1)))
+	ti.clock.advance(-730 * day)
+	for hour := range time.Duration(24) {
+		res := ti.append("a", new(batch).floats(metric("x"), sampleAt((3+hour)*time.Hour, 1)))
+		require.Equal(t, 1, res.Samples, res.Rejected.First)
+		ti.runMaintenance(t.Context())
+		ti.waitForCompaction("a")
+		ti.clock.advance(time.Hour)
+	}
+	require.NoError(t, ti.Flush(t.Context()))
+	require.EqualValues(t, 25, ti.samplesInBucket())
+	for range 2 {
+		require.Empty(t, ti.readSeries("a", "future"))
+		require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(12*time.Hour)))
+		ti.restart() // The WAL must not bring back what an erasure may have removed from the bucket.
+	}
 }

@@ -449,6 +449,7 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 	if h == nil {
 		return nil
 	}
+	h.rewindTimers(i.now().UnixMilli())
 	idle := i.cfg.IdleTimeout > 0 && i.now().UnixMilli()-h.lastWrite.Load() >= i.cfg.IdleTimeout.Milliseconds()
 	err := h.maintain(ctx, idle)
 	h.release()
@@ -460,7 +461,8 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 
 // maintain does a head's periodic work. An idle head is emptied, so that its tenant can be closed.
 func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
-	if idle && h.db.Head().NumSeries() > 0 {
+	mustEmpty := idle || h.hasStrandedSamples(h.ing.now().UnixMilli())
+	if mustEmpty && h.db.Head().NumSeries() > 0 {
 		if err := h.compactor.compactHead(ctx); err != nil {
 			return err
 		}

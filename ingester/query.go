@@ -2,7 +2,9 @@ package ingester
 
 import (
 	"context"
+	"slices"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
@@ -12,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -105,7 +108,8 @@ func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[strin
 }
 
 // CheckNoSamplesBefore returns nil only if neither the tenant's head nor its local blocks start before the given time
-// in Unix ms. With catalog.EndOfTime, it asks about a tenant that is being erased, and has it dropped.
+// in Unix ms. With catalog.EndOfTime, it asks about a tenant that is being erased, and has it dropped. For any
+// other time in the future, only the samples of the deletions that end at that time count.
 func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, before int64) error {
 	if before == catalog.EndOfTime && i.checkReadable() == nil {
 		return i.checkDropped(ctx, tenant)
@@ -115,10 +119,43 @@ func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, befo
 		return err
 	}
 	defer t.release()
-	if oldest := t.oldestLocal(); oldest < before {
-		return series.Errorf(series.Unavailable, "ingester still has samples from %s", formatTime(oldest))
+	oldest := t.oldestLocal()
+	if oldest >= before {
+		return nil
 	}
-	return nil
+	errRemaining := series.Errorf(series.Unavailable, "ingester still has samples from %s", formatTime(oldest))
+	if !isFuture(before, i.now().UnixMilli()) {
+		return errRemaining
+	}
+	// A deletion that was made while a clock was two years ahead ends in two years. Until then, there are always samples
+	// from before its end. But none of its own series arrive, because distributors reject them.
+	if gone, err := i.lacksDeletedSeries(ctx, tenant, before); err != nil || gone {
+		return err
+	}
+	return errRemaining
+}
+
+// lacksDeletedSeries reports whether there are deletions that end at the given Unix ms, and none masks a local series.
+func (i *Ingester) lacksDeletedSeries(ctx context.Context, tenant string, end int64) (bool, error) {
+	v, err := i.catalog.Read(bucket.WithoutCache(ctx), tenant)
+	if err != nil {
+		return false, err
+	}
+	tombstones, err := v.Tombstones()
+	if err != nil {
+		return false, err
+	}
+	tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool { return t.To != end })
+	for _, t := range tombstones {
+		for _, selector := range t.Series {
+			req := source.Request{Tenant: tenant, Selectors: [][]*labels.Matcher{selector}, Start: t.From, End: t.To - 1}
+			metrics, _, err := i.Labels(ctx, req, model.MetricNameLabel)
+			if err != nil || len(metrics) > 0 {
+				return false, err
+			}
+		}
+	}
+	return len(tombstones) > 0, nil
 }
 
 // checkReadable rejects reads until startup has finished, because a partial result would look complete.

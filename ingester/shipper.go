@@ -73,6 +73,21 @@ func (s *shipper) update(id ulid.ULID, change func(*blockState)) {
 	s.blocks[id] = state
 }
 
+// rewindTimers is part of tenantHead.rewindTimers.
+func (s *shipper) rewindTimers(now int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id, state := range s.blocks {
+		if isFuture(state.Uploaded, now) {
+			state.Uploaded = now
+		}
+		if isFuture(state.verified, now) {
+			state.verified = 0
+		}
+		s.blocks[id] = state
+	}
+}
+
 // recordUpload records an upload, forgets the blocks that are no longer in db, and writes uploadStateFile.
 func (s *shipper) recordUpload(db *tsdb.DB, id ulid.ULID) error {
 	now := s.ing.now().UnixMilli()
@@ -244,7 +259,13 @@ func (s *shipper) deletableBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
 // expendable reports whether queriers can read a block from the bucket, and the local copy is expired or corrupt.
 func (s *shipper) expendable(b *tsdb.Block, now int64) bool {
 	id := b.Meta().ULID
-	return s.visibleInBucket(id) && (now-b.MaxTime() >= s.ing.cfg.LocalRetention.Milliseconds() || s.state(id).corrupt)
+	state := s.state(id)
+	retainedSince := b.MaxTime()
+	if isFuture(b.MinTime(), now) { // Its samples are from a clock that was ahead.
+		retainedSince = state.Uploaded
+	}
+	expired := now-retainedSince >= s.ing.cfg.LocalRetention.Milliseconds()
+	return s.visibleInBucket(id) && (expired || state.corrupt)
 }
 
 // visibleInBucket reports whether a block was uploaded long enough ago for every querier to have discovered it.

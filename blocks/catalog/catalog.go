@@ -270,6 +270,9 @@ func (c *Catalog) append(ctx context.Context, tenant string, v *Version, commit 
 		if op.Since == 0 {
 			op.Since, op.Window, op.Time, op.Writer = commit.Number, c.UndoWindow, commit.Time, commit.Writer
 		}
+		if commit.Kind == KindErase && op.State == block.TombstoneCommitted {
+			op.WindowEnded = commit.Time
+		}
 	}
 	if err := writeCommit(ctx, c.Bucket, tenant, &commit); err != nil {
 		return nil, err

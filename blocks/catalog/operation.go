@@ -30,6 +30,8 @@ type Operation struct {
 	Window time.Duration `json:"window"`
 	Time   time.Time     `json:"time"`
 	Writer string        `json:"writer"`
+	// WindowEnded is the time of the commit that ended the undo window; see FinalSince.
+	WindowEnded time.Time `json:"window_ended,omitzero"`
 
 	// The kinds describe these fields.
 	Tombstones []block.StoredTombstone `json:"tombstones,omitempty"`
@@ -80,6 +82,10 @@ func (op Operation) Reopened() Operation {
 
 // UndoableUntil returns the earliest end of the undo window. Time in which no compactor runs extends it.
 func (op Operation) UndoableUntil() time.Time { return op.Time.Add(op.Window) }
+
+// FinalSince returns when a committed operation became irreversible, or else an earlier time. Like Time, it is by the
+// clock of a writer, and must decide nothing but alerts.
+func (op Operation) FinalSince() time.Time { return cmp.Or(op.WindowEnded, op.Time) }
 
 // Overlaps reports whether any tombstone of the operation overlaps tr.
 func (op Operation) Overlaps(tr block.TimeRange) bool {

@@ -209,6 +209,27 @@ groups:
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingesternotshippingblocks
           description: >-
             {{ $labels.instance }} has had blocks pending upload for 3 hours.
+      # A restore or a change of replica labels makes old days due at once, so the compactor gets time to catch up.
+      - alert: VarveCompactionOverdue
+        expr: varve_compactor_overdue_days > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: Some days have not been compacted.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varvecompactionoverdue
+          description: >-
+            {{ $value }} days are still not compacted after three days. The log of {{ $labels.instance }} names the
+            tenants.
+      - alert: VarveErasureOverdue
+        expr: varve_compactor_overdue_erasures > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: Deleted data is still stored.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveerasureoverdue
+          description: >-
+            {{ $value }} deletions have not completed three days after their undo window ended. The log of
+            {{ $labels.instance }} names the tenants.
       # The timestamp is zero after each start, which counts once the compactor has existed for six hours.
       - alert: VarveCompactorStalled
         expr: |

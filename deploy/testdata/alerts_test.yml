@@ -269,6 +269,23 @@ tests:
           - {labels: '{alertname="VarveCompactorStalled", instance="never"}', value: 1}
           - {labels: '{alertname="VarveCompactorStalled", instance="restarted"}', value: 1}
 
+  - name: work is overdue
+    interval: 5m
+    input_series:
+      - {series: 'varve_build_info', values: 1x100}
+      - {series: 'varve_compactor_overdue_days{instance="stuck"}', values: 1x80}
+      - {series: 'varve_compactor_overdue_days{instance="catching-up"}', values: 30-1x30 0x50}
+      - {series: 'varve_compactor_overdue_erasures{instance="stuck"}', values: 2x80}
+    promql_expr_test:
+      - eval_time: 120m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 380m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="VarveCompactionOverdue", instance="stuck"}', value: 1}
+          - {labels: '{alertname="VarveErasureOverdue", instance="stuck"}', value: 1}
+
   - name: rulers fail
     interval: 1m
     input_series:

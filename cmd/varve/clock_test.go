@@ -1,0 +1,132 @@
+package main
+
+import (
+	"net/http"
+	"net/url"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/catalog"
+)
+
+const twoYears = 730 * day
+
+func (s *simulation) restartAt(now time.Time) {
+	s.stop()
+	s.setTime(now)
+	s.start()
+}
+
+func (s *simulation) eraseMatching(match string) {
+	s.mustAdmin("erase", url.Values{"id": {s.deleteMatching(match)}, "confirm": {"true"}})
+}
+
+// awaitErasure lets up to ten days pass, with a sender that keeps the tenant's head open, until the last deletion has
+// completed.
+func (s *simulation) awaitErasure() {
+	s.t.Helper()
+	deadline := s.now.Add(10 * day)
+	for s.logged(catalog.KindDeletion)[0].State != "completed" {
+		require.True(s.t, s.now.Before(deadline), "the erasure has not completed")
+		s.setTime(s.now.Add(5 * time.Hour))
+		s.sendSeries(pastSeries{"live", s.now.Add(-time.Minute), s.now})
+		time.Sleep(100 * time.Millisecond) // For the ingester's maintenance.
+		require.NoError(s.t, s.server.ingester.Flush(s.t.Context()))
+		s.compact()
+	}
+}
+
+func TestClockAheadPostponesNothing(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name         string
+		whileAhead   func(*simulation)
+		erasesAtOnce bool // The deletion is made before the clock is corrected.
+	}{
+		{
+			name: "the GPU model is computed",
+			whileAhead: func(s *simulation) {
+				s.requireBackfill("", 9, "added", "--gpu")
+			},
+		},
+		{
+			name: "a block is uploaded",
+			whileAhead: func(s *simulation) {
+				require.NoError(s.t, s.server.ingester.Flush(s.t.Context()))
+			},
+		},
+		{
+			name:         "the deletion is made",
+			whileAhead:   func(*simulation) {},
+			erasesAtOnce: true,
+		},
+		{
+			name: "the deletion is made, and its sender has the same clock",
+			whileAhead: func(s *simulation) {
+				s.sendSeries(pastSeries{"secret", s.now.Add(-10 * time.Minute), s.now})
+			},
+			erasesAtOnce: true,
+		},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			s := newSimulation(t, 0, "--ingester.idle-timeout=0s")
+			from := pastDay(9)
+			to := from.Add(10 * time.Minute)
+			s.sendSeries(pastSeries{"secret", from, to}, pastSeries{"kept", from, to}, gpuSeries("0", from, to))
+
+			s.serveFlags = append(s.serveFlags, "--gpu.model")
+			s.restartAt(simulationStart.Add(twoYears))
+			c.whileAhead(s)
+			if c.erasesAtOnce {
+				s.eraseMatching("secret")
+			}
+			s.serveFlags = s.serveFlags[:1] // The model would only slow the test down.
+			s.restartAt(simulationStart.Add(time.Hour))
+			if !c.erasesAtOnce {
+				s.eraseMatching("secret")
+			}
+
+			s.awaitErasure()
+			s.compactFor(day)
+			require.Contains(t, s.storedMetrics(9, time.Hour.Milliseconds()), "kept")
+			s.restart()
+			s.requireValues("", "count_over_time(secret[3y])", simulationStart.Add(twoYears))
+			s.requireValues("10", "count_over_time(kept[3y])", simulationStart.Add(twoYears))
+		})
+	}
+}
+
+func TestOverdueWorkIsReported(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, "--compactor.wait-period=20d")
+	requireOverdue := func(days, erasures string) {
+		t.Helper()
+		_, metrics := s.server.request(t, http.MethodGet, "/metrics", "")
+		require.Contains(t, metrics, "\nvarve_compactor_overdue_days "+days+"\n")
+		require.Contains(t, metrics, "\nvarve_compactor_overdue_erasures "+erasures+"\n")
+	}
+	s.sendSeries(pastSeries{"secret", pastDay(8), pastDay(8).Add(time.Hour)})
+	require.NoError(t, s.server.ingester.Flush(t.Context()))
+	s.importSeries(pastSeries{"kept", pastDay(8), pastDay(9)})
+	s.deleteMatching("secret")
+	s.compactFor(2 * day)
+	requireOverdue("0", "0")
+	s.compactFor(6*day, 2*day) // The undo window ended two days ago.
+	requireOverdue("1", "0")
+
+	s.restart()
+	s.compactFor(2 * day)
+	requireOverdue("1", "1")
+	log, err := os.ReadFile(s.serverLog.Name())
+	require.NoError(t, err)
+	require.Contains(t, string(log), "oldest="+pastDay(8).Format(time.DateOnly))
+	require.Contains(t, string(log), "erasure is overdue")
+
+	s.compactFor(9 * day)
+	s.awaitErasure()
+	requireOverdue("0", "0")
+}

@@ -1,0 +1,54 @@
+package compactor
+
+import (
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/cliutil"
+)
+
+// Work that waits does not fail, so it shows in no other metric. These checks ignore what it is waiting for.
+
+// overdueAfter exceeds the longest normal wait: an erasure of today's samples waits up to 30 hours for the day to
+// close, and a late upload can then postpone the day's merge for 24 hours.
+const overdueAfter = 3 * 24 * time.Hour
+
+// overdueWork names what should have finished by now.
+type overdueWork struct {
+	days     []string // Such as "2026-11-03".
+	erasures []string // Such as "deletion 17".
+}
+
+// findOverdue returns the days that have not been compacted, and the final deletions that have not completed.
+func findOverdue(t *tenantView, ranges block.Ranges) (overdue overdueWork) {
+	for _, day := range groupByDay(t.raw.Live, ranges) {
+		lastChange := time.UnixMilli(max(day.To, newestArrival(day.inputs, t.now)))
+		if t.now.Sub(lastChange) < overdueAfter || isCompacted(day, t.raw.Intact, t.replicaLabels) {
+			continue
+		}
+		awaitsUndoWindow := t.awaitsFinalLabels(day) || mergeAwaitsPurge(day, t.tombstones, t.replicaLabels)
+		if !awaitsUndoWindow {
+			overdue.days = append(overdue.days, cliutil.Day(day.From))
+		}
+	}
+	for _, op := range t.version.Deletions() {
+		// A time in the future is from a clock that was ahead, so the erasure may be of any age.
+		if op.State == block.TombstoneCommitted && t.now.Sub(op.FinalSince()).Abs() >= overdueAfter {
+			overdue.erasures = append(overdue.erasures, op.String())
+		}
+	}
+	return overdue
+}
+
+// reportOverdue logs the tenant's overdue work whenever it changes.
+func (c *Compactor) reportOverdue(t *tenantView) {
+	overdue := findOverdue(t, c.cfg.blockRanges)
+	if n := len(overdue.days); n > 0 && !slices.Equal(overdue.days, t.state.overdue.days) {
+		c.opts.Logger.Warn("compaction is overdue", "tenant", t.name, "days", n, "oldest", overdue.days[n-1])
+	}
+	if n := len(overdue.erasures); n > 0 && !slices.Equal(overdue.erasures, t.state.overdue.erasures) {
+		c.opts.Logger.Warn("erasure is overdue", "tenant", t.name, "erasures", n, "oldest", overdue.erasures[0])
+	}
+	t.state.overdue = overdue
+}
