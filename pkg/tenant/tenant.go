@@ -55,8 +55,8 @@ func isValidChar(c byte) bool {
 const maxPerRequest = 100
 
 // FromHeader returns the validated, sorted and distinct tenant names in h, which are separated by "|" as in Mimir. It
-// returns nil if the header is missing. A repeated header is rejected, so that a client cannot override one that a
-// proxy has added.
+// returns nil if the header is missing or empty. A repeated header is rejected, so that a client cannot override one
+// that a proxy has added.
 func FromHeader(h http.Header) ([]string, error) {
 	values := h.Values(Header)
 	if len(values) == 0 {
@@ -64,6 +64,9 @@ func FromHeader(h http.Header) ([]string, error) {
 	}
 	if len(values) > 1 {
 		return nil, series.Errorf(series.Invalid, "must be set once, got %d values", len(values))
+	}
+	if values[0] == "" {
+		return nil, nil
 	}
 	names := strings.SplitN(values[0], "|", maxPerRequest+1)
 	if len(names) > maxPerRequest {

@@ -26,13 +26,13 @@ func TestFromHeader(t *testing.T) {
 	parse := func(values ...string) ([]string, error) {
 		return FromHeader(http.Header{http.CanonicalHeaderKey(Header): values})
 	}
-	for value, want := range map[string][]string{"a": {"a"}, "b|a|b": {"a", "b"}} {
+	for value, want := range map[string][]string{"": nil, "a": {"a"}, "b|a|b": {"a", "b"}} {
 		got, err := parse(value)
 		require.NoError(t, err)
 		require.Equal(t, want, got)
 	}
 	for _, bad := range [][]string{
-		{""}, {"a", "a"}, {"../b"}, {"a|.."}, {"a|"}, {"__varve__"}, {"*"}, {strings.Repeat("a|", 100) + "a"},
+		{"", "a"}, {"|"}, {"a", "a"}, {"../b"}, {"a|.."}, {"a|"}, {"__varve__"}, {"*"}, {strings.Repeat("a|", 100) + "a"},
 	} {
 		_, err := parse(bad...)
 		require.Equal(t, series.Invalid, series.KindOf(err), bad)
