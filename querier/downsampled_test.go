@@ -380,8 +380,10 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 	get := func(query, resolution string) queriertest.Response {
 		return s.QueryRange(query, midnight+3*hour, end, "420", "max_source_resolution", resolution)
 	}
-	if resp := get("rate(grown_total[1h])", "0s"); resp.Code != 200 || scanCount(t, reg, "downsampled") > 0 {
-		t.Errorf("max_source_resolution=0s: got %d %s, want 200 from raw blocks only", resp.Code, resp.Error)
+	for _, raw := range []string{"0s", "raw"} {
+		if resp := get("rate(grown_total[1h])", raw); resp.Code != 200 || scanCount(t, reg, "downsampled") > 0 {
+			t.Errorf("max_source_resolution=%s: got %d %s, want 200 from raw blocks only", raw, resp.Code, resp.Error)
+		}
 	}
 	resp := get("rate(grown_total[1h])", "soon")
 	if resp.Code != 400 || !strings.Contains(resp.Error, "max_source_resolution") {

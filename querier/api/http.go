@@ -345,16 +345,29 @@ func parseOptions(
 		opts.RequireComplete = !allowExpired
 		opts.OnError = w.errStatus.record
 	}
-	if text := form.Get("max_source_resolution"); text != "" && text != "auto" {
-		resolution, err := model.ParseDuration(text)
-		if err != nil {
-			return nil, series.Errorf(series.Invalid, "invalid parameter %q: must be auto or a duration, got %q: %w",
-				"max_source_resolution", text, err)
-		}
-		opts.MaxResolution = (*time.Duration)(&resolution)
+	resolution, err := parseMaxResolution(form.Get("max_source_resolution"))
+	if err != nil {
+		return nil, err
 	}
+	opts.MaxResolution = resolution
 	opts.Partial = partial && !e.noWarnings
 	return querier.WithRequestOptions(ctx, opts), nil
+}
+
+// parseMaxResolution returns a value for querier.RequestOptions.MaxResolution.
+func parseMaxResolution(text string) (*time.Duration, error) {
+	switch text {
+	case "", "auto":
+		return nil, nil
+	case "raw":
+		return new(time.Duration(0)), nil
+	}
+	resolution, err := model.ParseDuration(text)
+	if err != nil {
+		return nil, series.Errorf(series.Invalid, "invalid parameter %q: must be auto, raw or a duration, got %q: %w",
+			"max_source_resolution", text, err)
+	}
+	return new(time.Duration(resolution)), nil
 }
 
 // hasNoStore reports whether a request has the no-store directive of RFC 9111.
