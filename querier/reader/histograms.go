@@ -25,6 +25,7 @@ import (
 // loadPoints reads one series into w.points.
 func (w *worker) loadPoints(copies []source.Copy) error {
 	w.points = w.points[:0]
+	w.decoder.startSeries()
 	for period := range merge.Periods(copies) {
 		appendPeriod := w.appendMergedPoints
 		if merge.IsDownsampled(period[0]) {
@@ -71,18 +72,14 @@ const checkPoints = 1 << 10
 func (w *worker) appendRawPoints(
 	dst []downsample.Point, it chunkenc.Iterator, from, to int64,
 ) ([]downsample.Point, error) {
-	if w.reader.SkipBuckets {
-		it = promql.NewHistogramStatsIterator(it)
-	}
-	if it.Next() == chunkenc.ValNone { // The statistics iterator cannot start with Seek.
-		return dst, it.Err()
-	}
+	periodStart := len(dst)
 	for kind := it.Seek(from); kind != chunkenc.ValNone && it.AtT() <= to; kind = it.Next() {
 		var p downsample.Point
 		if kind == chunkenc.ValFloat {
 			p.T, p.F = it.At()
-		} else if p.T, p.H = it.AtFloatHistogram(&histogram.FloatHistogram{}); value.IsStaleNaN(p.H.Sum) {
-			p.F, p.H = p.H.Sum, nil
+		} else {
+			followsOtherPeriod := periodStart > 0 && len(dst) == periodStart
+			p = w.decoder.decode(it, followsOtherPeriod, w.reader.SkipBuckets)
 		}
 		if dst = append(dst, p); p.H != nil && len(dst)%checkPoints == 0 {
 			if err := cmp.Or(w.reserveAtLeast(int64(len(dst)*p.H.Size())), w.ctx.Err()); err != nil {
@@ -91,6 +88,43 @@ func (w *worker) appendRawPoints(
 		}
 	}
 	return dst, it.Err()
+}
+
+// histogramDecoder decodes the histograms of one series in time order, across all of its periods.
+type histogramDecoder struct {
+	current     histogram.FloatHistogram
+	previous    histogram.FloatHistogram // The last one whose buckets were skipped, with its buckets.
+	hasPrevious bool
+}
+
+func (d *histogramDecoder) startSeries() { d.hasPrevious = false }
+
+// decode returns the histogram at the iterator's position. With skipBuckets, it has only the fields that
+// promql.HistogramStatsIterator returns.
+func (d *histogramDecoder) decode(it chunkenc.Iterator, followsOtherPeriod, skipBuckets bool) downsample.Point {
+	t, h := it.AtFloatHistogram(&d.current)
+	if value.IsStaleNaN(h.Sum) {
+		return downsample.Point{T: t, F: h.Sum}
+	}
+	if followsOtherPeriod && h.CounterResetHint == histogram.NotCounterReset {
+		// The hint refers to the preceding sample of its own chunk, but the other period may end with a later one.
+		h.CounterResetHint = histogram.UnknownCounterReset
+	}
+	if !skipBuckets {
+		return downsample.Point{T: t, H: h.Copy()}
+	}
+
+	// Some resets show only in the buckets: from [100, 1] to [1, 101], the count grows. The hint must preserve them.
+	stats := &histogram.FloatHistogram{CounterResetHint: h.CounterResetHint, Schema: h.Schema, Count: h.Count, Sum: h.Sum}
+	if h.CounterResetHint == histogram.UnknownCounterReset && d.hasPrevious {
+		stats.CounterResetHint = histogram.NotCounterReset
+		if h.DetectReset(&d.previous) {
+			stats.CounterResetHint = histogram.CounterReset
+		}
+	}
+	h.CopyTo(&d.previous)
+	d.hasPrevious = true
+	return downsample.Point{T: t, H: stats}
 }
 
 // evalPoints evaluates the scan on w.points.

@@ -36,6 +36,7 @@ type worker struct {
 	aggregates   aggregates
 	dist         distSeries
 	points       []downsample.Point                   // native histograms
+	decoder      histogramDecoder                     // fills points
 	inRange      promql.Series                        // the points of one range
 	subquery     rangefn.Samples                      // results of a threshold
 	subqueryAggs aggregates                           // the same, when some come from value distributions
