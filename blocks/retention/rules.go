@@ -129,6 +129,20 @@ func (f Func) For(tenant string) Rules {
 // Fixed returns a Func that gives every tenant the same rules.
 func Fixed(rules Rules) Func { return func(string) Rules { return rules } }
 
+// Longest returns the longest period for which any series is kept at any resolution. If some are kept indefinitely, it
+// returns the largest duration.
+func (rules Rules) Longest() time.Duration {
+	coversAllSeries := rules.shadow(Rule{}) >= 0
+	if !coversAllSeries {
+		return forever
+	}
+	var longest time.Duration
+	for _, r := range rules {
+		longest = max(longest, r.period(downsample.Coarsest().Width))
+	}
+	return longest
+}
+
 // Equal reports whether both lists have the same rules.
 func (rules Rules) Equal(other Rules) bool {
 	return slices.EqualFunc(rules, other, func(a, b Rule) bool { return a.Text == b.Text })

@@ -28,6 +28,8 @@ func (s *server) routes() (routes []route) {
 		info = auth.Policy{Scope: auth.Read, Tenancy: auth.NoTenant, Matchers: true}
 		// Reads that enforce label matchers and accept several tenants.
 		query = auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants, Matchers: true}
+		// The server's settings, of which readers see only those that affect their queries.
+		settings = auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants, Matchers: true, AdmitsServerAdmins: true}
 		// Reads that reveal something about all series of a tenant.
 		readTenant  = auth.Policy{Scope: auth.Read}
 		write       = auth.Policy{Scope: auth.Write}
@@ -108,7 +110,8 @@ func (s *server) routes() (routes []route) {
 			"admin/tsdb/clean_tombstones", "admin/tsdb/snapshot")
 		api(adminTenant, "admin/log", "admin/undo", "admin/erase")
 		api(auth.Policy{Scope: auth.Admin, Operator: true}, "admin/delete_tenant")
-		api(adminServer, "admin/active_queries", "status/config", "status/flags", "status/runtimeinfo")
+		api(adminServer, "admin/active_queries", "status/runtimeinfo")
+		api(settings, "status/config", "status/flags")
 		api(metrics, "status/self_metrics")
 	}
 	if s.ruler != nil {

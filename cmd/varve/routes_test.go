@@ -46,6 +46,7 @@ var access = map[string]string{
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
 		targets/relabel_steps`,
+	"reader restricted multi operator": "status/config status/flags",
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query
 		status/active_queries`,
@@ -58,7 +59,7 @@ var access = map[string]string{
 		admin/billing/close admin/billing/reopen`,
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
 		/cluster/leave /cluster/forget /ingester/flush admin/delete_tenant
-		admin/active_queries status/config status/flags status/runtimeinfo`,
+		admin/active_queries status/runtimeinfo`,
 	"scraper": "/metrics status/self_metrics",
 }
 
@@ -155,9 +156,11 @@ func TestRoutes(t *testing.T) {
 		}
 	}
 	for _, path := range []string{
-		"/api/v1/nosuch", "/prometheus/metrics", "/prometheus/cluster", "/prometheus/prometheus/api/v1/status/flags",
-		"/api/v1/status%2Fflags", "/api/v1/label/..%2Fstatus%2Fflags%3F/values", "/api/v1/labels/../status/flags",
-		"/api/v1//status/flags", "/api/v1/status/flags/", "/-/ready/../../metrics", "/-/ready/%2e%2e/%2e%2e/metrics",
+		"/api/v1/nosuch", "/prometheus/metrics", "/prometheus/cluster",
+		"/prometheus/prometheus/api/v1/status/runtimeinfo", "/api/v1/status%2Fruntimeinfo",
+		"/api/v1/label/..%2Fstatus%2Fruntimeinfo%3F/values", "/api/v1/labels/../status/runtimeinfo",
+		"/api/v1//status/runtimeinfo", "/api/v1/status/runtimeinfo/", "/-/ready/../../metrics",
+		"/-/ready/%2e%2e/%2e%2e/metrics",
 	} {
 		status, body := s.send(t, "GET", path, "Authorization", "Bearer reader")
 		require.Contains(t, []int{403, 404}, status, "%s: %s", path, body)

@@ -311,8 +311,8 @@ func (s *server) initQuerier() error {
 		AcceptsWrites: s.flags.roles.Has(gossip.Distributor),
 		ServesRules:   true,
 		Build:         buildInfo(),
-		Flags:         s.flags.flagValues,
-		ConfigYAML:    s.flags.configYAML,
+		Flags:         s.visibleFlags,
+		ConfigYAML:    s.visibleConfig,
 		ReloadStatus:  s.reloader.status,
 	}
 	if s.flags.Web.EnableAdminAPI {

@@ -32,6 +32,9 @@ type Policy struct {
 	Instead string
 	// Operator requires AnyTenant even of a route that concerns one tenant.
 	Operator bool
+	// AdmitsServerAdmins also admits principals for which IsServerAdmin is true. They need neither Scope nor a tenant, so
+	// their requests have only the tenants that they name.
+	AdmitsServerAdmins bool
 }
 
 // Tenancy says which tenants a route accesses.
@@ -157,6 +160,10 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 		return g.anonymous, nil, err
 	}
 	switch hasScope := slices.Contains(p.Scopes, policy.Scope); {
+	case policy.AdmitsServerAdmins && p.IsServerAdmin():
+		if r.Header.Get(tenant.Header) != "" {
+			tenants, err = g.resolveTenants(policy, p, r)
+		}
 	case !hasScope && p == g.anonymous:
 		err = deny(http.StatusUnauthorized, "this endpoint requires a credential with the %s scope", policy.Scope)
 	case !hasScope:

@@ -52,6 +52,9 @@ func (p *Principal) HasTenant(name string) bool {
 // HasScope reports whether p has the scope.
 func (p *Principal) HasScope(s Scope) bool { return slices.Contains(p.Scopes, s) }
 
+// IsServerAdmin reports whether p may manage the server and see its configuration.
+func (p *Principal) IsServerAdmin() bool { return p.HasScope(Admin) && p.HasTenant(AnyTenant) }
+
 type contextKey struct{}
 
 // NewContext returns a context that carries p, and in which only the series that p.Matchers select can be read.

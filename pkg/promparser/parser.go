@@ -14,6 +14,11 @@ type Parser struct {
 	Limiter *Limiter
 }
 
+// FeatureFlags is the value of Prometheus' --enable-feature that describes the PromQL which Parser accepts. It includes
+// features that no longer need a flag, because linters still look for them.
+const FeatureFlags = "promql-experimental-functions,promql-binop-fill-modifiers," +
+	"promql-duration-expr,promql-extended-range-selectors"
+
 func unlimited() parser.Parser {
 	// Always enabled: existing dashboards and rules may use these features, and other queries are unaffected.
 	return parser.NewParser(parser.Options{EnableExperimentalFunctions: true, EnableBinopFillModifiers: true})

@@ -58,10 +58,11 @@ type Options struct {
 	AcceptsWrites bool
 	// ServesRules advertises the rule configuration API to the clients that may use it.
 	ServesRules bool
-	// Build, Flags and ConfigYAML are served under /api/v1/status.
-	Build      BuildInfo
-	Flags      map[string]string
-	ConfigYAML string
+	// Build is served at /api/v1/status/buildinfo.
+	Build BuildInfo
+	// Flags and ConfigYAML return the settings that a request may see under /api/v1/status. They may be nil.
+	Flags      func(context.Context) map[string]string
+	ConfigYAML func(context.Context) string
 	// ReloadStatus reports whether the last reload succeeded, and the time of the last success, if any. It may be nil.
 	ReloadStatus func() (ok bool, last time.Time)
 }
@@ -86,7 +87,10 @@ type API struct {
 // New returns an API backed by q, sharing its configuration, logger, clock and metrics registerer.
 func New(q *querier.Querier, opts Options) (*API, error) {
 	if opts.Flags == nil {
-		opts.Flags = map[string]string{} // encode as {}, not null
+		opts.Flags = func(context.Context) map[string]string { return map[string]string{} } // encode as {}, not null
+	}
+	if opts.ConfigYAML == nil {
+		opts.ConfigYAML = func(context.Context) string { return "" }
 	}
 	cfg, deps := q.Config(), q.Options()
 	a := &API{
@@ -130,7 +134,7 @@ func (a *API) newUpstream(registry features.Collector) http.Handler {
 		func(context.Context) v1.TargetRetriever { return noopRetriever{} },
 		nil, // Alertmanagers: package ruler serves their endpoint
 		func() promconfig.Config { return promconfig.DefaultConfig },
-		a.opts.Flags,
+		nil, // flags: serveFlags serves their endpoint
 		v1.GlobalURLOptions{},
 		func(h http.HandlerFunc) http.HandlerFunc { return h }, // no readiness check; unready ingesters fail the read
 		noopTSDB{},

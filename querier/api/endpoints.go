@@ -166,6 +166,10 @@ func (a *API) serveBuildInfo(_ http.ResponseWriter, r *http.Request) (any, annot
 	return info, nil, nil
 }
 
-func (a *API) serveConfig(http.ResponseWriter, *http.Request) (any, annotations.Annotations, error) {
-	return map[string]string{"yaml": a.opts.ConfigYAML}, nil, nil
+func (a *API) serveConfig(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
+	return map[string]string{"yaml": a.opts.ConfigYAML(r.Context())}, nil, nil
+}
+
+func (a *API) serveFlags(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
+	return a.opts.Flags(r.Context()), nil, nil
 }

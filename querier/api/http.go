@@ -65,7 +65,7 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(api, a.queryGate, getPost, "/search/label_names", "/search/label_values")
 	add(api, nil, get, "/scrape_pools", "/scrape_pools/config", "/targets", "/targets/metadata", "/targets/relabel_steps",
 		"/features", "/notifications", "/notifications/live", "/openapi.yaml",
-		"/status/runtimeinfo", "/status/flags", "/status/self_metrics", "/status/walreplay")
+		"/status/runtimeinfo", "/status/self_metrics", "/status/walreplay")
 	add(a.admin(a.deleteSeries), a.queryGate, postPut, "/admin/tsdb/delete_series")
 	add(a.admin(a.listDeletions), nil, get, "/admin/tsdb/deletions")
 	add(a.admin(a.cancelDeletion), nil, postPut, "/admin/tsdb/cancel_deletion")
@@ -82,6 +82,7 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.wrap(a.serveAllActiveQueries), nil, get, "/admin/active_queries")
 	add(a.wrap(a.serveBuildInfo), nil, get, "/status/buildinfo")
 	add(a.wrap(a.serveConfig), nil, get, "/status/config")
+	add(a.wrap(a.serveFlags), nil, get, "/status/flags")
 	add(upstream, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
 	table[apiPath+"/read"].remoteRead = true
 	table["/federate"] = &endpoint{name: "federate", methods: get, handler: a.compress(a.serveFederate), gate: a.queryGate}
