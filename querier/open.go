@@ -134,6 +134,11 @@ func (sel *selected) scanRecentAndPlan() error {
 	if err := sel.checkRestriction(); err != nil {
 		return err
 	}
+	if sel.view != nil && requestOptions(sel.ctx).RemoteRead {
+		if err := checkReplicaStored(sel.view, sel.read); err != nil {
+			return err
+		}
+	}
 	sel.planRanges(probed)
 	return nil
 }

@@ -74,9 +74,9 @@ func (a *adapter) Select(
 	if hints != nil { // Remote read may omit them.
 		r.start, r.end = hints.Start, hints.End
 		limit = hints.Limit
-		if hints.Func == "series" { // This is how /api/v1/series says that it needs no samples.
-			r.mode = lookup
-		}
+	}
+	if isSeriesLookup(hints) {
+		r.mode = lookup
 	}
 	list := &seriesList{ctx: ctx}
 	for _, s := range selectTenants(ctx, matchers) {
@@ -95,6 +95,10 @@ func (a *adapter) Select(
 	return list
 }
 
+// isSeriesLookup reports whether hints come from /api/v1/series, which needs no samples. That may be the endpoint of a
+// Prometheus that uses remote read.
+func isSeriesLookup(hints *storage.SelectHints) bool { return hints != nil && hints.Func == "series" }
+
 // usageOf returns how a selector uses labels. The series endpoint returns renamed labels under the names that the
 // matchers use, and otherwise as they are stored.
 func (a *adapter) usageOf(ctx context.Context, matchers []*labels.Matcher) plan.Usage {
@@ -111,6 +115,9 @@ func (a *adapter) usageOf(ctx context.Context, matchers []*labels.Matcher) plan.
 func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit int, list *seriesList) (err error) {
 	if r.tenant, err = tenant.FromContext(s.ctx); err != nil {
 		return err
+	}
+	if r.mode == lookup && requestOptions(s.ctx).RemoteRead {
+		s.matchers = a.stores.withoutRemovedLabels(s.ctx, r, s.matchers)
 	}
 	r.Scan = plan.Select(s.matchers, usage, a.stores.replicaLabels(s.ctx))
 	if r.promQL = a.usage != nil; r.promQL {

@@ -9,9 +9,11 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/samples"
+	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/plan"
 )
@@ -29,7 +31,23 @@ type chunkAdapter struct{ *adapter }
 func (a chunkAdapter) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.ChunkSeriesSet {
-	return storage.NewSeriesSetToChunkSet(withoutStarts{a.adapter.Select(ctx, sorted, hints, matchers...)})
+	set := a.adapter.Select(ctx, sorted, hints, matchers...)
+	if isSeriesLookup(hints) {
+		return withEmptyChunks{set}
+	}
+	return storage.NewSeriesSetToChunkSet(withoutStarts{set})
+}
+
+// withEmptyChunks gives each series one chunk without samples, because a streamed response omits series without chunks.
+type withEmptyChunks struct{ storage.SeriesSet }
+
+func (s withEmptyChunks) At() storage.ChunkSeries {
+	return &storage.ChunkSeriesEntry{
+		Lset: s.SeriesSet.At().Labels(),
+		ChunkIteratorFn: func(chunks.Iterator) chunks.Iterator {
+			return storage.NewListChunkSeriesIterator(chunks.Meta{Chunk: chunkenc.NewXORChunk()})
+		},
+	}
 }
 
 // withoutStarts hides start timestamps, which would make the encoder choose the newer encodings.
@@ -42,11 +60,47 @@ func (s withoutStarts) At() storage.Series {
 	}}
 }
 
+// checkReplicaStored returns a series.Invalid error if a read requires a label that deduplication has removed from some
+// of its days. A Prometheus of an HA pair does so by default: it adds its external labels, such as
+// prometheus_replica="a", to every selector. Those days would seem empty although their samples exist, so allow_expired
+// does not waive this check. Ignoring the matcher instead could mix in the samples of other senders.
+func checkReplicaStored(view *store.View, r read) error {
+	for _, m := range slices.Backward(view.Raw(r.start, r.end)) {
+		for _, matcher := range r.Matchers {
+			if requiresRemovedLabel(matcher, m) {
+				return series.Errorf(series.Invalid, "HA deduplication has removed the label %s before %s; to read the "+
+					"deduplicated series, set filter_external_labels: false in Prometheus' remote_read, and do not "+
+					"select by that label", matcher.Name, plan.FormatTime(m.To))
+			}
+		}
+	}
+	return nil
+}
+
+func requiresRemovedLabel(matcher *labels.Matcher, m *block.Manifest) bool {
+	return slices.Contains(m.ReplicaLabels, matcher.Name) && !matcher.Matches("")
+}
+
+// withoutRemovedLabels returns the matchers of a remote series lookup, except those that require a label that
+// deduplication has removed from some of its days. Rejecting the lookup would not help, because Prometheus'
+// /api/v1/series discards the errors of remote reads. Unlike a read of samples, a lookup may return extra series.
+func (s *stores) withoutRemovedLabels(ctx context.Context, r read, matchers []*labels.Matcher) []*labels.Matcher {
+	view, err := s.view(ctx, r.tenant)
+	if err != nil { // Opening the read decides whether it can do without the bucket.
+		return matchers
+	}
+	kept := slices.Clone(matchers)
+	for _, m := range slices.Concat(view.Raw(r.start, r.end), view.DownsampledOnly(r.start, r.end)) {
+		kept = slices.DeleteFunc(kept, func(matcher *labels.Matcher) bool { return requiresRemovedLabel(matcher, m) })
+	}
+	return kept
+}
+
 // checkComplete implements RequestOptions.RequireComplete. It returns a series.Invalid error if a read includes a day
 // on which matching raw samples have expired, or on which deduplication has removed a label that the request needs, or
-// if it overlaps a known loss of samples.
+// if it overlaps a known loss of samples. Lookups are exempt, because they need no samples.
 func (s *stores) checkComplete(ctx context.Context, r read) error {
-	if !requestOptions(ctx).RequireComplete {
+	if !requestOptions(ctx).RequireComplete || r.mode == lookup {
 		return nil
 	}
 	if lost := s.dataLossWarnings(r.start, r.end).AsErrors(); len(lost) > 0 {
@@ -55,6 +109,9 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	view, err := s.view(ctx, r.tenant)
 	if err != nil {
 		return fmt.Errorf("query bucket: %w", err)
+	}
+	if err := checkReplicaStored(view, r); err != nil { // First, because the errors below advise allow_expired.
+		return err
 	}
 	blocks, matchers := view.Compacted(s.tenantReplicaLabels(r.tenant)), r.Matchers
 	aggregates := blocks.Fallback[len(blocks.Fallback)-1] // the coarsest resolution outlives the others

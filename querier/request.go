@@ -16,6 +16,9 @@ type RequestOptions struct {
 	Partial bool
 	// NoWarnings indicates that the response cannot carry warnings, so an unavailable bucket must fail the request.
 	NoWarnings bool
+	// RemoteRead changes what happens if a selector requires an HA replica on days that no longer store it. PromQL would
+	// warn, but a remote read of samples fails, and a remote series lookup returns the deduplicated series.
+	RemoteRead bool
 	// RequireComplete fails a read of raw samples if some of them have expired, where PromQL would add an annotation.
 	RequireComplete bool
 	// MaxResolution is the coarsest resolution to read. Nil allows all resolutions; zero allows only raw samples.

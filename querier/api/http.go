@@ -248,6 +248,11 @@ func (a *API) rewriteReadRequest(ctx context.Context, body []byte) ([]byte, erro
 	}
 	limiter := promparser.Limiter{Reserve: memory.Reserve}
 	for _, query := range req.Queries {
+		if h := query.Hints; h != nil && h.StartMs == 0 && h.EndMs == 0 {
+			// The range of the hints replaces that of the query, so hints without one would select nothing.
+			h.StartMs = query.StartTimestampMs
+			h.EndMs = query.EndTimestampMs
+		}
 		if err := a.querier.CheckLength(ctx, readMillis(query)); err != nil {
 			return nil, err
 		}
@@ -274,10 +279,14 @@ func (a *API) rewriteReadRequest(ctx context.Context, body []byte) ([]byte, erro
 	return snappy.Encode(nil, encoded), nil
 }
 
-// readMillis returns the length of the time range that a remote read query covers. Hints can override its bounds.
+// readMillis returns the length of the time range whose samples a remote read query reads. Hints can override its
+// bounds.
 func readMillis(q *prompb.Query) float64 {
+	if q.Hints.GetFunc() == "series" { // Like /api/v1/series, it reads no samples, and is unbounded by default.
+		return 0
+	}
 	start, end := q.StartTimestampMs, q.EndTimestampMs
-	if h := q.Hints; h != nil && (h.StartMs != 0 || h.EndMs != 0) {
+	if h := q.Hints; h != nil {
 		start, end = min(start, h.StartMs), max(end, h.EndMs)
 	}
 	return float64(end) - float64(start)
@@ -343,6 +352,7 @@ func parseOptions(
 		if err != nil {
 			return nil, err
 		}
+		opts.RemoteRead = true
 		opts.RequireComplete = !allowExpired
 		opts.OnError = w.errStatus.record
 	}
