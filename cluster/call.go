@@ -93,6 +93,22 @@ func (c *Cluster) TooOld(ctx context.Context, tenant string) (total ingester.Too
 	return total, err
 }
 
+// OTLPRejections returns the distinct results of Options.OTLPRejections on the reachable distributors. The error names
+// those that failed.
+func (c *Cluster) OTLPRejections(ctx context.Context, tenant string) ([]string, error) {
+	if !c.isActive() {
+		return nil, errJoining
+	}
+	distributors := c.members(func(m gossip.Member) bool { return m.Roles.Has(gossip.Distributor) && m.Alive })
+	responses, err := callAll(ctx, c, distributors, memberClient.OTLPRejections, &clusterpb.TenantRequest{Tenant: tenant})
+	var messages []string
+	for _, r := range responses {
+		messages = append(messages, r.Messages...)
+	}
+	slices.Sort(messages)
+	return slices.Compact(messages), err
+}
+
 var (
 	errJoining        = series.Errorf(series.Unavailable, "still joining the cluster")
 	errRegistryUnread = series.Errorf(series.Unavailable, "still loading the ingester registry from the bucket")
@@ -194,6 +210,15 @@ func (s memberServer) TooOld(_ context.Context, req *clusterpb.TenantRequest) (*
 	return &clusterpb.TooOldResponse{
 		Samples: r.Samples, MinTime: r.MinTime, MaxTime: r.MaxTime, LastRejected: r.LastRejected,
 	}, nil
+}
+
+func (s memberServer) OTLPRejections(
+	_ context.Context, req *clusterpb.TenantRequest,
+) (*clusterpb.OTLPRejectionsResponse, error) {
+	if err := s.check(gossip.Distributor, req.Tenant); err != nil {
+		return nil, err
+	}
+	return &clusterpb.OTLPRejectionsResponse{Messages: s.c.opts.OTLPRejections(req.Tenant)}, nil
 }
 
 func (s memberServer) CheckNoSamplesBefore(

@@ -100,6 +100,8 @@ func (d *Distributor) newTenantState(name string) *tenantState {
 		cache:      cache,
 		tombstones: &tombstoneCache{loading: semaphore.NewWeighted(1)},
 		metadata:   &metadataCache{max: d.cfg.maxMetadataFamilies, maxNameLength: d.cfg.MaxLabelValueLength},
+
+		otlpRejections: &otlpRejections{byKey: map[string]otlpRejection{}},
 	}
 }
 

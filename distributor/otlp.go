@@ -72,7 +72,11 @@ func (d *Distributor) handleOTLP(
 	if err := d.translate(r.Context(), t, req, md); err != nil {
 		return points, err
 	}
-	return points, d.commit(r.Context(), t, req, res)
+	if err := d.commit(r.Context(), t, req, res); err != nil {
+		return points, err
+	}
+	d.reportOtherReasons(t, &res.Rejected)
+	return points, nil
 }
 
 // otlpMedia returns the request's media type, or "" if OTLP does not support it.

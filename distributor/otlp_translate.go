@@ -25,6 +25,7 @@ import (
 // unit and type suffixes. Explicit-bucket histograms become classic histograms, and exponential ones native histograms.
 func (d *Distributor) translate(ctx context.Context, t *tenantState, req *request, md pmetric.Metrics) error {
 	req.rejectPoints(md, func(_ pmetric.ResourceMetrics, _ pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
+		d.reportTemporality(t, m)
 		return func(p point) (series.Reason, string) { return req.validatePoint(m, p) }
 	})
 	// Save the rejections so far (req.received counts only rejected points yet). If the conversion has to be
@@ -313,7 +314,7 @@ func setPoint(m pmetric.Metric, p point) {
 // metric.
 func (req *request) validatePoint(m pmetric.Metric, p point) (series.Reason, string) {
 	if t := temporality(m); t != pmetric.AggregationTemporalityCumulative {
-		return series.ReasonDeltaTemporality, fmt.Sprintf("aggregation temporality is %s, must be cumulative", t)
+		return series.ReasonDeltaTemporality, temporalityAdvice(t)
 	}
 	ns := uint64(p.Timestamp())
 	switch ms := int64(ns / 1_000_000); {

@@ -32,12 +32,19 @@ type tenantState struct {
 	metadata   *metadataCache
 	tombstones *tombstoneCache
 	lastWrite  atomic.Int64 // Unix milliseconds.
+
+	otlpRejections *otlpRejections
+}
+
+// find returns the tenant's state, or nil. Unlike get, it does not count as a write.
+func (t *tenants) find(name string) *tenantState {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.byName[name]
 }
 
 func (t *tenants) get(name string, now time.Time) *tenantState {
-	t.mu.RLock()
-	s := t.byName[name]
-	t.mu.RUnlock()
+	s := t.find(name)
 	if !t.isCurrent(s) {
 		s = t.add(name, now)
 	}
@@ -66,6 +73,7 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 		s.limiter = old.limiter
 		s.usage = old.usage
 		s.tombstones = old.tombstones
+		s.otlpRejections = old.otlpRejections
 	} else if len(t.byName) >= t.d.cfg.MaxTenants {
 		byLastWrite := func(a, b *tenantState) int { return cmp.Compare(a.lastWrite.Load(), b.lastWrite.Load()) }
 		t.drop(slices.MinFunc(slices.Collect(maps.Values(t.byName)), byLastWrite))

@@ -251,6 +251,7 @@ func (s *server) initCluster() (err error) {
 
 		ReloadTombstones: s.reloadTombstones,
 		RuleStates:       func(tenant string) *clusterpb.RuleStatesResponse { return s.ruler.Status(tenant) },
+		OTLPRejections:   func(tenant string) []string { return s.distributor.OTLPRejections(tenant) },
 	})
 	return err
 }

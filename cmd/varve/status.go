@@ -38,7 +38,7 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 }
 
 // serveTenantStatus reports a tenant's limits, its retention rules, what it has in the bucket, and the samples that
-// were rejected as too old.
+// were rejected as too old or from OTLP senders.
 func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
 	l := s.limits(name)
@@ -59,6 +59,13 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		status["tooOldError"] = err.Error()
 	}
+	rejections, err := s.otlpRejections(r.Context(), name)
+	if len(rejections) > 0 {
+		status["otlpRejections"] = rejections
+	}
+	if err != nil {
+		status["otlpRejectionsError"] = err.Error()
+	}
 	p := auth.FromContext(r.Context())
 	others, _ := s.activeTenants(r.Context()) // They are only a hint, and the same failure shows in tooOldError.
 	others = slices.DeleteFunc(others, func(other string) bool {
@@ -68,7 +75,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if len(others) > 0 {
 		status["otherTenants"] = slices.Compact(others)
 	}
-	if p.HasTenant(auth.AnyTenant) && slices.Contains(p.Scopes, auth.Admin) {
+	if p.IsServerAdmin() {
 		status["bucket"] = s.bucket.Name()
 	}
 	respond(w, status)
@@ -114,6 +121,16 @@ func (s *server) tooOldSamples(ctx context.Context, tenant string) (ingester.Too
 		return ingester.TooOld{}, nil
 	}
 	return s.ingester.TooOld(tenant), nil
+}
+
+func (s *server) otlpRejections(ctx context.Context, tenant string) ([]string, error) {
+	if s.cluster != nil {
+		return s.cluster.OTLPRejections(ctx, tenant)
+	}
+	if s.distributor == nil {
+		return nil, nil
+	}
+	return s.distributor.OTLPRejections(tenant), nil
 }
 
 // resolutionStatus sums up the blocks of one resolution. Times are Unix seconds.

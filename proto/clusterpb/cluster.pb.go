@@ -750,6 +750,50 @@ func (x *TooOldResponse) GetLastRejected() int64 {
 	return 0
 }
 
+type OTLPRejectionsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Messages      []string               `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OTLPRejectionsResponse) Reset() {
+	*x = OTLPRejectionsResponse{}
+	mi := &file_cluster_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OTLPRejectionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OTLPRejectionsResponse) ProtoMessage() {}
+
+func (x *OTLPRejectionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OTLPRejectionsResponse.ProtoReflect.Descriptor instead.
+func (*OTLPRejectionsResponse) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *OTLPRejectionsResponse) GetMessages() []string {
+	if x != nil {
+		return x.Messages
+	}
+	return nil
+}
+
 var File_cluster_proto protoreflect.FileDescriptor
 
 const file_cluster_proto_rawDesc = "" +
@@ -827,7 +871,9 @@ const file_cluster_proto_rawDesc = "" +
 	"\asamples\x18\x01 \x01(\x03R\asamples\x12\x19\n" +
 	"\bmin_time\x18\x02 \x01(\x03R\aminTime\x12\x19\n" +
 	"\bmax_time\x18\x03 \x01(\x03R\amaxTime\x12#\n" +
-	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected2\xe0\x03\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\"4\n" +
+	"\x16OTLPRejectionsResponse\x12\x1a\n" +
+	"\bmessages\x18\x01 \x03(\tR\bmessages2\xbd\x04\n" +
 	"\x06Member\x12J\n" +
 	"\n" +
 	"DefendName\x12#.varve.cluster.v1.DefendNameRequest\x1a\x17.varve.cluster.v1.Empty\x12L\n" +
@@ -835,7 +881,8 @@ const file_cluster_proto_rawDesc = "" +
 	"\n" +
 	"RuleStates\x12\x1f.varve.cluster.v1.TenantRequest\x1a$.varve.cluster.v1.RuleStatesResponse\x12E\n" +
 	"\aTenants\x12\x17.varve.cluster.v1.Empty\x1a!.varve.cluster.v1.TenantsResponse\x12K\n" +
-	"\x06TooOld\x12\x1f.varve.cluster.v1.TenantRequest\x1a .varve.cluster.v1.TooOldResponse\x12S\n" +
+	"\x06TooOld\x12\x1f.varve.cluster.v1.TenantRequest\x1a .varve.cluster.v1.TooOldResponse\x12[\n" +
+	"\x0eOTLPRejections\x12\x1f.varve.cluster.v1.TenantRequest\x1a(.varve.cluster.v1.OTLPRejectionsResponse\x12S\n" +
 	"\x14CheckNoSamplesBefore\x12\".varve.cluster.v1.NoSamplesRequest\x1a\x17.varve.cluster.v1.EmptyB*Z(github.com/varvedb/varve/proto/clusterpbb\x06proto3"
 
 var (
@@ -850,47 +897,50 @@ func file_cluster_proto_rawDescGZIP() []byte {
 	return file_cluster_proto_rawDescData
 }
 
-var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_cluster_proto_goTypes = []any{
-	(*Empty)(nil),              // 0: varve.cluster.v1.Empty
-	(*DefendNameRequest)(nil),  // 1: varve.cluster.v1.DefendNameRequest
-	(*TenantRequest)(nil),      // 2: varve.cluster.v1.TenantRequest
-	(*NoSamplesRequest)(nil),   // 3: varve.cluster.v1.NoSamplesRequest
-	(*RuleStatesResponse)(nil), // 4: varve.cluster.v1.RuleStatesResponse
-	(*RuleGroup)(nil),          // 5: varve.cluster.v1.RuleGroup
-	(*Rule)(nil),               // 6: varve.cluster.v1.Rule
-	(*Alerting)(nil),           // 7: varve.cluster.v1.Alerting
-	(*Alert)(nil),              // 8: varve.cluster.v1.Alert
-	(*TenantsResponse)(nil),    // 9: varve.cluster.v1.TenantsResponse
-	(*TooOldResponse)(nil),     // 10: varve.cluster.v1.TooOldResponse
-	nil,                        // 11: varve.cluster.v1.Rule.LabelsEntry
-	nil,                        // 12: varve.cluster.v1.Alerting.AnnotationsEntry
-	nil,                        // 13: varve.cluster.v1.Alert.LabelsEntry
-	nil,                        // 14: varve.cluster.v1.Alert.AnnotationsEntry
+	(*Empty)(nil),                  // 0: varve.cluster.v1.Empty
+	(*DefendNameRequest)(nil),      // 1: varve.cluster.v1.DefendNameRequest
+	(*TenantRequest)(nil),          // 2: varve.cluster.v1.TenantRequest
+	(*NoSamplesRequest)(nil),       // 3: varve.cluster.v1.NoSamplesRequest
+	(*RuleStatesResponse)(nil),     // 4: varve.cluster.v1.RuleStatesResponse
+	(*RuleGroup)(nil),              // 5: varve.cluster.v1.RuleGroup
+	(*Rule)(nil),                   // 6: varve.cluster.v1.Rule
+	(*Alerting)(nil),               // 7: varve.cluster.v1.Alerting
+	(*Alert)(nil),                  // 8: varve.cluster.v1.Alert
+	(*TenantsResponse)(nil),        // 9: varve.cluster.v1.TenantsResponse
+	(*TooOldResponse)(nil),         // 10: varve.cluster.v1.TooOldResponse
+	(*OTLPRejectionsResponse)(nil), // 11: varve.cluster.v1.OTLPRejectionsResponse
+	nil,                            // 12: varve.cluster.v1.Rule.LabelsEntry
+	nil,                            // 13: varve.cluster.v1.Alerting.AnnotationsEntry
+	nil,                            // 14: varve.cluster.v1.Alert.LabelsEntry
+	nil,                            // 15: varve.cluster.v1.Alert.AnnotationsEntry
 }
 var file_cluster_proto_depIdxs = []int32{
 	5,  // 0: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
 	6,  // 1: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
-	11, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
+	12, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
 	7,  // 3: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
-	12, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
+	13, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
 	8,  // 5: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
-	13, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
-	14, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
+	14, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
+	15, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
 	1,  // 8: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
 	2,  // 9: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
 	2,  // 10: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
 	0,  // 11: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
 	2,  // 12: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
-	3,  // 13: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
-	0,  // 14: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0,  // 15: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4,  // 16: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	9,  // 17: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	10, // 18: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	0,  // 19: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
-	14, // [14:20] is the sub-list for method output_type
-	8,  // [8:14] is the sub-list for method input_type
+	2,  // 13: varve.cluster.v1.Member.OTLPRejections:input_type -> varve.cluster.v1.TenantRequest
+	3,  // 14: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
+	0,  // 15: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	0,  // 16: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	4,  // 17: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	9,  // 18: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	10, // 19: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	11, // 20: varve.cluster.v1.Member.OTLPRejections:output_type -> varve.cluster.v1.OTLPRejectionsResponse
+	0,  // 21: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
+	15, // [15:22] is the sub-list for method output_type
+	8,  // [8:15] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name
@@ -910,7 +960,7 @@ func file_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_proto_rawDesc), len(file_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	Member_RuleStates_FullMethodName           = "/varve.cluster.v1.Member/RuleStates"
 	Member_Tenants_FullMethodName              = "/varve.cluster.v1.Member/Tenants"
 	Member_TooOld_FullMethodName               = "/varve.cluster.v1.Member/TooOld"
+	Member_OTLPRejections_FullMethodName       = "/varve.cluster.v1.Member/OTLPRejections"
 	Member_CheckNoSamplesBefore_FullMethodName = "/varve.cluster.v1.Member/CheckNoSamplesBefore"
 )
 
@@ -44,6 +45,8 @@ type MemberClient interface {
 	Tenants(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*TenantsResponse, error)
 	// TooOld asks an ingester for the tenant's samples that it has rejected as too old.
 	TooOld(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*TooOldResponse, error)
+	// OTLPRejections asks a distributor why it has recently rejected OTLP data points of the tenant.
+	OTLPRejections(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*OTLPRejectionsResponse, error)
 	// CheckNoSamplesBefore succeeds if an ingester has none of the tenant's samples before the given time.
 	CheckNoSamplesBefore(ctx context.Context, in *NoSamplesRequest, opts ...grpc.CallOption) (*Empty, error)
 }
@@ -106,6 +109,16 @@ func (c *memberClient) TooOld(ctx context.Context, in *TenantRequest, opts ...gr
 	return out, nil
 }
 
+func (c *memberClient) OTLPRejections(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*OTLPRejectionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OTLPRejectionsResponse)
+	err := c.cc.Invoke(ctx, Member_OTLPRejections_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *memberClient) CheckNoSamplesBefore(ctx context.Context, in *NoSamplesRequest, opts ...grpc.CallOption) (*Empty, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Empty)
@@ -133,6 +146,8 @@ type MemberServer interface {
 	Tenants(context.Context, *Empty) (*TenantsResponse, error)
 	// TooOld asks an ingester for the tenant's samples that it has rejected as too old.
 	TooOld(context.Context, *TenantRequest) (*TooOldResponse, error)
+	// OTLPRejections asks a distributor why it has recently rejected OTLP data points of the tenant.
+	OTLPRejections(context.Context, *TenantRequest) (*OTLPRejectionsResponse, error)
 	// CheckNoSamplesBefore succeeds if an ingester has none of the tenant's samples before the given time.
 	CheckNoSamplesBefore(context.Context, *NoSamplesRequest) (*Empty, error)
 	mustEmbedUnimplementedMemberServer()
@@ -159,6 +174,9 @@ func (UnimplementedMemberServer) Tenants(context.Context, *Empty) (*TenantsRespo
 }
 func (UnimplementedMemberServer) TooOld(context.Context, *TenantRequest) (*TooOldResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TooOld not implemented")
+}
+func (UnimplementedMemberServer) OTLPRejections(context.Context, *TenantRequest) (*OTLPRejectionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method OTLPRejections not implemented")
 }
 func (UnimplementedMemberServer) CheckNoSamplesBefore(context.Context, *NoSamplesRequest) (*Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method CheckNoSamplesBefore not implemented")
@@ -274,6 +292,24 @@ func _Member_TooOld_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Member_OTLPRejections_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TenantRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MemberServer).OTLPRejections(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Member_OTLPRejections_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MemberServer).OTLPRejections(ctx, req.(*TenantRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Member_CheckNoSamplesBefore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(NoSamplesRequest)
 	if err := dec(in); err != nil {
@@ -318,6 +354,10 @@ var Member_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "TooOld",
 			Handler:    _Member_TooOld_Handler,
+		},
+		{
+			MethodName: "OTLPRejections",
+			Handler:    _Member_OTLPRejections_Handler,
 		},
 		{
 			MethodName: "CheckNoSamplesBefore",

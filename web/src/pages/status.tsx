@@ -14,6 +14,8 @@ interface TenantStatus {
   /** Times are in milliseconds. */
   tooOld?: { samples: number; minTime: number; maxTime: number; lastRejected: number };
   tooOldError?: string;
+  otlpRejections?: string[];
+  otlpRejectionsError?: string;
   resolutions: { seconds: number; blocks: number; bytes: number; from: number; to: number }[];
   /** Only admins get the reason and the writer. */
   undoable?: (Record<"kind" | "time" | "undoableUntil", string> &
@@ -33,6 +35,7 @@ export function StatusPage() {
     <>
       <PageHeader title="Status" below={facts.filter(Boolean).join(" · ")} />
       {tenant.data && <TooOld {...tenant.data} />}
+      {tenant.data && <OTLPRejections {...tenant.data} />}
       <Cardinality maxSeries={tenant.data?.limits.max_series} />
       <div class="grid">
         <Card title="Limits" note="Of this tenant">
@@ -69,6 +72,26 @@ function TooOld({ tooOld, tooOldError }: TenantStatus) {
         </Notice>
       )}
       {tooOldError && <Notice tone="warning">Cannot tell whether samples were rejected: {tooOldError}</Notice>}
+    </>
+  );
+}
+
+function OTLPRejections({ otlpRejections, otlpRejectionsError }: TenantStatus) {
+  return (
+    <>
+      {otlpRejections && (
+        <Notice tone="bad">
+          OTLP data points were rejected in the last hour, although their sender may have reported success:
+          <ul>
+            {otlpRejections.map((message) => (
+              <li key={message}>{message}</li>
+            ))}
+          </ul>
+        </Notice>
+      )}
+      {otlpRejectionsError && (
+        <Notice tone="warning">Cannot tell whether OTLP data points were rejected: {otlpRejectionsError}</Notice>
+      )}
     </>
   );
 }

@@ -1,0 +1,51 @@
+package distributor
+
+import (
+	"fmt"
+	"log/slog"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.opentelemetry.io/collector/pdata/pmetric"
+
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+func TestOTLPRejectionsAreReported(t *testing.T) {
+	srv := newTestServer(t, nil)
+	var log strings.Builder
+	srv.logger = slog.New(slog.NewTextHandler(&log, nil))
+	warnings := func() int { return strings.Count(log.String(), "level=WARN") }
+	exportDeltas := func(o otlpBuilder, n int) {
+		for i := range n {
+			sum := o.metric(fmt.Sprint("delta", i)).SetEmptySum()
+			sum.SetAggregationTemporality(pmetric.AggregationTemporalityDelta)
+			sum.DataPoints().AppendEmpty().SetIntValue(1)
+		}
+		srv.export(o.proto(t))
+	}
+
+	exportDeltas(newOTLPBuilder(), 1)
+	exportDeltas(newOTLPBuilder(), 1)
+	require.Equal(t, 1, warnings(), "a repetition is not logged")
+	srv.advance(10 * time.Minute)
+	exportDeltas(newOTLPBuilder(), 1)
+	require.Equal(t, 2, warnings(), "a lasting problem is logged again")
+
+	exportDeltas(newOTLPBuilder(), 100)
+	require.Len(t, srv.OTLPRejections(tenant.Default), 10)
+	require.Equal(t, 11, warnings())
+	require.Empty(t, srv.OTLPRejections("other"))
+	srv.advance(time.Hour)
+	require.Empty(t, srv.OTLPRejections(tenant.Default))
+
+	mixed := newOTLPBuilder()
+	mixed.gauge("early", 1, testNow.AddDate(1, 0, 0))
+	exportDeltas(mixed, 1)
+	got := srv.OTLPRejections(tenant.Default)
+	require.Len(t, got, 2)
+	require.Contains(t, got[0], `metric "delta0"`)
+	require.Contains(t, got[1], "too far in the future")
+}
