@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -30,7 +31,7 @@ func (op Operation) Entry() Entry {
 	e := Entry{ID: int(op.ID), Time: op.Time, Kind: op.Kind, Writer: op.Writer, Reason: op.Reason}
 	switch op.State {
 	case block.TombstonePending:
-		e.State, e.UndoableUntil = "undoable", op.UndoableUntil()
+		e.State, e.UndoableUntil = stateUndoable, op.UndoableUntil()
 	case block.TombstoneCanceled:
 		e.State = stateUndone
 	case block.TombstoneCommitted:
@@ -42,7 +43,8 @@ func (op Operation) Entry() Entry {
 }
 
 const (
-	stateUndone = "undone"
+	stateUndoable = "undoable"
+	stateUndone   = "undone"
 	// stateSuperseded is that of an operation whose blocks were replaced while it was pending.
 	stateSuperseded = "superseded"
 )
@@ -50,8 +52,8 @@ const (
 // DefaultHistoryCommits is the number of commits to pass to History, unless a user asks for another.
 const DefaultHistoryCommits = 1000
 
-// History describes a tenant's last n commits, and its active operations of any age, newest first. It leaves out
-// routine commits unless all is set.
+// History describes a tenant's last n commits, and its active operations of any age, newest first. Unless all is set,
+// it leaves out routine commits, and the retention and deduplication that have run their course.
 func (c *Catalog) History(ctx context.Context, tenant string, n int64, all bool) ([]Entry, error) {
 	if n <= 0 {
 		return nil, series.Errorf(series.Invalid, "the number of commits must be a positive integer")
@@ -70,6 +72,11 @@ func (c *Catalog) History(ctx context.Context, tenant string, n int64, all bool)
 		if _, listed := h[op.ID]; listed || op.State.Active() {
 			h[op.ID] = op.Entry()
 		}
+	}
+	if !all {
+		maps.DeleteFunc(h, func(_ int64, e Entry) bool {
+			return e.Kind.FollowsSettings() && e.State != stateUndoable && e.State != stateUndone
+		})
 	}
 	return slices.SortedFunc(maps.Values(h), func(a, b Entry) int { return b.ID - a.ID }), nil
 }
@@ -106,10 +113,21 @@ func (h history) add(c *Commit, all bool) {
 			h[op.ID] = op.Entry()
 		}
 	}
-	routine := []Kind{KindUpload, KindCompaction, KindCleanup, KindRules, KindBackfill} // A backfill has many commits.
-	if all || e.State != "" || !slices.Contains(routine, c.Kind) {
+	if all || e.State != "" || !isRoutine(c) {
 		h[c.Number] = e
 	}
+}
+
+// isRoutine reports whether servers make commits like c every day, without anybody asking.
+func isRoutine(c *Commit) bool {
+	switch c.Kind {
+	case KindUpload, KindCompaction, KindCleanup, KindRules, KindBackfill: // A backfill has many commits.
+		return true
+	case KindErase:
+		isNotable := func(op Operation) bool { return !op.Kind.FollowsSettings() }
+		return strings.HasSuffix(c.Reason, WindowElapsed) && !slices.ContainsFunc(c.Operations, isNotable)
+	}
+	return false
 }
 
 // Undo commits the Edit of that name for a user, and describes the outcome. It refuses what the compactor would repeat.

@@ -220,6 +220,9 @@ func Erase(id string) Edit {
 	}
 }
 
+// WindowElapsed is the reason that a compactor gives to EndWindows.
+const WindowElapsed = "at the end of the undo window"
+
 // EndWindows returns the commit that makes pending operations irreversible, or nil if there are none.
 func EndWindows(ops []Operation, why string) *Commit {
 	if len(ops) == 0 {
