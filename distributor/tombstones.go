@@ -89,9 +89,7 @@ func (d *Distributor) Ready() error {
 
 // ReloadTombstones makes all later writes of the tenant observe the tombstones that are in the bucket now.
 func (d *Distributor) ReloadTombstones(ctx context.Context, tenant string) error {
-	d.tenants.mu.RLock()
-	t := d.tenants.byName[tenant]
-	d.tenants.mu.RUnlock()
+	t := d.tenants.find(tenant)
 	if t == nil {
 		_, err := d.catalog.Read(ctx, tenant) // The tenant's next write may find the bucket unavailable.
 		return err

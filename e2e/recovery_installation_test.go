@@ -281,8 +281,9 @@ func TestRecoveryOldClusterReturns(t *testing.T) {
 	require.Equal(t, http.StatusOK, postStatus(rescuer.url+"/ingester/flush"))
 	rescuer.interrupt()
 	varve := filepath.Join(binDir, "varve")
-	restore := []string{"bucket", "restore", filepath.Join(rescue, "bucket"), "--storage.path=" + successor.dir(), bucketFlag}
-	sourceFlag := regexp.MustCompile(`--source-installation=\w+`).FindString(startProcess(t, varve, restore...).waitFailure())
+	restore := []string{"bucket", "restore", rescue + "/bucket", "--storage.path=" + successor.dir(), bucketFlag}
+	advice := startProcess(t, varve, restore...).waitFailure()
+	sourceFlag := regexp.MustCompile(`--source-installation=\w+`).FindString(advice)
 	out, err := exec.CommandContext(t.Context(), varve, append(restore, sourceFlag)...).CombinedOutput()
 	require.NoError(t, err, string(out))
 	successor.interrupt()

@@ -373,7 +373,7 @@ func (b *backfill) noteOperation(v *catalog.Version) {
 func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
 	fence := r.Tombstone().Stored()
 	v, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
-		if !auth.FromContext(ctx).HasTenant(auth.AnyTenant) {
+		if !auth.FromContext(ctx).IsServerAdmin() {
 			if err := v.CheckRoomInHistory(); err != nil {
 				return nil, err
 			}

@@ -182,7 +182,7 @@ func (b *modelSubject) deletedRanges(
 		if op.State == block.TombstoneCanceled || !op.Overlaps(inputs) {
 			continue
 		}
-		tombstones, err := v.Compile(op)
+		tombstones, err := v.Compile(op) // One at a time, because no limit bounds the memory of completed ones.
 		if err != nil {
 			return nil, nil, err
 		}

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"path"
 	"slices"
+	"strings"
 	"sync/atomic"
 
 	"github.com/thanos-io/objstore"
@@ -18,6 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Backup copies one version of each tenant to dst, where nothing but backups may write, and returns the record of that
@@ -273,7 +275,7 @@ func usedObjects(ctx context.Context, bkt objstore.Bucket, numbers []int) (map[s
 		for tenant := range s.Tenants {
 			l, err := s.load(ctx, bkt, tenant, listings[tenant])
 			if err = cmp.Or(err, l.RawDamage, l.DownsampledDamage); err != nil {
-				return nil, fmt.Errorf("backup %d: %w", n, err)
+				return nil, explainUnreadable(n, err)
 			}
 			listings[tenant] = l
 			for _, m := range liveBlocks(l).whole() {
@@ -284,4 +286,18 @@ func usedObjects(ctx context.Context, bkt objstore.Bucket, numbers []int) (map[s
 		}
 	}
 	return used, nil
+}
+
+// explainUnreadable adds the remedy to an error from loading a backup.
+func explainUnreadable(number int, err error) error {
+	if !isCorrupt(err) || errors.Is(err, block.ErrUnsupportedVersion) {
+		return fmt.Errorf("backup %d: %w", number, err)
+	}
+	return series.Errorf(series.Corrupt, `backup %d: %s; once there is a newer backup, delete this one with `+
+		`"varve bucket backups DESTINATION --delete=%[1]d"`, number, withoutAdvice(err))
+}
+
+// withoutAdvice returns the message of err without that of catalog.ErrDamaged, which is meant for users of a server.
+func withoutAdvice(err error) string {
+	return strings.TrimSuffix(err.Error(), "; "+catalog.ErrDamaged.Error())
 }

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -140,8 +139,9 @@ func (r *rebuilder) run(ctx context.Context) error {
 		return err
 	}
 	v, err := readChecked(ctx, r.cat, r.tenant)
-	if errors.Is(err, catalog.ErrDamaged) {
-		r.note("accept", strings.TrimSuffix(err.Error(), "; "+catalog.ErrDamaged.Error()))
+	lostCommits := errors.Is(err, catalog.ErrDamaged)
+	if lostCommits {
+		r.note("accept", withoutAdvice(err))
 		v, err = r.salvage(ctx, last)
 	}
 	if err != nil {
@@ -164,6 +164,13 @@ func (r *rebuilder) run(ctx context.Context) error {
 	for _, m := range found.Adoptable {
 		r.note("adopt", m.Name(), m)
 	}
+	if r.saved == nil { // A restore finds out later what the backup cannot replace.
+		damaged := r.live.where(r.faults.damaged)
+		if lostCommits { // They may have added any of these.
+			damaged = append(damaged, found.incomplete...)
+		}
+		r.noteLosses(v, damaged, slices.Concat(found.live, found.Adoptable))
+	}
 	v = v.Apply(r.stamp(v, found.commit(&catalog.Commit{})))
 	for _, op := range v.Undoable() {
 		r.note("keep", fmt.Sprintf("%s, whose undo window starts again: %s", op, op.Reason))
@@ -183,6 +190,23 @@ func (r *rebuilder) run(ctx context.Context) error {
 	}
 	_, err = r.cat.Reset(ctx, r.tenant, last, *v, KindRebuild, "from the objects in the bucket")
 	return err
+}
+
+// noteLosses names the data that is not in the remaining blocks, and cannot be derived from them.
+func (r *rebuilder) noteLosses(v *catalog.Version, damaged, remaining blocks) {
+	deletions := map[ulid.ULID]bool{}
+	for _, op := range v.Deletions() {
+		deletions[op.Tombstones[0].ID] = true
+	}
+	for _, m := range damaged {
+		isEmpty := m.Err() == nil && len(m.Data) == 0
+		if !isEmpty && !remaining.during(m.TimeRange()).replace(m, nil, deletions) {
+			r.note(ActionLost, describe(m), m)
+		}
+	}
+	for _, day := range v.Awaited {
+		r.note(ActionLost, "the data of this day that has not been restored", &block.Manifest{From: day.From})
+	}
 }
 
 // checkLosses keeps a restore, which has no preview, from giving up the rest of a damaged block that nothing replaces.
@@ -307,8 +331,10 @@ type Unknown struct {
 	// Adoptable are those of their blocks that are complete and have data that the live ones lack.
 	Adoptable []*block.Manifest
 
-	version  *catalog.Version
-	replaced blocks
+	version    *catalog.Version
+	live       blocks // Those of version whose manifests are readable.
+	replaced   blocks
+	incomplete blocks // Those of Manifests that have lost files.
 }
 
 // FindAbandoned returns the manifests that the newest version does not have. It gives running uploads time to commit.
@@ -360,10 +386,11 @@ func examine(
 	if err := checked.check(ctx, bkt, tenant, candidates, o); err != nil {
 		return u, err
 	}
+	u.incomplete = candidates.where(checked.damaged)
 	candidates = candidates.where(checked.intact)
-	live := liveBlocks(l).where(func(m *block.Manifest) bool { return m.Err() == nil })
+	u.live = liveBlocks(l).where(func(m *block.Manifest) bool { return m.Err() == nil })
 	for _, day := range candidates.days() {
-		add, retire := choose(live.during(day), candidates.during(day))
+		add, retire := choose(u.live.during(day), candidates.during(day))
 		u.Adoptable, u.replaced = append(u.Adoptable, add...), append(u.replaced, retire...)
 	}
 	return u, nil

@@ -35,6 +35,8 @@ type Selection struct {
 	Days *block.TimeRange
 	// Replace prefers the backup of a day that cannot be merged with it, provided that another backup has that day.
 	Replace bool
+	// Salvage uses all complete blocks of a tenant whose catalog in the backup is damaged.
+	Salvage bool
 }
 
 // Restore adds to dst what it lacks of a backup in src, and keeps all that it has. Each day is one commit, so an
@@ -63,7 +65,7 @@ func Restore(
 	for _, tenant := range slices.Compact(slices.Sorted(slices.Values(tenants))) {
 		r := &restorer{
 			report: report{tenant: tenant}, Options: o, src: src, dst: dst, replace: sel.Replace,
-			faults: faults{}, copies: map[string]*block.Manifest{},
+			faults: faults{}, savedFaults: faults{}, copies: map[string]*block.Manifest{},
 			selected: *cmp.Or(sel.Days, &block.TimeRange{From: math.MinInt64, To: math.MaxInt64}),
 		}
 		r.err = r.begin(ctx, s, sel)
@@ -83,6 +85,9 @@ func Restore(
 
 var errSkipped = errors.New("skipped, because the tenant has been deleted; name it with --tenant to bring it back")
 
+// errFoundDamage means that a saved block has turned out to be corrupt, so that its day must be planned again.
+var errFoundDamage = errors.New("a block of the backup is corrupt")
+
 type restorer struct {
 	report
 	Options
@@ -92,6 +97,7 @@ type restorer struct {
 	selected    block.TimeRange
 	saved, live catalog.Listing
 	faults      faults                     // Of the blocks in dst.
+	savedFaults faults                     // Of the blocks in src.
 	copies      map[string]*block.Manifest // The uploaded blocks; see upload.
 	refused     int                        // Days.
 	err         error
@@ -102,7 +108,7 @@ func (r *restorer) begin(ctx context.Context, s Snapshot, sel Selection) (err er
 	if slices.Contains(s.Failed, r.tenant) {
 		r.note("warn", "this backup failed for the tenant, so it has only what the one before had")
 	}
-	if r.saved, err = s.load(ctx, r.src, r.tenant, r.saved); err != nil {
+	if r.saved, err = r.loadSaved(ctx, s, sel.Salvage); err != nil {
 		return fmt.Errorf("read the backup: %w", err)
 	}
 	if err := r.openCatalog(ctx, s.Tenants[r.tenant], sel.Days == nil); err != nil {
@@ -125,6 +131,28 @@ func (r *restorer) begin(ctx context.Context, s Snapshot, sel Selection) (err er
 		return err
 	}
 	return r.awaitAbsentDays(ctx)
+}
+
+// loadSaved returns the tenant's listing in the backup. A lost commit takes its deletions with it, and a restore cannot
+// be undone, so only an operator can decide to do without one.
+func (r *restorer) loadSaved(ctx context.Context, s Snapshot, salvage bool) (catalog.Listing, error) {
+	saved, err := s.load(ctx, r.src, r.tenant, catalog.Listing{})
+	if !errors.Is(err, catalog.ErrDamaged) {
+		return saved, err
+	}
+	if !salvage {
+		return saved, series.Errorf(series.Corrupt, "%s; choose another --backup, or add --salvage to restore all "+
+			"complete blocks, which may bring back deleted data", withoutAdvice(err))
+	}
+	preview := r.Options
+	preview.DryRun = true // The backup must not change.
+	v, changes, err := rebuild(ctx, catalog.New(r.src), report{tenant: r.tenant}, preview, nil)
+	if err != nil {
+		return saved, err
+	}
+	r.note("warn", "the backup's catalog is damaged, so deleted data may be back, and lost blocks may go unnoticed")
+	r.changes = append(r.changes, slices.DeleteFunc(changes, func(c Change) bool { return c.Action != ActionLost })...)
+	return catalog.LoadVersion(ctx, r.src, v, catalog.Listing{})
 }
 
 // checkMasks fails if an operation that the selected days need would also remove live data from other days.
@@ -173,13 +201,19 @@ func (r *restorer) finish(ctx context.Context, s Snapshot, sel Selection) error 
 	if err == nil && sel.Days == nil {
 		err = r.restoreRules(ctx, s.Rules)
 	}
-	if err == nil && r.refused > 0 {
-		err = fmt.Errorf("%s could not be restored", cliutil.Plural(r.refused, "day"))
+	switch {
+	case err != nil:
+		return err
+	case r.refused > 0:
+		return fmt.Errorf("%s could not be restored", cliutil.Plural(r.refused, "day"))
+	case slices.ContainsFunc(r.changes, func(c Change) bool { return c.Action == ActionLost }):
+		return series.Errorf(series.Corrupt, `the backup is damaged, and lacks the data that is listed as %q; restore `+
+			`that from another backup, or accept the loss with "varve bucket rebuild --confirm"`, ActionLost)
+	case r.DryRun:
+		return nil
 	}
-	if err == nil && !r.DryRun { // An interrupted restore of another backup may have had more days.
-		err = r.dst.LastSeen(r.tenant).CheckRestored(r.selected.From, r.selected.To-1)
-	}
-	return err
+	// An interrupted restore of another backup may have had more days.
+	return r.dst.LastSeen(r.tenant).CheckRestored(r.selected.From, r.selected.To-1)
 }
 
 // isDeleted reports whether the tenant of a backup was deleted for good then, or has been since.
@@ -199,7 +233,7 @@ func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error 
 	for _, day := range slices.Backward(selected) { // Most queries are for recent days.
 		r.progress(r.tenant, done, saved.bytes())
 		err := r.restoreDay(ctx, day)
-		for errors.Is(err, catalog.ErrConflict) || errors.Is(err, catalog.ErrAbandoned) {
+		for errors.Is(err, catalog.ErrConflict) || errors.Is(err, catalog.ErrAbandoned) || err == errFoundDamage {
 			err = r.restoreDay(ctx, day)
 		}
 		if (isCorrupt(err) && !errors.Is(err, catalog.ErrDamaged)) || err == errDiverged || err == errBeyondBackup {
@@ -221,7 +255,11 @@ func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool)
 	if err == nil && mayRepair {
 		err = saved.checkAncestorOf(ctx, r.dst.Bucket, r.tenant, v)
 	}
-	if empty || (errors.Is(err, catalog.ErrDamaged) && mayRepair) {
+	damaged := errors.Is(err, catalog.ErrDamaged)
+	if damaged && !mayRepair {
+		return series.Errorf(series.Corrupt, "%s; to repair it, omit --from and --to", withoutAdvice(err))
+	}
+	if empty || damaged {
 		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options, &r.saved)
 	}
 	if err == nil {
@@ -284,7 +322,11 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		then, _ := r.saved.Version.Find(t.ID.String())
 		deletions[t.ID] = then.State != block.TombstoneCompleted // After a rollback, the purged block must win.
 	}
-	saved, revived, err := r.prepare(day, live, deletions)
+	complete, err := r.checkSaved(ctx, day, live, deletions)
+	if err != nil {
+		return err
+	}
+	saved, revived, err := r.prepare(day, r.restorable(day).where(r.savedFaults.intact), live, deletions)
 	if err != nil {
 		return err
 	}
@@ -294,18 +336,19 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	} else if ok {
 		r.note("warn", op.String()+" has replaced results of rules, and stays; see --replace")
 	}
-	if err == errDiverged && r.replace {
+	if err == errDiverged && r.replace && complete {
 		add, retire, err = saved, live, r.requireBackedUp(ctx, live)
 	}
 	if err != nil {
 		return err
 	}
 	r.warnOfSettings(saved, live)
-	if len(add)+len(retire) == 0 && !slices.Contains(r.live.Version.Awaited, day) {
+	endsWait := complete && slices.Contains(r.live.Version.Awaited, day)
+	if len(add)+len(retire) == 0 && !endsWait {
 		return nil
 	}
 	if !r.DryRun {
-		if err := r.commit(ctx, day, add, retire); err != nil {
+		if err := r.commit(ctx, day, add, retire, complete); err != nil {
 			return err
 		}
 	}
@@ -314,7 +357,51 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		detail = "the bucket already has all data of this day"
 	}
 	r.changes = append(r.changes, Change{r.tenant, cliutil.Day(day.From), "restore", add.bytes(), detail})
-	return nil
+	if complete || r.DryRun {
+		return nil
+	}
+	return r.protectAggregates(ctx, day)
+}
+
+// checkSaved reports the damaged blocks that the backup has for a day. The day is complete if all of their data is in
+// other blocks, or can be derived from those.
+func (r *restorer) checkSaved(
+	ctx context.Context, day block.TimeRange, live blocks, deletions map[ulid.ULID]bool,
+) (complete bool, _ error) {
+	o := r.Options
+	o.Checksums = r.Checksums && r.DryRun // Copying checks them anyway.
+	if err := r.savedFaults.check(ctx, r.src, r.tenant, r.restorable(day), o); err != nil {
+		return false, err
+	}
+	saved, _, err := r.prepare(day, r.restorable(day), live, deletions)
+	if err != nil {
+		return false, err
+	}
+	intactSaved := saved.where(r.savedFaults.intact)
+	intactLive := live.where(r.faults.intact)
+	complete = true
+	for _, m := range saved.where(r.savedFaults.damaged) {
+		fault := r.savedFaults[m.Name()]
+		switch {
+		case errors.Is(fault, block.ErrUnsupportedVersion):
+			return false, fault
+		case intactSaved.replace(m, nil, deletions) || intactLive.replace(m, intactLive, deletions):
+			r.note("warn", fmt.Sprintf("skips %s, which other blocks make up for: %v", describe(m), fault), m)
+		default:
+			r.note(ActionLost, fmt.Sprintf("%s: %v", describe(m), fault), m)
+			complete = false
+		}
+	}
+	return complete, nil
+}
+
+// protectAggregates keeps late samples from displacing aggregates that were restored without their raw samples.
+func (r *restorer) protectAggregates(ctx context.Context, day block.TimeRange) error {
+	l, err := load(ctx, r.dst, r.tenant, r.live)
+	if err != nil || !lacksRawSamples(l, day) {
+		return err
+	}
+	return markExpired(ctx, r.dst, r.tenant, day)
 }
 
 // replacedSince returns a backfill that can no longer be undone, and that masks saved samples but is not in the backup.
@@ -344,13 +431,9 @@ func (r *restorer) requireBackedUp(ctx context.Context, live blocks) error {
 // prepare returns the saved blocks of a day as they are to be added, with the tombstones attached that must be applied
 // on the way. revived describes the deletions whose samples they bring back.
 func (r *restorer) prepare(
-	day block.TimeRange, live blocks, deletions map[ulid.ULID]bool,
-) (saved blocks, revived string, _ error) {
+	day block.TimeRange, saved, live blocks, deletions map[ulid.ULID]bool,
+) (_ blocks, revived string, _ error) {
 	v := r.live.Version
-	saved = r.restorable(day)
-	if lost := saved.where(func(m *block.Manifest) bool { return m.Err() != nil }); len(lost) > 0 {
-		return nil, "", fmt.Errorf("the backup is damaged: %w", lost[0].Err())
-	}
 	var apply []*block.Tombstone
 	var sources []ulid.ULID
 	for _, now := range v.Deletions() {
@@ -425,11 +508,18 @@ func (r *restorer) warnOfSettings(saved, live blocks) {
 	}
 }
 
-// commit copies the blocks to add, and commits them unless the day has changed since r.live.
-func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire blocks) error {
+// commit copies the blocks to add, and commits them unless the day has changed since r.live. Unless it is
+// complete, an awaited day stays awaited, so that queries do not take a part for the whole.
+func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire blocks, complete bool) error {
 	var copies blocks
 	for _, m := range add {
 		c, err := r.upload(ctx, m)
+		if isCorrupt(err) { // Read it again, because it may have happened in transit.
+			if fault := catalog.Fetch(ctx, r.src, r.tenant, "", m); isCorrupt(fault) {
+				r.savedFaults[m.Name()] = fault
+				return errFoundDamage
+			}
+		}
 		if err != nil {
 			return fmt.Errorf("copy from the backup: %w", err)
 		}
@@ -440,7 +530,9 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 			return nil, catalog.ErrConflict
 		}
 		c := &catalog.Commit{Kind: catalog.KindRestore, Reason: cliutil.Day(day.From), Retire: catalog.Refs(retire...)}
-		c.Restored = []block.TimeRange{day}
+		if complete {
+			c.Restored = []block.TimeRange{day}
+		}
 		c.Operations = extendBackfills(v, copies)
 		if v.Settings == nil && r.saved.Version.Settings != nil { // Other replica labels must get an undo window.
 			c.Settings = new(*r.saved.Version.Settings)

@@ -50,7 +50,9 @@ func (v *Version) Compile(op Operation) ([]*block.Tombstone, error) {
 		if err != nil { // It quotes the selector, which readers must not see.
 			return nil, series.Errorf(series.Corrupt, `%s has an invalid selector; see "varve bucket log"`, op)
 		}
-		tombstones = append(tombstones, &block.Tombstone{ID: t.ID, From: t.From, To: t.To, Series: selectors, State: op.State})
+		tombstones = append(tombstones, &block.Tombstone{
+			ID: t.ID, From: t.From, To: t.To, Series: selectors, State: op.State,
+		})
 	}
 	return tombstones, nil
 }
@@ -76,6 +78,22 @@ func (v *Version) Tombstones() ([]*block.Tombstone, error) {
 		active = append(active, tombstones...)
 	}
 	return active, nil
+}
+
+// DeletedIn is like Tombstones for the deletions that overlap tr, but includes the completed ones.
+func (v *Version) DeletedIn(tr block.TimeRange) ([]*block.Tombstone, error) {
+	var overlapping []*block.Tombstone
+	for _, op := range v.Deletions() {
+		if op.State == block.TombstoneCanceled || !op.Overlaps(tr) {
+			continue
+		}
+		tombstones, err := v.Compile(op)
+		if err != nil {
+			return nil, err
+		}
+		overlapping = append(overlapping, tombstones...)
+	}
+	return overlapping, nil
 }
 
 // Limits on a tenant's deletions. They apply only to new requests, so a catalog that exceeds them stays readable.

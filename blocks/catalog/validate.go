@@ -20,7 +20,8 @@ func (c *Commit) validate(tenant string) error {
 			return err
 		}
 	}
-	return validateNames(tenant, slices.Concat(c.Add, c.Retire, c.Drop), slices.Concat(c.Condemn, c.Deleted), c.Operations)
+	refs := slices.Concat(c.Add, c.Retire, c.Drop)
+	return validateNames(tenant, refs, slices.Concat(c.Condemn, c.Deleted), c.Operations)
 }
 
 // validate is like Commit.validate.

@@ -23,6 +23,7 @@ type Config struct {
 	Single   bool   // The process is not a cluster member.
 	Ingester bool   // Only ingesters write the record. Other roles may lack the permission and a persistent disk.
 	Embedded bool   // The bucket is in Dir, and so belongs to it.
+	Restore  bool   // The process is "varve bucket restore".
 
 	Member            string        // The name under which an ingester is registered in its cluster.
 	Place             string        // The host and the absolute path of Dir.
@@ -67,10 +68,14 @@ func (f facts) mismatch() error {
 	if f.bucket.ID == "" {
 		found = "has no " + Object
 	}
+	advice := `If the bucket is lost, keep the data directory and run "varve bucket restore". ` +
+		"Only an empty data directory can join another installation"
+	if f.Restore {
+		advice = "Nothing has been restored, in case the location is wrong"
+	}
 	return f.explain(ErrRefused, fmt.Sprintf("%s, but %s belongs to installation %s. Check --storage.path, and the "+
-		"bucket and prefix in --objstore.config-file (for a directory: is it mounted?). If the bucket is lost, keep the "+
-		`data directory and run "varve bucket restore". Only an empty data directory can join another installation`,
-		found, f.Dir, f.disk.ID),
+		"bucket and prefix in --objstore.config-file (for a directory: is it mounted?). %s",
+		found, f.Dir, f.disk.ID, advice),
 		"this bucket replaces the old one and nothing else uses it")
 }
 
@@ -80,8 +85,8 @@ func (f facts) superseded() bool {
 }
 
 func (f facts) explainSuperseded(kind error, advice string) error {
-	problem := fmt.Sprintf("has been taken over: its installation now runs on other disks as %s, and %s is left from %s. %s",
-		f.bucket.ID, f.Dir, f.disk.ID, advice)
+	problem := fmt.Sprintf("has been taken over: its installation now runs on other disks as %s, "+
+		"and %s is left from %s. %s", f.bucket.ID, f.Dir, f.disk.ID, advice)
 	return f.explain(kind, problem, "the processes on those other disks have stopped for good")
 }
 

@@ -102,13 +102,26 @@ func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Buc
 	case err != nil:
 		return err
 	case to.ID != "" && !to.Backup:
-		return fmt.Errorf("the destination is not a backup, but the bucket of installation %s", to.ID)
+		return fmt.Errorf("the destination is not a backup, but the bucket of installation %s; choose an empty one", to.ID)
 	case to.ID == "" || to.ID == unclaimed:
 		return Record{ID: cmp.Or(from.ID, unclaimed), Backup: true}.replace(ctx, dst, to)
 	case nameOf(to.ID) != nameOf(from.ID):
 		return fmt.Errorf("the destination is a backup of another installation, %s; choose a new one", to.ID)
 	}
 	return nil
+}
+
+// TransferBackup is like MarkBackup, but dst may be a backup of another installation, which src has replaced.
+func TransferBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Bucket) error {
+	from, srcErr := Read(ctx, src)
+	to, dstErr := Read(ctx, dst)
+	if err := errors.Join(srcErr, dstErr); err != nil {
+		return err
+	}
+	if !to.Backup || nameOf(to.ID) == nameOf(from.ID) {
+		return MarkBackup(ctx, src, dst)
+	}
+	return Record{ID: cmp.Or(from.ID, unclaimed), Backup: true}.replace(ctx, dst, to)
 }
 
 // CheckSource fails if src, a backup or a copy of a bucket, belongs to another installation than dst, unless that

@@ -39,15 +39,12 @@ func (a *API) admin(handle tenantFunc) http.Handler {
 		})
 	}
 	return a.forTenant(func(w http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
-		if !isOperator(r.Context()) {
+		if !auth.FromContext(r.Context()).IsServerAdmin() {
 			r = r.WithContext(catalog.AsTenant(r.Context()))
 		}
 		return handle(w, r, tenant)
 	})
 }
-
-// isOperator reports whether an admin's credential is for all tenants.
-func isOperator(ctx context.Context) bool { return auth.FromContext(ctx).HasTenant(auth.AnyTenant) }
 
 func (a *API) deleteSeries(
 	w http.ResponseWriter, r *http.Request, tenant string,
@@ -79,7 +76,7 @@ func (a *API) deleteSeries(
 		return preview, warnings.Merge(extra), err
 	}
 	v, err := a.update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
-		if !isOperator(ctx) {
+		if !auth.FromContext(ctx).IsServerAdmin() {
 			if err := v.CheckRoomInHistory(); err != nil {
 				return nil, err
 			}

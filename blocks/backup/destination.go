@@ -1,0 +1,196 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/installation"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// Destination is a bucket that may hold backups. Its catalogs can stand in for its other records if those are lost.
+type Destination struct {
+	bucket  objstore.Bucket
+	record  installation.Record
+	tenants []string
+	heads   map[string]*catalog.Commit // The last commit of each tenant, if it is readable.
+}
+
+// OpenDestination reads the state of bkt. It changes nothing.
+func OpenDestination(ctx context.Context, bkt objstore.Bucket) (*Destination, error) {
+	record, err := installation.Read(ctx, bkt)
+	if err != nil {
+		return nil, err
+	}
+	tenants, err := catalog.New(bkt).Tenants(ctx)
+	if err != nil {
+		return nil, err
+	}
+	d := &Destination{bucket: bkt, record: record, tenants: tenants, heads: map[string]*catalog.Commit{}}
+	for _, tenant := range tenants {
+		last, err := catalog.LastCommit(ctx, bkt, tenant)
+		if err != nil {
+			return nil, err
+		}
+		head, err := catalog.ReadCommit(ctx, bkt, tenant, last)
+		if errors.Is(err, catalog.ErrDamaged) {
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		d.heads[tenant] = head
+	}
+	return d, nil
+}
+
+func isBackupCommit(c *catalog.Commit) bool { return c.Kind == KindBackup && c.Base != nil }
+
+// IsBackup reports whether d holds backups, rather than a live bucket or a plain copy of one.
+func (d *Destination) IsBackup() bool { return d.record.Backup || d.LostRecord() }
+
+// LostRecord reports whether d holds backups, but has lost installation.Object.
+func (d *Destination) LostRecord() bool {
+	for _, head := range d.heads {
+		if !isBackupCommit(head) { // If it ever was a backup, a server has taken it over.
+			return false
+		}
+	}
+	return d.record.ID == "" && len(d.heads) > 0
+}
+
+// Newest returns the newest backup. If its record is lost, or was never written, Newest updates the one before it
+// from the catalogs, and the result has no Number.
+func (d *Destination) Newest(ctx context.Context) (Snapshot, error) {
+	s, err := d.lastRecord(ctx)
+	if err != nil {
+		return Snapshot{}, err
+	}
+	tenants := map[string]Saved{}
+	maps.Copy(tenants, s.Tenants)
+	for tenant, head := range d.heads {
+		if isBackupCommit(head) && head.Number > tenants[tenant].Commit {
+			source := head.Base.CopyOf
+			tenants[tenant] = Saved{head.Number, source.Epoch, source.Number, source.ID}
+		}
+	}
+	if s.Number > 0 && maps.Equal(tenants, s.Tenants) {
+		return s, nil
+	}
+	for _, tenant := range d.tenants {
+		if _, ok := tenants[tenant]; !ok {
+			tenants[tenant] = Saved{} // The restore reports that its catalog is unreadable.
+		}
+	}
+	rules, err := readRules(ctx, d.bucket)
+	return Snapshot{Tenants: tenants, Rules: rules}, err
+}
+
+// lastRecord returns the newest record, or the zero value if there is none.
+func (d *Destination) lastRecord(ctx context.Context) (Snapshot, error) {
+	numbers, err := List(ctx, d.bucket)
+	if err != nil {
+		return Snapshot{}, err
+	}
+	if len(numbers) == 0 {
+		return Snapshot{}, nil
+	}
+	return Read(ctx, d.bucket, slices.Max(numbers))
+}
+
+// originObject holds the origin of a live bucket that has been restored.
+const originObject = "__varve__/restored-from.json"
+
+// origin identifies a destination as it was at some time. Any further backup changes it.
+type origin struct {
+	Commits map[string]ulid.ULID `json:"commits"` // The last one of each tenant.
+	Nonce   string               `json:"nonce"`   // Of its installation.Record.
+}
+
+func (d *Destination) origin() origin {
+	o := origin{Commits: map[string]ulid.ULID{}, Nonce: d.record.Nonce}
+	for tenant, head := range d.heads {
+		o.Commits[tenant] = head.ID
+	}
+	return o
+}
+
+// RecordRestore notes in live that it is restored from d, so that it may continue these backups; see Claim.
+func (d *Destination) RecordRestore(ctx context.Context, live objstore.Bucket) error {
+	data, err := format.Marshal(d.origin())
+	if err != nil {
+		return err
+	}
+	return bucket.WriteObject(ctx, live, originObject, data)
+}
+
+// Claim makes d the destination of the backups of live, or refuses. Call it before Backup.
+//
+// A bucket that is restored on new disks belongs to a new installation. That inherits the destination, unless another
+// backup has been made there since the restore: then the original is alive, and live is only a copy, as in a drill.
+func (d *Destination) Claim(ctx context.Context, live objstore.Bucket) error {
+	if !d.IsBackup() {
+		if len(d.tenants) > 0 {
+			return series.Errorf(series.Invalid,
+				"the destination is not a backup, but a bucket with data of its own; choose an empty one")
+		}
+		return installation.MarkBackup(ctx, live, d.bucket)
+	}
+	inherits, err := d.isOriginOf(ctx, live)
+	if err != nil {
+		return err
+	}
+	if inherits {
+		return installation.TransferBackup(ctx, live, d.bucket)
+	}
+	if d.LostRecord() {
+		if err := d.checkCopyOf(ctx, live); err != nil {
+			return err
+		}
+	}
+	return installation.MarkBackup(ctx, live, d.bucket)
+}
+
+// isOriginOf reports whether live was restored from d, and d has not changed since.
+func (d *Destination) isOriginOf(ctx context.Context, live objstore.Bucket) (bool, error) {
+	data, err := bucket.ReadObject(ctx, live, originObject, bucket.MaxMetadataBytes)
+	if live.IsObjNotFoundErr(err) {
+		return false, nil
+	}
+	if err != nil {
+		return false, err
+	}
+	var then origin
+	if err := format.Unmarshal(data, &then); err != nil {
+		return false, fmt.Errorf("read %s: %w; delete it from the live bucket", originObject, err)
+	}
+	now := d.origin()
+	return then.Nonce == now.Nonce && maps.Equal(then.Commits, now.Commits), nil
+}
+
+// checkCopyOf fails unless live has one of the commits that d has copied. Their IDs are random, so one is proof.
+func (d *Destination) checkCopyOf(ctx context.Context, live objstore.Bucket) error {
+	for tenant, head := range d.heads {
+		commit, err := catalog.ReadCommit(ctx, live, tenant, head.Base.CopyOf.Number)
+		if errors.Is(err, catalog.ErrDamaged) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		if commit.ID == head.Base.CopyOf.ID {
+			return nil
+		}
+	}
+	return series.Errorf(series.Invalid, "the destination has lost %s, and its backups share no commit with this bucket; "+
+		"choose a new destination, and keep this one for restores", installation.Object)
+}
