@@ -32,6 +32,15 @@ func Check(ctx context.Context, data []byte, inspect func(*Client) error) error 
 	return client.Close()
 }
 
+// DirOf returns the directory that a configuration selects, or "" if it selects an object store or is invalid.
+func DirOf(data []byte) string {
+	cfg, err := parseConfig(data)
+	if err != nil || cfg.kind != "FILESYSTEM" {
+		return ""
+	}
+	return cfg.localDir()
+}
+
 // offline changes the settings of a provider with which opening it would send requests.
 func offline(kind string, provider []byte) ([]byte, error) {
 	var settings map[string]yaml.Node

@@ -38,11 +38,21 @@ func (f *StorageFlags) Validate() error {
 
 // OpenBucket opens the bucket for a command. It fails if the data directory belongs to another installation.
 func (f *StorageFlags) OpenBucket(ctx context.Context) (*bucket.Client, error) {
-	bkt, err := f.OpenAnyBucket(ctx)
-	if err == nil {
-		err = installation.Compare(ctx, f.Installation(), bkt)
+	return f.OpenBucketAs(ctx, f.Installation())
+}
+
+// OpenBucketAs is like OpenBucket for the process that cfg describes.
+func (f *StorageFlags) OpenBucketAs(ctx context.Context, cfg installation.Config) (*bucket.Client, error) {
+	if dir := f.bucketDir(); dir != "" && !exists(dir) { // Even a command that only reads would create it.
+		if err := f.CheckUser(); err != nil {
+			return nil, err
+		}
 	}
-	return bkt, err
+	bkt, err := f.OpenAnyBucket(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return bkt, installation.Compare(ctx, cfg, bkt)
 }
 
 // Installation returns the settings that admit a process to the bucket.
@@ -54,8 +64,14 @@ func (f *StorageFlags) Installation() installation.Config {
 
 // OpenAnyBucket opens the configured bucket, whoever it belongs to, or else creates one in the data directory.
 func (f *StorageFlags) OpenAnyBucket(ctx context.Context) (*bucket.Client, error) {
+	dir := f.bucketDir()
+	if dir != "" {
+		if err := f.CheckNotWiped(dir); err != nil {
+			return nil, fmt.Errorf("open bucket: %w", err)
+		}
+	}
 	if f.ObjstoreConfigFile == "" {
-		return bucket.OpenDir(filepath.Join(f.StoragePath, "bucket"))
+		return bucket.OpenDir(dir)
 	}
 	config, err := os.ReadFile(f.ObjstoreConfigFile)
 	if err != nil {
