@@ -86,8 +86,10 @@ func TestWriteFixture(t *testing.T) {
 		}
 	}
 	s.stop()
-	out, err := s.catalogCommand("backup", filepath.Join(s.dir, "backup"))
+	backup := t.TempDir() // The command refuses a destination in the data directory.
+	out, err := s.catalogCommand("backup", backup)
 	require.NoError(t, err, out)
+	require.NoError(t, os.Rename(backup, filepath.Join(s.dir, "backup")))
 
 	require.NoError(t, os.RemoveAll(filepath.Join(s.dir, "querier"))) // A cache would hide the bucket.
 	file, err := os.OpenFile(filepath.Join(fixtureDir, *newFixture+".zip"), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
@@ -257,8 +259,10 @@ func TestRefusesNewerBackupsAndStatements(t *testing.T) {
 		require.NoError(t, os.WriteFile(files[0], []byte(content), 0o666))
 	}
 	replace("backup/__varve__/backups/*.json", newer)
+	backup := filepath.Join(t.TempDir(), "backup")
+	require.NoError(t, os.Rename(filepath.Join(s.dir, "backup"), backup))
 	for _, command := range []string{"backup", "restore"} {
-		_, err := s.catalogCommand(command, filepath.Join(s.dir, "backup"))
+		_, err := s.catalogCommand(command, backup)
 		require.ErrorIs(t, err, format.ErrNewer, command)
 	}
 

@@ -102,11 +102,8 @@ func (c *bucketBackupCmd) backup(e *bucketEnv) error {
 	if err = cmp.Or(err, e.requireLive()); err != nil {
 		return err
 	}
-	dst, err := openLocation(e.Env, c.Dest, true)
+	dst, err := c.claimDestination(e)
 	if err != nil {
-		return err
-	}
-	if err := claimForBackups(e, dst); err != nil {
 		return err
 	}
 	cat := e.flags.OpenCatalog(dst, e.Now)
@@ -134,29 +131,50 @@ func (c *bucketBackupCmd) explainProtected(e *bucketEnv, dst *bucket.Client) err
 	return err
 }
 
-func claimForBackups(e *bucketEnv, dst *bucket.Client) error {
-	record, err := installation.Read(e.Ctx, dst)
+// claimDestination opens the destination, and marks it as that of this installation's backups.
+func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error) {
+	dir := c.Dest
+	if info, err := os.Stat(c.Dest); err == nil && info.Mode().IsRegular() {
+		config, _ := os.ReadFile(c.Dest) // openLocation reports the error.
+		dir = bucket.DirOf(config)
+	}
+	if dir != "" {
+		if err := e.flags.CheckBackupDir(dir); err != nil {
+			return nil, err
+		}
+	}
+	dst, err := openLocation(e.Env, c.Dest, true)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	tenants, err := bucket.List(e.Ctx, dst, block.RootPrefix+"/")
+	backups, err := openBackups(e.Env, dst)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if len(tenants) > 0 && !record.Backup {
-		return series.Errorf(series.Invalid, "the destination is not a backup, but a bucket with data of its own")
-	}
-	if isInside(dst.LocalDir, e.bucket.LocalDir) {
-		return series.Errorf(series.Invalid, "the destination is inside the bucket, and would be lost with it")
-	}
-	return installation.MarkBackup(e.Ctx, e.bucket, dst)
+	return dst, backups.Claim(e.Ctx, e.bucket)
 }
 
-// isInside reports whether dir is below parent. Either may be empty, for a bucket that is no directory.
-func isInside(dir, parent string) bool {
-	absDir, _ := filepath.Abs(dir) // Both have been opened.
-	absParent, _ := filepath.Abs(parent)
-	return dir != "" && parent != "" && strings.HasPrefix(absDir, absParent+string(filepath.Separator))
+// openBackups names the location in its messages, so that nobody applies their advice to the live bucket.
+func openBackups(e cli.Env, bkt *bucket.Client) (*backup.Destination, error) {
+	location := cmp.Or(bkt.LocalDir, bkt.Location)
+	backups, err := backup.OpenDestination(e.Ctx, bkt)
+	if err != nil {
+		return nil, fmt.Errorf("backup in %s: %w", location, err)
+	}
+	if backups.LostRecord() {
+		fmt.Fprintf(e.Stderr, "warning: %s has lost %s, which says whose backups these are; "+
+			"\"varve bucket backup\" writes it again\n", location, installation.Object)
+	}
+	return backups, nil
+}
+
+// warnOfRoot covers what CheckUser cannot: on a new disk, nothing shows which user the server will run as.
+func warnOfRoot(e cli.Env, bkt *bucket.Client) {
+	if os.Geteuid() != 0 || bkt.LocalDir == "" {
+		return
+	}
+	fmt.Fprintf(e.Stderr, "warning: the new files belong to root; if Varve runs as another user, "+
+		"run \"chown -R USER\" on %s and on --storage.path\n", bkt.LocalDir)
 }
 
 type bucketBackupsCmd struct {
@@ -202,6 +220,7 @@ type bucketRestoreCmd struct {
 	From    cliutil.TimeFlag `placeholder:"DATE" help:"First UTC day to restore, such as 2026-12-20. With --from or --to, rule groups are not restored."`
 	To      cliutil.TimeFlag `placeholder:"DATE" help:"Last UTC day to restore, inclusive."`
 	Replace bool             `help:"Replace the days that cannot be merged with the backup. Their newer samples then exist only in the newest backup, which must have them."`
+	Salvage bool             `help:"If the catalog of the backup is damaged, restore all complete blocks in the source. Data that was deleted may come back."`
 	DryRun  bool             `help:"Only show what would be restored."`
 
 	SourceInstallation string `placeholder:"ID" help:"Accept a backup of this other installation, such as a lost one that the present one replaces."`
@@ -213,37 +232,58 @@ func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err != nil {
 		return err
 	}
-	s, err := c.snapshot(e, src)
+	backups, err := openBackups(e, src)
 	if err != nil {
 		return err
 	}
-	dst, err := parent.OpenBucket(e.Ctx) // Unlike for other commands, it may be new.
+	s, err := c.snapshot(e, src, backups)
+	if err != nil {
+		return fmt.Errorf("backup in %s: %w", cmp.Or(src.LocalDir, src.Location), err)
+	}
+	if !c.DryRun {
+		if err := parent.CheckUser(); err != nil {
+			return err
+		}
+	}
+	cfg := parent.Installation()
+	cfg.Restore = true
+	dst, err := parent.OpenBucketAs(e.Ctx, cfg) // Unlike for other commands, it may be new.
 	if err != nil {
 		return err
 	}
-	return parent.runOn(e, dst, func(e *bucketEnv) error { return c.restore(e, src, s) })
+	return parent.runOn(e, dst, func(e *bucketEnv) error { return c.restore(e, src, backups, s) })
 }
 
-func (c *bucketRestoreCmd) snapshot(e cli.Env, src *bucket.Client) (s backup.Snapshot, _ error) {
-	record, err := installation.Read(e.Ctx, src)
-	if err == nil && !record.Backup && c.Backup == 0 {
+func (c *bucketRestoreCmd) snapshot(
+	e cli.Env, src *bucket.Client, backups *backup.Destination,
+) (s backup.Snapshot, err error) {
+	switch {
+	case c.Backup != 0:
+		s, err = backup.Read(e.Ctx, src, c.Backup)
+	case backups.IsBackup():
+		s, err = backups.Newest(e.Ctx)
+	default:
 		s, err = backup.Current(e.Ctx, src)
 	}
-	if err != nil || len(s.Tenants) > 0 {
+	switch {
+	case err != nil:
 		return s, err
-	}
-	numbers, err := listBackups(e, src)
-	if err != nil {
-		return s, err
-	}
-	if s, err = backup.Read(e.Ctx, src, cmp.Or(c.Backup, slices.Max(numbers))); err == nil {
+	case s.Number > 0:
 		fmt.Fprintf(e.Stderr, "using backup %d of %s\n", s.Number, cliutil.Time(s.Time.UnixMilli()))
+	case len(s.Tenants) == 0:
+		return s, series.Errorf(series.Invalid,
+			"it has no finished backup; name the directory or prefix that contains __varve__")
+	case backups.IsBackup():
+		fmt.Fprintln(e.Stderr, "warning: the newest backup has not finished, or has lost its record; "+
+			"using the last complete copy of each tenant, so check that no tenant is missing")
 	}
-	return s, err
+	return s, nil
 }
 
-func (c *bucketRestoreCmd) restore(e *bucketEnv, src *bucket.Client, s backup.Snapshot) error {
-	sel := backup.Selection{Tenants: c.Tenant, Replace: c.Replace}
+func (c *bucketRestoreCmd) restore(
+	e *bucketEnv, src *bucket.Client, backups *backup.Destination, s backup.Snapshot,
+) error {
+	sel := backup.Selection{Tenants: c.Tenant, Replace: c.Replace, Salvage: c.Salvage}
 	if c.From != "" || c.To != "" {
 		from, to := c.From.Millis(e.Now(), math.MinInt64/2), c.To.Millis(e.Now(), math.MaxInt64/2)
 		sel.Days = &block.TimeRange{From: from, To: to + 1}
@@ -260,6 +300,15 @@ func (c *bucketRestoreCmd) restore(e *bucketEnv, src *bucket.Client, s backup.Sn
 	}
 	if err != nil {
 		return err
+	}
+	restoresAll := len(sel.Tenants) == 0 && sel.Days == nil
+	if restoresAll && backups.IsBackup() && !c.DryRun {
+		if err := backups.RecordRestore(e.Ctx, e.bucket); err != nil {
+			return err
+		}
+	}
+	if !c.DryRun {
+		defer warnOfRoot(e.Env, e.bucket)
 	}
 	changes, err := backup.Restore(e.Ctx, src, s, e.catalog, sel, c.options(e, c.DryRun))
 	summary := fmt.Sprintf("restored into %s; running servers apply changes within two minutes",
@@ -278,7 +327,14 @@ type bucketRebuildCmd struct {
 	CheckFlags
 }
 
-func (c *bucketRebuildCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.rebuild) }
+func (c *bucketRebuildCmd) Run(e cli.Env, parent *bucketCmd) error {
+	if c.Confirm {
+		if err := parent.CheckUser(); err != nil {
+			return err
+		}
+	}
+	return parent.run(e, c.rebuild)
+}
 
 func (c *bucketRebuildCmd) rebuild(e *bucketEnv) error {
 	tenants, err := e.existingTenants("")
@@ -294,8 +350,27 @@ func (c *bucketRebuildCmd) rebuild(e *bucketEnv) error {
 		changes, tenantErr := backup.Rebuild(e.Ctx, e.catalog, name, c.options(e, !c.Confirm))
 		all, err = append(all, changes...), errors.Join(err, tenantErr)
 	}
+	outcome := "rebuilt; running servers apply changes within two minutes"
 	if !c.Confirm {
-		return e.printChanges(all, err, "preview only: pass --confirm to accept the bucket as it is, with any changes above")
+		outcome = "preview only: pass --confirm to accept the bucket as it is, with any changes above"
 	}
-	return e.printChanges(all, err, "rebuilt; running servers apply changes within two minutes")
+	return e.printChanges(all, err, c.summarizeLoss(all)+"\n"+outcome)
+}
+
+// summarizeLoss says whether the changes of a rebuild give up any samples.
+func (c *bucketRebuildCmd) summarizeLoss(changes []backup.Change) string {
+	summary := "no samples were lost"
+	for _, change := range changes {
+		accepts := change.Action == "accept"
+		if change.Action == backup.ActionLost || (accepts && change.Day != "") {
+			return `samples were lost: see "lost" and "accept" above; a backup may still have them`
+		}
+		if accepts {
+			summary = "no samples were lost from any known block, but the lost commits may have added blocks that are gone"
+		}
+	}
+	if !c.Checksums {
+		summary += "; only file sizes were checked, see --checksums"
+	}
+	return summary
 }

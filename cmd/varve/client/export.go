@@ -56,6 +56,11 @@ func (c *exportCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
+	if c.Output != "-" {
+		if err := c.CheckNotWiped(c.Output); err != nil {
+			return err
+		}
+	}
 	if cfg.Bucket, err = c.OpenBucket(e.Ctx); err != nil {
 		return err
 	}

@@ -35,6 +35,9 @@ func (c *OneTenantFlag) run(e cli.Env, parent *bucketCmd, f func(*bucketEnv) err
 
 // change is like run for the commands that write to the catalog.
 func (c *OneTenantFlag) change(e cli.Env, parent *bucketCmd, f func(*bucketEnv) error) error {
+	if err := parent.CheckUser(); err != nil {
+		return err
+	}
 	return c.run(e, parent, func(e *bucketEnv) error {
 		if err := e.requireLive(); err != nil {
 			return err
@@ -58,7 +61,7 @@ func (e *bucketEnv) printOutcome(outcome string, err error) error {
 
 type bucketLogCmd struct {
 	OneTenantFlag
-	All     bool  `help:"Also show uploads, compactions, cleanups and the results of rules."`
+	All     bool  `help:"Also show uploads, compactions, cleanups, the results of rules, and retention and deduplication that can no longer be undone."`
 	Commits int64 `default:"1000" help:"Number of recent commits to read. Operations that can be undone are shown however old they are."`
 }
 

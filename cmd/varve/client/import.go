@@ -73,6 +73,9 @@ func (c *importCmd) Run(e cli.Env) error {
 	if value, ok := c.Label[""]; ok {
 		return fmt.Errorf("--label: expected NAME=VALUE, got %q", "="+value)
 	}
+	if err := c.CheckUser(); err != nil {
+		return err
+	}
 	tenant := cmp.Or(c.Tenant, c.DefaultTenant)
 	cfg := importer.Config{
 		Tenant: tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(tenant), Retention: tenants.Retention(tenant),
@@ -95,6 +98,9 @@ func (c *importCmd) Run(e cli.Env) error {
 		return err
 	}
 	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)
+	if !c.DryRun {
+		defer warnOfRoot(e, cfg.Bucket)
+	}
 	err = importer.Run(e.Ctx, cfg)
 	if err == nil && c.GPU && !c.DryRun {
 		fmt.Fprintln(e.Stdout, "next: start Varve on the same storage, unless it is running. After a minute or two, it "+

@@ -25,6 +25,9 @@ func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err != nil {
 		return err
 	}
+	if _, err := openBackups(e, bkt); err != nil {
+		return err
+	}
 	return parent.runOn(e, bkt, func(e *bucketEnv) error {
 		e.catalog.Dir = "" // It describes the live bucket.
 		return errors.Join(c.verify(e), backup.CheckNewest(e.Ctx, bkt))
@@ -43,7 +46,7 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 		witnessed = witnessed || e.catalog.LastSeen(name).Number > 0
 		corrupt, err := verifier.Verify(e.Ctx, name)
 		rows = append(rows, corrupt...)
-		if err == nil && e.requireLive() == nil { // A backup also has the manifests of earlier ones.
+		if err == nil && c.Backup == "" && e.requireLive() == nil { // A backup also has the manifests of earlier ones.
 			corrupt, err = e.unknownBlocks(name)
 			rows = append(rows, corrupt...)
 		}
@@ -65,8 +68,11 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 		err = printRows(e, rows)
 	}
 	if err == nil && len(rows) > 0 {
-		err = series.Errorf(series.Corrupt, `found %s; see "varve bucket restore --checksums" and "varve bucket rebuild"`,
-			cliutil.Plural(len(rows), "problem"))
+		advice := `see "varve bucket restore --checksums" and "varve bucket rebuild"`
+		if c.Backup != "" {
+			advice = `"varve bucket backup --checksums" makes a complete backup again`
+		}
+		err = series.Errorf(series.Corrupt, "found %s; %s", cliutil.Plural(len(rows), "problem"), advice)
 	}
 	return err
 }
@@ -79,7 +85,14 @@ func (e *bucketEnv) unknownBlocks(name string) (rows []inventory.Corruption, _ e
 		fmt.Fprintf(e.Stderr, "warning: %s is not in the catalog, so queries ignore it\n", manifest)
 	}
 	for _, m := range u.Adoptable {
-		if m.Resolution == 0 && !m.OnlyReplacements {
+		if m.Resolution > 0 || m.OnlyReplacements {
+			continue
+		}
+		missing, err := u.HasMissingSamples(e.Ctx, e.reader, name, m)
+		if err != nil { // Damage to one block must not end the verification.
+			rows = append(rows, inventory.Corruption{Tenant: name, From: cliutil.Time(m.From), Object: m.Name(),
+				Error: "cannot tell whether the catalog lacks this block's samples: " + err.Error()})
+		} else if missing {
 			rows = append(rows, inventory.Corruption{Tenant: name, From: cliutil.Time(m.From), Object: m.Name(),
 				Error: "the catalog lacks this block's samples: a commit was lost, or an upload has not finished"})
 		}
