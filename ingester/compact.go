@@ -160,19 +160,30 @@ func (c *headCompactor) compactNextBlock() (compacted bool, err error) {
 // seen. An older one that was committed during the scan would be hidden, and dropped by the next truncation. The fence
 // is empty unless writes have just resumed after a pause. The caller must hold mu.
 func (c *headCompactor) fenceHeadStart(from int64) (unfence func(), err error) {
-	fenced := timeRange{c.head.minInOrderTime(), math.MaxInt64}
+	start := c.head.minInOrderTime()
+	oldest, err := c.oldestInOrder(from)
+	if err != nil {
+		return nil, err
+	}
+	return c.head.gate.raiseFence(timeRange{start, oldest}), nil
+}
+
+// oldestInOrder returns the start of the head's oldest in-order chunk that ends at or after from, or math.MaxInt64.
+// Times are in Unix ms.
+func (c *headCompactor) oldestInOrder(from int64) (int64, error) {
+	oldest := int64(math.MaxInt64)
 	var metas []chunks.Meta
 	remaining := tsdb.NewRangeHead(c.head.db.Head(), from, math.MaxInt64)
-	err = bucket.EachSeries(c.ing.ctx, remaining, &metas, func(storage.SeriesRef, labels.Labels) error {
+	err := bucket.EachSeries(c.ing.ctx, remaining, &metas, func(storage.SeriesRef, labels.Labels) error {
 		if len(metas) > 0 {
-			fenced.to = min(fenced.to, metas[0].MinTime)
+			oldest = min(oldest, metas[0].MinTime)
 		}
 		return nil
 	})
 	if err != nil {
-		return nil, fmt.Errorf("find oldest sample in head of tenant %s: %w", c.name, err)
+		return 0, fmt.Errorf("find oldest sample in head of tenant %s: %w", c.name, err)
 	}
-	return c.head.gate.raiseFence(fenced), nil
+	return oldest, nil
 }
 
 // Limits on how far a backfill may run ahead of compaction and uploads. They bound memory, WAL and disk usage.
@@ -275,7 +286,13 @@ func (c *headCompactor) compactHead(ctx context.Context) error {
 			return fmt.Errorf("compact head of tenant %s from %s to %s: %w",
 				c.name, formatTime(from), formatTime(to), err)
 		}
-		mint = max(to+1, head.MinTime())
+		// Skip the empty ranges, of which a sample from a wrong clock can leave thousands. The head's minimum time does
+		// not skip them while a series has only out-of-order samples.
+		oldest, err := c.oldestInOrder(to + 1)
+		if err != nil {
+			return err
+		}
+		mint = max(to+1, min(oldest, maxt))
 	}
 	return c.compactOOOLocked(ctx)
 }
