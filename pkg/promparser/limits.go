@@ -3,6 +3,7 @@ package promparser
 import (
 	"regexp"
 	"regexp/syntax"
+	"slices"
 	"strings"
 
 	"github.com/prometheus/prometheus/promql/parser"
@@ -45,6 +46,8 @@ const (
 	compiledRegexpFactor = 280 // per byte of a regular expression
 	parsedTermBytes      = 512 // also of a matcher, and of a pair of labels in a join
 	alternativeBytes     = 64  // per literal in a set
+	classRangeBytes      = 16  // per range of characters in a class, of which \pL has about 700
+	expandedStringBytes  = 96  // per string that Prometheus derives from a pattern such as [a-p][a-p]
 )
 
 // Limiter applies the limits to all PromQL of one request or rule file, in time that is linear in its length. Its own
@@ -118,15 +121,17 @@ func (l *Limiter) add(c cost) error {
 	if err := l.reserve(c.textBytes + nodes*parsedTermBytes + regexpBytes*compiledRegexpFactor); err != nil {
 		return err
 	}
-	repeated := 0
+	var repeated, tableBytes int
 	for _, pattern := range c.patterns {
-		repeated += repeatedTerms(pattern)
+		size := measureRegexp(pattern)
+		repeated += size.expanded - size.written
+		tableBytes += size.classRanges*classRangeBytes + size.setStrings*expandedStringBytes
 	}
 	if l.repeatedTerms += repeated; l.repeatedTerms > maxRepeatedTerms {
 		return invalid("counted repetitions such as a{100} add %d terms to the regular expressions, limit is %d",
 			l.repeatedTerms, maxRepeatedTerms)
 	}
-	return l.reserve(repeated * compiledRegexpFactor)
+	return l.reserve(repeated*compiledRegexpFactor + tableBytes)
 }
 
 func (l *Limiter) reserve(bytes int) error {
@@ -221,31 +226,58 @@ func wideClasses(pattern string) int {
 		len(wideRange.FindAllStringIndex(classes, maxWideClasses+1))
 }
 
-// repeatedTerms returns how many terms the counted repetitions in pattern add when it is compiled.
-func repeatedTerms(pattern string) int {
-	if !strings.Contains(pattern, "{") {
-		return 0
-	}
-	tree, err := syntax.Parse(pattern, syntax.Perl)
-	if err != nil {
-		return 0 // compiling it fails just as early
-	}
-	written, expanded := countTerms(tree)
-	return expanded - written
+// maxExpandedStrings is the number of strings up to which Prometheus turns a pattern into a set.
+const maxExpandedStrings = 256
+
+// regexpSize describes how a regular expression grows when it is compiled.
+type regexpSize struct {
+	written, expanded int // Terms before and after counted repetitions have been copied.
+	strings           int // The number of strings that it stands for, up to maxExpandedStrings.
+	setStrings        int // The strings of all sets that its parts may become.
+	classRanges       int // The ranges of its character classes, which each repetition copies.
 }
 
-func countTerms(tree *syntax.Regexp) (written, expanded int) {
-	written = 1
-	if tree.Op == syntax.OpLiteral {
-		written = len(tree.Rune)
+func measureRegexp(pattern string) regexpSize {
+	tree, err := syntax.Parse(pattern, syntax.Perl)
+	if err != nil {
+		return regexpSize{} // Compiling it fails just as early.
 	}
-	expanded = written
-	for _, sub := range tree.Sub {
-		w, e := countTerms(sub)
-		if tree.Op == syntax.OpRepeat {
-			e *= max(1, tree.Min, tree.Max)
+	return measureTree(tree)
+}
+
+func measureTree(tree *syntax.Regexp) regexpSize {
+	size := regexpSize{written: 1, strings: 1}
+	copies := 1
+	switch tree.Op {
+	case syntax.OpLiteral:
+		size.written = len(tree.Rune)
+	case syntax.OpRepeat:
+		copies = max(1, tree.Min, tree.Max)
+	case syntax.OpAlternate:
+		size.strings = 0
+	case syntax.OpCharClass:
+		size.strings = 0
+		for bounds := range slices.Chunk(tree.Rune, 2) {
+			size.strings = min(size.strings+int(bounds[1]-bounds[0])+1, maxExpandedStrings)
+			size.classRanges++
 		}
-		written, expanded = written+w, expanded+e
 	}
-	return written, expanded
+	size.expanded = size.written
+	for _, child := range tree.Sub {
+		sub := measureTree(child)
+		size.written += sub.written
+		size.expanded += copies * sub.expanded
+		size.classRanges += copies * sub.classRanges
+		size.setStrings += sub.setStrings
+		switch tree.Op {
+		case syntax.OpAlternate:
+			size.strings = min(size.strings+sub.strings, maxExpandedStrings)
+		case syntax.OpConcat, syntax.OpCapture:
+			size.strings = min(size.strings*sub.strings, maxExpandedStrings)
+		}
+	}
+	if tree.Op == syntax.OpConcat || tree.Op == syntax.OpCharClass {
+		size.setStrings += size.strings
+	}
+	return size
 }

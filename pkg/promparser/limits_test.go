@@ -1,6 +1,7 @@
 package promparser
 
 import (
+	"runtime"
 	"strings"
 	"testing"
 
@@ -90,5 +91,35 @@ func TestUnwrapSets(t *testing.T) {
 		`x{a=~"(b)`:                             `x{a=~"(b)`,
 	} {
 		require.Equal(t, want, UnwrapSets(text))
+	}
+}
+
+func TestEstimateCoversCompiledSize(t *testing.T) {
+	liveHeap := func() int64 {
+		runtime.GC()
+		var stats runtime.MemStats
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	for _, c := range []struct {
+		name, pattern string
+		matchers      int
+	}{
+		{"repeated Unicode classes", `[\pL\pN\pM]{990}`, 2},
+		{"classes that become a set", `[a-p][a-p]`, 500},
+		{"alternatives that become a set", strings.Repeat("(ab|cd)", 8), 500},
+		{"a set of long strings", `[a-p][a-p]` + strings.Repeat("x", 900), 20},
+		{"one class", `[!-~]`, 1000},
+		{"wildcards", strings.Repeat("ab.", 10_000), 1},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var limiter Limiter
+			text := "m{" + strings.Repeat("a=~`"+c.pattern+"`,", c.matchers) + "}"
+			before := liveHeap()
+			matchers, err := Parser{Limiter: &limiter}.ParseMetricSelector(text)
+			require.NoError(t, err)
+			require.Less(t, liveHeap()-before, 2*limiter.Bytes())
+			runtime.KeepAlive(matchers)
+		})
 	}
 }
