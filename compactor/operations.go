@@ -136,7 +136,7 @@ func (c *Compactor) endUndoWindows(_ context.Context, t *tenantView) (*catalog.C
 	ended := slices.DeleteFunc(t.version.Undoable(), func(op catalog.Operation) bool {
 		return t.ages[op.Since] < op.Window
 	})
-	return catalog.EndWindows(ended, catalog.WindowElapsed), nil
+	return catalog.EndWindows(ended, "at the end of the undo window"), nil
 }
 
 // stopwatch measures the ages of a tenant's commits without a wall clock, as the time for which compactors have run

@@ -23,6 +23,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -194,15 +195,15 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	b.commit(&catalog.Commit{Retire: slices.Concat(retired, month[1:]), Settings: &catalog.Settings{}})
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindBackfill, Targets: []catalog.Target{{Ref: held[0]}}}))
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindRetention, Targets: []catalog.Target{{Ref: a[0]}}}))
-	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindDeletion}))
-	const want = "3 backfill 4 retention 5 deletion a month pair"
+	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindDeletion, Tombstones: []block.StoredTombstone{{}}}))
+	const want = "4 backfill 5 retention 6 deletion a month pair"
 	require.Equal(t, want, b.chosen())
-	for range 46 {
+	for range 45 {
 		b.commit(&catalog.Commit{})
 	}
 	require.Equal(t, want, b.chosen(), "after a checkpoint")
 
-	for _, id := range []string{"3", "5"} {
+	for _, id := range []string{"4", "6"} {
 		_, err := b.Update(t.Context(), "anonymous", catalog.Undo(id))
 		require.NoError(t, err)
 	}
@@ -234,7 +235,9 @@ type analyticsCatalog struct {
 
 func newAnalyticsCatalog(t *testing.T) analyticsCatalog {
 	dir := t.TempDir()
-	return analyticsCatalog{catalog.New(openAnalyticsBucket(t, dir)), t, dir}
+	cat := catalog.New(openAnalyticsBucket(t, dir))
+	require.NoError(t, cat.Create(t.Context(), "anonymous"))
+	return analyticsCatalog{cat, t, dir}
 }
 
 func (b analyticsCatalog) commit(c *catalog.Commit) {
@@ -242,9 +245,13 @@ func (b analyticsCatalog) commit(c *catalog.Commit) {
 	require.NoError(b.t, err)
 }
 
+// manifestDate makes the name of a manifest valid.
+const manifestDate = "1970-01-01-"
+
 // write stores a manifest (see parseManifest), and returns the references to it or to its days.
 func (b analyticsCatalog) write(spec string) []catalog.Ref {
 	name, data := parseManifest(b.t, spec)
+	object := block.TenantPrefix("anonymous") + "/manifests/" + manifestDate + name + ".json"
 	var m struct {
 		catalog.Ref
 		Days []catalog.Ref
@@ -254,20 +261,21 @@ func (b analyticsCatalog) write(spec string) []catalog.Ref {
 		m.Days = []catalog.Ref{m.Ref}
 	}
 	for i := range m.Days {
-		m.Days[i].Manifest = name + ".json"
+		m.Days[i].Manifest = object
 	}
-	require.NoError(b.t, os.WriteFile(filepath.Join(b.dir, name+".json"), data, 0o666))
+	require.NoError(b.t, bucket.WriteObject(b.t.Context(), b.Bucket, object, data))
 	return m.Days
 }
 
 // chosen lists the operations that the script reports, and the blocks that it reads.
 func (b analyticsCatalog) chosen() string {
 	const query = `SELECT parse_filename(name, true) AS name FROM chosen
-		UNION ALL SELECT id || ' ' || kind FROM unapplied ORDER BY 1`
+		UNION ALL SELECT id || ' ' || kind FROM unapplied`
 	var names []string
 	for _, row := range queryDuckDB(b.t, b.dir, query) {
-		names = append(names, row["name"].(string))
+		names = append(names, strings.TrimPrefix(row["name"].(string), manifestDate))
 	}
+	slices.Sort(names)
 	return strings.Join(names, " ")
 }
 

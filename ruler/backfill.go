@@ -3,6 +3,7 @@ package ruler
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -373,10 +374,8 @@ func (b *backfill) noteOperation(v *catalog.Version) {
 func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
 	fence := r.Tombstone().Stored()
 	v, err := b.opts.Catalog.Update(ctx, b.tenant, func(v *catalog.Version) (*catalog.Commit, error) {
-		if !auth.FromContext(ctx).IsServerAdmin() {
-			if err := v.CheckRoomInHistory(); err != nil {
-				return nil, err
-			}
+		if err := b.admitFence(ctx, v, fence); err != nil {
+			return nil, err
 		}
 		return b.extend(v, fence.TimeRange(), func(op *catalog.Operation) { op.Tombstones = append(op.Tombstones, fence) })
 	})
@@ -391,6 +390,46 @@ func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
 		return series.Errorf(series.Unavailable, "stop writes to the series that are to be replaced: %w", err)
 	}
 	return nil
+}
+
+// maxFenceBytes limits the fences of one request, as JSON. Each of its commits repeats them, and a process that starts
+// reads up to 50 commits at once.
+const maxFenceBytes = 512 << 10
+
+// admitFence returns a series.Invalid error if the request must not add another fence to v.
+func (b *backfill) admitFence(ctx context.Context, v *catalog.Version, fence block.StoredTombstone) error {
+	if err := v.CheckOpen(b.tenant); err != nil {
+		return err
+	}
+	op, _ := v.Find(strconv.FormatInt(*b.operation, 10)) // There is none before the first part.
+	encoded, err := json.Marshal(append(slices.Clip(op.Tombstones), fence))
+	if err != nil {
+		return err
+	}
+	if len(encoded) > maxFenceBytes {
+		return invalid("the names and labels of the replaced series exceed the limit of %s for one request; "+
+			"continue from %s with fewer rules", cliutil.Bytes(maxFenceBytes), cliutil.Time(fence.From))
+	}
+	if auth.FromContext(ctx).IsServerAdmin() {
+		return nil
+	}
+	return v.CheckRoomInHistory()
+}
+
+// joinFence lets the fence before the one with the given ID cover both, if they adjoin and have the same selectors. A
+// year's backfill thus stores its selectors once instead of 365 times. The ID stays, because it names the replacement.
+func joinFence(fences []block.StoredTombstone, id ulid.ULID) {
+	i := slices.IndexFunc(fences, func(t block.StoredTombstone) bool { return t.ID == id })
+	if i < 0 {
+		return
+	}
+	for j, earlier := range fences[:i] {
+		if earlier.To == fences[i].From && slices.Equal(earlier.Series, fences[i].Series) {
+			fences[j].To = fences[i].To
+			fences[i].Series = nil
+			return
+		}
+	}
 }
 
 // unfence removes the fence of r after a failure, unless its block m has been committed after all.
@@ -476,6 +515,8 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 			op.Targets = append(op.Targets, target)
 			if b.isExclusive() { // It needs no fence, but a restore recognizes operations by the IDs of their tombstones.
 				op.Tombstones = append(op.Tombstones, block.StoredTombstone{ID: r.ID, From: r.From, To: r.To})
+			} else {
+				joinFence(op.Tombstones, r.ID)
 			}
 		})
 	})

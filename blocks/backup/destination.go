@@ -10,6 +10,7 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
@@ -42,8 +43,8 @@ func OpenDestination(ctx context.Context, bkt objstore.Bucket) (*Destination, er
 			return nil, err
 		}
 		head, err := catalog.ReadCommit(ctx, bkt, tenant, last)
-		if errors.Is(err, catalog.ErrDamaged) {
-			continue
+		if errors.Is(err, catalog.ErrDamaged) || errors.Is(err, block.ErrUnsupportedVersion) {
+			continue // Only what needs this tenant fails.
 		}
 		if err != nil {
 			return nil, err
@@ -56,10 +57,10 @@ func OpenDestination(ctx context.Context, bkt objstore.Bucket) (*Destination, er
 func isBackupCommit(c *catalog.Commit) bool { return c.Kind == KindBackup && c.Base != nil }
 
 // IsBackup reports whether d holds backups, rather than a live bucket or a plain copy of one.
-func (d *Destination) IsBackup() bool { return d.record.Backup || d.LostRecord() }
+func (d *Destination) IsBackup() bool { return d.record.Backup || d.LacksInstallation() }
 
-// LostRecord reports whether d holds backups, but has lost installation.Object.
-func (d *Destination) LostRecord() bool {
+// LacksInstallation reports whether d holds backups, but has lost installation.Object.
+func (d *Destination) LacksInstallation() bool {
 	for _, head := range d.heads {
 		if !isBackupCommit(head) { // If it ever was a backup, a server has taken it over.
 			return false
@@ -152,7 +153,7 @@ func (d *Destination) Claim(ctx context.Context, live objstore.Bucket) error {
 	if inherits {
 		return installation.TransferBackup(ctx, live, d.bucket)
 	}
-	if d.LostRecord() {
+	if d.LacksInstallation() {
 		if err := d.checkCopyOf(ctx, live); err != nil {
 			return err
 		}

@@ -3,6 +3,7 @@ package backup
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -18,13 +19,19 @@ import (
 // ActionLost is the action of a Change that names data of which no intact copy is known.
 const ActionLost = "lost"
 
-// describe names the data of a block for an operator.
-func describe(m *block.Manifest) string {
+// describe names the data of a block for an operator. others are the intact blocks, if m is lost.
+func describe(m *block.Manifest, others blocks) string {
+	isDeduplicatedCopy := func(o *block.Manifest) bool {
+		return o.Supersedes(m) && o.FullyRetained() && m.HasHAReplicas(o.ReplicaLabels)
+	}
 	data := "raw samples"
 	if res, ok := downsample.ByWidth(m.Resolution); ok {
 		data = res.Name + " aggregates"
 	} else if m.Err() == nil {
 		data = "up to " + cliutil.Plural(int(m.Samples), "raw sample")
+	}
+	if m.Resolution == 0 && m.Err() == nil && slices.ContainsFunc(others.at(0), isDeduplicatedCopy) {
+		data = "the separate HA replicas, but not the deduplicated samples,"
 	}
 	return fmt.Sprintf("%s from %s to %s", data, cliutil.Time(m.From), cliutil.Time(m.To))
 }
@@ -36,9 +43,16 @@ func describe(m *block.Manifest) string {
 func (u Unknown) HasMissingSamples(
 	ctx context.Context, reader *scan.Reader, tenant string, m *block.Manifest,
 ) (bool, error) {
-	tombstones, err := u.version.DeletedIn(m.TimeRange())
-	if err != nil {
-		return false, err
+	var tombstones []*block.Tombstone
+	for _, op := range u.version.Deletions() {
+		if op.State == block.TombstoneCanceled || !op.Overlaps(m.TimeRange()) {
+			continue
+		}
+		compiled, err := u.version.Compile(op)
+		if err != nil {
+			return false, err
+		}
+		tombstones = append(tombstones, compiled...)
 	}
 	m = block.AttachTombstones(blocks{m}, tombstones)[0]
 	live := catalog.Live(u.live.at(0).during(m.TimeRange()))

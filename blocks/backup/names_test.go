@@ -31,6 +31,10 @@ func FuzzRecordNames(f *testing.F) {
 			_, err = backup.Read(t.Context(), bkt, 1)
 			return err == nil
 		}
+		require.True(t, accepts(backup.Snapshot{
+			Tenants: map[string]backup.Saved{"acme": {}},
+			Rules:   map[string][]byte{"__varve__/rules/acme/1f.json": nil},
+		}))
 		if accepts(backup.Snapshot{Tenants: map[string]backup.Saved{name: {}}}) {
 			require.Equal(t, block.RootPrefix, path.Dir(block.TenantPrefix(name)))
 			require.Equal(t, name, path.Base(block.TenantPrefix(name)))

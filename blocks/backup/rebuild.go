@@ -38,7 +38,7 @@ func Rebuild(ctx context.Context, cat *catalog.Catalog, tenant string, o Options
 		if !lacksRawSamples(l, day) {
 			continue
 		}
-		r.note("accept", "raw samples are lost, so only aggregates remain", &block.Manifest{From: day.From})
+		r.note(ActionLost, "the raw samples, so only aggregates remain", &block.Manifest{From: day.From})
 		if o.DryRun {
 			continue
 		}
@@ -175,8 +175,7 @@ func (r *rebuilder) run(ctx context.Context) error {
 	for _, op := range v.Undoable() {
 		r.note("keep", fmt.Sprintf("%s, whose undo window starts again: %s", op, op.Reason))
 	}
-	if r.saved == nil && len(v.Awaited) > 0 {
-		r.note("accept", "an unfinished restore has left out "+cliutil.Plural(len(v.Awaited), "day"))
+	if r.saved == nil {
 		v.Awaited = nil
 	}
 	v.CopyOf = block.CommitRef{}
@@ -201,7 +200,7 @@ func (r *rebuilder) noteLosses(v *catalog.Version, damaged, remaining blocks) {
 	for _, m := range damaged {
 		isEmpty := m.Err() == nil && len(m.Data) == 0
 		if !isEmpty && !remaining.during(m.TimeRange()).replace(m, nil, deletions) {
-			r.note(ActionLost, describe(m), m)
+			r.note(ActionLost, describe(m, remaining), m)
 		}
 	}
 	for _, day := range v.Awaited {

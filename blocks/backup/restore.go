@@ -83,7 +83,8 @@ func Restore(
 	return changes, err
 }
 
-var errSkipped = errors.New("skipped, because the tenant has been deleted; name it with --tenant to bring it back")
+var errSkipped = errors.New("skipped, because the tenant has been deleted; name it with --tenant to bring it back, " +
+	"but only if no other tenant has taken its name")
 
 // errFoundDamage means that a saved block has turned out to be corrupt, so that its day must be planned again.
 var errFoundDamage = errors.New("a block of the backup is corrupt")
@@ -208,7 +209,8 @@ func (r *restorer) finish(ctx context.Context, s Snapshot, sel Selection) error 
 		return fmt.Errorf("%s could not be restored", cliutil.Plural(r.refused, "day"))
 	case slices.ContainsFunc(r.changes, func(c Change) bool { return c.Action == ActionLost }):
 		return series.Errorf(series.Corrupt, `the backup is damaged, and lacks the data that is listed as %q; restore `+
-			`that from another backup, or accept the loss with "varve bucket rebuild --confirm"`, ActionLost)
+			`that from another backup, or accept the loss with "varve bucket rebuild --tenant=%s --confirm"`,
+			ActionLost, r.tenant)
 	case r.DryRun:
 		return nil
 	}
@@ -345,7 +347,7 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	r.warnOfSettings(saved, live)
 	endsWait := complete && slices.Contains(r.live.Version.Awaited, day)
 	if len(add)+len(retire) == 0 && !endsWait {
-		return nil
+		return r.protectAggregates(ctx, day, complete) // An earlier run may have been interrupted after its commit.
 	}
 	if !r.DryRun {
 		if err := r.commit(ctx, day, add, retire, complete); err != nil {
@@ -357,10 +359,7 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		detail = "the bucket already has all data of this day"
 	}
 	r.changes = append(r.changes, Change{r.tenant, cliutil.Day(day.From), "restore", add.bytes(), detail})
-	if complete || r.DryRun {
-		return nil
-	}
-	return r.protectAggregates(ctx, day)
+	return r.protectAggregates(ctx, day, complete)
 }
 
 // checkSaved reports the damaged blocks that the backup has for a day. The day is complete if all of their data is in
@@ -386,9 +385,9 @@ func (r *restorer) checkSaved(
 		case errors.Is(fault, block.ErrUnsupportedVersion):
 			return false, fault
 		case intactSaved.replace(m, nil, deletions) || intactLive.replace(m, intactLive, deletions):
-			r.note("warn", fmt.Sprintf("skips %s, which other blocks make up for: %v", describe(m), fault), m)
+			r.note("warn", fmt.Sprintf("skipped %s; other blocks have the data: %v", describe(m, nil), fault), m)
 		default:
-			r.note(ActionLost, fmt.Sprintf("%s: %v", describe(m), fault), m)
+			r.note(ActionLost, fmt.Sprintf("%s: %v", describe(m, slices.Concat(intactSaved, intactLive)), fault), m)
 			complete = false
 		}
 	}
@@ -396,7 +395,10 @@ func (r *restorer) checkSaved(
 }
 
 // protectAggregates keeps late samples from displacing aggregates that were restored without their raw samples.
-func (r *restorer) protectAggregates(ctx context.Context, day block.TimeRange) error {
+func (r *restorer) protectAggregates(ctx context.Context, day block.TimeRange, complete bool) error {
+	if complete || r.DryRun {
+		return nil
+	}
 	l, err := load(ctx, r.dst, r.tenant, r.live)
 	if err != nil || !lacksRawSamples(l, day) {
 		return err

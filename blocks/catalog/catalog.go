@@ -21,6 +21,7 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -53,6 +54,9 @@ type Catalog struct {
 	mu     sync.Mutex   // Guards known.
 	known  map[string]*Version
 
+	// readingHistory bounds the memory of concurrent requests for logs, each of which decodes whole checkpoints.
+	readingHistory *semaphore.Weighted
+
 	rechecks  singleflight.Group
 	rechecked sync.Map // The last recheck of each tenant.
 }
@@ -62,6 +66,7 @@ func New(bkt objstore.Bucket) *Catalog {
 	return &Catalog{
 		Bucket: bkt, Writer: func(context.Context) string { return "varve" }, UndoWindow: DefaultUndoWindow,
 		Now: time.Now, Logger: slog.New(slog.DiscardHandler), known: map[string]*Version{},
+		readingHistory: semaphore.NewWeighted(1),
 	}
 }
 

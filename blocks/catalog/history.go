@@ -8,7 +8,6 @@ import (
 	"maps"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -86,6 +85,10 @@ type history map[int64]Entry
 
 // readHistory adds up to checkpointInterval commits to h.
 func (c *Catalog) readHistory(ctx context.Context, tenant string, h history, first, last int64, all bool) error {
+	if err := c.readingHistory.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer c.readingHistory.Release(1)
 	commits, errs := ReadCommits(ctx, c.Bucket, tenant, first, min(last, first+checkpointInterval-1))
 	for i, commit := range commits {
 		switch err := errs[i]; {
@@ -125,7 +128,7 @@ func isRoutine(c *Commit) bool {
 		return true
 	case KindErase:
 		isNotable := func(op Operation) bool { return !op.Kind.FollowsSettings() }
-		return strings.HasSuffix(c.Reason, WindowElapsed) && !slices.ContainsFunc(c.Operations, isNotable)
+		return !slices.ContainsFunc(c.Operations, isNotable)
 	}
 	return false
 }
@@ -210,8 +213,11 @@ func (c *Catalog) Erase(ctx context.Context, tenant, id string) (outcome string,
 // file are equally large, and that the operation hides all series of those that it affects.
 func (l Listing) HiddenBytes(op Operation) int64 {
 	targets, sum := Targets([]Operation{op}), op.Bytes
-	masks, _ := l.Version.Compile(op) // An error only lowers the estimate.
-	if op.Kind == KindBackfill {      // The GPU model has replacements, but no fences.
+	var masks []*block.Tombstone
+	if op.Kind.isDeletion() {
+		masks, _ = l.Version.Compile(op) // Loading the listing has compiled them.
+	}
+	if op.Kind == KindBackfill {
 		isOther := func(m *block.Manifest) bool { _, ok := targets[RefOf(m)]; return !ok }
 		for _, r := range block.Replacements(slices.DeleteFunc(slices.Clone(l.Raw), isOther)...) {
 			masks = append(masks, r.Tombstone())

@@ -83,8 +83,8 @@ func (op Operation) Reopened() Operation {
 // UndoableUntil returns the earliest end of the undo window. Time in which no compactor runs extends it.
 func (op Operation) UndoableUntil() time.Time { return op.Time.Add(op.Window) }
 
-// FinalSince returns when a committed operation became irreversible, or else an earlier time. Like Time, it is by the
-// clock of a writer, and must decide nothing but alerts.
+// FinalSince returns when a committed operation became irreversible, or its start if that is unknown. The time comes
+// from a writer's clock, so use it only for alerts.
 func (op Operation) FinalSince() time.Time { return cmp.Or(op.WindowEnded, op.Time) }
 
 // Overlaps reports whether any tombstone of the operation overlaps tr.
@@ -167,7 +167,10 @@ func Begin(op Operation) *Commit {
 // Delete begins the deletion of what t masks. It fails with a series.Invalid error beyond the limits on deletions.
 func Delete(t *block.Tombstone) Edit {
 	stored := t.Stored()
-	reason := stored.Selector()
+	reason := fmt.Sprintf("%.500s", stored.Selector()) // The tombstone has all of it.
+	if reason != stored.Selector() {
+		reason += "..."
+	}
 	if t.From > 0 {
 		reason += " from " + cliutil.Time(t.From)
 	}
@@ -219,9 +222,6 @@ func Erase(id string) Edit {
 		}
 	}
 }
-
-// WindowElapsed is the reason that a compactor gives to EndWindows.
-const WindowElapsed = "at the end of the undo window"
 
 // EndWindows returns the commit that makes pending operations irreversible, or nil if there are none.
 func EndWindows(ops []Operation, why string) *Commit {

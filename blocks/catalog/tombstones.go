@@ -2,6 +2,7 @@ package catalog
 
 import (
 	"encoding/json"
+	"errors"
 	"slices"
 	"sync"
 
@@ -28,7 +29,7 @@ func (c selectorCache) next(ops []Operation) selectorCache {
 		}
 		for _, t := range op.Tombstones {
 			compile, ok := c[t.ID]
-			if !ok {
+			if !ok || len(t.Series) == 0 { // A fence can hand its selectors over to another.
 				compile = sync.OnceValues(t.ParseSeries)
 			}
 			next[t.ID] = compile
@@ -64,36 +65,19 @@ func (v *Version) Deletions() []Operation {
 
 func (k Kind) isDeletion() bool { return k == KindDeletion || k == KindTenantDeletion }
 
-// Tombstones returns the tombstones of the active deletions, oldest first. It fails like Compile.
+// Tombstones returns the tombstones of the active deletions, oldest first. If Compile fails for some, it returns the
+// others along with the error.
 func (v *Version) Tombstones() ([]*block.Tombstone, error) {
 	var active []*block.Tombstone
+	var errs []error
 	for _, op := range v.Operations {
-		if !op.Kind.isDeletion() || !op.State.Active() {
-			continue
+		if op.Kind.isDeletion() && op.State.Active() {
+			tombstones, err := v.Compile(op)
+			active = append(active, tombstones...)
+			errs = append(errs, err)
 		}
-		tombstones, err := v.Compile(op)
-		if err != nil {
-			return nil, err
-		}
-		active = append(active, tombstones...)
 	}
-	return active, nil
-}
-
-// DeletedIn is like Tombstones for the deletions that overlap tr, but includes the completed ones.
-func (v *Version) DeletedIn(tr block.TimeRange) ([]*block.Tombstone, error) {
-	var overlapping []*block.Tombstone
-	for _, op := range v.Deletions() {
-		if op.State == block.TombstoneCanceled || !op.Overlaps(tr) {
-			continue
-		}
-		tombstones, err := v.Compile(op)
-		if err != nil {
-			return nil, err
-		}
-		overlapping = append(overlapping, tombstones...)
-	}
-	return overlapping, nil
+	return active, errors.Join(errs...)
 }
 
 // Limits on a tenant's deletions. They apply only to new requests, so a catalog that exceeds them stays readable.
@@ -119,7 +103,8 @@ func (v *Version) checkRoomForDeletion(t block.StoredTombstone) error {
 	limiter := promparser.Limiter{MaxBytes: maxCompiledBytes}
 	for _, selector := range t.Series {
 		if err := limiter.Check(selector); err != nil {
-			return series.Errorf(series.Invalid, "delete series: the selectors exceed a limit: %w", err)
+			return series.Errorf(series.Invalid, "delete series: the selectors exceed a limit: %w; split the request, or "+
+				"use lists such as a|b without dots or other special characters", err)
 		}
 	}
 	for _, op := range active {

@@ -2,7 +2,6 @@ package catalog
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
@@ -48,12 +47,6 @@ func TestLimitOnActiveDeletions(t *testing.T) {
 	v.Operations[0].State = block.TombstoneCompleted
 	_, err = Delete(tombstone)(v)
 	require.NoError(t, err)
-}
-
-func TestLimitOnHistory(t *testing.T) {
-	half := deletionOf(1, strings.Repeat("x", maxHistoryBytes/2)).With(block.TombstoneCanceled)
-	require.NoError(t, (&Version{Operations: []Operation{half}}).CheckRoomInHistory())
-	require.ErrorContains(t, (&Version{Operations: []Operation{half, half}}).CheckRoomInHistory(), "for all tenants")
 }
 
 func TestTenantCannotCommitAfterItsDeletion(t *testing.T) {

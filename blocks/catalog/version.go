@@ -171,7 +171,8 @@ func (v *Version) CheckRestored(mint, maxt int64) error {
 	for _, day := range slices.Backward(v.Awaited) {
 		if day.From <= maxt && mint < day.To {
 			return series.Errorf(series.Unavailable, `%s has not been restored yet; let "varve bucket restore" finish, `+
-				`or give up the missing days with "varve bucket rebuild"`, cliutil.Day(day.From))
+				`or give up the missing days with "varve bucket rebuild" (a preview until you add --confirm)`,
+				cliutil.Day(day.From))
 		}
 	}
 	return nil

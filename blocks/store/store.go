@@ -158,7 +158,7 @@ func (s *Store) Tombstones(tenant string, mint, maxt int64) []*block.Tombstone {
 	if snap := s.tenant(tenant).current.Load(); snap != nil {
 		return overlapping(snap.Tombstones, mint, maxt)
 	}
-	tombstones, _ := s.opts.Catalog.LastSeen(tenant).Tombstones() // LastSeen ignores a corrupt copy too.
+	tombstones, _ := s.opts.Catalog.LastSeen(tenant).Tombstones() // An invalid selector matches nothing.
 	return overlapping(tombstones, mint, maxt)
 }
 

@@ -105,6 +105,43 @@ func TestLimitsOnDeletions(t *testing.T) {
 	require.Len(t, s.logged(catalog.KindDeletion), 2)
 }
 
+func TestOnlyOperatorsExceedTheLimitOnPastDeletions(t *testing.T) {
+	t.Parallel()
+	s := newSimulationWithTokens(t)
+	s.importSeries(pastSeries{"in", pastDay(0), pastDay(0).Add(time.Hour)})
+	id := s.deleteMatching("in")
+	_, err := catalog.New(s.bucket).Update(t.Context(), modelTenant, func(v *catalog.Version) (*catalog.Commit, error) {
+		commit, err := catalog.Undo(id)(v)
+		commit.Operations[0].Reason = strings.Repeat("x", 16<<20) // It stands for thousands of deletions.
+		return commit, err
+	})
+	require.NoError(t, err)
+	code, body := s.requestAs("admin", http.MethodPost, "/api/v1/admin/tsdb/delete_series?match[]=in")
+	require.Equal(t, http.StatusBadRequest, code)
+	require.Contains(t, body, "credential for all tenants")
+	s.mustAdmin("tsdb/delete_series", url.Values{"match[]": {"in"}})
+}
+
+func TestBackfillStoresItsSelectorsOnce(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	rulesOf := func(kilobytes int) string {
+		file := "groups:\n- name: g\n  interval: 1h\n  rules:\n  - {record: r, expr: vector(1)}\n"
+		for i := range kilobytes / 2 {
+			file += fmt.Sprintf("  - {record: r%d, expr: vector(1), labels: {a: %s}}\n", i, strings.Repeat("x", 2000))
+		}
+		return file
+	}
+	s.requireBackfill(rulesOf(200), 7, "replaced replaced replaced")
+	sendOnDay := func(n int) int { return s.send(pastDay(n), pastDay(n).Add(time.Minute), 1, "__name__", "r") }
+	for n := 7; n < 10; n++ {
+		require.Equal(t, http.StatusBadRequest, sendOnDay(n), "day %d is fenced", n)
+	}
+	require.Equal(t, http.StatusNoContent, sendOnDay(10))
+	_, err := s.replay("backfill", rulesOf(600), pastDay(0), pastDay(1), "--replace")
+	require.ErrorContains(t, err, "with fewer rules")
+}
+
 func TestOnlyAdminsSeeDeletions(t *testing.T) {
 	t.Parallel()
 	s := newSimulationWithTokens(t)

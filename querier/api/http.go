@@ -67,7 +67,7 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 		"/features", "/notifications", "/notifications/live", "/openapi.yaml",
 		"/status/runtimeinfo", "/status/self_metrics", "/status/walreplay")
 	add(a.admin(a.deleteSeries), a.queryGate, postPut, "/admin/tsdb/delete_series")
-	add(a.admin(a.listDeletions), nil, get, "/admin/tsdb/deletions")
+	add(a.admin(a.listDeletions), a.queryGate, get, "/admin/tsdb/deletions")
 	add(a.admin(a.cancelDeletion), nil, postPut, "/admin/tsdb/cancel_deletion")
 	add(a.admin(a.cleanTombstones), nil, postPut, "/admin/tsdb/clean_tombstones")
 	add(a.admin(a.serveLog), nil, get, "/admin/log")

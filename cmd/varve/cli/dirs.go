@@ -55,12 +55,8 @@ func checkOwner(name string) error {
 	if u, err := user.LookupId(fmt.Sprint(uid)); err == nil {
 		owner = u.Username
 	}
-	command := "sudo -u " + owner
-	if isWithin(name, "/var/lib/private/varve") { // The user of deploy/systemd can reach it only from within a unit.
-		command = "sudo systemd-run --pipe --wait -p DynamicUser=yes -p User=varve -p StateDirectory=varve"
-	}
 	return fmt.Errorf("%s belongs to user %s, who could not change the files that root would create; "+
-		"run the command as that user: %s varve <arguments>", name, owner, command)
+		"run the command as that user: sudo -u %[2]s varve <arguments>", name, owner)
 }
 
 // CheckNotWiped fails if name is in one of the directories from which Varve deletes files that it does not know.

@@ -161,7 +161,7 @@ func openBackups(e cli.Env, bkt *bucket.Client) (*backup.Destination, error) {
 	if err != nil {
 		return nil, fmt.Errorf("backup in %s: %w", location, err)
 	}
-	if backups.LostRecord() {
+	if backups.LacksInstallation() {
 		fmt.Fprintf(e.Stderr, "warning: %s has lost %s, which says whose backups these are; "+
 			"\"varve bucket backup\" writes it again\n", location, installation.Object)
 	}
@@ -301,16 +301,15 @@ func (c *bucketRestoreCmd) restore(
 	if err != nil {
 		return err
 	}
-	restoresAll := len(sel.Tenants) == 0 && sel.Days == nil
-	if restoresAll && backups.IsBackup() && !c.DryRun {
-		if err := backups.RecordRestore(e.Ctx, e.bucket); err != nil {
-			return err
-		}
-	}
-	if !c.DryRun {
+	changes, err := backup.Restore(e.Ctx, src, s, e.catalog, sel, c.options(e, c.DryRun))
+	copied := slices.ContainsFunc(changes, func(c backup.Change) bool { return c.Action == "restore" })
+	if copied && !c.DryRun {
 		defer warnOfRoot(e.Env, e.bucket)
 	}
-	changes, err := backup.Restore(e.Ctx, src, s, e.catalog, sel, c.options(e, c.DryRun))
+	restoredAll := len(sel.Tenants) == 0 && sel.Days == nil && (copied || err == nil)
+	if restoredAll && backups.IsBackup() && !c.DryRun {
+		err = errors.Join(err, backups.RecordRestore(e.Ctx, e.bucket))
+	}
 	summary := fmt.Sprintf("restored into %s; running servers apply changes within two minutes",
 		cmp.Or(e.bucket.LocalDir, e.bucket.Location))
 	if !slices.ContainsFunc(changes, func(c backup.Change) bool { return c.Action != "warn" }) {
@@ -361,11 +360,10 @@ func (c *bucketRebuildCmd) rebuild(e *bucketEnv) error {
 func (c *bucketRebuildCmd) summarizeLoss(changes []backup.Change) string {
 	summary := "no samples were lost"
 	for _, change := range changes {
-		accepts := change.Action == "accept"
-		if change.Action == backup.ActionLost || (accepts && change.Day != "") {
-			return `samples were lost: see "lost" and "accept" above; a backup may still have them`
+		if change.Action == backup.ActionLost {
+			return `samples were lost: see "lost" above; a backup may still have them`
 		}
-		if accepts {
+		if change.Action == "accept" {
 			summary = "no samples were lost from any known block, but the lost commits may have added blocks that are gone"
 		}
 	}
