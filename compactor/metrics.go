@@ -36,7 +36,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		overdueDays: gauge("varve_compactor_overdue_days",
 			"Number of days that are not compacted three days after their end and their last upload."),
 		overdueErasures: gauge("varve_compactor_overdue_erasures",
-			"Number of deletions that have not completed three days after their undo window ended."),
+			"Number of deletions that are unfinished three days after their undo window, or that end in the future."),
 		unevaluable: gauge("varve_compactor_retention_unevaluable_blocks",
 			"Number of blocks that retention preserves because deduplication removed a label that a rule matches on."),
 	}

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
@@ -34,7 +35,10 @@ func findOverdue(t *tenantView, ranges block.Ranges) (overdue overdueWork) {
 	}
 	for _, op := range t.version.Deletions() {
 		// A time in the future is from a clock that was ahead, so the erasure may be of any age.
-		if op.State == block.TombstoneCommitted && t.now.Sub(op.FinalSince()).Abs() >= overdueAfter {
+		isLate := op.State == block.TombstoneCommitted && t.now.Sub(op.FinalSince()).Abs() >= overdueAfter
+		// A deletion from such a clock cannot wait at all, because distributors reject current samples until it is over.
+		coversPresent := op.Kind == catalog.KindDeletion && op.Tombstones[0].To > t.now.Add(maxClockSkew).UnixMilli()
+		if isLate || (coversPresent && op.State.Active()) {
 			overdue.erasures = append(overdue.erasures, op.String())
 		}
 	}

@@ -101,6 +101,9 @@ func (h *tenantHead) hasStrandedSamples(now int64) bool {
 	if newest <= now+dayMillis+h.ing.cfg.CreationGracePeriod.Milliseconds() {
 		return false
 	}
+	if now-h.progress.advancedAt.Load() < h.ing.cfg.BlockDuration.Milliseconds() {
+		return false // As long as such samples keep arriving, it is this ingester's clock that is behind.
+	}
 	// After its compaction, a head reports the first time that it accepts as both its minimum and its maximum.
 	return newest > h.minInOrderTime()
 }

@@ -113,7 +113,7 @@ func TestCompactionAfterFutureSample(t *testing.T) {
 		ti.runMaintenance(t.Context())
 		ti.waitForCompaction("a")
 	}
-	require.EqualValues(t, 2+120, ti.samplesInBucket(), "the head with the future sample, and the next two hours")
+	require.EqualValues(t, 120+1, ti.samplesInBucket(), "the first two hours, and the future sample")
 }
 
 // A clock that jumps ahead, and a sample that follows it, do not make the samples of other senders too old.
@@ -196,4 +196,15 @@ func TestCorrectedClockPostponesNoUpload(t *testing.T) {
 		require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(12*time.Hour)))
 		ti.restart() // The WAL must not bring back what an erasure may have removed from the bucket.
 	}
+}
+
+func TestClockBehindCutsNoBlocksEarly(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	for minute := range time.Duration(150) {
+		ti.append("a", new(batch).floats(metric("x"), sampleAt(2*day+minute*time.Minute, 1)))
+		ti.clock.advance(time.Minute)
+		ti.runMaintenance(t.Context())
+	}
+	require.Zero(t, ti.samplesInBucket())
 }

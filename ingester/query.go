@@ -129,14 +129,14 @@ func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, befo
 	}
 	// A deletion that was made while a clock was two years ahead ends in two years. Until then, there are always samples
 	// from before its end. But none of its own series arrive, because distributors reject them.
-	if gone, err := i.lacksDeletedSeries(ctx, tenant, before); err != nil || gone {
+	if gone, err := i.deletedSeriesAreGone(ctx, tenant, before); err != nil || gone {
 		return err
 	}
 	return errRemaining
 }
 
-// lacksDeletedSeries reports whether there are deletions that end at the given Unix ms, and none masks a local series.
-func (i *Ingester) lacksDeletedSeries(ctx context.Context, tenant string, end int64) (bool, error) {
+// deletedSeriesAreGone reports whether some deletions end at the given Unix ms, and none masks a local series.
+func (i *Ingester) deletedSeriesAreGone(ctx context.Context, tenant string, end int64) (bool, error) {
 	v, err := i.catalog.Read(bucket.WithoutCache(ctx), tenant)
 	if err != nil {
 		return false, err

@@ -72,7 +72,8 @@ func abandonedIngesters(s *gossip.Snapshot, entries []registry.Entry, start, now
 			}
 			downSince = m.Since
 		}
-		if now.Sub(downSince) >= abandonAfter && now.Sub(e.Written) >= abandonAfter {
+		entryAge := now.Sub(e.Written).Abs() // An entry from a clock that was years ahead is no sign of life.
+		if now.Sub(downSince) >= abandonAfter && entryAge >= abandonAfter {
 			names = append(names, e.Name)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -33,8 +34,10 @@ func (s *simulation) awaitErasure() {
 		require.True(s.t, s.now.Before(deadline), "the erasure has not completed")
 		s.setTime(s.now.Add(5 * time.Hour))
 		s.sendSeries(pastSeries{"live", s.now.Add(-time.Minute), s.now})
-		time.Sleep(100 * time.Millisecond) // For the ingester's maintenance.
-		require.NoError(s.t, s.server.ingester.Flush(s.t.Context()))
+		require.NoError(s.t, s.server.ingester.Flush(s.t.Context())) // Package ingester tests its own schedule.
+		if s.now.After(deadline.Add(-5 * day)) {
+			time.Sleep(time.Second) // On a busy machine, the ingester's maintenance may not have run yet.
+		}
 		s.compact()
 	}
 }
@@ -89,6 +92,10 @@ func TestClockAheadPostponesNothing(t *testing.T) {
 			if !c.erasesAtOnce {
 				s.eraseMatching("secret")
 			}
+
+			s.compact()
+			_, metrics := s.server.request(t, http.MethodGet, "/metrics", "")
+			require.Equal(t, c.erasesAtOnce, strings.Contains(metrics, "\nvarve_compactor_overdue_erasures 1\n"))
 
 			s.awaitErasure()
 			s.compactFor(day)

@@ -222,14 +222,14 @@ groups:
             tenants.
       - alert: VarveErasureOverdue
         expr: varve_compactor_overdue_erasures > 0
-        for: 6h
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Deleted data is still stored.
+          summary: A deletion has not completed.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveerasureoverdue
           description: >-
-            {{ $value }} deletions have not completed three days after their undo window ended. The log of
-            {{ $labels.instance }} names the tenants.
+            {{ $value }} deletions have not completed three days after their undo window ended, or were made while a
+            clock was ahead and reject current samples. The log of {{ $labels.instance }} names the tenants.
       # The timestamp is zero after each start, which counts once the compactor has existed for six hours.
       - alert: VarveCompactorStalled
         expr: |

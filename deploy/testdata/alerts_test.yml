@@ -275,7 +275,7 @@ tests:
       - {series: 'varve_build_info', values: 1x100}
       - {series: 'varve_compactor_overdue_days{instance="stuck"}', values: 1x80}
       - {series: 'varve_compactor_overdue_days{instance="catching-up"}', values: 30-1x30 0x50}
-      - {series: 'varve_compactor_overdue_erasures{instance="stuck"}', values: 2x80}
+      - {series: 'varve_compactor_overdue_erasures{instance="stuck"}', values: 0x70 2x10}
     promql_expr_test:
       - eval_time: 120m
         expr: *firing
