@@ -75,6 +75,12 @@ func (r *otlpRejections) messages(now time.Time) []string {
 	return messages
 }
 
+func (r *otlpRejections) clear() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	clear(r.byKey)
+}
+
 // expire requires r.mu.
 func (r *otlpRejections) expire(now time.Time) {
 	maps.DeleteFunc(r.byKey, func(_ string, rejection otlpRejection) bool {

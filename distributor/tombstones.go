@@ -106,10 +106,14 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 	defer c.attempted.Store(true)
 	defer func() { c.checkedAt.Store(d.now().UnixMilli()) }()
 	v, err := d.catalog.Read(ctx, t.name)
-	if err == nil {
-		c.active.Store(new(masksOf(v)))
+	if err != nil {
+		return err
 	}
-	return err
+	c.active.Store(new(masksOf(v)))
+	if v.Deleted() {
+		t.otlpRejections.clear() // They name series, which the next tenant of this name must not see.
+	}
+	return nil
 }
 
 func masksOf(v *catalog.Version) (masks []mask) {

@@ -277,7 +277,7 @@ func TestRecoveryOldClusterReturns(t *testing.T) {
 
 	rescue := t.TempDir()
 	require.NoError(t, os.CopyFS(filepath.Join(rescue, "ingester"), os.DirFS(filepath.Join(old.dir(), "ingester"))))
-	rescuer := startVarve(t, rescue, "--no-gpu.model")
+	rescuer := startVarve(t, rescue, "--gpu.model=false")
 	require.Equal(t, http.StatusOK, postStatus(rescuer.url+"/ingester/flush"))
 	rescuer.interrupt()
 	varve := filepath.Join(binDir, "varve")

@@ -26,7 +26,7 @@ func (s *server) closeToDeleted(routes []route) []route {
 		manages := slices.Contains([]string{"undo", "erase", "delete_tenant"}, name)
 		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			exempt := manages && auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
-			if changesState(route.policy, r) {
+			if route.policy.IsAdministrative(r) {
 				s.readCatalogs(r.Context())
 			}
 			if err := s.checkNotDeleted(r.Context()); err != nil && !exempt {
@@ -37,10 +37,6 @@ func (s *server) closeToDeleted(routes []route) []route {
 		})
 	}
 	return routes
-}
-
-func changesState(policy auth.Policy, r *http.Request) bool {
-	return (policy.Scope == auth.Admin || policy.Scope == auth.Rules) && r.Method != http.MethodGet
 }
 
 // readCatalogs brings the catalogs of a request's tenants up to date. A commit checks for a deletion itself (see

@@ -38,7 +38,7 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 }
 
 // serveTenantStatus reports a tenant's limits, its retention rules, what it has in the bucket, and the samples that
-// were rejected as too old or from OTLP senders.
+// were rejected as too old, along with recent OTLP rejections.
 func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
 	l := s.limits(name)

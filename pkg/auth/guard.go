@@ -37,6 +37,11 @@ type Policy struct {
 	AdmitsServerAdmins bool
 }
 
+// IsAdministrative reports whether a request to the route may change rules, stored data or the server.
+func (p Policy) IsAdministrative(r *http.Request) bool {
+	return (p.Scope == Admin || p.Scope == Rules) && r.Method != http.MethodGet && r.Method != http.MethodHead
+}
+
 // Tenancy says which tenants a route accesses.
 type Tenancy int
 
@@ -143,7 +148,7 @@ func (g *Guard) Protect(policy Policy, h http.Handler) http.Handler {
 			return
 		}
 		r = r.WithContext(tenant.NewContext(NewContext(r.Context(), p), tenants...))
-		if (policy.Scope == Admin || policy.Scope == Rules) && r.Method != http.MethodGet && r.Method != http.MethodHead {
+		if policy.IsAdministrative(r) {
 			g.serveAudited(w, r, h)
 		} else {
 			h.ServeHTTP(w, r)

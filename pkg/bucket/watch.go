@@ -135,7 +135,7 @@ func finish[T any](c *call, f func(context.Context) (T, error)) (T, error) {
 	return begin(c, f)
 }
 
-// begin is await for the request itself, which it refuses if the name is invalid.
+// begin validates the name and sends the request.
 func begin[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error) {
 	if !validDir(c.name) {
 		return zero, errInvalidName(c.name)

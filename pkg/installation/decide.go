@@ -86,13 +86,13 @@ func (f facts) superseded() bool {
 
 func (f facts) explainSuperseded(kind error, advice string) error {
 	problem := fmt.Sprintf("has been taken over: its installation now runs on other disks as %s, "+
-		"and %s is left from %s. %s", f.bucket.ID, f.Dir, f.disk.ID, advice)
+		"and %s still belongs to %s. %s", f.bucket.ID, f.Dir, f.disk.ID, advice)
 	return f.explain(kind, problem, "the processes on those other disks have stopped for good")
 }
 
 func (f facts) refuseSuperseded() error {
 	return f.explainSuperseded(ErrRefused, `The samples that it has not uploaded are still there. To save them, copy `+
-		`its subdirectory "ingester" into an empty directory DIR, run "varve --no-gpu.model --storage.path=DIR", POST `+
+		`its subdirectory "ingester" into an empty directory DIR, run "varve --gpu.model=false --storage.path=DIR", POST `+
 		`/ingester/flush, and run "varve bucket restore DIR/bucket" with the flags of the running installation; see `+
 		`"Save the samples on an old disk" in docs/guides/recovery.md. To join that installation, use an empty `+
 		`--storage.path`)
