@@ -57,7 +57,7 @@ func TestAbandonedIngesters(t *testing.T) {
 	}}
 	entries := []registry.Entry{
 		{Name: "alive"}, {Name: "unavailable"}, {Name: "partitioned", Written: noon.Add(-time.Hour)},
-		{Name: "dead"}, {Name: "never seen"},
+		{Name: "dead", Written: noon.AddDate(2, 0, 0)}, {Name: "never seen"},
 	}
 	require.Equal(t, []string{"dead", "never seen"}, abandonedIngesters(s, entries, noon.Add(-4*time.Hour), noon))
 	require.Equal(t, []string{"dead"}, abandonedIngesters(s, entries, noon.Add(-time.Hour), noon),

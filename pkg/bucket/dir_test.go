@@ -15,7 +15,7 @@ import (
 // FuzzDirIsConfined calls every method with a name, in a bucket whose symbolic links lead out of its prefix.
 func FuzzDirIsConfined(f *testing.F) {
 	for _, name := range []string{
-		"a/b", "", ".", "/", "..", "../new", "../other/secret", "a/../../other/secret", `..\other\secret`, "../other/",
+		"a/b", "", ".", "/", "..", "../new", "../other/secret", "a/../../other/secret", `..\new`, "../other/",
 		"file-link", "dir-link/", "dir-link/secret", "dir-link/new/new", "absolute-link/secret", "dangling-link",
 	} {
 		f.Add(name)
