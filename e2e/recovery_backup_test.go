@@ -289,7 +289,7 @@ func TestRecoveryLateSampleForLostDay(t *testing.T) {
 	a.awaitCompaction(1, true)
 	a.interrupt()
 	a.lose("resolution=raw")
-	require.Regexp(t, a.date(0)+" +accept.*only aggregates", a.command(true, "rebuild", "--confirm"))
+	require.Regexp(t, a.date(0)+" +lost.*only aggregates", a.command(true, "rebuild", "--confirm"))
 	a.command(true, "verify")
 	buildtest.Upload(t, a.bucket, "anonymous", blocktest.Write(t, func(app storage.AppenderV2) {
 		ls, at := labels.FromStrings("__name__", "m", "replica", "0"), a.first.Add(5*time.Hour)

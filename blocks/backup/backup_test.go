@@ -574,7 +574,7 @@ func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 
 			e.opts.DryRun = true
 			before := len(e.live.Objects())
-			require.Regexp(t, "2025-06-15 drop.*2025-06-15 accept.*only aggregates", e.rebuild())
+			require.Regexp(t, "2025-06-15 drop.*2025-06-15 lost.*only aggregates", e.rebuild())
 			require.Len(t, e.live.Objects(), before)
 			e.opts.DryRun = false
 			e.rebuild()
