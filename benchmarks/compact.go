@@ -180,12 +180,13 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 	if err != nil {
 		return err
 	}
-	raw := catalog.Live(after.Raw)
+	periods := after.Periods(catalog.PeriodOptions{ReplicaLabels: []string{fleet.ReplicaLabel}})
+	raw := periods.Received()
 	if len(raw) != 1 || raw[0].Samples != samples || len(after.Downsampled) < 2 {
 		return fmt.Errorf("compaction did not result in one day of %d samples, at all resolutions", samples)
 	}
 	var output, projections int64 // The output includes the projections, but not the HA replicas.
-	for _, m := range append(catalog.FullyCompacted(after.Raw, raw, []string{fleet.ReplicaLabel}), after.Downsampled...) {
+	for _, m := range periods.All()[0].Current() {
 		output += m.Bytes()
 		for _, f := range m.Projections() {
 			projections += f.Bytes

@@ -43,7 +43,7 @@ func BenchmarkMerge(b *testing.B) {
 			require.NoError(b, err)
 			blocks, err := catalogtest.Raw(b.Context(), bkt, tenant)
 			require.NoError(b, err)
-			j := mergeJob{block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, blocks}
+			j := mergeJob{TimeRange: block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, inputs: blocks}
 			view, err := c.syncTenant(b.Context(), tenant, &tenantState{})
 			require.NoError(b, err)
 			for b.Loop() {

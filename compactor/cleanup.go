@@ -52,26 +52,12 @@ func (c *Compactor) recheckUnreadable(ctx context.Context, tenant string, unread
 	}
 }
 
-// retainedRaw returns the raw (not downsampled) blocks to keep. A block with the series of both HA replicas is returned
-// in expired instead if it is older than haRetention and has a deduplicated version that dropped only such replicas.
-func (t *tenantView) retainedRaw(haRetention time.Duration, now time.Time) (kept, expired []*block.Manifest) {
-	compacted := catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels)
-	for _, m := range t.raw.Live {
-		hasDeduplicated := slices.ContainsFunc(compacted, func(c *block.Manifest) bool {
-			return c.TimeRange() == m.TimeRange() && c != m && len(c.MixedMetrics) == 0
-		})
-		if hasDeduplicated && len(m.ReplicaLabels) == 0 && now.Sub(time.UnixMilli(m.To)) > haRetention {
-			expired = append(expired, m)
-		} else {
-			kept = append(kept, m)
-		}
+// expiredReplicas returns the period's block with the series of each HA replica if it is due to go, and otherwise nil.
+func (c *Compactor) expiredReplicas(p *catalog.Period, now time.Time) *block.Manifest {
+	if now.Sub(time.UnixMilli(p.To)) <= c.cfg.HAReplicaRetention {
+		return nil
 	}
-	for _, m := range compacted {
-		if !slices.Contains(kept, m) && !slices.Contains(expired, m) {
-			kept = append(kept, m)
-		}
-	}
-	return kept, expired
+	return p.DispensableReplicas()
 }
 
 func sorted(lists ...[]*block.Manifest) []*block.Manifest {
@@ -80,43 +66,17 @@ func sorted(lists ...[]*block.Manifest) []*block.Manifest {
 	return blocks
 }
 
-// redundant returns the live blocks whose samples other live blocks have, once the given ones are added. It ignores
-// corrupt files, because a retired block stays until its replacements have been verified.
-func (t *tenantView) redundant(added ...*block.Manifest) []*block.Manifest {
-	_, live := t.version.SplitHeld(slices.Concat(t.state.Raw, t.state.Downsampled))
-	all := sorted(added, live)
-	raw := slices.DeleteFunc(slices.Clone(all), func(m *block.Manifest) bool { return m.Resolution > 0 })
-	downsampled := slices.DeleteFunc(all, func(m *block.Manifest) bool { return m.Resolution == 0 })
-	originals := catalog.Live(raw)
-	copies := catalog.FullyCompacted(raw, originals, t.replicaLabels)
-	kept := slices.Concat(originals, copies, retainedDownsampled(downsampled), t.unrecoverableManifests())
-	return slices.DeleteFunc(live, func(m *block.Manifest) bool { return slices.Contains(kept, m) })
-}
-
-// unrecoverableManifests returns the downsampled blocks that only seem superseded, because their sources are unknown.
-func (t *tenantView) unrecoverableManifests() []*block.Manifest {
-	return slices.DeleteFunc(slices.Clone(t.unrecoverable), func(m *block.Manifest) bool { return m.Err() == nil })
-}
-
-// replacedBy returns the live blocks that a new one makes redundant.
-func (t *tenantView) replacedBy(m *block.Manifest) []*block.Manifest {
-	days := m.SplitDays()
-	return slices.DeleteFunc(t.redundant(days...), func(o *block.Manifest) bool {
-		replaces := func(day *block.Manifest) bool { return day.Resolution == o.Resolution && day.Supersedes(o) }
-		return !slices.ContainsFunc(days, replaces)
-	})
-}
-
 // retireBlocks retires repeated uploads, outdated copies, and the HA replicas whose undo window has ended.
 func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Commit, error) {
-	if refs := catalog.Refs(t.redundant()...); len(refs) > 0 {
+	if refs := catalog.Refs(t.periods.Redundant()...); len(refs) > 0 {
 		return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "other blocks have the same samples", Retire: refs}, nil
 	}
 	final := catalog.Targets(t.version.Select(catalog.KindDeduplication, block.TombstoneCommitted))
-	_, expired := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
-	refs := slices.DeleteFunc(catalog.Refs(expired...), func(ref catalog.Ref) bool {
-		_, ok := final[ref]
-		return !ok || !slices.Contains(t.version.Blocks, ref)
+	demanded := c.demanded(t, catalog.KindDeduplication)
+	refs := slices.DeleteFunc(slices.Clone(t.version.Blocks), func(ref catalog.Ref) bool {
+		_, isFinal := final[ref]
+		_, isDemanded := demanded[ref]
+		return !isFinal || !isDemanded
 	})
 	if len(refs) == 0 {
 		return nil, nil
@@ -177,8 +137,8 @@ func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*bl
 
 // awaitsReuse reports whether m is a deduplicated copy whose files its replacement after a purge has yet to take over.
 func (c *Compactor) awaitsReuse(t *tenantView, m *block.Manifest) bool {
-	day := block.Overlapping(t.state.Raw, m.From, m.To)
-	return len(day) == 1 && day[0].NeedsDeduplication(t.replicaLabels) && c.deduplicatedBeforePurge(t, day[0]) == m
+	p := t.periods.Of(m)
+	return p.NeedsCompaction() && c.deduplicatedBeforePurge(t, p) == m
 }
 
 // deleteGarbage is the only place that deletes objects of published blocks.

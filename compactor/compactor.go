@@ -92,9 +92,8 @@ type tenantView struct {
 	now           time.Time
 	replicaLabels []string          // Sorted.
 	held          []*block.Manifest // Results of backfills that can be undone. No other field has them.
-	raw           catalog.LiveSet
-	downsampled   []*block.Manifest                // Readable downsampled blocks.
-	unrecoverable []*block.Manifest                // Unreadable downsampled blocks that cannot be rebuilt.
+	periods       *catalog.Periods
+	days          []*catalog.Period                // Oldest first.
 	tombstones    []*block.Tombstone               // Of deletions, and of held. Only committed ones are attached.
 	deletable     map[*block.Manifest]block.Filter // Caches Compactor.deletable.
 }
@@ -234,7 +233,9 @@ func (c *Compactor) compactTenant(
 		return false, 0, err
 	}
 	errs := []error{err}
-	c.recheckUnreadable(ctx, tenant, slices.Concat(t.raw.Unreadable, t.unrecoverable))
+	for _, p := range t.periods.All() {
+		c.recheckUnreadable(ctx, tenant, slices.Concat(p.Unreadable, p.Unrecoverable))
+	}
 	if c.opts.Owns(tenant) {
 		t, err = c.maintain(ctx, t)
 		errs = append(errs, err)
@@ -346,11 +347,10 @@ func (c *Compactor) newView(tenant string, state *tenantState) *tenantView {
 	var committed []*block.Tombstone
 	t.tombstones, committed = splitTombstones(state.Listing)
 	state.Listing = state.WithTombstones(committed)
-	l := state.WithSpares(c.isCorrupt)
+	l := state.Listing
 	t.held, l.Raw = v.SplitHeld(l.Raw)
-	t.raw = catalog.NewLiveSet(l.Raw, c.isCorrupt)
-	t.downsampled = slices.DeleteFunc(slices.Clone(l.Downsampled), c.isCorrupt)
-	t.unrecoverable = unrecoverable(state.Downsampled, t.downsampled, t.raw.Intact)
+	t.periods = l.Periods(catalog.PeriodOptions{ReplicaLabels: t.replicaLabels, IsCorrupt: c.isCorrupt})
+	t.days = t.periods.Days(c.cfg.blockRanges)
 	return t
 }
 
@@ -358,40 +358,6 @@ func (c *Compactor) isCorrupt(m *block.Manifest) bool { return m.Err() != nil ||
 
 func (c *Compactor) replicaLabels(tenant string) []string {
 	return slices.Sorted(slices.Values(c.opts.ReplicaLabels(tenant)))
-}
-
-// planJobs returns the tenant's jobs in order of priority: merges, downsampling, purges, retention and monthly
-// compaction. The jobs are valid even if there is an error.
-func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
-	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.raw, t.replicaLabels, c.cfg, c.opts.Now()))
-	for _, j := range merges {
-		// If a downsampled block in the range cannot be rebuilt, wait until an operator restores or deletes it.
-		unreadable := anyOverlaps(t.unrecoverable, j.From, j.To)
-		if !unreadable && !mergeAwaitsPurge(j, t.tombstones, t.replicaLabels) && !t.awaitsFinalLabels(j) {
-			jobs = append(jobs, j)
-		}
-	}
-	jobs = append(jobs, planDownsampling(t, c.cfg.blockRanges)...)
-	purges, purgeErr := c.planPurges(ctx, t)
-	expired := c.planRetention(t)
-	// Aggregates cannot be split, so deleting part of a day needs its raw samples.
-	expired = slices.DeleteFunc(expired, func(j rewriteJob) bool { return j.Resolution == 0 && j.SplitBy(t.tombstones) })
-	full, fullErr := c.planFullDownsampling(ctx, t)
-	jobs = append(jobs, full...)
-	rewrites := slices.Concat(purges, expired)
-	for _, j := range rewrites {
-		if !j.IsPartOfMonth() { // The others are rewritten together by a monthJob.
-			jobs = append(jobs, j)
-		}
-	}
-	usable := t.lastingDownsampled()
-	// Days that still have the series of both HA replicas get a separate monthly block, because they would otherwise
-	// add replica labels to the block of the deduplicated days.
-	for _, deduplicated := range []bool{true, false} {
-		include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
-		jobs = append(jobs, planMonths(t.awaitedRaw(), usable, include, rewrites, c.opts.Now())...)
-	}
-	return jobs, errors.Join(mergeErr, purgeErr, fullErr)
 }
 
 // tryTask runs a task unless it is backing off, and reports whether that made progress. A failed task backs off

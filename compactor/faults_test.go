@@ -251,7 +251,8 @@ func (sim *simulation) corruptBlock() {
 	})
 	for _, i := range sim.rng.Perm(len(intact)) {
 		victim := intact[i]
-		if len(catalog.NewLiveSet(intact, func(m *block.Manifest) bool { return m == victim }).Unreadable) > 0 {
+		opts := catalog.PeriodOptions{IsCorrupt: func(m *block.Manifest) bool { return m == victim }}
+		if len(catalog.Listing{Raw: intact}.Periods(opts).Of(victim).Unreadable) > 0 {
 			continue
 		}
 		object := victim.Objects(tenant)[0]
@@ -284,7 +285,7 @@ func (sim *simulation) verify() {
 	for _, replica := range [][]string{nil, {"replica"}} {
 		view, err := sim.reader.View(sim.t.Context(), tenant)
 		require.NoError(sim.t, err)
-		for _, m := range view.Compacted(replica).Raw {
+		for _, m := range catalogtest.Current(view.Periods(replica), 0) {
 			if err := sim.compare([]*block.Manifest{m}, m.From, m.To-1, m.Name()); err != nil && !sim.corrupted {
 				sim.fail("%v", err)
 			}

@@ -27,7 +27,7 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 		if !slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return !m.FullyRetained() }) {
 			return false
 		}
-		downsampled := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To))
+		downsampled := j.period.Downsampled()
 		key := fmt.Sprint(j.From, t.replicaLabels)
 		for _, m := range slices.Concat(j.inputs, downsampled) {
 			key += fmt.Sprint(m.Name(), len(m.Tombstones()))
@@ -49,9 +49,9 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 	return merges, errors.Join(errs...)
 }
 
-// isHeldBack reports whether the last call of holdBackLateSamples has left the day of m as it is.
-func (t *tenantView) isHeldBack(m *block.Manifest) bool {
-	return slices.ContainsFunc(t.state.heldDays, m.TimeRange().Overlaps)
+// isHeldBack reports whether the last call of holdBackLateSamples has left a day as it is.
+func (t *tenantView) isHeldBack(day *catalog.Period) bool {
+	return slices.ContainsFunc(t.state.heldDays, day.Overlaps)
 }
 
 // findLateSamples logs each input of j that has samples of an expired series, and reports whether there is any.

@@ -26,9 +26,6 @@ func (c *Compactor) newReader() *scan.Reader {
 func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	in := build.Input{From: j.From, To: j.To, Blocks: w.open(j.inputs...), Now: c.opts.Now().UnixMilli()}
 	in.MinShards = c.cfg.MinShards
-	for _, m := range j.inputs {
-		in.Sources = append(in.Sources, m.Sources...)
-	}
 	alreadyMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
 	deduplicated := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
 	if !alreadyMerged && !deduplicated {
@@ -38,15 +35,20 @@ func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	// Deduplication near the day's boundaries depends on samples in the adjacent blocks.
 	in.ReplicaLabels = t.replicaLabels
 	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
-	adjacent := slices.DeleteFunc(slices.Clone(t.raw.Live), func(m *block.Manifest) bool {
+	adjacent := slices.DeleteFunc(t.periods.Received(), func(m *block.Manifest) bool {
 		return m.From > to || m.To <= from || j.Overlaps(m.TimeRange())
 	})
 	in.Blocks = append(in.Blocks, w.open(adjacent...)...)
 	out := output{Plan: build.PlanRaw(in)}
 	if alreadyMerged {
-		out.base = c.deduplicatedBeforePurge(t, j.inputs[0])
+		out.base = c.deduplicatedBeforePurge(t, j.period)
 	}
 	return out
+}
+
+// awaitsUndoWindow reports whether a merge must wait, because it would keep an operation from being undone or applied.
+func (t *tenantView) awaitsUndoWindow(j mergeJob) bool {
+	return t.awaitsFinalLabels(j) || mergeAwaitsPurge(j, t.tombstones, t.replicaLabels)
 }
 
 // awaitsFinalLabels reports whether a merge must wait for the undo window of new replica labels. Deduplication can be

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -47,7 +48,7 @@ func (env *testEnv) dailyBlock(replicaLabels ...string) *block.Manifest {
 	env.t.Helper()
 	blocks, err := catalogtest.Raw(env.t.Context(), env.bucket, tenant)
 	require.NoError(env.t, err)
-	compacted := catalog.FullyCompacted(blocks, catalog.Live(blocks), replicaLabels)
+	compacted := catalogtest.Current(catalogtest.Periods(blocks, replicaLabels...), 0)
 	day := block.TimeRange{From: testDay.UnixMilli(), To: testDay.Add(24 * time.Hour).UnixMilli()}
 	if len(compacted) == 0 || compacted[0].TimeRange() != day {
 		return nil
@@ -419,4 +420,10 @@ func TestDownsampling(t *testing.T) {
 	env.compactAt(c, now.Add(53*time.Hour))
 	require.ElementsMatch(t, both, resolutions(second.Samples))
 	require.Equal(t, second.Name(), env.dailyBlock().Name())
+}
+
+// retainedDownsampled returns those of the downsampled blocks that no other supersedes, in the same order.
+func retainedDownsampled(blocks []*block.Manifest) []*block.Manifest {
+	redundant := catalogtest.Periods(blocks).Redundant()
+	return slices.DeleteFunc(slices.Clone(blocks), func(m *block.Manifest) bool { return slices.Contains(redundant, m) })
 }

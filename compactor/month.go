@@ -2,13 +2,13 @@ package compactor
 
 import (
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
-	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/source"
 )
 
 // monthJob combines a month's daily blocks of the coarsest resolution into one block.
@@ -40,60 +40,51 @@ const monthWaitPeriod = 48 * time.Hour
 
 // planMonths returns jobs at the coarsest resolution, newest first, for two kinds of month: one that has ended but is
 // still split across several blocks, and one whose monthly block has a day in rewrites, the pending purge and retention
-// jobs. live lists the raw blocks and usable the downsampled ones, both sorted by time. include selects the days that
-// may share a block.
-func planMonths(
-	live, usable []*block.Manifest, include func(*block.Manifest) bool, rewrites []rewriteJob, now time.Time,
-) (jobs []job) {
-	byMonth := map[int64][]*block.Manifest{}
-	for _, d := range usable {
-		month := block.MonthRange(d.From)
-		if d.Resolution == downsample.Coarsest().Width && d.To-d.From == 24*time.Hour.Milliseconds() {
-			byMonth[month.From] = append(byMonth[month.From], d)
+// jobs.
+func planMonths(t *tenantView, rewrites []rewriteJob) (jobs []job) {
+	// A day that is held back because of late samples may never be downsampled. Its month must not wait for it, because a
+	// monthly block keeps the deleted data of other days until it is rewritten.
+	awaitsDownsampling := func(day *catalog.Period) bool {
+		return len(day.Received) > 0 && !day.IsDownsampled(day.Coarsest()) && !t.isHeldBack(day)
+	}
+	monthOf := func(day *catalog.Period) block.TimeRange { return block.MonthRange(day.From) }
+	for days := range source.Runs(t.days, monthOf) {
+		hasEnded := t.now.Sub(time.UnixMilli(monthOf(days[0]).To)) >= monthWaitPeriod
+		isFinal := hasEnded && !slices.ContainsFunc(days, awaitsDownsampling)
+		// Days that still have the series of both HA replicas get a separate monthly block, because they would otherwise
+		// add replica labels to the block of the deduplicated days.
+		for _, deduplicated := range []bool{false, true} {
+			include := func(m *block.Manifest) bool { return m.Deduplicated(t.replicaLabels) == deduplicated }
+			j, dropsData := newMonthJob(days, include, rewrites)
+			if dropsData || (isFinal && j.isSplit()) {
+				jobs = append(jobs, j)
+			}
 		}
 	}
-	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byMonth))) {
-		j, dropsData := monthJob{TimeRange: block.MonthRange(from)}, false
-		// If a day has two versions, use the first, as queriers do.
-		for _, d := range slices.CompactFunc(byMonth[from], func(a, b *block.Manifest) bool { return a.From == b.From }) {
-			if !include(d) {
-				continue
-			}
-			// Ignore tombstones unless a rewrite is planned. Applying one here drops every aggregate that it overlaps,
-			// whereas purging the raw block and downsampling it again removes only the deleted samples.
-			input := d.WithoutTombstones()
-			if i := slices.IndexFunc(rewrites, func(r rewriteJob) bool { return r.original == d }); i >= 0 {
-				input, dropsData = rewrites[i].Manifest, dropsData || d.IsPartOfMonth()
-			}
-			j.days = append(j.days, input)
-		}
-		ended := now.Sub(time.UnixMilli(j.To)) >= monthWaitPeriod
-		if dropsData || (ended && j.isSplit() && !j.awaitsDownsampling(live, byMonth[from])) {
-			jobs = append(jobs, j)
-		}
-	}
+	slices.Reverse(jobs)
 	return jobs
 }
 
-// awaitedRaw returns the live raw blocks that a month waits for. It omits the days that are held back because of late
-// samples. They may never be downsampled, and a monthly block keeps the deleted data of other days until it is
-// rewritten.
-func (t *tenantView) awaitedRaw() []*block.Manifest {
-	return slices.DeleteFunc(slices.Clone(t.raw.Live), t.isHeldBack)
-}
-
-// lastingDownsampled returns the retained downsampled blocks, except those that are about to be rebuilt with the
-// current replica labels.
-func (t *tenantView) lastingDownsampled() []*block.Manifest {
-	return slices.DeleteFunc(retainedDownsampled(t.downsampled), func(m *block.Manifest) bool {
-		return !t.isQueryable(m) && !slices.ContainsFunc(block.Overlapping(t.raw.Live, m.From, m.To), t.lacksFormerLabel)
-	})
-}
-
-// awaitsDownsampling reports whether any raw block in the month has yet to be downsampled.
-func (j monthJob) awaitsDownsampling(live, downsampled []*block.Manifest) bool {
-	return slices.ContainsFunc(live, func(raw *block.Manifest) bool {
-		return j.Overlaps(raw.TimeRange()) &&
-			!slices.ContainsFunc(downsampled, func(d *block.Manifest) bool { return d.Supersedes(raw) })
-	})
+// newMonthJob returns the job for those days of a month whose blocks include selects. dropsData is set if it removes
+// data from an existing monthly block.
+func newMonthJob(
+	days []*catalog.Period, include func(*block.Manifest) bool, rewrites []rewriteJob,
+) (j monthJob, dropsData bool) {
+	j.TimeRange = block.MonthRange(days[0].From)
+	for _, day := range days {
+		versions := day.Lasting(day.Coarsest())
+		if len(versions) == 0 || day.TimeRange != block.UTCDays.Day(day.From) || !include(versions[0]) {
+			continue
+		}
+		// Ignore tombstones unless a rewrite is planned. Applying one here drops every aggregate that it overlaps,
+		// whereas purging the raw block and downsampling it again removes only the deleted samples.
+		m := versions[0]
+		input := m.WithoutTombstones()
+		if i := slices.IndexFunc(rewrites, func(r rewriteJob) bool { return r.original == m }); i >= 0 {
+			input = rewrites[i].Manifest
+			dropsData = dropsData || m.IsPartOfMonth()
+		}
+		j.days = append(j.days, input)
+	}
+	return j, dropsData
 }

@@ -74,9 +74,10 @@ func (c *Compactor) demanded(t *tenantView, kind catalog.Kind) map[catalog.Ref]b
 		}
 		return targets
 	}
-	_, expired := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
-	for _, m := range expired {
-		targets[catalog.RefOf(m)] = nil
+	for _, day := range t.days {
+		if m := c.expiredReplicas(day, t.now); m != nil {
+			targets[catalog.RefOf(m)] = nil
+		}
 	}
 	return targets
 }

@@ -234,7 +234,7 @@ func (o *oracle) isDeduplicated(late sample) bool {
 
 // visible returns what a query without deduplication sees.
 func (o *oracle) visible(bkt objstore.Bucket, l catalog.Listing) (map[sample]bool, error) {
-	return o.format.read(o.ctx, bkt, l.WithoutExpired(catalog.Live(l.WithoutDroppedReplicas().Raw)))
+	return o.format.read(o.ctx, bkt, l.WithoutDroppedReplicas().Periods(catalog.PeriodOptions{}).Visible(nil).Raw())
 }
 
 // unfinished describes work that is left for a compactor.

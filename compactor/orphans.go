@@ -97,7 +97,7 @@ func (c *Compactor) markBlocksWithMissingFiles(t *tenantView, kept []*block.Mani
 		if i := slices.IndexFunc(missing, isRequired); i >= 0 {
 			c.opts.Logger.Error("block file is missing, treating block as corrupt", "tenant", t.name, "file", missing[i])
 			c.markCorrupt(m)
-		} else if len(missing) > 0 && len(unrecoverable([]*block.Manifest{m}, nil, t.raw.Intact)) == 0 {
+		} else if len(missing) > 0 && t.periods.Of(m).CanRebuild(m) {
 			c.opts.Logger.Warn("projection is missing, downsampling its day again", "tenant", t.name, "file", missing[0])
 			c.markCorrupt(m)
 		}

@@ -22,14 +22,10 @@ type overdueWork struct {
 }
 
 // findOverdue returns the days that have not been compacted, and the final deletions that have not completed.
-func findOverdue(t *tenantView, ranges block.Ranges) (overdue overdueWork) {
-	for _, day := range groupByDay(t.raw.Live, ranges) {
-		lastChange := time.UnixMilli(max(day.To, newestArrival(day.inputs, t.now)))
-		if t.now.Sub(lastChange) < overdueAfter || isCompacted(day, t.raw.Intact, t.replicaLabels) {
-			continue
-		}
-		awaitsUndoWindow := t.awaitsFinalLabels(day) || mergeAwaitsPurge(day, t.tombstones, t.replicaLabels)
-		if !awaitsUndoWindow {
+func findOverdue(t *tenantView) (overdue overdueWork) {
+	for _, day := range slices.Backward(t.days) {
+		lastChange := time.UnixMilli(max(day.To, newestArrival(day.Received, t.now)))
+		if day.NeedsCompaction() && t.now.Sub(lastChange) >= overdueAfter && !t.awaitsUndoWindow(mergeAll(day)) {
 			overdue.days = append(overdue.days, cliutil.Day(day.From))
 		}
 	}
@@ -47,7 +43,7 @@ func findOverdue(t *tenantView, ranges block.Ranges) (overdue overdueWork) {
 
 // reportOverdue logs the tenant's overdue work whenever it changes.
 func (c *Compactor) reportOverdue(t *tenantView) {
-	overdue := findOverdue(t, c.cfg.blockRanges)
+	overdue := findOverdue(t)
 	if n := len(overdue.days); n > 0 && !slices.Equal(overdue.days, t.state.overdue.days) {
 		c.opts.Logger.Warn("compaction is overdue", "tenant", t.name, "days", n, "oldest", overdue.days[n-1])
 	}

@@ -1,8 +1,9 @@
 package compactor
 
 import (
+	"context"
+	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -11,11 +12,49 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
+// planJobs returns the tenant's jobs in order of priority. The jobs are valid even if there is an error.
+//
+// Each job writes one block, and the tenant is then planned again. A day thus goes through these steps one at a time,
+// and starts over from whichever part late samples, a purge or corruption have left out of date.
+func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
+	// Merge and deduplicate the received blocks.
+	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.days, c.cfg, t.now))
+	for _, j := range merges {
+		awaitsOperator := len(j.period.Unrecoverable) > 0
+		if !awaitsOperator && !t.awaitsUndoWindow(j) {
+			jobs = append(jobs, j)
+		}
+	}
+
+	// Downsample within the size budget, and beyond it where that lets raw samples expire.
+	jobs = append(jobs, planDownsampling(t.days)...)
+	full, fullErr := c.planFullDownsampling(ctx, t)
+	jobs = append(jobs, full...)
+
+	// Remove what has been deleted or has expired.
+	purges, purgeErr := c.planPurges(ctx, t)
+	rewrites := slices.Concat(purges, c.planRetention(t))
+	for _, j := range rewrites {
+		if !j.IsPartOfMonth() { // The others are rewritten together by a monthJob.
+			jobs = append(jobs, j)
+		}
+	}
+
+	// Combine the coarsest aggregates into months.
+	jobs = append(jobs, planMonths(t, rewrites)...)
+	return jobs, errors.Join(mergeErr, fullErr, purgeErr)
+}
+
 // mergeJob merges the raw blocks in a time range.
 type mergeJob struct {
 	block.TimeRange
-	// inputs are all blocks in the range that are not superseded.
-	inputs []*block.Manifest
+	period *catalog.Period   // The day that has the range.
+	inputs []*block.Manifest // Its received blocks, or those with exactly that range.
+}
+
+// mergeAll returns the job that takes a period one step closer to a deduplicated block.
+func mergeAll(p *catalog.Period) mergeJob {
+	return mergeJob{TimeRange: p.TimeRange, period: p, inputs: p.Received}
 }
 
 // key depends only on the time range, so that ownership is stable as inputs are added.
@@ -28,38 +67,28 @@ func (j mergeJob) describe() string {
 
 // planMerges returns the merge jobs that are due, newest first. While a day is open (still expecting uploads), only
 // blocks with identical ranges are merged. After that, all its blocks are merged into a daily block and deduplicated.
-func planMerges(raw catalog.LiveSet, replicaLabels []string, cfg Config, now time.Time) (jobs []mergeJob) {
-	for _, day := range groupByDay(raw.Live, cfg.blockRanges) {
-		// Wait for the first block of the next day as well, because deduplication reads past midnight.
-		closesAt := time.UnixMilli(cfg.blockRanges.Base(day.To).To).Add(cfg.uploadGracePeriod)
-		if now.Before(closesAt) {
-			jobs = append(jobs, planOpenDay(day.inputs, cfg, now)...)
-		} else if waitElapsed(day.inputs, cfg, now) && !isCompacted(day, raw.Intact, replicaLabels) {
-			jobs = append(jobs, day)
+func planMerges(days []*catalog.Period, cfg Config, now time.Time) (jobs []mergeJob) {
+	for _, day := range slices.Backward(days) {
+		if isOpen(day, cfg, now) {
+			jobs = append(jobs, planOpenDay(day, cfg, now)...)
+		} else if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) {
+			jobs = append(jobs, mergeAll(day))
 		}
 	}
 	return jobs
 }
 
-// groupByDay returns for each day the job that would merge all of its blocks, newest first.
-func groupByDay(live []*block.Manifest, ranges block.Ranges) (days []mergeJob) {
-	byDay := map[int64][]*block.Manifest{}
-	for _, m := range live {
-		if day := ranges.Day(m.From); m.To <= day.To {
-			byDay[day.From] = append(byDay[day.From], m)
-		}
-	}
-	for _, from := range slices.Backward(slices.Sorted(maps.Keys(byDay))) {
-		days = append(days, mergeJob{ranges.Day(from), byDay[from]})
-	}
-	return days
+// isOpen reports whether uploads for a day are still expected. Those include the first block of the next day, because
+// deduplication reads past midnight.
+func isOpen(day *catalog.Period, cfg Config, now time.Time) bool {
+	return now.Before(time.UnixMilli(cfg.blockRanges.Base(day.To).To).Add(cfg.uploadGracePeriod))
 }
 
-// planOpenDay returns a job for each range that has several blocks, newest first. blocks must be sorted by time.
-func planOpenDay(blocks []*block.Manifest, cfg Config, now time.Time) (jobs []mergeJob) {
-	for same := range source.Runs(blocks, (*block.Manifest).TimeRange) {
+// planOpenDay returns a job for each range that has several blocks, newest first.
+func planOpenDay(day *catalog.Period, cfg Config, now time.Time) (jobs []mergeJob) {
+	for same := range source.Runs(day.Received, (*block.Manifest).TimeRange) {
 		if len(same) > 1 && waitElapsed(same, cfg, now) {
-			jobs = append(jobs, mergeJob{same[0].TimeRange(), same})
+			jobs = append(jobs, mergeJob{TimeRange: same[0].TimeRange(), period: day, inputs: same})
 		}
 	}
 	slices.Reverse(jobs)
@@ -89,22 +118,7 @@ const maxClockSkew = 10 * time.Minute
 func newestArrival(blocks []*block.Manifest, now time.Time) (newest int64) {
 	latestPlausible := now.Add(maxClockSkew).UnixMilli()
 	for _, m := range blocks {
-		for _, id := range m.Sources {
-			if created := int64(id.Time()); created <= latestPlausible {
-				newest = max(newest, created)
-			}
-		}
+		newest = max(newest, m.NewestSourceTime(latestPlausible))
 	}
 	return newest
-}
-
-// isCompacted reports whether a day consists of a single daily block and, if deduplication is needed, its deduplicated
-// version. intact must be sorted by time.
-func isCompacted(day mergeJob, intact []*block.Manifest, replicaLabels []string) bool {
-	isDay := func(m *block.Manifest) bool { return m.TimeRange() == day.TimeRange }
-	if len(day.inputs) > 1 || !isDay(day.inputs[0]) {
-		return false
-	}
-	return !day.inputs[0].NeedsDeduplication(replicaLabels) ||
-		slices.ContainsFunc(catalog.FullyCompacted(intact, day.inputs, replicaLabels), isDay)
 }

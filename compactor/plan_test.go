@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 )
 
 // TestPlanMerges runs testdata/plan, which documents its own syntax. Use -rewrite to update the expected output.
@@ -27,10 +27,10 @@ func TestPlanMerges(t *testing.T) {
 		for line := range strings.Lines(d.Input) {
 			blocks = append(blocks, parseBlock(t, line))
 		}
-		set := catalog.NewLiveSet(blocks, func(*block.Manifest) bool { return false })
+		days := catalogtest.Periods(blocks, "replica").Days(block.UTCDays)
 
 		var out strings.Builder
-		for _, j := range planMerges(set, []string{"replica"}, DefaultConfig(2*time.Hour), time.UnixMilli(now*hour)) {
+		for _, j := range planMerges(days, DefaultConfig(2*time.Hour), time.UnixMilli(now*hour)) {
 			fmt.Fprintf(&out, "merge [%d,%d):", j.From/hour, j.To/hour)
 			for _, m := range j.inputs {
 				fmt.Fprintf(&out, " %s", formatSources(m))

@@ -48,7 +48,7 @@ func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels [
 			}
 		}
 		// An import is exempt from earlier tombstones. Merging it with masked blocks would exempt their samples too.
-		exempt := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return m.HasSource(tomb.ID) })
+		exempt := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return m.IsExemptFrom(tomb.ID) })
 		// If a label of the selector has since become a replica label, the tombstone must be applied before
 		// deduplication removes that label. A merge of several inputs does so itself.
 		losesLabel := slices.ContainsFunc(replicaLabels, tomb.UsesLabel)
@@ -59,53 +59,48 @@ func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels [
 	})
 }
 
-// beforePurge returns the candidate that was derived from the daily block raw before tombstones were applied to that,
-// or nil. Deriving it again changes only the shards that those tombstones match.
-func (t *tenantView) beforePurge(raw *block.Manifest, candidates []*block.Manifest) *block.Manifest {
-	for _, m := range candidates {
-		isNewData := func(id ulid.ULID) bool {
-			return !m.HasSource(id) && !slices.ContainsFunc(m.Tombstones(), func(t *block.Tombstone) bool { return t.ID == id })
-		}
-		// A deduplicated block cannot tell which of its series a tombstone on a replica label has changed.
-		isUntraceable := func(t *block.Tombstone) bool { return slices.ContainsFunc(m.ReplicaLabels, t.UsesLabel) }
-		if m.TimeRange() == raw.TimeRange() && !m.IsPartOfMonth() && m.Deduplicated(t.replicaLabels) &&
-			m.FullyRetained() && raw.FullyRetained() && raw.Supersedes(m) && !m.Supersedes(raw) &&
-			!slices.ContainsFunc(raw.Sources, isNewData) && !slices.ContainsFunc(m.Tombstones(), isUntraceable) {
-			return m
-		}
-	}
-	return nil
-}
-
-// deduplicatedBeforePurge is beforePurge for the deduplicated copy of raw, which the purge has retired.
-func (c *Compactor) deduplicatedBeforePurge(t *tenantView, raw *block.Manifest) *block.Manifest {
+// deduplicatedBeforePurge returns the period's deduplicated block that a purge has retired, if some of its shards may
+// be reused; see catalog.Period.BeforePurge.
+func (c *Compactor) deduplicatedBeforePurge(t *tenantView, p *catalog.Period) *block.Manifest {
 	unusable := func(m *block.Manifest) bool { return m.Resolution > 0 || c.isCorrupt(m) }
-	return t.beforePurge(raw, slices.DeleteFunc(slices.Clone(t.state.Retired), unusable))
+	return p.BeforePurge(slices.DeleteFunc(slices.Clone(t.state.Retired), unusable))
 }
 
 // planPurges returns jobs that remove the data of committed tombstones from the blocks that no other job will replace.
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
 	masked, _, err := c.findMasked(ctx, t)
-	for _, m := range slices.Concat(t.raw.Live, retainedDownsampled(t.downsampled)) {
-		// Merging applies tombstones. But if a clock was ahead, the block's day may not even begin for years.
-		day := c.cfg.blockRanges.Day(m.From)
-		awaitsMerge := m.To < day.To && !t.isHeldBack(m) && day.From <= t.now.UnixMilli()
-		if !masked[m] || awaitsMerge {
-			continue
-		}
-		// A downsampled block is rebuilt from its raw block once that is purged, unless raw data has expired.
-		overlaps := func(r rewriteJob) bool { return r.TimeRange().Overlaps(m.TimeRange()) }
-		if m.Resolution == 0 || (t.rawExpired(m) && !t.awaitsRebuild(m) && !slices.ContainsFunc(jobs, overlaps)) {
+	for _, day := range t.days {
+		for _, m := range t.blocksToPurge(day, masked) {
 			jobs = append(jobs, rewriteJob{Manifest: m, original: m})
 		}
 	}
 	return jobs, err
 }
 
-// awaitsRebuild reports whether the day of the downsampled block m has yet to be downsampled to its resolution again.
-func (t *tenantView) awaitsRebuild(m *block.Manifest) bool {
-	isCurrent := func(o *block.Manifest) bool { return o.SupersedesAll(t.raw.Live) }
-	return !t.isHeldBack(m) && !slices.ContainsFunc(downsampledForDay(t.downsampled, m, m.Resolution), isCurrent)
+// blocksToPurge returns those of a day's masked blocks that must be rewritten next.
+func (t *tenantView) blocksToPurge(day *catalog.Period, masked map[*block.Manifest]bool) (blocks []*block.Manifest) {
+	// Merging applies tombstones. But if a clock was ahead, the day may not even begin for years.
+	willBeMerged := !t.isHeldBack(day) && day.From <= t.now.UnixMilli()
+	for _, m := range day.Received {
+		awaitsMerge := willBeMerged && m.To < day.To
+		if masked[m] && !awaitsMerge {
+			blocks = append(blocks, m)
+		}
+	}
+	// Purging the raw samples outdates the aggregates, which are then rebuilt.
+	if len(blocks) > 0 || day.HasAllRawSamples() {
+		return blocks
+	}
+	// That leaves the series that have only aggregates.
+	for _, a := range day.Aggregates {
+		awaitsRebuild := !day.IsDownsampled(a) && !t.isHeldBack(day)
+		for _, m := range a.Versions {
+			if masked[m] && !awaitsRebuild {
+				blocks = append(blocks, m)
+			}
+		}
+	}
+	return blocks
 }
 
 // findMasked returns the blocks in which committed tombstones mask data, and the IDs of those tombstones. It includes

@@ -21,7 +21,8 @@ func (j rewriteJob) key() string      { return fmt.Sprintf("retention/%s/%d", j.
 func (j rewriteJob) describe() string { return "rewrite block " + j.original.Name() }
 
 func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output) {
-	if raw := t.projectedFrom(j.original); raw != nil && j.forRetention {
+	period := t.periods.Of(j.original)
+	if raw := period.ProjectedFrom(j.original); raw != nil && j.forRetention {
 		return output{Plan: build.PlanLike(w.open(raw.WithoutTombstones().Without(j.Expired...))[0], j.Manifest)}
 	}
 	inputs := w.open(j.Manifest)
@@ -29,32 +30,32 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 		out.Plan = build.PlanRewrite(inputs...)
 	} else {
 		out.Plan = build.PlanRaw(build.Input{
-			From: j.From, To: j.To, Blocks: inputs, Sources: j.Sources,
+			From: j.From, To: j.To, Blocks: inputs,
 			KeepReplicaLabels: j.SingleReplicaLabels, TenantReplicaLabels: t.replicaLabels, Now: c.opts.Now().UnixMilli(),
 		})
 	}
 	switch {
 	case j.forRetention: // The coarser resolutions will be all that remains of the dropped data.
-		kept := retainedDownsampled(block.Overlapping(t.downsampled, j.From, j.To))
-		out.reliesOn = slices.DeleteFunc(kept, func(m *block.Manifest) bool { return m.Resolution <= j.Resolution })
+		isFiner := func(m *block.Manifest) bool { return m.Resolution <= j.Resolution }
+		out.reliesOn = slices.DeleteFunc(period.Downsampled(), isFiner)
 	case j.Resolution == 0 || len(j.SingleReplicaLabels) == 0: // Rewriting aggregates drops these labels.
 		out.base = j.Manifest
 	}
 	return out
 }
 
-// projectedFrom returns the raw block from which a partial block with projections was derived, or nil. Only that can
-// supply the projections of the metrics that the partial block has no aggregates of.
-func (t *tenantView) projectedFrom(m *block.Manifest) *block.Manifest {
-	if !m.Partial() || len(m.Projections()) == 0 {
-		return nil
+// retained returns the blocks of a day that retention applies to, raw ones first. The others are about to be retired.
+func (c *Compactor) retained(t *tenantView, day *catalog.Period) (blocks []*block.Manifest) {
+	if c.expiredReplicas(day, t.now) == nil {
+		blocks = slices.Clone(day.Received)
 	}
-	for _, raw := range catalog.FullyCompacted(t.raw.Intact, t.raw.Live, t.replicaLabels) {
-		if raw.Supersedes(m) && m.Supersedes(raw) {
-			return raw
-		}
+	if m := day.Compacted(); m != nil && !slices.Contains(blocks, m) {
+		blocks = append(blocks, m)
 	}
-	return nil
+	for _, a := range day.Aggregates {
+		blocks = append(blocks, day.Lasting(a)...)
+	}
+	return blocks
 }
 
 // deletable returns the blocks with data that has expired by the rules and the clock, each with the filter for it.
@@ -64,17 +65,17 @@ func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
 	if t.deletable != nil || len(rules) == 0 || !slices.Equal(rules.Strings(), t.version.Retention()) {
 		return t.deletable
 	}
-	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
-	// Raw samples are deleted only once their day is compacted, so that a series never loses just some of them.
-	raw = slices.DeleteFunc(raw, func(m *block.Manifest) bool {
-		day := c.cfg.blockRanges.Day(m.From)
-		return m.TimeRange() != day || !m.SupersedesAll(t.raw.Live) || anyOverlaps(t.held, m.From, m.To)
-	})
-	downsampled := t.queryableDownsampled()
 	t.deletable = map[*block.Manifest]block.Filter{}
-	for _, m := range slices.Concat(raw, downsampled) {
-		if filter := rules.Deletable(m, downsampled, t.now); m.AffectedBy(filter) {
-			t.deletable[m] = filter
+	for _, day := range t.days {
+		// Raw samples are deleted only once their day is merged, so that a series never loses just some of them.
+		isMerged := day.Merged() != nil && !anyOverlaps(t.held, day.From, day.To)
+		for _, m := range c.retained(t, day) {
+			if m.Resolution == 0 && !isMerged {
+				continue
+			}
+			if filter := rules.Deletable(day, m, t.now); m.AffectedBy(filter) {
+				t.deletable[m] = filter
+			}
 		}
 	}
 	return t.deletable
@@ -82,11 +83,16 @@ func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
 
 // planRetention returns a job for each block whose undo window has ended, if the rules and the clock still demand it.
 func (c *Compactor) planRetention(t *tenantView) (jobs []rewriteJob) {
-	raw, _ := t.retainedRaw(c.cfg.HAReplicaRetention, t.now)
-	blocks := slices.Concat(raw, t.queryableDownsampled())
+	var blocks []*block.Manifest
+	for _, day := range t.days {
+		blocks = append(blocks, c.retained(t, day)...)
+	}
 	c.reportUnevaluable(t, c.opts.Retention.For(t.name).Unevaluable(blocks))
 	final := catalog.Targets(t.version.Select(catalog.KindRetention, block.TombstoneCommitted))
 	for _, m := range blocks {
+		if m.Resolution == 0 && m.SplitBy(t.tombstones) {
+			continue // Aggregates cannot be split, so deleting part of a day needs its raw samples.
+		}
 		if filter, ok := final[catalog.RefOf(m)]; ok && filter.Equal(c.deletable(t)[m]) {
 			view := m.WithoutTombstones().Without(filter) // Tombstones are purged separately.
 			jobs = append(jobs, rewriteJob{Manifest: view, original: m, forRetention: true})

@@ -206,7 +206,7 @@ func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Mani
 // edit returns the commit in which m replaces its inputs, or catalog.ErrConflict unless v is like the planned version
 // in all that the block depends on.
 func (t *task) edit(v *catalog.Version, m *block.Manifest) (*catalog.Commit, error) {
-	replaced := t.tenant.replacedBy(m)
+	replaced := t.tenant.periods.ReplacedBy(m)
 	if !v.Unchanged(t.tenant.version, m.TimeRange(), m.Resolution, catalog.Refs(slices.Concat(t.inputs, t.reliesOn)...)) {
 		return nil, catalog.ErrConflict
 	}

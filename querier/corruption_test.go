@@ -36,12 +36,12 @@ func TestScansDetectBitFlips(t *testing.T) {
 			}
 		}
 	}))
-	written := s.compacted(nil)
-	require.Len(t, written.Raw, 1)
+	written := s.compacted(nil, 0)
+	require.Len(t, written, 1)
 	evaluate := func() (values []string) {
 		r := scan.NewReader(&s.Objects, 1<<20, nil)
 		open := func(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
-			req := plan.Request{Scan: sc, Ranges: scan.FullRanges(written.Raw)}
+			req := plan.Request{Scan: sc, Ranges: scan.FullRanges(written)}
 			rules := merge.Rules{Spellings: sc.Spellings}
 			rules.Start, rules.End = sc.Bounds()
 			selection, err := scan.Blocks{Reader: r, Ranges: req.Ranges}.Scan(ctx,
@@ -76,7 +76,7 @@ func TestScansDetectBitFlips(t *testing.T) {
 	if slices.Contains(want, "") {
 		t.Fatal("evaluation failed on the intact block")
 	}
-	for _, o := range append([]block.File{written.Raw[0].SeriesTable}, written.Raw[0].Data...) {
+	for _, o := range append([]block.File{written[0].SeriesTable}, written[0].Data...) {
 		name := filepath.Join(s.Bucket.LocalDir, block.TenantPrefix(testTenant), o.Name)
 		intact, err := os.ReadFile(name)
 		if err != nil {

@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
@@ -33,7 +32,7 @@ type Deletion struct {
 	tombstone     *block.Tombstone
 	requested     []block.Selector // the tombstone's selectors before they were translated to stored labels
 	replicaLabels []string
-	blocks        catalog.Compacted
+	raw           []*block.Manifest
 	aggregated    []*block.Manifest // downsampled blocks with series whose raw samples have expired
 }
 
@@ -55,11 +54,16 @@ func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tom
 	if err != nil {
 		return nil, series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
-	d.blocks = view.Compacted(d.replicaLabels)
-	downsampled := slices.Concat(d.blocks.Fallback...)
-	block.Sort(downsampled)
-	d.aggregated = catalog.DownsampledOnly(d.blocks.Live, downsampled)
-	if err := d.checkReplicaLabels(slices.Concat(d.blocks.Live, d.blocks.Raw, downsampled)); err != nil {
+	periods := view.Periods(d.replicaLabels)
+	d.raw = periods.Raw()
+	for _, p := range periods.All() {
+		aggregated := p.DownsampledOnly()
+		if len(aggregated) == 0 {
+			aggregated = p.Unrecoverable // Reading them fails the request, instead of hiding what it would delete.
+		}
+		d.aggregated = append(d.aggregated, aggregated...)
+	}
+	if err := d.checkReplicaLabels(slices.Concat(periods.Intact(), periods.Corrupt())); err != nil {
 		return nil, err
 	}
 	return d, d.checkWholeDays(ctx)
@@ -108,7 +112,7 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 		found := false
 		for _, s := range t.Series {
 			// Include the series that other deletions mask, because those may be canceled.
-			err := d.stores.eachExpired(ctx, d.tenant, d.blocks.Live, m.WithoutTombstones(), s, m.TimeRange(),
+			err := d.stores.eachExpired(ctx, d.tenant, d.raw, m.WithoutTombstones(), s, m.TimeRange(),
 				func(labels.Labels, int64, int64) { found = true })
 			if err != nil {
 				return err
@@ -241,7 +245,7 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 			return asAPIError(ctx, err)
 		}
 		for _, m := range block.Overlapping(s.aggregated, tr.From, tr.To) {
-			if err := s.stores.eachExpired(ctx, s.tenant, s.blocks.Live, m, sel, tr, s.add); err != nil {
+			if err := s.stores.eachExpired(ctx, s.tenant, s.raw, m, sel, tr, s.add); err != nil {
 				return err
 			}
 		}

@@ -34,9 +34,9 @@ import (
 func (s *server) downsampleAll() {
 	s.T.Helper()
 	replica := querier.DefaultConfig().ReplicaLabels
-	blocks := s.compacted(replica)
+	blocks := s.compacted(replica, 0)
 	reader := scan.NewReader(&s.Objects, 1<<20, nil)
-	for _, m := range blocks.Raw {
+	for _, m := range blocks {
 		for _, res := range downsample.Resolutions {
 			outDir := s.T.TempDir()
 			src := build.Block{Manifest: m, Reader: reader, Tenant: testTenant}
@@ -58,9 +58,9 @@ func (s *server) downsampleAll() {
 func (s *server) compactMonth() *block.Manifest {
 	s.T.Helper()
 	ctx, dir, reader := s.T.Context(), s.T.TempDir(), scan.NewReader(&s.Objects, 1<<20, nil)
-	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels)
+	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels, time.Hour)
 	var inputs []build.Block
-	for _, m := range blocks.Downsampled[len(blocks.Downsampled)-1] {
+	for _, m := range blocks {
 		inputs = append(inputs, build.Block{Manifest: m, Reader: reader, Tenant: testTenant})
 	}
 	month, err := build.PlanMonth(inputs).Write(ctx, build.Output{Dir: dir})

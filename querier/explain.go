@@ -12,7 +12,6 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
@@ -155,16 +154,14 @@ func (sel *selected) uncompactedDays() (notes []plan.Note) {
 	if sel.view == nil || sel.keepsReplicas() {
 		return nil
 	}
-	s, live := sel.stores, sel.compacted().Live
-	replicaLabels := s.tenantReplicaLabels(sel.read.tenant)
-	for _, m := range live {
-		note := plan.Note{TimeRange: m.TimeRange(), Reason: "the daily block "}
+	for _, p := range sel.periods().All() {
+		note := plan.Note{TimeRange: p.TimeRange, Reason: "the daily block "}
 		switch {
-		case m.To-m.From != plan.DayMillis || m.Err() != nil || s.ingestersCover(m.From):
+		case p.To-p.From != plan.DayMillis || len(p.Received) == 0 || sel.stores.ingestersCover(p.From):
 			continue
-		case len(block.Overlapping(live, m.From, m.To)) > 1:
+		case p.Merged() == nil:
 			note.Reason += "has not been merged with later blocks yet"
-		case m.NeedsDeduplication(replicaLabels):
+		case p.Compacted() == nil:
 			note.Reason += "has not been deduplicated yet"
 		default:
 			note.Reason += "was compacted with other replica labels"

@@ -19,7 +19,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/leaks"
 	"github.com/varvedb/varve/querier"
@@ -108,11 +108,11 @@ func rangeHead(db *tsdb.DB, mint, maxt int64) *tsdb.RangeHead {
 	return tsdb.NewRangeHead(db.Head(), mint, maxt-1)
 }
 
-// compacted lists the compacted blocks in the bucket.
-func (s *server) compacted(replicaLabels []string) catalog.Compacted {
+// compacted lists the up-to-date blocks in the bucket at a resolution, which is 0 for raw samples.
+func (s *server) compacted(replicaLabels []string, resolution time.Duration) []*block.Manifest {
 	view, err := s.Store.View(s.T.Context(), testTenant)
 	require.NoError(s.T, err)
-	return view.Compacted(replicaLabels)
+	return catalogtest.Current(view.Periods(replicaLabels), resolution)
 }
 
 // DeleteObject deletes one object of the block that was uploaded from dir, leaving its manifest in place. It returns

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
@@ -94,6 +93,9 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 func (s *stores) newSelected(ctx context.Context, r read, needs merge.Needs) *selected {
 	ctx = withPins(ctx, &pins{})
 	sel := &selected{ctx: ctx, stores: s, read: r, outage: outage{ctx: ctx, stores: s}, plan: plan.Request{Scan: r.Scan}}
+	if r.mode != rawOnly {
+		sel.plan.MaxResolution = maxResolution(ctx)
+	}
 	sel.rules = merge.Rules{
 		Start: r.start, End: r.end, Now: s.now().UnixMilli(), ReplicaLabels: r.ReplicaLabels,
 		Metric: r.Metric, Aliases: r.aliases, Spellings: r.Spellings, Needs: needs,
@@ -143,14 +145,14 @@ func (sel *selected) scanRecentAndPlan() error {
 	return nil
 }
 
-// scanRecent scans the ingesters, and returns the ranges that it has probed. They leave uploaded blocks to the bucket,
+// scanRecent scans the ingesters, and returns the periods that it has probed. They leave uploaded blocks to the bucket,
 // so it starts again if sel.view has become too old meanwhile, or if the bucket has failed.
-func (sel *selected) scanRecent() (probed []block.TimeRange, err error) {
+func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 	for {
 		view := sel.view
 		sel.findTombstones()
-		probed = sel.compactedRanges()
-		if len(probed) > 0 && plan.HasAliases(sel.read.aliases, sel.compacted(), probed) {
+		probed = sel.compactedPeriods()
+		if plan.HasAliases(sel.read.aliases, probed) {
 			sel.rules.MetricAliases = true
 		}
 		if err := sel.scanIngesters(probed); err != nil || view == nil {
@@ -215,22 +217,19 @@ func (sel *selected) usedLabels() []string {
 	return used
 }
 
-func (sel *selected) compacted() catalog.Compacted {
-	blocks := sel.stores.compacted(sel.ctx, sel.view, sel.read.tenant, sel.selectors())
-	if sel.read.mode == rawOnly {
-		blocks.Downsampled, blocks.Fallback = nil, nil
-	}
-	return blocks
+// periods returns the state of all periods for the selected series.
+func (sel *selected) periods() *catalog.Periods {
+	return sel.view.Periods(sel.stores.tenantReplicaLabels(sel.read.tenant), sel.selectors()...)
 }
 
-// compactedRanges returns the time ranges that the read could take from a single block each.
-func (sel *selected) compactedRanges() []block.TimeRange {
+// compactedPeriods returns the periods that the read could take from a single block each.
+func (sel *selected) compactedPeriods() []*catalog.Period {
 	s, r := sel.stores, &sel.read
 	if !r.mode.hasWindow() || sel.view == nil || sel.keepsReplicas() || s.ingestersCover(r.start) {
 		return nil
 	}
-	return slices.DeleteFunc(plan.SplitRanges(sel.compacted(), r.start, r.end), func(tr block.TimeRange) bool {
-		return s.ingestersCover(tr.From)
+	return slices.DeleteFunc(sel.plan.Periods(sel.periods(), r.start, r.end), func(p *catalog.Period) bool {
+		return s.ingestersCover(p.From)
 	})
 }
 
@@ -241,15 +240,17 @@ func (sel *selected) keepsReplicas() bool {
 
 // scanIngesters also asks in which of the probed ranges they have samples. Those were backfilled or uploaded recently,
 // so the compacted blocks may lack them.
-func (sel *selected) scanIngesters(probed []block.TimeRange) error {
+func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
 	req := sel.request(sel.selectors(), from, to)
-	req.Probe = probed
+	for _, p := range probed {
+		req.Probe = append(req.Probe, p.TimeRange)
+	}
 	if sel.view != nil {
 		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
 		// A query of compacted days takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		isDay := func(tr block.TimeRange) bool { return tr == block.UTCDays.Day(tr.From) }
-		readsDays := sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
+		readsDays := sel.read.BesideProjections || slices.ContainsFunc(req.Probe, isDay)
 		req.SkipUploaded = readsDays && !req.Partial
 	}
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
@@ -269,15 +270,8 @@ func (sel *selected) recent() source.Summary {
 // uploadedBlocks returns the TSDB blocks whose samples blocks contain as they were received. It ignores daily blocks,
 // whose sources are many and have usually left the ingesters.
 func uploadedBlocks(blocks []*block.Manifest) series.BlockSet {
-	uploaded := series.BlockSet{}
-	for _, m := range blocks {
-		if m.To-m.From < plan.DayMillis && len(m.ReplicaLabels) == 0 {
-			for _, id := range m.Sources {
-				uploaded[id] = struct{}{}
-			}
-		}
-	}
-	return uploaded
+	isDaily := func(m *block.Manifest) bool { return m.To-m.From >= plan.DayMillis }
+	return catalog.Uploaded(slices.DeleteFunc(blocks, isDaily))
 }
 
 // checkRestriction fails if the credential is restricted by a label that the stored series no longer have.
@@ -290,19 +284,17 @@ func (sel *selected) checkRestriction() error {
 }
 
 // planRanges chooses a block and a resolution for each range that needs no merging. The rest is merged.
-func (sel *selected) planRanges(probed []block.TimeRange) {
+func (sel *selected) planRanges(probed []*catalog.Period) {
 	ctx, req := sel.ctx, &sel.plan
 	if sel.rules.MetricAliases {
 		req.Aliases = sel.read.aliases
 	}
 	req.MergesLabels = sel.rules.LabelAliases
-	ranges := sel.compactedRanges()
-	if len(ranges) == 0 {
+	if len(probed) == 0 {
 		sel.noteNoRanges()
 		return
 	}
-	blocks := sel.compacted()
-	annos := req.Plan(blocks, ranges, sel.cleanRanges(blocks, ranges, probed))
+	annos := req.Plan(probed, sel.cleanPeriods(probed))
 	if slices.ContainsFunc(req.Ranges, func(r scan.Range) bool { return restrictedBy(ctx, r.ReplicaLabels) != "" }) {
 		req.Ranges = nil
 		sel.noteAll("the credential is restricted by a replica label")
@@ -315,16 +307,17 @@ func (sel *selected) planRanges(probed []block.TimeRange) {
 	}
 }
 
-// cleanRanges returns the ranges in which compacted blocks have all samples, and no tombstone masks one.
-func (sel *selected) cleanRanges(blocks catalog.Compacted, ranges, probed []block.TimeRange) []block.TimeRange {
-	req, occupied := &sel.plan, sel.recent().Occupied
-	complete := slices.DeleteFunc(slices.Clone(ranges), func(tr block.TimeRange) bool {
-		return slices.Contains(occupied, tr) || !slices.Contains(probed, tr)
+// cleanPeriods returns the probed periods whose blocks have all samples, and in which no tombstone masks one.
+func (sel *selected) cleanPeriods(probed []*catalog.Period) []*catalog.Period {
+	req := &sel.plan
+	occupied := sel.recent().Occupied
+	complete := slices.DeleteFunc(slices.Clone(probed), func(p *catalog.Period) bool {
+		return slices.Contains(occupied, p.TimeRange)
 	})
-	req.NoteExcluded(ranges, complete, "the ingesters hold samples that the block may lack")
+	req.NoteExcluded(probed, complete, "the ingesters hold samples that the block may lack")
 	clean := complete
 	for _, matchers := range restrict(sel.ctx, req.Selectors()) {
-		clean = sel.stores.bucket.Reader().UnmaskedRanges(sel.blockContext(), sel.read.tenant, blocks, clean, matchers)
+		clean = sel.stores.bucket.Reader().Unmasked(sel.blockContext(), sel.read.tenant, clean, matchers)
 	}
 	req.NoteExcluded(complete, clean, "a tombstone has not been applied to the block yet")
 	return clean
@@ -392,10 +385,7 @@ func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 	if sel.view == nil {
 		return nil
 	}
-	served := sel.recent().Blocks
-	blocks := slices.DeleteFunc(sel.view.Raw(mint, maxt), func(m *block.Manifest) bool {
-		return len(m.Sources) > 0 && !slices.ContainsFunc(m.Sources, func(id ulid.ULID) bool { return !served.Has(id) })
-	})
+	blocks := catalog.WithoutServed(sel.view.Raw(mint, maxt), sel.recent().Blocks)
 	if sel.read.mode == lookup {
 		blocks = append(blocks, sel.view.DownsampledOnly(mint, maxt)...)
 	}
@@ -440,9 +430,8 @@ func (sel *selected) warnIfExpired(merged merge.Range) {
 	if s.ingestersCover(merged.From) || requestOptions(sel.ctx).NoDedup {
 		return
 	}
-	blocks, req := s.compacted(sel.ctx, sel.view, sel.read.tenant, sel.selectors()), sel.plan
-	req.Aliases = sel.read.aliases
-	if days := req.DownsampledOnlyRanges(blocks, plan.SplitRanges(blocks, merged.From, merged.To)); len(days) > 0 {
+	req := plan.Request{Scan: sel.read.Scan, Aliases: sel.read.aliases, MaxResolution: maxResolution(sel.ctx)}
+	if days := req.DownsampledOnlyRanges(req.Periods(sel.periods(), merged.From, merged.To)); len(days) > 0 {
 		sel.annos.Add(fmt.Errorf("%w: the query needs raw samples of %s, and omits those that have expired from %s to %s",
 			annotations.PromQLWarning, block.Selector(req.Matchers),
 			plan.FormatTime(days[0].From), plan.FormatTime(days[len(days)-1].To)))

@@ -91,8 +91,8 @@ func TestPartialBlocks(t *testing.T) {
 	}
 	want := results()
 
-	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels)
-	for d, raw := range blocks.Raw {
+	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels, 0)
+	for d, raw := range blocks {
 		isSparse := func(name string) bool { return intervals[name][d] == sparse }
 		for res, metrics := range map[downsample.Resolution][]string{
 			downsample.Resolutions[0]: nil, downsample.Coarsest(): slices.DeleteFunc(raw.MetricNames(), isSparse),

@@ -48,6 +48,7 @@ type projectedScan struct {
 type projectedDay struct {
 	scan.VectorRequest // Its metric may be an alias of the scan's.
 
+	period    *catalog.Period
 	factor    float64 // Converts values to the unit of the scan's metric.
 	steps     plan.Period
 	labels    []string    // The sorted names of the stored labels that the selected series may have.
@@ -168,13 +169,12 @@ func (p *projectedScan) chooseDays() error {
 	if sel.keepsReplicas() {
 		return errors.New("the query keeps HA replicas separate")
 	}
-	days := sel.compactedRanges()
+	days := sel.compactedPeriods()
 	if len(days) == 0 {
 		return errors.New("the range has no compacted day")
 	}
-	blocks := sel.compacted()
 	for _, day := range days {
-		p.days = append(p.days, p.newDay(blocks, day))
+		p.days = append(p.days, p.newDay(day))
 	}
 	hasOneName := func(d *projectedDay) bool { return d != nil }
 	if err := p.keepDays("the metric is stored under several names", hasOneName); err != nil {
@@ -193,16 +193,16 @@ func (p *projectedScan) chooseDays() error {
 }
 
 // newDay returns nil if a day's samples must be merged from several aliases. Its block is nil if it has no projection.
-func (p *projectedScan) newDay(blocks catalog.Compacted, day block.TimeRange) *projectedDay {
+func (p *projectedScan) newDay(day *catalog.Period) *projectedDay {
 	r := &p.sel.read
-	stored, ok := plan.StoredAs(r.Metric, r.aliases, blocks, day)
+	stored, ok := plan.StoredAs(r.Metric, r.aliases, day)
 	if !ok {
 		return nil
 	}
 	req := p.sel.plan.WithMetric(stored.Name)
-	return &projectedDay{factor: stored.Factor, VectorRequest: scan.VectorRequest{
+	return &projectedDay{period: day, factor: stored.Factor, VectorRequest: scan.VectorRequest{
 		Tenant: r.tenant, Metric: stored.Name, Selectors: restrict(p.sel.ctx, req.Selectors()),
-		Day: req.Projection(blocks, day),
+		Day: req.Projection(day),
 	}}
 }
 
@@ -243,9 +243,9 @@ func (p *projectedScan) keepCleanDays() error {
 		return err
 	}
 	sel.plan.Aliases = sel.read.aliases // A tombstone may name the metric as it is stored.
-	clean := sel.cleanRanges(sel.compacted(), probed, probed)
+	clean := sel.cleanPeriods(probed)
 	return p.keepDays("late samples or a tombstone have not been applied to the projections yet",
-		func(d *projectedDay) bool { return slices.Contains(clean, d.Day.TimeRange()) })
+		func(d *projectedDay) bool { return slices.Contains(clean, d.period) })
 }
 
 // maxConcurrentShards limits how many shards inspectDays fetches at a time.

@@ -20,7 +20,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/querier"
@@ -61,7 +60,7 @@ func (s *projectedServer) settle(rules ...string) {
 	s.compactFully(&s.now, rules...)
 	listing, err := catalogtest.Load(s.T.Context(), s.Bucket, testTenant)
 	require.NoError(s.T, err)
-	s.days = catalog.Fallbacks(listing.Downsampled, nil, nil)[0]
+	s.days = slices.DeleteFunc(listing.Downsampled, func(m *block.Manifest) bool { return m.Resolution != 5*minute })
 }
 
 func (s *server) panel(path, query string, params ...string) queriertest.Response {

@@ -298,9 +298,9 @@ func TestIngesterUnavailable(t *testing.T) {
 func TestCorruptionErrorNamesObject(t *testing.T) {
 	s := newServer(t, nil)
 	s.Upload(queriertest.Gauge("x", base, base+hour))
-	all := s.compacted(nil)
-	require.Len(t, all.Raw, 1)
-	object := all.Raw[0].Objects(testTenant)[1]
+	all := s.compacted(nil, 0)
+	require.Len(t, all, 1)
+	object := all[0].Objects(testTenant)[1]
 	name := filepath.Join(s.Bucket.LocalDir, object)
 	content, err := os.ReadFile(name)
 	require.NoError(t, err)
@@ -316,7 +316,7 @@ func TestCorruptionErrorNamesObject(t *testing.T) {
 			t.Errorf("%s: got %d %s, want 500 naming %s", path, resp.Code, resp.Body, object)
 		}
 	}
-	require.Contains(t, s.Get("/api/v1/status/tsdb/blocks", nil).Body, all.Raw[0].Sources[0].String())
+	require.Contains(t, s.Get("/api/v1/status/tsdb/blocks", nil).Body, all[0].Sources[0].String())
 }
 
 func TestBucketUnavailable(t *testing.T) {

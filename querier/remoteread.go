@@ -113,9 +113,14 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	if err := checkReplicaStored(view, r); err != nil { // First, because the errors below advise allow_expired.
 		return err
 	}
-	blocks, matchers := view.Compacted(s.tenantReplicaLabels(r.tenant)), r.Matchers
-	aggregates := blocks.Fallback[len(blocks.Fallback)-1] // the coarsest resolution outlives the others
-	candidates := slices.Concat(blocks.Live, aggregates)
+	periods := view.Periods(s.tenantReplicaLabels(r.tenant))
+	matchers := r.Matchers
+	candidates := slices.Clone(periods.Raw())
+	for _, p := range periods.All() {
+		if m := p.Coarsest().Block; m != nil { // It has every series that any resolution has.
+			candidates = append(candidates, m)
+		}
+	}
 	block.Sort(candidates)
 	for _, m := range slices.Backward(candidates) {
 		if m.From > r.end || m.To <= r.start || m.Err() != nil {
@@ -126,7 +131,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 			if m.Resolution == 0 {
 				break
 			}
-			err := s.eachExpired(ctx, r.tenant, blocks.Live, m, permitted, m.TimeRange(),
+			err := s.eachExpired(ctx, r.tenant, periods.Raw(), m, permitted, m.TimeRange(),
 				func(labels.Labels, int64, int64) { expired = true })
 			if err != nil {
 				return err

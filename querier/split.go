@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/lru"
@@ -141,14 +140,14 @@ func (s *splitter) estimate(
 	}
 	work, vectorizable := map[*plan.Scan]split.Work{}, plan.VectorizableScans(root)
 	for _, sc := range scans {
-		req := plan.Request{Scan: sc, Aliases: s.stores.metricAliases(ctx, sc.Matchers)}
-		blocks := s.stores.compacted(ctx, view, tenantID, req.Selectors())
-		usable := blocks
-		if sc.KeepsReplicas || requestOptions(ctx).NoDedup {
-			usable = catalog.Compacted{Live: blocks.Live}
+		req := plan.Request{Scan: sc, Aliases: s.stores.metricAliases(ctx, sc.Matchers), MaxResolution: maxResolution(ctx)}
+		if requestOptions(ctx).NoDedup {
+			req.Scan = new(*sc)
+			req.KeepsReplicas = true
 		}
-		w := split.Estimate(sc, req.Aliases, usable, slices.Contains(vectorizable, sc))
-		if r := w.RecentRange(blocks, s.opts.Now().UnixMilli()); r.From < r.To {
+		periods := view.Periods(s.stores.tenantReplicaLabels(tenantID), req.Selectors()...)
+		w := split.Estimate(req, periods, slices.Contains(vectorizable, sc))
+		if r := w.RecentRange(periods, s.opts.Now().UnixMilli()); r.From < r.To {
 			n, err := s.recentSeries(ctx, tenantID, sc)
 			if err != nil {
 				return nil, err

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"sort"
 	"sync"
 	"time"
 
@@ -125,18 +124,12 @@ func (s *stores) withBucketTimeout(ctx context.Context) (context.Context, contex
 	return context.WithTimeout(ctx, time.Duration(float64(time.Until(end))*s.cfg.BucketTimeoutRatio))
 }
 
-// compacted returns the blocks that are fully compacted for the selectors, up to the request's maximum resolution.
-func (s *stores) compacted(
-	ctx context.Context, view *store.View, tenant string, selectors [][]*labels.Matcher,
-) catalog.Compacted {
-	blocks := view.Compacted(s.tenantReplicaLabels(tenant), selectors...)
-	if coarsest := requestOptions(ctx).MaxResolution; coarsest != nil {
-		n := sort.Search(len(blocks.Downsampled), func(i int) bool {
-			return downsample.Resolutions[i].Width > coarsest.Milliseconds()
-		})
-		blocks.Downsampled, blocks.Fallback = blocks.Downsampled[:n], blocks.Fallback[:n]
+// maxResolution returns the width of the coarsest aggregates that a request may read, in ms.
+func maxResolution(ctx context.Context) int64 {
+	if limit := requestOptions(ctx).MaxResolution; limit != nil {
+		return max(0, limit.Milliseconds())
 	}
-	return blocks
+	return downsample.Coarsest().Width
 }
 
 // eachExpired calls f for the series of the downsampled day m whose samples have expired from the raw blocks; see

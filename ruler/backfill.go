@@ -505,7 +505,7 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 		switch {
 		case err != nil:
 			return nil, err
-		case reason != "" || slices.ContainsFunc(masks, func(id ulid.ULID) bool { return !m.HasSource(id) }):
+		case reason != "" || slices.ContainsFunc(masks, func(id ulid.ULID) bool { return !m.IsExemptFrom(id) }):
 			return nil, errChanged
 		case b.mode != replacing:
 			ops := joinBackfills(v, masks, target)

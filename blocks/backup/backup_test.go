@@ -127,7 +127,11 @@ func (e *env) expect(want string) {
 func (e *env) expectHourly(want string) {
 	e.Helper()
 	found, reader := map[string]bool{}, scan.NewReader(rangecache.Uncached(e.live), 1<<20, nil)
-	for _, m := range catalog.Fallbacks(e.listing().Downsampled, nil, nil)[1] {
+	for _, p := range catalogtest.Periods(e.listing().Downsampled).All() {
+		m := p.Coarsest().Block
+		if m == nil {
+			continue
+		}
 		require.NoError(e, reader.EachAggregated(e.Context(), tenant, m, nil, func(labels.Labels) bool { return true },
 			m.TimeRange(), func(ls labels.Labels, t, _ int64) { found[fmt.Sprint(ls.Get("id"), (t-start)/hour)] = true }))
 	}
@@ -583,9 +587,9 @@ func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 			e.write(3, "a")
 			e.settle()
 			e.expectHourly("a1 a25 b1 b25")
-			compacted := catalog.Compacted{Live: catalog.Live(e.listing().Raw)}
-			_, expired := compacted.Expired(block.UTCDays.Day(start), selector("b"))
-			require.True(t, expired, "queries ignore the day's aggregates")
+			period := e.listing().Periods(catalog.PeriodOptions{}).At(block.UTCDays.Day(start))
+			read := catalog.Read{Selectors: [][]*labels.Matcher{selector("b")}, MaxResolution: time.Hour.Milliseconds()}
+			require.True(t, period.Choices(read).DownsampledOnly, "queries ignore the day's aggregates")
 
 			if fromBackup {
 				e.restore(1)
@@ -640,7 +644,7 @@ func TestRebuildKeepsAggregatesIfOnlySomeInputsSurvive(t *testing.T) {
 			e.expect(want)
 			e.expectHourly("a1 b3")
 			l := e.listing()
-			require.Len(t, catalog.DownsampledOnly(catalog.Live(l.Raw), l.Downsampled), lostInputs)
+			require.Len(t, l.Periods(catalog.PeriodOptions{}).All()[0].DownsampledOnly(), lostInputs)
 		})
 	}
 }

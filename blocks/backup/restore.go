@@ -498,9 +498,10 @@ func (r *restorer) warnOfSettings(saved, live blocks) {
 	settings := cmp.Or(r.live.Version.Settings, &catalog.Settings{})
 	rules, _ := retention.Parse(settings.Retention) // A compactor has parsed them.
 	all := slices.Concat(saved, live)
-	aggregates := all.without(all.at(0)...)
+	restored := catalog.Listing{Raw: all.at(0), Downsampled: all.without(all.at(0)...)}
+	periods := restored.Periods(catalog.PeriodOptions{ReplicaLabels: settings.ReplicaLabels})
 	for _, m := range saved {
-		if m.AffectedBy(rules.Deletable(m, aggregates, r.dst.Now())) {
+		if m.AffectedBy(rules.Deletable(periods.Of(m), m, r.dst.Now())) {
 			r.note("warn", fmt.Sprintf("retention %q hides some of this data, and will delete it", settings.Retention))
 		}
 		lostReplicas := func(o *block.Manifest) bool { return m.HasHAReplicas(o.ReplicaLabels) }
@@ -637,7 +638,7 @@ func (r *restorer) rewrite(ctx context.Context, m *block.Manifest) (*block.Manif
 		return build.PlanRewrite(in).Write(ctx, out)
 	}
 	return build.Write(ctx, out, build.Input{
-		From: m.From, To: m.To, Blocks: []build.Block{in}, Sources: m.Sources, Now: r.dst.Now().UnixMilli(),
+		From: m.From, To: m.To, Blocks: []build.Block{in}, Now: r.dst.Now().UnixMilli(),
 		KeepReplicaLabels:   m.SingleReplicaLabels,
 		TenantReplicaLabels: cmp.Or(r.live.Version.Settings, &catalog.Settings{}).ReplicaLabels,
 	})

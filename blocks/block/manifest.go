@@ -316,11 +316,13 @@ func (m *Manifest) SupersedesAll(live []*Manifest) bool {
 	return !slices.ContainsFunc(Overlapping(live, m.From, m.To), notSuperseded)
 }
 
-// NewestSourceTime returns the timestamp in the ULID of the newest source, in Unix milliseconds. It approximates when
-// that data first reached the bucket.
-func (m *Manifest) NewestSourceTime() (newest int64) {
+// NewestSourceTime returns the newest timestamp up to limit in the ULIDs of the sources, in Unix milliseconds. It
+// approximates when that data first reached the bucket.
+func (m *Manifest) NewestSourceTime(limit int64) (newest int64) {
 	for _, id := range m.Sources {
-		newest = max(newest, int64(id.Time()))
+		if created := int64(id.Time()); created <= limit {
+			newest = max(newest, created)
+		}
 	}
 	return newest
 }

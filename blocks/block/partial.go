@@ -19,6 +19,14 @@ func (m *Manifest) filesWithSamples() []File {
 	return slices.Concat(m.Data, m.Projections())
 }
 
+// OmittedAmong returns those of the metrics that the block may have omitted to save space.
+func (m *Manifest) OmittedAmong(metrics []string) []string {
+	if !m.Partial() {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Clone(metrics), m.HasMetric)
+}
+
 // HasMetric reports whether the block stores a metric.
 func (m *Manifest) HasMetric(metric string) bool {
 	return !Contains(m.Omitted, metric) &&

@@ -142,8 +142,11 @@ func AttachTombstones(blocks []*Manifest, tombstones []*Tombstone) []*Manifest {
 
 // Masks reports whether the tombstone overlaps the block and has not been applied to it.
 func (t *Tombstone) Masks(m *Manifest) bool {
-	return t.TimeRange().Overlaps(m.TimeRange()) && !m.HasSource(t.ID)
+	return t.TimeRange().Overlaps(m.TimeRange()) && !m.IsExemptFrom(t.ID)
 }
+
+// IsExemptFrom reports whether a tombstone has been applied to the block, or precedes its import.
+func (m *Manifest) IsExemptFrom(tombstone ulid.ULID) bool { return m.HasSource(tombstone) }
 
 // Splits reports whether the tombstone starts or ends within a day. The day's aggregates must then be computed again
 // from raw samples. A sample at midnight is aggregated on its own, so it may fall on either side.

@@ -108,10 +108,9 @@ func PlanMonth(blocks []Block) *Plan {
 	}
 	p := planCopy(m, in, bindRewriter)
 	p.finish = func(m *block.Manifest) {
+		metrics := m.MetricNames()
 		for i, b := range blocks {
-			if b.Partial() {
-				m.Days[i].Omitted = slices.DeleteFunc(m.MetricNames(), b.HasMetric)
-			}
+			m.Days[i].Omitted = b.OmittedAmong(metrics)
 		}
 	}
 	return p
@@ -135,10 +134,6 @@ func mergeManifests(blocks []Block) *block.Manifest {
 	first := blocks[0]
 	m := &block.Manifest{
 		From: first.From, To: first.To, OmittedBytes: first.OmittedBytes, Kinds: map[string]block.AggregateKind{},
-	}
-	// Take every version's sources, even IDs of completed tombstones, so that the result supersedes them all.
-	for _, b := range blocks {
-		m.Sources = append(m.Sources, b.Sources...)
 	}
 	inherit(m, blocks, true)
 	for _, b := range blocks {

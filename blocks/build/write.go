@@ -35,7 +35,7 @@ type Input struct {
 	Blocks     []Block
 	// Omit, if set, selects series of TSDBBlocks to leave out.
 	Omit func(labels.Labels) bool
-	// Sources are the IDs of the original TSDB blocks, in any order; see block.Manifest.
+	// Sources are those of TSDBBlocks, in any order; see block.Manifest. Those of Blocks are inherited.
 	Sources []ulid.ULID
 	// Replacement, if set, is that of the results in TSDBBlocks. Its ID must be among Sources.
 	Replacement *block.Replacement
@@ -228,11 +228,12 @@ const (
 	maxLargeMetrics       = 256
 )
 
-// inherit copies the inputs' replacements and retention filters to m and, if addTombstones is set, adds their
+// inherit copies the inputs' sources, replacements and retention filters to m and, if addTombstones is set, adds their
 // tombstones to its sources. A filter that only some inputs have moves to PartiallyExpired. Keeping it in Expired would
 // hide the other inputs' samples, which may not have been downsampled yet.
 func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 	for _, b := range inputs {
+		m.Sources = append(m.Sources, b.Sources...)
 		m.Replacements = block.Replacements(m, b.Manifest)
 		m.ImportedModel = m.ImportedModel || b.ImportedModel
 		m.MixedMetrics = source.Union(m.MixedMetrics, b.MixedMetrics)

@@ -170,28 +170,6 @@ func (l Listing) WithTombstones(tombstones []*block.Tombstone) Listing {
 	return l
 }
 
-// WithSpares returns l with the retired blocks that a corrupt one has replaced among the live ones; see NewLiveSet.
-func (l Listing) WithSpares(isCorrupt func(*block.Manifest) bool) Listing {
-	add := func(live []*block.Manifest) []*block.Manifest {
-		corrupt := slices.DeleteFunc(slices.Clone(live), func(m *block.Manifest) bool { return !isCorrupt(m) })
-		blocks := slices.Clone(live)
-		for _, spare := range l.Retired {
-			replaced := func(m *block.Manifest) bool {
-				// Aggregates are used only for the sources that they list, so any of the day can stand in for unknown ones.
-				unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == spare.TimeRange()
-				return m.Resolution == spare.Resolution && (m.Supersedes(spare) || unknownAggregates)
-			}
-			if spare.Err() == nil && slices.ContainsFunc(corrupt, replaced) {
-				blocks = append(blocks, spare)
-			}
-		}
-		block.Sort(blocks)
-		return blocks
-	}
-	l.Raw, l.Downsampled = add(l.Raw), add(l.Downsampled)
-	return l
-}
-
 // WithoutDroppedReplicas returns l as it will be once the operations of KindDeduplication have retired their targets.
 func (l Listing) WithoutDroppedReplicas() Listing {
 	targets, raw := Targets(l.Version.Active(KindDeduplication)), l.Raw
@@ -205,19 +183,6 @@ func (l Listing) WithoutDroppedReplicas() Listing {
 		}
 	}
 	return l
-}
-
-// WithoutExpired returns views of blocks without the series that operations of KindRetention hide. It leaves alone the
-// raw blocks of a day that has since received samples, which queries must be able to merge with them.
-func (l Listing) WithoutExpired(blocks []*block.Manifest) []*block.Manifest {
-	targets := Targets(l.Version.Active(KindRetention))
-	blocks = slices.Clone(blocks)
-	for i, m := range blocks {
-		if filter, ok := targets[RefOf(m)]; ok && (m.Resolution > 0 || m.SupersedesAll(l.Raw)) {
-			blocks[i] = m.Without(filter)
-		}
-	}
-	return blocks
 }
 
 // SplitHeld separates the blocks of the backfills that can still be undone from the others.

@@ -1,15 +1,13 @@
 package catalog
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/downsample"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Live returns the blocks that hold each source once, sorted by start time. It omits a block if others that cover its
@@ -27,48 +25,6 @@ func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 		}
 	}
 	return live
-}
-
-// LiveSet separates the blocks that queries should read from superseded and corrupt ones. Lists are sorted by time.
-type LiveSet struct {
-	Intact []*block.Manifest // Blocks with no known corruption.
-	Live   []*block.Manifest // Intact blocks that are not superseded.
-	// Unreadable lists the corrupt blocks whose samples are not all available from Live.
-	Unreadable []*block.Manifest
-}
-
-// NewLiveSet classifies blocks, which must be sorted by start time. isCorrupt reports whether a block has a missing or
-// corrupt file. Such a block supersedes nothing, so its inputs become live again if they still exist.
-func NewLiveSet(blocks []*block.Manifest, isCorrupt func(*block.Manifest) bool) (s LiveSet) {
-	var corrupt []*block.Manifest
-	for _, m := range blocks {
-		if m.Err() != nil || isCorrupt(m) {
-			corrupt = append(corrupt, m)
-		} else {
-			s.Intact = append(s.Intact, m)
-		}
-	}
-	s.Live = Live(s.Intact)
-	for _, m := range corrupt {
-		live := block.Overlapping(s.Live, m.From, m.To)
-		unavailable := func(id ulid.ULID) bool {
-			// Any overlapping block with this source has all of its samples for m's range, because within a day a TSDB
-			// block is never split across several blocks.
-			return !slices.ContainsFunc(live, func(o *block.Manifest) bool { return o.HasSource(id) })
-		}
-		if m.Err() != nil || slices.ContainsFunc(m.Sources, unavailable) {
-			s.Unreadable = append(s.Unreadable, m)
-		}
-	}
-	return s
-}
-
-// Queryable returns the live and unreadable blocks. The latter are included so that queries fail instead of silently
-// omitting data.
-func (s *LiveSet) Queryable() []*block.Manifest {
-	blocks := slices.Concat(s.Live, s.Unreadable)
-	block.Sort(blocks)
-	return blocks
 }
 
 // containSources reports whether every source appears in some block that covers [from, to).
@@ -97,122 +53,39 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 	return true
 }
 
-// FullyCompacted selects from blocks those that a query can read without merging: each is deduplicated by replicaLabels
-// and supersedes every block in live that it overlaps. Inputs and result are sorted by time; the result has no
-// overlaps.
-func FullyCompacted(blocks, live []*block.Manifest, replicaLabels []string) (compacted []*block.Manifest) {
-	for _, m := range blocks {
-		overlapsPrevious := len(compacted) > 0 && compacted[len(compacted)-1].To > m.From
-		if overlapsPrevious || !m.Deduplicated(replicaLabels) {
+// Uploaded returns the TSDB blocks whose samples the raw blocks hold as they were received.
+func Uploaded(raw []*block.Manifest) series.BlockSet {
+	uploaded := series.BlockSet{}
+	for _, m := range raw {
+		if len(m.ReplicaLabels) > 0 {
 			continue
 		}
-		for len(live) > 0 && live[0].To <= m.From {
-			live = live[1:]
-		}
-		if m.SupersedesAll(live) {
-			compacted = append(compacted, m)
+		for _, id := range m.Sources {
+			uploaded[id] = struct{}{}
 		}
 	}
-	return compacted
+	return uploaded
 }
 
-// Compacted holds a tenant's fully compacted blocks at each resolution, sorted by start time.
-type Compacted struct {
-	Raw         []*block.Manifest
-	Downsampled [][]*block.Manifest // Indexed like downsample.Resolutions.
-
-	// Live lists all raw blocks that queries read, whether fully compacted or not.
-	Live []*block.Manifest
-	// Fallback holds the result of Fallbacks. Queries use it for days that Downsampled lacks and whose raw data
-	// expired.
-	Fallback [][]*block.Manifest
+// WithoutServed returns the raw blocks that add something to the TSDB blocks that ingesters serve.
+func WithoutServed(raw []*block.Manifest, served series.BlockSet) []*block.Manifest {
+	isUnserved := func(id ulid.ULID) bool { return !served.Has(id) }
+	return where(raw, func(m *block.Manifest) bool {
+		return len(m.Sources) == 0 || slices.ContainsFunc(m.Sources, isUnserved)
+	})
 }
 
-// Fallbacks returns the best available downsampled block for each resolution and day, even if it lacks samples that
-// were backfilled later. It prefers deduplicated blocks. As a last resort it returns a corrupt block, so that queries
-// for that day fail. Both inputs must be sorted by start time. The result is indexed like downsample.Resolutions.
-func Fallbacks(intact, corrupt []*block.Manifest, replicaLabels []string) (byResolution [][]*block.Manifest) {
-	hasHAReplicas := func(m *block.Manifest) bool { return m.HasHAReplicas(replicaLabels) }
-	deduplicated := slices.DeleteFunc(slices.Clone(intact), hasHAReplicas)
-	for _, res := range downsample.Resolutions {
-		candidates := slices.DeleteFunc(slices.Concat(deduplicated, intact, corrupt), func(m *block.Manifest) bool {
-			return m.Resolution != res.Width
-		})
-		slices.SortStableFunc(candidates, func(a, b *block.Manifest) int { return cmp.Compare(a.From, b.From) })
-		sameDay := func(a, b *block.Manifest) bool { return a.From == b.From }
-		byResolution = append(byResolution, slices.CompactFunc(candidates, sameDay))
-	}
-	return byResolution
-}
-
-// DownsampledOnly returns the downsampled blocks that may contain series that have expired from the live raw blocks,
-// sorted by start time. It omits a block if one of a coarser resolution has all of its series for that day.
-func DownsampledOnly(live, downsampled []*block.Manifest) (out []*block.Manifest) {
-	compacted, coarser := Compacted{Live: live}, map[int64]*block.Manifest{}
-	for _, blocks := range slices.Backward(Fallbacks(downsampled, nil, nil)) {
-		for _, m := range blocks {
-			raw, expired := compacted.Expired(m.TimeRange(), nil)
-			covers := func(o *block.Manifest) bool { return o != nil && o.Covers(m, nil) && !m.Exceeds(o, nil) }
-			if expired && !m.Partial() && !covers(raw) && !covers(coarser[m.From]) {
-				out, coarser[m.From] = append(out, m), m
-			}
+// IsImported reports whether the daily blocks of a day have all of the given sources. It ignores the times in their
+// IDs, which are those of an import. raw must be sorted by start time.
+func IsImported(raw []*block.Manifest, day block.TimeRange, sources []ulid.ULID) bool {
+	imported := map[string]bool{}
+	for _, m := range block.Overlapping(raw, day.From, day.To) {
+		if m.TimeRange() != day {
+			continue
+		}
+		for _, id := range m.Sources {
+			imported[string(id.Entropy())] = true
 		}
 	}
-	block.Sort(out)
-	return out
-}
-
-// Expired reports whether raw samples of matching series in tr have expired, or no raw block overlaps tr. In the first
-// case it also returns the affected block.
-func (c *Compacted) Expired(tr block.TimeRange, matchers []*labels.Matcher) (*block.Manifest, bool) {
-	overlapping := block.Overlapping(c.Live, tr.From, tr.To)
-	for _, m := range overlapping {
-		if len(m.Missing(matchers)) > 0 {
-			return m, true
-		}
-	}
-	return nil, len(overlapping) == 0
-}
-
-// ExpiredSeries returns a predicate for the series of a day that may have aggregates but no raw samples, or nil if no
-// series that satisfies matchers can be one. Such a series cannot take new samples, because its aggregates would be
-// replaced by those of the new samples alone. The predicate goes by the selectors that have expired, so it also holds
-// for series that never existed. raw and downsampled are live blocks, sorted by start time.
-func ExpiredSeries(
-	day block.TimeRange, raw, downsampled []*block.Manifest, matchers []*labels.Matcher,
-) func(labels.Labels) bool {
-	raw = block.Overlapping(raw, day.From, day.To)
-	var missing []block.Filter
-	for _, m := range raw {
-		missing = block.UnionFilters(missing, m.Missing(matchers))
-	}
-	if len(raw) == 0 { // The raw block was deleted by hand.
-		missing = []block.Filter{{{Hidden: true}}}
-	}
-	var hidden [][]block.Filter // by downsampled block
-	for _, m := range block.Overlapping(downsampled, day.From, day.To) {
-		if !m.Partial() && m.MayContain(matchers) { // A partial block never stands in for raw samples.
-			hidden = append(hidden, m.Hidden(matchers))
-		}
-	}
-	if len(missing) == 0 || len(hidden) == 0 {
-		return nil
-	}
-	return func(ls labels.Labels) bool {
-		hides := func(f block.Filter) bool { return f.Hides(ls) }
-		retains := func(filters []block.Filter) bool { return !slices.ContainsFunc(filters, hides) }
-		return !retains(missing) && slices.ContainsFunc(hidden, retains)
-	}
-}
-
-// NewCompacted selects the fully compacted blocks among the intact raw and downsampled ones. live holds the raw blocks
-// that queries read. NewCompacted leaves Fallback unset.
-func NewCompacted(raw, live, downsampled []*block.Manifest, replicaLabels []string) Compacted {
-	c := Compacted{Raw: FullyCompacted(raw, live, replicaLabels), Live: live}
-	for _, res := range downsample.Resolutions {
-		otherResolution := func(m *block.Manifest) bool { return m.Resolution != res.Width }
-		candidates := slices.DeleteFunc(slices.Clone(downsampled), otherResolution)
-		c.Downsampled = append(c.Downsampled, FullyCompacted(candidates, live, replicaLabels))
-	}
-	return c
+	return !slices.ContainsFunc(sources, func(id ulid.ULID) bool { return !imported[string(id.Entropy())] })
 }

@@ -27,7 +27,12 @@ func TestLiveSet(t *testing.T) {
 			names[m], corrupt[m] = name, corruptFile
 		}
 		block.Sort(blocks)
-		set := NewLiveSet(blocks, func(m *block.Manifest) bool { return corrupt[m] })
+		periods := Listing{Raw: blocks}.Periods(PeriodOptions{IsCorrupt: func(m *block.Manifest) bool { return corrupt[m] }})
+		var unreadable, current []*block.Manifest
+		for _, p := range periods.All() {
+			unreadable = append(unreadable, p.Unreadable...)
+			current = append(current, p.Current()...)
+		}
 
 		format := func(blocks []*block.Manifest) (out []string) {
 			for _, m := range blocks {
@@ -36,7 +41,7 @@ func TestLiveSet(t *testing.T) {
 			return out
 		}
 		return fmt.Sprintf("live: %v\nunreadable: %v\nfully compacted: %v\n",
-			format(set.Live), format(set.Unreadable), format(FullyCompacted(set.Intact, set.Queryable(), nil)))
+			format(periods.Received()), format(unreadable), format(current))
 	})
 }
 
@@ -53,5 +58,8 @@ func parseBlock(t *testing.T, spec string) *block.Manifest {
 	for source := range strings.SplitSeq(sources, ",") {
 		m.Sources = append(m.Sources, ulid.ULID{source[0]})
 	}
+	m.ID = ulid.Make()
+	_, err = m.Encode("tenant") // Gives it a name.
+	require.NoError(t, err)
 	return m
 }

@@ -237,6 +237,14 @@ func (v *Version) Retention() []string {
 	return v.Settings.Retention
 }
 
+// ReplicaLabels returns the sorted replica labels that a compactor last recorded.
+func (v *Version) ReplicaLabels() []string {
+	if v.Settings == nil {
+		return nil
+	}
+	return v.Settings.ReplicaLabels
+}
+
 func setOf[T comparable](list []T) map[T]bool {
 	set := make(map[T]bool, len(list))
 	for _, e := range list {

@@ -95,6 +95,7 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 	if e.inventory, err = inventory.Load(ctx, cfg.Catalog, cfg.Tenant, nil); err != nil {
 		return err
 	}
+	e.periods = e.inventory.Visible(cfg.ReplicaLabels)
 	v := cfg.Catalog.LastSeen(cfg.Tenant)
 	if err := cmp.Or(v.CheckOpen(cfg.Tenant), v.CheckFullyRestored()); err != nil {
 		return err
@@ -149,6 +150,7 @@ type exporter struct {
 
 	mu              sync.Mutex // Guards the fields below while days are exported.
 	inventory       *inventory.Inventory
+	periods         *catalog.Periods // Of inventory.
 	doneDays        int
 	exportedSamples int64
 	dedupOnly       []string // Days exported deduplicated because the individual HA replicas are gone.
@@ -204,7 +206,7 @@ func (e *exporter) showProgress(totalDays int, status string) {
 }
 
 func (e *exporter) plan(timeRange block.TimeRange, width int64) sources {
-	return planSources(e.inventory.Days(), timeRange, width, e.ReplicaLabels, e.Now().UnixMilli())
+	return planSources(e.periods, timeRange, width, e.ReplicaLabels, e.Now().UnixMilli())
 }
 
 // reloadAndPlan plans a day from a fresh listing, because compactors may delete blocks during a long export.
@@ -216,6 +218,7 @@ func (e *exporter) reloadAndPlan(ctx context.Context, timeRange block.TimeRange,
 		return p, err
 	}
 	e.inventory = next
+	e.periods = next.Visible(e.ReplicaLabels)
 	p = e.plan(timeRange, width)
 	if len(e.ReplicaLabels) == 0 && p.deduplicated() {
 		e.dedupOnly = append(e.dedupOnly, cliutil.Day(timeRange.From))

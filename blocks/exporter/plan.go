@@ -39,8 +39,9 @@ type dayPlan struct {
 
 // planDay selects the blocks for tr, which must lie within one day, deduplicating by replicaLabels if any are given.
 // now is in Unix milliseconds.
-func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, now int64) dayPlan {
-	live := block.Overlapping(set.Live, tr.From, tr.To)
+func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []string, now int64) dayPlan {
+	received := periods.Received()
+	live := block.Overlapping(received, tr.From, tr.To)
 	if len(live) == 0 {
 		return dayPlan{TimeRange: tr}
 	}
@@ -50,7 +51,12 @@ func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, no
 	}
 	candidates := live
 	if len(replicaLabels) > 0 {
-		candidates = block.Overlapping(catalog.FullyCompacted(set.Intact, set.Live, replicaLabels), tr.From, tr.To)
+		candidates = nil
+		for _, period := range periods.Overlapping(tr) {
+			if period.Deduplicated.State == catalog.Current {
+				candidates = append(candidates, period.Deduplicated.Block)
+			}
+		}
 	}
 	if len(candidates) == 1 && candidates[0].From <= p.From && candidates[0].To >= p.To {
 		p.direct = candidates[0]
@@ -60,7 +66,7 @@ func planDay(set catalog.LiveSet, tr block.TimeRange, replicaLabels []string, no
 	if len(replicaLabels) > 0 {
 		from, to = dedup.ReadRange(from, to, now)
 	}
-	p.inputs = block.Overlapping(set.Live, from, to+1)
+	p.inputs = block.Overlapping(received, from, to+1)
 	return p
 }
 
@@ -74,28 +80,27 @@ type sources struct {
 	err                  error // Non-nil if a block that the day needs is unusable.
 }
 
-// planSources selects from blocks, which are sorted and split into days, those for tr at a resolution of width
-// milliseconds, or 0 for raw samples. See planDay for the other arguments.
-func planSources(blocks []*block.Manifest, tr block.TimeRange, width int64, replicaLabels []string, now int64) sources {
-	var raw, intact, corrupt []*block.Manifest
-	for _, m := range blocks {
-		switch {
-		case m.Resolution == 0:
-			raw = append(raw, m)
-		case width == 0 || m.Resolution > width || !m.TimeRange().Overlaps(tr):
-		case m.Err() != nil:
-			corrupt = append(corrupt, m)
-		default:
-			intact = append(intact, m)
+// planSources selects the blocks for tr at a resolution of width milliseconds, or 0 for raw samples. See planDay for
+// the other arguments.
+func planSources(periods *catalog.Periods, tr block.TimeRange, width int64, replicaLabels []string, now int64) sources {
+	day := periods.At(block.UTCDays.Day(tr.From))
+	s := sources{dayPlan: planDay(periods, tr, replicaLabels, now), live: block.Overlapping(day.Received, tr.From, tr.To)}
+	var corrupt []*block.Manifest
+	for _, a := range slices.Backward(day.Aggregates) {
+		if a.Width > width {
+			continue
+		}
+		switch a.State {
+		case catalog.Current:
+			s.current = append(s.current, a.Block)
+		case catalog.Corrupt:
+			corrupt = append(corrupt, a.Block)
+		}
+		if slices.Contains(a.Complete(), a.Block) {
+			s.downsampled = append(s.downsampled, a.Block)
 		}
 	}
-	set := catalog.NewLiveSet(raw, func(*block.Manifest) bool { return false })
-	s := sources{dayPlan: planDay(set, tr, replicaLabels, now), live: block.Overlapping(set.Live, tr.From, tr.To)}
-	for _, best := range slices.Backward(catalog.Fallbacks(intact, nil, replicaLabels)) {
-		s.current = append(s.current, catalog.FullyCompacted(best, set.Live, replicaLabels)...)
-		s.downsampled = append(s.downsampled, slices.DeleteFunc(best, (*block.Manifest).Partial)...)
-	}
-	needed := block.Overlapping(set.Unreadable, tr.From, tr.To)
+	needed := block.Overlapping(day.Unreadable, tr.From, tr.To)
 	if s.expired(nil) {
 		needed = slices.Concat(needed, corrupt, s.downsampled)
 	}
@@ -110,8 +115,8 @@ func planSources(blocks []*block.Manifest, tr block.TimeRange, width int64, repl
 
 // expired reports whether raw samples of matching series may have expired.
 func (s *sources) expired(matchers []*labels.Matcher) bool {
-	_, expired := (&catalog.Compacted{Live: s.live}).Expired(s.TimeRange, matchers)
-	return expired
+	hasExpired := func(m *block.Manifest) bool { return len(m.Missing(matchers)) > 0 }
+	return len(s.live) == 0 || slices.ContainsFunc(s.live, hasExpired)
 }
 
 // incomplete reports whether matching series may have expired from all sources.

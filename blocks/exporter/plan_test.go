@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 )
 
 // manifest returns a block covering [from, to) in hours since testDay, with one source per byte of sources.
@@ -55,13 +55,13 @@ func TestPlanDay(t *testing.T) {
 			nil, []*block.Manifest{original, backfill},
 		},
 	} {
-		set := catalog.NewLiveSet(c.blocks, func(*block.Manifest) bool { return false })
+		set := catalogtest.Periods(c.blocks, c.replicaLabels...)
 		p := planDay(set, tr, c.replicaLabels, now)
 		require.Equal(t, tr, p.TimeRange, c.name)
 		require.Same(t, c.direct, p.direct, c.name)
 		require.Equal(t, c.inputs, p.inputs, c.name)
 	}
-	set := catalog.NewLiveSet([]*block.Manifest{backfill}, func(*block.Manifest) bool { return false })
+	set := catalogtest.Periods([]*block.Manifest{backfill})
 	p := planDay(set, tr, nil, now)
 	require.Equal(t, backfill.TimeRange(), p.TimeRange, "range must be clipped to the data")
 }

@@ -72,7 +72,6 @@ func (d *rawDay) open(ctx context.Context) (err error) {
 	for _, m := range d.plan.inputs {
 		selected := m.OnlyMetrics(d.selectedMetrics(m))
 		in.Blocks = append(in.Blocks, build.Block{Manifest: selected, Reader: d.reader, Tenant: d.Tenant})
-		in.Sources = append(in.Sources, m.Sources...)
 	}
 	d.blockReader = scan.NewReader(scan.Dir(d.tempDir), tableCacheBytes, nil)
 	return disk.Guard(ctx, d.tempDir, disk.DefaultReserve, func(ctx context.Context) (err error) {

@@ -44,9 +44,10 @@ func (t *seriesTally) add(ls labels.Labels) {
 }
 
 func (im *importer) newRetentionCheck(d dayPlan) *retentionCheck {
+	day := im.periods.At(d.timeRange())
 	return &retentionCheck{
 		day:            d.timeRange(),
-		isExpired:      catalog.ExpiredSeries(d.timeRange(), im.live, im.downsampled, nil),
+		isExpired:      catalog.ExpiredSeries(day.TimeRange, day.Raw(), day.Downsampled(), nil),
 		outlivedFilter: im.Retention.PastAllRetention(d.to, im.Now()),
 	}
 }
@@ -71,7 +72,7 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	// The day is only partly imported, so it must not count as done: a later run has to report the rejected series
 	// again, or import them if their aggregates have expired.
 	in.Sources = deriveSources(untimed(in.Sources), fmt.Sprintf("without=%x", c.expired.hash), im.Now())
-	return c.visible && !sourcesOfDay(im.existing, c.day).containsAll(in.Sources), nil
+	return c.visible && !catalog.IsImported(im.existing, c.day, in.Sources), nil
 }
 
 // run classifies the series in blocks.

@@ -29,7 +29,7 @@ func (im *importer) fingerprint(b *sourceBlock, day block.TimeRange) string {
 		}
 	}
 	var expired []string // So may retention.
-	for _, m := range block.Overlapping(im.live, day.From, day.To) {
+	for _, m := range im.periods.At(day).Received {
 		for _, f := range slices.Concat(m.Expired, m.PartiallyExpired) {
 			expired = append(expired, fmt.Sprint(f))
 		}
@@ -65,23 +65,3 @@ func untimed(ids []ulid.ULID) []ulid.ULID {
 }
 
 const entropyBytes = 10
-
-// importedSources is a set of derived IDs that ignores their timestamps.
-type importedSources map[string]bool
-
-// sourcesOfDay returns the sources of the daily blocks for day. existing must be sorted by start time.
-func sourcesOfDay(existing []*block.Manifest, day block.TimeRange) importedSources {
-	set := importedSources{}
-	for _, m := range block.Overlapping(existing, day.From, day.To) {
-		for _, id := range m.Sources {
-			if m.TimeRange() == day {
-				set[string(id.Entropy())] = true
-			}
-		}
-	}
-	return set
-}
-
-func (s importedSources) containsAll(ids []ulid.ULID) bool {
-	return !slices.ContainsFunc(ids, func(id ulid.ULID) bool { return !s[string(id.Entropy())] })
-}

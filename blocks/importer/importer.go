@@ -136,9 +136,9 @@ type importer struct {
 
 	workDir      string
 	sourceBlocks map[ulid.ULID]*sourceBlock
-	manifestErr  error // Corrupt manifests in the destination.
-	// The tenant's complete raw blocks, those of them that are live, and its current downsampled blocks.
-	existing, live, downsampled []*block.Manifest
+	manifestErr  error             // Corrupt manifests in the destination.
+	periods      *catalog.Periods  // Of existing, and of the downsampled blocks.
+	existing     []*block.Manifest // The tenant's raw blocks that have all their files.
 	// tombstones are the tenant's deletions at the start of the import, except canceled ones.
 	tombstones []block.StoredTombstone
 	// active are those of them that still mask samples. Imported blocks list them as sources, and so are exempt.
@@ -190,12 +190,10 @@ func (im *importer) listDestination(ctx context.Context) (err error) {
 	if im.existing, err = im.filterComplete(ctx, listing.Raw); err != nil {
 		return err
 	}
-	downsampled := slices.DeleteFunc(listing.Downsampled, func(m *block.Manifest) bool { return m.Err() != nil })
 	// Aggregates make way for imported samples only if their deletion cannot be canceled anymore.
 	uncommitted := func(t *block.Tombstone) bool { return t.State != block.TombstoneCommitted }
-	downsampled = block.AttachTombstones(downsampled, slices.DeleteFunc(slices.Clone(im.active), uncommitted))
-	im.live, im.downsampled = catalog.Live(im.existing), slices.Concat(catalog.Fallbacks(downsampled, nil, nil)...)
-	block.Sort(im.downsampled)
+	downsampled := block.AttachTombstones(listing.Downsampled, slices.DeleteFunc(slices.Clone(im.active), uncommitted))
+	im.periods = catalog.Listing{Raw: im.existing, Downsampled: downsampled}.Periods(catalog.PeriodOptions{})
 	return nil
 }
 
@@ -358,7 +356,7 @@ func (im *importer) publish(ctx context.Context, m *block.Manifest) error {
 func (im *importer) maskingReplacements(ctx context.Context, m *block.Manifest) (ids []ulid.ULID, err error) {
 	l, err := im.Catalog.LoadRange(ctx, im.Tenant, m.TimeRange())
 	for _, r := range block.Replacements(l.Raw...) {
-		if !m.HasSource(r.ID) {
+		if !m.IsExemptFrom(r.ID) {
 			ids = append(ids, r.ID)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/oklog/ulid/v2"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
@@ -138,14 +139,13 @@ func planDay(
 	blocks []*sourceBlock, existing []*block.Manifest, from int64, fingerprint fingerprintFunc, now time.Time,
 ) dayPlan {
 	d := dayPlan{from: from, to: from + dayMillis}
-	imported := sourcesOfDay(existing, d.timeRange())
 	for _, b := range blocks {
 		tr := block.TSDBRange(b.BlockMeta)
 		if !tr.Overlaps(d.timeRange()) {
 			continue
 		}
 		sources := deriveSources(b.Compaction.Sources, fingerprint(b, d.timeRange()), now)
-		if !imported.containsAll(sources) {
+		if !catalog.IsImported(existing, d.timeRange(), sources) {
 			d.blocks, d.sources = append(d.blocks, b), append(d.sources, sources...)
 			fraction := float64(min(tr.To, d.to)-max(tr.From, d.from)) / float64(tr.To-tr.From)
 			d.bytes += int64(fraction * float64(b.bytes))

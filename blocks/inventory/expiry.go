@@ -53,21 +53,7 @@ func (inv *Inventory) Expired(
 	ctx context.Context, r *scan.Reader, rules retention.Rules, replicaLabels []string,
 	window time.Duration, now time.Time,
 ) (rows []Expiry, keptDays int, err error) {
-	isCorrupt := func(m *block.Manifest) bool { return m.Err() != nil }
-	downsampled := slices.DeleteFunc(slices.Clone(inv.listing.Downsampled), isCorrupt)
-	// The compactor completes partial blocks when the raw samples are due, so assume that it has done so.
-	raw := inv.LiveSet(Raw)
-	var rebuilt []*block.Manifest
-	for _, m := range catalog.FullyCompacted(raw.Intact, raw.Live, replicaLabels) {
-		complete, err := rules.FullDownsampling(m, downsampled, now, func(f block.Filter) (int64, error) {
-			return r.ReclaimableBytes(ctx, inv.tenant, m, f)
-		})
-		if err != nil {
-			return nil, 0, err
-		}
-		rebuilt = append(rebuilt, complete...)
-	}
-	downsampled = append(downsampled, rebuilt...)
+	periods := inv.listing.Periods(catalog.PeriodOptions{ReplicaLabels: replicaLabels})
 	resolutions := []string{Raw, "5m", "1h"}
 	for _, rule := range rules {
 		for _, resolution := range resolutions {
@@ -75,11 +61,14 @@ func (inv *Inventory) Expired(
 		}
 	}
 	cache, kept := map[string]int64{}, map[string]bool{}
-	withoutPartial := slices.DeleteFunc(slices.Clone(downsampled), (*block.Manifest).Partial)
 	for _, m := range inv.LiveBlocks() {
+		expected, unbudgeted, err := inv.futureStandIns(ctx, r, rules, periods.Of(m), now, cache)
+		if err != nil {
+			return nil, 0, err
+		}
 		resolution := slices.Index(resolutions, resolutionName(m))
-		due := rules.ExpiredByRule(m, withoutPartial, now) // What would expire without a size budget.
-		for i, filter := range rules.ExpiredByRule(m, downsampled, now) {
+		due := rules.ExpiredByRule(m, unbudgeted, now)
+		for i, filter := range rules.ExpiredByRule(m, expected, now) {
 			bytes, err := inv.reclaimableBytes(ctx, r, m, filter, cache)
 			if err != nil {
 				return nil, 0, err
@@ -99,6 +88,28 @@ func (inv *Inventory) Expired(
 		}
 	}
 	return slices.DeleteFunc(rows, func(e Expiry) bool { return e.Bytes == 0 }), len(kept), nil
+}
+
+// futureStandIns returns the stand-ins that a period will have once the compactor has caught up with the rules, and
+// those that it would have without a size budget.
+func (inv *Inventory) futureStandIns(
+	ctx context.Context, r *scan.Reader, rules retention.Rules, p *catalog.Period, now time.Time, cache map[string]int64,
+) (expected, unbudgeted []*block.Manifest, err error) {
+	completed, err := rules.FullDownsampling(p, now, func(f block.Filter) (int64, error) {
+		return inv.reclaimableBytes(ctx, r, p.Compacted(), f, cache)
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	expected = slices.Concat(p.StandIns(), completed)
+	for _, a := range p.Aggregates {
+		if !p.IsDownsampled(a) {
+			expected = append(expected, p.Planned(a))
+		} else if p.OmittedBytes(a) > 0 {
+			unbudgeted = append(unbudgeted, p.Planned(a))
+		}
+	}
+	return expected, slices.Concat(expected, unbudgeted), nil
 }
 
 // deletionTime returns the earliest end of the undo window for the series of m that expire under r, one of rules.

@@ -21,12 +21,14 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	if v.Settings != nil {
 		replicaLabels = v.Settings.ReplicaLabels
 	}
-	_, raw := v.SplitHeld(inv.listing.Raw)
-	_, candidates := v.SplitHeld(inv.LiveSet(resolution).Intact)
-	candidates = slices.DeleteFunc(candidates, func(m *block.Manifest) bool {
-		return m.TimeRange() != block.UTCDays.Days(m.TimeRange())[0]
-	})
-	blocks, upToDate := disjointBlocks(catalog.FullyCompacted(candidates, catalog.Live(raw), replicaLabels))
+	listing := inv.listing
+	_, listing.Raw = v.SplitHeld(listing.Raw)
+	var current []*block.Manifest
+	for _, day := range listing.Periods(catalog.PeriodOptions{ReplicaLabels: replicaLabels}).Days(block.UTCDays) {
+		current = append(current, day.Current()...)
+	}
+	current = slices.DeleteFunc(current, func(m *block.Manifest) bool { return resolutionName(m) != resolution })
+	blocks, upToDate := disjointBlocks(current)
 	for _, m := range blocks {
 		for _, f := range m.Files() {
 			if strings.TrimPrefix(strings.Split(f.Name, "/")[1], "replica_") == table { // See block.Manifest.FileDir.

@@ -44,14 +44,14 @@ func Load(ctx context.Context, cat *catalog.Catalog, tenant string, prev *Invent
 	return inv, nil
 }
 
-// Days returns the blocks of all resolutions, sorted by start time, with monthly blocks split into days and tombstones
-// attached. It omits what retention and deduplication hide from queries.
-func (inv *Inventory) Days() []*block.Manifest {
-	l := inv.listing.WithoutDroppedReplicas()
-	days := l.WithoutExpired(slices.Concat(l.Raw, l.Downsampled))
-	block.Sort(days)
-	return days
+// Visible returns the periods under the given replica labels, without what operations of retention and deduplication
+// hide from queries.
+func (inv *Inventory) Visible(replicaLabels []string) *catalog.Periods {
+	return inv.listing.WithoutDroppedReplicas().Periods(catalog.PeriodOptions{ReplicaLabels: replicaLabels}).Visible(nil)
 }
+
+// Days returns the live blocks of all resolutions, sorted by start time, with monthly blocks split into days.
+func (inv *Inventory) Days() []*block.Manifest { return inv.allBlocks }
 
 // Raw is the resolution name of blocks that are not downsampled.
 const Raw = "raw"
@@ -64,11 +64,16 @@ func resolutionName(m *block.Manifest) string {
 	return cmp.Or(res.Name, "unknown")
 }
 
-// LiveSet classifies the blocks of a resolution ("raw", "5m" or "1h") as live, that is, not superseded, or unreadable.
-func (inv *Inventory) LiveSet(resolution string) catalog.LiveSet {
-	otherResolution := func(m *block.Manifest) bool { return resolutionName(m) != resolution }
-	blocks := slices.DeleteFunc(slices.Clone(inv.allBlocks), otherResolution)
-	return catalog.NewLiveSet(blocks, func(*block.Manifest) bool { return false })
+// blocksAt returns the intact blocks of a resolution ("raw", "5m" or "1h") that are not superseded.
+func (inv *Inventory) blocksAt(resolution string) (blocks []*block.Manifest) {
+	periods := inv.listing.Periods(catalog.PeriodOptions{})
+	if resolution == Raw {
+		return periods.Received()
+	}
+	for _, p := range periods.All() {
+		blocks = append(blocks, p.Downsampled()...)
+	}
+	return slices.DeleteFunc(blocks, func(m *block.Manifest) bool { return resolutionName(m) != resolution })
 }
 
 // Values of Block.State.

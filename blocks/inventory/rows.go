@@ -29,7 +29,7 @@ func (inv *Inventory) Summary() Tenant {
 		t.From, t.To = utcTime(inv.Manifests[0].From), utcTime(last)
 		t.Bytes += m.Bytes()
 	}
-	for _, m := range inv.LiveSet(Raw).Live {
+	for _, m := range inv.blocksAt(Raw) {
 		t.Samples += m.Samples
 	}
 	return t

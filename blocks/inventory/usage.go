@@ -47,7 +47,7 @@ func formatPeriod(m *block.Manifest) string {
 
 // Periods returns the sorted days and months that have data at the named resolution.
 func (inv *Inventory) Periods(resolution string) (periods []string) {
-	for _, m := range inv.LiveSet(resolution).Live {
+	for _, m := range inv.blocksAt(resolution) {
 		if len(m.Data) > 0 && m.MayContain(nil) {
 			periods = append(periods, formatPeriod(m))
 		}
@@ -62,7 +62,7 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 	var rows []Usage
 	var blocks []*block.Manifest
 	var names []string
-	for _, m := range inv.LiveSet(resolution).Live {
+	for _, m := range inv.blocksAt(resolution) {
 		if formatPeriod(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/source"
 )
@@ -43,27 +44,32 @@ func (rules Rules) RawExpired(ls labels.Labels, to int64, now time.Time) *Rule {
 	return &rules[i]
 }
 
-// expired returns a filter that hides the expired series of m, or nil if there are none. A series expires only after it
-// has been downsampled to every coarser resolution that its rule still retains.
-func (rules Rules) expired(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {
+// Expired returns a filter that hides the expired series of m, a block of p, or nil if there are none. A series expires
+// only after it has been downsampled to every coarser resolution that its rule still retains.
+func (rules Rules) Expired(p *catalog.Period, m *block.Manifest, now time.Time) block.Filter {
+	return rules.expired(m, p.StandIns(), now)
+}
+
+// expired is like Expired for the given stand-ins, which may be hypothetical.
+func (rules Rules) expired(m *block.Manifest, standIns []*block.Manifest, now time.Time) block.Filter {
 	if m.Err() != nil && m.Resolution > 0 {
 		return nil // It is unknown which series the other resolutions share with it.
 	}
-	f := rules.filter(m, downsampled, now)
+	f := rules.filter(m, standIns, now)
 	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
 		return nil
 	}
-	return rules.keepMixed(f, m, downsampled, now)
+	return rules.keepMixed(f, m, standIns, now)
 }
 
 // keepMixed exempts from f, which has one clause per rule, the raw samples of mixed metrics for as long as their
 // aggregates are retained. Those may stand for only one of a series' writers; see block.Shard.MixedMetrics.
 func (rules Rules) keepMixed(
-	f block.Filter, m *block.Manifest, downsampled []*block.Manifest, now time.Time,
+	f block.Filter, m *block.Manifest, standIns []*block.Manifest, now time.Time,
 ) (exempted block.Filter) {
 	var names []string
-	for _, o := range downsampled {
-		if m.Resolution == 0 && o.TimeRange().Overlaps(m.TimeRange()) {
+	for _, o := range standIns {
+		if m.Resolution == 0 {
 			names = source.Union(names, o.MixedMetrics)
 		}
 	}
@@ -95,36 +101,29 @@ func matchAtLeast(metrics []string) *labels.Matcher {
 	return labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|"))
 }
 
-// ExpiredByRule returns one filter per rule, hiding the series of m that have expired under that rule. If m has
-// yet to be downsampled, they hide what will expire as soon as it is.
-func (rules Rules) ExpiredByRule(m *block.Manifest, downsampled []*block.Manifest, now time.Time) []block.Filter {
-	for _, res := range downsample.Resolutions {
-		exists := func(o *block.Manifest) bool { return o.Resolution == res.Width && o.Supersedes(m) }
-		if !slices.ContainsFunc(downsampled, exists) {
-			planned := &block.Manifest{From: m.From, To: m.To, Sources: m.Sources, Resolution: res.Width}
-			downsampled = append(slices.Clip(downsampled), planned)
-		}
-	}
-	f := rules.filter(m, downsampled, now)
+// ExpiredByRule returns one filter per rule, hiding the series of m that expire under that rule once its period has
+// the given stand-ins; see catalog.Period.StandIns.
+func (rules Rules) ExpiredByRule(m *block.Manifest, standIns []*block.Manifest, now time.Time) []block.Filter {
+	f := rules.filter(m, standIns, now)
 	filters := make([]block.Filter, len(rules))
 	for i := range rules {
 		filters[i] = slices.Clone(f)
 		for k := range f {
 			filters[i][k].Hidden = f[k].Hidden && k == i
 		}
-		filters[i] = rules.keepMixed(filters[i], m, downsampled, now)
+		filters[i] = rules.keepMixed(filters[i], m, standIns, now)
 	}
 	return filters
 }
 
-func (rules Rules) filter(m *block.Manifest, downsampled []*block.Manifest, now time.Time) (f block.Filter) {
+func (rules Rules) filter(m *block.Manifest, standIns []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
 		if r.matchers.Uses(m.ReplicaLabels) != "" { // The rule might match any series that its other matchers select.
 			removed := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
 			f = append(f, block.Clause{Series: slices.DeleteFunc(slices.Clone(r.matchers), removed)})
 			continue
 		}
-		hidden := r.pastRetention(m.Resolution, m.To, now) && (m.Partial() || r.isDownsampled(m, downsampled, f, now))
+		hidden := r.pastRetention(m.Resolution, m.To, now) && (m.Partial() || r.isDownsampled(m, standIns, f, now))
 		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden})
 	}
 	return f
@@ -172,10 +171,10 @@ func (rules Rules) PastAllRetention(to int64, now time.Time) block.Filter {
 
 // Deletable returns a filter for the series of m that the compactor should remove. The days of a monthly block are
 // rewritten together, so they become deletable together.
-func (rules Rules) Deletable(m *block.Manifest, downsampled []*block.Manifest, now time.Time) block.Filter {
+func (rules Rules) Deletable(p *catalog.Period, m *block.Manifest, now time.Time) block.Filter {
 	whole := *m.WholeBlock()
 	whole.ReplicaLabels = m.ReplicaLabels
-	return rules.expired(&whole, downsampled, now)
+	return rules.Expired(p, &whole, now)
 }
 
 // DeletableFrom returns the time at which the series of m that expire under r become Deletable.
@@ -186,16 +185,16 @@ func (r *Rule) DeletableFrom(m *block.Manifest) time.Time {
 // isDownsampled reports whether r's series in m also exist at every coarser resolution that r still retains, so that m
 // can drop them. preceding has one clause for each rule ahead of r; the series that those match are not r's.
 func (r *Rule) isDownsampled(
-	m *block.Manifest, downsampled []*block.Manifest, preceding block.Filter, now time.Time,
+	m *block.Manifest, standIns []*block.Manifest, preceding block.Filter, now time.Time,
 ) bool {
 	for _, res := range downsample.Resolutions {
 		covers := func(o *block.Manifest) bool {
-			return o.Resolution == res.Width && !o.Partial() && o.Supersedes(m) &&
+			return o.Resolution == res.Width &&
 				(m.Resolution > 0 || !o.SplitBy(o.MaskingTombstones(r.matchers))) && // It would lose whole intervals.
 				(!r.mayHaveExpired(o, preceding) || o.Covers(m, r.matchers))
 		}
 		required := res.Width > m.Resolution && !r.pastRetention(res.Width, m.To, now)
-		if required && !slices.ContainsFunc(downsampled, covers) {
+		if required && !slices.ContainsFunc(standIns, covers) {
 			return false
 		}
 	}
@@ -217,16 +216,4 @@ func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
 		}
 	}
 	return false
-}
-
-// Apply returns blocks with the series that have expired by now hidden. It does not modify its arguments.
-func (rules Rules) Apply(blocks, downsampled []*block.Manifest, now time.Time) []*block.Manifest {
-	if len(rules) == 0 {
-		return blocks
-	}
-	filtered := make([]*block.Manifest, 0, len(blocks))
-	for _, m := range blocks {
-		filtered = append(filtered, m.Without(rules.expired(m, downsampled, now)))
-	}
-	return filtered
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 )
 
 // Data past its retention period expires only after it has been downsampled. For job a, raw and 5m data must stay until
@@ -50,13 +51,14 @@ func TestExpired(t *testing.T) {
 		{"1h past retention", res1h, []*block.Manifest{res1h}, 30, true},
 	} {
 		now := time.UnixMilli(0).Add(time.Duration(1+c.age) * day)
-		f := rules.expired(c.manifest, c.downsampled, now)
+		period := catalogtest.Periods(append(c.downsampled, raw)).Of(raw)
+		f := rules.Expired(period, c.manifest, now)
 		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
 		require.False(t, hides(f, "x", "c"), "a series that matches no rule must not expire")
 		if c.manifest == raw {
 			require.False(t, hides(f, "x", "b"), "raw samples of job b must be retained forever")
 		}
-		f = rules.Deletable(c.manifest, c.downsampled, now)
+		f = rules.Deletable(period, c.manifest, now)
 		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
 	}
 }

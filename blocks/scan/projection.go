@@ -148,10 +148,7 @@ func (r *Reader) projectsOmitted(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
 ) (bool, error) {
 	for _, shard := range m.SplitShards(encoding.Shard{}) {
-		for _, metric := range shard.Projection.MatchingMetrics(matchers) {
-			if shard.HasMetric(metric) {
-				continue
-			}
+		for _, metric := range shard.OmittedAmong(shard.Projection.MatchingMetrics(matchers)) {
 			req := VectorRequest{Tenant: tenant, Metric: metric, Selectors: [][]*labels.Matcher{matchers}, Day: shard}
 			v, err := r.Vectors(ctx, req)
 			if err != nil {

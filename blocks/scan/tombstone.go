@@ -86,13 +86,12 @@ func (f *Fragment) rowInterval(t int64) block.TimeRange {
 	return block.TimeRange{From: t - f.width() + 1, To: t + 1}
 }
 
-// UnmaskedRanges returns the elements of times in which no tombstone masks stored samples of matching series. It reads
-// file metadata, because an attached tombstone proves nothing: if it matches no series in a block, the block is not
+// Unmasked returns the periods in whose current blocks no tombstone masks samples of matching series. It reads file
+// metadata, because an attached tombstone proves nothing: if it matches no series in a block, the block is not
 // rewritten and the tombstone stays attached.
-func (r *Reader) UnmaskedRanges(
-	ctx context.Context, tenant string, compacted catalog.Compacted, times []block.TimeRange,
-	matchers []*labels.Matcher,
-) []block.TimeRange {
+func (r *Reader) Unmasked(
+	ctx context.Context, tenant string, periods []*catalog.Period, matchers []*labels.Matcher,
+) []*catalog.Period {
 	memo := map[string]bool{}
 	matches := func(m *block.Manifest, tomb block.Tombstone) bool {
 		if slices.ContainsFunc(m.ReplicaLabels, tomb.UsesLabel) {
@@ -109,24 +108,18 @@ func (r *Reader) UnmaskedRanges(
 		}
 		return memo[key]
 	}
-	lists := append([][]*block.Manifest{compacted.Raw}, compacted.Downsampled...)
-	times = slices.Clone(times)
-	for _, m := range slices.Concat(lists...) {
-		tr, coarsest := m.TimeRange(), lists[len(lists)-1]
-		for _, tomb := range m.MaskingTombstones(matchers) {
-			// If the coarsest block for this time has everything that m has, yet nothing that matches the tombstone, m
-			// has no match either. That block is usually monthly, so one lookup replaces a lookup per day.
-			provesUnmasked := func(c *block.Manifest) bool {
-				return c.Supersedes(m) && !c.HasSource(tomb.ID) && c.Covers(m, matchers) && !m.Exceeds(c, matchers) &&
-					!c.Omits(block.Overlapping(compacted.Live, m.From, m.To), matchers) && !matches(c, *tomb)
-			}
-			if slices.ContainsFunc(times, tr.Overlaps) &&
-				!slices.ContainsFunc(block.Overlapping(coarsest, m.From, m.To), provesUnmasked) && matches(m, *tomb) {
-				times = slices.DeleteFunc(times, tr.Overlaps)
+	isMasked := func(p *catalog.Period) bool {
+		for _, m := range p.Current() {
+			for _, tomb := range m.MaskingTombstones(matchers) {
+				witness := p.Witness(m, tomb, matchers)
+				if (witness == nil || matches(witness, *tomb)) && matches(m, *tomb) {
+					return true
+				}
 			}
 		}
+		return false
 	}
-	return times
+	return slices.DeleteFunc(slices.Clone(periods), isMasked)
 }
 
 // MatchesTombstone reports whether file metadata shows samples within a tombstone's selector and time range. For a day
@@ -151,7 +144,7 @@ func (r *Reader) MatchesTombstone(
 		if err = r.EachFragment(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
 			err = readErr
 		}
-		if err == nil && !found && m.Partial() && tomb.TimeRange().Overlaps(m.TimeRange()) {
+		if err == nil && !found && tomb.TimeRange().Overlaps(m.TimeRange()) {
 			found, err = r.projectsOmitted(ctx, tenant, m, tomb.Series[i])
 		}
 	}

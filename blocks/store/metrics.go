@@ -30,9 +30,14 @@ func (s *Store) registerMetrics(reg prometheus.Registerer) {
 		})
 	}
 	gauge("varve_bucket_store_blocks_loaded", "Number of queryable raw blocks across all synced tenants.",
-		func(n float64, snap *snapshot) float64 { return n + float64(len(snap.queryableRaw)) })
+		func(n float64, snap *snapshot) float64 { return n + float64(len(snap.visible.Raw())) })
 	gauge("varve_bucket_store_blocks_unreadable", "Number of unreadable blocks that no other block covers.",
-		func(n float64, snap *snapshot) float64 { return n + float64(snap.numUnreadable) })
+		func(n float64, snap *snapshot) float64 {
+			for _, p := range snap.visible.All() {
+				n += float64(len(p.Unreadable))
+			}
+			return n
+		})
 	gauge("varve_bucket_store_sync_age_seconds", "Time since the last successful sync, for the stalest tenant.",
 		func(age float64, snap *snapshot) float64 { return max(age, s.opts.Now().Sub(snap.syncedAt).Seconds()) })
 }

@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"time"
 
@@ -69,7 +70,7 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 		return nil, err
 	}
 	metas := []tsdb.BlockMeta{}
-	for _, m := range snap.queryableRaw {
+	for _, m := range snap.visible.Raw() {
 		b := tsdb.BlockMeta{ULID: syntheticULID(m), MinTime: m.From, MaxTime: m.To, Version: m.Version}
 		b.Stats.NumSamples, b.Stats.NumSeries = uint64(m.Samples), uint64(m.Series)
 		b.Compaction = tsdb.BlockMetaCompaction{Level: len(m.Sources), Sources: m.Sources}
@@ -82,7 +83,7 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	hash := sha256.Sum256(fmt.Append(nil, m.Name(), m.From))
 	copy(id[:], hash[:])
-	_ = id.SetTime(uint64(max(0, m.NewestSourceTime()))) // Cannot overflow: taken from another ULID.
+	_ = id.SetTime(uint64(max(0, m.NewestSourceTime(math.MaxInt64)))) // Cannot overflow: taken from another ULID.
 	return id
 }
 
@@ -108,28 +109,28 @@ func (v View) CanReplace(current View) bool {
 // Listing returns the catalog's version and blocks, including those that queries do not see.
 func (v View) Listing() catalog.Listing { return v.snap.Listing }
 
-// Compacted returns the blocks that need no merging and no deduplication. replicaLabels must be sorted.
+// Periods returns the state of each period as queries see it. replicaLabels must be sorted.
 //
 // If selectors are given, the result is valid only for them. It then disregards backfills of other metrics, whose
 // blocks stay unmerged for as long as they can be undone.
-func (v View) Compacted(replicaLabels []string, selectors ...[]*labels.Matcher) catalog.Compacted {
+func (v View) Periods(replicaLabels []string, selectors ...[]*labels.Matcher) *catalog.Periods {
 	selected := func(f block.File) bool {
 		return slices.ContainsFunc(selectors, func(s []*labels.Matcher) bool { return len(f.MatchingMetrics(s)) > 0 })
 	}
-	var ignored []string
+	var ignored []*block.Manifest
 	for _, m := range v.snap.held {
 		if len(selectors) > 0 && m.Err() == nil && !slices.ContainsFunc(m.Data, selected) {
-			ignored = append(ignored, m.Name())
+			ignored = append(ignored, m)
 		}
 	}
-	return v.snap.compacted(replicaLabels, ignored)
+	return v.snap.periods(replicaLabels, ignored)
 }
 
 // Raw returns the blocks that together hold all raw samples in [mint, maxt] (Unix ms), sorted by start time.
 func (v View) Raw(mint, maxt int64) []*block.Manifest {
 	tr := block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}
 	isEmpty := func(m *block.Manifest) bool { return !m.MayHaveSamples(tr) }
-	return slices.DeleteFunc(block.Overlapping(v.snap.queryableRaw, tr.From, tr.To), isEmpty)
+	return slices.DeleteFunc(block.Overlapping(v.snap.visible.Raw(), tr.From, tr.To), isEmpty)
 }
 
 // DownsampledOnly is like Raw for the downsampled blocks that have series whose raw samples have expired.
@@ -144,7 +145,9 @@ func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*b
 	if err != nil {
 		return nil, nil, err
 	}
-	return snap.stored, slices.Concat(snap.queryableRaw, snap.intactDownsampled), nil
+	stored = slices.Concat(snap.stored.Raw(), snap.stored.Downsampled())
+	visible = slices.Concat(snap.visible.Raw(), snap.visible.Downsampled())
+	return stored, visible, nil
 }
 
 // Tombstones returns the tombstones that apply to the tenant's ingesters and overlap [mint, maxt], in Unix

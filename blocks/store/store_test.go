@@ -184,10 +184,10 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
 	view, err := env.store.View(t.Context(), testTenant)
 	require.NoError(t, err)
-	found := view.Compacted(nil)
-	require.Len(t, found.Raw, 1)
-	require.NoError(t, env.bkt.Delete(t.Context(), found.Raw[0].Objects(testTenant)[1])) // The first data file.
-	env = newTestEnv(t, bkt, nil)                                                        // Start with cold caches.
+	found := catalogtest.Current(view.Periods(nil), 0)
+	require.Len(t, found, 1)
+	require.NoError(t, env.bkt.Delete(t.Context(), found[0].Objects(testTenant)[1])) // The first data file.
+	env = newTestEnv(t, bkt, nil)                                                    // Start with cold caches.
 	_, err = env.countSamples(t.Context(), 0, 3*blockRange)
 	require.Equal(t, series.Corrupt, series.KindOf(err), "the query that finds the corruption must fail")
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)

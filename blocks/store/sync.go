@@ -5,7 +5,6 @@ import (
 	"errors"
 	"maps"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -32,73 +31,53 @@ type listing struct {
 // aside quarantined blocks, in which a query has found corruption. Lists are sorted by start time.
 type snapshot struct {
 	listing
-	rules              retention.Rules
-	stored             []*block.Manifest // queryableRaw, then intactDownsampled, without the rules applied.
-	intactRaw          []*block.Manifest
-	queryableRaw       []*block.Manifest // Not superseded, or corrupt with no other copy of their data.
-	held               []*block.Manifest // Those of queryableRaw that belong to backfills that can be undone.
-	numUnreadable      int               // Unreadable blocks in queryableRaw.
-	intactDownsampled  []*block.Manifest
-	corruptDownsampled []*block.Manifest
-	downsampledOnly    []*block.Manifest // Blocks with series whose raw data has expired.
-	compactedCache     sync.Map          // Maps the arguments of compacted to its result.
-	versions           *versions.Log     // Shared by all snapshots of the tenant.
-	hash               uint64            // See Store.ListVersion.
+	rules           retention.Rules
+	stored          *catalog.Periods
+	visible         *catalog.Periods  // Without the expired series.
+	held            []*block.Manifest // The visible raw blocks of backfills that can be undone.
+	downsampledOnly []*block.Manifest // The visible blocks with series whose raw samples have expired.
+	periodsCache    sync.Map          // Maps the arguments of periods to its result.
+	versions        *versions.Log     // Shared by all snapshots of the tenant.
+	hash            uint64            // See Store.ListVersion.
 }
 
 func (s *snapshot) empty() bool {
 	return len(s.Raw)+len(s.Downsampled)+len(s.Tombstones) == 0
 }
 
-// compacted returns the blocks that need no merging and no deduplication by replicaLabels, as if the raw blocks with
-// the ignored names did not exist.
-func (s *snapshot) compacted(replicaLabels, ignored []string) catalog.Compacted {
-	slices.Sort(ignored)
-	key := [2]string{strings.Join(replicaLabels, "\xff"), strings.Join(ignored, "\xff")}
-	if cached, ok := s.compactedCache.Load(key); ok {
-		return cached.(catalog.Compacted)
+// periods returns the visible periods under the given replica labels, as if the ignored blocks did not exist.
+func (s *snapshot) periods(replicaLabels []string, ignored []*block.Manifest) *catalog.Periods {
+	var names []string
+	for _, m := range ignored {
+		names = append(names, m.Name())
 	}
-	isIgnored := func(m *block.Manifest) bool { return block.Contains(ignored, m.Name()) }
-	raw := slices.DeleteFunc(slices.Clone(s.intactRaw), isIgnored)
-	live := slices.DeleteFunc(slices.Clone(s.queryableRaw), isIgnored)
-	compacted := catalog.NewCompacted(raw, live, s.intactDownsampled, replicaLabels)
-	compacted.Fallback = catalog.Fallbacks(s.intactDownsampled, s.corruptDownsampled, replicaLabels)
-	s.compactedCache.Store(key, compacted)
-	return compacted
+	key := [2]string{strings.Join(replicaLabels, "\xff"), strings.Join(names, "\xff")}
+	periods, ok := s.periodsCache.Load(key)
+	if !ok {
+		periods, _ = s.periodsCache.LoadOrStore(key, s.visible.For(replicaLabels, ignored))
+	}
+	return periods.(*catalog.Periods)
 }
 
 // installSnapshot determines which listed blocks queries should read, hides expired series and makes the result the
 // tenant's current snapshot. Quarantined blocks do not supersede others, so queries fall back to their inputs if those
 // still exist. The caller must hold t.mu.
 func (s *Store) installSnapshot(t *tenantState, l listing) {
-	isCorrupt := func(m *block.Manifest) bool {
+	isQuarantined := func(m *block.Manifest) bool {
 		_, ok := t.quarantined[m.Name()]
-		return ok || m.Err() != nil
+		return ok
 	}
-	usable := l.WithoutDroppedReplicas().WithSpares(isCorrupt)
-	set, rules := catalog.NewLiveSet(usable.Raw, isCorrupt), s.opts.Retention.For(t.name)
-	intact := slices.DeleteFunc(slices.Clone(usable.Downsampled), isCorrupt)
-	corrupt := slices.DeleteFunc(usable.Downsampled, func(m *block.Manifest) bool { return !isCorrupt(m) })
-	// The catalog hides what a compactor is about to delete, so that a mistake shows even if only that one has made it.
-	hideExpired := func(blocks, downsampled []*block.Manifest) []*block.Manifest {
-		return l.WithoutExpired(rules.Apply(blocks, downsampled, l.syncedAt))
+	next := &snapshot{listing: l, rules: s.opts.Retention.For(t.name), versions: &t.versions}
+	opts := catalog.PeriodOptions{ReplicaLabels: l.Version.ReplicaLabels(), IsCorrupt: isQuarantined}
+	next.stored = l.WithoutDroppedReplicas().Periods(opts)
+	// This also hides what a compactor is about to delete, so that a mistake shows even if only that one has made it.
+	next.visible = next.stored.Visible(func(p *catalog.Period, m *block.Manifest) block.Filter {
+		return next.rules.Expired(p, m, l.syncedAt)
+	})
+	next.held, _ = l.Version.SplitHeld(next.visible.Raw())
+	for _, p := range next.visible.All() {
+		next.downsampledOnly = append(next.downsampledOnly, p.DownsampledOnly()...)
 	}
-	// While backfill awaits downsampling, all raw samples of its day stay visible, so that queries can merge them.
-	outdated := func(m *block.Manifest) bool { return !m.SupersedesAll(set.Live) }
-	current := slices.DeleteFunc(slices.Clone(intact), outdated)
-	next := &snapshot{
-		listing:            l,
-		rules:              rules,
-		versions:           &t.versions,
-		stored:             slices.Concat(set.Queryable(), intact),
-		intactRaw:          hideExpired(set.Intact, current),
-		queryableRaw:       hideExpired(set.Queryable(), current),
-		numUnreadable:      len(set.Unreadable),
-		intactDownsampled:  hideExpired(intact, intact),
-		corruptDownsampled: hideExpired(corrupt, intact),
-	}
-	next.held, _ = l.Version.SplitHeld(next.queryableRaw)
-	next.downsampledOnly = catalog.DownsampledOnly(next.queryableRaw, next.intactDownsampled)
 	items := next.items()
 	next.hash = hashItems(items)
 	t.current.Store(next)

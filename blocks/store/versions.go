@@ -47,7 +47,7 @@ func hashItems(items map[versions.Item]bool) (hash uint64) {
 // items describes everything in the snapshot that can affect the result of a query.
 func (s *snapshot) items() map[versions.Item]bool {
 	items := map[versions.Item]bool{}
-	lists := [][]*block.Manifest{s.intactRaw, s.queryableRaw, s.intactDownsampled, s.corruptDownsampled}
+	lists := [][]*block.Manifest{s.visible.Intact(), s.visible.Corrupt()}
 	for list, manifests := range lists {
 		for _, m := range manifests {
 			// The name includes a hash of the manifest, but not the filters that retention has added since.

@@ -3,9 +3,7 @@ package plan
 import (
 	"fmt"
 	"slices"
-	"sort"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -15,110 +13,40 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
-// SplitRanges returns the block-covered time ranges that overlap [mint, maxt] (Unix ms), split at every block boundary
-// and UTC midnight.
-func SplitRanges(blocks catalog.Compacted, mint, maxt int64) (ranges []block.TimeRange) {
-	lists := append(slices.Concat(blocks.Downsampled, blocks.Fallback), blocks.Raw)
-	var cuts []int64
-	for _, manifests := range lists {
-		for _, m := range manifests {
-			if m.From > maxt || m.To <= mint {
-				continue
-			}
-			cuts = append(cuts, m.From, m.To)
-			for at := downsample.IntervalEnd(m.From+1, DayMillis); at < m.To; at += DayMillis {
-				cuts = append(cuts, at)
-			}
+// Periods returns the periods that overlap [mint, maxt] (Unix ms), and that the request might read from one block.
+func (req *Request) Periods(all *catalog.Periods, mint, maxt int64) (periods []*catalog.Period) {
+	isAllowed := func(m *block.Manifest) bool { return m.Resolution <= req.MaxResolution }
+	for _, p := range all.Overlapping(block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}) {
+		if slices.ContainsFunc(p.Derived(), isAllowed) {
+			periods = append(periods, p)
 		}
 	}
-	slices.Sort(cuts)
-	cuts = slices.Compact(cuts)
-	for i := 1; i < len(cuts); i++ {
-		tr := block.TimeRange{From: cuts[i-1], To: cuts[i]}
-		covered := slices.ContainsFunc(lists, func(ms []*block.Manifest) bool { return covering(ms, tr) != nil })
-		if covered && tr.From <= maxt && tr.To > mint {
-			ranges = append(ranges, tr)
-		}
-	}
-	return ranges
+	return periods
 }
 
-// covering returns the block that contains tr, or nil. The manifests must be sorted and disjoint.
-func covering(manifests []*block.Manifest, tr block.TimeRange) *block.Manifest {
-	i := sort.Search(len(manifests), func(i int) bool { return manifests[i].From > tr.From }) - 1
-	if i < 0 || manifests[i].To < tr.To {
-		return nil
-	}
-	return manifests[i]
-}
-
-// candidates holds the blocks usable for a time range. Retention can expire different series at each resolution, so
-// only the blocks that retain the most matching series qualify. Whichever is read, the result has the same series.
+// candidates holds the blocks that can answer the scan in a period.
 type candidates struct {
 	block.TimeRange
-	raw             *block.Manifest   // nil if expired, or if the range must be merged
-	downsampled     []*block.Manifest // finest resolution first
-	downsampledOnly bool              // some series' raw samples have expired
-	fallback        bool              // the downsampled blocks may lack backfilled samples
+	catalog.Choices
 }
 
-// candidates returns the blocks usable for s. clean means that compacted blocks hold all samples in s and no tombstone
-// applies. An unclean range is merged from all sources, but only from their raw samples.
-// If those have expired, the range is served from blocks.Fallback, which may be out of date.
-func (req *Request) candidates(blocks catalog.Compacted, s block.TimeRange, clean bool) candidates {
-	c, selectors := candidates{TimeRange: s}, req.selectorsByName()
-	var best *block.Manifest // the block that retains the most matching series
-	expired := slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) (ok bool) {
-		best, ok = blocks.Expired(s, matchers)
-		return ok
-	})
-	covers := func(m, other *block.Manifest) bool {
-		return !slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return !m.Covers(other, matchers) })
-	}
-	exceeds := func(m, other *block.Manifest) bool {
-		return covers(m, other) &&
-			slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) })
-	}
-	if !expired {
-		best = &block.Manifest{} // stands for raw data from which nothing has expired
-	}
-	var fallback []*block.Manifest
-	for i := range blocks.Downsampled {
-		m := covering(blocks.Downsampled[i], s)
-		if m == nil || !clean {
-			m = covering(blocks.Fallback[i], s)
-			fallback = append(fallback, m)
-		}
-		if m == nil || !slices.ContainsFunc(selectors, m.MayContain) {
-			continue
-		}
-		omits := func(matchers []*labels.Matcher) bool {
-			return m.Omits(block.Overlapping(blocks.Live, s.From, s.To), matchers)
-		}
-		needsAggregates := !req.projected || !m.Projects(req.Metric)
-		if needsAggregates && m.Partial() && slices.ContainsFunc(selectors, omits) {
-			continue
-		}
-		c.downsampled = append(c.downsampled, m)
-		// The coarsest block has every series that is left. After a change of rules, the filters may not prove that,
-		// because a block does not record one that finds nothing to remove.
-		coarsest := i == len(blocks.Downsampled)-1
-		if !m.Partial() && (best == nil || exceeds(m, best) || (coarsest && !covers(best, m))) {
-			best, c.downsampledOnly = m, true
+// read describes the scan to a period.
+func (req *Request) read() catalog.Read {
+	return catalog.Read{Selectors: req.selectorsByName(), MaxResolution: req.MaxResolution}
+}
+
+// candidates returns the candidates of each period. See Plan for clean.
+func (req *Request) candidates(periods, clean []*catalog.Period) []candidates {
+	all := make([]candidates, len(periods))
+	read := req.read()
+	for i, p := range periods {
+		read.Dirty = !slices.Contains(clean, p)
+		all[i] = candidates{p.TimeRange, p.Choices(read)}
+		if all[i].Raw != nil && req.mergesAliasesIn(all[i].Raw) {
+			all[i].Raw = nil
 		}
 	}
-	c.downsampled = slices.DeleteFunc(c.downsampled, func(m *block.Manifest) bool {
-		return !covers(m, best) || (c.downsampledOnly && (m.Partial() || exceeds(best, m)))
-	})
-	isFallback := func(m *block.Manifest) bool { return slices.Contains(fallback, m) }
-	current := slices.DeleteFunc(slices.Clone(c.downsampled), isFallback)
-	if c.fallback = c.downsampledOnly && len(current) == 0; !c.fallback {
-		c.downsampled = current
-	}
-	if m := covering(blocks.Raw, s); m != nil && clean && !c.downsampledOnly && !req.mergesAliasesIn(m) {
-		c.raw = m
-	}
-	return c
+	return all
 }
 
 // mergesAliasesIn reports whether a block may hold a series under several names. Merging their raw samples takes some
@@ -128,28 +56,32 @@ func (req *Request) mergesAliasesIn(m *block.Manifest) bool {
 	return len(metricsIn(m, req.metricNames())) > 1 || (req.MergesLabels && req.Spellings.Merges(hasLabel))
 }
 
-// DownsampledOnlyRanges returns those of the ranges in which matching series may have aggregates but no raw samples. It
-// goes by retention rules, not by the metrics that exist, which a restricted request must not learn of.
-func (req *Request) DownsampledOnlyRanges(blocks catalog.Compacted, ranges []block.TimeRange) []block.TimeRange {
-	return slices.DeleteFunc(slices.Clone(ranges), func(s block.TimeRange) bool {
-		return !req.candidates(blocks, s, true).downsampledOnly
-	})
+// DownsampledOnlyRanges returns those of the periods in which matching series may have aggregates but no raw samples.
+// It goes by retention rules, not by the metrics that exist, which a restricted request must not learn of.
+func (req *Request) DownsampledOnlyRanges(periods []*catalog.Period) (ranges []block.TimeRange) {
+	for _, c := range req.candidates(periods, periods) {
+		if c.DownsampledOnly {
+			ranges = append(ranges, c.TimeRange)
+		}
+	}
+	return ranges
 }
 
-// Plan sets req.Ranges by choosing a block for each range from SplitRanges. clean lists the ranges whose samples are
-// all compacted and unaffected by tombstones. It returns annotations for any approximations.
-func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRange) (annos annotations.Annotations) {
-	cands := make([]candidates, len(ranges))
+// Plan sets req.Ranges by choosing a block for each of Periods. clean lists those in which the ingesters have no new
+// samples and no tombstone masks any. Time that gets no block is merged from raw blocks and ingesters. Plan returns
+// annotations for any approximations.
+func (req *Request) Plan(periods, clean []*catalog.Period) (annos annotations.Annotations) {
+	cands := req.candidates(periods, clean)
 	selectors := req.Selectors()
+	hasHistograms := func(m *block.Manifest) bool { return slices.ContainsFunc(selectors, m.HasHistograms) }
 	var downsampledOnly, histograms bool
-	for i, s := range ranges {
-		cands[i] = req.candidates(blocks, s, slices.Contains(clean, s))
-		downsampledOnly = downsampledOnly || cands[i].downsampledOnly
-		histograms = histograms || slices.ContainsFunc(cands[i].downsampled, func(m *block.Manifest) bool {
-			return slices.ContainsFunc(selectors, m.HasHistograms)
-		})
+	for _, c := range cands {
+		downsampledOnly = downsampledOnly || c.DownsampledOnly
+		histograms = histograms || slices.ContainsFunc(c.Downsampled, hasHistograms)
 	}
 	req.DownsampledOnly = downsampledOnly
+
+	// All periods are read as the same kind of rows, each at the coarsest resolution that is exact for it.
 	choose := req.chooseAggregates
 	if histograms {
 		choose = req.chooseHistograms
@@ -157,10 +89,10 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 		choose = chooser
 	}
 	var chosen []scan.Range
-	for _, c := range cands {
+	for i, c := range cands {
 		r := choose(c)
-		if slices.Contains(clean, c.TimeRange) {
-			req.Note(c.TimeRange, req.whyNotCoarser(c, r, len(blocks.Downsampled), histograms))
+		if slices.Contains(clean, periods[i]) {
+			req.Note(c.TimeRange, req.whyNotCoarser(c, r, histograms))
 		}
 		if r.Manifest != nil {
 			chosen = append(chosen, r)
@@ -175,7 +107,7 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 		}
 		chosen, annos = nil, nil
 		for _, c := range cands {
-			chosen = append(chosen, scan.Range{TimeRange: c.TimeRange, Manifest: c.raw})
+			chosen = append(chosen, scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw})
 		}
 	}
 	req.Ranges = nil
@@ -189,7 +121,7 @@ func (req *Request) Plan(blocks catalog.Compacted, ranges, clean []block.TimeRan
 
 // annotate describes how results from r may be inexact. Package reader adds the annotation for r.Coarse.
 func (req *Request) annotate(annos *annotations.Annotations, r scan.Range, c candidates) {
-	if c.fallback {
+	if c.Outdated {
 		annos.Add(fmt.Errorf("%w: raw samples of %s have expired, and some downsampled data predates "+
 			"a backfill, a deletion or a change to --deduplication.replica-label; "+
 			"set max_source_resolution=0s to read the raw samples that remain",
@@ -213,9 +145,9 @@ func (req *Request) hasKind(m *block.Manifest, kind block.AggregateKind) bool {
 // resolution if raw samples have expired.
 func (req *Request) chooseAggregates(c candidates) scan.Range {
 	if _, ok := AggregateColumns[req.Inner().Func]; !ok {
-		return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 	}
-	for _, m := range slices.Backward(c.downsampled) {
+	for _, m := range slices.Backward(c.Downsampled) {
 		res, ok := downsample.ByWidth(m.Resolution)
 		if !ok { // corrupt block: reading it reports the error
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
@@ -225,10 +157,10 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary}
 		}
 	}
-	if c.downsampledOnly {
-		return scan.Range{TimeRange: c.TimeRange, Manifest: c.downsampled[0], Coarse: true}
+	if c.DownsampledOnly {
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Downsampled[0], Coarse: true}
 	}
-	return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+	return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 }
 
 // columnsFor returns the sorted aggregate columns that the scan needs from r. needsBoundary indicates that the plan
@@ -361,12 +293,12 @@ func Granularity(r scan.Range) int64 {
 
 // chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block.
 func (req *Request) chooseHistograms(c candidates) scan.Range {
-	c.downsampled = slices.DeleteFunc(slices.Clone(c.downsampled), func(m *block.Manifest) bool {
+	c.Downsampled = slices.DeleteFunc(slices.Clone(c.Downsampled), func(m *block.Manifest) bool {
 		return m.Resolution > 0 && m.Kind(req.Metric) != block.KindHistogram
 	})
 	needsAll := req.Func == "changes" || req.Func == "timestamp" // samples, not just the retained ones
-	c.raw = nil
-	if len(c.downsampled) == 0 || len(req.Aliases) > 0 || needsAll {
+	c.Raw = nil
+	if len(c.Downsampled) == 0 || len(req.Aliases) > 0 || needsAll {
 		return scan.Range{}
 	}
 	r := req.chooseAggregates(c)

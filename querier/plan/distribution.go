@@ -37,9 +37,9 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 	}
 	// A distribution cannot be merged sample by sample with that of an alias.
 	isRough := func(c candidates, r scan.Range) bool {
-		hasLabel := func(name string) bool { return slices.Contains(c.raw.Labels, name) }
-		mayMerge := c.raw == nil || req.Spellings.Merges(hasLabel)
-		return r.Distributions && mayMerge && !c.downsampledOnly
+		hasLabel := func(name string) bool { return slices.Contains(c.Raw.Labels, name) }
+		mayMerge := c.Raw == nil || req.Spellings.Merges(hasLabel)
+		return r.Distributions && mayMerge && !c.DownsampledOnly
 	}
 	roughDays := 0
 	for _, c := range cands {
@@ -51,7 +51,7 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 		if r := req.chooseDistribution(c); roughDays > maxSampleDays || !isRough(c, r) {
 			return r
 		}
-		return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 	}
 	beatsAggregates := func(c candidates) bool {
 		r := req.chooseAggregates(c)
@@ -66,7 +66,7 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 // chooseDistribution returns a day's value distribution if it is accurate enough or the raw samples have expired, and
 // the raw block otherwise.
 func (req *Request) chooseDistribution(c candidates) scan.Range {
-	for _, m := range c.downsampled {
+	for _, m := range c.Downsampled {
 		res, ok := downsample.ByWidth(m.Resolution)
 		if !ok { // corrupt block: reading it reports the error
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m}
@@ -80,11 +80,11 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 			accurate = req.thresholdsExact(m)
 		}
 		aligned, _ := req.isAligned(DayMillis, 0, c.TimeRange)
-		if (aligned && accurate) || c.downsampledOnly {
+		if (aligned && accurate) || c.DownsampledOnly {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Distributions: true, Coarse: !aligned}
 		}
 	}
-	return scan.Range{TimeRange: c.TimeRange, Manifest: c.raw}
+	return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 }
 
 // thresholdsExact reports whether the distributions in m give the threshold scan the same results as raw samples.

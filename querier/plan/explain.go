@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/alias"
@@ -327,20 +328,18 @@ func (req *Request) Note(period block.TimeRange, reason string) {
 	req.Notes = append(req.Notes, Note{period, reason})
 }
 
-// NoteExcluded adds a note for each of the ranges that kept lacks. kept must be a subsequence of them.
-func (req *Request) NoteExcluded(ranges, kept []block.TimeRange, reason string) {
-	for _, r := range ranges {
-		if len(kept) > 0 && kept[0] == r {
-			kept = kept[1:]
-		} else {
-			req.Note(r, reason)
+// NoteExcluded adds a note for each of the periods that is not among the kept ones.
+func (req *Request) NoteExcluded(periods, kept []*catalog.Period, reason string) {
+	for _, p := range periods {
+		if !slices.Contains(kept, p) {
+			req.Note(p.TimeRange, reason)
 		}
 	}
 }
 
 // whyNotCoarser returns what kept the planner from choosing more compact data than r, or "" if there is none. The
 // request allows the given number of downsampled resolutions.
-func (req *Request) whyNotCoarser(c candidates, r scan.Range, resolutions int, histograms bool) string {
+func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) string {
 	next := 0 // the index of the next coarser resolution
 	for r.Manifest != nil && next < len(downsample.Resolutions) && downsample.Resolutions[next].Width <= r.Resolution {
 		next++
@@ -350,22 +349,22 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, resolutions int, h
 	switch {
 	case r.Coarse:
 		return "raw samples have expired, so ranges are widened to whole intervals"
-	case r.Manifest == nil && c.downsampledOnly:
+	case r.Manifest == nil && c.DownsampledOnly:
 		return "omits expired samples, because aggregates cannot replace them here"
 	case r.Distributions || next == len(downsample.Resolutions):
 		return ""
-	case r.Manifest == nil && c.raw != nil && histograms:
+	case r.Manifest == nil && c.Raw != nil && histograms:
 		return "native histograms are read directly only from aligned aggregates"
-	case r.Manifest == nil && c.raw == nil && req.MergesLabels:
+	case r.Manifest == nil && c.Raw == nil && req.MergesLabels:
 		return "raw samples of renamed series must be merged"
-	case r.Manifest == nil && c.raw == nil && len(req.Aliases) > 0:
+	case r.Manifest == nil && c.Raw == nil && len(req.Aliases) > 0:
 		return "aliases of the metric must be merged"
 	case !supported && !quantile:
 		return req.Inner().Func + " cannot be computed from aggregates"
-	case next >= resolutions:
+	case downsample.Resolutions[next].Width > req.MaxResolution:
 		return "limited by max_source_resolution"
 	}
-	i := slices.IndexFunc(c.downsampled, func(m *block.Manifest) bool {
+	i := slices.IndexFunc(c.Downsampled, func(m *block.Manifest) bool {
 		return m.Resolution >= downsample.Resolutions[next].Width
 	})
 	switch {
@@ -374,7 +373,7 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, resolutions int, h
 	case quantile:
 		return fmt.Sprintf("daily value distributions are used only for whole days, beyond %d days", maxSampleDays)
 	}
-	res, _ := downsample.ByWidth(c.downsampled[i].Resolution) // A corrupt block would have been chosen.
+	res, _ := downsample.ByWidth(c.Downsampled[i].Resolution) // A corrupt block would have been chosen.
 	if exact, _ := req.Inner().isAligned(max(1, res.Width), res.BoundaryWidth, c.TimeRange); exact {
 		return "the " + res.Name + " block does not give the exact result"
 	}

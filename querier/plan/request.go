@@ -16,7 +16,9 @@ import (
 // Request is a scan and the data to evaluate it on.
 type Request struct {
 	*Scan
-	Ranges []scan.Range // set by Plan; sorted by time
+	// MaxResolution is the width of the coarsest aggregates that may be read, in ms.
+	MaxResolution int64
+	Ranges        []scan.Range // set by Plan; sorted by time
 	// Aliases lists the other names that the metric is stored under.
 	Aliases []alias.Alias
 	// MergesLabels is set if the series have both names of a renamed label.
@@ -25,8 +27,6 @@ type Request struct {
 	DownsampledOnly bool
 	// Notes say why periods are not read from more compact data. Where they overlap, the last one applies.
 	Notes []Note
-
-	projected bool // See Projection.
 }
 
 // WithMetric returns a request for the same series under another metric name, without aliases.
@@ -35,7 +35,7 @@ func (req *Request) WithMetric(name string) *Request {
 	if name != sc.Metric { // A selector with further matchers on the name has no aliases, and must keep them.
 		sc.Metric, sc.Matchers = name, withName(slices.Clone(sc.Matchers), name)
 	}
-	return &Request{Scan: &sc}
+	return &Request{Scan: &sc, MaxResolution: req.MaxResolution}
 }
 
 // withName replaces the matchers on the metric name, in place.
@@ -123,10 +123,10 @@ func metricsIn(m *block.Manifest, names []string) (found []string) {
 
 // StoredAs returns the name under which a day has a metric, which is its own unless the day has one of its aliases. It
 // fails if the day has several of those names, or one to which other label aliases apply.
-func StoredAs(metric string, aliases []alias.Alias, blocks catalog.Compacted, day block.TimeRange) (alias.Alias, bool) {
+func StoredAs(metric string, aliases []alias.Alias, day *catalog.Period) (alias.Alias, bool) {
 	own := alias.Alias{Name: metric, Factor: 1}
 	stored := slices.DeleteFunc(append(slices.Clone(aliases), own), func(a alias.Alias) bool {
-		return !dayMayHave(a, blocks, day)
+		return !day.MayHaveMetric(a.Name)
 	})
 	if len(stored) == 0 {
 		return own, true
@@ -134,31 +134,12 @@ func StoredAs(metric string, aliases []alias.Alias, blocks catalog.Compacted, da
 	return stored[0], len(stored) == 1 && alias.IsDCGM(stored[0].Name) == alias.IsDCGM(metric)
 }
 
-// dayMayHave reports whether a day may have a metric. It prefers to ask a daily block that lacks none of its series,
-// because a monthly one lists the metrics of all its days.
-func dayMayHave(metric alias.Alias, blocks catalog.Compacted, day block.TimeRange) bool {
-	for _, manifests := range append(slices.Clone(blocks.Downsampled), blocks.Raw) {
-		switch m := covering(manifests, day); {
-		case m == nil || m.Err() != nil || m.IsPartOfMonth():
-		case m.HasMetric(metric.Name) || m.Projects(metric.Name):
-			return true
-		case !m.Partial() && len(m.Missing(block.MetricSelector(metric.Name))) == 0:
-			return false
-		}
+// HasAliases reports whether any block that may be chosen for the periods contains one of the aliases.
+func HasAliases(aliases []alias.Alias, periods []*catalog.Period) bool {
+	if len(aliases) == 0 {
+		return false
 	}
-	return HasAliases([]alias.Alias{metric}, blocks, []block.TimeRange{day})
-}
-
-// HasAliases reports whether any block from the first to the last of the sorted ranges contains one of the aliases.
-func HasAliases(aliases []alias.Alias, blocks catalog.Compacted, ranges []block.TimeRange) bool {
 	names := alias.Names(aliases)
-	for _, manifests := range append(slices.Clone(blocks.Fallback), blocks.Raw) {
-		for _, m := range manifests {
-			overlaps := ranges[0].From < m.To && m.From < ranges[len(ranges)-1].To
-			if overlaps && len(metricsIn(m, names)) > 0 {
-				return true
-			}
-		}
-	}
-	return false
+	hasAlias := func(m *block.Manifest) bool { return len(metricsIn(m, names)) > 0 }
+	return slices.ContainsFunc(periods, func(p *catalog.Period) bool { return slices.ContainsFunc(p.Derived(), hasAlias) })
 }

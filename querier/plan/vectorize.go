@@ -285,17 +285,17 @@ func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, o
 	return c
 }
 
-// Projection returns the 5m block of a clean day if its projection has the result of the scan, or if the day lacks the
-// metric, and otherwise nil. That block must have the same series as those that Plan would choose from.
-func (req *Request) Projection(blocks catalog.Compacted, day block.TimeRange) *block.Manifest {
-	viaProjection := *req
-	viaProjection.projected = true
-	c := viaProjection.candidates(blocks, day, true)
-	if c.fallback || len(c.downsampled) == 0 {
+// Projection returns the 5m block of a clean period if its projection has the result of the scan, or if the period lacks
+// the metric, and otherwise nil.
+func (req *Request) Projection(p *catalog.Period) *block.Manifest {
+	read := req.read()
+	read.Projected = req.Metric
+	c := p.Choices(read)
+	if c.Outdated || len(c.Downsampled) == 0 {
 		return nil
 	}
-	m := c.downsampled[0]
-	if m.Err() != nil || m.Resolution != encoding.InstantInterval || m.TimeRange() != block.UTCDays.Day(day.From) {
+	m := c.Downsampled[0]
+	if m.Resolution != encoding.InstantInterval || p.TimeRange != block.UTCDays.Day(p.From) {
 		return nil
 	}
 	if m.HasMetric(req.Metric) && !m.Projects(req.Metric) {

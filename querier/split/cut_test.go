@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/querier/plan"
 )
@@ -16,18 +16,18 @@ const hour, day = plan.DayMillis / 24, plan.DayMillis
 
 // estimate returns the work for the steps in r on daily blocks, in which metric x has the given numbers of samples.
 func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matcher) []Work {
-	var blocks catalog.Compacted
+	var raw []*block.Manifest
 	for i, n := range samples {
-		blocks.Raw = append(blocks.Raw, &block.Manifest{
+		raw = append(raw, &block.Manifest{
 			From: int64(i) * day, To: int64(i+1) * day,
 			Shard: block.Shard{Samples: 10 * n, LargeMetrics: map[string]int64{"x": n}},
 			Data:  []block.File{{Metrics: []string{"x", "y"}}},
 		})
 	}
-	blocks.Live = blocks.Raw
+	blocks := catalogtest.Periods(raw)
 	sc := plan.Select(append(block.MetricSelector("x"), extra...), plan.Usage{}, nil)
 	sc.Window = plan.Window{Func: "rate", Steps: plan.Steps(r), Range: window}
-	w := Estimate(sc, nil, blocks, false)
+	w := Estimate(plan.Request{Scan: sc, MaxResolution: hour}, blocks, false)
 	if r := w.RecentRange(blocks, int64(len(samples))*day+hour); r.To-r.From > 1 {
 		w.AddRecent(r, 10)
 	}
@@ -88,14 +88,11 @@ func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 		}
 		m.Projection = m.Data[0]
 		raw := &block.Manifest{To: day, Shard: block.Shard{Samples: samples, Series: 10}, Data: m.Data}
-		blocks := catalog.Compacted{
-			Raw: []*block.Manifest{raw}, Live: []*block.Manifest{raw},
-			Downsampled: [][]*block.Manifest{{m}}, Fallback: [][]*block.Manifest{nil},
-		}
+		blocks := catalogtest.Periods([]*block.Manifest{raw, m})
 		sc := plan.Select(block.MetricSelector(metric), plan.Usage{}, nil)
 		steps := plan.Steps{Start: encoding.InstantInterval, End: day, Step: encoding.InstantInterval}
 		sc.Window = plan.Window{Func: function, Steps: steps, Range: encoding.InstantInterval}
-		return Estimate(sc, nil, blocks, vectorized).Total()
+		return Estimate(plan.Request{Scan: sc, MaxResolution: hour}, blocks, vectorized).Total()
 	}
 	require.InDelta(t, 90*seriesCost, total(100, "max_over_time", false)-total(10, "max_over_time", false), 1)
 	require.InDelta(t, 288*100*projectedCost, total(100, "", true), 1)

@@ -54,44 +54,48 @@ const (
 	selectivity      = 0.25          // fraction of the series that have a given label value
 )
 
-// Estimate estimates the work of a scan in the bucket, from manifests alone. aliases are those of its metric.
-// vectorized is set if the scan would read the projections that exist.
-func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, vectorized bool) Work {
-	w := Work{Request: plan.Request{Scan: sc}}
-	mint, maxt := sc.Bounds()
-	ranges := plan.SplitRanges(blocks, mint, maxt)
-	if len(ranges) > 0 {
-		if plan.HasAliases(aliases, blocks, ranges) {
-			w.Aliases = aliases
-		}
-		annos := w.Plan(blocks, ranges, ranges)
+// Estimate estimates the work of a scan in the bucket, from manifests alone. vectorized is set if the scan would read
+// the projections that exist.
+func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
+	w := Work{Request: req}
+	aliases := req.Aliases
+	mint, maxt := req.Bounds()
+	var periods []*catalog.Period
+	if !req.KeepsReplicas {
+		periods = req.Periods(all, mint, maxt)
+	}
+	if !plan.HasAliases(aliases, periods) {
+		w.Aliases = nil
+	}
+	if len(periods) > 0 {
+		annos := w.Plan(periods, periods)
 		omitted := func(r block.TimeRange) bool { return w.reads(r) == nil }
-		omitsDays := w.DownsampledOnly && slices.ContainsFunc(w.DownsampledOnlyRanges(blocks, ranges), omitted)
+		omitsDays := w.DownsampledOnly && slices.ContainsFunc(w.DownsampledOnlyRanges(periods), omitted)
 		w.Annotated = omitsDays || len(annos)+len(w.RetentionAnnotations(aliases)) > 0 ||
 			slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
 	}
 
-	share, interval := w.share(blocks, aliases), scrapeInterval(blocks)
+	share, interval := w.share(all, aliases), scrapeInterval(all)
 	add := func(r block.TimeRange, samplesPerMilli float64) {
 		if from, to := max(r.From, mint), min(r.To, maxt+1); from < to {
 			w.Loads = append(w.Loads, Load{from, to, samplesPerMilli * float64(to-from)})
 		}
 	}
-	for _, r := range ranges {
-		m := w.reads(r)
+	for _, p := range periods {
+		m := w.reads(p.TimeRange)
 		if m == nil {
 			continue
 		}
 		cost := share * costPerMilli(m.WholeBlock(), interval)
 		if vectorized {
-			if projection := w.Projection(blocks, r); projection != nil {
+			if projection := w.Projection(p); projection != nil {
 				// LabelSets counts all metrics, so it overestimates a small one.
-				cost = min(cost, projectedCost*float64(projection.LabelSets)/float64(sc.Steps.Step))
+				cost = min(cost, projectedCost*float64(projection.LabelSets)/float64(req.Steps.Step))
 			}
 		}
-		add(r, cost)
+		add(p.TimeRange, cost)
 	}
-	for _, m := range blocks.Live {
+	for _, m := range all.Raw() {
 		if m.To > mint && m.From <= maxt && w.reads(m.TimeRange()) == nil {
 			add(m.TimeRange(), share*costPerMilli(m, interval)*uncompactedCost)
 		}
@@ -101,11 +105,11 @@ func Estimate(sc *plan.Scan, aliases []alias.Alias, blocks catalog.Compacted, ve
 
 // RecentRange returns the time range that the scan is expected to read from ingesters, which may be empty. now is in
 // Unix ms.
-func (w *Work) RecentRange(blocks catalog.Compacted, now int64) block.TimeRange {
+func (w *Work) RecentRange(all *catalog.Periods, now int64) block.TimeRange {
 	mint, maxt := w.Bounds()
 	r := block.TimeRange{To: min(maxt, now) + 1}
 	r.From = max(mint, r.To-headRange)
-	for _, m := range blocks.Live {
+	for _, m := range all.Raw() {
 		r.From = max(r.From, m.To)
 	}
 	return r
@@ -130,9 +134,10 @@ func (w *Work) reads(r block.TimeRange) *block.Manifest {
 
 // scrapeInterval estimates the time between a series' samples, in ms, from the newest daily block. Series churn makes
 // it too long.
-func scrapeInterval(blocks catalog.Compacted) float64 {
-	for _, m := range slices.Backward(blocks.Raw) {
-		if m.To-m.From == plan.DayMillis && m.Samples > 0 {
+func scrapeInterval(all *catalog.Periods) float64 {
+	for _, p := range slices.Backward(all.All()) {
+		m := p.Deduplicated.Block
+		if m != nil && m.To-m.From == plan.DayMillis && m.Samples > 0 {
 			return min(float64(plan.DayMillis)*float64(m.Series)/float64(m.Samples), 10*defaultInterval)
 		}
 	}
@@ -149,13 +154,13 @@ func costPerMilli(m *block.Manifest, interval float64) float64 {
 }
 
 // share returns the fraction of all samples that the scan selects, judging by the last block that it reads.
-func (w *Work) share(blocks catalog.Compacted, aliases []alias.Alias) float64 {
+func (w *Work) share(all *catalog.Periods, aliases []alias.Alias) float64 {
 	_, maxt := w.Bounds()
 	var last *block.Manifest
 	if len(w.Ranges) > 0 {
 		last = w.Ranges[len(w.Ranges)-1].Manifest
 	}
-	for _, m := range blocks.Live { // Only raw blocks know their large metrics.
+	for _, m := range all.Raw() { // Only raw blocks know their large metrics.
 		if m.From <= maxt && m.Samples > 0 {
 			last = m
 		}

@@ -4,6 +4,7 @@ package catalogtest
 import (
 	"cmp"
 	"context"
+	"time"
 
 	"github.com/thanos-io/objstore"
 
@@ -42,4 +43,29 @@ func Remove(ctx context.Context, bkt objstore.Bucket, tenant string, blocks ...*
 		}
 	}
 	return nil
+}
+
+// Periods returns the periods of live blocks of any resolution.
+func Periods(blocks []*block.Manifest, replicaLabels ...string) *catalog.Periods {
+	var l catalog.Listing
+	for _, m := range blocks {
+		if m.Resolution == 0 {
+			l.Raw = append(l.Raw, m)
+		} else {
+			l.Downsampled = append(l.Downsampled, m)
+		}
+	}
+	return l.Periods(catalog.PeriodOptions{ReplicaLabels: replicaLabels})
+}
+
+// Current returns the up-to-date block of each period that has one at a resolution, which is 0 for raw samples.
+func Current(periods *catalog.Periods, resolution time.Duration) (blocks []*block.Manifest) {
+	for _, p := range periods.All() {
+		for _, m := range p.Current() {
+			if m.Resolution == resolution.Milliseconds() {
+				blocks = append(blocks, m)
+			}
+		}
+	}
+	return blocks
 }

@@ -1,0 +1,185 @@
+package catalog
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/downsample"
+)
+
+// Period is the state of a UTC day, or of a base range (normally 2h) of a day that has not been compacted. Its parts
+// are derived from each other:
+//
+//	Received --> Deduplicated --> Aggregates (5m with the projection, and 1h)
+//
+// Each block carries the tombstones and retention filters that still apply to it. See docs/design/periods.md.
+type Period struct {
+	block.TimeRange
+	// Received are the intact raw blocks that together hold each sample, with its HA replicas for as long as those are
+	// kept. They are sorted by start time.
+	Received []*block.Manifest
+	// Unreadable are the corrupt raw blocks whose samples are not all in Received. Queries that need them must fail.
+	Unreadable []*block.Manifest
+	// Deduplicated is one raw block that replaces Received for ordinary queries. It is the received block itself if that
+	// has no HA replicas.
+	Deduplicated Part
+	// Aggregates is indexed like downsample.Resolutions.
+	Aggregates []Aggregates
+	// Unrecoverable are the corrupt downsampled blocks that are the only copy of some series. Nothing may replace them,
+	// so that an operator can restore them.
+	Unrecoverable []*block.Manifest
+
+	replicaLabels []string
+	blocks        []*block.Manifest // All that the state was decided from.
+	intactRaw     []*block.Manifest // Including the superseded ones.
+}
+
+// Part is a block that is derived from the received ones.
+type Part struct {
+	State State
+	Block *block.Manifest // Nil if the part is Absent.
+}
+
+// State says how a Part relates to the received blocks.
+type State string
+
+// States of a Part.
+const (
+	Absent      State = "absent"
+	Current     State = "current"
+	Outdated    State = "outdated"     // Samples have arrived or have been purged since it was written.
+	OtherLabels State = "other-labels" // It would be current, if it had been deduplicated by the present replica labels.
+	Corrupt     State = "corrupt"
+)
+
+// Aggregates is one resolution of a period.
+type Aggregates struct {
+	Part // The best block.
+	downsample.Resolution
+	// Versions are the intact blocks that no other supersedes. There is normally one.
+	Versions []*block.Manifest
+}
+
+// newPeriod decides the state of a period from its blocks, which are sorted by block.Sort.
+func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest) *Period {
+	p := &Period{TimeRange: tr, replicaLabels: ps.replicaLabels, blocks: blocks}
+	at := func(resolution int64) (intact, corrupt []*block.Manifest) {
+		all := where(blocks, func(m *block.Manifest) bool { return m.Resolution == resolution })
+		return where(all, ps.isIntact), where(all, ps.isCorrupt)
+	}
+
+	// A corrupt block supersedes nothing, so its inputs or its deduplicated copy take its place if they exist.
+	intact, corrupt := at(0)
+	p.intactRaw = intact
+	p.Received = Live(intact)
+	p.Unreadable = where(corrupt, p.lacksSamplesOf)
+	p.Deduplicated = p.bestPart(intact, nil)
+	if p.Deduplicated.State != Current { // Any other raw block is either received or of no use.
+		p.Deduplicated = Part{State: Absent}
+	}
+
+	for _, res := range downsample.Resolutions {
+		intact, corrupt := at(res.Width)
+		p.Aggregates = append(p.Aggregates, Aggregates{p.bestPart(intact, corrupt), res, withoutSuperseded(intact)})
+		for _, m := range corrupt {
+			if !p.CanRebuild(m) {
+				p.Unrecoverable = append(p.Unrecoverable, m)
+			}
+		}
+	}
+	return p
+}
+
+// bestPart chooses among the blocks of one resolution.
+func (p *Period) bestPart(intact, corrupt []*block.Manifest) Part {
+	withoutReplicas := func(m *block.Manifest) bool { return !m.HasHAReplicas(p.replicaLabels) }
+	for _, state := range []State{Current, OtherLabels, Outdated} {
+		if blocks := where(intact, func(m *block.Manifest) bool { return p.stateOf(m) == state }); len(blocks) > 0 {
+			return Part{state, cmp.Or(first(blocks, withoutReplicas), blocks[0])}
+		}
+	}
+	if len(corrupt) > 0 {
+		return Part{Corrupt, corrupt[0]}
+	}
+	return Part{State: Absent}
+}
+
+// stateOf returns the state of an intact block as a part of p.
+func (p *Period) stateOf(m *block.Manifest) State {
+	switch {
+	case m.TimeRange() != p.TimeRange:
+		return Absent
+	case !m.SupersedesAll(p.Received):
+		return Outdated
+	case !m.Deduplicated(p.replicaLabels):
+		return OtherLabels
+	}
+	return Current
+}
+
+// lacksSamplesOf reports whether a corrupt raw block may have samples that are not in Received.
+func (p *Period) lacksSamplesOf(m *block.Manifest) bool {
+	received := block.Overlapping(p.Received, m.From, m.To)
+	isMissing := func(id ulid.ULID) bool {
+		// Any overlapping block with this source has all of its samples for m's range, because within a day a TSDB
+		// block is never split across several blocks.
+		return !slices.ContainsFunc(received, func(o *block.Manifest) bool { return o.HasSource(id) })
+	}
+	return m.Err() != nil || slices.ContainsFunc(m.Sources, isMissing)
+}
+
+// withoutSuperseded returns the blocks that no earlier one in the list supersedes.
+func withoutSuperseded(blocks []*block.Manifest) (kept []*block.Manifest) {
+	for _, m := range blocks {
+		if !slices.ContainsFunc(kept, func(o *block.Manifest) bool { return o.Supersedes(m) }) {
+			kept = append(kept, m)
+		}
+	}
+	return kept
+}
+
+// Raw returns Received and Unreadable, sorted by start time. A query that merges raw samples reads these blocks, so
+// that it fails instead of silently omitting data.
+func (p *Period) Raw() []*block.Manifest {
+	if len(p.Unreadable) == 0 {
+		return slices.Clip(p.Received)
+	}
+	blocks := slices.Concat(p.Received, p.Unreadable)
+	block.Sort(blocks)
+	return blocks
+}
+
+// Downsampled returns the Versions of all resolutions, finest first.
+func (p *Period) Downsampled() (blocks []*block.Manifest) {
+	for _, a := range p.Aggregates {
+		blocks = append(blocks, a.Versions...)
+	}
+	return blocks
+}
+
+// Coarsest returns the aggregates of the coarsest resolution.
+func (p *Period) Coarsest() Aggregates { return p.Aggregates[len(p.Aggregates)-1] }
+
+// HasAllRawSamples reports whether the period has received blocks, and nothing has expired from them.
+func (p *Period) HasAllRawSamples() bool {
+	return len(p.Received) > 0 && !slices.ContainsFunc(p.Received, hasExpiredSeries)
+}
+
+func hasExpiredSeries(m *block.Manifest) bool { return !m.FullyRetained() }
+
+// CanRebuild reports whether nothing would be lost with the downsampled block m.
+func (p *Period) CanRebuild(m *block.Manifest) bool {
+	if m.Partial() { // It has no data of its own.
+		return true
+	}
+	// A corrupt manifest has no sources, so a block of late samples would pass for all of the day's data.
+	if m.Err() != nil && slices.ContainsFunc(p.intactRaw, hasExpiredSeries) {
+		return false
+	}
+	return slices.ContainsFunc(p.intactRaw, func(raw *block.Manifest) bool {
+		return raw.FullyRetained() && raw.Supersedes(m)
+	})
+}

@@ -1,0 +1,215 @@
+package catalog
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// This file has what queries and exports ask of a period: which blocks have the series that they select.
+
+// Read describes what a query wants of a period.
+type Read struct {
+	Selectors [][]*labels.Matcher
+	// MaxResolution is the width of the coarsest aggregates that may be read, in milliseconds.
+	MaxResolution int64
+	// Projected is the selected metric, if a projection of it will do in place of aggregates.
+	Projected string
+	// Dirty is set if ingesters or tombstones have changes to the selected series that no block reflects yet.
+	Dirty bool
+}
+
+// Choices holds the blocks that can each answer a Read alone. Whichever is read, the result has the same series. If
+// none is of use, the query must merge Period.Raw with the ingesters' samples.
+type Choices struct {
+	Raw         *block.Manifest   // May be nil.
+	Downsampled []*block.Manifest // Finest first.
+	// DownsampledOnly is set if the raw samples of some series have expired, so that only Downsampled has them.
+	DownsampledOnly bool
+	// Outdated is set if Downsampled may lack late samples or deletions. It implies DownsampledOnly.
+	Outdated bool
+}
+
+// Choices returns the blocks that can answer a read.
+func (p *Period) Choices(r Read) (c Choices) {
+	var usable []Aggregates
+	for _, a := range p.Aggregates {
+		if a.Block != nil && a.Width <= r.MaxResolution && p.hasMetrics(a.Block, r) {
+			usable = append(usable, a)
+		}
+	}
+
+	// Retention leaves a series complete, downsampled only, or gone. The block with the most series sets the standard.
+	fullest := p.rawRetention(r.Selectors...)
+	for _, a := range usable {
+		if isComplete(a.Block) && (fullest == nil || r.mayHaveMore(a.Block, fullest)) {
+			fullest = a.Block
+			c.DownsampledOnly = true
+		}
+	}
+
+	var outdated []*block.Manifest
+	for _, a := range usable {
+		switch {
+		case fullest == nil || !r.covers(a.Block, fullest):
+		case c.DownsampledOnly && (a.Block.Partial() || r.mayHaveMore(fullest, a.Block)):
+		case p.answers(a.Part) && !r.Dirty:
+			c.Downsampled = append(c.Downsampled, a.Block)
+		default:
+			outdated = append(outdated, a.Block)
+		}
+	}
+
+	// While raw samples exist, merging them is exact. Afterward, outdated aggregates are better than nothing.
+	if c.DownsampledOnly && len(c.Downsampled) == 0 {
+		c.Downsampled = outdated
+		c.Outdated = true
+	}
+	if !c.DownsampledOnly && p.answers(p.Deduplicated) && !r.Dirty {
+		c.Raw = p.Deduplicated.Block
+	}
+	return c
+}
+
+// answers reports whether a part has all samples of the period, even those of unreadable blocks.
+func (p *Period) answers(part Part) bool {
+	return part.State == Current && part.Block.SupersedesAll(p.Unreadable)
+}
+
+// hasMetrics reports whether a downsampled block may have selected series, and omits none to save space.
+func (p *Period) hasMetrics(m *block.Manifest, r Read) bool {
+	if !slices.ContainsFunc(r.Selectors, m.MayContain) {
+		return false
+	}
+	omits := func(matchers []*labels.Matcher) bool { return m.Omits(p.Raw(), matchers) }
+	return m.Projects(r.Projected) || !slices.ContainsFunc(r.Selectors, omits)
+}
+
+// rawRetention returns a raw block whose filters tell which selected series have expired, or nil if there is none.
+func (p *Period) rawRetention(selectors ...[]*labels.Matcher) *block.Manifest {
+	raw := p.Raw()
+	if len(raw) == 0 {
+		return nil
+	}
+	for _, matchers := range selectors {
+		if m := first(raw, func(m *block.Manifest) bool { return len(m.Missing(matchers)) > 0 }); m != nil {
+			return m
+		}
+	}
+	return raw[0]
+}
+
+// covers reports whether retention has provably left m all the selected series that it has left other.
+func (r Read) covers(m, other *block.Manifest) bool {
+	return !slices.ContainsFunc(r.Selectors, func(matchers []*labels.Matcher) bool { return !m.Covers(other, matchers) })
+}
+
+// mayHaveMore reports whether m may have selected series that have expired from other. After a change of rules, the
+// filters may prove neither that nor the opposite, because a block does not record one that finds nothing to remove.
+func (r Read) mayHaveMore(m, other *block.Manifest) bool {
+	exceeds := func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) }
+	return !r.covers(other, m) || (r.covers(m, other) && slices.ContainsFunc(r.Selectors, exceeds))
+}
+
+// Derived returns the blocks that Choices may return, raw first and then by resolution.
+func (p *Period) Derived() (blocks []*block.Manifest) {
+	if p.answers(p.Deduplicated) {
+		blocks = append(blocks, p.Deduplicated.Block)
+	}
+	for _, a := range p.Aggregates {
+		if a.Block != nil {
+			blocks = append(blocks, a.Block)
+		}
+	}
+	return blocks
+}
+
+// Current returns those of Derived that are up to date.
+func (p *Period) Current() (blocks []*block.Manifest) {
+	if p.answers(p.Deduplicated) {
+		blocks = append(blocks, p.Deduplicated.Block)
+	}
+	for _, a := range p.Aggregates {
+		if p.answers(a.Part) {
+			blocks = append(blocks, a.Block)
+		}
+	}
+	return blocks
+}
+
+// MayHaveMetric reports whether any of Derived may have samples of a metric in the period.
+func (p *Period) MayHaveMetric(metric string) bool {
+	has := func(m *block.Manifest) bool { return m.HasMetric(metric) || m.Projects(metric) }
+	// A monthly block lists the metrics of all its days, so prefer to ask a daily one that would have to know.
+	for _, m := range p.Current() {
+		if !m.IsPartOfMonth() && isComplete(m) && len(m.Missing(block.MetricSelector(metric))) == 0 {
+			return has(m)
+		}
+	}
+	return slices.ContainsFunc(p.Derived(), has)
+}
+
+// Witness returns the coarsest block if it has every matching series that a tombstone masks in m, and otherwise nil.
+// That block is usually monthly, so one lookup can show for 30 days that the tombstone masks nothing.
+func (p *Period) Witness(m *block.Manifest, t *block.Tombstone, matchers []*labels.Matcher) *block.Manifest {
+	if !p.answers(p.Coarsest().Part) {
+		return nil
+	}
+	coarsest := p.Coarsest().Block
+	hasSameSamples := coarsest.Supersedes(m) && t.Masks(coarsest)
+	hasSameSeries := coarsest.Covers(m, matchers) && !m.Exceeds(coarsest, matchers)
+	if !hasSameSamples || !hasSameSeries || coarsest.Omits(p.Raw(), matchers) {
+		return nil
+	}
+	return coarsest
+}
+
+// DownsampledOnly returns the intact downsampled blocks that may have series whose raw samples have expired, coarsest
+// first. It omits a block if a coarser one has all of its series.
+func (p *Period) DownsampledOnly() (blocks []*block.Manifest) {
+	all := Read{Selectors: [][]*labels.Matcher{nil}}
+	raw := p.rawRetention(nil)
+	for _, a := range slices.Backward(p.Aggregates) {
+		if a.State == Absent || a.State == Corrupt || a.Block.Partial() {
+			continue
+		}
+		hasAllSeries := func(other *block.Manifest) bool { return other != nil && !all.mayHaveMore(a.Block, other) }
+		if !hasAllSeries(raw) && !slices.ContainsFunc(blocks, hasAllSeries) {
+			blocks = append(blocks, a.Block)
+		}
+	}
+	return blocks
+}
+
+// ExpiredSeries returns a predicate for the series of a day that may have aggregates but no raw samples, or nil if no
+// series that satisfies matchers can be one. Such a series cannot take new samples, because its aggregates would be
+// replaced by those of the new samples alone. The predicate goes by the selectors that have expired, so it also holds
+// for series that never existed. raw and downsampled are live blocks, sorted by start time.
+func ExpiredSeries(
+	day block.TimeRange, raw, downsampled []*block.Manifest, matchers []*labels.Matcher,
+) func(labels.Labels) bool {
+	raw = block.Overlapping(raw, day.From, day.To)
+	var missing []block.Filter
+	for _, m := range raw {
+		missing = block.UnionFilters(missing, m.Missing(matchers))
+	}
+	if len(raw) == 0 { // The raw block was deleted by hand.
+		missing = []block.Filter{{{Hidden: true}}}
+	}
+	var hidden [][]block.Filter // by downsampled block
+	for _, m := range block.Overlapping(downsampled, day.From, day.To) {
+		if !m.Partial() && m.MayContain(matchers) { // A partial block never stands in for raw samples.
+			hidden = append(hidden, m.Hidden(matchers))
+		}
+	}
+	if len(missing) == 0 || len(hidden) == 0 {
+		return nil
+	}
+	return func(ls labels.Labels) bool {
+		hides := func(f block.Filter) bool { return f.Hides(ls) }
+		retains := func(filters []block.Filter) bool { return !slices.ContainsFunc(filters, hides) }
+		return !retains(missing) && slices.ContainsFunc(hidden, retains)
+	}
+}

@@ -1,0 +1,147 @@
+package catalog
+
+import (
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// This file has what compaction and retention ask of a period: which parts are due, and which blocks may go.
+
+// Merged returns the received block if there is only one and it spans the period, and otherwise nil.
+func (p *Period) Merged() *block.Manifest {
+	if len(p.Received) != 1 || p.Received[0].TimeRange() != p.TimeRange {
+		return nil
+	}
+	return p.Received[0]
+}
+
+// Compacted returns the raw block from which aggregates are derived, or nil while a merge or deduplication is due.
+func (p *Period) Compacted() *block.Manifest {
+	if p.Deduplicated.State == Current {
+		return p.Deduplicated.Block
+	}
+	if m := p.Merged(); m != nil && p.lacksFormerLabel(m) {
+		return m
+	}
+	return nil
+}
+
+// NeedsCompaction reports whether the received blocks have yet to be merged or deduplicated.
+func (p *Period) NeedsCompaction() bool { return len(p.Received) > 0 && p.Compacted() == nil }
+
+// lacksFormerLabel reports whether m was deduplicated by a label that is no longer a replica label. If m is a received
+// block, that cannot be corrected.
+func (p *Period) lacksFormerLabel(m *block.Manifest) bool {
+	return !m.Deduplicated(p.replicaLabels) && !m.NeedsDeduplication(p.replicaLabels)
+}
+
+// canChangeLabels reports whether all aggregates can be built again with the present replica labels.
+func (p *Period) canChangeLabels() bool {
+	return p.HasAllRawSamples() && !slices.ContainsFunc(p.Received, p.lacksFormerLabel)
+}
+
+// IsDownsampled reports whether the aggregates are as good as they can get.
+func (p *Period) IsDownsampled(a Aggregates) bool {
+	return a.State == Current || (a.State == OtherLabels && !p.canChangeLabels())
+}
+
+// Lasting returns the versions of the aggregates, except those that are about to be rebuilt with other replica labels.
+func (p *Period) Lasting(a Aggregates) []*block.Manifest {
+	return where(a.Versions, func(m *block.Manifest) bool {
+		return m.Deduplicated(p.replicaLabels) || !p.canChangeLabels()
+	})
+}
+
+// Complete returns the versions that omit no metrics to save space. Only those outlive raw samples.
+func (a Aggregates) Complete() []*block.Manifest { return where(a.Versions, isComplete) }
+
+func isComplete(m *block.Manifest) bool { return !m.Partial() }
+
+// StandIns returns the downsampled blocks that can take the place of the raw samples, finest first. While late samples
+// await downsampling there are none, so all raw samples stay visible, and queries can merge them.
+func (p *Period) StandIns() (blocks []*block.Manifest) {
+	for _, a := range p.Aggregates {
+		if p.IsDownsampled(a) && isComplete(a.Block) && a.Block.SupersedesAll(p.Unreadable) {
+			blocks = append(blocks, a.Block)
+		}
+	}
+	return blocks
+}
+
+// OmittedBytes estimates the size of the metrics that up-to-date aggregates omit because of the size budget.
+func (p *Period) OmittedBytes(a Aggregates) int64 {
+	if !p.IsDownsampled(a) {
+		return 0
+	}
+	return a.Block.OmittedBytes
+}
+
+// Planned returns a manifest without files for the stand-in that downsampling all metrics would write.
+func (p *Period) Planned(a Aggregates) *block.Manifest {
+	m := &block.Manifest{From: p.From, To: p.To, Resolution: a.Width}
+	if raw := p.Compacted(); raw != nil {
+		m.Expired = raw.Expired
+		m.PartiallyExpired = raw.PartiallyExpired
+		m.MixedMetrics = raw.MixedMetrics
+	}
+	return m
+}
+
+// DownsamplingInput returns Compacted, which must exist, as the input for new aggregates. A partial block may list more
+// tombstones as sources than the raw block, and its replacement needs them all.
+func (p *Period) DownsamplingInput(a Aggregates) *block.Manifest {
+	raw := *p.Compacted()
+	if p.OmittedBytes(a) > 0 {
+		raw.Sources = a.Block.Sources
+	}
+	return &raw
+}
+
+// DispensableReplicas returns the received block if Deduplicated lacks nothing of it but HA replicas, or else nil.
+func (p *Period) DispensableReplicas() *block.Manifest {
+	received := p.Merged()
+	hasCopy := received != nil && p.Deduplicated.State == Current && p.Deduplicated.Block != received
+	if !hasCopy || len(received.ReplicaLabels) > 0 || len(p.Deduplicated.Block.MixedMetrics) > 0 {
+		return nil
+	}
+	return received
+}
+
+// ProjectedFrom returns the raw block that it takes to rewrite the downsampled block m, or nil if it takes none. A
+// partial block also projects the metrics that it has no aggregates of.
+func (p *Period) ProjectedFrom(m *block.Manifest) *block.Manifest {
+	if !m.Partial() || len(m.Projections()) == 0 || p.Deduplicated.State != Current {
+		return nil
+	}
+	if !slices.Equal(p.Deduplicated.Block.Sources, m.Sources) {
+		return nil
+	}
+	return p.Deduplicated.Block
+}
+
+// BeforePurge returns the candidate that would be a current part if no tombstones had been purged from the period
+// since, or nil. Deriving that part again changes only the shards that those tombstones match.
+func (p *Period) BeforePurge(candidates []*block.Manifest) *block.Manifest {
+	raw := p.Merged()
+	if raw == nil || slices.ContainsFunc(p.intactRaw, hasExpiredSeries) {
+		return nil
+	}
+	return first(candidates, func(m *block.Manifest) bool {
+		hasSameShape := m.TimeRange() == p.TimeRange && !m.IsPartOfMonth() && m.Deduplicated(p.replicaLabels)
+		if !hasSameShape || !m.FullyRetained() || !raw.Supersedes(m) {
+			return false
+		}
+		var tombstones []ulid.ULID
+		for _, t := range m.Tombstones() {
+			if slices.ContainsFunc(m.ReplicaLabels, t.UsesLabel) {
+				return false // A deduplicated block cannot tell which of its series this tombstone has changed.
+			}
+			tombstones = append(tombstones, t.ID)
+		}
+		added := without(raw.Sources, m.Sources)
+		return len(added) > 0 && len(without(added, tombstones)) == 0
+	})
+}

@@ -1,0 +1,215 @@
+package catalog
+
+import (
+	"slices"
+	"sort"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// PeriodOptions is what the state of a period depends on, besides its blocks.
+type PeriodOptions struct {
+	// ReplicaLabels are the sorted labels by which HA replicas are to be deduplicated.
+	ReplicaLabels []string
+	// IsCorrupt reports whether a block is known to have a missing or corrupt file. It may be nil.
+	IsCorrupt func(*block.Manifest) bool
+}
+
+// Periods is what a tenant's blocks mean: a Period for each time range that has any. It is immutable, so callers must
+// not modify the slices that it returns.
+type Periods struct {
+	listing       Listing
+	replicaLabels []string
+	corrupt       map[Ref]bool
+
+	blocks []*block.Manifest // The live ones and the spares, sorted by block.Sort.
+	all    []*Period
+	raw    []*block.Manifest // See Raw.
+}
+
+// Periods decides the state of each period. It does no I/O, and reads no clock.
+func (l Listing) Periods(opts PeriodOptions) *Periods {
+	ps := &Periods{listing: l, replicaLabels: opts.ReplicaLabels, corrupt: map[Ref]bool{}}
+	for _, m := range l.All() {
+		if opts.IsCorrupt != nil && opts.IsCorrupt(m) {
+			ps.corrupt[RefOf(m)] = true
+		}
+	}
+	blocks := slices.Concat(l.Raw, l.Downsampled, ps.spares())
+	block.Sort(blocks)
+	return ps.with(blocks, opts.ReplicaLabels)
+}
+
+func (ps *Periods) isCorrupt(m *block.Manifest) bool { return m.Err() != nil || ps.corrupt[RefOf(m)] }
+func (ps *Periods) isIntact(m *block.Manifest) bool  { return !ps.isCorrupt(m) }
+
+// spares returns the retired blocks that a corrupt block has replaced. They count as live again.
+func (ps *Periods) spares() []*block.Manifest {
+	corrupt := where(slices.Concat(ps.listing.Raw, ps.listing.Downsampled), ps.isCorrupt)
+	return where(ps.listing.Retired, func(spare *block.Manifest) bool {
+		hasReplaced := func(m *block.Manifest) bool {
+			// Aggregates are used only for the sources that they list, so any of the day can stand in for unknown ones.
+			unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == spare.TimeRange()
+			return m.Resolution == spare.Resolution && (m.Supersedes(spare) || unknownAggregates)
+		}
+		return spare.Err() == nil && slices.ContainsFunc(corrupt, hasReplaced)
+	})
+}
+
+// with returns the periods of other sorted blocks from the same listing.
+func (ps *Periods) with(blocks []*block.Manifest, replicaLabels []string) *Periods {
+	next := &Periods{listing: ps.listing, replicaLabels: replicaLabels, corrupt: ps.corrupt, blocks: blocks}
+	// The ranges of blocks are nested or disjoint, and the longest sorts first. It is the period of those within it.
+	for len(blocks) > 0 {
+		tr := blocks[0].TimeRange()
+		n := 1
+		for n < len(blocks) && blocks[n].From < tr.To {
+			tr.To = max(tr.To, blocks[n].To)
+			n++
+		}
+		p := next.newPeriod(tr, blocks[:n])
+		next.all = append(next.all, p)
+		next.raw = append(next.raw, p.Raw()...)
+		blocks = blocks[n:]
+	}
+	return next
+}
+
+// For returns the periods under other replica labels, and as if the ignored blocks did not exist.
+func (ps *Periods) For(replicaLabels []string, ignored []*block.Manifest) *Periods {
+	return ps.with(without(ps.blocks, ignored), replicaLabels)
+}
+
+// Visible returns the periods without the series that retention hides: those that its operations are about to delete,
+// and those that expired selects, unless it is nil. Each list of blocks in the result corresponds to that in ps.
+func (ps *Periods) Visible(expired func(*Period, *block.Manifest) block.Filter) *Periods {
+	targets := Targets(ps.listing.Version.Active(KindRetention))
+	views := slices.Clone(ps.blocks)
+	for i, m := range ps.blocks {
+		p := ps.Of(m)
+		if expired != nil {
+			views[i] = views[i].Without(expired(p, m))
+		}
+		// If the day has received samples since the operation began, queries must be able to merge them with the others.
+		if filter, ok := targets[RefOf(m)]; ok && (m.Resolution > 0 || m.SupersedesAll(p.Raw())) {
+			views[i] = views[i].Without(filter)
+		}
+	}
+	return ps.with(views, ps.replicaLabels)
+}
+
+// All returns the periods, which are sorted and disjoint.
+func (ps *Periods) All() []*Period { return ps.all }
+
+// Overlapping returns the periods that overlap tr.
+func (ps *Periods) Overlapping(tr block.TimeRange) []*Period {
+	first := sort.Search(len(ps.all), func(i int) bool { return ps.all[i].To > tr.From })
+	end := sort.Search(len(ps.all), func(i int) bool { return ps.all[i].From >= tr.To })
+	return slices.Clip(ps.all[first:max(first, end)])
+}
+
+// At returns the state of any day or base range, even if it consists of several periods or has no blocks.
+func (ps *Periods) At(tr block.TimeRange) *Period {
+	periods := ps.Overlapping(tr)
+	if len(periods) == 1 && periods[0].TimeRange == tr {
+		return periods[0]
+	}
+	var blocks []*block.Manifest
+	for _, p := range periods {
+		blocks = append(blocks, p.blocks...)
+	}
+	return ps.newPeriod(tr, block.Overlapping(blocks, tr.From, tr.To))
+}
+
+// Of returns the period that a block belongs to.
+func (ps *Periods) Of(m *block.Manifest) *Period {
+	if periods := ps.Overlapping(m.TimeRange()); len(periods) == 1 {
+		return periods[0]
+	}
+	return ps.At(m.TimeRange())
+}
+
+// Days returns the state of each day that has blocks, oldest first.
+func (ps *Periods) Days(ranges block.Ranges) (days []*Period) {
+	for _, p := range ps.all {
+		day := ranges.Day(p.From)
+		switch {
+		case p.To > day.To: // Tests shorten the ranges, but not those of imports.
+			days = append(days, p)
+		case len(days) == 0 || days[len(days)-1].TimeRange != day:
+			days = append(days, ps.At(day))
+		}
+	}
+	return days
+}
+
+// Raw returns Period.Raw of all periods, sorted by start time.
+func (ps *Periods) Raw() []*block.Manifest { return ps.raw }
+
+// Received returns Period.Received of all periods, sorted by start time.
+func (ps *Periods) Received() []*block.Manifest { return where(ps.raw, ps.isIntact) }
+
+// Intact returns all blocks without known corruption, even superseded ones, sorted by start time.
+func (ps *Periods) Intact() []*block.Manifest { return where(ps.blocks, ps.isIntact) }
+
+// Corrupt returns the blocks that Intact omits.
+func (ps *Periods) Corrupt() []*block.Manifest { return where(ps.blocks, ps.isCorrupt) }
+
+// Downsampled returns those of Intact that are downsampled.
+func (ps *Periods) Downsampled() []*block.Manifest {
+	return where(ps.Intact(), func(m *block.Manifest) bool { return m.Resolution > 0 })
+}
+
+// Redundant returns the live blocks whose samples other live blocks have.
+func (ps *Periods) Redundant() []*block.Manifest { return ps.redundantWith(nil) }
+
+// ReplacedBy returns the live blocks that a new block makes redundant.
+func (ps *Periods) ReplacedBy(m *block.Manifest) []*block.Manifest {
+	days := m.SplitDays()
+	return where(ps.redundantWith(days), func(old *block.Manifest) bool {
+		replaces := func(day *block.Manifest) bool { return day.Resolution == old.Resolution && day.Supersedes(old) }
+		return slices.ContainsFunc(days, replaces)
+	})
+}
+
+func (ps *Periods) redundantWith(added []*block.Manifest) []*block.Manifest {
+	live := slices.Concat(ps.listing.Raw, ps.listing.Downsampled)
+	blocks := slices.Concat(added, live) // Of two equal blocks, the first stays.
+	block.Sort(blocks)
+
+	// Corrupt files do not count here, because a retired block is kept until its replacements have been verified.
+	var needed []*block.Manifest
+	for _, p := range new(Periods).with(blocks, ps.replicaLabels).all {
+		needed = append(needed, p.Raw()...)
+		needed = append(needed, p.Deduplicated.Block)
+		for _, a := range p.Aggregates {
+			needed = append(needed, a.Versions...)
+			if a.State == Corrupt {
+				needed = append(needed, a.Block)
+			}
+		}
+	}
+	// A block without a manifest only seems to be superseded, because its sources are unknown.
+	for _, p := range ps.all {
+		needed = append(needed, where(p.Unrecoverable, func(m *block.Manifest) bool { return m.Err() != nil })...)
+	}
+	return without(live, needed)
+}
+
+// where returns the blocks that satisfy keep, in a new slice.
+func where(blocks []*block.Manifest, keep func(*block.Manifest) bool) (kept []*block.Manifest) {
+	for _, m := range blocks {
+		if keep(m) {
+			kept = append(kept, m)
+		}
+	}
+	return kept
+}
+
+// first returns the first block that satisfies ok, or nil.
+func first(blocks []*block.Manifest, ok func(*block.Manifest) bool) *block.Manifest {
+	if i := slices.IndexFunc(blocks, ok); i >= 0 {
+		return blocks[i]
+	}
+	return nil
+}
