@@ -29,7 +29,7 @@ type dataset struct {
 	Nodes    int           // simulated nodes
 	Copies   int           // if above 1, the number of relabeled copies of each node
 	Days     int           // whole days before the last, partial one
-	RawDays  int           // if positive, Varve's retention of raw samples; older days have 1h aggregates only
+	RawDays  int           // if positive, Varve's retention of raw samples; older days have only aggregates
 	Interval time.Duration // scrape interval of Days; the last day has scrapeInterval
 	GPUOnly  bool          // only dcgm-exporter is scraped, and only for yearMetrics
 	History  bool          // the fleet is that of the run command, and has only historyMetric
@@ -194,7 +194,7 @@ func (d *dataset) retention() []string {
 	if d.RawDays == 0 {
 		return nil
 	}
-	return []string{fmt.Sprintf("--retention={} raw %dd, 1h forever", d.RawDays)}
+	return []string{fmt.Sprintf("--retention={} raw %dd, downsampled forever", d.RawDays)}
 }
 
 // importDays puts the whole days into Varve's bucket as the compactor leaves them: deduplicated and downsampled.

@@ -25,9 +25,9 @@ import (
 )
 
 // In these tests, a series written as "util/home" is util{team="home"}; see uploadSeries. Each series has one sample
-// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, 1h forever" keeps the raw
-// samples of all series for a day and their 1h aggregates forever. newMonthEnv starts with three series (teams home,
-// guests and secret) for two days, which is 6 "series-days".
+// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, downsampled forever"
+// keeps the raw samples of all series for a day and their aggregates forever. newMonthEnv starts with three series
+// (teams home, guests and secret) for two days, which is 6 "series-days".
 
 // retained returns the downsampled blocks that have the given resolution (in milliseconds) and are not superseded.
 func (env *testEnv) retained(resolution int64) []*block.Manifest {
@@ -37,7 +37,7 @@ func (env *testEnv) retained(resolution int64) []*block.Manifest {
 }
 
 // exceptImported is a retention rule that leaves the days open to the backfill of one team.
-const exceptImported = `{team!="imported"} raw 1d, 1h forever`
+const exceptImported = `{team!="imported"} raw 1d, downsampled forever`
 
 const century = 100 * 365 * 24 * time.Hour
 
@@ -46,7 +46,7 @@ func TestBackfillExpiresAfterMerge(t *testing.T) {
 	env := newMonthEnv(t, exceptImported)
 	env.uploadSeries(int(env.startHour), 24, "util/imported")
 	env.c.cfg.WaitPeriod = century
-	env.applyRules("{} raw 30d, 1h forever")
+	env.applyRules("{} raw 30d, downsampled forever")
 	require.Len(t, env.liveBlocks(), 3, "want two daily blocks and the unmerged backfill")
 	require.True(t, slices.ContainsFunc(env.liveBlocks(), (*block.Manifest).FullyRetained))
 	env.c.cfg.WaitPeriod = time.Minute
@@ -62,7 +62,7 @@ func TestBackfillAfterRuleReverted(t *testing.T) {
 	env.uploadSeries(int(env.startHour), 48, "util/home")
 	env.advance()
 	require.Equal(t, []string{"util/home"}, env.seriesIn(env.liveBlocks()))
-	env.applyRules("{} raw 1d, 1h forever")
+	env.applyRules("{} raw 1d, downsampled forever")
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, 2., env.seriesDays(), "only the two backfilled days must remain")
 }
@@ -167,7 +167,7 @@ func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 	env.c.opts.Owns = func(key string) bool {
 		return !strings.Contains(key, "/retention/") && !strings.Contains(key, "/month/")
 	}
-	env.applyRules("{} raw 1d, 1h forever")
+	env.applyRules("{} raw 1d, downsampled forever")
 	object := env.retained(hour)[0].Objects(tenant)[1]
 	require.NoError(t, env.bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
 	env.c.opts.Owns = func(string) bool { return true }
@@ -194,7 +194,7 @@ func TestBackfillAfterTombstone(t *testing.T) {
 
 // A temporarily misconfigured replica label must not drop aggregates when backfill is merged.
 func TestBackfillWithWrongReplicaLabel(t *testing.T) {
-	env := newMonthEnv(t, "util raw 1d, 1h forever")
+	env := newMonthEnv(t, "util raw 1d, downsampled forever")
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.uploadSeries(int(env.startHour), 48, "other/home")
 	env.advance()

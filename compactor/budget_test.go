@@ -114,13 +114,11 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 		rule     string
 		expires  bool
 	}{
-		{15 * time.Second, `{} raw 1d, 1h 1y`, true},
-		{15 * time.Second, `{} raw 1d, 5m 1y`, true},
-		{15 * time.Second, `{__name__="cpu_load"} raw 1d, 5m 1y`, false}, // 5m for all metrics would outweigh one.
-		{5 * time.Minute, `{} raw 1d, 5m 1y`, false},
-		{5 * time.Minute, `{} raw 1d, 5m 2d, 1h 1y`, true},
-		{30 * time.Minute, `{} raw 1d, 1h 1y`, false},
-		{30 * time.Minute, `{} raw 1d, 1h 2d`, true},
+		{15 * time.Second, `{} raw 1d, downsampled 1y`, true},
+		{15 * time.Second, `{__name__="cpu_load"} raw 1d, downsampled 1y`, false}, // All metrics would outweigh one.
+		{5 * time.Minute, `{} raw 1d, downsampled 1y`, false},
+		{30 * time.Minute, `{} raw 1d, downsampled 1y`, false},
+		{30 * time.Minute, `{} raw 1d, downsampled 2d`, true},
 	} {
 		t.Run(fmt.Sprint(c.interval, " ", c.rule), func(t *testing.T) {
 			env := newRealEnv(t, "hpc", c.interval)
@@ -143,10 +141,9 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 				return
 			}
 			require.Empty(t, raw.Data)
-			for period, m := range map[string]*block.Manifest{"5m 1y": fine, "1y": coarse} {
-				if strings.HasSuffix(c.rule, period) {
-					require.Equal(t, day.Samples, m.Samples, "the aggregates must represent every sample")
-				}
+			if strings.HasSuffix(c.rule, "downsampled 1y") {
+				require.Equal(t, day.Samples, fine.Samples, "the aggregates must represent every sample")
+				require.Equal(t, day.Samples, coarse.Samples, "the aggregates must represent every sample")
 			}
 		})
 	}

@@ -14,9 +14,9 @@ import (
 )
 
 // In these tests, a series written as "util/home" is util{team="home"}; see uploadSeries. Each series has one sample
-// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, 1h forever" keeps the raw
-// samples of all series for a day and their 1h aggregates forever. newMonthEnv starts with three series (teams home,
-// guests and secret) for two days, which is 6 "series-days".
+// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, downsampled forever"
+// keeps the raw samples of all series for a day and their aggregates forever. newMonthEnv starts with three series
+// (teams home, guests and secret) for two days, which is 6 "series-days".
 
 // compactMonth runs c until superseded blocks are deleted and returns the single remaining 1h block.
 func (env *testEnv) compactMonth(c *Compactor, now time.Time) *block.Manifest {
@@ -60,7 +60,7 @@ func TestMonthlyBlock(t *testing.T) {
 	m = env.compactMonth(c, after(6))
 	require.NoError(t, catalog.Fetch(t.Context(), env.bucket, tenant, "", m), "corrupt monthly block must be rebuilt")
 
-	rules, err := retention.Parse([]string{`{__name__="util"} raw 1d, 1h 200d`})
+	rules, err := retention.Parse([]string{`{__name__="util"} raw 1d, downsampled 200d`})
 	require.NoError(t, err)
 	c.opts.Retention = retention.Fixed(rules)
 	env.compactAt(c, after(7))
@@ -120,13 +120,11 @@ func (env *monthEnv) seriesDays() float64 {
 	return float64(env.compactMonth(env.c, env.now).Samples) / 1440
 }
 
-// A new rule must not delete raw data in favor of a resolution that the previous rule has already deleted. The first
-// rule here keeps no 5m aggregates, but it does keep 1h aggregates for as long as the raw data.
+// A rule without a downsampled period keeps the aggregates, so a later rule can let them replace the raw samples.
 func TestRetentionRuleChange(t *testing.T) {
 	env := newMonthEnv(t, "{} raw 1y")
-	env.applyRules("{} raw 30d, 5m 2y")
-	require.Len(t, env.seriesIn(env.liveBlocks()), 3, "raw data must be kept without 5m aggregates")
-	env.applyRules("{} raw 30d, 1h forever")
+	require.Len(t, env.seriesIn(env.liveBlocks()), 3)
+	env.applyRules("{} raw 30d, downsampled forever")
 	require.Empty(t, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, 6., env.seriesDays())
 }
@@ -163,7 +161,7 @@ func TestMonthlyBlockRestored(t *testing.T) {
 
 // Aggregates whose raw data has expired cannot be deduplicated by a new replica label. They are kept as they are.
 func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env := newMonthEnv(t, "{} raw 1d, downsampled forever")
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.advance()
 	require.Equal(t, 6., env.seriesDays())
@@ -177,11 +175,11 @@ func TestReplicaLabelChangeAfterExpiry(t *testing.T) {
 
 // Queriers ignore aggregates that were deduplicated by other labels, so raw data must outlast their replacement.
 func TestReplicaLabelChangeDelaysExpiry(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1y, 1h forever")
+	env := newMonthEnv(t, "{} raw 1y, downsampled forever")
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	// The compactor that owns the other jobs is down.
 	env.c.opts.Owns = func(key string) bool { return key == tenant || strings.HasPrefix(key, tenant+"/retention/") }
-	env.applyRules("{} raw 1d, 1h forever")
+	env.applyRules("{} raw 1d, downsampled forever")
 	require.Len(t, env.seriesIn(env.liveBlocks()), 3)
 
 	env.c.opts.Owns = func(string) bool { return true }
@@ -201,7 +199,7 @@ func TestBackfillAfterExpiry(t *testing.T) {
 // If an operator deletes a downsampled block after its raw data has expired, the compactor can only build an empty
 // replacement. Its manifest must mark all series as expired, or queries would treat the empty block as complete.
 func TestDownsampledOnlyBlockDeleted(t *testing.T) {
-	env := newMonthEnv(t, "{} raw 1d, 1h forever")
+	env := newMonthEnv(t, "{} raw 1d, downsampled forever")
 	require.NoError(t, catalogtest.Remove(t.Context(), env.bucket, tenant, env.compactMonth(env.c, env.now)))
 	env.advance()
 	require.False(t, env.compactMonth(env.c, env.now).Days[0].MayContain(nil))

@@ -39,9 +39,13 @@ func (c *Compactor) steps() []step {
 // final under flags that have had no undo window: retention would otherwise leave only wrongly deduplicated aggregates.
 func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 	old := t.version.Settings
+	rules := c.opts.Retention.For(t.name)
 	s := catalog.Settings{
-		Retention: c.opts.Retention.For(t.name).Strings(), ReplicaLabels: c.replicaLabels(t.name),
+		Retention: rules.Strings(), ReplicaLabels: c.replicaLabels(t.name),
 		Since: t.version.Number + 1, Window: c.opts.Catalog.UndoWindow,
+	}
+	if _, recorded := rules.AsRecorded(t.version.Retention()); recorded {
+		s.Retention = t.version.Retention() // Another spelling is not a change.
 	}
 	commit := &catalog.Commit{Kind: catalog.KindSettings, Settings: &s}
 	commit.Reason = fmt.Sprintf("retention [%s], replica labels %v", strings.Join(s.Retention, "; "), s.ReplicaLabels)
@@ -125,7 +129,7 @@ func (c *Compactor) beginOperation(kind catalog.Kind) step {
 		first, last := op.Targets[0], op.Targets[len(op.Targets)-1]
 		op.Reason = fmt.Sprintf("%s to %s, ", cliutil.Day(first.From), cliutil.Day(last.From))
 		if kind == catalog.KindRetention {
-			op.Reason += "by " + strings.Join(t.version.Retention(), "; ")
+			op.Reason += "by " + strings.Join(c.opts.Retention.For(t.name).Strings(), "; ")
 		} else {
 			op.Reason += fmt.Sprintf("series that differ only in %v", t.replicaLabels)
 		}

@@ -20,8 +20,8 @@ import (
 )
 
 // In these tests, a series written as "util/home" is util{team="home"}; see uploadSeries. Each series has one sample
-// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, 1h forever" keeps the raw
-// samples of all series for a day and their 1h aggregates forever.
+// per minute, or 1440 per day. Time ranges are in hours. A retention rule such as "{} raw 1d, downsampled forever"
+// keeps the raw samples of all series for a day and their aggregates forever.
 
 // deleteTeam publishes a tombstone without a grace period for a team's series in [from, to), in hours since testDay.
 func (env *testEnv) deleteTeam(team string, from, to int64, now time.Time) *block.Tombstone {
@@ -120,7 +120,7 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	env.uploadSeries(0, 24, "util/home", "util/guests")
 	now := time.Now().Add(time.Minute)
 	c := env.newCompactor(now)
-	rules, err := retention.Parse([]string{"{} raw 1d, 1h 1y"})
+	rules, err := retention.Parse([]string{"{} raw 1d, downsampled 1y"})
 	require.NoError(t, err)
 	c.opts.Retention = retention.Fixed(rules)
 	compactAfter := func(days int) { env.compactAt(c, now.Add(time.Duration(days)*24*time.Hour)) }
@@ -128,7 +128,7 @@ func TestPurgeDownsampledOnly(t *testing.T) {
 	compactAfter(9)
 	raw, downsampled := env.sampleCounts()
 	require.Zero(t, raw)
-	require.Equal(t, []int64{0, 2 * 1440}, downsampled, "only the 1h aggregates must remain")
+	require.Equal(t, []int64{2 * 1440, 2 * 1440}, downsampled, "only the aggregates must remain")
 	env.deleteTeam("guests", 2, 5, now.Add(9*24*time.Hour))
 	compactAfter(9)
 	raw, downsampled = env.sampleCounts()
@@ -216,7 +216,7 @@ func TestCancelRestoresAllResolutions(t *testing.T) {
 	}
 	env.c = env.newCompactor(env.now)
 	tomb := env.deleteTeamAfter(century, "guests", env.startHour, env.startHour+48, env.now)
-	env.applyRules(`{__name__="debug"} raw 1d, 1h forever`) // Merges, downsamples, expires and builds the month.
+	env.applyRules(`{__name__="debug"} raw 1d, downsampled forever`) // Merges, downsamples, expires and builds the month.
 	require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Undo(tomb.ID.String())))
 	env.advance()
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
@@ -255,7 +255,7 @@ func TestPartialDeletionDelaysExpiry(t *testing.T) {
 		require.NoError(t, err)
 		env.delete(tomb, 20*24*time.Hour)
 	}
-	env.applyRules("{} raw 1d, 1h forever")
+	env.applyRules("{} raw 1d, downsampled forever")
 	env.advance()
 	env.advance()
 	raw, downsampled := env.sampleCounts()
@@ -319,7 +319,7 @@ func TestDeletionAcrossGapDay(t *testing.T) {
 
 // A day that is held back because of late samples does not delay deletions on the other days of its month.
 func TestDeletionBesideHeldDay(t *testing.T) {
-	env := newMonthEnv(t, `{team="guests"} raw 1d, 1h forever`)
+	env := newMonthEnv(t, `{team="guests"} raw 1d, downsampled forever`)
 	env.uploadSeries(int(env.startHour), 11, "util/guests")
 	env.deleteTeam("secret", env.startHour+24, env.startHour+48, env.now)
 	env.advance()
@@ -330,7 +330,7 @@ func TestDeletionBesideHeldDay(t *testing.T) {
 
 // A deletion completes on a held day, whose blocks are neither merged nor downsampled.
 func TestDeletionOnHeldDay(t *testing.T) {
-	env := newMonthEnv(t, `{team="guests"} raw 1d, 1h forever`)
+	env := newMonthEnv(t, `{team="guests"} raw 1d, downsampled forever`)
 	env.uploadSeries(int(env.startHour), 11, "util/guests", "util/secret")
 	env.deleteTeam("secret", env.startHour, env.startHour+48, env.now)
 	env.advance()

@@ -60,10 +60,13 @@ func (c *Compactor) retained(t *tenantView, day *catalog.Period) (blocks []*bloc
 
 // deletable returns the blocks with data that has expired by the rules and the clock, each with the filter for it.
 func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
-	rules := c.opts.Retention.For(t.name)
-	// Rules that have not been recorded yet would escape the restart of undo windows.
-	if t.deletable != nil || len(rules) == 0 || !slices.Equal(rules.Strings(), t.version.Retention()) {
+	if t.deletable != nil {
 		return t.deletable
+	}
+	rules, recorded := c.opts.Retention.For(t.name).AsRecorded(t.version.Retention())
+	// Rules that have not been recorded yet would escape the restart of undo windows.
+	if len(rules) == 0 || !recorded {
+		return nil
 	}
 	t.deletable = map[*block.Manifest]block.Filter{}
 	for _, day := range t.days {

@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
@@ -77,7 +78,7 @@ func (env *testEnv) seriesByResolution() map[time.Duration][]string {
 // rule is a selector followed by how long to keep the raw samples and the 5m and 1h aggregates.
 func TestRetention(t *testing.T) {
 	rules, err := retention.Parse([]string{
-		`{__name__="debug"} raw 7d, 1h 1y`, `{team="guests"} raw 30d`, `{} raw 1y, 5m 2y, 1h forever`,
+		`{__name__="debug"} raw 7d, downsampled 1y`, `{team="guests"} raw 30d`, `{} raw 1y, downsampled forever`,
 	})
 	require.NoError(t, err)
 	env := &testEnv{t: t, bucket: newMemBucket()}
@@ -96,9 +97,7 @@ func TestRetention(t *testing.T) {
 	require.Equal(t, all, env.seriesIn(env.liveBlocks()), "within the grace period of the new rules")
 	compactAfter(11)
 	require.Equal(t, all, env.seriesIn(env.liveBlocks()))
-	require.Equal(t, map[time.Duration][]string{
-		res5m: {"util/home"}, res1h: all,
-	}, env.seriesByResolution(), "if a rule omits them, 5m aggregates are deleted and 1h ones last as long as raw data")
+	require.Equal(t, map[time.Duration][]string{res5m: all, res1h: all}, env.seriesByResolution())
 	compactAfter(15)
 	require.Equal(t, []string{"util/guests", "util/home"}, env.seriesIn(env.liveBlocks()))
 
@@ -108,7 +107,7 @@ func TestRetention(t *testing.T) {
 	require.Len(t, env.liveBlocks(), 1)
 	require.Equal(t, []string{"util/guests", "util/home", "util/imported"}, env.seriesIn(env.liveBlocks()))
 	require.Equal(t, map[time.Duration][]string{
-		res5m: {"util/home", "util/imported"},
+		res5m: {"debug/home", "util/guests", "util/home", "util/imported"},
 		res1h: {"debug/home", "util/guests", "util/home", "util/imported"},
 	}, env.seriesByResolution())
 
@@ -121,10 +120,39 @@ func TestRetention(t *testing.T) {
 	compactAfter(2*365 + 1)
 	compactAfter(2*365 + 8)
 	require.Equal(t, map[time.Duration][]string{
-		res5m: nil, res1h: {"util/home", "util/imported"},
+		res5m: {"util/home", "util/imported"}, res1h: {"util/home", "util/imported"},
 	}, env.seriesByResolution())
 	compactAfter(2*365 + 9)
 	require.LessOrEqual(t, env.countRawObjects(), 3, "superseded blocks must be deleted")
+}
+
+// The catalog has rules with a period for each resolution, and the flags have their translation.
+func TestTranslatedRulesKeepUndoWindow(t *testing.T) {
+	// The second rule was generated for an alias. The translation needs none.
+	oldTexts := []string{`old raw 1d, 5m 1y`, `{__name__="new"} raw 1d, 5m 1y, 1h 1y`, `{} raw 1d, 5m 90d, 1h 1y`}
+	oldRules, err := retention.ParseRecorded(oldTexts)
+	require.NoError(t, err)
+	translated, err := retention.Parse([]string{`old raw 1d, downsampled 1y`, `raw 1d, downsampled 1y`})
+	require.NoError(t, err)
+	translated, err = translated.WithAliases(alias.NewTable([]alias.Pair{{Name: "new", Alias: "old", Factor: 1}}))
+	require.NoError(t, err)
+	require.Len(t, translated, 2)
+	for i, text := range oldTexts {
+		oldRules[i].Text = text // This is what the compactor records.
+	}
+
+	env := &testEnv{t: t, bucket: newMemBucket()}
+	env.uploadSeries(0, 24, "new/home", "util/home")
+	c := env.newCompactor(afterWait)
+	c.opts.Retention = retention.Fixed(oldRules)
+	expiry := afterWait.AddDate(0, 0, 2)
+	env.compactAt(c, expiry)
+
+	c.opts.Retention = retention.Fixed(translated)
+	env.compactAt(c, expiry.AddDate(0, 0, 6))
+	require.Len(t, env.seriesIn(env.liveBlocks()), 2)
+	env.compactAt(c, expiry.AddDate(0, 0, 8))
+	require.Empty(t, env.seriesIn(env.liveBlocks()), "the undo window must end seven days after it began")
 }
 
 func TestRemovingAllRulesRestartsGracePeriod(t *testing.T) {
@@ -157,7 +185,7 @@ func TestMixedSeriesOutlastDeduplication(t *testing.T) {
 		require.Equal(t, []string{"load/", "rule/", "util/"}, onDay(1))
 		require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.mixedDays))
 
-		env.applyRules("{} raw 1d, 1h 1y")
+		env.applyRules("{} raw 1d, downsampled 1y")
 		env.advance()
 		require.Equal(t, []string{"load/", "load/a", "load/b"}, onDay(0))
 		require.Empty(t, onDay(1))
@@ -180,7 +208,7 @@ func TestManyMixedMetrics(t *testing.T) {
 		series = append(series, fmt.Sprintf("load%d/a", i), fmt.Sprintf("load%d/", i))
 	}
 	env.uploadSeries(0, 1, series...)
-	env.applyRules("debug raw 1d", "{} raw 1d, 1h 1y")
+	env.applyRules("debug raw 1d", "{} raw 1d, downsampled 1y")
 	env.advance()
 	require.ElementsMatch(t, series[1:], env.seriesIn(env.liveBlocks()))
 

@@ -21,7 +21,7 @@ import (
 )
 
 // A cluster on S3 downsamples imported data and compacts it into a monthly block. A querier whose retention rules leave
-// only that block must return the same results as one that reads raw samples.
+// only aggregates must return the same results as one that reads raw samples.
 func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -54,7 +54,8 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 		listing, _ := catalogtest.Load(t.Context(), s3, "anonymous")
 		return slices.ContainsFunc(listing.Downsampled, (*block.Manifest).IsPartOfMonth)
 	})
-	full, hourly := c.start("full", "querier"), c.start("hourly", "querier", "--retention={} raw 30d, 1h forever")
+	full := c.start("full", "querier")
+	hourly := c.start("hourly", "querier", "--retention={} raw 30d, downsampled forever")
 	c.waitSettled(1)
 	queryRange := func(n *node, query, resolution string) apiResponse {
 		resp := n.get("/api/v1/query_range", url.Values{

@@ -50,7 +50,7 @@ func TestIntegration(t *testing.T) {
 const (
 	oneDay          = 24 * time.Hour
 	samplesPerDay   = 24 * 60
-	lifeCycleRule   = `--retention={__name__="old"} raw 10d, 1h forever`
+	lifeCycleRule   = `--retention={__name__="old"} raw 10d, downsampled forever`
 	shortUndoWindow = "--undo.window=1s"
 )
 

@@ -47,7 +47,7 @@ func TestLedger(t *testing.T) {
 	require.Contains(t, notes, "of the 48.0 hours")
 
 	varve.interrupt()
-	varve = startVarve(t, dir, "--retention={} raw 30d, 1h 100y",
+	varve = startVarve(t, dir, "--retention={} raw 30d, downsampled 100y",
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	const promQL = `sum by (team) (sum_over_time(varve:ledger_team_seconds{state="busy"}[365d])) / 3600`
 	waitFor(t, "the raw samples have expired", func() bool {

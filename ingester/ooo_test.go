@@ -262,7 +262,7 @@ func TestLossRangeCoversBacklog(t *testing.T) {
 func TestTooOldSamplesAreReported(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
-	rules, err := retention.Parse([]string{`kept raw 30d`, `{job="brief"} raw 2d, 1h 1y`})
+	rules, err := retention.Parse([]string{`kept raw 30d`, `{job="brief"} raw 2d, downsampled 1y`})
 	require.NoError(t, err)
 	ti.opts.Retention = retention.Fixed(rules)
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))

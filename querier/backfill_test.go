@@ -27,8 +27,8 @@ import (
 // block without the deleted series. All data lies just after the midnight constant, and queries run 400 days later.
 
 const (
-	hoursForever = "{} raw 1d, 1h forever"              // retention: raw samples for a day, 1h aggregates forever
-	idleMinutes  = "sum_over_time((x < bool 5)[2d:1m])" // minutes in which x is below 5
+	aggregatesForever = "{} raw 1d, downsampled forever"     // retention: raw samples for a day, aggregates forever
+	idleMinutes       = "sum_over_time((x < bool 5)[2d:1m])" // minutes in which x is below 5
 )
 
 func newLifecycle(t *testing.T, rules ...string) *lifecycle {
@@ -83,7 +83,7 @@ func (l *lifecycle) requireSum(query string, want float64) {
 // Samples that arrive after the raw samples of their series have expired do not change its aggregates. Queries say so,
 // and can read them as raw samples.
 func TestBackfillExpiredSeries(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+	l := newLifecycle(t, aggregatesForever)
 	l.upload(0, 12*hour, minute, 0, "x", "node", "a", "prometheus_replica", "1")
 	l.compactAll()
 	l.upload(6*hour, 24*hour, minute, 0, "x", "node", "a", "prometheus_replica", "2")
@@ -104,7 +104,7 @@ func TestBackfillExpiredSeries(t *testing.T) {
 // A series whose selector has not expired can be backfilled. Until it is compacted, queries that also select expired
 // series warn that they may lack it.
 func TestBackfillBesideExpiredSeries(t *testing.T) {
-	l := newLifecycle(t, `{cluster="a"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{cluster="a"} raw 1d, downsampled forever`)
 	l.upload(0, 48*hour, minute, 1, "x", "cluster", "a")
 	l.compactAll()
 	l.upload(0, 12*hour, minute, 7, "x", "cluster", "b")
@@ -119,7 +119,7 @@ func TestBackfillBesideExpiredSeries(t *testing.T) {
 
 // Uploading expired samples again must not count them twice.
 func TestBackfillDuplicates(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+	l := newLifecycle(t, aggregatesForever)
 	l.upload(0, 10*hour, minute, 0, "x")
 	l.upload(10*hour, 24*hour, minute, 100, "x")
 	l.compactAll()
@@ -146,7 +146,7 @@ func TestDeleteByReplicaLabel(t *testing.T) {
 
 // A backfill while "node" is mistakenly a replica label must not merge the aggregates of different nodes.
 func TestBackfillWrongReplicaLabel(t *testing.T) {
-	l := newLifecycle(t, "x raw 1d, 1h forever")
+	l := newLifecycle(t, "x raw 1d, downsampled forever")
 	for _, n := range []string{"a", "b", "c"} {
 		l.upload(0, 24*hour, minute, 1, "x", "node", n)
 	}
@@ -160,7 +160,7 @@ func TestBackfillWrongReplicaLabel(t *testing.T) {
 }
 
 func TestBackfillHistogramStaleMarker(t *testing.T) {
-	l := newLifecycle(t, `{__name__!="x",node!="b"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{__name__!="x",node!="b"} raw 1d, downsampled forever`)
 	l.upload(0, 12*hour, minute, nativeHistograms, "h")
 	l.upload(0, 12*hour, minute, 1, "secret")
 	l.compactAll()
@@ -172,7 +172,7 @@ func TestBackfillHistogramStaleMarker(t *testing.T) {
 
 // A purge must also rewrite the downsampled blocks, so that queries no longer warn that they predate a deletion.
 func TestPurgeAfterHistogramsExpire(t *testing.T) {
-	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{team="a"} raw 1d, downsampled forever`)
 	l.upload(0, 24*hour, minute, nativeHistograms, "h", "team", "a")
 	l.upload(0, 24*hour, minute, 1, "h", "team", "b")
 	l.upload(0, 24*hour, minute, 1, "secret", "team", "b")
@@ -186,7 +186,7 @@ func TestPurgeAfterHistogramsExpire(t *testing.T) {
 // raw samples have expired, and team b's only increases. A purge sees only b's raw samples, but must keep a's
 // distribution.
 func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
-	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{team="a"} raw 1d, downsampled forever`)
 	l.upload(0, 24*hour, 15000, cycleZeroToTwo, "x", "team", "a")
 	l.upload(0, 24*hour, 15000, monotonic, "x", "team", "b")
 	l.upload(0, 24*hour, minute, 1, "secret", "team", "b")
@@ -199,7 +199,7 @@ func TestPurgeWithOnlyMonotonicRawSeries(t *testing.T) {
 
 // If the manifest of a day's only remaining block is corrupt, the compactor must keep its files and queries must fail.
 func TestBackfillCorruptDownsampledBlock(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+	l := newLifecycle(t, aggregatesForever)
 	l.upload(0, 24*hour, minute, 1, "x")
 	l.compactAll()
 	l.compactAll()
@@ -227,7 +227,7 @@ func TestBackfillCorruptDownsampledBlock(t *testing.T) {
 // After the replica labels change, one day keeps aggregates that are not deduplicated. The other days must still be
 // compacted into a monthly block.
 func TestMonthlyBlockMixedDeduplication(t *testing.T) {
-	l := newLifecycle(t, `{__name__="x"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{__name__="x"} raw 1d, downsampled forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "node", "a")
 	l.upload(0, 24*hour, minute, 1, "x", "node", "b")
 	l.compactAll()
@@ -248,7 +248,7 @@ func TestMonthlyBlockMixedDeduplication(t *testing.T) {
 // mistake. Once only "replica" remains, neither day counts as deduplicated, and the monthly block must keep the node
 // label.
 func TestMonthlyBlockWrongReplicaLabel(t *testing.T) {
-	l := newLifecycle(t, hoursForever)
+	l := newLifecycle(t, aggregatesForever)
 	l.upload(0, 24*hour, minute, 1, "x", "node", "a", "replica", "1")
 	l.upload(0, 24*hour, minute, 1, "x", "node", "b", "replica", "1")
 	l.compactAll()
@@ -263,7 +263,7 @@ func TestMonthlyBlockWrongReplicaLabel(t *testing.T) {
 
 // Remote writes for an expired day are visible, or reported, while only the ingester has them.
 func TestBackfillInIngester(t *testing.T) {
-	l := newLifecycle(t, `{cluster="a"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{cluster="a"} raw 1d, downsampled forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "cluster", "a")
 	l.compactAll()
 	queriertest.Fill(t, l.Ingester.DB, combine(

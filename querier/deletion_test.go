@@ -127,7 +127,7 @@ func TestDeletionDryRunCountsExpiredSamples(t *testing.T) {
 
 // Where only aggregates remain, a deletion is either exact or rejected.
 func TestDeletionOfAggregates(t *testing.T) {
-	l := newLifecycle(t, `{team="a"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{team="a"} raw 1d, downsampled forever`)
 	l.upload(-uploadOffset, 72*hour, minute, 1, "x", "team", "a")
 	l.upload(-uploadOffset, 72*hour, minute, 1, "x", "team", "b")
 	l.upload(0, 2*hour, minute, nativeHistograms, "h", "team", "a")
@@ -251,7 +251,7 @@ func TestPartialDeletionOutlastsRetention(t *testing.T) {
 	l.compactAll()
 	l.enableDeletion(time.Now)
 	l.admin("delete_series", 204, "match[]", "x", "start", rfc3339(10*minute), "end", rfc3339(20*minute))
-	l.setRetention(400, hoursForever)
+	l.setRetention(400, aggregatesForever)
 	l.requireSum("count_over_time(x[2d])", 1430)
 }
 
@@ -275,7 +275,7 @@ func TestDeletionMasksExemplars(t *testing.T) {
 
 // Any part of a series that has its raw samples can be deleted, even if other series of the day have expired.
 func TestPartialDeletionBesideExpiredSeries(t *testing.T) {
-	l := newLifecycle(t, `{cluster="a"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{cluster="a"} raw 1d, downsampled forever`)
 	l.upload(0, 24*hour, minute, 1, "x", "cluster", "a")
 	l.upload(0, 24*hour, minute, 7, "x", "cluster", "b")
 	l.compactAll()

@@ -6,6 +6,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"path"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -34,8 +35,8 @@ type constantSeries struct {
 }
 
 const (
-	threeDays  = 72 * hour
-	hourlyOnly = "{} raw 1d, 1h 1y" // retention rule: keep raw samples for a day and 1h aggregates for a year
+	threeDays       = 72 * hour
+	downsampledOnly = "{} raw 1d, downsampled 1y" // retention rule: keep raw samples for a day and aggregates for a year
 )
 
 // newMonthServer returns a server with three days of data, and the monthly block that holds its 1h aggregates.
@@ -85,7 +86,7 @@ const sumOfX = "sum(sum_over_time(x[3d]))"
 func TestDownsampledOnly(t *testing.T) {
 	s, _ := newMonthServer(t, twoTeams...)
 	// Query ten days after the data starts, when all raw samples have expired.
-	s.setRetention(10, hourlyOnly)
+	s.setRetention(10, downsampledOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
 	s.queryAt(threeDays, "sum(avg_over_time((x * 2)[1d:1m]))").requireValue(t, "6", "no longer available")
@@ -103,10 +104,41 @@ func TestDownsampledOnly(t *testing.T) {
 			require.Equal(t, 2, strings.Count(s.Get("/api/v1/series", form).Body, `"team":`))
 		}
 	}
-	s.setRetention(10, `{team="a"} raw 1d, 1h 1y`, `{team="c"} raw 1d`, `{} raw 1y`)
+	s.setRetention(10, `{team="a"} raw 1d, downsampled 1y`, `{team="c"} raw 1d`, `{} raw 1y`)
 	s.queryAt(30*hour+minute, "sum(x)").requireValue(t, "3", "no longer available")
 	s.queryAt(threeDays, "sum(sum_over_time((x < bool 5)[3d:1m]))").requireValue(t, "8640", "expired")
-	s.setRetention(10, "{} raw 1d, 1h 9d") // the first day has expired at every resolution
+	s.setRetention(10, "{} raw 1d, downsampled 9d") // the first day has expired at every resolution
+	s.queryAt(threeDays, sumOfX).requireValue(t, "8640", "expired")
+}
+
+// leaveOnlyHourly does to the bucket what earlier builds did under `{} raw 1d, 1h 1y`: it replaces the raw and 5m
+// blocks with empty ones, whose filter hides every series.
+func (s *server) leaveOnlyHourly() {
+	ctx := s.T.Context()
+	listing, err := catalogtest.Load(ctx, s.Bucket, testTenant)
+	require.NoError(s.T, err)
+	for _, m := range slices.Concat(listing.Raw, listing.Downsampled) {
+		if m.Resolution == hour {
+			continue
+		}
+		require.NoError(s.T, catalogtest.Remove(ctx, s.Bucket, testTenant, m))
+		empty := m.Without(block.Filter{{Hidden: true}})
+		require.Empty(s.T, empty.Data)
+		_, err := catalog.New(s.Bucket).Publish(ctx, testTenant, empty, catalog.Because(catalog.KindCompaction, ""))
+		require.NoError(s.T, err)
+	}
+}
+
+func TestHourlyOnlyDaysLastForDownsampledPeriod(t *testing.T) {
+	s, _ := newMonthServer(t, twoTeams...)
+	s.leaveOnlyHourly()
+	for _, daysLater := range []int64{10, 365} {
+		s.setRetention(daysLater, downsampledOnly)
+		s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
+		// This range is aligned to 5m, but the empty block must not answer it.
+		s.queryAt(10*hour+5*minute, "sum(avg_over_time(x[5m]))").requireValue(t, "3", "widened to intervals of 1h")
+	}
+	s.setRetention(366, downsampledOnly) // The first day ended a year ago.
 	s.queryAt(threeDays, sumOfX).requireValue(t, "8640", "expired")
 }
 
@@ -115,7 +147,7 @@ func TestDownsampledOnly(t *testing.T) {
 func TestDownsampledOnlyInstantSelector(t *testing.T) {
 	handover := 34*hour + 3*minute
 	s, _ := newMonthServer(t, constantSeries{"x", "a", 1, 0, handover}, constantSeries{"x", "b", 2, handover, threeDays})
-	s.setRetention(10, hourlyOnly)
+	s.setRetention(10, downsampledOnly)
 	for at, want := range map[int64]string{
 		17 * minute: "1", 24*hour + 17*minute: "1", handover - 2*minute: "1",
 		handover + minute: "2", handover + 50*minute: "2",
@@ -133,13 +165,13 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 	s.Upload(func(app storage.AppenderV2) {
 		mustAppend(t, app, labelSet("__name__", "y"), midnight+30*hour, 1)
 	})
-	s.setRetention(10, hourlyOnly)
+	s.setRetention(10, downsampledOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "") // the hidden raw samples still exist
 	team := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", "b")}
 	tombstone, err := block.NewTombstone(midnight+1, midnight+2*hour, time.Now(), team)
 	require.NoError(t, err)
 	require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
-	s.setRetention(10, hourlyOnly)
+	s.setRetention(10, downsampledOnly)
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "") // so do those that the deletion cuts through
 }
 
@@ -168,7 +200,7 @@ func TestDownsampledOnlyCorruption(t *testing.T) {
 				require.NoError(t, err)
 			}
 		}
-		s.setRetention(10, hourlyOnly)
+		s.setRetention(10, downsampledOnly)
 		for range 2 { // the second query finds the corruption already recorded
 			resp := s.queryAt(threeDays, sumOfX)
 			require.GreaterOrEqual(t, resp.Code, 500, resp.Body)
@@ -189,7 +221,7 @@ func TestDownsampledOnlyAliases(t *testing.T) {
 		constantSeries{percent, "both", 50, 0, upgrade}, constantSeries{ratio, "both", 0.5, 10*hour + 20*minute, threeDays},
 		constantSeries{percent, "old", 50, 0, threeDays}, constantSeries{ratio, "new", 0.5, 0, threeDays},
 	)
-	for _, rule := range []string{"{} raw 1y, 1h 1y", hourlyOnly} {
+	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
 		s.setRetention(10, rule)
 		s.queryAt(threeDays, "sum(sum_over_time("+percent+"[3d])) / 4320").requireValue(t, "250", "per downsampling interval")
 		s.queryAt(threeDays, "sum(count_over_time("+ratio+"[3d])) / 4320").requireValue(t, "5", percent)
@@ -207,7 +239,7 @@ func TestDownsampledPartialResponse(t *testing.T) {
 	s.setRetention(10)
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "")
 	require.Positive(t, scanCount(t, s.Registry, "downsampled"))
-	s.setRetention(10, hourlyOnly)
+	s.setRetention(10, downsampledOnly)
 	s.Ingester.FailWith(errors.New("ingester is down"))
 	s.queryAt(threeDays, sumOfX, "partial_response", "true").requireValue(t, "12960", "ingester is down")
 	require.GreaterOrEqual(t, s.queryAt(threeDays, sumOfX).Code, 500)
@@ -216,11 +248,11 @@ func TestDownsampledPartialResponse(t *testing.T) {
 func TestRemoteReadOfExpiredSamples(t *testing.T) {
 	s, _ := newMonthServer(t, twoTeams...)
 	for rule, wantCode := range map[string]int{
-		hourlyOnly:                 400,
-		"{} raw 1d":                400,
-		`{team="a"} raw 1d, 1h 1y`: 400,
-		`{team="c"} raw 1d, 1h 1y`: 200,
-		"{} raw 1y":                200,
+		downsampledOnly:                     400,
+		"{} raw 1d":                         400,
+		`{team="a"} raw 1d, downsampled 1y`: 400,
+		`{team="c"} raw 1d, downsampled 1y`: 200,
+		"{} raw 1y":                         200,
 	} {
 		s.setRetention(10, rule)
 		for _, kind := range queriertest.ReadResponseTypes {
@@ -250,7 +282,7 @@ func TestRemoteReadOfExpiredSamplesByOtherLabel(t *testing.T) {
 		}
 	}))
 	s.downsampleAll()
-	s.setRetention(10, `{team="a"} raw 1d, 1h 1y`)
+	s.setRetention(10, `{team="a"} raw 1d, downsampled 1y`)
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	ctx = querier.WithRequestOptions(ctx, querier.RequestOptions{RequireComplete: true})
 	q, err := s.Querier.Queryable().Querier(midnight, midnight+24*hour)
@@ -313,7 +345,7 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 	s.downsampleAll()
 	s.compactMonth()
 	s.replicaLabels = []string{"instance"}
-	s.setRetention(10, hourlyOnly)
+	s.setRetention(10, downsampledOnly)
 	for query, want := range map[string]string{
 		sumOfX: "17280", "count(x)": "2", "count(count without (team) (x))": "2",
 		"round(sum(increase(x_total[2d])))": "5760", "sum(count_over_time(h[3d]))": "8640",
@@ -350,7 +382,7 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 	s.downsampleAll()
 	s.compactMonth()
 	ctx := tenant.NewContext(t.Context(), testTenant)
-	for _, rule := range []string{"{} raw 1y", hourlyOnly} {
+	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
 		s.setRetention(10, rule)
 		for text, maxValue := range map[string]float64{
 			"sum_over_time((util < bool 5)[1d:30s])": 2880, "count_over_time((util == 0)[1d:30s])": 2880,
@@ -362,7 +394,7 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 				want := evalFlat(ctx, t, referenceEngine(), db, corpusQuery{text: text}, e)
 				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
 				require.Equal(t, want.keys, got.keys, text)
-				if rule == hourlyOnly {
+				if rule == downsampledOnly {
 					require.Contains(t, fmt.Sprint(got.annotations), "widened to intervals of 1d")
 				} else {
 					require.InDeltaSlice(t, want.values, got.values, 1e-9*maxValue, text)

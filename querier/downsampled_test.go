@@ -199,8 +199,9 @@ func TestDownsampledMatchesReference(t *testing.T) {
 		appendIrregular(t, app, data, midnight+numDays*24*hour, end)
 	})
 
+	// The second round reads a monthly block.
 	// The last rule makes a single query read different resolutions for different days.
-	for i, rule := range []string{"{} raw 1y, 5m 1y, 1h 1y", "{} raw 1y, 1h 1y", "{} raw 8d, 5m 9d, 1h 1y"} {
+	for i, rule := range []string{"{} raw 1y", "{} raw 1y", "{} raw 8d, downsampled 1y"} {
 		if i == 1 {
 			s.compactMonth()
 		}

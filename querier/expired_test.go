@@ -81,7 +81,7 @@ func TestTimeAboveThreshold(t *testing.T) {
 		}(),
 		scraped(metric("sparse"), 0, threeDays, 10*minute, func(int64) float64 { return 710 }),
 	})
-	for _, rule := range []string{"{} raw 1y, 1h 1y", hourlyOnly} {
+	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
 		h.setRetention(10, rule)
 		for _, name := range []string{"below", "noise", "mixed", "sparse"} {
 			before := scanCount(t, h.Registry, "downsampled")
@@ -95,13 +95,13 @@ func TestTimeAboveThreshold(t *testing.T) {
 			"sum_over_time((noise >= bool 700)[40d:15s])", "sum_over_time((noise >= bool 700)[40d:7m])",
 		} {
 			want, got := h.both(query, threeDays, 0, 0)
-			if rule == hourlyOnly {
+			if rule == downsampledOnly {
 				require.Contains(t, fmt.Sprint(got.annotations), "estimated from daily value distributions", query)
 			} else {
 				require.Empty(t, diffFlat(want, got), query)
 			}
 		}
-		annotation := map[string]string{hourlyOnly: "5m lookback delta"}[rule]
+		annotation := map[string]string{downsampledOnly: "5m lookback delta"}[rule]
 		resp := h.QueryRange("sum_over_time((sparse >= bool 700)[1d:1m])", midnight-40*day, midnight+2*day, "86400",
 			"lookback_delta", "15m")
 		require.Equal(t, 2, strings.Count(resp.Body, `"1440"`), resp.Body)
@@ -129,7 +129,7 @@ func TestThresholdsThroughAliases(t *testing.T) {
 		want := get("max_source_resolution", "0s")
 		require.JSONEq(t, string(want.Data), string(get().Data), comparison)
 		require.Positive(t, scanCount(t, h.Registry, "downsampled"))
-		h.setRetention(10, hourlyOnly)
+		h.setRetention(10, downsampledOnly)
 		require.Contains(t, get().Body, "merged per downsampling interval", comparison) // the day with both names
 	}
 }
@@ -173,7 +173,7 @@ func TestThresholdsMatchReference(t *testing.T) {
 	const days = 5
 	h := newHistory(t, days, eventfulSeries(rng, days))
 	h.compactMonth()
-	for _, rule := range []string{"{} raw 1y, 1h 1y", "{} raw 7d, 1h 1y", hourlyOnly} {
+	for _, rule := range []string{"{} raw 1y", "{} raw 7d, downsampled 1y", downsampledOnly} {
 		h.setRetention(10, rule)
 		for _, op := range []string{"==", "!=", ">", ">=", "<", "<="} {
 			for _, form := range []string{
@@ -182,7 +182,7 @@ func TestThresholdsMatchReference(t *testing.T) {
 			} {
 				threshold := []string{"700", "701", "-700", "-699", "7e-10", "-0.7", "0"}[rng.IntN(7)]
 				query, start := fmt.Sprintf(form, op, threshold, []string{"1d", "2d", "40d"}[rng.IntN(3)]), int64(0)
-				if rule == "{} raw 1y, 1h 1y" && rng.IntN(2) == 0 { // raw samples serve the days that ranges split
+				if rule == "{} raw 1y" && rng.IntN(2) == 0 { // raw samples serve the days that ranges split
 					query, start = fmt.Sprintf(form, op, threshold, "100h"), days*day-rng.Int64N(hour*20)
 				}
 				want, got := h.both(query, start, days*day+day, day*int64(1+start/day))
@@ -200,7 +200,7 @@ func TestLongUnalignedThresholdGraph(t *testing.T) {
 	h := newHistory(t, days, []irregularSeries{
 		scraped(metric("x"), second, days*day, 5*minute, func(at int64) float64 { return float64(at % day / hour) }),
 	})
-	h.setRetention(50, hourlyOnly)
+	h.setRetention(50, downsampledOnly)
 	for _, query := range []string{"sum_over_time((x < bool 6)[1d:1m])", "quantile_over_time(0.5, x[1d])"} {
 		want, got := h.both(query, day+8*hour, (days-1)*day, day)
 		require.Equal(t, want.keys, got.keys, query)
@@ -221,10 +221,14 @@ func TestRangesWidenedAfterExpiry(t *testing.T) {
 			return float64(400 + at/second)
 		}),
 	})
-	for rule, c := range map[string]struct {
+	for _, c := range []struct {
+		resolution  string
 		end, length int64 // of the widened range
-	}{hourlyOnly: {6 * hour, 2 * hour}, "{} raw 1d, 5m 1y, 1h 1y": {5*hour + 10*minute, 25 * minute}} {
-		h.setRetention(10, rule)
+	}{{"5m", 5*hour + 10*minute, 25 * minute}, {"1h", 6 * hour, 2 * hour}} {
+		if c.resolution == "1h" {
+			h.leaveOnlyHourly()
+		}
+		h.setRetention(10, downsampledOnly)
 		scale := float64(20*minute) / float64(c.length)
 		for form, factor := range map[string]float64{
 			"avg_over_time(x_total[%s])": 1, "max_over_time(x_total[%s])": 1, "last_over_time(x_total[%s])": 1,
@@ -235,12 +239,12 @@ func TestRangesWidenedAfterExpiry(t *testing.T) {
 			want, _ := h.both(fmt.Sprintf(form, promDuration(time.Duration(c.length)*time.Millisecond)), c.end, 0, 0)
 			_, got := h.both(fmt.Sprintf(form, "20m"), 5*hour+7*minute, 0, 0)
 			require.Len(t, got.values, 1, form)
-			require.InDelta(t, factor*want.values[0], got.values[0], 1e-6, "%s: %s", rule, form)
+			require.InDelta(t, factor*want.values[0], got.values[0], 1e-6, "%s: %s", c.resolution, form)
 			require.Contains(t, fmt.Sprint(got.annotations), "widened to intervals", form)
 		}
 		want, _ := h.both("x_total", c.end, 0, 0)
 		_, got := h.both("x_total", 5*hour+7*minute, 0, 0)
-		require.Equal(t, want.values, got.values, rule)
+		require.Equal(t, want.values, got.values, c.resolution)
 	}
 }
 
@@ -260,8 +264,11 @@ func TestSeriesKeepTheirLifetimeAfterExpiry(t *testing.T) {
 		data = append(data, s)
 	}
 	h := newHistory(t, 2, data)
-	for _, rule := range []string{hourlyOnly, "{} raw 1d, 5m 1y, 1h 1y"} {
-		h.setRetention(10, rule)
+	for _, resolution := range []string{"5m", "1h"} {
+		if resolution == "1h" {
+			h.leaveOnlyHourly()
+		}
+		h.setRetention(10, downsampledOnly)
 		for _, query := range []string{
 			"pod_info", "max_over_time(pod_info[2m])", "avg_over_time(pod_info[90m] offset 1m)",
 			`present_over_time({__name__=~"pod_info|other"}[7m])`, "present_over_time(irregular_seconds[7m])",
@@ -269,8 +276,8 @@ func TestSeriesKeepTheirLifetimeAfterExpiry(t *testing.T) {
 		} {
 			want, got := h.both(query, 4*hour+13*second, day+9*hour, 61*second)
 			require.NotEmpty(t, want.keys, query)
-			require.Equal(t, want.keys, got.keys, "%s: %s", rule, query)
-			require.Equal(t, want.values, got.values, "%s: %s", rule, query)
+			require.Equal(t, want.keys, got.keys, "%s: %s", resolution, query)
+			require.Equal(t, want.values, got.values, "%s: %s", resolution, query)
 		}
 	}
 }
@@ -283,7 +290,7 @@ func TestRawFunctionsOmitExpiredSamples(t *testing.T) {
 		scraped(metric("x", "team", "a"), 0, 2*day, minute, random),
 		scraped(metric("x", "team", "b"), 0, 2*day, minute, random),
 	})
-	h.setRetention(2, `{team="a"} raw 1d, 1h 1y`, "{} raw 1y, 1h 1y") // Team a's first day has expired.
+	h.setRetention(2, `{team="a"} raw 1d, downsampled 1y`, "{} raw 1y") // Team a's first day has expired.
 	const warning = "omits those that have expired"
 	for _, form := range []string{"deriv(%s[10m])", "irate(%s[5m])", "quantile_over_time(0.5, %s[30m])", "info(%s)"} {
 		want, got := h.both(fmt.Sprintf(form, `x{team="b"}`), hour, 23*hour, 7*minute)

@@ -63,7 +63,7 @@ var legend = regexp.MustCompile(`\ntime includes .*\n.*\n$`)
 //	explain [from=TIME] to=TIME [start-timestamps] [PARAMETER=VALUE ...]  explains the query in the input
 //	delete from=TIME to=TIME                                              deletes the series in the input
 //	backfill to=TIME                                                      writes a sample of the series in the input
-//	expire                                                                keeps only 1h aggregates
+//	expire                                                                keeps only aggregates
 func TestExplain(t *testing.T) {
 	s := newExplainServer(t)
 	datadriven.RunTest(t, "testdata/explain", func(t *testing.T, d *datadriven.TestData) string {
@@ -82,7 +82,7 @@ func TestExplain(t *testing.T) {
 		}
 		switch d.Cmd {
 		case "expire":
-			s.setRetention(10, hourlyOnly)
+			s.setRetention(10, downsampledOnly)
 			return ""
 		case "backfill":
 			ls, err := s.Querier.Parser().ParseMetric(d.Input)

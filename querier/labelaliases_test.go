@@ -125,14 +125,14 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 	aligned := []evaluation{{start: at(24), end: at(70), step: time.Hour}, {start: at(12)}, {start: at(37)}}
 	unaligned := evaluation{start: at(29), end: at(50), step: 7 * time.Minute}
 	check("engine", head, queries, append(aligned, unaligned)...)
-	compacted.setRetention(10, "{} raw 1y, 5m 1y, 1h 1y")
+	compacted.setRetention(10, "{} raw 1y")
 	check("compacted", compacted, queries, append(aligned, unaligned)...)
 	threshold := `sum by (HOST) (sum_over_time((TOTAL > bool 22)[1d:1m]))`
 	check("distributions", compacted, []string{threshold}, evaluation{start: at(24), end: at(48), step: 24 * time.Hour})
 	require.Positive(t, scanCount(t, compacted.Registry, "raw"))
 	require.Positive(t, scanCount(t, compacted.Registry, "downsampled"))
 	compacted.compactMonth()
-	compacted.setRetention(10, "{} raw 1d, 1h 1y")
+	compacted.setRetention(10, "{} raw 1d, downsampled 1y")
 	check("expired", compacted, queries, aligned...)
 }
 
@@ -202,7 +202,7 @@ func TestRenamedLabelsInEveryPlan(t *testing.T) {
 		h.Vector(query, midnight+threeDays-minute, "max_source_resolution", "0s"))
 	require.Greater(t, scanCount(t, h.Registry, "raw"), before, "the third day needs no merging")
 
-	for _, rule := range []string{"{} raw 1y, 1h 1y", hourlyOnly} {
+	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
 		h.setRetention(10, rule)
 		for _, selector := range []string{util, `{__name__=~"` + util + `"}`} {
 			for window, want := range map[string]map[string]string{

@@ -26,8 +26,9 @@ import (
 )
 
 // TestBlockLifecycle applies backfills, deletions, retention changes and compactor crashes in random order. As long as
-// the rules retain a series' 1h aggregates, queries must count each of its samples exactly once. A rule such as
-// `{team="1"} raw 1d, 1h forever` keeps the matching series' raw samples for a day and their 1h aggregates forever.
+// the rules retain a series' aggregates, queries must count each of its samples exactly once. A rule such as
+// `{team="1"} raw 1d, downsampled forever` keeps the matching series' raw samples for a day and their aggregates
+// forever.
 func TestBlockLifecycle(t *testing.T) {
 	first, runs := testSeed(t), size[uint64](1, 3)
 	for seed := first; seed < first+runs; seed++ {
@@ -131,8 +132,8 @@ func (l *lifecycle) delete(mint, maxt int64, name, value string) {
 
 func (l *lifecycle) changeRules() {
 	choices := [][]string{
-		nil, {"{} raw 1d, 1h forever"}, {"{} raw 1d, 5m 90y, 1h forever"}, {"{} raw 90y"},
-		{`{team="guests"} raw 1d`, "{} raw 1d, 1h forever"}, {`{team="1"} raw 1d, 1h forever`},
+		nil, {"{} raw 1d, downsampled forever"}, {"{} raw 1d, downsampled 90y"}, {"{} raw 90y"},
+		{`{team="guests"} raw 1d`, "{} raw 1d, downsampled forever"}, {`{team="1"} raw 1d, downsampled forever`},
 		{`{team="guests"} raw 1d`},
 	}
 	l.rules = choices[l.rng.IntN(len(choices))]

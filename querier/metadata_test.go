@@ -193,8 +193,8 @@ func TestMetadataMatchesPlainScan(t *testing.T) {
 		"local blocks":           {steps{backlog, compactBacklog, compactHead, remote}, math.MaxInt64},
 		"bucket":                 {steps{upload}, math.MaxInt64},
 		"compacted":              {steps{upload, compact()}, math.MaxInt64},
-		"downsampled":            {steps{upload, compact("{} raw 1d, 1h 10y")}, 0},
-		"partly downsampled":     {steps{upload, compact(`{gpu="7"} raw 1d, 1h 10y`)}, 0},
+		"downsampled":            {steps{upload, compact("{} raw 1d, downsampled 10y")}, 0},
+		"partly downsampled":     {steps{upload, compact(`{gpu="7"} raw 1d, downsampled 10y`)}, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newServer(t, nil)

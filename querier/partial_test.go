@@ -135,7 +135,7 @@ func TestPartialBlocks(t *testing.T) {
 	requireDownsampled(map[string]bool{"m_dense": true, "m_varying": true, "m_sparse": false})
 
 	// A partial block does not replace raw samples, nor does it prove that a tombstone matches nothing.
-	s.setRetention(400, "{} raw 1d, 1h forever")
+	s.setRetention(400, "{} raw 1d, downsampled forever")
 	require.Equal(t, want, results())
 	(&lifecycle{server: s}).delete(midnight, midnight+2*day-1, "gpu", "m_sparse1")
 	s.setRetention(400)
@@ -144,7 +144,7 @@ func TestPartialBlocks(t *testing.T) {
 	want = results()
 
 	// Once raw samples are due, the omitted metrics are written first.
-	for _, m := range compact("{} raw 1d, 1h forever") {
+	for _, m := range compact("{} raw 1d, downsampled forever") {
 		require.False(t, m.Partial())
 	}
 	require.Contains(t, s.queryAt(4*day, `count_over_time(m_sparse{gpu="m_sparse1"}[4d])`).Body, `"96"`)

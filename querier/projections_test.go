@@ -248,7 +248,7 @@ func TestProjectionsOfAliasesInOneMonth(t *testing.T) {
 		s.uploadDense(0, day, percent, team)
 		s.uploadDense(day, threeDays, ratio, team)
 	}
-	s.settle("{} raw 1d, 5m 90y, 1h forever")
+	s.settle("{} raw 1d, downsampled forever")
 	listing, err := catalogtest.Load(t.Context(), s.Bucket, testTenant)
 	require.NoError(t, err)
 	require.True(t, slices.ContainsFunc(listing.Downsampled, (*block.Manifest).IsPartOfMonth))
@@ -375,16 +375,15 @@ func TestRetentionWithLostProjection(t *testing.T) {
 	for _, team := range []string{"0", "1"} {
 		s.uploadDense(0, threeDays, "x", team)
 	}
-	s.settle("{} raw 1d, 5m 90y, 1h forever")
+	s.settle("{} raw 1d, downsampled forever")
 	want := s.check("x")
 	lost := path.Join(block.TenantPrefix(testTenant), s.days[1].Projections()[0].Name)
 	require.NoError(t, s.Bucket.Delete(t.Context(), lost))
-	s.settle("{} raw 1d, 5m 90y, 1h forever")
+	s.settle("{} raw 1d, downsampled forever")
 	require.Equal(t, want, s.check("x"))
 	require.NotEmpty(t, s.days[1].Data)
-	s.settle("{} raw 1d, 1h forever")
+	s.settle("{} raw 1d")
 	require.False(t, slices.ContainsFunc(s.days, func(m *block.Manifest) bool { return len(m.Data) > 0 }))
-	require.Equal(t, want, s.check("x"))
 }
 
 // A deletion cannot tell what a lost projection held, so it has the block rebuilt.

@@ -20,7 +20,7 @@ func TestRemoteReadWithSeriesHint(t *testing.T) {
 		want[series] = 0
 	}
 	require.NotEmpty(t, want)
-	s.setRetention(10, hourlyOnly)
+	s.setRetention(10, downsampledOnly)
 
 	lookUp := func(kind prompb.ReadRequest_ResponseType) []byte {
 		request := prompb.ReadRequest{

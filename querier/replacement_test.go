@@ -71,7 +71,7 @@ func (s *server) replace(metric string, at int64, tr block.TimeRange, length int
 
 // A backfill stays unmerged for its undo window, which must not change how other metrics are read.
 func TestBackfillLeavesPlansOfOtherMetrics(t *testing.T) {
-	l := newLifecycle(t, `{__name__="expired"} raw 1d, 1h forever`)
+	l := newLifecycle(t, `{__name__="expired"} raw 1d, downsampled forever`)
 	for _, metric := range []string{"x", "other", "expired"} {
 		l.upload(0, 2*day, minute, 1, metric)
 	}

@@ -34,7 +34,7 @@ func TestRestoreLifecycle(t *testing.T) {
 			for _, tomb := range l.tombstones() {
 				require.NoError(t, catalogtest.Update(t.Context(), l.Bucket, testTenant, catalog.Erase(tomb.ID.String())))
 			}
-			l.rules = pick(l.rng, rules, []string{"{} raw 1d"}, []string{"{} raw 1d, 1h forever"})
+			l.rules = pick(l.rng, rules, []string{"{} raw 1d"}, []string{"{} raw 1d, downsampled forever"})
 			for range l.rng.IntN(3) {
 				l.compact(unlimitedUploads, 0)
 			}

@@ -63,9 +63,9 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		annotated = strings.Contains(resp.Body, "have expired") || strings.Contains(resp.Body, "no longer available")
 		return strings.Count(resp.Body, `"metric"`), annotated, string(resp.Data)
 	}
-	// Metric x keeps raw samples for 7 days and 1h aggregates for a year. Metric y keeps only raw samples: for 7 days
+	// Metric x keeps raw samples for 7 days and aggregates for a year. Metric y keeps everything for 7 days
 	// if team is "guests", and otherwise for a year. In the table, days is the time since the start of the data.
-	rules := []string{`{__name__="x"} raw 7d, 1h 1y`, `{team="guests"} raw 7d`, `{} raw 1y`}
+	rules := []string{`{__name__="x"} raw 7d, downsampled 1y`, `{team="guests"} raw 7d`, `{} raw 1y`}
 	const hourly = "sum by (team) (sum_over_time(x[1h]))"
 	_, _, before := get(hourly, hour, "3600")
 	var current string
@@ -79,7 +79,7 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		annotated  bool
 	}{
 		{"x", hour, "60", 7, rules, 2, false},
-		{"x", hour, "60", 8, rules, 2, true}, // widened to 1h aggregates
+		{"x", hour, "60", 8, rules, 2, true}, // widened to aggregates
 		{"x", hour, "60", 8, nil, 2, false},
 		{"sum by (team) (x)", hour, "60", 8, rules, 2, true},
 		{"deriv(x[10m])", hour, "60", 8, rules, 0, true},

@@ -92,30 +92,30 @@ func TestChangingScalesMatchReference(t *testing.T) {
 	}
 	rounded := []string{"increase", "sum_over_time", "avg_over_time"}
 	exact := []string{"resets", "changes", "min_over_time", "max_over_time", "first_over_time", "last_over_time"}
-	for i, rule := range []string{"{} raw forever", "{} raw 1y, 5m 1y", "{} raw 1y, 1h 1y", "{} raw 1y, 1h 1y"} {
-		switch i {
-		case 1:
+	for _, layout := range []string{"raw", "downsampled", "monthly"} {
+		switch layout {
+		case "downsampled":
 			s.downsampleAll()
-		case 3:
+		case "monthly":
 			s.compactMonth()
 		}
-		s.setRetention(10, rule)
+		s.setRetention(10)
 		before := scanCount(t, s.Registry, "downsampled")
 		for _, series := range data {
 			name := series.labels.Get("__name__")
 			for _, function := range slices.Concat(exact, rounded) {
 				text := fmt.Sprintf("%s(%s[3d])", function, name)
 				want, got := evalFlat(ctx, t, referenceEngine(), db, corpusQuery{text: text}, e), eval(text)
-				assert.Empty(t, diffFlat(want, got), "%s: %s", rule, text)
+				assert.Empty(t, diffFlat(want, got), "%s: %s", layout, text)
 				if slices.Contains(exact, function) {
-					assert.Equal(t, want.values, got.values, "%s: %s", rule, text)
+					assert.Equal(t, want.values, got.values, "%s: %s", layout, text)
 				}
 				if alias := aliases[name]; alias != "" && (function == "resets" || function == "changes") {
 					text = fmt.Sprintf("%s(%s[3d])", function, alias)
-					assert.Equal(t, want.values, eval(text).values, "%s: %s", rule, text)
+					assert.Equal(t, want.values, eval(text).values, "%s: %s", layout, text)
 				}
 			}
 		}
-		require.Equal(t, i > 0, scanCount(t, s.Registry, "downsampled") > before, rule)
+		require.Equal(t, layout != "raw", scanCount(t, s.Registry, "downsampled") > before, layout)
 	}
 }

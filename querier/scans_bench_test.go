@@ -83,7 +83,7 @@ func BenchmarkExpiredQueries(b *testing.B) {
 	}
 	s.downsampleAll()
 	s.compactMonth()
-	s.setRetention(30, hourlyOnly)
+	s.setRetention(30, downsampledOnly)
 	ctx, end := tenant.NewContext(b.Context(), testTenant), time.UnixMilli(midnight+days*day)
 	for _, text := range []string{
 		"sum(sum_over_time((util < bool 5)[12d:1m]))", "sum(sum_over_time((util < bool 5)[11d:1m] offset 7m))",

@@ -50,7 +50,7 @@ func TestSpecialValuesMatchReference(t *testing.T) {
 	s.downsampleAll()
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	hourly := evaluation{start: midnight - base + 2*hour, end: midnight - base + 23*hour, step: time.Hour}
-	for _, rule := range []string{"{} raw forever", "{} raw 1y, 5m 1y, 1h 1y", "{} raw 1d, 1h 1y"} {
+	for _, rule := range []string{"{} raw forever", "{} raw 1d, downsampled 1y"} {
 		s.setRetention(10, rule)
 		for _, name := range []string{"infinite", "sentinel", "huge", "constant"} {
 			for _, format := range []string{

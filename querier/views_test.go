@@ -129,7 +129,7 @@ func newLayouts(t *testing.T, byTenant map[string][]oracleSeries, allModes bool)
 			queriers["federate"] = s.client()
 		}
 		if layout == "compacted" {
-			s.setRetention(10, hourlyOnly)
+			s.setRetention(10, downsampledOnly)
 			m.layouts = append(m.layouts, oracleLayout{"expired", map[string]*server{"default": s}})
 		}
 	}

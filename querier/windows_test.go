@@ -34,7 +34,7 @@ func (s *server) rowsRead(query string, start, end int64, step string) int {
 
 func TestMatchAllMatchersKeepAggregates(t *testing.T) {
 	h := newNoisyHistory(t)
-	h.setRetention(10, hourlyOnly)
+	h.setRetention(10, downsampledOnly)
 	for _, matcher := range []string{`prometheus_replica=~".*"`, `prometheus_replica=~"(.*)", job=~"^.*$"`} {
 		want, got := h.both("avg(x{"+matcher+"})", hour, 2*day, hour)
 		require.Empty(t, diffFlat(want, got), matcher)

@@ -217,7 +217,7 @@ func (h *hooked) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 func TestRestoreAfterLoss(t *testing.T) {
 	for name, lose := range map[string]func(*env){
 		"retention":      func(e *env) { e.rules = []string{"{} raw 1d"} },
-		"of raw samples": func(e *env) { e.rules = []string{`{id="a"} raw 1d, 1h forever`} },
+		"of raw samples": func(e *env) { e.rules = []string{`{id="a"} raw 1d, downsampled forever`} },
 		"deduplication":  func(e *env) { e.replicaLabels = []string{"id"} },
 		"deletion":       func(e *env) { e.delete("a") },
 		"bucket":         func(e *env) { e.lose("") },
@@ -272,7 +272,7 @@ func TestRestoreAggregates(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "abx")
 	e.write(25, "abx")
-	e.rules = []string{"{} raw 1d, 1h forever"}
+	e.rules = []string{"{} raw 1d, downsampled forever"}
 	e.settle()
 	e.expect("")
 	e.backup()
@@ -566,7 +566,7 @@ func TestRebuildKeepsAggregatesOfLostSamples(t *testing.T) {
 	for _, fromBackup := range []bool{false, true} {
 		t.Run(fmt.Sprint("fromBackup=", fromBackup), func(t *testing.T) {
 			e := newEnv(t)
-			e.rules = []string{`{id="x"} raw 1d, 1h forever`}
+			e.rules = []string{`{id="x"} raw 1d, downsampled forever`}
 			e.write(1, "abx")
 			e.write(25, "ab")
 			e.settle()
@@ -850,7 +850,7 @@ func TestInterruptedRestoreAwaitsDays(t *testing.T) {
 
 func TestRebuildOfIntactBucketChangesNothing(t *testing.T) {
 	for name, change := range map[string]func(*env){
-		"raw expired":   func(e *env) { e.rules = []string{"{} raw 1d, 1h forever"} },
+		"raw expired":   func(e *env) { e.rules = []string{"{} raw 1d, downsampled forever"} },
 		"all expired":   func(e *env) { e.rules = []string{"{} raw 1d"} },
 		"deduplicated":  func(e *env) { e.replicaLabels = []string{"id"} },
 		"all deleted":   func(e *env) { e.delete("a"); e.delete("b") },

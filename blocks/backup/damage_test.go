@@ -114,7 +114,7 @@ func TestRestoreKeepsAggregatesOfLostRawBlock(t *testing.T) {
 
 func TestRestoreNamesLostAggregatesOfExpiredSamples(t *testing.T) {
 	e := newEnv(t)
-	e.rules = []string{`{id="a"} raw 1d, 1h forever`}
+	e.rules = []string{`{id="a"} raw 1d, downsampled forever`}
 	e.write(1, "ab")
 	e.settle()
 	e.backup()

@@ -496,13 +496,13 @@ func revivalID(t *block.Tombstone, saved blocks) (id ulid.ULID) {
 // warnOfSettings reports the flags by which servers hide data of the saved blocks.
 func (r *restorer) warnOfSettings(saved, live blocks) {
 	settings := cmp.Or(r.live.Version.Settings, &catalog.Settings{})
-	rules, _ := retention.Parse(settings.Retention) // A compactor has parsed them.
+	rules, _ := retention.ParseRecorded(settings.Retention) // A compactor has parsed them.
 	all := slices.Concat(saved, live)
 	restored := catalog.Listing{Raw: all.at(0), Downsampled: all.without(all.at(0)...)}
 	periods := restored.Periods(catalog.PeriodOptions{ReplicaLabels: settings.ReplicaLabels})
 	for _, m := range saved {
 		if m.AffectedBy(rules.Deletable(periods.Of(m), m, r.dst.Now())) {
-			r.note("warn", fmt.Sprintf("retention %q hides some of this data, and will delete it", settings.Retention))
+			r.note("warn", fmt.Sprintf("retention %q hides some of this data, and will delete it", rules.Strings()))
 		}
 		lostReplicas := func(o *block.Manifest) bool { return m.HasHAReplicas(o.ReplicaLabels) }
 		if m.HasHAReplicas(settings.ReplicaLabels) && slices.ContainsFunc(catalog.Live(live.at(0)), lostReplicas) {

@@ -219,18 +219,16 @@ func TestTableOfIntervals(t *testing.T) {
 	})
 	check(5*minute, hour)
 
-	f.expire(`{Hostname="n0"} raw 1d, 5m forever`, `{__name__="latency"} raw 1d, 5m forever`)
+	f.expire(`{Hostname="n0"} raw 1d, downsampled forever`, `{__name__="latency"} raw 1d, downsampled forever`)
 	check(5*minute, hour)
 	_, rows := f.table(0, selecting("util"))
 	require.False(t, slices.ContainsFunc(rows, func(r record) bool { return r["Hostname"] == "n0" }))
 	require.Contains(t, f.out.String(), "have expired at this resolution on 2 days (2026-03-01 to 2026-03-02)")
 
-	f.expire(`{} raw 1d, 1h forever`)
-	check(hour)
-	for _, width := range []int64{0, 5 * minute} {
-		_, err := f.runTable(Table{CSV, width}, nil)
-		require.ErrorContains(t, err, "nothing to export: some or all selected series have expired")
-	}
+	f.expire(`{} raw 1d, downsampled forever`)
+	check(5*minute, hour)
+	_, err := f.runTable(Table{CSV, 0}, nil)
+	require.ErrorContains(t, err, "nothing to export: some or all selected series have expired")
 }
 
 func TestTableColumnNames(t *testing.T) {

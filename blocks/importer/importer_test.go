@@ -559,7 +559,7 @@ func TestImportExpiredSeries(t *testing.T) {
 func TestImportPastRetention(t *testing.T) {
 	source := t.TempDir()
 	writeBlock(t, source, nil, gauge(0, 48, "util"), gauge(0, 48, "debug"))
-	rules, err := retention.Parse([]string{"debug raw 1d", "{} raw 1d, 1h 364d"})
+	rules, err := retention.Parse([]string{"debug raw 1d", "{} raw 1d, downsampled 364d"})
 	require.NoError(t, err)
 	for _, recorded := range []bool{false, true} {
 		env := newTestEnv(t)

@@ -120,9 +120,10 @@ func (inv *Inventory) deletionTime(
 		return from.Add(window)
 	}
 	v := inv.listing.Version
+	_, recorded := rules.AsRecorded(v.Retention())
 	isBlock := func(t catalog.Target) bool { return t.Ref == catalog.RefOf(m) }
 	for _, op := range v.Active(catalog.KindRetention) {
-		if slices.Equal(v.Retention(), rules.Strings()) && slices.ContainsFunc(op.Targets, isBlock) {
+		if recorded && slices.ContainsFunc(op.Targets, isBlock) {
 			return op.UndoableUntil()
 		}
 	}

@@ -1,16 +1,11 @@
 package retention
 
 import (
-	"cmp"
-	"maps"
 	"slices"
-	"strings"
-	"time"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
-	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -45,9 +40,7 @@ func (rules Rules) WithAliases(table *alias.Table) (expanded Rules, err error) {
 }
 
 // keepAll is the implicit last rule.
-var keepAll = Rule{periods: map[int64]time.Duration{
-	0: forever, downsample.Resolutions[0].Width: forever, downsample.Coarsest().Width: forever,
-}}
+var keepAll = Rule{raw: forever, downsampled: forever}
 
 // asQueried returns copies of r whose selectors together match the stored series that a query for r's selector returns.
 func (r *Rule) asQueried(table *alias.Table) (readings Rules) {
@@ -101,42 +94,27 @@ func acceptsRenamed(m *labels.Matcher) bool {
 }
 
 func (r *Rule) withMatchers(matchers []*labels.Matcher) Rule {
-	return Rule{matchers: matchers, periods: r.periods}
+	return Rule{matchers: matchers, raw: r.raw, downsampled: r.downsampled}
 }
 
 // intersect returns a rule for the series that both r and o match, with the longer of their periods. It returns false
 // if there are provably no such series.
 func (r *Rule) intersect(o Rule) (both Rule, ok bool) {
-	both = Rule{matchers: slices.Clone(r.matchers), periods: maps.Clone(r.periods)}
+	both = Rule{
+		matchers:    slices.Clone(r.matchers),
+		raw:         max(r.raw, o.raw),
+		downsampled: max(r.downsampled, o.downsampled),
+	}
 	for _, m := range o.matchers {
 		if !both.implies(m) {
 			both.matchers = append(both.matchers, m)
 		}
 	}
-	for res, period := range o.periods {
-		both.periods[res] = max(both.periods[res], period)
-	}
-	both.Text = both.format()
+	both.Text = formatRule(both.matchers.String(), formatPeriod(both.raw), formatPeriod(both.downsampled))
 	return both, !both.contradictory()
 }
 
-// outlasts reports whether r keeps some resolution for longer than o does.
+// outlasts reports whether r keeps raw samples or downsampled data for longer than o does.
 func (r *Rule) outlasts(o Rule) bool {
-	return slices.ContainsFunc(slices.Collect(maps.Keys(r.periods)), func(res int64) bool {
-		return r.period(res) > o.period(res)
-	})
-}
-
-// format returns r in the syntax that Parse accepts.
-func (r *Rule) format() string {
-	var periods []string
-	for _, width := range slices.Sorted(maps.Keys(r.periods)) {
-		res, _ := downsample.ByWidth(width)
-		period := "forever"
-		if r.periods[width] != forever {
-			period = model.Duration(r.periods[width]).String()
-		}
-		periods = append(periods, cmp.Or(res.Name, "raw")+" "+period)
-	}
-	return r.matchers.String() + " " + strings.Join(periods, ", ")
+	return r.raw > o.raw || r.downsampled > o.downsampled
 }

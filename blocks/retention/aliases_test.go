@@ -20,13 +20,13 @@ func TestWithAliases(t *testing.T) {
 	}
 	// Each case lists the series that are kept and destroyed after 10 days.
 	for text, want := range map[string][2]string{
-		`old raw forever; {} raw 5d`:                 {`old new`, `other`},
-		`new{a="1"} raw 5d, 1h 1y; {} raw 5d`:        {`new{a="1"} old{a="1"}`, `old{a="2"} new`},
-		`{__name__!="old"} raw 5d`:                   {`old new`, `other`},
-		`old raw 5d`:                                 {`new other`, `old`},
-		`old raw 5d; new raw forever; {} raw 5d`:     {`new`, `old other`},
-		`old{a="1"} raw 5d; old raw 1y; {} raw 5d`:   {`old new`, `old{a="1"} new{a="1"}`},
-		`{__name__=~"DCGM_FI_.*"} raw 1y; {} raw 5d`: {`dcgm_gpu_temp`, `dcgm_other`},
+		`old raw forever; {} raw 5d`:                   {`old new`, `other`},
+		`new{a="1"} raw 5d, downsampled 1y; {} raw 5d`: {`new{a="1"} old{a="1"}`, `old{a="2"} new`},
+		`{__name__!="old"} raw 5d`:                     {`old new`, `other`},
+		`old raw 5d`:                                   {`new other`, `old`},
+		`old raw 5d; new raw forever; {} raw 5d`:       {`new`, `old other`},
+		`old{a="1"} raw 5d; old raw 1y; {} raw 5d`:     {`old new`, `old{a="1"} new{a="1"}`},
+		`{__name__=~"DCGM_FI_.*"} raw 1y; {} raw 5d`:   {`dcgm_gpu_temp`, `dcgm_other`},
 		`{Hostname="n1"} raw forever; {} raw 5d`: {
 			`DCGM_FI_X{Hostname="n1"} DCGM_FI_X{hostname="n1"}`, `DCGM_FI_X{hostname="n2"} other{hostname="n1"}`,
 		},

@@ -2,7 +2,6 @@ package retention
 
 import (
 	"fmt"
-	"maps"
 	"math"
 	"regexp"
 	"slices"
@@ -17,16 +16,6 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/source"
 )
-
-// period returns the retention period for a resolution, or 0 if it is not retained. The coarsest resolution is cheap to
-// store, so it gets the rule's longest period, whatever is configured for it. A day's coarsest block therefore has
-// every series that still exists at any resolution, even after the rules change.
-func (r *Rule) period(resolution int64) time.Duration {
-	if resolution != downsample.Coarsest().Width {
-		return r.periods[resolution]
-	}
-	return slices.Max(slices.Collect(maps.Values(r.periods)))
-}
 
 // pastRetention reports whether data of a resolution that ends at to (Unix ms) is older than its retention period.
 func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {

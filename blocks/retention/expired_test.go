@@ -13,10 +13,10 @@ import (
 )
 
 // Data past its retention period expires only after it has been downsampled. For job a, raw and 5m data must stay until
-// the day has an up-to-date 1h block, or until the 1h period of 30 days has passed as well.
+// the day has up-to-date aggregates, or until their period of 30 days has passed as well.
 func TestExpired(t *testing.T) {
 	day := 24 * time.Hour
-	rules, err := Parse([]string{`{job="a"} raw 7d, 1h 30d`, `{job="b"} raw forever`})
+	rules, err := Parse([]string{`{job="a"} raw 7d, downsampled 30d`, `{job="b"} raw forever`})
 	require.NoError(t, err)
 	// manifest returns a block for the first day of 1970, built from the TSDB block numbered source.
 	manifest := func(resolution time.Duration, source byte) *block.Manifest {
@@ -40,13 +40,13 @@ func TestExpired(t *testing.T) {
 		age         int // Days since the day's end.
 		wantExpired bool
 	}{
-		{"raw within retention", raw, []*block.Manifest{res1h}, 6, false},
-		{"raw past retention", raw, []*block.Manifest{res1h}, 7, true},
+		{"raw within retention", raw, []*block.Manifest{res1h, res5m}, 6, false},
+		{"raw past retention", raw, []*block.Manifest{res1h, res5m}, 7, true},
 		{"raw not yet downsampled", raw, nil, 29, false},
-		{"1h block is missing sources", raw, []*block.Manifest{outdated}, 29, false},
+		{"1h block is missing sources", raw, []*block.Manifest{outdated, res5m}, 29, false},
 		{"raw past 1h retention", raw, nil, 30, true},
-		{"5m not retained", res5m, []*block.Manifest{res1h, res5m}, 0, true},
-		{"5m not retained, 1h block missing", res5m, []*block.Manifest{res5m}, 0, false},
+		{"5m within retention", res5m, []*block.Manifest{res1h, res5m}, 29, false},
+		{"5m past retention", res5m, []*block.Manifest{res1h, res5m}, 30, true},
 		{"1h within retention", res1h, []*block.Manifest{res1h}, 29, false},
 		{"1h past retention", res1h, []*block.Manifest{res1h}, 30, true},
 	} {

@@ -9,23 +9,79 @@ import (
 )
 
 func TestParse(t *testing.T) {
-	rules, err := Parse([]string{
-		`{__name__=~"vllm:.+", a="}"}  raw 7d, 1h 1y`, `up raw 30d`, `{} raw 1y,5m 2y, 1h forever`,
-	})
-	require.NoError(t, err)
-	day := 24 * time.Hour
-	// The keys are resolutions in milliseconds: 0 is raw, 300_000 is 5m and 3_600_000 is 1h.
-	require.Equal(t, map[int64]time.Duration{0: 7 * day, 3_600_000: 365 * day}, rules[0].periods)
-	require.Len(t, rules[0].matchers, 2)
-	require.Equal(t, map[int64]time.Duration{0: 365 * day, 300_000: 730 * day, 3_600_000: forever}, rules[2].periods)
+	const day, year = 24 * time.Hour, 365 * 24 * time.Hour
+	for _, c := range []struct {
+		text, selector   string
+		raw, downsampled time.Duration
+	}{
+		{`{__name__=~"vllm:.+", a="}"}  raw 7d, downsampled 1y`, `{__name__=~"vllm:.+",a="}"}`, 7 * day, year},
+		{`up raw 30d`, `{__name__="up"}`, 30 * day, 30 * day},
+		{`{} downsampled forever,raw 1y`, `{}`, year, forever},
+		{`{} raw 1y, downsampled 365d`, `{}`, year, year},
+		{`raw 30d, downsampled 1y`, `{}`, 30 * day, year},
+		{`raw raw 30d`, `{__name__="raw"}`, 30 * day, 30 * day},
+		{`1y`, `{}`, year, year},
+		{`forever`, `{}`, forever, forever},
+	} {
+		t.Run(c.text, func(t *testing.T) {
+			rules, err := Parse([]string{c.text})
+			require.NoError(t, err)
+			require.Equal(t, c.selector, rules[0].matchers.String())
+			require.Equal(t, c.raw, rules[0].period(0))
+			require.Equal(t, c.downsampled, rules[0].period((5 * time.Minute).Milliseconds()))
+			require.Equal(t, c.downsampled, rules[0].period(time.Hour.Milliseconds()))
+		})
+	}
+}
+
+func TestOldSyntaxIsTranslated(t *testing.T) {
+	for _, c := range []struct{ name, text, want string }{
+		{"1h is longest", `up{a="1h 2y, }"} raw 7d,5m 30d, 1h 1y`, `up{a="1h 2y, }"} raw 7d, downsampled 1y`},
+		{"5m is longest", `up raw 7d, 5m forever, 1h 1y`, `up raw 7d, downsampled forever`},
+		{"raw is longest", `{} 1h 30d, raw 1y`, `{} raw 1y`},
+		{"no selector", `raw 7d, 5m 1y`, `{} raw 7d, downsampled 1y`},
+		{"both syntaxes", `{} raw 7d, downsampled 1y, 1h 2y`, `{} raw 7d, downsampled 2y`},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			_, err := Parse([]string{c.text})
+			require.ErrorContains(t, err, "write '"+c.want+"' instead")
+			rules, err := ParseRecorded([]string{c.text})
+			require.NoError(t, err)
+			require.Equal(t, []string{c.want}, rules.Strings())
+		})
+	}
+}
+
+func TestAsRecorded(t *testing.T) {
+	for _, c := range []struct {
+		name, configured, recorded string
+		want                       bool
+	}{
+		{"translation", `up raw 7d, downsampled 1y`, `up raw 7d, 5m 30d, 1h 1y`, true},
+		{"other spelling", `1y`, `{} raw 365d, downsampled 1y`, true},
+		{"redundant rule", `1y`, `up raw 1y, 5m 1y; {} raw 1y`, true},
+		{"other raw period", `up raw 6d, downsampled 1y`, `up raw 7d, 1h 1y`, false},
+		{"other downsampled period", `up raw 7d, downsampled 30d`, `up raw 7d, 5m 30d, 1h 1y`, false},
+		{"other selector", `1y`, `up raw 1y`, false},
+		{"exception removed", `1y`, `up raw 2y; {} raw 1y`, false},
+		{"exception to a later rule removed", `{a="1"} raw 7d; 1y`, `up raw 1y; {a="1"} raw 7d; {} raw 1y`, false},
+		{"unknown syntax", `1y`, `{} raw 1y, 1d 1y`, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			rules, err := Parse(strings.Split(c.configured, "; "))
+			require.NoError(t, err)
+			_, got := rules.AsRecorded(strings.Split(c.recorded, "; "))
+			require.Equal(t, c.want, got)
+		})
+	}
 }
 
 func TestParseMetricName(t *testing.T) {
 	for text, want := range map[string]string{
-		`up{job="a"} raw 30d`:        `{job="a",__name__="up"}`,
-		` node:power raw 30d, 1h 1y`: `{__name__="node:power"}`,
-		`tenant raw 30d`:             `{__name__="tenant"}`,
-		`up{job="a b"} raw 30d`:      `{job="a b",__name__="up"}`,
+		`up{job="a"} raw 30d`:                 `{job="a",__name__="up"}`,
+		` node:power raw 30d, downsampled 1y`: `{__name__="node:power"}`,
+		`tenant raw 30d`:                      `{__name__="tenant"}`,
+		`up{job="a b"} raw 30d`:               `{job="a b",__name__="up"}`,
 	} {
 		rules, err := Parse([]string{text})
 		require.NoError(t, err)
@@ -64,17 +120,19 @@ func TestValidate(t *testing.T) {
 
 func TestParseErrors(t *testing.T) {
 	for text, want := range map[string]string{
-		`raw 7d`:             `rule 2, raw 7d: at "raw 7d": expected a selector and periods`,
-		`acme {} raw 7d`:     `acme is ambiguous: write acme{...} for a metric`,
-		`tenant=a {} raw 7d`: `a tenant's rules go into its section of the limits file`,
-		`{a=b} raw 7d`:       `at "{a=b} raw 7d": `,
-		`{} raw 7x`:          `at " raw 7x": invalid period "7x"`,
-		`{} raw 7d, 2h 1y`:   `at " 2h 1y": invalid resolution "2h": must be raw, 5m or 1h`,
-		`{} raw 7d, raw 8d`:  `at " raw 8d": duplicate resolution raw`,
-		`{} raw 7d,`:         `at "": expected a resolution and a period`,
-		`{} raw 12h`:         `at " raw 12h": invalid period "12h": must be at least 1d`,
-		`{} 1h 1y`:           `missing raw retention period`,
-		`{}`:                 `at "": expected a resolution and a period`,
+		`raw 1y, downsampled 7d`: `downsampled 7d is shorter than raw 1y`,
+		`downsampled 1y`:         `missing raw retention period`,
+		`up 7d`:                  `rule 2, up 7d: at "up 7d": expected a selector and periods`,
+		`acme {} raw 7d`:         `acme is ambiguous: write acme{...} for a metric`,
+		`tenant=a {} raw 7d`:     `a tenant's rules go into its section of the limits file`,
+		`{a=b} raw 7d`:           `at "{a=b} raw 7d": `,
+		`{} raw 7x`:              `at " raw 7x": invalid period "7x"`,
+		`{} raw 7d, 2h 1y`:       `at " 2h 1y": expected raw or downsampled`,
+		`{} raw 7d, raw 8d`:      `at " raw 8d": duplicate period for raw`,
+		`{} raw 7d,`:             `at "": expected raw or downsampled and a period`,
+		`{} raw 12h`:             `at " raw 12h": invalid period "12h": must be at least 1d`,
+		`{} 1h 1y`:               `missing raw retention period`,
+		`{}`:                     `at "": expected raw or downsampled and a period`,
 	} {
 		_, err := Parse([]string{"{} raw 1d", text})
 		require.ErrorContains(t, err, want)

@@ -657,7 +657,7 @@ func TestBackfillKeepsSeriesOfOtherSchedules(t *testing.T) {
 func TestRuleAndBacklogOfHAPairAreBothKept(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)
-	s.rules = []modelRule{{selector: selector(`{__name__=~".+"}`), raw: 20 * day, hourly: 400 * day}}
+	s.rules = []modelRule{{selector: selector(`{__name__=~".+"}`), raw: 20 * day, downsampled: 400 * day}}
 	s.restart()
 	s.requireBackfill("groups: [{name: g, interval: 30s, rules: [{record: load, expr: vector(2)}]}]", 8, "added")
 	for _, replica := range []string{"a", "b"} {

@@ -43,7 +43,7 @@ func TestBacklogReachesCacheAndAggregates(t *testing.T) {
 	require.Equal(t, http.StatusBadRequest, s.send(s.now.Add(-8*day), s.now.Add(-8*day+time.Hour), 1, "__name__", "m"))
 	upload()
 	require.Equal(t, want, s.refresh(p))
-	s.rules = []modelRule{{selector(`{}`), day, 1000 * day}} // Leaves only the hourly aggregates.
+	s.rules = []modelRule{{selector(`{}`), day, 1000 * day}} // Leaves only the aggregates.
 	s.restart()
 	require.Equal(t, want, s.refresh(p))
 }

@@ -75,7 +75,8 @@ func TestBucketRetentionPreview(t *testing.T) {
 	}
 	require.Empty(t, runBucket())
 	require.Empty(t, runBucket("--retention={} raw 30d"))
-	require.Len(t, runBucket("--retention={} raw 1d, 1h 1y"), 1, "days that have yet to be downsampled must be listed")
+	require.Len(t, runBucket("--retention={} raw 1d, downsampled 1y"), 1,
+		"days that have yet to be downsampled must be listed")
 	for tenant, rows := range map[string]int{"other": 0, "acme": 1} {
 		file := writeConfig(t, "{tenants: {"+tenant+": {retention: ['{} raw 1d']}}}")
 		require.Len(t, runBucket("--limits.file="+file), rows)

@@ -153,10 +153,13 @@ func TestReadsFixtures(t *testing.T) {
 			s.requireValues("", "count_over_time(hidden[1d])", fixtureDay.Add(day))
 
 			// This release must also be able to carry on with the data.
+			settings := s.logged(catalog.KindSettings, "--all")
+			require.NotEmpty(t, settings)
 			s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)}})
 			s.compactFully()
 			s.requireFixture()
 			s.requireValues("1440", "count_over_time(hidden[1d])", fixtureDay.Add(day))
+			require.Equal(t, settings, s.logged(catalog.KindSettings, "--all"), "the recorded rules mean the same")
 		})
 		t.Run(filepath.Base(file)+" from the WAL", func(t *testing.T) {
 			s := openFixture(t, file)

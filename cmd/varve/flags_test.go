@@ -174,7 +174,7 @@ func TestMetricAliases(t *testing.T) {
 }
 
 func TestRetentionRules(t *testing.T) {
-	want := []string{`{__name__=~"a|b", c="}"} raw 7d, 1h 1y`, `{} raw 1y`}
+	want := []string{`{__name__=~"a|b", c="}"} raw 7d, downsampled 1y`, `{} raw 1y`}
 	for _, c := range []struct {
 		file  string
 		flags []string

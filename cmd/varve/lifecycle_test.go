@@ -170,7 +170,7 @@ func selector(text string) (s block.Selector) {
 func (s *simulation) writeRules(rules []modelRule) string {
 	var texts []string
 	for _, r := range rules {
-		texts = append(texts, fmt.Sprintf("'%s raw %dd, 1h %dd'", r.selector, r.raw/day, r.hourly/day))
+		texts = append(texts, fmt.Sprintf("'%s raw %dd, downsampled %dd'", r.selector, r.raw/day, r.downsampled/day))
 	}
 	content := fmt.Sprintf("tenants:\n  %s:\n    retention: [%s]\n", modelTenant, strings.Join(texts, ", "))
 	require.NoError(s.t, os.WriteFile(filepath.Join(s.dir, "limits.yaml"), []byte(content), 0o666))

@@ -53,10 +53,10 @@ type sampleState struct {
 	rawLost, lost bool
 }
 
-// modelRule keeps raw samples for raw, and 1h aggregates for hourly.
+// modelRule keeps raw samples for raw, and aggregates for downsampled.
 type modelRule struct {
-	selector    block.Selector
-	raw, hourly time.Duration
+	selector         block.Selector
+	raw, downsampled time.Duration
 }
 
 const day = 24 * time.Hour
@@ -66,7 +66,7 @@ func (m *storeModel) expired(id sampleID, at time.Time) (raw, aggregates bool) {
 	age := at.Sub(time.UnixMilli(id.t).Truncate(day).Add(day))
 	for _, r := range m.rules {
 		if id.matches(r.selector) {
-			return age >= r.raw, age >= r.hourly
+			return age >= r.raw, age >= r.downsampled
 		}
 	}
 	return false, false

@@ -52,7 +52,7 @@ remote_write at /api/v1/write, and add Varve to Grafana as a Prometheus data sou
 Examples:
 
 	varve serve --web.listen-address=:9433 --auth.credentials-file=credentials.yaml --storage.path=/var/lib/varve
-	varve serve --retention='{} raw 90d, 1h 5y' --objstore.config-file=s3.yaml
+	varve serve --retention='{} raw 90d, downsampled 5y' --objstore.config-file=s3.yaml
 	varve serve --target=ingester --cluster.join=gossip:9435 --cluster.secret-file=secret --objstore.config-file=s3.yaml`
 }
 

@@ -37,7 +37,7 @@ func TestFlagsAndConfigByCredential(t *testing.T) {
 	const limits = `
 tenants:
   short: {retention: ['{} raw 3d']}
-  tiered: {retention: ['up raw 3d, 5m 2y', '{} raw 30d']}
+  tiered: {retention: ['up raw 3d, downsampled 2y', '{} raw 30d']}
   partial: {retention: ['up raw 3d']}
 `
 	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--auth.credentials-file="+writeConfig(t, credentials),

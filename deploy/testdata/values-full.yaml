@@ -7,7 +7,7 @@ auth:
 config:
   query: {timeout: 5m, split-samples: 30000000}
   web.tls.client-ca-file: /etc/varve/tls/tls.crt
-  retention: ['{} raw 30d, 1h 2y']
+  retention: ['{} raw 30d, downsampled 2y']
 limits:
   tenants: {fleet: {max_series: 5000000}}
 rules:

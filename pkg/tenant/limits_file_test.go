@@ -13,7 +13,7 @@ const example = `tenants:
     max_series: 1e6
     max_query_memory: 2GiB
     retention:
-      - up raw 30d, 1h 5y
+      - up raw 30d, downsampled 5y
     metric_relabel_configs:
       - action: drop
         source_labels: [__name__]
@@ -41,7 +41,7 @@ func TestParseLimits(t *testing.T) {
 	a, b := s.For("a"), s.For("b")
 	require.Len(t, a.Relabeling.Rules, 1)
 	want.MaxSeries, want.MaxQueryMemory, want.Relabeling = 1_000_000, 2<<30, a.Relabeling
-	want.Retention, want.RetentionLine = []string{"up raw 30d, 1h 5y"}, 6
+	want.Retention, want.RetentionLine = []string{"up raw 30d, downsampled 5y"}, 6
 	require.Equal(t, &want, a)
 	require.Equal(t, []any{1_000_000, 0., 0}, []any{b.MaxSeries, b.IngestionRate, len(b.Retention)})
 	require.Equal(t, a.Relabeling.Key, b.Relabeling.Key)

@@ -125,7 +125,7 @@ export async function startFleet() {
   const varve = await startVarve(
     [
       "--auth.credentials-file=credentials.yaml",
-      "--retention={} raw 30d, 1h 5y",
+      "--retention={} raw 30d, downsampled 5y",
       "--limits.max-global-series-per-tenant=123456",
       "--capacity.price=H100=3.60",
       "--rules.poll-interval=1s",

@@ -517,7 +517,7 @@ uiTest("alerts, rules and backtests", { path: "alerts", statuses: [400] }, async
 
 uiTest("status", { path: "status" }, async (page) => {
   await shows(card(page, "Limits"), "123,456");
-  await shows(card(page, "Bucket and retention"), "{} raw 30d, 1h 5y");
+  await shows(card(page, "Bucket and retention"), "{} raw 30d, downsampled 5y");
   await shows(card(page, "Members").locator("tbody"), "ingester");
   await button(page, "1d").click();
   await shows(page.getByRole("row", { name: "DCGM_FI_DEV_GPU_TEMP" }), "+8");

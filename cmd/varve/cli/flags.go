@@ -143,7 +143,7 @@ func (f *DedupFlags) ReplicaLabelsOf(tenant string) []string {
 type RetentionFlags struct {
 	LimitsFile    string   `name:"limits.file" type:"path" placeholder:"FILE" group:"Limits" help:"YAML file of limits, retention and relabeling rules per tenant, which override the flags. It is reloaded when it changes, on SIGHUP and on POST /-/reload."`
 	MetricAliases []string `name:"query.metric-aliases" group:"Queries" default:"dcgm" placeholder:"NEW=OLD*FACTOR" help:"Aliases for renamed metrics, such as dcgm,new_bytes=old_kb*1024. A query for either name returns the samples of both, converted to that name's unit. dcgm stands for the metrics and labels renamed by dcgm-exporter. Empty to disable."`
-	Retention     []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as 1y for all series or '{__name__=~\"vllm:.+\"} raw 7d, 1h 1y', for tenants without rules in --limits.file. Repeat the flag for several rules; the first that matches a series applies. The 5m resolution is kept only if the rule lists it. The 1h resolution is kept at least as long as any other. Series that match no rule are kept indefinitely."`
+	Retention     []string `sep:"none" placeholder:"RULE" group:"Storage" help:"Retention rule, such as 1y for all series or '{__name__=~\"vllm:.+\"} raw 7d, downsampled 1y', for tenants without rules in --limits.file. Repeat the flag for several rules; the first that matches a series applies. The downsampled period defaults to the raw one, and cannot be shorter. Series that match no rule are kept indefinitely."`
 }
 
 // ParseAliases returns the pairs of --query.metric-aliases.

@@ -50,7 +50,7 @@ Examples:
 
 	varve bucket ls --tenant=anonymous
 	varve bucket inspect --tenant=anonymous --resolution=1h --top=10
-	varve bucket retention-preview --retention='{} raw 90d, 1h 5y'`
+	varve bucket retention-preview --retention='{} raw 90d, downsampled 5y'`
 }
 
 // bucketEnv holds the open bucket and the other state that the bucket subcommands share.
@@ -257,7 +257,7 @@ func (e *bucketEnv) recordedRules(name string) (retention.Rules, error) {
 	if err != nil {
 		return nil, err
 	}
-	rules, err := retention.Parse(v.Retention())
+	rules, err := retention.ParseRecorded(v.Retention())
 	if err != nil {
 		return nil, fmt.Errorf("read recorded retention rules of tenant %s: %w", name, err)
 	}

@@ -32,8 +32,8 @@ objstore:
   # Instead, a Secret with that configuration under the key bucket.yaml.
   existingSecret: ""
 
-# Further flags for all roles, such as {query: {timeout: 5m}, retention: ['{} raw 30d, 1h 2y']}. Changes restart the
-# pods. See docs/reference/configuration.md.
+# Further flags for all roles, such as {query: {timeout: 5m}, retention: ['{} raw 30d, downsampled 2y']}.
+# Changes restart the pods. See docs/reference/configuration.md.
 config: {}
 
 # Limits, retention and relabeling per tenant. Changes take effect without a restart. See docs/guides/limits.md.
