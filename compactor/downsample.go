@@ -16,6 +16,7 @@ type downsampleJob struct {
 	period     *catalog.Period
 	aggregates catalog.Aggregates // Those to replace.
 	complete   bool               // Omit no metrics, so that the raw samples can expire.
+	refill     bool               // The old aggregates have nothing to carry over; see catalog.Period.CanRefill.
 }
 
 func (j downsampleJob) key() string {
@@ -38,7 +39,7 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	if base := j.period.BeforePurge(reusable); base != nil && isReusable(base, raw.Manifest) {
 		return output{Plan: build.PlanLike(raw, base), base: base}
 	}
-	if old := j.aggregates.Complete(); len(old) > 0 && !raw.FullyRetained() {
+	if old := j.aggregates.Complete(); len(old) > 0 && !raw.FullyRetained() && !j.refill {
 		return output{Plan: build.PlanCarryOver(raw, res, w.open(old...))}
 	}
 	if complete {

@@ -42,6 +42,8 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 
 	// Combine the coarsest aggregates into months.
 	jobs = append(jobs, planMonths(t, rewrites)...)
+
+	jobs = append(jobs, c.planUpgrades(t)...)
 	return jobs, errors.Join(mergeErr, fullErr, purgeErr)
 }
 

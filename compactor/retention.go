@@ -35,9 +35,10 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 		})
 	}
 	switch {
-	case j.forRetention: // The coarser resolutions will be all that remains of the dropped data.
-		isFiner := func(m *block.Manifest) bool { return m.Resolution <= j.Resolution }
-		out.reliesOn = slices.DeleteFunc(period.Downsampled(), isFiner)
+	case j.forRetention:
+		if j.Resolution == 0 { // The aggregates will be all that remains of the dropped samples.
+			out.reliesOn = period.Downsampled()
+		}
 	case j.Resolution == 0 || len(j.SingleReplicaLabels) == 0: // Rewriting aggregates drops these labels.
 		out.base = j.Manifest
 	}

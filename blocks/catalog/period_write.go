@@ -90,14 +90,27 @@ func (p *Period) Planned(a Aggregates) *block.Manifest {
 	return m
 }
 
-// DownsamplingInput returns Compacted, which must exist, as the input for new aggregates. A partial block may list more
-// tombstones as sources than the raw block, and its replacement needs them all.
+// DownsamplingInput returns Compacted, which must exist, as the input for new aggregates. The old ones may list more
+// tombstones as sources than the raw block. If they have no data of their own, the new ones claim those to replace them.
 func (p *Period) DownsamplingInput(a Aggregates) *block.Manifest {
 	raw := *p.Compacted()
-	if p.OmittedBytes(a) > 0 {
+	if a.Block != nil && a.Block.Supersedes(&raw) && (a.Block.Partial() || !a.Block.MayContain(nil)) {
 		raw.Sources = a.Block.Sources
 	}
 	return &raw
+}
+
+// CanRefill reports whether the aggregates have lost series to retention that the raw samples can bring back, and have
+// none that those lack. expired selects the series that would expire again. The period must be downsampled.
+func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
+	raw := p.Compacted()
+	if a.Block.FullyRetained() {
+		return false
+	}
+	if !a.Block.MayContain(nil) {
+		return len(raw.Without(expired).Data) > 0
+	}
+	return raw.FullyRetained() && p.CanRebuild(a.Block) && !raw.AffectedBy(expired)
 }
 
 // DispensableReplicas returns the received block if Deduplicated lacks nothing of it but HA replicas, or else nil.

@@ -23,6 +23,10 @@ func (r *Rule) pastRetention(resolution, to int64, now time.Time) bool {
 	return period != forever && !now.Before(time.UnixMilli(to).Add(period))
 }
 
+func (r *Rule) pastAllRetention(to int64, now time.Time) bool {
+	return r.pastRetention(downsample.Coarsest().Width, to, now)
+}
+
 // RawExpired returns the rule of a series if its raw samples on the day that ends at to (Unix ms) are past retention,
 // and otherwise nil.
 func (rules Rules) RawExpired(ls labels.Labels, to int64, now time.Time) *Rule {
@@ -33,17 +37,14 @@ func (rules Rules) RawExpired(ls labels.Labels, to int64, now time.Time) *Rule {
 	return &rules[i]
 }
 
-// Expired returns a filter that hides the expired series of m, a block of p, or nil if there are none. A series expires
-// only after it has been downsampled to every coarser resolution that its rule still retains.
+// Expired returns a filter that hides the expired series of m, a block of p, or nil if there are none. Raw samples that
+// aggregates are to outlive expire only once those have been written.
 func (rules Rules) Expired(p *catalog.Period, m *block.Manifest, now time.Time) block.Filter {
 	return rules.expired(m, p.StandIns(), now)
 }
 
 // expired is like Expired for the given stand-ins, which may be hypothetical.
 func (rules Rules) expired(m *block.Manifest, standIns []*block.Manifest, now time.Time) block.Filter {
-	if m.Err() != nil && m.Resolution > 0 {
-		return nil // It is unknown which series the other resolutions share with it.
-	}
 	f := rules.filter(m, standIns, now)
 	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
 		return nil
@@ -67,7 +68,7 @@ func (rules Rules) keepMixed(
 	}
 	isMixed := matchAtLeast(names)
 	for i, c := range f {
-		if c.Hidden && !rules[i].pastRetention(downsample.Coarsest().Width, m.To, now) {
+		if c.Hidden && !rules[i].pastAllRetention(m.To, now) {
 			exempted = append(exempted, block.Clause{Series: append(slices.Clip(c.Series), isMixed)})
 		}
 		exempted = append(exempted, c)
@@ -112,7 +113,8 @@ func (rules Rules) filter(m *block.Manifest, standIns []*block.Manifest, now tim
 			f = append(f, block.Clause{Series: slices.DeleteFunc(slices.Clone(r.matchers), removed)})
 			continue
 		}
-		hidden := r.pastRetention(m.Resolution, m.To, now) && (m.Partial() || r.isDownsampled(m, standIns, f, now))
+		isGone := r.pastAllRetention(m.To, now)
+		hidden := isGone || (r.pastRetention(m.Resolution, m.To, now) && r.isDownsampled(m, standIns, f))
 		f = append(f, block.Clause{Series: r.matchers, Hidden: hidden})
 	}
 	return f
@@ -171,19 +173,20 @@ func (r *Rule) DeletableFrom(m *block.Manifest) time.Time {
 	return time.UnixMilli(m.WholeBlock().To).Add(r.period(m.Resolution))
 }
 
-// isDownsampled reports whether r's series in m also exist at every coarser resolution that r still retains, so that m
-// can drop them. preceding has one clause for each rule ahead of r; the series that those match are not r's.
-func (r *Rule) isDownsampled(
-	m *block.Manifest, standIns []*block.Manifest, preceding block.Filter, now time.Time,
-) bool {
+// isDownsampled reports whether the stand-ins of a raw block can replace r's series in it. preceding has one clause for
+// each rule ahead of r; the series that those match are not r's.
+func (r *Rule) isDownsampled(raw *block.Manifest, standIns []*block.Manifest, preceding block.Filter) bool {
 	for _, res := range downsample.Resolutions {
-		covers := func(o *block.Manifest) bool {
-			return o.Resolution == res.Width &&
-				(m.Resolution > 0 || !o.SplitBy(o.MaskingTombstones(r.matchers))) && // It would lose whole intervals.
-				(!r.mayHaveExpired(o, preceding) || o.Covers(m, r.matchers))
+		i := slices.IndexFunc(standIns, func(m *block.Manifest) bool { return m.Resolution == res.Width })
+		if i < 0 {
+			return false
 		}
-		required := res.Width > m.Resolution && !r.pastRetention(res.Width, m.To, now)
-		if required && !slices.ContainsFunc(standIns, covers) {
+		m := standIns[i]
+		if m.SplitBy(m.MaskingTombstones(r.matchers)) {
+			return false // Without the raw samples, the deletion would take whole intervals.
+		}
+		// Earlier rules may have removed series from the 5m block alone, so the coarsest decides.
+		if res == downsample.Coarsest() && r.mayHaveExpired(m, preceding) && !m.Covers(raw, r.matchers) {
 			return false
 		}
 	}

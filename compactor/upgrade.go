@@ -1,0 +1,41 @@
+package compactor
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/retention"
+)
+
+// planUpgrades returns jobs that rebuild blocks which queries can use, but which an earlier version of Varve has left
+// worse than they can be, newest first.
+func (c *Compactor) planUpgrades(t *tenantView) (jobs []job) {
+	rules, recorded := c.opts.Retention.For(t.name).AsRecorded(t.version.Retention())
+	if !recorded {
+		return nil
+	}
+	for _, day := range slices.Backward(t.days) {
+		isDamaged := len(day.Unreadable)+len(day.Unrecoverable) > 0
+		if day.Compacted() == nil || isDamaged {
+			continue
+		}
+		if j := t.planUpgrade(day, rules); j != nil {
+			jobs = append(jobs, j)
+		}
+	}
+	return jobs
+}
+
+// planUpgrade returns the next job for a compacted day, or nil.
+func (t *tenantView) planUpgrade(day *catalog.Period, rules retention.Rules) job {
+	for _, a := range slices.Backward(day.Aggregates) {
+		if !day.IsDownsampled(a) {
+			return nil // An ordinary job comes first.
+		}
+		// A rule such as "raw 1y" used to drop the 5m resolution at once.
+		if day.CanRefill(a, rules.Expired(day, a.Block, t.now)) {
+			return downsampleJob{period: day, aggregates: a, refill: true}
+		}
+	}
+	return nil
+}
