@@ -32,6 +32,12 @@ func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 		in.KeepReplicaLabels = t.replicaLabels
 		return output{Plan: build.PlanRaw(in)}
 	}
+	if alreadyMerged && j.inputs[0].Deduplicated(t.replicaLabels) {
+		// The day has a single replica, but the next one brings another. Store it like the day of a pair first, so that
+		// the table of deduplicated samples never has it twice; see block.Manifest.FileDir.
+		in.TenantReplicaLabels = t.replicaLabels
+		return output{Plan: build.PlanRaw(in)}
+	}
 	// Deduplication near the day's boundaries depends on samples in the adjacent blocks.
 	in.ReplicaLabels = t.replicaLabels
 	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)

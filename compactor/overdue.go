@@ -24,7 +24,7 @@ type overdueWork struct {
 // findOverdue returns the days that have not been compacted, and the final deletions that have not completed.
 func findOverdue(t *tenantView) (overdue overdueWork) {
 	for _, day := range slices.Backward(t.days) {
-		lastChange := time.UnixMilli(max(day.To, newestArrival(day.Received, t.now)))
+		lastChange := time.UnixMilli(max(day.To, newestArrival(slices.Concat(day.Received, day.Next), t.now)))
 		if day.NeedsCompaction() && t.now.Sub(lastChange) >= overdueAfter && !t.awaitsUndoWindow(mergeAll(day)) {
 			overdue.days = append(overdue.days, cliutil.Day(day.From))
 		}

@@ -73,7 +73,7 @@ func planMerges(days []*catalog.Period, cfg Config, now time.Time) (jobs []merge
 	for _, day := range slices.Backward(days) {
 		if isOpen(day, cfg, now) {
 			jobs = append(jobs, planOpenDay(day, cfg, now)...)
-		} else if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) {
+		} else if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) && isQuiet(day.Next, cfg, now) {
 			jobs = append(jobs, mergeAll(day))
 		}
 	}
@@ -110,6 +110,11 @@ func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 		wait = max(wait, cfg.backfillWaitPeriod)
 	}
 	return now.Sub(time.UnixMilli(newestArrival(blocks, now))) >= wait
+}
+
+// isQuiet reports whether the blocks have gained no data for the wait period.
+func isQuiet(blocks []*block.Manifest, cfg Config, now time.Time) bool {
+	return now.Sub(time.UnixMilli(newestArrival(blocks, now))) >= cfg.WaitPeriod
 }
 
 // maxClockSkew is how far the clock of a healthy writer can be ahead of the compactor's.

@@ -28,6 +28,12 @@ func (c *Compactor) planUpgrades(t *tenantView) (jobs []job) {
 
 // planUpgrade returns the next job for a compacted day, or nil.
 func (t *tenantView) planUpgrade(day *catalog.Period, rules retention.Rules) job {
+	if day.HasUnknownNext(day.Compacted()) {
+		if t.awaitsUndoWindow(mergeAll(day)) {
+			return nil
+		}
+		return mergeAll(day)
+	}
 	for _, a := range slices.Backward(day.Aggregates) {
 		if !day.IsDownsampled(a) {
 			return nil // An ordinary job comes first.
@@ -35,6 +41,9 @@ func (t *tenantView) planUpgrade(day *catalog.Period, rules retention.Rules) job
 		// A rule such as "raw 1y" used to drop the 5m resolution at once.
 		if day.CanRefill(a, rules.Expired(day, a.Block, t.now)) {
 			return downsampleJob{period: day, aggregates: a, refill: true}
+		}
+		if day.HasUnknownNext(a.Block) {
+			return downsampleJob{period: day, aggregates: a}
 		}
 	}
 	return nil

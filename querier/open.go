@@ -3,6 +3,7 @@ package querier
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
@@ -242,15 +244,17 @@ func (sel *selected) keepsReplicas() bool {
 // so the compacted blocks may lack them.
 func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	req := sel.request(sel.selectors(), from, to)
-	for _, p := range probed {
-		req.Probe = append(req.Probe, p.TimeRange)
+	probes := sel.probes(probed)
+	if n := len(probed); n > 0 && sel.inputsOf(probed[n-1]).To > probed[n-1].To {
+		to = max(to, probes[len(probes)-1].To-1)
 	}
+	req := sel.request(sel.selectors(), from, to)
+	req.Probe = probes
 	if sel.view != nil {
 		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
 		// A query of compacted days takes all it can from the bucket, because Parquet is faster to scan in bulk.
-		isDay := func(tr block.TimeRange) bool { return tr == block.UTCDays.Day(tr.From) }
-		readsDays := sel.read.BesideProjections || slices.ContainsFunc(req.Probe, isDay)
+		isDay := func(p *catalog.Period) bool { return p.TimeRange == block.UTCDays.Day(p.From) }
+		readsDays := sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
 		req.SkipUploaded = readsDays && !req.Partial
 	}
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
@@ -258,6 +262,29 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		sel.inputs.Recent = recent
 	}
 	return sel.outage.ofIngesters(err)
+}
+
+// inputsOf returns the time range in which new samples can change what the read takes from a period. Those after its end
+// matter only to its last minutes.
+func (sel *selected) inputsOf(p *catalog.Period) block.TimeRange {
+	if _, last := dedup.ReadRange(sel.read.start, sel.read.end, sel.rules.Now); last < p.To {
+		return p.TimeRange
+	}
+	return p.Inputs()
+}
+
+// probes divides the inputs of the periods, which may overlap, into sorted and disjoint ranges.
+func (sel *selected) probes(periods []*catalog.Period) (probes []block.TimeRange) {
+	end := int64(math.MinInt64)
+	for _, p := range periods {
+		for _, to := range []int64{p.To, sel.inputsOf(p).To} {
+			if to > end {
+				probes = append(probes, block.TimeRange{From: max(end, p.From), To: to})
+				end = to
+			}
+		}
+	}
+	return probes
 }
 
 func (sel *selected) recent() source.Summary {
@@ -312,7 +339,7 @@ func (sel *selected) cleanPeriods(probed []*catalog.Period) []*catalog.Period {
 	req := &sel.plan
 	occupied := sel.recent().Occupied
 	complete := slices.DeleteFunc(slices.Clone(probed), func(p *catalog.Period) bool {
-		return slices.Contains(occupied, p.TimeRange)
+		return slices.ContainsFunc(occupied, sel.inputsOf(p).Overlaps)
 	})
 	req.NoteExcluded(probed, complete, "the ingesters hold samples that the block may lack")
 	clean := complete

@@ -481,6 +481,9 @@ func (r *restorer) prepare(
 		saved[i].Sources = slices.Concat(m.Sources, sources)
 		slices.SortFunc(saved[i].Sources, ulid.ULID.Compare)
 		saved[i].Sources = slices.Compact(saved[i].Sources)
+		if len(sources) > 0 {
+			saved[i].OpeningSources = nil // Any hour may have changed.
+		}
 	}
 	return saved, revived, nil
 }

@@ -44,6 +44,11 @@ type Manifest struct {
 	//
 	// INVARIANT: sorted.
 	Sources []ulid.ULID `json:"sources,omitzero"`
+	// OpeningSources are those of a raw block's Sources that may have changed its first hour, sorted. Nil means all.
+	OpeningSources []ulid.ULID `json:"opening_sources,omitzero"`
+	// NextSources are the sources of the hour after To that HA deduplication has seen, sorted. It is nil if the samples
+	// have not been deduplicated, or by a version that did not record this. See SourcesAt.
+	NextSources []ulid.ULID `json:"next_sources,omitzero"`
 	// Replacements are those of the recomputed results in a raw block, sorted by ID. Their IDs are among Sources.
 	Replacements []*Replacement `json:"replacements,omitempty"`
 	// OnlyReplacements is set if the block has no other samples than those results; see MayHaveSamples.
@@ -55,6 +60,8 @@ type Manifest struct {
 	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are
 	// stored but excluded from series IDs, so the block serves queries with and without deduplication.
 	SingleReplicaLabels []string `json:"single_replica_labels,omitempty"`
+	// SingleReplicas are the distinct values of SingleReplicaLabels in a raw block, joined by commas and sorted.
+	SingleReplicas []string `json:"single_replicas,omitempty"`
 	// Labels lists all label names except __name__, sorted.
 	Labels []string `json:"labels,omitzero"`
 	// Expired describes the series removed by retention. A series is hidden if any filter hides it.

@@ -34,7 +34,7 @@ func PlanLike(b Block, earlier *block.Manifest) *Plan {
 func planDownsample(b Block, res downsample.Resolution, omitted []string, previous []*block.Manifest) *Plan {
 	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{
 		Version: block.Version, From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels,
-		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels,
+		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels, NextSources: b.NextSources,
 		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired, OmittedBytes: b.OmittedBytes,
 		Shard: block.Shard{MixedMetrics: b.MixedMetrics},
 	}}

@@ -118,6 +118,8 @@ func (p *Plan) newPart() *block.Manifest {
 func (p *Plan) ReuseShard(shard *block.Manifest) *block.Manifest {
 	part := *shard
 	part.Sources = p.header.Sources
+	part.OpeningSources = p.header.OpeningSources
+	part.NextSources = p.header.NextSources
 	return &part
 }
 
@@ -181,6 +183,7 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 		m.Labels = source.Union(m.Labels, part.Labels)
 		m.ReplicaLabels = source.Union(m.ReplicaLabels, part.ReplicaLabels)
 		m.SingleReplicaLabels = source.Union(m.SingleReplicaLabels, part.SingleReplicaLabels)
+		m.SingleReplicas = source.Union(m.SingleReplicas, part.SingleReplicas)
 		m.MixedMetrics = source.Union(m.MixedMetrics, part.MixedMetrics)
 		mergeKinds(m.Kinds, part.Kinds)
 		m.Series += part.Series

@@ -100,6 +100,10 @@ func PlanRaw(in Input) *Plan {
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
 	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
+	m.OpeningSources = openingSources(m, in)
+	if len(in.ReplicaLabels) > 0 {
+		m.NextSources = sourcesAt(in.Blocks, in.To)
+	}
 	if in.Replacement != nil {
 		m.Replacements = append(m.Replacements, in.Replacement)
 	}
@@ -107,6 +111,40 @@ func PlanRaw(in Input) *Plan {
 	m.OnlyReplacements = (in.Replacement != nil || len(in.TSDBBlocks) == 0) && len(m.Replacements) > 0 &&
 		!slices.ContainsFunc(overlapping, hasOthers)
 	return planCopy(m, in, func(w *writer) metricFunc { return w.writeMetric })
+}
+
+// openingSources returns block.Manifest.OpeningSources for m, which has its sources.
+func openingSources(m *block.Manifest, in Input) []ulid.ULID {
+	opening := sourcesAt(in.Blocks, in.From)
+	startsEarly := func(b tsdb.BlockReader) bool { return b.Meta().MinTime < block.HourFrom(in.From).To }
+	if slices.ContainsFunc(in.TSDBBlocks, startsEarly) {
+		opening = sortedIDs(append(opening, in.Sources...))
+	}
+	if slices.Equal(opening, m.Sources) {
+		return nil
+	}
+	return opening
+}
+
+// sourcesAt returns the sorted sources of the hour from t, with the tombstones that reading it applies. The result is
+// never nil.
+func sourcesAt(inputs []Block, t int64) []ulid.ULID {
+	ids := []ulid.ULID{}
+	for _, b := range inputs {
+		own := b.SourcesAt(t)
+		ids = append(ids, own...)
+		for _, tomb := range b.Tombstones() {
+			if len(own) > 0 && tomb.TimeRange().Overlaps(block.HourFrom(t)) {
+				ids = append(ids, tomb.ID)
+			}
+		}
+	}
+	return sortedIDs(ids)
+}
+
+func sortedIDs(ids []ulid.ULID) []ulid.ULID {
+	slices.SortFunc(ids, ulid.ULID.Compare)
+	return slices.Compact(ids)
 }
 
 // metricFunc writes one metric.
@@ -249,8 +287,10 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 			m.Sources = append(m.Sources, b.Tombstones()[i].ID)
 		}
 	}
-	slices.SortFunc(m.Sources, ulid.ULID.Compare)
-	m.Sources = slices.Compact(m.Sources)
+	m.Sources = sortedIDs(m.Sources)
+	if len(inputs) > 0 {
+		m.NextSources = inputs[0].NextSources
+	}
 }
 
 // writer writes the files of one shard and records them in manifest.
@@ -413,6 +453,9 @@ func (w *writer) writeTable(ctx context.Context) error {
 			w.manifest.ReplicaLabels = append(w.manifest.ReplicaLabels, name)
 		}
 	}
+	if len(w.manifest.SingleReplicaLabels) > 0 {
+		w.manifest.SingleReplicas = w.labeledReplicas()
+	}
 	for _, b := range w.in.Blocks {
 		w.manifest.ReplicaLabels = source.Union(w.manifest.ReplicaLabels, b.ReplicaLabels)
 	}
@@ -424,6 +467,16 @@ func (w *writer) writeTable(ctx context.Context) error {
 		loc := seen[ids[row]]
 		return w.inputs[loc.input].labels(loc.ref)
 	})
+}
+
+// labeledReplicas returns block.Manifest.SingleReplicas for the series that have been seen.
+func (w *writer) labeledReplicas() (replicas []string) {
+	for _, joined := range w.haReplicas {
+		if strings.Trim(joined, "\xff") != "" {
+			replicas = append(replicas, strings.ToValidUTF8(joined, ","))
+		}
+	}
+	return source.Union(replicas)
 }
 
 // encodeTable writes a series table with the given sorted IDs and the named labels, except __name__.

@@ -23,6 +23,8 @@ type Period struct {
 	Received []*block.Manifest
 	// Unreadable are the corrupt raw blocks whose samples are not all in Received. Queries that need them must fail.
 	Unreadable []*block.Manifest
+	// Next are the received blocks of the hour after the period, if that is among its Inputs.
+	Next []*block.Manifest
 	// Deduplicated is one raw block that replaces Received for ordinary queries. It is the received block itself if that
 	// has no HA replicas.
 	Deduplicated Part
@@ -34,6 +36,7 @@ type Period struct {
 
 	replicaLabels []string
 	blocks        []*block.Manifest // All that the state was decided from.
+	nextSources   []ulid.ULID       // Those of Next that a current part must have seen.
 	intactRaw     []*block.Manifest // Including the superseded ones.
 }
 
@@ -50,7 +53,7 @@ type State string
 const (
 	Absent      State = "absent"
 	Current     State = "current"
-	Outdated    State = "outdated"     // Samples have arrived or have been purged since it was written.
+	Outdated    State = "outdated"     // Its Inputs have gained or lost samples since it was written.
 	OtherLabels State = "other-labels" // It would be current, if it had been deduplicated by the present replica labels.
 	Corrupt     State = "corrupt"
 )
@@ -63,8 +66,9 @@ type Aggregates struct {
 	Versions []*block.Manifest
 }
 
-// newPeriod decides the state of a period from its blocks, which are sorted by block.Sort.
-func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest) *Period {
+// newPeriod decides the state of a period from its blocks, which are sorted by block.Sort. following is the first
+// period that ends after it, or nil.
+func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest, following *Period) *Period {
 	p := &Period{TimeRange: tr, replicaLabels: ps.replicaLabels, blocks: blocks}
 	at := func(resolution int64) (intact, corrupt []*block.Manifest) {
 		all := where(blocks, func(m *block.Manifest) bool { return m.Resolution == resolution })
@@ -76,6 +80,7 @@ func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest) *Peri
 	p.intactRaw = intact
 	p.Received = Live(intact)
 	p.Unreadable = where(corrupt, p.lacksSamplesOf)
+	p.findNext(following)
 	p.Deduplicated = p.bestPart(intact, nil)
 	if p.Deduplicated.State != Current { // Any other raw block is either received or of no use.
 		p.Deduplicated = Part{State: Absent}
@@ -112,7 +117,7 @@ func (p *Period) stateOf(m *block.Manifest) State {
 	switch {
 	case m.TimeRange() != p.TimeRange:
 		return Absent
-	case !m.SupersedesAll(p.Received):
+	case !m.SupersedesAll(p.Received) || p.missesNext(m):
 		return Outdated
 	case !m.Deduplicated(p.replicaLabels):
 		return OtherLabels

@@ -117,7 +117,11 @@ func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
 func (p *Period) DispensableReplicas() *block.Manifest {
 	received := p.Merged()
 	hasCopy := received != nil && p.Deduplicated.State == Current && p.Deduplicated.Block != received
-	if !hasCopy || len(received.ReplicaLabels) > 0 || len(p.Deduplicated.Block.MixedMetrics) > 0 {
+	if !hasCopy || hasLostReplicas(received) || len(p.Deduplicated.Block.MixedMetrics) > 0 {
+		return nil
+	}
+	// Without the replicas, nothing would show anymore that the aggregates predate a change to Next.
+	if slices.ContainsFunc(p.Aggregates, func(a Aggregates) bool { return a.State == Outdated }) {
 		return nil
 	}
 	return received
@@ -154,7 +158,7 @@ func (p *Period) BeforePurge(candidates []*block.Manifest) *block.Manifest {
 			}
 			tombstones = append(tombstones, t.ID)
 		}
-		added := without(raw.Sources, m.Sources)
+		added := slices.Concat(without(raw.Sources, m.Sources), without(p.nextSources, m.NextSources))
 		return len(added) > 0 && len(without(added, tombstones)) == 0
 	})
 }

@@ -59,20 +59,30 @@ func (ps *Periods) spares() []*block.Manifest {
 // with returns the periods of other sorted blocks from the same listing.
 func (ps *Periods) with(blocks []*block.Manifest, replicaLabels []string) *Periods {
 	next := &Periods{listing: ps.listing, replicaLabels: replicaLabels, corrupt: ps.corrupt, blocks: blocks}
-	// The ranges of blocks are nested or disjoint, and the longest sorts first. It is the period of those within it.
-	for len(blocks) > 0 {
-		tr := blocks[0].TimeRange()
-		n := 1
-		for n < len(blocks) && blocks[n].From < tr.To {
-			tr.To = max(tr.To, blocks[n].To)
-			n++
-		}
-		p := next.newPeriod(tr, blocks[:n])
-		next.all = append(next.all, p)
+	var following *Period
+	for _, group := range slices.Backward(groupNested(blocks)) {
+		following = next.newPeriod(group[0].TimeRange(), group, following)
+		next.all = append(next.all, following)
+	}
+	slices.Reverse(next.all)
+	for _, p := range next.all {
 		next.raw = append(next.raw, p.Raw()...)
-		blocks = blocks[n:]
 	}
 	return next
+}
+
+// groupNested divides sorted blocks into periods. The ranges of blocks are nested or disjoint, and the longest sorts
+// first, so the first block of a group spans it.
+func groupNested(blocks []*block.Manifest) (groups [][]*block.Manifest) {
+	for len(blocks) > 0 {
+		n := 1
+		for n < len(blocks) && blocks[n].From < blocks[0].To {
+			n++
+		}
+		groups = append(groups, blocks[:n])
+		blocks = blocks[n:]
+	}
+	return groups
 }
 
 // For returns the periods under other replica labels, and as if the ignored blocks did not exist.
@@ -118,7 +128,11 @@ func (ps *Periods) At(tr block.TimeRange) *Period {
 	for _, p := range periods {
 		blocks = append(blocks, p.blocks...)
 	}
-	return ps.newPeriod(tr, block.Overlapping(blocks, tr.From, tr.To))
+	var following *Period
+	if found := ps.Overlapping(block.TimeRange{From: tr.To, To: tr.To + 1}); len(found) > 0 {
+		following = found[0]
+	}
+	return ps.newPeriod(tr, block.Overlapping(blocks, tr.From, tr.To), following)
 }
 
 // Of returns the period that a block belongs to.

@@ -283,8 +283,11 @@ func (p *planner) splice(r, next *run) (bool, error) {
 	}
 	out, in := &p.replicas[r.replica], &p.replicas[next.replica]
 	crossesWindow := windowStart(r.to, p.now) != windowStart(next.from, p.now)
-	if crossesWindow && (out.isDeduplicated() || in.isDeduplicated()) {
-		return true, nil // the compactor already chose this boundary when it deduplicated one of the two windows
+	// A deduplicated window does not say which replica it has. If it keeps the beat, that is the outgoing one.
+	offBeat := next.from - r.to - r.interval
+	continuesReplica := in.isDeduplicated() && max(offBeat, -offBeat) <= r.interval/100
+	if crossesWindow && (out.isDeduplicated() || continuesReplica) {
+		return true, nil // the compactor already chose this boundary, or there is no switch
 	}
 	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
 	from := max(next.from-switchMargin(interval), windowStart(r.to, p.now))

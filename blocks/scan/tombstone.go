@@ -86,7 +86,7 @@ func (f *Fragment) rowInterval(t int64) block.TimeRange {
 	return block.TimeRange{From: t - f.width() + 1, To: t + 1}
 }
 
-// Unmasked returns the periods in whose current blocks no tombstone masks samples of matching series. It reads file
+// Unmasked returns the periods in whose current blocks and inputs no tombstone masks matching samples. It reads file
 // metadata, because an attached tombstone proves nothing: if it matches no series in a block, the block is not
 // rewritten and the tombstone stays attached.
 func (r *Reader) Unmasked(
@@ -113,6 +113,13 @@ func (r *Reader) Unmasked(
 			for _, tomb := range m.MaskingTombstones(matchers) {
 				witness := p.Witness(m, tomb, matchers)
 				if (witness == nil || matches(witness, *tomb)) && matches(m, *tomb) {
+					return true
+				}
+			}
+		}
+		for _, m := range p.Next {
+			for _, tomb := range m.MaskingTombstones(matchers) {
+				if tomb.TimeRange().Overlaps(p.Inputs()) && matches(m, *tomb) {
 					return true
 				}
 			}

@@ -1,0 +1,74 @@
+package catalog
+
+import (
+	"slices"
+
+	"github.com/varvedb/varve/blocks/block"
+)
+
+// Deduplicating a period reads the hour after it. Suppose that Monday has the samples of replica a, and that a misses
+// some scrapes early on Tuesday. The result then switches to b at midnight, and if b's readings are older, it must drop
+// a's last sample on Monday, or a counter would seem to reset. So if Tuesday's first hour arrives or changes after Monday
+// was compacted, Monday's parts are outdated. Once Monday has lost its HA replicas, it stays as it is.
+
+// Inputs returns the time range whose samples can change the parts.
+func (p *Period) Inputs() block.TimeRange {
+	hasReplicaLabel := func(m *block.Manifest) bool {
+		return slices.ContainsFunc(p.replicaLabels, func(name string) bool { return block.Contains(m.Labels, name) })
+	}
+	canDeduplicateAgain := len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, hasLostReplicas)
+	if canDeduplicateAgain && slices.ContainsFunc(p.Received, hasReplicaLabel) {
+		return block.TimeRange{From: p.From, To: block.HourFrom(p.To).To}
+	}
+	return p.TimeRange
+}
+
+func hasLostReplicas(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 }
+
+// findNext sets p.Next and p.nextSources.
+func (p *Period) findNext(following *Period) {
+	if following == nil || p.Inputs() == p.TimeRange {
+		return
+	}
+	p.Next = where(following.Received, func(m *block.Manifest) bool { return len(m.SourcesAt(p.To)) > 0 })
+	if !p.maySwitchReplicas() {
+		return
+	}
+	for _, m := range p.Next {
+		p.nextSources = append(p.nextSources, m.SourcesAt(p.To)...)
+	}
+}
+
+// maySwitchReplicas reports whether a series may have several HA replicas in Received and Next together. A sender that
+// has a replica label but no partner does not, so its blocks need no deduplicated copies.
+func (p *Period) maySwitchReplicas() bool {
+	own := p.Merged()
+	if own == nil || own.HasHAReplicas(p.replicaLabels) {
+		return true
+	}
+	bringsReplica := func(m *block.Manifest) bool {
+		return m.HasHAReplicas(p.replicaLabels) || len(without(m.SingleReplicas, own.SingleReplicas)) > 0
+	}
+	return len(own.SingleReplicas) > 0 && slices.ContainsFunc(p.Next, bringsReplica)
+}
+
+// missesNext reports whether m was written without some of the samples in Next.
+func (p *Period) missesNext(m *block.Manifest) bool {
+	return p.dependsOnNext(m) && !p.HasUnknownNext(m) && len(without(p.nextSources, m.NextSources)) > 0
+}
+
+// HasUnknownNext reports whether m was deduplicated by a version of Varve that did not record what it saw of Next. It
+// most likely saw everything, so it counts as current until it has been rebuilt.
+func (p *Period) HasUnknownNext(m *block.Manifest) bool {
+	return m.NextSources == nil && hasLostReplicas(m) && p.dependsOnNext(m)
+}
+
+// dependsOnNext reports whether deriving m again could improve it.
+func (p *Period) dependsOnNext(m *block.Manifest) bool {
+	if len(p.nextSources) == 0 {
+		return false
+	}
+	// After a loss of raw samples, aggregates can have more than the received blocks, although nothing has expired.
+	hasLostSamples := m.Resolution > 0 && p.HasAllRawSamples() && !p.CanRebuild(m)
+	return !hasLostSamples
+}
