@@ -96,6 +96,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	}
 	spec := m.Spec(nil, custom)
 	scanner := newScanner(spec, Options{})
+	scanner.asStored = true // The report lists the labels that each exporter uses.
 	in, err := scanner.readFields(ctx, query, anyTrait, steps, false)
 	if err != nil {
 		return nil, err

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -59,6 +60,22 @@ func (s scan) narrow(m *labels.Matcher) scan {
 	s.inputs = slices.Clone(s.inputs)
 	for i, input := range s.inputs {
 		s.inputs[i] = append(slices.Clip(input), m)
+	}
+	return s
+}
+
+// acrossRenames names the labels that dcgm-exporter has renamed, so that a series continues when its exporter is
+// upgraded. Without a staleness marker, its last reading would otherwise count for the whole lookback. A schema that
+// keeps only one of the two names tells them apart, and gets that label as it is stored.
+func (s scan) acrossRenames(kept *schema) scan {
+	isDCGM := func(input rules.Selector) bool { return alias.IsDCGM(input[0].Value) }
+	if !slices.ContainsFunc(s.inputs, isDCGM) {
+		return s
+	}
+	for _, pair := range alias.RenamedLabels {
+		if slices.Contains(kept.names, pair[0]) == slices.Contains(kept.names, pair[1]) {
+			s = s.narrow(labels.MustNewMatcher(labels.MatchRegexp, pair[0], ".*"))
+		}
 	}
 	return s
 }

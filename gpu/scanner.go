@@ -42,6 +42,7 @@ type scanner struct {
 	readers  []reader
 	lanes    laneSet
 	maxBytes int64 // See Options.
+	asStored bool  // Renamed labels keep the names that the exporters sent.
 
 	run         int
 	customBytes int64 // What the tenant's own reads have returned in this run.
@@ -127,7 +128,11 @@ func (s *scanner) read(
 	if r.traits&ofScheduler != 0 {
 		only = nil
 	}
-	q := rules.Query{Expr: r.scan.narrow(only).expr(steps.Interval), Steps: steps, Lookback: lookback}
+	sc := r.scan.narrow(only)
+	if !s.asStored {
+		sc = sc.acrossRenames(r.schema)
+	}
+	q := rules.Query{Expr: sc.expr(steps.Interval), Steps: steps, Lookback: lookback}
 	q.Steps.Start += r.scan.ahead.Milliseconds()
 	q.Steps.End += r.scan.ahead.Milliseconds()
 	if r.traits&(ofWorkload|isFact) != 0 { // These must not outlast their workload for long, even without a marker.
