@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
 )
 
 // The projection of a day is derived from its 5m aggregates as they are written, whether those are new or copied. The
@@ -44,7 +45,8 @@ type projector struct {
 	encoder   *encoding.ProjectionWriter
 	from      int64 // Start of the day, in Unix ms.
 	minSeries int
-	series    int // Of the current metric.
+	aliased   []string // The metrics to which minSeries does not apply; sorted.
+	series    int      // Of the current metric.
 }
 
 // beginProjection sets w.projector if the block gets a projection. It must follow the series table. metrics are the
@@ -61,8 +63,22 @@ func (w *writer) beginProjection(metrics []string) error {
 	w.projector = &projector{file: f, encoder: encoding.NewProjectionWriter(f), from: w.manifest.From}
 	if w.out.shard.Count == 1 {
 		w.projector.minSeries = minProjectedSeries
+		w.projector.aliased = aliasedMetrics(metrics)
 	}
 	return nil
+}
+
+// aliasedMetrics returns those of the sorted metrics that have a built-in alias among them. A query needs projections
+// of all names of a metric, even if only one node sends the new one.
+func aliasedMetrics(metrics []string) (aliased []string) {
+	table := alias.NewTable(alias.DCGM())
+	isStored := func(a alias.Alias) bool { return block.Contains(metrics, a.Name) }
+	for _, metric := range metrics {
+		if slices.ContainsFunc(table.Aliases(metric), isStored) {
+			aliased = append(aliased, metric)
+		}
+	}
+	return aliased
 }
 
 // add adds the aggregates of a series, in the order of kind.Columns.
@@ -71,6 +87,7 @@ func (p *projector) add(row uint32, kind encoding.Kind, columns [][]int64) {
 		return
 	}
 	p.series++
+	p.encoder.AddSeries(row) // One that is stale at each instant can still hide samples of its alias.
 	column := func(c encoding.Column) []int64 { return columns[slices.Index(kind.Columns(), c)] }
 	last, stale := column(encoding.Last), column(encoding.Stale)
 	for i, end := range column(encoding.Time) {
@@ -97,7 +114,7 @@ func (p *projector) endMetric(metric string) {
 	if p == nil {
 		return
 	}
-	if p.series < p.minSeries {
+	if p.series < p.minSeries && !block.Contains(p.aliased, metric) {
 		p.exclude(metric)
 	}
 	if block.Contains(p.metrics, metric) {

@@ -78,3 +78,36 @@ func TestVectorsAcrossPartsAndShards(t *testing.T) {
 	want := map[string]int{"1=11": next, "2=12": next, "3=13": next, "1=1": ended, "2=2": ended, "3=3": ended}
 	require.Equal(t, want, counts(encoding.LastInstant))
 }
+
+const oldTemp, newTemp = "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_GPU_TEMP_CELSIUS"
+
+// briefUpgrade has oldTemp for all label sets. The first also has two other metrics, which are stale at each instant.
+type briefUpgrade struct{ churn }
+
+func (briefUpgrade) Metrics() []string { return []string{oldTemp, newTemp, "small"} }
+
+func (u briefUpgrade) EachSeries(metric string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
+	if metric != oldTemp {
+		brief := downsample.Samples{Times: []int64{hour + 1, hour + 2}, Values: []int64{1, downsample.StaleMarker}}
+		return f(u.churn[0].id, 0, &brief)
+	}
+	for row, s := range u.churn {
+		if err := f(s.id, uint32(row), &downsample.Samples{Times: []int64{s.t}, Values: []int64{1}}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func TestRenamedSeriesOfSmallAlias(t *testing.T) {
+	dir := t.TempDir()
+	src := briefUpgrade{newChurn(0, 25)}
+	m, err := build.DownsampleFloats(t.Context(), dir, block.UTCDays.Day(0), ulid.Make(), downsample.Resolutions[0], src)
+	require.NoError(t, err)
+	require.Equal(t, []string{oldTemp, newTemp}, m.Projection.Metrics)
+
+	req := scan.RenameRequest{Tenant: "t", Blocks: []*block.Manifest{m}, Metrics: []string{oldTemp, newTemp}}
+	found, err := scan.NewReader(scan.Dir(dir), 1<<30, nil).HasRenamedSeries(t.Context(), req)
+	require.NoError(t, err)
+	require.True(t, found)
+}

@@ -1,0 +1,156 @@
+package scan
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/encoding"
+)
+
+// RenameRequest describes the names under which some projected blocks may store the same series.
+type RenameRequest struct {
+	Tenant  string
+	Blocks  []*block.Manifest
+	Metrics []string    // The names of one metric.
+	Renames [][2]string // See source.Identity.
+}
+
+// HasRenamedSeries reports whether the blocks may store a series under several metric names, or with several spellings
+// of a label. If not, each stored series is one series to a query, and none need merging. The result is cached.
+func (r *Reader) HasRenamedSeries(ctx context.Context, req RenameRequest) (bool, error) {
+	key := cacheKey{kind: "renamed", name: fmt.Sprintf("%q %q", req.Metrics, req.Renames)}
+	shards := uint32(encoding.MaxShards)
+	for _, m := range req.Blocks {
+		key.object += m.Name()
+		shards = min(shards, uint32(m.NumShards()))
+	}
+	return getOrLoad(ctx, r, key, func() (bool, int64, error) {
+		for i := range shards { // A rename does not move a series to another shard.
+			found, err := r.hasRenamedSeriesIn(ctx, req, encoding.Shard{Index: i, Count: shards})
+			if found || err != nil {
+				return found, 0, err
+			}
+		}
+		return false, 0, nil
+	})
+}
+
+func (r *Reader) hasRenamedSeriesIn(ctx context.Context, req RenameRequest, shard encoding.Shard) (bool, error) {
+	var views []*block.Manifest
+	for _, m := range req.Blocks {
+		views = append(views, m.SplitShards(shard)...)
+	}
+	req.Blocks = views
+	// Series that agree on all labels agree on any one. Usually no GPU has two names, which spares reading the others.
+	found, err := r.hasNameConflict(ctx, req, func(label string) bool { return label == "UUID" })
+	if !found || err != nil {
+		return false, err
+	}
+	return r.hasNameConflict(ctx, req, func(string) bool { return true })
+}
+
+// hasNameConflict reports whether a series agrees with one of another name on the renamed and the compared labels.
+// Spellings are compared with all rows of the series tables, so that the answer also holds for joins between metrics.
+func (r *Reader) hasNameConflict(ctx context.Context, req RenameRequest, compared func(string) bool) (bool, error) {
+	type name struct{ metric, spelling uint32 }
+	names := map[uint64]name{} // By rowKey.hash.
+	var allKeys []rowKey
+	for _, shard := range req.Blocks {
+		keys, err := r.rowKeys(ctx, req, shard, compared)
+		if err != nil {
+			return false, err
+		}
+		allKeys = append(allKeys, keys...)
+		for i, metric := range req.Metrics {
+			rows, err := r.projectedRows(ctx, req.Tenant, shard, metric)
+			if err != nil {
+				return false, err
+			}
+			for _, row := range rows {
+				own := name{metric: uint32(i), spelling: keys[row].spelling}
+				if other, ok := names[keys[row].hash]; ok && other != own {
+					return true, nil
+				}
+				names[keys[row].hash] = own
+			}
+		}
+	}
+	return slices.ContainsFunc(allKeys, func(key rowKey) bool {
+		other, ok := names[key.hash]
+		return ok && other.spelling != key.spelling
+	}), nil
+}
+
+// projectedRows returns the rows in a shard's series table of all series that its projection has of a metric.
+func (r *Reader) projectedRows(
+	ctx context.Context, tenant string, shard *block.Manifest, metric string,
+) (all []uint32, err error) {
+	err = r.eachProjection(ctx, tenant, shard, metric, func(_ int, s *projectedShard) error {
+		for i := range s.index {
+			rows, err := s.rows(ctx, &s.index[i])
+			if err != nil {
+				return err
+			}
+			all = append(all, rows...)
+		}
+		return nil
+	})
+	return all, err
+}
+
+// rowKey separates what a label set says from how it is spelled.
+type rowKey struct {
+	hash     uint64 // Of the labels that have not been renamed, and of the values of those that have.
+	spelling uint32 // A bit for each name in RenameRequest.Renames that the label set has.
+}
+
+// rowKeys returns the key of each row in a shard's series table, from the renamed and the compared labels.
+func (r *Reader) rowKeys(
+	ctx context.Context, req RenameRequest, shard *block.Manifest, compared func(string) bool,
+) ([]rowKey, error) {
+	t, err := r.SeriesTable(ctx, req.Tenant, shard)
+	if err != nil {
+		return nil, err
+	}
+	var renamed []string
+	for _, pair := range req.Renames {
+		renamed = append(renamed, pair[:]...)
+	}
+	keys := make([]rowKey, t.Len())
+	for _, label := range t.Names() {
+		position := slices.Index(renamed, label)
+		isIgnored := !compared(label) || slices.Contains(shard.SingleReplicaLabels, label)
+		if position < 0 && isIgnored {
+			continue
+		}
+		column, err := t.Column(ctx, label)
+		if err != nil {
+			return nil, err
+		}
+		var ownBit, otherBit uint32
+		if position >= 0 {
+			ownBit = 1 << position
+			otherBit = 1 << (position ^ 1)
+			label = req.Renames[position/2][1]
+		}
+		hashes := make([]uint64, len(column.Values))
+		for i, value := range column.Values {
+			hashes[i] = xxhash.Sum64String(label + "\xff" + value)
+		}
+		for row := range keys {
+			i := column.Index(uint32(row))
+			if column.Values[i] == "" {
+				continue
+			}
+			if keys[row].spelling&otherBit == 0 { // A label that is there under both names counts once.
+				keys[row].hash += hashes[i]
+			}
+			keys[row].spelling |= ownBit
+		}
+	}
+	return keys, nil
+}
