@@ -4,18 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
-	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/versions"
-	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/cache"
-	"github.com/varvedb/varve/querier/plan"
 )
 
 // withCache puts the results cache in front of engine, unless it is disabled.
@@ -87,52 +82,4 @@ func (s cacheSource) ListVersion(ctx context.Context) (sum uint64, err error) {
 		sum += hash
 	}
 	return sum, nil
-}
-
-func (s cacheSource) Independent(ctx context.Context, query string, mint, maxt int64) bool {
-	return !s.q.mixesSpellings(ctx, query, mint, maxt)
-}
-
-// mixesSpellings reports whether a query that returns a renamed label as it is stored may find both of its names in
-// [mint, maxt] (Unix ms). Its labels or annotations then depend on its range, so it cannot be evaluated in pieces.
-func (q *Querier) mixesSpellings(ctx context.Context, query string, mint, maxt int64) bool {
-	if !q.stores.renamesLabels(ctx) {
-		return false
-	}
-	expr, err := q.parser.ParseExpr(query)
-	if err != nil {
-		return true
-	}
-	selectors := plan.StoredSpellings(expr)
-	if len(selectors) == 0 {
-		return false
-	}
-	ctx, cancel := withCheckTimeout(ctx)
-	defer cancel()
-	stored, err := q.Queryable().Querier(mint, maxt)
-	if err != nil {
-		return true
-	}
-	defer stored.Close()
-	mixes := func(pairs [][2]string, matchers ...*labels.Matcher) bool {
-		names, warnings, err := stored.LabelNames(ctx, nil, matchers...)
-		return err != nil || len(warnings) > 0 || slices.ContainsFunc(pairs, func(pair [2]string) bool {
-			return slices.Contains(names, pair[0]) && slices.Contains(names, pair[1])
-		})
-	}
-	if !mixes(alias.RenamedLabels[:]) { // Without matchers, no series are read.
-		return false
-	}
-	for selector, pairs := range selectors {
-		matchers := slices.DeleteFunc(selector.LabelMatchers, func(m *labels.Matcher) bool {
-			return m.Name != model.MetricNameLabel
-		})
-		if aliases := q.stores.metricAliases(ctx, matchers); len(aliases) > 0 {
-			matchers = alias.Matchers(nil, append(alias.Names(aliases), matchers[0].Value))
-		}
-		if mixes(pairs, matchers...) {
-			return true
-		}
-	}
-	return false
 }

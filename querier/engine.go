@@ -29,8 +29,7 @@ type engine struct {
 	metrics    *metrics
 	splitter   *splitter // may be nil
 
-	checkLength    func(ctx context.Context, millis float64) error
-	mixesSpellings func(ctx context.Context, query string, mint, maxt int64) bool
+	checkLength func(ctx context.Context, millis float64) error
 	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
 	wrap func(storage.Queryable) storage.Queryable
 	sink rules.Sink // It may be nil.

@@ -1,6 +1,7 @@
 package querier_test
 
 import (
+	"context"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -10,10 +11,13 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
+	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
@@ -89,8 +93,8 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 	queries := []string{
 		`sum by (HOST) (TEMP)`, `sum by (HOST) (sum_over_time(TOTAL[1h]))`, `max by (HOST, gpu) (max_over_time(TEMP[1h]))`,
 		`sum without (HOST, UUID) (count_over_time(TEMP[1d]))`, `topk by (HOST) (1, avg_over_time(TOTAL[1h]))`,
-		`sum(count_over_time(TOTAL[1h]))`, `count(count_over_time(TEMP[1d]))`, `sum(TEMP + TOTAL)`,
-		`count(sum without (gpu, UUID) (last_over_time(TEMP[1d])))`,
+		`sum(count_over_time(TOTAL{HOST=~".*"}[1h]))`, `count(count_over_time(TEMP{HOST=~".*"}[1d]))`,
+		`sum(TEMP{HOST=~".*"} + TOTAL)`, `count(sum without (gpu, UUID) (last_over_time(TEMP{HOST=~".*"}[1d])))`,
 		`TEMP{HOST="n3"}`, `count_over_time(TEMP{HOST!="n2"}[1d])`, `TOTAL{HOST=~"n[145]|"}`, `TOTAL{HOST!~"n2|n3"}`,
 		`TEMP{HOST=""}`, `TEMP{HOST!=""}`, `TEMP{HOST=~".*"}`, `absent(TEMP{HOST="n2"})`, `absent(TEMP{HOST="n9"})`,
 		`max_over_time(TOTAL{HOST="n5"}[2h:1h])`, `TEMP{HOST=~"n.*"} / TOTAL offset 1h`,
@@ -190,14 +194,15 @@ func TestRenamedLabelsInEveryPlan(t *testing.T) {
 		constant(util, "Hostname", 3*second, rename, 100).staleAt(rename), constant(util, "hostname", rename, threeDays, 0),
 	})
 	h.setRetention(10)
+	const named = temp + `{Hostname=~".*"}`
 	for _, at := range []int64{day - minute, day + 2*second, day + 4*minute + 11*second} {
-		for _, query := range []string{temp, "avg_over_time(" + temp + "[4m])", "min_over_time(" + temp + "[4m22s])"} {
+		for _, query := range []string{named, "avg_over_time(" + named + "[4m])", "min_over_time(" + named + "[4m22s])"} {
 			got := h.Vector("sum("+query+")", midnight+at)
 			require.Equal(t, map[string]string{"{}": "80"}, got, "%s at %d", query, at)
 		}
 	}
 	before := scanCount(t, h.Registry, "raw")
-	query := "count_over_time(" + temp + "[71h])"
+	query := "count_over_time(" + named + "[71h])"
 	require.Equal(t, h.Vector(query, midnight+threeDays-minute, "dedup", "false"),
 		h.Vector(query, midnight+threeDays-minute, "max_source_resolution", "0s"))
 	require.Greater(t, scanCount(t, h.Registry, "raw"), before, "the third day needs no merging")
@@ -206,15 +211,59 @@ func TestRenamedLabelsInEveryPlan(t *testing.T) {
 		h.setRetention(10, rule)
 		for _, selector := range []string{util, `{__name__=~"` + util + `"}`} {
 			for window, want := range map[string]map[string]string{
-				"[1h]": {`{hostname="n1"}`: "0"}, "[2h]": {`{Hostname="n1"}`: "100"},
+				"[1h]": {`{hostname="n1"}`: "0"}, "[2h]": {`{Hostname="n1"}`: "100", `{hostname="n1"}`: "0"},
 			} {
 				require.Equal(t, want, h.Vector("max_over_time("+selector+window+")", midnight+37*hour), rule, selector)
 			}
-			for operand, separate := range map[string]bool{"": false, " unless up": true} {
-				query := "sum(avg_over_time(" + selector + "[1d])" + operand + ")"
-				body := h.QueryRange(query, midnight+2*day, midnight+2*day, "60").Body
-				require.Equal(t, separate, strings.Contains(body, "kept separate"), "%s: %s", query, body)
-			}
 		}
+	}
+}
+
+// The old series get no staleness markers, so their last readings would linger unless the model merged them.
+func TestGPUModelAcrossRenamedLabels(t *testing.T) {
+	const upgrade, end = base + 10*minute, base + 30*minute
+	model, err := gpu.New(gpu.DefaultConfig())
+	require.NoError(t, err)
+	record := func(host, driver string) map[string]string {
+		s := newServer(t, nil)
+		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+			for at := base; at < end; at += minute {
+				for _, name := range []string{temp, util, "DCGM_FI_DEV_SM_CLOCK"} {
+					ls := labelSet("__name__", name, "UUID", "GPU-a", "Hostname", "n1", "DCGM_FI_DRIVER_VERSION", "580")
+					if at >= upgrade {
+						ls = labelSet("__name__", name, "UUID", "GPU-a", host, "n1", driver, "580")
+					}
+					mustAppend(t, app, ls, at, float64((end-at)/minute))
+				}
+			}
+		})
+		recorded := map[string]string{}
+		replay := rules.Replay{From: base, To: end, Query: s.Querier.Evaluate}
+		replay.Append = func(_ context.Context, m promql.Matrix) error {
+			for _, series := range m {
+				recorded[series.Metric.String()] += fmt.Sprint(series.Floats)
+			}
+			return nil
+		}
+		model.Spec(nil, nil).AddTo(&replay)
+		_, err := rules.Backtest(tenant.NewContext(t.Context(), testTenant), replay)
+		require.NoError(t, err)
+		return recorded
+	}
+	want := record("Hostname", "DCGM_FI_DRIVER_VERSION")
+	require.Contains(t, fmt.Sprint(want), "varve:gpu_clock_hertz")
+	require.Equal(t, want, record("hostname", "DCGM_FI_SYSTEM_DRIVER_VERSION"))
+}
+
+// A series has the same labels in any time range, which the results cache and query splitting rely on.
+func TestSeriesThatGainsSecondName(t *testing.T) {
+	s := newServer(t, nil)
+	queriertest.Fill(t, s.Ingester.DB, combine(
+		queriertest.Sample(base, 1, nil, temp, "Hostname", "n1"),
+		queriertest.Sample(base+hour, 2, nil, temp, "Hostname", "n1", "hostname", "n1"),
+	))
+	for _, window := range []string{"[1m]", "[2h]"} {
+		got := s.Vector("max_over_time("+temp+`{hostname="n1"}`+window+")", base+hour)
+		require.Equal(t, map[string]string{`{hostname="n1"}`: "2"}, got, window)
 	}
 }

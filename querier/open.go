@@ -430,9 +430,6 @@ func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 func (sel *selected) annotate() {
 	r := &sel.read
 	sel.annos.Merge(sel.outage.report(r.start, r.end))
-	if r.promQL {
-		sel.annos.Merge(sel.SpellingAnnotations())
-	}
 	for i := 0; sel.view != nil && i < len(sel.inputs.Merged); i++ {
 		merged := sel.inputs.Merged[i]
 		blocks := sel.view.Raw(merged.From, merged.To)

@@ -4,12 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"sort"
 	"strings"
 	"sync"
-	"sync/atomic"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
@@ -46,16 +44,18 @@ type projectedScan struct {
 
 // projectedDay is a day that a scan can read from a projection.
 type projectedDay struct {
-	scan.VectorRequest // Its metric may be an alias of the scan's.
+	scan.VectorRequest // Without a metric and selectors; see request.
 
-	period    *catalog.Period
-	factor    float64 // Converts values to the unit of the scan's metric.
-	steps     plan.Period
-	labels    []string    // The sorted names of the stored labels that the selected series may have.
-	hasValues atomic.Bool // Some have been read.
+	period *catalog.Period
+	names  []*projectedName
+	steps  plan.Period
+	labels []string // The sorted names of the stored labels that the selected series may have.
+
+	hasRename      bool // A series is stored under several names, which the scan must merge.
+	hasRenameAtEnd bool // The same, for this day and the next together.
 }
 
-func (d *projectedDay) hasMetric() bool { return d.Day.Projects(d.Metric) }
+func (d *projectedDay) hasMetric() bool { return slices.ContainsFunc(d.metrics(), d.Day.Projects) }
 
 // vectorize returns a plan that reads projections where it can.
 func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node {
@@ -121,9 +121,6 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 	if err := p.requireManySeries(); err != nil {
 		return nil, err
 	}
-	if o.mixesSpellings() { // The labels of the result depend on the range, so days cannot be evaluated alone.
-		return nil, errors.New("the range may have both names of a renamed label")
-	}
 	if err := p.keepCleanDays(); err != nil {
 		return nil, err
 	}
@@ -176,10 +173,6 @@ func (p *projectedScan) chooseDays() error {
 	for _, day := range days {
 		p.days = append(p.days, p.newDay(day))
 	}
-	hasOneName := func(d *projectedDay) bool { return d != nil }
-	if err := p.keepDays("the metric is stored under several names", hasOneName); err != nil {
-		return err
-	}
 	anyHasMetric := slices.ContainsFunc(p.days, func(d *projectedDay) bool { return d.Day != nil && d.hasMetric() })
 	isProjected := func(d *projectedDay) bool {
 		return anyHasMetric && d.Day != nil && restrictedBy(sel.ctx, d.Day.ReplicaLabels) == ""
@@ -192,18 +185,22 @@ func (p *projectedScan) chooseDays() error {
 	})
 }
 
-// newDay returns nil if a day's samples must be merged from several aliases. Its block is nil if it has no projection.
+// newDay returns a day whose block is nil unless it projects the metric under each of its stored names.
 func (p *projectedScan) newDay(day *catalog.Period) *projectedDay {
 	r := &p.sel.read
-	stored, ok := plan.StoredAs(r.Metric, r.aliases, day)
-	if !ok {
-		return nil
+	d := &projectedDay{period: day, VectorRequest: scan.VectorRequest{Tenant: r.tenant}}
+	for _, stored := range plan.StoredAs(r.Metric, r.aliases, day) {
+		req := p.sel.plan.WithMetric(stored.Name)
+		m := req.Projection(day)
+		isOtherBlock := d.Day != nil && m != d.Day
+		hasOtherLabelAliases := alias.IsDCGM(stored.Name) != alias.IsDCGM(r.Metric)
+		if m == nil || isOtherBlock || hasOtherLabelAliases {
+			return &projectedDay{}
+		}
+		d.Day = m
+		d.names = append(d.names, &projectedName{Alias: stored, selectors: restrict(p.sel.ctx, req.Selectors())})
 	}
-	req := p.sel.plan.WithMetric(stored.Name)
-	return &projectedDay{period: day, factor: stored.Factor, VectorRequest: scan.VectorRequest{
-		Tenant: r.tenant, Metric: stored.Name, Selectors: restrict(p.sel.ctx, req.Selectors()),
-		Day: req.Projection(day),
-	}}
+	return d
 }
 
 // minSelectivity is the fraction of a metric's series below which reading them one by one is cheaper than decoding all,
@@ -218,9 +215,11 @@ func (p *projectedScan) requireManySeries() error {
 			last = d
 		}
 	}
-	selectivity, err := p.sel.stores.bucket.Reader().Selectivity(p.sel.blockContext(), last.VectorRequest)
-	if err == nil && selectivity < minSelectivity {
-		return errors.New("a selector matches too few series to gain from projections")
+	for _, name := range last.names { // The name with the most series gives the lowest estimate, and the best.
+		selectivity, err := p.sel.stores.bucket.Reader().Selectivity(p.sel.blockContext(), last.request(name))
+		if err == nil && selectivity < minSelectivity {
+			return errors.New("a selector matches too few series to gain from projections")
+		}
 	}
 	return nil // If the day is unreadable, inspectDays drops it.
 }
@@ -251,7 +250,7 @@ func (p *projectedScan) keepCleanDays() error {
 // maxConcurrentShards limits how many shards inspectDays fetches at a time.
 const maxConcurrentShards = 256
 
-// inspectDays fetches what the scan needs of each day, and drops the days that are unreadable or irregular.
+// inspectDays fetches what the scan needs of each day, and drops the days that need the usual read.
 func (p *projectedScan) inspectDays() error {
 	ctx := p.sel.blockContext()
 	var group errgroup.Group
@@ -271,69 +270,71 @@ func (p *projectedScan) inspectDays() error {
 	if err := p.keepDays(unreadableReason, isReadable); err != nil {
 		return err
 	}
-	isRegular := func(d *projectedDay) bool { return p.isRegular(d.labels) }
-	return p.keepDays("the series have a type, a unit or both names of a renamed label", isRegular)
+	hasNoRename := func(d *projectedDay) bool { return !d.hasRename }
+	if err := p.keepDays("a series is stored under several names", hasNoRename); err != nil {
+		return err
+	}
+	hasNoMetadata := func(d *projectedDay) bool { return !slices.ContainsFunc(d.labels, isTypeOrUnit) }
+	return p.keepDays("the series have a type or a unit", hasNoMetadata)
 }
 
 // next returns the block of the day after p.days[i], or nil unless that day is among them and has the metric under the
-// same name.
+// same names.
 func (p *projectedScan) next(i int) *block.Manifest {
-	if i+1 == len(p.days) || p.days[i+1].Day.From != p.days[i].Day.To || p.days[i+1].Metric != p.days[i].Metric {
+	if i+1 == len(p.days) || p.days[i+1].Day.From != p.days[i].Day.To ||
+		!slices.Equal(p.days[i+1].metrics(), p.days[i].metrics()) {
 		return nil
 	}
 	return p.days[i+1].Day
 }
 
-// inspect prefetches a day, and returns the names of its labels, including the metric name. The series table is shared
-// by all metrics, so inspect looks at the selected series if that could make the day regular.
+// inspect prefetches a day, finds its renames, and returns the names of its labels, including the metric name.
 func (p *projectedScan) inspect(ctx context.Context, d *projectedDay, next *block.Manifest) ([]string, error) {
 	reader := p.sel.stores.bucket.Reader()
-	if !p.planOnly {
-		req := d.VectorRequest
-		req.Next = next
-		if err := reader.PrefetchVectors(ctx, req, p.instants(d), p.usedLabels(d)); err != nil {
+	labels := slices.DeleteFunc(slices.Clone(d.Day.Labels), isTypeOrUnit)
+	for _, name := range d.names {
+		if !p.planOnly {
+			req := d.request(name)
+			req.Next = next
+			if err := reader.PrefetchVectors(ctx, req, p.instants(d), p.usedLabels(d)); err != nil {
+				return nil, err
+			}
+		}
+		metadata, err := typeAndUnitLabels(ctx, reader, d.request(name))
+		if err != nil {
 			return nil, err
 		}
+		labels = source.Union(labels, metadata)
 	}
-	names := source.Union(d.Day.Labels, []string{model.MetricNameLabel})
-	if p.isRegular(names) {
-		return names, nil
+	if err := p.findRenames(ctx, d, next); err != nil {
+		return nil, err
 	}
-	v, err := reader.Vectors(ctx, d.VectorRequest)
+	return source.Union(labels, []string{model.MetricNameLabel}), nil
+}
+
+func isTypeOrUnit(label string) bool {
+	return label == model.MetricTypeLabel || label == model.MetricUnitLabel
+}
+
+// typeAndUnitLabels returns those of the two that a selected series has. The manifest lists the labels of all metrics.
+func typeAndUnitLabels(ctx context.Context, reader *scan.Reader, req scan.VectorRequest) (found []string, _ error) {
+	if !slices.ContainsFunc(req.Day.Labels, isTypeOrUnit) {
+		return nil, nil
+	}
+	v, err := reader.Vectors(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	return withoutUnusedLabels(v, names)
-}
-
-// withoutUnusedLabels removes from names the labels that can make a day irregular, unless a series of v has them.
-func withoutUnusedLabels(v *scan.Vectors, names []string) (kept []string, err error) {
-	for _, name := range names {
-		isSuspect := name == model.MetricTypeLabel || name == model.MetricUnitLabel || alias.Named(name) != alias.Spellings{}
-		if isSuspect {
-			values, index, err := v.Column(name)
-			if err != nil {
-				return nil, err
-			}
-			if !slices.ContainsFunc(index, func(i uint32) bool { return values[i] != "" }) {
-				continue
-			}
+	for _, name := range []string{model.MetricTypeLabel, model.MetricUnitLabel} {
+		values, index, err := v.Column(name)
+		if err != nil {
+			return nil, err
 		}
-		kept = append(kept, name)
+		if slices.ContainsFunc(index, func(i uint32) bool { return values[i] != "" }) {
+			found = append(found, name)
+		}
 	}
-	return kept, nil
-}
-
-// isRegular reports whether series with the given sorted labels are neither merged nor told apart by their metadata.
-func (p *projectedScan) isRegular(names []string) bool {
-	has := func(name string) bool { return block.Contains(names, name) }
-	hasBoth := func(pair [2]string) bool { return has(pair[0]) && has(pair[1]) }
-	return !has(model.MetricTypeLabel) && !has(model.MetricUnitLabel) &&
-		(!p.followsRenames() || !slices.ContainsFunc(alias.RenamedLabels[:], hasBoth))
-}
-
-func (p *projectedScan) followsRenames() bool {
-	return p.sel.read.LabelAliases && alias.IsDCGM(p.sel.read.Metric)
+	return found, nil
 }
 
 // usedLabels returns the stored labels that the query is expected to look at.
@@ -342,7 +343,7 @@ func (p *projectedScan) usedLabels(d *projectedDay) []string {
 		return d.Day.Labels
 	}
 	names := p.sel.usedLabels()
-	for _, m := range slices.Concat(d.Selectors...) {
+	for _, m := range slices.Concat(d.names[0].selectors...) {
 		if !isName(m) {
 			names = append(slices.Clip(names), m.Name)
 		}
@@ -376,8 +377,9 @@ func (p *projectedScan) assignSteps() error {
 		if p.next(i) == nil || p.stepsUntil(d.Day.To) == d.steps.To {
 			continue
 		}
-		if both := source.Union(d.labels, p.days[i+1].labels); p.isRegular(both) {
-			d.Next, d.labels = p.next(i), both
+		if !d.hasRenameAtEnd {
+			d.Next = p.next(i)
+			d.labels = source.Union(d.labels, p.days[i+1].labels)
 			d.steps.To++
 		}
 	}
@@ -396,8 +398,10 @@ func (p *projectedScan) annotations() annotations.Annotations {
 	}
 	annos := req.RetentionAnnotations(r.aliases)
 	for _, d := range p.days {
-		if d.Metric != r.Metric && d.hasValues.Load() {
-			annos.Add(alias.Annotation(r.Metric, d.Metric))
+		for _, name := range d.names {
+			if name.Name != r.Metric && name.hasValues.Load() {
+				annos.Add(alias.Annotation(r.Metric, name.Name))
+			}
 		}
 	}
 	return annos.Merge(p.sel.outage.report(r.start, r.end))
@@ -442,54 +446,60 @@ func (p *projectedScan) Open(
 	}
 	blockCtx, cancel := (&outage{ctx: ctx, stores: p.sel.stores}).blockContext()
 	context.AfterFunc(ctx, cancel)
-	v, err := p.sel.stores.bucket.Reader().Vectors(blockCtx, d.VectorRequest)
-	if err != nil {
-		return vector.Operand{}, nil, fail(err)
+	var byName []*scan.Vectors
+	var table *vector.Table // The series of one name follow those of the other.
+	for _, name := range d.names {
+		v, err := p.sel.stores.bucket.Reader().Vectors(blockCtx, d.request(name))
+		if err != nil {
+			return vector.Operand{}, nil, fail(err)
+		}
+		reserve(v.SelectionSize())
+		byName = append(byName, v)
+		if own := p.table(d, v, reserve, fail); table == nil {
+			table = own
+		} else {
+			table = vector.Concat(table, own)
+		}
 	}
-	reserve(v.SelectionSize())
 	stats := querystats.FromContext(ctx)
-	stats.Series.Add(int64(v.Len()))
+	stats.Series.Add(int64(table.Len))
 	out := vectorBuffers.Get().(*vector.Vector)
 	done = func() {
-		v.Close()
+		for _, v := range byName {
+			v.Close()
+		}
 		vectorBuffers.Put(out)
 	}
-	return vector.Operand{Table: p.table(d, v, reserve, fail), At: func(step int) (_ vector.Vector, err error) {
-		if out.Rows, out.Values, err = v.Append(p.instant(d, step), out.Rows[:0], out.Values[:0]); err != nil {
-			return *out, fail(err)
+	return vector.Operand{Table: respell(table, p.sel.read.Spellings), At: func(step int) (_ vector.Vector, err error) {
+		*out = out.Truncate(0)
+		var firstRow uint32
+		for i, v := range byName {
+			start := len(out.Rows)
+			if out.Rows, out.Values, err = v.Append(p.instant(d, step), out.Rows, out.Values); err != nil {
+				return *out, fail(err)
+			}
+			d.names[i].convert(out.Values[start:])
+			for k := start; firstRow > 0 && k < len(out.Rows); k++ {
+				out.Rows[k] += firstRow
+			}
+			firstRow += uint32(v.Len())
 		}
 		stats.Samples.Add(int64(len(out.Rows)))
-		d.convert(out.Values)
 		return *out, nil
 	}}, done, nil
 }
 
-// convert converts values that have been read to the unit of the scan's metric, in place.
-func (d *projectedDay) convert(values []float64) {
-	if len(values) > 0 {
-		d.hasValues.Store(true)
-	}
-	for i := 0; d.factor != 1 && i < len(values); i++ {
-		values[i] = alias.Multiply(values[i], d.factor)
-	}
-}
-
-// table returns the labels that a query sees of the series of v. fail wraps the errors of reading them.
+// table returns the labels of the series of v, under the scan's metric name. fail wraps the errors of reading them.
 func (p *projectedScan) table(
 	d *projectedDay, v *scan.Vectors, reserve func(int), fail func(error) error,
 ) *vector.Table {
-	stored := p.storedNames(d)
-	t := &vector.Table{Len: v.Len(), Names: slices.Sorted(maps.Keys(stored)), Reserve: reserve, Scheme: d.Day.Name()}
-	for _, name := range t.Names {
-		if stored[name] != name { // Only scans that rename the same labels in the same way agree on what a row is.
-			t.Scheme += fmt.Sprint(" ", name, "=", stored[name], p.sel.read.Spellings)
-		}
-	}
+	names := plan.Subtract(d.labels, p.sel.read.ReplicaLabels)
+	t := &vector.Table{Len: v.Len(), Names: names, Reserve: reserve, Scheme: d.Day.Name()}
 	t.Load = func(name string) vector.Column {
 		if name == model.MetricNameLabel {
 			return vector.Constant(p.sel.read.Metric)
 		}
-		values, index, err := v.Column(stored[name])
+		values, index, err := v.Column(name)
 		if err != nil {
 			panic(fail(err))
 		}
@@ -504,23 +514,4 @@ func (p *projectedScan) table(
 		return ids
 	}
 	return t
-}
-
-// storedNames maps the labels that a query sees on a day to their stored names.
-func (p *projectedScan) storedNames(d *projectedDay) map[string]string {
-	r := &p.sel.read
-	stored := map[string]string{}
-	for _, name := range plan.Subtract(d.labels, r.ReplicaLabels) {
-		stored[name] = name
-	}
-	for i := 0; p.followsRenames() && i < len(alias.RenamedLabels); i++ {
-		pair := alias.RenamedLabels[i]
-		for k, from := range r.Spellings.Values(i, [2]string{stored[pair[0]], stored[pair[1]]}) {
-			stored[pair[k]] = from
-			if from == "" {
-				delete(stored, pair[k])
-			}
-		}
-	}
-	return stored
 }

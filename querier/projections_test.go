@@ -193,8 +193,10 @@ func TestProjectionsOfRenamedLabels(t *testing.T) {
 	})
 	s.settle()
 	s.requireProjected("sum(DCGM_FI_A + DCGM_FI_B)", threeDays-2*hour)
-	require.Contains(t, s.check("DCGM_FI_A + DCGM_FI_B"), `"4"`)
-	require.Contains(t, s.check("DCGM_FI_A or DCGM_FI_B"), `"2"`)
+	require.Contains(t, s.check("DCGM_FI_A + DCGM_FI_B"), `"result":[]`)
+	const named = `DCGM_FI_A{Hostname=~".*",DCGM_FI_DRIVER_VERSION=~".*"}`
+	require.Contains(t, s.check(named+" + DCGM_FI_B"), `"4"`)
+	require.Contains(t, s.check(named+" or DCGM_FI_B"), `"2"`)
 }
 
 // A dashboard keeps the old name of a metric after its exporter has been upgraded, or uses the new one for the past.
@@ -236,7 +238,7 @@ func TestProjectionsOfAliases(t *testing.T) {
 	upload(percent, day+hour, day+2*hour, 1)
 	s.settle()
 	s.check(percent)
-	require.Contains(t, s.explainPanel("sum("+percent+")"), "on some days: the metric is stored under several names")
+	require.Contains(t, s.explainPanel("sum("+percent+")"), "on some days: a series is stored under several names")
 }
 
 // A monthly block has both names of a metric that was renamed in that month, but each day has only one.

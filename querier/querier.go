@@ -80,7 +80,7 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	q.opts.Ingesters, q.opts.Bucket = nil, nil // Only stores applies a request's restriction to them.
 	q.engine = engine{
 		prometheus: promql.NewEngine(q.engineOptions()), cfg: cfg, metrics: q.stores.metrics, splitter: newSplitter(q),
-		checkLength: q.CheckLength, mixesSpellings: q.mixesSpellings,
+		checkLength: q.CheckLength,
 	}
 	q.cached = q.withCache(q.engine)
 	return q, nil

@@ -106,7 +106,7 @@ func (a *adapter) usageOf(ctx context.Context, matchers []*labels.Matcher) plan.
 		return a.usage(matchers)
 	}
 	if named := alias.Matched(matchers); named != (alias.Spellings{}) && a.stores.renamesLabels(ctx) {
-		return plan.Usage{LabelAliases: true, Spellings: named.Or(alias.Disabled())}
+		return plan.Usage{LabelAliases: true, Spellings: named}
 	}
 	return plan.Usage{}
 }

@@ -116,9 +116,8 @@ type scanOpener struct {
 	pins    *pins // Each attempt has its own, so that it sees which blocks have been quarantined.
 	analyze bool
 
-	planOnly       bool                          // The plan will not be executed, so nothing is prefetched.
-	mixesSpellings func() bool                   // See Querier.mixesSpellings.
-	projections    map[*plan.Scan]*projectedScan // Not modified once the plan is executed.
+	planOnly    bool                          // The plan will not be executed, so nothing is prefetched.
+	projections map[*plan.Scan]*projectedScan // Not modified once the plan is executed.
 
 	mu      sync.Mutex // guards the fields below
 	leaves  map[*plan.Scan]*leaf
@@ -129,14 +128,10 @@ type scanOpener struct {
 func (q *query) newScanOpener(ctx context.Context, parsed promql.Query, learned *lessons, analyze bool) *scanOpener {
 	usages := plan.FindUsages(parsed.Statement().(*parser.EvalStmt).Expr, q.planOptions(ctx))
 	p := &pins{}
-	mixesSpellings := sync.OnceValue(func() bool {
-		mint, maxt := promql.FindMinMaxTime(parsed.Statement().(*parser.EvalStmt))
-		return q.e.mixesSpellings(withPins(ctx, p), q.String(), mint, maxt)
-	})
 	return &scanOpener{
 		ctx: withPins(ctx, p), pins: p, q: q, usages: usages, lessons: learned, analyze: analyze,
 		leaves: map[*plan.Scan]*leaf{}, divided: map[*plan.Scan][]tenantScan{},
-		mixesSpellings: mixesSpellings, projections: map[*plan.Scan]*projectedScan{},
+		projections: map[*plan.Scan]*projectedScan{},
 	}
 }
 

@@ -106,10 +106,6 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	if err != nil {
 		return nil, "failed to list blocks: " + err.Error()
 	}
-	mint, maxt := promql.FindMinMaxTime(q.Statement().(*parser.EvalStmt))
-	if s.mixesSpellings(ctx, q.String(), mint, maxt) { // It sets its own timeout.
-		return nil, "the range may have both names of a renamed label"
-	}
 	for _, p := range pieces {
 		p.Tenant = tenantID
 		p.ConfigHash, p.MasksHash = s.configHash, masks

@@ -273,7 +273,7 @@ func TestCacheInvalidation(t *testing.T) {
 			lost := series.LostRange{From: ago(300).UnixMilli(), To: ago(300).UnixMilli()}
 			require.NoError(s.t, s.server.standalone.ReportLoss(lost))
 		}},
-		"renamed label": { // A series continues under its old name only if the range includes the rename.
+		"renamed label": { // The cached steps have only the old name.
 			query:  `dcgm_m`,
 			before: func() { s.mustSend(ago(100), ago(80), 1, "__name__", "dcgm_m", "Hostname", "a") },
 			change: func() { s.mustSend(ago(10), ago(0), 1, "__name__", "dcgm_m", "hostname", "a") },

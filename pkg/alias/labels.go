@@ -2,12 +2,10 @@ package alias
 
 import (
 	"cmp"
-	"fmt"
 	"slices"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/outofrange"
 )
@@ -110,21 +108,16 @@ func OtherName(name string, matchers []*labels.Matcher) (other string, narrowed 
 type Spelling uint8
 
 const (
-	// AsStored keeps the stored name. Series that differ only in that name are merged, and the old name wins.
+	// AsStored treats the two names as unrelated labels, as Prometheus does.
 	AsStored Spelling = 0
 	// OldName returns the label under its old name.
 	OldName Spelling = 1
 	// NewName returns the label under its new name.
 	NewName Spelling = 2
-	// Separate keeps the stored name, and does not merge series that differ in it.
-	Separate Spelling = 4
 )
 
 // Spellings holds a Spelling for each pair in RenamedLabels. Its methods assume DCGM series.
 type Spellings [len(RenamedLabels)]Spelling
-
-// Disabled returns the Spellings that leave all series as they are.
-func Disabled() Spellings { return Spellings{Separate, Separate} }
 
 // Named returns the spellings that occur in names.
 func Named(names ...string) (s Spellings) {
@@ -165,15 +158,13 @@ func (s Spellings) Or(fallback Spellings) Spellings {
 	return s
 }
 
-// renames reports whether pair i is returned under specific names, and which.
-func (s Spellings) renames(i int) (wanted [2]bool, ok bool) {
-	return [2]bool{s[i]&OldName != 0, s[i]&NewName != 0}, s[i]&(OldName|NewName) != 0
-}
+// wanted reports whether pair i is returned under its old name, and whether under its new one.
+func (s Spellings) wanted(i int) [2]bool { return [2]bool{s[i]&OldName != 0, s[i]&NewName != 0} }
 
 // Renames reports whether Values can change a series whose label names all satisfy has.
 func (s Spellings) Renames(has func(name string) bool) bool {
 	for i, pair := range RenamedLabels {
-		if wanted, _ := s.renames(i); (wanted[0] && has(pair[1])) || (wanted[1] && has(pair[0])) {
+		if wanted := s.wanted(i); (wanted[0] && has(pair[1])) || (wanted[1] && has(pair[0])) {
 			return true
 		}
 	}
@@ -183,33 +174,22 @@ func (s Spellings) Renames(has func(name string) bool) bool {
 // Merges reports whether Normalization can merge series whose label names all satisfy has.
 func (s Spellings) Merges(has func(name string) bool) bool {
 	for i, pair := range RenamedLabels {
-		if s[i] != Separate && has(pair[0]) && has(pair[1]) {
+		if s[i] != AsStored && has(pair[0]) && has(pair[1]) {
 			return true
 		}
 	}
 	return false
 }
 
-// Annotations returns a PromQL info annotation for each Separate label of which both names satisfy has.
-func (s Spellings) Annotations(has func(name string) bool) (annos annotations.Annotations) {
-	for i, pair := range RenamedLabels {
-		if s[i] == Separate && has(pair[0]) && has(pair[1]) {
-			annos.Add(fmt.Errorf(`%w: series with the labels %s and %s are kept separate, because the query compares `+
-				`labels without naming either; add the matcher %[2]s=~".*" to merge them`,
-				annotations.PromQLInfo, pair[0], pair[1]))
-		}
-	}
-	return annos
-}
-
 // Values takes the stored values of both labels of pair i, with "" for absent, and returns those that a query sees.
+// All series that Normalization merges get the same result, so it does not matter which of them a time range has.
 func (s Spellings) Values(i int, stored [2]string) (seen [2]string) {
-	wanted, ok := s.renames(i)
-	if !ok || (stored[0] == "") == (stored[1] == "") {
+	areTwoLabels := stored[0] != "" && stored[1] != "" && stored[0] != stored[1]
+	if s[i] == AsStored || areTwoLabels {
 		return stored
 	}
-	for k := range seen {
-		if wanted[k] {
+	for k, wanted := range s.wanted(i) {
+		if wanted {
 			seen[k] = cmp.Or(stored[0], stored[1])
 		}
 	}
@@ -219,7 +199,7 @@ func (s Spellings) Values(i int, stored [2]string) (seen [2]string) {
 // Normalization returns the {from, to} renames that give equal labels to the series that a query sees as one.
 func (s Spellings) Normalization() (renames [][2]string) {
 	for i, pair := range RenamedLabels {
-		if s[i] != Separate {
+		if s[i] != AsStored {
 			renames = append(renames, [2]string{pair[1], pair[0]})
 		}
 	}

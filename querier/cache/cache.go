@@ -29,9 +29,6 @@ type Source interface {
 	AddVersions(ctx context.Context, dst versions.Hours) error
 	// ListVersion identifies the current blocks and tombstones of the request's tenants.
 	ListVersion(ctx context.Context) (uint64, error)
-	// Independent reports whether the samples in [mint, maxt] (Unix ms) let each step of the query have the same result
-	// in any range. It complements steps.Analyze, which sees only the query.
-	Independent(ctx context.Context, query string, mint, maxt int64) bool
 }
 
 // Options configures an Engine.

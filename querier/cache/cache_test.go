@@ -50,8 +50,7 @@ func newFixture(t *testing.T, maxBytes int64) *fixture {
 	return f
 }
 
-func (*fixture) Scope(context.Context) (string, bool)                   { return "", true }
-func (*fixture) Independent(context.Context, string, int64, int64) bool { return true }
+func (*fixture) Scope(context.Context) (string, bool) { return "", true }
 
 func (f *fixture) ListVersion(context.Context) (uint64, error) {
 	if f.committing {

@@ -182,8 +182,6 @@ func (q *query) currentVersions(ctx context.Context) (settled plan.Steps, curren
 		bypass = resultUncacheable
 	case err != nil || source.AddVersions(ctx, current) != nil:
 		bypass = resultUnverified
-	case !source.Independent(ctx, q.key.query, q.steps.Start+q.reach.From, q.end.UnixMilli()+q.reach.To):
-		bypass = resultUncacheable
 	}
 	return settled, current, bypass
 }

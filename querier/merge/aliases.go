@@ -35,7 +35,7 @@ func (s *Set) StoredName(c source.Copy) (n StoredName) {
 		oldValue, newValue := c.Table.Get(c.Row, pair[0]), c.Table.Get(c.Row, pair[1])
 		n.labels *= 3
 		switch {
-		case newValue == "" || s.Spellings[i] == alias.Separate:
+		case newValue == "" || s.Spellings[i] == alias.AsStored:
 		case oldValue == newValue:
 			n.labels++
 		case oldValue == "":
@@ -93,13 +93,10 @@ func (a *aliasSeries) HasHistograms() bool {
 	return slices.ContainsFunc(a.names, func(src alias.Source) bool { return samples.HasHistograms(src.Samples) })
 }
 
-// inspectAliases notes which aliases contribute to a series, and makes their columns convert units. It returns the copy
-// that supplies the labels: the old label names win if they have a sample in the query range.
-func (s *Set) inspectAliases(copies []source.Copy) (labeled source.Copy, err error) {
-	renamed := false
+// inspectAliases notes which aliases contribute to a series, and makes their columns convert units.
+func (s *Set) inspectAliases(copies []source.Copy) error {
 	for _, c := range copies {
 		name := s.StoredName(c)
-		renamed = renamed || name.labels != s.StoredName(copies[0]).labels
 		if name.metric == 0 {
 			continue
 		}
@@ -109,22 +106,12 @@ func (s *Set) inspectAliases(copies []source.Copy) (labeled source.Copy, err err
 		if used := &s.usesAlias[name.metric-1]; !used.Load() {
 			contributes, err := s.hasSample(c)
 			if err != nil {
-				return labeled, err
+				return err
 			}
 			used.CompareAndSwap(false, contributes)
 		}
 	}
-	if !renamed {
-		return copies[0], nil
-	}
-	copies = slices.Clone(copies)
-	slices.SortStableFunc(copies, func(a, b source.Copy) int { return s.StoredName(a).labels - s.StoredName(b).labels })
-	for _, c := range copies[:len(copies)-1] {
-		if ok, err := s.hasSample(c); ok || err != nil {
-			return c, err
-		}
-	}
-	return copies[len(copies)-1], nil
+	return nil
 }
 
 // hasSample reports whether a copy has a sample other than a staleness marker within its bounds.

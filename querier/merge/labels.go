@@ -6,7 +6,6 @@ import (
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/alias"
@@ -89,22 +88,12 @@ func (s *Set) idScheme() string {
 	scheme := "stored"
 	for i, pair := range alias.RenamedLabels {
 		spelling := s.Spellings[i]
-		switch named := spelling&(alias.OldName|alias.NewName) != 0; {
-		case s.LabelAliases && spelling == alias.AsStored:
-			return "" // The name of the label depends on the series.
+		switch {
 		case s.LabelAliases:
 			scheme += fmt.Sprint(" normalized ", spelling)
-		case s.renames && named:
+		case s.renames && spelling != alias.AsStored:
 			scheme += fmt.Sprint(" ", i, spelling, s.HasLabel(pair[0]), s.HasLabel(pair[1]))
 		}
 	}
 	return scheme
-}
-
-// SpellingAnnotations tells the user if series are kept separate that differ only in the name of a renamed label.
-func (s *Set) SpellingAnnotations() annotations.Annotations {
-	if !s.hasDCGM() || len(s.Spellings.Annotations(s.mayHaveLabel)) == 0 {
-		return nil
-	}
-	return s.Spellings.Annotations(s.HasLabel)
 }

@@ -142,7 +142,7 @@ func New(rules Rules, in Inputs) *Set {
 // AsStored returns the series of a single selection in [start, end] (Unix ms), without deduplication or aliases. See
 // Rules for the tombstones.
 func AsStored(sel source.Selection, start, end int64, tombstones []*block.Tombstone) *Set {
-	rules := Rules{Start: start, End: end, Tombstones: tombstones, Spellings: alias.Disabled()}
+	rules := Rules{Start: start, End: end, Tombstones: tombstones}
 	return New(rules, Inputs{Recent: sel, Merged: []Range{{From: start, To: end}}})
 }
 
@@ -260,15 +260,13 @@ func (it *Iterator) Next() (*Series, error) {
 			continue
 		}
 		it.join.Copies = s.Copies // Reuses the memory.
-		labeled := s.Copies[0]
 		if it.set.MergesAliases() {
-			var err error
-			if labeled, err = it.set.inspectAliases(s.Copies); err != nil {
+			if err := it.set.inspectAliases(s.Copies); err != nil {
 				return nil, err
 			}
 		}
-		s.ID = labeled.ID
-		s.Labels = it.labels(cmp.Or(it.join.Metric, it.set.Metric), labeled)
+		s.ID = s.Copies[0].ID
+		s.Labels = it.labels(cmp.Or(it.join.Metric, it.set.Metric), s.Copies[0])
 		return s, nil
 	}
 	return nil, it.join.Err()

@@ -278,10 +278,6 @@ func (s *Scan) Details() []string {
 	for i, pair := range alias.RenamedLabels {
 		both := pair[0] + "/" + pair[1]
 		switch s.Spellings[i] {
-		case alias.AsStored:
-			if s.UsedLabels.All {
-				aliases = append(aliases, both+" as stored")
-			}
 		case alias.OldName:
 			aliases = append(aliases, both+" as "+pair[0])
 		case alias.NewName:
@@ -290,7 +286,7 @@ func (s *Scan) Details() []string {
 			aliases = append(aliases, both+" as both")
 		}
 	}
-	if s.LabelAliases && len(aliases) > 0 {
+	if len(aliases) > 0 {
 		lines = append(lines, "label aliases: "+strings.Join(aliases, ", "))
 	}
 	return lines

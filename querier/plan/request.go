@@ -121,17 +121,16 @@ func metricsIn(m *block.Manifest, names []string) (found []string) {
 	return found
 }
 
-// StoredAs returns the name under which a day has a metric, which is its own unless the day has one of its aliases. It
-// fails if the day has several of those names, or one to which other label aliases apply.
-func StoredAs(metric string, aliases []alias.Alias, day *catalog.Period) (alias.Alias, bool) {
+// StoredAs returns the names under which a day has a metric, or its own if there are none.
+func StoredAs(metric string, aliases []alias.Alias, day *catalog.Period) []alias.Alias {
 	own := alias.Alias{Name: metric, Factor: 1}
 	stored := slices.DeleteFunc(append(slices.Clone(aliases), own), func(a alias.Alias) bool {
 		return !day.MayHaveMetric(a.Name)
 	})
 	if len(stored) == 0 {
-		return own, true
+		return []alias.Alias{own}
 	}
-	return stored[0], len(stored) == 1 && alias.IsDCGM(stored[0].Name) == alias.IsDCGM(metric)
+	return stored
 }
 
 // HasAliases reports whether any block that may be chosen for the periods contains one of the aliases.

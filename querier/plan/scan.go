@@ -223,9 +223,6 @@ func (u Usages) Of(matchers []*labels.Matcher) Usage {
 // Select returns a scan without a Window. replicaLabels are the tenant's.
 func Select(matchers []*labels.Matcher, usage Usage, replicaLabels []string) *Scan {
 	sc := &Scan{Matchers: slices.DeleteFunc(slices.Clone(matchers), matchesAll), Usage: usage}
-	if !usage.LabelAliases {
-		sc.Spellings = alias.Disabled()
-	}
 	sc.ReplicaLabels = Subtract(replicaLabels, usage.GroupedBy)
 	sc.KeepsReplicas = len(sc.ReplicaLabels) < len(replicaLabels)
 	for _, m := range sc.Matchers {

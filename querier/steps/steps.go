@@ -38,8 +38,6 @@ const (
 // Analyze reports whether a range query can be evaluated in pieces, because the result of each step is independent of
 // the query's start and end. If so, it also returns the samples that a step reads. s.Expr must come straight from the
 // parser, and is modified.
-//
-// Analyze sees only the query. The labels of a result can also depend on the range if the data has renamed labels.
 func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 	start, end := s.Start.UnixMilli(), s.End.UnixMilli()
 	if s.Interval < 2*time.Millisecond || start >= end || start < -maxTime || end > maxTime || usesRange(s.Expr) {

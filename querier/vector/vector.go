@@ -149,6 +149,24 @@ func (t *Table) With(names []string, load func(name string) Column) *Table {
 	}}
 }
 
+// Choose returns a column that has, for each row, what choose returns for its values of two labels. That must be one of
+// those values, or "".
+func (t *Table) Choose(names [2]string, choose func(values [2]string) string) Column {
+	a := t.Column(names[0])
+	b := t.Column(names[1])
+	t.Reserve(4*t.Len + StringBytes*(len(a.Values)+len(b.Values)))
+	c := Column{Values: slices.Concat([]string{""}, a.Values, b.Values), Index: make([]uint32, t.Len)}
+	for row := range uint32(t.Len) {
+		switch choose([2]string{a.Value(row), b.Value(row)}) {
+		case a.Value(row):
+			c.Index[row] = 1 + a.index(row)
+		case b.Value(row):
+			c.Index[row] = 1 + uint32(len(a.Values)) + b.index(row)
+		}
+	}
+	return c
+}
+
 // Gather returns a table of the given rows of t.
 func (t *Table) Gather(rows []uint32) *Table {
 	return &Table{Len: len(rows), Names: t.Names, Reserve: t.Reserve, Load: func(name string) Column {

@@ -1,0 +1,100 @@
+package querier
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/querier/vector"
+)
+
+// Projections hold stored series, and cannot merge them. While a fleet runs two versions of an exporter, they rarely
+// have to: on most days, each series has one metric name and one spelling of each label, and only needs renaming.
+
+// projectedName is a name under which a day stores the metric of a scan.
+type projectedName struct {
+	alias.Alias
+	selectors [][]*labels.Matcher
+	hasValues atomic.Bool // Some have been read.
+}
+
+// convert converts values that have been read to the unit of the scan's metric, in place.
+func (n *projectedName) convert(values []float64) {
+	if len(values) > 0 {
+		n.hasValues.Store(true)
+	}
+	for i := 0; n.Factor != 1 && i < len(values); i++ {
+		values[i] = alias.Multiply(values[i], n.Factor)
+	}
+}
+
+// request returns the request for the series that a day stores under one name.
+func (d *projectedDay) request(name *projectedName) scan.VectorRequest {
+	req := d.VectorRequest
+	req.Metric = name.Name
+	req.Selectors = name.selectors
+	return req
+}
+
+func (d *projectedDay) metrics() (metrics []string) {
+	for _, name := range d.names {
+		metrics = append(metrics, name.Name)
+	}
+	return metrics
+}
+
+// findRenames sets d.hasRename and d.hasRenameAtEnd. next is the block after that of d, or nil.
+func (p *projectedScan) findRenames(ctx context.Context, d *projectedDay, next *block.Manifest) (err error) {
+	if next != nil {
+		found, err := p.hasRenamedSeries(ctx, d, d.Day, next)
+		d.hasRenameAtEnd = found || err != nil // The fault may be that of next alone.
+		if !d.hasRenameAtEnd {
+			return nil
+		}
+	}
+	d.hasRename, err = p.hasRenamedSeries(ctx, d, d.Day)
+	return err
+}
+
+// hasRenamedSeries reports whether the scan may see several of the series in the blocks as one.
+func (p *projectedScan) hasRenamedSeries(
+	ctx context.Context, d *projectedDay, blocks ...*block.Manifest,
+) (bool, error) {
+	spellings := p.sel.read.Spellings
+	hasLabel := func(name string) bool {
+		return slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return block.Contains(m.Labels, name) })
+	}
+	if len(d.names) == 1 && !spellings.Merges(hasLabel) {
+		return false, nil
+	}
+	return p.sel.stores.bucket.Reader().HasRenamedSeries(ctx, scan.RenameRequest{
+		Tenant: d.Tenant, Blocks: blocks, Metrics: d.metrics(), Renames: spellings.Normalization(),
+	})
+}
+
+// respell returns the rows of a table with renamed labels under the names that a query uses.
+func respell(stored *vector.Table, spellings alias.Spellings) *vector.Table {
+	if !spellings.Renames(stored.Has) {
+		return stored
+	}
+	t := stored
+	for i, pair := range alias.RenamedLabels {
+		if spellings[i] == alias.AsStored {
+			continue
+		}
+		t = t.With(pair[:], func(name string) vector.Column {
+			k := slices.Index(pair[:], name)
+			return stored.Choose(pair, func(values [2]string) string { return spellings.Values(i, values)[k] })
+		})
+	}
+	// No two rows have become equal, so scans that rename in the same way still agree on what a row is.
+	t.Scheme = fmt.Sprint(stored.Scheme, spellings)
+	t.IDs = stored.IDs
+	return t
+}
