@@ -116,6 +116,10 @@ func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*bl
 		if !due[catalog.RefOf(m)] || c.awaitsReuse(t, m) {
 			continue
 		}
+		if m.Disposable { // It never stands in for a corrupt block.
+			blocks = append(blocks, m)
+			continue
+		}
 		live := t.state.Raw
 		if m.Resolution > 0 {
 			live = t.state.Downsampled

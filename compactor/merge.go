@@ -24,32 +24,42 @@ func (c *Compactor) newReader() *scan.Reader {
 // plan merges the input blocks into one, preserving HA replica labels. If a single input covers the range or any input
 // is deduplicated, it deduplicates instead.
 func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
-	in := build.Input{From: j.From, To: j.To, Blocks: w.open(j.inputs...), Now: c.opts.Now().UnixMilli()}
-	in.MinShards = c.cfg.MinShards
-	alreadyMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
-	deduplicated := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
-	if !alreadyMerged && !deduplicated {
+	isMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
+	hasLostReplicas := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
+	switch {
+	case isMerged && j.inputs[0].Deduplicated(t.replicaLabels):
+		// The day has a single replica, but the next one brings another. Store it like the day of a pair first, so that
+		// the table of deduplicated samples never has it twice; see block.Manifest.FileDir.
+		in := c.mergeInput(t, w, j)
+		in.TenantReplicaLabels = t.replicaLabels
+		return output{Plan: build.PlanRaw(in)}
+	case isMerged || hasLostReplicas:
+		return output{Plan: build.PlanRaw(c.deduplicationInput(t, w, j)), base: c.deduplicatedBeforePurge(t, j.period)}
+	default:
+		in := c.mergeInput(t, w, j)
 		in.KeepReplicaLabels = t.replicaLabels
 		return output{Plan: build.PlanRaw(in)}
 	}
-	if alreadyMerged && j.inputs[0].Deduplicated(t.replicaLabels) {
-		// The day has a single replica, but the next one brings another. Store it like the day of a pair first, so that
-		// the table of deduplicated samples never has it twice; see block.Manifest.FileDir.
-		in.TenantReplicaLabels = t.replicaLabels
-		return output{Plan: build.PlanRaw(in)}
+}
+
+func (c *Compactor) mergeInput(t *tenantView, w *workspace, j mergeJob) build.Input {
+	return build.Input{
+		From: j.From, To: j.To, Blocks: w.open(j.inputs...), Now: t.now.UnixMilli(), MinShards: c.cfg.MinShards,
 	}
-	// Deduplication near the day's boundaries depends on samples in the adjacent blocks.
+}
+
+// deduplicationInput is like mergeInput, but includes the adjacent blocks that deduplication depends on.
+func (c *Compactor) deduplicationInput(t *tenantView, w *workspace, j mergeJob) build.Input {
+	in := c.mergeInput(t, w, j)
 	in.ReplicaLabels = t.replicaLabels
 	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
-	adjacent := slices.DeleteFunc(t.periods.Received(), func(m *block.Manifest) bool {
-		return m.From > to || m.To <= from || j.Overlaps(m.TimeRange())
-	})
-	in.Blocks = append(in.Blocks, w.open(adjacent...)...)
-	out := output{Plan: build.PlanRaw(in)}
-	if alreadyMerged {
-		out.base = c.deduplicatedBeforePurge(t, j.period)
+	for _, m := range t.periods.Received() {
+		isAdjacent := m.From <= to && m.To > from && !j.Overlaps(m.TimeRange())
+		if (isAdjacent || slices.Contains(j.period.Next, m)) && !slices.Contains(j.inputs, m) {
+			in.Blocks = append(in.Blocks, w.open(m)...)
+		}
 	}
-	return out
+	return in
 }
 
 // awaitsUndoWindow reports whether a merge must wait, because it would keep an operation from being undone or applied.

@@ -19,12 +19,16 @@ import (
 func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
 	// Merge and deduplicate the received blocks.
 	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.days, c.cfg, t.now))
-	for _, j := range merges {
+	merges = slices.DeleteFunc(merges, func(j mergeJob) bool {
 		awaitsOperator := len(j.period.Unrecoverable) > 0
-		if !awaitsOperator && !t.awaitsUndoWindow(j) {
-			jobs = append(jobs, j)
-		}
+		return awaitsOperator || t.awaitsUndoWindow(j)
+	})
+	for _, j := range merges {
+		jobs = append(jobs, j)
 	}
+
+	// Make today fast.
+	jobs = append(jobs, planCopies(t, merges, c.cfg)...)
 
 	// Downsample within the size budget, and beyond it where that lets raw samples expire.
 	jobs = append(jobs, planDownsampling(t.days)...)

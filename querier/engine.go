@@ -131,7 +131,11 @@ func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, 
 	parsed, learned := q.Query, &lessons{}
 	for {
 		known := learned.count.Load()
-		result, explanation := q.attempt(ctx, parsed, q.newScanOpener(ctx, parsed, learned, analyze))
+		scans := q.newScanOpener(ctx, parsed, learned, analyze)
+		result, explanation := q.attempt(ctx, parsed, scans)
+		if learned.count.Load() == known { // Any other remedy is cheaper.
+			scans.learnFromBypass(result.Err)
+		}
 		if result.Err == nil || ctx.Err() != nil || learned.count.Load() == known {
 			return result, explanation
 		}

@@ -33,6 +33,10 @@ type read struct {
 	promQL      bool // Annotate what a query should know, such as the days that it omits.
 	allReplicas bool // See source.Request.
 	limit       int  // See source.Request.
+
+	// onBypass, if not nil, lets the read take today's periods from the bucket although the ingesters may still have
+	// their samples. It is called if the read does so.
+	onBypass func()
 }
 
 type readMode int
@@ -227,13 +231,21 @@ func (sel *selected) periods() *catalog.Periods {
 // compactedPeriods returns the periods that the read could take from a single block each.
 func (sel *selected) compactedPeriods() []*catalog.Period {
 	s, r := sel.stores, &sel.read
-	if !r.mode.hasWindow() || sel.view == nil || sel.keepsReplicas() || s.ingestersCover(r.start) {
+	if !r.mode.hasWindow() || sel.view == nil || sel.keepsReplicas() {
+		return nil
+	}
+	if r.onBypass != nil {
+		return sel.plan.Periods(sel.periods(), r.start, r.end)
+	}
+	if s.ingestersCover(r.start) {
 		return nil
 	}
 	return slices.DeleteFunc(sel.plan.Periods(sel.periods(), r.start, r.end), func(p *catalog.Period) bool {
-		return s.ingestersCover(p.From)
+		return s.ingestersCover(p.From) || !isDay(p)
 	})
 }
+
+func isDay(p *catalog.Period) bool { return p.To-p.From >= plan.DayMillis }
 
 // keepsReplicas reports whether the read needs a replica label, which compacted blocks may have removed.
 func (sel *selected) keepsReplicas() bool {
@@ -251,11 +263,13 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	req := sel.request(sel.selectors(), from, to)
 	req.Probe = probes
 	if sel.view != nil {
-		req.Uploaded = uploadedBlocks(sel.view.Raw(from, to))
-		// A query of compacted days takes all it can from the bucket, because Parquet is faster to scan in bulk.
-		isDay := func(p *catalog.Period) bool { return p.TimeRange == block.UTCDays.Day(p.From) }
-		readsDays := sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
-		req.SkipUploaded = readsDays && !req.Partial
+		req.Uploaded = sel.uploadedBlocks(from, to)
+		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
+		readsBucket := sel.read.BesideProjections || len(probed) > 0
+		req.SkipUploaded = readsBucket && sel.read.onBypass != nil && !req.Partial
+	}
+	if req.SkipUploaded && len(req.Uploaded) > 0 {
+		sel.read.onBypass()
 	}
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
 	if err == nil {
@@ -294,11 +308,12 @@ func (sel *selected) recent() source.Summary {
 	return sel.inputs.Recent.Summary()
 }
 
-// uploadedBlocks returns the TSDB blocks whose samples blocks contain as they were received. It ignores daily blocks,
-// whose sources are many and have usually left the ingesters.
-func uploadedBlocks(blocks []*block.Manifest) series.BlockSet {
-	isDaily := func(m *block.Manifest) bool { return m.To-m.From >= plan.DayMillis }
-	return catalog.Uploaded(slices.DeleteFunc(blocks, isDaily))
+// uploadedBlocks returns the TSDB blocks whose samples in [mint, maxt] (Unix ms) the bucket has as they were received.
+// It ignores older days, whose sources are many and have usually left the ingesters.
+func (sel *selected) uploadedBlocks(mint, maxt int64) series.BlockSet {
+	oldest := sel.rules.Now - sel.stores.cfg.IngesterRetention.Milliseconds() - plan.DayMillis
+	isOldDay := func(m *block.Manifest) bool { return m.To-m.From >= plan.DayMillis && m.To < oldest }
+	return catalog.Uploaded(slices.DeleteFunc(sel.view.Raw(mint, maxt), isOldDay))
 }
 
 // checkRestriction fails if the credential is restricted by a label that the stored series no longer have.
@@ -366,9 +381,20 @@ func (sel *selected) noteAll(reason string) {
 
 func (sel *selected) blockContext() context.Context {
 	if sel.blockCtx == nil {
-		sel.blockCtx, sel.cancel = sel.outage.blockContext()
+		sel.blockCtx, sel.cancel = sel.newBlockContext(sel.ctx)
 	}
 	return sel.blockCtx
+}
+
+// newBlockContext leaves time to respond without the bucket if it hangs: with a partial response if the request allows
+// that, or from the ingesters if they may have everything. They keep a block until its last sample is too old.
+func (sel *selected) newBlockContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	r := &sel.read
+	hasAlternative := r.onBypass != nil && sel.stores.ingestersCover(block.UTCDays.Base(r.start).To)
+	if hasAlternative {
+		return sel.stores.withBucketTimeout(ctx)
+	}
+	return (&outage{ctx: ctx, stores: sel.stores}).blockContext()
 }
 
 // maxConcurrentRanges limits how many of a read's merged ranges are looked up at a time.

@@ -130,15 +130,19 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 	return p, p.assignSteps()
 }
 
-// usesProjections reports whether a query would read projections if it were evaluated by this querier alone.
-func (q *query) usesProjections(ctx context.Context) bool {
+// projectsDays reports whether a query would read the projection of a day if it were evaluated by this querier alone.
+// Those of today's ranges save too little beside the last hours, which several queriers can share.
+func (q *query) projectsDays(ctx context.Context) bool {
 	parsed, err := q.parse() // Planning modifies the statement.
 	if err != nil {
 		return false
 	}
 	scans := q.newScanOpener(ctx, parsed, &lessons{}, false)
 	scans.planOnly = true
-	return len(scans.vectorize(scans.ctx, q.plan(ctx, parsed)).ProjectedScans()) > 0
+	readsDay := func(sc *plan.Scan) bool {
+		return slices.ContainsFunc(scans.projections[sc].days, func(d *projectedDay) bool { return isDay(d.period) })
+	}
+	return slices.ContainsFunc(scans.vectorize(scans.ctx, q.plan(ctx, parsed)).ProjectedScans(), readsDay)
 }
 
 // keepDays keeps the days that satisfy keep, and returns an error with the given reason if there are none.
@@ -168,7 +172,7 @@ func (p *projectedScan) chooseDays() error {
 	}
 	days := sel.compactedPeriods()
 	if len(days) == 0 {
-		return errors.New("the range has no compacted day")
+		return errors.New("the range has no compacted day or settled two-hour range")
 	}
 	for _, day := range days {
 		p.days = append(p.days, p.newDay(day))
@@ -444,7 +448,7 @@ func (p *projectedScan) Open(
 		p.noteUnreadable(ctx, err)
 		return projectionError{fmt.Errorf("read projection: %w", err), d.Day.Name()}
 	}
-	blockCtx, cancel := (&outage{ctx: ctx, stores: p.sel.stores}).blockContext()
+	blockCtx, cancel := p.sel.newBlockContext(ctx)
 	context.AfterFunc(ctx, cancel)
 	var byName []*scan.Vectors
 	var table *vector.Table // The series of one name follow those of the other.

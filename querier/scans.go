@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
@@ -50,6 +51,7 @@ const (
 	pinMoved                               // See pins.moved.
 	unreadableProjection                   // The subject is the block's manifest.
 	needsStreams                           // The query must not be vectorized.
+	needsIngesters                         // The bucket has failed to supply what the ingesters may have; see read.onBypass.
 )
 
 // maxLessons bounds the attempts at a query.
@@ -116,6 +118,7 @@ type scanOpener struct {
 	pins    *pins // Each attempt has its own, so that it sees which blocks have been quarantined.
 	analyze bool
 
+	bypassed    atomic.Bool                   // See read.onBypass.
 	planOnly    bool                          // The plan will not be executed, so nothing is prefetched.
 	projections map[*plan.Scan]*projectedScan // Not modified once the plan is executed.
 
@@ -236,8 +239,28 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 	if o.lessons.has(needsRaw, sc.Selector()) {
 		r.mode = rawOnly
 	}
+	// The last few hours have hardly any copies, and alerts should not wait for the bucket.
+	stores := o.q.stores
+	isRecent := stores.ingestersCover(r.start) && r.start > stores.now().Add(-unsettledRange).UnixMilli()
+	if (sc.BesideProjections || !isRecent) && !o.lessons.has(needsIngesters, "") {
+		r.onBypass = func() { o.bypassed.Store(true) }
+	}
 	r.tenant, err = tenant.FromContext(ctx)
 	return r, err
+}
+
+// unsettledRange is about how long it can take until a sample is in the disposable copies of its base range.
+const unsettledRange = 6 * time.Hour
+
+// learnFromBypass makes the next attempt prefer the ingesters if this one may have failed because it did not.
+func (o *scanOpener) learnFromBypass(err error) {
+	if err == nil || !o.bypassed.Load() {
+		return
+	}
+	kind := series.KindOf(err)
+	if kind == series.Unavailable || kind == series.Corrupt || errors.Is(err, context.DeadlineExceeded) {
+		o.lessons.add(lesson{kind: needsIngesters})
+	}
 }
 
 // noteFallback explains that Prometheus' engine reads the series instead.

@@ -88,7 +88,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	pieces, notByTime := s.cutByTime(q, all, n)
 	if len(pieces) < n {
 		bySeries, notBySeries := s.cutBySeries(q, root, work, n)
-		if len(bySeries) > len(pieces) && q.usesProjections(planCtx) { // They save more than other queriers would.
+		if len(bySeries) > len(pieces) && q.projectsDays(planCtx) { // They save more than other queriers would.
 			bySeries, notBySeries = nil, "shards are not evaluated on projections"
 		}
 		if len(bySeries) > len(pieces) {

@@ -107,6 +107,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	}
 	base := *l.Version
 	base.Retired, base.Garbage = nil, nil
+	base.Blocks = slices.DeleteFunc(slices.Clone(base.Blocks), isDisposable)
 	base.CopyOf = block.CommitRef{Epoch: base.Epoch, Number: base.Number, ID: base.ID}
 	base.Operations = slices.DeleteFunc(slices.Clone(base.Operations), func(op catalog.Operation) bool {
 		return op.Kind == catalog.KindOrphans

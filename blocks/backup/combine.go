@@ -16,6 +16,8 @@ type blocks []*block.Manifest
 
 func liveBlocks(l catalog.Listing) blocks { return slices.Concat(l.Raw, l.Downsampled) }
 
+func isDisposable(ref catalog.Ref) bool { return block.IsDisposable(ref.Manifest) }
+
 func (b blocks) where(keep func(*block.Manifest) bool) blocks {
 	return slices.DeleteFunc(slices.Clone(b), func(m *block.Manifest) bool { return !keep(m) })
 }

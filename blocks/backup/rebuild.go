@@ -376,6 +376,7 @@ func examine(
 		case isCorrupt(err) && !errors.Is(err, block.ErrUnsupportedVersion):
 		case err != nil:
 			return u, err
+		case m.Disposable:
 		case only != nil && !slices.ContainsFunc(m.Objects(tenant), isWanted):
 		case !slices.ContainsFunc(m.Objects(tenant), isGarbage) && backfillOf(v, m).State != block.TombstoneCanceled:
 			candidates = append(candidates, m.SplitDays()...)

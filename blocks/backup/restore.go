@@ -555,7 +555,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 // factsOf returns all that the restore of a day depends on.
 func factsOf(v *catalog.Version, day block.TimeRange) (facts []any) {
 	for _, ref := range v.Blocks {
-		if day.Overlaps(ref.TimeRange()) {
+		if day.Overlaps(ref.TimeRange()) && !isDisposable(ref) {
 			facts = append(facts, ref)
 		}
 	}

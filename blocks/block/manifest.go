@@ -24,10 +24,17 @@ import (
 // may be the only copy of its data, so future releases must continue to read this version.
 const Version = 1
 
+// DisposableVersion is that of disposable blocks. Their format is the same, but a release that does not know them must
+// refuse them, or it would take them for received samples.
+const DisposableVersion = 2
+
 // Manifest describes a block. It is uploaded after the block's files and is immutable: backfill, retention and
 // compaction write new blocks that replace old ones in the catalog.
 type Manifest struct {
 	Version int `json:"version,omitzero"`
+	// Disposable marks a copy of a base range that only speeds up queries until its day is compacted; see
+	// catalog.Listing.Disposable. The manifest's name says so too, in case the manifest is lost.
+	Disposable bool `json:"disposable,omitempty"`
 	// ID is set when the block is published, so that no two manifests have the same name.
 	ID ulid.ULID `json:"id,omitzero"`
 	// After is the last commit of the catalog that the publisher had seen. A log without it has been rolled back.
@@ -200,6 +207,9 @@ func (m *Manifest) Bytes() (sum int64) {
 
 // Encode returns the manifest's JSON and sets its object name, which includes a hash of that JSON.
 func (m *Manifest) Encode(tenant string) ([]byte, error) {
+	if m.Disposable {
+		m.Version = DisposableVersion
+	}
 	data, err := json.Marshal(m)
 	if err != nil {
 		return nil, err
@@ -210,6 +220,9 @@ func (m *Manifest) Encode(tenant string) ([]byte, error) {
 	}
 	if len(m.Days) > 0 {
 		name += monthTag
+	}
+	if m.Disposable {
+		name += disposableTag
 	}
 	m.name = path.Join(TenantPrefix(tenant), dir, name+hashSuffix(data))
 	return data, nil
@@ -227,15 +240,19 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 			name, len(data))
 	}
 	m := &Manifest{name: name}
+	supported := Version
+	if IsDisposable(name) {
+		supported = DisposableVersion
+	}
 	err := json.Unmarshal(data, m)
 	if err != nil { // In another version, the other fields may have different types.
 		var header struct{ Version int }
 		_ = json.Unmarshal(data, &header)
-		m.Version = cmp.Or(header.Version, Version)
+		m.Version = cmp.Or(header.Version, supported)
 	}
 	switch {
-	case m.Version != Version:
-		err = fmt.Errorf("%w %d: this release reads version %d, upgrade Varve", ErrUnsupportedVersion, m.Version, Version)
+	case m.Version != supported:
+		err = fmt.Errorf("%w %d: this release reads version %d, upgrade Varve", ErrUnsupportedVersion, m.Version, supported)
 	case err == nil:
 		err = m.validate()
 	}
@@ -248,6 +265,9 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 // validate checks a decoded manifest. Its hash proves only that it is intact, so it may still name another tenant's
 // files, which queries would read and the compactor would delete.
 func (m *Manifest) validate() error {
+	if m.Disposable != IsDisposable(m.name) {
+		return errors.New("its name and its content disagree on whether it is disposable")
+	}
 	if slices.Contains(m.Days, nil) {
 		return errors.New("a day is null")
 	}
@@ -279,7 +299,9 @@ func (m *Manifest) validate() error {
 
 // CorruptManifest returns a placeholder for a block, or a day of a monthly one, whose manifest is unreadable.
 func CorruptManifest(name string, tr TimeRange, resolution int64, err error) *Manifest {
-	return &Manifest{From: tr.From, To: tr.To, Resolution: resolution, name: name, err: err}
+	return &Manifest{
+		From: tr.From, To: tr.To, Resolution: resolution, Disposable: IsDisposable(name), name: name, err: err,
+	}
 }
 
 // Sort orders blocks by start time, with the preferred block first among those that start together. It is stable.

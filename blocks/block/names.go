@@ -35,6 +35,12 @@ func IsManifest(name string) bool {
 	return path.Dir(path.Clean(tenantPrefix)) == RootPrefix && (dir == RawDir || dir == DownsampledDir)
 }
 
+// disposableTag appears in the name of the manifest of a disposable block.
+const disposableTag = "-disposable"
+
+// IsDisposable reports whether the named manifest is that of a disposable block.
+func IsDisposable(name string) bool { return strings.Contains(path.Base(name), disposableTag) }
+
 // FileDirPrefix begins the name of every file of a block, relative to TenantPrefix; see Manifest.FileDir.
 const FileDirPrefix = "resolution="
 
@@ -64,6 +70,8 @@ func (m *Manifest) FileDir(table, typeName string, replicaLabels []string) strin
 		resolution = res.Name
 	}
 	switch {
+	case m.Disposable:
+		table = "disposable_" + table
 	case m.To-m.From < 24*time.Hour.Milliseconds():
 		table = "uncompacted_" + table
 	case m.HasHAReplicas(replicaLabels):

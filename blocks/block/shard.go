@@ -23,7 +23,7 @@ type Shard struct {
 	// HA replicas. It may have had another writer, such as a rule, so the day's samples must stay as they were received.
 	MixedMetrics []string `json:"mixed_metrics,omitempty"`
 	SeriesTable  File     `json:"series_table,omitzero"`
-	// Projection is the shard's projection, which only a daily 5m block may have; see encoding.Projection. It has all
+	// Projection is the shard's projection, which only a 5m block may have; see encoding.Projection. It has all
 	// that the shard has of the metrics that it lists, which may be nothing. In a partial block, that includes metrics
 	// without aggregates.
 	Projection File `json:"projection,omitzero"`

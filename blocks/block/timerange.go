@@ -30,6 +30,9 @@ func (r Ranges) Base(t int64) TimeRange { return alignedRange(t, int64(r)) }
 // Day returns the range of the daily block that contains t.
 func (r Ranges) Day(t int64) TimeRange { return alignedRange(t, baseRangesPerDay*int64(r)) }
 
+// IsPeriod reports whether tr is a base range or a day.
+func (r Ranges) IsPeriod(tr TimeRange) bool { return tr == r.Base(tr.From) || tr == r.Day(tr.From) }
+
 // Days returns the ranges of the daily blocks that overlap tr.
 func (r Ranges) Days(tr TimeRange) (days []TimeRange) {
 	for from := tr.From; from < tr.To; from = r.Day(from).To {

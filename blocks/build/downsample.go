@@ -30,6 +30,15 @@ func PlanLike(b Block, earlier *block.Manifest) *Plan {
 	return planDownsample(b, res, slices.DeleteFunc(b.MetricNames(), earlier.HasMetric), nil)
 }
 
+// PlanProjection plans a disposable 5m block that has a projection of a base range, but no aggregates.
+func PlanProjection(b Block) *Plan {
+	res, _ := downsample.ByWidth(encoding.InstantInterval)
+	p := planDownsample(b, res, b.MetricNames(), nil)
+	p.header.Disposable = true
+	p.header.OmittedBytes = 1 // Any size makes the block partial, and nothing will complete it.
+	return p
+}
+
 // planDownsample plans a block that has no aggregates of the given sorted metrics.
 func planDownsample(b Block, res downsample.Resolution, omitted []string, previous []*block.Manifest) *Plan {
 	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{

@@ -16,17 +16,26 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
-// The projection of a day is derived from its 5m aggregates as they are written, whether those are new or copied. The
+// The projection of a period is derived from its 5m aggregates as they are written, whether those are new or copied. The
 // last sample of an interval is what an instant selector returns at its end. See docs/design/projections.md.
 
-// minProjectedSeries is the number of series in a day from which a metric is projected. A sharded block projects all
-// of its metrics, because its shards are written independently and must agree.
-const minProjectedSeries = 1000
+// minProjectedSeries returns the number of series in a period from which a metric is projected. A sharded block
+// projects all of its metrics, because its shards are written independently and must agree.
+func minProjectedSeries(tr block.TimeRange) int {
+	if tr == block.UTCDays.Base(tr.From) {
+		return 250 // As pods come and go, the same fleet has several times as many series in a day.
+	}
+	return 1000
+}
 
 // isProjected reports whether the block with the given header may get a projection.
 func isProjected(m *block.Manifest, shards, labelSets int) bool {
-	return m.Resolution == encoding.InstantInterval && m.TimeRange() == block.UTCDays.Day(m.From) &&
-		(shards > 1 || labelSets >= minProjectedSeries)
+	return m.Resolution == encoding.InstantInterval && IsWorthProjecting(m.TimeRange(), shards, labelSets)
+}
+
+// IsWorthProjecting reports whether a period of the given size may have a metric that gets a projection.
+func IsWorthProjecting(tr block.TimeRange, shards, labelSets int) bool {
+	return block.UTCDays.IsPeriod(tr) && (shards > 1 || labelSets >= minProjectedSeries(tr))
 }
 
 // floatMetrics returns the sorted names of the metrics that have no native histograms in any of the blocks.
@@ -43,7 +52,7 @@ func floatMetrics(blocks ...Block) (names []string) {
 type projector struct {
 	*file
 	encoder   *encoding.ProjectionWriter
-	from      int64 // Start of the day, in Unix ms.
+	from      int64 // Start of the block, in Unix ms.
 	minSeries int
 	aliased   []string // The metrics to which minSeries does not apply; sorted.
 	series    int      // Of the current metric.
@@ -62,7 +71,7 @@ func (w *writer) beginProjection(metrics []string) error {
 	f.metrics = slices.Clone(metrics)
 	w.projector = &projector{file: f, encoder: encoding.NewProjectionWriter(f), from: w.manifest.From}
 	if w.out.shard.Count == 1 {
-		w.projector.minSeries = minProjectedSeries
+		w.projector.minSeries = minProjectedSeries(w.manifest.TimeRange())
 		w.projector.aliased = aliasedMetrics(metrics)
 	}
 	return nil

@@ -48,6 +48,8 @@ type Input struct {
 	// the names of the files; see block.Manifest.FileDir.
 	TenantReplicaLabels []string
 	Now                 int64 // Unix milliseconds.
+	// Disposable makes the block a copy that never takes the place of Blocks; see block.Manifest.
+	Disposable bool
 	// MinShards divides even a small block into shards, for tests.
 	MinShards int
 
@@ -94,12 +96,16 @@ func Write(ctx context.Context, out Output, in Input) (*block.Manifest, error) {
 // megabytes of samples.
 func PlanRaw(in Input) *Plan {
 	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
-	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
+	isAdjacent := func(b Block) bool {
+		return !b.TimeRange().Overlaps(m.TimeRange()) || (in.Disposable && !b.MayHaveSamples(m.TimeRange()))
+	}
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
 	// Applied tombstones count as sources, but do not add them when first deduplicating a block. With more sources than
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
-	inherit(m, overlapping, len(in.ReplicaLabels) == 0 || slices.ContainsFunc(overlapping, isDeduplicated))
+	isCopy := in.Disposable || (len(in.ReplicaLabels) > 0 && !slices.ContainsFunc(overlapping, isDeduplicated))
+	inherit(m, overlapping, !isCopy)
+	m.Disposable = in.Disposable
 	m.OpeningSources = openingSources(m, in)
 	if len(in.ReplicaLabels) > 0 {
 		m.NextSources = sourcesAt(in.Blocks, in.To)
@@ -115,7 +121,7 @@ func PlanRaw(in Input) *Plan {
 
 // openingSources returns block.Manifest.OpeningSources for m, which has its sources.
 func openingSources(m *block.Manifest, in Input) []ulid.ULID {
-	opening := sourcesAt(in.Blocks, in.From)
+	opening := slices.DeleteFunc(sourcesAt(in.Blocks, in.From), func(id ulid.ULID) bool { return !m.HasSource(id) })
 	startsEarly := func(b tsdb.BlockReader) bool { return b.Meta().MinTime < block.HourFrom(in.From).To }
 	if slices.ContainsFunc(in.TSDBBlocks, startsEarly) {
 		opening = sortedIDs(append(opening, in.Sources...))

@@ -23,9 +23,12 @@ const maxConcurrentReads = 512
 // Monthly blocks are split into days, and the tombstones are attached.
 type Listing struct {
 	Version          *Version
-	Raw, Downsampled []*block.Manifest // The live blocks.
-	Retired          []*block.Manifest
-	Tombstones       []*block.Tombstone // The active ones, followed by those of replacements.
+	Raw, Downsampled []*block.Manifest // The live blocks, except the disposable ones.
+	// Disposable are the live copies of base ranges. They are listed apart, so that nothing mistakes them for data: they
+	// never replace a received block, feed a merge, prove an upload or enter a backup, and losing one loses nothing.
+	Disposable []*block.Manifest
+	Retired    []*block.Manifest
+	Tombstones []*block.Tombstone // The active ones, followed by those of replacements.
 	// RawDamage and DownsampledDamage are series.Corrupt errors or nil. The lists are complete nevertheless: a missing or
 	// corrupt manifest is read from its backup, or else appears as a placeholder with a non-nil Err.
 	RawDamage, DownsampledDamage error
@@ -81,6 +84,8 @@ func loadRange(
 		case m == nil: // See err.
 		case !live[ref]:
 			l.Retired = append(l.Retired, m)
+		case m.Disposable:
+			l.Disposable = append(l.Disposable, m)
 		case ref.Resolution == 0:
 			l.Raw = append(l.Raw, m)
 		default:
@@ -93,6 +98,7 @@ func loadRange(
 	}
 	block.Sort(l.Raw)
 	block.Sort(l.Downsampled)
+	block.Sort(l.Disposable)
 	block.Sort(l.Retired)
 	return l.WithTombstones(l.Tombstones), err
 }
@@ -152,7 +158,9 @@ func damageOf(blocks []*block.Manifest) error {
 }
 
 // All returns the live blocks, followed by the retired ones.
-func (l Listing) All() []*block.Manifest { return slices.Concat(l.Raw, l.Downsampled, l.Retired) }
+func (l Listing) All() []*block.Manifest {
+	return slices.Concat(l.Raw, l.Downsampled, l.Disposable, l.Retired)
+}
 
 // CheckVersion returns an error if a newer release has written any of the blocks. The tenant must then not be modified.
 func (l Listing) CheckVersion() error {
@@ -166,6 +174,7 @@ func (l Listing) CheckVersion() error {
 func (l Listing) WithTombstones(tombstones []*block.Tombstone) Listing {
 	l.Raw = block.AttachTombstones(l.Raw, tombstones)
 	l.Downsampled = block.AttachTombstones(l.Downsampled, tombstones)
+	l.Disposable = block.AttachTombstones(l.Disposable, tombstones)
 	l.Retired = block.AttachTombstones(l.Retired, tombstones)
 	return l
 }

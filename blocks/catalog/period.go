@@ -33,6 +33,9 @@ type Period struct {
 	// Unrecoverable are the corrupt downsampled blocks that are the only copy of some series. Nothing may replace them,
 	// so that an operator can restore them.
 	Unrecoverable []*block.Manifest
+	// Ranges are the base ranges that have disposable copies, sorted, if the period is a day only because some block
+	// spans it. That happens today after an import or a backfill. Queries read these ranges in place of the day.
+	Ranges []*Period
 
 	replicaLabels []string
 	blocks        []*block.Manifest // All that the state was decided from.
@@ -95,8 +98,40 @@ func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest, follo
 			}
 		}
 	}
+
+	for _, m := range ps.listing.Disposable {
+		if m.TimeRange() == tr && ps.isIntact(m) {
+			p.offerCopy(m)
+		}
+	}
 	return p
 }
+
+// offerCopy makes a disposable block a part, if it is current and that part is absent. Such a block has no other state,
+// so no decision about data can rest on it.
+func (p *Period) offerCopy(m *block.Manifest) {
+	if !p.CanBeCopied() || p.stateOf(m) != Current {
+		return
+	}
+	if p.lacksSamplesOf(m) { // A restore or a rebuild has taken them away.
+		return
+	}
+	part := &p.Deduplicated
+	if m.Resolution > 0 {
+		part = &p.Aggregates[0].Part
+	}
+	if part.State == Absent {
+		*part = Part{Current, m}
+	}
+}
+
+// CanBeCopied reports whether the received blocks have all samples as they arrived, which disposable copies assume.
+func (p *Period) CanBeCopied() bool {
+	return p.HasAllRawSamples() && len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, hasLostReplicas)
+}
+
+// AcceptsCopies reports whether queries would read disposable copies of the base ranges of a day.
+func (p *Period) AcceptsCopies() bool { return p.NeedsCompaction() && p.HasAllRawSamples() }
 
 // bestPart chooses among the blocks of one resolution.
 func (p *Period) bestPart(intact, corrupt []*block.Manifest) Part {
@@ -125,7 +160,7 @@ func (p *Period) stateOf(m *block.Manifest) State {
 	return Current
 }
 
-// lacksSamplesOf reports whether a corrupt raw block may have samples that are not in Received.
+// lacksSamplesOf reports whether a block may have samples that are not in Received.
 func (p *Period) lacksSamplesOf(m *block.Manifest) bool {
 	received := block.Overlapping(p.Received, m.From, m.To)
 	isMissing := func(id ulid.ULID) bool {

@@ -83,6 +83,9 @@ func (p *Period) hasMetrics(m *block.Manifest, r Read) bool {
 	if !slices.ContainsFunc(r.Selectors, m.MayContain) {
 		return false
 	}
+	if m.Disposable && r.Projected == "" { // It has no aggregates.
+		return false
+	}
 	omits := func(matchers []*labels.Matcher) bool { return m.Omits(p.Raw(), matchers) }
 	return m.Projects(r.Projected) || !slices.ContainsFunc(r.Selectors, omits)
 }

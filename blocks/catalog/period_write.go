@@ -117,7 +117,10 @@ func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
 func (p *Period) DispensableReplicas() *block.Manifest {
 	received := p.Merged()
 	hasCopy := received != nil && p.Deduplicated.State == Current && p.Deduplicated.Block != received
-	if !hasCopy || hasLostReplicas(received) || len(p.Deduplicated.Block.MixedMetrics) > 0 {
+	if !hasCopy || p.Deduplicated.Block.Disposable {
+		return nil
+	}
+	if hasLostReplicas(received) || len(p.Deduplicated.Block.MixedMetrics) > 0 {
 		return nil
 	}
 	// Without the replicas, nothing would show anymore that the aggregates predate a change to Next.

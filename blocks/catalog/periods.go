@@ -52,7 +52,7 @@ func (ps *Periods) spares() []*block.Manifest {
 			unknownAggregates := m.Err() != nil && m.Resolution > 0 && m.TimeRange() == spare.TimeRange()
 			return m.Resolution == spare.Resolution && (m.Supersedes(spare) || unknownAggregates)
 		}
-		return spare.Err() == nil && slices.ContainsFunc(corrupt, hasReplaced)
+		return spare.Err() == nil && !spare.Disposable && slices.ContainsFunc(corrupt, hasReplaced)
 	})
 }
 
@@ -67,8 +67,21 @@ func (ps *Periods) with(blocks []*block.Manifest, replicaLabels []string) *Perio
 	slices.Reverse(next.all)
 	for _, p := range next.all {
 		next.raw = append(next.raw, p.Raw()...)
+		p.Ranges = next.copiedRanges(p)
 	}
 	return next
+}
+
+// copiedRanges returns Period.Ranges.
+func (ps *Periods) copiedRanges(day *Period) (ranges []*Period) {
+	for _, m := range block.Overlapping(ps.listing.Disposable, day.From, day.To) {
+		isListed := len(ranges) > 0 && ranges[len(ranges)-1].To > m.From
+		isShorter := m.To-m.From < day.To-day.From
+		if isShorter && !isListed && day.AcceptsCopies() {
+			ranges = append(ranges, ps.At(m.TimeRange()))
+		}
+	}
+	return ranges
 }
 
 // groupNested divides sorted blocks into periods. The ranges of blocks are nested or disjoint, and the longest sorts
@@ -132,7 +145,9 @@ func (ps *Periods) At(tr block.TimeRange) *Period {
 	if found := ps.Overlapping(block.TimeRange{From: tr.To, To: tr.To + 1}); len(found) > 0 {
 		following = found[0]
 	}
-	return ps.newPeriod(tr, block.Overlapping(blocks, tr.From, tr.To), following)
+	// A base range of a day has the day's raw blocks that reach into it, but none of its aggregates.
+	belongs := func(m *block.Manifest) bool { return m.Resolution == 0 && m.MayHaveSamples(tr) }
+	return ps.newPeriod(tr, where(block.Overlapping(blocks, tr.From, tr.To), belongs), following)
 }
 
 // Of returns the period that a block belongs to.
@@ -174,11 +189,23 @@ func (ps *Periods) Downsampled() []*block.Manifest {
 	return where(ps.Intact(), func(m *block.Manifest) bool { return m.Resolution > 0 })
 }
 
-// Redundant returns the live blocks whose samples other live blocks have.
-func (ps *Periods) Redundant() []*block.Manifest { return ps.redundantWith(nil) }
+// Redundant returns the live blocks whose samples other live blocks have, and the disposable ones that are of no use.
+func (ps *Periods) Redundant() []*block.Manifest {
+	var used []*block.Manifest
+	for _, p := range ps.all {
+		used = append(used, p.Current()...)
+		for _, r := range p.Ranges {
+			used = append(used, r.Current()...)
+		}
+	}
+	return slices.Concat(ps.redundantWith(nil), without(ps.listing.Disposable, used))
+}
 
 // ReplacedBy returns the live blocks that a new block makes redundant.
 func (ps *Periods) ReplacedBy(m *block.Manifest) []*block.Manifest {
+	if m.Disposable {
+		return nil
+	}
 	days := m.SplitDays()
 	return where(ps.redundantWith(days), func(old *block.Manifest) bool {
 		replaces := func(day *block.Manifest) bool { return day.Resolution == old.Resolution && day.Supersedes(old) }

@@ -53,8 +53,8 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 	if len(replicaLabels) > 0 {
 		candidates = nil
 		for _, period := range periods.Overlapping(tr) {
-			if period.Deduplicated.State == catalog.Current {
-				candidates = append(candidates, period.Deduplicated.Block)
+			if m := period.Deduplicated.Block; m != nil && !m.Disposable {
+				candidates = append(candidates, m)
 			}
 		}
 	}

@@ -79,6 +79,7 @@ func (inv *Inventory) blocksAt(resolution string) (blocks []*block.Manifest) {
 // Values of Block.State.
 const (
 	stateLive        = "live"
+	stateDisposable  = "disposable"
 	stateRetired     = "retired"
 	stateCorrupt     = "corrupt"
 	stateUnsupported = "unsupported"
@@ -89,6 +90,9 @@ func (inv *Inventory) states() map[string]string {
 	states := map[string]string{}
 	for _, m := range inv.listing.Retired {
 		states[m.Name()] = stateRetired
+	}
+	for _, m := range inv.listing.Disposable {
+		states[m.Name()] = stateDisposable
 	}
 	for _, m := range inv.allBlocks {
 		switch {

@@ -52,7 +52,7 @@ type Block struct {
 	BytesPerSample float64 `json:"bytes_per_sample" column:"B/SAMPLE"`
 	// HAReplicas is "none", "separate", "deduplicated", or "-" if unknown.
 	HAReplicas string `json:"ha_replicas" column:"HA REPLICAS"`
-	State      string `json:"state" column:"STATE"` // "live", "retired" or "corrupt".
+	State      string `json:"state" column:"STATE"` // "live", "disposable", "retired" or "corrupt".
 }
 
 // Blocks returns a row for each block, sorted by start time. replicaLabels are the tenant's HA replica labels.

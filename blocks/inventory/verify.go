@@ -38,6 +38,9 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 	for i, m := range inv.Manifests {
 		v.Progress.Show(fmt.Sprintf("%s: %d of %d blocks, %s; reading %s", tenant, i, len(inv.Manifests),
 			cliutil.Bytes(v.Bytes), cliutil.Day(m.From)))
+		if m.Disposable { // Queries do without a damaged one, and it is gone within a day.
+			continue
+		}
 		if m.Damage != nil {
 			corrupt = append(corrupt, Corruption{tenant, cliutil.Time(m.From), m.Name(), m.Damage.Error()})
 		}

@@ -191,7 +191,7 @@ func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instant
 	slices.Sort(pages)
 	pages = slices.Compact(pages)
 	all := r.newRound(ctx, req.Tenant)
-	if r.prefetches() && req.Next != nil && slices.Contains(instants, encoding.LastInstant) {
+	if r.prefetches() && req.Next != nil && slices.Contains(instants, req.lastInstant()) {
 		all.group.Go(func() error { return r.prefetchMidnight(ctx, req, all) })
 	}
 	err := r.eachProjection(ctx, req.Tenant, req.Day, req.Metric, func(_ int, s *projectedShard) error {

@@ -21,8 +21,13 @@ type VectorRequest struct {
 	Tenant, Metric string
 	Selectors      [][]*labels.Matcher // A series must satisfy one of them.
 	// Day must project the metric or lack it, and no tombstone may mask the selected series. Next is the following day. It
-	// is needed only for encoding.LastInstant, on which its samples at exactly midnight have the last word.
+	// is needed only for the last instant, on which its samples at exactly midnight have the last word.
 	Day, Next *block.Manifest
+}
+
+// lastInstant returns the number of the instant at the end of the block.
+func (req *VectorRequest) lastInstant() int {
+	return int((req.Day.To - req.Day.From) / encoding.InstantInterval)
 }
 
 // Vectors reads the values of the selected series, one instant at a time. It numbers the series from 0 to Len()-1. A
@@ -145,7 +150,7 @@ func (v *Vectors) SelectionSize() int {
 	return size
 }
 
-// Append appends the series that have a value at an instant from 1 to encoding.LastInstant, and their values. It is
+// Append appends the series that have a value at an instant from 1 to the last, and their values. It is
 // fastest if the instants of one encoding.InstantPage follow each other.
 func (v *Vectors) Append(instant int, series []uint32, values []float64) (_ []uint32, _ []float64, err error) {
 	start := len(series)
@@ -154,7 +159,7 @@ func (v *Vectors) Append(instant int, series []uint32, values []float64) (_ []ui
 			return nil, nil, err
 		}
 	}
-	if instant < encoding.LastInstant || v.superseded == nil {
+	if instant < v.req.lastInstant() || v.superseded == nil {
 		return series, values, nil
 	}
 	identities, err := v.Identities()

@@ -16,12 +16,17 @@ import (
 // Periods returns the periods that overlap [mint, maxt] (Unix ms), and that the request might read from one block.
 func (req *Request) Periods(all *catalog.Periods, mint, maxt int64) (periods []*catalog.Period) {
 	isAllowed := func(m *block.Manifest) bool { return m.Resolution <= req.MaxResolution }
-	for _, p := range all.Overlapping(block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}) {
-		if slices.ContainsFunc(p.Derived(), isAllowed) {
+	tr := block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}
+	for _, p := range all.Overlapping(tr) {
+		if len(p.Ranges) > 0 {
+			periods = append(periods, p.Ranges...)
+		} else {
 			periods = append(periods, p)
 		}
 	}
-	return periods
+	return slices.DeleteFunc(periods, func(p *catalog.Period) bool {
+		return !p.Overlaps(tr) || !slices.ContainsFunc(p.Derived(), isAllowed)
+	})
 }
 
 // candidates holds the blocks that can answer the scan in a period.

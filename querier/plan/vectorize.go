@@ -295,7 +295,7 @@ func (req *Request) Projection(p *catalog.Period) *block.Manifest {
 		return nil
 	}
 	m := c.Downsampled[0]
-	if m.Resolution != encoding.InstantInterval || p.TimeRange != block.UTCDays.Day(p.From) {
+	if m.Resolution != encoding.InstantInterval || !block.UTCDays.IsPeriod(p.TimeRange) {
 		return nil
 	}
 	if m.HasMetric(req.Metric) && !m.Projects(req.Metric) {
