@@ -69,7 +69,7 @@ func (s scan) narrow(m *labels.Matcher) scan {
 // keeps only one of the two names tells them apart, and gets that label as it is stored.
 func (s scan) acrossRenames(kept *schema) scan {
 	isDCGM := func(input rules.Selector) bool { return alias.IsDCGM(input[0].Value) }
-	if !slices.ContainsFunc(s.inputs, isDCGM) {
+	if !slices.ContainsFunc(s.inputs, isDCGM) || s.joinsOperands() {
 		return s
 	}
 	for _, pair := range alias.RenamedLabels {
@@ -78,6 +78,12 @@ func (s scan) acrossRenames(kept *schema) scan {
 		}
 	}
 	return s
+}
+
+// joinsOperands reports whether expr matches vectors. Such a scan has always ended a series at a rename, and recomputing
+// the past must give the results that were recorded.
+func (s scan) joinsOperands() bool {
+	return len(s.inputs) > 1 || s.endsWithSeries || slices.Contains([]function{average, rate, stepIncrease}, s.function)
 }
 
 // expr returns the scan in PromQL, for steps that are interval milliseconds apart. Going through the query engine gives

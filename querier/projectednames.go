@@ -15,9 +15,9 @@ import (
 )
 
 // Projections hold stored series, and cannot merge them. While a fleet runs two versions of an exporter, they rarely
-// have to: on most days, each series has one metric name and one spelling of each label, and only needs renaming.
+// have to: in most periods, each series has one metric name and one spelling of each label, and only needs renaming.
 
-// projectedName is a name under which a day stores the metric of a scan.
+// projectedName is a name under which a period stores the metric of a scan.
 type projectedName struct {
 	alias.Alias
 	selectors [][]*labels.Matcher
@@ -34,44 +34,59 @@ func (n *projectedName) convert(values []float64) {
 	}
 }
 
-// request returns the request for the series that a day stores under one name.
-func (d *projectedDay) request(name *projectedName) scan.VectorRequest {
+// request returns the request for the series that a period stores under one name.
+func (d *projectedPeriod) request(name *projectedName) scan.VectorRequest {
 	req := d.VectorRequest
 	req.Metric = name.Name
 	req.Selectors = name.selectors
 	return req
 }
 
-func (d *projectedDay) metrics() (metrics []string) {
+func (d *projectedPeriod) metrics() (metrics []string) {
 	for _, name := range d.names {
 		metrics = append(metrics, name.Name)
 	}
 	return metrics
 }
 
-// findRenames sets d.hasRename and d.hasRenameAtEnd. next is the block after that of d, or nil.
-func (p *projectedScan) findRenames(ctx context.Context, d *projectedDay, next *block.Manifest) (err error) {
+// indexed returns a block whose data files have all series of the scan's metric, or nil. A projection will not do: it
+// omits a series that is stale at each instant, which can still hide samples of its alias.
+func (d *projectedPeriod) indexed() *block.Manifest {
+	if len(d.Block.OmittedAmong(d.metrics())) == 0 {
+		return d.Block
+	}
+	return d.state.Deduplicated.Block
+}
+
+// findRenames sets d.hasRename and d.hasRenameAtEnd. next follows d, or is nil.
+func (p *projectedScan) findRenames(ctx context.Context, d, next *projectedPeriod) (err error) {
 	if next != nil {
-		found, err := p.hasRenamedSeries(ctx, d, d.Day, next)
+		found, err := p.hasRenamedSeries(ctx, d, next)
 		d.hasRenameAtEnd = found || err != nil // The fault may be that of next alone.
 		if !d.hasRenameAtEnd {
 			return nil
 		}
 	}
-	d.hasRename, err = p.hasRenamedSeries(ctx, d, d.Day)
+	d.hasRename, err = p.hasRenamedSeries(ctx, d)
 	return err
 }
 
-// hasRenamedSeries reports whether the scan may see several of the series in the blocks as one.
-func (p *projectedScan) hasRenamedSeries(
-	ctx context.Context, d *projectedDay, blocks ...*block.Manifest,
-) (bool, error) {
+// hasRenamedSeries reports whether the scan may see several stored series as one. The periods must have the same names.
+func (p *projectedScan) hasRenamedSeries(ctx context.Context, periods ...*projectedPeriod) (bool, error) {
+	d := periods[0]
 	spellings := p.sel.read.Spellings
 	hasLabel := func(name string) bool {
-		return slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return block.Contains(m.Labels, name) })
+		return slices.ContainsFunc(periods, func(d *projectedPeriod) bool { return block.Contains(d.Block.Labels, name) })
 	}
 	if len(d.names) == 1 && !spellings.Merges(hasLabel) {
 		return false, nil
+	}
+	var blocks []*block.Manifest
+	for _, d := range periods {
+		blocks = append(blocks, d.indexed())
+	}
+	if slices.Contains(blocks, nil) {
+		return true, nil
 	}
 	return p.sel.stores.bucket.Reader().HasRenamedSeries(ctx, scan.RenameRequest{
 		Tenant: d.Tenant, Blocks: blocks, Metrics: d.metrics(), Renames: spellings.Normalization(),

@@ -14,7 +14,6 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
@@ -30,32 +29,32 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
-// A projection is used only for a day on which it is known to give the same result as the usual read. Any doubt or
-// failure leaves that day to the usual read, which also reports errors and outages. See docs/design/projections.md.
+// A projection is used only for a period in which it is known to give the same result as the usual read. Any doubt or
+// failure leaves that period to the usual read, which also reports errors and outages. See docs/design/projections.md.
 
 // projectedScan implements exec.Projection.
 type projectedScan struct {
 	sel      *selected // It has no series.
 	lessons  *lessons
-	planOnly bool            // See scanOpener.
-	days     []*projectedDay // Sorted by time.
-	omitted  []string        // Why other compacted days are not among them.
+	planOnly bool               // See scanOpener.
+	periods  []*projectedPeriod // Sorted by time.
+	omitted  []string           // Why other compacted periods are not among them.
 }
 
-// projectedDay is a day that a scan can read from a projection.
-type projectedDay struct {
+// projectedPeriod is a period that a scan can read from a projection.
+type projectedPeriod struct {
 	scan.VectorRequest // Without a metric and selectors; see request.
 
-	period *catalog.Period
+	state  *catalog.Period
 	names  []*projectedName
 	steps  plan.Period
 	labels []string // The sorted names of the stored labels that the selected series may have.
 
 	hasRename      bool // A series is stored under several names, which the scan must merge.
-	hasRenameAtEnd bool // The same, for this day and the next together.
+	hasRenameAtEnd bool // The same, for this period and the next together.
 }
 
-func (d *projectedDay) hasMetric() bool { return slices.ContainsFunc(d.metrics(), d.Day.Projects) }
+func (d *projectedPeriod) hasMetric() bool { return slices.ContainsFunc(d.metrics(), d.Block.Projects) }
 
 // vectorize returns a plan that reads projections where it can.
 func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node {
@@ -78,8 +77,8 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 			return nil, err.Error()
 		}
 		o.projections[sc] = p
-		for _, day := range p.days {
-			periods = append(periods, day.steps)
+		for _, period := range p.periods {
+			periods = append(periods, period.steps)
 		}
 		return periods, strings.Join(source.Union(p.omitted), "; ")
 	})
@@ -106,7 +105,7 @@ func (o *scanOpener) finishVectors(root *plan.Node, result *promql.Result) {
 	}
 }
 
-// findProjections returns the days that a scan can read from projections. Its error says why there are none, and is
+// findProjections returns the periods that a scan can read from projections. Its error says why there are none, and is
 // only for the explanation: the usual read reports what has failed.
 func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*projectedScan, error) {
 	r, err := o.newRead(ctx, sc)
@@ -115,22 +114,22 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 	}
 	p := &projectedScan{sel: o.q.stores.newSelected(ctx, r, merge.Needs{}), lessons: o.lessons, planOnly: o.planOnly}
 	defer p.sel.Close()
-	if err := p.chooseDays(); err != nil {
+	if err := p.choosePeriods(); err != nil {
 		return nil, err
 	}
 	if err := p.requireManySeries(); err != nil {
 		return nil, err
 	}
-	if err := p.keepCleanDays(); err != nil {
+	if err := p.keepCleanPeriods(); err != nil {
 		return nil, err
 	}
-	if err := p.inspectDays(); err != nil {
+	if err := p.inspectPeriods(); err != nil {
 		return nil, err
 	}
 	return p, p.assignSteps()
 }
 
-// projectsDays reports whether a query would read the projection of a day if it were evaluated by this querier alone.
+// projectsDays reports whether a query would read the projection of a period if it were evaluated by this querier alone.
 // Those of today's ranges save too little beside the last hours, which several queriers can share.
 func (q *query) projectsDays(ctx context.Context) bool {
 	parsed, err := q.parse() // Planning modifies the statement.
@@ -140,29 +139,29 @@ func (q *query) projectsDays(ctx context.Context) bool {
 	scans := q.newScanOpener(ctx, parsed, &lessons{}, false)
 	scans.planOnly = true
 	readsDay := func(sc *plan.Scan) bool {
-		return slices.ContainsFunc(scans.projections[sc].days, func(d *projectedDay) bool { return isDay(d.period) })
+		return slices.ContainsFunc(scans.projections[sc].periods, func(d *projectedPeriod) bool { return isDay(d.state) })
 	}
 	return slices.ContainsFunc(scans.vectorize(scans.ctx, q.plan(ctx, parsed)).ProjectedScans(), readsDay)
 }
 
-// keepDays keeps the days that satisfy keep, and returns an error with the given reason if there are none.
-func (p *projectedScan) keepDays(reason string, keep func(*projectedDay) bool) error {
-	before := len(p.days)
-	p.days = slices.DeleteFunc(p.days, func(d *projectedDay) bool { return !keep(d) })
-	if len(p.days) == 0 {
+// keepPeriods keeps the periods that satisfy keep, and returns an error with the given reason if there are none.
+func (p *projectedScan) keepPeriods(reason string, keep func(*projectedPeriod) bool) error {
+	before := len(p.periods)
+	p.periods = slices.DeleteFunc(p.periods, func(d *projectedPeriod) bool { return !keep(d) })
+	if len(p.periods) == 0 {
 		return errors.New(reason)
 	}
-	if len(p.days) < before {
+	if len(p.periods) < before {
 		p.omitted = append(p.omitted, reason)
 	}
 	return nil
 }
 
-// unreadableReason explains why days are not read from their projections.
+// unreadableReason explains why periods are not read from their projections.
 const unreadableReason = "the projections are unreadable"
 
-// chooseDays finds the days that have a projection of the metric, from their manifests.
-func (p *projectedScan) chooseDays() error {
+// choosePeriods finds the periods that have a projection of the metric, from their manifests.
+func (p *projectedScan) choosePeriods() error {
 	sel := p.sel
 	if err := sel.listBlocks(); err != nil {
 		return err
@@ -170,38 +169,38 @@ func (p *projectedScan) chooseDays() error {
 	if sel.keepsReplicas() {
 		return errors.New("the query keeps HA replicas separate")
 	}
-	days := sel.compactedPeriods()
-	if len(days) == 0 {
+	periods := sel.compactedPeriods()
+	if len(periods) == 0 {
 		return errors.New("the range has no compacted day or settled two-hour range")
 	}
-	for _, day := range days {
-		p.days = append(p.days, p.newDay(day))
+	for _, period := range periods {
+		p.periods = append(p.periods, p.newPeriod(period))
 	}
-	anyHasMetric := slices.ContainsFunc(p.days, func(d *projectedDay) bool { return d.Day != nil && d.hasMetric() })
-	isProjected := func(d *projectedDay) bool {
-		return anyHasMetric && d.Day != nil && restrictedBy(sel.ctx, d.Day.ReplicaLabels) == ""
+	anyHasMetric := slices.ContainsFunc(p.periods, func(d *projectedPeriod) bool { return d.Block != nil && d.hasMetric() })
+	isProjected := func(d *projectedPeriod) bool {
+		return anyHasMetric && d.Block != nil && restrictedBy(sel.ctx, d.Block.ReplicaLabels) == ""
 	}
-	if err := p.keepDays("no projection of "+sel.read.Metric+" is stored", isProjected); err != nil {
+	if err := p.keepPeriods("no projection of "+sel.read.Metric+" is stored", isProjected); err != nil {
 		return err
 	}
-	return p.keepDays(unreadableReason, func(d *projectedDay) bool {
-		return !p.lessons.has(unreadableProjection, d.Day.Name())
+	return p.keepPeriods(unreadableReason, func(d *projectedPeriod) bool {
+		return !p.lessons.has(unreadableProjection, d.Block.Name())
 	})
 }
 
-// newDay returns a day whose block is nil unless it projects the metric under each of its stored names.
-func (p *projectedScan) newDay(day *catalog.Period) *projectedDay {
+// newPeriod returns a period whose block is nil unless it projects the metric under each of its stored names.
+func (p *projectedScan) newPeriod(period *catalog.Period) *projectedPeriod {
 	r := &p.sel.read
-	d := &projectedDay{period: day, VectorRequest: scan.VectorRequest{Tenant: r.tenant}}
-	for _, stored := range plan.StoredAs(r.Metric, r.aliases, day) {
+	d := &projectedPeriod{state: period, VectorRequest: scan.VectorRequest{Tenant: r.tenant}}
+	for _, stored := range plan.StoredAs(r.Metric, r.aliases, period) {
 		req := p.sel.plan.WithMetric(stored.Name)
-		m := req.Projection(day)
-		isOtherBlock := d.Day != nil && m != d.Day
+		m := req.Projection(period)
+		isOtherBlock := d.Block != nil && m != d.Block
 		hasOtherLabelAliases := alias.IsDCGM(stored.Name) != alias.IsDCGM(r.Metric)
 		if m == nil || isOtherBlock || hasOtherLabelAliases {
-			return &projectedDay{}
+			return &projectedPeriod{}
 		}
-		d.Day = m
+		d.Block = m
 		d.names = append(d.names, &projectedName{Alias: stored, selectors: restrict(p.sel.ctx, req.Selectors())})
 	}
 	return d
@@ -211,10 +210,10 @@ func (p *projectedScan) newDay(day *catalog.Period) *projectedDay {
 // as a projection requires.
 const minSelectivity = 1.0 / 64
 
-// requireManySeries fails if the scan selects too few of the metric's series on its last day.
+// requireManySeries fails if the scan selects too few of the metric's series in its last period.
 func (p *projectedScan) requireManySeries() error {
-	last := p.days[0]
-	for _, d := range p.days {
+	last := p.periods[0]
+	for _, d := range p.periods {
 		if d.hasMetric() {
 			last = d
 		}
@@ -225,16 +224,16 @@ func (p *projectedScan) requireManySeries() error {
 			return errors.New("a selector matches too few series to gain from projections")
 		}
 	}
-	return nil // If the day is unreadable, inspectDays drops it.
+	return nil // If the period is unreadable, inspectPeriods drops it.
 }
 
-// keepCleanDays drops the days with samples in the ingesters, or with tombstones.
-func (p *projectedScan) keepCleanDays() error {
+// keepCleanPeriods drops the periods with samples in the ingesters, or with tombstones.
+func (p *projectedScan) keepCleanPeriods() error {
 	sel := p.sel
 	view := sel.view
 	// The ingesters have nothing to say about the other times, for which looking up their series would be expensive.
-	sel.read.start = max(sel.read.start, p.days[0].Day.From)
-	sel.read.end = min(sel.read.end, p.days[len(p.days)-1].Day.To-1)
+	sel.read.start = max(sel.read.start, p.periods[0].Block.From)
+	sel.read.end = min(sel.read.end, p.periods[len(p.periods)-1].Block.To-1)
 	probed, err := sel.scanRecent()
 	if err != nil {
 		return err
@@ -247,19 +246,19 @@ func (p *projectedScan) keepCleanDays() error {
 	}
 	sel.plan.Aliases = sel.read.aliases // A tombstone may name the metric as it is stored.
 	clean := sel.cleanPeriods(probed)
-	return p.keepDays("late samples or a tombstone have not been applied to the projections yet",
-		func(d *projectedDay) bool { return slices.Contains(clean, d.period) })
+	return p.keepPeriods("late samples or a tombstone have not been applied to the projections yet",
+		func(d *projectedPeriod) bool { return slices.Contains(clean, d.state) })
 }
 
-// maxConcurrentShards limits how many shards inspectDays fetches at a time.
+// maxConcurrentShards limits how many shards inspectPeriods fetches at a time.
 const maxConcurrentShards = 256
 
-// inspectDays fetches what the scan needs of each day, and drops the days that need the usual read.
-func (p *projectedScan) inspectDays() error {
+// inspectPeriods fetches what the scan needs of each period, and drops the periods that need the usual read.
+func (p *projectedScan) inspectPeriods() error {
 	ctx := p.sel.blockContext()
 	var group errgroup.Group
-	group.SetLimit(max(1, maxConcurrentShards/p.days[len(p.days)-1].Day.NumShards()))
-	for i, d := range p.days {
+	group.SetLimit(max(1, maxConcurrentShards/p.periods[len(p.periods)-1].Block.NumShards()))
+	for i, d := range p.periods {
 		group.Go(func() error {
 			labels, err := p.inspect(ctx, d, p.next(i))
 			if err != nil {
@@ -270,36 +269,41 @@ func (p *projectedScan) inspectDays() error {
 		})
 	}
 	_ = group.Wait() // It has no errors.
-	isReadable := func(d *projectedDay) bool { return d.labels != nil }
-	if err := p.keepDays(unreadableReason, isReadable); err != nil {
+	isReadable := func(d *projectedPeriod) bool { return d.labels != nil }
+	if err := p.keepPeriods(unreadableReason, isReadable); err != nil {
 		return err
 	}
-	hasNoRename := func(d *projectedDay) bool { return !d.hasRename }
-	if err := p.keepDays("a series is stored under several names", hasNoRename); err != nil {
+	hasNoRename := func(d *projectedPeriod) bool { return !d.hasRename }
+	if err := p.keepPeriods("a series is stored under several names", hasNoRename); err != nil {
 		return err
 	}
-	hasNoMetadata := func(d *projectedDay) bool { return !slices.ContainsFunc(d.labels, isTypeOrUnit) }
-	return p.keepDays("the series have a type or a unit", hasNoMetadata)
+	hasNoMetadata := func(d *projectedPeriod) bool { return !slices.ContainsFunc(d.labels, isTypeOrUnit) }
+	return p.keepPeriods("the series have a type or a unit", hasNoMetadata)
 }
 
-// next returns the block of the day after p.days[i], or nil unless that day is among them and has the metric under the
-// same names.
-func (p *projectedScan) next(i int) *block.Manifest {
-	if i+1 == len(p.days) || p.days[i+1].Day.From != p.days[i].Day.To ||
-		!slices.Equal(p.days[i+1].metrics(), p.days[i].metrics()) {
+// next returns the period after p.periods[i], or nil unless that is among them and has the metric under the same names.
+func (p *projectedScan) next(i int) *projectedPeriod {
+	if i+1 == len(p.periods) {
 		return nil
 	}
-	return p.days[i+1].Day
+	d := p.periods[i]
+	next := p.periods[i+1]
+	if next.Block.From != d.Block.To || !slices.Equal(next.metrics(), d.metrics()) {
+		return nil
+	}
+	return next
 }
 
-// inspect prefetches a day, finds its renames, and returns the names of its labels, including the metric name.
-func (p *projectedScan) inspect(ctx context.Context, d *projectedDay, next *block.Manifest) ([]string, error) {
+// inspect prefetches a period, finds its renames, and returns the names of its labels, including the metric name.
+func (p *projectedScan) inspect(ctx context.Context, d, next *projectedPeriod) ([]string, error) {
 	reader := p.sel.stores.bucket.Reader()
-	labels := slices.DeleteFunc(slices.Clone(d.Day.Labels), isTypeOrUnit)
+	labels := slices.DeleteFunc(slices.Clone(d.Block.Labels), isTypeOrUnit)
 	for _, name := range d.names {
 		if !p.planOnly {
 			req := d.request(name)
-			req.Next = next
+			if next != nil {
+				req.Next = next.Block
+			}
 			if err := reader.PrefetchVectors(ctx, req, p.instants(d), p.usedLabels(d)); err != nil {
 				return nil, err
 			}
@@ -322,7 +326,7 @@ func isTypeOrUnit(label string) bool {
 
 // typeAndUnitLabels returns those of the two that a selected series has. The manifest lists the labels of all metrics.
 func typeAndUnitLabels(ctx context.Context, reader *scan.Reader, req scan.VectorRequest) (found []string, _ error) {
-	if !slices.ContainsFunc(req.Day.Labels, isTypeOrUnit) {
+	if !slices.ContainsFunc(req.Block.Labels, isTypeOrUnit) {
 		return nil, nil
 	}
 	v, err := reader.Vectors(ctx, req)
@@ -342,9 +346,9 @@ func typeAndUnitLabels(ctx context.Context, reader *scan.Reader, req scan.Vector
 }
 
 // usedLabels returns the stored labels that the query is expected to look at.
-func (p *projectedScan) usedLabels(d *projectedDay) []string {
+func (p *projectedScan) usedLabels(d *projectedPeriod) []string {
 	if p.sel.read.UsedLabels.All {
-		return d.Day.Labels
+		return d.Block.Labels
 	}
 	names := p.sel.usedLabels()
 	for _, m := range slices.Concat(d.names[0].selectors...) {
@@ -361,47 +365,47 @@ func (p *projectedScan) stepsUntil(t int64) int {
 	return min(sc.Steps.Ceil(t+1+sc.Offset), sc.Steps.Len())
 }
 
-// instant returns the instant of a day that a step reads.
-func (p *projectedScan) instant(d *projectedDay, step int) int {
+// instant returns the instant of a period that a step reads.
+func (p *projectedScan) instant(d *projectedPeriod, step int) int {
 	sc := p.sel.read.Scan
-	return int((sc.Steps.At(step) - sc.Offset - d.Day.From) / encoding.InstantInterval)
+	return int((sc.Steps.At(step) - sc.Offset - d.Block.From) / encoding.InstantInterval)
 }
 
-func (p *projectedScan) instants(d *projectedDay) (instants []int) {
-	for step := p.stepsUntil(d.Day.From); step < p.stepsUntil(d.Day.To); step++ {
+func (p *projectedScan) instants(d *projectedPeriod) (instants []int) {
+	for step := p.stepsUntil(d.Block.From); step < p.stepsUntil(d.Block.To); step++ {
 		instants = append(instants, p.instant(d, step))
 	}
 	return instants
 }
 
-// assignSteps gives each day its steps. The step at 24:00 also needs the next day.
+// assignSteps gives each period its steps. The step at its end also needs the next one.
 func (p *projectedScan) assignSteps() error {
-	for i, d := range p.days {
-		d.steps = plan.Period{From: p.stepsUntil(d.Day.From), To: p.stepsUntil(d.Day.To - 1)}
-		if p.next(i) == nil || p.stepsUntil(d.Day.To) == d.steps.To {
+	for i, d := range p.periods {
+		d.steps = plan.Period{From: p.stepsUntil(d.Block.From), To: p.stepsUntil(d.Block.To - 1)}
+		if p.next(i) == nil || p.stepsUntil(d.Block.To) == d.steps.To {
 			continue
 		}
 		if !d.hasRenameAtEnd {
-			d.Next = p.next(i)
-			d.labels = source.Union(d.labels, p.days[i+1].labels)
+			d.Next = p.next(i).Block
+			d.labels = source.Union(d.labels, p.periods[i+1].labels)
 			d.steps.To++
 		}
 	}
-	p.days = slices.DeleteFunc(p.days, func(d *projectedDay) bool { return d.steps.From >= d.steps.To })
-	if len(p.days) == 0 {
+	p.periods = slices.DeleteFunc(p.periods, func(d *projectedPeriod) bool { return d.steps.From >= d.steps.To })
+	if len(p.periods) == 0 {
 		return errors.New("no step falls within a projected day")
 	}
 	return nil
 }
 
-// annotations returns those that the usual read would add for the scan's days.
+// annotations returns those that the usual read would add for the scan's periods.
 func (p *projectedScan) annotations() annotations.Annotations {
 	r, req := &p.sel.read, p.sel.plan
-	for _, d := range p.days {
-		req.Ranges = append(req.Ranges, scan.Range{TimeRange: d.Day.TimeRange(), Manifest: d.Day})
+	for _, d := range p.periods {
+		req.Ranges = append(req.Ranges, scan.Range{TimeRange: d.Block.TimeRange(), Manifest: d.Block})
 	}
 	annos := req.RetentionAnnotations(r.aliases)
-	for _, d := range p.days {
+	for _, d := range p.periods {
 		for _, name := range d.names {
 			if name.Name != r.Metric && name.hasValues.Load() {
 				annos.Add(alias.Annotation(r.Metric, name.Name))
@@ -411,12 +415,12 @@ func (p *projectedScan) annotations() annotations.Annotations {
 	return annos.Merge(p.sel.outage.report(r.start, r.end))
 }
 
-// noteUnreadable counts a failure to read a day, unless it is the query's own.
+// noteUnreadable counts a failure to read a period, unless it is the query's own.
 func (p *projectedScan) noteUnreadable(ctx context.Context, err error) {
 	if ctx.Err() == nil && !errors.Is(err, budget.ErrExceeded) {
 		p.sel.stores.metrics.unreadableProjections.Inc()
 	}
-	if series.KindOf(err) == series.Corrupt { // An outage is logged elsewhere, and would be logged for each day.
+	if series.KindOf(err) == series.Corrupt { // An outage is logged elsewhere, and would be logged for each period.
 		p.sel.stores.logger.Warn("reading a day without its projection", "tenant", p.sel.read.tenant, "err", err)
 	}
 }
@@ -431,8 +435,8 @@ func (e projectionError) Unwrap() error { return e.error }
 
 // MaxRows implements exec.Projection.
 func (p *projectedScan) MaxRows() (rows int) {
-	for _, d := range p.days {
-		rows = max(rows, d.Day.LabelSets)
+	for _, d := range p.periods {
+		rows = max(rows, d.Block.LabelSets)
 	}
 	return rows
 }
@@ -443,10 +447,10 @@ var vectorBuffers = sync.Pool{New: func() any { return new(vector.Vector) }}
 func (p *projectedScan) Open(
 	ctx context.Context, steps plan.Period, reserve func(int),
 ) (_ vector.Operand, done func(), _ error) {
-	d := p.days[sort.Search(len(p.days), func(i int) bool { return p.days[i].steps.To > steps.From })]
+	d := p.periods[sort.Search(len(p.periods), func(i int) bool { return p.periods[i].steps.To > steps.From })]
 	fail := func(err error) error {
 		p.noteUnreadable(ctx, err)
-		return projectionError{fmt.Errorf("read projection: %w", err), d.Day.Name()}
+		return projectionError{fmt.Errorf("read projection: %w", err), d.Block.Name()}
 	}
 	blockCtx, cancel := p.sel.newBlockContext(ctx)
 	context.AfterFunc(ctx, cancel)
@@ -495,10 +499,10 @@ func (p *projectedScan) Open(
 
 // table returns the labels of the series of v, under the scan's metric name. fail wraps the errors of reading them.
 func (p *projectedScan) table(
-	d *projectedDay, v *scan.Vectors, reserve func(int), fail func(error) error,
+	d *projectedPeriod, v *scan.Vectors, reserve func(int), fail func(error) error,
 ) *vector.Table {
 	names := plan.Subtract(d.labels, p.sel.read.ReplicaLabels)
-	t := &vector.Table{Len: v.Len(), Names: names, Reserve: reserve, Scheme: d.Day.Name()}
+	t := &vector.Table{Len: v.Len(), Names: names, Reserve: reserve, Scheme: d.Block.Name()}
 	t.Load = func(name string) vector.Column {
 		if name == model.MetricNameLabel {
 			return vector.Constant(p.sel.read.Metric)

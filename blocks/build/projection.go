@@ -96,7 +96,6 @@ func (p *projector) add(row uint32, kind encoding.Kind, columns [][]int64) {
 		return
 	}
 	p.series++
-	p.encoder.AddSeries(row) // One that is stale at each instant can still hide samples of its alias.
 	column := func(c encoding.Column) []int64 { return columns[slices.Index(kind.Columns(), c)] }
 	last, stale := column(encoding.Last), column(encoding.Stale)
 	for i, end := range column(encoding.Time) {

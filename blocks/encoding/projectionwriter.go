@@ -43,22 +43,16 @@ func NewProjectionWriter(out io.Writer) *ProjectionWriter {
 // Add adds the value that the series in a row of the series table has at an instant. Rows must not decrease within a
 // metric, and a series has at most one value per instant.
 func (w *ProjectionWriter) Add(row uint32, instant int, v float64) {
-	w.AddSeries(row)
+	if len(w.rows) == 0 || w.rows[len(w.rows)-1] != row {
+		if w.numValues >= w.MaxPartValues {
+			w.writePart()
+		}
+		w.rows = append(w.rows, row)
+	}
 	b := &w.instants[instant]
 	b.series = append(b.series, uint32(len(w.rows)-1))
 	b.values = append(b.values, v)
 	w.numValues++
-}
-
-// AddSeries lists a series, even if it gets no values.
-func (w *ProjectionWriter) AddSeries(row uint32) {
-	if len(w.rows) > 0 && w.rows[len(w.rows)-1] == row {
-		return
-	}
-	if w.numValues >= w.MaxPartValues {
-		w.writePart()
-	}
-	w.rows = append(w.rows, row)
 }
 
 // End stores the values that were added since the last End or Discard under a metric name.

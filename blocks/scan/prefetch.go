@@ -194,7 +194,7 @@ func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instant
 	if r.prefetches() && req.Next != nil && slices.Contains(instants, req.lastInstant()) {
 		all.group.Go(func() error { return r.prefetchMidnight(ctx, req, all) })
 	}
-	err := r.eachProjection(ctx, req.Tenant, req.Day, req.Metric, func(_ int, s *projectedShard) error {
+	err := r.eachProjection(ctx, req.Tenant, req.Block, req.Metric, func(_ int, s *projectedShard) error {
 		if !r.prefetches() {
 			return nil
 		}
@@ -214,7 +214,7 @@ func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instant
 	return err
 }
 
-// prefetchMidnight fetches the series tables that it takes to match the samples at the start of req.Next to req.Day.
+// prefetchMidnight fetches the series tables that it takes to match the samples at the start of req.Next to req.Block.
 func (r *Reader) prefetchMidnight(ctx context.Context, req VectorRequest, all *round) error {
 	return r.eachProjection(ctx, req.Tenant, req.Next, req.Metric, func(i int, s *projectedShard) error {
 		hasSamples := func(p encoding.ProjectionPart) bool { return p.HasValues(encoding.InstantPage(0)) }
@@ -225,7 +225,7 @@ func (r *Reader) prefetchMidnight(ctx context.Context, req VectorRequest, all *r
 			all.fetch(s.manifest.Projection, s.index[k].ByteRanges([]int{encoding.InstantPage(0)})...)
 		}
 		shard := encoding.Shard{Index: uint32(i), Count: uint32(req.Next.NumShards())}
-		for _, m := range append(req.Day.SplitShards(shard), s.manifest) {
+		for _, m := range append(req.Block.SplitShards(shard), s.manifest) {
 			all.fetch(m.SeriesTable, encoding.ByteRange{To: m.SeriesTable.Bytes})
 		}
 		return nil

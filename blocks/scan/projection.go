@@ -149,7 +149,7 @@ func (r *Reader) projectsOmitted(
 ) (bool, error) {
 	for _, shard := range m.SplitShards(encoding.Shard{}) {
 		for _, metric := range shard.OmittedAmong(shard.Projection.MatchingMetrics(matchers)) {
-			req := VectorRequest{Tenant: tenant, Metric: metric, Selectors: [][]*labels.Matcher{matchers}, Day: shard}
+			req := VectorRequest{Tenant: tenant, Metric: metric, Selectors: [][]*labels.Matcher{matchers}, Block: shard}
 			v, err := r.Vectors(ctx, req)
 			if err != nil {
 				return false, r.readError(ctx, tenant, m, m.Name(), err)
@@ -175,14 +175,14 @@ func (r *Reader) Selectivity(ctx context.Context, req VectorRequest) (float64, e
 	var group errgroup.Group
 	var matching, stored atomic.Int64
 	group.Go(func() error {
-		return r.eachProjection(ctx, req.Tenant, req.Day, req.Metric, func(_ int, s *projectedShard) error {
+		return r.eachProjection(ctx, req.Tenant, req.Block, req.Metric, func(_ int, s *projectedShard) error {
 			for i := range s.index {
 				stored.Add(int64(s.index[i].Series))
 			}
 			return nil
 		})
 	})
-	for _, shard := range req.Day.SplitShards(encoding.Shard{}) {
+	for _, shard := range req.Block.SplitShards(encoding.Shard{}) {
 		for _, matchers := range req.Selectors {
 			group.Go(func() error {
 				t, rows, err := r.matchingRows(ctx, req.Tenant, shard, matchers)

@@ -3,6 +3,7 @@ package scan
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
@@ -11,7 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// RenameRequest describes the names under which some projected blocks may store the same series.
+// RenameRequest describes the names under which some blocks may store the same series.
 type RenameRequest struct {
 	Tenant  string
 	Blocks  []*block.Manifest
@@ -25,7 +26,7 @@ func (r *Reader) HasRenamedSeries(ctx context.Context, req RenameRequest) (bool,
 	key := cacheKey{kind: "renamed", name: fmt.Sprintf("%q %q", req.Metrics, req.Renames)}
 	shards := uint32(encoding.MaxShards)
 	for _, m := range req.Blocks {
-		key.object += m.Name()
+		key.object += fmt.Sprint(m.Name(), m.Expired)
 		shards = min(shards, uint32(m.NumShards()))
 	}
 	return getOrLoad(ctx, r, key, func() (bool, int64, error) {
@@ -66,7 +67,7 @@ func (r *Reader) hasNameConflict(ctx context.Context, req RenameRequest, compare
 		}
 		allKeys = append(allKeys, keys...)
 		for i, metric := range req.Metrics {
-			rows, err := r.projectedRows(ctx, req.Tenant, shard, metric)
+			rows, err := r.rowsOf(ctx, req.Tenant, shard, metric)
 			if err != nil {
 				return false, err
 			}
@@ -85,21 +86,17 @@ func (r *Reader) hasNameConflict(ctx context.Context, req RenameRequest, compare
 	}), nil
 }
 
-// projectedRows returns the rows in a shard's series table of all series that its projection has of a metric.
-func (r *Reader) projectedRows(
-	ctx context.Context, tenant string, shard *block.Manifest, metric string,
-) (all []uint32, err error) {
-	err = r.eachProjection(ctx, tenant, shard, metric, func(_ int, s *projectedShard) error {
-		for i := range s.index {
-			rows, err := s.rows(ctx, &s.index[i])
-			if err != nil {
-				return err
-			}
-			all = append(all, rows...)
+// rowsOf returns the rows in a shard's series table of all series of a metric.
+func (r *Reader) rowsOf(ctx context.Context, tenant string, shard *block.Manifest, metric string) ([]uint32, error) {
+	var rows []uint32
+	collect := func(frag *Fragment) {
+		for _, ref := range frag.Series {
+			rows = append(rows, ref.Row)
 		}
-		return nil
-	})
-	return all, err
+	}
+	selector := block.MetricSelector(metric)
+	err := r.EachFragment(ctx, tenant, shard.WithoutTombstones(), selector, math.MinInt64, MaxTime, collect)
+	return rows, err
 }
 
 // rowKey separates what a label set says from how it is spelled.

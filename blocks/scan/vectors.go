@@ -16,18 +16,18 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 )
 
-// VectorRequest selects the series of one metric in the projection of a day.
+// VectorRequest selects the series of one metric in the projection of a period.
 type VectorRequest struct {
 	Tenant, Metric string
 	Selectors      [][]*labels.Matcher // A series must satisfy one of them.
-	// Day must project the metric or lack it, and no tombstone may mask the selected series. Next is the following day. It
+	// Block must project the metric or lack it, and no tombstone may mask the selected series. Next follows it, and
 	// is needed only for the last instant, on which its samples at exactly midnight have the last word.
-	Day, Next *block.Manifest
+	Block, Next *block.Manifest
 }
 
 // lastInstant returns the number of the instant at the end of the block.
 func (req *VectorRequest) lastInstant() int {
-	return int((req.Day.To - req.Day.From) / encoding.InstantInterval)
+	return int((req.Block.To - req.Block.From) / encoding.InstantInterval)
 }
 
 // Vectors reads the values of the selected series, one instant at a time. It numbers the series from 0 to Len()-1. A
@@ -37,8 +37,8 @@ func (req *VectorRequest) lastInstant() int {
 type Vectors struct {
 	ctx      context.Context
 	req      VectorRequest
-	parts    []*vectorPart // Those of Day, and then those of Next.
-	dayParts int           // How many are of Day.
+	parts    []*vectorPart // Those of Block, and then those of Next.
+	ownParts int           // How many are of Block.
 	len      int
 
 	// The samples at the closing midnight.
@@ -71,8 +71,8 @@ type vectorPart struct {
 // Vectors selects series from a projection. ctx must remain valid while the result is in use.
 func (r *Reader) Vectors(ctx context.Context, req VectorRequest) (*Vectors, error) {
 	v := &Vectors{ctx: ctx, req: req}
-	byShard := make([][]*vectorPart, req.Day.NumShards())
-	err := r.eachProjection(ctx, req.Tenant, req.Day, req.Metric, func(i int, s *projectedShard) (err error) {
+	byShard := make([][]*vectorPart, req.Block.NumShards())
+	err := r.eachProjection(ctx, req.Tenant, req.Block, req.Metric, func(i int, s *projectedShard) (err error) {
 		byShard[i], err = v.selectParts(s)
 		return err
 	})
@@ -82,7 +82,7 @@ func (r *Reader) Vectors(ctx context.Context, req VectorRequest) (*Vectors, erro
 	for _, part := range slices.Concat(byShard...) {
 		v.add(part)
 	}
-	v.dayParts = len(v.parts)
+	v.ownParts = len(v.parts)
 	if req.Next != nil {
 		err = v.addMidnight(r)
 	}
@@ -154,7 +154,7 @@ func (v *Vectors) SelectionSize() int {
 // fastest if the instants of one encoding.InstantPage follow each other.
 func (v *Vectors) Append(instant int, series []uint32, values []float64) (_ []uint32, _ []float64, err error) {
 	start := len(series)
-	for _, part := range v.parts[:v.dayParts] {
+	for _, part := range v.parts[:v.ownParts] {
 		if series, values, err = v.appendPart(part, instant, series, values); err != nil {
 			return nil, nil, err
 		}
@@ -247,7 +247,7 @@ func (v *Vectors) Column(name string) (values []string, index []uint32, err erro
 				values = append(values, "")
 			} else {
 				if i == 0 { // Shards are about equally large.
-					values = make([]string, 0, len(column.Values)*v.req.Day.NumShards()*9/8)
+					values = make([]string, 0, len(column.Values)*v.req.Block.NumShards()*9/8)
 				}
 				values = append(values, column.Values...)
 			}
@@ -296,7 +296,7 @@ func (v *Vectors) addMidnight(r *Reader) error {
 		byShard[i] = s
 		return nil
 	})
-	finder := &rowFinder{ctx: v.ctx, reader: r, tenant: v.req.Tenant, shards: v.req.Day.SplitShards(encoding.Shard{})}
+	finder := &rowFinder{ctx: v.ctx, reader: r, tenant: v.req.Tenant, shards: v.req.Block.SplitShards(encoding.Shard{})}
 	for _, s := range byShard {
 		for i := 0; s != nil && i < len(s.index) && err == nil; i++ {
 			err = v.addMidnightPart(&vectorPart{projectedShard: s, ProjectionPart: &s.index[i], loaded: -1}, finder)
@@ -326,7 +326,7 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 		return err
 	}
 	if v.superseded == nil {
-		v.superseded = make([]bool, v.req.Day.LabelSets)
+		v.superseded = make([]bool, v.req.Block.LabelSets)
 	}
 	ids := &idCursor{table: table}
 	for i, n := range series {
@@ -344,7 +344,7 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 		if found {
 			v.superseded[identity] = true
 		} else {
-			identity = uint32(v.req.Day.LabelSets) + p.firstRow + row
+			identity = uint32(v.req.Block.LabelSets) + p.firstRow + row
 		}
 		if !value.IsStaleNaN(values[i]) {
 			v.midnightSeries = append(v.midnightSeries, uint32(v.len+p.len))

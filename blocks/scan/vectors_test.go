@@ -56,7 +56,7 @@ func TestVectorsAcrossPartsAndShards(t *testing.T) {
 		return m
 	}
 	req := scan.VectorRequest{
-		Tenant: "t", Metric: "gpu", Day: write(0, 1), Next: write(day, 2),
+		Tenant: "t", Metric: "gpu", Block: write(0, 1), Next: write(day, 2),
 		Selectors: [][]*labels.Matcher{selector(t, `{team!="0"}`)},
 	}
 	v, err := scan.NewReader(scan.Dir(dir), 1<<30, nil).Vectors(t.Context(), req)
