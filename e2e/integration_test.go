@@ -198,7 +198,7 @@ func (l *lifeCycle) objects(text string) (names []string) {
 func (l *lifeCycle) compact() {
 	// For each resolution, the imported day and the written one. The largest block has both HA replicas.
 	want := []string{
-		"1h: 2 series", "1h: 4 series", "5m: 1 series", "5m: 4 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
+		"1h: 2 series", "1h: 4 series", "5m: 2 series", "5m: 4 series", "raw: 1 series", "raw: 4 series", "raw: 8 series",
 		"7 series tables, 3 files of samples, 0 uncompacted files",
 	}
 	var got []string
