@@ -175,6 +175,58 @@ func (s *simulation) storedMetrics(n int, resolution int64) (names []string) {
 	return names
 }
 
+// This follows "Speed up a long query" in docs/guides/rules.md.
+func TestBackfillSpeedsUpFleetWideRate(t *testing.T) {
+	t.Parallel()
+	const (
+		original       = "sum by (cluster) (rate(gpu_energy_total[5m]))"
+		recorded       = "cluster:gpu_energy:rate5m"
+		gpusPerCluster = 32
+	)
+	s := newSimulation(t, 0)
+	var fleet []pastSeries
+	for _, cluster := range []string{"eu", "us"} {
+		for gpu := range gpusPerCluster {
+			name := fmt.Sprintf(`gpu_energy_total{cluster=%q,gpu="%d"}`, cluster, gpu)
+			firstScrape := pastDay(0).Add(time.Duration(len(fleet)) * time.Second) // Gives each GPU its own values.
+			fleet = append(fleet, pastSeries{name, firstScrape, pastDay(2)})
+		}
+	}
+	s.importSeries(fleet...)
+	s.requireBackfill(ruleFile(recorded, original), 0, "added added")
+	s.compactFully()
+
+	for _, step := range []time.Duration{time.Minute, 2 * time.Hour} {
+		slow := panel{query: original, span: 44 * time.Hour, step: step, end: pastDay(2).Add(-2 * time.Hour)}
+		fast := slow
+		fast.query = recorded
+		want := s.refresh(slow)
+		require.Greater(t, strings.Count(want, "\n"), 2*int(slow.span/step), "both clusters must have every step")
+		got := strings.ReplaceAll(s.refresh(fast), "__name__:"+recorded+" ", "")
+		require.Equal(t, want, got, "step %s", step)
+
+		before := s.samplesRead(slow)
+		after := s.samplesRead(fast)
+		t.Logf("step %s: read %d samples instead of %d", step, after, before)
+		require.Positive(t, after)
+		require.Less(t, after, before/10, "step %s", step)
+	}
+}
+
+// samplesRead returns the number of samples that a panel with a fixed end reads.
+func (s *simulation) samplesRead(p panel) int {
+	resp := s.post("/api/v1/explain", url.Values{
+		"query": {p.query}, "analyze": {"true"}, "step": {seconds(p.step.Milliseconds())},
+		"start": {seconds(p.end.Add(-p.span).UnixMilli())}, "end": {seconds(p.end.UnixMilli())},
+	}, nil)
+	require.Equal(s.t, http.StatusOK, resp.Code, resp.Body)
+	var body struct {
+		Data struct{ Total struct{ SamplesRead int } }
+	}
+	require.NoError(s.t, json.Unmarshal(resp.Body.Bytes(), &body))
+	return body.Data.Total.SamplesRead
+}
+
 func TestBackfillDependentRules(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)
