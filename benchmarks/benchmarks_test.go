@@ -366,6 +366,10 @@ func TestCommands(t *testing.T) {
 				"history | 90d | varve | 18 | 0", "history | 90d-india | varve | 18 | 0", "history | 90d, refresh | varve | 13 | 0",
 			},
 		},
+		"today": {
+			[]string{"today", "--dir=" + t.TempDir(), "--nodes=2", "--hostname=mixed", "--min-cpu=0", store("varve")},
+			[]string{"Start alone, blocks written | 0", "Today, by team, raw, CPU ms"},
+		},
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
 		"compact recorded values": {

@@ -388,7 +388,11 @@ func (s *session) bucketRequests() int {
 	if s.s3 == nil {
 		return 0
 	}
-	return int(s.s3.requests.Load())
+	total := 0
+	for _, n := range s.s3.requestsByOperation() {
+		total += n
+	}
+	return total
 }
 
 // fallbacks returns Varve's count of fallbacks to Prometheus' engine, or 0.

@@ -37,7 +37,8 @@ type dataset struct {
 	End     time.Time
 	Samples int // of checkedMetric in the TSDB blocks
 
-	dir string
+	dir      string
+	hostname hostnameSpelling // of the samples that a data set with History sends by remote write
 }
 
 // loaded describes a store that holds a data set. It is saved in the store's directory once that is complete.
@@ -212,8 +213,7 @@ func (d *dataset) importDays(ctx context.Context, t *target, dir string) error {
 // writeLastDay sends the last day to Varve. It waits until Varve has uploaded its blocks, and deleted those that are
 // past their local retention.
 func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error {
-	s, err := d.startAt(ctx, t, l.dir, d.End, "--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s",
-		"--bucket-store.sync-interval=500ms")
+	s, err := d.startAt(ctx, t, l.dir, d.End, fastUploadArgs()...)
 	if err != nil {
 		return err
 	}
@@ -223,21 +223,37 @@ func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error 
 		return err
 	}
 	l.Samples += samples
-	const wantUploaded, maxLocal = 8, 3 // At endOfData. The clock runs on while a large fleet is sent.
+	const wantUploaded = 8 // At endOfData.
+	if err := s.waitShipped(ctx, wantUploaded); err != nil {
+		return err
+	}
+	return s.stop()
+}
+
+// fastUploadArgs returns the flags that make Varve upload blocks, and delete the local ones, within seconds.
+func fastUploadArgs() []string {
+	return []string{
+		"--ingester.maintenance-interval=200ms", "--ingester.visible-after=2s", "--bucket-store.sync-interval=500ms",
+	}
+}
+
+// waitShipped waits until Varve has uploaded a number of blocks, and keeps only those of the last six hours.
+func (s *store) waitShipped(ctx context.Context, wantUploaded int) error {
+	const maxLocal = 3 // There may be fewer, because the clock runs on while a large fleet is sent.
 	ctx, cancel := context.WithTimeout(ctx, processTimeout)
 	defer cancel()
-	err = poll(ctx, 200*time.Millisecond, func() (bool, error) {
+	err := poll(ctx, 200*time.Millisecond, func() (bool, error) {
 		uploaded, err := s.metric(ctx, "varve_ingester_shipper_uploads_total")
 		if err != nil {
 			return false, err
 		}
 		local, err := filepath.Glob(filepath.Join(s.dataDir(), "ingester", tenant.Default, "*", "meta.json"))
-		return uploaded == wantUploaded && len(local) <= maxLocal, err
+		return uploaded == float64(wantUploaded) && len(local) <= maxLocal, err
 	})
 	if err != nil {
 		return fmt.Errorf("wait for %d uploaded and at most %d local blocks: %w", wantUploaded, maxLocal, err)
 	}
-	return s.stop()
+	return nil
 }
 
 // writeLive sends the samples in tr as Prometheus would, and returns their number for checkedMetric. Varve receives an

@@ -59,7 +59,7 @@ func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err err
 // an hour of each series at once, so that its labels are encoded less often.
 func (d *dataset) writeLiveHistory(ctx context.Context, s *store, tr block.TimeRange) (int, error) {
 	const roundsPerRequest, nodesPerRequest = 60, 100
-	l := &load{loadFlags: loadFlags{Interval: scrapeInterval}, start: tr.From}
+	l := &load{loadFlags: loadFlags{Interval: scrapeInterval}, start: tr.From, hostname: d.hostname}
 	rounds := l.rounds(time.Duration(tr.To-tr.From) * time.Millisecond)
 	for first := 0; first < rounds; first += roundsPerRequest {
 		err := inParallel(ctx, (d.Nodes+nodesPerRequest-1)/nodesPerRequest, func(i int) error {
@@ -83,7 +83,7 @@ func (d *dataset) writeLiveHistory(ctx context.Context, s *store, tr block.TimeR
 func (l *load) encodeHistory(enc *remotewrite.Encoder, node, replica, first, end int) {
 	name := series.FromStrings(model.MetricNameLabel, historyMetric)
 	podIn := func(round int) int { return podAt(node, l.roundStart(round)) }
-	var g gpuLabels
+	g := gpuLabels{hostname: l.hostname}
 	for gpu := node * gpusPerNode; gpu < (node+1)*gpusPerNode; gpu++ {
 		for pod := podIn(first - 1); pod <= podIn(end-1); pod++ {
 			g.set(gpu, pod, haPair[replica])

@@ -50,6 +50,7 @@ type load struct {
 	replicas []string // the values of fleet.ReplicaLabel
 	start    int64    // of round 0, in Unix milliseconds
 	metrics  []templateMetric
+	hostname hostnameSpelling // for encodeHistory
 }
 
 // templateMetric holds the simulated values of a metric, by GPU and round.
@@ -139,8 +140,32 @@ func clusterName(node int) string { return fmt.Sprintf("gpu-eu-%02d", 1+node/nod
 
 func nodeName(node int) string { return fmt.Sprintf("%s-node-%05d", clusterName(node), node+1) }
 
+// hostnameSpelling says which nodes have the label Hostname, and which its new name, hostname.
+type hostnameSpelling string
+
+const (
+	oldHostname    hostnameSpelling = "old"   // The zero value means the same.
+	bothHostnames  hostnameSpelling = "both"  // Every series has both labels.
+	mixedHostnames hostnameSpelling = "mixed" // The first node has the new name, and all others the old one.
+)
+
+// values returns a node's values of Hostname and hostname. That of an absent label is empty.
+func (h hostnameSpelling) values(node int) (oldLabel, newLabel string) {
+	name := nodeName(node)
+	switch {
+	case h == bothHostnames:
+		return name, name
+	case h == mixedHostnames && node == 0:
+		return "", name
+	}
+	return name, ""
+}
+
 // gpuLabels holds the labels of a GPU that sort before and after __name__.
-type gpuLabels struct{ before, after series.LabelBytes }
+type gpuLabels struct {
+	before, after series.LabelBytes
+	hostname      hostnameSpelling
+}
 
 // set gives g the labels of dcgm-exporter on Kubernetes. If replica is empty, the label is omitted.
 func (g *gpuLabels) set(gpu, pod int, replica string) {
@@ -155,10 +180,11 @@ func (g *gpuLabels) set(gpu, pod int, replica string) {
 	}
 	id, workload := mix(gpu), mix(node, pod)
 	namespaces := [...]string{"research-llm", "speech", "recsys", "search", "vision"}
-	g.before = encode(g.before[:0], "DCGM_FI_DRIVER_VERSION", "570.86.15", "Hostname", nodeName(node),
+	oldLabel, newLabel := g.hostname.values(node)
+	g.before = encode(g.before[:0], "DCGM_FI_DRIVER_VERSION", "570.86.15", "Hostname", oldLabel,
 		"UUID", fmt.Sprintf("GPU-%08x-%04x-4c1d-9a3e-%012x", id>>32, id&0xffff, gpu))
 	g.after = encode(g.after[:0], "cluster", clusterName(node), "container", "trainer",
-		"device", fmt.Sprint("nvidia", index), "gpu", fmt.Sprint(index),
+		"device", fmt.Sprint("nvidia", index), "gpu", fmt.Sprint(index), "hostname", newLabel,
 		"instance", fmt.Sprintf("10.%d.%d.%d:9400", 120+node>>16, node>>8&0xff, node&0xff), "job", "dcgm-exporter",
 		"modelName", "NVIDIA H100 80GB HBM3", "namespace", namespaces[workload%int64(len(namespaces))],
 		"node", nodeName(node), "pci_bus_id", fmt.Sprintf("00000000:%02X:00.0", 0x18+0x20*index),

@@ -18,6 +18,7 @@ type commands struct {
 
 	Run      runCommand      `cmd:"" help:"Measure a fleet's steady state: writes, queries, a block cut and restarts."`
 	Corpus   corpusCommand   `cmd:"" help:"Measure the queries of typical dashboards and rules, from an hour to a year."`
+	Today    todayCommand    `cmd:"" help:"Measure queries of the uncompacted day beside those of compacted days."`
 	Size     sizeCommand     `cmd:"" help:"Measure the stored bytes per sample on real data."`
 	Compact  compactCommand  `cmd:"" help:"Measure the compaction of a day."`
 	Capacity capacityCommand `cmd:"" help:"Measure the capacity report and the fleet page on a simulated ledger."`

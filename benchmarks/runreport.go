@@ -8,7 +8,7 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
-// runReport holds the results of the run command.
+// runReport holds the results of the run and today commands.
 type runReport struct {
 	load     *load
 	protocol remotewrite.Protocol
@@ -99,6 +99,11 @@ func (r *runReport) write(w io.Writer) {
 	l := r.load
 	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s, remote write %d.0.\n",
 		l.gpus(), l.series(), l.HA, l.Interval, l.Duration, r.protocol)
+	r.writeFigures(w)
+}
+
+// writeFigures writes the report without the description of the load.
+func (r *runReport) writeFigures(w io.Writer) {
 	if r.repetition > 0 {
 		fmt.Fprintf(w, "Figures and ratios are the median [minimum to maximum] of %d repetitions.\n", r.repetition+1)
 	}

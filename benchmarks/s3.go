@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -14,7 +15,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/minio/minio-go/v7"
@@ -32,15 +33,36 @@ const (
 // slowS3 is a proxy for MinIO that delays and counts requests.
 type slowS3 struct {
 	*httptest.Server
-	direct   *minio.Client
-	requests atomic.Int64
+	direct *minio.Client
+
+	mu       sync.Mutex
+	requests map[string]int // by operation
+}
+
+// s3Operations are the HTTP methods of S3, and LIST for a GET request that lists objects.
+var s3Operations = []string{"GET", "HEAD", "LIST", "PUT", "POST", "DELETE"}
+
+func (s *slowS3) count(r *http.Request) {
+	operation := r.Method
+	if r.URL.Query().Has("list-type") {
+		operation = "LIST"
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.requests[operation]++
+}
+
+func (s *slowS3) requestsByOperation() map[string]int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return maps.Clone(s.requests)
 }
 
 // startSlowS3 starts a proxy for the MinIO server in minioEnv. The caller must close it.
 func startSlowS3(latency time.Duration) (*slowS3, error) {
 	address := os.Getenv(minioEnv)
 	if address == "" {
-		return nil, errors.New("--s3-latency needs MinIO: run this command with scripts/with-stores.sh")
+		return nil, errors.New("--s3 and --s3-latency need MinIO: run this command with scripts/with-stores.sh")
 	}
 	direct, err := minio.New(address, &minio.Options{Creds: credentials.NewStaticV4(minioAccessKey, minioSecretKey, "")})
 	if err != nil {
@@ -50,9 +72,9 @@ func startSlowS3(latency time.Duration) (*slowS3, error) {
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
 	proxy.Transport = &http.Transport{MaxIdleConnsPerHost: 1000, DisableCompression: true}
 	proxy.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
-	s := &slowS3{direct: direct}
+	s := &slowS3{direct: direct, requests: map[string]int{}}
 	s.Server = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		s.requests.Add(1)
+		s.count(r)
 		if loop.Sleep(r.Context(), latency) == nil {
 			proxy.ServeHTTP(w, r)
 		}

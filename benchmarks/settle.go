@@ -78,6 +78,22 @@ func (s *store) lastCompaction(ctx context.Context) (float64, error) {
 	return s.metric(ctx, "varve_compactor_last_success_timestamp_seconds")
 }
 
+// waitCompacted waits until Varve's compactor has finished a pass that left no jobs.
+func (s *store) waitCompacted(ctx context.Context) error {
+	return poll(ctx, 0, func() (bool, error) {
+		// Serving metrics takes CPU time, so do not ask for them while the store is busy.
+		if err := s.waitIdle(ctx, 300*time.Millisecond); err != nil {
+			return false, err
+		}
+		lastPass, err := s.lastCompaction(ctx)
+		if err != nil {
+			return false, err
+		}
+		pending, err := s.metric(ctx, "varve_compactor_todo_compactions")
+		return lastPass > 0 && pending == 0, err
+	})
+}
+
 // bucketDir returns the bucket of a Varve store in dir.
 func bucketDir(dir string) string { return filepath.Join(dir, "data", "bucket") }
 
