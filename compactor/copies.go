@@ -45,6 +45,10 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 	if cfg.blockRanges != block.UTCDays {
 		return nil
 	}
+	// A small range is fast enough as it is, and each copy leaves a commit in the catalog for ever.
+	isLarge := func(m *block.Manifest) bool {
+		return build.IsWorthProjecting(m.TimeRange(), max(m.NumShards(), cfg.MinShards), m.LabelSets)
+	}
 	for _, day := range t.days {
 		if !isOpen(day, cfg, t.now) || !day.AcceptsCopies() {
 			continue
@@ -56,9 +60,9 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 				continue
 			}
 			switch m := p.Deduplicated.Block; {
-			case m == nil:
+			case m == nil && slices.ContainsFunc(p.Received, isLarge):
 				jobs = append(jobs, copyJob{period: p})
-			case p.Aggregates[0].State == catalog.Absent && build.IsWorthProjecting(p.TimeRange, m.NumShards(), m.LabelSets):
+			case m != nil && isLarge(m) && p.Aggregates[0].State == catalog.Absent:
 				jobs = append(jobs, copyJob{period: p, project: true})
 			}
 		}

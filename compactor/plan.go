@@ -75,6 +75,9 @@ func (j mergeJob) describe() string {
 // blocks with identical ranges are merged. After that, all its blocks are merged into a daily block and deduplicated.
 func planMerges(days []*catalog.Period, cfg Config, now time.Time) (jobs []mergeJob) {
 	for _, day := range slices.Backward(days) {
+		if day.TimeRange != cfg.blockRanges.Day(day.From) {
+			continue // Its block was written with a longer block duration.
+		}
 		if isOpen(day, cfg, now) {
 			jobs = append(jobs, planOpenDay(day, cfg, now)...)
 		} else if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) && isQuiet(day.Next, cfg, now) {

@@ -98,7 +98,7 @@ func projectedRead(from, to int64) string {
 func (s *projectedServer) projectedSeries(metric string) (n int) {
 	for _, m := range s.days {
 		m.Expired = nil
-		req := scan.VectorRequest{Tenant: testTenant, Metric: metric, Selectors: [][]*labels.Matcher{nil}, Day: m}
+		req := scan.VectorRequest{Tenant: testTenant, Metric: metric, Selectors: [][]*labels.Matcher{nil}, Block: m}
 		v, err := s.Store.Reader().Vectors(s.T.Context(), req)
 		require.NoError(s.T, err)
 		n += v.Len()
