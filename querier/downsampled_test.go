@@ -22,6 +22,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/scan"
@@ -34,6 +35,12 @@ import (
 func (s *server) downsampleAll() {
 	s.T.Helper()
 	replica := querier.DefaultConfig().ReplicaLabels
+	_, err := catalog.New(s.Bucket).Update(s.T.Context(), testTenant, func(*catalog.Version) (*catalog.Commit, error) {
+		sorted := slices.Sorted(slices.Values(replica))
+		settings := &catalog.Settings{ReplicaLabels: sorted, FinalReplicaLabels: sorted}
+		return &catalog.Commit{Kind: catalog.KindSettings, Settings: settings}, nil // As a compactor does first.
+	})
+	require.NoError(s.T, err)
 	blocks := s.compacted(replica, 0)
 	reader := scan.NewReader(&s.Objects, 1<<20, nil)
 	for _, m := range blocks {

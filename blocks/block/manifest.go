@@ -332,10 +332,14 @@ func (m *Manifest) HasSource(source ulid.ULID) bool {
 	return ok
 }
 
+// HasSourcesOf reports whether m has all sources of o.
+func (m *Manifest) HasSourcesOf(o *Manifest) bool {
+	return !slices.ContainsFunc(o.Sources, func(id ulid.ULID) bool { return !m.HasSource(id) })
+}
+
 // Supersedes reports whether m covers o's time range and has all of its sources.
 func (m *Manifest) Supersedes(o *Manifest) bool {
-	missing := func(id ulid.ULID) bool { return !m.HasSource(id) }
-	return m.From <= o.From && m.To >= o.To && !slices.ContainsFunc(o.Sources, missing)
+	return m.From <= o.From && m.To >= o.To && m.HasSourcesOf(o)
 }
 
 // SupersedesAll reports whether m supersedes every block in live that it overlaps. live must be sorted by start time. A

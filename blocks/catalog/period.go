@@ -149,10 +149,12 @@ func (p *Period) bestPart(intact, corrupt []*block.Manifest) Part {
 
 // stateOf returns the state of an intact block as a part of p.
 func (p *Period) stateOf(m *block.Manifest) State {
+	// Only sources count, because a base range can have a received block that spans its day.
+	hasNewSources := func(received *block.Manifest) bool { return !m.HasSourcesOf(received) }
 	switch {
 	case m.TimeRange() != p.TimeRange:
 		return Absent
-	case !m.SupersedesAll(p.Received) || p.missesNext(m):
+	case slices.ContainsFunc(p.Received, hasNewSources) || p.missesNext(m):
 		return Outdated
 	case !m.Deduplicated(p.replicaLabels):
 		return OtherLabels

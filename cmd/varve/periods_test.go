@@ -1,0 +1,255 @@
+package main
+
+import (
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/prompb"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+)
+
+// scraper is one replica of an HA pair. It reads the counter c, which grows by one each second, from each GPU.
+type scraper struct {
+	replica    string
+	offset     time.Duration // Of its scrapes from the full minute.
+	readingAge time.Duration
+}
+
+var (
+	scraperA = scraper{replica: "a", offset: 59500 * time.Millisecond}
+	scraperB = scraper{replica: "b", offset: 500 * time.Millisecond, readingAge: 3 * time.Second}
+)
+
+// sendScrapes sends the samples in [from, to) by remote write.
+func (s *simulation) sendScrapes(by scraper, gpus int, from, to time.Time) {
+	var req prompb.WriteRequest
+	for gpu := range gpus {
+		ls := labels.FromStrings("__name__", "c", "node", fmt.Sprint("n", gpu), "prometheus_replica", by.replica)
+		ts := prompb.TimeSeries{Labels: prompb.FromLabels(ls, nil)}
+		for at := from.Add(by.offset); at.Before(to); at = at.Add(time.Minute) {
+			value := 1e6 + at.Add(-by.readingAge).Sub(simulationStart).Seconds()
+			ts.Samples = append(ts.Samples, prompb.Sample{Timestamp: at.UnixMilli(), Value: value})
+		}
+		req.Timeseries = append(req.Timeseries, ts)
+	}
+	body, err := req.Marshal()
+	require.NoError(s.t, err)
+	resp := s.postWrite(body)
+	require.Equal(s.t, http.StatusNoContent, resp.Code, resp.Body)
+}
+
+func (s *simulation) flush() { require.NoError(s.t, s.server.ingester.Flush(s.t.Context())) }
+
+func (s *simulation) loadListing() catalog.Listing {
+	l, err := catalogtest.Load(s.t.Context(), s.bucket, modelTenant)
+	require.NoError(s.t, err)
+	return l
+}
+
+func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
+	t.Parallel()
+	midnight := simulationStart.Truncate(day).Add(-3 * day)
+	for _, c := range []struct {
+		name     string
+		firstDay []scraper
+		aResumes bool
+	}{
+		{name: "a misses some scrapes", firstDay: []scraper{scraperA, scraperB}, aResumes: true},
+		{name: "b starts at midnight", firstDay: []scraper{scraperA}, aResumes: true},
+		{name: "b takes over at midnight", firstDay: []scraper{scraperA}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Parallel()
+			s := newSimulation(t, 0, "--compactor.ha-replica-retention=30d")
+			requireNoReset := func() {
+				t.Helper()
+				s.requireValues("7200", "round(increase(c[2h]), 10)", midnight.Add(time.Hour))
+				s.requireValues("0", "resets(c[2h])", midnight.Add(time.Hour))
+				s.requireValues(s.values(`c{prometheus_replica!="none"}`, midnight), "c", midnight)
+			}
+			for _, by := range c.firstDay {
+				s.sendScrapes(by, 1, midnight.Add(-2*time.Hour), midnight)
+			}
+			s.flush()
+			s.compactFor(time.Hour)
+			require.Len(t, s.loadListing().Downsampled, 2)
+
+			s.sendScrapes(scraperB, 1, midnight, midnight.Add(2*time.Hour))
+			if c.aResumes {
+				s.sendScrapes(scraperA, 1, midnight.Add(15*time.Minute), midnight.Add(2*time.Hour))
+			}
+			requireNoReset() // The second day is in the ingester.
+			s.flush()
+			requireNoReset()
+			s.compactFor(time.Hour)
+			requireNoReset()
+
+			firstDay := func() []catalog.Ref {
+				isLater := func(ref catalog.Ref) bool { return ref.From >= midnight.UnixMilli() }
+				return slices.DeleteFunc(s.loadListing().Version.Blocks, isLater)
+			}
+			before := firstDay()
+			s.sendScrapes(scraperB, 1, midnight.Add(12*time.Hour), midnight.Add(13*time.Hour))
+			s.flush()
+			s.compactFor(2 * day)
+			require.Equal(t, before, firstDay(), "late samples at noon must not rebuild the day before")
+
+			s.compactFor(30*day, 8*day) // Both days lose their HA replicas.
+			require.Len(t, s.loadListing().Raw, 2)
+			requireNoReset()
+		})
+	}
+}
+
+// today is a server at 22:00 to which an HA pair has sent 02:00 to 08:00, and whose compactor is idle.
+type today struct {
+	*simulation
+	start time.Time
+}
+
+const todaysGPUs = 250 // Just enough for projections.
+
+func newToday(t *testing.T) today {
+	t.Parallel()
+	s := today{newSimulation(t, 0, "--compactor.wait-period=0s"), simulationStart.Truncate(day).Add(2 * time.Hour)}
+	for i := range time.Duration(3) {
+		from := s.start.Add(i * 2 * time.Hour)
+		s.sendScrapes(scraperB, todaysGPUs, from, from.Add(2*time.Hour))
+		s.sendScrapes(scraperA, todaysGPUs, from.Add(i*time.Minute), from.Add(2*time.Hour)) // A gap makes it switch to b.
+	}
+	s.flush()
+	s.compact()
+	require.Len(t, s.loadListing().Disposable, 6)
+	return s
+}
+
+func (s today) panel(path, query string, params ...string) string {
+	s.t.Helper()
+	form := url.Values{"query": {query}, "step": {"30m"}}
+	form.Set("start", seconds(s.start.Add(30*time.Minute).UnixMilli()))
+	form.Set("end", seconds(s.start.Add(330*time.Minute).UnixMilli()))
+	for p := range slices.Chunk(params, 2) {
+		form.Set(p[0], p[1])
+	}
+	resp := s.post(path, form, nil)
+	require.Equal(s.t, http.StatusOK, resp.Code, resp.Body)
+	return resp.Body.String()
+}
+
+// check compares the plans that may read copies with one that merges the received blocks, and returns their result.
+func (s today) check() string {
+	s.t.Helper()
+	const path = "/api/v1/query_range"
+	want := s.panel(path, `sum(c{prometheus_replica!="none"})`)
+	require.JSONEq(s.t, want, s.panel(path, "sum(c)"))
+	require.JSONEq(s.t, want, s.panel(path, "sum(c)", "max_source_resolution", "0s"))
+	return want
+}
+
+// requireProjected checks which steps read projections, by their times of day.
+func (s today) requireProjected(from, to string) {
+	s.t.Helper()
+	want := fmt.Sprintf("read %sT%s:00Z to %[1]sT%[3]s:00Z: projections", s.start.Format(time.DateOnly), from, to)
+	require.Contains(s.t, s.panel("/api/v1/explain", "sum(c)", "analyze", "true"), want)
+}
+
+func (s today) disposableFiles() []string {
+	files, err := filepath.Glob(filepath.Join(s.dir, "bucket", block.TenantPrefix(modelTenant), "*/disposable_*/*/*.*"))
+	require.NoError(s.t, err)
+	return files
+}
+
+func TestCopiesFollowLateSamples(t *testing.T) {
+	s := newToday(t)
+	before := s.check()
+	s.requireProjected("02:30", "07:30")
+
+	s.sendSeries(pastSeries{`c{node="late"}`, s.start.Add(305 * time.Minute), s.start.Add(335 * time.Minute)})
+	require.NotEqual(t, before, s.check())
+	s.requireProjected("02:30", "05:30")
+	s.flush()
+	s.check()
+	s.requireProjected("02:30", "05:30")
+	s.compact()
+	after := s.check()
+	s.requireProjected("02:30", "07:30")
+
+	// The daily block retires the copies, and has both replicas.
+	s.compactFor(2*day, 3*time.Hour)
+	require.Empty(t, s.loadListing().Disposable)
+	require.Empty(t, s.disposableFiles())
+	require.Equal(t, after, s.check())
+	require.Equal(t, fmt.Sprint(2*todaysGPUs), s.values("count(c)", s.start.Add(time.Hour), "dedup", "false"))
+}
+
+func TestCopiesBesideDailyBlock(t *testing.T) {
+	s := newToday(t)
+	before := s.check()
+	s.importSeries(pastSeries{"imported", s.start, s.start.Add(5 * time.Hour)})
+	s.compact()
+	require.Equal(t, before, s.check())
+	s.requireProjected("02:30", "07:30")
+	s.requireValues("300", "count_over_time(imported[1d])", s.now)
+}
+
+func TestErasureCoversCopies(t *testing.T) {
+	s := newToday(t)
+	before := s.check()
+	id := s.deleteMatching(`c{node="n1"}`)
+	s.compact()
+	deleted := s.check()
+	require.NotEqual(t, before, deleted)
+	s.mustAdmin("undo", url.Values{"id": {id}})
+	require.Equal(t, before, s.check())
+	s.requireProjected("02:30", "07:30")
+
+	s.eraseMatching(`c{node="n1"}`)
+	require.NotEmpty(t, s.disposableFiles())
+	s.awaitErasure()
+	require.Empty(t, s.disposableFiles())
+	require.Equal(t, deleted, s.check())
+}
+
+func TestLostCopiesAreRebuilt(t *testing.T) {
+	s := newToday(t)
+	before := s.check()
+	for _, name := range s.disposableFiles() {
+		require.NoError(t, os.Remove(name))
+	}
+	s.restart()
+	require.Equal(t, before, s.check())
+	_, err := s.catalogCommand("verify")
+	require.NoError(t, err)
+	s.compact()
+	s.requireProjected("02:30", "07:30")
+}
+
+func TestCopiesAreNoData(t *testing.T) {
+	s := newToday(t)
+	s.stop()
+	backup := filepath.Join(t.TempDir(), "backup")
+	_, err := s.catalogCommand("backup", backup)
+	require.NoError(t, err)
+	for _, name := range listTree(t, backup) {
+		require.NotContains(t, name, "disposable")
+	}
+
+	// With a received block and the catalog lost, a rebuild must report the loss, and not adopt the block's copy.
+	prefix := filepath.Join(s.dir, "bucket", block.TenantPrefix(modelTenant))
+	removeMatching(t, prefix, "resolution=raw/uncompacted_samples")
+	removeMatching(t, prefix, "catalog")
+	out, _ := s.catalogCommand("rebuild", "--tenant="+modelTenant)
+	require.Contains(t, out, "lost")
+	require.NotContains(t, out, "adopt")
+}
