@@ -7,6 +7,7 @@ linters:
   default: none
   enable:
     - errcheck
+    - forbidigo
     - govet
     - ineffassign
     - lll
@@ -15,6 +16,10 @@ linters:
     - staticcheck
     - unused
   settings:
+    forbidigo:
+      forbid:
+        - pattern: '\.(Supersedes|SupersedesAll|HasSource|HasSourcesOf|Omits)$|^catalog\.Live$'
+          msg: ask a catalog.Period instead of comparing blocks
     govet:
       disable:
         - stdmethods # Prometheus' iterators have a Seek method that is not io.Seeker's.
@@ -27,6 +32,9 @@ linters:
     presets:
       - std-error-handling # Close, Flush, Remove and printing.
     rules:
+      # These packages write, interpret and reconcile the sources of blocks.
+      - linters: [forbidigo]
+        path: '^blocks/(block|build|catalog|backup)/|_test\.go$'
       # Struct tags, which define the flags, cannot be wrapped.
       - linters: [lll]
         source: '`.*\bhelp:".*`'

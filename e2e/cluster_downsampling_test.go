@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
 // A cluster on S3 downsamples imported data and compacts it into a monthly block. A querier whose retention rules leave
@@ -92,4 +93,42 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 	require.Contains(t, string(hottest.Data), `"6553"`)
 	require.Contains(t, fmt.Sprint(queryRange(hourly, "irate(energy_total[5m])", "auto").Infos), "expired")
 	require.JSONEq(t, `["eu"]`, string(hourly.get("/api/v1/label/cluster/values", nil).Data))
+}
+
+// The compactor merges the ingesters' copies of today's ranges and projects them, and a querier reads the projections
+// although the ingesters still have the samples.
+func TestClusterProjectsToday(t *testing.T) {
+	t.Parallel()
+	const (
+		step   = 5 * time.Minute
+		steps  = 8 * 12 // The ingesters upload the first six hours.
+		series = 20
+	)
+	midnight := time.Now().UTC().Truncate(24 * time.Hour)
+	c := newCluster(t, "--replication-factor=2", "--compactor.min-shards=2", "--compactor.interval=100ms",
+		"--compactor.wait-period=0s", fmt.Sprint("--clock-skew=", time.Until(midnight.Add(8*time.Hour))))
+	c.start("ingester-0", "ingester")
+	c.start("ingester-1", "ingester")
+	c.start("compactor", "compactor")
+	distributor := c.start("distributor", "distributor")
+	querier := c.start("querier", "querier")
+	c.waitSettled(2)
+	for from := 0; from < steps; from += 12 {
+		distributor.writeWithRetry(remotewrite.Protocol1, historyRequest(series, midnight, step, from, from+12))
+	}
+
+	panel := func(path, resolution string) string {
+		resp := querier.get(path, url.Values{
+			"query": {"sum(history)"}, "step": {"30m"}, "max_source_resolution": {resolution},
+			"start": {midnight.Format(time.RFC3339)}, "end": {midnight.Add(steps * step).Format(time.RFC3339)},
+		})
+		require.Equal(t, "success", resp.Status, resp.Error)
+		return string(resp.Data)
+	}
+	want := panel("/api/v1/query_range", "0s")
+	waitFor(t, "the uploaded ranges are read from projections", func() bool {
+		day := midnight.Format(time.DateOnly)
+		return strings.Contains(panel("/api/v1/explain", "auto"), day+"T00:30:00Z to "+day+"T05:30:00Z: projections")
+	})
+	require.JSONEq(t, want, panel("/api/v1/query_range", "auto"))
 }

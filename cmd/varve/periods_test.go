@@ -12,11 +12,14 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/prompb"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
 // scraper is one replica of an HA pair. It reads the counter c, which grows by one each second, from each GPU.
@@ -196,11 +199,17 @@ func TestCopiesFollowLateSamples(t *testing.T) {
 func TestCopiesBesideDailyBlock(t *testing.T) {
 	s := newToday(t)
 	before := s.check()
-	s.importSeries(pastSeries{"imported", s.start, s.start.Add(5 * time.Hour)})
+	// Like the results of a backfill, five hours of samples make a block that spans the day.
+	buildtest.Upload(t, s.server.bucket, modelTenant, blocktest.Write(t, func(app storage.AppenderV2) {
+		pastSeries{"backfilled", s.start, s.start.Add(5 * time.Hour)}.each(func(ls labels.Labels, at int64, v float64) {
+			_, err := app.Append(0, ls, 0, at, v, nil, nil, storage.AppendV2Options{})
+			require.NoError(t, err)
+		})
+	}))
 	s.compact()
 	require.Equal(t, before, s.check())
 	s.requireProjected("02:30", "07:30")
-	s.requireValues("300", "count_over_time(imported[1d])", s.now)
+	s.requireValues("300", "count_over_time(backfilled[1d])", s.now)
 }
 
 func TestErasureCoversCopies(t *testing.T) {
@@ -231,7 +240,7 @@ func TestLostCopiesAreRebuilt(t *testing.T) {
 	require.Equal(t, before, s.check())
 	_, err := s.catalogCommand("verify")
 	require.NoError(t, err)
-	s.compact()
+	s.compactFor(time.Minute) // The first pass notices the loss.
 	s.requireProjected("02:30", "07:30")
 }
 
