@@ -46,6 +46,7 @@ func BenchmarkMerge(b *testing.B) {
 			j := mergeJob{TimeRange: block.TimeRange{From: blocks[0].From, To: blocks[len(blocks)-1].To}, inputs: blocks}
 			view, err := c.syncTenant(b.Context(), tenant, &tenantState{})
 			require.NoError(b, err)
+			j.period = view.days[0]
 			for b.Loop() {
 				_, err := c.newTask(view, j).write(b.Context(), 0, nil)
 				require.NoError(b, err)

@@ -76,7 +76,7 @@ func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Com
 	refs := slices.DeleteFunc(slices.Clone(t.version.Blocks), func(ref catalog.Ref) bool {
 		_, isFinal := final[ref]
 		_, isDemanded := demanded[ref]
-		return !isFinal || !isDemanded
+		return !isFinal || !isDemanded || awaitsUpgrade(t.periods.At(ref.TimeRange()))
 	})
 	if len(refs) == 0 {
 		return nil, nil

@@ -78,5 +78,5 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 func isSettled(p *catalog.Period, cfg Config, now time.Time) bool {
 	last := cfg.blockRanges.Base(p.Inputs().To - 1)
 	cutAt := time.UnixMilli(last.To + int64(cfg.blockRanges)/2)
-	return now.Sub(cutAt) >= cfg.WaitPeriod && isQuiet(slices.Concat(p.Received, p.Next), cfg, now)
+	return min(now.Sub(cutAt), quietFor(p, now)) >= cfg.WaitPeriod
 }

@@ -30,7 +30,7 @@ func (j downsampleJob) describe() string {
 func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	raw := w.open(j.period.DownsamplingInput(j.aggregates))[0]
 	res := j.aggregates.Resolution
-	complete := j.complete || c.cfg.DownsampleAll
+	complete := j.complete || c.cfg.DownsampleAll || (j.period.MustStayComplete(j.aggregates) && !j.refill)
 
 	reusable := j.aggregates.Versions
 	if complete {

@@ -21,25 +21,21 @@ func (c *Compactor) newReader() *scan.Reader {
 	return scan.NewReader(rangecache.Uncached(c.opts.Bucket), tableCacheBytes, nil)
 }
 
-// plan merges the input blocks into one, preserving HA replica labels. If a single input covers the range or any input
-// is deduplicated, it deduplicates instead.
+// plan merges the input blocks into one, preserving HA replica labels. If that has been done and has left HA replicas,
+// or if any input is deduplicated, it deduplicates instead.
 func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	isMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
 	hasLostReplicas := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 })
-	switch {
-	case isMerged && j.inputs[0].Deduplicated(t.replicaLabels):
-		// The day has a single replica, but the next one brings another. Store it like the day of a pair first, so that
-		// the table of deduplicated samples never has it twice; see block.Manifest.FileDir.
-		in := c.mergeInput(t, w, j)
-		in.TenantReplicaLabels = t.replicaLabels
-		return output{Plan: build.PlanRaw(in)}
-	case isMerged || hasLostReplicas:
+	if hasLostReplicas || (isMerged && !j.inputs[0].Deduplicated(t.replicaLabels)) {
 		return output{Plan: build.PlanRaw(c.deduplicationInput(t, w, j)), base: c.deduplicatedBeforePurge(t, j.period)}
-	default:
-		in := c.mergeInput(t, w, j)
-		in.KeepReplicaLabels = t.replicaLabels
-		return output{Plan: build.PlanRaw(in)}
 	}
+	in := c.mergeInput(t, w, j)
+	in.KeepReplicaLabels = t.replicaLabels
+	// Even a day with one replica of each series needs deduplication, if another replica takes over at its end.
+	if j.TimeRange == j.period.TimeRange {
+		in.Next = w.open(j.period.Next...)
+	}
+	return output{Plan: build.PlanRaw(in)}
 }
 
 func (c *Compactor) mergeInput(t *tenantView, w *workspace, j mergeJob) build.Input {
@@ -55,7 +51,7 @@ func (c *Compactor) deduplicationInput(t *tenantView, w *workspace, j mergeJob) 
 	from, to := dedup.ReadRange(j.From, j.To-1, in.Now)
 	for _, m := range t.periods.Received() {
 		isAdjacent := m.From <= to && m.To > from && !j.Overlaps(m.TimeRange())
-		if (isAdjacent || slices.Contains(j.period.Next, m)) && !slices.Contains(j.inputs, m) {
+		if isAdjacent {
 			in.Blocks = append(in.Blocks, w.open(m)...)
 		}
 	}

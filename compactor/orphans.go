@@ -32,7 +32,7 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 	if err != nil {
 		return nil, err
 	}
-	live := slices.DeleteFunc(slices.Concat(t.state.Raw, t.state.Downsampled, t.state.Disposable), c.isCorrupt)
+	live := slices.DeleteFunc(t.state.Live(), c.isCorrupt)
 	c.markBlocksWithMissingFiles(t, live, objects)
 	if err := c.repairManifests(ctx, live, copies); err != nil {
 		return nil, err

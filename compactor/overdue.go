@@ -24,8 +24,8 @@ type overdueWork struct {
 // findOverdue returns the days that have not been compacted, and the final deletions that have not completed.
 func findOverdue(t *tenantView) (overdue overdueWork) {
 	for _, day := range slices.Backward(t.days) {
-		lastChange := time.UnixMilli(max(day.To, newestArrival(slices.Concat(day.Received, day.Next), t.now)))
-		if day.NeedsCompaction() && t.now.Sub(lastChange) >= overdueAfter && !t.awaitsUndoWindow(mergeAll(day)) {
+		age := min(t.now.Sub(time.UnixMilli(day.To)), quietFor(day, t.now))
+		if day.NeedsCompaction() && age >= overdueAfter && !t.awaitsUndoWindow(mergeAll(day)) {
 			overdue.days = append(overdue.days, cliutil.Day(day.From))
 		}
 	}
@@ -33,7 +33,7 @@ func findOverdue(t *tenantView) (overdue overdueWork) {
 		// A time in the future is from a clock that was ahead, so the erasure may be of any age.
 		isLate := op.State == block.TombstoneCommitted && t.now.Sub(op.FinalSince()).Abs() >= overdueAfter
 		// A deletion from such a clock cannot wait at all, because distributors reject current samples until it is over.
-		coversPresent := op.Kind == catalog.KindDeletion && op.Tombstones[0].To > t.now.Add(maxClockSkew).UnixMilli()
+		coversPresent := op.Kind == catalog.KindDeletion && op.Tombstones[0].To > latestPlausible(t.now)
 		if isLate || (coversPresent && op.State.Active()) {
 			overdue.erasures = append(overdue.erasures, op.String())
 		}

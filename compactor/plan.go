@@ -15,7 +15,7 @@ import (
 // planJobs returns the tenant's jobs in order of priority. The jobs are valid even if there is an error.
 //
 // Each job writes one block, and the tenant is then planned again. A day thus goes through these steps one at a time,
-// and starts over from whichever part late samples, a purge or corruption have left out of date.
+// and starts over from whichever part is no longer current; see catalog.Period.
 func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, err error) {
 	// Merge and deduplicate the received blocks.
 	merges, mergeErr := c.holdBackLateSamples(ctx, t, planMerges(t.days, c.cfg, t.now))
@@ -47,6 +47,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 	// Combine the coarsest aggregates into months.
 	jobs = append(jobs, planMonths(t, rewrites)...)
 
+	// Improve on what earlier versions have written.
 	jobs = append(jobs, c.planUpgrades(t)...)
 	return jobs, errors.Join(mergeErr, fullErr, purgeErr)
 }
@@ -80,7 +81,7 @@ func planMerges(days []*catalog.Period, cfg Config, now time.Time) (jobs []merge
 		}
 		if isOpen(day, cfg, now) {
 			jobs = append(jobs, planOpenDay(day, cfg, now)...)
-		} else if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) && isQuiet(day.Next, cfg, now) {
+		} else if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) && quietFor(day, now) >= cfg.WaitPeriod {
 			jobs = append(jobs, mergeAll(day))
 		}
 	}
@@ -107,32 +108,27 @@ func planOpenDay(day *catalog.Period, cfg Config, now time.Time) (jobs []mergeJo
 // waitElapsed reports whether the newest block was created long enough ago to merge. A backfill of under 10% of the
 // largest block waits longer, so that more can be batched with it, because each merge rewrites the whole range.
 func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
-	var total, largest int64
+	var total, largest, newest int64
 	for _, m := range blocks {
 		total += m.Samples
 		largest = max(largest, m.Samples)
+		newest = max(newest, block.NewestTime(m.Sources, latestPlausible(now)))
 	}
 	wait := cfg.WaitPeriod
 	if len(blocks) > 1 && total-largest < largest/10 {
 		wait = max(wait, cfg.backfillWaitPeriod)
 	}
-	return now.Sub(time.UnixMilli(newestArrival(blocks, now))) >= wait
+	return now.Sub(time.UnixMilli(newest)) >= wait
 }
 
-// isQuiet reports whether the blocks have gained no data for the wait period.
-func isQuiet(blocks []*block.Manifest, cfg Config, now time.Time) bool {
-	return now.Sub(time.UnixMilli(newestArrival(blocks, now))) >= cfg.WaitPeriod
+// quietFor returns how long the inputs of a period have gained no data.
+func quietFor(p *catalog.Period, now time.Time) time.Duration {
+	return now.Sub(time.UnixMilli(p.LastArrival(latestPlausible(now))))
 }
 
 // maxClockSkew is how far the clock of a healthy writer can be ahead of the compactor's.
 const maxClockSkew = 10 * time.Minute
 
-// newestArrival estimates when the blocks last gained data, in Unix milliseconds, from the times in their source IDs.
-// It ignores times in the future. They are from a clock that was ahead, and would postpone a merge by as much.
-func newestArrival(blocks []*block.Manifest, now time.Time) (newest int64) {
-	latestPlausible := now.Add(maxClockSkew).UnixMilli()
-	for _, m := range blocks {
-		newest = max(newest, m.NewestSourceTime(latestPlausible))
-	}
-	return newest
-}
+// latestPlausible returns the time after which those in source IDs are ignored, in Unix milliseconds. They are from a
+// clock that was ahead, and would postpone a merge by as much.
+func latestPlausible(now time.Time) int64 { return now.Add(maxClockSkew).UnixMilli() }

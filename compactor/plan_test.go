@@ -153,7 +153,7 @@ func parseBlock(t *testing.T, line string) *block.Manifest {
 		case "single":
 			m.Labels = []string{"replica"}
 			m.SingleReplicaLabels = m.Labels
-			m.SingleReplicas = []string{value}
+			m.SingleReplica = value
 		case "5m", "1h":
 			width, _ := time.ParseDuration(key)
 			m.Resolution = width.Milliseconds()

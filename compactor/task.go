@@ -58,7 +58,7 @@ func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 	t.inputs = block.Overlapping(sorted(w.blocks), t.TimeRange().From, t.TimeRange().To)
 	from, to := dedup.ReadRange(t.TimeRange().From, t.TimeRange().To-1, c.opts.Now().UnixMilli())
 	isCorrupt := func(m *block.Manifest) bool { return m.From <= to && m.To > from && c.corrupt[m.Name()] }
-	t.alone = slices.ContainsFunc(tenant.state.Raw, isCorrupt) || slices.ContainsFunc(tenant.state.Downsampled, isCorrupt)
+	t.alone = slices.ContainsFunc(tenant.state.Live(), isCorrupt)
 	if t.Shards == 1 {
 		return t
 	}

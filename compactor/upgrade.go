@@ -15,8 +15,7 @@ func (c *Compactor) planUpgrades(t *tenantView) (jobs []job) {
 		return nil
 	}
 	for _, day := range slices.Backward(t.days) {
-		isDamaged := len(day.Unreadable)+len(day.Unrecoverable) > 0
-		if day.Compacted() == nil || isDamaged {
+		if !canUpgrade(day) {
 			continue
 		}
 		if j := t.planUpgrade(day, rules); j != nil {
@@ -24,6 +23,15 @@ func (c *Compactor) planUpgrades(t *tenantView) (jobs []job) {
 		}
 	}
 	return jobs
+}
+
+func canUpgrade(day *catalog.Period) bool {
+	return day.Compacted() != nil && len(day.Unreadable) == 0 && len(day.Unrecoverable) == 0
+}
+
+// awaitsUpgrade reports whether parts of a day are yet to be rebuilt from its HA replicas.
+func awaitsUpgrade(day *catalog.Period) bool {
+	return canUpgrade(day) && slices.ContainsFunc(day.Current(), day.HasUnknownNext)
 }
 
 // planUpgrade returns the next job for a compacted day, or nil.

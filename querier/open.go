@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"sync/atomic"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -34,9 +35,10 @@ type read struct {
 	allReplicas bool // See source.Request.
 	limit       int  // See source.Request.
 
-	// onBypass, if not nil, lets the read take today's periods from the bucket although the ingesters may still have
-	// their samples. It is called if the read does so.
-	onBypass func()
+	// prefersBucket makes the read take recent periods from the bucket, although the ingesters may still have their
+	// samples. If it does so, it sets *bypassed.
+	prefersBucket bool
+	bypassed      *atomic.Bool
 }
 
 type readMode int
@@ -234,7 +236,7 @@ func (sel *selected) compactedPeriods() []*catalog.Period {
 	if !r.mode.hasWindow() || sel.view == nil || sel.keepsReplicas() {
 		return nil
 	}
-	if r.onBypass != nil {
+	if r.prefersBucket {
 		return sel.plan.Periods(sel.periods(), r.start, r.end)
 	}
 	if s.ingestersCover(r.start) {
@@ -266,10 +268,10 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		req.Uploaded = sel.uploadedBlocks(from, to)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		readsBucket := sel.read.BesideProjections || len(probed) > 0
-		req.SkipUploaded = readsBucket && sel.read.onBypass != nil && !req.Partial
+		req.SkipUploaded = readsBucket && sel.read.prefersBucket && !req.Partial
 	}
 	if req.SkipUploaded && len(req.Uploaded) > 0 {
-		sel.read.onBypass()
+		sel.read.bypassed.Store(true)
 	}
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
 	if err == nil {
@@ -390,7 +392,7 @@ func (sel *selected) blockContext() context.Context {
 // that, or from the ingesters if they may have everything. They keep a block until its last sample is too old.
 func (sel *selected) newBlockContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	r := &sel.read
-	hasAlternative := r.onBypass != nil && sel.stores.ingestersCover(block.UTCDays.Base(r.start).To)
+	hasAlternative := r.prefersBucket && sel.stores.ingestersCover(block.UTCDays.Base(r.start).To)
 	if hasAlternative {
 		return sel.stores.withBucketTimeout(ctx)
 	}

@@ -129,7 +129,7 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 	return p, p.assignSteps()
 }
 
-// projectsDays reports whether a query would read the projection of a period if it were evaluated by this querier alone.
+// projectsDays reports whether a query would read the projection of a day if it were evaluated by this querier alone.
 // Those of today's ranges save too little beside the last hours, which several queriers can share.
 func (q *query) projectsDays(ctx context.Context) bool {
 	parsed, err := q.parse() // Planning modifies the statement.
@@ -170,8 +170,11 @@ func (p *projectedScan) choosePeriods() error {
 		return errors.New("the query keeps HA replicas separate")
 	}
 	periods := sel.compactedPeriods()
+	if len(periods) == 0 && !sel.read.prefersBucket {
+		return errors.New("the query starts within the last six hours, or the bucket has failed")
+	}
 	if len(periods) == 0 {
-		return errors.New("the range has no compacted day or settled two-hour range")
+		return errors.New("the range has no compacted day, and no current copy of two hours")
 	}
 	for _, period := range periods {
 		p.periods = append(p.periods, p.newPeriod(period))
@@ -393,7 +396,7 @@ func (p *projectedScan) assignSteps() error {
 	}
 	p.periods = slices.DeleteFunc(p.periods, func(d *projectedPeriod) bool { return d.steps.From >= d.steps.To })
 	if len(p.periods) == 0 {
-		return errors.New("no step falls within a projected day")
+		return errors.New("no step falls within a projected period")
 	}
 	return nil
 }
@@ -421,7 +424,7 @@ func (p *projectedScan) noteUnreadable(ctx context.Context, err error) {
 		p.sel.stores.metrics.unreadableProjections.Inc()
 	}
 	if series.KindOf(err) == series.Corrupt { // An outage is logged elsewhere, and would be logged for each period.
-		p.sel.stores.logger.Warn("reading a day without its projection", "tenant", p.sel.read.tenant, "err", err)
+		p.sel.stores.logger.Warn("reading a period without its projection", "tenant", p.sel.read.tenant, "err", err)
 	}
 }
 

@@ -238,7 +238,7 @@ func TestProjectionsOfAliases(t *testing.T) {
 	upload(percent, day+hour, day+2*hour, 1)
 	s.settle()
 	s.check(percent)
-	require.Contains(t, s.explainPanel("sum("+percent+")"), "on some days: a series is stored under several names")
+	require.Contains(t, s.explainPanel("sum("+percent+")"), "at some steps: a series is stored under several names")
 }
 
 // A monthly block has both names of a metric that was renamed in that month, but each day has only one.
@@ -363,7 +363,7 @@ func TestCorruptProjection(t *testing.T) {
 	require.Equal(t, want, s.check("x + y"))
 	analyzed := s.explainPanel("sum(x)", "analyze", "true")
 	require.Contains(t, analyzed, projectedRead(2*day+2*hour, threeDays-2*hour))
-	require.Contains(t, analyzed, "not vectorized on some days: the projections are unreadable")
+	require.Contains(t, analyzed, "not vectorized at some steps: the projections are unreadable")
 
 	s.settle() // The raw samples still exist, so the compactor rebuilds it.
 	require.Equal(t, want, s.check("x + y"))

@@ -51,7 +51,7 @@ const (
 	pinMoved                               // See pins.moved.
 	unreadableProjection                   // The subject is the block's manifest.
 	needsStreams                           // The query must not be vectorized.
-	needsIngesters                         // The bucket has failed to supply what the ingesters may have; see read.onBypass.
+	needsIngesters                         // The bucket has failed to supply what the ingesters may have; see read.prefersBucket.
 )
 
 // maxLessons bounds the attempts at a query.
@@ -118,7 +118,7 @@ type scanOpener struct {
 	pins    *pins // Each attempt has its own, so that it sees which blocks have been quarantined.
 	analyze bool
 
-	bypassed    atomic.Bool                   // See read.onBypass.
+	bypassed    atomic.Bool                   // See read.prefersBucket.
 	planOnly    bool                          // The plan will not be executed, so nothing is prefetched.
 	projections map[*plan.Scan]*projectedScan // Not modified once the plan is executed.
 
@@ -242,9 +242,8 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 	// The last few hours have hardly any copies, and alerts should not wait for the bucket.
 	stores := o.q.stores
 	isRecent := stores.ingestersCover(r.start) && r.start > stores.now().Add(-unsettledRange).UnixMilli()
-	if (sc.BesideProjections || !isRecent) && !o.lessons.has(needsIngesters, "") {
-		r.onBypass = func() { o.bypassed.Store(true) }
-	}
+	r.prefersBucket = (sc.BesideProjections || !isRecent) && !o.lessons.has(needsIngesters, "")
+	r.bypassed = &o.bypassed
 	r.tenant, err = tenant.FromContext(ctx)
 	return r, err
 }

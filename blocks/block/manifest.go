@@ -53,8 +53,8 @@ type Manifest struct {
 	Sources []ulid.ULID `json:"sources,omitzero"`
 	// OpeningSources are those of a raw block's Sources that may have changed its first hour, sorted. Nil means all.
 	OpeningSources []ulid.ULID `json:"opening_sources,omitzero"`
-	// NextSources are the sources of the hour after To that HA deduplication has seen, sorted. It is nil if the samples
-	// have not been deduplicated, or by a version that did not record this. See SourcesAt.
+	// NextSources are the sources of the hour after To that were considered for ReplicaLabels or SingleReplicaLabels,
+	// sorted. It is nil if there are no such labels, or if an earlier version of Varve wrote the block. See SourcesAt.
 	NextSources []ulid.ULID `json:"next_sources,omitzero"`
 	// Replacements are those of the recomputed results in a raw block, sorted by ID. Their IDs are among Sources.
 	Replacements []*Replacement `json:"replacements,omitempty"`
@@ -67,8 +67,9 @@ type Manifest struct {
 	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are
 	// stored but excluded from series IDs, so the block serves queries with and without deduplication.
 	SingleReplicaLabels []string `json:"single_replica_labels,omitempty"`
-	// SingleReplicas are the distinct values of SingleReplicaLabels in a raw block, joined by commas and sorted.
-	SingleReplicas []string `json:"single_replicas,omitempty"`
+	// SingleReplica holds the values of SingleReplicaLabels, joined by commas, if all series of a raw block that have any
+	// agree on them.
+	SingleReplica string `json:"single_replica,omitempty"`
 	// Labels lists all label names except __name__, sorted.
 	Labels []string `json:"labels,omitzero"`
 	// Expired describes the series removed by retention. A series is hidden if any filter hides it.
@@ -349,10 +350,10 @@ func (m *Manifest) SupersedesAll(live []*Manifest) bool {
 	return !slices.ContainsFunc(Overlapping(live, m.From, m.To), notSuperseded)
 }
 
-// NewestSourceTime returns the newest timestamp up to limit in the ULIDs of the sources, in Unix milliseconds. It
-// approximates when that data first reached the bucket.
-func (m *Manifest) NewestSourceTime(limit int64) (newest int64) {
-	for _, id := range m.Sources {
+// NewestTime returns the newest timestamp up to limit in the ULIDs of sources, in Unix milliseconds. It approximates
+// when that data first reached the bucket.
+func NewestTime(sources []ulid.ULID, limit int64) (newest int64) {
+	for _, id := range sources {
 		if created := int64(id.Time()); created <= limit {
 			newest = max(newest, created)
 		}

@@ -35,7 +35,6 @@ func PlanProjection(b Block) *Plan {
 	res, _ := downsample.ByWidth(encoding.InstantInterval)
 	p := planDownsample(b, res, b.MetricNames(), nil)
 	p.header.Disposable = true
-	p.header.OmittedBytes = 1 // Any size makes the block partial, and nothing will complete it.
 	return p
 }
 

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"math"
 	"slices"
-	"strings"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
@@ -60,7 +59,7 @@ func (w *writer) isMixed(copies []inputSeries) bool {
 		if ok && (len(p.ReplicaLabels) > 0 || !p.TimeRange().Overlaps(w.manifest.TimeRange())) {
 			continue
 		}
-		hasLabel := strings.Trim(w.haReplicas[s.haReplica], "\xff") != ""
+		hasLabel := !isUnlabeled(w.haReplicas[s.haReplica])
 		labeled, unlabeled = labeled || hasLabel, unlabeled || !hasLabel
 	}
 	return labeled && unlabeled

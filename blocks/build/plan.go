@@ -157,6 +157,9 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 		m = joinParts(parts)
 	}
 	m.Omitted = nil
+	if len(p.keepReplicaLabels) > 0 && len(m.SingleReplicaLabels) == 0 {
+		m.NextSources = nil
+	}
 	if p.finish != nil {
 		p.finish(m)
 	}
@@ -179,11 +182,14 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 	m := *parts[0]
 	m.Shard = block.Shard{LargeMetrics: map[string]int64{}}
 	m.Data, m.Kinds = nil, map[string]block.AggregateKind{}
+	var replicas []string
 	for i, part := range parts {
 		m.Labels = source.Union(m.Labels, part.Labels)
 		m.ReplicaLabels = source.Union(m.ReplicaLabels, part.ReplicaLabels)
 		m.SingleReplicaLabels = source.Union(m.SingleReplicaLabels, part.SingleReplicaLabels)
-		m.SingleReplicas = source.Union(m.SingleReplicas, part.SingleReplicas)
+		if len(part.SingleReplicaLabels) > 0 {
+			replicas = source.Union(replicas, []string{part.SingleReplica})
+		}
 		m.MixedMetrics = source.Union(m.MixedMetrics, part.MixedMetrics)
 		mergeKinds(m.Kinds, part.Kinds)
 		m.Series += part.Series
@@ -197,6 +203,10 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 			f.Shard = i
 			m.Data = append(m.Data, f)
 		}
+	}
+	m.SingleReplica = ""
+	if len(replicas) == 1 {
+		m.SingleReplica = replicas[0]
 	}
 	return &m
 }

@@ -44,6 +44,9 @@ type Input struct {
 	// KeepReplicaLabels are the HA replica labels of a block that is not to be deduplicated. If no two series differ in
 	// them alone, they are recorded as SingleReplicaLabels, which saves writing a deduplicated block later.
 	KeepReplicaLabels []string
+	// Next are the blocks of the hour after To. A series that continues there under other KeepReplicaLabels counts as
+	// having two HA replicas. Only their series tables are read.
+	Next []Block
 	// TenantReplicaLabels are the configured HA replica labels, if neither field above holds them. They only affect
 	// the names of the files; see block.Manifest.FileDir.
 	TenantReplicaLabels []string
@@ -96,9 +99,7 @@ func Write(ctx context.Context, out Output, in Input) (*block.Manifest, error) {
 // megabytes of samples.
 func PlanRaw(in Input) *Plan {
 	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
-	isAdjacent := func(b Block) bool {
-		return !b.TimeRange().Overlaps(m.TimeRange()) || (in.Disposable && !b.MayHaveSamples(m.TimeRange()))
-	}
+	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
 	// Applied tombstones count as sources, but do not add them when first deduplicating a block. With more sources than
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
@@ -107,8 +108,11 @@ func PlanRaw(in Input) *Plan {
 	inherit(m, overlapping, !isCopy)
 	m.Disposable = in.Disposable
 	m.OpeningSources = openingSources(m, in)
-	if len(in.ReplicaLabels) > 0 {
+	switch {
+	case len(in.ReplicaLabels) > 0:
 		m.NextSources = sourcesAt(in.Blocks, in.To)
+	case len(in.KeepReplicaLabels) > 0 && (len(in.Next) > 0 || len(in.Blocks) == 0): // A rewrite keeps what it had.
+		m.NextSources = sourcesAt(in.Next, in.To)
 	}
 	if in.Replacement != nil {
 		m.Replacements = append(m.Replacements, in.Replacement)
@@ -294,7 +298,7 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 		}
 	}
 	m.Sources = sortedIDs(m.Sources)
-	if len(inputs) > 0 {
+	if len(inputs) > 0 { // Of several versions of a day, the first is the one built from raw samples.
 		m.NextSources = inputs[0].NextSources
 	}
 }
@@ -439,12 +443,20 @@ func (w *writer) writeTable(ctx context.Context) error {
 		w.hasher.Without = nil
 	}
 	seen, names, hasHAReplicas, err := w.labelSets(ctx)
-	if err == nil && hasHAReplicas && len(w.in.KeepReplicaLabels) > 0 {
-		w.hasher.Without = nil
-		seen, names, _, err = w.labelSets(ctx)
-	}
 	if err != nil {
 		return err
+	}
+	onlyReplica := w.onlyReplica()
+	if !hasHAReplicas && len(w.hasher.Without) > 0 {
+		if hasHAReplicas, err = w.changesReplica(ctx, seen); err != nil {
+			return err
+		}
+	}
+	if hasHAReplicas && len(w.in.KeepReplicaLabels) > 0 {
+		w.hasher.Without = nil
+		if seen, names, _, err = w.labelSets(ctx); err != nil {
+			return err
+		}
 	}
 	for _, name := range haReplicaLabels(w.out.peers, w.in.replicaLabels()) {
 		names[name] = true // Even if no series of this shard has it.
@@ -460,10 +472,12 @@ func (w *writer) writeTable(ctx context.Context) error {
 		}
 	}
 	if len(w.manifest.SingleReplicaLabels) > 0 {
-		w.manifest.SingleReplicas = w.labeledReplicas()
+		w.manifest.SingleReplica = onlyReplica
 	}
 	for _, b := range w.in.Blocks {
-		w.manifest.ReplicaLabels = source.Union(w.manifest.ReplicaLabels, b.ReplicaLabels)
+		if b.TimeRange().Overlaps(w.manifest.TimeRange()) {
+			w.manifest.ReplicaLabels = source.Union(w.manifest.ReplicaLabels, b.ReplicaLabels)
+		}
 	}
 	ids := slices.SortedFunc(maps.Keys(seen), encoding.ID.Compare)
 	for row, id := range ids {
@@ -475,14 +489,39 @@ func (w *writer) writeTable(ctx context.Context) error {
 	})
 }
 
-// labeledReplicas returns block.Manifest.SingleReplicas for the series that have been seen.
-func (w *writer) labeledReplicas() (replicas []string) {
-	for _, joined := range w.haReplicas {
-		if strings.Trim(joined, "\xff") != "" {
-			replicas = append(replicas, strings.ToValidUTF8(joined, ","))
+// onlyReplica returns block.Manifest.SingleReplica for the series that have been seen.
+func (w *writer) onlyReplica() string {
+	labeled := slices.DeleteFunc(slices.Clone(w.haReplicas), isUnlabeled)
+	if len(labeled) != 1 {
+		return ""
+	}
+	return strings.ToValidUTF8(labeled[0], ",") // The separator is not valid UTF-8.
+}
+
+func isUnlabeled(haReplica string) bool { return strings.Trim(haReplica, "\xff") == "" }
+
+// changesReplica reports whether Input.Next has one of the label sets under another HA replica.
+func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelSetRef) (found bool, _ error) {
+	compare := func(_ uint64, ls labels.Labels) seriesKey {
+		k := w.key(ls)
+		if own, ok := seen[k.id]; ok && own.haReplica != k.haReplica && !isUnlabeled(w.haReplicas[own.haReplica]) {
+			found = true
+		}
+		return k
+	}
+	for _, whole := range w.in.Next {
+		for _, b := range whole.shards(w.out.shard) {
+			// Finding the rows that are hidden would take the data files.
+			b.Manifest = b.WithoutTombstones()
+			b.Expired = nil
+			r := &parquetReader{Block: b, shard: w.out.shard}
+			if err := r.eachLabelSet(ctx, b.From, b.To, compare); err != nil {
+				return false, err
+			}
+			b.Reader.Release(b.Tenant, b.SeriesTable)
 		}
 	}
-	return source.Union(replicas)
+	return found, nil
 }
 
 // encodeTable writes a series table with the given sorted IDs and the named labels, except __name__.

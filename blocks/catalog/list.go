@@ -157,10 +157,11 @@ func damageOf(blocks []*block.Manifest) error {
 	return errors.Join(errs...)
 }
 
+// Live returns the live blocks of all kinds.
+func (l Listing) Live() []*block.Manifest { return slices.Concat(l.Raw, l.Downsampled, l.Disposable) }
+
 // All returns the live blocks, followed by the retired ones.
-func (l Listing) All() []*block.Manifest {
-	return slices.Concat(l.Raw, l.Downsampled, l.Disposable, l.Retired)
-}
+func (l Listing) All() []*block.Manifest { return append(l.Live(), l.Retired...) }
 
 // CheckVersion returns an error if a newer release has written any of the blocks. The tenant must then not be modified.
 func (l Listing) CheckVersion() error {

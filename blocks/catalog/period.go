@@ -26,7 +26,7 @@ type Period struct {
 	// Next are the received blocks of the hour after the period, if that is among its Inputs.
 	Next []*block.Manifest
 	// Deduplicated is one raw block that replaces Received for ordinary queries. It is the received block itself if that
-	// has no HA replicas.
+	// has no HA replicas. It is either Current or Absent, because any other copy is of no use.
 	Deduplicated Part
 	// Aggregates is indexed like downsample.Resolutions.
 	Aggregates []Aggregates
@@ -85,7 +85,7 @@ func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest, follo
 	p.Unreadable = where(corrupt, p.lacksSamplesOf)
 	p.findNext(following)
 	p.Deduplicated = p.bestPart(intact, nil)
-	if p.Deduplicated.State != Current { // Any other raw block is either received or of no use.
+	if p.Deduplicated.State != Current {
 		p.Deduplicated = Part{State: Absent}
 	}
 

@@ -43,21 +43,31 @@ func (p *Period) Choices(r Read) (c Choices) {
 
 	// Retention leaves a series complete, downsampled only, or gone. The block with the most series sets the standard.
 	fullest := p.rawRetention(r.Selectors...)
-	for _, a := range usable {
-		if isComplete(a.Block) && (fullest == nil || r.mayHaveMore(a.Block, fullest)) {
+	for i, a := range usable {
+		if a.Block.Partial() {
+			continue
+		}
+		// The coarsest block has every series that is left, even where the filters do not prove it.
+		isCoarsest := i == len(usable)-1
+		if fullest == nil || (r.mayHaveMore(a.Block, fullest) && (isCoarsest || r.covers(a.Block, fullest))) {
 			fullest = a.Block
 			c.DownsampledOnly = true
 		}
 	}
+	if fullest == nil {
+		return c
+	}
 
 	var outdated []*block.Manifest
 	for _, a := range usable {
-		switch {
-		case fullest == nil || !r.covers(a.Block, fullest):
-		case c.DownsampledOnly && (a.Block.Partial() || r.mayHaveMore(fullest, a.Block)):
-		case p.answers(a.Part) && !r.Dirty:
+		lacksSeries := !r.covers(a.Block, fullest)
+		lacksExpiredSeries := c.DownsampledOnly && (a.Block.Partial() || r.mayHaveMore(fullest, a.Block))
+		if lacksSeries || lacksExpiredSeries {
+			continue
+		}
+		if p.answers(a.Part) && !r.Dirty {
 			c.Downsampled = append(c.Downsampled, a.Block)
-		default:
+		} else {
 			outdated = append(outdated, a.Block)
 		}
 	}

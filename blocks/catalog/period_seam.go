@@ -8,19 +8,20 @@ import (
 
 // Deduplicating a period reads the hour after it. Suppose that Monday has the samples of replica a, and that a misses
 // some scrapes early on Tuesday. The result then switches to b at midnight, and if b's readings are older, it must drop
-// a's last sample on Monday, or a counter would seem to reset. So if Tuesday's first hour arrives or changes after Monday
-// was compacted, Monday's parts are outdated. Once Monday has lost its HA replicas, it stays as it is.
+// a's last sample on Monday, or a counter would seem to reset. So if Tuesday's first hour arrives or changes after
+// Monday was compacted, Monday's parts are outdated. Once Monday has lost its HA replicas, it stays as it is.
 
 // Inputs returns the time range whose samples can change the parts.
 func (p *Period) Inputs() block.TimeRange {
-	hasReplicaLabel := func(m *block.Manifest) bool {
-		return slices.ContainsFunc(p.replicaLabels, func(name string) bool { return block.Contains(m.Labels, name) })
-	}
 	canDeduplicateAgain := len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, hasLostReplicas)
-	if canDeduplicateAgain && slices.ContainsFunc(p.Received, hasReplicaLabel) {
+	if canDeduplicateAgain && slices.ContainsFunc(p.Received, p.hasReplicaLabel) {
 		return block.TimeRange{From: p.From, To: block.HourFrom(p.To).To}
 	}
 	return p.TimeRange
+}
+
+func (p *Period) hasReplicaLabel(m *block.Manifest) bool {
+	return slices.ContainsFunc(p.replicaLabels, func(name string) bool { return block.Contains(m.Labels, name) })
 }
 
 func hasLostReplicas(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 }
@@ -30,7 +31,10 @@ func (p *Period) findNext(following *Period) {
 	if following == nil || p.Inputs() == p.TimeRange {
 		return
 	}
-	p.Next = where(following.Received, func(m *block.Manifest) bool { return len(m.SourcesAt(p.To)) > 0 })
+	p.Next = where(following.Received, func(m *block.Manifest) bool {
+		// Results of rules have no replicas. What they replace shows as a tombstone on the other blocks.
+		return !m.OnlyReplacements && len(m.SourcesAt(p.To)) > 0
+	})
 	if !p.maySwitchReplicas() {
 		return
 	}
@@ -40,16 +44,30 @@ func (p *Period) findNext(following *Period) {
 }
 
 // maySwitchReplicas reports whether a series may have several HA replicas in Received and Next together. A sender that
-// has a replica label but no partner does not, so its blocks need no deduplicated copies.
+// has a replica label but no partner does not, so its blocks are current whatever follows them.
 func (p *Period) maySwitchReplicas() bool {
 	own := p.Merged()
 	if own == nil || own.HasHAReplicas(p.replicaLabels) {
 		return true
 	}
-	bringsReplica := func(m *block.Manifest) bool {
-		return m.HasHAReplicas(p.replicaLabels) || len(without(m.SingleReplicas, own.SingleReplicas)) > 0
+	return slices.ContainsFunc(p.Next, func(m *block.Manifest) bool {
+		if own.NextSources == nil { // An earlier version wrote it. Years of such days are not checked without a reason.
+			return m.HasHAReplicas(p.replicaLabels)
+		}
+		isSameSender := own.SingleReplica != "" && m.SingleReplica == own.SingleReplica
+		return !isSameSender && (p.hasReplicaLabel(m) || hasLostReplicas(m))
+	})
+}
+
+// LastArrival estimates when the Inputs last gained data, in Unix milliseconds; see block.NewestTime.
+func (p *Period) LastArrival(limit int64) (last int64) {
+	for _, m := range p.Received {
+		last = max(last, block.NewestTime(m.Sources, limit))
 	}
-	return len(own.SingleReplicas) > 0 && slices.ContainsFunc(p.Next, bringsReplica)
+	for _, m := range p.Next {
+		last = max(last, block.NewestTime(m.SourcesAt(p.To), limit))
+	}
+	return last
 }
 
 // missesNext reports whether m was written without some of the samples in Next.
@@ -57,10 +75,10 @@ func (p *Period) missesNext(m *block.Manifest) bool {
 	return p.dependsOnNext(m) && !p.HasUnknownNext(m) && len(without(p.nextSources, m.NextSources)) > 0
 }
 
-// HasUnknownNext reports whether m was deduplicated by a version of Varve that did not record what it saw of Next. It
+// HasUnknownNext reports whether m was written by a version of Varve that did not record what it saw of Next. It
 // most likely saw everything, so it counts as current until it has been rebuilt.
 func (p *Period) HasUnknownNext(m *block.Manifest) bool {
-	return m.NextSources == nil && hasLostReplicas(m) && p.dependsOnNext(m)
+	return m.NextSources == nil && m.Deduplicated(p.replicaLabels) && p.dependsOnNext(m)
 }
 
 // dependsOnNext reports whether deriving m again could improve it.

@@ -91,13 +91,22 @@ func (p *Period) Planned(a Aggregates) *block.Manifest {
 }
 
 // DownsamplingInput returns Compacted, which must exist, as the input for new aggregates. The old ones may list more
-// tombstones as sources than the raw block. If they have no data of their own, the new ones claim those to replace them.
+// tombstones as sources than the raw block. If they have no data of their own, their replacement claims those too.
 func (p *Period) DownsamplingInput(a Aggregates) *block.Manifest {
 	raw := *p.Compacted()
-	if a.Block != nil && a.Block.Supersedes(&raw) && (a.Block.Partial() || !a.Block.MayContain(nil)) {
+	if a.Block == nil || len(p.Unreadable) > 0 { // The additional sources could then be samples.
+		return &raw
+	}
+	if a.Block.Supersedes(&raw) && (a.Block.Partial() || !a.Block.MayContain(nil)) {
 		raw.Sources = a.Block.Sources
 	}
 	return &raw
+}
+
+// MustStayComplete reports whether the aggregates have every sample of the period, so that retention may be relying on
+// them. Rebuilding them, as for a change to Next, must then omit nothing either.
+func (p *Period) MustStayComplete(a Aggregates) bool {
+	return slices.ContainsFunc(a.Complete(), func(m *block.Manifest) bool { return m.SupersedesAll(p.Received) })
 }
 
 // CanRefill reports whether the aggregates have lost series to retention that the raw samples can bring back, and have

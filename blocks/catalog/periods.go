@@ -191,14 +191,15 @@ func (ps *Periods) Downsampled() []*block.Manifest {
 
 // Redundant returns the live blocks whose samples other live blocks have, and the disposable ones that are of no use.
 func (ps *Periods) Redundant() []*block.Manifest {
-	var used []*block.Manifest
+	isDisposable := func(m *block.Manifest) bool { return m.Disposable }
+	used := ps.Received() // These include the blocks that stand in for corrupt ones.
 	for _, p := range ps.all {
-		used = append(used, p.Current()...)
+		used = append(used, where(p.Current(), isDisposable)...)
 		for _, r := range p.Ranges {
-			used = append(used, r.Current()...)
+			used = append(used, where(r.Current(), isDisposable)...)
 		}
 	}
-	return slices.Concat(ps.redundantWith(nil), without(ps.listing.Disposable, used))
+	return without(slices.Concat(ps.redundantWith(nil), ps.listing.Disposable), used)
 }
 
 // ReplacedBy returns the live blocks that a new block makes redundant.
@@ -219,8 +220,9 @@ func (ps *Periods) redundantWith(added []*block.Manifest) []*block.Manifest {
 	block.Sort(blocks)
 
 	// Corrupt files do not count here, because a retired block is kept until its replacements have been verified.
+	assumingIntact := new(Periods).with(blocks, ps.replicaLabels)
 	var needed []*block.Manifest
-	for _, p := range new(Periods).with(blocks, ps.replicaLabels).all {
+	for _, p := range assumingIntact.all {
 		needed = append(needed, p.Raw()...)
 		needed = append(needed, p.Deduplicated.Block)
 		for _, a := range p.Aggregates {

@@ -283,11 +283,8 @@ func (p *planner) splice(r, next *run) (bool, error) {
 	}
 	out, in := &p.replicas[r.replica], &p.replicas[next.replica]
 	crossesWindow := windowStart(r.to, p.now) != windowStart(next.from, p.now)
-	// A deduplicated window does not say which replica it has. If it keeps the beat, that is the outgoing one.
-	offBeat := next.from - r.to - r.interval
-	continuesReplica := in.isDeduplicated() && max(offBeat, -offBeat) <= r.interval/100
-	if crossesWindow && (out.isDeduplicated() || continuesReplica) {
-		return true, nil // the compactor already chose this boundary, or there is no switch
+	if crossesWindow && out.isDeduplicated() {
+		return true, nil // the compactor already chose this boundary
 	}
 	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
 	from := max(next.from-switchMargin(interval), windowStart(r.to, p.now))
@@ -297,6 +294,11 @@ func (p *planner) splice(r, next *run) (bool, error) {
 		return false, err
 	}
 	outgoing, incoming := out.points.since(from).before(min(to, r.to)+1), in.points.since(from).before(to+1)
+	// A deduplicated window does not say which replica it has, so this may be no switch at all. That does not matter to a
+	// counter, but a gauge should not lose samples for it.
+	if crossesWindow && in.isDeduplicated() && (decreases(outgoing) || decreases(incoming)) {
+		return true, nil
+	}
 	last, first := switchPoint(outgoing, incoming, incoming.search(next.from), interval)
 	next.from = incoming.times[first]
 	if last < 0 || outgoing.times[last] < r.from {

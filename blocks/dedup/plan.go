@@ -295,3 +295,8 @@ func countDecreases(points points) (n, last int) {
 	}
 	return n, last
 }
+
+func decreases(points points) bool {
+	n, _ := countDecreases(points)
+	return n > 0
+}

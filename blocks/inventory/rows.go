@@ -68,7 +68,9 @@ func (inv *Inventory) Blocks(replicaLabels []string) []Block {
 			HAReplicas:     haStatus(m, replicaLabels), State: states[m.Name()],
 		}
 		b.Detail = b.Resolution
-		if b.Partial {
+		if m.Disposable && m.Resolution > 0 {
+			b.Detail = "projection"
+		} else if b.Partial {
 			b.Detail += " (partial)"
 		}
 		rows = append(rows, b)

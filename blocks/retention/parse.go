@@ -86,7 +86,8 @@ func parse(text string) (Rule, error) {
 	}
 	raw, ok := given.find("raw")
 	if !ok {
-		return Rule{}, errorAt(rest, errors.New(`missing raw retention period: every rule needs one, such as "raw 30d"`))
+		return Rule{}, errorAt(rest, errors.New(`missing raw retention period: every rule needs one, such as "raw 30d"; `+
+			"in a YAML list, quote the whole rule"))
 	}
 	if slices.ContainsFunc(given, func(l lifetime) bool { return isOldLifetimeName(l.name) }) {
 		return Rule{}, &oldSyntaxError{translation: formatRule(selector, raw.text, given.longest().text)}
@@ -190,7 +191,7 @@ func parsePeriod(text string) (time.Duration, error) {
 		return 0, fmt.Errorf("invalid period %q: must be a duration such as 7d or 2y, or forever", text)
 	}
 	if time.Duration(period) < minPeriod {
-		return 0, fmt.Errorf("invalid period %q: must be at least 1d", text)
+		return 0, fmt.Errorf("invalid period %q: must be at least 1d, or forever (m means minutes)", text)
 	}
 	return time.Duration(period), nil
 }

@@ -83,7 +83,7 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	hash := sha256.Sum256(fmt.Append(nil, m.Name(), m.From))
 	copy(id[:], hash[:])
-	_ = id.SetTime(uint64(max(0, m.NewestSourceTime(math.MaxInt64)))) // Cannot overflow: taken from another ULID.
+	_ = id.SetTime(uint64(max(0, block.NewestTime(m.Sources, math.MaxInt64)))) // Cannot overflow: taken from another ULID.
 	return id
 }
 

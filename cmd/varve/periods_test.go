@@ -67,10 +67,13 @@ func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
 		name     string
 		firstDay []scraper
 		aResumes bool
+		// With a bystander, the second day brings no replica that the first lacks.
+		bystander bool
 	}{
 		{name: "a misses some scrapes", firstDay: []scraper{scraperA, scraperB}, aResumes: true},
 		{name: "b starts at midnight", firstDay: []scraper{scraperA}, aResumes: true},
 		{name: "b takes over at midnight", firstDay: []scraper{scraperA}},
+		{name: "b has sent other series before", firstDay: []scraper{scraperA}, bystander: true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
@@ -80,6 +83,9 @@ func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
 				s.requireValues("7200", "round(increase(c[2h]), 10)", midnight.Add(time.Hour))
 				s.requireValues("0", "resets(c[2h])", midnight.Add(time.Hour))
 				s.requireValues(s.values(`c{prometheus_replica!="none"}`, midnight), "c", midnight)
+			}
+			if c.bystander {
+				s.sendSeries(pastSeries{`other{prometheus_replica="b"}`, midnight.Add(-time.Hour), midnight})
 			}
 			for _, by := range c.firstDay {
 				s.sendScrapes(by, 1, midnight.Add(-2*time.Hour), midnight)
@@ -113,6 +119,26 @@ func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
 			requireNoReset()
 		})
 	}
+}
+
+func TestDayArrivesAfterNextHasLostItsReplicas(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, "--undo.window=1h", "--ingester.out-of-order-time-window=3d")
+	midnight := simulationStart.Truncate(day).Add(-2 * day)
+	s.sendScrapes(scraperB, 1, midnight, midnight.Add(2*time.Hour))
+	s.sendScrapes(scraperA, 1, midnight.Add(15*time.Minute), midnight.Add(2*time.Hour))
+	s.flush()
+	s.compactFor(3*day, 2*time.Hour)
+	require.Len(t, s.loadListing().Raw, 1)
+
+	s.stop()
+	s.serveFlags = []string{"--compactor.ha-replica-retention=30d"}
+	s.start()
+	s.sendScrapes(scraperA, 1, midnight.Add(-2*time.Hour), midnight)
+	s.sendScrapes(scraperB, 1, midnight.Add(-2*time.Hour), midnight)
+	s.flush()
+	s.compactFor(time.Hour)
+	s.requireValues("7200", "round(increase(c[2h]), 10)", midnight.Add(time.Hour))
 }
 
 // today is a server at 22:00 to which an HA pair has sent 02:00 to 08:00, and whose compactor is idle.

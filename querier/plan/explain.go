@@ -364,6 +364,8 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 		return m.Resolution >= downsample.Resolutions[next].Width
 	})
 	switch {
+	case i < 0 && c.To-c.From < DayMillis:
+		return "aggregates are written after the day ends"
 	case i < 0:
 		return "no " + downsample.Resolutions[next].Name + " block has the selected series"
 	case quantile:

@@ -245,7 +245,7 @@ func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 	out.Vectorized.Operands = len(out.Inputs)
 	for _, node := range n.Nodes() {
 		if c := v.coverage[node]; node.Op == OpScan && len(c.periods) > 0 && c.reason != "" {
-			out.Note = "not vectorized on some days: " + c.reason
+			out.Note = "not vectorized at some steps: " + c.reason
 		}
 	}
 	from := 0
