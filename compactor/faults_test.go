@@ -249,10 +249,11 @@ func (sim *simulation) corruptBlock() {
 	intact := slices.DeleteFunc(sorted(l.All()), func(m *block.Manifest) bool {
 		return m.Resolution > 0 || catalog.Fetch(sim.t.Context(), sim.bucket, tenant, "", m) != nil
 	})
+	received := slices.DeleteFunc(slices.Clone(intact), func(m *block.Manifest) bool { return m.Disposable })
 	for _, i := range sim.rng.Perm(len(intact)) {
 		victim := intact[i]
 		opts := catalog.PeriodOptions{IsCorrupt: func(m *block.Manifest) bool { return m == victim }}
-		if len(catalog.Listing{Raw: intact}.Periods(opts).Of(victim).Unreadable) > 0 {
+		if len(catalog.Listing{Raw: received}.Periods(opts).Of(victim).Unreadable) > 0 {
 			continue
 		}
 		object := victim.Objects(tenant)[0]
@@ -380,6 +381,46 @@ func TestNoDataLossUnderFaults(t *testing.T) {
 				}
 				sim.verify()
 			}
+		})
+	}
+}
+
+// TestNoDataLossOnOpenDay injects faults while the second day has disposable copies, and then lets that day end.
+func TestNoDataLossOnOpenDay(t *testing.T) {
+	seeds := uint64(10)
+	if testing.Short() {
+		seeds = 1
+	}
+	for seed := range seeds {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			sim := newSimulation(t, seed)
+			sim.now = simStart.Add(46 * time.Hour)
+			for range 10 {
+				sim.upload(false)
+			}
+			compactors := [2]*Compactor{sim.startCompactor(), sim.startCompactor()}
+			for _, c := range compactors {
+				c.cfg.MinShards = 2
+			}
+			copies := 0
+			for pass := range 10 {
+				sim.now = sim.now.Add(time.Hour)
+				c := compactors[pass%2]
+				sim.runPass(c, compactors[1-pass%2])
+				if pass == 4 { // Faults may have prevented all copies so far.
+					c.setBucket(sim.bucket.Bucket)
+					c.RunOnce(t.Context())
+				}
+				sim.verify()
+				l, err := catalogtest.Load(t.Context(), sim.bucket, tenant)
+				require.NoError(t, err)
+				copies += len(l.Disposable)
+				if sim.rng.IntN(3) == 0 {
+					sim.corruptBlock()
+				}
+				sim.verify()
+			}
+			require.Positive(t, copies)
 		})
 	}
 }

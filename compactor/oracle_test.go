@@ -43,6 +43,12 @@ func (s sample) labels() labels.Labels {
 
 func (s sample) in(tr block.TimeRange) bool { return s.T >= tr.From && s.T < tr.To }
 
+func (s sample) isMaskedIn(m *block.Manifest) bool {
+	return slices.ContainsFunc(m.Tombstones(), func(t *block.Tombstone) bool {
+		return s.in(t.TimeRange()) && t.Series[0][0].Value == s.Metric
+	})
+}
+
 // fate is what has happened to a sample.
 type fate struct {
 	addedBy  int64          // A backfill, or 0.
@@ -68,9 +74,10 @@ type oracle struct {
 
 	effects  map[string]func(*catalog.Commit) // By the commit's reason. They are nil once applied.
 	samples  map[sample]*fate
-	masks    map[int64]mask           // Those that also apply to later uploads, by operation.
-	finalAt  map[int64]time.Duration  // The earliest end of each undo window.
-	lastLive map[string]time.Duration // By object.
+	masks    map[int64]mask             // Those that also apply to later uploads, by operation.
+	finalAt  map[int64]time.Duration    // The earliest end of each undo window.
+	lastLive map[string]time.Duration   // By object.
+	copies   map[string]map[sample]bool // What disposable blocks store, by manifest.
 
 	listing   catalog.Listing
 	versions  []map[sample]bool // What queries see, by number.
@@ -83,7 +90,7 @@ func newOracle(ctx context.Context, f format, totals map[string]int) *oracle {
 	return &oracle{
 		InMemBucket: objstore.NewInMemBucket(), ctx: ctx, format: f, totals: totals,
 		effects: map[string]func(*catalog.Commit){}, samples: map[sample]*fate{}, masks: map[int64]mask{},
-		finalAt: map[int64]time.Duration{}, lastLive: map[string]time.Duration{},
+		finalAt: map[int64]time.Duration{}, lastLive: map[string]time.Duration{}, copies: map[string]map[sample]bool{},
 		listing: catalog.Listing{Version: &catalog.Version{}}, versions: []map[sample]bool{nil},
 	}
 }
@@ -139,7 +146,7 @@ func (o *oracle) erase(op catalog.Operation) {
 }
 
 func (o *oracle) liveObjects() map[string]bool {
-	return objectNames(tenant, slices.Concat(o.listing.Raw, o.listing.Downsampled))
+	return objectNames(tenant, slices.Concat(o.listing.Raw, o.listing.Downsampled, o.listing.Disposable))
 }
 
 func (o *oracle) Delete(ctx context.Context, name string) error {
@@ -180,6 +187,9 @@ func (o *oracle) apply(c *catalog.Commit) {
 			o.check(o.now >= o.finalAt[op.ID], "the undo window of %s ended early", op)
 		case op.State == block.TombstoneCompleted:
 			delete(o.masks, op.ID)
+			if op.Kind == catalog.KindDeletion {
+				o.checkErasedFromCopies(op)
+			}
 		}
 	}
 	if c.Settings != nil && c.Settings.Since == c.Number { // All windows of retention and deduplication start again.
@@ -195,6 +205,7 @@ func (o *oracle) compare() {
 	stored, storedErr := o.format.read(o.ctx, o, catalog.Live(o.listing.Raw))
 	o.check(cmp.Or(err, storedErr) == nil, "unreadable version: %v", cmp.Or(err, storedErr))
 	o.versions = append(o.versions, visible)
+	o.compareCopies(visible)
 	settings := cmp.Or(o.listing.Version.Settings, &catalog.Settings{})
 	for s, f := range maps.Clone(o.samples) {
 		merged := sample{s.Metric, "", s.T}
@@ -249,7 +260,7 @@ func (o *oracle) unfinished() string {
 			return name
 		}
 	}
-	for _, m := range o.listing.Raw {
+	for _, m := range slices.Concat(o.listing.Raw, o.listing.Disposable) {
 		if day := o.format.ranges().Day(m.From); m.TimeRange() != day && !o.hasLateSamples(day) {
 			return m.Name()
 		}
@@ -372,8 +383,7 @@ func (cheapFormat) read(ctx context.Context, bkt objstore.Bucket, blocks []*bloc
 			return nil, err
 		}
 		for _, s := range samples {
-			masks := func(t *block.Tombstone) bool { return s.in(t.TimeRange()) && t.Series[0][0].Value == s.Metric }
-			if !slices.ContainsFunc(m.Tombstones(), masks) && (s.Metric != "debug" || len(m.Expired) == 0) {
+			if !s.isMaskedIn(m) && (s.Metric != "debug" || len(m.Expired) == 0) {
 				found[s] = true
 			}
 		}

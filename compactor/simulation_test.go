@@ -27,7 +27,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 )
 
-var histories = flag.Int("histories", 0, "number of histories that TestSimulation runs with the cheap block format")
+var histories = flag.Int("histories", 0, "number of histories with the cheap block format, and with an open day")
 
 // TestSimulation runs uploaders, two compactors, admins, backups and readers on one bucket. Any call may crash its
 // process, lose its response, take effect much later, or pause while the others go on. An oracle checks every version.
@@ -50,6 +50,30 @@ func TestSimulation(t *testing.T) {
 	}
 }
 
+// TestSimulationOfOpenDay is like TestSimulation, but its histories begin on a day whose ranges get disposable copies.
+func TestSimulationOfOpenDay(t *testing.T) {
+	first, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
+	n := 100
+	if testing.Short() {
+		n = 1
+	}
+	n = cmp.Or(*histories, n)
+	totals := map[string]int{}
+	dir := t.TempDir()
+	for seed := first; seed < first+uint64(n); seed++ {
+		w := newWorld(t, seed, true, dir, totals)
+		w.runOpenDay()
+		require.NoError(t, w.violation, "VARVE_SEED=%d\n%s", seed, strings.Join(w.events, "\n"))
+	}
+	t.Log(totals)
+	for _, event := range []string{"current deduplicated copy", "current projected copy", "backup"} {
+		require.Positive(t, totals[event], event)
+	}
+	if n >= 10 { // A single history may undo all of its deletions.
+		require.Positive(t, totals["erased copy"])
+	}
+}
+
 const simWindow = catalog.DefaultUndoWindow
 
 // world is one history.
@@ -59,11 +83,15 @@ type world struct {
 	dir        string
 	compactors [2]*process
 	others     [3]*process
-	backups    objstore.Bucket
+	backups    *objstore.InMemBucket
 	delayed    []func() // Requests that are still on their way.
 	depth      int      // The number of paused processes.
 	faults     bool
 	serial     int64
+
+	baseRanges []int64 // Those that get samples, counted from simStart.
+	minShards  int
+	isDayOpen  bool // The clocks stand still on the second day, although time passes.
 
 	retention     retention.Rules
 	replicaLabels []string
@@ -76,7 +104,7 @@ func newWorld(t *testing.T, seed uint64, parquet bool, dir string, totals map[st
 	}
 	return &world{
 		oracle: newOracle(t.Context(), f, totals), rng: rand.New(rand.NewPCG(seed, 2)), dir: dir,
-		backups: objstore.NewInMemBucket(), faults: true,
+		backups: objstore.NewInMemBucket(), faults: true, baseRanges: []int64{3, 4, 5, 16},
 	}
 }
 
@@ -86,10 +114,30 @@ func (w *world) run() {
 	for i := 0; i < 16 && w.violation == nil; i++ {
 		w.act()
 	}
-	if w.rng.IntN(4) > 0 {
-		return
+	if w.rng.IntN(4) == 0 {
+		w.finish()
 	}
-	// Without faults, the compactor finishes all work and leaves nothing behind.
+}
+
+func (w *world) runOpenDay() {
+	w.baseRanges = []int64{11, 12, 13, 14} // The last of the first day, and the first three of the second.
+	w.minShards = 2
+	w.isDayOpen = true
+	w.replicaLabels = []string{"replica"}
+	w.faults = false // Most histories should begin with copies.
+	for _, action := range []func(*process){w.upload, w.upload, w.upload, w.compact, w.compact, w.delete, w.backUp} {
+		w.with(&w.compactors[0], action)
+	}
+	w.faults = true
+	for i := 0; i < 12 && w.violation == nil; i++ {
+		w.isDayOpen = i < 10
+		w.act()
+	}
+	w.finish()
+}
+
+// finish checks that without faults, the compactor finishes all work and leaves nothing behind.
+func (w *world) finish() {
 	w.faults = false
 	for len(w.delayed) > 0 {
 		w.deliver()
@@ -168,7 +216,12 @@ func (w *world) with(slot **process, action func(*process)) {
 	p.busy = false
 }
 
-func (p *process) now() time.Time { return simStart.Add(40*24*time.Hour + p.w.now + p.skew) }
+func (p *process) now() time.Time {
+	if p.w.isDayOpen {
+		return simStart.Add(40*time.Hour + p.skew)
+	}
+	return simStart.Add(40*24*time.Hour + p.w.now + p.skew)
+}
 
 // call makes a request, with a fault in a few out of the given number of cases.
 func (p *process) call(outOf int, request func() error) error {
@@ -264,6 +317,7 @@ func (w *world) compact(p *process) {
 	if p.compactor == nil {
 		cfg, started := DefaultConfig(time.Duration(w.format.ranges())*time.Millisecond), w.now
 		cfg.Dir, cfg.MinFreeDisk, cfg.DownsampleAll = w.dir, 1, true
+		cfg.MinShards = w.minShards
 		p.compactor, _ = New(cfg, Options{
 			Bucket: &bucket.Client{Bucket: p}, Catalog: p.catalog,
 			Now: p.now, Uptime: func() time.Duration { return w.now - started },
@@ -279,7 +333,7 @@ func (w *world) compact(p *process) {
 // pickRange returns one of a few base ranges in two days.
 func (w *world) pickRange() block.TimeRange {
 	r := w.format.ranges()
-	return r.Base(r.Day(simStart.UnixMilli()).From + int64(r)*oneOf(w, int64(3), 4, 5, 16))
+	return r.Base(r.Day(simStart.UnixMilli()).From + int64(r)*oneOf(w, w.baseRanges...))
 }
 
 // newID returns an ID that is old enough for any merge.
@@ -398,6 +452,10 @@ func (w *world) backUp(p *process) {
 	l, loadErr := dst.Load(w.ctx, tenant, catalog.Listing{})
 	got, err := w.visible(w.backups, l)
 	w.check(cmp.Or(loadErr, err) == nil, "unreadable backup: %v", cmp.Or(loadErr, err))
+	w.check(len(l.Disposable) == 0, "the backup lists disposable copies")
+	for name := range w.backups.Objects() {
+		w.check(!strings.Contains(name, "disposable"), "the backup has %s", name)
+	}
 	n := s.Tenants[tenant].SourceCommit
 	if loadErr == nil && l.Version.Number != s.Tenants[tenant].Commit { // It was paused, and another has finished since.
 		n = l.Version.CopyOf.Number
