@@ -120,6 +120,7 @@ type importedBlock struct {
 type modelDeletion struct {
 	id, selector string
 	from, to     int64
+	erased       bool
 }
 
 func newSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation {
@@ -262,7 +263,10 @@ func describeRange(from, to int64) string {
 // write sends one of the last three slots by remote write, so samples often arrive out of order.
 func (s *simulation) write() {
 	from := s.now.Add(-time.Duration(1+s.rng.IntN(3)) * slot)
-	samples := s.randomSamples(from, from.Add(slot))
+	s.writeSamples(s.randomSamples(from, from.Add(slot)))
+}
+
+func (s *simulation) writeSamples(samples []sampleID) {
 	series := prompb.TimeSeries{Labels: prompb.FromLabels(samples[0].labels(), nil)}
 	for _, id := range samples {
 		series.Samples = append(series.Samples, prompb.Sample{Timestamp: id.t, Value: id.value()})
@@ -349,6 +353,10 @@ func (s *simulation) delete() {
 	if s.rng.IntN(3) == 0 {
 		from, to = s.now.Add(-3*slot), s.now
 	}
+	s.deleteRange(from, to)
+}
+
+func (s *simulation) deleteRange(from, to time.Time) {
 	d := modelDeletion{from: from.UnixMilli(), to: to.UnixMilli(), selector: pick(s,
 		`x`, `y`, `x{team="0"}`, `x{team!="0"}`, `{team="1"}`, `{team="0"}`,
 		`x{prometheus_replica!="a"}`, `x{prometheus_replica=""}`, `x{prometheus_replica=~"a|b"}`,
@@ -428,6 +436,10 @@ func (s *simulation) cancelDeletion() {
 	id := s.deletions[last].id
 	resp := s.post("/api/v1/admin/tsdb/cancel_deletion", url.Values{"id": {id}}, nil)
 	s.logf("cancel %s: %d %s", id, resp.Code, resp.Body)
+	if s.deletions[last].erased {
+		require.Equal(s.t, http.StatusBadRequest, resp.Code)
+		return
+	}
 	if resp.Code == http.StatusBadRequest {
 		require.GreaterOrEqual(s.t, s.now.Sub(ulid.MustParse(id).Timestamp()), 7*day, "rejected within the undo window")
 		return
