@@ -20,6 +20,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
@@ -43,7 +44,11 @@ func TestOracle(t *testing.T) {
 	seed := testSeed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	data := oracleData(rng)
+	data = append(data, boundaryData(rand.New(rand.NewPCG(seed, 1)))...)
+	slices.SortFunc(data, func(a, b oracleSeries) int { return labels.Compare(a.labels, b.labels) })
 	m, gen := newOracleMatrix(t, data, data), queryGenerator{rng}
+	today := newTodayServer(t, data)
+	m.addLayout("today", today)
 	for _, q := range slices.Concat(
 		subset(rng, gen.functionQueries(t), 3), gen.listedQueries(t), gen.randomQueries(data, size(60, 600)),
 	) {
@@ -61,7 +66,15 @@ func TestOracle(t *testing.T) {
 			t.Errorf("%s: no result", text)
 		}
 	}
+	for _, text := range []string{
+		`shift`, `timestamp(shift)`, `sum by (pod) (shift)`, `count_over_time(shift[5m])`, `increase(energy_total[3h])`,
+	} {
+		for _, offset := range []int64{-1, 0, 1} {
+			m.check(oracleQuery{text, lastMidnight - hour + offset, lastUpload + hour, 5 * time.Minute})
+		}
+	}
 	m.requireCoverage()
+	today.requireCopiesRead(0)
 }
 
 // oracleMatrix runs queries on each layout of the data, and with each way of executing them.
@@ -180,7 +193,7 @@ func (m *oracleMatrix) requireCoverage() {
 		}
 		return n
 	}
-	compacted := m.layouts[len(m.layouts)-1:]
+	compacted := slices.DeleteFunc(slices.Clone(m.layouts), func(l oracleLayout) bool { return l.name != "compacted" })
 	for _, c := range []struct {
 		what      string
 		got, want int
@@ -241,11 +254,15 @@ func newOverlappingServer(t testing.TB, data []oracleSeries, process func(*bucke
 
 // runCompactor returns a function that runs a compactor long after the last sample, leaving only daily blocks.
 func runCompactor(t testing.TB) func(*bucket.Client) {
+	return runCompactorAt(t, time.Now().Add(100*time.Hour))
+}
+
+func runCompactorAt(t testing.TB, start time.Time) func(*bucket.Client) {
 	return func(b *bucket.Client) {
 		cfg := compactor.DefaultConfig(2 * time.Hour)
 		cfg.Dir, cfg.MinFreeDisk = filepath.Join(t.TempDir(), "compactor"), 1
 		cfg.MinShards = 4
-		now := time.Now().Add(100 * time.Hour)
+		now := start
 		c, err := compactor.New(cfg, compactor.Options{
 			Bucket: b, Now: func() time.Time { return now }, Uptime: uptime(&now),
 			ReplicaLabels: func(string) []string { return querier.DefaultConfig().ReplicaLabels },

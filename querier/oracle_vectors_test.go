@@ -18,11 +18,13 @@ import (
 func TestOracleVectors(t *testing.T) {
 	t.Parallel()
 	rng := rand.New(rand.NewPCG(testSeed(t), 3))
-	data := slices.Concat(operatorData(rng), midnightData(rng))
+	data := slices.Concat(operatorData(rng), vectorData(rng), boundaryData(rng))
 	canonical, renamed := renamedData(rng)
 	m := &oracleMatrix{t: t, oracle: newVectorOracle(t, slices.Concat(data, canonical))}
-	m.addLayout("compacted", newOverlappingServer(t, slices.Concat(data, renamed), runCompactor(t), 0))
+	today := newTodayServer(t, slices.Concat(data, renamed))
+	m.addLayout("today", today)
 	m.checkVectors(rng, size(600, 10_000))
+	today.requireCopiesRead(5 * minute)
 
 	// A restricted credential gets the results that it would if only its series existed.
 	permitted := slices.DeleteFunc(slices.Concat(data, canonical), func(s oracleSeries) bool {
@@ -83,7 +85,7 @@ func (g *composer) tryVectorized(template string) {
 func vectorTimes(rng *rand.Rand) (q oracleQuery) {
 	q.step = pick(rng, 5*time.Minute, 10*time.Minute, 35*time.Minute, time.Hour, 2*time.Hour, 24*time.Hour)
 	step := q.step.Milliseconds()
-	q.start = midnight + rng.Int64N(3)*day - rng.Int64N(20)*step
+	q.start = pick(rng, midnight, midnight+day, lastMidnight, pick(rng, periodBoundaries()...)) - rng.Int64N(20)*step
 	if rng.IntN(3) == 0 { // as in another time zone
 		q.start -= rng.Int64N(24) * 5 * minute
 	}
@@ -118,19 +120,29 @@ var (
 	}
 )
 
-// midnightData returns series whose samples, staleness markers, beginnings and ends fall on or next to midnight, and
-// series with values that fit no single scale or whose sum overflows.
-func midnightData(rng *rand.Rand) []oracleSeries {
+// vectorData returns series with values that fit no single scale or whose sum overflows, and one that lasts only hours.
+func vectorData(rng *rand.Rand) []oracleSeries {
 	b := &oracleBuilder{rng: rng}
 	for i, pairs := range labelSets() {
 		b.add(b.timestamps(i), func() point {
 			return point{v: pick(rng, 0.25, 1.5, 2, 3.75, 4, 0.5, 1, math.Copysign(0, -1), 1.0/1024/1024)}
 		}, "decimal", pairs...)
 		b.add(b.timestamps(i), func() point { return point{v: pick(rng, 1, 1e308, 1.5e308)} }, "huge", pairs...)
+	}
+	b.add(b.scrapes(midnight+day+hour, midnight+day+5*hour, minute), func() point { return point{v: 1} },
+		"once", labelSets()[0]...)
+	return b.series
+}
+
+// boundaryData returns series whose samples, staleness markers, beginnings and ends fall on or next to the boundaries
+// of days and two-hour ranges.
+func boundaryData(rng *rand.Rand) []oracleSeries {
+	b := &oracleBuilder{rng: rng}
+	for _, pairs := range labelSets() {
 		for pod := range 5 {
 			b.add(nil, nil, "shift", append([]string{"pod", string(rune('0' + pod))}, pairs...)...)
 			s := &b.series[len(b.series)-1]
-			for at := midnight; at <= lastMidnight; at += day {
+			for _, at := range periodBoundaries() {
 				for _, offset := range []int64{-5 * minute, -5*minute + 1, -1, 0, 1, 5 * minute} {
 					if v := pick(rng, 1, 2, 3, 4, staleMarker); rng.IntN(5) < 2 {
 						s.samples = append(s.samples, sample{at: at + offset, point: point{v: v}})
@@ -139,7 +151,5 @@ func midnightData(rng *rand.Rand) []oracleSeries {
 			}
 		}
 	}
-	b.add(b.scrapes(midnight+day+hour, midnight+day+5*hour, minute), func() point { return point{v: 1} },
-		"once", labelSets()[0]...)
 	return b.series
 }

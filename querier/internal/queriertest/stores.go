@@ -149,11 +149,19 @@ func (UnavailableBucket) View(context.Context, string) (store.View, error) {
 // Objects reads the objects of a filesystem bucket and counts how often they are opened.
 type Objects struct {
 	scan.Dir
-	Opens atomic.Int64
+	Opens  atomic.Int64
+	opened sync.Map // by name
+}
+
+// WasOpened reports whether the named object has been opened.
+func (o *Objects) WasOpened(name string) bool {
+	_, ok := o.opened.Load(name)
+	return ok
 }
 
 // At opens an object.
 func (o *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
 	o.Opens.Add(1)
+	o.opened.Store(name, true)
 	return scan.Dir(filepath.Join(string(o.Dir), filepath.Dir(name))).At(ctx, name, size)
 }
