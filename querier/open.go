@@ -158,11 +158,16 @@ func (sel *selected) scanRecentAndPlan() error {
 func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 	for {
 		view := sel.view
-		sel.findTombstones()
 		probed = sel.compactedPeriods()
 		if plan.HasAliases(sel.read.aliases, probed) {
 			sel.rules.MetricAliases = true
 		}
+		// A merged range that has only replica a may have to drop its last samples if the next period has replica b.
+		// Merging cannot find that out, because it does not look into compacted blocks.
+		if slices.ContainsFunc(probed, isFromReplicas) {
+			sel.rules.HAReplicas = true
+		}
+		sel.findTombstones()
 		if err := sel.scanIngesters(probed); err != nil || view == nil {
 			return probed, err
 		}
@@ -175,6 +180,13 @@ func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 		sel.inputs.Close()
 		sel.inputs = merge.Inputs{}
 	}
+}
+
+// isFromReplicas reports whether any samples of a compacted period were received with a replica label.
+func isFromReplicas(p *catalog.Period) bool {
+	return slices.ContainsFunc(p.Derived(), func(m *block.Manifest) bool {
+		return len(m.ReplicaLabels) > 0 || len(m.SingleReplicaLabels) > 0
+	})
 }
 
 // listBlocks sets sel.view.
