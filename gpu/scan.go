@@ -80,8 +80,8 @@ func (s scan) acrossRenames(kept *schema) scan {
 	return s
 }
 
-// joinsOperands reports whether expr matches vectors. Such a scan has always ended a series at a rename, and recomputing
-// the past must give the results that were recorded.
+// joinsOperands reports whether expr matches vectors. Such a scan has always ended a series at a rename, and
+// recomputing the past must give the results that were recorded.
 func (s scan) joinsOperands() bool {
 	return len(s.inputs) > 1 || s.endsWithSeries || slices.Contains([]function{average, rate, stepIncrease}, s.function)
 }

@@ -292,8 +292,8 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	return sel.outage.ofIngesters(err)
 }
 
-// inputsOf returns the time range in which new samples can change what the read takes from a period. Those after its end
-// matter only to its last minutes.
+// inputsOf returns the time range in which new samples can change what the read takes from a period. Those after its
+// end matter only to its last minutes.
 func (sel *selected) inputsOf(p *catalog.Period) block.TimeRange {
 	if _, last := dedup.ReadRange(sel.read.start, sel.read.end, sel.rules.Now); last < p.To {
 		return p.TimeRange

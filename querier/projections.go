@@ -54,7 +54,9 @@ type projectedPeriod struct {
 	hasRenameAtEnd bool // The same, for this period and the next together.
 }
 
-func (d *projectedPeriod) hasMetric() bool { return slices.ContainsFunc(d.metrics(), d.Block.Projects) }
+func (d *projectedPeriod) hasMetric() bool {
+	return d.Block != nil && slices.ContainsFunc(d.metrics(), d.Block.Projects)
+}
 
 // vectorize returns a plan that reads projections where it can.
 func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node {
@@ -179,7 +181,7 @@ func (p *projectedScan) choosePeriods() error {
 	for _, period := range periods {
 		p.periods = append(p.periods, p.newPeriod(period))
 	}
-	anyHasMetric := slices.ContainsFunc(p.periods, func(d *projectedPeriod) bool { return d.Block != nil && d.hasMetric() })
+	anyHasMetric := slices.ContainsFunc(p.periods, (*projectedPeriod).hasMetric)
 	isProjected := func(d *projectedPeriod) bool {
 		return anyHasMetric && d.Block != nil && restrictedBy(sel.ctx, d.Block.ReplicaLabels) == ""
 	}

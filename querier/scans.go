@@ -51,7 +51,7 @@ const (
 	pinMoved                               // See pins.moved.
 	unreadableProjection                   // The subject is the block's manifest.
 	needsStreams                           // The query must not be vectorized.
-	needsIngesters                         // The bucket has failed to supply what the ingesters may have; see read.prefersBucket.
+	needsIngesters                         // The bucket has failed; see read.prefersBucket.
 )
 
 // maxLessons bounds the attempts at a query.

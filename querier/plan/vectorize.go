@@ -285,8 +285,8 @@ func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, o
 	return c
 }
 
-// Projection returns the 5m block of a clean period if its projection has the result of the scan, or if the period lacks
-// the metric, and otherwise nil.
+// Projection returns the 5m block of a clean period if its projection has the result of the scan, or if the period
+// lacks the metric, and otherwise nil.
 func (req *Request) Projection(p *catalog.Period) *block.Manifest {
 	read := req.read()
 	read.Projected = req.Metric
