@@ -279,7 +279,8 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	if sel.view != nil {
 		req.Uploaded = sel.uploadedBlocks(from, to)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
-		readsBucket := sel.read.BesideProjections || len(probed) > 0
+		readsBucket := sel.read.BesideProjections || slices.ContainsFunc(probed, isDay) ||
+			slices.ContainsFunc(probed, (*catalog.Period).HasCopies)
 		req.SkipUploaded = readsBucket && sel.read.prefersBucket && !req.Partial
 	}
 	if req.SkipUploaded && len(req.Uploaded) > 0 {
@@ -433,7 +434,14 @@ func (sel *selected) scanBlocks() (err error) {
 			return nil
 		})
 	}
-	start(0, &sel.inputs.Compacted, sel.request(sel.plan.Selectors(), r.start, r.end), sel.plan.Ranges)
+	// An unreadable copy is no reason for a partial response, because another attempt can read the received blocks.
+	planned := sel.request(sel.plan.Selectors(), r.start, r.end)
+	readsCopies := slices.ContainsFunc(sel.plan.Ranges, func(r scan.Range) bool { return r.Disposable })
+	if readsCopies {
+		planned.Partial = false
+		r.bypassed.Store(true)
+	}
+	start(0, &sel.inputs.Compacted, planned, sel.plan.Ranges)
 	for i, bounds := range remaining {
 		merged := &sel.inputs.Merged[i]
 		merged.From, merged.To = bounds[0], bounds[1]
@@ -441,6 +449,9 @@ func (sel *selected) scanBlocks() (err error) {
 		start(1+i, &merged.Blocks, sel.request(sel.selectors(), from, to), sel.blocksToMerge(from, to))
 	}
 	_ = group.Wait() // The errors are in errs.
+	if readsCopies && errs[0] != nil {
+		return errs[0]
+	}
 	for i := 0; i < len(errs) && err == nil; i++ {
 		err = sel.outage.ofBlocks(errs[i])
 	}

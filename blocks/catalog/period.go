@@ -125,6 +125,11 @@ func (p *Period) offerCopy(m *block.Manifest) {
 	}
 }
 
+// HasCopies reports whether any part is disposable.
+func (p *Period) HasCopies() bool { return slices.ContainsFunc(p.Current(), isDisposable) }
+
+func isDisposable(m *block.Manifest) bool { return m.Disposable }
+
 // CanBeCopied reports whether the received blocks have all samples as they arrived, which disposable copies assume.
 func (p *Period) CanBeCopied() bool {
 	return p.HasAllRawSamples() && len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, hasLostReplicas)

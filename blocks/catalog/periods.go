@@ -191,7 +191,6 @@ func (ps *Periods) Downsampled() []*block.Manifest {
 
 // Redundant returns the live blocks whose samples other live blocks have, and the disposable ones that are of no use.
 func (ps *Periods) Redundant() []*block.Manifest {
-	isDisposable := func(m *block.Manifest) bool { return m.Disposable }
 	used := ps.Received() // These include the blocks that stand in for corrupt ones.
 	for _, p := range ps.all {
 		used = append(used, where(p.Current(), isDisposable)...)

@@ -262,6 +262,13 @@ func TestLostCopiesAreRebuilt(t *testing.T) {
 	for _, name := range s.disposableFiles() {
 		require.NoError(t, os.Remove(name))
 	}
+	s.setTime(s.now.Add(time.Hour)) // The ingester deletes its blocks, so that partial responses read the copies too.
+	require.Eventually(t, func() bool {
+		blocks, _ := filepath.Glob(filepath.Join(s.dir, "ingester", modelTenant, "*/meta.json"))
+		return len(blocks) == 0
+	}, time.Minute, 20*time.Millisecond)
+	s.restart()
+	require.JSONEq(t, before, s.panel("/api/v1/query_range", "sum(c)", "partial_response", "true"))
 	s.restart()
 	require.Equal(t, before, s.check())
 	_, err := s.catalogCommand("verify")
