@@ -162,9 +162,7 @@ func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 		if plan.HasAliases(sel.read.aliases, probed) {
 			sel.rules.MetricAliases = true
 		}
-		// A merged range that has only replica a may have to drop its last samples if the next period has replica b.
-		// Merging cannot find that out, because it does not look into compacted blocks.
-		if slices.ContainsFunc(probed, isFromReplicas) {
+		if sel.touchesReplicas() {
 			sel.rules.HAReplicas = true
 		}
 		sel.findTombstones()
@@ -182,10 +180,17 @@ func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 	}
 }
 
-// isFromReplicas reports whether any samples of a compacted period were received with a replica label.
-func isFromReplicas(p *catalog.Period) bool {
-	return slices.ContainsFunc(p.Derived(), func(m *block.Manifest) bool {
-		return len(m.ReplicaLabels) > 0 || len(m.SingleReplicaLabels) > 0
+// touchesReplicas reports whether any uploaded samples in the read's range were received with a replica label. Finding
+// only one replica then proves nothing: if another takes over just after a merged range, that drops its last samples.
+func (sel *selected) touchesReplicas() bool {
+	r := &sel.read
+	if sel.view == nil || r.mode == lookup {
+		return false
+	}
+	return slices.ContainsFunc(sel.view.Raw(r.start, r.end), func(m *block.Manifest) bool {
+		return slices.ContainsFunc(r.ReplicaLabels, func(name string) bool {
+			return block.Contains(m.Labels, name) || block.Contains(m.ReplicaLabels, name)
+		})
 	})
 }
 

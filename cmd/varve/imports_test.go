@@ -19,7 +19,7 @@ var layerings = []string{
 	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
 		"blocks > pkg > proto",
 	"blocks/exporter > blocks/backup blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
-		"blocks/catalog blocks/late blocks/local blocks/retention > blocks/source > blocks/block > blocks/downsample > " +
+		"blocks/retention > blocks/catalog blocks/late blocks/local > blocks/source > blocks/block > blocks/downsample > " +
 		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +

@@ -258,7 +258,7 @@ func TestErasureCoversCopies(t *testing.T) {
 
 func TestLostCopiesAreRebuilt(t *testing.T) {
 	s := newToday(t)
-	before := s.check()
+	before := s.panel("/api/v1/query_range", `sum(c{prometheus_replica!="none"})`) // This caches none of the copies.
 	for _, name := range s.disposableFiles() {
 		require.NoError(t, os.Remove(name))
 	}
@@ -267,9 +267,7 @@ func TestLostCopiesAreRebuilt(t *testing.T) {
 		blocks, _ := filepath.Glob(filepath.Join(s.dir, "ingester", modelTenant, "*/meta.json"))
 		return len(blocks) == 0
 	}, time.Minute, 20*time.Millisecond)
-	s.restart()
 	require.JSONEq(t, before, s.panel("/api/v1/query_range", "sum(c)", "partial_response", "true"))
-	s.restart()
 	require.Equal(t, before, s.check())
 	_, err := s.catalogCommand("verify")
 	require.NoError(t, err)

@@ -80,6 +80,10 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 	if !s.HAReplicas || s.mergedRangeOf(copies[0]) == nil {
 		return s.mergeCopies(&scratch.merged, copies, from, to)
 	}
+	if hasOneReplica(copies) { // A sender without a partner should not pay for whole hours.
+		from, to = s.aliasRange(mint, maxt)
+		return s.mergeCopies(&scratch.merged, copies, from, to)
+	}
 	d := &scratch.deduplicated
 	d.Series = dedup.Series{Now: s.Now, Replicas: d.Replicas[:0]}
 	d.Up = copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"
@@ -95,6 +99,11 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 		copies = copies[n:]
 	}
 	return d, nil
+}
+
+func hasOneReplica(copies []source.Copy) bool {
+	id := copies[0].Table.HAReplica(copies[0].Row)
+	return !slices.ContainsFunc(copies[1:], func(c source.Copy) bool { return c.Table.HAReplica(c.Row) != id })
 }
 
 // gatherReplica moves the n copies of one HA replica to the front, and keeps the order otherwise.
