@@ -271,16 +271,12 @@ func (sel *selected) keepsReplicas() bool {
 	return sel.read.KeepsReplicas || requestOptions(sel.ctx).NoDedup
 }
 
-// scanIngesters also asks in which of the probed ranges they have samples. Those were backfilled or uploaded recently,
-// so the compacted blocks may lack them.
+// scanIngesters also asks in which inputs of the probed periods they have samples. Those were backfilled or uploaded
+// recently, so the compacted blocks may lack them.
 func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
-	probes := sel.probes(probed)
-	if n := len(probed); n > 0 && sel.inputsOf(probed[n-1]).To > probed[n-1].To {
-		to = max(to, probes[len(probes)-1].To-1)
-	}
 	req := sel.request(sel.selectors(), from, to)
-	req.Probe = probes
+	req.Probe = sel.probes(probed)
 	if sel.view != nil {
 		req.Uploaded = sel.uploadedBlocks(from, to)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
