@@ -106,7 +106,9 @@ func TestClusterProjectsToday(t *testing.T) {
 	)
 	midnight := time.Now().UTC().Truncate(24 * time.Hour)
 	c := newCluster(t, "--replication-factor=2", "--compactor.min-shards=2", "--compactor.interval=100ms",
-		"--compactor.wait-period=0s", fmt.Sprint("--clock-skew=", time.Until(midnight.Add(8*time.Hour))))
+		"--compactor.wait-period=0s")
+	skew := time.Until(midnight.Add(8 * time.Hour))
+	c.beforeStart = func(n *node) { n.skew = skew }
 	c.start("ingester-0", "ingester")
 	c.start("ingester-1", "ingester")
 	c.start("compactor", "compactor")

@@ -396,7 +396,8 @@ func TestModelSkipsAbsentMetrics(t *testing.T) {
 			query := o.Query
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				if q.Steps.Start == w.minute(8).UnixMilli() {
-					asked.Store(strings.TrimSpace(q.Expr), true)
+					name, _, _ := strings.Cut(strings.TrimSpace(q.Expr), "{")
+					asked.Store(name, true)
 				}
 				return query(ctx, q)
 			}
@@ -406,7 +407,7 @@ func TestModelSkipsAbsentMetrics(t *testing.T) {
 		w.run("r")
 		w.until(10.5)
 		for name, want := range map[string]bool{"DCGM_FI_DEV_SM_CLOCK": true, "kube_node_info": false} {
-			_, ok := asked.Load(rules.Named(name).String())
+			_, ok := asked.Load(name)
 			require.Equal(t, want, ok, name)
 		}
 
