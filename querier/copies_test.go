@@ -42,8 +42,9 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 	for from := midnight; from < midnight+4*hour; from += 2 * hour {
 		queriertest.Fill(t, db, func(app storage.AppenderV2) {
 			for at := from + second; at < from+2*hour; at += minute {
-				for replica := range 2 {
-					mustAppend(t, app, labelSet("__name__", "x", "prometheus_replica", fmt.Sprint(replica)), at, float64(at))
+				for i := range 200 { // Too many series to stay on the ingester in any case.
+					ls := labelSet("__name__", "x", "gpu", fmt.Sprint(i/2), "prometheus_replica", fmt.Sprint(i%2))
+					mustAppend(t, app, ls, at, float64(at))
 				}
 			}
 		})

@@ -39,6 +39,8 @@ type read struct {
 	// samples. If it does so, it sets *bypassed.
 	prefersBucket bool
 	bypassed      *atomic.Bool
+	// forProjections is set if the read only finds out which projections are current.
+	forProjections bool
 }
 
 type readMode int
@@ -280,9 +282,12 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	if sel.view != nil {
 		req.Uploaded = sel.uploadedBlocks(from, to)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
-		readsBucket := sel.read.BesideProjections || slices.ContainsFunc(probed, isDay) ||
-			slices.ContainsFunc(probed, (*catalog.Period).HasCopies)
-		req.SkipUploaded = readsBucket && sel.read.prefersBucket && !req.Partial
+		inBulk := sel.read.forProjections || sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
+		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasCopies)
+		req.SkipUploaded = (inBulk || hasCopies) && sel.read.prefersBucket && !req.Partial
+		if !inBulk {
+			req.SkipAbove = maxLocalSeries
+		}
 	}
 	if req.SkipUploaded && len(req.Uploaded) > 0 {
 		sel.read.bypassed.Store(true)
@@ -293,6 +298,10 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	}
 	return sel.outage.ofIngesters(err)
 }
+
+// maxLocalSeries is the number of series up to which an ingester's own blocks are preferred to today's copies. For the
+// GPUs of one node, they take half the CPU, and no requests.
+const maxLocalSeries = 128
 
 // inputsOf returns the time range in which new samples can change what the read takes from a period. Those after its
 // end matter only to its last minutes.

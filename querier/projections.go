@@ -114,6 +114,7 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 	if err != nil {
 		return nil, err
 	}
+	r.forProjections = true
 	p := &projectedScan{sel: o.q.stores.newSelected(ctx, r, merge.Needs{}), lessons: o.lessons, planOnly: o.planOnly}
 	defer p.sel.Close()
 	if err := p.choosePeriods(); err != nil {

@@ -396,8 +396,9 @@ func TestModelSkipsAbsentMetrics(t *testing.T) {
 			query := o.Query
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 				if q.Steps.Start == w.minute(8).UnixMilli() {
-					name, _, _ := strings.Cut(strings.TrimSpace(q.Expr), "{")
-					asked.Store(name, true)
+					for _, quoted := range strings.Split(q.Expr, `"`) { // One of these is the metric name.
+						asked.Store(quoted, true)
+					}
 				}
 				return query(ctx, q)
 			}

@@ -197,7 +197,7 @@ func (db DB) lateHead(mint, maxt int64) *lateHead {
 func (s *Snapshot) openBlocks(blocks []*tsdb.Block, wrap func(tsdb.BlockReader) tsdb.BlockReader) error {
 	s.blocks, s.parts = make(series.BlockSet, len(blocks)), nil
 	for _, b := range blocks {
-		if s.req.SkipUploaded && s.req.Uploaded.Has(b.Meta().ULID) {
+		if s.req.SkipUploaded && s.req.SkipAbove == 0 && s.req.Uploaded.Has(b.Meta().ULID) {
 			continue
 		}
 		s.blocks[b.Meta().ULID] = struct{}{}
@@ -239,6 +239,7 @@ func (s *Snapshot) Scan(ctx context.Context) (source.Selection, error) {
 		sel.release()
 		s.Close()
 	})
+	s.skipLargeBlocks(ctx)
 	limit := 0
 	if s.req.LabelsOnly { // Stopping early would cost a series the samples that it has in later parts.
 		limit = s.req.Limit
@@ -262,6 +263,27 @@ func (s *Snapshot) Scan(ctx context.Context) (source.Selection, error) {
 	}
 	list.OnClose = closeAll
 	return list, nil
+}
+
+// skipLargeBlocks applies source.Request.SkipAbove.
+func (s *Snapshot) skipLargeBlocks(ctx context.Context) {
+	if !s.req.SkipUploaded || s.req.SkipAbove == 0 {
+		return
+	}
+	var kept []*part
+	for _, p := range s.parts {
+		selectsMany := func(matchers []*labels.Matcher) bool {
+			c, err := findCandidates(ctx, p.index, matchers) // Reading the block reports an error.
+			return err == nil && len(take(nil, c.postings, s.req.SkipAbove+1)) > s.req.SkipAbove
+		}
+		if p.isHead || !s.req.Uploaded.Has(p.id) || !slices.ContainsFunc(s.req.Selectors, selectsMany) {
+			kept = append(kept, p)
+			continue
+		}
+		_ = p.Close() // See Close.
+		delete(s.blocks, p.id)
+	}
+	s.parts = kept
 }
 
 // overlaps reports whether any part may have samples in r.

@@ -71,6 +71,8 @@ type Request struct {
 	// Uploaded lists TSDB blocks that the caller can read from the bucket. If SkipUploaded is set, they are omitted.
 	Uploaded     series.BlockSet
 	SkipUploaded bool
+	// SkipAbove, unless zero, limits SkipUploaded to the blocks that have more than this many selected series.
+	SkipAbove int
 }
 
 // ShardKeys returns a bit for each ID.ShardKey that the request may select. The keys are those of the stored labels, so

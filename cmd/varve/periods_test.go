@@ -222,6 +222,13 @@ func TestCopiesFollowLateSamples(t *testing.T) {
 	require.Equal(t, fmt.Sprint(2*todaysGPUs), s.values("count(c)", s.start.Add(time.Hour), "dedup", "false"))
 }
 
+func TestFewSeriesAreReadFromIngester(t *testing.T) {
+	s := newToday(t)
+	const fromCopies = "raw samples from compacted blocks"
+	require.Contains(t, s.panel("/api/v1/explain", "c"), fromCopies)
+	require.NotContains(t, s.panel("/api/v1/explain", `c{node="n1"}`), fromCopies)
+}
+
 func TestCopiesBesideDailyBlock(t *testing.T) {
 	s := newToday(t)
 	before := s.check()

@@ -27,6 +27,7 @@ func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection,
 	// Moving samples between processes costs more than reading them from the bucket's cache. However, a partial response
 	// needs the ingesters' copy if reading a block from the bucket fails.
 	req.SkipUploaded = !req.Partial
+	req.SkipAbove = 0
 	scan := func(ctx context.Context, ing source.Recent) (source.Selection, error) { return ing.Scan(ctx, req) }
 	sel := &selection{read: r}
 	if sel.members, err = gather(ctx, r, scan, source.Selection.Close); err != nil {
