@@ -108,10 +108,12 @@ func PlanRaw(in Input) *Plan {
 	inherit(m, overlapping, !isCopy)
 	m.Disposable = in.Disposable
 	m.OpeningSources = openingSources(m, in)
+	// A rewrite, as for retention, adds no series, so what its input has seen of the next hour still holds.
+	isRewrite := len(in.Blocks) == 1 && in.Blocks[0].TimeRange() == m.TimeRange() && len(in.Next) == 0
 	switch {
 	case len(in.ReplicaLabels) > 0:
 		m.NextSources = sourcesAt(in.Blocks, in.To)
-	case len(in.KeepReplicaLabels) > 0 && (len(in.Next) > 0 || len(in.Blocks) == 0): // A rewrite keeps what it had.
+	case len(in.KeepReplicaLabels) > 0 && !isRewrite:
 		m.NextSources = sourcesAt(in.Next, in.To)
 	}
 	if in.Replacement != nil {
