@@ -67,9 +67,12 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 		blocks, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(s.Bucket), Objects: objects})
 		require.NoError(t, err)
 		defer blocks.Close()
+		require.NoError(t, blocks.Sync(t.Context(), testTenant))
 		s.Listen(func(c *querier.Config, o *querier.Options) {
 			c.IngesterRetention = 24 * time.Hour
-			c.BucketTimeoutRatio = 0.01
+			if _, isDown := objects.(downObjects); isDown {
+				c.BucketTimeoutRatio = 0.001
+			}
 			o.Bucket = blocks
 			o.Now = now
 			o.Registerer = nil
