@@ -140,5 +140,10 @@ func HasAliases(aliases []alias.Alias, periods []*catalog.Period) bool {
 	}
 	names := alias.Names(aliases)
 	hasAlias := func(m *block.Manifest) bool { return len(metricsIn(m, names)) > 0 }
-	return slices.ContainsFunc(periods, func(p *catalog.Period) bool { return slices.ContainsFunc(p.Derived(), hasAlias) })
+	for _, p := range periods {
+		if slices.ContainsFunc(p.Derived(), hasAlias) {
+			return true
+		}
+	}
+	return false
 }
