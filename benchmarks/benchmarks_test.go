@@ -16,12 +16,14 @@ import (
 	"time"
 
 	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/prompb"
 	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/blocks/block"
@@ -47,6 +49,9 @@ func TestMain(m *testing.M) {
 // startsEnv names a file to which each fakeStore appends its faults when it starts.
 const startsEnv = "VARVE_BENCH_STARTS"
 
+// ballastSize is the memory that a fakeStore with the argument "ballast" occupies, in bytes.
+const ballastSize = 128 << 20
+
 // fakeStore keeps the timestamps of two metrics in files, and answers every query with a count of them. It rejects its
 // first write with 503. Its faults are "drop", which loses a sample of each write of checkedMetric, "drop-written",
 // which does so for writtenMetric, and "forget", which loses everything in a restart. It ignores remote write 2.0,
@@ -63,6 +68,12 @@ func (s *fakeStore) serve(address string) error {
 	if path := os.Getenv(startsEnv); path != "" {
 		text, _ := os.ReadFile(path)
 		if err := os.WriteFile(path, fmt.Append(text, s.faults), 0o666); err != nil {
+			return err
+		}
+	}
+	if slices.Contains(s.faults, "ballast") {
+		const flags = unix.MAP_PRIVATE | unix.MAP_ANONYMOUS | unix.MAP_POPULATE
+		if _, err := unix.Mmap(-1, 0, ballastSize, unix.PROT_WRITE, flags); err != nil {
 			return err
 		}
 	}
@@ -127,6 +138,9 @@ func (s *fakeStore) write(body io.Reader, decode func([]byte) (*prompb.WriteRequ
 var countQuery = regexp.MustCompile(`^sum\(count_over_time\((\w+)(?:{.*})?\[(\d+)ms\]\)\)$`)
 
 func (s *fakeStore) count(r *http.Request) (n int) {
+	if r.Header.Get(tenant.Header) != "" {
+		return 0
+	}
 	match := countQuery.FindStringSubmatch(r.FormValue("query"))
 	if match == nil {
 		return 1
@@ -218,6 +232,27 @@ func TestRun(t *testing.T) {
 	require.NotContains(t, out, "Notes")
 }
 
+// The process allocates ballastSize and is restarted, which must not count it twice.
+func TestRunMeasuresAnonymousMemory(t *testing.T) {
+	out, err := report(t, smallRun(fakeTarget(t)+",arg=ballast,fake=1", "--settle=300ms")...)
+	require.NoError(t, err)
+	for _, title := range []string{"Anonymous memory after the writes", "Peak anonymous memory"} {
+		row := regexp.MustCompile(title + `, MB \| ([\d.]+) `).FindStringSubmatch(out)
+		require.NotNil(t, row, out)
+		size, err := strconv.ParseFloat(row[1], 64)
+		require.NoError(t, err)
+		require.Greater(t, size, megabytes(ballastSize), title)
+		require.Less(t, size, megabytes(2*ballastSize), title)
+	}
+}
+
+// A store that forgets everything loses the first round, those of --write-only, and the one before the kill.
+func TestRunKillsAfterWriteOnly(t *testing.T) {
+	out, err := report(t, smallRun(fakeTarget(t)+",arg=forget", "--write-only=30s")...)
+	require.NoError(t, err)
+	require.Contains(t, out, "\n| Samples lost per series after SIGKILL | 3.00 |\n")
+}
+
 func TestRunWith147Metrics(t *testing.T) {
 	out, err := report(t, smallRun(fakeTarget(t), "--profile=h100-147", "--no-restart")...)
 	require.NoError(t, err)
@@ -272,6 +307,10 @@ func TestRunFails(t *testing.T) {
 	fake := fakeTarget(t)
 	for want, args := range map[string][]string{
 		"lacks 8 acknowledged":       {fake + ",arg=drop"},
+		"lacks 64 acknowledged":      {fake, "--tenants=2"}, // It stores only the default tenant.
+		"--tenants must be positive": {fake, "--tenants=0"},
+		"--write-only must be":       {fake, "--write-only=3h"},
+		"--query-age must":           {fake, "--query-age=90s"},
 		"--repeat must be positive":  {fake, "--repeat=0"},
 		"exited unexpectedly":        {fake + ",binary=false"},
 		"two stores are called fake": {fake, fake},
@@ -351,6 +390,14 @@ func TestCommands(t *testing.T) {
 			smallRun("--ha", "--protocol=2", "--profile=h100-147", store("varve")),
 			[]string{"Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
 		},
+		"tenants with unique labels": {
+			smallRun("--tenants=3", "--unique-labels", "--sets=instant", "--query-age=30s", store("varve")),
+			[]string{"Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
+		},
+		"histograms": {
+			smallRun("--histograms", "--sets=histograms", store("varve")),
+			[]string{"Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
+		},
 		"corpus": {
 			corpus("--ranges=rules,24h", "--run=gpu-temperature-average|gpu-heating-up", store("varve"),
 				store("varve-queriers,querier=2")),
@@ -418,6 +465,7 @@ func TestLoad(t *testing.T) {
 	now := time.Now()
 	f := loadFlags{
 		Profile: fleet.Extended, HA: true, Duration: 7 * time.Hour, Interval: time.Hour, Batch: 700, Senders: 1,
+		Tenants: 1,
 	}
 	l, err := newLoad(f, 20, now)
 	require.NoError(t, err)
@@ -448,9 +496,36 @@ func TestLoad(t *testing.T) {
 	require.Equal(t, l.series(), ended) // Each pod is replaced once in six hours.
 }
 
+func TestLoadOfHistogramsWithUniqueLabels(t *testing.T) {
+	f := loadFlags{
+		Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Senders: 1, Tenants: 1,
+		UniqueLabels: true, Histograms: true,
+	}
+	l, err := newLoad(f, gpusPerNode, time.Date(2026, 12, 25, 12, 0, 0, 0, time.UTC))
+	require.NoError(t, err)
+	s := l.newStream(endpoint{}).senders[0]
+	byLabelSet := map[string]*histogram.FloatHistogram{}
+	for round := range 5 {
+		req, err := decodeRequest(s.request(round, 0))
+		require.NoError(t, err)
+		for _, ts := range req.Timeseries {
+			require.Len(t, ts.Histograms, 1)
+			require.NoError(t, ts.Histograms[0].ToIntHistogram().Validate())
+			h := ts.Histograms[0].ToFloatHistogram()
+			key := fmt.Sprint(slices.DeleteFunc(ts.Labels, func(l prompb.Label) bool { return l.Name == "__name__" }))
+			if previous := byLabelSet[key]; previous != nil {
+				require.False(t, h.DetectReset(previous))
+			}
+			byLabelSet[key] = h
+		}
+	}
+	require.Len(t, byLabelSet, l.series())
+}
+
 func BenchmarkLoad(b *testing.B) {
 	f := loadFlags{
 		Profile: fleet.Default25, Duration: time.Hour, Interval: time.Minute, Batch: 2000, Senders: 1,
+		Tenants: 1,
 	}
 	l, err := newLoad(f, 100_000, time.Now())
 	require.NoError(b, err)

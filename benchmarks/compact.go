@@ -61,7 +61,9 @@ func (c *compactCommand) shipDay(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	flags := loadFlags{Profile: fleet.Default25, HA: true, Duration: dayLength, Interval: c.Interval, Senders: 1}
+	flags := loadFlags{
+		Profile: fleet.Default25, HA: true, Duration: dayLength, Interval: c.Interval, Senders: 1, Tenants: 1,
+	}
 	l, err := newLoad(flags, c.GPUs, time.Now().Add(-2*dayLength).Truncate(dayLength).Add(2*c.Interval))
 	if err != nil {
 		return err

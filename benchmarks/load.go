@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/value"
 	"golang.org/x/sync/errgroup"
 
@@ -28,6 +30,10 @@ type loadFlags struct {
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Batch    int           `default:"2000" help:"Samples per request, rounded down to whole nodes."`
 	Senders  int           `default:"4" help:"Concurrent write requests."`
+	Tenants  int           `default:"1" help:"Number of tenants. Each receives the whole fleet."`
+
+	UniqueLabels bool `help:"Add a label that differs by metric, so that no two series share a label set."`
+	Histograms   bool `help:"Send native histograms instead of floats. Use it with --sets=histograms."`
 }
 
 const (
@@ -56,6 +62,7 @@ type load struct {
 // templateMetric holds the simulated values of a metric, by GPU and round.
 type templateMetric struct {
 	label  series.LabelBytes // __name__
+	unique series.LabelBytes // sorts after all other labels; empty without UniqueLabels
 	values [][]float64
 }
 
@@ -63,6 +70,9 @@ type templateMetric struct {
 func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	if gpus < 1 || f.Senders < 1 || f.Interval < time.Second || f.Duration < f.Interval {
 		return nil, errors.New("--gpus and --senders must be positive, --interval at least 1s, and --duration no shorter")
+	}
+	if f.Tenants < 1 {
+		return nil, errors.New("--tenants must be positive")
 	}
 	l := &load{loadFlags: f, nodes: (gpus + gpusPerNode - 1) / gpusPerNode, replicas: haPair[:1]}
 	l.nodeSize = gpusPerNode
@@ -84,15 +94,20 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 		byMetric[name] = append(byMetric[name], s.Values)
 	}
 	for _, name := range slices.Sorted(maps.Keys(byMetric)) {
-		l.metrics = append(l.metrics, templateMetric{series.FromStrings(model.MetricNameLabel, name), byMetric[name]})
+		m := templateMetric{label: series.FromStrings(model.MetricNameLabel, name), values: byMetric[name]}
+		if f.UniqueLabels {
+			m.unique = series.FromStrings("sensor", fmt.Sprint(len(l.metrics)))
+		}
+		l.metrics = append(l.metrics, m)
 	}
 	return l, err
 }
 
+// gpus returns the size of each tenant's fleet.
 func (l *load) gpus() int { return l.nodes * l.nodeSize }
 
 // series returns the number of active series, which is also that of the samples in a round without stale markers.
-func (l *load) series() int { return l.gpus() * len(l.metrics) * len(l.replicas) }
+func (l *load) series() int { return l.Tenants * l.gpus() * len(l.metrics) * len(l.replicas) }
 
 // rounds returns the number of rounds that start within d.
 func (l *load) rounds(d time.Duration) int { return int((d + l.Interval - 1) / l.Interval) }
@@ -200,9 +215,10 @@ func (g *gpuLabels) with(dst, name series.LabelBytes) series.LabelBytes {
 // sender encodes the requests of a load.
 type sender struct {
 	*load
-	enc    *remotewrite.Encoder
-	gpus   [gpusPerNode]gpuLabels
-	labels series.LabelBytes
+	enc     *remotewrite.Encoder
+	gpus    [gpusPerNode]gpuLabels
+	labels  series.LabelBytes
+	buckets [20]int64 // of a histogram, each relative to the previous one
 }
 
 func (l *load) nodesPerRequest() int { return max(1, l.Batch/gpusPerNode/len(l.metrics)) }
@@ -231,33 +247,64 @@ func (s *sender) encodePod(node, replica, round, pod int, stale bool) {
 		s.gpus[i].set(node*gpusPerNode+i, pod, s.replicas[replica])
 	}
 	t := s.scrapeTime(node, replica, round)
-	for _, m := range s.metrics {
+	for metric, m := range s.metrics {
 		for i := range s.nodeSize {
-			values := m.values[(node*gpusPerNode+i)%len(m.values)]
-			v := values[min(round, len(values)-1)]
-			if stale {
-				v = math.Float64frombits(value.StaleNaN)
-			}
 			s.labels = s.gpus[i].with(s.labels[:0], m.label)
+			s.labels = append(s.labels, m.unique...)
 			s.enc.Series(s.labels)
-			s.enc.Sample(0, t, v)
+			gpu := node*gpusPerNode + i
+			switch {
+			case stale:
+				s.enc.Sample(0, t, math.Float64frombits(value.StaleNaN))
+			case s.Histograms:
+				s.enc.Histogram(series.Histogram{T: t, H: s.histogram(gpu, metric, round)})
+			default:
+				values := m.values[gpu%len(m.values)]
+				s.enc.Sample(0, t, values[min(round, len(values)-1)])
+			}
 		}
 	}
 }
 
-// stream sends the rounds of a load to one tenant of a store, as fast as that accepts them.
+// histogram returns a sample of a counter histogram. It is valid until the next call.
+func (s *sender) histogram(gpu, metric, round int) *histogram.Histogram {
+	h := &histogram.Histogram{
+		Schema:          3,
+		PositiveSpans:   []histogram.Span{{Length: uint32(len(s.buckets))}},
+		PositiveBuckets: s.buckets[:],
+	}
+	var previous int64
+	for i := range s.buckets {
+		// The noise is less than a round's growth, so the count never decreases.
+		growth := 1 + mix(gpu, metric, i)%32
+		count := growth*int64(round+1) + mix(gpu, metric, i, round)%growth
+		s.buckets[i] = count - previous
+		previous = count
+		h.Count += uint64(count)
+	}
+	const meanObservation = 2.4
+	h.Sum = meanObservation * float64(h.Count)
+	return h
+}
+
+// stream sends the rounds of a load to a store, as fast as that accepts them.
 type stream struct {
 	*load
-	endpoint endpoint
-	senders  []*sender
-	round    int // the next one to send
+	endpoints []endpoint // one per tenant
+	senders   []*sender
+	round     int // the next one to send
 
 	mu     sync.Mutex
 	writes attempts // A failed request is retried, which counts toward its latency.
 }
 
+// newStream returns a stream whose first tenant is that of e.
 func (l *load) newStream(e endpoint) *stream {
-	s := &stream{load: l, endpoint: e}
+	s := &stream{load: l, endpoints: []endpoint{e}}
+	for i := 1; i < l.Tenants; i++ {
+		name := fmt.Sprint(cmp.Or(e.tenant, "tenant"), "-", i)
+		s.endpoints = append(s.endpoints, e.as(name))
+	}
 	for range l.Senders {
 		s.senders = append(s.senders, &sender{load: l, enc: remotewrite.NewEncoder(e.protocol)})
 	}
@@ -266,13 +313,15 @@ func (l *load) newStream(e endpoint) *stream {
 
 // sendUntil sends the rounds before end. Each is complete before the next begins, which keeps every series in order.
 func (s *stream) sendUntil(ctx context.Context, end int) error {
+	requests := s.Tenants * s.requestsPerRound()
 	for ; s.round < end; s.round++ {
 		var taken atomic.Int64
 		group, ctx := errgroup.WithContext(ctx)
 		for _, sender := range s.senders {
 			group.Go(func() error {
-				for i := int(taken.Add(1)); i <= s.requestsPerRound(); i = int(taken.Add(1)) {
-					if err := s.send(ctx, sender.request(s.round, i-1)); err != nil {
+				for i := int(taken.Add(1)); i <= requests; i = int(taken.Add(1)) {
+					req := sender.request(s.round, (i-1)/s.Tenants)
+					if err := s.send(ctx, s.endpoints[(i-1)%s.Tenants], req); err != nil {
 						return err
 					}
 				}
@@ -286,9 +335,9 @@ func (s *stream) sendUntil(ctx context.Context, end int) error {
 	return nil
 }
 
-func (s *stream) send(ctx context.Context, req []byte) error {
+func (s *stream) send(ctx context.Context, e endpoint, req []byte) error {
 	start := time.Now()
-	retries, err := s.endpoint.write(ctx, req)
+	retries, err := e.write(ctx, req)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.writes.latencies = append(s.writes.latencies, time.Since(start))
@@ -298,14 +347,16 @@ func (s *stream) send(ctx context.Context, req []byte) error {
 
 // missing returns how many of the samples of checkedMetric that were sent the store does not return.
 func (s *stream) missing(ctx context.Context) (int, error) {
-	missing := s.gpus() * len(s.replicas) * s.round
+	missing := s.Tenants * s.gpus() * len(s.replicas) * s.round
 	for _, replica := range s.replicas {
 		selector := fmt.Sprintf("%s{%s=%q}", checkedMetric, fleet.ReplicaLabel, replica)
-		n, err := s.endpoint.countSamples(ctx, selector, s.start, s.roundStart(s.round))
-		if err != nil {
-			return 0, err
+		for _, e := range s.endpoints {
+			n, err := e.countSamples(ctx, selector, s.start, s.roundStart(s.round))
+			if err != nil {
+				return 0, err
+			}
+			missing -= n
 		}
-		missing -= n
 	}
 	return missing, nil
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -25,10 +24,8 @@ func (c *rulesCommand) Run(ctx context.Context, targets []*target, stdout io.Wri
 	if err := requireKinds(targets, varveKind); err != nil {
 		return err
 	}
-	if c.Tenants < 1 {
-		return errors.New("--tenants must be positive")
-	}
-	results := newTable("Store", "Tenants", "GPUs", "Model", "Cores", "Busiest ruler", "Peak RSS, MB", "Missed steps")
+	results := newTable("Store", "Tenants", "GPUs", "Model", "Cores", "Busiest ruler", "Peak RSS, MB",
+		"Peak anonymous memory, MB", "Missed steps")
 	defer func() { results.write(stdout) }()
 	for _, t := range targets {
 		for _, model := range c.Model {
@@ -47,24 +44,22 @@ func (c *rulesCommand) Run(ctx context.Context, targets []*target, stdout io.Wri
 func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, results *table) error {
 	flags := loadFlags{
 		Profile: "default-25", HA: c.HA, Duration: c.WarmUp + c.Duration, Interval: c.Interval / 2, Batch: 2000, Senders: 4,
+		Tenants: c.Tenants,
 	}
 	l, err := newLoad(flags, c.GPUs, time.Now())
 	if err != nil {
 		return err
 	}
 	l.start, l.nodeSize = time.Now().UnixMilli(), min(c.GPUs, gpusPerNode)
-	streams := []*stream{l.newStream(s.endpoint)}
-	for i := 1; i < c.Tenants; i++ {
-		streams = append(streams, l.newStream(s.as(fmt.Sprint("tenant-", i))))
-	}
-	if err := l.sendLive(ctx, streams, c.WarmUp); err != nil {
+	stream := l.newStream(s.endpoint)
+	if err := stream.sendLive(ctx, c.WarmUp); err != nil {
 		return err
 	}
 	start := time.Now()
-	u, err := s.during(func() error { return l.sendLive(ctx, streams, l.Duration) })
+	u, err := s.during(func() error { return stream.sendLive(ctx, l.Duration) })
 	elapsed := time.Since(start).Seconds()
 	if err == nil && model {
-		err = checkModel(ctx, s, streams, time.Now().Add(-c.Offset))
+		err = checkModel(ctx, s, stream, time.Now().Add(-c.Offset))
 	}
 	if err != nil {
 		return err
@@ -77,32 +72,30 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	}
 	missed, _ := s.metric(ctx, "varve_ruler_missed_evaluations_total") // It is absent while there are none.
 	results.add(s.name, c.Tenants, l.gpus(), model, u.cpu.Seconds()/elapsed, busiest.Seconds()/elapsed,
-		megabytes(u.peakRSS), int(missed))
+		megabytes(u.peakRSS), megabytes(s.memory.peak()), int(missed))
 	return nil
 }
 
 // sendLive sends each round once it is over, until the load is d old.
-func (l *load) sendLive(ctx context.Context, streams []*stream, d time.Duration) error {
-	return poll(ctx, l.Interval/30, func() (bool, error) {
-		age := time.Since(time.UnixMilli(l.start))
-		for _, s := range streams {
-			if err := s.sendUntil(ctx, int(age/l.Interval)); err != nil {
-				return false, err
-			}
+func (s *stream) sendLive(ctx context.Context, d time.Duration) error {
+	return poll(ctx, s.Interval/30, func() (bool, error) {
+		age := time.Since(time.UnixMilli(s.start))
+		if err := s.sendUntil(ctx, int(age/s.Interval)); err != nil {
+			return false, err
 		}
 		return age >= d, nil
 	})
 }
 
 // checkModel verifies that the rules have worked up to the given time.
-func checkModel(ctx context.Context, s *store, streams []*stream, at time.Time) error {
+func checkModel(ctx context.Context, s *store, stream *stream, at time.Time) error {
 	failures, err := s.metric(ctx, "varve_ruler_rule_failures_total")
 	if err != nil {
 		return err
 	}
-	for _, stream := range streams {
+	for _, e := range stream.endpoints {
 		const expr = "count(count by (uuid) (varve:gpu_workload_power_watts))"
-		gpus, err := stream.endpoint.value(ctx, expr, at.UnixMilli())
+		gpus, err := e.value(ctx, expr, at.UnixMilli())
 		if err != nil {
 			return err
 		}

@@ -15,17 +15,19 @@ import (
 )
 
 type runCommand struct {
-	GPUs          int           `name:"gpus" default:"4000" help:"Fleet size."`
+	GPUs          int           `name:"gpus" default:"4000" help:"Fleet size of each tenant."`
 	Load          loadFlags     `embed:""`
 	Repeat        int           `default:"1" help:"Runs per store, in alternating order."`
-	Settle        time.Duration `default:"3s" help:"Pause after writing. Its CPU time counts toward writes."`
+	WriteOnly     time.Duration `default:"1h" help:"Time range of the samples that are sent before any query."`
+	Settle        time.Duration `default:"3s" help:"Pause after writes and restarts. Its CPU time counts toward them."`
 	VisibleWithin time.Duration `default:"30s" help:"Maximum time for samples to become queryable."`
 
 	Protocol remotewrite.Protocol `enum:"1,2" default:"1" help:"Major version of remote write: ${enum}."`
 
-	Sets    []string      `default:"recent" help:"Query sets: files, or the names of those in benchmarks/queries."`
-	Meter   meter         `embed:""`
-	Refresh time.Duration `default:"5m" help:"After the first hour, run the queries once for this much of the samples' time range."`
+	Sets     []string      `default:"recent" help:"Query sets: files, or the names of those in benchmarks/queries."`
+	QueryAge time.Duration `help:"How long before the newest sample the measured queries end."`
+	Meter    meter         `embed:""`
+	Refresh  time.Duration `default:"5m" help:"After --write-only, run the queries once for this much of the samples' time range."`
 
 	Restart       bool          `default:"true" negatable:"" help:"Restart the store after SIGKILL, and later after SIGTERM."`
 	Flood         bool          `help:"Measure a quiet tenant while another floods the store."`
@@ -42,6 +44,17 @@ const (
 func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
 	if c.Repeat < 1 {
 		return errors.New("--repeat must be positive")
+	}
+	if c.WriteOnly <= 0 || c.WriteOnly > fullHead {
+		return fmt.Errorf("--write-only must be positive and at most %s", fullHead)
+	}
+	if c.QueryAge < 0 || c.QueryAge >= min(c.WriteOnly, c.Load.Duration) {
+		return errors.New("--query-age must not be negative, and must be less than --write-only and --duration")
+	}
+	if c.Load.Tenants > 1 { // Other stores ignore the tenant header.
+		if err := requireKinds(targets, varveKind); err != nil {
+			return fmt.Errorf("--tenants: %w", err)
+		}
 	}
 	queries, err := readQueries(c.Sets, "")
 	if err != nil {
@@ -78,17 +91,19 @@ type runner struct {
 	queries []query
 	report  *runReport
 
-	lost    int      // samples of checkedMetric, in restarts
-	peakRSS int64    // of the processes before the last restart, in bytes
-	panels  attempts // while writes were running
+	lost     int           // samples of checkedMetric, in restarts
+	peakRSS  int64         // of the processes before the last restart, in bytes
+	panels   attempts      // while writes were running
+	writeCPU time.Duration // of measureWrites
+	startCPU time.Duration // of the last restart
 }
 
 func (r *runner) run(ctx context.Context) error {
-	steps := []func(context.Context) error{r.writeFirstHour, r.checkStored, r.measureQueries}
+	steps := []func(context.Context) error{r.measureWrites, r.checkStored, r.measureQueries}
 	if r.Restart {
 		steps = append(steps, r.restartAfterKill)
 	}
-	if r.Load.Duration > time.Hour {
+	if r.Load.Duration > r.WriteOnly {
 		steps = append(steps, r.runSteadily, r.checkStored)
 	}
 	for _, step := range steps {
@@ -107,8 +122,8 @@ func (r *runner) record(title string, value float64) {
 	r.report.add(r.store.target, title, value)
 }
 
-// writeFirstHour creates the series and sends an hour of samples. Nothing is queried, so all CPU time is due to writes.
-func (r *runner) writeFirstHour(ctx context.Context) error {
+// measureWrites creates the series and sends the first samples. Nothing is queried, so all CPU time is due to writes.
+func (r *runner) measureWrites(ctx context.Context) error {
 	write := func(end int) func() error {
 		return func() error {
 			if err := r.stream.sendUntil(ctx, end); err != nil {
@@ -117,20 +132,34 @@ func (r *runner) writeFirstHour(ctx context.Context) error {
 			return loop.Sleep(ctx, r.Settle)
 		}
 	}
+	start := time.Now()
 	creation, err := r.store.during(write(1))
 	if err != nil {
 		return fmt.Errorf("create series: %w", err)
 	}
-	rounds, series := r.stream.rounds(min(time.Hour, r.Load.Duration)), float64(r.stream.series())
+	creationTime := time.Since(start) - r.Settle
+	series := float64(r.stream.series())
+	r.record("New series per second", series/creationTime.Seconds())
+	rounds := r.stream.rounds(min(r.WriteOnly, r.Load.Duration))
 	u, err := r.store.during(write(1 + rounds))
 	if err != nil {
 		return err
 	}
+	r.writeCPU = creation.cpu + u.cpu
+	r.record("CPU of the writes, s", r.writeCPU.Seconds())
 	r.record("CPU per sample, µs", 1e6*u.cpu.Seconds()/series/float64(rounds))
 	r.record("CPU per new series, µs", 1e6*creation.cpu.Seconds()/series)
 	r.record("Peak RSS per active series, B", float64(u.peakRSS)/series)
+	r.recordMemory("Anonymous memory after the writes", r.store.memory.current())
+	r.recordMemory("Peak anonymous memory during the writes", r.store.memory.peak())
+	r.record("Slowest write before queries, ms", milliseconds(quantile(r.stream.writes.latencies, 1)))
 	r.recordBusiest("writes", u)
 	return nil
+}
+
+func (r *runner) recordMemory(title string, bytes int64) {
+	r.record(title+", MB", megabytes(bytes))
+	r.record(title+", B per active series", float64(bytes)/float64(r.stream.series()))
 }
 
 // recordBusiest records the most that one of several processes with the same role has used.
@@ -164,12 +193,13 @@ func (r *runner) checkStored(ctx context.Context) error {
 
 // measureQueries runs one query at a time, while nothing is written. Dashboards repeat them, so the caches are warm.
 func (r *runner) measureQueries(ctx context.Context) error {
-	r.refresh(ctx, r.stream.dashboard(r.stream.round))
+	d := r.stream.dashboard(r.stream.round - r.stream.rounds(r.QueryAge))
+	r.refresh(ctx, d)
 	r.panels = attempts{}
 	var total cost
 	u, err := r.store.during(func() error {
 		for _, q := range r.queries {
-			c, body, err := r.Meter.measure(ctx, r.store, q.bind(r.stream.dashboard(r.stream.round)))
+			c, body, err := r.Meter.measure(ctx, r.store, q.bind(d))
 			if err == nil {
 				err = r.report.check(r.store.target, q, body)
 			}
@@ -195,7 +225,11 @@ func (r *runner) restartAfterKill(ctx context.Context) error {
 	if err := r.stream.sendUntil(ctx, r.stream.round+1); err != nil {
 		return err
 	}
-	return r.restart(ctx, "SIGKILL", func() error { r.store.kill(); return nil })
+	if err := r.restart(ctx, "SIGKILL", func() error { r.store.kill(); return nil }); err != nil {
+		return err
+	}
+	r.record("Restart after SIGKILL, % of the writes' CPU", 100*r.startCPU.Seconds()/r.writeCPU.Seconds())
+	return nil
 }
 
 // restart measures the time from the signal until the store is ready, and counts the samples that it has lost.
@@ -213,8 +247,17 @@ func (r *runner) restart(ctx context.Context, signal string, stop func() error) 
 		return err
 	}
 	r.record("Restart after "+signal+", s", time.Since(start).Seconds())
+	if err := loop.Sleep(ctx, r.Settle); err != nil {
+		return err
+	}
+	started, err := r.store.usage()
+	if err != nil {
+		return err
+	}
+	r.startCPU = started.cpu
+	r.record("Restart after "+signal+", CPU s", r.startCPU.Seconds())
 	missing, err := r.stream.missing(ctx)
-	r.record("Samples lost per series after "+signal, float64(missing-r.lost)/float64(r.stream.gpus()))
+	r.record("Samples lost per series after "+signal, float64(missing-r.lost)/float64(r.Load.Tenants*r.stream.gpus()))
 	r.lost = missing
 	return err
 }
@@ -241,7 +284,7 @@ func (r *runner) runSteadily(ctx context.Context) error {
 }
 
 // writeAndQuery sends the samples up to an offset into the load, and returns the store's CPU time. If untilUploaded is
-// set, it goes on in real time until every ingester has uploaded a block.
+// set, it goes on in real time until every ingester has uploaded a block per tenant.
 func (r *runner) writeAndQuery(ctx context.Context, end time.Duration, untilUploaded bool) (time.Duration, error) {
 	var dashboards errgroup.Group
 	dashboards.SetLimit(1)
@@ -265,7 +308,7 @@ func (r *runner) writeAndQuery(ctx context.Context, end time.Duration, untilUplo
 		sent := time.Now()
 		return poll(ctx, time.Second, func() (bool, error) {
 			if time.Since(sent) < r.Load.Interval {
-				return r.store.allUploaded(ctx)
+				return r.store.allUploaded(ctx, r.Load.Tenants)
 			}
 			sent = sent.Add(r.Load.Interval)
 			return false, next()
@@ -293,6 +336,7 @@ func (r *runner) finish() error {
 		return err
 	}
 	r.record("Peak RSS, MB", megabytes(max(r.peakRSS, u.peakRSS)))
+	r.recordMemory("Peak anonymous memory", r.store.memory.peak())
 	r.record("Write p99, ms", milliseconds(quantile(r.stream.writes.latencies, 0.99)))
 	r.record("Slowest write, ms", milliseconds(quantile(r.stream.writes.latencies, 1)))
 	r.record("Failed writes", float64(r.stream.writes.failed))

@@ -99,6 +99,7 @@ func (r *runReport) write(w io.Writer) {
 	l := r.load
 	fmt.Fprintf(w, "\n%d GPUs, %d active series (HA pair: %t), scraped every %s for %s, remote write %d.0.\n",
 		l.gpus(), l.series(), l.HA, l.Interval, l.Duration, r.protocol)
+	fmt.Fprintf(w, "Tenants: %d, unique labels: %t, native histograms: %t.\n", l.Tenants, l.UniqueLabels, l.Histograms)
 	r.writeFigures(w)
 }
 

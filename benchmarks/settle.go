@@ -55,11 +55,11 @@ func (s *store) merge(ctx context.Context) error {
 	return errors.Join(s.waitIdle(ctx, 6*time.Second), s.waitZero(ctx, "vm_active_merges"))
 }
 
-// allUploaded reports whether each of Varve's ingesters has uploaded a block since it started.
-func (s *store) allUploaded(ctx context.Context) (bool, error) {
+// allUploaded reports whether each of Varve's ingesters has uploaded that many blocks since it started.
+func (s *store) allUploaded(ctx context.Context, blocks int) (bool, error) {
 	for i := range s.processes {
 		uploads, err := sumMetrics(ctx, s.processes[i:i+1], "varve_ingester_shipper_uploads_total")
-		if uploads == 0 && !errors.Is(err, errNoMetric) {
+		if int(uploads) < blocks && !errors.Is(err, errNoMetric) {
 			return false, err
 		}
 	}

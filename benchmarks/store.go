@@ -25,7 +25,7 @@ import (
 )
 
 // processTimeout limits how long a process may take to start or to stop.
-const processTimeout = 10 * time.Minute
+const processTimeout = 30 * time.Minute
 
 // store is a running target.
 type store struct {
@@ -35,6 +35,7 @@ type store struct {
 	args      []string          // for every process, after the target's
 	addresses map[string]string // by placeholder, such as ingester-2.grpc
 	processes []*process
+	memory    anonymousMemory
 }
 
 type process struct {
@@ -135,6 +136,7 @@ func (s *store) launch(spec processSpec, name string) error {
 		_ = p.cmd.Wait() // The outcome is in ProcessState.
 		close(p.exited)
 	}()
+	go s.memory.watch(p)
 	s.processes = append(s.processes, p)
 	return nil
 }
