@@ -207,21 +207,27 @@ func (c *labelCache) find(h uint64, raw []byte) *cacheEntry {
 // marked as evicted, but remains usable by the calling request.
 func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 	e := &cacheEntry{hash: h, nonCanonical: x}
-	e.name, e.rest = splitLabels(raw)
 	e.touch()
+	name, rest := splitLabels(raw)
 	s := c.stripe(h)
-	if len(raw) > maxCachedLabelBytes {
-		e.markEvicted()
-		return e
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if other := s.find(h, raw); other != nil {
 		return other
 	}
-	if !c.store(s, e) {
+	// The fragments are counted in full, because finding out whether they are new takes a lock.
+	maxSize := e.size() + int64(len(raw)) + 2*fragmentOverhead
+	if len(raw) > maxCachedLabelBytes || c.closed.Load() || !c.budget.Allows(maxSize, c.budget.max) {
+		e.name = newFragment(name)
+		e.rest = newFragment(rest)
 		e.markEvicted()
+		return e
 	}
+	var nameBytes, restBytes int64
+	e.name, nameBytes = c.fragments.intern(name)
+	e.rest, restBytes = c.fragments.intern(rest)
+	c.budget.Add(e.size() + nameBytes + restBytes)
+	s.put(e)
 	return e
 }
 
@@ -276,17 +282,6 @@ func (s *cacheStripe) grow() {
 			s.put(e)
 		}
 	}
-}
-
-// store adds e to s if it fits, and reports whether it did.
-func (c *labelCache) store(s *cacheStripe, e *cacheEntry) bool {
-	// Its fragments are counted in full, because finding out whether they are new takes a lock.
-	if c.closed.Load() || !c.budget.Allows(e.size()+e.name.size()+e.rest.size(), c.budget.max) {
-		return false
-	}
-	c.budget.Add(c.fragments.intern(e) + e.size())
-	s.put(e)
-	return true
 }
 
 // retain rebuilds the tables with the entries that keep accepts. It evicts the others, and returns their references.

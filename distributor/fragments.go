@@ -1,7 +1,6 @@
 package distributor
 
 import (
-	"bytes"
 	"sync"
 	"sync/atomic"
 	"unsafe"
@@ -39,25 +38,30 @@ func (f *fragment) cacheFamily(fam *family) {
 	f.families[1].Store(f.families[0].Swap(fam))
 }
 
-// splitLabels copies well-formed raw labels into two fragments: the first __name__ field and the rest.
-func splitLabels(raw []byte) (name, rest *fragment) {
-	from, to := len(raw), len(raw)
-	var valueRange *outofrange.Range
+// splitLabels divides well-formed raw labels into the first __name__ field and the rest. The keys refer to raw.
+func splitLabels(raw []byte) (name, rest fragmentKey) {
 	for left := raw; len(left) > 0; {
-		n, value, next, err := remotewrite.NextLabel(left)
+		label, _, next, err := remotewrite.NextLabel(left)
 		if err != nil {
 			break // Unreachable: raw has already been parsed.
 		}
-		if string(n) == model.MetricNameLabel {
-			from, to = len(raw)-len(left), len(raw)-len(next)
-			valueRange = outofrange.ForMetric(string(value))
-			break
+		if string(label) == model.MetricNameLabel {
+			before := raw[:len(raw)-len(left)]
+			field := left[:len(left)-len(next)]
+			return keyOf(nil, field), keyOf(before, next)
 		}
 		left = next
 	}
-	name = &fragment{raw: bytes.Clone(raw[from:to]), valueRange: valueRange}
-	rest = &fragment{nameOffset: from, raw: append(bytes.Clone(raw[:from]), raw[to:]...)}
-	return name, rest
+	return fragmentKey{}, keyOf(raw, nil)
+}
+
+// newFragment returns a fragment with a copy of key.
+func newFragment(key fragmentKey) *fragment {
+	f := &fragment{raw: []byte(key.before + key.after), nameOffset: len(key.before)}
+	if name, value, _, err := remotewrite.NextLabel(f.raw); err == nil && string(name) == model.MetricNameLabel {
+		f.valueRange = outofrange.ForMetric(string(value))
+	}
+	return f
 }
 
 // fragmentTable interns the fragments of a cache's entries. The zero value is ready to use.
@@ -67,39 +71,39 @@ type fragmentTable struct {
 	lastID    uint32
 }
 
-type fragmentKey struct {
-	raw        string
-	nameOffset int
+// fragmentKey holds the bytes of a fragment before and after its nameOffset.
+type fragmentKey struct{ before, after string }
+
+// keyOf returns a key that is valid while the slices are unchanged.
+func keyOf(before, after []byte) fragmentKey {
+	view := func(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
+	return fragmentKey{view(before), view(after)}
 }
 
 // key shares the memory of f.raw, which is never modified.
-func (f *fragment) key() fragmentKey {
-	return fragmentKey{unsafe.String(unsafe.SliceData(f.raw), len(f.raw)), f.nameOffset}
-}
+func (f *fragment) key() fragmentKey { return keyOf(f.raw[:f.nameOffset], f.raw[f.nameOffset:]) }
 
-// intern replaces the fragments of e with their shared copies, and returns the number of bytes by which the table grew.
-func (t *fragmentTable) intern(e *cacheEntry) (grown int64) {
+// intern returns the shared fragment for a key, and the number of bytes by which the table grew.
+func (t *fragmentTable) intern(key fragmentKey) (f *fragment, grown int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.fragments == nil {
 		t.fragments = map[fragmentKey]*fragment{}
 	}
-	for _, f := range []**fragment{&e.name, &e.rest} {
-		if shared := t.fragments[(*f).key()]; shared != nil {
-			*f = shared
-		} else {
-			t.lastID++
-			(*f).id = t.lastID
-			t.fragments[(*f).key()] = *f
-			grown += (*f).size()
-		}
-		(*f).refCount++
+	f = t.fragments[key]
+	if f == nil {
+		f = newFragment(key)
+		t.lastID++
+		f.id = t.lastID
+		t.fragments[f.key()] = f
+		grown = f.size()
 	}
-	return grown
+	f.refCount++
+	return f, grown
 }
 
-// release undoes intern, and returns the number of bytes by which the table shrank. In-flight requests may still use a
-// fragment after its removal.
+// release undoes intern for both fragments of e, and returns the number of bytes by which the table shrank. In-flight
+// requests may still use a fragment after its removal.
 func (t *fragmentTable) release(e *cacheEntry) (freed int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -289,6 +289,9 @@ func (c *Cursor) sample(msg []byte) bool {
 // NextLabel returns the first of one or more encoded labels, and the remaining ones. Following protobuf rules, it skips
 // unknown fields and uses the last occurrence of a repeated one. Errors are of kind Invalid.
 func NextLabel(raw []byte) (name, value, rest []byte, err error) {
+	if name, value, rest, ok := series.LabelBytes(raw).Next(); ok { // Nearly all senders use this encoding.
+		return name, value, rest, nil
+	}
 	labels := message{b: raw}
 	if !labels.next() || labels.tag != 1<<3|wireBytes {
 		return nil, nil, nil, series.Errorf(series.Invalid, "read label: invalid or truncated field")
