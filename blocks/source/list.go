@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"math/bits"
 	"slices"
 	"sort"
 	"strings"
@@ -65,18 +66,13 @@ func NewList(req Request, names []Name, loader Loader) (*List, error) {
 	}
 	table := &NameTable{Names: names, HAReplicas: make([]string, len(names)), Loader: loader}
 	refs := l.identify(req, table)
-	byMetric := len(l.Info.Metrics) > 1 && !req.IgnoreMetric
-	slices.SortFunc(refs, func(a, b Ref) int {
-		if byMetric {
-			if c := strings.Compare(names[a.Row].Metric, names[b.Row].Metric); c != 0 {
-				return c
-			}
-		}
-		if a.ID != b.ID {
-			return a.ID.Compare(b.ID)
-		}
-		return cmp.Compare(a.Row, b.Row)
-	})
+	if len(l.Info.Metrics) > 1 && !req.IgnoreMetric {
+		slices.SortFunc(refs, func(a, b Ref) int {
+			return cmp.Or(strings.Compare(names[a.Row].Metric, names[b.Row].Metric), compareRefs(a, b))
+		})
+	} else {
+		sortByID(refs)
+	}
 	l.Batches = table.Batches(refs, req.Identity)
 	l.Info.Series = len(refs)
 	l.Info.Rows = int64(len(refs)) * estimateSamples(req.Start, req.End)
@@ -91,6 +87,40 @@ func NewList(req Request, names []Name, loader Loader) (*List, error) {
 	}
 	l.Info.Occupied, err = findOccupied(req.Probe, loader, refs)
 	return l, err
+}
+
+func compareRefs(a, b Ref) int {
+	if a.ID != b.ID {
+		return a.ID.Compare(b.ID)
+	}
+	return cmp.Compare(a.Row, b.Row)
+}
+
+// sortByID sorts refs as compareRefs does. That would be a tenth of an instant query, so it first sorts plain integers:
+// the high bits of each ID, followed by its index.
+func sortByID(refs []Ref) {
+	indexMask := uint64(1)<<bits.Len(uint(len(refs))) - 1
+	prefix := func(r Ref) uint64 { return r.ID.Locality &^ indexMask }
+	keys := make([]uint64, len(refs))
+	for i, r := range refs {
+		keys[i] = prefix(r) | uint64(i)
+	}
+	slices.Sort(keys)
+	// Move the refs along each cycle of that permutation. A key that points to its own position is done.
+	for start := range refs {
+		displaced := refs[start]
+		at := start
+		for from := int(keys[at] & indexMask); from != start; from = int(keys[at] & indexMask) {
+			refs[at] = refs[from]
+			keys[at] = uint64(at)
+			at = from
+		}
+		refs[at] = displaced
+		keys[at] = uint64(at)
+	}
+	for run := range Runs(refs, prefix) {
+		slices.SortFunc(run, compareRefs)
+	}
 }
 
 // identify returns the series of table that are in the shard. It records their metrics, label names and HA replicas.
