@@ -58,7 +58,7 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 		pageCache:     limit / 32,
 		resultsCache:  limit / 32,
 		indexCache:    limit / 16,
-		labelCache:    limit / 8, // A GPU's series takes a tenth as much there as in the head.
+		labelCache:    limit / 8, // A GPU's series takes a fifth as much there as in the head.
 	}
 	if roles&gossip.Ingester == 0 {
 		shares.metadataCache = limit / 8
@@ -73,22 +73,26 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 // to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
 // gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows back to Go's default while they
 // account for much of the garbage. A small heap may then grow further, because one collection costs as much as several
-// queries. The GPU model's own queries do not count: they never stop, so they would double the heap for good.
+// queries. The GPU model's own queries get less: they never stop, so they would double the heap for good.
 const (
-	minHeadroom      = 64 << 20  // bytes
+	minHeadroom      = 48 << 20  // bytes
 	headroomPercent  = 16        // of the live heap
 	queryHeadroom    = 16        // times the bytes that queries reserved during the last cycle
 	maxHeadroom      = 256 << 20 // bytes, or the live heap if that is larger
+	routinePercent   = 40        // of the live heap, at most
 	defaultGCPercent = 100
 )
 
-// gcPercent returns the GOGC value to use, given the size of the live heap and how much queries have reserved since
-// the previous collection, both in bytes.
-func gcPercent(live, queried uint64) int {
+// gcPercent returns the GOGC value to use, given the size of the live heap and how much other and routine queries
+// have reserved since the previous collection, all in bytes.
+func gcPercent(live, queried, routine uint64) int {
 	if live == 0 {
 		return defaultGCPercent
 	}
-	headroom := max(min(minHeadroom, live), live*headroomPercent/100, min(queried*queryHeadroom, max(maxHeadroom, live)))
+	forWrites := max(min(minHeadroom, live), live*headroomPercent/100)
+	forQueries := min(queried*queryHeadroom, max(maxHeadroom, live))
+	forRoutine := min(routine*queryHeadroom, live*routinePercent/100)
+	headroom := max(forWrites, forQueries, forRoutine)
 	return int((headroom*100 + live/2) / live)
 }
 
@@ -99,12 +103,15 @@ func tuneGC(ctx context.Context, queries *budget.Pool, ready func() error) {
 		return
 	}
 	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
-	current, reserved := defaultGCPercent, int64(0)
+	current := defaultGCPercent
+	var reserved, reservedRoutinely int64
 	for {
 		metrics.Read(live)
 		queried := queries.Total() - reserved
 		reserved += queried
-		p := gcPercent(live[0].Value.Uint64(), uint64(queried))
+		routine := queries.RoutineTotal() - reservedRoutinely
+		reservedRoutinely += routine
+		p := gcPercent(live[0].Value.Uint64(), uint64(queried), uint64(routine))
 		// SetGCPercent stops the world, so skip small changes.
 		if (p < current*9/10 || p > current*11/10) && ready() == nil {
 			current = p

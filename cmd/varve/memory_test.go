@@ -23,18 +23,19 @@ func TestGCPercent(t *testing.T) {
 	}{
 		{0, 100},
 		{10 * mib, 100}, // Go's default
-		{64 * mib, 100},
-		{128 * mib, 50}, // 64 MiB of headroom
-		{256 * mib, 25},
+		{48 * mib, 100},
+		{96 * mib, 50}, // 48 MiB of headroom
+		{192 * mib, 25},
 		{1024 * mib, 16}, // headroomPercent from here on
 		{64 * 1024 * mib, 16},
 	} {
-		require.Equal(t, test.want, gcPercent(test.live, 0), "%d MiB live", test.live/mib)
+		require.Equal(t, test.want, gcPercent(test.live, 0, 0), "%d MiB live", test.live/mib)
 	}
-	require.Equal(t, 16, gcPercent(1024*mib, mib), "occasional queries")
-	require.Equal(t, 50, gcPercent(1024*mib, 32*mib))
-	require.Equal(t, 100, gcPercent(1024*mib, 500*mib))
-	require.Equal(t, 200, gcPercent(128*mib, 500*mib), "a small heap")
+	require.Equal(t, 16, gcPercent(1024*mib, mib, 0), "occasional queries")
+	require.Equal(t, 50, gcPercent(1024*mib, 32*mib, 0))
+	require.Equal(t, 100, gcPercent(1024*mib, 500*mib, 0))
+	require.Equal(t, 200, gcPercent(128*mib, 500*mib, 0), "a small heap")
+	require.Equal(t, 40, gcPercent(1024*mib, 0, 500*mib), "the GPU model")
 }
 
 // GOGC follows the live heap unless the user has set it.

@@ -77,11 +77,15 @@ func (b *Budget) take(bytes int64) error {
 				ErrExceeded, format(limit), tenantLimitName)
 		}
 	}
-	err := b.pool.take(b.account, bytes, b.used+bytes)
-	if err == nil && !b.isRoutine {
+	if err := b.pool.take(b.account, bytes, b.used+bytes); err != nil {
+		return err
+	}
+	if b.isRoutine {
+		b.pool.routineTotal.Add(bytes)
+	} else {
 		b.pool.total.Add(bytes)
 	}
-	return err
+	return nil
 }
 
 // giveBack returns reserved bytes to the parent or the pool. b.mu must be held.

@@ -22,9 +22,10 @@ type Pool struct {
 	// Limits is optional, and must be set before the first query.
 	Limits tenant.LimitsFunc
 
-	capacity           int64
-	quota              fair.Quota
-	limit, peak, total atomic.Int64
+	capacity            int64
+	quota               fair.Quota
+	limit, peak         atomic.Int64
+	total, routineTotal atomic.Int64
 
 	mu       sync.Mutex
 	admitted map[*Budget]struct{}
@@ -51,6 +52,9 @@ func (p *Pool) Used() int64 { return p.quota.Used() }
 // Total returns the sum of all reservations so far in bytes, including those that have been released. It leaves out
 // the queries that are Routine.
 func (p *Pool) Total() int64 { return p.total.Load() }
+
+// RoutineTotal is Total for the queries that are Routine.
+func (p *Pool) RoutineTotal() int64 { return p.routineTotal.Load() }
 
 // ResetPeak returns the highest value that Used has had since the previous call.
 func (p *Pool) ResetPeak() int64 { return p.peak.Swap(p.Used()) }
