@@ -92,7 +92,7 @@ test-stores: ## Run the tests of the catalog and of recovery on MinIO and Azurit
 .PHONY: test-upgrade
 test-upgrade: ## Upgrade a cluster member by member from the Git revision FROM, and roll it back.
 	VARVE_UPGRADE_FROM='$(or $(FROM),$(error set FROM to a Git revision))' \
-	  $(GOTEST) -count=1 -timeout 60m -v -run TestClusterUpgrade ./e2e
+	  $(GOTEST) -count=1 -timeout 60m -v -run 'Test(Cluster|SingleProcess)Upgrade' ./e2e
 
 .PHONY: check-ui
 check-ui: web/dist/index.html ## Build the web UI and check its types (needs Node.js).
@@ -104,11 +104,16 @@ test-ui: check-ui build ## Check the web UI's types and run its browser tests (n
 
 .PHONY: race
 race: ## Run the fast tests, and the servers they start, with the race detector (needs a C compiler).
-	CGO_ENABLED=1 VARVE_RACE=1 $(GOTEST) -race -short -timeout 40m ./e2e ./...
+	CGO_ENABLED=1 VARVE_RACE=1 $(GOTEST) -race -short -timeout 90m ./e2e ./...
 
 .PHONY: faults
 faults: ## Inject 100 faults into a cluster in network namespaces (needs root). Set VARVE_SEED to reproduce a run.
 	VARVE_SEED=$(SEED) VARVE_FAULTS=100 $(GOTEST) -count=1 -timeout 60m -v -run TestClusterFaults ./e2e
+
+.PHONY: faults-head
+faults-head: ## Run 10,000 histories of the head with one fault each. TMPDIR=/dev/shm avoids the disk.
+	VARVE_SEED=$(SEED) $(GOTEST) -count=1 -timeout 2h -run 'TestOneFault|TestEveryOperation' ./ingester/head \
+	  -histories 10000
 
 .PHONY: soak
 soak: ## Run a cluster on MinIO with Prometheus and Alertmanager for DURATION (2h). BINARY selects a release binary.

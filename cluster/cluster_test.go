@@ -35,7 +35,8 @@ type swappableBucket struct{ objstore.Bucket }
 func newMember(t *testing.T) *testMember {
 	keys, log := slots.DefaultKeys(), slog.New(slog.DiscardHandler)
 	cfg := ingester.DefaultConfig()
-	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes = t.TempDir(), time.Hour, 64
+	cfg.Dir = t.TempDir()
+	cfg.MaintenanceInterval = time.Hour
 	c := &testMember{bucket: &swappableBucket{objstore.NewInMemBucket()}}
 	memberCfg := &Config{NodeName: "i", Roles: gossip.Ingester, Dir: t.TempDir(), ReplicationFactor: 3, FastGossip: true}
 	memberCfg.Now = func() time.Time { return time.Now().Add(c.clockOffset) }

@@ -63,7 +63,7 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 	if err := loop.Sleep(ctx, c.cfg.maxWriteDelay()); err != nil {
 		return err
 	}
-	if err := c.ingester.UploadSnapshot(ctx); err != nil {
+	if err := c.ingester.Flush(ctx); err != nil {
 		return err
 	}
 	uploads := map[string]int64{}

@@ -18,7 +18,7 @@ services:
       - --storage.path=/var/lib/varve
     ports: ["127.0.0.1:9433:9433"]
     volumes: [varve-data:/var/lib/varve]
-    stop_grace_period: 2m # Time to finish in-flight requests and close the TSDB.
+    stop_grace_period: 2m # Time to finish in-flight requests and sync the WAL.
     restart: unless-stopped
 
   fleetgen:

@@ -70,7 +70,9 @@ func TestExemplarsDroppedByPolicyCountAsWritten(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
 			cfg := ingester.DefaultConfig()
-			cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.MaxExemplars = dir, time.Hour, 64, c.capacity
+			cfg.Dir = dir
+			cfg.MaintenanceInterval = time.Hour
+			cfg.MaxExemplars = c.capacity
 			logger := slog.New(slog.DiscardHandler)
 			i, err := ingester.New(cfg, ingester.Options{Catalog: catalog.New(objstore.NewInMemBucket()), Logger: logger})
 			require.NoError(t, err)

@@ -66,8 +66,8 @@ func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...strin
 	const total = (steps - 1) * step
 	check("after writing", 0, total)
 	waitFor(t, "blocks are uploaded", func() bool {
-		minTime := metricValue(t, varve, "prometheus_tsdb_head_min_time")
-		cut := minTime >= float64(start.Add(42*time.Hour).UnixMilli())
+		minTime := metricValue(t, varve, "varve_ingester_head_min_timestamp_seconds")
+		cut := minTime >= float64(start.Add(42*time.Hour).Unix())
 		return cut && metricValue(t, varve, "varve_ingester_blocks_pending_upload") == 0
 	})
 	for at := time.Hour; at < 47*time.Hour; at += 5 * time.Hour {

@@ -115,7 +115,7 @@ func (c *cluster) start(name, role string, args ...string) *node {
 		"--storage.path=" + n.dir(), "--objstore.config-file=" + c.bucketConfig, "--memory.limit=512MiB",
 		"--no-gpu.model", // See startVarveAt.
 		"--shutdown-delay=0s", "--bucket-store.sync-interval=1s",
-		"--ingester.visible-after=3s", "--ingester.maintenance-interval=1s", headStripesFlag(),
+		"--ingester.visible-after=3s", "--ingester.maintenance-interval=1s",
 	}, c.args, n.args)
 	if n.host != nil {
 		argv = append([]string{"ip", "netns", "exec", n.host.ns}, argv...)

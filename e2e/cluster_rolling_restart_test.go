@@ -14,7 +14,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -116,13 +115,21 @@ func TestClusterRollingRestart(t *testing.T) {
 // TestClusterUpgrade is like TestClusterRollingRestart, but upgrades from a Git revision to the working tree, and then
 // rolls back.
 func TestClusterUpgrade(t *testing.T) {
+	old := previousBinary(t)
+	rollingRestarts(t, old, filepath.Join(binDir, "varve"), old)
+}
+
+// previousBinary returns the binary to upgrade from. VARVE_UPGRADE_FROM is its absolute path or its Git revision.
+func previousBinary(t *testing.T) string {
 	skipIfShort(t)
-	revision := os.Getenv("VARVE_UPGRADE_FROM")
-	if revision == "" {
+	from := os.Getenv("VARVE_UPGRADE_FROM")
+	if from == "" {
 		t.Skip("runs in make test-upgrade")
 	}
-	old := buildRevision(t, revision)
-	rollingRestarts(t, old, filepath.Join(binDir, "varve"), old)
+	if filepath.IsAbs(from) {
+		return from
+	}
+	return buildRevision(t, from)
 }
 
 // buildRevision builds Varve as of a Git revision, and returns the path of the binary.
@@ -249,13 +256,12 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 	})
 	for _, binary := range binaries[1:] {
 		c.binary = binary
+		dirFormat := dirFormatOf(t, binary)
 		for i, name := range names {
-			n, before := c.nodes[name], rounds()
-			n.signal(syscall.SIGTERM)
-			<-n.done
-			n.requireSuccess()
+			c.nodes[name].stopBefore(dirFormat)
 			c.start(name, roles[i]).waitReady()
 			c.waitSettled(3) // Returns immediately unless the machine stalled. See TestClusterReadinessGatesNextRestart.
+			before := rounds()
 			waitFor(t, "more writes and queries complete", func() bool { return rounds() >= before+5 })
 		}
 	}

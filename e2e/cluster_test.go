@@ -181,7 +181,7 @@ func TestClusterDataLossAfterWALCorruption(t *testing.T) {
 		require.Equal(t, 204, l.write(distributor), "two ingesters are a quorum")
 	}
 	corrupt.kill()
-	corruptWAL(t, filepath.Join(corrupt.dir(), "ingester", "anonymous", "wal"), 1) // The first request's samples.
+	corruptWAL(t, filepath.Join(corrupt.dir(), "ingester", "anonymous"), 1) // The first request's samples.
 	c.start(down.name, down.role)
 	for range 2 { // On the second start the WAL is intact, but the data loss must be remembered.
 		c.start(corrupt.name, corrupt.role)

@@ -80,7 +80,7 @@ func TestClusterQueriesDuringUploads(t *testing.T) {
 	waitFor(t, "most blocks are in the bucket only", func() bool {
 		check(steps)
 		for _, i := range ingesters {
-			if metricValue(t, i.server, "prometheus_tsdb_blocks_loaded") > 3 {
+			if metricValue(t, i.server, "varve_ingester_local_blocks") > 3 {
 				return false
 			}
 		}

@@ -330,19 +330,9 @@ func startVarveAt(t *testing.T, addr, dir string, args ...string) *server {
 	s := &server{url: "http://" + addr}
 	// The GPU model would add series at unpredictable times. A test that wants it passes --gpu.model.
 	args = append([]string{"--web.listen-address=" + addr, "--storage.path=" + dir, "--no-gpu.model"}, args...)
-	args = append(args, headStripesFlag())
 	s.process = startProcess(t, filepath.Join(binDir, "varve"), args...)
 	s.waitReady()
 	return s
-}
-
-// headStripesFlag makes TSDBs cheap to open and compact with -short. By default, the first one has room for a million
-// series.
-func headStripesFlag() string {
-	if testing.Short() {
-		return "--ingester.head-stripes=256"
-	}
-	return "--ingester.head-stripes=0"
 }
 
 // apiResponse is the response envelope of the Prometheus HTTP API.

@@ -127,8 +127,8 @@ func (l *lifeCycle) writeAndDelete() {
 		front.writeWithRetry(remotewrite.Protocol1, l.writeRequest(hour))
 	}
 	waitFor(l.t, "2h blocks are uploaded", func() bool {
-		headStart := metricValue(l.t, ingester.server, "prometheus_tsdb_head_min_time")
-		return headStart >= float64(sampleTime(l.writtenDay, 19*60)) &&
+		headStart := metricValue(l.t, ingester.server, "varve_ingester_head_min_timestamp_seconds")
+		return headStart >= float64(sampleTime(l.writtenDay, 19*60))/1000 &&
 			metricValue(l.t, ingester.server, "varve_ingester_blocks_pending_upload") == 0
 	})
 	require.NotEmpty(l.t, l.objects("/uncompacted_samples/"))

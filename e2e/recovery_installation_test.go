@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -232,6 +233,8 @@ func TestRecoveryReadOnlyCopy(t *testing.T) {
 		flushes.Wait()
 		require.NoError(t, l.check(single))
 	}
+	code, text := single.write(newSeries(time.Now(), 1, "__name__", "unflushed"))
+	require.Equal(t, 204, code, text)
 	denyWrites(s3)
 	require.Equal(t, http.StatusServiceUnavailable, postStatus(single.url+"/ingester/flush"))
 	single.kill()
@@ -245,7 +248,7 @@ func TestRecoveryReadOnlyCopy(t *testing.T) {
 		resp := reader.get("/api/v1/"+path, url.Values{"query": {"m"}, "match[]": {"m"}})
 		assert.Equal(t, http.StatusOK, resp.code, "%s: %s", path, resp.Error)
 	}
-	code, text := reader.post(remotewrite.Protocol2, l.encoder.Snappy())
+	code, text = reader.post(remotewrite.Protocol2, l.encoder.Snappy())
 	require.Equal(t, http.StatusForbidden, code)
 	require.Contains(t, text, "--read-only")
 	for _, path := range []string{"/api/v1/admin/tsdb/delete_series?match[]=m", "/config/v1/rules/a", "/ingester/flush"} {

@@ -43,6 +43,7 @@ func TestWriteFaultsAcrossRestart(t *testing.T) {
 		{"duplicate series in a request", "duplicate-series", duplicateSeries},
 		{"hash collision", "hash", hashCollision},
 		{"torn WAL record", "torn", tornRecord},
+		{"truncated WAL", "truncated", truncatedRecord},
 		{"corrupt WAL records", "corrupt", corruptRecords},
 	}
 	after := make([]func(*testing.T, *server), len(faults))
@@ -53,9 +54,10 @@ func TestWriteFaultsAcrossRestart(t *testing.T) {
 		return
 	}
 	varve.kill()
-	tearWAL(t, filepath.Join(dir, "ingester", "torn", "wal"))
+	tearWAL(t, filepath.Join(dir, "ingester", "torn"))
+	truncateWAL(t, filepath.Join(dir, "ingester", "truncated"))
 	// Record 0 defines the series, and record 2 holds the samples of the second request.
-	corruptWAL(t, filepath.Join(dir, "ingester", "corrupt", "wal"), 0, 2)
+	corruptWAL(t, filepath.Join(dir, "ingester", "corrupt"), 0, 2)
 	varve = start()
 	for i, f := range faults {
 		t.Run(f.name+", after kill -9", func(t *testing.T) { after[i](t, varve.withTenant(f.tenant)) })
@@ -100,7 +102,7 @@ func minuteSeries(name string, start time.Time, from, to int) prompb.TimeSeries 
 func waitForBlocks(t *testing.T, s *server) {
 	t.Helper()
 	waitFor(t, "tenant "+s.tenant+" has a TSDB block", func() bool {
-		return metricValue(t, s, fmt.Sprintf(`prometheus_tsdb_blocks_loaded{tenant="%s"}`, s.tenant)) > 0
+		return metricValue(t, s, fmt.Sprintf(`varve_ingester_local_blocks{tenant="%s"}`, s.tenant)) > 0
 	})
 }
 
@@ -123,8 +125,8 @@ func futureSamples(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 		code, text := s.write(newSeries(now.Add(time.Second), 61, "__name__", "y"))
 		require.Equal(t, 204, code, text)
 		require.Len(t, s.samples("y", now.Add(time.Second))[`{__name__="y"}`], 62)
-		maxTime := metricValue(t, s, `prometheus_tsdb_head_max_time{tenant="future"}`)
-		require.EqualValues(t, now.Add(time.Second).UnixMilli(), maxTime)
+		maxTime := metricValue(t, s, `varve_ingester_head_max_timestamp_seconds{tenant="future"}`)
+		require.EqualValues(t, now.Add(time.Second).Unix(), maxTime)
 	}
 }
 
@@ -357,32 +359,62 @@ func hashCollision(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 	return check
 }
 
+// tornRecord checks that an incomplete record, which was never acknowledged, does not count as data loss.
 func tornRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+	now = now.Add(-2 * time.Hour) // All tenants are warned of a loss, so avoid the times of the other scenarios.
+	code, text := s.write(newSeries(now, 0, "__name__", "x"))
+	require.Equal(t, 204, code, text)
+	return func(t *testing.T, s *server) {
+		got := map[string]float64{}
+		for _, kind := range []string{"torn tail", "corruption"} {
+			got[kind] = metricValue(t, s, fmt.Sprintf(`varve_ingester_wal_corruptions_total{kind="%s"}`, kind))
+		}
+		// The two corrupt WALs are those of truncatedRecord and corruptRecords.
+		require.Equal(t, map[string]float64{"torn tail": 1, "corruption": 2}, got)
+		require.Empty(t, s.query("x", now).Warnings)
+		code, text := s.write(newSeries(now.Add(time.Second), 1, "__name__", "x"))
+		require.Equal(t, 204, code, text)
+		require.Equal(t, []string{"0", "1"}, s.samples("x", now.Add(time.Minute))[`{__name__="x"}`])
+	}
+}
+
+func truncatedRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server) {
+	now = now.Add(-time.Hour) // See tornRecord.
 	for i := range 3 {
 		code, text := s.write(newSeries(now.Add(time.Duration(i)*time.Second), float64(i), "__name__", "x"))
 		require.Equal(t, 204, code, text)
 	}
 	return func(t *testing.T, s *server) {
-		got := map[string]float64{}
-		for _, kind := range []string{"torn tail", "corruption", "missing segment"} {
-			got[kind] = metricValue(t, s, fmt.Sprintf(`varve_ingester_wal_corruptions_total{kind="%s"}`, kind))
-		}
-		// The two corruptions come from the corruptRecords scenario.
-		require.Equal(t, map[string]float64{"torn tail": 1, "corruption": 2, "missing segment": 0}, got)
+		require.Len(t, s.query("x", now.Add(2*time.Second)).Warnings, 1, "an acknowledged sample is missing")
 		values := s.samples("x", now.Add(time.Minute))[`{__name__="x"}`]
-		require.Equal(t, []string{"0", "1"}, values, "only the torn record should be lost")
+		require.Equal(t, []string{"0", "1"}, values, "only the truncated record should be lost")
 		code, text := s.write(newSeries(now.Add(2*time.Second), 2, "__name__", "x"))
 		require.Equal(t, 204, code, text)
 	}
 }
 
-// tearWAL truncates the last record of a WAL, as a power loss would.
+// lastWALSegment returns the path of the newest WAL segment in a tenant's directory.
+func lastWALSegment(t *testing.T, dir string) string {
+	t.Helper()
+	segments, err := filepath.Glob(filepath.Join(dir, "head", "*.wal", "[0-9]*"))
+	require.NoError(t, err)
+	require.NotEmpty(t, segments)
+	return slices.Max(segments)
+}
+
+// tearWAL appends the start of a record to a tenant's WAL, as a crash during a write would.
 func tearWAL(t *testing.T, dir string) {
 	t.Helper()
-	segments, err := filepath.Glob(filepath.Join(dir, "[0-9]*"))
+	last := lastWALSegment(t, dir)
+	content, err := os.ReadFile(last)
 	require.NoError(t, err)
-	slices.Sort(segments)
-	last := segments[len(segments)-1]
+	require.NoError(t, os.WriteFile(last, slices.Concat(content, content[:10]), 0o666))
+}
+
+// truncateWAL cuts off the end of the last record of a tenant's WAL.
+func truncateWAL(t *testing.T, dir string) {
+	t.Helper()
+	last := lastWALSegment(t, dir)
 	info, err := os.Stat(last)
 	require.NoError(t, err)
 	require.NoError(t, os.Truncate(last, info.Size()-3))
@@ -437,11 +469,11 @@ func TestPowerLoss(t *testing.T) {
 	require.NoFileExists(t, boot, "a graceful shutdown should remove the boot ID file")
 }
 
-// corruptWAL flips a bit in the records with the given indexes in the first WAL segment. The records up to the last
-// index must not be split across WAL pages.
+// corruptWAL flips a bit in the records with the given indexes in a tenant's last WAL segment. The records up to the
+// last index must not be split across WAL pages.
 func corruptWAL(t *testing.T, dir string, indexes ...int) {
 	t.Helper()
-	file := filepath.Join(dir, "00000000")
+	file := lastWALSegment(t, dir)
 	content, err := os.ReadFile(file)
 	require.NoError(t, err)
 	// A record has a 7-byte header: type (1 byte), length (2) and checksum (4).

@@ -1,7 +1,6 @@
 package ingester
 
 import (
-	"context"
 	"fmt"
 	"math"
 	"testing"
@@ -157,7 +156,7 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	require.Zero(t, ti.appendLimited(last), "resend")
 	last.Samples[0].V++
 	res := ti.append("a", last)
-	require.Equal(t, 1, res.Rejected.Total(), "first value wins")
+	require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected), "first value wins")
 	for range 2 {
 		got := ti.read("a", byName("m"))
 		require.Len(t, got, rounds*limit)
@@ -197,9 +196,7 @@ func BenchmarkUpdateIdleCount(b *testing.B) {
 	tenant := ti.head("a")
 	for b.Loop() {
 		tenant.limiter.idleCache.count.Store(nil)
-		if err := tenant.limiter.updateIdleCount(context.Background(), math.MaxInt64); err != nil {
-			b.Fatal(err)
-		}
+		tenant.limiter.updateIdleCount(math.MaxInt64)
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/n, "ns/series")
 }

@@ -4,8 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
-
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
@@ -65,15 +64,15 @@ func (e *unannouncedError) Error() string {
 }
 
 // claimSlot is called before a series is created. It adds the series' slot to HeldSlots, and returns an error if the
-// slot has not been announced. It never fails during WAL replay.
-func (l *limiter) claimSlot(ls labels.Labels) error {
+// slot has not been announced.
+func (l *limiter) claimSlot(ls series.LabelBytes) error {
 	if l.ing.held.keys == nil {
 		return nil
 	}
 	slot := l.slotOf(ls)
 	l.ing.held.add(slot) // Must come before reading the announcement; see AnnounceSlots.
 	a := l.ing.announced.Load()
-	if a == nil || l.replaying() {
+	if a == nil {
 		return nil
 	}
 	if allowed := a.at(l.ing.now()); allowed.Has(slot) {

@@ -10,13 +10,9 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/histogram"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/model/value"
-	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -79,39 +75,50 @@ func (i *Ingester) DiskErr() error {
 	return i.failed()
 }
 
-// append writes a batch to the tenant's head. It normally uses a single appender and commit; see batchAppender.pending
-// for the main exception.
+// append writes a batch to the tenant's head.
 func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.AppendResult) error {
-	now := h.ing.now()
-	h.lastWrite.Store(now.UnixMilli())
-	h.limiter.observeLimit(now)
-	if err := h.throttleBackfill(ctx, b, now.UnixMilli()); err != nil {
+	defer h.triggerWork()
+	if err := h.writeErr(); err != nil {
 		return err
 	}
-	defer h.compactor.trigger()
-	if err := h.lowerWatermarkFor(ctx, b); err != nil {
+	h.limiter.observeLimit(h.ing.now())
+	now := h.ing.now().UnixMilli()
+	h.lastWrite.Store(now)
+	if err := h.throttleBackfill(ctx, b, now); err != nil {
 		return err
 	}
-	if err := h.gate.enter(ctx, b); err != nil {
-		return fmt.Errorf("tenant %s: %w", h.name, err)
+	stats := h.db.Stats()
+	if h.ing.memFull.Load() && stats.BufferedBytes >= 4*memoryFullDivisor*h.bufferSize() {
+		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing checkpoints; "+
+			"retry later, and check the ingester's log for errors if this persists", h.name)
 	}
-	defer h.gate.leave()
+	window := h.windowFor(b, stats.Newest, now)
+	oldest := oldestSince(b, window.oldest())
+	// Lowering the watermark writes to the bucket, so do that before a checkpoint could have to wait for it.
+	if err := h.ing.watermark.lowerTo(ctx, oldest); err != nil {
+		return err
+	}
 
 	a := h.ing.appenders.Get().(*batchAppender)
+	a.appendRequest = appendRequest{
+		ctx: ctx, head: h, batch: b, res: res, now: now, window: window, oldest: oldest, backlogFull: h.backlogFull(stats),
+	}
 	defer a.recycle()
-	a.start(ctx, h, b, res, now.UnixMilli())
+	if err := a.begin(); err != nil {
+		return err
+	}
 	for i := range b.Entries {
 		if err := a.appendEntry(i); err != nil {
-			return errors.Join(err, a.rollback())
+			return err
 		}
 	}
 	if err := a.appendDeferred(); err != nil {
-		return errors.Join(err, a.rollback())
+		return err
 	}
 	if err := a.commit(); err != nil {
 		return err
 	}
-	h.progress.observe(h.db.Head().MaxTime(), h.ing.now().UnixMilli())
+	h.progress.observe(h.newest(), h.ing.now().UnixMilli())
 	h.tenant.metadata.add(b.Metadata, res)
 	return nil
 }
@@ -123,151 +130,70 @@ type appendRequest struct {
 	head  *tenantHead
 	batch *series.Batch
 	res   *series.AppendResult
-	now   int64 // Arrival time of the request, in Unix ms.
-	app   storage.AppenderV2
 
-	// holdsCreateMu is set while this request holds the tenant's createMu.
-	holdsCreateMu bool
-	// minTime is the oldest timestamp appended so far, in Unix ms.
-	minTime int64
-	// ooo counts the uncommitted out-of-order samples.
-	ooo Tally
-	// oooAdmitted is set once the out-of-order head is known to have room for this request.
-	oooAdmitted bool
+	now         int64 // Arrival time of the request, in Unix ms.
+	window      sampleWindow
+	oldest      int64 // The oldest timestamp that may be stored.
+	backlogFull bool
 
 	// deferred holds the entry indexes of new series that exceed the series limit. They are retried last, because
 	// staleness markers later in the batch may free capacity.
 	deferred  []int
 	finalPass bool // The deferred entries are being retried.
 
-	// The current series and sample. ref is 0 if unknown, and lset is empty until it is needed.
+	// The current entry and sample.
 	entryIdx  int
 	origin    uint64
-	ref       storage.SeriesRef
-	lset      labels.Labels
+	series    *head.Series // Nil until it exists.
 	sampleIdx int
 }
 
 // batchAppender runs an appendRequest. Instances are pooled for the sake of their buffers.
 type batchAppender struct {
 	appendRequest
-
-	// pending holds the series with uncommitted samples in app. TSDB checks a sample only against committed data, so if
-	// a series appears twice in a batch, the first occurrence is committed before the second is appended.
-	pending refSet
+	app head.Appender
 	// written includes duplicates, because the request that stored the original may not have recorded it yet.
 	written writtenHours
-
-	builder         labels.ScratchBuilder // Uses the tenant's symbol table.
-	rejectedBuilder labels.ScratchBuilder // Uses rejectedSymbols.
-	rejectedSymbols *labels.SymbolTable
-	scratch         []byte // Buffer for the labels method.
-	finder          sampleFinder
+	scratch []byte // Buffer for the labels method.
 }
 
-func (a *batchAppender) start(
-	ctx context.Context, h *tenantHead, b *series.Batch, res *series.AppendResult, now int64,
-) {
-	a.appendRequest = appendRequest{
-		ctx: ctx, head: h, batch: b, res: res, now: now, app: h.db.AppenderV2(ctx), minTime: math.MaxInt64,
-	}
-	symbols := h.symbols.Load()
-	a.builder.SetSymbolTable(symbols)
-	a.finder.head = h
-	a.pending.reset(len(b.Entries))
-}
-
-// maxPooledSymbols is the largest rejectedSymbols table that a pooled batchAppender keeps.
-const maxPooledSymbols = 4 << 10
-
-// recycle updates the versions of the hours written, and returns a to the pool. It must run even after a panic: an open
-// appender would stall TSDB, and a held createMu would block other requests.
+// recycle updates the versions of the hours written, and returns a to the pool. It must run even after a panic, because
+// an open appender would stall the head.
 func (a *batchAppender) recycle() {
 	ing := a.head.ing
-	_ = a.rollback() // A no-op unless the request panicked.
+	_ = a.app.Commit() // A no-op unless the request has failed already.
 	a.written.flush(&a.head.versions)
-	a.finder.close()
 	a.appendRequest = appendRequest{}
-	if a.rejectedSymbols != nil && a.rejectedSymbols.Len() > maxPooledSymbols {
-		a.rejectedSymbols, a.rejectedBuilder = nil, labels.ScratchBuilder{}
-	}
 	ing.appenders.Put(a)
 }
 
-// commit writes the pending samples to the WAL and makes them visible. A failed WAL write leaves series in memory that
-// a replay would not restore, so the tenant then rejects writes until it is reopened.
+// begin starts appending to the head.
+func (a *batchAppender) begin() error {
+	a.app.Begin(a.ctx, a.head.db)
+	// The watermark may have been raised since it was last checked. From here on, raising it waits for the commit.
+	return a.head.ing.watermark.lowerTo(a.ctx, a.oldest)
+}
+
+// pause commits the entries so far and calls f, so that a checkpoint, and all requests behind it, need not wait.
+func (a *batchAppender) pause(f func()) error {
+	if err := a.commit(); err != nil {
+		return err
+	}
+	f()
+	return a.begin()
+}
+
+// commit logs the samples and exemplars.
 func (a *batchAppender) commit() error {
-	defer a.unlockCreate()
-	if err := a.head.ing.watermark.lowerTo(a.ctx, a.minTime); err != nil {
-		return errors.Join(err, a.rollback())
-	}
-	if a.ooo.Samples > 0 {
-		if err := a.head.markBacklog(a.ooo.MinTime); err != nil {
-			return errors.Join(err, a.rollback())
-		}
-		a.head.ooo.add(a.ooo, a.now)
-		a.ooo = Tally{}
-	}
-	var err error
-	if a.holdsCreateMu {
-		err = a.head.backup.write(a.app.(storage.GetRef))
-	}
-	if a.ref != 0 { // The current entry may have samples already.
-		a.pending.add(uint64(a.ref))
-	}
-	err = errors.Join(err, a.head.commits.run(&a.pending, a.app.Commit))
-	a.app = nil
+	err := a.app.Commit()
 	if len(a.batch.Exemplars) > 0 {
 		err = errors.Join(err, a.head.exemplars.commit())
 	}
 	if err != nil {
-		a.head.failWrites(err)
+		a.head.log.Error("failed to log a write request", "err", err)
+		return series.Errorf(series.Unavailable, "tenant %s: %w", a.head.name, err)
 	}
-	// Also fail if another request's write failed, because these samples may refer to its series records.
 	return a.head.writeErr()
-}
-
-// rollback discards the pending samples. TSDB still logs the series that were created.
-func (a *batchAppender) rollback() error {
-	defer a.unlockCreate()
-	app := a.app
-	a.app = nil
-	if app == nil {
-		return nil
-	}
-	return app.Rollback()
-}
-
-// commitPending commits the pending samples and starts a new appender for the rest of the batch.
-func (a *batchAppender) commitPending() error {
-	if err := a.commit(); err != nil {
-		return err
-	}
-	a.app = a.head.db.AppenderV2(a.ctx)
-	a.pending.reset(len(a.batch.Entries))
-	return nil
-}
-
-// lockCreate acquires createMu until the next commit or rollback. It thereby waits for other requests that have
-// uncommitted new series or out-of-order samples. In-order samples of a series whose record is in the WAL need no lock.
-// That holds for a cached reference, which a caller only learns after the commit, and for any up to loggedRef.
-func (a *batchAppender) lockCreate() error {
-	if a.holdsCreateMu {
-		return nil
-	}
-	if err := a.head.createMu.Acquire(a.ctx, 1); err != nil {
-		return series.Errorf(series.Unavailable, "wait for series creation lock: %w", errors.Join(err, context.Cause(a.ctx)))
-	}
-	a.holdsCreateMu = true
-	return a.head.writeErr()
-}
-
-func (a *batchAppender) unlockCreate() {
-	if a.holdsCreateMu {
-		a.holdsCreateMu = false
-		a.head.loggedRef.Store(max(a.head.loggedRef.Load(), a.head.eviction.lastRef.Load()))
-		a.head.createMu.Release(1)
-	}
 }
 
 // appendDeferred retries the new series that exceeded the series limit, which may have room by now. When labels change,
@@ -276,14 +202,14 @@ func (a *batchAppender) appendDeferred() error {
 	if len(a.deferred) == 0 {
 		return nil
 	}
-	if err := a.commitPending(); err != nil { // TSDB counts stale series on commit.
-		return err
-	}
 	a.finalPass = true
-	newest := batchMaxTime(a.batch)
+	limiter := a.head.limiter
+	newest := max(a.head.newest(), batchMaxTime(a.batch))
 	for _, i := range a.deferred {
-		if err := a.recountAtLimit(newest); err != nil {
-			return err
+		if limiter.idleCountOutdated(newest) && limiter.checkLimit() != nil { // That must not cause a rejection.
+			if err := a.pause(func() { limiter.updateIdleCount(newest) }); err != nil {
+				return err
+			}
 		}
 		if err := a.appendEntry(i); err != nil {
 			return err
@@ -292,48 +218,34 @@ func (a *batchAppender) appendDeferred() error {
 	return nil
 }
 
-// recountAtLimit makes sure that an outdated count of idle series does not cause a rejection.
-func (a *batchAppender) recountAtLimit(newest int64) error {
-	if !a.head.limiter.idleCountOutdated(newest) || a.head.limiter.checkLimit() == nil {
-		return nil
-	}
-	if err := a.commitPending(); err != nil { // The scan sees only committed samples, and must not hold createMu.
-		return err
-	}
-	return a.head.limiter.updateIdleCount(a.ctx, newest)
-}
-
-// errDeferred means that the series limit was reached, so a batch entry was left untouched for appendDeferred to retry.
-var errDeferred = errors.New("new series exceeds the tenant's limit")
-
-// errUnknownRef means that a batch entry identifies its series only by a reference, which the head does not know.
-var errUnknownRef = errors.New("unknown series reference without labels")
-
 // appendEntry appends the i-th entry of the batch. An error fails the request; rejected samples are counted in res.
 func (a *batchAppender) appendEntry(i int) error {
-	a.entryIdx, a.sampleIdx = i, 0
+	if i > 0 && a.app.Awaited() {
+		if err := a.pause(func() {}); err != nil {
+			return err
+		}
+	}
 	e := &a.batch.Entries[i]
+	a.entryIdx = i
 	a.origin = e.Origin
-	samples, histograms := a.res.Samples, a.res.Histograms
-	err := a.appendSeries(e)
-	switch {
-	case err == nil:
-	case errors.Is(err, errDeferred):
+	a.series = nil
+	if e.Ref.Epoch == a.head.epoch {
+		a.series = a.app.ByID(e.Ref.ID)
+	}
+	if a.series == nil {
+		e.Ref = series.Ref{}
+		ls := a.batch.Labels(i)
+		if ls == nil {
+			a.res.Unknown = append(a.res.Unknown, i)
+			return nil
+		}
+		a.series = a.app.ByLabels(ls)
+	}
+	if a.series == nil && !a.finalPass && a.head.limiter.checkLimit() != nil {
 		a.deferred = append(a.deferred, i)
 		return nil
-	case errors.Is(err, errUnknownRef):
-		a.res.Unknown = append(a.res.Unknown, i)
-		a.res.Samples, a.res.Histograms = samples, histograms
-		e.Ref = series.Ref{}
-		return nil
 	}
-	return err
-}
 
-func (a *batchAppender) appendSeries(e *series.Entry) error {
-	if err := a.resolveRef(e); err != nil {
-		return err
-	}
 	if err := a.appendFloats(e); err != nil {
 		return err
 	}
@@ -341,89 +253,19 @@ func (a *batchAppender) appendSeries(e *series.Entry) error {
 		return err
 	}
 	a.appendExemplars(e)
-	if a.ref == 0 {
-		e.Ref = series.Ref{}
-		return nil
+	if a.series != nil {
+		e.Ref = series.Ref{Epoch: a.head.epoch, ID: a.series.ID()}
 	}
-	a.pending.add(uint64(a.ref))
-	e.Ref = series.Ref{Epoch: a.head.epoch, ID: uint64(a.ref)}
 	return nil
 }
 
-// resolveRef sets a.ref to the reference cached by the caller. If there is none, or the TSDB has been reopened since it
-// was issued (the epoch differs), it looks the series up by its labels.
-func (a *batchAppender) resolveRef(e *series.Entry) error {
-	a.lset = labels.EmptyLabels()
-	a.ref = 0
-	if e.Ref.Epoch == a.head.epoch && e.Ref.ID != 0 {
-		a.ref = storage.SeriesRef(e.Ref.ID)
-		return a.commitIfPending()
-	}
-	return a.resolveByLabels()
-}
-
-// resolveByLabels sets a.ref, or 0 if the series is not in the head. It sets a.lset, with which TSDB creates a missing
-// series, only under createMu.
-func (a *batchAppender) resolveByLabels() error {
-	encoded := a.labels()
-	if encoded == nil {
-		return errUnknownRef
-	}
-	ls := encoded.Labels(a.labelBuilder())
-	hash := ls.Hash()
-	if !a.holdsCreateMu {
-		a.ref, _ = a.app.(storage.GetRef).GetRef(ls, hash)
-		if a.ref != 0 && uint64(a.ref) <= a.head.loggedRef.Load() {
-			return a.commitIfPending()
-		}
-	}
-	if err := a.lockCreate(); err != nil {
-		return err
-	}
-	a.lset = ls
-	a.ref, _ = a.app.(storage.GetRef).GetRef(ls, hash)
-	if a.ref == 0 && a.sampleIdx == 0 && !a.finalPass && a.head.limiter.checkLimit() != nil {
-		return errDeferred
-	}
-	return a.commitIfPending()
-}
-
-// labelBuilder returns the builder for the current series. Strings stay in the tenant's symbol table for hours, and the
-// number of rejected series is unbounded, so a temporary table is used while new series are being rejected.
-func (a *batchAppender) labelBuilder() *labels.ScratchBuilder {
-	if a.head.limiter.checkCapacity() == nil {
-		return &a.builder
-	}
-	if a.rejectedSymbols == nil {
-		a.rejectedSymbols = labels.NewSymbolTable()
-		a.rejectedBuilder.SetSymbolTable(a.rejectedSymbols)
-	}
-	return &a.rejectedBuilder
-}
-
-// labels returns the labels of the current series, or nil if the entry has only an unknown reference. The result is
-// valid until the next call.
+// labels returns the labels of the current series. The result is valid until the next call.
 func (a *batchAppender) labels() series.LabelBytes {
-	if ls := a.batch.Labels(a.entryIdx); ls != nil || a.ref == 0 {
-		return ls
+	if a.series == nil {
+		return a.batch.Labels(a.entryIdx)
 	}
-	index, err := a.head.db.Head().Index()
-	if err != nil {
-		return nil
-	}
-	defer index.Close()
-	if err := index.Series(a.ref, &a.builder, nil); err != nil {
-		return nil
-	}
-	a.scratch = series.AppendLabels(a.scratch[:0], a.builder.Labels())
+	a.scratch = a.series.Name().AppendLabelBytes(a.scratch[:0])
 	return a.scratch
-}
-
-func (a *batchAppender) commitIfPending() error {
-	if a.ref != 0 && a.pending.has(uint64(a.ref)) {
-		return a.commitPending()
-	}
-	return nil
 }
 
 func (a *batchAppender) appendFloats(e *series.Entry) error {
@@ -431,26 +273,14 @@ func (a *batchAppender) appendFloats(e *series.Entry) error {
 	if !slices.IsSortedFunc(samples, byTime) {
 		slices.SortStableFunc(samples, byTime) // Stable, so that the first of several duplicates wins.
 	}
-	last, stored := series.Sample{}, false // The previous sample, and whether it was stored.
 	for k, s := range samples {
 		a.sampleIdx = k
-		if stored && s.T == last.T {
-			// TSDB detects duplicates only among committed samples.
-			if math.Float64bits(s.V) == math.Float64bits(last.V) {
-				a.res.Samples++
-			} else {
-				a.rejectConflict(s.T, formatValue(last.V, nil, nil), formatValue(s.V, nil, nil))
-			}
-			continue
-		}
-		var err error
-		if stored, err = a.appendSample(s.ST, s.T, s.V, nil, nil); err != nil {
+		stored, err := a.appendSample(&head.Sample{ST: s.ST, T: s.T, V: s.V})
+		if err != nil {
 			return err
 		}
-		last = s
 		if stored {
 			a.res.Samples++
-			a.written.add(s.T)
 		}
 	}
 	return nil
@@ -460,225 +290,115 @@ func byTime(a, b series.Sample) int { return cmp.Compare(a.T, b.T) }
 
 func (a *batchAppender) appendHistograms(e *series.Entry) error {
 	samples := a.batch.HistogramsOf(e)
-	if len(samples) > 0 && e.Samples.Len() > 0 {
-		// Commit the floats, so that a histogram with the same timestamp is detected as a conflict.
-		if err := a.commitPending(); err != nil {
-			return err
-		}
+	if len(samples) == 0 {
+		return nil
 	}
 	slices.SortStableFunc(samples, func(a, b series.Histogram) int { return cmp.Compare(a.T, b.T) })
-	var last *series.Histogram // The previous sample, if it was stored.
-	for k := range samples {
-		s := &samples[k]
+	for k, s := range samples {
 		a.sampleIdx = e.Samples.Len() + k
-		if last != nil && s.T == last.T {
-			if (sample{h: last.H, fh: last.FH}).equal(0, s.H, s.FH) {
-				a.res.Histograms++
-			} else {
-				a.rejectConflict(s.T, formatValue(0, last.H, last.FH), formatValue(0, s.H, s.FH))
-			}
+		if err := validateHistogram(s); err != nil {
+			a.reject(series.ReasonInvalidHistogram, func() string {
+				return fmt.Sprintf("native histogram at %s: %v", formatTime(s.T), err)
+			})
 			continue
 		}
-		if err := a.head.limiter.checkHistogramMemory(s); err != nil {
-			if err := a.handleAppendErr(s.T, err); err != nil {
-				return err
-			}
+		sample := &head.Sample{ST: s.ST, T: s.T, H: s.H, FH: s.FH}
+		if err := a.head.limiter.checkHistogramMemory(sample); err != nil {
+			a.rejectOverLimit(s.T, err)
 			continue
 		}
-		stored, err := a.appendSample(s.ST, s.T, 0, s.H, s.FH)
+		stored, err := a.appendSample(sample)
 		if err != nil {
 			return err
 		}
-		last = nil
 		if stored {
 			a.res.Histograms++
-			a.written.add(s.T)
-			last = s
 		}
 	}
 	return nil
 }
 
-// storeSample appends one float or histogram sample, and reports whether it is now stored. An out-of-order sample is
-// first checked against the stored ones, because TSDB would silently accept a second value for a timestamp.
-func (a *batchAppender) storeSample(
-	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
-) (stored bool, err error) {
-	if threshold, ok := zeroThreshold(h, fh); !ok {
-		a.reject(series.ReasonInvalidHistogram, func() string {
-			return fmt.Sprintf("native histogram at %s: invalid zero threshold %v", formatTime(at), threshold)
-		})
+func validateHistogram(s series.Histogram) error {
+	if s.H != nil {
+		return cmp.Or(validateZeroThreshold(s.H.ZeroThreshold), s.H.Validate())
+	}
+	return cmp.Or(validateZeroThreshold(s.FH.ZeroThreshold), s.FH.Validate())
+}
+
+// validateZeroThreshold checks what Prometheus does not. It loops forever when it adds a histogram whose threshold is
+// NaN.
+func validateZeroThreshold(threshold float64) error {
+	if threshold >= 0 && !math.IsInf(threshold, 1) {
+		return nil
+	}
+	return fmt.Errorf("invalid zero threshold %v", threshold)
+}
+
+// storeSample appends one sample to the current series, which it creates if necessary. It reports whether the sample is
+// now stored, and has rejected it otherwise.
+func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
+	ageMayMatter := s.T < a.window.current || s.T < a.window.oldestLate || a.backlogFull
+	if ageMayMatter && !a.admitIfLate(s.T) {
 		return false, nil
 	}
-	err = a.tryAppend(st, at, v, h, fh, true)
-	switch {
-	case err == nil:
-		return true, nil
-	case errors.Is(err, errMaybeEvicted) && at >= a.head.minInOrderTime():
-		return a.appendIfAbsent(st, at, v, h, fh, false)
-	case errors.Is(err, errMaybeEvicted), errors.Is(err, storage.ErrOutOfOrderSample):
-		return a.appendOOO(st, at, v, h, fh)
-	case value.IsStaleNaN(v) && errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
-		// The staleness marker of a histogram series is sent as a float but stored as a histogram, so TSDB does not
-		// recognize a resend.
-		return a.appendOOO(st, at, v, h, fh)
-	}
-	return false, a.handleAppendErr(at, err)
-}
-
-// zeroThreshold returns a histogram's zero threshold and whether it is valid. Prometheus does not validate it, and
-// loops forever when it adds a histogram whose threshold is NaN.
-func zeroThreshold(h *histogram.Histogram, fh *histogram.FloatHistogram) (threshold float64, ok bool) {
-	switch {
-	case h != nil:
-		threshold = h.ZeroThreshold
-	case fh != nil:
-		threshold = fh.ZeroThreshold
-	}
-	return threshold, threshold >= 0 && !math.IsInf(threshold, 1)
-}
-
-// tryAppend calls the TSDB appender. If the referenced series has been garbage collected, it retries with labels.
-func (a *batchAppender) tryAppend(
-	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, inOrder bool,
-) error {
-	if inOrder && a.head.eviction.maybeEvicted(a.ref, at) {
-		return errMaybeEvicted
-	}
-	opts := storage.AOptions{RejectOutOfOrder: inOrder}
-	ref, err := a.app.Append(a.ref, a.lset, st, at, v, h, fh, opts)
-	if err != nil && a.lset.IsEmpty() && errors.Is(err, tsdb.ErrInvalidSample) {
-		if err := a.resolveByLabels(); err != nil {
-			return err
-		}
-		if inOrder && a.head.eviction.maybeEvicted(a.ref, at) {
-			return errMaybeEvicted
-		}
-		ref, err = a.app.Append(a.ref, a.lset, st, at, v, h, fh, opts)
-	}
-	if err == nil {
-		if a.ref == 0 {
-			a.head.eviction.trackNewSeries(ref)
-		}
-		a.ref = ref
-		a.minTime = min(a.minTime, at)
-	}
-	return err
-}
-
-// errMaybeEvicted means that the series may have been moved from the head to a block early (see evict.go), so the
-// sample must be checked for a duplicate in the local blocks.
-var errMaybeEvicted = errors.New("sample may already exist in a block")
-
-// appendOOO appends a sample that is not newer than the latest sample of its series, or is older than minInOrderTime.
-func (a *batchAppender) appendOOO(
-	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
-) (stored bool, err error) {
-	if at < a.head.minOOOTime(a.now) {
-		a.rejectOutsideWindow(at)
-		return false, nil
-	}
-	return a.appendIfAbsent(st, at, v, h, fh, true)
-}
-
-// appendIfAbsent appends a sample unless the head or a local block has one with the same timestamp. An identical sample
-// counts as stored, and a different one is a conflict. late is set if the sample is known to be out of order.
-func (a *batchAppender) appendIfAbsent(
-	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram, late bool,
-) (stored bool, err error) {
-	if !a.holdsCreateMu { // Do not hold up other requests while waiting.
-		if err := a.finder.wait(a.ctx); err != nil {
-			return false, err
-		}
-	}
-	// Hold createMu from the lookup to the commit. Otherwise, two requests could both find the timestamp unused and
-	// both be acknowledged.
-	if err := a.lockCreate(); err != nil {
-		return false, err
-	}
-	free := a.head.lookups.gaps[a.ref]
-	if !free.contains(at) {
-		// The rejected in-order append may have created the series, or the caller's cached reference may be outdated.
-		if a.ref == 0 || a.lset.IsEmpty() {
-			if err := a.resolveByLabels(); err != nil {
-				return false, err
-			}
-		}
-		if rule := a.head.expiredBy(a.lset, at, a.now); rule != nil {
-			a.rejectExpired(at, rule)
+	if a.series == nil {
+		ls := a.labels()
+		if ls.Get(model.MetricNameLabel) == nil {
+			a.reject(series.ReasonMissingName, func() string { return "missing metric name" })
 			return false, nil
 		}
-		next, err := a.findNext(at)
-		if err != nil {
-			return false, err
-		}
-		if next.found && next.first.t == at {
-			return a.checkDuplicate(next.first, v, h, fh), nil
-		}
-		free = timeRange{at, next.first.t}
-		if !next.found { // In-order samples do not update the gap, so it must end where they can begin.
-			free.to = min(free.to, a.head.minInOrderTime())
+		if refusal := a.createSeries(ls); refusal != nil {
+			return a.rejectUnlessResent(ls, s, refusal)
 		}
 	}
-	if late && !a.admitOOO() {
-		return false, nil
+	outcome, err := a.app.Append(a.series, s)
+	if err != nil {
+		return false, a.rejectOrFail(s, err)
 	}
-	if err := a.tryAppend(st, at, v, h, fh, false); err != nil {
-		return false, a.handleAppendErr(at, err)
-	}
-	a.head.lookups.recordSample(a.ref, at, free)
-	if late {
-		a.ooo.Add(oneSampleAt(at))
+	if outcome == head.Late || (outcome == head.InOrder && s.T < a.window.current) {
 		a.head.ing.metrics.oooSamples.Inc()
 	}
+	a.written.add(s.T)
 	return true, nil
 }
 
-// findNext searches for the current series' first sample within a block range from the given time.
-func (a *batchAppender) findNext(at int64) (search, error) {
-	if err := a.finder.wait(a.ctx); err != nil {
-		return search{}, err
+// rejectOrFail rejects the current sample if the head's error is a conflict. Any other error fails the request.
+func (a *batchAppender) rejectOrFail(s *head.Sample, err error) error {
+	if conflict, ok := errors.AsType[*head.ConflictError](err); ok {
+		a.rejectConflict(conflict.Stored, *s)
+		return nil
 	}
-	if a.ctx.Err() != nil { // Lookups in a series with many overlapping chunks can take long, and hold createMu.
-		return search{}, series.Errorf(series.Unavailable, "look up late samples: %w", context.Cause(a.ctx))
-	}
-	next, err := a.finder.first(a.ref, a.lset, at, at+a.head.ing.cfg.BlockDuration.Milliseconds())
-	if err != nil {
-		return search{}, series.Errorf(series.KindOf(err), "look up %s at %s: %w", a.labels(), formatTime(at), err)
-	}
-	return next, nil
+	return series.Errorf(series.KindOf(err), "append %s at %s: %w", a.labels(), formatTime(s.T), err)
 }
 
-// checkDuplicate reports whether old has the given value, and rejects the current sample if not.
-func (a *batchAppender) checkDuplicate(
-	old sample, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
-) bool {
-	if old.equal(v, h, fh) {
-		return true
-	}
-	a.rejectConflict(old.t, old.String(), formatValue(v, h, fh))
-	return false
-}
-
-// admitOOO reports whether the out-of-order head has room for this request, and rejects the current sample if not.
-func (a *batchAppender) admitOOO() bool {
-	a.oooAdmitted = a.oooAdmitted || !a.head.oooFull()
-	if !a.oooAdmitted {
-		a.rejectRetryable("append late sample of", errOOOHeadFull)
-	}
-	return a.oooAdmitted
-}
-
-// handleAppendErr records why TSDB rejected a sample. It returns an error if the cause is not specific to the sample.
-func (a *batchAppender) handleAppendErr(at int64, err error) error {
-	var limit *seriesLimitError
-	var memory *memoryFullError
-	var unannounced *unannouncedError
-	var invalid histogram.Error
-	switch {
-	case errors.Is(err, errUnknownRef), errors.Is(err, errDeferred):
+// createSeries sets a.series, or returns the limiter's error.
+func (a *batchAppender) createSeries(ls series.LabelBytes) error {
+	a.head.createMu.Lock()
+	defer a.head.createMu.Unlock()
+	err := a.head.limiter.admitSeries(ls)
+	if err != nil && a.app.ByLabels(ls) == nil { // Another request may have just created it.
 		return err
-	case errors.As(err, &memory):
+	}
+	a.series = a.app.GetOrCreate(ls)
+	return nil
+}
+
+// rejectUnlessResent handles a sample whose series the limiter has refused. The series may have been evicted since an
+// earlier attempt stored the sample, and a resend needs no room in the head.
+func (a *batchAppender) rejectUnlessResent(ls series.LabelBytes, s *head.Sample, refusal error) (stored bool, _ error) {
+	stored, err := a.app.InBlocks(ls, s)
+	if err != nil {
+		return false, a.rejectOrFail(s, err)
+	}
+	if !stored {
+		a.rejectOverLimit(s.T, refusal)
+	}
+	return stored, nil
+}
+
+// rejectOverLimit rejects the current sample for an error of the limiter.
+func (a *batchAppender) rejectOverLimit(at int64, err error) {
+	if memory, ok := errors.AsType[*memoryFullError](err); ok {
 		a.head.ing.metrics.memoryRejections.Inc()
 		if a.head.progress.refuse(a.now) {
 			loop.Notify(a.head.ing.evictCh)
@@ -686,25 +406,14 @@ func (a *batchAppender) handleAppendErr(at int64, err error) error {
 		// Once memory has been full for a while, more retries would hold up existing series. A backfill can wait.
 		if memory.permanent && !isHistorical(at, a.now) {
 			a.reject(series.ReasonMemoryFull, memory.Error)
-		} else {
-			a.rejectRetryable("create series", memory)
+			return
 		}
-	case errors.As(err, &unannounced):
-		a.rejectRetryable("create series", unannounced)
-	case errors.Is(err, storage.ErrDuplicateSampleForTimestamp):
-		a.reject(series.ReasonConflict, err.Error)
-	case errors.As(err, &limit) && !limit.idleCounted: // The count has expired since recountAtLimit.
-		a.rejectRetryable("create series", limit)
-	case errors.As(err, &limit):
-		a.reject(series.ReasonSeriesLimit, limit.Error)
-	case errors.As(err, &invalid):
-		a.reject(series.ReasonInvalidHistogram, func() string {
-			return fmt.Sprintf("native histogram at %s: %v", formatTime(at), err)
-		})
-	default:
-		return series.Errorf(series.KindOf(err), "append %s at %s: %w", a.labels(), formatTime(at), err)
 	}
-	return nil
+	if limit, ok := errors.AsType[*seriesLimitError](err); ok && limit.idleCounted {
+		a.reject(series.ReasonSeriesLimit, limit.Error)
+		return
+	}
+	a.rejectRetryable("create series", err)
 }
 
 // rejectRetryable rejects the current sample, because the named operation on its series is not possible yet, and asks
@@ -720,7 +429,8 @@ func (a *batchAppender) rejectRetryable(operation string, err error) {
 func (a *batchAppender) rejectOutsideWindow(at int64) {
 	a.head.tenant.tooOld.add(at, a.now)
 	a.reject(series.ReasonTooOld, func() string {
-		newest, from := a.head.referenceTime(a.now), "the tenant's newest sample"
+		newest := a.window.reference
+		from := "the tenant's newest sample"
 		if newest == a.now {
 			from = "the current time"
 		}
@@ -737,10 +447,10 @@ func (a *batchAppender) rejectExpired(at int64, rule *retention.Rule) {
 	})
 }
 
-func (a *batchAppender) rejectConflict(at int64, old, sent string) {
+func (a *batchAppender) rejectConflict(stored, sent head.Sample) {
 	a.reject(series.ReasonConflict, func() string {
 		return fmt.Sprintf("duplicate sample for timestamp %s: stored value %s, new value %s",
-			formatTime(at), old, sent)
+			formatTime(sent.T), stored.String(), sent.String())
 	})
 }
 

@@ -143,38 +143,3 @@ func BenchmarkAppendParallel(b *testing.B) {
 	})
 	reportPerSample(b, b.Elapsed(), "ns/sample")
 }
-
-// BenchmarkStages splits the cost of appending to existing series into the calls to TSDB's appender and the commit,
-// which writes the WAL and the chunks.
-func BenchmarkStages(b *testing.B) {
-	ti := newBenchIngester(b, 20_000)
-	t, err := ti.acquire("a", true)
-	if err != nil {
-		b.Fatal(err)
-	}
-	defer t.release()
-	var appending, committing time.Duration
-	b.ResetTimer()
-	for n := range b.N {
-		x, at := ti.nth(n)
-		x.setTime(at)
-		var res series.AppendResult
-		app := ti.appenders.Get().(*batchAppender)
-		start := time.Now()
-		app.start(context.Background(), t, &x.Batch, &res, at)
-		for e := range x.Entries {
-			if err := app.appendEntry(e); err != nil {
-				b.Fatal(err)
-			}
-		}
-		appended := time.Now()
-		if err := app.commit(); err != nil || res.Samples != benchPerRequest {
-			b.Fatal(err, res.Samples)
-		}
-		committing += time.Since(appended)
-		appending += appended.Sub(start)
-		app.recycle()
-	}
-	reportPerSample(b, appending, "append-ns/sample")
-	reportPerSample(b, committing, "commit-ns/sample")
-}

@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"os"
-	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -59,7 +57,10 @@ func TestDuplicateTimestamp(t *testing.T) {
 			require.NoError(ti.t, ti.Flush(t.Context()))
 			ti.append("a", new(batch).floats(metric("other"), sampleAt(30*time.Minute, 1)))
 		}},
-		{"in a block, head empty", func(ti *testIngester) { require.NoError(ti.t, ti.Flush(t.Context())) }},
+		{"in a block, head empty", func(ti *testIngester) { ti.emptyHead() }},
+		{"in a chunk file", func(ti *testIngester) {
+			require.NoError(ti.t, ti.head("a").db.Checkpoint(t.Context(), math.MaxInt64))
+		}},
 	}
 	for _, location := range locations {
 		t.Run(location.name, func(t *testing.T) {
@@ -239,11 +240,7 @@ func TestConcurrentCommitsSurviveReplay(t *testing.T) {
 		done.Store(true)
 		wg.Wait()
 	}
-	require.NoError(t, ti.Close())
-	snapshots, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", "chunk_snapshot.*"))
-	require.NoError(t, err)
-	require.Len(t, snapshots, 1)
-	require.NoError(t, os.RemoveAll(snapshots[0])) // A crash leaves none.
+	ti.kill()
 	ti.start()
 	stored := 0
 	for _, samples := range ti.read("a", byName("m")) {
@@ -266,7 +263,7 @@ func TestCachedReferences(t *testing.T) {
 	ti.append("a", next)
 	require.Equal(t, ref, next.Entries[0].Ref)
 
-	// The epoch identifies one opening of the TSDB, so a restart changes it.
+	// The epoch identifies one opening of the head, so a restart changes it.
 	t.Run("reference from another epoch is ignored", func(t *testing.T) {
 		ti.restart()
 		other := new(batch).floats(metric("other"), sampleAt(2*time.Second, 3))
@@ -278,7 +275,7 @@ func TestCachedReferences(t *testing.T) {
 	t.Run("reference to a deleted series recreates it", func(t *testing.T) {
 		b := new(batch).floats(x, sampleAt(3*time.Second, 3))
 		ti.append("a", b)
-		require.NoError(t, ti.Flush(t.Context()))
+		ti.emptyHead()
 		after := new(batch).floats(x, sampleAt(4*time.Second, 4))
 		after.Entries[0].Ref = b.Entries[0].Ref
 		res := ti.append("a", after)
@@ -293,7 +290,7 @@ func TestStaleReferenceTwiceInOneRequest(t *testing.T) {
 	x := metric("x")
 	b := new(batch).floats(x, sampleAt(0, 1))
 	ti.append("a", b)
-	require.NoError(t, ti.Flush(t.Context())) // Removes the series from the head.
+	ti.emptyHead() // Removes the series from the head.
 	twice := new(batch).floats(x, sampleAt(time.Second, 2)).floats(x, sampleAt(time.Second, 3))
 	for i := range twice.Entries {
 		twice.Entries[i].Ref = b.Entries[0].Ref
@@ -370,19 +367,16 @@ func TestConcurrentSeriesCreation(t *testing.T) {
 	}
 }
 
-func TestCancelWhileWaitingForCreateLock(t *testing.T) {
+func TestCanceledRequestCanBeRetried(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("old"), sampleAt(0, 1)))
-	other := ti.head("a").createMu
-	require.NoError(t, other.Acquire(t.Context(), 1))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	var res series.AppendResult
 	err := ti.Append(ctx, "a", &new(batch).floats(metric("new"), sampleAt(0, 1)).Batch, &res)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, context.Canceled)
-	other.Release(1)
 	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
 }
 
@@ -467,24 +461,30 @@ func TestExistingSeriesDoNotWaitForCreation(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("created"), sampleAt(0, 1)))
 
 	// This request creates a series, and then pauses before its commit.
-	slow := new(batch).floats(metric("uncommitted"), sampleAt(0, 1)).floats(nil, sampleAt(0, 1))
-	started, resume := make(chan struct{}), make(chan struct{})
-	slow.LabelsOf = func(int) series.LabelBytes {
-		close(started)
-		<-resume
-		return metric("other")
-	}
+	slow := new(batch).floats(metric("uncommitted"), sampleAt(0, 1))
+	stalled := slow.stall(t)
 	var requests sync.WaitGroup
-	defer requests.Wait()
-	defer close(resume)
 	requests.Go(func() { ti.append("a", slow) })
-	<-started
+	<-stalled.reached
 	ti.append("a", new(batch).floats(metric("replayed"), sampleAt(time.Second, 2)))
 	ti.append("a", new(batch).floats(metric("created"), sampleAt(time.Second, 2)))
 
-	// A sample must not get into the WAL ahead of its series record.
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
-	defer cancel()
-	early := new(batch).floats(metric("uncommitted"), sampleAt(time.Second, 2))
-	require.ErrorContains(t, ti.Append(ctx, "a", &early.Batch, new(series.AppendResult)), "series creation lock")
+	// Neither a later sample nor a resend may depend on the paused request to survive a crash.
+	ti.append("a", new(batch).floats(metric("uncommitted"), sampleAt(0, 1), sampleAt(time.Second, 2)))
+	image := ti.copyDir()
+	stalled.resume()
+	requests.Wait()
+	require.NoError(t, ti.Close())
+	ti.restoreDir(image)
+	ti.start()
+	require.Equal(t, []string{"0:1", "1:2"}, ti.readSeries("a", "uncommitted"))
+}
+
+func TestSeriesWithoutMetricNameIsRejected(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	res := ti.append("a", new(batch).floats(lbls("job", "j"), sampleAt(0, 1)).floats(metric("x"), sampleAt(0, 1)))
+	require.Equal(t, map[series.Reason]int{series.ReasonMissingName: 1}, countByReason(&res.Rejected))
+	require.Contains(t, res.Rejected.First, `job="j"`)
+	require.Equal(t, map[string][]string{`{__name__="x"}`: {"0:1"}}, ti.read("a"))
 }

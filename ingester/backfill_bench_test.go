@@ -16,7 +16,8 @@ func BenchmarkBackfill(b *testing.B) {
 	hours, blocks, before := 0.0, 0, cpuTime()
 	observe := func() float64 {
 		t := ti.head("a")
-		head := float64(t.db.Head().MaxTime()-t.db.Head().MinTime()) / float64(time.Hour.Milliseconds())
+		times := t.db.Stats().Times
+		head := float64(times.Max-times.Min) / float64(time.Hour.Milliseconds())
 		hours, blocks = max(hours, head), max(blocks, len(t.db.Blocks()))
 		return head
 	}
@@ -28,7 +29,7 @@ func BenchmarkBackfill(b *testing.B) {
 		}
 	}
 	b.ReportMetric(b.Elapsed().Seconds(), "s-to-write")
-	for t := ti.head("a"); t.blockDue() || t.compactor.running.Load(); {
+	for t := ti.head("a"); t.schedule.cutting.Load(); {
 		time.Sleep(10 * time.Millisecond)
 	}
 	observe()

@@ -83,7 +83,8 @@ func (i *Ingester) tickClock(context.Context) {
 // rewindTimers moves the times that the head has noted back to now (Unix ms), if the clock has been set back since.
 // Whatever waits for one of them to age then starts its wait again, instead of waiting for the clock to catch up.
 func (h *tenantHead) rewindTimers(now int64) {
-	for _, noted := range []*atomic.Int64{&h.lastWrite, &h.ooo.since, &h.progress.advancedAt} {
+	timers := []*atomic.Int64{&h.lastWrite, &h.schedule.checkpointedAt, &h.schedule.cutAt, &h.progress.advancedAt}
+	for _, noted := range timers {
 		if t := noted.Load(); isFuture(t, now) {
 			noted.CompareAndSwap(t, now)
 		}
@@ -97,13 +98,10 @@ func isFuture(t, now int64) bool { return t > now+maxClockStep.Milliseconds() }
 // hasStrandedSamples reports whether the head has samples from a clock that was far ahead. No newer sample would ever
 // push them into a block, so they could be neither uploaded nor erased.
 func (h *tenantHead) hasStrandedSamples(now int64) bool {
-	newest := h.db.Head().MaxTime()
+	newest := h.db.Stats().Times.Max
 	if newest <= now+dayMillis+h.ing.cfg.CreationGracePeriod.Milliseconds() {
 		return false
 	}
-	if now-h.progress.advancedAt.Load() < h.ing.cfg.BlockDuration.Milliseconds() {
-		return false // As long as such samples keep arriving, it is this ingester's clock that is behind.
-	}
-	// After its compaction, a head reports the first time that it accepts as both its minimum and its maximum.
-	return newest > h.minInOrderTime()
+	// As long as such samples keep arriving, it is this ingester's clock that is behind.
+	return now-h.progress.advancedAt.Load() >= h.ing.cfg.BlockDuration.Milliseconds()
 }

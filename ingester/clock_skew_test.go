@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/retention"
@@ -111,7 +112,7 @@ func TestCompactionAfterFutureSample(t *testing.T) {
 		ti.append("a", new(batch).floats(metric("y"), sampleAt(now, 1)))
 		ti.clock.advance(time.Minute)
 		ti.runMaintenance(t.Context())
-		ti.waitForCompaction("a")
+		ti.waitForWork("a")
 	}
 	require.EqualValues(t, 120+1, ti.samplesInBucket(), "the first two hours, and the future sample")
 }
@@ -139,7 +140,7 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 		ti.clock.advance(jump - time.Hour)
 		restart()
 		accepts := func(ahead time.Duration) bool {
-			defer func() { require.NoError(t, ti.head("a").compactor.compactDue(t.Context())) }() // Or writes are throttled.
+			defer func() { require.NoError(t, ti.head("a").cutDueBlocks(t.Context())) }() // Or writes are throttled.
 			at := 3*time.Hour + time.Duration(uptime.Load()) + ahead
 			return ti.append("a", new(batch).floats(metric("x"), sampleAt(at, 1))).Samples == 1
 		}
@@ -156,22 +157,17 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 	}
 }
 
-func TestSnapshotSkipsYearsBeforeFutureSample(t *testing.T) {
+func TestFlushSkipsYearsBeforeFutureSample(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
-	h, err := ti.acquire("a", false)
-	require.NoError(t, err)
-	defer h.release()
-	h.compactor.running.Store(true) // Keep everything in the head.
+	ti.pauseWork("a") // Keep everything in the head.
 	for _, name := range []string{"x", "y"} {
 		ti.append("a", new(batch).floats(metric(name), sampleAt(100*day, 1), sampleAt(730*day, 1)))
 	}
 	ti.append("a", new(batch).floats(metric("z"), sampleAt(3*time.Hour, 1)))
-	ranges, err := h.headRanges(t.Context())
-	require.NoError(t, err)
-	require.Len(t, ranges, 4)
-	require.NoError(t, ti.UploadSnapshot(t.Context()))
+	require.NoError(t, ti.Flush(t.Context()))
+	require.Len(t, ti.manifests(), 4)
 	require.EqualValues(t, 6, ti.samplesInBucket())
 }
 
@@ -186,7 +182,7 @@ func TestCorrectedClockPostponesNoUpload(t *testing.T) {
 		res := ti.append("a", new(batch).floats(metric("x"), sampleAt((3+hour)*time.Hour, 1)))
 		require.Equal(t, 1, res.Samples, res.Rejected.First)
 		ti.runMaintenance(t.Context())
-		ti.waitForCompaction("a")
+		ti.waitForWork("a")
 		ti.clock.advance(time.Hour)
 	}
 	require.NoError(t, ti.Flush(t.Context()))
@@ -207,4 +203,38 @@ func TestClockBehindCutsNoBlocksEarly(t *testing.T) {
 		ti.runMaintenance(t.Context())
 	}
 	require.Zero(t, ti.samplesInBucket())
+}
+
+func TestSeriesIsInOrderAfterFutureSampleIsCut(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name  string
+		flush bool
+	}{
+		{name: "cut by maintenance"},
+		{name: "cut by a flush, which keeps the series", flush: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(730*day, 1)))
+			if c.flush {
+				require.NoError(t, ti.Flush(t.Context()))
+			}
+			scrape := func() (late bool) {
+				before := testutil.ToFloat64(ti.metrics.oooSamples)
+				res := ti.append("a", new(batch).floats(metric("x"), series.Sample{T: ti.clock.now().UnixMilli()}))
+				require.Equal(t, 1, res.Samples)
+				ti.waitForWork("a")
+				ti.runMaintenance(t.Context())
+				ti.clock.advance(time.Hour)
+				return testutil.ToFloat64(ti.metrics.oooSamples) > before
+			}
+			require.True(t, scrape())
+			scrape()
+			scrape() // A block range has passed.
+			require.False(t, scrape())
+			ti.killAndCompare()
+			require.False(t, scrape())
+		})
+	}
 }

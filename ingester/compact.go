@@ -3,56 +3,126 @@ package ingester
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"math"
-	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
-	"github.com/prometheus/prometheus/tsdb/chunks"
-
-	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/loop"
-	"github.com/varvedb/varve/pkg/series"
 )
 
-// The ingester schedules head compactions itself, because TSDB only writes blocks of a single width. Every block has a
-// fixed cost, and every local block makes the next compaction slower, so a backfill that sends a month of data per
-// minute would outpace 2h blocks. Historical data is therefore compacted into daily blocks.
+// The head does no work of its own, so the ingester decides when to checkpoint it and when to cut blocks. Both follow
+// the time of the samples, so that a backfill needs no more memory than live data. The clock and the amount of
+// data set further bounds.
 
-// headCompactor moves samples from the head to blocks: those that are due, out-of-order ones (ooo.go) and those of
-// inactive series (evict.go). It is also TSDB's compactor, so that it can intervene in each write of a block.
-//
-// INVARIANT: No append commits a sample that a running compaction is about to drop without having written it. TSDB does
-// not ensure that, so the compactor uses the head's appendGate; see docs/design/backlog.md.
-type headCompactor struct {
-	*tenantEnv
-	tsdb.Compactor // Set by install.
-	head           *tenantHead
+// schedule holds the state of those decisions for one head. Times are in Unix ms.
+type schedule struct {
+	// A cut of a large head takes minutes, during which checkpoints must go on.
+	checkpointing, cutting atomic.Bool
 
-	// mu serializes the operations that remove samples from the head or snapshot it. It does not block writes.
-	mu           sync.Mutex
-	running      atomic.Bool // The goroutine started by trigger is running.
-	writingBlock atomic.Bool // A block is being written from the head.
+	checkpointedAt atomic.Int64 // By the clock.
+	checkpointedTo atomic.Int64 // The closedBefore of the last checkpoint.
+	cutAt          atomic.Int64 // When the head last had no samples before its cutHorizon, by the clock.
+	cutTo          atomic.Int64 // The cutHorizon at that time.
 }
 
-// lock acquires mu, unless the head's files were deleted.
-func (c *headCompactor) lock() error {
-	c.mu.Lock()
-	err := c.head.checkFiles()
-	if err != nil {
-		c.mu.Unlock()
+func (s *schedule) init(now int64) {
+	s.checkpointedAt.Store(now)
+	s.cutAt.Store(now)
+}
+
+// noteCut records that the head has no samples before the horizon.
+func (s *schedule) noteCut(horizon, now int64) {
+	s.cutTo.Store(horizon)
+	s.cutAt.Store(now)
+}
+
+// retryBackoff is the longest delay before a failed checkpoint or cut is retried.
+const retryBackoff = 10 * time.Second
+
+// triggerWork starts a checkpoint and a cut in the background, if they are due and not running yet.
+func (h *tenantHead) triggerWork() {
+	stats := h.db.Stats()
+	now := h.ing.now().UnixMilli()
+	if h.checkpointDue(stats, now) {
+		h.startWork("checkpoint", &h.schedule.checkpointing, h.checkpoint)
 	}
-	return err
+	if horizon := h.cutHorizon(stats); stats.Times.Min >= horizon {
+		h.schedule.noteCut(horizon, now)
+	}
+	if h.cutDue(stats, now) {
+		h.startWork("cut", &h.schedule.cutting, h.cutDueBlocks)
+	}
 }
 
-// dayMillis is the width of historical blocks. It matches the bucket's daily blocks, which are aligned to UTC.
+func (h *tenantHead) startWork(operation string, running *atomic.Bool, work func(context.Context) error) {
+	if h.ing.failed() != nil || !running.CompareAndSwap(false, true) {
+		return
+	}
+	if open, _ := h.tenant.retainIfOpen(); open == nil { // The reference makes close wait for the work.
+		running.Store(false)
+		return
+	}
+	go func() {
+		defer h.release()
+		defer running.Store(false)
+		ctx := h.ing.ctx
+		if err := work(ctx); err != nil && ctx.Err() == nil {
+			h.ing.metrics.headFailures.WithLabelValues(operation).Inc()
+			h.log.Error("head maintenance failed, will retry", "operation", operation, "err", err)
+			_ = loop.Sleep(ctx, min(retryBackoff, h.ing.cfg.MaintenanceInterval))
+		}
+	}()
+}
+
+// closedBefore returns the start of the chunk range that most series have entered, given the newest timestamp. It waits
+// for an eighth of a range, about two minutes, so that the chunks of the previous one end up in a single file.
+func closedBefore(newest, chunkRange int64) int64 {
+	return head.AlignDown(max(newest, 0)-chunkRange/8, chunkRange)
+}
+
+// The cost of a checkpoint depends on the number of series, so the memory that it waits for is proportional.
+const (
+	bufferedBytesPerSeries = 128
+	memoryFullDivisor      = 4 // Shrinks the buffer while memory is full.
+)
+
+// bufferSize returns the head.Stats.BufferedBytes from which a checkpoint is due.
+func (h *tenantHead) bufferSize() int64 {
+	bytes := max(h.ing.cfg.minBufferSize, bufferedBytesPerSeries*int64(h.db.NumSeries()))
+	if h.ing.memFull.Load() {
+		return bytes / memoryFullDivisor
+	}
+	return bytes
+}
+
+func (h *tenantHead) checkpointDue(stats head.Stats, now int64) bool {
+	cfg := &h.ing.cfg
+	rangeEnded := closedBefore(stats.Times.Max, cfg.chunkRange()) > h.schedule.checkpointedTo.Load()
+	worthAFile := stats.BufferedBytes >= cfg.minBufferSize/32 // A small backfill ends a range with each request.
+	overdue := stats.Changed && now-h.schedule.checkpointedAt.Load() >= 2*cfg.chunkRange()
+	return stats.NeedsRepair || overdue || (rangeEnded && worthAFile) || stats.BufferedBytes >= h.bufferSize()
+}
+
+func (h *tenantHead) checkpoint(ctx context.Context) error {
+	if err := h.checkFiles(); err != nil {
+		return err
+	}
+	chunkRange := h.ing.cfg.chunkRange()
+	now := h.ing.now().UnixMilli()
+	closed := closedBefore(h.db.Stats().Times.Max, chunkRange)
+	// A chunk that is still open a whole range later belongs to a series that has ended. Closing it any sooner would
+	// split the chunks of a lagging sender in different places on each ingester.
+	if err := h.db.Checkpoint(ctx, min(closed, now)-chunkRange); err != nil {
+		return err
+	}
+	h.schedule.checkpointedAt.Store(now)
+	h.schedule.checkpointedTo.Store(closed)
+	return nil
+}
+
+// dayMillis is the width of historical blocks. It matches the bucket's daily blocks, which are aligned to UTC. Every
+// block has a fixed cost, so a backfill that sends a month of data per minute would outpace 2h blocks.
 const dayMillis = int64(24 * time.Hour / time.Millisecond)
 
 // isHistorical reports whether end is more than a day before now, so its upload is not urgent. Times are in Unix ms.
@@ -72,273 +142,74 @@ func blockWidth(from, now, defaultWidth int64, numSeries uint64) int64 {
 }
 
 func (h *tenantHead) blockWidth(from int64) int64 {
-	return blockWidth(from, h.ing.now().UnixMilli(), h.ing.cfg.BlockDuration.Milliseconds(), h.db.Head().NumSeries())
+	return blockWidth(from, h.ing.now().UnixMilli(), h.ing.cfg.BlockDuration.Milliseconds(), h.db.NumSeries())
 }
 
-// nextBlock returns the inclusive time range of the next block to cut from the head, given the head's newest timestamp.
-// The block is due for compaction once that range can no longer receive in-order samples.
-func (h *tenantHead) nextBlock(newest int64) (from, to int64, due bool) {
-	oldest := h.db.Head().MinTime()
-	if oldest > newest {
-		return 0, 0, false // The head is empty.
+// maxHeadFiles is the number of chunk files from which the whole head is cut. It normally has a dozen, but a sender
+// could keep filling the same hour.
+const maxHeadFiles = 256
+
+// cutHorizon returns the end of the last block range that is due. A range is due half a range after its end, when all
+// senders have usually moved on.
+func (h *tenantHead) cutHorizon(stats head.Stats) int64 {
+	if stats.Files >= maxHeadFiles {
+		return math.MaxInt64
 	}
-	from, to = firstBlockRange(oldest, newest, h.blockWidth(oldest))
-	// TSDB accepts in-order samples up to half a block range behind the newest one.
-	return from, to, newest-to > (h.ing.cfg.BlockDuration/2 + h.ing.cfg.CutDelay).Milliseconds()
+	cfg := &h.ing.cfg
+	due := max(stats.Times.Max, 0) - (cfg.BlockDuration/2 + cfg.CutDelay).Milliseconds()
+	return head.AlignDown(head.AlignDown(due, h.blockWidth(due)), cfg.chunkRange())
 }
 
-func (h *tenantHead) blockDue() bool {
-	_, _, due := h.nextBlock(h.db.Head().MaxTime())
-	return due
+// lateFilesPerCut is the number of chunk files from which a backlog is cut without waiting for the next block range.
+const lateFilesPerCut = 32
+
+// cutDue reports whether to cut the samples before the horizon. Those that arrive after their range was cut are
+// collected for a while, because each cut would otherwise write a tiny block.
+func (h *tenantHead) cutDue(stats head.Stats, now int64) bool {
+	horizon := h.cutHorizon(stats)
+	if stats.Times.Min >= horizon {
+		return false
+	}
+	rangeEnded := horizon > h.schedule.cutTo.Load()
+	overdue := now-h.schedule.cutAt.Load() >= h.ing.cfg.BlockDuration.Milliseconds()
+	return rangeEnded || overdue || h.db.FilesBefore(horizon) >= lateFilesPerCut
 }
 
-// compactionBackoff is the minimum delay before a failed head compaction is retried.
-const compactionBackoff = time.Second
-
-// trigger starts compacting the head in the background if that is due and no compaction is running.
-func (c *headCompactor) trigger() {
-	due := c.head.blockDue() || c.head.oooDue()
-	if !due || c.ing.failed() != nil || !c.running.CompareAndSwap(false, true) {
-		return
-	}
-	if h, _ := c.head.tenant.retainIfOpen(); h == nil { // The reference makes close wait for the compaction.
-		c.running.Store(false)
-		return
-	}
-	go func() {
-		defer c.head.release()
-		defer c.running.Store(false)
-		ctx := c.ing.ctx
-		if err := c.compactDue(ctx); err != nil && ctx.Err() == nil {
-			c.log.Error("failed to compact head", "err", err)
-			c.head.suspect.Store(true)
-			_ = loop.Sleep(ctx, compactionBackoff)
+// cutDueBlocks cuts the samples before the horizon until none are due.
+func (h *tenantHead) cutDueBlocks(ctx context.Context) error {
+	for {
+		stats := h.db.Stats()
+		now := h.ing.now().UnixMilli()
+		if !h.cutDue(stats, now) {
+			return nil
 		}
-	}()
-}
-
-// compactDue compacts all blocks that are due, and then the out-of-order head.
-func (c *headCompactor) compactDue(ctx context.Context) error {
-	for ctx.Err() == nil {
-		if compacted, err := c.compactNextBlock(); err != nil {
+		horizon := h.cutHorizon(stats)
+		// The horizon is in the future after a sample from a wrong clock. Active series must keep their places even then.
+		if err := h.cut(ctx, horizon, min(horizon, h.limiter.idleCutoff(now))); err != nil {
 			return err
-		} else if !compacted {
-			return c.compactOOO(ctx)
 		}
+		h.schedule.noteCut(min(horizon, stats.Times.Max), now)
 	}
-	return ctx.Err()
 }
 
-// compactNextBlock compacts the head's oldest block if it is due, and reports whether it did.
-func (c *headCompactor) compactNextBlock() (compacted bool, err error) {
-	if err := c.lock(); err != nil {
-		return false, err
+// cutAll moves all samples to blocks, and removes all series.
+func (h *tenantHead) cutAll(ctx context.Context) error {
+	return h.cut(ctx, math.MaxInt64, math.MaxInt64)
+}
+
+// cut moves samples to blocks; see head.CutOptions. The caller must hold a reference to the tenant.
+func (h *tenantHead) cut(ctx context.Context, before, keepSince int64) error {
+	if err := h.checkFiles(); err != nil {
+		return err
 	}
-	defer c.mu.Unlock()
-	// An append that began before the newest sample arrived can still lower the head's minimum time, and truncation
-	// would drop what lies before the block.
-	newest := c.head.db.Head().MaxTime()
-	c.head.gate.wait()
-	from, to, due := c.head.nextBlock(newest)
-	if !due {
-		return false, nil
-	}
-	unfence, err := c.fenceHeadStart(to + 1)
+	defer h.limiter.idleCache.invalidate() // It may count series that are gone now.
+	err := h.db.Cut(ctx, head.CutOptions{Before: before, KeepSince: keepSince, BlockWidth: h.blockWidth})
 	if err != nil {
-		return false, err
-	}
-	defer unfence()
-	c.head.ooo.addUncounted(from, c.ing.now().UnixMilli())
-	if err := c.head.db.CompactHead(tsdb.NewRangeHeadWithIsolationDisabled(c.head.db.Head(), from, to)); err != nil {
-		return false, fmt.Errorf("compact head from %s to %s: %w", formatTime(from), formatTime(to), err)
-	}
-	return true, nil
-}
-
-// fenceHeadStart keeps appends from adding an in-order sample ahead of the oldest one at or after from (Unix ms), until
-// unfence is called. After a truncation, TSDB moves the head's minimum time up to the oldest sample that its scan has
-// seen. An older one that was committed during the scan would be hidden, and dropped by the next truncation. The fence
-// is empty unless writes have just resumed after a pause. The caller must hold mu.
-func (c *headCompactor) fenceHeadStart(from int64) (unfence func(), err error) {
-	start := c.head.minInOrderTime()
-	oldest, err := c.oldestInOrder(from)
-	if err != nil {
-		return nil, err
-	}
-	return c.head.gate.raiseFence(timeRange{start, oldest}), nil
-}
-
-// oldestInOrder returns the start of the head's oldest in-order chunk that ends at or after from, or math.MaxInt64.
-// Times are in Unix ms.
-func (c *headCompactor) oldestInOrder(from int64) (int64, error) {
-	oldest := int64(math.MaxInt64)
-	var metas []chunks.Meta
-	remaining := tsdb.NewRangeHead(c.head.db.Head(), from, math.MaxInt64)
-	err := bucket.EachSeries(c.ing.ctx, remaining, &metas, func(storage.SeriesRef, labels.Labels) error {
-		if len(metas) > 0 {
-			oldest = min(oldest, metas[0].MinTime)
-		}
-		return nil
-	})
-	if err != nil {
-		return 0, fmt.Errorf("find oldest sample in head of tenant %s: %w", c.name, err)
-	}
-	return oldest, nil
-}
-
-// Limits on how far a backfill may run ahead of compaction and uploads. They bound memory, WAL and disk usage.
-const (
-	// maxHeadBlockRanges allows for one block being compacted, one being filled, and one in between.
-	maxHeadBlockRanges = 3
-	// maxLocalBlocks bounds the blocks that wait on disk until queriers have discovered their uploads. TSDB examines
-	// all of them after each compaction.
-	maxLocalBlocks = 1000
-)
-
-// backlogged reports whether backfill must wait for compaction or uploads to catch up.
-func (h *tenantHead) backlogged() bool {
-	oldest, newest := h.db.Head().MinTime(), h.db.Head().MaxTime()
-	headTooWide := newest > oldest && newest-oldest > maxHeadBlockRanges*h.blockWidth(oldest)
-	return headTooWide || len(h.db.Blocks()) >= maxLocalBlocks
-}
-
-// Most compactions finish within backfillTimeout, so a backfill request waits that long before it fails with a
-// retryable error.
-const (
-	backfillTimeout      = time.Second
-	backfillPollInterval = 10 * time.Millisecond
-)
-
-// throttleBackfill delays a request that contains only historical samples while the tenant is backlogged. Other
-// requests never wait.
-func (h *tenantHead) throttleBackfill(ctx context.Context, b *series.Batch, now int64) error {
-	if !h.backlogged() {
-		return nil
-	}
-	// Samples that are too old will be rejected anyway, so there is no point in delaying them.
-	if newest := batchMaxTime(b); !isHistorical(newest, now) || newest < h.minOOOTime(now) {
-		return nil
-	}
-	for deadline := time.Now().Add(backfillTimeout); h.backlogged(); time.Sleep(backfillPollInterval) {
-		if ctx.Err() != nil || time.Now().After(deadline) {
-			return series.Errorf(series.Unavailable,
-				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks); "+
-					"send more slowly, and check the ingester's log for errors if this persists",
-				h.name, formatTime(h.db.Head().MinTime()), len(h.db.Blocks()))
-		}
-		h.compactor.trigger()
+		return fmt.Errorf("cut blocks of tenant %s: %w", h.name, err)
 	}
 	return nil
 }
 
-// batchMaxTime returns the newest timestamp in b, or math.MaxInt64 if b has no samples.
-func batchMaxTime(b *series.Batch) int64 {
-	if len(b.Samples)+len(b.Histograms) == 0 {
-		return math.MaxInt64
-	}
-	newest := int64(math.MinInt64)
-	for i := range b.Samples {
-		newest = max(newest, b.Samples[i].T)
-	}
-	for i := range b.Histograms {
-		newest = max(newest, b.Histograms[i].T)
-	}
-	return newest
-}
-
-// oldestSince returns the oldest timestamp in b that is at least from, or math.MaxInt64 if there is none.
-func oldestSince(b *series.Batch, from int64) int64 {
-	oldest := int64(math.MaxInt64)
-	for i := range b.Samples {
-		if t := b.Samples[i].T; t >= from {
-			oldest = min(oldest, t)
-		}
-	}
-	for i := range b.Histograms {
-		if t := b.Histograms[i].T; t >= from {
-			oldest = min(oldest, t)
-		}
-	}
-	return oldest
-}
-
-// compactHead compacts the entire head, including out-of-order samples, into aligned blocks. Writes fail while it runs.
-// The caller must hold a reference to the tenant (see retain).
-func (c *headCompactor) compactHead(ctx context.Context) error {
-	if err := c.lock(); err != nil {
-		return err
-	}
-	defer c.mu.Unlock()
-	open := c.head.gate.close()
-	defer open()
-	head := c.head.db.Head()
-	// Capture the bounds, because compaction changes both the head's minimum and maximum time.
-	mint, maxt := head.MinTime(), head.MaxTime()
-	if mint <= maxt {
-		c.head.ooo.addUncounted(mint, c.ing.now().UnixMilli())
-	}
-	for mint <= maxt {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		from, to := firstBlockRange(mint, maxt, c.head.blockWidth(mint))
-		if err := c.head.db.CompactHead(tsdb.NewRangeHead(head, from, to)); err != nil {
-			return fmt.Errorf("compact head of tenant %s from %s to %s: %w",
-				c.name, formatTime(from), formatTime(to), err)
-		}
-		// Skip the empty ranges, of which a sample from a wrong clock can leave thousands. The head's minimum time does
-		// not skip them while a series has only out-of-order samples.
-		oldest, err := c.oldestInOrder(to + 1)
-		if err != nil {
-			return err
-		}
-		mint = max(to+1, min(oldest, maxt))
-	}
-	return c.compactOOOLocked(ctx)
-}
-
-// firstBlockRange returns the longest prefix of [mint, maxt] that lies within one aligned block of the given width.
-func firstBlockRange(mint, maxt, width int64) (from, to int64) {
-	end := mint - mint%width + width
-	return mint, min(end-1, maxt)
-}
-
 // chunkSegmentSize limits the size of a block's chunk files. TSDB preallocates each file. If that exceeded MinFreeDisk,
-// a nearly full disk could accept writes but never compact or upload them.
+// a nearly full disk could accept writes but never cut or upload them.
 func (c Config) chunkSegmentSize() int64 { return min(max(c.MinFreeDisk/2, 8<<20), 128<<20) }
-
-// install implements tsdb.NewCompactorFunc.
-func (c *headCompactor) install(
-	_ context.Context, reg prometheus.Registerer, _ *slog.Logger, _ []int64, pool chunkenc.Pool, _ *tsdb.Options,
-) (_ tsdb.Compactor, err error) {
-	c.Compactor, err = c.newBlockWriter(c.ing.ctx, reg, pool)
-	return c, err
-}
-
-// Write waits for in-flight appends before it writes a block from the head. An append that started while the block's
-// range was still writable could otherwise add a sample after its series was written, and head truncation would then
-// drop that sample. TSDB only does this itself if isolation is enabled.
-func (c *headCompactor) Write(
-	dest string, b tsdb.BlockReader, mint, maxt int64, base *tsdb.BlockMeta,
-) ([]ulid.ULID, error) {
-	c.writingBlock.Store(true)
-	defer c.writingBlock.Store(false)
-	head, outOfOrder := b.(*tsdb.OOOCompactionHead)
-	if !outOfOrder {
-		// Next, TSDB moves the labels of all series to a table of its own. Ours would retain those of deleted series.
-		c.head.symbols.Store(labels.NewSymbolTable())
-	}
-	c.head.gate.wait()
-	if outOfOrder {
-		return c.writeOOO(dest, head, base)
-	}
-	if base == nil || !isEvictionBlock(base) {
-		return c.Compactor.Write(dest, b, mint, maxt, base)
-	}
-	c.head.eviction.beginWrite(c.head.referenceTime(c.ing.now().UnixMilli()))
-	ids, err := c.Compactor.Write(dest, b, mint, maxt, base)
-	if err == nil {
-		c.head.eviction.endWrite(c.ing.now())
-	}
-	return ids, err
-}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -43,7 +44,10 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	begin := ti.clock.now().UnixMilli()/dayMillis*dayMillis - (days+3)*dayMillis
-	head := func() int64 { return ti.head("a").db.Head().MaxTime() - ti.head("a").db.Head().MinTime() }
+	headWidth := func() int64 {
+		times := ti.head("a").db.Stats().Times
+		return times.Max - times.Min
+	}
 	sent := 0
 	for h := range days * 24 {
 		b := new(batch)
@@ -54,7 +58,7 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 		b.floats(x, samples...)
 		ti.appendWithRetry("a", b)
 		sent += len(samples)
-		require.LessOrEqual(t, head(), maxHeadBlockRanges*dayMillis+time.Hour.Milliseconds(), "hour %d", h)
+		require.LessOrEqual(t, headWidth(), maxHeadBlockRanges*dayMillis+time.Hour.Milliseconds(), "hour %d", h)
 		if h%200 == 0 {
 			require.Len(t, ti.readSeries("a", "x"), sent, "hour %d", h)
 		}
@@ -75,8 +79,7 @@ func TestCompactionKeepsUpWithBackfill(t *testing.T) {
 	}
 }
 
-// While compaction is stalled, historical samples are throttled and current ones are not. The test stalls it by setting
-// the compacting flag, which keeps a real compaction from starting.
+// While compaction is stalled, historical samples are throttled and current ones are not.
 func TestOnlyBackfillIsThrottled(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
@@ -84,8 +87,7 @@ func TestOnlyBackfillIsThrottled(t *testing.T) {
 	now := ti.clock.now().UnixMilli()
 	begin := now/dayMillis*dayMillis - 10*dayMillis
 	ti.append("a", new(batch).floats(x, series.Sample{T: begin}))
-	a := ti.head("a")
-	a.compactor.running.Store(true)
+	resume := ti.pauseWork("a")
 	ti.append("a", new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 1}))
 
 	next := new(batch).floats(x, series.Sample{T: begin + maxHeadBlockRanges*dayMillis + 2})
@@ -93,14 +95,14 @@ func TestOnlyBackfillIsThrottled(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(err), "%v", err)
 	require.ErrorContains(t, err, "backfill is outpacing compaction")
 
-	a.compactor.running.Store(false)
+	resume()
 	ti.appendWithRetry("a", next)
-	a.compactor.running.Store(true)
+	resume = ti.pauseWork("a")
 	ti.append("a", new(batch).floats(x, series.Sample{T: now}))
 	ti.append("a", new(batch).floats(x, series.Sample{T: now + 1}))
 	res := ti.append("a", new(batch).floats(x, series.Sample{T: begin + 1}))
 	require.Positive(t, res.Rejected.Count(series.ReasonTooOld), "a sample that is too old is rejected, not throttled")
-	a.compactor.running.Store(false)
+	resume()
 	require.Len(t, ti.readSeries("a", "x"), 5)
 }
 
@@ -129,41 +131,27 @@ func TestCompactionWaitsForInFlightAppends(t *testing.T) {
 	ti.append("a", new(batch).floats(other, sampleAt(10*time.Second, 1)))
 	tenant := ti.head("a")
 
-	// This request appends a sample of known, and then pauses in LabelsOf, before its commit.
-	slow := new(batch)
-	slow.Samples = []series.Sample{sampleAt(5*time.Second, 2), sampleAt(20*time.Second, 2)}
-	slow.Entries = []series.Entry{
-		{Ref: first.Entries[0].Ref, Samples: series.Range{From: 0, To: 1}},
-		{Samples: series.Range{From: 1, To: 2}},
-	}
-	started, resume := make(chan struct{}), make(chan struct{})
-	slow.LabelsOf = func(int) series.LabelBytes {
-		close(started)
-		<-resume
-		return metric("third")
-	}
+	slow := new(batch).floats(known, sampleAt(5*time.Second, 2))
+	slow.Entries[0].Ref = first.Entries[0].Ref
+	stalled := slow.stall(t)
 	var requests sync.WaitGroup
 	requests.Go(func() { ti.append("a", slow) })
-	<-started
+	<-stalled.reached
 	ti.append("a", new(batch).floats(other, sampleAt(95*time.Second, 1))) // Makes the first minute due.
 
 	time.Sleep(100 * time.Millisecond) // Long enough to write the block, if it were not blocked.
 	blocks := len(tenant.db.Blocks())
-	close(resume)
+	stalled.resume()
 	requests.Wait()
 	require.Zero(t, blocks, "block written before the append finished")
-	compacted := func() bool { return len(tenant.db.Blocks()) > 0 && !tenant.compactor.writingBlock.Load() }
-	require.Eventually(t, compacted, time.Minute, time.Millisecond)
+	ti.waitForWork("a")
+	require.NotEmpty(t, tenant.db.Blocks())
 	require.Equal(t, []string{"0:1", "5:2"}, ti.readSeries("a", "known"))
 }
 
-// TSDB rebuilds its symbol table on compaction, and the tenant must replace its own to release the strings of deleted
-// series. The rebuild must not touch the exemplars that queries are reading, which -race verifies.
-func TestSymbolTableReplacedOnCompaction(t *testing.T) {
+// A cut must not touch the exemplars that queries are reading, which -race verifies.
+func TestExemplarsAreReadableDuringCut(t *testing.T) {
 	t.Parallel()
-	if labels.ImplementationName != "dedupelabels" {
-		t.Skip("requires the dedupelabels build tag")
-	}
 	ti := newTestIngester(t, nil)
 	x := metric("x")
 	for i := range 100 {
@@ -172,7 +160,6 @@ func TestSymbolTableReplacedOnCompaction(t *testing.T) {
 		ti.append("a", b)
 	}
 	tenant := ti.head("a")
-	before := tenant.symbols.Load()
 	var stop atomic.Bool
 	var readers sync.WaitGroup
 	readers.Go(func() {
@@ -189,10 +176,9 @@ func TestSymbolTableReplacedOnCompaction(t *testing.T) {
 		}
 	})
 	ti.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
-	require.NoError(t, tenant.compactor.compactHead(t.Context()))
+	require.NoError(t, tenant.cutAll(t.Context()))
 	stop.Store(true)
 	readers.Wait()
-	require.NotSame(t, before, tenant.symbols.Load())
 }
 
 func TestCutDelay(t *testing.T) {
@@ -200,7 +186,7 @@ func TestCutDelay(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.BlockDuration, c.CutDelay = time.Minute, 10*time.Second })
 	blocksAfter := func(newest time.Duration) int {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(newest, 1)))
-		require.NoError(t, ti.head("a").compactor.compactDue(t.Context()))
+		require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
 		return len(ti.head("a").db.Blocks())
 	}
 	require.Zero(t, blocksAfter(0))
@@ -210,4 +196,66 @@ func TestCutDelay(t *testing.T) {
 	a, b := StaggeredCutDelay("ingester-1", 2*time.Hour), StaggeredCutDelay("ingester-2", 2*time.Hour)
 	require.NotEqual(t, a, b)
 	require.Less(t, max(a, b), 20*time.Minute)
+}
+
+func TestWhenCheckpointsAreDue(t *testing.T) {
+	t.Parallel()
+	const bufferSize = 4000 // 100 late samples.
+	dense := func(last time.Duration) []series.Sample {
+		return append(samplesFrom(time.Second, time.Second, 200), sampleAt(last, 1))
+	}
+	for _, c := range []struct {
+		name    string
+		samples []series.Sample
+		wait    time.Duration
+		want    bool
+	}{
+		{name: "nothing has changed", wait: time.Hour},
+		{name: "recent change", samples: samplesFrom(time.Second, 0, 1), wait: 29 * time.Minute},
+		{name: "change two chunk ranges ago", samples: samplesFrom(time.Second, 0, 1), wait: 30 * time.Minute, want: true},
+		{name: "chunk range has only just ended", samples: dense(16 * time.Minute)},
+		{name: "chunk range has ended", samples: dense(17 * time.Minute), want: true},
+		{name: "chunk range is nearly empty", samples: samplesFrom(17*time.Minute, 0, 1)},
+		{name: "buffer has room", samples: samplesFrom(-time.Hour, time.Second, 90)},
+		{name: "buffer is full", samples: samplesFrom(-time.Hour, time.Second, 110), want: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			ti := newTestIngester(t, func(c *Config) { c.minBufferSize = bufferSize })
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)).floats(metric("y"), sampleAt(5*time.Minute, 1)))
+			ti.checkpoint()
+			before := ti.headFiles("*.checkpoint")
+			if c.samples != nil {
+				ti.append("a", new(batch).floats(metric("x"), c.samples...))
+			}
+			ti.clock.advance(c.wait)
+			ti.runMaintenance(t.Context())
+			ti.waitForWork("a")
+			require.Equal(t, c.want, !slices.Equal(before, ti.headFiles("*.checkpoint")))
+		})
+	}
+}
+
+func TestWhenCutsAreDue(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	blocksAfter := func(offset time.Duration) int {
+		ti.append("a", new(batch).floats(metric("x"), sampleAt(offset, 1)))
+		ti.waitForWork("a")
+		return len(ti.head("a").db.Blocks())
+	}
+	require.Zero(t, blocksAfter(0))
+	require.Zero(t, blocksAfter(3*time.Hour-time.Millisecond))
+	require.Equal(t, 1, blocksAfter(3*time.Hour), "half a range after the end of the first")
+
+	require.Equal(t, 1, blocksAfter(time.Second), "late samples are collected")
+	ti.clock.advance(ti.cfg.BlockDuration - time.Millisecond)
+	require.Equal(t, 1, blocksAfter(2*time.Second))
+	ti.clock.advance(time.Millisecond)
+	require.Equal(t, 2, blocksAfter(3*time.Second), "but only for one range by the clock")
+
+	for file := range time.Duration(lateFilesPerCut) {
+		require.Equal(t, 2, blocksAfter(time.Minute+file*time.Second))
+		ti.checkpoint()
+	}
+	require.Equal(t, 3, blocksAfter(time.Hour), "or until they take many files")
 }

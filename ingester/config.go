@@ -12,15 +12,15 @@ import (
 
 // Config configures an Ingester. Start from DefaultConfig.
 type Config struct {
-	// Dir is the storage directory. Each tenant has a subdirectory with its WAL, head chunks and TSDB blocks.
+	// Dir is the storage directory. Each tenant has a subdirectory with its head and TSDB blocks.
 	Dir string
-	// BlockDuration is the time range of the TSDB blocks compacted from the head. Only tests use less than 2h.
+	// BlockDuration is the time range of the TSDB blocks cut from the head. Only tests use less than 2h.
 	BlockDuration time.Duration
 	// OutOfOrderTimeWindow is how far a sample may lag behind the tenant's newest sample. It bounds the backlog that a
 	// client can deliver after an outage. A longer window costs nothing until it is used.
 	OutOfOrderTimeWindow time.Duration
-	// minOOOCompaction is the number of out-of-order samples from which even a small head compacts them early.
-	minOOOCompaction int64
+	// minBufferSize is the bytes of closed chunks and late samples that even a small head may keep in memory.
+	minBufferSize int64
 	// CutDelay postpones each cut of a block, in the time of the samples. See StaggeredCutDelay.
 	CutDelay time.Duration
 	// LocalRetention is how long an uploaded block is kept on disk, measured from its newest sample, so that queries
@@ -31,7 +31,7 @@ type Config struct {
 	VisibleAfter time.Duration
 	// MaintenanceInterval is how often blocks are uploaded and idle tenants are closed.
 	MaintenanceInterval time.Duration
-	// IdleTimeout is how long a tenant may go without writes before its head is compacted and uploaded, and its TSDB
+	// IdleTimeout is how long a tenant may go without writes before its head is cut, uploaded and
 	// closed to free memory. 0 keeps tenants open indefinitely.
 	IdleTimeout time.Duration
 	// Limits supplies MaxSeries, which limits a tenant's active series, those that still receive samples. It applies to
@@ -49,13 +49,13 @@ type Config struct {
 	MaxExemplars int
 	// maxMetadataFamilies limits the metric families for which a tenant can store metadata.
 	maxMetadataFamilies int
-	// MinFreeDisk is the number of bytes to keep free on Dir's file system, so that the head can still be compacted and
+	// MinFreeDisk is the number of bytes to keep free on Dir's file system, so that the head can still be cut and
 	// uploaded. Below it, writes fail with a retryable error.
 	MinFreeDisk int64
 	// MemoryLimit is the number of bytes that the process may use. When the heap approaches it, new series are rejected
 	// with a retryable error. Existing series are unaffected. 0 means no limit.
 	MemoryLimit int64
-	// IndexCacheBytes limits the cache of the series that queries have selected from the head and the local blocks.
+	// IndexCacheBytes limits the cache of the series that queries have selected from local blocks.
 	IndexCacheBytes int64
 	// memoryFullTimeout is how long new series are rejected with a retryable error when memory is full. After that the
 	// error is permanent, because retries block all other series in a Prometheus remote write shard.
@@ -63,9 +63,6 @@ type Config struct {
 	// CreationGracePeriod is how far a timestamp may be ahead of the local clock. Newer exemplars are dropped, and
 	// newer samples in the head are treated as clock skew.
 	CreationGracePeriod time.Duration
-	// HeadStripes is the number of stripes in a head's series map, a power of two. More stripes cost memory per tenant;
-	// fewer cost time per sample. 0 sizes each head automatically (see stripesFor).
-	HeadStripes int
 }
 
 // DefaultConfig returns the default configuration. The caller must set Dir.
@@ -73,7 +70,7 @@ func DefaultConfig() Config {
 	return Config{
 		BlockDuration:          2 * time.Hour,
 		OutOfOrderTimeWindow:   7 * 24 * time.Hour,
-		minOOOCompaction:       1 << 22,
+		minBufferSize:          16 << 20,
 		IndexCacheBytes:        64 << 20,
 		LocalRetention:         6 * time.Hour,
 		VisibleAfter:           15 * time.Minute,
@@ -95,6 +92,9 @@ func StaggeredCutDelay(name string, blockDuration time.Duration) time.Duration {
 	return time.Duration(xxhash.Sum64String(name) % uint64(max(1, blockDuration/6)))
 }
 
+// chunkRange is the time range of the head's chunks in ms, normally a quarter of an hour.
+func (c *Config) chunkRange() int64 { return c.BlockDuration.Milliseconds() / 8 }
+
 // usualLag is how far a sample can lag behind the newest one without counting as a backlog, in ms.
 func (c Config) usualLag() int64 { return 2 * c.BlockDuration.Milliseconds() }
 
@@ -103,8 +103,8 @@ func (c Config) Validate() error {
 	switch {
 	case c.Dir == "":
 		return errors.New("ingester: storage directory is not set")
-	case c.BlockDuration < time.Second:
-		return fmt.Errorf("ingester: block duration must be at least 1s, got %s", c.BlockDuration)
+	case c.BlockDuration < time.Second || c.BlockDuration%time.Second != 0:
+		return fmt.Errorf("ingester: block duration must be at least 1s, in whole seconds, got %s", c.BlockDuration)
 	case c.OutOfOrderTimeWindow < 0:
 		return fmt.Errorf("ingester: out-of-order time window must not be negative, got %s", c.OutOfOrderTimeWindow)
 	case c.LocalRetention < 0:
@@ -123,8 +123,6 @@ func (c Config) Validate() error {
 		return fmt.Errorf("ingester: max exemplars must not be negative, got %d", c.MaxExemplars)
 	case c.MemoryLimit < 0:
 		return fmt.Errorf("ingester: memory limit must not be negative, got %d", c.MemoryLimit)
-	case c.HeadStripes < 0 || c.HeadStripes&(c.HeadStripes-1) != 0:
-		return fmt.Errorf("ingester: head stripe count must be a power of two, got %d", c.HeadStripes)
 	}
 	return nil
 }

@@ -4,15 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"path/filepath"
+	"os"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
-	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -21,44 +22,15 @@ import (
 // block as suspect, and maintenance then verifies it. A corrupt block that was already uploaded is deleted, so that
 // queries read it from the bucket. If the corruption prevents the upload, the readable part is copied to a new block.
 
-// monitoredBlock marks its block as suspect when a chunk is corrupt.
-type monitoredBlock struct {
-	tsdb.BlockReader
-	shipper *shipper
-}
-
-func (b monitoredBlock) Chunks() (tsdb.ChunkReader, error) {
-	r, err := b.BlockReader.Chunks()
-	if err != nil {
-		return nil, err
-	}
-	return monitoredChunkReader{r, b}, nil
-}
-
-type monitoredChunkReader struct {
-	tsdb.ChunkReader
-	block monitoredBlock
-}
-
-func (c monitoredChunkReader) ChunkOrIterable(meta chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
-	chunk, iterable, err := c.ChunkReader.ChunkOrIterable(meta)
+// onBlockError marks a block as suspect if reading it has failed with a sign of corruption.
+func (s *shipper) onBlockError(id ulid.ULID, err error) {
 	if bucket.Classify(err) == bucket.Corrupt {
-		c.block.shipper.update(c.block.Meta().ULID, func(b *blockState) { b.suspect = true })
+		s.update(id, func(b *blockState) { b.suspect = true })
 	}
-	return chunk, iterable, err
-}
-
-// monitor wraps b in a monitoredBlock if it is a persisted block. The head is not wrapped because that would hide an
-// optional interface of its chunk reader, which copies chunks that are still being appended to.
-func (h *tenantHead) monitor(b tsdb.BlockReader) tsdb.BlockReader {
-	if _, onDisk := b.(*tsdb.Block); !onDisk {
-		return b
-	}
-	return monitoredBlock{b, h.shipper}
 }
 
 // verifySuspectBlocks verifies the suspect blocks, and marks those that fail as corrupt.
-func (s *shipper) verifySuspectBlocks(db *tsdb.DB) {
+func (s *shipper) verifySuspectBlocks(db *head.Head) {
 	for _, b := range db.Blocks() {
 		id := b.Meta().ULID
 		if state := s.state(id); !state.suspect || state.corrupt {
@@ -77,43 +49,45 @@ func (s *shipper) verifySuspectBlocks(db *tsdb.DB) {
 	}
 }
 
-// rescuedBlock describes a corrupt block whose readable data has been rewritten.
-type rescuedBlock struct {
-	replacements []ulid.ULID // TSDB loads these on its next reload.
-	cause        error
-}
-
-// uploadRescued uploads the readable part of a corrupt block that was never uploaded. This ingester loses the rest.
-func (s *shipper) uploadRescued(ctx context.Context, b *tsdb.Block, corruption error) error {
-	id := b.Meta().ULID
-	r := s.state(id).rescued
-	if r == nil {
+// replaceCorrupt replaces a corrupt block that was never uploaded by its readable part, and quarantines it. This
+// ingester loses the rest. It returns the blocks that it has added.
+func (s *shipper) replaceCorrupt(
+	ctx context.Context, db *head.Head, corrupt *tsdb.Block, cause error,
+) ([]*tsdb.Block, error) {
+	id := corrupt.Meta().ULID
+	before := db.Blocks()
+	if !s.state(id).rescued {
 		s.ing.metrics.corruptBlocks.Inc()
-		ids, err := s.rescue(ctx, b, corruption)
-		if err != nil {
-			return err
+		if err := s.rescue(ctx, corrupt, cause); err != nil {
+			return nil, err
 		}
-		r = &rescuedBlock{ids, corruption}
-		s.update(id, func(b *blockState) { b.rescued = r })
+		s.update(id, func(b *blockState) { b.rescued = true })
 	}
-	for _, id := range r.replacements {
-		if err := s.uploadBlockDir(ctx, filepath.Join(s.dir, id.String())); err != nil {
-			return err
+	if err := db.LoadBlocks(); err != nil {
+		return nil, err
+	}
+	if _, err := os.Stat(corrupt.Dir()); !errors.Is(err, os.ErrNotExist) {
+		if err := s.quarantine(id.String(), cause); err != nil {
+			return nil, err
 		}
 	}
-	return nil
+	if err := db.DeleteBlock(corrupt); err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(db.Blocks(), func(b *tsdb.Block) bool { return slices.Contains(before, b) }), nil
 }
 
-// rescue reports data loss and writes the readable part of a corrupt block to a new block, whose ID it returns.
-func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (ids []ulid.ULID, err error) {
+// rescue reports data loss and writes the readable part of a corrupt block to a new block.
+func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (err error) {
 	meta := b.Meta()
 	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
 	if err := s.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
-		return nil, err
+		return err
 	}
-	writer, err := s.newBlockWriter(ctx, nil, nil)
+	writer, err := tsdb.NewLeveledCompactorWithOptions(ctx, nil, s.log, []int64{s.ing.cfg.BlockDuration.Milliseconds()}, nil,
+		tsdb.LeveledCompactorOptions{MaxBlockChunkSegmentSize: s.ing.cfg.chunkSegmentSize()})
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer func() {
 		if p := recover(); p != nil { // TSDB can panic on a corrupt index.
@@ -124,7 +98,8 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 			err = nil
 		}
 	}()
-	return writer.Write(s.dir, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta) // meta carries the compaction hints.
+	_, err = writer.Write(s.dir, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta)
+	return err
 }
 
 // readableBlock is a view of a block that omits corrupt series and chunks.
@@ -139,34 +114,24 @@ func (b readableBlock) Index() (tsdb.IndexReader, error) {
 	if err != nil {
 		return nil, errors.Join(err, chunkReader.Close())
 	}
-	return readableIndex{filteredIndex{index, func(metas *[]chunks.Meta, err error) error {
-		if bucket.Classify(err) == bucket.Corrupt {
-			return storage.ErrNotFound // Makes TSDB skip the series.
-		}
-		*metas = slices.DeleteFunc(*metas, func(m chunks.Meta) bool {
-			_, _, err := chunkReader.ChunkOrIterable(m)
-			return bucket.Classify(err) == bucket.Corrupt
-		})
-		return err
-	}}, chunkReader}, nil
+	return readableIndex{index, chunkReader}, nil
 }
 
 type readableIndex struct {
-	filteredIndex
+	tsdb.IndexReader
 	chunks tsdb.ChunkReader
 }
 
-func (i readableIndex) Close() error { return errors.Join(i.filteredIndex.Close(), i.chunks.Close()) }
-
-// blocksToDelete implements tsdb.Options.BlocksToDelete. It includes the corrupt originals of rescued blocks, so that
-// TSDB unloads them, but first moves their files to quarantine, so that TSDB does not delete them.
-func (s *shipper) blocksToDelete(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
-	drop := s.deletableBlocks(blocks)
-	for _, b := range blocks {
-		id := b.Meta().ULID
-		if r := s.state(id).rescued; r != nil && s.quarantine(id.String(), r.cause) == nil {
-			drop[id] = struct{}{}
-		}
+func (i readableIndex) Series(ref storage.SeriesRef, builder *labels.ScratchBuilder, metas *[]chunks.Meta) error {
+	err := i.IndexReader.Series(ref, builder, metas)
+	if bucket.Classify(err) == bucket.Corrupt {
+		return storage.ErrNotFound // Makes TSDB skip the series.
 	}
-	return drop
+	*metas = slices.DeleteFunc(*metas, func(m chunks.Meta) bool {
+		_, _, err := i.chunks.ChunkOrIterable(m)
+		return bucket.Classify(err) == bucket.Corrupt
+	})
+	return err
 }
+
+func (i readableIndex) Close() error { return errors.Join(i.IndexReader.Close(), i.chunks.Close()) }

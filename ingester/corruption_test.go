@@ -41,17 +41,16 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 			corrupt := blockDirs(tenant.dir)[0]
 			ti.corruptInPlace(filepath.Join(corrupt, c.file), c.corrupt)
 
-			require.Error(t, ti.UploadSnapshot(t.Context()), "the bucket is down")
+			require.Error(t, ti.Flush(t.Context()), "the bucket is down")
 			bkt.down = false
-			for range 2 { // TSDB may not have reloaded its blocks in between.
-				require.NoError(t, ti.UploadSnapshot(t.Context()))
+			for range 2 { // The block is rescued only once.
+				require.NoError(t, ti.Flush(t.Context()))
 			}
 			want := map[string][]string{`{__name__="z"}`: {"3600:1"}}
 			if c.xSurvives {
 				want[`{__name__="x"}`] = []string{"0:1"}
 			}
 			require.Equal(t, want, ti.readBucket())
-			ti.reloadBlocks()
 			anyName := labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".+")
 			require.Equal(t, want, ti.read("a", anyName))
 			require.DirExists(t, filepath.Join(tenant.dir, quarantineDir, corrupt))
@@ -105,11 +104,9 @@ func TestBlockCorruptedAfterUploadIsDeleted(t *testing.T) {
 	}
 	require.Error(t, query())
 	ti.runMaintenance(t.Context())
-	ti.reloadBlocks()
 	require.Len(t, blockDirs(tenant.dir), 1, "upload is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(t.Context())
-	ti.reloadBlocks()
 	require.Empty(t, tenant.db.Blocks())
 	require.NoError(t, query())
 	q, err := ti.Scan(t.Context(), scantest.Request("a", math.MinInt64, math.MaxInt64))

@@ -13,25 +13,36 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/ingester/walrepair"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // kill stops the ingester and leaves its directory as SIGKILL would.
 func (ti *testIngester) kill() {
 	ti.t.Helper()
+	for _, tenant := range ti.Tenants() { // Copying is not atomic, so the heads must not change meanwhile.
+		ti.pauseWork(tenant)
+	}
+	ti.evictMu.Lock()
+	image := ti.copyDir()
+	ti.evictMu.Unlock()
+	require.NoError(ti.t, ti.Close())
+	ti.restoreDir(image)
+}
+
+// copyDir returns a copy of the ingester's directory.
+func (ti *testIngester) copyDir() string {
+	ti.t.Helper()
 	var image string
 	err := fs.ErrNotExist
-	for attempt := 0; errors.Is(err, fs.ErrNotExist) && attempt < 10; attempt++ { // TSDB renames a file every second.
+	for attempt := 0; errors.Is(err, fs.ErrNotExist) && attempt < 10; attempt++ { // A temporary file was renamed.
 		image = ti.t.TempDir()
 		err = os.CopyFS(image, os.DirFS(ti.cfg.Dir))
 	}
 	require.NoError(ti.t, err)
-	require.NoError(ti.t, ti.Close())
-	ti.restoreDir(image)
+	return image
 }
 
 // restoreDir replaces the ingester's directory with a copy of dir.
@@ -70,7 +81,7 @@ func (ti *testIngester) writeHour() {
 	}
 }
 
-const firstSegment = "wal/00000000"
+const firstSegment = head.Dir + "/00000001.wal/00000000"
 
 // recordOffsets returns the offsets of the records in a WAL segment. It assumes that none are fragmented. A record has
 // a 7-byte header: type and flags (1), length (2) and checksum (4).
@@ -84,41 +95,39 @@ func recordOffsets(t *testing.T, path string) (offsets []int) {
 	return offsets
 }
 
-// No samples are lost to a corrupt series record in the WAL, because the ingester keeps a second copy of those records
-// (the series backup).
+// No samples are lost to a corrupt series record in the WAL, because the head keeps a second copy of those records.
 func TestCorruptSeriesRecord(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.writeHour()
 	want := ti.read("a", byName("x"))
 	ti.kill()
-	intact := t.TempDir()
-	require.NoError(t, os.CopyFS(intact, os.DirFS(ti.cfg.Dir)))
+	intact := ti.copyDir()
 	offsets := recordOffsets(t, filepath.Join(ti.cfg.Dir, "a", firstSegment))
-	for name, c := range map[string]struct {
-		change   func([]byte)
-		reported bool // Possible loss is reported unless the header is intact and matches a backup record.
+	for _, c := range []struct {
+		name   string
+		change func([]byte)
 	}{
-		"one bit":            {func(b []byte) { b[offsets[0]+20] ^= 1 }, false},
-		"half of the record": {func(b []byte) { clear(b[offsets[0]+7+(offsets[1]-offsets[0])/2 : offsets[1]]) }, false},
-		"checksum":           {func(b []byte) { b[offsets[0]+3] ^= 1 }, true},
-		"compression flag":   {func(b []byte) { b[offsets[0]] &= 7 }, true},
-		"entire record":      {func(b []byte) { clear(b[offsets[0]:offsets[1]]) }, true},
+		{"one bit", func(b []byte) { b[offsets[0]+20] ^= 1 }},
+		{"half of the record", func(b []byte) { clear(b[offsets[0]+7+(offsets[1]-offsets[0])/2 : offsets[1]]) }},
+		{"checksum", func(b []byte) { b[offsets[0]+3] ^= 1 }},
+		{"compression flag", func(b []byte) { b[offsets[0]] ^= 8 }},
+		{"entire record", func(b []byte) { clear(b[offsets[0]:offsets[1]]) }},
 	} {
 		ti.restoreDir(intact)
 		ti.corrupt(firstSegment, c.change)
 		ti.start()
-		require.Equal(t, want, ti.read("a", byName("x")), name)
-		require.Equal(t, c.reported, len(ti.lostRanges(0, time.Hour)) > 0, name)
+		require.Equal(t, want, ti.read("a", byName("x")), c.name)
+		require.Empty(t, ti.lostRanges(0, time.Hour), c.name)
 		ti.restart()
-		require.Equal(t, want, ti.read("a", byName("x")), name)
+		require.Equal(t, want, ti.read("a", byName("x")), c.name)
 		require.NoError(t, ti.Close())
 	}
 	ti.restoreDir(intact)
 	ti.start()
 }
 
-// A flipped byte anywhere in the head's files loses at most one request, and is reported.
+// A flipped byte anywhere in the WAL or a checkpoint loses at most one request, and is reported.
 func TestFlippedBytes(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
@@ -135,16 +144,15 @@ func TestFlippedBytes(t *testing.T) {
 		if i >= 100 {
 			write(0, 3, at-15*time.Minute+time.Second) // Out of order.
 		}
+		if i == 120 {
+			ti.checkpoint()
+		}
 	}
-	ti.head("a").db.ForceHeadMMap()
 	want := ti.read("a", byName("x"))
 	ti.kill()
-	intact := t.TempDir()
-	require.NoError(t, os.CopyFS(intact, os.DirFS(ti.cfg.Dir)))
+	intact := ti.copyDir()
 	rng := rand.New(rand.NewPCG(6, 15))
-	files := []string{
-		firstSegment, firstSegment, "wbl/00000000", "chunks_head/000001", walrepair.SeriesBackupDir + "/00000001",
-	}
+	files := slices.Concat(ti.headFiles("*/0*"), ti.headFiles("*.checkpoint*"), ti.headFiles("*.committed"))
 	for n := range scale(5, 40) {
 		ti.restoreDir(intact)
 		file := files[n%len(files)]
@@ -164,8 +172,7 @@ func TestFlippedBytes(t *testing.T) {
 			}
 		}
 		require.LessOrEqual(t, len(lost), 1, "byte %d of %s: more than one request lost", location, file)
-		torn := testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(string(walrepair.TornTail))) > 0
-		if len(lost) > 0 && !torn {
+		if len(lost) > 0 {
 			require.NotEmpty(t, ti.lostRanges(0, time.Hour), "byte %d of %s", location, file)
 		}
 		require.Empty(t, ti.lostRanges(-10*time.Hour, -9*time.Hour))
@@ -175,26 +182,19 @@ func TestFlippedBytes(t *testing.T) {
 	ti.start()
 }
 
-// A missing series backup is recreated, and old segments are dropped by the periodic rewrite.
-func TestSeriesBackupRewrite(t *testing.T) {
+// A missing copy of the series records is replaced by the next checkpoint.
+func TestSeriesRecordsRegainTheirCopy(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.writeHour()
-	require.NoError(t, ti.Close())
-	dir := filepath.Join(ti.cfg.Dir, "a", walrepair.SeriesBackupDir)
-	require.NoError(t, os.RemoveAll(dir))
-	ti.start()
 	want := ti.read("a", byName("x"))
-	first, err := filepath.Glob(filepath.Join(dir, "*"))
-	require.NoError(t, err)
-	ti.clock.advance(5 * time.Hour)
-	ti.cfg.IdleTimeout = 0
-	ti.head("a").maybeRewriteSeriesBackup()
-	second, err := filepath.Glob(filepath.Join(dir, "*"))
-	require.NoError(t, err)
-	require.NotContains(t, second, first[0])
+	require.NoError(t, ti.Close())
+	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a", ti.headFiles("*.series")[0])))
+	ti.start()
+	ti.clock.advance(time.Hour)
+	ti.runMaintenance(t.Context())
 	ti.kill()
-	ti.corrupt(firstSegment, func(b []byte) { b[20] ^= 1 })
+	ti.corrupt(ti.headFiles("*.checkpoint")[0], func(b []byte) { b[20] ^= 1 })
 	ti.start()
 	require.Equal(t, want, ti.read("a", byName("x")))
 }
@@ -204,7 +204,7 @@ func TestQuarantinedBlockIsReported(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1), sampleAt(time.Hour, 1)))
-	require.NoError(t, ti.head("a").compactor.compactHead(t.Context()))
+	require.NoError(t, ti.head("a").cutAll(t.Context()))
 	ti.append("a", new(batch).floats(metric("x"), series.Sample{T: at(2*time.Hour + time.Minute), V: 1}))
 	require.NoError(t, ti.Close())
 	blocks := blockDirs(filepath.Join(ti.cfg.Dir, "a"))
@@ -213,4 +213,41 @@ func TestQuarantinedBlockIsReported(t *testing.T) {
 	ti.start()
 	require.NotEmpty(t, ti.lostRanges(0, time.Hour))
 	require.Empty(t, ti.lostRanges(2*time.Hour+time.Second, 3*time.Hour))
+}
+
+func TestHeadWithoutCheckpointIsQuarantined(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		name   string
+		damage func(path string) error
+	}{
+		{"deleted", os.Remove},
+		{"truncated", func(path string) error { return os.Truncate(path, 10) }},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+			ti.emptyHead()
+			ti.pauseWork("a")
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(-day, 2), sampleAt(present, 2)))
+			require.NoError(t, ti.Close())
+			dir := filepath.Join(ti.cfg.Dir, "a")
+			for _, file := range ti.headFiles("*.checkpoint*") {
+				require.NoError(t, c.damage(filepath.Join(dir, file)))
+			}
+			ti.lossErr = errors.New("bucket is down")
+			ti.start()
+			require.NoDirExists(t, filepath.Join(dir, quarantineDir), "the loss has not been reported")
+
+			ti.lossErr = nil
+			ti.runMaintenance(t.Context())
+			require.NotEmpty(t, ti.lostRanges(-day, -day))
+			require.NotEmpty(t, ti.lostRanges(present, present))
+			require.DirExists(t, filepath.Join(dir, quarantineDir, head.Dir))
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 3)))
+			ti.restart()
+			require.Equal(t, []string{"0:1", "3600:3"}, ti.readSeries("a", "x"))
+			require.Empty(t, ti.lostRanges(-day, day))
+		})
+	}
 }

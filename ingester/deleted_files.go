@@ -39,23 +39,19 @@ func (i *Ingester) checkLock() error {
 	return nil
 }
 
-// checkFiles reports data loss and fails the ingester if one of the head's directories is gone. TSDB panics if it
-// cannot write head chunks, so it must not be compacted or closed after an error.
+// checkFiles reports data loss and fails the ingester if the head's WAL is gone.
 func (h *tenantHead) checkFiles() error {
-	for _, name := range headFiles() {
-		if _, err := os.Stat(filepath.Join(h.dir, name)); !errors.Is(err, fs.ErrNotExist) {
-			continue
-		}
-		err := series.Errorf(series.Unavailable, "directory %s of tenant %s was deleted", name, h.name)
-		h.failWrites(err)
-		// Blocks may have been deleted too.
-		lost := series.LostRange{From: h.oldestLocalOnly(), To: max(h.ing.now().UnixMilli(), h.db.Head().MaxTime())}
-		if lost.From <= lost.To {
-			err = errors.Join(err, h.ing.opts.OnDataLoss(lost))
-		}
-		return h.ing.fail(err)
+	if !h.db.FilesDeleted() {
+		return nil
 	}
-	return nil
+	h.filesDeleted.Store(true) // First, so that no later sample is acknowledged.
+	err := h.writeErr()
+	// Blocks may have been deleted too.
+	lost := series.LostRange{From: h.oldestLocalOnly(), To: max(h.ing.now().UnixMilli(), h.newest())}
+	if lost.From <= lost.To {
+		err = errors.Join(err, h.ing.opts.OnDataLoss(lost))
+	}
+	return h.ing.fail(err)
 }
 
 // checkFiles fails the ingester if a file that it uses was deleted.

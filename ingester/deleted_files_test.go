@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -18,17 +19,17 @@ func TestDirectoryDeletedWhileRunning(t *testing.T) {
 	notice := map[string]func(*testIngester){
 		"monitor":    func(ti *testIngester) { ti.checkFiles() },
 		"compaction": func(ti *testIngester) { require.Error(ti.t, ti.Flush(t.Context())) },
-		"reopening":  func(ti *testIngester) { require.Error(ti.t, ti.tenants["a"].reopen()) },
+		"checkpoint": func(ti *testIngester) { require.Error(ti.t, ti.head("a").checkpoint(t.Context())) },
 		"shutdown":   nil,
 	}
 	// The paths are relative to the storage directory, and "a" is the tenant.
 	for deleted, noticedBy := range map[string]string{
-		".": "monitor", "a": "shutdown", "a/wal": "reopening", "a/wbl": "monitor", "a/" + headChunksDir: "compaction",
+		".": "monitor", "a": "shutdown", "a/head": "compaction",
+		"a/head/00000001.wal": "checkpoint",
 	} {
 		t.Run(deleted, func(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
-			db := ti.head("a").db
 			// The removal fails if the ingester creates a file at the same time.
 			remove := func() bool { return os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)) == nil }
 			require.Eventually(t, remove, time.Minute, time.Millisecond)
@@ -42,7 +43,6 @@ func TestDirectoryDeletedWhileRunning(t *testing.T) {
 			}
 			require.ErrorContains(t, ti.Close(), "was deleted")
 			require.Positive(t, ti.lossReports.Load())
-			_ = db.Close() // The ingester leaves that to the exit of the process.
 
 			ti.start()
 			require.Equal(t, 1, ti.append("a", new(batch).floats(metric("x"), sampleAt(2*time.Hour, 1))).Samples)
@@ -58,7 +58,7 @@ func TestLockFileDeletedWhileRunning(t *testing.T) {
 	lock := filepath.Join(ti.cfg.Dir, lockFile)
 	require.NoError(t, os.Remove(lock))
 	require.NoError(t, os.WriteFile(lock, nil, 0o666)) // As another process would.
-	require.ErrorContains(t, ti.tenants["a"].discard(t.Context(), headFiles()), "lock file")
+	require.ErrorContains(t, ti.tenants["a"].discard(t.Context(), []string{head.Dir}), "lock file")
 	require.ErrorContains(t, ti.Admit(), "lock file")
 	require.EqualValues(t, 1, ti.shutdowns.Load())
 	require.ErrorContains(t, ti.Close(), "lock file")

@@ -101,7 +101,7 @@ func (t *tenantDB) reportNextGeneration(v *catalog.Version) error {
 	if h == nil {
 		return nil
 	}
-	lost := series.LostRange{To: h.db.Head().MaxTime()}
+	lost := series.LostRange{To: h.newest()}
 	h.release()
 	op, _ := v.Find(v.Generation().String())
 	lost.From = op.Time.UnixMilli()

@@ -2,14 +2,14 @@ package ingester
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
-	"strconv"
+	"slices"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -17,7 +17,7 @@ import (
 )
 
 // When the disk is really full, not just below MinFreeDisk, a WAL write is torn. The tenant must reject writes until it
-// is reopened, keep serving reads, and retain every acknowledged sample across a restart. The values vary so that the
+// has a new WAL, keep serving reads, and retain every acknowledged sample across a restart. The values vary so that the
 // WAL does not compress away.
 func TestWALWriteFailure(t *testing.T) {
 	t.Parallel()
@@ -26,7 +26,10 @@ func TestWALWriteFailure(t *testing.T) {
 		t.Skipf("mounting a tmpfs requires root: %v", err)
 	}
 	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
-	ti := newTestIngester(t, func(c *Config) { c.Dir = filepath.Join(dir, "ingester") })
+	ti := newTestIngester(t, func(c *Config) {
+		c.Dir = filepath.Join(dir, "ingester")
+		c.MaintenanceInterval = 10 * time.Millisecond
+	})
 
 	acknowledged := map[string]int{}
 	write := func(round int) error {
@@ -34,7 +37,7 @@ func TestWALWriteFailure(t *testing.T) {
 		for s := range 2000 {
 			b.floats(metric("m", "s", fmt.Sprint(s), "epoch", epoch), sampleAt(offset, float64(round*s)*1.1))
 		}
-		for s := range 20 { // Out-of-order samples, which go to the WBL.
+		for s := range 20 { // Out-of-order samples.
 			ls := metric("m", "s", fmt.Sprint(s), "ooo", epoch)
 			b.floats(ls, sampleAt(-30*time.Minute-offset, float64(round*s)*1.1))
 		}
@@ -74,7 +77,7 @@ func TestWALWriteFailure(t *testing.T) {
 	check()
 
 	require.NoError(t, unix.Mount("tmpfs", dir, "tmpfs", unix.MS_REMOUNT, "size=200m"))
-	ti.runMaintenance(context.Background())
+	require.Eventually(t, func() bool { return ti.head("a").writeErr() == nil }, time.Minute, time.Millisecond)
 	for range scale(5, 60) {
 		round++
 		require.NoError(t, write(round))
@@ -84,45 +87,72 @@ func TestWALWriteFailure(t *testing.T) {
 	check()
 }
 
-// TSDB does not return the error of a write to the WBL, so the ingester must notice it in another way.
-func TestWBLWriteFailure(t *testing.T) {
-	ti := newTestIngester(t, nil)
-	x := metric("x")
-	ti.append("a", new(batch).floats(x, sampleAt(time.Hour, 1)))
-	ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
-	undo := ti.makeUnwritable(filepath.Join(ti.cfg.Dir, "a", "wbl", "00000000"))
-
-	late := new(batch).floats(x, sampleAt(time.Minute, 2))
-	_, err := ti.tryAppend("a", late)
-	require.ErrorContains(t, err, "WBL")
-	require.Equal(t, series.Unavailable, series.KindOf(err))
-	_, err = ti.tryAppend("a", late)
-	require.Error(t, err, "the sample is only in memory, so a resend must not be acknowledged as a duplicate")
-
-	undo() // TSDB leaks the goroutine of a log that it cannot flush on close.
-	ti.runMaintenance(t.Context())
-	require.Equal(t, 1, ti.append("a", late).Samples)
-	ti.kill()
-	ti.start()
-	require.Equal(t, []string{"0:1", "60:2", "3600:1"}, ti.readSeries("a", "x"))
+// fillDisk fails the given file operations of all heads.
+func (ti *testIngester) fillDisk(operations ...string) (free func()) {
+	return ti.onFileOperation(func(op, _ string) error {
+		if slices.Contains(operations, op) {
+			return syscall.ENOSPC
+		}
+		return nil
+	})
 }
 
-// makeUnwritable makes writes to an open file fail, by replacing its descriptor with a read-only one.
-func (ti *testIngester) makeUnwritable(path string) (undo func()) {
-	descriptors, _ := filepath.Glob("/proc/self/fd/*")
-	for _, link := range descriptors {
-		if target, _ := os.Readlink(link); target == path {
-			fd, err := strconv.Atoi(filepath.Base(link))
-			require.NoError(ti.t, err)
-			readOnly, err := os.Open(path)
-			require.NoError(ti.t, err)
-			defer readOnly.Close()
-			original, err := unix.Dup(fd)
-			require.NoError(ti.t, err)
-			require.NoError(ti.t, unix.Dup2(int(readOnly.Fd()), fd))
-			return func() { require.NoError(ti.t, errors.Join(unix.Dup2(original, fd), unix.Close(original))) }
-		}
+// waitForRetry waits until a checkpoint or cut has failed twice.
+func (ti *testIngester) waitForRetry(operation string) {
+	ti.t.Helper()
+	failures := ti.metrics.headFailures.WithLabelValues(operation)
+	require.Eventually(ti.t, func() bool { return testutil.ToFloat64(failures) >= 2 }, time.Minute, time.Millisecond)
+}
+
+func TestWALRecoversFromFullDisk(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, func(c *Config) { c.MaintenanceInterval = 10 * time.Millisecond })
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
+	free := ti.fillDisk("log", "write")
+
+	b := new(batch).floats(metric("x"), sampleAt(time.Minute, 2)).floats(metric("new"), sampleAt(time.Hour, 3))
+	for range 2 { // The samples are only in memory, so a resend must not be acknowledged as a duplicate.
+		_, err := ti.tryAppend("a", b)
+		require.ErrorIs(t, err, syscall.ENOSPC)
+		require.Equal(t, series.Unavailable, series.KindOf(err))
+		ti.waitForRetry("checkpoint")
 	}
-	ti.t.Skip("requires /proc/self/fd")
-	return nil
+	require.Contains(t, ti.readSeries("a", "x"), "3600:1")
+
+	free()
+	require.Eventually(t, func() bool { return ti.head("a").writeErr() == nil }, time.Minute, time.Millisecond)
+	require.Equal(t, 2, ti.append("a", b).Samples)
+	ti.kill()
+	ti.start()
+	require.Equal(t, []string{"60:2", "3600:1"}, ti.readSeries("a", "x"))
+	require.Equal(t, []string{"3600:3"}, ti.readSeries("a", "new"))
+	require.Zero(t, ti.lossReports.Load())
+}
+
+func TestBackgroundWorkRecoversFromFullDisk(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		work, failing string
+		newest        time.Duration
+		done          func(*testIngester) bool
+	}{
+		{"checkpoint", "create", time.Hour, func(ti *testIngester) bool { return ti.head("a").db.FilesBefore(at(day)) > 0 }},
+		{"cut", "write block", present, func(ti *testIngester) bool { return ti.Uploads() > 0 }},
+	} {
+		t.Run(c.work, func(t *testing.T) {
+			ti := newTestIngester(t, func(c *Config) { c.MaintenanceInterval = 10 * time.Millisecond })
+			free := ti.fillDisk(c.failing)
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1), sampleAt(c.newest, 2)))
+			ti.clock.advance(time.Hour)
+			ti.waitForRetry(c.work)
+			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Second, 3)))
+			require.False(t, c.done(ti))
+
+			free()
+			require.Eventually(t, func() bool { return c.done(ti) }, time.Minute, time.Millisecond)
+			ti.killAndCompare()
+			require.Len(t, ti.readSeries("a", "x"), 3)
+			require.Zero(t, ti.lossReports.Load())
+		})
+	}
 }

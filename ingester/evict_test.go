@@ -3,12 +3,10 @@ package ingester
 import (
 	"context"
 	"fmt"
-	"sync"
-	"sync/atomic"
+	"math"
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/scan/scantest"
@@ -18,7 +16,7 @@ import (
 
 // newWithStaleSeries returns an ingester with 20 stale series and one named "active", whose last sample is at 19s. Its
 // memory limit is 1000 bytes, so setHeap(790, 801) makes memory full (over 80% used), and setHeap(0, 0) frees it. Full
-// memory triggers eviction, which moves stale series from the head to a block.
+// memory triggers eviction, which cuts the head and removes the stale series.
 func newWithStaleSeries(t *testing.T, change func(*Config)) *testIngester {
 	ti := newTestIngester(t, func(c *Config) {
 		c.MemoryLimit = 1000
@@ -43,7 +41,7 @@ func (ti *testIngester) appendStaleSeries(tenant string) {
 func staleName(i int) string { return fmt.Sprintf("series_%02d", i) }
 
 func (ti *testIngester) headSeries() (n uint64) {
-	ti.forEachOpen(func(h *tenantHead) { n += h.db.Head().NumSeries() })
+	ti.forEachOpen(func(h *tenantHead) { n += h.db.NumSeries() })
 	return n
 }
 
@@ -116,8 +114,7 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 	require.Equal(t, []string{"0:1", "1:stale", "2:1", "3:stale"}, ti.readSeries("a", staleName(3)))
 }
 
-// After an eviction, a lagging series that stayed in the head is still in order, and its samples are not checked
-// against blocks.
+// After an eviction, a lagging series that stayed in the head is still in order.
 func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, func(c *Config) { c.OutOfOrderTimeWindow = 5 * time.Second })
@@ -127,14 +124,10 @@ func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
 	require.EqualValues(t, 2, ti.headSeries())
-	tenant := ti.head("a")
-	require.False(t, tenant.eviction.maybeEvicted(storage.SeriesRef(lagging.Entries[0].Ref.ID), at(3*time.Second)))
 	lagging.Samples[0] = sampleAt(3*time.Second, 2)
 	require.Equal(t, 1, ti.append("a", lagging).Samples, "16s behind the head, but in order")
 	fresh := new(batch).floats(metric("fresh"), sampleAt(3*time.Second, 2))
 	require.Equal(t, 1, ti.append("a", fresh).Samples)
-	freshRef := storage.SeriesRef(fresh.Entries[0].Ref.ID)
-	require.True(t, tenant.eviction.maybeEvicted(freshRef, at(4*time.Second)), "a new series may have been evicted")
 	fresh.Samples[0] = sampleAt(4*time.Second, 2)
 	require.Equal(t, 1, ti.append("a", fresh).Samples, "checked against blocks, and in order")
 	ti.restart()
@@ -147,7 +140,7 @@ func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	tenant := ti.head("a")
-	for i := range 20 { // Out-of-order samples pin the series.
+	for i := range 20 {
 		ti.append("a", new(batch).floats(metric(staleName(i)), sampleAt(-time.Minute, 1)))
 	}
 	x := metric("with_exemplar")
@@ -157,12 +150,10 @@ func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Second, staleNaN)))
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
-	require.EqualValues(t, 1, ti.headSeries(), "out-of-order samples are compacted first")
-	maxTime, blocks := tenant.eviction.maxTime.Load(), len(tenant.db.Blocks())
-	require.Equal(t, at(19*time.Second), maxTime)
+	require.EqualValues(t, 1, ti.headSeries())
+	blocks := len(tenant.db.Blocks())
 	ti.append("a", new(batch).floats(metric("active"), sampleAt(time.Minute, 1)))
 	ti.runEviction(t.Context())
-	require.Equal(t, maxTime, tenant.eviction.maxTime.Load())
 	require.Len(t, tenant.db.Blocks(), blocks)
 	require.Equal(t, []string{"-60:1", "0:1", "1:stale"}, ti.readSeries("a", staleName(4)))
 }
@@ -178,8 +169,7 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 	ti.setHeap(790, 801)
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
-	for _, lastRef := range []uint64{ti.head("a").eviction.lastRefAtEviction.Load(), 0} {
-		ti.head("a").eviction.lastRefAtEviction.Store(lastRef) // 0 simulates an eviction in progress.
+	for range 2 { // The second time, the series exists under another ID.
 		b := new(batch).
 			floats(x, sampleAt(5*time.Second, 1)).
 			floats(x, sampleAt(4*time.Second, 7), sampleAt(5*time.Second, 2))
@@ -191,116 +181,76 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 	}
 }
 
-// Out-of-order samples are not blocked by an eviction that is waiting for a query.
-func TestOOOAppendDuringEviction(t *testing.T) {
+// An eviction holds up no write, and loses none: late samples, new series, and series that it is about to remove.
+func TestAppendDuringEviction(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
-	q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
+	cut := ti.stallCut()
+	ti.setHeap(790, 801)
+	<-cut.reached
+	ti.setHeap(0, 0)
+	res := ti.append("a", new(batch).
+		floats(metric("active"), sampleAt(500*time.Millisecond, 1)).
+		floats(metric("new"), sampleAt(0, 2)).
+		floats(metric(staleName(0)), sampleAt(-time.Second, 3)).
+		floats(metric(staleName(1)), sampleAt(time.Minute, 4)))
+	require.Equal(t, 4, res.Samples)
+	want := ti.read("a")
+	cut.resume()
+	ti.runEviction(t.Context()) // Waits for the one in the background.
+	require.EqualValues(t, 4, ti.headSeries())
+	require.Equal(t, want, ti.read("a"))
+	ti.killAndCompare()
+}
+
+// An open query holds up nothing, and still reads what was in a block, a chunk file and memory when it began.
+func TestQueryOutlivesItsData(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
+	ti.writeEveryKind(0)
+	ti.emptyHead()
+	ti.writeEveryKind(10 * time.Minute)
+	ti.checkpoint()
+	ti.writeEveryKind(20 * time.Minute)
+	want := ti.read("a")
+	held, err := ti.Scan(t.Context(), scantest.Request("a", math.MinInt64, math.MaxInt64))
 	require.NoError(t, err)
-	ti.setHeap(790, 801)
-	done := make(chan struct{})
-	go func() { defer close(done); ti.runEviction(t.Context()) }()
-	tenant := ti.head("a")
-	removing := func() bool { return tenant.eviction.removingSince.Load() != 0 }
-	require.Eventually(t, removing, time.Minute, time.Millisecond)
-	tenant.readerGate.close() // Simulate an eviction that blocks readers for a long time.
-	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("active"), sampleAt(500*time.Millisecond, 1))).Samples)
-	q.Close()
-	<-done
-}
+	defer held.Close()
 
-// A block written by an eviction extends to a block boundary. After a restart, eviction.maxTime must still be the
-// newest sample's time, or every append up to that boundary would be checked against blocks.
-func TestEvictionMaxTimeAfterRestart(t *testing.T) {
-	t.Parallel()
-	ti := newWithStaleSeries(t, nil)
-	ti.setHeap(790, 801)
-	ti.runEviction(t.Context())
-	require.Equal(t, at(19*time.Second), ti.head("a").eviction.maxTime.Load())
+	require.NoError(t, ti.head("a").evictInactive(t.Context()))
+	require.EqualValues(t, 3, ti.headSeries())
+	ti.runMaintenance(t.Context())
+	ti.clock.advance(ti.cfg.VisibleAfter)
+	ti.runMaintenance(t.Context())
+	require.Empty(t, ti.read("a"))
+	require.Empty(t, blockDirs(ti.head("a").dir))
 	ti.restart()
-	require.Equal(t, at(19*time.Second), ti.head("a").eviction.maxTime.Load())
+	require.Equal(t, want, ti.selectAll(heldSource{selection: held}, "a"))
 }
 
-// Continuously overlapping queries do not starve an eviction.
-func TestEvictionWithOverlappingQueries(t *testing.T) {
-	t.Parallel()
-	ti := newWithStaleSeries(t, nil)
-	var stop atomic.Bool
-	var readers sync.WaitGroup
-	for i := range 8 {
-		readers.Go(func() {
-			time.Sleep(time.Duration(i) * 50 * time.Millisecond)
-			for !stop.Load() {
-				q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
-				if err == nil {
-					time.Sleep(400 * time.Millisecond)
-					q.Close()
-				}
-				if err != nil {
-					t.Error(err)
-					return
-				}
-			}
-		})
-	}
-	time.Sleep(500 * time.Millisecond)
-	ti.setHeap(790, 801)
-	done := make(chan struct{})
-	go func() { defer close(done); ti.runEviction(t.Context()) }()
-	select {
-	case <-done:
-	case <-time.After(time.Minute):
-		t.Error("eviction did not finish")
-	}
-	stop.Store(true)
-	readers.Wait()
-	require.EqualValues(t, 1, ti.headSeries())
+// heldSource answers a scan with a selection that is already open.
+type heldSource struct {
+	source.Source
+	selection source.Selection
 }
 
-// A stuck query blocks only its own tenant's eviction.
+func (s heldSource) Scan(context.Context, source.Request) (source.Selection, error) {
+	return s.selection, nil
+}
+
+// A stuck cut blocks only its own tenant's eviction.
 func TestEvictionIsIndependentPerTenant(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	ti.appendStaleSeries("b")
-	q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
-	require.NoError(t, err)
+	cut := ti.stallCut()
 	ti.setHeap(790, 801)
 	done := make(chan struct{})
 	go func() { defer close(done); ti.runEviction(t.Context()) }()
 	require.Eventually(t, func() bool { return ti.headSeries() == 21+1 }, time.Minute, 10*time.Millisecond)
-	q.Close()
+	cut.resume()
 	<-done
 	require.EqualValues(t, 2, ti.headSeries())
-}
-
-// No series may be created while evicted ones are being removed, because WAL replay could delete the new series.
-func TestNoSeriesCreatedDuringEviction(t *testing.T) {
-	t.Parallel()
-	ti := newWithStaleSeries(t, nil)
-	later := 2*time.Hour + time.Minute // The head's last block range has no stale series.
-	ti.append("a", new(batch).floats(metric("active"), sampleAt(later, 1)))
-	q, err := ti.holdOpen(t.Context(), at(0), at(time.Hour))
-	require.NoError(t, err)
-	ti.setHeap(790, 801)
-	done := make(chan struct{})
-	go func() { defer close(done); ti.runEviction(t.Context()) }()
-	tenant := ti.head("a")
-	removing := func() bool { return tenant.eviction.removingSince.Load() != 0 }
-	require.Eventually(t, removing, time.Minute, time.Millisecond)
-	ti.setHeap(0, 0)
-	var b *batch
-	tries := 0
-	require.Eventually(t, func() bool { // Until the last of several blocks has been written.
-		tries++
-		tenant.eviction.writtenAt.Store(new(time.Time)) // Skip the wait for the eviction.
-		b = new(batch).floats(metric(fmt.Sprint("new", tries)), sampleAt(later, 1))
-		res, err := ti.tryAppend("a", b)
-		return err == nil && res.Shed == 1
-	}, time.Minute, time.Millisecond)
-	q.Close()
-	<-done
-	res := ti.append("a", b)
-	require.Equal(t, 1, res.Samples, "%+v", res)
 }
 
 // holdOpen starts a query of tenant a. It selects nothing, so that it takes none of the tests' little memory.

@@ -24,24 +24,24 @@ import (
 // exemplarsDir holds the log of an exemplarStore.
 const exemplarsDir = "exemplars"
 
+// anyAge is an out-of-order window, in ms, that is long enough never to apply.
+const anyAge = 1 << 50
+
 // exemplarStore holds a tenant's latest exemplars in a circular buffer, and in a log that restores it after a restart.
 // It is safe for concurrent use.
-//
-// TSDB's own buffer is not used, because each head compaction rewrites its labels in place without excluding readers.
-// It would also keep evicted series in the head for the sake of their exemplars.
 type exemplarStore struct {
 	capacity int
 	log      *wlog.WL
 
 	mu sync.Mutex // Guards the fields below.
 	// buffer is nil until the first exemplar. Most tenants never send one, and the buffer is allocated in full.
-	buffer tsdb.ExemplarStorage
-	// builder has a symbol table of its own. Trace IDs never repeat, so they would fill that of the series.
+	buffer  tsdb.ExemplarStorage
 	builder labels.ScratchBuilder
 	// added counts the exemplars that the symbol table and the log may hold. rewrite keeps it near twice the capacity.
 	added int
 	// INVARIANT: Each exemplar in buffer is in log or in pending.
 	pending encoding.Encbuf
+	failed  bool // The log may end in an incomplete record, after which nothing could be read.
 }
 
 // openExemplarStore restores the exemplars in dir, except those before mint (Unix ms).
@@ -83,7 +83,7 @@ func (s *exemplarStore) add(ls series.LabelBytes, x series.Exemplar) error {
 func (s *exemplarStore) insert(ls series.LabelBytes, x series.Exemplar) (err error) {
 	if s.buffer == nil {
 		s.builder = labels.NewScratchBuilder(0)
-		s.buffer, err = tsdb.NewCircularExemplarStorage(int64(s.capacity), tsdb.NewExemplarMetrics(nil), tsdbOOOWindow)
+		s.buffer, err = tsdb.NewCircularExemplarStorage(int64(s.capacity), tsdb.NewExemplarMetrics(nil), anyAge)
 		if err != nil {
 			return err
 		}
@@ -115,10 +115,13 @@ func (s *exemplarStore) replay(rec []byte, mint int64) {
 func (s *exemplarStore) commit() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.added > 2*s.capacity {
-		return s.rewrite()
+	write := s.logPending
+	if s.failed || s.added > 2*s.capacity {
+		write = s.rewrite
 	}
-	return s.logPending()
+	err := write()
+	s.failed = err != nil
+	return err
 }
 
 func (s *exemplarStore) logPending() error {
@@ -202,7 +205,7 @@ func (a *batchAppender) appendExemplar(ls series.LabelBytes, x series.Exemplar) 
 	switch {
 	case cfg.MaxExemplars == 0:
 		return series.ReasonExemplarsDisabled, errors.New("exemplar storage is disabled")
-	case a.ref == 0 || ls == nil:
+	case a.series == nil:
 		return series.ReasonExemplarNoSeries, errors.New("series has no samples")
 	case x.T == 0:
 		return series.ReasonExemplarInvalid, errors.New("missing timestamp")

@@ -7,15 +7,13 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/tsdb"
-
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
 
 // In a cluster, the series limit applies to a tenant's series on all ingesters. Series are hashed into
 // slots, and each ingester enforces the share of the limit that corresponds to the slots that it owns. When a slot
-// moves to another ingester, its series stay in the old owner's head until it is compacted, but only the new owner
+// moves to another ingester, its series stay in the old owner's head until they are cut, but only the new owner
 // counts them.
 
 // slotCounts holds the number of series in a tenant's head, by slot.
@@ -24,23 +22,23 @@ type slotCounts [slots.Count]atomic.Int32
 // countOwned returns how many of n series in the head are in the owned slots. The counts by slot include inactive
 // series, but the share of those is similar in all slots, because a series usually falls into the same slot as the one
 // it replaces.
-func (l *limiter) countOwned(head *tsdb.Head, n uint64, owned slots.Set) float64 {
+func (l *limiter) countOwned(n uint64, owned slots.Set) float64 {
 	var inOwned uint64
 	for slot := range owned.Slots() {
 		inOwned += uint64(l.seriesBySlot[slot].Load())
 	}
-	return float64(inOwned*n) / float64(max(1, head.NumSeries()))
+	return float64(inOwned*n) / float64(max(1, l.head.NumSeries()))
 }
 
 // reachesShare reports whether n of the series in the head reach this ingester's share of limit.
-func (l *limiter) reachesShare(head *tsdb.Head, n uint64, limit float64) bool {
+func (l *limiter) reachesShare(n uint64, limit float64) bool {
 	if l.seriesBySlot == nil {
 		return float64(n) >= limit
 	}
 	owned := l.ing.opts.OwnedSlots()
 	share := limit * float64(owned.Len()) / slots.Count
 	// This runs for every new series, so the slots are only added up if all n series would reach the share.
-	return share > 0 && float64(n) >= share && l.countOwned(head, n, owned) >= share
+	return share > 0 && float64(n) >= share && l.countOwned(n, owned) >= share
 }
 
 // handoverLimitFactor multiplies the series limit for slots that recently moved to this ingester.
@@ -49,7 +47,7 @@ const handoverLimitFactor = 2
 // limitApplies reports whether a new series must be rejected, given that the tenant is at its limit. A series in a slot
 // that recently moved here may already exist in the cluster, so it gets a higher limit. Lowering the limit ends that
 // exception, since the operator then wants new series to stop.
-func (l *limiter) limitApplies(ls labels.Labels, limitErr *seriesLimitError) bool {
+func (l *limiter) limitApplies(ls series.LabelBytes, limitErr *seriesLimitError) bool {
 	if l.seriesBySlot == nil {
 		return true
 	}
@@ -62,9 +60,8 @@ func (l *limiter) limitApplies(ls labels.Labels, limitErr *seriesLimitError) boo
 	i.ownership.update(owned, i.opts.PeerSlots, i.now())
 	gained := i.ownership.gainedAt(slot)
 	if gained >= l.limitLoweredAt.Load() && i.now().UnixMilli()-gained < i.cfg.SeriesLimitGracePeriod.Milliseconds() {
-		head := l.head.Load()
-		active, _ := l.activeSeries(head)
-		return l.reachesShare(head, active, handoverLimitFactor*float64(limitErr.limit))
+		active, _ := l.activeSeries()
+		return l.reachesShare(active, handoverLimitFactor*float64(limitErr.limit))
 	}
 	return true
 }
@@ -80,12 +77,11 @@ func (l *limiter) observeLimit(now time.Time) {
 // ownedSeries returns the active series in the slots that this ingester owns, divided by the replication factor, so
 // that the sum over all ingesters is the tenant's total.
 func (l *limiter) ownedSeries() float64 {
-	head := l.head.Load()
-	active, _ := l.activeSeries(head)
+	active, _ := l.activeSeries()
 	if l.seriesBySlot == nil {
 		return float64(active)
 	}
-	return l.countOwned(head, active, l.ing.opts.OwnedSlots()) / float64(max(1, l.ing.opts.ReplicationFactor))
+	return l.countOwned(active, l.ing.opts.OwnedSlots()) / float64(max(1, l.ing.opts.ReplicationFactor))
 }
 
 // ownershipTracker tracks the slots that recently moved to this ingester. Their series look new here, but may already

@@ -85,7 +85,9 @@ func (f *testCluster) resize(n int) {
 
 func (f *testCluster) start(name, dir string) {
 	cfg := DefaultConfig()
-	cfg.Dir, cfg.MaintenanceInterval, cfg.HeadStripes, cfg.Limits = dir, time.Hour, 64, maxSeries(f.limit)
+	cfg.Dir = dir
+	cfg.MaintenanceInterval = time.Hour
+	cfg.Limits = maxSeries(f.limit)
 	i, err := New(cfg, Options{
 		Catalog: catalog.New(objstore.NewInMemBucket()), Logger: slog.New(slog.DiscardHandler),
 		Registerer: prometheus.NewRegistry(),
@@ -262,7 +264,7 @@ func TestSlotCounts(t *testing.T) {
 	}
 	check := func(ti *testIngester, series int) {
 		t.Helper()
-		require.EqualValues(t, series, ti.head("a").db.Head().NumSeries())
+		require.EqualValues(t, series, ti.head("a").db.NumSeries())
 		require.Equal(t, series, counted(ti))
 	}
 	ti := f.ingesters["ingester-0"]
@@ -282,11 +284,11 @@ func TestSlotCounts(t *testing.T) {
 		b.floats(metric("m", "pod", pod), sampleAt(2*time.Second, staleNaN))
 	}
 	ti.append("a", b)
-	require.NoError(t, ti.head("a").compactor.evictInactive(t.Context()))
+	require.NoError(t, ti.head("a").evictInactive(t.Context()))
 	check(ti, 400)
 
 	t.Log("head compaction")
-	require.NoError(t, ti.Flush(t.Context()))
+	ti.emptyHead()
 	check(ti, 0)
 	f.write(10, pods(0, 5)...)
 	check(ti, 5)

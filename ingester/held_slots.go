@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
@@ -132,10 +133,10 @@ func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
 		return series.Errorf(series.Unavailable, "tenant %s is not open", t.name)
 	}
 	defer h.release()
-	h.gate.wait() // In-flight appends may have added their slots only to the old set.
+	h.db.WaitForAppenders() // In-flight appends may have added their slots only to the old set.
 	// Scan the head first. Samples are in a block before they leave the head, so none are missed.
-	if err := t.addSlots(h.db.Head(), add); err != nil {
-		return fmt.Errorf("read head of tenant %s: %w", t.name, err)
+	for s := range h.db.AllSeries() {
+		add(t.slotOfSeries(s))
 	}
 	return t.shipper.addBlockSlots(h.db.Blocks(), add)
 }
@@ -173,12 +174,20 @@ func (s *shipper) addBlockSlots(blocks []*tsdb.Block, add func(slots.Slot)) erro
 
 func (t *tenantEnv) addSlots(src bucket.IndexSource, add func(slots.Slot)) error {
 	return bucket.EachSeries(t.ing.ctx, src, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
-		add(t.slotOf(ls))
+		add(t.ing.held.keys.SlotForLabels(t.name, ls))
 		return nil
 	})
 }
 
 // slotOf returns the slot of a series. It requires Options.SlotKeys.
-func (t *tenantEnv) slotOf(ls labels.Labels) slots.Slot {
-	return t.ing.held.keys.SlotForLabels(t.name, ls)
+func (t *tenantEnv) slotOf(ls series.LabelBytes) slots.Slot { return t.ing.held.keys.Slot(t.name, ls) }
+
+var labelBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// slotOfSeries is slotOf for a series in the head.
+func (t *tenantEnv) slotOfSeries(s *head.Series) slots.Slot {
+	buf := labelBuffers.Get().(*[]byte)
+	defer labelBuffers.Put(buf)
+	*buf = s.Name().AppendLabelBytes((*buf)[:0])
+	return t.slotOf(*buf)
 }

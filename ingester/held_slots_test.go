@@ -45,8 +45,8 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	ti.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
 	own(one)
 	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "samples are in the head")
-	require.Error(t, ti.Flush(t.Context()))
 	ti.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
+	require.Error(t, ti.Flush(t.Context()))
 	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "block is not uploaded")
 	bkt.down = false
 	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "upload is not visible yet")
@@ -108,13 +108,9 @@ func TestHeldSlots(t *testing.T) {
 	require.Empty(t, ti.HeldSlots(), "slots are not tracked without a cluster")
 	keys := slots.DefaultKeys()
 	var added atomic.Int64
-	// restart deletes the given entries from the tenant's directory while the ingester is stopped.
-	restart := func(without ...string) {
+	restart := func() {
 		t.Helper()
 		require.NoError(t, ti.Close())
-		for _, name := range without {
-			require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "t", name)))
-		}
 		ti.startInCluster(func() { added.Add(1) })
 	}
 	restart()
@@ -130,11 +126,12 @@ func TestHeldSlots(t *testing.T) {
 	restart()
 	require.Equal(t, both, ti.HeldSlots(), "from the WAL")
 
+	require.NoError(t, ti.head("t").cutAll(t.Context()))
 	require.NoError(t, ti.Flush(t.Context()))
-	restart("wal", "wbl", headChunksDir)
+	restart()
 	require.Equal(t, both, ti.HeldSlots(), "from a block that is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
-	restart("wal", "wbl", headChunksDir)
+	restart()
 	require.True(t, new(ti.HeldSlots()).Empty(), "everything is visible in the bucket")
 }
 
@@ -161,11 +158,11 @@ func TestAllSlotsHeldWhileTenantIsUnreadable(t *testing.T) {
 	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
 
 	// Once the tenant has been opened, its slots stay known even if reopening fails.
-	bad := ti.tenants["bad"]
-	repairAgain := ti.breakTenant("bad")
-	require.Error(t, bad.reopen())
+	ti.closeHead("bad")
+	repair = ti.breakTenant("bad")
+	require.Error(t, ti.tenants["bad"].reopen())
 	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
-	repairAgain()
+	repair()
 	ti.runMaintenance(t.Context())
 	require.Equal(t, slots.Of(keys.Slot("bad", x)), ti.HeldSlots())
 }
@@ -184,15 +181,13 @@ func TestHeldSlotsWithQuarantinedBlock(t *testing.T) {
 			// The brackets check that the path is not interpreted as a glob pattern.
 			ti := newTestIngester(t, func(c *Config) { c.Dir += "[1]" })
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+			ti.emptyHead()
 			require.NoError(t, ti.Flush(t.Context()))
 			quarantined, err := ti.Quarantined()
 			require.NoError(t, err)
 			require.Empty(t, quarantined)
 			require.NoError(t, ti.Close())
 			dir := ti.tenants["a"].dir
-			for _, name := range []string{"wal", "wbl", headChunksDir} {
-				require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
-			}
 			require.NoError(t, os.Truncate(filepath.Join(dir, blockDirs(dir)[0], "index"), 10))
 			ti.clock.advance(c.uploaded)
 			ti.startInCluster(nil)

@@ -3,11 +3,14 @@ package ingester
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"math"
 	"os"
 	"path/filepath"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -25,6 +28,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -60,6 +64,7 @@ type testIngester struct {
 	lossErr        error                              // Returned by OnDataLoss.
 	lost           atomic.Pointer[[]series.LostRange] // Passed to OnDataLoss since the last start.
 	lowerWatermark func(context.Context, int64) error
+	fault          atomic.Pointer[func(op, path string) error] // See onFileOperation.
 	*Ingester
 }
 
@@ -83,7 +88,7 @@ func newTestIngester(t *testing.T, change func(*Config)) *testIngester {
 	cfg := DefaultConfig()
 	cfg.Dir = filepath.Join(t.TempDir(), "ingester")
 	cfg.MaintenanceInterval = time.Hour // Tests call runMaintenance directly.
-	cfg.HeadStripes = 64
+	cfg.MinFreeDisk = 1 << 20           // Shrinks the files that each block preallocates.
 	if change != nil {
 		change(&cfg)
 	}
@@ -124,6 +129,7 @@ func (ti *testIngester) startWith(opts Options) {
 		ti.lost.Store(new(append(*ti.lost.Load(), r)))
 		return ti.lossErr
 	}
+	opts.intercept = ti.intercept
 	i, err := New(ti.cfg, opts)
 	require.NoError(ti.t, err)
 	require.NoError(ti.t, i.Start(context.Background()))
@@ -280,13 +286,13 @@ func (ti *testIngester) samplesInBucket() (n int64) {
 // breakTenant makes the tenant's next open fail, and returns a function that undoes this.
 func (ti *testIngester) breakTenant(name string) (repair func()) {
 	ti.t.Helper()
-	wal := filepath.Join(ti.cfg.Dir, name, "wal")
-	require.NoError(ti.t, os.Rename(wal, wal+".away"))
-	require.NoError(ti.t, os.WriteFile(wal, []byte("not a directory"), 0o666))
+	dir := filepath.Join(ti.cfg.Dir, name, head.Dir)
+	require.NoError(ti.t, os.Rename(dir, dir+".away"))
+	require.NoError(ti.t, os.WriteFile(dir, []byte("not a directory"), 0o666))
 	return func() {
 		ti.t.Helper()
-		require.NoError(ti.t, os.Remove(wal))
-		require.NoError(ti.t, os.Rename(wal+".away", wal))
+		require.NoError(ti.t, os.Remove(dir))
+		require.NoError(ti.t, os.Rename(dir+".away", dir))
 	}
 }
 
@@ -310,4 +316,121 @@ func (ti *testIngester) minLocalOnlyTime() int64 {
 	oldest := int64(math.MaxInt64)
 	ti.forEachOpen(func(h *tenantHead) { oldest = min(oldest, h.oldestLocalOnly()) })
 	return oldest
+}
+
+// onFileOperation calls f before each file operation of a head, which fails if f does.
+func (ti *testIngester) onFileOperation(f func(op, path string) error) (undo func()) {
+	ti.fault.Store(&f)
+	return func() { ti.fault.Store(nil) }
+}
+
+func (ti *testIngester) intercept(op, path string, do func() error) error {
+	if fault := ti.fault.Load(); fault != nil {
+		if err := (*fault)(op, path); err != nil {
+			return err
+		}
+	}
+	return do()
+}
+
+// breakpoint holds up the goroutines that reach it, until resume is called or the test ends.
+type breakpoint struct {
+	reach, resume func()
+	reached       <-chan struct{}
+}
+
+func newBreakpoint(t *testing.T) breakpoint {
+	reached := make(chan struct{})
+	stopped, resume := context.WithCancel(t.Context())
+	reach := sync.OnceFunc(func() {
+		close(reached)
+		<-stopped.Done()
+	})
+	return breakpoint{reach: reach, resume: resume, reached: reached}
+}
+
+// stallCut stops the next cut of tenant a when it is about to write a block.
+func (ti *testIngester) stallCut() breakpoint {
+	stalled := newBreakpoint(ti.t)
+	ti.onFileOperation(func(op, path string) error {
+		if op == "write block" && filepath.Base(path) == "a" {
+			stalled.reach()
+		}
+		return nil
+	})
+	return stalled
+}
+
+// stall stops the request after the entries that it has so far, before its commit.
+func (b *batch) stall(t *testing.T) breakpoint {
+	stalled := newBreakpoint(t)
+	b.Entries = append(b.Entries, series.Entry{})
+	b.LabelsOf = func(int) series.LabelBytes {
+		stalled.reach()
+		return metric("unused")
+	}
+	return stalled
+}
+
+// pauseWork waits for the tenant's background checkpoint and cut, and keeps further ones from starting.
+func (ti *testIngester) pauseWork(tenant string) (resume func()) {
+	ti.t.Helper()
+	h := ti.head(tenant)
+	if h == nil {
+		return func() {}
+	}
+	for _, running := range []*atomic.Bool{&h.schedule.checkpointing, &h.schedule.cutting} {
+		require.Eventually(ti.t, func() bool { return running.CompareAndSwap(false, true) }, time.Minute, time.Millisecond)
+	}
+	return func() {
+		h.schedule.checkpointing.Store(false)
+		h.schedule.cutting.Store(false)
+	}
+}
+
+func (ti *testIngester) waitForWork(tenant string) {
+	ti.t.Helper()
+	resume := ti.pauseWork(tenant)
+	resume()
+}
+
+// checkpoint moves tenant a's closed chunks and late samples to a chunk file.
+func (ti *testIngester) checkpoint() {
+	ti.t.Helper()
+	require.NoError(ti.t, ti.head("a").checkpoint(ti.t.Context()))
+}
+
+// emptyHead moves tenant a's samples to blocks, and removes its series.
+func (ti *testIngester) emptyHead() {
+	ti.t.Helper()
+	require.NoError(ti.t, ti.head("a").cutAll(ti.t.Context()))
+}
+
+// headFiles returns the files of tenant a's head that match a pattern, relative to the tenant's directory.
+func (ti *testIngester) headFiles(pattern string) []string {
+	ti.t.Helper()
+	files, err := fs.Glob(os.DirFS(filepath.Join(ti.cfg.Dir, "a")), head.Dir+"/"+pattern)
+	require.NoError(ti.t, err)
+	require.NotEmpty(ti.t, files, pattern)
+	return files
+}
+
+// liveHeap is only meaningful in a test that is not parallel.
+func liveHeap() int64 {
+	runtime.GC()
+	runtime.GC() // Pools survive one cycle.
+	return readHeapStats().live
+}
+
+// closeHead leaves a tenant as a failure to close it would, so that it can be reopened.
+func (ti *testIngester) closeHead(name string) {
+	ti.t.Helper()
+	t := ti.tenants[name]
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for t.refs > 0 {
+		t.changed.Wait()
+	}
+	require.NoError(ti.t, t.closeLocked(stateClosing))
+	t.endTransition(stateClosed, "close", errors.New("injected failure"))
 }

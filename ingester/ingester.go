@@ -1,10 +1,11 @@
-// Package ingester stores recent samples in one Prometheus TSDB per tenant, serves queries from them, and uploads the
-// resulting TSDB blocks to the bucket as Parquet blocks. It contains no networking: package remote provides the gRPC
-// API, and the cluster is reached only through the callbacks in Options.
+// Package ingester stores recent samples in one head per tenant, serves queries from them, and uploads the resulting
+// TSDB blocks to the bucket as Parquet blocks. Package head stores the samples, and this one decides what to accept and
+// when to cut, upload and delete. It contains no networking: package rpc provides the gRPC API, and the cluster is
+// reached only through the callbacks in Options.
 //
 // The package maintains these invariants:
 //
-//   - A sample is in the WAL (or the WBL, the log of out-of-order samples) before it is acknowledged.
+//   - A sample is in the WAL before it is acknowledged.
 //   - A series has one value per timestamp. Resending it succeeds. Sending a different value is a conflict, as long as
 //     the first is within the local retention.
 //   - An intact local block is deleted only after its upload has been verified and is visible to all queriers.
@@ -40,8 +41,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/ingester/local"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
@@ -101,6 +102,8 @@ type Options struct {
 	freeDisk       func(dir string) (int64, error) // Defaults to disk.Free.
 	readHeap       func() heapStats                // Defaults to readHeapStats.
 	diskInterval   time.Duration                   // Between checks for free space and deleted directories. Default 1s.
+
+	intercept func(op, path string, do func() error) error // See head.Options.Intercept.
 }
 
 // Ingester stores the recent samples of all tenants. It is safe for concurrent use.
@@ -139,11 +142,8 @@ type Ingester struct {
 	evictCh      chan struct{} // Requests a call to runEviction.
 	deletionCh   chan struct{} // Requests a call to applyDeletions.
 
-	headSnapshotMu sync.Mutex // Serializes UploadSnapshot, whose calls would delete each other's files.
-
-	mu      sync.RWMutex // Guards tenants and stripes.
+	mu      sync.RWMutex // Guards tenants.
 	tenants map[string]*tenantDB
-	stripes int // Series map stripes used by all open heads. See stripesFor.
 
 	ctx    context.Context // Canceled by Close, or if Start is canceled.
 	cancel context.CancelFunc
@@ -154,7 +154,7 @@ type Ingester struct {
 	lockInfo os.FileInfo       // Identifies the locked file, to detect its deletion.
 }
 
-// lockFile keeps a second process out of the directory, where its WAL repair would rewrite logs that the first is
+// lockFile keeps a second process out of the directory, where it would delete the WALs that the first is
 // appending to. The name is not a valid tenant ID.
 const lockFile = "lock~"
 
@@ -243,7 +243,7 @@ func (i *Ingester) Lock() error {
 }
 
 // Start opens the tenants found on disk and replays their WALs, then starts background maintenance and accepts writes.
-// A tenant whose TSDB fails to open does not fail Start; maintenance retries it.
+// A tenant whose head fails to open does not fail Start; maintenance retries it.
 func (i *Ingester) Start(ctx context.Context) error {
 	if err := i.Lock(); err != nil {
 		return err
@@ -263,7 +263,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.ownership.init(i.held.known())
 	i.held.lastRefresh = i.now()
 	i.repeat(i.cfg.MaintenanceInterval, nil, i.runMaintenance)
-	i.repeat(i.cfg.MaintenanceInterval, i.evictCh, i.runEviction) // Separately, because it waits for running queries.
+	i.repeat(i.cfg.MaintenanceInterval, i.evictCh, i.runEviction) // Separately, because uploads can take long.
 	i.repeat(time.Minute, nil, i.tickClock)
 	i.repeat(cmp.Or(i.opts.diskInterval, time.Second), nil, i.monitor)
 	i.repeat(100*time.Millisecond, nil, func(context.Context) { i.checkMemory() }) // New series can take 100 MB/s.
@@ -271,7 +271,7 @@ func (i *Ingester) Start(ctx context.Context) error {
 	return nil
 }
 
-// openAll opens the tenants found on disk. It opens only two at a time because WAL replay is itself parallel.
+// openAll opens the tenants found on disk.
 func (i *Ingester) openAll() error {
 	if err := os.RemoveAll(filepath.Join(i.cfg.Dir, erasedDir)); err != nil {
 		return fmt.Errorf("remove deleted tenant: %w", err)
@@ -292,7 +292,7 @@ func (i *Ingester) openAll() error {
 	}
 	i.tenantsFound.Store(int64(len(names)))
 	group, ctx := errgroup.WithContext(i.ctx)
-	group.SetLimit(2)
+	group.SetLimit(runtime.GOMAXPROCS(0))
 	for _, name := range names {
 		group.Go(func() error {
 			defer i.tenantsOpened.Add(1)
@@ -305,7 +305,7 @@ func (i *Ingester) openAll() error {
 	return group.Wait()
 }
 
-// openTenant registers a tenant found on disk and opens its TSDB if it has data. A TSDB that fails to open does not
+// openTenant registers a tenant found on disk and opens its head if it has data. A head that fails to open does not
 // affect other tenants: its reads and writes fail until maintenance reopens it.
 func (i *Ingester) openTenant(name string) error {
 	i.mu.Lock()
@@ -314,7 +314,7 @@ func (i *Ingester) openTenant(name string) error {
 	if err != nil || !t.hasData() {
 		return err
 	}
-	t.walMaybeTruncated = i.opts.HostCrashed
+	t.hostCrashed = i.opts.HostCrashed
 	h, err := t.retain(true)
 	if err == nil {
 		h.release()
@@ -440,7 +440,7 @@ func (i *Ingester) runMaintenance(ctx context.Context) {
 
 func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 	t.saveTooOld()
-	if t.needsReopen() && i.DiskErr() == nil {
+	if t.failedToOpen() && i.DiskErr() == nil {
 		if err := t.reopen(); err != nil {
 			return err
 		}
@@ -462,50 +462,49 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 // maintain does a head's periodic work. An idle head is emptied, so that its tenant can be closed.
 func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
 	mustEmpty := idle || h.hasStrandedSamples(h.ing.now().UnixMilli())
-	if mustEmpty && h.db.Head().NumSeries() > 0 {
-		if err := h.compactor.compactHead(ctx); err != nil {
-			return err
-		}
+	var cutErr error
+	if mustEmpty && !h.isEmpty() {
+		cutErr = h.cutAll(ctx) // If the disk is full, the uploads below may free it.
 	}
-	h.compactor.trigger() // Retries a failed compaction even if writes have stopped.
+	h.triggerWork()
 	h.shipper.verifySuspectBlocks(h.db)
-	h.maybeRewriteSeriesBackup()
-	return h.shipper.uploadPending(ctx, h.db, false)
+	return errors.Join(cutErr, h.shipper.uploadPending(ctx, h.db, false))
 }
 
-// Flush compacts every tenant's head and uploads all pending blocks. If it returns nil, every sample acknowledged
-// before the call is in the bucket, except for quarantined data. Otherwise the error names the tenants that may still
-// have samples that were not uploaded.
+// Flush cuts all samples into blocks and uploads those, without interrupting reads or writes. If it returns nil, every
+// sample acknowledged before the call is in the bucket, except for quarantined data. Otherwise the error names the
+// tenants that may still have samples that were not uploaded.
 func (i *Ingester) Flush(ctx context.Context) error {
-	return i.uploadAll("flush", func(h *tenantHead) error {
-		if err := h.compactor.compactHead(ctx); err != nil {
-			return err
-		}
-		return h.shipper.uploadPending(ctx, h.db, true)
-	})
-}
-
-// uploadAll calls upload for each open tenant. A closed tenant has nothing to upload. One that failed to open or is
-// being reopened might, so it causes an error.
-func (i *Ingester) uploadAll(operation string, upload func(*tenantHead) error) error {
 	if err := i.Ready(); err != nil {
 		return err
 	}
 	var errs []error
 	for _, t := range i.sortedTenants() {
-		h, err := t.retain(false)
-		if h != nil {
-			err = upload(h)
-			h.release()
-		}
-		if err != nil {
-			errs = append(errs, fmt.Errorf("%s tenant %s: %w", operation, t.name, err))
+		if err := t.flush(ctx); err != nil {
+			errs = append(errs, fmt.Errorf("flush tenant %s: %w", t.name, err))
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// Uploads returns the number of TSDB blocks that this process has uploaded, not counting head snapshots.
+// flush implements Flush. A closed tenant has nothing to upload. One that failed to open might, so it causes an error.
+func (t *tenantDB) flush(ctx context.Context) error {
+	h, err := t.retain(false)
+	if h == nil {
+		return err
+	}
+	defer h.release()
+	// The cluster repeats a flush until the bucket is back. Each attempt would otherwise leave another block on disk.
+	if err := h.shipper.uploadPending(ctx, h.db, false); err != nil {
+		return err
+	}
+	if err := h.cut(ctx, math.MaxInt64, h.limiter.idleCutoff(h.newest())); err != nil {
+		return err
+	}
+	return h.shipper.uploadPending(ctx, h.db, true)
+}
+
+// Uploads returns the number of TSDB blocks that this process has uploaded.
 func (i *Ingester) Uploads() int64 { return i.numUploads.Load() }
 
 // Quarantined returns the tenants' quarantine directories, including those created by earlier processes. Their contents
@@ -518,7 +517,7 @@ func (i *Ingester) Quarantined() ([]string, error) {
 	return dirs, err
 }
 
-// Close stops accepting writes, waits for in-flight writes and open queries, and closes every tenant. Data that has not
+// Close stops accepting writes, waits for those in flight, and closes every tenant. Data that has not
 // been uploaded stays on disk, and is uploaded after the next start.
 func (i *Ingester) Close() error {
 	i.stopping.Store(true)

@@ -3,7 +3,6 @@ package ingester
 import (
 	"context"
 	"flag"
-	"fmt"
 	"log/slog"
 	"math"
 	"os"
@@ -11,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/stretchr/testify/require"
@@ -23,7 +23,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// The tests spend much of their time waiting for the disk or for TSDB, so run more of them than there are CPUs.
+	// The tests spend much of their time waiting for the disk, so run more of them than there are CPUs.
 	// The command line is parsed later and takes precedence.
 	if err := flag.Set("test.parallel", "16"); err != nil {
 		panic(err)
@@ -124,47 +124,21 @@ func TestHeadStats(t *testing.T) {
 	require.Nil(t, stats)
 }
 
-func TestGatherLabelsMetricsByTenant(t *testing.T) {
+func TestMetricsByTenant(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	for _, tenant := range []string{"a", "b"} {
 		ti.append(tenant, new(batch).floats(metric("x"), sampleAt(0, 1)))
 	}
-	families, err := ti.Gather()
+	families, err := ti.opts.Registerer.(prometheus.Gatherer).Gather()
 	require.NoError(t, err)
 	seen := map[string]float64{}
 	for _, f := range families {
-		if f.GetName() == "prometheus_tsdb_head_series" {
+		if f.GetName() == "varve_tenant_series" {
 			for _, m := range f.Metric {
 				seen[m.Label[0].GetValue()] = m.GetGauge().GetValue()
 			}
 		}
 	}
 	require.Equal(t, map[string]float64{"a": 1, "b": 1}, seen)
-}
-
-// repair counts the series in the WAL, which determines the head's stripe count.
-func TestRepairCountsSeries(t *testing.T) {
-	t.Parallel()
-	ti := newTestIngester(t, nil)
-	b := new(batch)
-	for i := range 50 {
-		b.floats(metric("m", "i", fmt.Sprint(i)), sampleAt(0, 1))
-	}
-	ti.append("a", b)
-	require.NoError(t, ti.Close())
-	i, err := New(ti.cfg, Options{Catalog: catalog.New(ti.bkt), Logger: slog.New(slog.DiscardHandler)})
-	require.NoError(t, err)
-	defer i.cancel()
-	tenant, err := newTenant(i, "a")
-	require.NoError(t, err)
-	for _, snapshot := range []bool{true, false} {
-		r, err := tenant.repair()
-		require.NoError(t, err)
-		require.Equal(t, snapshot, r.chunkSnapshot)
-		require.EqualValues(t, 50, r.series)
-		require.NoError(t, tenant.removeChunkSnapshots())
-	}
-	require.NoError(t, tenant.metadata.close())
-	ti.start()
 }

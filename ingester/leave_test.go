@@ -26,8 +26,8 @@ func TestStopWritesThenFlush(t *testing.T) {
 	}
 	require.NoError(t, write("known"))
 
-	createMu := ti.head("a").createMu
-	require.True(t, createMu.TryAcquire(1)) // Block series creation.
+	createMu := &ti.head("a").createMu
+	createMu.Lock() // Block series creation.
 	slow := make(chan error, 1)
 	go func() { slow <- write("slow") }()
 	inFlight := func() bool {
@@ -46,7 +46,7 @@ func TestStopWritesThenFlush(t *testing.T) {
 	}()
 	require.Eventually(t, ti.leaving.Load, time.Minute, time.Millisecond)
 	rejected() // Even while StopWrites is still waiting.
-	createMu.Release(1)
+	createMu.Unlock()
 	require.NoError(t, <-slow, "admitted before StopWrites")
 	require.NoError(t, <-flushed)
 	require.EqualValues(t, 2, ti.samplesInBucket())

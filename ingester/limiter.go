@@ -4,10 +4,9 @@ import (
 	"fmt"
 	"sync/atomic"
 
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/tsdb"
-
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Thresholds on the number of series in the head, including inactive ones, as multiples of the series limit.
@@ -18,12 +17,9 @@ const (
 
 // limiter decides whether a head may create a series. It enforces the series limit (global_limit.go, active_series.go)
 // and the tenant's share of memory (memory.go). It is safe for concurrent use.
-//
-// INVARIANT: It rejects nothing during WAL replay, whose samples have been acknowledged.
 type limiter struct {
 	*tenantEnv
-	head     atomic.Pointer[tsdb.Head] // Nil until WAL replay has finished.
-	eviction *evictionState
+	head *head.Head // Nil while it is being loaded.
 
 	seriesBySlot *slotCounts  // Nil outside a cluster.
 	seriesMemory atomic.Int64 // Approximate bytes of the series in the head, including their labels.
@@ -37,22 +33,30 @@ type limiter struct {
 	overLimitSince atomic.Int64
 }
 
-func newLimiter(env *tenantEnv, eviction *evictionState) *limiter {
-	l := &limiter{tenantEnv: env, eviction: eviction}
+func newLimiter(env *tenantEnv) *limiter {
+	l := &limiter{tenantEnv: env}
 	if env.ing.opts.OwnedSlots != nil && env.ing.held.keys != nil {
 		l.seriesBySlot = new(slotCounts) // Also without a limit, because a reload may set one.
 	}
 	return l
 }
 
-func (l *limiter) replaying() bool { return l.head.Load() == nil }
-
-// count accounts for a series that has been created (delta 1) or deleted (delta -1).
-func (l *limiter) count(ls labels.Labels, delta int32) {
-	if l.seriesBySlot != nil {
-		l.seriesBySlot[l.slotOf(ls)].Add(delta)
+// count accounts for a series that has entered the head (delta 1) or left it (delta -1), along with some labels.
+func (l *limiter) count(s *head.Series, delta, labelBytes int) {
+	l.chargeSeries(int64(delta * (seriesBytes + labelBytes)))
+	if delta > 0 {
+		l.seriesCreated.Add(1)
 	}
-	l.chargeSeries(ls, int64(delta))
+	if l.ing.held.keys == nil {
+		return
+	}
+	slot := l.slotOfSeries(s)
+	if delta > 0 {
+		l.ing.held.add(slot) // A series that is loaded from disk has not passed claimSlot.
+	}
+	if l.seriesBySlot != nil {
+		l.seriesBySlot[slot].Add(int32(delta))
+	}
 }
 
 // maxSeries returns the tenant's current series limit, or 0.
@@ -60,15 +64,14 @@ func (l *limiter) maxSeries() int { return l.ing.cfg.Limits.For(l.name).MaxSerie
 
 // headExceeds reports whether the tenant's active and inactive series together reach factor times its limit.
 func (l *limiter) headExceeds(factor float64) bool {
-	head, limit := l.head.Load(), factor*float64(l.maxSeries())
-	return head != nil && limit > 0 && l.reachesShare(head, head.NumSeries(), limit)
+	limit := factor * float64(l.maxSeries())
+	return limit > 0 && l.reachesShare(l.head.NumSeries(), limit)
 }
 
 // memoryFullError rejects a new series because of memory pressure.
 type memoryFullError struct {
 	limit          int64
 	permanent      bool // The condition has outlasted memoryFullTimeout, so the client should not retry.
-	evicting       bool // Evicted series are being removed from the head.
 	overHardLimit  bool // The head has reached hardLimitFactor times the series limit.
 	largeHistogram bool // What is rejected is a sample; see checkHistogramMemory.
 }
@@ -81,8 +84,6 @@ func (e *memoryFullError) Error() string {
 	case e.overHardLimit:
 		return "tenant has twice as many series in memory as its limit, most of them inactive; " +
 			"new series are rejected until those are evicted"
-	case e.evicting:
-		return "inactive series are being evicted to free memory; new series are rejected until that completes"
 	}
 	return fmt.Sprintf("memory is full (limit %d bytes); new series are rejected until memory is freed", e.limit)
 }
@@ -101,9 +102,9 @@ func (e *seriesLimitError) Error() string {
 		e.limit)
 }
 
-// PreCreation rejects a new series if the tenant is at its limit, memory is full, or queriers do not know yet to ask
+// admitSeries rejects a new series if the tenant is at its limit, memory is full, or queriers do not know yet to ask
 // this ingester for it (see claimSlot).
-func (l *limiter) PreCreation(ls labels.Labels) error {
+func (l *limiter) admitSeries(ls series.LabelBytes) error {
 	if err := l.checkLimit(); err != nil && l.limitApplies(ls, err) {
 		return err
 	}
@@ -113,22 +114,14 @@ func (l *limiter) PreCreation(ls labels.Labels) error {
 	return l.claimSlot(ls)
 }
 
-// checkCapacity returns an error if the series limit or memory pressure currently prevents the creation of series.
-func (l *limiter) checkCapacity() error {
-	if err := l.checkLimit(); err != nil {
-		return err
-	}
-	return l.checkMemory()
-}
-
 // checkLimit returns an error if the tenant has reached its limit of active series.
 func (l *limiter) checkLimit() *seriesLimitError {
-	head, limit := l.head.Load(), l.maxSeries()
-	if head == nil || limit == 0 {
+	limit := l.maxSeries()
+	if limit == 0 {
 		return nil
 	}
-	active, idleCounted := l.activeSeries(head)
-	if !l.reachesShare(head, active, float64(limit)) {
+	active, idleCounted := l.activeSeries()
+	if !l.reachesShare(active, float64(limit)) {
 		return nil
 	}
 	return &seriesLimitError{limit: limit, clusterWide: l.seriesBySlot != nil, idleCounted: idleCounted}
@@ -138,16 +131,12 @@ func (l *limiter) checkLimit() *seriesLimitError {
 func (l *limiter) checkMemory() error {
 	i := l.ing
 	switch {
-	case l.replaying():
 	case !l.memoryAdmits():
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull()}
-	case l.eviction.removingSince.Load() != 0:
-		permanent := !l.belowShare() && i.memoryTimeoutExpired(l.eviction.removingSince.Load())
-		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, evicting: true}
 	case l.headExceeds(hardLimitFactor):
 		l.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
 		loop.Notify(i.evictCh)
-		permanent := i.memoryTimeoutExpired(l.overLimitSince.Load())
+		permanent := !i.memory.freeing.Load() && i.memoryTimeoutExpired(l.overLimitSince.Load())
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, overHardLimit: true}
 	case l.overLimitSince.Load() != 0:
 		l.overLimitSince.Store(0)

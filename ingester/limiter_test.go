@@ -2,6 +2,7 @@ package ingester
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -85,9 +86,10 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	require.Equal(t, []string{"0:1", "1:2", "2:3"}, ti.readSeries("a", "known"))
 }
 
-// The label strings of rejected series and of exemplars are unbounded, so they must not accumulate in memory.
-func TestRejectedSeriesDoNotLeakSymbols(t *testing.T) {
-	t.Parallel()
+// The label strings of rejected series are unbounded, so they must not accumulate in memory.
+func TestRejectedSeriesDoNotLeakLabels(t *testing.T) {
+	const labelBytes = 2000
+	padding := strings.Repeat("x", labelBytes)
 	for name, limit := range map[string]func(*Config){
 		"series limit": func(c *Config) { c.Limits = maxSeries(1) },
 		"memory":       func(c *Config) { c.MemoryLimit = 1000 },
@@ -97,23 +99,18 @@ func TestRejectedSeriesDoNotLeakSymbols(t *testing.T) {
 			known := metric("known")
 			ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
 			ti.setHeap(1000, 1000)
-			tenant := ti.head("a")
-			numSymbols := tenant.symbols.Load().Len()
+			before := liveHeap()
 			for i := range 20 {
 				b := new(batch).floats(known, sampleAt(time.Duration(i)*time.Second, 1))
 				b.exemplars(known, traceExemplar(fmt.Sprint(i), time.Duration(i)*time.Second))
 				for j := range 500 {
-					b.floats(metric("new", "pod", fmt.Sprintf("pod-%d-%d", i, j)), sampleAt(0, 1))
+					b.floats(metric("new", "pod", fmt.Sprint(i, padding, j)), sampleAt(0, 1))
 				}
 				res := ti.append("a", b)
 				require.Equal(t, 500, res.Shed+res.Rejected.Total())
 				require.Equal(t, 1, res.Exemplars)
 			}
-			require.Equal(t, numSymbols, tenant.symbols.Load().Len())
-			app := ti.appenders.Get().(*batchAppender)
-			if app.rejectedSymbols != nil {
-				require.LessOrEqual(t, app.rejectedSymbols.Len(), maxPooledSymbols)
-			}
+			require.Less(t, liveHeap()-before, int64(20*500*labelBytes/10))
 		})
 	}
 }

@@ -8,9 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
-
-	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -34,8 +32,8 @@ const (
 )
 
 const (
-	// seriesBytes is the approximate memory of a series in the head.
-	seriesBytes = 1300
+	// seriesBytes is the approximate memory of a series in the head, without its labels.
+	seriesBytes = 600
 	// fullMeasureInterval is the minimum time between measurements while memory is full, since they disturb queries.
 	fullMeasureInterval = 30 * time.Second
 	// collectionPause is the time between forced GC cycles while memory is full, as a multiple of their duration.
@@ -127,14 +125,13 @@ func (i *Ingester) tenantsOverShare() map[string]bool {
 	return over
 }
 
-// chargeSeries accounts for a series that has been created (sign 1) or deleted (sign -1).
-func (l *limiter) chargeSeries(ls labels.Labels, sign int64) {
-	bytes := sign * int64(seriesBytes+budget.LabelsSize(ls))
+// chargeSeries accounts for the bytes of a series that has been created, or deleted if they are negative.
+func (l *limiter) chargeSeries(bytes int64) {
 	l.seriesMemory.Add(bytes)
-	if m := &l.ing.memory; sign > 0 && m.measuring.Load() {
+	if m := &l.ing.memory; bytes > 0 && m.measuring.Load() {
 		m.created.Add(1)
 	}
-	if l.ing.memFull.Load() && !l.replaying() {
+	if l.ing.memFull.Load() && l.head != nil {
 		l.ing.memory.reserve.add(l.name, bytes)
 	}
 }
@@ -144,16 +141,9 @@ const maxHistogramBytesWhenFull = 4 << 10
 
 // checkHistogramMemory rejects a large native histogram while memory is full. The head keeps several copies of the
 // latest buckets of each series, so existing series could otherwise grow without bound.
-func (l *limiter) checkHistogramMemory(s *series.Histogram) error {
+func (l *limiter) checkHistogramMemory(s *head.Sample) error {
 	i := l.ing
-	if !i.memFull.Load() {
-		return nil
-	}
-	h := s.FH
-	if h == nil {
-		h = s.H.ToFloat(nil)
-	}
-	if h.Size() <= maxHistogramBytesWhenFull {
+	if !i.memFull.Load() || s.Size() <= maxHistogramBytesWhenFull {
 		return nil
 	}
 	return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: l.staysFull(), largeHistogram: true}
@@ -262,14 +252,11 @@ func (i *Ingester) heapExceeds(bytes int64) (exceeds bool) {
 }
 
 // awaitSeriesCreation delays a batch that may have new series while it is about to be decided whether they fit: during
-// a measurement that has used up growthPercent, and while an eviction is preempting queries.
+// a measurement that has used up growthPercent.
 func (l *limiter) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
-	i, e := l.ing, l.eviction
+	i := l.ing
 	mustWait := func() bool {
-		if i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent) {
-			return true
-		}
-		return e.removingSince.Load() != 0 && time.Since(*e.writtenAt.Load()) < maxEvictionWait
+		return i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent)
 	}
 	if mustWait() && slices.ContainsFunc(b.Entries, func(e series.Entry) bool { return e.Ref.ID == 0 }) {
 		for ctx.Err() == nil && mustWait() {

@@ -3,7 +3,6 @@ package ingester
 import (
 	"context"
 	"fmt"
-	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -51,7 +50,7 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 		}
 		return ti.append(tenant, b).Samples
 	}
-	for tenant, n := range map[string]int{"a": 1000, "b": 400, "c": 1, "d": 1, "e": 1} {
+	for tenant, n := range map[string]int{"a": 2000, "b": 400, "c": 1, "d": 1, "e": 1} {
 		require.Equal(t, n, flood(tenant, "", n))
 	}
 	ti.setHeap(limit, limit)
@@ -143,39 +142,21 @@ func TestQueriesGetWhatWritesLeave(t *testing.T) {
 	}
 }
 
-// A query that blocks an eviction is preempted, and new series wait for that instead of being rejected.
-func TestEvictionPreemptsQueries(t *testing.T) {
+func TestEvictionPreemptsNoQuery(t *testing.T) {
+	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
+	cut := ti.stallCut()
 	ti.setHeap(790, 801)
 	ctx, b, err := ti.Queries().Admit(t.Context(), 1000)
 	require.NoError(t, err)
 	defer b.Close()
-	openCtx, cancel := context.WithCancel(ctx) // The selection outlives the context that opened it.
-	q, err := ti.holdOpen(openCtx, at(0), at(time.Hour))
-	cancel()
+	q, err := ti.holdOpen(ctx, at(0), at(time.Hour))
 	require.NoError(t, err)
-
-	// Another query has closed its selection of the head, and reads only older samples.
-	otherCtx, other, err := ti.Queries().Admit(t.Context(), 1000)
-	require.NoError(t, err)
-	defer other.Close()
-	closed, err := ti.holdOpen(otherCtx, at(0), at(time.Hour))
-	require.NoError(t, err)
-	closed.Close()
-	older, err := ti.holdOpen(otherCtx, at(-48*time.Hour), at(-24*time.Hour))
-	require.NoError(t, err)
-	defer older.Close()
-
-	context.AfterFunc(ctx, func() { q.Close() })
-	done := make(chan struct{})
-	go func() { defer close(done); ti.runEviction(t.Context()) }()
-	removing := func() bool { return ti.head("a").eviction.removingSince.Load() != 0 }
-	require.Eventually(t, removing, time.Minute, time.Millisecond)
-	ti.setHeap(0, 0)
-	require.Equal(t, 1, ti.append("a", new(batch).floats(metric("new"), sampleAt(20*time.Second, 1))).Samples)
-	require.Error(t, budget.Preempted(ctx))
-	require.NoError(t, budget.Preempted(otherCtx))
-	<-done
+	defer q.Close()
+	cut.resume()
+	ti.runEviction(t.Context())
+	require.EqualValues(t, 1, ti.headSeries())
+	require.NoError(t, budget.Preempted(ctx))
 }
 
 // newWithRoomFor returns an ingester whose heap consists of n series when it is at its limit. Like the runtime, it
@@ -189,7 +170,7 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 	var collecting sync.Mutex // Keeps an older measurement from replacing a newer one.
 	current := func() (bytes int64) {
 		if i := running.Load(); i != nil {
-			i.forEachOpen(func(h *tenantHead) { bytes += int64(h.db.Head().NumSeries()) * size })
+			i.forEachOpen(func(h *tenantHead) { bytes += int64(h.db.NumSeries()) * size })
 		}
 		return bytes
 	}
@@ -267,7 +248,7 @@ func TestMemoryRecoversWithoutEviction(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("m"), sampleAt(3*time.Hour, 1)))
 	ti.checkMemory()
 	require.True(t, ti.memFull.Load())
-	require.NoError(t, ti.Flush(t.Context()))
+	ti.emptyHead()
 	require.Eventually(t, func() bool { return !ti.memFull.Load() }, time.Minute, time.Millisecond)
 }
 
@@ -275,26 +256,29 @@ func TestMemoryRecoversWithoutEviction(t *testing.T) {
 func TestFullMemorySparesSenders(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
-	mu := &ti.head("a").compactor.mu
-	mu.Lock()
+	cut := ti.stallCut()
 	ti.setHeap(790, 801)
 	require.Eventually(t, ti.memory.freeing.Load, time.Minute, time.Millisecond)
 	ti.clock.advance(ti.cfg.memoryFullTimeout)
 	sample := sampleAt(time.Minute, 1)
 	res := ti.append("a", new(batch).floats(metric("new"), sample).floats(metric("active"), sample))
-	mu.Unlock()
+	cut.resume()
 	require.Equal(t, 1, res.Shed)
 	ti.runEviction(t.Context())
 	require.EqualValues(t, 1, ti.headSeries())
 }
 
 func TestBacklogReleasesLabels(t *testing.T) {
-	t.Parallel()
+	const numSeries, labelBytes = 200, 50_000
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("current"), sampleAt(0, 1)))
-	ti.append("a", new(batch).floats(metric("late"), sampleAt(-5*time.Hour, 1)))
-	require.NoError(t, ti.head("a").compactor.compactOOO(t.Context()))
-	require.Zero(t, ti.head("a").symbols.Load().Len())
+	before := liveHeap()
+	for i := range numSeries {
+		late := metric("late", "pod", fmt.Sprint(i, strings.Repeat("x", labelBytes)))
+		ti.append("a", new(batch).floats(late, sampleAt(-5*time.Hour, 1)))
+	}
+	require.NoError(t, ti.head("a").cut(t.Context(), at(0), at(0)))
+	require.Less(t, liveHeap()-before, int64(numSeries*labelBytes/2))
 }
 
 // A live sender whose series do not fit must lose some to catch up, whereas a backfill can take its time.
@@ -328,15 +312,10 @@ func TestReadingBlocksRetainsNoLabels(t *testing.T) {
 			b.floats(metric("m", "pod", fmt.Sprint(i, strings.Repeat("x", labelBytes))), sampleAt(0, 1))
 		}
 		require.Equal(t, numSeries, ti.append("a", b).Samples)
-		require.NoError(t, ti.head("a").compactor.compactHead(t.Context()))
-	}
-	live := func() int64 {
-		runtime.GC()
-		runtime.GC() // Empties the pools.
-		return readHeapStats().live
+		require.NoError(t, ti.head("a").cutAll(t.Context()))
 	}
 	send()
-	before := live()
+	before := liveHeap()
 	require.Len(t, ti.read("a"), numSeries)
-	require.Less(t, live()-before, int64(numSeries*labelBytes/2))
+	require.Less(t, liveHeap()-before, int64(numSeries*labelBytes/2))
 }

@@ -3,12 +3,11 @@ package ingester
 import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	dto "github.com/prometheus/client_model/go"
 
-	"github.com/varvedb/varve/ingester/walrepair"
+	"github.com/varvedb/varve/ingester/head"
 )
 
-// metrics holds the ingester's own counters. TSDB's metrics are exposed by Ingester.Gather.
+// metrics holds the ingester's counters.
 type metrics struct {
 	oooSamples       prometheus.Counter
 	memoryRejections prometheus.Counter
@@ -17,6 +16,7 @@ type metrics struct {
 	missingBlocks    prometheus.Counter
 	corruptBlocks    prometheus.Counter
 	quarantined      prometheus.Counter
+	headFailures     *prometheus.CounterVec
 	walCorruptions   *prometheus.CounterVec
 	walLostBytes     *prometheus.CounterVec
 }
@@ -41,31 +41,45 @@ func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 			"Total number of local TSDB blocks found to be corrupt during a query or upload."),
 		quarantined: counter("varve_ingester_quarantined_total",
 			"Total number of unreadable blocks and other files moved to a tenant's quarantine directory."),
+		headFailures: factory.NewCounterVec(prometheus.CounterOpts{
+			Name: "varve_ingester_head_failures_total",
+			Help: "Total number of failed checkpoints and block cuts, by operation. Both are retried.",
+		}, []string{"operation"}),
 		walCorruptions: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_ingester_wal_corruptions_total",
-			Help: "Total number of WAL corruptions found when opening a tenant, by kind. " +
-				"A torn tail is expected after a crash; other kinds indicate a disk fault.",
+			Help: "Total number of damaged WALs, checkpoints and head chunk files, by kind. " +
+				"A torn tail is expected after a crash; corruption indicates a disk fault.",
 		}, []string{"kind"}),
 		walLostBytes: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_ingester_wal_lost_bytes_total",
 			Help: "Total number of bytes in corrupt WAL records that could not be read, by kind of corruption.",
 		}, []string{"kind"}),
 	}
-	for _, kind := range []walrepair.Kind{walrepair.TornTail, walrepair.Corruption, walrepair.MissingSegment} {
-		m.walCorruptions.WithLabelValues(string(kind))
-		m.walLostBytes.WithLabelValues(string(kind))
+	for _, kind := range []string{damageTorn, damageCorrupt} {
+		m.walCorruptions.WithLabelValues(kind)
+		m.walLostBytes.WithLabelValues(kind)
 	}
+	m.headFailures.WithLabelValues("checkpoint")
+	m.headFailures.WithLabelValues("cut")
 	if reg != nil {
 		reg.MustRegister(&stateCollector{i})
 	}
 	return m
 }
 
-func (m *metrics) observeRepair(r walrepair.Report) {
-	for _, f := range r.Faults {
-		m.walCorruptions.WithLabelValues(string(f.Kind)).Inc()
-		m.walLostBytes.WithLabelValues(string(f.Kind)).Add(float64(f.Bytes))
+// The values of the label "kind".
+const (
+	damageTorn    = "torn tail"
+	damageCorrupt = "corruption"
+)
+
+func (m *metrics) observeDamage(d head.Damage) {
+	kind := damageCorrupt
+	if d.Torn {
+		kind = damageTorn
 	}
+	m.walCorruptions.WithLabelValues(kind).Inc()
+	m.walLostBytes.WithLabelValues(kind).Add(float64(d.Bytes))
 }
 
 // PendingUploads returns the number of local blocks of open tenants that have not been uploaded yet.
@@ -85,6 +99,12 @@ var (
 	descTenantSeries = prometheus.NewDesc("varve_tenant_series",
 		"This ingester's share of the series that count against a tenant's limit. The sum over all ingesters counts "+
 			"replicated series once.", []string{"tenant"}, nil)
+	descOldest = prometheus.NewDesc("varve_ingester_head_min_timestamp_seconds",
+		"Timestamp of a tenant's oldest sample that has not been cut into a block.", []string{"tenant"}, nil)
+	descNewest = prometheus.NewDesc("varve_ingester_head_max_timestamp_seconds",
+		"Timestamp of a tenant's newest sample that has not been cut into a block.", []string{"tenant"}, nil)
+	descBlocks = prometheus.NewDesc("varve_ingester_local_blocks",
+		"Number of a tenant's TSDB blocks on local disk.", []string{"tenant"}, nil)
 	descPending = prometheus.NewDesc("varve_ingester_blocks_pending_upload",
 		"Number of local TSDB blocks that have not been uploaded yet.", nil, nil)
 	descFailed = prometheus.NewDesc("varve_ingester_tenants_failed",
@@ -98,24 +118,36 @@ var (
 func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) {
 	prometheus.DescribeByCollect(s, ch)
 	ch <- descTenantSeries
+	ch <- descOldest
+	ch <- descNewest
+	ch <- descBlocks
 }
 
 func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
+	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
+		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
+	}
 	var open, failed int
 	var numSeries uint64
 	s.ing.forEachOpen(func(h *tenantHead) {
 		open++
-		ch <- prometheus.MustNewConstMetric(descTenantSeries, prometheus.GaugeValue, h.limiter.ownedSeries(), h.name)
-		numSeries += h.db.Head().NumSeries()
+		numSeries += h.db.NumSeries()
+		if h.writeErr() != nil {
+			failed++
+		}
+		stats := h.db.Stats()
+		gauge(descTenantSeries, h.limiter.ownedSeries(), h.name)
+		gauge(descBlocks, float64(stats.Blocks), h.name)
+		if !stats.Times.Empty() {
+			gauge(descOldest, float64(stats.Times.Min)/1000, h.name)
+			gauge(descNewest, float64(stats.Times.Max)/1000, h.name)
+		}
 	})
 	tenants := s.ing.sortedTenants()
 	for _, t := range tenants {
-		if t.needsReopen() {
+		if t.failedToOpen() {
 			failed++
 		}
-	}
-	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
 	gauge(descTenants, float64(open), "open")
 	gauge(descTenants, float64(len(tenants)-open), "closed")
@@ -131,11 +163,4 @@ func boolToFloat(b bool) float64 {
 		return 1
 	}
 	return 0
-}
-
-// Gather implements prometheus.Gatherer. It returns the TSDB metrics of every open tenant, with a tenant label.
-func (i *Ingester) Gather() ([]*dto.MetricFamily, error) {
-	var gatherers prometheus.Gatherers
-	i.forEachOpen(func(h *tenantHead) { gatherers = append(gatherers, h.reg) })
-	return gatherers.Gather()
 }

@@ -39,9 +39,6 @@ import (
 
 var modelSeeds = flag.Uint64("model.seeds", 0, "number of histories that TestModel runs, starting at VARVE_SEED")
 
-// tolerateTSDBHead excuses the defects that the ingester inherits from tsdb.Head. Each use describes one.
-const tolerateTSDBHead = true
-
 // TestModel applies random histories to an ingester and to a map, and compares rejections, queries and uploaded blocks.
 // VARVE_SEED selects a single history. It fixes the requests, but not how goroutines interleave.
 //
@@ -162,6 +159,8 @@ type entry struct {
 	writes []*write // Of one series, in any order.
 	refAge int      // 0 sends no reference, 1 the latest, 2 the one before, and so on.
 	bare   bool     // Labels are omitted if there is a reference.
+	// foreign sends a reference from another head, whose ID is likely to be that of a different series here.
+	foreign bool
 }
 
 type request []entry
@@ -257,7 +256,6 @@ func (h *history) run() {
 		{"flush", 1, func() { h.apply(phase{upload: h.flush}) }},
 		{"race", 4, func() { h.apply(phase{writers: h.traffic(3), readers: 2}) }},
 		{"race with a flush", 1, func() { h.apply(phase{writers: h.traffic(3), readers: 2, upload: h.flush}) }},
-		{"race with a snapshot", 1, func() { h.apply(phase{writers: h.traffic(3), readers: 2, upload: h.snapshot}) }},
 	} {
 		steps = append(steps, slices.Repeat([]step{s}, s.times)...)
 	}
@@ -278,8 +276,7 @@ func (h *history) run() {
 	h.t.Logf("%d series: %v", len(h.series), outcomes)
 }
 
-func (h *history) flush() error    { return h.ing.Flush(h.t.Context()) }
-func (h *history) snapshot() error { return h.ing.UploadSnapshot(h.t.Context()) }
+func (h *history) flush() error { return h.ing.Flush(h.t.Context()) }
 
 func (h *history) restart() {
 	require.NoError(h.t, h.ing.Close())
@@ -431,7 +428,7 @@ func (h *history) nextHistogram(s *modelSeries) *histogram.Histogram {
 }
 
 func (h *history) entry(s *modelSeries, points ...point) entry {
-	e := entry{refAge: pick(h.rng, 0, 0, 1, 1, 1, 1, 2, 3), bare: h.oneIn(3)}
+	e := entry{refAge: pick(h.rng, 0, 0, 1, 1, 1, 1, 2, 3), bare: h.oneIn(3), foreign: h.oneIn(20)}
 	for _, p := range points {
 		e.writes = append(e.writes, &write{point: p, series: s})
 	}
@@ -642,6 +639,9 @@ func inReportedOrder(a, b *write) int {
 func (e entry) addTo(b *series.Batch) {
 	s := e.writes[0].series
 	out := series.Entry{Ref: s.ref(e.refAge)}
+	if e.foreign {
+		out.Ref = series.Ref{Epoch: out.Ref.Epoch + 1, ID: out.Ref.ID + 1}
+	}
 	if !e.bare || out.Ref == (series.Ref{}) {
 		out.Labels = slices.Clone(s.labels)
 	}
@@ -790,13 +790,6 @@ func (h *history) judgeWrites(writes []*write, overLimit int) {
 		}
 		rivals := w.series.acked[w.t]
 		agrees := slices.ContainsFunc(rivals, func(rival *write) bool { return rival.sameValue(w.point) })
-		if tolerateTSDBHead && len(rivals) > 0 && !agrees {
-			// Concurrent requests with different values can both be acknowledged, and either value may be stored.
-			agrees = slices.ContainsFunc(writes, func(racer *write) bool {
-				sameSample := racer.series == w.series && racer.t == w.t && racer.sameValue(w.point)
-				return sameSample && racer.rejected == "" && !rivals[0].precedes(racer)
-			})
-		}
 		if len(rivals) > 0 && !agrees {
 			h.t.Fatalf("two values were acknowledged: %s and %s", w, rivals)
 		}
@@ -818,9 +811,6 @@ func (h *history) judgeWrites(writes []*write, overLimit int) {
 			justified = slices.ContainsFunc(rivals, func(rival *write) bool {
 				return !w.precedes(rival) && !rival.sameValue(w.point)
 			})
-			if tolerateTSDBHead && !w.isFloat() && len(rivals) > 0 {
-				justified = true // A resent histogram is compared with the layout of its chunk, empty buckets included.
-			}
 		case series.ReasonSeriesLimit:
 			limited++
 			justified = len(w.series.acked) == 0

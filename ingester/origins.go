@@ -4,9 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/prometheus/prometheus/model/histogram"
-	"github.com/prometheus/prometheus/storage"
-
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -17,24 +15,24 @@ import (
 
 // origins holds the originState of each relabeled series in a head.
 type origins struct {
-	byRef sync.Map     // From storage.SeriesRef to *originState.
+	byRef sync.Map     // From the series ID to *originState.
 	n     atomic.Int64 // Size of byRef, which spares tenants without relabeling the lookup.
 }
 
-func (o *origins) get(ref storage.SeriesRef) *originState {
+func (o *origins) get(ref uint64) *originState {
 	s, _ := o.byRef.Load(ref)
 	state, _ := s.(*originState)
 	return state
 }
 
 // add records the first sample of a relabeled series.
-func (o *origins) add(ref storage.SeriesRef, origin uint64, t int64, stale bool) {
+func (o *origins) add(ref uint64, origin uint64, t int64, stale bool) {
 	if _, loaded := o.byRef.LoadOrStore(ref, &originState{owner: origin, since: t, last: t, ended: stale}); !loaded {
 		o.n.Add(1)
 	}
 }
 
-func (o *origins) remove(ref storage.SeriesRef) {
+func (o *origins) remove(ref uint64) {
 	if o.n.Load() == 0 {
 		return
 	}
@@ -106,21 +104,23 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 
 // appendSample appends one float or histogram sample unless it collides with another origin, and reports whether it
 // counts as stored.
-func (a *batchAppender) appendSample(
-	st, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram,
-) (stored bool, err error) {
+func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 	origins := &a.head.origins
 	if a.origin == 0 && origins.n.Load() == 0 {
-		return a.storeSample(st, at, v, h, fh)
+		return a.storeSample(s)
 	}
-	state, stale := origins.get(a.ref), series.IsStale(v, h, fh)
+	var state *originState
+	if a.series != nil {
+		state = origins.get(a.series.ID())
+	}
 	if state == nil {
-		if stored, err = a.storeSample(st, at, v, h, fh); stored && a.origin != 0 && a.ref != 0 {
-			origins.add(a.ref, a.origin, at, stale)
+		stored, err := a.storeSample(s)
+		if stored && a.origin != 0 {
+			origins.add(a.series.ID(), a.origin, s.T, s.IsStale())
 		}
 		return stored, err
 	}
-	switch state.admit(a.origin, at, stale) {
+	switch state.admit(a.origin, s.T, s.IsStale()) {
 	case originIgnored:
 		return true, nil
 	case originCollides:
@@ -130,5 +130,5 @@ func (a *batchAppender) appendSample(
 		})
 		return false, nil
 	}
-	return a.storeSample(st, at, v, h, fh)
+	return a.storeSample(s)
 }

@@ -12,59 +12,43 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/local"
 	"github.com/varvedb/varve/pkg/bucket"
-	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // Scan implements source.Source for the tenant's head and local blocks.
 func (i *Ingester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
-	snapshot, err := i.openForQuery(ctx, req)
-	if snapshot == nil {
+	h, err := i.acquireForRead(req.Tenant)
+	if h == nil {
 		return &source.List{}, err
 	}
-	return snapshot.Scan(ctx)
+	defer h.release() // The selection stays readable even if the head is closed.
+	if req.SkipUploaded {
+		req.Uploaded = h.skippable(req.Uploaded)
+	}
+	return h.reader().Scan(ctx, req)
 }
 
 // Labels implements source.Source.
 func (i *Ingester) Labels(
 	ctx context.Context, req source.Request, name string,
 ) ([]string, annotations.Annotations, error) {
-	snapshot, err := i.openForQuery(ctx, req)
-	if snapshot == nil {
+	h, err := i.acquireForRead(req.Tenant)
+	if h == nil {
 		return nil, nil, err
 	}
-	values, err := snapshot.Labels(ctx, name)
+	defer h.release()
+	if req.SkipUploaded {
+		req.Uploaded = h.skippable(req.Uploaded)
+	}
+	values, err := h.reader().Labels(ctx, req, name)
 	return values, nil, err
 }
 
-// openForQuery returns nil on an error, or if the tenant has no local samples.
-func (i *Ingester) openForQuery(ctx context.Context, req source.Request) (snapshot *local.Snapshot, err error) {
-	t, err := i.acquireForRead(req.Tenant)
-	if t == nil || err != nil {
-		return nil, err
-	}
-	if req.SkipUploaded {
-		req.Uploaded = t.skippable(req.Uploaded)
-	}
-	if err = t.readerGate.wait(ctx); err == nil {
-		db := local.DB{DB: t.db, Cache: i.indexCache, Wrap: t.monitor, CompactedOOO: t.ooo.lastCompactedChunk}
-		snapshot, err = db.Open(req)
-	}
-	if err != nil {
-		t.release()
-		return nil, series.Errorf(series.KindOf(err), "query tenant %s: %w", req.Tenant, err)
-	}
-	if snapshot.ReadsHead() {
-		t.readerGate.queries.Store(snapshot, budget.FromContext(ctx))
-	}
-	snapshot.OnClose = func() {
-		t.readerGate.queries.Delete(snapshot)
-		t.release()
-	}
-	return snapshot, nil
+func (h *tenantHead) reader() local.DB {
+	return local.DB{Head: h.db, Cache: h.ing.indexCache, OnBlockError: h.shipper.onBlockError}
 }
 
 // skippable returns those of the given blocks that are uploaded in one piece. Of a longer block, the caller may see
@@ -183,23 +167,7 @@ func (i *Ingester) HeadStats(
 		return nil, err
 	}
 	defer t.release()
-	stats, err := local.HeadStats(ctx, t.db.Head(), selectors)
-	if err != nil {
-		return nil, err
-	}
-	// TSDB exposes the number of chunks only as a metric.
-	const chunksMetric = "prometheus_tsdb_head_chunks"
-	families, err := t.reg.Gather()
-	if err != nil {
-		return nil, series.Errorf(series.Internal, "gather TSDB metrics of tenant %s: %w", t.name, err)
-	}
-	for _, f := range families {
-		if f.GetName() == chunksMetric && len(f.Metric) == 1 {
-			stats.Chunks = uint64(f.Metric[0].GetGauge().GetValue())
-			return stats, nil
-		}
-	}
-	return nil, series.Errorf(series.Internal, "BUG: TSDB has no metric %s", chunksMetric)
+	return local.HeadStats(ctx, t.db, selectors)
 }
 
 // Tenants returns the names of the tenants that have local samples.

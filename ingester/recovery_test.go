@@ -5,13 +5,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/ingester/walrepair"
+	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -35,24 +36,37 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 // torn record was never acknowledged.
 func TestDataLossIsReported(t *testing.T) {
 	t.Parallel()
-	segment := func(dir string) string { return filepath.Join(dir, "wal", "00000000") }
+	segment := func(dir string) string { return filepath.Join(dir, firstSegment) }
 	for name, c := range map[string]struct {
 		corrupt  func(t *testing.T, dir string)
 		reported bool
 	}{
 		"no corruption": {func(*testing.T, string) {}, false},
 		"torn record": {func(t *testing.T, dir string) {
-			info, err := os.Stat(segment(dir))
+			content, err := os.ReadFile(segment(dir))
 			require.NoError(t, err)
-			require.NoError(t, os.Truncate(segment(dir), info.Size()-3))
+			require.NoError(t, os.WriteFile(segment(dir), append(content, content[:10]...), 0o666))
 		}, false},
+		"acknowledged record truncated": {func(t *testing.T, dir string) {
+			last := slices.Max(recordOffsets(t, segment(dir)))
+			require.NoError(t, os.Truncate(segment(dir), int64(last+10)))
+		}, true},
 		"corrupt record": {func(t *testing.T, dir string) {
 			content, err := os.ReadFile(segment(dir))
 			require.NoError(t, err)
 			content[recordOffsets(t, segment(dir))[1]+10] ^= 0xff // Skip the series record, which has a backup.
 			require.NoError(t, os.WriteFile(segment(dir), content, 0o666))
 		}, true},
-		"missing WAL": {func(t *testing.T, dir string) { require.NoError(t, os.RemoveAll(filepath.Join(dir, "wal"))) }, true},
+		"missing WAL": {func(t *testing.T, dir string) {
+			require.NoError(t, os.RemoveAll(filepath.Dir(segment(dir))))
+		}, true},
+		"missing head": {func(t *testing.T, dir string) {
+			require.NoError(t, os.RemoveAll(filepath.Join(dir, "head")))
+		}, true},
+		"emptied head": {func(t *testing.T, dir string) {
+			require.NoError(t, os.RemoveAll(filepath.Join(dir, "head")))
+			require.NoError(t, os.Mkdir(filepath.Join(dir, "head"), 0o777))
+		}, true},
 		"corrupt block that was not uploaded": {func(t *testing.T, dir string) {
 			require.NoError(t, os.Mkdir(filepath.Join(dir, "01HZZZZZZZZZZZZZZZZZZZZZZZ"), 0o777))
 		}, true},
@@ -73,7 +87,6 @@ func TestDataLossIsReported(t *testing.T) {
 	}
 }
 
-// Enabling out-of-order ingestion must not report the WBL as missing, but losing it must.
 func TestEnablingOOOIsNotDataLoss(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.OutOfOrderTimeWindow = 0 })
@@ -87,11 +100,6 @@ func TestEnablingOOOIsNotDataLoss(t *testing.T) {
 	ti.restart()
 	require.Len(t, ti.readSeries("a", "x"), 2)
 	require.Zero(t, ti.lossReports.Load())
-
-	require.NoError(t, ti.Close())
-	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a", "wbl")))
-	ti.start()
-	require.Positive(t, ti.lossReports.Load(), "the WBL was deleted")
 }
 
 // Data loss is reported even if the repair fails, and nothing is repaired until the report has succeeded.
@@ -102,15 +110,11 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 		reported    bool // During the first start.
 	}{
 		"WAL unreadable": {func(ti *testIngester, dir string) func() {
-			deleted := filepath.Join(dir, "wal", "00000001")
+			deleted := filepath.Join(dir, filepath.Dir(firstSegment), "00000001")
 			require.NoError(ti.t, os.Symlink("nowhere", deleted))
 			return func() { require.NoError(ti.t, os.Remove(deleted)) }
 		}, false},
-		"repair fails": {func(ti *testIngester, dir string) func() {
-			file := filepath.Join(dir, "corrupt-segments") // Where walrepair keeps the originals.
-			require.NoError(ti.t, os.WriteFile(file, nil, 0o666))
-			return func() { require.NoError(ti.t, os.Remove(file)) }
-		}, true},
+		"repair fails": {func(ti *testIngester, _ string) func() { return ti.fillDisk("create log") }, true},
 		"report fails": {func(ti *testIngester, _ string) func() {
 			ti.lossErr = errors.New("the disk is full")
 			return func() { ti.lossErr = nil }
@@ -123,7 +127,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 			}
 			require.NoError(t, ti.Close())
 			dir := ti.tenants["a"].dir
-			segment := filepath.Join(dir, "wal", "00000000")
+			segment := filepath.Join(dir, firstSegment)
 			content, err := os.ReadFile(segment)
 			require.NoError(t, err)
 			content[recordOffsets(t, segment)[1]+10] ^= 0xff // Skip the series record, which has a backup.
@@ -162,12 +166,12 @@ func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 		require.NoError(t, os.RemoveAll(filepath.Join(dir, name)))
 		require.NoError(t, os.MkdirAll(filepath.Join(dir, name), 0o777))
 	}
-	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a*", "wal")))
+	require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a*", filepath.Dir(firstSegment))))
 	ti.start()
 	require.Len(t, ti.read("a", byName("x")), 1)
 	require.DirExists(t, filepath.Join(dir, quarantineDir, metadataFile))
 	missingSegments := func() float64 {
-		return testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(string(walrepair.MissingSegment)))
+		return testutil.ToFloat64(ti.metrics.walCorruptions.WithLabelValues(damageCorrupt))
 	}
 	require.EqualValues(t, 1, missingSegments())
 	require.Empty(t, ti.read("a*", byName("x")))
@@ -176,25 +180,21 @@ func TestStartWithInvalidFilesAndMissingWAL(t *testing.T) {
 	require.Zero(t, missingSegments())
 }
 
-// Corrupt head chunk files are rebuilt from the WAL.
-func TestCorruptHeadChunks(t *testing.T) {
+// Queries of a corrupt page fail until its loss has been reported. The rest of the chunk file stays readable.
+func TestChunkFileCorruptedWhileRunning(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
-	b := new(batch)
-	for i := range 400 {
-		b.floats(metric("x"), sampleAt(time.Duration(i)*time.Second, float64(i)))
-	}
-	ti.append("a", b)
-	ti.head("a").db.ForceHeadMMap()
-	before := ti.read("a", byName("x"))
-	require.NoError(t, ti.Close())
-	files, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", "chunks_head", "*"))
-	require.NoError(t, err)
-	require.NotEmpty(t, files)
-	content, err := os.ReadFile(files[0])
-	require.NoError(t, err)
-	content[0] ^= 1 // The magic number.
-	require.NoError(t, os.WriteFile(files[0], content, 0o666))
-	ti.start()
-	require.Equal(t, before, ti.read("a", byName("x")))
+	samples := samplesFrom(0, time.Second, 1000) // More than a page.
+	ti.append("a", new(batch).floats(metric("x"), samples...).floats(metric("y"), samples...))
+	ti.checkpoint()
+	ti.corruptInPlace(ti.headFiles("*.chunks")[0], func(b []byte) { b[10] ^= 1 })
+	_, err := scantest.Select(t.Context(), ti, scantest.Request("a", 0, at(day), byName("x")))
+	require.Equal(t, series.Corrupt, series.KindOf(err))
+
+	ti.runMaintenance(t.Context())
+	ti.waitForWork("a")
+	require.NotEmpty(t, ti.lostRanges(0, 0))
+	require.Len(t, ti.readSeries("a", "y"), len(samples))
+	ti.killAndCompare()
+	require.EqualValues(t, 1, ti.lossReports.Load())
 }

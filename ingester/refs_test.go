@@ -10,33 +10,35 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Series references must never be reused, whatever happens to the logs. Compacted out-of-order samples stay in the head
-// chunk files for a while, and a replay would attribute them to the series that reused their reference.
+// Whatever happens to the head's files, samples must never be attributed to a series that has reused an ID.
 func TestSeriesRefsNotReused(t *testing.T) {
 	t.Parallel()
-	intact := func(string) error { return nil }
-	t.Run("clean shutdown", func(t *testing.T) { testSeriesRefsNotReused(t, false, intact) })
-	t.Run("killed", func(t *testing.T) { testSeriesRefsNotReused(t, true, intact) })
-	t.Run("state file missing", func(t *testing.T) { testSeriesRefsNotReused(t, false, os.Remove) })
-	t.Run("state file truncated", func(t *testing.T) {
-		testSeriesRefsNotReused(t, false, func(file string) error { return os.Truncate(file, 0) })
-	})
-	t.Run("WAL missing", func(t *testing.T) {
-		testSeriesRefsNotReused(t, false, func(file string) error { return os.RemoveAll(filepath.Dir(file)) })
-	})
+	for _, c := range []struct {
+		name    string
+		killed  bool
+		deleted string
+	}{
+		{name: "clean shutdown"},
+		{name: "killed", killed: true},
+		{name: "checkpoint missing", deleted: "*.checkpoint"},
+		{name: "WAL missing", deleted: "*.wal"},
+		{name: "both logs missing", deleted: "*/0*"},
+	} {
+		t.Run(c.name, func(t *testing.T) { testSeriesRefsNotReused(t, c.killed, c.deleted) })
+	}
 }
 
 // testSeriesRefsNotReused gives series i the value i, and recreates the series in reverse order after each restart. A
-// reused reference then shows up as a sample with the wrong value. corrupt is applied once to seriesStateFile, in which
-// TSDB saves the last reference that it assigned.
-func testSeriesRefsNotReused(t *testing.T, killed bool, corrupt func(stateFile string) error) {
+// reused ID then shows up as a sample with the wrong value. The head's files that match deleted are removed once.
+func testSeriesRefsNotReused(t *testing.T, killed bool, deleted string) {
 	const n = 8
 	ti := newTestIngester(t, nil)
 	write := func(order func(k int) int, offset time.Duration) {
 		t.Helper()
 		for k := range n {
 			i := order(k)
-			ti.append("a", new(batch).floats(metric("m", "i", fmt.Sprint(i)), sampleAt(offset, float64(i))))
+			res := ti.append("a", new(batch).floats(metric("m", "i", fmt.Sprint(i)), sampleAt(offset, float64(i))))
+			require.Equal(t, 1, res.Samples, res.Rejected.First)
 		}
 	}
 	check := func() {
@@ -54,25 +56,27 @@ func testSeriesRefsNotReused(t *testing.T, killed bool, corrupt func(stateFile s
 	}
 	up := func(k int) int { return k }
 	down := func(k int) int { return n - 1 - k }
+	ti.append("a", new(batch).floats(metric("other"), sampleAt(0, 1))) // Takes the lowest ID.
 	write(up, 100*time.Minute)
 	write(up, 80*time.Minute) // Out of order.
-	for range 8 {
-		require.NoError(t, ti.Flush(t.Context()))
-	}
+	// This series keeps the chunk file alive, along with the chunks of the others, which leave the head.
+	ti.append("a", new(batch).floats(metric("other"), sampleAt(2*time.Hour, 1), sampleAt(present, 1)))
+	ti.waitForWork("a")
+	require.EqualValues(t, 1, ti.headSeries())
 	for minute := range 4 {
-		if killed { // Continue from a copy of the directory as it is now.
-			image := filepath.Join(t.TempDir(), "ingester")
-			require.NoError(t, os.CopyFS(image, os.DirFS(ti.cfg.Dir)))
-			require.NoError(t, ti.Close())
-			ti.cfg.Dir = image
+		if killed {
+			ti.kill()
 		} else {
 			require.NoError(t, ti.Close())
 		}
-		if minute == 0 {
-			require.NoError(t, corrupt(filepath.Join(ti.cfg.Dir, "a", seriesStateFile)))
+		if minute == 0 && deleted != "" {
+			for _, file := range ti.headFiles(deleted) {
+				require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a", file)))
+			}
 		}
 		ti.start()
 		write(down, time.Duration(101+minute)*time.Minute)
+		write(down, 80*time.Minute) // A resend, which must not conflict with the chunks of another series.
 		check()
 		if minute == 1 {
 			require.NoError(t, ti.Flush(t.Context()))

@@ -14,11 +14,7 @@ func (i *Ingester) monitor(context.Context) {
 	i.checkFiles()
 	i.checkDisk()
 	i.OwnershipChanged()
-	if i.memFull.Load() && i.failed() == nil {
-		// TSDB memory-maps full chunks only once a minute. At two million samples per second, hundreds of megabytes
-		// accumulate in that time.
-		i.forEachOpen(func(h *tenantHead) { h.db.ForceHeadMMap() })
-	}
+	i.forEachOpen((*tenantHead).triggerWork) // Writes may have stopped, and maintenance may be busy with an upload.
 }
 
 // checkDisk updates freeBytes and diskErr.

@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 )
@@ -44,7 +45,7 @@ type blockState struct {
 	verified int64          // When this process last saw the block in the bucket, or 0.
 	suspect  bool           // A query hit a read error.
 	corrupt  bool           // The suspect block failed verification.
-	rescued  *rescuedBlock
+	rescued  bool           // Its readable part has been copied to a new block.
 }
 
 func newShipper(env *tenantEnv) (*shipper, error) {
@@ -89,10 +90,10 @@ func (s *shipper) rewindTimers(now int64) {
 }
 
 // recordUpload records an upload, forgets the blocks that are no longer in db, and writes uploadStateFile.
-func (s *shipper) recordUpload(db *tsdb.DB, id ulid.ULID) error {
+func (s *shipper) recordUpload(db *head.Head, id ulid.ULID) error {
 	now := s.ing.now().UnixMilli()
 	s.update(id, func(b *blockState) { b.Uploaded, b.verified = now, now })
-	local := db.Blocks() // TSDB calls blocksToDelete under its lock, so this must not be called under mu.
+	local := db.Blocks()
 	kept := map[ulid.ULID]blockState{}
 	s.mu.Lock()
 	for _, b := range local {
@@ -107,42 +108,47 @@ func (s *shipper) recordUpload(db *tsdb.DB, id ulid.ULID) error {
 	return disk.WriteFile(filepath.Join(s.dir, uploadStateFile), data)
 }
 
-// uploadPending uploads the local blocks that are not in the bucket, oldest first. A failed block does not stop the
-// others, and is retried on the next call. Of a corrupt block, only the readable part is uploaded. If verifyAll is set,
-// all earlier uploads are verified first, not just those that are due.
-func (s *shipper) uploadPending(ctx context.Context, db *tsdb.DB, verifyAll bool) error {
-	s.uploadMu.Lock() // Maintenance, Flush and UploadSnapshot can run concurrently.
+// uploadPending deletes the local blocks that are no longer needed, and uploads those that are not in the bucket,
+// oldest first. A failed block does not stop the others, and is retried on the next call. Of a corrupt block, only the
+// readable part is uploaded. If verifyAll is set, all earlier uploads are verified first, not just those that are due.
+func (s *shipper) uploadPending(ctx context.Context, db *head.Head, verifyAll bool) error {
+	s.uploadMu.Lock() // Maintenance and Flush can run concurrently.
 	defer s.uploadMu.Unlock()
-	errs := []error{s.verifyUploads(ctx, db, verifyAll)}
-	// List them first: an uploaded block that is deleted in the meantime would look as if it had never been uploaded.
-	for _, b := range s.pendingUploads(db) {
-		id := b.Meta().ULID
+	errs := []error{s.verifyUploads(ctx, db, verifyAll), s.deleteExpendable(db)}
+	for pending := s.pendingUploads(db); len(pending) > 0; pending = pending[1:] {
 		if err := ctx.Err(); err != nil {
 			return errors.Join(append(errs, err)...)
 		}
-		started := time.Now()
-		err := s.upload(ctx, b)
+		b := pending[0]
+		err := s.uploadAndRecord(ctx, db, b)
 		if corruption := confirmCorruption(ctx, b, err); corruption != nil {
-			if err = s.uploadRescued(ctx, b, corruption); err == nil {
-				continue
-			}
+			var replacements []*tsdb.Block
+			replacements, err = s.replaceCorrupt(ctx, db, b, corruption)
+			pending = append(pending, replacements...)
 		}
 		if err != nil {
 			s.ing.metrics.uploadFailures.Inc()
-			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", id, s.name, err))
-			continue
+			errs = append(errs, fmt.Errorf("upload block %s of tenant %s: %w", b.Meta().ULID, s.name, err))
 		}
-		if err := s.recordUpload(db, id); err != nil {
-			errs = append(errs, fmt.Errorf("record upload of block %s: %w", id, err))
-			continue
-		}
-		s.ing.metrics.uploads.Inc()
-		s.ing.numUploads.Add(1)
-		s.log.Info("uploaded block", "block", id, "mint", formatTime(b.MinTime()), "maxt", formatTime(b.MaxTime()),
-			"series", b.Meta().Stats.NumSeries, "samples", b.Meta().Stats.NumSamples,
-			"duration", time.Since(started).Round(time.Millisecond))
 	}
 	return errors.Join(errs...)
+}
+
+func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Block) error {
+	meta := b.Meta()
+	started := time.Now()
+	if err := s.upload(ctx, b); err != nil {
+		return err
+	}
+	if err := s.recordUpload(db, meta.ULID); err != nil {
+		return fmt.Errorf("record upload: %w", err)
+	}
+	s.ing.metrics.uploads.Inc()
+	s.ing.numUploads.Add(1)
+	s.log.Info("uploaded block", "block", meta.ULID, "mint", formatTime(meta.MinTime), "maxt", formatTime(meta.MaxTime),
+		"series", meta.Stats.NumSeries, "samples", meta.Stats.NumSamples,
+		"duration", time.Since(started).Round(time.Millisecond))
+	return nil
 }
 
 // confirmCorruption returns the corruption that made the upload of b fail with uploadErr, or nil if b is intact.
@@ -193,14 +199,13 @@ func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 const (
 	// verifyInterval is how often every uploaded block is verified.
 	verifyInterval = time.Hour
-	// maxVerifyAgeForDelete is how recently a block must have been verified to be deleted. TSDB looks for deletable
-	// blocks at least once a minute.
+	// maxVerifyAgeForDelete is how recently a block must have been verified to be deleted.
 	maxVerifyAgeForDelete = 5 * time.Minute
 )
 
 // verifyUploads checks that the uploaded blocks are still in the bucket: all of them if force is set, and otherwise
 // those that are due. A missing block is marked as not uploaded, so that it is uploaded again.
-func (s *shipper) verifyUploads(ctx context.Context, db *tsdb.DB, force bool) error {
+func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) error {
 	now := s.ing.now().UnixMilli()
 	var due []*tsdb.Block
 	var metas []tsdb.BlockMeta
@@ -244,16 +249,21 @@ func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	return s.addBlockSlots([]*tsdb.Block{b}, s.ing.held.add)
 }
 
-// deletableBlocks returns the expendable blocks that were recently verified to be in the bucket.
-func (s *shipper) deletableBlocks(blocks []*tsdb.Block) map[ulid.ULID]struct{} {
+// deleteExpendable deletes the expendable blocks that were recently verified to be in the bucket.
+func (s *shipper) deleteExpendable(db *head.Head) error {
 	now := s.ing.now().UnixMilli()
-	deletable := map[ulid.ULID]struct{}{}
-	for _, b := range blocks {
-		if s.expendable(b, now) && now-s.state(b.Meta().ULID).verified < maxVerifyAgeForDelete.Milliseconds() {
-			deletable[b.Meta().ULID] = struct{}{}
+	for _, b := range db.Blocks() {
+		id := b.Meta().ULID
+		verified := now-s.state(id).verified < maxVerifyAgeForDelete.Milliseconds()
+		if !verified || !s.expendable(b, now) {
+			continue
 		}
+		if err := db.DeleteBlock(b); err != nil {
+			return fmt.Errorf("delete block %s of tenant %s: %w", id, s.name, err)
+		}
+		s.log.Info("deleted local block", "block", id)
 	}
-	return deletable
+	return nil
 }
 
 // expendable reports whether queriers can read a block from the bucket, and the local copy is expired or corrupt.
@@ -275,7 +285,7 @@ func (s *shipper) visibleInBucket(id ulid.ULID) bool {
 }
 
 // pendingUploads returns the local blocks that have not been uploaded, oldest first.
-func (s *shipper) pendingUploads(db *tsdb.DB) (pending []*tsdb.Block) {
+func (s *shipper) pendingUploads(db *head.Head) (pending []*tsdb.Block) {
 	for _, b := range db.Blocks() {
 		if s.state(b.Meta().ULID).Uploaded == 0 {
 			pending = append(pending, b)

@@ -25,6 +25,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 	"github.com/varvedb/varve/blocks/scan/scantest"
 	"github.com/varvedb/varve/compactor"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -72,7 +73,7 @@ func TestFlushUploadsAlignedBlocks(t *testing.T) {
 
 	width := ti.cfg.BlockDuration.Milliseconds()
 	written := ti.manifests()
-	require.Len(t, written, 4, "three in-order blocks and one out-of-order block")
+	require.Len(t, written, 3, "the late sample shares a block with the others")
 	for _, m := range written {
 		require.Equal(t, m.From/width*width, m.From)
 		require.Equal(t, m.From+width, m.To)
@@ -90,7 +91,7 @@ func TestExpendable(t *testing.T) {
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	h := ti.head("a")
-	require.NoError(t, h.compactor.compactHead(t.Context()))
+	require.NoError(t, h.cutAll(t.Context()))
 	b := h.db.Blocks()[0]
 	expiry := time.UnixMilli(b.MaxTime()).Add(ti.cfg.LocalRetention)
 	for name, c := range map[string]struct {
@@ -131,7 +132,7 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	require.Error(t, ti.Flush(t.Context()))
 	ti.clock.advance(time.Hour)
-	require.NoError(t, ti.head("a").db.Compact(t.Context()))
+	ti.runMaintenance(t.Context())
 	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "block is kept until it is uploaded")
 	require.NotEmpty(t, ti.read("a", byName("x")))
 
@@ -143,10 +144,9 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 
 	ti.clock.advance(time.Hour)
 	ti.restart() // The upload state is persistent.
-	ti.reloadBlocks()
+	require.NoError(t, ti.head("a").shipper.deleteExpendable(ti.head("a").db))
 	require.Len(t, blockDirs(ti.tenants["a"].dir), 1, "upload has not been verified since the restart")
 	ti.runMaintenance(t.Context())
-	ti.reloadBlocks()
 	require.Empty(t, blockDirs(ti.tenants["a"].dir), "block is served from the bucket")
 }
 
@@ -189,12 +189,6 @@ func TestRetriesLeaveNoCopiesInTheBucket(t *testing.T) {
 	}
 }
 
-// reloadBlocks makes TSDB delete tenant a's deletable blocks, as it does every minute.
-func (ti *testIngester) reloadBlocks() {
-	ti.t.Helper()
-	require.NoError(ti.t, ti.head("a").compactor.compactOOO(context.Background()))
-}
-
 // A block that disappears from the bucket is uploaded again, and kept locally until the new upload is visible.
 func TestMissingBlockIsUploadedAgain(t *testing.T) {
 	t.Parallel()
@@ -227,20 +221,18 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 			require.EqualValues(t, 1, ti.samplesInBucket())
 			repaired := ti.objects()
 			require.EqualValues(t, 1, testutil.ToFloat64(ti.metrics.missingBlocks))
-			ti.reloadBlocks()
 			require.Len(t, ti.read("a", byName("x")), 1, "upload is not visible yet")
 			require.Equal(t, at(0), ti.minLocalOnlyTime())
 
 			ti.clock.advance(ti.cfg.VisibleAfter)
 			ti.runMaintenance(ctx)
-			ti.reloadBlocks()
 			require.Empty(t, blockDirs(ti.tenants["a"].dir))
 			require.Equal(t, repaired, ti.objects())
 		})
 	}
 }
 
-// TSDB can delete an uploaded block while an older one is being uploaded. That must not make it count as pending.
+// An uploaded block can be deleted in the run that uploads an older one. That must not make it count as pending.
 func TestBlockDeletedDuringUploadIsNotUploadedAgain(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
@@ -249,12 +241,11 @@ func TestBlockDeletedDuringUploadIsNotUploadedAgain(t *testing.T) {
 	require.NoError(t, ti.Flush(ctx))
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
 	a := ti.head("a")
-	require.NoError(t, a.compactor.compactHead(ctx))
+	require.NoError(t, a.cutAll(ctx))
 	require.Len(t, a.db.Blocks(), 2)
 
 	ti.clock.advance(ti.cfg.VisibleAfter)
-	ti.catalog.Bucket = &hookBucket{ti.bkt, sync.OnceFunc(ti.reloadBlocks)}
-	require.NoError(t, a.shipper.uploadPending(ctx, a.db, false))
+	ti.runMaintenance(ctx)
 	require.Len(t, a.db.Blocks(), 1)
 	require.EqualValues(t, 2, ti.Uploads())
 }
@@ -291,7 +282,6 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 	uploads := ti.Uploads()
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(ctx)
-	ti.reloadBlocks()
 	require.Equal(t, uploads, ti.Uploads())
 	require.Empty(t, blockDirs(ti.tenants["a"].dir))
 }
@@ -390,7 +380,7 @@ func TestMinLocalOnlyTimeAdvances(t *testing.T) {
 		ti.append("a", new(batch).
 			floats(metric("ooo"), sampleAt(now, float64(k)), sampleAt(now-time.Hour, float64(k))))
 		ti.clock.advance(15 * time.Minute)
-		require.NoError(t, ti.head("a").db.Compact(t.Context()))
+		require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
 		ti.runMaintenance(t.Context())
 	}
 	require.GreaterOrEqual(t, ti.minLocalOnlyTime(), at(7*time.Hour), "after twelve hours")
@@ -437,21 +427,22 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.runMaintenance(t.Context())
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		tenant := ti.tenants["a"]
-		require.NoError(t, tenant.shipper.verifyUploads(t.Context(), tenant.head.db, false))
+		require.NoError(t, tenant.shipper.uploadPending(t.Context(), tenant.head.db, false))
 		// closeIdle checks the context before each step, so canceling it stands in for a crash at that step.
 		closed = tenant.closeIdle(&countdownContext{t.Context(), calls}) == nil
-		// Leave a partially deleted WAL in the trash, as a crash would.
-		if left := filepath.Join(tenant.dir, trashDir, "wal"); !closed {
+		// Leave a partially deleted log in the trash, as a crash would.
+		if left := filepath.Join(tenant.dir, trashDir, exemplarsDir); !closed {
 			require.NoError(t, os.RemoveAll(filepath.Join(left, "00000000")))
 		}
 		ti.restart()
 		require.Zero(t, ti.lossReports.Load(), "killed after %d steps", calls)
 		ti.clock.advance(ti.cfg.IdleTimeout)
 		ti.runMaintenance(t.Context())
+		ti.waitForWork("a") // A checkpoint keeps the tenant open.
 		ti.clock.advance(ti.cfg.VisibleAfter)
 		ti.runMaintenance(t.Context())
 		require.Equal(t, stateClosed, ti.tenants["a"].state, "killed after %d steps", calls)
-		require.NoDirExists(t, filepath.Join(tenant.dir, "wal"))
+		require.NoDirExists(t, filepath.Join(tenant.dir, head.Dir))
 		require.NoDirExists(t, filepath.Join(tenant.dir, trashDir))
 	}
 }
@@ -474,7 +465,7 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 	ti.runMaintenance(t.Context())
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	tenant := ti.tenants["a"]
-	require.NoError(t, tenant.shipper.verifyUploads(t.Context(), tenant.head.db, false))
+	require.NoError(t, tenant.shipper.uploadPending(t.Context(), tenant.head.db, false))
 	written := make(chan error, 1)
 	write := sync.OnceFunc(func() {
 		go func() {

@@ -13,11 +13,9 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -40,7 +38,7 @@ func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	seed, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
 	rounds := scale(1, 20)
 	s := &stress{acked: map[string][]string{}}
-	s.testIngester = newTestIngester(t, func(c *Config) { c.minOOOCompaction = 1 })
+	s.testIngester = newTestIngester(t, func(c *Config) { c.minBufferSize = 1 })
 	s.current.Store(s.Ingester)
 	var writers sync.WaitGroup
 	stop := func() {
@@ -170,25 +168,17 @@ func (s *stress) record(b *batch) {
 	}
 }
 
-// operations returns the background work, except for head compaction and WAL truncation, which writes trigger.
+// operations returns the background work, except for cuts and checkpoints, which writes trigger.
 func (s *stress) operations() []func() {
 	t, ctx := s.t, s.t.Context()
 	maintain := func() { s.runMaintenance(ctx) }
 	return []func(){
 		maintain,
-		func() { s.forEachOpen(func(a *tenantHead) { require.NoError(t, a.compactor.evictInactive(ctx)) }) },
+		func() { s.forEachOpen(func(a *tenantHead) { require.NoError(t, a.evictInactive(ctx)) }) },
 		func() { // Evict series that are being written, as full memory does to a backfill.
-			s.forEachOpen(func(h *tenantHead) {
-				var all []storage.SeriesRef
-				require.NoError(t, bucket.EachSeries(ctx, h.db.Head(), nil, func(ref storage.SeriesRef, _ labels.Labels) error {
-					all = append(all, ref)
-					return nil
-				}))
-				require.NoError(t, h.compactor.evict(ctx, func() error { return h.db.CompactSelectedSeries(all) }))
-			})
+			s.forEachOpen(func(h *tenantHead) { require.NoError(t, h.evict(ctx, math.MaxInt64)) })
 		},
 		func() { require.NoError(t, s.Flush(ctx)) },
-		func() { require.NoError(t, s.UploadSnapshot(ctx)) },
 		func() { s.clock.advance(5 * time.Hour) }, // All senders resume after an outage.
 		func() { // Leave.
 			s.StopWrites()
@@ -209,7 +199,6 @@ func (s *stress) operations() []func() {
 		},
 		func() { // Crash. The directory can only be copied while it does not change.
 			s.StopWrites()
-			s.waitForCompaction("a")
 			s.kill()
 			s.start()
 			s.current.Store(s.Ingester)

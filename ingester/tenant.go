@@ -6,12 +6,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -19,10 +18,10 @@ import (
 // Its other parts outlive the head, and are safe for concurrent use.
 type tenantDB struct {
 	*tenantEnv
-	shipper  *shipper
-	metadata *metadataLog
-	tooOld   tooOldLog
-	replay   atomic.Pointer[replay] // Set while the TSDB is being opened.
+	shipper      *shipper
+	metadata     *metadataLog
+	tooOld       tooOldLog
+	seriesLoaded atomic.Pointer[atomic.Uint64] // Set while the head is being loaded.
 
 	// mu guards the fields below. It is released while the head is being opened or closed; state records that such a
 	// transition is in progress, and only the goroutine that began it may end it.
@@ -35,16 +34,16 @@ type tenantDB struct {
 	refs int
 
 	// These belong to the goroutine that opens the tenant.
-	everOpened        bool // This process has opened the TSDB, so heldSlots includes its slots.
-	slotsUnknown      bool // The tenant has only ever failed to open, so it is counted in heldSlots.unknown.
-	walMaybeTruncated bool // The host crashed, and the possible data loss has not been reported yet.
+	everOpened   bool // This process has opened the head, so heldSlots includes its slots.
+	slotsUnknown bool // The tenant has only ever failed to open, so it is counted in heldSlots.unknown.
+	hostCrashed  bool // The host crashed, and the possible data loss has not been reported yet.
 }
 
 // tenantState is the lifecycle state of a tenant:
 //
 //	closed --> opening --> open --(idle)--> closing --> closed
-//	              |         |
-//	              v         v (WAL write failed)
+//	              |
+//	              v
 //	            failed --> reopening --> open or failed
 //
 //	any --> stopped
@@ -56,7 +55,7 @@ const (
 	stateOpen                         // Serving reads and writes.
 	stateReopening                    // Reads and writes fail.
 	stateClosing                      // Everything is in the bucket, so reads return nothing. Writes wait.
-	stateFailed                       // The TSDB could not be opened, so local samples are unreadable.
+	stateFailed                       // The head could not be opened, so local samples are unreadable.
 	stateStopped                      // The ingester has shut down. This state is final.
 )
 
@@ -76,7 +75,7 @@ func (t *tenantDB) initDir() (err error) {
 	if err := os.MkdirAll(t.dir, 0o777); err != nil {
 		return err
 	}
-	for _, name := range []string{trashDir, headSnapshotDir, uploadDir} {
+	for _, name := range []string{trashDir, uploadDir} {
 		if err := os.RemoveAll(filepath.Join(t.dir, name)); err != nil {
 			return fmt.Errorf("remove temporary directory: %w", err)
 		}
@@ -110,10 +109,6 @@ func (t *tenantDB) retain(write bool) (*tenantHead, error) {
 	}
 	switch t.state {
 	case stateOpen:
-		// Reject a write without taking a reference, because reopen has to wait for all references to be released.
-		if err := t.head.writeErr(); write && err != nil {
-			return nil, err
-		}
 		t.refs++
 		return t.head, nil
 	case stateClosed, stateOpening, stateClosing:
@@ -127,11 +122,10 @@ func (t *tenantDB) retain(write bool) (*tenantHead, error) {
 	}
 }
 
-// needsReopen reports whether the tenant failed to open or to write its WAL.
-func (t *tenantDB) needsReopen() bool {
+func (t *tenantDB) failedToOpen() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.state == stateFailed || (t.state == stateOpen && t.head.writeErr() != nil)
+	return t.state == stateFailed
 }
 
 // retainIfOpen is like retain, but returns nil instead of an error, and also the state that the tenant was in.
@@ -174,42 +168,35 @@ func (t *tenantDB) endTransition(state tenantState, operation string, err error)
 	t.changed.Broadcast()
 }
 
-// open repairs the tenant's directory and opens the TSDB in it.
+// open repairs the tenant's directory and opens the head in it.
 func (t *tenantDB) open() (*tenantHead, error) {
 	started := time.Now()
 	if err := t.ing.failed(); err != nil {
 		return nil, err
 	}
-	r, err := t.repair()
-	if err != nil {
-		return nil, fmt.Errorf("repair: %w", err)
-	}
-	t.replay.Store(r)
-	defer t.replay.Store(nil)
-	h, err := openHead(t, r)
-	if r.chunkSnapshot && (err != nil || h.suspect.Load()) {
-		// TSDB falls back to the WAL by itself, but then counts stale series twice.
-		if err == nil {
-			err = h.close(false)
-		}
-		t.log.Warn("failed to load chunk snapshot, replaying WAL", "err", err)
-		if err := t.removeChunkSnapshots(); err != nil {
+	for _, name := range blockDirs(t.dir) {
+		if err := t.quarantineIfCorrupt(name); err != nil {
 			return nil, err
 		}
-		return t.open()
 	}
-	if err != nil && t.hasFile(headChunksDir+"/*") && bucket.Classify(err) != bucket.Transient &&
-		t.quarantine(headChunksDir, err) == nil {
-		h, err = openHead(t, r) // WAL replay rebuilds the head chunks.
+	if t.lacks(head.Dir) && !t.lacks(headMarker) {
+		if err := t.reportLostHead(); err != nil {
+			return nil, err
+		}
+	}
+	h, err := openHead(t)
+	if errors.Is(err, head.ErrUnrecoverable) {
+		if err := t.quarantineHead(err); err != nil {
+			return nil, err
+		}
+		h, err = openHead(t)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if err := h.restore(); err != nil {
-		return nil, errors.Join(err, h.close(false))
-	}
-	t.log.Info("opened tenant", "series", h.db.Head().NumSeries(), "blocks", len(h.db.Blocks()),
-		"from_snapshot", r.chunkSnapshot, "duration", time.Since(started).Round(time.Millisecond))
+	t.hostCrashed = false
+	t.log.Info("opened tenant", "series", h.db.NumSeries(), "blocks", len(h.db.Blocks()),
+		"duration", time.Since(started).Round(time.Millisecond))
 	return h, nil
 }
 
@@ -218,13 +205,13 @@ func (t *tenantDB) open() (*tenantHead, error) {
 func (t *tenantDB) openProgress() string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	switch replay := t.replay.Load(); {
+	switch loaded := t.seriesLoaded.Load(); {
 	case t.state != stateOpening && t.state != stateReopening:
 		return ""
-	case replay == nil:
-		return "checking WAL and blocks"
+	case loaded == nil:
+		return "checking blocks"
 	default:
-		return replay.String()
+		return fmt.Sprintf("loading the head (%d series so far)", loaded.Load())
 	}
 }
 
@@ -250,55 +237,35 @@ func (t *tenantDB) closeLocked(interim tenantState) error {
 	}
 	t.mu.Unlock()
 	defer t.mu.Lock()
-	return h.close(interim == stateStopped)
+	return h.close()
 }
 
-// reopenDrainTimeout is how long reopen waits for a moment without readers before it starts rejecting new ones.
-const reopenDrainTimeout = 5 * time.Second
-
-// reopen closes and opens a tenant that failed to open or to write its WAL. The replay makes the head consistent with
-// the WAL again.
+// reopen tries again to open a tenant that has failed to.
 func (t *tenantDB) reopen() error {
-	for deadline := time.Now().Add(reopenDrainTimeout); time.Now().Before(deadline) && t.busy(); {
-		time.Sleep(10 * time.Millisecond)
-	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.state != stateOpen && t.state != stateFailed {
+	if t.state != stateFailed {
 		return nil
-	}
-	t.state = stateReopening
-	for t.refs > 0 {
-		t.changed.Wait()
-	}
-	if err := t.closeLocked(stateReopening); err != nil {
-		t.log.Warn("failed to close tenant before reopening", "err", err)
 	}
 	t.openLocked(stateReopening)
 	return t.openErr
 }
 
-func (t *tenantDB) busy() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.refs > 0
-}
-
-// closeIdle closes the tenant and deletes its TSDB files, provided that it is unused, its head is empty, and all of its
-// blocks are deletable. Metric metadata is kept.
+// closeIdle closes the tenant and deletes its files, provided that it is unused, its head is empty, and all of its
+// blocks have been deleted. Metric metadata is kept.
 func (t *tenantDB) closeIdle(ctx context.Context) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.state != stateOpen || t.refs > 0 {
 		return nil
 	}
-	if db := t.head.db; db.Head().NumSeries() > 0 || len(t.shipper.deletableBlocks(db.Blocks())) < len(db.Blocks()) {
+	if !t.head.isEmpty() || len(t.head.db.Blocks()) > 0 {
 		return nil
 	}
 	err := t.closeLocked(stateClosing)
 	if err == nil {
 		t.mu.Unlock() // Deleting files may be slow, and holding mu would block readers.
-		err = t.discard(ctx, slices.Concat(headFiles(), []string{exemplarsDir}, blockDirs(t.dir)))
+		err = t.discard(ctx, []string{headMarker, exemplarsDir, head.Dir})
 		t.mu.Lock()
 	}
 	t.endTransition(stateClosed, "close", err)

@@ -8,28 +8,24 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
+
+	"github.com/varvedb/varve/ingester/head"
 )
 
 // Entries in a tenant's directory.
 const (
-	// headChunksDir holds the head's memory-mapped chunks. TSDB manages it.
-	headChunksDir = "chunks_head"
-	// quarantineDir holds blocks and other files that could not be read. Package walrepair keeps corrupt WAL segments
-	// in a directory of its own.
+	// headMarker is an empty file that exists only while the tenant has a head, to reveal its deletion.
+	headMarker = "has-head"
+	// quarantineDir holds blocks and other files that could not be read.
 	quarantineDir = "quarantine"
 	// trashDir holds entries that are being deleted. They are moved there first because a partially deleted WAL would
 	// look corrupt.
 	trashDir = "trash"
 	// uploadDir holds Parquet files while they are written and uploaded.
 	uploadDir = "upload"
-	// headSnapshotDir holds snapshots of the head, as TSDB blocks, while they are uploaded.
-	headSnapshotDir = "snapshot"
-	// logSegments matches the segments of the WAL and the WBL.
-	logSegments = "w[ab]l/[0-9]*"
 )
 
 // tenantEnv is what all parts of a tenant share: its name and directory, and the ingester's configuration. It is
@@ -41,25 +37,15 @@ type tenantEnv struct {
 	log  *slog.Logger
 }
 
-// headFiles returns the head's files in deletion order. headChunksDir comes first, because after a crash midway,
-// detectMissingLogs would report a headChunksDir without a WAL as data loss.
-func headFiles() []string { return []string{headChunksDir, "wbl", "wal"} }
-
-// hasData reports whether the tenant's directory contains any TSDB files.
+// hasData reports whether the tenant's directory may contain a head or blocks.
 func (t *tenantEnv) hasData() bool {
-	return slices.ContainsFunc(headFiles(), t.hasFile) || len(blockDirs(t.dir)) > 0
+	return !t.lacks(head.Dir) || !t.lacks(headMarker) || len(blockDirs(t.dir)) > 0
 }
 
-// hasFile reports whether any path in the tenant's directory matches the glob pattern.
-func (t *tenantEnv) hasFile(pattern string) bool { return len(t.glob(pattern)) > 0 }
-
-// glob returns the paths that match the patterns, relative to the tenant's directory.
-func (t *tenantEnv) glob(patterns ...string) (names []string) {
-	for _, pattern := range patterns {
-		matches, _ := fs.Glob(os.DirFS(t.dir), pattern) // Not filepath.Glob, because "*" is a valid tenant ID.
-		names = append(names, matches...)
-	}
-	return names
+// lacks reports whether an entry of the tenant's directory is known not to exist.
+func (t *tenantEnv) lacks(name string) bool {
+	_, err := os.Stat(filepath.Join(t.dir, name))
+	return errors.Is(err, fs.ErrNotExist)
 }
 
 // quarantine moves an unreadable entry of the tenant's directory into quarantineDir.

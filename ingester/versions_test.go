@@ -30,7 +30,10 @@ func TestVersions(t *testing.T) {
 	require.Equal(t, [2]bool{}, changed(func() { ti.append("b", new(batch).floats(x, first, second)) }), "other tenant")
 	require.Equal(t, [2]bool{true, false}, changed(func() { ti.append("a", new(batch).floats(x, first)) }))
 	require.Equal(t, [2]bool{true, true}, changed(func() { ti.append("a", new(batch).floats(x, first, second)) }))
-	require.Equal(t, [2]bool{true, true}, changed(func() { require.NoError(t, ti.tenants["a"].reopen()) }))
+	require.Equal(t, [2]bool{true, true}, changed(func() {
+		ti.closeHead("a")
+		require.NoError(t, ti.tenants["a"].reopen())
+	}))
 	require.Equal(t, [2]bool{true, true}, changed(func() { require.NoError(t, ti.Flush(t.Context())) }), "new blocks")
 	require.Equal(t, [2]bool{true, true}, changed(ti.restart))
 }

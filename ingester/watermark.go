@@ -20,7 +20,7 @@ type watermark struct {
 	// enforced is in Unix ms.
 	//
 	// INVARIANT: enforced is never below a published value that queriers may still use. Otherwise an older sample could
-	// be acknowledged while queries skip this ingester. batchAppender.commit calls lowerTo before it writes the WAL.
+	// be acknowledged while queries skip this ingester. tenantHead.append calls lowerTo before it stores any.
 	enforced atomic.Int64
 	lower    func(ctx context.Context, oldest int64) error // See Options.LowerWatermark.
 }
@@ -34,19 +34,6 @@ func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 		return series.Errorf(series.Unavailable, "lower published watermark to %s: %w", formatTime(oldest), err)
 	}
 	return nil
-}
-
-// lowerWatermarkFor lowers the watermark for b before the request takes any locks, because doing so requires a write to
-// the bucket. It is only an optimization: commit checks again.
-func (h *tenantHead) lowerWatermarkFor(ctx context.Context, b *series.Batch) error {
-	if h.ing.watermark.enforced.Load() <= 0 {
-		return nil
-	}
-	accepted := int64(math.MinInt64)
-	if h.db.Head().NumSeries() > 0 {
-		accepted = min(h.minOOOTime(h.ing.now().UnixMilli()), h.minInOrderTime())
-	}
-	return h.ing.watermark.lowerTo(ctx, oldestSince(b, accepted))
 }
 
 // Watermark returns the enforced watermark in Unix ms. Storing an older sample calls Options.LowerWatermark first.
@@ -78,7 +65,7 @@ func (i *Ingester) NextWatermark() int64 {
 // the check. If next is not safe, the previous value is restored.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
 	before := i.watermark.enforced.Swap(next)
-	i.forEachOpen(func(h *tenantHead) { h.gate.wait() }) // In-flight requests may have checked the old watermark.
+	i.forEachOpen(func(h *tenantHead) { h.db.WaitForAppenders() }) // In-flight requests may have checked the old watermark.
 	if i.NextWatermark() >= next {
 		return true
 	}
@@ -101,9 +88,9 @@ func (t *tenantDB) maxWatermark() int64 {
 		return math.MinInt64 // There may be data loss that has not been reported yet.
 	}
 	oldest := h.oldestLocalOnly()
-	if h.db.Head().NumSeries() > 0 {
+	if stats := h.db.Stats(); h.db.NumSeries() > 0 && stats.Newest > math.MinInt64 {
 		// Nothing older arrives, unless a sender has had a long outage.
-		oldest = min(oldest, h.referenceTime(t.ing.now().UnixMilli())-t.ing.cfg.usualLag())
+		oldest = min(oldest, min(stats.Newest, t.ing.now().UnixMilli())-t.ing.cfg.usualLag())
 	}
 	return oldest
 }
@@ -118,7 +105,7 @@ func (h *tenantHead) oldestLocalOnly() int64 { return h.oldestExcept(h.shipper.v
 
 func (h *tenantHead) oldestExcept(skip func(block ulid.ULID) bool) int64 {
 	// Check the head first. Samples are in a block before they leave the head, so none are missed.
-	oldest := h.minHeadTime()
+	oldest := h.db.Stats().Times.Min
 	for _, b := range h.db.Blocks() {
 		if !skip(b.Meta().ULID) {
 			oldest = min(oldest, b.MinTime())

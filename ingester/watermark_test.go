@@ -48,11 +48,16 @@ func TestNextWatermark(t *testing.T) {
 	ti.append("old", new(batch).floats(x, sampleAt(-30*time.Hour+time.Minute, 1), sampleAt(-29*time.Hour, 1)))
 	require.Equal(t, hour(-33), ti.NextWatermark(), "also for a backfilling tenant")
 	require.NoError(t, ti.Flush(ctx))
+	require.Equal(t, hour(-33), ti.NextWatermark(), "its series is still active")
+	ti.forEachOpen(func(h *tenantHead) { require.NoError(t, h.cutAll(ctx)) })
 	require.Equal(t, hour(-30), ti.NextWatermark(), "upload is not visible yet")
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	require.Equal(t, baseline(), ti.NextWatermark())
 
-	ti.head("a").failWrites(errors.New("WAL deleted"))
+	ti.pauseWork("a")
+	ti.fillDisk("log")
+	_, err := ti.tryAppend("a", new(batch).floats(x, sampleAt(3*time.Hour+time.Second, 1)))
+	require.Error(t, err)
 	require.EqualValues(t, math.MinInt64, ti.NextWatermark(), "there may be unreported data loss")
 }
 
@@ -112,7 +117,7 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 		if calls++; calls == 1 {
 			return nil // The early check, before the request takes any locks.
 		}
-		// The second call comes from commit. Try to raise the watermark while the old sample is still uncommitted.
+		// The second call comes once the appender has begun. Try to raise the watermark before the old sample is stored.
 		require.NoError(t, lower(ctx, oldest))
 		recent.Samples[0].T = at(3 * time.Hour) // Moves the out-of-order window past the old samples.
 		ti.append("a", recent)
@@ -150,7 +155,7 @@ func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	drained := make(chan struct{})
-	go func() { ti.head("new").gate.wait(); close(drained) }()
+	go func() { ti.head("new").db.WaitForAppenders(); close(drained) }()
 	select {
 	case <-drained:
 	case <-ctx.Done():

@@ -254,7 +254,7 @@ func TestIngesterFailsInMidStream(t *testing.T) {
 	view := &quorum.View{ReplicationFactor: numIngesters, Current: func() bool { return true }}
 	padding := strings.Repeat("x", 200) // Makes the series span several frames.
 	for member := range numIngesters {
-		ing := &queriertest.Ingester{DB: queriertest.OpenDB(t, chunkenc.EncXOR2)}
+		ing := queriertest.NewIngester(t, queriertest.OpenDB(t, chunkenc.EncXOR2))
 		queriertest.Fill(t, ing.DB, func(app storage.AppenderV2) {
 			for i := range numSeries {
 				if i%numIngesters != member { // No ingester has all series, but any two do.

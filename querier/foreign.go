@@ -8,7 +8,6 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/series"
@@ -54,5 +53,3 @@ type foreignSeries struct {
 func (f *foreignSeries) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
 	return append(dst, replicas.Chunk{Samples: f.series[ref.Row], MinTime: f.mint, MaxTime: f.maxt, Weight: 1}), nil
 }
-
-func (*foreignSeries) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }

@@ -111,7 +111,7 @@ func uptime(now *time.Time) func() time.Duration {
 
 func (l *lifecycle) isSealed(ls labels.Labels, d int64) bool {
 	return slices.ContainsFunc(l.sealed[d], func(rules retention.Rules) bool {
-		return rules.RawExpired(ls, midnight+(d+1)*day, l.now) != nil
+		return rules.RawExpired(ls.Get, midnight+(d+1)*day, l.now) != nil
 	})
 }
 

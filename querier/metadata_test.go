@@ -226,7 +226,7 @@ func newServerWithIngesters(t *testing.T, n int, scrapes ...scrape) (*server, *q
 				}
 			}
 		}
-		ing := &queriertest.Ingester{DB: openWithScrapes(t, owned...)}
+		ing := queriertest.NewIngester(t, openWithScrapes(t, owned...))
 		view.Members = append(view.Members, serveIngester(t, fmt.Sprint(member), ing))
 	}
 	return newServer(t, func(_ *querier.Config, o *querier.Options) {

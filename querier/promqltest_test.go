@@ -40,7 +40,7 @@ func TestPromQLSuite(t *testing.T) {
 		cfg.Tune(2, 0)
 		e.registry, e.nodes = prometheus.NewRegistry(), map[string]float64{}
 		var err error
-		ingester := &queriertest.Ingester{DB: db.DB}
+		ingester := queriertest.NewIngester(tb, db.DB)
 		e.varve, err = querier.New(cfg, querier.Options{Ingesters: ingester, Bucket: empty, Registerer: e.registry})
 		require.NoError(tb, err)
 		return db

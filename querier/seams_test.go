@@ -214,7 +214,7 @@ func (h *seamHistory) appender(samples []seamSample) func(storage.AppenderV2) {
 func (h *seamHistory) newIngester(samples []seamSample) *queriertest.Ingester {
 	db := queriertest.OpenDB(h.T, chunkenc.EncXOR2)
 	queriertest.Fill(h.T, db, h.appender(samples))
-	return &queriertest.Ingester{DB: db}
+	return queriertest.NewIngester(h.T, db)
 }
 
 func withoutDeleted(samples []seamSample, tombstones ...*block.Tombstone) []seamSample {

@@ -138,8 +138,11 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	p.runs = p.runs[:0]
 	p.final = 0
 	p.from, p.to = ReadRange(in.From, in.To, in.Now)
-	if n == 0 || in.From > in.To {
+	if in.From > in.To || p.knownEmpty(in.From, in.To) {
 		return nil, nil
+	}
+	if p.knownFirst() {
+		return p.planFirst(in.From, in.To, needed)
 	}
 	if err := p.loadValues(0, p.from, needed); err != nil { // the first replica is selected unless it has gaps
 		return nil, err

@@ -9,68 +9,171 @@ import (
 	"github.com/varvedb/varve/blocks/samples"
 )
 
-// In a window where the first HA replica has no gaps, another one can displace it only by scraping faster. A store can
-// remember that a series does not, because the first samples of an hour never change. The other replicas then need not
-// be read for that window.
+// Selecting an HA replica takes the timestamps of a whole hour, even if a query needs only one sample. But most series
+// are scraped like clockwork, and a store can note that in a few bytes as the samples arrive. Such a Pace settles the
+// usual cases without any decoding, and never changes a result.
 
 // Pacer is an optional interface for Replica.Samples.
 type Pacer interface {
-	// ShortestStep returns Pace.Step for the ReadRange.
-	ShortestStep() int64
+	// Pace returns the Pace of some samples that include all those in [from, to] (Unix ms), if it is known.
+	Pace(from, to int64) (_ Pace, known bool)
 }
 
-// Pace describes the samples from which scrape intervals are estimated: the first few of each hour. The zero value
-// stands for unknown samples.
+// Pace describes the steady samples at the end of a series, those in (Last-Span, Last]. None is a stale marker, and the
+// steps between them differ by at most a tenth. Each hour that starts in that range has one within its first step,
+// except perhaps the last hour, in which the series may have begun. Times and durations are in ms. Start from
+// EmptyPace.
 type Pace struct {
-	Step        int64 // a lower bound on the steps between them, in ms
-	First, Last int64 // the starts of the first and the last hour that have any, in Unix ms
+	Last              int64 // the newest timestamp, even if no samples are steady
+	Span              int32
+	Shortest, Longest int32 // bounds on the steps
+	Offset            int32 // the time from the start of the last hour to its first sample
 }
+
+// maxSpan keeps Pace.Span from overflowing. A store has a Pace for each series, so its fields are small.
+const maxSpan = 7 * 24 * window
 
 // EmptyPace returns the Pace of a series without samples.
-func EmptyPace() Pace { return Pace{Step: math.MaxInt64, First: math.MaxInt64, Last: math.MinInt64} }
-
-// Join returns the Pace of the union of two parts of a series.
-func (p Pace) Join(o Pace) Pace {
-	if p.First <= o.Last && o.First <= p.Last { // their samples may interleave
-		return Pace{}
-	}
-	return Pace{min(p.Step, o.Step), min(p.First, o.First), max(p.Last, o.Last)}
-}
-
-// Since returns a Pace for the samples at or after t.
-func (p Pace) Since(t int64) Pace {
-	p.First = max(p.First, hourStart(t))
+func EmptyPace() (p Pace) {
+	p.Restart(math.MinInt64)
 	return p
 }
 
-// LastWindow returns the start of the last window in the ReadRange [from, to]. All times are in Unix ms.
-func LastWindow(from, to, now int64) int64 { return max(from, windowStart(min(to, now), now)) }
+// Restart makes p describe a series whose newest sample is at last, and of which nothing else is known.
+func (p *Pace) Restart(last int64) { *p = Pace{Last: last, Shortest: math.MaxInt32} }
+
+// Add adds a sample after p.Last.
+func (p *Pace) Add(t int64, stale bool) {
+	if hour := hourStart(t); hour > p.Last {
+		if p.Offset >= p.Shortest || p.Longest == 0 { // the previous hour has no sample within its first step
+			p.Forget(p.Last)
+		}
+		p.Offset = int32(t - hour)
+	}
+	if p.Last == math.MinInt64 {
+		p.Span = p.Offset + 1
+	} else {
+		step := int32(min(t-p.Last, window))
+		p.Span = min(p.Span+step, maxSpan)
+		p.Shortest = min(p.Shortest, step)
+		p.Longest = max(p.Longest, step)
+	}
+	p.Last = t
+	if stale || !withinInterval(int64(p.Longest), int64(p.Shortest)) {
+		p.Restart(t)
+	}
+}
+
+// Forget records that samples up to t have been inserted or removed.
+func (p *Pace) Forget(t int64) {
+	if t > p.Last-int64(p.Span) {
+		p.Span = int32(p.Last - min(t, p.Last))
+	}
+}
+
+// steadyFrom reports whether all samples from the start of a window on are steady, and enough that any estimate of
+// their interval in the window lies between Shortest and Longest.
+func (p Pace) steadyFrom(start int64) bool {
+	probe := probeSamples * int64(p.Longest)
+	covered := p.Last-int64(p.Span) < start
+	return covered && 0 < probe && probe < window && start+p.offsetIn(start)+probe <= p.Last
+}
+
+// offsetIn returns the time from the start of a window to its first sample. It may return 0 for less than one step.
+func (p Pace) offsetIn(start int64) int64 {
+	if p.Last >= start+window {
+		return 0
+	}
+	return int64(p.Offset)
+}
+
+// MeasurePace returns the Pace of src.
+func MeasurePace(src chunkenc.Iterable) (Pace, error) {
+	r := measurers.Get().(*replica)
+	defer measurers.Put(r)
+	r.reset(Replica{Samples: src}, false)
+	defer r.reset(Replica{}, false) // do not keep src alive
+	if err := r.read(earliest, math.MaxInt64-1, samples.All); err != nil {
+		return Pace{}, err
+	}
+	pace := EmptyPace()
+	for i, t := range r.points.times {
+		pace.Add(t, r.points.missing(i))
+	}
+	return pace, nil
+}
 
 // measurers holds the buffers of MeasurePace.
 var measurers = sync.Pool{New: func() any { return &replica{} }}
 
-// MeasurePace returns the Pace of src, which must be limited to a ReadRange with the given LastWindow. Appending to src
-// cannot change the result for the hours up to Pace.Last. Errors are left for the next read to report.
-func MeasurePace(src chunkenc.Iterable, lastWindow int64) Pace {
-	r := measurers.Get().(*replica)
-	defer measurers.Put(r)
-	r.reset(Replica{Samples: src}, false)
-	err := r.read(earliest, math.MaxInt64-1, samples.All)
-	r.Samples, r.pacer = nil, nil
-	if err != nil {
-		return Pace{}
+// pace is Pacer.Pace for any replica. The `up` metric has gaps that no Pace knows of: its zeros.
+func (r *replica) pace(from, to int64) (_ Pace, known bool) {
+	if r.pacer == nil || r.isUpMetric {
+		return Pace{}, false
 	}
-	pace := EmptyPace()
-	for rest := r.points; rest.len() > 0 && pace.Last < lastWindow; rest = rest.since(pace.Last + window) {
-		hour := hourStart(rest.times[0])
-		// An open window continues into the next hour, which supplies the samples that its own lacks.
-		if hour > lastWindow || rest.len() < probeSamples || rest.times[probeSamples-1] >= hour+window {
-			return Pace{}
+	return r.pacer.Pace(from, to)
+}
+
+// knownEmpty reports whether the paces show that no replica has samples in [from, to].
+func (p *planner) knownEmpty(from, to int64) bool {
+	for i := range p.replicas {
+		if pace, known := p.replicas[i].pace(from, to); !known || pace.Last >= from {
+			return false
 		}
-		pace.Step = min(pace.Step, rest.shortestStep())
-		pace.First, pace.Last = min(pace.First, hour), hour
 	}
-	return pace
+	return true
+}
+
+// knownFirst reports whether the paces show that the output is the first replica, throughout the read range.
+func (p *planner) knownFirst() bool {
+	for start := p.from; start <= p.to; start = windowEnd(start, p.now) {
+		if !p.knownFirstIn(start) {
+			return start > p.from && p.knownEmpty(start, p.to)
+		}
+	}
+	return true
+}
+
+// knownFirstIn is like knownFirst for one window. If all replicas are steady, another one can displace the first only
+// by scraping faster, by beginning earlier, or by outlasting it.
+func (p *planner) knownFirstIn(start int64) bool {
+	limit := windowEnd(start, p.now)
+	end := min(limit, p.now)
+	first, known := p.replicas[0].pace(start, limit-1)
+	if !known || !first.steadyFrom(start) {
+		return false
+	}
+	firstIsPunctual := first.offsetIn(start) < int64(first.Shortest)
+	firstReachesEnd := withinInterval(end-first.Last, int64(first.Shortest))
+	for i := 1; i < len(p.replicas); i++ {
+		other, known := p.replicas[i].pace(start, limit-1)
+		if !known || !other.steadyFrom(start) || isSlower(int64(first.Longest), int64(other.Shortest)) {
+			return false
+		}
+		mayBePunctual := other.offsetIn(start) < int64(first.Longest)
+		mayHaveEarlierScrape := first.offsetIn(start)-other.offsetIn(start) >= int64(first.Shortest)
+		if !firstIsPunctual && (mayBePunctual || mayHaveEarlierScrape) {
+			return false
+		}
+		mayReachEnd := withinInterval(end-other.Last, int64(other.Longest))
+		mayHaveLaterScrape := other.Last-first.Last >= int64(min(first.Shortest, other.Shortest))
+		if !firstReachesEnd && (mayReachEnd || mayHaveLaterScrape) {
+			return false
+		}
+	}
+	return true
+}
+
+// planFirst plans a single run with the samples that the first replica has in [from, to], and reads no others.
+func (p *planner) planFirst(from, to int64, needed samples.Spans) ([]run, error) {
+	r := &p.replicas[0]
+	r.buf.NeededValues = needed
+	if err := r.read(from, to, samples.All); err != nil || r.points.len() == 0 {
+		return nil, err
+	}
+	times := r.points.times
+	p.runs = append(p.runs, run{from: times[0], to: times[len(times)-1], firstT: times[0]})
+	return p.runs, nil
 }
 
 // selectFirst plans the window at start like selectRuns, provided that the first replica is certain to be selected. It
@@ -97,7 +200,8 @@ func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {
 
 // mayBeFaster reports whether a replica may have a substantially shorter interval in the window [start, limit).
 func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, error) {
-	if r.pacer != nil && !isSlower(interval, r.pacer.ShortestStep()) {
+	pace, known := r.pace(start, limit-1)
+	if known && pace.steadyFrom(start) && !isSlower(interval, int64(pace.Shortest)) {
 		return false, nil
 	}
 	points, err := r.probe(start, p.to)

@@ -13,11 +13,11 @@ import (
 // paced is a dedup.Pacer that notes whether it has been read.
 type paced struct {
 	samples chunkenc.Iterable
-	step    int64
+	pace    dedup.Pace
 	read    bool
 }
 
-func (p *paced) ShortestStep() int64 { return p.step }
+func (p *paced) Pace(_, _ int64) (dedup.Pace, bool) { return p.pace, true }
 
 func (p *paced) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	p.read = true
@@ -48,7 +48,9 @@ func TestPaceChangesNoResult(t *testing.T) {
 			requireSamples(t, want, read(t, dedup.Iterate(nil, series)), "seed %d, [%d, %d] at %d", seed, mint, maxt, now)
 			requireSameInBulk(t, want, series)
 			for i, r := range in {
-				in[i].Samples = &paced{samples: r.Samples, step: dedup.MeasurePace(r.Samples, dedup.LastWindow(from, to, now)).Step}
+				pace, err := dedup.MeasurePace(r.Samples)
+				require.NoError(t, err)
+				in[i].Samples = &paced{samples: r.Samples, pace: pace}
 			}
 			requireSamples(t, want, read(t, dedup.Iterate(nil, series)), "seed %d, [%d, %d] at %d", seed, mint, maxt, now)
 			if in[1].Samples.(*paced).read {
@@ -60,4 +62,51 @@ func TestPaceChangesNoResult(t *testing.T) {
 	}
 	require.Greater(t, skipped, needed/20)
 	require.Positive(t, needed)
+}
+
+// Replicas that begin and end within a few steps of each other, of an hour and of the present reach each condition of
+// the shortcut from both sides.
+func TestPaceOfNearlySteadyReplicas(t *testing.T) {
+	const hour = 3_600_000
+	shortcuts := 0
+	for seed := range uint64(10_000) {
+		rng := rand.New(rand.NewPCG(seed, 10))
+		interval := 100_000 + rng.Int64N(100_000)
+		near := func(t int64) int64 { return t - interval + rng.Int64N(2*interval) }
+		begin := hour + rng.Int64N(3)*hour/2
+		end := begin + (1+rng.Int64N(8))*hour/4
+		now := end + interval + []int64{0, rng.Int64N(interval), rng.Int64N(2 * hour)}[rng.IntN(3)]
+		maxt := now - rng.Int64N(hour/2)
+		mint := maxt - rng.Int64N(hour/2)
+
+		plain := dedup.Series{From: mint, To: maxt, Now: now}
+		withPace := plain
+		for _, id := range []string{"a", "b", "c"}[:2+rng.IntN(2)] {
+			step := interval
+			if rng.IntN(8) == 0 {
+				step = interval * (70 + rng.Int64N(60)) / 100
+			}
+			jitter := 1 + rng.Int64N(step/9)
+			var scraped []sample
+			pace := dedup.EmptyPace()
+			last := near(end + interval/2)
+			for at := near(begin + interval/2); at <= min(last, now); at += step + rng.Int64N(jitter) {
+				s := sample{t: at, v: float64(at)}
+				if rng.IntN(300) == 0 {
+					s.v = stale
+				}
+				scraped = append(scraped, s)
+				pace.Add(at, s.stale())
+			}
+			chunks := cutChunks(t, scraped)
+			plain.Replicas = append(plain.Replicas, dedup.Replica{ID: id, Samples: chunks})
+			withPace.Replicas = append(withPace.Replicas, dedup.Replica{ID: id, Samples: &paced{samples: chunks, pace: pace}})
+		}
+		want := read(t, dedup.Iterate(nil, plain))
+		requireSamples(t, want, read(t, dedup.Iterate(nil, withPace)), "seed %d", seed)
+		if len(want) > 0 && !withPace.Replicas[1].Samples.(*paced).read {
+			shortcuts++
+		}
+	}
+	require.Greater(t, shortcuts, 500)
 }

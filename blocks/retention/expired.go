@@ -28,9 +28,12 @@ func (r *Rule) pastAllRetention(to int64, now time.Time) bool {
 }
 
 // RawExpired returns the rule of a series if its raw samples on the day that ends at to (Unix ms) are past retention,
-// and otherwise nil.
-func (rules Rules) RawExpired(ls labels.Labels, to int64, now time.Time) *Rule {
-	i := slices.IndexFunc(rules, func(r Rule) bool { return r.matchers.Matches(ls.Get) })
+// and otherwise nil. label returns the value of one of the series' labels.
+func (rules Rules) RawExpired(label func(name string) string, to int64, now time.Time) *Rule {
+	if !slices.ContainsFunc(rules, func(r Rule) bool { return r.pastRetention(0, to, now) }) {
+		return nil // This runs for each sample of a backlog, and labels are slow to get.
+	}
+	i := slices.IndexFunc(rules, func(r Rule) bool { return r.matchers.Matches(label) })
 	if i < 0 || !rules[i].pastRetention(0, to, now) {
 		return nil
 	}

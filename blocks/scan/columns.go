@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
@@ -104,9 +103,6 @@ func voteWeight(m *block.Manifest) int {
 	}
 	return weight
 }
-
-// Pace implements source.Loader. It is unknown, because measuring it costs as much as the reads that it would save.
-func (*Columns) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }
 
 // HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).
 // It needs the columns Count, FirstTime and LastTime. A file without aggregates cannot tell, so it reports true unless

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"log/slog"
 	"math"
 	"slices"
 	"testing"
@@ -15,10 +14,12 @@ import (
 
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/encoding"
-	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/ingester/local"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 const (
@@ -31,36 +32,31 @@ type scanFunc func(context.Context, source.Request) (source.Selection, error)
 // openSources returns sources with two metrics of numNodes nodes. Each HA replica spells the node's label differently
 // if respell is set.
 func openSources(t *testing.T, respell bool, haReplicas ...string) map[string]scanFunc {
-	opts := tsdb.DefaultOptions()
-	opts.StripeSize = 16
-	local.Configure(opts)
-	db, err := tsdb.Open(t.TempDir(), slog.New(slog.DiscardHandler), nil, opts, nil)
+	db, err := head.Open(t.Context(), t.TempDir(), head.Options{ChunkRange: hour})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, db.Close()) })
 	for _, at := range []int64{0, 2 * hour} {
-		app := db.Appender(t.Context())
+		var app head.Appender
+		app.Begin(t.Context(), db)
 		for i := range 2 * numNodes {
 			for k, replica := range haReplicas {
 				nodeLabel := "Hostname"
 				if respell && k > 0 {
 					nodeLabel = "hostname"
 				}
-				_, err := app.Append(0, labels.FromStrings(
+				s := app.GetOrCreate(series.FromStrings(
 					"__name__", fmt.Sprint("DCGM_FI_", i%2), nodeLabel, fmt.Sprint("node-", i/2), "replica", replica,
-				), at, 1)
+				))
+				_, err := app.Append(s, &head.Sample{T: at, V: 1})
 				require.NoError(t, err)
 			}
 		}
 		require.NoError(t, app.Commit())
 	}
-	require.NoError(t, db.CompactHead(tsdb.NewRangeHead(db.Head(), 0, 2*hour-1)))
+	cut := head.CutOptions{Before: 2 * hour, BlockWidth: func(int64) int64 { return 2 * hour }}
+	require.NoError(t, db.Cut(t.Context(), cut))
 
-	cache := local.NewCache(1 << 20)
-	sources := map[string]scanFunc{"local": func(ctx context.Context, req source.Request) (source.Selection, error) {
-		snapshot, err := local.DB{DB: db, Cache: cache}.Open(req)
-		require.NoError(t, err)
-		return snapshot.Scan(ctx)
-	}}
+	sources := map[string]scanFunc{"local": local.DB{Head: db, Cache: local.NewCache(1 << 20)}.Scan}
 	// A block that knows the replica labels may leave them out of the IDs that it stores.
 	for name, keep := range map[string][]string{"Parquet": nil, "Parquet with replica labels": {"replica"}} {
 		dir := t.TempDir()

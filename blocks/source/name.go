@@ -1,7 +1,9 @@
 package source
 
 import (
+	"cmp"
 	"encoding/binary"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"unsafe"
@@ -31,6 +33,40 @@ const LabelSetBytes = 200
 // SetKey is a map key that is equal for equal label sets.
 type SetKey struct {
 	before, after string // The labels that sort before and after __name__, as series.LabelBytes.
+}
+
+// Len returns the size of the encoded labels in bytes.
+func (k SetKey) Len() int { return len(k.before) + len(k.after) }
+
+// BeforeName returns the encoded labels that sort before __name__.
+func (k SetKey) BeforeName() string { return k.before }
+
+// Compare orders label sets as labels.Compare orders their series of one metric.
+func (k SetKey) Compare(o SetKey) int {
+	order, longer := compareLabels(k.before, o.before)
+	if order != 0 || longer != 0 {
+		return cmp.Or(order, -longer) // The shorter one continues with __name__, which sorts after the other's label.
+	}
+	order, longer = compareLabels(k.after, o.after)
+	return cmp.Or(order, longer)
+}
+
+// compareLabels compares encoded labels until either list ends. If they are equal so far, it compares their lengths.
+func compareLabels(a, b string) (order, longer int) {
+	for a != "" && b != "" {
+		var x, y labels.Label
+		x.Name, x.Value, a = nextLabel(a)
+		y.Name, y.Value, b = nextLabel(b)
+		if x != y {
+			return cmp.Or(strings.Compare(x.Name, y.Name), strings.Compare(x.Value, y.Value)), 0
+		}
+	}
+	return 0, cmp.Compare(len(a), len(b))
+}
+
+// NewLabelSet returns a label set with a copy of key.
+func NewLabelSet(key SetKey) *LabelSet {
+	return &LabelSet{key: SetKey{strings.Clone(key.before), strings.Clone(key.after)}}
 }
 
 // Key returns the set's map key.

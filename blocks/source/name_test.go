@@ -1,7 +1,9 @@
 package source
 
 import (
+	"cmp"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 
@@ -46,6 +48,32 @@ func TestNameMatchesLabels(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, new(encoding.Hasher).ID(want), list.Batches[0].Refs[0].ID)
 			require.Equal(t, []string{strings.Join(replica, "\xff")}, list.HAReplicas())
+		}
+	}
+}
+
+// A TSDB block needs its series in the order of labels.Compare.
+func TestSetKeyCompareAgreesWithLabels(t *testing.T) {
+	// All combinations of names on both sides of __name__. The encoding starts with lengths, so the long value would sort
+	// last if bytes were compared.
+	sets := [][]string{{"__name__", "m"}}
+	for _, name := range []string{"AA", "B", "a", "aa"} {
+		for _, pairs := range sets {
+			for _, value := range []string{"x", strings.Repeat("x", 200), "y"} {
+				sets = append(sets, slices.Concat(pairs, []string{name, value}))
+			}
+		}
+	}
+	all := make([]labels.Labels, len(sets))
+	keys := make([]SetKey, len(sets))
+	for i, pairs := range sets {
+		all[i] = labels.FromStrings(pairs...)
+		_, keys[i] = Split(series.AppendLabels(nil, all[i]))
+	}
+	for i, a := range all {
+		for k, b := range all {
+			want := cmp.Compare(labels.Compare(a, b), 0)
+			require.Equal(t, want, keys[i].Compare(keys[k]), "%s and %s", a, b)
 		}
 	}
 }

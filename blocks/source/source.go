@@ -220,9 +220,12 @@ type Loader interface {
 	// AppendChunks appends the chunks that overlap the request's time range. It may omit those that end before since
 	// (Unix ms). They must not give one ingester several votes on a sample.
 	AppendChunks(dst []replicas.Chunk, ref Ref, since int64) ([]replicas.Chunk, error)
-	// Pace is like dedup.MeasurePace, but may describe a wider time range. It returns the zero Pace if reading the
-	// samples is cheaper.
-	Pace(ref Ref, lastWindow int64) dedup.Pace
+}
+
+// Pacer is an optional interface for the Loader of a NameTable.
+type Pacer interface {
+	// Pace is dedup.Pacer.Pace for a series.
+	Pace(ref Ref, from, to int64) (_ dedup.Pace, known bool)
 }
 
 // IDRange is the range [From, To) of series IDs. A nil bound is unlimited.

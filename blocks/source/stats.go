@@ -12,7 +12,7 @@ import (
 // HeadStats describes the series that ingesters have in memory. Unlike tsdb.Stats, those of several can be merged.
 type HeadStats struct {
 	Series, Chunks   uint64
-	MinTime, MaxTime int64 // Of the in-order samples, in Unix milliseconds.
+	MinTime, MaxTime int64 // In Unix milliseconds.
 
 	Metrics Counts              // Series by metric name.
 	Pairs   Counts              // Series by "name=value".

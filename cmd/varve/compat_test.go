@@ -32,6 +32,14 @@ import (
 // never change or regenerate one. See docs/reference/compatibility.md.
 const fixtureDir = "testdata/compat"
 
+const (
+	// oldWALFixture has format 1, and samples in its WAL.
+	oldWALFixture = fixtureDir + "/v0.1.zip"
+	// emptiedTenantFixture is its tenant's directory after a build of format 1 has emptied the WAL by the documented
+	// steps. It has the original shipped.json, because the fixture's bucket lacks the resulting blocks.
+	emptiedTenantFixture = fixtureDir + "/emptied/v0.1.zip"
+)
+
 var newFixture = flag.String("new-fixture", "", "write a fixture for this release, such as v0.2, to "+fixtureDir)
 
 var (
@@ -123,13 +131,22 @@ func (s *simulation) importFixtureDay() {
 	s.importSeries(pastSeries{"hist", fixtureDay.Add(time.Hour), fixtureDay.Add(2 * time.Hour)})
 }
 
-// openFixture returns a stopped server with a copy of a fixture.
-func openFixture(t *testing.T, file string) *simulation {
+func unzip(t *testing.T, file, dir string) {
 	archive, err := zip.OpenReader(file)
 	require.NoError(t, err)
 	defer archive.Close()
+	require.NoError(t, os.CopyFS(dir, archive))
+}
+
+// openFixture returns a stopped server with a copy of a fixture that is ready for an upgrade.
+func openFixture(t *testing.T, file string) *simulation {
 	s := newStoppedSimulation(t, 0)
-	require.NoError(t, os.CopyFS(s.dir, archive))
+	unzip(t, file, s.dir)
+	if file == oldWALFixture {
+		tenantDir := filepath.Join(s.dir, "ingester", modelTenant)
+		require.NoError(t, os.RemoveAll(tenantDir))
+		unzip(t, emptiedTenantFixture, tenantDir)
+	}
 	s.rules = fixtureRetention()
 	s.setTime(fixtureEnd.Add(2 * time.Minute))
 	return s
@@ -160,15 +177,6 @@ func TestReadsFixtures(t *testing.T) {
 			s.requireFixture()
 			s.requireValues("1440", "count_over_time(hidden[1d])", fixtureDay.Add(day))
 			require.Equal(t, settings, s.logged(catalog.KindSettings, "--all"), "the recorded rules mean the same")
-		})
-		t.Run(filepath.Base(file)+" from the WAL", func(t *testing.T) {
-			s := openFixture(t, file)
-			snapshots, err := filepath.Glob(filepath.Join(s.dir, "ingester", modelTenant, "chunk_snapshot.*"))
-			require.NoError(t, err)
-			require.Len(t, snapshots, 1)
-			require.NoError(t, os.RemoveAll(snapshots[0]))
-			s.start()
-			s.requireFixture()
 		})
 		t.Run(filepath.Base(file)+" from its backup", func(t *testing.T) {
 			s := openFixture(t, file)
@@ -231,8 +239,15 @@ func (s *simulation) requireFixtureBucket() {
 
 func TestRefusesNewerFormats(t *testing.T) {
 	t.Parallel()
-	const newer = `{"format":2,"id":["of another type"]}`
-	for _, name := range []string{"installation.json", "bucket/__varve__/installation.json"} {
+	for _, tc := range []struct {
+		name   string
+		format int
+	}{
+		{"installation.json", 3},
+		{"bucket/__varve__/installation.json", 2},
+	} {
+		name := tc.name
+		newer := fmt.Sprintf(`{"format":%d,"id":["of another type"]}`, tc.format)
 		for _, readOnly := range []bool{false, true} {
 			s := newStoppedSimulation(t, 0, fmt.Sprint("--read-only=", readOnly))
 			require.NoError(t, os.MkdirAll(filepath.Join(s.dir, "bucket/__varve__"), 0o777))

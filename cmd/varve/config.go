@@ -184,7 +184,6 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	if f.clustered() {
 		c.CutDelay = ingester.StaggeredCutDelay(f.Node.Name, c.BlockDuration)
 	}
-	c.HeadStripes = f.Ingester.HeadStripes
 	c.OutOfOrderTimeWindow = f.Ingester.OutOfOrderTimeWindow
 	// Resent samples and rules that catch up are checked for conflicts against local data, so some must be kept.
 	c.LocalRetention = max(f.Ingester.LocalRetention, min(c.OutOfOrderTimeWindow, 2*time.Hour)+c.BlockDuration)

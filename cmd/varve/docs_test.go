@@ -37,9 +37,8 @@ and accept the storage and deduplication flags where they apply.
 
 var metricsIntro = strings.ReplaceAll(`# Metrics
 
-Every process serves the metrics of its roles at '/metrics', along with the standard Go and process metrics. Ingesters
-also expose the 'prometheus_tsdb_*' metrics of each open tenant, with a 'tenant' label. For what to alert on, see the
-[operations guide](../guides/operations.md).
+Every process serves the metrics of its roles at '/metrics', along with the standard Go and process metrics. For what
+to alert on, see the [operations guide](../guides/operations.md).
 
 | Name | Type | Labels | Description |
 | --- | --- | --- | --- |

@@ -57,11 +57,10 @@ type serveCmd struct {
 	Ingester struct {
 		OutOfOrderTimeWindow time.Duration    `default:"168h" help:"How far a sample may lag behind the tenant's newest sample and still be accepted. It limits the backlog that a sender can deliver after an outage, and must not exceed --compactor.ha-replica-retention plus --undo.window."`
 		LocalRetention       time.Duration    `default:"6h" help:"How long to keep uploaded TSDB blocks on local disk. Raised to 4h if it is shorter."`
-		IdleTimeout          time.Duration    `default:"3h" help:"Upload and close the TSDB of a tenant that has received no samples for this long. 0 to disable."`
+		IdleTimeout          time.Duration    `default:"3h" help:"Upload and close the head of a tenant that has received no samples for this long. 0 to disable."`
 		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size. Caches and work directories leave twice as much free."`
 		VisibleAfter         time.Duration    `default:"15m" hidden:"" help:"Time after which an uploaded block is visible to all queriers. For tests."`
 		BlockDuration        time.Duration    `default:"2h" hidden:"" help:"Time range of TSDB blocks. For tests."`
-		HeadStripes          int              `hidden:"" help:"Size of each head's series map. 0 to choose it automatically. For tests."`
 		MaintenanceInterval  time.Duration    `default:"30s" hidden:"" help:"Interval between upload attempts. For tests."`
 		HeartbeatInterval    time.Duration    `default:"30s" hidden:"" help:"Interval at which the bucket is told that the disk is in use. For tests."`
 	} `embed:"" prefix:"ingester." group:"Ingester"`
@@ -102,7 +101,7 @@ type serveCmd struct {
 		MaxLabelNameLength       int              `default:"1024" help:"Maximum length of a label name in bytes."`
 		MaxLabelValueLength      int              `default:"8192" help:"Maximum length of a label value in bytes."`
 		MaxExemplars             int              `default:"20000" help:"Maximum number of exemplars kept in memory per tenant. 0 to disable exemplars."`
-		MaxTenants               int              `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. Each tenant with an open TSDB uses about 1 MB of memory."`
+		MaxTenants               int              `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. Each tenant with an open head uses about 1 MB of memory."`
 	} `embed:"" prefix:"limits." group:"Limits"`
 
 	Query struct {

@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/varvedb/varve/pkg/auth"
@@ -137,11 +136,7 @@ func (s *server) closeWhenStopping(h http.Handler) http.Handler {
 }
 
 func (s *server) metricsHandler() http.Handler {
-	gatherers := prometheus.Gatherers{s.registry}
-	if s.ingester != nil {
-		gatherers = append(gatherers, s.ingester)
-	}
-	return promhttp.HandlerFor(gatherers, promhttp.HandlerOpts{EnableOpenMetrics: true})
+	return promhttp.HandlerFor(s.registry, promhttp.HandlerOpts{EnableOpenMetrics: true})
 }
 
 func serveVersion(w http.ResponseWriter, _ *http.Request) {
@@ -170,7 +165,7 @@ func (s *server) serveFlush(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "use POST", http.StatusMethodNotAllowed)
 		return
 	}
-	if err := s.ingester.UploadSnapshot(r.Context()); err != nil {
+	if err := s.ingester.Flush(r.Context()); err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return
 	}

@@ -19,11 +19,12 @@ var layerings = []string{
 	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
 		"blocks > pkg > proto",
 	"blocks/exporter > blocks/backup blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
-		"blocks/retention > blocks/catalog blocks/late blocks/local > blocks/source > blocks/block > blocks/downsample > " +
+		"blocks/retention > blocks/catalog blocks/late > blocks/source > blocks/block > blocks/downsample > " +
 		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
 		"querier/internal",
+	"ingester/rpc > ingester > ingester/local > ingester/head",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry",
 	"pkg > pkg/series",
@@ -34,7 +35,7 @@ var restricted = map[string]string{
 	module + "benchmarks": "benchmarks cmd/fleetgen",
 
 	"github.com/alecthomas/kong":                "cmd benchmarks",
-	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks blocks/importer ingester/walrepair querier",
+	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks blocks/importer ingester/head querier",
 	"github.com/grafana/grafana-foundation-sdk": "deploy/grafana",
 	"github.com/hashicorp/memberlist":           "cluster/gossip",
 	"github.com/thanos-io/objstore/providers":   "pkg/bucket",
@@ -76,6 +77,9 @@ func importAllowed(pkg, imported string) bool {
 		// Benchmarks must use the server over HTTP.
 		return within(target, "blocks") || within(target, "pkg")
 	}
+	if pkg == "querier/internal/queriertest" && (target == "ingester/head" || target == "ingester/local") {
+		return true // Only tests use it, and they should read what a real ingester would serve.
+	}
 	for _, layering := range layerings {
 		from, fromLayer := locate(layering, pkg)
 		to, toLayer := locate(layering, target)
@@ -109,6 +113,8 @@ func TestImports(t *testing.T) {
 func TestImportRulesRejectViolations(t *testing.T) {
 	for _, c := range [][2]string{
 		{"querier/api", module + "ingester"},
+		{"querier", module + "ingester/local"},
+		{"ingester/head", module + "ingester/local"},
 		{"distributor", module + "cluster/gossip"},
 		{"cmd/varve", module + "benchmarks/fleet"},
 		{"cmd/varve/cli", module + "cmd/varve/client"},

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/cluster"
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -73,7 +74,7 @@ func (s *server) start(ctx context.Context) error {
 	}
 	// Lock the data directory first. A name conflict with another process that uses it would write to it.
 	if s.ingester != nil {
-		if err := s.ingester.Lock(); err != nil {
+		if err := s.claimDataDir(); err != nil {
 			return err
 		}
 	}
@@ -112,6 +113,22 @@ func (s *server) start(ctx context.Context) error {
 		s.log.Warn("failed to write boot marker, data loss from a host crash will go undetected", "err", err)
 	}
 	return nil
+}
+
+// claimDataDir locks the ingester's directory, and brings it to this build's format.
+func (s *server) claimDataDir() error {
+	if err := s.ingester.Lock(); err != nil {
+		return err
+	}
+	// An earlier build may still have been running when newServer checked.
+	emptied, err := ingester.CheckOldWALs(s.flags.ingesterConfig().Dir)
+	if err != nil {
+		return err
+	}
+	if err := s.probe.guard.RaiseFormat(); err != nil {
+		return fmt.Errorf("raise the format of the data directory: %w", err)
+	}
+	return emptied.Remove()
 }
 
 // loadTombstones prepares the distributor for a bucket outage, as soon as the process may use the bucket.

@@ -191,7 +191,7 @@ func (s *simulation) parseServe() (*serveCmd, error) {
 	c, _, err := parse(slices.Concat(s.flags(), []string{
 		"--web.listen-address=127.0.0.1:0", "--web.enable-admin-api", "--query.metric-aliases=dcgm,y=x*1",
 		"--compactor.ha-replica-retention=3d", "--ingester.min-free-disk=1MiB", "--no-gpu.model",
-		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll), smallHeads,
+		"--ingester.maintenance-interval=50ms", fmt.Sprint("--compactor.downsample-all=", s.downsampleAll),
 	}, s.serveFlags), io.Discard, io.Discard)
 	if err != nil {
 		return nil, err

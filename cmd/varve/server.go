@@ -117,6 +117,11 @@ type server struct {
 // newServer wires the components without starting them. It opens the listener first, so that a port conflict is
 // reported before a long WAL replay.
 func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, err error) {
+	if f.roles.Has(gossip.Ingester) { // First, because even opening the bucket may write.
+		if _, err := ingester.CheckOldWALs(f.ingesterConfig().Dir); err != nil {
+			return nil, err
+		}
+	}
 	s := &server{log: log, flags: f, registry: prometheus.NewRegistry(), queries: budget.NewPool(f.memory.queries)}
 	s.started = time.Now()
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))

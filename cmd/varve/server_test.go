@@ -18,13 +18,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// smallHeads makes TSDBs cheap to open and compact. By default, the first one has room for a million series.
-const smallHeads = "--ingester.head-stripes=64"
-
 // startServer runs a server in this process until stop is called or the test ends.
 func startServer(t *testing.T, args ...string) (s *server, stop func()) {
 	t.Helper()
-	args = append([]string{"--web.listen-address=127.0.0.1:0", "--no-gpu.model", smallHeads}, args...)
+	args = append([]string{"--web.listen-address=127.0.0.1:0", "--no-gpu.model"}, args...)
 	f, err := parseServe(t, "", args...)
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())

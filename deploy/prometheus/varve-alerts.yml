@@ -143,10 +143,19 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: An ingester cannot open or write to a tenant's TSDB.
+          summary: An ingester cannot open or write to a tenant's head.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestertenantfailed
           description: >-
-            The TSDBs of {{ $value }} tenants have failed on {{ $labels.instance }}. See its log for the cause.
+            The heads of {{ $value }} tenants have failed on {{ $labels.instance }}. See its log for the cause.
+      - alert: VarveIngesterHeadStuck
+        expr: increase(varve_ingester_head_failures_total[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: An ingester cannot move samples out of its head.
+          runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingesterheadstuck
+          description: >-
+            Each {{ $labels.operation }} of a tenant fails on {{ $labels.instance }}. See its log for the cause.
       - alert: VarveIngesterCorruption
         expr: |
           varve_ingester_wal_corruptions_total{kind!="torn tail"} > 0
@@ -159,7 +168,7 @@ groups:
           or increase(varve_ingester_block_corruptions_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: An ingester found a corrupt WAL or TSDB block.
+          summary: An ingester found damaged files on its disk.
           runbook_url: https://github.com/varvedb/varve/blob/main/docs/guides/runbook.md#varveingestercorruption
           description: >-
             {{ $labels.instance }} has lost acknowledged samples. Other replicas may still have them.

@@ -161,6 +161,8 @@ tests:
       - {series: 'varve_ingester_disk_full{instance="b"}', values: 1 0x19}
       - {series: 'varve_ingester_memory_full{instance="a"}', values: 1x20}
       - {series: 'varve_ingester_memory_full{instance="b"}', values: 1 0x19}
+      - {series: 'varve_ingester_head_failures_total{instance="a"}', values: 0+1x20}
+      - {series: 'varve_ingester_head_failures_total{instance="b"}', values: 0 1x19}
       - {series: 'varve_ingester_tenants_failed{instance="a"}', values: 1x20}
       - {series: 'varve_ingester_tenants_failed{instance="b"}', values: 1 0x19}
       - {series: 'varve_bucket_store_blocks_unreadable{instance="a"}', values: 1x20}
@@ -182,6 +184,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="VarveIngesterDiskFull", instance="a"}', value: 1}
           - {labels: '{alertname="VarveIngesterMemoryFull", instance="a"}', value: 1}
+          - {labels: '{alertname="VarveIngesterHeadStuck", instance="a"}', value: 1}
           - {labels: '{alertname="VarveIngesterTenantFailed", instance="a"}', value: 1}
           - {labels: '{alertname="VarveBlocksUnreadable", instance="a"}', value: 1}
           - {labels: '{alertname="VarveIngesterUnreachable"}', value: 1}

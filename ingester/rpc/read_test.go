@@ -17,6 +17,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/tsdbutil"
 	"github.com/prometheus/prometheus/util/annotations"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -206,7 +207,10 @@ func TestClientMatchesIngester(t *testing.T) {
 			defer remote.Close()
 			require.Equal(t, fmt.Sprint(local.Summary()), fmt.Sprint(remote.Summary()))
 			require.Equal(t, local.HAReplicas(), remote.HAReplicas())
-			require.Equal(t, scanChunks(t, r, req), scanChunks(t, c, req))
+			// The fixture starts a checkpoint, which may encode its late samples between the two scans.
+			require.EventuallyWithT(t, func(attempt *assert.CollectT) {
+				assert.Equal(attempt, scanChunks(t, r, req), scanChunks(t, c, req))
+			}, time.Minute, time.Millisecond)
 		})
 	}
 	req := everything(matchAll)

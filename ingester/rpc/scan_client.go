@@ -19,7 +19,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
@@ -317,8 +316,6 @@ func headerBytes(e chunkenc.Encoding) uint32 {
 func (c frameChunks) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64) ([]replicas.Chunk, error) {
 	return append(dst, c[ref.First:][:ref.N]...), nil
 }
-
-func (frameChunks) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }
 
 // Labels implements source.Source.
 func (c *ReadClient) Labels(

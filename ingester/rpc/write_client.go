@@ -77,7 +77,7 @@ func (call *Call) addBatch(b *series.Batch) {
 }
 
 // add encodes entry i by series reference, the ID that the ingester returned earlier, or else with labels. Only floats
-// can be sent by reference, and a request has only one series.Ref.Epoch, which changes when the TSDB is reopened.
+// can be sent by reference, and a request has only one series.Ref.Epoch, which changes when the head is reopened.
 func (call *Call) add(b *series.Batch, i int) {
 	e, in := &b.Entries[i], &call.in
 	samples := b.SamplesOf(e)

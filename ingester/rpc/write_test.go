@@ -99,7 +99,6 @@ func (r *testIngester) start() {
 	cfg := ingester.DefaultConfig()
 	cfg.Dir = r.dir
 	cfg.MaintenanceInterval = time.Hour
-	cfg.HeadStripes = 64
 	if r.configure != nil {
 		r.configure(&cfg)
 	}

@@ -45,15 +45,18 @@ func Unmarshal(data []byte, v any) error {
 }
 
 // Check returns an error that wraps ErrNewer if data has a newer format. It returns nil for corrupt data.
-func Check(data []byte) error {
+func Check(data []byte) error { return CheckUpTo(data, version) }
+
+// CheckUpTo is like Check for an object whose format has been raised to newest.
+func CheckUpTo(data []byte, newest int) error {
 	var header struct { // The other fields may have changed their types.
 		Format int `json:"format"`
 	}
-	if json.Unmarshal(data, &header) != nil || header.Format <= version {
+	if json.Unmarshal(data, &header) != nil || header.Format <= newest {
 		return nil
 	}
 	return fmt.Errorf("%w: it has format %d, but this release reads up to format %d; upgrade Varve",
-		ErrNewer, header.Format, version)
+		ErrNewer, header.Format, newest)
 }
 
 // CheckObjects calls Check for those of the objects that exist. Call it before replacing objects that were not read.

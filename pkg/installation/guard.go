@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"fmt"
 	"path/filepath"
 	"sync"
@@ -118,12 +119,20 @@ func (g *Guard) save(change func(*diskRecord)) error {
 	if next == g.disk {
 		return nil
 	}
-	data, _ := format.Marshal(next) // Cannot fail.
+	data, _ := json.Marshal(next) // Cannot fail.
 	if err := disk.WriteFile(filepath.Join(g.cfg.Dir, File), data); err != nil {
 		return err
 	}
 	g.disk = next
 	return nil
+}
+
+// RaiseFormat durably closes the data directory to builds that would overlook the ingester's head. It does not need the
+// bucket.
+func (g *Guard) RaiseFormat() error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.save(func(d *diskRecord) { d.Format = dirFormat })
 }
 
 // ID returns the installation that the disk belongs to, if any.

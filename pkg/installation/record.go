@@ -28,6 +28,9 @@ const (
 	// Object is the name of the record in a bucket. No other object in the bucket has a newer format.
 	Object = "__varve__/" + File
 
+	// dirFormat is the newest format of a data directory. In format 1, the ingester's head was Prometheus'.
+	dirFormat = 2
+
 	idLength = 12 // 60 bits. IDs are gossiped, where space is scarce.
 )
 
@@ -164,6 +167,8 @@ const unclaimed = "none"
 
 // diskRecord is the content of File.
 type diskRecord struct {
+	Format int `json:"format"` // 1 until Guard.RaiseFormat is called.
+
 	ID   string `json:"id,omitzero"` // Empty until the process is first admitted.
 	Disk string `json:"disk"`        // Random. An installation is named after the disk that founds it.
 	// Single is whether the process was last admitted as a single process.
@@ -177,12 +182,13 @@ type diskRecord struct {
 }
 
 func readDisk(dir string) (r diskRecord, _ error) {
+	r.Format = 1
 	name := filepath.Join(dir, File)
 	data, err := os.ReadFile(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return r, nil
 	}
-	if err := format.Check(data); err != nil {
+	if err := format.CheckUpTo(data, dirFormat); err != nil {
 		return r, fmt.Errorf("data directory %s: %w", dir, err)
 	}
 	if err == nil && json.Unmarshal(data, &r) != nil {

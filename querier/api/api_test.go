@@ -24,7 +24,6 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
@@ -231,7 +230,6 @@ func (l iteratorLoader) AppendChunks(dst []replicas.Chunk, _ source.Ref, _ int64
 }
 
 func (l iteratorLoader) Iterator(chunkenc.Iterator) chunkenc.Iterator { return l.it }
-func (iteratorLoader) Pace(source.Ref, int64) dedup.Pace              { return dedup.Pace{} }
 
 // Timeouts and client disconnects yield the same status, whichever layer notices them first.
 func TestTimeoutAndCancellationStatus(t *testing.T) {

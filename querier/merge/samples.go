@@ -94,7 +94,8 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 		}
 		id, n := gatherReplica(copies)
 		lazy := scratch.replicas[i]
-		*lazy = lazyReplica{set: s, copies: copies[:n], from: from, to: to, step: -1, first: lazy.first}
+		*lazy = lazyReplica{set: s, copies: copies[:n], from: from, to: to, first: lazy.first}
+		lazy.pacer = s.pacerOf(lazy.copies)
 		d.Replicas = append(d.Replicas, dedup.Replica{ID: id, Samples: lazy})
 		copies = copies[n:]
 	}
@@ -184,9 +185,6 @@ const minSkippedGap = 3 * 60 * 60 * 1000
 
 func (d *deduplicated) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
 	needed := dst.Needed.IfGapsReach(minSkippedGap)
-	for i := 0; needed.Period != 0 && i < len(d.Replicas); i++ {
-		d.Replicas[i].Samples.(*lazyReplica).step = 0 // Measuring it would read the gaps too.
-	}
 	for from, to := range needed.Within(max(mint, d.From), min(maxt, d.To)) {
 		if err := d.Series.AppendFloats(dst, from, to, limit); err != nil {
 			return err
@@ -201,11 +199,11 @@ type lazyReplica struct {
 	set      *Set
 	copies   []source.Copy
 	from, to int64
+	pacer    source.Pacer // Of the only copy, or nil.
 
 	first  mergedCopies     // For the first load.
 	merged *replicas.Series // Nil until loaded.
 	since  int64            // merged lacks earlier samples.
-	step   int64            // Negative until measured.
 }
 
 func (r *lazyReplica) load(since int64) (err error) {
@@ -237,20 +235,20 @@ func (r *lazyReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit 
 // HasHistograms returns false if the chunks cannot be loaded. Reading the samples then returns the error.
 func (r *lazyReplica) HasHistograms() bool { return r.load(r.from) == nil && r.merged.HasHistograms() }
 
-func (r *lazyReplica) ShortestStep() int64 {
-	if r.step >= 0 {
-		return r.step
+func (r *lazyReplica) Pace(from, to int64) (_ dedup.Pace, known bool) {
+	if r.pacer == nil || from < r.from || to > r.to {
+		return dedup.Pace{}, false
 	}
-	pace, lastWindow := dedup.EmptyPace(), dedup.LastWindow(r.from, r.to, r.set.Now)
-	for _, c := range r.copies {
-		if len(r.set.deleted(c)) > 0 { // The source would measure samples that are masked.
-			pace = dedup.Pace{}
-		}
-		if pace.Step == 0 {
-			break
-		}
-		pace = pace.Join(c.Table.Pace(c.Ref, lastWindow))
+	return r.pacer.Pace(r.copies[0].Ref, from, to)
+}
+
+// pacerOf returns the source that knows the pace of an HA replica, or nil. A source knows neither other copies nor
+// tombstones.
+func (s *Set) pacerOf(copies []source.Copy) source.Pacer {
+	table, ok := copies[0].Table.(*source.NameTable)
+	if !ok || len(copies) > 1 || len(s.deleted(copies[0])) > 0 {
+		return nil
 	}
-	r.step = pace.Step
-	return r.step
+	pacer, _ := table.Loader.(source.Pacer)
+	return pacer
 }

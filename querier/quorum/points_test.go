@@ -7,7 +7,6 @@ import (
 
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
-	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 )
@@ -34,8 +33,6 @@ func (l pointLoader) AppendChunks(dst []replicas.Chunk, ref source.Ref, _ int64)
 	}
 	return dst, nil
 }
-
-func (pointLoader) Pace(source.Ref, int64) dedup.Pace { return dedup.Pace{} }
 
 // readPoints merges the replicas of each series. The result is keyed by "name node gpu".
 func readPoints(ctx context.Context, sel source.Selection) (_ map[string][]point, err error) {

@@ -14,8 +14,6 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/stretchr/testify/require"
-
-	"github.com/varvedb/varve/blocks/local"
 )
 
 // Tenant is the tenant that holds the test data.
@@ -41,7 +39,7 @@ func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 	opts.RetentionDuration = 0
 	opts.StripeSize = 64
 	opts.HeadChunksWriteBufferSize = chunks.MinWriteBufferSize
-	local.Configure(opts)
+	opts.BlockChunkQuerierFunc = skipBlocks
 	return opts
 }
 

@@ -58,7 +58,7 @@ type Server struct {
 // NewServer starts a Server that stops when the test ends. configure may be nil.
 func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) *Server {
 	t.Helper()
-	s := &Server{T: t, Ingester: &Ingester{}, Registry: prometheus.NewRegistry()}
+	s := &Server{T: t, Registry: prometheus.NewRegistry()}
 	var err error
 	s.Bucket, err = bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
@@ -69,7 +69,7 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	s.Store, err = store.Open(cfg, opts)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, s.Store.Close()) })
-	s.Ingester.DB = OpenDB(t, chunkenc.EncXOR2)
+	s.Ingester = NewIngester(t, OpenDB(t, chunkenc.EncXOR2))
 	s.Listen(configure)
 	return s
 }

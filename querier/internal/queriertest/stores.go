@@ -3,36 +3,57 @@ package queriertest
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"path/filepath"
+	"strconv"
 	"sync"
 	"sync/atomic"
+	"testing"
 
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
+	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/local"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/blocks/versions"
+	"github.com/varvedb/varve/ingester/local"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier"
 )
 
-// Ingester is a source.Recent that serves Tenant from a plain TSDB.
+// Ingester is a source.Recent that serves Tenant from an ingester's head, to which it copies a plain TSDB whenever that
+// has changed. The TSDB must have been opened with TSDBOptions, and must not change during a call. The zero value has
+// no samples.
 type Ingester struct {
 	DB       *tsdb.DB
 	Others   map[string]*tsdb.DB // by tenant; they have samples and exemplars only
 	Families map[string][]metadata.Metadata
 	err      atomic.Pointer[error]
-	cache    *local.Cache
-	once     sync.Once // creates cache
 	// Hang, if set, makes every call send on the channel and then block until its context is done.
 	Hang atomic.Pointer[chan struct{}]
+
+	dir     string     // holds the mirrors
+	mu      sync.Mutex // guards mirrors
+	mirrors []*mirror  // outdated ones stay open, because queries may still be reading them
+}
+
+// NewIngester returns an Ingester that serves db until the test ends.
+func NewIngester(t testing.TB, db *tsdb.DB) *Ingester {
+	ing := &Ingester{DB: db, dir: t.TempDir()}
+	t.Cleanup(func() {
+		ing.mu.Lock()
+		defer ing.mu.Unlock()
+		for _, m := range ing.mirrors {
+			require.NoError(t, m.Head.Close())
+		}
+	})
+	return ing
 }
 
 func (ing *Ingester) ready(ctx context.Context) error {
@@ -62,32 +83,44 @@ func (ing *Ingester) db(tenant string) *tsdb.DB {
 }
 
 // open returns nil if the tenant has no samples.
-func (ing *Ingester) open(ctx context.Context, req source.Request) (*local.Snapshot, error) {
-	if err := ing.ready(ctx); err != nil || ing.db(req.Tenant) == nil {
+func (ing *Ingester) open(ctx context.Context, tenant string) (*mirror, error) {
+	db := ing.db(tenant)
+	if err := ing.ready(ctx); err != nil || db == nil {
 		return nil, err
 	}
-	ing.once.Do(func() { ing.cache = local.NewCache(64 << 20) })
-	return local.DB{DB: ing.db(req.Tenant), Cache: ing.cache}.Open(req)
+	ing.mu.Lock()
+	defer ing.mu.Unlock()
+	for _, m := range ing.mirrors {
+		if m.matches(db) {
+			return m, nil
+		}
+	}
+	m, err := newMirror(filepath.Join(ing.dir, strconv.Itoa(len(ing.mirrors))), db)
+	if err != nil {
+		return nil, fmt.Errorf("mirror the TSDB of tenant %s: %w", tenant, err)
+	}
+	ing.mirrors = append(ing.mirrors, m)
+	return m, nil
 }
 
 // Scan implements source.Source.
 func (ing *Ingester) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
-	snapshot, err := ing.open(ctx, req)
-	if snapshot == nil {
+	m, err := ing.open(ctx, req.Tenant)
+	if m == nil {
 		return &source.List{}, err
 	}
-	return snapshot.Scan(ctx)
+	return m.Scan(ctx, req)
 }
 
 // Labels implements source.Source.
 func (ing *Ingester) Labels(
 	ctx context.Context, req source.Request, name string,
 ) ([]string, annotations.Annotations, error) {
-	snapshot, err := ing.open(ctx, req)
-	if snapshot == nil {
+	m, err := ing.open(ctx, req.Tenant)
+	if m == nil {
 		return nil, nil, err
 	}
-	values, err := snapshot.Labels(ctx, name)
+	values, err := m.Labels(ctx, req, name)
 	return values, nil, err
 }
 
@@ -123,10 +156,11 @@ func (ing *Ingester) Metadata(ctx context.Context, tenant, family string) (map[s
 func (ing *Ingester) HeadStats(
 	ctx context.Context, tenant string, selectors ...[]*labels.Matcher,
 ) (*source.HeadStats, error) {
-	if err := ing.ready(ctx); err != nil || tenant != Tenant {
+	m, err := ing.open(ctx, tenant)
+	if m == nil || tenant != Tenant {
 		return nil, err
 	}
-	stats, err := local.HeadStats(ctx, ing.DB.Head(), selectors)
+	stats, err := local.HeadStats(ctx, m.Head, selectors)
 	if err == nil {
 		stats.Chunks = 42
 	}

@@ -1,0 +1,300 @@
+package head
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/tsdb/encoding"
+)
+
+// Checkpoint moves the closed chunks and the late samples from memory to a chunk file, and replaces the WAL with a
+// description of what is left: the series and their open chunks. It first closes the chunks that start before the given
+// time (Unix ms), so that series which have ended free their memory. It also clears Stats.NeedsRepair.
+//
+// Appends and reads continue meanwhile. If it fails, nothing is lost, and it can be repeated.
+func (h *Head) Checkpoint(ctx context.Context, closeBefore int64) error {
+	h.checkpointMu.Lock()
+	defer h.checkpointMu.Unlock()
+	// If a loss cannot be reported yet, the damaged pages stay. Memory must be freed all the same.
+	repairErr := h.repairIfSuspect(ctx)
+	return errors.Join(repairErr, h.checkpoint(ctx, closeBefore))
+}
+
+// repairIfSuspect requires checkpointMu.
+func (h *Head) repairIfSuspect(ctx context.Context) error {
+	h.mu.Lock()
+	suspect := h.suspect
+	h.mu.Unlock()
+	if !suspect {
+		return nil
+	}
+	_, err := h.dropDamagedPages(ctx)
+	return err
+}
+
+// checkpoint requires checkpointMu.
+func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
+	// Everything in the earlier WALs is in memory by now, so the checkpoint will have it. It will also have some of the
+	// samples that are appended while it is written. Replay recognizes those as duplicates.
+	if err := h.startNextWAL(); err != nil {
+		return err
+	}
+	c := &checkpoint{
+		head:        h,
+		number:      h.wal.number,
+		closeBefore: closeBefore,
+		columns:     h.index.columns(),
+		written:     make([]int, 0, h.NumSeries()),
+		open:        emptyRange(),
+	}
+	slices.SortFunc(c.columns, func(a, b column) int { return cmp.Compare(a.metric.id, b.metric.id) })
+	c.files, c.dropped = h.covered.apply(h.files)
+	if err := c.write(ctx); err != nil {
+		c.discard()
+		return fmt.Errorf("write checkpoint %d: %w", c.number, err)
+	}
+	h.wal.awaitsCheckpoint = false
+	if err := c.commit(); err != nil { // It may have taken effect, so its files must stay.
+		c.unmap()
+		return fmt.Errorf("commit checkpoint %d: %w", c.number, err)
+	}
+	c.publish()
+	c.freeMemory()
+	h.warnIfNotRemoved(h.removeObsolete(c.number))
+	return nil
+}
+
+// warnIfNotRemoved logs a failed cleanup. The files only take space, so the head must keep working.
+func (h *Head) warnIfNotRemoved(err error) {
+	if err != nil {
+		h.opts.Logger.Warn("failed to remove obsolete files of the head, will retry", "err", err)
+	}
+}
+
+// startNextWAL switches appends to a new WAL.
+func (h *Head) startNextWAL() error {
+	previous := h.wal
+	if previous.awaitsCheckpoint && previous.failure() == nil {
+		return nil // Otherwise, each attempt on a full disk would leave another WAL behind.
+	}
+	next, err := h.createWAL(previous.number + 1)
+	if err != nil {
+		return err
+	}
+	next.awaitsCheckpoint = true
+	h.betweenAppends(func() {
+		h.wal = next
+		h.earlier.add(h.recent)
+		h.recent = nothingBuffered()
+	})
+	if err := previous.close(); err != nil { // Its records have been written, and the checkpoint is about to replace it.
+		h.opts.Logger.Warn("failed to close WAL", "wal", previous.number, "err", err)
+	}
+	return nil
+}
+
+// checkpoint is a checkpoint in progress. Its file is a sequence of frames, each with entries that are compressed with
+// Snappy. All chunk files depend on it, so it is written twice.
+type checkpoint struct {
+	head        *Head
+	number      uint32
+	closeBefore int64
+	columns     []column // The series to write. The new WAL has the definitions and all samples of any others.
+
+	files   []*chunkFile // Those that the checkpoint lists.
+	dropped []*chunkFile // Those that have been cut entirely.
+	added   *chunkFile   // Its own, or nil.
+	written []int        // For each series of columns, the bytes of Series.closed that are in that file.
+	open    Range        // Of the chunks that stay in memory.
+
+	out        *frameWriter
+	entries    encoding.Encbuf
+	compressed []byte
+}
+
+// checkpointFrameSize is the size of a frame's entries before compression.
+const checkpointFrameSize = 64 << 10
+
+func (c *checkpoint) path(kind string) string { return c.head.fs.path(c.number, kind) }
+
+// write writes and syncs the chunk file, and both copies of the checkpoint under temporary names.
+func (c *checkpoint) write(ctx context.Context) (err error) {
+	h := c.head
+	chunksOut, err := newFrameWriter(h.fs, c.path(kindChunks))
+	if err != nil {
+		return err
+	}
+	defer chunksOut.close()
+	chunks := &chunkFileWriter{out: chunksOut, chunkRange: h.opts.ChunkRange, spans: map[int64]*Range{}}
+	c.out, err = newFrameWriter(h.fs, c.path(kindCheckpoint+tmpSuffix), c.path(kindCheckpointCopy+tmpSuffix))
+	if err != nil {
+		return err
+	}
+	defer c.out.close()
+
+	for set := range h.index.setsByID.all() {
+		putSet(&c.entries, set)
+		if err := c.flushIfFull(ctx); err != nil {
+			return err
+		}
+	}
+	for _, column := range c.columns {
+		putMetric(&c.entries, column.metric)
+		for _, s := range column.series {
+			if err := chunks.add(s, c.addSeries(s)); err != nil {
+				return err
+			}
+			if err := c.flushIfFull(ctx); err != nil {
+				return err
+			}
+		}
+	}
+
+	if c.added, err = chunks.finish(c.number); err != nil {
+		return err
+	}
+	if c.added != nil {
+		if err := h.mapFile(c.added); err != nil {
+			return err
+		}
+		c.files = append(c.files, c.added)
+	}
+	for _, f := range c.files {
+		putFile(&c.entries, f)
+		if err := c.flushIfFull(ctx); err != nil {
+			return err
+		}
+	}
+	c.entries.PutByte(tagEnd)
+	if err := c.flush(); err != nil {
+		return err
+	}
+	if err := c.out.sync(); err != nil {
+		return err
+	}
+	return h.fs.syncDir(h.fs.dir()) // The chunk file must be durable before a checkpoint refers to it.
+}
+
+// addSeries adds a series and its open chunk to the checkpoint, and returns the chunks for the chunk file.
+func (c *checkpoint) addSeries(s *Series) chunkList {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.seal(c.closeBefore, c.head.opts.ChunkRange)
+	if covered := c.head.covered; covered != nil {
+		s.pace.Forget(covered.maxTime)
+	}
+	state := seriesState{pace: s.pace, stale: s.stale}
+	if s.open != nil {
+		state.open = s.open.chunk()
+		c.open = c.open.union(state.open.times)
+	}
+	putSeries(&c.entries, s)
+	putState(&c.entries, state)
+	c.written = append(c.written, len(s.closed))
+	return s.closed
+}
+
+func (c *checkpoint) flushIfFull(ctx context.Context) error {
+	if c.entries.Len() < checkpointFrameSize {
+		return nil
+	}
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	return c.flush()
+}
+
+func (c *checkpoint) flush() error {
+	c.compressed = snappy.Encode(c.compressed[:cap(c.compressed)], c.entries.Get())
+	c.entries.Reset()
+	return c.out.write(c.compressed)
+}
+
+// discard frees the space of a checkpoint that has not been committed. The next one removes whatever is left.
+func (c *checkpoint) discard() {
+	c.unmap()
+	for _, kind := range []string{kindChunks, kindCheckpoint + tmpSuffix, kindCheckpointCopy + tmpSuffix} {
+		_ = c.head.fs.remove(c.path(kind))
+	}
+}
+
+func (c *checkpoint) unmap() {
+	if c.added != nil && c.added.refs != nil {
+		c.added.refs.release()
+	}
+}
+
+// commit makes c the checkpoint that Open loads. The first rename decides that.
+func (c *checkpoint) commit() error {
+	fs := c.head.fs
+	for _, kind := range []string{kindCheckpoint, kindCheckpointCopy} {
+		if err := fs.rename(c.path(kind+tmpSuffix), c.path(kind)); err != nil {
+			return err
+		}
+	}
+	return fs.syncDir(fs.dir())
+}
+
+// publish shows the new list of chunk files to appenders and snapshots.
+func (c *checkpoint) publish() {
+	h := c.head
+	h.betweenAppends(func() {
+		h.files = c.files
+		if c.added != nil {
+			for snapshot := range h.snapshots { // They have yet to read some of the chunks that are about to leave memory.
+				snapshot.pin(c.added)
+			}
+		}
+		for _, b := range h.blocks {
+			b.forgetSeries()
+		}
+		h.earlier = buffered{times: c.open}
+		h.changed = !h.recent.times.Empty()
+		h.walErr = h.wal.failure() // Only a failure of the new WAL still matters.
+	})
+	h.covered = nil
+	for _, f := range c.dropped {
+		f.refs.release()
+	}
+}
+
+// freeMemory drops the chunks that are now in the chunk file.
+func (c *checkpoint) freeMemory() {
+	written := c.written
+	for _, column := range c.columns {
+		for i, s := range column.series {
+			if written[i] == 0 {
+				continue
+			}
+			s.mu.Lock()
+			s.closed = append(chunkList(nil), s.closed[written[i]:]...)
+			s.filed = c.number
+			s.mu.Unlock()
+		}
+		written = written[len(column.series):]
+	}
+}
+
+// removeObsolete deletes what the given checkpoint, which must be durable and list h.files, does not need.
+func (h *Head) removeObsolete(checkpoint uint32) error {
+	entries, err := h.fs.list()
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, e := range entries {
+		obsolete := e.number < checkpoint || strings.HasSuffix(e.kind, tmpSuffix)
+		if e.kind == kindChunks {
+			obsolete = !slices.ContainsFunc(h.files, func(f *chunkFile) bool { return f.number == e.number })
+		}
+		if obsolete {
+			errs = append(errs, h.fs.remove(h.fs.path(e.number, e.kind)))
+		}
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,249 @@
+package head
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"maps"
+	"os"
+	"runtime/debug"
+	"slices"
+	"sort"
+
+	"github.com/prometheus/prometheus/tsdb/fileutil"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// chunkFile holds the chunks that one checkpoint has moved out of memory. The file is a sequence of pages, each a
+// frame:
+//
+//	page = (seriesID:uvarint length:uvarint chunkList)*
+//
+// An ID is the difference from the previous one in the page, modulo 2^64.
+//
+// Series are sorted by metric ID and then by their own, so a query of one metric reads adjacent pages. The index of the
+// pages is part of each checkpoint, so damage to the file loses only the pages that it touches.
+//
+// Both the file and the struct are immutable. Cuts and repairs replace the struct with one that shows less of the file.
+type chunkFile struct {
+	number uint32
+	pages  []page
+	// spans has the times of the chunks in each Options.ChunkRange that has any, in order. It is not empty. Chunks before
+	// the first span have been cut.
+	spans []Range
+
+	data []byte // Memory-mapped.
+	refs *refCount
+}
+
+// page is an entry in the index of a chunk file.
+type page struct {
+	metric, series uint64 // The IDs of the first series.
+	offset         int64
+}
+
+// targetPageSize trades the size of the index against the bytes that reading one series has to checksum.
+const targetPageSize = 1 << 10
+
+func (f *chunkFile) times() Range { return Range{f.spans[0].Min, f.spans[len(f.spans)-1].Max} }
+
+// overlaps reports whether the file may have samples in r.
+func (f *chunkFile) overlaps(r Range) bool {
+	i := sort.Search(len(f.spans), func(i int) bool { return f.spans[i].Max >= r.Min })
+	return i < len(f.spans) && f.spans[i].Overlaps(r)
+}
+
+// offers reports whether a chunk of the file overlaps r, and has not been cut.
+func (f *chunkFile) offers(c chunk, r Range) bool {
+	return c.times.Min >= f.spans[0].Min && c.times.Overlaps(r)
+}
+
+// readPage returns the content of a page, and whether it is intact.
+func (f *chunkFile) readPage(p page) (_ pageData, intact bool) {
+	// A bad sector, or a file that was truncated after it was mapped, would otherwise kill the process with SIGBUS.
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() {
+		if recover() != nil {
+			intact = false
+		}
+	}()
+	if p.offset > int64(len(f.data)) {
+		return nil, false
+	}
+	return parseFrame(f.data[p.offset:])
+}
+
+type pageData []byte
+
+// all yields the ID and the chunks of each series.
+func (d pageData) all(yield func(uint64, chunkList) bool) {
+	var id uint64
+	for len(d) > 0 {
+		delta, rest := cutUvarint(d)
+		id += delta
+		length, rest := cutUvarint(rest)
+		if !yield(id, rest[:length]) {
+			return
+		}
+		d = rest[length:]
+	}
+}
+
+// readChunks returns the chunks of a series in a file, including any that have been cut.
+func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
+	metricID := s.metric.id
+	next := sort.Search(len(f.pages), func(i int) bool {
+		p := &f.pages[i]
+		return p.metric > metricID || (p.metric == metricID && p.series > s.id)
+	})
+	if next == 0 {
+		return nil, nil
+	}
+	data, ok := f.readPage(f.pages[next-1])
+	if !ok {
+		return nil, h.corruptPage(f, f.pages[next-1])
+	}
+	for id, list := range data.all {
+		if id == s.id {
+			return list, nil
+		}
+	}
+	return nil, nil
+}
+
+// corruptPage returns the error for a damaged page, and has the next checkpoint look into it.
+func (h *Head) corruptPage(f *chunkFile, p page) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.suspect = true
+	return series.Errorf(series.Corrupt,
+		"head chunk file %08d.%s is corrupt at offset %d; retry in a few seconds to get the remaining samples",
+		f.number, kindChunks, p.offset)
+}
+
+// mapFile sets f.data and f.refs. A missing file counts as empty, so all of its pages are damaged.
+func (h *Head) mapFile(f *chunkFile) error {
+	path := h.fs.path(f.number, kindChunks)
+	return h.fs.do("map", path, func() error {
+		info, err := os.Stat(path)
+		if err != nil && !errors.Is(err, os.ErrNotExist) {
+			return err
+		}
+		if err != nil || info.Size() == 0 {
+			f.refs = newRefCount(io.NopCloser(nil))
+			return nil
+		}
+		mapped, err := fileutil.OpenMmapFile(path)
+		if err != nil {
+			return err
+		}
+		f.data = mapped.Bytes()
+		f.refs = newRefCount(mapped)
+		return nil
+	})
+}
+
+// dropDamagedPages reads all chunk files, and reports and forgets their damaged pages. The caller must hold
+// checkpointMu.
+func (h *Head) dropDamagedPages(ctx context.Context) (found bool, _ error) {
+	files := slices.Clone(h.files)
+	for i, f := range files {
+		if err := ctx.Err(); err != nil {
+			return false, err
+		}
+		isDamaged := func(p page) bool {
+			_, intact := f.readPage(p)
+			return !intact
+		}
+		if !slices.ContainsFunc(f.pages, isDamaged) {
+			continue
+		}
+		repaired := *f
+		repaired.pages = slices.DeleteFunc(slices.Clone(f.pages), isDamaged)
+		if err := h.opts.OnDamage(Damage{Path: h.fs.path(f.number, kindChunks), Lost: f.times()}); err != nil {
+			return false, err
+		}
+		files[i] = &repaired
+		found = true
+	}
+	if found {
+		for s := range h.AllSeries() { // Any of them may have a gap now.
+			s.mu.Lock()
+			s.pace.Forget(s.pace.Last)
+			s.mu.Unlock()
+		}
+	}
+	h.betweenAppends(func() {
+		h.files = files
+		h.suspect = false
+	})
+	return found, nil
+}
+
+// chunkFileWriter writes a chunkFile.
+type chunkFileWriter struct {
+	out        *frameWriter
+	chunkRange int64
+	pages      []page
+	page       []byte           // The content of the last page, unless it has been written.
+	lastID     uint64           // Of the last series in that page.
+	spans      map[int64]*Range // By the start of the chunk range.
+}
+
+// add appends the chunks of a series. Series must be added in the order of the file.
+func (w *chunkFileWriter) add(s *Series, list chunkList) error {
+	if len(list) == 0 {
+		return nil
+	}
+	for c := range list.all {
+		start := AlignDown(c.times.Min, w.chunkRange)
+		if span := w.spans[start]; span != nil {
+			*span = span.union(c.times)
+		} else {
+			w.spans[start] = new(c.times)
+		}
+	}
+	if len(w.page)+len(list) > targetPageSize {
+		if err := w.endPage(); err != nil {
+			return err
+		}
+	}
+	if len(w.page) == 0 {
+		w.pages = append(w.pages, page{s.metric.id, s.id, w.out.offset()})
+		w.lastID = 0
+	}
+	w.page = binary.AppendUvarint(w.page, s.id-w.lastID)
+	w.lastID = s.id
+	w.page = binary.AppendUvarint(w.page, uint64(len(list)))
+	w.page = append(w.page, list...)
+	return nil
+}
+
+func (w *chunkFileWriter) endPage() error {
+	if len(w.page) == 0 {
+		return nil
+	}
+	err := w.out.write(w.page)
+	w.page = w.page[:0]
+	return err
+}
+
+// finish syncs the file, and returns it without mapping it. It returns nil if there are no chunks.
+func (w *chunkFileWriter) finish(number uint32) (*chunkFile, error) {
+	if len(w.pages) == 0 {
+		return nil, nil
+	}
+	if err := w.endPage(); err != nil {
+		return nil, err
+	}
+	if err := w.out.sync(); err != nil {
+		return nil, err
+	}
+	f := &chunkFile{number: number, pages: slices.Clone(w.pages)}
+	for _, start := range slices.Sorted(maps.Keys(w.spans)) {
+		f.spans = append(f.spans, *w.spans[start])
+	}
+	return f, nil
+}

@@ -1,0 +1,248 @@
+// Package head stores recent samples until they are cut into TSDB blocks, and keeps track of those blocks. Unlike
+// Prometheus' head, it stores and indexes each label set once, however many metrics share it. It knows nothing about
+// tenants, clusters or buckets, reads no clock, and does no background work.
+//
+// A sample passes through three places:
+//
+//	Appender        Checkpoint               Cut
+//	---------> memory ------> chunk file ---------> TSDB block
+//	         (and the WAL)
+//
+// The package maintains these invariants:
+//
+//   - A series has one value per timestamp, in all three places together. Replay can therefore apply samples in any
+//     order and more than once, so appenders need not log in the order in which they append.
+//   - A sample is readable and durable in the next place before it leaves the previous one.
+//   - The newest checkpoint, the chunk files that it lists, the WALs since then and the blocks have every committed
+//     sample. Nothing else is read by Open, whether or not the head was closed.
+//   - Damage is reported before its evidence is deleted.
+//
+// See docs/design/head.md.
+package head
+
+import (
+	"log/slog"
+	"math"
+	"sync"
+	"sync/atomic"
+
+	"github.com/oklog/ulid/v2"
+)
+
+// Options configures a Head. All functions are optional.
+type Options struct {
+	// ChunkRange is the width in ms of the aligned time ranges at whose ends chunks are closed. Heads that receive the
+	// same samples thus have the same chunks.
+	ChunkRange int64
+	// UsualLag is how far samples usually lag behind the newest one, in ms. A power cut is assumed to have lost samples
+	// of that age. Logging an older one takes an occasional fsync.
+	UsualLag int64
+	// HostCrashed tells Open that writes which were not synced may have been lost.
+	HostCrashed bool
+	// SegmentSize limits the size of a block's chunk files in bytes. TSDB preallocates them. 0 selects its default.
+	SegmentSize int64
+	// MaxBlocks is the number of blocks at which a cut stops with an error, or 0. A single request can have samples for
+	// more blocks than a process can map.
+	MaxBlocks int
+	Logger    *slog.Logger
+
+	// OnSeries is called when a series enters the head (delta 1), also during Open, or leaves it (delta -1). bytes is
+	// the size of the labels that enter or leave with it. Calls do not overlap, and must not use the head.
+	OnSeries func(s *Series, delta, bytes int)
+	// OnDamage is called for each damaged file. If it fails, so does the operation that has found the damage.
+	OnDamage func(Damage) error
+	// OnBlockError is called when an append fails to read a block.
+	OnBlockError func(ulid.ULID, error)
+	// Intercept wraps each file operation and each call into TSDB that touches files, so that tests can inject faults.
+	Intercept func(op, path string, do func() error) error
+}
+
+// Damage describes a file that is missing, truncated or corrupt.
+type Damage struct {
+	Path string
+	// Bytes is how much of the file is unreadable, if that is known.
+	Bytes int64
+	// Torn is set if a crash explains the damage, such as an incomplete record at the end of a WAL.
+	Torn bool
+	// Lost covers the committed samples that may be gone. It is empty if there are none. An unknown bound is
+	// math.MinInt64 or math.MaxInt64.
+	Lost Range
+}
+
+// Head is the head and the blocks in one directory. It is safe for concurrent use.
+//
+// Lock order: cutMu, checkpointMu or blocksMu, barrier, index.mu or Series.mu, mu, wal.mu, wal.queueMu.
+type Head struct {
+	opts Options
+	fs   fileSystem
+
+	index    *seriesIndex
+	numStale atomic.Int64
+
+	cutMu        sync.Mutex // Serializes cuts.
+	blocksMu     sync.Mutex // Serializes changes to the list of blocks.
+	checkpointMu sync.Mutex // Serializes checkpoints, changes to the list of chunk files and the removal of series.
+	covered      *coverage  // Guarded by checkpointMu. Nil unless a cut has written a block since the last checkpoint.
+
+	// barrier is read-locked by each Appender. An appender thus sees the same WAL, chunk files and blocks throughout,
+	// and none of its series is removed.
+	barrier sync.RWMutex
+	waiting atomic.Int32 // The callers of pauseAppends that do not have the barrier yet.
+
+	mu sync.Mutex // Guards the fields below.
+	// Changing these three also takes the barrier, so either lock suffices to read them. The slices are immutable.
+	wal    *wal
+	files  []*chunkFile  // Oldest first.
+	blocks []*localBlock // By minimum time.
+
+	snapshots map[*Snapshot]struct{}
+	recent    buffered // What was appended since the current WAL was started.
+	earlier   buffered // What else is in memory.
+	newest    int64    // See Stats.Newest.
+	changed   bool     // See Stats.Changed.
+	suspect   bool     // A read has found a damaged chunk file.
+	walErr    error    // See Err.
+}
+
+// buffered describes samples in memory.
+type buffered struct {
+	times Range
+	bytes int64 // Of closed chunks and late samples.
+}
+
+func nothingBuffered() buffered { return buffered{times: emptyRange()} }
+
+func (b *buffered) add(o buffered) {
+	b.times = b.times.union(o.times)
+	b.bytes += o.bytes
+}
+
+// Stats describes the state of a head.
+type Stats struct {
+	// Times covers the committed samples that have not been cut yet.
+	Times Range
+	// Newest is the newest timestamp that the head or a block has had since Open, or math.MinInt64.
+	Newest int64
+	// BufferedBytes approximates the memory that a checkpoint would free.
+	BufferedBytes int64
+	// Changed is set if a checkpoint would differ from the last one.
+	Changed bool
+	// NeedsRepair is set if appends or reads are failing, and a checkpoint would help.
+	NeedsRepair bool
+	Files       int // The number of chunk files.
+	Blocks      int
+}
+
+// Stats returns the current state.
+func (h *Head) Stats() Stats {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return Stats{
+		Newest:        h.newest,
+		Files:         len(h.files),
+		Times:         h.times(),
+		BufferedBytes: h.earlier.bytes + h.recent.bytes,
+		Changed:       h.changed,
+		NeedsRepair:   h.suspect || h.walErr != nil,
+		Blocks:        len(h.blocks),
+	}
+}
+
+// times returns Stats.Times. The caller must hold mu.
+func (h *Head) times() Range {
+	times := h.earlier.times.union(h.recent.times)
+	for _, f := range h.files {
+		times = times.union(f.times())
+	}
+	return times
+}
+
+// FilesBefore returns the number of chunk files that have samples before t (Unix ms).
+func (h *Head) FilesBefore(t int64) (n int) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, f := range h.files {
+		if f.times().Min < t {
+			n++
+		}
+	}
+	return n
+}
+
+// NumSeries returns the number of series in the head.
+func (h *Head) NumSeries() uint64 { return uint64(h.index.numSeries.Load()) }
+
+// NumStaleSeries returns the number of series that end in a staleness marker.
+func (h *Head) NumStaleSeries() uint64 { return uint64(h.numStale.Load()) }
+
+// Err returns the error of a failed write to the WAL. Memory may then have series that the WAL lacks, so commits fail
+// until a checkpoint has succeeded.
+func (h *Head) Err() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.walErr
+}
+
+// WaitForAppenders returns once all appenders that were begun before the call have ended.
+func (h *Head) WaitForAppenders() { h.betweenAppends(func() {}) }
+
+// pauseAppends locks the barrier.
+func (h *Head) pauseAppends() {
+	h.waiting.Add(1)
+	defer h.waiting.Add(-1)
+	h.barrier.Lock()
+}
+
+// betweenAppends calls change with mu held, at a moment without appenders.
+func (h *Head) betweenAppends(change func()) {
+	h.pauseAppends()
+	defer h.barrier.Unlock()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	change()
+}
+
+// Close syncs the WAL and releases all files. No other calls may be in progress or follow, except to read the chunks
+// of an open snapshot and to close it.
+func (h *Head) Close() error {
+	for _, f := range h.files {
+		f.refs.release()
+	}
+	for _, b := range h.blocks {
+		b.refs.release()
+	}
+	if h.wal == nil { // Open has failed.
+		return nil
+	}
+	return h.wal.close()
+}
+
+// Range is an inclusive time range in Unix ms.
+type Range struct{ Min, Max int64 }
+
+// AllTime returns the range that contains every timestamp.
+func AllTime() Range { return Range{math.MinInt64, math.MaxInt64} }
+
+func emptyRange() Range { return Range{math.MaxInt64, math.MinInt64} }
+
+// Empty reports whether r contains no timestamp.
+func (r Range) Empty() bool { return r.Min > r.Max }
+
+// Overlaps reports whether r and o have a timestamp in common.
+func (r Range) Overlaps(o Range) bool { return max(r.Min, o.Min) <= min(r.Max, o.Max) }
+
+func (r Range) contains(t int64) bool { return r.Min <= t && t <= r.Max }
+
+func (r Range) union(o Range) Range { return Range{min(r.Min, o.Min), max(r.Max, o.Max)} }
+
+// AlignDown returns the largest multiple of width that does not exceed t.
+func AlignDown(t, width int64) int64 {
+	offset := t % width
+	if offset < 0 {
+		offset += width
+	}
+	return t - offset
+}
+
+// Before returns t-d for a duration d that is not negative, or math.MinInt64 if that would overflow.
+func Before(t, d int64) int64 { return max(t, math.MinInt64+d) - d }

@@ -1,0 +1,383 @@
+package head_test
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"testing"
+
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// history applies steps to a head and to a model. It runs in one goroutine, so its seed determines it.
+type history struct {
+	model
+	rng  *rand.Rand
+	dir  string
+	head *head.Head // Nil while it is stopped.
+
+	now       int64
+	sent      []point // To choose resends from.
+	snapshots []openSnapshot
+	meanwhile func(op string) // Runs before each file operation, like another goroutine.
+
+	commits        int
+	checkpointed   int  // The number of commits before the last successful checkpoint began.
+	cutInterrupted bool // Samples may have been left in two places.
+
+	faults           []fault // Those that have yet to strike, in order.
+	failures         int     // Since the last repair.
+	fullSteps        int     // For how long the disk stays full.
+	crashed          image   // What the next process will find. The current one can do nothing once it is set.
+	hostCrashed      bool
+	damagedWhileOpen bool
+
+	disk       durability
+	ops        []string
+	audited    image          // If set, the files after the last operation.
+	lastRecord extent         // Written to a log.
+	logClosers []func() error // A fault may have kept the head from closing its logs.
+}
+
+type openSnapshot struct {
+	*head.Snapshot
+	want samples
+}
+
+func newHistory(t *testing.T, seed uint64) *history {
+	h := &history{rng: rand.New(rand.NewPCG(seed, 0)), dir: t.TempDir()}
+	h.model = model{t: t, want: map[point]*expected{}}
+	h.disk = durability{t: t, root: h.dir, synced: image{}, entries: map[string]bool{}}
+	h.now = pick[int64](h.rng, -5*chunkRange, 1_800_000_003_000)
+	return h
+}
+
+// runRandom runs a history with one fault of any kind, and then the given number of crashes and failures.
+func (h *history) runRandom(furtherFaults int) {
+	h.open()
+	h.randomSteps(h.rng.IntN(18))
+	if oneIn(h.rng, 3) {
+		h.damage()
+	} else {
+		h.faults = append(h.faults, randomFault(h.rng, crash, crash, powerCut, powerCut, failure, fullDisk))
+	}
+	for range furtherFaults {
+		h.faults = append(h.faults, randomFault(h.rng, crash, failure, fullDisk))
+	}
+	h.open()
+	for steps := 0; len(h.faults) > 0; steps++ {
+		require.Less(h.t, steps, 1000, "%v never strikes", h.faults[0])
+		h.randomSteps(1)
+	}
+	h.randomSteps(2 + h.rng.IntN(8))
+	h.finish()
+}
+
+// finish checks that the head works again, and keeps its samples through another restart.
+func (h *history) finish() {
+	h.fullSteps = 0
+	h.repair()
+	h.step(h.scrape)
+	h.check()
+	h.step(pick(h.rng, h.kill, h.restart))
+	h.stop()
+}
+
+func (h *history) randomSteps(n int) {
+	for range n {
+		h.step(pick(h.rng,
+			h.scrape, h.scrape, h.scrape, h.scrape, h.scrape, h.backfill, h.backfill, h.resend, h.resend,
+			h.unusualRequest, h.checkpoint, h.checkpoint, h.cutOld, pick(h.rng, h.cutOld, h.cutAll), h.deleteBlock,
+			h.openSnapshot, h.check, pick(h.rng, h.kill, h.restart)))
+		if h.fullSteps == 0 && oneIn(h.rng, 3) {
+			h.step(h.repair)
+		}
+	}
+}
+
+func (h *history) step(do func()) {
+	pending := len(h.faults)
+	do()
+	survivedFault := len(h.faults) < pending && h.crashed == nil
+	if survivedFault && oneIn(h.rng, 2) { // The next checkpoint would hide what the failure has done to the files.
+		h.kill()
+	}
+	h.fullSteps = max(0, h.fullSteps-1)
+	if h.crashed != nil {
+		h.restart()
+	}
+}
+
+// succeeded fails the test if no fault explains an error.
+func (h *history) succeeded(err error) bool {
+	switch {
+	case errors.Is(err, errInjected):
+		require.True(h.t, h.failures > 0 || h.crashed != nil, "an error has outlasted the repair: %v", err)
+	case err != nil && h.damagedWhileOpen:
+		require.ErrorContains(h.t, err, "is corrupt at offset")
+	default:
+		require.NoError(h.t, err)
+	}
+	return err == nil
+}
+
+// repair checks that one checkpoint undoes all failures, unless it meets another.
+func (h *history) repair() {
+	if h.failures == 0 && !h.head.Stats().NeedsRepair {
+		return
+	}
+	failures := h.failures
+	ok := h.maintain(func() error { return h.head.Checkpoint(h.t.Context(), math.MinInt64) })
+	if h.failures == failures {
+		require.True(h.t, ok, "the repair has failed")
+		require.NoError(h.t, h.head.Err())
+		h.failures = 0
+	}
+}
+
+// open starts the head unless it is running, and checks it.
+func (h *history) open() {
+	for h.head == nil {
+		opts := testOptions()
+		opts.HostCrashed = h.hostCrashed
+		opts.Intercept = h.intercept
+		opts.OnDamage = func(d head.Damage) error {
+			if h.crashed != nil {
+				return errInjected
+			}
+			h.report(d)
+			return nil
+		}
+		var err error
+		h.head, err = head.Open(h.t.Context(), h.dir, opts)
+		if !h.succeeded(err) || h.crashed != nil {
+			h.fullSteps = 0
+			h.stop()
+		}
+	}
+	h.hostCrashed = false
+	h.check()
+}
+
+func (h *history) stop() {
+	if h.head != nil {
+		h.checkSnapshots()
+		h.succeeded(h.head.Close())
+		h.head = nil
+	}
+	for _, closeLog := range h.logClosers {
+		_ = closeLog()
+	}
+	h.logClosers = nil
+	if h.crashed != nil {
+		h.crashed.restore(h.t, h.dir)
+		h.crashed = nil
+	}
+}
+
+func (h *history) restart() {
+	h.stop()
+	h.open()
+}
+
+// kill crashes an idle head, which does not count as a fault.
+func (h *history) kill() { h.crashed = readImage(h.t, h.dir) }
+
+// randomName draws from few enough names that series, label sets and metrics return after a cut has removed them.
+func (h *history) randomName() seriesName {
+	metric := pick(h.rng, "power", "power", "temp", "temp", "clock", "histogram", "float_histogram", "mixed")
+	return named("Host", pick(h.rng, "a", "b"), "__name__", metric, "pod", strconv.Itoa(h.rng.IntN(3)))
+}
+
+func (h *history) scrape() {
+	h.now += 100 * h.rng.Int64N(7)
+	var points []point
+	for range 1 + h.rng.IntN(16) {
+		points = append(points, point{h.randomName(), h.now})
+	}
+	h.request(points...)
+}
+
+func (h *history) backfill() {
+	name := h.randomName()
+	start := h.now - 100*h.rng.Int64N(25)
+	var points []point
+	for i := range 1 + h.rng.Int64N(12) {
+		points = append(points, point{name, start + 100*i})
+	}
+	h.request(points...)
+}
+
+func (h *history) resend() {
+	recent := h.sent[max(0, len(h.sent)-pick(h.rng, 10, 1000)):]
+	var points []point
+	for range min(len(recent), 10) {
+		points = append(points, pick(h.rng, recent...))
+	}
+	h.request(points...)
+}
+
+func (h *history) unusualRequest() {
+	var points []point
+	switch h.rng.IntN(10) {
+	case 0: // The samples exceed a page of the WAL.
+		for i := range int64(3600) {
+			points = append(points, point{named("__name__", fmt.Sprint("bulk", i/150)), h.now - i%150*3})
+		}
+	case 1: // The labels exceed a page of the WAL, and a frame of the checkpoint.
+		var long []byte
+		for len(long) < 70<<10 {
+			long = strconv.AppendUint(long, h.rng.Uint64(), 36)
+		}
+		points = append(points, point{named("__name__", "power", "pod", string(long)), h.now})
+	case 2, 3: // The sender's clock is ahead.
+		points = append(points, point{h.randomName(), h.now + 3*chunkRange})
+	default: // The samples fill several pages of a chunk file.
+		for i := range int64(200) {
+			points = append(points, point{named("__name__", "temp", "pod", fmt.Sprint(i%20)), h.now - i})
+		}
+	}
+	h.request(points...)
+}
+
+func (h *history) request(points ...point) {
+	if h.crashed != nil {
+		return
+	}
+	h.sent = append(h.sent, points[:min(len(points), 20)]...)
+	var app head.Appender
+	app.Begin(h.t.Context(), h.head)
+	var accepted []*expected
+	for _, p := range points {
+		seed := h.rng.Uint64()
+		if e := h.want[p]; e != nil && !oneIn(h.rng, 3) {
+			seed = e.seed
+		}
+		outcome, err := app.Append(app.GetOrCreate(series.LabelBytes(p.name)), new(p.sample(seed)))
+		if conflict, ok := errors.AsType[*head.ConflictError](err); ok {
+			h.conflicted(p, seed, conflict.Stored)
+		} else if h.succeeded(err) {
+			accepted = append(accepted, h.appended(p, seed, outcome))
+		}
+	}
+	if !h.succeeded(app.Commit()) {
+		require.True(h.t, h.head.Stats().NeedsRepair)
+		return
+	}
+	h.commits++
+	for _, e := range accepted {
+		if e.commit == 0 {
+			e.commit = h.commits
+			e.record = h.lastRecord
+		}
+	}
+}
+
+// maintain runs a checkpoint or a cut, often with other calls in the middle of it, and reports whether it succeeded.
+func (h *history) maintain(do func() error) bool {
+	if !oneIn(h.rng, 3) {
+		h.meanwhile = h.interfere
+	}
+	commits := h.commits
+	err := do()
+	h.meanwhile = nil
+	if err == nil {
+		h.checkpointed = max(h.checkpointed, commits)
+	}
+	return h.succeeded(err)
+}
+
+func (h *history) interfere(op string) {
+	betweenCheckpoints := op == "write block" || op == "open block"
+	if betweenCheckpoints && oneIn(h.rng, 4) {
+		h.backfill()
+		h.checkpoint()
+	}
+	if oneIn(h.rng, 12) {
+		pick(h.rng, h.scrape, h.backfill, h.resend, h.openSnapshot)()
+	}
+}
+
+func (h *history) checkpoint() {
+	closeBefore := pick(h.rng, math.MinInt64, head.AlignDown(h.now, chunkRange), math.MaxInt64)
+	h.maintain(func() error { return h.head.Checkpoint(h.t.Context(), closeBefore) })
+}
+
+func (h *history) cutAll() { h.cut(math.MaxInt64) }
+
+func (h *history) cutOld() { h.cut(head.AlignDown(h.now-h.rng.Int64N(chunkRange), chunkRange)) }
+
+func (h *history) cut(before int64) {
+	opts := cutBefore(before)
+	opts.KeepSince = pick(h.rng, math.MinInt64, before, math.MaxInt64)
+	sent := len(h.sent)
+	if !h.maintain(func() error { return h.head.Cut(h.t.Context(), opts) }) {
+		h.cutInterrupted = true
+	} else if len(h.sent) == sent {
+		require.GreaterOrEqual(h.t, h.head.Stats().Times.Min, before, "the cut has left samples behind")
+	}
+}
+
+func (h *history) deleteBlock() {
+	blocks := h.head.Blocks()
+	if len(blocks) == 0 {
+		return
+	}
+	h.checkSnapshots()
+	slices.SortFunc(blocks, func(a, b *tsdb.Block) int { // Their IDs are random.
+		return cmp.Or(cmp.Compare(a.MinTime(), b.MinTime()), cmp.Compare(a.Size(), b.Size()))
+	})
+	block := pick(h.rng, blocks...)
+	held := samples{}
+	require.NoError(h.t, held.addBlock(block))
+	mustBeGone := h.succeeded(h.head.DeleteBlock(block)) && !h.cutInterrupted
+	for p := range held {
+		require.NotNil(h.t, h.want[p], "a block has %v", p)
+		h.want[p].deleted = true
+		if mustBeGone {
+			delete(h.want, p)
+		}
+	}
+}
+
+func (h *history) openSnapshot() {
+	from := h.now - h.rng.Int64N(3*chunkRange)
+	times := pick(h.rng, head.AllTime(), head.Range{Min: from, Max: from + h.rng.Int64N(2*chunkRange)})
+	h.snapshots = append(h.snapshots, openSnapshot{h.head.Snapshot(times), h.certain(times)})
+}
+
+// checkSnapshots checks that the open snapshots still have what was committed before them, and closes them.
+func (h *history) checkSnapshots() {
+	for _, v := range h.snapshots {
+		got, err := readAndClose(v.Snapshot)
+		// A snapshot can outlive the second copy of a deleted sample, and then see its replacement too.
+		if errors.Is(err, errTwoValues) && h.cutInterrupted {
+			continue
+		}
+		if h.succeeded(err) {
+			require.NoError(h.t, got.include(v.want))
+		}
+	}
+	h.snapshots = nil
+}
+
+func (h *history) check() {
+	got, err := readAndClose(h.head.Snapshot(head.AllTime()))
+	if !h.succeeded(err) {
+		require.True(h.t, h.head.Stats().NeedsRepair)
+		if !h.succeeded(h.head.Checkpoint(h.t.Context(), math.MinInt64)) {
+			return
+		}
+		got, err = readAndClose(h.head.Snapshot(head.AllTime()))
+		require.NoError(h.t, err, "a checkpoint has not repaired the chunk file")
+	}
+	h.compare(got)
+}

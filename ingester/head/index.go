@@ -1,0 +1,275 @@
+package head
+
+import (
+	"cmp"
+	"iter"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// seriesIndex arranges the series in a sparse matrix, with a row for each label set and a column for each metric. The
+// postings list only rows, so the 147 series of a GPU have one entry per label instead of 147.
+//
+// Series, label sets and metrics each have IDs that count from 1, and are not reused while the head is open. After a
+// restart, a new series may get the ID of one whose chunks have been cut. Files may still have those, but hide them.
+type seriesIndex struct {
+	onSeries func(s *Series, delta, bytes int)
+
+	// These can be read without mu.
+	series    idTable[Series]
+	setsByID  idTable[labelSet]
+	postings  *index.MemPostings // Of set IDs. It may still list sets that have been removed.
+	numSeries atomic.Int64
+
+	mu      sync.RWMutex // Guards the fields below, and the lists of series in sets and metrics.
+	sets    map[source.SetKey]*labelSet
+	metrics map[string]*metric
+	lastID  struct{ series, set, metric uint64 }
+
+	// Buffers for addSet.
+	list    []labels.Label
+	hasher  encoding.Hasher
+	symbols *labels.SymbolTable // Nil until needed.
+	builder labels.ScratchBuilder
+}
+
+// labelSet holds the labels of some series, without the metric name.
+type labelSet struct {
+	*source.LabelSet
+	id       uint64
+	series   []*Series // Sorted by the ID of the metric.
+	shardKey uint8
+}
+
+// metric lists the series that have one metric name.
+type metric struct {
+	id   uint64
+	name string
+	// series is sorted by ID. It is only appended to or replaced, so a copy of the slice can be read without a lock. It
+	// may still list series that have been removed.
+	series    []*Series
+	numSeries int // Excludes those.
+}
+
+func newSeriesIndex(onSeries func(*Series, int, int)) *seriesIndex {
+	return &seriesIndex{
+		onSeries: onSeries,
+		postings: index.NewMemPostings(),
+		sets:     map[source.SetKey]*labelSet{},
+		metrics:  map[string]*metric{},
+	}
+}
+
+// AllSeries yields the series in the head. It may miss those that are created meanwhile.
+func (h *Head) AllSeries() iter.Seq[*Series] { return h.index.series.all() }
+
+// search returns the position of a metric's series in set.series, and whether it exists.
+func (set *labelSet) search(m *metric) (int, bool) {
+	// Each step of the search is a cache miss, and new series usually arrive in order.
+	if n := len(set.series); n == 0 || set.series[n-1].metric.id < m.id {
+		return n, false
+	}
+	return slices.BinarySearchFunc(set.series, m.id, func(s *Series, id uint64) int {
+		return cmp.Compare(s.metric.id, id)
+	})
+}
+
+// get returns the series of a metric, or nil.
+func (set *labelSet) get(m *metric) *Series {
+	if i, found := set.search(m); found {
+		return set.series[i]
+	}
+	return nil
+}
+
+// lookup returns the series with the given labels, or nil.
+func (x *seriesIndex) lookup(ls series.LabelBytes) *Series {
+	name, key := source.Split(ls)
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	set := x.sets[key]
+	m := x.metrics[name]
+	if set == nil || m == nil {
+		return nil
+	}
+	return set.get(m)
+}
+
+// getOrCreate returns the series with the given labels. It queues the definitions of what is new in w before another
+// appender can find it, so that no sample is logged ahead of its series.
+func (x *seriesIndex) getOrCreate(ls series.LabelBytes, w *wal) *Series {
+	name, key := source.Split(ls)
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	w.queueMu.Lock()
+	defer w.queueMu.Unlock()
+	m := x.metrics[name]
+	if m == nil {
+		x.lastID.metric++
+		m = x.addMetric(x.lastID.metric, name)
+		putMetric(&w.queued, m)
+	}
+	set := x.sets[key]
+	if set == nil {
+		x.lastID.set++
+		set = x.addSet(x.lastID.set, key)
+		putSet(&w.queued, set)
+	}
+	s := set.get(m)
+	if s == nil {
+		x.lastID.series++
+		s = x.addSeries(x.lastID.series, set, m)
+		putSeries(&w.queued, s)
+	}
+	return s
+}
+
+// addMetric adds a metric with a copy of name. The caller must hold mu.
+func (x *seriesIndex) addMetric(id uint64, name string) *metric {
+	m := &metric{id: id, name: strings.Clone(name)}
+	x.metrics[m.name] = m
+	return m
+}
+
+// maxScratchSymbols bounds seriesIndex.symbols, which exists only because the postings take labels.Labels.
+const maxScratchSymbols = 1024
+
+// addSet adds a label set with a copy of key. The caller must hold mu.
+func (x *seriesIndex) addSet(id uint64, key source.SetKey) *labelSet {
+	set := &labelSet{LabelSet: source.NewLabelSet(key), id: id}
+	x.list = set.Append(x.list[:0])
+	set.shardKey = x.hasher.SliceID(x.list).ShardKey()
+	x.sets[set.Key()] = set
+	x.setsByID.add(id, set)
+
+	if x.symbols == nil || x.symbols.Len() > maxScratchSymbols {
+		x.symbols = labels.NewSymbolTable()
+		x.builder.SetSymbolTable(x.symbols)
+	}
+	x.builder.Reset()
+	x.builder.SetUnsafeAdd(true) // Copy the strings, or a value that outlives the set would retain all of its labels.
+	for _, l := range x.list {
+		x.builder.Add(l.Name, l.Value)
+	}
+	x.postings.Add(storage.SeriesRef(id), x.builder.Labels())
+	return set
+}
+
+// addSeries adds a series that does not exist. The caller must hold mu.
+func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
+	s := newSeries(id, set, m)
+	i, _ := set.search(m)
+	if n := len(set.series); n == cap(set.series) { // Insert would double it, and leave 109 of 256 elements unused.
+		set.series = append(slices.Grow([]*Series(nil), n+n/4+1), set.series...)
+	}
+	set.series = slices.Insert(set.series, i, s)
+	m.series = append(m.series, s)
+	m.numSeries++
+	x.series.add(id, s)
+	x.numSeries.Add(1)
+	x.onSeries(s, 1, unsharedBytes(s, len(set.series)))
+	return s
+}
+
+// unsharedBytes returns the size of those labels of s that no other series has, given how many series its set has.
+func unsharedBytes(s *Series, inSet int) (bytes int) {
+	if inSet == 1 {
+		bytes += s.set.Key().Len()
+	}
+	if s.metric.numSeries == 1 {
+		bytes += len(s.metric.name)
+	}
+	return bytes
+}
+
+// removal collects what is left to do after series have been removed. Those steps copy long lists, so they are done
+// once for all series.
+type removal struct {
+	metrics map[*metric]struct{}
+	sets    []*labelSet
+}
+
+// remove makes some series of a label set impossible to find for an appender. Call finishRemoval after the last set.
+func (x *seriesIndex) remove(set *labelSet, members []*Series, r *removal) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	for i, s := range members {
+		x.onSeries(s, -1, unsharedBytes(s, len(set.series)-i))
+		x.series.remove(s.id)
+		x.numSeries.Add(-1)
+		s.metric.numSeries--
+		if s.metric.numSeries == 0 {
+			delete(x.metrics, s.metric.name)
+		}
+		r.metrics[s.metric] = struct{}{}
+	}
+	set.series = slices.DeleteFunc(set.series, x.isRemoved)
+	if len(set.series) == 0 {
+		delete(x.sets, set.Key())
+		x.setsByID.remove(set.id)
+		r.sets = append(r.sets, set)
+	}
+}
+
+func (x *seriesIndex) isRemoved(s *Series) bool { return x.series.get(s.id) == nil }
+
+// finishRemoval drops the removed series from their metrics, and the removed label sets from the postings.
+func (x *seriesIndex) finishRemoval(r *removal) {
+	for m := range r.metrics {
+		x.mu.Lock()
+		kept := make([]*Series, 0, m.numSeries)
+		for _, s := range m.series {
+			if !x.isRemoved(s) {
+				kept = append(kept, s)
+			}
+		}
+		m.series = kept
+		x.mu.Unlock()
+	}
+
+	ids := make(map[storage.SeriesRef]struct{}, len(r.sets))
+	affected := map[labels.Label]struct{}{}
+	var list []labels.Label
+	for _, set := range r.sets {
+		ids[storage.SeriesRef(set.id)] = struct{}{}
+		list = set.Append(list[:0])
+		for _, l := range list {
+			if _, ok := affected[l]; !ok { // The postings retain the strings of the labels that remain.
+				affected[labels.Label{Name: strings.Clone(l.Name), Value: strings.Clone(l.Value)}] = struct{}{}
+			}
+		}
+	}
+	x.postings.Delete(ids, affected)
+
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.symbols = nil // It may have the labels of removed sets.
+	x.builder = labels.ScratchBuilder{}
+}
+
+// column is a metric, and the series that it had at some moment.
+type column struct {
+	metric *metric
+	series []*Series
+}
+
+// columns returns all metrics, in no particular order.
+func (x *seriesIndex) columns() []column {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	all := make([]column, 0, len(x.metrics))
+	for _, m := range x.metrics {
+		all = append(all, column{m, m.series})
+	}
+	return all
+}

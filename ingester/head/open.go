@@ -1,0 +1,167 @@
+package head
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/oklog/ulid/v2"
+)
+
+// ErrUnrecoverable means that both copies of the checkpoint are missing, or damaged in the same place. The samples in
+// Dir cannot be attributed to their series then. Open succeeds once the caller has moved Dir away.
+var ErrUnrecoverable = errors.New("both copies of the checkpoint are missing or damaged")
+
+// Open loads or creates the head in dir, and opens the TSDB blocks there. It reads every byte of the head, and passes
+// any damage to opts.OnDamage. No other head may be using dir.
+func Open(ctx context.Context, dir string, opts Options) (*Head, error) {
+	if opts.ChunkRange <= 0 {
+		return nil, fmt.Errorf("chunk range must be positive, got %d ms", opts.ChunkRange)
+	}
+	opts.setDefaults()
+	h := &Head{
+		opts:      opts,
+		fs:        fileSystem{root: dir, do: opts.Intercept},
+		index:     newSeriesIndex(opts.OnSeries),
+		snapshots: map[*Snapshot]struct{}{},
+		newest:    math.MinInt64,
+		recent:    nothingBuffered(),
+		earlier:   nothingBuffered(),
+	}
+	if err := h.load(ctx); err != nil {
+		return nil, errors.Join(err, h.Close())
+	}
+	return h, nil
+}
+
+func (o *Options) setDefaults() {
+	if o.Logger == nil {
+		o.Logger = slog.New(slog.DiscardHandler)
+	}
+	if o.MaxBlocks == 0 {
+		o.MaxBlocks = math.MaxInt
+	}
+	if o.OnSeries == nil {
+		o.OnSeries = func(*Series, int, int) {}
+	}
+	if o.OnDamage == nil {
+		o.OnDamage = func(Damage) error { return nil }
+	}
+	if o.OnBlockError == nil {
+		o.OnBlockError = func(ulid.ULID, error) {}
+	}
+	if o.Intercept == nil {
+		o.Intercept = func(_, _ string, do func() error) error { return do() }
+	}
+}
+
+// load takes none of the locks that it would otherwise need, because nobody else has the head yet.
+func (h *Head) load(ctx context.Context) error {
+	checkpoint, wals, err := h.openDir()
+	if err != nil {
+		return err
+	}
+
+	r := &replayer{head: h, checkpoint: checkpoint, app: Appender{ctx: ctx, head: h, added: nothingBuffered()}}
+	if checkpoint > 0 {
+		if err := r.loadCheckpoint(ctx); err != nil {
+			return fmt.Errorf("load checkpoint %d: %w", checkpoint, err)
+		}
+	}
+	lostPages, err := h.dropDamagedPages(ctx)
+	if err != nil {
+		return err
+	}
+	// The blocks are not loaded yet, which spares the replay searching them. The WAL has only samples that were not in a
+	// block when they were appended. If a crash has interrupted a cut since, the head keeps them too.
+	var lastWAL uint32
+	for _, number := range wals {
+		lastWAL = number
+		if err := r.replayWAL(ctx, number); err != nil {
+			return err
+		}
+	}
+	r.finish()
+	h.warnIfNotRemoved(h.removeUnfinishedBlocks())
+	if err := h.LoadBlocks(); err != nil {
+		return err
+	}
+	if _, err := h.removeEmptySeries(math.MaxInt64); err != nil {
+		return err
+	}
+
+	h.warnIfNotRemoved(h.removeObsolete(checkpoint))
+	if h.wal, err = h.createWAL(lastWAL + 1); err != nil {
+		// The disk may be full. Reading and deleting blocks must work all the same, or it would stay full.
+		h.wal = &wal{number: lastWAL, err: err}
+		h.walErr = err
+		return nil
+	}
+	if !r.damaged && !lostPages {
+		return nil
+	}
+	// A checkpoint restores the second copies, and keeps the damage from being reported again. The head works without it.
+	if err := h.Checkpoint(ctx, math.MinInt64); err != nil {
+		h.opts.Logger.Warn("failed to replace damaged files of the head", "err", err)
+	}
+	return nil
+}
+
+// openDir creates Dir if necessary, and returns what to load from it; see planRecovery.
+func (h *Head) openDir() (checkpoint uint32, wals []uint32, _ error) {
+	entries, err := h.fs.list()
+	if errors.Is(err, os.ErrNotExist) {
+		return 0, nil, h.createDir()
+	}
+	if err != nil {
+		return 0, nil, err
+	}
+	// The previous process may have died before it synced a rename. Nothing must be deleted on the strength of that.
+	if err := errors.Join(h.fs.syncDir(h.fs.root), h.fs.syncDir(h.fs.dir())); err != nil {
+		return 0, nil, err
+	}
+	return planRecovery(entries)
+}
+
+// createDir creates Dir together with the summary of its first WAL, so that an empty one is a sign of damage.
+func (h *Head) createDir() error {
+	fs := h.fs
+	tmp := fs.dir() + tmpSuffix
+	if err := fs.do("create directory", tmp, func() error { return os.MkdirAll(tmp, 0o777) }); err != nil {
+		return err
+	}
+	name := filepath.Base(fs.path(1, kindSummary))
+	if err := fs.writeAtomically(filepath.Join(tmp, name), newSummary().encode(nil)); err != nil {
+		return err
+	}
+	if err := fs.rename(tmp, fs.dir()); err != nil {
+		return err
+	}
+	return fs.syncDir(fs.root)
+}
+
+// planRecovery returns the number of the checkpoint to load, or 0 if there is none, and those of the WALs to replay.
+func planRecovery(entries []dirEntry) (checkpoint uint32, wals []uint32, _ error) {
+	for _, e := range entries {
+		switch e.kind {
+		case kindCheckpoint, kindCheckpointCopy:
+			checkpoint = max(checkpoint, e.number)
+			wals = append(wals, e.number)
+		case kindWAL, kindDefinitions, kindSummary:
+			wals = append(wals, e.number)
+		case kindContinued:
+			wals = append(wals, e.number+1)
+		}
+	}
+	if checkpoint == 0 && !slices.Contains(wals, 1) { // Only a checkpoint deletes the first WAL.
+		return 0, nil, ErrUnrecoverable
+	}
+	wals = slices.DeleteFunc(wals, func(number uint32) bool { return number < checkpoint })
+	slices.Sort(wals)
+	return checkpoint, slices.Compact(wals), nil
+}

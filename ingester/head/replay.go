@@ -1,0 +1,399 @@
+package head
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"os"
+	"slices"
+
+	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/tsdb/encoding"
+
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// replayer rebuilds a head from its checkpoint and WALs.
+type replayer struct {
+	head       *Head
+	checkpoint uint32
+	app        Appender // Stores samples without logging them.
+	damaged    bool
+
+	// These resolve the IDs in the files. Removals are not logged, so whatever was removed and created again since the
+	// checkpoint has two IDs. It keeps the first.
+	metrics idTable[metric]
+	sets    idTable[labelSet]
+	series  idTable[Series]
+
+	current  *Series // Of the last series entry.
+	complete bool    // The checkpoint's last entry has been read.
+	unsorted bool    // Series were defined out of order, because the first log lacked some.
+
+	// Buffers.
+	body []byte
+	it   chunkenc.Iterator
+}
+
+func (r *replayer) report(d Damage) error {
+	r.damaged = true
+	return r.head.opts.OnDamage(d)
+}
+
+// checkpointCopy reads one copy of a checkpoint.
+type checkpointCopy struct {
+	path    string
+	file    *os.File // Nil if it is missing.
+	size    int64
+	buf     []byte
+	damaged bool
+}
+
+func (c *checkpointCopy) open(fs fileSystem) (err error) {
+	c.file, err = fs.open(c.path)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	c.size, err = c.file.Seek(0, io.SeekEnd)
+	return err
+}
+
+// readFrame returns the payload of the frame at offset, or nil if it is damaged.
+func (c *checkpointCopy) readFrame(fs fileSystem, offset int64) ([]byte, error) {
+	if c.file == nil {
+		return nil, nil
+	}
+	header, err := fs.readAt(c.file, make([]byte, frameHeaderSize), offset)
+	if err != nil {
+		return nil, err
+	}
+	size := frameSize(header)
+	if offset+size > c.size {
+		return nil, nil
+	}
+	c.buf = slices.Grow(c.buf[:0], int(size))
+	frame, err := fs.readAt(c.file, c.buf[:size], offset)
+	if err != nil {
+		return nil, err
+	}
+	if payload, ok := parseFrame(frame); ok {
+		return payload, nil
+	}
+	return nil, nil
+}
+
+// loadCheckpoint takes each frame from whichever copy has it intact. The copies are identical, so it has the same
+// offset in both.
+func (r *replayer) loadCheckpoint(ctx context.Context) error {
+	fs := r.head.fs
+	copies := []*checkpointCopy{
+		{path: fs.path(r.checkpoint, kindCheckpoint)},
+		{path: fs.path(r.checkpoint, kindCheckpointCopy)},
+	}
+	for _, c := range copies {
+		err := c.open(fs)
+		defer c.file.Close()
+		if err != nil {
+			return err
+		}
+	}
+	for offset := int64(0); !r.complete; {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		payload, err := readEitherCopy(fs, copies, offset)
+		if err != nil {
+			return err
+		}
+		if err := r.applyEntries(payload); err != nil {
+			return err
+		}
+		offset += frameHeaderSize + int64(len(payload))
+	}
+	for _, c := range copies {
+		if !c.damaged {
+			continue
+		}
+		// A crash between the two renames leaves one copy missing.
+		if err := r.report(Damage{Path: c.path, Torn: c.file == nil, Lost: emptyRange()}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func readEitherCopy(fs fileSystem, copies []*checkpointCopy, offset int64) ([]byte, error) {
+	var intact []byte
+	var readErr error
+	for _, c := range copies {
+		payload, err := c.readFrame(fs, offset)
+		readErr = errors.Join(readErr, err)
+		if payload == nil {
+			c.damaged = true
+		} else {
+			intact = payload
+		}
+	}
+	switch {
+	case intact != nil:
+		return intact, nil
+	case readErr != nil: // It may be temporary.
+		return nil, readErr
+	default:
+		return nil, fmt.Errorf("%w at offset %d", ErrUnrecoverable, offset)
+	}
+}
+
+func (r *replayer) decompress(compressed []byte) (_ []byte, err error) {
+	r.body, err = snappy.Decode(r.body[:cap(r.body)], compressed)
+	return r.body, err
+}
+
+// applyEntries applies a frame of a checkpoint, or a record of definitions.
+func (r *replayer) applyEntries(compressed []byte) error {
+	body, err := r.decompress(compressed)
+	if err != nil {
+		return err
+	}
+	d := &encoding.Decbuf{B: body}
+	for d.Len() > 0 {
+		if err := r.applyEntry(d); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *replayer) applyEntry(d *encoding.Decbuf) error {
+	switch tag := d.Byte(); tag {
+	case tagMetric:
+		r.defineMetric(d.Uvarint64(), d.UvarintStr())
+	case tagSet:
+		r.defineSet(d.Uvarint64(), d.UvarintBytes())
+	case tagSeries:
+		r.current = r.defineSeries(d.Uvarint64(), d.Uvarint64(), d.Uvarint64())
+	case tagState:
+		if err := r.restoreState(r.current, decodeState(d)); err != nil {
+			return err
+		}
+	case tagFile:
+		f := decodeFile(d)
+		if err := r.head.mapFile(f); err != nil {
+			return err
+		}
+		r.head.files = append(r.head.files, f)
+	case tagEnd:
+		r.complete = true
+	default:
+		return fmt.Errorf("unknown entry type %d", tag)
+	}
+	return d.Err()
+}
+
+func (r *replayer) defineMetric(id uint64, name string) {
+	x := r.head.index
+	x.lastID.metric = max(x.lastID.metric, id)
+	if r.metrics.get(id) != nil {
+		return
+	}
+	m := x.metrics[name]
+	if m == nil {
+		m = x.addMetric(id, name)
+	}
+	r.metrics.add(id, m)
+}
+
+func (r *replayer) defineSet(id uint64, labels []byte) {
+	x := r.head.index
+	x.lastID.set = max(x.lastID.set, id)
+	if r.sets.get(id) != nil {
+		return
+	}
+	_, key := source.Split(labels)
+	set := x.sets[key]
+	if set == nil {
+		set = x.addSet(id, key)
+	}
+	r.sets.add(id, set)
+}
+
+// defineSeries returns nil if the definition of the label set or the metric was damaged. The other log has all three.
+func (r *replayer) defineSeries(id, setID, metricID uint64) *Series {
+	// An ID that the files mention must not be assigned again, even if its definition is lost.
+	x := r.head.index
+	x.lastID.series = max(x.lastID.series, id)
+	x.lastID.set = max(x.lastID.set, setID)
+	x.lastID.metric = max(x.lastID.metric, metricID)
+	if s := r.series.get(id); s != nil {
+		return s
+	}
+	set := r.sets.get(setID)
+	m := r.metrics.get(metricID)
+	if set == nil || m == nil {
+		return nil
+	}
+	s := set.get(m)
+	if s == nil {
+		if n := len(m.series); n > 0 && m.series[n-1].id > id {
+			r.unsorted = true
+		}
+		s = x.addSeries(id, set, m)
+		s.freeUntil = math.MaxInt64 // No blocks are loaded yet.
+	}
+	r.series.add(id, s)
+	return s
+}
+
+// restoreState appends the samples of the open chunk again, which also restores the state of its encoder.
+func (r *replayer) restoreState(s *Series, state seriesState) error {
+	if state.open.encoding != chunkenc.EncNone {
+		r.it = state.open.decoder().Iterator(r.it)
+		for typ := r.it.Next(); typ != chunkenc.ValNone; typ = r.it.Next() {
+			sample := sampleAt(r.it, typ)
+			if _, _, err := r.app.store(s, &sample); err != nil {
+				return err
+			}
+		}
+		if err := r.it.Err(); err != nil {
+			return err
+		}
+	}
+	s.pace = state.pace
+	s.filed = r.checkpoint
+	r.head.setStale(s, state.stale)
+	return nil
+}
+
+// walContents describes what the replay of a WAL has found.
+type walContents struct {
+	summary     *walSummary // Nil if it is missing or damaged.
+	records     uint64      // The last sequence number.
+	hasGaps     bool        // Some earlier ones are missing.
+	endsCleanly bool        // The log exists, and has nothing unreadable after its last record.
+	orphaned    Range       // Of the samples whose series is undefined.
+}
+
+// lost returns the range of the committed samples that the replay may have missed.
+func (c walContents) lost(hostCrashed bool) Range {
+	switch {
+	case c.summary == nil && (hostCrashed || c.hasGaps || !c.endsCleanly): // Nothing says what the log held.
+		return AllTime()
+	case c.summary == nil:
+		return c.orphaned
+	case hostCrashed && c.summary.floor != math.MaxInt64:
+		return Range{c.summary.floor, math.MaxInt64}
+	case c.hasGaps || c.records < c.summary.records:
+		return c.summary.times
+	default:
+		return c.orphaned
+	}
+}
+
+func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
+	fs := r.head.fs
+	summary, err := readSummary(fs, number)
+	if err != nil {
+		return err
+	}
+	if summary == nil {
+		if err := r.report(Damage{Path: fs.path(number, kindSummary), Lost: emptyRange()}); err != nil {
+			return err
+		}
+	}
+	contents := walContents{summary: summary, orphaned: emptyRange()}
+	for _, kind := range []string{kindDefinitions, kindWAL} {
+		path := fs.path(number, kind)
+		reader := logReader{visit: func(payload []byte) error { return r.applyRecord(payload, &contents) }}
+		if summary != nil {
+			reader.nonce = summary.nonce
+		}
+		if err := reader.readLog(ctx, fs, path); err != nil {
+			return err
+		}
+		damage := Damage{Path: path, Bytes: reader.skipped + reader.trailing, Lost: emptyRange()}
+		if kind == kindWAL {
+			contents.endsCleanly = reader.segments > 0 && reader.trailing == 0
+			damage.Lost = contents.lost(r.head.opts.HostCrashed)
+		}
+		if damage.Bytes == 0 && damage.Lost.Empty() {
+			continue
+		}
+		damage.Torn = reader.skipped == 0 && (damage.Lost.Empty() || r.head.opts.HostCrashed)
+		if err := r.report(damage); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readSummary returns nil if the summary of a WAL is missing or damaged.
+func readSummary(fs fileSystem, number uint32) (*walSummary, error) {
+	f, err := fs.open(fs.path(number, kindSummary))
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	frame, err := fs.readAt(f, make([]byte, walSummarySize), 0)
+	if err != nil {
+		return nil, err
+	}
+	payload, ok := parseFrame(frame)
+	if !ok {
+		return nil, nil
+	}
+	return new(decodeSummary(payload)), nil
+}
+
+func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
+	sequence, compressed := cutUvarint(payload)
+	if sequence == 0 {
+		return r.applyEntries(compressed)
+	}
+	if sequence != contents.records+1 {
+		contents.hasGaps = true
+	}
+	contents.records = sequence
+	body, err := r.decompress(compressed)
+	if err != nil {
+		return err
+	}
+	return decodeSamples(body, func(id uint64, sample *Sample) error {
+		s := r.series.get(id)
+		if s == nil {
+			r.head.index.lastID.series = max(r.head.index.lastID.series, id)
+			contents.orphaned = contents.orphaned.union(Range{sample.T, sample.T})
+			return nil
+		}
+		_, _, err := r.app.store(s, sample)
+		if _, conflict := errors.AsType[*ConflictError](err); conflict {
+			return nil // The second value was accepted after damage had lost the first. Either will do.
+		}
+		return err
+	})
+}
+
+// finish restores the invariants that the replay has neglected.
+func (r *replayer) finish() {
+	h := r.head
+	h.earlier = r.app.added
+	h.newest = h.times().Max
+	h.changed = true
+	for s := range h.AllSeries() {
+		s.forgetFreeRanges() // They were found without the blocks.
+	}
+	if r.unsorted {
+		for _, m := range h.index.metrics {
+			slices.SortFunc(m.series, func(a, b *Series) int { return cmp.Compare(a.id, b.id) })
+		}
+	}
+}

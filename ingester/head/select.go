@@ -1,0 +1,312 @@
+package head
+
+import (
+	"context"
+	"iter"
+	"maps"
+	"math"
+	"math/bits"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// AllShards selects every shard key.
+const AllShards = math.MaxUint64
+
+// Select calls yield for each series that satisfies all matchers and has chunks in the time range, in no particular
+// order, until yield returns false. shardKeys has a bit for each encoding.ID.ShardKey to include.
+func (v *Snapshot) Select(
+	ctx context.Context, matchers []*labels.Matcher, shardKeys uint64, yield func(*Series) bool,
+) error {
+	if !v.stored.Overlaps(v.times) {
+		return nil
+	}
+	inShard := func(s *Series) bool { return shardKeys == AllShards || shardKeys&(1<<s.set.shardKey) != 0 }
+	return v.visit(ctx, v.head.index.matching(ctx, matchers), inShard, yield)
+}
+
+// visit calls yield for those candidates that are wanted and have chunks in the time range, until it returns false.
+func (v *Snapshot) visit(ctx context.Context, candidates iter.Seq[*Series], wanted, yield func(*Series) bool) error {
+	for s := range candidates {
+		if !wanted(s) {
+			continue
+		}
+		inRange, err := v.inRange(s)
+		if err != nil {
+			return err
+		}
+		if inRange && !yield(s) {
+			return nil
+		}
+	}
+	return ctx.Err() // The candidates end early if it is done.
+}
+
+// Labels returns the values of a label among the series that Select finds, or their label names if name is empty, in no
+// particular order.
+func (v *Snapshot) Labels(ctx context.Context, name string, matchers []*labels.Matcher) ([]string, error) {
+	if !v.stored.Overlaps(v.times) {
+		return nil, nil
+	}
+	if len(matchers) == 0 && name != "" {
+		return v.allValues(ctx, name)
+	}
+	found := map[string]struct{}{}
+	var done *labelSet // Its other series have nothing to add, and often follow.
+	var list []labels.Label
+	mayAdd := func(s *Series) bool {
+		if name == model.MetricNameLabel {
+			_, known := found[s.metric.name]
+			return !known
+		}
+		return s.set != done
+	}
+	add := func(s *Series) bool {
+		done = s.set
+		if name != "" {
+			found[s.Name().Get(name)] = struct{}{}
+			return true
+		}
+		found[model.MetricNameLabel] = struct{}{}
+		list = s.set.Append(list[:0])
+		for _, l := range list {
+			found[l.Name] = struct{}{}
+		}
+		return true
+	}
+	if err := v.visit(ctx, v.head.index.matching(ctx, matchers), mayAdd, add); err != nil {
+		return nil, err
+	}
+	delete(found, "")
+	return slices.Collect(maps.Keys(found)), nil
+}
+
+// allValues looks for one series with each value of a label, instead of visiting all series.
+func (v *Snapshot) allValues(ctx context.Context, name string) (values []string, _ error) {
+	x := v.head.index
+	addIfAny := func(value string, candidates iter.Seq[*Series]) error {
+		return v.visit(ctx, candidates, func(*Series) bool { return true }, func(*Series) bool {
+			values = append(values, value)
+			return false
+		})
+	}
+	if name == model.MetricNameLabel {
+		for _, c := range x.columns() {
+			if err := addIfAny(c.metric.name, slices.Values(c.series)); err != nil {
+				return nil, err
+			}
+		}
+		return values, nil
+	}
+	q := &query{ctx: ctx, index: x, allMetrics: true}
+	for _, value := range x.postings.LabelValues(ctx, name, nil) {
+		if err := addIfAny(value, q.byRow(x.postings.Postings(ctx, name, value))); err != nil {
+			return nil, err
+		}
+	}
+	return values, nil
+}
+
+// query finds the series that satisfy some matchers.
+type query struct {
+	ctx        context.Context
+	index      *seriesIndex
+	allMetrics bool
+	columns    map[*metric][]*Series // The matching metrics, unless allMetrics is set.
+	filters    []*labels.Matcher     // The matchers of other labels.
+	row        []*Series             // A buffer.
+}
+
+const (
+	// maxFiltered is the number of candidates up to which checking their labels is preferred to matching all values of a
+	// label in the postings.
+	maxFiltered = 1024
+	// rowCost is how many series of a column can be checked in the time that it takes to find one in a row.
+	rowCost = 3
+)
+
+// matching yields the series that satisfy all matchers. It stops early if ctx is done.
+//
+// It walks either the columns of the matching metrics, as for GPU_TEMP{cluster="a"}, or the rows that the postings
+// suggest, as for GPU_TEMP{node="n1"}. Either way it checks all matchers, so the choice affects only speed.
+func (x *seriesIndex) matching(ctx context.Context, matchers []*labels.Matcher) iter.Seq[*Series] {
+	q := &query{ctx: ctx, index: x}
+	var onName []*labels.Matcher
+	for _, m := range matchers {
+		if m.Name == model.MetricNameLabel {
+			onName = append(onName, m)
+		} else {
+			q.filters = append(q.filters, m)
+		}
+	}
+	if len(onName) == 0 {
+		q.allMetrics = true
+		return q.byRow(q.candidateRows())
+	}
+
+	q.columns = x.matchingColumns(ctx, onName)
+	numSeries := 0
+	for _, column := range q.columns {
+		numSeries += len(column)
+	}
+	if len(q.filters) > 0 && numSeries > 0 {
+		if rows, ok := expandUpTo(q.candidateRows(), numSeries/rowCost); ok {
+			return q.byRow(rows)
+		}
+	}
+	return q.byColumn
+}
+
+// listedValues returns the values that a matcher accepts if it lists them, as in a="b" or a=~"b|c", and otherwise nil.
+func listedValues(m *labels.Matcher) []string {
+	switch m.Type {
+	case labels.MatchEqual:
+		return []string{m.Value}
+	case labels.MatchRegexp:
+		return m.SetMatches()
+	default:
+		return nil
+	}
+}
+
+// matchingColumns returns the series of the metrics whose names satisfy all matchers.
+func (x *seriesIndex) matchingColumns(ctx context.Context, matchers []*labels.Matcher) map[*metric][]*Series {
+	var candidates []column
+	if i := slices.IndexFunc(matchers, func(m *labels.Matcher) bool { return len(listedValues(m)) > 0 }); i < 0 {
+		candidates = x.columns()
+	} else {
+		x.mu.RLock()
+		for _, name := range listedValues(matchers[i]) {
+			if m := x.metrics[name]; m != nil {
+				candidates = append(candidates, column{m, m.series})
+			}
+		}
+		x.mu.RUnlock()
+	}
+	columns := map[*metric][]*Series{}
+	for _, c := range candidates {
+		if ctx.Err() == nil && satisfies(source.Name{Metric: c.metric.name}, matchers) {
+			columns[c.metric] = c.series
+		}
+	}
+	return columns
+}
+
+func satisfies(name source.Name, matchers []*labels.Matcher) bool {
+	for _, m := range matchers {
+		if !m.Matches(name.Get(m.Name)) {
+			return false
+		}
+	}
+	return true
+}
+
+// candidateRows returns the IDs of a superset of the label sets that satisfy the filters.
+func (q *query) candidateRows() index.Postings {
+	postings := q.index.postings
+	var listed, patterns []*labels.Matcher
+	for _, m := range q.filters {
+		switch {
+		case m.Matches("") || m.Type == labels.MatchNotEqual: // Postings would exclude few sets, if any.
+		case len(listedValues(m)) > 0:
+			listed = append(listed, m)
+		default:
+			patterns = append(patterns, m)
+		}
+	}
+	lookUpListed := func() index.Postings {
+		if len(listed) == 0 {
+			return postings.All()
+		}
+		var lists []index.Postings
+		for _, m := range listed {
+			lists = append(lists, postings.Postings(q.ctx, m.Name, listedValues(m)...))
+		}
+		return index.Intersect(lists...)
+	}
+	if len(patterns) == 0 {
+		return lookUpListed()
+	}
+	if few, ok := expandUpTo(lookUpListed(), maxFiltered); ok {
+		return few
+	}
+	lists := []index.Postings{lookUpListed()}
+	for _, m := range patterns {
+		lists = append(lists, postings.PostingsForLabelMatching(q.ctx, m.Name, m.Matches))
+	}
+	return index.Intersect(lists...)
+}
+
+// expandUpTo consumes p, and returns a copy of it unless it has more than limit entries.
+func expandUpTo(p index.Postings, limit int) (_ index.Postings, ok bool) {
+	var ids []storage.SeriesRef
+	for p.Next() {
+		if len(ids) == limit {
+			return nil, false
+		}
+		ids = append(ids, p.At())
+	}
+	return index.NewListPostings(ids), true // Postings in memory fail only if the context is done.
+}
+
+func (q *query) byColumn(yield func(*Series) bool) {
+	for _, column := range q.columns {
+		for i, s := range column {
+			if i%256 == 0 && q.ctx.Err() != nil {
+				return
+			}
+			if len(q.filters) > 0 && !satisfies(s.Name(), q.filters) {
+				continue
+			}
+			if !yield(s) {
+				return
+			}
+		}
+	}
+}
+
+func (q *query) byRow(ids index.Postings) iter.Seq[*Series] {
+	return func(yield func(*Series) bool) {
+		for ids.Next() && q.ctx.Err() == nil {
+			set := q.index.setsByID.get(uint64(ids.At()))
+			if set == nil || !satisfies(source.Name{Set: set.LabelSet}, q.filters) {
+				continue
+			}
+			q.loadRow(set)
+			for _, s := range q.row {
+				if !yield(s) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// loadRow sets q.row to the series that a label set has of the matching metrics.
+func (q *query) loadRow(set *labelSet) {
+	q.index.mu.RLock()
+	defer q.index.mu.RUnlock()
+	q.row = q.row[:0]
+	switch {
+	case q.allMetrics:
+		q.row = append(q.row, set.series...)
+	case len(q.columns)*bits.Len(uint(len(set.series))) < len(set.series): // Binary searches take fewer steps.
+		for m := range q.columns {
+			if s := set.get(m); s != nil {
+				q.row = append(q.row, s)
+			}
+		}
+	default:
+		for _, s := range set.series {
+			if _, ok := q.columns[s.metric]; ok {
+				q.row = append(q.row, s)
+			}
+		}
+	}
+}

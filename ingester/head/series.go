@@ -1,0 +1,190 @@
+package head
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"sync"
+
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// Series is a series in the head. There are tens of millions, so the struct is kept to 112 bytes.
+type Series struct {
+	id     uint64
+	set    *labelSet
+	metric *metric
+
+	mu sync.Mutex // Guards the fields below.
+	// pace describes the newest samples.
+	//
+	// INVARIANT: Neither memory nor a chunk file has a sample after pace.Last. A sample up to that time is late.
+	pace dedup.Pace
+	// freeUntil spares samples that are in order a search for duplicates. It is math.MaxInt64 unless the series is
+	// filling in time ranges that blocks already cover, or has yet to find out.
+	//
+	// INVARIANT: No block has a sample of the series after pace.Last and before freeUntil.
+	freeUntil int64
+	stale     bool // The sample at pace.Last is a staleness marker.
+	removed   bool // It has left the head. Another series may have the same labels by now.
+	// filed is the number of the last checkpoint that has moved chunks out of closed. If a later chunk file has chunks of
+	// the series, then so does closed.
+	filed uint32
+
+	open   *chunkBuilder // Has the sample at pace.Last, or is nil.
+	closed chunkList     // Only appended to or replaced, so a copy of the slice can be read without the lock.
+	late   *lateSamples  // Nil if there are none.
+}
+
+// lateSamples holds the late samples of a series until the next checkpoint.
+type lateSamples struct {
+	sorted []Sample
+	// free is a range after the last insertion in which the series has no samples. A backlog arrives in order, so most of
+	// its samples fall into it.
+	free Range
+}
+
+// maxLateSamples bounds the cost of an insertion. Once a series has this many, they are encoded.
+const maxLateSamples = 1024
+
+// search returns the index of the first sample at or after t.
+func (l *lateSamples) search(t int64) int {
+	i, _ := slices.BinarySearchFunc(l.sorted, t, func(s Sample, t int64) int { return cmp.Compare(s.T, t) })
+	return i
+}
+
+// within returns the samples in r. l may be nil.
+func (l *lateSamples) within(r Range) []Sample {
+	if l == nil || r.Empty() {
+		return nil
+	}
+	end := len(l.sorted)
+	if r.Max < math.MaxInt64 {
+		end = l.search(r.Max + 1)
+	}
+	return l.sorted[l.search(r.Min):end]
+}
+
+func newSeries(id uint64, set *labelSet, m *metric) *Series {
+	return &Series{id: id, set: set, metric: m, pace: dedup.EmptyPace(), freeUntil: math.MinInt64}
+}
+
+// ID returns a nonzero number that identifies the series, and no other, until the head is closed.
+func (s *Series) ID() uint64 { return s.id }
+
+// Name returns the labels. Series that differ only in the metric name have the same Name.Set.
+func (s *Series) Name() source.Name { return source.Name{Metric: s.metric.name, Set: s.set.LabelSet} }
+
+// Last returns the newest timestamp in Unix ms, or math.MinInt64, and whether that sample is a staleness marker.
+func (s *Series) Last() (t int64, stale bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.pace.Last, s.stale
+}
+
+// Pace describes the newest samples that the series has in the head.
+func (s *Series) Pace() dedup.Pace {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.pace
+}
+
+// NumChunks returns the number of chunks in memory.
+func (s *Series) NumChunks() (n int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for range s.chunksInMemory {
+		n++
+	}
+	return n
+}
+
+// The methods below require s.mu.
+
+// inMemory reports whether the series has any samples in memory.
+func (s *Series) inMemory() bool { return s.open != nil || len(s.closed) > 0 || s.late != nil }
+
+// chunksInMemory yields the closed chunks, and then the open one.
+func (s *Series) chunksInMemory(yield func(chunk) bool) {
+	for c := range s.closed.all {
+		if !yield(c) {
+			return
+		}
+	}
+	if s.open != nil {
+		yield(s.open.chunk())
+	}
+}
+
+// lastEncoding returns the encoding of the open chunk, or EncNone.
+func (s *Series) lastEncoding() chunkenc.Encoding {
+	if s.open == nil {
+		return chunkenc.EncNone
+	}
+	return s.open.chunk().encoding
+}
+
+// appendInOrder adds a sample after pace.Last, and returns the size of the chunk that this has closed, if any.
+func (s *Series) appendInOrder(sample *Sample, chunkRange int64) (bytes int) {
+	if s.open == nil {
+		s.open = new(chunkBuilder)
+	}
+	before := len(s.closed)
+	s.closed = s.open.add(s.closed, sample, chunkRange)
+	s.pace.Add(sample.T, sample.IsStale())
+	return len(s.closed) - before
+}
+
+// insertLate adds a late sample. The series must have no sample from that time until freeUntil, exclusive.
+func (s *Series) insertLate(sample *Sample, freeUntil, chunkRange int64) {
+	if s.late != nil && len(s.late.sorted) == maxLateSamples {
+		s.closeLate(chunkRange)
+	}
+	if s.late == nil {
+		s.late = new(lateSamples)
+	}
+	s.late.sorted = slices.Insert(s.late.sorted, s.late.search(sample.T), sample.clone())
+	// Samples that are in order do not update the range, so it must end before they can begin.
+	s.late.free = Range{sample.T + 1, min(freeUntil-1, s.pace.Last)}
+	s.pace.Forget(sample.T)
+}
+
+func (s *Series) closeLate(chunkRange int64) {
+	s.closed = encodeSamples(s.closed, s.late.sorted, chunkRange)
+	s.late = nil
+}
+
+// forgetFreeRanges makes the next samples search for duplicates.
+func (s *Series) forgetFreeRanges() {
+	s.freeUntil = math.MinInt64
+	if s.late != nil {
+		s.late.free = emptyRange()
+	}
+}
+
+// seal moves the late samples to closed, and also the open chunk if it starts before the given time.
+func (s *Series) seal(before, chunkRange int64) {
+	if s.late != nil {
+		s.closeLate(chunkRange)
+	}
+	if s.open != nil && s.open.minTime < before {
+		s.closed = s.open.close(s.closed)
+		s.open = nil
+	}
+}
+
+// setStale sets s.stale. The caller must hold s.mu.
+func (h *Head) setStale(s *Series, stale bool) {
+	if stale == s.stale {
+		return
+	}
+	s.stale = stale
+	if stale {
+		h.numStale.Add(1)
+	} else {
+		h.numStale.Add(-1)
+	}
+}

@@ -1,0 +1,192 @@
+package head
+
+import (
+	"bytes"
+	"slices"
+	"sync/atomic"
+
+	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/blocks/replicas"
+)
+
+// Snapshot reads a time range. It sees all samples that were committed before it was opened, and possibly later ones.
+// It holds up neither appends nor checkpoints nor cuts, but keeps the space of deleted files in use. It is safe for
+// concurrent use.
+type Snapshot struct {
+	head   *Head
+	times  Range
+	stored Range                        // Stats.Times when the snapshot was opened.
+	files  atomic.Pointer[[]*chunkFile] // Changed under head.mu.
+	blocks []*localBlock                // Guarded by head.mu.
+}
+
+// Snapshot opens a snapshot, which the caller must close.
+func (h *Head) Snapshot(times Range) *Snapshot {
+	v := &Snapshot{head: h, times: times}
+	v.files.Store(new([]*chunkFile))
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	v.stored = h.times()
+	for _, f := range h.files {
+		v.pin(f)
+	}
+	h.snapshots[v] = struct{}{}
+	return v
+}
+
+// Times returns Stats.Times as of the moment when the snapshot was opened.
+func (v *Snapshot) Times() Range { return v.stored }
+
+// pin adds a file if the snapshot needs it. The caller must hold head.mu.
+func (v *Snapshot) pin(f *chunkFile) {
+	if f.overlaps(v.times) {
+		f.refs.retain()
+		v.files.Store(new(append(*v.files.Load(), f)))
+	}
+}
+
+// Blocks returns all current blocks by their minimum time, and keeps them open. Call it after selecting series or
+// labels, because a cut may remove a series at any time. Blocks may then repeat samples of the selected series.
+func (v *Snapshot) Blocks() []*tsdb.Block {
+	h := v.head
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	blocks := make([]*tsdb.Block, len(h.blocks))
+	for i, b := range h.blocks {
+		b.refs.retain()
+		v.blocks = append(v.blocks, b)
+		blocks[i] = b.Block
+	}
+	return blocks
+}
+
+// Close invalidates all chunks and blocks that the snapshot has returned. Readers of those blocks must be closed first.
+func (v *Snapshot) Close() {
+	v.head.mu.Lock()
+	delete(v.head.snapshots, v)
+	v.head.mu.Unlock()
+	for _, f := range *v.files.Load() {
+		f.refs.release()
+	}
+	for _, b := range v.blocks {
+		b.refs.release()
+	}
+}
+
+// filesUpTo returns the files that complement what a series had in memory when Series.filed had the given value.
+func (v *Snapshot) filesUpTo(filed uint32) []*chunkFile {
+	files := *v.files.Load()
+	for len(files) > 0 && files[len(files)-1].number > filed {
+		files = files[:len(files)-1]
+	}
+	return files
+}
+
+// AppendChunks appends the chunks of a series that overlap the time range and do not end before since (Unix ms). They
+// are in order and do not overlap, unless the series has had late samples.
+func (v *Snapshot) AppendChunks(dst []replicas.Chunk, s *Series, since int64) ([]replicas.Chunk, error) {
+	times := Range{max(since, v.times.Min), v.times.Max}
+
+	// Read memory first. Chunks are in a file that the snapshot has before they leave it, so none are missed.
+	mem := s.readMemory(times)
+	dst, err := v.head.appendFromFiles(dst, v.filesUpTo(mem.filed), s, times)
+	if err != nil {
+		return nil, err
+	}
+	for c := range mem.closed.all {
+		if c.times.Overlaps(times) {
+			dst = append(dst, c.forMerging())
+		}
+	}
+	if len(mem.late) > 0 {
+		for c := range encodeSamples(nil, mem.late, v.head.opts.ChunkRange).all {
+			dst = append(dst, c.forMerging())
+		}
+	}
+	if mem.open.data != nil {
+		dst = append(dst, mem.open.forMerging())
+	}
+	return dst, nil
+}
+
+// seriesMemory is what a series had in memory at one moment.
+type seriesMemory struct {
+	filed  uint32
+	closed chunkList
+	late   []Sample
+	open   chunk
+}
+
+// readMemory copies what may change. It leaves out late samples and an open chunk that are not in the time range.
+func (s *Series) readMemory(times Range) seriesMemory {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	mem := seriesMemory{filed: s.filed, closed: s.closed}
+	if s.open != nil && s.open.times().Overlaps(times) {
+		mem.open = s.open.chunk()
+		mem.open.data = bytes.Clone(mem.open.data)
+	}
+	mem.late = slices.Clone(s.late.within(times))
+	return mem
+}
+
+// appendFromFiles appends the chunks that the files have of a series in a time range.
+func (h *Head) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Series, r Range) ([]replicas.Chunk, error) {
+	for _, f := range files {
+		if !f.overlaps(r) {
+			continue
+		}
+		list, err := h.readChunks(f, s)
+		if err != nil {
+			return nil, err
+		}
+		for c := range list.all {
+			if f.offers(c, r) {
+				dst = append(dst, c.forMerging())
+			}
+		}
+	}
+	return dst, nil
+}
+
+// inRange reports whether a series is still in the head, and has a chunk or a late sample in the time range.
+func (v *Snapshot) inRange(s *Series) (bool, error) {
+	s.mu.Lock()
+	times := Range{v.times.Min, min(v.times.Max, s.pace.Last)}
+	found := s.inMemoryWithin(times)
+	filed := s.filed
+	removed := s.removed
+	s.mu.Unlock()
+	if found || removed || times.Empty() {
+		return found, nil
+	}
+	for _, f := range slices.Backward(v.filesUpTo(filed)) {
+		if !f.overlaps(times) {
+			continue
+		}
+		list, err := v.head.readChunks(f, s)
+		if err != nil {
+			return false, err
+		}
+		for c := range list.all {
+			if f.offers(c, times) {
+				return true, nil
+			}
+		}
+	}
+	return false, nil
+}
+
+// inMemoryWithin is like Snapshot.inRange, but ignores the files. The caller must hold s.mu.
+func (s *Series) inMemoryWithin(times Range) bool {
+	if s.open != nil && times.contains(s.pace.Last) { // The usual case follows no pointer.
+		return true
+	}
+	for c := range s.chunksInMemory {
+		if c.times.Overlaps(times) {
+			return true
+		}
+	}
+	return len(s.late.within(times)) > 0
+}

@@ -1,0 +1,239 @@
+package head
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"math/rand/v2"
+	"os"
+	"sync"
+
+	"github.com/golang/snappy"
+	"github.com/prometheus/prometheus/tsdb/encoding"
+	"github.com/prometheus/prometheus/tsdb/wlog"
+	"github.com/prometheus/prometheus/util/compression"
+)
+
+// wal logs the appends between two checkpoints. Like Prometheus, it writes each request to the operating system before
+// it is acknowledged, but does not wait for the disk.
+//
+// Each record is a frame with a nonce, a sequence number and a body that is compressed with Snappy. Records of samples
+// count from 1. Those of definitions have the number 0, and are also written to a second log, because the samples of a
+// whole WAL depend on them.
+type wal struct {
+	fs       fileSystem
+	number   uint32
+	usualLag int64
+	// awaitsCheckpoint is set until the checkpoint that has started the WAL is written. Head.checkpointMu guards it.
+	awaitsCheckpoint bool
+
+	queueMu sync.Mutex      // Guards queued.
+	queued  encoding.Encbuf // Definitions that the next commit must log ahead of its samples.
+
+	mu          sync.Mutex // Guards the fields below. It is taken before queueMu.
+	log         *wlog.WL
+	definitions *wlog.WL
+	summaryFile *os.File
+	summary     walSummary
+	frame       []byte // A buffer.
+	err         error  // Of the first commit that failed.
+}
+
+// walSummary says what has been committed to a WAL. It has a file of its own, which each commit overwrites. The log
+// alone could not tell a truncation from a crash, nor the timestamps of the records that it has lost.
+type walSummary struct {
+	// nonce is a random number that starts each record. The reader searches damaged records for the next intact one, and
+	// could otherwise find a forgery in the buckets of a histogram.
+	nonce   uint64
+	records uint64 // The last sequence number.
+	times   Range
+	// floor is a lower bound on the timestamps that holds even after a power cut, because it is synced before an older
+	// sample is logged.
+	floor int64
+}
+
+const walSummarySize = frameHeaderSize + 5*8
+
+func newSummary() walSummary {
+	return walSummary{nonce: rand.Uint64(), times: emptyRange(), floor: math.MaxInt64}
+}
+
+// encode appends s to dst as a frame.
+func (s walSummary) encode(dst []byte) []byte {
+	e := encoding.Encbuf{B: make([]byte, 0, walSummarySize)}
+	e.PutBE64(s.nonce)
+	e.PutBE64(s.records)
+	e.PutBE64int64(s.times.Min)
+	e.PutBE64int64(s.times.Max)
+	e.PutBE64int64(s.floor)
+	return appendFrame(dst, e.Get())
+}
+
+func decodeSummary(payload []byte) walSummary {
+	d := encoding.Decbuf{B: payload}
+	return walSummary{nonce: d.Be64(), records: d.Be64(), times: Range{d.Be64int64(), d.Be64int64()}, floor: d.Be64int64()}
+}
+
+// createWAL durably creates an empty WAL. It replaces what an earlier attempt has left.
+func (h *Head) createWAL(number uint32) (*wal, error) {
+	w := &wal{
+		fs:       h.fs,
+		number:   number,
+		usualLag: h.opts.UsualLag,
+		summary:  newSummary(),
+	}
+	if times := h.Stats().Times; !times.Empty() {
+		w.summary.floor = Before(times.Max, w.usualLag) // Spares the first commit an fsync.
+	}
+	if err := w.createFiles(h.opts.Logger); err != nil {
+		_ = w.close() // It has no records.
+		return nil, fmt.Errorf("create WAL: %w", err)
+	}
+	return w, nil
+}
+
+// createFiles creates the summary first and atomically, so that a log without an intact one is a sign of damage.
+func (w *wal) createFiles(logger *slog.Logger) (err error) {
+	path := w.fs.path(w.number, kindSummary)
+	if err := w.fs.writeAtomically(path, w.summary.encode(nil)); err != nil {
+		return err
+	}
+	err = w.fs.do("open", path, func() error {
+		w.summaryFile, err = os.OpenFile(path, os.O_WRONLY, 0)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	if w.log, err = w.createLog(kindWAL, logger); err != nil {
+		return err
+	}
+	if w.definitions, err = w.createLog(kindDefinitions, logger); err != nil {
+		return err
+	}
+	if err := w.fs.syncDir(w.fs.dir()); err != nil {
+		return err
+	}
+	return w.fs.writeAtomically(w.fs.path(w.number-1, kindContinued), nil)
+}
+
+func (w *wal) createLog(kind string, logger *slog.Logger) (log *wlog.WL, err error) {
+	dir := w.fs.path(w.number, kind)
+	if err := w.fs.remove(dir); err != nil {
+		return nil, err
+	}
+	err = w.fs.do("create log", dir, func() error {
+		log, err = wlog.New(logger, nil, dir, compression.None)
+		return err
+	})
+	if err != nil {
+		return log, err
+	}
+	return log, w.fs.syncDir(dir)
+}
+
+// commit logs the queued definitions, and then a compressed record of samples with the given times, unless it is nil.
+// After a failure, all commits fail, because they may depend on definitions that were lost.
+func (w *wal) commit(samples []byte, times Range) error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.err != nil {
+		return w.err
+	}
+	if err := w.logRequest(samples, times); err != nil {
+		w.err = fmt.Errorf("write WAL: %w", err)
+	}
+	if cap(w.frame) > writeBufferSize { // Each tenant would keep a buffer for its largest request.
+		w.frame = nil
+	}
+	return w.err
+}
+
+func (w *wal) failure() error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.err
+}
+
+func (w *wal) logRequest(samples []byte, times Range) error {
+	if err := w.logDefinitions(); err != nil {
+		return err
+	}
+	if samples == nil {
+		return nil
+	}
+	if times.Min < w.summary.floor {
+		w.summary.floor = Before(times.Min, w.usualLag)
+		if err := w.writeSummary(); err != nil {
+			return err
+		}
+		if err := w.fs.sync(w.summaryFile); err != nil {
+			return err
+		}
+	}
+	if err := w.logRecord(w.log, w.summary.records+1, samples); err != nil {
+		return err
+	}
+	w.summary.records++
+	w.summary.times = w.summary.times.union(times)
+	return w.writeSummary()
+}
+
+func (w *wal) logDefinitions() error {
+	w.queueMu.Lock()
+	queued := w.queued.Get()
+	w.queued.B = nil
+	w.queueMu.Unlock()
+	if len(queued) == 0 {
+		return nil
+	}
+	body := snappy.Encode(nil, queued)
+	if err := w.logRecord(w.definitions, 0, body); err != nil {
+		return err
+	}
+	return w.logRecord(w.log, 0, body)
+}
+
+func (w *wal) logRecord(log *wlog.WL, sequence uint64, body []byte) error {
+	header := binary.BigEndian.AppendUint64(nil, w.summary.nonce)
+	header = binary.AppendUvarint(header, sequence)
+	w.frame = appendFrame(w.frame[:0], header, body)
+	return w.fs.do("log", log.Dir(), func() error { return log.Log(w.frame) })
+}
+
+func (w *wal) writeSummary() error {
+	w.frame = w.summary.encode(w.frame[:0])
+	return w.fs.writeAt(w.summaryFile, w.frame, 0)
+}
+
+// FilesDeleted reports whether someone has deleted the WAL that is being written. Commits keep succeeding then, but
+// would not survive a restart.
+func (h *Head) FilesDeleted() bool {
+	current := func() *wal {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		return h.wal
+	}
+	w := current()
+	if w.log == nil { // Open has failed to create it.
+		return false
+	}
+	_, err := os.Stat(wlog.SegmentName(w.log.Dir(), 0))
+	return errors.Is(err, os.ErrNotExist) && current() == w // Otherwise a checkpoint may have deleted it.
+}
+
+// close syncs and closes the files. No commit may be in progress.
+func (w *wal) close() error {
+	var errs []error
+	for _, log := range []*wlog.WL{w.definitions, w.log} {
+		if log != nil {
+			errs = append(errs, w.fs.do("close log", log.Dir(), log.Close))
+		}
+	}
+	if w.summaryFile != nil {
+		errs = append(errs, w.fs.sync(w.summaryFile), w.summaryFile.Close())
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,186 @@
+package ingester
+
+import (
+	"context"
+	"errors"
+	"math"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/retention"
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// A sender's backlog goes into the head like any other sample, so queries see it at once. However long it is, it takes
+// bounded memory and disk space: it must be retried while checkpoints, cuts or uploads are behind.
+
+// sampleWindow decides which samples of a request are too old. Times are in Unix ms.
+type sampleWindow struct {
+	reference int64 // The tenant's newest timestamp, capped at now.
+	// current is the time from which a sample is not late, unless its series has a newer one.
+	current int64
+	// oldestLate is the start of the out-of-order time window.
+	oldestLate int64
+}
+
+// oldest returns a time before which no sample is accepted.
+func (w sampleWindow) oldest() int64 { return min(w.current, w.oldestLate) }
+
+// windowFor returns the window for a batch that arrives at now, given head.Stats.Newest.
+func (h *tenantHead) windowFor(b *series.Batch, newest, now int64) sampleWindow {
+	if newest == math.MinInt64 {
+		newest = firstTime(b)
+	}
+	cfg := &h.ing.cfg
+	now = h.ing.trustedTime(now)
+	window := cfg.OutOfOrderTimeWindow
+	if newest > now+cfg.CreationGracePeriod.Milliseconds() { // A clock was ahead, so current samples may look late.
+		window = max(window, cfg.BlockDuration/2)
+	}
+	reference := min(newest, now)
+	return sampleWindow{
+		reference:  reference,
+		current:    head.Before(reference, cfg.BlockDuration.Milliseconds()/2),
+		oldestLate: head.Before(reference, window.Milliseconds()),
+	}
+}
+
+// firstTime returns the oldest timestamp of the first series in b that has samples, or math.MaxInt64.
+func firstTime(b *series.Batch) int64 {
+	for i := range b.Entries {
+		e := &b.Entries[i]
+		if e.Samples.Len()+e.Histograms.Len() > 0 {
+			return oldestSince(&series.Batch{Samples: b.SamplesOf(e), Histograms: b.HistogramsOf(e)}, math.MinInt64)
+		}
+	}
+	return math.MaxInt64
+}
+
+// admitIfLate reports whether the current sample may be stored despite its age, and rejects it if not.
+func (a *batchAppender) admitIfLate(at int64) bool {
+	if at >= a.window.current && !a.seriesHasNewer(at) {
+		return true
+	}
+	if at < a.window.oldestLate {
+		a.rejectOutsideWindow(at)
+		return false
+	}
+	if rule := a.expiredBy(at); rule != nil {
+		a.rejectExpired(at, rule)
+		return false
+	}
+	if a.backlogFull {
+		a.rejectRetryable("append late sample of", errBacklogFull)
+		return false
+	}
+	return true
+}
+
+func (a *batchAppender) seriesHasNewer(at int64) bool {
+	if a.series == nil {
+		return false
+	}
+	last, _ := a.series.Last()
+	return last > at
+}
+
+// expiredBy returns the retention rule under which a late sample of the current series has already expired, or nil. The
+// day's other raw samples may be gone, so its aggregates could not be updated.
+func (a *batchAppender) expiredBy(at int64) *retention.Rule {
+	ing := a.head.ing
+	day := block.Ranges(ing.cfg.BlockDuration.Milliseconds()).Day(at)
+	label := func(name string) string { return string(a.labels().Get(name)) }
+	return ing.opts.Retention.For(a.head.name).RawExpired(label, day.To, time.UnixMilli(a.window.reference))
+}
+
+var errBacklogFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
+	"and check the ingester's log for errors if this persists")
+
+// Limits on how far a backlog or backfill may run ahead of cuts and uploads.
+const (
+	// maxHeadBlockRanges allows for one block being cut, one being filled, and one in between.
+	maxHeadBlockRanges = 3
+	// maxUncutFiles bounds the chunk files with samples that are due. A daily block is cut from up to 96.
+	maxUncutFiles = 128
+	// maxLocalBlocks bounds the blocks that wait on disk until queriers have discovered their uploads.
+	maxLocalBlocks = 1000
+)
+
+// backlogFull reports whether late samples must wait for checkpoints, cuts or uploads to catch up.
+func (h *tenantHead) backlogFull(stats head.Stats) bool {
+	return stats.BufferedBytes >= 2*h.bufferSize() ||
+		stats.Blocks >= maxLocalBlocks ||
+		h.db.FilesBefore(h.cutHorizon(stats)) >= maxUncutFiles
+}
+
+// backlogged is like backlogFull for a backfill, whose samples are old but not late.
+func (h *tenantHead) backlogged() bool {
+	stats := h.db.Stats()
+	if stats.Times.Empty() {
+		return h.backlogFull(stats)
+	}
+	oldest := max(stats.Times.Min, h.schedule.cutTo.Load()) // Older samples are late, and are collected on purpose.
+	headTooWide := stats.Times.Max-oldest > maxHeadBlockRanges*h.blockWidth(oldest)
+	return headTooWide || h.backlogFull(stats)
+}
+
+// Most cuts finish within backfillTimeout, so a backfill request waits that long before it fails with a
+// retryable error.
+const (
+	backfillTimeout      = time.Second
+	backfillPollInterval = 10 * time.Millisecond
+)
+
+// throttleBackfill delays a request that contains only historical samples while the tenant is backlogged. Other
+// requests never wait.
+func (h *tenantHead) throttleBackfill(ctx context.Context, b *series.Batch, now int64) error {
+	if !h.backlogged() {
+		return nil
+	}
+	// Samples that are too old will be rejected anyway, so there is no point in delaying them.
+	if newest := batchMaxTime(b); !isHistorical(newest, now) || newest < h.windowFor(b, h.newest(), now).oldest() {
+		return nil
+	}
+	for deadline := time.Now().Add(backfillTimeout); h.backlogged(); time.Sleep(backfillPollInterval) {
+		if ctx.Err() != nil || time.Now().After(deadline) {
+			return series.Errorf(series.Unavailable,
+				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks); "+
+					"send more slowly, and check the ingester's log for errors if this persists",
+				h.name, formatTime(h.db.Stats().Times.Min), len(h.db.Blocks()))
+		}
+		h.triggerWork()
+	}
+	return nil
+}
+
+// batchMaxTime returns the newest timestamp in b, or math.MaxInt64 if b has no samples.
+func batchMaxTime(b *series.Batch) int64 {
+	if len(b.Samples)+len(b.Histograms) == 0 {
+		return math.MaxInt64
+	}
+	newest := int64(math.MinInt64)
+	for i := range b.Samples {
+		newest = max(newest, b.Samples[i].T)
+	}
+	for i := range b.Histograms {
+		newest = max(newest, b.Histograms[i].T)
+	}
+	return newest
+}
+
+// oldestSince returns the oldest timestamp in b that is at least from, or math.MaxInt64 if there is none.
+func oldestSince(b *series.Batch, from int64) int64 {
+	oldest := int64(math.MaxInt64)
+	for i := range b.Samples {
+		if t := b.Samples[i].T; t >= from {
+			oldest = min(oldest, t)
+		}
+	}
+	for i := range b.Histograms {
+		if t := b.Histograms[i].T; t >= from {
+			oldest = min(oldest, t)
+		}
+	}
+	return oldest
+}

@@ -1,0 +1,116 @@
+package local
+
+import (
+	"fmt"
+	"iter"
+	"math"
+	"slices"
+
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/source"
+)
+
+// piecesOf yields the pieces of a series in the order of their blocks.
+func (s *selection) piecesOf(ref source.Ref) iter.Seq[*piece] {
+	return func(yield func(*piece) bool) {
+		if s.chains == nil {
+			return
+		}
+		for i := s.chains[ref.Row].first; i != 0; i = s.pieces[i].next {
+			if !yield(&s.pieces[i]) {
+				return
+			}
+		}
+	}
+}
+
+// headSeriesOf returns nil if the series was not selected from the head.
+func (s *selection) headSeriesOf(ref source.Ref) *headSeries {
+	if int(ref.Row) >= len(s.inHead) {
+		return nil
+	}
+	return &s.inHead[ref.Row]
+}
+
+// AppendChunks implements source.Loader.
+func (s *selection) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int64) (_ []replicas.Chunk, err error) {
+	start := len(dst)
+	for p := range s.piecesOf(ref) {
+		metas := clip(p.series.chunks, max(since, s.req.Start), s.req.End)
+		if dst, err = s.appendBlockChunks(dst, p.block, metas); err != nil {
+			return nil, err
+		}
+	}
+	if inHead := s.headSeriesOf(ref); inHead != nil {
+		if dst, err = s.snapshot.AppendChunks(dst, inHead.Series, since); err != nil {
+			return nil, err
+		}
+	}
+	for i := start + 1; i < len(dst); i++ {
+		if dst[i].MinTime <= dst[i-1].MaxTime { // Late samples, or a block that is still in the head too.
+			merged := replicas.Merge(slices.Clone(dst[start:]), s.req.Start, s.req.End)
+			union := replicas.Chunk{Samples: merged, MinTime: s.req.Start, MaxTime: s.req.End, Weight: 1}
+			return append(dst[:start], union), nil
+		}
+	}
+	return dst, nil
+}
+
+func (s *selection) appendBlockChunks(dst []replicas.Chunk, b *blockReader, metas []chunkMeta) ([]replicas.Chunk, error) {
+	for _, c := range metas {
+		chunk, _, err := b.chunks.ChunkOrIterable(c.meta())
+		if err != nil {
+			if s.db.OnBlockError != nil {
+				s.db.OnBlockError(b.id, err)
+			}
+			return nil, fmt.Errorf("read chunk %d of local block %s: %w", c.ref, b.id, err)
+		}
+		dst = append(dst, replicas.Chunk{Samples: chunk, MinTime: c.mint, MaxTime: c.maxt, Weight: 1})
+	}
+	return dst, nil
+}
+
+// Pace implements source.Pacer. The pace is known unless the time range is spread over several blocks, or over a block
+// and the head.
+func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bool) {
+	if from < s.req.Start || to > s.req.End {
+		return dedup.Pace{}, false
+	}
+	var inBlock *piece
+	for p := range s.piecesOf(ref) {
+		if len(clip(p.series.chunks, from, to)) == 0 {
+			continue
+		}
+		if inBlock != nil {
+			return dedup.Pace{}, false
+		}
+		inBlock = p
+	}
+	inHead := s.headSeriesOf(ref)
+	switch {
+	case inHead != nil && s.snapshot.Times().Min <= to && inHead.pace.Last >= from:
+		return inHead.pace, inBlock == nil
+	case inBlock != nil:
+		return s.blockPace(inBlock)
+	default:
+		return dedup.EmptyPace(), true
+	}
+}
+
+// blockPace reads the chunks of a piece, unless an earlier query has measured them. AppendChunks reports any error.
+func (s *selection) blockPace(p *piece) (_ dedup.Pace, known bool) {
+	if pace := p.series.pace.Load(); pace != nil {
+		return *pace, true
+	}
+	chunks, err := s.appendBlockChunks(nil, p.block, p.series.chunks)
+	if err != nil {
+		return dedup.Pace{}, false
+	}
+	pace, err := dedup.MeasurePace(replicas.Merge(chunks, math.MinInt64, math.MaxInt64))
+	if err != nil {
+		return dedup.Pace{}, false
+	}
+	p.series.pace.Store(&pace)
+	return pace, true
+}

@@ -1,0 +1,348 @@
+package local
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"slices"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/annotations"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/scan/scantest"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const (
+	minute = int64(60_000)
+	hour   = 60 * minute
+)
+
+// testDB is a head, and a TSDB with the same samples to compare it with.
+type testDB struct {
+	*head.Head
+	t      *testing.T
+	oracle *tsdb.DB
+}
+
+func openEmptyDB(t *testing.T) testDB {
+	opts := tsdb.DefaultOptions()
+	opts.StripeSize = 16
+	opts.OutOfOrderTimeWindow = 10 * hour
+	opts.WALSegmentSize = -1
+	oracle, err := tsdb.Open(t.TempDir(), slog.New(slog.DiscardHandler), nil, opts, nil)
+	require.NoError(t, err)
+	oracle.DisableCompactions()
+	h, err := head.Open(t.Context(), t.TempDir(), head.Options{ChunkRange: 15 * minute, SegmentSize: 1 << 20})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, errors.Join(h.Close(), oracle.Close())) })
+	return testDB{Head: h, t: t, oracle: oracle}
+}
+
+// openDB returns two blocks of two hours and a head. Each of 20 GPUs changes its pod every 90 minutes.
+func openDB(t *testing.T) testDB {
+	db := openEmptyDB(t)
+	db.appendRange(0, 5*hour)
+	db.cut(4 * hour)
+	return db
+}
+
+// scrape appends a sample to each series. No two have the same value.
+func (db testDB) scrape(at int64, all ...series.LabelBytes) {
+	var app head.Appender
+	app.Begin(db.t.Context(), db.Head)
+	oracle := db.oracle.Appender(db.t.Context())
+	builder := labels.NewScratchBuilder(0)
+	for i, ls := range all {
+		v := float64(at + int64(i))
+		_, err := app.Append(app.GetOrCreate(ls), &head.Sample{T: at, V: v})
+		require.NoError(db.t, err)
+		_, err = oracle.Append(0, ls.Labels(&builder), at, v)
+		require.NoError(db.t, err)
+	}
+	require.NoError(db.t, errors.Join(app.Commit(), oracle.Commit()))
+}
+
+func (db testDB) appendRange(from, to int64) {
+	for at := from; at < to; at += minute {
+		var all []series.LabelBytes
+		pod := fmt.Sprint(at / (90 * minute))
+		for gpu := range 20 {
+			for _, name := range []string{"power", "temp"} {
+				all = append(all, series.FromStrings("UUID", fmt.Sprint(gpu), "__name__", name, "pod", pod))
+			}
+		}
+		db.scrape(at, all...)
+	}
+}
+
+func (db testDB) cut(before int64) {
+	opts := head.CutOptions{Before: before, KeepSince: before, BlockWidth: func(int64) int64 { return 2 * hour }}
+	require.NoError(db.t, db.Cut(db.t.Context(), opts))
+}
+
+// testSource makes a DB a source.Source.
+type testSource struct{ DB }
+
+func (db testDB) source(cache *Cache) testSource { return testSource{DB{Head: db.Head, Cache: cache}} }
+
+func (s testSource) Labels(context.Context, source.Request, string) ([]string, annotations.Annotations, error) {
+	return nil, nil, errors.ErrUnsupported
+}
+
+func read(t *testing.T, src source.Source, req source.Request) []string {
+	all, err := scantest.Select(t.Context(), src, req)
+	require.NoError(t, err)
+	return format(t, all)
+}
+
+// readTSDB is like read, but uses TSDB's own querier.
+func readTSDB(t *testing.T, db testDB, req source.Request) []string {
+	q, err := db.oracle.Querier(req.Start, req.End)
+	require.NoError(t, err)
+	defer q.Close()
+	var all []storage.Series
+	set := q.Select(t.Context(), true, nil, slices.Clone(req.Selectors[0])...)
+	for set.Next() {
+		all = append(all, set.At())
+	}
+	require.NoError(t, set.Err())
+	return format(t, all)
+}
+
+func format(t *testing.T, all []storage.Series) (lines []string) {
+	for _, s := range all {
+		line, it := []byte(s.Labels().String()), s.Iterator(nil)
+		for it.Next() != chunkenc.ValNone {
+			at, v := it.At()
+			line = fmt.Append(line, " ", at, v)
+		}
+		require.NoError(t, it.Err())
+		lines = append(lines, string(line))
+	}
+	slices.Sort(lines)
+	return lines
+}
+
+func TestScanMatchesTSDB(t *testing.T) {
+	db := openDB(t)
+	// The caches hold everything, only part of it, and nothing.
+	caches := []*Cache{NewCache(1 << 20), NewCache(20_000), NewCache(0)}
+	compare := func() {
+		for _, r := range [][2]int64{{0, math.MaxInt64}, {hour, 3 * hour}, {4*hour + minute, 6 * hour}} {
+			for _, selector := range []string{
+				`temp`, `{UUID=~"1.*"}`, `temp{pod!="0", UUID!~"1.*", other=""}`, `{UUID=~"1|2", pod=~"1|3|"}`,
+				`{__name__=~"temp|power", pod=~".+"}`,
+			} {
+				m, err := parser.NewParser(parser.Options{}).ParseMetricSelector(selector)
+				require.NoError(t, err)
+				req := scantest.Request("", r[0], r[1], m...)
+				want := readTSDB(t, db, req)
+				require.NotEmpty(t, want)
+				for _, cache := range caches {
+					src := db.source(cache)
+					require.Equal(t, want, read(t, src, req))
+					requireOneVote(t, src, req)
+					limited := req
+					limited.Limit = 3
+					require.Subset(t, want, read(t, src, limited), "series must be complete")
+					limited.LabelsOnly = true
+					require.Len(t, read(t, src, limited), 3)
+					require.Less(t, cache.Size(), cache.limit+1000)
+				}
+			}
+		}
+	}
+	compare()
+	db.appendRange(5*hour, 6*hour) // Series in the head get new chunks.
+	compare()
+	db.appendRange(3*hour+1, 5*hour) // Out of order.
+	compare()
+	db.cut(4 * hour) // Overlapping blocks.
+	compare()
+}
+
+func TestLateSamplesBefore1970(t *testing.T) {
+	db := openEmptyDB(t)
+	db.appendRange(-hour, -hour/2)
+	db.appendRange(-hour+1, -hour+2) // Out of order.
+	req := scantest.Request("", -hour, 0, block.MetricSelector("temp")...)
+	require.Equal(t, readTSDB(t, db, req), read(t, db.source(NewCache(0)), req))
+}
+
+// requireOneVote checks that no chunks of a series overlap, which would give the ingester several votes on a sample.
+func requireOneVote(t *testing.T, src testSource, req source.Request) {
+	sel, err := src.Scan(t.Context(), req)
+	require.NoError(t, err)
+	defer sel.Close()
+	require.Len(t, sel.Summary().Blocks, len(src.Head.Blocks()))
+	for join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{})); join.Next(); {
+		require.Len(t, join.Copies, 1)
+		loaded, err := join.Copies[0].Table.AppendChunks(nil, join.Copies[0].Ref, req.Start)
+		require.NoError(t, err)
+		require.NotEmpty(t, loaded)
+		for i := 1; i < len(loaded); i++ {
+			require.Greater(t, loaded[i].MinTime, loaded[i-1].MaxTime)
+		}
+	}
+}
+
+func (c *Cache) numEntries() (n int) {
+	for _, index := range c.indexes {
+		n += len(index)
+	}
+	return n
+}
+
+func TestIndexEntriesAreDecodedOnce(t *testing.T) {
+	cache := NewCache(1 << 20)
+	src := openDB(t).source(cache)
+	decodes := func(name, value string) bool {
+		req := scantest.Request("", 0, 5*hour, labels.MustNewMatcher(labels.MatchRegexp, name, value))
+		sel := src.newSelection(t.Context(), req)
+		defer sel.close()
+		require.NoError(t, sel.find(t.Context()))
+		require.NotEmpty(t, sel.names)
+		return sel.encoded != nil
+	}
+	require.True(t, decodes("__name__", "temp|power"))
+	require.Equal(t, 2*2*40, cache.numEntries(), "two pods per series in each block")
+	require.Len(t, cache.sets, 3*20, "metrics and blocks share label sets")
+	require.False(t, decodes("pod", "1"))
+}
+
+// A cache that starts over when it is full, or evicts the oldest entry, would have no hits here.
+func TestFullCacheKeepsMostEntries(t *testing.T) {
+	db := openDB(t)
+	seen := map[*cachedSeries]bool{}
+	query := func(cache *Cache) (decoded int) {
+		before := len(seen)
+		for gpu := range 20 {
+			req := scantest.Request("", 0, 4*hour-1, labels.MustNewMatcher(labels.MatchEqual, "UUID", fmt.Sprint(gpu)))
+			sel := db.source(cache).newSelection(t.Context(), req)
+			require.NoError(t, sel.find(t.Context()))
+			for _, p := range sel.pieces[1:] {
+				seen[p.series] = true // An entry that is decoded again has another address.
+			}
+			sel.close()
+		}
+		return len(seen) - before
+	}
+	large := NewCache(1 << 20)
+	all, small, misses := query(large), NewCache(large.Size()*19/20), 0
+	query(small)
+	for range 10 {
+		misses += query(small)
+	}
+	require.Positive(t, misses)
+	require.Less(t, misses, 10*all/2)
+}
+
+func TestRangesOfIDsPartitionSeries(t *testing.T) {
+	db := openDB(t)
+	for node := range 200 {
+		db.scrape(5*hour, series.FromStrings("__name__", "up", "node", fmt.Sprint("n", node)))
+	}
+	src := db.source(NewCache(1 << 20))
+	req := scantest.Request("", 0, 5*hour, block.MetricSelector("up")...)
+	whole, err := src.Scan(t.Context(), req)
+	require.NoError(t, err)
+	defer whole.Close()
+	bound, streamed := whole.Summary().Quantiles[20], 0
+	for _, req.Within = range []source.IDRange{{To: &bound}, {From: &bound}} {
+		sel, err := src.Scan(t.Context(), req)
+		require.NoError(t, err)
+		require.Less(t, sel.Summary().Series, 180)
+		for join := source.NewJoin(sel.Streams(t.Context(), req.Within)); join.Next(); {
+			streamed++
+		}
+		sel.Close()
+	}
+	require.Equal(t, 200, streamed)
+}
+
+func TestLabelRequestsDecodeFewSeries(t *testing.T) {
+	db := openDB(t)
+	var all []series.LabelBytes
+	for i := range 3 * maxExactSeries {
+		all = append(all, series.FromStrings("__name__", "many", "id", fmt.Sprintf("%05d", i)))
+	}
+	all = append(all, series.FromStrings("__name__", "many", "id", "last", "rare", "1"))
+	db.scrape(5*hour, all...)
+	db.cut(6 * hour)
+	src := db.source(NewCache(1 << 20))
+	req := scantest.Request("", 0, 6*hour, block.MetricSelector("many")...)
+	names, err := src.DB.Labels(t.Context(), req, "")
+	require.NoError(t, err)
+	require.Equal(t, []string{"__name__", "id", "rare"}, names)
+
+	req.LabelsOnly = true
+	req.Limit = 10
+	require.Len(t, read(t, src, req), 10)
+	require.Equal(t, 11, src.Cache.numEntries())
+}
+
+func TestPace(t *testing.T) {
+	db := openEmptyDB(t)
+	src := db.source(NewCache(1 << 20))
+	scrape := func(from, to, interval int64) {
+		for at := from; at < to; at += interval {
+			db.scrape(at, series.FromStrings("__name__", "paced"))
+		}
+	}
+	open := func() *selection {
+		sel := src.newSelection(t.Context(), scantest.Request("", 0, 9*hour))
+		t.Cleanup(sel.close)
+		require.NoError(t, sel.find(t.Context()))
+		return sel
+	}
+	const unknown, empty = int64(-1), int64(0)
+	// step returns the interval at which the series is known to have been scraped in [from, to).
+	step := func(sel *selection, from, to int64) int64 {
+		pace, known := sel.Pace(source.Ref{}, from, to-1)
+		switch {
+		case known && pace.Last < from:
+			return empty
+		case !known || pace.Last-int64(pace.Span) >= from:
+			return unknown
+		}
+		require.Equal(t, pace.Shortest, pace.Longest)
+		return int64(pace.Shortest)
+	}
+	scrape(0, 5*hour, minute)
+	beforeCut := open()
+	require.Equal(t, minute, step(beforeCut, 0, 5*hour), "the head")
+	require.Equal(t, empty, step(beforeCut, 5*hour, 6*hour))
+	require.Equal(t, unknown, step(beforeCut, 9*hour, 10*hour), "outside the request")
+
+	db.cut(4 * hour)
+	require.Equal(t, minute, step(beforeCut, 0, 5*hour), "a cut does not affect an open selection")
+	for range 2 { // The second time, the pace of a block is cached.
+		require.Equal(t, minute, step(open(), hour, 2*hour), "one block")
+	}
+	require.Equal(t, minute, step(open(), 4*hour, 5*hour), "the rest of the head")
+	require.Equal(t, unknown, step(open(), hour, 3*hour), "two blocks")
+	require.Equal(t, unknown, step(open(), 3*hour, 5*hour), "a block and the head")
+
+	scrape(5*hour, 7*hour, minute/2)
+	require.Equal(t, unknown, step(open(), 4*hour, 6*hour), "the interval has changed")
+	require.Equal(t, minute/2, step(open(), 6*hour, 7*hour))
+	scrape(6*hour+1, 6*hour+2, minute)
+	require.Equal(t, unknown, step(open(), 6*hour, 7*hour), "a late sample in the head")
+	scrape(hour+1, hour+2, minute)
+	require.Equal(t, unknown, step(open(), hour, 2*hour), "a late sample in the range of a block")
+	db.cut(4 * hour)
+	require.Equal(t, unknown, step(open(), hour, 2*hour), "overlapping blocks")
+	require.Equal(t, minute, step(open(), 2*hour, 3*hour), "the other block")
+}

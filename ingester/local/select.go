@@ -1,0 +1,378 @@
+package local
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"math/bits"
+	"slices"
+	"sync"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunks"
+	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/blocks/dedup"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// selection collects the series of one request from the head and the blocks. It implements source.Loader and
+// source.Pacer.
+type selection struct {
+	db       DB
+	req      source.Request
+	budget   *budget.Budget
+	reserved int64 // Bytes.
+
+	snapshot *head.Snapshot
+	blocks   []*blockReader  // In time order.
+	served   series.BlockSet // All local blocks, apart from skipped ones.
+
+	// These are indexed by row. The series that the head has come first.
+	names  []source.Name
+	inHead []headSeries
+	chains []chain // Nil if no block is open.
+
+	byName    map[seriesKey]int32 // Rows. Nil if all series come from one place.
+	pieces    []piece             // The first is unused.
+	limit     int                 // On names; zero means none.
+	truncated bool
+
+	// Buffers for reading the index of a block.
+	builder labels.ScratchBuilder
+	symbols *labels.SymbolTable // Nil until a block needs it, because it is expensive to allocate.
+	metas   []chunks.Meta
+	encoded []byte
+}
+
+type seriesKey struct {
+	metric string
+	labels source.SetKey
+}
+
+type headSeries struct {
+	*head.Series
+	// pace is from before the blocks were listed. A later cut changes it, although the snapshot keeps the samples.
+	pace dedup.Pace
+}
+
+// chain holds the indexes of the first and the last piece of a series, or zeros.
+type chain struct{ first, last int32 }
+
+// piece holds the chunks that one block has for a series.
+type piece struct {
+	block  *blockReader
+	series *cachedSeries
+	next   int32 // The series' next piece, or 0.
+}
+
+// batchSize is the number of series between checks of the budget and for cancellation.
+const batchSize = 1024
+
+// newSelection returns an empty selection, which the caller must close.
+func (db DB) newSelection(ctx context.Context, req source.Request) *selection {
+	s := &selection{db: db, req: req, budget: budget.FromContext(ctx)}
+	s.inHead = *headSeriesBuffers.Get().(*[]headSeries)
+	s.snapshot = db.Head.Snapshot(head.Range{Min: req.Start, Max: req.End})
+	return s
+}
+
+func (s *selection) close() {
+	for _, b := range s.blocks {
+		b.close()
+	}
+	s.snapshot.Close()
+	clear(s.inHead)
+	headSeriesBuffers.Put(new(s.inHead[:0]))
+	s.inHead = nil
+	s.budget.Release(s.reserved)
+}
+
+// find selects up to s.limit series.
+func (s *selection) find(ctx context.Context) error {
+	if err := s.findInHead(ctx); err != nil {
+		return err
+	}
+	if err := s.openBlocks(ctx); err != nil {
+		return err
+	}
+	return s.findInBlocks(ctx)
+}
+
+var headSeriesBuffers = sync.Pool{New: func() any { return new([]headSeries) }}
+
+func (s *selection) findInHead(ctx context.Context) error {
+	var overBudget error
+	add := func(series *head.Series) bool {
+		if s.limit > 0 && len(s.inHead) == s.limit {
+			s.truncated = true
+			return false
+		}
+		s.inHead = append(s.inHead, headSeries{series, series.Pace()})
+		if len(s.inHead)%batchSize == 0 {
+			overBudget = s.reserve(batchSize * headSeriesBytes)
+		}
+		return overBudget == nil
+	}
+	for _, matchers := range s.req.Selectors {
+		if err := s.snapshot.Select(ctx, matchers, s.req.ShardKeys(), add); err != nil {
+			return err
+		}
+		if overBudget != nil {
+			return overBudget
+		}
+	}
+	if err := s.reserve(len(s.inHead) % batchSize * headSeriesBytes); err != nil {
+		return err
+	}
+	s.names = make([]source.Name, len(s.inHead))
+	for row, series := range s.inHead {
+		s.names[row] = series.Name()
+	}
+	return nil
+}
+
+func (s *selection) findInBlocks(ctx context.Context) error {
+	if len(s.blocks) == 0 {
+		return nil
+	}
+	s.pieces = make([]piece, 1)
+	s.chains = make([]chain, len(s.names))
+	if len(s.names) > 0 || len(s.blocks) > 1 {
+		s.byName = make(map[seriesKey]int32, len(s.names))
+		defer func() { s.byName = nil }()
+	}
+	for row, name := range s.names {
+		s.byName[seriesKey{name.Metric, name.Set.Key()}] = int32(row)
+	}
+	for _, b := range s.blocks {
+		for _, matchers := range s.req.Selectors {
+			if s.truncated {
+				return nil
+			}
+			found, err := findCandidates(ctx, b.index, matchers)
+			if err != nil {
+				return err
+			}
+			if err := s.addCandidates(ctx, b, found); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// The approximate memory that a query holds for each series of the head or of a block, apart from its chunks.
+const (
+	headSeriesBytes  = 192
+	blockSeriesBytes = 384
+)
+
+func (s *selection) reserve(bytes int) error {
+	if err := s.budget.Reserve(int64(bytes)); err != nil {
+		return err
+	}
+	s.reserved += int64(bytes)
+	return nil
+}
+
+// grow makes room for n more pieces, most of which are expected to belong to series that are already selected.
+func (s *selection) grow(n int) {
+	s.pieces = slices.Grow(s.pieces, n)
+	n = max(0, n-len(s.names))
+	s.names = slices.Grow(s.names, n)
+	s.chains = slices.Grow(s.chains, n)
+}
+
+// values returns the sorted values of a label.
+func (s *selection) values(label string) (values []string) {
+	for _, name := range s.names {
+		if value := name.Get(label); value != "" {
+			values = append(values, value)
+		}
+	}
+	return source.Union(values)
+}
+
+// candidates lists series of a block, of which those that satisfy filters are selected.
+type candidates struct {
+	postings index.Postings
+	filters  []*labels.Matcher
+}
+
+// maxFiltered is the number of series up to which checking their labels is preferred to scanning the index. It covers
+// an HA pair's series of one node.
+const maxFiltered = 4096
+
+// findCandidates looks up matchers in an index. For a matcher such as pod!="" or pod=~"a.*", the index visits every
+// value of the label, however few series the other matchers leave. Such matchers become filters instead.
+func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) (c candidates, err error) {
+	var lookups []*labels.Matcher
+	for _, m := range matchers {
+		listsValues := m.Type == labels.MatchEqual || (m.Type == labels.MatchRegexp && len(m.SetMatches()) > 0)
+		if listsValues && !m.Matches("") {
+			lookups = append(lookups, m)
+		} else {
+			c.filters = append(c.filters, m)
+		}
+	}
+	if len(lookups) > 0 && len(c.filters) > 0 {
+		if c.postings, err = tsdb.PostingsForMatchers(ctx, r, lookups...); err != nil {
+			return c, err
+		}
+		if refs := take(nil, c.postings, maxFiltered+1); len(refs) <= maxFiltered && c.postings.Err() == nil {
+			return candidates{index.NewListPostings(refs), c.filters}, nil
+		}
+	}
+	postings, err := matchingPostings(ctx, r, matchers)
+	return candidates{postings: postings}, err
+}
+
+func matchingPostings(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) (index.Postings, error) {
+	if len(matchers) == 0 { // TSDB would select nothing.
+		name, value := index.AllPostingsKey()
+		return r.Postings(ctx, name, value)
+	}
+	return tsdb.PostingsForMatchers(ctx, r, slices.Clone(matchers)...) // It reorders them.
+}
+
+func matchingRefs(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) ([]storage.SeriesRef, error) {
+	postings, err := matchingPostings(ctx, r, matchers)
+	if err != nil {
+		return nil, err
+	}
+	return index.ExpandPostings(postings)
+}
+
+// take appends series until refs has n. If they are fewer, the postings have ended or failed.
+func take(refs []storage.SeriesRef, p index.Postings, n int) []storage.SeriesRef {
+	for len(refs) < n && p.Next() {
+		refs = append(refs, p.At())
+	}
+	return refs
+}
+
+var refBuffers = sync.Pool{New: func() any { return new([]storage.SeriesRef) }}
+
+// addCandidates adds the selected series of a block, except those without chunks in the time range.
+func (s *selection) addCandidates(ctx context.Context, b *blockReader, c candidates) error {
+	n := math.MaxInt // Knowing the number of series saves growing the selection.
+	if s.limit > 0 {
+		n = batchSize
+	}
+	buf := refBuffers.Get().(*[]storage.SeriesRef)
+	defer refBuffers.Put(buf)
+	for {
+		refs := take((*buf)[:0], c.postings, n)
+		*buf = refs
+		if err := s.addRefs(ctx, b, refs, c.filters); err != nil || s.truncated {
+			return err
+		}
+		if len(refs) < n {
+			return c.postings.Err()
+		}
+	}
+}
+
+func (s *selection) addRefs(ctx context.Context, b *blockReader, refs []storage.SeriesRef, filters []*labels.Matcher) error {
+	shardKeys := s.req.ShardKeys()
+	s.grow(len(source.Truncate(refs, s.limit)) * bits.OnesCount64(shardKeys) / encoding.MaxShards)
+	entries := make([]entry, 0, min(len(refs), batchSize))
+	for batch := range slices.Chunk(refs, batchSize) {
+		if s.truncated || ctx.Err() != nil {
+			return ctx.Err()
+		}
+		before := len(s.pieces)
+		entries = s.db.Cache.lookup(entries[:0], b.owner, batch)
+		for i := 0; i < len(batch) && !s.truncated; i++ {
+			err := s.addCandidate(b, batch[i], entries[i], shardKeys, filters)
+			if err != nil {
+				return fmt.Errorf("get series %d: %w", batch[i], err)
+			}
+		}
+		if err := s.reserve((len(s.pieces) - before) * blockSeriesBytes); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addCandidate adds a series if it is selected. e is what the cache has.
+func (s *selection) addCandidate(
+	b *blockReader, ref storage.SeriesRef, e entry, shardKeys uint64, filters []*labels.Matcher,
+) (err error) {
+	if e.cachedSeries == nil {
+		if e, err = s.decode(b, ref); e.cachedSeries == nil {
+			return err
+		}
+	}
+	rejects := func(m *labels.Matcher) bool { return !m.Matches(e.name.Get(m.Name)) }
+	if shardKeys&(1<<e.shardKey) == 0 || slices.ContainsFunc(filters, rejects) {
+		return nil
+	}
+	if len(clip(e.chunks, s.req.Start, s.req.End)) > 0 {
+		s.add(e.name, piece{block: b, series: e.cachedSeries})
+	}
+	return nil
+}
+
+// decode reads the entry of a series from the index and caches it. It is zero if the block has no chunks to offer.
+func (s *selection) decode(b *blockReader, ref storage.SeriesRef) (entry, error) {
+	if s.symbols == nil {
+		s.symbols = labels.NewSymbolTable()
+	}
+	if err := b.index.Series(ref, &s.builder, &s.metas); err != nil || len(s.metas) == 0 {
+		return entry{}, err
+	}
+	metas := make([]chunkMeta, len(s.metas))
+	for i, m := range s.metas {
+		metas[i] = chunkMeta{uint64(m.Ref), m.MinTime, m.MaxTime}
+	}
+	s.builder.SetSymbolTable(s.symbols) // A block has set its own, which would retain the labels until it is deleted.
+	s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
+	return s.db.Cache.add(b.owner, ref, s.encoded, metas), nil
+}
+
+// clip returns those of the time-ordered chunks that overlap [from, to].
+func clip(metas []chunkMeta, from, to int64) []chunkMeta {
+	for len(metas) > 0 && metas[0].maxt < from {
+		metas = metas[1:]
+	}
+	for len(metas) > 0 && metas[len(metas)-1].mint > to {
+		metas = metas[:len(metas)-1]
+	}
+	return metas
+}
+
+// add appends a piece to the chain of its series.
+func (s *selection) add(name source.Name, added piece) {
+	key := seriesKey{name.Metric, name.Set.Key()}
+	row, selected := s.byName[key]
+	if !selected {
+		if s.limit > 0 && len(s.names) == s.limit {
+			s.truncated = true
+			return
+		}
+		row = int32(len(s.names))
+		s.names = append(s.names, name)
+		s.chains = append(s.chains, chain{})
+		if s.byName != nil {
+			s.byName[key] = row
+		}
+	}
+	at := int32(len(s.pieces))
+	s.pieces = append(s.pieces, added)
+	c := &s.chains[row]
+	if c.first == 0 {
+		c.first = at
+	} else {
+		s.pieces[c.last].next = at
+	}
+	c.last = at
+}

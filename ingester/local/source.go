@@ -1,0 +1,226 @@
+// Package local reads an ingester's head and TSDB blocks together, for a source.Source. Unlike TSDB's queriers, it
+// decodes the index entry of a series only once, and builds no labels.Labels.
+package local
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"weak"
+
+	"github.com/oklog/ulid/v2"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// DB is a head and its blocks.
+type DB struct {
+	Head  *head.Head
+	Cache *Cache
+	// OnBlockError, if set, is called when a chunk of a block cannot be read.
+	OnBlockError func(ulid.ULID, error)
+}
+
+// Scan is source.Source.Scan.
+func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
+	sel := db.newSelection(ctx, req)
+	if req.LabelsOnly { // Stopping early would cost a series the samples that it has in later blocks.
+		sel.limit = req.Limit
+	}
+	if err := sel.find(ctx); err != nil {
+		sel.close()
+		return nil, err
+	}
+	req.Probe = slices.DeleteFunc(slices.Clone(req.Probe), func(r block.TimeRange) bool { return !sel.overlaps(r) })
+	list, err := source.NewList(req, sel.names, sel)
+	if err != nil {
+		sel.close()
+		return nil, err
+	}
+	list.Info.Blocks = sel.served
+	list.Info.Truncated = sel.truncated
+	for _, b := range sel.blocks {
+		list.Info.Opened = append(list.Info.Opened, b.id)
+	}
+	list.OnClose = sync.OnceFunc(sel.close)
+	return list, nil
+}
+
+// maxExactSeries is the number of series up to which Labels inspects those of blocks individually. It covers one GPU
+// node, which has about 1,200 series.
+const maxExactSeries = 1_500
+
+// Labels is source.Source.Labels. The values of a few series are exact for the time range, so that a dashboard of one
+// node does not list the pods that have left it.
+func (db DB) Labels(ctx context.Context, req source.Request, name string) ([]string, error) {
+	sel := db.newSelection(ctx, req)
+	defer sel.close()
+	var all []string
+	for _, matchers := range req.Selectors {
+		values, err := sel.snapshot.Labels(ctx, name, matchers)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, values...)
+	}
+	if err := sel.openBlocks(ctx); err != nil {
+		return nil, err
+	}
+	inBlocks, err := sel.blockLabels(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	all = source.Truncate(source.Union(all, inBlocks), req.Limit)
+	for i := range all {
+		all[i] = strings.Clone(all[i]) // It may point into a memory-mapped block.
+	}
+	return all, nil
+}
+
+// blockLabels returns the label values or names of the open blocks, with duplicates.
+func (s *selection) blockLabels(ctx context.Context, name string) (all []string, _ error) {
+	if name != "" {
+		s.limit = maxExactSeries
+		if err := s.findInBlocks(ctx); err != nil {
+			return nil, err
+		}
+		if !s.truncated {
+			return s.values(name), nil
+		}
+	}
+	for _, b := range s.blocks {
+		for _, matchers := range s.req.Selectors {
+			values, err := b.labels(ctx, name, matchers)
+			if err != nil {
+				return nil, err
+			}
+			all = append(all, values...)
+		}
+	}
+	return all, nil
+}
+
+// blockReader is a block that has been opened for a query.
+type blockReader struct {
+	id     ulid.ULID
+	owner  owner
+	times  head.Range
+	index  tsdb.IndexReader
+	chunks tsdb.ChunkReader
+}
+
+func openBlock(b *tsdb.Block) (*blockReader, error) {
+	meta := b.Meta()
+	if meta.Stats.NumTombstones > 0 { // Varve writes none, so someone has copied this block here.
+		return nil, errors.New("block has TSDB tombstones; load it with varve import instead")
+	}
+	index, err := b.Index()
+	if err != nil {
+		return nil, err
+	}
+	chunks, err := b.Chunks()
+	if err != nil {
+		return nil, errors.Join(err, index.Close())
+	}
+	times := head.Range{Min: meta.MinTime, Max: meta.MaxTime - 1}
+	return &blockReader{id: meta.ULID, owner: weak.Make(b), times: times, index: index, chunks: chunks}, nil
+}
+
+// close cannot fail, because the readers only count references.
+func (b *blockReader) close() {
+	b.index.Close()
+	b.chunks.Close()
+}
+
+// openBlocks sets s.blocks and s.served. It must follow the selection from the head; see head.Snapshot.Blocks.
+func (s *selection) openBlocks(ctx context.Context) error {
+	s.served = series.BlockSet{}
+	for _, b := range s.snapshot.Blocks() {
+		id := b.Meta().ULID
+		maySkip := s.req.SkipUploaded && s.req.Uploaded.Has(id)
+		if maySkip && s.req.SkipAbove == 0 {
+			continue
+		}
+		if !b.OverlapsClosedInterval(s.req.Start, s.req.End) {
+			s.served[id] = struct{}{}
+			continue
+		}
+		reader, err := openBlock(b)
+		if err != nil {
+			return fmt.Errorf("open block %s: %w", b, err)
+		}
+		if maySkip && reader.selectsMoreThan(ctx, s.req.Selectors, s.req.SkipAbove) {
+			reader.close()
+			continue
+		}
+		s.served[id] = struct{}{}
+		s.blocks = append(s.blocks, reader)
+	}
+	return nil
+}
+
+// selectsMoreThan reports whether a selector has more than n candidates. Errors are left for reading the block.
+func (b *blockReader) selectsMoreThan(ctx context.Context, selectors [][]*labels.Matcher, n int) bool {
+	return slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool {
+		c, err := findCandidates(ctx, b.index, matchers)
+		return err == nil && len(take(nil, c.postings, n+1)) > n
+	})
+}
+
+// overlaps reports whether the head or an open block may have samples in r.
+func (s *selection) overlaps(r block.TimeRange) bool {
+	times := head.Range{Min: r.From, Max: r.To - 1}
+	inBlock := func(b *blockReader) bool { return b.times.Overlaps(times) }
+	return s.snapshot.Times().Overlaps(times) || slices.ContainsFunc(s.blocks, inBlock)
+}
+
+// labels returns label values or names from the index. It sets no limit, because TSDB applies that before it sorts.
+func (b *blockReader) labels(ctx context.Context, name string, matchers []*labels.Matcher) ([]string, error) {
+	switch {
+	case name != "":
+		return b.index.LabelValues(ctx, name, nil, slices.Clone(matchers)...)
+	case len(matchers) == 0:
+		return b.index.LabelNames(ctx)
+	default:
+		return b.matchingNames(ctx, matchers)
+	}
+}
+
+// matchingNames returns the label names of the matching series. TSDB would decode all of those, so if they are many, it
+// looks for one series with each name instead.
+func (b *blockReader) matchingNames(ctx context.Context, matchers []*labels.Matcher) (found []string, _ error) {
+	names, err := b.index.LabelNames(ctx)
+	if err != nil {
+		return nil, err
+	}
+	refs, err := matchingRefs(ctx, b.index, matchers)
+	if err != nil {
+		return nil, err
+	}
+	if found, err = b.index.LabelNamesFor(ctx, index.NewListPostings(source.Truncate(refs, maxExactSeries))); err != nil {
+		return nil, err
+	}
+	if len(refs) <= maxExactSeries {
+		return found, nil
+	}
+	for i := 0; i < len(names) && err == nil; i++ {
+		if slices.Contains(found, names[i]) {
+			continue
+		}
+		both := index.Intersect(index.NewListPostings(refs), b.index.PostingsForAllLabelValues(ctx, names[i]))
+		if both.Next() {
+			found = append(found, names[i])
+		}
+		err = both.Err()
+	}
+	return found, err
+}

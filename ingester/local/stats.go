@@ -1,0 +1,84 @@
+package local
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
+)
+
+// HeadStats is source.Recent.HeadStats for one head.
+func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher) (*source.HeadStats, error) {
+	c := headCounter{source.NewHeadStats()}
+	times := h.Stats().Times
+	c.MinTime = times.Min
+	c.MaxTime = times.Max
+	for s := range h.AllSeries() {
+		c.Chunks += uint64(s.NumChunks())
+	}
+
+	snapshot := h.Snapshot(head.AllTime())
+	defer snapshot.Close()
+	byMetric := source.Counts{}
+	bySet := map[*source.LabelSet]uint64{}
+	count := func(s *head.Series) bool {
+		c.Series++
+		byMetric[s.Name().Metric]++
+		bySet[s.Name().Set]++
+		return true
+	}
+	for _, matchers := range selectors {
+		if err := snapshot.Select(ctx, matchers, head.AllShards, count); err != nil {
+			return nil, err
+		}
+	}
+
+	byLabel := map[string]source.Counts{model.MetricNameLabel: byMetric}
+	var list []labels.Label
+	for set, n := range bySet {
+		list = set.Append(list[:0])
+		for _, l := range list {
+			if byLabel[l.Name] == nil {
+				byLabel[l.Name] = source.Counts{}
+			}
+			byLabel[l.Name][l.Value] += n
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(byLabel)) {
+		c.addLabel(name, byLabel[name])
+	}
+	return c.HeadStats, nil
+}
+
+type headCounter struct{ *source.HeadStats }
+
+// addLabel adds the number of series for each value of a label.
+func (c *headCounter) addLabel(name string, byValue source.Counts) {
+	for value, n := range byValue {
+		c.Bytes[name] += labels.SizeOfLabels(name, value, n)
+		c.keepLargest(c.Pairs, name+"="+value, n)
+		if name == model.MetricNameLabel {
+			c.keepLargest(c.Metrics, value, n)
+		}
+	}
+	if len(byValue) > 0 {
+		c.Values[name] = source.NewDistinct(slices.Collect(maps.Keys(byValue)))
+	}
+}
+
+// keepLargest adds an entry, and drops the smallest ones if there are too many.
+func (c *headCounter) keepLargest(counts source.Counts, name string, n uint64) {
+	counts[name] = n
+	if len(counts) <= 3*source.MaxStats {
+		return
+	}
+	c.Truncated = true
+	for _, small := range counts.Sorted()[source.MaxStats:] {
+		delete(counts, small.Name)
+	}
+}
