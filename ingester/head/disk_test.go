@@ -85,6 +85,9 @@ func doHalf(t *testing.T, rng *rand.Rand, root, op, path string, do func() error
 		case "write atomically":
 			require.NoError(t, os.Truncate(changed, int64(len(data)/2)))
 			require.NoError(t, os.Rename(changed, changed+".tmp"))
+			if before.has(changed) {
+				require.NoError(t, os.WriteFile(changed, old, 0o666))
+			}
 		case "create log":
 			require.NoError(t, os.Remove(filepath.Join(changed, firstSegment)))
 		case "write block":
