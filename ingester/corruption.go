@@ -84,7 +84,8 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 	if err := s.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
 		return err
 	}
-	writer, err := tsdb.NewLeveledCompactorWithOptions(ctx, nil, s.log, []int64{s.ing.cfg.BlockDuration.Milliseconds()}, nil,
+	widths := []int64{s.ing.cfg.BlockDuration.Milliseconds()}
+	writer, err := tsdb.NewLeveledCompactorWithOptions(ctx, nil, s.log, widths, nil,
 		tsdb.LeveledCompactorOptions{MaxBlockChunkSegmentSize: s.ing.cfg.chunkSegmentSize()})
 	if err != nil {
 		return err

@@ -136,7 +136,7 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 
 			ti.start()
 			require.Equal(t, c.reported, ti.lossReports.Load() > 0)
-			_, err = ti.acquire("a", true)
+			_, err = ti.tryAppend("a", new(batch).floats(metric("y"), sampleAt(0, 1)))
 			require.Equal(t, series.Unavailable, series.KindOf(err))
 			after, err := os.ReadFile(segment)
 			require.NoError(t, err)
@@ -146,6 +146,9 @@ func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 			ti.runMaintenance(t.Context())
 			require.Positive(t, ti.lossReports.Load())
 			require.Len(t, ti.read("a", byName("x1")), 1)
+			if ti.head("a").writeErr() != nil {
+				require.NoError(t, ti.head("a").checkpoint(t.Context())) // Instead of waiting for retryBackoff.
+			}
 			ti.lossReports.Store(0)
 			ti.restart()
 			require.Zero(t, ti.lossReports.Load())

@@ -154,7 +154,7 @@ func TestRestartWithDamagedFiles(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.writeEveryKind(0)
-	ti.append("a", new(batch).floats(metric("open"), sampleAt(time.Hour, 1)))
+	ti.append("a", new(batch).floats(metric("open"), sampleAt(20*time.Minute, 1)))
 	ti.checkpoint()
 	ti.append("a", new(batch).floats(metric("logged"), sampleAt(time.Minute, 1)))
 	want := ti.readWithST()
@@ -192,7 +192,7 @@ func TestRestartWithDamagedFiles(t *testing.T) {
 					require.Equal(t, want, ti.readWithST())
 					require.EqualValues(t, 1, ti.head("a").db.NumStaleSeries())
 				}
-				require.Equal(t, []string{"3600:1"}, ti.readSeries("a", "open"))
+				require.Equal(t, []string{"1200:1"}, ti.readSeries("a", "open"))
 				ti.restartAndCompare()
 				require.Empty(t, ti.lostRanges(-day, day))
 			})

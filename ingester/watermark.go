@@ -65,7 +65,8 @@ func (i *Ingester) NextWatermark() int64 {
 // the check. If next is not safe, the previous value is restored.
 func (i *Ingester) TryRaiseWatermark(next int64) bool {
 	before := i.watermark.enforced.Swap(next)
-	i.forEachOpen(func(h *tenantHead) { h.db.WaitForAppenders() }) // In-flight requests may have checked the old watermark.
+	// In-flight requests may have checked the old watermark.
+	i.forEachOpen(func(h *tenantHead) { h.db.WaitForAppenders() })
 	if i.NextWatermark() >= next {
 		return true
 	}

@@ -57,7 +57,9 @@ func (s *selection) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int
 	return dst, nil
 }
 
-func (s *selection) appendBlockChunks(dst []replicas.Chunk, b *blockReader, metas []chunkMeta) ([]replicas.Chunk, error) {
+func (s *selection) appendBlockChunks(
+	dst []replicas.Chunk, b *blockReader, metas []chunkMeta,
+) ([]replicas.Chunk, error) {
 	for _, c := range metas {
 		chunk, _, err := b.chunks.ChunkOrIterable(c.meta())
 		if err != nil {

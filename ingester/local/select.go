@@ -280,7 +280,9 @@ func (s *selection) addCandidates(ctx context.Context, b *blockReader, c candida
 	}
 }
 
-func (s *selection) addRefs(ctx context.Context, b *blockReader, refs []storage.SeriesRef, filters []*labels.Matcher) error {
+func (s *selection) addRefs(
+	ctx context.Context, b *blockReader, refs []storage.SeriesRef, filters []*labels.Matcher,
+) error {
 	shardKeys := s.req.ShardKeys()
 	s.grow(len(source.Truncate(refs, s.limit)) * bits.OnesCount64(shardKeys) / encoding.MaxShards)
 	entries := make([]entry, 0, min(len(refs), batchSize))
