@@ -101,7 +101,9 @@ func (h *tenantHead) checkpointDue(stats head.Stats, now int64) bool {
 	rangeEnded := closedBefore(stats.Times.Max, cfg.chunkRange()) > h.schedule.checkpointedTo.Load()
 	worthAFile := stats.BufferedBytes >= cfg.minBufferSize/32 // A small backfill ends a range with each request.
 	overdue := stats.Changed && now-h.schedule.checkpointedAt.Load() >= 2*cfg.chunkRange()
-	return stats.NeedsRepair || overdue || (rangeEnded && worthAFile) || stats.BufferedBytes >= h.bufferSize()
+	scheduled := rangeEnded && worthAFile
+	bufferFull := stats.BufferedBytes >= h.bufferSize()
+	return stats.NeedsRepair || overdue || scheduled || bufferFull
 }
 
 func (h *tenantHead) checkpoint(ctx context.Context) error {

@@ -41,8 +41,7 @@ type Config struct {
 	// SeriesLimitGracePeriod is how long MaxSeries is doubled for a slot after it moves to this
 	// ingester. Its series look new here, but may already exist in the cluster.
 	SeriesLimitGracePeriod time.Duration
-	// MaxTenants limits the tenants with local samples or metadata. Writes from further tenants are rejected. An open
-	// tenant with a single series was measured at 0.97 MB of resident memory.
+	// MaxTenants limits the tenants with local samples or metadata. Writes from further tenants are rejected.
 	MaxTenants int
 	// MaxExemplars is the capacity of a tenant's circular exemplar buffer, which is allocated when the first exemplar
 	// arrives. 0 disables exemplar storage.

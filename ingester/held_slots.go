@@ -90,7 +90,7 @@ const heldSlotsRefreshInterval = time.Hour
 // refreshHeldSlots recomputes the held slots, at most once per heldSlotsRefreshInterval. Without it, slots that moved
 // to other ingesters would stay held until the process exits. Slots that this ingester still owns (receives writes for)
 // are never dropped, because queriers contact it for them anyway, so the scan is skipped unless a slot has moved. The
-// scan takes 0.4 s per million series and does not block writes.
+// scan does not block writes.
 func (i *Ingester) refreshHeldSlots() error {
 	h := &i.held
 	h.refreshMu.Lock()

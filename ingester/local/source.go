@@ -212,15 +212,17 @@ func (b *blockReader) matchingNames(ctx context.Context, matchers []*labels.Matc
 	if len(refs) <= maxExactSeries {
 		return found, nil
 	}
-	for i := 0; i < len(names) && err == nil; i++ {
-		if slices.Contains(found, names[i]) {
+	for _, name := range names {
+		if slices.Contains(found, name) {
 			continue
 		}
-		both := index.Intersect(index.NewListPostings(refs), b.index.PostingsForAllLabelValues(ctx, names[i]))
+		both := index.Intersect(index.NewListPostings(refs), b.index.PostingsForAllLabelValues(ctx, name))
 		if both.Next() {
-			found = append(found, names[i])
+			found = append(found, name)
 		}
-		err = both.Err()
+		if err := both.Err(); err != nil {
+			return nil, err
+		}
 	}
-	return found, err
+	return found, nil
 }
