@@ -2,6 +2,7 @@ package distributor
 
 import (
 	"bytes"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -24,7 +25,7 @@ import (
 // Entries leave only when they have gone unused; see sweep. A full cache admits no more, because senders cycle through
 // their series: evicting one to admit another would make every lookup a miss, instead of only those of the excess.
 type labelCache struct {
-	hash      func([]byte) uint64
+	hashBytes func([]byte) uint64
 	stripes   [cacheStripes]cacheStripe
 	fragments fragmentTable
 	budget    cacheBudget
@@ -69,10 +70,17 @@ type nonCanonical struct {
 }
 
 // cacheStripe is an open-addressing hash table with linear probing.
+//
+// Its layout suits the garbage collector. Slots with pointers would send it to a random place in memory for each
+// series, and the requests that have to assist it would stall for a second. Instead, it finds the entries in the order
+// of their allocation, and all those of a GPU in one stripe.
 type cacheStripe struct {
-	mu    sync.Mutex
-	slots []*cacheEntry // INVARIANT: The length is zero or a power of two.
-	n     int           // Occupied slots. INVARIANT: At most 3/4 of len(slots).
+	mu      sync.Mutex
+	entries []*cacheEntry // Oldest first.
+	// slots holds indexes into entries, plus one. Zero marks a free slot.
+	//
+	// INVARIANT: The length is zero or a power of two, and at most 3/4 of the slots are occupied.
+	slots []uint32
 }
 
 // cacheBudget is one cache's part of the bytes of all tenants' caches.
@@ -90,7 +98,14 @@ const (
 )
 
 func newLabelCache(budget cacheBudget, hash func([]byte) uint64) *labelCache {
-	return &labelCache{hash: hash, budget: budget}
+	return &labelCache{hashBytes: hash, budget: budget}
+}
+
+// hash returns the hash of raw labels. Its upper half selects the stripe, and does not depend on the metric name.
+func (c *labelCache) hash(raw []byte) uint64 {
+	before, name, after := cutName(raw)
+	rest := 31*c.hashBytes(before) + c.hashBytes(after)
+	return rest ^ (c.hashBytes(name) >> 32)
 }
 
 // sweep evicts the entries that have not been used since the previous sweep, and returns their series references.
@@ -181,7 +196,7 @@ func (e *cacheEntry) validationError(p privilege) *validationError {
 // size returns the entry's size in bytes, excluding its shared fragments.
 func (e *cacheEntry) size() int64 {
 	n := int64(entryOverhead)
-	if x := e.nonCanonical; x != nil && x != dropped {
+	if x := e.nonCanonical; x != nil && x != dropped && x != onlyForRuler {
 		n += int64(len(x.labels)) + 48
 		if x.invalid != nil {
 			n += int64(len(x.invalid.message)) + 48
@@ -208,7 +223,9 @@ func (c *labelCache) find(h uint64, raw []byte) *cacheEntry {
 func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 	e := &cacheEntry{hash: h, nonCanonical: x}
 	e.touch()
-	name, rest := splitLabels(raw)
+	before, nameField, after := cutName(raw)
+	name := keyOf(nil, nameField)
+	rest := keyOf(before, after)
 	s := c.stripe(h)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -240,18 +257,18 @@ func (c *labelCache) size() (entries int, bytes int64) {
 	for i := range c.stripes {
 		s := &c.stripes[i]
 		s.mu.Lock()
-		entries += s.n
+		entries += len(s.entries)
 		s.mu.Unlock()
 	}
 	return entries, c.budget.Used()
 }
 
 func (s *cacheStripe) find(h uint64, raw []byte) *cacheEntry {
-	if s.n == 0 {
+	if len(s.entries) == 0 {
 		return nil
 	}
-	for i := s.home(h); s.slots[i] != nil; i = s.nextSlot(i) {
-		if e := s.slots[i]; e.hash == h && e.matches(raw) {
+	for i := s.home(h); s.slots[i] != 0; i = s.nextSlot(i) {
+		if e := s.entries[s.slots[i]-1]; e.hash == h && e.matches(raw) {
 			return e
 		}
 	}
@@ -262,49 +279,47 @@ func (s *cacheStripe) home(h uint64) int  { return int(h) & (len(s.slots) - 1) }
 func (s *cacheStripe) nextSlot(i int) int { return (i + 1) & (len(s.slots) - 1) }
 
 func (s *cacheStripe) put(e *cacheEntry) {
-	if s.n*4 >= len(s.slots)*3 {
-		s.grow()
+	if len(s.entries)*4 >= len(s.slots)*3 {
+		s.slots = make([]uint32, max(8, 2*len(s.slots)))
+		s.rehash()
 	}
-	i := s.home(e.hash)
-	for s.slots[i] != nil {
+	s.entries = append(s.entries, e)
+	s.assignSlot(len(s.entries) - 1)
+}
+
+// assignSlot makes s.entries[index] findable.
+func (s *cacheStripe) assignSlot(index int) {
+	i := s.home(s.entries[index].hash)
+	for s.slots[i] != 0 {
 		i = s.nextSlot(i)
 	}
-	s.slots[i] = e
-	s.n++
+	s.slots[i] = uint32(index + 1)
 }
 
-func (s *cacheStripe) grow() {
-	old := s.slots
-	s.slots = make([]*cacheEntry, max(8, 2*len(old)))
-	s.n = 0
-	for _, e := range old {
-		if e != nil {
-			s.put(e)
-		}
+func (s *cacheStripe) rehash() {
+	clear(s.slots)
+	for index := range s.entries {
+		s.assignSlot(index)
 	}
 }
 
-// retain rebuilds the tables with the entries that keep accepts. It evicts the others, and returns their references.
+// retain evicts the entries that keep rejects, and returns their references.
 func (c *labelCache) retain(keep func(*cacheEntry) bool) (unused []series.Ref) {
 	for i := range c.stripes {
 		s := &c.stripes[i]
 		s.mu.Lock()
-		old := s.slots
-		// A smaller table would take the entries in the order of their slots, which makes probing quadratic.
-		s.slots, s.n = make([]*cacheEntry, len(old)), 0
-		for _, e := range old {
-			switch {
-			case e == nil:
-			case keep(e):
-				s.put(e)
-			default:
-				c.budget.Add(-e.size() - c.fragments.release(e))
-				// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted ones alive.
-				e.markEvicted()
-				e.next.Store(nil)
-				unused = append(unused, e.ref())
+		s.entries = slices.DeleteFunc(s.entries, func(e *cacheEntry) bool {
+			if keep(e) {
+				return false
 			}
-		}
+			c.budget.Add(-e.size() - c.fragments.release(e))
+			// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted ones alive.
+			e.markEvicted()
+			e.next.Store(nil)
+			unused = append(unused, e.ref())
+			return true
+		})
+		s.rehash()
 		s.mu.Unlock()
 	}
 	return unused

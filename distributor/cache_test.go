@@ -123,10 +123,8 @@ func TestFullCacheAdmitsOtherTenants(t *testing.T) {
 func (c *labelCache) actualBytes() int64 {
 	total := int64(0)
 	for i := range c.stripes {
-		for _, e := range c.stripes[i].slots {
-			if e != nil {
-				total += e.size()
-			}
+		for _, e := range c.stripes[i].entries {
+			total += e.size()
 		}
 	}
 	for _, p := range c.fragments.fragments {
@@ -160,7 +158,7 @@ func TestCacheEviction(t *testing.T) {
 // Lookups must agree with a map of all inserted entries, however often the hash function collides.
 func TestCacheMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		bits := rapid.SampledFrom([]uint64{0, 1, 7, ^uint64(0)}).Draw(t, "bits")
+		bits := rapid.SampledFrom([]uint64{0, 1, 7, 7 << 32, ^uint64(0)}).Draw(t, "bits")
 		hash := seededHash()
 		maxBytes := int64(rapid.IntRange(300, 20_000).Draw(t, "bytes"))
 		c := newTestCache(maxBytes, func(b []byte) uint64 { return hash(b) & bits })
@@ -194,8 +192,8 @@ func TestCacheMatchesModel(t *testing.T) {
 				t.Fatalf("got %d entries and %d bytes (actually %d), want at most %d bytes",
 					n, bytes, c.actualBytes(), c.budget.max)
 			}
-			for _, e := range c.stripes[0].slots {
-				if e != nil && c.stripes[0].find(e.hash, e.appendRaw(nil)) != e {
+			for _, e := range c.stripes[0].entries {
+				if c.stripes[0].find(e.hash, e.appendRaw(nil)) != e {
 					t.Fatalf("%s is not reachable from its home slot", e)
 				}
 			}

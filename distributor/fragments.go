@@ -38,21 +38,19 @@ func (f *fragment) cacheFamily(fam *family) {
 	f.families[1].Store(f.families[0].Swap(fam))
 }
 
-// splitLabels divides well-formed raw labels into the first __name__ field and the rest. The keys refer to raw.
-func splitLabels(raw []byte) (name, rest fragmentKey) {
+// cutName slices raw labels around the first __name__ field. If there is none, it returns them all as before.
+func cutName(raw []byte) (before, name, after []byte) {
 	for left := raw; len(left) > 0; {
 		label, _, next, err := remotewrite.NextLabel(left)
 		if err != nil {
-			break // Unreachable: raw has already been parsed.
+			break // Validation will report it.
 		}
 		if string(label) == model.MetricNameLabel {
-			before := raw[:len(raw)-len(left)]
-			field := left[:len(left)-len(next)]
-			return keyOf(nil, field), keyOf(before, next)
+			return raw[:len(raw)-len(left)], left[:len(left)-len(next)], next
 		}
 		left = next
 	}
-	return fragmentKey{}, keyOf(raw, nil)
+	return raw, nil, nil
 }
 
 // newFragment returns a fragment with a copy of key.

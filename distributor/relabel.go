@@ -42,6 +42,8 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 	switch needs := neededPrivilege(canonical); {
 	case !bytes.Equal(canonical, raw):
 		return &nonCanonical{labels: bytes.Clone(canonical), origin: origin, needs: needs}, nil
+	case needs == privilegeRuler:
+		return onlyForRuler, nil
 	case needs != privilegeClient:
 		return &nonCanonical{needs: needs}, nil
 	}
@@ -50,6 +52,9 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 
 // dropped marks the label sets that relabeling drops.
 var dropped = &nonCanonical{}
+
+// onlyForRuler is shared by the series of the GPU model, of which a large fleet has millions.
+var onlyForRuler = &nonCanonical{needs: privilegeRuler}
 
 // load fills lv.builder with raw. It returns false for labels that are malformed, repeated or far too many, all of
 // which validate rejects. The builder takes quadratic time.
