@@ -65,8 +65,13 @@ func compareLabels(a, b string) (order, longer int) {
 }
 
 // NewLabelSet returns a label set with a copy of key.
-func NewLabelSet(key SetKey) *LabelSet {
-	return &LabelSet{key: SetKey{strings.Clone(key.before), strings.Clone(key.after)}}
+func NewLabelSet(key SetKey) LabelSet {
+	var b strings.Builder // One allocation for both parts.
+	b.Grow(key.Len())
+	b.WriteString(key.before)
+	b.WriteString(key.after)
+	encoded := b.String()
+	return LabelSet{key: SetKey{encoded[:len(key.before)], encoded[len(key.before):]}}
 }
 
 // Key returns the set's map key.

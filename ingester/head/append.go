@@ -91,8 +91,8 @@ func (a *Appender) InBlocks(ls series.LabelBytes, sample *Sample) (bool, error) 
 	if !slices.ContainsFunc(a.head.blocks, func(b *localBlock) bool { return b.times().contains(sample.T) }) {
 		return false, nil
 	}
-	name := source.ParseName(ls)
-	absent := newSeries(0, &labelSet{LabelSet: name.Set}, &metric{name: name.Metric})
+	name, key := source.Split(ls)
+	absent := newSeries(0, &labelSet{LabelSet: source.NewLabelSet(key)}, &metric{name: name})
 	found, err := a.finder.find(a.ctx, a.head, absent, sample.T)
 	if err != nil || found.stored == nil {
 		return false, err

@@ -45,7 +45,7 @@ type seriesIndex struct {
 
 // labelSet holds the labels of some series, without the metric name.
 type labelSet struct {
-	*source.LabelSet
+	source.LabelSet
 	id       uint64
 	series   []*Series // Sorted by the ID of the metric.
 	shardKey uint8
@@ -59,6 +59,15 @@ type metric struct {
 	// may still list series that have been removed.
 	series    []*Series
 	numSeries int // Excludes those.
+}
+
+// makeColumn returns an empty list with room for more than n series.
+//
+// The spare room, between an eighth and a quarter, differs by metric. The 147 columns of a fleet have the same length,
+// so a single request would otherwise reallocate them all, and then owe the garbage collector seconds of work.
+func (m *metric) makeColumn(n int) []*Series {
+	stagger := n / 8 * int(m.id%256) / 256
+	return make([]*Series, 0, n+1+n/8+stagger)
 }
 
 func newSeriesIndex(onSeries func(*Series, int, int)) *seriesIndex {
@@ -173,6 +182,9 @@ func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
 		set.series = append(slices.Grow([]*Series(nil), n+n/4+1), set.series...)
 	}
 	set.series = slices.Insert(set.series, i, s)
+	if n := len(m.series); n == cap(m.series) {
+		m.series = append(m.makeColumn(n), m.series...)
+	}
 	m.series = append(m.series, s)
 	m.numSeries++
 	x.series.add(id, s)
@@ -226,15 +238,7 @@ func (x *seriesIndex) isRemoved(s *Series) bool { return x.series.get(s.id) == n
 // finishRemoval drops the removed series from their metrics, and the removed label sets from the postings.
 func (x *seriesIndex) finishRemoval(r *removal) {
 	for m := range r.metrics {
-		x.mu.Lock()
-		kept := make([]*Series, 0, m.numSeries)
-		for _, s := range m.series {
-			if !x.isRemoved(s) {
-				kept = append(kept, s)
-			}
-		}
-		m.series = kept
-		x.mu.Unlock()
+		x.compactColumn(m)
 	}
 
 	ids := make(map[storage.SeriesRef]struct{}, len(r.sets))
@@ -255,6 +259,27 @@ func (x *seriesIndex) finishRemoval(r *removal) {
 	defer x.mu.Unlock()
 	x.symbols = nil // It may have the labels of removed sets.
 	x.builder = labels.ScratchBuilder{}
+}
+
+// compactColumn drops the removed series from m.series. It does most of that without the lock, which a request takes
+// for each new series: the request would wait for every metric in turn.
+func (x *seriesIndex) compactColumn(m *metric) {
+	x.mu.RLock()
+	old := m.series
+	numKept := m.numSeries
+	x.mu.RUnlock()
+
+	kept := m.makeColumn(numKept)
+	for _, s := range old {
+		if !x.isRemoved(s) {
+			kept = append(kept, s)
+		}
+	}
+
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	kept = append(kept, m.series[len(old):]...) // Removals do not overlap, so the list can only have grown.
+	m.series = kept
 }
 
 // column is a metric, and the series that it had at some moment.

@@ -38,7 +38,7 @@ func putSet(e *encoding.Encbuf, set *labelSet) {
 	e.PutByte(tagSet)
 	e.PutUvarint64(set.id)
 	e.PutUvarint(set.Key().Len())
-	e.B = source.Name{Set: set.LabelSet}.AppendLabelBytes(e.B)
+	e.B = source.Name{Set: &set.LabelSet}.AppendLabelBytes(e.B)
 }
 
 func putSeries(e *encoding.Encbuf, s *Series) {

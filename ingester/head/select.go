@@ -275,7 +275,7 @@ func (q *query) byRow(ids index.Postings) iter.Seq[*Series] {
 	return func(yield func(*Series) bool) {
 		for ids.Next() && q.ctx.Err() == nil {
 			set := q.index.setsByID.get(uint64(ids.At()))
-			if set == nil || !satisfies(source.Name{Set: set.LabelSet}, q.filters) {
+			if set == nil || !satisfies(source.Name{Set: &set.LabelSet}, q.filters) {
 				continue
 			}
 			q.loadRow(set)

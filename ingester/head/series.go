@@ -76,7 +76,7 @@ func newSeries(id uint64, set *labelSet, m *metric) *Series {
 func (s *Series) ID() uint64 { return s.id }
 
 // Name returns the labels. Series that differ only in the metric name have the same Name.Set.
-func (s *Series) Name() source.Name { return source.Name{Metric: s.metric.name, Set: s.set.LabelSet} }
+func (s *Series) Name() source.Name { return source.Name{Metric: s.metric.name, Set: &s.set.LabelSet} }
 
 // Last returns the newest timestamp in Unix ms, or math.MinInt64, and whether that sample is a staleness marker.
 func (s *Series) Last() (t int64, stale bool) {
