@@ -170,6 +170,9 @@ func (n *node) restrict(keys map[uint64]*group[int], by grouping) {
 	n.newFilter = func() func(*stream.Labels) bool {
 		keyer := by.newKeyer()
 		return func(ls *stream.Labels) bool {
+			if len(keys) == 0 { // As in most alerts of a healthy fleet. It spares reading the labels.
+				return false
+			}
 			_, ok := keys[keyer.key(ls)]
 			return ok
 		}
