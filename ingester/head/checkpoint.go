@@ -49,7 +49,6 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 		number:      h.wal.number,
 		closeBefore: closeBefore,
 		columns:     h.index.columns(),
-		written:     make([]int, 0, h.NumSeries()),
 		open:        emptyRange(),
 	}
 	slices.SortFunc(c.columns, func(a, b column) int { return cmp.Compare(a.metric.id, b.metric.id) })
@@ -109,7 +108,7 @@ type checkpoint struct {
 	files   []*chunkFile // Those that the checkpoint lists.
 	dropped []*chunkFile // Those that have been cut entirely.
 	added   *chunkFile   // Its own, or nil.
-	written []int        // For each series of columns, the bytes of Series.closed that are in that file.
+	written [][]int      // By column and series, the bytes of Series.closed that are in that file.
 	open    Range        // Of the chunks that stay in memory.
 
 	out        *frameWriter
@@ -144,14 +143,8 @@ func (c *checkpoint) write(ctx context.Context) (err error) {
 		}
 	}
 	for _, column := range c.columns {
-		putMetric(&c.entries, column.metric)
-		for _, s := range column.series {
-			if err := chunks.add(s, c.addSeries(s)); err != nil {
-				return err
-			}
-			if err := c.flushIfFull(ctx); err != nil {
-				return err
-			}
+		if err := c.writeColumn(ctx, chunks, column); err != nil {
+			return err
 		}
 	}
 
@@ -180,6 +173,24 @@ func (c *checkpoint) write(ctx context.Context) (err error) {
 	return h.fs.syncDir(h.fs.dir()) // The chunk file must be durable before a checkpoint refers to it.
 }
 
+// writeColumn writes a metric and its series to the checkpoint, and their closed chunks to the chunk file.
+func (c *checkpoint) writeColumn(ctx context.Context, chunks *chunkFileWriter, column column) error {
+	putMetric(&c.entries, column.metric)
+	written := make([]int, len(column.series))
+	for i, s := range column.series {
+		closed := c.addSeries(s)
+		written[i] = len(closed)
+		if err := chunks.add(s, closed); err != nil {
+			return err
+		}
+		if err := c.flushIfFull(ctx); err != nil {
+			return err
+		}
+	}
+	c.written = append(c.written, written)
+	return nil
+}
+
 // addSeries adds a series and its open chunk to the checkpoint, and returns the chunks for the chunk file.
 func (c *checkpoint) addSeries(s *Series) chunkList {
 	s.mu.Lock()
@@ -195,7 +206,6 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	}
 	putSeries(&c.entries, s)
 	putState(&c.entries, state)
-	c.written = append(c.written, len(s.closed))
 	return s.closed
 }
 
@@ -265,8 +275,8 @@ func (c *checkpoint) publish() {
 
 // freeMemory drops the chunks that are now in the chunk file.
 func (c *checkpoint) freeMemory() {
-	written := c.written
-	for _, column := range c.columns {
+	for k, column := range c.columns {
+		written := c.written[k]
 		for i, s := range column.series {
 			if written[i] == 0 {
 				continue
@@ -276,7 +286,6 @@ func (c *checkpoint) freeMemory() {
 			s.filed = c.number
 			s.mu.Unlock()
 		}
-		written = written[len(column.series):]
 	}
 }
 
