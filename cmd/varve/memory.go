@@ -7,6 +7,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+	"time"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/alecthomas/units"
@@ -83,46 +84,93 @@ const (
 	defaultGCPercent = 100
 )
 
-// gcPercent returns the GOGC value to use, given the size of the live heap and how much other and routine queries
-// have reserved since the previous collection, all in bytes.
-func gcPercent(live, queried, routine uint64) int {
+// The runtime starts a collection when at least 70% of the headroom is used up, and makes whoever allocates the rest do
+// a proportional part of the work. With a heap of 8 GiB, that rest is at most 400 MiB. Once a block cut has taken most
+// of it, a write of 1 MiB owes seconds. For a large heap, Varve therefore starts the collection itself, at about the
+// same point, and sets GOGC higher than a collection usually needs.
+const (
+	largeHeap    = 1 << 30 // bytes; collecting it takes about a second
+	startPercent = 70      // of the headroom
+	slackPercent = 20      // of the live heap, on top of the headroom
+)
+
+// gcPlan says when garbage is collected next.
+type gcPlan struct {
+	percent    int    // GOGC
+	startAfter uint64 // The allocated bytes after which Varve starts the collection. With 0, only the runtime does.
+}
+
+// planGC takes the size of the live heap and how much other and routine queries have reserved since the previous
+// collection, all in bytes.
+func planGC(live, queried, routine uint64) gcPlan {
 	if live == 0 {
-		return defaultGCPercent
+		return gcPlan{percent: defaultGCPercent}
 	}
 	forWrites := max(min(minHeadroom, live), live*headroomPercent/100)
 	forQueries := min(queried*queryHeadroom, max(maxHeadroom, live))
 	forRoutine := min(routine*queryHeadroom, live*routinePercent/100)
 	headroom := max(forWrites, forQueries, forRoutine)
-	return int((headroom*100 + live/2) / live)
+	percent := int((headroom*100 + live/2) / live)
+	if live < largeHeap {
+		return gcPlan{percent: percent}
+	}
+	return gcPlan{percent: percent + slackPercent, startAfter: headroom * startPercent / 100}
 }
 
-// tuneGC adjusts GOGC after each collection until ctx is canceled. It does nothing if GOGC is set in the environment.
-// It waits for the process to be ready, because frequent collections would slow down the replay of the WAL.
+// tuneGC plans each collection until ctx is canceled. It does nothing if GOGC is set in the environment. It waits for
+// the process to be ready, because frequent collections would slow down the replay of the WAL.
 func tuneGC(ctx context.Context, queries *budget.Pool, ready func() error) {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
-	live := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
 	current := defaultGCPercent
 	var reserved, reservedRoutinely int64
-	for {
-		metrics.Read(live)
+	for ctx.Err() == nil {
 		queried := queries.Total() - reserved
 		reserved += queried
 		routine := queries.RoutineTotal() - reservedRoutinely
 		reservedRoutinely += routine
-		p := gcPercent(live[0].Value.Uint64(), uint64(queried), uint64(routine))
-		// SetGCPercent stops the world, so skip small changes.
-		if (p < current*9/10 || p > current*11/10) && ready() == nil {
-			current = p
-			debug.SetGCPercent(p)
+		plan := gcPlan{percent: current}
+		if ready() == nil {
+			plan = planGC(readRuntimeMetric("/gc/heap/live:bytes"), uint64(queried), uint64(routine))
 		}
+		// SetGCPercent stops the world, so skip small changes.
+		if plan.percent < current*9/10 || plan.percent > current*11/10 {
+			current = plan.percent
+			debug.SetGCPercent(current)
+		}
+		awaitCollection(ctx, plan.startAfter)
+	}
+}
+
+// awaitCollection returns after the next garbage collection, or when ctx is canceled. See gcPlan for startAfter.
+func awaitCollection(ctx context.Context, startAfter uint64) {
+	const allocated = "/gc/heap/allocs:bytes"
+	startAt := readRuntimeMetric(allocated) + startAfter
+	collected := nextCollection()
+	var poll <-chan time.Time
+	if startAfter > 0 {
+		poll = time.Tick(100 * time.Millisecond)
+	}
+	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-nextCollection():
+		case <-collected:
+			return
+		case <-poll:
+			if readRuntimeMetric(allocated) >= startAt {
+				runtime.GC()
+				return
+			}
 		}
 	}
+}
+
+func readRuntimeMetric(name string) uint64 {
+	sample := []metrics.Sample{{Name: name}}
+	metrics.Read(sample)
+	return sample[0].Value.Uint64()
 }
 
 // nextCollection returns a channel that is closed after the next garbage collection.

@@ -1,11 +1,11 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"math"
 	"runtime"
 	"runtime/debug"
-	"runtime/metrics"
 	"testing"
 	"time"
 
@@ -15,37 +15,45 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 )
 
-func TestGCPercent(t *testing.T) {
+func TestPlanGC(t *testing.T) {
 	const mib = 1 << 20
 	for _, test := range []struct {
-		live uint64
-		want int
+		name                   string
+		live, queried, routine uint64
+		want                   gcPlan
 	}{
-		{0, 100},
-		{10 * mib, 100}, // Go's default
-		{48 * mib, 100},
-		{96 * mib, 50}, // 48 MiB of headroom
-		{192 * mib, 25},
-		{1024 * mib, 16}, // headroomPercent from here on
-		{64 * 1024 * mib, 16},
+		{name: "before the first collection", want: gcPlan{percent: 100}},
+		{name: "tiny heap", live: 10 * mib, want: gcPlan{percent: 100}},
+		{name: "minimum headroom", live: 96 * mib, want: gcPlan{percent: 50}},
+		{name: "only writes", live: 512 * mib, want: gcPlan{percent: 16}},
+		{name: "occasional queries", live: 512 * mib, queried: mib, want: gcPlan{percent: 16}},
+		{name: "some queries", live: 512 * mib, queried: 16 * mib, want: gcPlan{percent: 50}},
+		{name: "many queries", live: 512 * mib, queried: 500 * mib, want: gcPlan{percent: 100}},
+		{name: "many queries on a small heap", live: 128 * mib, queried: 500 * mib, want: gcPlan{percent: 200}},
+		{name: "GPU model", live: 512 * mib, routine: 500 * mib, want: gcPlan{percent: 40}},
+		{name: "large heap", live: 10_000 * mib, want: gcPlan{percent: 36, startAfter: 1120 * mib}},
 	} {
-		require.Equal(t, test.want, gcPercent(test.live, 0, 0), "%d MiB live", test.live/mib)
+		t.Run(test.name, func(t *testing.T) {
+			require.Equal(t, test.want, planGC(test.live, test.queried, test.routine))
+		})
 	}
-	require.Equal(t, 16, gcPercent(1024*mib, mib, 0), "occasional queries")
-	require.Equal(t, 50, gcPercent(1024*mib, 32*mib, 0))
-	require.Equal(t, 100, gcPercent(1024*mib, 500*mib, 0))
-	require.Equal(t, 200, gcPercent(128*mib, 500*mib, 0), "a small heap")
-	require.Equal(t, 40, gcPercent(1024*mib, 0, 500*mib), "the GPU model")
+}
+
+func TestAwaitCollectionStartsIt(t *testing.T) {
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	const forced = "/gc/cycles/forced:gc-cycles"
+	before := readRuntimeMetric(forced)
+	go awaitCollection(t.Context(), 1<<20)
+	require.Eventually(t, func() bool {
+		runtime.KeepAlive(bytes.Repeat([]byte{1}, 64<<10))
+		return readRuntimeMetric(forced) > before
+	}, time.Minute, 10*time.Millisecond)
 }
 
 // GOGC follows the live heap unless the user has set it.
 func TestTuneGC(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
-	percent := func() uint64 {
-		s := []metrics.Sample{{Name: "/gc/gogc:percent"}}
-		metrics.Read(s)
-		return s[0].Value.Uint64()
-	}
+	percent := func() uint64 { return readRuntimeMetric("/gc/gogc:percent") }
 	ballast := make([]byte, 300<<20)
 
 	t.Setenv("GOGC", "77")
