@@ -79,7 +79,9 @@ pod:
   extraVolumes: []
   extraVolumeMounts: []
 
-# Varve sizes its caches and query limits from the memory limit. See docs/guides/sizing.md.
+# Varve sizes its caches and query limits from the memory limit. These defaults are for up to two million active series
+# in a single process, and five million in a cluster. An HA pair on 20,000 GPUs with 25 metrics makes 1.4 million,
+# including the GPU model. See docs/guides/sizing.md.
 single:
   resources:
     requests: {cpu: "1", memory: 4Gi}
@@ -97,8 +99,8 @@ ingester:
 distributor:
   replicas: 2
   resources:
-    requests: {cpu: "1", memory: 2Gi}
-    limits: {memory: 2Gi}
+    requests: {cpu: "1", memory: 3Gi}
+    limits: {memory: 3Gi}
   scratchSize: 1Gi
 
 querier:
