@@ -321,3 +321,33 @@ func TestConcurrentUse(t *testing.T) {
 	defer h.Close()
 	require.NoError(t, read())
 }
+
+// A cut rebuilds the list of a metric's series without holding the index's lock.
+func TestSeriesCreatedDuringRemoval(t *testing.T) {
+	h := openHead(t, t.TempDir())
+	defer h.Close()
+	var ended []point
+	for i := range 30_000 {
+		ended = append(ended, point{named("__name__", "x", "ended", strconv.Itoa(i)), 0})
+	}
+	require.NoError(t, write(h, ended...))
+
+	var done atomic.Bool
+	var writer sync.WaitGroup
+	created := 0
+	writer.Go(func() {
+		for !done.Load() && created < 100_000 {
+			assert.NoError(t, write(h, point{named("__name__", "x", "pod", strconv.Itoa(created)), chunkRange}))
+			created++
+		}
+	})
+	assert.NoError(t, h.Cut(t.Context(), cutBefore(chunkRange)))
+	done.Store(true)
+	writer.Wait()
+
+	v := h.Snapshot(head.AllTime())
+	defer v.Close()
+	found, err := selectSeries(v, head.AllShards, labels.MustNewMatcher(labels.MatchEqual, "__name__", "x"))
+	require.NoError(t, err)
+	require.Zero(t, created-len(found), "series that a query misses")
+}
