@@ -97,7 +97,7 @@ type Selection interface {
 	Summary() Summary
 	// HasLabel reports whether any series has the label. Unlike Summary.Labels, it is exact.
 	HasLabel(name string) bool
-	// HAReplicas returns the distinct results of Table.HAReplica. It may stop at two.
+	// HAReplicas returns the distinct results of Table.HAReplica. It may stop after any two.
 	HAReplicas() []string
 	// Streams returns the series in a range of IDs. Several streams may have samples of the same series. They end when
 	// ctx is done.
