@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/prometheus/prometheus/config"
@@ -66,9 +67,9 @@ func TestSlurmJobInfo(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, "squeue"), []byte("#!/bin/sh\n"+squeue), 0o700))
 		return exec.Command("examples/slurm/job-info.sh", file).Run()
 	}
-	require.NoError(t, run(`echo '7|"physics"|ada'; echo '8|(null)|bob'`))
+	require.NoError(t, run(`echo '7|"physics"|ada|cpu=8,gres/gpu=16,gres/gpu:h100=16'; echo '8|(null)|bob|cpu=1'`))
 	require.Error(t, run("exit 1"))
-	require.Equal(t, `slurm_job_info{job_id="7",account="physics",user="ada"} 1
+	require.Equal(t, `slurm_job_info{job_id="7",account="physics",user="ada",gpus="16"} 1
 slurm_job_info{job_id="8",account="",user="bob"} 1
 `, string(readFile(t, file)), "a failure must keep the last jobs")
 	require.NoError(t, run("true"))
@@ -91,4 +92,28 @@ func TestCountersFileHasEveryField(t *testing.T) {
 	needed := regexp.MustCompile(`DCGM_(FI|EXP)_\w+`).FindAllString(string(fields), -1)
 	require.NotEmpty(t, needed)
 	require.Subset(t, listed, needed)
+}
+
+func TestAllowlistHasEveryLabel(t *testing.T) {
+	var values struct {
+		KubeStateMetrics struct {
+			Allowlist []string `yaml:"metricLabelsAllowlist"`
+		} `yaml:"kube-state-metrics"`
+	}
+	require.NoError(t, yaml.Unmarshal(readFile(t, "examples/kube-prometheus-stack/values.yaml"), &values))
+	var exported []string
+	for _, entry := range values.KubeStateMetrics.Allowlist {
+		_, list, _ := strings.Cut(strings.TrimSuffix(entry, "]"), "[")
+		for name := range strings.SplitSeq(list, ",") {
+			exported = append(exported, "label_"+regexp.MustCompile(`\W`).ReplaceAllString(name, "_"))
+		}
+	}
+	kubernetesLabel := regexp.MustCompile(`\b(label_\w+)[^\w(]`) // Not a function such as label_join.
+	for _, file := range []string{"gpu.go", "sources/kubernetes.yml", "rules/ledger.yml"} {
+		needed := kubernetesLabel.FindAllSubmatch(readFile(t, "../gpu/"+file), -1)
+		require.NotEmpty(t, needed, file)
+		for _, match := range needed {
+			require.Contains(t, exported, string(match[1]), file)
+		}
+	}
 }

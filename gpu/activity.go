@@ -67,6 +67,7 @@ type bulletin struct {
 	failures                  map[job][]failure
 	incidents                 map[nodeKey][]notice
 	causes                    map[string]bool // The GPUs and ports whose failure costs time.
+	harmless                  map[string]bool // Stated faults that have ended without an outage. Each ruler finds them for itself.
 	hints                     map[string]hint // By GPU.
 	idlePower                 map[modelLane]float64
 }
@@ -77,7 +78,7 @@ func newBulletin() *bulletin {
 	return &bulletin{
 		suspect: map[job]bool{}, working: map[job]bool{}, blocked: map[job]bool{}, failures: map[job][]failure{},
 		incidents: map[nodeKey][]notice{}, causes: map[string]bool{}, hints: map[string]hint{},
-		idlePower: map[modelLane]float64{},
+		idlePower: map[modelLane]float64{}, harmless: map[string]bool{},
 	}
 }
 
@@ -232,7 +233,7 @@ func (c *classifier) announce(d *device, activity string, since int64) {
 // advance records what a task does, and returns Stalled, Blocked or "".
 func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	j, now := job{d.cluster, k.peerGroup}, c.out.time
-	suspect := d.looksHung() && d.last.power < cmp.Or(c.maxSpinPower[d.model], maxSpinPower(math.NaN()))
+	suspect := d.looksHung() && d.last.power < cmp.Or(c.maxSpinPower[d.model], d.assumedSpinPower())
 	wasSilent := k.silent
 	k.silent = d.late(now) && !d.host.ready
 	if k.silent { // Without staleness markers, it keeps its state for some minutes.
@@ -248,6 +249,9 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	isStalled := busy && d.spinning() && !c.previous.working[j]
 	if k.blockedBy.uuid == "" && !wasSilent { // Silence blocks only while it lasts, and only others.
 		k.blockedBy = c.previous.cause(j, k, isStalled)
+	}
+	if !busy && c.previous.harmless[k.blockedBy.uuid] { // A job that still hangs has been harmed after all.
+		k.blockedBy = failure{}
 	}
 	switch {
 	case busy && d.spinning():

@@ -58,8 +58,9 @@ func TestAlertsAreDocumented(t *testing.T) {
 		}
 	}
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
-	assert.Equal(t, []string{"GPUClusterSilent", "GPUMissing", "GPUNodeSilent", "GPUSourceFailing"},
-		slices.Sorted(maps.Keys(names)))
+	assert.Equal(t, []string{
+		"GPUClusterSilent", "GPULedgerMismatch", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUSourceFailing",
+	}, slices.Sorted(maps.Keys(names)))
 }
 
 // Each failure lasts from minute 30 to the end. The test logs the delay of the first alert.
@@ -317,9 +318,10 @@ func TestRealIncidents(t *testing.T) {
 	}
 	t.Logf("all alerts: %s", o.alerts())
 	// These are as they came out. The temperatures are real, and nodes go silent wherever a window of the data ends.
-	assert.Equal(t, "GPUClusterSilent:warning=3 GPUMemoryTemperatureCritical:critical=3 "+
-		"GPUMemoryTemperatureHigh:warning=8 GPUNodeSilent:warning=9 GPUTemperatureCritical:critical=2 "+
-		"GPUTemperatureHigh:warning=13 GPUThermalThrottling:warning=17", others.alerts())
+	assert.Equal(t, "GPUClusterSilent:warning=3 GPUMemoryTemperatureCritical:critical=2 "+
+		"GPUMemoryTemperatureHigh:warning=3 GPUNodeSilent:warning=9 GPUNodeTemperatureCritical:critical=2 "+
+		"GPUNodeTemperatureHigh:warning=7 GPUTemperatureCritical:critical=2 GPUTemperatureHigh:warning=7 "+
+		"GPUThermalThrottling:warning=6", others.alerts())
 
 	hours := func(expr string) float64 {
 		m, err := o.recorded.query(t.Context(), rules.Query{Expr: expr, Steps: rules.StepsIn(from, to, step)})

@@ -150,7 +150,7 @@ var billingCases = map[string]struct {
 		db.interrupt(`resource_requests.*node="n2"`, 61, lastMinute)
 		db.constant(`kube_pod_container_resource_requests{namespace="ml", pod="train-worker-1", node="n3", `+
 			`resource="nvidia_com_gpu"}`, 61, lastMinute, 2)
-	}, minutes: map[string]float64{"busy/ml/": 300, "unknown//": 100}, alerts: "GPUExporterDown:warning=1"},
+	}, minutes: map[string]float64{"busy/ml/": 300, "unknown//": 100}, alerts: "GPUExporterDown:warning=1 " + mismatch},
 	"Slurm misses a scrape while the exporter is down": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "7", phases{0: training, 31: absent})
 		db.constant(`slurm_node_status{node="n1", status="allocated"}`, 0, lastMinute, 1)
@@ -196,11 +196,11 @@ var billingCases = map[string]struct {
 		db.constant(`kube_node_status_allocatable{node="n1", resource="nvidia_com_gpu"}`, 0, lastMinute, 4)
 		db.kubePod("n1", "a/p", 1, 0, lastMinute)
 		db.kubePod("n1", "b/p", 1, 0, lastMinute)
-	}, minutes: map[string]float64{"busy/a/": 100}, doctor: "KUBERNETES_VIRTUAL_GPUS"},
+	}, minutes: map[string]float64{"busy/a/": 100}, alerts: mismatch, doctor: "KUBERNETES_VIRTUAL_GPUS"},
 	"exporter names a pod that has ended": {setup: func(db memDB) {
 		db.kubeJob(phases{0: training}, phases{0: training}, never)
 		db.interrupt("kube_pod.*worker-1", 31, lastMinute)
-	}, minutes: map[string]float64{"busy/ml/": 400}, doctor: "does not list it as running"},
+	}, minutes: map[string]float64{"busy/ml/": 400}, alerts: mismatch, doctor: "does not list it as running"},
 	"exporter names a pod that has succeeded": {setup: func(db memDB) {
 		db.run("n1", 0, 1, "ml/a", phases{0: training, 31: resting})
 		db.kubePod("n1", "ml/a", 1, 0, 30)
@@ -254,6 +254,7 @@ var billingCases = map[string]struct {
 		db.run("n1", 1, 1, "ml/b", phases{0: training})
 		db.run("n1", 2, 1, "", phases{0: resting})
 		db.kubePod("n1", "ml/a", 1, 0, lastMinute)
+		db.kubePod("n1", "ml/b", 1, 0, lastMinute)
 		db.constant(`kube_pod_labels{namespace="ml", pod="b", label_team="speech"}`, 0, 60, 1)
 		db.constant(`kube_pod_labels{namespace="ml", pod="b", label_team="vision"}`, 61, lastMinute, 1)
 		db.interrupt("kube_", 31, 38)

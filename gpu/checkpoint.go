@@ -1,6 +1,7 @@
 package gpu
 
 import (
+	"cmp"
 	"maps"
 	"math"
 	"slices"
@@ -20,7 +21,7 @@ import (
 
 // checkpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
 // change of the computation that must not be applied to recorded steps.
-const checkpointVersion = "2"
+const checkpointVersion = "3"
 
 // record is one series of a checkpoint. Its labels are its fields, and its label "record" says which kind it is.
 type record struct {
@@ -42,7 +43,9 @@ const (
 	recordHint      = "hint"      // The hint itself.
 	recordClosure   = "closure"
 	recordLease     = "lease"      // When it was last confirmed, unless the exporter names the owner.
-	recordIncident  = "incident"   // Of a GPU or a port; when it last held.
+	recordIncident  = "incident"   // Of a GPU, a port or a node; when it last held.
+	recordOutage    = "outage"     // Of a node.
+	recordMark      = "mark"       // Of a node; 1 for each new one. See host.mark.
 	recordIdlePower = "idle_power" // Of a model and lane, in watts.
 	recordJobHost   = "job_host"   // Of a set of pods; the time of its last job.
 	recordLevel     = "level"      // Of a port; see tracker.fallen.
@@ -99,8 +102,9 @@ func (t *tracker) recordCheckpoint(out *output) {
 	}
 	for k, i := range t.incidents {
 		pairs := []string{
-			"cluster", k.cluster, "node", k.node, "id", k.id, "lane", k.lane,
-			"reason", i.reason, "counted", strconv.FormatBool(i.counted),
+			"cluster", k.cluster, "node", k.node, "id", k.id, "of_gpu", k.gpu, "lane", k.lane,
+			"reason", i.reason, "source", i.source, "effect", string(i.effect),
+			"counted", strconv.FormatBool(i.counted), "had_outage", strconv.FormatBool(i.hadOutage),
 		}
 		out.digests[partition{k.cluster, k.lane}] += uint32(out.hash(recordIncident, pairs))
 		out.saveTotal(recordIncident, seconds(i.seen), append(pairs, "since", strconv.FormatInt(i.since, 10))...)
@@ -179,15 +183,31 @@ func (r record) lease(teamLabels []string) lease {
 func (r record) notice() notice {
 	since, _ := strconv.ParseInt(r.Get("since"), 10, 64)
 	return notice{
-		incidentKey{nodeKey{r.Get("cluster"), r.Get("node")}, r.Get("id"), r.Get("lane")},
-		incident{since: since, seen: millis(r.value), reason: r.Get("reason"), counted: r.Get("counted") == "true"},
+		incidentKey{nodeKey: r.node(), id: r.Get("id"), gpu: r.Get("of_gpu"), lane: r.Get("lane")},
+		incident{
+			fault: r.fault(), effect: effect(r.Get("effect")), since: since, seen: millis(r.value),
+			counted: r.Get("counted") == "true", hadOutage: r.Get("had_outage") == "true",
+		},
 	}
+}
+
+func (r record) node() nodeKey { return nodeKey{r.Get("cluster"), r.Get("node")} }
+
+func (r record) fault() fault { return fault{r.Get("reason"), r.Get("source")} }
+
+func (r record) outage() outage {
+	o := outage{fault: r.fault(), planned: r.Get("planned") == "true", listed: r.Get("listed") == "true"}
+	o.since = millis(r.value)
+	if r.Has("id") {
+		o.cause = failure{time: o.since, node: r.Get("node"), uuid: r.Get("id")}
+	}
+	return o
 }
 
 func (r record) peers() peerGroup { return peerGroup{workloadOf(r.Get), r.Get("peers")} }
 
 func (r record) cause() failure {
-	if r.Get("record") == recordClosure && !r.Has("failed_uuid") { // It is maintenance.
+	if r.Get("record") == recordClosure && !r.Has("failed_uuid") { // No fault explains it.
 		return failure{}
 	}
 	return failure{time: millis(r.value), node: r.Get("failed_node"), uuid: r.Get("failed_uuid")}
@@ -206,6 +226,18 @@ func (t *tracker) saveShared(out *output) {
 	for k, lastJob := range t.jobHosts {
 		save(recordJobHost, k.cluster, seconds(lastJob),
 			"cluster", k.cluster, "namespace", k.stem.namespace, "workload", k.stem.name)
+	}
+	for k, h := range t.hosts {
+		if o := h.outage; o.since != 0 {
+			save(recordOutage, k.cluster, seconds(o.since), "cluster", k.cluster, "node", k.node,
+				"id", o.cause.uuid, "reason", o.reason, "source", o.source,
+				"planned", strconv.FormatBool(o.planned), "listed", strconv.FormatBool(o.listed))
+		}
+		for reason, isNew := range h.marks {
+			if isNew {
+				save(recordMark, k.cluster, 1, "cluster", k.cluster, "node", k.node, "reason", reason)
+			}
+		}
 	}
 	for k, level := range t.fallen {
 		save(recordLevel, k.cluster, level, append(k.labels(), "metric", k.metric)...)
@@ -262,10 +294,34 @@ func (d *device) loadHealth(r record) {
 	}
 }
 
+// loadHosts sets what passes from the hosts of one step to those of the next.
+func (t *tracker) loadHosts(c *checkpoint) {
+	if t.hosts == nil {
+		t.hosts = map[nodeKey]*host{}
+	}
+	for _, h := range t.hosts {
+		h.outage = outage{}
+	}
+	for _, r := range c.records {
+		kind := r.Get("record")
+		if kind != recordOutage && kind != recordMark {
+			continue
+		}
+		h := cmp.Or(t.hosts[r.node()], &host{})
+		t.hosts[r.node()] = h
+		if kind == recordOutage {
+			h.outage = r.outage()
+		} else {
+			h.setMark(r.Get("reason"), true)
+		}
+	}
+}
+
 // loadLedger sets the part of the state that tracker.record advances.
 func (t *tracker) loadLedger(c *checkpoint) {
 	t.bulletin, t.fallen = newBulletin(), map[signalKey]float64{}
 	t.bulletin.load(c.records)
+	t.loadHosts(c)
 	clear(t.incidents)
 	t.digests = maps.Clone(c.digests)
 	maps.DeleteFunc(t.digests, func(p partition, _ uint32) bool { return !t.lanes.writes(p) })

@@ -42,6 +42,9 @@ var alertNeeds = []struct {
 	{"GPUTemperatureHigh GPUTemperatureCritical", fallback, []field{fieldTemperatureLimit, fieldHeadroom}},
 	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", cannotFire, []field{fieldMemoryTemperature}},
 	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallback, []field{fieldMemoryLimit}},
+	{"GPUNodeTemperatureHigh GPUNodeTemperatureCritical", cannotFire, []field{fieldTemperature, fieldMemoryTemperature}},
+	{"GPUPowerBrake", cannotFire, []field{"power_brake"}},
+	{"GPUHardwareSlowdown", cannotFire, []field{"hardware_slowdown"}},
 	{"GPUThermalThrottling", cannotFire, []field{"thermal_throttling_ratio", fieldClock}},
 	{"GPUThermalThrottling", fallback, []field{"thermal_throttling_ratio"}},
 	{"GPULost GPUNeedsReset GPUApplicationError GPUDegrading GPUUnclassifiedXID", unconfirmed, []field{fieldXID}},
@@ -57,7 +60,7 @@ var alertNeeds = []struct {
 	{"GPUPCIeReplays", cannotFire, []field{"recent_pcie_replays"}},
 	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeWidth}},
 	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeMaxWidth}},
-	{"GPUStraggler GPUAllocatedButIdle", cannotFire, []field{needWorkload}},
+	{"GPUStraggler GPUAllocatedButIdle GPUBusyWithoutOwner", cannotFire, []field{needWorkload}},
 	{"GPUWorkloadStalled GPUWorkloadBlocked GPUNodeSlow", cannotFire, []field{needWorkload}},
 	{"GPUWorkloadStalled", cannotFire, []field{needWhole}},
 	{"GPUWorkloadStalled", cannotFire, []field{fieldUtilization, inMIGMode}},
@@ -102,13 +105,16 @@ func (d *doctor) checkAlerts(s *source, devices []*device) {
 	}
 }
 
-// lacking returns the GPUs that have none of the fields, and whether they include all GPUs of some node.
+// lacking returns the GPUs that have none of the fields, and whether some node does not even export one.
 func (d *doctor) lacking(devices []*device, oneOf []field) (lacking []*device, onWholeNode bool) {
 	supplied := map[[2]string]bool{} // By cluster and node.
 	for _, g := range devices {
-		if slices.ContainsFunc(oneOf, func(f field) bool { return d.has[gpuField{g.id, f}] }) {
+		has := func(f field) bool { return d.has[gpuField{g.id, f}] }
+		isExported := func(f field) bool { return has(f) || d.exported[gpuField{g.id, f}] }
+		if slices.ContainsFunc(oneOf, isExported) {
 			supplied[[2]string{g.cluster, g.node}] = true
-		} else {
+		}
+		if !slices.ContainsFunc(oneOf, has) {
 			lacking = append(lacking, g)
 		}
 	}
@@ -139,7 +145,7 @@ var fleetNeeds = []struct {
 	field  field
 }{
 	{"GPUExporterDown", fieldNodeReady},
-	{"GPUWithdrawn", fieldNodeCapacity},
+	{"GPUWithdrawn", fieldNodeAllocatable},
 	{"PortDown", fieldPortActive},
 	{"PortLinkDowned PortFlapping", fieldPortLinkDowns},
 	{"PortRateDegraded", "port_rate_bytes_per_second"},

@@ -65,13 +65,14 @@ type identity struct {
 	cluster, rack, node, index     string
 	model, vendor, slot, scheduler string
 	driver, serial                 string
-	job                            string // The scrape job, which is not recorded.
+	job                            string  // The scrape job, which is not recorded.
+	ratedPower                     float64 // In watts, or 0. It is not recorded either.
 }
 
 // observation holds what the sources say about a GPU at the current step.
 type observation struct {
 	info, partitionInfo, utilizations, xids []*row
-	holds, checks, counters                 []*row
+	holds, grants, checks, counters         []*row
 	readings                                []*row // One per field.
 	partitions, partReadings                []*row // One per field and partition.
 	unhealthy                               bool
@@ -85,7 +86,7 @@ type observation struct {
 func (o *observation) reset() {
 	for _, rows := range [...]*[]*row{
 		&o.info, &o.partitionInfo, &o.utilizations, &o.xids, &o.holds, &o.checks, &o.readings, &o.partitions,
-		&o.partReadings, &o.counters,
+		&o.partReadings, &o.counters, &o.grants,
 	} {
 		*rows = slices.Delete(*rows, 0, len(*rows))
 	}

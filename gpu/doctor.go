@@ -77,6 +77,8 @@ type doctor struct {
 	run func(rules.Query) (promql.Matrix, error)
 	err error
 	has map[gpuField]bool
+	// exported also has the fields without a usable value, such as a memory temperature of 0.
+	exported map[gpuField]bool
 }
 
 // Diagnose examines a tenant's metrics at the given time. Its result depends only on those of the queries, and it does
@@ -85,7 +87,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	d := &doctor{
 		Diagnosis: Diagnosis{Time: at.UTC(), Exporters: []Exporter{}, Alerts: []AlertCoverage{}, Problems: []Problem{}},
 		cfg:       &m.cfg, run: func(q rules.Query) (promql.Matrix, error) { return query(ctx, q) },
-		has: map[gpuField]bool{},
+		has: map[gpuField]bool{}, exported: map[gpuField]bool{},
 	}
 	// Several steps show how the energy counter grows, and let the tracker see GPUs that are rarely scraped.
 	const step = minSilence - time.Minute
@@ -112,7 +114,13 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	computed = slices.DeleteFunc(computed, hasEnded)
 	d.checkJoins(t, rows)
 	d.checkOwners(t)
-	d.count(d.modelSeries(computed))
+	d.checkFaultSources(t, rows)
+	recorded := d.modelSeries(computed)
+	d.count(recorded)
+	if len(t.devices) > 0 {
+		d.checkLedger(t, recorded)
+		d.checkUnowned(t)
+	}
 	for _, from := range spec.readers {
 		d.checkExporter(from, rows)
 	}
@@ -170,7 +178,14 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 		for _, s := range d.instant("%s", r.scan.inputs[0][:1]) {
 			found := &row{labelSet: newLabelSet(r.schema.appendKey(nil, s.Metric)), read: r}
 			found.identify(d.cfg)
-			d.has[gpuField{found.id, r.field}], d.has[gpuField{found.twinID(d.cfg), r.field}] = true, true
+			// The condition of a fault picks out the bad values, and that of a reading the valid ones.
+			isFiltered := r.traits&isFault == 0 && r.If != "" && r.Function == "" && len(s.Floats) > 0
+			isUsable := !isFiltered || r.If.holds(s.Floats[0].F)
+			for _, id := range []string{found.id, found.twinID(d.cfg)} {
+				key := gpuField{id, r.field}
+				d.exported[key] = true
+				d.has[key] = d.has[key] || isUsable
+			}
 		}
 	}
 	for id, g := range devices {
@@ -201,7 +216,8 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
 	}
 	if d.ModelRunning = d.Time.Sub(d.LastRecorded) <= lookback; d.ModelRunning {
-		wanted := rules.Named(metricInfo, metricFault, metricAllocated, metricFailedReads, metricUnmatched)
+		wanted := rules.Named(metricInfo, metricFault, metricAllocated, metricFailedReads, metricUnmatched,
+			metricUnaccounted, metricNodeAbsent)
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
 	}
 	if len(computed) > 0 {
@@ -391,7 +407,7 @@ func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
 		"see varve gpu rules --help.", r.field, r.Name, cmp.Or(r.Factor, 1)/factor)
 }
 
-// unread lists a pattern for the metrics of each accelerator, scheduler or sharing scheme that has no source.
+// unread lists a pattern for the metrics of each accelerator, scheduler or inference server that has no source.
 var unread = [][2]string{
 	{"volcano_vgpu_device_memory_allocation_for_a_certain_pod", "Volcano, so the GPUs that it shares may seem free"},
 	{"slurm_node_job", "Soperator, such as slurm_node_job"},
@@ -399,6 +415,12 @@ var unread = [][2]string{
 	{"npu_chip_info_power", "Ascend NPUs"},
 	{"neuroncore_utilization_ratio", "AWS Neuron"},
 	{"habanalabs_utilization", "Intel Gaudi"},
+	{"nv_inference_(count|request_success)(_total)?|nv_gpu_utilization", "Triton Inference Server, nv_*"},
+	{"dynamo_(frontend|component)_.+", "NVIDIA Dynamo, dynamo_*"},
+	{"ray_(node_gpus_.+|resources|serve_.+|vllm.+)", "Ray, ray_*"},
+	{"tgi_(queue_size|request_count)", "Text Generation Inference, tgi_*"},
+	{"trtllm.+", "TensorRT-LLM, trtllm_*"},
+	{"nccl_bus_bandwidth_gbs", "NCCL Inspector, nccl_*"},
 }
 
 // checkIgnored reports the series that identify no GPU, the metrics that no source reads, and those whose values are

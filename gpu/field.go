@@ -35,6 +35,16 @@ const (
 	fieldRequest         field = "workload_requested_gpus"
 	fieldWorkloadRunning field = "workload_running"
 	fieldWorkloadEnded   field = "workload_ended"
+	fieldNeedsGPU        field = "workload_needs_gpu"
+	fieldNodeFault       field = "node_fault"
+	fieldNodeMaintenance field = "node_maintenance"
+
+	fieldClusterAllocated field = "cluster_allocated_gpus"
+	fieldClusterCapacity  field = "cluster_capacity_gpus"
+
+	fieldHolderCores  field = "holder_cores_ratio"
+	fieldHolderMemory field = "holder_memory_bytes"
+	fieldSharedMemory field = "shared_memory_bytes"
 
 	fieldMediaActivity     field = "media_activity_ratio"
 	fieldUtilization       field = "utilization_ratio"
@@ -43,6 +53,7 @@ const (
 	fieldTensorActivity    field = "tensor_activity_ratio"
 	fieldClock             field = "clock_hertz"
 	fieldPower             field = "power_watts"
+	fieldPowerLimit        field = "power_limit_watts"
 	fieldEnergy            field = "energy_joules_total"
 	fieldRemapFailed       field = "row_remap_failed"
 	fieldMemoryUsed        field = "memory_used_bytes"
@@ -84,6 +95,9 @@ const (
 	ofWorkload                    // It belongs to a workload.
 	ofHost                        // It describes the host that other signals come from.
 	isEvent                       // Its histogram has few observations, whose times matter.
+	hasReason                     // It is a statement about a node; see host.applyStatements.
+	ofSharing                     // It says how a GPU that another source reports is shared.
+	sumsByNode                    // Only its sum for each node is recorded.
 
 	anyTrait      trait = 0
 	isSignal            = ofPort | ofLoop | ofWorkload | ofHost
@@ -95,7 +109,10 @@ var fields = map[field]trait{
 	fieldXID:           isFault | ofHistory,
 	fieldUnhealthy:     isFault | ofHistory,
 	fieldFailedCheck:   isRecorded | isFault,
-	fieldHolder:        ofOwner,
+	fieldHolder:        ofOwner | ofSharing,
+	fieldHolderCores:   ofSharing,
+	fieldHolderMemory:  ofSharing,
+	fieldSharedMemory:  ofSharing,
 	fieldPartitionInfo: ofOwner,
 	fieldPartition:     ofOwner,
 	fieldNodeInfo:      schedulerFact | listsNodes,
@@ -104,13 +121,19 @@ var fields = map[field]trait{
 	fieldTargetInfo:    ofScheduler,
 
 	fieldNodeReady:       schedulerFact | listsNodes,
-	fieldNodeClosed:      schedulerFact | isFault,
+	fieldNodeClosed:      schedulerFact | isFault | hasReason,
+	fieldNodeFault:       schedulerFact | isFault | hasReason,
+	fieldNodeMaintenance: schedulerFact | isFault | hasReason,
 	fieldNodeEmpty:       schedulerFact | isFault,
 	fieldNodeCapacity:    schedulerFact | listsNodes,
 	fieldNodeAllocatable: schedulerFact | listsNodes,
 	fieldRequest:         schedulerFact | isFault,
 	fieldWorkloadEnded:   schedulerFact | isFault,
 	fieldWorkloadRunning: schedulerFact | isFault,
+	fieldNeedsGPU:        schedulerFact | isFault,
+
+	fieldClusterAllocated: schedulerFact,
+	fieldClusterCapacity:  schedulerFact,
 
 	fieldMediaActivity:     isFault | ofOwner,
 	fieldUtilization:       isRecorded | ofOwner | ofHistory,
@@ -132,6 +155,14 @@ var fields = map[field]trait{
 	fieldPCIeWidth:         0,
 	fieldPCIeMaxWidth:      0,
 
+	fieldPowerLimit:                    sumsByNode,
+	"nvlink_transmit_bytes_per_second": sumsByNode,
+	"nvlink_receive_bytes_per_second":  sumsByNode,
+	"pcie_transmit_bytes_per_second":   sumsByNode,
+	"pcie_receive_bytes_per_second":    sumsByNode,
+
+	"power_brake":                        isRecorded | isFault,
+	"hardware_slowdown":                  isRecorded | isFault,
 	"thermal_throttling_ratio":           isRecorded | isFault,
 	"uncorrected_ecc_errors":             isRecorded | isFault | isCounter,
 	"row_remap_pending":                  isRecorded | isFault,
@@ -148,19 +179,29 @@ var fields = map[field]trait{
 	fieldPortLinkDowns:           ofPort | isRecorded | isFault | isCounter,
 	"port_errors":                ofPort | isRecorded | isFault | isCounter,
 
-	"coolant_flow_liters_per_minute":     ofLoop | isRecorded,
-	"coolant_supply_temperature_celsius": ofLoop | isRecorded,
-	"coolant_return_temperature_celsius": ofLoop | isRecorded,
-	"coolant_leak":                       ofLoop | isRecorded | isFault,
+	"coolant_flow_liters_per_minute":        ofLoop | isRecorded,
+	"coolant_supply_temperature_celsius":    ofLoop | isRecorded,
+	"coolant_return_temperature_celsius":    ofLoop | isRecorded,
+	"coolant_supply_pressure_pascals":       ofLoop | isRecorded,
+	"coolant_return_pressure_pascals":       ofLoop | isRecorded,
+	"coolant_differential_pressure_pascals": ofLoop | isRecorded,
+	"coolant_leak":                          ofLoop | isRecorded | isFault,
 
-	fieldLoss:                      ofWorkload | isRecorded,
-	"workload_step_seconds":        ofWorkload | isRecorded,
-	"workload_tokens_per_second":   ofWorkload | isRecorded,
-	"workload_checkpoint_seconds":  ofWorkload | isRecorded | isEvent,
-	"workload_first_token_seconds": ofWorkload | isRecorded,
-	"workload_request_seconds":     ofWorkload | isRecorded,
-	"workload_waiting_requests":    ofWorkload | isRecorded,
-	"workload_kv_cache_ratio":      ofWorkload | isRecorded,
+	fieldLoss:                          ofWorkload | isRecorded,
+	"workload_step_seconds":            ofWorkload | isRecorded,
+	"workload_gradient_norm":           ofWorkload | isRecorded,
+	fieldPromptTokens:                  ofWorkload | isRecorded,
+	fieldTokens:                        ofWorkload | isRecorded,
+	"workload_checkpoint_seconds":      ofWorkload | isRecorded | isEvent,
+	"workload_first_token_seconds":     ofWorkload | isRecorded,
+	"workload_request_seconds":         ofWorkload | isRecorded,
+	"workload_first_token_p95_seconds": ofWorkload | isRecorded,
+	"workload_first_token_p99_seconds": ofWorkload | isRecorded,
+	"workload_request_p95_seconds":     ofWorkload | isRecorded,
+	"workload_request_p99_seconds":     ofWorkload | isRecorded,
+	fieldRunningRequests:               ofWorkload | isRecorded,
+	fieldWaitingRequests:               ofWorkload | isRecorded,
+	"workload_kv_cache_ratio":          ofWorkload | isRecorded,
 }
 
 func (f *field) UnmarshalYAML(n *yaml.Node) error {
@@ -176,6 +217,9 @@ func (f field) metricName() string {
 	if fields[f]&isSignal != 0 {
 		return cmp.Or(levels[f], reservedPrefix+string(f))
 	}
+	if fields[f]&sumsByNode != 0 {
+		return reservedPrefix + "node_" + string(f)
+	}
 	return modelPrefix + string(f)
 }
 
@@ -183,29 +227,35 @@ func (f field) metricName() string {
 const maxHeadroom = 10
 
 // recordReadings returns the utilization, or NaN. That of a partitioned GPU is the weighted sum of its partitions'.
-func recordReadings(out *output, d *device) (utilization float64) {
+func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 	d.addRecentErrors()
 	for _, r := range d.readings {
 		switch {
 		case r.traits&isRecent != 0:
-			out.add(r.name, math.Round(r.value))
+			t.addReading(out, r.name, math.Round(r.value))
 		case r.traits&isRecorded != 0:
-			out.add(r.name, r.value)
+			t.addReading(out, r.name, r.value)
+		case r.traits&sumsByNode != 0: // Rounding makes the sum independent of its order.
+			out.addTotal(r.name, math.Round(r.value),
+				"cluster", d.cluster, "rack", d.rack, "node", d.node, "lanes", t.lanesLabel)
 		}
 	}
+	if limit := known(d.reading(fieldPowerLimit), d.ratedPower); limit > 0 {
+		out.maxTotal(metricPowerLimit, limit, "model", d.model, "lane", d.partition().lane)
+	}
 	for _, r := range d.checks {
-		out.add(r.name, 1, "check", r.first(r.Labels.Check))
+		t.addReading(out, r.name, 1, "check", r.first(r.Labels.Check))
 	}
 	out.add(modelPrefix+string(fieldMemoryUsed), d.memory(fieldMemoryUsed))
 	out.add(modelPrefix+string(fieldMemoryTotal), d.totalMemory())
 	if h := known(d.reading(fieldHeadroom), d.headroom(fieldTemperature, fieldTemperatureLimit)); h <= maxHeadroom {
-		out.add(fieldHeadroom.metricName(), h)
+		t.addReading(out, fieldHeadroom.metricName(), h)
 	}
 	if h := d.headroom(fieldMemoryTemperature, fieldMemoryLimit); h <= maxHeadroom {
-		out.add(fieldMemoryHeadroom.metricName(), h)
+		t.addReading(out, fieldMemoryHeadroom.metricName(), h)
 	}
 	if ratio := d.reading(fieldPCIeWidth) / d.reading(fieldPCIeMaxWidth); ratio < 1 {
-		out.add(fieldPCIeWidthRatio.metricName(), ratio)
+		t.addReading(out, fieldPCIeWidthRatio.metricName(), ratio)
 	}
 	if utilization = d.reading(fieldUtilization); !math.IsNaN(utilization) || len(d.partitions) == 0 {
 		return utilization

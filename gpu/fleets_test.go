@@ -479,6 +479,10 @@ func TestBadSourceFiles(t *testing.T) {
 		"source: dgcm\nexporter_pods: a":                                     "the built-in ones are amd, ceems, coolant,",
 		"source: dcgm\nfields: {power_watts: [{metric: a, combine: sum}]}":   "only the fields of workloads",
 		"source: vllm\nfields: {workload_loss: [{metric: a, combine: x}]}":   "unknown combine",
+		"source: dcgm\nfields: {power_brake: [{metric: a, bits: 5}]}":        "line 2: invalid bits",
+		"source: dcgm\nfields: {power_brake: [{metric: a, reason: b}]}":      "have reason and only_new",
+		"source: x\nfields: {node_fault: [{metric: 'varve:gpu_info'}]}":      "is not a reading of a GPU",
+		"source: x\nfields: {node_fault: [{metric: a, reason: '{{ $a }}'}]}": "invalid reason",
 		"source: dcgm\npresence: [null]":                                     "presence: an entry is empty",
 	} {
 		_, err := Parse("my.yml", []byte(file), DefaultConfig().Defaults)

@@ -135,10 +135,13 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 		}
 		errs = errors.Join(errs, err)
 	}
-	for _, s := range sources { // The sizes of partitions depend on the hardware, not on its exporter.
+	for _, s := range sources { // These depend on the hardware, not on its exporter.
+		first := sources[slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor })]
 		if s.Partitions == nil {
-			i := slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor })
-			s.Partitions = sources[i].Partitions
+			s.Partitions = first.Partitions
+		}
+		if s.RatedPower == nil {
+			s.RatedPower = first.RatedPower
 		}
 	}
 	return sources, errs
@@ -287,12 +290,19 @@ const (
 	metricNodeReporting = reservedPrefix + "node_reporting_gpus"
 	metricNodeSilent    = reservedPrefix + "node_silent_gpus"
 	metricNodeWithdrawn = reservedPrefix + "node_withdrawn_gpus"
+	metricNodeAbsent    = reservedPrefix + "node_absent_gpus"
+	metricUnaccounted   = reservedPrefix + "node_unaccounted_gpus"
+	metricPowerLimit    = modelPrefix + "model_power_limit_watts"
+	metricStuckRequests = reservedPrefix + "workload_stuck_requests"
 	metricReplicas      = reservedPrefix + "workload_replicas"
 	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
 	metricSettings      = modelPrefix + "model_settings_hash"
 	metricCheckpoint    = modelPrefix + "model_checkpoint"
 	metricDigest        = modelPrefix + "model_checkpoint_hash"
 )
+
+// NodeFaults is 1 for each fault that a source states for a node, whether or not that is in service.
+const NodeFaults = reservedPrefix + "node_fault"
 
 // trackedMetrics returns the sorted names of all series that the tracker records.
 func trackedMetrics() []string {
@@ -305,10 +315,11 @@ func trackedMetrics() []string {
 		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,
 		metricNodeWithdrawn, metricReplicas, WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes,
 		WorkloadOversizedSeconds, TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes, metricBusyClock,
-		metricHeldMemory,
+		metricHeldMemory, LedgerOutages, LedgerCheckSeconds, NodeFaults, metricNodeAbsent, metricUnaccounted,
+		metricPowerLimit, metricStuckRequests,
 	}
 	for f, traits := range fields {
-		if traits&isRecorded != 0 {
+		if traits&(isRecorded|sumsByNode) != 0 {
 			names = append(names, f.metricName())
 		}
 	}

@@ -4,22 +4,58 @@ import (
 	"cmp"
 	"path"
 	"slices"
+	"strconv"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 )
 
-// incident is a recent fault of a GPU, a port or a node. It explains why a node is drained afterward. One that leaves
-// the GPUs usable also blocks the workloads that stop with it, and only then counts as a failure.
+// incident is a recent fault of a GPU, a port or a node. It explains why a node is taken out of service afterward.
+// Unless it disables a GPU, it counts as a failure only once it has done that, or has blocked a workload.
 type incident struct {
-	since, seen int64  // The latter is the last step at which it held.
-	reason      string // Empty if it disables its GPU, which then accounts for the failure itself.
+	fault
+	effect      effect
+	since, seen int64 // The latter is the last step at which it held.
 	counted     bool
+	hadOutage   bool // Its node has been out of service since it began.
 }
 
-// incidentKey identifies the part that has had an incident.
+// effect says what a fault does to workloads.
+type effect string
+
+const (
+	disablesGPU effect = "disables" // The GPU tells its workloads, and counts the failure itself.
+	mayStopJobs effect = "stops"    // The workloads that stop with it are blocked.
+	onlyWarns   effect = "warns"
+)
+
+// incidentKey identifies an incident.
 type incidentKey struct {
 	nodeKey
-	id   string // Of a GPU, "cluster/node/device" for a port, or "cluster/node" for a node.
-	lane string // Only a GPU has one.
+	// id is that of a GPU, "cluster/node/device" for a port, or "cluster/node" for a node. A fault from a source file
+	// appends a hash of its reason, because a part can have several.
+	id string
+	// These are empty unless it belongs to a GPU.
+	gpu, lane string
+}
+
+func (d *device) incidentKey() incidentKey {
+	return incidentKey{nodeKey: nodeKey{d.cluster, d.node}, id: d.id, gpu: d.id, lane: d.partition().lane}
+}
+
+func (n nodeKey) incidentKey() incidentKey {
+	return incidentKey{nodeKey: n, id: path.Join(n.cluster, n.node)}
+}
+
+// with returns the key of a port, or of one of several faults.
+func (k incidentKey) with(name string) incidentKey {
+	k.id += "/" + name
+	return k
+}
+
+// withFault does not use the reason itself, which may be free text: teams see the ID in the label failed_uuid.
+func (k incidentKey) withFault(f fault) incidentKey {
+	return k.with(strconv.FormatUint(xxhash.Sum64String(f.source+keySeparator+f.reason), 36))
 }
 
 // notice is an incident as all rulers know it.
@@ -32,18 +68,28 @@ func (n notice) failure() failure {
 	return failure{time: n.since, node: n.node, uuid: n.id, workedBefore: incidentDelay}
 }
 
+// isFailure reports whether the ledger has counted the incident.
+func (i incident) isFailure() bool { return i.counted || (i.effect == disablesGPU && !i.isSymptom()) }
+
 // incidentDelay is how much later than its effects an incident may show, given different scrapes.
 const incidentDelay = 5 * time.Minute
 
+// lasts reports whether an incident held at the current step or the one before.
+func (t *tracker) lasts(i incident) bool { return t.time-i.seen <= t.cfg.Interval.Milliseconds() }
+
 // noteIncident returns the time since which an incident has held. since is 0 if only its first step tells that.
-func (t *tracker) noteIncident(key incidentKey, since int64, reason string) int64 {
-	i, continues := t.incidents[key]
-	if continues && t.time-i.seen <= t.cfg.Interval.Milliseconds() {
+func (t *tracker) noteIncident(key incidentKey, since int64, f fault, e effect) int64 {
+	i, isKnown := t.incidents[key]
+	// A reading that hovers around its threshold is one incident.
+	if isKnown && (t.lasts(i) || e == onlyWarns) {
 		since = cmp.Or(since, i.since)
 	} else if !t.bulletin.causes[key.id] { // Nothing waits for the last one any more, so this is another.
 		i.counted = false
 	}
-	i.since, i.seen, i.reason = cmp.Or(since, t.time), t.time, reason
+	i.since = cmp.Or(since, t.time)
+	i.seen = t.time
+	i.fault = f
+	i.effect = e
 	t.incidents[key] = i
 	return i.since
 }
@@ -51,11 +97,9 @@ func (t *tracker) noteIncident(key incidentKey, since int64, reason string) int6
 // notePort notes that a port is down, or has been since the last step.
 func (t *tracker) notePort(k signalKey) {
 	if node := (nodeKey{k.cluster, k.node}); t.hosts[node] != nil {
-		t.noteIncident(incidentKey{nodeKey: node, id: path.Join(k.cluster, k.node, k.device)}, 0, "port "+k.device)
+		t.noteIncident(node.incidentKey().with(k.device), 0, ownFault("port "+k.device), mayStopJobs)
 	}
 }
-
-const reasonUnready = "node not ready"
 
 // noteUnreadyNodes notes the nodes that their scheduler has lost while they run workloads and their exporter answers.
 func (t *tracker) noteUnreadyNodes() {
@@ -63,7 +107,7 @@ func (t *tracker) noteUnreadyNodes() {
 	isSeenInUse := func(d *device) bool { return len(d.holders) > 0 && d.sampleTime > lastStep }
 	for node, h := range t.hosts {
 		if h.down && !h.closed && slices.ContainsFunc(h.devices, isSeenInUse) {
-			t.noteIncident(incidentKey{nodeKey: node, id: path.Join(node.cluster, node.node)}, 0, reasonUnready)
+			t.noteIncident(node.incidentKey(), 0, ownFault(reasonUnready), mayStopJobs)
 		}
 	}
 }
@@ -71,38 +115,48 @@ func (t *tracker) noteUnreadyNodes() {
 // noteFaults notes the incident that a GPU has, and returns the time of the fault that disables it, or 0. Silence is a
 // fault only if the node's other GPUs report, or its scheduler has lost the node or singled out the GPU.
 func (t *tracker) noteFaults(d *device) (disabledSince int64) {
-	key, h := incidentKey{nodeKey{d.cluster, d.node}, d.id, d.partition().lane}, d.host
+	h := d.host
+	disable := func(since int64, reason string) int64 {
+		return t.noteIncident(d.incidentKey(), since, ownFault(reason), disablesGPU)
+	}
 	reporting := d.reporting(t.time)
 	isNewXID := d.xid.time != 0 && t.time-d.xid.time <= lookback.Milliseconds()
 	isSingledOut := d.withdrawn && h.withdrawn < len(h.devices) // A restart of the device plugin withdraws all.
 	switch {
+	case !reporting && d.failed && d.isFaulty():
+		return disable(d.sampleTime, d.failure())
 	case !reporting && (d.failed || h.reporting > 0):
-		return t.noteIncident(key, d.sampleTime, "")
+		return disable(d.sampleTime, reasonMissing)
 	case !reporting && (h.down || isSingledOut) && !h.closed:
-		return t.noteIncident(key, 0, "")
+		return disable(0, ReasonSilent)
 	case !reporting:
 	case d.frozen():
-		return t.noteIncident(key, max(d.fault.time, d.reportedSince, d.unchangedSince), "")
+		return disable(max(d.fault.time, d.reportedSince, d.unchangedSince), d.failure())
 	case d.isFaulty():
-		return t.noteIncident(key, max(d.fault.time, d.reportedSince), "")
+		return disable(max(d.fault.time, d.reportedSince), d.failure())
 	case isNewXID && (d.withdrawn || xidMayStopJobs(d.xid.code)):
-		t.noteIncident(key, d.xid.time, d.xid.reason())
+		t.noteIncident(d.incidentKey(), d.xid.time, ownFault(d.xid.reason()), mayStopJobs)
+	case isNewXID && xidWarns(d.xid.code):
+		t.noteIncident(d.incidentKey().with(d.xid.reason()), d.xid.time, ownFault(d.xid.reason()), onlyWarns)
 	}
 	return 0
 }
 
-// spreadIncidents tells the workloads of the incidents of the last step that have left their GPUs usable.
+// spreadIncidents tells the workloads of the incidents that may stop them, but have left their GPUs usable.
 func (t *tracker) spreadIncidents() {
 	for node, notices := range t.bulletin.incidents {
 		for _, n := range notices {
-			if n.reason == "" || t.hosts[node] == nil {
+			if n.effect != mayStopJobs || t.hosts[node] == nil {
 				continue
 			}
+			if n.source != ownSource && !t.lasts(n.incident) && !n.hadOutage {
+				t.bulletin.harmless[n.id] = true
+			}
 			f := n.failure()
-			f.lasts = t.time-n.seen <= t.cfg.Interval.Milliseconds()
+			f.lasts = t.lasts(n.incident)
 			for _, d := range t.hosts[node].devices {
 				for _, l := range d.leases {
-					if n.lane == "" || n.id == d.id {
+					if n.gpu == "" || n.gpu == d.id {
 						j := job{d.cluster, l.peers}
 						t.bulletin.failures[j] = append(t.bulletin.failures[j], f)
 					}
@@ -112,59 +166,42 @@ func (t *tracker) spreadIncidents() {
 	}
 }
 
-// recordIncidents counts the incidents that have begun to cost time, passes them on to the next step, and forgets the
-// old ones.
+// recordIncidents counts the incidents that have begun to cost time, passes them on to the next step, and forgets those
+// that are old or have been repaired.
 func (t *tracker) recordIncidents(out *output, next *bulletin) {
 	for key, i := range t.incidents {
-		if t.time-i.seen > failureMemory.Milliseconds() {
+		if t.bulletin.causes[key.id] && !i.counted {
+			i.counted = true
+			if i.effect != disablesGPU && !t.repeatsFailure(key) {
+				t.countFailure(out, key, i.fault)
+			}
+		}
+		isOut := t.hosts[key.nodeKey] != nil && t.hosts[key.nodeKey].outage.since != 0
+		i.hadOutage = i.hadOutage || isOut
+		// A fault that has been repaired must not explain the next outage, however soon that follows.
+		isRepaired := i.hadOutage && !isOut && i.seen < t.time
+		if isRepaired || t.time-i.seen > failureMemory.Milliseconds() {
 			delete(t.incidents, key)
 			continue
 		}
-		if i.reason != "" && !i.counted && t.bulletin.causes[key.id] {
-			t.countFailure(out, key, i.reason)
-		}
-		i.counted = i.counted || t.bulletin.causes[key.id]
 		t.incidents[key] = i
 		next.incidents[key.nodeKey] = append(next.incidents[key.nodeKey], notice{key, i})
 	}
 }
 
-func (t *tracker) countFailure(out *output, key incidentKey, reason string) {
-	if d := t.devices[key.id]; d != nil {
+// repeatsFailure reports whether an incident is only a further report of a failure that its node has. For example, XID
+// 79 disables a GPU, and a health checker then sets a condition because of it.
+func (t *tracker) repeatsFailure(key incidentKey) bool {
+	return slices.ContainsFunc(t.bulletin.incidents[key.nodeKey], func(n notice) bool {
+		return n.id != key.id && n.isFailure() && !n.isSymptom() && t.lasts(n.incident)
+	})
+}
+
+func (t *tracker) countFailure(out *output, key incidentKey, f fault) {
+	if d := t.devices[key.gpu]; d != nil {
 		out.begin(d)
-		out.add(LedgerFailures, 1, "model", d.model, "reason", reason)
+		out.add(LedgerFailures, 1, "model", d.model, "reason", f.reason, "source", f.source)
 	} else if h := t.hosts[key.nodeKey]; h != nil {
-		d := slices.MinFunc(h.devices, func(a, b *device) int { return cmp.Compare(a.id, b.id) })
-		out.addTotal(LedgerFailures, 1,
-			"cluster", d.cluster, "rack", d.rack, "node", d.node, "model", d.model, "reason", reason)
-	}
-}
-
-// closure is a period in which the scheduler does not offer a GPU. The zero value means none.
-type closure struct {
-	since int64
-	cause failure // Zero for maintenance.
-}
-
-// updateClosure finds out whether a GPU is out of service, and why. A fault during maintenance is not its cause.
-func (t *tracker) updateClosure(d *device) {
-	// The kubelet withdraws the GPUs of a dead device plugin, and stops counting them five minutes later.
-	isStillOut := d.closure.since != 0 && d.host.countsNone && d.isWhole() && len(d.holders) == 0
-	if !d.host.closed && !d.host.down && !d.withdrawn && !isStillOut {
-		d.closure = closure{}
-		return
-	}
-	c := &d.closure
-	c.since = cmp.Or(c.since, t.time)
-	if c.cause.uuid != "" {
-		return
-	}
-	for _, n := range t.bulletin.incidents[nodeKey{d.cluster, d.node}] {
-		if n.reason == reasonUnready && !t.bulletin.causes[n.id] { // Only its kubelet may be down.
-			continue
-		}
-		if n.since <= c.since+t.cfg.Interval.Milliseconds() && n.failure().precedes(c.cause) {
-			c.cause = n.failure()
-		}
+		out.addTotal(LedgerFailures, 1, h.labels("reason", f.reason, "source", f.source)...)
 	}
 }

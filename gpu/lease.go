@@ -91,7 +91,7 @@ func (t *tracker) renewLeases(d *device) {
 func (t *tracker) expireLeases(d *device) {
 	kept := d.leases[:0]
 	for _, l := range d.leases {
-		running, isSilent, isJob := t.runsOn(d, l.key), !d.reporting(t.time), l.key.namespace == ""
+		running, isSilent, isJob := t.runsOn(d, l.key), !d.reporting(t.time), l.key.isJob()
 		// Slurm ends the jobs of a dead node, but Kubernetes goes on listing its pods.
 		if running && isSilent && (d.host.ready || isJob) {
 			l.confirmed = t.time
@@ -121,6 +121,13 @@ func (t *tracker) runsOn(d *device, key workloadKey) bool {
 	isHere := slices.ContainsFunc(d.host.requests, func(q request) bool { return q.claims().key() == key })
 	hasMoved := !isHere && d.host.ready && len(t.inCluster(t.requested[key], d.cluster)) > 0
 	return !hasMoved && t.isRunning(d.cluster, key)
+}
+
+// runsBatchJob reports whether a scheduler lists a job on a node as running. Slurm ends the jobs of a dead node, so
+// this shows that the node is up, even if nothing reports its state.
+func (t *tracker) runsBatchJob(h *host) bool {
+	isRunning := func(l lease) bool { return l.key.isJob() && l.scheduled && l.confirmed == t.time }
+	return slices.ContainsFunc(h.devices, func(d *device) bool { return slices.ContainsFunc(d.leases, isRunning) })
 }
 
 // lease returns that of a pod or job, or nil.
@@ -189,7 +196,7 @@ func (t *tracker) place(h *host, q request) {
 			d.leases = append(d.leases[:0], lease{owner: o, basis: byRequest, confirmed: t.time, scheduled: true, share: 1})
 		}
 		if d.reporting(t.time) {
-			d.holders = []holder{{o, q.row}}
+			d.holders = []holder{{owner: o, row: q.row}}
 		}
 	}
 }
@@ -234,7 +241,7 @@ func (d *device) keepOwnersWhileBusy() {
 		d.leases = nil
 	}
 	for _, l := range d.leases {
-		d.holders = append(d.holders, holder{l.owner, d.info[0]})
+		d.holders = append(d.holders, holder{owner: l.owner, row: d.info[0], share: l.share})
 	}
 }
 

@@ -14,6 +14,7 @@ gpu_model_skipped_series: Series of GPU exporters that identify no GPU.
 gpu_model_unmatched_series: Series of training jobs and inference servers that match no workload.
 gpu_model_failed_reads: Queries of the tenant's own sources that failed.
 gpu_model_job_host_timestamp_seconds: When a set of pods last ran a Slurm job.
+gpu_model_power_limit_watts: Highest power limit among the GPUs of a model.
 gpu_model_idle_power_watts: Median power of the empty GPUs of a model.
 
 gpu_utilization_ratio: Fraction of the time in which a kernel ran.
@@ -30,6 +31,8 @@ gpu_memory_temperature_celsius: Temperature of the memory.
 gpu_temperature_headroom_celsius: Distance of the die's temperature from its limit, while it is close.
 gpu_memory_temperature_headroom_celsius: Distance of the memory's temperature from its limit, while it is close.
 gpu_thermal_throttling_ratio: Fraction of the time in which heat lowered the clock, if any.
+gpu_power_brake: 1 while the node has applied the power brake of the GPU.
+gpu_hardware_slowdown: 1 while the hardware has cut the clock, for any reason.
 gpu_recent_corrected_ecc_errors: Recently corrected memory errors, if any.
 gpu_uncorrected_ecc_errors: Uncorrectable memory errors since the last reset, if any.
 gpu_recent_uncorrectable_remapped_rows: Memory rows recently remapped after uncorrectable errors, if any.
@@ -63,6 +66,14 @@ node_hot_gpus: GPUs of the node that are near a temperature limit, if any.
 node_frozen_gpus: GPUs of the node whose readings are frozen without an XID, if any.
 node_withdrawn_gpus: GPUs of the node that its scheduler has stopped offering, if any.
 node_silent_gpus: GPUs of a node on which all are missing.
+node_absent_gpus: GPUs by which the node is smaller than the others of its model, if any.
+node_unaccounted_gpus: GPUs of the node on which the ledger and the scheduler disagree, if any.
+node_fault: 1 for each fault that a source states for the node.
+node_power_limit_watts: Sum of the power limits of the node's GPUs.
+node_nvlink_transmit_bytes_per_second: Traffic that the node's GPUs transmit over NVLink.
+node_nvlink_receive_bytes_per_second: Traffic that the node's GPUs receive over NVLink.
+node_pcie_transmit_bytes_per_second: Traffic that the node's GPUs transmit over PCIe.
+node_pcie_receive_bytes_per_second: Traffic that the node's GPUs receive over PCIe.
 cluster_silent_nodes: Nodes of a cluster in which all are silent.
 
 port_link_downs: Times that the port's link went down during one step, if any.
@@ -72,15 +83,26 @@ port_expected_rate_bytes_per_second: The earlier rate of a port, while it runs b
 coolant_flow_liters_per_minute: Flow through the coolant loop.
 coolant_supply_temperature_celsius: Temperature at which the coolant reaches the rack.
 coolant_return_temperature_celsius: Temperature at which the coolant leaves the rack.
+coolant_supply_pressure_pascals: Pressure at which the coolant reaches the rack.
+coolant_return_pressure_pascals: Pressure at which the coolant leaves the rack.
+coolant_differential_pressure_pascals: Pressure that the coolant loses in the loop.
 coolant_leak: Present while a sensor detects a leak.
 
 workload_step_seconds: Mean duration of recent training steps.
 workload_tokens_per_second: Tokens that the workload trains on or generates.
+workload_prompt_tokens_per_second: Tokens of prompts that the workload reads.
+workload_gradient_norm: Norm of the gradient in training.
 workload_loss: Training loss.
 workload_loss_not_finite: 1 while the training loss is NaN or infinite.
 workload_checkpoint_seconds: Duration of a checkpoint that has just ended.
 workload_first_token_seconds: Mean time to the first token of recent requests.
 workload_request_seconds: Mean duration of recent requests.
+workload_first_token_p95_seconds: 95th percentile of the time to the first token, on the slowest replica.
+workload_first_token_p99_seconds: 99th percentile of the time to the first token, on the slowest replica.
+workload_request_p95_seconds: 95th percentile of the duration of requests, on the slowest replica.
+workload_request_p99_seconds: 99th percentile of the duration of requests, on the slowest replica.
+workload_running_requests: Requests that all replicas are working on.
+workload_stuck_requests: Requests of a replica that has processed no token for five minutes, if any.
 workload_waiting_requests: Requests in the queues of all replicas.
 workload_kv_cache_ratio: Fraction of the KV cache in use, in the fullest replica.
 
@@ -93,6 +115,11 @@ ledger_total_seconds: Time of all GPUs during one step. Add it up with sum_over_
 ledger_team_joules: GPU energy of a team in each state during one step. Add it up with sum_over_time.
 ledger_rack_seconds: GPU time of a rack in each state during one step. Add it up with sum_over_time.
 ledger_stranded_seconds: Free GPU time in nodes that are in use, during one step. Add it up with sum_over_time.
+ledger_outage_end_timestamp_seconds: Time of the next step, for each reason for which a node is out of service.
+ledger_check_seconds: GPU time during one step according to the scheduler, and according to the ledger.
+ledger_tokens: Tokens of a workload during one step. Add them up with sum_over_time.
+ledger_token_seconds: Charged GPU time of a workload during a step in which it counts tokens.
+ledger_token_joules: GPU energy of a workload during a step in which it counts tokens.
 ledger_recorded_seconds: Length of each recorded step.
 
 usage_workload_active_seconds: GPU time of a workload during one step, times a reading such as its utilization.

@@ -13,6 +13,8 @@ import (
 // workloadKey identifies a pod or, without a namespace, a batch job within a cluster.
 type workloadKey struct{ namespace, name string }
 
+func (k workloadKey) isJob() bool { return k.namespace == "" }
+
 // claim is what the labels of a row say about a workload.
 type claim struct {
 	job string
@@ -36,6 +38,8 @@ var (
 	replicaSetSuffix = regexp.MustCompile(`-[b-df4-9]{5,10}$|-[b-df-hj-np-tv-z2-9]{8,10}$`)
 	// Of the pods of other controllers, and of training operators.
 	memberSuffix = regexp.MustCompile(`(-(master|worker|launcher|chief)(-\d+)?|-\d{1,3})?(-[b-df-hj-np-tv-z2-9]{5})?$`)
+	// Of a pod whose name gives its role in a job.
+	roleSuffix = regexp.MustCompile(`-(master|worker|launcher|chief)(-\d+)?(-[b-df-hj-np-tv-z2-9]{5})?$`)
 )
 
 // claims parses the labels of a row.
@@ -144,7 +148,8 @@ func (o *owner) appendWorkloadLabels(dst []string) []string {
 // holder is the hold of an owner on one partition, or on a whole GPU.
 type holder struct {
 	*owner
-	row *row
+	row   *row
+	share float64 // Of the GPU; see divideAmongHolders.
 }
 
 // findHolders returns the holders of a GPU. An owner that several scrapes report counts once.
@@ -153,7 +158,7 @@ func (t *tracker) findHolders(d *device) (holders []holder) {
 		redundant := func(h holder) bool { return h.row.partition == r.partition && (h.key == o.key || o.labels == nil) }
 		if !slices.ContainsFunc(holders, redundant) {
 			unnamed := func(h holder) bool { return h.row.partition == r.partition && h.labels == nil }
-			holders = append(slices.DeleteFunc(holders, unnamed), holder{o, r})
+			holders = append(slices.DeleteFunc(holders, unnamed), holder{owner: o, row: r})
 		}
 	}
 	for _, r := range d.info {
@@ -162,7 +167,7 @@ func (t *tracker) findHolders(d *device) (holders []holder) {
 		}
 	}
 	for _, r := range d.holds {
-		if t.namesWorkload(r) {
+		if t.namesWorkload(r) && !t.hasLeft(d, r.claims().key()) {
 			add(t.ownerOf(d, r), r)
 		}
 	}
@@ -193,8 +198,12 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 	key := c.key()
 	info := t.inCluster(t.workloads[key], d.cluster)
 	targets := t.inCluster(t.targets[c.targetPod.instance], d.cluster)
+	listing := info // The rows that show that a scheduler knows the workload.
+	if len(info) == 0 {
+		listing = t.inCluster(t.running[key], d.cluster)
+	}
 	joined := make([]*labelSet, 0, 8)
-	for _, rows := range [...][]*row{info, targets} {
+	for _, rows := range [...][]*row{listing, targets} {
 		for _, i := range rows {
 			joined = append(joined, i.labelSet)
 		}
@@ -202,23 +211,29 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 	if r.owner == nil || !slices.Equal(joined, r.ownerInfo) {
 		r.ownerInfo, r.owner = append(r.ownerInfo[:0], joined...), &owner{}
 		if !r.ReservationNamespaces.matches(key.namespace) {
-			r.owner = newOwner(key, t.ownerLabels(r, info, targets), replicaOf(c, info))
+			r.owner = newOwner(key, t.ownerLabels(r, info, targets), replicaOf(c, listing))
 			r.owner.described = len(info) > 0
 		}
 	}
 	return r.owner
 }
 
-// replicaOf names the replica of a service that a pod belongs to, or returns "" for a member of a job. The pod's name
-// decides only if no scheduler says what controls it.
-func replicaOf(c *claim, info []*row) string {
+// replicaOf names the replica of a service that a pod belongs to, or returns "" for a member of a job. listing has the
+// scheduler's rows for the pod.
+func replicaOf(c *claim, listing []*row) string {
 	independent := c.job == "" && deploymentSuffix.MatchString(c.pod.name)
-	for _, i := range info {
+	if c.job == "" && len(listing) > 0 && c.stem() != c.pod {
+		// Unless the scheduler names a controller below, notebook-1 and notebook-2 have only their name in common.
+		independent = independent || !roleSuffix.MatchString(c.pod.name)
+	}
+	for _, i := range listing {
 		if replica := i.first(i.Labels.Replica); replica != "" {
 			return replica
 		}
 		if kind := i.first(i.Labels.Kind); kind != "" {
 			independent = i.IndependentKinds.matches(kind)
+		} else if i.first(i.Labels.Workload) != "" {
+			independent = false
 		}
 	}
 	if independent {
@@ -372,35 +387,27 @@ type usage struct {
 	active, unknown float64
 }
 
-// recordOwners divides a GPU among its workloads. Those that share a partition get equal parts of it. It returns false
-// if the size of a partition is unknown.
+// recordOwners divides a GPU among its workloads. It returns false if the size of a partition is unknown.
 func recordOwners(out *output, d *device, utilization, power float64) (usages []usage, ok bool) {
-	total := 0.0
+	if !d.divideAmongHolders() {
+		return nil, false
+	}
 	for _, h := range d.holders {
 		i := slices.IndexFunc(usages, func(u usage) bool { return u.key == h.key })
 		if i < 0 {
 			i, usages = len(usages), append(usages, usage{owner: h.owner})
 		}
-		share, activity := d.shareOf(h.row)/d.sharers(h), d.activity(h, utilization)
+		share := h.share
+		activity := d.activity(h, utilization)
 		usages[i].share += share
 		usages[i].busy += share * activity
-		total += share
 		if activity >= busyThreshold {
 			usages[i].active += share
 		} else if math.IsNaN(activity) {
 			usages[i].unknown += share
 		}
 	}
-	if math.IsNaN(total) {
-		return nil, false
-	}
-	scale := 1 / max(1, total) // Sources may disagree, but a GPU is never counted twice.
-	for i := range usages {
-		u := &usages[i]
-		u.share *= scale
-		u.busy *= scale
-		u.active *= scale
-		u.unknown *= scale
+	for _, u := range usages {
 		out.add(metricShare, u.share, u.labels...)
 		out.add(metricWorkloadBusy, u.busy, u.labels...)
 		out.add(metricWorkloadPower, u.share*power, u.labels...)

@@ -24,7 +24,8 @@ type scan struct {
 	function  function
 	window    time.Duration // Of the functions of histograms.
 	ahead     time.Duration // How long after each step it is evaluated.
-	condition condition     // It may be empty.
+	bits      bitMask
+	condition condition // It may be empty.
 	// endsWithSeries drops the result once the series is stale, or it would count for the next workload on the node.
 	endsWithSeries bool
 }
@@ -39,6 +40,9 @@ const (
 	rate     function = "rate"
 	// histogramMean is the mean of the recent observations of a histogram. Several series count by their observations.
 	histogramMean function = "histogram_mean"
+	// Percentiles of the recent observations. The inputs are a native histogram and the buckets of a classic one.
+	histogramP95 function = "histogram_p95"
+	histogramP99 function = "histogram_p99"
 )
 
 // The functions that only the model uses.
@@ -110,6 +114,10 @@ func (s scan) expr(interval int64) string {
 	case stepIncrease:
 		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",
 			input, model.Duration(lookback), interval)
+	case histogramP95:
+		expr = s.histogramQuantile(0.95)
+	case histogramP99:
+		expr = s.histogramQuantile(0.99)
 	case histogramSum:
 		expr = s.histogramRate(histogramSum, s.inputs[1])
 	case histogramCount: // It is NaN if the sum is.
@@ -118,8 +126,17 @@ func (s scan) expr(interval int64) string {
 	if s.endsWithSeries {
 		expr = fmt.Sprintf("(%s and %s)", expr, input)
 	}
-	return expr + " " + string(s.condition)
+	return s.bits.apply(expr) + " " + string(s.condition)
 }
+
+func (s scan) histogramQuantile(q float64) string {
+	of := func(input rules.Selector) string {
+		return fmt.Sprintf("histogram_quantile(%g, rate(%s[%s]) and %[2]s)", q, input, model.Duration(s.window))
+	}
+	return fmt.Sprintf("(%s or %s)", of(s.inputs[0]), of(s.inputs[1]))
+}
+
+func (f function) isPercentile() bool { return f == histogramP95 || f == histogramP99 }
 
 func (s scan) histogramRate(f function, classic rules.Selector) string {
 	return fmt.Sprintf("(rate(%[1]s[%[3]s]) and %[1]s or %[4]s(rate(%[2]s[%[3]s]) and %[2]s))",

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/prometheus/common/model"
 )
@@ -14,26 +15,50 @@ import (
 
 // host is a node of the inventory at one step.
 type host struct {
+	nodeKey
 	devices   []*device
 	reporting int // How many of them do.
 
 	// A node that no scheduler describes has none of these.
+	listed bool // Its scheduler describes it.
 	ready  bool // It responds to its scheduler.
 	down   bool // It does not.
-	closed bool // It has been cordoned, drained or powered down.
+	closed bool // It has been cordoned, tainted, drained or powered down.
 	empty  bool // It runs no batch job.
 	lapsed bool // Its scheduler is silent, so these are the last known facts.
 
-	isSliced   bool // The scheduler counts slices of its GPUs.
-	countsNone bool // The scheduler counts no whole GPU: under MIG or DRA, or after losing its device plugin.
-	withdrawn  int  // The GPUs that the scheduler has stopped offering.
-	requests   []request
-	unnamed    []request // Those whose pod the exporter names on too few GPUs.
+	isSliced  bool    // The scheduler counts slices of its GPUs.
+	capacity  float64 // In GPUs or slices. NaN if it is unknown.
+	withdrawn int     // The GPUs that the scheduler has stopped offering.
+	requests  []request
+	unnamed   []request // Those whose pod the exporter names on too few GPUs.
+
+	// The reasons that sources state; see applyStatements.
+	faults, closedFor, maintenance []fault
+
+	// These pass from one step to the next.
+	marks  map[string]bool // See mark.
+	outage outage
+}
+
+// countsNone reports whether the scheduler counts no whole GPU: under MIG or DRA, or after losing its device plugin.
+func (h *host) countsNone() bool { return h.capacity == 0 }
+
+// first returns the GPU whose rack and model stand for those of the node.
+func (h *host) first() *device {
+	return slices.MinFunc(h.devices, func(a, b *device) int { return cmp.Compare(a.id, b.id) })
+}
+
+// labels returns the names and values of the node's labels, and of some more.
+func (h *host) labels(more ...string) []string {
+	d := h.first()
+	return append([]string{"cluster", d.cluster, "rack", d.rack, "node", d.node, "model", d.model}, more...)
 }
 
 // request is the number of GPUs that a running pod has on a node.
 type request struct {
 	*row
+	pod   workloadKey // Unlike the row, it is still valid at the next step.
 	gpus  int
 	named int // Those of them on which the exporter names the pod.
 }
@@ -83,12 +108,27 @@ func (t *tracker) indexFacts() {
 	}
 }
 
+// nodeOfFact returns the node that a fact names, if any.
+func (t *tracker) nodeOfFact(r *row) nodeKey {
+	key := nodeKey{r.first(t.cfg.ClusterLabels), r.get("node")}
+	if key.node == "" && r.traits&hasReason != 0 { // A health checker may run on the node itself.
+		key.node = r.node(&t.cfg)
+	}
+	return key
+}
+
 func (t *tracker) indexFact(r *row, cluster string) {
-	node := r.get("node")
+	node := t.nodeOfFact(r).node
+	if r.field == fieldRequest || r.field == fieldNeedsGPU {
+		key := r.claims().key()
+		t.demands[key] = append(t.demands[key], r)
+	}
 	switch r.field {
 	case fieldNodeInfo:
 		t.nodes[node] = insertRow(t.nodes[node], r)
 		t.clusters[cluster] = t.clusters[cluster] || !r.lapsed
+	case fieldClusterAllocated, fieldClusterCapacity:
+		t.clusterFacts = append(t.clusterFacts, r)
 	case fieldNodeAlias:
 		pod := r.first(r.Labels.Pod)
 		t.aliases[pod] = insertRow(t.aliases[pod], r)
@@ -103,7 +143,9 @@ func (t *tracker) indexFact(r *row, cluster string) {
 		t.requested[key] = append(t.requested[key], r)
 		fallthrough
 	default:
-		t.nodeFacts[node] = insertRow(t.nodeFacts[node], r)
+		if node != "" {
+			t.nodeFacts[node] = insertRow(t.nodeFacts[node], r)
+		}
 	}
 }
 
@@ -148,11 +190,13 @@ func (h *host) isFull() bool {
 
 // groupHosts gives each GPU its host.
 func (t *tracker) groupHosts() {
+	previous := t.hosts
+	t.hostOfFact = make(map[nodeKey]*host, len(t.hostOfFact))
 	t.hosts = make(map[nodeKey]*host, len(t.hosts))
 	for _, d := range t.order {
 		key := nodeKey{d.cluster, d.node}
 		if d.host = t.hosts[key]; d.host == nil {
-			d.host = &host{}
+			d.host = &host{nodeKey: key}
 			t.hosts[key] = d.host
 		}
 		d.host.devices = append(d.host.devices, d)
@@ -160,51 +204,87 @@ func (t *tracker) groupHosts() {
 			d.host.reporting++
 		}
 	}
+	unknown := &host{}
 	for key, h := range t.hosts {
-		facts := t.nodeFacts[key.node]
-		if len(facts) == 0 && len(t.nodeFacts) > 0 { // Slurm omits the domain.
-			facts = t.nodeFacts[shortName(key.node)]
+		facts := t.inCluster(t.nodeFacts[key.node], key.cluster)
+		if strings.Contains(key.node, ".") && shortName(key.node) != key.node { // Slurm omits the domain.
+			facts = slices.Concat(facts, t.inCluster(t.nodeFacts[shortName(key.node)], key.cluster))
 		}
-		if len(facts) > 0 && key.node != "" {
-			t.applyFacts(h, key.cluster, t.inCluster(facts, key.cluster))
+		for _, r := range facts {
+			t.hostOfFact[t.nodeOfFact(r)] = h
 		}
+		t.applyFacts(h, facts, cmp.Or(previous[key], unknown))
 	}
 }
 
-func (t *tracker) applyFacts(h *host, cluster string, facts []*row) {
-	slices.SortFunc(h.devices, func(a, b *device) int {
-		return cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id))
-	})
-	capacity, allocatable := math.NaN(), math.NaN()
+// applyFacts describes a node, given what it was at the last step.
+func (t *tracker) applyFacts(h *host, facts []*row, previous *host) {
+	if len(facts) > 0 {
+		slices.SortFunc(h.devices, func(a, b *device) int {
+			return cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id))
+		})
+	}
+	var capacity, allocatable resourceSum
+	h.listed = len(t.inCluster(t.nodes[h.node], h.cluster)) > 0
 	for i, r := range facts {
 		if slices.ContainsFunc(facts[:i], r.repeats) {
 			continue
 		}
+		h.listed = h.listed || r.traits&listsNodes != 0
 		h.lapsed = h.lapsed || r.lapsed
 		switch r.field {
 		case fieldNodeReady:
-			h.ready, h.down = h.ready || r.value > 0, h.down || r.value == 0
-		case fieldNodeClosed:
-			h.closed = true
+			h.ready = h.ready || r.value > 0
+			h.down = h.down || r.value == 0
 		case fieldNodeEmpty:
 			h.empty = true
 		case fieldNodeCapacity:
-			capacity = known(capacity, 0) + r.value
+			capacity.add(r)
 		case fieldNodeAllocatable:
-			allocatable = known(allocatable, 0) + r.value
+			allocatable.add(r)
 		case fieldRequest:
-			if t.isRunning(cluster, r.claims().key()) {
+			if t.isRunning(h.cluster, r.claims().key()) {
 				h.addRequest(r)
 			}
 		}
 	}
 	h.ready = h.ready && !h.down
+	h.capacity = capacity.value()
+	offered := allocatable.value()
 	gpus := float64(len(h.devices))
-	h.isSliced = known(capacity, allocatable) >= 2*gpus
-	h.countsNone = capacity == 0
-	if allocatable >= 0 && allocatable < capacity {
-		h.withdrawn = int(math.Round(min(gpus, capacity) * (1 - allocatable/capacity)))
+	h.isSliced = gpus > 0 && known(h.capacity, offered) >= 2*gpus
+	if offered >= 0 && offered < h.capacity {
+		h.withdrawn = int(math.Round(min(gpus, h.capacity) * (1 - offered/h.capacity)))
 	}
+	h.outage = previous.outage
+	if t.schedulesDespiteClosure(h, previous) {
+		for _, f := range previous.closedFor {
+			previous.setMark(f.reason, false)
+		}
+	}
+	h.applyStatements(facts, previous)
+}
+
+// resourceSum adds up the kinds of GPUs that a node has. Only the first metric counts, because Slurm may run within
+// Kubernetes, or have two exporters.
+type resourceSum struct {
+	metric string
+	sum    float64
+}
+
+func (s *resourceSum) add(r *row) {
+	s.metric = cmp.Or(s.metric, r.Selector[0].Value)
+	if s.metric == r.Selector[0].Value {
+		s.sum += r.value
+	}
+}
+
+// value returns NaN if nothing has been added.
+func (s *resourceSum) value() float64 {
+	if s.metric == "" {
+		return math.NaN()
+	}
+	return s.sum
 }
 
 // repeats reports whether two rows state the same fact, as they do if the scheduler's exporter has several replicas.
@@ -218,7 +298,7 @@ func (h *host) addRequest(r *row) {
 	i := slices.IndexFunc(h.requests, func(q request) bool { return q.claims().key() == r.claims().key() })
 	if i < 0 {
 		i = len(h.requests)
-		h.requests = append(h.requests, request{row: r})
+		h.requests = append(h.requests, request{row: r, pod: r.claims().key()})
 	}
 	h.requests[i].gpus += int(min(r.value, float64(len(h.devices))))
 }

@@ -80,6 +80,7 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 	}
 	dir := t.newDirectory(rows, out)
 	values := map[signalKey]*combination{}
+	serving := engines{}
 	wasDown := map[*labelSet]bool{} // By the labels of a port's rows. Fields are read in alphabetical order.
 	for _, r := range rows {
 		previous, ok := r.advance(t.time, out.steps.Interval)
@@ -101,6 +102,7 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 				values[key] = &combination{read: r.read, value: 1, weight: 1}
 				continue
 			}
+			serving.add(key.workload, r)
 		case traits&ofLoop != 0:
 			dir.locateLoop(&key, r)
 		case levels[r.field] == "":
@@ -137,7 +139,8 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 			c.value /= c.weight
 		}
 		if isFinite(c.value) {
-			out.addTotal(key.metric, c.value, key.labels()...)
+			t.addSignal(out, key, c.value)
 		}
 	}
+	serving.record(out)
 }

@@ -25,6 +25,11 @@ const (
 	fieldPortActive    field = "port_active"
 	fieldPortLinkDowns field = "port_link_downs"
 	fieldLoss          field = "workload_loss"
+
+	fieldTokens          field = "workload_tokens_per_second"
+	fieldPromptTokens    field = "workload_prompt_tokens_per_second"
+	fieldRunningRequests field = "workload_running_requests"
+	fieldWaitingRequests field = "workload_waiting_requests"
 )
 
 // levels are the signals of a port that matter only once they have fallen. The series that is named here then holds
@@ -47,8 +52,8 @@ const (
 // checkSignal rejects the keys of an entry that do not apply to its field.
 func (m metric) checkSignal(f field) error {
 	switch {
-	case fields[f]&ofWorkload == 0 && (m.Function == histogramMean || m.Combine != ""):
-		return fmt.Errorf("field %s: only the fields of workloads have combine and %s", f, histogramMean)
+	case fields[f]&ofWorkload == 0 && (m.Function == histogramMean || m.Function.isPercentile() || m.Combine != ""):
+		return fmt.Errorf("field %s: only the fields of workloads have combine and the functions of histograms", f)
 	case !slices.Contains([]string{"", "max", combineSum, combineMean}, m.Combine):
 		return fmt.Errorf("field %s: unknown combine %q, want max, %s or %s", f, m.Combine, combineSum, combineMean)
 	case m.Function == histogramMean && (m.Combine != "" || m.If != ""):
@@ -60,7 +65,7 @@ func (m metric) checkSignal(f field) error {
 // signalSchema omits the labels of scrape jobs, so that a series that is scraped twice counts once.
 func (s *source) signalSchema(cfg Config) *schema {
 	l := &s.Labels
-	names := slices.Concat(s.fieldSchema(cfg).names, l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop)
+	names := slices.Concat(s.fieldSchema(cfg).names, l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Engine)
 	return newSchema(slices.DeleteFunc(names, func(name string) bool {
 		namesTeam := slices.Contains(cfg.TeamLabels, name) && !slices.Contains(l.Namespace, name)
 		return name == model.JobLabel || namesTeam
@@ -73,7 +78,7 @@ func (s *source) signalReads(schema *schema, name field, m metric, prefix, suffi
 	if traits&isFault != 0 {
 		m.If = cmp.Or(m.If, isPositive)
 	}
-	sc := scan{inputs: []rules.Selector{m.Selector.renamed(prefix, suffix)}, condition: m.If}
+	sc := scan{inputs: []rules.Selector{m.Selector.renamed(prefix, suffix)}, bits: m.Bits, condition: m.If}
 	switch {
 	case m.Function == histogramMean:
 		sc.inputs = append(sc.inputs, m.Selector.renamed(prefix, "_sum"), m.Selector.renamed(prefix, "_count"))
@@ -85,6 +90,10 @@ func (s *source) signalReads(schema *schema, name field, m metric, prefix, suffi
 		sum.scan.function, weight.scan.function = histogramSum, histogramCount
 		weight.Factor, weight.weighs = 1, true
 		return []*read{sum, weight}
+	case m.Function.isPercentile():
+		sc.inputs = append(sc.inputs, m.Selector.renamed(prefix, "_bucket"))
+		sc.function = m.Function
+		sc.window = 5 * time.Minute
 	case m.Function != "":
 		sc.function, sc.endsWithSeries = m.Function, true
 	case traits&isCounter != 0:

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"math/bits"
 	"regexp"
 	"slices"
 	"strconv"
@@ -33,7 +34,7 @@ type source struct {
 		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
 		Driver, Serial                                         []string
 		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
-		Host, Device, Port, Rack, CDU, Loop, Replica           []string
+		Host, Device, Port, Rack, CDU, Loop, Replica, Engine   []string
 	}
 	Fields map[field][]metric
 	Enable struct{ Where, Line string }
@@ -51,6 +52,11 @@ type source struct {
 	PartitionsAreComplete bool    `yaml:"partitions_are_complete"`
 	PartitionsHaveIndexes bool    `yaml:"partitions_have_indexes"`
 	IdlePartitionBytes    float64 `yaml:"idle_partition_bytes"`
+
+	RatedPower []struct {
+		Model pattern
+		Watts float64
+	} `yaml:"rated_power"`
 }
 
 // metric supplies a field.
@@ -62,6 +68,9 @@ type metric struct {
 	Limit    float64 // Of a temperature, for GPUs that report none.
 	Combine  string  // How the series of one workload become one.
 	Kind     string  // Of a port's errors.
+	Bits     bitMask
+	Reason   string // Of a statement about a node. $name stands for the value of a label.
+	OnlyNew  bool   `yaml:"only_new"` // See host.mark.
 }
 
 func (m metric) isCounter(f field) bool { return fields[f]&isCounter != 0 || m.Function == rate }
@@ -97,11 +106,14 @@ func parseSource(s *source, content []byte) error {
 			if err := s.Fields[name][i].checkSignal(name); err != nil {
 				return err
 			}
+			if err := s.Fields[name][i].checkReason(name); err != nil {
+				return err
+			}
 		}
 		switch {
 		case slices.ContainsFunc(s.Fields[name], func(m metric) bool { return m.Selector == nil }):
 			return fmt.Errorf("field %s: an entry has no metric", name)
-		case len(s.Presence) == 0 && fields[name]&(ofScheduler|isSignal) == 0 && name != fieldHolder:
+		case len(s.Presence) == 0 && fields[name]&(ofScheduler|isSignal|ofSharing) == 0:
 			return fmt.Errorf("field %s: the source has no presence, the metrics that every GPU reports", name)
 		}
 	}
@@ -172,7 +184,7 @@ type condition string
 
 const isPositive condition = "> 0"
 
-var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)( bool)? *-?\d+(\.\d+)?$`)
+var validCondition = regexp.MustCompile(`^([<>]=?|[=!]=)(?: bool)? *(-?\d+(?:\.\d+)?)$`)
 
 func (c *condition) UnmarshalYAML(n *yaml.Node) error {
 	*c = condition(n.Value)
@@ -182,9 +194,50 @@ func (c *condition) UnmarshalYAML(n *yaml.Node) error {
 	return nil
 }
 
+// holds reports whether a value satisfies a valid condition.
+func (c condition) holds(v float64) bool {
+	parts := validCondition.FindStringSubmatch(string(c))
+	operator := parts[1]
+	limit, _ := strconv.ParseFloat(parts[2], 64) // The pattern has checked it.
+	switch operator {
+	case "<":
+		return v < limit
+	case "<=":
+		return v <= limit
+	case ">":
+		return v > limit
+	case ">=":
+		return v >= limit
+	case "==":
+		return v == limit
+	}
+	return v != limit
+}
+
+// bitMask selects adjacent bits of a sample, whose value becomes 1 if any of them is set. Zero leaves it as it is.
+type bitMask uint32
+
+func (b *bitMask) UnmarshalYAML(n *yaml.Node) error {
+	mask, err := strconv.ParseUint(n.Value, 0, 32)
+	width := bits.Len64(mask) - bits.TrailingZeros64(mask)
+	if err != nil || bits.OnesCount64(mask) != width {
+		return errorAt(n, "invalid bits %q, want a mask of adjacent bits such as 0x60", n.Value)
+	}
+	*b = bitMask(mask)
+	return nil
+}
+
+// apply tests the bits in PromQL, which has no bitwise operators. For example, 0x60 gives (expr % 128 >= bool 32).
+func (b bitMask) apply(expr string) string {
+	if b == 0 {
+		return expr
+	}
+	return fmt.Sprintf("((%s) %% %d >= bool %d)", expr, 1<<bits.Len32(uint32(b)), 1<<bits.TrailingZeros32(uint32(b)))
+}
+
 func (f *function) UnmarshalYAML(n *yaml.Node) error {
 	*f = function(n.Value)
-	if valid := []function{average, histogramMean, increase, rate}; !slices.Contains(valid, *f) {
+	if valid := []function{average, histogramMean, histogramP95, histogramP99, increase, rate}; !slices.Contains(valid, *f) {
 		return errorAt(n, "unknown function %q, want one of %v", n.Value, valid)
 	}
 	return nil
@@ -206,11 +259,22 @@ func (s *source) share(model, profile string) float64 {
 	return math.NaN()
 }
 
+// ratedPower returns the watts for which a model of GPU is designed, or 0 if they are unknown.
+func (s *source) ratedPower(model string) float64 {
+	for _, p := range s.RatedPower {
+		if p.Model.matches(model) {
+			return p.Watts
+		}
+	}
+	return 0
+}
+
 // reader holds the reads of a source for one of its prefixes. If presence finds no GPU, the others are skipped.
 type reader struct {
-	presence *read // Nil for a source without GPUs.
-	reads    []*read
-	signals  []*read // They do not depend on presence.
+	presence   *read // Nil for a source without GPUs.
+	reads      []*read
+	signals    []*read // They do not depend on presence.
+	thresholds []*read // They run no query; see metric.isThreshold.
 }
 
 func allReads(readers []reader) (reads []*read) {
@@ -254,6 +318,10 @@ func (s *source) readers(cfg Config) (readers []reader) {
 		r := reader{presence: s.presenceRead(ofFields, prefix)}
 		for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
 			for _, m := range s.Fields[name] {
+				if m.isThreshold(name) {
+					r.thresholds = append(r.thresholds, s.newRead(name, m, ofFields, scan{}))
+					continue
+				}
 				suffixes := []string{""}
 				if m.isCounter(name) && !strings.HasSuffix(m.Selector[0].Value, "_total") {
 					suffixes = append(suffixes, "_total") // OTLP's translation adds it to counters.
@@ -292,7 +360,7 @@ func (s *source) fieldRead(schema *schema, name field, m metric, input rules.Sel
 	if fields[name]&isFault != 0 {
 		m.If = cmp.Or(m.If, isPositive)
 	}
-	sc := scan{inputs: []rules.Selector{input}, function: m.Function, condition: m.If}
+	sc := scan{inputs: []rules.Selector{input}, function: m.Function, bits: m.Bits, condition: m.If}
 	r := s.newRead(name, m, schema, sc)
 	switch {
 	case m.Function != "":
@@ -328,6 +396,6 @@ func (s *source) fieldSchema(cfg Config) *schema {
 	return newSchema(slices.Concat(
 		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
-		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial,
+		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial, s.reasonLabels(),
 	))
 }

@@ -1,6 +1,7 @@
 package gpu
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"time"
@@ -23,11 +24,19 @@ const (
 	maxEmptyBytes = 1 << 30
 )
 
-// maxSpinPower returns the watts below which a GPU may be spinning, given those of an empty one of its model or NaN.
+// usualSpinPower is in watts. Few models that draw less are doing any work.
+const usualSpinPower = 160
+
+// maxSpinPower returns the watts below which a GPU may be spinning, given those of an empty one of its model.
 // Spinning takes A100s and H100s up to about twice their idle power, and more for a model that sleeps when it is empty.
-func maxSpinPower(idle float64) float64 {
-	const usual, unknown = 160, 240
-	return known(min(max(usual, 2.5*idle), 4*idle), unknown)
+func maxSpinPower(idle float64) float64 { return min(max(usualSpinPower, 2.5*idle), 4*idle) }
+
+// assumedSpinPower stands in for maxSpinPower until an empty GPU of the model has been seen. An H100 spins at about a
+// fifth of its rated 700 W, and a B200 at over a quarter of its 1,000 W. Small models need a larger part.
+func (d *device) assumedSpinPower() float64 {
+	const ofUnknownModel = 700
+	rated := cmp.Or(d.ratedPower, known(d.reading(fieldPowerLimit), ofUnknownModel))
+	return max(0.35*rated, min(usualSpinPower, 0.6*rated))
 }
 
 // powerSample is in Unix milliseconds, watts and joules.

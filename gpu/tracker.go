@@ -17,6 +17,9 @@ type tracker struct {
 	lanes    laneSet // Those to record. Of the other GPUs, it knows only what their presence tells.
 	time     int64   // The last step, in Unix milliseconds, or 0.
 
+	lanesLabel string             // Caches lanes.label.
+	thresholds map[string][]*read // By the metric that they check.
+
 	devices   map[string]*device
 	order     []*device                // The same, in a stable order.
 	jobHosts  map[hostKey]int64        // The last step at which each ran a job.
@@ -31,19 +34,29 @@ type tracker struct {
 	nodeFacts               map[string][]*row // By node.
 	workloads, running      map[workloadKey][]*row
 	requested, ended        map[workloadKey][]*row
+	demands                 map[workloadKey][]*row // Requests, and the rows of fieldNeedsGPU.
+	clusterFacts            []*row
 	clusters                map[string]bool // Those that have nodes.
 	exporterPods            map[targetKey]bool
 	twins                   map[string]bool // See findTwins.
 	failures                []*row
 	skipped                 int // Series that identify no GPU.
 
-	hosts    map[nodeKey]*host
-	departed []*device // Those whose node has just left its scheduler.
+	hosts      map[nodeKey]*host
+	hostOfFact map[nodeKey]*host // By the names that the facts of schedulers have for them.
+	departed   []*device         // Those whose node has just left its scheduler.
 }
 
 func newTracker(spec *Spec, lanes laneSet) *tracker {
+	thresholds := map[string][]*read{}
+	for _, reader := range spec.readers {
+		for _, r := range reader.thresholds {
+			metric := r.Selector[0].Value
+			thresholds[metric] = append(thresholds[metric], r)
+		}
+	}
 	return &tracker{
-		cfg: spec.cfg, settings: spec.settings, lanes: lanes,
+		cfg: spec.cfg, settings: spec.settings, lanes: lanes, lanesLabel: lanes.label(), thresholds: thresholds,
 		devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
 		incidents: map[incidentKey]incident{}, factSets: map[feed]*factSet{},
 	}
@@ -121,6 +134,8 @@ func (t *tracker) observe(in *input) {
 	t.running = make(map[workloadKey][]*row, len(t.running))
 	t.requested = make(map[workloadKey][]*row, len(t.requested))
 	t.ended = make(map[workloadKey][]*row, len(t.ended))
+	t.demands = make(map[workloadKey][]*row, len(t.demands))
+	t.clusterFacts = nil
 	t.clusters = map[string]bool{}
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
 	t.failures = nil
@@ -181,6 +196,8 @@ func (t *tracker) observeDevice(r *row) {
 	case r.field == fieldHolder: // Signals need the workloads of all GPUs.
 		d.holds = insertRow(d.holds, r)
 	case !d.own:
+	case r.field == fieldHolderCores, r.field == fieldHolderMemory:
+		d.grants = insertRow(d.grants, r)
 	case r.traits&isRecent != 0 && r.Function == "":
 		d.counters = append(d.counters, r)
 	case r.field == fieldFailedCheck:
@@ -226,6 +243,7 @@ func (t *tracker) identify(d *device) {
 			index: r.first(r.Labels.Index), model: r.first(r.Labels.Model), vendor: r.Vendor, slot: r.slot(),
 			driver: r.knownLabel(r.Labels.Driver), serial: r.knownLabel(r.Labels.Serial), job: r.get("job"),
 		}
+		r.identity.ratedPower = r.ratedPower(r.identity.model)
 	}
 	id := *r.identity
 	for _, alias := range t.inCluster(t.aliases[id.node], id.cluster) {
@@ -277,7 +295,8 @@ func (t *tracker) prune() {
 			if scaledDown && d.own {
 				t.departed = append(t.departed, d)
 			}
-			d.removed = d.removed || scaledDown || t.time-d.sampleTime > t.cfg.Expiry.Milliseconds()
+			hasExpired := t.time-d.sampleTime > t.cfg.Expiry.Milliseconds() && !d.host.awaitsRepair()
+			d.removed = d.removed || scaledDown || hasExpired
 		}
 	}
 	for _, d := range t.order {
@@ -304,6 +323,10 @@ func (d *device) replaces(missing *device) bool {
 func (t *tracker) record(in *input, out *output) {
 	out.time = t.time
 	t.allocateAll()
+	for _, h := range t.hosts {
+		t.noteStatedFaults(h)
+		t.updateOutage(h)
+	}
 	t.spreadIncidents()
 	ledger := &ledger{out: out, classifier: newClassifier(out, t.bulletin), seconds: seconds(out.steps.Interval)}
 	usage := t.newUsageRecorder(out)
@@ -320,6 +343,10 @@ func (t *tracker) record(in *input, out *output) {
 	if t.lanes[0] {
 		t.recordTotals(out)
 		t.recordServices(out)
+		t.recordChecks(out)
+		for _, h := range t.hosts {
+			t.recordOutage(out, h)
+		}
 		t.noteUnreadyNodes()
 		t.recordSignals(in.signals, out)
 	}
@@ -337,6 +364,7 @@ func (t *tracker) allocateAll() {
 	}
 	for _, h := range t.hosts {
 		t.allocate(h)
+		h.ready = h.ready || (!h.down && t.runsBatchJob(h))
 		h.withdraw(t.bulletin.hints)
 	}
 	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
@@ -418,7 +446,7 @@ func (t *tracker) recordDevice(ledger *ledger, totals *usageRecorder, d *device)
 	}
 	utilization, power := math.NaN(), math.NaN()
 	if !d.frozen() && !d.lost() {
-		utilization, power = recordReadings(out, d), d.reading(fieldPower)
+		utilization, power = t.recordReadings(out, d), d.reading(fieldPower)
 	}
 	if utilization < busyThreshold {
 		utilization = max(utilization, d.mediaActivity())

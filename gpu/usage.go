@@ -66,7 +66,7 @@ type usageRecorder struct {
 
 func (t *tracker) newUsageRecorder(out *output) *usageRecorder {
 	u := &usageRecorder{
-		out: out, seconds: seconds(out.steps.Interval), lanes: t.lanes.label(),
+		out: out, seconds: seconds(out.steps.Interval), lanes: t.lanesLabel,
 		gpus: map[job]int{}, slices: map[string]int{},
 	}
 	for _, d := range t.order {
@@ -91,7 +91,7 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 		}
 		u.selectHolder(d, h)
 		sharers := d.sharers(h)
-		share := d.shareOf(h.row) / sharers
+		share := h.share
 		activity, sm := d.activity(h, utilization), d.readingOf(h, fieldSMActivity)
 		u.addReading(ReadingUtilization, share, activity)
 		u.addReading(ReadingSM, share, sm)
@@ -108,7 +108,9 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 			activity = sm
 		}
 		load := max(activity, d.mediaActivity(), known(d.reading(fieldMemoryActivity), 0))
-		u.addOversized(d, h, share, memory, load)
+		if len(d.grants) == 0 { // Otherwise it pays only for a part already.
+			u.addOversized(d, h, share, memory, load)
+		}
 	}
 }
 

@@ -31,6 +31,9 @@ func xidRank(code int) int {
 // memory error.
 func xidMayStopJobs(code int) bool { return xidClass(code) == classLink || code == 94 }
 
+// xidWarns reports whether a code may be a hardware fault, although the GPU goes on working.
+func xidWarns(code int) bool { return xidClass(code) == classWatch || xidClass(code) == classUnknown }
+
 func xidClass(code int) string {
 	switch code {
 	case 8, 11, 13, 25, 31, 32, 69, 94:

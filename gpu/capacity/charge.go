@@ -160,7 +160,7 @@ func (r *Request) visible(lines []lineItem, restriction []*labels.Matcher) (seco
 		}
 		b.Sort()
 		if ls := b.Labels(); rules.Selector(restriction).Matches(ls) {
-			seconds = append(seconds, amount{ls, l.Seconds, l.PerHour})
+			seconds = append(seconds, amount{Labels: ls, value: l.Seconds, price: l.PerHour})
 		}
 	}
 	return seconds

@@ -35,6 +35,10 @@ type data struct {
 	// The start of each GPU's fault, by hour, and the failures that time is still being lost to at AsOf.
 	onsets  timeline
 	ongoing amounts
+	// The series of gpu.LedgerOutages in the range, and at AsOf.
+	closed, stillClosed amounts
+	sides               timeline // See readChecks.
+	tokens              tokenTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
@@ -69,6 +73,7 @@ type amount struct {
 	labels.Labels
 	value float64
 	price float64 // Of a GPU-hour, if value is in GPU-seconds.
+	start int64   // The Unix time at which its interval starts, if it is from a timeline.
 }
 
 // where returns the amounts whose label has one of the values.
@@ -200,8 +205,8 @@ func (rd *reader) startInstant(dst *amounts, expr string, at time.Time) {
 func (rd *reader) startTimeline(dst timeline, expr string, steps rules.Steps) {
 	rd.group.Go(func() error {
 		return rd.run(expr, steps, func(end int64, a amount) {
-			start := (end - steps.Interval) / 1000
-			dst[start] = append(dst[start], a)
+			a.start = (end - steps.Interval) / 1000
+			dst[a.start] = append(dst[a.start], a)
 		})
 	})
 }
@@ -232,6 +237,12 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	rd.group.Go(func() error { return r.readUsage(rd, &d.teamUsage, teamUsage, []string{"team"}) })
 	d.losses = r.readLosses(rd)
 	r.readFailureTimes(rd, d)
+	r.readOutages(rd, &d.closed)
+	rd.startInstant(&d.stillClosed, r.selector(gpu.LedgerOutages), r.AsOf)
+	d.sides = r.readChecks(rd, r.span())
+	if r.Table == "" || r.Table == tokensTable {
+		rd.group.Go(func() error { return r.readTokens(rd, &d.tokens) })
+	}
 	rd.group.Go(func() error {
 		by := strings.Fields("cluster team user model state")
 		return r.readPriced(rd, &d.users, r.spans, gpu.LedgerWorkloadSeconds, by, inState(allocatedStates...))

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -21,7 +22,7 @@ func (r *Request) readLosses(rd *reader) timeline {
 	sum := func(metric, by string, matchers ...string) string {
 		return r.sumOver(metric, time.Hour, strings.Fields("cluster model "+by), matchers...)
 	}
-	const ofGPU = "rack node gpu uuid state reason"
+	const ofGPU = "rack node gpu uuid state reason source"
 	const missing = `count_over_time(` + faultMetric + `{reason="missing"}[1h])`
 	const clusterSilent = "count_over_time(varve:cluster_silent_nodes[1h])"
 	losses := timeline{}
@@ -48,95 +49,183 @@ func (r *Request) readFailureTimes(rd *reader, d *data) {
 		r.selector(gpu.LedgerTeamSeconds, `failed_uuid!=""`), faultMetric), r.AsOf)
 }
 
-// times returns the start of an outage, which is exact if a GPU had a fault or was blocked, and its status.
-func (b builder) times(o *outage) (start time.Time, status string) {
-	idOf := func(x amount) string { return cmp.Or(x.Get("failed_uuid"), x.Get("uuid")) }
-	ids := map[string]bool{}
-	for _, x := range o.losses {
-		ids[idOf(x)] = true
-	}
-	isOwn := func(x amount) bool { return ids[idOf(x)] }
-	for _, x := range b.onsets[o.start.Unix()] {
-		if t := time.Unix(int64(x.value), 0); isOwn(x) && (start.IsZero() || t.Before(start)) {
-			start = t.In(o.start.Location())
-		}
-	}
-	if o.end.After(b.AsOf.Add(-maxLag)) && slices.ContainsFunc(b.ongoing, isOwn) {
-		status = "ongoing"
-	}
-	return cmp.Or(start, o.start), status
+// timing says when a failure or an outage began and ended.
+type timing struct {
+	span
+	ongoing bool
 }
 
-// outage is one failure of a node, however many of its GPUs take part, with all that was lost to it.
-type outage struct {
+// cells returns those of the columns from, to and status.
+func (t timing) cells() []string {
+	if t.ongoing {
+		return []string{t.Start.Format(time.RFC3339), "", "ongoing"}
+	}
+	return []string{t.Start.Format(time.RFC3339), t.End.Format(time.RFC3339), ""}
+}
+
+// part returns the ID of the GPU, port or fault that a loss or an onset belongs to.
+func (x amount) part() string { return cmp.Or(x.Get("failed_uuid"), x.Get("uuid")) }
+
+// setTimings sets that of each failure. Its start is exact if a GPU had a fault or was blocked, or the node was closed.
+// Its end is exact if it is that of the outage, and otherwise rounded up to the hour.
+func (b builder) setTimings() {
+	type partHour struct {
+		part  string
+		start int64
+	}
+	onsets := map[partHour]int64{}
+	for _, x := range b.onsets.all() {
+		key := partHour{x.part(), x.start}
+		onsets[key] = min(int64(x.value), cmp.Or(onsets[key], math.MaxInt64))
+	}
+	lasts := map[string]bool{}
+	for _, x := range b.ongoing {
+		lasts[x.part()] = true
+	}
+	for _, f := range b.nodeFailures {
+		t := timing{span: f.span()}
+		isExact := f.outage != nil
+		for _, x := range f.losses {
+			onset, ok := onsets[partHour{x.part(), f.start.Unix()}]
+			if ok && f.beginsWithLoss && (!isExact || onset < t.Start.Unix()) {
+				t.Start = time.Unix(onset, 0).In(f.start.Location())
+				isExact = true
+			}
+		}
+		if f.outage != nil && t.End.Equal(f.outage.End) {
+			t.ongoing = f.outage.ongoing
+		} else if t.End.After(b.AsOf.Add(-maxLag)) {
+			t.ongoing = slices.ContainsFunc(f.losses, func(x amount) bool { return lasts[x.part()] })
+		}
+		f.timing = t
+	}
+}
+
+// failure is that of a node, however many of its GPUs take part, with all that was lost to it.
+type failure struct {
 	start, end    time.Time // Whole hours.
 	cluster, node string
 	losses        amounts
+	outage        *outage // Nil if the node stayed in service.
+	// beginsWithLoss is false if an earlier failure of the node has the first loss of the hour in which this one starts.
+	beginsWithLoss bool
+	timing         timing // Only a report sets it.
+}
+
+// span returns the times of a failure, as far as its outage and the hours of its losses tell.
+func (f *failure) span() span {
+	if f.outage == nil {
+		return span{f.start, f.end}
+	}
+	s := f.outage.span
+	for _, x := range f.losses { // A node can return to service with a GPU that is still down.
+		if hour := time.Unix(x.start, 0).In(s.End.Location()); x.Has("state") && !hour.Before(s.End) {
+			s.End = hour.Add(time.Hour)
+		}
+	}
+	return s
+}
+
+// reports returns the series that give the reasons of a failure.
+func (f *failure) reports() amounts {
+	if f.outage == nil {
+		return f.losses
+	}
+	return slices.Concat(f.outage.reports, f.losses)
+}
+
+// cause returns the reason with which a failure began.
+func (f *failure) cause(rangeStart time.Time) string {
+	if f.outage != nil {
+		return f.outage.cause()
+	}
+	return f.reasons(rangeStart)
+}
+
+// model returns that of the node's GPUs. Blocked GPUs may be of another.
+func (f *failure) model() string {
+	own := f.reports().where("state", "", gpu.Unhealthy, gpu.Unknown, gpu.Unavailable)
+	if len(own) == 0 {
+		own = f.losses
+	}
+	return slices.Min(keys(own.groups("model")))
 }
 
 // hours returns the GPU-hours that were lost in some states.
-func (o *outage) hours(states ...string) float64 {
-	return o.losses.where("state", states...).sum() / 3600
+func (f *failure) hours(states ...string) float64 {
+	return f.losses.where("state", states...).sum() / 3600
 }
 
 // reasons says why the GPUs failed.
-func (o *outage) reasons(rangeStart time.Time) string {
-	if o.start.Equal(rangeStart) || o.hours(gpu.Unhealthy) > 0 {
-		return cmp.Or(o.losses.list("reason"), "began earlier")
+func (f *failure) reasons(rangeStart time.Time) string {
+	if f.start.Equal(rangeStart) || f.hours(gpu.Unhealthy) > 0 {
+		return cmp.Or(f.reports().list("reason"), "began earlier")
 	}
-	return cmp.Or(o.losses.list("reason"), "node not reporting")
+	return cmp.Or(f.reports().list("reason"), gpu.ReasonSilent)
 }
 
-// resumesWith reports whether a later loss of one of its GPUs still belongs to the outage. A faulty GPU loses no time
+// resumesWith reports whether a later loss of one of its GPUs still belongs to the failure. A faulty GPU loses no time
 // while a job works on it, and a new fault would have been counted as a failure.
-func (o *outage) resumesWith(x amount) bool {
-	return x.Get("state") == gpu.Unhealthy && o.losses.list("reason") != ""
+func (f *failure) resumesWith(x amount) bool {
+	return x.Get("state") == gpu.Unhealthy && f.losses.list("reason") != ""
 }
 
-// lostStates are those of the seconds in an outage, in the order in which outagesOf assigns them.
+// lostStates are those of the seconds in a failure, in the order in which groupLosses assigns them.
 var lostStates = []string{gpu.Unhealthy, gpu.Unknown, gpu.Blocked, gpu.Unavailable}
 
-// outagesOf groups the result of readLosses, which begins at from, in the order of time. An outage lasts while each
-// hour adds to it, or resumes it. GPUs of a node that fail in the same hour or the next have failed together.
-func outagesOf(losses timeline, from time.Time) (outages []*outage) {
-	byGPU, byNode := map[string]*outage{}, map[[2]string]*outage{}
+// failuresOf returns the failures in the order of time, given the result of readLosses, which begins at from.
+func failuresOf(losses timeline, outages []*outage, from time.Time) []*failure {
+	failures := joinOutages(groupLosses(losses, from), outages)
+	return slices.DeleteFunc(failures, func(f *failure) bool { return !f.counts() })
+}
+
+// counts reports whether a failure is more than a short silence.
+func (f *failure) counts() bool {
+	if f.outage != nil && f.outage.cause() != gpu.ReasonSilent {
+		return true
+	}
+	// Blocked time names no GPU while that may only have missed scrapes.
+	isCertain := func(x amount) bool { return !x.Has("state") || x.Get("state") == gpu.Unhealthy || x.Has("failed_uuid") }
+	silent := f.losses.where("state", gpu.Unknown)
+	perGPU := silent.sum() / float64(max(1, len(silent.groups("uuid"))))
+	return perGPU >= minSilence.Seconds() || slices.ContainsFunc(f.losses, isCertain)
+}
+
+// groupLosses makes failures of whole hours. A failure lasts while each hour adds to it, or resumes it. GPUs of a node
+// that fail in the same hour or the next have failed together.
+func groupLosses(losses timeline, from time.Time) (failures []*failure) {
+	byGPU, byNode := map[string]*failure{}, map[[2]string]*failure{}
 	for _, start := range slices.Sorted(maps.Keys(losses)) {
 		hour := time.Unix(start, 0).In(from.Location())
-		// Failures have no state and so come first. The time of faulty GPUs follows, because it can resume an outage.
+		// Failures have no state and so come first. The time of faulty GPUs follows, because it can resume a failure.
 		slices.SortFunc(losses[start], func(a, b amount) int {
 			return slices.Index(lostStates, a.Get("state")) - slices.Index(lostStates, b.Get("state"))
 		})
 		for _, x := range losses[start] {
 			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), x.Get("failed_node"))
 			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
-			o, failed := byGPU[id], !x.Has("state")
-			if o != nil && o.end.Before(hour) && o.resumesWith(x) {
-				o.end = hour
+			f, failed := byGPU[id], !x.Has("state")
+			if f != nil && f.end.Before(hour) && f.resumesWith(x) {
+				f.end = hour
 			}
-			if o == nil || o.end.Before(hour) || failed {
-				o = byNode[node]
+			if f == nil || f.end.Before(hour) || failed {
+				f = byNode[node]
 			}
-			if o == nil || o.end.Before(hour) || (failed && hour.Sub(o.start) > time.Hour) {
-				o = &outage{start: hour, cluster: node[0], node: node[1]}
-				byNode[node] = o
-				outages = append(outages, o)
+			if f == nil || f.end.Before(hour) || (failed && hour.Sub(f.start) > time.Hour) {
+				f = &failure{start: hour, cluster: node[0], node: node[1], beginsWithLoss: true}
+				byNode[node] = f
+				failures = append(failures, f)
 			}
-			byGPU[id] = o
-			o.end = hour.Add(time.Hour)
-			o.losses = append(o.losses, x)
+			byGPU[id] = f
+			f.end = hour.Add(time.Hour)
+			f.losses = append(f.losses, x)
 		}
 	}
-	// Blocked time names no GPU while that may only have missed scrapes.
-	isCertain := func(x amount) bool { return !x.Has("state") || x.Get("state") == gpu.Unhealthy || x.Has("failed_uuid") }
-	return slices.DeleteFunc(outages, func(o *outage) bool {
-		silent := o.losses.where("state", gpu.Unknown)
-		perGPU := silent.sum() / float64(max(1, len(silent.groups("uuid"))))
-		return perGPU < minSilence.Seconds() && !slices.ContainsFunc(o.losses, isCertain)
-	})
+	return failures
 }
 
 // lossMeasures returns the measures of all that was lost, given its groups. They have no query, because only
-// outagesOf tells which time belongs to a failure.
+// failuresOf tells which time belongs to a failure.
 func (b builder) lossMeasures(groups map[string]amounts, hoursTitle, costTitle string) []measure {
 	hours := b.hours("lost", hoursTitle, "", nil, groups, lostStates...)
 	cost := b.cost("failureCost", costTitle, "", nil, groups, lostStates...)
@@ -146,38 +235,39 @@ func (b builder) lossMeasures(groups map[string]amounts, hoursTitle, costTitle s
 
 func (b builder) failureTotals() []measure {
 	var all amounts
-	for _, o := range b.outages {
-		all = append(all, o.losses...)
+	for _, f := range b.nodeFailures {
+		all = append(all, f.losses...)
 	}
 	return b.lossMeasures(all.groups(), "Lost to failures", "Cost of failures")
 }
 
 func (b builder) failureCosts() *Table {
 	groups := map[string]amounts{}
-	for _, o := range b.outages {
-		reasons := o.reasons(b.Start)
+	downtime := map[string]float64{}
+	for _, f := range b.nodeFailures {
+		reasons := f.reasons(b.Start)
 		if b.partial() { // The failures themselves belong to no team, so they may be hidden.
-			reasons = o.losses.list("reason")
+			reasons = f.losses.list("reason")
 		}
-		start, status := b.times(o)
-		end := ""
-		if status == "" {
-			end = o.end.Format(time.RFC3339)
-		}
-		groups[strings.Join([]string{
-			start.Format(time.RFC3339), end, status, o.cluster, o.node,
-			o.losses.where("state", "", gpu.Unhealthy).list("gpu"), reasons, o.losses.list("team"), o.losses.list("workload"),
-		}, keySeparator)] = o.losses
+		row := append(f.timing.cells(), f.cluster, f.node, f.losses.where("state", "", gpu.Unhealthy).list("gpu"),
+			reasons, f.reports().list("source"), f.losses.list("team"), f.losses.list("workload"))
+		key := strings.Join(row, keySeparator)
+		groups[key] = f.losses
+		downtime[key] = f.downtime(b.span())
 	}
 	measures := b.lossMeasures(groups, "Lost", "Cost")
+	if !b.partial() {
+		measures = append(measures, measure{downtimeColumn(), func(key string) float64 { return downtime[key] }})
+	}
 	for i, id := range []string{gpu.Unhealthy, "missing", gpu.Blocked, gpu.Unavailable} {
 		m := b.hours(id, titleOf(id), "", nil, groups, lostStates[i])
 		m.Query = ""
 		measures = append(measures, m)
 	}
-	by := strings.Fields("from to status cluster node gpu reasons team workload")
+	by := strings.Fields("from to status cluster node gpu reasons sources team workload")
 	t := table("failures", "Cost of each failure", by, keys(groups), measures, measures[0])
 	t.Note = "GPUs of a node that fail together count once. Blocked GPUs are those of the workload that waited for " +
-		"them, and unavailable ones were drained for the repair. Ends are rounded up to the hour."
+		"them, and unavailable ones were drained for the repair. If the node stayed in service, the end is rounded up " +
+		"to the hour."
 	return t
 }

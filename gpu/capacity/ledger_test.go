@@ -256,7 +256,8 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			}
 		}
 		for _, table := range report.Tables {
-			require.True(t, len(table.Rows) > 0 || table.ID == "corrections" || table.ID == oversizedTable, table.ID)
+			mayBeEmpty := []string{"corrections", oversizedTable, tokensTable, gpu.OutageUnexplained, gpu.OutageMaintenance}
+			require.True(t, len(table.Rows) > 0 || slices.Contains(mayBeEmpty, table.ID), table.ID)
 			for i, row := range report.records(table.ID) {
 				for _, c := range table.Columns {
 					if c.Query != "" && row[c.ID] != nil && i < 2 {
@@ -331,6 +332,7 @@ func TestBillOfSimulatedMonth(t *testing.T) {
 	restarts := count(`count_over_time(up{job="nvidia-dcgm-exporter"}[30d])`) - 10
 	t.Logf("%.0f GPU-hours drained, %.0f unobserved; %v boards moved, %v restarts, %d failures",
 		drained, unobserved, moved, restarts, len(report.records("failures")))
+	t.Log(report.lines("reconciliation", "check status difference scheduler"))
 	assert.Positive(t, moved)
 	assert.Positive(t, restarts)
 	assert.Greater(t, unobserved, 0.005*report.figure("total"), "the outages must matter")

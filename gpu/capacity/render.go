@@ -25,6 +25,8 @@ func (r *Report) format(c Column, value any) string {
 		return formatMoney(v)
 	case v < 0:
 		return "-" + r.format(c, -v)
+	case c.ID == availabilityID:
+		return fmt.Sprintf("%.3f%%", 100*v)
 	case c.Unit == unitRatio:
 		return fmt.Sprintf("%.1f%%", 100*v)
 	case v == math.Trunc(v) || (v >= 100 && c.Unit != unitRate):

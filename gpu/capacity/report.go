@@ -53,6 +53,7 @@ type Column struct {
 // Units.
 const (
 	unitHours    = "GPU-hours"
+	unitDuration = "hours"
 	unitRatio    = "ratio"
 	unitEnergy   = "kWh"
 	unitMemory   = "GiB"
@@ -123,20 +124,26 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	if err != nil {
 		return nil, err
 	}
-	b := builder{&r, d, outagesOf(d.losses, r.Start)}
+	outages := r.outagesOf(d.closed, d.stillClosed)
+	b := builder{Request: &r, data: d, outages: outages, nodeFailures: failuresOf(d.losses, outages, r.Start)}
+	b.setTimings()
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
 		Team: r.Team, Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
 	efficiency := b.efficiency(b.teamUsage, teamUsage)
-	for _, m := range slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), efficiency) {
+	_, reliability := b.reliabilityMeasures()
+	for _, m := range slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), reliability, efficiency) {
 		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
 	}
 	report.Tables = []*Table{
-		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.failureCosts(), b.offenders(),
+		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.tokenCosts(),
+		b.failureCosts(), b.unexplained(), b.maintenance(), b.offenders(),
+		b.reliabilityTable("causes", "Failures by cause", "cause", "model"),
+		b.reliabilityTable("availability", "Availability by model", "model"),
 		b.failureRates("models", "Failures by model", "model"),
-		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.periods(),
+		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.reconciliation(), b.periods(),
 	}
 	report.Findings = report.findings()
 	if r.Table != "" {
@@ -167,7 +174,8 @@ func hidesSums(r tenant.Restriction) bool {
 type builder struct {
 	*Request
 	*data
-	outages []*outage
+	outages      []*outage
+	nodeFailures []*failure
 }
 
 // only returns the table that the request names.
@@ -536,7 +544,7 @@ func (b builder) notes() []string {
 		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent. They count as "+
 			"busy, or as idle if the workload was idle before.", hours))
 	}
-	notes = append(notes, slices.Concat(b.priceNotes(), b.statementNotes())...)
+	notes = append(notes, slices.Concat(describeDifferences(b.checks()), b.priceNotes(), b.statementNotes())...)
 	return append(notes, b.warnings...)
 }
 

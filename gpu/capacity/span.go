@@ -65,3 +65,11 @@ func stepsOf(spans []span) (runs []rules.Steps) {
 	}
 	return runs
 }
+
+// overlap returns the time that two spans have in common. If they are apart, it is minus their distance.
+func (s span) overlap(o span) time.Duration {
+	return min(s.length(), o.length(), s.End.Sub(o.Start), o.End.Sub(s.Start))
+}
+
+// hourAt returns the hour that starts at a Unix time.
+func hourAt(start int64) span { return span{time.Unix(start, 0), time.Unix(start+3600, 0)} }

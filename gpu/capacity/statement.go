@@ -36,6 +36,8 @@ type statement struct {
 	Days     []billedDay `json:"days,omitempty"`
 	// Corrections has the differences to what has been billed for days of earlier months.
 	Corrections []billedDay `json:"corrections,omitempty"`
+	// Checks compare the month with the schedulers. They are no notes, because teams may read those.
+	Checks []check `json:"checks,omitempty"`
 	// Notes say what the statement is known to lack.
 	Notes []string `json:"notes,omitempty"`
 }
@@ -210,7 +212,7 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	gap := r.firstGap(s.Start, s.End)
 	if !gap.IsZero() && !force {
 		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on, "+
-			"which waits while a deletion can be undone; with --force, the rest becomes a correction",
+			"which usually takes minutes, but waits while a deletion can be undone; with --force, the rest becomes a correction",
 			s.Month, gap.Format(timeFormat))
 	}
 	days, warnings, err := r.readDays(ctx, query, s.split(s.starts("day")))
@@ -221,6 +223,15 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	s.Notes = append(describeLoss("time may be missing on", unbalanced), warnings...)
 	if len(s.Notes) > 0 && !force {
 		return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Notes[0])
+	}
+	if s.Checks, err = r.checkMonth(ctx, query, s.span, days); err != nil {
+		return nil, err
+	}
+	if differences := describeDifferences(s.Checks); len(differences) > 0 {
+		if !force {
+			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, differences[0])
+		}
+		s.Notes = append(s.Notes, "The ledger differed from the scheduler by over 1%, so some time may be billed wrongly.")
 	}
 	if !gap.IsZero() {
 		s.Notes = append(s.Notes, "Hours from "+gap.Format(timeFormat)+" on were provisional.")
@@ -266,7 +277,7 @@ func (r *Request) describeOmissions(days []billedDay) (notes []string) {
 	return notes
 }
 
-// review returns what an operator should check in a new statement: its total, and the prices that it has not used.
+// review returns what an operator should check in a new statement: its checks, its unused prices and its total.
 func (r Request) review(s *statement) []string {
 	if s.Reopened {
 		return nil
@@ -279,7 +290,8 @@ func (r Request) review(s *statement) []string {
 	charged := slices.DeleteFunc(seconds.where("state", chargedStates...), func(x amount) bool { return !x.Has("team") })
 	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
 		formatMoney(charged.cost()), s.Currency, charged.sum()/3600)
-	return append(builder{Request: &r, data: &data{teams: seconds}}.priceNotes(), total)
+	priceNotes := builder{Request: &r, data: &data{teams: seconds}}.priceNotes()
+	return slices.Concat(describeDifferences(s.Checks), s.describeUnchecked(), priceNotes, []string{total})
 }
 
 // reopen returns the statement that withdraws the request's month. Without force, the ledger must still have all that

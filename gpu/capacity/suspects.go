@@ -42,7 +42,8 @@ type Suspect struct {
 	Alerts []string `json:"alerts"`
 }
 
-// Episode is a failure of one or more GPUs of a node. Its times are whole hours.
+// Episode is a failure of one or more GPUs of a node. Its times are those at which the node was out of service, or
+// else whole hours.
 type Episode struct {
 	Start   time.Time `json:"start"`
 	End     time.Time `json:"end"`
@@ -57,9 +58,11 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	firing := func(names string) string {
 		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
 	}
-	var recorded, flaps, faults, alerts amounts
+	var recorded, flaps, faults, alerts, closed amounts
 	rd, slow := newReader(ctx, query), timeline{}
 	losses := r.readLosses(rd)
+	r.readOutages(rd, &closed)
+	rd.startInstant(&faults, r.selector(gpu.NodeFaults), r.AsOf)
 	rd.startInstant(&recorded, r.total(gpu.LedgerRecordedSeconds, nil), r.End)
 	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
 	rd.startTimeline(slow, "group by (cluster, node) (count_over_time("+firing("GPUNodeSlow|GPUStraggler")+"[1h]))",
@@ -89,10 +92,11 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 		return nodes[key]
 	}
 	of := func(x amount) *Suspect { return at(x.Get("cluster"), x.Get("node")) }
-	for _, o := range outagesOf(losses, r.Start) {
-		n := at(o.cluster, o.node)
-		n.Episodes = append(n.Episodes, Episode{o.start, o.end, o.reasons(r.Start)})
-		n.BlockedGPUHours += o.hours(gpu.Blocked)
+	for _, f := range failuresOf(losses, r.outagesOf(closed, nil), r.Start) {
+		n := at(f.cluster, f.node)
+		times := f.span()
+		n.Episodes = append(n.Episodes, Episode{times.Start, times.End, f.reasons(r.Start)})
+		n.BlockedGPUHours += f.hours(gpu.Blocked)
 	}
 	for _, x := range flaps {
 		of(x).LinkFlaps += x.value
@@ -118,9 +122,19 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	return s, nil
 }
 
+// lastFailure returns the start of the latest episode, or zero.
+func (s *Suspect) lastFailure() time.Time {
+	if len(s.Episodes) == 0 {
+		return time.Time{}
+	}
+	return s.Episodes[len(s.Episodes)-1].Start
+}
+
+// compareSuspects puts recent failures first among equals, because failures come in bursts.
 func compareSuspects(a, b *Suspect) int {
 	return cmp.Or(
-		cmp.Compare(len(b.Episodes), len(a.Episodes)), cmp.Compare(b.BlockedGPUHours, a.BlockedGPUHours),
+		cmp.Compare(len(b.Episodes), len(a.Episodes)), b.lastFailure().Compare(a.lastFailure()),
+		cmp.Compare(b.BlockedGPUHours, a.BlockedGPUHours),
 		cmp.Compare(b.LinkFlaps, a.LinkFlaps), cmp.Compare(b.SlowHours, a.SlowHours),
 		cmp.Compare(len(b.Faults)+len(b.Alerts), len(a.Faults)+len(a.Alerts)),
 		cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Node, b.Node),

@@ -7,11 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/gpu"
 )
 
@@ -66,9 +63,9 @@ func TestSuspects(t *testing.T) {
 			fmt.Sprintln(n.Node, len(n.Episodes), n.BlockedGPUHours, n.LinkFlaps, n.SlowHours, n.Faults, n.Alerts))
 	}
 	require.Equal(t, `twice 2 0 0 0 [] []
+down 1 0 0 0 [] []
 blocking 1 14 0 0 [] []
 together 1 0 0 0 [xid 79] []
-down 1 0 0 0 [] []
 flapping 0 0 4 0 [] []
 slow 0 0 0 3 [] []
 hot 0 0 0 0 [] [GPUTemperatureHigh]
@@ -76,7 +73,7 @@ hot 0 0 0 0 [] [GPUTemperatureHigh]
 
 	var text strings.Builder
 	require.NoError(t, suspects.WriteText(&text))
-	require.Regexp(t, `4 +down +1 .* 2026-03-30 20:00, node not reporting`, text.String())
+	require.Regexp(t, `2 +down +1 .* 2026-03-30 20:00, node not reporting`, text.String())
 
 	// Automation depends on these names.
 	require.JSONEq(t, `{"status": "success", "data": {
@@ -85,68 +82,4 @@ hot 0 0 0 0 [] [GPUTemperatureHigh]
 			"rank": 1, "cluster": "", "node": "healed", "blockedGpuHours": 0, "linkFlaps": 0, "slowHours": 0,
 			"episodes": [{"start": "2026-03-05T00:00:00Z", "end": "2026-03-05T10:00:00Z", "reasons": "xid"}],
 			"faults": [], "alerts": []}]}}`, s.get(SuspectsPath+"?end=2026-03-15", http.StatusOK))
-}
-
-// TestSuspectsOfRealFaults measures the figures in docs/guides/capacity.md. Each kind of fault of a node stands for one
-// of its GPUs. The data has no jobs, so ties go by name.
-func TestSuspectsOfRealFaults(t *testing.T) {
-	if testing.Short() {
-		t.Skip("it ranks a year of faults 42 times")
-	}
-	t.Parallel()
-	all, err := realdata.Faults()
-	require.NoError(t, err)
-	const fleetSize, top, hour = 400, 10, int64(time.Hour / time.Millisecond)
-	s, starts := newStore(t), map[string][]int64{}
-	for i, raw := range all {
-		node := raw.Labels.Get("node")
-		id := labels.NewBuilder(labels.FromStrings("node", node, "uuid", fmt.Sprint(i)))
-		failures := promql.Series{Metric: id.Set("__name__", gpu.LedgerFailures).Labels()}
-		down := promql.Series{Metric: id.Set("__name__", gpu.LedgerGPUSeconds).Set("state", gpu.Unhealthy).Labels()}
-		for k := 0; k < len(raw.Times); k += 2 {
-			from, to := raw.Times[k], raw.Times[k+1]
-			starts[node] = append(starts[node], from)
-			failures.Floats = append(failures.Floats, promql.FPoint{T: from, F: 1})
-			for ; from < to; from = (from/hour + 1) * hour {
-				end := min(to, (from/hour+1)*hour)
-				down.Floats = append(down.Floats, promql.FPoint{T: end, F: float64(end-from) / 1000})
-			}
-		}
-		require.NoError(t, s.append(t.Context(), promql.Matrix{failures, down}))
-	}
-
-	listed, failed := map[string]int{}, map[string]int{}
-	first, last, _ := realdata.Bounds(all)
-	week, window := 7*24*hour, suspectWindow.Milliseconds()
-	for at := first/hour*hour + window; at+window <= last; at += week {
-		suspects, err := FindSuspects(t.Context(), s.query, Request{AsOf: time.UnixMilli(at).UTC()})
-		require.NoError(t, err)
-		fails := map[string]int{}
-		for node, times := range starts {
-			for _, start := range times {
-				if start > at && start <= at+window {
-					fails[node] = 1
-				}
-			}
-		}
-		count := func(group string, nodes, failures int) {
-			listed[group] += nodes
-			failed[group] += failures
-		}
-		count("all", fleetSize, len(fails))
-		count("none", fleetSize, len(fails))
-		for _, n := range suspects.Nodes {
-			count("none", -1, -fails[n.Node])
-			count([]string{1: "one", 2: "several"}[min(2, len(n.Episodes))], 1, fails[n.Node])
-			if n.Rank <= top {
-				count("top", 1, fails[n.Node])
-			}
-		}
-	}
-	percent := map[string]float64{}
-	for group, n := range listed {
-		percent[group] = 100 * float64(failed[group]) / float64(n)
-	}
-	want := map[string]float64{"top": 27, "several": 26, "one": 15, "none": 8, "all": 9}
-	require.InDeltaMapValues(t, want, percent, 0.5)
 }

@@ -37,10 +37,34 @@ groups:
         annotations:
           summary: The GPUs of rack {{ $labels.rack }} are overheating together.
           action: Check the rack's coolant flow or air supply. If cooling cannot be restored at once, drain the rack.
+      # Several hot GPUs of a node have one cause, so these two take the place of their own alerts.
+      - alert: GPUNodeTemperatureHigh
+        expr: |
+          varve:node_hot_gpus and max_over_time(varve:node_hot_gpus[10m]) > 1
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 5m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Several GPUs of {{ $labels.node }} are near a temperature limit.
+          action: Check the node's fans or cold plates, and its inlet temperature.
+      - alert: GPUNodeTemperatureCritical
+        expr: |
+          count by (cluster, rack, node) (
+            varve:gpu_temperature_headroom_celsius <= 0 or varve:gpu_memory_temperature_headroom_celsius <= 0)
+          and max_over_time(varve:node_hot_gpus[10m]) > 1
+          unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+        for: 3m
+        keep_firing_for: 1d
+        labels: {severity: critical}
+        annotations:
+          summary: Several GPUs of {{ $labels.node }} are hot, and {{ $value }} of them reached a temperature limit.
+          action: Drain the node or lower the power limit of its GPUs, and repair its cooling.
       - alert: GPUTemperatureHigh
         expr: |
           varve:gpu_temperature_headroom_celsius <= 3
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+          unless on (cluster, node) max_over_time(varve:node_hot_gpus[10m]) > 1
         for: 5m
         keep_firing_for: 10m
         labels: {severity: warning}
@@ -52,6 +76,7 @@ groups:
         expr: |
           varve:gpu_temperature_headroom_celsius <= 0
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+          unless on (cluster, node) max_over_time(varve:node_hot_gpus[10m]) > 1
         for: 3m
         keep_firing_for: 1d
         labels: {severity: critical}
@@ -62,6 +87,7 @@ groups:
         expr: |
           varve:gpu_memory_temperature_headroom_celsius <= 5
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+          unless on (cluster, node) max_over_time(varve:node_hot_gpus[10m]) > 1
         for: 5m
         keep_firing_for: 10m
         labels: {severity: warning}
@@ -72,6 +98,7 @@ groups:
         expr: |
           varve:gpu_memory_temperature_headroom_celsius <= 0
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+          unless on (cluster, node) max_over_time(varve:node_hot_gpus[10m]) > 1
         for: 3m
         keep_firing_for: 1d
         labels: {severity: critical}
@@ -91,12 +118,34 @@ groups:
             )
           )
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+          unless on (cluster, node) max_over_time(varve:node_hot_gpus[10m]) > 1
         for: 5m
         keep_firing_for: 10m
         labels: {severity: warning}
         annotations:
           summary: GPU {{ $labels.gpu }} of {{ $labels.node }} is slowed down by its temperature.
           action: Move synchronous jobs off the node, and check its cooling.
+
+      # Power. A GPU that only runs into its own power limit is healthy.
+      - alert: GPUPowerBrake
+        expr: count by (cluster, rack, node) (varve:gpu_power_brake)
+        for: 2m
+        keep_firing_for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: The power brake of {{ $labels.node }} slows down {{ $value }} of its GPUs.
+          action: Check the node's power supplies, their feeds and the BMC's event log. Drain the node until then.
+      # The GPU also sets this flag for heat and for the power brake.
+      - alert: GPUHardwareSlowdown
+        expr: |
+          count by (cluster, rack, node) (
+            varve:gpu_hardware_slowdown unless varve:gpu_power_brake unless varve:gpu_thermal_throttling_ratio)
+        for: 5m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The hardware of {{ $labels.node }} has cut the clock of {{ $value }} of its GPUs.
+          action: Move synchronous jobs off the node, and check its power supplies and cooling.
 
       # XID errors.
       - alert: GPULost
@@ -319,6 +368,56 @@ groups:
           summary: The model cannot read all of the source {{ $labels.source }}.
           action: Correct the source file. Until then, its GPUs lack readings or seem missing.
 
+      # The ledger's checks. Missing GPUs have alerts of their own.
+      - alert: GPULedgerMismatch
+        expr: |
+          sum by (cluster, check) (
+            varve:node_unaccounted_gpus
+            and count_over_time(varve:node_unaccounted_gpus[15m]) * scalar(varve:ledger_recorded_seconds) >= 15 * 60
+            unless on (cluster, node) varve:gpu_fault_timestamp_seconds{reason="missing"}
+          ) or (
+            abs(
+              varve:ledger_check_seconds{side="scheduler"} - ignoring (side) varve:ledger_check_seconds{side="ledger"}
+            ) > ignoring (side) 0.01 * varve:ledger_check_seconds{side="scheduler"}
+            unless on (cluster, check) (
+              varve:ledger_check_seconds{check="capacity"}
+              and on (cluster) varve:gpu_fault_timestamp_seconds{reason="missing"})
+          ) / scalar(varve:ledger_recorded_seconds)
+        for: 30m
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The ledger{{ with $labels.cluster }} of {{ . }}{{ end }} differs from the scheduler's {{ $labels.check }} by
+            {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}.
+          action: Run varve gpu doctor, which names the nodes and workloads. Until they agree, bills may be wrong.
+      # Nodes that are out of service run stress tests.
+      - alert: GPUBusyWithoutOwner
+        expr: |
+          sum by (cluster) (
+            sum by (cluster, node) (varve:ledger_gpu_seconds{state="busy", workload="", ownership=""})
+            unless on (cluster, node) varve:ledger_outage_end_timestamp_seconds
+            unless on (cluster, node) varve:node_unaccounted_gpus
+          ) / scalar(varve:ledger_recorded_seconds)
+          > 0.01 * sum by (cluster) (varve:ledger_team_seconds{state="busy"}) / scalar(varve:ledger_recorded_seconds)
+        for: 1h
+        keep_firing_for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            No team pays for {{ $value | humanize }} busy GPU{{ if ne $value 1.0 }}s{{ end }}
+            {{- with $labels.cluster }} of {{ . }}{{ end }}.
+          action: Run varve gpu doctor, which names the nodes. Check that their exporter still names pods or jobs.
+      - alert: GPUNodeIncomplete
+        expr: max by (cluster, rack, node) (varve:node_absent_gpus)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.node }} has {{ $value }} GPU{{ if ne $value 1.0 }}s{{ end }} fewer than the other nodes of its
+            model.
+          action: Check whether a GPU failed before its first sample. If the node is built that way, silence this alert.
+
       # Workloads. These keep the labels that name a team, because credentials are restricted by them.
       # GPUs of one job can have different roles, so their power and utilization say nothing about their speed.
       - record: varve:gpu_slow_clock_ratio
@@ -327,12 +426,18 @@ groups:
             quantile without (gpu, uuid) (0.5, varve:gpu_busy_clock_hertz) < 0.8
           and on (uuid) varve:gpu_utilization_ratio > 0.5
           unless on (cluster, namespace, workload) varve:workload_replicas > 1
-      # Unlike "for", the count is not reset when the job pauses for a checkpoint.
+      # Unlike "for", the count is not reset when the job pauses for a checkpoint. A GPU that draws all the power
+      # that its model may have has a low clock because it works hard, as when it trains beside GPUs that infer.
       - alert: GPUStraggler
         expr: |
           varve:gpu_slow_clock_ratio
           and count_over_time(varve:gpu_slow_clock_ratio[30m]) * scalar(varve:ledger_recorded_seconds) > 15 * 60
+          unless (
+            0 * varve:gpu_slow_clock_ratio
+              + on (uuid) group_left () max by (uuid) (max_over_time(varve:gpu_power_watts[5m]))
+              >= on (model) group_left () 0.97 * max by (model) (varve:gpu_model_power_limit_watts))
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+          unless on (cluster, node) max_over_time(varve:node_hot_gpus[10m]) > 1
         keep_firing_for: 10m
         labels: {severity: warning}
         annotations:
@@ -355,9 +460,14 @@ groups:
         expr: |
           varve:node_slow_clock_ratio
           and count_over_time(varve:node_slow_clock_ratio[30m]) * scalar(varve:ledger_recorded_seconds) > 15 * 60
+          unless (
+            0 * varve:node_slow_clock_ratio
+              + on (cluster, node) group_left () max by (cluster, node) (max_over_time(varve:gpu_power_watts[5m]))
+              >= on (model) group_left () 0.97 * max by (model) (varve:gpu_model_power_limit_watts))
           unless on (cluster, node, namespace, workload)
             count_over_time(varve:gpu_slow_clock_ratio[30m]) * scalar(varve:ledger_recorded_seconds) > 15 * 60
           unless on (cluster, rack) max_over_time(varve:rack_cooling_fault[10m])
+          unless on (cluster, node) max_over_time(varve:node_hot_gpus[10m]) > 1
         keep_firing_for: 10m
         labels: {severity: warning}
         annotations:

@@ -20,6 +20,24 @@ groups:
           sum by (cluster, model) (
             varve:ledger_gpu_seconds{state="free"} == scalar(varve:ledger_recorded_seconds)
             and on (cluster, node) varve:ledger_gpu_seconds{state=~"busy|idle|stalled|blocked"})
+      # Tokens, and the time and energy of just those steps in which they were counted. A trainer that hangs keeps
+      # reporting the throughput of its last step, which must not count.
+      - record: varve:ledger_tokens
+        expr: |
+          varve:workload_tokens_per_second * scalar(varve:ledger_recorded_seconds)
+          unless on (cluster, namespace, workload) (
+            varve:ledger_workload_seconds{state=~"stalled|blocked"}
+            unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state="busy"})
+      - record: varve:ledger_token_seconds
+        expr: |
+          sum without (state, ownership) (
+            varve:ledger_workload_seconds{state=~"busy|idle|stalled"}
+            and on (cluster, namespace, workload) varve:workload_tokens_per_second)
+      - record: varve:ledger_token_joules
+        expr: |
+          sum without (rack, node, gpu, uuid, state, ownership) (
+            varve:ledger_gpu_joules{state=~"busy|idle|stalled"}
+            and on (cluster, namespace, workload) varve:workload_tokens_per_second)
       # For GPUWorkloadStalled. It must follow the sums that it reads.
       - record: varve:workload_ignores_stalls
         expr: |

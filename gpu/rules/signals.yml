@@ -97,3 +97,14 @@ groups:
         annotations:
           summary: The loss of {{ $labels.workload }} is NaN or infinite.
           action: Tell the owner. Unless the loss recovers, restart the job from an earlier checkpoint.
+
+  - name: varve.gpu.serving
+    rules:
+      - alert: WorkloadServingStopped
+        expr: varve:workload_stuck_requests
+        for: 5m
+        keep_firing_for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ or $labels.pod $labels.workload }} has {{ $value }} requests, but processes no tokens.'
+          action: Restart the replica, and read the engine's log. Its health check may still pass.

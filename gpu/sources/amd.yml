@@ -31,6 +31,10 @@ partitions:
   - {model: .*MI3(00|25|5.)X.*, profile: "(?i)cpx", share: 1/8}
 partitions_are_complete: true
 partitions_have_indexes: true
+rated_power: # The first match counts.
+  - {model: '.*\bMI355X\b.*', watts: 1400}
+  - {model: '.*\bMI3(25|50)X\b.*', watts: 1000}
+  - {model: '.*\bMI300X\b.*', watts: 750}
 enable: {where: Add to GPUConfig.Fields in the config.json of device-metrics-exporter, line: '"$METRIC",'}
 fields:
   utilization_ratio: [{metric: gpu_gfx_activity, factor: 0.01}]

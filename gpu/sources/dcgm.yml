@@ -26,6 +26,22 @@ partitions:
   - {model: '.*\b([AH][18]00|H20|G?H200|G?B[23]00)X?\b.*', profile: '(?:\dc\.)?(\d)g\..*', share: $1/7}
 # The exporter often fails to map MIG instances to pods. One that holds more memory than this is in use.
 idle_partition_bytes: 268435456
+rated_power: # The first match counts.
+  - {model: '.*\bGB300\b.*', watts: 1400}
+  - {model: '.*\bGB200\b.*', watts: 1200}
+  - {model: '.*\bB300\b.*', watts: 1100}
+  - {model: '.*\bB200\b.*', watts: 1000}
+  - {model: '.*\bH200.NVL\b.*', watts: 600}
+  - {model: '.*\bH100.NVL\b.*', watts: 400}
+  - {model: '.*\bH[18]00.PCIe\b.*', watts: 350}
+  - {model: '.*\b(H[128]00|GH200)\b.*', watts: 700}
+  - {model: '.*\bA100.PCIE.40GB\b.*', watts: 250}
+  - {model: '.*\bA[18]00.*PCIe\b.*', watts: 300}
+  - {model: '.*\bA[18]00\b.*', watts: 400}
+  - {model: '.*\bL40S\b.*', watts: 350}
+  - {model: '.*\b(L40|A40)\b.*', watts: 300}
+  - {model: '.*\bL4\b.*', watts: 72}
+  - {model: '.*\bT4\b.*', watts: 70}
 enable: {where: Add to the counters file of dcgm-exporter (--collectors), line: "$metric, $type, for Varve"}
 fields:
   utilization_ratio: [{metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}]
@@ -44,7 +60,16 @@ fields:
   temperature_limit_celsius: [{metric: DCGM_FI_DEV_GPU_MAX_OP_TEMP, if: "> 0"}]
   memory_temperature_celsius: [{metric: DCGM_FI_DEV_MEMORY_TEMP, if: "> 0", limit: 95}] # 0 without HBM.
   memory_temperature_limit_celsius: [{metric: DCGM_FI_DEV_MEM_MAX_OP_TEMP, if: "> 0"}]
-  thermal_throttling_ratio: [{metric: DCGM_FI_DEV_THERMAL_VIOLATION, function: rate, factor: 1e-9}]
+  thermal_throttling_ratio:
+    - {metric: DCGM_FI_DEV_THERMAL_VIOLATION, function: rate, factor: 1e-9}
+    - {metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x60}
+  power_brake: [{metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x80}]
+  hardware_slowdown: [{metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x08}]
+  power_limit_watts: [{metric: DCGM_FI_DEV_POWER_MGMT_LIMIT, if: "> 0"}]
+  nvlink_transmit_bytes_per_second: [{metric: DCGM_FI_PROF_NVLINK_TX_BYTES}]
+  nvlink_receive_bytes_per_second: [{metric: DCGM_FI_PROF_NVLINK_RX_BYTES}]
+  pcie_transmit_bytes_per_second: [{metric: DCGM_FI_PROF_PCIE_TX_BYTES}]
+  pcie_receive_bytes_per_second: [{metric: DCGM_FI_PROF_PCIE_RX_BYTES}]
   recent_corrected_ecc_errors: [{metric: DCGM_FI_DEV_ECC_SBE_VOL_TOTAL}]
   uncorrected_ecc_errors: [{metric: DCGM_FI_DEV_ECC_DBE_VOL_TOTAL}]
   recent_uncorrectable_remapped_rows: [{metric: DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS}]

@@ -21,8 +21,55 @@ fields:
   workload_ended: [{metric: 'kube_pod_status_phase{phase=~"Succeeded|Failed"}'}]
   workload_requested_gpus:
     - metric: kube_pod_container_resource_requests{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
+  # Any other kind of accelerator, or part of one, so that the ledger notices if it cannot see its owner.
+  workload_needs_gpu:
+    - metric: >-
+        kube_pod_container_resource_requests{resource=~"(?i).*(gpu|nvidia|amd.com|neuron|gaudi|ascend|[^a-z][nt]pu).*",
+          resource!~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)",
+          resource!~"(?i).*(rdma|roce|sriov|hostdev|mlnx|nic|net|[^a-z]ib).*"}
   node_ready: [{metric: 'kube_node_status_condition{condition="Ready", status="true"}'}]
-  node_closed: [{metric: kube_node_spec_unschedulable}]
+  node_closed:
+    - {metric: kube_node_spec_unschedulable, reason: cordoned}
+    # Taints that only repeat the state of the node, or reserve it for certain pods, are left out.
+    - metric: >-
+        kube_node_spec_taint{effect=~"NoSchedule|NoExecute",
+          key!~"node.kubernetes.io/(not-ready|unreachable|unschedulable|(memory|pid)-pressure)",
+          key!~"node.(cloudprovider.kubernetes|cilium).io/.*|node-role.*|(nvidia|amd).com/gpu",
+          key!~"(?i)(.*/)?(gpu|sku|dedicated|reserved|reservation|team|tenant|workload|(node-?)?pool)"}
+      reason: taint $key
+      only_new: true
+    - metric: >-
+        kube_node_spec_taint{effect=~"NoSchedule|NoExecute", key=~"(nvidia|amd).com/gpu",
+          value!~"(?i)|true|present|exists|1"}
+      reason: taint $key=$value
+      only_new: true
+  node_fault:
+    # node-problem-detector and NVSentinel set a condition to true for a problem.
+    - metric: >-
+        kube_node_status_condition{status="true",
+          condition=~".*(Watch|Error|Fail|Fault|Problem|Unhealthy|Unavailable|NotReady|Missing|Deadlock|Read[Oo]nly).*",
+          condition!~"No[A-Z].*"}
+      reason: $condition
+    # Any other condition counts if it turns true, unless it is known to be good news, no news, or caused by pods.
+    - metric: >-
+        kube_node_status_condition{status="true",
+          condition!~".*(Watch|Error|Fail|Fault|Problem|Unhealthy|Unavailable|NotReady|Missing|Deadlock|Read[Oo]nly).*",
+          condition!~".*(Ready|Healthy|Available|OK|Ok|Passed|Succeeded|Complete|Completed|Changed)",
+          condition!~"No[A-Z].*|(Memory|Disk|PID)Pressure|Slurm.*State.*|Deprecated.*|EtcdIsVoter|Swap"}
+      reason: $condition
+      only_new: true
+    # The agent of EKS sets conditions such as AcceleratedHardwareReady to false instead.
+    - metric: >-
+        kube_node_status_condition{status="false", condition=~".+(Ready|Healthy|OK|Ok|Passed)|No[A-Z].*Errors?",
+          condition!~".*Not.*"}
+      reason: $condition=false
+  node_maintenance:
+    - metric: >-
+        kube_node_status_condition{status="true", condition=~".*(Maintenance|Scheduled|Upgrad|Terminat).*",
+          condition!~".*(Error|Fail).*"}
+      reason: $condition
+    - metric: kube_node_spec_taint{key=~"(?i).*(maint|upgrad|reboot|terminat|ToBeDeleted|karpenter.sh/disrupt).*"}
+      reason: taint $key
   # The device plugin lowers only the second of these for a GPU that it finds unhealthy.
   node_capacity_gpus:
     - metric: kube_node_status_capacity{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}

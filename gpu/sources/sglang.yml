@@ -12,7 +12,13 @@ labels:
 exporter_pods: .*(node-exporter|pushgateway|collector).*
 fields:
   workload_tokens_per_second: [{metric: generation_tokens_total, function: rate, combine: sum}]
+  workload_prompt_tokens_per_second: [{metric: prompt_tokens_total, function: rate, combine: sum}]
   workload_first_token_seconds: [{metric: time_to_first_token_seconds, function: histogram_mean}]
   workload_request_seconds: [{metric: e2e_request_latency_seconds, function: histogram_mean}]
+  workload_first_token_p95_seconds: [{metric: time_to_first_token_seconds, function: histogram_p95}]
+  workload_first_token_p99_seconds: [{metric: time_to_first_token_seconds, function: histogram_p99}]
+  workload_request_p95_seconds: [{metric: e2e_request_latency_seconds, function: histogram_p95}]
+  workload_request_p99_seconds: [{metric: e2e_request_latency_seconds, function: histogram_p99}]
+  workload_running_requests: [{metric: num_running_reqs, combine: sum}]
   workload_waiting_requests: [{metric: num_queue_reqs, combine: sum}]
   workload_kv_cache_ratio: [{metric: token_usage}]

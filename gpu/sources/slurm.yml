@@ -3,14 +3,47 @@ source: slurm
 labels:
   job: [job_id]
   user: [user]
+  resource: [gres_type]
 fields:
   workload_info: [{metric: slurm_job_info}]
   workload_running: [{metric: slurm_job_info}]
-  # slurm_exporter has the states of sinfo. The suffix * means not responding, $ maintenance, and ~ % # ^ that the node
-  # is powered down, or on its way down or up.
+  workload_needs_gpu: [{metric: 'slurm_job_info{gpus!~"|0"}'}]
+  cluster_allocated_gpus: [{metric: slurm_gpus_alloc}, {metric: slurm_jobs_gpus_alloc}]
+  cluster_capacity_gpus: [{metric: slurm_gpus_total}]
+  node_capacity_gpus: [{metric: slurm_node_gpus}, {metric: 'slurm_node_gres_total{gres_type=~"gpu(:.*)?"}'}]
+  # slurm_exporter has the states of sinfo; some versions only as a label of other metrics. The suffix * means not
+  # responding, $ maintenance, and ~ % # ^ that the node is powered down, or on its way down or up.
   node_ready:
-    - {metric: 'slurm_node_status{status!~"(?i)(down|unknown|no_respond|power).*|.*[*~%#^]"}'}
-    - {metric: 'slurm_node_status{status=~"(?i)(down|no_respond).*|.*[*]"}', if: == bool 0}
+    - metric: slurm_node_status{status!~"(?i)|(down|unknown|no_respond|power).*|.*[*~%#^]"}
+    - metric: slurm_node_cpu_total{status!~"(?i)|(down|unknown|no_respond|power).*|.*[*~%#^]"}
+    - metric: slurm_node_status{status=~"(?i)(down|no_respond).*|.*[*]"}
+      if: == bool 0
+    - metric: slurm_node_cpu_total{status=~"(?i)(down|no_respond).*|.*[*]"}
+      if: == bool 0
   node_closed:
-    - metric: 'slurm_node_status{status=~"(?i)(.*[+])?(drain|drng|fail|maint|inval|power|reboot).*|.*[$~%#^]"}'
-  node_empty: [{metric: 'slurm_node_status{status=~"(?i)(idle|drained|planned).*", status!~"(?i).*comp.*"}'}]
+    - metric: slurm_node_status{status=~"(?i)(.*[+])?(drain|drng|fail|maint|inval|power|reboot).*|.*[$~%#^]"}
+      reason: $status
+    - metric: slurm_node_cpu_total{status=~"(?i)(.*[+])?(drain|drng|fail|maint|inval|power|reboot).*|.*[$~%#^]"}
+      reason: $status
+    - metric: slurm_node_drain_reason_info{reason!~"(?i)|none|not responding"}
+      reason: $reason
+  node_empty:
+    - metric: slurm_node_status{status=~"(?i)(idle|drained|planned).*", status!~"(?i).*comp.*"}
+    - metric: slurm_node_cpu_total{status=~"(?i)(idle|drained|planned).*", status!~"(?i).*comp.*"}
+  # Every drain reason is a fault, unless it is also listed as maintenance.
+  node_fault:
+    - metric: slurm_node_drain_reason_info{reason!~"(?i)|none|unknown|.?null.?"}
+      reason: $reason
+  node_maintenance:
+    - metric: slurm_node_drain_reason_info{reason=~"(?i)maint.*"}
+      reason: $reason
+    - metric: >-
+        slurm_node_drain_reason_info{
+          reason=~"(?i)reboot.*|.*(maint|upgrad|updat|patching|reimag|reinstall|planned|scheduled|reserv|decommis).*",
+          reason!~"(?i)(.*[^a-z])?(nhc|error|fail|fault|un(expected|planned|scheduled)|time.{0,2}out|xid|ecc).*",
+          reason!~"(?i)(.*[^a-z])?(bad|broken|dead|defect|fell|lost|missing|crash|hung|stuck|replac|repair|rma).*"}
+      reason: $reason
+    - metric: slurm_node_status{status=~"(?i)(.*[+])?(maint|power|reboot).*|.*[$~%#^]"}
+      reason: $status
+    - metric: slurm_node_cpu_total{status=~"(?i)(.*[+])?(maint|power|reboot).*|.*[$~%#^]"}
+      reason: $status

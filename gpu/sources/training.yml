@@ -20,4 +20,5 @@ fields:
   workload_loss:
     - {metric: megatron_training_loss, combine: mean}
     - {metric: train_loss, combine: mean}
+  workload_gradient_norm: [{metric: megatron_training_grad_norm}, {metric: train_grad_norm}]
   workload_checkpoint_seconds: [{metric: train_checkpoint_duration_seconds, function: histogram_mean}]

@@ -218,3 +218,32 @@ tests:
           - {labels: '{alertname="CoolantSupplyTemperatureHigh"}', value: 1}
           - {labels: '{alertname="CoolantLeak"}', value: 1}
           - {labels: '{alertname="WorkloadLossNotFinite"}', value: 1}
+
+  - name: alerts on whole nodes, on the ledger and on serving
+    interval: 1m
+    input_series:
+      - {series: 'varve:ledger_recorded_seconds', values: 60x70}
+      - {series: 'varve:gpu_temperature_headroom_celsius{node="hot", uuid="a"}', values: 0x70}
+      - {series: 'varve:gpu_temperature_headroom_celsius{node="hot", uuid="b"}', values: 2x70}
+      - {series: 'varve:gpu_power_brake{node="braked", uuid="c"}', values: 1x70}
+      - {series: 'varve:gpu_hardware_slowdown{node="braked", uuid="c"}', values: 1x70}
+      - {series: 'varve:gpu_hardware_slowdown{node="slow", uuid="d"}', values: 1x70}
+      - {series: 'varve:node_absent_gpus{node="small"}', values: 1x70}
+      - {series: 'varve:node_unaccounted_gpus{cluster="lasts", node="n", check="capacity"}', values: 8x70}
+      - {series: 'varve:ledger_check_seconds{cluster="near", check="allocation", side="scheduler"}', values: 12000x70}
+      - {series: 'varve:ledger_check_seconds{cluster="near", check="allocation", side="ledger"}', values: 11940x70}
+      - {series: 'varve:ledger_gpu_seconds{node="n", state="busy"}', values: 60x70}
+      - {series: 'varve:ledger_team_seconds{state="busy"}', values: 60x70}
+      - {series: 'varve:workload_stuck_requests{workload="w"}', values: 9x70}
+    promql_expr_test:
+      - eval_time: 70m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="GPUNodeTemperatureHigh"}', value: 1}
+          - {labels: '{alertname="GPUNodeTemperatureCritical"}', value: 1}
+          - {labels: '{alertname="GPUPowerBrake"}', value: 1}
+          - {labels: '{alertname="GPUHardwareSlowdown"}', value: 1}
+          - {labels: '{alertname="GPUNodeIncomplete"}', value: 1}
+          - {labels: '{alertname="GPULedgerMismatch"}', value: 1}
+          - {labels: '{alertname="GPUBusyWithoutOwner"}', value: 1}
+          - {labels: '{alertname="WorkloadServingStopped"}', value: 1}

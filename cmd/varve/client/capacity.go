@@ -30,7 +30,7 @@ type capacityCmd struct {
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
 	JSON   bool   `xor:"format" help:"Print the API's response."`
-	Table  string `xor:"format,rows" placeholder:"NAME" help:"Print all rows of one table as CSV: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, failures, offenders, models, racks, clusters, periods, or focus for FinOps FOCUS 1.2."`
+	Table  string `xor:"format,rows" placeholder:"NAME" help:"Print all rows of one table as CSV: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2."`
 	HTML   bool   `xor:"format" help:"Print a self-contained web page with charts."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`

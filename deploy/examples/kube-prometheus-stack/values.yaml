@@ -20,7 +20,8 @@ prometheus:
 kube-state-metrics:
   metricLabelsAllowlist:
     - nodes=[rack]
-    - pods=[team,varve-ignore-stalls,jobset.sigs.k8s.io/jobset-name,leaderworkerset.sigs.k8s.io/name]
+    - "pods=[team,varve-ignore-stalls,jobset.sigs.k8s.io/jobset-name,\
+      leaderworkerset.sigs.k8s.io/name,leaderworkerset.sigs.k8s.io/group-index]"
 
 grafana:
   envValueFrom:

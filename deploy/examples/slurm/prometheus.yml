@@ -32,6 +32,12 @@ scrape_configs:
     relabel_configs:
       - {source_labels: [endpoint], target_label: __metrics_path__, replacement: /metrics/$1}
 
+  # The states of nodes and their drain reasons, from slurm_exporter. Without them, a drain counts as no failure.
+  - job_name: slurm-exporter
+    scrape_interval: 1m
+    static_configs:
+      - targets: [slurmctld:9341]
+
 remote_write:
   - url: https://varve.example.net/api/v1/write
     authorization: {credentials_file: /etc/prometheus/varve.token}

@@ -1,0 +1,182 @@
+package capacity
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// maxDifference is the share of a cluster's GPU time by which the ledger may differ from the scheduler.
+const maxDifference = 0.01
+
+// check compares the ledger of a cluster with its scheduler over some hours. Statements store it.
+type check struct {
+	Cluster string `json:"cluster"`
+	Check   string `json:"check"` // See gpu.CheckAllocation.
+	Hours   int    `json:"hours"` // Those for which the scheduler gave figures.
+
+	// These are in GPU-seconds.
+	Scheduler float64 `json:"scheduler"`
+	Ledger    float64 `json:"ledger"`
+	// Difference adds up those of each hour. A job that the exporter sees a minute late, and for a minute too long,
+	// cancels out. A day that is billed twice and another that is not billed do not.
+	Difference float64 `json:"difference"`
+
+	worst amount // The hour with the largest difference.
+}
+
+func (c check) differs() bool { return c.Difference > maxDifference*c.Scheduler }
+
+func (c check) status() string {
+	switch {
+	case c.Hours == 0:
+		return "not checked"
+	case c.differs():
+		return "differs"
+	}
+	return "agrees"
+}
+
+// readChecks starts to read both sides of the checks for each hour.
+func (r *Request) readChecks(rd *reader, of span) timeline {
+	sides := timeline{}
+	by := []string{"cluster", "check", "side"}
+	rd.startTimeline(sides, r.sumOver(gpu.LedgerCheckSeconds, time.Hour, by), of.everyHour())
+	return sides
+}
+
+// checksOf sums up the result of readChecks. The given clusters are listed even if they have not been checked.
+func checksOf(sides timeline, clusters []string) (checks []check) {
+	sums := map[string]check{}
+	for _, cluster := range clusters {
+		for _, name := range []string{gpu.CheckAllocation, gpu.CheckCapacity} {
+			sums[cluster+keySeparator+name] = check{}
+		}
+	}
+	for _, start := range slices.Sorted(maps.Keys(sides)) {
+		for key, both := range sides[start].groups("cluster", "check") {
+			if len(both.where("side", gpu.SideScheduler)) == 0 {
+				continue
+			}
+			scheduler := both.where("side", gpu.SideScheduler).sum()
+			ledger := both.where("side", gpu.SideLedger).sum()
+			c := sums[key]
+			c.Hours++
+			c.Scheduler += scheduler
+			c.Ledger += ledger
+			difference := math.Abs(scheduler - ledger)
+			c.Difference += difference
+			if difference > c.worst.value {
+				c.worst = amount{value: difference, start: start}
+			}
+			sums[key] = c
+		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(sums)) {
+		c := sums[key]
+		c.Cluster, c.Check, _ = strings.Cut(key, keySeparator)
+		checks = append(checks, c)
+	}
+	return checks
+}
+
+// checkMonth returns the checks of the days of a new statement.
+func (r *Request) checkMonth(ctx context.Context, query rules.QueryFunc, of span, days []billedDay) ([]check, error) {
+	rd := newReader(tenant.Unrestrict(ctx), query)
+	sides := r.readChecks(rd, of)
+	if _, err := rd.wait(); err != nil { // The queries of the days have had the same warnings.
+		return nil, err
+	}
+	clusters := map[string]bool{}
+	for _, day := range days {
+		for _, line := range day.Lines {
+			clusters[line.Labels["cluster"]] = true
+		}
+	}
+	return checksOf(sides, slices.Collect(maps.Keys(clusters))), nil
+}
+
+func (c check) subject() string {
+	if c.Cluster == "" {
+		return "The ledger"
+	}
+	return fmt.Sprintf("The ledger of cluster %q", c.Cluster)
+}
+
+// describeDifferences returns a note for each check that has failed.
+func describeDifferences(checks []check) (notes []string) {
+	for _, c := range checks {
+		if c.differs() {
+			example := hourAt(c.worst.start).Start.Add(time.Hour / 2).UTC().Format(time.RFC3339)
+			notes = append(notes, fmt.Sprintf("%s differs from the scheduler's %s by %.1f of %.1f GPU-hours. "+
+				"Run varve gpu doctor --time=%s for the nodes and workloads of the worst hour.",
+				c.subject(), c.Check, c.Difference/3600, c.Scheduler/3600, example))
+		}
+	}
+	return notes
+}
+
+// describeUnchecked returns a note for each cluster whose bills nothing confirms, for all or some of their hours.
+func (s *statement) describeUnchecked() (notes []string) {
+	recorded := 0
+	for _, day := range s.Days {
+		for _, steps := range day.Steps {
+			recorded += min(1, steps)
+		}
+	}
+	for _, c := range s.Checks {
+		switch {
+		case c.Check != gpu.CheckAllocation:
+		case c.Hours == 0:
+			notes = append(notes, c.subject()+" was not checked, because no scheduler reported its allocated GPUs.")
+		case c.Hours < recorded:
+			notes = append(notes, fmt.Sprintf("%s was not checked in %d of %d hours, in which no scheduler reported "+
+				"allocated GPUs.", c.subject(), recorded-c.Hours, recorded))
+		}
+	}
+	return notes
+}
+
+// checks returns none for a part of the fleet, because they cover whole clusters.
+func (b builder) checks() []check {
+	if b.partial() {
+		return nil
+	}
+	return checksOf(b.sides, keys(b.data.teams.groups("cluster")))
+}
+
+func (b builder) reconciliation() *Table {
+	rows := map[string]check{}
+	for _, c := range b.checks() {
+		rows[strings.Join([]string{c.Cluster, c.Check, c.status()}, keySeparator)] = c
+	}
+	column := func(id, title, unit string, value func(check) float64) measure {
+		return measure{Column{ID: id, Title: title, Unit: unit}, func(row string) float64 {
+			if rows[row].Hours == 0 {
+				return math.NaN()
+			}
+			return value(rows[row])
+		}}
+	}
+	measures := []measure{
+		column("difference", "Difference", unitHours, func(c check) float64 { return c.Difference / 3600 }),
+		column("differenceRatio", "Share", unitRatio, func(c check) float64 { return c.Difference / c.Scheduler }),
+		column("scheduler", "Scheduler", unitHours, func(c check) float64 { return c.Scheduler / 3600 }),
+		column("ledger", "Ledger", unitHours, func(c check) float64 { return c.Ledger / 3600 }),
+		column("checked", "Checked", unitDuration, func(c check) float64 { return float64(c.Hours) }),
+	}
+	by := []string{"cluster", "check", "status"}
+	t := table("reconciliation", "Checks against the scheduler", by,
+		slices.Collect(maps.Keys(rows)), measures, measures[0])
+	t.Note = "Allocation compares the allocated GPUs with those that have an owner, and capacity all GPUs with those " +
+		"that report. The difference adds up those of each hour."
+	return t
+}

@@ -1,0 +1,93 @@
+package capacity
+
+import (
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+)
+
+// reliability sums up some failures.
+type reliability struct {
+	failures, downtime   float64
+	repairs, repairHours float64 // Of the failures that have ended.
+	lostGPUHours         float64
+}
+
+// reliabilityMeasures returns the keys and the measures of a table that groups failures by cause and model, by model,
+// or not at all.
+func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []measure) {
+	groups := map[string]reliability{}
+	inventory := map[string]float64{} // In GPU-hours.
+	byModel := map[string]float64{}
+	// Unknown time is neither available nor lost, unless it belongs to a failure.
+	known := b.data.teams.where("state", observedStates...)
+	for _, f := range b.nodeFailures {
+		known = append(known, f.losses.where("state", gpu.Unknown)...)
+	}
+	for _, x := range known {
+		byModel[x.Get("model")] += x.value / 3600
+	}
+	for _, f := range b.nodeFailures {
+		values := map[string]string{"cause": f.cause(b.Start), "model": f.model()}
+		var cells []string
+		for _, name := range by {
+			cells = append(cells, values[name])
+		}
+		key := strings.Join(cells, keySeparator)
+		g := groups[key]
+		g.failures++
+		g.downtime += f.downtime(b.span())
+		g.lostGPUHours += f.hours(lostStates...)
+		if !f.timing.ongoing {
+			g.repairs++
+			g.repairHours += f.downtime(span{time.Unix(0, 0), b.End}) // That includes the time before the range.
+		}
+		groups[key] = g
+		inventory[key] = byModel[values["model"]]
+	}
+	if len(by) == 0 {
+		inventory[""] = known.sum() / 3600
+	} else if len(by) == 1 { // Models without a failure have a row too.
+		inventory = byModel
+	}
+	recordedHours := b.recorded.within(b.Start, b.End).sum() / 3600
+	column := func(id, title, unit string, value func(reliability, string) float64) measure {
+		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 {
+			if b.partial() { // Most of a failure belongs to no team.
+				return math.NaN()
+			}
+			return value(groups[key], key)
+		}}
+	}
+	measures = []measure{
+		column("nodeFailures", "Node failures", unitCount, func(g reliability, _ string) float64 { return g.failures }),
+		column("downtime", "Downtime", unitDuration, func(g reliability, _ string) float64 { return g.downtime }),
+		column(availabilityID, "Availability", unitRatio, func(g reliability, key string) float64 {
+			return 1 - g.lostGPUHours/inventory[key]
+		}),
+		column("timeBetweenFailures", "Time between failures", unitDuration, func(g reliability, _ string) float64 {
+			return recordedHours / g.failures
+		}),
+		column("timeToRepair", "Time to repair", unitDuration, func(g reliability, _ string) float64 {
+			return g.repairHours / g.repairs
+		}),
+	}
+	if b.partial() {
+		return nil, measures
+	}
+	return slices.Collect(maps.Keys(inventory)), measures
+}
+
+const availabilityID = "availability"
+
+func (b builder) reliabilityTable(id, title string, by ...string) *Table {
+	rows, measures := b.reliabilityMeasures(by...)
+	t := table(id, title, by, rows, measures, measures[1])
+	t.Note = "Availability is the share of the model's known GPU-hours not lost to these failures. Times are means. " +
+		"The time between failures is that of all nodes together, and the time to repair leaves out ongoing failures."
+	return t
+}

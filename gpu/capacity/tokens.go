@@ -1,0 +1,52 @@
+package capacity
+
+import "slices"
+
+// The tokens of workloads, and their time and energy while they counted tokens; see rules/ledger.yml in package gpu.
+const (
+	tokensMetric       = "varve:ledger_tokens"
+	tokenSecondsMetric = "varve:ledger_token_seconds"
+	tokenJoulesMetric  = "varve:ledger_token_joules"
+
+	tokensTable = "tokens"
+)
+
+// tokenTotals holds the sums of those metrics over the report's range.
+type tokenTotals struct{ tokens, seconds, joules amounts }
+
+func (r *Request) readTokens(rd *reader, dst *tokenTotals) error {
+	if err := rd.instant(&dst.tokens, r.total(tokensMetric, byWorkload), r.End); err != nil {
+		return err
+	}
+	if err := rd.instant(&dst.joules, r.total(tokenJoulesMetric, byWorkload), r.End); err != nil {
+		return err
+	}
+	return r.readPriced(rd, &dst.seconds, r.spans, tokenSecondsMetric, append(slices.Clip(byWorkload), "model"))
+}
+
+// tokenCosts lists what a million tokens take in each workload that counts them.
+func (b builder) tokenCosts() *Table {
+	tokens := b.tokens.tokens.groups(byWorkload...)
+	millions := measure{
+		Column{"tokens", "Tokens", "million", b.total(tokensMetric, byWorkload) + " / 1e6"},
+		func(key string) float64 { return tokens[key].sum() / 1e6 },
+	}
+	perMillion := func(m measure) measure {
+		return measure{m.Column, func(key string) float64 { return m.value(key) / millions.value(key) }}
+	}
+	seconds := b.tokens.seconds.groups(byWorkload...)
+	joules := b.tokens.joules.groups(byWorkload...)
+	energy := measure{
+		Column{ID: "energyPerMillion", Title: "Energy", Unit: "Wh"},
+		func(key string) float64 { return joules[key].peak() / 3600 }, // That is NaN if the GPUs report no power.
+	}
+	measures := slices.Concat(
+		[]measure{millions},
+		b.ifPriced(perMillion(costOf("costPerMillion", "Cost", seconds))),
+		[]measure{perMillion(hoursOf("hoursPerMillion", "Time", seconds)), perMillion(energy)},
+	)
+	t := table(tokensTable, "Cost and energy per million tokens", byWorkload, keys(tokens), measures, millions)
+	t.Note = "These are the tokens that a workload trained on or generated. Only the time in which it reported its " +
+		"throughput counts, even if that was zero."
+	return t
+}

@@ -1,0 +1,56 @@
+package gpu
+
+import (
+	"math"
+	"slices"
+)
+
+// statedShare returns the part of a GPU that a scheduler such as HAMi has given a workload, or 0 if none says so. It is
+// the larger of its parts of the cores and of the memory: a pod with 10% of the cores and half of the memory leaves
+// room for only one more like it.
+func (d *device) statedShare(workload workloadKey) float64 {
+	if len(d.grants) == 0 || !d.isWhole() {
+		return 0
+	}
+	memory := d.granted(workload, fieldHolderMemory) / known(d.reading(fieldSharedMemory), d.totalMemory())
+	if !isFinite(memory) {
+		memory = 0
+	}
+	return min(1, max(memory, d.granted(workload, fieldHolderCores)))
+}
+
+// granted returns the sum of a field over the containers of a workload. It takes them all from the same metric.
+func (d *device) granted(workload workloadKey, f field) (sum float64) {
+	var counted []*row
+	for _, r := range d.grants {
+		if r.field != f || r.claims().key() != workload {
+			continue
+		}
+		isOtherMetric := len(counted) > 0 && counted[0].read != r.read
+		if !isOtherMetric && !slices.ContainsFunc(counted, r.repeats) {
+			counted = append(counted, r)
+			sum += r.value
+		}
+	}
+	return sum
+}
+
+// divideAmongHolders sets the share of each holder. Those without a stated one get equal parts of their partition or
+// GPU. It returns false if the size of a partition is unknown.
+func (d *device) divideAmongHolders() (ok bool) {
+	total := 0.0
+	for i := range d.holders {
+		h := &d.holders[i]
+		if stated := d.statedShare(h.key); stated > 0 {
+			h.share = stated
+		} else if h.share == 0 {
+			h.share = d.shareOf(h.row) / d.sharers(*h)
+		}
+		total += h.share
+	}
+	// A scheduler may oversubscribe a GPU, and sources may disagree, but a GPU is never counted twice.
+	for i := range d.holders {
+		d.holders[i].share /= max(1, total)
+	}
+	return !math.IsNaN(total)
+}

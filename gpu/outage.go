@@ -1,0 +1,161 @@
+package gpu
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+)
+
+// LedgerOutages exists while a node is out of service, once for each reason. Its value is the time of the next step in
+// Unix seconds, so its maximum is the end of the outage. The label "since" has the start, and thus tells outages apart.
+// The label "step" has the length of a step in milliseconds.
+const LedgerOutages = "varve:ledger_outage_end_timestamp_seconds"
+
+// Values of the label "kind" of LedgerOutages. An outage can move up this list as its reasons become known.
+const (
+	OutageFailure     = "failure"
+	OutageMaintenance = "maintenance"
+	OutageUnexplained = "unexplained"
+)
+
+// closure is a period in which the scheduler does not offer a GPU or a node. The zero value means none.
+type closure struct {
+	since int64
+	cause failure // Zero unless a fault explains it.
+}
+
+// outage is the closure of a whole node. It outlasts the replacement of a GPU, and all rulers compute it alike.
+type outage struct {
+	closure
+	fault        // Of its cause.
+	planned bool // A source has called it maintenance.
+	listed  bool // The scheduler has listed the node, so if it says nothing at all, the outage has not ended.
+}
+
+func (h *host) isOutOfService() bool { return h.closed || h.down }
+
+// isClosedFor reports whether a source gives a fault as the very reason for which a node is closed, as Slurm does.
+func (h *host) isClosedFor(f fault) bool {
+	return slices.Contains(h.faults, f) && slices.Contains(h.closedFor, f)
+}
+
+// updateOutage finds out whether a node is out of service, and why.
+func (t *tracker) updateOutage(h *host) {
+	o := &h.outage
+	if !h.isOutOfService() {
+		if h.listed || !o.listed {
+			*o = outage{}
+		}
+		return
+	}
+	maintenanceHasFailed := o.planned && o.cause.uuid == "" && slices.ContainsFunc(h.faults, h.isClosedFor)
+	if o.since == 0 || maintenanceHasFailed {
+		*o = outage{closure: closure{since: t.time}}
+	}
+	o.listed = o.listed || h.listed
+	o.planned = o.planned || len(h.maintenance) > 0
+	if o.cause.uuid != "" && !o.isSymptom() {
+		return
+	}
+	causes := t.causesOf(h, o.since)
+	if len(causes) > 0 && (o.cause.uuid == "" || !causes[0].isSymptom()) {
+		o.cause = causes[0].failure()
+		o.fault = causes[0].fault
+	}
+}
+
+// causesOf returns the incidents that explain a closure on a node, the best first.
+func (t *tracker) causesOf(h *host, closedSince int64) (causes []notice) {
+	for _, n := range t.bulletin.incidents[h.nodeKey] {
+		// Whatever is done to a node once it is closed, such as a reboot, looks like a fault.
+		cameLater := n.since > closedSince+t.cfg.Interval.Milliseconds() && !h.isClosedFor(n.fault)
+		mayBeKubelet := n.reason == reasonUnready && !t.bulletin.causes[n.id] // No workload has stopped.
+		wasTolerated := n.effect != disablesGPU && n.since < closedSince-failureMemory.Milliseconds()
+		isOutweighed := h.outage.planned && (n.effect == onlyWarns || n.isSymptom() || wasTolerated)
+		if !cameLater && !mayBeKubelet && !isOutweighed {
+			causes = append(causes, n)
+		}
+	}
+	slices.SortFunc(causes, func(a, b notice) int {
+		return cmp.Or(cmp.Compare(b.weight(), a.weight()), cmp.Compare(a.since, b.since), cmp.Compare(a.id, b.id))
+	})
+	return causes
+}
+
+// weight ranks an incident by how well it explains a closure.
+func (i incident) weight() int {
+	switch {
+	case i.isSymptom():
+		return 0
+	case i.effect == onlyWarns:
+		return 1
+	case !i.isFailure():
+		return 2
+	}
+	return 3
+}
+
+// updateClosure finds out whether a GPU is out of service, and why.
+func (t *tracker) updateClosure(d *device) {
+	// The kubelet withdraws the GPUs of a dead device plugin, and stops counting them five minutes later.
+	isStillOut := d.closure.since != 0 && d.host.countsNone() && d.isWhole() && len(d.holders) == 0
+	c := &d.closure
+	switch {
+	case d.host.isOutOfService():
+		c.since = cmp.Or(c.since, t.time)
+		c.cause = cmp.Or(d.host.outage.cause, c.cause)
+	case d.withdrawn || isStillOut:
+		c.since = cmp.Or(c.since, t.time)
+		if causes := t.causesOf(d.host, c.since); len(causes) > 0 {
+			c.cause = cmp.Or(c.cause, causes[0].failure())
+		}
+	default:
+		*c = closure{}
+	}
+}
+
+// awaitsRepair reports whether a node is out of service after a fault, which can take months.
+func (h *host) awaitsRepair() bool {
+	return h != nil && h.outage.cause.uuid != "" && !h.outage.isSymptom()
+}
+
+// recordOutage records the faults that sources state for a node, and its outage.
+func (t *tracker) recordOutage(out *output, h *host) {
+	for _, f := range h.faults {
+		out.maxTotal(NodeFaults, 1, h.labels("reason", f.reason, "source", f.source)...)
+	}
+	if !h.isOutOfService() {
+		return
+	}
+	kind, reasons := t.explainOutage(h)
+	since := strconv.FormatInt(h.outage.since/1000, 10)
+	step := strconv.FormatInt(out.steps.Interval, 10)
+	for _, f := range reasons {
+		pairs := h.labels("since", since, "step", step, "kind", kind, "cause", h.outage.reason,
+			"reason", f.reason, "source", f.source)
+		out.maxTotal(LedgerOutages, seconds(t.time+out.steps.Interval), pairs...)
+	}
+}
+
+// explainOutage returns the kind of a node's outage, and at least one reason.
+func (t *tracker) explainOutage(h *host) (kind string, reasons []fault) {
+	o := h.outage
+	if o.cause.uuid != "" {
+		reasons = append([]fault{o.fault}, h.faults...)
+		causes := t.causesOf(h, o.since)
+		for _, n := range t.bulletin.incidents[h.nodeKey] { // A GPU that fails during the repair is part of it.
+			if !n.isSymptom() && (n.isFailure() || slices.Contains(causes, n)) {
+				reasons = append(reasons, n.fault)
+			}
+		}
+		return OutageFailure, reasons
+	}
+	reasons = slices.Concat(h.maintenance, h.closedFor, h.faults)
+	if !h.closed {
+		reasons = append(reasons, ownFault(reasonUnready))
+	}
+	if o.planned {
+		return OutageMaintenance, reasons
+	}
+	return OutageUnexplained, reasons
+}

@@ -1,0 +1,41 @@
+package gpu
+
+// engineKey identifies one inference engine. A workload's sums would hide that one of its replicas has stopped.
+type engineKey struct {
+	workload            *subject
+	pod, target, engine string
+}
+
+// engineState is what an inference engine reports at one step.
+type engineState struct {
+	requests     float64 // Running and waiting.
+	countsTokens bool
+	progresses   bool
+}
+
+type engines map[engineKey]engineState
+
+// add notes a signal of a workload.
+func (all engines) add(workload *subject, r *row) {
+	key := engineKey{workload, r.claims().pod.name, r.claims().targetPod.instance, r.first(r.Labels.Engine)}
+	e := all[key]
+	switch r.field {
+	case fieldRunningRequests, fieldWaitingRequests:
+		e.requests += r.value
+	case fieldTokens, fieldPromptTokens: // An embedding model only reads tokens.
+		e.countsTokens = true
+		e.progresses = e.progresses || r.value > 0
+	default:
+		return
+	}
+	all[key] = e
+}
+
+// record records the requests of the engines that have processed no token lately.
+func (all engines) record(out *output) {
+	for key, e := range all {
+		if e.requests > 0 && e.countsTokens && !e.progresses {
+			out.addTotal(metricStuckRequests, e.requests, append([]string{"pod", key.pod}, key.workload.labels...)...)
+		}
+	}
+}
