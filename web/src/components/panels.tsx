@@ -133,9 +133,33 @@ export function PortPanel({ labels, window }: Scope) {
   return <Panel title="Links down" kind="bars" window={withLastStep(window)} optional {...chart} />;
 }
 
+const nodeSums: [string, string, Unit][] = [
+  ["Power limit of all GPUs", "power_limit_watts", "watts"],
+  ["Sent over NVLink, per second", "nvlink_transmit_bytes_per_second", "bytes"],
+  ["Sent over PCIe, per second", "pcie_transmit_bytes_per_second", "bytes"],
+  ["Received over PCIe, per second", "pcie_receive_bytes_per_second", "bytes"],
+];
+
+/** Charts of the readings that the model only sums up for each node. */
+export function NodeSumPanels({ labels, window }: Scope) {
+  // Each ruler records a part, and the parts change with the number of rulers, so their averages would not add up.
+  const over = formatDuration(Math.max(window.step, 5 * MINUTE));
+  const recordedSteps = `sum(count_over_time(varve:ledger_recorded_seconds[${over}]))`;
+  return (
+    <>
+      {nodeSums.map(([title, name, unit]) => {
+        const query = `sum(sum_over_time(varve:node_${name}${selector(labels)}[${over}])) / ${recordedSteps}`;
+        return <Panel {...{ title, query, unit }} toLines={linesBy()} window={withLastStep(window)} optional />;
+      })}
+    </>
+  );
+}
+
 const coolant: [string, string, Unit][] = [
   ["Coolant flow, liters per minute", "flow_liters_per_minute", "number"],
   ["Coolant return temperature", "return_temperature_celsius", "celsius"],
+  ["Coolant supply pressure, pascals", "supply_pressure_pascals", "compact"],
+  ["Coolant pressure drop, pascals", "differential_pressure_pascals", "compact"],
 ];
 
 /** Charts of a rack's nodes and coolant. */

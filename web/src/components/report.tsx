@@ -178,7 +178,12 @@ function Download({ file, params, text, quiet }: { file: string; params: Params;
 }
 
 const units: Record<string, Unit> = { ratio: "ratio", kWh: "kWh", currency: "money" };
-const unitOf = (m: Measure) => units[m.unit!] ?? "number";
+const unitsByID: Record<string, Unit> = { availability: "fineRatio", differenceRatio: "fineRatio" };
+const unitOf = (m: Measure) => unitsByID[m.id!] ?? units[m.unit!] ?? "number";
+
+/** Most reports have no rows for these tables. */
+const HIDDEN_IF_EMPTY =
+  "corrections oversized tokens unexplained maintenance availability causes reconciliation".split(" ");
 const colorOf = (m: Measure) => (m.id in states ? m.id : undefined);
 
 /** Returns the unit of a measure, unless its numbers show it. */
@@ -304,7 +309,7 @@ export const tableOf = (report: Report, id: string) => report.tables.find((t) =>
 export function TableCard({ id, report }: { id: string; report: Report }) {
   const table = tableOf(report, id);
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
-  if (["corrections", "oversized"].includes(id) && !table.rows.length) return null;
+  if (HIDDEN_IF_EMPTY.includes(id) && !table.rows.length) return null;
   const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
   const targets = targetsOf(report);
   const oneCluster = id !== "clusters" && tableOf(report, "clusters").rows.length === 1;
@@ -314,7 +319,7 @@ export function TableCard({ id, report }: { id: string; report: Report }) {
     if (c.id === "status") {
       return {
         ...column,
-        render: (row) => <Badge tone={/^(down|ongoing)/.test(String(row[i])) ? "bad" : undefined}>{row[i]}</Badge>,
+        render: (row) => <Badge tone={/^(down|ongoing|differs)/.test(String(row[i])) ? "bad" : undefined}>{row[i]}</Badge>,
       };
     }
     if (c.id === "from") return { ...column, render: (row) => formatTime(wallClock(row[i] as string)) };

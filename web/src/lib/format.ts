@@ -39,6 +39,7 @@ const formats = {
   money: (v: number) => price((Math.sign(v) * Math.round(100 * Math.abs(v))) / 100 || 0),
   price,
   ratio: (v: number) => `${Math.round(100 * v)}%`,
+  fineRatio: (v: number) => `${+(100 * v).toFixed(3)}%`,
   celsius: (v: number) => `${Math.round(v)} °C`,
   watts: withUnit(1000, si, "W"),
   hertz: withUnit(1000, si, "Hz"),

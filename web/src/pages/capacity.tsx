@@ -53,7 +53,7 @@ function ReportView({ report }: { report: Report }) {
         report={report}
         ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
       />
-      {cards("teams", "failures")}
+      {cards("teams", "failures", "unexplained")}
       <Figures report={report} ids={[...usage, ...efficiencyOf(report).filter((id) => id !== "peakMemory")]} />
       <div class="grid">
         <PeriodChart table={tableOf(report, "periods")} wide={forecasts.length % 2 === 0} />
@@ -61,9 +61,10 @@ function ReportView({ report }: { report: Report }) {
           <ForecastCard key={forecast.subject} forecast={forecast} report={report} />
         ))}
       </div>
-      {cards("months", "corrections", "workloads", "oversized", "users", "offenders")}
+      {cards("months", "corrections", "workloads", "oversized", "tokens", "users")}
+      {cards("availability", "causes", "maintenance", "offenders")}
       <div class="grid">{cards("models", "racks")}</div>
-      {cards("clusters", "periods")}
+      {cards("clusters", "reconciliation", "periods")}
     </>
   );
 }

@@ -6,6 +6,7 @@ import { Card, Loaded, Notice, PageHeader, StateLabel, Tile } from "../component
 import {
   Crumbs,
   GPUTiles,
+  NodeSumPanels,
   PortPanel,
   ReadingPanels,
   type Scope,
@@ -219,6 +220,7 @@ function History({ episodes, ...scope }: Scope & { episodes: Load<Episode[]> }) 
         <WorkloadHistory {...scope} />
         <StatesPanel {...scope} metric="gpu_seconds" {...(uuid && { title: "Time by state", unit: "ratio" })} />
         <ReadingPanels {...scope} />
+        {!uuid && <NodeSumPanels {...scope} />}
         {!uuid && <PortPanel {...scope} />}
       </div>
     </MarksContext>
