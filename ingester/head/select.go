@@ -119,7 +119,7 @@ type query struct {
 	index      *seriesIndex
 	allMetrics bool
 	columns    map[*metric][]*Series // The matching metrics, unless allMetrics is set.
-	filters    []*labels.Matcher     // The matchers of other labels.
+	filters    []*filter             // The matchers of other labels.
 	row        []*Series             // A buffer.
 }
 
@@ -142,7 +142,7 @@ func (x *seriesIndex) matching(ctx context.Context, matchers []*labels.Matcher) 
 		if m.Name == model.MetricNameLabel {
 			onName = append(onName, m)
 		} else {
-			q.filters = append(q.filters, m)
+			q.filters = append(q.filters, newFilter(m))
 		}
 	}
 	if len(onName) == 0 {
@@ -207,12 +207,56 @@ func satisfies(name source.Name, matchers []*labels.Matcher) bool {
 	return true
 }
 
+// filter applies a matcher to many series. A label such as "status" has few values, so remembering the result for each
+// saves most runs of a regular expression.
+type filter struct {
+	matcher *labels.Matcher
+	results map[string]bool // Nil if remembering does not pay.
+}
+
+// maxRemembered is the number of values from which a label is taken to have too many.
+const maxRemembered = 256
+
+func newFilter(m *labels.Matcher) *filter {
+	isRegexp := m.Type == labels.MatchRegexp || m.Type == labels.MatchNotRegexp
+	if !isRegexp {
+		return &filter{matcher: m}
+	}
+	return &filter{matcher: m, results: map[string]bool{}}
+}
+
+func (f *filter) matches(value string) bool {
+	if f.results == nil {
+		return f.matcher.Matches(value)
+	}
+	result, isKnown := f.results[value]
+	if isKnown {
+		return result
+	}
+	result = f.matcher.Matches(value)
+	f.results[value] = result
+	if len(f.results) == maxRemembered {
+		f.results = nil
+	}
+	return result
+}
+
+// passes reports whether a series satisfies all filters.
+func (q *query) passes(name source.Name) bool {
+	for _, f := range q.filters {
+		if !f.matches(name.Get(f.matcher.Name)) {
+			return false
+		}
+	}
+	return true
+}
+
 // candidateRows returns the IDs of a superset of the label sets that satisfy the filters.
 func (q *query) candidateRows() index.Postings {
 	postings := q.index.postings
 	var listed, patterns []*labels.Matcher
-	for _, m := range q.filters {
-		switch {
+	for _, f := range q.filters {
+		switch m := f.matcher; {
 		case m.Matches("") || m.Type == labels.MatchNotEqual: // Postings would exclude few sets, if any.
 		case len(listedValues(m)) > 0:
 			listed = append(listed, m)
@@ -261,7 +305,7 @@ func (q *query) byColumn(yield func(*Series) bool) {
 			if i%256 == 0 && q.ctx.Err() != nil {
 				return
 			}
-			if len(q.filters) > 0 && !satisfies(s.Name(), q.filters) {
+			if len(q.filters) > 0 && !q.passes(s.Name()) {
 				continue
 			}
 			if !yield(s) {
@@ -275,7 +319,7 @@ func (q *query) byRow(ids index.Postings) iter.Seq[*Series] {
 	return func(yield func(*Series) bool) {
 		for ids.Next() && q.ctx.Err() == nil {
 			set := q.index.setsByID.get(uint64(ids.At()))
-			if set == nil || !satisfies(source.Name{Set: &set.LabelSet}, q.filters) {
+			if set == nil || !q.passes(source.Name{Set: &set.LabelSet}) {
 				continue
 			}
 			q.loadRow(set)
