@@ -53,14 +53,17 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 		}
 	}
 	nodes, racks, workloads := map[nodeKey]*subject{}, map[string]*subject{}, map[uint64]*subject{}
+	var pairs []string
 	for _, d := range t.order {
 		key := nodeKey{d.cluster, d.node}
-		nodes[key] = cmp.Or(nodes[key], &subject{cluster: d.cluster, node: d.node})
-		racks[d.cluster] = cmp.Or(racks[d.cluster], &subject{cluster: d.cluster})
+		if nodes[key] == nil {
+			nodes[key] = &subject{cluster: d.cluster, node: d.node}
+			racks[d.cluster] = cmp.Or(racks[d.cluster], &subject{cluster: d.cluster})
+			dir.add(nodes[key], name{nodeName, "", d.node}, name{nodeName, "", shortName(d.node)})
+		}
 		node := nodes[key]
 		node.rack = max(node.rack, d.rack)
 		dir.add(racks[d.cluster], name{rackName, "", d.rack})
-		dir.add(node, name{nodeName, "", d.node}, name{nodeName, "", shortName(d.node)})
 		for _, r := range d.info {
 			if d.current(r) {
 				dir.add(node, name{nodeName, "", r.host()})
@@ -73,9 +76,11 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 			if h.labels == nil {
 				continue
 			}
-			pairs := h.appendWorkloadLabels([]string{"cluster", d.cluster})
+			pairs = h.appendWorkloadLabels(append(pairs[:0], "cluster", d.cluster))
 			hash := out.hash("", pairs)
-			workloads[hash] = cmp.Or(workloads[hash], &subject{cluster: d.cluster, labels: pairs})
+			if workloads[hash] == nil {
+				workloads[hash] = &subject{cluster: d.cluster, labels: slices.Clone(pairs)}
+			}
 			pod := h.row.claim.pod
 			dir.add(workloads[hash], name{holderName, h.key.namespace, h.key.name}, name{holderName, pod.namespace, pod.name},
 				name{holderName, "", pod.name}, name{workloadName, h.peers.namespace, h.peers.name},

@@ -156,6 +156,19 @@ func TestPeersNeedEvidence(t *testing.T) {
 	})
 }
 
+func TestSampledFieldsKeepTheirValue(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	db.run("n1", 0, 1, "", phases{0: training})
+	db.scrape(`DCGM_FI_PROF_PCIE_TX_BYTES{UUID="GPU-n1-1"}`, 2, 30, 1, perMinute(1))
+	spec := defaultSpec(t, time.Minute)
+	o := replayModel(t, spec, db, minute(0), minute(40))
+	const sent = "varve:node_pcie_transmit_bytes_per_second"
+	assert.Equal(t, "5-34", o.spans(sent))
+	assert.Equal(t, "15-19", o.spans(sent+" == 15"))
+	requireSameOnAnyRulers(t, spec, db, 8, 16)
+}
+
 func TestPercentilesAndSumsOfNodes(t *testing.T) {
 	t.Parallel()
 	const end = 8

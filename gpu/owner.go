@@ -305,6 +305,14 @@ func (t *tracker) inCluster(rows []*row, cluster string) []*row {
 	return nil
 }
 
+type partitionKind struct{ model, profile string }
+
+// partitionSize caches a result of source.share, which runs regular expressions.
+type partitionSize struct {
+	partitionKind
+	share float64
+}
+
 // shareOf returns the fraction of the GPU that the partition of a row has, or NaN if that is unknown.
 func (d *device) shareOf(r *row) float64 {
 	if r.field == fieldHolder { // It does not say which partition it holds.
@@ -316,7 +324,10 @@ func (d *device) shareOf(r *row) float64 {
 	if r.partition == "" {
 		return 1
 	}
-	return r.share(d.model, d.profileOf(r))
+	if kind := (partitionKind{d.model, d.profileOf(r)}); r.size == nil || r.size.partitionKind != kind {
+		r.size = &partitionSize{kind, r.share(kind.model, kind.profile)}
+	}
+	return r.size.share
 }
 
 // profileOf returns the name of the profile of a row's partition, or "".

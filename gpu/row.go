@@ -37,6 +37,7 @@ type labelSet struct {
 
 	device    *device
 	identity  *identity
+	size      *partitionSize
 	claim     *claim
 	owner     *owner
 	ownerInfo []*labelSet // Those from which owner was derived.

@@ -119,9 +119,11 @@ func (s scan) expr(interval int64) string {
 	case histogramP99:
 		expr = s.histogramQuantile(0.99)
 	case histogramSum:
-		expr = s.histogramRate(histogramSum, s.inputs[1])
-	case histogramCount: // It is NaN if the sum is.
-		expr = s.histogramRate(histogramCount, s.inputs[2]) + " + 0 * " + s.histogramRate(histogramSum, s.inputs[1])
+		expr = fmt.Sprintf("(rate(%[1]s[%[3]s]) and %[1]s or histogram_sum(rate(%[2]s[%[3]s]) and %[2]s))",
+			s.inputs[1], input, model.Duration(s.window))
+	case histogramCount: // It counts only together with its sum, and thus ends with the series too.
+		expr = fmt.Sprintf("(rate(%[1]s[%[3]s]) or histogram_count(rate(%[2]s[%[3]s])))",
+			s.inputs[2], input, model.Duration(s.window))
 	}
 	if s.endsWithSeries {
 		expr = fmt.Sprintf("(%s and %s)", expr, input)
@@ -131,17 +133,12 @@ func (s scan) expr(interval int64) string {
 
 func (s scan) histogramQuantile(q float64) string {
 	of := func(input rules.Selector) string {
-		return fmt.Sprintf("histogram_quantile(%g, rate(%s[%s]) and %[2]s)", q, input, model.Duration(s.window))
+		return fmt.Sprintf("histogram_quantile(%g, rate(%s[%s]))", q, input, model.Duration(s.window))
 	}
 	return fmt.Sprintf("(%s or %s)", of(s.inputs[0]), of(s.inputs[1]))
 }
 
 func (f function) isPercentile() bool { return f == histogramP95 || f == histogramP99 }
-
-func (s scan) histogramRate(f function, classic rules.Selector) string {
-	return fmt.Sprintf("(rate(%[1]s[%[3]s]) and %[1]s or %[4]s(rate(%[2]s[%[3]s]) and %[2]s))",
-		classic, s.inputs[0], model.Duration(s.window), f)
-}
 
 // schema lists the sorted names of the labels that some reads of a source keep.
 type schema struct{ names []string }

@@ -48,13 +48,14 @@ type scanner struct {
 	customBytes int64 // What the tenant's own reads have returned in this run.
 	caches      map[*schema]*labelCache
 	tables      map[*read]*table
+	samples     map[*read]sample
 	hasSignals  map[int]bool // The readers that had any in the last run.
 }
 
 func newScanner(spec *Spec, opts Options) *scanner {
 	return &scanner{
 		cfg: spec.cfg, readers: spec.readers, lanes: lanesOf(opts.Rank), maxBytes: cmp.Or(opts.MaxBytes, math.MaxInt64),
-		caches: map[*schema]*labelCache{}, tables: map[*read]*table{},
+		caches: map[*schema]*labelCache{}, tables: map[*read]*table{}, samples: map[*read]sample{},
 	}
 }
 
@@ -114,6 +115,7 @@ func (s *scanner) readFields(
 // startRun forgets what the last run has not used.
 func (s *scanner) startRun() {
 	maps.DeleteFunc(s.tables, func(_ *read, t *table) bool { return t.run != s.run })
+	maps.DeleteFunc(s.samples, func(_ *read, last sample) bool { return last.steps.Len() > 1 })
 	for _, c := range s.caches {
 		c.sweep(s.run)
 	}
@@ -121,8 +123,8 @@ func (s *scanner) startRun() {
 	s.customBytes = 0
 }
 
-// read returns one row for each label set of a read. only, unless it is nil, leaves out series of GPUs and signals.
-func (s *scanner) read(
+// readSteps is like read, but queries every step.
+func (s *scanner) readSteps(
 	ctx context.Context, query rules.QueryFunc, r *read, steps rules.Steps, only *labels.Matcher,
 ) ([]row, error) {
 	if r.traits&ofScheduler != 0 {

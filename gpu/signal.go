@@ -3,6 +3,8 @@ package gpu
 import (
 	"cmp"
 	"math"
+
+	"github.com/prometheus/prometheus/model/labels"
 )
 
 // signalKey identifies a recorded series: that of a workload, or else the one with the other labels.
@@ -80,6 +82,7 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 	}
 	dir := t.newDirectory(rows, out)
 	values := map[signalKey]*combination{}
+	lastSum := map[*labelSet]*labels.Matcher{} // The name of a histogram. Its sums are read right before its weights.
 	serving := engines{}
 	wasDown := map[*labelSet]bool{} // By the labels of a port's rows. Fields are read in alphabetical order.
 	for _, r := range rows {
@@ -92,9 +95,16 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 		case r.field == fieldFailure:
 			out.addTotal(metricFailedReads, 1, "lane", "0", "source", r.Name, "error", r.get("error"))
 			continue
+		case r.weighs && lastSum[r.labelSet] != r.Selector[0]: // The sum is NaN, or has ended.
+			continue
 		case traits&ofWorkload != 0:
+			if r.Function == histogramMean {
+				lastSum[r.labelSet] = r.Selector[0]
+			}
 			if key.workload = dir.workloadOf(r); key.workload == nil {
-				out.addTotal(metricUnmatched, 1, "source", r.Name)
+				if !r.isSampled() { // Its pod may have ended since.
+					out.addTotal(metricUnmatched, 1, "source", r.Name)
+				}
 				continue
 			}
 			if !isFinite(v) { // Recording it would spoil every average of the loss.
