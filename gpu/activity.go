@@ -67,9 +67,10 @@ type bulletin struct {
 	failures                  map[job][]failure
 	incidents                 map[nodeKey][]notice
 	causes                    map[string]bool // The GPUs and ports whose failure costs time.
-	harmless                  map[string]bool // Stated faults that have ended without an outage. Each ruler finds them for itself.
 	hints                     map[string]hint // By GPU.
 	idlePower                 map[modelLane]float64
+	// harmless has the stated faults that have ended without an outage. Each ruler derives them from the incidents.
+	harmless map[string]bool
 }
 
 type modelLane struct{ model, lane string }

@@ -275,6 +275,17 @@ func TestStatedFaults(t *testing.T) {
 			outages: []string{"n1 81-91 maintenance: NTPProblem, taint maintenance"},
 		},
 		{
+			name: "dead GPU explains only the first maintenance",
+			setup: func(db memDB) {
+				db.emptyNode("n1")
+				db.xid("n1", 0, 1, 48)
+				db.drain("n1", "maintenance", 71, 75)
+				db.drain("n1", "maintenance", 91, 95)
+			},
+			minutes: map[string]float64{"unhealthy//": 100}, failures: 1, alerts: "GPUNeedsReset:critical=1",
+			outages: []string{"n1 71-76 failure: xid 48", "n1 91-96 maintenance: maintenance"},
+		},
+		{
 			name: "outage outlasts a silent scheduler",
 			setup: func(db memDB) {
 				db.emptyNode("n1")

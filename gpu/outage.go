@@ -70,7 +70,8 @@ func (t *tracker) causesOf(h *host, closedSince int64) (causes []notice) {
 		// Whatever is done to a node once it is closed, such as a reboot, looks like a fault.
 		cameLater := n.since > closedSince+t.cfg.Interval.Milliseconds() && !h.isClosedFor(n.fault)
 		mayBeKubelet := n.reason == reasonUnready && !t.bulletin.causes[n.id] // No workload has stopped.
-		wasTolerated := n.effect != disablesGPU && n.since < closedSince-failureMemory.Milliseconds()
+		needsRepair := n.effect == disablesGPU && !n.hadOutage
+		wasTolerated := !needsRepair && n.since < closedSince-failureMemory.Milliseconds()
 		isOutweighed := h.outage.planned && (n.effect == onlyWarns || n.isSymptom() || wasTolerated)
 		if !cameLater && !mayBeKubelet && !isOutweighed {
 			causes = append(causes, n)

@@ -237,7 +237,8 @@ func (b bitMask) apply(expr string) string {
 
 func (f *function) UnmarshalYAML(n *yaml.Node) error {
 	*f = function(n.Value)
-	if valid := []function{average, histogramMean, histogramP95, histogramP99, increase, rate}; !slices.Contains(valid, *f) {
+	valid := []function{average, histogramMean, histogramP95, histogramP99, increase, rate}
+	if !slices.Contains(valid, *f) {
 		return errorAt(n, "unknown function %q, want one of %v", n.Value, valid)
 	}
 	return nil

@@ -20,7 +20,7 @@ type outage struct {
 	booked        span // A step earlier, because the ledger books the interval that ends at each step.
 	cluster, node string
 	kind          string  // See gpu.OutageFailure.
-	ongoing       bool    // It lasted until the end of the range.
+	ongoing       bool    // It had not ended by the end of the range.
 	reports       amounts // The series of gpu.LedgerOutages that have this kind.
 }
 

@@ -42,9 +42,11 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		g.failures++
 		g.downtime += f.downtime(b.span())
 		g.lostGPUHours += f.hours(lostStates...)
-		if !f.timing.ongoing {
+		// Only an outage tells of the downtime before the range. A failure that has only blocked a job has none at all.
+		isWhole := !f.timing.ongoing && (f.outage != nil || !f.timing.Start.Before(b.Start))
+		if hours := f.downtime(span{time.Unix(0, 0), b.End}); isWhole && hours > 0 {
 			g.repairs++
-			g.repairHours += f.downtime(span{time.Unix(0, 0), b.End}) // That includes the time before the range.
+			g.repairHours += hours
 		}
 		groups[key] = g
 		inventory[key] = byModel[values["model"]]

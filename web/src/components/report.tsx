@@ -317,10 +317,8 @@ export function TableCard({ id, report }: { id: string; report: Report }) {
   const columns = table.columns.map((c, i): Column<Row> => {
     const column = { title: c.title, value: (row: Row) => row[i] };
     if (c.id === "status") {
-      return {
-        ...column,
-        render: (row) => <Badge tone={/^(down|ongoing|differs)/.test(String(row[i])) ? "bad" : undefined}>{row[i]}</Badge>,
-      };
+      const isBad = (row: Row) => /^(down|ongoing|differs)/.test(String(row[i]));
+      return { ...column, render: (row) => <Badge tone={isBad(row) ? "bad" : undefined}>{row[i]}</Badge> };
     }
     if (c.id === "from") return { ...column, render: (row) => formatTime(wallClock(row[i] as string)) };
     if (!c.unit) return { ...column, link: (row) => targets[c.id]?.(labelsOf(row)) };
