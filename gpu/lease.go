@@ -118,7 +118,7 @@ func (t *tracker) expireLeases(d *device) {
 
 // runsOn reports whether a scheduler says that a pod or job runs, and not that it has moved away from a GPU's node.
 func (t *tracker) runsOn(d *device, key workloadKey) bool {
-	isHere := slices.ContainsFunc(d.host.requests, func(q request) bool { return q.claims().key() == key })
+	isHere := slices.ContainsFunc(d.host.requests, func(q request) bool { return q.pod == key })
 	hasMoved := !isHere && d.host.ready && len(t.inCluster(t.requested[key], d.cluster)) > 0
 	return !hasMoved && t.isRunning(d.cluster, key)
 }
@@ -127,7 +127,12 @@ func (t *tracker) runsOn(d *device, key workloadKey) bool {
 // this shows that the node is up, even if nothing reports its state.
 func (t *tracker) runsBatchJob(h *host) bool {
 	isRunning := func(l lease) bool { return l.key.isJob() && l.scheduled && l.confirmed == t.time }
-	return slices.ContainsFunc(h.devices, func(d *device) bool { return slices.ContainsFunc(d.leases, isRunning) })
+	for _, d := range h.devices {
+		if slices.ContainsFunc(d.leases, isRunning) {
+			return true
+		}
+	}
+	return false
 }
 
 // lease returns that of a pod or job, or nil.

@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// Some fields are costly to read, and change no bill: percentiles take dozens of series for each replica. They are
+// Some fields are costly to read, and need not be fresh: percentiles take dozens of series for each replica. They are
 // sampled every few steps, and keep their value in between. The sampled steps follow the clock, so the results do not
 // depend on when a ruler started.
 const (

@@ -295,7 +295,7 @@ func (r *row) repeats(o *row) bool {
 }
 
 func (h *host) addRequest(r *row) {
-	i := slices.IndexFunc(h.requests, func(q request) bool { return q.claims().key() == r.claims().key() })
+	i := slices.IndexFunc(h.requests, func(q request) bool { return q.pod == r.claims().key() })
 	if i < 0 {
 		i = len(h.requests)
 		h.requests = append(h.requests, request{row: r, pod: r.claims().key()})
