@@ -32,6 +32,9 @@ func DCGM() []Pair {
 		{Name: prof + "DRAM_UTIL_RATIO", Alias: prof + "DRAM_ACTIVE", Factor: 1},
 		{Name: prof + "SM_UTIL_RATIO", Alias: prof + "SM_ACTIVE", Factor: 1},
 
+		// This field was renamed earlier, but many counters files still have its old name.
+		{Name: dev + "CLOCKS_EVENT_REASONS", Alias: dev + "CLOCK_THROTTLE_REASONS", Factor: 1},
+
 		{Name: dev + "SM_CLOCK", Alias: "dcgm_sm_clock", Factor: 1},
 		{Name: dev + "MEM_CLOCK", Alias: "dcgm_memory_clock", Factor: 1},
 		{Name: dev + "MEMORY_TEMP", Alias: "dcgm_memory_temp", Factor: 1},
