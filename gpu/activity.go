@@ -69,7 +69,8 @@ type bulletin struct {
 	causes                    map[string]bool // The GPUs and ports whose failure costs time.
 	hints                     map[string]hint // By GPU.
 	idlePower                 map[modelLane]float64
-	// harmless has the stated faults that have ended without an outage. Each ruler derives them from the incidents.
+	// harmless has the stated faults that have caused no outage, and have ended or are only warnings. They explain a
+	// hang, but not an idle GPU. Each ruler derives them from the incidents.
 	harmless map[string]bool
 }
 
@@ -111,12 +112,16 @@ func workloadOf(get func(label string) string) workloadKey {
 	return workloadKey{get("namespace"), get("workload")}
 }
 
-// cause returns the first failure that explains why a task has stopped working.
-func (b *bulletin) cause(j job, k *task, isStalled bool) (first failure) {
+// cause returns the first failure that explains why a task has stopped working. state is Idle, Stalled, or Busy if it
+// only looks hung.
+func (b *bulletin) cause(j job, k *task, state string) (first failure) {
 	for _, f := range b.failures[j] {
+		if state == Idle && b.harmless[f.uuid] {
+			continue
+		}
 		coincides := k.worked >= f.time-f.workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
 		cameFirst := k.worked == 0 || k.worked >= f.time
-		if (coincides || (f.lasts && isStalled && cameFirst)) && f.precedes(first) {
+		if (coincides || (f.lasts && state == Stalled && cameFirst)) && f.precedes(first) {
 			first = f
 		}
 	}
@@ -157,7 +162,7 @@ func newClassifier(out *output, previous *bulletin) *classifier {
 func (c *classifier) classify(d *device, entries []entry) {
 	// A workload may restart its pods after a failure, and then go on waiting.
 	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool {
-		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.peerGroup}, &k, false).time == 0
+		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.peerGroup}, &k, Idle).time == 0
 	})
 	for _, e := range entries {
 		if e.isHeld() {
@@ -248,11 +253,17 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 		return ""
 	}
 	isStalled := busy && d.spinning() && !c.previous.working[j]
-	if k.blockedBy.uuid == "" && !wasSilent { // Silence blocks only while it lasts, and only others.
-		k.blockedBy = c.previous.cause(j, k, isStalled)
+	observed := Idle
+	if isStalled {
+		observed = Stalled
+	} else if busy {
+		observed = Busy
 	}
-	if !busy && c.previous.harmless[k.blockedBy.uuid] { // A job that still hangs has been harmed after all.
+	if !busy && c.previous.harmless[k.blockedBy.uuid] {
 		k.blockedBy = failure{}
+	}
+	if k.blockedBy.uuid == "" && !wasSilent { // Silence blocks only while it lasts, and only others.
+		k.blockedBy = c.previous.cause(j, k, observed)
 	}
 	switch {
 	case busy && d.spinning():

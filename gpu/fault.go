@@ -63,8 +63,8 @@ var validReason = regexp.MustCompile(`^([^${}]|\$[a-zA-Z_]|\$\{[^${}]+\})*$`)
 // checkReason rejects the keys of an entry that do not apply to its field.
 func (m metric) checkReason(f field) error {
 	if fields[f]&hasReason == 0 && (m.Reason != "" || m.OnlyNew) {
-		return fmt.Errorf("field %s: only %s, %s and %s have reason and only_new",
-			f, fieldNodeFault, fieldNodeClosed, fieldNodeMaintenance)
+		return fmt.Errorf("field %s: only %s, %s, %s and %s have reason and only_new",
+			f, fieldNodeFault, fieldNodeWarning, fieldNodeClosed, fieldNodeMaintenance)
 	}
 	if !validReason.MatchString(m.Reason) {
 		return fmt.Errorf("field %s: invalid reason %q, want text in which $name or ${name} is a label", f, m.Reason)
@@ -99,6 +99,8 @@ func (h *host) applyStatements(facts []*row, previous *host) {
 		switch r.field {
 		case fieldNodeFault:
 			h.faults = append(h.faults, f)
+		case fieldNodeWarning:
+			h.warnings = append(h.warnings, f)
 		case fieldNodeClosed:
 			h.closedFor = append(h.closedFor, f)
 		case fieldNodeMaintenance:

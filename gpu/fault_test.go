@@ -137,9 +137,38 @@ func TestStatedFaults(t *testing.T) {
 			setup: func(db memDB) {
 				db.kubeNode("n1", never)
 				db.run("n1", 0, 1, "ml/a", phases{0: training, 33: resting, 81: training})
-				db.condition("n1", "NTPProblem", "true", 31, 35)
+				db.condition("n1", "GpuMemWatch", "true", 31, 35)
 			},
 			minutes: map[string]float64{"busy/ml/": 52, "blocked/ml/n1": 4, "idle/ml/": 44}, failures: 1,
+		},
+		{
+			name: "workload goes idle as a lasting warning appears", onRulers: true,
+			setup: func(db memDB) {
+				db.kubeNode("n1", never)
+				db.run("n1", 0, 1, "ml/a", phases{0: training, 33: resting, 81: training})
+				db.condition("n1", "NTPProblem", "true", 31, lastMinute)
+			},
+			minutes: map[string]float64{"busy/ml/": 52, "idle/ml/": 48},
+		},
+		{
+			name: "warning does not hide a fault",
+			setup: func(db memDB) {
+				db.kubeNode("n1", never)
+				db.run("n1", 0, 1, "ml/a", phases{0: training, 33: resting, 36: training})
+				db.condition("n1", "NTPProblem", "true", 31, lastMinute)
+				db.condition("n1", "GpuMemWatch", "true", 32, lastMinute)
+			},
+			minutes: map[string]float64{"busy/ml/": 97, "blocked/ml/n1": 3}, failures: 1,
+		},
+		{
+			name: "scrape adds the node of the scheduler's exporter",
+			setup: func(db memDB) {
+				db.emptyNode("n1")
+				db.emptyNode("n2")
+				db.constant(`kube_node_spec_unschedulable{node="n1", exported_node="n2"}`, 31, 60, 1)
+			},
+			minutes: map[string]float64{"free//": 170, "unavailable//": 30},
+			outages: []string{"n2 31-61 unexplained: cordoned"},
 		},
 		{
 			name: "two conditions and a cordon", onRulers: true,

@@ -37,6 +37,7 @@ const (
 	fieldWorkloadEnded   field = "workload_ended"
 	fieldNeedsGPU        field = "workload_needs_gpu"
 	fieldNodeFault       field = "node_fault"
+	fieldNodeWarning     field = "node_warning"
 	fieldNodeMaintenance field = "node_maintenance"
 
 	fieldClusterAllocated field = "cluster_allocated_gpus"
@@ -123,6 +124,7 @@ var fields = map[field]trait{
 	fieldNodeReady:       schedulerFact | listsNodes,
 	fieldNodeClosed:      schedulerFact | isFault | hasReason,
 	fieldNodeFault:       schedulerFact | isFault | hasReason,
+	fieldNodeWarning:     schedulerFact | isFault | hasReason,
 	fieldNodeMaintenance: schedulerFact | isFault | hasReason,
 	fieldNodeEmpty:       schedulerFact | isFault,
 	fieldNodeCapacity:    schedulerFact | listsNodes,

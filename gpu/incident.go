@@ -149,7 +149,9 @@ func (t *tracker) spreadIncidents() {
 			if n.effect != mayStopJobs || t.hosts[node] == nil {
 				continue
 			}
-			if n.source != ownSource && !t.lasts(n.incident) && !n.hadOutage {
+			hasPassed := n.source != ownSource && !t.lasts(n.incident)
+			isWarning := slices.Contains(t.hosts[node].warnings, n.fault)
+			if (hasPassed || isWarning) && !n.hadOutage {
 				t.bulletin.harmless[n.id] = true
 			}
 			f := n.failure()
@@ -200,8 +202,8 @@ func (t *tracker) repeatsFailure(key incidentKey) bool {
 func (t *tracker) countFailure(out *output, key incidentKey, f fault) {
 	if d := t.devices[key.gpu]; d != nil {
 		out.begin(d)
-		out.add(LedgerFailures, 1, "model", d.model, "reason", f.reason, "source", f.source)
+		out.add(LedgerFailures, 1, "model", d.model, "reason", f.reason, "source", f.source, "failed_uuid", key.id)
 	} else if h := t.hosts[key.nodeKey]; h != nil {
-		out.addTotal(LedgerFailures, 1, h.labels("reason", f.reason, "source", f.source)...)
+		out.addTotal(LedgerFailures, 1, h.labels("reason", f.reason, "source", f.source, "failed_uuid", key.id)...)
 	}
 }

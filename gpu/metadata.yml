@@ -108,6 +108,7 @@ workload_kv_cache_ratio: Fraction of the KV cache in use, in the fullest replica
 
 ledger_gpu_seconds: Time of a GPU in each state during one step. Add it up with sum_over_time.
 ledger_gpu_joules: Energy of a GPU in each state during one step. Add it up with sum_over_time.
+ledger_unaccounted_seconds: GPU-seconds of one step by which nodes have differed from their scheduler for 15 minutes.
 ledger_gpu_failures: 1 at the step at which a GPU fails. Add it up with sum_over_time.
 ledger_workload_seconds: GPU time of a workload in each state during one step. Add it up with sum_over_time.
 ledger_team_seconds: GPU time of a team in each state during one step. Add it up with sum_over_time.

@@ -14,6 +14,10 @@ import (
 // without the scheduler's side has not been checked.
 const LedgerCheckSeconds = "varve:ledger_check_seconds"
 
+// LedgerUnaccountedSeconds holds the GPU-seconds of one step by which single nodes differ, once they have done so for
+// 15 minutes. It has no side.
+const LedgerUnaccountedSeconds = "varve:ledger_unaccounted_seconds"
+
 // Values of the labels "check" and "side".
 const (
 	CheckAllocation = "allocation" // The allocated GPUs, and those that have an owner.

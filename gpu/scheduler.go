@@ -34,7 +34,7 @@ type host struct {
 	unnamed   []request // Those whose pod the exporter names on too few GPUs.
 
 	// The reasons that sources state; see applyStatements.
-	faults, closedFor, maintenance []fault
+	faults, warnings, closedFor, maintenance []fault
 
 	// These pass from one step to the next.
 	marks  map[string]bool // See mark.
@@ -108,9 +108,13 @@ func (t *tracker) indexFacts() {
 	}
 }
 
+// factNodeLabels name the node that a scheduler's series is about. A scrape that adds the node of the exporter itself
+// renames the original label.
+var factNodeLabels = []string{"exported_node", "node"}
+
 // nodeOfFact returns the node that a fact names, if any.
 func (t *tracker) nodeOfFact(r *row) nodeKey {
-	key := nodeKey{r.first(t.cfg.ClusterLabels), r.get("node")}
+	key := nodeKey{r.first(t.cfg.ClusterLabels), r.first(factNodeLabels)}
 	if key.node == "" && r.traits&hasReason != 0 { // A health checker may run on the node itself.
 		key.node = r.node(&t.cfg)
 	}

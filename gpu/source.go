@@ -397,6 +397,6 @@ func (s *source) fieldSchema(cfg Config) *schema {
 	return newSchema(slices.Concat(
 		cfg.ClusterLabels, cfg.RackLabels, cfg.NodeLabels, cfg.TeamLabels, []string{model.InstanceLabel, model.JobLabel},
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.User, l.Pod, l.Namespace, l.Workload,
-		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial, s.reasonLabels(),
+		l.Kind, l.Resource, l.Replica, l.Driver, l.Serial, s.reasonLabels(), factNodeLabels,
 	))
 }

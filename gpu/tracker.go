@@ -247,7 +247,7 @@ func (t *tracker) identify(d *device) {
 	}
 	id := *r.identity
 	for _, alias := range t.inCluster(t.aliases[id.node], id.cluster) {
-		id.node = alias.get("node")
+		id.node = alias.first(factNodeLabels)
 	}
 	for _, n := range t.inCluster(t.nodes[id.node], id.cluster) {
 		id.rack, id.scheduler = cmp.Or(id.rack, n.first(t.cfg.RackLabels)), cmp.Or(id.scheduler, n.Scheduler)

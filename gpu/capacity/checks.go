@@ -27,7 +27,7 @@ type check struct {
 	Scheduler float64 `json:"scheduler"`
 	Ledger    float64 `json:"ledger"`
 	// Difference adds up those of each hour. A job that the exporter sees a minute late, and for a minute too long,
-	// cancels out. A day that is billed twice and another that is not billed do not.
+	// cancels out. A day or a node that is billed twice and another that is not billed do not.
 	Difference float64 `json:"difference"`
 
 	worst amount // The hour with the largest difference.
@@ -45,11 +45,12 @@ func (c check) status() string {
 	return "agrees"
 }
 
-// readChecks starts to read both sides of the checks for each hour.
+// readChecks starts to read both sides of the checks for each hour, and the lasting differences of nodes.
 func (r *Request) readChecks(rd *reader, of span) timeline {
 	sides := timeline{}
 	by := []string{"cluster", "check", "side"}
 	rd.startTimeline(sides, r.sumOver(gpu.LedgerCheckSeconds, time.Hour, by), of.everyHour())
+	rd.startTimeline(sides, r.sumOver(gpu.LedgerUnaccountedSeconds, time.Hour, by), of.everyHour())
 	return sides
 }
 
@@ -72,7 +73,8 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 			c.Hours++
 			c.Scheduler += scheduler
 			c.Ledger += ledger
-			difference := math.Abs(scheduler - ledger)
+			ofNodes := both.where("side", "").sum()
+			difference := max(math.Abs(scheduler-ledger), ofNodes)
 			c.Difference += difference
 			if difference > c.worst.value {
 				c.worst = amount{value: difference, start: start}

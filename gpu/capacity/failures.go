@@ -27,7 +27,7 @@ func (r *Request) readLosses(rd *reader) timeline {
 	const clusterSilent = "count_over_time(varve:cluster_silent_nodes[1h])"
 	losses := timeline{}
 	for _, expr := range []string{
-		sum(gpu.LedgerFailures, ofGPU),
+		sum(gpu.LedgerFailures, ofGPU+" failed_uuid"),
 		sum(gpu.LedgerGPUSeconds, ofGPU+" team workload", inState(gpu.Unhealthy)),
 		sum(gpu.LedgerGPUSeconds, ofGPU, inState(gpu.Unknown), `ownership=""`) +
 			fmt.Sprintf(" and on (uuid) (%s unless %[1]s <= on (cluster) group_left () 2 * %s)", missing, clusterSilent),

@@ -97,28 +97,39 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 	return failures
 }
 
-// splitLosses sets apart the losses of the GPUs that have failed near some outages, but have nothing to do with them.
-// An outage lists the reason of each fault before and during it, so such a fault was over long before, or came after.
-func splitLosses(losses amounts, parts []*failure) (related amounts, unrelated timeline) {
-	isApart := map[string]bool{}
-	for _, x := range losses.where("state", "") {
-		listsReason := func(f *failure) bool { return f.outage.hasReason(x.Get("reason")) }
-		if x.Has("uuid") && !slices.ContainsFunc(parts, listsReason) {
-			isApart[x.part()] = true
-		}
+// splitLosses sets apart the losses of the GPUs and ports that have failed near some outages, but have nothing to do
+// with them.
+func splitLosses(losses amounts, outages []*failure) (related amounts, unrelated timeline) {
+	byPart := map[string]amounts{}
+	for _, x := range losses {
+		byPart[x.part()] = append(byPart[x.part()], x)
 	}
-	for _, x := range losses.where("state", gpu.Unavailable) { // Its reason has changed since, as from frozen to XID 79.
-		delete(isApart, x.part())
+	isRelated := map[string]bool{}
+	for part, ofPart := range byPart {
+		isRelated[part] = slices.ContainsFunc(outages, func(f *failure) bool { return f.outage.explains(ofPart) })
 	}
 	unrelated = timeline{}
 	for _, x := range losses {
-		if isApart[x.part()] {
-			unrelated[x.start] = append(unrelated[x.start], x)
-		} else {
+		if isRelated[x.part()] {
 			related = append(related, x)
+		} else {
+			unrelated[x.start] = append(unrelated[x.start], x)
 		}
 	}
 	return related, unrelated
+}
+
+// explains reports whether the losses of one GPU or port belong to an outage.
+func (o *outage) explains(losses amounts) bool {
+	if len(losses.where("state", gpu.Unavailable)) > 0 { // The model has named it as the cause.
+		return true
+	}
+	// An outage lists the reason of each fault before and during it. Any other was over long before, or came after.
+	if counted := losses.where("state", ""); len(counted) > 0 {
+		return slices.ContainsFunc(counted, func(x amount) bool { return o.hasReason(x.Get("reason")) })
+	}
+	// A silence has no reason, so only its hours tell.
+	return slices.ContainsFunc(losses, func(x amount) bool { return o.booked.overlap(hourAt(x.start)) >= 0 })
 }
 
 func (o *outage) hasReason(reason string) bool {

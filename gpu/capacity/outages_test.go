@@ -1,6 +1,7 @@
 package capacity
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"net/http"
@@ -111,6 +112,43 @@ func TestUnrelatedFaultsStayApart(t *testing.T) {
 	assert.ElementsMatch(t,
 		[]string{"before | 01:05 | reported", "before | 02:55 | fan", "after | 01:05 | fan", "after | 01:45 | reported"},
 		s.report("", all.End).lines("failures", "node from reasons"))
+}
+
+func TestEarlierFailureIsNotPartOfAnOutage(t *testing.T) {
+	for _, c := range []struct{ name, reason string }{
+		{name: "port", reason: "port"},
+		{name: "silence"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := newStore(t)
+			all := minutes(0, 301)
+			s.expose(all, 0, freeGPU, "n1")
+			s.expose(minutes(175, 240), 1, drainReason, "n1", "fan")
+			s.record(all.Start, all.End, testStep)
+			s.book(1, 2, 0.5, "state=blocked workload=w failed_node=n1 failed_uuid=part")
+			if c.reason != "" {
+				s.during(1, 2, 1, gpu.LedgerFailures, "node=n1 failed_uuid=part reason="+c.reason)
+			}
+			assert.ElementsMatch(t, []string{"01:00 | " + cmp.Or(c.reason, gpu.ReasonSilent), "02:55 | fan"},
+				s.report("", all.End).lines("failures", "from reasons"))
+		})
+	}
+}
+
+func TestErrorsOfNodesDoNotCancel(t *testing.T) {
+	s := newStore(t)
+	all := minutes(0, 121)
+	for _, id := range []string{"a", "b"} {
+		s.expose(all, 90, `DCGM_FI_DEV_GPU_UTIL{UUID=%q, Hostname="n1", namespace="ml", pod="n1"}`, id)
+	}
+	for _, node := range []string{"n1", "n2"} { // The first has a GPU too many, and the second no exporter.
+		const pod = `namespace="ml", pod=%[1]q`
+		s.expose(all, 1, `kube_pod_status_phase{phase="Running", `+pod+"}", node)
+		s.expose(all, 1, `kube_pod_container_resource_requests{resource="nvidia_com_gpu", node=%q, `+pod+"}", node)
+	}
+	s.record(all.Start, all.End, testStep)
+	assert.Contains(t, s.report("", all.End).lines("reconciliation", "check status scheduler ledger"),
+		"allocation | differs | 4 | 4")
 }
 
 func TestClosingChecksTheLedger(t *testing.T) {

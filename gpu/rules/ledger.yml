@@ -20,6 +20,14 @@ groups:
           sum by (cluster, model) (
             varve:ledger_gpu_seconds{state="free"} == scalar(varve:ledger_recorded_seconds)
             and on (cluster, node) varve:ledger_gpu_seconds{state=~"busy|idle|stalled|blocked"})
+      # In the totals of a check, too much on one node cancels too little on another. That is right for a job that one
+      # side sees a minute late, but not for a difference that lasts.
+      - record: varve:ledger_unaccounted_seconds
+        expr: |
+          sum by (cluster, check) (
+            varve:node_unaccounted_gpus
+            and count_over_time(varve:node_unaccounted_gpus[15m]) * scalar(varve:ledger_recorded_seconds) >= 15 * 60
+          ) * scalar(varve:ledger_recorded_seconds)
       # Tokens, and the time and energy of just those steps in which they were counted. A trainer that hangs keeps
       # reporting the throughput of its last step, which must not count.
       - record: varve:ledger_tokens
