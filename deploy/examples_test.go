@@ -67,10 +67,13 @@ func TestSlurmJobInfo(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, "squeue"), []byte("#!/bin/sh\n"+squeue), 0o700))
 		return exec.Command("examples/slurm/job-info.sh", file).Run()
 	}
-	require.NoError(t, run(`echo '7|"physics"|ada|cpu=8,gres/gpu=16,gres/gpu:h100=16'; echo '8|(null)|bob|cpu=1'`))
+	require.NoError(t, run(`case "$*" in
+		*,Name:) printf '7|llama\377\n9|forged|eve\n' ;;
+		*) echo '7|"physics"|ada|cpu=8,gres/gpu=16,gres/gpu:h100=16|h100'; echo '8|(null)|bob|cpu=1|cpu' ;;
+		esac`))
 	require.Error(t, run("exit 1"))
-	require.Equal(t, `slurm_job_info{job_id="7",account="physics",user="ada",gpus="16"} 1
-slurm_job_info{job_id="8",account="",user="bob"} 1
+	require.Equal(t, `slurm_job_info{job_id="7",account="physics",user="ada",partition="h100",name="llama?",gpus="16"} 1
+slurm_job_info{job_id="8",account="",user="bob",partition="cpu",name=""} 1
 `, string(readFile(t, file)), "a failure must keep the last jobs")
 	require.NoError(t, run("true"))
 	require.Empty(t, readFile(t, file))
