@@ -100,6 +100,11 @@ func (am alertmanager) resolve(ctx context.Context, resolver Resolver) (addresse
 	return []string{am.url.Host}, nil
 }
 
+// apiURL returns the root of the API at one of the addresses, without credentials.
+func (am alertmanager) apiURL(address string) *url.URL {
+	return &url.URL{Scheme: am.url.Scheme, Host: address, Path: path.Join("/", am.url.Path, "api/v2")}
+}
+
 const (
 	resolveInterval = 30 * time.Second
 	requestTimeout  = 10 * time.Second
@@ -244,8 +249,7 @@ func (s *sender) discover(ctx context.Context) map[string]*http.Client {
 			s.log.Warn("failed to resolve Alertmanager", "host", am.url.Host, "err", err)
 		}
 		for _, address := range s.addresses[i] {
-			u := url.URL{Scheme: am.url.Scheme, Host: address, Path: path.Join("/", am.url.Path, "api/v2/alerts")}
-			clients[u.String()] = am.client
+			clients[am.apiURL(address).JoinPath("alerts").String()] = am.client
 		}
 	}
 	return clients

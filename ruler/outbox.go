@@ -23,6 +23,14 @@ const (
 	maxLinkBytes = 8 << 10
 )
 
+// tenantLabelValue is empty for the default tenant, whose alerts thus lack tenantLabel.
+func (c Config) tenantLabelValue(tenant string) string {
+	if tenant == c.DefaultTenant {
+		return ""
+	}
+	return tenant
+}
+
 // outbox decides when the alerts of a group are sent: at once if they have fired or resolved, and then once per
 // resendInterval. It is safe for concurrent use.
 type outbox struct {
@@ -117,10 +125,7 @@ func (r *runner) notifications() (list []notification) {
 
 // notification converts an alert. Its EndsAt is zero while it fires.
 func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
-	b := labels.NewBuilder(a.Labels).Del(tenantLabel)
-	if r.tenant != r.cfg.DefaultTenant {
-		b.Set(tenantLabel, r.tenant)
-	}
+	b := labels.NewBuilder(a.Labels).Set(tenantLabel, r.cfg.tenantLabelValue(r.tenant))
 	n := notification{
 		Labels: b.Labels(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt), GeneratorURL: r.link(rule, a),
 		weight: rules.Weight(a.Labels, a.Annotations), subqueue: subqueueKey{r.tenant, rule.BuiltIn},

@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/prometheus/promql"
@@ -115,7 +116,7 @@ Varve is running at %s (after %.0f s). Some things to find out:
   Why did diffusion-xl-pretrain-tgjh7 slow down in the last two hours?
   Which job hangs, and which rack is overheating?
 
-Alerts go to a stand-in for Alertmanager, which discards them. The data and varve.log are in %s,
+Alerts go to a stand-in for Alertmanager, which keeps only silences. The data and varve.log are in %s,
 which is deleted at the end. Press Ctrl-C to stop.
 
 `
@@ -147,8 +148,7 @@ func (d *demoRun) serve(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	discard := func(_ http.ResponseWriter, r *http.Request) { _, _ = io.Copy(io.Discard, r.Body) }
-	receiver := &http.Server{Handler: http.HandlerFunc(discard), ReadHeaderTimeout: time.Minute}
+	receiver := &http.Server{Handler: demo.NewAlertmanager(time.Now), ReadHeaderTimeout: time.Minute}
 	defer receiver.Close()
 	go func() { _ = receiver.Serve(listener) }()
 
@@ -159,11 +159,16 @@ func (d *demoRun) serve(ctx context.Context) error {
 	defer log.Close()
 	args := []string{
 		"--storage.path=" + d.dir, "--web.listen-address=" + d.Listen,
-		"--alertmanager.url=http://" + listener.Addr().String(), "--capacity.price=2.50", "--capacity.energy-price=0.12",
+		"--capacity.price=2.50", "--capacity.energy-price=0.12",
 		"--query.lookback-delta=30m", // It spans the interval of the GPU model in the history.
 		"--bucket-store.sync-interval=2s",
 	}
-	cmd := exec.CommandContext(ctx, d.varve, append(args, d.Args...)...)
+	namesAlertmanager := func(arg string) bool { return strings.HasPrefix(arg, "--alertmanager.url") }
+	if !slices.ContainsFunc(d.Args, namesAlertmanager) {
+		args = append(args, "--alertmanager.url=http://"+listener.Addr().String())
+	}
+	args = append(args, d.Args...)
+	cmd := exec.CommandContext(ctx, d.varve, args...)
 	cmd.Stderr = log
 	if err := cmd.Start(); err != nil {
 		return err

@@ -32,11 +32,12 @@ type serveCmd struct {
 		ClientCAFile   string   `name:"tls.client-ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying the client certificates that the credentials file names."`
 		CORSOrigins    []string `name:"cors.origin" placeholder:"ORIGIN" help:"Origins, such as https://example.com, whose web pages may call the API. Other sites can neither read responses nor post requests."`
 		ExternalURL    *url.URL `placeholder:"URL" help:"URL under which users reach Varve, for the links in alerts. Defaults to the listen address."`
+		Link           []string `sep:"none" placeholder:"TITLE=URL" help:"Link from the UI's pages to another tool, such as Logs=https://logs.example.com/?host={node}&from={start}. Repeat the flag for more. Every reader can see it."`
 		EnableAdminAPI bool     `name:"enable-admin-api" help:"Enable the endpoints under /api/v1/admin/tsdb, which delete series."`
 	} `embed:"" prefix:"web." group:"Server"`
 	Auth struct {
 		CredentialsFile string       `type:"path" placeholder:"FILE" help:"File of tokens, client certificates and OIDC issuers, with their tenants and scopes. It is reloaded when it changes. See varve token create."`
-		AnonymousScopes []auth.Scope `placeholder:"SCOPE" help:"Scopes of requests without credentials, on whichever tenant they name: any of read, write, rules, admin and metrics. Use it behind a gateway that sets X-Scope-OrgID. Without either --auth flag, requests have all scopes, and Varve listens only on loopback."`
+		AnonymousScopes []auth.Scope `placeholder:"SCOPE" help:"Scopes of requests without credentials, on whichever tenant they name: any of read, write, rules, silence, admin and metrics. Use it behind a gateway that sets X-Scope-OrgID. Without either --auth flag, requests have all scopes, and Varve listens only on loopback."`
 	} `embed:"" prefix:"auth." group:"Server"`
 	ShutdownDelay time.Duration `default:"5s" group:"Server" help:"How long a distributor or querier in a cluster keeps serving after SIGTERM while reporting not ready, so that load balancers can remove it."`
 	Log           struct {

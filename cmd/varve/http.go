@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/transport"
+	"github.com/varvedb/varve/web"
 )
 
 // authConfig returns the guard's configuration. Without any flags, it allows everything, which requires loopback.
@@ -44,15 +45,31 @@ func (f *serveCmd) webTLS(log *slog.Logger) (*tls.Config, error) {
 	return c, nil
 }
 
-// validateWeb checks the flags and files that secure the HTTP port.
+func (f *serveCmd) webLinks() ([]web.Link, error) {
+	links := []web.Link{}
+	for i, text := range f.Web.Link {
+		link, err := web.ParseLink(text)
+		if err != nil {
+			return nil, fmt.Errorf("--web.link: link %d: %w", i+1, err)
+		}
+		links = append(links, link)
+	}
+	return links, nil
+}
+
+// validateWeb checks the flags and files of the HTTP port.
 func (f *serveCmd) validateWeb() error {
 	cfg, err := f.authConfig()
-	if err == nil {
-		_, err = auth.NewGuard(cfg)
+	if err != nil {
+		return err
 	}
-	if err == nil {
-		_, err = f.webTLS(nil)
+	if _, err := auth.NewGuard(cfg); err != nil {
+		return err
 	}
+	if _, err := f.webLinks(); err != nil {
+		return err
+	}
+	_, err = f.webTLS(nil)
 	return err
 }
 
@@ -60,6 +77,9 @@ func (f *serveCmd) validateWeb() error {
 func (s *server) listen() error {
 	cfg, err := s.flags.authConfig()
 	if err != nil {
+		return err
+	}
+	if s.links, err = s.flags.webLinks(); err != nil {
 		return err
 	}
 	cfg.Logger, cfg.Registerer = s.log.With("component", "audit"), s.registry

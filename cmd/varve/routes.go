@@ -119,6 +119,8 @@ func (s *server) routes() (routes []route) {
 		alerts := auth.Policy{Scope: auth.Read, Instead: "query ALERTS and ALERTS_FOR_WORKLOAD"}
 		add(alerts, rules, "/api/v1/rules", "/api/v1/alerts")
 		add(info, rules, "/api/v1/alertmanagers")
+		add(readTenant, rules, "/api/v1/silences")
+		add(auth.Policy{Scope: auth.Silence}, rules, "/api/v1/silences/create", "/api/v1/silences/expire")
 		add(auth.Policy{Scope: auth.Read, Matchers: true}, rules, "/api/v1/rules/backtest")
 		add(adminTenant, rules, "/api/v1/rules/backfill") // It bypasses the limits of writes.
 		add(auth.Policy{Scope: auth.Rules}, rules,

@@ -32,17 +32,18 @@ var clients = []struct{ name, permissions, header string }{
 	{"multi", "tenants: [a, b], scopes: [read]", "a|b"},
 	{"writer", "tenants: [a], scopes: [write]", "a"},
 	{"ruler", "tenants: [a], scopes: [rules]", ""},
+	{"silencer", "tenants: [a], scopes: [silence]", ""},
 	{"admin", "tenants: [a], scopes: [admin]", ""},
 	{"operator", "tenants: ['*'], scopes: [admin]", "a"},
 	{"scraper", "tenants: ['*'], scopes: [metrics]", ""},
-	{"neighbor", "tenants: [b], scopes: [read, write, rules, admin]", "a"},
+	{"neighbor", "tenants: [b], scopes: [read, write, rules, silence, admin]", "a"},
 }
 
 // access lists who may use which paths. It deliberately repeats the route table, so that granting access takes two
 // changes. Paths without a leading slash are under /api/v1.
 var access = map[string]string{
 	"everyone": `/-/ready /-/healthy /{$} /node /gpu /workload /team /capacity /suspects /graph /alerts /status
-		/runbook /docs/{page...} /assets/{file}`,
+		/inventory /runbook /docs/{page...} /assets/{file}`,
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
 		targets/relabel_steps`,
@@ -52,7 +53,7 @@ var access = map[string]string{
 		status/active_queries`,
 	"reader restricted": "status/tsdb rules/backtest capacity capacity/prices",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
-	"reader":            "status/tsdb/blocks status/tenant rules alerts gpu/suspects",
+	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
@@ -60,7 +61,8 @@ var access = map[string]string{
 	"operator": `/-/reload /debug/pprof/ /debug/pprof/profile /debug/pprof/symbol /debug/pprof/trace /cluster
 		/cluster/leave /cluster/forget /ingester/flush admin/delete_tenant
 		admin/active_queries status/runtimeinfo`,
-	"scraper": "/metrics status/self_metrics",
+	"silencer": "silences/create silences/expire",
+	"scraper":  "/metrics status/self_metrics",
 }
 
 func allowedClients(pattern string) string {

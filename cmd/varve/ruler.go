@@ -24,14 +24,14 @@ import (
 
 type rulerFlags struct {
 	Rules struct {
-		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files, as DIR/<tenant>/*.yml. It is reloaded when it changes, and must be the same on all rulers."`
+		Dir                string        `type:"path" placeholder:"DIR" help:"Directory of Prometheus rule files or PrometheusRule objects, as DIR/<tenant>/*.yml or *.json. It is reloaded when it changes, and must be the same on all rulers."`
 		EvaluationInterval time.Duration `default:"1m" help:"Interval of the GPU model, and of the groups that do not set one."`
 		QueryOffset        time.Duration `default:"1m" help:"How long to wait for samples before evaluating rules at their time. A group's query_offset overrides it."`
 		MaxConcurrent      int           `default:"8" help:"Maximum number of queries that rules run at once in one process. The GPU models have as many slots of their own."`
 		PollInterval       time.Duration `default:"10s" hidden:"" help:"Interval between listings of stored groups, late samples and tenants. For tests."`
 	} `embed:"" prefix:"rules." group:"Rules"`
 	Alertmanager struct {
-		URL            []string `sep:"none" placeholder:"URL" help:"Alertmanager to send all alerts to, such as http://alertmanager:9093. Repeat the flag for each member of a cluster, or prefix the URL with dns+ or dnssrv+ to look them up."`
+		URL            []string `sep:"none" placeholder:"URL" help:"Alertmanager to send all alerts to, such as http://alertmanager:9093. Repeat the flag for each member of a cluster, or prefix the URL with dns+ or dnssrv+ to look them up. Queriers need it too, for silences."`
 		HTTPConfigFile string   `name:"http-config-file" type:"path" placeholder:"FILE" help:"Authentication and TLS settings for Alertmanagers, in the format of Prometheus' http_config."`
 	} `embed:"" prefix:"alertmanager." group:"Rules"`
 	GPU struct {

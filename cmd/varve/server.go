@@ -43,6 +43,7 @@ import (
 	"github.com/varvedb/varve/querier/api"
 	"github.com/varvedb/varve/querier/quorum"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/web"
 )
 
 func (*serveCmd) Help() string {
@@ -106,6 +107,7 @@ type server struct {
 
 	listener   net.Listener
 	guard      *auth.Guard
+	links      []web.Link
 	http       *http.Server
 	background errgroup.Group
 	probing    errgroup.Group // Its error is a refusal of the bucket.

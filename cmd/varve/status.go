@@ -33,7 +33,8 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 	respond(w, map[string]any{
 		"credential": p.Name, "tenants": p.Tenants, "matchers": matchers, "defaultTenant": defaultTenant,
 		"version": buildInfo().Version, "querier": s.queryAPI != nil, "cluster": s.cluster != nil,
-		"currency": s.flags.capacity.Currency,
+		"currency": s.flags.capacity.Currency, "scopes": p.Scopes, "links": s.links,
+		"alertmanager": len(s.flags.Alertmanager.URL) > 0,
 	})
 }
 

@@ -37,9 +37,10 @@ type Policy struct {
 	AdmitsServerAdmins bool
 }
 
-// IsAdministrative reports whether a request to the route may change rules, stored data or the server.
+// IsAdministrative reports whether a request to the route may change rules, silences, stored data or the server.
 func (p Policy) IsAdministrative(r *http.Request) bool {
-	return (p.Scope == Admin || p.Scope == Rules) && r.Method != http.MethodGet && r.Method != http.MethodHead
+	canChange := p.Scope == Admin || p.Scope == Rules || p.Scope == Silence
+	return canChange && r.Method != http.MethodGet && r.Method != http.MethodHead
 }
 
 // Tenancy says which tenants a route accesses.

@@ -19,12 +19,13 @@ const (
 	Read    Scope = "read"    // Queries.
 	Write   Scope = "write"   // Remote write and OTLP.
 	Rules   Scope = "rules"   // Changes to recording and alerting rules.
+	Silence Scope = "silence" // Creation and expiry of silences in Alertmanager.
 	Admin   Scope = "admin"   // Deletion, changes to the GPU model and, with all tenants, management of the server.
 	Metrics Scope = "metrics" // The server's own metrics.
 )
 
 // AllScopes returns every scope.
-func AllScopes() []Scope { return []Scope{Read, Write, Rules, Admin, Metrics} }
+func AllScopes() []Scope { return []Scope{Read, Write, Rules, Silence, Admin, Metrics} }
 
 // AnyTenant stands for all tenants in Principal.Tenants.
 const AnyTenant = "*"

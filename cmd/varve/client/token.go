@@ -17,7 +17,7 @@ type tokenCreateCmd struct {
 	File      string        `required:"" type:"path" placeholder:"FILE" help:"Credentials file to append to. It is created if necessary."`
 	Name      string        `required:"" placeholder:"NAME" help:"Name of the credential in the audit log, and its user name for basic authentication. Several tokens may share a name."`
 	Tenant    []string      `required:"" placeholder:"NAME" help:"Tenants that the token may access, or * for all."`
-	Scope     []auth.Scope  `required:"" placeholder:"SCOPE" help:"What the token may do: any of read, write, rules, admin and metrics."`
+	Scope     []auth.Scope  `required:"" placeholder:"SCOPE" help:"What the token may do: any of read, write, rules, silence, admin and metrics."`
 	Matchers  *string       `placeholder:"SELECTOR" help:"Series selector, such as '{namespace=\"team-a\"}', that restricts what a token with only the read scope can see."`
 	ExpiresIn time.Duration `placeholder:"DURATION" help:"Lifetime of the token, such as 90d. By default, it does not expire."`
 }
