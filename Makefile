@@ -99,8 +99,8 @@ check-ui: web/dist/index.html ## Build the web UI and check its types (needs Nod
 	cd web && npx tsc
 
 .PHONY: test-ui
-test-ui: check-ui build ## Check the web UI's types and run its browser tests (needs Node.js and Chromium).
-	cd web && node --test test/ui.test.js
+test-ui: check-ui build ## Check the web UI's types and run its browser tests (needs Node.js, Chromium and make tools).
+	cd web && node --test --test-concurrency=1 test/*.test.js
 
 .PHONY: race
 race: ## Run the fast tests, and the servers they start, with the race detector (needs a C compiler).

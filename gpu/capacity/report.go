@@ -444,7 +444,7 @@ func (b builder) offenders() *Table {
 		return cmp.Or(cmp.Compare(max(count.value(y), recent.value(y)), max(count.value(x), recent.value(x))),
 			cmp.Compare(hours.value(y), hours.value(x)))
 	})
-	t := table("offenders", "Repeat offenders", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
+	t := table("offenders", "Failed GPUs", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
 		nil, []measure{recent, count, hours}, count)
 	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU. " +
 		"The status is as of " + b.AsOf.Format(timeFormat) + "."

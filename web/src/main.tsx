@@ -1,7 +1,9 @@
 import { type FunctionComponent, render } from "preact";
 import { useEffect, useErrorBoundary, useState } from "preact/hooks";
 import { Field, IconButton, Search } from "./components/controls";
+import { moveThroughResults } from "./components/found";
 import { Loaded, Notice, UnheardAlerts } from "./components/layout";
+import { SilencesProvider } from "./components/silences";
 import { type Session, SessionContext, getToken, reloadIfTokenChanged, setToken, useLoad } from "./lib/api";
 import { ThemeContext, useThemeSetting } from "./lib/theme";
 import { currentPage, href, interceptLink, navigate, param, setParams, useLocation } from "./lib/url";
@@ -9,6 +11,7 @@ import { AlertsPage } from "./pages/alerts";
 import { CapacityPage } from "./pages/capacity";
 import { FleetPage } from "./pages/fleet";
 import { GPUPage, NodePage } from "./pages/hardware";
+import { InventoryPage } from "./pages/inventory";
 import { QueryPage } from "./pages/query";
 import { RunbookPage } from "./pages/runbook";
 import { StatusPage } from "./pages/status";
@@ -26,16 +29,18 @@ const pages: Record<string, FunctionComponent> = {
   team: TeamPage,
   capacity: CapacityPage,
   suspects: SuspectsPage,
+  inventory: InventoryPage,
   graph: QueryPage,
   alerts: AlertsPage,
   status: StatusPage,
 };
 const menu = {
   "": "Fleet",
+  alerts: "Alerts",
   capacity: "Capacity",
+  inventory: "Inventory",
   suspects: "Suspects",
   graph: "Query",
-  alerts: "Alerts",
   status: "Status",
 };
 /** The entries of the menu for pages that have none, unless that is the fleet. */
@@ -100,21 +105,25 @@ function Page({ session }: { session: Session }) {
   return (
     <SessionContext value={session}>
       {!session.matchers.length && <UnheardAlerts />}
-      <Content />
+      <SilencesProvider>
+        <Content />
+      </SilencesProvider>
     </SessionContext>
   );
 }
 
-/** Filters the fleet page as the user types. On any other page, Enter leads there. */
+/** Filters the fleet page as the user types. On any page, Enter leads to the results, or to the only one. */
 function FleetSearch() {
-  const placeholder = "Search jobs, teams, nodes, UUIDs";
+  const placeholder = "Search jobs, pods, nodes, serials";
   const submit = (event: Event) => {
     event.preventDefault();
-    const q = new FormData(event.target as HTMLFormElement).get("q");
-    if (q) navigate(href("", { q: String(q) }));
+    const q = String(new FormData(event.target as HTMLFormElement).get("q")).trim();
+    if (!q) return;
+    if (currentPage()) navigate(href("", { q, go: 1 }));
+    else setParams({ q, go: 1 }, "replaceState");
   };
   return (
-    <form role="search" onSubmit={submit}>
+    <form role="search" onSubmit={submit} onKeyDown={moveThroughResults}>
       {currentPage() ? (
         <input type="search" name="q" aria-label="Search" placeholder={placeholder} />
       ) : (

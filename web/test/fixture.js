@@ -54,12 +54,37 @@ const jobs = [
   ...job("late", "turns", 1, () => ({ minutes: [10] })),
 ];
 
+const series = (name, labels, value, minutes = []) => ({
+  labels: { __name__: name, cluster: "east", ...labels },
+  samples: samples(value).slice(...minutes),
+});
+
+/** A Slurm job on a drained node that has node-exporter, and a service with an idle replica. */
+function siteSeries() {
+  const more = { CLOCKS_EVENT_REASONS: 0x40, ECC_DBE_VOL_TOTAL: 2, PROF_NVLINK_TX_BYTES: 3e9 };
+  const gpus = [
+    ...job("", "slurm-1", 1, () => ({ owner: { hpc_job: 1339154 }, identity, more })),
+    ...job("serve-7d9f8b6c5d-bbbbb", "kube-1", 1, () => busy),
+    ...job("serve-7d9f8b6c5d-zzzzz", "kube-2", 1, () => idle),
+  ];
+  const host = { instance: "10.0.0.1:9100" };
+  const info = { job_id: 1339154, account: "biology", user: "ada", partition: "h100", name: "protein-fold" };
+  return [
+    ...gpus.flatMap(exporterSeries),
+    series("slurm_job_info", info, () => 1),
+    series("slurm_node_drain_reason_info", { node: "slurm-1", reason: "bad fan" }, () => 1, [50]),
+    series("node_uname_info", { ...host, nodename: "slurm-1.example.com" }, () => 1),
+    series("node_cpu_seconds_total", { ...host, mode: "idle" }, (i) => 15 * i),
+    series("node_memory_MemTotal_bytes", host, () => 1000),
+    series("node_memory_MemAvailable_bytes", host, () => 100),
+    ...["eth0", "lo"].map((device) =>
+      series("node_network_receive_bytes_total", { ...host, device }, (i) => 60_000 * i),
+    ),
+  ];
+}
+
 /** What the workloads report, and an alert that has ended. */
 function jobSeries() {
-  const series = (name, labels, value, minutes = []) => ({
-    labels: { __name__: name, cluster: "east", ...labels },
-    samples: samples(value).slice(...minutes),
-  });
   const [slow, chat, hung] = ["slow", "chat", "hung"].map((pod) => ({ namespace: "research", pod }));
   const port = { rack: "rack-t", node: "turns", device: "mlx5_0", port: 1 };
   const flapping = { alertname: "PortFlapping", alertstate: "firing", severity: "critical", ...port };
@@ -119,7 +144,8 @@ const hostileRules = {
 
 /**
  * Starts a cluster of one member. The default tenant has the fleet, "rackless" has it without node-b's rack, "hostile"
- * has bad labels, "jobs" has workloads in trouble, and others have nothing.
+ * has bad labels, "jobs" has workloads in trouble, "site" has siteSeries, the GPUs of "past" have stopped reporting,
+ * and others have nothing.
  */
 export async function startFleet() {
   const varve = await startVarve(
@@ -128,6 +154,7 @@ export async function startFleet() {
       "--retention={} raw 30d, downsampled 5y",
       "--limits.max-global-series-per-tenant=123456",
       "--capacity.price=H100=3.60",
+      "--web.link=Logs=https://logs.example/?host={node}&from={start_ms}&to={end}",
       "--rules.poll-interval=1s",
       "--rules.evaluation-interval=15s",
       "--rules.query-offset=0s",
@@ -145,6 +172,8 @@ export async function startFleet() {
   await eventually(() => write(varve.url, rackless.flatMap(exporterSeries), as("rackless")));
   await eventually(() => write(varve.url, [...exporterSeries(hostileGPU), hostileMetric], as("hostile")));
   await eventually(() => write(varve.url, [...jobs.flatMap(exporterSeries), ...jobSeries()], as("jobs")));
+  await eventually(() => write(varve.url, siteSeries(), as("site")));
+  await eventually(() => write(varve.url, exporterSeries({ ...gpus[0], minutes: [0, 56] }), as("past")));
   const call = async (tenant, path, init) => {
     const response = await fetch(`${varve.url}/${path}`, { headers: as(tenant), ...init });
     if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
@@ -166,5 +195,6 @@ export async function startFleet() {
   await waitFor("hostile", "api/v1/alerts", "Hostile");
   await waitFor("jobs", `api/v1/query?query=${recorded}`, "value");
   await waitFor("jobs", "api/v1/alerts", "GPUUncorrectableMemoryErrors");
+  await waitFor("site", `api/v1/query?query=${recorded}`, "value");
   return varve;
 }

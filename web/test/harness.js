@@ -2,6 +2,7 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -30,28 +31,56 @@ export function launchBrowser() {
   return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
 }
 
-/** Starts bin/varve, or $VARVE, on a free port. It runs in a temporary directory that has the files. */
-export async function startVarve(args, files = {}) {
+const inRepository = (path) => fileURLToPath(new URL(`../../${path}`, import.meta.url));
+
+/** Starts a server in a temporary directory that has the files, and waits until it is ready at the address it logs. */
+async function startServer(binary, argsIn, files = {}) {
   const cwd = mkdtempSync(join(tmpdir(), "varve-ui-"));
   for (const [name, content] of Object.entries(files)) writeFileSync(join(cwd, name), content);
-  const binary = process.env.VARVE ?? fileURLToPath(new URL("../../bin/varve", import.meta.url));
-  const child = spawn(binary, ["--web.listen-address=127.0.0.1:0", ...args], { cwd });
+  const child = spawn(binary, argsIn(cwd), { cwd });
   const exited = once(child, "exit");
-  process.on("exit", () => child.kill("SIGKILL"));
+  process.on("exit", () => child.kill());
   let log = "";
-  child.stderr.on("data", (chunk) => (log += chunk));
+  for (const stream of [child.stdout, child.stderr]) stream.on("data", (chunk) => (log += chunk));
   const ready = eventually(async () => {
-    const [url] = log.match(/http:\/\/127\.0\.0\.1:\d+/);
-    if (!(await fetch(`${url}/-/ready`)).ok) throw new Error(`Varve is not ready:\n${log}`);
+    const url = `http://${log.match(/(?:http:\/\/|"Listening on" address=)(127\.0\.0\.1:\d+)/)[1]}`;
+    if (!(await fetch(`${url}/-/ready`)).ok) throw new Error(`${binary} is not ready:\n${log}`);
     return url;
   });
-  const url = await Promise.race([ready, exited.then(() => Promise.reject(new Error(`Varve exited:\n${log}`)))]);
-  const stop = async () => {
-    child.kill("SIGKILL");
+  const url = await Promise.race([ready, exited.then(() => Promise.reject(new Error(`${binary} exited:\n${log}`)))]);
+  const stop = async (signal = "SIGKILL") => {
+    child.kill(signal);
     await exited;
-    rmSync(cwd, { recursive: true });
+    rmSync(cwd, { recursive: true, force: true });
   };
   return { url, stop };
+}
+
+/** Starts bin/varve, or $VARVE, on a free port. */
+export function startVarve(args, files) {
+  const binary = process.env.VARVE ?? inRepository("bin/varve");
+  return startServer(binary, () => ["--web.listen-address=127.0.0.1:0", ...args], files);
+}
+
+/** Starts the Alertmanager from "make tools". */
+export function startAlertmanager(config) {
+  const argsIn = (dir) => [
+    `--config.file=${dir}/config.yml`,
+    `--storage.path=${dir}`,
+    "--web.listen-address=127.0.0.1:0",
+    "--cluster.listen-address=",
+  ];
+  return startServer(inRepository(".tools/alertmanager"), argsIn, { "config.yml": JSON.stringify(config) });
+}
+
+/** Starts the demo without its history, and passes args to its Varve. */
+export async function startDemo(args) {
+  const probe = createServer().listen(0, "127.0.0.1");
+  await once(probe, "listening");
+  const listen = `--listen=127.0.0.1:${probe.address().port}`;
+  await once(probe.close(), "close");
+  const demo = await startServer(inRepository("bin/fleetgen"), () => ["demo", "--no-history", listen, "--", ...args]);
+  return { url: demo.url, stop: () => demo.stop("SIGINT") }; // It must get to stop Varve.
 }
 
 function varint(n) {

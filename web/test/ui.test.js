@@ -1,80 +1,36 @@
 // Uses every page in Chromium, against a real Varve. Run it with "make test-ui".
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { readFileSync } from "node:fs";
 import { createServer, request } from "node:http";
-import { after, before, test } from "node:test";
+import { after, before } from "node:test";
 import { HOSTILE, UUID, startFleet } from "./fixture.js";
-import { TIMEOUT, eventually, launchBrowser, settled } from "./harness.js";
+import { eventually, launchBrowser, settled, write } from "./harness.js";
+import {
+  alert,
+  alerts,
+  button,
+  card,
+  download,
+  hoverShows,
+  link,
+  param,
+  shows,
+  testsOf,
+  tile,
+  unheard,
+} from "./page.js";
 
 let browser, varve;
 before(() => Promise.all([launchBrowser().then((b) => (browser = b)), startFleet().then((v) => (varve = v))]));
 after(() => Promise.all([browser?.close(), varve?.stop()]));
 
-/**
- * Declares a test that gets a signed-in page at a path. It fails on console errors, which include violations of the
- * content security policy, on dialogs, and on requests to other origins. statuses lists the HTTP errors to expect.
- */
-function uiTest(name, { path = "", token = "admin", statuses = [], base, ...options }, run) {
-  test(name, async (t) => {
-    const url = base ? await base(t) : varve.url;
-    const context = await browser.newContext({ baseURL: `${url}/`, timezoneId: "Asia/Kolkata", ...options });
-    t.after(() => context.close());
-    context.setDefaultTimeout(TIMEOUT);
-    const page = await context.newPage();
-    const problems = [];
-    page.on("console", (message) => {
-      const expected = statuses.some((status) => message.text().includes(`status of ${status}`));
-      if (message.type() === "error" && !expected) problems.push(`${message.text()} ${message.location().url}`);
-    });
-    page.on("pageerror", (error) => problems.push(error.stack));
-    page.on("dialog", (dialog) => (problems.push(`dialog: ${dialog.message()}`), dialog.dismiss()));
-    page.on("request", (r) => r.url().replace("blob:", "").startsWith(`${url}/`) || problems.push(r.url()));
-    if (token) await page.addInitScript(([k, v]) => localStorage.setItem(k, v), [`varve.token:${url}`, token]);
-    try {
-      await page.goto(`./${path}`);
-      await run(page);
-      await settled(page);
-    } catch (error) {
-      t.diagnostic(`${page.url()}\n${problems.join("\n")}\n${await page.locator("body").innerText()}`);
-      throw error;
-    }
-    assert.deepEqual(problems, []);
-  });
-}
-
-const card = (page, name) => page.getByRole("region", { name, exact: true });
-const button = (scope, name) => scope.getByRole("button", { name, exact: true });
-const link = (scope, name) => scope.getByRole("link", { name, exact: true }).first();
-const tile = (page, name) => page.getByRole("group", { name, exact: true }).locator(".value");
-const alert = (page) => page.locator("[role=alert]:not([aria-label])");
-const unheard = (page) => page.getByRole("alert", { name: "No Alertmanager" });
-const alerts = (page) => card(page, "Alerts and faults");
-const param = (page, name) => new URL(page.url()).searchParams.get(name);
-
-/** Waits until the text of the first match contains a string or matches a pattern. */
-const shows = (locator, hasText) => locator.first().filter({ hasText }).waitFor();
-
-/** Points at a chart until its tooltip has the text. A refresh closes the tooltip. */
-const hoverShows = (page, scope, text) =>
-  eventually(async () => {
-    const plot = scope.locator(".u-over").first();
-    const { width } = await plot.boundingBox();
-    for (const x of [width - 60, width - 40]) await plot.hover({ position: { x, y: 20 } });
-    assert.ok((await page.getByRole("tooltip").allTextContents()).join().includes(text));
-  });
-
-async function download(page, control) {
-  const [file] = await Promise.all([page.waitForEvent("download"), control.click()]);
-  return readFileSync(await file.path(), "utf8");
-}
+const uiTest = testsOf(() => ({ browser, varve }));
 
 uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   await shows(tile(page, "GPUs"), /^8$/);
   await shows(tile(page, "Allocated but idle"), /^2$/);
   await shows(tile(page, "Power"), "2.31 kW");
-  await shows(card(page, "Needs attention").locator("tbody"), /node-b \/ 3.*XID 79/);
-  await shows(alert(page), "GPULost node-b / 3");
+  await shows(card(page, "Needs attention").locator("tbody"), /node-b \/ 3.*XID 79.*GPULost/);
   const map = page.getByRole("application");
   const pictures = new Set();
   for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
@@ -264,7 +220,15 @@ const laneHas = (page, name, value) =>
 
 uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) => {
   await shows(card(page, "Clock").locator("header"), /Below the others: slow-3$/);
-  assert.deepEqual(await lanes(page), ["Step time", "Loss", "Power", "Clock", "Utilization", "GPUs by state"]);
+  assert.deepEqual(await lanes(page), [
+    "Step time",
+    "Loss",
+    "Power",
+    "Clock",
+    "Utilization",
+    "Temperature",
+    "GPUs by state",
+  ]);
   await hoverShows(page, card(page, "Step time"), "4 s");
   await hoverShows(page, card(page, "Clock"), "1.98 GHz (1 GHz to 1.98 GHz)");
   assert.doesNotMatch(await card(page, "Power").innerText(), /Below the others/);
@@ -384,7 +348,15 @@ uiTest("the runbook is served without a credential", { path: "runbook", token: "
 
 for (const width of [1440, 390]) {
   uiTest(`nothing is clipped at ${width} px`, { viewport: { width, height: 900 } }, async (page) => {
-    const pages = ["?", "alerts?", "capacity?", "suspects?", "node?node=broken&"].map((path) => `${path}tenant=jobs`);
+    const pages = [
+      "?",
+      "alerts?",
+      "alerts?tab=history&",
+      "capacity?",
+      "inventory?",
+      "suspects?",
+      "node?node=broken&",
+    ].map((path) => `${path}tenant=jobs`);
     for (const path of [...pages, workload("broken")]) {
       await page.goto(`./${path}`);
       await page.locator("tbody a").first().waitFor();
@@ -398,7 +370,9 @@ for (const width of [1440, 390]) {
 uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (page) => {
   await shows(card(page, "Teams").locator("tbody tr"), "robotics");
   await shows(tile(page, "Team with the most waste"), "robotics");
-  await shows(card(page, "Repeat offenders"), "down (xid)");
+  await button(page, "Failures").click();
+  await shows(card(page, "Failed GPUs"), "down (xid)");
+  await button(page, "Billing").click();
   await page.getByPlaceholder("Price per GPU-hour").fill("H100=1000, 1");
   await page.keyboard.press("Enter");
   await shows(tile(page, "Cost of waste"), /^[12],\d{3}\.\d\d$/); // Two GPUs for an hour.
@@ -413,7 +387,7 @@ uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (p
   await shows(card(page, "Teams"), "robotics");
   await button(page, "PromQL").click();
   await card(page, "Teams").locator(".queries a").nth(2).click();
-  await shows(card(page, "Query").locator("tbody"), 'team="robotics"');
+  await shows(card(page, "Query").locator("tbody"), "robotics");
 });
 
 uiTest(
@@ -427,11 +401,13 @@ uiTest(
     await page.getByPlaceholder("Price per GPU-hour").fill("1000");
     await page.keyboard.press("Enter");
     await shows(tile(page, "Cost of failures"), /^\d{3}\.\d\d USD$/); // One GPU for some 20 minutes.
+    await button(page, "Failures").click();
     await link(card(page, "Cost of each failure"), "node-b").click();
     await shows(page.locator("h1"), "node-b");
     assert.match(param(page, "range"), /^(5\dm|1h)/);
     await page.goBack();
 
+    await button(page, "Billing").click();
     await link(card(page, "Teams"), "vision").click();
     await shows(page.locator("h1"), "vision");
     await shows(tile(page, "Owed"), /^[345],\d{3}\.\d\d$/); // Four GPUs for an hour.
@@ -473,7 +449,7 @@ uiTest("query: completion, views and several expressions", { path: "graph", stat
   await first.getByRole("textbox", { name: "Expression" }).pressSequentially("varve:gpu_power_w");
   await page.getByRole("option", { name: "varve:gpu_power_watts" }).click();
   await page.keyboard.press("Enter");
-  await hoverShows(page, first, 'uuid="node-a0"');
+  await hoverShows(page, first, '{node="node-a", gpu="0"}');
   assert.equal(param(page, "g0.expr"), "varve:gpu_power_watts");
   await button(first, "Stacked").click();
   await button(first, "Plan").click();
@@ -516,6 +492,13 @@ uiTest("alerts, rules and backtests", { path: "alerts", statuses: [400] }, async
 });
 
 uiTest("status", { path: "status" }, async (page) => {
+  await shows(tile(page, "Ingestion rate"), /^\d/);
+  await shows(card(page, "Doctor"), /dcgm-exporter reports 8 GPUs.*NOBODY IS NOTIFIED/s);
+  const nameless = { labels: { job: "nameless" }, samples: [[Math.floor(Date.now() / 1000), 1]] };
+  await assert.rejects(write(varve.url, [nameless], { Authorization: "Bearer admin" }));
+  await page.reload();
+  await shows(tile(page, "Rejected"), /^1$/);
+  await shows(card(page, "Rejected samples"), "nameless");
   await shows(card(page, "Limits"), "123,456");
   await shows(card(page, "Bucket and retention"), "{} raw 30d, downsampled 5y");
   await shows(card(page, "Members").locator("tbody"), "ingester");
@@ -587,8 +570,7 @@ uiTest("search from other pages", { path: "runbook" }, async (page) => {
     await page.goto(`./${path}?tenant=jobs`);
     await page.getByRole("searchbox", { name: "Search" }).fill("early");
     await page.keyboard.press("Enter");
-    await shows(card(page, "Found"), "research / early");
-    assert.equal(await page.getByRole("searchbox").inputValue(), "early");
+    await shows(page.locator("h1"), "early"); // It is the only result.
   }
 });
 
@@ -612,7 +594,9 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await link(card(page, "Workloads"), `${HOSTILE} / ${HOSTILE}`).click();
   await literal(card(page, "GPUs side by side"));
   await link(page, "Capacity").click();
+  await button(page, "Usage").click();
   await literal(card(page, "Workloads"));
+  await button(page, "Overview").click();
   assert.doesNotMatch(await download(page, button(page, "Report")), /<img/);
   await link(card(page, "Teams"), HOSTILE).click();
   await literal(page.locator("h1"));
@@ -623,6 +607,11 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await literal(card(page, "Firings"));
   await button(page, "Rules").click();
   await literal(card(page, HOSTILE));
+  await button(page, "History").click();
+  await literal(card(page, "Past alerts"));
+  await link(page, "Inventory").click();
+  await link(card(page, "Models and drivers"), HOSTILE).click();
+  await literal(card(page, "GPUs"));
   await link(page, "Status").click();
   await link(page, HOSTILE).click();
   await shows(card(page, "Values by label"), "Of one metric");
@@ -709,4 +698,111 @@ uiTest("an API error", { path: "alerts", statuses: [503] }, async (page) => {
   await page.unrouteAll({ behavior: "wait" });
   await button(page, "Retry").click();
   await shows(tile(page, "GPUs"), /^8$/);
+});
+
+uiTest("what needs attention comes first, and tiles lead to their GPUs", { path: "?tenant=jobs" }, async (page) => {
+  for (const cells of ["", 4]) {
+    await page.goto(`./?tenant=jobs&cells=${cells}`);
+    await shows(card(page, "Needs attention"), /research \/ hungStalled/);
+    assert.ok((await card(page, "Needs attention").boundingBox()).y < 500);
+    await link(page, "Blocked").click();
+    await shows(tile(page, "GPUs"), /^3$/);
+  }
+  await page.goto("./capacity?tenant=jobs&team=research");
+  await shows(page.locator("h1"), "Capacity of team research");
+  await button(page, "team: research").click();
+  await shows(page.locator("h1"), /^Capacity$/);
+});
+
+uiTest("a job is found by any of its names", { path: "?tenant=site" }, async (page) => {
+  for (const name of ["1339154", "protein-fold"]) {
+    await page.goto(`./workload?tenant=site&workload=${name}`);
+    await shows(page.locator("h1"), "protein-fold (1339154)");
+    await shows(card(page, "Owner"), "TeambiologyUseradaPartitionh100");
+  }
+  for (const [text, title] of [
+    ["protein", "1339154"],
+    ["zzzzz", /^serve$/], // The end of a pod's name.
+    ["1654922", "slurm-1 / 0"],
+    ["580.95", "Inventory"],
+  ]) {
+    await page.goto("./?tenant=site");
+    await page.getByRole("searchbox").fill(text);
+    await shows(tile(page, "GPUs"), /^1$/);
+    await page.keyboard.press("Enter");
+    await shows(page.locator("h1"), title);
+  }
+  await page.goto("./?tenant=site");
+  await page.getByRole("searchbox").fill("kube-");
+  await shows(card(page, "Found"), "kube-2");
+  for (const key of ["ArrowDown", "ArrowDown", "Enter"]) await page.keyboard.press(key);
+  await shows(page.locator("h1"), "kube-2");
+});
+
+uiTest("an idle replica is not blamed", { path: "workload?tenant=site&workload=serve" }, async (page) => {
+  await shows(card(page, "Owner"), /Podsserve-.*bbbbb, serve-.*zzzzz/);
+  await shows(card(page, "Power").locator("header"), /range of its GPUs$/);
+});
+
+uiTest("the pages of a GPU, a node and a job say why it failed", { path: "?tenant=site" }, async (page) => {
+  for (const path of ["gpu?uuid=slurm-1-0", "node?node=slurm-1", "workload?workload=1339154"]) {
+    await page.goto(`./${path}&tenant=site&range=1h`);
+    for (const [chart, value] of [
+      ["Throttling", "heat100%"],
+      ["Memory errors", "uncorrectable2"],
+      ["NVLink traffic", "3 GB/s"],
+      ["Ethernet traffic", "1 kB/s"],
+      ["Host CPU", "75%"],
+      ["Host memory", "90%"],
+    ]) {
+      await hoverShows(page, card(page, chart), value);
+    }
+    if (!path.startsWith("workload")) await shows(page.locator("main"), /Out of service.*bad fan \(slurm\).*GMT\+5:30/);
+  }
+});
+
+uiTest("links to and from other tools", { path: "node?node=a%26b&start=1700000000&end=1700003600" }, async (page) => {
+  const url = await link(page, "Logs ↗").getAttribute("href");
+  assert.equal(url, "https://logs.example/?host=a%26b&from=1700000000000&to=2023-11-14T23%3A13%3A20Z");
+  await page.goto(`./${workload("hung")}`);
+  await settled(page);
+  assert.equal(await link(page, "Logs ↗").count(), 0, "a workload has no {node}");
+});
+
+uiTest("inventory and a vendor's ticket", { path: "inventory" }, async (page) => {
+  await shows(card(page, "Models and drivers").locator("tbody"), "H100Not exported70H100580.95.0511");
+  const csv = await download(page, button(page, "CSV"));
+  assert.equal(csv.trim().split("\n").length, 9);
+  assert.match(csv, /"node-b3","nvidia","H100","580.95.05","1654922","0000:53:00.0",0$/m);
+  await link(page, "580.95.05").click();
+  await shows(page.locator(".subtitle"), /^1 GPU$/);
+  await link(page, "node-b / 3").click();
+  await button(page, "Vendor ticket").click();
+  assert.match(
+    await page.getByRole("textbox", { name: "Summary" }).inputValue(),
+    /Serial number: 1654922.*Z  XID 79: The GPU has fallen/s,
+  );
+});
+
+uiTest("the history of the fleet", { path: "alerts?tab=history&tenant=jobs" }, async (page) => {
+  await shows(card(page, "Past alerts"), /PortFlappingturns mlx5_0\d+mEnded/);
+  await shows(card(page, "Cost of each failure"), /broken.*xid 79/);
+  await shows(card(page, "Out of service for an unknown reason"), "cordoned");
+  await page.getByRole("searchbox", { name: "Filter" }).fill("turns");
+  await shows(card(page, "Cost of each failure"), "None");
+  await card(page, "Past alerts").getByText("GPULost").waitFor({ state: "detached" });
+});
+
+uiTest("history without live data", { path: "?tenant=past" }, async (page) => {
+  await shows(page.locator("h2"), "No GPUs are reporting");
+  await link(page, "Show the fleet at that time").click();
+  await shows(card(page, "Workloads"), "vision / train");
+});
+
+uiTest("a query with many labels", { path: "graph?tenant=jobs&g0.expr=DCGM_FI_DEV_GPU_TEMP" }, async (page) => {
+  await hoverShows(page, card(page, "Query"), "The nearest of 18 series");
+  assert.ok((await page.getByRole("tooltip").boundingBox()).height < 200);
+  assert.doesNotMatch(await page.locator(".legend").innerText(), /UUID|modelName/);
+  await button(page, "Table").click();
+  await shows(page.locator("thead"), /^HostnamegpuValue.*UUID/);
 });

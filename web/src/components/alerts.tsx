@@ -7,12 +7,14 @@ import { formatSpan, plural } from "../lib/format";
 import { groupBy } from "../lib/math";
 import { LEDGER, alertsOf, around, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
+import { useSilences } from "../lib/silences";
 import { formatAge, setWindow, useNow } from "../lib/time";
 import { type Params, href } from "../lib/url";
 import type { Mark } from "./chart";
-import { Badge, Card, Empty, Loaded, Notice } from "./layout";
+import { Badge, Card, Loaded, Notice } from "./layout";
 import { Markdown } from "./markdown";
 import type { Scope } from "./panels";
+import { SilenceButton, SilenceNote, SilenceOf } from "./silences";
 
 export const useEpisodes = ({ labels, window }: Scope, time = window.end) =>
   useLoad((api) => loadEpisodes(api, labels, window, time), [labels, window, time]);
@@ -25,8 +27,12 @@ function kinds(episodes: Episode[]) {
   return [...groupBy(sorted, (e) => `${e.name} ${e.labels.xid} ${e.severity}`).values()];
 }
 
+/** Such an alert asks for no action, and can last for days. */
+const isInformational = (e: Episode) => e.severity === "info" && !!e.labels.alertname;
+
 export const marksOf = (episodes: Episode[] = []): Mark[] =>
   episodes
+    .filter((e) => !isInformational(e))
     .toSorted((a, b) => urgency(a) - urgency(b))
     .map(({ name, labels, severity, start, end }) => ({
       label: name,
@@ -75,27 +81,75 @@ export function FiringNow({ labels, ...frame }: Pick<Scope, "labels"> & Framed) 
   );
 }
 
+const MAX_SILENCES = 3;
+
 /** time is that of the links, by default the page's. */
 function Ongoing({ episodes, time, lead, children }: Framed & { episodes: Episode[]; time?: Params }) {
-  const ongoing = kinds(episodes);
-  if (!ongoing.length) return null;
+  const { muted } = useSilences();
+  const urgent = episodes.filter((e) => !isInformational(e));
+  const ongoing = kinds(urgent.filter((e) => !muted(e.labels)));
+  const silenced = groupBy(
+    urgent.filter((e) => muted(e.labels)),
+    (e) => muted(e.labels)!.silence,
+  );
   const describe = (episodes: Episode[]) => {
     const subject = subjectOf(episodes[0].labels, time);
     return (
       <span>
         <b>{episodes[0].name}</b> {subject && <a href={subject.link}>{subject.name}</a>}
-        {episodes.length > 1 && ` and ${episodes.length - 1} more`}
+        {episodes.length > 1 && ` and ${episodes.length - 1} more`}{" "}
+        <SilenceButton alerts={episodes.map((e) => e.labels)} />
       </span>
     );
   };
   return (
-    <Notice tone={severities[ongoing[0][0].severity].tone}>
-      <div class="alerts">
-        {lead && <span>{lead}</span>}
-        {ongoing.map(describe)}
-        {children}
-      </div>
-    </Notice>
+    <>
+      {ongoing.length > 0 && (
+        <Notice tone={severities[ongoing[0][0].severity].tone}>
+          <div class="alerts">
+            {lead && <span>{lead}</span>}
+            {ongoing.map(describe)}
+            {children}
+          </div>
+        </Notice>
+      )}
+      {silenced.size > 0 && (
+        <Notice>
+          {[...silenced].slice(0, MAX_SILENCES).map(([silence, episodes]) => (
+            <div>
+              {lead} {describe(episodes)} <SilenceNote silence={silence} />
+            </div>
+          ))}
+          {silenced.size > MAX_SILENCES && <a href={href("alerts", { tab: "silences" })}>More silences</a>}
+        </Notice>
+      )}
+    </>
+  );
+}
+
+/** Puts silenced alerts after the others, and folds informational ones away if there are any others. */
+function EpisodeList({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) {
+  const { muted } = useSilences();
+  const needsAction = (kind: Episode[]) => kind.some((e) => e.ongoing && !muted(e.labels));
+  const list = (episodes: Episode[]) => (
+    <ul class="episodes">
+      {kinds(episodes)
+        .sort((a, b) => +needsAction(b) - +needsAction(a))
+        .map((episodes) => (
+          <Kind key={episodes[0].name + episodes[0].labels.xid} {...{ episodes, runbook }} />
+        ))}
+    </ul>
+  );
+  const minor = episodes.filter(isInformational);
+  if (!minor.length || minor.length === episodes.length) return list(episodes);
+  return (
+    <>
+      {list(episodes.filter((e) => !isInformational(e)))}
+      <details>
+        <summary>{plural(minor.length, "informational alert")}</summary>
+        {list(minor)}
+      </details>
+    </>
   );
 }
 
@@ -109,16 +163,10 @@ export function AlertsCard({ load, note, wide }: { load: Load<Episode[]>; note: 
         {(episodes) =>
           episodes.length ? (
             <Loaded load={runbook} what="the runbook">
-              {(runbook) => (
-                <ul class="episodes">
-                  {kinds(episodes).map((episodes) => (
-                    <Kind key={episodes[0].name + episodes[0].labels.xid} {...{ episodes, runbook }} />
-                  ))}
-                </ul>
-              )}
+              {(runbook) => <EpisodeList {...{ episodes, runbook }} />}
             </Loaded>
           ) : (
-            <Empty>{none}</Empty>
+            <p class="muted">{none}</p>
           )
         }
       </Loaded>
@@ -178,6 +226,7 @@ function Occurrence({ labels, start, end, ongoing }: Episode) {
         {formatSpan(start, ongoing ? undefined : end)}
         {end > start && ` (${formatAge(end - start)})`}
       </span>
+      {ongoing && <SilenceOf alert={labels} />}
     </div>
   );
 }

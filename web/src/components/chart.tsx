@@ -49,7 +49,9 @@ export interface ChartProps {
   onZoom?: SetWindow;
 }
 
-const [MAX_LEGEND, MAX_TOOLTIP] = [16, 10];
+const MAX_LEGEND = 16;
+const MAX_TOOLTIP = 10;
+const MAX_NEAREST = 3;
 
 export function Chart(props: ChartProps) {
   if (!props.lines.some((line) => line.values.some((v) => v !== null))) {
@@ -101,13 +103,14 @@ function Plot(props: ChartProps) {
       {cursor && props.times[cursor.index] && (
         <Tooltip x={cursor.x} y={cursor.y}>
           <b>{(props.days ? formatDate : formatTime)(props.times[cursor.index])}</b>
-          {nearest(lines, cursor.index, cursor.value).map((line) => (
+          {nearest(lines, cursor.index, cursor.value, props.kind).map((line) => (
             <div class="row">
               <Swatch color={line.color!} />
               <span>{line.label}</span>
               <b>{describe(line, cursor.index, props.unit)}</b>
             </div>
           ))}
+          {lines.length > MAX_TOOLTIP && <div class="muted">The nearest of {lines.length} series</div>}
           <MarkList marks={marks} time={props.times[cursor.index]} step={props.times[1] - props.times[0]} />
         </Tooltip>
       )}
@@ -160,11 +163,18 @@ function useVersion(lines: Line[]) {
 }
 
 /** Returns the lines that have a value at an index or, if they are too many, those closest to the pointer. */
-function nearest(lines: Line[], index: number, value: number) {
+function nearest(lines: Line[], index: number, value: number, kind: ChartProps["kind"] = "lines") {
   const present = lines.filter((line) => line.values[index] != null);
   if (present.length <= MAX_TOOLTIP) return present;
-  const distance = (line: Line) => Math.abs(line.values[index]! - value);
-  return present.sort((a, b) => distance(a) - distance(b)).slice(0, MAX_TOOLTIP);
+  let stacked = 0;
+  const distances = new Map<Line, number>();
+  for (const line of present) {
+    const v = line.values[index]!;
+    stacked += v;
+    const height = kind === "lines" ? v : stacked - v / 2;
+    distances.set(line, Math.abs(height - value));
+  }
+  return present.sort((a, b) => distances.get(a)! - distances.get(b)!).slice(0, MAX_NEAREST);
 }
 
 const ROUND_STEPS = Array.from({ length: 120 }, (_, i) => Number(`${[1, 2, 5][i % 3]}e${Math.floor(i / 3) - 15}`));

@@ -1,9 +1,10 @@
 import type { ComponentProps } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
+import { zoneName } from "../lib/format";
 import { modelUUID } from "../lib/model";
 import { type SetWindow, type Window, clock, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
-import { Icon } from "./layout";
+import { Icon, Notice } from "./layout";
 
 interface ChoiceProps {
   label: string;
@@ -43,6 +44,40 @@ export function IconButton(props: { icon: ComponentProps<typeof Icon>["name"]; l
   );
 }
 
+/** Shows those of the parameters that are set, each as a button that removes it. */
+export function FilterChips({ names }: { names: readonly string[] }) {
+  return names
+    .filter((name) => param(name))
+    .map((name) => (
+      <button class="chip" title="Remove this filter" onClick={() => setParams({ [name]: undefined })}>
+        {name}: {param(name)} <Icon name="close" />
+      </button>
+    ));
+}
+
+/** Saves a file. A link could not send the token. */
+export function DownloadButton(props: { file: string; text: string; quiet?: boolean; content(): Promise<Blob> }) {
+  const [error, setError] = useState("");
+  const save = async () => {
+    const url = URL.createObjectURL(await props.content());
+    Object.assign(document.createElement("a"), { href: url, download: props.file }).click();
+    setTimeout(() => URL.revokeObjectURL(url), 60_000);
+    setError("");
+  };
+  return (
+    <>
+      {error && <Notice tone="bad">{error}</Notice>}
+      <button
+        class={props.quiet ? "quiet" : undefined}
+        title={`Download ${props.file}`}
+        onClick={() => save().catch((e) => setError(e.message))}
+      >
+        <Icon name="download" /> {props.text}
+      </button>
+    </>
+  );
+}
+
 /** Returns the state of an input that follows value, and reports changes once the user pauses. */
 export function useDraft<T>(value: T, commit: (value: T) => void, delay = 150) {
   const [draft, setDraft] = useState(value);
@@ -61,7 +96,17 @@ export function useDraft<T>(value: T, commit: (value: T) => void, delay = 150) {
 export function Search({ label, placeholder }: { label: string; placeholder: string }) {
   const [text, setText] = useDraft(param("q"), (q) => setParams({ q }, "replaceState"));
   const onInput = (e: Event) => setText((e.currentTarget as HTMLInputElement).value);
-  return <input type="search" aria-label={label} placeholder={placeholder} value={text} onInput={onInput} />;
+  return (
+    <input
+      type="search"
+      name="q"
+      autocomplete="off"
+      aria-label={label}
+      placeholder={placeholder}
+      value={text}
+      onInput={onInput}
+    />
+  );
 }
 
 export const searchWords = () => param("q").toLowerCase().split(/\s+/).filter(Boolean).map(modelUUID);
@@ -128,6 +173,7 @@ export function TimePicker(props: { window: Window; onChange: SetWindow; instant
       <div class="joined">
         <IconButton icon="left" label="Earlier" onClick={() => moveTo(end - range / 2)} />
         <Field label="End time" type="datetime-local" value={localInput(end)} onChange={(t) => moveTo(parseTime(t))} />
+        <span class="zone">{zoneName(end)}</span>
         <IconButton icon="right" label="Later" onClick={() => moveTo(end + range / 2)} />
         <button type="button" aria-pressed={live} onClick={() => moveTo(Infinity)}>
           Now

@@ -7,6 +7,7 @@ import { type Box, type Floorplan, arrange, neighbor } from "../lib/floorplan";
 import { format } from "../lib/format";
 import { max } from "../lib/math";
 import { type GPU, faultName, gpuName, links, nodeKey, workloadName } from "../lib/model";
+import { useSilences } from "../lib/silences";
 import { cssValue, textOn, useTheme } from "../lib/theme";
 import { navigate, setParams } from "../lib/url";
 import { Facts, StateLabel, Tooltip, useWidth } from "./layout";
@@ -116,6 +117,12 @@ function open({ kind, item: { labels } }: Box<GPU>, shift?: boolean) {
 
 function Summary({ gpu }: { gpu: GPU }) {
   const { labels } = gpu;
+  const { muted } = useSilences();
+  const describe = (alert: Labels) => {
+    const silence = muted(alert)?.silence;
+    if (silence) return `${alert.alertname} (silenced by ${silence.createdBy}: ${silence.comment})`;
+    return muted(alert) ? `${alert.alertname} (silenced)` : alert.alertname;
+  };
   return (
     <>
       <b>{gpuName(labels)}</b>
@@ -124,7 +131,7 @@ function Summary({ gpu }: { gpu: GPU }) {
         facts={{
           State: <StateLabel state={gpu.state} />,
           Fault: gpu.faults.map((f) => faultName(f.labels)).join(", "),
-          Alerts: [...new Set(gpu.alerts?.map((l) => l.alertname))].join(", "),
+          Alerts: [...new Set(gpu.alerts?.map(describe))].join(", "),
           Utilization: gpu.utilization !== undefined && format(gpu.utilization, "ratio"),
           Temperature: gpu.temperature !== undefined && format(gpu.temperature, "celsius"),
           Power: gpu.power !== undefined && format(gpu.power, "watts"),

@@ -36,12 +36,38 @@ export function Card(props: Children & { title: string; note?: string; actions?:
   );
 }
 
-export function Tile(props: { label: string; value: string; detail?: ComponentChildren; color?: string }) {
+/** A modal dialog. It is open for as long as it is rendered. */
+export function Dialog({ title, onClose, children }: Children & { title: string; onClose(): void }) {
+  const ref = useRef<HTMLDialogElement>(null);
+  useLayoutEffect(() => ref.current!.showModal(), []);
+  return (
+    <dialog ref={ref} aria-label={title} onClose={onClose}>
+      <Card
+        title={title}
+        actions={
+          <button class="quiet" onClick={() => ref.current!.close()}>
+            Close
+          </button>
+        }
+      >
+        {children}
+      </Card>
+    </dialog>
+  );
+}
+
+export function Tile(props: {
+  label: string;
+  value: string;
+  detail?: ComponentChildren;
+  color?: string;
+  link?: string;
+}) {
   return (
     <div class="tile" role="group" aria-label={props.label}>
       <div class="label">
         {props.color && <Swatch color={props.color} />}
-        {props.label}
+        {props.link ? <a href={props.link}>{props.label}</a> : props.label}
       </div>
       <div class="value" style={{ "--length": props.value.split(" ")[0].length }}>
         {props.value}

@@ -18,7 +18,8 @@ import {
   workloadKey,
   workloadName,
 } from "../lib/model";
-import { HOUR, MINUTE, type Window, clock, formatDuration, setWindow, steps, withLastStep } from "../lib/time";
+import { HOUR, MINUTE, type Window, clock, setWindow, steps, withLastStep } from "../lib/time";
+import { type Params, href, param, withParams } from "../lib/url";
 import { Chart, type ChartProps, type Line } from "./chart";
 import { Card, Icon, Loaded, Tile } from "./layout";
 import { type Column, Table } from "./table";
@@ -126,35 +127,6 @@ const linesBy =
       .map(({ labels, values }) => ({ label: names.flatMap((name) => labels[name] ?? []).join(" "), values }))
       .sort((a, b) => compareText(a.label, b.label));
 
-/** The times at which the ports of a node went down. */
-export function PortPanel({ labels, window }: Scope) {
-  const events = `sum_over_time(varve:port_link_downs${selector(labels)}[${formatDuration(window.step)}])`;
-  const chart = { query: `sum by (device, port) (${events})`, toLines: linesBy("device", "port") };
-  return <Panel title="Links down" kind="bars" window={withLastStep(window)} optional {...chart} />;
-}
-
-const nodeSums: [string, string, Unit][] = [
-  ["Power limit of all GPUs", "power_limit_watts", "watts"],
-  ["Sent over NVLink, per second", "nvlink_transmit_bytes_per_second", "bytes"],
-  ["Sent over PCIe, per second", "pcie_transmit_bytes_per_second", "bytes"],
-  ["Received over PCIe, per second", "pcie_receive_bytes_per_second", "bytes"],
-];
-
-/** Charts of the readings that the model only sums up for each node. */
-export function NodeSumPanels({ labels, window }: Scope) {
-  // Each ruler records a part, and the parts change with the number of rulers, so their averages would not add up.
-  const over = formatDuration(Math.max(window.step, 5 * MINUTE));
-  const recordedSteps = `sum(count_over_time(varve:ledger_recorded_seconds[${over}]))`;
-  return (
-    <>
-      {nodeSums.map(([title, name, unit]) => {
-        const query = `sum(sum_over_time(varve:node_${name}${selector(labels)}[${over}])) / ${recordedSteps}`;
-        return <Panel {...{ title, query, unit }} toLines={linesBy()} window={withLastStep(window)} optional />;
-      })}
-    </>
-  );
-}
-
 const coolant: [string, string, Unit][] = [
   ["Coolant flow, liters per minute", "flow_liters_per_minute", "number"],
   ["Coolant return temperature", "return_temperature_celsius", "celsius"],
@@ -187,47 +159,82 @@ export function RackPanels({ labels, window }: Scope) {
   );
 }
 
-export function GPUTiles({ totals }: { totals: Totals }) {
+/** On the fleet page, each tile leads to the GPUs that it counts. */
+export function GPUTiles({ totals, linked }: { totals: Totals; linked?: boolean }) {
   const { gpus, count, seesHealth, nodes, allocated, utilization, power, meanPower, hottest } = totals;
+  const view = (params: Params) => (linked ? withParams(params) : undefined);
+  const inventory = href("inventory", {
+    cluster: param("cluster"),
+    rack: param("rack"),
+    end: param("at") || param("end"),
+  });
   return (
     <div class="tiles narrow">
-      <Tile label="GPUs" value={format(gpus)} detail={nodes && `in ${plural(nodes, "node")}`} />
+      <Tile
+        label="GPUs"
+        link={linked ? inventory : undefined}
+        value={format(gpus)}
+        detail={nodes && `in ${plural(nodes, "node")}`}
+      />
       <Tile
         label="Utilization"
+        link={view({ state: "busy", color: "utilization" })}
         value={format(utilization, "ratio")}
         detail={`${format(count("busy"))} busy, ${format(count("free"))} free`}
       />
       <Tile
         label={states.idle}
         color="idle"
+        link={view({ state: "idle" })}
         value={format(count("idle"))}
         detail={`of ${format(allocated)} allocated`}
       />
       {count("stalled") > 0 && (
-        <Tile label="Stalled" color="stalled" value={format(count("stalled"))} detail="doing no work" />
+        <Tile
+          label="Stalled"
+          color="stalled"
+          link={view({ state: "stalled" })}
+          value={format(count("stalled"))}
+          detail="doing no work"
+        />
       )}
       {count("blocked") > 0 && (
-        <Tile label="Blocked" color="blocked" value={format(count("blocked"))} detail="by a hardware fault" />
+        <Tile
+          label="Blocked"
+          color="blocked"
+          link={view({ state: "blocked" })}
+          value={format(count("blocked"))}
+          detail="by a hardware fault"
+        />
       )}
       {count("unavailable") > 0 && (
-        <Tile label="Unavailable" color="unavailable" value={format(count("unavailable"))} detail="to the scheduler" />
+        <Tile
+          label="Unavailable"
+          color="unavailable"
+          link={view({ state: "unavailable" })}
+          value={format(count("unavailable"))}
+          detail="to the scheduler"
+        />
       )}
       <Tile
         label="Power"
+        link={view({ color: "power" })}
         value={format(power, "watts")}
         detail={meanPower! >= 0 && `${format(meanPower, "watts")} per GPU`}
       />
       {seesHealth && (
         <Tile
           label="Hottest"
+          link={hottest && links.gpu(hottest.labels)}
           value={format(hottest?.value, "celsius")}
-          detail={hottest && <a href={links.gpu(hottest.labels)}>{gpuName(hottest.labels)}</a>}
+          detail={hottest && gpuName(hottest.labels)}
         />
       )}
       {seesHealth && (
         <Tile
           label="Unhealthy"
           color="unhealthy"
+          link={view({ state: "unhealthy" })}
           value={format(count("unhealthy"))}
           detail={`${format(count("unknown"))} unknown`}
         />

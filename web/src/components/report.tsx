@@ -1,13 +1,13 @@
 // The parts of pages that show a report of /api/v1/capacity; see gpu/capacity/report.go.
-import { useMemo, useState } from "preact/hooks";
+import { useMemo } from "preact/hooks";
 import { Client, type Labels, useLoad } from "../lib/api";
-import { type Unit, format, formatDate, formatTime } from "../lib/format";
+import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/format";
 import { tableLink } from "../lib/links";
 import { around, during, links, states } from "../lib/model";
 import { DAY, clock, parseTime } from "../lib/time";
 import { type Params, href, param, search, setParams } from "../lib/url";
 import { Chart, type Line } from "./chart";
-import { Field, Select } from "./controls";
+import { DownloadButton, Field, Select } from "./controls";
 import { Badge, Card, Icon, Notice, Tile } from "./layout";
 import { type Column, Table } from "./table";
 
@@ -153,28 +153,9 @@ export function describePeriod({ start, end, timezone, prices, provisionalFrom }
   return days + provisional + (prices ? ` · ${prices}` : "");
 }
 
-function Download({ file, params, text, quiet }: { file: string; params: Params; text: string; quiet?: boolean }) {
-  const [error, setError] = useState("");
-  const save = async () => {
-    // A link could not send the token.
-    const blob = await (await new Client().send(`api/v1/${reportPath(params)}`)).blob();
-    const url = URL.createObjectURL(blob);
-    Object.assign(document.createElement("a"), { href: url, download: file }).click();
-    setTimeout(() => URL.revokeObjectURL(url), 60_000);
-    setError("");
-  };
-  return (
-    <>
-      {error && <Notice tone="bad">{error}</Notice>}
-      <button
-        class={quiet ? "quiet" : undefined}
-        title={`Download ${file}`}
-        onClick={() => save().catch((e) => setError(e.message))}
-      >
-        <Icon name="download" /> {text}
-      </button>
-    </>
-  );
+function Download({ params, ...button }: { file: string; params: Params; text: string; quiet?: boolean }) {
+  const content = async () => (await new Client().send(`api/v1/${reportPath(params)}`)).blob();
+  return <DownloadButton {...button} content={content} />;
 }
 
 const units: Record<string, Unit> = { ratio: "ratio", kWh: "kWh", currency: "money" };
@@ -182,8 +163,9 @@ const unitsByID: Record<string, Unit> = { availability: "fineRatio", differenceR
 const unitOf = (m: Measure) => unitsByID[m.id!] ?? units[m.unit!] ?? "number";
 
 /** Most reports have no rows for these tables. */
-const HIDDEN_IF_EMPTY =
-  "corrections oversized tokens unexplained maintenance availability causes reconciliation".split(" ");
+const HIDDEN_IF_EMPTY = "corrections oversized tokens unexplained maintenance availability causes reconciliation".split(
+  " ",
+);
 const colorOf = (m: Measure) => (m.id in states ? m.id : undefined);
 
 /** Returns the unit of a measure, unless its numbers show it. */
@@ -305,8 +287,16 @@ export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean
 
 export const tableOf = (report: Report, id: string) => report.tables.find((t) => t.id === id)!;
 
+interface TableCardProps {
+  id: string;
+  report: Report;
+  /** The parameters of the report, if they are not those of the page. */
+  period?: Params;
+  only?(row: Row): boolean;
+}
+
 /** Shows a table. One of users is left out if no exporter names any, as are some that are usually empty. */
-export function TableCard({ id, report }: { id: string; report: Report }) {
+export function TableCard({ id, report, period, only = () => true }: TableCardProps) {
   const table = tableOf(report, id);
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
   if (HIDDEN_IF_EMPTY.includes(id) && !table.rows.length) return null;
@@ -320,7 +310,10 @@ export function TableCard({ id, report }: { id: string; report: Report }) {
       const isBad = (row: Row) => /^(down|ongoing|differs)/.test(String(row[i]));
       return { ...column, render: (row) => <Badge tone={isBad(row) ? "bad" : undefined}>{row[i]}</Badge> };
     }
-    if (c.id === "from") return { ...column, render: (row) => formatTime(wallClock(row[i] as string)) };
+    if (c.id === "from") {
+      const render = (row: Row) => formatTimeWithoutZone(wallClock(row[i] as string));
+      return { ...column, caption: report.timezone, render };
+    }
     if (!c.unit) return { ...column, link: (row) => targets[c.id]?.(labelsOf(row)) };
     const bar = ["teams", "users", "workloads"].includes(id) && ["busy", "idle"].includes(c.id) ? c.id : undefined;
     return { ...column, unit: unitOf(c), caption: unitText(c, report), bar };
@@ -329,7 +322,7 @@ export function TableCard({ id, report }: { id: string; report: Report }) {
     <Card
       title={table.title}
       note={id === "periods" && !param("promql") ? undefined : table.note} // That one is about its queries.
-      actions={<Download file={`${id}.csv`} params={{ format: "csv", table: id }} text="CSV" quiet />}
+      actions={<Download file={`${id}.csv`} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />}
     >
       {table.rows.length < table.totalRows && (
         <Notice>
@@ -339,7 +332,7 @@ export function TableCard({ id, report }: { id: string; report: Report }) {
       <Table
         id={id}
         columns={columns.filter((_, i) => !hidden.includes(table.columns[i].id))}
-        rows={id === "periods" ? table.rows.toReversed() : table.rows}
+        rows={id === "periods" ? table.rows.toReversed() : table.rows.filter(only)}
         empty="None in this time range."
       />
       <Queries measures={table.columns} at={id === "periods" ? midnight(report.end) : report.end} />

@@ -1,21 +1,14 @@
 // What a workload reports of itself, above what its GPUs do, on one time axis.
 import type { ComponentChildren } from "preact";
 import { type Client, type Labels, type Series, selector, useLoad, useSession } from "../lib/api";
+import { loadErrors } from "../lib/diagnostics";
 import type { Unit } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { sum } from "../lib/math";
 import { PAID, WAITING, links, overStep } from "../lib/model";
 import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
 import { param, setParams } from "../lib/url";
-import {
-  type Charges,
-  type Workload,
-  linkDowns,
-  loadBand,
-  meanUsage,
-  memberReading,
-  peakMemory,
-} from "../lib/workload";
+import { type Charges, type Workload, loadBand, meanUsage, memberReading, peakMemory } from "../lib/workload";
 import { Chart, type ChartProps, type Line } from "./chart";
 import { Field } from "./controls";
 import { Card, Loaded } from "./layout";
@@ -47,6 +40,7 @@ const readings: [string, string, Unit, number?][] = [
   ["Power", "power_watts", "watts", 0.75],
   ["Clock", "clock_hertz", "hertz", 0.85],
   ["Utilization", "utilization_ratio", "ratio"],
+  ["Temperature", "temperature_celsius", "celsius"],
 ];
 
 const hasData = (row: Row) => row.lines.some((line) => line.values.some((v) => v !== null));
@@ -55,6 +49,7 @@ interface Request {
   labels: Labels;
   window: Window;
   nodes: string[];
+  isService: boolean;
   restricted: boolean;
   prices: Charges["prices"];
   currency: string;
@@ -101,7 +96,13 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
   const by = nodes.length > 1 ? "node" : "gpu";
   const band = async ([title, name, unit, fraction]: (typeof readings)[number]) => {
     const read = memberReading(name, labels, nodes, window, restricted);
-    const { low, middle, high, outliers } = await loadBand(api, read, window, by, fraction);
+    const { low, middle, high, outliers } = await loadBand(
+      api,
+      read,
+      window,
+      by,
+      request.isService ? undefined : fraction,
+    );
     const nameOf = (s: Series) => s.labels.node ?? `GPU ${s.labels.gpu}`;
     const lines: Line[] = [
       { label: outliers.length ? "Median" : "", values: middle, low, high },
@@ -113,11 +114,9 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
     ]);
     return { title, unit, query: read({}), times, lines, note: ["Median and range of its GPUs", behind] };
   };
-  const ports = async (): Promise<Row> => {
-    const query = linkDowns(labels, nodes, window);
-    const series = await api.queryRange(query, window);
-    const lines = series.map(({ labels, values }) => ({ label: `${labels.node} ${labels.device}`, values }));
-    return { title: "Links down", note: "Events on the ports of its nodes", kind: "bars", query, times, lines };
+  const errors = async () => {
+    const charts = await loadErrors(api, { cluster: labels.cluster, nodes, workload: labels }, window);
+    return charts.map((chart): Row => ({ ...chart, times }));
   };
   const states = async (): Promise<Row> => {
     const { query, window } = heldGPUs("workload_seconds", labels, "state", request.window, restricted);
@@ -130,19 +129,20 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
   };
   const mean = (title: string, reading: string) =>
     single(title, "Mean of its GPUs", "ratio", meanUsage({ ...labels, reading }, overStep(window)));
-  return Promise.all([
+  const rows = await Promise.all([
+    errors(),
     ...readings.map(band),
     mean("SM activity", "sm"),
     mean("Tensor activity", "tensor"),
     single("Memory", "In use on its fullest GPU", "bytes", peakMemory(labels, overStep(window))),
-    ports(),
     states(),
   ]);
+  return rows.flat();
 }
 
 export function Timeline({
   labels,
-  workload: { window, members },
+  workload: { window, nodes, isService },
   charges,
 }: {
   labels: Labels;
@@ -153,7 +153,8 @@ export function Timeline({
   const request: Request = {
     labels,
     window,
-    nodes: [...new Set(members.map((m) => m.labels.node ?? ""))],
+    nodes,
+    isService,
     restricted: session.matchers.length > 0,
     prices: charges?.prices ?? [],
     currency: session.currency,

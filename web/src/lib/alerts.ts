@@ -1,7 +1,17 @@
 // The history of the alerts and faults of a GPU, a node, a rack or a workload.
-import { type Client, type Labels, type Matchers, type Series, also, selector } from "./api";
+import { type Client, type Labels, type Matchers, type Series, also, matchingWords, selector } from "./api";
 import { groupBy } from "./math";
-import { FAULT, LEDGER, type Severity, alertsOf, faultName, overStep, severityOf, withStart } from "./model";
+import {
+  FAULT,
+  LEDGER,
+  type Severity,
+  alertsOf,
+  faultName,
+  firingAlerts,
+  overStep,
+  severityOf,
+  withStart,
+} from "./model";
 import { HOUR, MINUTE, type Window, steps, withLastStep } from "./time";
 
 /** A time in which an alert fired, or a GPU had a fault. */
@@ -16,20 +26,46 @@ export interface Episode {
   ongoing: boolean;
 }
 
+/** Returns an expression whose values are times of start, given a function that makes a selector cover a step. */
+type Query = (over?: (series: string) => string) => string;
+
 /** Returns the episodes of a window, the latest first. time decides which are ongoing. */
-export async function loadEpisodes(api: Client, labels: Matchers, window: Window, time: number) {
+export function loadEpisodes(api: Client, labels: Matchers, window: Window, time: number) {
   // Steps that are finer than a chart's keep episodes apart. The API allows 11,000, which suits only a few GPUs.
   const maxSteps = labels.uuid || labels.node ? 10_500 : 1500;
+  return readEpisodes(api, (over) => query(labels, over), window, time, { maxSteps });
+}
+
+/** The most distinct alerts of one severity in the history of the fleet. */
+const MAX_FLEET_ALERTS = 300;
+
+/** Returns the episodes of all alerts that have some words in their labels, the latest first. */
+export async function loadFleetEpisodes(api: Client, words: string[], window: Window) {
+  const names = ["alertname", "severity", "cluster", "rack", "node", "uuid", "team", "workload"];
+  const read = (severity: string) => {
+    const query: Query = (over) => {
+      const firing = matchingWords(words, names, severity, (match) => firingAlerts(match, over));
+      return withStart({}, firing, over);
+    };
+    return readEpisodes(api, query, window, window.end, { maxSteps: 1500, limit: MAX_FLEET_ALERTS });
+  };
+  // Each severity has its own limit, so that a flood of minor alerts cannot hide a critical one.
+  const parts = await Promise.all(
+    ['{severity="critical"}', '{severity!~"critical|info"}', '{severity="info"}'].map(read),
+  );
+  if (api.warnings.delete("results truncated due to limit")) {
+    api.warnings.add(`Only ${MAX_FLEET_ALERTS} alerts of each severity are listed. Filter them to see others.`);
+  }
+  return parts.flat().sort((a, b) => b.start - a.start);
+}
+
+type Bounds = { maxSteps: number; limit?: number };
+
+async function readEpisodes(api: Client, query: Query, window: Window, time: number, { maxSteps, limit }: Bounds) {
   const step = [MINUTE, 5 * MINUTE, HOUR].find((step) => window.range / step <= maxSteps) ?? window.step;
   const fine = withLastStep({ ...window, step });
-  const over = overStep(fine);
-  const [past, present] = await Promise.all([
-    api.queryRange(
-      query(labels, (series) => over(series, "max")),
-      fine,
-    ),
-    api.query(query(labels), time),
-  ]);
+  const over = (series: string) => overStep(fine)(series, "max");
+  const [past, present] = await Promise.all([api.queryRange(query(over), fine, { limit }), api.query(query(), time)]);
   const times = steps(fine);
   const seen = past.flatMap((series) => spans(series, times, step));
   const bySeries = groupBy(seen, (span) => JSON.stringify(span.labels));

@@ -25,6 +25,11 @@ export interface Session {
   tenants: string[];
   defaultTenant: string;
   matchers: string[];
+  scopes: string[];
+  /** Whether this process has one to ask for silences. */
+  alertmanager: boolean;
+  /** See web/link.go. */
+  links: { title: string; url: string }[];
   querier: boolean;
   cluster: boolean;
   /** The currency of capacity reports. */
@@ -171,7 +176,7 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
     );
     return () => controller.abort();
   }, [key]);
-  return { ...state, loading: state.key !== key, retry: () => setAttempt(attempt + 1) };
+  return { ...state, loading: state.key !== key, retry: () => setAttempt((n) => n + 1) };
 }
 
 export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");
@@ -181,6 +186,13 @@ export const containing = (name: string, word: string) => `${name}=~${JSON.strin
 
 /** Adds matchers to a selector's braces. */
 export const also = (match: string, matchers: string) => match.replace("{", () => `{${matchers}, `);
+
+/** Narrows an expression, which is made from a selector's braces, to the series that have each word in some label. */
+export function matchingWords(words: string[], names: string[], match: string, expr: (match: string) => string) {
+  if (!words.length) return expr(match);
+  const having = (word: string) => names.map((name) => expr(also(match, containing(name, word)))).join(" or ");
+  return `(${words.map((word) => `(${having(word)})`).join(" and ")})`;
+}
 
 /** An empty value matches an absent label, a list matches any of its values, and an undefined value is left out. */
 export type Matchers = Record<string, string | string[] | undefined>;

@@ -45,6 +45,7 @@ const formats = {
   hertz: withUnit(1000, si, "Hz"),
   kWh: withUnit(1000, si.slice(1), "Wh"),
   bytes: withUnit(1024, ["", "Ki", "Mi", "Gi", "Ti", "Pi"], "B"),
+  bytesPerSecond: withUnit(1000, si, "B/s"),
   seconds: (v: number) => (v && v < 1 ? `${plain(v * 1000)} ms` : `${plain(v)} s`),
   duration: (v: number) => (v < 0 ? "-" : "") + formatDuration(Math.abs(v), 2),
 };
@@ -62,7 +63,18 @@ export const dateFormat = (options: Intl.DateTimeFormatOptions) => {
 };
 
 export const formatDate = dateFormat({ dateStyle: "medium" });
-export const formatTime = dateFormat({ dateStyle: "medium", timeStyle: "short" });
+export const formatTimeWithoutZone = dateFormat({ dateStyle: "medium", timeStyle: "short" });
+
+const zoneFormat = new Intl.DateTimeFormat("en-US", { timeZoneName: "short" });
+
+/** Names the browser's time zone at a time, as in "PST" or "GMT+2". */
+export const zoneName = (seconds: number) =>
+  zoneFormat.formatToParts(seconds * 1000).find((part) => part.type === "timeZoneName")!.value;
+
+export const formatTime = (seconds: number) => `${formatTimeWithoutZone(seconds)} ${zoneName(seconds)}`;
+
+/** Formats a time as in RFC 3339, in UTC. */
+export const isoTime = (seconds: number) => `${new Date(seconds * 1000).toISOString().slice(0, 19)}Z`;
 
 const formatDay = dateFormat({ month: "short", day: "numeric" });
 const formatHour = dateFormat({ timeStyle: "short" });
@@ -72,7 +84,8 @@ export function formatSpan(start: number, end?: number) {
   const relativeTo = (other: number, time: number) =>
     formatDate(time) === formatDate(other) ? formatHour(time) : `${formatDay(time)}, ${formatHour(time)}`;
   const from = relativeTo(clock(), start);
-  return end === undefined ? `since ${from}` : end > start ? `${from} to ${relativeTo(start, end)}` : from;
+  if (end === undefined) return `since ${from} ${zoneName(start)}`;
+  return `${end > start ? `${from} to ${relativeTo(start, end)}` : from} ${zoneName(end)}`;
 }
 
 /** Orders text with numbers as people do: node-2 before node-10. */

@@ -1,4 +1,4 @@
-// Queries of the GPU model (docs/reference/gpu-model.md). The UI reads no exporter's metrics.
+// Queries of the GPU model (docs/reference/gpu-model.md).
 import { type Client, type Labels, type Matchers, type Sample, also, selector } from "./api";
 import { compareText } from "./format";
 import { groupBy, max, mean, sum } from "./math";
@@ -43,6 +43,7 @@ export const MAX_INTERVAL = 30 * MINUTE;
 export const MODEL_DELAY = 2 * MINUTE;
 
 export const SHARE = "varve:gpu_workload_share_ratio";
+export const REPORTING = "varve:gpu_model_reporting_gpus";
 export const FAULT = "varve:gpu_fault_timestamp_seconds";
 
 /** The states of a workload that is stuck. */
@@ -155,17 +156,23 @@ export function withStart(labels: Matchers, alerts: string, over = (series: stri
   return `max without (alertstate) ((${values}) and ignoring (alertstate) (${alerts}))`;
 }
 
+/** Identifies the most specific part of the fleet that some labels name, as subjectOf chooses it. */
+export function subjectKey({ cluster, rack, node, uuid, team, workload, alertname }: Partial<Labels>) {
+  if (uuid) return uuid;
+  if (node) return `node\n${cluster}\n${node}`;
+  if (workload) return `workload\n${cluster}\n${team}\n${workload}`;
+  return rack ? `rack\n${cluster}\n${rack}` : `other\n${cluster}\n${alertname}`;
+}
+
 /** Returns copies of the GPUs with the alerts that concern them. */
 export function withAlerts(gpus: GPU[], alerts: Labels[]): GPU[] {
-  const subject = ({ cluster, rack, node, uuid, team, workload }: Partial<Labels>) =>
-    uuid ?? [cluster, node, node ? "" : rack, ...(node || rack ? [] : [team, workload])].join("\n");
   const located = alerts.filter((l) => l.uuid || l.node || l.rack || l.workload);
-  const bySubject = groupBy(located, subject);
+  const bySubject = groupBy(located, subjectKey);
   return gpus.map((gpu) => {
     const { cluster, rack, node, uuid } = gpu.labels;
     const workloads = gpu.owners.map(({ team, workload }) => ({ cluster, team, workload }));
     const own = [{ uuid }, { cluster, node }, { cluster, rack }, ...workloads].flatMap(
-      (labels) => bySubject.get(subject(labels)) ?? [],
+      (labels) => bySubject.get(subjectKey(labels)) ?? [],
     );
     return { ...gpu, alerts: own.sort(bySeverity) };
   });
@@ -307,7 +314,7 @@ export const reasons: Labels = { missing: "Not reporting", frozen: "Frozen readi
 export const faultName = (l: Labels) => (l.xid ? `XID ${l.xid}` : (reasons[l.reason] ?? l.reason));
 
 /** The time that links carry over. The fleet's selected instant becomes the end of the next page's window. */
-const sameTime = (): Params => ({ range: param("range"), end: param("at") || param("end") });
+const sameTime = (): Params => ({ range: param("range"), start: param("start"), end: param("at") || param("end") });
 
 /** Returns the parameters of a time range, for links. A range that ends about now follows the clock. */
 export const during = (start: number, end: number): Params => ({

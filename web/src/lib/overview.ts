@@ -12,6 +12,7 @@ import {
   type Severity,
   type State,
   type Totals,
+  WAITING,
   alertsOf,
   firingAlerts,
   compareLocations,
@@ -22,11 +23,13 @@ import {
   severityOf,
   withStart,
 } from "./model";
+import { JOB_INFO, JOB_NAME_LABELS } from "./owners";
 
 export interface Filter {
   cluster?: string;
   rack?: string;
   team?: string;
+  state?: State;
   /** The words of a search, in lower case. */
   words?: string[];
 }
@@ -80,13 +83,14 @@ export class Overview {
 
   constructor(
     private api: Client,
-    { cluster, rack, team, words = [] }: Filter,
+    { cluster, rack, team, state, words = [] }: Filter,
     private time: number,
     private restricted: boolean,
   ) {
     this.labels = { cluster, rack };
     this.match = selector(this.labels);
     this.conditions = words.map((word) => this.search(word));
+    if (state) this.conditions.push(this.states[state](this.match));
     if (team) this.conditions.push(SHARE + selector({ ...this.labels, team }));
   }
 
@@ -128,9 +132,11 @@ export class Overview {
     const { match } = this;
     const having = (name: string) => also(match, containing(name, word));
     const named = Object.entries({ ...reasons, xid: "XID" }).filter(([, name]) => name.toLowerCase().includes(word));
+    const jobs = JOB_NAME_LABELS.map((name) => `${JOB_INFO}{${containing(name, word)}}`).join(" or ");
     const sets = [
-      ...[...LOCATION.split(", "), "model"].map((name) => this.inventory(having(name))),
-      ...["team", "workload", "user"].map((name) => SHARE + having(name)),
+      `${SHARE}${also(match, 'workload=~"[0-9].*"')} and on (workload) label_join(${jobs}, "workload", "", "job_id")`,
+      ...[...LOCATION.split(", "), "model", "serial", "driver"].map((name) => this.inventory(having(name))),
+      ...["team", "workload", "user", "pod"].map((name) => SHARE + having(name)),
       FAULT + having("xid"),
       ...named.map(([reason]) => FAULT + selector({ ...this.labels, reason })),
       ...Object.entries(this.states).flatMap(([state, expr]) => (state.includes(word) ? expr(match) : [])),
@@ -145,15 +151,29 @@ export class Overview {
     return firingAlerts(selector({ cluster }));
   }
 
+  /** Returns the UUIDs of all GPUs, for when they are few enough. */
+  async uuids() {
+    const found = await this.query(`group by (uuid) (${this.narrow(this.inventory(this.match))})`);
+    return new Set(found.map((s) => s.labels.uuid));
+  }
+
+  /** Returns the workloads that are stalled or blocked, apart from those that stall on purpose. */
+  waitingWorkloads() {
+    const waiting = this.narrow(this.booked(also(this.match, 'workload!=""'), WAITING));
+    const excused = 'label_replace(varve:workload_ignores_stalls, "state", "stalled", "", "")';
+    const unexcused = `${waiting} unless on (cluster, namespace, workload, state) ${excused}`;
+    return this.query(`topk(${MAX_ROWS}, count by (cluster, team, workload, state) (${unexcused}))`);
+  }
+
   /** Returns all firing alerts, for when the GPUs are few enough. */
   alerts = async () => (await this.query(this.firing())).map((s) => s.labels);
 
   /** Returns the number of each kind of firing alert, and some of each with the time at which they became active. */
-  async alertSummary() {
+  async alertSummary(limit: number) {
     const by = "by (alertname, severity)";
     const [counts, some] = await Promise.all([
       this.query(`count ${by} (${this.firing()})`),
-      this.query(`topk ${by} (${MAX_ALERTS}, ${withStart(this.labels, this.firing())})`),
+      this.query(`topk ${by} (${limit}, ${withStart(this.labels, this.firing())})`),
     ]);
     return { counts, some };
   }

@@ -73,13 +73,17 @@ export function useNow(interval = MINUTE) {
 /** Returns a parameter that holds Unix seconds, unless it is absent or invalid. */
 export const timeParam = (name: string) => (/^\d{1,10}$/.test(param(name)) ? Number(param(name)) : undefined);
 
-/** Returns the window in the parameters range and end, with steps no finer than the GPU model's. */
+/** Returns the window in the parameters end and range or start, with steps no finer than the GPU model's. */
 export function useWindow(defaultRange = 6 * HOUR) {
   const [end, now] = [timeParam("end"), useNow()];
+  const start = timeParam("start");
+  const sinceStart = start && Math.max(MINUTE, Math.min(end ?? now, now) - start);
+  const range = parseDuration(param("range")) || sinceStart || defaultRange;
   // The link in a notification ends some time after the alert, which may not have come yet.
-  return makeWindow(parseDuration(param("range")) || defaultRange, end! > clock() ? undefined : end, now, MINUTE);
+  return makeWindow(range, end! > clock() ? undefined : end, now, MINUTE);
 }
 
-export const setWindow: SetWindow = (range, end) => setParams({ range: formatDuration(range), end, at: undefined });
+export const setWindow: SetWindow = (range, end) =>
+  setParams({ range: formatDuration(range), end, start: undefined, at: undefined });
 
 export const parseTime = (text: string) => Date.parse(text) / 1000;

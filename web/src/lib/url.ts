@@ -38,6 +38,10 @@ export function search(params: Params) {
 /** Returns the relative URL of a page in the current tenant. */
 export const href = (page: string, params: Params = {}) => `./${page}${search({ tenant: param("tenant"), ...params })}`;
 
+/** Returns the relative URL of the current page, with some parameters changed. */
+export const withParams = (params: Params) =>
+  href(currentPage(), { ...Object.fromEntries(new URLSearchParams(location.search)), ...params });
+
 export function navigate(url: string) {
   history.pushState(null, "", url);
   scrollTo(0, 0);

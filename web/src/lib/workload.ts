@@ -16,6 +16,9 @@ import {
 import { HOUR, MINUTE, type Window, formatDuration, parseTime, steps, withLastStep } from "./time";
 import { search } from "./url";
 
+/** The states in which utilization says nothing. A stalled GPU even reports 100%. */
+export const LOST: State[] = [...WAITING, "unhealthy"];
+
 const GPU = "cluster, node, gpu, uuid";
 
 /** One GPU's part in a workload. */
@@ -24,7 +27,10 @@ export interface Member {
   busyShare?: number;
   utilization?: number;
   power?: number;
-  history?: Value[];
+  /** The share of its time in which it was stalled, blocked or unhealthy. */
+  lostShare?: number;
+  /** For each step, its utilization, or else which of those states it was in. */
+  history?: (Value | State)[];
   /** Its clock relative to the median of its peers in the node, if it is a straggler. */
   relativeClock?: number;
 }
@@ -74,11 +80,13 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
   const match = selector(labels);
   const stepped = withLastStep(window);
   const by = "state, failed_node, failed_uuid";
-  const [history, current, seconds, joules] = await Promise.all([
+  const highest = (name: string) => overLast(window.range)(`varve:workload_${name}${match}`, "max");
+  const [history, current, seconds, joules, serving] = await Promise.all([
     api.queryRange(`group by (${by}) (${overStep(window)(`varve:ledger_workload_seconds${match}`, "sum")})`, stepped),
     api.query(`group by (${by}) (varve:ledger_workload_seconds${match})`, window.end),
     api.query(ledger("workload_seconds", match, by, window.range), window.end),
     api.query(ledger("gpu_joules", match, "", window.range), window.end),
+    api.query(`${highest("replicas")} > 1 or ${highest("waiting_requests")}`, window.end),
   ]);
   if (!seconds.length || !history.length) return null;
   const times = steps(stepped);
@@ -96,7 +104,7 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
         // These are of its latest time in this state.
         start: times[start] - window.step,
         end: timeOf(end),
-        earlier: values.some((v, i) => i < start && v !== null),
+        earlier: start === 0 || values.some((v, i) => i < start && v !== null),
         ongoing: current.some(sameWait(labels)),
         hours: seconds.find(sameWait(labels))?.value! / HOUR,
       };
@@ -109,12 +117,25 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
     waits: waits.sort((a, b) => b.end - a.end),
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
     energy: joules[0]?.value / 3.6e6,
+    /** Its replicas do not work in step, so one may rightly do less than the others. */
+    isService: serving.length > 0,
+    running: current.length > 0,
     members,
+    nodes: [...new Set(members.map((m) => m.labels.node ?? ""))],
     usage: await loadUsage(api, labels, window, members),
   };
 }
 
 export type Workload = NonNullable<Awaited<ReturnType<typeof loadWorkload>>>;
+
+/** Lays the series of a GPU's lost states over that of its utilization. */
+function mergeHistory(series: Series[]) {
+  const utilization = series.find((s) => !s.labels.state);
+  return series[0]?.values.map((_, i) => {
+    const lost = series.find((s) => s.labels.state && s.values[i]);
+    return lost ? (lost.labels.state as State) : (utilization?.values[i] ?? null);
+  });
+}
 
 /** last is the time at which the workload was last seen. */
 async function loadMembers(api: Client, labels: Labels, window: Window, last: number) {
@@ -137,15 +158,18 @@ async function loadMembers(api: Client, labels: Labels, window: Window, last: nu
     return {
       labels: parts[0].labels,
       busyShare,
+      lostShare: sum(parts.filter((s) => LOST.includes(s.labels.state as State)).map((s) => s.value)) / observed,
       utilization: utilization.get(uuid),
       power: power.get(uuid),
       relativeClock: clocks.get(uuid),
     };
   });
   if (members.length <= MAX_HISTORIES) {
-    const query = heldReading("utilization_ratio", match, "uuid", overStep(window));
-    const series = await api.queryRange(query, withLastStep(window));
-    for (const m of members) m.history = series.find((s) => s.labels.uuid === m.labels.uuid)?.values;
+    const over = overStep(window);
+    const lost = `group by (uuid, state) (${over(LEDGER + selector({ ...labels, state: LOST }), "sum")})`;
+    const query = `${heldReading("utilization_ratio", match, "uuid", over)} or ${lost}`;
+    const byGPU = groupBy(await api.queryRange(query, withLastStep(window)), (s) => s.labels.uuid);
+    for (const m of members) m.history = mergeHistory(byGPU.get(m.labels.uuid) ?? []);
   }
   // Of many GPUs, only the first are seen, so those that draw the least power come first.
   const byPower = (a: Member, b: Member) => members.length > MAX_HISTORIES && (a.power ?? 0) - (b.power ?? 0);
@@ -166,13 +190,6 @@ export const memberReading =
     const all = reading(name, selector({ cluster: labels.cluster, node: nodes, ...only }), GPU, restricted, over);
     return `${all} and on (uuid) ${over(SHARE + match, "max")}`;
   };
-
-/** Returns the expression of the link-down events of the nodes that a workload holds. */
-export function linkDowns(labels: Labels, nodes: string[], window: Window) {
-  const ports = `varve:port_link_downs${selector({ cluster: labels.cluster, node: nodes })}`;
-  const events = `sum by (node, device) (${overLast(window.step)(ports, "sum")})`;
-  return `${events} and on (node) ${overStep(window)(LEDGER + selector(labels), "max")}`;
-}
 
 /** The most nodes or GPUs that are singled out, and for how long they must have been behind the others. */
 const [MAX_OUTLIERS, OUTLIER_TIME] = [3, 10 * MINUTE];

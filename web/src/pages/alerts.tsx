@@ -2,6 +2,7 @@ import { createContext } from "preact";
 import { useContext } from "preact/hooks";
 import { Search, Segmented, searchFilter } from "../components/controls";
 import { Badge, Card, Empty, Facts, LabelList, Loaded, Notice, PageHeader, Tile } from "../components/layout";
+import { SilenceNote, SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { compareText, format, plural } from "../lib/format";
@@ -9,9 +10,11 @@ import { graphLink } from "../lib/links";
 import { min } from "../lib/math";
 import { bySeverity, firingAlerts, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
+import { useSilences } from "../lib/silences";
 import { formatAge, formatDuration, parseTime, useNow } from "../lib/time";
 import { choice, href, setParams } from "../lib/url";
 import { Backtest } from "./backtest";
+import { History } from "./history";
 
 interface Alert {
   labels: Labels;
@@ -42,19 +45,56 @@ interface Group {
   rules: Rule[];
 }
 
-const tabs = { active: "Active", rules: "Rules", backtest: "Backtest" };
+const tabs = { active: "Active", silences: "Silences", history: "History", rules: "Rules", backtest: "Backtest" };
 
 export function AlertsPage() {
   const tab = choice("tab", tabs);
   const restricted = useSession().matchers.length > 0;
+  const views = {
+    active: restricted ? <TeamAlerts /> : <Current tab="active" />,
+    silences: <Silences restricted={restricted} />,
+    history: <History />,
+    rules: <Current tab="rules" />,
+    backtest: <Backtest />,
+  };
   return (
     <>
       <PageHeader title="Alerts">
         {tab !== "backtest" && <Search label="Filter" placeholder="Filter alerts, rules and labels" />}
         <Segmented label="View" options={tabs} value={tab} onChange={(tab) => setParams({ tab })} />
       </PageHeader>
-      {tab === "backtest" ? <Backtest /> : tab === "active" && restricted ? <TeamAlerts /> : <Current tab={tab} />}
+      {views[tab]}
     </>
+  );
+}
+
+function Silences({ restricted }: { restricted: boolean }) {
+  const { enabled, load } = useSilences();
+  const matches = searchFilter();
+  if (restricted) return <Notice>A credential that is restricted to some series sees no silences.</Notice>;
+  if (!enabled) return <Notice>To see and create silences, start this querier with --alertmanager.url.</Notice>;
+  return (
+    <Card title="Silences" note="Create one from an alert, or on the page of a GPU or a node.">
+      <Loaded load={load} what="the silences">
+        {({ silences }) => (
+          <Table
+            id="silences"
+            rows={silences.filter((s) => matches(() => [...s.matchers, s.createdBy, s.comment]))}
+            limit={25}
+            empty={silences.length ? "No silence matches." : "Nothing is silenced."}
+            columns={[
+              { title: "Alert", value: (s) => s.target?.alertname },
+              {
+                title: "Subject",
+                value: (s) => subjectOf(s.target ?? {})?.name ?? s.matchers.join(", "),
+                link: (s) => subjectOf(s.target ?? {})?.link,
+              },
+              { title: "Silence", wrap: true, value: (s) => s.endsAt, render: (s) => <SilenceNote silence={s} /> },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
   );
 }
 
@@ -115,63 +155,88 @@ const rank = (alert: Alert) => (isFiring(alert) ? severities[severityOf(alert.la
 const bestRank = (alerts: Alert[]) => min(alerts.map(rank));
 const toneOf = (alerts: Alert[]) => Object.values(severities).find((s) => s.rank === bestRank(alerts))?.tone;
 
+/** Shows a card for each rule that has some of the chosen alerts. */
+function AlertCards({ rules, chosen, now }: { rules: Rule[]; chosen: Alert[]; now: number }) {
+  const isChosen = new Set(chosen);
+  const active = rules
+    .map((rule) => ({ rule, alerts: rule.alerts?.filter((alert) => isChosen.has(alert)) ?? [] }))
+    .filter(({ alerts }) => alerts.length)
+    .sort((a, b) => bestRank(a.alerts) - bestRank(b.alerts) || compareText(a.rule.name, b.rule.name));
+  return active.map(({ rule, alerts }) => (
+    <Card title={rule.name} note={alerts[0].annotations.action} actions={<RuleLinks rule={rule} />}>
+      <Table
+        id="alerts"
+        rows={alerts}
+        limit={5}
+        columns={[
+          {
+            title: "State",
+            value: (a) => a.state,
+            render: (a) => <Badge tone={toneOf([a])}>{isFiring(a) ? (a.labels.severity ?? a.state) : a.state}</Badge>,
+          },
+          {
+            title: "Alert",
+            wrap: true,
+            value: (a) => JSON.stringify(a.labels),
+            render: (a) => <AlertText alert={a} />,
+          },
+          { title: "Subject", value: (a) => subjectOf(a.labels)?.name, link: (a) => subjectOf(a.labels)?.link },
+          {
+            title: "Active for",
+            unit: "seconds",
+            value: (a) => now - parseTime(a.activeAt),
+            render: (a) => formatAge(now - parseTime(a.activeAt)),
+          },
+        ]}
+      />
+    </Card>
+  ));
+}
+
 function Active({ groups, now }: { groups: Group[]; now: number }) {
+  const { muted } = useSilences();
   const rules = groups.flatMap((g) => g.rules);
-  const all = rules.flatMap((r) => r.alerts ?? []);
+  const alerts = rules.flatMap((r) => r.alerts ?? []);
+  const audible = alerts.filter((alert) => !muted(alert.labels));
   const matches = searchFilter();
   const shown = (alert: Alert) =>
     matches(() => [alert.state, ...[alert.labels, alert.annotations].flatMap(Object.values)]);
-  const active = rules
-    .map((rule) => ({ rule, alerts: rule.alerts?.filter(shown) ?? [] }))
-    .filter(({ alerts }) => alerts.length)
-    .sort((a, b) => bestRank(a.alerts) - bestRank(b.alerts) || compareText(a.rule.name, b.rule.name));
-  const [firing, critical] = [all.filter(isFiring).length, all.filter(isCritical).length];
+  const active = audible.filter(shown);
+  const silenced = alerts.filter((alert) => muted(alert.labels) && shown(alert));
+  const firing = audible.filter(isFiring).length;
+  const critical = audible.filter(isCritical).length;
   return (
     <>
       <div class="tiles">
         <Tile label="Critical" color="unhealthy" value={format(critical)} detail="firing" />
         <Tile label="Other severities" color="idle" value={format(firing - critical)} detail="firing" />
-        <Tile label="Pending" color="free" value={format(all.length - firing)} detail="not firing yet" />
+        <Tile label="Pending" color="free" value={format(audible.length - firing)} detail="not firing yet" />
+        {alerts.length > audible.length && (
+          <Tile
+            label="Silenced"
+            value={format(alerts.length - audible.length)}
+            detail="not in the other counts"
+            link={href("alerts", { tab: "silences" })}
+          />
+        )}
         <Tile
           label="Rules that fail"
           value={format(rules.filter((r) => r.lastError).length)}
           detail={<a href={href("alerts", { tab: "rules" })}>of {plural(rules.length, "rule")}</a>}
         />
       </div>
-      {active.map(({ rule, alerts }) => (
-        <Card title={rule.name} note={alerts[0].annotations.action} actions={<RuleLinks rule={rule} />}>
-          <Table
-            id="alerts"
-            rows={alerts}
-            limit={5}
-            columns={[
-              {
-                title: "State",
-                value: (a) => a.state,
-                render: (a) => (
-                  <Badge tone={toneOf([a])}>{isFiring(a) ? (a.labels.severity ?? a.state) : a.state}</Badge>
-                ),
-              },
-              {
-                title: "Alert",
-                wrap: true,
-                value: (a) => JSON.stringify(a.labels),
-                render: (a) => <AlertText alert={a} />,
-              },
-              { title: "Subject", value: (a) => subjectOf(a.labels)?.name, link: (a) => subjectOf(a.labels)?.link },
-              {
-                title: "Active for",
-                unit: "seconds",
-                value: (a) => now - parseTime(a.activeAt),
-                render: (a) => formatAge(now - parseTime(a.activeAt)),
-              },
-            ]}
-          />
-        </Card>
-      ))}
-      {!active.length && (
+      <AlertCards chosen={active} {...{ rules, now }} />
+      {silenced.length > 0 && (
+        <details open={!active.length}>
+          <summary>{plural(silenced.length, "silenced alert")}</summary>
+          <div class="stack">
+            <AlertCards chosen={silenced} {...{ rules, now }} />
+          </div>
+        </details>
+      )}
+      {!active.length && !silenced.length && (
         <Card title="Active alerts">
-          <Empty>{all.length ? "No alert matches." : "No alerts are firing or pending."}</Empty>
+          <Empty>{alerts.length ? "No alert matches." : "No alerts are firing or pending."}</Empty>
         </Card>
       )}
     </>
@@ -184,7 +249,9 @@ function AlertText({ alert }: { alert: Alert }) {
   const xid = useContext(RunbookContext)?.xid(labels.xid);
   return (
     <>
-      <div>{summary}</div>
+      <div>
+        {summary} <SilenceOf alert={alert.labels} />
+      </div>
       {labels.xid && xid && <div>{`XID ${labels.xid}: ${xid.meaning}`}</div>}
       {Object.entries(others).map(([name, text]) => text && <div class="muted">{`${name}: ${text}`}</div>)}
       <LabelList labels={labels} />

@@ -1,5 +1,6 @@
 import { useMemo } from "preact/hooks";
 import { Chart, type Line } from "../components/chart";
+import { FilterChips, Segmented } from "../components/controls";
 import { Card, Empty, Loaded, Notice, PageHeader } from "../components/layout";
 import {
   Figures,
@@ -18,16 +19,25 @@ import {
   useReport,
 } from "../components/report";
 import { formatDate } from "../lib/format";
-import { states } from "../lib/model";
 import { DAY } from "../lib/time";
+import { choice, param, setParams } from "../lib/url";
+
+const tabs = { overview: "Overview", usage: "Usage", failures: "Failures", billing: "Billing" };
 
 export function CapacityPage() {
   const load = useReport();
   return (
     <>
-      <PageHeader title="Capacity" below={load.data && describePeriod(load.data)}>
+      <PageHeader
+        title={param("team") ? `Capacity of team ${param("team")}` : "Capacity"}
+        below={load.data && describePeriod(load.data)}
+      >
+        <FilterChips names={["team"]} />
         <ReportControls report={load.data} />
       </PageHeader>
+      <div class="controls">
+        <Segmented label="View" options={tabs} value={choice("tab", tabs)} onChange={(tab) => setParams({ tab })} />
+      </div>
       <Loaded load={load} what="the capacity report">
         {(report) => <ReportView report={report} />}
       </Loaded>
@@ -35,36 +45,55 @@ export function CapacityPage() {
   );
 }
 
-const usage = ["total", ...Object.keys(states), "busyShare", "wasteRatio", "fragmentation", "energy"];
-
 function ReportView({ report }: { report: Report }) {
   // While no cluster has a history to chart, one card says so for all.
   const young = report.forecasts.length > 1 && report.forecasts.every((f) => f.history.length < 2);
   const forecasts = young ? [{ ...report.forecasts[0], subject: "" }] : report.forecasts;
   const cards = (...ids: string[]) => ids.map((id) => <TableCard key={id} id={id} report={report} />);
   const unattributed = report.summary.filter((f) => f.id === "unattributedCost" && f.value !== 0).map((f) => f.id);
+  const efficiency = efficiencyOf(report).filter((id) => id !== "peakMemory");
+  const views = {
+    overview: (
+      <>
+        <Findings report={report} />
+        <Figures report={report} ids={["total", "busyShare", "wasteRatio", "totalCost"]} />
+        <div class="grid">
+          <PeriodChart table={tableOf(report, "periods")} wide={forecasts.length % 2 === 0} />
+          {forecasts.map((forecast) => (
+            <ForecastCard key={forecast.subject} forecast={forecast} report={report} />
+          ))}
+        </div>
+        {cards("teams")}
+      </>
+    ),
+    usage: (
+      <>
+        <Figures report={report} ids={[...efficiency, "fragmentation", "energy"]} />
+        {cards("clusters", "workloads", "oversized", "tokens", "users", "periods")}
+      </>
+    ),
+    failures: (
+      <>
+        {cards("availability", "failures", "unexplained", "causes", "maintenance", "offenders")}
+        <div class="grid">{cards("models", "racks")}</div>
+      </>
+    ),
+    billing: (
+      <>
+        <Figures
+          report={report}
+          ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
+        />
+        {cards("teams", "months", "corrections", "reconciliation")}
+      </>
+    ),
+  };
   return (
     <>
       {report.notes.map((note) => (
         <Notice>{note}</Notice>
       ))}
-      <Findings report={report} />
-      <Figures
-        report={report}
-        ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
-      />
-      {cards("teams", "failures", "unexplained")}
-      <Figures report={report} ids={[...usage, ...efficiencyOf(report).filter((id) => id !== "peakMemory")]} />
-      <div class="grid">
-        <PeriodChart table={tableOf(report, "periods")} wide={forecasts.length % 2 === 0} />
-        {forecasts.map((forecast) => (
-          <ForecastCard key={forecast.subject} forecast={forecast} report={report} />
-        ))}
-      </div>
-      {cards("months", "corrections", "workloads", "oversized", "tokens", "users")}
-      {cards("availability", "causes", "maintenance", "offenders")}
-      <div class="grid">{cards("models", "racks")}</div>
-      {cards("clusters", "reconciliation", "periods")}
+      {views[choice("tab", tabs)]}
     </>
   );
 }

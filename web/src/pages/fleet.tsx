@@ -2,38 +2,38 @@ import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 
 import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
+import { Attention, type Troubled } from "../components/attention";
 import { MarksContext } from "../components/chart";
-import { Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
+import { FilterChips, Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
+import { ExternalLinks } from "../components/external";
 import { Found } from "../components/found";
 import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
-import { Badge, Card, Empty, Icon, Loaded, Notice, PageHeader, Swatch } from "../components/layout";
+import { Card, Empty, Loaded, PageHeader, Swatch } from "../components/layout";
 import { GPUTiles, RackPanels, StatesPanel, columns } from "../components/panels";
-import { type Column, Table } from "../components/table";
-import { type Client, type Labels, type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
+import { Table } from "../components/table";
+import { type Client, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
-import { compareText, format, formatTime } from "../lib/format";
-import { groupBy, max, mean, min } from "../lib/math";
+import { format, formatTime } from "../lib/format";
+import { groupBy, mean } from "../lib/math";
 import {
+  FAULT,
   type GPU,
+  REPORTING,
   type Reading,
-  type Severity,
   type State,
+  type Totals,
   faultName,
-  gpuName,
   hotGPUs,
-  links,
-  severities,
-  severityOf,
-  subjectOf,
+  states,
   totalsOf,
   withAlerts,
   workloadKey,
 } from "../lib/model";
-import { type Filter, MAX_ALERTS, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
+import { type Filter, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
 import { useTheme } from "../lib/theme";
-import { DAY, type Window, formatAge, setWindow, steps, timeParam, useWindow } from "../lib/time";
-import { choice, href, param, setParams } from "../lib/url";
+import { DAY, HOUR, type Window, setWindow, steps, timeParam, useWindow } from "../lib/time";
+import { choice, param, setParams } from "../lib/url";
 import { NoGPUs } from "./welcome";
 
 const modes = {
@@ -50,29 +50,39 @@ const maxCells = () => Number(param("cells")) || 15_000;
 
 function currentFilter(): Filter {
   const [cluster, rack, team] = filterNames.map((name) => param(name) || undefined);
-  return { cluster, rack, team, words: searchWords() };
+  const state = Object.hasOwn(states, param("state")) ? (param("state") as State) : undefined;
+  return { cluster, rack, team, state, words: searchWords() };
 }
 
 export function FleetPage() {
   const restricted = useSession().matchers.length > 0;
-  const window = useWindow(DAY);
+  const window = useWindow(param("rack") ? 2 * HOUR : DAY); // A rack overheats within minutes.
   const time = timeParam("at") ?? window.end;
-  const load = useLoad(async (api) => ({ time, racks: await new Overview(api, {}, time, restricted).racks() }), [time]);
-  const filters = filterNames.filter((name) => param(name));
+  const load = useLoad(
+    async (api) => {
+      // The inventory remembers GPUs for days after their last sample, for example after an import.
+      const allMissing = `group(${FAULT}{reason="missing"}) unless on () ${REPORTING}`;
+      const [racks, silence] = await Promise.all([
+        new Overview(api, {}, time, restricted).racks(),
+        restricted ? [] : api.query(allMissing, time),
+      ]);
+      return { time, racks, reports: racks.length > 0 && !silence.length };
+    },
+    [time],
+  );
   const live = window.live && !param("at");
   return (
     <>
       <PageHeader title={param("rack") ? `Rack ${param("rack")}` : "Fleet"} below={live ? "Live" : formatTime(time)}>
-        {filters.map((name) => (
-          <button class="chip" title="Remove this filter" onClick={() => setParams({ [name]: undefined })}>
-            {name}: {param(name)} <Icon name="close" />
-          </button>
-        ))}
+        <FilterChips names={[...filterNames, "state"]} />
+        {param("rack") && <ExternalLinks labels={{ cluster: param("cluster"), rack: param("rack") }} window={window} />}
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       {searchWords().length > 0 && <Found words={searchWords()} window={window} />}
       <Loaded load={load} what="the fleet">
-        {({ racks, time }) => (racks.length || !live ? <Fleet {...{ racks, time, window }} /> : <NoGPUs time={time} />)}
+        {({ racks, time, reports }) =>
+          reports || !live ? <Fleet {...{ racks, time, window }} /> : <NoGPUs time={time} />
+        }
       </Loaded>
     </>
   );
@@ -128,81 +138,83 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
   const overview = (api: Client) => new Overview(api, filter, time, restricted);
   const troubled = useLoad((api) => overview(api).troubled(), [filter, time]);
   const idle = useLoad((api) => overview(api).idleWorkloads(), [filter, time]);
-  const alerts = useAlertSummary(time);
   const kinds = new Set(groups.map(({ labels }) => (labels.node ? "node" : labels.rack ? "rack" : "cluster")));
   const note = `Each cell is a ${[...kinds].sort().reverse().join(" or ")}. Click one, or search, to see single GPUs.`;
-  return (
-    <>
-      <Top {...{ alerts, time, window }}>
-        <GPUTiles totals={totals} />
-        <MapCard {...{ coloring, window, note }}>
-          <GroupMap {...{ groups, mode, coloring }} />
-        </MapCard>
-      </Top>
-      <div class="grid">
-        <Attention load={troubled} {...{ alerts, time }} />
-        <Card title="Workloads" note={`Up to ${MAX_ROWS} of those with the most idle GPUs`}>
-          <Loaded load={idle} what="the workloads">
-            {(rows) => (
-              <Table
-                id="workloads"
-                limit={8}
-                rows={rows}
-                empty="No workload holds an idle GPU."
-                columns={[columns.workload, { title: "Idle", unit: "number", bar: "idle", value: (w) => w.value }]}
-              />
-            )}
-          </Loaded>
-        </Card>
-      </div>
-    </>
+  const map = (
+    <MapCard {...{ coloring, window, note }}>
+      <GroupMap {...{ groups, mode, coloring }} />
+    </MapCard>
   );
+  const workloads = (
+    <Card title="Workloads" note={`Up to ${MAX_ROWS} of those with the most idle GPUs`}>
+      <Loaded load={idle} what="the workloads">
+        {(rows) => (
+          <Table
+            id="workloads"
+            limit={8}
+            rows={rows}
+            empty="No workload holds an idle GPU."
+            columns={[columns.workload, { title: "Idle", unit: "number", bar: "idle", value: (w) => w.value }]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+  return <Layout {...{ totals, troubled, map, workloads, time, window }} />;
 }
 
 function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty: boolean }) {
-  const { cluster, rack, team } = currentFilter();
-  const gpus = useMemo(() => {
+  const restricted = useSession().matchers.length > 0;
+  const filter = currentFilter();
+  const { cluster, rack, team } = filter;
+  const matching = useMemo(() => {
     const matches = searchFilter();
     return all.filter(
       ({ labels, owners, faults, state }) =>
         (!cluster || labels.cluster === cluster) &&
         (!rack || labels.rack === rack) &&
         (!team || owners.some((owner) => owner.team === team)) &&
+        (!filter.state || state === filter.state) &&
         matches(() => [
           state,
           ...[labels, ...owners].flatMap(Object.values),
           ...faults.map((f) => faultName(f.labels)),
         ]),
     );
-  }, [all, cluster, rack, team, param("q")]);
+  }, [all, cluster, rack, team, filter.state, param("q")]);
+  // Loading the pod, job name, serial number and driver of every GPU would slow down the page, so a query finds those.
+  const needsQuery = !matching.length && searchWords().length > 0;
+  const further = useLoad(
+    async (api) => (needsQuery ? new Overview(api, filter, time, restricted).uuids() : null),
+    [needsQuery && [filter, time]],
+  );
+  const gpus = useMemo(
+    () => (needsQuery ? all.filter((g) => further.data?.has(g.labels.uuid)) : matching),
+    [matching, further.data],
+  );
   const mode = choice("color", modes);
   const coloring = useMemo(() => colorings[mode](all), [all, mode, useTheme()]);
   const query = hotGPUs(selector({ cluster, rack }));
   const hot = useLoad(async (api) => new Set((await api.query(query, time)).map((s) => s.labels.uuid)), [query, time]);
-  const alerts = useAlertSummary(time);
-  return (
-    <>
-      <Top {...{ alerts, time, window }}>
-        {gpus.length > 0 && <GPUTiles totals={totalsOf(gpus)} />}
-        <MapCard {...{ coloring, window }}>
-          {gpus.length ? (
-            <HeatMap gpus={gpus} coloring={coloring} />
-          ) : (
+  const troubled = { ...hot, data: hot.data && { gpus, hot: hot.data } };
+  const map = (
+    <MapCard {...{ coloring, window }}>
+      {gpus.length ? (
+        <HeatMap gpus={gpus} coloring={coloring} />
+      ) : (
+        <Loaded load={further} what="the results of the search">
+          {() => (
             <Empty>
               {empty ? "No GPUs were reporting at this time." : "No GPU matches at this time."}
               <SearchFurther window={window} />
             </Empty>
           )}
-        </MapCard>
-      </Top>
-      {(gpus.length > 0 || !searchWords().length) && (
-        <div class="grid">
-          <Attention load={{ ...hot, data: hot.data && { gpus, hot: hot.data } }} {...{ alerts, time }} />
-          <Workloads gpus={gpus} />
-        </div>
+        </Loaded>
       )}
-    </>
+    </MapCard>
   );
+  const totals = gpus.length ? totalsOf(gpus) : undefined;
+  return <Layout {...{ totals, troubled, map, time, window }} workloads={<Workloads gpus={gpus} />} />;
 }
 
 /** Offers a longer time range to a search for something that has ended. */
@@ -236,64 +248,44 @@ function States({ window }: { window: Window }) {
   return <StatesPanel {...{ metric, window }} labels={{ cluster, rack, team }} height={150} marker={timeParam("at")} />;
 }
 
-function useAlertSummary(time: number) {
-  const restricted = useSession().matchers.length > 0;
-  const filter = currentFilter();
-  return useLoad((api) => new Overview(api, filter, time, restricted).alertSummary(), [filter, time]);
+interface Parts {
+  /** Absent if no GPU matches. */
+  totals?: Totals;
+  troubled: Troubled;
+  map: ComponentChildren;
+  workloads: ComponentChildren;
 }
 
-type Alerts = { alerts: ReturnType<typeof useAlertSummary> };
-type Children = { children: ComponentChildren };
-
-/** Puts the alerts above the heat map, and the history below it. */
-function Top({ alerts, time, window, children }: Moment & Alerts & Children) {
-  if (param("rack")) return <Rack {...{ time, window, children }} />;
+/** Arranges the page, with what is wrong near the top. */
+function Layout(props: Moment & Parts) {
+  const { totals, troubled, map, workloads, time, window } = props;
+  if (param("rack")) return <RackLayout {...props} />;
+  if (!totals && searchWords().length) return map;
   return (
     <>
-      <CriticalAlerts alerts={alerts} />
-      {children}
+      {totals && <GPUTiles totals={totals} linked />}
+      <Attention filter={currentFilter()} {...{ troubled, time }} />
+      {map}
       <States window={window} />
+      {workloads}
     </>
   );
 }
 
-function Rack({ time, window, children }: Moment & Children) {
+function RackLayout({ totals, map, workloads, time, window }: Moment & Parts) {
   const { cluster, rack } = currentFilter();
   const scope = { labels: { cluster, rack }, window };
   const episodes = useEpisodes(scope, time);
   return (
     <MarksContext value={marksOf(episodes.data)}>
       <AlertBanner load={episodes} {...scope} />
-      {children}
+      {totals && <GPUTiles totals={totals} linked />}
       <AlertsCard load={episodes} note="Of this rack, and of its nodes, GPUs and workloads" wide />
       <RackPanels {...scope} />
+      {map}
+      {workloads}
       <States window={window} />
     </MarksContext>
-  );
-}
-
-const alike = (a: Labels, b: Labels) => a.alertname === b.alertname && a.severity === b.severity;
-const allAlerts = ({ alertname }: Labels) => href("alerts", { q: alertname });
-
-/** Names the critical alerts, with the subject of those that have only one. Attention reports a failure to load. */
-function CriticalAlerts({ alerts: { data } }: Alerts) {
-  const critical = data?.counts.filter((count) => count.labels.severity === "critical");
-  if (!critical?.length) return null;
-  const describe = ({ labels, value }: Sample) => {
-    const subject = value === 1 && subjectOf(data!.some.find((s) => alike(s.labels, labels))?.labels ?? {});
-    return (
-      <span>
-        <b>{labels.alertname}</b>{" "}
-        <a href={subject ? subject.link : allAlerts(labels)}>{subject ? subject.name : `× ${value}`}</a>
-      </span>
-    );
-  };
-  return (
-    <Notice tone="bad">
-      <div class="alerts">
-        {critical.sort((a, b) => compareText(a.labels.alertname, b.labels.alertname)).map(describe)}
-      </div>
-    </Notice>
   );
 }
 
@@ -354,105 +346,6 @@ function Slider({ window }: { window: Window }) {
   );
 }
 
-interface Problem {
-  name: string;
-  link: string;
-  text: string;
-  severity: Severity;
-  since?: number;
-  temperature?: number;
-}
-
-/** From this many, the hot GPUs of a rack are one problem. */
-const MIN_HOT_RACK = 4;
-
-/** Returns the problems of each GPU, node, rack or workload that has any, the most urgent first. */
-function problems(gpus: GPU[], hot: Set<string>, { counts, some }: NonNullable<Alerts["alerts"]["data"]>) {
-  const ofGPU = ({ labels, faults, state, temperature }: GPU): Problem[] =>
-    (faults.length ? faults.map((f) => faultName(f.labels)) : ["Too hot"]).map((text) => ({
-      name: gpuName(labels),
-      link: links.gpu(labels),
-      text,
-      severity: state === "unhealthy" ? "critical" : "warning",
-      since: faults[0]?.value,
-      temperature,
-    }));
-  const ofRack = (gpus: GPU[]): Problem[] => {
-    const { cluster, rack } = gpus[0].labels;
-    if (!rack || gpus.length < MIN_HOT_RACK) return gpus.flatMap(ofGPU);
-    const temperature = max(gpus.map((g) => g.temperature));
-    const text = `${gpus.length} GPUs too hot`;
-    return [{ ...subjectOf({ cluster, rack })!, text, severity: "critical", temperature }];
-  };
-  const ofAlert = ({ labels, value }: Sample): Problem => ({
-    ...(subjectOf(labels) ?? { name: labels.cluster ?? "Fleet", link: allAlerts(labels) }),
-    text: labels.alertname,
-    severity: severityOf(labels),
-    since: value > 1 ? value : undefined,
-  });
-  const ofTheRest = ({ labels, value }: Sample): Problem => ({
-    name: `${format(value - MAX_ALERTS)} more`,
-    link: allAlerts(labels),
-    text: labels.alertname,
-    severity: severityOf(labels),
-  });
-  const overheating = gpus.filter((g) => !g.faults.length && hot.has(g.labels.uuid));
-  const racks = [...groupBy(overheating, (g) => `${g.labels.cluster}\n${g.labels.rack}`).values()];
-  const all = [
-    ...gpus.filter((g) => g.faults.length).flatMap(ofGPU),
-    ...racks.flatMap(ofRack),
-    ...some.map(ofAlert),
-    ...counts.filter((count) => count.value > MAX_ALERTS).map(ofTheRest),
-  ];
-  const rank = (p: Problem) => severities[p.severity].rank;
-  const merged = [...groupBy(all, (p) => p.link).values()].map((parts) => {
-    const sorted = parts.toSorted((a, b) => rank(a) - rank(b));
-    return {
-      ...parts[0],
-      parts: [...groupBy(sorted, (p) => p.text).values()].map(([first]) => first),
-      severity: sorted[0].severity,
-      since: min(parts.map((p) => p.since)),
-    };
-  });
-  return merged.sort((a, b) => rank(a) - rank(b) || (b.temperature ?? 0) - (a.temperature ?? 0));
-}
-
-type Troubled = Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>;
-
-/** Lists what has an alert or a fault, or is close to a temperature limit. */
-function Attention({ load, alerts, time }: Alerts & { load: Troubled; time: number }) {
-  const restricted = useSession().matchers.length > 0;
-  const which = load.data?.more ? `only ${MAX_ROWS} of the GPUs` : "GPUs";
-  const columns: Column<Problem & { parts: Problem[] }>[] = [
-    { title: "Subject", value: (p) => p.name, link: (p) => p.link },
-    {
-      title: "Problem",
-      value: (p) => p.parts.map((part) => part.text).join(),
-      render: (p) => (
-        <span class="labels">
-          {p.parts.map(({ text, severity }) => (
-            <Badge tone={severities[severity].tone}>{text}</Badge>
-          ))}
-        </span>
-      ),
-    },
-    { title: "For", unit: "seconds", value: (p) => time - p.since!, render: (p) => formatAge(time - p.since!) },
-    { title: "Heat", unit: "celsius", value: (p) => p.temperature },
-  ];
-  const empty = restricted ? "Nothing that this credential may see." : "No alerts, no faults, and no GPU is too hot.";
-  return (
-    <Card title="Needs attention" note={`Firing alerts, and ${which} with a fault or close to a temperature limit`}>
-      <Loaded load={load} what="the faults and temperature limits">
-        {({ gpus, hot }) => (
-          <Loaded load={alerts} what="the alerts">
-            {(alerts) => <Table id="attention" limit={8} rows={problems(gpus, hot, alerts)} {...{ empty, columns }} />}
-          </Loaded>
-        )}
-      </Loaded>
-    </Card>
-  );
-}
-
 function Workloads({ gpus }: { gpus: GPU[] }) {
   const rows = useMemo(() => {
     const held = gpus.flatMap((gpu) => gpu.owners.map((labels) => ({ gpu, labels })));
@@ -471,9 +364,10 @@ function Workloads({ gpus }: { gpus: GPU[] }) {
         id="workloads"
         limit={8}
         rows={rows}
-        empty="No exporter names a workload on these GPUs."
+        empty="No workload is known to hold these GPUs at this time."
         columns={[
           columns.workload,
+          { title: "User", value: (w) => w.labels.user },
           { title: "GPUs", unit: "number", value: (w) => w.gpus },
           { title: "Idle", unit: "number", value: (w) => w.idle },
           { title: "Stalled", unit: "number", value: (w) => w.stalled || undefined },

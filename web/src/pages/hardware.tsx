@@ -2,22 +2,25 @@
 import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
 import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
+import { Diagnostics } from "../components/diagnostics";
+import { ExternalLinks } from "../components/external";
 import { Card, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import {
   Crumbs,
   GPUTiles,
-  NodeSumPanels,
-  PortPanel,
   ReadingPanels,
   type Scope,
   StatesPanel,
   WorkloadHistory,
   columns,
 } from "../components/panels";
+import { SilenceButton, SilenceNote } from "../components/silences";
 import { Table } from "../components/table";
+import { TicketButton } from "../components/ticket";
 import type { Episode } from "../lib/alerts";
 import { type Labels, type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
-import { format, formatTime } from "../lib/format";
+import { type Hardware, loadErrors, loadSurroundings } from "../lib/diagnostics";
+import { format, formatSpan, formatTime } from "../lib/format";
 import {
   type GPU,
   Snapshot,
@@ -31,7 +34,9 @@ import {
   withAlerts,
   workloadName,
 } from "../lib/model";
-import { DAY, HOUR, type Window, formatDuration, setWindow, steps, useWindow, withLastStep } from "../lib/time";
+import { loadNodeStatus } from "../lib/outages";
+import { pick, useSilences } from "../lib/silences";
+import { DAY, HOUR, type Window, formatDuration, setWindow, steps, useNow, useWindow, withLastStep } from "../lib/time";
 import { param } from "../lib/url";
 
 /** Loads the GPUs that have the labels at the end of the window. */
@@ -48,10 +53,16 @@ const absent = (noun: string) => (
   <Notice>This {noun} is not in the inventory at the end of this time range, or your credential may not see it.</Notice>
 );
 
+const firingOf = (episodes: Load<Episode[]>) =>
+  episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
+
 export function NodePage() {
   const labels = { cluster: param("cluster") || undefined, node: param("node") };
   const { load, window, episodes, first } = useGPUs(labels);
-  const firing = episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
+  const firing = firingOf(episodes);
+  const { muted } = useSilences();
+  const subject = pick({ ...labels, ...first }, ["cluster", "rack", "node"]);
+  const own = firing.filter((l) => l.node && !muted(l)).map(({ alertname }) => ({ ...subject, alertname }));
   return (
     <>
       <PageHeader
@@ -59,14 +70,65 @@ export function NodePage() {
         above={<Crumbs labels={first ?? {}} levels={["cluster", "rack"]} />}
         below={first?.model}
       >
+        <ExternalLinks labels={subject} window={window} />
+        <SilenceButton text="Silence node" alerts={own} subject={subject} />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       <AlertBanner load={episodes} {...{ labels, window }} />
+      <NodeStatus {...{ labels, window }} />
+      <IdleSilences subject={subject} firing={firing} />
+      <AlertsCard load={episodes} note="Of this node, and of its GPUs, rack and workloads" />
       <Loaded load={load} what="the node">
         {(gpus) => (gpus.length ? <NodeSummary gpus={withAlerts(gpus, firing)} window={window} /> : absent("node"))}
       </Loaded>
-      <History {...{ labels, window, episodes }} />
+      <History {...{ labels, window, episodes }} hardware={{ cluster: labels.cluster, nodes: [labels.node] }} />
     </>
+  );
+}
+
+/** Says whether a node is cordoned or drained, and why. A link into the past must not hide that it is so now. */
+function NodeStatus({ labels: { cluster, node }, window }: Scope) {
+  const now = useNow();
+  const load = useLoad(
+    async (api) => {
+      const at = async (time: number) => [...(await loadNodeStatus(api, { cluster, node }, time)).values()];
+      return { current: await at(now), past: window.live ? [] : await at(window.end) };
+    },
+    [cluster, node, now, window.live || window.end],
+  );
+  if (load.error)
+    return <Notice tone="warning">Cannot tell whether the node is in service: {load.error.message}</Notice>;
+  const { current = [], past = [] } = load.data ?? {};
+  return (current.length ? current : past).map(({ text, since }) => (
+    <Notice tone="warning">
+      <b>
+        {node}
+        {current.length ? "" : ", at the end of this time range"}:
+      </b>{" "}
+      {text}
+      {since && `, ${formatSpan(since)}`}
+    </Notice>
+  ));
+}
+
+/** Lists the silences of a node or a GPU that the page's alerts do not show, such as those for a planned reboot. */
+function IdleSilences({ subject, firing }: { subject: Labels; firing: Labels[] }) {
+  const { load, muted } = useSilences();
+  const shown = new Set(firing.map((alert) => muted(alert)?.silence));
+  const applies = (target: Labels = {}) => {
+    const shared = ["cluster", "rack", "node", "uuid"].filter((name) => target[name] && subject[name]);
+    return shared.some((name) => name !== "cluster") && shared.every((name) => target[name] === subject[name]);
+  };
+  const idle = load.data?.silences.filter((s) => applies(s.target) && !shown.has(s));
+  if (!idle?.length) return null;
+  return (
+    <Notice>
+      {idle.map((silence) => (
+        <div>
+          <b>{silence.target!.alertname}</b> <SilenceNote silence={silence} />
+        </div>
+      ))}
+    </Notice>
   );
 }
 
@@ -100,12 +162,22 @@ function NodeSummary({ gpus, window }: { gpus: GPU[]; window: Window }) {
 }
 
 const Owners = ({ gpu }: { gpu: GPU }) => (
-  <>{gpu.owners.map((owner, i) => [i > 0 && ", ", <a href={links.workload(owner)}>{workloadName(owner)}</a>])}</>
+  <>
+    {gpu.owners.map((owner, i) => [
+      i > 0 && ", ",
+      <a href={links.workload(owner)}>{workloadName(owner)}</a>,
+      owner.user && ` (${owner.user})`,
+    ])}
+  </>
 );
 
 export function GPUPage() {
   const labels = { uuid: modelUUID(param("uuid")) };
   const { load, window, episodes, first } = useGPUs(labels);
+  const firing = firingOf(episodes);
+  const restricted = useSession().matchers.length > 0;
+  const subject = first ?? labels;
+  const hardware = load.data && { cluster: first?.cluster, nodes: [first?.node ?? ""], uuid: labels.uuid };
   return (
     <>
       <PageHeader
@@ -113,17 +185,23 @@ export function GPUPage() {
         above={<Crumbs labels={first ?? {}} levels={["cluster", "rack", "node"]} />}
         below={[first?.model, labels.uuid].filter(Boolean).join(" · ")}
       >
+        <ExternalLinks labels={subject} window={window} />
+        {!restricted && <TicketButton uuid={labels.uuid} />}
+        <SilenceButton text="Silence GPU" alerts={firing.filter((l) => l.uuid)} subject={subject} />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       <AlertBanner load={episodes} {...{ labels, window }} />
+      {first?.node && <NodeStatus labels={first} window={window} />}
+      <IdleSilences {...{ subject, firing }} />
       <Loaded load={load} what="the GPU">
         {([gpu]) => (gpu ? <GPUSummary gpu={gpu} /> : absent("GPU"))}
       </Loaded>
+      <AlertsCard load={episodes} note="Of this GPU, and of its node, rack and workloads" />
       <div class="grid">
         <Identity {...{ labels, window }} />
         <Failures {...{ labels, window }} />
       </div>
-      <History {...{ labels, window, episodes }} />
+      <History {...{ labels, window, episodes, hardware }} />
     </>
   );
 }
@@ -208,21 +286,17 @@ function Failures({ labels, window }: Scope) {
   );
 }
 
-function History({ episodes, ...scope }: Scope & { episodes: Load<Episode[]> }) {
-  const { uuid } = scope.labels;
-  const note = uuid
-    ? "Of this GPU, and of its node, rack and workloads"
-    : "Of this node, and of its GPUs, rack and workloads";
+function History({ episodes, hardware, ...scope }: Scope & { episodes: Load<Episode[]>; hardware?: Hardware }) {
+  const { labels, window } = scope;
   return (
     <MarksContext value={marksOf(episodes.data)}>
+      {hardware && <Diagnostics loader={loadErrors} {...{ hardware, window }} />}
       <div class="grid">
-        <AlertsCard load={episodes} note={note} wide />
         <WorkloadHistory {...scope} />
-        <StatesPanel {...scope} metric="gpu_seconds" {...(uuid && { title: "Time by state", unit: "ratio" })} />
+        <StatesPanel {...scope} metric="gpu_seconds" {...(labels.uuid && { title: "Time by state", unit: "ratio" })} />
         <ReadingPanels {...scope} />
-        {!uuid && <NodeSumPanels {...scope} />}
-        {!uuid && <PortPanel {...scope} />}
       </div>
+      {hardware && <Diagnostics loader={loadSurroundings} {...{ hardware, window }} />}
     </MarksContext>
   );
 }

@@ -1,13 +1,14 @@
 // The query page. Its parameters are those of Prometheus' /graph, so links to that work.
 import type { EditorView } from "@codemirror/view";
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { Chart } from "../components/chart";
 import { IconButton, Segmented, TimePicker } from "../components/controls";
 import { Empty, Loaded, PageHeader } from "../components/layout";
 import { Table } from "../components/table";
-import { type Client, type RawSeries, type Series, seriesName, useLoad } from "../lib/api";
+import { type Client, type RawSeries, type Series, useLoad } from "../lib/api";
 import { format, formatTime, plural } from "../lib/format";
 import { queryTime } from "../lib/links";
+import { distinguishingLabels, labelNames, shortNames } from "../lib/series";
 import {
   HOUR,
   type SetWindow,
@@ -91,7 +92,7 @@ function QueryPanel({ prefix, onRemove }: { prefix: string; onRemove?(): void })
 
   const request = { expr, window, runs };
   return (
-    <section class="card" aria-label="Query">
+    <section class="card query" aria-label="Query">
       <div class="editor-row">
         <div class="editor" ref={host} />
         <button class="primary" onClick={() => execute(editor?.state.doc.toString() ?? expr)}>
@@ -159,15 +160,13 @@ function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean
   const load = useTimed(
     async (api) => {
       const series = await api.queryRange(expr, window, { limit: MAX_LINES });
-      // Labels that all series share would only make the legend long.
-      const differs = ([name, value]: string[]) => series.length < 2 || series.some((s) => s.labels[name] !== value);
-      const label = (s: Series) => seriesName(Object.fromEntries(Object.entries(s.labels).filter(differs)));
+      const names = shortNames(series.map((s) => s.labels));
       const times = steps(window);
       // The graph of a time would be a flat line at 1.8 G. Zero commonly stands for no time at all.
       const known = series.flatMap((s) => s.values).filter(Boolean);
       const ages = known.length > 0 && known.every((v) => isTime(expr, v!));
       const values = (s: Series) => (ages ? s.values.map((v, i) => (v ? times[i] - v : null)) : s.values);
-      return { ages, times, lines: series.map((s) => ({ label: label(s), values: values(s) })) };
+      return { ages, times, lines: series.map((s, i) => ({ label: names[i], values: values(s) })) };
     },
     [request],
   );
@@ -208,6 +207,13 @@ function TableView({ id, ...request }: Request & { id: string }) {
     },
     [request],
   );
+  // The value follows the labels that tell the rows apart, so that it is in view however many others there are.
+  const { leading, trailing } = useMemo(() => {
+    const sets = load.data?.result.map((s) => s.metric) ?? [];
+    const leading = distinguishingLabels(sets);
+    return { leading, trailing: labelNames(sets).filter((name) => !leading.includes(name)) };
+  }, [load.data]);
+  const labelColumn = (name: string) => ({ title: name, value: (s: RawSeries) => s.metric[name] });
   return (
     <Loaded load={load} what="the result">
       {({ result, took }) => (
@@ -218,12 +224,7 @@ function TableView({ id, ...request }: Request & { id: string }) {
             limit={20}
             empty="The result is empty."
             columns={[
-              {
-                title: "Series",
-                wrap: true,
-                value: (s) => seriesName(s.metric),
-                render: (s) => <code>{seriesName(s.metric)}</code>,
-              },
+              ...leading.map(labelColumn),
               {
                 title: "Value",
                 unit: "precise",
@@ -235,6 +236,7 @@ function TableView({ id, ...request }: Request & { id: string }) {
                 value: (s) => (isTime(request.expr, Number(s.value?.[1])) ? s.value![1] : undefined),
                 render: (s) => formatTime(Number(s.value![1])),
               },
+              ...trailing.map(labelColumn),
             ]}
           />
           <p class="footnote">

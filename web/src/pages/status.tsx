@@ -1,7 +1,10 @@
-import { Badge, Card, Facts, Loaded, Notice, PageHeader } from "../components/layout";
+import { useState } from "preact/hooks";
+import { Badge, Card, Facts, Loaded, Notice, PageHeader, Tile } from "../components/layout";
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
-import { format, formatTime } from "../lib/format";
+import { format, formatTime, plural } from "../lib/format";
+import { sum } from "../lib/math";
+import { REPORTING } from "../lib/model";
 import { clock, formatDuration, parseTime, useNow } from "../lib/time";
 import { Cardinality } from "./cardinality";
 
@@ -15,7 +18,8 @@ interface TenantStatus {
   tooOld?: { samples: number; minTime: number; maxTime: number; lastRejected: number };
   tooOldError?: string;
   otlpRejections?: string[];
-  otlpRejectionsError?: string;
+  ingestion: { samplesPerSecond: number; rejected: { reason: string; samples: number; example: string }[] };
+  ingestionError?: string;
   resolutions: { seconds: number; blocks: number; bytes: number; from: number; to: number }[];
   /** Only admins get the reason and the writer. */
   undoable?: (Record<"kind" | "time" | "undoableUntil", string> &
@@ -35,7 +39,8 @@ export function StatusPage() {
     <>
       <PageHeader title="Status" below={facts.filter(Boolean).join(" · ")} />
       {tenant.data && <TooOld {...tenant.data} />}
-      {tenant.data && <OTLPRejections {...tenant.data} />}
+      {tenant.data && <Ingestion {...tenant.data} />}
+      <Doctor />
       <Cardinality maxSeries={tenant.data?.limits.max_series} />
       <div class="grid">
         <Card title="Limits" note="Of this tenant">
@@ -76,7 +81,7 @@ function TooOld({ tooOld, tooOldError }: TenantStatus) {
   );
 }
 
-function OTLPRejections({ otlpRejections, otlpRejectionsError }: TenantStatus) {
+function Ingestion({ ingestion, ingestionError, otlpRejections }: TenantStatus) {
   return (
     <>
       {otlpRejections && (
@@ -89,8 +94,90 @@ function OTLPRejections({ otlpRejections, otlpRejectionsError }: TenantStatus) {
           </ul>
         </Notice>
       )}
-      {otlpRejectionsError && (
-        <Notice tone="warning">Cannot tell whether OTLP data points were rejected: {otlpRejectionsError}</Notice>
+      {ingestionError && <Notice tone="warning">These figures are incomplete: {ingestionError}</Notice>}
+      <div class="tiles">
+        <Tile label="Ingestion rate" value={format(ingestion.samplesPerSecond)} detail="samples per second" />
+        <Tile
+          label="Rejected"
+          value={format(sum(ingestion.rejected.map((r) => r.samples)) || 0)}
+          detail={`samples in the last hour${ingestion.rejected.some((r) => !r.samples) ? ", and whole requests" : ""}`}
+        />
+      </div>
+      {ingestion.rejected.length > 0 && (
+        <Card title="Rejected samples" note="In the last hour. Senders may retry after rate_limited and unavailable.">
+          <Table
+            id="rejected"
+            rows={ingestion.rejected}
+            columns={[
+              { title: "Reason", value: (r) => r.reason },
+              { title: "Samples", unit: "number", value: (r) => r.samples || undefined },
+              { title: "Example", wrap: true, value: (r) => r.example },
+            ]}
+          />
+        </Card>
+      )}
+    </>
+  );
+}
+
+/** See gpu/doctor.go. */
+interface Diagnosis {
+  exporters: { name: string; gpus: number }[];
+  alerts: { alert: string; status: string; lacks: string[] }[];
+  problems: { summary: string; fix: string }[];
+}
+
+/** The doctor reads every GPU's series, so for a larger fleet it runs only on request. */
+const MAX_UNASKED_GPUS = 5000;
+
+function Doctor() {
+  const [runs, setRuns] = useState(0);
+  const load = useLoad(
+    async (api) => {
+      const waits = !runs && (await api.query(`${REPORTING} > ${MAX_UNASKED_GPUS}`, clock())).length > 0;
+      return waits ? null : api.get<Diagnosis>("gpu/doctor");
+    },
+    [runs],
+  );
+  const exporters = load.data?.exporters.map((e) => `${e.name} reports ${plural(e.gpus, "GPU")}.`).join(" ");
+  return (
+    <Card title="Doctor" note={exporters} actions={<button onClick={() => setRuns(runs + 1)}>Check now</button>}>
+      <Loaded load={load} what="the doctor's findings">
+        {(diagnosis) =>
+          diagnosis ? (
+            <Findings {...diagnosis} />
+          ) : (
+            <p class="muted">A fleet of this size is checked only on request.</p>
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}
+
+function Findings({ problems, alerts }: Diagnosis) {
+  return (
+    <>
+      {!problems.length && <p class="muted">No problems found.</p>}
+      {problems.map(({ summary, fix }) => (
+        <details>
+          <summary>{summary}</summary>
+          <pre class="lines">{fix}</pre>
+        </details>
+      ))}
+      {alerts.length > 0 && (
+        <details>
+          <summary>Input is missing for {plural(alerts.length, "alert")}.</summary>
+          <Table
+            id="coverage"
+            rows={alerts}
+            columns={[
+              { title: "Alert", value: (a) => a.alert },
+              { title: "Status", value: (a) => a.status },
+              { title: "Lacks", wrap: true, value: (a) => a.lacks.join(", ") },
+            ]}
+          />
+        </details>
       )}
     </>
   );

@@ -1,21 +1,59 @@
+import { FiringNow } from "../components/alerts";
 import { Card, Empty, Loaded } from "../components/layout";
-import { getToken, useLoad, useSession } from "../lib/api";
-import { formatTime } from "../lib/format";
-import { HOUR } from "../lib/time";
+import { type Client, getToken, useLoad, useSession } from "../lib/api";
+import { formatTime, isoTime } from "../lib/format";
+import { REPORTING } from "../lib/model";
+import { DAY, HOUR, MINUTE, steps, withLastStep } from "../lib/time";
 import { baseURL, href, param } from "../lib/url";
+
+/** Returns the start of the first UTC day on which GPUs reported, and the last time at which they did. */
+async function findHistory(api: Client, now: number) {
+  const reportingSteps = async (end: number, range: number, step: number) => {
+    const window = withLastStep({ end, range, step, live: false });
+    const [series] = await api.queryRange(`max(max_over_time(${REPORTING}[${step}s]))`, window);
+    return steps(window).filter((_, i) => series?.values[i]);
+  };
+  // The tenant's limits may forbid the longer range.
+  const days = await reportingSteps(now, 10 * 365 * DAY, DAY).catch(() => reportingSteps(now, 7 * DAY, DAY));
+  if (!days.length) return undefined;
+  const hours = await reportingSteps(days.at(-1)!, DAY, HOUR);
+  const minutes = await reportingSteps(hours.at(-1)!, HOUR, MINUTE);
+  return { first: days[0] - DAY, last: minutes.at(-1) ?? hours.at(-1)! };
+}
+
+function History({ first, last }: { first: number; last: number }) {
+  const date = (time: number) => isoTime(time).slice(0, 10);
+  const report = { start: date(Math.max(first, last - 30 * DAY)), end: date(last + DAY) };
+  return (
+    <>
+      <p>
+        Varve has their history from {date(first)} to <b>{formatTime(last)}</b>.
+      </p>
+      <div class="controls">
+        <a class="button primary" href={href("", { end: last, range: "1d" })}>
+          Show the fleet at that time
+        </a>
+        <a class="button" href={href("capacity", report)}>
+          Show its usage and failures
+        </a>
+      </div>
+      <FiringNow labels={{}} lead="Firing now:" />
+      <p>To get live data:</p>
+    </>
+  );
+}
 
 /** Explains why the fleet is empty, and what to do about it. */
 export function NoGPUs({ time }: { time: number }) {
   const { matchers } = useSession();
   const load = useLoad(
     async (api) => {
-      const lastSeen = "max(max_over_time(varve:gpu_model_timestamp_seconds[1y]))";
-      const [past, names] = await Promise.all([
-        api.query(lastSeen, time).catch(() => []), // The tenant's limits may forbid such a long range.
+      const [history, names] = await Promise.all([
+        findHistory(api, time).catch(() => undefined), // The advice is of use even so.
         api.get<string[]>("label/__name__/values", { limit: 1, start: time - HOUR }),
       ]);
       api.warnings.clear(); // The limit causes one.
-      return { lastSeen: past[0]?.value, receiving: names.length > 0 };
+      return { history, receiving: names.length > 0 };
     },
     [time],
   );
@@ -30,21 +68,16 @@ export function NoGPUs({ time }: { time: number }) {
   }
   return (
     <Loaded load={load} what="the state of the store">
-      {({ lastSeen, receiving }) => (
+      {({ history, receiving }) => (
         <section class="card welcome">
           <h2>
-            {lastSeen
+            {history
               ? "No GPUs are reporting"
               : receiving
                 ? "Metrics are arriving, but no GPUs yet"
                 : "Connect Prometheus"}
           </h2>
-          {lastSeen && (
-            <p>
-              Varve last recorded the fleet on {formatTime(lastSeen)}.{" "}
-              <a href={href("", { end: Math.floor(lastSeen), range: "1d" })}>Show that day.</a>
-            </p>
-          )}
+          {history && <History {...history} />}
           <ol>
             <li>
               <b>Send metrics to Varve.</b> Add this to <code>prometheus.yml</code>, and reload Prometheus:

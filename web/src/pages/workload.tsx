@@ -2,18 +2,31 @@ import { useEffect } from "preact/hooks";
 import { AlertBanner, AlertsCard, marksOf, useEpisodes } from "../components/alerts";
 import { MarksContext } from "../components/chart";
 import { TimePicker } from "../components/controls";
-import { Badge, Card, Empty, Loaded, Notice, PageHeader, Tile } from "../components/layout";
+import { Diagnostics } from "../components/diagnostics";
+import { ExternalLinks } from "../components/external";
+import { Badge, Card, Empty, Facts, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
 import { Strip } from "../components/strip";
 import { Table } from "../components/table";
 import { Timeline } from "../components/timeline";
+import type { Episode } from "../lib/alerts";
 import { type Labels, useLoad, useSession } from "../lib/api";
+import { loadSurroundings } from "../lib/diagnostics";
 import { format, formatSpan, plural } from "../lib/format";
 import { sum } from "../lib/math";
-import { type State, WAITING, around, during, links, states } from "../lib/model";
-import { HOUR, formatDuration, setWindow, useWindow } from "../lib/time";
+import { type State, around, during, links, states } from "../lib/model";
+import { type Owner, findWorkloads, loadOwner } from "../lib/owners";
+import { HOUR, type Window, formatDuration, setWindow, useWindow } from "../lib/time";
 import { param, setParams } from "../lib/url";
-import { type Charges, STRAGGLER_TIME, type Workload, isStraggler, loadCharges, loadWorkload } from "../lib/workload";
+import {
+  type Charges,
+  LOST,
+  STRAGGLER_TIME,
+  type Workload,
+  isStraggler,
+  loadCharges,
+  loadWorkload,
+} from "../lib/workload";
 
 export function WorkloadPage() {
   const labels = { cluster: param("cluster"), team: param("team"), workload: param("workload") };
@@ -21,7 +34,10 @@ export function WorkloadPage() {
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
   const price = param("price");
   const { data: charges, error } = useLoad((api) => loadCharges(api, labels, window, price), [labels, window, price]);
-  const episodes = useEpisodes({ labels, window });
+  const owner = useLoad((api) => loadOwner(api, labels, window), [labels, window]);
+  const alerts = useEpisodes({ labels, window });
+  const { waits, aligned } = alignStarts(load.data?.waits ?? [], alerts.data);
+  const episodes = { ...alerts, data: aligned };
   const { first, last } = load.data ?? {};
   // An alert can be older than the workload.
   const marks = marksOf(episodes.data).map((mark) => ({ ...mark, start: Math.max(mark.start, first ?? 0) }));
@@ -34,10 +50,11 @@ export function WorkloadPage() {
   return (
     <>
       <PageHeader
-        title={labels.workload || "Unnamed workload"}
+        title={owner.data?.name ? `${owner.data.name} (${labels.workload})` : labels.workload || "Unnamed workload"}
         above={<Crumbs labels={labels} levels={["cluster", "team"]} />}
-        below={first! > 0 && `Seen from ${formatSpan(first!, last!)}`}
+        below={load.data && describeRun(load.data)}
       >
+        <ExternalLinks labels={{ ...labels, namespace: owner.data?.namespaces[0] }} window={window} />
         {run && <button onClick={() => setParams(run)}>Zoom to its run</button>}
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
@@ -45,10 +62,13 @@ export function WorkloadPage() {
         {(workload) =>
           workload ? (
             <>
-              {workload.waits.map((wait) => (
+              {waits.map((wait) => (
                 <Wait {...wait} cluster={labels.cluster} />
               ))}
               <AlertBanner load={episodes} {...{ labels, window }} />
+              <Loaded load={owner} what="the owner">
+                {(owner) => <OwnerFacts team={labels.team} {...owner} />}
+              </Loaded>
               {error && <Notice tone="warning">Cannot show costs: {error.message}</Notice>}
               <Summary {...{ workload, charges }} />
               <div class="with-aside">
@@ -61,14 +81,110 @@ export function WorkloadPage() {
                 </MarksContext>
               </div>
               <Members workload={workload} />
+              <MarksContext value={marks}>
+                <Hosts cluster={labels.cluster} workload={workload} />
+              </MarksContext>
             </>
           ) : (
-            <Card title="Timeline">
-              <Empty>This workload held no GPUs in this time range.</Empty>
-            </Card>
+            !load.loading && <Elsewhere {...{ labels, window }} />
           )
         }
       </Loaded>
+    </>
+  );
+}
+
+/** Names only the times that the window does not cut off. */
+function describeRun({ first, last, running, window }: Workload) {
+  const beganEarlier = first <= window.end - window.range + window.step;
+  if (running) return beganEarlier ? "Held GPUs throughout this time range" : `Held GPUs ${formatSpan(first)}`;
+  return beganEarlier ? `Held GPUs until ${formatSpan(last, last)}` : `Held GPUs from ${formatSpan(first, last)}`;
+}
+
+const waitAlerts: Labels = { stalled: "GPUWorkloadStalled", blocked: "GPUWorkloadBlocked" };
+
+/** Gives a wait and its alert the same start. The alert begins late, but the window may have cut off the wait. */
+function alignStarts(waits: Workload["waits"], episodes?: Episode[]) {
+  const aligned = episodes?.map((e) => ({ ...e }));
+  const align = (wait: Workload["waits"][number]) => {
+    const overlaps = (e: Episode) => e.start <= wait.end && e.end >= wait.start;
+    const alert = aligned?.find((e) => e.name === waitAlerts[wait.labels.state] && overlaps(e));
+    if (!alert) return wait;
+    alert.start = Math.min(alert.start, wait.start);
+    return { ...wait, start: alert.start };
+  };
+  return { waits: waits.map(align), aligned };
+}
+
+const MAX_PODS = 3;
+
+function OwnerFacts({ team, user, partition, namespaces, pods }: Owner & { team: string }) {
+  const podList =
+    pods.length > MAX_PODS ? (
+      <details>
+        <summary>{`${pods[0]} and ${pods.length - 1} more`}</summary>
+        {pods.slice(1).join(", ")}
+      </details>
+    ) : (
+      pods.join(", ")
+    );
+  const teamLink = team ? <a href={links.team({ team })}>{team}</a> : "Unknown";
+  return (
+    <section class="card owner" aria-label="Owner">
+      <Facts
+        facts={{ Team: teamLink, User: user, Partition: partition, Namespace: namespaces.join(", "), Pods: podList }}
+      />
+    </section>
+  );
+}
+
+/** Looks for a workload that is not where and when the address says, for example because that has only its name. */
+function Elsewhere({ labels, window }: { labels: Labels; window: Window }) {
+  const load = useLoad(async (api) => (labels.workload ? findWorkloads(api, labels, window) : null), [labels, window]);
+  const { found = [], range = window.range } = load.data ?? {};
+  const time = { range: formatDuration(range), end: param("end"), zoom: "run" };
+  // A time range that the user has chosen stays.
+  const keepsChoice = range === window.range || !(param("range") || param("start") || param("end"));
+  useEffect(() => {
+    if (found.length === 1 && keepsChoice) setParams({ ...found[0].labels, ...time }, "replaceState");
+  }, [load.data]);
+  const note = range > window.range ? "None held GPUs in this time range, but these did earlier." : "";
+  return (
+    <Card title="Workloads of this name" note={note}>
+      <Loaded load={load} what="the workloads">
+        {() =>
+          found.length ? (
+            <Table
+              id="found"
+              rows={found}
+              columns={[
+                { ...columns.workload, link: (s) => links.workload(s.labels, time) },
+                { title: "Cluster", value: (s) => s.labels.cluster },
+                { title: "GPU-hours", unit: "number", value: (s) => s.value / HOUR },
+              ]}
+            />
+          ) : (
+            <Empty>This workload held no GPUs in the year up to the end of this time range.</Empty>
+          )
+        }
+      </Loaded>
+    </Card>
+  );
+}
+
+/** Each has hundreds of series, and a line in each chart. */
+const MAX_HOSTS = 8;
+
+function Hosts({ cluster, workload: { nodes, window } }: { cluster: string; workload: Workload }) {
+  return (
+    <>
+      {nodes.length > MAX_HOSTS && (
+        <p class="muted">
+          Traffic and host load are charted for the first {MAX_HOSTS} nodes above. The others have them on their own
+          pages.
+        </p>
+      )}
+      <Diagnostics loader={loadSurroundings} hardware={{ cluster, nodes: nodes.slice(0, MAX_HOSTS) }} window={window} />
     </>
   );
 }
@@ -135,7 +251,7 @@ function Summary({ workload, charges }: { workload: Workload; charges?: Charges 
   const observed = sum((Object.keys(states) as State[]).filter((state) => state !== "unknown").map(hours));
   const stragglers = members.filter(isStraggler).length;
   const nodes = new Set(members.map((m) => m.labels.node)).size;
-  const lost = ([...WAITING, "unhealthy"] as State[]).filter(hours);
+  const lost = LOST.filter(hours);
   return (
     <>
       {stragglers > 0 && (
@@ -174,11 +290,17 @@ function Summary({ workload, charges }: { workload: Workload; charges?: Charges 
   );
 }
 
-function Members({ workload: { members, window } }: { workload: Workload }) {
+function Members({ workload: { members, window, hours } }: { workload: Workload }) {
   const recently = formatDuration(Math.max(STRAGGLER_TIME, window.step));
   const peers = `Peers are the workload's busy GPUs in the same node, in its last ${recently}.`;
   return (
-    <Card title="GPUs side by side" note={members.some(isStraggler) ? peers : undefined}>
+    <Card
+      title="GPUs side by side"
+      note={members.some(isStraggler) ? peers : undefined}
+      actions={LOST.filter(hours).map((state) => (
+        <StateLabel state={state} />
+      ))}
+    >
       <Table
         id="members"
         rows={members}
@@ -188,10 +310,11 @@ function Members({ workload: { members, window } }: { workload: Workload }) {
           { ...columns.gpu, value: (m) => `GPU ${m.labels.gpu}` },
           {
             title: "Utilization over time",
-            value: (m) => m.history && m.utilization,
+            value: (m) => m.history && (m.utilization ?? 0),
             render: (m) => <Strip values={m.history!} ramp="ramp-utilization" label="Utilization over time" />,
           },
           { title: "Busy share", unit: "ratio", value: (m) => m.busyShare },
+          { title: "Lost share", unit: "ratio", value: (m) => m.lostShare },
           { title: "Utilization", unit: "ratio", value: (m) => m.utilization },
           { title: "Power", unit: "watts", value: (m) => m.power },
           {

@@ -1,0 +1,101 @@
+import { type Load, useLoad, useSession } from "../lib/api";
+import { plural } from "../lib/format";
+import { groupBy } from "../lib/math";
+import { type GPU, around, severities, subjectOf } from "../lib/model";
+import { type NodeStatus, hostKey, loadNodeStatus } from "../lib/outages";
+import { type Filter, MAX_ALERTS, MAX_ROWS, Overview } from "../lib/overview";
+import { type Problem, findProblems } from "../lib/problems";
+import { useSilences } from "../lib/silences";
+import { formatAge } from "../lib/time";
+import { href } from "../lib/url";
+import { Badge, Card, Loaded } from "./layout";
+import { SilenceButton, SilenceNote } from "./silences";
+import { type Column, Table } from "./table";
+
+export type Troubled = Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>;
+
+/** Lists what has an alert or a fault, is stuck, or is close to a temperature limit. */
+export function Attention({ troubled, filter, time }: { troubled: Troubled; filter: Filter; time: number }) {
+  const restricted = useSession().matchers.length > 0;
+  const { muted, load: silences } = useSilences();
+  // A query cannot tell which alerts are silenced, so it must return enough to leave some others.
+  const mutedCount = silences.data?.muted.size;
+  const limit = mutedCount ? mutedCount + MAX_ROWS : MAX_ALERTS;
+  const load = useLoad(
+    async (api) => {
+      const overview = new Overview(api, filter, time, restricted);
+      const [alerts, waiting, nodes] = await Promise.all([
+        overview.alertSummary(limit),
+        overview.waitingWorkloads(),
+        loadNodeStatus(api, { cluster: filter.cluster }, time),
+      ]);
+      return { ...alerts, waiting, nodes };
+    },
+    [filter, time, limit],
+  );
+  return (
+    <Card title="Needs attention" note={troubled.data?.more ? `Only ${MAX_ROWS} of the GPUs are listed.` : undefined}>
+      <Loaded load={troubled} what="the faults and temperature limits">
+        {(gpus) => (
+          <Loaded load={load} what="the alerts">
+            {({ nodes, ...found }) => (
+              <Problems problems={findProblems({ ...gpus, ...found, muted })} {...{ nodes, time, restricted }} />
+            )}
+          </Loaded>
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Problems(props: { problems: Problem[]; nodes: Map<string, NodeStatus>; time: number; restricted: boolean }) {
+  const { problems, nodes, time, restricted } = props;
+  const subject = ({ labels, since, more }: Problem) =>
+    subjectOf(labels, since ? around(since, time) : undefined) ?? {
+      name: more ?? labels.cluster ?? "Fleet",
+      link: href("alerts", { q: labels.alertname }),
+    };
+  const columns: Column<Problem>[] = [
+    { title: "Subject", value: (p) => subject(p).name, link: (p) => subject(p).link },
+    {
+      title: "Problem",
+      wrap: true,
+      value: (p) => p.symptoms[0].text,
+      render: (p) => <Symptoms problem={p} node={nodes.get(hostKey(p.labels))} />,
+    },
+    { title: "For", unit: "seconds", value: (p) => time - p.since, render: (p) => formatAge(time - p.since) },
+    { title: "Heat", unit: "celsius", value: (p) => p.temperature },
+  ];
+  const open = problems.filter((p) => !p.silenced);
+  const silenced = problems.filter((p) => p.silenced);
+  const calm = restricted ? "Nothing that this credential may see." : "No alerts, faults, hot GPUs or stalled jobs.";
+  return (
+    <>
+      {open.length > 0 && <Table id="attention" limit={6} rows={open} columns={columns} />}
+      {!problems.length && <p class="muted">{calm}</p>}
+      {silenced.length > 0 && (
+        <details>
+          <summary>{plural(silenced.length, "silenced problem")}</summary>
+          <Table id="silenced" rows={silenced} columns={columns} />
+        </details>
+      )}
+    </>
+  );
+}
+
+function Symptoms({ problem: { symptoms, more }, node }: { problem: Problem; node?: NodeStatus }) {
+  const distinct = [...groupBy(symptoms, (s) => s.text).values()].map(([first]) => first);
+  const silences = new Set(symptoms.filter((s) => s.muted).map((s) => s.muted!.silence));
+  return (
+    <span class="labels">
+      {distinct.map(({ text, severity, muted }) => (
+        <Badge tone={muted ? undefined : severities[severity].tone}>{text}</Badge>
+      ))}
+      {node && <span class="muted">{node.text}</span>}
+      {[...silences].map((silence) => (
+        <SilenceNote silence={silence} />
+      ))}
+      {!more && <SilenceButton alerts={symptoms.map((s) => s.labels)} />}
+    </span>
+  );
+}

@@ -1,0 +1,121 @@
+// Decides what needs attention in the fleet.
+import type { Labels, Sample } from "./api";
+import { format } from "./format";
+import { groupBy, max, min } from "./math";
+import { type GPU, type Severity, type State, faultName, severities, severityOf, states, subjectKey } from "./model";
+import { MAX_ALERTS } from "./overview";
+import { type Muted, pick } from "./silences";
+
+/** An alert, or something that is wrong whether or not it has one. */
+export interface Symptom {
+  /** They name its subject and, if it is an alert, that too. */
+  labels: Labels;
+  text: string;
+  severity: Severity;
+  since?: number;
+  temperature?: number;
+  muted?: Muted;
+}
+
+/** All that is wrong with one GPU, node, rack or workload. */
+export interface Problem {
+  labels: Labels;
+  /** The most urgent first. */
+  symptoms: Symptom[];
+  since: number;
+  temperature: number;
+  silenced: boolean;
+  /** Is set if it stands for the alerts of one name that are too many to list, as in "7 more". */
+  more?: string;
+}
+
+export interface Evidence {
+  gpus: GPU[];
+  /** The UUIDs of those that are close to a temperature limit. */
+  hot: Set<string>;
+  /** See Overview.alertSummary. */
+  counts: Sample[];
+  some: Sample[];
+  waiting: Sample[];
+  muted(alert: Labels): Muted | undefined;
+}
+
+/** From this many, the hot GPUs of a rack, or the silent ones of a node, are one symptom. */
+const MIN_GROUP = 4;
+
+const rank = (s: Symptom) => severities[s.severity].rank;
+const byUrgency = (a: Symptom, b: Symptom) => +!!a.muted - +!!b.muted || rank(a) - rank(b);
+
+function ofGPU({ labels, faults, state, temperature }: GPU): Symptom[] {
+  const severity = state === "unhealthy" ? "critical" : "warning";
+  if (!faults.length) return [{ labels, text: "Too hot", severity, temperature }];
+  return faults.map((f) => ({ labels, text: faultName(f.labels), severity, since: f.value, temperature }));
+}
+
+/** Makes one symptom of the GPUs of a rack or a node, if they are many. */
+function ofGroups(gpus: GPU[], level: "rack" | "node", what: string, severity: Severity) {
+  const groups = groupBy(gpus, (g) => `${g.labels.cluster}\n${g.labels[level]}`);
+  return [...groups.values()].flatMap((group): Symptom[] => {
+    const labels = pick(group[0].labels, ["cluster", "rack", level]);
+    if (!labels[level] || group.length < MIN_GROUP) return group.flatMap(ofGPU);
+    const temperature = max(group.map((g) => g.temperature));
+    const since = min(group.map((g) => g.faults[0]?.value));
+    return [{ labels, text: `${group.length} GPUs ${what}`, severity, temperature, since }];
+  });
+}
+
+/** Returns the symptoms that the model shows at once, which can be long before an alert fires. */
+function observe({ gpus, hot, waiting }: Evidence): Symptom[] {
+  const isSilent = (g: GPU) => g.faults.length === 1 && g.faults[0].labels.reason === "missing";
+  const isFaulty = (g: GPU) => g.faults.length > 0 && !isSilent(g);
+  const isHot = (g: GPU) => !g.faults.length && hot.has(g.labels.uuid);
+  return [
+    ...gpus.filter(isFaulty).flatMap(ofGPU),
+    ...ofGroups(gpus.filter(isSilent), "node", "not reporting", "warning"),
+    ...ofGroups(gpus.filter(isHot), "rack", "too hot", "critical"),
+    ...waiting.map(({ labels }): Symptom => ({ labels, text: states[labels.state as State], severity: "warning" })),
+  ];
+}
+
+function problemOf(symptoms: Symptom[]): Problem {
+  return {
+    labels: symptoms[0].labels,
+    symptoms: symptoms.toSorted(byUrgency),
+    since: min(symptoms.map((s) => s.since)),
+    temperature: max(symptoms.map((s) => s.temperature)),
+    silenced: symptoms.every((s) => s.muted),
+  };
+}
+
+/** Returns the problems, the most urgent first. */
+export function findProblems(evidence: Evidence): Problem[] {
+  const ofAlert = (labels: Labels): Symptom => ({ labels, text: labels.alertname, severity: severityOf(labels) });
+  const alerts = evidence.some.map(({ labels, value }) => ({
+    ...ofAlert(labels),
+    since: value > 1 ? value : undefined,
+    muted: evidence.muted(labels),
+  }));
+  const silenced = alerts.filter((a) => a.muted);
+
+  // Only alerts can be silenced. But whoever silences GPULost also knows of that GPU's XID, so a silence covers what is
+  // observed of its subject, unless that is more severe than the alert.
+  const silencedBySubject = groupBy(silenced, (a) => subjectKey(a.labels));
+  const observed = observe(evidence).map((symptom) => {
+    const cover = silencedBySubject.get(subjectKey(symptom.labels))?.find((a) => rank(a) <= rank(symptom));
+    return { ...symptom, muted: cover?.muted };
+  });
+
+  const listed: Symptom[] = [...observed, ...silenced];
+  const overflow: Problem[] = [];
+  for (const { labels, value } of evidence.counts) {
+    const isAlike = (a: Symptom) => a.text === labels.alertname && a.labels.severity === labels.severity;
+    const shown = alerts.filter((a) => isAlike(a) && !a.muted).slice(0, MAX_ALERTS);
+    listed.push(...shown);
+    const rest = value - shown.length - silenced.filter(isAlike).length;
+    if (rest > 0) overflow.push({ ...problemOf([ofAlert(labels)]), more: `${format(rest)} more` });
+  }
+  const problems = [...groupBy(listed, (s) => subjectKey(s.labels)).values()].map(problemOf);
+  return [...problems, ...overflow].sort(
+    (a, b) => byUrgency(a.symptoms[0], b.symptoms[0]) || (b.temperature || 0) - (a.temperature || 0),
+  );
+}

@@ -1,0 +1,34 @@
+import { type Labels, seriesName } from "./api";
+import { mean } from "./math";
+
+/** The labels by which people know a series, in the order in which they are shown. */
+const FAMILIAR = ["__name__", "cluster", "node", "Hostname", "hostname", "gpu", "team", "workload"];
+
+export function labelNames(sets: Labels[]) {
+  const names = new Set(sets.flatMap(Object.keys));
+  return [...new Set([...FAMILIAR.filter((name) => names.has(name)), ...[...names].sort()])];
+}
+
+/**
+ * Returns few labels that tell some series apart. It drops each label that the others make redundant, the unfamiliar
+ * and long ones first. So of UUID, pci_bus_id, instance, Hostname and gpu, the last two remain.
+ */
+export function distinguishingLabels(sets: Labels[]) {
+  let kept = labelNames(sets).filter((name) => sets.some((labels) => labels[name] !== sets[0][name]));
+  const lengths = new Map(kept.map((name) => [name, mean(sets.map((labels) => labels[name]?.length))]));
+  const leastUseful = (a: string, b: string) =>
+    +FAMILIAR.includes(a) - +FAMILIAR.includes(b) || lengths.get(b)! - lengths.get(a)!;
+  for (const name of kept.filter((name) => name !== "__name__").sort(leastUseful)) {
+    const others = kept.filter((other) => other !== name);
+    const distinct = new Set(sets.map((labels) => JSON.stringify(others.map((other) => labels[other]))));
+    if (distinct.size === sets.length) kept = others;
+  }
+  return kept;
+}
+
+/** Returns a short, unique name for each series. */
+export function shortNames(sets: Labels[]) {
+  const names = sets.length > 1 ? distinguishingLabels(sets) : labelNames(sets).slice(0, 4);
+  const shorten = (labels: Labels) => Object.fromEntries(names.map((name) => [name, labels[name] ?? ""]));
+  return sets.map((labels) => seriesName(shorten(labels)));
+}

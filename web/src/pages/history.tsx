@@ -1,0 +1,91 @@
+// The alerts and failures of the whole fleet over time.
+import { TimePicker, searchFilter, searchWords } from "../components/controls";
+import { Badge, Card, LabelList, Loaded } from "../components/layout";
+import { type Report, TableCard } from "../components/report";
+import { SilenceOf } from "../components/silences";
+import { Table } from "../components/table";
+import { type Episode, loadFleetEpisodes } from "../lib/alerts";
+import { useLoad } from "../lib/api";
+import { formatTime } from "../lib/format";
+import { around, severities, subjectOf } from "../lib/model";
+import { DAY, HOUR, MINUTE, type Window, formatAge, setWindow, useWindow } from "../lib/time";
+
+export function History() {
+  const window = useWindow(DAY);
+  return (
+    <>
+      <TimePicker window={window} onChange={setWindow} />
+      <PastAlerts window={window} />
+      <PastFailures window={window} />
+    </>
+  );
+}
+
+function PastAlerts({ window }: { window: Window }) {
+  const words = searchWords();
+  const load = useLoad((api) => loadFleetEpisodes(api, words, window), [words, window]);
+  const subject = (e: Episode) => subjectOf(e.labels, around(e.start, e.end));
+  const otherLabels = ({ labels: { alertname: _name, severity: _severity, ...others } }: Episode) => others;
+  return (
+    <Card title="Past alerts" note="Those that fired in this time range, the latest first">
+      <Loaded load={load} what="the past alerts">
+        {(episodes) => (
+          <Table
+            id="episodes"
+            rows={episodes}
+            limit={15}
+            empty="None in this time range."
+            columns={[
+              { title: "From", value: (e) => e.start, render: (e) => formatTime(e.start) },
+              {
+                title: "Alert",
+                value: (e) => `${severities[e.severity].rank} ${e.name}`,
+                render: (e) => <Badge tone={severities[e.severity].tone}>{e.name}</Badge>,
+              },
+              {
+                title: "Subject",
+                value: (e) => subject(e)?.name ?? Object.values(otherLabels(e)).join(),
+                render: (e) => subject(e)?.name ?? <LabelList labels={otherLabels(e)} />,
+                link: (e) => subject(e)?.link,
+              },
+              {
+                title: "For",
+                unit: "seconds",
+                value: (e) => e.end - e.start,
+                render: (e) => formatAge(e.end - e.start),
+              },
+              {
+                title: "Status",
+                wrap: true,
+                value: (e) => +e.ongoing,
+                render: (e) => (e.ongoing ? ["Firing ", <SilenceOf alert={e.labels} />] : "Ended"),
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function PastFailures({ window }: { window: Window }) {
+  // The report covers whole hours, and is too costly to repeat every minute.
+  const period = {
+    range: "",
+    start: Math.floor((window.end - window.range) / HOUR) * HOUR,
+    end: Math.ceil(window.end / HOUR) * HOUR,
+    timezone: Intl.DateTimeFormat().resolvedOptions().timeZone,
+  };
+  const refresh = Math.floor(window.end / (5 * MINUTE));
+  const load = useLoad((api) => api.get<Report>("capacity", { ...period, limit: 1000 }), [period, refresh]);
+  const matches = searchFilter();
+  return (
+    <Loaded load={load} what="the failures">
+      {(report) =>
+        ["failures", "unexplained", "maintenance"].map((id) => (
+          <TableCard {...{ id, report, period }} only={(row) => matches(() => row.map(String))} />
+        ))
+      }
+    </Loaded>
+  );
+}
