@@ -163,10 +163,10 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 		for _, r := range g.Recording().Rules {
 			switch {
 			case !Extends(g) && series.IsModelMetric(r.Name):
-				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: %w", file, g.Name, r.Name, ErrReserved)
+				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: %w", g.File, g.Name, r.Name, ErrReserved)
 			case Extends(g) && !series.IsModelMetric(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q extends the GPU model, so the name of its rule %q "+
-					"must start with %s", file, g.Name, r.Name, reservedPrefix)
+					"must start with %s", g.File, g.Name, r.Name, reservedPrefix)
 			}
 		}
 	}

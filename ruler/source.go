@@ -79,14 +79,14 @@ func groupID(tenant, file, name string) string {
 	return fmt.Sprintf("%s/%.16x.json", tenant, sha256.Sum256(fmt.Appendf(nil, "%q%q", file, name)))
 }
 
-// ReadDir returns an encoding of the files DIR/<tenant>/*.yml and *.yaml for LoadDir. It is equal for equal files.
+// ReadDir returns an encoding of the files DIR/<tenant>/*.{yml,yaml,json} for LoadDir. It is equal for equal files.
 func ReadDir(dir string) ([]byte, error) {
 	tenants, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, err
 	}
 	files := map[string][]byte{}
-	isRuleFile := func(name string) bool { return path.Ext(name) == ".yml" || path.Ext(name) == ".yaml" }
+	isRuleFile := func(name string) bool { return slices.Contains([]string{".yml", ".yaml", ".json"}, path.Ext(name)) }
 	for _, t := range tenants {
 		if strings.HasPrefix(t.Name(), ".") { // Kubernetes keeps the versions of a volume in hidden directories.
 			continue

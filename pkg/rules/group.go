@@ -10,7 +10,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"log/slog"
 	"maps"
 	"regexp"
 	"slices"
@@ -30,6 +29,7 @@ import (
 
 // Group is a list of rules that are evaluated in order. It is immutable.
 type Group struct {
+	// File includes the object of a group that is part of a PrometheusRule, as in "cluster.yml:monitoring/gpus".
 	File, Name string
 	// Interval separates the steps, whose timestamps are multiples of it.
 	Interval time.Duration
@@ -94,41 +94,100 @@ const (
 	maxErrors = 10
 )
 
-// Parse parses a Prometheus rule file. Its errors are of kind series.Invalid, and name the file and the line. The
-// limits of a query's text apply to all of its expressions together.
+// Parse parses a Prometheus rule file, or a file of PrometheusRule objects. Its errors are of kind series.Invalid, and
+// name the file, the object and the line. The limits of a query's text apply to all of its expressions together.
 func Parse(file string, content []byte, defaults Defaults) ([]*Group, error) {
-	invalid := func(err error) error { return series.Errorf(series.Invalid, "%s: %w", file, err) }
-	document, err := parseYAML(content)
+	documents, err := parseYAML(content)
 	if err != nil {
-		return nil, invalid(err)
+		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
 	}
-	var outline struct{ Groups []groupOutline }
-	// Prometheus' parser reports wrong types, before it looks at names and templates.
-	if err := document.Decode(&outline); err != nil && !errors.As(err, new(*yaml.TypeError)) {
-		return nil, invalid(err)
+	sections, err := findSections(file, documents)
+	if err != nil {
+		return nil, series.Errorf(series.Invalid, "%s: %w", file, err)
 	}
-	if err := checkSizes(outline.Groups); err != nil {
-		return nil, invalid(err)
-	}
-	limited := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}
-	parsed, errs := rulefmt.Parse(content, false, model.UTF8Validation, limited, slog.New(slog.DiscardHandler))
-	if len(errs) > 0 {
-		errs = errs[:min(len(errs), maxErrors)]
-		errs = slices.CompactFunc(errs, func(a, b error) bool { return a.Error() == b.Error() }) // It decodes twice.
-		for i, err := range errs {
-			errs[i] = invalid(withPosition(document, err))
+	p := fileParser{defaults: defaults, limiter: promparser.Limiter{MaxBytes: MaxBytes}}
+	var groups []*Group
+	for _, s := range sections {
+		parsed, errs := p.parse(s)
+		if len(errs) > 0 {
+			for i, err := range errs {
+				errs[i] = fmt.Errorf("%s: %w", s.name, err)
+			}
+			return nil, series.Errorf(series.Invalid, "%w", errors.Join(errs...))
 		}
-		return nil, series.Errorf(series.Invalid, "%w", errors.Join(errs...))
+		groups = append(groups, parsed...)
+	}
+	return groups, nil
+}
+
+// fileParser parses the sections of a file, which share its limits.
+type fileParser struct {
+	defaults                      Defaults
+	limiter                       promparser.Limiter
+	templateBytes, inheritedBytes int
+}
+
+// parse takes the steps of rulefmt.Parse on a node instead of text, so that positions are those in the whole file.
+func (p *fileParser) parse(s section) ([]*Group, []error) {
+	var (
+		specs   rulefmt.RuleGroups
+		outline struct{ Groups []groupOutline }
+		nodes   struct {
+			Groups []rulefmt.RuleGroupNode `yaml:"groups"`
+		}
+	)
+	for _, view := range []any{&specs, &outline, &nodes} {
+		if err := s.node.Decode(view); err != nil {
+			return nil, []error{withPosition(s.node, err)}
+		}
+	}
+	if err := checkFields(s.node); err != nil {
+		return nil, []error{err}
+	}
+	if err := p.checkSizes(outline.Groups); err != nil {
+		return nil, []error{err}
+	}
+	if errs := specs.Validate(nodes, model.UTF8Validation, promparser.Parser{Limiter: &p.limiter}); len(errs) > 0 {
+		errs = errs[:min(len(errs), maxErrors)]
+		for i, err := range errs {
+			errs[i] = withPosition(s.node, err)
+		}
+		return nil, errs
 	}
 	var groups []*Group
-	for i, spec := range parsed.Groups {
-		g, err := newGroup(file, spec, outline.Groups[i], defaults)
+	for i, spec := range specs.Groups {
+		g, err := newGroup(s.name, spec, outline.Groups[i], p.defaults)
 		if err != nil {
-			return nil, invalid(err)
+			return nil, []error{err}
 		}
 		groups = append(groups, g)
 	}
 	return groups, nil
+}
+
+// checkFields rejects unknown fields. It allows partial_response_strategy, which is meant for Thanos and has no effect.
+func checkFields(node *yaml.Node) error {
+	var file struct{ Groups []yaml.Node }
+	if err := node.Decode(&file); err != nil {
+		return err
+	}
+	for _, g := range file.Groups {
+		err := allowFields(&g, "name", "interval", "query_offset", "limit", "labels", "rules", "partial_response_strategy")
+		if err != nil {
+			return err
+		}
+		var group struct{ Rules []yaml.Node }
+		if err := g.Decode(&group); err != nil {
+			return err
+		}
+		for _, r := range group.Rules {
+			err := allowFields(&r, "record", "alert", "expr", "for", "keep_firing_for", "labels", "annotations")
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return allowFields(node, "groups")
 }
 
 // groupOutline holds what Varve checks in addition to Prometheus' parser. The nodes give errors their positions.
@@ -144,8 +203,7 @@ type groupOutline struct {
 }
 
 // checkSizes rejects names, templates and inherited labels that are too large to be parsed safely.
-func checkSizes(groups []groupOutline) error {
-	var templateBytes, inheritedBytes int
+func (p *fileParser) checkSizes(groups []groupOutline) error {
 	for _, g := range groups {
 		if len(g.Name) > maxNameBytes {
 			return fmt.Errorf("group %.80q: name is longer than %d bytes", g.Name, maxNameBytes)
@@ -160,7 +218,8 @@ func checkSizes(groups []groupOutline) error {
 			}
 			for _, texts := range []map[string]string{g.Labels, r.Labels, r.Annotations} {
 				for name, text := range texts {
-					if templateBytes += len(name) + len(text) + templateOverhead; templateBytes > maxFileTemplateBytes {
+					p.templateBytes += len(name) + len(text) + templateOverhead
+					if p.templateBytes > maxFileTemplateBytes {
 						return fmt.Errorf("group %q: the labels and annotations of all alerts exceed the limit of %d bytes",
 							g.Name, maxFileTemplateBytes)
 					}
@@ -172,10 +231,10 @@ func checkSizes(groups []groupOutline) error {
 			}
 		}
 		for name, value := range g.Labels {
-			inheritedBytes += len(g.Rules) * (len(name) + len(value) + nodeBytes)
+			p.inheritedBytes += len(g.Rules) * (len(name) + len(value) + nodeBytes)
 		}
 	}
-	if inheritedBytes > maxExpandedBytes {
+	if p.inheritedBytes > maxExpandedBytes {
 		return fmt.Errorf("labels of groups take more than %d bytes once each rule has them", maxExpandedBytes)
 	}
 	return nil

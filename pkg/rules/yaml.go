@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
+	"slices"
+	"strings"
 
 	"go.yaml.in/yaml/v3"
 )
@@ -23,28 +26,56 @@ const (
 // CheckYAML returns an error unless content is at most one YAML document that is cheap to decode. The decoder itself
 // limits only the number of nodes that aliases add, not their size, and reports each pair of equal keys.
 func CheckYAML(content []byte) error {
-	_, err := parseYAML(content)
-	return err
+	documents, err := parseYAML(content)
+	if err != nil {
+		return err
+	}
+	if len(documents) > 1 {
+		return errors.New("multiple YAML documents are not supported")
+	}
+	return nil
 }
 
-// parseYAML is like CheckYAML, but also returns the document. It is zero if there is none.
-func parseYAML(content []byte) (*yaml.Node, error) {
+// parseYAML returns the root of each document that is not empty. The limits apply to all documents together.
+func parseYAML(content []byte) ([]*yaml.Node, error) {
 	if n := countIndicators(content); n > maxIndicators {
 		return nil, fmt.Errorf("the document has %d separators and brackets, limit is %d", n, maxIndicators)
 	}
 	decoder := yaml.NewDecoder(bytes.NewReader(content))
-	var document yaml.Node
-	err := decoder.Decode(&document)
-	for err == nil {
-		var extra yaml.Node
-		if err = decoder.Decode(&extra); err == nil && extra.Content[0].ShortTag() != "!!null" {
-			err = errors.New("multiple YAML documents are not supported") // Prometheus would ignore the others.
+	remaining := maxExpandedBytes
+	var roots []*yaml.Node
+	for {
+		var document yaml.Node
+		err := decoder.Decode(&document)
+		if errors.Is(err, io.EOF) {
+			return roots, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		if err := checkNode(&document, &remaining); err != nil {
+			return nil, err
+		}
+		if root := document.Content[0]; root.ShortTag() != "!!null" {
+			roots = append(roots, root)
 		}
 	}
-	if !errors.Is(err, io.EOF) {
-		return nil, err
+}
+
+// allowFields returns an error if a mapping has other fields than those named. Unlike yaml.Decoder, yaml.Node
+// has no strict mode.
+func allowFields(mapping *yaml.Node, names ...string) error {
+	var fields map[string]yaml.Node
+	if err := mapping.Decode(&fields); err != nil {
+		return err
 	}
-	return &document, checkNode(&document, new(maxExpandedBytes))
+	for _, name := range slices.Sorted(maps.Keys(fields)) {
+		if !slices.Contains(names, name) {
+			return fmt.Errorf("yaml: line %d: field %.80s not found, expected one of: %s",
+				fields[name].Line, name, strings.Join(names, ", "))
+		}
+	}
+	return nil
 }
 
 // countIndicators counts the characters that can add an entry to a collection, even if they are within a string.
