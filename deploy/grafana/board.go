@@ -57,6 +57,9 @@ func newBoard(name, title, from, interval, description string) *board {
 		Link(built[dashboard.DashboardLink]{links}).
 		WithVariable(dashboard.NewDatasourceVariableBuilder("datasource").Label("Data source").Type("prometheus").
 			Current(option("Varve", "varve"))) // The UID in provisioning/ and in the examples.
+	b.WithVariable(dashboard.NewTextBoxVariableBuilder("varve_url").Label("Varve URL").
+		Description("The address at which your browser reaches Varve, without a trailing slash. Links lead there.").
+		DefaultValue(dashboard.StringOrMap{String: new(defaultURL)}).Current(option(defaultURL, defaultURL)))
 	return b
 }
 
@@ -95,6 +98,24 @@ func (b *board) filter(label, title, metric string) {
 func (b *board) expand(expr string) string {
 	expr = strings.ReplaceAll(strings.Join(strings.Fields(expr), " "), "$filter", strings.Join(b.matchers, ", "))
 	return strings.NewReplacer("{}", "", "( ", "(").Replace(expr)
+}
+
+// annotate marks on all graphs when alerts fired. Alerts with the same name, severity and labels share one mark.
+func (b *board) annotate(name, alerts string, labels ...string) {
+	const minStep = "1m" // The default interval of rules. Shorter steps would cut a mark into pieces.
+	tags := "severity," + strings.Join(labels, ",")
+	b.Annotation(built[dashboard.AnnotationQuery]{dashboard.AnnotationQuery{
+		Name: name, Datasource: &datasource, Enable: true, IconColor: vermillion,
+		Expr: new(b.expand("group by (alertname," + tags + ") (" + alerts + ")")),
+		Step: new(minStep), TitleFormat: new("{{alertname}}"), TagKeys: &tags,
+	}})
+}
+
+// firing selects the alerts that fired at any time in a step, so that a long time range does not skip short ones. It
+// includes the copies of hardware alerts for workloads, which are all that a team's credential sees of them.
+func firing(matchers string) string {
+	inStep := `{alertstate="firing", ` + matchers + "}[$__interval]"
+	return "(max_over_time(ALERTS" + inStep + ") or max_over_time(ALERTS_FOR_WORKLOAD" + inStep + "))"
 }
 
 func (b *board) id() uint32 {
@@ -239,12 +260,10 @@ func (b *board) table(width uint32, title, description, labels string, columns .
 	if fields[0] == "gpu" {
 		sortBy.DisplayName("GPU").Desc(false)
 	}
-	if names["node"] != "" {
-		p.OverrideByName("Node", []dashboard.DynamicConfigValue{{Id: "links", Value: []map[string]string{{
-			"title": "Show node",
-			"url": "/d/varve-node?var-cluster=${__data.fields.cluster}&var-node=${__value.text}" +
-				"&${datasource:queryparam}&${__url_time_range}",
-		}}}})
+	for _, field := range fields {
+		if links := cellLinks(field, fields); len(links) > 0 {
+			p.OverrideByName(names[field], []dashboard.DynamicConfigValue{{Id: "links", Value: links}})
+		}
 	}
 	b.WithPanel(p.Targets(targets).SortBy([]cog.Builder[common.TableSortByFieldState]{sortBy}).
 		Transformations([]dashboard.DataTransformerConfig{

@@ -73,6 +73,8 @@ func fleet() *board {
 	b := newBoard("fleet", "GPU fleet", "now-6h", "1m", "The use and health of all GPUs.")
 	b.filter("cluster", "Cluster", "varve:gpu_info")
 	b.filter("rack", "Rack", "varve:gpu_info")
+	b.linkTo("/")
+	b.annotate("Critical alerts", firing(`$filter, severity="critical"`), "cluster", "rack")
 
 	b.inventory(4)
 	b.stat(4, "Hottest GPU", "celsius", "The highest temperature of a die.", `max(varve:gpu_temperature_celsius{$filter})`)
@@ -115,6 +117,13 @@ func node() *board {
 	b.filter("cluster", "Cluster", "varve:gpu_info")
 	b.WithVariable(b.variable("node", "Node", "varve:gpu_info"))
 	b.matchers = append(b.matchers, `node="$node"`)
+	// A link needs the node's own cluster, but $cluster may be "All".
+	b.WithVariable(b.variable("cluster", "Cluster of the node", "varve:gpu_info").Name("node_cluster").
+		Hide(dashboard.VariableHideHideVariable))
+	b.linkTo("/node", "cluster=${node_cluster:percentencode}", "node=${node:percentencode}")
+	ofNode := firing(`$filter, gpu=~"$gpu|"`)
+	ofRack := firing(`cluster=~"$cluster", rack!="", node=""`) + " and on (cluster, rack) varve:gpu_info{$filter}"
+	b.annotate("Alerts", ofNode+" or "+ofRack, "cluster", "rack", "node", "gpu")
 	b.filter("gpu", "GPU", "varve:gpu_info")
 
 	b.inventory(4)
@@ -162,6 +171,8 @@ func capacity() *board {
 	b.filter("cluster", "Cluster", gpu.LedgerTeamSeconds)
 	b.WithVariable(dashboard.NewTextBoxVariableBuilder("price").Label("Price of a GPU-hour").
 		DefaultValue(dashboard.StringOrMap{String: new("2.5")}).Current(option("2.5", "2.5")))
+	b.linkTo("/capacity")
+	b.annotate("Critical alerts", firing(`$filter, severity="critical"`), "cluster")
 
 	const teams, workloads = gpu.LedgerTeamSeconds, gpu.LedgerWorkloadSeconds
 	waste := orZero(hours(teams, "", wasted), teams, "")

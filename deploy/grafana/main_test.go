@@ -3,13 +3,16 @@ package main
 import (
 	"maps"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/grafana/grafana-foundation-sdk/go/prometheus"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/promql/promqltest"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -73,6 +76,65 @@ func TestPanels(t *testing.T) {
 		}
 		for y, width := range widths {
 			require.EqualValues(t, 24, width, "%s at %d", b.name, y)
+		}
+	}
+}
+
+func TestAnnotations(t *testing.T) {
+	storage := promqltest.LoadedStorage(t, strings.ReplaceAll(`load 1m
+		varve:gpu_info{cluster="c", rack="r", node="n", gpu="0"} 1x10
+		ALERTS{alertname="ShortOnGPU", FIRING, rack="r", node="n", gpu="0", severity="critical"} _ 1 stale
+		ALERTS{alertname="OtherGPU", FIRING, rack="r", node="n", gpu="1"} 1x10
+		ALERTS{alertname="Node", FIRING, rack="r", node="n"} 1x10
+		ALERTS{alertname="OtherNode", FIRING, rack="r", node="m"} 1x10
+		ALERTS{alertname="Rack", FIRING, rack="r"} 1x10
+		ALERTS{alertname="OtherRack", FIRING, rack="s", severity="critical"} 1x10
+		ALERTS{alertname="Pending", alertstate="pending", cluster="c", node="n", severity="critical"} 1x10
+		ALERTS{alertname="Workload", FIRING, team="t", workload="w"} 1x10
+		ALERTS{alertname="OtherTeam", FIRING, team="u", workload="w"} 1x10
+		ALERTS_FOR_WORKLOAD{alertname="Hardware", FIRING, node="m", team="t", workload="w"} 1x10
+		ALERTS{alertname="VarveDown", FIRING, instance="i"} 1x10`, "FIRING", `alertstate="firing", cluster="c"`))
+	engine := promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery)
+	variables := strings.NewReplacer("$__interval", "10m", "$cluster", "c", "$rack", "r", "$node", "n", "$gpu", "0",
+		"$team", "t", "$job", "j", "$instance", "i")
+	for _, c := range []struct {
+		board *board
+		want  []string
+	}{
+		{fleet(), []string{"ShortOnGPU"}},
+		{node(), []string{"ShortOnGPU", "Node", "Rack"}},
+		{workloads(), []string{"Workload", "Hardware"}},
+		{capacity(), []string{"ShortOnGPU", "OtherRack"}},
+		{server(), []string{"VarveDown"}},
+	} {
+		t.Run(c.board.name, func(t *testing.T) {
+			d, err := c.board.Build()
+			require.NoError(t, err)
+			expr := variables.Replace(*d.Annotations.List[0].Expr)
+			q, err := engine.NewInstantQuery(t.Context(), storage, nil, expr, time.Unix(600, 0))
+			require.NoError(t, err)
+			defer q.Close()
+			alerts, err := q.Exec(t.Context()).Vector()
+			require.NoError(t, err)
+			var got []string
+			for _, a := range alerts {
+				got = append(got, a.Metric.Get("alertname"))
+			}
+			require.ElementsMatch(t, c.want, got)
+		})
+	}
+}
+
+func TestLinksLeadToPages(t *testing.T) {
+	routes, err := os.ReadFile("../../web/web.go")
+	require.NoError(t, err)
+	files, err := generate()
+	require.NoError(t, err)
+	for name, content := range files {
+		links := regexp.MustCompile(`\$\{varve_url:raw}(.*?)\?`).FindAllStringSubmatch(string(content), -1)
+		require.NotEmpty(t, links, name)
+		for _, link := range links {
+			require.Regexp(t, `"`+link[1]+`(\{\$})?"`, string(routes), name)
 		}
 	}
 }

@@ -4,6 +4,8 @@ func server() *board {
 	b := newBoard("server", "Varve", "now-1h", "15s", "Varve's own metrics. Scrape /metrics of every member.")
 	b.filter("job", "Job", "varve_build_info")
 	b.filter("instance", "Instance", "varve_build_info")
+	b.linkTo("/status")
+	b.annotate("Alerts", firing(`alertname=~"Varve.+", job=~"$job|", instance=~"$instance|"`), "instance")
 
 	// Counters with labels appear with their first event, and those of a role only where it runs.
 	const zero = " or 0 * count(varve_build_info{$filter})"

@@ -18,6 +18,8 @@ func workloads() *board {
 	b.choose("team", "Team", "varve:gpu_workload_share_ratio")
 	b.choose("run", "Training run", "megatron_training_loss")
 	b.choose("model_name", "Served model", "vllm:num_requests_running")
+	b.linkTo("/")
+	b.annotate("Alerts", firing(`$filter, team=~"$team", workload!="", severity!="info"`), "cluster", "team", "workload")
 
 	const ofTeam = `{$filter, team=~"$team", workload!=""}`
 	sum := func(metric string) string { return "sum by (cluster, team, workload) (" + metric + ofTeam + ")" }
