@@ -1,6 +1,7 @@
 package deploy_test
 
 import (
+	"archive/zip"
 	"bytes"
 	"cmp"
 	"crypto/ed25519"
@@ -22,6 +23,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	appsv1 "k8s.io/api/apps/v1"
+	batchv1 "k8s.io/api/batch/v1"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
 	policyv1 "k8s.io/api/policy/v1"
@@ -71,6 +73,7 @@ type helmRelease struct {
 	budgets    map[string]policyv1.PodDisruptionBudget
 	policies   map[string]networkingv1.NetworkPolicy
 	ingresses  map[string]networkingv1.Ingress
+	cronJobs   map[string]batchv1.CronJob
 	custom     map[string][]byte // By kind.
 }
 
@@ -114,6 +117,8 @@ func render(t *testing.T, args ...string) helmRelease {
 		case "StatefulSet":
 			s := decodeInto(t, new(map[string]appsv1.StatefulSet), name, doc).Spec
 			r.workloads[name] = workload{s.Template, s.Selector.MatchLabels, s.VolumeClaimTemplates}
+		case "CronJob":
+			decodeInto(t, &r.cronJobs, name, doc)
 		case "Service":
 			decodeInto(t, &r.services, name, doc)
 		case "ConfigMap":
@@ -153,12 +158,18 @@ func (r helmRelease) selected(selector map[string]string) []string {
 	})
 }
 
-// TestHelm lints and renders the chart, and checks each pod's security, references and configuration.
-func TestHelm(t *testing.T) {
-	requireHelm(t)
+func buildVarve(t *testing.T) string {
+	t.Helper()
 	varve := filepath.Join(t.TempDir(), "varve")
 	out, err := exec.Command("go", "build", "-ldflags=-s -w", "-o", varve, "../cmd/varve").CombinedOutput()
 	require.NoError(t, err, "%s", out)
+	return varve
+}
+
+// TestHelm lints and renders the chart, and checks each pod's security, references and configuration.
+func TestHelm(t *testing.T) {
+	requireHelm(t)
+	varve := buildVarve(t)
 	sizing := filepath.Join(t.TempDir(), "values.yaml")
 	example := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindSubmatch(readFile(t, "../docs/guides/sizing.md"))
 	require.NoError(t, os.WriteFile(sizing, example[1], 0o600))
@@ -257,8 +268,19 @@ func checkPorts(t *testing.T, c corev1.Container, policy networkingv1.NetworkPol
 	}
 }
 
-// checkConfig recreates a container's volumes in a directory, and runs varve config check with its arguments.
+// checkConfig runs varve config check with a container's arguments and files.
 func checkConfig(t *testing.T, varve string, r helmRelease, w workload) {
+	t.Helper()
+	c := w.Spec.Containers[0]
+	args := append([]string{"config", "check"}, r.localArgs(t, w)...)
+	// Varve derives its limit from that of the container.
+	args = append(args, fmt.Sprintf("--memory.limit=%dMiB", c.Resources.Limits.Memory().Value()*9/10>>20))
+	out, err := exec.Command(varve, args...).CombinedOutput()
+	require.NoError(t, err, "%v\n%s", c.Args, out)
+}
+
+// localArgs recreates a container's volumes in a directory, and returns its arguments for that directory.
+func (r helmRelease) localArgs(t *testing.T, w workload) []string {
 	t.Helper()
 	volumes := map[string]map[string][]byte{}
 	for _, claim := range w.claims {
@@ -286,7 +308,7 @@ func checkConfig(t *testing.T, varve string, r helmRelease, w workload) {
 			require.NoError(t, os.WriteFile(path, []byte(expand(string(content))), 0o600))
 		}
 	}
-	args := []string{"config", "check"}
+	var args []string
 	for _, a := range c.Args {
 		a = expand(a)
 		require.NotContains(t, a, "$(", "undefined variable")
@@ -295,10 +317,7 @@ func checkConfig(t *testing.T, varve string, r helmRelease, w workload) {
 		}
 		args = append(args, a)
 	}
-	// Varve derives its limit from that of the container.
-	args = append(args, fmt.Sprintf("--memory.limit=%dMiB", c.Resources.Limits.Memory().Value()*9/10>>20))
-	out, err := exec.Command(varve, args...).CombinedOutput()
-	require.NoError(t, err, "%v\n%s", c.Args, out)
+	return args
 }
 
 // files returns the files of a volume by their relative path.
@@ -374,10 +393,17 @@ func TestHelmOptions(t *testing.T) {
 		"--alertmanager.url=dns+http://alertmanager-operated.monitoring.svc:9093",
 		"--alertmanager.url=https://alerts.example.net",
 	})
+	require.Subset(t, r.workloads["varve-querier"].Spec.Containers[0].Args, []string{
+		"--capacity.prices-file=/etc/varve/config/prices.yaml", "--alertmanager.url=https://alerts.example.net",
+		"--alertmanager.http-config-file=/etc/varve/alertmanager/http-config.yaml",
+	})
+	require.NotContains(t, r.policies["varve"].Spec.PolicyTypes, networkingv1.PolicyTypeEgress,
+		"queriers and rulers must reach Alertmanager")
 	rules := r.files(t, ruler.Volumes[slices.IndexFunc(ruler.Volumes, func(v corev1.Volume) bool {
 		return v.Name == "rules"
 	})])
-	require.ElementsMatch(t, []string{"fleet/text.yml", "team(a)/object.yaml"}, slices.Collect(maps.Keys(rules)))
+	require.ElementsMatch(t, []string{"fleet/text.yml", "team(a)/object.yaml", "team(a)/operator.yaml"},
+		slices.Collect(maps.Keys(rules)))
 	require.Contains(t, string(rules["team(a)/object.yaml"]), "{{ $labels.instance }} is down.")
 
 	backends := map[string]string{}
@@ -412,8 +438,42 @@ func TestHelmOptions(t *testing.T) {
 		file := filepath.Base(path)
 		c := r.configMaps["varve-dashboard-"+strings.TrimSuffix(file, ".json")]
 		require.Equal(t, "1", c.Labels["grafana_dashboard"], file)
-		require.JSONEq(t, string(readFile(t, path)), c.Data["varve-"+file])
+		want := strings.ReplaceAll(string(readFile(t, path)), "http://127.0.0.1:9433", "https://varve.example.net")
+		require.JSONEq(t, want, c.Data["varve-"+file])
 	}
+
+	r = render(t, fullValues, "--set=dashboards.varveURL=https://example.net/varve/,auth.anonymousScopes={silence}")
+	require.Contains(t, r.configMaps["varve-dashboard-node"].Data["varve-node.json"], `"https://example.net/varve"`)
+}
+
+// TestHelmBackup runs the command of the CronJob on a bucket with blocks.
+func TestHelmBackup(t *testing.T) {
+	requireHelm(t)
+	varve := buildVarve(t)
+	data := t.TempDir()
+	destination := t.TempDir()
+	r := render(t, fullValues, "--set=backup.enabled=true,backup.keep=1",
+		"--set=objstore.config.type=FILESYSTEM,objstore.config.config.directory="+filepath.Join(data, "bucket"),
+		"--set=backup.destination.type=FILESYSTEM,backup.destination.config.directory="+destination)
+	pod := r.cronJobs["varve-backup"].Spec.JobTemplate.Spec.Template
+	checkRestricted(t, pod.Spec)
+	require.Contains(t, r.accounts, pod.Spec.ServiceAccountName)
+	require.Equal(t, map[string]string{"pool": "general"}, pod.Spec.NodeSelector)
+	for name, s := range r.services {
+		require.False(t, matches(s.Spec.Selector, pod.Labels), "%s selects the backup's pod", name)
+	}
+
+	fixture, err := zip.OpenReader("../cmd/varve/testdata/compat/v0.1.zip")
+	require.NoError(t, err)
+	defer fixture.Close()
+	require.NoError(t, os.CopyFS(data, fixture))
+	for range 2 {
+		out, err := exec.Command(varve, r.localArgs(t, workload{PodTemplateSpec: pod})...).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+	}
+	out, err := exec.Command(varve, "bucket", "backups", destination).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.Regexp(t, `^.*\n *2 .*\n$`, string(out), "only the second backup is kept")
 }
 
 // TestHelmRestarts checks that changes restart the pods only if Varve does not reload them.
@@ -424,6 +484,7 @@ func TestHelmRestarts(t *testing.T) {
 		"config.log.level=debug":                              true,
 		"objstore.config.prefix=other":                        true,
 		"auth.credentials[0].name=other":                      false,
+		"prices[0].price=3":                                   false,
 		"limits.defaults.max_series=1":                        false,
 		`rules.team(a).object\.yaml.groups[0].interval=1m30s`: false,
 	} {
@@ -499,6 +560,11 @@ func TestHelmInvalidValues(t *testing.T) {
 		{"--set=alertmanager.urls={alertmanager:9093}", "/alertmanager/urls/0"},
 		{"--set=config.web.listen-address=:80", "config.web.listen-address is set by the chart"},
 		{`--set=config.rules\.dir=/rules`, "config.rules.dir is set by the chart"},
+		{"--set=prices[0].price=1", "/prices/0"},
+		{fullValues + " --set=config.capacity.price={1}", "config.capacity.price is set by the chart"},
+		{"--set=backup.enabled=true,backup.existingSecret=a", "backup needs objstore.config"},
+		{clusterValues + " --set=backup.enabled=true", "exactly one of backup.destination"},
+		{"--set=dashboards.varveURL=example.net", "/dashboards/varveURL"},
 		{"--set=ingress.enabled=true", "ingress.host is required"},
 		{"--set=serviceMonitor.enabled=true", "serviceMonitor.tokenSecret is required"},
 		{"--set=serviceMonitor.enabled=true,tls.existingSecret=a", "serviceMonitor.tlsConfig is required"},

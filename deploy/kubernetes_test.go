@@ -159,7 +159,8 @@ spec: {storageClassName: %q, capacity: {storage: 100Gi}, accessModes: [ReadWrite
 		return s
 	}
 
-	require.NoError(t, run("install", "varve", clusterValues))
+	require.NoError(t, run("install", "varve", clusterValues,
+		"--set=backup.enabled=true,backup.existingSecret=my-backup,backup.schedule=0 0 29 2 *"))
 	for role, nodes := range awaitPods(10) {
 		require.ElementsMatch(t, slices.Compact(slices.Sorted(slices.Values(nodes))), nodes, "%ss share a node", role)
 	}

@@ -2,14 +2,16 @@
 # Runs a cluster on loopback: three ingesters, two distributors, two queriers, two rulers and a compactor sharing a
 # filesystem bucket, and a simulated fleet that writes to one distributor. Ctrl-C stops all processes.
 #
-#   DATA    data directory (default data-cluster); $DATA/NAME.sh restarts the member NAME
-#   NODES   number of simulated nodes (default 16)
-#   FROM    start of the simulated data (default -1h)
-#   MEMORY  memory limit per process (default 1GiB)
+#   DATA          data directory (default data-cluster); $DATA/NAME.sh restarts the member NAME
+#   NODES         number of simulated nodes (default 16)
+#   FROM          start of the simulated data (default -1h)
+#   MEMORY        memory limit per process (default 1GiB)
+#   ALERTMANAGER  URL of an Alertmanager, for the rulers' alerts and the queriers' silences (default none)
 set -eu
 data=${DATA:-data-cluster}
 mkdir -p "$data/bucket"
 printf 'type: FILESYSTEM\nconfig:\n  directory: %s/bucket\n' "$(cd "$data" && pwd)" >"$data/bucket.yaml"
+alertmanager=${ALERTMANAGER:+"--alertmanager.url='$ALERTMANAGER'"}
 pids= members=
 trap 'kill $pids 2>/dev/null || true; wait' EXIT
 trap 'exit 0' INT TERM
@@ -20,7 +22,7 @@ member() {
   echo "exec ./bin/varve --target=$2 --node.name=$1 --node.host=$1 --web.listen-address=127.0.0.1:$3 \
     --grpc.listen-address=127.0.0.1:$(($3 + 1)) --gossip.listen-address=127.0.0.1:$(($3 + 2)) \
     --cluster.join=127.0.0.1:9502 --storage.path='$data/$1' --objstore.config-file='$data/bucket.yaml' \
-    --memory.limit=${MEMORY:-1GiB} --log.level=error" >"$data/$1.sh"
+    --memory.limit=${MEMORY:-1GiB} --log.level=error $alertmanager" >"$data/$1.sh"
   sh "$data/$1.sh" &
   pids="$pids $!"
   members="$members $1 ($!)"

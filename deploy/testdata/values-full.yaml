@@ -19,6 +19,12 @@ rules:
         - name: object
           rules:
             - {alert: Down, expr: up == 0, annotations: {summary: "{{ $labels.instance }} is down."}}
+    operator.yaml:
+      kind: PrometheusRule
+      metadata: {name: operator}
+      spec: {groups: [{name: object, rules: [{record: two, expr: 2}]}]}
+prices:
+  - {from: 2026-01-01, price: 2.5}
 alertmanager:
   urls: [dns+http://alertmanager-operated.monitoring.svc:9093, https://alerts.example.net]
   existingSecret: my-alertmanager

@@ -18,7 +18,7 @@ auth:
   credentials: null
   # Instead, a Secret with that file under the key credentials.yaml.
   existingSecret: ""
-  # What anyone who can reach the port may do: any of read, write, rules, admin and metrics.
+  # What anyone who can reach the port may do: any of read, write, rules, silence, admin and metrics.
   anonymousScopes: []
 
 tls:
@@ -39,13 +39,18 @@ config: {}
 # Limits, retention and relabeling per tenant. Changes take effect without a restart. See docs/guides/limits.md.
 limits: {}
 
-# Prometheus rule files by tenant and file name, as text or as objects. Edits take effect without a restart. The GPU
-# model and its alerts are built in.
+# Prometheus rule files or PrometheusRule objects by tenant and file name, as text or as objects. Edits take effect
+# without a restart. The GPU model and its alerts are built in.
 #   fleet:
 #     team.yml:
 #       groups: [...]
 rules: {}
 
+# The prices of a GPU-hour, as text or as a list, such as [{from: "2026-01-01", price: 2.5}]. Edits take effect without
+# a restart. See docs/guides/billing.md.
+prices: null
+
+# Rulers send alerts, and queriers serve silences, so Alertmanager must accept connections from both.
 alertmanager:
   # Every member of the Alertmanager cluster, such as dns+http://alertmanager-operated.monitoring.svc:9093.
   urls: []
@@ -124,6 +129,22 @@ compactor:
     limits: {memory: 4Gi}
   scratchSize: 50Gi # For building blocks.
 
+# A CronJob that runs `varve bucket backup`. It needs a bucket in objstore. Like a role, it inherits the settings in pod
+# and can replace them, but it does not inherit extraArgs. See docs/guides/recovery.md.
+backup:
+  enabled: false
+  schedule: "30 3 * * *"
+  timeZone: Etc/UTC
+  # The bucket to copy to, in the format of objstore.config.
+  destination: {}
+  # Instead, a Secret with that configuration under the key bucket.yaml.
+  existingSecret: ""
+  keep: 0 # How many backups to keep. With 0, none is ever deleted.
+  resources:
+    requests: {cpu: 500m, memory: 2Gi}
+    limits: {memory: 2Gi}
+  scratchSize: 10Gi # For the files that are being copied.
+
 # On OpenShift, which assigns the IDs, set fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
@@ -188,3 +209,5 @@ dashboards:
   namespace: "" # Defaults to that of the release.
   labels: {grafana_dashboard: "1"}
   annotations: {}
+  # The address at which browsers reach Varve, for links. Defaults to the ingress, or else to http://127.0.0.1:9433.
+  varveURL: ""

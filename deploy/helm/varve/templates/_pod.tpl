@@ -11,7 +11,7 @@
 {{- $selector := set (include "varve.selector" $ | fromYaml) "app.kubernetes.io/component" $role -}}
 {{- $configured := include "varve.flags" $v.config | splitList " " -}}
 {{- $scheme := ternary "HTTP" "HTTPS" (empty $v.tls.existingSecret) -}}
-{{- /* Queriers need the rules for backfills, and list the Alertmanagers. */ -}}
+{{- /* Queriers need the rules for backfills, and the Alertmanagers for silences. */ -}}
 {{- $hasRules := has $role (list "single" "ruler" "querier") -}}
 
 {{- /* The Secrets to mount, by their directory in /etc/varve. */ -}}
@@ -30,22 +30,8 @@ metadata:
     checksum/config: {{ list $v.config $v.objstore.config | toJson | sha256sum | quote }}
     {{- with $pod.annotations }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  serviceAccountName: {{ $name }}
-  automountServiceAccountToken: false
-  enableServiceLinks: false
+  {{- include "varve.podSettings" (list $ $pod) | nindent 2 }}
   terminationGracePeriodSeconds: 300 {{- /* For in-flight requests, and then the head snapshot. */}}
-  securityContext: {{ toJson $v.podSecurityContext }}
-  {{- with $v.image.pullSecrets }}
-  imagePullSecrets:
-    {{- range . }}
-    - name: {{ quote . }}
-    {{- end }}
-  {{- end }}
-  {{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
-  {{- with get $pod $key }}
-  {{ $key }}: {{ toJson . }}
-  {{- end }}
-  {{- end }}
   {{- if or $zones $pod.affinity }}
   affinity:
     {{- with $pod.affinity }}{{ toYaml . | nindent 4 }}{{ end }}
@@ -79,8 +65,7 @@ spec:
   {{- end }}
   containers:
     - name: varve
-      image: {{ print $v.image.repository ":" ($v.image.tag | default $.Chart.AppVersion) | quote }}
-      imagePullPolicy: {{ $v.image.pullPolicy }}
+      {{- include "varve.containerSettings" (list $ $pod) | nindent 6 }}
       args:
         - --config.file=/etc/varve/config/varve.yaml
         - --limits.file=/etc/varve/config/limits.yaml
@@ -110,6 +95,9 @@ spec:
         - {{ print "--alertmanager.url=" . | quote }}
         {{- end }}
         {{- end }}
+        {{- if and $v.prices (has $role (list "single" "querier")) }}
+        - --capacity.prices-file=/etc/varve/config/prices.yaml
+        {{- end }}
         {{- if $secrets.alertmanager }}
         - --alertmanager.http-config-file=/etc/varve/alertmanager/http-config.yaml
         {{- end }}
@@ -135,9 +123,6 @@ spec:
         {{- end }}
         {{- with $pod.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
       {{- end }}
-      {{- with $pod.extraEnvFrom }}
-      envFrom: {{ toJson . }}
-      {{- end }}
       ports:
         - {name: http, containerPort: 9433, protocol: TCP}
         {{- if $cluster }}
@@ -152,8 +137,6 @@ spec:
         httpGet: {path: /-/healthy, port: http, scheme: {{ $scheme }}}
         timeoutSeconds: 10
         failureThreshold: 6
-      resources: {{ toJson $pod.resources }}
-      securityContext: {{ toJson $v.securityContext }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/varve}
         - {name: config, mountPath: /etc/varve/config}
@@ -188,4 +171,38 @@ spec:
     {{- end }}
     {{- end }}
     {{- with $pod.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
+{{- end -}}
+
+{{/* What the pods of servers and backups share. It takes a list of the root context and the pod's values. */}}
+{{- define "varve.podSettings" -}}
+{{- $ := first . -}}
+{{- $pod := last . -}}
+serviceAccountName: {{ include "varve.name" $ }}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext: {{ toJson $.Values.podSecurityContext }}
+{{- with $.Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
+{{- with get $pod $key }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* Like varve.podSettings, for their containers. */}}
+{{- define "varve.containerSettings" -}}
+{{- $ := first . -}}
+{{- $pod := last . -}}
+image: {{ print $.Values.image.repository ":" ($.Values.image.tag | default $.Chart.AppVersion) | quote }}
+imagePullPolicy: {{ $.Values.image.pullPolicy }}
+{{- with $pod.extraEnvFrom }}
+envFrom: {{ toJson . }}
+{{- end }}
+resources: {{ toJson $pod.resources }}
+securityContext: {{ toJson $.Values.securityContext }}
 {{- end -}}

@@ -5,6 +5,9 @@ metadata:
 data:
   varve.yaml: {{ include "varve.file" .Values.config }}
   limits.yaml: {{ include "varve.file" .Values.limits }}
+  {{- with .Values.prices }}
+  prices.yaml: {{ include "varve.file" . }}
+  {{- end }}
 {{- with .Values.rules }}
 ---
 apiVersion: v1

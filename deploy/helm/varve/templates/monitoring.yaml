@@ -42,6 +42,8 @@ spec:
 {{- end }}
 {{- with .Values.dashboards }}
 {{- if .enabled }}
+{{- $local := "http://127.0.0.1:9433" }}
+{{- $url := .varveURL | default (ternary (include "varve.ingressURL" $) $local $.Values.ingress.enabled) }}
 {{- range $path, $_ := $.Files.Glob "files/dashboards/*.json" }}
 {{- $values := $.Values.dashboards }}
 ---
@@ -58,7 +60,7 @@ metadata:
   {{- end }}
 data:
   {{- /* The sidecar writes the files of all ConfigMaps to one directory. */}}
-  varve-{{ base $path }}: {{ include "varve.file" ($.Files.Get $path) }}
+  varve-{{ base $path }}: {{ include "varve.file" ($.Files.Get $path | replace $local (trimSuffix "/" $url)) }}
 {{- else }}
 {{- fail "files/dashboards is empty. It is a symbolic link, so copy the chart with helm package or cp -L." }}
 {{- end }}

@@ -57,6 +57,16 @@
     "mode cannot change in an upgrade: that would abandon the samples on the volumes of %s." $other) -}}
 {{- end -}}
 
+{{- if $v.backup.enabled -}}
+  {{- if not (or $v.objstore.config $v.objstore.existingSecret) -}}
+    {{- $errors = append $errors (print "backup needs objstore.config or objstore.existingSecret, because its pod "
+      "cannot read the server's volume. Without a bucket, take snapshots of that volume.") -}}
+  {{- end -}}
+  {{- if eq (empty $v.backup.destination) (empty $v.backup.existingSecret) -}}
+    {{- $errors = append $errors "Set exactly one of backup.destination and backup.existingSecret." -}}
+  {{- end -}}
+{{- end -}}
+
 {{- if and $v.ingress.enabled (not $v.ingress.host) -}}
   {{- $errors = append $errors "ingress.host is required." -}}
 {{- end -}}
@@ -78,6 +88,9 @@
   "auth.credentials-file" "auth.credentials" "auth.anonymous-scopes" "auth.anonymousScopes"
   "storage.path" "persistence" "objstore.config-file" "objstore" "limits.file" "limits" "rules.dir" "rules"
   "alertmanager.url" "alertmanager.urls" "alertmanager.http-config-file" "alertmanager.existingSecret" -}}
+{{- if $v.prices -}}
+  {{- $owners = merge $owners (dict "capacity.prices-file" "prices" "capacity.price" "prices") -}}
+{{- end -}}
 {{- range $flag := include "varve.flags" $v.config | splitList " " -}}
   {{- with get $owners $flag -}}
     {{- $errors = append $errors (printf "config.%s is set by the chart. See %s in values.yaml." $flag .) -}}
