@@ -144,7 +144,7 @@ func (h sourceHistory) check(t *testing.T, wantOutput string, hasMarkers bool, a
 	dir := t.TempDir()
 	varve := startVarve(t, dir, "--bucket-store.sync-interval=200ms")
 	h.send(varve, sourceSteps-10, sourceSteps-5)
-	out := runImport(t, append(args, "--storage.path="+dir, "--min-time=-27h", "--load=100")...)
+	out := runImport(t, append(args, "--storage.path="+dir, "--start=-27h", "--load=100")...)
 	require.Contains(t, out, wantOutput)
 	h.send(varve, sourceSteps-5, sourceSteps)
 	h.send(varve, sourceSteps+1, sourceSteps+2)
@@ -193,7 +193,7 @@ func TestImportFromURL(t *testing.T) {
 		h.check(t, samples(2*sourceNodes*sourceSteps), false, append(args, "--gpu")...)
 
 		for want, args := range map[string][]string{"--from-token-file": args[:2], "skipped native histograms": args} {
-			args = append([]string{"import", "--match=latency", "--min-time=-27h", "--storage.path=" + t.TempDir()}, args...)
+			args = append([]string{"import", "--match=latency", "--start=-27h", "--storage.path=" + t.TempDir()}, args...)
 			startProcess(t, filepath.Join(binDir, "varve"), args...).waitLog(want)
 		}
 	})

@@ -174,7 +174,7 @@ func (l *lifeCycle) startCompactor() *node {
 }
 
 func (l *lifeCycle) blocks() (blocks []inventory.Block) {
-	mustUnmarshal(l.t, []byte(l.varve(l.reader, "bucket", "ls", "--json")), &blocks)
+	mustUnmarshal(l.t, []byte(l.varve(l.reader, "bucket", "ls", "--format=json")), &blocks)
 	return blocks
 }
 
@@ -216,7 +216,7 @@ func (l *lifeCycle) compact() {
 		return slices.Equal(want, got)
 	})
 	compactor.interrupt()
-	require.Equal(l.t, "[]\n", l.varve(l.reader, "bucket", "verify", "--json"))
+	require.Equal(l.t, "[]\n", l.varve(l.reader, "bucket", "verify", "--format=json"))
 }
 
 func (l *lifeCycle) restartFromBucket() {

@@ -142,7 +142,7 @@ func TestRecoveryRestoreAfterDeduplication(t *testing.T) {
 	a.command(true, "backup", saved)
 	require.Regexp(t, `(?m)^1 .*\n2 `, a.command(true, "backups", saved))
 	require.Contains(t, a.command(true, "restore", saved), "nothing to restore")
-	a.command(true, "restore", saved, "--backup=1", "--tenant=anonymous", "--from="+a.date(0), "--to="+a.date(0))
+	a.command(true, "restore", saved, "--backup=1", "--tenant=anonymous", "--start="+a.date(0), "--end="+a.date(1))
 	a.await(`"8"`)
 	a.awaitCompaction(2, true)
 	a.await(`"8"`)
@@ -269,7 +269,7 @@ func TestRecoveryScheduledBackupAfterPartialRestore(t *testing.T) {
 	a.upload(1)
 	a.command(true, "backup", saved)
 	a.lose("")
-	a.command(true, "restore", saved, "--from="+a.date(1))
+	a.command(true, "restore", saved, "--start="+a.date(1))
 	for range 2 {
 		require.Contains(t, a.command(true, "backup", saved, "--keep=1"), "kept backup 1")
 	}

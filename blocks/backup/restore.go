@@ -259,7 +259,7 @@ func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool)
 	}
 	damaged := errors.Is(err, catalog.ErrDamaged)
 	if damaged && !mayRepair {
-		return series.Errorf(series.Corrupt, "%s; to repair it, omit --from and --to", withoutAdvice(err))
+		return series.Errorf(series.Corrupt, "%s; to repair it, omit --start and --end", withoutAdvice(err))
 	}
 	if empty || damaged {
 		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options, &r.saved)

@@ -257,7 +257,7 @@ func inOrder[P any](points []P, timeOf func(P) int64) []P {
 
 // printSource says what an import from a server covers.
 func (im *importer) printSource() {
-	im.printf("source: %s by %s, from %s to %s UTC (see --min-time and --max-time)", im.Server, im.Server.API.Name,
+	im.printf("source: %s by %s, from %s to %s UTC (see --start and --end)", im.Server, im.Server.API.Name,
 		cliutil.Time(im.Range.From), cliutil.Time(im.Range.To))
 	if caveat := im.Server.API.Caveat; caveat != "" {
 		im.printf("note: %s", caveat)

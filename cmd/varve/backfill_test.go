@@ -460,7 +460,7 @@ func (s *simulation) doctor() string {
 	var out strings.Builder
 	env := cli.Env{Ctx: s.t.Context(), Stdout: &out, Stderr: io.Discard, Now: s.readClock}
 	// The command fails, because no GPU is reporting.
-	_ = run(env, []string{"gpu", "doctor", "--json", "--url=http://" + s.server.listener.Addr().String()})
+	_ = run(env, []string{"gpu", "doctor", "--format=json", "--url=http://" + s.server.listener.Addr().String()})
 	return out.String()
 }
 

@@ -70,7 +70,7 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 		`{alert: A, expr: hot}`,
 		`{record: r, expr: vector(1)}, {alert: A, expr: hot and on () r}`,
 	} {
-		out, err := s.replay("backtest", "groups: [{name: g, rules: ["+rule+"]}]", at(0), at(48), "--json", token)
+		out, err := s.replay("backtest", "groups: [{name: g, rules: ["+rule+"]}]", at(0), at(48), "--format=json", token)
 		require.NoError(t, err)
 		var report backtest.Report
 		require.NoError(t, json.Unmarshal([]byte(out), &report))
@@ -78,7 +78,7 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 		require.Equal(t, `{alertname="A", node="a"}`, report.Alerts[0].Firings[0].Labels.String())
 	}
 	leak := `{alert: A, expr: hot, labels: {other: '{{ range query "hot offset -23h" }}leak{{ end }}'}}`
-	out, err = s.replay("backtest", "groups: [{name: g, rules: ["+leak+"]}]", at(0), at(48), "--json", token)
+	out, err = s.replay("backtest", "groups: [{name: g, rules: ["+leak+"]}]", at(0), at(48), "--format=json", token)
 	require.NoError(t, err)
 	require.NotContains(t, out, "leak")
 	const loop = `{alert: A, expr: hot, labels: {l: '{{ range 1000000000000 }}{{ end }}'}}`

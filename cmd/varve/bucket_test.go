@@ -46,20 +46,20 @@ func TestBucketLsAndInspect(t *testing.T) {
 	require.Len(t, blocks, 2)
 	require.Regexp(t, `^2026-12-20 14:00 2026-12-20 16:00 raw 4 2 480 \d.* separate live$`, blocks[1])
 	var rows []inventory.Block
-	require.NoError(t, json.Unmarshal([]byte(runBucket("ls", "--tenant=acme", "--json")), &rows))
+	require.NoError(t, json.Unmarshal([]byte(runBucket("ls", "--tenant=acme", "--format=json")), &rows))
 	require.Len(t, rows, 1)
 	require.EqualValues(t, 480, rows[0].Samples)
 	require.Equal(t, []int{4, 2}, []int{rows[0].Series, rows[0].LabelSets})
 
-	require.Len(t, tableLines(runBucket("inspect", "--tenant=acme")), 3)
+	require.Len(t, tableLines(runBucket("inspect")), 3)
 	require.Len(t, tableLines(runBucket("inspect", "--tenant=acme", "--top=1")), 2)
 	require.Regexp(t, `^2026-12-20 up 2 240 \d+ B \d`, tableLines(runBucket("inspect", "--tenant=acme", "--metric=up"))[1])
-	require.Equal(t, "[]\n", runBucket("inspect", "--tenant=acme", "--day=2026-12-21", "--json"))
+	require.Equal(t, "[]\n", runBucket("inspect", "--tenant=acme", "--time=2026-12-21", "--format=json"))
 
 	_, err := execute(t, "bucket", "--storage.path", dir, "ls", "--tenant=other")
 	require.ErrorContains(t, err, "tenant other has no blocks")
-	_, err = execute(t, "bucket", "--storage.path", dir, "inspect", "--tenant=acme", "--day=today")
-	require.ErrorContains(t, err, "expected a date")
+	_, err = execute(t, "bucket", "--storage.path", dir, "inspect", "--tenant=acme", "--time=today")
+	require.ErrorContains(t, err, "--time: invalid time")
 }
 
 // Rules that no server has used yet are previewed as if they took effect now.
@@ -68,7 +68,8 @@ func TestBucketRetentionPreview(t *testing.T) {
 	dir := testStore(t, from)
 	runBucket := func(args ...string) (rows []inventory.Expiry) {
 		t.Helper()
-		out, err := execute(t, append([]string{"bucket", "--storage.path", dir, "retention-preview", "--json"}, args...)...)
+		command := []string{"bucket", "--storage.path", dir, "retention-preview", "--format=json"}
+		out, err := execute(t, append(command, args...)...)
 		require.NoError(t, err)
 		require.NoError(t, json.Unmarshal([]byte(out), &rows))
 		return rows
@@ -165,9 +166,9 @@ func TestBucketResolutions(t *testing.T) {
 	compact()
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect")[1])
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect", "--resolution=5m", "--metric=junk")[1])
-	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--day=2026-10-20", "--metric=up")[1])
+	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--time=2026-10-20", "--metric=up")[1])
 
-	require.Len(t, runBucket("inspect", "--resolution=1h", "--day=2026-10"), 4)
+	require.Len(t, runBucket("inspect", "--resolution=1h", "--time=2026-10-01"), 4)
 	require.Equal(t, "PERIOD METRIC SERIES ROWS BYTES B/ROW", runBucket("inspect", "--resolution=1h")[0])
 }
 

@@ -33,6 +33,16 @@ cluster:
 
 Durations are written as '90s', '2h' or '30d', and sizes as '256MiB' or '16GiB'. The other commands read the same file,
 and accept the storage and deduplication flags where they apply.
+
+## Conventions of commands
+
+- '--format' selects the output, as in '--format=json'.
+- '--start' and '--end' select a time range, and '--time' an instant. Each takes '2026-12-20T14:00:00Z', '2026-12-20',
+  Unix seconds, 'now', or an offset from now, as in '--start=-7d'. A date means the start of that day, even in '--end'.
+  Dates are in UTC, except that 'capacity' and 'gpu suspects' use the time zone of the report.
+- Only 'bucket delete-tenant', 'bucket erase' and 'token create' always require '--tenant'. Without it, a command uses
+  the only tenant, the default tenant or all tenants, as its table says.
+- '--help' describes any command, and '--version' prints the version.
 `, "'", "`")
 
 var metricsIntro = strings.ReplaceAll(`# Metrics
@@ -75,18 +85,35 @@ func TestConfigurationReference(t *testing.T) {
 		writeFlags(&b, byGroup[group])
 	}
 	for _, cmd := range app.Leaves(true) {
-		var flags []*kong.Flag
-		for n := cmd; n.Parent != nil; n = n.Parent {
-			flags = append(flags, n.Flags...)
+		if cmd == app.DefaultCmd {
+			continue
 		}
-		// Grouped flags are the server's, which are listed above.
-		flags = slices.DeleteFunc(flags, func(f *kong.Flag) bool { return f.Group != nil })
-		if cmd != app.DefaultCmd {
-			fmt.Fprintf(&b, "\n## varve %s\n\n%s\n", cmd.Path(), cmd.Help)
-			writeFlags(&b, flags, cmd.Positional...)
+		var own []*kong.Flag
+		var shared []string
+		for _, f := range visibleFlags(cmd) {
+			isSame := func(other *kong.Flag) bool { return other.Name == f.Name && other.Help == f.Help }
+			if slices.ContainsFunc(app.DefaultCmd.Flags, isSame) {
+				shared = append(shared, "`--"+f.Name+"`")
+			} else {
+				own = append(own, f)
+			}
+		}
+		fmt.Fprintf(&b, "\n## varve %s\n\n%s\n", cmd.Path(), cmd.Help)
+		writeFlags(&b, own, cmd.Positional...)
+		if len(shared) > 0 {
+			fmt.Fprintf(&b, "| %s |  | As for [varve serve](#varve-serve). |\n", strings.Join(shared, ", "))
 		}
 	}
 	checkGenerated(t, "configuration.md", b.String())
+}
+
+// visibleFlags returns the flags of a command and of its parents, other than --help and --version.
+func visibleFlags(cmd *kong.Node) []*kong.Flag {
+	var flags []*kong.Flag
+	for n := cmd; n.Parent != nil; n = n.Parent {
+		flags = append(flags, n.Flags...)
+	}
+	return slices.DeleteFunc(flags, func(f *kong.Flag) bool { return f.Hidden })
 }
 
 func writeFlags(b *strings.Builder, flags []*kong.Flag, args ...*kong.Positional) {

@@ -221,7 +221,7 @@ func TestDoctorReadsRecordedModel(t *testing.T) {
 			Lacks  []string
 		}
 	}
-	require.NoError(t, json.Unmarshal([]byte(p.examine("--json")), &got))
+	require.NoError(t, json.Unmarshal([]byte(p.examine("--format=json")), &got))
 	assert.True(t, got.ModelRunning)
 	assert.Contains(t, p.examine(), "Some GPUs are missing, such as 2 ")
 	assert.Equal(t, struct{ Reporting, Missing int }{1, 1}, got.GPUs)

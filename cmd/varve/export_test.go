@@ -55,15 +55,15 @@ func promtool(t *testing.T, args ...string) string {
 func TestExport(t *testing.T) {
 	from := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
 	dir := testStore(t, from)
-	command := []string{"export", "--storage.path", dir, "--tenant=acme", "--match=up", "--match={__name__=~'temp.*'}"}
+	command := []string{"export", "--storage.path", dir, "--match=up", "--match={__name__=~'temp.*'}"}
 	blocks, text := filepath.Join(t.TempDir(), "blocks"), filepath.Join(t.TempDir(), "text")
-	out, err := execute(t, append(command, "--min-time=2026-12-20T15:00:00Z", blocks)...)
+	out, err := execute(t, append(command, "--start=2026-12-20T15:00:00Z", blocks)...)
 	require.NoError(t, err)
 	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\n")
 	require.Contains(t, out, "the bucket has no samples after 2026-12-20 16:00:00")
-	_, err = execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", text)...)
+	_, err = execute(t, append(command, "--start=1797778800", "--format=openmetrics", text)...)
 	require.NoError(t, err)
-	toStdout, err := execute(t, append(command, "--min-time=1797778800", "--format=openmetrics", "-")...)
+	toStdout, err := execute(t, append(command, "--start=1797778800", "--format=openmetrics", "-")...)
 	require.NoError(t, err)
 	written, err := os.ReadFile(text)
 	require.NoError(t, err)
@@ -72,10 +72,10 @@ func TestExport(t *testing.T) {
 	require.True(t, strings.HasSuffix(toStdout, "\n# EOF\n"))
 
 	for _, c := range []struct{ args, want string }{
-		{"--min-time=yesterday", "--min-time: invalid time \"yesterday\""},
-		{"--max-time=2025-01-01", "has no samples"},
+		{"--start=yesterday", "--start: invalid time \"yesterday\""},
+		{"--end=2025-01-01", "has no samples"},
 		{"--match=a{", "--match: "},
-		{"--min-time=2026-12-21 --max-time=2026-12-20", "invalid time range"},
+		{"--start=2026-12-21 --end=2026-12-20", "invalid time range"},
 	} {
 		_, err := execute(t, append(append(command, strings.Fields(c.args)...), blocks)...)
 		require.ErrorContains(t, err, c.want)

@@ -38,12 +38,12 @@ func TestImportUsesServerConfigFile(t *testing.T) {
 	require.Contains(t, out, "imported 1 day into tenant lab")
 
 	for want, args := range map[string][]string{
-		"no TSDB blocks in":         {dir},
-		"apply only to a URL":       {"--gpu", dir},
-		"must start with http":      {"prometheus:9090"},
-		"--match":                   {"--match=up{", "http://127.0.0.1:1"},
-		"--min-time must be before": {"--min-time=-1d", "--max-time=-2d", "http://127.0.0.1:1"},
-		"--load must be":            {"--load=0", "http://127.0.0.1:1"},
+		"no TSDB blocks in":      {dir},
+		"apply only to a URL":    {"--gpu", dir},
+		"must start with http":   {"prometheus:9090"},
+		"--match":                {"--match=up{", "http://127.0.0.1:1"},
+		"--start must be before": {"--start=-1d", "--end=-2d", "http://127.0.0.1:1"},
+		"--load must be":         {"--load=0", "http://127.0.0.1:1"},
 	} {
 		_, err = execute(t, append([]string{"import", "--config.file", config}, args...)...)
 		require.ErrorContains(t, err, want)

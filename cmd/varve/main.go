@@ -87,6 +87,9 @@ func parse(args []string, stdout, stderr io.Writer) (*commands, *kong.Context, e
 	if exited {
 		return nil, nil, errExit
 	}
+	if parseErr, ok := errors.AsType[*kong.ParseError](err); ok {
+		err = withSuggestion(parseErr)
+	}
 	if err == nil && parsed.Command() == "serve" {
 		err = c.Serve.complete(parsed.Flags(), file)
 	}

@@ -64,7 +64,7 @@ func TestHelp(t *testing.T) {
 		"":             {"GPU fleets", "serve", "import", "export", "bucket ls", "config check", "version", "completion"},
 		"serve":        {"Examples:", "\nWrites\n", "\nQueries\n", "--web.listen-address", "Default: 127.0.0.1:9433"},
 		"import":       {"Examples:", "--from-tenant", "--storage.path"},
-		"export":       {"Examples:", "--max-time"},
+		"export":       {"Examples:", "--end"},
 		"bucket":       {"Examples:", "retention-preview"},
 		"config check": {"Examples:"},
 		"completion":   {"varve completion fish"},
@@ -233,7 +233,7 @@ func TestCompletion(t *testing.T) {
 		"varve bucket ve":              {"verify"},
 		"varve --query.ti":             {"--query.timeout"},
 		"varve serve --log.format ":    {"logfmt", "json"},
-		"varve export --m":             {"--min-time", "--max-time", "--match"},
+		"varve export --m":             {"--match"},
 		"varve export --query.ti":      nil,
 		"varve --ingester.block-durat": nil,
 	} {

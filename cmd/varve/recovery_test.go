@@ -245,7 +245,8 @@ func TestRecoveryRestoreOfDaysNamesRemedy(t *testing.T) {
 	saved := t.TempDir()
 	d.succeed("bucket", "backup", saved)
 	removeMatching(t, d.path, "bucket/"+catalog.LogPrefix("acme"))
-	require.Contains(t, d.fail("bucket", "restore", saved, "--from=2026-10-20"), "omit --from and --to")
+	require.Contains(t, d.fail("bucket", "restore", saved, "--start=2026-10-20"), "omit --start and --end")
+	require.Contains(t, d.fail("bucket", "restore", saved, "--start=2026-10-20", "--end=2026-10-20"), "exclusive")
 	d.succeed("bucket", "restore", saved)
 }
 
@@ -312,7 +313,7 @@ func TestRecoveryRefusesRoot(t *testing.T) {
 		{"rebuild", filled.path, []string{"bucket", "rebuild", "--confirm"}},
 		{"delete-tenant", filled.path, []string{"bucket", "delete-tenant", "--tenant=acme"}},
 		{"undo", filled.path, []string{"bucket", "undo", "3"}},
-		{"erase", filled.path, []string{"bucket", "erase", "3", "--confirm"}},
+		{"erase", filled.path, []string{"bucket", "erase", "--tenant=acme", "3", "--confirm"}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			before := listTree(t, filled.path)

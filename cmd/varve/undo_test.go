@@ -31,7 +31,7 @@ func (s *simulation) catalogCommand(args ...string) (string, error) {
 
 // logged returns the entries of a kind in "varve bucket log", newest first.
 func (s *simulation) logged(kind catalog.Kind, args ...string) (found []catalog.Entry) {
-	out, err := s.catalogCommand(append([]string{"log", "--json"}, args...)...)
+	out, err := s.catalogCommand(append([]string{"log", "--format=json"}, args...)...)
 	require.NoError(s.t, err)
 	var entries []catalog.Entry
 	require.NoError(s.t, json.Unmarshal([]byte(out), &entries))
@@ -173,8 +173,10 @@ func TestEraseRemovesBytes(t *testing.T) {
 		return names
 	}
 	id := s.deleteMatching("zq_secret")
-	_, err := s.catalogCommand("erase", id)
+	_, err := s.catalogCommand("erase", "--tenant=anonymous", id)
 	require.ErrorContains(t, err, "--confirm")
+	_, err = s.catalogCommand("erase", "--tenant=", id, "--confirm")
+	require.Error(t, err, "an empty name must not stand for the only tenant")
 	require.Equal(t, http.StatusBadRequest, s.post("/api/v1/admin/erase", url.Values{"id": {id}}, nil).Code)
 	s.compactFor(3*time.Hour, 3*time.Hour)
 	require.NotEmpty(t, filesWithSecret())
@@ -193,7 +195,7 @@ func TestEraseRemovesBytes(t *testing.T) {
 	require.Empty(t, shown[0].Reason+shown[0].Writer)
 	require.Positive(t, shown[0].EstimatedBytes)
 
-	out, err := s.catalogCommand("erase", id, "--confirm")
+	out, err := s.catalogCommand("erase", "--tenant=anonymous", id, "--confirm")
 	require.NoError(t, err)
 	require.Contains(t, out, "in backups")
 	s.compactFor(3*time.Hour, 3*time.Hour)

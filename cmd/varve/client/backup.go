@@ -80,7 +80,7 @@ func (e *bucketEnv) existingTenants(name string) ([]string, error) {
 // printChanges prints what a command has done, even if it then failed with err.
 func (e *bucketEnv) printChanges(changes []backup.Change, err error, summary string) error {
 	e.progress.End()
-	if len(changes) > 0 || e.flags.JSON {
+	if len(changes) > 0 || e.flags.wantsJSON() {
 		err = errors.Join(err, printRows(e, changes))
 	}
 	if err == nil {
@@ -202,7 +202,7 @@ func (c *bucketBackupsCmd) Run(e cli.Env, parent *bucketCmd) error {
 		s.Number, s.Rules = n, nil
 		rows, err = append(rows, s), errors.Join(err, readErr)
 	}
-	return errors.Join(err, cliutil.List(e.Stdout, parent.JSON, rows))
+	return errors.Join(err, cliutil.List(e.Stdout, parent.wantsJSON(), rows))
 }
 
 func listBackups(e cli.Env, src *bucket.Client) ([]int, error) {
@@ -217,8 +217,8 @@ type bucketRestoreCmd struct {
 	Source  string           `arg:"" help:"Directory, or a file like --objstore.config-file. It holds backups, or any other copy of a bucket."`
 	Backup  int              `placeholder:"N" help:"Number of the backup, from \"varve bucket backups\". Defaults to the newest."`
 	Tenant  []string         `placeholder:"NAME" help:"Restore only these tenants."`
-	From    cliutil.TimeFlag `placeholder:"DATE" help:"First UTC day to restore, such as 2026-12-20. With --from or --to, rule groups are not restored."`
-	To      cliutil.TimeFlag `placeholder:"DATE" help:"Last UTC day to restore, inclusive."`
+	Start   cliutil.TimeFlag `placeholder:"TIME" help:"Start of the time range, such as 2026-12-20 or -7d. Each UTC day that overlaps the range is restored whole. With --start or --end, rule groups are not restored."`
+	End     cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, exclusive: with 2026-12-01, the last day is November 30."`
 	Replace bool             `help:"Replace the days that cannot be merged with the backup. Their newer samples then exist only in the newest backup, which must have them."`
 	Salvage bool             `help:"If the catalog of the backup is damaged, restore all complete blocks in the source. Data that was deleted may come back."`
 	DryRun  bool             `help:"Only show what would be restored."`
@@ -284,11 +284,13 @@ func (c *bucketRestoreCmd) restore(
 	e *bucketEnv, src *bucket.Client, backups *backup.Destination, s backup.Snapshot,
 ) error {
 	sel := backup.Selection{Tenants: c.Tenant, Replace: c.Replace, Salvage: c.Salvage}
-	if c.From != "" || c.To != "" {
-		from, to := c.From.Millis(e.Now(), math.MinInt64/2), c.To.Millis(e.Now(), math.MaxInt64/2)
-		sel.Days = &block.TimeRange{From: from, To: to + 1}
-		if from > to {
-			return series.Errorf(series.Invalid, "--from must not be after --to")
+	if c.Start != "" || c.End != "" {
+		sel.Days = &block.TimeRange{
+			From: c.Start.Millis(e.Now(), math.MinInt64/2),
+			To:   c.End.Millis(e.Now(), math.MaxInt64/2),
+		}
+		if sel.Days.From >= sel.Days.To {
+			return series.Errorf(series.Invalid, "--start must be before --end, which is exclusive")
 		}
 	}
 	err := e.requireLive()

@@ -36,7 +36,7 @@ type bucketCmd struct {
 	DeleteTenant     bucketDeleteTenantCmd `cmd:"" help:"Delete all series and rule groups of a tenant. It can be undone."`
 	RetentionPreview bucketRetentionCmd    `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
 
-	JSON bool `name:"json" help:"Print JSON instead of a table."`
+	formatFlag
 	cli.DedupFlags
 	cli.RetentionFlags
 	cli.StorageFlags
@@ -49,7 +49,7 @@ bucket. The server can keep running.
 Examples:
 
 	varve bucket ls --tenant=anonymous
-	varve bucket inspect --tenant=anonymous --resolution=1h --top=10
+	varve bucket inspect --resolution=1h --top=10
 	varve bucket retention-preview --retention='{} raw 90d, downsampled 5y'`
 }
 
@@ -109,7 +109,7 @@ func (e *bucketEnv) showProgress(done, total int, unit string) {
 
 func printRows[R any](e *bucketEnv, rows []R) error {
 	e.progress.End()
-	return cliutil.List(e.Stdout, e.flags.JSON, rows)
+	return cliutil.List(e.Stdout, e.flags.wantsJSON(), rows)
 }
 
 type bucketLsCmd struct {
@@ -145,24 +145,23 @@ func (c *bucketLsCmd) list(e *bucketEnv) error {
 }
 
 type bucketInspectCmd struct {
-	Tenant     string `required:"" placeholder:"NAME" help:"Tenant to inspect."`
-	Day        string `placeholder:"DATE" help:"UTC day to inspect, such as 2026-12-20. Defaults to the latest day, or to all days if --metric is set."`
-	Resolution string `enum:"raw,5m,1h" default:"raw" help:"Resolution to inspect. One of: ${enum}."`
-	Metric     string `placeholder:"NAME" help:"Show only this metric."`
-	Top        int    `default:"30" help:"Number of metrics to show, largest first. 0 for all."`
+	OneTenantFlag
+	Time       cliutil.TimeFlag `placeholder:"TIME" help:"Inspect the UTC day that contains this time, such as 2026-12-20 or -7d. Defaults to the latest day, or to all days if --metric is set."`
+	Resolution string           `enum:"raw,5m,1h" default:"raw" help:"Resolution to inspect. One of: ${enum}."`
+	Metric     string           `placeholder:"NAME" help:"Show only this metric."`
+	Top        int              `default:"30" help:"Number of metrics to show, largest first. 0 for all."`
 }
 
-func (c *bucketInspectCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.inspect) }
+func (c *bucketInspectCmd) Run(e cli.Env, parent *bucketCmd) error {
+	return c.run(e, parent, c.inspect)
+}
 
 func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	inv, err := e.load(c.Tenant)
 	if err != nil {
 		return err
 	}
-	periods, err := c.selectPeriods(inv.Periods(c.Resolution))
-	if err != nil {
-		return err
-	}
+	periods := c.selectPeriods(inv.Periods(c.Resolution), e.Now())
 	var rows []inventory.Usage
 	for i, period := range periods {
 		e.showProgress(i, len(periods), "days")
@@ -189,18 +188,16 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	return printRows(e, aggregates)
 }
 
-// selectPeriods returns the days (2026-12-20) and months (2026-12) among periods that --day and --metric select.
-func (c *bucketInspectCmd) selectPeriods(periods []string) ([]string, error) {
+// selectPeriods returns the days (2026-12-20) and months (2026-12) among periods that --time and --metric select.
+func (c *bucketInspectCmd) selectPeriods(periods []string, now time.Time) []string {
 	switch {
-	case c.Day != "":
-		if _, err := time.Parse(time.DateOnly, c.Day); err != nil && !slices.Contains(periods, c.Day) {
-			return nil, series.Errorf(series.Invalid, "--day: expected a date such as 2026-12-20, got %q", c.Day)
-		}
-		return slices.DeleteFunc(periods, func(period string) bool { return !strings.HasPrefix(c.Day, period) }), nil
+	case c.Time != "":
+		day := time.UnixMilli(c.Time.Millis(now, 0)).UTC().Format(time.DateOnly)
+		return slices.DeleteFunc(periods, func(period string) bool { return !strings.HasPrefix(day, period) })
 	case c.Metric == "" && len(periods) > 0:
-		return periods[len(periods)-1:], nil
+		return periods[len(periods)-1:]
 	}
-	return periods, nil
+	return periods
 }
 
 type bucketRetentionCmd struct {
@@ -241,7 +238,7 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 		}
 	}
 	fmt.Fprintln(e.Stderr, "preview only: nothing was deleted")
-	if len(rows) == 0 && !e.flags.JSON {
+	if len(rows) == 0 && !e.flags.wantsJSON() {
 		_, err := fmt.Fprintf(e.Stdout, "no data has expired under %s\n", cliutil.Plural(numRules, "rule"))
 		return err
 	}

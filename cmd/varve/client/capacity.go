@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/url"
@@ -13,25 +14,25 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 type capacityCmd struct {
-	Range       string   `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
-	Start       string   `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
-	End         string   `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now. The forecast is made as of this flag, whatever --range is."`
-	Timezone    string   `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
-	Period      string   `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
-	Cluster     string   `placeholder:"NAME" help:"Report on one cluster only."`
-	Team        string   `placeholder:"NAME" help:"Report on one team only."`
-	Sort        string   `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost."`
-	Limit       string   `xor:"rows" placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
-	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name has the words MODEL, or else for all others. Can be repeated. The report is then an estimate that ignores the server's prices and closed months."`
-	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
-	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
+	Range       string           `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
+	Start       cliutil.TimeFlag `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
+	End         cliutil.TimeFlag `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now. The forecast is made as of this flag, whatever --range is."`
+	Timezone    string           `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
+	Period      string           `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
+	Cluster     string           `placeholder:"NAME" help:"Report on one cluster only."`
+	Team        string           `placeholder:"NAME" help:"Report on one team only."`
+	Sort        string           `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost."`
+	Limit       string           `xor:"rows" placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
+	Price       []string         `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name has the words MODEL, or else for all others. Can be repeated. The report is then an estimate that ignores the server's prices and closed months."`
+	EnergyPrice string           `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
+	Currency    string           `placeholder:"NAME" help:"Currency of the prices."`
 
-	JSON   bool   `xor:"format" help:"Print the API's response."`
-	Table  string `xor:"format,rows" placeholder:"NAME" help:"Print all rows of one table as CSV: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2."`
-	HTML   bool   `xor:"format" help:"Print a self-contained web page with charts."`
+	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with --table. HTML is a self-contained web page with charts."`
+	Table  string `xor:"rows" placeholder:"NAME" help:"Print all rows of one table, as CSV or JSON: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 
@@ -42,31 +43,53 @@ func (*capacityCmd) Help() string {
 	return `Examples:
 
 	varve capacity --range=last-week
-	varve capacity --range=last-month --timezone=America/New_York --price=H100=2.50 --price=1.20 --html > report.html
+	varve capacity --range=last-month --timezone=Asia/Tokyo --price=H100=2.50 --price=1.20 --format=html > report.html
 	varve capacity --range=7d --team=robotics --sort=cost
 	varve capacity --range=2026-11 --table=focus > focus.csv`
 }
 
-func (c *capacityCmd) Run(e cli.Env) error {
-	format := "text"
-	for name, chosen := range map[string]bool{"json": c.JSON || c.Table != "", "html": c.HTML} {
-		if chosen {
-			format = name
+// outputFormat resolves --format=auto, and checks that the format fits --table.
+func (c *capacityCmd) outputFormat() (string, error) {
+	oneTable := c.Table != ""
+	switch c.Format {
+	case "auto":
+		if oneTable {
+			return "csv", nil
+		}
+		return "text", nil
+	case "csv":
+		if !oneTable {
+			return "", errors.New("--format=csv requires --table, such as --table=teams")
+		}
+	case "text", "html":
+		if oneTable {
+			return "", errors.New("--table requires --format=csv or --format=json")
 		}
 	}
+	return c.Format, nil
+}
+
+func (c *capacityCmd) Run(e cli.Env) error {
+	format, err := c.outputFormat()
+	if err != nil {
+		return err
+	}
 	params := url.Values{
-		"range": {c.Range}, "start": {c.Start}, "end": {c.End}, "timezone": {c.Timezone}, "period": {c.Period},
+		"range": {c.Range}, "start": {string(c.Start)}, "end": {string(c.End)}, "timezone": {c.Timezone},
 		"cluster": {c.Cluster}, "price": c.Price, "energy_price": {c.EnergyPrice}, "currency": {c.Currency},
-		"team": {c.Team}, "sort": {c.Sort}, "limit": {c.Limit}, "table": {c.Table},
+		"team": {c.Team}, "sort": {c.Sort}, "limit": {c.Limit}, "table": {c.Table}, "period": {c.Period},
 		"format": {format}, "promql": {strconv.FormatBool(c.PromQL)},
 		"width": {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
+	}
+	if format == "csv" {
+		params.Set("format", "json") // The server's CSV lacks the notes.
 	}
 	body, err := c.call(e.Ctx, "capacity", params, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer body.Close()
-	if c.Table == "" {
+	if format != "csv" {
 		_, err = io.Copy(e.Stdout, body)
 		return err
 	}
@@ -94,20 +117,20 @@ func terminalWidth(out io.Writer) int {
 }
 
 type gpuSuspectsCmd struct {
-	End     string `placeholder:"TIME" help:"End of the 28 days: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to now."`
-	Cluster string `placeholder:"NAME" help:"Rank the nodes of one cluster only."`
-	JSON    bool   `help:"Print the API's response."`
+	End     cliutil.TimeFlag `placeholder:"TIME" help:"End of the 28 days: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to now."`
+	Cluster string           `placeholder:"NAME" help:"Rank the nodes of one cluster only."`
 
+	formatFlag
 	serverFlags
 }
 
 func (c *gpuSuspectsCmd) Run(e cli.Env) error {
-	body, err := c.call(e.Ctx, "gpu/suspects", url.Values{"end": {c.End}, "cluster": {c.Cluster}}, nil, nil)
+	body, err := c.call(e.Ctx, "gpu/suspects", url.Values{"end": {string(c.End)}, "cluster": {c.Cluster}}, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer body.Close()
-	if c.JSON {
+	if c.wantsJSON() {
 		_, err = io.Copy(e.Stdout, body)
 		return err
 	}

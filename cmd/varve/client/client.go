@@ -15,3 +15,10 @@ type Commands struct {
 		Create tokenCreateCmd `cmd:"" help:"Create a token and add it to a credentials file."`
 	} `cmd:"" help:"Manage access tokens."`
 }
+
+// formatFlag is the output flag of the commands that print either text or JSON.
+type formatFlag struct {
+	Format string `enum:"text,json" default:"text" help:"Output format. One of: ${enum}."`
+}
+
+func (f formatFlag) wantsJSON() bool { return f.Format == "json" }

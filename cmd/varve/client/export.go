@@ -20,10 +20,10 @@ import (
 )
 
 type exportCmd struct {
-	Output     string           `arg:"" type:"path" help:"Directory for TSDB blocks, or file for the other formats (- for standard output)."`
-	Tenant     string           `required:"" placeholder:"NAME" help:"Tenant to export."`
-	MinTime    cliutil.TimeFlag `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
-	MaxTime    cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
+	Output string `arg:"" type:"path" help:"Directory for TSDB blocks, or file for the other formats (- for standard output)."`
+	OneTenantFlag
+	Start      cliutil.TimeFlag `placeholder:"TIME" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -7d. Defaults to the oldest sample."`
+	End        cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, exclusive, in the same formats. Defaults to all uploaded samples."`
 	Match      []string         `sep:"none" placeholder:"SELECTOR" help:"Series selector, such as '{cluster=\"eu-1\"}'. Can be repeated to export the series that match any selector."`
 	Format     string           `enum:"auto,blocks,openmetrics,parquet,csv" default:"auto" help:"Output format. One of: ${enum}. The default writes blocks unless the output ends in .parquet or .csv. Parquet and CSV are flat tables with a column per label."`
 	Resolution string           `enum:"raw,5m,1h" default:"raw" help:"Resolution of a Parquet or CSV table: a row per sample (raw), or per series and interval (5m or 1h)."`
@@ -40,9 +40,9 @@ and running the command again writes only the missing blocks.
 
 Examples:
 
-	varve export --tenant=anonymous --min-time=-30d blocks/
-	varve export --tenant=anonymous --match=DCGM_FI_DEV_GPU_TEMP --format=openmetrics -
-	varve export --tenant=anonymous --match=DCGM_FI_DEV_GPU_UTIL --resolution=1h util.parquet`
+	varve export --start=-30d blocks/
+	varve export --match=DCGM_FI_DEV_GPU_TEMP --format=openmetrics -
+	varve export --match=DCGM_FI_DEV_GPU_UTIL --resolution=1h util.parquet`
 }
 
 func (c *exportCmd) Run(e cli.Env) error {
@@ -65,6 +65,15 @@ func (c *exportCmd) Run(e cli.Env) error {
 		return err
 	}
 	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)
+	if c.Tenant == "" {
+		if err := c.resolveTenant(e.Ctx, cfg.Catalog); err != nil {
+			return err
+		}
+	}
+	cfg.Tenant = c.Tenant
+	if c.Dedup {
+		cfg.ReplicaLabels = c.ReplicaLabelsOf(c.Tenant)
+	}
 	cfg.Out, cfg.Progress = e.Stdout, e.Stderr
 	if c.Format == "blocks" {
 		return exporter.Run(e.Ctx, cfg, exporter.NewTSDBTarget(c.Output))
@@ -140,15 +149,12 @@ func (c *exportCmd) writeOutput(e cli.Env, write func(io.Writer) error) error {
 }
 
 func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
-	cfg = exporter.Config{Tenant: c.Tenant, Dir: filepath.Join(c.StoragePath, "export"), Now: time.Now}
+	cfg = exporter.Config{Dir: filepath.Join(c.StoragePath, "export"), Now: time.Now}
 	if c.Resolution != "raw" && tableFormats()[c.Format] == nil {
 		return cfg, fmt.Errorf("--resolution=%s requires --format=parquet or --format=csv", c.Resolution)
 	}
-	if c.Dedup {
-		cfg.ReplicaLabels = c.ReplicaLabelsOf(c.Tenant)
-	}
-	cfg.From = c.MinTime.Millis(now, math.MinInt64)
-	cfg.To = c.MaxTime.Millis(now, math.MaxInt64)
+	cfg.From = c.Start.Millis(now, math.MinInt64)
+	cfg.To = c.End.Millis(now, math.MaxInt64)
 	if cfg.Match, err = (promparser.Parser{}).ParseMetricSelectors(c.Match); err != nil {
 		return cfg, fmt.Errorf("--match: %w", err)
 	}

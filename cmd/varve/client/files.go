@@ -10,13 +10,13 @@ import (
 )
 
 type bucketFilesCmd struct {
-	Tenant     string `required:"" placeholder:"NAME" help:"Tenant whose files to list."`
+	OneTenantFlag
 	Resolution string `enum:"raw,5m,1h" default:"raw" help:"Resolution to list. One of: ${enum}."`
 	Table      string `enum:"samples,series,aggregates,distributions,boundary_samples,histograms" default:"samples" help:"Table to list. One of: ${enum}."`
 	Prefix     string `placeholder:"URL" help:"Location of the bucket to print before each name, such as s3://metrics/varve. Defaults to the directory of a local bucket."`
 }
 
-func (c *bucketFilesCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.list) }
+func (c *bucketFilesCmd) Run(e cli.Env, parent *bucketCmd) error { return c.run(e, parent, c.list) }
 
 func (c *bucketFilesCmd) list(e *bucketEnv) error {
 	inv, err := e.load(c.Tenant)
@@ -37,7 +37,7 @@ func (c *bucketFilesCmd) list(e *bucketEnv) error {
 	for i := 0; prefix != "" && i < len(files); i++ {
 		files[i] = strings.TrimSuffix(prefix, "/") + "/" + files[i]
 	}
-	if e.flags.JSON {
+	if e.flags.wantsJSON() {
 		return printRows(e, files)
 	}
 	_, err = fmt.Fprintln(e.Stdout, strings.Join(files, "\n"))

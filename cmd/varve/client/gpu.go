@@ -36,8 +36,8 @@ type gpuCmd struct {
 
 type gpuDoctorCmd struct {
 	Time cliutil.TimeFlag `placeholder:"TIME" help:"Time to examine: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d. Defaults to now."`
-	JSON bool             `help:"Print the report as JSON."`
 
+	formatFlag
 	serverFlags
 }
 
@@ -85,7 +85,7 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 		}
 		d.Problems = slices.Insert(d.Problems, 0, problem)
 	}
-	if c.JSON {
+	if c.wantsJSON() {
 		err = json.NewEncoder(e.Stdout).Encode(d)
 	} else {
 		err = printDiagnosis(e.Stdout, d)

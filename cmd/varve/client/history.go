@@ -1,11 +1,13 @@
 package client
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -16,18 +18,26 @@ type OneTenantFlag struct {
 	Tenant string `placeholder:"NAME" help:"Tenant. It may be omitted if the bucket has only one."`
 }
 
+// resolveTenant defaults c.Tenant to the bucket's only tenant, and fails unless the bucket has that tenant.
+func (c *OneTenantFlag) resolveTenant(ctx context.Context, cat *catalog.Catalog) error {
+	tenants, err := cat.Tenants(ctx)
+	if err != nil {
+		return err
+	}
+	if c.Tenant == "" && len(tenants) == 1 {
+		c.Tenant = tenants[0]
+	}
+	if !slices.Contains(tenants, c.Tenant) {
+		return series.Errorf(series.Invalid, "--tenant must be one of the bucket's tenants %q, got %q", tenants, c.Tenant)
+	}
+	return nil
+}
+
 // run opens the bucket, makes sure that c.Tenant is one of its tenants, and calls f.
 func (c *OneTenantFlag) run(e cli.Env, parent *bucketCmd, f func(*bucketEnv) error) error {
 	return parent.run(e, func(e *bucketEnv) error {
-		tenants, err := e.catalog.Tenants(e.Ctx)
-		if err != nil {
+		if err := c.resolveTenant(e.Ctx, e.catalog); err != nil {
 			return err
-		}
-		if c.Tenant == "" && len(tenants) == 1 {
-			c.Tenant = tenants[0]
-		}
-		if !slices.Contains(tenants, c.Tenant) {
-			return series.Errorf(series.Invalid, "--tenant must be one of the bucket's tenants %q, got %q", tenants, c.Tenant)
 		}
 		return f(e)
 	})
@@ -46,13 +56,21 @@ func (c *OneTenantFlag) change(e cli.Env, parent *bucketCmd, f func(*bucketEnv) 
 	})
 }
 
+// changeNamedTenant is like change for destructive commands, where an empty name must not stand for the only tenant.
+func changeNamedTenant(e cli.Env, parent *bucketCmd, name string, f func(*bucketEnv) error) error {
+	if err := tenant.Validate(name); err != nil {
+		return err
+	}
+	return (&OneTenantFlag{name}).change(e, parent, f)
+}
+
 // printOutcome prints the result of a change to the catalog, unless that has failed.
 func (e *bucketEnv) printOutcome(outcome string, err error) error {
 	if err != nil {
 		return err
 	}
 	defer fmt.Fprintln(e.Stderr, "running servers apply changes within two minutes")
-	if e.flags.JSON {
+	if e.flags.wantsJSON() {
 		return json.NewEncoder(e.Stdout).Encode(map[string]string{"outcome": outcome})
 	}
 	_, err = fmt.Fprintln(e.Stdout, outcome)
@@ -90,12 +108,14 @@ func (c *bucketUndoCmd) undo(e *bucketEnv) error {
 }
 
 type bucketEraseCmd struct {
-	ID string `arg:"" help:"ID of the operation in the log."`
-	OneTenantFlag
-	Confirm bool `help:"Erase the data for good. Without this flag, the command only describes the operation."`
+	ID      string `arg:"" help:"ID of the operation in the log."`
+	Tenant  string `required:"" placeholder:"NAME" help:"Tenant whose data to erase."`
+	Confirm bool   `help:"Erase the data for good. Without this flag, the command only describes the operation."`
 }
 
-func (c *bucketEraseCmd) Run(e cli.Env, parent *bucketCmd) error { return c.change(e, parent, c.erase) }
+func (c *bucketEraseCmd) Run(e cli.Env, parent *bucketCmd) error {
+	return changeNamedTenant(e, parent, c.Tenant, c.erase)
+}
 
 func (c *bucketEraseCmd) erase(e *bucketEnv) error {
 	if c.Confirm {
@@ -118,10 +138,7 @@ type bucketDeleteTenantCmd struct {
 }
 
 func (c *bucketDeleteTenantCmd) Run(e cli.Env, parent *bucketCmd) error {
-	if err := tenant.Validate(c.Tenant); err != nil { // An empty name must not stand for the only tenant.
-		return err
-	}
-	return (&OneTenantFlag{c.Tenant}).change(e, parent, func(e *bucketEnv) error {
+	return changeNamedTenant(e, parent, c.Tenant, func(e *bucketEnv) error {
 		op, err := e.catalog.DeleteTenant(e.Ctx, c.Tenant)
 		return e.printOutcome(fmt.Sprintf("deleted tenant %s: operation %d is %s", c.Tenant, op.ID, op.State), err)
 	})

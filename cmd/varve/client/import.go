@@ -38,8 +38,8 @@ type importCmd struct {
 
 	GPU            bool             `name:"gpu" group:"From a URL" help:"Import only the metrics that the built-in GPU model and its alerts read. --match narrows them further."`
 	Match          []string         `sep:"none" placeholder:"SELECTOR" group:"From a URL" help:"Series selector, such as '{job=\"dcgm\"}'. Can be repeated to import the series that match any selector. Defaults to all series."`
-	MinTime        cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -90d. Defaults to the day before last month."`
-	MaxTime        cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"End of the time range, exclusive, in the same formats. Defaults to now."`
+	Start          cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"Start of the time range, inclusive: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -90d. Defaults to the day before last month."`
+	End            cliutil.TimeFlag `placeholder:"TIME" group:"From a URL" help:"End of the time range, exclusive, in the same formats. Defaults to now."`
 	FromTokenFile  string           `type:"path" placeholder:"FILE" group:"From a URL" help:"File that contains a bearer token for the source."`
 	FromHTTPConfig string           `name:"from-http-config" type:"path" placeholder:"FILE" group:"From a URL" help:"YAML file with Prometheus' HTTP client settings for the source, such as basic_auth, oauth2, tls_config and http_headers."`
 	Name           string           `placeholder:"NAME" group:"From a URL" help:"Name of this import. Only days that were imported under the same name are skipped. Choose a new one to read them again, or if the URL now leads to another server."`
@@ -59,7 +59,7 @@ import again resumes it.
 Examples:
 
 	varve import --gpu http://prometheus:9090
-	varve import --min-time=-1y --match='{job="dcgm"}' http://victoria-metrics:8428
+	varve import --start=-1y --match='{job="dcgm"}' http://victoria-metrics:8428
 	varve import --tenant=team-a --from-tenant=team-a http://mimir:8080/prometheus
 	varve import --label=cluster=eu-1 /var/lib/prometheus/data
 	varve import thanos-bucket.yaml`
@@ -114,8 +114,8 @@ func (c *importCmd) openBlocks(e cli.Env, cfg *importer.Config) (err error) {
 	switch {
 	case errors.Is(err, fs.ErrNotExist): // Do not quote what may be a URL with a password.
 		return fmt.Errorf("open source: %w; a URL must start with http:// or https://", cli.WithoutPath(err))
-	case c.GPU || len(c.Match) > 0 || c.MinTime != "" || c.MaxTime != "":
-		return errors.New("--gpu, --match, --min-time and --max-time apply only to a URL; TSDB blocks are imported whole")
+	case c.GPU || len(c.Match) > 0 || c.Start != "" || c.End != "":
+		return errors.New("--gpu, --match, --start and --end apply only to a URL; TSDB blocks are imported whole")
 	}
 	return err
 }
@@ -163,11 +163,11 @@ func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
 func (c *importCmd) timeRange(now time.Time) (block.TimeRange, error) {
 	year, month, _ := now.UTC().Date()
 	tr := block.TimeRange{
-		From: c.MinTime.Millis(now, time.Date(year, month-1, 0, 0, 0, 0, 0, time.UTC).UnixMilli()),
-		To:   min(c.MaxTime.Millis(now, now.UnixMilli()), now.UnixMilli()),
+		From: c.Start.Millis(now, time.Date(year, month-1, 0, 0, 0, 0, 0, time.UTC).UnixMilli()),
+		To:   min(c.End.Millis(now, now.UnixMilli()), now.UnixMilli()),
 	}
 	if tr.From < 0 || tr.From >= tr.To {
-		return tr, fmt.Errorf("--min-time must be before --max-time and now, and not before 1970; got %s to %s",
+		return tr, fmt.Errorf("--start must be before --end and now, and not before 1970; got %s to %s",
 			cliutil.Time(tr.From), cliutil.Time(tr.To))
 	}
 	return tr, nil

@@ -124,9 +124,9 @@ func readEvents(e cli.Env, body io.Reader, handle func(ruler.Event)) error {
 type rulesBacktestCmd struct {
 	Incidents string        `type:"existingfile" placeholder:"FILE" help:"CSV file of known incidents to score the alerts against. Its columns are start, optionally end, and labels that an alert must have, such as node."`
 	MaxLead   time.Duration `default:"2h" help:"How long before an incident a firing counts as a warning of it."`
-	Firings   int           `default:"10" placeholder:"N" help:"Number of firings to list for each alert."`
-	JSON      bool          `help:"Print the report as JSON, with all firings."`
+	Firings   int           `default:"10" placeholder:"N" help:"Number of firings to list for each alert. JSON has all of them."`
 
+	formatFlag
 	replayFlags
 }
 
@@ -163,7 +163,7 @@ func (c *rulesBacktestCmd) Run(e cli.Env) error {
 	if c.Incidents != "" {
 		report.Score(incidents, c.MaxLead)
 	}
-	if c.JSON {
+	if c.wantsJSON() {
 		return json.NewEncoder(e.Stdout).Encode(report)
 	}
 	return report.Print(e.Stdout, c.Firings)

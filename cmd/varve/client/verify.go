@@ -64,7 +64,7 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 	if !witnessed {
 		fmt.Fprintln(e.Stderr, "to also detect a rollback of the whole bucket, pass the --storage.path of a server")
 	}
-	if len(rows) > 0 || e.flags.JSON {
+	if len(rows) > 0 || e.flags.wantsJSON() {
 		err = printRows(e, rows)
 	}
 	if err == nil && len(rows) > 0 {

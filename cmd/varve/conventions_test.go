@@ -1,0 +1,91 @@
+package main
+
+import (
+	"io"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/alecthomas/kong"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/cliutil"
+)
+
+func TestCommandConventions(t *testing.T) {
+	reference, err := os.ReadFile("../../docs/reference/configuration.md")
+	require.NoError(t, err)
+	synonyms := strings.Fields("json html csv yaml output min-time max-time from to since until at day date")
+	requireTenant := []string{"bucket delete-tenant", "bucket erase", "token create"}
+
+	for _, cmd := range newParser(&commands{}).Model.Leaves(true) {
+		t.Run(cmd.Path(), func(t *testing.T) {
+			_, section, found := strings.Cut(string(reference), "\n## "+cmd.FullPath()+"\n")
+			require.True(t, found, "the reference lacks the command")
+			section, _, _ = strings.Cut(section, "\n## ")
+
+			tenantRequired := false
+			for _, f := range visibleFlags(cmd) {
+				require.Contains(t, section, "`--"+f.Name+"`")
+				require.NotContains(t, synonyms, f.Name, "use --format, --start, --end or --time")
+
+				isTime := slices.Contains([]string{"start", "end", "time"}, f.Name)
+				require.Equal(t, isTime, f.Target.Type() == reflect.TypeFor[cliutil.TimeFlag](), "type of --%s", f.Name)
+				require.Equal(t, isTime, f.PlaceHolder == "TIME", "placeholder of --%s", f.Name)
+				switch f.Name {
+				case "format":
+					require.Contains(t, []string{"text", "auto"}, f.Default)
+					require.NotEmpty(t, f.Enum)
+				case "tenant":
+					tenantRequired = f.Required
+				}
+			}
+			require.Equal(t, slices.Contains(requireTenant, cmd.Path()), tenantRequired, "--tenant is required")
+		})
+	}
+}
+
+func TestEveryMistypedCommandGetsASuggestion(t *testing.T) {
+	var visit func(*kong.Node)
+	visit = func(parent *kong.Node) {
+		for _, cmd := range parent.Children {
+			t.Run(cmd.Path(), func(t *testing.T) {
+				swapped := cmd.Name[1:2] + cmd.Name[:1] + cmd.Name[2:]
+				_, _, err := parse(append(strings.Fields(parent.Path()), swapped), io.Discard, io.Discard)
+				require.Regexp(t, `did you mean .*"`+cmd.Name+`"`, err)
+			})
+			visit(cmd)
+		}
+	}
+	visit(newParser(&commands{}).Model.Node)
+}
+
+func TestUsageErrors(t *testing.T) {
+	for _, tc := range []struct{ name, line, want string }{
+		{"typo before flags", "capcity --range=7d", `did you mean "capacity"`},
+		{"typo after flags", "--query.timeout=1m serv", `did you mean "serve"`},
+		{"typo in help", "help capcity", `did you mean "capacity"`},
+		{"missing parent", "doctor", `did you mean "varve gpu doctor"`},
+		{"wrong parent", "gpu check", `"varve rules check" or "varve config check"`},
+		{"nothing similar", "frobnicate", "unexpected argument frobnicate$"},
+		{"surplus argument", "query up log", "unexpected argument log$"},
+		{"json", "bucket --json ls", "use --format=json$"},
+		{"html", "capacity --html", "use --format=html$"},
+		{"min-time", "import --min-time=-1d dir", "use --start$"},
+		{"max-time", "export --max-time now dir", "use --end$"},
+		{"from", "bucket restore dir --from=2026-11-01", "use --start$"},
+		{"to", "bucket restore dir --to=2026-11-30", "use --end, where a date means the start"},
+		{"day", "bucket inspect --day=2026-11-30", "use --time$"},
+		{"no successor", "version --json", "unknown flag --json$"},
+		{"no such format", "export --json dir", "unknown flag --json$"},
+		{"CSV of a report", "capacity --format=csv", "requires --table"},
+		{"HTML of a table", "capacity --format=html --table=teams", "requires --format=csv"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			_, err := execute(t, strings.Fields(tc.line)...)
+			require.Regexp(t, tc.want, err)
+		})
+	}
+}

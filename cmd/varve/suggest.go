@@ -1,0 +1,77 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/alecthomas/kong"
+)
+
+// withSuggestion adds to a parse error what the user probably meant, where kong cannot tell. Kong reveals the word
+// that it has rejected only in its message.
+func withSuggestion(err *kong.ParseError) error {
+	problem, _, _ := strings.Cut(err.Error(), ", did you mean")
+	if flag, ok := strings.CutPrefix(problem, "unknown flag "); ok {
+		return suggestFlag(err, flag)
+	}
+	if word, ok := strings.CutPrefix(problem, "unexpected argument "); ok {
+		return suggestCommand(err, word)
+	}
+	return err
+}
+
+// suggestFlag names the successor of a former flag, if the command has it.
+func suggestFlag(err *kong.ParseError, unknown string) error {
+	successor := map[string]struct{ name, value, note string }{
+		"--json":     {name: "format", value: "json"},
+		"--html":     {name: "format", value: "html"},
+		"--min-time": {name: "start"},
+		"--max-time": {name: "end"},
+		"--from":     {name: "start"},
+		"--to":       {name: "end", note: ", where a date means the start of that day"},
+		"--day":      {name: "time"},
+	}[unknown]
+	for _, f := range err.Context.Flags() {
+		if f.Name != successor.name {
+			continue
+		}
+		if successor.value == "" {
+			return fmt.Errorf("unknown flag %s; use --%s%s", unknown, f.Name, successor.note)
+		}
+		if slices.Contains(f.EnumSlice(), successor.value) {
+			return fmt.Errorf("unknown flag %s; use --%s=%s", unknown, f.Name, successor.value)
+		}
+	}
+	return err
+}
+
+// suggestCommand names the commands that word is the last part of, as "doctor" is of "gpu doctor", or else resembles.
+func suggestCommand(err *kong.ParseError, word string) error {
+	app := err.Context.Model
+	selected := err.Context.Selected()
+	if selected != app.DefaultCmd && selected.Leaf() {
+		return err // The command is complete, and the word is a surplus argument.
+	}
+	var paths []string
+	for _, cmd := range app.Leaves(true) {
+		if cmd.Name == word {
+			paths = append(paths, strconv.Quote(cmd.FullPath()))
+		}
+	}
+	if len(paths) > 0 {
+		return fmt.Errorf("unexpected argument %s, did you mean %s?", word, strings.Join(paths, " or "))
+	}
+	if selected != app.DefaultCmd {
+		return err
+	}
+	// Kong takes an unknown first word for an argument of the default command. Without one, it suggests similar names.
+	strict := newParser(&commands{})
+	strict.Model.DefaultCmd = nil
+	trace, traceErr := kong.Trace(strict, []string{word})
+	if traceErr != nil || trace.Error == nil {
+		return err
+	}
+	return trace.Error
+}
