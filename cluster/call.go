@@ -93,20 +93,14 @@ func (c *Cluster) TooOld(ctx context.Context, tenant string) (total ingester.Too
 	return total, err
 }
 
-// OTLPRejections returns the distinct results of Options.OTLPRejections on the reachable distributors. The error names
-// those that failed.
-func (c *Cluster) OTLPRejections(ctx context.Context, tenant string) ([]string, error) {
+// IngestionStatus returns what Options.IngestionStatus returns on each live distributor. The error names those that
+// failed.
+func (c *Cluster) IngestionStatus(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error) {
 	if !c.isActive() {
 		return nil, errJoining
 	}
 	distributors := c.members(func(m gossip.Member) bool { return m.Roles.Has(gossip.Distributor) && m.Alive })
-	responses, err := callAll(ctx, c, distributors, memberClient.OTLPRejections, &clusterpb.TenantRequest{Tenant: tenant})
-	var messages []string
-	for _, r := range responses {
-		messages = append(messages, r.Messages...)
-	}
-	slices.Sort(messages)
-	return slices.Compact(messages), err
+	return callAll(ctx, c, distributors, memberClient.IngestionStatus, &clusterpb.TenantRequest{Tenant: tenant})
 }
 
 var (
@@ -212,13 +206,13 @@ func (s memberServer) TooOld(_ context.Context, req *clusterpb.TenantRequest) (*
 	}, nil
 }
 
-func (s memberServer) OTLPRejections(
+func (s memberServer) IngestionStatus(
 	_ context.Context, req *clusterpb.TenantRequest,
-) (*clusterpb.OTLPRejectionsResponse, error) {
+) (*clusterpb.IngestionStatusResponse, error) {
 	if err := s.check(gossip.Distributor, req.Tenant); err != nil {
 		return nil, err
 	}
-	return &clusterpb.OTLPRejectionsResponse{Messages: s.c.opts.OTLPRejections(req.Tenant)}, nil
+	return s.c.opts.IngestionStatus(req.Tenant), nil
 }
 
 func (s memberServer) CheckNoSamplesBefore(

@@ -97,7 +97,7 @@ func TestInvalidCalls(t *testing.T) {
 		require.Error(t, err)
 		_, err = s.TooOld(t.Context(), &clusterpb.TenantRequest{Tenant: name})
 		require.Error(t, err)
-		_, err = s.OTLPRejections(t.Context(), &clusterpb.TenantRequest{Tenant: name})
+		_, err = s.IngestionStatus(t.Context(), &clusterpb.TenantRequest{Tenant: name})
 		require.Error(t, err)
 		_, err = s.CheckNoSamplesBefore(t.Context(), &clusterpb.NoSamplesRequest{Tenant: name})
 		require.Error(t, err)

@@ -65,8 +65,8 @@ type Options struct {
 	ReloadTombstones func(ctx context.Context, tenant string) error
 	// RuleStates is called on a ruler to get the state of a tenant's rule groups.
 	RuleStates func(tenant string) *clusterpb.RuleStatesResponse
-	// OTLPRejections is called on a distributor to learn why it has recently rejected a tenant's OTLP data points.
-	OTLPRejections func(tenant string) []string
+	// IngestionStatus is called on a distributor to learn what it has recently accepted and rejected for a tenant.
+	IngestionStatus func(tenant string) *clusterpb.IngestionStatusResponse
 }
 
 // Validate returns an error if another host could use a cluster port without authentication, unless Insecure is set.

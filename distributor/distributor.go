@@ -101,6 +101,7 @@ func (d *Distributor) newTenantState(name string) *tenantState {
 		tombstones: &tombstoneCache{loading: semaphore.NewWeighted(1)},
 		metadata:   &metadataCache{max: d.cfg.maxMetadataFamilies, maxNameLength: d.cfg.MaxLabelValueLength},
 
+		recent:         newRecentWrites(),
 		otlpRejections: &otlpRejections{byKey: map[string]otlpRejection{}},
 	}
 }

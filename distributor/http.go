@@ -40,6 +40,7 @@ func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	code := http.StatusNoContent
 	switch {
 	case err != nil:
+		d.recordRefusal(r.Context(), req, err)
 		code = d.errorStatus(w.Header(), r, err)
 		http.Error(w, err.Error(), code)
 	case res.Rejected.Total() > 0:

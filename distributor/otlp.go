@@ -36,6 +36,7 @@ func (d *Distributor) serveOTLP(w http.ResponseWriter, r *http.Request) {
 	points, err := d.handleOTLP(w, r, req, resp.media, &res)
 	status := http.StatusOK
 	if err != nil {
+		d.recordRefusal(r.Context(), req, err)
 		status = d.errorStatus(w.Header(), r, err)
 		resp.fail(status, err)
 	} else {

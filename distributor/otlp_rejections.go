@@ -108,12 +108,3 @@ func (d *Distributor) reportRejection(t *tenantState, key, message string) {
 		d.logger.Warn("rejected OTLP data points", "tenant", t.name, "err", message)
 	}
 }
-
-// OTLPRejections describes the tenant's OTLP data points that this distributor has rejected in the last hour.
-func (d *Distributor) OTLPRejections(tenant string) []string {
-	t := d.tenants.find(tenant)
-	if t == nil {
-		return nil
-	}
-	return t.otlpRejections.messages(d.now())
-}

@@ -35,16 +35,16 @@ func TestOTLPRejectionsAreReported(t *testing.T) {
 	require.Equal(t, 2, warnings(), "a lasting problem is logged again")
 
 	exportDeltas(newOTLPBuilder(), 100)
-	require.Len(t, srv.OTLPRejections(tenant.Default), 10)
+	require.Len(t, srv.IngestionStatus(tenant.Default).OtlpRejections, 10)
 	require.Equal(t, 11, warnings())
-	require.Empty(t, srv.OTLPRejections("other"))
+	require.Empty(t, srv.IngestionStatus("other").OtlpRejections)
 	srv.advance(time.Hour)
-	require.Empty(t, srv.OTLPRejections(tenant.Default))
+	require.Empty(t, srv.IngestionStatus(tenant.Default).OtlpRejections)
 
 	mixed := newOTLPBuilder()
 	mixed.gauge("early", 1, testNow.AddDate(1, 0, 0))
 	exportDeltas(mixed, 1)
-	got := srv.OTLPRejections(tenant.Default)
+	got := srv.IngestionStatus(tenant.Default).OtlpRejections
 	require.Len(t, got, 2)
 	require.Contains(t, got[0], `metric "delta0"`)
 	require.Contains(t, got[1], "too far in the future")

@@ -536,6 +536,9 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	d.metrics.countAppended(res)
 	if res.ShedErr == nil { // Otherwise the retry is counted.
 		t.usage.count(req, res)
+		if req.privilege != privilegeRuler {
+			t.recent.add(d.now(), res)
+		}
 	}
 	// Remote write 2.0 senders treat samples that are not reported as written as an error.
 	res.Samples += req.relabelDrops.Samples

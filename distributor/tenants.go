@@ -15,7 +15,7 @@ import (
 const tenantIdleTimeout = time.Hour
 
 // tenants holds the per-tenant state. Dropping a tenant's state is always safe: it only causes cache misses and resets
-// the rate limiter.
+// the rate limiter and the ingestion status.
 type tenants struct {
 	d *Distributor
 
@@ -33,6 +33,7 @@ type tenantState struct {
 	tombstones *tombstoneCache
 	lastWrite  atomic.Int64 // Unix milliseconds.
 
+	recent         *recentWrites
 	otlpRejections *otlpRejections
 }
 
@@ -73,6 +74,7 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 		s.limiter = old.limiter
 		s.usage = old.usage
 		s.tombstones = old.tombstones
+		s.recent = old.recent
 		s.otlpRejections = old.otlpRejections
 	} else if len(t.byName) >= t.d.cfg.MaxTenants {
 		byLastWrite := func(a, b *tenantState) int { return cmp.Compare(a.lastWrite.Load(), b.lastWrite.Load()) }

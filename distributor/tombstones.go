@@ -111,7 +111,9 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 	}
 	c.active.Store(new(masksOf(v)))
 	if v.Deleted() {
-		t.otlpRejections.clear() // They name series, which the next tenant of this name must not see.
+		// Rejections name series, which the next tenant of this name must not see.
+		t.recent.clear()
+		t.otlpRejections.clear()
 	}
 	return nil
 }

@@ -139,7 +139,8 @@ func (d *doctor) query(expr string, at time.Time, lookback time.Duration) (m pro
 			d.err = fmt.Errorf("query %s: %w", expr, d.err)
 		}
 	}
-	return m
+	// A sender may have written histograms under any name.
+	return slices.DeleteFunc(m, func(s promql.Series) bool { return len(s.Floats) == 0 })
 }
 
 func (d *doctor) instant(format string, args ...any) promql.Matrix {

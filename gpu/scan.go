@@ -91,7 +91,7 @@ func (s scan) joinsOperands() bool {
 }
 
 // expr returns the scan in PromQL, for steps that are interval milliseconds apart. Going through the query engine gives
-// it deduplication, aliases and deletions, and lets the doctor run it over HTTP.
+// it deduplication, aliases and deletions.
 func (s scan) expr(interval int64) string {
 	input := s.inputs[0].String()
 	expr := input

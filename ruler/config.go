@@ -40,6 +40,8 @@ type Config struct {
 	EnableAdminAPI bool
 	// GPU configures the GPU model. Nil disables it.
 	GPU *gpu.Config
+	// Doctor has the settings of the GPU model for diagnoses, which work even if it is disabled.
+	Doctor gpu.Config
 	// Aliases are the other names under which queries find a metric. It may be nil.
 	Aliases *alias.Table
 
@@ -96,6 +98,8 @@ type Options struct {
 	Ready func() error
 	// Tenants returns the tenants that have samples in ingesters. The result may be valid in spite of an error.
 	Tenants func(context.Context) ([]string, error)
+	// OtherTenants returns the other active tenants that the credential of ctx may read, for diagnoses.
+	OtherTenants func(ctx context.Context, tenant string) []string
 	// Reload makes all processes that query or write, including this one, list the tenant's blocks and fences again.
 	Reload        func(ctx context.Context, tenant string) error
 	ReplicaLabels func(tenant string) []string

@@ -44,6 +44,7 @@ func (r *Ruler) Handler() http.Handler {
 		"GET /api/v1/silences":         r.serveSilences,
 		"POST /api/v1/silences/create": r.createSilence,
 		"POST /api/v1/silences/expire": r.expireSilence,
+		"GET /api/v1/gpu/doctor":       r.serveDoctor,
 		// Mimir's ruler configuration API.
 		"GET /config/v1/rules":                        r.getGroups,
 		"GET /config/v1/rules/{namespace}":            r.getGroups,

@@ -41,6 +41,8 @@ type Ruler struct {
 	// backtests and backfills take memory outside the budget of queries. They have separate gates, so that one tenant
 	// cannot stop the others' backtests.
 	backtests, backfills, modelBackfills, fills *fair.Gate
+	// diagnoses limits the runs of the doctor, each of which holds a whole fleet outside the budget of queries.
+	diagnoses *fair.Gate
 	// lagging paces the corrections for lagging senders; see correctThrottled.
 	lagging *fair.Gate
 	// uploads limits the groups that are parsed at once, and keeps those of a tenant from passing its limits together.
@@ -94,6 +96,7 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		backfills:      fair.NewGate(1, func(string) int { return 1 }),
 		modelBackfills: fair.NewGate(1, func(string) int { return 1 }),
 		fills:          fair.NewGate(2, nil),
+		diagnoses:      fair.NewGate(2, func(string) int { return 1 }),
 		lagging:        fair.NewGate(1, nil),
 		uploads:        fair.NewGate(2, func(string) int { return 1 }),
 		templates:      fair.NewGate(math.MaxInt32, func(string) int { return 2 }),

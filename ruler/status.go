@@ -240,12 +240,7 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 		Next   string         `json:"groupNextToken,omitempty"`
 		// Problems are those of the GPU model and of senders.
 		Problems []gpu.Problem `json:"problems,omitempty"`
-	}{Groups: []*groupStatus{}}
-	for _, n := range notes {
-		if n.Group == "" || n.Group == modelID(tenant) {
-			result.Problems = append(result.Problems, n.problem())
-		}
-	}
+	}{Groups: []*groupStatus{}, Problems: modelProblems(tenant, notes)}
 	skipTo := params.Get("group_next_token")
 	for _, g := range status.Groups {
 		token := groupID("", g.File, g.Name)[1:33]

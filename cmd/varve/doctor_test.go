@@ -245,7 +245,7 @@ func TestDoctorTellsSilencesApart(t *testing.T) {
 	p.add("neuroncore_utilization_ratio", 0.8, 0, "neuroncore", "0")
 	assert.Regexp(t, "(?s)Ascend NPUs.*AWS Neuron.*the scrapes of 1 exporter fail.*FAILED", p.examine())
 
-	// The server may find GPUs that the doctor's defaults do not.
+	// The recorded model may have GPUs that the doctor does not find.
 	p.record("varve:gpu_model_timestamp_seconds", float64(p.at.Unix()))
 	p.record("varve:gpu_info", 1, "uuid", "1")
 	assert.NotRegexp(t, "No GPU has reported|FAILED", p.examine())
@@ -336,4 +336,28 @@ func TestDoctorAsksOnlyForFieldsThatAnExporterLacks(t *testing.T) {
 	out = p.examine()
 	require.Contains(t, out, "cannot fire 1 a GPU without MIG")
 	require.NotContains(t, out, "DCGM_FI_DEV_GPU_UTIL")
+}
+
+func TestDoctorEndpoint(t *testing.T) {
+	limits := writeConfig(t, "tenants: {limited: {max_query_length: 1m}}")
+	p := startClinic(t, "--gpu.rack-labels=cabinet", "--limits.file="+limits)(t)
+	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1", "Hostname", "n1", "cabinet", "c1")
+	p.examine()
+	for _, c := range []struct {
+		name, tenant, time string
+		code               int
+		want               string
+	}{
+		{"server's settings", p.tenant, fmt.Sprint(p.at.Unix()), http.StatusOK, "racks in cabinet"},
+		{"defaults to now", p.tenant, "", http.StatusOK, `"exporters":[]`},
+		{"other tenant", "other", fmt.Sprint(p.at.Unix()), http.StatusOK, `"exporters":[]`},
+		{"invalid time", p.tenant, "noon", http.StatusBadRequest, "invalid time"},
+		{"query limits", "limited", "", http.StatusBadRequest, "max_query_length"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			code, body := p.server.send(t, http.MethodGet, "/api/v1/gpu/doctor?time="+c.time, "X-Scope-OrgID", c.tenant)
+			require.Equal(t, c.code, code, body)
+			require.Contains(t, body, c.want)
+		})
+	}
 }

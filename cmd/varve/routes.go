@@ -118,6 +118,7 @@ func (s *server) routes() (routes []route) {
 		rules := s.ruler.Handler().ServeHTTP
 		alerts := auth.Policy{Scope: auth.Read, Instead: "query ALERTS and ALERTS_FOR_WORKLOAD"}
 		add(alerts, rules, "/api/v1/rules", "/api/v1/alerts")
+		add(readTenant, rules, "/api/v1/gpu/doctor")
 		add(info, rules, "/api/v1/alertmanagers")
 		add(readTenant, rules, "/api/v1/silences")
 		add(auth.Policy{Scope: auth.Silence}, rules, "/api/v1/silences/create", "/api/v1/silences/expire")

@@ -53,7 +53,7 @@ var access = map[string]string{
 		status/active_queries`,
 	"reader restricted": "status/tsdb rules/backtest capacity capacity/prices",
 	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
-	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects",
+	"reader":            "status/tsdb/blocks status/tenant rules alerts silences gpu/suspects gpu/doctor",
 	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase

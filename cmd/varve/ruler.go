@@ -74,13 +74,14 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	if u := f.Web.ExternalURL; u != nil {
 		c.ExternalURL = &url.URL{Scheme: u.Scheme, Host: u.Host, Path: strings.TrimSuffix(u.Path, "/")}
 	}
+	model := gpu.DefaultConfig()
+	model.Defaults, model.Expiry = c.Defaults, f.GPU.Expiry
+	model.TeamLabels, model.RackLabels = cli.SplitList(f.GPU.TeamLabels...), cli.SplitList(f.GPU.RackLabels...)
+	model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
+	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
+	model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
+	c.Doctor = model
 	if f.GPU.Model {
-		model := gpu.DefaultConfig()
-		model.Defaults, model.Expiry = c.Defaults, f.GPU.Expiry
-		model.TeamLabels, model.RackLabels = cli.SplitList(f.GPU.TeamLabels...), cli.SplitList(f.GPU.RackLabels...)
-		model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
-		model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
-		model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
 		c.GPU = &model
 	}
 	return c
@@ -97,7 +98,7 @@ func (s *server) initRuler() (err error) {
 		Bucket: s.bucket, Catalog: s.catalog, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
 		Reload: s.reloadTombstonesEverywhere, ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
 		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now, Tenants: s.activeTenants,
-		MetricNames: s.querier.MetricNames,
+		MetricNames: s.querier.MetricNames, OtherTenants: s.otherTenants,
 	}
 	if s.distributor != nil {
 		options.Write = s.distributor.WriteResults

@@ -258,7 +258,9 @@ func (s *server) initCluster() (err error) {
 
 		ReloadTombstones: s.reloadTombstones,
 		RuleStates:       func(tenant string) *clusterpb.RuleStatesResponse { return s.ruler.Status(tenant) },
-		OTLPRejections:   func(tenant string) []string { return s.distributor.OTLPRejections(tenant) },
+		IngestionStatus: func(tenant string) *clusterpb.IngestionStatusResponse {
+			return s.distributor.IngestionStatus(tenant)
+		},
 	})
 	return err
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"net/http"
@@ -11,6 +12,7 @@ import (
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/proto/clusterpb"
 )
 
 func respond(w http.ResponseWriter, data any) {
@@ -39,7 +41,7 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 }
 
 // serveTenantStatus reports a tenant's limits, its retention rules, what it has in the bucket, and the samples that
-// were rejected as too old, along with recent OTLP rejections.
+// were rejected as too old, along with what the distributors have recently accepted and rejected.
 func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
 	l := s.limits(name)
@@ -60,26 +62,33 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		status["tooOldError"] = err.Error()
 	}
-	rejections, err := s.otlpRejections(r.Context(), name)
-	if len(rejections) > 0 {
-		status["otlpRejections"] = rejections
-	}
+	responses, err := s.ingestionStatuses(r.Context(), name)
 	if err != nil {
-		status["otlpRejectionsError"] = err.Error()
+		status["ingestionError"] = err.Error()
 	}
-	p := auth.FromContext(r.Context())
-	others, _ := s.activeTenants(r.Context()) // They are only a hint, and the same failure shows in tooOldError.
-	others = slices.DeleteFunc(others, func(other string) bool {
-		return other == name || !p.HasTenant(other) || s.catalog.LastSeen(other).Deleted()
-	})
-	slices.Sort(others)
-	if len(others) > 0 {
-		status["otherTenants"] = slices.Compact(others)
+	ingestion := sumIngestion(responses)
+	status["ingestion"] = ingestion
+	if len(ingestion.otlpRejections) > 0 {
+		status["otlpRejections"] = ingestion.otlpRejections
 	}
-	if p.IsServerAdmin() {
+	if others := s.otherTenants(r.Context(), name); len(others) > 0 {
+		status["otherTenants"] = others
+	}
+	if auth.FromContext(r.Context()).IsServerAdmin() {
 		status["bucket"] = s.bucket.Name()
 	}
 	respond(w, status)
+}
+
+// otherTenants returns the active tenants, except the given one, that the credential of ctx may read.
+func (s *server) otherTenants(ctx context.Context, tenant string) []string {
+	p := auth.FromContext(ctx)
+	others, _ := s.activeTenants(ctx) // They are only a hint, and the same failure shows in tooOldError.
+	others = slices.DeleteFunc(others, func(other string) bool {
+		return other == tenant || !p.HasTenant(other) || s.catalog.LastSeen(other).Deleted()
+	})
+	slices.Sort(others)
+	return slices.Compact(others)
 }
 
 type undoableStatus struct {
@@ -124,14 +133,52 @@ func (s *server) tooOldSamples(ctx context.Context, tenant string) (ingester.Too
 	return s.ingester.TooOld(tenant), nil
 }
 
-func (s *server) otlpRejections(ctx context.Context, tenant string) ([]string, error) {
+func (s *server) ingestionStatuses(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error) {
 	if s.cluster != nil {
-		return s.cluster.OTLPRejections(ctx, tenant)
+		return s.cluster.IngestionStatus(ctx, tenant)
 	}
 	if s.distributor == nil {
 		return nil, nil
 	}
-	return s.distributor.OTLPRejections(tenant), nil
+	return []*clusterpb.IngestionStatusResponse{s.distributor.IngestionStatus(tenant)}, nil
+}
+
+type ingestionStatus struct {
+	SamplesPerSecond float64          `json:"samplesPerSecond"`
+	Rejected         []rejectedStatus `json:"rejected"` // Sorted by reason.
+
+	otlpRejections []string
+}
+
+type rejectedStatus struct {
+	Reason  string `json:"reason"`
+	Samples int64  `json:"samples"`
+	Example string `json:"example"`
+}
+
+// sumIngestion adds up the responses of distributors, and keeps the latest example of each reason.
+func sumIngestion(responses []*clusterpb.IngestionStatusResponse) ingestionStatus {
+	total := ingestionStatus{Rejected: []rejectedStatus{}}
+	var rejected []*clusterpb.RejectedSamples
+	for _, r := range responses {
+		total.SamplesPerSecond += r.SamplesPerSecond
+		total.otlpRejections = append(total.otlpRejections, r.OtlpRejections...)
+		rejected = append(rejected, r.Rejected...)
+	}
+	slices.Sort(total.otlpRejections)
+	total.otlpRejections = slices.Compact(total.otlpRejections)
+	slices.SortFunc(rejected, func(a, b *clusterpb.RejectedSamples) int {
+		return cmp.Or(cmp.Compare(a.Reason, b.Reason), cmp.Compare(a.LastRejected, b.LastRejected))
+	})
+	for i, r := range rejected {
+		if i == 0 || r.Reason != rejected[i-1].Reason {
+			total.Rejected = append(total.Rejected, rejectedStatus{Reason: r.Reason})
+		}
+		sum := &total.Rejected[len(total.Rejected)-1]
+		sum.Samples += r.Samples
+		sum.Example = cmp.Or(r.Example, sum.Example)
+	}
+	return total
 }
 
 // resolutionStatus sums up the blocks of one resolution. Times are Unix seconds.

@@ -2,12 +2,18 @@ package main
 
 import (
 	"crypto/sha256"
+	"encoding/json"
 	"fmt"
+	"net"
+	"net/http"
 	"testing"
+	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
 func TestSessionAndTenantStatus(t *testing.T) {
@@ -34,13 +40,53 @@ func TestSessionAndTenantStatus(t *testing.T) {
 
 	_, err := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String(),
 		"--token-file="+writeConfig(t, "restricted"))
-	require.ErrorContains(t, err, "use an unrestricted one")
+	require.ErrorContains(t, err, "403 Forbidden")
 
 	own := get("tenant", "reader")
 	require.Contains(t, own, `"max_series":7,`)
 	require.Contains(t, own, `"retention":["{} raw 3d"]`)
+	require.Contains(t, own, `"ingestion":{"samplesPerSecond":0,"rejected":[]}`)
 	require.NotContains(t, own, "bucket")
 	require.Contains(t, get("tenant", "operator"), `"bucket":`)
+}
+
+func TestIngestionStatusSumsDistributors(t *testing.T) {
+	t.Parallel()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	seed := listener.Addr().String()
+	require.NoError(t, listener.Close())
+	bucket := writeConfig(t, fmt.Sprintf("{type: FILESYSTEM, config: {directory: %q}}", t.TempDir()))
+	start := func(args ...string) *server {
+		s, _ := startServer(t, append(args, "--storage.path="+t.TempDir(), "--objstore.config-file="+bucket,
+			"--replication-factor=1", "--shutdown-delay=0s", "--gossip.fast", "--grpc.listen-address=127.0.0.1:0")...)
+		s.waitReady(t, http.StatusOK, "ready")
+		return s
+	}
+	first := start("--node.name=first", "--gossip.listen-address="+seed)
+	second := start("--node.name=second", "--gossip.listen-address=127.0.0.1:0", "--target=distributor",
+		"--cluster.join="+seed)
+
+	for i, s := range []*server{first, second} {
+		p := &patient{at: time.Now(), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
+		p.add(fmt.Sprint("good", i), 1, 0) // 21 samples.
+		p.at = p.at.AddDate(1, 0, 0)
+		p.add("early", 1, 0)
+		code, body := s.requestWith(t, http.MethodPost, "/api/v1/write", string(p.encoder.Snappy()))
+		require.Equal(t, http.StatusBadRequest, code, body)
+	}
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		_, body := first.send(t, http.MethodGet, "/api/v1/status/tenant")
+		require.NotContains(c, body, "ingestionError")
+		require.Regexp(c, `"rejected":\[{"reason":"too_far_in_future","samples":42,"example":"series [^ ]*early`, body)
+		var response struct {
+			Data struct{ Ingestion ingestionStatus }
+		}
+		require.NoError(c, json.Unmarshal([]byte(body), &response))
+		require.InDelta(c, 42.0/60, response.Data.Ingestion.SamplesPerSecond, 1e-9)
+	}, 30*time.Second, 20*time.Millisecond)
+	_, body := first.send(t, http.MethodGet, "/api/v1/status/tenant", "X-Scope-OrgID", "other")
+	require.Contains(t, body, `"ingestion":{"samplesPerSecond":0,"rejected":[]}`)
 }
 
 func TestSummarizeBlocks(t *testing.T) {

@@ -7,11 +7,12 @@
 package clusterpb
 
 import (
-	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
-	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
+
+	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
+	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 )
 
 const (
@@ -750,27 +751,29 @@ func (x *TooOldResponse) GetLastRejected() int64 {
 	return 0
 }
 
-type OTLPRejectionsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Messages      []string               `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+type IngestionStatusResponse struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	OtlpRejections   []string               `protobuf:"bytes,1,rep,name=otlp_rejections,json=otlpRejections,proto3" json:"otlp_rejections,omitempty"`
+	SamplesPerSecond float64                `protobuf:"fixed64,2,opt,name=samples_per_second,json=samplesPerSecond,proto3" json:"samples_per_second,omitempty"` // Accepted in the last minute.
+	Rejected         []*RejectedSamples     `protobuf:"bytes,3,rep,name=rejected,proto3" json:"rejected,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
-func (x *OTLPRejectionsResponse) Reset() {
-	*x = OTLPRejectionsResponse{}
+func (x *IngestionStatusResponse) Reset() {
+	*x = IngestionStatusResponse{}
 	mi := &file_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *OTLPRejectionsResponse) String() string {
+func (x *IngestionStatusResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*OTLPRejectionsResponse) ProtoMessage() {}
+func (*IngestionStatusResponse) ProtoMessage() {}
 
-func (x *OTLPRejectionsResponse) ProtoReflect() protoreflect.Message {
+func (x *IngestionStatusResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -782,16 +785,99 @@ func (x *OTLPRejectionsResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use OTLPRejectionsResponse.ProtoReflect.Descriptor instead.
-func (*OTLPRejectionsResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use IngestionStatusResponse.ProtoReflect.Descriptor instead.
+func (*IngestionStatusResponse) Descriptor() ([]byte, []int) {
 	return file_cluster_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *OTLPRejectionsResponse) GetMessages() []string {
+func (x *IngestionStatusResponse) GetOtlpRejections() []string {
 	if x != nil {
-		return x.Messages
+		return x.OtlpRejections
 	}
 	return nil
+}
+
+func (x *IngestionStatusResponse) GetSamplesPerSecond() float64 {
+	if x != nil {
+		return x.SamplesPerSecond
+	}
+	return 0
+}
+
+func (x *IngestionStatusResponse) GetRejected() []*RejectedSamples {
+	if x != nil {
+		return x.Rejected
+	}
+	return nil
+}
+
+// RejectedSamples describes the rejections for one reason in the last hour.
+type RejectedSamples struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
+	Samples       int64                  `protobuf:"varint,2,opt,name=samples,proto3" json:"samples,omitempty"`
+	Example       string                 `protobuf:"bytes,3,opt,name=example,proto3" json:"example,omitempty"` // The latest error message, if any.
+	LastRejected  int64                  `protobuf:"varint,4,opt,name=last_rejected,json=lastRejected,proto3" json:"last_rejected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RejectedSamples) Reset() {
+	*x = RejectedSamples{}
+	mi := &file_cluster_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RejectedSamples) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RejectedSamples) ProtoMessage() {}
+
+func (x *RejectedSamples) ProtoReflect() protoreflect.Message {
+	mi := &file_cluster_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RejectedSamples.ProtoReflect.Descriptor instead.
+func (*RejectedSamples) Descriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *RejectedSamples) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *RejectedSamples) GetSamples() int64 {
+	if x != nil {
+		return x.Samples
+	}
+	return 0
+}
+
+func (x *RejectedSamples) GetExample() string {
+	if x != nil {
+		return x.Example
+	}
+	return ""
+}
+
+func (x *RejectedSamples) GetLastRejected() int64 {
+	if x != nil {
+		return x.LastRejected
+	}
+	return 0
 }
 
 var File_cluster_proto protoreflect.FileDescriptor
@@ -871,9 +957,16 @@ const file_cluster_proto_rawDesc = "" +
 	"\asamples\x18\x01 \x01(\x03R\asamples\x12\x19\n" +
 	"\bmin_time\x18\x02 \x01(\x03R\aminTime\x12\x19\n" +
 	"\bmax_time\x18\x03 \x01(\x03R\amaxTime\x12#\n" +
-	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\"4\n" +
-	"\x16OTLPRejectionsResponse\x12\x1a\n" +
-	"\bmessages\x18\x01 \x03(\tR\bmessages2\xbd\x04\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\"\xaf\x01\n" +
+	"\x17IngestionStatusResponse\x12'\n" +
+	"\x0fotlp_rejections\x18\x01 \x03(\tR\x0eotlpRejections\x12,\n" +
+	"\x12samples_per_second\x18\x02 \x01(\x01R\x10samplesPerSecond\x12=\n" +
+	"\brejected\x18\x03 \x03(\v2!.varve.cluster.v1.RejectedSamplesR\brejected\"\x82\x01\n" +
+	"\x0fRejectedSamples\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x18\n" +
+	"\asamples\x18\x02 \x01(\x03R\asamples\x12\x18\n" +
+	"\aexample\x18\x03 \x01(\tR\aexample\x12#\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected2\xbf\x04\n" +
 	"\x06Member\x12J\n" +
 	"\n" +
 	"DefendName\x12#.varve.cluster.v1.DefendNameRequest\x1a\x17.varve.cluster.v1.Empty\x12L\n" +
@@ -881,8 +974,8 @@ const file_cluster_proto_rawDesc = "" +
 	"\n" +
 	"RuleStates\x12\x1f.varve.cluster.v1.TenantRequest\x1a$.varve.cluster.v1.RuleStatesResponse\x12E\n" +
 	"\aTenants\x12\x17.varve.cluster.v1.Empty\x1a!.varve.cluster.v1.TenantsResponse\x12K\n" +
-	"\x06TooOld\x12\x1f.varve.cluster.v1.TenantRequest\x1a .varve.cluster.v1.TooOldResponse\x12[\n" +
-	"\x0eOTLPRejections\x12\x1f.varve.cluster.v1.TenantRequest\x1a(.varve.cluster.v1.OTLPRejectionsResponse\x12S\n" +
+	"\x06TooOld\x12\x1f.varve.cluster.v1.TenantRequest\x1a .varve.cluster.v1.TooOldResponse\x12]\n" +
+	"\x0fIngestionStatus\x12\x1f.varve.cluster.v1.TenantRequest\x1a).varve.cluster.v1.IngestionStatusResponse\x12S\n" +
 	"\x14CheckNoSamplesBefore\x12\".varve.cluster.v1.NoSamplesRequest\x1a\x17.varve.cluster.v1.EmptyB*Z(github.com/varvedb/varve/proto/clusterpbb\x06proto3"
 
 var (
@@ -897,53 +990,55 @@ func file_cluster_proto_rawDescGZIP() []byte {
 	return file_cluster_proto_rawDescData
 }
 
-var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_cluster_proto_goTypes = []any{
-	(*Empty)(nil),                  // 0: varve.cluster.v1.Empty
-	(*DefendNameRequest)(nil),      // 1: varve.cluster.v1.DefendNameRequest
-	(*TenantRequest)(nil),          // 2: varve.cluster.v1.TenantRequest
-	(*NoSamplesRequest)(nil),       // 3: varve.cluster.v1.NoSamplesRequest
-	(*RuleStatesResponse)(nil),     // 4: varve.cluster.v1.RuleStatesResponse
-	(*RuleGroup)(nil),              // 5: varve.cluster.v1.RuleGroup
-	(*Rule)(nil),                   // 6: varve.cluster.v1.Rule
-	(*Alerting)(nil),               // 7: varve.cluster.v1.Alerting
-	(*Alert)(nil),                  // 8: varve.cluster.v1.Alert
-	(*TenantsResponse)(nil),        // 9: varve.cluster.v1.TenantsResponse
-	(*TooOldResponse)(nil),         // 10: varve.cluster.v1.TooOldResponse
-	(*OTLPRejectionsResponse)(nil), // 11: varve.cluster.v1.OTLPRejectionsResponse
-	nil,                            // 12: varve.cluster.v1.Rule.LabelsEntry
-	nil,                            // 13: varve.cluster.v1.Alerting.AnnotationsEntry
-	nil,                            // 14: varve.cluster.v1.Alert.LabelsEntry
-	nil,                            // 15: varve.cluster.v1.Alert.AnnotationsEntry
+	(*Empty)(nil),                   // 0: varve.cluster.v1.Empty
+	(*DefendNameRequest)(nil),       // 1: varve.cluster.v1.DefendNameRequest
+	(*TenantRequest)(nil),           // 2: varve.cluster.v1.TenantRequest
+	(*NoSamplesRequest)(nil),        // 3: varve.cluster.v1.NoSamplesRequest
+	(*RuleStatesResponse)(nil),      // 4: varve.cluster.v1.RuleStatesResponse
+	(*RuleGroup)(nil),               // 5: varve.cluster.v1.RuleGroup
+	(*Rule)(nil),                    // 6: varve.cluster.v1.Rule
+	(*Alerting)(nil),                // 7: varve.cluster.v1.Alerting
+	(*Alert)(nil),                   // 8: varve.cluster.v1.Alert
+	(*TenantsResponse)(nil),         // 9: varve.cluster.v1.TenantsResponse
+	(*TooOldResponse)(nil),          // 10: varve.cluster.v1.TooOldResponse
+	(*IngestionStatusResponse)(nil), // 11: varve.cluster.v1.IngestionStatusResponse
+	(*RejectedSamples)(nil),         // 12: varve.cluster.v1.RejectedSamples
+	nil,                             // 13: varve.cluster.v1.Rule.LabelsEntry
+	nil,                             // 14: varve.cluster.v1.Alerting.AnnotationsEntry
+	nil,                             // 15: varve.cluster.v1.Alert.LabelsEntry
+	nil,                             // 16: varve.cluster.v1.Alert.AnnotationsEntry
 }
 var file_cluster_proto_depIdxs = []int32{
 	5,  // 0: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
 	6,  // 1: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
-	12, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
+	13, // 2: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
 	7,  // 3: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
-	13, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
+	14, // 4: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
 	8,  // 5: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
-	14, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
-	15, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
-	1,  // 8: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
-	2,  // 9: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
-	2,  // 10: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
-	0,  // 11: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
-	2,  // 12: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
-	2,  // 13: varve.cluster.v1.Member.OTLPRejections:input_type -> varve.cluster.v1.TenantRequest
-	3,  // 14: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
-	0,  // 15: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0,  // 16: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4,  // 17: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	9,  // 18: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	10, // 19: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	11, // 20: varve.cluster.v1.Member.OTLPRejections:output_type -> varve.cluster.v1.OTLPRejectionsResponse
-	0,  // 21: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
-	15, // [15:22] is the sub-list for method output_type
-	8,  // [8:15] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	15, // 6: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
+	16, // 7: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
+	12, // 8: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
+	1,  // 9: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
+	2,  // 10: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
+	2,  // 11: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
+	0,  // 12: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
+	2,  // 13: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
+	2,  // 14: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
+	3,  // 15: varve.cluster.v1.Member.CheckNoSamplesBefore:input_type -> varve.cluster.v1.NoSamplesRequest
+	0,  // 16: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	0,  // 17: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	4,  // 18: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	9,  // 19: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	10, // 20: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	11, // 21: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
+	0,  // 22: varve.cluster.v1.Member.CheckNoSamplesBefore:output_type -> varve.cluster.v1.Empty
+	16, // [16:23] is the sub-list for method output_type
+	9,  // [9:16] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_cluster_proto_init() }
@@ -960,7 +1055,7 @@ func file_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_proto_rawDesc), len(file_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -8,6 +8,7 @@ package clusterpb
 
 import (
 	context "context"
+
 	grpc "google.golang.org/grpc"
 	codes "google.golang.org/grpc/codes"
 	status "google.golang.org/grpc/status"
@@ -24,7 +25,7 @@ const (
 	Member_RuleStates_FullMethodName           = "/varve.cluster.v1.Member/RuleStates"
 	Member_Tenants_FullMethodName              = "/varve.cluster.v1.Member/Tenants"
 	Member_TooOld_FullMethodName               = "/varve.cluster.v1.Member/TooOld"
-	Member_OTLPRejections_FullMethodName       = "/varve.cluster.v1.Member/OTLPRejections"
+	Member_IngestionStatus_FullMethodName      = "/varve.cluster.v1.Member/IngestionStatus"
 	Member_CheckNoSamplesBefore_FullMethodName = "/varve.cluster.v1.Member/CheckNoSamplesBefore"
 )
 
@@ -45,8 +46,8 @@ type MemberClient interface {
 	Tenants(ctx context.Context, in *Empty, opts ...grpc.CallOption) (*TenantsResponse, error)
 	// TooOld asks an ingester for the tenant's samples that it has rejected as too old.
 	TooOld(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*TooOldResponse, error)
-	// OTLPRejections asks a distributor why it has recently rejected OTLP data points of the tenant.
-	OTLPRejections(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*OTLPRejectionsResponse, error)
+	// IngestionStatus asks a distributor what it has recently accepted and rejected from the tenant's senders.
+	IngestionStatus(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*IngestionStatusResponse, error)
 	// CheckNoSamplesBefore succeeds if an ingester has none of the tenant's samples before the given time.
 	CheckNoSamplesBefore(ctx context.Context, in *NoSamplesRequest, opts ...grpc.CallOption) (*Empty, error)
 }
@@ -109,10 +110,10 @@ func (c *memberClient) TooOld(ctx context.Context, in *TenantRequest, opts ...gr
 	return out, nil
 }
 
-func (c *memberClient) OTLPRejections(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*OTLPRejectionsResponse, error) {
+func (c *memberClient) IngestionStatus(ctx context.Context, in *TenantRequest, opts ...grpc.CallOption) (*IngestionStatusResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(OTLPRejectionsResponse)
-	err := c.cc.Invoke(ctx, Member_OTLPRejections_FullMethodName, in, out, cOpts...)
+	out := new(IngestionStatusResponse)
+	err := c.cc.Invoke(ctx, Member_IngestionStatus_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -146,8 +147,8 @@ type MemberServer interface {
 	Tenants(context.Context, *Empty) (*TenantsResponse, error)
 	// TooOld asks an ingester for the tenant's samples that it has rejected as too old.
 	TooOld(context.Context, *TenantRequest) (*TooOldResponse, error)
-	// OTLPRejections asks a distributor why it has recently rejected OTLP data points of the tenant.
-	OTLPRejections(context.Context, *TenantRequest) (*OTLPRejectionsResponse, error)
+	// IngestionStatus asks a distributor what it has recently accepted and rejected from the tenant's senders.
+	IngestionStatus(context.Context, *TenantRequest) (*IngestionStatusResponse, error)
 	// CheckNoSamplesBefore succeeds if an ingester has none of the tenant's samples before the given time.
 	CheckNoSamplesBefore(context.Context, *NoSamplesRequest) (*Empty, error)
 	mustEmbedUnimplementedMemberServer()
@@ -175,8 +176,8 @@ func (UnimplementedMemberServer) Tenants(context.Context, *Empty) (*TenantsRespo
 func (UnimplementedMemberServer) TooOld(context.Context, *TenantRequest) (*TooOldResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TooOld not implemented")
 }
-func (UnimplementedMemberServer) OTLPRejections(context.Context, *TenantRequest) (*OTLPRejectionsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method OTLPRejections not implemented")
+func (UnimplementedMemberServer) IngestionStatus(context.Context, *TenantRequest) (*IngestionStatusResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method IngestionStatus not implemented")
 }
 func (UnimplementedMemberServer) CheckNoSamplesBefore(context.Context, *NoSamplesRequest) (*Empty, error) {
 	return nil, status.Error(codes.Unimplemented, "method CheckNoSamplesBefore not implemented")
@@ -292,20 +293,20 @@ func _Member_TooOld_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Member_OTLPRejections_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Member_IngestionStatus_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(TenantRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(MemberServer).OTLPRejections(ctx, in)
+		return srv.(MemberServer).IngestionStatus(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Member_OTLPRejections_FullMethodName,
+		FullMethod: Member_IngestionStatus_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(MemberServer).OTLPRejections(ctx, req.(*TenantRequest))
+		return srv.(MemberServer).IngestionStatus(ctx, req.(*TenantRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -356,8 +357,8 @@ var Member_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Member_TooOld_Handler,
 		},
 		{
-			MethodName: "OTLPRejections",
-			Handler:    _Member_OTLPRejections_Handler,
+			MethodName: "IngestionStatus",
+			Handler:    _Member_IngestionStatus_Handler,
 		},
 		{
 			MethodName: "CheckNoSamplesBefore",

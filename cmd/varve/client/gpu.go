@@ -23,7 +23,6 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/ruler"
 )
 
 type gpuCmd struct {
@@ -42,48 +41,18 @@ type gpuDoctorCmd struct {
 }
 
 func (*gpuDoctorCmd) Help() string {
-	return `This evaluates the built-in rules of this binary, without a tenant's changes to them, and the tenant's sources.
-It works even if the model is not recorded. It fails if the URL is not Varve's or no GPU is reporting.`
+	return `The server evaluates its built-in rules, without a tenant's changes to them, and the tenant's sources.
+This works even if the model is not recorded. It needs an unrestricted token, and fails if no GPU is reporting.`
 }
 
 func (c *gpuDoctorCmd) Run(e cli.Env) error {
-	at := c.Time.Millis(e.Now(), e.Now().Truncate(time.Second).UnixMilli())
-	m, err := gpu.New(gpu.DefaultConfig())
+	d := &gpu.Diagnosis{}
+	err := c.fetch(e.Ctx, "gpu/doctor", url.Values{"time": {string(c.Time)}}, d)
+	if errors.Is(err, errNoEndpoint) {
+		return fmt.Errorf("%s is not a Varve server with the querier role, or is too old: %w", secret.Scrub(c.URL), err)
+	}
 	if err != nil {
 		return err
-	}
-	var session struct{ Matchers []string }
-	if _, err := c.fetch(e.Ctx, "status/session", nil, &session); errors.Is(err, errNoEndpoint) {
-		return fmt.Errorf("%s is not a Varve server: %w", secret.Scrub(c.URL), err)
-	} else if err != nil {
-		return err
-	}
-	// A restricted credential may read neither of these, which is no finding.
-	var patient gpu.Patient
-	_, _ = c.fetch(e.Ctx, "status/tenant", nil, &patient)
-	var listed struct {
-		Groups   []struct{ Sources string }
-		Problems []gpu.Problem
-	}
-	warnings, _ := c.fetch(e.Ctx, "rules", url.Values{"file[]": {gpu.File}, "exclude_alerts": {"true"}}, &listed)
-	for _, g := range listed.Groups {
-		patient.Sources += g.Sources
-	}
-	d, err := m.Diagnose(e.Ctx, c.evaluate, time.UnixMilli(at), patient)
-	if err != nil {
-		return err
-	}
-	if len(session.Matchers) > 0 && d.Silent() {
-		return errors.New("this token is restricted to some series, and sees no exporter; use an unrestricted one")
-	}
-	d.Problems = slices.Insert(d.Problems, 0, listed.Problems...)
-	for _, warning := range warnings {
-		problem := gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
-		if warning == ruler.NoAlertmanager || warning == ruler.NoDelivery {
-			summary, fix, _ := strings.Cut(warning, ": ")
-			problem = gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
-		}
-		d.Problems = slices.Insert(d.Problems, 0, problem)
 	}
 	if c.wantsJSON() {
 		err = json.NewEncoder(e.Stdout).Encode(d)

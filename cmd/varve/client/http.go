@@ -14,11 +14,8 @@ import (
 	"strings"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -87,69 +84,35 @@ func responseError(resp *http.Response) error {
 
 var errNoEndpoint = errors.New("no such endpoint")
 
-// fetch gets an endpoint under /api/v1, decodes its data, and returns its warnings. It fails with errNoEndpoint if the
-// server does not know it, or does not respond as an API does.
-func (f *serverFlags) fetch(ctx context.Context, endpoint string, params url.Values, data any) ([]string, error) {
+// fetch gets an endpoint under /api/v1, and decodes its data. It fails with errNoEndpoint if the server does not know
+// it, or does not respond as an API does.
+func (f *serverFlags) fetch(ctx context.Context, endpoint string, params url.Values, data any) error {
 	resp, err := f.do(ctx, http.MethodGet, endpoint, params, nil, nil)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusNotFound {
-		return nil, responseError(resp)
+		return responseError(resp)
 	}
-	body := struct {
-		Data     any
-		Warnings []string
-	}{Data: data}
-	err = json.NewDecoder(resp.Body).Decode(&body)
+	err = json.NewDecoder(resp.Body).Decode(&struct{ Data any }{data})
 	if resp.StatusCode == http.StatusNotFound || err != nil {
-		return nil, fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
+		return fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
 	}
-	return body.Warnings, nil
+	return nil
 }
 
 // vector runs an instant query. params may set further parameters, such as the time.
 func (f *serverFlags) vector(ctx context.Context, query string, params url.Values) (model.Vector, error) {
 	form := url.Values{"query": {query}}
 	maps.Copy(form, params)
-	return postQuery[model.Vector](ctx, f, "query", form)
-}
-
-// evaluate implements rules.QueryFunc for float samples.
-func (f *serverFlags) evaluate(ctx context.Context, q rules.Query) (m promql.Matrix, _ error) {
-	form := url.Values{
-		"query": {q.Expr}, "start": {formatSeconds(q.Steps.Start)}, "end": {formatSeconds(q.Steps.End)},
-		"step": {formatSeconds(q.Steps.Interval)},
-	}
-	if q.Lookback > 0 {
-		form.Set("lookback_delta", model.Duration(q.Lookback).String())
-	}
-	result, err := postQuery[model.Matrix](ctx, f, "query_range", form)
-	b := labels.NewBuilderWithSymbolTable(labels.NewSymbolTable())
-	for _, stream := range result {
-		b.Reset(labels.EmptyLabels())
-		for name, value := range stream.Metric {
-			b.Set(string(name), string(value))
-		}
-		s := promql.Series{Metric: b.Labels()}
-		for _, p := range stream.Values {
-			s.Floats = append(s.Floats, promql.FPoint{T: int64(p.Timestamp), F: float64(p.Value)})
-		}
-		if len(s.Floats) > 0 {
-			m = append(m, s)
-		}
-	}
-	return m, err
-}
-
-func postQuery[R any](ctx context.Context, f *serverFlags, endpoint string, form url.Values) (R, error) {
-	var resp struct{ Data struct{ Result R } }
 	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
-	body, err := f.call(ctx, endpoint, nil, header, []byte(form.Encode()))
-	if err == nil {
-		defer body.Close()
-		err = json.NewDecoder(body).Decode(&resp)
+	body, err := f.call(ctx, "query", nil, header, []byte(form.Encode()))
+	if err != nil {
+		return nil, err
 	}
+	defer body.Close()
+	var resp struct{ Data struct{ Result model.Vector } }
+	err = json.NewDecoder(body).Decode(&resp)
 	return resp.Data.Result, err
 }

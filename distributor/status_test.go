@@ -1,0 +1,76 @@
+package distributor
+
+import (
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/stretchr/testify/require"
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/remotewrite"
+	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// tomorrow is an age for writeBefore that is too far in the future.
+const tomorrow = -86_400_000
+
+func (s *testServer) rejectedByReason() map[string]int64 {
+	counts := map[string]int64{}
+	for _, r := range s.IngestionStatus(tenant.Default).Rejected {
+		counts[r.Reason] = r.Samples
+	}
+	return counts
+}
+
+func TestIngestionStatusWindows(t *testing.T) {
+	s := newTestServer(t, nil)
+	result := promql.Matrix{{Metric: labels.FromStrings("__name__", "r"), Floats: []promql.FPoint{{T: ms(testNow)}}}}
+	for range 3 {
+		for range 4 {
+			s.advance(15 * time.Second)
+			s.writeBefore(remotewrite.Protocol1, "x", 1, 3, 2, 1, tomorrow)
+		}
+		_, err := s.WriteResults(t.Context(), tenant.Default, result)
+		require.NoError(t, err)
+		require.InDelta(t, 3.0/15, s.IngestionStatus(tenant.Default).SamplesPerSecond, 1e-9)
+	}
+	s.advance(30 * time.Minute)
+	s.writeBefore(remotewrite.Protocol1, "latest", 1, tomorrow)
+	status := s.IngestionStatus(tenant.Default)
+	require.Zero(t, status.SamplesPerSecond)
+	require.Equal(t, map[string]int64{"too_far_in_future": 13}, s.rejectedByReason())
+	require.Contains(t, status.Rejected[0].Example, "latest")
+	s.advance(30 * time.Minute)
+	require.Equal(t, map[string]int64{"too_far_in_future": 1}, s.rejectedByReason())
+	s.advance(30 * time.Minute)
+	require.Empty(t, s.rejectedByReason())
+}
+
+func TestIngestionStatusOfRefusedRequests(t *testing.T) {
+	s := newTestServer(t, func(c *Config) { c.Limits = rateLimit(1, 1) })
+	s.post(remotewrite.Protocol1, []byte("not snappy"))
+	s.store.err = series.Errorf(series.Unavailable, "no quorum")
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 2, 1)
+	s.store.err = nil
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 2, 1) // This uses up the burst.
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 0)
+	require.Equal(t, map[string]int64{"request_rejected": 0, "unavailable": 2, "rate_limited": 0}, s.rejectedByReason())
+	require.InDelta(t, 2.0/60, s.IngestionStatus(tenant.Default).SamplesPerSecond, 1e-9)
+}
+
+func TestIngestionStatusOfDeletedTenant(t *testing.T) {
+	s := newTestServer(t, nil)
+	s.SetCatalog(catalog.New(objstore.NewInMemBucket()))
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 1, tomorrow)
+	require.NotEmpty(t, s.rejectedByReason())
+	_, err := s.catalog.DeleteTenant(t.Context(), tenant.Default)
+	require.NoError(t, err)
+	require.NoError(t, s.ReloadTombstones(t.Context(), tenant.Default))
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 0)
+	require.Empty(t, s.rejectedByReason())
+	require.Zero(t, s.IngestionStatus(tenant.Default).SamplesPerSecond)
+}

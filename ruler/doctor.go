@@ -1,0 +1,73 @@
+package ruler
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/fair"
+)
+
+// serveDoctor responds with a gpu.Diagnosis, whose problems begin with those that the rulers know of.
+func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant string) error {
+	ctx := req.Context()
+	now := r.opts.Now()
+	at, err := cliutil.ParseTime(req.URL.Query().Get("time"), now, now.Truncate(time.Second).UnixMilli())
+	if err != nil {
+		return invalid("%w", err)
+	}
+	slot := r.diagnoses.Request(fair.Reader(ctx))
+	defer slot.Release()
+	if err := slot.Wait(ctx); err != nil {
+		return err
+	}
+	model, err := gpu.New(r.cfg.Doctor)
+	if err != nil {
+		return err
+	}
+	status := r.clusterStatus(ctx, tenant)
+	patient := gpu.Patient{OtherTenants: r.opts.OtherTenants(ctx, tenant)}
+	for _, g := range status.Groups {
+		patient.Sources += g.Sources // Only the model has any.
+	}
+	diagnosis, err := model.Diagnose(ctx, r.query, time.UnixMilli(at), patient)
+	if err != nil {
+		return err
+	}
+	diagnosis.Problems = slices.Insert(diagnosis.Problems, 0, r.knownProblems(ctx, tenant, status.Warnings)...)
+	return respond(w, diagnosis, nil)
+}
+
+// knownProblems converts the rulers' warnings and notes.
+func (r *Ruler) knownProblems(ctx context.Context, tenant string, warnings []string) (problems []gpu.Problem) {
+	for _, warning := range warnings {
+		problem := gpu.Problem{Summary: warning, Fix: "Correct the file, and check it with varve rules check."}
+		if warning == NoAlertmanager || warning == NoDelivery {
+			summary, fix, _ := strings.Cut(warning, ": ")
+			problem = gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
+		}
+		problems = append(problems, problem)
+	}
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	notes, err := r.readNotes(ctx, tenant)
+	if err != nil {
+		return append(problems, gpu.Problem{Summary: fmt.Sprint("failed to list gaps: ", err), Fix: "Check the bucket."})
+	}
+	return append(problems, modelProblems(tenant, notes)...)
+}
+
+// modelProblems converts the notes about senders and the GPU model.
+func modelProblems(tenant string, notes []note) (problems []gpu.Problem) {
+	for _, n := range notes {
+		if n.Group == "" || n.Group == modelID(tenant) {
+			problems = append(problems, n.problem())
+		}
+	}
+	return problems
+}
