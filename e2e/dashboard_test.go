@@ -183,7 +183,7 @@ func TestDashboards(t *testing.T) {
 	assert.InDelta(t, 128*110.0/60, capacity.value(t, "GPU-hours", 0), 1e-9)
 	assert.InEpsilon(t, wattHours, capacity.value(t, "Energy", 0), 0.03)
 	assert.InEpsilon(t, busyHours, capacity.value(t, "Busy share", 0)*capacity.value(t, "GPU-hours", 0), 0.05)
-	assert.Equal(t, 1.0, capacity.value(t, "Repeat offenders", 0))
+	assert.Equal(t, 1.0, capacity.value(t, "Failed GPUs", 0))
 	assert.EqualValues(t, "5", slices.MaxFunc(views["workloads"]["Stragglers"][0], func(a, b *model.SampleStream) int {
 		return int(1000 * (a.Values[0].Value - b.Values[0].Value))
 	}).Metric["gpu"])

@@ -216,7 +216,7 @@ func capacity() *board {
 
 	b.row("Reliability")
 	failures := total(gpu.LedgerFailures, "cluster, node, gpu, uuid", "")
-	b.table(14, "Repeat offenders", "The 20 GPUs that failed most often.", "node gpu uuid cluster",
+	b.table(14, "Failed GPUs", "The 20 GPUs that failed most often.", "node gpu uuid cluster",
 		query{name: "Failures", unit: "none", expr: "topk(20, " + failures + ")"})
 	b.racks(10, "GPU-hours lost by rack", "short", "The time in which GPUs were unhealthy, blocked or did not report.",
 		hours(gpu.LedgerRackSeconds, "cluster, rack", "unhealthy|blocked|unknown"))

@@ -65,7 +65,7 @@ uiTest("a GPU has fallen off the bus", {}, async (page) => {
   await shows(alerts(page), "XID 79: The GPU has fallen off the bus");
   await silence(page, "GPULost", "RMA 4711");
   await card(page, "Workloads").locator("tbody a").first().click();
-  await shows(page.locator("main"), /This workload is blocked.*hardware of node-00006/);
+  await shows(page.locator("main"), /This workload is blocked.*hardware of gpu-eu-01-node-00006/);
   await shows(card(page, "Owner"), /Team.+Pods.+/);
   await shows(alerts(page), "RMA 4711");
 });
@@ -102,19 +102,19 @@ uiTest("a job hangs", {}, async (page) => {
   await hasState("GPUWorkloadStalled", "active");
 });
 
-uiTest("a node is silenced ahead of a reboot", { path: "node?node=node-00015" }, async (page) => {
+uiTest("a node is silenced ahead of a reboot", { path: "node?node=gpu-eu-01-node-00015" }, async (page) => {
   await button(page, "Silence node").click();
   await page.getByLabel("Add an alert").selectOption("GPUMissing");
   await page.getByLabel("Comment").fill("<b>Reboot</b>");
   await page.keyboard.press("Enter");
   await shows(page.locator("main"), /GPUMissing Silenced by anonymous.*<b>Reboot<\/b>/);
   await page.goto("./alerts?tab=silences");
-  await shows(card(page, "Silences"), "GPUMissingnode-00015");
+  await shows(card(page, "Silences"), "GPUMissinggpu-eu-01-node-00015");
 });
 
 uiTest("pages work while Alertmanager is down", { statuses: [503] }, async (page) => {
   await alertmanager.stop();
-  for (const path of ["", "alerts", "node?node=node-00006"]) {
+  for (const path of ["", "alerts", "node?node=gpu-eu-01-node-00006"]) {
     await page.goto(`./${path}`);
     await shows(page.locator("main"), /Silences are unavailable.*GPULost/s);
   }
