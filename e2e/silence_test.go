@@ -21,7 +21,7 @@ type silenceSite struct {
 }
 
 func startSilenceSite(t *testing.T) silenceSite {
-	const rules = "groups: [{name: g, rules: [{alert: Hot, expr: vector(1), labels: {node: n1}}]}]"
+	const rules = "groups: [{name: g, rules: [{alert: Hot, expr: vector(1), labels: {node: n1, fan: a}}]}]"
 	dir := t.TempDir()
 	credentials := ""
 	addToken := func(name, grant string) {
@@ -86,7 +86,7 @@ func TestSilences(t *testing.T) {
 
 	for _, c := range []struct{ owner, other string }{{"anonymous", "a"}, {"a", "anonymous"}, {"a", "b"}} {
 		t.Run(c.owner+" is hidden from "+c.other, func(t *testing.T) {
-			const create = "POST silences/create?alertname=Hot&node=n1&duration=1h&comment=mine&author=Ada"
+			const create = "POST silences/create?alertname=Hot&node=n1&fan=a&duration=1h&comment=mine&author=Ada"
 			var created struct{ Data struct{ ID string } }
 			mustUnmarshal(t, []byte(s.call(t, c.owner, create, 200)), &created)
 			expire := "POST silences/expire?id=" + created.Data.ID
@@ -104,6 +104,7 @@ func TestSilences(t *testing.T) {
 	for _, c := range []struct{ name, params, want string }{
 		{"foreign alert", "alertname=Watchdog&node=n1&duration=1h&comment=x", "no alerting rule"},
 		{"other tenant", "alertname=Hot&node=n1&duration=1h&comment=x&varve_tenant=b", "unknown parameter"},
+		{"mistyped label", "alertname=Hot&node=n1&fun=a&duration=1h&comment=x", "unknown parameter"},
 		{"no subject", "alertname=Hot&duration=1h&comment=x", "name the subject"},
 		{"empty subject", "alertname=Hot&node=&duration=1h&comment=x", "node must not be empty"},
 		{"two nodes", "alertname=Hot&node=n1&node=n2&duration=1h&comment=x", "only once"},
@@ -123,7 +124,7 @@ func TestSilences(t *testing.T) {
 		broad := s.silenceByHand(t, "for b", hot, anyNode, `{"name": "varve_tenant", "value": "b", "isRegex": false}`)
 
 		assert.Contains(t, s.call(t, "a", "GET silences", 200),
-			`{"silences":[],"alerts":[{"labels":{"alertname":"Hot","node":"n1"}}]}`)
+			`{"silences":[],"alerts":[{"labels":{"alertname":"Hot","fan":"a","node":"n1"}}]}`)
 		assert.Contains(t, s.call(t, "b", "GET silences", 200), "for b")
 		list := s.call(t, "anonymous", "GET silences", 200)
 		assert.Contains(t, list, "for all")

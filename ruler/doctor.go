@@ -35,7 +35,7 @@ func (r *Ruler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant str
 	for _, g := range status.Groups {
 		patient.Sources += g.Sources // Only the model has any.
 	}
-	diagnosis, err := model.Diagnose(ctx, r.query, time.UnixMilli(at), patient)
+	diagnosis, err := model.Diagnose(ctx, r.opts.Query, time.UnixMilli(at), patient)
 	if err != nil {
 		return err
 	}

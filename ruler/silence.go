@@ -2,6 +2,7 @@ package ruler
 
 import (
 	"cmp"
+	"errors"
 	"maps"
 	"net/url"
 	"slices"
@@ -24,7 +25,7 @@ const (
 	maxSilences        = 1000 // For each tenant.
 )
 
-// subjectLabels are the labels by which a silence can name what it is about.
+// subjectLabels are the labels by which a silence can name what it is about, before any alert is active.
 var subjectLabels = []string{
 	"cluster", "rack", "node", "uuid", "device", "port", "cdu", "loop", "team", "namespace", "workload", "pod", "job",
 	"instance",
@@ -70,17 +71,27 @@ func (m silenceMatcher) matchType() labels.MatchType {
 type silencer struct {
 	tenantValue string // Of tenantLabel on its alerts. It is empty for the default tenant.
 	alertNames  map[string]bool
-	alerts      []labels.Labels // Pending and firing.
+	alerts      []labels.Labels        // Pending and firing.
+	postings    map[labels.Label][]int // The indexes of the alerts that have each label. All have the zero label.
+	incomplete  bool                   // Some ruler has not answered.
 }
 
-func newSilencer(tenantValue string, groups []*groupStatus) *silencer {
-	t := &silencer{tenantValue: tenantValue, alertNames: map[string]bool{}}
-	for _, g := range groups {
+var errRulesIncomplete = errors.New("some rulers did not answer, so the tenant's alerts are not all known")
+
+func newSilencer(tenantValue string, status tenantStatus) *silencer {
+	t := &silencer{
+		tenantValue: tenantValue, alertNames: map[string]bool{}, postings: map[labels.Label][]int{},
+		incomplete: status.incomplete,
+	}
+	for _, g := range status.Groups {
 		for _, rule := range g.Rules {
 			if rule.Type == "alerting" {
 				t.alertNames[rule.Name] = true
 			}
 			for _, a := range rule.Alerts {
+				post := func(l labels.Label) { t.postings[l] = append(t.postings[l], len(t.alerts)) }
+				post(labels.Label{})
+				a.Labels.Range(post)
 				t.alerts = append(t.alerts, a.Labels)
 			}
 		}
@@ -101,11 +112,11 @@ func (t *silencer) build(params url.Values, credential string, now time.Time) (s
 		return silence{}, invalid("comment is required: tell others what is being done")
 	}
 	name := params.Get(model.AlertNameLabel)
-	if !t.alertNames[name] {
-		return silence{}, invalid("alertname: the tenant has no alerting rule %q", name)
-	}
-	if !slices.ContainsFunc(subjectLabels, params.Has) && !t.hasAlertWithoutSubject(name) {
-		return silence{}, invalid("name the subject of the silence with some of %s", strings.Join(subjectLabels, ", "))
+	subject := slices.DeleteFunc(slices.Sorted(maps.Keys(params)), func(param string) bool {
+		return slices.Contains([]string{model.AlertNameLabel, "duration", "comment", "author"}, param)
+	})
+	if err := t.checkTarget(name, subject); err != nil {
+		return silence{}, t.unlessIncomplete(err)
 	}
 
 	s := silence{
@@ -119,40 +130,62 @@ func (t *silencer) build(params url.Values, credential string, now time.Time) (s
 	if credential != "" && params.Has("author") { // A team may share a token, but nobody may hide it.
 		s.CreatedBy = params.Get("author") + " (" + credential + ")"
 	}
-	for _, label := range subjectLabels {
-		if params.Has(label) {
-			s.Matchers = append(s.Matchers, equality(label, params.Get(label)))
-		}
+	for _, label := range subject {
+		s.Matchers = append(s.Matchers, equality(label, params.Get(label)))
 	}
 	return s, nil
 }
 
-// checkSilenceParams is strict, because ignoring a mistyped or empty label would silence more than was meant.
+// checkSilenceParams is strict, because ignoring an empty label would silence more than was meant.
 func checkSilenceParams(params url.Values) error {
-	known := append([]string{model.AlertNameLabel, "duration", "comment", "author"}, subjectLabels...)
 	for _, name := range slices.Sorted(maps.Keys(params)) {
 		value := params.Get(name)
 		switch {
-		case !slices.Contains(known, name):
-			return invalid("unknown parameter %.64q, want some of %s", name, strings.Join(known, ", "))
 		case len(params[name]) > 1:
-			return invalid("%s must be given only once", name)
+			return invalid("%.64s must be given only once", name)
 		case strings.TrimSpace(value) == "":
-			return invalid("%s must not be empty", name)
+			return invalid("%.64s must not be empty", name)
 		case len(value) > maxSilenceText || !utf8.ValidString(value):
-			return invalid("%s must be at most %d bytes of UTF-8", name, maxSilenceText)
+			return invalid("%.64s must be at most %d bytes of UTF-8", name, maxSilenceText)
 		}
 	}
 	return nil
 }
 
-func (t *silencer) hasAlertWithoutSubject(name string) bool {
-	for _, a := range t.alerts {
-		if a.Get(model.AlertNameLabel) == name && !slices.ContainsFunc(subjectLabels, a.Has) {
-			return true
+// checkTarget rejects a silence that would match nothing because of a typo, or the whole fleet by mistake. subject has
+// the names of its labels.
+func (t *silencer) checkTarget(name string, subject []string) error {
+	if !t.alertNames[name] {
+		return invalid("alertname: the tenant has no alerting rule %q", name)
+	}
+	anyAlert := func(test func(labels.Labels) bool) bool {
+		named := t.postings[labels.Label{Name: model.AlertNameLabel, Value: name}]
+		return slices.ContainsFunc(named, func(i int) bool { return test(t.alerts[i]) })
+	}
+	namesSubject := false
+	for _, label := range subject {
+		if slices.Contains(subjectLabels, label) {
+			namesSubject = true
+			continue
+		}
+		if label == tenantLabel || !anyAlert(func(a labels.Labels) bool { return a.Has(label) }) {
+			return invalid("unknown parameter %.64q, want a label of an active alert %s, or one of %s",
+				label, name, strings.Join(subjectLabels, ", "))
 		}
 	}
-	return false
+	lacksSubject := func(a labels.Labels) bool { return !slices.ContainsFunc(subjectLabels, a.Has) }
+	if !namesSubject && !anyAlert(lacksSubject) {
+		return invalid("name the subject of the silence with some of %s", strings.Join(subjectLabels, ", "))
+	}
+	return nil
+}
+
+// unlessIncomplete returns a refusal, or a retryable error if the missing rulers might have changed it.
+func (t *silencer) unlessIncomplete(refusal error) error {
+	if t.incomplete {
+		return errRulesIncomplete
+	}
+	return refusal
 }
 
 // owns reports whether a silence names the tenant, and thus cannot apply to another.
@@ -167,8 +200,7 @@ func (t *silencer) target(s silence) map[string]string {
 		if m == equality(tenantLabel, t.tenantValue) {
 			continue
 		}
-		isKnown := m.Name == model.AlertNameLabel || slices.Contains(subjectLabels, m.Name)
-		if !isKnown || m.matchType() != labels.MatchEqual {
+		if m.Name == tenantLabel || m.matchType() != labels.MatchEqual {
 			return nil
 		}
 		target[m.Name] = m.Value
@@ -193,6 +225,19 @@ func (t *silencer) selector(s silence) (selector rules.Selector, ok bool) {
 		}
 	}
 	return selector, true
+}
+
+// matching returns the indexes of the alerts that a selector matches. A storm brings thousands of alerts and hundreds
+// of silences, so it tests only the alerts that have the selector's rarest label.
+func (t *silencer) matching(selector rules.Selector) []int {
+	candidates := t.postings[labels.Label{}]
+	for _, m := range selector {
+		having := t.postings[labels.Label{Name: m.Name, Value: m.Value}]
+		if m.Type == labels.MatchEqual && m.Value != "" && len(having) < len(candidates) {
+			candidates = having
+		}
+	}
+	return slices.DeleteFunc(slices.Clone(candidates), func(i int) bool { return !selector.Matches(t.alerts[i]) })
 }
 
 // silenceList is the response of /api/v1/silences.
@@ -231,12 +276,7 @@ func (t *silencer) list(active []silence, seesShared bool) silenceList {
 		if !ok {
 			continue
 		}
-		var muted []int
-		for i, a := range t.alerts {
-			if selector.Matches(a) {
-				muted = append(muted, i)
-			}
-		}
+		muted := t.matching(selector)
 		visibleID := ""
 		if t.owns(s) || (seesShared && len(muted) > 0) {
 			visibleID = s.ID

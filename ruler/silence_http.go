@@ -26,9 +26,17 @@ func (r *Ruler) serveSilences(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
+	if len(active) == 0 { // Every open page polls this, so spare the rulers.
+		return respond(w, silenceList{Silences: []silenceStatus{}, Alerts: []silencedAlert{}}, nil)
+	}
+	silencer := r.silencer(req.Context(), tenant)
+	var warnings []string
+	if silencer.incomplete {
+		warnings = append(warnings, errRulesIncomplete.Error())
+	}
 	// The default tenant's alerts have no tenantLabel, so neither do the silences that Alertmanager's UI makes for them.
 	seesShared := auth.FromContext(req.Context()).HasTenant(r.cfg.DefaultTenant)
-	return respond(w, r.silencer(req.Context(), tenant).list(active, seesShared), nil)
+	return respond(w, silencer.list(active, seesShared), warnings)
 }
 
 func (r *Ruler) createSilence(w http.ResponseWriter, req *http.Request, tenant string) error {
@@ -72,8 +80,10 @@ func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant s
 		return err
 	}
 	i := slices.IndexFunc(active, func(s silence) bool { return s.ID == id })
-	if i < 0 || r.silencer(ctx, tenant).target(active[i]) == nil { // The answer must not reveal which.
-		return fmt.Errorf("silence %.64q %w among the active ones that Varve has made for this tenant", id, errNotFound)
+	silencer := r.silencer(ctx, tenant)
+	if i < 0 || silencer.target(active[i]) == nil { // The answer must not reveal which.
+		err := fmt.Errorf("silence %.64q %w among the active ones that Varve has made for this tenant", id, errNotFound)
+		return silencer.unlessIncomplete(err)
 	}
 	if err := api.call(ctx, http.MethodDelete, "silence/"+id, nil, nil); err != nil {
 		return fmt.Errorf("expire silence: %w", err)
@@ -82,7 +92,7 @@ func (r *Ruler) expireSilence(w http.ResponseWriter, req *http.Request, tenant s
 }
 
 func (r *Ruler) silencer(ctx context.Context, tenant string) *silencer {
-	return newSilencer(r.cfg.tenantLabelValue(tenant), r.clusterStatus(ctx, tenant).Groups)
+	return newSilencer(r.cfg.tenantLabelValue(tenant), r.clusterStatus(ctx, tenant))
 }
 
 // findSilences returns the first Alertmanager that answers, and its active silences. All processes try them in the same

@@ -129,6 +129,8 @@ type tenantStatus struct {
 	Groups        []*groupStatus
 	Warnings      []string
 	Alertmanagers []string
+
+	incomplete bool // Some ruler has not answered.
 }
 
 // Warnings of the rules and alerts APIs. The UI and the doctor recognize them by their text.
@@ -175,13 +177,13 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 // clusterStatus merges the states of all rulers. Each group appears once, as of its latest evaluation.
 func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatus) {
 	var parts []tenantStatus
-	var unreachable bool
 	if r.opts.Peers != nil {
 		responses, err := r.opts.Peers(ctx, tenant)
 		for _, response := range responses {
 			parts = append(parts, statusFromProto(response))
 		}
-		if unreachable = err != nil; unreachable {
+		if err != nil {
+			s.incomplete = true
 			s.Warnings = append(s.Warnings, fmt.Sprint("failed to get the state of some rulers: ", err))
 		}
 	}
@@ -204,7 +206,7 @@ func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatu
 	s.Groups = slices.CompactFunc(s.Groups, func(a, b *groupStatus) bool { return a.File == b.File && a.Name == b.Name })
 	// A model that nobody has evaluated may be running on a ruler that did not answer, so it is then listed as unknown.
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
-		return g.Inactive && (!unreachable || !g.LastEvaluation.IsZero())
+		return g.Inactive && (!s.incomplete || !g.LastEvaluation.IsZero())
 	})
 	if slices.ContainsFunc(s.Groups, func(g *groupStatus) bool { return g.LastEvaluation.IsZero() }) {
 		s.Warnings = append(s.Warnings, "the state of some groups is unknown, so alerts may be missing")

@@ -16,6 +16,7 @@ type Link struct {
 }
 
 var (
+	hasUser          = regexp.MustCompile(`^\w+://[^/?#]*@`)
 	placeholder      = regexp.MustCompile(`\{(\w+)\}`)
 	placeholderNames = strings.Fields("tenant cluster rack node gpu uuid team namespace workload start end start_ms end_ms")
 )
@@ -26,6 +27,9 @@ func ParseLink(text string) (Link, error) {
 	isHTTP := strings.HasPrefix(url, "http://") || strings.HasPrefix(url, "https://")
 	if title == "" || !isHTTP {
 		return Link{}, errors.New("expected a title and an HTTP URL, such as Logs=https://logs.example.com/?host={node}")
+	}
+	if hasUser.MatchString(url) {
+		return Link{}, errors.New("the URL must have no user or password, because every reader sees it")
 	}
 	for _, match := range placeholder.FindAllStringSubmatch(url, -1) {
 		if !slices.Contains(placeholderNames, match[1]) {

@@ -13,6 +13,7 @@ func TestParseLink(t *testing.T) {
 
 	for _, c := range []struct{ name, text, want string }{
 		{"no title", "https://logs.example/?host={node}", "expected a title"},
+		{"password", "Logs=https://u:p@logs.example/", "no user or password"},
 		{"script", "Logs=javascript:alert(1)", "an HTTP URL"},
 		{"mistyped placeholder", "Logs=https://logs.example/{host}", "unknown placeholder {host}"},
 	} {

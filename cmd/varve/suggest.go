@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -53,6 +54,9 @@ func suggestCommand(err *kong.ParseError, word string) error {
 	selected := err.Context.Selected()
 	if selected != app.DefaultCmd && selected.Leaf() {
 		return err // The command is complete, and the word is a surplus argument.
+	}
+	if selected.Name == "rules" && word == "test" {
+		return errors.New(`unexpected argument test; use "promtool test rules", as docs/guides/rules.md shows`)
 	}
 	var paths []string
 	for _, cmd := range app.Leaves(true) {

@@ -67,7 +67,8 @@ fields:
   node_warning:
     - metric: >-
         kube_node_status_condition{status="true",
-          condition=~"(.*(NTP|Ntp|Time[Ss]ync|Clock|Thermal|Fan|Slow|Degraded|Inforom|Warn|NonFatal)|Frequent).*"}
+          condition=~"(.*(NTP|Ntp|Time[Ss]ync|Clock|Thermal|Fan|Slow|Degraded|Inforom|Warn|NonFatal)|Frequent).*",
+          condition!~".*(Shutdown|Trip|Critical|Fan.*Fail).*"}
       reason: $condition
   node_maintenance:
     - metric: >-

@@ -96,18 +96,22 @@ uiTest("a job hangs", {}, async (page) => {
   // The next engineer finds it out of the way, and can bring it back.
   await link(page, "Alerts").click();
   await shows(page.locator("details"), /silenced alert.*Told the team/s);
+  await button(page, "History").click();
+  await shows(page.getByRole("row", { name: "GPUWorkloadStalled" }), start.match(/\d+:\d+ GMT/)[0]);
   await link(page, "Fleet").click();
   await page.getByText(/\d silenced problem/).click();
   await button(page.locator("details").getByRole("row", { name: "Told the team" }), "Expire").click();
+  await button(page, "Expire it, and notify again").click();
   await hasState("GPUWorkloadStalled", "active");
 });
 
 uiTest("a node is silenced ahead of a reboot", { path: "node?node=gpu-eu-01-node-00015" }, async (page) => {
   await button(page, "Silence node").click();
   await page.getByLabel("Add an alert").selectOption("GPUMissing");
+  await page.getByLabel("Your name").fill("Bob");
   await page.getByLabel("Comment").fill("<b>Reboot</b>");
   await page.keyboard.press("Enter");
-  await shows(page.locator("main"), /GPUMissing Silenced by anonymous.*<b>Reboot<\/b>/);
+  await shows(page.locator("main"), /GPUMissing Silenced by Bob.*<b>Reboot<\/b>/);
   await page.goto("./alerts?tab=silences");
   await shows(card(page, "Silences"), "GPUMissinggpu-eu-01-node-00015");
 });

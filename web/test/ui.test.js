@@ -608,7 +608,7 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await button(page, "Rules").click();
   await literal(card(page, HOSTILE));
   await button(page, "History").click();
-  await literal(card(page, "Past alerts"));
+  await literal(card(page, "Alert history"));
   await link(page, "Inventory").click();
   await link(card(page, "Models and drivers"), HOSTILE).click();
   await literal(card(page, "GPUs"));
@@ -785,12 +785,12 @@ uiTest("inventory and a vendor's ticket", { path: "inventory" }, async (page) =>
 });
 
 uiTest("the history of the fleet", { path: "alerts?tab=history&tenant=jobs" }, async (page) => {
-  await shows(card(page, "Past alerts"), /PortFlappingturns mlx5_0\d+mEnded/);
+  await shows(card(page, "Alert history"), /PortFlappingturns mlx5_0\d+mEnded/);
   await shows(card(page, "Cost of each failure"), /broken.*xid 79/);
   await shows(card(page, "Out of service for an unknown reason"), "cordoned");
   await page.getByRole("searchbox", { name: "Filter" }).fill("turns");
   await shows(card(page, "Cost of each failure"), "None");
-  await card(page, "Past alerts").getByText("GPULost").waitFor({ state: "detached" });
+  await card(page, "Alert history").getByText("GPULost").waitFor({ state: "detached" });
 });
 
 uiTest("history without live data", { path: "?tenant=past" }, async (page) => {

@@ -109,6 +109,7 @@ function Ongoing({ episodes, time, lead, children }: Framed & { episodes: Episod
           <div class="alerts">
             {lead && <span>{lead}</span>}
             {ongoing.map(describe)}
+            {ongoing.length > 1 && <SilenceButton text="Silence all" alerts={ongoing.flat().map((e) => e.labels)} />}
             {children}
           </div>
         </Notice>

@@ -9,8 +9,12 @@ import { useSilences } from "../lib/silences";
 import { formatAge } from "../lib/time";
 import { href } from "../lib/url";
 import { Badge, Card, Loaded } from "./layout";
+import { clusterColumn } from "./panels";
 import { SilenceButton, SilenceNote } from "./silences";
 import { type Column, Table } from "./table";
+
+/** With room for this many, the alerts need not be loaded again when the silences arrive. */
+const USUAL_SILENCES = 50;
 
 export type Troubled = Load<{ gpus: GPU[]; hot: Set<string>; more?: boolean }>;
 
@@ -19,8 +23,7 @@ export function Attention({ troubled, filter, time }: { troubled: Troubled; filt
   const restricted = useSession().matchers.length > 0;
   const { muted, load: silences } = useSilences();
   // A query cannot tell which alerts are silenced, so it must return enough to leave some others.
-  const mutedCount = silences.data?.muted.size;
-  const limit = mutedCount ? mutedCount + MAX_ROWS : MAX_ALERTS;
+  const limit = MAX_ALERTS + Math.min(MAX_ROWS, Math.max(USUAL_SILENCES, silences.data?.muted.size ?? 0));
   const load = useLoad(
     async (api) => {
       const overview = new Overview(api, filter, time, restricted);
@@ -63,6 +66,7 @@ function Problems(props: { problems: Problem[]; nodes: Map<string, NodeStatus>; 
       value: (p) => p.symptoms[0].text,
       render: (p) => <Symptoms problem={p} node={nodes.get(hostKey(p.labels))} />,
     },
+    clusterColumn(problems),
     { title: "For", unit: "seconds", value: (p) => time - p.since, render: (p) => formatAge(time - p.since) },
     { title: "Heat", unit: "celsius", value: (p) => p.temperature },
   ];

@@ -165,7 +165,9 @@ export function TimePicker(props: { window: Window; onChange: SetWindow; instant
       {!props.instant && (
         <Segmented
           label="Time range"
-          options={Object.fromEntries([...lengths, current].map((length) => [length, length]))}
+          options={Object.fromEntries(
+            [...lengths, current].sort((a, b) => parseDuration(a) - parseDuration(b)).map((length) => [length, length]),
+          )}
           value={current}
           onChange={(length) => props.onChange(parseDuration(length), live ? undefined : end)}
         />

@@ -6,8 +6,8 @@ import { Chart } from "./chart";
 import { Card, Loaded } from "./layout";
 import { QueryLink } from "./panels";
 
-/** Shows a card for each chart that a loader of lib/diagnostics.ts finds. */
-export function Diagnostics(props: { loader: typeof loadErrors; hardware: Hardware; window: Window }) {
+/** Shows a card for each chart that a loader of lib/diagnostics.ts finds, or else the text none. */
+export function Diagnostics(props: { loader: typeof loadErrors; hardware: Hardware; window: Window; none?: string }) {
   const { loader, hardware } = props;
   const window = withLastStep(props.window);
   const load = useLoad(
@@ -17,7 +17,9 @@ export function Diagnostics(props: { loader: typeof loadErrors; hardware: Hardwa
   return (
     <Loaded load={load} what="some charts">
       {({ times, charts }) =>
-        charts.length > 0 && (
+        !charts.length ? (
+          props.none && <p class="muted">{props.none}</p>
+        ) : (
           <div class="grid">
             {charts.map(({ title, query, ...chart }) => (
               <Card key={title} title={title} actions={<QueryLink to={graphLink(query, window)} />}>

@@ -51,6 +51,7 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
   const time = { range: formatDuration(range), end: live ? undefined : end };
   const toRun = (labels: Labels) => links.workload(labels, { ...time, zoom: "run" });
   const matchesWorkload = (pod: Labels) => words.every((word) => pod.workload?.toLowerCase().includes(word));
+  const hasNamesake = (node: Labels) => nodes.some((other) => other !== node && other.node === node.node);
   return {
     Teams: teams.map((l) => ({ name: l.team, link: links.team(l) })),
     Workloads: workloads.map((l) => ({ name: workloadName(l), link: toRun(l) })),
@@ -59,7 +60,10 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
       link: toRun({ cluster, workload: job_id }),
     })),
     Pods: pods.filter((l) => !matchesWorkload(l)).map((l) => ({ name: l.pod, link: toRun(l) })),
-    Nodes: nodes.map((l) => ({ name: l.node, link: links.node(l) })),
+    Nodes: nodes.map((l) => ({
+      name: hasNamesake(l) ? `${l.node} (${l.cluster ?? "no cluster"})` : l.node,
+      link: links.node(l),
+    })),
     GPUs: uuids.map((l) => ({ name: gpuName(l), link: links.gpu(l) })),
     "Serial numbers": serials.map((l) => ({ name: `${l.serial} (${gpuName(l)})`, link: links.gpu(l) })),
     Drivers: drivers.map((driver) => ({ name: driver, link: href("inventory", { driver, end: time.end }) })),

@@ -255,6 +255,12 @@ export const columns = {
   },
 } satisfies Record<string, Column<Labeled>>;
 
+/** Returns a column that appears only if the rows are in several clusters, where names may repeat. */
+export function clusterColumn(rows: Labeled[]): Column<Labeled> {
+  const several = new Set(rows.flatMap((row) => row.labels.cluster ?? [])).size > 1;
+  return { title: "Cluster", value: (row) => (several ? row.labels.cluster : undefined) };
+}
+
 /** The workloads that held the GPUs during the window, from the ledger. */
 export function WorkloadHistory({ labels, window }: Scope) {
   const query = ledger("gpu_seconds", selector(labels), "cluster, team, workload, user, state", window.range);

@@ -4,7 +4,7 @@ import { Client, type Labels, useLoad } from "../lib/api";
 import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/format";
 import { tableLink } from "../lib/links";
 import { around, during, links, states } from "../lib/model";
-import { DAY, clock, parseTime } from "../lib/time";
+import { DAY, clock, parseTime, timeParam } from "../lib/time";
 import { type Params, href, param, search, setParams } from "../lib/url";
 import { Chart, type Line } from "./chart";
 import { DownloadButton, Field, Select } from "./controls";
@@ -110,6 +110,11 @@ export function ReportControls({ report }: { report?: Report }) {
   const field = (name: string, label: string, props = {}) => (
     <Field label={label} value={param(name)} onChange={(value) => setParams({ [name]: value })} {...props} />
   );
+  // A link from another page may have Unix times instead.
+  const dateOf = (name: "start" | "end") => ({
+    type: "date",
+    value: timeParam(name) ? (report?.[name].slice(0, 10) ?? "") : param(name),
+  });
   const setRange = (range: string) => {
     const start = (report?.start ?? new Date((clock() - 30 * DAY) * 1000).toISOString()).slice(0, 10);
     setParams(range === "custom" ? { range: "", start, end: "" } : { range, start: "", end: "" });
@@ -117,7 +122,7 @@ export function ReportControls({ report }: { report?: Report }) {
   return (
     <>
       <Select label="Time range" options={ranges} value={custom ? "custom" : param("range")} onChange={setRange} />
-      {custom && [field("start", "First day", { type: "date" }), field("end", "End, exclusive", { type: "date" })]}
+      {custom && [field("start", "First day", dateOf("start")), field("end", "End, exclusive", dateOf("end"))]}
       {(param("cluster") || clusters.data?.[1]) && (
         <Select
           label="Cluster"

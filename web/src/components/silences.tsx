@@ -15,7 +15,7 @@ import {
 } from "../lib/silences";
 import { parseTime, useNow } from "../lib/time";
 import { Segmented, Select } from "./controls";
-import { Dialog, Notice } from "./layout";
+import { Dialog, LabelList, Notice } from "./layout";
 
 /** Loads the silences for a page, which does not wait for them. Until they are known, no alert counts as silenced. */
 export function SilencesProvider({ children }: { children: ComponentChildren }) {
@@ -33,6 +33,9 @@ export function SilencesProvider({ children }: { children: ComponentChildren }) 
           <span class="muted">{load.error.message}</span>
         </Notice>
       )}
+      {load.warnings.map((warning) => (
+        <Notice tone="warning">Some silences may not be shown: {warning}</Notice>
+      ))}
       {children}
       {proposal && <SilenceDialog {...proposal} onClose={() => propose(undefined)} />}
     </SilencesContext>
@@ -70,23 +73,33 @@ export function SilenceNote({ silence }: { silence?: Silence }) {
 function ExpireButton({ silence }: { silence: Silence }) {
   const { canChange, load } = useSilences();
   const [error, setError] = useState<Error>();
+  const [asked, setAsked] = useState(false);
   if (!canChange) return null;
   if (!silence.target) return <span class="muted">Expire it in Alertmanager.</span>;
   const expire = () => new Client().post("silences/expire", { id: silence.id }).then(load.retry, setError);
   return (
     <>
-      <button class="small" title="End this silence now" onClick={expire}>
-        Expire
-      </button>
+      <button class="small" onClick={() => setAsked(!asked)}>
+        {asked ? "Keep it" : "Expire"}
+      </button>{" "}
+      {asked && (
+        <button class="small" onClick={expire}>
+          Expire it, and notify again
+        </button>
+      )}
       {error && <Notice tone="bad">{error.message}</Notice>}
     </>
   );
 }
 
-/** Names the subject of a silence. */
-function describeSubject(labels: Labels) {
-  const { alertname: _name, ...subject } = targetOf(labels);
-  return subjectOf(labels)?.name ?? (Object.values(subject).join(" / ") || "the whole tenant");
+/** Says exactly what a silence will match. */
+function Target({ target: { alertname, ...labels } }: { target: Labels }) {
+  return (
+    <span>
+      <b>{alertname}</b> {subjectOf(labels) && `on ${subjectOf(labels)!.name}`}
+      <LabelList labels={labels} />
+    </span>
+  );
 }
 
 const durations = { "1h": "1 hour", "4h": "4 hours", "12h": "12 hours", "3d": "3 days", "14d": "14 days" };
@@ -94,13 +107,13 @@ const AUTHOR_KEY = "varve.author";
 
 function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): void }) {
   const { canChange, load } = useSilences();
+  const { credential } = useSession();
   const [choices, setChoices] = useState(alerts);
   const [duration, setDuration] = useState("4h");
   const [error, setError] = useState("");
   const [busy, setBusy] = useState(false);
-  // Each becomes a silence of its own. Several alerts can have one target, such as two XIDs of a GPU.
-  const keyOf = (alert: Labels) => alertKey(targetOf(alert));
-  const byKey = new Map(choices.map((alert) => [keyOf(alert), alert]));
+  // Each becomes a silence of its own.
+  const byKey = new Map(choices.map((alert) => [alertKey(alert), alert]));
 
   const create = async (form: FormData) => {
     const keys = form.getAll("alert") as string[];
@@ -110,7 +123,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
     for (const key of keys) {
       const target = targetOf(byKey.get(key)!);
       await new Client().post("silences/create", { ...target, duration, author, comment: String(form.get("comment")) });
-      setChoices((all) => all.filter((alert) => keyOf(alert) !== key)); // A retry must not repeat it.
+      setChoices((all) => all.filter((alert) => alertKey(alert) !== key)); // A retry must not repeat it.
     }
   };
   const submit = async (event: Event) => {
@@ -137,9 +150,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
         {[...byKey].map(([key, alert]) => (
           <label key={key} class="choice">
             <input type="checkbox" name="alert" value={key} defaultChecked />
-            <span>
-              <b>{alert.alertname}</b> on {describeSubject(alert)}
-            </span>
+            <Target target={targetOf(alert)} />
           </label>
         ))}
         {subject && <AlertPicker onPick={(alertname) => setChoices([...choices, { ...subject, alertname }])} />}
@@ -150,7 +161,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
         </label>
         <label class="field">
           Your name
-          <input name="author" defaultValue={localStorage.getItem(AUTHOR_KEY) ?? ""} />
+          <input name="author" required={!credential} defaultValue={localStorage.getItem(AUTHOR_KEY) ?? ""} />
         </label>
         {error && <Notice tone="bad">{error}</Notice>}
         <button class="primary" disabled={busy}>

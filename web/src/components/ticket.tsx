@@ -2,7 +2,7 @@
 import { useRef, useState } from "preact/hooks";
 import { type Client, type Sample, selector, useLoad } from "../lib/api";
 import { type Unit, format, isoTime } from "../lib/format";
-import { faultName } from "../lib/model";
+import { faultName, ledger } from "../lib/model";
 import { loadRunbook } from "../lib/runbook";
 import { DAY, HOUR, clock, withLastStep } from "../lib/time";
 import { Dialog, Loaded } from "./layout";
@@ -45,9 +45,10 @@ async function loadEvents(api: Client, match: string, end: number) {
 async function loadSummary(api: Client, uuid: string, end: number) {
   const match = selector({ uuid });
   const peak = (name: string) => `max_over_time(varve:gpu_${name}${match}[1y])`;
-  const [current, past, events, ...highest] = await Promise.all([
+  const [current, past, [observed], events, ...highest] = await Promise.all([
     api.query(`varve:gpu_info${match}`, end),
     api.query(peak("info"), end),
+    api.query(ledger("gpu_seconds", match, "", 365 * DAY), end),
     loadEvents(api, match, end),
     ...peaks.map(([, name]) => api.query(`max(${peak(name)})`, end)),
   ]);
@@ -59,12 +60,14 @@ async function loadSummary(api: Client, uuid: string, end: number) {
   };
   const shown = events.slice(0, MAX_EVENTS);
   if (events.length > MAX_EVENTS) shown.push(`and ${events.length - MAX_EVENTS} earlier ones`);
-  const reading = ([sample]: Sample[], unit?: Unit) => (sample ? format(sample.value, unit) : "none recorded");
+  const reading = ([sample]: Sample[], unit?: Unit) => (sample ? format(sample.value, unit) : "none, or not exported");
   return [
     `UUID: ${past[0]?.labels.vendor === "nvidia" ? "GPU-" : ""}${uuid}`,
     ...Object.entries(identity).map(([name, title]) => `${title}: ${describe(name)}`),
     "",
-    `XIDs and faults recorded in the year up to ${isoTime(end)}:`,
+    `Monitored for ${format(observed?.value, "duration")} of the year up to ${isoTime(end)}.`,
+    "",
+    "XIDs and faults in that time:",
     ...(shown.length ? shown : ["none"]).map((line) => `  ${line}`),
     "",
     "Highest readings in that time:",

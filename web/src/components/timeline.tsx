@@ -114,10 +114,6 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
     ]);
     return { title, unit, query: read({}), times, lines, note: ["Median and range of its GPUs", behind] };
   };
-  const errors = async () => {
-    const charts = await loadErrors(api, { cluster: labels.cluster, nodes, workload: labels }, window);
-    return charts.map((chart): Row => ({ ...chart, times }));
-  };
   const states = async (): Promise<Row> => {
     const { query, window } = heldGPUs("workload_seconds", labels, "state", request.window, restricted);
     const lines = stateLines(await api.queryRange(query, window));
@@ -129,15 +125,13 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
   };
   const mean = (title: string, reading: string) =>
     single(title, "Mean of its GPUs", "ratio", meanUsage({ ...labels, reading }, overStep(window)));
-  const rows = await Promise.all([
-    errors(),
+  return Promise.all([
     ...readings.map(band),
     mean("SM activity", "sm"),
     mean("Tensor activity", "tensor"),
     single("Memory", "In use on its fullest GPU", "bytes", peakMemory(labels, overStep(window))),
     states(),
   ]);
-  return rows.flat();
 }
 
 export function Timeline({
@@ -162,6 +156,13 @@ export function Timeline({
   const signals = useLoad((api) => loadSignals(api, request), [request]);
   const hardware = useLoad((api) => loadHardware(api, request), [{ ...request, prices: [] }]);
   const times = steps(withLastStep(window));
+  const errors = useLoad(
+    async (api) => {
+      const charts = await loadErrors(api, { cluster: labels.cluster, nodes, workload: labels }, withLastStep(window));
+      return charts.map((chart): Row => ({ ...chart, times }));
+    },
+    [labels, nodes, window],
+  );
   const draw = (rows: Row[]) =>
     rows.filter(hasData).map(({ title, note, query, ...chart }) => (
       <section key={title} class="lane" aria-label={title}>
@@ -195,6 +196,9 @@ export function Timeline({
     >
       <Loaded load={signals} what="the workload's own metrics">
         {({ rows }) => draw(rows)}
+      </Loaded>
+      <Loaded load={errors} what="the errors of its hardware">
+        {draw}
       </Loaded>
       <Loaded load={hardware} what="the readings of its GPUs">
         {draw}

@@ -8,6 +8,7 @@ import {
   alertsOf,
   faultName,
   firingAlerts,
+  nearby,
   overStep,
   severityOf,
   withStart,
@@ -33,7 +34,7 @@ type Query = (over?: (series: string) => string) => string;
 export function loadEpisodes(api: Client, labels: Matchers, window: Window, time: number) {
   // Steps that are finer than a chart's keep episodes apart. The API allows 11,000, which suits only a few GPUs.
   const maxSteps = labels.uuid || labels.node ? 10_500 : 1500;
-  return readEpisodes(api, (over) => query(labels, over), window, time, { maxSteps });
+  return readEpisodes(api, (over) => query(labels, over), window, time, maxSteps);
 }
 
 /** The most distinct alerts of one severity in the history of the fleet. */
@@ -42,30 +43,31 @@ const MAX_FLEET_ALERTS = 300;
 /** Returns the episodes of all alerts that have some words in their labels, the latest first. */
 export async function loadFleetEpisodes(api: Client, words: string[], window: Window) {
   const names = ["alertname", "severity", "cluster", "rack", "node", "uuid", "team", "workload"];
-  const read = (severity: string) => {
-    const query: Query = (over) => {
+  const read = async (severity: string) => {
+    const all: Query = (over) => {
       const firing = matchingWords(words, names, severity, (match) => firingAlerts(match, over));
-      return withStart({}, firing, over);
+      return withStart(severity, firing, over);
     };
-    return readEpisodes(api, query, window, window.end, { maxSteps: 1500, limit: MAX_FLEET_ALERTS });
+    const latest = all((series) => `max_over_time(${series}[${window.range}s] @ ${window.end})`);
+    const [count] = await api.query(`count(${latest})`, window.end);
+    if (!count) return [];
+    if (count.value <= MAX_FLEET_ALERTS) return readEpisodes(api, all, window, window.end, 1500);
+    api.warnings.add(`Only the latest ${MAX_FLEET_ALERTS} alerts of each severity are listed. Filter to see others.`);
+    const limited: Query = (over) => `${all(over)} and topk(${MAX_FLEET_ALERTS}, ${latest})`;
+    return readEpisodes(api, limited, window, window.end, 300);
   };
   // Each severity has its own limit, so that a flood of minor alerts cannot hide a critical one.
   const parts = await Promise.all(
     ['{severity="critical"}', '{severity!~"critical|info"}', '{severity="info"}'].map(read),
   );
-  if (api.warnings.delete("results truncated due to limit")) {
-    api.warnings.add(`Only ${MAX_FLEET_ALERTS} alerts of each severity are listed. Filter them to see others.`);
-  }
   return parts.flat().sort((a, b) => b.start - a.start);
 }
 
-type Bounds = { maxSteps: number; limit?: number };
-
-async function readEpisodes(api: Client, query: Query, window: Window, time: number, { maxSteps, limit }: Bounds) {
+async function readEpisodes(api: Client, query: Query, window: Window, time: number, maxSteps: number) {
   const step = [MINUTE, 5 * MINUTE, HOUR].find((step) => window.range / step <= maxSteps) ?? window.step;
   const fine = withLastStep({ ...window, step });
   const over = (series: string) => overStep(fine)(series, "max");
-  const [past, present] = await Promise.all([api.queryRange(query(over), fine, { limit }), api.query(query(), time)]);
+  const [past, present] = await Promise.all([api.queryRange(query(over), fine), api.query(query(), time)]);
   const times = steps(fine);
   const seen = past.flatMap((series) => spans(series, times, step));
   const bySeries = groupBy(seen, (span) => JSON.stringify(span.labels));
@@ -106,7 +108,9 @@ function query(labels: Matchers, over = (series: string) => series) {
   const faults = [FAULT + place, harmless].map(
     (series) => `max by (cluster, rack, node, gpu, uuid, reason, xid) (${over(series)}) and on (uuid) ${gpus}`,
   );
-  return [withStart(labels, alertsOf(labels, gpus, over), over), ...faults].map((expr) => `(${expr})`).join(" or ");
+  return [withStart(nearby(labels), alertsOf(labels, gpus, over), over), ...faults]
+    .map((expr) => `(${expr})`)
+    .join(" or ");
 }
 
 const isTime = (value: number) => value > 1;

@@ -20,6 +20,9 @@ interface Diagnostic {
   lines: Record<string, string>;
 }
 
+/** The most GPUs or ports that a kind of error shows at each step. */
+const MAX_LINES = 16;
+
 /** Rates need several samples. */
 const rateRange = (window: Window) => formatDuration(Math.max(window.step, 5 * MINUTE));
 
@@ -29,10 +32,12 @@ function errors({ cluster, nodes, uuid, workload }: Hardware, window: Window): D
   const ofGPU = (name: string) => {
     const series = over(`varve:gpu_${name}${uuid ? selector({ uuid }) : ofNodes}`, "max");
     const held = workload ? ` and on (uuid) ${over(LEDGER + selector(workload), "max")}` : "";
-    return `max by (node, gpu) (${series}${held})`;
+    return `topk(${MAX_LINES}, max by (node, gpu) (${series}${held}))`;
   };
-  const ofPort = (name: string) =>
-    `sum by (node, device, port, kind) (sum_over_time(varve:port_${name}${ofNodes}[${formatDuration(window.step)}]))`;
+  const ofPort = (name: string) => {
+    const events = `sum_over_time(varve:port_${name}${ofNodes}[${formatDuration(window.step)}])`;
+    return `topk(${MAX_LINES}, sum by (node, device, port, kind) (${events}))`;
+  };
   return [
     {
       title: "Throttling",
@@ -70,7 +75,10 @@ function traffic({ cluster, nodes, uuid }: Hardware, window: Window): Diagnostic
   // The model has only sums for nodes.
   const ofGPU = (field: string) => {
     const match = selector({ UUID: [`GPU-${uuid}`, `GPU-${uuid!.toUpperCase()}`] });
-    return `max(${overStep(window)(`DCGM_FI_PROF_${field.toUpperCase()}_BYTES${match}`, "avg")})`;
+    const over = (series: string) => overStep(window)(series, "avg");
+    // The exporter repeats the last values of a lost GPU, for which the model has no readings.
+    const isAlive = over(`varve:gpu_utilization_ratio${selector({ uuid })}`);
+    return `max(${over(`DCGM_FI_PROF_${field.toUpperCase()}_BYTES${match}`)}) and on () ${isAlive}`;
   };
   const directions = (bus: string) =>
     uuid

@@ -112,7 +112,7 @@ export const severityOf = ({ severity }: Labels): Severity =>
 export const bySeverity = (a: Labels, b: Labels) => severities[severityOf(a)].rank - severities[severityOf(b)].rank;
 
 /** Returns a selector that excludes the alerts of other places, but not those that name no place. */
-function nearby({ cluster, rack, node, uuid }: Matchers) {
+export function nearby({ cluster, rack, node, uuid }: Matchers) {
   const orNone = (value: Matchers[string]) => (value === undefined ? value : [value, ""].flat());
   return selector({ cluster: orNone(cluster), rack: orNone(rack), node: orNone(node), uuid: orNone(uuid) });
 }
@@ -149,11 +149,21 @@ export function alertsOf(labels: Matchers, entries: string, over = (series: stri
     .join(" or ");
 }
 
-/** Gives alerts the time at which they became active as their value. It stays 1 where that was not recorded. */
-export function withStart(labels: Matchers, alerts: string, over = (series: string) => series) {
-  const firing = firingAlerts(nearby(labels), over);
-  const values = `${over(`ALERTS_FOR_STATE${nearby(labels)}`)} or ignoring (alertstate) ${firing}`;
-  return `max without (alertstate) ((${values}) and ignoring (alertstate) (${alerts}))`;
+/**
+ * Gives alerts the time at which they became active as their value. It stays 1 where that was not recorded. match
+ * selects at least those alerts.
+ */
+export function withStart(match: string, alerts: string, over = (series: string) => series) {
+  // This alert becomes active half an hour after the job has last worked, which would put a hang after its effects.
+  const stalls = over(`ALERTS${also(match, 'alertname="GPUWorkloadStalled", alertstate="firing"')}`);
+  const spinning = over('varve:gpu_activity_timestamp_seconds{activity="spinning"}');
+  const job = "cluster, namespace, workload";
+  const starts = [
+    `${stalls} * on (${job}) group_left () (max by (${job}) (${spinning}) > 0)`,
+    over(`ALERTS_FOR_STATE${match}`),
+    firingAlerts(match, over),
+  ];
+  return `max without (alertstate) ((${starts.join(" or ignoring (alertstate) ")}) and ignoring (alertstate) (${alerts}))`;
 }
 
 /** Identifies the most specific part of the fleet that some labels name, as subjectOf chooses it. */

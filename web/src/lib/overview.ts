@@ -17,6 +17,7 @@ import {
   firingAlerts,
   compareLocations,
   hotGPUs,
+  nearby,
   nodeKey,
   reading,
   reasons,
@@ -132,9 +133,13 @@ export class Overview {
     const { match } = this;
     const having = (name: string) => also(match, containing(name, word));
     const named = Object.entries({ ...reasons, xid: "XID" }).filter(([, name]) => name.toLowerCase().includes(word));
-    const jobs = JOB_NAME_LABELS.map((name) => `${JOB_INFO}{${containing(name, word)}}`).join(" or ");
+    const ofJobs = (jobMatch: string, on: string) => {
+      const jobs = JOB_NAME_LABELS.map((name) => JOB_INFO + also(jobMatch, containing(name, word))).join(" or ");
+      return `${SHARE}${also(match, 'workload=~"[0-9].*"')} and on (${on}) label_join(${jobs}, "workload", "", "job_id")`;
+    };
     const sets = [
-      `${SHARE}${also(match, 'workload=~"[0-9].*"')} and on (workload) label_join(${jobs}, "workload", "", "job_id")`,
+      ofJobs('{cluster!=""}', "cluster, workload"),
+      ofJobs('{cluster=""}', "workload"),
       ...[...LOCATION.split(", "), "model", "serial", "driver"].map((name) => this.inventory(having(name))),
       ...["team", "workload", "user", "pod"].map((name) => SHARE + having(name)),
       FAULT + having("xid"),
@@ -171,11 +176,11 @@ export class Overview {
   /** Returns the number of each kind of firing alert, and some of each with the time at which they became active. */
   async alertSummary(limit: number) {
     const by = "by (alertname, severity)";
-    const [counts, some] = await Promise.all([
+    const [counts, examples] = await Promise.all([
       this.query(`count ${by} (${this.firing()})`),
-      this.query(`topk ${by} (${limit}, ${withStart(this.labels, this.firing())})`),
+      this.query(`topk ${by} (${limit}, ${withStart(nearby(this.labels), this.firing())})`),
     ]);
-    return { counts, some };
+    return { counts, examples };
   }
 
   /** Counts the GPUs of each rack. */

@@ -36,10 +36,15 @@ export async function findWorkloads(api: Client, { cluster, team, workload }: La
   for (const range of [window.range, ...longer]) {
     const named = (label: string) =>
       `max_over_time(${JOB_INFO}${selector({ [label]: workload })}[${formatDuration(range)}])`;
-    const query = `topk(100, group by (job_id) (${JOB_NAME_LABELS.map(named).join(" or ")}))`;
-    const ids = (await api.query(query, window.end)).flatMap((s) => s.labels.job_id ?? []);
+    const query = `topk(100, group by (cluster, job_id) (${JOB_NAME_LABELS.map(named).join(" or ")}))`;
+    const jobs = (await api.query(query, window.end)).map((s) => s.labels);
+    const ids = jobs.flatMap((job) => job.job_id ?? []);
+    // Each cluster numbers its own jobs.
+    const isJob = (l: Labels) =>
+      jobs.some((job) => job.job_id === l.workload && (job.cluster ?? l.cluster) === l.cluster);
     const match = selector({ cluster: cluster || undefined, team: team || undefined, workload: [workload, ...ids] });
-    const found = await api.query(ledger("workload_seconds", match, "cluster, team, workload", range), window.end);
+    const all = await api.query(ledger("workload_seconds", match, "cluster, team, workload", range), window.end);
+    const found = all.filter((s) => s.labels.workload === workload || isJob(s.labels));
     if (found.length) return { found, range };
   }
   return { found: [], range: window.range };

@@ -14,6 +14,8 @@ export interface Symptom {
   severity: Severity;
   since?: number;
   temperature?: number;
+  /** Matches the names of the alerts that report the same thing. */
+  reportedBy?: RegExp;
   muted?: Muted;
 }
 
@@ -35,7 +37,7 @@ export interface Evidence {
   hot: Set<string>;
   /** See Overview.alertSummary. */
   counts: Sample[];
-  some: Sample[];
+  examples: Sample[];
   waiting: Sample[];
   muted(alert: Labels): Muted | undefined;
 }
@@ -46,10 +48,26 @@ const MIN_GROUP = 4;
 const rank = (s: Symptom) => severities[s.severity].rank;
 const byUrgency = (a: Symptom, b: Symptom) => +!!a.muted - +!!b.muted || rank(a) - rank(b);
 
+/** The alerts for each reason of a fault, for heat, and for each state of a workload. */
+const reporters: Record<string, RegExp> = {
+  xid: /^GPU(Lost|NeedsReset)$/,
+  missing: /^GPU(Lost|Missing|NodeSilent|ExporterDown)$/,
+  frozen: /^GPU(Lost|NeedsReset|TelemetryFrozen)$/,
+  reported: /^GPU(Unhealthy|RowRemap.*)$/,
+  hot: /^GPU(.*Temperature.*|RackCoolingFailure)$/,
+  stalled: /^GPUWorkloadStalled$/,
+  blocked: /^GPUWorkloadBlocked$/,
+};
+
 function ofGPU({ labels, faults, state, temperature }: GPU): Symptom[] {
-  const severity = state === "unhealthy" ? "critical" : "warning";
-  if (!faults.length) return [{ labels, text: "Too hot", severity, temperature }];
-  return faults.map((f) => ({ labels, text: faultName(f.labels), severity, since: f.value, temperature }));
+  const common = { labels, temperature, severity: state === "unhealthy" ? "critical" : "warning" } as const;
+  if (!faults.length) return [{ ...common, text: "Too hot", reportedBy: reporters.hot }];
+  return faults.map((f) => ({
+    ...common,
+    text: faultName(f.labels),
+    since: f.value,
+    reportedBy: reporters[f.labels.reason],
+  }));
 }
 
 /** Makes one symptom of the GPUs of a rack or a node, if they are many. */
@@ -60,7 +78,8 @@ function ofGroups(gpus: GPU[], level: "rack" | "node", what: string, severity: S
     if (!labels[level] || group.length < MIN_GROUP) return group.flatMap(ofGPU);
     const temperature = max(group.map((g) => g.temperature));
     const since = min(group.map((g) => g.faults[0]?.value));
-    return [{ labels, text: `${group.length} GPUs ${what}`, severity, temperature, since }];
+    const [{ reportedBy }] = ofGPU(group[0]);
+    return [{ labels, reportedBy, text: `${group.length} GPUs ${what}`, severity, temperature, since }];
   });
 }
 
@@ -73,7 +92,12 @@ function observe({ gpus, hot, waiting }: Evidence): Symptom[] {
     ...gpus.filter(isFaulty).flatMap(ofGPU),
     ...ofGroups(gpus.filter(isSilent), "node", "not reporting", "warning"),
     ...ofGroups(gpus.filter(isHot), "rack", "too hot", "critical"),
-    ...waiting.map(({ labels }): Symptom => ({ labels, text: states[labels.state as State], severity: "warning" })),
+    ...waiting.map(({ labels }): Symptom => ({
+      labels,
+      text: states[labels.state as State],
+      reportedBy: reporters[labels.state],
+      severity: "warning",
+    })),
   ];
 }
 
@@ -90,18 +114,17 @@ function problemOf(symptoms: Symptom[]): Problem {
 /** Returns the problems, the most urgent first. */
 export function findProblems(evidence: Evidence): Problem[] {
   const ofAlert = (labels: Labels): Symptom => ({ labels, text: labels.alertname, severity: severityOf(labels) });
-  const alerts = evidence.some.map(({ labels, value }) => ({
+  const alerts = evidence.examples.map(({ labels, value }) => ({
     ...ofAlert(labels),
     since: value > 1 ? value : undefined,
     muted: evidence.muted(labels),
   }));
   const silenced = alerts.filter((a) => a.muted);
 
-  // Only alerts can be silenced. But whoever silences GPULost also knows of that GPU's XID, so a silence covers what is
-  // observed of its subject, unless that is more severe than the alert.
+  // Only alerts can be silenced. But whoever silences GPULost also knows of that GPU's XID, so that is silenced too.
   const silencedBySubject = groupBy(silenced, (a) => subjectKey(a.labels));
   const observed = observe(evidence).map((symptom) => {
-    const cover = silencedBySubject.get(subjectKey(symptom.labels))?.find((a) => rank(a) <= rank(symptom));
+    const cover = silencedBySubject.get(subjectKey(symptom.labels))?.find((a) => symptom.reportedBy?.test(a.text));
     return { ...symptom, muted: cover?.muted };
   });
 

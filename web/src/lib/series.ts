@@ -1,5 +1,5 @@
 import { type Labels, seriesName } from "./api";
-import { mean } from "./math";
+import { groupBy, mean } from "./math";
 
 /** The labels by which people know a series, in the order in which they are shown. */
 const FAMILIAR = ["__name__", "cluster", "node", "Hostname", "hostname", "gpu", "team", "workload"];
@@ -26,9 +26,16 @@ export function distinguishingLabels(sets: Labels[]) {
   return kept;
 }
 
-/** Returns a short, unique name for each series. */
+/** Returns a short, unique name for each series. An unfamiliar label appears only in the names that need it. */
 export function shortNames(sets: Labels[]) {
   const names = sets.length > 1 ? distinguishingLabels(sets) : labelNames(sets).slice(0, 4);
-  const shorten = (labels: Labels) => Object.fromEntries(names.map((name) => [name, labels[name] ?? ""]));
-  return sets.map((labels) => seriesName(shorten(labels)));
+  const shown = sets.map((): Labels => ({}));
+  for (const name of names) {
+    for (const namesakes of groupBy([...sets.keys()], (i) => JSON.stringify(shown[i])).values()) {
+      const helps = namesakes.some((i) => sets[i][name] !== sets[namesakes[0]][name]);
+      if (!helps && !FAMILIAR.includes(name) && sets.length > 1) continue;
+      for (const i of namesakes) shown[i][name] = sets[i][name] ?? "";
+    }
+  }
+  return shown.map(seriesName);
 }

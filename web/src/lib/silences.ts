@@ -19,10 +19,10 @@ export interface Muted {
   silence?: Silence;
 }
 
-/** Identifies an alert, whether its labels come from the rules API or from the series ALERTS. */
-export function alertKey({ __name__: _name, alertstate: _state, ...labels }: Labels) {
-  return JSON.stringify(Object.entries(labels).sort());
-}
+/** Returns the labels of an alert, whether they come from the rules API or from the series ALERTS. */
+export const targetOf = ({ __name__: _name, alertstate: _state, varve_tenant: _tenant, ...labels }: Labels) => labels;
+
+export const alertKey = (alert: Labels) => JSON.stringify(Object.entries(targetOf(alert)).sort());
 
 export interface SilenceList {
   silences: Silence[];
@@ -41,15 +41,6 @@ export async function loadSilences(api: Client): Promise<SilenceList> {
 /** Returns those of the named labels that have a value. */
 export function pick(labels: Partial<Labels>, names: string[]): Labels {
   return Object.fromEntries(names.filter((name) => labels[name]).map((name) => [name, labels[name]!]));
-}
-
-/** As in ruler/silence.go. */
-const SUBJECT = "cluster rack node uuid device port cdu loop team namespace workload pod job instance".split(" ");
-
-/** Returns the target of a silence for one alert. That of hardware outlasts the workload that happens to hold it. */
-export function targetOf(alert: Labels) {
-  const isHardware = alert.uuid || alert.node;
-  return pick(alert, ["alertname", ...(isHardware ? ["cluster", "node", "uuid", "device", "port"] : SUBJECT)]);
 }
 
 /** What the dialog offers to silence. With a subject, it also offers that subject's other alerts. */

@@ -74,8 +74,8 @@ export function useNow(interval = MINUTE) {
 export const timeParam = (name: string) => (/^\d{1,10}$/.test(param(name)) ? Number(param(name)) : undefined);
 
 /** Returns the window in the parameters end and range or start, with steps no finer than the GPU model's. */
-export function useWindow(defaultRange = 6 * HOUR) {
-  const [end, now] = [timeParam("end"), useNow()];
+export function useWindow(defaultRange = 6 * HOUR, refresh = MINUTE) {
+  const [end, now] = [timeParam("end"), useNow(refresh)];
   const start = timeParam("start");
   const sinceStart = start && Math.max(MINUTE, Math.min(end ?? now, now) - start);
   const range = parseDuration(param("range")) || sinceStart || defaultRange;

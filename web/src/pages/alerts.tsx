@@ -76,7 +76,7 @@ function Silences({ restricted }: { restricted: boolean }) {
   return (
     <Card title="Silences" note="Create one from an alert, or on the page of a GPU or a node.">
       <Loaded load={load} what="the silences">
-        {({ silences }) => (
+        {({ silences, muted }) => (
           <Table
             id="silences"
             rows={silences.filter((s) => matches(() => [...s.matchers, s.createdBy, s.comment]))}
@@ -90,6 +90,11 @@ function Silences({ restricted }: { restricted: boolean }) {
                 link: (s) => subjectOf(s.target ?? {})?.link,
               },
               { title: "Silence", wrap: true, value: (s) => s.endsAt, render: (s) => <SilenceNote silence={s} /> },
+              {
+                title: "Alerts that it silences",
+                unit: "number",
+                value: (s) => [...muted.values()].filter((m) => m.silence === s).length,
+              },
             ]}
           />
         )}

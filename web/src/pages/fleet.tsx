@@ -62,11 +62,11 @@ export function FleetPage() {
     async (api) => {
       // The inventory remembers GPUs for days after their last sample, for example after an import.
       const allMissing = `group(${FAULT}{reason="missing"}) unless on () ${REPORTING}`;
-      const [racks, silence] = await Promise.all([
+      const [racks, gone] = await Promise.all([
         new Overview(api, {}, time, restricted).racks(),
         restricted ? [] : api.query(allMissing, time),
       ]);
-      return { time, racks, reports: racks.length > 0 && !silence.length };
+      return { time, racks, reports: racks.length > 0 && !gone.length };
     },
     [time],
   );
@@ -183,14 +183,18 @@ function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty:
     );
   }, [all, cluster, rack, team, filter.state, param("q")]);
   // Loading the pod, job name, serial number and driver of every GPU would slow down the page, so a query finds those.
-  const needsQuery = !matching.length && searchWords().length > 0;
+  const key = JSON.stringify(filter);
   const further = useLoad(
-    async (api) => (needsQuery ? new Overview(api, filter, time, restricted).uuids() : null),
-    [needsQuery && [filter, time]],
+    async (api) => ({
+      key,
+      uuids: filter.words!.length ? await new Overview(api, filter, time, restricted).uuids() : undefined,
+    }),
+    [key, time],
   );
+  const found = further.data?.key === key ? further.data.uuids : undefined;
   const gpus = useMemo(
-    () => (needsQuery ? all.filter((g) => further.data?.has(g.labels.uuid)) : matching),
-    [matching, further.data],
+    () => (found && found.size > matching.length ? all.filter((g) => found.has(g.labels.uuid)) : matching),
+    [matching, found],
   );
   const mode = choice("color", modes);
   const coloring = useMemo(() => colorings[mode](all), [all, mode, useTheme()]);
@@ -272,7 +276,7 @@ function Layout(props: Moment & Parts) {
   );
 }
 
-function RackLayout({ totals, map, workloads, time, window }: Moment & Parts) {
+function RackLayout({ totals, troubled, map, workloads, time, window }: Moment & Parts) {
   const { cluster, rack } = currentFilter();
   const scope = { labels: { cluster, rack }, window };
   const episodes = useEpisodes(scope, time);
@@ -282,6 +286,7 @@ function RackLayout({ totals, map, workloads, time, window }: Moment & Parts) {
       {totals && <GPUTiles totals={totals} linked />}
       <AlertsCard load={episodes} note="Of this rack, and of its nodes, GPUs and workloads" wide />
       <RackPanels {...scope} />
+      <Attention filter={currentFilter()} {...{ troubled, time }} />
       {map}
       {workloads}
       <States window={window} />

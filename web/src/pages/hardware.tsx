@@ -53,6 +53,9 @@ const absent = (noun: string) => (
   <Notice>This {noun} is not in the inventory at the end of this time range, or your credential may not see it.</Notice>
 );
 
+/** All alerts of a node, its GPUs and its ports have these labels. */
+const nodeOf = (labels: Labels) => pick(labels, ["cluster", "node"]);
+
 const firingOf = (episodes: Load<Episode[]>) =>
   episodes.data?.filter((e) => e.ongoing && e.labels.alertname).map((e) => e.labels) ?? [];
 
@@ -62,7 +65,8 @@ export function NodePage() {
   const firing = firingOf(episodes);
   const { muted } = useSilences();
   const subject = pick({ ...labels, ...first }, ["cluster", "rack", "node"]);
-  const own = firing.filter((l) => l.node && !muted(l)).map(({ alertname }) => ({ ...subject, alertname }));
+  const own = firing.filter((l) => l.node && !muted(l)).map(({ alertname }) => ({ ...nodeOf(subject), alertname }));
+  const clusters = [...new Set(load.data?.map((gpu) => gpu.labels.cluster))];
   return (
     <>
       <PageHeader
@@ -71,9 +75,21 @@ export function NodePage() {
         below={first?.model}
       >
         <ExternalLinks labels={subject} window={window} />
-        <SilenceButton text="Silence node" alerts={own} subject={subject} />
+        {load.data && clusters.length < 2 && (
+          <SilenceButton text="Silence node" alerts={own} subject={nodeOf(subject)} />
+        )}
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
+      {clusters.length > 1 && (
+        <Notice tone="warning">
+          <div class="alerts">
+            Several clusters have a node of this name, and this page mixes them. Choose one:
+            {clusters.filter(Boolean).map((cluster) => (
+              <a href={links.node({ ...labels, cluster })}>{cluster}</a>
+            ))}
+          </div>
+        </Notice>
+      )}
       <AlertBanner load={episodes} {...{ labels, window }} />
       <NodeStatus {...{ labels, window }} />
       <IdleSilences subject={subject} firing={firing} />
@@ -187,16 +203,20 @@ export function GPUPage() {
       >
         <ExternalLinks labels={subject} window={window} />
         {!restricted && <TicketButton uuid={labels.uuid} />}
-        <SilenceButton text="Silence GPU" alerts={firing.filter((l) => l.uuid)} subject={subject} />
+        <SilenceButton
+          text="Silence GPU"
+          alerts={firing.filter((l) => l.uuid)}
+          subject={first?.node ? nodeOf(first) : undefined}
+        />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
       <AlertBanner load={episodes} {...{ labels, window }} />
       {first?.node && <NodeStatus labels={first} window={window} />}
       <IdleSilences {...{ subject, firing }} />
+      <AlertsCard load={episodes} note="Of this GPU, and of its node, rack and workloads" />
       <Loaded load={load} what="the GPU">
         {([gpu]) => (gpu ? <GPUSummary gpu={gpu} /> : absent("GPU"))}
       </Loaded>
-      <AlertsCard load={episodes} note="Of this GPU, and of its node, rack and workloads" />
       <div class="grid">
         <Identity {...{ labels, window }} />
         <Failures {...{ labels, window }} />
@@ -286,11 +306,13 @@ function Failures({ labels, window }: Scope) {
   );
 }
 
+const NO_ERRORS = "No throttling, memory errors or link errors are on record. Status says which are not exported.";
+
 function History({ episodes, hardware, ...scope }: Scope & { episodes: Load<Episode[]>; hardware?: Hardware }) {
   const { labels, window } = scope;
   return (
     <MarksContext value={marksOf(episodes.data)}>
-      {hardware && <Diagnostics loader={loadErrors} {...{ hardware, window }} />}
+      {hardware && <Diagnostics loader={loadErrors} none={NO_ERRORS} {...{ hardware, window }} />}
       <div class="grid">
         <WorkloadHistory {...scope} />
         <StatesPanel {...scope} metric="gpu_seconds" {...(labels.uuid && { title: "Time by state", unit: "ratio" })} />

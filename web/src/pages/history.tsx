@@ -1,6 +1,7 @@
 // The alerts and failures of the whole fleet over time.
 import { TimePicker, searchFilter, searchWords } from "../components/controls";
 import { Badge, Card, LabelList, Loaded } from "../components/layout";
+import { clusterColumn } from "../components/panels";
 import { type Report, TableCard } from "../components/report";
 import { SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
@@ -11,7 +12,7 @@ import { around, severities, subjectOf } from "../lib/model";
 import { DAY, HOUR, MINUTE, type Window, formatAge, setWindow, useWindow } from "../lib/time";
 
 export function History() {
-  const window = useWindow(DAY);
+  const window = useWindow(DAY, 5 * MINUTE);
   return (
     <>
       <TimePicker window={window} onChange={setWindow} />
@@ -27,7 +28,7 @@ function PastAlerts({ window }: { window: Window }) {
   const subject = (e: Episode) => subjectOf(e.labels, around(e.start, e.end));
   const otherLabels = ({ labels: { alertname: _name, severity: _severity, ...others } }: Episode) => others;
   return (
-    <Card title="Past alerts" note="Those that fired in this time range, the latest first">
+    <Card title="Alert history" note="Those that fired in this time range, the latest first">
       <Loaded load={load} what="the past alerts">
         {(episodes) => (
           <Table
@@ -48,6 +49,7 @@ function PastAlerts({ window }: { window: Window }) {
                 render: (e) => subject(e)?.name ?? <LabelList labels={otherLabels(e)} />,
                 link: (e) => subject(e)?.link,
               },
+              clusterColumn(episodes),
               {
                 title: "For",
                 unit: "seconds",
@@ -58,7 +60,7 @@ function PastAlerts({ window }: { window: Window }) {
                 title: "Status",
                 wrap: true,
                 value: (e) => +e.ongoing,
-                render: (e) => (e.ongoing ? ["Firing ", <SilenceOf alert={e.labels} />] : "Ended"),
+                render: (e) => (e.ongoing ? ["Firing. ", <SilenceOf alert={e.labels} />] : "Ended"),
               },
             ]}
           />
@@ -69,15 +71,14 @@ function PastAlerts({ window }: { window: Window }) {
 }
 
 function PastFailures({ window }: { window: Window }) {
-  // The report covers whole hours, and is too costly to repeat every minute.
+  // The report covers whole hours.
   const period = {
     range: "",
     start: Math.floor((window.end - window.range) / HOUR) * HOUR,
     end: Math.ceil(window.end / HOUR) * HOUR,
     timezone: Intl.DateTimeFormat().resolvedOptions().timeZone,
   };
-  const refresh = Math.floor(window.end / (5 * MINUTE));
-  const load = useLoad((api) => api.get<Report>("capacity", { ...period, limit: 1000 }), [period, refresh]);
+  const load = useLoad((api) => api.get<Report>("capacity", { ...period, limit: 1000 }), [window]);
   const matches = searchFilter();
   return (
     <Loaded load={load} what="the failures">

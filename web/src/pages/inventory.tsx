@@ -1,5 +1,5 @@
 import { DownloadButton, FilterChips, Search, TimePicker, searchWords } from "../components/controls";
-import { Card, Loaded, PageHeader } from "../components/layout";
+import { Badge, Card, Loaded, PageHeader } from "../components/layout";
 import { columns } from "../components/panels";
 import { Table } from "../components/table";
 import { Client, type Labels, type Sample, matchingWords, selector, useLoad, useSession } from "../lib/api";
@@ -67,7 +67,7 @@ export function InventoryPage() {
     <>
       <PageHeader title="Inventory" below={load.data && plural(total(load.data.groups), "GPU")}>
         <FilterChips names={FILTERS} />
-        <Search label="Filter" placeholder="Filter by node, serial number or driver" />
+        <Search label="Filter" placeholder="Node, serial number or driver" />
         <TimePicker window={window} onChange={setWindow} instant />
         <DownloadButton file="inventory.csv" text="CSV" content={() => exportCSV(gpus, window.end)} />
       </PageHeader>
@@ -83,7 +83,7 @@ export function InventoryPage() {
                   groupColumn("Model", "model"),
                   groupColumn("Driver", "driver"),
                   { title: "GPUs", unit: "number", bar: "busy", value: (s) => s.value },
-                  { title: "Faulty or missing", unit: "number", value: (s) => faultsOf(s.labels) },
+                  { title: "Unhealthy or missing", unit: "number", value: (s) => faultsOf(s.labels) },
                 ]}
               />
             </Card>
@@ -98,7 +98,11 @@ export function InventoryPage() {
                 empty={empty}
                 columns={[
                   columns.gpu,
-                  { title: "Health", value: (s) => (s.value ? "Healthy" : "Faulty or missing") },
+                  {
+                    title: "Health",
+                    value: (s) => (s.value ? "Healthy" : "Unhealthy or missing"),
+                    render: (s) => (s.value ? undefined : <Badge tone="bad">Unhealthy or missing</Badge>),
+                  },
                   column("Cluster", "cluster"),
                   column("Rack", "rack"),
                   column("Model", "model"),

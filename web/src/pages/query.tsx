@@ -6,7 +6,7 @@ import { IconButton, Segmented, TimePicker } from "../components/controls";
 import { Empty, Loaded, PageHeader } from "../components/layout";
 import { Table } from "../components/table";
 import { type Client, type RawSeries, type Series, useLoad } from "../lib/api";
-import { format, formatTime, plural } from "../lib/format";
+import { compareText, format, formatTime, plural } from "../lib/format";
 import { queryTime } from "../lib/links";
 import { distinguishingLabels, labelNames, shortNames } from "../lib/series";
 import {
@@ -166,7 +166,8 @@ function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean
       const known = series.flatMap((s) => s.values).filter(Boolean);
       const ages = known.length > 0 && known.every((v) => isTime(expr, v!));
       const values = (s: Series) => (ages ? s.values.map((v, i) => (v ? times[i] - v : null)) : s.values);
-      return { ages, times, lines: series.map((s, i) => ({ label: names[i], values: values(s) })) };
+      const lines = series.map((s, i) => ({ label: names[i], values: values(s) }));
+      return { ages, times, lines: lines.sort((a, b) => compareText(a.label, b.label)) };
     },
     [request],
   );

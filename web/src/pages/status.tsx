@@ -134,8 +134,8 @@ function Doctor() {
   const [runs, setRuns] = useState(0);
   const load = useLoad(
     async (api) => {
-      const waits = !runs && (await api.query(`${REPORTING} > ${MAX_UNASKED_GPUS}`, clock())).length > 0;
-      return waits ? null : api.get<Diagnosis>("gpu/doctor");
+      const [fleet] = await api.query(`max(max_over_time(${REPORTING}[1d]))`, clock());
+      return runs || fleet?.value <= MAX_UNASKED_GPUS ? api.get<Diagnosis>("gpu/doctor") : null;
     },
     [runs],
   );
@@ -147,7 +147,7 @@ function Doctor() {
           diagnosis ? (
             <Findings {...diagnosis} />
           ) : (
-            <p class="muted">A fleet of this size is checked only on request.</p>
+            <p class="muted">A fleet that is large, or of unknown size, is checked only on request.</p>
           )
         }
       </Loaded>
@@ -161,7 +161,7 @@ function Findings({ problems, alerts }: Diagnosis) {
       {!problems.length && <p class="muted">No problems found.</p>}
       {problems.map(({ summary, fix }) => (
         <details>
-          <summary>{summary}</summary>
+          <summary>{summary.replace(/:$/, "…")}</summary>
           <pre class="lines">{fix}</pre>
         </details>
       ))}

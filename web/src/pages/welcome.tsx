@@ -1,7 +1,7 @@
-import { FiringNow } from "../components/alerts";
+import { Attention } from "../components/attention";
 import { Card, Empty, Loaded } from "../components/layout";
 import { type Client, getToken, useLoad, useSession } from "../lib/api";
-import { formatTime, isoTime } from "../lib/format";
+import { formatTime } from "../lib/format";
 import { REPORTING } from "../lib/model";
 import { DAY, HOUR, MINUTE, steps, withLastStep } from "../lib/time";
 import { baseURL, href, param } from "../lib/url";
@@ -15,19 +15,19 @@ async function findHistory(api: Client, now: number) {
   };
   // The tenant's limits may forbid the longer range.
   const days = await reportingSteps(now, 10 * 365 * DAY, DAY).catch(() => reportingSteps(now, 7 * DAY, DAY));
-  if (!days.length) return undefined;
+  if (!days.length) return null;
   const hours = await reportingSteps(days.at(-1)!, DAY, HOUR);
   const minutes = await reportingSteps(hours.at(-1)!, HOUR, MINUTE);
   return { first: days[0] - DAY, last: minutes.at(-1) ?? hours.at(-1)! };
 }
 
 function History({ first, last }: { first: number; last: number }) {
-  const date = (time: number) => isoTime(time).slice(0, 10);
-  const report = { start: date(Math.max(first, last - 30 * DAY)), end: date(last + DAY) };
+  // In the rest of the last hour, all GPUs would be missing.
+  const report = { start: Math.max(first, last - 30 * DAY), end: Math.max(first + HOUR, last - (last % HOUR)) };
   return (
     <>
       <p>
-        Varve has their history from {date(first)} to <b>{formatTime(last)}</b>.
+        Varve has their history up to <b>{formatTime(last)}</b>.
       </p>
       <div class="controls">
         <a class="button primary" href={href("", { end: last, range: "1d" })}>
@@ -37,7 +37,6 @@ function History({ first, last }: { first: number; last: number }) {
           Show its usage and failures
         </a>
       </div>
-      <FiringNow labels={{}} lead="Firing now:" />
       <p>To get live data:</p>
     </>
   );
@@ -46,14 +45,13 @@ function History({ first, last }: { first: number; last: number }) {
 /** Explains why the fleet is empty, and what to do about it. */
 export function NoGPUs({ time }: { time: number }) {
   const { matchers } = useSession();
+  const past = useLoad((api) => findHistory(api, time), []);
+  const history = past.data;
   const load = useLoad(
     async (api) => {
-      const [history, names] = await Promise.all([
-        findHistory(api, time).catch(() => undefined), // The advice is of use even so.
-        api.get<string[]>("label/__name__/values", { limit: 1, start: time - HOUR }),
-      ]);
+      const names = await api.get<string[]>("label/__name__/values", { limit: 1, start: time - HOUR });
       api.warnings.clear(); // The limit causes one.
-      return { history, receiving: names.length > 0 };
+      return { receiving: names.length > 0, alerts: await api.query('count(ALERTS{alertstate="firing"})', time) };
     },
     [time],
   );
@@ -68,32 +66,42 @@ export function NoGPUs({ time }: { time: number }) {
   }
   return (
     <Loaded load={load} what="the state of the store">
-      {({ history, receiving }) => (
-        <section class="card welcome">
-          <h2>
-            {history
-              ? "No GPUs are reporting"
-              : receiving
-                ? "Metrics are arriving, but no GPUs yet"
-                : "Connect Prometheus"}
-          </h2>
-          {history && <History {...history} />}
-          <ol>
-            <li>
-              <b>Send metrics to Varve.</b> Add this to <code>prometheus.yml</code>, and reload Prometheus:
-              <pre>{remoteWrite()}</pre>
-            </li>
-            <li>
-              <b>Scrape a GPU exporter:</b> dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter. The
-              fleet appears here within three minutes. If it does not, run:
-              <pre>varve gpu doctor --url={baseURL()}</pre>
-            </li>
-            <li>
-              <b>No GPUs yet?</b> <code>make demo</code> simulates a fleet. You can <a href={href("graph")}>query</a>{" "}
-              any other metrics as well.
-            </li>
-          </ol>
-        </section>
+      {({ receiving, alerts }) => (
+        <>
+          {alerts.length > 0 && (
+            <Attention troubled={{ ...load, data: { gpus: [], hot: new Set() } }} filter={{}} time={time} />
+          )}
+          <section class="card welcome">
+            <h2>
+              {history
+                ? "No GPUs are reporting"
+                : receiving
+                  ? "Metrics are arriving, but no GPUs yet"
+                  : "Connect Prometheus"}
+            </h2>
+            <Loaded load={past} what="the history">
+              {(history) => history && <History {...history} />}
+            </Loaded>
+            <ol>
+              <li>
+                <b>Send metrics to Varve.</b> Add this to <code>prometheus.yml</code>, and reload Prometheus:
+                <pre>{remoteWrite()}</pre>
+              </li>
+              <li>
+                <b>Scrape a GPU exporter:</b> dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter. The
+                fleet appears here within three minutes. If it does not, run:
+                <pre>
+                  varve gpu doctor --url={baseURL()}
+                  {param("tenant") && ` --tenant=${param("tenant")}`}
+                </pre>
+              </li>
+              <li>
+                <b>No GPUs yet?</b> <code>make demo</code> simulates a fleet. You can <a href={href("graph")}>query</a>{" "}
+                any other metrics as well.
+              </li>
+            </ol>
+          </section>
+        </>
       )}
     </Loaded>
   );

@@ -28,7 +28,10 @@ import {
   loadWorkload,
 } from "../lib/workload";
 
-export function WorkloadPage() {
+/** The key starts the page afresh once a workload has been found by its name. */
+export const WorkloadPage = () => <WorkloadView key={`${param("cluster")}\n${param("team")}`} />;
+
+function WorkloadView() {
   const labels = { cluster: param("cluster"), team: param("team"), workload: param("workload") };
   const window = useWindow();
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
@@ -86,7 +89,7 @@ export function WorkloadPage() {
               </MarksContext>
             </>
           ) : (
-            !load.loading && <Elsewhere {...{ labels, window }} />
+            <Elsewhere {...{ labels, window }} />
           )
         }
       </Loaded>
@@ -140,13 +143,17 @@ function OwnerFacts({ team, user, partition, namespaces, pods }: Owner & { team:
 
 /** Looks for a workload that is not where and when the address says, for example because that has only its name. */
 function Elsewhere({ labels, window }: { labels: Labels; window: Window }) {
-  const load = useLoad(async (api) => (labels.workload ? findWorkloads(api, labels, window) : null), [labels, window]);
+  const load = useLoad(
+    async (api) => (labels.workload ? findWorkloads(api, labels, window) : null),
+    [labels, window.range, window.live || window.end],
+  );
   const { found = [], range = window.range } = load.data ?? {};
   const time = { range: formatDuration(range), end: param("end"), zoom: "run" };
-  // A time range that the user has chosen stays.
-  const keepsChoice = range === window.range || !(param("range") || param("start") || param("end"));
   useEffect(() => {
-    if (found.length === 1 && keepsChoice) setParams({ ...found[0].labels, ...time }, "replaceState");
+    if (found.length !== 1) return;
+    const hasChosenTime = param("range") || param("start") || param("end");
+    if (!hasChosenTime) setParams({ ...found[0].labels, ...time }, "replaceState");
+    else if (range === window.range) setParams(found[0].labels, "replaceState");
   }, [load.data]);
   const note = range > window.range ? "None held GPUs in this time range, but these did earlier." : "";
   return (
