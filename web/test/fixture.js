@@ -59,13 +59,14 @@ const series = (name, labels, value, minutes = []) => ({
   samples: samples(value).slice(...minutes),
 });
 
-/** A Slurm job on a drained node that has node-exporter, and a service with an idle replica. */
+/** A Slurm job on a drained node that has node-exporter, a service with an idle replica, and a node that is short. */
 function siteSeries() {
   const more = { CLOCKS_EVENT_REASONS: 0x40, ECC_DBE_VOL_TOTAL: 2, PROF_NVLINK_TX_BYTES: 3e9 };
   const gpus = [
     ...job("", "slurm-1", 1, () => ({ owner: { hpc_job: 1339154 }, identity, more })),
     ...job("serve-7d9f8b6c5d-bbbbb", "kube-1", 1, () => busy),
     ...job("serve-7d9f8b6c5d-zzzzz", "kube-2", 1, () => idle),
+    ...[2, 3, 3, 3].flatMap((count, i) => job("", `spare-${i}`, count, () => ({ ...idle, owner: {}, model: "A100" }))),
   ];
   const host = { instance: "10.0.0.1:9100" };
   const info = { job_id: 1339154, account: "biology", user: "ada", partition: "h100", name: "protein-fold" };

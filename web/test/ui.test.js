@@ -708,6 +708,8 @@ uiTest("what needs attention comes first, and tiles lead to their GPUs", { path:
     await link(page, "Blocked").click();
     await shows(tile(page, "GPUs"), /^3$/);
   }
+  await page.goto("./?tenant=site");
+  await shows(card(page, "Needs attention"), "spare-0Lacks 1 GPU");
   await page.goto("./capacity?tenant=jobs&team=research");
   await shows(page.locator("h1"), "Capacity of team research");
   await button(page, "team: research").click();

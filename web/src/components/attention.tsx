@@ -27,12 +27,13 @@ export function Attention({ troubled, filter, time }: { troubled: Troubled; filt
   const load = useLoad(
     async (api) => {
       const overview = new Overview(api, filter, time, restricted);
-      const [alerts, waiting, nodes] = await Promise.all([
+      const [alerts, waiting, incomplete, nodes] = await Promise.all([
         overview.alertSummary(limit),
         overview.waitingWorkloads(),
+        overview.incompleteNodes(),
         loadNodeStatus(api, { cluster: filter.cluster }, time),
       ]);
-      return { ...alerts, waiting, nodes };
+      return { ...alerts, waiting, incomplete, nodes };
     },
     [filter, time, limit],
   );

@@ -162,6 +162,14 @@ export class Overview {
     return new Set(found.map((s) => s.labels.uuid));
   }
 
+  /** Returns how many GPUs each node lacks, compared with the others of its model. */
+  incompleteNodes() {
+    const filtered = this.conditions.length
+      ? ` and on (cluster, node) (${this.narrow(this.inventory(this.match))})`
+      : "";
+    return this.query(`topk(${MAX_ROWS}, varve:node_absent_gpus${this.match}${filtered})`);
+  }
+
   /** Returns the workloads that are stalled or blocked, apart from those that stall on purpose. */
   waitingWorkloads() {
     const waiting = this.narrow(this.booked(also(this.match, 'workload!=""'), WAITING));

@@ -1,6 +1,6 @@
 // Decides what needs attention in the fleet.
 import type { Labels, Sample } from "./api";
-import { format } from "./format";
+import { format, plural } from "./format";
 import { groupBy, max, min } from "./math";
 import { type GPU, type Severity, type State, faultName, severities, severityOf, states, subjectKey } from "./model";
 import { MAX_ALERTS } from "./overview";
@@ -39,6 +39,7 @@ export interface Evidence {
   counts: Sample[];
   examples: Sample[];
   waiting: Sample[];
+  incomplete: Sample[];
   muted(alert: Labels): Muted | undefined;
 }
 
@@ -84,7 +85,7 @@ function ofGroups(gpus: GPU[], level: "rack" | "node", what: string, severity: S
 }
 
 /** Returns the symptoms that the model shows at once, which can be long before an alert fires. */
-function observe({ gpus, hot, waiting }: Evidence): Symptom[] {
+function observe({ gpus, hot, waiting, incomplete }: Evidence): Symptom[] {
   const isSilent = (g: GPU) => g.faults.length === 1 && g.faults[0].labels.reason === "missing";
   const isFaulty = (g: GPU) => g.faults.length > 0 && !isSilent(g);
   const isHot = (g: GPU) => !g.faults.length && hot.has(g.labels.uuid);
@@ -92,6 +93,12 @@ function observe({ gpus, hot, waiting }: Evidence): Symptom[] {
     ...gpus.filter(isFaulty).flatMap(ofGPU),
     ...ofGroups(gpus.filter(isSilent), "node", "not reporting", "warning"),
     ...ofGroups(gpus.filter(isHot), "rack", "too hot", "critical"),
+    ...incomplete.map(({ labels, value }): Symptom => ({
+      labels,
+      text: `Lacks ${plural(value, "GPU")}`,
+      reportedBy: /^GPUNodeIncomplete$/,
+      severity: "warning",
+    })),
     ...waiting.map(({ labels }): Symptom => ({
       labels,
       text: states[labels.state as State],
@@ -129,10 +136,13 @@ export function findProblems(evidence: Evidence): Problem[] {
   });
 
   const listed: Symptom[] = [...observed, ...silenced];
+  const hasRow = new Set(listed.map((s) => subjectKey(s.labels)));
   const overflow: Problem[] = [];
   for (const { labels, value } of evidence.counts) {
     const isAlike = (a: Symptom) => a.text === labels.alertname && a.labels.severity === labels.severity;
-    const shown = alerts.filter((a) => isAlike(a) && !a.muted).slice(0, MAX_ALERTS);
+    const shown = alerts
+      .filter((a) => isAlike(a) && !a.muted)
+      .filter((a, i) => i < MAX_ALERTS || hasRow.has(subjectKey(a.labels)));
     listed.push(...shown);
     const rest = value - shown.length - silenced.filter(isAlike).length;
     if (rest > 0) overflow.push({ ...problemOf([ofAlert(labels)]), more: `${format(rest)} more` });

@@ -5,10 +5,11 @@ import { Table } from "../components/table";
 import { Client, type Labels, type Sample, matchingWords, selector, useLoad, useSession } from "../lib/api";
 import { compareText, format, plural } from "../lib/format";
 import { FAULT, compareLocations } from "../lib/model";
-import { MAX_ROWS, total } from "../lib/overview";
+import { total } from "../lib/overview";
 import { DAY, setWindow, useWindow } from "../lib/time";
 import { param, withParams } from "../lib/url";
 
+const MAX_ROWS = 5000;
 const FIELDS = ["cluster", "rack", "node", "gpu", "uuid", "vendor", "model", "driver", "serial", "pci_bus_id"];
 const FILTERS = ["cluster", "rack", "model", "driver"];
 
@@ -89,7 +90,11 @@ export function InventoryPage() {
             </Card>
             <Card
               title="GPUs"
-              note={some.length < total(groups) ? `Only ${format(some.length)} are listed. The CSV has all.` : ""}
+              note={
+                some.length < total(groups)
+                  ? `A sample of ${format(some.length)}, the unhealthy ones first. Filter them, or get all as CSV.`
+                  : ""
+              }
             >
               <Table
                 id="gpus"

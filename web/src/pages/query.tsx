@@ -160,6 +160,9 @@ function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean
   const load = useTimed(
     async (api) => {
       const series = await api.queryRange(expr, window, { limit: MAX_LINES });
+      if (api.warnings.delete("results truncated due to limit")) {
+        api.warnings.add(`Only ${MAX_LINES} of the series are drawn. Narrow the query, or use max by (…) or topk.`);
+      }
       const names = shortNames(series.map((s) => s.labels));
       const times = steps(window);
       // The graph of a time would be a flat line at 1.8 G. Zero commonly stands for no time at all.
