@@ -3,28 +3,19 @@ package main
 import (
 	"archive/zip"
 	"compress/gzip"
-	"errors"
-	"flag"
 	"fmt"
-	"io"
 	"log/slog"
 	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/prompb"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/format"
 )
 
@@ -40,8 +31,6 @@ const (
 	emptiedTenantFixture = fixtureDir + "/emptied/v0.1.zip"
 )
 
-var newFixture = flag.String("new-fixture", "", "write a fixture for this release, such as v0.2, to "+fixtureDir)
-
 var (
 	fixtureMonth = time.Date(2099, 10, 1, 0, 0, 0, 0, time.UTC) // Has a ledger, and is closed.
 	fixtureDay   = time.Date(2100, 1, 10, 0, 0, 0, 0, time.UTC) // Has compacted samples.
@@ -49,87 +38,6 @@ var (
 )
 
 func fixtureRetention() []modelRule { return []modelRule{{selector("expired"), day, 1000 * day}} }
-
-func TestWriteFixture(t *testing.T) {
-	if *newFixture == "" {
-		t.Skip("needs -new-fixture")
-	}
-	s := newSimulation(t, 0, append(slices.Clip(gpuModelFlags),
-		"--capacity.prices-file="+writeConfig(t, "- {from: 2000-01-01, price: 120}"))...)
-	// The team is billed for 60 minutes: its pod is named for 55, and the GPU stays busy.
-	const gpu = `DCGM_FI_DEV_GPU_UTIL{UUID="a",gpu="0",Hostname="a",namespace=%q,pod=%[1]q}`
-	from, to := fixtureMonth.Add(60*time.Minute), fixtureMonth.Add(115*time.Minute)
-	s.importSeries(pastSeries{fmt.Sprintf(gpu, "a"), from, to}, pastSeries{fmt.Sprintf(gpu, ""), to, to.Add(time.Hour)})
-	s.settle()
-	_, err := s.client("billing", "close", "2099-10")
-	require.NoError(t, err)
-
-	s.serveFlags = nil
-	s.restart()
-	s.importFixtureDay()
-	s.rules = fixtureRetention()
-	s.restart()
-	s.deleteMatching("purged")
-	s.compactFully()
-	s.setTime(fixtureEnd)
-	s.compact()
-	s.deleteMatching("hidden")
-
-	status, body := s.server.request(t, http.MethodPost, "/prometheus/config/v1/rules/team",
-		"{name: stored, interval: 10s, query_offset: 0s, rules: [{alert: Hot, expr: vector(95) > 90}]}")
-	require.Equal(t, http.StatusAccepted, status, body)
-	s.requireFixtureAlert()
-	for _, age := range []time.Duration{256, 4, 1, 2} { // The last sample is out of order.
-		request, err := (&prompb.WriteRequest{
-			Timeseries: []prompb.TimeSeries{{
-				Labels:  []prompb.Label{{Name: "__name__", Value: "recent"}},
-				Samples: []prompb.Sample{{Timestamp: fixtureEnd.Add(-age * time.Minute).UnixMilli(), Value: float64(age)}},
-			}},
-			Metadata: []prompb.MetricMetadata{{MetricFamilyName: "recent", Help: "Only on disk."}},
-		}).Marshal()
-		require.NoError(t, err)
-		require.Equal(t, http.StatusNoContent, s.postWrite(request).Code)
-		if age == 256 { // This leaves an uploaded TSDB block on the disk.
-			require.NoError(t, s.server.ingester.Flush(t.Context()))
-		}
-	}
-	s.stop()
-	backup := t.TempDir() // The command refuses a destination in the data directory.
-	out, err := s.catalogCommand("backup", backup)
-	require.NoError(t, err, out)
-	require.NoError(t, os.Rename(backup, filepath.Join(s.dir, "backup")))
-
-	require.NoError(t, os.RemoveAll(filepath.Join(s.dir, "querier"))) // A cache would hide the bucket.
-	file, err := os.OpenFile(filepath.Join(fixtureDir, *newFixture+".zip"), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o666)
-	require.NoError(t, err)
-	archive := zip.NewWriter(file)
-	require.NoError(t, errors.Join(archive.AddFS(os.DirFS(s.dir)), archive.Close(), file.Close()))
-}
-
-// importFixtureDay imports a sample for each minute, with values that take different encodings.
-func (s *simulation) importFixtureDay() {
-	dir := blocktest.Write(s.t, func(app storage.AppenderV2) {
-		for i := range 1440 {
-			at := fixtureDay.Add(time.Duration(i)*time.Minute + 30*time.Second).UnixMilli()
-			for name, v := range map[string]float64{
-				"decimal": float64(i%4) / 4, "double": float64(i) / 7, "requests_total": float64(i % 1000),
-				"expired": float64(i), "hidden": 1, "purged": 1,
-			} {
-				_, err := app.Append(0, labels.FromStrings("__name__", name, "node", "n"), 0, at, v, nil, nil,
-					storage.AppendV2Options{})
-				require.NoError(s.t, err)
-			}
-			for id := 0; i == 119 && id < 1000; id++ { // Enough series for a projection.
-				_, err := app.Append(0, labels.FromStrings("__name__", "wide", "id", fmt.Sprint(id)), 0, at, float64(id), nil, nil,
-					storage.AppendV2Options{})
-				require.NoError(s.t, err)
-			}
-		}
-	})
-	env := cli.Env{Ctx: s.t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}
-	require.NoError(s.t, run(env, append([]string{"import", filepath.Dir(dir), "--tenant=" + modelTenant}, s.flags()...)))
-	s.importSeries(pastSeries{"hist", fixtureDay.Add(time.Hour), fixtureDay.Add(2 * time.Hour)})
-}
 
 func unzip(t *testing.T, file, dir string) {
 	archive, err := zip.OpenReader(file)
@@ -170,13 +78,14 @@ func TestReadsFixtures(t *testing.T) {
 			s.requireValues("", "count_over_time(hidden[1d])", fixtureDay.Add(day))
 
 			// This release must also be able to carry on with the data.
-			settings := s.logged(catalog.KindSettings, "--all")
+			const tenant = "--tenant=" + modelTenant
+			settings := s.logged(catalog.KindSettings, tenant, "--all")
 			require.NotEmpty(t, settings)
-			s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindDeletion)[0].ID)}})
+			s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(s.logged(catalog.KindDeletion, tenant)[0].ID)}})
 			s.compactFully()
 			s.requireFixture()
 			s.requireValues("1440", "count_over_time(hidden[1d])", fixtureDay.Add(day))
-			require.Equal(t, settings, s.logged(catalog.KindSettings, "--all"), "the recorded rules mean the same")
+			require.Equal(t, settings, s.logged(catalog.KindSettings, tenant, "--all"), "the recorded rules mean the same")
 		})
 		t.Run(filepath.Base(file)+" from its backup", func(t *testing.T) {
 			s := openFixture(t, file)
