@@ -126,6 +126,7 @@ func TestSoak(t *testing.T) {
 		case 2: // Early, so that leaks have time to show afterward.
 			early = rawBlocks(t, s3)
 			s.restartAll()
+			s.killIngesters()
 		case 6:
 			s.bucketCommand("backup", backup, bucketFlag)
 			s.addAlert("NearEnd")
@@ -291,6 +292,20 @@ func (s *soak) restartAll() {
 		n.signal(syscall.SIGTERM)
 		waitFor(s.t, name+" exits", n.exited)
 		n.requireSuccess()
+		s.start(name, n.role).waitReady()
+		s.waitSettled(3)
+	}
+}
+
+// killIngesters sends SIGKILL to one ingester at a time, and waits until it has replayed its WAL and is active again.
+func (s *soak) killIngesters() {
+	for _, name := range slices.Sorted(maps.Keys(s.nodes)) {
+		n := s.nodes[name]
+		if n.role != "ingester" {
+			continue
+		}
+		checkCounters(s.t, n) // A restart resets them.
+		n.kill()
 		s.start(name, n.role).waitReady()
 		s.waitSettled(3)
 	}
