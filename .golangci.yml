@@ -34,7 +34,7 @@ linters:
     rules:
       # These packages write, interpret and reconcile the sources of blocks.
       - linters: [forbidigo]
-        path: '^blocks/(block|build|catalog|backup)/|_test\.go$'
+        path: '^blocks/(block|build|catalog)/|^admin/backup/|_test\.go$'
       # Struct tags, which define the flags, cannot be wrapped.
       - linters: [lll]
         source: '`.*\bhelp:".*`'

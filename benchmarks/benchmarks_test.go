@@ -25,9 +25,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // TestMain lets the test binary stand in for the harness's flood process, and for a store.

@@ -15,10 +15,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // dataset is the data of a fleet for the corpus. Its directory holds this description, the whole days as TSDB blocks,

@@ -17,9 +17,9 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // loadFlags describe the load of the run command.

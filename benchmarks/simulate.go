@@ -13,9 +13,9 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 const (

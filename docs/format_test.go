@@ -18,7 +18,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/admin/backup"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
@@ -92,7 +92,7 @@ func TestFormatListsFieldsOfPrivateRecords(t *testing.T) {
 		{"Billed day field", "gpu/capacity", "billedDay"},
 		{"Line field", "gpu/capacity", "lineItem"},
 		{"Price field", "gpu/capacity", "Price"},
-		{"Origin field", "blocks/backup", "origin"},
+		{"Origin field", "admin/backup", "origin"},
 		{"Heartbeat field", "pkg/installation", "heartbeat"},
 		{"Standalone field", "cluster", "standaloneRecord"},
 	} {
@@ -103,7 +103,7 @@ func TestFormatListsFieldsOfPrivateRecords(t *testing.T) {
 }
 
 func TestFormatListsKindsAndStates(t *testing.T) {
-	kinds := slices.Concat(constants(t, "blocks/catalog", "Kind"), constants(t, "blocks/backup", "catalog.Kind"))
+	kinds := slices.Concat(constants(t, "blocks/catalog", "Kind"), constants(t, "admin/backup", "catalog.Kind"))
 	listedKinds := slices.Concat(listed(t, "Commit kind"), listed(t, "Operation kind"))
 	assert.ElementsMatch(t, kinds, listedKinds, "list A is from the code, and list B from %s", formatPage)
 	checkTable(t, "Operation state", constants(t, "blocks/block", "TombstoneState"))

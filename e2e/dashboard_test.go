@@ -17,13 +17,13 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/demo"
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
 	demomodel "github.com/varvedb/varve/cmd/fleetgen/model"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/simulator/demo"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // view is what a dashboard shows. It maps the title of each panel to the results of its queries, and the name of each

@@ -15,9 +15,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 func TestAlertsAreDocumented(t *testing.T) {

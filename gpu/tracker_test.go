@@ -16,8 +16,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // scrape adds a sample every few minutes from one minute to another, and a staleness marker in place of the next.

@@ -20,12 +20,12 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/benchmarks/demo"
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/cmd/fleetgen/model"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/simulator/demo"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 type demoCommand struct {

@@ -10,9 +10,9 @@ import (
 
 	"github.com/prometheus/common/model"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // fleetFlags configure the simulated fleet. The same flags yield the same fleet in every command.

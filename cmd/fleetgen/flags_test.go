@@ -6,7 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 func TestInjectFlag(t *testing.T) {

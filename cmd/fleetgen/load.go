@@ -16,11 +16,11 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"golang.org/x/time/rate"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 type loadCommand struct {

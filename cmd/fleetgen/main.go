@@ -14,7 +14,7 @@ import (
 
 	"github.com/alecthomas/kong"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 func main() {

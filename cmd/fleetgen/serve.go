@@ -12,8 +12,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 type serveCommand struct {

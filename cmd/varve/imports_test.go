@@ -16,14 +16,15 @@ const module = "github.com/varvedb/varve/"
 // layers, so packages in the same layer never import each other. A name also covers its subpackages, unless they are
 // listed themselves. The first layering names only top-level folders, so no two of those import each other.
 var layerings = []string{
-	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > gpu > " +
-		"blocks > pkg > proto",
-	"blocks/exporter > blocks/backup blocks/importer blocks/inventory blocks/store > blocks/build > blocks/scan > " +
+	"cmd > benchmarks e2e deploy docs web > cluster > distributor ingester querier compactor ruler > " +
+		"admin gpu simulator > blocks > pkg > proto",
+	"blocks/store > blocks/build > blocks/scan > " +
 		"blocks/retention > blocks/catalog blocks/late > blocks/source > blocks/block > blocks/downsample > " +
 		"blocks/dedup blocks/encoding blocks/rangecache blocks/replicas blocks/versions > blocks/samples",
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
 		"querier/internal",
+	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"ingester/rpc > ingester > ingester/local > ingester/head",
 	"cmd/varve > cmd/varve/client > cmd/varve/cli",
 	"cluster > cluster/state > cluster/gossip cluster/registry",
@@ -32,10 +33,11 @@ var layerings = []string{
 
 // restricted maps a dependency to the only packages that may import it, which keeps it easy to replace.
 var restricted = map[string]string{
-	module + "benchmarks": "benchmarks cmd/fleetgen",
+	module + "benchmarks": "benchmarks",
+	module + "simulator":  "simulator benchmarks cmd/fleetgen",
 
 	"github.com/alecthomas/kong":                "cmd benchmarks",
-	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks blocks/importer ingester/head querier",
+	"github.com/golang/snappy":                  "pkg/remotewrite benchmarks admin/importer ingester/head querier",
 	"github.com/grafana/grafana-foundation-sdk": "deploy/grafana",
 	"github.com/hashicorp/memberlist":           "cluster/gossip",
 	"github.com/thanos-io/objstore/providers":   "pkg/bucket",
@@ -44,7 +46,7 @@ var restricted = map[string]string{
 	"github.com/prometheus/prometheus/storage/remote/otlptranslator": "distributor",
 	"github.com/prometheus/prometheus/web/api/v1":                    "querier",
 	"github.com/prometheus/prometheus/tsdb": "ingester querier compactor ruler blocks benchmarks " +
-		"pkg/bucket pkg/rules pkg/alias",
+		"admin simulator pkg/bucket pkg/rules pkg/alias",
 }
 
 func within(pkg, dir string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }
@@ -75,7 +77,7 @@ func importAllowed(pkg, imported string) bool {
 	}
 	if within(pkg, "benchmarks") && !within(target, "benchmarks") {
 		// Benchmarks must use the server over HTTP.
-		return within(target, "blocks") || within(target, "pkg")
+		return within(target, "simulator") || within(target, "blocks") || within(target, "pkg")
 	}
 	if pkg == "querier/internal/queriertest" && (target == "ingester/head" || target == "ingester/local") {
 		return true // Only tests use it, and they should read what a real ingester would serve.
@@ -116,14 +118,14 @@ func TestImportRulesRejectViolations(t *testing.T) {
 		{"querier", module + "ingester/local"},
 		{"ingester/head", module + "ingester/local"},
 		{"distributor", module + "cluster/gossip"},
-		{"cmd/varve", module + "benchmarks/fleet"},
+		{"cmd/varve", module + "simulator/fleet"},
 		{"cmd/varve/cli", module + "cmd/varve/client"},
 		{"benchmarks", module + "querier"},
 		{"blocks/catalog", module + "blocks/scan"},
-		{"blocks/store", module + "blocks/importer"},
+		{"blocks/store", module + "admin/importer"},
 		{"querier/plan", module + "querier/reader"},
 		{"cluster/state", module + "cluster"},
-		{"blocks/importer", module + "gpu/capacity"},
+		{"admin/importer", module + "gpu/capacity"},
 		{"pkg/series", module + "pkg/tenant"},
 		{"ingester", "google.golang.org/grpc/codes"},
 	} {

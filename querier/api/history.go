@@ -6,7 +6,7 @@ import (
 
 	"github.com/prometheus/prometheus/util/annotations"
 
-	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/admin/backup"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/series"
 )

@@ -13,11 +13,11 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/benchmarks/demo"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/ruler"
+	"github.com/varvedb/varve/simulator/demo"
 )
 
 // Recorder returns a recorder that leaves the last state of the alerts in bkt, so that they go on firing in the server.

@@ -17,10 +17,10 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/benchmarks/demo"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/querier"
+	"github.com/varvedb/varve/simulator/demo"
 )
 
 // The jobs of the incidents have the same names on any day.

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/admin/inventory"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/blocks/rangecache"
 	"github.com/varvedb/varve/blocks/retention"
 	"github.com/varvedb/varve/blocks/scan"

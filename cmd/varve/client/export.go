@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/admin/exporter"
 	"github.com/varvedb/varve/blocks/downsample"
-	"github.com/varvedb/varve/blocks/exporter"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/promparser"

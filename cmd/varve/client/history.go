@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/admin/backup"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/series"

@@ -15,9 +15,9 @@ import (
 	"github.com/prometheus/common/config"
 	"golang.org/x/time/rate"
 
+	"github.com/varvedb/varve/admin/importer"
+	"github.com/varvedb/varve/admin/importer/pull"
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/importer"
-	"github.com/varvedb/varve/blocks/importer/pull"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"

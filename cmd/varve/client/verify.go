@@ -4,9 +4,9 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/varvedb/varve/blocks/backup"
+	"github.com/varvedb/varve/admin/backup"
+	"github.com/varvedb/varve/admin/inventory"
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/inventory"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"

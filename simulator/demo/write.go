@@ -18,12 +18,12 @@ import (
 	"github.com/thanos-io/objstore"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // Recorder passes the results of rules for the steps that account for a period to store.

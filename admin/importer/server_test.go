@@ -21,8 +21,8 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/admin/importer/pull"
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/importer/pull"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 )

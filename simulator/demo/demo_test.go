@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // TestStory checks the ground truth behind the demo's questions, which must not depend on the day on which it runs.

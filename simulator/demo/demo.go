@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/varvedb/varve/benchmarks/fleet"
+	"github.com/varvedb/varve/simulator/fleet"
 )
 
 const (
