@@ -64,7 +64,7 @@ uiTest("a GPU has fallen off the bus", {}, async (page) => {
   await openNotification(page, "GPULost");
   await shows(alerts(page), "XID 79: The GPU has fallen off the bus");
   await silence(page, "GPULost", "RMA 4711");
-  await card(page, "Workloads").locator("tbody a").first().click();
+  await page.getByRole("group", { name: "State" }).getByRole("link").click();
   await shows(page.locator("main"), /This workload is blocked.*hardware of gpu-eu-01-node-00006/);
   await shows(card(page, "Owner"), /Team.+Pods.+/);
   await shows(alerts(page), "RMA 4711");

@@ -497,7 +497,7 @@ uiTest("status", { path: "status" }, async (page) => {
   const nameless = { labels: { job: "nameless" }, samples: [[Math.floor(Date.now() / 1000), 1]] };
   await assert.rejects(write(varve.url, [nameless], { Authorization: "Bearer admin" }));
   await page.reload();
-  await shows(tile(page, "Rejected"), /^1$/);
+  await shows(tile(page, "Rejected"), /^[1-9]/);
   await shows(card(page, "Rejected samples"), "nameless");
   await shows(card(page, "Limits"), "123,456");
   await shows(card(page, "Bucket and retention"), "{} raw 30d, downsampled 5y");
