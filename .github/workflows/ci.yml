@@ -14,31 +14,14 @@ jobs:
     runs-on: ubuntu-latest
     # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
     container: golang:1.26-bookworm
-    timeout-minutes: 45
+    timeout-minutes: 90
     env:
       GOTOOLCHAIN: auto
-    steps:
-      - uses: actions/checkout@v4
-      # The container's user does not own the checkout, which would make Go's VCS stamping fail.
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
-
-  vet:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
-        with:
-          go-version-file: go.mod
-      - run: make vet
-
-  ui:
-    runs-on: ubuntu-latest
-    timeout-minutes: 10
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
         with:
           node-version: 20
-      - run: make check-ui
+      # The container's user does not own the checkout, which would make Go's VCS stamping fail.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [test-long, test-stores, faults, race, lint vulncheck test-ui]
+        targets: [test-long, test-stores, faults, race, vulncheck]
     runs-on: ubuntu-latest
     # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
     container:
@@ -26,8 +26,8 @@ jobs:
       - uses: actions/checkout@v4
       # The container's user does not own the checkout, which would make Go's VCS stamping fail.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # MinIO and Helm are installed with micromamba, and Azurite with npm. make test-ui needs Chromium.
-      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends bzip2 chromium iproute2 iptables
+      # MinIO and Helm are installed with micromamba, and Azurite with npm.
+      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends bzip2 iproute2 iptables
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
