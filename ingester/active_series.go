@@ -40,17 +40,22 @@ type idleCount struct {
 // new. The size of the head does not show that, because a cut may have removed as many.
 func (l *limiter) idleCountOutdated(newest int64) bool {
 	c := l.idleCache.count.Load()
-	return c == nil || !l.ing.now().Before(c.expires) ||
-		l.idleCutoff(newest)-c.cutoff >= idleCountTTL.Milliseconds() ||
-		l.seriesCreated.Load() > c.created+c.headSeries/100
+	if c == nil || !l.ing.now().Before(c.expires) {
+		return true
+	}
+	cutoffAdvanced := l.idleCutoff(newest)-c.cutoff >= idleCountTTL.Milliseconds()
+	manyCreated := l.seriesCreated.Load() > c.created+c.headSeries/100
+	return cutoffAdvanced || manyCreated
 }
 
 // activeSeries returns an estimate of the number of active series in the head. Unless idleCounted is set, it includes
 // the idle ones.
 func (l *limiter) activeSeries() (active uint64, idleCounted bool) {
-	total, inactive := l.head.NumSeries(), l.head.NumStaleSeries()
-	if s := l.idleCache.count.Load(); s != nil && l.ing.now().Before(s.expires) {
-		inactive, idleCounted = inactive+s.series, true
+	total := l.head.NumSeries()
+	inactive := l.head.NumStaleSeries()
+	if idle := l.idleCache.count.Load(); idle != nil && l.ing.now().Before(idle.expires) {
+		inactive += idle.series
+		idleCounted = true
 	}
 	return total - min(total, inactive), idleCounted
 }
@@ -63,6 +68,7 @@ func (l *limiter) updateIdleCount(newest int64) {
 	if !l.idleCountOutdated(newest) {
 		return
 	}
+
 	count := &idleCount{
 		expires:    l.ing.now().Add(idleCountTTL),
 		cutoff:     l.idleCutoff(newest),
@@ -77,14 +83,17 @@ func (l *limiter) updateIdleCount(newest int64) {
 	for s := range l.head.AllSeries() {
 		last, stale := s.Last()
 		switch {
-		case l.seriesBySlot != nil && !owned.Has(l.slotOfSeries(s)): // It only looks idle here.
+		case l.seriesBySlot != nil && !owned.Has(l.slotOfSeries(s)):
+			// The slot's new owner receives the samples now, so this head cannot tell whether the series is idle.
 			moved++
 		case last < count.cutoff && !stale:
 			idle++
 		}
 	}
+
 	if moved < count.headSeries {
-		// Extrapolate to the whole head, to be comparable with the number of stale series.
+		// Extrapolate to the whole head, to be comparable with the number of stale series. If 200 of 1,000
+		// series have moved, and 80 of the other 800 are idle, the result is 100.
 		count.series = idle * count.headSeries / (count.headSeries - moved)
 	}
 	l.idleCache.count.Store(count)

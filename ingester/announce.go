@@ -78,5 +78,5 @@ func (l *limiter) claimSlot(ls series.LabelBytes) error {
 	if allowed := a.at(l.ing.now()); allowed.Has(slot) {
 		return nil
 	}
-	return &unannouncedError{slot}
+	return &unannouncedError{slot: slot}
 }

@@ -17,13 +17,23 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// This file is the write path. A batch consists of entries, each with the samples and exemplars of one series. Unless
+// the whole request fails, each sample of an identifiable series has one of three outcomes:
+//
+//   - stored: it has been added to the head, or an identical sample was stored before;
+//   - rejected: a retry would not help, for example because the sample is too old;
+//   - shed: there is no room for it yet, and the client should retry.
+//
+// Checkpoints and cuts wait for every open head.Appender, and hold up new ones meanwhile. Slow steps therefore run
+// before batchAppender.begin, or inside batchAppender.pause.
+
 // Append stores b for tenant and records the outcome of each sample in res. If it returns nil, every sample that res
 // counts as stored is in the WAL, even if other samples were shed, that is, rejected with the retryable res.ShedErr.
 //
 // An error fails the whole request, although some of it may have been stored. Retrying is safe because samples that are
 // already stored are recognized as duplicates.
 func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
-	if !i.appendMu.TryRLock() {
+	if !i.appendMu.TryRLock() { // Only StopWrites takes the write lock.
 		return errLeaving
 	}
 	defer i.appendMu.RUnlock()
@@ -81,6 +91,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	if err := h.writeErr(); err != nil {
 		return err
 	}
+
 	h.limiter.observeLimit(h.ing.now())
 	now := h.ing.now().UnixMilli()
 	h.lastWrite.Store(now)
@@ -88,10 +99,12 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 		return err
 	}
 	stats := h.db.Stats()
+	// bufferSize shrinks while memory is full, so this is four times the amount that normally triggers a checkpoint.
 	if h.ing.memFull.Load() && stats.BufferedBytes >= 4*memoryFullDivisor*h.bufferSize() {
 		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing checkpoints; "+
 			"retry later, and check the ingester's log for errors if this persists", h.name)
 	}
+
 	window := h.windowFor(b, stats.Newest, now)
 	oldest := oldestSince(b, window.oldest())
 	// Lowering the watermark writes to the bucket, so do that before a checkpoint could have to wait for it.
@@ -101,7 +114,14 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 
 	a := h.ing.appenders.Get().(*batchAppender)
 	a.appendRequest = appendRequest{
-		ctx: ctx, head: h, batch: b, res: res, now: now, window: window, oldest: oldest, backlogFull: h.backlogFull(stats),
+		ctx:         ctx,
+		head:        h,
+		batch:       b,
+		res:         res,
+		now:         now,
+		window:      window,
+		oldest:      oldest,
+		backlogFull: h.backlogFull(stats),
 	}
 	defer a.recycle()
 	if err := a.begin(); err != nil {
@@ -118,13 +138,13 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	if err := a.commit(); err != nil {
 		return err
 	}
+
 	h.progress.observe(h.newest(), h.ing.now().UnixMilli())
 	h.tenant.metadata.add(b.Metadata, res)
 	return nil
 }
 
-// appendRequest is the state of one Append call. A batch consists of entries, each with the samples and exemplars of
-// one series.
+// appendRequest is the state of one Append call.
 type appendRequest struct {
 	ctx   context.Context
 	head  *tenantHead
@@ -143,9 +163,9 @@ type appendRequest struct {
 
 	// The current entry and sample.
 	entryIdx  int
-	origin    uint64
-	series    *head.Series // Nil until it exists.
-	sampleIdx int
+	origin    uint64       // See origins.go.
+	series    *head.Series // Nil until the series exists in the head.
+	sampleIdx int          // Position in the entry, counting floats and then histograms.
 }
 
 // batchAppender runs an appendRequest. Instances are pooled for the sake of their buffers.
@@ -206,7 +226,8 @@ func (a *batchAppender) appendDeferred() error {
 	limiter := a.head.limiter
 	newest := max(a.head.newest(), batchMaxTime(a.batch))
 	for _, i := range a.deferred {
-		if limiter.idleCountOutdated(newest) && limiter.checkLimit() != nil { // That must not cause a rejection.
+		// A rejection for the series limit is permanent, so it must not rest on an outdated count of idle series.
+		if limiter.idleCountOutdated(newest) && limiter.checkLimit() != nil {
 			if err := a.pause(func() { limiter.updateIdleCount(newest) }); err != nil {
 				return err
 			}
@@ -220,15 +241,19 @@ func (a *batchAppender) appendDeferred() error {
 
 // appendEntry appends the i-th entry of the batch. An error fails the request; rejected samples are counted in res.
 func (a *batchAppender) appendEntry(i int) error {
+	// Yield to a waiting checkpoint or cut, which holds up all new requests.
 	if i > 0 && a.app.Awaited() {
 		if err := a.pause(func() {}); err != nil {
 			return err
 		}
 	}
+
 	e := &a.batch.Entries[i]
 	a.entryIdx = i
 	a.origin = e.Origin
 	a.series = nil
+
+	// Find the series by its reference, or else by its labels. An entry with neither must be resent with labels.
 	if e.Ref.Epoch == a.head.epoch {
 		a.series = a.app.ByID(e.Ref.ID)
 	}
@@ -320,13 +345,19 @@ func (a *batchAppender) appendHistograms(e *series.Entry) error {
 
 func validateHistogram(s series.Histogram) error {
 	if s.H != nil {
-		return cmp.Or(validateZeroThreshold(s.H.ZeroThreshold), s.H.Validate())
+		if err := validateZeroThreshold(s.H.ZeroThreshold); err != nil {
+			return err
+		}
+		return s.H.Validate()
 	}
-	return cmp.Or(validateZeroThreshold(s.FH.ZeroThreshold), s.FH.Validate())
+	if err := validateZeroThreshold(s.FH.ZeroThreshold); err != nil {
+		return err
+	}
+	return s.FH.Validate()
 }
 
-// validateZeroThreshold checks what Prometheus does not. It loops forever when it adds a histogram whose threshold is
-// NaN.
+// validateZeroThreshold requires a finite threshold that is not negative. Prometheus does not check this, and
+// loops forever when it adds a histogram whose threshold is NaN.
 func validateZeroThreshold(threshold float64) error {
 	if threshold >= 0 && !math.IsInf(threshold, 1) {
 		return nil
@@ -351,6 +382,7 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 			return a.rejectUnlessResent(ls, s, refusal)
 		}
 	}
+
 	outcome, err := a.app.Append(a.series, s)
 	if err != nil {
 		return false, a.rejectOrFail(s, err)
@@ -396,7 +428,8 @@ func (a *batchAppender) rejectUnlessResent(ls series.LabelBytes, s *head.Sample,
 	return stored, nil
 }
 
-// rejectOverLimit rejects the current sample for an error of the limiter.
+// rejectOverLimit rejects the current sample for an error of the limiter. The client is asked to retry, unless
+// memory has been full for too long, or the tenant is at its series limit even without its idle series.
 func (a *batchAppender) rejectOverLimit(at int64, err error) {
 	if memory, ok := errors.AsType[*memoryFullError](err); ok {
 		a.head.ing.metrics.memoryRejections.Inc()

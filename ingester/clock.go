@@ -11,8 +11,12 @@ import (
 	"github.com/varvedb/varve/pkg/disk"
 )
 
-// Senders do not retry samples that are rejected as too old. If the clock is far ahead, a single result of a rule would
-// make all current samples look that old. Their age is therefore measured with a clock that does not jump.
+// Senders do not retry samples that are rejected as too old. If the clock is far ahead, a single sample that a
+// recording rule writes would make all current samples look that old. Their age is therefore measured with a clock that
+// does not jump, the steadyClock.
+//
+// For example, if the wall clock jumps from 12:00 to 15:00, the steady clock runs on from 12:00, with an Offset of 3h.
+// It follows the wall clock again once that is set back, or has kept this offset for clockProbation.
 
 const (
 	// maxClockStep is the largest change of the wall clock that is believed at once.
@@ -28,9 +32,9 @@ const (
 // clock.
 type steadyClock struct {
 	Time    int64         `json:"time"`    // Unix ms.
-	Offset  int64         `json:"offset"`  // Of the wall clock from Time, in ms, when it last jumped.
+	Offset  int64         `json:"offset"`  // The wall clock minus Time at the last jump, in ms.
 	Doubted time.Duration `json:"doubted"` // The uptime since that jump.
-	uptime  time.Duration // At the reading.
+	uptime  time.Duration // Options.Uptime at the time of this reading.
 }
 
 // at returns the reading for a later uptime, at which the wall clock shows now (Unix ms).
@@ -40,8 +44,11 @@ func (c steadyClock) at(uptime time.Duration, now int64) steadyClock {
 	c.Time += elapsed.Milliseconds()
 	c.Doubted += elapsed
 	c.uptime = uptime
-	if !near(now, c.Time+c.Offset) {
-		c.Offset, c.Doubted = now-c.Time, 0
+
+	jumped := !near(now, c.Time+c.Offset)
+	if jumped {
+		c.Offset = now - c.Time
+		c.Doubted = 0
 	}
 	if near(now, c.Time) || c.Doubted >= clockProbation {
 		return steadyClock{Time: now, uptime: uptime}
@@ -61,20 +68,28 @@ func (i *Ingester) trustedTime(now int64) int64 {
 // loadClock continues from the last reading of the previous process. Without one, the wall clock is believed.
 func (i *Ingester) loadClock() {
 	saved := steadyClock{uptime: i.opts.Uptime()}
-	if data, err := os.ReadFile(filepath.Join(i.cfg.Dir, clockFile)); err == nil && json.Unmarshal(data, &saved) == nil {
-		i.steady.Store(&saved)
+	data, err := os.ReadFile(filepath.Join(i.cfg.Dir, clockFile))
+	if err != nil {
+		return
 	}
+	if err := json.Unmarshal(data, &saved); err != nil {
+		return
+	}
+	i.steady.Store(&saved)
 }
 
 // tickClock takes and saves a reading. Calls must not overlap.
 func (i *Ingester) tickClock(context.Context) {
-	now, last := i.now().UnixMilli(), i.steady.Load()
+	now := i.now().UnixMilli()
+	last := i.steady.Load()
 	next := last.at(i.opts.Uptime(), now)
 	i.steady.Store(&next)
-	if next.Offset != last.Offset && next.Offset > 0 {
+	jumpedAhead := next.Offset != last.Offset && next.Offset > 0
+	if jumpedAhead {
 		i.log.Info("extending the out-of-order window for a week, after downtime or a jump of the clock",
 			"by", time.Duration(now-next.Time)*time.Millisecond)
 	}
+
 	data, _ := json.Marshal(next) // It cannot fail.
 	// An outdated reading only extends the window, and a failing disk is reported elsewhere.
 	_ = disk.WriteFile(filepath.Join(i.cfg.Dir, clockFile), data)

@@ -14,13 +14,18 @@ import (
 // The head does no work of its own, so the ingester decides when to checkpoint it and when to cut blocks. Both follow
 // the time of the samples, so that a backfill needs no more memory than live data. The clock and the amount of
 // data set further bounds.
+//
+//   - A checkpoint moves closed chunks and late samples from memory to a chunk file. One is due after each chunk range,
+//     normally 15 minutes.
+//   - A cut moves the samples before a time, the horizon, from the head to TSDB blocks. One is due after each block
+//     range, normally 2 hours.
 
 // schedule holds the state of those decisions for one head. Times are in Unix ms.
 type schedule struct {
 	// A cut of a large head takes minutes, during which checkpoints must go on.
 	checkpointing, cutting atomic.Bool
 
-	checkpointedAt atomic.Int64 // By the clock.
+	checkpointedAt atomic.Int64 // When the last successful checkpoint started, by the clock.
 	checkpointedTo atomic.Int64 // The closedBefore of the last checkpoint.
 	cutAt          atomic.Int64 // When the head last had no samples before its cutHorizon, by the clock.
 	cutTo          atomic.Int64 // The cutHorizon at that time.
@@ -55,6 +60,8 @@ func (h *tenantHead) triggerWork() {
 	}
 }
 
+// startWork runs work in the background, unless running is set already. After a failure, running stays set during the
+// backoff, which keeps every write from triggering another attempt.
 func (h *tenantHead) startWork(operation string, running *atomic.Bool, work func(context.Context) error) {
 	if h.ing.failed() != nil || !running.CompareAndSwap(false, true) {
 		return
@@ -76,7 +83,8 @@ func (h *tenantHead) startWork(operation string, running *atomic.Bool, work func
 }
 
 // closedBefore returns the start of the chunk range that most series have entered, given the newest timestamp. It waits
-// for an eighth of a range, about two minutes, so that the chunks of the previous one end up in a single file.
+// for an eighth of a range, about two minutes, so that the chunks of the previous one end up in a single file. For
+// example, it returns 11:45 at 12:01, and 12:00 at 12:02.
 func closedBefore(newest, chunkRange int64) int64 {
 	return head.AlignDown(max(newest, 0)-chunkRange/8, chunkRange)
 }
@@ -137,7 +145,8 @@ const maxDailyBlockSeries = 30_000
 // blockWidth returns the width of the block that starts at from: a day for historical data in a small head, and
 // defaultWidth otherwise. Times are in ms.
 func blockWidth(from, now, defaultWidth int64, numSeries uint64) int64 {
-	if defaultWidth < dayMillis && numSeries < maxDailyBlockSeries && isHistorical(from-from%dayMillis+dayMillis, now) {
+	endOfDay := from - from%dayMillis + dayMillis
+	if defaultWidth < dayMillis && numSeries < maxDailyBlockSeries && isHistorical(endOfDay, now) {
 		return dayMillis
 	}
 	return defaultWidth
@@ -152,14 +161,15 @@ func (h *tenantHead) blockWidth(from int64) int64 {
 const maxHeadFiles = 256
 
 // cutHorizon returns the end of the last block range that is due. A range is due half a range after its end, when all
-// senders have usually moved on.
+// senders have usually moved on. For example, 10:00-12:00 is due once there is a sample at 13:00 plus CutDelay.
 func (h *tenantHead) cutHorizon(stats head.Stats) int64 {
 	if stats.Files >= maxHeadFiles {
 		return math.MaxInt64
 	}
 	cfg := &h.ing.cfg
 	due := max(stats.Times.Max, 0) - (cfg.BlockDuration/2 + cfg.CutDelay).Milliseconds()
-	return head.AlignDown(head.AlignDown(due, h.blockWidth(due)), cfg.chunkRange())
+	blockStart := head.AlignDown(due, h.blockWidth(due))
+	return head.AlignDown(blockStart, cfg.chunkRange()) // The head can only be cut between chunk ranges.
 }
 
 // lateFilesPerCut is the number of chunk files from which a backlog is cut without waiting for the next block range.
@@ -187,9 +197,11 @@ func (h *tenantHead) cutDueBlocks(ctx context.Context) error {
 		}
 		horizon := h.cutHorizon(stats)
 		// The horizon is in the future after a sample from a wrong clock. Active series must keep their places even then.
-		if err := h.cut(ctx, horizon, min(horizon, h.limiter.idleCutoff(now))); err != nil {
+		keepSince := min(horizon, h.limiter.idleCutoff(now))
+		if err := h.cut(ctx, horizon, keepSince); err != nil {
 			return err
 		}
+		// The horizon may be math.MaxInt64, which no later one could exceed.
 		h.schedule.noteCut(min(horizon, stats.Times.Max), now)
 	}
 }

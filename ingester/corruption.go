@@ -36,11 +36,13 @@ func (s *shipper) verifySuspectBlocks(db *head.Head) {
 		if state := s.state(id); !state.suspect || state.corrupt {
 			continue
 		}
-		if err := bucket.VerifyTSDBBlock(context.Background(), b); err == nil {
+		err := bucket.VerifyTSDBBlock(context.Background(), b)
+		switch {
+		case err == nil:
 			s.update(id, func(b *blockState) { b.suspect = false })
-		} else if bucket.Classify(err) != bucket.Corrupt {
+		case bucket.Classify(err) != bucket.Corrupt:
 			s.log.Warn("failed to verify suspect block", "block", id, "err", err)
-		} else {
+		default:
 			s.update(id, func(b *blockState) { b.corrupt = true })
 			s.ing.metrics.corruptBlocks.Inc()
 			s.log.Error("local block is corrupt, queries will fail until it is served from the bucket",
@@ -56,6 +58,8 @@ func (s *shipper) replaceCorrupt(
 ) ([]*tsdb.Block, error) {
 	id := corrupt.Meta().ULID
 	before := db.Blocks()
+
+	// An earlier call may have failed halfway, so the steps that it completed are skipped.
 	if !s.state(id).rescued {
 		s.ing.metrics.corruptBlocks.Inc()
 		if err := s.rescue(ctx, corrupt, cause); err != nil {
@@ -74,7 +78,9 @@ func (s *shipper) replaceCorrupt(
 	if err := db.DeleteBlock(corrupt); err != nil {
 		return nil, err
 	}
-	return slices.DeleteFunc(db.Blocks(), func(b *tsdb.Block) bool { return slices.Contains(before, b) }), nil
+
+	added := slices.DeleteFunc(db.Blocks(), func(b *tsdb.Block) bool { return slices.Contains(before, b) })
+	return added, nil
 }
 
 // rescue reports data loss and writes the readable part of a corrupt block to a new block.
@@ -84,6 +90,7 @@ func (s *shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 	if err := s.ing.opts.OnDataLoss(series.LostRange{From: meta.MinTime, To: meta.MaxTime - 1}); err != nil {
 		return err
 	}
+
 	widths := []int64{s.ing.cfg.BlockDuration.Milliseconds()}
 	writer, err := tsdb.NewLeveledCompactorWithOptions(ctx, nil, s.log, widths, nil,
 		tsdb.LeveledCompactorOptions{MaxBlockChunkSegmentSize: s.ing.cfg.chunkSegmentSize()})
@@ -115,7 +122,7 @@ func (b readableBlock) Index() (tsdb.IndexReader, error) {
 	if err != nil {
 		return nil, errors.Join(err, chunkReader.Close())
 	}
-	return readableIndex{index, chunkReader}, nil
+	return readableIndex{IndexReader: index, chunks: chunkReader}, nil
 }
 
 type readableIndex struct {

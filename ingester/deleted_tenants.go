@@ -14,11 +14,19 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// Once the deletion of a tenant can no longer be undone, the tenant is being erased, and each ingester must drop it:
+// close it and remove its directory. After the deletion has completed, a new tenant may use the same name.
+//
+// The generation tells such tenants apart. It is the ID of the last completed deletion of the name, or zero. Each
+// directory records its generation, so that an ingester that missed a deletion does not upload the old tenant's samples
+// to the new one.
+
 const (
-	// generationFile says which of the tenants that have had its name a directory belongs to.
+	// generationFile records the generation that a tenant's directory belongs to.
 	generationFile = "generation.json"
 	// erasedDir holds a tenant's directory while it is being removed. The name is not a valid tenant ID.
 	erasedDir = "erased~"
@@ -29,13 +37,21 @@ const (
 // generation returns the catalog.Version.Generation of the tenant's directory, if one has been recorded.
 func (t *tenantEnv) generation() (g ulid.ULID, ok bool) {
 	data, err := os.ReadFile(filepath.Join(t.dir, generationFile))
-	ok = err == nil && json.Unmarshal(data, &g) == nil
-	return g, ok
+	if err != nil {
+		return g, false
+	}
+	err = json.Unmarshal(data, &g)
+	return g, err == nil
 }
 
 // checkNotErased fails if the tenant that the directory belongs to has been deleted for good.
 func (t *tenantEnv) checkNotErased(v *catalog.Version) error {
-	if g, ok := t.generation(); v.Erasing() || (ok && !v.Generation().IsZero() && g != v.Generation()) {
+	g, recorded := t.generation()
+	if v.Erasing() {
+		return errErased(t.name)
+	}
+	deletedSince := recorded && !v.Generation().IsZero() && g != v.Generation()
+	if deletedSince {
 		return errErased(t.name)
 	}
 	return nil
@@ -47,6 +63,7 @@ func errErased(tenant string) error {
 
 // checkDropped returns nil if the ingester has nothing of a tenant that is being erased, and will accept nothing.
 func (i *Ingester) checkDropped(ctx context.Context, name string) error {
+	// Once the catalog has seen the deletion, Ingester.tenant refuses to add the tenant again.
 	if _, err := i.catalog.Read(bucket.WithoutCache(ctx), name); err != nil {
 		return err
 	}
@@ -58,10 +75,7 @@ func (i *Ingester) checkDropped(ctx context.Context, name string) error {
 }
 
 func (i *Ingester) requestDeletionCheck() {
-	select {
-	case i.deletionCh <- struct{}{}:
-	default:
-	}
+	loop.Notify(i.deletionCh)
 }
 
 // applyDeletions drops the tenants that have been deleted for good. Calls must not overlap.
@@ -73,13 +87,15 @@ func (i *Ingester) applyDeletions(ctx context.Context) {
 	}
 }
 
-// applyDeletion reads the catalog only once for a tenant that stays. Uploads and checkDropped keep it current.
+// applyDeletion drops the tenant if it has been deleted for good, and otherwise records its generation.
 func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
+	// For a tenant that stays, the bucket is read only once. Uploads and checkDropped keep the known version current.
 	if v := i.catalog.Known(t.name); v != nil {
 		if _, ok := t.generation(); ok && t.checkNotErased(v) == nil {
 			return nil
 		}
 	}
+
 	v, err := i.catalog.Read(bucket.WithoutCache(ctx), t.name)
 	if err != nil {
 		return err
@@ -101,14 +117,15 @@ func (t *tenantDB) reportNextGeneration(v *catalog.Version) error {
 	if h == nil {
 		return nil
 	}
-	lost := series.LostRange{To: h.newest()}
+	newest := h.newest()
 	h.release()
-	op, _ := v.Find(v.Generation().String())
-	lost.From = op.Time.UnixMilli()
-	if v.Erasing() || lost.To < lost.From {
+
+	deletion, _ := v.Find(v.Generation().String())
+	deletedAt := deletion.Time.UnixMilli()
+	if v.Erasing() || newest < deletedAt {
 		return nil
 	}
-	return t.ing.opts.OnDataLoss(lost)
+	return t.ing.opts.OnDataLoss(series.LostRange{From: deletedAt, To: newest})
 }
 
 // drop closes a deleted tenant and removes its directory. If the deletion has completed without this ingester, which an
@@ -121,6 +138,8 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 		return err
 	}
 	_ = t.close() // Its files no longer matter.
+
+	// Rename first, so that a crash cannot leave half a tenant behind. Start removes what is left in erasedDir.
 	erased := filepath.Join(i.cfg.Dir, erasedDir)
 	dest := erased
 	if !v.Erasing() {
@@ -133,6 +152,7 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 	if err := os.RemoveAll(erased); err != nil {
 		return err
 	}
+
 	t.recordOpenResult(true) // If it has never opened, its unknown slots no longer count.
 	i.mu.Lock()
 	defer i.mu.Unlock()

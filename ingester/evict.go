@@ -12,6 +12,10 @@ import (
 // When memory is full or a tenant has too many series, inactive series are evicted: the whole head is cut early, after
 // which they can leave it. A series is inactive if it is stale (it ends in a staleness marker) or idle (it has had no
 // sample for seriesIdleTimeout).
+//
+// Idleness is measured from the tenant's newest sample, so a head can stall: a backfill fills the memory, its next
+// series are rejected, its newest timestamp stops advancing, and no series ever becomes idle. The type progress detects
+// this, and evictInactive then measures idleness by the clock.
 
 // evictionConcurrency is the number of tenants that evict at a time. It keeps a large tenant from blocking the others,
 // while limiting the blocks being written when memory is short.
@@ -26,24 +30,31 @@ func (i *Ingester) runEviction(ctx context.Context) {
 	group.SetLimit(evictionConcurrency)
 	for _, t := range i.sortedTenants() {
 		group.Go(func() error {
-			h, _ := t.retainIfOpen()
-			if h == nil {
-				return nil
-			}
-			defer h.release()
-			if ctx.Err() == nil && h.needsEviction() {
-				if err := h.evictInactive(ctx); err != nil {
-					t.log.Error("failed to evict inactive series", "err", err)
-				}
-			}
+			t.evictIfNeeded(ctx)
 			return nil
 		})
 	}
-	_ = group.Wait() // Errors are logged above.
+	_ = group.Wait() // evictIfNeeded logs its errors.
+
+	// Measure the effect before freeing is reset, after which rejections may become permanent.
 	if i.memory.freeing.Load() && i.memFull.Load() {
 		i.opts.collectGarbage() // Buffers in a sync.Pool survive one cycle.
 		i.opts.collectGarbage()
 		i.checkMemory()
+	}
+}
+
+func (t *tenantDB) evictIfNeeded(ctx context.Context) {
+	h, _ := t.retainIfOpen()
+	if h == nil {
+		return
+	}
+	defer h.release()
+	if ctx.Err() != nil || !h.needsEviction() {
+		return
+	}
+	if err := h.evictInactive(ctx); err != nil {
+		t.log.Error("failed to evict inactive series", "err", err)
 	}
 }
 
@@ -55,34 +66,43 @@ func (h *tenantHead) needsEviction() bool {
 // Times are in Unix ms.
 type progress struct {
 	newest       atomic.Int64
-	advancedAt   atomic.Int64
+	advancedAt   atomic.Int64 // When newest last grew, by the clock.
 	blocked      atomic.Bool  // Lack of memory has rejected a sample at least blockedAfter since advancedAt.
 	emptiedAtLag atomic.Int64 // The lag when the head was last emptied, or 0 if it has caught up since.
 }
 
 const (
+	// blockedAfter is how long a head must have made no progress before a rejection marks it as stalled.
 	blockedAfter = 5 * time.Second
-	// silentAfter frees the memory of a finished backfill before other tenants reach Config.memoryFullTimeout.
+	// silentAfter is the same for a head without rejections. It is short enough to free the memory of a finished
+	// backfill before other tenants reach Config.memoryFullTimeout.
 	silentAfter = time.Minute
 )
 
 // observe records the head's newest timestamp.
 func (p *progress) observe(newest, now int64) {
-	if newest > p.newest.Load() {
-		p.newest.Store(newest)
-		p.advancedAt.Store(now)
-		p.blocked.Store(false)
-		if p.lag() < seriesIdleTimeout.Milliseconds() {
-			p.emptiedAtLag.Store(0)
-		}
+	if newest <= p.newest.Load() {
+		return
+	}
+	p.newest.Store(newest)
+	p.advancedAt.Store(now)
+	p.blocked.Store(false)
+	caughtUp := p.lag() < seriesIdleTimeout.Milliseconds()
+	if caughtUp {
+		p.emptiedAtLag.Store(0)
 	}
 }
 
 // refuse records a rejection for lack of memory, and reports whether the head has thereby become stalled.
 func (p *progress) refuse(now int64) bool {
-	return now-p.advancedAt.Load() >= blockedAfter.Milliseconds() && !p.blocked.Swap(true)
+	if now-p.advancedAt.Load() < blockedAfter.Milliseconds() {
+		return false
+	}
+	wasBlocked := p.blocked.Swap(true)
+	return !wasBlocked
 }
 
+// lag returns how old the newest sample was when it arrived, in ms.
 func (p *progress) lag() int64 { return p.advancedAt.Load() - p.newest.Load() }
 
 // shouldEmpty reports whether the head is stalled, and evicting all its series would help. It does not help a live
@@ -93,7 +113,8 @@ func (p *progress) shouldEmpty(now int64) bool {
 		return now-p.advancedAt.Load() >= silentAfter.Milliseconds()
 	}
 	previous := p.emptiedAtLag.Load()
-	return previous == 0 || p.lag() <= previous || isHistorical(p.newest.Load(), now)
+	fellBehind := previous != 0 && p.lag() > previous
+	return !fellBehind || isHistorical(p.newest.Load(), now)
 }
 
 // minEvictionDivisor sets the minimum size of an eviction to 1/20 of the head. Each eviction writes a block, so smaller
@@ -108,13 +129,14 @@ func (h *tenantHead) evictInactive(ctx context.Context) error {
 	if cutoff := h.limiter.idleCutoff(newest); h.worthEvicting(cutoff) {
 		return h.evict(ctx, cutoff)
 	}
+
 	now := h.ing.now().UnixMilli()
 	cutoff := h.limiter.idleCutoff(now)
 	stalled := h.ing.memFull.Load() && h.progress.shouldEmpty(now)
 	if !stalled || !h.worthEvicting(cutoff) {
 		return nil
 	}
-	if newest < cutoff {
+	if newest < cutoff { // Every series is idle, so the eviction empties the head.
 		h.progress.emptiedAtLag.Store(h.progress.lag())
 	}
 	return h.evict(ctx, cutoff)

@@ -36,9 +36,11 @@ type exemplarStore struct {
 	mu sync.Mutex // Guards the fields below.
 	// buffer is nil until the first exemplar. Most tenants never send one, and the buffer is allocated in full.
 	buffer  tsdb.ExemplarStorage
-	builder labels.ScratchBuilder
+	builder labels.ScratchBuilder // Its symbol table keeps the strings of all exemplars since the last rewrite.
 	// added counts the exemplars that the symbol table and the log may hold. rewrite keeps it near twice the capacity.
 	added int
+	// pending holds the encoded exemplars that the next commit logs.
+	//
 	// INVARIANT: Each exemplar in buffer is in log or in pending.
 	pending encoding.Encbuf
 	failed  bool // The log may end in an incomplete record, after which nothing could be read.
@@ -51,22 +53,27 @@ func openExemplarStore(dir string, capacity int, mint int64, log *slog.Logger) (
 		return nil, fmt.Errorf("open exemplar log: %w", err)
 	}
 	s := &exemplarStore{capacity: capacity, log: wal}
-	segments, err := wlog.NewSegmentsReader(dir)
-	if err == nil {
-		defer segments.Close()
-		r := wlog.NewReader(segments)
-		for r.Next() {
-			s.replay(r.Record(), mint)
-		}
-		err = r.Err()
-	}
-	if err != nil {
+	if err := s.replayLog(dir, mint); err != nil {
 		log.Warn("failed to read exemplar log, dropping the rest of it", "err", err)
 	}
 	if err := s.rewrite(); err != nil {
 		return nil, errors.Join(err, wal.Close())
 	}
 	return s, nil
+}
+
+// replayLog inserts the exemplars of the log in dir, except those before mint. It stops at the first unreadable record.
+func (s *exemplarStore) replayLog(dir string, mint int64) error {
+	segments, err := wlog.NewSegmentsReader(dir)
+	if err != nil {
+		return err
+	}
+	defer segments.Close()
+	r := wlog.NewReader(segments)
+	for r.Next() {
+		s.replay(r.Record(), mint)
+	}
+	return r.Err()
 }
 
 // add stores an exemplar of the given series. Call commit before acknowledging it. Duplicates are ignored.
@@ -102,10 +109,14 @@ func (s *exemplarStore) encode(ls series.LabelBytes, x series.Exemplar) {
 
 // replay inserts the exemplars of a log record, except those before mint (Unix ms).
 func (s *exemplarStore) replay(rec []byte, mint int64) {
-	for d := (encoding.Decbuf{B: rec}); d.Len() > 0 && d.Err() == nil; {
+	d := encoding.Decbuf{B: rec}
+	for d.Len() > 0 {
 		ls := d.UvarintBytes()
 		x := series.Exemplar{Labels: d.UvarintBytes(), T: d.Varint64(), V: d.Be64Float64()}
-		if d.Err() == nil && x.T >= mint {
+		if d.Err() != nil {
+			return
+		}
+		if x.T >= mint {
 			_ = s.insert(ls, x) // It fails only for duplicates, or if exemplars have been disabled.
 		}
 	}
@@ -115,11 +126,12 @@ func (s *exemplarStore) replay(rec []byte, mint int64) {
 func (s *exemplarStore) commit() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	write := s.logPending
+	var err error
 	if s.failed || s.added > 2*s.capacity {
-		write = s.rewrite
+		err = s.rewrite()
+	} else {
+		err = s.logPending()
 	}
-	err := write()
 	s.failed = err != nil
 	return err
 }
@@ -145,9 +157,13 @@ func (s *exemplarStore) rewrite() error {
 			return nil
 		})
 	}
+
+	// Without a buffer, insert starts over with a new one and a new symbol table.
 	s.buffer = nil
 	s.added = 0
 	s.replay(s.pending.Get(), math.MinInt64)
+
+	// The old segments are deleted last, so that a crash leaves duplicates at worst.
 	segment, err := s.log.NextSegment()
 	if err != nil {
 		return fmt.Errorf("rewrite exemplar log: %w", err)
@@ -194,7 +210,8 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 			a.res.Exemplars++
 			continue
 		}
-		a.res.NotStored(a.entryIdx, e.Samples.Len()+e.Histograms.Len()+k, reason)
+		position := e.Samples.Len() + e.Histograms.Len() + k
+		a.res.NotStored(a.entryIdx, position, reason)
 		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })
 	}
 }
@@ -212,7 +229,11 @@ func (a *batchAppender) appendExemplar(ls series.LabelBytes, x series.Exemplar) 
 	case x.T > a.now+cfg.CreationGracePeriod.Milliseconds():
 		return series.ReasonTooFarInFuture, fmt.Errorf("timestamp %s is in the future", formatTime(x.T))
 	}
-	switch err := a.head.exemplars.add(ls, x); {
+
+	err := a.head.exemplars.add(ls, x)
+	switch {
+	case err == nil:
+		return "", nil
 	case errors.Is(err, storage.ErrExemplarLabelLength):
 		return series.ReasonExemplarTooLong, err
 	case errors.Is(err, storage.ErrOutOfOrderExemplar):

@@ -14,7 +14,8 @@ import (
 // In a cluster, the series limit applies to a tenant's series on all ingesters. Series are hashed into
 // slots, and each ingester enforces the share of the limit that corresponds to the slots that it owns. When a slot
 // moves to another ingester, its series stay in the old owner's head until they are cut, but only the new owner
-// counts them.
+// counts them. For example, with a limit of 1,000,000, an ingester that owns half of the slots admits 500,000 active
+// series in those slots.
 
 // slotCounts holds the number of series in a tenant's head, by slot.
 type slotCounts [slots.Count]atomic.Int32
@@ -52,24 +53,31 @@ func (l *limiter) limitApplies(ls series.LabelBytes, limitErr *seriesLimitError)
 		return true
 	}
 	i := l.ing
-	owned, slot := i.opts.OwnedSlots(), l.slotOf(ls)
+	owned := i.opts.OwnedSlots()
+	slot := l.slotOf(ls)
 	if !owned.Has(slot) {
 		// Either this ingester's or the distributor's cluster view is stale. The slot's owner enforces the limit.
 		return false
 	}
+
 	i.ownership.update(owned, i.opts.PeerSlots, i.now())
-	gained := i.ownership.gainedAt(slot)
-	if gained >= l.limitLoweredAt.Load() && i.now().UnixMilli()-gained < i.cfg.SeriesLimitGracePeriod.Milliseconds() {
-		active, _ := l.activeSeries()
-		return l.reachesShare(active, handoverLimitFactor*float64(limitErr.limit))
+	gainedAt := i.ownership.gainedAt(slot)
+	loweredSince := l.limitLoweredAt.Load() > gainedAt
+	graceOver := i.now().UnixMilli()-gainedAt >= i.cfg.SeriesLimitGracePeriod.Milliseconds()
+	if loweredSince || graceOver {
+		return true
 	}
-	return true
+	active, _ := l.activeSeries()
+	return l.reachesShare(active, handoverLimitFactor*float64(limitErr.limit))
 }
 
 // observeLimit records when the tenant's series limit is lowered.
 func (l *limiter) observeLimit(now time.Time) {
 	limit := cmp.Or(int64(l.maxSeries()), math.MaxInt64)
-	if l.lastLimit.Load() != limit && l.lastLimit.Swap(limit) > limit {
+	if l.lastLimit.Load() == limit {
+		return
+	}
+	if previous := l.lastLimit.Swap(limit); limit < previous {
 		l.limitLoweredAt.Store(now.UnixMilli())
 	}
 }
@@ -105,9 +113,11 @@ func (o *ownershipTracker) init(held slots.Set) {
 func (o *ownershipTracker) update(owned slots.Set, peerSlots func() slots.Set, now time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.initialized = o.initialized || !owned.Empty(); !o.initialized {
+	if !o.initialized && owned.Empty() {
 		return
 	}
+	o.initialized = true
+
 	if added := owned.Without(o.owned); !added.Empty() {
 		for slot := range added.Intersection(peerSlots()).Slots() {
 			o.gained[slot] = now.UnixMilli()

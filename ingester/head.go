@@ -77,11 +77,13 @@ func (h *tenantHead) restore() (err error) {
 			return err
 		}
 	}
+
 	now := h.ing.now().UnixMilli()
 	h.lastWrite.Store(now)
 	h.progress.newest.Store(h.newest())
 	h.progress.advancedAt.Store(now)
 	h.schedule.init(now)
+
 	// Exemplars must not outlive their samples, which may have been deleted since.
 	dir := filepath.Join(h.dir, exemplarsDir)
 	if h.exemplars, err = openExemplarStore(dir, h.ing.cfg.MaxExemplars, h.oldestLocal(), h.log); err != nil {

@@ -23,7 +23,7 @@ import (
 // and another are both down. A missing slot makes results silently incomplete.
 type heldSlots struct {
 	keys    *slots.Keys // Nil without a cluster.
-	onAdd   func()
+	onAdd   func()      // See Options.OnSlotAdded. May be nil.
 	current atomic.Pointer[atomicSlotSet]
 	next    atomic.Pointer[atomicSlotSet] // Replaces current when the running refresh completes. Otherwise nil.
 
@@ -39,8 +39,13 @@ type atomicSlotSet [slots.Count / 64]atomic.Uint64
 
 // add adds slot and reports whether it was absent.
 func (b *atomicSlotSet) add(slot slots.Slot) bool {
-	word, bit := &b[slot/64], uint64(1)<<(slot%64)
-	return word.Load()&bit == 0 && word.Or(bit)&bit == 0
+	word := &b[slot/64]
+	bit := uint64(1) << (slot % 64)
+	if word.Load()&bit != 0 {
+		return false // The usual case needs no atomic write.
+	}
+	before := word.Or(bit)
+	return before&bit == 0
 }
 
 // add records the slot of a series that is about to be created or is in a block.
@@ -51,14 +56,16 @@ func (h *heldSlots) add(slot slots.Slot) {
 	if next := h.next.Load(); next != nil {
 		next.add(slot)
 	}
-	if h.current.Load().add(slot) && h.onAdd != nil {
+	added := h.current.Load().add(slot)
+	if added && h.onAdd != nil {
 		h.onAdd()
 	}
 }
 
 // addUnknown records an unreadable tenant or block, which makes HeldSlots return all slots.
 func (h *heldSlots) addUnknown() {
-	if h.unknown.Add(1) == 1 && h.onAdd != nil {
+	first := h.unknown.Add(1) == 1
+	if first && h.onAdd != nil {
 		h.onAdd()
 	}
 }
@@ -106,6 +113,8 @@ func (i *Ingester) refreshHeldSlots() error {
 		return nil
 	}
 	h.lastRefresh = i.now()
+
+	// Publish next before the scan, so that it also receives the slots of series that are created meanwhile.
 	next := new(atomicSlotSet)
 	h.next.Store(next)
 	defer h.next.Store(nil) // Only after next has become current.

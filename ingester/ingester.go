@@ -1,7 +1,10 @@
 // Package ingester stores recent samples in one head per tenant, serves queries from them, and uploads the resulting
-// TSDB blocks to the bucket as Parquet blocks. Package head stores the samples, and this one decides what to accept and
-// when to cut, upload and delete. It contains no networking: package rpc provides the gRPC API, and the cluster is
+// TSDB blocks to the bucket as Parquet blocks. Package head stores the samples, package local reads them, and this one
+// decides what to accept and when to cut, upload and delete. Package rpc provides the gRPC API, and the cluster is
 // reached only through the callbacks in Options.
+//
+// An Ingester has a tenantDB for each tenant (tenant.go), which has a tenantHead while it is open (head.go). A sample
+// is appended to the head (append.go), cut into a local block (compact.go), and uploaded (shipper.go).
 //
 // The package maintains these invariants:
 //
@@ -158,11 +161,8 @@ type Ingester struct {
 // appending to. The name is not a valid tenant ID.
 const lockFile = "lock~"
 
-// New returns an Ingester that is idle until Start is called. It fails if cfg is invalid.
-func New(cfg Config, opts Options) (*Ingester, error) {
-	if err := cfg.Validate(); err != nil {
-		return nil, err
-	}
+// setDefaults fills in the optional functions and the pool of queries.
+func (opts *Options) setDefaults(memoryLimit int64) {
 	if opts.ReplicaLabels == nil {
 		opts.ReplicaLabels = func(string) []string { return nil }
 	}
@@ -192,8 +192,17 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		opts.collectGarbage = runtime.GC
 	}
 	if opts.Queries == nil {
-		opts.Queries = budget.NewPool(cmp.Or(cfg.MemoryLimit, math.MaxInt64))
+		opts.Queries = budget.NewPool(cmp.Or(memoryLimit, math.MaxInt64))
 	}
+}
+
+// New returns an Ingester that is idle until Start is called. It fails if cfg is invalid.
+func New(cfg Config, opts Options) (*Ingester, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	opts.setDefaults(cfg.MemoryLimit)
+
 	i := &Ingester{
 		cfg:        cfg,
 		opts:       opts,
@@ -251,15 +260,20 @@ func (i *Ingester) Start(ctx context.Context) error {
 	i.checkDisk()
 	i.loadClock()
 	i.tickClock(ctx)
+
+	// Canceling ctx aborts the startup, but has no effect once Start has returned.
 	stop := context.AfterFunc(ctx, i.cancel)
 	defer stop()
 	if err := i.openAll(); err != nil {
 		return errors.Join(err, i.closeAll())
 	}
+
+	// Drop the tenants that were deleted during the downtime before serving any requests.
 	checkCtx, cancel := context.WithTimeout(i.ctx, startupCheckTimeout)
 	defer cancel()
 	i.applyDeletions(checkCtx)
 	i.repeat(i.cfg.MaintenanceInterval, i.deletionCh, i.applyDeletions)
+
 	i.ownership.init(i.held.known())
 	i.held.lastRefresh = i.now()
 	i.repeat(i.cfg.MaintenanceInterval, nil, i.runMaintenance)
@@ -290,6 +304,7 @@ func (i *Ingester) openAll() error {
 			names = append(names, e.Name())
 		}
 	}
+
 	i.tenantsFound.Store(int64(len(names)))
 	group, ctx := errgroup.WithContext(i.ctx)
 	group.SetLimit(runtime.GOMAXPROCS(0))
@@ -311,16 +326,20 @@ func (i *Ingester) openTenant(name string) error {
 	i.mu.Lock()
 	t, err := i.addTenant(name)
 	i.mu.Unlock()
-	if err != nil || !t.hasData() {
+	if err != nil {
 		return err
 	}
-	t.hostCrashed = i.opts.HostCrashed
-	h, err := t.retain(true)
-	if err == nil {
-		h.release()
+	if !t.hasData() {
 		return nil
 	}
-	t.log.Error("failed to open tenant, will retry", "err", err)
+
+	t.hostCrashed = i.opts.HostCrashed
+	h, err := t.retain(true)
+	if err != nil {
+		t.log.Error("failed to open tenant, will retry", "err", err)
+		return nil
+	}
+	h.release()
 	return nil
 }
 
@@ -366,12 +385,15 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	if t != nil || !create {
 		return t, nil
 	}
+
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
 	}
-	if v, _ := i.catalog.Recheck(i.ctx, name); v.Erasing() { // The sender retries in any case.
+	// Recheck fails if it cannot confirm a deletion. That makes no difference here, because errErased is retryable too.
+	if v, _ := i.catalog.Recheck(i.ctx, name); v.Erasing() {
 		return nil, errErased(name)
 	}
+
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if t := i.tenants[name]; t != nil {
@@ -390,7 +412,7 @@ func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 		return nil, err
 	}
 	i.tenants[name] = t
-	i.requestDeletionCheck() // It records the generation.
+	i.requestDeletionCheck() // The check also records the generation of a new directory.
 	i.memory.shared.Store(len(i.tenants) > 1)
 	return t, nil
 }
@@ -445,6 +467,7 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 			return err
 		}
 	}
+
 	h, _ := t.retainIfOpen()
 	if h == nil {
 		return nil
@@ -452,7 +475,7 @@ func (i *Ingester) maintainTenant(ctx context.Context, t *tenantDB) error {
 	h.rewindTimers(i.now().UnixMilli())
 	idle := i.cfg.IdleTimeout > 0 && i.now().UnixMilli()-h.lastWrite.Load() >= i.cfg.IdleTimeout.Milliseconds()
 	err := h.maintain(ctx, idle)
-	h.release()
+	h.release() // closeIdle does nothing while there is a reference.
 	if err != nil || !idle {
 		return err
 	}
@@ -494,7 +517,9 @@ func (t *tenantDB) flush(ctx context.Context) error {
 		return err
 	}
 	defer h.release()
-	// The cluster repeats a flush until the bucket is back. Each attempt would otherwise leave another block on disk.
+
+	// Upload before cutting, to fail early if the bucket is down. The cluster repeats a flush until the bucket is back,
+	// and each attempt would otherwise leave another block on disk.
 	if err := h.shipper.uploadPending(ctx, h.db, false); err != nil {
 		return err
 	}
@@ -529,7 +554,10 @@ func (i *Ingester) Close() error {
 	for _, t := range i.sortedTenants() {
 		t.saveTooOld()
 	}
-	return cmp.Or(i.closeAll(), i.failed())
+	if err := i.closeAll(); err != nil {
+		return err
+	}
+	return i.failed()
 }
 
 func (i *Ingester) closeAll() error {

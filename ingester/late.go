@@ -12,8 +12,14 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// A sender's backlog goes into the head like any other sample, so queries see it at once. However long it is, it takes
-// bounded memory and disk space: it must be retried while checkpoints, cuts or uploads are behind.
+// Old samples arrive in two ways:
+//
+//   - A backlog is what one sender delivers after an outage. Its samples are late: well behind the tenant's newest
+//     sample, or older than the newest sample of their own series.
+//   - A backfill replays history in order. Its samples are far behind the clock, but are not late.
+//
+// Both go into the head like any other sample, so queries see them at once. However long they are, they take bounded
+// memory and disk space, because the sender is asked to retry while checkpoints, cuts or uploads are behind.
 
 // sampleWindow decides which samples of a request are too old. Times are in Unix ms.
 type sampleWindow struct {
@@ -29,7 +35,7 @@ func (w sampleWindow) oldest() int64 { return min(w.current, w.oldestLate) }
 
 // windowFor returns the window for a batch that arrives at now, given head.Stats.Newest.
 func (h *tenantHead) windowFor(b *series.Batch, newest, now int64) sampleWindow {
-	if newest == math.MinInt64 {
+	if newest == math.MinInt64 { // The tenant has no local samples yet.
 		newest = firstTime(b)
 	}
 	cfg := &h.ing.cfg
@@ -59,7 +65,8 @@ func firstTime(b *series.Batch) int64 {
 
 // admitIfLate reports whether the current sample may be stored despite its age, and rejects it if not.
 func (a *batchAppender) admitIfLate(at int64) bool {
-	if at >= a.window.current && !a.seriesHasNewer(at) {
+	late := at < a.window.current || a.seriesHasNewer(at)
+	if !late {
 		return true
 	}
 	if at < a.window.oldestLate {
@@ -138,11 +145,16 @@ func (h *tenantHead) throttleBackfill(ctx context.Context, b *series.Batch, now 
 	if !h.backlogged() {
 		return nil
 	}
-	// Samples that are too old will be rejected anyway, so there is no point in delaying them.
-	if newest := batchMaxTime(b); !isHistorical(newest, now) || newest < h.windowFor(b, h.newest(), now).oldest() {
+	newest := batchMaxTime(b)
+	if !isHistorical(newest, now) {
 		return nil
 	}
-	for deadline := time.Now().Add(backfillTimeout); h.backlogged(); time.Sleep(backfillPollInterval) {
+	if newest < h.windowFor(b, h.newest(), now).oldest() {
+		return nil // All samples will be rejected as too old, so there is no point in delaying them.
+	}
+
+	deadline := time.Now().Add(backfillTimeout)
+	for h.backlogged() {
 		if ctx.Err() != nil || time.Now().After(deadline) {
 			return series.Errorf(series.Unavailable,
 				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks); "+
@@ -150,6 +162,7 @@ func (h *tenantHead) throttleBackfill(ctx context.Context, b *series.Batch, now 
 				h.name, formatTime(h.db.Stats().Times.Min), len(h.db.Blocks()))
 		}
 		h.triggerWork()
+		time.Sleep(backfillPollInterval)
 	}
 	return nil
 }

@@ -41,7 +41,8 @@ func newLimiter(env *tenantEnv) *limiter {
 	return l
 }
 
-// count accounts for a series that has entered the head (delta 1) or left it (delta -1), along with some labels.
+// count accounts for a series that has entered the head (delta 1) or left it (delta -1). labelBytes is the memory
+// for labels that was allocated or freed with it.
 func (l *limiter) count(s *head.Series, delta, labelBytes int) {
 	l.chargeSeries(int64(delta * (seriesBytes + labelBytes)))
 	if delta > 0 {
@@ -88,10 +89,11 @@ func (e *memoryFullError) Error() string {
 	return fmt.Sprintf("memory is full (limit %d bytes); new series are rejected until memory is freed", e.limit)
 }
 
+// seriesLimitError rejects a new series because the tenant has too many active ones.
 type seriesLimitError struct {
 	limit       int
 	clusterWide bool
-	idleCounted bool // Otherwise idle series were taken for active ones, so there may be room after all.
+	idleCounted bool // If false, idle series were taken for active ones, so there may be room after all.
 }
 
 func (e *seriesLimitError) Error() string {

@@ -18,6 +18,9 @@ import (
 // Memory becomes full only on a measurement that was taken after draining the queries and collecting garbage, and that
 // excludes their caches and reservations. Neither the garbage of queries nor inaccurate budgets therefore cause a write
 // to be rejected. The exception is unreserved memory of a query that is still running a second after its preemption.
+//
+// A measurement is expensive, so checkMemory polls the runtime's cheap statistics, and measures only when those leave
+// the answer open. While memory is full, new series are rejected (limiter.go) and inactive ones evicted (evict.go).
 
 // Thresholds in percent of Config.MemoryLimit. The rest of the limit is for garbage, stacks and fragmentation.
 const (
@@ -55,15 +58,15 @@ func readHeapStats() heapStats {
 // memoryMonitor holds the state of checkMemory.
 type memoryMonitor struct {
 	mu         sync.Mutex // Serializes checkMemory, and guards the next three fields.
-	lastLive   int64
-	measuredAt time.Time
-	collectAt  time.Time // When collectIfDue runs next.
+	lastLive   int64      // The heapStats.live from which the limit of queries was last derived.
+	measuredAt time.Time  // When measureHeap last ran.
+	collectAt  time.Time  // When collectIfDue runs next.
 
-	freeing   atomic.Bool // Set from the start of an eviction until its effect has been measured.
-	measuring atomic.Bool
+	freeing   atomic.Bool                     // Set from the start of an eviction until its effect has been measured.
+	measuring atomic.Bool                     // Set while heapExceeds runs.
 	created   atomic.Int64                    // Series created during the current measurement.
 	shared    atomic.Bool                     // Whether the ingester has several tenants.
-	overShare atomic.Pointer[map[string]bool] // INVARIANT: Not nil while memory is full.
+	overShare atomic.Pointer[map[string]bool] // See tenantsOverShare. INVARIANT: Not nil while memory is full.
 	reserve   seriesReserve
 }
 
@@ -79,16 +82,18 @@ type seriesReserve struct {
 func (r *seriesReserve) reset(bytes int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.left, r.held = bytes, map[string]int64{}
+	r.left = bytes
+	r.held = map[string]int64{}
 }
 
+// admits reports whether the tenant, after one more series, would hold no more than what is then left.
 func (r *seriesReserve) admits(tenant string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.held[tenant]+seriesBytes <= r.left-seriesBytes
 }
 
-// add charges bytes to the tenant. If they are negative, it returns at most what the tenant holds.
+// add charges bytes to the tenant. If they are negative, it refunds at most what the tenant holds.
 func (r *seriesReserve) add(tenant string, bytes int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -99,19 +104,27 @@ func (r *seriesReserve) add(tenant string, bytes int64) {
 
 // memoryAdmits reports whether there is memory for another series of the tenant.
 func (l *limiter) memoryAdmits() bool {
-	return !l.ing.memFull.Load() || (l.belowShare() && l.ing.memory.reserve.admits(l.name))
+	if !l.ing.memFull.Load() {
+		return true
+	}
+	return l.belowShare() && l.ing.memory.reserve.admits(l.name)
 }
 
 // belowShare reports whether memory is full because of other tenants.
 func (l *limiter) belowShare() bool {
 	m := &l.ing.memory
-	return l.ing.memFull.Load() && m.shared.Load() && !(*m.overShare.Load())[l.name]
+	if !l.ing.memFull.Load() || !m.shared.Load() {
+		return false
+	}
+	overShare := *m.overShare.Load()
+	return !overShare[l.name]
 }
 
 // tenantsOverShare returns the tenants that have at least an equal share of the memory of all series. The share is the
-// mean of the tenants' sizes, weighted by size, so that a crowd of tiny tenants does not shrink it.
+// mean of the tenants' sizes, weighted by size, so that a crowd of tiny tenants does not shrink it. For sizes of 60, 30
+// and ten times 1, it is (60*60 + 30*30 + 10) / 100 = 45.1, whereas the plain mean is 8.3.
 func (i *Ingester) tenantsOverShare() map[string]bool {
-	sizes, over := map[string]float64{}, map[string]bool{}
+	sizes := map[string]float64{}
 	var sum, squares float64
 	i.forEachOpen(func(h *tenantHead) {
 		n := float64(h.limiter.seriesMemory.Load() >> 10) // In KiB, the products below are exact.
@@ -119,6 +132,8 @@ func (i *Ingester) tenantsOverShare() map[string]bool {
 		sum += n
 		squares += n * n
 	})
+
+	over := map[string]bool{}
 	for name, n := range sizes {
 		over[name] = n > 0 && n*sum >= squares
 	}
@@ -131,7 +146,7 @@ func (l *limiter) chargeSeries(bytes int64) {
 	if m := &l.ing.memory; bytes > 0 && m.measuring.Load() {
 		m.created.Add(1)
 	}
-	if l.ing.memFull.Load() && l.head != nil {
+	if l.ing.memFull.Load() && l.head != nil { // Series that are loaded from disk do not use the reserve.
 		l.ing.memory.reserve.add(l.name, bytes)
 	}
 }
@@ -176,6 +191,8 @@ func (i *Ingester) checkMemory() {
 	if full == i.memFull.Load() {
 		return
 	}
+
+	// Writers that see memFull set use the reserve and memFullSince, so memFull changes last.
 	i.memory.reserve.reset(i.percentOfLimit(reservePercent))
 	i.memFullSince.Store(i.now().UnixMilli())
 	i.memFull.Store(full)
@@ -192,19 +209,24 @@ func (i *Ingester) checkMemory() {
 // collectIfDue keeps the size of the live heap current while memory is full. A process that rejects its writes
 // allocates so little that the runtime would take minutes to notice that memory has been freed.
 func (i *Ingester) collectIfDue() {
-	if start := time.Now(); i.memFull.Load() && start.After(i.memory.collectAt) {
-		i.opts.collectGarbage()
-		i.memory.collectAt = start.Add(collectionPause * time.Since(start))
+	start := time.Now()
+	if !i.memFull.Load() || !start.After(i.memory.collectAt) {
+		return
 	}
+	i.opts.collectGarbage()
+	i.memory.collectAt = start.Add(collectionPause * time.Since(start))
 }
 
 // limitQueries adjusts the queries' pool to what the rest of the process has left, once per GC cycle.
 func (i *Ingester) limitQueries() {
-	if live := i.opts.readHeap().live; live != i.memory.lastLive {
-		i.memory.lastLive = live
-		others := max(0, live-i.opts.Queries.ResetPeak())
-		i.opts.Queries.SetLimit(max(i.percentOfLimit(ceilingPercent)-others, i.percentOfLimit(minQueryPercent)))
+	live := i.opts.readHeap().live
+	if live == i.memory.lastLive {
+		return
 	}
+	i.memory.lastLive = live
+	withoutQueries := max(0, live-i.opts.Queries.ResetPeak())
+	available := i.percentOfLimit(ceilingPercent) - withoutQueries
+	i.opts.Queries.SetLimit(max(available, i.percentOfLimit(minQueryPercent)))
 }
 
 // isMemoryFull reports whether new series must be rejected. It measures the heap if cheap readings leave that open.
@@ -217,13 +239,17 @@ func (i *Ingester) isMemoryFull() bool {
 		suspect := urgent || h.used-cached-reserved > i.percentOfLimit(measurePercent)
 		return suspect && i.heapExceeds(i.percentOfLimit(fullPercent))
 	}
+
 	recovered := i.percentOfLimit(recoveredPercent)
 	switch {
 	case h.live-cached <= recovered:
-		return false
-	case reserved == 0 || time.Since(i.memory.measuredAt) < fullMeasureInterval:
+		return false // There is room even with the running queries.
+	case reserved == 0:
+		return true // There are no queries that could explain the excess.
+	case time.Since(i.memory.measuredAt) < fullMeasureInterval:
 		return true
 	case urgent || h.live-cached-reserved <= recovered:
+		// Either queries must be preempted, or they may explain the excess. Their reservations are only estimates.
 		return i.heapExceeds(recovered)
 	}
 	return true
@@ -231,24 +257,28 @@ func (i *Ingester) isMemoryFull() bool {
 
 // heapExceeds reports whether the live heap exceeds bytes without queries and their caches. It drains the queries
 // unless the answer is no even with them running.
-func (i *Ingester) heapExceeds(bytes int64) (exceeds bool) {
+func (i *Ingester) heapExceeds(bytes int64) bool {
 	i.memory.created.Store(0)
 	i.memory.measuring.Store(true)
 	defer i.memory.measuring.Store(false)
-	var live int64
-	measure := func() {
-		i.opts.collectGarbage()
-		live, i.memory.measuredAt = i.opts.readHeap().live, time.Now()
-		exceeds = live-i.opts.Queries.Cached()-i.opts.Queries.Used() > bytes
-	}
-	measure()
-	if urgent := live > i.percentOfLimit(urgentPercent); exceeds || urgent {
+
+	live, withoutQueries := i.measureHeap()
+	urgent := live > i.percentOfLimit(urgentPercent)
+	if withoutQueries > bytes || urgent {
 		i.opts.Queries.Drain(urgent, func() {
 			i.opts.collectGarbage() // What queries have left in a sync.Pool survives one cycle.
-			measure()
+			_, withoutQueries = i.measureHeap()
 		})
 	}
-	return exceeds
+	return withoutQueries > bytes
+}
+
+// measureHeap collects garbage, and returns the live bytes with and without the caches and reservations of queries.
+func (i *Ingester) measureHeap() (live, withoutQueries int64) {
+	i.opts.collectGarbage()
+	live = i.opts.readHeap().live
+	i.memory.measuredAt = time.Now()
+	return live, live - i.opts.Queries.Cached() - i.opts.Queries.Used()
 }
 
 // awaitSeriesCreation delays a batch that may have new series while it is about to be decided whether they fit: during
@@ -258,9 +288,11 @@ func (l *limiter) awaitSeriesCreation(ctx context.Context, b *series.Batch) {
 	mustWait := func() bool {
 		return i.memory.measuring.Load() && i.memory.created.Load()*seriesBytes > i.percentOfLimit(growthPercent)
 	}
-	if mustWait() && slices.ContainsFunc(b.Entries, func(e series.Entry) bool { return e.Ref.ID == 0 }) {
-		for ctx.Err() == nil && mustWait() {
-			time.Sleep(10 * time.Millisecond)
-		}
+	mayBeNew := func(e series.Entry) bool { return e.Ref.ID == 0 }
+	if !mustWait() || !slices.ContainsFunc(b.Entries, mayBeNew) {
+		return
+	}
+	for ctx.Err() == nil && mustWait() {
+		time.Sleep(10 * time.Millisecond)
 	}
 }

@@ -49,8 +49,10 @@ func openMetadata(dir string, maxFamilies int, log *slog.Logger) (*metadataLog, 
 	if err != nil {
 		return nil, fmt.Errorf("read metadata: %w", errors.Join(err, file.Close()))
 	}
+
 	m := &metadataLog{maxFamilies: maxFamilies, families: map[string][]metadata.Metadata{}, file: file}
-	for line := range bytes.Lines(data[:bytes.LastIndexByte(data, '\n')+1]) {
+	completeLines := data[:bytes.LastIndexByte(data, '\n')+1]
+	for line := range bytes.Lines(completeLines) {
 		var l series.Metadata
 		if err := json.Unmarshal(line, &l); err != nil {
 			log.Warn("skipping corrupt metadata", "file", metadataFile, "offset", m.size, "err", err)
@@ -96,6 +98,7 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 	case len(known) >= maxMetadataVariants:
 		return fmt.Errorf("limit of %d variants per metric family reached", maxMetadataVariants)
 	}
+
 	line, err := json.Marshal(f)
 	if err != nil {
 		return err

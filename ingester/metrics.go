@@ -55,6 +55,8 @@ func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 			Help: "Total number of bytes in corrupt WAL records that could not be read, by kind of corruption.",
 		}, []string{"kind"}),
 	}
+
+	// Export the labeled counters from the start, so that their first increase is visible.
 	for _, kind := range []string{damageTorn, damageCorrupt} {
 		m.walCorruptions.WithLabelValues(kind)
 		m.walLostBytes.WithLabelValues(kind)
@@ -62,7 +64,7 @@ func newMetrics(reg prometheus.Registerer, i *Ingester) *metrics {
 	m.headFailures.WithLabelValues("checkpoint")
 	m.headFailures.WithLabelValues("cut")
 	if reg != nil {
-		reg.MustRegister(&stateCollector{i})
+		reg.MustRegister(&stateCollector{ing: i})
 	}
 	return m
 }
@@ -117,6 +119,7 @@ var (
 
 func (s *stateCollector) Describe(ch chan<- *prometheus.Desc) {
 	prometheus.DescribeByCollect(s, ch)
+	// Collect omits these while there are no tenants.
 	ch <- descTenantSeries
 	ch <- descOldest
 	ch <- descNewest
@@ -149,6 +152,7 @@ func (s *stateCollector) Collect(ch chan<- prometheus.Metric) {
 			failed++
 		}
 	}
+
 	gauge(descTenants, float64(open), "open")
 	gauge(descTenants, float64(len(tenants)-open), "closed")
 	gauge(descSeries, float64(numSeries))

@@ -64,7 +64,8 @@ func checkOldWAL(tenantDir string) (OldWALs, error) {
 	if len(data) > 0 && !oldHeadWasEmpty(tenantDir) {
 		return nil, fmt.Errorf("%s %w. %s", tenantDir, ErrOldWAL, oldWALAdvice)
 	}
-	return append(data, snapshots...), nil // The proof goes last, so that an interrupted deletion can continue.
+	// The snapshots prove that the WAL is empty. They go last, so that an interrupted deletion can continue.
+	return append(data, snapshots...), nil
 }
 
 // oldHeadWasEmpty reports whether there is proof that all samples of a tenant's old WAL are in blocks.
@@ -78,10 +79,15 @@ func oldHeadWasEmpty(tenantDir string) bool {
 		return false
 	}
 	_, lastSegment, err := wlog.Segments(filepath.Join(tenantDir, "wal"))
-	current := errors.Is(err, fs.ErrNotExist) || (err == nil && lastSegment <= sealedSegment)
+	walRemoved := errors.Is(err, fs.ErrNotExist)
+	unchangedSinceSeal := err == nil && lastSegment <= sealedSegment
+	if !walRemoved && !unchangedSinceSeal {
+		return false
+	}
+
 	snapshot := os.DirFS(snapshotDir)
 	seals, _ := fs.Glob(snapshot, "seal-*") // The pattern is valid.
-	if !current || len(seals) != 1 {
+	if len(seals) != 1 {
 		return false
 	}
 	numSeries, err := fs.ReadFile(snapshot, seals[0])

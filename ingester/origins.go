@@ -12,6 +12,13 @@ import (
 // origin succeeds the other, as when a dropped label changes its value. If they overlap in time, their samples would be
 // interleaved, so only one origin is stored and the others are rejected. Ingesters decide this, because the origins may
 // arrive through different distributors. See series.Entry.Origin.
+//
+// The origin whose samples are stored is the series' owner. At its first sample, a successor cannot be told from a
+// rival, so it takes over, and the previous owner is remembered as displaced. If that one returns, the two collide, and
+// the lower origin wins. For example, with x for a rejected sample:
+//
+//	origin   1 2 1 2 1 2
+//	verdict  . . x x . x
 
 // origins holds the originState of each relabeled series in a head.
 type origins struct {
@@ -27,7 +34,8 @@ func (o *origins) get(ref uint64) *originState {
 
 // add records the first sample of a relabeled series.
 func (o *origins) add(ref uint64, origin uint64, t int64, stale bool) {
-	if _, loaded := o.byRef.LoadOrStore(ref, &originState{owner: origin, since: t, last: t, ended: stale}); !loaded {
+	state := &originState{owner: origin, since: t, last: t, ended: stale}
+	if _, loaded := o.byRef.LoadOrStore(ref, state); !loaded {
 		o.n.Add(1)
 	}
 }
@@ -69,9 +77,14 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	timeout := seriesIdleTimeout.Milliseconds()
-	active := !s.ended && t < s.last+timeout
+	ownerActive := !s.ended && t < s.last+timeout
+	overlapsOwner := t <= s.last
+	displacedReturned := origin == s.displaced && t < s.displacedUntil
+	contested := ownerActive && t < s.contestedUntil
+
 	switch {
 	case origin == s.owner:
+	// The owner's samples are always accepted.
 	case stale:
 		if origin == s.displaced {
 			s.displacedUntil = 0
@@ -79,25 +92,31 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 		return originIgnored
 	case t < s.since: // A delayed or resent sample of a predecessor.
 		return originAccepted
-	case t > s.last && origin == s.displaced && t < s.displacedUntil && origin > s.owner:
-		// The owner may have ended without a staleness marker, so it wins only if it returns in turn.
+	case displacedReturned && !overlapsOwner && origin > s.owner:
+		// The owner is the lower origin, but may have ended without a staleness marker, as in 2 1 2 2 2. It is
+		// therefore displaced, and wins only if it returns in turn.
 		s.owner, s.displaced = origin, s.owner
 		s.displacedUntil = t + timeout
 		return originCollides
-	case t <= s.last, origin == s.displaced && t < s.displacedUntil, active && t < s.contestedUntil:
+	case overlapsOwner || displacedReturned || contested:
 		// The lowest origin wins, so that all replicas store the same one, in whichever order requests reach them.
 		s.owner = min(s.owner, origin)
 		s.displacedUntil = 0
 		s.contestedUntil = t + timeout
 		return originCollides
 	default:
-		if active && t >= s.displacedUntil {
-			s.displaced, s.displacedUntil = s.owner, t+timeout
+		// The origin looks like a successor, and takes over.
+		if ownerActive && t >= s.displacedUntil {
+			s.displaced = s.owner
+			s.displacedUntil = t + timeout
 		}
-		s.owner, s.since = origin, t
+		s.owner = origin
+		s.since = t
 	}
+
 	if t >= s.last {
-		s.last, s.ended = t, stale
+		s.last = t
+		s.ended = stale
 	}
 	return originAccepted
 }
@@ -109,6 +128,7 @@ func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 	if a.origin == 0 && origins.n.Load() == 0 {
 		return a.storeSample(s)
 	}
+
 	var state *originState
 	if a.series != nil {
 		state = origins.get(a.series.ID())
@@ -120,6 +140,7 @@ func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 		}
 		return stored, err
 	}
+
 	switch state.admit(a.origin, s.T, s.IsStale()) {
 	case originIgnored:
 		return true, nil

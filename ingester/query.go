@@ -57,9 +57,12 @@ func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	if len(blocks) == 0 {
 		return nil
 	}
-	skip, ranges := series.BlockSet{}, block.Ranges(h.ing.cfg.BlockDuration.Milliseconds())
+	skip := series.BlockSet{}
+	ranges := block.Ranges(h.ing.cfg.BlockDuration.Milliseconds())
 	for _, b := range h.db.Blocks() {
-		if meta := b.Meta(); blocks.Has(meta.ULID) && meta.MaxTime <= ranges.Base(meta.MinTime).To {
+		meta := b.Meta()
+		inOnePiece := meta.MaxTime <= ranges.Base(meta.MinTime).To
+		if blocks.Has(meta.ULID) && inOnePiece {
 			skip[meta.ULID] = struct{}{}
 		}
 	}
@@ -70,12 +73,12 @@ func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 func (i *Ingester) Exemplars(
 	_ context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
-	t, err := i.acquireForRead(tenant)
-	if t == nil || err != nil {
+	h, err := i.acquireForRead(tenant)
+	if h == nil || err != nil {
 		return nil, err
 	}
-	defer t.release()
-	return t.exemplars.Select(start, end, selectors...)
+	defer h.release()
+	return h.exemplars.Select(start, end, selectors...)
 }
 
 // Metadata returns the distinct (type, help, unit) tuples of a metric family, oldest first. If family is empty, it
@@ -98,12 +101,12 @@ func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, befo
 	if before == catalog.EndOfTime && i.checkReadable() == nil {
 		return i.checkDropped(ctx, tenant)
 	}
-	t, err := i.acquireForRead(tenant)
-	if t == nil || err != nil {
+	h, err := i.acquireForRead(tenant)
+	if h == nil || err != nil {
 		return err
 	}
-	defer t.release()
-	oldest := t.oldestLocal()
+	defer h.release()
+	oldest := h.oldestLocal()
 	if oldest >= before {
 		return nil
 	}
@@ -111,10 +114,15 @@ func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, befo
 	if !isFuture(before, i.now().UnixMilli()) {
 		return errRemaining
 	}
+
 	// A deletion that was made while a clock was two years ahead ends in two years. Until then, there are always samples
 	// from before its end. But none of its own series arrive, because distributors reject them.
-	if gone, err := i.deletedSeriesAreGone(ctx, tenant, before); err != nil || gone {
+	gone, err := i.deletedSeriesAreGone(ctx, tenant, before)
+	if err != nil {
 		return err
+	}
+	if gone {
+		return nil
 	}
 	return errRemaining
 }
@@ -162,15 +170,15 @@ func (i *Ingester) acquireForRead(tenant string) (*tenantHead, error) {
 func (i *Ingester) HeadStats(
 	ctx context.Context, tenant string, selectors ...[]*labels.Matcher,
 ) (*source.HeadStats, error) {
-	t, err := i.acquireForRead(tenant)
-	if t == nil || err != nil {
+	h, err := i.acquireForRead(tenant)
+	if h == nil || err != nil {
 		return nil, err
 	}
-	defer t.release()
-	return local.HeadStats(ctx, t.db, selectors)
+	defer h.release()
+	return local.HeadStats(ctx, h.db, selectors)
 }
 
-// Tenants returns the names of the tenants that have local samples.
+// Tenants returns the names of the tenants that have a directory on this ingester, including closed ones.
 func (i *Ingester) Tenants() (names []string) {
 	for _, t := range i.sortedTenants() {
 		names = append(names, t.name)

@@ -27,6 +27,8 @@ func (t *tenantEnv) reportDamage(d head.Damage) error {
 		t.ing.metrics.observeDamage(d)
 		return nil
 	}
+
+	// Where the head cannot bound the loss, narrow it to the times that it could have held.
 	lost := series.LostRange{From: d.Lost.Min, To: d.Lost.Max}
 	if lost.From == math.MinInt64 {
 		lost.From = t.persistedBefore()
@@ -55,7 +57,7 @@ func (t *tenantEnv) quarantineHead(cause error) error {
 }
 
 // persistedBefore returns a time before which the head has no samples, in Unix ms: the end of the oldest local block
-// minus the out-of-order window. It returns 0 if there are no blocks.
+// minus the out-of-order window and the usual lag. It returns 0 if there are no blocks.
 func (t *tenantEnv) persistedBefore() int64 {
 	var ends []int64
 	for _, name := range blockDirs(t.dir) {
@@ -77,25 +79,34 @@ func (t *tenantEnv) blockMeta(block string) (*bucket.Meta, error) {
 // quarantineIfCorrupt quarantines a local block if it is too corrupt to open. Unless queriers can read the block from
 // the bucket, it first reports data loss.
 func (t *tenantDB) quarantineIfCorrupt(name string) error {
-	block, err := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
-	switch {
-	case err == nil:
+	block, openErr := tsdb.OpenBlock(t.log, filepath.Join(t.dir, name), nil, nil)
+	if openErr == nil {
 		return block.Close()
-	case bucket.Classify(err) == bucket.Transient:
-		return fmt.Errorf("open block %s: %w", name, err)
 	}
-	if id, parseErr := ulid.Parse(name); parseErr != nil || !t.shipper.visibleInBucket(id) || !t.inBucket(id) {
-		t.ing.held.addUnknown()  // The block could hold any series, so HeldSlots returns all slots from now on.
-		maxt := int64(id.Time()) // The block's creation time.
-		mint := maxt - (2*t.ing.cfg.BlockDuration + t.ing.cfg.OutOfOrderTimeWindow).Milliseconds()
-		if meta, err := t.blockMeta(name); err == nil {
-			mint, maxt = meta.MinTime, meta.MaxTime
-		}
-		if err := t.ing.opts.OnDataLoss(series.LostRange{From: mint, To: maxt}); err != nil {
+	if bucket.Classify(openErr) == bucket.Transient {
+		return fmt.Errorf("open block %s: %w", name, openErr)
+	}
+
+	id, err := ulid.Parse(name)
+	servedByBucket := err == nil && t.shipper.visibleInBucket(id) && t.inBucket(id)
+	if !servedByBucket {
+		t.ing.held.addUnknown() // The block could hold any series, so HeldSlots returns all slots from now on.
+		if err := t.ing.opts.OnDataLoss(t.corruptBlockRange(name, id)); err != nil {
 			return fmt.Errorf("report loss of block %s: %w", name, err)
 		}
 	}
-	return t.quarantine(name, err)
+	return t.quarantine(name, openErr)
+}
+
+// corruptBlockRange returns the time range of a block that cannot be opened. If even its meta.json is unreadable, the
+// range is estimated from the creation time in its ID.
+func (t *tenantEnv) corruptBlockRange(name string, id ulid.ULID) series.LostRange {
+	if meta, err := t.blockMeta(name); err == nil {
+		return series.LostRange{From: meta.MinTime, To: meta.MaxTime}
+	}
+	created := int64(id.Time())
+	maxAge := 2*t.ing.cfg.BlockDuration + t.ing.cfg.OutOfOrderTimeWindow
+	return series.LostRange{From: created - maxAge.Milliseconds(), To: created}
 }
 
 // inBucket reports whether the bucket has the data of a local block that cannot be opened. It returns false on error or
@@ -103,8 +114,7 @@ func (t *tenantDB) quarantineIfCorrupt(name string) error {
 func (t *tenantEnv) inBucket(id ulid.ULID) bool {
 	ctx, cancel := context.WithTimeout(t.ing.ctx, 10*time.Second)
 	defer cancel()
-	var b tsdb.BlockMeta
-	b.ULID, b.Compaction.Sources = id, []ulid.ULID{id}
+	b := tsdb.BlockMeta{ULID: id, Compaction: tsdb.BlockMetaCompaction{Sources: []ulid.ULID{id}}}
 	if meta, err := t.blockMeta(id.String()); err == nil {
 		b.MinTime, b.MaxTime = meta.MinTime, meta.MaxTime // The lookup is by time range.
 	}

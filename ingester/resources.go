@@ -19,7 +19,8 @@ func (i *Ingester) monitor(context.Context) {
 
 // checkDisk updates freeBytes and diskErr.
 func (i *Ingester) checkDisk() {
-	dir, minFree := i.cfg.Dir, i.cfg.MinFreeDisk
+	dir := i.cfg.Dir
+	minFree := i.cfg.MinFreeDisk
 	free, err := i.opts.freeDisk(dir)
 	i.freeBytes.Store(free)
 	if err != nil {
@@ -28,6 +29,8 @@ func (i *Ingester) checkDisk() {
 	} else if free < minFree {
 		err = series.Errorf(series.Unavailable, "disk is full: less than %d bytes free in %s", minFree, dir)
 	}
+
+	// This runs every second, so only changes are logged.
 	prev := i.diskErr.Load()
 	switch {
 	case err == nil:

@@ -27,6 +27,10 @@ const uploadStateFile = "shipped.json"
 // shipper uploads a tenant's local blocks, checks that they stay in the bucket, and decides when they can be deleted.
 // It also deals with corrupt blocks (corruption.go). It is safe for concurrent use.
 //
+// A local block is pending until it has been uploaded. Config.VisibleAfter later it is visible, which means that every
+// querier has discovered it. A visible block becomes expendable when Config.LocalRetention has passed. If verification
+// finds that a block is missing from the bucket, it is pending again.
+//
 // INVARIANT: An intact block is deleted only if its upload was verified recently, and is visible to all queriers.
 type shipper struct {
 	*tenantEnv
@@ -92,7 +96,11 @@ func (s *shipper) rewindTimers(now int64) {
 // recordUpload records an upload, forgets the blocks that are no longer in db, and writes uploadStateFile.
 func (s *shipper) recordUpload(db *head.Head, id ulid.ULID) error {
 	now := s.ing.now().UnixMilli()
-	s.update(id, func(b *blockState) { b.Uploaded, b.verified = now, now })
+	s.update(id, func(b *blockState) {
+		b.Uploaded = now
+		b.verified = now
+	})
+
 	local := db.Blocks()
 	kept := map[ulid.ULID]blockState{}
 	s.mu.Lock()
@@ -114,12 +122,19 @@ func (s *shipper) recordUpload(db *head.Head, id ulid.ULID) error {
 func (s *shipper) uploadPending(ctx context.Context, db *head.Head, verifyAll bool) error {
 	s.uploadMu.Lock() // Maintenance and Flush can run concurrently.
 	defer s.uploadMu.Unlock()
-	errs := []error{s.verifyUploads(ctx, db, verifyAll), s.deleteExpendable(db)}
-	for pending := s.pendingUploads(db); len(pending) > 0; pending = pending[1:] {
+
+	// Deleting a block requires a recent verification, and frees disk space for the uploads.
+	verifyErr := s.verifyUploads(ctx, db, verifyAll)
+	deleteErr := s.deleteExpendable(db)
+	errs := []error{verifyErr, deleteErr}
+
+	pending := s.pendingUploads(db) // A queue, which the replacements of corrupt blocks join.
+	for len(pending) > 0 {
 		if err := ctx.Err(); err != nil {
 			return errors.Join(append(errs, err)...)
 		}
 		b := pending[0]
+		pending = pending[1:]
 		err := s.uploadAndRecord(ctx, db, b)
 		if corruption := confirmCorruption(ctx, b, err); corruption != nil {
 			var replacements []*tsdb.Block
@@ -153,11 +168,12 @@ func (s *shipper) uploadAndRecord(ctx context.Context, db *head.Head, b *tsdb.Bl
 
 // confirmCorruption returns the corruption that made the upload of b fail with uploadErr, or nil if b is intact.
 func confirmCorruption(ctx context.Context, b *tsdb.Block, uploadErr error) (err error) {
-	if bucket.Classify(uploadErr) == bucket.Transient {
+	if uploadErr == nil || bucket.Classify(uploadErr) == bucket.Transient {
 		return nil
 	}
 	for range 2 { // Classify treats unknown errors as corruption, so confirm with a second read.
-		if err = bucket.VerifyTSDBBlock(ctx, b); bucket.Classify(err) != bucket.Corrupt {
+		err = bucket.VerifyTSDBBlock(ctx, b)
+		if bucket.Classify(err) != bucket.Corrupt {
 			return nil
 		}
 	}
@@ -171,22 +187,25 @@ func (s *shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
 	id := b.Meta().ULID
 	state := s.state(id)
 	if state.progress == nil {
 		state.progress = build.Progress{}
 	}
+	// Each file is written to disk before it is uploaded, so files get smaller as the disk fills up.
+	fileSize := min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20)
 	converter := build.Shipper{
 		Progress:          state.progress,
 		Replaces:          state.Refs,
 		Ranges:            block.Ranges(s.ing.cfg.BlockDuration.Milliseconds()),
 		KeepReplicaLabels: s.ing.opts.ReplicaLabels(s.name),
-		TargetFileSize:    min(max(s.ing.freeBytes.Load()/16, 8<<20), 128<<20),
+		TargetFileSize:    fileSize,
 		Admit:             s.checkNotErased,
 	}
 	written, err := converter.Upload(ctx, s.ing.catalog, s.name, dir, b)
 	s.update(id, func(b *blockState) {
-		b.progress = state.progress
+		b.progress = state.progress // Also after a failure, so that the next attempt resumes.
 		if err == nil {
 			b.Refs = catalog.Refs(written...)
 		}
@@ -215,22 +234,26 @@ func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) 
 			continue
 		}
 		age := now - state.verified
+		// Verify at half the maximum age, so that the result is still recent when deleteExpendable looks at it.
 		beforeDelete := age >= maxVerifyAgeForDelete.Milliseconds()/2 && s.expendable(b, now)
 		if force || age >= verifyInterval.Milliseconds() || beforeDelete {
-			due, metas = append(due, b), append(metas, b.Meta())
+			due = append(due, b)
+			metas = append(metas, b.Meta())
 		}
 	}
+
 	missing, err := s.ing.catalog.MissingTSDBBlocks(ctx, s.name, metas)
 	if err != nil {
 		return fmt.Errorf("verify %d uploaded blocks of tenant %s: %w", len(due), s.name, err)
 	}
 	var errs []error
 	for _, b := range due {
-		if id := b.Meta().ULID; !missing.Has(id) {
-			s.update(id, func(b *blockState) { b.verified = now })
-		} else {
+		id := b.Meta().ULID
+		if missing.Has(id) {
 			errs = append(errs, s.markMissing(ctx, b))
+			continue
 		}
+		s.update(id, func(b *blockState) { b.verified = now })
 	}
 	return errors.Join(errs...)
 }

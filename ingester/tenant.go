@@ -142,7 +142,8 @@ func (t *tenantDB) retainIfOpen() (*tenantHead, tenantState) {
 func (t *tenantDB) release() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.refs--; t.refs == 0 {
+	t.refs--
+	if t.refs == 0 {
 		t.changed.Broadcast()
 	}
 }
@@ -160,7 +161,8 @@ func (t *tenantDB) openLocked(interim tenantState) {
 
 // endTransition moves to the given state, or to stateFailed if the named operation failed. The caller must hold mu.
 func (t *tenantDB) endTransition(state tenantState, operation string, err error) {
-	t.state, t.openErr = state, nil
+	t.state = state
+	t.openErr = nil
 	if err != nil {
 		t.state = stateFailed
 		t.openErr = series.Errorf(series.Unavailable, "%s tenant %s: %w", operation, t.name, err)
@@ -179,11 +181,13 @@ func (t *tenantDB) open() (*tenantHead, error) {
 			return nil, err
 		}
 	}
-	if t.lacks(head.Dir) && !t.lacks(headMarker) {
+	headDeleted := t.lacks(head.Dir) && !t.lacks(headMarker)
+	if headDeleted {
 		if err := t.reportLostHead(); err != nil {
 			return nil, err
 		}
 	}
+
 	h, err := openHead(t)
 	if errors.Is(err, head.ErrUnrecoverable) {
 		if err := t.quarantineHead(err); err != nil {
@@ -205,14 +209,14 @@ func (t *tenantDB) open() (*tenantHead, error) {
 func (t *tenantDB) openProgress() string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	switch loaded := t.seriesLoaded.Load(); {
-	case t.state != stateOpening && t.state != stateReopening:
+	if t.state != stateOpening && t.state != stateReopening {
 		return ""
-	case loaded == nil:
-		return "checking blocks"
-	default:
-		return fmt.Sprintf("loading the head (%d series so far)", loaded.Load())
 	}
+	loaded := t.seriesLoaded.Load()
+	if loaded == nil {
+		return "checking blocks"
+	}
+	return fmt.Sprintf("loading the head (%d series so far)", loaded.Load())
 }
 
 // close waits for all references to be released, and then shuts the tenant down permanently.
@@ -231,7 +235,8 @@ func (t *tenantDB) close() error {
 // caller must also ensure that refs is 0, and set the final state afterward.
 func (t *tenantDB) closeLocked(interim tenantState) error {
 	h := t.head
-	t.state, t.head = interim, nil
+	t.head = nil
+	t.state = interim
 	if h == nil {
 		return nil
 	}
@@ -240,7 +245,7 @@ func (t *tenantDB) closeLocked(interim tenantState) error {
 	return h.close()
 }
 
-// reopen tries again to open a tenant that has failed to.
+// reopen tries again to open a tenant in stateFailed.
 func (t *tenantDB) reopen() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -262,15 +267,23 @@ func (t *tenantDB) closeIdle(ctx context.Context) error {
 	if !t.head.isEmpty() || len(t.head.db.Blocks()) > 0 {
 		return nil
 	}
-	err := t.closeLocked(stateClosing)
-	if err == nil {
-		t.mu.Unlock() // Deleting files may be slow, and holding mu would block readers.
-		err = t.discard(ctx, []string{headMarker, exemplarsDir, head.Dir})
-		t.mu.Lock()
-	}
+
+	err := t.closeAndDiscardLocked(ctx)
 	t.endTransition(stateClosed, "close", err)
-	if err == nil {
-		t.log.Info("closed idle tenant")
+	if err != nil {
+		return err
 	}
-	return err
+	t.log.Info("closed idle tenant")
+	return nil
+}
+
+// closeAndDiscardLocked closes an empty head and deletes its files. It has the same requirements as closeLocked.
+func (t *tenantDB) closeAndDiscardLocked(ctx context.Context) error {
+	if err := t.closeLocked(stateClosing); err != nil {
+		return err
+	}
+	t.mu.Unlock() // Deleting files may be slow, and holding mu would block readers.
+	defer t.mu.Lock()
+	// The marker goes first. After a crash, a marker without a head would be reported as data loss.
+	return t.discard(ctx, []string{headMarker, exemplarsDir, head.Dir})
 }

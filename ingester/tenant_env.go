@@ -39,7 +39,8 @@ type tenantEnv struct {
 
 // hasData reports whether the tenant's directory may contain a head or blocks.
 func (t *tenantEnv) hasData() bool {
-	return !t.lacks(head.Dir) || !t.lacks(headMarker) || len(blockDirs(t.dir)) > 0
+	mayHaveHead := !t.lacks(head.Dir) || !t.lacks(headMarker)
+	return mayHaveHead || len(blockDirs(t.dir)) > 0
 }
 
 // lacks reports whether an entry of the tenant's directory is known not to exist.

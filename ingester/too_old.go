@@ -79,9 +79,14 @@ func (l *tooOldLog) add(at, now int64) {
 
 // load reads tooOldFile from dir. The file is only informational, so errors are ignored.
 func (l *tooOldLog) load(dir string) {
-	if data, err := os.ReadFile(filepath.Join(dir, tooOldFile)); err == nil && json.Unmarshal(data, &l.saved) == nil {
-		l.current = l.saved
+	data, err := os.ReadFile(filepath.Join(dir, tooOldFile))
+	if err != nil {
+		return
 	}
+	if err := json.Unmarshal(data, &l.saved); err != nil {
+		return
+	}
+	l.current = l.saved
 }
 
 // saveTooOld logs and saves the rejections, if there are new ones. Calls must not overlap.
@@ -92,11 +97,8 @@ func (t *tenantDB) saveTooOld() {
 	}
 	t.log.Warn("rejected samples as too old",
 		"samples", r.Samples, "mint", formatTime(r.MinTime), "maxt", formatTime(r.MaxTime))
-	data, err := json.Marshal(r)
-	if err == nil {
-		err = disk.WriteFile(filepath.Join(t.dir, tooOldFile), data)
-	}
-	if err != nil {
+	data, _ := json.Marshal(r) // It cannot fail.
+	if err := disk.WriteFile(filepath.Join(t.dir, tooOldFile), data); err != nil {
 		t.log.Warn("failed to save the range of rejected samples, will retry", "err", err)
 		return
 	}

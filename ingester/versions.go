@@ -7,27 +7,30 @@ import (
 	"github.com/varvedb/varve/blocks/versions"
 )
 
+// Each hour of a tenant's samples has a version, a number that changes whenever a query of that hour could give another
+// result. Queriers use it to validate cached results; see package versions.
+
 // AddVersions adds the versions of the tenant's local samples to dst. They reflect every acknowledged write.
 func (i *Ingester) AddVersions(_ context.Context, tenant string, dst versions.Hours) error {
-	t, err := i.acquireForRead(tenant)
-	if t == nil || err != nil {
+	h, err := i.acquireForRead(tenant)
+	if h == nil || err != nil {
 		return err
 	}
-	defer t.release()
+	defer h.release()
 	// Deleting a local block can change results: retention applies only to its copy in the bucket.
 	blocks := map[versions.Item]bool{}
-	for _, b := range t.db.Blocks() {
+	for _, b := range h.db.Blocks() {
 		blocks[versions.Item{ID: b.Meta().ULID.String(), MinTime: b.MinTime(), MaxTime: b.MaxTime() - 1}] = true
 	}
-	t.versions.Track(blocks)
-	t.versions.AddTo(dst)
+	h.versions.Track(blocks)
+	h.versions.AddTo(dst)
 	return nil
 }
 
 // writtenHours is the set of hours to which a request has written.
 type writtenHours struct {
 	from, to int64   // The hour of the last sample, as a half-open range in Unix ms.
-	starts   []int64 // Sorted.
+	starts   []int64 // The start of each hour in the set, sorted.
 }
 
 // add is called for every sample, so it must stay cheap enough to be inlined.

@@ -91,7 +91,8 @@ func (t *tenantDB) maxWatermark() int64 {
 	oldest := h.oldestLocalOnly()
 	if stats := h.db.Stats(); h.db.NumSeries() > 0 && stats.Newest > math.MinInt64 {
 		// Nothing older arrives, unless a sender has had a long outage.
-		oldest = min(oldest, min(stats.Newest, t.ing.now().UnixMilli())-t.ing.cfg.usualLag())
+		newest := min(stats.Newest, t.ing.now().UnixMilli())
+		oldest = min(oldest, newest-t.ing.cfg.usualLag())
 	}
 	return oldest
 }

@@ -35,16 +35,23 @@ func (l *inflightLimiter) register(reg prometheus.Registerer) {
 // they create series, are rejected once their tenant uses half the limit. That leaves room for samples of existing
 // series.
 func (l *inflightLimiter) admit(account *fair.Account, in *ingesterpb.AppendRequest) (reserved int64, err error) {
-	used, limit := l.quota.Used(), l.limit
-	if len(in.GetLabeled()) > 0 && account.TenantUsed() >= limit/2 {
-		used, limit = account.TenantUsed(), limit/2
-	} else if account.Allows(1, limit) {
-		reserved = requestSize(in)
-		account.Add(reserved)
-		return reserved, nil
+	used := l.quota.Used()
+	mayCreateSeries := len(in.GetLabeled()) > 0
+	if mayCreateSeries && account.TenantUsed() >= l.limit/2 {
+		return 0, l.reject(account.TenantUsed(), l.limit/2)
 	}
+	if !account.Allows(1, l.limit) {
+		return 0, l.reject(used, l.limit)
+	}
+	reserved = requestSize(in)
+	account.Add(reserved)
+	return reserved, nil
+}
+
+// reject counts a rejected request, and returns its error.
+func (l *inflightLimiter) reject(used, limit int64) error {
 	l.rejected.Inc()
-	return 0, series.Errorf(series.Unavailable,
+	return series.Errorf(series.Unavailable,
 		"ingester overloaded: %d bytes of writes in flight (limit %d)", used, limit)
 }
 
@@ -55,7 +62,8 @@ func requestSize(in *ingesterpb.AppendRequest) int64 {
 		perSample = int(unsafe.Sizeof(series.Sample{}))
 		perEntry  = int(unsafe.Sizeof(series.Entry{}))
 	)
-	entries, samples := len(in.GetRefs())+len(in.GetLabeledIndexes()), len(in.GetValues())
+	entries := len(in.GetRefs()) + len(in.GetLabeledIndexes())
+	samples := len(in.GetValues())
 	numbers := entries + samples + len(in.GetCounts()) + len(in.GetTimestamps()) + len(in.GetStartOffsets())
 	numbers += len(in.GetOrigins())
 	size := perNumber*numbers + perSample*samples + perEntry*entries

@@ -49,6 +49,7 @@ func (c *ReadClient) Exemplars(
 	if err != nil {
 		return nil, c.rpcError(ctx, err)
 	}
+
 	b := labels.NewScratchBuilder(8)
 	parse := func(encoded []byte) (labels.Labels, error) {
 		// Exemplar labels may be empty.
@@ -109,9 +110,12 @@ func fromHeadStats(in *storepb.HeadStats) *source.HeadStats {
 		return nil
 	}
 	s := source.NewHeadStats()
-	s.Series, s.Chunks = in.GetSeries(), in.GetChunks()
-	s.MinTime, s.MaxTime = in.GetMinTime(), in.GetMaxTime()
-	s.Truncated, s.Estimated = in.GetTruncated(), in.GetEstimated()
+	s.Series = in.GetSeries()
+	s.Chunks = in.GetChunks()
+	s.MinTime = in.GetMinTime()
+	s.MaxTime = in.GetMaxTime()
+	s.Truncated = in.GetTruncated()
+	s.Estimated = in.GetEstimated()
 	maps.Copy(s.Metrics, in.GetSeriesByMetric())
 	maps.Copy(s.Pairs, in.GetSeriesByPair())
 	maps.Copy(s.Bytes, in.GetBytesByLabel())

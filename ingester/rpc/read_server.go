@@ -114,8 +114,15 @@ func toHeadStats(s *source.HeadStats) *storepb.HeadStats {
 		values[name] = &storepb.Distinct{Count: d.Count, Hashes: d.Hashes}
 	}
 	return &storepb.HeadStats{
-		Series: s.Series, Chunks: s.Chunks, MinTime: s.MinTime, MaxTime: s.MaxTime,
-		SeriesByMetric: s.Metrics, SeriesByPair: s.Pairs, BytesByLabel: s.Bytes, ValuesByLabel: values,
-		Truncated: s.Truncated, Estimated: s.Estimated,
+		Series:         s.Series,
+		Chunks:         s.Chunks,
+		MinTime:        s.MinTime,
+		MaxTime:        s.MaxTime,
+		SeriesByMetric: s.Metrics,
+		SeriesByPair:   s.Pairs,
+		BytesByLabel:   s.Bytes,
+		ValuesByLabel:  values,
+		Truncated:      s.Truncated,
+		Estimated:      s.Estimated,
 	}
 }

@@ -28,6 +28,10 @@ import (
 	"github.com/varvedb/varve/proto/storepb"
 )
 
+// A scan starts with a Lookup call, whose first frame (message) summarizes the selected series. A small selection is
+// inline: its series follow in the same response. A large one is fetched later, with one Read call per range of series
+// IDs; see largeSelection. A frame stores its series and chunks in columns, as defined in proto/store.proto.
+
 // Scan implements source.Source.
 func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	ctx, cancel := context.WithCancel(ctx)
@@ -40,17 +44,20 @@ func (c *ReadClient) Scan(ctx context.Context, req source.Request) (source.Selec
 	if err != nil {
 		return nil, c.rpcError(ctx, err)
 	}
-	if first.GetSummary() == nil {
+	summary := first.GetSummary()
+	if summary == nil {
 		return nil, c.invalidResponse(errors.New("the first frame has no summary"))
 	}
-	list := fromSummary(first.GetSummary())
-	if !first.GetSummary().GetInline() {
-		req.Probe = nil
+
+	list := fromSummary(summary)
+	if !summary.GetInline() {
+		req.Probe = nil // The summary has answered it.
 		if !list.Info.Truncated {
 			req.Limit = 0 // New series must not displace those of a result that is reported as complete.
 		}
-		return &largeSelection{List: list, client: c, req: req, opened: first.GetSummary().GetOpened()}, nil
+		return &largeSelection{List: list, client: c, req: req, opened: summary.GetOpened()}, nil
 	}
+
 	req.Retain = true // Several parts of a query may read the batches.
 	r := c.newFrameReader(ctx, req, stream)
 	list.OnClose = r.release
@@ -73,7 +80,7 @@ type largeSelection struct {
 	source.List
 	client *ReadClient
 	req    source.Request
-	opened [][]byte // See source.Summary.
+	opened [][]byte // The IDs of the local blocks that the lookup opened.
 
 	mu      sync.Mutex // Guards closers.
 	closers []func()
@@ -109,9 +116,13 @@ func (s *largeSelection) hasGrown(now source.List) bool {
 // replicas. Any other series was created after the query had started, and can be left out.
 func (s *largeSelection) describes(name source.Name, haReplica string) bool {
 	_, hasMetric := slices.BinarySearch(s.Info.Metrics, name.Metric)
+	// A summary may list only two of many HA replicas, so a list of several rules none out.
 	hasReplica := len(s.Replicas) > 1 || slices.Contains(s.Replicas, haReplica)
 	isNew := func(l labels.Label) bool { return !s.HasLabel(l.Name) }
-	return hasMetric && hasReplica && !slices.ContainsFunc(name.Set.Append(nil), isNew)
+	if !hasMetric || !hasReplica {
+		return false
+	}
+	return !slices.ContainsFunc(name.Set.Append(nil), isNew)
 }
 
 // checkBlocks fails if the ingester has deleted a block since the lookup. The query has chosen its blocks in the bucket
@@ -141,11 +152,13 @@ type frameReader struct {
 	stream     grpc.ServerStreamingClient[storepb.ScanFrame]
 	identifier *source.Identifier
 	budget     *budget.Budget
-	reserved   atomic.Int64
+	reserved   atomic.Int64                                  // Bytes to return to budget.
 	onSummary  func(*storepb.Summary) error                  // May be nil.
 	keep       func(name source.Name, haReplica string) bool // Nil keeps all series.
 
-	batches    []source.Batch // What remains of the last frame.
+	batches []source.Batch // What remains of the last frame.
+
+	// The previous series, to check the order.
 	lastMetric string
 	lastID     encoding.ID
 }
@@ -154,8 +167,12 @@ func (c *ReadClient) newFrameReader(
 	ctx context.Context, req source.Request, stream grpc.ServerStreamingClient[storepb.ScanFrame],
 ) *frameReader {
 	return &frameReader{
-		client: c, ctx: ctx, req: req, stream: stream,
-		identifier: source.NewIdentifier(req.Identity, ""), budget: budget.FromContext(ctx),
+		client:     c,
+		ctx:        ctx,
+		req:        req,
+		stream:     stream,
+		identifier: source.NewIdentifier(req.Identity, ""),
+		budget:     budget.FromContext(ctx),
 	}
 }
 
@@ -165,7 +182,8 @@ func (r *frameReader) next() (*source.Batch, error) {
 		frame, err := r.stream.Recv()
 		if errors.Is(err, io.EOF) {
 			return nil, nil
-		} else if err != nil {
+		}
+		if err != nil {
 			return nil, r.client.rpcError(r.ctx, err)
 		}
 		if err := r.receive(frame); err != nil {
@@ -183,11 +201,13 @@ const (
 	decodedChunkBytes  = 96
 )
 
-// receive sets r.batches. Once they are done, their chunks are freed. Operators account for the labels that they keep.
+// receive decodes a frame into r.batches, and reserves memory for it. Unless the request retains its batches, the
+// memory is released when the last one is done. Operators account for the labels that they keep beyond that.
 func (r *frameReader) receive(frame *storepb.ScanFrame) error {
 	if frame.GetSummary() != nil && r.onSummary != nil {
 		return r.onSummary(frame.GetSummary())
 	}
+
 	size := int64(len(frame.GetLabels()) + len(frame.GetData()))
 	querystats.FromContext(r.ctx).IngesterBytes.Add(size)
 	size += int64(len(frame.GetChunkCounts())*decodedSeriesBytes + len(frame.GetSizes())*decodedChunkBytes)
@@ -195,6 +215,7 @@ func (r *frameReader) receive(frame *storepb.ScanFrame) error {
 		return err
 	}
 	r.reserved.Add(size)
+
 	if err := checkFrame(frame); err != nil {
 		return r.client.invalidResponse(err)
 	}
@@ -207,6 +228,7 @@ func (r *frameReader) receive(frame *storepb.ScanFrame) error {
 	if err != nil {
 		return r.client.invalidResponse(err)
 	}
+
 	r.batches = table.Batches(refs, r.req.Identity)
 	if !r.req.Retain && len(r.batches) > 0 {
 		r.batches[len(r.batches)-1].Done = func() {
@@ -222,13 +244,19 @@ func (r *frameReader) release() { r.budget.Release(r.reserved.Swap(0)) }
 
 // checkFrame validates the lengths of the columns, so that decoding cannot index out of range.
 func checkFrame(f *storepb.ScanFrame) error {
-	numChunks, numSeries := len(f.GetSizes()), len(f.GetChunkCounts())
-	if len(f.GetEncodings()) != numChunks || len(f.GetMinTimes()) != numChunks || len(f.GetDurations()) != numChunks ||
-		len(f.GetLabelSizes()) != numSeries || len(f.GetIds()) != 2*numSeries {
+	numChunks := len(f.GetSizes())
+	numSeries := len(f.GetChunkCounts())
+	chunkColumnsMatch := len(f.GetEncodings()) == numChunks &&
+		len(f.GetMinTimes()) == numChunks &&
+		len(f.GetDurations()) == numChunks
+	seriesColumnsMatch := len(f.GetLabelSizes()) == numSeries && len(f.GetIds()) == 2*numSeries // An ID has two words.
+	if !chunkColumnsMatch || !seriesColumnsMatch {
 		return fmt.Errorf("column lengths differ in a frame of %d series and %d chunks", numSeries, numChunks)
 	}
+
 	chunkSum := sum(f.GetChunkCounts())
-	dataSum, labelSum := sum(f.GetSizes()), sum(f.GetLabelSizes())
+	dataSum := sum(f.GetSizes())
+	labelSum := sum(f.GetLabelSizes())
 	if chunkSum != uint64(numChunks) || dataSum != uint64(len(f.GetData())) || labelSum != uint64(len(f.GetLabels())) {
 		return fmt.Errorf("inconsistent frame (declared/actual): %d/%d chunks, %d/%d chunk bytes, %d/%d label bytes",
 			chunkSum, numChunks, dataSum, len(f.GetData()), labelSum, len(f.GetLabels()))
@@ -246,19 +274,23 @@ func sum(counts []uint32) (total uint64) {
 // decodeSeries fills the labels of table. In the result, Ref.First and Ref.N locate the chunks.
 func (r *frameReader) decodeSeries(f *storepb.ScanFrame, table *source.NameTable) ([]source.Ref, error) {
 	refs := make([]source.Ref, len(f.LabelSizes))
-	table.Names, table.HAReplicas = make([]source.Name, len(refs)), make([]string, len(refs))
-	rest, firstChunk := f.Labels, int64(0)
+	table.Names = make([]source.Name, len(refs))
+	table.HAReplicas = make([]string, len(refs))
+	rest := f.Labels
+	var firstChunk int64
 	for i, size := range f.LabelSizes {
 		encoded := series.LabelBytes(rest[:size:size])
 		rest = rest[size:]
 		if err := encoded.Validate(); err != nil {
 			return nil, fmt.Errorf("invalid series labels: %w", err)
 		}
-		name, id := source.ParseName(encoded), encoding.ID{Locality: f.Ids[2*i], Hash: f.Ids[2*i+1]}
+		name := source.ParseName(encoded)
+		id := encoding.ID{Locality: f.Ids[2*i], Hash: f.Ids[2*i+1]}
 		if !r.follows(name.Metric, id) {
 			return nil, fmt.Errorf("series %s is out of order", encoded)
 		}
-		table.Names[i], table.HAReplicas[i] = name, r.identifier.HAReplica(name.Get)
+		table.Names[i] = name
+		table.HAReplicas[i] = r.identifier.HAReplica(name.Get)
 		refs[i] = source.Ref{ID: id, Row: uint32(i), First: firstChunk, N: f.ChunkCounts[i]}
 		firstChunk += int64(f.ChunkCounts[i])
 	}
@@ -270,13 +302,15 @@ func (r *frameReader) decodeSeries(f *storepb.ScanFrame, table *source.NameTable
 	return refs, nil
 }
 
-// follows reports whether a series keeps the order of a stream, on which merging depends.
+// follows reports whether a series keeps the order of a stream, on which merging depends, and remembers it for the
+// next call. An ID may repeat, for example if a series continues in the next frame.
 func (r *frameReader) follows(metric string, id encoding.ID) bool {
 	if r.req.IgnoreMetric {
 		metric = ""
 	}
 	ok := cmp.Or(strings.Compare(metric, r.lastMetric), id.Compare(r.lastID)) >= 0
-	r.lastMetric, r.lastID = metric, id
+	r.lastMetric = metric
+	r.lastID = id
 	return ok
 }
 
@@ -285,7 +319,8 @@ type frameChunks []replicas.Chunk
 
 func decodeChunks(f *storepb.ScanFrame) (frameChunks, error) {
 	chunks := make(frameChunks, len(f.Sizes))
-	rest, minTime := f.Data, int64(0)
+	rest := f.Data
+	var minTime int64 // MinTimes is delta-encoded.
 	for i, size := range f.Sizes {
 		enc := chunkenc.Encoding(f.Encodings[i])
 		if f.Encodings[i] > math.MaxUint8 || size < headerBytes(enc) {
@@ -324,18 +359,23 @@ func (c *ReadClient) Labels(
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := c.rpc.Labels(ctx, &storepb.LabelsRequest{Scan: toRequest(req), Name: []byte(name)})
-	for err == nil {
-		var frame *storepb.LabelsFrame
-		if frame, err = stream.Recv(); err != nil {
-			break
+	if errors.Is(err, io.EOF) {
+		return nil, nil, nil
+	}
+	if err != nil {
+		return nil, nil, c.rpcError(ctx, err)
+	}
+	for {
+		frame, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			return values, nil, nil
+		}
+		if err != nil {
+			return nil, nil, c.rpcError(ctx, err)
 		}
 		if err := budget.FromContext(ctx).Reserve(int64(proto.Size(frame))); err != nil {
 			return nil, nil, err
 		}
 		values = append(values, convert(frame.GetValues(), toString)...)
 	}
-	if !errors.Is(err, io.EOF) {
-		return nil, nil, c.rpcError(ctx, err)
-	}
-	return values, nil, nil
 }

@@ -19,10 +19,17 @@ import (
 
 func toRequest(req source.Request) *storepb.ScanRequest {
 	out := &storepb.ScanRequest{
-		Tenant: req.Tenant, Selectors: toSelectors(req.Selectors), Start: req.Start, End: req.End,
-		ShardIndex: req.Shard.Index, ShardCount: req.Shard.Count,
-		ReplicaLabels: req.ReplicaLabels, IgnoreMetric: req.IgnoreMetric,
-		LabelsOnly: req.LabelsOnly, Limit: uint64(req.Limit), Probe: convert(req.Probe, toTimeRange),
+		Tenant:        req.Tenant,
+		Selectors:     toSelectors(req.Selectors),
+		Start:         req.Start,
+		End:           req.End,
+		ShardIndex:    req.Shard.Index,
+		ShardCount:    req.Shard.Count,
+		ReplicaLabels: req.ReplicaLabels,
+		IgnoreMetric:  req.IgnoreMetric,
+		LabelsOnly:    req.LabelsOnly,
+		Limit:         uint64(req.Limit),
+		Probe:         convert(req.Probe, toTimeRange),
 	}
 	for _, pair := range req.Renames {
 		out.Renames = append(out.Renames, pair[:]...)
@@ -37,11 +44,16 @@ func toRequest(req source.Request) *storepb.ScanRequest {
 
 func fromRequest(in *storepb.ScanRequest) (req source.Request, err error) {
 	req = source.Request{
-		Tenant: in.GetTenant(), Start: in.GetStart(), End: in.GetEnd(),
-		Shard:      encoding.Shard{Index: in.GetShardIndex(), Count: in.GetShardCount()},
-		Identity:   source.Identity{ReplicaLabels: in.GetReplicaLabels(), IgnoreMetric: in.GetIgnoreMetric()},
-		LabelsOnly: in.GetLabelsOnly(), Limit: int(min(in.GetLimit(), math.MaxInt32)),
-		Probe: convert(in.GetProbe(), fromTimeRange), Uploaded: series.BlockSet{}, SkipUploaded: true,
+		Tenant:       in.GetTenant(),
+		Start:        in.GetStart(),
+		End:          in.GetEnd(),
+		Shard:        encoding.Shard{Index: in.GetShardIndex(), Count: in.GetShardCount()},
+		Identity:     source.Identity{ReplicaLabels: in.GetReplicaLabels(), IgnoreMetric: in.GetIgnoreMetric()},
+		LabelsOnly:   in.GetLabelsOnly(),
+		Limit:        int(min(in.GetLimit(), math.MaxInt32)),
+		Probe:        convert(in.GetProbe(), fromTimeRange),
+		Uploaded:     series.BlockSet{},
+		SkipUploaded: true,
 	}
 	if err := req.Shard.Validate(); err != nil {
 		return req, err
@@ -92,19 +104,29 @@ func fromSelectors(in []*storepb.LabelMatchers) ([][]*labels.Matcher, error) {
 func toSummary(sel source.Selection) *storepb.Summary {
 	s := sel.Summary()
 	return &storepb.Summary{
-		Series: uint64(s.Series), Rows: s.Rows, Metrics: convert(s.Metrics, toBytes), Labels: convert(s.Labels, toBytes),
-		Histograms: s.Histograms, Truncated: s.Truncated, Occupied: convert(s.Occupied, toTimeRange),
+		Series:     uint64(s.Series),
+		Rows:       s.Rows,
+		Metrics:    convert(s.Metrics, toBytes),
+		Labels:     convert(s.Labels, toBytes),
+		Histograms: s.Histograms,
+		Truncated:  s.Truncated,
+		Occupied:   convert(s.Occupied, toTimeRange),
 		Quantiles:  convert(s.Quantiles, func(id encoding.ID) *storepb.SeriesID { return toID(&id) }),
-		HaReplicas: convert(sel.HAReplicas(), toBytes), Opened: convert(s.Opened, ulid.ULID.Bytes),
+		HaReplicas: convert(sel.HAReplicas(), toBytes),
+		Opened:     convert(s.Opened, ulid.ULID.Bytes),
 	}
 }
 
 func fromSummary(in *storepb.Summary) source.List {
 	info := source.Summary{
-		Series: int(in.GetSeries()), Rows: in.GetRows(),
-		Metrics: convert(in.GetMetrics(), toString), Labels: convert(in.GetLabels(), toString),
-		Histograms: in.GetHistograms(), Truncated: in.GetTruncated(), Occupied: convert(in.GetOccupied(), fromTimeRange),
-		Quantiles: convert(in.GetQuantiles(), func(id *storepb.SeriesID) encoding.ID { return *fromID(id) }),
+		Series:     int(in.GetSeries()),
+		Rows:       in.GetRows(),
+		Metrics:    convert(in.GetMetrics(), toString),
+		Labels:     convert(in.GetLabels(), toString),
+		Histograms: in.GetHistograms(),
+		Truncated:  in.GetTruncated(),
+		Occupied:   convert(in.GetOccupied(), fromTimeRange),
+		Quantiles:  convert(in.GetQuantiles(), func(id *storepb.SeriesID) encoding.ID { return *fromID(id) }),
 	}
 	return source.List{Info: info, Replicas: convert(in.GetHaReplicas(), toString)}
 }

@@ -26,10 +26,12 @@ const (
 
 type frameStream = grpc.ServerStreamingServer[storepb.ScanFrame]
 
+// Lookup sends the summary of a selection, and also its series if they are few.
 func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
 	return s.scan(stream, in, source.IDRange{}, maxInlineSeries)
 }
 
+// Read selects the series again, and sends the summary and all series in a range of IDs.
 func (s *readServer) Read(in *storepb.ReadRequest, stream frameStream) error {
 	ids := source.IDRange{From: fromID(in.GetFrom()), To: fromID(in.GetTo())}
 	return s.scan(stream, in.GetScan(), ids, math.MaxInt)
@@ -50,9 +52,13 @@ func (s *readServer) scan(stream frameStream, in *storepb.ScanRequest, within so
 		defer sel.Close()
 		summary := toSummary(sel)
 		summary.Inline = sel.Summary().Series <= maxSeries
-		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil || !summary.Inline {
+		if err := stream.Send(&storepb.ScanFrame{Summary: summary}); err != nil {
 			return err
 		}
+		if !summary.Inline {
+			return nil
+		}
+
 		frame := s.getFrame()
 		defer s.putFrame(frame)
 		w := frameWriter{ctx: ctx, req: req, stream: stream, frame: frame}
@@ -78,9 +84,15 @@ func (s *readServer) putFrame(f *storepb.ScanFrame) {
 // resetFrame empties f but keeps its buffers.
 func resetFrame(f *storepb.ScanFrame) {
 	*f = storepb.ScanFrame{
-		Labels: f.Labels[:0], LabelSizes: f.LabelSizes[:0], Ids: f.Ids[:0], ChunkCounts: f.ChunkCounts[:0],
-		Encodings: f.Encodings[:0], MinTimes: f.MinTimes[:0], Durations: f.Durations[:0], Sizes: f.Sizes[:0],
-		Data: f.Data[:0],
+		Labels:      f.Labels[:0],
+		LabelSizes:  f.LabelSizes[:0],
+		Ids:         f.Ids[:0],
+		ChunkCounts: f.ChunkCounts[:0],
+		Encodings:   f.Encodings[:0],
+		MinTimes:    f.MinTimes[:0],
+		Durations:   f.Durations[:0],
+		Sizes:       f.Sizes[:0],
+		Data:        f.Data[:0],
 	}
 }
 
@@ -91,8 +103,8 @@ type frameWriter struct {
 	stream frameStream
 
 	frame       *storepb.ScanFrame
-	prevMinTime int64 // Of the frame's last chunk.
-	chunks      []replicas.Chunk
+	prevMinTime int64            // The MinTime of the frame's last chunk, for delta encoding.
+	chunks      []replicas.Chunk // The chunks of the current series.
 }
 
 func (w *frameWriter) writeAll(sel source.Selection, ids source.IDRange) error {
@@ -110,6 +122,7 @@ func (w *frameWriter) writeAll(sel source.Selection, ids source.IDRange) error {
 	return w.flush()
 }
 
+// write adds a series. If the frame fills up, the series continues in the next one, with its labels repeated.
 func (w *frameWriter) write(c source.Copy) error {
 	if err := w.load(c); err != nil {
 		metric := c.Table.Get(c.Row, model.MetricNameLabel)
@@ -154,7 +167,8 @@ func (w *frameWriter) addSeries(c source.Copy) {
 
 // addChunk appends a chunk from replicas.Compact to the current series.
 func (w *frameWriter) addChunk(c replicas.Chunk) {
-	f, encoded := w.frame, c.Samples.(chunkenc.Chunk)
+	f := w.frame
+	encoded := c.Samples.(chunkenc.Chunk)
 	f.ChunkCounts[len(f.ChunkCounts)-1]++
 	f.Encodings = append(f.Encodings, uint32(encoded.Encoding()))
 	f.MinTimes = append(f.MinTimes, c.MinTime-w.prevMinTime)
@@ -164,10 +178,17 @@ func (w *frameWriter) addChunk(c replicas.Chunk) {
 	w.prevMinTime = c.MinTime
 }
 
-// full assumes 12 bytes of overhead per chunk, and 20 per series.
+// The approximate bytes that an item adds to a frame, apart from its data.
+const (
+	chunkOverhead      = 12
+	seriesOverhead     = 20
+	labelValueOverhead = 4
+)
+
 func (w *frameWriter) full() bool {
 	f := w.frame
-	return len(f.Labels)+len(f.Data)+12*len(f.Sizes)+20*len(f.ChunkCounts) >= frameBytes
+	overhead := chunkOverhead*len(f.Sizes) + seriesOverhead*len(f.ChunkCounts)
+	return len(f.Labels)+len(f.Data)+overhead >= frameBytes
 }
 
 // flush sends the frame and reuses its buffers. This is safe because Send marshals synchronously and the server has no
@@ -194,17 +215,25 @@ func (s *readServer) Labels(in *storepb.LabelsRequest, stream grpc.ServerStreami
 		if err != nil {
 			return transport.ToStatus(err)
 		}
-		frame, size := &storepb.LabelsFrame{}, 0
-		for i, value := range values {
-			frame.Values = append(frame.Values, []byte(value))
-			if size += len(value) + 4; size < frameBytes && i < len(values)-1 {
-				continue
-			}
+		return sendLabelValues(stream, values)
+	})
+}
+
+// sendLabelValues sends values in frames of about frameBytes.
+func sendLabelValues(stream grpc.ServerStreamingServer[storepb.LabelsFrame], values []string) error {
+	frame := &storepb.LabelsFrame{}
+	size := 0
+	for i, value := range values {
+		frame.Values = append(frame.Values, []byte(value))
+		size += len(value) + labelValueOverhead
+		last := i == len(values)-1
+		if size >= frameBytes || last {
 			if err := stream.Send(frame); err != nil {
 				return err
 			}
-			frame, size = &storepb.LabelsFrame{}, 0
+			frame = &storepb.LabelsFrame{}
+			size = 0
 		}
-		return nil
-	})
+	}
+	return nil
 }

@@ -32,11 +32,11 @@ type Call struct {
 	client     *WriteClient
 	in         ingesterpb.AppendRequest
 	out        *ingesterpb.AppendResponse
-	entries    []int // batch index of each request entry; nil if the full batch is sent
-	numEntries int   // entries in the request
-	encoder    *remotewrite.Encoder
-	body       []byte
-	unknown    []int
+	entries    []int                // batch index of each request entry; nil if the full batch is sent
+	numEntries int                  // entries in the request
+	encoder    *remotewrite.Encoder // for the entries sent with labels
+	body       []byte               // backs in.Labeled
+	unknown    []int                // see Unknown
 
 	// Previous values for delta encoding.
 	lastRef  uint64
@@ -52,11 +52,12 @@ func (c *WriteClient) NewCall(tenant string, b *series.Batch, resend []int) *Cal
 	}
 	call.in.Tenant = tenant
 	call.entries = slices.Clone(resend)
-	for _, i := range resend {
-		call.addLabeled(b, i)
-	}
 	if resend == nil {
 		call.addBatch(b)
+	} else {
+		for _, i := range resend {
+			call.addLabeled(b, i)
+		}
 	}
 	if len(call.in.LabeledIndexes) > 0 {
 		call.body = call.encoder.AppendBody(call.body[:0])
@@ -79,7 +80,8 @@ func (call *Call) addBatch(b *series.Batch) {
 // add encodes entry i by series reference, the ID that the ingester returned earlier, or else with labels. Only floats
 // can be sent by reference, and a request has only one series.Ref.Epoch, which changes when the head is reopened.
 func (call *Call) add(b *series.Batch, i int) {
-	e, in := &b.Entries[i], &call.in
+	e := &b.Entries[i]
+	in := &call.in
 	samples := b.SamplesOf(e)
 	validRef := e.Ref.ID != 0 && (in.Epoch == 0 || in.Epoch == e.Ref.Epoch)
 	onlyFloats := len(samples) > 0 && e.Histograms.Len() == 0 && e.Exemplars.Len() == 0
@@ -87,16 +89,19 @@ func (call *Call) add(b *series.Batch, i int) {
 		call.addLabeled(b, i)
 		return
 	}
+
 	in.Epoch = e.Ref.Epoch
 	in.Refs = append(in.Refs, int64(e.Ref.ID-call.lastRef))
 	call.lastRef = e.Ref.ID
 	if len(in.Counts) > 0 || len(samples) != 1 {
-		in.Counts = append(pad(in.Counts, len(in.Refs)-1, 1), uint32(len(samples)))
+		in.Counts = pad(in.Counts, len(in.Refs)-1, 1)
+		in.Counts = append(in.Counts, uint32(len(samples)))
 	}
 	for _, s := range samples {
 		switch {
 		case s.ST != 0:
-			in.StartOffsets = append(pad(in.StartOffsets, len(in.Values), 0), s.T-s.ST)
+			in.StartOffsets = pad(in.StartOffsets, len(in.Values), 0)
+			in.StartOffsets = append(in.StartOffsets, s.T-s.ST)
 		case len(in.StartOffsets) > 0:
 			in.StartOffsets = append(in.StartOffsets, 0)
 		}
@@ -109,7 +114,8 @@ func (call *Call) add(b *series.Batch, i int) {
 
 func (call *Call) endEntry(e *series.Entry) {
 	if e.Origin != 0 {
-		call.in.Origins = append(pad(call.in.Origins, call.numEntries, 0), e.Origin)
+		call.in.Origins = pad(call.in.Origins, call.numEntries, 0)
+		call.in.Origins = append(call.in.Origins, e.Origin)
 	}
 	call.numEntries++
 }
@@ -118,7 +124,8 @@ func (call *Call) endEntry(e *series.Entry) {
 // reference, because that encoding stores their difference and uses 0 for no start timestamp.
 func startEqualsTime(s series.Sample) bool { return s.ST != 0 && s.ST == s.T }
 
-// pad extends s to length n with v. Optional fields stay empty until their first non-default value.
+// pad extends s to length n with v. Optional fields stay empty until their first non-default value. For example,
+// Counts is empty after two entries of one sample each, and becomes [1 1 3] with an entry of three.
 func pad[T any](s []T, n int, v T) []T {
 	for len(s) < n {
 		s = append(s, v)
@@ -145,8 +152,9 @@ func (call *Call) addLabeled(b *series.Batch, i int) {
 // Size returns the request's in-memory size in bytes.
 func (call *Call) Size() int {
 	in := &call.in
-	return 8*(len(in.Refs)+len(in.Timestamps)+len(in.Values)+len(in.StartOffsets)+len(in.Origins)) +
-		4*(len(in.Counts)+len(in.LabeledIndexes)) + call.encoder.Len() + len(in.Labeled)
+	num64 := len(in.Refs) + len(in.Timestamps) + len(in.Values) + len(in.StartOffsets) + len(in.Origins)
+	num32 := len(in.Counts) + len(in.LabeledIndexes)
+	return 8*num64 + 4*num32 + call.encoder.Len() + len(in.Labeled)
 }
 
 // Do sends the request and waits for the response.
@@ -206,7 +214,7 @@ func (call *Call) AddTo(res *series.AppendResult) {
 		res.Dropped.Add(series.Reason(d.GetReason()), int(d.GetCount()), out.GetDroppedMessage)
 	}
 	for _, n := range out.GetNotStored() {
-		if n.GetReason() == "" {
+		if n.GetReason() == "" { // The samples were shed, and should be retried.
 			res.Shed += len(n.GetPositions())
 			if res.ShedErr == nil {
 				res.ShedErr = series.Errorf(series.Unavailable, "ingester %s: %s", call.client.name, out.GetShedMessage())
@@ -241,13 +249,20 @@ func (call *Call) Release() {
 	}
 	in := &call.in
 	*in = ingesterpb.AppendRequest{
-		Refs: in.Refs[:0], Counts: in.Counts[:0], Timestamps: in.Timestamps[:0], Values: in.Values[:0],
-		StartOffsets: in.StartOffsets[:0], LabeledIndexes: in.LabeledIndexes[:0], Origins: in.Origins[:0],
+		Refs:           in.Refs[:0],
+		Counts:         in.Counts[:0],
+		Timestamps:     in.Timestamps[:0],
+		Values:         in.Values[:0],
+		StartOffsets:   in.StartOffsets[:0],
+		LabeledIndexes: in.LabeledIndexes[:0],
+		Origins:        in.Origins[:0],
 	}
 	call.encoder.Reset()
-	call.out, call.entries = nil, nil
+	call.out = nil
+	call.entries = nil
 	call.unknown = call.unknown[:0]
 	call.numEntries = 0
-	call.lastRef, call.lastTime = 0, 0
+	call.lastRef = 0
+	call.lastTime = 0
 	call.client.calls.Put(call)
 }

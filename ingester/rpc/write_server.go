@@ -59,6 +59,7 @@ func (s *WriteServer) Append(ctx context.Context, in *ingesterpb.AppendRequest) 
 		req.res.OnNotStored = req.record
 	}
 	defer s.recycle(req)
+
 	account := s.inflight.quota.Open(fair.Client{Tenant: in.GetTenant()})
 	defer account.Close()
 	reserved, err := s.inflight.admit(account, in)
@@ -66,6 +67,7 @@ func (s *WriteServer) Append(ctx context.Context, in *ingesterpb.AppendRequest) 
 		return nil, transport.ToStatus(err)
 	}
 	defer func() { account.Add(-reserved) }()
+
 	if err := req.decode(in); err != nil {
 		// Report Internal, not Invalid: the fault lies with the distributor, which may run a different version, and a
 		// 4xx response would make the remote write sender drop its samples.
@@ -76,6 +78,7 @@ func (s *WriteServer) Append(ctx context.Context, in *ingesterpb.AppendRequest) 
 		reserved += n
 		account.Add(n)
 	}
+
 	if err := s.appender.Append(ctx, in.GetTenant(), &req.batch, &req.res); err != nil {
 		return nil, transport.ToStatus(err)
 	}
@@ -130,22 +133,31 @@ func noLabels(int) series.LabelBytes { return nil }
 // decodeByRef decodes the delta-encoded entries (series) that were sent by reference: without labels, under the series
 // ID that this ingester returned for an earlier request.
 func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
-	refs, counts := in.GetRefs(), in.GetCounts()
-	times, values := in.GetTimestamps(), in.GetValues()
-	starts := in.GetStartOffsets()
-	if len(times) != len(values) || (len(starts) != 0 && len(starts) != len(values)) {
+	refs := in.GetRefs()
+	counts := in.GetCounts() // Empty if every entry has one sample.
+	times := in.GetTimestamps()
+	values := in.GetValues()
+	starts := in.GetStartOffsets() // Empty if no sample has a start timestamp.
+	hasCounts := len(counts) > 0
+	hasStarts := len(starts) > 0
+	if len(times) != len(values) || (hasStarts && len(starts) != len(values)) {
 		return fmt.Errorf("got %d timestamps and %d start offsets for %d values", len(times), len(starts), len(values))
 	}
-	if (len(counts) != 0 && len(counts) != len(refs)) || (len(counts) == 0 && len(refs) != len(values)) {
+	numEntries := len(values)
+	if hasCounts {
+		numEntries = len(counts)
+	}
+	if len(refs) != numEntries {
 		return fmt.Errorf("mismatched lengths: %d references, %d counts, %d values", len(refs), len(counts), len(values))
 	}
+
 	b := &req.batch
 	var ref uint64
-	from := uint32(0)
-	for i, d := range refs {
-		ref += uint64(d)
+	var from uint32 // The index of the entry's first sample.
+	for i, delta := range refs {
+		ref += uint64(delta)
 		n := uint32(1)
-		if len(counts) != 0 {
+		if hasCounts {
 			n = counts[i]
 		}
 		if uint64(from)+uint64(n) > uint64(len(values)) {
@@ -159,11 +171,12 @@ func (req *request) decodeByRef(in *ingesterpb.AppendRequest) error {
 	if int(from) != len(values) {
 		return fmt.Errorf("%d series declare %d samples, but the request has %d values", len(refs), from, len(values))
 	}
+
 	var ts int64
-	for i, d := range times {
-		ts += d
+	for i, delta := range times {
+		ts += delta
 		s := series.Sample{T: ts, V: values[i]}
-		if len(starts) != 0 && starts[i] != 0 {
+		if hasStarts && starts[i] != 0 {
 			s.ST = ts - starts[i]
 		}
 		b.Samples = append(b.Samples, s)
@@ -196,31 +209,38 @@ func (req *request) decodeLabeled(body []byte) error {
 			return fmt.Errorf("series %s: %s", series.LabelBytes(lbls), s.HistogramError)
 		}
 		req.labeled = append(req.labeled, series.Entry{
-			Labels:  req.arena[start:len(req.arena):len(req.arena)],
-			Samples: s.Samples, Histograms: s.Histograms, Exemplars: s.Exemplars,
+			Labels:     req.arena[start:len(req.arena):len(req.arena)],
+			Samples:    s.Samples,
+			Histograms: s.Histograms,
+			Exemplars:  s.Exemplars,
 		})
 	}
 	return req.cursor.Err()
 }
 
 // restoreOrder merges the entries sent with labels into the batch, which so far has only those sent by reference.
-// indexes holds the position that each labeled entry had in the distributor's batch.
+// indexes holds the position that each labeled entry had in the distributor's batch. For example, [A B] by reference
+// and [x y] with indexes [0 2] give [x A y B].
 func (req *request) restoreOrder(indexes []uint32) error {
 	if len(indexes) != len(req.labeled) {
 		return fmt.Errorf("got %d indexes for %d series with labels", len(indexes), len(req.labeled))
 	}
-	byRef := len(req.batch.Entries)
-	entries := append(req.batch.Entries, req.labeled...) // Merge backward to avoid overwriting unread entries.
-	for i, r := len(entries)-1, len(req.labeled)-1; r >= 0; i-- {
+
+	// Merge backward to avoid overwriting unread entries. Once all labeled ones are placed, so are the others.
+	nextByRef := len(req.batch.Entries) - 1
+	nextLabeled := len(req.labeled) - 1
+	entries := append(req.batch.Entries, req.labeled...)
+	for i := len(entries) - 1; nextLabeled >= 0; i-- {
+		index := indexes[nextLabeled]
 		switch {
-		case int(indexes[r]) == i:
-			entries[i] = req.labeled[r]
-			r--
-		case int(indexes[r]) > i || byRef == 0:
-			return fmt.Errorf("invalid series index %d: must be increasing and less than %d", indexes[r], len(entries))
+		case int(index) == i:
+			entries[i] = req.labeled[nextLabeled]
+			nextLabeled--
+		case int(index) > i || nextByRef < 0:
+			return fmt.Errorf("invalid series index %d: must be increasing and less than %d", index, len(entries))
 		default:
-			byRef--
-			entries[i] = entries[byRef]
+			entries[i] = entries[nextByRef]
+			nextByRef--
 		}
 	}
 	req.batch.Entries = entries
@@ -229,6 +249,7 @@ func (req *request) restoreOrder(indexes []uint32) error {
 
 // record notes an item that was not stored, grouped by entry and reason.
 func (req *request) record(entry, pos int, reason series.Reason) {
+	// The items of an entry are reported together, so its groups are at the end.
 	for i := len(req.notStored) - 1; i >= 0 && req.notStored[i].Entry == uint32(entry); i-- {
 		if n := req.notStored[i]; n.Reason == string(reason) {
 			n.Positions = append(n.Positions, uint32(pos))
@@ -242,9 +263,14 @@ func (req *request) record(entry, pos int, reason series.Reason) {
 
 func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse {
 	out := &ingesterpb.AppendResponse{
-		Samples: uint64(req.res.Samples), Histograms: uint64(req.res.Histograms), Exemplars: uint64(req.res.Exemplars),
-		NotStored: req.notStored, RejectedMessage: req.res.Rejected.First, DroppedMessage: req.res.Dropped.First,
-		Rejected: toCounts(&req.res.Rejected), Dropped: toCounts(&req.res.Dropped),
+		Samples:         uint64(req.res.Samples),
+		Histograms:      uint64(req.res.Histograms),
+		Exemplars:       uint64(req.res.Exemplars),
+		NotStored:       req.notStored,
+		RejectedMessage: req.res.Rejected.First,
+		DroppedMessage:  req.res.Dropped.First,
+		Rejected:        toCounts(&req.res.Rejected),
+		Dropped:         toCounts(&req.res.Dropped),
 	}
 	for _, i := range labeledIndexes {
 		ref := req.batch.Entries[i].Ref
