@@ -11,12 +11,17 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// gpus adds a sample for each GPU in [from, to), labeled with driver. If stale is set, it is a staleness marker.
-func (b *batch) gpus(driver string, from, to int, at time.Duration, stale bool) *batch {
-	v := 1.0
-	if stale {
-		v = staleNaN
-	}
+// gpus adds a sample for each GPU in [from, to), labeled with driver.
+func (b *batch) gpus(driver string, from, to int, at time.Duration) *batch {
+	return b.gpuSamples(driver, from, to, at, 1)
+}
+
+// staleGPUs is like gpus, but adds staleness markers.
+func (b *batch) staleGPUs(driver string, from, to int, at time.Duration) *batch {
+	return b.gpuSamples(driver, from, to, at, staleNaN)
+}
+
+func (b *batch) gpuSamples(driver string, from, to int, at time.Duration, v float64) *batch {
 	for i := from; i < to; i++ {
 		b.floats(metric("m", "driver", driver, "gpu", fmt.Sprint(i)), sampleAt(at, v))
 	}
@@ -39,50 +44,50 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 	second := time.Second
 	for name, upgrade := range map[string]func(ti *testIngester){
 		"staleness markers first": func(ti *testIngester) {
-			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, second, true).gpus("2", 0, 20, second, false)))
+			require.Zero(t, ti.appendLimited(new(batch).staleGPUs("1", 0, 20, second).gpus("2", 0, 20, second)))
 		},
 		"staleness markers last, as in a scrape": func(ti *testIngester) {
-			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, second, false).gpus("1", 0, 20, second, true)))
+			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, second).staleGPUs("1", 0, 20, second)))
 		},
 		"mixed": func(ti *testIngester) {
 			b := new(batch)
 			for i := range 20 {
-				b.gpus("2", i, i+1, second, false).gpus("1", i, i+1, second, true)
+				b.gpus("2", i, i+1, second).staleGPUs("1", i, i+1, second)
 			}
 			require.Zero(t, ti.appendLimited(b))
 		},
 		"in several requests": func(ti *testIngester) {
-			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 10, second, false).gpus("1", 0, 10, second, true)))
-			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 10, 20, second, true)))
-			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 10, 20, second, false)))
+			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 10, second).staleGPUs("1", 0, 10, second)))
+			require.Zero(t, ti.appendLimited(new(batch).staleGPUs("1", 10, 20, second)))
+			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 10, 20, second)))
 		},
 		"duplicate and out-of-order staleness markers": func(ti *testIngester) {
-			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, second, true)))
-			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, second, false).gpus("1", 0, 20, second, true)))
-			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, -second, true)), "series stay active")
+			require.Zero(t, ti.appendLimited(new(batch).staleGPUs("1", 0, 20, second)))
+			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, second).staleGPUs("1", 0, 20, second)))
+			require.Zero(t, ti.appendLimited(new(batch).staleGPUs("2", 0, 20, -second)), "series stay active")
 		},
 		"without staleness markers": func(ti *testIngester) {
-			require.Equal(t, 10, ti.appendLimited(new(batch).gpus("2", 0, 20, second, false)))
-			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 10, seriesIdleTimeout, false)))
-			b := new(batch).gpus("2", 10, 20, seriesIdleTimeout, false)
+			require.Equal(t, 10, ti.appendLimited(new(batch).gpus("2", 0, 20, second)))
+			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 10, seriesIdleTimeout)))
+			b := new(batch).gpus("2", 10, 20, seriesIdleTimeout)
 			require.Equal(t, 10, ti.appendLimited(b), "old series are not idle yet")
 			ti.clock.advance(idleCountTTL)
-			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, seriesIdleTimeout+second, false)))
+			require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 20, seriesIdleTimeout+second)))
 			ti.clock.advance(idleCountTTL) // Force a rescan.
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(30) })
 			later := 10 * time.Minute
-			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, 0, false)))
+			require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, 20, 0)))
 			upgrade(ti)
 			require.EqualValues(t, 40, ti.headSeries())
 			// checkAtLimit grows driver "2" to exactly the limit, and checks that only further new series are rejected.
 			checkAtLimit := func() {
 				t.Helper()
 				later += second
-				require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 30, later, false)))
-				b := new(batch).gpus("3", 0, 5, later, false).gpus("2", 0, 30, later+1, false)
+				require.Zero(t, ti.appendLimited(new(batch).gpus("2", 0, 30, later)))
+				b := new(batch).gpus("3", 0, 5, later).gpus("2", 0, 30, later+1)
 				require.Equal(t, 5, ti.appendLimited(b), "existing series are accepted")
 			}
 			checkAtLimit()
@@ -96,12 +101,15 @@ func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	t.Parallel()
 	const limit = 20
-	ti := newTestIngester(t, func(c *Config) { c.Limits, c.memoryFullTimeout = maxSeries(limit), time.Minute })
+	ti := newTestIngester(t, func(c *Config) {
+		c.Limits = maxSeries(limit)
+		c.memoryFullTimeout = time.Minute
+	})
 	scrape := func(minute int) *batch {
 		at := time.Duration(minute) * time.Minute
-		return new(batch).gpus(fmt.Sprint(minute), 0, limit, at, false).gpus(fmt.Sprint(minute-1), 0, limit, at, true)
+		return new(batch).gpus(fmt.Sprint(minute), 0, limit, at).staleGPUs(fmt.Sprint(minute-1), 0, limit, at)
 	}
-	require.Zero(t, ti.appendLimited(new(batch).gpus("0", 0, limit, 0, false)))
+	require.Zero(t, ti.appendLimited(new(batch).gpus("0", 0, limit, 0)))
 	for minute := 1; minute <= 10; minute++ {
 		require.Zero(t, ti.appendLimited(scrape(minute)), "minute %d", minute)
 		require.EqualValues(t, 2*limit, ti.headSeries())
@@ -115,7 +123,8 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	var res series.AppendResult
 	b := scrape(12)
 	require.NoError(t, ti.Append(t.Context(), "a", &b.Batch, &res))
-	require.Equal(t, []int{limit, limit}, []int{res.Samples, res.Shed})
+	require.Equal(t, limit, res.Samples)
+	require.Equal(t, limit, res.Shed)
 	require.ErrorContains(t, res.ShedErr, "twice as many series in memory as its limit")
 	ti.clock.advance(ti.cfg.memoryFullTimeout)
 	res = ti.append("a", b)
@@ -126,19 +135,22 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 	for minute := range 13 {
 		got := ti.read("a", byName("m"))[fmt.Sprintf(`{__name__="m", driver="%d", gpu="7"}`, minute)]
 		want := []string{fmt.Sprint(60*minute, ":1"), fmt.Sprint(60*(minute+1), ":stale")}
-		// The last driver, 12, was never replaced, so it has no staleness marker.
-		require.Equal(t, want[:min(2, 13-minute)], got, "driver %d", minute)
+		if minute == 12 {
+			want = want[:1] // The last driver was never replaced, so it has no staleness marker.
+		}
+		require.Equal(t, want, got, "driver %d", minute)
 	}
 }
 
 // Series that stop without a staleness marker, as with OTLP or a killed client, are evicted too.
 func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	t.Parallel()
-	const limit, interval = 20, seriesIdleTimeout + time.Minute
+	const limit = 20
+	const interval = seriesIdleTimeout + time.Minute
 	rounds := scale(4, 30)
 	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(limit) })
 	scrape := func(round int) *batch {
-		return new(batch).gpus(fmt.Sprint(round), 0, limit, time.Duration(round)*interval, false)
+		return new(batch).gpus(fmt.Sprint(round), 0, limit, time.Duration(round)*interval)
 	}
 	for round := range rounds {
 		ti.clock.advance(interval)
@@ -149,7 +161,7 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	blocks := len(ti.head("a").db.Blocks())
 	ti.runEviction(t.Context())
 	require.Len(t, ti.head("a").db.Blocks(), blocks, "active series are not evicted")
-	b := new(batch).gpus("new", 0, limit, time.Duration(rounds-1)*interval, false)
+	b := new(batch).gpus("new", 0, limit, time.Duration(rounds-1)*interval)
 	require.Equal(t, limit, ti.appendLimited(b), "the limit still applies to active series")
 
 	last := scrape(rounds - 2)
@@ -170,22 +182,23 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 
 func TestInactiveSeriesDoNotCountTowardGlobalLimit(t *testing.T) {
 	t.Parallel()
-	const limit, active = 300, 200
+	const limit = 300
+	const active = 200
 	f := newTestCluster(t, 3, limit, 3)
 	for _, ti := range f.ingesters {
-		require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, active, 0, false)))
-		b := new(batch).gpus("2", 0, active, time.Second, false).gpus("1", 0, active, time.Second, true)
+		require.Zero(t, ti.appendLimited(new(batch).gpus("1", 0, active, 0)))
+		b := new(batch).gpus("2", 0, active, time.Second).staleGPUs("1", 0, active, time.Second)
 		require.Zero(t, ti.appendLimited(b))
 		// Only limit-active = 100 of these 300 series fit, so 200 are rejected.
-		require.Equal(t, active, ti.appendLimited(new(batch).gpus("3", 0, limit, time.Second, false)))
+		require.Equal(t, active, ti.appendLimited(new(batch).gpus("3", 0, limit, time.Second)))
 	}
 	for _, ti := range f.ingesters {
 		ti.runEviction(t.Context())
 		require.EqualValues(t, limit, ti.headSeries())
 		f.clock.advance(idleCountTTL)
-		require.Equal(t, active, ti.appendLimited(new(batch).gpus("4", 0, active, seriesIdleTimeout+time.Second, false)))
+		require.Equal(t, active, ti.appendLimited(new(batch).gpus("4", 0, active, seriesIdleTimeout+time.Second)))
 		f.clock.advance(idleCountTTL)
-		b := new(batch).gpus("4", 0, active, seriesIdleTimeout+2*time.Second, false)
+		b := new(batch).gpus("4", 0, active, seriesIdleTimeout+2*time.Second)
 		require.Zero(t, ti.appendLimited(b), "the earlier series are idle by now, so they do not count")
 	}
 }

@@ -18,7 +18,8 @@ func TestSeriesInUnannouncedSlotsAreRejected(t *testing.T) {
 	ti := f.ingesters["ingester-0"]
 	pods := pods(0, 3)
 	slotOf := func(k int) slots.Slot { return f.keys.Slot("a", metric("m", "pod", pods[k])) }
-	write := func(second int) (stored, rejected int) {
+	type outcome struct{ stored, shed int }
+	write := func(second int) outcome {
 		b := new(batch)
 		for _, pod := range pods {
 			b.floats(metric("m", "pod", pod), sampleAt(time.Duration(second)*time.Second, 1))
@@ -30,29 +31,28 @@ func TestSeriesInUnannouncedSlotsAreRejected(t *testing.T) {
 			require.ErrorContains(t, res.ShedErr, "not yet announced in the cluster registry")
 		}
 		require.Zero(t, res.Rejected.Total())
-		return res.Samples, res.Shed
+		return outcome{stored: res.Samples, shed: res.Shed}
 	}
-	counts := func(stored, rejected int) []int { return []int{stored, rejected} }
 
 	// Announcing a slot tells queriers about it. The second argument is when that takes effect; zero means at once.
 	ti.AnnounceSlots(slots.Of(slotOf(0)), time.Time{})
-	require.Equal(t, []int{1, 2}, counts(write(0)))
+	require.Equal(t, outcome{stored: 1, shed: 2}, write(0))
 	require.Equal(t, slots.Of(slotOf(0), slotOf(1), slotOf(2)), ti.HeldSlots(), "includes the slots of rejected series")
 	ti.AnnounceSlots(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
 	require.Equal(t, slots.Of(slotOf(0), slotOf(1)), ti.AnnouncedSlots())
-	require.Equal(t, []int{1, 2}, counts(write(1)), "announcement is not in effect yet")
+	require.Equal(t, outcome{stored: 1, shed: 2}, write(1), "announcement is not in effect yet")
 	f.clock.advance(time.Minute - time.Second)
 	ti.AnnounceSlots(slots.Of(slotOf(0), slotOf(1)), f.clock.now().Add(time.Minute))
 	f.clock.advance(time.Second)
-	require.Equal(t, []int{2, 1}, counts(write(2)), "repeating an announcement does not delay it")
+	require.Equal(t, outcome{stored: 2, shed: 1}, write(2), "repeating an announcement does not delay it")
 	ti.AnnounceSlots(slots.Set{}, time.Time{})
-	require.Equal(t, []int{2, 1}, counts(write(3)), "existing series are accepted")
+	require.Equal(t, outcome{stored: 2, shed: 1}, write(3), "existing series are accepted")
 
 	require.NoError(t, ti.Close())
 	f.start("ingester-0", ti.cfg.Dir)
 	ti = f.ingesters["ingester-0"]
 	ti.AnnounceSlots(slots.Set{}, time.Time{})
-	require.Equal(t, []int{2, 1}, counts(write(4)), "after a restart")
+	require.Equal(t, outcome{stored: 2, shed: 1}, write(4), "after a restart")
 	ti.AnnounceSlots(slots.All(), time.Time{})
-	require.Equal(t, []int{3, 0}, counts(write(5)))
+	require.Equal(t, outcome{stored: 3, shed: 0}, write(5))
 }

@@ -22,19 +22,20 @@ import (
 func TestDuplicateTimestamp(t *testing.T) {
 	t.Parallel()
 	x := func(name string) series.LabelBytes { return metric("x", "case", name) }
-	nan, stale := math.NaN(), staleNaN
+	nan := math.NaN()
+	stale := staleNaN
 	cases := []struct {
 		name          string
 		first, second float64
 		conflict      bool
 	}{
-		{"equal values", 5, 5, false},
-		{"different values", 5, 6, true},
-		{"zero and negative zero", 0, math.Copysign(0, -1), true},
-		{"NaN", nan, nan, false},
-		{"staleness marker", stale, stale, false},
-		{"value after staleness marker", stale, 7, true},
-		{"+Inf", math.Inf(1), math.Inf(1), false},
+		{name: "equal values", first: 5, second: 5, conflict: false},
+		{name: "different values", first: 5, second: 6, conflict: true},
+		{name: "zero and negative zero", first: 0, second: math.Copysign(0, -1), conflict: true},
+		{name: "NaN", first: nan, second: nan, conflict: false},
+		{name: "staleness marker", first: stale, second: stale, conflict: false},
+		{name: "value after staleness marker", first: stale, second: 7, conflict: true},
+		{name: "+Inf", first: math.Inf(1), second: math.Inf(1), conflict: false},
 	}
 	appendNewer := func(ti *testIngester) {
 		for _, c := range cases {
@@ -185,7 +186,9 @@ func TestBacklogAfterOutage(t *testing.T) {
 func TestConcurrentAppends(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
-	const rounds, nSeries, senders = 40, 100, 8
+	const rounds = 40
+	const nSeries = 100
+	const senders = 8
 	var wg sync.WaitGroup
 	for sender := range senders {
 		wg.Go(func() {
@@ -213,7 +216,8 @@ func TestConcurrentAppends(t *testing.T) {
 func TestConcurrentCommitsSurviveReplay(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
-	const rounds, nSeries = 20, 2000
+	const rounds = 20
+	const nSeries = 2000
 	name := func(s int) series.LabelBytes { return metric("m", "s", fmt.Sprint(s)) }
 	var acknowledged atomic.Int64
 	send := func(b *batch) {
@@ -317,25 +321,27 @@ func TestDescendingTimestampsInOneEntry(t *testing.T) {
 func TestHistogramStalenessMarkerResend(t *testing.T) {
 	t.Parallel()
 	for _, floats := range []bool{false, true} {
-		ti := newTestIngester(t, nil)
-		h := testHistogram(3)
-		first := series.Histogram{T: at(0), H: h}
-		if floats {
-			first = series.Histogram{T: at(0), FH: h.ToFloat(nil)}
-		}
-		x := metric("h")
-		ti.append("a", new(batch).histogram(x, first))
-		marker := series.Sample{T: at(time.Second), V: staleNaN}
-		for range 2 {
+		t.Run(fmt.Sprint("float histograms=", floats), func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			h := testHistogram(3)
+			first := series.Histogram{T: at(0), H: h}
+			if floats {
+				first = series.Histogram{T: at(0), FH: h.ToFloat(nil)}
+			}
+			x := metric("h")
+			ti.append("a", new(batch).histogram(x, first))
+			marker := series.Sample{T: at(time.Second), V: staleNaN}
+			for range 2 {
+				res := ti.append("a", new(batch).floats(x, marker))
+				require.Equal(t, 1, res.Samples, res.Rejected.First)
+			}
+			later := first
+			later.T = at(time.Minute)
+			ti.append("a", new(batch).histogram(x, later))
 			res := ti.append("a", new(batch).floats(x, marker))
-			require.Equal(t, 1, res.Samples, res.Rejected.First)
-		}
-		later := first
-		later.T = at(time.Minute)
-		ti.append("a", new(batch).histogram(x, later))
-		res := ti.append("a", new(batch).floats(x, marker))
-		require.Equal(t, 1, res.Samples, "out of order: %s", res.Rejected.First)
-		require.Len(t, ti.readSeries("a", "h"), 3)
+			require.Equal(t, 1, res.Samples, "out of order: %s", res.Rejected.First)
+			require.Len(t, ti.readSeries("a", "h"), 3)
+		})
 	}
 }
 

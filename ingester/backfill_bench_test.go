@@ -13,13 +13,15 @@ func BenchmarkBackfill(b *testing.B) {
 	x := newBenchBatch(0)
 	minute := time.Minute.Milliseconds()
 	end := at(0) / minute * minute
-	hours, blocks, before := 0.0, 0, cpuTime()
-	observe := func() float64 {
+	var hours float64 // The widest that the head has been.
+	var blocks int    // The most local blocks so far.
+	before := cpuTime()
+	observe := func() {
 		t := ti.head("a")
 		times := t.db.Stats().Times
 		head := float64(times.Max-times.Min) / float64(time.Hour.Milliseconds())
-		hours, blocks = max(hours, head), max(blocks, len(t.db.Blocks()))
-		return head
+		hours = max(hours, head)
+		blocks = max(blocks, len(t.db.Blocks()))
 	}
 	b.ResetTimer()
 	for n := range b.N * 24 * 60 {

@@ -82,7 +82,7 @@ func TestFutureSampleDoesNotShortenOOOWindow(t *testing.T) {
 					return ti.append("a", new(batch).floats(metric(name, "l", label), sampleAt(at, 1)))
 				}
 				// The first timestamp, 1h55m ago, would be too old if the window were measured from a future sample.
-				for _, at := range []time.Duration{now - 6900*time.Second, oldest + time.Millisecond, oldest} {
+				for _, at := range []time.Duration{now - 115*time.Minute, oldest + time.Millisecond, oldest} {
 					res := appendAt(fmt.Sprint("c", at), at)
 					require.Equal(t, 1, res.Samples, "%s: %s", at, res.Rejected.First)
 				}
@@ -128,7 +128,8 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 		restart := func() {
 			require.NoError(t, ti.Close())
 			opts := ti.opts
-			opts.Registerer, opts.Retention = prometheus.NewRegistry(), retention.Fixed(rules)
+			opts.Registerer = prometheus.NewRegistry()
+			opts.Retention = retention.Fixed(rules)
 			opts.Uptime = func() time.Duration { return time.Duration(uptime.Load()) }
 			ti.startWith(opts)
 		}
@@ -144,6 +145,7 @@ func TestClockJumpRejectsNoCurrentSample(t *testing.T) {
 			at := 3*time.Hour + time.Duration(uptime.Load()) + ahead
 			return ti.append("a", new(batch).floats(metric("x"), sampleAt(at, 1))).Samples == 1
 		}
+		// After clockProbation, seven days, the jump is believed, and samples at the true time are too old.
 		for days := range 8 {
 			require.True(t, accepts(jump))
 			require.Equal(t, days < 7, accepts(0), "day %d", days)

@@ -1,7 +1,6 @@
 package ingester
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -10,7 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
@@ -21,19 +19,22 @@ func TestBlockWidth(t *testing.T) {
 	t.Parallel()
 	hour := time.Hour.Milliseconds()
 	now := 100*dayMillis + 5*hour
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name   string
 		from   int64
 		inHead uint64
 		want   int64
 	}{
-		"historical":                  {10 * dayMillis, 100, dayMillis},
-		"historical, middle of a day": {10*dayMillis + 13*hour, 100, dayMillis},
-		"newest historical day":       {98*dayMillis + 23*hour, 100, dayMillis},
-		"yesterday":                   {99 * dayMillis, 100, 2 * hour},
-		"today":                       {100 * dayMillis, 100, 2 * hour},
-		"historical, many series":     {10 * dayMillis, maxDailyBlockSeries, 2 * hour},
+		{name: "historical", from: 10 * dayMillis, inHead: 100, want: dayMillis},
+		{name: "historical, middle of a day", from: 10*dayMillis + 13*hour, inHead: 100, want: dayMillis},
+		{name: "newest historical day", from: 98*dayMillis + 23*hour, inHead: 100, want: dayMillis},
+		{name: "yesterday", from: 99 * dayMillis, inHead: 100, want: 2 * hour},
+		{name: "today", from: 100 * dayMillis, inHead: 100, want: 2 * hour},
+		{name: "historical, many series", from: 10 * dayMillis, inHead: maxDailyBlockSeries, want: 2 * hour},
 	} {
-		require.Equal(t, c.want, blockWidth(c.from, now, 2*hour, c.inHead), name)
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, blockWidth(c.from, now, 2*hour, c.inHead))
+		})
 	}
 }
 
@@ -112,11 +113,15 @@ func (ti *testIngester) appendWithRetry(tenant string, b *batch) {
 	for {
 		var res series.AppendResult
 		err := ti.Append(context.Background(), tenant, &b.Batch, &res)
-		if err = cmp.Or(err, res.ShedErr); err == nil {
+		switch {
+		case err != nil:
+			require.Equal(ti.t, series.Unavailable, series.KindOf(err))
+		case res.ShedErr != nil:
+			require.Equal(ti.t, series.Unavailable, series.KindOf(res.ShedErr))
+		default:
 			require.Equal(ti.t, len(b.Samples), res.Samples, res.Rejected.First)
 			return
 		}
-		require.Equal(ti.t, series.Unavailable, series.KindOf(err))
 		time.Sleep(time.Millisecond)
 	}
 }
@@ -163,16 +168,15 @@ func TestExemplarsAreReadableDuringCut(t *testing.T) {
 	var stop atomic.Bool
 	var readers sync.WaitGroup
 	readers.Go(func() {
-		var err error
-		for !stop.Load() && err == nil {
-			var got []exemplar.QueryResult
-			got, err = ti.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{byName("x")})
+		for !stop.Load() {
+			got, err := ti.Exemplars(t.Context(), "a", at(0), at(time.Hour), []*labels.Matcher{byName("x")})
+			if err != nil {
+				t.Error(err)
+				return
+			}
 			if len(got) != 1 || len(got[0].Exemplars) != 100 {
 				t.Errorf("got exemplars %v, want one series with 100", got)
 			}
-		}
-		if err != nil {
-			t.Error(err)
 		}
 	})
 	ti.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
@@ -183,24 +187,31 @@ func TestExemplarsAreReadableDuringCut(t *testing.T) {
 
 func TestCutDelay(t *testing.T) {
 	t.Parallel()
-	ti := newTestIngester(t, func(c *Config) { c.BlockDuration, c.CutDelay = time.Minute, 10*time.Second })
+	ti := newTestIngester(t, func(c *Config) {
+		c.BlockDuration = time.Minute
+		c.CutDelay = 10 * time.Second
+	})
 	blocksAfter := func(newest time.Duration) int {
 		ti.append("a", new(batch).floats(metric("x"), sampleAt(newest, 1)))
 		require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
 		return len(ti.head("a").db.Blocks())
 	}
 	require.Zero(t, blocksAfter(0))
+	// The first minute is due at 100s: half a block range after its end, plus the delay.
 	require.Zero(t, blocksAfter(95*time.Second))
 	require.Equal(t, 1, blocksAfter(101*time.Second))
 
-	a, b := StaggeredCutDelay("ingester-1", 2*time.Hour), StaggeredCutDelay("ingester-2", 2*time.Hour)
+	a := StaggeredCutDelay("ingester-1", 2*time.Hour)
+	b := StaggeredCutDelay("ingester-2", 2*time.Hour)
 	require.NotEqual(t, a, b)
 	require.Less(t, max(a, b), 20*time.Minute)
 }
 
 func TestWhenCheckpointsAreDue(t *testing.T) {
 	t.Parallel()
-	const bufferSize = 4000 // 100 late samples.
+	const bufferSize = 100 * lateSampleBytes
+	// A chunk range is 15 minutes, and counts as ended about two minutes later. dense returns enough samples to be
+	// worth a chunk file, followed by one at last.
 	dense := func(last time.Duration) []series.Sample {
 		return append(samplesFrom(time.Second, time.Second, 200), sampleAt(last, 1))
 	}

@@ -20,15 +20,16 @@ import (
 // If a block is corrupted before its upload, the readable part is uploaded and so are later blocks.
 func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name      string
 		file      string
 		corrupt   func([]byte)
 		xSurvives bool // Series x is still readable.
 	}{
-		"chunk": {"chunks/000001", func(b []byte) { b[len(b)-6] ^= 1 }, true},
-		"index": {"index", func(b []byte) { clear(b[:len(b)/2]) }, false},
+		{name: "chunk", file: "chunks/000001", corrupt: func(b []byte) { b[len(b)-6] ^= 1 }, xSurvives: true},
+		{name: "index", file: "index", corrupt: func(b []byte) { clear(b[:len(b)/2]) }, xSurvives: false},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			bkt := &failingBucket{Bucket: ti.bkt, down: true}
 			ti.catalog.Bucket = bkt

@@ -36,10 +36,13 @@ func (ti *testIngester) kill() {
 func (ti *testIngester) copyDir() string {
 	ti.t.Helper()
 	var image string
-	err := fs.ErrNotExist
-	for attempt := 0; errors.Is(err, fs.ErrNotExist) && attempt < 10; attempt++ { // A temporary file was renamed.
+	var err error
+	for range 10 { // A copy fails if a temporary file is renamed meanwhile.
 		image = ti.t.TempDir()
 		err = os.CopyFS(image, os.DirFS(ti.cfg.Dir))
+		if !errors.Is(err, fs.ErrNotExist) {
+			break
+		}
 	}
 	require.NoError(ti.t, err)
 	return image
@@ -74,7 +77,11 @@ func (ti *testIngester) writeHour() {
 	ti.t.Helper()
 	for m := range 60 {
 		b := new(batch)
-		for s := range 10 + m/30*5 {
+		numSeries := 10
+		if m >= 30 {
+			numSeries = 15
+		}
+		for s := range numSeries {
 			b.floats(metric("x", "i", fmt.Sprint(s)), sampleAt(time.Duration(m)*time.Minute, float64(m)))
 		}
 		ti.append("a", b)
@@ -89,8 +96,12 @@ func recordOffsets(t *testing.T, path string) (offsets []int) {
 	t.Helper()
 	content, err := os.ReadFile(path)
 	require.NoError(t, err)
-	for i := 0; i < len(content) && content[i] != 0; i += 7 + int(binary.BigEndian.Uint16(content[i+1:])) {
-		offsets = append(offsets, i)
+	const headerBytes = 7
+	offset := 0
+	for offset < len(content) && content[offset] != 0 { // Type 0 is padding.
+		offsets = append(offsets, offset)
+		length := int(binary.BigEndian.Uint16(content[offset+1:]))
+		offset += headerBytes + length
 	}
 	return offsets
 }
@@ -140,7 +151,11 @@ func TestFlippedBytes(t *testing.T) {
 	}
 	for i := range 300 {
 		at := time.Duration(i) * 10 * time.Second
-		write(0, 10+i/150*5, at)
+		numSeries := 10
+		if i >= 150 { // Five more series start after the checkpoint.
+			numSeries = 15
+		}
+		write(0, numSeries, at)
 		if i >= 100 {
 			write(0, 3, at-15*time.Minute+time.Second) // Out of order.
 		}

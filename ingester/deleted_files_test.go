@@ -16,25 +16,39 @@ import (
 // Writes to deleted files succeed but are lost on exit, so the ingester must report the loss and stop.
 func TestDirectoryDeletedWhileRunning(t *testing.T) {
 	t.Parallel()
-	notice := map[string]func(*testIngester){
-		"monitor":    func(ti *testIngester) { ti.checkFiles() },
-		"compaction": func(ti *testIngester) { require.Error(ti.t, ti.Flush(t.Context())) },
-		"checkpoint": func(ti *testIngester) { require.Error(ti.t, ti.head("a").checkpoint(t.Context())) },
-		"shutdown":   nil,
-	}
-	// The paths are relative to the storage directory, and "a" is the tenant.
-	for deleted, noticedBy := range map[string]string{
-		".": "monitor", "a": "shutdown", "a/head": "compaction",
-		"a/head/00000001.wal": "checkpoint",
+	for _, c := range []struct {
+		name    string
+		deleted string              // Relative to the storage directory. The tenant is "a".
+		notice  func(*testIngester) // If nil, only Close notices the deletion.
+	}{
+		{
+			name:    "storage directory, noticed by the monitor",
+			deleted: ".",
+			notice:  func(ti *testIngester) { ti.checkFiles() },
+		},
+		{
+			name:    "tenant, noticed at shutdown",
+			deleted: "a",
+		},
+		{
+			name:    "head, noticed by a cut",
+			deleted: "a/head",
+			notice:  func(ti *testIngester) { require.Error(ti.t, ti.Flush(t.Context())) },
+		},
+		{
+			name:    "WAL, noticed by a checkpoint",
+			deleted: "a/head/00000001.wal",
+			notice:  func(ti *testIngester) { require.Error(ti.t, ti.head("a").checkpoint(t.Context())) },
+		},
 	} {
-		t.Run(deleted, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
 			// The removal fails if the ingester creates a file at the same time.
-			remove := func() bool { return os.RemoveAll(filepath.Join(ti.cfg.Dir, deleted)) == nil }
+			remove := func() bool { return os.RemoveAll(filepath.Join(ti.cfg.Dir, c.deleted)) == nil }
 			require.Eventually(t, remove, time.Minute, time.Millisecond)
-			if f := notice[noticedBy]; f != nil {
-				f(ti)
+			if c.notice != nil {
+				c.notice(ti)
 				require.Positive(t, ti.lossReports.Load())
 				require.EqualValues(t, 1, ti.shutdowns.Load())
 				require.EqualValues(t, math.MinInt64, ti.NextWatermark())

@@ -33,7 +33,9 @@ func TestWALWriteFailure(t *testing.T) {
 
 	acknowledged := map[string]int{}
 	write := func(round int) error {
-		b, epoch, offset := new(batch), fmt.Sprint(round/50), time.Duration(round)*time.Second
+		b := new(batch)
+		epoch := fmt.Sprint(round / 50)
+		offset := time.Duration(round) * time.Second
 		for s := range 2000 {
 			b.floats(metric("m", "s", fmt.Sprint(s), "epoch", epoch), sampleAt(offset, float64(round*s)*1.1))
 		}
@@ -53,9 +55,10 @@ func TestWALWriteFailure(t *testing.T) {
 	}
 	round := 0
 	var err error
-	for ; err == nil; round++ {
+	for err == nil {
 		require.Less(t, round, 5000, "the disk never filled")
 		err = write(round)
+		round++
 	}
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.Equal(t, series.Unavailable, series.KindOf(write(round)), "head and WAL may be inconsistent")
@@ -136,8 +139,18 @@ func TestBackgroundWorkRecoversFromFullDisk(t *testing.T) {
 		newest        time.Duration
 		done          func(*testIngester) bool
 	}{
-		{"checkpoint", "create", time.Hour, func(ti *testIngester) bool { return ti.head("a").db.FilesBefore(at(day)) > 0 }},
-		{"cut", "write block", present, func(ti *testIngester) bool { return ti.Uploads() > 0 }},
+		{
+			work:    "checkpoint",
+			failing: "create",
+			newest:  time.Hour,
+			done:    func(ti *testIngester) bool { return ti.head("a").db.FilesBefore(at(day)) > 0 },
+		},
+		{
+			work:    "cut",
+			failing: "write block",
+			newest:  present,
+			done:    func(ti *testIngester) bool { return ti.Uploads() > 0 },
+		},
 	} {
 		t.Run(c.work, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) { c.MaintenanceInterval = 10 * time.Millisecond })

@@ -14,9 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// newWithStaleSeries returns an ingester with 20 stale series and one named "active", whose last sample is at 19s. Its
-// memory limit is 1000 bytes, so setHeap(790, 801) makes memory full (over 80% used), and setHeap(0, 0) frees it. Full
-// memory triggers eviction, which cuts the head and removes the stale series.
+// newWithStaleSeries returns an ingester with 20 stale series and one named "active", whose last sample is at 19s. Use
+// fillMemory to trigger an eviction, which cuts the head and removes the stale series.
 func newWithStaleSeries(t *testing.T, change func(*Config)) *testIngester {
 	ti := newTestIngester(t, func(c *Config) {
 		c.MemoryLimit = 1000
@@ -26,6 +25,12 @@ func newWithStaleSeries(t *testing.T, change func(*Config)) *testIngester {
 	})
 	ti.appendStaleSeries("a")
 	return ti
+}
+
+// fillMemory makes memory full, given a Config.MemoryLimit of 1000 bytes.
+func (ti *testIngester) fillMemory() {
+	const live, used = 790, 801 // Above fullPercent and measurePercent.
+	ti.setHeap(live, used)
 }
 
 func (ti *testIngester) appendStaleSeries(tenant string) {
@@ -53,7 +58,7 @@ func TestFullMemoryEvictsStaleSeries(t *testing.T) {
 	ti.runEviction(t.Context())
 	require.EqualValues(t, 21, ti.headSeries(), "memory is not full")
 
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ti.runEviction(t.Context())
 	require.EqualValues(t, 1, ti.headSeries())
 	check := func() {
@@ -104,7 +109,7 @@ func TestEvictedSeriesWithExemplars(t *testing.T) {
 	b.exemplars(x, traceExemplar("1", 2*time.Second))
 	ti.append("a", b)
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Second, staleNaN)))
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ti.runEviction(t.Context())
 	require.EqualValues(t, 1, ti.headSeries())
 	require.Len(t, ti.exemplars(staleName(3)), 1)
@@ -120,7 +125,7 @@ func TestEvictionDoesNotAffectActiveSeries(t *testing.T) {
 	ti := newWithStaleSeries(t, func(c *Config) { c.OutOfOrderTimeWindow = 5 * time.Second })
 	lagging := new(batch).floats(metric("lags"), sampleAt(2*time.Second, 1))
 	ti.append("a", lagging)
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
 	require.EqualValues(t, 2, ti.headSeries())
@@ -148,7 +153,7 @@ func TestEvictionNotRepeatedForRetainedSeries(t *testing.T) {
 	b.exemplars(x, traceExemplar("1", 2*time.Second))
 	ti.append("a", b)
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Second, staleNaN)))
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ti.runEviction(t.Context())
 	require.EqualValues(t, 1, ti.headSeries())
 	blocks := len(tenant.db.Blocks())
@@ -166,14 +171,15 @@ func TestEvictedSeriesTwiceInOneRequest(t *testing.T) {
 	first := new(batch).floats(x, sampleAt(2*time.Second, 1))
 	ti.append("a", first)
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Second, staleNaN)))
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
 	for range 2 { // The second time, the series exists under another ID.
 		b := new(batch).
 			floats(x, sampleAt(5*time.Second, 1)).
 			floats(x, sampleAt(4*time.Second, 7), sampleAt(5*time.Second, 2))
-		b.Entries[0].Ref, b.Entries[1].Ref = first.Entries[0].Ref, first.Entries[0].Ref
+		b.Entries[0].Ref = first.Entries[0].Ref
+		b.Entries[1].Ref = first.Entries[0].Ref
 		res := ti.append("a", b)
 		require.Equal(t, 2, res.Samples)
 		require.Equal(t, map[series.Reason]int{series.ReasonConflict: 1}, countByReason(&res.Rejected))
@@ -186,7 +192,7 @@ func TestAppendDuringEviction(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	cut := ti.stallCut()
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	<-cut.reached
 	ti.setHeap(0, 0)
 	res := ti.append("a", new(batch).
@@ -244,9 +250,13 @@ func TestEvictionIsIndependentPerTenant(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	ti.appendStaleSeries("b")
 	cut := ti.stallCut()
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	done := make(chan struct{})
-	go func() { defer close(done); ti.runEviction(t.Context()) }()
+	go func() {
+		defer close(done)
+		ti.runEviction(t.Context())
+	}()
+	// Tenant a still has all 21 series, and tenant b only its active one.
 	require.Eventually(t, func() bool { return ti.headSeries() == 21+1 }, time.Minute, 10*time.Millisecond)
 	cut.resume()
 	<-done

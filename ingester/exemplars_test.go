@@ -73,7 +73,8 @@ func TestExemplarsSurviveRestart(t *testing.T) {
 	var sent []string
 	for round := range 3 {
 		for range 3*capacity + 4 {
-			id, offset := fmt.Sprint(len(sent)), time.Duration(len(sent))*time.Second
+			id := fmt.Sprint(len(sent))
+			offset := time.Duration(len(sent)) * time.Second
 			b := new(batch).floats(x, sampleAt(offset, 1)).exemplars(x, traceExemplar(id, offset))
 			require.Equal(t, 1, ti.append("a", b).Exemplars)
 			sent = append(sent, id)
@@ -85,7 +86,7 @@ func TestExemplarsSurviveRestart(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, segments, 1)
 		require.LessOrEqual(t, len(recordOffsets(t, segments[0])), capacity+1)
-		if round == 1 {
+		if round == 1 { // Tear the log: append the start of a header that announces a record of 99 bytes.
 			content, err := os.ReadFile(segments[0])
 			require.NoError(t, err)
 			require.NoError(t, os.WriteFile(segments[0], append(content, 1, 0, 99), 0o666))

@@ -38,7 +38,7 @@ type ownership struct {
 }
 
 func assign(members []slots.Member, rf int) *ownership {
-	o := &ownership{slots.Assign(members, rf), map[string]slots.Set{}}
+	o := &ownership{Owners: slots.Assign(members, rf), slotsOf: map[string]slots.Set{}}
 	for i, set := range o.Slots() {
 		o.slotsOf[o.Members()[i].Name] = set
 	}
@@ -126,7 +126,8 @@ func (f *testCluster) owned(name string) slots.Set {
 func (f *testCluster) write(second int, names ...string) (rejected int, msg string) {
 	f.t.Helper()
 	all := f.owners.Load()
-	parts, indexes := map[string]*batch{}, map[string][]int{}
+	parts := map[string]*batch{}  // By owner.
+	indexes := map[string][]int{} // For each entry of a part, its index in names.
 	for k, name := range names {
 		ls := metric("m", "pod", name)
 		for _, m := range all.Of(f.keys.Slot("a", ls)) {
@@ -138,12 +139,15 @@ func (f *testCluster) write(second int, names ...string) (rejected int, msg stri
 			indexes[owner] = append(indexes[owner], k)
 		}
 	}
-	rejections := map[int]int{}
+
+	quorum := (f.rf + 1) / 2
+	rejections := map[int]int{} // By index in names.
 	for owner, b := range parts {
 		res := series.AppendResult{OnNotStored: func(entry, _ int, reason series.Reason) {
 			require.Equal(f.t, series.ReasonSeriesLimit, reason)
 			k := indexes[owner][entry]
-			if rejections[k]++; rejections[k] == (f.rf+1)/2 {
+			rejections[k]++
+			if rejections[k] == quorum {
 				rejected++
 			}
 		}}
@@ -168,7 +172,12 @@ func TestGlobalLimitAcrossResizes(t *testing.T) {
 	t.Parallel()
 	for _, rf := range []int{1, 3} {
 		t.Run(fmt.Sprintf("replication factor %d", rf), func(t *testing.T) {
-			const limit, active, churn, more = 6000, 4000, 240, 2000
+			const (
+				limit  = 6000
+				active = 4000 // Series in each scrape.
+				churn  = 240  // Series that each scrape replaces.
+				more   = 2000 // New series that exceed the limit.
+			)
 			f := newTestCluster(t, rf, limit, 3)
 			require.Zero(t, numRejected(f.write(0, pods(0, active)...)))
 			f.resize(6)
@@ -310,5 +319,5 @@ func TestGlobalLimitWithoutSlots(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, 1, 10, 1)
 	f.owners.Store(nil)
-	require.Zero(t, f.ingesters["ingester-0"].appendLimited(new(batch).gpus("1", 0, 30, 0, false)))
+	require.Zero(t, f.ingesters["ingester-0"].appendLimited(new(batch).gpus("1", 0, 30, 0)))
 }

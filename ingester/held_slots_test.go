@@ -34,8 +34,10 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	ti.startWith(Options{
 		Catalog: catalog.New(bkt), SlotKeys: &keys, OwnedSlots: func() slots.Set { return *owned.Load() },
 	})
-	moved, stays := metric("x", "node", "n1"), metric("x", "node", "n2")
-	both, one := slots.Of(keys.Slot("t", moved), keys.Slot("t", stays)), slots.Of(keys.Slot("t", stays))
+	moved := metric("x", "node", "n1")
+	stays := metric("x", "node", "n2")
+	both := slots.Of(keys.Slot("t", moved), keys.Slot("t", stays))
+	one := slots.Of(keys.Slot("t", stays))
 	heldAfter := func(d time.Duration) slots.Set {
 		ti.clock.advance(d)
 		ti.runMaintenance(t.Context())
@@ -170,14 +172,15 @@ func TestAllSlotsHeldWhileTenantIsUnreadable(t *testing.T) {
 // A quarantined block may contain any slot, which matters unless its upload is visible to all queriers.
 func TestHeldSlotsWithQuarantinedBlock(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name     string
 		uploaded time.Duration // How long before the restart.
 		want     slots.Set
 	}{
-		"upload not visible yet": {time.Minute, slots.All()},
-		"upload visible":         {time.Hour, slots.Set{}},
+		{name: "upload not visible yet", uploaded: time.Minute, want: slots.All()},
+		{name: "upload visible", uploaded: time.Hour, want: slots.Set{}},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			// The brackets check that the path is not interpreted as a glob pattern.
 			ti := newTestIngester(t, func(c *Config) { c.Dir += "[1]" })
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))

@@ -122,7 +122,8 @@ func (ti *testIngester) start() {
 // startWith starts a new Ingester with opts and the fake clock.
 func (ti *testIngester) startWith(opts Options) {
 	ti.t.Helper()
-	opts.Logger, opts.Now = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler)), ti.clock.now
+	opts.Logger = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler))
+	opts.Now = ti.clock.now
 	ti.lost.Store(new([]series.LostRange))
 	opts.OnDataLoss = func(r series.LostRange) error {
 		ti.lossReports.Add(1)

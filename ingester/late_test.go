@@ -110,7 +110,8 @@ func TestBacklogOfSevenDays(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.minBufferSize = bufferSize })
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(0, 1), sampleAt(present+time.Minute, 1)))
 	ti.waitForWork("a")
-	x, tenant := metric("x"), ti.head("a")
+	x := metric("x")
+	tenant := ti.head("a")
 	for from := present - 7*day; from < present; from += time.Hour {
 		ti.appendWithRetry("a", new(batch).floats(x, samplesFrom(from, time.Minute, 60)...))
 		require.LessOrEqual(t, tenant.db.Stats().BufferedBytes, int64(2*bufferSize+60*lateSampleBytes))
@@ -179,8 +180,9 @@ func TestBacklogChurnFitsSeriesLimit(t *testing.T) {
 			const generations = 12
 			for g := range generations {
 				b := new(batch)
+				age := time.Duration(generations-g) * 8 * time.Minute // Each step exceeds seriesIdleTimeout.
 				for i := range 4 {
-					b.floats(metric("x", "pod", fmt.Sprint(g, i)), sampleAt(present-time.Duration(generations-g)*8*time.Minute, 1))
+					b.floats(metric("x", "pod", fmt.Sprint(g, i)), sampleAt(present-age, 1))
 				}
 				ti.appendWithRetry("a", b)
 			}
@@ -239,15 +241,17 @@ func TestRestartAfterBacklog(t *testing.T) {
 func TestLossRangeCoversBacklog(t *testing.T) {
 	t.Parallel()
 	for _, backlog := range []bool{false, true} {
-		ti := newTestIngester(t, nil)
-		ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
-		if backlog {
-			ti.append("a", new(batch).floats(metric("late"), sampleAt(-3*day, 1)))
-		}
-		ti.kill()
-		ti.startWith(Options{Catalog: catalog.New(ti.bkt), HostCrashed: true})
-		require.NotEmpty(t, ti.lostRanges(present-time.Minute, present))
-		require.Equal(t, backlog, len(ti.lostRanges(-3*day, -2*day)) > 0)
+		t.Run(fmt.Sprint("backlog=", backlog), func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
+			if backlog {
+				ti.append("a", new(batch).floats(metric("late"), sampleAt(-3*day, 1)))
+			}
+			ti.kill()
+			ti.startWith(Options{Catalog: catalog.New(ti.bkt), HostCrashed: true})
+			require.NotEmpty(t, ti.lostRanges(present-time.Minute, present))
+			require.Equal(t, backlog, len(ti.lostRanges(-3*day, -2*day)) > 0)
+		})
 	}
 }
 
@@ -267,7 +271,10 @@ func TestTooOldSamplesAreReported(t *testing.T) {
 	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 2}, countByReason(&res.Rejected))
 	require.Contains(t, res.Rejected.First, `past the raw retention of rule {job="brief"} raw 2d`)
 
-	want := TooOld{Tally{Samples: 2, MinTime: at(present - 8*day), MaxTime: at(present - 4*day)}, at(present)}
+	want := TooOld{
+		Tally:        Tally{Samples: 2, MinTime: at(present - 8*day), MaxTime: at(present - 4*day)},
+		LastRejected: at(present),
+	}
 	require.Equal(t, want, ti.TooOld("a"))
 	ti.restart()
 	require.Equal(t, want, ti.TooOld("a"))

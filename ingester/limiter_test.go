@@ -48,11 +48,14 @@ func TestFullDiskRejectsWritesButServesReads(t *testing.T) {
 // While memory is full, new series get a retryable error, and existing series in the same request are stored.
 func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	t.Parallel()
-	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit, c.memoryFullTimeout = 1000, time.Minute })
+	ti := newTestIngester(t, func(c *Config) {
+		c.MemoryLimit = 1000
+		c.memoryFullTimeout = time.Minute
+	})
 	ti.clock.advance(base.Sub(ti.clock.now())) // The samples are current.
 	known, fresh := metric("known"), metric("new")
 	ti.append("a", new(batch).floats(known, sampleAt(0, 1)))
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	sample := sampleAt(time.Second, 2)
 	b := new(batch).floats(fresh, sample).floats(known, sample).floats(metric("new too"), sample)
 	send := func() series.AppendResult { return ti.append("a", b) }
@@ -60,7 +63,8 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 	require.ErrorContains(t, res.ShedErr, "memory is full")
 	require.ErrorContains(t, res.ShedErr, "create series new{}", "error names the first rejected series")
-	require.Equal(t, []int{1, 2}, []int{res.Samples, res.Shed}, "each sample is accounted for")
+	require.Equal(t, 1, res.Samples, "each sample is accounted for")
+	require.Equal(t, 2, res.Shed, "each sample is accounted for")
 	require.Empty(t, ti.read("a", byName("new")))
 	require.Equal(t, 1, ti.append("a", new(batch).floats(known, sampleAt(2*time.Second, 3))).Samples)
 	ti.restart() // WAL replay ignores the limit.
@@ -77,7 +81,7 @@ func TestFullMemoryRejectsOnlyNewSeries(t *testing.T) {
 
 	ti.setHeap(650, 700)
 	require.Equal(t, 3, ti.append("a", b).Samples, "the resend includes the stored sample")
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	b = new(batch).floats(metric("new again"), sampleAt(time.Second, 2))
 	require.Equal(t, 1, send().Shed, "the timeout restarts")
 

@@ -23,12 +23,12 @@ func TestMemoryFull(t *testing.T) {
 		live, used int64
 		want       bool
 	}{
-		{600, 720, false},
-		{700, 990, false}, // Garbage does not count.
-		{701, 801, true},
-		{660, 700, true}, // Still above the lower threshold.
-		{650, 801, false},
-		{660, 700, false},
+		{live: 600, used: 720, want: false},
+		{live: 700, used: 990, want: false}, // Garbage does not count.
+		{live: 701, used: 801, want: true},
+		{live: 660, used: 700, want: true}, // Still above the lower threshold.
+		{live: 650, used: 801, want: false},
+		{live: 660, used: 700, want: false},
 	} {
 		ti.setHeap(step.live, step.used)
 		require.Equal(t, step.want, ti.memFull.Load(), "%+v", step)
@@ -55,16 +55,19 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	}
 	ti.setHeap(limit, limit)
 	require.Zero(t, flood("a", "more", 1000))
+
+	// Tenant b gets half of the reserve, for series whose labels make them four times as large. The next tenant gets
+	// half of the rest.
 	const reserve = limit * reservePercent / 100
 	require.InEpsilon(t, reserve/2/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
 	require.InEpsilon(t, reserve/4/seriesBytes, flood("new", "", 1000), .05)
 
 	ti.memFullSince.Store(0)
-	for name, permanent := range map[string]bool{"a": true, "b": false} {
-		var full *memoryFullError
-		require.ErrorAs(t, ti.head(name).limiter.checkMemory(), &full)
-		require.Equal(t, permanent, full.permanent, name)
-	}
+	var full *memoryFullError
+	require.ErrorAs(t, ti.head("a").limiter.checkMemory(), &full)
+	require.True(t, full.permanent, "tenant a has filled the memory")
+	require.ErrorAs(t, ti.head("b").limiter.checkMemory(), &full)
+	require.False(t, full.permanent, "tenant b is below its share")
 }
 
 // A few series with huge labels must not make a tenant with many ordinary series look like the largest.
@@ -72,17 +75,19 @@ func TestShareCountsLabels(t *testing.T) {
 	t.Parallel()
 	const limit = 10 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = limit })
-	for tenant, c := range map[string]struct{ series, bytes int }{"many": {100, 10}, "large": {10, 100_000}} {
+	create := func(tenant string, numSeries, labelBytes int) {
 		b := new(batch)
-		for i := range c.series {
-			b.floats(metric(fmt.Sprint(strings.Repeat("x", c.bytes), i)), sampleAt(0, 1))
+		for i := range numSeries {
+			b.floats(metric(fmt.Sprint(strings.Repeat("x", labelBytes), i)), sampleAt(0, 1))
 		}
-		require.Equal(t, c.series, ti.append(tenant, b).Samples)
+		require.Equal(t, numSeries, ti.append(tenant, b).Samples)
 	}
+	create("many", 100, 10)
+	create("large", 10, 100_000)
+
 	ti.setHeap(limit, limit)
-	for tenant, want := range map[string]int{"many": 1, "large": 0} {
-		require.Equal(t, want, ti.append(tenant, new(batch).floats(metric("new"), sampleAt(0, 1))).Samples, tenant)
-	}
+	require.Equal(t, 1, ti.append("many", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
+	require.Zero(t, ti.append("large", new(batch).floats(metric("new"), sampleAt(0, 1))).Samples)
 }
 
 func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
@@ -97,25 +102,36 @@ func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
 		res := ti.append("a", new(batch).histogram(metric("h"), series.Histogram{T: at, H: h}))
 		return res.Histograms, res.Shed
 	}
-	for _, c := range []struct{ heap, buckets, stored int }{{100, 1000, 1}, {1000, 2000, 0}, {1000, 160, 1}} {
-		ti.setHeap(int64(c.heap), int64(c.heap))
-		stored, shed := send(c.buckets)
-		require.Equal(t, []int{c.stored, 1 - c.stored}, []int{stored, shed}, "%+v", c)
+	for _, step := range []struct {
+		name         string
+		heap         int64
+		buckets      int
+		stored, shed int
+	}{
+		{name: "large histogram, free memory", heap: 100, buckets: 1000, stored: 1},
+		{name: "large histogram, full memory", heap: 1000, buckets: 2000, shed: 1},
+		{name: "ordinary histogram, full memory", heap: 1000, buckets: 160, stored: 1},
+	} {
+		ti.setHeap(step.heap, step.heap)
+		stored, shed := send(step.buckets)
+		require.Equal(t, step.stored, stored, step.name)
+		require.Equal(t, step.shed, shed, step.name)
 	}
 }
 
 func TestQueriesDoNotFillMemory(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name                   string
 		reserved, cached, live int64
 		preempted              bool
 	}{
-		"reserved":          {reserved: 300, live: 850},
-		"cached":            {cached: 150, live: 850},
-		"not accounted for": {reserved: 100, live: 900, preempted: true},
-		"urgent":            {reserved: 400, live: 960, preempted: true},
+		{name: "reserved", reserved: 300, live: 850},
+		{name: "cached", cached: 150, live: 850},
+		{name: "not accounted for", reserved: 100, live: 900, preempted: true},
+		{name: "urgent", reserved: 400, live: 960, preempted: true},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
 			pool := ti.Queries()
 			pool.AddCache(func() int64 { return c.cached })
@@ -136,9 +152,14 @@ func TestQueriesDoNotFillMemory(t *testing.T) {
 func TestQueriesGetWhatWritesLeave(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
-	for live, want := range map[int64]int64{100: 800, 600: 300, 890: 50} {
-		ti.setHeap(live, live)
-		require.Equal(t, want, ti.Queries().Limit())
+	// Queries get what is left of ceilingPercent, which is 900 bytes here.
+	for _, step := range []struct{ live, want int64 }{
+		{live: 100, want: 800},
+		{live: 890, want: 50}, // They always get minQueryPercent.
+		{live: 600, want: 300},
+	} {
+		ti.setHeap(step.live, step.live)
+		require.Equal(t, step.want, ti.Queries().Limit())
 	}
 }
 
@@ -146,7 +167,7 @@ func TestEvictionPreemptsNoQuery(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	cut := ti.stallCut()
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ctx, b, err := ti.Queries().Admit(t.Context(), 1000)
 	require.NoError(t, err)
 	defer b.Close()
@@ -191,19 +212,35 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 func TestFullMemoryRecovers(t *testing.T) {
 	t.Parallel()
 	const generations = 7
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name            string
 		series, tenants int
 		from, lifetime  time.Duration
-		current, live   bool
+		current         bool // The tenant also has a series with a current sample.
+		live            bool // The clock advances with the samples.
 	}{
-		"backfill":                 {series: 30, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
-		"one generation fills it":  {series: 90, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
-		"short-lived series":       {series: 30, tenants: 1, lifetime: time.Minute},
-		"next to current samples":  {series: 30, tenants: 1, from: -100 * time.Hour, lifetime: time.Hour, current: true},
-		"one tenant after another": {series: 30, tenants: generations, lifetime: time.Second},
-		"churn of current series":  {series: 30, tenants: 1, from: 3 * time.Hour, lifetime: 6 * time.Minute, live: true},
+		{name: "backfill", series: 30, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
+		{name: "one generation fills it", series: 90, tenants: 1, from: -100 * time.Hour, lifetime: 2 * time.Hour},
+		{name: "short-lived series", series: 30, tenants: 1, lifetime: time.Minute},
+		{
+			name:     "next to current samples",
+			series:   30,
+			tenants:  1,
+			from:     -100 * time.Hour,
+			lifetime: time.Hour,
+			current:  true,
+		},
+		{name: "one tenant after another", series: 30, tenants: generations, lifetime: time.Second},
+		{
+			name:     "churn of current series",
+			series:   30,
+			tenants:  1,
+			from:     3 * time.Hour,
+			lifetime: 6 * time.Minute,
+			live:     true,
+		},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			ti := newWithRoomFor(t, 100)
 			tenantOf := func(generation int) string { return fmt.Sprint("t", generation%c.tenants) }
@@ -257,7 +294,7 @@ func TestFullMemorySparesSenders(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)
 	cut := ti.stallCut()
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	require.Eventually(t, ti.memory.freeing.Load, time.Minute, time.Millisecond)
 	ti.clock.advance(ti.cfg.memoryFullTimeout)
 	sample := sampleAt(time.Minute, 1)
@@ -269,7 +306,8 @@ func TestFullMemorySparesSenders(t *testing.T) {
 }
 
 func TestBacklogReleasesLabels(t *testing.T) {
-	const numSeries, labelBytes = 200, 50_000
+	const numSeries = 200
+	const labelBytes = 50_000
 	ti := newTestIngester(t, nil)
 	ti.append("a", new(batch).floats(metric("current"), sampleAt(0, 1)))
 	before := liveHeap()
@@ -284,27 +322,40 @@ func TestBacklogReleasesLabels(t *testing.T) {
 // A live sender whose series do not fit must lose some to catch up, whereas a backfill can take its time.
 func TestSenderThatFallsBehind(t *testing.T) {
 	t.Parallel()
-	for from, backfill := range map[time.Duration]bool{0: false, -100 * time.Hour: true} {
-		ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
-		for round := range 2 {
-			sample := sampleAt(from+time.Duration(round)*time.Second, 1)
-			ti.setHeap(0, 0)
-			require.Equal(t, 1, ti.append("a", new(batch).floats(metric("fits"), sample)).Samples)
-			ti.evictMu.Lock()
-			ti.setHeap(790, 801)
-			ti.clock.advance(ti.cfg.memoryFullTimeout)
-			res := ti.append("a", new(batch).floats(metric("excess"), sample))
-			ti.evictMu.Unlock()
-			require.Equal(t, backfill, res.Shed == 1)
-			ti.runEviction(t.Context())
-			require.Equal(t, backfill || round == 0, ti.headSeries() == 0)
-		}
+	for _, c := range []struct {
+		name        string
+		from        time.Duration
+		wantShed    bool   // The excess series gets a retryable error.
+		wantEmptied []bool // Whether the eviction of each round empties the head.
+	}{
+		{name: "live sender", wantEmptied: []bool{true, false}},
+		{name: "backfill", from: -100 * time.Hour, wantShed: true, wantEmptied: []bool{true, true}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
+			for round, wantEmptied := range c.wantEmptied {
+				sample := sampleAt(c.from+time.Duration(round)*time.Second, 1)
+				ti.setHeap(0, 0)
+				require.Equal(t, 1, ti.append("a", new(batch).floats(metric("fits"), sample)).Samples)
+
+				ti.evictMu.Lock()
+				ti.fillMemory()
+				ti.clock.advance(ti.cfg.memoryFullTimeout)
+				res := ti.append("a", new(batch).floats(metric("excess"), sample))
+				ti.evictMu.Unlock()
+				require.Equal(t, c.wantShed, res.Shed == 1)
+
+				ti.runEviction(t.Context())
+				require.Equal(t, wantEmptied, ti.headSeries() == 0)
+			}
+		})
 	}
 }
 
 // No eviction could free the labels that a local block retains.
 func TestReadingBlocksRetainsNoLabels(t *testing.T) {
-	const numSeries, labelBytes = 200, 50_000
+	const numSeries = 200
+	const labelBytes = 50_000
 	ti := newTestIngester(t, func(c *Config) { c.IndexCacheBytes = 0 })
 	send := func() {
 		b := new(batch)

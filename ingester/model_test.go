@@ -798,6 +798,7 @@ func (h *history) judgeWrites(writes []*write, overLimit int) {
 		}
 		h.newest = max(h.newest, w.t)
 	}
+
 	limited := 0
 	for _, w := range writes {
 		rivals := w.series.acked[w.t]
@@ -828,9 +829,12 @@ func (r *read) String() string {
 }
 
 func (r *read) selects(s *modelSeries) bool {
-	return !slices.ContainsFunc(r.req.Selectors[0], func(m *labels.Matcher) bool {
-		return !m.Matches(string(s.labels.Get(m.Name)))
-	})
+	for _, m := range r.req.Selectors[0] {
+		if !m.Matches(string(s.labels.Get(m.Name))) {
+			return false
+		}
+	}
+	return true
 }
 
 // judgeRead requires all samples that were acknowledged before r began, and allows those of concurrent writes.
@@ -850,7 +854,9 @@ func (h *history) judgeRead(r *read) {
 			h.t.Fatalf("wrong NotCounterReset hint: %s %s from %s", s.labels, p, r)
 		}
 	}
-	required := map[string]bool{} // By the possible results of Labels.
+
+	// The keys are the strings that Labels may return. It must return those of series with a visible sample.
+	required := map[string]bool{}
 	for key, s := range h.series {
 		if !r.selects(s) {
 			continue

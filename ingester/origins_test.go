@@ -9,14 +9,26 @@ import (
 func TestReturningOrigin(t *testing.T) {
 	t.Parallel()
 	// Each digit is the origin of a sample, and x marks those that are rejected.
-	for origins, want := range map[string]string{
-		"21222": "..x..", "12111": "..x..", "212121": "..xxx.", "121212": "..xx.x",
+	for _, c := range []struct{ name, origins, want string }{
+		{name: "higher origin returns for good", origins: "21222", want: "..x.."},
+		{name: "lower origin returns for good", origins: "12111", want: "..x.."},
+		{name: "alternating, higher origin first", origins: "212121", want: "..xxx."},
+		{name: "alternating, lower origin first", origins: "121212", want: "..xx.x"},
 	} {
-		s, got := &originState{owner: uint64(origins[0])}, "."
-		for i, origin := range origins[1:] {
-			verdict := s.admit(uint64(origin), int64(i+1), false)
-			got += map[originVerdict]string{originAccepted: ".", originCollides: "x"}[verdict]
-		}
-		require.Equal(t, want, got, origins)
+		t.Run(c.name, func(t *testing.T) {
+			s := &originState{owner: uint64(c.origins[0])}
+			got := "." // The first sample has made its origin the owner.
+			for i, origin := range c.origins[1:] {
+				switch s.admit(uint64(origin), int64(i+1), false) {
+				case originAccepted:
+					got += "."
+				case originCollides:
+					got += "x"
+				case originIgnored:
+					got += "?"
+				}
+			}
+			require.Equal(t, c.want, got)
+		})
 	}
 }

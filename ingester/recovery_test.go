@@ -37,41 +37,70 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 func TestDataLossIsReported(t *testing.T) {
 	t.Parallel()
 	segment := func(dir string) string { return filepath.Join(dir, firstSegment) }
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name     string
 		corrupt  func(t *testing.T, dir string)
 		reported bool
 	}{
-		"no corruption": {func(*testing.T, string) {}, false},
-		"torn record": {func(t *testing.T, dir string) {
-			content, err := os.ReadFile(segment(dir))
-			require.NoError(t, err)
-			require.NoError(t, os.WriteFile(segment(dir), append(content, content[:10]...), 0o666))
-		}, false},
-		"acknowledged record truncated": {func(t *testing.T, dir string) {
-			last := slices.Max(recordOffsets(t, segment(dir)))
-			require.NoError(t, os.Truncate(segment(dir), int64(last+10)))
-		}, true},
-		"corrupt record": {func(t *testing.T, dir string) {
-			content, err := os.ReadFile(segment(dir))
-			require.NoError(t, err)
-			content[recordOffsets(t, segment(dir))[1]+10] ^= 0xff // Skip the series record, which has a backup.
-			require.NoError(t, os.WriteFile(segment(dir), content, 0o666))
-		}, true},
-		"missing WAL": {func(t *testing.T, dir string) {
-			require.NoError(t, os.RemoveAll(filepath.Dir(segment(dir))))
-		}, true},
-		"missing head": {func(t *testing.T, dir string) {
-			require.NoError(t, os.RemoveAll(filepath.Join(dir, "head")))
-		}, true},
-		"emptied head": {func(t *testing.T, dir string) {
-			require.NoError(t, os.RemoveAll(filepath.Join(dir, "head")))
-			require.NoError(t, os.Mkdir(filepath.Join(dir, "head"), 0o777))
-		}, true},
-		"corrupt block that was not uploaded": {func(t *testing.T, dir string) {
-			require.NoError(t, os.Mkdir(filepath.Join(dir, "01HZZZZZZZZZZZZZZZZZZZZZZZ"), 0o777))
-		}, true},
+		{name: "no corruption", corrupt: func(*testing.T, string) {}, reported: false},
+		{
+			name: "torn record",
+			corrupt: func(t *testing.T, dir string) {
+				content, err := os.ReadFile(segment(dir))
+				require.NoError(t, err)
+				require.NoError(t, os.WriteFile(segment(dir), append(content, content[:10]...), 0o666))
+			},
+			reported: false,
+		},
+		{
+			name: "acknowledged record truncated",
+			corrupt: func(t *testing.T, dir string) {
+				last := slices.Max(recordOffsets(t, segment(dir)))
+				require.NoError(t, os.Truncate(segment(dir), int64(last+10)))
+			},
+			reported: true,
+		},
+		{
+			name: "corrupt record",
+			corrupt: func(t *testing.T, dir string) {
+				content, err := os.ReadFile(segment(dir))
+				require.NoError(t, err)
+				content[recordOffsets(t, segment(dir))[1]+10] ^= 0xff // Skip the series record, which has a backup.
+				require.NoError(t, os.WriteFile(segment(dir), content, 0o666))
+			},
+			reported: true,
+		},
+		{
+			name: "missing WAL",
+			corrupt: func(t *testing.T, dir string) {
+				require.NoError(t, os.RemoveAll(filepath.Dir(segment(dir))))
+			},
+			reported: true,
+		},
+		{
+			name: "missing head",
+			corrupt: func(t *testing.T, dir string) {
+				require.NoError(t, os.RemoveAll(filepath.Join(dir, "head")))
+			},
+			reported: true,
+		},
+		{
+			name: "emptied head",
+			corrupt: func(t *testing.T, dir string) {
+				require.NoError(t, os.RemoveAll(filepath.Join(dir, "head")))
+				require.NoError(t, os.Mkdir(filepath.Join(dir, "head"), 0o777))
+			},
+			reported: true,
+		},
+		{
+			name: "corrupt block that was not uploaded",
+			corrupt: func(t *testing.T, dir string) {
+				require.NoError(t, os.Mkdir(filepath.Join(dir, "01HZZZZZZZZZZZZZZZZZZZZZZZ"), 0o777))
+			},
+			reported: true,
+		},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			for i := range 3 {
 				ti.append("a", new(batch).floats(metric(fmt.Sprint("x", i)), sampleAt(0, 1)))
@@ -105,22 +134,35 @@ func TestEnablingOOOIsNotDataLoss(t *testing.T) {
 // Data loss is reported even if the repair fails, and nothing is repaired until the report has succeeded.
 func TestDataLossIsReportedBeforeRepair(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name        string
 		injectFault func(ti *testIngester, dir string) (undo func())
 		reported    bool // During the first start.
 	}{
-		"WAL unreadable": {func(ti *testIngester, dir string) func() {
-			deleted := filepath.Join(dir, filepath.Dir(firstSegment), "00000001")
-			require.NoError(ti.t, os.Symlink("nowhere", deleted))
-			return func() { require.NoError(ti.t, os.Remove(deleted)) }
-		}, false},
-		"repair fails": {func(ti *testIngester, _ string) func() { return ti.fillDisk("create log") }, true},
-		"report fails": {func(ti *testIngester, _ string) func() {
-			ti.lossErr = errors.New("the disk is full")
-			return func() { ti.lossErr = nil }
-		}, true},
+		{
+			name: "WAL unreadable",
+			injectFault: func(ti *testIngester, dir string) func() {
+				deleted := filepath.Join(dir, filepath.Dir(firstSegment), "00000001")
+				require.NoError(ti.t, os.Symlink("nowhere", deleted))
+				return func() { require.NoError(ti.t, os.Remove(deleted)) }
+			},
+			reported: false,
+		},
+		{
+			name:        "repair fails",
+			injectFault: func(ti *testIngester, _ string) func() { return ti.fillDisk("create log") },
+			reported:    true,
+		},
+		{
+			name: "report fails",
+			injectFault: func(ti *testIngester, _ string) func() {
+				ti.lossErr = errors.New("the disk is full")
+				return func() { ti.lossErr = nil }
+			},
+			reported: true,
+		},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			ti := newTestIngester(t, nil)
 			for i := range 3 {
 				ti.append("a", new(batch).floats(metric(fmt.Sprint("x", i)), sampleAt(0, 1)))

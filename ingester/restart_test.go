@@ -46,19 +46,25 @@ func (ti *testIngester) readWithST() map[string][]string {
 	set, err := scantest.Select(ti.t.Context(), ti, scantest.Request("a", math.MinInt64, math.MaxInt64, anyMetric))
 	require.NoError(ti.t, err)
 	for _, s := range set {
-		for i, it := 0, s.Iterator(nil); it.Next() != chunkenc.ValNone; i++ {
+		it := s.Iterator(nil)
+		for i := 0; it.Next() != chunkenc.ValNone; i++ {
 			got[s.Labels().String()][i] += fmt.Sprint("@", it.AtST())
 		}
 	}
 	return got
 }
 
+// everyKindSamples is the number of samples that writeEveryKind writes: 600 for each of three types, two of a stale
+// series, and 140 late ones.
+const everyKindSamples = 3*600 + 2 + 140
+
 // writeEveryKind writes ten minutes of samples. They fill several chunks per series, in order and out of order.
 func (ti *testIngester) writeEveryKind(from time.Duration) {
 	ti.t.Helper()
 	b := new(batch)
 	for i := range 600 {
-		st, t := at(from+time.Duration(i/100)*100*time.Second-time.Second), at(from+time.Duration(i)*time.Second)
+		st := at(from + time.Duration(i/100)*100*time.Second - time.Second) // Changes every 100 samples.
+		t := at(from + time.Duration(i)*time.Second)
 		h := testHistogram(uint64(1 + i))
 		b.floats(metric("float"), series.Sample{ST: st, T: t, V: float64(i)})
 		b.histogram(metric("histogram"), series.Histogram{ST: st, T: t, H: h})
@@ -103,7 +109,7 @@ func TestRestartOmitsCompactedSamples(t *testing.T) {
 	require.NoError(t, ti.head("a").cut(t.Context(), at(0), at(0)))
 	ti.restartAndCompare()
 	require.NoError(t, ti.Flush(t.Context()))
-	require.EqualValues(t, 1802+140, ti.samplesInBucket(), "each sample is uploaded once")
+	require.EqualValues(t, everyKindSamples, ti.samplesInBucket(), "each sample is uploaded once")
 }
 
 func TestRestartAfterEviction(t *testing.T) {
@@ -111,7 +117,7 @@ func TestRestartAfterEviction(t *testing.T) {
 	ti := newWithStaleSeries(t, nil)
 	newest := metric("newest")
 	ti.append("a", new(batch).floats(newest, sampleAt(time.Minute, 1), sampleAt(2*time.Minute, staleNaN)))
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ti.runEviction(t.Context())
 	ti.setHeap(0, 0)
 	ti.restartAndCompare()
@@ -129,23 +135,25 @@ func TestRestartAfterEviction(t *testing.T) {
 func TestRestartAfterSeriesHasReturned(t *testing.T) {
 	t.Parallel()
 	for _, outOfOrder := range []bool{false, true} {
-		ti := newTestIngester(t, nil)
-		x := metric("x")
-		ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
-		ti.emptyHead()
-		ti.append("a", new(batch).floats(x, samplesFrom(time.Hour, time.Second, 600)...))
-		if outOfOrder {
-			ti.append("a", new(batch).floats(x, sampleAt(-time.Minute, 1)))
-		}
-		ti.restartAndCompare()
-		ti.killAndCompare()
-		ti.restartAndCompare()
-		ti.killAndCompare()
+		t.Run(fmt.Sprint("out of order=", outOfOrder), func(t *testing.T) {
+			ti := newTestIngester(t, nil)
+			x := metric("x")
+			ti.append("a", new(batch).floats(x, sampleAt(0, 1)))
+			ti.emptyHead()
+			ti.append("a", new(batch).floats(x, samplesFrom(time.Hour, time.Second, 600)...))
+			if outOfOrder {
+				ti.append("a", new(batch).floats(x, sampleAt(-time.Minute, 1)))
+			}
+			ti.restartAndCompare()
+			ti.killAndCompare()
+			ti.restartAndCompare()
+			ti.killAndCompare()
 
-		ti.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
-		ti.emptyHead()
-		ti.append("a", new(batch).floats(x, sampleAt(150*time.Minute, 1)))
-		ti.restartAndCompare()
+			ti.append("a", new(batch).floats(x, sampleAt(2*time.Hour, 1)))
+			ti.emptyHead()
+			ti.append("a", new(batch).floats(x, sampleAt(150*time.Minute, 1)))
+			ti.restartAndCompare()
+		})
 	}
 }
 
@@ -218,7 +226,7 @@ func TestRestartAfterBlocksWereDeleted(t *testing.T) {
 	ti.restartAndCompare()
 	require.NoError(t, ti.CheckNoSamplesBefore(t.Context(), "a", at(2*time.Hour)))
 	require.NoError(t, ti.Flush(t.Context()))
-	require.EqualValues(t, 1802+140+2, ti.samplesInBucket(), "each sample is uploaded once")
+	require.EqualValues(t, everyKindSamples+2, ti.samplesInBucket(), "each sample is uploaded once")
 }
 
 // watchStart starts the ingester, and returns what Ready reports whenever the head has read from a file.
@@ -258,7 +266,7 @@ func TestStartupProgress(t *testing.T) {
 func TestReplayOmitsRemovedSeries(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
-	ti.append("a", new(batch).gpus("1", 0, 100, 0, false))
+	ti.append("a", new(batch).gpus("1", 0, 100, 0))
 	ti.emptyHead()
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(time.Hour, 1)))
 	want := ti.readWithST()
@@ -270,14 +278,15 @@ func TestReplayOmitsRemovedSeries(t *testing.T) {
 
 // The labels of evicted series must not be in memory after a replay.
 func TestReplayReleasesEvictedLabels(t *testing.T) { // Not parallel, because it measures the heap.
-	const numSeries, labelBytes = 32, 1 << 20
+	const numSeries = 32
+	const labelBytes = 1 << 20
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
 	for i := range numSeries {
 		x := metric("x", "query", fmt.Sprint(i, strings.Repeat("a", labelBytes)))
 		ti.append("a", new(batch).floats(x, sampleAt(0, 1), sampleAt(time.Second, staleNaN)))
 	}
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(time.Minute, 1)))
-	ti.setHeap(790, 801)
+	ti.fillMemory()
 	ti.runEviction(t.Context())
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(2*time.Minute, 1)))
 	ti.kill()

@@ -94,27 +94,30 @@ func TestExpendable(t *testing.T) {
 	require.NoError(t, h.cutAll(t.Context()))
 	b := h.db.Blocks()[0]
 	expiry := time.UnixMilli(b.MaxTime()).Add(ti.cfg.LocalRetention)
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name          string
 		now, uploaded time.Duration // Relative to expiry.
 		want          bool
 	}{
-		"old, uploaded long ago":    {time.Hour, 0, true},
-		"old, uploaded just now":    {time.Hour, time.Hour - time.Millisecond, false},
-		"recent":                    {-time.Millisecond, -time.Hour, false},
-		"exactly at both limits":    {0, -ti.cfg.VisibleAfter, true},
-		"upload time in the future": {time.Hour, 2 * time.Hour, false},
+		{name: "old, uploaded long ago", now: time.Hour, uploaded: 0, want: true},
+		{name: "old, uploaded just now", now: time.Hour, uploaded: time.Hour - time.Millisecond, want: false},
+		{name: "recent", now: -time.Millisecond, uploaded: -time.Hour, want: false},
+		{name: "exactly at both limits", now: 0, uploaded: -ti.cfg.VisibleAfter, want: true},
+		{name: "upload time in the future", now: time.Hour, uploaded: 2 * time.Hour, want: false},
 	} {
-		ti.clock.advance(expiry.Add(c.now).Sub(ti.clock.now()))
-		h.shipper.update(b.Meta().ULID, func(s *blockState) { s.Uploaded = expiry.Add(c.uploaded).UnixMilli() })
-		require.Equal(t, c.want, h.shipper.expendable(b, ti.clock.now().UnixMilli()), name)
+		t.Run(c.name, func(t *testing.T) {
+			ti.clock.advance(expiry.Add(c.now).Sub(ti.clock.now()))
+			h.shipper.update(b.Meta().ULID, func(s *blockState) { s.Uploaded = expiry.Add(c.uploaded).UnixMilli() })
+			require.Equal(t, c.want, h.shipper.expendable(b, ti.clock.now().UnixMilli()))
+		})
 	}
 }
 
-// failingBucket fails uploads while down is set, of the objects whose names contain only.
+// failingBucket fails uploads while down is set.
 type failingBucket struct {
 	objstore.Bucket
 	down bool
-	only string
+	only string // If set, an upload fails only if the object's name contains this.
 }
 
 func (f *failingBucket) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
@@ -261,7 +264,8 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 	require.NoError(t, ti.Flush(ctx))
 	require.Len(t, ti.manifests(), 2)
 	cfg := compactor.DefaultConfig(ti.cfg.BlockDuration)
-	cfg.Dir, cfg.MinFreeDisk = t.TempDir(), 1
+	cfg.Dir = t.TempDir()
+	cfg.MinFreeDisk = 1
 	later := 100 * time.Hour
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: &bucket.Client{Bucket: ti.bkt},
@@ -408,7 +412,8 @@ type countdownContext struct {
 }
 
 func (c *countdownContext) Err() error {
-	if c.remaining--; c.remaining < 0 {
+	c.remaining--
+	if c.remaining < 0 {
 		return context.Canceled
 	}
 	return nil
@@ -417,7 +422,8 @@ func (c *countdownContext) Err() error {
 // A crash at any step of deleting an idle tenant's files must not look like data loss on the next start.
 func TestCrashWhileClosingIdleTenant(t *testing.T) {
 	t.Parallel()
-	for calls, closed := 0, false; !closed; calls++ {
+	closed := false
+	for calls := 0; !closed; calls++ {
 		ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 		for i := range 3 {
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Duration(i)*time.Hour, 1)))
@@ -429,9 +435,10 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		tenant := ti.tenants["a"]
 		require.NoError(t, tenant.shipper.uploadPending(t.Context(), tenant.head.db, false))
 		// closeIdle checks the context before each step, so canceling it stands in for a crash at that step.
-		closed = tenant.closeIdle(&countdownContext{t.Context(), calls}) == nil
+		closed = tenant.closeIdle(&countdownContext{Context: t.Context(), remaining: calls}) == nil
 		// Leave a partially deleted log in the trash, as a crash would.
-		if left := filepath.Join(tenant.dir, trashDir, exemplarsDir); !closed {
+		if !closed {
+			left := filepath.Join(tenant.dir, trashDir, exemplarsDir)
 			require.NoError(t, os.RemoveAll(filepath.Join(left, "00000000")))
 		}
 		ti.restart()
@@ -453,7 +460,10 @@ type hookContext struct {
 	onErr func()
 }
 
-func (l hookContext) Err() error { l.onErr(); return nil }
+func (l hookContext) Err() error {
+	l.onErr()
+	return nil
+}
 
 // While an idle tenant's files are being deleted, readers get an empty result without blocking, and writers wait until
 // the tenant can be opened again.
@@ -474,7 +484,7 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 		}()
 	})
 	calls := 0
-	require.NoError(t, tenant.closeIdle(hookContext{t.Context(), func() {
+	beforeEachDeletion := func() {
 		calls++
 		seen := make(chan error, 1)
 		go func() {
@@ -489,7 +499,8 @@ func TestClosingIdleTenantDoesNotBlockReaders(t *testing.T) {
 			t.Error("reader blocked while files were being deleted")
 		}
 		write()
-	}}))
+	}
+	require.NoError(t, tenant.closeIdle(hookContext{Context: t.Context(), onErr: beforeEachDeletion}))
 	require.Positive(t, calls)
 	require.NoError(t, <-written)
 	require.Len(t, ti.read("a", byName("x")), 1)

@@ -49,7 +49,8 @@ func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	for _, next := range s.writers() {
 		writers.Go(func() { s.keepWriting(next) })
 	}
-	rng, operations := rand.New(rand.NewPCG(seed, 34)), s.operations()
+	rng := rand.New(rand.NewPCG(seed, 34))
+	operations := s.operations()
 	for range rounds {
 		for _, i := range rng.Perm(len(operations)) {
 			s.allowed.Add(int64(scale(60, 1000)))
@@ -63,17 +64,22 @@ func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	stop()
 
 	require.NoError(t, s.Flush(t.Context()))
-	stored, total, lost := s.readBucket(), 0, 0
+	stored := s.readBucket()
+	total := 0
+	lost := 0
 	for name, samples := range s.acked {
 		found := map[string]bool{}
 		for _, sample := range stored[name] {
 			found[sample] = true
 		}
 		for _, sample := range samples {
-			if total++; !found[sample] {
-				if lost++; lost <= 5 {
-					t.Errorf("%s lost %s", name, sample)
-				}
+			total++
+			if found[sample] {
+				continue
+			}
+			lost++
+			if lost <= 5 {
+				t.Errorf("%s lost %s", name, sample)
 			}
 		}
 	}
@@ -85,7 +91,8 @@ func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 
 // writers returns functions that each add the n-th request of a sender to b. now is in Unix ms, and a whole second.
 func (s *stress) writers() []func(b *batch, n int, now int64) {
-	const second, minute = 1000, 60_000
+	const second = 1000
+	const minute = 60_000
 	run := func(from int64, n int) (samples []series.Sample) {
 		for t := from; len(samples) < n; t += second {
 			samples = append(samples, series.Sample{T: t, V: float64(t / second % 1000)})
@@ -133,16 +140,28 @@ func (s *stress) keepWriting(next func(b *batch, n int, now int64)) {
 		}
 		b := new(batch)
 		next(b, n, s.clock.now().UnixMilli())
-		for acked := false; !acked && !s.done.Load(); time.Sleep(time.Millisecond) {
-			var res series.AppendResult
-			err := s.current.Load().Append(context.Background(), "a", &b.Batch, &res)
-			if err != nil {
-				assert.Equal(s.t, series.Unavailable, series.KindOf(err), "%v", err)
-			} else if acked = res.ShedErr == nil; acked && assert.Zero(s.t, res.Rejected.Total(), res.Rejected.First) {
-				s.record(b)
-			}
+		acked := false
+		for !acked && !s.done.Load() {
+			acked = s.attempt(b)
+			time.Sleep(time.Millisecond)
 		}
 	}
+}
+
+// attempt sends b once, and records its samples if they are acknowledged.
+func (s *stress) attempt(b *batch) (acked bool) {
+	var res series.AppendResult
+	if err := s.current.Load().Append(context.Background(), "a", &b.Batch, &res); err != nil {
+		assert.Equal(s.t, series.Unavailable, series.KindOf(err), "%v", err)
+		return false
+	}
+	if res.ShedErr != nil {
+		return false
+	}
+	if assert.Zero(s.t, res.Rejected.Total(), res.Rejected.First) {
+		s.record(b)
+	}
+	return true
 }
 
 func (s *stress) record(b *batch) {
@@ -170,7 +189,8 @@ func (s *stress) record(b *batch) {
 
 // operations returns the background work, except for cuts and checkpoints, which writes trigger.
 func (s *stress) operations() []func() {
-	t, ctx := s.t, s.t.Context()
+	t := s.t
+	ctx := s.t.Context()
 	maintain := func() { s.runMaintenance(ctx) }
 	return []func(){
 		maintain,

@@ -16,7 +16,8 @@ import (
 // lowerErr.
 func newWithWatermark(t *testing.T) (ti *testIngester, calls *[]int64, lowerErr *error) {
 	ti = newTestIngester(t, func(c *Config) { c.LocalRetention = 4 * time.Hour })
-	calls, lowerErr = &[]int64{}, new(error)
+	calls = &[]int64{}
+	lowerErr = new(error)
 	ti.lowerWatermark = func(_ context.Context, oldest int64) error {
 		*calls = append(*calls, oldest)
 		if *lowerErr == nil {
@@ -35,7 +36,8 @@ func hour(n int) int64 { return at(time.Duration(n) * time.Hour) }
 func TestNextWatermark(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 4 * time.Hour })
-	ctx, x := t.Context(), metric("x")
+	ctx := t.Context()
+	x := metric("x")
 	baseline := func() int64 {
 		return ti.clock.now().Truncate(time.Hour).Add(-ti.cfg.LocalRetention - WatermarkMargin).UnixMilli()
 	}
@@ -43,6 +45,8 @@ func TestNextWatermark(t *testing.T) {
 	require.Equal(t, baseline(), ti.NextWatermark(), "no samples")
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))
 	require.Equal(t, baseline(), ti.NextWatermark(), "recent samples do not matter")
+
+	// An active tenant holds the watermark at Config.usualLag, four hours, before its newest sample.
 	ti.append("lags", new(batch).floats(x, sampleAt(0, 1)))
 	require.Equal(t, hour(-4), ti.NextWatermark(), "out-of-order samples may still arrive")
 	ti.append("old", new(batch).floats(x, sampleAt(-30*time.Hour+time.Minute, 1), sampleAt(-29*time.Hour, 1)))
@@ -95,7 +99,8 @@ func TestWatermarkLoweredBeforeOlderSamplesAreStored(t *testing.T) {
 	require.Empty(t, ti.read("b", byName("old")), "the samples are not in the WAL either")
 
 	ti.SetWatermark(hour(-3))
-	*lowerErr, *calls = nil, nil
+	*lowerErr = nil
+	*calls = nil
 	require.Equal(t, 3, ti.append("b", backfill()).Samples)
 	require.Equal(t, []int64{hour(-10)}, *calls)
 	require.Len(t, ti.readSeries("b", "old"), 2)
@@ -112,9 +117,11 @@ func TestRaiseWatermarkWaitsForInFlightAppends(t *testing.T) {
 	recent := new(batch).floats(metric("x"), sampleAt(-10*time.Hour, 1))
 	ti.append("a", recent)
 	raised := make(chan bool, 1)
-	lower, calls := ti.watermark.lower, 0
+	lower := ti.watermark.lower
+	calls := 0
 	ti.watermark.lower = func(ctx context.Context, oldest int64) error {
-		if calls++; calls == 1 {
+		calls++
+		if calls == 1 {
 			return nil // The early check, before the request takes any locks.
 		}
 		// The second call comes once the appender has begun. Try to raise the watermark before the old sample is stored.
@@ -155,7 +162,10 @@ func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	drained := make(chan struct{})
-	go func() { ti.head("new").db.WaitForAppenders(); close(drained) }()
+	go func() {
+		ti.head("new").db.WaitForAppenders()
+		close(drained)
+	}()
 	select {
 	case <-drained:
 	case <-ctx.Done():

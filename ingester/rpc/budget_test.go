@@ -14,27 +14,31 @@ import (
 
 // A selection reserves the frames that it holds, and releases them however it ends.
 func TestBudget(t *testing.T) {
-	const chunkBytes, limit = 1000, 4 * frameBytes
-	for name, c := range map[string]struct {
+	const chunkBytes = 1000
+	const limit = 4 * frameBytes
+	for _, c := range []struct {
+		name      string
 		series    int
 		retain    bool
 		failAfter int64
 		want      error
 	}{
-		"inline":             {series: 100},
-		"inline, too large":  {series: maxInlineSeries, want: budget.ErrExceeded},
-		"inline, failing":    {series: 500, failAfter: 400},
-		"streamed":           {series: largeSeries},
-		"streamed, failing":  {series: largeSeries, failAfter: 400},
-		"streamed, retained": {series: largeSeries, retain: true, want: budget.ErrExceeded},
+		{name: "inline", series: 100},
+		{name: "inline, too large", series: maxInlineSeries, want: budget.ErrExceeded},
+		{name: "inline, failing", series: 500, failAfter: 400},
+		{name: "streamed", series: largeSeries},
+		{name: "streamed, failing", series: largeSeries, failAfter: 400},
+		{name: "streamed, retained", series: largeSeries, retain: true, want: budget.ErrExceeded},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			fake := newFakeReader(t, c.series, chunkBytes)
 			if c.failAfter > 0 {
-				fake.err, fake.failAfter = errors.New("injected error"), c.failAfter
+				fake.err = errors.New("injected error")
+				fake.failAfter = c.failAfter
 			}
 			memory := budget.NewPool(1 << 30).NewBudget(limit)
-			ctx, req := budget.NewContext(t.Context(), memory), everything()
+			ctx := budget.NewContext(t.Context(), memory)
+			req := everything()
 			req.Retain = c.retain
 			sel, err := dialStore(t, newServer(fake)).Scan(ctx, req)
 			if err == nil {

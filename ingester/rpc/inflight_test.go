@@ -30,16 +30,18 @@ func (s blockingAppender) Append(context.Context, string, *series.Batch, *series
 func TestInflightLimit(t *testing.T) {
 	const limit = 1 << 20
 	reg := prometheus.NewPedanticRegistry()
-	ingester := blockingAppender{make(chan struct{}), make(chan struct{})}
+	ingester := blockingAppender{entered: make(chan struct{}), release: make(chan struct{})}
 	s := NewWriteServer(ingester, limit, reg)
 	client := &WriteClient{}
 	labeled, byRef := &series.Batch{}, &series.Batch{}
 	for i := range 100 {
 		e := series.Entry{Samples: series.Range{From: uint32(i), To: uint32(i + 1)}}
 		e.Labels = series.FromStrings("__name__", "x", "i", fmt.Sprintf("%0100d", i))
-		labeled.Samples, labeled.Entries = append(labeled.Samples, series.Sample{T: at(0)}), append(labeled.Entries, e)
+		labeled.Samples = append(labeled.Samples, series.Sample{T: at(0)})
+		labeled.Entries = append(labeled.Entries, e)
 		e.Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
-		byRef.Samples, byRef.Entries = append(byRef.Samples, series.Sample{T: at(0)}), append(byRef.Entries, e)
+		byRef.Samples = append(byRef.Samples, series.Sample{T: at(0)})
+		byRef.Entries = append(byRef.Entries, e)
 	}
 	tenant := "a"
 	send := func(b *series.Batch) (chan error, bool) {

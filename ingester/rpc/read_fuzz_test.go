@@ -19,7 +19,8 @@ import (
 
 // FuzzReadRequests checks that no request to the store service crashes an ingester.
 func FuzzReadRequests(f *testing.F) {
-	i, lbls := newIngester(f), series.FromStrings("__name__", "x", "a", "b")
+	i := newIngester(f)
+	lbls := series.FromStrings("__name__", "x", "a", "b")
 	require.NoError(f, i.Append(f.Context(), "a", &series.Batch{
 		Samples: []series.Sample{{T: at(0), V: 1}}, Entries: []series.Entry{{Labels: lbls, Samples: series.Range{To: 1}}},
 	}, &series.AppendResult{}))
@@ -67,7 +68,8 @@ func FuzzReadResponses(f *testing.F) {
 		f.Add(transporttest.Encode(m), []byte{})
 	}
 	f.Fuzz(func(t *testing.T, first, second []byte) {
-		ctx, c := t.Context(), NewReadClient("ingester", transporttest.Respond(first, second))
+		ctx := t.Context()
+		c := NewReadClient("ingester", transporttest.Respond(first, second))
 		_, _ = c.Metadata(ctx, "a", "")
 		_, _ = c.HeadStats(ctx, "a", nil)
 		_ = c.AddVersions(ctx, "a", versions.Hours{Values: make([]uint64, 1)})

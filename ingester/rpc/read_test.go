@@ -124,6 +124,7 @@ func appendFixture(t testing.TB, r Appender) {
 	for i := range 80_000 { // about 9 bytes each, spanning more than two frames
 		random = append(random, series.Sample{T: at(time.Duration(i) * 70 * time.Millisecond), V: rnd.NormFloat64()})
 	}
+
 	put(series.Entry{Samples: floats(many...)}, "__name__", "long")
 	put(series.Entry{Samples: floats(random...)}, "__name__", "huge")
 	staleMarker := sample{T: at(time.Hour + time.Second), V: math.Float64frombits(value.StaleNaN)}
@@ -133,6 +134,8 @@ func appendFixture(t testing.TB, r Appender) {
 		{T: at(2 * time.Second), V: 3},
 	}
 	put(series.Entry{Samples: floats(sample{T: at(0), V: 1}), Exemplars: series.Range{To: 2}}, "__name__", "exemplary")
+
+	// Histograms: integer, float, with custom buckets, and with start timestamps. Their samples follow in that order.
 	put(series.Entry{Histograms: series.Range{From: 0, To: 400}}, "__name__", "h")
 	put(series.Entry{Histograms: series.Range{From: 400, To: 800}}, "__name__", "fh")
 	put(series.Entry{Histograms: series.Range{From: 800, To: 801}}, "__name__", "ch")
@@ -150,14 +153,17 @@ func appendFixture(t testing.TB, r Appender) {
 	for i := range int64(400) {
 		addHistogram(series.Histogram{ST: st, T: step(i), H: tsdbutil.GenerateTestHistogram(i)})
 	}
+
 	const filler = "padding that brings each label set to a realistic size of over 100 bytes"
 	for i := range fixtureSeries - len(b.Entries) {
 		samples := floats(sample{T: at(0), V: float64(i)}, sample{T: at(time.Minute), V: float64(-i)})
 		put(series.Entry{Samples: samples}, "__name__", "many", "i", fmt.Sprint(i), "filler", filler)
 	}
 	b.Metadata = []series.Metadata{{Family: "h"}, {Family: "k"}}
-	b.Metadata[0].Help, b.Metadata[1].Help = "A histogram.", "K."
+	b.Metadata[0].Help = "A histogram."
+	b.Metadata[1].Help = "K."
 	send()
+
 	// Out-of-order samples create overlapping chunks.
 	overlapping := floats(sample{T: at(10*time.Second) + 500, V: 7}, sample{T: at(600*time.Second) + 500, V: 8})
 	put(series.Entry{Samples: overlapping}, "__name__", "long")
@@ -224,9 +230,9 @@ func TestClientMatchesIngester(t *testing.T) {
 	require.Len(t, withoutChunks, fixtureSeries)
 	require.Empty(t, slices.Concat(slices.Collect(maps.Values(withoutChunks))...))
 
-	for name, reader := range map[string]source.Recent{"in process": r, "remote": c} {
-		t.Run(name, func(t *testing.T) { checkMetadataAPIs(t, reader) })
-	}
+	t.Run("in process", func(t *testing.T) { checkMetadataAPIs(t, r) })
+	t.Run("remote", func(t *testing.T) { checkMetadataAPIs(t, c) })
+
 	selectors := [][]*labels.Matcher{{matchAll}, {matchSpecial}}
 	want, err := r.Exemplars(t.Context(), "a", at(0), at(time.Hour), selectors...)
 	require.NoError(t, err)
@@ -306,7 +312,8 @@ const largeSeries = maxInlineSeries + 500
 
 // newFakeReader returns a reader of n series with one chunk each.
 func newFakeReader(t testing.TB, n, chunkBytes int) *fakeReader {
-	f, chunks := &fakeReader{}, []replicas.Chunk{zeroChunk(t, chunkBytes)}
+	f := &fakeReader{}
+	chunks := []replicas.Chunk{zeroChunk(t, chunkBytes)}
 	for i := range n {
 		f.add(chunks, "__name__", "m", "node", fmt.Sprint("node-", i))
 	}
@@ -358,7 +365,8 @@ func TestScanAllEncodings(t *testing.T) {
 			app, err := c.Appender()
 			require.NoError(t, err)
 			for i := range int64(50) {
-				at, st := start+i*2, i/10
+				at := start + i*2
+				st := i / 10
 				switch e {
 				case chunkenc.EncXOR, chunkenc.EncXOR2:
 					app.Append(st, at, float64(i))
@@ -408,7 +416,8 @@ func TestLargeSelectionIsReadOnDemand(t *testing.T) {
 		fake.requireClosed(t)
 
 		quantiles := sel.Summary().Quantiles
-		first, second := &quantiles[0], &quantiles[len(quantiles)/2]
+		first := &quantiles[0]
+		second := &quantiles[len(quantiles)/2]
 		var names []string
 		for _, ids := range []source.IDRange{{To: first}, {From: first, To: second}, {From: second}} {
 			part, err := readChunks(ctx, sel, ids)
@@ -424,7 +433,8 @@ func TestLargeSelectionIsReadOnDemand(t *testing.T) {
 
 func TestShardsPartitionSeries(t *testing.T) {
 	fake := newFakeReader(t, 2*largeSeries, 10)
-	c, want := dialStore(t, newServer(fake)), scanChunks(t, fake, everything()).names()
+	c := dialStore(t, newServer(fake))
+	want := scanChunks(t, fake, everything()).names()
 	for _, count := range []uint32{2, 4} { // Large and small selections.
 		var names []string
 		for index := range count {
@@ -472,7 +482,8 @@ func TestSeriesCreatedAfterLookup(t *testing.T) {
 		series.FromStrings("__name__", "m", "node", "0", "pod", "p", "replica", "a"),
 		series.FromStrings("__name__", "m", "node", "0", "replica", "b"),
 	} {
-		want, sel := scanChunks(t, r, req).names(), scan(t, c, req)
+		want := scanChunks(t, r, req).names()
+		sel := scan(t, c, req)
 		appendSamples(t, r, at(0), unplanned)
 		got, err := readChunks(t.Context(), sel, source.IDRange{})
 		require.NoError(t, err)
@@ -504,7 +515,8 @@ func TestBlocksChangeAfterLookup(t *testing.T) {
 		defer sel.Close()
 		return sel.Summary()
 	}
-	want, beforeCut := scanChunks(t, r, everything()), scan(t, c, everything())
+	want := scanChunks(t, r, everything())
+	beforeCut := scan(t, c, everything())
 	defer beforeCut.Close()
 	require.NoError(t, r.Flush(t.Context()))
 	got, err := readChunks(t.Context(), beforeCut, source.IDRange{})
@@ -512,14 +524,16 @@ func TestBlocksChangeAfterLookup(t *testing.T) {
 	require.Equal(t, want, got, "the samples must be read from the new block")
 
 	skipping := everything()
-	skipping.Uploaded, skipping.SkipUploaded = summary().Blocks, true
+	skipping.Uploaded = summary().Blocks
+	skipping.SkipUploaded = true
 	require.Empty(t, scanChunks(t, c, skipping))
 
 	beforeDeletion := scan(t, c, everything())
 	defer beforeDeletion.Close()
 	require.NoError(t, r.Close())
 	r.configure = func(cfg *ingester.Config) {
-		cfg.LocalRetention, cfg.VisibleAfter = 0, 0
+		cfg.LocalRetention = 0
+		cfg.VisibleAfter = 0
 		cfg.MaintenanceInterval = 10 * time.Millisecond
 	}
 	r.start()
@@ -539,7 +553,8 @@ func TestErrorKindPreserved(t *testing.T) {
 		}
 		failing := func(n int, after int64) (*fakeReader, *ReadClient) {
 			fake := newFakeReader(t, n, 1000)
-			fake.err, fake.failAfter = series.Errorf(kind, "injected error"), after
+			fake.err = series.Errorf(kind, "injected error")
+			fake.failAfter = after
 			return fake, dialStore(t, newServer(fake))
 		}
 		_, c := failing(0, 0)
@@ -704,7 +719,8 @@ func TestMalformedFrames(t *testing.T) {
 
 func BenchmarkScan(b *testing.B) {
 	r := newIngester(b)
-	const n, samples = 10_000, 240
+	const n = 10_000
+	const samples = 240
 	for i := range samples {
 		batch := &series.Batch{}
 		for k := range n {

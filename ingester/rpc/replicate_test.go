@@ -33,7 +33,8 @@ func TestPerSampleQuorum(t *testing.T) {
 	}
 	batch := func(floats []series.Sample, histograms ...series.Histogram) *series.Batch {
 		e := series.Entry{Labels: ls}
-		e.Samples.To, e.Histograms.To = uint32(len(floats)), uint32(len(histograms))
+		e.Samples.To = uint32(len(floats))
+		e.Histograms.To = uint32(len(histograms))
 		return &series.Batch{Samples: floats, Histograms: histograms, Entries: []series.Entry{e}}
 	}
 	var members []slots.Member
@@ -68,6 +69,8 @@ func TestPerSampleQuorum(t *testing.T) {
 	// With c back, only the float at 4s conflicts on two ingesters.
 	view.Ingesters[2] = third
 	res = send()
-	require.Equal(t, []int{4, 3, 1}, []int{res.Samples, res.Histograms, res.Rejected.Total()}, res.Rejected.Error())
+	require.Equal(t, 4, res.Samples, res.Rejected.Error())
+	require.Equal(t, 3, res.Histograms, res.Rejected.Error())
+	require.Equal(t, 1, res.Rejected.Total(), res.Rejected.Error())
 	require.Contains(t, res.Rejected.Error(), "conflicting_value: 1")
 }

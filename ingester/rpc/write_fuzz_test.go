@@ -31,7 +31,7 @@ func FuzzWriteRequests(f *testing.F) {
 	f.Add(transporttest.Encode(&NewWriteClient("i", nil).NewCall("a", fuzzBatch(), nil).in))
 	server := NewWriteServer(newIngester(f), 1<<30, nil)
 	f.Fuzz(func(t *testing.T, request []byte) {
-		// A later field overrides an earlier one, so this keeps the number of TSDBs at one.
+		// A later field overrides an earlier one, so this keeps the number of tenants at one.
 		request = append(request[:len(request):len(request)], transporttest.Encode(&ingesterpb.AppendRequest{Tenant: "a"})...)
 		transporttest.Request(t.Context(), &ingesterpb.Ingester_ServiceDesc, server, request)
 	})
@@ -49,7 +49,8 @@ func FuzzWriteResponses(f *testing.F) {
 	huge := []*ingesterpb.NotStored{{Positions: []uint32{1 << 31}}}
 	f.Add(transporttest.Encode(&ingesterpb.AppendResponse{Refs: []uint64{7}, NotStored: huge}))
 	f.Fuzz(func(t *testing.T, response []byte) {
-		b, reported := fuzzBatch(), 0
+		b := fuzzBatch()
+		reported := 0
 		check := func(entry, _ int, _ series.Reason) {
 			reported++
 			require.Less(t, entry, len(b.Entries))

@@ -181,13 +181,14 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 		used[n] = true
 		ls := series.FromStrings("__name__", fmt.Sprintf("m%d", n%10), "gpu", fmt.Sprint(n))
 		e := series.Entry{Labels: ls}
-		e.Samples.From, e.Histograms.From = uint32(len(b.Samples)), uint32(len(b.Histograms))
+		e.Samples.From = uint32(len(b.Samples))
+		e.Histograms.From = uint32(len(b.Histograms))
 		e.Exemplars.From = uint32(len(b.Exemplars))
 		ts := at(time.Duration(round) * 15 * time.Second)
 		switch rnd.IntN(12) {
 		case 0: // out of order
 			ts -= int64(rnd.IntN(10)) * 15_000
-		case 1: // too old
+		case 1: // five hours late
 			ts -= 5 * 3_600_000
 		}
 		// Series 35 to 39 are histograms, and 39 is a float histogram.
@@ -199,7 +200,8 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 			}
 			sample := series.Histogram{T: ts, H: h}
 			if n == 39 {
-				sample.H, sample.FH = nil, h.ToFloat(nil)
+				sample.H = nil
+				sample.FH = h.ToFloat(nil)
 			}
 			b.Histograms = append(b.Histograms, sample)
 		} else {
@@ -219,7 +221,8 @@ func randomBatch(rnd *rand.Rand, round int) *series.Batch {
 				b.Exemplars = append(b.Exemplars, series.Exemplar{Labels: trace, T: ts, V: 1})
 			}
 		}
-		e.Samples.To, e.Histograms.To = uint32(len(b.Samples)), uint32(len(b.Histograms))
+		e.Samples.To = uint32(len(b.Samples))
+		e.Histograms.To = uint32(len(b.Histograms))
 		e.Exemplars.To = uint32(len(b.Exemplars))
 		b.Entries = append(b.Entries, e)
 	}
@@ -342,7 +345,8 @@ func TestErrorKindPropagation(t *testing.T) {
 type countingAppender struct{}
 
 func (countingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
-	res.Samples, res.Histograms = len(b.Samples), len(b.Histograms)
+	res.Samples = len(b.Samples)
+	res.Histograms = len(b.Histograms)
 	for i := range b.Entries {
 		b.Entries[i].Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
 	}
@@ -451,7 +455,8 @@ func TestShedSamplePositions(t *testing.T) {
 		}
 		require.NoError(t, client.Append(context.Background(), "a", b, &res))
 		require.Equal(t, map[int][]int{1: {0, 1}, 3: {0, 1, 2, 3}}, shed)
-		require.Equal(t, []int{4, 6}, []int{res.Samples, res.Shed})
+		require.Equal(t, 4, res.Samples)
+		require.Equal(t, 6, res.Shed)
 		require.ErrorContains(t, res.ShedErr, "memory is full")
 		require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 		for i, want := range []series.Ref{{Epoch: 7, ID: 1}, {}, {Epoch: 7, ID: 3}, {}} {
@@ -464,10 +469,12 @@ func TestShedSamplePositions(t *testing.T) {
 type rejectingAppender struct{}
 
 func (rejectingAppender) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
+	outcomes := []series.Reason{"", series.ReasonTooOld, series.ReasonConflict} // Empty means stored.
 	for i := range b.Entries {
 		samples := b.Entries[i].Samples.Len()
 		for k := range samples {
-			if reason := []series.Reason{"", series.ReasonTooOld, series.ReasonConflict}[(k+i)%3]; reason != "" {
+			reason := outcomes[(k+i)%len(outcomes)]
+			if reason != "" {
 				res.Rejected.Add(reason, 1, func() string { return "first rejection" })
 				res.NotStored(i, k, reason)
 			} else {
@@ -500,7 +507,9 @@ func TestRejectedSamplePositions(t *testing.T) {
 		res.OnNotStored = func(entry, pos int, reason series.Reason) { reported[i][fmt.Sprint(entry, pos, reason)]++ }
 		require.NoError(t, app.Append(context.Background(), "a", b, &res))
 		// Of 21 samples, a third is stored. Three exemplars and two metadata entries are dropped.
-		require.Equal(t, []int{7, 14, 5}, []int{res.Samples, res.Rejected.Total(), res.Dropped.Total()})
+		require.Equal(t, 7, res.Samples)
+		require.Equal(t, 14, res.Rejected.Total())
+		require.Equal(t, 5, res.Dropped.Total())
 		require.Equal(t, "first rejection", res.Rejected.First)
 	}
 	require.Len(t, reported[0], 14+3)
