@@ -43,9 +43,11 @@ func (w *blobWriter) add(content []byte) blob {
 	if ok {
 		return b
 	}
+
 	start := len(w.data)
 	w.data = compress(w.data, content)
-	b = blob{offset: w.flushed + int64(start), size: int64(len(w.data) - start), crc: crc32.ChecksumIEEE(w.data[start:])}
+	compressed := w.data[start:]
+	b = blob{offset: w.flushed + int64(start), size: int64(len(compressed)), crc: crc32.ChecksumIEEE(compressed)}
 	if w.byHash == nil {
 		w.byHash = map[[sha256.Size]byte]blob{}
 	}
@@ -62,11 +64,12 @@ func (w *blobWriter) flush(out *countingWriter) {
 
 // finish writes the blobs, and returns the metadata value for a directory that refers to them.
 func (w *blobWriter) finish(out *countingWriter, directory []byte) string {
-	directory = append(appendUvarints(nil, out.n), directory...)
+	directory = append(appendUvarints(nil, out.n), directory...) // It starts with the offset of the first blob.
 	w.flush(out)
 	return base64.RawStdEncoding.EncodeToString(compress(nil, directory)) // Metadata values must be text.
 }
 
+// appendTo appends the directory's reference to b. A size of 0 marks an inline blob.
 func (b blob) appendTo(dst []byte) []byte {
 	if b.size == 0 {
 		return append(appendUvarints(dst, 0, int64(len(b.inline))), b.inline...)
@@ -104,15 +107,20 @@ type directoryReader struct {
 	firstBlob, fileSize int64
 }
 
+// readDirectory starts decoding the directory that blobWriter.finish produced for a metadata key.
 func readDirectory(f *parquet.File, key string) (*directoryReader, error) {
 	encoded, _ := f.Lookup(key)
-	b, err := base64.RawStdEncoding.DecodeString(encoded)
-	if err == nil {
-		b, err = decompress(nil, b)
+	compressed, err := base64.RawStdEncoding.DecodeString(encoded)
+	if err != nil {
+		return nil, err
+	}
+	b, err := decompress(nil, compressed)
+	if err != nil {
+		return nil, err
 	}
 	in := &directoryReader{Decbuf: tsdbenc.Decbuf{B: b}, fileSize: f.Size()}
 	in.firstBlob = in.number()
-	return in, err
+	return in, nil
 }
 
 func (in *directoryReader) more() bool { return len(in.B) > 0 && in.Err() == nil }
@@ -120,7 +128,8 @@ func (in *directoryReader) more() bool { return len(in.B) > 0 && in.Err() == nil
 func (in *directoryReader) number() int64 { return int64(in.Uvarint64()) }
 
 func (in *directoryReader) blob() (b blob) {
-	if b.size = in.number(); b.size == 0 {
+	b.size = in.number()
+	if b.size == 0 {
 		return blob{inline: in.UvarintBytes()}
 	}
 	if b.size < 0 || b.size > in.fileSize {

@@ -23,7 +23,8 @@ func (f *File) EachChunk(r io.ReaderAt, first, n int64, fn func(chunk []byte) er
 		for row := cr.first; row < min(cr.end, end); row++ {
 			next := 4 + int(binary.LittleEndian.Uint32(rest))
 			if row >= first {
-				if err := fn(slices.Clone(rest[4:next:len(rest)])); err != nil {
+				chunk := rest[4:next:len(rest)] // The capacity makes a corrupt length panic instead of reading past the page.
+				if err := fn(slices.Clone(chunk)); err != nil {
 					return err
 				}
 			}

@@ -2,7 +2,6 @@ package encoding
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"hash/crc32"
 	"math/bits"
@@ -106,10 +105,13 @@ func (c *chunkWriter) setDictionary(entries []byte, n int) {
 func (c *chunkWriter) appendPage(
 	dst []byte, p *encodedPage, encoding format.Encoding, header format.PageHeader,
 ) []byte {
-	header.UncompressedPageSize, header.CompressedPageSize = int32(len(p.raw)), int32(len(p.compressed))
+	header.UncompressedPageSize = int32(len(p.raw))
+	header.CompressedPageSize = int32(len(p.compressed))
 	header.CRC = int32(crc32.ChecksumIEEE(p.compressed))
 	encoded, err := thrift.Marshal(new(thrift.CompactProtocol), &header)
-	c.err = cmp.Or(c.err, err)
+	if c.err == nil {
+		c.err = err
+	}
 	if !slices.Contains(c.meta.Encoding, encoding) {
 		c.meta.Encoding = append(c.meta.Encoding, encoding)
 	}
@@ -120,8 +122,11 @@ func (c *chunkWriter) appendPage(
 
 // writeTo writes the column chunk, returns its metadata and page locations, and resets c for the next row group.
 func (c *chunkWriter) writeTo(out *countingWriter) (format.ColumnMetaData, []format.PageLocation) {
-	out.err = cmp.Or(out.err, c.err)
-	meta, pages := c.meta, c.pages
+	if out.err == nil {
+		out.err = c.err
+	}
+	meta := c.meta
+	pages := c.pages
 	meta.Type = c.element.Type.V
 	meta.PathInSchema = []string{c.element.Name}
 	meta.Codec = format.Zstd
@@ -156,7 +161,8 @@ func newKeyWriter(element format.SchemaElement) *keyWriter {
 func (w *keyWriter) write(key string, rows int) {
 	index, ok := w.lookup[key]
 	if !ok {
-		if index = len(w.lookup); index == 0 {
+		index = len(w.lookup)
+		if index == 0 {
 			w.min, w.max = key, key
 		}
 		if w.element.Type.V == format.ByteArray {
@@ -170,23 +176,29 @@ func (w *keyWriter) write(key string, rows int) {
 	if n := len(w.runs); n > 0 && w.runs[n-1].index == index {
 		w.runs[n-1].rows += rows
 	} else {
-		w.runs = append(w.runs, keyRun{index, rows})
+		w.runs = append(w.runs, keyRun{index: index, rows: rows})
 	}
 }
 
 // endChunk completes the column chunk's page, dictionary and statistics.
 func (w *keyWriter) endChunk() {
+	// The page holds the bit width of the indexes, then the length and index of each run. The length is shifted
+	// because a low bit of 0 tells a run of one repeated index from a bit-packed one.
 	width := max(1, bits.Len(uint(len(w.lookup)-1)))
-	p, rows := encodedPage{raw: []byte{byte(width)}}, 0
+	p := encodedPage{raw: []byte{byte(width)}}
+	rows := 0
 	for _, run := range w.runs {
-		p.raw = appendBytes(binary.AppendUvarint(p.raw, uint64(run.rows)<<1), []int64{int64(run.index)}, (width+7)/8)
+		p.raw = binary.AppendUvarint(p.raw, uint64(run.rows)<<1)
+		p.raw = appendBytes(p.raw, []int64{int64(run.index)}, (width+7)/8)
 		rows += run.rows
 	}
 	p.compress()
+
 	w.meta.Statistics = format.Statistics{MinValue: []byte(w.min), MaxValue: []byte(w.max)}
 	w.setDictionary(w.entries, len(w.lookup))
 	clear(w.lookup)
-	w.entries, w.runs = w.entries[:0], w.runs[:0]
+	w.entries = w.entries[:0]
+	w.runs = w.runs[:0]
 	w.addPage(&p, format.RLEDictionary, rows)
 }
 
@@ -212,5 +224,6 @@ func (w *bytesWriter) flushPage() {
 	}
 	w.page.compress()
 	w.addPage(&w.page, format.Plain, w.rows)
-	w.page.raw, w.rows = w.page.raw[:0], 0
+	w.page.raw = w.page.raw[:0]
+	w.rows = 0
 }

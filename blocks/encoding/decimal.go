@@ -16,7 +16,7 @@ const maxDecimal = 1e18
 // ToDecimal returns the integer d for which FromDecimal(d, scale) is bit-identical to v, or false if there is none.
 func ToDecimal(v float64, scale int) (d int64, ok bool) {
 	shifted := v * powers[scale]
-	if !(math.Abs(shifted) < maxDecimal) {
+	if !(math.Abs(shifted) < maxDecimal) { // Unlike >=, this also rejects NaN.
 		return 0, false
 	}
 	d = int64(math.RoundToEven(shifted))
@@ -48,12 +48,12 @@ const OutlierRatio = 100
 // in up to a third of their values when they multiply by 0.001, for example. NaN and infinities are ignored.
 func DetectScale(values []float64) int {
 	counts := [MaxScale + 1]int{} // Number of values by the smallest scale that fits them.
-	n, decimals := 0, 0
+	finite, decimals := 0, 0
 	for _, v := range values {
 		if math.IsNaN(v) || math.IsInf(v, 0) {
 			continue
 		}
-		n++
+		finite++
 		for scale := range counts {
 			if _, ok := ToDecimal(v, scale); ok {
 				counts[scale]++
@@ -62,9 +62,15 @@ func DetectScale(values []float64) int {
 			}
 		}
 	}
+	if 3*decimals < 2*finite {
+		return FloatScale
+	}
+
+	needed := decimals - finite/OutlierRatio
 	fit := 0
 	for scale, count := range counts {
-		if fit += count; fit >= decimals-n/OutlierRatio && 3*decimals >= 2*n {
+		fit += count
+		if fit >= needed {
 			return scale
 		}
 	}

@@ -26,8 +26,8 @@ type pageDecoder struct {
 
 	// DELTA_BINARY_PACKED pages.
 	last      int64  // Last decoded value.
-	base      int64  // Of the current block.
-	widths    []byte // Of the current block's remaining miniblocks.
+	base      int64  // The current block adds it to every delta.
+	widths    []byte // Bit widths of the current block's remaining miniblocks.
 	numWidths uint64 // Miniblocks per block.
 }
 
@@ -45,25 +45,43 @@ func (d *pageDecoder) reset(encoding format.Encoding, page, dictionary []byte, r
 		d.width = 8
 		ok = int64(len(page)) == 8*rows
 	case encoding == format.RLEDictionary && len(page) > 0:
-		d.width = int(page[0] / 8)
-		d.rest, ok = bytes.CutPrefix(page, appendIndexHeader(make([]byte, 0, 16), d.width, rows))
-		ok = ok && (d.width == 1 || d.width == 2) && int64(len(d.rest)) == (rows+7)/8*8*int64(d.width)
+		ok = d.startIndexes(page, rows)
 	case encoding == format.DeltaBinaryPacked:
-		in := tsdbenc.Decbuf{B: page}
-		blockSize := in.Uvarint64()
-		d.numWidths = in.Uvarint64()
-		ok = blockSize > 0 && blockSize%deltaBlockSize == 0 && d.numWidths == blockSize/miniblockSize &&
-			in.Uvarint64() == uint64(rows)
-		d.last = in.Varint64()
-		d.batch[0], ok = d.last, ok && in.Err() == nil
-		d.values = d.batch[:1]
-		d.rest = in.B
-		d.remaining = rows - 1
+		ok = d.startDeltas(page, rows)
 	}
 	if !ok {
 		return fmt.Errorf("invalid %s page of %d bytes for %d rows", encoding, len(page), rows)
 	}
 	return nil
+}
+
+// startIndexes reads the header of an RLE_DICTIONARY page. It reports whether the page is as numericWriter writes it: a
+// single run of indexes that take one or two bytes each.
+func (d *pageDecoder) startIndexes(page []byte, rows int64) bool {
+	d.width = int(page[0] / 8)
+	header := appendIndexHeader(make([]byte, 0, 16), d.width, rows)
+	indexes, hasHeader := bytes.CutPrefix(page, header)
+	d.rest = indexes
+	paddedRows := (rows + 7) / 8 * 8
+	return hasHeader && (d.width == 1 || d.width == 2) && int64(len(indexes)) == paddedRows*int64(d.width)
+}
+
+// startDeltas reads the header of a DELTA_BINARY_PACKED page, and reports whether it is valid. The header holds the
+// first value, which becomes a batch of its own.
+func (d *pageDecoder) startDeltas(page []byte, rows int64) bool {
+	in := tsdbenc.Decbuf{B: page}
+	blockSize := in.Uvarint64()
+	d.numWidths = in.Uvarint64()
+	count := in.Uvarint64()
+	d.last = in.Varint64()
+
+	d.batch[0] = d.last
+	d.values = d.batch[:1]
+	d.rest = in.B
+	d.remaining = rows - 1
+
+	validBlocks := blockSize > 0 && blockSize%deltaBlockSize == 0 && d.numWidths == blockSize/miniblockSize
+	return in.Err() == nil && validBlocks && count == uint64(rows)
 }
 
 // next decodes the next batch into d.values.
@@ -96,9 +114,10 @@ func (d *pageDecoder) decode(dst *[deltaBlockSize]int64) error {
 		}
 	case 2:
 		for i := range out {
-			out[i] = int64(binary.LittleEndian.Uint64(dictionary[8*int(binary.LittleEndian.Uint16(src[2*i:])):]))
+			index := binary.LittleEndian.Uint16(src[2*i:])
+			out[i] = int64(binary.LittleEndian.Uint64(dictionary[8*int(index):]))
 		}
-	default:
+	default: // PLAIN.
 		for i := range out {
 			out[i] = int64(binary.LittleEndian.Uint64(src[8*i:]))
 		}
@@ -138,7 +157,8 @@ func (d *pageDecoder) skip(n int64) error {
 			}
 			d.rest = d.rest[size:]
 		}
-		d.last, d.widths = d.last+deltaBlockSize*d.base, d.widths[miniblocks:]
+		d.last += deltaBlockSize * d.base
+		d.widths = d.widths[miniblocks:]
 	}
 	return nil
 }
@@ -151,7 +171,7 @@ func sumBytes(b *[miniblockSize]byte) int64 {
 		word := binary.LittleEndian.Uint64(b[i:])
 		sum += word&evenBytes + word>>8&evenBytes
 	}
-	return int64(sum * lanes >> 48)
+	return int64(sum * lanes >> 48) // The multiplication adds all lanes into the highest one.
 }
 
 // readBlockHeader starts the next block if the current one is exhausted.
@@ -169,6 +189,8 @@ func (d *pageDecoder) readBlockHeader() error {
 	return nil
 }
 
+// decodeDeltas decodes a batch of a DELTA_BINARY_PACKED page; see delta.go. In general, it unpacks the remainders and
+// then sums them. Batches whose remainders all take no bytes, or all take one, are decoded in a single pass.
 func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 	if err := d.readBlockHeader(); err != nil {
 		return err
@@ -193,7 +215,8 @@ func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 	case widths == [miniblocks]byte{8, 8, 8, 8} && len(rest) >= deltaBlockSize:
 		src := (*[deltaBlockSize]byte)(rest)
 		for i := 0; i < len(dst); i += 4 {
-			in, vals := (*[4]byte)(src[i:]), (*[4]int64)(dst[i:])
+			in := (*[4]byte)(src[i:])
+			vals := (*[4]int64)(dst[i:])
 			a := last + (base + int64(in[0]))
 			b := a + (base + int64(in[1]))
 			c := b + (base + int64(in[2]))
@@ -203,15 +226,18 @@ func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 			vals[2] = c
 			vals[3] = last
 		}
-		d.last, d.rest = last, rest[deltaBlockSize:]
+		d.last = last
+		d.rest = rest[deltaBlockSize:]
 		return nil
 	}
+
 	for i := 0; i < miniblocks; {
 		j := i + 1 // Unpack adjacent miniblocks of equal width in one call.
 		for j < miniblocks && widths[j] == widths[i] {
 			j++
 		}
-		width, out := widths[i], dst[i*miniblockSize:j*miniblockSize]
+		width := widths[i]
+		out := dst[i*miniblockSize : j*miniblockSize]
 		size := int(width) * len(out) / 8
 		if width > 64 || size > len(rest) {
 			return fmt.Errorf("cannot unpack %d values of %d bits from %d bytes", len(out), width, len(rest))
@@ -221,8 +247,10 @@ func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 		} else {
 			bitpack.Unpack(out, rest[:size], uint(width))
 		}
-		i, rest = j, rest[size:]
+		i = j
+		rest = rest[size:]
 	}
+
 	for i := 0; i < len(dst); i += 4 { // Unrolled to shorten the dependency chain of the prefix sum.
 		vals := (*[4]int64)(dst[i:])
 		a := base + vals[0]
@@ -235,6 +263,7 @@ func (d *pageDecoder) decodeDeltas(dst *[deltaBlockSize]int64) error {
 		vals[3] = next
 		last = next
 	}
-	d.last, d.rest = last, rest
+	d.last = last
+	d.rest = rest
 	return nil
 }

@@ -22,25 +22,32 @@ const (
 // appendAligned encodes values in the smallest blocks, so that the base follows changes in the data.
 func appendAligned(dst []byte, values []int64) []byte {
 	dst = appendDeltaHeader(dst, values, deltaBlockSize)
-	for ; len(values) > 1; values = values[min(deltaBlockSize, len(values)-1):] {
-		block := values[:min(1+deltaBlockSize, len(values))]
+	for len(values) > 1 {
+		block := values[:min(1+deltaBlockSize, len(values))] // It starts with the last value of the previous block.
 		lo, hi := int64(math.MaxInt64), int64(math.MinInt64)
 		for i, v := range block[1:] {
-			lo, hi = min(lo, v-block[i]), max(hi, v-block[i])
+			delta := v - block[i]
+			lo = min(lo, delta)
+			hi = max(hi, delta)
 		}
 		dst = appendDeltaBlock(dst, block, deltaBlockSize, roundBase(lo, hi))
+		values = values[len(block)-1:]
 	}
 	return dst
 }
 
 // roundBase returns the base for deltas in [lo, hi]. It prefers the same few numbers in every block, so that equal
 // deltas have the same low bytes, but never at the cost of a wider remainder.
+//
+// For example, [3, 200] gets 0 and [-5, 20] gets -128. For [1000, 1100], 0 and 768 would need a second byte, so it gets
+// 896.
 func roundBase(lo, hi int64) int64 {
 	width := byteWidth(uint64(hi - lo))
 	base := int64(0)
 	if lo < 0 {
 		base = -1 << (bits.Len64(uint64(-lo)) | 7)
 	}
+	// If that does not fit, round lo down to ever smaller powers of two. At the latest, lo itself fits.
 	for shift := 8 * width; base > lo || byteWidth(uint64(hi-base)) > width; shift-- {
 		base = lo >> shift << shift
 	}
@@ -51,7 +58,8 @@ func roundBase(lo, hi int64) int64 {
 // same timestamps then have identical bytes wherever they start. The few decreases, such as from one series to the
 // next, wrap around and widen only their own miniblock. It returns false if values decrease too often for that.
 func appendAscending(dst []byte, values []int64) ([]byte, bool) {
-	base, decreases := int64(math.MaxInt64), 0
+	base := int64(math.MaxInt64)
+	decreases := 0
 	for i, v := range values[1:] {
 		if delta := v - values[i]; delta < 0 {
 			decreases++
@@ -62,23 +70,23 @@ func appendAscending(dst []byte, values []int64) ([]byte, bool) {
 	if len(values) == 1 || decreases > len(values)/deltaBlockSize {
 		return dst, false
 	}
+
 	blockSize := (len(values) + deltaBlockSize - 1) / deltaBlockSize * deltaBlockSize
-	return appendDeltaBlock(appendDeltaHeader(dst, values, blockSize), values, blockSize, base), true
+	dst = appendDeltaHeader(dst, values, blockSize)
+	return appendDeltaBlock(dst, values, blockSize, base), true
 }
 
 func appendDeltaHeader(dst []byte, values []int64, blockSize int) []byte {
-	for _, n := range []int{blockSize, blockSize / miniblockSize, len(values)} {
-		dst = binary.AppendUvarint(dst, uint64(n))
-	}
+	dst = appendUvarints(dst, int64(blockSize), int64(blockSize/miniblockSize), int64(len(values)))
 	return binary.AppendVarint(dst, values[0])
 }
 
 // appendDeltaBlock encodes values[1:], which follow values[0], as one block.
 func appendDeltaBlock(dst []byte, values []int64, blockSize int, base int64) []byte {
 	dst = binary.AppendVarint(dst, base)
-	widths := len(dst)
+	widthPos := len(dst) // The widths precede the miniblocks, and are filled in as those are encoded.
 	dst = append(dst, make([]byte, blockSize/miniblockSize)...)
-	for ; len(values) > 1; widths++ {
+	for ; len(values) > 1; widthPos++ {
 		n := min(miniblockSize, len(values)-1)
 		var remainders [miniblockSize]uint64
 		usedBits := uint64(0)
@@ -87,8 +95,9 @@ func appendDeltaBlock(dst []byte, values []int64, blockSize int, base int64) []b
 			usedBits |= remainders[i]
 		}
 		width := byteWidth(usedBits)
-		dst[widths] = byte(8 * width)
-		dst, values = appendBytes(dst, remainders[:], width), values[n:]
+		dst[widthPos] = byte(8 * width)
+		dst = appendBytes(dst, remainders[:], width)
+		values = values[n:]
 	}
 	return dst
 }
@@ -100,7 +109,9 @@ func appendBytes[T int64 | uint64 | uint32 | uint16](dst []byte, values []T, wid
 	if width == 0 {
 		return dst
 	}
-	start, end := len(dst), len(dst)+width*len(values)
+	start := len(dst)
+	end := len(dst) + width*len(values)
+	// Each value is written in full, and the next one overwrites its high bytes. The last needs room to spill into.
 	dst = slices.Grow(dst, width*len(values)+8)[:end+8]
 	for i, v := range values {
 		binary.LittleEndian.PutUint64(dst[start+i*width:], uint64(v))

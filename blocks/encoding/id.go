@@ -35,7 +35,9 @@ func (i ID) Bytes() (b [16]byte) {
 	return b
 }
 
-func decodeID(b []byte) ID { return ID{binary.BigEndian.Uint64(b), binary.BigEndian.Uint64(b[8:])} }
+func decodeID(b []byte) ID {
+	return ID{Locality: binary.BigEndian.Uint64(b), Hash: binary.BigEndian.Uint64(b[8:])}
+}
 
 // The widths of the fields of ID.Locality, from the most significant. They are part of the storage format.
 const (
@@ -94,6 +96,7 @@ func (s Shard) Overlaps(o Shard) bool {
 	if s.Count == 0 || o.Count == 0 {
 		return true
 	}
+	// A shard covers the fraction [Index/Count, (Index+1)/Count) of the keys. Cross-multiplying avoids the division.
 	return s.Index*o.Count < (o.Index+1)*s.Count && o.Index*s.Count < (s.Index+1)*o.Count
 }
 
@@ -122,7 +125,10 @@ func (h *Hasher) hash(ls []labels.Label, skip []string) uint64 {
 	buf := h.buf[:0]
 	for _, l := range ls {
 		if l.Name != model.MetricNameLabel && !slices.Contains(h.Without, l.Name) && !slices.Contains(skip, l.Name) {
-			buf = append(append(append(append(buf, l.Name...), 0xff), l.Value...), 0xff)
+			buf = append(buf, l.Name...)
+			buf = append(buf, 0xff)
+			buf = append(buf, l.Value...)
+			buf = append(buf, 0xff)
 		}
 	}
 	h.buf = buf
@@ -138,6 +144,7 @@ func (h *Hasher) locality(ls []labels.Label) uint64 {
 		node = h.first(ls, series.IsHostName[string], "instance")
 		namespace = h.first(ls, isSet, "namespace")
 	}
+
 	h.buf = h.buf[:0]
 	for _, value := range [...]string{cluster, node, namespace} {
 		h.buf = append(append(h.buf, value...), 0xff)

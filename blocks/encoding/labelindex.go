@@ -38,6 +38,8 @@ func (w *labelIndexWriter) extend(end int, value string) {
 	w.to = end
 }
 
+// endRun encodes the pending rows as their count and their value's distance from the end of the known values. A
+// distance of 0 introduces a new value. For example, the rows a, a, b, a become (2, 0), (1, 0), (1, 2).
 func (w *labelIndexWriter) endRun() {
 	if w.from == w.to {
 		return
@@ -63,13 +65,16 @@ func (v LabelValues) MemorySize() int64 { return stringsSize(v) }
 func (t *SeriesTable) ReadValues(r io.ReaderAt, name string) (values LabelValues, err error) {
 	defer func() { err = wrapReadError("values of label "+name, recover(), err) }()
 	b, err := t.index[name].values.read(r)
+	if err != nil {
+		return nil, err
+	}
 	all := string(b)
 	for pos := 0; pos < len(b); {
 		size, start := uvarint(b, pos)
 		pos = start + int(size)
 		values = append(values, all[start:pos])
 	}
-	return values, err
+	return values, nil
 }
 
 // LabelColumn holds one label of all rows.
@@ -92,13 +97,15 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 	if c.Values, err = t.ReadValues(r, name); err != nil {
 		return nil, err
 	}
+
 	defer func() { err = wrapReadError("label "+name, recover(), err) }()
 	b, err := t.index[name].runs.read(r)
 	if err != nil {
 		return nil, err
 	}
+
 	c.indexes = slices.Grow(c.indexes, len(b)/2)
-	var length, distance, known uint64
+	var length, distance, known uint64 // See labelIndexWriter.endRun.
 	for pos := 0; pos < len(b); c.rows += int(length) {
 		length, pos = uvarint(b, pos)
 		distance, pos = uvarint(b, pos)
@@ -114,6 +121,7 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 	if c.rows != t.Len() {
 		return nil, fmt.Errorf("index covers %d of %d rows", c.rows, t.Len())
 	}
+
 	for i, word := range c.starts {
 		c.runsBefore[i+1] = c.runsBefore[i] + uint32(bits.OnesCount64(word))
 	}
@@ -130,6 +138,7 @@ func (c *LabelColumn) Value(row uint32) string { return c.Values[c.Index(row)] }
 
 // Index returns the index in c.Values of a row's value.
 func (c *LabelColumn) Index(row uint32) uint32 {
+	// The row is in the last run that starts at or before it. The shift drops the bits of later rows.
 	started := bits.OnesCount64(c.starts[row/64] << (63 - row%64))
 	return c.indexes[int(c.runsBefore[row/64])+started-1]
 }
@@ -144,7 +153,7 @@ func (c *LabelColumn) Runs() iter.Seq[LabelRun] {
 		for i, word := range c.starts {
 			for ; word != 0; word &= word - 1 {
 				to := 64*i + bits.TrailingZeros64(word)
-				if run > 0 && !yield(LabelRun{from, to, int(c.indexes[run-1])}) {
+				if run > 0 && !yield(LabelRun{From: from, To: to, Index: int(c.indexes[run-1])}) {
 					return
 				}
 				from = to
@@ -152,7 +161,7 @@ func (c *LabelColumn) Runs() iter.Seq[LabelRun] {
 			}
 		}
 		if run > 0 {
-			yield(LabelRun{from, c.rows, int(c.indexes[run-1])})
+			yield(LabelRun{From: from, To: c.rows, Index: int(c.indexes[run-1])})
 		}
 	}
 }

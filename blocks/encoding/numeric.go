@@ -3,7 +3,6 @@ package encoding
 import (
 	"encoding/binary"
 	"math"
-	"slices"
 
 	"github.com/parquet-go/parquet-go"
 	"github.com/parquet-go/parquet-go/format"
@@ -98,7 +97,9 @@ func newNumericWriter(c Column, scale int, effort *int) *numericWriter {
 func (w *numericWriter) write(values []int64) {
 	for len(values) > 0 {
 		n := min(len(values), w.pageRows-len(w.values))
-		if w.values, values = append(w.values, values[:n]...), values[n:]; len(w.values) == w.pageRows {
+		w.values = append(w.values, values[:n]...)
+		values = values[n:]
+		if len(w.values) == w.pageRows {
 			w.flushPage()
 		}
 	}
@@ -109,7 +110,7 @@ func (w *numericWriter) write(values []int64) {
 func (w *numericWriter) endMetric() {
 	const minRows, minChanges = 4096, 512
 	if w.pageRows == timePageRows {
-		return
+		return // Metrics share their timestamps, which compress best in one page.
 	}
 	changes := 0
 	for i := 1; i < len(w.values); i++ {
@@ -151,31 +152,39 @@ func (w *numericWriter) flushPage() {
 func (w *numericWriter) encodeBest() {
 	entries := len(w.entries)
 	w.untilTrial--
-	if w.untilTrial < 0 || !w.encode(&w.best, w.layout) ||
-		len(w.best.compressed) > 2*w.trialBytes || len(w.best.compressed) < w.trialBytes/2 {
-		w.truncateDictionary(entries)
-		w.runTrial()
+	if w.untilTrial >= 0 && w.encode(&w.best, w.layout) {
+		size := len(w.best.compressed)
+		if w.trialBytes/2 <= size && size <= 2*w.trialBytes {
+			return
+		}
 	}
+	w.truncateDictionary(entries)
+	w.runTrial()
 }
 
 // runTrial encodes the page in every layout and leaves the best result in w.best.
 func (w *numericWriter) runTrial() {
-	entries, bestCost := len(w.entries), math.MaxInt
+	entries := len(w.entries)
+	bestCost := math.MaxInt
 	for _, layout := range w.layouts {
 		if !w.encode(&w.trial, layout) {
 			continue
 		}
-		cost := len(w.trial.compressed) + dictionaryEntryBytes*(len(w.entries)-entries) +
-			len(w.trial.raw)/w.rawBytesPerByte
+		dictionaryCost := dictionaryEntryBytes * (len(w.entries) - entries)
+		scanCost := len(w.trial.raw) / w.rawBytesPerByte
+		cost := len(w.trial.compressed) + dictionaryCost + scanCost
 		if cost < bestCost {
 			w.best, w.trial = w.trial, w.best
-			w.layout, bestCost = layout, cost
+			w.layout = layout
+			bestCost = cost
 		}
 	}
+
 	if w.layout != dictionaryLayout {
 		w.truncateDictionary(entries)
 	}
-	w.trialBytes, w.untilTrial = len(w.best.compressed), trialInterval
+	w.trialBytes = len(w.best.compressed)
+	w.untilTrial = trialInterval
 }
 
 // encode encodes the buffered rows into p, and reports whether the layout can represent them.
@@ -191,9 +200,10 @@ func (w *numericWriter) encode(p *encodedPage, layout pageLayout) bool {
 	case alignedLayout:
 		p.raw = appendAligned(p.raw[:0], w.values)
 	case dictionaryLayout:
-		if ok = w.onlyDictionaryPages(); ok {
-			p.raw, ok = w.appendIndexes(p.raw[:0])
+		if !w.onlyDictionaryPages() {
+			return false
 		}
+		p.raw, ok = w.appendIndexes(p.raw[:0])
 	}
 	if ok {
 		p.compress()
@@ -204,39 +214,52 @@ func (w *numericWriter) encode(p *encodedPage, layout pageLayout) bool {
 // onlyDictionaryPages reports whether every page of the column chunk so far uses the dictionary. Only then may the next
 // one: Spark silently returns wrong values if a chunk switches to the dictionary from another encoding.
 func (w *numericWriter) onlyDictionaryPages() bool {
-	return !slices.ContainsFunc(w.meta.Encoding, func(e format.Encoding) bool { return e != format.RLEDictionary })
+	for _, e := range w.meta.Encoding {
+		if e != format.RLEDictionary {
+			return false
+		}
+	}
+	return true
 }
 
 // appendIndexes adds the buffered values to the dictionary and encodes their indexes as one bit-packed run of whole
 // bytes. It returns false if the values repeat too rarely or do not fit in the dictionary.
 func (w *numericWriter) appendIndexes(dst []byte) ([]byte, bool) {
 	limit := min(maxDictionarySize, len(w.entries)+len(w.values)/4)
-	index, usedBits := uint16(0), uint16(1)
+	index := uint16(0)
+	usedBits := uint16(1)
 	w.indexes = w.indexes[:0]
 	for i, v := range w.values {
 		if i == 0 || v != w.values[i-1] {
 			var ok bool
-			if index, ok = w.lookup[v]; !ok {
+			index, ok = w.lookup[v]
+			if !ok {
 				if len(w.entries) == limit {
 					return dst, false
 				}
 				index = uint16(len(w.entries))
-				w.lookup[v], w.entries = index, append(w.entries, v)
+				w.lookup[v] = index
+				w.entries = append(w.entries, v)
 			}
 		}
-		w.indexes, usedBits = append(w.indexes, index), usedBits|index
+		w.indexes = append(w.indexes, index)
+		usedBits = usedBits | index
 	}
 	for len(w.indexes)%8 != 0 {
 		w.indexes = append(w.indexes, index)
 	}
 	width := byteWidth(uint64(usedBits))
-	return appendBytes(appendIndexHeader(dst, width, int64(len(w.values))), w.indexes, width), true
+	dst = appendIndexHeader(dst, width, int64(len(w.values)))
+	return appendBytes(dst, w.indexes, width), true
 }
 
 // appendIndexHeader appends the start of a dictionary-encoded page: the bit width, and the length of its only run in
 // groups of eight.
 func appendIndexHeader(dst []byte, width int, rows int64) []byte {
-	return binary.AppendUvarint(append(dst, byte(8*width)), uint64((rows+7)/8<<1|1))
+	const bitPacked = 1 // The low bit of a run's header.
+	groups := (rows + 7) / 8
+	dst = append(dst, byte(8*width))
+	return binary.AppendUvarint(dst, uint64(groups<<1|bitPacked))
 }
 
 func (w *numericWriter) truncateDictionary(n int) {

@@ -31,7 +31,8 @@ func (c *PageCache) Size() int64 {
 // CachePages makes the file's cursors use c, which may be nil. It must be called before the file is shared.
 func (f *File) CachePages(c *PageCache) {
 	if c != nil {
-		f.cache, f.cacheID = c, c.files.Add(1)
+		f.cache = c
+		f.cacheID = c.files.Add(1)
 	}
 }
 

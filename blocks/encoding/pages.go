@@ -35,7 +35,7 @@ type columnReader struct {
 
 	dictionary []byte // PLAIN-encoded dictionary of the row group; empty until a page needs it.
 
-	pageBuf, dictionaryBuf []byte // Back page and dictionary, unless those are cached.
+	pageBuf, dictionaryBuf []byte // The memory of page and dictionary, unless those are cached.
 
 	decoder pageDecoder
 	row     int64 // File row of decoder.values[0].
@@ -63,24 +63,34 @@ const maxReach = 1 << 15
 // as many decoded rows as it has been asked to go back, so that each row is still decoded about once.
 func (cr *columnReader) appendRows(dst []int64, first, n int64) (_ []int64, err error) {
 	// Under churn, a series has only a few aggregates, so most reads continue within the batch that was decoded last.
-	if cr.reach == 0 && first >= max(cr.next, cr.row) && first+n <= min(cr.end, cr.row+int64(len(cr.decoder.values))) {
+	batchEnd := min(cr.end, cr.row+int64(len(cr.decoder.values)))
+	if cr.reach == 0 && first >= max(cr.next, cr.row) && first+n <= batchEnd {
 		cr.next = first + n
 		return append(dst, cr.decoder.values[first-cr.row:][:n]...), nil
 	}
-	start, distance := cr.next-int64(len(cr.recent)), cr.next-first
+
+	start := cr.next - int64(len(cr.recent)) // cr.recent holds rows [start, cr.next).
+	distance := cr.next - first              // How far this read goes back; negative if it skips ahead.
 	if first < start && distance <= maxReach {
 		cr.reach = max(cr.reach, 2*distance)
 	}
 	if cr.reach == 0 || n > maxReach || distance > maxReach || first < 0 {
-		cr.next, cr.recent = first+n, cr.recent[:0]
+		cr.next = first + n
+		cr.recent = cr.recent[:0]
 		return cr.append(dst, first, n)
 	}
+
 	switch {
 	case first < start || -distance > cr.reach:
-		start, cr.recent = max(0, first-cr.reach/2), cr.recent[:0]
+		// The retained rows are of no use. Start over a little before this read, because the next one may go back.
+		start = max(0, first-cr.reach/2)
+		cr.recent = cr.recent[:0]
 		cr.next = start
 	case int64(len(cr.recent)) > 2*cr.reach && distance <= cr.reach:
-		start, cr.recent = cr.next-cr.reach, cr.recent[:copy(cr.recent, cr.recent[int64(len(cr.recent))-cr.reach:])]
+		// Keep only the last cr.reach rows. Waiting for twice as many amortizes the copy.
+		kept := copy(cr.recent, cr.recent[int64(len(cr.recent))-cr.reach:])
+		cr.recent = cr.recent[:kept]
+		start = cr.next - cr.reach
 	}
 	if first+n > cr.next {
 		if cr.recent, err = cr.append(cr.recent, cr.next, first+n-cr.next); err != nil {
@@ -108,25 +118,31 @@ func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err erro
 				return dst, err
 			}
 		}
-		switch end := cr.row + int64(len(cr.decoder.values)); {
+
+		end := cr.row + int64(len(cr.decoder.values)) // The current batch holds rows [cr.row, end).
+		switch {
 		case first < end:
 			vals := cr.decoder.values[first-cr.row:]
 			vals = vals[:min(n, int64(len(vals)))]
 			dst = append(dst, vals...)
-			first, n = first+int64(len(vals)), n-int64(len(vals))
+			first += int64(len(vals))
+			n -= int64(len(vals))
 		case first == end && min(n, cr.decoder.remaining) >= deltaBlockSize: // Decode a full block directly into dst.
 			dst = dst[:len(dst)+deltaBlockSize]
 			if err := cr.decoder.decode((*[deltaBlockSize]int64)(dst[len(dst)-deltaBlockSize:])); err != nil {
 				return dst, err
 			}
-			first, n = first+deltaBlockSize, n-deltaBlockSize
-			cr.row, cr.decoder.values = first, nil
+			first += deltaBlockSize
+			n -= deltaBlockSize
+			cr.row = first
+			cr.decoder.values = nil
 		case first >= end+deltaBlockSize:
-			n := (first - end) / deltaBlockSize
-			if err := cr.decoder.skip(n); err != nil {
+			batches := (first - end) / deltaBlockSize
+			if err := cr.decoder.skip(batches); err != nil {
 				return dst, err
 			}
-			cr.row, cr.decoder.values = end+n*deltaBlockSize, nil
+			cr.row = end + batches*deltaBlockSize
+			cr.decoder.values = nil
 		default:
 			if err := cr.decoder.next(); err != nil {
 				return dst, err
@@ -140,12 +156,15 @@ func (cr *columnReader) append(dst []int64, first, n int64) (_ []int64, err erro
 // fail is like wrapReadError. After an error, the next read loads the page and its offset index again, because either
 // may have been corrupted in transit.
 func (cr *columnReader) fail(panicked any, err error) error {
-	if err = wrapReadError(cr.name, panicked, err); err != nil {
-		if cr.pages != nil {
-			cr.file.offsetIndexes[cr.group][cr.column].Store(nil)
-		}
-		cr.end, cr.pages = 0, nil
+	err = wrapReadError(cr.name, panicked, err)
+	if err == nil {
+		return nil
 	}
+	if cr.pages != nil {
+		cr.file.offsetIndexes[cr.group][cr.column].Store(nil)
+	}
+	cr.end = 0
+	cr.pages = nil
 	return err
 }
 
@@ -164,19 +183,21 @@ func (cr *columnReader) load(row int64) error {
 			return err
 		}
 	}
+
 	groupStart := groups[cr.group]
 	i := sort.Search(len(cr.pages), func(i int) bool { return groupStart+cr.pages[i].FirstRowIndex > row }) - 1
 	if i < 0 {
 		return fmt.Errorf("no page contains row %d", row)
 	}
-	first, last := groupStart+cr.pages[i].FirstRowIndex, groups[cr.group+1]
+	first := groupStart + cr.pages[i].FirstRowIndex
+	end := groups[cr.group+1]
 	if i+1 < len(cr.pages) {
-		last = groupStart + cr.pages[i+1].FirstRowIndex
+		end = groupStart + cr.pages[i+1].FirstRowIndex
 	}
-	if err := cr.read(cr.pages[i], last-first); err != nil {
+	if err := cr.read(cr.pages[i], end-first); err != nil {
 		return fmt.Errorf("page %d of %d: %w", i, len(cr.pages), err)
 	}
-	cr.first, cr.end = first, last
+	cr.first, cr.end = first, end
 	return nil
 }
 
@@ -185,6 +206,7 @@ func (f *File) pageLocations(r io.ReaderAt, group, column int) ([]format.PageLoc
 	if cached := f.offsetIndexes[group][column].Load(); cached != nil {
 		return *cached, nil
 	}
+
 	chunk := &f.file.Metadata().RowGroups[group].Columns[column]
 	b := make([]byte, chunk.OffsetIndexLength)
 	if n, err := r.ReadAt(b, chunk.OffsetIndexOffset); n < len(b) {
@@ -229,12 +251,15 @@ func (cr *columnReader) read(location format.PageLocation, rows int64) error {
 	if p.rows != rows {
 		return fmt.Errorf("page has %d rows, want %d", p.rows, rows)
 	}
-	cr.page, cr.encoding = p.data, p.encoding
+	cr.page = p.data
+	cr.encoding = p.encoding
 	if cr.encoding != format.RLEDictionary || len(cr.dictionary) > 0 {
 		return nil
 	}
+
 	chunk := cr.chunk()
-	start, size := chunkStart(chunk), chunk.DataPageOffset-chunkStart(chunk)
+	start := chunkStart(chunk)
+	size := chunk.DataPageOffset - chunkStart(chunk)
 	if size <= 0 || size > cr.file.file.Size() {
 		return errors.New("missing dictionary page")
 	}
@@ -253,19 +278,23 @@ var pageBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
 // fetch returns the page at a file offset from the cache, or else decompresses what read returns into buf.
 func (cr *columnReader) fetch(offset int64, buf *[]byte, read func() ([]byte, error)) (page, error) {
-	cache, key := cr.file.cache, pageKey{cr.file.cacheID, offset}
+	cache := cr.file.cache
+	key := pageKey{file: cr.file.cacheID, offset: offset}
 	if cache != nil {
 		if p, ok := cache.pages.Get(key); ok {
 			return p, nil
 		}
 	}
 	if cr.file.readOnce && offset > cr.furthest {
-		cache, cr.furthest = nil, offset
+		// The scan is moving forward, so it does not cache this page. See File.ReadOnce.
+		cache = nil
+		cr.furthest = offset
 	}
 	raw, err := read()
 	if err != nil {
 		return page{}, err
 	}
+
 	if cache != nil { // The page is copied, so the cursor needs no buffer of its own.
 		buf = pageBuffers.Get().(*[]byte)
 		defer pageBuffers.Put(buf)
@@ -274,8 +303,8 @@ func (cr *columnReader) fetch(offset int64, buf *[]byte, read func() ([]byte, er
 	if *buf, err = decodePage(*buf, raw, &header); err != nil {
 		return page{}, err
 	}
-	*buf = slices.Grow(*buf, bitpack.PaddingInt64)
-	p := page{*buf, header.DataPageHeader.V.Encoding, int64(header.DataPageHeader.V.NumValues)}
+	*buf = slices.Grow(*buf, bitpack.PaddingInt64) // bitpack.Unpack may read past the end of its input.
+	p := page{data: *buf, encoding: header.DataPageHeader.V.Encoding, rows: int64(header.DataPageHeader.V.NumValues)}
 	if cache != nil {
 		p.data = append(make([]byte, 0, len(p.data)+bitpack.PaddingInt64), p.data...)
 		cache.pages.Put(key, p, int64(cap(p.data))+pageOverhead)
@@ -295,9 +324,11 @@ func decodePage(dst, raw []byte, header *format.PageHeader) ([]byte, error) {
 		return nil, fmt.Errorf("decode page header: %w", err)
 	}
 	data := raw[in.BytesRead():]
-	if n, crc := int(header.CompressedPageSize), crc32.ChecksumIEEE(data); n != len(data) || crc != uint32(header.CRC) {
+	size := int(header.CompressedPageSize)
+	crc := crc32.ChecksumIEEE(data)
+	if size != len(data) || crc != uint32(header.CRC) {
 		return nil, fmt.Errorf("corrupt page: got %d bytes with checksum %08x, want %d bytes with checksum %08x",
-			len(data), crc, n, uint32(header.CRC))
+			len(data), crc, size, uint32(header.CRC))
 	}
 	dst, err := decompress(dst, data)
 	if err != nil {
@@ -311,7 +342,9 @@ const readAheadBytes = 64 << 10
 
 // bytes returns a byte range of the file. The result is valid until the next call.
 func (cr *columnReader) bytes(offset int64, size int) ([]byte, error) {
-	if pos := offset - cr.bufOffset; pos < 0 || pos+int64(size) > int64(len(cr.buf)) {
+	pos := offset - cr.bufOffset
+	buffered := pos >= 0 && pos+int64(size) <= int64(len(cr.buf))
+	if !buffered {
 		want := size
 		if offset == cr.lastPageEnd {
 			want = max(size, int(min(readAheadBytes, chunkEnd(cr.chunk())-offset)))
@@ -327,6 +360,7 @@ func (cr *columnReader) bytes(offset int64, size int) ([]byte, error) {
 	return cr.buf[offset-cr.bufOffset:][:size], nil
 }
 
+// rewind restarts decoding at the first row of the current page.
 func (cr *columnReader) rewind() error {
 	cr.row = cr.first
 	return cr.decoder.reset(cr.encoding, cr.page, cr.dictionary, cr.end-cr.first)

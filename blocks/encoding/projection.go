@@ -44,12 +44,16 @@ func InstantPage(instant int) int {
 	return instant % pageStride
 }
 
-// pageInstants returns the instants of a page.
+// pageInstants returns the instants of a page: 1, 25, ..., 265 for page 1, and 24, 48, ..., 288 for page 0.
 func pageInstants(page int) (instants []int) {
 	if page == pageStride {
 		return []int{0}
 	}
-	for i := (page+pageStride-1)%pageStride + 1; i <= LastInstant; i += pageStride {
+	first := page
+	if page == 0 {
+		first = pageStride
+	}
+	for i := first; i <= LastInstant; i += pageStride {
 		instants = append(instants, i)
 	}
 	return instants
@@ -177,7 +181,9 @@ func (p *ProjectionPage) Read(r io.ReaderAt, part *ProjectionPart, page int) (er
 	if p.presence, err = part.pages[page].presence.readInto(r, p.presence, &p.raw); err != nil {
 		return err
 	}
-	p.width, p.starts = bitmapBytes(part.Series), [instantsPerPage + 1]int{}
+
+	p.width = bitmapBytes(part.Series)
+	p.starts = [instantsPerPage + 1]int{}
 	count := 0
 	for i := range instantsPerPage {
 		for bitmap := p.bitmap(i); len(bitmap) > 0; bitmap = bitmap[8:] {
@@ -185,7 +191,8 @@ func (p *ProjectionPage) Read(r io.ReaderAt, part *ProjectionPart, page int) (er
 		}
 		p.starts[i+1] = count
 	}
-	p.next = math.MaxInt
+
+	p.next = math.MaxInt // Makes the first decode rewind.
 	p.data, err = part.pages[page].values.readInto(r, p.data, &p.raw)
 	p.data = slices.Grow(p.data, bitpack.PaddingInt64)
 	return err
@@ -195,7 +202,9 @@ func bitmapBytes(series int) int { return (series + 63) / 64 * 8 }
 
 // bitmap returns the bitmap of the page's ith instant, which is empty if there is none.
 func (p *ProjectionPage) bitmap(i int) []byte {
-	return p.presence[min(i*p.width, len(p.presence)):min((i+1)*p.width, len(p.presence))]
+	start := min(i*p.width, len(p.presence))
+	end := min((i+1)*p.width, len(p.presence))
+	return p.presence[start:end]
 }
 
 // MemorySize returns the memory that the current page needs, in bytes. Earlier ones may have left larger buffers.
@@ -207,8 +216,9 @@ func (p *ProjectionPage) Append(instant int, base uint32, series []uint32, value
 	_ []uint32, _ []float64, err error,
 ) {
 	defer func() { err = wrapReadError("projection page", recover(), err) }()
-	i := max(0, instant-1) / pageStride
-	n, count := len(series), p.starts[i+1]-p.starts[i]
+	i := max(0, instant-1) / pageStride // The instant's position in its page.
+	n := len(series)
+	count := p.starts[i+1] - p.starts[i]
 	if count == 0 {
 		return series, values, nil
 	}
@@ -235,12 +245,15 @@ func (p *ProjectionPage) rewind() error {
 	layout := format.Encoding(in.Uvarint())
 	dictionary := in.UvarintBytes()
 	outliers := in.UvarintBytes()
-	p.outliers, p.next = p.outliers[:0], 0
+
+	p.outliers = p.outliers[:0]
+	p.next = 0
 	var index, delta uint64
 	for pos := 0; pos < len(outliers); pos += 8 {
 		delta, pos = uvarint(outliers, pos)
 		index += delta
-		p.outliers = append(p.outliers, outlier{int(index), math.Float64frombits(binary.LittleEndian.Uint64(outliers[pos:]))})
+		value := math.Float64frombits(binary.LittleEndian.Uint64(outliers[pos:]))
+		p.outliers = append(p.outliers, outlier{index: int(index), value: value})
 	}
 	return errors.Join(in.Err(), p.decoder.reset(layout, in.B, dictionary, int64(p.starts[instantsPerPage])))
 }
@@ -252,7 +265,8 @@ func (p *ProjectionPage) decode(dst []float64, first int) error {
 			return err
 		}
 	}
-	d, end := &p.decoder, first+len(dst)
+	d := &p.decoder
+	end := first + len(dst)
 	for p.next < end {
 		if len(d.values) == 0 {
 			if err := d.next(); err != nil {
@@ -263,8 +277,11 @@ func (p *ProjectionPage) decode(dst []float64, first int) error {
 		if skipped := max(0, first-p.next); skipped < n {
 			toFloats(dst[p.next+skipped-first:], d.values[skipped:n], p.scale)
 		}
-		d.values, p.next = d.values[n:], p.next+n
+		d.values = d.values[n:]
+		p.next += n
 	}
+
+	// The decimals have placeholders where the outliers belong.
 	i, _ := slices.BinarySearchFunc(p.outliers, first, func(o outlier, index int) int { return o.index - index })
 	for ; i < len(p.outliers) && p.outliers[i].index < end; i++ {
 		dst[p.outliers[i].index-first] = p.outliers[i].value

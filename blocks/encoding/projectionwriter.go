@@ -59,7 +59,8 @@ func (w *ProjectionWriter) Add(row uint32, instant int, v float64) {
 func (w *ProjectionWriter) End(metric string) {
 	w.writePart()
 	if len(w.index) > 0 {
-		w.directory = w.blobs.add(w.index).appendTo(appendString(w.directory, metric))
+		w.directory = appendString(w.directory, metric)
+		w.directory = w.blobs.add(w.index).appendTo(w.directory)
 	}
 	w.index = nil
 }
@@ -71,16 +72,19 @@ func (w *ProjectionWriter) Discard() {
 }
 
 func (w *ProjectionWriter) resetPart() {
-	w.rows, w.numValues = w.rows[:0], 0
+	w.rows = w.rows[:0]
+	w.numValues = 0
 	for i := range w.instants {
 		b := &w.instants[i]
-		b.series, b.values = b.series[:0], b.values[:0]
+		b.series = b.series[:0]
+		b.values = b.values[:0]
 	}
 }
 
 // pageOrder returns the pages in the order in which they are stored. Those that long steps need come last, next to each
 // other and to the index, so that one request fetches them.
 func pageOrder() []int {
+	// The longest step, in instants, that divides two hours and visits the page. An hourly step (12) visits 0 and 12.
 	longestStep := func(page int) int {
 		for step := pageStride; ; step-- {
 			if pageStride%step == 0 && page%step == 0 {
@@ -96,14 +100,17 @@ func pageOrder() []int {
 	return pages
 }
 
+// writePart writes the blobs of the current part, and adds the part to the metric's index.
 func (w *ProjectionWriter) writePart() {
 	if len(w.rows) == 0 {
 		return
 	}
-	var pages [projectionPages][]byte
+	var pages [projectionPages][]byte // The references to each page's blobs.
 	var values []float64
 	width := bitmapBytes(len(w.rows))
-	w.decimals.untilTrial, w.floats.untilTrial = 0, 0 // Only the pages of one part are alike.
+	// Only the pages of one part are alike.
+	w.decimals.untilTrial = 0
+	w.floats.untilTrial = 0
 	for _, page := range pageOrder() {
 		instants := pageInstants(page)
 		presence := make([]byte, width*len(instants))
@@ -117,12 +124,14 @@ func (w *ProjectionWriter) writePart() {
 		pages[page] = w.blobs.add(presence).appendTo(nil)
 		pages[page] = w.blobs.add(w.encodeValues(values)).appendTo(pages[page])
 	}
+
 	var deltas []byte
 	last := uint32(0)
 	for _, row := range w.rows {
 		deltas = appendUvarints(deltas, int64(row-last))
 		last = row
 	}
+
 	w.index = appendUvarints(w.index, int64(len(w.rows)))
 	w.index = w.blobs.add(deltas).appendTo(w.index)
 	w.index = append(w.index, slices.Concat(pages[:]...)...)
@@ -141,7 +150,8 @@ func (w *ProjectionWriter) encodeValues(values []float64) []byte {
 	for i := 0; i < len(values); i += 1 + len(values)/sampleSize {
 		sample = append(sample, values[i])
 	}
-	scale, page := DetectScale(sample), w.decimals
+	scale := DetectScale(sample)
+	page := w.decimals
 	var outliers []byte
 	if scale == FloatScale {
 		page = w.floats
@@ -152,6 +162,7 @@ func (w *ProjectionWriter) encodeValues(values []float64) []byte {
 	} else {
 		page.values, outliers = toDecimals(page.values[:0], values, scale)
 	}
+
 	page.truncateDictionary(0)
 	page.encodeBest()
 	b := binary.AppendVarint(nil, int64(scale))
@@ -164,7 +175,8 @@ func (w *ProjectionWriter) encodeValues(values []float64) []byte {
 // toDecimals appends values to dst. It repeats the previous decimal for those that have none, and lists them in
 // outliers.
 func toDecimals(dst []int64, values []float64, scale int) (_ []int64, outliers []byte) {
-	previous, lastOutlier := int64(0), 0
+	previous := int64(0)
+	lastOutlier := 0
 	for i, v := range values {
 		if d, ok := ToDecimal(v, scale); ok {
 			previous = d
@@ -182,6 +194,6 @@ func toDecimals(dst []int64, values []float64, scale int) (_ []int64, outliers [
 func (w *ProjectionWriter) Close() error {
 	w.blobs.flush(&w.out)
 	footer := compress(nil, w.directory)
-	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), projectionMagic...))
+	w.out.writeFooter(footer, projectionMagic)
 	return w.out.err
 }

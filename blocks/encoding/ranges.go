@@ -20,18 +20,20 @@ const maxCoalesceGap = 256 << 10
 func Coalesce(ranges []ByteRange) (joined []ByteRange) {
 	slices.SortFunc(ranges, func(a, b ByteRange) int { return cmp.Compare(a.From, b.From) })
 	for _, r := range ranges {
-		switch last := len(joined) - 1; {
-		case r.From >= r.To:
-		case last >= 0 && r.From-joined[last].To <= maxCoalesceGap:
+		if r.From >= r.To {
+			continue
+		}
+		last := len(joined) - 1
+		if last >= 0 && r.From-joined[last].To <= maxCoalesceGap {
 			joined[last].To = max(joined[last].To, r.To)
-		default:
+		} else {
 			joined = append(joined, r)
 		}
 	}
 	return joined
 }
 
-func (b blob) byteRange() ByteRange { return ByteRange{b.offset, b.offset + b.size} }
+func (b blob) byteRange() ByteRange { return ByteRange{From: b.offset, To: b.offset + b.size} }
 
 // LabelRanges returns what ReadLabel reads for the given labels.
 func (t *SeriesTable) LabelRanges(names []string) (ranges []ByteRange) {
@@ -44,7 +46,7 @@ func (t *SeriesTable) LabelRanges(names []string) (ranges []ByteRange) {
 // GroupRange returns what ReadIDs and ReadLabelSets read for a row group.
 func (t *SeriesTable) GroupRange(group int) ByteRange {
 	columns := t.file.Metadata().RowGroups[group].Columns
-	return ByteRange{chunkStart(&columns[0].MetaData), chunkEnd(&columns[len(columns)-1].MetaData)}
+	return ByteRange{From: chunkStart(&columns[0].MetaData), To: chunkEnd(&columns[len(columns)-1].MetaData)}
 }
 
 // IndexRanges returns what File.ReadRuns reads for the parts.
@@ -69,8 +71,8 @@ func (f *File) PageRanges(r io.ReaderAt, rows iter.Seq2[int64, int64], cols []Co
 	for _, column := range columns {
 		covered := int64(0) // The rows before it are in ranges.
 		for first, end := range rows {
-			for first = max(first, covered); first < min(end, f.numRows()); first = covered {
-				ranges, covered = f.appendPageRanges(ranges, r, column, first)
+			for row := max(first, covered); row < min(end, f.numRows()); row = covered {
+				ranges, covered = f.appendPageRanges(ranges, r, column, row)
 			}
 		}
 	}
@@ -90,10 +92,12 @@ func (f *File) appendPageRanges(dst []ByteRange, r io.ReaderAt, column int, row 
 	if next < len(pages) {
 		end = first + pages[next].FirstRowIndex
 	}
-	chunk, page := &f.file.Metadata().RowGroups[group].Columns[column].MetaData, pages[next-1]
+	chunk := &f.file.Metadata().RowGroups[group].Columns[column].MetaData
+	page := pages[next-1]
 	// A cursor that reads two pages in a row reads ahead.
 	pageEnd := min(page.Offset+max(int64(page.CompressedPageSize), readAheadBytes), chunkEnd(chunk))
-	return append(dst, ByteRange{chunkStart(chunk), chunk.DataPageOffset}, ByteRange{page.Offset, pageEnd}), end
+	dictionary := ByteRange{From: chunkStart(chunk), To: chunk.DataPageOffset}
+	return append(dst, dictionary, ByteRange{From: page.Offset, To: pageEnd}), end
 }
 
 // ByteRanges returns what ReadRows reads, and ProjectionPage.Read for the given pages.

@@ -32,14 +32,17 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	if f.file, err = open(r, size); err != nil {
 		return nil, err
 	}
+
 	f.indexes = indexColumns(f.file.Schema())
-	f.HasStarts, f.RowType = f.indexes.numeric[Start] >= 0, detectRowType(&f.indexes)
+	f.HasStarts = f.indexes.numeric[Start] >= 0
+	f.RowType = detectRowType(&f.indexes)
 	f.Monotonic = f.RowType == AggregateRows && f.indexes.numeric[ResetCorrection] < 0
 	numColumns := len(f.file.Schema().Columns())
 	for _, g := range f.file.RowGroups() {
 		f.groupStarts = append(f.groupStarts, f.numRows()+g.NumRows())
 		f.offsetIndexes = append(f.offsetIndexes, make([]atomic.Pointer[[]format.PageLocation], numColumns))
 	}
+
 	if f.directory, err = decodeDirectory(f.file, f.numRows()); err != nil {
 		return nil, fmt.Errorf("decode section directory: %w", err)
 	}
@@ -47,6 +50,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 	for i, e := range f.directory.entries {
 		f.sections[e.metric] = &f.directory.entries[i]
 	}
+
 	if f.indexes.chunk >= 0 {
 		f.Scale = ChunkScale
 		return f, nil
@@ -56,6 +60,8 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 			return nil, fmt.Errorf("missing column %s in schema %v", columnTypes[c].name, f.file.Schema().Columns())
 		}
 	}
+
+	// The scale is part of the type of the value columns. Doubles have no logical type.
 	value := f.indexes.numeric[Value]
 	if f.RowType == AggregateRows {
 		value = f.indexes.numeric[Sum]
@@ -151,7 +157,9 @@ func (c *Cursor) checksum(sum checksum, part *Part) (checksum, error) {
 		})
 		return sum, err
 	}
-	columns, first := c.file.Columns(), part.First
+
+	columns := c.file.Columns()
+	first := part.First
 	values := make([][]int64, len(columns))
 	for _, run := range runs {
 		for i, col := range columns {
@@ -181,7 +189,8 @@ func (f *File) Cursor(r io.ReaderAt) *Cursor {
 
 // Reset points the cursor at another file, reusing its buffers (a few hundred kilobytes).
 func (c *Cursor) Reset(f *File, r io.ReaderAt) {
-	c.file, c.r = f, r
+	c.file = f
+	c.r = r
 	for col, cr := range c.readers {
 		if cr != nil {
 			c.reset(cr, Column(col))

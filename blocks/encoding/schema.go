@@ -101,13 +101,23 @@ var columnTypes = [ColumnCount]struct {
 	name string
 	valueType
 }{
-	Time: {"time", timestampType}, Value: {"value", scaledType}, Start: {"start", timestampType},
-	Count: {"count", integerType}, Sum: {"sum", scaledType}, Min: {"min", scaledType}, Max: {"max", scaledType},
-	First: {"first", scaledType}, FirstTime: {"first_time", timestampType},
-	Last: {"last", scaledType}, LastTime: {"last_time", timestampType},
-	ResetCorrection: {"reset_correction", scaledType}, Resets: {"resets", integerType},
-	Changes: {"changes", integerType}, Stale: {"stale", integerType},
-	Minutes: {"minutes", integerType}, Carry: {"carry", integerType},
+	Time:            {"time", timestampType},
+	Value:           {"value", scaledType},
+	Start:           {"start", timestampType},
+	Count:           {"count", integerType},
+	Sum:             {"sum", scaledType},
+	Min:             {"min", scaledType},
+	Max:             {"max", scaledType},
+	First:           {"first", scaledType},
+	FirstTime:       {"first_time", timestampType},
+	Last:            {"last", scaledType},
+	LastTime:        {"last_time", timestampType},
+	ResetCorrection: {"reset_correction", scaledType},
+	Resets:          {"resets", integerType},
+	Changes:         {"changes", integerType},
+	Stale:           {"stale", integerType},
+	Minutes:         {"minutes", integerType},
+	Carry:           {"carry", integerType},
 }
 
 var (
@@ -192,7 +202,8 @@ func columnElement(c Column, scale int) format.SchemaElement {
 	case typ == scaledType:
 		e.LogicalType.Value = &format.DecimalType{Scale: int32(scale), Precision: precision}
 		e.ConvertedType = thrift.New(deprecated.Decimal)
-		e.Scale, e.Precision = thrift.New(int32(scale)), thrift.New[int32](precision)
+		e.Scale = thrift.New(int32(scale))
+		e.Precision = thrift.New[int32](precision)
 	}
 	return e
 }

@@ -80,7 +80,9 @@ func decodeDirectory(f *parquet.File, rows int64) (d directory, err error) {
 			p.From = in.number()
 			p.To = p.From + in.number()
 			p.runs = in.blob()
-			if p.Rows < 0 || p.Rows > rows-next || uint(p.Series) > partSeries || p.LastRow < p.FirstRow {
+			validRows := p.Rows >= 0 && p.Rows <= rows-next
+			validSeries := uint(p.Series) <= partSeries && p.FirstRow <= p.LastRow
+			if !validRows || !validSeries {
 				return d, fmt.Errorf("section %s extends beyond the file's %d rows", e.metric, rows)
 			}
 			e.parts = append(e.parts, p)
@@ -124,7 +126,10 @@ func newPart(runs []Run, blobs *blobWriter) Part {
 	}
 	width := max(1, p.To-p.From)
 	for _, r := range runs {
-		b = append(b, byte((r.From-p.From)*255/width), byte(((r.To-p.From)*255+width-1)/width))
+		// In 255ths of the part's time range, rounded outward.
+		from := (r.From - p.From) * 255 / width
+		to := ((r.To-p.From)*255 + width - 1) / width
+		b = append(b, byte(from), byte(to))
 	}
 	p.runs = blobs.add(b)
 	return p
@@ -135,15 +140,18 @@ func (f *File) readBlob(r io.ReaderAt, b blob) ([]byte, error) {
 	if f.cache == nil || b.size == 0 {
 		return b.read(r)
 	}
-	key := pageKey{f.cacheID, b.offset}
+	key := pageKey{file: f.cacheID, offset: b.offset}
 	if p, ok := f.cache.pages.Get(key); ok {
 		return p.data, nil
 	}
 	data, err := b.read(r)
-	if err == nil && !f.readOnce {
+	if err != nil {
+		return nil, err
+	}
+	if !f.readOnce {
 		f.cache.pages.Put(key, page{data: data}, int64(cap(data))+pageOverhead)
 	}
-	return data, err
+	return data, nil
 }
 
 // ReadRuns reads the runs of a part from r, into buf if that has room. They are sorted by ID.
@@ -153,9 +161,12 @@ func (f *File) ReadRuns(r io.ReaderAt, p *Part, buf []Run) (runs []Run, err erro
 	if err != nil {
 		return nil, err
 	}
+
+	// See newPart for the encoding.
 	runs = slices.Grow(buf[:0], p.Series)[:p.Series]
 	var n, rows uint64
-	pos, row := 0, uint64(p.FirstRow)
+	pos := 0
+	row := uint64(p.FirstRow)
 	for i := range runs {
 		n, pos = uvarint(b, pos)
 		row += uint64(uint32(n))
@@ -166,7 +177,8 @@ func (f *File) ReadRuns(r io.ReaderAt, p *Part, buf []Run) (runs []Run, err erro
 		rows += n
 		runs[i].N = uint32(n)
 	}
-	if b = b[pos:]; len(b) != 2*len(runs) || row != uint64(p.LastRow) || rows != uint64(p.Rows) {
+	b = b[pos:] // Two bytes per run remain, for its time bounds.
+	if len(b) != 2*len(runs) || row != uint64(p.LastRow) || rows != uint64(p.Rows) {
 		return nil, errors.New("index does not match the section's rows")
 	}
 	width := uint64(p.To - p.From)

@@ -2,7 +2,6 @@ package encoding
 
 import (
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -39,13 +38,14 @@ func OpenTable(r io.ReaderAt, size int64) (t *SeriesTable, err error) {
 	if columns := t.file.Schema().Columns(); len(columns) != valueColumn+1 || columns[idColumn][0] != "series" {
 		return nil, fmt.Errorf("unexpected columns %v", columns)
 	}
+
 	in, err := readDirectory(t.file, labelsKey)
 	if err != nil {
 		return nil, err
 	}
 	for _, group := range t.file.Metadata().RowGroups {
 		t.groupStarts = append(t.groupStarts, uint32(t.Len())+uint32(group.NumRows))
-		t.lastIDs = append(t.lastIDs, ID{in.Be64(), in.Be64()})
+		t.lastIDs = append(t.lastIDs, ID{Locality: in.Be64(), Hash: in.Be64()})
 	}
 	for in.more() {
 		name := string(in.UvarintBytes())
@@ -113,7 +113,8 @@ type tableChunk struct {
 func (c *tableChunk) read(file *parquet.File, r io.ReaderAt, group, column int) (err error) {
 	g := &file.Metadata().RowGroups[group]
 	meta := &g.Columns[column].MetaData
-	start, size := cmp.Or(meta.DictionaryPageOffset, meta.DataPageOffset), meta.TotalCompressedSize
+	start := chunkStart(meta)
+	size := meta.TotalCompressedSize
 	if size > file.Size() {
 		return fmt.Errorf("column chunk of %d bytes exceeds the file size", size)
 	}
@@ -123,10 +124,15 @@ func (c *tableChunk) read(file *parquet.File, r io.ReaderAt, group, column int) 
 	if n, err := r.ReadAt(c.raw, start); n < len(c.raw) {
 		return fmt.Errorf("read %d bytes at offset %d: %w", size, start, err)
 	}
-	dictionary, page := c.raw[:meta.DataPageOffset-start], c.raw[meta.DataPageOffset-start:]
-	if c.page, err = decodePage(c.page, page, &format.PageHeader{}); err != nil || column == idColumn {
+	dictionary := c.raw[:meta.DataPageOffset-start]
+	page := c.raw[meta.DataPageOffset-start:]
+	if c.page, err = decodePage(c.page, page, &format.PageHeader{}); err != nil {
 		return err
 	}
+	if column == idColumn {
+		return nil // IDs have neither a dictionary nor levels.
+	}
+
 	if c.dictionary, err = decodePage(c.dictionary, dictionary, &format.PageHeader{}); err != nil {
 		return err
 	}
@@ -135,22 +141,31 @@ func (c *tableChunk) read(file *parquet.File, r io.ReaderAt, group, column int) 
 		pos += 4 + int(binary.LittleEndian.Uint32(c.dictionary[pos:]))
 		c.offsets = append(c.offsets, pos)
 	}
+
+	// The page holds both lists of levels, each after its length, then the bit width and the indexes.
 	c.page = append(c.page, 0, 0, 0) // index reads four bytes.
 	rest := c.page
 	for i := range c.encodedLevels {
 		end := 4 + binary.LittleEndian.Uint32(rest)
-		c.encodedLevels[i], rest = rest[4:end], rest[end:]
+		c.encodedLevels[i] = rest[4:end]
+		rest = rest[end:]
 	}
 	_, n := binary.Uvarint(rest[1:]) // The header of the only run.
-	c.width, c.indexes = int(rest[0]/8), rest[1+n:]
+	c.width = int(rest[0] / 8)
+	c.indexes = rest[1+n:]
 	return nil
 }
 
+// levels decodes Parquet's description of the map, which has an entry for each label. A repetition level of 0 starts a
+// row, and a definition level of 0 stands for a row without labels. For example, the rows {a, b}, {} and {c} have the
+// repetitions 0, 1, 0, 0 and the definitions 1, 1, 0, 1.
 func (c *tableChunk) levels() (repetitions, definitions []byte, err error) {
 	decoder := rle.Encoding{BitWidth: 1}
-	if repetitions, err = decoder.DecodeLevels(nil, c.encodedLevels[0]); err == nil {
-		definitions, err = decoder.DecodeLevels(nil, c.encodedLevels[1])
+	repetitions, err = decoder.DecodeLevels(nil, c.encodedLevels[0])
+	if err != nil {
+		return nil, nil, err
 	}
+	definitions, err = decoder.DecodeLevels(nil, c.encodedLevels[1])
 	if err != nil {
 		return nil, nil, err
 	}
@@ -232,12 +247,16 @@ func (s *LabelSets) appendGroup(c *tableChunk, file *parquet.File, r io.ReaderAt
 	if err := c.read(file, r, group, valueColumn); err != nil {
 		return err
 	}
+
 	first := uint32(len(s.values))
 	s.values = c.appendEntries(s.values)
 	s.indexes = slices.Grow(s.indexes, count)
 	for i := range count {
 		index := first + c.index(i)
-		_, s.indexes = s.values[index], append(s.indexes, index) // Fail now if the index is out of range.
+		if int(index) >= len(s.values) {
+			return fmt.Errorf("label value %d out of range: there are %d values", index, len(s.values))
+		}
+		s.indexes = append(s.indexes, index)
 	}
 	return nil
 }
@@ -248,16 +267,22 @@ func (s *LabelSets) appendShapes(c *tableChunk) (count int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	names, known := c.appendEntries(nil), map[string]uint32{} // Shapes by their encoded indexes.
+	names := c.appendEntries(nil)
+	known := map[string]uint32{} // Shapes by their encoded indexes.
 	before := len(s.starts)
-	s.rowShapes, s.starts = slices.Grow(s.rowShapes, c.rows), slices.Grow(s.starts, c.rows)
+	s.rowShapes = slices.Grow(s.rowShapes, c.rows)
+	s.starts = slices.Grow(s.starts, c.rows)
 	for len(repetitions) > 0 {
-		levels := cmp.Or(1+bytes.IndexByte(repetitions[1:], 0), len(repetitions))
+		levels := len(repetitions) // The row extends to the start of the next one, if any.
+		if i := bytes.IndexByte(repetitions[1:], 0); i >= 0 {
+			levels = 1 + i
+		}
 		n := levels * int(definitions[0]) // A row without labels has one level too.
 		key := c.indexes[count*c.width : (count+n)*c.width]
 		shape, ok := known[string(key)]
 		if !ok {
-			shape, s.shapes = uint32(len(s.shapes)), append(s.shapes, make([]string, n))
+			shape = uint32(len(s.shapes))
+			s.shapes = append(s.shapes, make([]string, n))
 			known[string(key)] = shape
 			for i := range n {
 				s.shapes[shape][i] = names[c.index(count+i)]

@@ -1,7 +1,6 @@
 package encoding
 
 import (
-	"cmp"
 	"encoding/binary"
 	"fmt"
 	"io"
@@ -24,12 +23,14 @@ const (
 )
 
 func tableSchema() []format.SchemaElement {
-	required, two := thrift.New(format.Required), thrift.New[int32](2)
+	required := thrift.New(format.Required)
+	two := thrift.New[int32](2)
 	id := seriesElement
 	id.RepetitionType = required
 	text := func(name string) format.SchemaElement {
 		e := metricElement
-		e.Name, e.RepetitionType = name, required
+		e.Name = name
+		e.RepetitionType = required
 		return e
 	}
 	return []format.SchemaElement{
@@ -65,17 +66,23 @@ func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int)
 			return fmt.Errorf("read labels of series %d of %d: %w", row, len(ids), err)
 		}
 		w.add(id, ls)
-		if w.rows == tableGroupRows || len(w.names.entries)+len(w.values.entries) >= tableGroupBytes || row == len(ids)-1 {
+		full := w.rows == tableGroupRows || len(w.names.entries)+len(w.values.entries) >= tableGroupBytes
+		if full || row == len(ids)-1 {
 			if err := w.endGroup(); err != nil {
 				return err
 			}
 		}
 	}
+
 	w.writeIndex(ids)
-	w.meta.Version, w.meta.Schema = 1, tableSchema()
+	w.meta.Version = 1
+	w.meta.Schema = tableSchema()
 	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
-	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), magic...))
-	return cmp.Or(err, w.out.err)
+	w.out.writeFooter(footer, magic)
+	if err != nil {
+		return err
+	}
+	return w.out.err
 }
 
 type tableWriter struct {
@@ -91,9 +98,12 @@ type tableWriter struct {
 }
 
 func (w *tableWriter) add(id ID, ls labels.Labels) {
-	bytes, repetition := id.Bytes(), byte(0) // Level 0 starts a row.
+	bytes := id.Bytes()
 	row := int(w.meta.NumRows) + w.rows
-	w.rows, w.ids.raw = w.rows+1, append(w.ids.raw, bytes[:]...)
+	w.rows++
+	w.ids.raw = append(w.ids.raw, bytes[:]...)
+
+	repetition := byte(0) // Level 0 starts a row; see tableChunk.levels.
 	ls.Range(func(l labels.Label) {
 		if index := w.index[l.Name]; index != nil && l.Value != "" {
 			index.add(row, l.Value)
@@ -104,26 +114,45 @@ func (w *tableWriter) add(id ID, ls labels.Labels) {
 			repetition = 1
 		}
 	})
-	if repetition == 0 {
-		w.repetitions, w.definitions = append(w.repetitions, 0), append(w.definitions, 0)
+	if repetition == 0 { // The row has no labels.
+		w.repetitions = append(w.repetitions, 0)
+		w.definitions = append(w.definitions, 0)
 	}
 }
 
-func (w *tableWriter) endGroup() error {
-	var levels []byte
-	for _, list := range [][]byte{w.repetitions, w.definitions} {
-		encoded, err := (&rle.Encoding{BitWidth: 1}).EncodeLevels(nil, list)
-		if err != nil {
-			return err
-		}
-		levels = append(binary.LittleEndian.AppendUint32(levels, uint32(len(encoded))), encoded...)
+// appendLevels appends run-length encoded levels, preceded by their size.
+func appendLevels(dst, levels []byte) ([]byte, error) {
+	encoder := rle.Encoding{BitWidth: 1}
+	encoded, err := encoder.EncodeLevels(nil, levels)
+	if err != nil {
+		return nil, err
 	}
+	dst = binary.LittleEndian.AppendUint32(dst, uint32(len(encoded)))
+	return append(dst, encoded...), nil
+}
+
+// endGroup writes the current row group and starts an empty one.
+func (w *tableWriter) endGroup() error {
+	levels, err := appendLevels(nil, w.repetitions)
+	if err != nil {
+		return err
+	}
+	levels, err = appendLevels(levels, w.definitions)
+	if err != nil {
+		return err
+	}
+
 	schema := tableSchema()
-	chunks := [...]chunkWriter{{element: schema[1]}, {element: schema[4]}, {element: schema[5]}}
+	chunks := [...]chunkWriter{
+		idColumn:    {element: schema[1]},
+		nameColumn:  {element: schema[4]},
+		valueColumn: {element: schema[5]},
+	}
 	w.ids.compress()
 	chunks[idColumn].addPage(&w.ids, format.Plain, w.rows)
 	w.names.encode(&chunks[nameColumn], levels, len(w.definitions))
 	w.values.encode(&chunks[valueColumn], levels, len(w.definitions))
+
 	group := format.RowGroup{NumRows: int64(w.rows), FileOffset: w.out.n}
 	for i := range chunks {
 		meta, _ := chunks[i].writeTo(&w.out)
@@ -133,7 +162,8 @@ func (w *tableWriter) endGroup() error {
 		group.Columns = append(group.Columns, format.ColumnChunk{MetaData: meta})
 		group.TotalByteSize += meta.TotalUncompressedSize
 	}
-	w.meta.RowGroups, w.meta.NumRows = append(w.meta.RowGroups, group), w.meta.NumRows+group.NumRows
+	w.meta.RowGroups = append(w.meta.RowGroups, group)
+	w.meta.NumRows += group.NumRows
 	*w = tableWriter{out: w.out, index: w.index, meta: w.meta}
 	return w.out.err
 }
@@ -177,7 +207,9 @@ func (c *dictionaryColumn) add(s string) {
 	index, ok := c.lookup[s]
 	if !ok {
 		index = uint32(len(c.lookup))
-		c.lookup[s], c.entries = index, append(binary.LittleEndian.AppendUint32(c.entries, uint32(len(s))), s...)
+		c.lookup[s] = index
+		c.entries = binary.LittleEndian.AppendUint32(c.entries, uint32(len(s)))
+		c.entries = append(c.entries, s...)
 	}
 	c.indexes = append(c.indexes, index)
 }
@@ -185,13 +217,16 @@ func (c *dictionaryColumn) add(s string) {
 // encode writes the dictionary and a page that starts with n encoded levels. Indexes take whole bytes: adjacent rows
 // share most of their labels, but zstd finds those repetitions only if they are byte-aligned.
 func (c *dictionaryColumn) encode(dst *chunkWriter, levels []byte, n int) {
-	width, rows := max(1, byteWidth(uint64(len(c.lookup)))), len(c.indexes)
+	width := max(1, byteWidth(uint64(len(c.lookup))))
+	rows := len(c.indexes)
 	p := encodedPage{raw: slices.Clip(levels)}
 	if rows == 0 {
 		p.raw = append(p.raw, byte(8*width))
 	} else {
-		padded := append(c.indexes, make([]uint32, -rows&7)...) // The run consists of groups of eight.
-		p.raw = appendBytes(appendIndexHeader(p.raw, width, int64(rows)), padded, width)
+		padding := (8 - rows%8) % 8 // The run consists of groups of eight.
+		padded := append(c.indexes, make([]uint32, padding)...)
+		p.raw = appendIndexHeader(p.raw, width, int64(rows))
+		p.raw = appendBytes(p.raw, padded, width)
 	}
 	p.compress()
 	dst.setDictionary(c.entries, len(c.lookup))

@@ -1,7 +1,6 @@
 package encoding
 
 import (
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -29,7 +28,7 @@ type Writer struct {
 
 	directory directory
 	blobs     blobWriter
-	runs      []Run // Runs of the last section, until it ends.
+	runs      []Run // Runs of the open section; nil if no section is open.
 	rows      int64 // Rows in the file.
 
 	meta             format.FileMetaData     // Describes the completed row groups.
@@ -51,6 +50,12 @@ func (c *countingWriter) write(p []byte) {
 	}
 }
 
+// writeFooter ends a file with its metadata, the length of that, and the magic bytes.
+func (c *countingWriter) writeFooter(metadata []byte, magic string) {
+	footer := binary.LittleEndian.AppendUint32(metadata, uint32(len(metadata)))
+	c.write(append(footer, magic...))
+}
+
 const magic = "PAR1"
 
 // NewWriter returns a Writer for a file of the given kind.
@@ -63,7 +68,8 @@ func NewWriter(out io.Writer, kind Kind) *Writer {
 	w.columns = []*chunkWriter{w.metrics.chunkWriter, w.series.chunkWriter}
 	columns := kind.Columns()
 	if kind.Scale == ChunkScale {
-		columns, w.chunks = []Column{Time}, &bytesWriter{chunkWriter: &chunkWriter{element: chunkElement}}
+		columns = []Column{Time}
+		w.chunks = &bytesWriter{chunkWriter: &chunkWriter{element: chunkElement}}
 		w.columns = append(w.columns, w.chunks.chunkWriter)
 	}
 	for _, c := range columns {
@@ -99,12 +105,14 @@ func (w *Writer) End() error {
 	if w.runs == nil {
 		return nil
 	}
-	section, before := w.section(), len(w.blobs.data)
+	section := w.section()
+	before := len(w.blobs.data)
 	for runs := range slices.Chunk(w.runs, partSeries) {
 		section.parts = append(section.parts, newPart(runs, &w.blobs))
 	}
 	section.bytes += int64(len(w.blobs.data) - before)
 	w.runs = nil
+
 	for _, c := range w.numbers {
 		c.endMetric()
 	}
@@ -130,7 +138,7 @@ func (w *Writer) Write(id ID, row uint32, data ...[]int64) error {
 	if len(times) == 0 {
 		return nil
 	}
-	w.runs = append(w.runs, Run{row, uint32(len(times)), times[0], times[len(times)-1]})
+	w.runs = append(w.runs, Run{Row: row, N: uint32(len(times)), From: times[0], To: times[len(times)-1]})
 	w.directory.checksum.addColumns(data[:len(w.numbers)])
 	return w.writeRows(id, data)
 }
@@ -142,7 +150,7 @@ func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) err
 		w.runs[n-1].N++
 		w.runs[n-1].To = to
 	} else {
-		w.runs = append(w.runs, Run{row, 1, from, to})
+		w.runs = append(w.runs, Run{Row: row, N: 1, From: from, To: to})
 	}
 	w.directory.checksum.addChunk(chunk)
 	w.chunks.write(chunk)
@@ -151,7 +159,8 @@ func (w *Writer) WriteChunk(id ID, row uint32, from, to int64, chunk []byte) err
 
 // writeRows appends rows of one series to the key and numeric columns.
 func (w *Writer) writeRows(id ID, data [][]int64) error {
-	times, key := data[0], id.Bytes()
+	times := data[0]
+	key := id.Bytes()
 	w.metrics.write(w.section().metric, len(times))
 	w.series.write(string(key[:]), len(times))
 	for i, c := range w.numbers {
@@ -184,15 +193,18 @@ func (w *Writer) endGroup() error {
 		MinValue: binary.LittleEndian.AppendUint64(nil, uint64(w.minTime)),
 		MaxValue: binary.LittleEndian.AppendUint64(nil, uint64(w.maxTime)),
 	}
+
 	group := format.RowGroup{NumRows: w.groupRows(), FileOffset: w.out.n, Ordinal: int16(len(w.meta.RowGroups))}
 	for _, c := range w.columns {
 		w.attribute(c)
 		meta, pages := c.writeTo(&w.out)
-		group.Columns, w.pages = append(group.Columns, format.ColumnChunk{MetaData: meta}), append(w.pages, pages)
+		group.Columns = append(group.Columns, format.ColumnChunk{MetaData: meta})
+		w.pages = append(w.pages, pages)
 		group.TotalByteSize += meta.TotalUncompressedSize
 		group.TotalCompressedSize += meta.TotalCompressedSize
 	}
-	w.meta.RowGroups, w.meta.NumRows = append(w.meta.RowGroups, group), w.rows
+	w.meta.RowGroups = append(w.meta.RowGroups, group)
+	w.meta.NumRows = w.rows
 	w.minTime, w.maxTime = math.MaxInt64, math.MinInt64
 	return w.out.err
 }
@@ -220,17 +232,21 @@ func (w *Writer) Close() error {
 		return err
 	}
 	w.meta.KeyValueMetadata = []format.KeyValue{{Key: directoryKey, Value: w.blobs.finish(&w.out, w.directory.encode())}}
+
 	for i, pages := range w.pages {
 		index, err := thrift.Marshal(new(thrift.CompactProtocol), &format.OffsetIndex{PageLocations: pages})
 		if err != nil {
 			return err
 		}
 		chunk := &w.meta.RowGroups[i/len(w.columns)].Columns[i%len(w.columns)]
-		chunk.OffsetIndexOffset, chunk.OffsetIndexLength = w.out.n, int32(len(index))
+		chunk.OffsetIndexOffset = w.out.n
+		chunk.OffsetIndexLength = int32(len(index))
 		w.out.write(index)
 	}
+
+	w.meta.Version = 2
 	// Readers trust statistics only if the file names its writer, in this form.
-	w.meta.Version, w.meta.CreatedBy = 2, "varve version 1.0.0 (build 1)"
+	w.meta.CreatedBy = "varve version 1.0.0 (build 1)"
 	w.meta.Schema = []format.SchemaElement{{Name: "samples", NumChildren: thrift.New(int32(len(w.columns)))}}
 	for _, c := range w.columns {
 		element := c.element
@@ -239,6 +255,9 @@ func (w *Writer) Close() error {
 		w.meta.ColumnOrders = append(w.meta.ColumnOrders, format.ColumnOrder{Value: &format.TypeDefinedOrder{}})
 	}
 	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
-	w.out.write(append(binary.LittleEndian.AppendUint32(footer, uint32(len(footer))), magic...))
-	return cmp.Or(err, w.out.err)
+	w.out.writeFooter(footer, magic)
+	if err != nil {
+		return err
+	}
+	return w.out.err
 }
