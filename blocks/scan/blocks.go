@@ -31,7 +31,7 @@ type Blocks struct {
 func (b Blocks) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	s := &selection{ctx: ctx, req: req, reader: b.Reader, budget: budget.FromContext(ctx)}
 	var err error
-	s.warnings, err = b.readPartial(ctx, req, func(ranges []Range) error { return s.find(ranges) })
+	s.warnings, err = b.readPartial(ctx, req, s.find)
 	if err != nil {
 		s.Close()
 		return nil, err
@@ -51,9 +51,11 @@ func (b Blocks) readPartial(
 		return nil, err
 	}
 	for i := range b.Ranges {
-		if err := read(b.Ranges[i : i+1]); errors.Is(err, budget.ErrExceeded) {
+		err := read(b.Ranges[i : i+1])
+		if errors.Is(err, budget.ErrExceeded) {
 			return nil, err
-		} else if err != nil {
+		}
+		if err != nil {
 			warnings.Add(fmt.Errorf("partial response: skipped unreadable block: %w", err))
 		}
 	}
@@ -91,19 +93,24 @@ func (s *selection) find(ranges []Range) error {
 			ranges[i].mayDefer = s.req.Limit == 0 && !s.req.Partial && r.hasIDsOf(s.req.Identity)
 		}
 	}
+
 	var found []*Fragment
 	for _, matchers := range s.req.Selectors {
 		more, err := s.reader.Fragments(
 			s.ctx, s.budget, s.req.Tenant, matchers, ranges, s.req.Start, min(s.req.End, MaxTime), !s.req.LabelsOnly)
 		found = append(found, more...)
-		for i := 0; i < len(more) && err == nil; i++ {
-			err = s.identify(more[i])
-		}
 		if err != nil {
 			release(s.budget, found...)
 			return err
 		}
+		for _, frag := range more {
+			if err := s.identify(frag); err != nil {
+				release(s.budget, found...)
+				return err
+			}
+		}
 	}
+
 	for _, frag := range found {
 		if frag.numSeries() > 0 {
 			s.fragments = append(s.fragments, frag)
@@ -116,8 +123,12 @@ func (s *selection) find(ranges []Range) error {
 
 // storedWith reports whether the block's IDs omit no labels other than the given ones.
 func (sr *Range) storedWith(replicaLabels []string) bool {
-	isOther := func(name string) bool { return !slices.Contains(replicaLabels, name) }
-	return !slices.ContainsFunc(sr.SingleReplicaLabels, isOther)
+	for _, name := range sr.SingleReplicaLabels {
+		if !slices.Contains(replicaLabels, name) {
+			return false
+		}
+	}
+	return true
 }
 
 // hasIDsOf reports whether the block's stored IDs are those that identity defines.
@@ -140,7 +151,8 @@ func (sr *Range) Deduplicable(replicaLabels []string) []string {
 
 // identify gives the series of frag the IDs that the request defines, and drops those outside its shard.
 func (s *selection) identify(frag *Fragment) error {
-	r, identity := frag.Range(), s.req.Identity
+	r := frag.Range()
+	identity := s.req.Identity
 	identity.ReplicaLabels = r.Deduplicable(identity.ReplicaLabels)
 	if !alias.IsDCGM(frag.Metric) {
 		identity.Renames = nil
@@ -173,7 +185,7 @@ func sortByID(refs []source.Ref) {
 			end++
 		}
 		if end < len(refs) && refs[end].ID.Locality < refs[start].ID.Locality {
-			slices.SortFunc(refs, compare)
+			slices.SortFunc(refs, compare) // The localities are out of order after all.
 			return
 		}
 		slices.SortFunc(refs[start:end], compare)
@@ -183,7 +195,8 @@ func sortByID(refs []source.Ref) {
 // summarize sets s.summary and s.tables.
 func (s *selection) summarize() {
 	s.tables = map[*encoding.SeriesTable]*pinnedLabels{}
-	metrics, names := map[string]bool{}, map[string]bool{}
+	metrics := map[string]bool{}
+	names := map[string]bool{}
 	longest := &Fragment{}
 	for _, frag := range s.fragments {
 		if s.tables[frag.Table.SeriesTable] == nil {
@@ -201,6 +214,7 @@ func (s *selection) summarize() {
 			longest = frag
 		}
 	}
+
 	s.summary.Metrics = slices.Sorted(maps.Keys(metrics))
 	s.summary.Labels = slices.Sorted(maps.Keys(names))
 	s.summary.Quantiles = source.Quantiles(s.sampleShards(longest))
@@ -213,22 +227,28 @@ func (s *selection) exceedsCaches() bool {
 	const bytesPerValue = 2 // Typical of a decompressed page.
 	var values int64
 	for _, frag := range s.fragments {
-		values += frag.rows * int64(1+max(1, len(frag.scanRange.Columns)))
+		columns := 1 + max(1, len(frag.scanRange.Columns)) // The time, and the value or the requested aggregates.
+		values += frag.rows * int64(columns)
 	}
 	return s.reader.pages != nil && values*bytesPerValue > s.reader.pagesSize/4
 }
 
 // sampleShards returns evenly spaced series of a fragment and of its counterparts in the block's other shards.
 func (s *selection) sampleShards(of *Fragment) (refs []source.Ref) {
-	shards := slices.DeleteFunc(slices.Clone(s.fragments), func(frag *Fragment) bool {
-		return frag.Metric != of.Metric || frag.Kind != of.Kind || frag.scanRange.TimeRange != of.scanRange.TimeRange
-	})
+	var shards []*Fragment
+	for _, frag := range s.fragments {
+		if frag.Metric == of.Metric && frag.Kind == of.Kind && frag.scanRange.TimeRange == of.scanRange.TimeRange {
+			shards = append(shards, frag)
+		}
+	}
 	for _, frag := range shards {
 		const total = 128
-		// After an error, the work is only divided less evenly.
-		if sample, err := frag.sample(s.ctx, 1+total*frag.numSeries()/of.numSeries()/len(shards)); err == nil {
-			refs = append(refs, sample...)
+		share := 1 + total*frag.numSeries()/of.numSeries()/len(shards)
+		sample, err := frag.sample(s.ctx, share)
+		if err != nil {
+			continue // The work is only divided less evenly.
 		}
+		refs = append(refs, sample...)
 	}
 	sortByID(refs)
 	return refs
@@ -237,28 +257,39 @@ func (s *selection) sampleShards(of *Fragment) (refs []source.Ref) {
 func (s *selection) Summary() source.Summary { return s.summary }
 
 func (s *selection) HasLabel(name string) bool {
-	return slices.ContainsFunc(s.fragments, func(frag *Fragment) bool {
-		c, err := frag.Table.Column(s.ctx, name) // A series table is shared by all metrics, so look at the rows.
-		if c == nil {
-			s.fail(err)
-			return err != nil
-		}
-		found := false
-		s.fail(frag.each(s.ctx, func(ref source.Ref) bool {
-			found = c.Value(ref.Row) != ""
-			return !found
-		}))
-		return found
+	return slices.ContainsFunc(s.fragments, func(frag *Fragment) bool { return s.hasLabelIn(frag, name) })
+}
+
+// hasLabelIn reports whether a series of frag has a label. An error fails the scan.
+func (s *selection) hasLabelIn(frag *Fragment, name string) bool {
+	column, err := frag.Table.Column(s.ctx, name)
+	if err != nil {
+		s.fail(err)
+		return true
+	}
+	if column == nil {
+		return false
+	}
+
+	// A series table is shared by all metrics, so look at the fragment's rows.
+	found := false
+	err = frag.each(s.ctx, func(ref source.Ref) bool {
+		found = column.Value(ref.Row) != ""
+		return !found
 	})
+	s.fail(err)
+	return found
 }
 
 func (s *selection) HAReplicas() (distinct []string) {
 	for _, frag := range s.fragments {
 		table := s.tables[frag.Table.SeriesTable]
-		s.fail(frag.each(s.ctx, func(ref source.Ref) bool {
+		err := frag.each(s.ctx, func(ref source.Ref) bool {
 			distinct = source.AddHAReplica(distinct, table.HAReplica(ref.Row))
-			return len(distinct) < 2 && len(table.haReplicas()) > 1
-		}))
+			rowsMayDiffer := len(table.haReplicas()) > 1
+			return len(distinct) < 2 && rowsMayDiffer
+		})
+		s.fail(err)
 	}
 	return distinct
 }
@@ -269,9 +300,13 @@ func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []
 	chains := chainShards(s.fragments)
 	for rest := s.fragments; len(rest) > 0; {
 		n := 1
-		if chain := chains[rest[0]]; chain != nil {
-			streams = append(streams, (&deferredStream{selection: s, ctx: ctx, ids: ids, rest: chain}).next)
-		} else if rest[0].deferred == nil {
+		switch first := rest[0]; {
+		case chains[first] != nil:
+			stream := &deferredStream{selection: s, ctx: ctx, ids: ids, rest: chains[first]}
+			streams = append(streams, stream.next)
+		case first.deferred != nil:
+		// It is in the chain of an earlier fragment.
+		default:
 			for n < len(rest) && !s.req.IgnoreMetric && rest[n].continues(rest[n-1]) {
 				n++
 			}

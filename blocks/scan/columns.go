@@ -38,7 +38,8 @@ func (c *Columns) Open() (*Cursor, error) {
 	if c.cursor == nil {
 		c.cursor = c.Cursor(c.ctx)
 	}
-	if c.uses++; c.uses%measureInterval != 0 {
+	c.uses++
+	if c.uses%measureInterval != 0 {
 		return c.cursor, nil
 	}
 	growth := max(0, c.cursor.MemorySize()-c.reserved)
@@ -54,7 +55,8 @@ func (c *Columns) Close() {
 	if c.cursor != nil {
 		c.cursor.Close()
 		budget.FromContext(c.ctx).Release(c.reserved)
-		c.cursor, c.reserved = nil, 0
+		c.cursor = nil
+		c.reserved = 0
 	}
 }
 
@@ -90,8 +92,8 @@ func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int64
 // chunk returns the raw samples of ref in [mint, maxt], which are decoded whenever they are read.
 func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
 	mint, maxt = c.Bounds(mint, maxt)
-	weight := voteWeight(c.manifest)
-	return replicas.Chunk{Samples: &rawRows{c, ref, mint, maxt}, MinTime: mint, MaxTime: maxt, Weight: weight}
+	rows := &rawRows{table: c, ref: ref, mint: mint, maxt: maxt}
+	return replicas.Chunk{Samples: rows, MinTime: mint, MaxTime: maxt, Weight: voteWeight(c.manifest)}
 }
 
 // voteWeight keeps a sender from changing stored samples by repeating their timestamps: a merged block outvotes as many
@@ -185,7 +187,7 @@ func (s *selection) pinLabels(table *SeriesTable) *pinnedLabels {
 	for _, name := range s.req.UsedLabels {
 		if table.Has(name) {
 			load := pin(s, func() (*encoding.LabelColumn, error) { return table.Column(s.ctx, name) })
-			p.used = append(p.used, pinnedColumn{name, load})
+			p.used = append(p.used, pinnedColumn{name: name, load: load})
 		}
 	}
 	return p
@@ -196,14 +198,15 @@ func (s *selection) pinLabels(table *SeriesTable) *pinnedLabels {
 func pin[T interface{ MemorySize() int64 }](s *selection, load func() (T, error)) func() T {
 	return sync.OnceValue(func() (none T) {
 		loaded, err := load()
-		if err == nil {
-			if size := loaded.MemorySize(); s.labelBytes.Add(size) > s.reader.cacheSize {
-				err = s.budget.Reserve(size)
-			}
-		}
 		if err != nil {
 			s.fail(err)
 			return none
+		}
+		if size := loaded.MemorySize(); s.labelBytes.Add(size) > s.reader.cacheSize {
+			if err := s.budget.Reserve(size); err != nil {
+				s.fail(err)
+				return none
+			}
 		}
 		return loaded
 	})
@@ -212,6 +215,8 @@ func pin[T interface{ MemorySize() int64 }](s *selection, load func() (T, error)
 // all returns the label sets that include a row.
 func (p *pinnedLabels) all(row uint32) *encoding.LabelSets { return p.groups[p.table.Group(row)]() }
 
+// get returns a label of a row. Labels that the request has announced come from their own columns, which are much
+// smaller than the label sets.
 func (p *pinnedLabels) get(row uint32, name string) string {
 	for i := range p.used {
 		if p.used[i].name == name {
@@ -234,7 +239,7 @@ func (p *pinnedLabels) get(row uint32, name string) string {
 
 func (p *pinnedLabels) HAReplica(row uint32) string {
 	if byRow := p.haReplicas(); len(byRow) > 0 {
-		return byRow[min(int(row), len(byRow)-1)]
+		return byRow[min(int(row), len(byRow)-1)] // A single entry stands for all rows.
 	}
 	return ""
 }

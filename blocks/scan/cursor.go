@@ -25,12 +25,12 @@ type Cursor struct {
 
 // Cursor returns a new cursor over the fragment.
 func (f *Fragment) Cursor(ctx context.Context) *Cursor {
-	c := &Cursor{ctx: ctx, frag: f}
-	if c.columns, _ = f.reader.cursors.Get().(*encoding.Cursor); c.columns == nil {
-		c.columns = &encoding.Cursor{}
+	columns, ok := f.reader.cursors.Get().(*encoding.Cursor)
+	if !ok {
+		columns = &encoding.Cursor{}
 	}
-	c.columns.Reset(f.File, f.readerAt)
-	return c
+	columns.Reset(f.File, f.readerAt)
+	return &Cursor{ctx: ctx, frag: f, columns: columns}
 }
 
 // Close releases the cursor's buffers for reuse. Calling it is optional.
@@ -89,14 +89,16 @@ func (c *Cursor) keepNeeded(needed samples.Spans, times []int64, read func(first
 		return times, nil
 	}
 	start := len(times) - c.numRows
-	all, next := samples.Floats{Times: times}, start
-	times = times[:start]
+	all := samples.Floats{Times: times}
+	next := start
+	times = times[:start] // Filter in place: the timestamps that remain only move toward the front.
 	for from, to := range needed.Within(all.Times[start], all.Times[all.Len()-1]) {
 		i, j := all.Between(next, all.Len(), from, to)
 		if err := read(c.firstRow+int64(i-start), j-i); err != nil {
 			return times, err
 		}
-		times, next = append(times, all.Times[i:j]...), j
+		times = append(times, all.Times[i:j]...)
+		next = j
 	}
 	return times, nil
 }
@@ -108,14 +110,17 @@ func (c *Cursor) readTimes(rr source.Ref, mint, maxt int64, times []int64) (_ []
 	if times, err = c.read(encoding.Time, times, rr.First, int(rr.N)); err != nil {
 		return times[:start], err
 	}
-	selected, from := times[start:], 0
+	selected := times[start:]
+	from := 0
 	if !rr.Inside {
 		mint, maxt = c.frag.Bounds(mint, maxt)
 		from, _ = slices.BinarySearch(selected, mint)
 		end, _ := slices.BinarySearch(selected, maxt+1)
-		selected = selected[:copy(selected, selected[from:max(from, end)])]
+		n := copy(selected, selected[from:max(from, end)])
+		selected = selected[:n]
 	}
-	c.firstRow, c.numRows = rr.First+int64(from), len(selected)
+	c.firstRow = rr.First + int64(from)
+	c.numRows = len(selected)
 	return times[:start+len(selected)], nil
 }
 
@@ -128,12 +133,14 @@ func (c *Cursor) Aggregates(rr source.Ref, mint, maxt int64, dst *downsample.Agg
 func (c *Cursor) AggregatesIn(
 	needed samples.Spans, rr source.Ref, mint, maxt int64, dst *downsample.Aggregates,
 ) (err error) {
-	start, width := dst.Len(), c.frag.width()
+	start := dst.Len()
+	width := c.frag.width()
 	if dst.Columns[encoding.Time], err = c.readTimes(rr, mint, maxt, dst.Columns[encoding.Time]); err != nil {
 		return err
 	}
 	needed.Length += width - 1 // A row is stamped with the end of its interval.
-	if needed = needed.IfGapsReach(minSkippedRows * width); needed.Period == 0 {
+	needed = needed.IfGapsReach(minSkippedRows * width)
+	if needed.Period == 0 {
 		err = c.appendAggregates(dst, c.firstRow, c.numRows)
 	} else {
 		dst.Columns[encoding.Time], err = c.keepNeeded(needed, dst.Columns[encoding.Time], func(first int64, n int) error {
@@ -143,6 +150,7 @@ func (c *Cursor) AggregatesIn(
 	if err != nil {
 		return err
 	}
+
 	if c.frag.Masked() {
 		c.frag.dropMasked(rr.Row, start, dst.Columns[:])
 	}
@@ -167,7 +175,7 @@ const minSkippedRows = 4
 func (c *Cursor) appendAggregates(dst *downsample.Aggregates, first int64, n int) (err error) {
 	for _, column := range c.frag.scanRange.Columns {
 		switch physical := c.frag.PhysicalColumn(column); {
-		case physical < 0:
+		case physical < 0: // The file omits the column, because it is always zero.
 			dst.Columns[column] = append(dst.Columns[column], make([]int64, n)...)
 		case physical != column && slices.Contains(c.frag.scanRange.Columns, physical):
 			// Copy instead of rewinding to decode the column again.
@@ -191,14 +199,26 @@ func (c *Cursor) Distribution(
 	if cols[0], err = c.readTimes(rr, mint, maxt, cols[0][:0]); err != nil {
 		return err
 	}
-	for i, column := range c.frag.Columns()[1:] {
-		cols[i+1] = cols[i+1][:0]
-		if column == encoding.Value || (column == encoding.Count && counts) || (column != encoding.Count && minutes) {
-			if cols[i+1], err = c.read(column, cols[i+1], c.firstRow, c.numRows); err != nil {
-				return err
-			}
+	fileColumns := c.frag.Columns() // In the same order as cols.
+	for i := 1; i < len(fileColumns); i++ {
+		cols[i] = cols[i][:0]
+		var wanted bool
+		switch fileColumns[i] {
+		case encoding.Count:
+			wanted = counts
+		case encoding.Value:
+			wanted = true
+		default: // Minutes and Carry.
+			wanted = minutes
+		}
+		if !wanted {
+			continue
+		}
+		if cols[i], err = c.read(fileColumns[i], cols[i], c.firstRow, c.numRows); err != nil {
+			return err
 		}
 	}
+
 	c.frag.dropMasked(rr.Row, 0, cols)
 	dst.Scale = c.frag.ApplyFactor(cols[1])
 	dst.Ends = cols[0]
@@ -211,7 +231,8 @@ func (c *Cursor) Distribution(
 
 // Histograms appends the unmasked downsampled histograms of rr within the scan range to dst.
 func (c *Cursor) Histograms(rr source.Ref, dst []downsample.Point) ([]downsample.Point, error) {
-	f, start := c.frag, len(dst)
+	f := c.frag
+	start := len(dst)
 	err := f.reader.retryCorrupt(f.object, f.desc.Bytes, func() error {
 		dst = dst[:start]
 		return f.EachChunk(f.readerAt, rr.First, int64(rr.N), func(b []byte) (err error) {
@@ -219,10 +240,14 @@ func (c *Cursor) Histograms(rr source.Ref, dst []downsample.Point) ([]downsample
 			return err
 		})
 	})
+
 	masked := f.MaskedRanges(rr.Row)
 	kept := slices.DeleteFunc(dst[start:], func(p downsample.Point) bool {
-		return p.T < f.scanRange.TimeRange.From || p.T >= f.scanRange.TimeRange.To ||
-			slices.ContainsFunc(masked, f.rowInterval(downsample.IntervalEnd(p.T, f.width())).Overlaps)
+		if p.T < f.scanRange.TimeRange.From || p.T >= f.scanRange.TimeRange.To {
+			return true
+		}
+		interval := f.rowInterval(downsample.IntervalEnd(p.T, f.width()))
+		return slices.ContainsFunc(masked, interval.Overlaps)
 	})
 	return dst[:start+len(kept)], f.readError(c.ctx, err)
 }
@@ -233,22 +258,36 @@ func (c *Cursor) Values(rr source.Ref, dst []int64) ([]int64, error) {
 }
 
 // floats appends the samples of rr in [mint, maxt] to dst. It does not apply tombstones.
-func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (err error) {
+func (c *Cursor) floats(rr source.Ref, mint, maxt int64, dst *samples.Floats) error {
 	start := dst.Len()
-	if dst.Times, err = c.readTimes(rr, mint, maxt, dst.Times); err == nil && c.numRows > 0 {
-		err = c.readFloats(dst, start)
-	}
-	if err == nil && c.frag.HasStarts {
-		dst.PadStarts(start)
-		dst.Starts, err = c.read(encoding.Start, dst.Starts, c.firstRow, c.numRows)
-	}
-	if err != nil {
+	if err := c.appendFloats(rr, mint, maxt, dst); err != nil {
 		dst.Truncate(start)
+		return err
 	}
+	return nil
+}
+
+// appendFloats is like floats, but may leave dst with columns of different lengths if it fails.
+func (c *Cursor) appendFloats(rr source.Ref, mint, maxt int64, dst *samples.Floats) (err error) {
+	start := dst.Len()
+	if dst.Times, err = c.readTimes(rr, mint, maxt, dst.Times); err != nil {
+		return err
+	}
+	if c.numRows > 0 {
+		if err := c.readFloats(dst, start); err != nil {
+			return err
+		}
+	}
+	if !c.frag.HasStarts {
+		return nil
+	}
+	dst.PadStarts(start)
+	dst.Starts, err = c.read(encoding.Start, dst.Starts, c.firstRow, c.numRows)
 	return err
 }
 
 // readFloats appends the values for the last call to readTimes, whose timestamps are in dst from index start on.
+// Values that are not needed are left zero, except in a file that may have stale markers, which must be seen.
 func (c *Cursor) readFloats(dst *samples.Floats, start int) (err error) {
 	needed := dst.NeededValues
 	if c.frag.Scale == encoding.FloatScale { // INVARIANT: No other file of raw samples has stale markers.
@@ -271,16 +310,17 @@ func (c *Cursor) readFloats(dst *samples.Floats, start int) (err error) {
 // Rows appends the unmasked rows of a series to dst, which has one slice per column of the file.
 func (c *Cursor) Rows(rr source.Ref, dst [][]int64) (err error) {
 	start := len(dst[0])
-	dst[0], err = c.readTimes(rr, math.MinInt64, MaxTime, dst[0])
-	for i, column := range c.frag.Columns() {
-		if i > 0 && err == nil {
-			dst[i], err = c.read(column, dst[i], c.firstRow, c.numRows)
+	if dst[0], err = c.readTimes(rr, math.MinInt64, MaxTime, dst[0]); err != nil {
+		return err
+	}
+	columns := c.frag.Columns()
+	for i := 1; i < len(columns); i++ {
+		if dst[i], err = c.read(columns[i], dst[i], c.firstRow, c.numRows); err != nil {
+			return err
 		}
 	}
-	if err == nil {
-		c.frag.dropMasked(rr.Row, start, dst)
-	}
-	return err
+	c.frag.dropMasked(rr.Row, start, dst)
+	return nil
 }
 
 // MemorySize returns the size of the cursor's buffers in bytes.

@@ -49,7 +49,7 @@ func (f *Fragment) loadOrDefer(ctx context.Context, s search) error {
 	}
 	if len(listed) > maxListedSeries {
 		f.deferred = &s
-		f.rows = f.rows * int64(s.maxSeries) / int64(len(listed))
+		f.rows = f.rows * int64(s.maxSeries) / int64(len(listed)) // Extrapolate from the series seen so far.
 		return nil
 	}
 	f.Series = listed
@@ -69,7 +69,11 @@ func (f *Fragment) each(ctx context.Context, yield func(source.Ref) bool) error 
 	if f.deferred != nil {
 		return f.find(ctx, *f.deferred, yield)
 	}
-	slices.Values(f.Series)(yield)
+	for _, ref := range f.Series {
+		if !yield(ref) {
+			break
+		}
+	}
 	return nil
 }
 
@@ -83,10 +87,12 @@ func (f *Fragment) sample(ctx context.Context, n int) (refs []source.Ref, _ erro
 		}
 		return refs, nil
 	}
+
 	from, to := max(s.from, s.parts[0].FirstRow), min(s.to, s.parts[len(s.parts)-1].LastRow+1)
-	step, seen := 1+count(s.rows, int(from), int(to))/n, 0
+	step := 1 + s.rows.count(int(from), int(to))/n
+	seen := 0
 	for row := from; row < to; row++ {
-		if s.rows != nil && !s.rows[row] {
+		if !s.rows.has(row) {
 			continue
 		}
 		if seen%step == 0 {
@@ -105,13 +111,16 @@ func chainShards(fragments []*Fragment) map[*Fragment][]*Fragment {
 		from          int64
 		kind          encoding.Kind
 	}
-	chains, firsts := map[*Fragment][]*Fragment{}, map[key]*Fragment{}
+	chains := map[*Fragment][]*Fragment{}
+	firsts := map[key]*Fragment{} // The first fragment of each key's latest chain.
 	for _, f := range fragments {
 		if f.deferred == nil {
 			continue
 		}
-		k := key{f.manifest.Name(), f.Metric, f.scanRange.TimeRange.From, f.Kind}
-		if chain := chains[firsts[k]]; chain == nil || !f.Table.follows(chain[len(chain)-1].Table) {
+		k := key{block: f.manifest.Name(), metric: f.Metric, from: f.scanRange.TimeRange.From, kind: f.Kind}
+		chain := chains[firsts[k]]
+		extendsChain := chain != nil && f.Table.follows(chain[len(chain)-1].Table)
+		if !extendsChain {
 			firsts[k] = f
 		}
 		chains[firsts[k]] = append(chains[firsts[k]], f)
@@ -140,7 +149,7 @@ type deferredStream struct {
 
 // next implements source.Stream.
 func (d *deferredStream) next() (*source.Batch, error) {
-	for len(d.search.parts)+len(d.rest) > 0 {
+	for len(d.search.parts) > 0 || len(d.rest) > 0 {
 		if len(d.search.parts) == 0 {
 			if err := d.openFragment(); err != nil {
 				return nil, err
@@ -162,9 +171,11 @@ func (d *deferredStream) next() (*source.Batch, error) {
 			d.table.Close()
 		}
 	}
+
 	d.listBytes.Add(-d.reserved)
 	d.budget.Release(d.reserved)
-	d.refs, d.reserved = nil, 0
+	d.refs = nil
+	d.reserved = 0
 	return nil, d.ctx.Err()
 }
 
@@ -184,14 +195,16 @@ func (d *deferredStream) openFragment() error {
 	s.parts = slices.DeleteFunc(slices.Clone(s.parts), func(p encoding.Part) bool {
 		return p.LastRow < s.from || p.FirstRow >= s.to
 	})
-	d.table, d.search = d.columns(d.ctx, f), s
+	d.table = d.columns(d.ctx, f)
+	d.search = s
 	return nil
 }
 
 // listPart replaces d.refs with the series of the next part.
 func (d *deferredStream) listPart() error {
 	s := d.search
-	s.parts, d.search.parts = s.parts[:1], s.parts[1:]
+	s.parts = s.parts[:1]
+	d.search.parts = d.search.parts[1:]
 	d.refs = d.refs[:0]
 	if s.rows == nil {
 		d.refs = slices.Grow(d.refs, s.parts[0].Series)
@@ -203,6 +216,7 @@ func (d *deferredStream) listPart() error {
 	if err != nil {
 		return err
 	}
+
 	size := int64(cap(d.refs)) * int64(unsafe.Sizeof(source.Ref{}))
 	if err := d.budget.Reserve(size - d.reserved); err != nil {
 		return err

@@ -5,5 +5,5 @@
 // is fetched a second time before its block is reported as corrupt.
 //
 // Reader.Fragments resolves matchers to a Fragment for each metric and data file, and to a source.Ref for each series
-// in it. A row mask selects series: it is a []bool indexed by row of the block's series table. A nil mask selects all.
+// in it. A row mask selects series by their rows in the block's series table. A nil mask selects all.
 package scan

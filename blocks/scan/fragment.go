@@ -1,7 +1,6 @@
 package scan
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -53,7 +52,8 @@ func FullRanges(blocks []*block.Manifest) (ranges []Range) {
 // splitShards returns a range for each of the blocks' shards that may have selected series.
 func splitShards(ranges []Range) (split []Range) {
 	for _, sr := range ranges {
-		for _, sr.Manifest = range sr.SplitShards(sr.shard) {
+		for _, shard := range sr.SplitShards(sr.shard) {
+			sr.Manifest = shard
 			split = append(split, sr)
 		}
 	}
@@ -89,11 +89,11 @@ type Fragment struct {
 	rows      int64   // Of all series; an estimate if they are deferred.
 	truncated bool    // The lookup has stopped here, because of Range.limit.
 	scanRange Range
-	visible   []bool // The rows of the table that have not expired for the metric.
-	masks     []mask // Tombstones that apply to the metric.
+	visible   rowMask // The rows of the table that have not expired for the metric.
+	masks     []mask  // Tombstones that apply to the metric.
 	manifest  *block.Manifest
 	object    string
-	desc      block.File // Of object.
+	desc      block.File // The manifest's entry for object.
 	reader    *Reader
 	readerAt  io.ReaderAt // Shared by all cursors; opening it costs as much as reading a page.
 }
@@ -138,9 +138,11 @@ func (r *Reader) Fragments(
 	perRange := make([][]*Fragment, len(ranges))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(maxConcurrentLookups)
-	if prefetch = prefetch && r.prefetches(); prefetch {
+	prefetch = prefetch && r.prefetches()
+	if prefetch {
 		group.SetLimit(maxWaitingLookups)
 	}
+
 	running := make(lookupSlots, maxConcurrentLookups)
 	groupCtx = context.WithValue(groupCtx, lookupSlotsKey{}, running)
 	var truncated atomic.Bool
@@ -158,16 +160,19 @@ func (r *Reader) Fragments(
 			return err
 		})
 	}
+
 	err := group.Wait()
 	fragments := slices.Concat(perRange...)
 	if err != nil {
 		release(memory, fragments...)
 		return nil, err
 	}
-	if last := slices.IndexFunc(fragments, isTruncated); last >= 0 { // The result must not depend on timing.
+	// Whether the ranges after the first truncated fragment were searched depends on timing, but the result must not.
+	if last := slices.IndexFunc(fragments, isTruncated); last >= 0 {
 		release(memory, fragments[last+1:]...)
 		fragments = fragments[:last+1]
 	}
+
 	for i, frag := range fragments {
 		if i > 0 && frag.object == fragments[i-1].object {
 			frag.readerAt = fragments[i-1].readerAt
@@ -189,13 +194,17 @@ func (r *Reader) EachSeries(
 	}
 	builder := labels.NewScratchBuilder(32)
 	for _, frag := range fragments {
-		cursor, groups := frag.Cursor(ctx), pinnedGroups{}
+		cursor := frag.Cursor(ctx)
+		groups := pinnedGroups{}
 		for _, ref := range frag.Series {
 			ls, err := groups.get(ctx, frag, ref.Row, &builder)
 			if err != nil {
 				return err
 			}
-			if err := cmp.Or(f(ls, cursor, ref), ctx.Err()); err != nil {
+			if err := f(ls, cursor, ref); err != nil {
+				return err
+			}
+			if err := ctx.Err(); err != nil {
 				return err
 			}
 		}
@@ -229,7 +238,8 @@ func (r *Reader) EachFragment(
 	return nil
 }
 
-// findInBlock also returns, along with an error, the fragments for which it has reserved memory.
+// findInBlock does the work of Fragments for one shard of a block. If it fails, it still returns the fragments for
+// which it has reserved memory, so that the caller can release that.
 func (r *Reader) findInBlock(
 	ctx context.Context, memory *budget.Budget, tenant string, matchers []*labels.Matcher, sr Range,
 	mint, maxt int64, prefetch bool,
@@ -244,7 +254,7 @@ func (r *Reader) findInBlock(
 		}
 	}
 	t, rows, err := r.matchingRows(ctx, tenant, sr.Manifest, matchers)
-	if t == nil {
+	if err != nil || t == nil {
 		return nil, err
 	}
 	if prefetch {
@@ -252,7 +262,8 @@ func (r *Reader) findInBlock(
 			return nil, err
 		}
 	}
-	found := map[string]int{} // By file, because a series can be in several.
+
+	found := map[string]int{} // Series are counted by file, because one can be in several.
 	err = t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
 		limit := math.MaxInt
 		if sr.limit > 0 {
@@ -267,8 +278,11 @@ func (r *Reader) findInBlock(
 		} else {
 			err = frag.load(ctx, s, limit)
 		}
-		if err != nil || frag.numSeries() == 0 {
-			return true, err
+		if err != nil {
+			return false, err
+		}
+		if frag.numSeries() == 0 {
+			return true, nil
 		}
 		if err := memory.Reserve(frag.MemorySize()); err != nil {
 			return false, err
@@ -277,14 +291,14 @@ func (r *Reader) findInBlock(
 		fragments = append(fragments, frag)
 		return !frag.truncated, nil
 	})
-	if prefetch && err == nil {
-		err = t.prefetchPages(ctx, fragments)
+	if err != nil || !prefetch {
+		return fragments, err
 	}
-	return fragments, err
+	return fragments, t.prefetchPages(ctx, fragments)
 }
 
-// eachSection calls f with a fragment without series for each metric that satisfies matchers in each file of the
-// table's block, for as long as f asks for more.
+// eachSection calls f for each metric that satisfies matchers in each file of the table's block, for as long as f asks
+// for more. The fragments that it passes have no series yet.
 func (t *SeriesTable) eachSection(
 	ctx context.Context, sr Range, matchers []*labels.Matcher, f func(*Fragment) (more bool, err error),
 ) error {
@@ -357,16 +371,16 @@ func (f *Fragment) Bounds(mint, maxt int64) (int64, int64) {
 
 // search selects series of a fragment.
 type search struct {
-	rows       []bool
+	rows       rowMask
 	from, to   uint32 // The rows [from, to) of the table are in the scan range's shard.
 	mint, maxt int64  // Bounds on the timestamps of the file's rows.
 
-	parts     []encoding.Part // Those that may have selected series.
-	maxSeries int
+	parts     []encoding.Part // The parts of the section that may have selected series.
+	maxSeries int             // An upper bound on the number of selected series.
 }
 
 // newSearch prepares to find the visible series in a mask that have rows in [mint, maxt].
-func (f *Fragment) newSearch(ctx context.Context, rows []bool, mint, maxt int64) (s search, err error) {
+func (f *Fragment) newSearch(ctx context.Context, rows rowMask, mint, maxt int64) (s search, err error) {
 	s.rows = rows
 	s.mint, s.maxt = f.Bounds(mint, maxt)
 	if s.from, s.to, err = f.Table.ShardRows(ctx, f.scanRange.shard); err != nil {
@@ -376,6 +390,7 @@ func (f *Fragment) newSearch(ctx context.Context, rows []bool, mint, maxt int64)
 	if !ok {
 		return s, f.readError(ctx, fmt.Errorf("metric %s is listed in the manifest but missing from the file", f.Metric))
 	}
+
 	for _, part := range parts {
 		if int(part.LastRow) >= f.Table.Len() {
 			return s, f.readError(ctx, fmt.Errorf("series row %d out of range: table has %d rows", part.LastRow, f.Table.Len()))
@@ -384,7 +399,7 @@ func (f *Fragment) newSearch(ctx context.Context, rows []bool, mint, maxt int64)
 		if from >= to || part.From > s.maxt || part.To < s.mint {
 			continue
 		}
-		if n := count(rows, int(from), int(to)); n > 0 {
+		if n := rows.count(int(from), int(to)); n > 0 {
 			s.parts = append(s.parts, part)
 			s.maxSeries += min(n, part.Series)
 		}
@@ -401,24 +416,32 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 	for _, part := range s.parts {
 		err := f.reader.read(ctx, f.object, f.desc.Bytes, f.desc.Bytes, func(r io.ReaderAt) (err error) {
 			*runs, err = f.ReadRuns(r, &part, *runs)
-			return cmp.Or(err, ctx.Err())
+			if err != nil {
+				return err
+			}
+			return ctx.Err()
 		})
 		if err != nil {
 			return f.readError(ctx, err)
 		}
+
 		next := part.First
 		for _, run := range *runs {
 			first := next
 			next += int64(run.N)
-			excluded := (s.rows != nil && !s.rows[run.Row]) || (f.visible != nil && !f.visible[run.Row])
-			if excluded || run.Row < s.from || run.Row >= s.to {
+			selected := s.rows.has(run.Row) && f.visible.has(run.Row) && s.from <= run.Row && run.Row < s.to
+			if !selected {
 				continue
 			}
 			overlap := block.TimeRange{From: max(run.From, s.mint), To: min(run.To, s.maxt) + 1}
-			if run.N == 0 || overlap.From >= overlap.To || (len(f.masks) > 0 && f.fullyMasked(run.Row, overlap)) {
+			if run.N == 0 || overlap.From >= overlap.To {
 				continue
 			}
-			if !yield(source.Ref{First: first, N: run.N, Row: run.Row, Inside: run.From >= s.mint && run.To <= s.maxt}) {
+			if f.Masked() && f.fullyMasked(run.Row, overlap) {
+				continue
+			}
+			inside := run.From >= s.mint && run.To <= s.maxt
+			if !yield(source.Ref{First: first, N: run.N, Row: run.Row, Inside: inside}) {
 				return nil
 			}
 		}

@@ -67,6 +67,7 @@ func (l *labelLookup) insert(s string) {
 		return
 	}
 	l.found[s] = true
+	// The answer is the first l.limit strings in sorted order. Pruning only at twice that many amortizes the sort.
 	if l.limit > 0 && len(l.found)/2 >= l.limit {
 		l.last = slices.Sorted(maps.Keys(l.found))[l.limit-1]
 		maps.DeleteFunc(l.found, func(s string, _ bool) bool { return s > l.last })
@@ -89,7 +90,7 @@ func (l *labelLookup) add(ctx context.Context, m *block.Manifest, matchers []*la
 	if err != nil {
 		return err
 	}
-	if ok, err := t.mayMatch(ctx, matchers); !ok {
+	if ok, err := t.mayMatch(ctx, matchers); err != nil || !ok {
 		return err
 	}
 	if name == "" {
@@ -100,7 +101,7 @@ func (l *labelLookup) add(ctx context.Context, m *block.Manifest, matchers []*la
 
 // mayLackData reports whether a row that satisfies matchers may still have no series to show.
 func mayLackData(m *block.Manifest, matchers []*labels.Matcher) bool {
-	return slices.ContainsFunc(matchers, isNameMatcher) || len(m.Hidden(nil))+len(m.MaskingTombstones(nil)) > 0
+	return slices.ContainsFunc(matchers, isNameMatcher) || len(m.Hidden(nil)) > 0 || len(m.MaskingTombstones(nil)) > 0
 }
 
 // inPart reports whether a request with matchers covers only part of a block.
@@ -109,19 +110,27 @@ func (l *labelLookup) inPart(m *block.Manifest, matchers []*labels.Matcher) bool
 }
 
 func (l *labelLookup) addValues(ctx context.Context, t *SeriesTable, matchers []*labels.Matcher, name string) error {
-	if values, err := t.values(ctx, name); err != nil || !slices.ContainsFunc(values, l.isMissing) {
+	values, err := t.values(ctx, name)
+	if err != nil {
 		return err
 	}
+	if !slices.ContainsFunc(values, l.isMissing) {
+		return nil
+	}
+
 	column, err := t.Column(ctx, name)
 	if err != nil {
 		return err
 	}
 	rows, err := t.matchRows(ctx, matchers)
-	if err == nil && (l.inPart(t.manifest, matchers) || mayLackData(t.manifest, matchers)) {
-		rows, err = t.withData(ctx, t.narrow(rows, column, l.isMissing), matchers, l.mint, l.maxt)
-	}
 	if err != nil {
 		return err
+	}
+	if l.inPart(t.manifest, matchers) || mayLackData(t.manifest, matchers) {
+		candidates := t.narrow(rows, column, l.isMissing)
+		if rows, err = t.withData(ctx, candidates, matchers, l.mint, l.maxt); err != nil {
+			return err
+		}
 	}
 	for value := range valuesIn(column, rows) {
 		l.insert(value)
@@ -134,20 +143,28 @@ func (l *labelLookup) addNames(ctx context.Context, t *SeriesTable, matchers []*
 		return nil
 	}
 	rows, err := t.matchRows(ctx, matchers)
-	if err == nil && mayLackData(t.manifest, matchers) {
-		rows, err = t.withData(ctx, rows, matchers, l.mint, l.maxt)
-	}
-	if err != nil || count(rows, 0, t.Len()) == 0 {
+	if err != nil {
 		return err
 	}
+	if mayLackData(t.manifest, matchers) {
+		if rows, err = t.withData(ctx, rows, matchers, l.mint, l.maxt); err != nil {
+			return err
+		}
+	}
+	if rows.count(0, t.Len()) == 0 {
+		return nil
+	}
+
 	l.insert(model.MetricNameLabel)
 	for _, name := range t.Names() {
 		if !l.isMissing(name) {
 			continue
 		}
-		if has, err := t.HasIn(ctx, name, rows); err != nil {
+		has, err := t.HasIn(ctx, name, rows)
+		if err != nil {
 			return err
-		} else if has {
+		}
+		if has {
 			l.insert(name)
 		}
 	}
@@ -176,7 +193,7 @@ func (l *labelLookup) searchMetrics(ctx context.Context, m *block.Manifest, matc
 		return nil
 	}
 	t, rows, err := l.reader.matchingRows(ctx, l.tenant, m, matchers)
-	if t == nil {
+	if err != nil || t == nil {
 		return err
 	}
 	return t.eachSection(ctx, FullRanges([]*block.Manifest{m})[0], matchers, func(frag *Fragment) (bool, error) {

@@ -48,15 +48,17 @@ func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*l
 	if err != nil {
 		return err
 	}
+
 	tables := make([]*Columns, len(fragments))
 	var all []seriesRows
 	for i, frag := range fragments {
 		tables[i] = &Columns{Fragment: *frag, ctx: ctx}
 		r.passCursor(tables[i])
 		for _, ref := range frag.Series {
-			all = append(all, seriesRows{tables[i], ref})
+			all = append(all, seriesRows{table: tables[i], Ref: ref})
 		}
 	}
+
 	r.Close()
 	r.tables = tables
 	// A series is in several files if some of its values do not fit its scale.
@@ -70,8 +72,10 @@ func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*l
 func (r *MetricReader) passCursor(next *Columns) {
 	for _, prev := range r.tables {
 		if prev.cursor != nil && prev.File == next.File && prev.ctx == next.ctx {
-			next.cursor, prev.cursor = prev.cursor, nil
-			next.cursor.frag, next.reserved = &next.Fragment, prev.reserved
+			next.cursor = prev.cursor
+			prev.cursor = nil
+			next.cursor.frag = &next.Fragment
+			next.reserved = prev.reserved
 		}
 	}
 }
@@ -81,7 +85,8 @@ func (r *MetricReader) Close() {
 	for _, t := range r.tables {
 		t.Close()
 	}
-	r.tables, r.series = nil, r.series[:0]
+	r.tables = nil
+	r.series = r.series[:0]
 }
 
 // Len returns the number of selected series.

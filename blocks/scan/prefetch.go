@@ -104,14 +104,17 @@ func (t *SeriesTable) prefetchMatched(ctx context.Context, matchers []*labels.Ma
 
 // prefetchIndexes fetches what it takes to find and label the series in a mask that have rows in [mint, maxt].
 func (t *SeriesTable) prefetchIndexes(
-	ctx context.Context, sr Range, matchers []*labels.Matcher, rows []bool, mint, maxt int64,
+	ctx context.Context, sr Range, matchers []*labels.Matcher, rows rowMask, mint, maxt int64,
 ) error {
 	r := t.reader.newRound(ctx, t.tenant)
 	tableRanges := t.LabelRanges(t.Names())
 	for group, last := range t.LastIDs() {
 		first, end := t.GroupRows(group)
-		inShard := sr.shard.Compare(last) >= 0 && (group == 0 || sr.shard.Compare(t.LastIDs()[group-1]) <= 0)
-		if inShard && count(rows, int(first), int(end)) > 0 {
+		// The group's IDs lie between the last ID of the previous group and its own.
+		endsBeforeShard := sr.shard.Compare(last) < 0
+		startsAfterShard := group > 0 && sr.shard.Compare(t.LastIDs()[group-1]) > 0
+		inShard := !endsBeforeShard && !startsAfterShard
+		if inShard && rows.count(int(first), int(end)) > 0 {
 			tableRanges = append(tableRanges, t.GroupRange(group))
 		}
 	}
@@ -124,16 +127,18 @@ func (t *SeriesTable) prefetchIndexes(
 	if err := r.wait(); err != nil {
 		return t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), err)
 	}
+
+	// The footers locate the indexes of the metrics.
 	err := t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
 		s, err := frag.newSearch(ctx, rows, mint, maxt)
 		r.fetch(frag.desc, encoding.IndexRanges(s.parts)...)
 		return true, err
 	})
-	waitErr := r.wait()
-	if err == nil {
-		err = t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), waitErr)
+	waitErr := r.wait() // Even after an error, so that no request outlives the lookup.
+	if err != nil {
+		return err
 	}
-	return err
+	return t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), waitErr)
 }
 
 // prefetchPages fetches the pages that hold the series of the fragments, which must belong to the table.
@@ -148,19 +153,20 @@ func (t *SeriesTable) prefetchPages(ctx context.Context, fragments []*Fragment) 
 	return t.reader.readError(ctx, t.tenant, t.manifest, t.manifest.Name(), r.wait())
 }
 
-// rowRanges yields the rows [first, end) of each run of adjacent series. It leaves errors to the read of those.
+// rowRanges yields the rows [first, end) of each run of adjacent series. It ignores errors: the read will report them.
 func (f *Fragment) rowRanges(ctx context.Context) iter.Seq2[int64, int64] {
-	var runs [][2]int64
+	type rowRange struct{ first, end int64 }
+	var runs []rowRange
 	_ = f.each(ctx, func(ref source.Ref) bool {
-		if n := len(runs); n == 0 || runs[n-1][1] != ref.First {
-			runs = append(runs, [2]int64{ref.First, ref.First})
+		if n := len(runs); n == 0 || runs[n-1].end != ref.First {
+			runs = append(runs, rowRange{first: ref.First, end: ref.First})
 		}
-		runs[len(runs)-1][1] += int64(ref.N)
+		runs[len(runs)-1].end += int64(ref.N)
 		return true
 	})
 	return func(yield func(first, end int64) bool) {
 		for _, run := range runs {
-			if !yield(run[0], run[1]) {
+			if !yield(run.first, run.end) {
 				return
 			}
 		}
@@ -174,8 +180,8 @@ func (f *Fragment) prefetchColumns() []encoding.Column {
 	}
 	cols := []encoding.Column{encoding.Time}
 	for _, c := range f.scanRange.Columns {
-		if c = f.PhysicalColumn(c); c >= 0 {
-			cols = append(cols, c)
+		if physical := f.PhysicalColumn(c); physical >= 0 {
+			cols = append(cols, physical)
 		}
 	}
 	return cols
@@ -190,6 +196,7 @@ func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instant
 	}
 	slices.Sort(pages)
 	pages = slices.Compact(pages)
+
 	all := r.newRound(ctx, req.Tenant)
 	if r.prefetches() && req.Next != nil && slices.Contains(instants, req.lastInstant()) {
 		all.group.Go(func() error { return r.prefetchMidnight(ctx, req, all) })
@@ -205,10 +212,11 @@ func (r *Reader) PrefetchVectors(ctx context.Context, req VectorRequest, instant
 			return nil
 		}
 		t, err := r.SeriesTable(ctx, req.Tenant, s.manifest)
-		if err == nil {
-			all.fetch(s.manifest.SeriesTable, t.LabelRanges(names)...)
+		if err != nil {
+			return err
 		}
-		return err
+		all.fetch(s.manifest.SeriesTable, t.LabelRanges(names)...)
+		return nil
 	})
 	_ = all.wait() // The reads report these errors, for the day that they concern.
 	return err

@@ -34,9 +34,10 @@ func (r *Reader) openProjection(
 	s.object = path.Join(block.TenantPrefix(tenant), file.Name)
 	p, err := getOrLoad(ctx, r, cacheKey{object: s.object}, func() (p *encoding.Projection, _ int64, err error) {
 		err = s.read(ctx, func(ra io.ReaderAt) (err error) {
-			if err = file.VerifyMetadata(ra); err == nil {
-				p, err = encoding.OpenProjection(ra, file.Bytes)
+			if err := file.VerifyMetadata(ra); err != nil {
+				return err
 			}
+			p, err = encoding.OpenProjection(ra, file.Bytes)
 			return err
 		})
 		if err != nil {
@@ -47,6 +48,7 @@ func (r *Reader) openProjection(
 	if err != nil {
 		return nil, err
 	}
+
 	key := cacheKey{object: s.object, kind: "index", name: metric}
 	s.index, err = getOrLoad(ctx, r, key, func() (index encoding.ProjectionIndex, _ int64, err error) {
 		err = s.read(ctx, func(ra io.ReaderAt) (err error) {
@@ -71,10 +73,13 @@ func (s *projectedShard) read(ctx context.Context, decode func(io.ReaderAt) erro
 func (s *projectedShard) rows(ctx context.Context, part *encoding.ProjectionPart) (rows []uint32, err error) {
 	err = s.read(ctx, func(ra io.ReaderAt) (err error) {
 		rows, err = part.ReadRows(ra)
-		if err == nil && len(rows) > 0 && int(rows[len(rows)-1]) >= s.manifest.LabelSets {
-			err = fmt.Errorf("series row %d out of range: table has %d rows", rows[len(rows)-1], s.manifest.LabelSets)
+		if err != nil {
+			return err
 		}
-		return err
+		if len(rows) > 0 && int(rows[len(rows)-1]) >= s.manifest.LabelSets {
+			return fmt.Errorf("series row %d out of range: table has %d rows", rows[len(rows)-1], s.manifest.LabelSets)
+		}
+		return nil
 	})
 	return rows, err
 }
@@ -112,7 +117,9 @@ func selectorsOf(metric string, selectors [][]*labels.Matcher) [][]*labels.Match
 }
 
 // selectRows returns a mask of the table's rows that are visible and satisfy one of the selectors, or nil for all.
-func (s *projectedShard) selectRows(ctx context.Context, metric string, selectors [][]*labels.Matcher) ([]bool, error) {
+func (s *projectedShard) selectRows(
+	ctx context.Context, metric string, selectors [][]*labels.Matcher,
+) (rowMask, error) {
 	selectors = selectorsOf(metric, selectors)
 	if len(selectors) > 0 && len(s.manifest.Expired) == 0 && !slices.ContainsFunc(selectors, hasLabelMatcher) {
 		return nil, nil
@@ -125,17 +132,23 @@ func (s *projectedShard) selectRows(ctx context.Context, metric string, selector
 	if err != nil {
 		return nil, err
 	}
-	selected := make([]bool, t.Len())
+
+	selected := make(rowMask, t.Len())
 	for _, matchers := range selectors {
 		matching, rows, err := s.reader.matchingRows(ctx, s.tenant, s.manifest, matchers)
 		if err != nil {
 			return nil, err
 		}
-		if matching != nil && len(selectors) == 1 && visible == nil {
+		if matching == nil { // No row matches.
+			continue
+		}
+		if len(selectors) == 1 && visible == nil {
 			return rows, nil
 		}
-		for i := 0; matching != nil && i < len(selected); i++ {
-			selected[i] = selected[i] || ((rows == nil || rows[i]) && (visible == nil || visible[i]))
+		for row := range uint32(len(selected)) {
+			if rows.has(row) && visible.has(row) {
+				selected[row] = true
+			}
 		}
 	}
 	return selected, nil
@@ -172,6 +185,7 @@ func (r *Reader) Selectivity(ctx context.Context, req VectorRequest) (float64, e
 	if !slices.ContainsFunc(req.Selectors, hasLabelMatcher) {
 		return 1, nil
 	}
+
 	var group errgroup.Group
 	var matching, stored atomic.Int64
 	group.Go(func() error {
@@ -187,7 +201,7 @@ func (r *Reader) Selectivity(ctx context.Context, req VectorRequest) (float64, e
 			group.Go(func() error {
 				t, rows, err := r.matchingRows(ctx, req.Tenant, shard, matchers)
 				if t != nil {
-					matching.Add(int64(count(rows, 0, t.Len())))
+					matching.Add(int64(rows.count(0, t.Len())))
 				}
 				return err
 			})

@@ -39,7 +39,8 @@ type Reader struct {
 
 // CachePages makes r keep up to maxBytes of decompressed pages. It must be called before r is used.
 func (r *Reader) CachePages(maxBytes int64) {
-	r.pages, r.pagesSize = encoding.NewPageCache(maxBytes), maxBytes
+	r.pages = encoding.NewPageCache(maxBytes)
+	r.pagesSize = maxBytes
 }
 
 // MetadataBytes returns the approximate size of the cached series tables and file metadata.
@@ -114,6 +115,8 @@ func (r *Reader) readError(ctx context.Context, tenant string, m *block.Manifest
 func getOrLoad[T any](
 	ctx context.Context, r *Reader, key cacheKey, load func() (T, int64, error),
 ) (value T, err error) {
+	// Loop until the value is cached or it is this caller's turn to load it. Errors are not shared, because a load may
+	// have failed only because its own request was canceled.
 	for {
 		if cached, ok := r.cache.Get(key); ok {
 			return cached.(T), nil
@@ -134,17 +137,20 @@ func getOrLoad[T any](
 	if cached, ok := r.cache.Get(key); ok { // Another load has just ended.
 		return cached.(T), nil
 	}
+
 	value, bytes, err := load()
-	if err == nil {
-		r.cache.Put(key, value, bytes+entryBytes)
+	if err != nil {
+		return value, err
 	}
-	return value, err
+	r.cache.Put(key, value, bytes+entryBytes)
+	return value, nil
 }
 
 // entryBytes approximates the size of a cache entry with its key.
 const entryBytes = 384
 
-// read calls decode with a reader for an object, as retryCorrupt does. It first fetches the object from an offset on.
+// read calls decode with a reader for an object, as retryCorrupt does. It first fetches the bytes [from, size), so a
+// caller that wants no prefetch passes size twice.
 func (r *Reader) read(ctx context.Context, object string, size, from int64, decode func(io.ReaderAt) error) error {
 	ctx, cancel := context.WithCancel(ctx) // Closes a local file.
 	defer cancel()
@@ -173,9 +179,10 @@ func footerStart(file block.File) int64 {
 func (r *Reader) openFile(ctx context.Context, object string, file block.File) (*encoding.File, error) {
 	return getOrLoad(ctx, r, cacheKey{object: object}, func() (f *encoding.File, bytes int64, err error) {
 		err = r.read(ctx, object, file.Bytes, footerStart(file), func(ra io.ReaderAt) (err error) {
-			if err = file.VerifyMetadata(ra); err == nil {
-				f, err = encoding.Open(ra, file.Bytes)
+			if err := file.VerifyMetadata(ra); err != nil {
+				return err
 			}
+			f, err = encoding.Open(ra, file.Bytes)
 			return err
 		})
 		if err != nil {

@@ -80,10 +80,12 @@ func (r *Reader) hasNameConflict(ctx context.Context, req RenameRequest, compare
 			}
 		}
 	}
-	return slices.ContainsFunc(allKeys, func(key rowKey) bool {
-		other, ok := names[key.hash]
-		return ok && other.spelling != key.spelling
-	}), nil
+	for _, key := range allKeys {
+		if other, ok := names[key.hash]; ok && other.spelling != key.spelling {
+			return true, nil
+		}
+	}
+	return false, nil
 }
 
 // rowsOf returns the rows in a shard's series table of all series of a metric.
@@ -113,10 +115,11 @@ func (r *Reader) rowKeys(
 	if err != nil {
 		return nil, err
 	}
-	var renamed []string
+	var renamed []string // The two names of pair i are at 2i and 2i+1.
 	for _, pair := range req.Renames {
 		renamed = append(renamed, pair[:]...)
 	}
+
 	keys := make([]rowKey, t.Len())
 	for _, label := range t.Names() {
 		position := slices.Index(renamed, label)
@@ -132,7 +135,7 @@ func (r *Reader) rowKeys(
 		if position >= 0 {
 			ownBit = 1 << position
 			otherBit = 1 << (position ^ 1)
-			label = req.Renames[position/2][1]
+			label = req.Renames[position/2][1] // Both spellings must hash alike.
 		}
 		hashes := make([]uint64, len(column.Values))
 		for i, value := range column.Values {

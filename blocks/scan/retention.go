@@ -28,7 +28,7 @@ func RetentionAnnotations(blocks []*block.Manifest, matchers []*labels.Matcher) 
 
 // visibleRows returns a mask of the series table rows whose series have not expired for the metric. The caller must not
 // modify it.
-func (t *SeriesTable) visibleRows(ctx context.Context, metric string) ([]bool, error) {
+func (t *SeriesTable) visibleRows(ctx context.Context, metric string) (rowMask, error) {
 	if len(t.manifest.Expired) == 0 { // Fast path.
 		return nil, nil
 	}
@@ -36,12 +36,12 @@ func (t *SeriesTable) visibleRows(ctx context.Context, metric string) ([]bool, e
 	if len(filters) == 0 {
 		return nil, nil
 	}
-	return t.cachedMask(ctx, fmt.Sprint(filters), func() ([]bool, error) { return t.filterRows(ctx, filters) })
+	return t.cachedMask(ctx, fmt.Sprint(filters), func() (rowMask, error) { return t.filterRows(ctx, filters) })
 }
 
-// filterRows returns a mask of the rows that no filter hides.
-func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([]bool, error) {
-	visible := slices.Repeat([]bool{true}, t.Len())
+// filterRows returns a mask of the rows that no filter hides. Within a filter, the first match decides for a row.
+func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) (rowMask, error) {
+	visible := slices.Repeat(rowMask{true}, t.Len())
 	for _, f := range filters {
 		decided := make([]bool, t.Len())
 		for _, c := range f {
@@ -50,8 +50,12 @@ func (t *SeriesTable) filterRows(ctx context.Context, filters []block.Filter) ([
 				return nil, err
 			}
 			for row := range decided {
-				if !decided[row] && (matched == nil || matched[row]) {
-					decided[row], visible[row] = true, visible[row] && !c.Hidden
+				if decided[row] || !matched.has(uint32(row)) {
+					continue
+				}
+				decided[row] = true
+				if c.Hidden {
+					visible[row] = false
 				}
 			}
 		}
@@ -67,11 +71,11 @@ func (t *SeriesTable) UsedRows(ctx context.Context) ([]bool, error) {
 // withData returns those rows of a mask that have visible data in [mint, maxt], of a metric that satisfies matchers.
 // It overwrites the mask.
 func (t *SeriesTable) withData(
-	ctx context.Context, rows []bool, matchers []*labels.Matcher, mint, maxt int64,
-) ([]bool, error) {
-	used := make([]bool, t.Len())
+	ctx context.Context, rows rowMask, matchers []*labels.Matcher, mint, maxt int64,
+) (rowMask, error) {
+	used := make(rowMask, t.Len())
 	if rows == nil {
-		rows = slices.Repeat([]bool{true}, t.Len())
+		rows = slices.Repeat(rowMask{true}, t.Len())
 	}
 	sr := FullRanges([]*block.Manifest{t.manifest})[0]
 	return used, t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
@@ -84,7 +88,7 @@ func (t *SeriesTable) withData(
 			rows[ref.Row] = false // Other metrics need not be asked.
 			return true
 		})
-		return count(rows, 0, len(rows)) > 0, err
+		return rows.count(0, len(rows)) > 0, err
 	})
 }
 
@@ -96,6 +100,7 @@ func (r *Reader) ReclaimableBytes(
 	if after == m {
 		return 0, nil
 	}
+
 	remaining := map[string]bool{}
 	for _, file := range after.Data {
 		remaining[file.Name] = true
@@ -109,16 +114,25 @@ func (r *Reader) ReclaimableBytes(
 			bytes += file.Bytes
 		}
 	}
+
 	// For the files that remain, count the difference between the rows visible before and after.
-	for sign, view := range map[int64]*block.Manifest{1: &before, -1: after} {
-		err := r.EachFragment(ctx, tenant, view, nil, math.MinInt64, MaxTime, func(frag *Fragment) {
-			for _, s := range frag.Series {
-				bytes += sign * frag.Size(s.First, int64(s.N))
-			}
-		})
-		if err != nil {
-			return 0, err
-		}
+	sizeBefore, err := r.visibleBytes(ctx, tenant, &before)
+	if err != nil {
+		return 0, err
 	}
-	return bytes, nil
+	sizeAfter, err := r.visibleBytes(ctx, tenant, after)
+	if err != nil {
+		return 0, err
+	}
+	return bytes + sizeBefore - sizeAfter, nil
+}
+
+// visibleBytes estimates the compressed size of the visible series in m.
+func (r *Reader) visibleBytes(ctx context.Context, tenant string, m *block.Manifest) (bytes int64, err error) {
+	err = r.EachFragment(ctx, tenant, m, nil, math.MinInt64, MaxTime, func(frag *Fragment) {
+		for _, ref := range frag.Series {
+			bytes += frag.Size(ref.First, int64(ref.N))
+		}
+	})
+	return bytes, err
 }

@@ -117,7 +117,7 @@ func (t *SeriesTable) ids(ctx context.Context, group int) (encoding.IDs, error) 
 
 // idsBy returns the ID that identifier gives each row of a row group.
 func (t *SeriesTable) idsBy(ctx context.Context, group int, identifier *source.Identifier) (encoding.IDs, error) {
-	key := cacheKey{t.object, "ids by", identifier.Key(), group}
+	key := cacheKey{object: t.object, kind: "ids by", name: identifier.Key(), index: group}
 	return getOrLoad(ctx, t.reader, key, func() (ids encoding.IDs, _ int64, _ error) {
 		// The labels are not cached: they are far larger than the IDs, and an aggregation does not need them again.
 		sets, err := readPart(ctx, t, false, func(r io.ReaderAt) (*encoding.LabelSets, error) {
@@ -148,7 +148,8 @@ func (t *SeriesTable) setIDs(refs []source.Ref, load func(group int) (encoding.I
 		if err != nil {
 			return err
 		}
-		for first, end := t.GroupRows(group); i < len(refs) && refs[i].Row < end; i++ {
+		first, end := t.GroupRows(group)
+		for ; i < len(refs) && refs[i].Row < end; i++ {
 			refs[i].ID = ids[refs[i].Row-first]
 		}
 	}
@@ -159,10 +160,11 @@ func (t *SeriesTable) setIDs(refs []source.Ref, load func(group int) (encoding.I
 func (t *SeriesTable) ShardRows(ctx context.Context, shard encoding.Shard) (from, to uint32, err error) {
 	if shard.Index > 0 {
 		from, err = t.search(ctx, func(id encoding.ID) bool { return shard.Compare(id) >= 0 })
+		if err != nil {
+			return 0, 0, err
+		}
 	}
-	if err == nil {
-		to, err = t.search(ctx, func(id encoding.ID) bool { return shard.Compare(id) > 0 })
-	}
+	to, err = t.search(ctx, func(id encoding.ID) bool { return shard.Compare(id) > 0 })
 	return from, to, err
 }
 
@@ -171,8 +173,11 @@ func (t *SeriesTable) rowsIn(ctx context.Context, ids source.IDRange) (from, to 
 	to = uint32(t.Len())
 	if ids.From != nil {
 		from, err = t.search(ctx, func(id encoding.ID) bool { return id.Compare(*ids.From) >= 0 })
+		if err != nil {
+			return 0, 0, err
+		}
 	}
-	if ids.To != nil && err == nil {
+	if ids.To != nil {
 		to, err = t.search(ctx, func(id encoding.ID) bool { return id.Compare(*ids.To) >= 0 })
 	}
 	return from, to, err
@@ -224,8 +229,8 @@ func (t *SeriesTable) haReplicas(ctx context.Context, replicaLabels []string) (h
 
 // cachedMask caches a row mask that would otherwise be computed again for each metric. key must identify the mask,
 // which the caller must not modify.
-func (t *SeriesTable) cachedMask(ctx context.Context, key string, compute func() ([]bool, error)) ([]bool, error) {
-	return getOrLoad(ctx, t.reader, cacheKey{object: t.object, kind: "mask", name: key}, func() ([]bool, int64, error) {
+func (t *SeriesTable) cachedMask(ctx context.Context, key string, compute func() (rowMask, error)) (rowMask, error) {
+	return getOrLoad(ctx, t.reader, cacheKey{object: t.object, kind: "mask", name: key}, func() (rowMask, int64, error) {
 		rows, err := compute()
 		return rows, int64(len(rows) + len(key)), err
 	})
@@ -234,7 +239,7 @@ func (t *SeriesTable) cachedMask(ctx context.Context, key string, compute func()
 // matchingRows returns a block's table and the result of its matchRows, or no table if no row matches.
 func (r *Reader) matchingRows(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
-) (*SeriesTable, []bool, error) {
+) (*SeriesTable, rowMask, error) {
 	t, err := r.SeriesTable(ctx, tenant, m)
 	if err != nil {
 		return nil, nil, err
@@ -242,11 +247,11 @@ func (r *Reader) matchingRows(
 	if err := t.prefetchMatched(ctx, matchers); err != nil {
 		return nil, nil, err
 	}
-	if ok, err := t.mayMatch(ctx, matchers); !ok {
+	if ok, err := t.mayMatch(ctx, matchers); err != nil || !ok {
 		return nil, nil, err
 	}
 	rows, err := t.matchRows(ctx, matchers)
-	if err != nil || count(rows, 0, t.Len()) == 0 {
+	if err != nil || rows.count(0, t.Len()) == 0 {
 		return nil, nil, err
 	}
 	return t, rows, nil
@@ -258,15 +263,19 @@ func (t *SeriesTable) mayMatch(ctx context.Context, matchers []*labels.Matcher) 
 		if m.Name == model.MetricNameLabel {
 			continue
 		}
-		if values, err := t.values(ctx, m.Name); err != nil || !slices.ContainsFunc(values, m.Matches) {
+		values, err := t.values(ctx, m.Name)
+		if err != nil {
 			return false, err
+		}
+		if !slices.ContainsFunc(values, m.Matches) {
+			return false, nil
 		}
 	}
 	return true, nil
 }
 
 // matchRows returns a mask of the rows that satisfy matchers, ignoring those on __name__.
-func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher) (rows []bool, err error) {
+func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher) (rows rowMask, err error) {
 	for _, m := range matchers {
 		if m.Name == model.MetricNameLabel {
 			continue
@@ -278,14 +287,14 @@ func (t *SeriesTable) matchRows(ctx context.Context, matchers []*labels.Matcher)
 		if column != nil {
 			rows = t.narrow(rows, column, m.Matches)
 		} else if !m.Matches("") {
-			return make([]bool, t.Len()), nil
+			return make(rowMask, t.Len()), nil
 		}
 	}
 	return rows, nil
 }
 
 // narrow removes the rows whose value keep rejects from a mask, in place unless it is nil.
-func (t *SeriesTable) narrow(rows []bool, column *encoding.LabelColumn, keep func(string) bool) []bool {
+func (t *SeriesTable) narrow(rows rowMask, column *encoding.LabelColumn, keep func(string) bool) rowMask {
 	kept := make([]bool, len(column.Values))
 	for i, value := range column.Values {
 		kept[i] = keep(value)
@@ -294,7 +303,7 @@ func (t *SeriesTable) narrow(rows []bool, column *encoding.LabelColumn, keep fun
 		return rows
 	}
 	if rows == nil {
-		rows = slices.Repeat([]bool{true}, t.Len())
+		rows = slices.Repeat(rowMask{true}, t.Len())
 	}
 	for run := range column.Runs() {
 		if !kept[run.Index] {
@@ -304,20 +313,30 @@ func (t *SeriesTable) narrow(rows []bool, column *encoding.LabelColumn, keep fun
 	return rows
 }
 
-// count returns how many of the rows [from, to) a mask selects. A loop would cost more than a query of one node.
-func count(rows []bool, from, to int) int {
-	if rows == nil {
+// rowMask selects rows of a series table. A nil mask selects all of them.
+type rowMask []bool
+
+func (m rowMask) has(row uint32) bool { return m == nil || m[row] }
+
+// hasAny reports whether m selects one of the rows [from, to), of which there must be at least one.
+func (m rowMask) hasAny(from, to int) bool { return m == nil || slices.Contains(m[from:to], true) }
+
+// count returns how many of the rows [from, to) m selects.
+func (m rowMask) count(from, to int) int {
+	if m == nil {
 		return to - from
 	}
-	return bytes.Count(unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(rows))), len(rows))[from:to], []byte{1})
+	// bytes.Count is vectorized. A plain loop would cost more than the rest of a query of one node.
+	asBytes := unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(m))), len(m))
+	return bytes.Count(asBytes[from:to], []byte{1})
 }
 
 // valuesIn yields the distinct non-empty values that a column has in the rows of a mask.
-func valuesIn(column *encoding.LabelColumn, rows []bool) iter.Seq[string] {
+func valuesIn(column *encoding.LabelColumn, rows rowMask) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		seen := make([]bool, len(column.Values))
 		for run := range column.Runs() {
-			if seen[run.Index] || (rows != nil && !slices.Contains(rows[run.From:run.To], true)) {
+			if seen[run.Index] || !rows.hasAny(run.From, run.To) {
 				continue
 			}
 			seen[run.Index] = true

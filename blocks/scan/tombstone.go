@@ -17,7 +17,7 @@ import (
 // mask is a tombstone resolved against a series table: the time range and table rows whose samples it deletes.
 type mask struct {
 	block.TimeRange
-	rows []bool // Nil means all rows.
+	rows rowMask
 }
 
 func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, err error) {
@@ -27,11 +27,11 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 	selector := block.MetricSelector(metric)
 	for _, tomb := range t.manifest.MaskingTombstones(selector) {
 		for _, s := range tomb.SelectorsFor(selector) {
-			rows, err := t.cachedMask(ctx, s.String(), func() ([]bool, error) { return t.matchRows(ctx, s) })
+			rows, err := t.cachedMask(ctx, s.String(), func() (rowMask, error) { return t.matchRows(ctx, s) })
 			if err != nil {
 				return nil, err
 			}
-			masks = append(masks, mask{tomb.TimeRange(), rows})
+			masks = append(masks, mask{TimeRange: tomb.TimeRange(), rows: rows})
 		}
 	}
 	return masks, nil
@@ -43,7 +43,7 @@ func (f *Fragment) Masked() bool { return len(f.masks) > 0 }
 // MaskedRanges returns the masked time ranges of the series in the given table row.
 func (f *Fragment) MaskedRanges(row uint32) (masked []block.TimeRange) {
 	for _, m := range f.masks {
-		if m.rows == nil || m.rows[row] {
+		if m.rows.has(row) {
 			masked = append(masked, m.TimeRange)
 		}
 	}
@@ -66,7 +66,7 @@ func (f *Fragment) dropMasked(row uint32, from int, columns [][]int64) {
 	if len(masked) == 0 {
 		return
 	}
-	times := slices.Clone(columns[0][from:])
+	times := slices.Clone(columns[0][from:]) // The loop overwrites columns[0] first.
 	for c, column := range columns {
 		kept := column[:min(from, len(column))]
 		for i := from; i < len(column); i++ {
@@ -92,41 +92,60 @@ func (f *Fragment) rowInterval(t int64) block.TimeRange {
 func (r *Reader) Unmasked(
 	ctx context.Context, tenant string, periods []*catalog.Period, matchers []*labels.Matcher,
 ) []*catalog.Period {
-	memo := map[string]bool{}
-	matches := func(m *block.Manifest, tomb block.Tombstone) bool {
-		if slices.ContainsFunc(m.ReplicaLabels, tomb.UsesLabel) {
-			return true // A deduplicated block does not record which HA replica a sample came from.
-		}
-		key := m.Name() + tomb.ID.String()
-		if _, ok := memo[key]; !ok {
-			tomb.Series = tomb.SelectorsFor(matchers)
-			for i, s := range tomb.Series {
-				tomb.Series[i] = slices.Concat(s, matchers)
+	c := &tombstoneCheck{reader: r, tenant: tenant, matchers: matchers, results: map[string]bool{}}
+	return slices.DeleteFunc(slices.Clone(periods), func(p *catalog.Period) bool { return c.masksPeriod(ctx, p) })
+}
+
+// tombstoneCheck finds out whether tombstones mask samples that satisfy matchers.
+type tombstoneCheck struct {
+	reader   *Reader
+	tenant   string
+	matchers []*labels.Matcher
+	results  map[string]bool // Results of masksBlock, by block name and tombstone ID.
+}
+
+// masksPeriod reports whether any tombstone may mask matching samples in the current blocks or the inputs of p.
+func (c *tombstoneCheck) masksPeriod(ctx context.Context, p *catalog.Period) bool {
+	for _, m := range p.Current() {
+		for _, tomb := range m.MaskingTombstones(c.matchers) {
+			witness := p.Witness(m, tomb, c.matchers)
+			if witness != nil && !c.masksBlock(ctx, witness, tomb) {
+				continue
 			}
-			found, err := r.MatchesTombstone(ctx, tenant, m.WholeBlock(), &tomb)
-			memo[key] = found || err != nil // On error, assume a match; reading the block will report the error.
+			if c.masksBlock(ctx, m, tomb) {
+				return true
+			}
 		}
-		return memo[key]
 	}
-	isMasked := func(p *catalog.Period) bool {
-		for _, m := range p.Current() {
-			for _, tomb := range m.MaskingTombstones(matchers) {
-				witness := p.Witness(m, tomb, matchers)
-				if (witness == nil || matches(witness, *tomb)) && matches(m, *tomb) {
-					return true
-				}
+	for _, m := range p.Next {
+		for _, tomb := range m.MaskingTombstones(c.matchers) {
+			if tomb.TimeRange().Overlaps(p.Inputs()) && c.masksBlock(ctx, m, tomb) {
+				return true
 			}
 		}
-		for _, m := range p.Next {
-			for _, tomb := range m.MaskingTombstones(matchers) {
-				if tomb.TimeRange().Overlaps(p.Inputs()) && matches(m, *tomb) {
-					return true
-				}
-			}
-		}
-		return false
 	}
-	return slices.DeleteFunc(slices.Clone(periods), isMasked)
+	return false
+}
+
+// masksBlock reports whether tomb may mask matching samples in m.
+func (c *tombstoneCheck) masksBlock(ctx context.Context, m *block.Manifest, tomb *block.Tombstone) bool {
+	if slices.ContainsFunc(m.ReplicaLabels, tomb.UsesLabel) {
+		return true // A deduplicated block does not record which HA replica a sample came from.
+	}
+	key := m.Name() + tomb.ID.String()
+	if result, ok := c.results[key]; ok {
+		return result
+	}
+
+	// Look for series that satisfy both the tombstone and the matchers.
+	narrowed := *tomb
+	narrowed.Series = tomb.SelectorsFor(c.matchers)
+	for i, s := range narrowed.Series {
+		narrowed.Series[i] = slices.Concat(s, c.matchers)
+	}
+	found, err := c.reader.MatchesTombstone(ctx, c.tenant, m.WholeBlock(), &narrowed)
+	c.results[key] = found || err != nil // On error, assume a match; reading the block will report the error.
+	return c.results[key]
 }
 
 // MatchesTombstone reports whether file metadata shows samples within a tombstone's selector and time range. For a day
@@ -134,37 +153,60 @@ func (r *Reader) Unmasked(
 // contents are unknown.
 func (r *Reader) MatchesTombstone(
 	ctx context.Context, tenant string, m *block.Manifest, tomb *block.Tombstone,
-) (found bool, err error) {
+) (bool, error) {
 	if m.Err() != nil {
 		return true, nil
 	}
-	mint, maxt := tomb.From, min(tomb.To, MaxTime)
+	for _, selector := range tomb.Series {
+		found, err := r.hasMatchingRows(ctx, tenant, m.WithoutTombstones(), selector, tomb.From, min(tomb.To, MaxTime))
+		if err != nil || found {
+			return found, err
+		}
+		if !tomb.TimeRange().Overlaps(m.TimeRange()) {
+			continue
+		}
+		found, err = r.projectsOmitted(ctx, tenant, m, selector)
+		if err != nil || found {
+			return found, err
+		}
+	}
+	return false, nil
+}
+
+// hasMatchingRows reports whether Cursor.hasRows holds for any series that a lookup in m finds.
+func (r *Reader) hasMatchingRows(
+	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, mint, maxt int64,
+) (found bool, err error) {
 	var readErr error
-	check := func(frag *Fragment) {
+	err = r.EachFragment(ctx, tenant, m, matchers, mint, maxt, func(frag *Fragment) {
 		cursor := frag.Cursor(ctx)
 		defer cursor.Close()
-		for i := 0; i < len(frag.Series) && !found && readErr == nil; i++ {
-			found, readErr = cursor.hasRows(frag.Series[i])
+		for _, ref := range frag.Series {
+			if found || readErr != nil { // Possibly since an earlier fragment: EachFragment cannot be stopped.
+				return
+			}
+			found, readErr = cursor.hasRows(ref)
 		}
+	})
+	if err != nil {
+		return found, err
 	}
-	for i := 0; i < len(tomb.Series) && !found && err == nil; i++ {
-		if err = r.EachFragment(ctx, tenant, m.WithoutTombstones(), tomb.Series[i], mint, maxt, check); err == nil {
-			err = readErr
-		}
-		if err == nil && !found && tomb.TimeRange().Overlaps(m.TimeRange()) {
-			found, err = r.projectsOmitted(ctx, tenant, m, tomb.Series[i])
-		}
-	}
-	return found, err
+	return found, readErr
 }
 
 // metricMasked reports whether a tombstone masks all samples of a metric in m. It uses only the manifest.
 func metricMasked(m *block.Manifest, metric string) bool {
-	return slices.ContainsFunc(m.Tombstones(), func(t *block.Tombstone) bool {
-		allSeries := func(s block.Selector) bool { return !slices.ContainsFunc(s, isLabelMatcher) }
-		return t.From <= m.From && t.To >= m.To &&
-			slices.ContainsFunc(t.SelectorsFor(block.MetricSelector(metric)), allSeries)
-	})
+	for _, tomb := range m.Tombstones() {
+		if tomb.From > m.From || tomb.To < m.To {
+			continue
+		}
+		for _, selector := range tomb.SelectorsFor(block.MetricSelector(metric)) {
+			if !hasLabelMatcher(selector) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // EachAggregated calls f for the series of the downsampled block m that satisfy matchers and include, and have unmasked
@@ -184,10 +226,13 @@ func (r *Reader) EachAggregated(
 			return nil
 		}
 		first, last, err := cursor.extent(ref, tr)
-		if err == nil && first <= last {
+		if err != nil {
+			return err
+		}
+		if first <= last {
 			f(ls, first, last)
 		}
-		return err
+		return nil
 	}
 	return r.EachSeries(ctx, tenant, matchers, ranges, math.MinInt64, MaxTime, visit)
 }
@@ -225,12 +270,15 @@ func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, e
 func (c *Cursor) hasRows(rr source.Ref) (_ bool, err error) {
 	f := c.frag
 	switch {
-	case !f.manifest.IsPartOfMonth() && !f.Masked(), f.Scale == encoding.ChunkScale && f.Resolution() == 0:
+	case !f.manifest.IsPartOfMonth() && !f.Masked():
 		return true, nil
-	case f.Scale == encoding.ChunkScale:
+	case c.HasHistograms() && f.Resolution() == 0:
+		return true, nil // Raw chunks are assumed to have samples left, rather than decoded.
+	case c.HasHistograms():
 		points, err := c.Histograms(rr, nil)
 		return len(points) > 0, err
 	}
+
 	c.times, err = c.readTimes(rr, math.MinInt64, MaxTime, c.times[:0])
 	columns := [][]int64{c.times}
 	f.dropMasked(rr.Row, 0, columns)

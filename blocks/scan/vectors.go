@@ -21,7 +21,7 @@ type VectorRequest struct {
 	Tenant, Metric string
 	Selectors      [][]*labels.Matcher // A series must satisfy one of them.
 	// Block must project the metric or lack it, and no tombstone may mask the selected series. Next follows it, and
-	// is needed only for the last instant, on which its samples at exactly midnight have the last word.
+	// is needed only for the last instant, at which its samples at exactly midnight take precedence.
 	Block, Next *block.Manifest
 }
 
@@ -37,8 +37,8 @@ func (req *VectorRequest) lastInstant() int {
 type Vectors struct {
 	ctx      context.Context
 	req      VectorRequest
-	parts    []*vectorPart // Those of Block, and then those of Next.
-	ownParts int           // How many are of Block.
+	parts    []*vectorPart // The parts of req.Block, and then those of req.Next.
+	ownParts int           // How many of parts belong to req.Block.
 	len      int
 
 	// The samples at the closing midnight.
@@ -46,7 +46,7 @@ type Vectors struct {
 	midnightValues []float64
 	superseded     []bool // By identity, the series that have such a sample or a staleness marker; nil if none does.
 
-	identities []uint32
+	identities []uint32 // The cached result of Identities.
 }
 
 // vectorPart holds the selected series of an encoding.ProjectionPart.
@@ -125,7 +125,7 @@ func (p *vectorPart) loadRows(ctx context.Context) (err error) {
 }
 
 // narrow keeps the series whose rows a mask selects. All must be selected so far.
-func (p *vectorPart) narrow(selected []bool) {
+func (p *vectorPart) narrow(selected rowMask) {
 	p.positions = make([]int32, len(p.tableRows))
 	kept := p.tableRows[:0]
 	for i, row := range p.tableRows {
@@ -135,7 +135,8 @@ func (p *vectorPart) narrow(selected []bool) {
 			kept = append(kept, row)
 		}
 	}
-	p.tableRows, p.len = kept, len(kept)
+	p.tableRows = kept
+	p.len = len(kept)
 }
 
 // Len returns the number of series.
@@ -162,6 +163,8 @@ func (v *Vectors) Append(instant int, series []uint32, values []float64) (_ []ui
 	if instant < v.req.lastInstant() || v.superseded == nil {
 		return series, values, nil
 	}
+
+	// At the last instant, what the next block has for a series replaces the value from this one.
 	identities, err := v.Identities()
 	if err != nil {
 		return nil, nil, err
@@ -189,10 +192,13 @@ func (v *Vectors) appendPart(p *vectorPart, instant int, series []uint32, values
 	if series, values, err = p.page.Append(instant, 0, series, values); err != nil {
 		return nil, nil, err
 	}
+	// Keep the selected series, and renumber them. A branch would often be mispredicted, so every series is written,
+	// and the next one overwrites it unless it is selected.
 	for i := n; i < len(series); i++ {
 		position := p.positions[series[i]]
-		series[n], values[n] = p.first+uint32(position), values[i]
-		n += int(^position >> 31 & 1) // Without a branch, which would often be mispredicted.
+		series[n] = p.first + uint32(position)
+		values[n] = values[i]
+		n += int(^position >> 31 & 1) // 1 if position >= 0, and otherwise 0.
 	}
 	return series[:n], values[:n], nil
 }
@@ -203,7 +209,8 @@ func (v *Vectors) loadPage(p *vectorPart, page int) error {
 	}
 	size := p.manifest.Projection.Bytes
 	if p.page == nil {
-		p.file, p.page = p.reader.objects.At(v.ctx, p.object, size), projectionPages.Get().(*encoding.ProjectionPage)
+		p.file = p.reader.objects.At(v.ctx, p.object, size)
+		p.page = projectionPages.Get().(*encoding.ProjectionPage)
 	}
 	err := p.reader.retryCorrupt(p.object, size, func() error { return p.page.Read(p.file, p.ProjectionPart, page) })
 	if err != nil {
@@ -223,7 +230,8 @@ func (v *Vectors) Close() {
 		if p.page != nil {
 			projectionPages.Put(p.page)
 		}
-		p.page, p.loaded = nil, -1
+		p.page = nil
+		p.loaded = -1
 	}
 }
 
@@ -231,14 +239,16 @@ func (v *Vectors) Close() {
 // series without the label.
 func (v *Vectors) Column(name string) (values []string, index []uint32, err error) {
 	index = make([]uint32, v.len)
-	var table *SeriesTable
 	var column *encoding.LabelColumn
-	var first uint32 // Of column.Values in values.
+	var first uint32 // Index in values of column.Values[0].
 	for i, part := range v.parts {
-		if i == 0 || part.projectedShard != v.parts[i-1].projectedShard {
-			if table, err = part.reader.SeriesTable(v.ctx, part.tenant, part.manifest); err == nil {
-				column, err = table.Column(v.ctx, name)
+		startsShard := i == 0 || part.projectedShard != v.parts[i-1].projectedShard
+		if startsShard {
+			table, err := part.reader.SeriesTable(v.ctx, part.tenant, part.manifest)
+			if err != nil {
+				return nil, nil, err
 			}
+			column, err = table.Column(v.ctx, name)
 			if err != nil {
 				return nil, nil, err
 			}
@@ -252,6 +262,7 @@ func (v *Vectors) Column(name string) (values []string, index []uint32, err erro
 				values = append(values, column.Values...)
 			}
 		}
+
 		if err := part.loadRows(v.ctx); err != nil {
 			return nil, nil, err
 		}
@@ -296,15 +307,27 @@ func (v *Vectors) addMidnight(r *Reader) error {
 		byShard[i] = s
 		return nil
 	})
+	if err != nil {
+		return err
+	}
+
 	finder := &rowFinder{ctx: v.ctx, reader: r, tenant: v.req.Tenant, shards: v.req.Block.SplitShards(encoding.Shard{})}
 	for _, s := range byShard {
-		for i := 0; s != nil && i < len(s.index) && err == nil; i++ {
-			err = v.addMidnightPart(&vectorPart{projectedShard: s, ProjectionPart: &s.index[i], loaded: -1}, finder)
+		if s == nil { // The shard has no values of the metric.
+			continue
+		}
+		for i := range s.index {
+			part := &vectorPart{projectedShard: s, ProjectionPart: &s.index[i], loaded: -1}
+			if err := v.addMidnightPart(part, finder); err != nil {
+				return err
+			}
 		}
 	}
-	return err
+	return nil
 }
 
+// addMidnightPart adds the selected series that have a sample at instant 0 of a part of req.Next. Rows differ between
+// blocks, so it finds each series in req.Block by its ID, to give it the same identity.
 func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 	if !p.HasValues(encoding.InstantPage(0)) { // Few series are scraped at exactly midnight.
 		return nil
@@ -325,13 +348,14 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 	if err != nil {
 		return err
 	}
+
 	if v.superseded == nil {
 		v.superseded = make([]bool, v.req.Block.LabelSets)
 	}
 	ids := &idCursor{table: table}
 	for i, n := range series {
 		row := rows[n]
-		if selected != nil && !selected[row] {
+		if !selected.has(row) {
 			continue
 		}
 		if err := ids.load(v.ctx, table.Group(row)); err != nil {
@@ -344,7 +368,7 @@ func (v *Vectors) addMidnightPart(p *vectorPart, finder *rowFinder) error {
 		if found {
 			v.superseded[identity] = true
 		} else {
-			identity = uint32(v.req.Block.LabelSets) + p.firstRow + row
+			identity = uint32(v.req.Block.LabelSets) + p.firstRow + row // A new series, numbered after all of req.Block.
 		}
 		if !value.IsStaleNaN(values[i]) {
 			v.midnightSeries = append(v.midnightSeries, uint32(v.len+p.len))
@@ -380,7 +404,7 @@ type rowFinder struct {
 	tenant string
 	shards []*block.Manifest
 
-	shard    uint32 // Of cursor.
+	shard    uint32 // The shard whose table cursor reads.
 	firstRow uint32 // See projectedShard.
 	cursor   *idCursor
 }
@@ -392,11 +416,14 @@ func (f *rowFinder) find(id encoding.ID) (row uint32, found bool, err error) {
 		if err != nil {
 			return 0, false, err
 		}
-		f.shard, f.firstRow, f.cursor = shard, 0, &idCursor{table: table}
+		f.shard = shard
+		f.firstRow = 0
+		f.cursor = &idCursor{table: table}
 		for _, earlier := range f.shards[:shard] {
 			f.firstRow += uint32(earlier.LabelSets)
 		}
 	}
+
 	last := f.cursor.table.LastIDs()
 	group := sort.Search(len(last), func(i int) bool { return last[i].Compare(id) >= 0 })
 	if group == len(last) {

@@ -49,6 +49,9 @@ func Select(ctx context.Context, src source.Source, req source.Request) (all []s
 		loaded := replicas.Merge(chunks, req.Start, req.End)
 		all = append(all, &storage.SeriesEntry{Lset: source.BuildLabels(list), SampleIteratorFn: loaded.Iterator})
 	}
+	if err := join.Err(); err != nil {
+		return all, err
+	}
 	_, err = sel.Status()
-	return all, cmp.Or(join.Err(), err)
+	return all, err
 }
