@@ -44,7 +44,8 @@ func (f *Floats) Add(t int64, v float64, start int64) {
 		f.PadStarts(f.Len())
 		f.Starts = append(f.Starts, start)
 	}
-	f.Times, f.Values = append(f.Times, t), append(f.Values, int64(math.Float64bits(v)))
+	f.Times = append(f.Times, t)
+	f.Values = append(f.Values, int64(math.Float64bits(v)))
 }
 
 // PadStarts extends Starts with zeros to a length of n.
@@ -62,7 +63,8 @@ func (f *Floats) Delete(i, j int) {
 	if i == j {
 		return
 	}
-	f.Times, f.Values = append(f.Times[:i], f.Times[j:]...), append(f.Values[:i], f.Values[j:]...)
+	f.Times = append(f.Times[:i], f.Times[j:]...)
+	f.Values = append(f.Values[:i], f.Values[j:]...)
 	if n := len(f.Starts); n > i {
 		f.Starts = append(f.Starts[:i], f.Starts[min(j, n):]...)
 	}
@@ -75,7 +77,8 @@ func (f *Floats) AppendRange(src *Floats, i, j int) {
 		f.PadStarts(f.Len())
 		f.Starts = append(f.Starts, starts...)
 	}
-	f.Times, f.Values = append(f.Times, src.Times[i:j]...), append(f.Values, src.Values[i:j]...)
+	f.Times = append(f.Times, src.Times[i:j]...)
+	f.Values = append(f.Values, src.Values[i:j]...)
 }
 
 // Between returns the indexes [i, j) of the samples in [mint, maxt], among the sorted samples [from, to).
@@ -105,12 +108,15 @@ func (f *Floats) Merge(from, mid int) (agree bool) {
 	if from == mid || mid == end || f.Times[mid-1] < f.Times[mid] {
 		return true
 	}
+
+	// The samples before the start of the second list are already in place.
 	from, _ = f.Between(from, mid, f.Times[mid], math.MaxInt64)
 	if n := min(mid-from, end-mid); slices.Equal(f.Times[from:from+n], f.Times[mid:mid+n]) { // copies of the same data
 		agree = f.agree(from, mid, n)
 		f.Delete(mid, mid+n)
 		return agree
 	}
+
 	agree = true
 	i, j := from, mid
 	for i < mid && j < end { // build the result after end, one stretch of either input at a time
@@ -126,7 +132,8 @@ func (f *Floats) Merge(from, mid int) (agree bool) {
 		default:
 			first := i
 			for i < mid && j < end && f.Times[i] == f.Times[j] {
-				i, j = i+1, j+1
+				i++
+				j++
 			}
 			agree = agree && f.agree(first, j-(i-first), i-first)
 			f.AppendRange(f, first, i)
@@ -147,7 +154,11 @@ func (f *Floats) agree(i, j, n int) bool {
 	const stale = int64(value.StaleNaN)
 	for k, t := range f.Times[i : i+n] {
 		a, b := f.Values[i+k], f.Values[j+k]
-		if a != b && (!f.Incomplete || a == stale || b == stale || f.NeededValues.Overlaps(t, t)) {
+		if a == b {
+			continue
+		}
+		mayBeLeftOut := f.Incomplete && a != stale && b != stale && !f.NeededValues.Overlaps(t, t)
+		if !mayBeLeftOut {
 			return false
 		}
 	}
@@ -166,7 +177,7 @@ func (it *Iterator) Rewind() { it.next = 0 }
 // Next implements chunkenc.Iterator.
 func (it *Iterator) Next() chunkenc.ValueType {
 	if it.next >= it.Len() {
-		it.next = it.Len() + 1
+		it.next = it.Len() + 1 // past the end, so that Seek does not return to the last sample
 		return chunkenc.ValNone
 	}
 	it.next++

@@ -51,7 +51,8 @@ func AppendByIterator(dst *Floats, src chunkenc.Iterable, mint, maxt int64, limi
 			}
 			t, v := it.At()
 			dst.Add(t, v, it.AtST())
-			if limit--; limit <= 0 {
+			limit--
+			if limit <= 0 {
 				return it.Err()
 			}
 		}
@@ -72,15 +73,18 @@ func HasHistograms(src chunkenc.Iterable) bool {
 		enc := src.Encoding()
 		return enc != chunkenc.EncXOR2 && enc != chunkenc.EncXOR
 	}
-	for it := src.Iterator(nil); ; {
-		if typ := it.Next(); typ != chunkenc.ValFloat {
-			return typ != chunkenc.ValNone
-		}
+	it := src.Iterator(nil)
+	typ := it.Next()
+	for typ == chunkenc.ValFloat {
+		typ = it.Next()
 	}
+	return typ != chunkenc.ValNone
 }
 
 // ErrIterator returns an iterator that has no samples and fails with err.
-func ErrIterator(err error) chunkenc.Iterator { return errIterator{chunkenc.NewNopIterator(), err} }
+func ErrIterator(err error) chunkenc.Iterator {
+	return errIterator{Iterator: chunkenc.NewNopIterator(), err: err}
+}
 
 type errIterator struct {
 	chunkenc.Iterator

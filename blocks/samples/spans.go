@@ -34,7 +34,11 @@ func (s Spans) Overlaps(mint, maxt int64) bool {
 // Within yields the closed intervals that the set has in common with [mint, maxt].
 func (s Spans) Within(mint, maxt int64) iter.Seq2[int64, int64] {
 	return func(yield func(from, to int64) bool) {
-		for from, to := s.Next(mint); from <= maxt && yield(from, min(to, maxt)) && to < maxt; {
+		from, to := s.Next(mint)
+		for from <= maxt {
+			if !yield(from, min(to, maxt)) || to >= maxt {
+				return
+			}
 			from, to = s.Next(to + 1)
 		}
 	}

@@ -1,7 +1,6 @@
 package samples
 
 import (
-	"cmp"
 	"encoding/binary"
 	"errors"
 	"math"
@@ -39,6 +38,7 @@ type xor2Starts struct {
 
 // read reads the change in age at pos, and returns the position after it.
 func (s *xor2Starts) read(b []byte, pos uint, prevTime int64) (_ uint, same bool) {
+	// The number of leading ones selects the width of a signed number. A zero ends them, unless there are eight.
 	ones := uint(min(8, bits.LeadingZeros64(^load57(b, pos))))
 	pos += min(8, ones+1)
 	width := [...]uint{0, 3, 6, 9, 12, 18, 25, 56, 64}[ones]
@@ -55,30 +55,38 @@ func appendXOR2(dst *Floats, b []byte, mint, maxt int64, limit int) error {
 	if len(b) < xor2HeaderSize {
 		return errCorruptChunk
 	}
-	starts := xor2Starts{from: cmp.Or(int(b[2]&^hasFirstStart), math.MaxUint16)}
+	starts := xor2Starts{from: int(b[2] &^ hasFirstStart)}
+	if starts.from == 0 { // no sample is followed by a start timestamp
+		starts.from = math.MaxUint16
+	}
 	n := int(binary.BigEndian.Uint16(b))
 	hasStart := b[2]&hasFirstStart != 0
 	b = b[xor2HeaderSize:]
 	if n == 0 {
 		return nil
 	}
+
 	t, size := binary.Varint(b)
 	if size <= 0 || len(b) < size+8 {
 		return errCorruptChunk
 	}
-	v, b := int64(binary.BigEndian.Uint64(b[size:])), b[size+8:]
+	v := int64(binary.BigEndian.Uint64(b[size:]))
+	b = b[size+8:]
 	if hasStart {
 		age, size := binary.Varint(b)
 		if size <= 0 {
 			return errCorruptChunk
 		}
-		starts.start, b = t-age, b[size:]
+		starts.start = t - age
+		b = b[size:]
 	}
-	if t >= mint {
+
+	if t >= mint { // otherwise, an unknown number of samples will be clipped, and do not count toward the limit
 		n = min(n, max(1, limit))
 	}
 	from := dst.Len()
-	times, values := slices.Grow(dst.Times, n)[:from+n], slices.Grow(dst.Values, n)[:from+n]
+	times := slices.Grow(dst.Times, n)[:from+n]
+	values := slices.Grow(dst.Values, n)[:from+n]
 	times[from], values[from] = t, v
 	if n > 1 {
 		var err error
@@ -86,10 +94,12 @@ func appendXOR2(dst *Floats, b []byte, mint, maxt int64, limit int) error {
 			return err
 		}
 	}
+
 	dst.Times, dst.Values = times[:from+n], values[:from+n]
 	dst.Clip(from, mint, maxt)
 	if starts.start != 0 {
-		for dst.PadStarts(from); len(dst.Starts) < dst.Len(); {
+		dst.PadStarts(from)
+		for len(dst.Starts) < dst.Len() {
 			dst.Starts = append(dst.Starts, starts.start)
 		}
 	}
@@ -98,6 +108,24 @@ func appendXOR2(dst *Floats, b []byte, mint, maxt int64, limit int) error {
 
 // decodeXOR2 fills times and values, which already hold the first sample, from the rest of the chunk. It may stop after
 // maxt. It returns the number of samples.
+//
+// The second sample has only a value. Each later one starts with a prefix that says how the step between timestamps
+// changes:
+//
+//	0      the same step and the same value
+//	100    the same step, then an XOR in the same window
+//	101    the same step, then a new window and an XOR
+//	110    a 13-bit change of the step, then a value
+//	1110   a 20-bit change of the step, then a value
+//	11110  a 64-bit change of the step, then a value
+//	11111  the same step and a stale marker
+//
+// A value has a prefix of its own:
+//
+//	0      the same value
+//	10     an XOR in the same window
+//	110    a new window and an XOR
+//	111    a stale marker
 func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64) (int, error) {
 	firstStep, size := binary.Uvarint(b)
 	if size <= 0 {
@@ -105,10 +133,14 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 	}
 	values = values[:len(times)]
 	var (
-		t, step = times[0], int64(firstStep)
-		v       = uint64(values[0]) // the last value that is not a stale marker
+		t    = times[0]
+		step = int64(firstStep)
+		v    = uint64(values[0]) // the last value that is not a stale marker
+
 		// A value is XORed with the previous one, and only a window of the result is stored.
-		leading, width, window = uint(0), uint(64), ^uint64(0)
+		leading = uint(0) // bits before the window
+		width   = uint(64)
+		window  = ^uint64(0) // as a mask
 
 		pos, end = uint(size) * 8, uint(len(b)) * 8 // in bits
 		tail     [3 * maxSampleBytes]byte
@@ -129,26 +161,29 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		}
 		if i > starts.from {
 			var same bool
-			if pos, same = starts.read(b, pos, times[i-2]); !same && pos <= end {
+			pos, same = starts.read(b, pos, times[i-2])
+			if !same && pos <= end { // reading past the end is reported as corruption instead
 				return 0, errStartChanges
 			}
 		}
 		if i == len(times) || t > maxt {
 			break
 		}
+
 		w := load57(b, pos)
 		switch {
 		case i == 1: // has only a value
 		case w>>60 == 0: // each 0 repeats the step and the value
+			// Take as many as w holds, unless start timestamps come between them.
 			n := min(bits.LeadingZeros64(w), 57, len(times)-i, max(1, starts.from-i))
 			pos += uint(n)
-			for n += i; i < n; i++ {
+			for stop := i + n; i < stop; i++ {
 				t += step
 				times[i], values[i] = t, int64(v)
 			}
 			continue
 		case w>>61 <= 0b100: // 0, or 100 for a new value in the same window; a branch between them would be unpredictable
-			changed := uint64(int64(w) >> 63)
+			changed := uint64(int64(w) >> 63) // all ones if the first bit is set, and otherwise 0
 			v ^= load64(b, pos+3) >> (leading % 64) & window & changed
 			pos += 1 + (2+width)&uint(changed)
 			t += step
@@ -174,6 +209,8 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		}
 		t += step
 		times[i] = t
+
+		// w now starts with the prefix of a value.
 		switch {
 		case w>>62 <= 0b10: // 0 for the same value, or 10 for the same window
 			changed := uint64(int64(w) >> 63)
@@ -181,7 +218,8 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 			pos += 1 + (1+width)&uint(changed)
 			values[i] = int64(v)
 		case w>>61 == 0b110: // a new window: 5 bits of leading zeros, and 6 bits of width, where 0 means 64
-			leading, width = uint(w>>56)%32, (uint(w>>50)-1)%64+1
+			leading = uint(w>>56) % 32
+			width = (uint(w>>50)-1)%64 + 1
 			if leading+width > 64 {
 				return 0, errCorruptChunk
 			}
