@@ -87,7 +87,8 @@ func (a *Aggregates) Project(columns []encoding.Column) (rows [][]int64) {
 
 // Monotonic reports whether the series never decreases; see encoding.Kind.
 func (a *Aggregates) Monotonic() bool {
-	resets, last := a.Columns[encoding.Resets], a.Columns[encoding.Last]
+	resets := a.Columns[encoding.Resets]
+	last := a.Columns[encoding.Last]
 	for i, first := range a.Columns[encoding.First] {
 		// With NaN values, the extrema may be elsewhere even though there was no reset.
 		extremaAtEnds := a.Columns[encoding.Min][i] == first && a.Columns[encoding.Max][i] == last[i]
@@ -112,7 +113,8 @@ func (a *Aggregates) MergeTail(start, scale int) {
 	var head, tail [][]int64
 	for c, values := range a.Columns {
 		if encoding.Column(c).IsScaled() && len(values) > 0 {
-			head, tail = append(head, values[:start]), append(tail, values[start:])
+			head = append(head, values[:start])
+			tail = append(tail, values[start:])
 		}
 	}
 	headScale := rescale(head, a.Scale, max(a.Scale, scale)) // Floats stay floats.
@@ -146,7 +148,7 @@ type accumulator struct {
 	first, firstTime, last, lastTime int64
 	correction                       int64 // Sum of the values preceding each counter reset.
 	resets, changes                  int64
-	stale                            int64
+	stale                            int64   // See encoding.Stale.
 	magnitude                        int64   // OR of all absolute values, for overflow detection.
 	floatSum, sumComp                float64 // The Comp fields are Kahan summation compensations.
 	// overflow replaces a sum of finite values that overflowed, so that readers can tell it from an infinite sample.
@@ -157,7 +159,7 @@ type accumulator struct {
 // Build downsamples a series. If a decimal sum might overflow, it returns false, and the caller must retry with floats.
 func (b *Builder) Build(s *Samples) bool {
 	b.Aggregates.reset(s.Scale)
-	b.Boundary = Samples{b.Boundary.Times[:0], b.Boundary.Values[:0], s.Scale}
+	b.Boundary = Samples{Times: b.Boundary.Times[:0], Values: b.Boundary.Values[:0], Scale: s.Scale}
 	b.acc = accumulator{end: math.MinInt64}
 	for i, t := range s.Times {
 		v := s.Values[i]
@@ -169,7 +171,7 @@ func (b *Builder) Build(s *Samples) bool {
 		}
 		switch {
 		case IsStale(v, s.Scale):
-			b.acc.stale = max(b.acc.stale, 1+b.acc.end-t)
+			b.acc.stale = max(b.acc.stale, 1+b.acc.end-t) // Of several markers in a row, the first counts.
 			continue
 		case s.Scale == encoding.FloatScale:
 			b.acc.addFloat(t, v)
@@ -199,6 +201,9 @@ func (a *accumulator) start(t, v int64) {
 	a.min, a.max = v, v
 }
 
+// magnitude returns the absolute value of v without a branch. It is too low by one if v is negative.
+func magnitude(v int64) int64 { return v ^ v>>63 }
+
 func (a *accumulator) addDecimal(t, v int64) {
 	if a.count == 0 {
 		a.start(t, v)
@@ -206,14 +211,14 @@ func (a *accumulator) addDecimal(t, v int64) {
 	if v < a.last {
 		a.correction += a.last
 		a.resets++
-		a.magnitude |= a.last ^ a.last>>63
+		a.magnitude |= magnitude(a.last)
 	}
 	if v != a.last {
 		a.changes++
 	}
 	a.min, a.max = min(a.min, v), max(a.max, v)
 	a.sum += v
-	a.magnitude |= v ^ v>>63
+	a.magnitude |= magnitude(v)
 	a.count++
 	a.last = v
 	a.lastTime = t
@@ -283,8 +288,10 @@ func (b *Builder) flush() bool {
 	}
 	// The last sample is in the aggregate, so it need not be a boundary sample too.
 	if n := len(b.Boundary.Times); n > 0 && a.count > 0 && b.Boundary.Times[n-1] == a.lastTime {
-		b.Boundary.Times, b.Boundary.Values = b.Boundary.Times[:n-1], b.Boundary.Values[:n-1]
+		b.Boundary.Times = b.Boundary.Times[:n-1]
+		b.Boundary.Values = b.Boundary.Values[:n-1]
 	}
+
 	dst := &b.Aggregates.Columns
 	put := func(c encoding.Column, v int64) { dst[c] = append(dst[c], v) }
 	put(encoding.Time, b.rowTime(a.end))

@@ -70,10 +70,18 @@ func Convert(columns [][]int64, scale int, factor float64) int {
 // decimalFactor expresses a factor as a multiplier and a new scale, in the two cases in which alias.Multiply gives the
 // exact decimal result: the products are integers, or integers are divided by a power of ten.
 func decimalFactor(scale int, factor float64) (multiplier int64, newScale int, ok bool) {
-	if scale != encoding.FloatScale && factor > 1 && factor < exactLimit && math.Mod(factor, math.Pow10(scale)) == 0 {
+	if scale == encoding.FloatScale {
+		return 0, 0, false
+	}
+	// For example, 1.25 is 125 at scale 2. Times 1000, it is 125 * 10 at scale 0.
+	if factor > 1 && factor < exactLimit && math.Mod(factor, math.Pow10(scale)) == 0 {
 		return int64(factor / math.Pow10(scale)), 0, true
 	}
-	for places := 1; scale == 0 && places <= encoding.MaxScale; places++ {
+	if scale != 0 {
+		return 0, 0, false
+	}
+	// For example, 125 times 0.001 is 125 at scale 3.
+	for places := 1; places <= encoding.MaxScale; places++ {
 		if 1/factor == math.Pow10(places) {
 			return 1, places, true
 		}

@@ -52,15 +52,21 @@ func (d *Distribution) addRow(end, value, count, minutes, carry int64) {
 	d.Ends = append(d.Ends, end)
 	d.Values = append(d.Values, value)
 	d.Counts = append(d.Counts, count)
-	d.Minutes, d.Carry = append(d.Minutes, minutes), append(d.Carry, carry)
+	d.Minutes = append(d.Minutes, minutes)
+	d.Carry = append(d.Carry, carry)
 }
 
 // build replaces d with the distribution of s over days of the given width. If width is 0, it leaves d empty.
 func (d *Distribution) build(s *Samples, width int64) {
 	d.truncate(0)
-	d.Scale, d.Rounded = s.Scale, false
-	for times, values := s.Times, s.Values; width > 0 && len(times) > 0; {
-		end := IntervalEnd(times[0]+1, width)
+	d.Scale = s.Scale
+	d.Rounded = false
+	if width <= 0 {
+		return
+	}
+	times, values := s.Times, s.Values
+	for len(times) > 0 {
+		end := IntervalEnd(times[0]+1, width) // A sample at midnight belongs to the day that it starts.
 		n, _ := slices.BinarySearch(times, end)
 		d.addDay(end-width, end, times[:n], values[:n])
 		times, values = times[n:], values[n:]
@@ -76,13 +82,19 @@ const frequentValueRatio = 16
 
 // addDay appends the rows for the samples and stale markers in [from, to).
 func (d *Distribution) addDay(from, to int64, times, values []int64) {
+	// nextStep returns the number of the first step at or after t. Step 0 is at from.
 	nextStep := func(t int64) int64 { return (t - from + DistributionStep - 1) / DistributionStep }
-	switch before, stale := nextStep(times[0]), IsStale(values[0], d.Scale); {
-	case before == 0 && !stale:
+
+	// The midnight row; see Distribution.
+	stepsBefore := nextStep(times[0])
+	startsStale := IsStale(values[0], d.Scale)
+	switch {
+	case stepsBefore == 0 && !startsStale:
 		d.addRow(from+MidnightOffset, values[0], 1, 1, 0)
-	case before > 1 || stale:
-		d.addRow(from+MidnightOffset, 0, 0, 0, min(before, DistributionLookback/DistributionStep))
+	case stepsBefore > 1 || startsStale:
+		d.addRow(from+MidnightOffset, 0, 0, 0, min(stepsBefore, DistributionLookback/DistributionStep))
 	}
+
 	start := len(d.Ends)
 	d.count(to, values)
 	rowOf := func(value int64) int {
@@ -93,6 +105,8 @@ func (d *Distribution) addDay(from, to int64, times, values []int64) {
 		if IsStale(values[i], d.Scale) {
 			continue
 		}
+		// The steps in [t, until) see this sample. One at 00:10:30 whose successor is at 00:13:00 has two minutes,
+		// 00:11 and 00:12.
 		until := t + DistributionLookback
 		if i+1 < len(times) {
 			until = min(until, times[i+1])
@@ -106,6 +120,7 @@ func (d *Distribution) addDay(from, to int64, times, values []int64) {
 			d.Minutes[rowOf(values[i])] += steps
 		}
 	}
+
 	if len(d.Ends)-start > maxExactValues {
 		d.round(start, int64(len(values)/frequentValueRatio))
 	}
@@ -113,8 +128,10 @@ func (d *Distribution) addDay(from, to int64, times, values []int64) {
 
 // count appends a row with the count of each distinct value, in ascending order. It ignores stale markers.
 func (d *Distribution) count(end int64, values []int64) {
-	d.scratch = slices.DeleteFunc(append(d.scratch[:0], values...), func(v int64) bool { return IsStale(v, d.Scale) })
-	if values = d.scratch; len(values) == 0 {
+	d.scratch = append(d.scratch[:0], values...)
+	d.scratch = slices.DeleteFunc(d.scratch, func(v int64) bool { return IsStale(v, d.Scale) })
+	values = d.scratch
+	if len(values) == 0 {
 		return
 	}
 	var buckets [256]int64 // Most gauges span a narrow range, which allows a counting sort.
@@ -141,7 +158,8 @@ func (d *Distribution) count(end int64, values []int64) {
 // round rounds the values from index start on and merges rows that become equal. Values that occur more than maxCount
 // times stay exact.
 func (d *Distribution) round(start int, maxCount int64) {
-	round, n := roundDecimal, start
+	round := roundDecimal
+	n := start
 	if d.Scale == encoding.FloatScale {
 		round = roundFloat
 	}
@@ -188,13 +206,16 @@ func roundDecimal(v int64) int64 {
 // roundFloat is like roundDecimal for float64 bits. It works on the shortest decimal form, which orders values exactly
 // as the parsed thresholds are ordered. Scaling by powers of ten would misplace values next to a threshold.
 func roundFloat(bits int64) int64 {
-	f, buf := fromBits(bits), [32]byte{}
+	f := fromBits(bits)
+	var buf [32]byte
 	text, exponent := scientific(buf[:0], f)
 	if exponent <= threeDigits {
 		return bits
 	}
+	// For example, 1.23789e+04 becomes 1.235e+04.
 	text[threeDigits] = '5'
-	midpoint, _ := strconv.ParseFloat(string(append(text[:threeDigits+1], text[exponent:]...)), 64) // Always valid.
+	text = append(text[:threeDigits+1], text[exponent:]...)
+	midpoint, _ := strconv.ParseFloat(string(text), 64) // Always valid.
 	return int64(math.Float64bits(math.Copysign(midpoint, f)))
 }
 

@@ -24,18 +24,26 @@ type Point struct {
 // AppendPoints appends the iterator's samples in [mint, maxt] to dst.
 func AppendPoints(dst []Point, it chunkenc.Iterator, mint, maxt int64) ([]Point, error) {
 	for kind := it.Seek(mint); kind != chunkenc.ValNone && it.AtT() <= maxt; kind = it.Next() {
-		var p Point
-		if kind == chunkenc.ValFloat {
-			p.T, p.F = it.At()
-		} else if p.T, p.H = it.AtFloatHistogram(&histogram.FloatHistogram{}); value.IsStaleNaN(p.H.Sum) {
-			p.F, p.H = p.H.Sum, nil
-		} else if p.H.CounterResetHint != histogram.GaugeType {
-			// Downsampling may drop the preceding sample, which invalidates the hint.
-			p.H.CounterResetHint = histogram.UnknownCounterReset
-		}
-		dst = append(dst, p)
+		dst = append(dst, currentPoint(it, kind))
 	}
 	return dst, it.Err()
+}
+
+// currentPoint returns the iterator's current sample, which is of the given kind.
+func currentPoint(it chunkenc.Iterator, kind chunkenc.ValueType) Point {
+	if kind == chunkenc.ValFloat {
+		t, f := it.At()
+		return Point{T: t, F: f}
+	}
+	t, h := it.AtFloatHistogram(&histogram.FloatHistogram{})
+	if value.IsStaleNaN(h.Sum) {
+		return Point{T: t, F: h.Sum}
+	}
+	if h.CounterResetHint != histogram.GaugeType {
+		// Downsampling may drop the preceding sample, which invalidates the hint.
+		h.CounterResetHint = histogram.UnknownCounterReset
+	}
+	return Point{T: t, H: h}
 }
 
 // DownsampleHistograms keeps the first and last sample of each interval, those within BoundaryWidth of its end, and
@@ -64,10 +72,12 @@ func (r Resolution) DownsampleHistograms(points []Point) (kept []Point, err erro
 
 // continues reports whether b is in the same interval as a, has the same bucket layout, and is not a counter reset.
 func (r Resolution) continues(a, b Point) bool {
-	return a.H != nil && b.H != nil && IntervalEnd(a.T, r.Width) == IntervalEnd(b.T, r.Width) &&
-		a.H.Schema == b.H.Schema && a.H.ZeroThreshold == b.H.ZeroThreshold &&
-		slices.Equal(a.H.CustomValues, b.H.CustomValues) &&
-		a.H.CounterResetHint == b.H.CounterResetHint && !b.H.DetectReset(a.H)
+	if a.H == nil || b.H == nil || IntervalEnd(a.T, r.Width) != IntervalEnd(b.T, r.Width) {
+		return false
+	}
+	sameLayout := a.H.Schema == b.H.Schema && a.H.ZeroThreshold == b.H.ZeroThreshold &&
+		slices.Equal(a.H.CustomValues, b.H.CustomValues)
+	return sameLayout && a.H.CounterResetHint == b.H.CounterResetHint && !b.H.DetectReset(a.H)
 }
 
 // EncodePoints serializes points as a remote write 1.0 TimeSeries. Each point becomes a sample whose value is F, or
@@ -95,13 +105,15 @@ func DecodePoints(dst []Point, b []byte) ([]Point, error) {
 	}
 	next := func(t int64) (h *histogram.FloatHistogram) {
 		if len(s.Histograms) > 0 && s.Histograms[0].Timestamp == t {
-			h, s.Histograms = s.Histograms[0].ToFloatHistogram(), s.Histograms[1:]
+			h = s.Histograms[0].ToFloatHistogram()
+			s.Histograms = s.Histograms[1:]
 		}
 		return h
 	}
 	for _, sample := range s.Samples {
 		p := Point{T: sample.Timestamp, F: sample.Value}
-		if p.H = next(p.T); p.H != nil {
+		p.H = next(p.T)
+		if p.H != nil {
 			p.F = 0
 			p.Skipped = int(sample.Value)
 			p.Sum = next(p.T)

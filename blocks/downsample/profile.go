@@ -22,9 +22,11 @@ func (p *Profile) NormalizeScale(series *Samples) {
 // Add records the samples of one series.
 func (p *Profile) Add(series *Samples) {
 	if series.Scale != encoding.FloatScale {
-		p.scale, p.hasDecimals = series.Scale, true
+		p.scale = series.Scale
+		p.hasDecimals = true
 	}
-	last, hasLast := 0., false
+	last := 0.
+	hasLast := false
 	for _, v := range series.Values {
 		if IsStale(v, series.Scale) {
 			continue
@@ -38,7 +40,8 @@ func (p *Profile) Add(series *Samples) {
 		case f < last:
 			p.decreases++
 		}
-		last, hasLast = f, true
+		last = f
+		hasLast = true
 	}
 }
 
@@ -48,7 +51,8 @@ const frequentEventRatio = 50
 // IsCounter reports whether values increase frequently and almost never decrease. The threshold is strict so as to
 // exclude gauges that fill slowly and drain a few times a day, because counters get no value distribution.
 func (p *Profile) IsCounter() bool {
-	return p.increases > p.samples/frequentEventRatio && p.decreases < p.increases/2000
+	const increasesPerReset = 2000
+	return p.increases > p.samples/frequentEventRatio && p.decreases < p.increases/increasesPerReset
 }
 
 // IsGauge reports whether values decrease frequently.

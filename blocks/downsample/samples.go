@@ -23,7 +23,10 @@ const StaleMarker = math.MinInt64
 // At returns value i as a float.
 func (s *Samples) At(i int) float64 { return encoding.Float(s.Values[i], s.Scale) }
 
-func (s *Samples) add(t, v int64) { s.Times, s.Values = append(s.Times, t), append(s.Values, v) }
+func (s *Samples) add(t, v int64) {
+	s.Times = append(s.Times, t)
+	s.Values = append(s.Values, v)
+}
 
 // MergeTail merges the samples from index start on, which were appended in the given scale, with the earlier ones.
 // Afterward all samples share s.Scale and are sorted by time.
@@ -46,20 +49,24 @@ func (s *Samples) MergeTail(start, scale int) {
 		ToFloats(s.Values[:start], s.Scale)
 		s.Scale = encoding.FloatScale
 	}
+
 	if len(s.Times) == 0 || s.Times[start-1] < s.Times[start] {
 		return
 	}
 	// The old and new samples overlap in time, so merge them.
 	first, _ := slices.BinarySearch(s.Times[:start], s.Times[start])
-	times, values := slices.Clone(s.Times[first:]), slices.Clone(s.Values[first:])
-	head, tail := 0, start-first
+	times := slices.Clone(s.Times[first:])
+	values := slices.Clone(s.Values[first:])
+	headEnd := start - first
+	head, tail := 0, headEnd
 	for i := first; i < len(s.Times); i++ {
-		next := &head
-		if head == start-first || (tail < len(times) && times[tail] < times[head]) {
-			next = &tail
+		if head == headEnd || (tail < len(times) && times[tail] < times[head]) {
+			s.Times[i], s.Values[i] = times[tail], values[tail]
+			tail++
+		} else {
+			s.Times[i], s.Values[i] = times[head], values[head]
+			head++
 		}
-		s.Times[i], s.Values[i] = times[*next], values[*next]
-		*next++
 	}
 }
 
@@ -91,17 +98,19 @@ func toDecimals(values []int64, scale int) bool { return convertDecimals(values,
 // convertDecimals is like toDecimals, but returns the number of values before the first that does not fit.
 func convertDecimals(values []int64, scale int) int {
 	for i, v := range values {
-		if d := int64(math.Float64frombits(uint64(v))); scale == 0 && d>>53 == 0 &&
-			math.Float64bits(float64(d)) == uint64(v) { // Fast path for the most common values.
-			values[i] = d
+		// Fast path for the most common values, the integers in [0, 2^53).
+		integer := int64(math.Float64frombits(uint64(v)))
+		if scale == 0 && integer>>53 == 0 && math.Float64bits(float64(integer)) == uint64(v) {
+			values[i] = integer
+			continue
+		}
+		if uint64(v) == value.StaleNaN {
+			values[i] = StaleMarker
 			continue
 		}
 		d, ok := encoding.ToDecimal(encoding.Float(v, encoding.FloatScale), scale)
-		if uint64(v) == value.StaleNaN {
-			d, ok = StaleMarker, true
-		}
 		if !ok {
-			ToFloats(values[:i], scale)
+			ToFloats(values[:i], scale) // Undo the conversion so far.
 			return i
 		}
 		values[i] = d
@@ -145,5 +154,6 @@ func (s *Samples) DropStale(start, scale int) {
 		}
 		n++
 	}
-	s.Times, s.Values = s.Times[:min(n, len(s.Times))], s.Values[:n]
+	s.Times = s.Times[:min(n, len(s.Times))]
+	s.Values = s.Values[:n]
 }
