@@ -91,12 +91,18 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 		planners.Put(p)
 	}()
 	runs, err := p.plan(s, dst.Needed)
-	for i := 0; i < len(runs) && err == nil; i++ {
-		r := &p.replicas[runs[i].replica]
-		from := max(runs[i].from, s.From)
-		to := min(runs[i].to, s.To)
+	if err != nil {
+		return err
+	}
+
+	for _, run := range runs {
+		r := &p.replicas[run.replica]
+		from := max(run.from, s.From)
+		to := min(run.to, s.To)
 		if r.hasHistograms {
-			err = samples.Append(dst, r.Samples, from, to, samples.All)
+			if err := samples.Append(dst, r.Samples, from, to, samples.All); err != nil {
+				return err
+			}
 			continue
 		}
 		for from, to := range dst.Needed.Within(from, to) {
@@ -104,7 +110,7 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 			dst.AppendRange(&r.buf.Floats, first, end)
 		}
 	}
-	return err
+	return nil
 }
 
 // HasHistograms implements samples.Reader.
@@ -129,7 +135,8 @@ type planner struct {
 // Selecting runs takes only timestamps and stale markers, so other values are read only to switch between replicas.
 func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	n := len(in.Replicas)
-	p.replicas, p.win.points = slices.Grow(p.replicas[:0], n)[:n], slices.Grow(p.win.points[:0], n)[:n]
+	p.replicas = slices.Grow(p.replicas[:0], n)[:n]
+	p.win.points = slices.Grow(p.win.points[:0], n)[:n]
 	for i, r := range in.Replicas {
 		p.replicas[i].reset(r, in.Up)
 	}
@@ -138,12 +145,14 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	p.runs = p.runs[:0]
 	p.final = 0
 	p.from, p.to = ReadRange(in.From, in.To, in.Now)
+
 	if in.From > in.To || p.knownEmpty(in.From, in.To) {
 		return nil, nil
 	}
 	if p.knownFirst() {
 		return p.planFirst(in.From, in.To, needed)
 	}
+
 	if err := p.loadValues(0, p.from, needed); err != nil { // the first replica is selected unless it has gaps
 		return nil, err
 	}
@@ -169,12 +178,16 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 
 // planWindow plans the first non-empty window at or after t, and reports whether there is one.
 func (p *planner) planWindow(t int64) (found bool, err error) {
-	if r, ok, err := p.selectFirst(t); err != nil {
+	r, ok, err := p.selectFirst(t)
+	if err != nil {
 		return false, err
-	} else if ok {
+	}
+	if ok {
 		return true, p.addRun(r)
 	}
-	if found, err = p.openWindow(t); !found {
+
+	found, err = p.openWindow(t)
+	if err != nil || !found {
 		return false, err
 	}
 	return true, p.selectRuns()
@@ -188,13 +201,16 @@ func (p *planner) load(replica int, from int64) error {
 	return nil
 }
 
-// loadValues is like load, but also makes sure of the values at the needed timestamps, and keeps those that it has.
+// loadValues is like load, but also ensures that the replica has its values at the needed timestamps. If an earlier
+// read has left values out, it reads that range again.
 func (p *planner) loadValues(replica int, from int64, needed samples.Spans) error {
 	r := &p.replicas[replica]
-	if has := r.buf.NeededValues; has != needed && has != (samples.Spans{}) {
+	hasAllValues := r.buf.NeededValues == samples.Spans{}
+	if !hasAllValues && r.buf.NeededValues != needed {
 		r.buf.NeededValues = needed
 		if r.complete && r.buf.Incomplete {
-			from, r.complete = min(from, r.from), false
+			from = min(from, r.from)
+			r.complete = false
 		}
 	}
 	return p.load(replica, from)
@@ -203,7 +219,8 @@ func (p *planner) loadValues(replica int, from int64, needed samples.Spans) erro
 // openWindow moves p.win to the first non-empty window at or after t, with at least the first probeSamples points of
 // each replica. It reports whether there is such a window.
 func (p *planner) openWindow(t int64) (found bool, err error) {
-	w, first := &p.win, int64(math.MaxInt64)
+	w := &p.win
+	first := int64(math.MaxInt64)
 	for i := range p.replicas {
 		if w.points[i], err = p.replicas[i].probe(t, p.to); err != nil {
 			return false, err
@@ -215,6 +232,7 @@ func (p *planner) openWindow(t int64) (found bool, err error) {
 	if first > p.to {
 		return false, nil
 	}
+
 	w.start = max(t, windowStart(first, p.now))
 	w.limit = windowEnd(w.start, p.now)
 	w.end = min(w.limit, p.now)
@@ -236,17 +254,20 @@ func (p *planner) expand(replica int) error {
 // their scrape interval. Otherwise all replicas are decoded and their runs are combined.
 func (p *planner) selectRuns() error {
 	w := &p.win
-	for _, r := range w.candidates(math.MinInt64) {
-		if err := p.expand(r.replica); err != nil {
+	for _, candidate := range w.candidates(math.MinInt64) {
+		if err := p.expand(candidate.replica); err != nil {
 			return err
 		}
-		if r, _ := w.runAfter(r.replica, math.MinInt64); r.reaches(w.end) {
-			if _, ok := w.staleMarkers(run{replica: -1, to: math.MinInt64}, r.from); ok {
-				break // a stale marker must be emitted before r, which only cover can do
-			}
-			return p.addRun(r)
+		r, _ := w.runAfter(candidate.replica, math.MinInt64) // the candidate ended with the probed points
+		if !r.reaches(w.end) {
+			continue
 		}
+		if _, ok := w.staleMarkers(noRun(), r.from); ok {
+			break // a stale marker must be emitted before r, which only cover can do
+		}
+		return p.addRun(r)
 	}
+
 	for i := range p.replicas {
 		if err := p.expand(i); err != nil {
 			return err
@@ -289,19 +310,25 @@ func (p *planner) splice(r, next *run) (bool, error) {
 	if crossesWindow && out.isDeduplicated() {
 		return true, nil // the compactor already chose this boundary
 	}
+
 	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
 	from := max(next.from-switchMargin(interval), windowStart(r.to, p.now))
 	to := min(next.from+switchMargin(interval), windowEnd(windowStart(next.from, p.now), p.now)-1)
 	all := samples.Spans{}
-	if err := cmp.Or(p.loadValues(r.replica, from, all), p.loadValues(next.replica, from, all)); err != nil {
+	if err := p.loadValues(r.replica, from, all); err != nil {
 		return false, err
 	}
-	outgoing, incoming := out.points.since(from).before(min(to, r.to)+1), in.points.since(from).before(to+1)
+	if err := p.loadValues(next.replica, from, all); err != nil {
+		return false, err
+	}
+	outgoing := out.points.since(from).before(min(to, r.to) + 1)
+	incoming := in.points.since(from).before(to + 1)
 	// A deduplicated window does not say which replica it has, so this may be no switch at all. That does not matter to a
 	// counter, but a gauge should not lose samples for it.
 	if crossesWindow && in.isDeduplicated() && (decreases(outgoing) || decreases(incoming)) {
 		return true, nil
 	}
+
 	last, first := switchPoint(outgoing, incoming, incoming.search(next.from), interval)
 	next.from = incoming.times[first]
 	if last < 0 || outgoing.times[last] < r.from {

@@ -60,7 +60,8 @@ func (s *iterator) Seek(t int64) chunkenc.ValueType {
 	if s.typ != chunkenc.ValNone && s.t >= t {
 		return s.typ
 	}
-	for t = max(t, s.from); len(s.rest) > 0 && s.rest[0].to < t; {
+	t = max(t, s.from)
+	for len(s.rest) > 0 && s.rest[0].to < t {
 		s.rest = s.rest[1:]
 	}
 	if len(s.rest) == 0 {
@@ -79,15 +80,24 @@ func (s *iterator) Seek(t int64) chunkenc.ValueType {
 func (s *iterator) load(typ chunkenc.ValueType) chunkenc.ValueType {
 	if typ != chunkenc.ValNone {
 		s.t = s.it.AtT()
-	} else if s.err = s.it.Err(); s.err == nil {
-		s.err = series.Errorf(series.Internal, "deduplicate: HA replica %q ended early, before timestamp %d",
-			s.planner.replicas[s.rest[0].replica].ID, s.rest[0].to)
+	} else {
+		s.err = s.earlyEndError()
 	}
 	s.typ = typ
 	if s.err != nil || s.t > s.to {
-		s.typ, s.rest = chunkenc.ValNone, nil
+		s.typ = chunkenc.ValNone
+		s.rest = nil
 	}
 	return s.typ
+}
+
+// earlyEndError explains why the current replica has no more samples, although the plan has seen some.
+func (s *iterator) earlyEndError() error {
+	if err := s.it.Err(); err != nil {
+		return err
+	}
+	return series.Errorf(series.Internal, "deduplicate: HA replica %q ended early, before timestamp %d",
+		s.planner.replicas[s.rest[0].replica].ID, s.rest[0].to)
 }
 
 func (s *iterator) At() (int64, float64) { return s.it.At() }

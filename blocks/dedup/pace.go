@@ -51,7 +51,7 @@ func (p *Pace) Add(t int64, stale bool) {
 		p.Offset = int32(t - hour)
 	}
 	if p.Last == math.MinInt64 {
-		p.Span = p.Offset + 1
+		p.Span = p.Offset + 1 // the first sample: nothing precedes it, so all of its hour is known
 	} else {
 		step := int32(min(t-p.Last, window))
 		p.Span = min(p.Span+step, maxSpan)
@@ -76,7 +76,8 @@ func (p *Pace) Forget(t int64) {
 func (p Pace) steadyFrom(start int64) bool {
 	probe := probeSamples * int64(p.Longest)
 	covered := p.Last-int64(p.Span) < start
-	return covered && 0 < probe && probe < window && start+p.offsetIn(start)+probe <= p.Last
+	probeFitsWindow := 0 < probe && probe < window
+	return covered && probeFitsWindow && start+p.offsetIn(start)+probe <= p.Last
 }
 
 // offsetIn returns the time from the start of a window to its first sample. It may return 0 for less than one step.
@@ -128,6 +129,7 @@ func (p *planner) knownEmpty(from, to int64) bool {
 func (p *planner) knownFirst() bool {
 	for start := p.from; start <= p.to; start = windowEnd(start, p.now) {
 		if !p.knownFirstIn(start) {
+			// The series may have ended in the previous window.
 			return start > p.from && p.knownEmpty(start, p.to)
 		}
 	}
@@ -182,11 +184,17 @@ func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {
 	limit := windowEnd(start, p.now)
 	points := p.replicas[0].points.since(start).before(limit)
 	interval, regular := estimateInterval(points)
-	if !regular || points.missing(0) || points.times[0] >= start+min(interval, window) ||
-		!withinInterval(min(limit, p.now)-points.times[points.len()-1], interval) {
+	if !regular || points.missing(0) {
 		return run{}, false, nil
 	}
-	if r = points.runFrom(0, interval); !r.reaches(min(limit, p.now)) {
+	end := min(limit, p.now)
+	startsInTime := points.times[0] < start+min(interval, window)
+	endsInTime := withinInterval(end-points.times[points.len()-1], interval)
+	if !startsInTime || !endsInTime {
+		return run{}, false, nil
+	}
+	r = points.runFrom(0, interval)
+	if !r.reaches(end) { // there is a gap in between
 		return run{}, false, nil
 	}
 	for i := 1; i < len(p.replicas); i++ {
@@ -206,10 +214,12 @@ func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, e
 	}
 	points, err := r.probe(start, p.to)
 	switch {
-	case err != nil || points.len() == 0 || points.times[0] >= limit:
+	case err != nil:
 		return false, err
+	case points.len() == 0 || points.times[0] >= limit:
+		return false, nil // no samples in the window
 	case points.len() < probeSamples || points.times[probeSamples-1] >= limit:
-		return true, nil
+		return true, nil // too few to tell
 	}
 	return isSlower(interval, points.shortestStep()), nil
 }

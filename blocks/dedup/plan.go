@@ -14,6 +14,9 @@ type run struct {
 	firstT    int64 // from, before splice moved it back; counter reset hints up to this timestamp are unreliable
 }
 
+// noRun stands for the previous run at the start of a window, where there is none.
+func noRun() run { return run{replica: -1, to: math.MinInt64} }
+
 // reaches reports whether r continues to end without a gap.
 func (r run) reaches(end int64) bool { return !r.endsStale && withinInterval(end-r.to, r.interval) }
 
@@ -32,9 +35,12 @@ func estimateInterval(points points) (interval int64, regular bool) {
 		return window, false
 	}
 	times := points.times
-	shortest, longest := times[1]-times[0], int64(0)
+	shortest := times[1] - times[0]
+	longest := int64(0)
 	for i := range n {
-		shortest, longest = min(shortest, times[i+1]-times[i]), max(longest, times[i+1]-times[i])
+		step := times[i+1] - times[i]
+		shortest = min(shortest, step)
+		longest = max(longest, step)
 	}
 	if n < probeSamples-1 {
 		return shortest, false
@@ -66,7 +72,10 @@ type windowPoints struct {
 // first scrape would appear to span the window, and the others' samples would be lost.
 func (s *windowPoints) interval(points points) int64 {
 	interval, regular := estimateInterval(points)
-	for i := 0; !regular && i < len(s.points); i++ {
+	if regular {
+		return interval
+	}
+	for i := range s.points {
 		other, _ := estimateInterval(s.points[i])
 		interval = min(interval, other)
 	}
@@ -84,7 +93,10 @@ func (s *windowPoints) runAfter(replica int, t int64) (run, bool) {
 	if i == points.len() {
 		return run{}, false
 	}
-	r := points.runFrom(i, s.interval(points.slice(max(0, min(i, points.len()-probeSamples)), points.len())))
+	// Estimate the interval at the start of the run, or from the last points if too few follow.
+	probeStart := max(0, min(i, points.len()-probeSamples))
+	interval := s.interval(points.slice(probeStart, points.len()))
+	r := points.runFrom(i, interval)
 	r.replica = replica
 	return r, true
 }
@@ -94,7 +106,8 @@ func (p points) runFrom(i int, interval int64) run {
 	times := p.times
 	values := p.values[:p.len()]
 	from := p.times[i]
-	to, longest := from, longestStep(interval)
+	to := from
+	longest := longestStep(interval)
 	for i++; i < len(times) && values[i] != noValue && times[i]-to <= longest; i++ {
 		to = times[i]
 	}
@@ -109,18 +122,24 @@ func (p points) runFrom(i int, interval int64) run {
 // t is the end of the output so far, or math.MinInt64 at the window's start. The result is valid until the next call.
 func (s *windowPoints) candidates(t int64) []run {
 	s.runs = s.runs[:0]
-	first, fastest := int64(math.MaxInt64), int64(math.MaxInt64)
+	first := int64(math.MaxInt64)
+	fastest := int64(math.MaxInt64)
 	for replica := range s.points {
 		if r, ok := s.runAfter(replica, t); ok {
-			s.runs, first = append(s.runs, r), min(first, r.from)
+			s.runs = append(s.runs, r)
+			first = min(first, r.from)
 		}
 	}
 	s.runs = slices.DeleteFunc(s.runs, func(r run) bool {
-		last, maxGap := t, r.interval+r.interval/3
+		last := t
+		maxGap := r.interval + r.interval/3
 		if t < s.start { // a replica without a gap has a sample within the window's first interval
-			last, maxGap = s.start, r.interval-1
+			last = s.start
+			maxGap = r.interval - 1
 		}
-		return r.from-first >= r.interval || (first-last <= maxGap && r.from-last > maxGap)
+		startsLate := r.from-first >= r.interval
+		leavesAvoidableGap := first-last <= maxGap && r.from-last > maxGap
+		return startsLate || leavesAvoidableGap
 	})
 	for _, r := range s.runs {
 		fastest = min(fastest, r.interval)
@@ -145,13 +164,11 @@ func (s *windowPoints) longestRun(t int64) (best run, ok bool) {
 // cover selects the runs for a window that no single run spans. It repeatedly takes the run that extends furthest, and
 // emits stale markers only in the gaps that remain between those runs.
 func (s *windowPoints) cover() (selected []run) {
-	last := run{replica: -1, to: math.MinInt64}
+	last := noRun()
 	for {
 		next, ok := s.longestRun(last.to)
-		if ok && last.replica >= 0 && next.replica != last.replica &&
-			next.to-last.to < min(last.interval, next.interval) &&
-			(next.endsStale || len(s.candidates(last.to+last.interval)) == 0) {
-			last.to = next.to // skip next: the series has ended, and next's replica only happened to scrape it last
+		if ok && s.repeatsLastScrape(last, next) {
+			last.to = next.to // skip next
 			continue
 		}
 		if !ok {
@@ -163,8 +180,20 @@ func (s *windowPoints) cover() (selected []run) {
 		if !ok {
 			return selected
 		}
-		selected, last = append(selected, next), next
+		selected = append(selected, next)
+		last = next
 	}
+}
+
+// repeatsLastScrape reports whether the series has ended with last, and next's replica only happened to scrape it
+// later. For example, if one replica's final scrape is at 10:00:00 and another's at 10:00:07, with an interval of 15s,
+// switching would add a sample that a single scraper would not have.
+func (s *windowPoints) repeatsLastScrape(last, next run) bool {
+	isSwitch := last.replica >= 0 && next.replica != last.replica
+	if !isSwitch || next.to-last.to >= min(last.interval, next.interval) {
+		return false
+	}
+	return next.endsStale || len(s.candidates(last.to+last.interval)) == 0
 }
 
 // staleMarkers returns the stale markers to emit after the run last and before until. It prefers last's HA replica.
@@ -190,7 +219,8 @@ func (s *windowPoints) staleMarkersOf(replica int, after, until int64) (m run, o
 			continue
 		}
 		if !ok {
-			m, ok = run{replica: replica, from: points.times[i], interval: s.interval(points)}, true
+			m = run{replica: replica, from: points.times[i], interval: s.interval(points)}
+			ok = true
 		}
 		m.to = points.times[i]
 	}
@@ -207,11 +237,13 @@ func (s *windowPoints) hasValueAt(t int64, exclude int) bool {
 		if replica == exclude || points.len() == 0 {
 			continue
 		}
-		i, interval := points.search(t), s.interval(points)
+		i := points.search(t)
+		interval := s.interval(points)
 		if i < points.len() && !points.missing(i) && withinInterval(points.times[i]-t, interval) {
 			return true
 		}
-		if i == points.len() && !points.missing(i-1) && s.end-points.times[i-1] <= interval+interval/2+deliveryDelay {
+		endsWithValue := i == points.len() && !points.missing(i-1)
+		if endsWithValue && s.end-points.times[i-1] <= longestStep(interval)+deliveryDelay {
 			return true
 		}
 	}
@@ -232,30 +264,38 @@ func switchMargin(interval int64) int64 { return max(maxSkew, 3*interval) }
 // extrapolate too little. Clock skew can make a counter decrease at the switch, which would look like a reset, so it
 // then drops up to maxSkew of outgoing points, back to one that is not above the first incoming value. It does not do
 // so for a series that decreases more than once, which is taken to be a gauge. See docs/design/deduplication.md.
+//
+// For example, if a counter's outgoing values end with 100, 110, 120 and the incoming ones start at 115, the output is
+// 100, 110, 115.
 func switchPoint(outgoing, incoming points, switchIdx int, interval int64) (last, first int) {
 	last = outgoing.len() - 1
-	if switchIdx > 0 && !incoming.missing(switchIdx-1) && last >= 0 &&
-		incoming.times[switchIdx-1]-outgoing.times[last] >= interval/3 {
+	hasEarlierValue := switchIdx > 0 && !incoming.missing(switchIdx-1)
+	if hasEarlierValue && last >= 0 && incoming.times[switchIdx-1]-outgoing.times[last] >= interval/3 {
 		switchIdx-- // the preceding incoming point, from the previous window, also fits after outgoing and shortens the step
 	}
-	nextTime, next := incoming.times[switchIdx], incoming.value(switchIdx)
-	last = outgoing.search(nextTime-interval/3+1) - 1
+	nextTime := incoming.times[switchIdx]
+	next := incoming.value(switchIdx)
+	last = outgoing.search(nextTime-interval/3+1) - 1 // the last point at least a third of an interval before next
 	if last < 0 || outgoing.missing(last) || incoming.missing(switchIdx) {
 		return last, switchIdx
 	}
+
 	decreasesOut, outgoingReset := countDecreases(outgoing.slice(0, last+1))
 	decreasesBefore, incomingReset := countDecreases(incoming.slice(0, switchIdx+1))
 	decreasesAfter, _ := countDecreases(incoming.slice(switchIdx, incoming.len()))
 	if decreasesOut > 1 || decreasesBefore > 1 || decreasesAfter > 1 {
-		return last, switchIdx
+		return last, switchIdx // a gauge
 	}
+
 	// Search outgoing[low:i+1], the points that are on the same side of any real counter reset as next.
-	i, low := last, outgoingReset
+	i := last
+	low := outgoingReset
 	switch {
 	case decreasesOut == 1 && decreasesAfter == 1 && next > (outgoing.value(outgoingReset-1)+outgoing.value(last))/2:
 		// next is nearer the value before outgoing's reset, so incoming has yet to see that reset. Switch before it,
 		// because otherwise it would be emitted twice.
-		i, low = outgoingReset-1, 0
+		i = outgoingReset - 1
+		low = 0
 	case decreasesBefore == 1 && outgoing.value(last) > incoming.value(incomingReset-1)/2:
 		return last, switchIdx // only incoming has seen the reset, so the decrease at the switch is real
 	}
@@ -290,7 +330,8 @@ func countIncreases(points points) (n int) {
 func countDecreases(points points) (n, last int) {
 	for i := 1; i < points.len(); i++ {
 		if points.value(i) < points.value(i-1) {
-			n, last = n+1, i
+			n++
+			last = i
 		}
 	}
 	return n, last

@@ -42,7 +42,7 @@ func (r *replica) reset(in Replica, up bool) {
 	r.hasHistograms = false
 	r.buf.NeededValues = samples.NoSpans()
 	if up {
-		r.buf.NeededValues = samples.Spans{}
+		r.buf.NeededValues = samples.Spans{} // all values, because zeros count as gaps
 	}
 }
 
@@ -67,12 +67,14 @@ func (r *replica) read(from, to int64, limit int) (err error) {
 	if !r.hasHistograms {
 		dst.Truncate(0)
 		err = samples.Append(dst, r.Samples, from, to, limit)
+		r.hasHistograms = errors.Is(err, samples.ErrHistograms)
 	}
-	if r.hasHistograms = r.hasHistograms || errors.Is(err, samples.ErrHistograms); r.hasHistograms {
+	if r.hasHistograms { // possibly found out just now
 		dst.Truncate(0)
 		err = r.readCounts(from, to, limit)
 	}
-	r.points = points{dst.Times, dst.Values}
+
+	r.points = points{times: dst.Times, values: dst.Values}
 	r.complete = limit == samples.All
 	r.exhausted = dst.Len() < limit
 	r.from = from
@@ -98,7 +100,10 @@ func (r *replica) readCounts(from, to int64, limit int) error {
 		if typ == chunkenc.ValFloat {
 			t, v := r.it.At()
 			r.buf.Add(t, v, 0)
-		} else if t, h := r.it.AtFloatHistogram(r.hist); value.IsStaleNaN(h.Sum) {
+			continue
+		}
+		t, h := r.it.AtFloatHistogram(r.hist)
+		if value.IsStaleNaN(h.Sum) {
 			r.buf.Add(t, h.Sum, 0)
 		} else {
 			r.buf.Add(t, h.Count, 0)
@@ -120,13 +125,14 @@ const noValue = int64(value.StaleNaN)
 func (p points) len() int              { return len(p.times) }
 func (p points) value(i int) float64   { return math.Float64frombits(uint64(p.values[i])) }
 func (p points) missing(i int) bool    { return p.values[i] == noValue }
-func (p points) slice(i, j int) points { return points{p.times[i:j], p.values[i:j]} }
+func (p points) slice(i, j int) points { return points{times: p.times[i:j], values: p.values[i:j]} }
 func (p points) since(t int64) points  { return p.slice(p.search(t), p.len()) }
 func (p points) before(t int64) points { return p.slice(0, p.search(t)) }
 
 // search returns the index of the first point at or after t, or the number of points.
 func (p points) search(t int64) int {
-	times, last := p.times, len(p.times)-1
+	times := p.times
+	last := len(p.times) - 1
 	if last < 0 || times[last] < t {
 		return last + 1
 	}
