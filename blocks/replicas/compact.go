@@ -14,7 +14,9 @@ func Compact(all []Chunk) ([]Chunk, error) {
 	all = merged.chunks
 	for i := range all {
 		all[i].Weight = 1
-		if encoding, _ := all[i].encoded(); encoding == chunkenc.EncNone || (i > 0 && all[i].MinTime <= all[i-1].MaxTime) {
+		encoding, _ := all[i].encoded()
+		overlapsPrevious := i > 0 && all[i].MinTime <= all[i-1].MaxTime
+		if encoding == chunkenc.EncNone || overlapsPrevious {
 			return Encode(merged)
 		}
 	}

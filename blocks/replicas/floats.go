@@ -10,7 +10,8 @@ import (
 // AppendFloats implements samples.Reader.
 func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
 	mint, maxt = max(mint, r.mint), min(maxt, r.maxt)
-	from, until := dst.Len(), maxt
+	from := dst.Len()
+	until := maxt
 	for i := 0; i < len(r.chunks) && r.chunks[i].MinTime <= until; i++ {
 		if !dst.Needed.Overlaps(max(mint, r.chunks[i].MinTime), r.chunks[i].MaxTime) {
 			continue
@@ -22,7 +23,7 @@ func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 		if dst.Len()-mid >= limit { // the chunk may have more samples, so the result is complete only up to here
 			until = dst.Times[dst.Len()-1]
 		}
-		if !dst.Merge(from, mid) { // the iterator resolves conflicts
+		if agree := dst.Merge(from, mid); !agree { // start over with the iterator, which votes on conflicts
 			dst.Truncate(from)
 			return samples.AppendByIterator(dst, r, mint, maxt, limit)
 		}

@@ -26,7 +26,9 @@ type Chunk struct {
 }
 
 // FromMeta converts a loaded TSDB chunk of one replica.
-func FromMeta(m chunks.Meta) Chunk { return Chunk{m.Chunk, m.MinTime, m.MaxTime, 1} }
+func FromMeta(m chunks.Meta) Chunk {
+	return Chunk{Samples: m.Chunk, MinTime: m.MinTime, MaxTime: m.MaxTime, Weight: 1}
+}
 
 // encoded returns the chunk's encoding and data, or EncNone if it is not a chunkenc.Chunk.
 func (c *Chunk) encoded() (chunkenc.Encoding, []byte) {
@@ -143,13 +145,17 @@ func (m *mergeIterator) Next() chunkenc.ValueType {
 		return m.advance(m.t + 1)
 	}
 	cur := &m.open[0] // Fast path: stay in the only open chunk until it ends or the next one overlaps.
-	if !m.step(cur, m.t+1) || cur.t > m.series.maxt ||
-		(m.next < len(m.series.chunks) && m.series.chunks[m.next].MinTime <= cur.t) {
+	if !m.step(cur, m.t+1) || cur.t > m.series.maxt || m.nextChunkStartsBy(cur.t) {
 		return m.advance(m.t + 1)
 	}
 	m.typ, m.t = cur.typ, cur.t
 	m.mixed = false
 	return m.typ
+}
+
+// nextChunkStartsBy reports whether an unopened chunk starts at or before t.
+func (m *mergeIterator) nextChunkStartsBy(t int64) bool {
+	return m.next < len(m.series.chunks) && m.series.chunks[m.next].MinTime <= t
 }
 
 func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
@@ -166,22 +172,30 @@ func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 	m.mixed = len(m.open) > 1
 	m.skip(t)
+
+	// Open every chunk that may precede or tie with the earliest sample so far.
 	first := m.earliest()
-	metas := m.series.chunks
-	for m.err == nil && m.next < len(metas) && (first < 0 || metas[m.next].MinTime <= m.open[first].t) {
-		m.openChunk(&metas[m.next], t)
+	for m.err == nil && m.next < len(m.series.chunks) {
+		if first >= 0 && !m.nextChunkStartsBy(m.open[first].t) {
+			break
+		}
+		m.openChunk(&m.series.chunks[m.next], t)
 		m.next++
 		first = m.earliest()
 	}
 	if m.err != nil || first < 0 || m.open[first].t > m.series.maxt {
-		m.typ, m.done = chunkenc.ValNone, true
+		m.typ = chunkenc.ValNone
+		m.done = true
 		return m.typ
 	}
+
 	m.mixed = m.mixed || len(m.open) > 1
 	var conflict bool
-	if m.winner, conflict = m.vote(first); conflict && m.series.Unconfirmed {
+	m.winner, conflict = m.vote(first)
+	if conflict && m.series.Unconfirmed {
 		m.err = fmt.Errorf("%w: they have different values at %d", ErrUnconfirmed, m.open[first].t)
-		m.typ, m.done = chunkenc.ValNone, true
+		m.typ = chunkenc.ValNone
+		m.done = true
 		return m.typ
 	}
 	m.typ, m.t = m.open[m.winner].typ, m.open[m.winner].t
@@ -192,7 +206,12 @@ func (m *mergeIterator) advance(t int64) chunkenc.ValueType {
 func (m *mergeIterator) skip(t int64) {
 	kept := m.open[:0]
 	for _, cur := range m.open {
-		if cur.end < t || ((cur.typ == chunkenc.ValNone || cur.t < t) && !m.step(&cur, t)) {
+		exhausted := cur.end < t
+		behind := cur.typ == chunkenc.ValNone || cur.t < t
+		if behind && !exhausted {
+			exhausted = !m.step(&cur, t)
+		}
+		if exhausted {
 			m.free = append(m.free, cur.it)
 			continue
 		}
@@ -208,7 +227,8 @@ func (m *mergeIterator) openChunk(c *Chunk, t int64) {
 	}
 	var it chunkenc.Iterator
 	if n := len(m.free); n > 0 {
-		it, m.free = m.free[n-1], m.free[:n-1]
+		it = m.free[n-1]
+		m.free = m.free[:n-1]
 	}
 	cur := cursor{it: c.Samples.Iterator(it), end: c.MaxTime, weight: c.Weight}
 	if !m.step(&cur, t) {
@@ -221,13 +241,15 @@ func (m *mergeIterator) openChunk(c *Chunk, t int64) {
 // step advances cur to its next sample at or after t and reports whether there is one.
 func (m *mergeIterator) step(cur *cursor, t int64) bool {
 	for {
-		if cur.typ = cur.it.Next(); cur.typ == chunkenc.ValNone {
+		cur.typ = cur.it.Next()
+		if cur.typ == chunkenc.ValNone {
 			if err := cur.it.Err(); err != nil {
 				m.err = err
 			}
 			return false
 		}
-		if cur.t = cur.it.AtT(); cur.t >= t {
+		cur.t = cur.it.AtT()
+		if cur.t >= t {
 			return true
 		}
 	}
@@ -245,17 +267,20 @@ func (m *mergeIterator) earliest() int {
 }
 
 // vote picks among the samples at the timestamp of open[first] and reports whether their values conflict.
+// Each value gets the total weight of the chunks that have it. In a tie, the chunk that was opened first wins.
 func (m *mergeIterator) vote(first int) (winner int, conflict bool) {
 	if len(m.open) == 1 {
 		return first, false
 	}
-	winner, maxWeight := first, 0
+	winner = first
+	maxWeight := 0
 	for i := range m.open {
 		a := &m.open[i]
 		if a.t != m.open[first].t {
 			continue
 		}
-		n, differs := a.weight, false
+		n := a.weight
+		differs := false
 		for j := range m.open {
 			b := &m.open[j]
 			if j == i || b.t != a.t {
@@ -271,7 +296,8 @@ func (m *mergeIterator) vote(first int) (winner int, conflict bool) {
 			return i, false
 		}
 		if n > maxWeight {
-			winner, maxWeight = i, n
+			winner = i
+			maxWeight = n
 		}
 	}
 	return winner, true
