@@ -37,12 +37,13 @@ type Hours struct {
 
 // ForDays returns zero versions for the UTC days that overlap [mint, maxt] (Unix ms), unless they exceed MaxHours.
 func ForDays(mint, maxt int64) (_ Hours, ok bool) {
-	first, last := floorDiv(HourOf(mint), hoursPerDay), floorDiv(HourOf(maxt), hoursPerDay)
+	first := floorDiv(HourOf(mint), hoursPerDay)
+	last := floorDiv(HourOf(maxt), hoursPerDay)
 	n := (last - first + 1) * hoursPerDay
 	if n <= 0 || n > MaxHours {
 		return Hours{}, false
 	}
-	return Hours{first * hoursPerDay, make([]uint64, n)}, true
+	return Hours{First: first * hoursPerDay, Values: make([]uint64, n)}, true
 }
 
 // Bounds returns the first and the last timestamp of the hours, in Unix ms.
@@ -51,10 +52,11 @@ func (h Hours) Bounds() (mint, maxt int64) {
 }
 
 // Within returns the part of h.Values for the hours that overlap [mint, maxt] (Unix ms).
-func (h Hours) Within(mint, maxt int64) []uint64 { return h.span(span{HourOf(mint), HourOf(maxt)}) }
+func (h Hours) Within(mint, maxt int64) []uint64 { return h.span(spanOf(mint, maxt)) }
 
 func (h Hours) span(s span) []uint64 {
-	from, to := max(s.first-h.First, 0), min(s.last-h.First+1, int64(len(h.Values)))
+	from := max(s.first-h.First, 0)
+	to := min(s.last-h.First+1, int64(len(h.Values)))
 	if from >= to {
 		return nil
 	}
@@ -63,6 +65,8 @@ func (h Hours) span(s span) []uint64 {
 
 // span is an inclusive range of hours.
 type span struct{ first, last int64 }
+
+func spanOf(mint, maxt int64) span { return span{first: HourOf(mint), last: HourOf(maxt)} }
 
 // maxSpans bounds the size of a Log. A full Log starts over, which changes the version of every hour.
 const maxSpans = 1 << 13
@@ -87,8 +91,8 @@ func (l *Log) record(mint, maxt int64) {
 	if len(l.changes) >= maxSpans {
 		l.changes = nil
 	}
-	if l.changes != nil { // Otherwise no version has been read yet.
-		l.changes[span{HourOf(mint), HourOf(maxt)}]++
+	if l.changes != nil { // Otherwise the next AddTo chooses a new base, which changes every version anyway.
+		l.changes[spanOf(mint, maxt)]++
 	}
 }
 
@@ -102,11 +106,14 @@ type Item struct {
 func (l *Log) Track(items map[Item]bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, sets := range [][2]map[Item]bool{{items, l.items}, {l.items, items}} {
-		for item := range sets[0] {
-			if !sets[1][item] {
-				l.record(item.MinTime, item.MaxTime)
-			}
+	for item := range items {
+		if !l.items[item] { // Added.
+			l.record(item.MinTime, item.MaxTime)
+		}
+	}
+	for item := range l.items {
+		if !items[item] { // Removed.
+			l.record(item.MinTime, item.MaxTime)
 		}
 	}
 	l.items = items
@@ -117,7 +124,8 @@ func (l *Log) AddTo(dst Hours) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.changes == nil {
-		l.base, l.changes = rand.Uint64(), map[span]uint64{}
+		l.base = rand.Uint64()
+		l.changes = map[span]uint64{}
 	}
 	add(dst.Values, l.base)
 	for s, n := range l.changes {
@@ -133,7 +141,8 @@ func add(values []uint64, n uint64) {
 
 // Link gives all hours that overlap [mint, maxt] (Unix ms) one version, which changes if any of theirs does.
 func (h Hours) Link(mint, maxt int64) {
-	values, sum := h.Within(mint, maxt), uint64(0)
+	values := h.Within(mint, maxt)
+	sum := uint64(0)
 	for _, v := range values {
 		sum += v
 	}
