@@ -1,5 +1,5 @@
 // Package late keeps a queue in the bucket of late samples, and of the steps that rules have yet to record.
-// Distributors, imports and rulers add to it, and one ruler for each tenant works it off. See docs/design/ruler.md.
+// Distributors, imports and rulers add to it, and one ruler for each tenant processes it. See docs/design/ruler.md.
 package late
 
 import (
@@ -23,11 +23,11 @@ type Entries struct {
 
 // Samples describes samples that were stored after rules had been evaluated at their time.
 type Samples struct {
-	Metrics []string `json:"metrics,omitempty"` // If there are none, it may be any.
-	Cluster string   `json:"cluster,omitempty"` // If it is empty, they may concern any.
+	Metrics []string `json:"metrics,omitempty"` // Empty means any metric.
+	Cluster string   `json:"cluster,omitempty"` // Empty means any cluster.
 	From    int64    `json:"from"`
 	To      int64    `json:"to"`
-	Stored  int64    `json:"stored"` // When the last one was.
+	Stored  int64    `json:"stored"` // When the last of the samples was stored.
 	// Example holds the labels of one of the series, by which an operator can find the sender. Imports have none.
 	Example string `json:"example,omitempty"`
 }
