@@ -46,24 +46,26 @@ func TestDetectScale(t *testing.T) {
 	mostly := func(v float64, other ...float64) []float64 {
 		return append(slices.Repeat([]float64{v}, 1000), other...)
 	}
+	const inexact = 0.30000000000000004
 	for _, c := range []struct {
+		name   string
 		values []float64
 		want   int
 	}{
-		{nil, 0},
-		{mostly(71), 0},
-		{mostly(71.5), 1},
-		{mostly(71, 0.125, math.NaN(), math.Inf(1), 1<<63), 0},
-		{mostly(0.30000000000000004, 1), FloatScale},
-		{mostly(math.Pi), FloatScale},
-		{mostly(0.7, slices.Repeat([]float64{0.30000000000000004}, 400)...), 1},
-		{mostly(0.7, slices.Repeat([]float64{0.30000000000000004}, 600)...), FloatScale},
-		{mostly(1e17), 0},
-		{mostly(1e19), FloatScale},
+		{"no values", nil, 0},
+		{"integers", mostly(71), 0},
+		{"one decimal place", mostly(71.5), 1},
+		{"a few outliers", mostly(71, 0.125, math.NaN(), math.Inf(1), 1<<63), 0},
+		{"nearly all inexact", mostly(inexact, 1), FloatScale},
+		{"too many decimal places", mostly(math.Pi), FloatScale},
+		{"under a third inexact", mostly(0.7, slices.Repeat([]float64{inexact}, 400)...), 1},
+		{"over a third inexact", mostly(0.7, slices.Repeat([]float64{inexact}, 600)...), FloatScale},
+		{"18 digits", mostly(1e17), 0},
+		{"too many digits", mostly(1e19), FloatScale},
 	} {
-		if got := DetectScale(c.values); got != c.want {
-			t.Errorf("DetectScale(...%v) = %d, want %d", c.values[max(0, len(c.values)-5):], got, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, DetectScale(c.values))
+		})
 	}
 }
 
@@ -104,14 +106,14 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 	if err := WriteTable(&file, ids, names, rowLabels); err != nil {
 		t.Fatal(err)
 	}
+
 	r := bytes.NewReader(file.Bytes())
 	table, err := OpenTable(r, int64(file.Len()))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := table.Verify(r, ids); err != nil || table.Verify(r, ids[1:]) == nil {
-		t.Error("IDs did not round-trip:", err)
-	}
+	require.NoError(t, table.Verify(r, ids))
+	require.Error(t, table.Verify(r, ids[1:]))
 	if got := fmt.Sprint(table.Names()); got != "[k8s.gpu/type node pod]" {
 		t.Errorf("unexpected label names %s", got)
 	}
@@ -139,9 +141,8 @@ func TestTableWithoutLabels(t *testing.T) {
 		t.Fatal(err)
 	}
 	table, err := OpenTable(bytes.NewReader(file.Bytes()), int64(file.Len()))
-	if err != nil || table.Verify(bytes.NewReader(file.Bytes()), ids) != nil {
-		t.Errorf("got table %v, %v, want IDs %v", table, err, ids)
-	}
+	require.NoError(t, err)
+	require.NoError(t, table.Verify(bytes.NewReader(file.Bytes()), ids))
 }
 
 type samples struct {
@@ -154,7 +155,8 @@ func randomSamples(rng *rand.Rand, row uint32, n int) samples {
 	ts := 1_750_000_000_000 + rng.Int64N(100_000)
 	for range n {
 		ts += 1 + rng.Int64N(60_000)
-		s.times, s.values = append(s.times, ts), append(s.values, rng.Int64N(1000))
+		s.times = append(s.times, ts)
+		s.values = append(s.values, rng.Int64N(1000))
 	}
 	return s
 }
@@ -191,6 +193,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 		if err != nil || w.Size() != size {
 			t.Fatalf("Size() = %d, want %d; err: %v", w.Size(), size, err)
 		}
+
 		r := bytes.NewReader(file.Bytes())
 		f, err := Open(r, size)
 		if err != nil || f.Scale != scale {
@@ -202,7 +205,8 @@ func TestSamplesRoundTrip(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			first, i := sec.First, 0
+			first := sec.First
+			i := 0
 			for _, want := range metrics[name] {
 				if len(want.times) == 0 {
 					continue // Empty series are not listed in the section.
@@ -236,6 +240,7 @@ func TestSamplesRoundTrip(t *testing.T) {
 				first += int64(run.N)
 			}
 		}
+
 		if sec, err := readSection(f, r, "other"); sec != nil || err != nil {
 			t.Errorf("unknown metric: got %v, %v, want nil", sec, err)
 		}
@@ -274,6 +279,7 @@ func TestChunksRoundTrip(t *testing.T) {
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	r := bytes.NewReader(file.Bytes())
 	f, err := Open(r, int64(file.Len()))
 	if err != nil || f.Scale != ChunkScale {
@@ -284,14 +290,19 @@ func TestChunksRoundTrip(t *testing.T) {
 		if err != nil || len(sec.Series) != 300 {
 			t.Fatalf("got %d series, %v, want 300", len(sec.Series), err)
 		}
-		first, offset := sec.First, 0
+		first := sec.First
+		offset := 0
 		for _, run := range sec.Series {
 			var got [][]byte
-			err := f.EachChunk(r, first, int64(run.N), func(chunk []byte) error { got = append(got, chunk); return nil })
+			err := f.EachChunk(r, first, int64(run.N), func(chunk []byte) error {
+				got = append(got, chunk)
+				return nil
+			})
 			if err != nil || !slices.EqualFunc(got, want[metric][offset:offset+int(run.N)], bytes.Equal) {
 				t.Fatalf("chunks of %s, row %d: %v", metric, run.Row, err)
 			}
-			first, offset = first+int64(run.N), offset+int(run.N)
+			first += int64(run.N)
+			offset += int(run.N)
 		}
 	}
 	if err := f.Verify(r); err != nil {
@@ -347,7 +358,8 @@ func BenchmarkWrite(b *testing.B) {
 		if err := w.Write(ID{uint64(n), 1}, uint32(n), s.times, s.values, nil); err != nil {
 			b.Fatal(err)
 		}
-		if n++; file.Len() > 100<<20 {
+		n++
+		if file.Len() > 100<<20 {
 			file.Reset()
 		}
 	}
@@ -381,7 +393,8 @@ func writeGPUDay(b *testing.B, scale int) []byte {
 				busy = max(0, rng.IntN(160)-60)
 			}
 			util := min(100, busy+rng.IntN(3)*min(busy, 1))
-			if values[i] = int64(util); scale == 3 {
+			values[i] = int64(util)
+			if scale == 3 {
 				values[i] = 70_000 + int64(util)*6_000 + rng.Int64N(5_000)
 			}
 		}
@@ -453,7 +466,8 @@ func TestSectionIndexIsReadInParts(t *testing.T) {
 	var want []uint32
 	for _, metric := range []string{"a", "b", "c"} {
 		require.NoError(t, w.Begin(metric))
-		rng, row := rand.New(rand.NewPCG(1, 2)), uint32(0)
+		rng := rand.New(rand.NewPCG(1, 2))
+		row := uint32(0)
 		want = nil
 		for range 3*partSeries + 1 {
 			row += 1 + rng.Uint32N(200)
@@ -462,6 +476,7 @@ func TestSectionIndexIsReadInParts(t *testing.T) {
 		}
 	}
 	require.NoError(t, w.Close())
+
 	r := &countingReader{ReaderAt: bytes.NewReader(file.Bytes())}
 	f, err := Open(r, int64(file.Len()))
 	require.NoError(t, err)

@@ -48,8 +48,10 @@ func TestReadsInAnyOrder(t *testing.T) {
 			cache = NewPageCache(size)
 		}
 		f.CachePages(cache)
+		// Jumps stay within a batch, within maxReach, or go beyond it: first with ReadOnce, and then without.
 		for i, jump := range []int{10, 3000, 100_000, 10, 3000, 100_000} {
-			cursor, first := f.Cursor(r), 0
+			cursor := f.Cursor(r)
+			first := 0
 			if i < 3 {
 				cursor = f.ReadOnce().Cursor(r)
 			}
@@ -81,6 +83,7 @@ func TestReadOnceCachesPagesThatAreReadAgain(t *testing.T) {
 	f, r, all := writeColumn(t, rand.New(rand.NewPCG(7, 8)))
 	f.CachePages(NewPageCache(1 << 30))
 	cursor := f.ReadOnce().Cursor(r)
+	// The first pass bypasses the cache, the second fills it, and the third is served from it.
 	for _, isCached := range []bool{false, false, true} {
 		r.bytes = 0
 		_, err := cursor.Read(Time, nil, 0, int64(len(all)))

@@ -25,7 +25,8 @@ func TestDeltaLayouts(t *testing.T) {
 			for _, bias := range []int64{0, -int64(width), 15_000, math.MinInt64} {
 				want := make([]int64, n)
 				for i := 1; i < n; i++ {
-					if want[i] = want[i-1] + int64(rng.Uint64()>>(64-width)) + bias; i%300 == 0 {
+					want[i] = want[i-1] + int64(rng.Uint64()>>(64-width)) + bias
+					if i%300 == 0 { // As at the start of another series.
 						want[i] = 0
 					}
 				}
@@ -33,7 +34,8 @@ func TestDeltaLayouts(t *testing.T) {
 				require.NoError(t, err)
 				pages := [][]byte{packed, appendAligned(nil, want)}
 				if page, ok := appendAscending(nil, want); ok {
-					pages, ascending = append(pages, page), ascending+1
+					pages = append(pages, page)
+					ascending++
 				}
 				for _, page := range pages {
 					checkDeltaPage(t, page, want, rng.IntN((n-1)/deltaBlockSize+1))
@@ -68,12 +70,21 @@ func writeMixed(t *testing.T, scale, rowsPerSeries int, groupRows int64) (data [
 	rng := rand.New(rand.NewPCG(1, 2))
 	level := int64(0)
 	patterns := []func() int64{
-		func() int64 { return 1_000_003 * rng.Int64N(20) },
+		func() int64 { return 1_000_003 * rng.Int64N(20) }, // Few distinct values.
 		func() int64 { return 7 },
-		func() int64 { level += rng.Int64N(1 << 20); return level },
-		func() int64 { level += rng.Int64N(3) * rng.Int64N(3) * (1 - 2*rng.Int64N(2)); return level },
-		func() int64 { return 1_000_003 * rng.Int64N(1000) },
-		func() int64 { level++; return 1_000_003 * (level/8 + rng.Int64N(8)) * 1_000 }, // Fills the dictionary.
+		func() int64 { // A noisy counter.
+			level += rng.Int64N(1 << 20)
+			return level
+		},
+		func() int64 { // A slow gauge.
+			level += rng.Int64N(3) * rng.Int64N(3) * (1 - 2*rng.Int64N(2))
+			return level
+		},
+		func() int64 { return 1_000_003 * rng.Int64N(1000) }, // Too many distinct values for one-byte indexes.
+		func() int64 { // Fills the dictionary.
+			level++
+			return 1_000_003 * (level/8 + rng.Int64N(8)) * 1_000
+		},
 		func() int64 { return int64(rng.Uint64()) },
 	}
 	var file bytes.Buffer
@@ -84,10 +95,12 @@ func writeMixed(t *testing.T, scale, rowsPerSeries int, groupRows int64) (data [
 		for row := range uint32(70) {
 			var times, values []int64
 			for i := range rowsPerSeries + rng.IntN(5) {
-				times, values = append(times, int64(15_000*i+i*i%5)), append(values, next())
+				times = append(times, int64(15_000*i+i*i%5))
+				values = append(values, next())
 			}
 			require.NoError(t, w.Write(ID{Hash: uint64(row)}, row, times, values))
-			columns[0], columns[1] = append(columns[0], times...), append(columns[1], values...)
+			columns[0] = append(columns[0], times...)
+			columns[1] = append(columns[1], values...)
 		}
 	}
 	require.NoError(t, w.Close())
@@ -96,44 +109,49 @@ func writeMixed(t *testing.T, scale, rowsPerSeries int, groupRows int64) (data [
 
 // A column chunk mixes encodings. Cursor must read any range, and an independent reader the same rows.
 func TestMixedEncodings(t *testing.T) {
-	for scale, other := range map[int]format.Encoding{0: format.DeltaBinaryPacked, FloatScale: format.Plain} {
-		data, want := writeMixed(t, scale, 1000, 100_000)
-		r := bytes.NewReader(data)
-		f, err := Open(r, r.Size())
-		require.NoError(t, err)
-		require.NoError(t, f.Verify(r))
-		require.True(t, slices.ContainsFunc(f.file.Metadata().RowGroups, func(g format.RowGroup) bool {
-			encodings := g.Columns[f.indexes.numeric[Value]].MetaData.Encoding
-			return slices.Contains(encodings, format.RLEDictionary) && slices.Contains(encodings, other)
-		}))
+	t.Run("decimals", func(t *testing.T) { testMixedEncodings(t, 0, format.DeltaBinaryPacked) })
+	t.Run("floats", func(t *testing.T) { testMixedEncodings(t, FloatScale, format.Plain) })
+}
 
-		requireDictionaryPagesFirst(t, f, data)
+// testMixedEncodings expects a column chunk with both dictionary pages and pages in the other encoding.
+func testMixedEncodings(t *testing.T, scale int, other format.Encoding) {
+	data, want := writeMixed(t, scale, 1000, 100_000)
+	r := bytes.NewReader(data)
+	f, err := Open(r, r.Size())
+	require.NoError(t, err)
+	require.NoError(t, f.Verify(r))
+	require.True(t, slices.ContainsFunc(f.file.Metadata().RowGroups, func(g format.RowGroup) bool {
+		encodings := g.Columns[f.indexes.numeric[Value]].MetaData.Encoding
+		return slices.Contains(encodings, format.RLEDictionary) && slices.Contains(encodings, other)
+	}))
 
-		rng, cursor := rand.New(rand.NewPCG(3, 4)), f.Cursor(r)
-		for range 500 {
-			first := rng.Int64N(f.numRows())
-			n := min(rng.Int64N(3000), f.numRows()-first)
-			for i, column := range []Column{Time, Value} {
-				got, err := cursor.Read(column, nil, first, n)
-				require.NoError(t, err)
-				require.True(t, slices.Equal(want[i][first:first+n], got), "rows %d to %d", first, first+n)
-			}
-		}
+	requireDictionaryPagesFirst(t, f, data)
 
-		rows := readRows(t, r)
-		require.Len(t, rows, len(want[0]))
-		for _, e := range f.directory.entries {
-			sec, err := readSection(f, r, e.metric)
+	rng := rand.New(rand.NewPCG(3, 4))
+	cursor := f.Cursor(r)
+	for range 500 {
+		first := rng.Int64N(f.numRows())
+		n := min(rng.Int64N(3000), f.numRows()-first)
+		for i, column := range []Column{Time, Value} {
+			got, err := cursor.Read(column, nil, first, n)
 			require.NoError(t, err)
-			i := sec.First
-			for _, run := range sec.Series {
-				for range run.N {
-					wantRow := plainRow{e.metric, ID{Hash: uint64(run.Row)}.Bytes(), want[0][i], want[1][i]}
-					if rows[i] != wantRow {
-						t.Fatalf("row %d is %v, want %v", i, rows[i], wantRow)
-					}
-					i++
+			require.True(t, slices.Equal(want[i][first:first+n], got), "rows %d to %d", first, first+n)
+		}
+	}
+
+	rows := readRows(t, r)
+	require.Len(t, rows, len(want[0]))
+	for _, e := range f.directory.entries {
+		sec, err := readSection(f, r, e.metric)
+		require.NoError(t, err)
+		i := sec.First
+		for _, run := range sec.Series {
+			for range run.N {
+				wantRow := plainRow{e.metric, ID{Hash: uint64(run.Row)}.Bytes(), want[0][i], want[1][i]}
+				if rows[i] != wantRow {
+					t.Fatalf("row %d is %v, want %v", i, rows[i], wantRow)
 				}
+				i++
 			}
 		}
 	}
@@ -164,7 +182,8 @@ type plainRow struct {
 
 // readRows reads a file of samples with parquet-go.
 func readRows(t *testing.T, r io.ReaderAt) (rows []plainRow) {
-	reader, batch := parquet.NewReader(r), make([]parquet.Row, 1024)
+	reader := parquet.NewReader(r)
+	batch := make([]parquet.Row, 1024)
 	for {
 		n, err := reader.ReadRows(batch)
 		for _, v := range batch[:n] {
@@ -191,7 +210,9 @@ func TestCorruptionIsDetected(t *testing.T) {
 	for _, p := range pages[:3] {
 		starts = append(starts, p.Offset)
 	}
-	detected, cursor := 0, f.Cursor(r)
+
+	detected := 0
+	cursor := f.Cursor(r)
 	for _, start := range starts {
 		for bit := range int64(8 * min(32, chunk.OffsetIndexLength)) {
 			data[start+bit/8] ^= 1 << (bit % 8)

@@ -24,10 +24,16 @@ func TestProjectionRoundTrip(t *testing.T) {
 		"counter":  func() float64 { return float64(rng.Int64N(1e17)) },
 		"watts":    func() float64 { return float64(rng.IntN(700_000)) / 1000 },
 		"noise":    rng.NormFloat64,
-		"outliers": func() float64 { return append(special, make([]float64, 40)...)[rng.IntN(46)] },
+		"outliers": func() float64 { // Mostly zeros.
+			if i := rng.IntN(len(special) + 40); i < len(special) {
+				return special[i]
+			}
+			return 0
+		},
 	}
 	var file bytes.Buffer
-	w, want := encoding.NewProjectionWriter(&file), map[string]*instants{}
+	w := encoding.NewProjectionWriter(&file)
+	want := map[string]*instants{}
 	w.MaxPartValues = 5000
 	for metric, next := range metrics {
 		want[metric] = &instants{}
@@ -43,7 +49,7 @@ func TestProjectionRoundTrip(t *testing.T) {
 			}
 		}
 		w.End(metric)
-		w.Add(0, 1, 1)
+		w.Add(0, 1, 1) // A discarded value must not leak into the next metric.
 		w.Discard()
 	}
 	require.NoError(t, w.Close())
@@ -64,6 +70,7 @@ func TestProjectionRoundTrip(t *testing.T) {
 
 // readInstants reads the instants of each page in random order.
 func readInstants(t *testing.T, rng *rand.Rand, r *bytes.Reader, index encoding.ProjectionIndex) *instants {
+	const base = 10 // Any number for the first series.
 	got := &instants{}
 	byPage := map[int][]int{}
 	for _, i := range rng.Perm(len(got)) {
@@ -76,13 +83,13 @@ func readInstants(t *testing.T, rng *rand.Rand, r *bytes.Reader, index encoding.
 		for number, inPage := range byPage {
 			require.NoError(t, page.Read(r, &part, number))
 			for _, i := range inPage {
-				series, values, err := page.Append(i, 10, nil, nil)
+				series, values, err := page.Append(i, base, nil, nil)
 				require.NoError(t, err, fmt.Sprint("instant ", i))
 				for k, n := range series {
 					if got[i] == nil {
 						got[i] = map[uint32]uint64{}
 					}
-					got[i][rows[n-10]] = math.Float64bits(values[k])
+					got[i][rows[n-base]] = math.Float64bits(values[k])
 				}
 			}
 		}

@@ -18,19 +18,28 @@ import (
 
 // The table has several row groups, indexes of one, two and three bytes, and rows without labels.
 func TestTableOfIrregularLabels(t *testing.T) {
-	rng, b := rand.New(rand.NewPCG(1, 2)), labels.NewScratchBuilder(0)
-	ids, want, names := make([]ID, 2*tableGroupRows+500), []map[string]string{}, map[string]bool{}
+	rng := rand.New(rand.NewPCG(1, 2))
+	b := labels.NewScratchBuilder(0)
+	ids := make([]ID, 2*tableGroupRows+500)
+	want := []map[string]string{}
+	names := map[string]bool{}
 	for row := range ids {
 		ls := map[string]string{}
 		for range rng.IntN(12) {
+			// Early rows have many distinct names. "A" sorts before __name__, and "a" after it.
 			name := fmt.Sprint([]string{"A", "a"}[rng.IntN(2)], rng.IntN(1+tableGroupRows/(1+row)))
-			ls[name], names[name] = fmt.Sprint(rng.Int()), true
+			ls[name] = fmt.Sprint(rng.Int())
+			names[name] = true
 		}
-		for i := 0; row%2 == 0 && i < 8; i++ {
-			name := fmt.Sprint("common", i)
-			ls[name], names[name] = fmt.Sprint(row, "/", i), true
+		if row%2 == 0 {
+			for i := range 8 {
+				name := fmt.Sprint("common", i)
+				ls[name] = fmt.Sprint(row, "/", i)
+				names[name] = true
+			}
 		}
-		ids[row], want = ID{Hash: uint64(row)}, append(want, ls)
+		ids[row] = ID{Hash: uint64(row)}
+		want = append(want, ls)
 	}
 	toLabels := func(ls map[string]string, metric string) labels.Labels {
 		b.Reset()
@@ -100,7 +109,8 @@ func TestCorruptTable(t *testing.T) {
 	data := file.Bytes()
 	want, err := read(data)
 	require.NoError(t, err)
-	for bit := range 8 * (len(data) - 8 - int(binary.LittleEndian.Uint32(data[len(data)-8:]))) {
+	metadataSize := trailerSize + int(binary.LittleEndian.Uint32(data[len(data)-trailerSize:]))
+	for bit := range 8 * (len(data) - metadataSize) {
 		data[bit/8] ^= 1 << (bit % 8)
 		if got, err := read(data); err == nil {
 			require.Equal(t, want, got, "bit %d", bit)
