@@ -59,7 +59,8 @@ func newChurn(from int64, pods int) (c churn) {
 
 func (c churn) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 	for _, s := range c {
-		ids, sets = append(ids, s.id), append(sets, s.labels)
+		ids = append(ids, s.id)
+		sets = append(sets, s.labels)
 	}
 	return ids, sets
 }
@@ -112,6 +113,16 @@ func selector(t *testing.T, text string) (s block.Selector) {
 	return s
 }
 
+func (s oneSample) matches(matchers []*labels.Matcher) bool {
+	for _, m := range matchers {
+		if !m.Matches(s.labels.Get(m.Name)) {
+			return false
+		}
+	}
+	return true
+}
+
+// Lookups return the right answer, and read only a small part of the series tables for it.
 func TestLookupsUnderChurn(t *testing.T) {
 	dir := &countingDir{Dir: scan.Dir(t.TempDir())}
 	var all churn
@@ -122,7 +133,8 @@ func TestLookupsUnderChurn(t *testing.T) {
 		c := newChurn(tr.From, pods)
 		m, err := build.DownsampleFloats(t.Context(), string(dir.Dir), tr, ulid.ULID{byte(i)}, downsample.Coarsest(), c)
 		require.NoError(t, err)
-		all, blocks = append(all, c...), append(blocks, m)
+		all = append(all, c...)
+		blocks = append(blocks, m)
 		tableBytes += m.SeriesTable.Bytes
 	}
 	// cold returns a source with empty caches, and resets the count.
@@ -130,32 +142,37 @@ func TestLookupsUnderChurn(t *testing.T) {
 		dir.bytes.Store(0)
 		return scan.Blocks{Reader: scan.NewReader(dir, 1<<30, nil), Ranges: scan.FullRanges(blocks)}
 	}
-	matching := func(req source.Request) churn {
-		return slices.DeleteFunc(slices.Clone(all), func(s oneSample) bool {
-			fails := func(m *labels.Matcher) bool { return !m.Matches(s.labels.Get(m.Name)) }
-			return s.t < req.Start || s.t > req.End || slices.ContainsFunc(req.Selectors[0], fails)
-		})
+	matching := func(req source.Request) (found churn) {
+		for _, s := range all {
+			if req.Start <= s.t && s.t <= req.End && s.matches(req.Selectors[0]) {
+				found = append(found, s)
+			}
+		}
+		return found
 	}
 
 	for _, tc := range []struct {
-		name, selector, expired string
-		start, end              int64
-		limit                   int
-		share                   int64 // The lookup may read this part of the size of the series tables.
+		name              string
+		label             string // Empty to look up the label names.
+		selector, expired string
+		start, end        int64
+		limit             int
+		share             int64 // The lookup must read less than 1/share of the size of the series tables.
 	}{
-		{name: "node", end: 2 * day, share: 100},
-		{name: "node", selector: "gpu", end: 2 * day, share: 10},
-		{name: "node", selector: "gpu", expired: `{node="n3"}`, end: 2 * day, share: 10},
-		{name: "node", selector: `{disk=""}`, end: day - 1, limit: 7, share: 10},
-		{name: "pod", selector: "gpu", start: day + hour, end: 2 * day, share: 3},
-		{name: "team", selector: `gpu{node="none"}`, end: 2 * day, share: 100},
-		{name: "pod", selector: `gpu{node="n7",team!="1"}`, end: 2 * day, share: 3},
-		{name: "pod", selector: "host", end: 2 * day, limit: 5, share: 3},
-		{name: "__name__", selector: `{node="n35"}`, end: 2 * day, share: 10},
-		{name: "", selector: "gpu", end: 2 * day, share: 5}, // Less if the small block happens to finish first.
-		{name: "", selector: `{node="n35"}`, end: 2 * day, share: 3},
+		{name: "all values", label: "node", end: 2 * day, share: 100},
+		{name: "values of a metric", label: "node", selector: "gpu", end: 2 * day, share: 10},
+		{name: "an expired node", label: "node", selector: "gpu", expired: `{node="n3"}`, end: 2 * day, share: 10},
+		{name: "absent label with a limit", label: "node", selector: `{disk=""}`, end: day - 1, limit: 7, share: 10},
+		{name: "part of a block", label: "pod", selector: "gpu", start: day + hour, end: 2 * day, share: 3},
+		{name: "no match", label: "team", selector: `gpu{node="none"}`, end: 2 * day, share: 100},
+		{name: "several matchers", label: "pod", selector: `gpu{node="n7",team!="1"}`, end: 2 * day, share: 3},
+		{name: "many values with a limit", label: "pod", selector: "host", end: 2 * day, limit: 5, share: 3},
+		{name: "metrics of a node", label: "__name__", selector: `{node="n35"}`, end: 2 * day, share: 10},
+		// This one reads less if the small block happens to finish first.
+		{name: "names of a metric", selector: "gpu", end: 2 * day, share: 5},
+		{name: "names of a node", selector: `{node="n35"}`, end: 2 * day, share: 3},
 	} {
-		t.Run(fmt.Sprint("labels ", tc), func(t *testing.T) {
+		t.Run("labels/"+tc.name, func(t *testing.T) {
 			req := scantest.Request("", tc.start, tc.end, selector(t, tc.selector)...)
 			req.Limit = tc.limit
 			var filter block.Filter
@@ -165,21 +182,21 @@ func TestLookupsUnderChurn(t *testing.T) {
 			var want []string
 			for _, s := range matching(req) {
 				s.labels.Range(func(l labels.Label) {
-					if tc.name == "" {
+					if tc.label == "" {
 						want = append(want, l.Name)
-					} else if l.Name == tc.name && !filter.Hides(s.labels) {
+					} else if l.Name == tc.label && !filter.Hides(s.labels) {
 						want = append(want, l.Value)
 					}
 				})
 			}
-			got, _, err := cold(blocks[0].Without(filter), blocks[1].Without(filter)).Labels(t.Context(), req, tc.name)
+			got, _, err := cold(blocks[0].Without(filter), blocks[1].Without(filter)).Labels(t.Context(), req, tc.label)
 			require.NoError(t, err)
 			require.Equal(t, source.Truncate(source.Union(want), tc.limit), got)
 			require.Less(t, dir.bytes.Load(), tableBytes/tc.share)
 		})
 	}
 
-	// list returns the labels of the series that src finds.
+	// list returns the pod of each series that src finds.
 	list := func(t *testing.T, src scan.Blocks, req source.Request) (found []string, summary source.Summary) {
 		sel, err := src.Scan(t.Context(), req)
 		require.NoError(t, err)
@@ -194,18 +211,20 @@ func TestLookupsUnderChurn(t *testing.T) {
 		return found, sel.Summary()
 	}
 	for _, tc := range []struct {
+		name     string
 		selector string
 		shard    encoding.Shard
 		share    int64
 	}{
-		{selector: `gpu{node="n7"}`, share: 3},
-		{selector: `gpu{pod="p0-41"}`, share: 2},
-		{selector: `gpu{node="n7",disk="none"}`, share: 100},
-		{selector: "gpu", shard: encoding.Shard{Index: 3, Count: 8}, share: 2},
+		{name: "one node", selector: `gpu{node="n7"}`, share: 3},
+		{name: "one pod", selector: `gpu{pod="p0-41"}`, share: 2},
+		{name: "no match", selector: `gpu{node="n7",disk="none"}`, share: 100},
+		{name: "one shard", selector: "gpu", shard: encoding.Shard{Index: 3, Count: 8}, share: 2},
 	} {
-		t.Run(fmt.Sprint("series ", tc), func(t *testing.T) {
+		t.Run("series/"+tc.name, func(t *testing.T) {
 			req := scantest.Request("", 0, 2*day, selector(t, tc.selector)...)
-			req.LabelsOnly, req.Shard = true, tc.shard
+			req.LabelsOnly = true
+			req.Shard = tc.shard
 			var want []string
 			for _, s := range matching(req) {
 				if tc.shard.Contains(s.id) {
@@ -220,13 +239,14 @@ func TestLookupsUnderChurn(t *testing.T) {
 
 	t.Run("series with a limit", func(t *testing.T) {
 		req := scantest.Request("", 0, 2*day, selector(t, "gpu")...)
-		req.LabelsOnly, req.Limit = true, 100
+		req.LabelsOnly = true
+		req.Limit = 100
 		got, summary := list(t, cold(blocks...), req)
 		require.Len(t, got, req.Limit+1)
 		require.True(t, summary.Truncated)
 		require.Less(t, dir.bytes.Load(), tableBytes/4)
 
-		req.Limit = 30 * 8
+		req.Limit = 30 * 8 // Exactly the series of the small block: 30 nodes with 8 pods each.
 		got, summary = list(t, cold(blocks[1]), req)
 		require.Len(t, got, req.Limit)
 		require.False(t, summary.Truncated)

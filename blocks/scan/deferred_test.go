@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -37,7 +36,8 @@ func writeSharded(t *testing.T, dir string, from int64, all churn) *block.Manife
 
 // A partial response skips a block whose index is corrupt, also beyond its first series.
 func TestLargePartialSelection(t *testing.T) {
-	dir, tr := t.TempDir(), block.TimeRange{To: day}
+	dir := t.TempDir()
+	tr := block.TimeRange{To: day}
 	m, err := build.DownsampleFloats(t.Context(), dir, tr, ulid.Make(), downsample.Coarsest(), newChurn(0, 600))
 	require.NoError(t, err)
 	isAggregates := func(f block.File) bool { return f.RowType == block.AggregateRows }
@@ -81,17 +81,19 @@ func TestLargeSelection(t *testing.T) {
 			matchers := selector(t, text)
 			req.Selectors = append(req.Selectors, matchers)
 			for _, s := range slices.Concat(first, second) {
-				if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(s.labels.Get(m.Name)) }) {
+				if s.matches(matchers) {
 					want[s.id] = s.labels.Get("pod")
 				}
 			}
 		}
+
 		memory := budget.NewPool(1 << 30).NewBudget(1 << 30)
 		ctx := budget.NewContext(t.Context(), memory)
 		sel, err := src.Scan(ctx, req)
 		require.NoError(t, err)
 		require.Equal(t, slices.Contains(sel.Summary().Metrics, "host"), sel.HasLabel("disk"), selectors)
 
+		// Read the series in thirds. Each must have a fair share, in order, and none twice.
 		quantiles := sel.Summary().Quantiles
 		bounds := []*encoding.ID{nil, &quantiles[len(quantiles)/3], &quantiles[2*len(quantiles)/3], nil}
 		got := map[encoding.ID]string{}
@@ -101,10 +103,13 @@ func TestLargeSelection(t *testing.T) {
 			var last source.Copy
 			for metric := ""; join.Next(); metric = join.Metric {
 				c := join.Copies[0]
-				if _, repeated := got[c.ID]; repeated || metric == join.Metric && c.ID.Compare(last.ID) < 0 {
+				_, repeated := got[c.ID]
+				outOfOrder := metric == join.Metric && c.ID.Compare(last.ID) < 0
+				if repeated || outOfOrder {
 					t.Fatalf("%s: series %v is repeated or out of order", selectors, c.ID)
 				}
-				got[c.ID], last = c.Table.Get(c.Row, "pod"), c
+				got[c.ID] = c.Table.Get(c.Row, "pod")
+				last = c
 			}
 			require.NoError(t, join.Err())
 			require.Greater(t, len(got)-before, len(want)/8, "%s: part %d", selectors, i)
@@ -122,12 +127,14 @@ func TestLargeSelection(t *testing.T) {
 // A scan that is large for the caches leaves them to other queries, and returns the same series.
 func TestLargeSelectionBypassesCaches(t *testing.T) {
 	t.Parallel()
-	dir, tr := t.TempDir(), block.TimeRange{To: day}
+	dir := t.TempDir()
+	tr := block.TimeRange{To: day}
 	m, err := build.DownsampleFloats(t.Context(), dir, tr, ulid.Make(), downsample.Coarsest(), newChurn(0, 2500))
 	require.NoError(t, err)
 	ranges := []scan.Range{{TimeRange: tr, Manifest: m, Columns: []encoding.Column{encoding.Count}}}
 	read := func(pageCacheBytes int64) (ids []encoding.ID, rows downsample.Aggregates, cached int64) {
-		reader, memory := scan.NewReader(scan.Dir(dir), 1<<30, nil), budget.NewPool(1<<30).NewBudget(1<<30)
+		reader := scan.NewReader(scan.Dir(dir), 1<<30, nil)
+		memory := budget.NewPool(1 << 30).NewBudget(1 << 30)
 		reader.CachePages(pageCacheBytes)
 		ctx := budget.NewContext(t.Context(), memory)
 		src := scan.Blocks{Reader: reader, Ranges: ranges}
@@ -147,6 +154,7 @@ func TestLargeSelectionBypassesCaches(t *testing.T) {
 		require.Zero(t, memory.Used())
 		return ids, rows, reader.CachedBytes() - before
 	}
+
 	wantIDs, wantRows, cached := read(1 << 30)
 	require.Len(t, wantIDs, 30*2500)
 	require.Positive(t, cached)

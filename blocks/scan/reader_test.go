@@ -9,7 +9,9 @@ import (
 // A canceled query must not wait for another query's load of the same entry.
 func TestGetOrLoadCanceledWaiter(t *testing.T) {
 	r := NewReader(nil, 1, nil)
-	loading, done, first := make(chan struct{}), make(chan struct{}), make(chan int)
+	loading := make(chan struct{})
+	done := make(chan struct{})
+	first := make(chan int)
 	go func() {
 		value, _ := getOrLoad(t.Context(), r, cacheKey{}, func() (int, int64, error) {
 			close(loading)
@@ -19,12 +21,14 @@ func TestGetOrLoadCanceledWaiter(t *testing.T) {
 		first <- value
 	}()
 	<-loading
+
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	reload := func() (int, int64, error) { return 8, 1, nil }
 	if value, err := getOrLoad(ctx, r, cacheKey{}, reload); !errors.Is(err, context.Canceled) {
 		t.Errorf("canceled query: got %d, %v, want context.Canceled", value, err)
 	}
+
 	close(done)
 	if value := <-first; value != 7 {
 		t.Errorf("first query: got %d, want 7", value)

@@ -40,13 +40,15 @@ func (d allDay) EachSeries(metric string, f func(encoding.ID, uint32, *downsampl
 // shards. Their samples at midnight must find them across both.
 func TestVectorsAcrossPartsAndShards(t *testing.T) {
 	const pods = 520 // 30 nodes have the metric
-	all, dir := newChurn(0, pods), t.TempDir()
+	all := newChurn(0, pods)
+	dir := t.TempDir()
 	write := func(from int64, shards uint32) *block.Manifest {
 		var sources []build.FloatSource
 		for i := range shards {
 			shard := encoding.Shard{Index: i, Count: shards}
 			own := slices.DeleteFunc(slices.Clone(all), func(s oneSample) bool {
-				return !shard.Contains(s.id) || s.labels.Get("__name__") != "gpu" || (from > 0 && s.labels.Get("node") > "n2")
+				hasEnded := from > 0 && s.labels.Get("node") > "n2"
+				return !shard.Contains(s.id) || s.labels.Get("__name__") != "gpu" || hasEnded
 			})
 			sources = append(sources, allDay{churn: own, from: from})
 		}
