@@ -28,18 +28,24 @@ func rows(f *samples.Floats) [][3]int64 {
 
 // randomChunk returns an XOR2 chunk that uses every kind of timestamp, value and start timestamp, and its samples.
 func randomChunk(t testing.TB, rng *rand.Rand) (chunkenc.Chunk, *samples.Floats) {
-	c, want := chunkenc.NewXOR2Chunk(), &samples.Floats{}
+	c := chunkenc.NewXOR2Chunk()
+	want := &samples.Floats{}
 	app, err := c.Appender()
 	require.NoError(t, err)
-	ts, step, v, start := rng.Int64N(1<<42)-1<<40, int64(15_000), 0., rng.Int64N(2)*12345
-	calm, restarts := 1+rng.IntN(100), rng.IntN(8) == 0
+	ts := rng.Int64N(1<<42) - 1<<40
+	step := int64(15_000)
+	v := 0.
+	start := rng.Int64N(2) * 12345
+	calm := 1 + rng.IntN(100)
+	restarts := rng.IntN(8) == 0
 	for range rng.IntN(200) {
 		if rng.IntN(calm) == 0 {
 			step = 1 + rng.Int64N(1<<rng.IntN(36))
 		} else if rng.IntN(calm) == 0 {
 			step = max(1, step+rng.Int64N(9)-4)
 		}
-		if ts += step; restarts && rng.IntN(20) == 0 {
+		ts += step
+		if restarts && rng.IntN(20) == 0 {
 			start = ts - 1
 		}
 		if rng.IntN(calm) < 3 {
@@ -58,14 +64,18 @@ func TestAppendXOR2(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 1))
 	for range 5000 {
 		c, all := randomChunk(t, rng)
-		mint, maxt, limit := int64(math.MinInt64), int64(math.MaxInt64), samples.All
+		mint := int64(math.MinInt64)
+		maxt := int64(math.MaxInt64)
+		limit := samples.All
 		if n := all.Len(); n > 0 && rng.IntN(2) == 0 {
-			mint, maxt = all.Times[rng.IntN(n)]+rng.Int64N(2), all.Times[rng.IntN(n)]-rng.Int64N(2)
+			mint = all.Times[rng.IntN(n)] + rng.Int64N(2)
+			maxt = all.Times[rng.IntN(n)] - rng.Int64N(2)
 		}
 		if rng.IntN(4) == 0 {
 			limit = 1 + rng.IntN(10)
 		}
 		want := slices.DeleteFunc(rows(all), func(r [3]int64) bool { return r[0] < mint || r[0] > maxt })
+		// The buffer already has a sample, which must stay.
 		got := &samples.Floats{Times: []int64{1}, Values: []int64{2}}
 		require.NoError(t, samples.Append(got, c, mint, maxt, limit))
 		require.GreaterOrEqual(t, got.Len()-1, min(limit, len(want)))
@@ -80,7 +90,8 @@ func TestTruncatedXOR2(t *testing.T) {
 		if all.Len() > 0 && all.StartAt(0) != all.StartAt(all.Len()-1) {
 			continue // decoded by Prometheus, which does not always notice
 		}
-		for b, n := c.Bytes(), 0; n < len(b)-1; n++ { // the last byte may be unused
+		b := c.Bytes()
+		for n := range len(b) - 1 { // the last byte may be unused
 			c.Reset(b[:n:n])
 			require.Error(t, samples.Append(&samples.Floats{}, c, math.MinInt64, math.MaxInt64, samples.All))
 		}
@@ -128,19 +139,26 @@ func TestHistograms(t *testing.T) {
 func TestMerge(t *testing.T) {
 	rng := rand.New(rand.NewPCG(4, 4))
 	for range 5000 {
+		// The buffer gets an unrelated sample, which must stay, and then the two lists to merge.
 		f := &samples.Floats{Times: []int64{99}, Values: []int64{0}}
-		byTime, agree, mid := map[int64][3]int64{}, true, 0
+		byTime := map[int64][3]int64{}
+		agree := true
+		mid := 0
 		for range 2 {
 			mid = f.Len()
-			first, sparse, hasStarts := rng.Int64N(10), rng.Int64N(3), rng.Int64N(2)
-			for ts, n := first, rng.IntN(10); n > 0; ts, n = ts+1+rng.Int64N(1+sparse), n-1 {
-				f.Add(ts, float64(rng.IntN(10)/9), hasStarts*rng.Int64N(3))
+			first := rng.Int64N(10)
+			sparse := rng.Int64N(3)
+			hasStarts := rng.Int64N(2)
+			ts := first
+			for range rng.IntN(10) {
+				f.Add(ts, float64(rng.IntN(10)/9), hasStarts*rng.Int64N(3)) // one value in ten is 1, and the others are 0
 				row := rows(f)[f.Len()-1]
 				if old, ok := byTime[ts]; ok {
 					agree = agree && old[1] == row[1]
 				} else {
 					byTime[ts] = row
 				}
+				ts += 1 + rng.Int64N(1+sparse)
 			}
 		}
 		want := [][3]int64{{99, 0, 0}}
@@ -152,15 +170,24 @@ func TestMerge(t *testing.T) {
 	}
 }
 
+// The first list has the values 1 and 2, at times 10 and 20. Only the value at 10 is needed.
 func TestMergeWithOmittedValues(t *testing.T) {
 	stale := int64(value.StaleNaN)
 	for _, c := range []struct {
+		name   string
 		second [2]int64
 		agree  bool
-	}{{[2]int64{1, 0}, true}, {[2]int64{0, 2}, false}, {[2]int64{1, stale}, false}} {
-		f := &samples.Floats{Times: []int64{10, 20, 10, 20}, Values: []int64{1, 2, c.second[0], c.second[1]}}
-		f.NeededValues, f.Incomplete = samples.Spans{Origin: 10, Period: 100, Length: 1}, true
-		require.Equal(t, c.agree, f.Merge(0, 2), c.second)
+	}{
+		{"unneeded value differs", [2]int64{1, 0}, true},
+		{"needed value differs", [2]int64{0, 2}, false},
+		{"unneeded value is a stale marker", [2]int64{1, stale}, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f := &samples.Floats{Times: []int64{10, 20, 10, 20}, Values: []int64{1, 2, c.second[0], c.second[1]}}
+			f.NeededValues = samples.Spans{Origin: 10, Period: 100, Length: 1}
+			f.Incomplete = true
+			require.Equal(t, c.agree, f.Merge(0, 2), c.second)
+		})
 	}
 }
 
