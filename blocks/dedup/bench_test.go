@@ -31,7 +31,8 @@ func BenchmarkIterate(b *testing.B) {
 	}{{"power", power}, {"energy", energy}, {"flat", flat}}
 	for _, v := range values {
 		// Two HA replicas whose scrapes are 7.3s apart.
-		a, c := generate(0, hours*3600, step, v.value), generate(7.3, hours*3600, step, v.value)
+		a := generate(0, hours*3600, step, v.value)
+		c := generate(7.3, hours*3600, step, v.value)
 		benchmarkPair(b, v.name, a, c, sumFloats)
 	}
 	benchmarkPair(b, "histogram", latencies(0, hours*3600, step), latencies(7.3, hours*3600, step), sumHistograms())
@@ -153,7 +154,8 @@ func BenchmarkQuery(b *testing.B) {
 	var pairs, failing [][]dedup.Replica
 	for i := range count {
 		energy := func(at float64) float64 { return 1e9 + float64(int(at*float64(620_000+i))) }
-		x, y := generate(float64(i%15), 6*3600, 15, energy), generate(float64(i%13), 6*3600, 15, energy)
+		x := generate(float64(i%15), 6*3600, 15, energy)
+		y := generate(float64(i%13), 6*3600, 15, energy)
 		pairs = append(pairs, newReplicas(b, x, y))
 		failing = append(failing, newReplicas(b, without(x, 7000, 7600), without(y, 15000, 15600)))
 	}
@@ -209,7 +211,11 @@ type sliceSeriesSet struct {
 	at  int
 }
 
-func (l *sliceSeriesSet) Next() bool                        { l.at++; return l.at < len(l.all) }
+func (l *sliceSeriesSet) Next() bool {
+	l.at++
+	return l.at < len(l.all)
+}
+
 func (l *sliceSeriesSet) At() storage.Series                { return l.all[l.at] }
 func (l *sliceSeriesSet) Err() error                        { return nil }
 func (l *sliceSeriesSet) Warnings() annotations.Annotations { return nil }

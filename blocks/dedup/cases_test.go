@@ -40,7 +40,8 @@ func TestFailoverCausesNoFalseReset(t *testing.T) {
 	at := func(offset, v float64) []sample {
 		return generate(offset, 1000, 20, func(at float64) float64 { return v + 6*math.Floor((at-offset)/20) })
 	}
-	a, b := without(at(0, 1001), 300, 1000), without(at(0.8, 1000), 600, 1000)
+	a := without(at(0, 1001), 300, 1000)
+	b := without(at(0.8, 1000), 600, 1000)
 	got := deduplicate(t, newReplicas(t, a, b, at(0.9, 999))...)
 	_, resets := counterStats(got)
 	require.Zero(t, resets, format(got))
@@ -70,6 +71,7 @@ func TestStaggeredResetCountedOnce(t *testing.T) {
 	check(a, b)
 	check(b, a)
 	check(a, a, b)
+
 	// The selected replica fails at each point around the reset.
 	for last := range a {
 		if last > 0 {
@@ -124,11 +126,13 @@ func TestStaleMarkerSuppressedByValue(t *testing.T) {
 	require.Equal(t, "0:1 15.5:2 30:3 ", format(got))
 	got = deduplicate(t, newReplicas(t, a, a)...)
 	require.Equal(t, "0:1 15:S 30:3 ", format(got))
+
 	// Only the samples up to t=20 have arrived.
 	got = deduplicate(t, newReplicas(t, a[:2], secs(0, 1, 15.5, 2))...)
 	require.Equal(t, "0:1 15.5:2 ", format(got))
 	got = deduplicate(t, newReplicas(t, a[:2], secs(0, 1, 15, stale))...)
 	require.Equal(t, "0:1 15:S ", format(got))
+
 	// b has a single sample, and its next one is not yet overdue.
 	got = deduplicateAt(t, 18_000, newReplicas(t, a[:2], secs(5, 1))...)
 	require.Equal(t, "5:1 ", format(got), "a's stale marker must be dropped, because the series has not ended on b")
@@ -140,13 +144,16 @@ func TestStaleMarkerEmittedOnce(t *testing.T) {
 	b := append(generate(7, 300, 15, flat), secs(307, stale)...)
 	got := deduplicate(t, newReplicas(t, a, b)...)
 	requireSamples(t, a, got)
+
 	// The series reappears.
 	a = append(a, generate(600, 900, 15, flat)...)
 	b = append(b, generate(592, 900, 15, flat)...)
 	requireSamples(t, a, deduplicate(t, newReplicas(t, a, b)...))
+
 	// One replica stopped much earlier without a stale marker.
 	requireSamples(t, a, deduplicate(t, newReplicas(t, a, b[:4])...))
-	a, b = generate(0, 100, 15, flat), append(generate(7, 300, 15, flat), secs(307, stale)...)
+	a = generate(0, 100, 15, flat)
+	b = append(generate(7, 300, 15, flat), secs(307, stale)...)
 	got = deduplicate(t, newReplicas(t, a, b)...)
 	require.True(t, got[len(got)-1].stale())
 	require.Equal(t, int64(307_000), got[len(got)-1].t)
@@ -178,17 +185,35 @@ func TestSeriesResumesWithinInterval(t *testing.T) {
 // A machine fails along with the Prometheus running on it (dead), so only the other replica writes a stale marker.
 // wantDeadFirst and wantOtherFirst are the results when that replica is the preferred one.
 func TestStaleMarkerDuringFailover(t *testing.T) {
-	for _, c := range []struct{ dead, other, wantDeadFirst, wantOtherFirst string }{
-		{"0 15 30", "7 22 37:S", "0 15 30 37:S", "7 22 37:S"},
-		{"0 15 30", "7 22 37 52:S", "0 15 30 37 52:S", "7 22 37 52:S"},
-		{"7 22 37", "0 15 30 45:S", "7 22 37 45:S", "0 15 30 45:S"},
-		{"0 15 30", "7 22 37:S 600 615", "0 15 30 37:S 600 615", "7 22 30 37:S 600 615"}, // the machine recovers
-		{"0 15 30 600 615", "7 22 37:S", "0 15 30 37:S 600 615", "7 22 30 37:S 600 615"},
+	for _, c := range []struct{ name, dead, other, wantDeadFirst, wantOtherFirst string }{
+		{
+			name: "marker at the next scrape", dead: "0 15 30", other: "7 22 37:S",
+			wantDeadFirst: "0 15 30 37:S", wantOtherFirst: "7 22 37:S",
+		},
+		{
+			name: "marker one scrape later", dead: "0 15 30", other: "7 22 37 52:S",
+			wantDeadFirst: "0 15 30 37 52:S", wantOtherFirst: "7 22 37 52:S",
+		},
+		{
+			name: "dead replica scrapes later", dead: "7 22 37", other: "0 15 30 45:S",
+			wantDeadFirst: "7 22 37 45:S", wantOtherFirst: "0 15 30 45:S",
+		},
+		{
+			name: "other replica sees the recovery", dead: "0 15 30", other: "7 22 37:S 600 615",
+			wantDeadFirst: "0 15 30 37:S 600 615", wantOtherFirst: "7 22 30 37:S 600 615",
+		},
+		{
+			name: "dead replica sees the recovery", dead: "0 15 30 600 615", other: "7 22 37:S",
+			wantDeadFirst: "0 15 30 37:S 600 615", wantOtherFirst: "7 22 30 37:S 600 615",
+		},
 	} {
-		dead, other := points(c.dead), points(c.other)
-		requireSamples(t, points(c.wantDeadFirst), deduplicateAt(t, 700_000, newReplicas(t, dead, other)...), c)
-		requireSamples(t, points(c.wantOtherFirst), deduplicateAt(t, 700_000, newReplicas(t, other, dead)...), c)
+		t.Run(c.name, func(t *testing.T) {
+			dead, other := points(c.dead), points(c.other)
+			requireSamples(t, points(c.wantDeadFirst), deduplicateAt(t, 700_000, newReplicas(t, dead, other)...), c)
+			requireSamples(t, points(c.wantOtherFirst), deduplicateAt(t, 700_000, newReplicas(t, other, dead)...), c)
+		})
 	}
+
 	// The marker is withheld while the other replica's next sample may still arrive.
 	a, b := points("0 15 30"), points("7 22 37:S")
 	require.Equal(t, "0:1 15:1 30:1 ", format(deduplicateAt(t, 50_000, newReplicas(t, a, b)...)))
@@ -282,25 +307,33 @@ func TestUpPrefersSuccessfulScrape(t *testing.T) {
 		}
 		return n
 	}
-	partitioned, healthy := generate(start, start+30000, 15, down(600, 20000)), generate(start+7, start+30000, 15, one)
+
+	partitioned := generate(start, start+30000, 15, down(600, 20000))
+	healthy := generate(start+7, start+30000, 15, one)
 	for _, in := range [][][]sample{{partitioned, healthy}, {healthy, partitioned}, {partitioned, partitioned, healthy}} {
 		got := dedupUp(30000, in...)
 		require.Zero(t, zeros(got), format(slices.DeleteFunc(got, func(x sample) bool { return x.v != 0 })))
 		require.InDelta(t, 2000, len(got), 2)
 		require.LessOrEqual(t, maxGap(got), 23.0)
 	}
+
 	// If all replicas report the target as down, every zero is kept.
-	a, b := generate(start, start+3000, 15, down(600, 1200)), generate(start+7, start+3000, 15, down(600, 1200))
+	a := generate(start, start+3000, 15, down(600, 1200))
+	b := generate(start+7, start+3000, 15, down(600, 1200))
 	got := dedupUp(3000, a, b)
 	require.Equal(t, 40, zeros(got)) // 600s at one scrape per 15s
 	require.InDelta(t, 200, len(got), 1)
-	a, b = generate(start, start+3000, 15, down(0, 3000)), generate(start+7, start+3000, 15, down(0, 3000))
+	a = generate(start, start+3000, 15, down(0, 3000))
+	b = generate(start+7, start+3000, 15, down(0, 3000))
 	requireSamples(t, a, dedupUp(3000, a, b))
+
 	// The only replica that can reach the target has an outage.
 	got = dedupUp(30000, partitioned, without(healthy, start+5000, start+5600))
 	require.InDelta(t, 40, zeros(got), 2)
+
 	// A recent zero is withheld until the other replica's scrape is overdue.
-	a, b = generate(start, start+601, 15, down(600, 700)), generate(start+7, start+600, 15, one)
+	a = generate(start, start+601, 15, down(600, 700))
+	b = generate(start+7, start+600, 15, one)
 	require.Zero(t, zeros(dedupUp(601, a, b)))
 	require.NotZero(t, zeros(dedupUp(640, a, b)))
 }

@@ -13,7 +13,8 @@ import (
 func intermittent(rng *rand.Rand, interval, offset int64, value func(t int64) float64) (all []sample) {
 	const start, end = 1000 * 3600_000, 1003 * 3600_000
 	for t, up := int64(start), rng.IntN(2) == 0; t < end; up = !up {
-		until := t + []int64{interval, 2 * interval, rng.Int64N(40 * 60_000), rng.Int64N(2 * 3600_000)}[rng.IntN(4)]
+		durations := []int64{interval, 2 * interval, rng.Int64N(40 * 60_000), rng.Int64N(2 * 3600_000)}
+		until := t + durations[rng.IntN(len(durations))]
 		if rng.IntN(4) == 0 {
 			until = (t/3600_000+1)*3600_000 + interval*rng.Int64N(3) // change state just after a window starts
 		}
@@ -45,13 +46,17 @@ func TestIntermittentReplicas(t *testing.T) {
 			value               func(int64) float64
 			offset, maxDistance int64
 		}{
-			{counter, 0, 0}, {counter, interval / 4, interval}, {counter, interval * 3 / 4, interval},
-			{gauge, 0, maxSkew - 1}, {gauge, interval / 2, max(interval, maxSkew)},
+			{value: counter, offset: 0, maxDistance: 0},
+			{value: counter, offset: interval / 4, maxDistance: interval},
+			{value: counter, offset: interval * 3 / 4, maxDistance: interval},
+			{value: gauge, offset: 0, maxDistance: maxSkew - 1},
+			{value: gauge, offset: interval / 2, maxDistance: max(interval, maxSkew)},
 		} {
 			for seed := range 2 * seeds() {
 				rng := rand.New(rand.NewPCG(seed, 11))
 				a, b := intermittent(rng, interval, 0, c.value), intermittent(rng, interval, c.offset, c.value)
-				got, checked := deduplicate(t, newReplicas(t, a, b)...), unambiguousHours(interval, a, b)
+				got := deduplicate(t, newReplicas(t, a, b)...)
+				checked := unambiguousHours(interval, a, b)
 				for _, s := range slices.Concat(a, b) {
 					if d := distance(got, s.t); checked[s.t/3600_000] && d > c.maxDistance {
 						t.Fatalf("interval %d, offset %d, seed %d: the sample at %d is %d ms from the nearest output",
@@ -70,14 +75,20 @@ func unambiguousHours(interval int64, replicas ...[]sample) map[int64]bool {
 	for _, in := range replicas {
 		var steps []int64 // in the current hour
 		for i := 1; i < len(in); i++ {
-			hour, step := in[i].t/3600_000, in[i].t-in[i-1].t
+			hour := in[i].t / 3600_000
+			step := in[i].t - in[i-1].t
 			if in[i-1].t/3600_000 != hour {
 				steps = nil
 				continue
 			}
-			hours[hour] = hours[hour] || steps == nil && step == interval
+			if steps == nil && step == interval {
+				hours[hour] = true
+			}
 			similar := func(other int64) bool { return other > interval && max(step, other) <= min(step, other)*3/2 }
-			periodic[hour] = periodic[hour] || slices.ContainsFunc(steps[max(0, len(steps)-2):], similar)
+			lastTwo := steps[max(0, len(steps)-2):]
+			if slices.ContainsFunc(lastTwo, similar) {
+				periodic[hour] = true
+			}
 			steps = append(steps, step)
 		}
 	}

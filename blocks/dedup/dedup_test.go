@@ -67,7 +67,11 @@ type countingIterator struct {
 	c *countingIterable
 }
 
-func (i *countingIterator) Next() chunkenc.ValueType { i.c.samples++; return i.Iterator.Next() }
+func (i *countingIterator) Next() chunkenc.ValueType {
+	i.c.samples++
+	return i.Iterator.Next()
+}
+
 func (i *countingIterator) Seek(t int64) chunkenc.ValueType {
 	i.c.samples++ // in this test, a seek lands at the start of a chunk and so decodes only one sample
 	return i.Iterator.Seek(t)
@@ -75,7 +79,8 @@ func (i *countingIterator) Seek(t int64) chunkenc.ValueType {
 
 func TestScrapeIntervals(t *testing.T) {
 	for _, interval := range []float64{1, 5, 15, 30, 60, 300, 3600} {
-		a, b := generate(0, 200*interval, interval, linear), generate(interval/3, 200*interval, interval, linear)
+		a := generate(0, 200*interval, interval, linear)
+		b := generate(interval/3, 200*interval, interval, linear)
 		a = without(a, 50*interval, 60*interval)
 		got := deduplicate(t, newReplicas(t, a, b)...)
 		require.LessOrEqual(t, maxGap(got), interval*1.001, "interval %g", interval)
@@ -103,12 +108,14 @@ func TestIntervalChange(t *testing.T) {
 	got := deduplicate(t, newReplicas(t, a, b)...)
 	require.InDelta(t, len(a), len(got), 1)
 	require.LessOrEqual(t, maxGap(got), 35.0)
+
 	// Gaps are detected at the new interval.
 	for _, gap := range [][2]float64{{1200, 1500}, {3100, 3130}} {
 		got = deduplicate(t, newReplicas(t, without(a, gap[0], gap[1]), b)...)
 		require.InDelta(t, len(a), len(got), 7)
 		require.LessOrEqual(t, maxGap(got), 35.0)
 	}
+
 	// One replica is reconfigured before the other.
 	lagging := append(generate(2, 1300, 5, linear), generate(1308, 3000, 30, linear)...)
 	got = deduplicate(t, newReplicas(t, a[:260], lagging)...)
@@ -117,7 +124,8 @@ func TestIntervalChange(t *testing.T) {
 
 func TestGaugeDecreaseAtSwitch(t *testing.T) {
 	noise := func(at float64) float64 { return 600 + 30*math.Sin(at*at) }
-	a, b := generate(0, 1000, 15, noise), generate(7, 1000, 15, func(at float64) float64 { return noise(at) - 300 })
+	a := generate(0, 1000, 15, noise)
+	b := generate(7, 1000, 15, func(at float64) float64 { return noise(at) - 300 })
 	got := deduplicate(t, newReplicas(t, without(a, 500, 1000), b)...)
 	require.LessOrEqual(t, maxGap(got), 15.0)
 	// A gauge that is constant within each replica.
@@ -135,7 +143,8 @@ func TestNearConstantGauge(t *testing.T) {
 			}
 			return 35
 		}
-		a, b := generate(start, start+3001, 15, quiet), generate(start+7, start+4000, 15, quiet)
+		a := generate(start, start+3001, 15, quiet)
+		b := generate(start+7, start+4000, 15, quiet)
 		for _, now := range []float64{3060, 3070, 3120, 3180, 3240, 3299, 3310, 3330, 4000} {
 			until := slices.DeleteFunc(slices.Clone(b), func(x sample) bool { return x.t > int64((start+now)*1000) })
 			got := deduplicate(t, newReplicas(t, a, until)...)
@@ -152,7 +161,8 @@ func TestResetDuringTotalOutage(t *testing.T) {
 		}
 		return at - 600
 	}
-	a, b := without(generate(0, 1200, 15, v), 500, 700), without(generate(7, 1200, 15, v), 480, 680)
+	a := without(generate(0, 1200, 15, v), 500, 700)
+	b := without(generate(7, 1200, 15, v), 480, 680)
 	for _, in := range [][]dedup.Replica{newReplicas(t, a, b), newReplicas(t, b, a)} {
 		got := deduplicate(t, in...)
 		increase, resets := counterStats(got)
@@ -175,6 +185,7 @@ func TestStartTimestampsAcrossRestart(t *testing.T) {
 	got := deduplicate(t, newReplicas(t, a, b)...)
 	require.LessOrEqual(t, maxGap(got), 15.0)
 	require.Equal(t, int64(300_000), got[len(got)-1].st)
+
 	// b scrapes through a caching proxy that still serves the value from before the restart.
 	a = append(withST(generate(0, 300, 15, constant(1)), -1000), withST(generate(300, 400, 15, linear), 300)...)
 	b = append(withST(generate(7, 450, 15, constant(1e6)), -1000), withST(generate(457, 600, 15, linear), 300)...)
@@ -222,19 +233,29 @@ func TestMixedSampleTypes(t *testing.T) {
 
 func TestErrorsPropagated(t *testing.T) {
 	broken := errors.New("broken")
-	a, b := newReplicas(t, generate(0, 1000, 15, linear))[0], newReplicas(t, nil, generate(7, 1000, 15, linear))[1]
+	a := newReplicas(t, generate(0, 1000, 15, linear))[0]
+	b := newReplicas(t, nil, generate(7, 1000, 15, linear))[1]
 	bad := func(w dedup.Replica, after int) dedup.Replica {
 		w.Samples = failingIterable{in: w.Samples, after: after, err: broken}
 		return w
 	}
-	for _, in := range [][]dedup.Replica{{bad(a, 20), b}, {bad(a, 0), b}, {a, bad(b, 2)}} {
-		it := dedup.Iterate(nil, completeSeries(in...))
-		drain(it)
-		require.ErrorIs(t, it.Err(), broken)
-		require.Equal(t, chunkenc.ValNone, it.Next())
-		require.Equal(t, chunkenc.ValNone, it.Seek(0))
-		it = dedup.Iterate(it, completeSeries(a, b)) // reuse clears the error
-		require.Len(t, read(t, it), 67)              // all of a: 1000s at one sample per 15s
+	for _, c := range []struct {
+		name     string
+		replicas []dedup.Replica
+	}{
+		{"selected replica fails midway", []dedup.Replica{bad(a, 20), b}},
+		{"selected replica fails at once", []dedup.Replica{bad(a, 0), b}},
+		{"other replica fails while it is probed", []dedup.Replica{a, bad(b, 2)}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			it := dedup.Iterate(nil, completeSeries(c.replicas...))
+			drain(it)
+			require.ErrorIs(t, it.Err(), broken)
+			require.Equal(t, chunkenc.ValNone, it.Next())
+			require.Equal(t, chunkenc.ValNone, it.Seek(0))
+			it = dedup.Iterate(it, completeSeries(a, b)) // reuse clears the error
+			require.Len(t, read(t, it), 67)              // all of a: 1000s at one sample per 15s
+		})
 	}
 }
 
@@ -256,7 +277,8 @@ type failingIterator struct {
 }
 
 func (f *failingIterator) Next() chunkenc.ValueType {
-	if f.left--; f.left < 0 {
+	f.left--
+	if f.left < 0 {
 		return chunkenc.ValNone
 	}
 	return f.Iterator.Next()
@@ -286,6 +308,7 @@ func TestSeekBackward(t *testing.T) {
 	require.Equal(t, chunkenc.ValNone, it.Seek(31_000))
 	require.Equal(t, chunkenc.ValNone, it.Next())
 	require.Equal(t, chunkenc.ValNone, it.Seek(0))
+
 	bounded := completeSeries(newReplicas(t, secs(0, 1, 15, 2, 30, 3), secs(7, 1))...)
 	bounded.From, bounded.To = 10_000, 20_000
 	it = dedup.Iterate(it, bounded)

@@ -118,14 +118,16 @@ func encodeChunks(t testing.TB, all []sample) []chunks.Meta {
 	for _, s := range all {
 		next, recoded, into, err := app.AppendHistogram(nil, s.st, s.t, s.h.Copy(), false)
 		require.NoError(t, err)
-		if next != nil && !recoded || len(cut) == 0 {
+		startsChunk := next != nil && !recoded
+		if startsChunk || len(cut) == 0 {
 			cut = append(cut, chunks.Meta{MinTime: s.t})
 		}
 		if next != nil {
 			c = next
 		}
 		app = into
-		cut[len(cut)-1].Chunk, cut[len(cut)-1].MaxTime = c, s.t
+		cut[len(cut)-1].Chunk = c
+		cut[len(cut)-1].MaxTime = s.t
 	}
 	return cut
 }
@@ -219,7 +221,8 @@ func (f frugal) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) e
 	err := samples.Append(dst, f.Iterable, mint, maxt, limit)
 	for i := start; i < dst.Len(); i++ {
 		if !dst.NeededValues.Overlaps(dst.Times[i], dst.Times[i]) && !value.IsStaleNaN(dst.At(i)) {
-			dst.Values[i], dst.Incomplete = 0, true
+			dst.Values[i] = 0
+			dst.Incomplete = true
 		}
 	}
 	return err

@@ -73,10 +73,12 @@ func (p *target) decreasesAt(second int) bool { return p.values[second-1] > p.va
 
 // genCounter generates a counter with a varying rate and long idle periods.
 func (p *target) genCounter(rng *rand.Rand, seconds int) {
-	v, rate := math.Floor(1e6*rng.Float64()*rng.Float64()), 0.0
+	v := math.Floor(1e6 * rng.Float64() * rng.Float64())
+	rate := 0.0
 	for s := range seconds {
 		if s%600 == 0 {
-			if rate = 50 * rng.Float64() * rng.Float64(); rng.IntN(4) == 0 {
+			rate = 50 * rng.Float64() * rng.Float64()
+			if rng.IntN(4) == 0 {
 				rate = 0.02
 			}
 		}
@@ -92,7 +94,8 @@ func (p *target) genCounter(rng *rand.Rand, seconds int) {
 
 // genGauge generates noise around a level that occasionally jumps.
 func (p *target) genGauge(rng *rand.Rand, seconds int) {
-	level, noise := 100*rng.Float64(), []float64{0, 0.3, 35}[rng.IntN(3)]
+	level := 100 * rng.Float64()
+	noise := []float64{0, 0.3, 35}[rng.IntN(3)]
 	for range seconds {
 		if rng.IntN(300) == 0 {
 			level = 700 * rng.Float64()
@@ -107,7 +110,8 @@ func (p *target) genHistogram(rng *rand.Rand, seconds int) {
 	n := 0.0
 	for s := range seconds {
 		if p.restartsAt(s, 20*n) { // scaled up, because the count grows about 20 times more slowly than a counter
-			o, n = bucketCounts{}, 0
+			o = bucketCounts{}
+			n = 0
 		}
 		for range rng.IntN(4) {
 			o.observe(int(3 * rng.NormFloat64()))
@@ -147,21 +151,29 @@ type scraper struct {
 	maxDelay      int64   // maximum delay between the timestamp and reading the value, ms
 }
 
+func (c scraper) isDown(t int64) bool {
+	return slices.ContainsFunc(c.outages, func(s span) bool { return s.has(t) })
+}
+
 // scrape returns the stored samples and the number of random scrape failures.
 func (c scraper) scrape(rng *rand.Rand, p *target) (all []sample, failed int) {
-	offset, alive, inOutage := c.offset, false, false
+	offset := c.offset
+	alive := false
+	inOutage := false
 	for tick := p.from; tick < p.to; tick += c.interval {
 		at := tick + offset
-		if slices.ContainsFunc(c.outages, func(s span) bool { return s.has(at) }) {
+		if c.isDown(at) {
 			inOutage = true
 			continue
 		}
 		if inOutage && c.shiftOffset {
 			offset = rng.Int64N(c.interval)
-			if at = tick + offset; slices.ContainsFunc(c.outages, func(s span) bool { return s.has(at) }) {
+			at = tick + offset
+			if c.isDown(at) {
 				continue
 			}
 		}
+
 		inOutage = false
 		stamp := at + c.skew
 		if c.jitter && rng.IntN(100) == 0 {
@@ -178,6 +190,7 @@ func (c scraper) scrape(rng *rand.Rand, p *target) (all []sample, failed int) {
 			alive = false
 			continue
 		}
+
 		value := at
 		if c.maxDelay > 0 {
 			value += rng.Int64N(c.maxDelay)
@@ -226,6 +239,7 @@ func newScenario(seed uint64, k kind, skew int64) *scenario {
 	base := int64(200_000)*window + rng.Int64N(window)/1000*1000
 	s := &scenario{skew: skew, target: newTarget(rng, k, base)}
 	s.interval = []int64{5000, 15000, 30000, 60_000, 120_000}[rng.IntN(5)]
+
 	n := 2 + rng.IntN(2)
 	cursor := base
 	outages := make([][]span, n)
@@ -238,10 +252,12 @@ func newScenario(seed uint64, k kind, skew int64) *scenario {
 		i := rng.IntN(n)
 		outages[i] = append(outages[i], o)
 		s.outages++
-		if cursor = o.to + 4*s.interval; rng.IntN(8) == 0 {
+		cursor = o.to + 4*s.interval
+		if rng.IntN(8) == 0 {
 			cursor = o.from + 10_000 // overlap with the next outage
 		}
 	}
+
 	failRate := []float64{0, 0, 0.003, 0.02}[rng.IntN(4)]
 	for i := range n {
 		c := scraper{
@@ -265,19 +281,27 @@ func newScenario(seed uint64, k kind, skew int64) *scenario {
 
 // observable returns the baseline samples that deduplication could recover: those for which some replica has a sample,
 // other than a stale marker, within one scrape interval.
-func (s *scenario) observable() []sample {
-	return slices.DeleteFunc(withoutStaleMarkers(s.baseline), func(a sample) bool {
-		has := func(in []sample) bool {
-			i, _ := slices.BinarySearchFunc(in, a.t-s.interval, func(x sample, t int64) int { return int(x.t - t) })
-			for ; i < len(in) && in[i].t <= a.t+s.interval; i++ {
-				if !in[i].stale() {
-					return true
-				}
+func (s *scenario) observable() (kept []sample) {
+	for _, a := range withoutStaleMarkers(s.baseline) {
+		for _, in := range s.replicas {
+			if hasValueIn(in, a.t-s.interval, a.t+s.interval) {
+				kept = append(kept, a)
+				break
 			}
-			return false
 		}
-		return !slices.ContainsFunc(s.replicas, has)
-	})
+	}
+	return kept
+}
+
+// hasValueIn reports whether there is a sample other than a stale marker in [from, to].
+func hasValueIn(all []sample, from, to int64) bool {
+	i, _ := slices.BinarySearchFunc(all, from, func(x sample, t int64) int { return int(x.t - t) })
+	for ; i < len(all) && all[i].t <= to; i++ {
+		if !all[i].stale() {
+			return true
+		}
+	}
+	return false
 }
 
 // between returns each replica's samples in [from, to].

@@ -27,7 +27,8 @@ func (p *paced) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 func TestPaceChangesNoResult(t *testing.T) {
 	skipped, needed := 0, 0
 	for seed := range 4 * seeds() {
-		s, rng := newScenario(seed, counter, 0), rand.New(rand.NewPCG(seed, 9))
+		s := newScenario(seed, counter, 0)
+		rng := rand.New(rand.NewPCG(seed, 9))
 		if seed%2 == 0 {
 			s.replicas[0] = s.baseline
 		}
@@ -41,12 +42,14 @@ func TestPaceChangesNoResult(t *testing.T) {
 			from, to := dedup.ReadRange(mint, maxt, now)
 			in := newReplicas(t, s.between(from, min(to, now))...)
 			series := dedup.Series{Replicas: in, From: mint, To: maxt, Now: now}
+
 			// With an empty replica in front, no window is decided by the first replica alone.
 			slow := series
 			slow.Replicas = append([]dedup.Replica{{ID: " ", Samples: joinChunks(nil)}}, in...)
 			want := read(t, dedup.Iterate(nil, slow))
 			requireSamples(t, want, read(t, dedup.Iterate(nil, series)), "seed %d, [%d, %d] at %d", seed, mint, maxt, now)
 			requireSameInBulk(t, want, series)
+
 			for i, r := range in {
 				pace, err := dedup.MeasurePace(r.Samples)
 				require.NoError(t, err)
@@ -60,6 +63,7 @@ func TestPaceChangesNoResult(t *testing.T) {
 			}
 		}
 	}
+	// The scenarios must cover both cases: the pace spares reading the second replica, or it does not.
 	require.Greater(t, skipped, needed/20)
 	require.Positive(t, needed)
 }

@@ -37,8 +37,10 @@ type deviation struct {
 }
 
 func (d *deviation) updateMax(other deviation) {
-	d.count, d.resets = max(d.count, other.count), max(d.resets, other.resets)
-	d.increase, d.gap = max(d.increase, other.increase), max(d.gap, other.gap)
+	d.count = max(d.count, other.count)
+	d.resets = max(d.resets, other.resets)
+	d.increase = max(d.increase, other.increase)
+	d.gap = max(d.gap, other.gap)
 }
 
 func withoutStaleMarkers(all []sample) []sample {
@@ -46,7 +48,8 @@ func withoutStaleMarkers(all []sample) []sample {
 }
 
 func (s *scenario) compare(out []sample) deviation {
-	got, want := withoutStaleMarkers(out), s.observable()
+	got := withoutStaleMarkers(out)
+	want := s.observable()
 	var d deviation
 	d.count = math.Abs(float64(len(got) - len(want)))
 	if s.kind != gauge {
@@ -60,15 +63,7 @@ func (s *scenario) compare(out []sample) deviation {
 			if x.t > s.to-2*s.interval {
 				continue // the newest samples may be withheld
 			}
-			i, _ := slices.BinarySearchFunc(got, x.t, func(g sample, t int64) int { return int(g.t - t) })
-			near := int64(math.MaxInt64)
-			if i > 0 {
-				near = x.t - got[i-1].t
-			}
-			if i < len(got) {
-				near = min(near, got[i].t-x.t)
-			}
-			d.gap = max(d.gap, float64(near)/float64(s.interval))
+			d.gap = max(d.gap, float64(distance(got, x.t))/float64(s.interval))
 		}
 	}
 	return d
@@ -95,7 +90,8 @@ func TestOutputMatchesIdealScraper(t *testing.T) {
 				d.count /= float64(s.outages + len(s.down) + 1)
 				d.increase /= float64(s.outages + len(s.resets) + 1)
 				worst.updateMax(d)
-				outages, samples = outages+s.outages, samples+len(got)
+				outages += s.outages
+				samples += len(got)
 			}
 			t.Logf("%d samples, %d outages; worst: %.2f samples and %.2f intervals per outage, %v false resets, gap %.2f",
 				samples, outages, worst.count, worst.increase, worst.resets, worst.gap)

@@ -22,7 +22,8 @@ func evalRange(t *testing.T, query string, from, to, step float64, now int64, in
 		return dedup.Iterate(it, seriesAt(now, in...))
 	}
 	ms := func(s float64) time.Time { return time.UnixMilli(int64(s * 1000)) }
-	queryable, interval := fakeQueryable{[][]dedup.Replica{in}, iterate}, time.Duration(step*1000)*time.Millisecond
+	queryable := fakeQueryable{[][]dedup.Replica{in}, iterate}
+	interval := time.Duration(step*1000) * time.Millisecond
 	q, err := engine.NewRangeQuery(context.Background(), queryable, nil, query, ms(from), ms(to), interval)
 	require.NoError(t, err)
 	defer q.Close()
@@ -62,7 +63,8 @@ func TestRatesMatchHealthyReplica(t *testing.T) {
 		offsets = offsets[:1]
 	}
 	for _, offset := range offsets {
-		healthy, full := generate(from+offset, to, 15, steadyCounter), generate(from, to, 15, steadyCounter)
+		healthy := generate(from+offset, to, 15, steadyCounter)
+		full := generate(from, to, 15, steadyCounter)
 		for name, lossy := range map[string][]sample{
 			"one scrape":  without(full, from+1800, from+1815),
 			"every fifth": dropFunc(full, func(i int) bool { return i%5 == 4 }),
@@ -96,11 +98,14 @@ func dropFunc(all []sample, drop func(int) bool) (kept []sample) {
 // of query steps may be off by more than 5%. See docs/design/deduplication.md.
 func TestRatesAcrossSwitches(t *testing.T) {
 	from, to := 100*hour, 103*hour
-	steps, inaccurate, worst := map[string]int{}, map[string]int{}, map[string]float64{}
+	steps := map[string]int{}
+	inaccurate := map[string]int{}
+	worst := map[string]float64{}
 	for seed := range seeds() {
 		rng := rand.New(rand.NewPCG(seed, 11))
 		offset := 15 * rng.Float64()
-		a, b := generate(from, to, 15, steadyCounter), generate(from+offset, to, 15, steadyCounter)
+		a := generate(from, to, 15, steadyCounter)
+		b := generate(from+offset, to, 15, steadyCounter)
 		for at := from + 900*rng.Float64(); at < to; at += 300 + 900*rng.Float64() {
 			duration := 15 + 15*float64(rng.IntN(8))
 			if rng.IntN(2) == 0 {
@@ -116,7 +121,8 @@ func TestRatesAcrossSwitches(t *testing.T) {
 			for at, v := range evalRange(t, query, start, to-60, 15, int64(to*1000), ideal...) {
 				relErr := math.Abs(got[at]/v - 1)
 				worst[query] = max(worst[query], relErr)
-				if steps[query]++; relErr > 0.05 {
+				steps[query]++
+				if relErr > 0.05 {
 					inaccurate[query]++
 				}
 			}
