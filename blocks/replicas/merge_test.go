@@ -1,7 +1,6 @@
 package replicas
 
 import (
-	"fmt"
 	"math"
 	"slices"
 	"testing"
@@ -161,19 +160,24 @@ func TestMergeIdenticalChunks(t *testing.T) {
 // one of which disagrees with the others at timestamp 2.
 func TestMergeMajorityWins(t *testing.T) {
 	stale := math.Float64frombits(0x7ff0000000000002)
-	for i, sets := range [][][]point{
-		{{{1, 1}, {2, 9}}, {{1, 1}, {2, 2}}, {{1, 1}, {2, 2}}},
-		{{{1, 1}, {2, 2}}, {{1, 1}, {2, 9}}, {{1, 1}, {2, 2}, {3, 3}}},
-		{{{1, 1}, {2, 2}}, {{1, 1}, {2, 2}, {3, 3}}, {{1, 1}, {2, stale}}},
-		{{{2, 9}}, {{1, 1}, {2, 2}}, {{1, 1}, {2, 2}}},
+	for _, c := range []struct {
+		name     string
+		replicas [][]point
+	}{
+		{"majority has identical chunks", [][]point{{{1, 1}, {2, 9}}, {{1, 1}, {2, 2}}, {{1, 1}, {2, 2}}}},
+		{"majority has different chunks", [][]point{{{1, 1}, {2, 2}}, {{1, 1}, {2, 9}}, {{1, 1}, {2, 2}, {3, 3}}}},
+		{"minority has a stale marker", [][]point{{{1, 1}, {2, 2}}, {{1, 1}, {2, 2}, {3, 3}}, {{1, 1}, {2, stale}}}},
+		{"minority starts at the conflict", [][]point{{{2, 9}}, {{1, 1}, {2, 2}}, {{1, 1}, {2, 2}}}},
 	} {
-		var metas [][]chunks.Meta
-		for _, points := range sets {
-			metas = append(metas, encodeChunks(t, points, 10))
-		}
-		got := readPoints(t, mergeSets(metas, 0, 10).Iterator(nil))
-		require.Equal(t, []point{{1, 1}, {2, 2}}, got[:2], fmt.Sprint(i))
-		require.Equal(t, got, readFloats(t, mergeSets(metas, 0, 10), samples.All), fmt.Sprint(i))
+		t.Run(c.name, func(t *testing.T) {
+			var metas [][]chunks.Meta
+			for _, points := range c.replicas {
+				metas = append(metas, encodeChunks(t, points, 10))
+			}
+			got := readPoints(t, mergeSets(metas, 0, 10).Iterator(nil))
+			require.Equal(t, []point{{1, 1}, {2, 2}}, got[:2])
+			require.Equal(t, got, readFloats(t, mergeSets(metas, 0, 10), samples.All))
+		})
 	}
 }
 
