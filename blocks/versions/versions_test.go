@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// changedBy returns the hours around the epoch whose versions f changes.
+// changedBy returns those of the 48 hours around the epoch whose versions f changes.
 func changedBy(l *Log, f func()) (hours []int64) {
 	before, _ := ForDays(-1, 0)
 	after, _ := ForDays(-1, 0)
@@ -28,13 +28,15 @@ func TestLog(t *testing.T) {
 	require.Equal(t, []int64{-1, 0}, changedBy(&l, func() { l.Record(-1, Hour-1) }))
 	require.Len(t, changedBy(&l, func() { l.Record(math.MinInt64, math.MaxInt64) }), 48)
 
-	a, b := Item{"a", 0, 0}, Item{"b", 5 * Hour, 6 * Hour}
+	a := Item{ID: "a", MinTime: 0, MaxTime: 0}
+	b := Item{ID: "b", MinTime: 5 * Hour, MaxTime: 6 * Hour}
 	require.Equal(t, []int64{0}, changedBy(&l, func() { l.Track(map[Item]bool{a: true}) }))
 	require.Equal(t, []int64{5, 6}, changedBy(&l, func() {
 		l.Track(map[Item]bool{a: true, b: true})
 		l.Track(map[Item]bool{a: true})
 	}), "a change that is undone must not restore the version")
 
+	// A log that overflows starts over, which also changes the hours that nothing was recorded for.
 	require.Len(t, changedBy(&l, func() {
 		for i := range int64(2 * maxSpans) {
 			l.Record((100+i)*Hour, (100+i)*Hour)
