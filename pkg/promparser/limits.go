@@ -97,16 +97,19 @@ func (l *Limiter) CheckMatchers(n int, regexps []string) error {
 	return l.add(c)
 }
 
-// add parses regular expressions only once that is known to be affordable.
+// add applies the limits on matchers, regular expressions and memory. The checks that need only the text come first,
+// so that it parses regular expressions only once that is known to be affordable.
 func (l *Limiter) add(c cost) error {
-	if l.matchers += c.matchers; l.matchers > MaxMatchers {
+	l.matchers += c.matchers
+	if l.matchers > MaxMatchers {
 		return invalid("%d label matchers, limit is %d", l.matchers, MaxMatchers)
 	}
 	regexpBytes := 0
 	for _, pattern := range c.patterns {
 		regexpBytes += len(pattern)
 	}
-	if l.regexpBytes += regexpBytes; l.regexpBytes > maxRegexpBytes {
+	l.regexpBytes += regexpBytes
+	if l.regexpBytes > maxRegexpBytes {
 		return invalid("regular expressions total %d bytes, limit is %d (excluding literal sets such as a|b)",
 			l.regexpBytes, maxRegexpBytes)
 	}
@@ -121,13 +124,15 @@ func (l *Limiter) add(c cost) error {
 	if err := l.reserve(c.textBytes + nodes*parsedTermBytes + regexpBytes*compiledRegexpFactor); err != nil {
 		return err
 	}
+
 	var repeated, tableBytes int
 	for _, pattern := range c.patterns {
 		size := measureRegexp(pattern)
 		repeated += size.expanded - size.written
 		tableBytes += size.classRanges*classRangeBytes + size.setStrings*expandedStringBytes
 	}
-	if l.repeatedTerms += repeated; l.repeatedTerms > maxRepeatedTerms {
+	l.repeatedTerms += repeated
+	if l.repeatedTerms > maxRepeatedTerms {
 		return invalid("counted repetitions such as a{100} add %d terms to the regular expressions, limit is %d",
 			l.repeatedTerms, maxRepeatedTerms)
 	}
@@ -135,7 +140,8 @@ func (l *Limiter) add(c cost) error {
 }
 
 func (l *Limiter) reserve(bytes int) error {
-	if l.bytes += int64(bytes); l.MaxBytes > 0 && l.bytes > l.MaxBytes {
+	l.bytes += int64(bytes)
+	if l.MaxBytes > 0 && l.bytes > l.MaxBytes {
 		return invalid("the parsed expressions would take more than %d bytes", l.MaxBytes)
 	}
 	if l.Reserve == nil {
@@ -160,10 +166,11 @@ func measure(text string) cost {
 	c := cost{textBytes: len(text) * parsedTextFactor}
 	lexer := parser.Lex(text)
 	var (
-		previous           parser.ItemType
-		inBraces, replaces bool
-		listLength         int // of the list in the last parentheses
-		onLength           int // of the list before the group_left or group_right that is being read
+		previous   parser.ItemType
+		inBraces   bool
+		replaces   bool // a label_replace has been seen
+		listLength int  // of the list in the last parentheses
+		onLength   int  // of the list before the group_left or group_right that is being read
 	)
 	for {
 		var item parser.Item
@@ -185,6 +192,7 @@ func measure(text string) cost {
 			pattern, _ := strutil.Unquote(item.Val)
 			c.patterns = append(c.patterns, pattern)
 		case inBraces:
+			// The operators and commas of a selector are covered by its matchers.
 		case item.Val == "label_replace":
 			replaces = true // any later argument may be its pattern
 		case item.Typ == parser.LEFT_PAREN:
@@ -193,6 +201,7 @@ func measure(text string) cost {
 		case item.Typ == parser.COMMA:
 			listLength++
 		case item.Typ == parser.RIGHT_PAREN:
+			// "on(a, b) group_left(c, d, e)" makes 2 × 3 pairs. Without a group modifier, onLength is 0.
 			c.joinPairs += onLength * listLength
 			onLength = 0
 		case (item.Typ == parser.GROUP_LEFT || item.Typ == parser.GROUP_RIGHT) && previous == parser.RIGHT_PAREN:
@@ -230,6 +239,7 @@ func wideClasses(pattern string) int {
 const maxExpandedStrings = 256
 
 // regexpSize describes how a regular expression grows when it is compiled.
+// For example, a{100} has 2 written and 101 expanded terms, and [a-c][xy] stands for 6 strings.
 type regexpSize struct {
 	written, expanded int // Terms before and after counted repetitions have been copied.
 	strings           int // The number of strings that it stands for, up to maxExpandedStrings.
