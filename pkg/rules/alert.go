@@ -49,7 +49,8 @@ func (a *Alert) resume(outage time.Duration) bool {
 	case a.ResolvedAt != 0:
 		return false
 	case a.FiredAt != 0: // Sending it would page again, so that waits until its expression returns it.
-		a.FiredAt, a.KeepFiringSince = 0, 0
+		a.FiredAt = 0
+		a.KeepFiringSince = 0
 		return true
 	}
 	a.ActiveAt += outage.Milliseconds() // The outage does not count toward "for".
@@ -65,8 +66,9 @@ func (v Value) MarshalText() ([]byte, error) {
 }
 
 // UnmarshalText implements encoding.TextUnmarshaler.
-func (v *Value) UnmarshalText(text []byte) (err error) {
-	*(*float64)(v), err = strconv.ParseFloat(string(text), 64)
+func (v *Value) UnmarshalText(text []byte) error {
+	f, err := strconv.ParseFloat(string(text), 64)
+	*v = Value(f)
 	return err
 }
 
@@ -81,7 +83,7 @@ type match struct{ step, series, index int32 }
 
 func (at match) sample(m promql.Matrix) promql.Sample { return sampleOf(&m[at.series], int(at.index)) }
 
-// sampleOf returns a float of s or, beyond those, a histogram.
+// sampleOf returns sample i of s, counting first its floats and then its histograms.
 func sampleOf(s *promql.Series, i int) promql.Sample {
 	if k := i - len(s.Floats); k >= 0 {
 		return promql.Sample{Metric: s.Metric, T: s.Histograms[k].T, H: s.Histograms[k].H}
@@ -119,28 +121,9 @@ func (e *Evaluator) evalAlerts(
 		}
 	}
 	for hash, line := range timelines { // Alerts are independent, so each goes through all steps in turn.
-		a, matches := s.Alerts[hash], line.matches
-		for i, n := 0, steps.Len(); i < n && (a != nil || len(matches) > 0); i++ {
-			if a == nil {
-				i = int(matches[0].step)
-			}
-			t, present := steps.Start+int64(i)*steps.Interval, len(matches) > 0 && int(matches[0].step) == i
-			if present {
-				if a == nil || a.ResolvedAt != 0 {
-					a = &Alert{Labels: line.labels, ActiveAt: t}
-				}
-				a.Value = Value(matches[0].sample(m).F)
-				if e.env.Live {
-					a.Annotations = line.annotations[len(line.matches)-len(matches)]
-				}
-				matches = matches[1:]
-			}
-			if !e.advance(s, a, present, t) {
-				a = nil
-			}
-		}
-		s.Alerts[hash] = a
-		if a == nil {
+		if a := e.followTimeline(s, s.Alerts[hash], line, m, steps); a != nil {
+			s.Alerts[hash] = a
+		} else {
 			delete(s.Alerts, hash)
 		}
 	}
@@ -149,6 +132,38 @@ func (e *Evaluator) evalAlerts(
 		return nil, nil
 	}
 	return alertSeries(s.Alerts, steps.End), nil
+}
+
+// followTimeline takes an alert through all steps, and returns it as of the last. Both a and the result are nil if
+// there is no alert with the timeline's labels at that time.
+func (e *Evaluator) followTimeline(s *State, a *Alert, line *timeline, m promql.Matrix, steps Steps) *Alert {
+	next := 0 // The first match that has not been applied.
+	numSteps := steps.Len()
+	for i := 0; i < numSteps; i++ {
+		hasNext := next < len(line.matches)
+		if a == nil {
+			if !hasNext {
+				return nil
+			}
+			i = int(line.matches[next].step) // Nothing happens before the next match.
+		}
+		t := steps.Start + int64(i)*steps.Interval
+		present := hasNext && int(line.matches[next].step) == i
+		if present {
+			if a == nil || a.ResolvedAt != 0 {
+				a = &Alert{Labels: line.labels, ActiveAt: t}
+			}
+			a.Value = Value(line.matches[next].sample(m).F)
+			if e.env.Live {
+				a.Annotations = line.annotations[next]
+			}
+			next++
+		}
+		if !e.advance(s, a, present, t) {
+			a = nil
+		}
+	}
+	return a
 }
 
 // admitAlerts expands the templates for the result of a rule, and reserves its alerts in the quota.
@@ -161,11 +176,13 @@ func (e *Evaluator) admitAlerts(
 		defer x.meter.close()
 	}
 	timelines, err := x.timelines(m, steps)
-	if err == nil && e.env.Live {
-		err = x.annotate(m, timelines)
-	}
 	if err != nil {
 		return nil, err
+	}
+	if e.env.Live {
+		if err := x.annotate(m, timelines); err != nil {
+			return nil, err
+		}
 	}
 	return timelines, e.env.Quota.setActive(&s.share, x.weight+s.keptWeight(timelines))
 }
@@ -191,7 +208,8 @@ func (e *Evaluator) limitResolved(s *State) {
 			weight += Weight(a.Labels, a.Annotations)
 		}
 	}
-	if !e.env.Quota.setResolved(&s.share, weight) && weight > 0 {
+	fits := e.env.Quota.setResolved(&s.share, weight)
+	if !fits && weight > 0 {
 		maps.DeleteFunc(s.Alerts, func(_ uint64, a *Alert) bool { return a.ResolvedAt != 0 })
 	}
 }
@@ -209,7 +227,7 @@ func (e *Evaluator) advance(s *State, a *Alert, present bool, t int64) (keep boo
 		}
 	case a.ActiveAt < s.resumedAt && t < s.resumedAt+e.env.Hold.Milliseconds():
 		// Its inputs may not have resumed yet, so their absence says nothing.
-	case a.FiredAt == 0:
+	case a.FiredAt == 0: // A pending alert ends without being resolved.
 		return false
 	default:
 		if a.KeepFiringSince == 0 {
@@ -232,6 +250,7 @@ func (e *Evaluator) resolve(s *State, a *Alert, t int64) {
 	}
 }
 
+// alertSeries returns the samples of ALERTS and ALERTS_FOR_STATE at step t.
 func alertSeries(alerts map[uint64]*Alert, t int64) (m promql.Matrix) {
 	var b labels.Builder // NewBuilder would allocate a symbol table.
 	for _, a := range alerts {
@@ -264,7 +283,8 @@ var timeDependent = regexp.MustCompile(`[$.][vV]alue|query|now`)
 
 // timelines groups the samples by the hash of their alert's labels.
 func (x *expander) timelines(m promql.Matrix, steps Steps) (map[uint64]*timeline, error) {
-	timelines, perSample := map[uint64]*timeline{}, timeDependent.MatchString(x.rule.Labels.String())
+	timelines := map[uint64]*timeline{}
+	perSample := timeDependent.MatchString(x.rule.Labels.String())
 	for k := range m {
 		var line *timeline
 		for i := range len(m[k].Floats) + len(m[k].Histograms) {
@@ -275,7 +295,7 @@ func (x *expander) timelines(m promql.Matrix, steps Steps) (map[uint64]*timeline
 					return nil, err
 				}
 			}
-			line.matches = append(line.matches, match{int32(steps.Index(sample.T)), int32(k), int32(i)})
+			line.matches = append(line.matches, match{step: int32(steps.Index(sample.T)), series: int32(k), index: int32(i)})
 		}
 	}
 	for _, line := range timelines {
@@ -338,7 +358,12 @@ func (x *expander) weigh(line *timeline, annotations labels.Labels) error {
 	if line.weight > maxAlertBytes/alertUnitBytes {
 		return x.meter.exceed("the labels and annotations of an alert exceed the limit of %d bytes", maxAlertBytes)
 	}
-	return cmp.Or(x.env.Quota.check(x.weight), x.meter.chargeRule(int64(added)*alertUnitBytes))
+	quotaErr := x.env.Quota.check(x.weight)
+	meterErr := x.meter.chargeRule(int64(added) * alertUnitBytes) // The memory has been used in either case.
+	if quotaErr != nil {
+		return quotaErr
+	}
+	return meterErr
 }
 
 // expandAll expands the values of a rule's labels or annotations. kind says which, for errors.
@@ -408,7 +433,10 @@ func (x *expander) meteredQuery(ctx context.Context, expr string, t time.Time) (
 			work += s.H.Size()
 		}
 	}
-	return v, cmp.Or(x.meter.charge(int64(work)), err)
+	if limitErr := x.meter.charge(int64(work)); limitErr != nil {
+		return v, limitErr
+	}
+	return v, err
 }
 
 func (x *expander) instantQuery(ctx context.Context, expr string, t time.Time) (v promql.Vector, err error) {

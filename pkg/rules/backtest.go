@@ -27,15 +27,22 @@ func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
 	defer cancel()
 	weight := 0
 	add := func(a Alert, end int64) {
-		if weight += Weight(a.Labels, a.Annotations); weight > maxFirings {
+		weight += Weight(a.Labels, a.Annotations)
+		if weight > maxFirings {
 			cancel()
 			return
 		}
-		firings = append(firings,
-			Firing{a.Labels, time.UnixMilli(a.FiredAt).UTC(), time.UnixMilli(end).UTC(), a.ResolvedAt == 0})
+		firings = append(firings, Firing{
+			Labels:  a.Labels,
+			Start:   time.UnixMilli(a.FiredAt).UTC(),
+			End:     time.UnixMilli(end).UTC(),
+			Ongoing: a.ResolvedAt == 0,
+		})
 	}
 	r.OnResolve = func(_ *Rule, a Alert) { add(a, a.ResolvedAt) }
 	evaluators, err := r.Run(ctx)
+
+	// OnResolve has not seen the alerts that still fire at the end.
 	for _, e := range evaluators {
 		for _, s := range e.States {
 			for _, a := range s.Alerts {

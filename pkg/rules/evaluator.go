@@ -85,8 +85,10 @@ func NewEvaluator(g *Group, env Env) *Evaluator {
 // Update replaces the group. Rules that keep their name and labels keep their state. The next evaluation ends the
 // series and resolves the alerts of the others.
 func (e *Evaluator) Update(g *Group) {
-	old, seen := e.States, map[string]int{}
-	e.Group, e.States = g, nil
+	old := e.States
+	seen := map[string]int{} // Numbers the rules that have the same name and labels.
+	e.Group = g
+	e.States = nil
 	for _, r := range g.Rules {
 		key := fmt.Sprintf("%t %s%s", r.Alerting, r.Name, r.Labels)
 		seen[key]++
@@ -124,21 +126,28 @@ func (e *Evaluator) Restore(saved map[string][]*Alert, step int64, outage time.D
 	for _, s := range e.States {
 		states[s.Key] = s
 		if step > s.advancedAt {
-			s.Alerts, s.advancedAt = map[uint64]*Alert{}, step
+			s.Alerts = map[uint64]*Alert{}
+			s.advancedAt = step
 		}
 	}
 	for key, alerts := range saved {
 		s := states[key]
 		if s == nil {
+			// The rule no longer exists. A placeholder holds its alerts until they are resolved.
 			s = &State{Rule: &Rule{Expr: &parser.VectorSelector{Name: "ALERTS"}}, Alerts: map[uint64]*Alert{}}
 			e.removed = append(e.removed, s)
 		}
 		for _, a := range alerts {
-			if a == nil || (outage > 0 && !a.resume(outage)) {
+			if a == nil {
 				continue
 			}
+			if outage > 0 && !a.resume(outage) {
+				continue
+			}
+			// An alert that is only pending here may have been active for longer there, or have fired.
 			hash := a.Labels.Hash()
-			if own := s.Alerts[hash]; own == nil || (a.ResolvedAt == 0 && own.ResolvedAt == 0 && own.FiredAt == 0) {
+			own := s.Alerts[hash]
+			if own == nil || (own.State() == "pending" && a.ResolvedAt == 0) {
 				s.Alerts[hash] = a
 			}
 		}
@@ -169,21 +178,23 @@ func (e *Evaluator) evalAll(ctx context.Context, steps Steps, result resultFunc)
 			errs = append(errs, fmt.Errorf("rule %s: %w", s.Rule.Name, s.Err))
 		}
 	}
-	// This comes last, so that a marker cannot displace the value of a rule that has taken over a series.
+	// Removed rules end last, so that a marker cannot displace the value of a rule that has taken over a series.
 	e.removed = slices.DeleteFunc(e.removed, func(s *State) bool {
 		for _, a := range s.Alerts {
 			e.resolve(s, a, steps.Start)
 		}
-		return !Retryable(e.store(ctx, s, nil, steps))
+		err := e.store(ctx, s, nil, steps)
+		return !Retryable(err) // After a retryable error, the rule stays for the next evaluation.
 	})
 	return errs
 }
 
 // evalState evaluates rule i, and records the outcome in its state.
 func (e *Evaluator) evalState(ctx context.Context, i int, steps Steps, result resultFunc) {
-	s, start := e.States[i], time.Now()
+	s := e.States[i]
+	start := time.Now()
 	s.Ran = true
-	s.skipped = true
+	s.skipped = true // Until store clears it.
 	s.Err = e.checkInputs(s.Rule, e.States[:i])
 	if s.Err == nil {
 		s.Err = e.evalRule(ctx, s, steps, result)
@@ -222,11 +233,14 @@ func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {
 
 func (e *Evaluator) evalRule(ctx context.Context, s *State, steps Steps, result resultFunc) error {
 	m, err := result(ctx, s, steps)
-	if err == nil && s.Rule.Alerting {
-		m, err = e.evalAlerts(ctx, s, m, steps, e.queryFor(s.Rule))
-	}
 	if err != nil {
 		return err
+	}
+	if s.Rule.Alerting {
+		m, err = e.evalAlerts(ctx, s, m, steps, e.queryFor(s.Rule))
+		if err != nil {
+			return err
+		}
 	}
 	return e.store(ctx, s, m, steps)
 }
@@ -248,11 +262,19 @@ func (e *Evaluator) result(ctx context.Context, s *State, steps Steps) (promql.M
 	if err != nil {
 		return nil, err
 	}
-	if err := checkLimit(m, steps, e.Group.Limit); err != nil || r.Alerting {
-		return m, err
+	if err := checkLimit(m, steps, e.Group.Limit); err != nil {
+		return nil, err
 	}
-	if m, err = e.admitSeries(s, m); err != nil || e.Group.Exclusive {
-		return m, err
+	if r.Alerting {
+		return m, nil
+	}
+
+	m, err = e.admitSeries(s, m)
+	if err != nil {
+		return nil, err
+	}
+	if e.Group.Exclusive {
+		return m, nil
 	}
 	return yieldToReplicas(ctx, e.query, r, m, steps, e.env.ReplicaLabels)
 }
@@ -262,7 +284,8 @@ func checkLimit(m promql.Matrix, steps Steps, limit int) error {
 	if limit <= 0 || len(m) <= limit {
 		return nil
 	}
-	counts, times := make([]int, steps.Len()), []int64(nil)
+	counts := make([]int, steps.Len())
+	var times []int64
 	for _, s := range m {
 		times = timestamps(times, s)
 		for _, t := range times {
@@ -327,7 +350,8 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 	}
 	// After a retryable error nothing may have been stored, so the same series still need their markers.
 	if !Retryable(err) {
-		s.previous, s.skipped = current, false
+		s.previous = current
+		s.skipped = false
 		e.env.Quota.shrink(&s.share, retained)
 	}
 	return err
@@ -343,7 +367,8 @@ func (e *Evaluator) samplesToStore(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps,
 ) (_ promql.Matrix, current []labels.Labels, _ error) {
 	isOld := e.env.Live && !e.Group.Exclusive && e.Group.Offset+e.Group.Interval > maxUncheckedAge
-	if preserve := e.env.preserve || isOld; !preserve || s.Rule.Output == nil {
+	preserve := e.env.preserve || isOld
+	if !preserve || s.Rule.Output == nil {
 		m, current = markStale(m, s.previous, steps)
 		return m, current, nil
 	}
@@ -356,13 +381,17 @@ func (e *Evaluator) samplesToStore(
 	m = dropSamples(m, func(series uint64, t int64) bool { return isFinal(t) && !old.has(series, t) })
 	m, current = markStale(m, s.previous, steps)
 	// A marker at such a step must not end a stored sample, whose writer may just have a longer interval.
-	return dropSamples(m, func(series uint64, t int64) bool {
+	m = dropSamples(m, func(series uint64, t int64) bool {
 		return old.has(series, t) || (isFinal(t) && old.has(series, t-steps.Interval))
-	}), current, nil
+	})
+	return m, current, nil
 }
 
 // markStale adds a marker at each step at which a series loses its value. previous holds the series that had a value at
 // the preceding step, and current those that have one at the last step.
+//
+// For example, over the steps 1 to 5, a series with values at 2 and 3 gets a marker at 4. If it is in previous, it also
+// gets one at 1.
 func markStale(m promql.Matrix, previous []labels.Labels, steps Steps) (_ promql.Matrix, current []labels.Labels) {
 	continues, gone := compare(m, previous)
 	current = make([]labels.Labels, 0, len(m))
@@ -394,34 +423,40 @@ func markStale(m promql.Matrix, previous []labels.Labels, steps Steps) (_ promql
 
 // compare reports for each series of m whether previous has it, and returns those that only previous has. Results keep
 // their order from step to step, so it hashes only the series that are out of line.
+//
+// For example, with previous = A B C D and m = A C D, the As match. C and B differ, so C is noted as added and B as
+// gone. D and C differ too, but each is then found among the added, which leaves only B.
 func compare(m promql.Matrix, previous []labels.Labels) (continues []bool, gone map[uint64]labels.Labels) {
-	continues, gone = make([]bool, len(m)), map[uint64]labels.Labels{}
-	added := map[uint64]int{}
-	for i := 0; i < len(m) || len(previous) > 0; {
-		if i < len(m) && len(previous) > 0 && labels.Equal(m[i].Metric, previous[0]) {
-			continues[i], previous = true, previous[1:]
-			i++
-			continue
-		}
+	continues = make([]bool, len(m))
+	gone = map[uint64]labels.Labels{}
+	added := map[uint64]int{} // The indexes of the series of m that had no match when they were read, by hash.
+	for i := 0; i < len(m) || len(previous) > 0; i++ {
 		if i < len(m) {
+			if len(previous) > 0 && labels.Equal(m[i].Metric, previous[0]) {
+				continues[i] = true
+				previous = previous[1:]
+				continue
+			}
 			hash := m[i].Metric.Hash()
-			_, found := gone[hash]
-			continues[i] = found
-			i++
-			if found {
+			if _, found := gone[hash]; found { // previous is ahead, so let m catch up.
+				continues[i] = true
 				delete(gone, hash)
 				continue
 			}
-			added[hash] = i - 1
+			added[hash] = i
 		}
-		for found := true; found && len(previous) > 0; previous = previous[1:] {
-			hash := previous[0].Hash()
-			var k int
-			if k, found = added[hash]; found {
-				continues[k] = true
-			} else {
-				gone[hash] = previous[0]
+
+		// Let previous catch up, through the first series that m has not had so far.
+		for len(previous) > 0 {
+			ls := previous[0]
+			previous = previous[1:]
+			hash := ls.Hash()
+			k, found := added[hash]
+			if !found {
+				gone[hash] = ls
+				break
 			}
+			continues[k] = true
 		}
 	}
 	return continues, gone

@@ -243,12 +243,14 @@ func (p *fileParser) checkSizes(groups []groupOutline) error {
 var hasPosition = regexp.MustCompile(`^(yaml: |[1-9]\d*:\d+: )`)
 
 // withPosition adds the line and column of the rule or group to those errors of Prometheus' parser that have none.
+// It finds the culprit by what the error names, or else by decoding each node until one fails with the same message.
 func withPosition(document *yaml.Node, err error) error {
 	var file struct{ Groups []yaml.Node }
 	if hasPosition.MatchString(err.Error()) || document.Decode(&file) != nil {
 		return err
 	}
-	text, seen := strings.ReplaceAll(err.Error(), "0:0: ", ""), map[string]bool{}
+	text := strings.ReplaceAll(err.Error(), "0:0: ", "")
+	seen := map[string]bool{}
 	at := func(n yaml.Node) error { return fmt.Errorf("%d:%d: %s", n.Line, n.Column, text) }
 	causes := func(n yaml.Node, spec any) bool { return fmt.Sprint(n.Decode(spec)) == text }
 	invalid, _ := errors.AsType[*rulefmt.Error](err)
@@ -294,33 +296,10 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 		if err != nil {
 			return g, err
 		}
-		merged := map[string]string{}
-		maps.Copy(merged, spec.Labels)
-		maps.Copy(merged, s.Labels)
-		r := &Rule{
-			Name: s.Record + s.Alert, Expr: expr, text: expr.String(), Alerting: s.Alert != "",
-			Labels: LabelsFromMap(merged), Annotations: LabelsFromMap(s.Annotations),
-			For: time.Duration(s.For), KeepFiringFor: time.Duration(s.KeepFiringFor),
+		r, err := newRule(s, expr, spec.Labels)
+		if err != nil {
+			return g, errorAt(nodes.Rules[i].Expr, "rule %q: %w", s.Record+s.Alert, err)
 		}
-		if t := expr.Type(); t != parser.ValueTypeVector && t != parser.ValueTypeScalar {
-			return g, errorAt(nodes.Rules[i].Expr, "rule %q: expression must return an instant vector or a scalar, not a %s",
-				r.Name, parser.DocumentedType(t))
-		}
-		for _, matchers := range parser.ExtractSelectors(expr) {
-			r.Inputs = append(r.Inputs, matchers)
-		}
-		if r.Alerting {
-			if r.metered, err = instrumentTemplates(r); err != nil {
-				return g, errorAt(nodes.Rules[i].Expr, "rule %q: %w", r.Name, err)
-			}
-		} else {
-			r.Output = Named(r.Name)
-			r.Labels.Range(func(l labels.Label) {
-				r.Output = append(r.Output, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
-			})
-		}
-		r.digest = sha256.Sum256(fmt.Appendf(nil, "%q %q %t %s %s %s %s",
-			r.Name, r.text, r.Alerting, r.Labels, r.Annotations, r.For, r.KeepFiringFor))
 		g.Rules = append(g.Rules, r)
 		for _, source := range r.metered {
 			g.Bytes += int64(len(source))
@@ -329,6 +308,45 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 	}
 	g.Bytes += limiter.Bytes()
 	return g, nil
+}
+
+// newRule converts a rule that has passed Prometheus' validation, and thus sets either Record or Alert.
+func newRule(spec rulefmt.Rule, expr parser.Expr, groupLabels map[string]string) (*Rule, error) {
+	if t := expr.Type(); t != parser.ValueTypeVector && t != parser.ValueTypeScalar {
+		return nil, fmt.Errorf("expression must return an instant vector or a scalar, not a %s", parser.DocumentedType(t))
+	}
+	merged := map[string]string{}
+	maps.Copy(merged, groupLabels)
+	maps.Copy(merged, spec.Labels)
+	r := &Rule{
+		Name:          spec.Record + spec.Alert,
+		Expr:          expr,
+		text:          expr.String(),
+		Alerting:      spec.Alert != "",
+		Labels:        LabelsFromMap(merged),
+		Annotations:   LabelsFromMap(spec.Annotations),
+		For:           time.Duration(spec.For),
+		KeepFiringFor: time.Duration(spec.KeepFiringFor),
+	}
+	for _, matchers := range parser.ExtractSelectors(expr) {
+		r.Inputs = append(r.Inputs, matchers)
+	}
+
+	if r.Alerting {
+		metered, err := instrumentTemplates(r)
+		if err != nil {
+			return nil, err
+		}
+		r.metered = metered
+	} else {
+		r.Output = Named(r.Name)
+		r.Labels.Range(func(l labels.Label) {
+			r.Output = append(r.Output, labels.MustNewMatcher(labels.MatchEqual, l.Name, l.Value))
+		})
+	}
+	r.digest = sha256.Sum256(fmt.Appendf(nil, "%q %q %t %s %s %s %s",
+		r.Name, r.text, r.Alerting, r.Labels, r.Annotations, r.For, r.KeepFiringFor))
+	return r, nil
 }
 
 // Fingerprint is a hash that is equal for groups that give the same results.
@@ -363,6 +381,7 @@ var rangeDependent = regexp.MustCompile(`\b(start|end|step|range)\(\)`)
 // sequential reports whether evaluating the rules over a range could differ from evaluating them step by step.
 func sequential(rules []*Rule) bool {
 	for i, r := range rules {
+		// A rule that reads itself or a later rule needs that rule's result of the previous step.
 		if rangeDependent.MatchString(r.Text()) || slices.ContainsFunc(rules[i:], r.Reads) {
 			return true
 		}

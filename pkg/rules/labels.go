@@ -48,12 +48,12 @@ func (ls *sharedLabels) UnmarshalJSON(data []byte) error {
 
 // UnmarshalJSON implements json.Unmarshaler.
 func (a *Alert) UnmarshalJSON(data []byte) error {
-	type plain Alert
+	type plain Alert // Without this method. The outer fields below take precedence over its own.
 	return json.Unmarshal(data, &struct {
 		*plain
 		Labels      *sharedLabels `json:"labels"`
 		Annotations *sharedLabels `json:"annotations"`
-	}{(*plain)(a), (*sharedLabels)(&a.Labels), (*sharedLabels)(&a.Annotations)})
+	}{plain: (*plain)(a), Labels: (*sharedLabels)(&a.Labels), Annotations: (*sharedLabels)(&a.Annotations)})
 }
 
 // UnmarshalJSON implements json.Unmarshaler.
@@ -62,5 +62,5 @@ func (f *Firing) UnmarshalJSON(data []byte) error {
 	return json.Unmarshal(data, &struct {
 		*plain
 		Labels *sharedLabels `json:"labels"`
-	}{(*plain)(f), (*sharedLabels)(&f.Labels)})
+	}{plain: (*plain)(f), Labels: (*sharedLabels)(&f.Labels)})
 }

@@ -20,7 +20,9 @@ import (
 const (
 	expansionWork = 2 << 10 // Setting up Prometheus' expander.
 	iterationWork = 64
-	valueWork     = 16 // Each element of a value, in addition to its text.
+	valueWork     = 16  // Each element of a value, in addition to its text.
+	parseWork     = 8   // Each byte of a template.
+	compileWork   = 256 // Each byte of a regular expression, and each of its instructions.
 	queryWork     = 32 << 10
 
 	// maxExpansionWork limits one label or annotation of one alert.
@@ -106,23 +108,26 @@ func (m *meter) begin(sourceBytes int) error {
 	m.sourceBytes = sourceBytes
 	m.depth = 0
 	m.expansionWork = 0
-	return m.charge(expansionWork + 8*int64(sourceBytes)) // Prometheus' expander parses it each time.
+	return m.charge(expansionWork + parseWork*int64(sourceBytes)) // Prometheus' expander parses it each time.
 }
 
 // charge accounts for work of the current expansion.
 func (m *meter) charge(work int64) error {
-	if m.expansionWork += work; m.expansionWork > maxExpansionWork {
+	m.expansionWork += work
+	if m.expansionWork > maxExpansionWork {
 		return m.exceed("template exceeds the limit on time and memory; shorten its loops, strings or query results")
 	}
 	return m.chargeRule(work)
 }
 
-// chargeRule accounts for work that is not part of an expansion.
+// chargeRule accounts for work in the rule's allowance, but not in the limit of the current expansion.
 func (m *meter) chargeRule(work int64) error {
 	m.work += work
 	m.left.work -= work
+	if m.err != nil {
+		return m.err
+	}
 	switch {
-	case m.err != nil:
 	case m.ctx.Err() != nil:
 		m.err = m.ctx.Err()
 	case m.left.work < 0 || !time.Now().Before(m.deadline()):
@@ -130,7 +135,7 @@ func (m *meter) chargeRule(work int64) error {
 	case m.work > throttleWork && m.throttle != nil && m.release == nil:
 		queuedAt := time.Now()
 		m.release, m.err = m.throttle(m.ctx)
-		m.start = m.start.Add(time.Since(queuedAt))
+		m.start = m.start.Add(time.Since(queuedAt)) // Waiting does not use up the allowance.
 	}
 	return m.err
 }
@@ -143,7 +148,8 @@ func (m *meter) iterate(bodyBytes int64) (string, error) {
 }
 
 func (m *meter) enter() (string, error) {
-	if m.depth++; m.depth > maxCallDepth {
+	m.depth++
+	if m.depth > maxCallDepth {
 		return "", m.exceed("template calls exceed the limit of %d levels", maxCallDepth)
 	}
 	return m.iterate(int64(m.sourceBytes))
@@ -248,7 +254,7 @@ func (m *meter) compile(pattern string) (*meteredRegexp, error) {
 	if len(pattern) > maxRegexpBytes {
 		return nil, m.exceed("regular expression exceeds the limit of %d bytes", maxRegexpBytes)
 	}
-	if err := m.charge(256 * int64(len(pattern))); err != nil { // A few bytes can name a large character class.
+	if err := m.charge(compileWork * int64(len(pattern))); err != nil { // A few bytes can name a large character class.
 		return nil, err
 	}
 	parsed, err := syntax.Parse(pattern, syntax.Perl)
@@ -256,7 +262,7 @@ func (m *meter) compile(pattern string) (*meteredRegexp, error) {
 		return nil, err
 	}
 	re := &meteredRegexp{instructions: countInstructions(parsed)}
-	if err := m.charge(256 * re.instructions); err != nil {
+	if err := m.charge(compileWork * re.instructions); err != nil {
 		return nil, err
 	}
 	if re.Regexp, err = regexp.Compile(pattern); err != nil {
@@ -304,6 +310,7 @@ func (m *meter) reReplaceAll(pattern, replacement, text string) (string, error) 
 	if err := m.charge(matchWork + int64(strings.Count(replacement, "$"))*int64(len(text))); err != nil {
 		return "", err
 	}
+	// Count the matches before replacing them, but no more than an expansion could afford.
 	matches := re.FindAllStringIndex(text, int(maxExpansionWork/matchWork))
 	if err := m.charge(int64(len(matches)) * matchWork); err != nil {
 		return "", err

@@ -10,12 +10,18 @@ import (
 )
 
 // Needs lists sets of metric names. An expression has a result only if some metric of each set has a recent sample.
+// For example, "a * (b or c)" needs {a} and {b, c}.
 type Needs [][]string
 
 // AreMet reports whether the expression can have a result, given the metrics that have recent samples.
 func (n Needs) AreMet(present map[string]bool) bool {
 	isPresent := func(name string) bool { return present[name] }
-	return !slices.ContainsFunc(n, func(set []string) bool { return !slices.ContainsFunc(set, isPresent) })
+	for _, set := range n {
+		if !slices.ContainsFunc(set, isPresent) {
+			return false
+		}
+	}
+	return true
 }
 
 // NeedsOf returns some of the needs of an expression. A sample is recent if it is at most window old, which must not be
@@ -48,12 +54,13 @@ func NeedsOf(expr parser.Expr, window time.Duration) Needs {
 func binaryNeeds(e *parser.BinaryExpr, left, right Needs) Needs {
 	switch {
 	case e.VectorMatching != nil && e.VectorMatching.FillValues != (parser.VectorMatchFillValues{}):
-		return nil
+		return nil // A fill value stands in for a missing side.
 	case e.Op == parser.LUNLESS:
 		return left
 	case e.Op != parser.LOR:
 		return slices.Concat(left, right)
 	case len(left) > 0 && len(right) > 0:
+		// One side of "or" must have a result, so the union of any one set from each side is needed.
 		return Needs{slices.Concat(left[0], right[0])}
 	}
 	return nil
@@ -65,8 +72,10 @@ func selectorNeeds(s *parser.VectorSelector) Needs {
 		return nil
 	}
 	for _, m := range s.LabelMatchers {
+		if m.Name != model.MetricNameLabel || m.Matches("") {
+			continue
+		}
 		switch {
-		case m.Name != model.MetricNameLabel || m.Matches(""):
 		case m.Type == labels.MatchEqual:
 			return Needs{{m.Value}}
 		case m.Type == labels.MatchRegexp && len(m.SetMatches()) > 0:

@@ -22,7 +22,7 @@ import (
 type overlay struct {
 	from    int64
 	outputs []Selector
-	readers map[*Rule]bool
+	readers map[*Rule]bool         // The rules that read any of outputs.
 	metrics map[string]*keptMetric // By name.
 }
 
@@ -102,7 +102,7 @@ func (o *overlay) add(m promql.Matrix, limited bool) (bytes int64) {
 		}
 		all := append(k.series, m...)
 		k.series, _ = merge(all)
-		clear(all[len(k.series):])
+		clear(all[len(k.series):]) // merge works in place, and the rest of the array would keep old samples alive.
 	}
 	return bytes
 }
@@ -113,9 +113,10 @@ func (o *overlay) trim(t int64) (bytes int64) {
 		from := t - k.reach
 		for i := range k.series {
 			s := &k.series[i]
-			s.Floats = s.Floats[sort.Search(len(s.Floats), func(n int) bool { return s.Floats[n].T >= from }):]
-			h := s.Histograms
-			s.Histograms = h[sort.Search(len(h), func(n int) bool { return h[n].T >= from }):]
+			firstFloat := sort.Search(len(s.Floats), func(n int) bool { return s.Floats[n].T >= from })
+			s.Floats = s.Floats[firstFloat:]
+			firstHistogram := sort.Search(len(s.Histograms), func(n int) bool { return s.Histograms[n].T >= from })
+			s.Histograms = s.Histograms[firstHistogram:]
 		}
 		k.series = slices.DeleteFunc(k.series, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
 		if k.limited {
@@ -136,11 +137,12 @@ func (o *overlay) wrap(r *Rule, q *Query) {
 			if err != nil {
 				return nil, err
 			}
-			return &overlayQuerier{querier, o, mint}, nil
+			return &overlayQuerier{Querier: querier, o: o, mint: mint}, nil
 		})
 	}
 }
 
+// overlayQuerier merges the results in an overlay with the stored samples that they do not replace.
 type overlayQuerier struct {
 	storage.Querier
 	o    *overlay
@@ -156,17 +158,19 @@ func (q *overlayQuerier) Select(
 	}
 	var m promql.Matrix
 	var warnings annotations.Annotations
-	if q.mint < q.o.from || !q.o.replacesAll(selector) {
+	needsStored := q.mint < q.o.from || !q.o.replacesAll(selector)
+	if needsStored {
 		set := q.Querier.Select(ctx, false, hints, slices.Clone(matchers)...)
-		var err error
-		for err == nil && set.Next() {
-			var s promql.Series
-			s, err = q.o.readStored(set.At())
+		for set.Next() {
+			s, err := q.o.readStored(set.At())
+			if err != nil {
+				return storage.ErrSeriesSet(errors.Join(err, set.Err()))
+			}
 			m = append(m, s)
 		}
 		warnings = set.Warnings()
-		if err != nil || set.Err() != nil {
-			return storage.ErrSeriesSet(errors.Join(err, set.Err()))
+		if err := set.Err(); err != nil {
+			return storage.ErrSeriesSet(err)
 		}
 	}
 	for name, k := range q.o.metrics {
@@ -185,10 +189,18 @@ func (q *overlayQuerier) Select(
 
 // replacesAll reports whether the replay records every series that the selector can match.
 func (o *overlay) replacesAll(selector Selector) bool {
-	return slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
-		return m.Name == model.MetricNameLabel && m.Type == labels.MatchEqual &&
-			slices.ContainsFunc(o.outputs, func(out Selector) bool { return len(out) == 1 && out[0].Matches(m.Value) })
-	})
+	for _, m := range selector {
+		if m.Name != model.MetricNameLabel || m.Type != labels.MatchEqual {
+			continue
+		}
+		for _, output := range o.outputs {
+			isWholeMetric := len(output) == 1 // Its only matcher is that of the name.
+			if isWholeMetric && output[0].Matches(m.Value) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // readStored returns the samples of a stored series that the replay does not replace.
@@ -196,7 +208,10 @@ func (o *overlay) readStored(stored storage.Series) (promql.Series, error) {
 	s := promql.Series{Metric: stored.Labels()}
 	replaced := slices.ContainsFunc(o.outputs, func(out Selector) bool { return out.Matches(s.Metric) })
 	it := stored.Iterator(nil)
-	for kind := it.Next(); kind != chunkenc.ValNone && (!replaced || it.AtT() < o.from); kind = it.Next() {
+	for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
+		if replaced && it.AtT() >= o.from {
+			break
+		}
 		if kind == chunkenc.ValFloat {
 			t, v := it.At()
 			s.Floats = append(s.Floats, promql.FPoint{T: t, F: v})

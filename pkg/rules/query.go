@@ -24,11 +24,13 @@ type Steps struct{ Start, End, Interval int64 }
 // StepsIn returns the multiples of interval in [from, to], in Unix milliseconds. They must not be negative.
 func StepsIn(from, to int64, interval time.Duration) Steps {
 	ms := interval.Milliseconds()
-	return Steps{(from + ms - 1) / ms * ms, to / ms * ms, ms}
+	first := (from + ms - 1) / ms * ms
+	last := to / ms * ms
+	return Steps{Start: first, End: last, Interval: ms}
 }
 
 // At returns the single step t.
-func At(t int64) Steps { return Steps{t, t, 1} }
+func At(t int64) Steps { return Steps{Start: t, End: t, Interval: 1} }
 
 // Len returns the number of steps.
 func (s Steps) Len() int { return int(max(0, (s.End-s.Start+s.Interval)/s.Interval)) }
@@ -39,7 +41,9 @@ func (s Steps) Index(t int64) int { return int((t - s.Start) / s.Interval) }
 // Halves divides at least two steps into two ranges.
 func (s Steps) Halves() (early, late Steps) {
 	middle := s.Start + int64(s.Len()/2)*s.Interval
-	return Steps{s.Start, middle - s.Interval, s.Interval}, Steps{middle, s.End, s.Interval}
+	early = Steps{Start: s.Start, End: middle - s.Interval, Interval: s.Interval}
+	late = Steps{Start: middle, End: s.End, Interval: s.Interval}
+	return early, late
 }
 
 // Query is a PromQL expression and the steps at which to evaluate it.
@@ -154,24 +158,28 @@ func Retryable(err error) bool { return err != nil && series.KindOf(err) == seri
 
 // merge combines the series that have the same labels. At a shared timestamp, a value takes precedence over a staleness
 // marker. conflict is the label set of a series that has two values at one timestamp; the first of them is kept.
+// The result reuses the array of m.
 func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
-	merged, conflict = m[:0], labels.EmptyLabels()
+	merged = m[:0]
+	conflict = labels.EmptyLabels()
 	index := make(map[uint64]int, len(m))
 	for _, s := range m {
 		hash := s.Metric.Hash()
 		i, ok := index[hash]
 		if !ok {
-			index[hash], merged = len(merged), append(merged, s)
+			index[hash] = len(merged)
+			merged = append(merged, s)
 			continue
 		}
 		t := &merged[i]
 		t.Metric = s.Metric // The older labels would keep the symbol table of their whole result alive.
-		t.Floats, t.Histograms = slices.Concat(t.Floats, s.Floats), slices.Concat(t.Histograms, s.Histograms)
+		t.Floats = slices.Concat(t.Floats, s.Floats)
+		t.Histograms = slices.Concat(t.Histograms, s.Histograms)
 		slices.SortStableFunc(t.Floats, func(a, b promql.FPoint) int {
 			return cmp.Or(cmp.Compare(a.T, b.T), cmp.Compare(staleRank(a), staleRank(b)))
 		})
 		t.Floats = slices.CompactFunc(t.Floats, func(a, b promql.FPoint) bool {
-			if a.T == b.T && staleRank(a)+staleRank(b) == 0 {
+			if a.T == b.T && !value.IsStaleNaN(a.F) && !value.IsStaleNaN(b.F) {
 				conflict = s.Metric
 			}
 			return a.T == b.T
@@ -187,6 +195,7 @@ func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
 	return merged, conflict
 }
 
+// staleRank sorts values before staleness markers.
 func staleRank(p promql.FPoint) int {
 	if value.IsStaleNaN(p.F) {
 		return 1

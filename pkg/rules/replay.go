@@ -75,20 +75,28 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	var all []*Rule
 	interval := day
 	for _, g := range groups {
-		all, interval = append(all, g.Rules...), min(interval, g.Interval.Milliseconds())
+		all = append(all, g.Rules...)
+		interval = min(interval, g.Interval.Milliseconds())
 	}
 	overlay := newOverlay(all, r.Feed, r.From)
 	if r.Preserve {
-		overlay.from = math.MaxInt64
+		overlay.from = math.MaxInt64 // No stored sample is replaced.
 	}
-	var window promql.Matrix
-	var held share // For overlay, appended and window.
+
+	var window promql.Matrix // The results of the current window, for r.Append.
+	var held share           // The memory of overlay, appended and window.
 	appended := labelSets{known: map[uint64]labels.Labels{}, builder: labels.NewScratchBuilder(0)}
 	env := Env{
-		Query: r.Query, OnResolve: r.OnResolve, wrap: overlay.wrap, allowance: new(replayAllowance),
-		Quota:    NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
-		preserve: r.Preserve, missed: r.Missed, ReplicaLabels: r.ReplicaLabels,
+		Query:         r.Query,
+		OnResolve:     r.OnResolve,
+		ReplicaLabels: r.ReplicaLabels,
+		Quota:         NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
+		allowance:     new(replayAllowance),
+		wrap:          overlay.wrap,
+		preserve:      r.Preserve,
+		missed:        r.Missed,
 	}
+	// keep holds a result for later rules and for r.Append. If it is limited, it counts toward r.MaxBytes.
 	keep := func(m promql.Matrix, limited bool) error {
 		added := overlay.add(m, limited)
 		if r.Append != nil {
@@ -106,7 +114,8 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		return keep(m, rule.limited())
 	}
 	if r.Write != nil {
-		env.Append, env.wrap = r.Write, nil
+		env.Append = r.Write
+		env.wrap = nil
 	}
 	for _, g := range groups {
 		e := NewEvaluator(g, env)
@@ -115,12 +124,15 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		}
 		evaluators = append(evaluators, e)
 	}
-	stepByStep, n := sequential(all), int64(firstWindowSteps)
+
+	stepByStep := sequential(all)
+	windowSteps := int64(firstWindowSteps)
 	for from := r.From; from <= r.To; {
 		if stepByStep {
-			n = 1
+			windowSteps = 1
 		}
-		to := min(r.To, from+n*interval-1, from-from%day+day-1) // Blocks hold one day each.
+		endOfDay := from - from%day + day - 1 // Blocks hold one day each.
+		to := min(r.To, from+windowSteps*interval-1, endOfDay)
 		points, err := r.evalWindow(ctx, evaluators, from, to, keep)
 		if err != nil {
 			return nil, err
@@ -136,7 +148,7 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		}
 		env.Quota.shrink(&held, overlay.trim(to)+appended.bytes)
 		window = nil
-		n = nextWindow((to-from)/interval+1, points)
+		windowSteps = nextWindow((to-from)/interval+1, points)
 		from = to + 1
 	}
 	return evaluators, nil
@@ -156,11 +168,13 @@ func (r Replay) evalWindow(
 	}
 	for _, e := range evaluators {
 		e.points = 0
-		switch steps := StepsIn(from, to, e.Group.Interval); {
-		case steps.Len() == 0:
-		case e.Group == idle:
+		steps := StepsIn(from, to, e.Group.Interval)
+		if steps.Len() == 0 {
+			continue
+		}
+		if e.Group == idle {
 			err = errors.Join(e.EvalEmpty(ctx, steps)...)
-		default:
+		} else {
 			err = r.eval(ctx, e, 0, steps)
 		}
 		if err != nil {
@@ -220,15 +234,25 @@ func (l *labelSets) intern(m promql.Matrix) (added int64) {
 // warmUp evaluates the recording rules at the step before the range, and discards the result. This tells which series
 // need a staleness marker at the first step.
 func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
-	g, env := e.Group, e.env
+	g := e.Group
 	steps := StepsIn(r.From-g.Interval.Milliseconds(), r.From-1, g.Interval)
 	if r.Feed != nil && r.Feed.Group == g {
-		if _, idle, err := r.nextOfFeed(ctx, steps.Start, steps.End); Retryable(err) || idle != nil {
+		_, idle, err := r.nextOfFeed(ctx, steps.Start, steps.End)
+		if Retryable(err) {
 			return err
 		}
+		if idle != nil {
+			return nil
+		}
 	}
+
+	// For this one step, the evaluator has no alerts, stores nothing, and ignores the errors of rules. r is a copy.
 	states := e.States
-	defer func() { e.States, e.env = states, env }()
+	env := e.env
+	defer func() {
+		e.States = states
+		e.env = env
+	}()
 	e.States = slices.DeleteFunc(slices.Clone(states), func(s *State) bool { return s.Rule.Alerting })
 	e.env.Append = func(context.Context, *Rule, promql.Matrix) error { return nil }
 	r.OnError = func(*Rule, Steps, error) error { return nil }
@@ -242,10 +266,15 @@ func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) 
 		e.evalState(ctx, i, steps, e.result)
 		s := e.States[i]
 		err := s.Err
+		if err == nil {
+			continue
+		}
 		overflows := r.Write == nil && errors.Is(err, errResultsTooLarge)
 		switch {
-		case err == nil || r.OnError == nil || Retryable(err) || overflows:
+		case r.OnError == nil || Retryable(err) || overflows:
+		// The error ends the replay.
 		case s.skipped && steps.Len() > 1:
+			// The later rules run on each half too, so that those which read this one fail only where it does.
 			early, late := steps.Halves()
 			if err := r.eval(ctx, e, i, early); err != nil {
 				return err
@@ -269,6 +298,16 @@ func nextWindow(steps int64, points int) int64 {
 	return max(1, steps*windowPoints/int64(points))
 }
 
+// reads reports whether any rule of g may read series that o records.
+func (g *Group) reads(o *Group) bool {
+	for _, r := range g.Rules {
+		if slices.ContainsFunc(o.Rules, r.Reads) {
+			return true
+		}
+	}
+	return false
+}
+
 // sortByDependency moves each group behind those whose results it reads, as far as cycles allow.
 func sortByDependency(groups []*Group) (sorted []*Group) {
 	visited := map[*Group]bool{}
@@ -279,7 +318,7 @@ func sortByDependency(groups []*Group) (sorted []*Group) {
 		}
 		visited[g] = true
 		for _, o := range groups {
-			if slices.ContainsFunc(g.Rules, func(r *Rule) bool { return slices.ContainsFunc(o.Rules, r.Reads) }) {
+			if g.reads(o) {
 				visit(o)
 			}
 		}

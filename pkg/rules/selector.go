@@ -32,7 +32,12 @@ func (s Selector) String() string { return (&parser.VectorSelector{LabelMatchers
 
 // Matches reports whether s selects a series.
 func (s Selector) Matches(ls labels.Labels) bool {
-	return !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) })
+	for _, m := range s {
+		if !m.Matches(ls.Get(m.Name)) {
+			return false
+		}
+	}
+	return true
 }
 
 // Overlaps reports whether a series may match both selectors.

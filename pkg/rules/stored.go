@@ -17,7 +17,7 @@ type stored struct {
 	series map[uint64][]int64 // The sorted steps of each series, by the hash of its labels.
 }
 
-// readStored includes the step before the given ones.
+// readStored finds the stored samples of a rule's series at the given steps, and at the step before them.
 func readStored(ctx context.Context, query QueryFunc, r *Rule, steps Steps) (stored, error) {
 	steps.Start -= steps.Interval
 	expr := fmt.Sprintf("last_over_time(%s[%dms])", r.Output, steps.Interval)
@@ -78,7 +78,7 @@ func yieldToReplicas(
 // dropSamples removes the samples for which drop returns true, and the series that are left without any. drop receives
 // the hash of the labels.
 func dropSamples(m promql.Matrix, drop func(series uint64, step int64) bool) promql.Matrix {
-	for i, s := range m { // Series may share an array.
+	for i, s := range m { // The samples are cloned, because series may share an array.
 		hash := s.Metric.Hash()
 		m[i].Floats = slices.DeleteFunc(slices.Clone(s.Floats), func(p promql.FPoint) bool { return drop(hash, p.T) })
 		m[i].Histograms = slices.DeleteFunc(slices.Clone(s.Histograms), func(p promql.HPoint) bool { return drop(hash, p.T) })

@@ -50,13 +50,15 @@ func instrumentTemplates(r *Rule) (metered map[string]string, err error) {
 }
 
 // instrument returns a template with the same output that calls the functions of a meter.
+// For example, {{toUpper $x}} becomes {{toUpper ($x | _) | _}}, where _ charges for a value and passes it on.
 func instrument(source string) (string, error) {
 	// This rejects unknown functions, so a template cannot call those of the meter itself.
 	check := template.NewTemplateExpander(context.Background(), source, templateName, nil, 0, nil, nil, nil)
 	if err := check.ParseTest(); err != nil {
 		return "", err
 	}
-	trees, root := map[string]*parse.Tree{}, parse.New(templateName)
+	trees := map[string]*parse.Tree{}
+	root := parse.New(templateName)
 	root.Mode = parse.SkipFuncCheck
 	if _, err := root.Parse(source, "", "", trees); err != nil {
 		return "", err
@@ -89,7 +91,8 @@ func instrumentList(list *parse.ListNode, loops int) (err error) {
 				n.Text = []byte("{{" + strconv.Quote(string(n.Text)) + "}}")
 			}
 		case *parse.ActionNode:
-			instrumentPipe(n.Pipe, len(n.Pipe.Decl) == 0)
+			isPrinted := len(n.Pipe.Decl) == 0
+			instrumentPipe(n.Pipe, isPrinted)
 		case *parse.IfNode:
 			err = instrumentBranch(&n.BranchNode, loops)
 		case *parse.WithNode:
@@ -99,7 +102,9 @@ func instrumentList(list *parse.ListNode, loops int) (err error) {
 				return fmt.Errorf("range is nested more than %d levels deep", maxRangeDepth)
 			}
 			err = instrumentBranch(&n.BranchNode, loops+1)
-			n.List.Nodes = slices.Insert(n.List.Nodes, 0, action(fmt.Sprint(iterateFunc, " ", len(n.List.String()))))
+			bodyBytes := len(n.List.String())
+			chargeIteration := action(fmt.Sprint(iterateFunc, " ", bodyBytes))
+			n.List.Nodes = slices.Insert(n.List.Nodes, 0, chargeIteration)
 		case *parse.TemplateNode:
 			instrumentPipe(n.Pipe, false)
 			nodes = append(nodes[:len(nodes)-1], action(enterFunc), n, action(leaveFunc))
@@ -128,7 +133,8 @@ func instrumentPipe(pipe *parse.PipeNode, meterResult bool) {
 	var commands []*parse.CommandNode
 	for i, command := range pipe.Cmds {
 		for k, arg := range command.Args {
-			if instrumentOperand(arg) && k > 0 {
+			mayBeLarge := instrumentOperand(arg)
+			if mayBeLarge && k > 0 { // Args[0] is the command itself.
 				command.Args[k] = parse.NewIdentifier(fmt.Sprintf("(%s | %s)", arg, useFunc))
 			}
 		}

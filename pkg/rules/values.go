@@ -20,7 +20,7 @@ type histogramValue struct {
 type histogramFields histogram.FloatHistogram
 
 func newHistogramValue(h *histogram.FloatHistogram) histogramValue {
-	return histogramValue{(*histogramFields)(h), sync.OnceValue(h.String)}
+	return histogramValue{histogramFields: (*histogramFields)(h), text: sync.OnceValue(h.String)}
 }
 
 func (h histogramValue) String() string { return h.text() }

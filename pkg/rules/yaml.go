@@ -95,7 +95,8 @@ func countIndicators(content []byte) (n int) {
 
 // checkNode subtracts the expanded size of n from remaining, which also ends an alias that contains itself.
 func checkNode(n *yaml.Node, remaining *int) error {
-	if *remaining -= nodeBytes + len(n.Value); *remaining < 0 {
+	*remaining -= nodeBytes + len(n.Value)
+	if *remaining < 0 {
 		return fmt.Errorf("%d:%d: the document takes more than %d bytes once it is decoded and its aliases are expanded",
 			n.Line, n.Column, maxExpandedBytes)
 	}

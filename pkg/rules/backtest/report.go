@@ -57,7 +57,8 @@ func NewReport(start, end time.Time, names []string, firings []rules.Firing) *Re
 		a := &Alert{Name: name, Firings: []rules.Firing{}}
 		for _, f := range firings {
 			if f.Labels.Get(model.AlertNameLabel) == name {
-				a.Firings, a.Seconds = append(a.Firings, f), a.Seconds+f.End.Sub(f.Start).Seconds()
+				a.Firings = append(a.Firings, f)
+				a.Seconds += f.End.Sub(f.Start).Seconds()
 			}
 		}
 		a.PerWeek = float64(len(a.Firings)) * 7 * 24 / max(end.Sub(start), time.Second).Hours()
@@ -70,7 +71,8 @@ func NewReport(start, end time.Time, names []string, firings []rules.Firing) *Re
 // Times are in RFC 3339 format. An empty label value matches any alert.
 func ParseIncidents(r io.Reader) (incidents []Incident, err error) {
 	reader := csv.NewReader(r)
-	reader.Comment, reader.TrimLeadingSpace = '#', true
+	reader.Comment = '#'
+	reader.TrimLeadingSpace = true
 	header, err := reader.Read()
 	if err != nil || !slices.Contains(header, "start") {
 		return nil, errors.New("expected a header such as start,end,node")
@@ -79,7 +81,8 @@ func ParseIncidents(r io.Reader) (incidents []Incident, err error) {
 		record, err := reader.Read()
 		if errors.Is(err, io.EOF) {
 			return incidents, nil
-		} else if err != nil {
+		}
+		if err != nil {
 			return nil, err
 		}
 		in, err := parseIncident(header, record)
@@ -94,13 +97,15 @@ func ParseIncidents(r io.Reader) (incidents []Incident, err error) {
 func parseIncident(header, record []string) (in Incident, err error) {
 	b := labels.NewBuilder(labels.EmptyLabels())
 	for i, name := range header {
-		switch {
-		case name == "start":
+		switch name {
+		case "start":
 			in.Start, err = time.Parse(time.RFC3339, record[i])
-		case name != "end":
+		case "end":
+			if record[i] != "" {
+				in.End, err = time.Parse(time.RFC3339, record[i])
+			}
+		default:
 			b.Set(name, record[i])
-		case record[i] != "":
-			in.End, err = time.Parse(time.RFC3339, record[i])
 		}
 		if err != nil {
 			return in, fmt.Errorf("%s must be a time such as 2026-01-31T14:00:00Z, got %q", name, record[i])
@@ -131,9 +136,11 @@ func (r *Report) Score(incidents []Incident, maxLead time.Duration) {
 					continue
 				}
 				if lead := in.Start.Sub(f.Start).Seconds(); in.DetectedBy == "" || lead > in.LeadSeconds {
-					in.DetectedBy, in.LeadSeconds = a.Name, lead
+					in.DetectedBy = a.Name
+					in.LeadSeconds = lead
 				}
-				explained, detected[i] = true, true
+				explained = true
+				detected[i] = true
 			}
 			if !explained {
 				a.FalseAlarms++
@@ -160,7 +167,7 @@ func (r *Report) Print(out io.Writer, n int) error {
 	}
 	row := func(cells ...any) {
 		if r.Incidents == nil {
-			cells = cells[:4]
+			cells = cells[:4] // Only a scored report has hits and false alarms.
 		}
 		fmt.Fprintf(w, strings.Repeat("%v\t", len(cells)-1)+"%v\n", cells...)
 	}
@@ -171,9 +178,9 @@ func (r *Report) Print(out io.Writer, n int) error {
 	falseAlarms := 0
 	for _, a := range r.Alerts {
 		row(a.Name, len(a.Firings), fmt.Sprintf("%.1f", a.PerWeek), duration(a.Seconds), a.Hits, a.FalseAlarms)
-		total = total + len(a.Firings)
-		perWeek = perWeek + a.PerWeek
-		falseAlarms = falseAlarms + a.FalseAlarms
+		total += len(a.Firings)
+		perWeek += a.PerWeek
+		falseAlarms += a.FalseAlarms
 	}
 	fmt.Fprintf(w, "\nFirings: %d, or %.1f notifications a week before Alertmanager groups them.\n", total, perWeek)
 	if r.Incidents != nil {
