@@ -32,6 +32,15 @@ import (
 
 // backfill computes recording rules over the past, and publishes the results as a block. Its block.Replacement hides
 // the old results, if there are any to replace, wherever they are.
+//
+// It works on one part of a day at a time:
+//
+//  1. inspect looks for reasons not to compute the part, and collects its masks: the existing tombstones and
+//     replacements that select the results. The new block lists them among its sources, which exempts it from them.
+//  2. The subject plans and computes the results.
+//  3. publish uploads the block. If it replaces series that clients can write too, it then commits a fence: a
+//     tombstone that makes distributors reject the samples that the replacement would hide.
+//  4. commit inspects again. If a new mask or reason has appeared, the part starts over.
 type backfill struct {
 	*Ruler
 	tenant string
@@ -136,7 +145,7 @@ func (d *DayResult) add(p part, m mode) {
 func (b *backfill) addGroup(g *rules.Group) {
 	b.groups = append(b.groups, g)
 	for _, r := range g.Rules {
-		b.addFlow(flow{r.Inputs, r.Output, r.Reach()})
+		b.addFlow(flow{inputs: r.Inputs, output: r.Output, reach: r.Reach()})
 	}
 }
 
@@ -145,7 +154,10 @@ func (b *backfill) addFlow(f flow) {
 	f.inputs = slices.Clip(f.inputs)
 	for _, s := range f.inputs {
 		for _, m := range s {
-			if names := alias.Names(b.cfg.Aliases.Aliases(m.Value)); m.Name == model.MetricNameLabel && len(names) > 0 {
+			if m.Name != model.MetricNameLabel {
+				continue
+			}
+			if names := alias.Names(b.cfg.Aliases.Aliases(m.Value)); len(names) > 0 {
 				f.inputs = append(f.inputs, rules.Named(names...))
 			}
 		}
@@ -163,11 +175,13 @@ func (b *backfill) day(ctx context.Context, day block.TimeRange, res *DayResult)
 	}
 	for day.From < day.To {
 		p, err := b.run(ctx, day)
-		if err == nil && p.published {
-			err = b.subject.published(ctx, &p)
-		}
 		if err != nil {
 			return err
+		}
+		if p.published {
+			if err := b.subject.published(ctx, &p); err != nil {
+				return err
+			}
 		}
 		res.add(p, b.mode)
 		day.From = p.To
@@ -192,7 +206,9 @@ func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err err
 	if err := os.MkdirAll(b.cfg.Dir, 0o777); err != nil {
 		return p, err
 	}
-	for range 3 {
+
+	const maxAttempts = 3
+	for range maxAttempts {
 		p = part{TimeRange: tr}
 		err = disk.Guard(ctx, b.cfg.Dir, b.cfg.MinFreeDisk, func(ctx context.Context) error { return b.try(ctx, &p) })
 		if !errors.Is(err, errChanged) {
@@ -202,24 +218,36 @@ func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err err
 	return p, err
 }
 
-func (b *backfill) try(ctx context.Context, p *part) (err error) {
-	var masks []ulid.ULID
-	if masks, p.skipped, err = b.inspect(ctx, p.TimeRange); err != nil || p.skipped != "" {
+// try makes one attempt at computing and publishing p, and records the outcome in p.
+func (b *backfill) try(ctx context.Context, p *part) error {
+	masks, reason, err := b.inspect(ctx, p.TimeRange)
+	if err != nil {
 		return err
 	}
-	if compute, err := b.subject.plan(ctx, p); !compute {
+	if reason != "" {
+		p.skipped = reason
+		return nil
+	}
+	hasWork, err := b.subject.plan(ctx, p)
+	if err != nil || !hasWork {
 		return err
 	}
+
 	made, err := newResults(filepath.Join(b.cfg.Dir, b.newID().String()))
 	if err != nil {
 		return err
 	}
 	defer made.close()
 	replaced, err := b.subject.compute(ctx, p, made)
-	if err != nil || p.skipped != "" || made.samples == 0 {
+	if err != nil {
 		return err
 	}
-	p.published, p.samples = true, made.samples
+	if p.skipped != "" || made.samples == 0 {
+		return nil
+	}
+
+	p.published = true
+	p.samples = made.samples
 	return b.publish(ctx, made, &block.Replacement{ID: b.newID(), From: p.From, To: p.To, Series: replaced}, masks)
 }
 
@@ -237,15 +265,18 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 		return nil, "", err
 	}
 	reason = cmp.Or(b.checkRetention(visible, tr), b.subject.veto(stored, tr))
+
 	tombstones := b.opts.Blocks.Tombstones(b.tenant, tr.From, tr.To-1)
 	for _, r := range block.Replacements(stored...) {
 		tombstones = append(tombstones, r.Tombstone())
 	}
 	for _, t := range tombstones {
+		if !t.TimeRange().Overlaps(tr) {
+			continue
+		}
 		selects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
 		for _, f := range b.flows {
 			switch {
-			case !t.TimeRange().Overlaps(tr):
 			case t.State == block.TombstonePending && (selects(f.output) || slices.ContainsFunc(f.inputs, selects)):
 				reason = cmp.Or(reason, reasonDeletion)
 			case selects(f.output):
@@ -273,7 +304,8 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 		for _, f := range b.flows {
 			var needed []rules.Selector
 			// Short ranges must not rule out the oldest day that has raw samples.
-			if within || (f.reach > time.Hour && m.To > tr.From-f.reach.Milliseconds()) {
+			reachesBlock := f.reach > time.Hour && m.To > tr.From-f.reach.Milliseconds()
+			if within || reachesBlock {
 				needed = f.inputs
 			}
 			// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
@@ -311,7 +343,10 @@ func newResults(dir string) (*results, error) {
 	return &results{Head: head, dir: dir}, nil
 }
 
-func (h *results) close() { _, _ = h.Close(), os.RemoveAll(h.dir) }
+func (h *results) close() {
+	_ = h.Close()
+	_ = os.RemoveAll(h.dir)
+}
 
 func (h *results) append(ctx context.Context, m promql.Matrix) error {
 	for _, s := range m {
@@ -320,6 +355,7 @@ func (h *results) append(ctx context.Context, m promql.Matrix) error {
 	return build.Append(ctx, h.Head, m)
 }
 
+// countValues returns the number of samples that are not staleness markers.
 func countValues(s promql.Series) int {
 	n := len(s.Histograms)
 	for _, p := range s.Floats {
@@ -351,7 +387,9 @@ func (b *backfill) extend(
 	case block.TombstoneCanceled:
 		return nil, invalid("%s has been undone", op)
 	case block.TombstonePending:
-		op.Since, op.Tombstones, op.Targets = 0, slices.Clone(op.Tombstones), slices.Clone(op.Targets)
+		op.Since = 0
+		op.Tombstones = slices.Clone(op.Tombstones)
+		op.Targets = slices.Clone(op.Targets)
 	default:
 		op = catalog.Operation{Kind: catalog.KindBackfill, Reason: b.describe(tr)}
 	}
@@ -382,12 +420,15 @@ func (b *backfill) fence(ctx context.Context, r *block.Replacement) error {
 	if err != nil && series.KindOf(err) == series.Invalid {
 		return err
 	}
-	if err == nil {
-		b.noteOperation(v)
-		err = b.reload(ctx)
+	unavailable := func(err error) error {
+		return series.Errorf(series.Unavailable, "stop writes to the series that are to be replaced: %w", err)
 	}
 	if err != nil {
-		return series.Errorf(series.Unavailable, "stop writes to the series that are to be replaced: %w", err)
+		return unavailable(err)
+	}
+	b.noteOperation(v)
+	if err := b.reload(ctx); err != nil {
+		return unavailable(err)
 	}
 	return nil
 }
@@ -475,22 +516,23 @@ func (b *backfill) publish(ctx context.Context, made *results, r *block.Replacem
 			return err
 		}
 	}
+
 	if !b.isExclusive() && b.mode == replacing {
 		ctx = context.WithoutCancel(ctx) // A client that disconnects must not leave the fence without its results.
 		err = b.commitFenced(ctx, m, r)
 	} else {
 		err = b.commit(ctx, m, r)
 	}
-	_ = b.reload(ctx) // Those that miss it read the catalog within a minute.
+	_ = b.reload(ctx) // Processes that miss the reload read the catalog within a minute.
 	return err
 }
 
+// commitFenced commits the fence and then the block. If either fails, it removes the fence.
 func (b *backfill) commitFenced(ctx context.Context, m *block.Manifest, r *block.Replacement) error {
-	err := b.fence(ctx, r)
-	if err == nil {
-		err = b.commit(ctx, m, r)
+	if err := b.fence(ctx, r); err != nil {
+		return errors.Join(err, b.unfence(ctx, r, m))
 	}
-	if err != nil {
+	if err := b.commit(ctx, m, r); err != nil {
 		return errors.Join(err, b.unfence(ctx, r, m))
 	}
 	return nil
@@ -500,14 +542,18 @@ func (b *backfill) commitFenced(ctx context.Context, m *block.Manifest, r *block
 func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Replacement) error {
 	tr := r.Tombstone().TimeRange()
 	v, err := b.opts.Catalog.Publish(ctx, b.tenant, m, func(v *catalog.Version) (*catalog.Commit, error) {
-		masks, reason, err := b.inspect(ctx, tr) // It sees v, or else a later version, and then the commit conflicts.
-		target := catalog.Target{Ref: catalog.RefOf(m)}
-		switch {
-		case err != nil:
+		// inspect sees v or a later version. In the second case, this commit conflicts anyway.
+		masks, reason, err := b.inspect(ctx, tr)
+		if err != nil {
 			return nil, err
-		case reason != "" || slices.ContainsFunc(masks, func(id ulid.ULID) bool { return !m.IsExemptFrom(id) }):
+		}
+		hidesResults := func(mask ulid.ULID) bool { return !m.IsExemptFrom(mask) }
+		if reason != "" || slices.ContainsFunc(masks, hidesResults) {
 			return nil, errChanged
-		case b.mode != replacing:
+		}
+
+		target := catalog.Target{Ref: catalog.RefOf(m)}
+		if b.mode != replacing {
 			ops := joinBackfills(v, masks, target)
 			return &catalog.Commit{Kind: catalog.KindRules, Reason: b.describe(tr), Operations: ops}, nil
 		}
@@ -520,10 +566,11 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 			}
 		})
 	})
-	if err == nil {
-		b.noteOperation(v)
+	if err != nil {
+		return err
 	}
-	return err
+	b.noteOperation(v)
+	return nil
 }
 
 // joinBackfills adds target to the backfills that can be undone and that have one of the masks. Its results build on

@@ -1,7 +1,6 @@
 package ruler
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -24,12 +23,13 @@ type ruleSubject struct {
 func (b backfill) ofRules(groups []*rules.Group) *backfill {
 	s := &ruleSubject{backfill: &b}
 	for _, g := range groups {
-		if g = g.Recording(); len(g.Rules) > 0 {
-			b.addGroup(g)
-			s.rules = append(s.rules, g.Rules...)
+		if recording := g.Recording(); len(recording.Rules) > 0 {
+			b.addGroup(recording)
+			s.rules = append(s.rules, recording.Rules...)
 		}
 	}
-	b.subject, b.slots = s, b.backfills
+	b.subject = s
+	b.slots = b.backfills
 	return &b
 }
 
@@ -52,18 +52,25 @@ func (s *ruleSubject) compute(ctx context.Context, p *part, made *results) (repl
 	replay := rules.Replay{
 		Groups: s.groups, From: p.From, To: p.To - 1, Query: s.query, Append: made.append, MaxBytes: s.maxResultBytes(),
 		OnResult: func(r *rules.Rule, m promql.Matrix) {
-			hasResults[r] = hasResults[r] || slices.ContainsFunc(m, func(s promql.Series) bool { return countValues(s) > 0 })
+			if slices.ContainsFunc(m, func(s promql.Series) bool { return countValues(s) > 0 }) {
+				hasResults[r] = true
+			}
 		},
-		// Nothing would take the place of the old results.
+		// When replacing, any failure ends the replay, because nothing would take the place of the old results.
 		OnError: func(_ *rules.Rule, _ rules.Steps, err error) error { return err },
 	}
 	if s.mode == adding {
-		replay.Preserve, replay.OnError = true, p.failures.add
+		replay.Preserve = true
+		replay.OnError = p.failures.add
 		replay.ReplicaLabels = s.opts.ReplicaLabels(s.tenant)
 	}
-	if _, err := replay.Run(ctx); err != nil || s.mode == adding {
-		return nil, cmp.Or(context.Cause(ctx), err)
+	if _, err := replay.Run(ctx); err != nil {
+		return nil, causeOr(ctx, err)
 	}
+	if s.mode == adding {
+		return nil, context.Cause(ctx)
+	}
+
 	for _, r := range s.rules {
 		if hasResults[r] {
 			replaced = append(replaced, block.Selector(r.Output))

@@ -44,7 +44,7 @@ type progress struct {
 	evaluated int64      // The last complete step, or 0.
 	takenOver bool       // That step was evaluated by another runner.
 	failing   bool       // The last step was not complete.
-	gaps      []late.Gap // Those that are not in the queue yet.
+	gaps      []late.Gap // Gaps that are not in the tenant's queue yet.
 
 	version  string  // See checkpoint.
 	recorded []int64 // See checkpoint.
@@ -52,7 +52,7 @@ type progress struct {
 	advanced bool    // A step has been recorded since the last checkpoint.
 
 	restored bool   // The checkpoint has been read, so it may be overwritten.
-	saved    uint64 // Its hash.
+	saved    uint64 // The checkpoint.hash of what was last read or written.
 	savedAt  time.Time
 }
 
@@ -64,20 +64,21 @@ func (r *runner) restore(ctx context.Context) {
 		return
 	}
 	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
-	if err != nil && !r.opts.Bucket.IsObjNotFoundErr(err) {
+	missing := err != nil && r.opts.Bucket.IsObjNotFoundErr(err)
+	if err != nil && !missing {
 		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
 		return
 	}
 	p := &r.progress
 	if err := format.Check(data); err != nil {
-		p.restored = false
+		p.restored = false // Do not overwrite a format that this binary cannot read.
 		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
 		return
 	}
 	now := r.opts.Now()
-	first := !r.progress.restored
+	first := !p.restored
 	p.restored = true
-	if err != nil {
+	if missing {
 		return
 	}
 	var c checkpoint
@@ -86,18 +87,24 @@ func (r *runner) restore(ctx context.Context) {
 		return
 	}
 	c.capTimes(now.UnixMilli())
+
 	r.driver.resume(c, first)
-	switch {
-	case c.Evaluated > p.evaluated:
-		p.evaluated, p.takenOver = c.Evaluated, true
-	case !first:
+	isAhead := c.Evaluated > p.evaluated
+	if !isAhead && !first {
 		return
 	}
+	if isAhead {
+		p.evaluated = c.Evaluated
+		p.takenOver = true
+	}
+
+	// The time since the checkpoint is an outage only if the alerts have expired in Alertmanager.
 	outage := now.Sub(time.UnixMilli(c.SavedAt))
 	if outage <= alertValidity+max(r.evaluator.Group.Interval, resendInterval) {
 		outage = 0
 	}
-	p.saved, p.savedAt = c.hash(), time.Now()
+	p.saved = c.hash()
+	p.savedAt = time.Now()
 	r.evaluator.Restore(c.Alerts, c.Evaluated, outage)
 	if !first {
 		p.saved = r.currentCheckpoint().hash() // The other ruler keeps saving.
@@ -112,8 +119,10 @@ func (c *checkpoint) capTimes(now int64) {
 	for _, alerts := range c.Alerts {
 		for _, a := range alerts {
 			if a != nil {
-				a.ActiveAt, a.FiredAt = min(a.ActiveAt, now), min(a.FiredAt, now)
-				a.ResolvedAt, a.KeepFiringSince = min(a.ResolvedAt, now), min(a.KeepFiringSince, now)
+				a.ActiveAt = min(a.ActiveAt, now)
+				a.FiredAt = min(a.FiredAt, now)
+				a.ResolvedAt = min(a.ResolvedAt, now)
+				a.KeepFiringSince = min(a.KeepFiringSince, now)
 			}
 		}
 	}
@@ -134,7 +143,8 @@ func HandOver(ctx context.Context, bkt objstore.Bucket, tenant string, e *rules.
 
 func (r *runner) currentCheckpoint() checkpoint {
 	c := newCheckpoint(r.evaluator, r.progress.evaluated, r.opts.Now())
-	c.Version, c.Recorded = r.progress.version, r.progress.recorded
+	c.Version = r.progress.version
+	c.Recorded = r.progress.recorded
 	return c
 }
 
@@ -171,6 +181,7 @@ func (r *runner) save(ctx context.Context, force bool) {
 		return
 	}
 	p.gaps = nil
+
 	c := r.currentCheckpoint()
 	var due bool
 	age := time.Since(p.savedAt)
@@ -182,16 +193,25 @@ func (r *runner) save(ctx context.Context, force bool) {
 	case len(c.Alerts) > 0:
 		due = force || age >= alertCheckpointInterval
 	}
-	state := c.hash()
-	if !p.restored || (state == p.saved && !due) {
+	hash := c.hash()
+	unchanged := hash == p.saved
+	if !p.restored || (unchanged && !due) {
 		return
 	}
+
+	if err := r.writeCheckpoint(writeCtx, c); err != nil {
+		r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id)
+		return
+	}
+	p.saved = hash
+	p.savedAt = time.Now()
+	p.advanced = false
+}
+
+func (r *runner) writeCheckpoint(ctx context.Context, c checkpoint) error {
 	data, err := format.Marshal(c)
-	if err == nil {
-		err = bucket.WriteObject(writeCtx, r.opts.Bucket, checkpointPrefix+r.id, data)
+	if err != nil {
+		return err
 	}
-	r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id)
-	if err == nil {
-		p.saved, p.savedAt, p.advanced = state, time.Now(), false
-	}
+	return bucket.WriteObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, data)
 }

@@ -1,7 +1,6 @@
 package ruler
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"regexp"
@@ -38,18 +37,21 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 	tr := block.TimeRange{From: j.From, To: min(j.To, w.cfg.BlockRanges.Day(j.From).To)}
 	var p part
 	panicked := w.guard(asModel(ctx), modelID(w.tenant), "", func(ctx context.Context) { p, err = b.run(ctx, tr) })
-	switch err = cmp.Or(panicked, err); {
+	switch {
+	case panicked != nil:
+		return panicked
 	case err != nil:
 		return err
 	case p.skipped == reasonDeletion:
-		return errors.New(p.skipped)
+		return errors.New(p.skipped) // The gap is retried until the deletion is final or canceled.
 	case p.skipped != "":
 		j.skip(p.To, p.skipped)
 	case p.published:
 		w.opts.Logger.Info("recomputed the GPU model", "tenant", w.tenant, "series", p.scope,
 			"from", cliutil.Time(p.From), "to", cliutil.Time(p.To), "samples", p.samples)
 	}
-	j.next, j.staleUntil = p.To, p.staleUntil
+	j.next = p.To
+	j.staleUntil = p.staleUntil
 	w.reportFailures(j, p.failures)
 	return nil
 }
@@ -66,6 +68,7 @@ func (w *worker) correctThrottled(ctx context.Context, j *job) error {
 	}
 	start := time.Now()
 	err := w.correct(ctx, j)
+	// Holding the only slot enforces the pause: after 10 s of work, the next correction waits for 90 s.
 	time.AfterFunc(laggingPause*time.Since(start), slot.Release)
 	return err
 }
@@ -74,12 +77,13 @@ func (w *worker) correctThrottled(ctx context.Context, j *job) error {
 type modelSubject struct {
 	*backfill
 	spec     *gpu.Spec // Without alerts.
-	clusters []string  // Those to correct; see clusterSelector.
+	clusters []string  // The clusters to correct; see clusterSelector.
 }
 
 // ofModel returns a backfill like b for a GPU model.
 func (b backfill) ofModel(spec *gpu.Spec, clusters []string) *backfill {
-	b.subject, b.slots = &modelSubject{&b, spec, clusters}, b.modelBackfills
+	b.subject = &modelSubject{backfill: &b, spec: spec, clusters: clusters}
+	b.slots = b.modelBackfills
 	b.addFlow(flow{inputs: slices.Concat(spec.Inputs, spec.Context), output: spec.Output})
 	b.addGroup(spec.Group)
 	return &b
@@ -109,6 +113,9 @@ func (b *modelSubject) stepsOf(p *part) rules.Steps {
 // plan shortens p to its first steps that have one origin, and decides what to do with them. Those that have not
 // been recorded are computed for all clusters. Recorded ones are replaced only by a correction, and only if the same
 // computation would give them again, but for the late samples.
+//
+// For example, if the steps from 10:00 to 10:04 are recorded and those from 10:05 on are not, p ends with 10:04. The
+// caller continues with the rest as another part.
 func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error) {
 	if b.mode == replacing {
 		return true, nil
@@ -123,13 +130,16 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error
 	if err != nil {
 		return false, err
 	}
+
 	type verdict struct {
 		compute, scoped bool
 		reason          string
 	}
 	judge := func(t int64) verdict {
-		switch origin := origins[steps.Index(t)]; {
-		case b.mode == correcting && slices.ContainsFunc(erased, block.TimeRange{From: t, To: t + 1}.Overlaps):
+		step := block.TimeRange{From: t, To: t + 1}
+		origin := origins[steps.Index(t)]
+		switch {
+		case b.mode == correcting && slices.ContainsFunc(erased, step.Overlaps):
 			return verdict{reason: reasonDeleted}
 		case origin == gpu.Unrecorded:
 			return verdict{compute: true}
@@ -137,11 +147,12 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error
 			return verdict{}
 		case origin == gpu.OtherSettings:
 			return verdict{reason: reasonSettings}
-		case slices.ContainsFunc(deleted, block.TimeRange{From: t, To: t + 1}.Overlaps):
+		case slices.ContainsFunc(deleted, step.Overlaps):
 			return verdict{reason: reasonDeleted}
 		}
 		return verdict{compute: true, scoped: scope != nil}
 	}
+
 	first := judge(steps.Start)
 	for t := steps.Start; t <= steps.End && judge(t) == first; t += steps.Interval {
 		p.To = t + 1 // Samples between two steps belong to the later one.
@@ -159,6 +170,7 @@ func clusterSelector(clusters []string) rules.Selector {
 	if len(clusters) == 0 || slices.Contains(clusters, "") {
 		return nil
 	}
+	// The empty alternative at the end of "a|b|" matches the series without a cluster.
 	var pattern strings.Builder
 	for _, name := range clusters {
 		pattern.WriteString(regexp.QuoteMeta(name) + "|")
@@ -211,7 +223,11 @@ func (b *modelSubject) lacksInputs(ctx context.Context, p *part, observed int) (
 	m, err := b.query(ctx, rules.Query{
 		Expr: "count(" + gpu.ReportingMetric + ")", Steps: b.stepsOf(p), Lookback: interval, Internal: true,
 	})
-	return time.Duration(m.TotalSamples()-observed)*interval > maxLoss, err
+	if err != nil {
+		return false, err
+	}
+	lostSteps := m.TotalSamples() - observed
+	return time.Duration(lostSteps)*interval > maxLoss, nil
 }
 
 func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (replaced []block.Selector, _ error) {
@@ -221,7 +237,7 @@ func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (rep
 		return nil, nil
 	}
 	if err != nil {
-		return nil, cmp.Or(context.Cause(ctx), err)
+		return nil, causeOr(ctx, err)
 	}
 	if lacks, err := b.lacksInputs(ctx, p, observed); err != nil || lacks {
 		p.skipped = reasonNoInputs
@@ -233,11 +249,14 @@ func (b *modelSubject) compute(ctx context.Context, p *part, made *results) (rep
 	if made.samples == 0 {
 		return replaced, nil
 	}
+
+	// The model carries state from step to step. If it now ends p in another state, the later results are stale too.
 	last := b.stepsOf(p).End
 	diverges, err := recorder.Diverges(ctx, b.query, last, p.scope)
-	if err == nil && diverges {
-		p.staleUntil, err = recorder.RecordedUntil(ctx, b.query, last)
+	if err != nil || !diverges {
+		return replaced, err
 	}
+	p.staleUntil, err = recorder.RecordedUntil(ctx, b.query, last)
 	return replaced, err
 }
 

@@ -21,7 +21,10 @@ func (r *Ruler) resume(ctx context.Context) {
 	for key := range r.deleted.Range {
 		tenant := key.(string)
 		v, _ := r.opts.Catalog.Recheck(ctx, tenant) // After an error, the tenant stays suspended.
-		if !v.Deleted() && r.source.sync(bucket.WithoutCache(ctx), tenant) == nil {
+		if v.Deleted() {
+			continue
+		}
+		if err := r.source.sync(bucket.WithoutCache(ctx), tenant); err == nil {
 			r.deleted.Delete(tenant)
 		}
 	}

@@ -1,7 +1,6 @@
 package ruler
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -34,6 +33,8 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 	if err := slot.Wait(ctx); err != nil {
 		return err
 	}
+
+	// Like live evaluation, a fill can crash the process; see quarantine.go.
 	id := g.Group + fillSuffix
 	record, err := w.readRecord(ctx, id)
 	if err != nil {
@@ -46,24 +47,41 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 	}
 	stopWatching := w.watchMemory(ctx, id, g.Version, suspect)
 	panicked := w.guard(ctx, id, g.Version, func(ctx context.Context) { err = w.replayGap(ctx, j) })
-	if stopWatching() {
-		err = cmp.Or(err, w.writeRecord(context.WithoutCancel(ctx), id, crashRecord{}))
+	if hasRecord := stopWatching(); hasRecord {
+		// The process has survived, so the record is withdrawn even if the fill has failed.
+		withdrawErr := w.writeRecord(context.WithoutCancel(ctx), id, crashRecord{})
+		if err == nil {
+			err = withdrawErr
+		}
 	}
-	return cmp.Or(panicked, err)
+	if panicked != nil {
+		return panicked
+	}
+	return err
 }
 
+// replayGap records the first steps of the job's gap. It advances j.next as it goes, so a failure keeps the progress.
 func (w *worker) replayGap(ctx context.Context, j *job) error {
 	ctx, cancel := context.WithTimeout(ctx, fillTimeout)
 	defer cancel()
 	g := j.gaps[0]
+	maxSteps := int64(maxFillSteps) >> g.failures
+	end := min(j.To, j.From+maxSteps*j.group.Interval.Milliseconds())
 	var failed failures
-	_, err := rules.Replay{
-		Groups: []*rules.Group{&j.group}, Query: w.queryBehindModel, MaxBytes: w.maxResultBytes(),
-		From: j.From, To: min(j.To, j.From+(maxFillSteps>>g.failures)*j.group.Interval.Milliseconds()) - 1,
-		Preserve: true, Missed: g.Missed, ReplicaLabels: w.opts.ReplicaLabels(w.tenant), OnError: failed.add,
-		Write:    func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.write(ctx, m) },
-		Progress: func(t int64) { j.next = t + 1 },
-	}.Run(ctx)
+	replay := rules.Replay{
+		Groups:        []*rules.Group{&j.group},
+		Query:         w.queryBehindModel,
+		MaxBytes:      w.maxResultBytes(),
+		From:          j.From,
+		To:            end - 1,
+		Preserve:      true,
+		Missed:        g.Missed,
+		ReplicaLabels: w.opts.ReplicaLabels(w.tenant),
+		OnError:       failed.add,
+		Write:         func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return w.write(ctx, m) },
+		Progress:      func(t int64) { j.next = t + 1 },
+	}
+	_, err := replay.Run(ctx)
 	w.reportFailures(j, failed)
 	return err
 }
@@ -84,14 +102,15 @@ func (w *worker) reportFailures(j *job, f failures) {
 // failures sums up the evaluations of a replay that have failed.
 type failures struct {
 	count    int
-	from, to int64 // The first and the last step.
-	first    string
+	from, to int64  // The first and the last step.
+	first    string // The message of the first failure.
 }
 
 // add is a rules.Replay.OnError.
 func (f *failures) add(r *rules.Rule, steps rules.Steps, err error) error {
 	if f.count == 0 {
-		f.from, f.first = steps.Start, "rule "+r.Name+" failed: "+err.Error()
+		f.from = steps.Start
+		f.first = "rule " + r.Name + " failed: " + err.Error()
 	}
 	f.from, f.to = min(f.from, steps.Start), max(f.to, steps.End)
 	f.count += steps.Len()

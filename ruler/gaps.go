@@ -11,6 +11,15 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// A gap is a range of a group's steps that must be computed after live evaluation has passed them. It is closed by
+//
+//   - a fill (fill.go), which adds the steps that a tenant's own rules have not recorded, and changes no sample, or
+//   - a correction (correct.go), which replaces steps of the GPU model that were missed or lacked late samples.
+//
+// Gaps and reports of late samples arrive in the tenant's queue in the bucket, from which a worker adds them to its
+// schedule. There, a gap waits for its late samples to stop coming. take hands it to a job, and finish puts back what
+// the job has left. Times of steps are Unix milliseconds, and a gap includes both From and To.
+
 const (
 	// maxLookback is how long a sample can affect the steps after it, apart from the ranges in a rule. It is longest in
 	// the GPU model.
@@ -29,8 +38,8 @@ const (
 	numGapKinds
 )
 
-// waits returns how long a gap waits at least, after its last late sample, and at most. What a fill records is final,
-// so it waits longest.
+// waits returns the delays of a gap. It waits for minWait in any case. It also waits until no late sample has come for
+// quietPeriod, but not beyond maxWait. What a fill records is final, so a ruleGap waits longest.
 func (kind gapKind) waits(unit time.Duration) (minWait, quietPeriod, maxWait time.Duration) {
 	switch kind {
 	case ruleGap:
@@ -45,9 +54,11 @@ func (kind gapKind) waits(unit time.Duration) (minWait, quietPeriod, maxWait tim
 // gap is a late.Gap with the state of its wait, which starts over on another ruler.
 type gap struct {
 	late.Gap
-	since, lastSample, retryAt time.Time
-	failures                   int
-	rewound                    bool // Its steps precede a rewind of live evaluation.
+	since      time.Time // When the wait began.
+	lastSample time.Time // When late samples for its steps were last reported.
+	retryAt    time.Time // The gap is not due before this time.
+	failures   int       // Raised by each job that fails, and lowered by each that succeeds.
+	rewound    bool      // Its steps precede a rewind of live evaluation.
 }
 
 func (g *gap) kind() gapKind {
@@ -69,8 +80,8 @@ type schedule struct {
 	// unit scales the waits. It is a minute, or the default interval of rules if that is shorter.
 	unit time.Duration
 
-	gaps    []*gap // Those that are waiting.
-	running []*gap
+	gaps    []*gap // The gaps that are waiting.
+	running []*gap // The gaps that jobs have taken.
 	senders []*lateSender
 }
 
@@ -86,48 +97,73 @@ func (s *schedule) add(e late.Entries, now time.Time) {
 	}
 }
 
-// addGap merges g with the gaps that it continues. Those of a fill must not come to cover a recorded step.
+// addGap adds g to the waiting gaps, and merges those into it that it continues.
 func (s *schedule) addGap(g *gap) {
 	if g.From > g.To {
 		return
 	}
 	s.gaps = slices.DeleteFunc(s.gaps, func(o *gap) bool {
-		adjoins := o.From <= g.To+maxDistance && g.From <= o.To+maxDistance
-		if g.kind() == ruleGap {
-			adjoins = o.Missed == g.Missed && o.Version == g.Version && slices.Equal(o.Rules, g.Rules)
-		}
-		if !adjoins || o.Group != g.Group || o.Cluster != g.Cluster || o.Lagging != g.Lagging {
+		if !g.continues(o) {
 			return false
 		}
-		g.From, g.To = min(g.From, o.From), max(g.To, o.To)
-		g.since = slices.MinFunc([]time.Time{g.since, o.since}, time.Time.Compare)
-		g.lastSample = slices.MaxFunc([]time.Time{g.lastSample, o.lastSample}, time.Time.Compare)
-		if o.failures > g.failures {
-			g.failures, g.retryAt = o.failures, o.retryAt
-		}
+		g.absorb(o)
 		return true
 	})
 	s.gaps = append(s.gaps, g)
 }
 
+// continues reports whether g and o can be computed as one gap.
+func (g *gap) continues(o *gap) bool {
+	if o.Group != g.Group || o.Cluster != g.Cluster || o.Lagging != g.Lagging {
+		return false
+	}
+	if g.kind() == ruleGap {
+		// Being close is not enough, because a fill would take the recorded steps between the two for missed ones.
+		return o.Missed == g.Missed && o.Version == g.Version && slices.Equal(o.Rules, g.Rules)
+	}
+	return o.From <= g.To+maxDistance && g.From <= o.To+maxDistance
+}
+
+// absorb extends g to cover o.
+func (g *gap) absorb(o *gap) {
+	g.From = min(g.From, o.From)
+	g.To = max(g.To, o.To)
+	if o.since.Before(g.since) {
+		g.since = o.since
+	}
+	if o.lastSample.After(g.lastSample) {
+		g.lastSample = o.lastSample
+	}
+	if o.failures > g.failures {
+		g.failures = o.failures
+		g.retryAt = o.retryAt
+	}
+}
+
 // addSamples makes a gap in the GPU model if that reads the samples, and postpones the gaps that they belong to.
 func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	lagging := s.trackSender(samples, now)
-	var metrics rules.Selector
+	var metrics rules.Selector // Nil overlaps every selector.
 	if len(samples.Metrics) > 0 {
 		metrics = rules.Named(withAliases(samples.Metrics, s.aliases)...)
 	}
 	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
 	m := s.model
 	if m != nil && (slices.ContainsFunc(m.Inputs, metrics.Overlaps) || slices.ContainsFunc(m.Group.Rules, reads)) {
-		to := min(samples.To+reach(m.Group.Rules), samples.Stored-m.Group.Offset.Milliseconds())
+		lastAffected := samples.To + reach(m.Group.Rules)
+		lastEvaluated := samples.Stored - m.Group.Offset.Milliseconds() // Later steps have seen the samples live.
+		to := min(lastAffected, lastEvaluated)
 		g := late.Gap{Group: s.modelID, From: samples.From, To: to, Cluster: samples.Cluster, Lagging: lagging}
 		s.addGap(&gap{Gap: g, since: now, lastSample: now})
 	}
+
 	for _, g := range s.all() {
+		if samples.To < g.From-maxDistance {
+			continue
+		}
 		switch kind := g.kind(); {
-		case samples.To < g.From-maxDistance:
 		case kind == modelGap && g.Cluster == "" && !lagging && samples.From <= g.To:
+			// This gap covers all clusters. That of the samples' own cluster was postponed by addGap above.
 			g.lastSample = now
 		case kind == ruleGap && max(g.From, samples.From) <= g.Missed && s.rulesOf(g) != nil:
 			g.To = max(g.To, s.horizon(g, now.Add(2*s.unit))) // Live evaluation is still ahead of the backlog.
@@ -161,15 +197,18 @@ func reach(chain []*rules.Rule) int64 {
 // rulesOf returns the rules that a gap is about. There are none if its group has since been changed or deleted.
 func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
 	group := s.groups[g.Group]
-	switch {
-	case group == nil:
-	case g.Group == s.modelID:
+	if group == nil {
+		return nil
+	}
+	if g.Group == s.modelID {
 		return group.Rules
-	case group.Fingerprint() == g.Version:
-		for i, r := range group.Rules {
-			if slices.Contains(g.Rules, i) {
-				list = append(list, r)
-			}
+	}
+	if group.Fingerprint() != g.Version {
+		return nil
+	}
+	for i, r := range group.Rules {
+		if slices.Contains(g.Rules, i) {
+			list = append(list, r)
 		}
 	}
 	return list
@@ -198,6 +237,7 @@ func (s *schedule) isDue(g *gap, now time.Time) bool {
 	minWait, quietPeriod, maxWait := g.kind().waits(s.unit)
 	waited := now.Sub(g.since)
 	settled := waited >= maxWait || now.Sub(g.lastSample) >= quietPeriod
+	// A gap without rules is only dropped, so it need not wait for live evaluation to pass it.
 	passed := g.From <= s.horizon(g, now) || s.rulesOf(g) == nil
 	return waited >= minWait && settled && passed && !now.Before(g.retryAt)
 }
@@ -213,7 +253,9 @@ func (s *schedule) take(kind gapKind, now time.Time) (taken []*gap) {
 			taken = s.batch(g)
 			break
 		}
-		if input := s.firstInput(g, s.all()); input.kind() == kind && s.isDue(input, now) {
+		// A fill is final, so the gaps in the series that it reads must be closed first.
+		input := s.firstInput(g, s.all())
+		if input.kind() == ruleGap && s.isDue(input, now) {
 			taken = []*gap{input}
 			break
 		}
@@ -224,6 +266,8 @@ func (s *schedule) take(kind gapKind, now time.Time) (taken []*gap) {
 }
 
 // firstInput follows the gaps whose results g reads to one that waits for no other. That may be g. It modifies others.
+//
+// For example, if group C reads B, B reads A, and all three have missed the same steps, it returns A's gap for C's.
 func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 	for g.kind() == ruleGap {
 		others = slices.DeleteFunc(others, func(o *gap) bool { return o == g }) // This ends a cycle.
@@ -233,7 +277,11 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 			return slices.ContainsFunc(readers, func(r *rules.Rule) bool { return r.ReadsSeries(output) })
 		}
 		i := slices.IndexFunc(others, func(o *gap) bool {
-			return !o.Lagging && o.From <= g.Missed && o.To >= from && slices.ContainsFunc(s.outputsOf(o), isRead)
+			if o.Lagging { // A lagging sender keeps making gaps, so the wait might never end.
+				return false
+			}
+			overlaps := o.From <= g.Missed && o.To >= from
+			return overlaps && slices.ContainsFunc(s.outputsOf(o), isRead)
 		})
 		if i < 0 {
 			break
@@ -248,7 +296,9 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 func (s *schedule) batch(g *gap) (list []*gap) {
 	within := func(a, b *gap) bool { return a.From >= b.From-maxDistance && a.To <= b.To+maxDistance }
 	for _, o := range s.gaps {
-		if o.kind() == g.kind() && within(o, g) && (g.Cluster == "" || within(g, o)) {
+		// A shorter gap joins only if g covers all clusters anyway. Its cluster would be replaced over all of g's range.
+		fits := within(o, g) && (g.Cluster == "" || within(g, o))
+		if o.kind() == g.kind() && fits {
 			list = append(list, o)
 		}
 	}
@@ -261,7 +311,8 @@ func (s *schedule) finish(j *job, now time.Time) {
 	for _, g := range j.gaps {
 		g.From = max(g.From, j.next)
 		if j.err != nil {
-			g.retryAt = now.Add(s.unit / 6 << g.failures)
+			firstBackoff := s.unit / 6 // 10 s by default.
+			g.retryAt = now.Add(firstBackoff << g.failures)
 			g.failures = min(g.failures+1, maxFailures)
 		} else {
 			g.failures = max(g.failures-1, 0)
@@ -269,8 +320,12 @@ func (s *schedule) finish(j *job, now time.Time) {
 		if j.staleUntil != 0 {
 			g.followState(j, now)
 		}
-		if j.err == nil && j.next > j.horizon-j.group.Interval.Milliseconds() { // Do not follow live evaluation step by step.
-			g.since, g.retryAt = now, now.Add(time.Duration(g.To-s.horizon(g, now))*time.Millisecond)
+		caughtUp := j.next > j.horizon-j.group.Interval.Milliseconds()
+		if j.err == nil && caughtUp {
+			// Rather than follow live evaluation step by step, wait until it has passed the rest of the gap.
+			remaining := time.Duration(g.To-s.horizon(g, now)) * time.Millisecond
+			g.since = now
+			g.retryAt = now.Add(remaining)
 		}
 		s.addGap(g)
 	}
@@ -279,15 +334,25 @@ func (s *schedule) finish(j *job, now time.Time) {
 // followState extends a gap whose job has ended with another state of the model than was recorded. It goes on, in
 // growing steps, until the states agree or live evaluation has taken over the new one.
 func (g *gap) followState(j *job, now time.Time) {
+	window := gpu.FollowWindow.Milliseconds()
+	nearLive := j.horizon - window
 	end := now.UnixMilli()
-	if j.staleUntil < j.horizon-gpu.FollowWindow.Milliseconds() { // Imported history must not grow.
+	if j.staleUntil < nearLive { // The stale results end in the past, as imported history does, which must not grow.
 		end = j.staleUntil
 	}
+
+	// The range doubles each round, so a long divergence takes few jobs: after one hour, the next has two and a window.
+	done := j.next - j.From
+	ahead := 2*done + window
 	g.From = j.next
-	g.To = max(g.To, min(j.next+2*(j.next-j.From)+gpu.FollowWindow.Milliseconds(), end))
-	if j.next >= j.horizon-gpu.FollowWindow.Milliseconds() {
-		g.Lagging = g.Lagging || g.rewound // Live evaluation still sees less than a correction, and may always.
-		g.Cluster, g.rewound = "", true    // It rewinds all clusters.
+	g.To = max(g.To, min(j.next+ahead, end))
+
+	if j.next >= nearLive {
+		if g.rewound { // Even after a rewind, live evaluation sees less than a correction, and may always.
+			g.Lagging = true
+		}
+		g.Cluster = "" // Live evaluation rewinds all clusters.
+		g.rewound = true
 	}
 }
 
@@ -296,9 +361,9 @@ const maxFailures = 8
 
 // lateSender stands for the late samples of a cluster that arrive with a steady lag.
 type lateSender struct {
-	late.Samples // The last ones.
-	lag          time.Duration
-	since, seen  time.Time
+	late.Samples               // The latest report.
+	lag          time.Duration // As of the first report.
+	since, seen  time.Time     // The times of the first and the latest report.
 	reports      int
 }
 
@@ -306,18 +371,24 @@ const (
 	// A sender is lagging once it has not gained lagTolerance for laggingAfter. Both are in schedule.unit.
 	lagTolerance = 2
 	laggingAfter = 5
+	// minLaggingReports is how many reports must show the same lag.
+	minLaggingReports = 3
 	// senderExpiry allows for the longest scrape interval.
 	senderExpiry = 15 * time.Minute
 	maxSenders   = 1000
 )
 
 // trackSender reports whether late samples come from a sender that is lagging, rather than catching up.
+//
+// Reports do not name their sender, so it is recognized by its cluster and its lag. Reports that are 20, 21 and 20
+// minutes late add up to one lateSender. Those that are 60, 40 and 20 minutes late make three, none of which lags.
 func (s *schedule) trackSender(samples late.Samples, now time.Time) bool {
 	lagOf := func(t int64) time.Duration { return time.Duration(samples.Stored-t) * time.Millisecond }
 	for _, o := range s.senders {
 		deviation := max(lagOf(samples.From)-o.lag, o.lag-lagOf(samples.To))
 		if o.Cluster == samples.Cluster && deviation <= lagTolerance*s.unit {
-			o.Samples, o.seen = samples, now
+			o.Samples = samples
+			o.seen = now
 			o.reports++
 			return s.isLagging(o)
 		}
@@ -330,7 +401,7 @@ func (s *schedule) trackSender(samples late.Samples, now time.Time) bool {
 }
 
 func (s *schedule) isLagging(o *lateSender) bool {
-	return o.reports >= 3 && o.seen.Sub(o.since) >= laggingAfter*s.unit
+	return o.reports >= minLaggingReports && o.seen.Sub(o.since) >= laggingAfter*s.unit
 }
 
 func (s *schedule) expireSenders(now time.Time) {

@@ -10,6 +10,7 @@ import (
 	"io"
 	"math"
 	"net/http"
+	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
@@ -35,7 +36,7 @@ import (
 // context.
 func (r *Ruler) Handler() http.Handler {
 	mux := http.NewServeMux()
-	for pattern, serve := range map[string]func(http.ResponseWriter, *http.Request, string) error{
+	routes := map[string]func(w http.ResponseWriter, req *http.Request, tenant string) error{
 		"GET /api/v1/rules":            r.serveRules,
 		"GET /api/v1/alerts":           r.serveAlerts,
 		"GET /api/v1/alertmanagers":    r.serveAlertmanagers,
@@ -52,7 +53,8 @@ func (r *Ruler) Handler() http.Handler {
 		"POST /config/v1/rules/{namespace}":           r.setGroup,
 		"DELETE /config/v1/rules/{namespace}":         r.deleteGroups,
 		"DELETE /config/v1/rules/{namespace}/{group}": r.deleteGroups,
-	} {
+	}
+	for pattern, serve := range routes {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
 			name, _ := tenant.FromContext(req.Context()) // The list of Alertmanagers has none.
 			req.Body = http.MaxBytesReader(w, req.Body, maxGroupBytes)
@@ -88,7 +90,7 @@ func respond(w http.ResponseWriter, data any, warnings []string) error {
 		Status   string   `json:"status"`
 		Data     any      `json:"data"`
 		Warnings []string `json:"warnings,omitempty"`
-	}{"success", data, warnings})
+	}{Status: "success", Data: data, Warnings: warnings})
 	return nil
 }
 
@@ -109,7 +111,7 @@ func (r *Ruler) storedGroups(req *http.Request, tenant string) ([]*entry, error)
 		switch {
 		case name != "" && e.key != groupID(tenant, namespace, name):
 			return false
-		case e.stored.Name == "":
+		case e.stored.Name == "": // The object has never been read.
 			return e.readErr != nil
 		}
 		return namespace == "" || e.stored.Namespace == namespace
@@ -142,7 +144,7 @@ func (r *Ruler) getGroups(w http.ResponseWriter, req *http.Request, tenant strin
 		namespace := text(e.stored.Namespace)
 		byNamespace[namespace] = append(byNamespace[namespace], spec)
 		if req.PathValue("group") != "" {
-			result = spec
+			result = spec // A single group is returned without its namespace.
 		}
 	}
 	body, err := yaml.Marshal(result)
@@ -201,6 +203,7 @@ func (r *Ruler) setGroup(w http.ResponseWriter, req *http.Request, tenant string
 	if err := r.checkUpload(req.Context(), tenant, group); err != nil {
 		return err
 	}
+
 	data, err := format.Marshal(s)
 	if err != nil {
 		return err
@@ -246,6 +249,7 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	if !validName(string(spec.Name)) {
 		return s, nil, invalid(`group name must be at most %d bytes of UTF-8, and not ".", ".." or "/"`, maxNameLength)
 	}
+
 	file, err := yaml.Marshal(fileSpec{Groups: []groupSpec{spec}})
 	if err != nil {
 		return s, nil, invalid("encode rule group: %w", err)
@@ -257,9 +261,10 @@ func (r *Ruler) parseGroup(namespace string, body []byte) (s storedGroup, _ *rul
 	if err != nil { // The positions refer to the file, which the client has not seen. The rule's number remains.
 		return s, nil, invalid("%s", position.ReplaceAllString(err.Error(), "$1"))
 	}
-	return storedGroup{namespace, string(spec.Name), string(file)}, groups[0], nil
+	return storedGroup{Namespace: namespace, Name: string(spec.Name), File: string(file)}, groups[0], nil
 }
 
+// position matches the lines and columns in an error such as `5:11: group "g", rule 1`.
 var position = regexp.MustCompile(`(?:\d+:\d+: )+([gG]roup)`)
 
 // maxTenantBytes limits the memory of a tenant's stored groups, which every ruler holds.
@@ -271,7 +276,8 @@ func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) 
 	isSame := func(e *entry) bool {
 		return slices.ContainsFunc(e.groups, func(o *rules.Group) bool { return o.File == g.File && o.Name == g.Name })
 	}
-	total, affected := g.Bytes, []*rules.Group{g}
+	total := g.Bytes
+	affected := []*rules.Group{g}
 	for _, e := range objects {
 		if isSame(e) {
 			affected = append(affected, e.groups...)
@@ -282,6 +288,7 @@ func (r *Ruler) checkUpload(ctx context.Context, tenant string, g *rules.Group) 
 	if err := authorize(ctx, affected...); err != nil {
 		return err
 	}
+
 	switch l := r.opts.Limits.For(tenant); {
 	case total > maxTenantBytes:
 		return invalid("the tenant's stored groups would take %d bytes once parsed, limit is %d", total, maxTenantBytes)
@@ -311,7 +318,10 @@ func (r *Ruler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant st
 			return series.Errorf(series.Unavailable, "%w", e.readErr)
 		}
 		named := &rules.Group{Name: name} // The name counts even if the rules cannot be read.
-		if err := cmp.Or(authorize(req.Context(), named), authorize(req.Context(), e.groups...)); err != nil {
+		if err := authorize(req.Context(), named); err != nil {
+			return err
+		}
+		if err := authorize(req.Context(), e.groups...); err != nil {
 			return err
 		}
 	}
@@ -337,15 +347,18 @@ type Event struct {
 	Done    bool           `json:"done,omitempty"`
 }
 
-// stream starts a response of newline-delimited JSON.
+// stream starts a response of newline-delimited JSON. finish sends the last event. It always returns nil, for the
+// handler to return, because it is too late for an error status.
 func stream(w http.ResponseWriter) (send func(Event), finish func(error) error) {
 	w.Header().Set("Content-Type", "application/x-ndjson")
 	control := http.NewResponseController(w)
 	_ = control.SetReadDeadline(time.Time{}) // The server's read timeout would cancel the request.
 	send = func(e Event) {
 		_ = control.SetWriteDeadline(time.Now().Add(time.Minute))
-		_, _ = json.NewEncoder(w).Encode(e), control.Flush() // A failure cancels the request's context.
-		_ = control.SetWriteDeadline(time.Time{})            // HTTP/2 would reset the stream while a day is being computed.
+		// A failed write cancels the request's context.
+		_ = json.NewEncoder(w).Encode(e)
+		_ = control.Flush()
+		_ = control.SetWriteDeadline(time.Time{}) // HTTP/2 would reset the stream while a day is being computed.
 	}
 	return send, func(err error) error {
 		if err != nil {
@@ -369,18 +382,29 @@ type replayRequest struct {
 // minTime is the earliest timestamp that distributors accept, 2000-01-01.
 const minTime = 946_684_800_000
 
+// parseTimeParam converts a parameter in Unix seconds to Unix milliseconds.
+func parseTimeParam(params url.Values, name string) (int64, error) {
+	seconds, err := strconv.ParseFloat(params.Get(name), 64)
+	inRange := seconds >= minTime/1000 && seconds < 1e12 // False for NaN.
+	if err != nil || !inRange {
+		return 0, invalid("%s must be a time after the year 2000 in Unix seconds, got %q", name, params.Get(name))
+	}
+	return int64(math.Round(seconds * 1000)), nil
+}
+
 func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p replayRequest, err error) {
 	params := req.URL.Query()
-	for name, t := range map[string]*int64{"start": &p.from, "end": &p.to} {
-		seconds, err := strconv.ParseFloat(params.Get(name), 64)
-		if err != nil || !(seconds >= minTime/1000 && seconds < 1e12) {
-			return p, invalid("%s must be a time after the year 2000 in Unix seconds, got %q", name, params.Get(name))
-		}
-		*t = int64(math.Round(seconds * 1000))
+	if p.from, err = parseTimeParam(params, "start"); err != nil {
+		return p, err
 	}
-	if p.to = min(p.to, r.opts.Now().UnixMilli()); p.from > p.to {
+	if p.to, err = parseTimeParam(params, "end"); err != nil {
+		return p, err
+	}
+	p.to = min(p.to, r.opts.Now().UnixMilli())
+	if p.from > p.to {
 		return p, invalid("start must be before end, and in the past")
 	}
+
 	groups, err := gpu.Parse(cmp.Or(params.Get("file"), "request"), body, r.cfg.Defaults)
 	if err != nil {
 		return p, err
@@ -391,7 +415,9 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 	if gpu.IsSource(body) {
 		sources = append(sources, body)
 	}
-	if params.Get("gpu") != "true" && len(overrides)+len(sources) == 0 {
+
+	needsModel := params.Get("gpu") == "true" || len(overrides) > 0 || len(sources) > 0
+	if !needsModel {
 		return p, nil
 	}
 	if r.model == nil {
@@ -404,7 +430,8 @@ func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p 
 		}
 		stored, _ := r.source.groups(tenantID)
 		_, stored = splitOverrides(stored)
-		overrides, sources = append(stored, overrides...), append(r.source.exporters(tenantID), sources...)
+		overrides = append(stored, overrides...)
+		sources = append(r.source.exporters(tenantID), sources...)
 	}
 	p.model = r.model.Spec(overrides, sources)
 	return p, nil
@@ -429,6 +456,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
+
 	replay := rules.Replay{Groups: p.groups, From: p.from, To: p.to, Query: r.query, MaxBytes: r.maxResultBytes()}
 	if p.model != nil && len(alertNames(p.groups)) > 0 {
 		p.model.Recording().AddTo(&replay)
@@ -452,7 +480,7 @@ func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant s
 			send(Event{Firings: chunk})
 		}
 	}
-	return finish(cmp.Or(context.Cause(ctx), err))
+	return finish(causeOr(ctx, err))
 }
 
 // backtestTimeout limits how long a backtest holds its slot.
@@ -495,11 +523,12 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	if err != nil {
 		return err
 	}
-	params, mode := req.URL.Query(), adding
+	params := req.URL.Query()
 	dryRun, err := strconv.ParseBool(cmp.Or(params.Get("dry_run"), "false"))
 	if err != nil {
 		return invalid("dry_run must be true or false, got %q", params.Get("dry_run"))
 	}
+	mode := adding
 	if params.Get("replace") == "true" {
 		mode = replacing
 	}
@@ -510,6 +539,7 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 	if len(backfills) == 0 {
 		return invalid("the file has no recording rules")
 	}
+
 	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.from, To: max(p.to, p.from+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
@@ -519,14 +549,18 @@ func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant s
 		}
 		send(Event{Series: list})
 	}
-	for i := 0; i < len(days) && !dryRun; i++ {
-		res := DayResult{Day: time.UnixMilli(days[i].From).UTC(), Outcome: Unchanged}
+	if dryRun {
+		return finish(nil)
+	}
+
+	for i, day := range days {
+		res := DayResult{Day: time.UnixMilli(day.From).UTC(), Outcome: Unchanged}
 		for _, b := range backfills {
-			if err := b.day(req.Context(), days[i], &res); err != nil {
+			if err := b.day(req.Context(), day, &res); err != nil {
 				return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
 			}
 		}
-		res.Operation = *backfills[0].operation
+		res.Operation = *backfills[0].operation // All backfills of a request share it.
 		send(Event{Day: &res, Progress: float64(i+1) / float64(len(days))})
 	}
 	return finish(nil)

@@ -34,7 +34,7 @@ type driver interface {
 	describe(*groupStatus)
 }
 
-// ruleKind is that of a tenant's own groups. The steps that their rules miss are filled.
+// ruleKind is the kind of a tenant's own groups. The steps that their rules miss are filled.
 type ruleKind struct{}
 
 func (ruleKind) maxRulers() int        { return 1 }
@@ -58,28 +58,43 @@ func (r ruleDriver) eval(ctx context.Context, _ *definition, step rules.Steps) [
 // advance gives each rule that has recorded the step a gap for the steps since its last one. A new version of the
 // group fills none.
 func (r ruleDriver) advance(d *definition, step rules.Steps) {
-	version := d.fingerprint
-	p, states := &r.progress, r.evaluator.States
-	previous := step.Start - step.Interval
-	if p.version != version || len(p.recorded) != len(states) {
-		if p.version != "" && p.takenOver && p.evaluated < previous && r.records() { // The worker reports and drops it.
-			p.gaps = append(p.gaps, late.Gap{
-				Group: r.id, From: p.evaluated + 1, To: previous, Version: p.version, Missed: previous,
-			})
-		}
-		p.advanced = p.version != "" || r.records()
-		p.version, p.first, p.takenOver = version, step.Start, false
-		p.recorded = slices.Repeat([]int64{previous}, len(states))
+	p := &r.progress
+	states := r.evaluator.States
+	if p.version != d.fingerprint || len(p.recorded) != len(states) {
+		r.beginVersion(d.fingerprint, step)
 	}
 	for i, s := range states {
 		if s.Rule.Alerting || s.Err != nil {
 			continue
 		}
-		if p.recorded[i] < previous || (p.takenOver && !p.failing) {
+		missedSteps := p.recorded[i] < step.Start-step.Interval
+		// A new runner does not know the series of the previous step, so a fill must mark those that have ended.
+		lacksMarkers := p.takenOver && !p.failing
+		if missedSteps || lacksMarkers {
 			r.addRuleGap(i, p.recorded[i], step.Start)
 		}
-		p.recorded[i], p.advanced = max(p.recorded[i], step.Start), true
+		p.recorded[i] = max(p.recorded[i], step.Start)
+		p.advanced = true
 	}
+}
+
+// beginVersion resets the progress at the first step of a new version of the group.
+func (r ruleDriver) beginVersion(version string, step rules.Steps) {
+	p := &r.progress
+	previous := step.Start - step.Interval
+	hadVersion := p.version != ""
+	missedSteps := p.takenOver && p.evaluated < previous
+	if hadVersion && missedSteps && r.records() {
+		// The old rules are gone, so the worker cannot fill this gap. It tells the tenant so, and drops it.
+		p.gaps = append(p.gaps, late.Gap{
+			Group: r.id, From: p.evaluated + 1, To: previous, Version: p.version, Missed: previous,
+		})
+	}
+	p.advanced = hadVersion || r.records()
+	p.version = version
+	p.first = step.Start
+	p.takenOver = false
+	p.recorded = slices.Repeat([]int64{previous}, len(r.evaluator.States))
 }
 
 // addRuleGap notes that rule i has recorded the two steps, but none between them. The gap includes the second one, at
@@ -99,9 +114,11 @@ func (r ruleDriver) addRuleGap(i int, before, after int64) {
 
 // resume merges in what other runners have recorded with the same version of the group.
 func (r ruleDriver) resume(c checkpoint, first bool) {
-	p, list := &r.progress, r.evaluator.Group.Rules
+	p := &r.progress
+	list := r.evaluator.Group.Rules
 	if p.version == "" {
-		p.version, p.recorded = c.Version, c.Recorded
+		p.version = c.Version
+		p.recorded = c.Recorded
 	}
 	if p.version != c.Version || len(c.Recorded) != len(list) || len(p.recorded) != len(list) {
 		return

@@ -74,13 +74,14 @@ func (r *Ruler) defineModel(tenant string, overrides []*rules.Group) []definitio
 		for _, o := range overrides {
 			recording = append(recording, o.Recording())
 		}
-		d.version, d.fallback = g.Fingerprint(), r.model.Spec(recording, nil).Group
+		d.version = g.Fingerprint()
+		d.fallback = r.model.Spec(recording, nil).Group
 	}
 	return []definition{d}
 }
 
-// modelKind is that of the built-in group. All rulers record their part of the model, and then the first evaluates the
-// rules. Incomplete steps are corrected.
+// modelKind is the kind of the built-in group. All rulers record their part of the model, and then the first evaluates
+// the rules. Incomplete steps are corrected.
 type modelKind struct{ *gpu.Spec }
 
 func (modelKind) maxRulers() int { return gpu.NumLanes }
@@ -88,7 +89,8 @@ func (modelKind) maxRulers() int { return gpu.NumLanes }
 func (modelKind) page(a *rules.Alert) (string, url.Values, bool) { return gpu.Page(a) }
 
 func (k modelKind) describe(s *groupStatus) {
-	s.Sources, s.Inactive = k.Sources, s.LastEvaluation.IsZero()
+	s.Sources = k.Sources
+	s.Inactive = s.LastEvaluation.IsZero()
 }
 
 func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
@@ -97,6 +99,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	d := &modelDriver{runner: r, recorder: gpu.NewRecorder(k.Spec, opts), pruner: pruner{ruler: r.Ruler}}
 	d.workloadAlerts = r.model.NewWorkloadAlerts()
 	env.Query = d.pruner.query
+	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
 	env.Append = func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error {
 		for _, s := range m {
 			if name := s.Metric.Get(model.MetricNameLabel); !d.pruner.present[name] {
@@ -108,6 +111,7 @@ func (k modelKind) start(ctx context.Context, r *runner, env *rules.Env) (contex
 	return budget.Routine(asModel(ctx)), d
 }
 
+// modelDriver is the driver of modelKind.
 type modelDriver struct {
 	*runner
 	recorder       *gpu.Recorder
@@ -121,7 +125,8 @@ type modelDriver struct {
 
 func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
 	active, err := m.record(ctx, d.kind.(modelKind).Spec, step)
-	m.inactive, m.err = !active && err == nil, err
+	m.inactive = !active && err == nil
+	m.err = err
 	if err != nil {
 		errs = append(errs, fmt.Errorf("record the GPU model: %w", err))
 	}
@@ -130,7 +135,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 		return m.evaluator.Fail(errs[0])
 	case !active || m.rank.index > 0:
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
-	case m.rank.count > 1:
+	case m.rank.count > 1: // The rules also read what the other rulers record.
 		if err := gpu.AwaitLanes(ctx, m.query, step); err != nil {
 			m.err = err
 			return m.evaluator.Fail(err)
@@ -164,10 +169,12 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	// The ledger must be complete even if ingesters reject a part of it.
 	isRejected := func(s *rules.State) bool { return s.Rule.BuiltIn && !s.Rule.Alerting && isRejection(s.Err) }
 	incomplete := m.err != nil || slices.ContainsFunc(m.evaluator.States, isRejected)
+	missedSteps := step.Start > p.evaluated+step.Interval
+	justJoined := m.rank.index > 0 && p.evaluated == 0 // Only the first ruler has a checkpoint to continue from.
 	switch {
-	case p.evaluated > 0 && (p.takenOver || step.Start > p.evaluated+step.Interval):
+	case p.evaluated > 0 && (p.takenOver || missedSteps):
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: p.evaluated + 1, To: step.Start})
-	case incomplete || (m.rank.index > 0 && p.evaluated == 0):
+	case incomplete || justJoined:
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: step.Start, To: step.Start})
 	}
 	p.advanced = true
@@ -175,7 +182,9 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 
 // resume makes a gap if the runner has had to start without the checkpoint. It covers the steps since, too.
 func (m *modelDriver) resume(c checkpoint, first bool) {
-	if p := &m.progress; first && c.Evaluated > 0 && c.Evaluated <= p.evaluated {
+	p := &m.progress
+	alreadyPassed := c.Evaluated > 0 && c.Evaluated <= p.evaluated
+	if first && alreadyPassed {
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: c.Evaluated + 1, To: p.evaluated})
 	}
 }

@@ -60,8 +60,11 @@ func (r *Ruler) updateNotes(ctx context.Context, tenant string, update func([]no
 		return err
 	}
 	notes := update(slices.Clone(old))
-	data, err := format.Marshal(storedNotes{notes})
-	if err != nil || slices.Equal(notes, old) {
+	if slices.Equal(notes, old) {
+		return nil
+	}
+	data, err := format.Marshal(storedNotes{Notes: notes})
+	if err != nil {
 		return err
 	}
 	return bucket.WriteObject(ctx, r.opts.Bucket, notesObject(tenant), data)
@@ -84,7 +87,7 @@ func (r *Ruler) addNotes(ctx context.Context, tenant string, added []note) error
 	})
 }
 
-// withNote puts n first, and merges those into it that it continues.
+// withNote puts n first, and merges the notes into it that it continues. It keeps the latest maxNotes of n's group.
 func withNote(notes []note, n note) []note {
 	n.Reason = fmt.Sprintf("%.1000s", n.Reason)
 	count := 1
@@ -93,8 +96,10 @@ func withNote(notes []note, n note) []note {
 			return false
 		}
 		// The errors of a rule name different series and times, but the model's reasons have different remedies.
-		alike := o.Sender == n.Sender && (o.Reason == n.Reason || (!o.backfillHelps() && !n.backfillHelps()))
-		if alike && o.From <= n.To+maxDistance && n.From <= o.To+maxDistance {
+		reasonMatters := o.backfillHelps() || n.backfillHelps()
+		alike := o.Sender == n.Sender && (o.Reason == n.Reason || !reasonMatters)
+		adjoins := o.From <= n.To+maxDistance && n.From <= o.To+maxDistance
+		if alike && adjoins {
 			n.From, n.To = min(n.From, o.From), max(n.To, o.To)
 			return true
 		}
@@ -108,8 +113,10 @@ func withNote(notes []note, n note) []note {
 func (r *Ruler) clearNotes(ctx context.Context, tenant string, tr block.TimeRange) error {
 	return r.updateNotes(ctx, tenant, func(notes []note) []note {
 		for i, n := range notes {
+			if n.Group != modelID(tenant) {
+				continue
+			}
 			switch {
-			case n.Group != modelID(tenant):
 			case tr.From <= n.From:
 				notes[i].From = max(n.From, tr.To)
 			case tr.To > n.To:
@@ -135,7 +142,7 @@ func (s *schedule) laggingSenders() (notes []note) {
 }
 
 func (n note) backfillHelps() bool {
-	return slices.Contains([]string{reasonImported, reasonSettings, reasonDeleted}, n.Reason)
+	return n.Reason == reasonImported || n.Reason == reasonSettings || n.Reason == reasonDeleted
 }
 
 // problem converts a note about a sender or the GPU model.

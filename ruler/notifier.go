@@ -42,8 +42,9 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 	client := &commonconfig.DefaultHTTPClientConfig
 	if c.AlertmanagerHTTPConfigFile != "" {
 		if client, _, err = commonconfig.LoadHTTPConfigFile(c.AlertmanagerHTTPConfigFile); err != nil {
-			// Other errors quote values, which may be secrets.
-			if !errors.As(err, new(*fs.PathError)) && !strings.HasPrefix(err.Error(), "at most one of") {
+			// Errors other than these two quote values, which may be secrets.
+			safeToShow := errors.As(err, new(*fs.PathError)) || strings.HasPrefix(err.Error(), "at most one of")
+			if !safeToShow {
 				err = secret.YAMLError(err)
 			}
 			return nil, fmt.Errorf("--alertmanager.http-config-file: %w", err)
@@ -56,7 +57,8 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 		}
 		am := alertmanager{url: u}
 		if lookup, scheme, ok := strings.Cut(u.Scheme, "+"); ok && (lookup == "dns" || lookup == "dnssrv") {
-			am.lookup, u.Scheme = lookup, scheme
+			am.lookup = lookup
+			u.Scheme = scheme
 		}
 		// An unescaped delimiter in a password would move the rest of it to where it is not redacted.
 		misparsed := strings.Contains(u.Path+u.RawQuery+u.Fragment, "@")
@@ -64,16 +66,16 @@ func parseAlertmanagers(c Config) (list []alertmanager, err error) {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d is invalid: expected a value such as "+
 				"http://alertmanager:9093, optionally with the prefix dns+ or dnssrv+", i+1)
 		}
+
 		am.config = *client
-		client := &am.config
 		if u.User != nil {
 			password, _ := u.User.Password()
-			client.BasicAuth = &commonconfig.BasicAuth{Username: u.User.Username(), Password: commonconfig.Secret(password)}
+			am.config.BasicAuth = &commonconfig.BasicAuth{Username: u.User.Username(), Password: commonconfig.Secret(password)}
 		}
-		if am.lookup == "dns" {
-			client.TLSConfig.ServerName = cmp.Or(client.TLSConfig.ServerName, u.Hostname())
+		if am.lookup == "dns" && am.config.TLSConfig.ServerName == "" {
+			am.config.TLSConfig.ServerName = u.Hostname() // Requests go to IP addresses, but certificates name the host.
 		}
-		if err := client.Validate(); err != nil {
+		if err := am.config.Validate(); err != nil {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d: %w", i+1, err)
 		}
 		list = append(list, am)
@@ -125,7 +127,7 @@ type sender struct {
 	sent, dropped *prometheus.CounterVec
 	queued, up    *prometheus.GaugeVec
 
-	// addresses holds the last known ones of each of alertmanagers. Only discover uses it.
+	// addresses is parallel to alertmanagers, and holds the last successful lookup of each. Only discover uses it.
 	addresses [][]string
 	running   sync.WaitGroup
 	unheard   rate.Sometimes // Limits the warnings about the lack of Alertmanagers.
@@ -154,11 +156,16 @@ func newSender(cfg Config, opts Options) (*sender, error) {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d: %w", i+1, err)
 		}
 	}
-	factory, byTarget := promauto.With(opts.Registerer), []string{"alertmanager"}
+	factory := promauto.With(opts.Registerer)
+	byTarget := []string{"alertmanager"}
 	s := &sender{
-		alertmanagers: list, resolver: cmp.Or[Resolver](opts.Resolver, net.DefaultResolver), do: opts.Do, log: opts.Logger,
-		addresses: make([][]string, len(list)), targets: map[string]*target{},
-		unheard: rate.Sometimes{Interval: time.Hour},
+		alertmanagers: list,
+		resolver:      cmp.Or[Resolver](opts.Resolver, net.DefaultResolver),
+		do:            opts.Do,
+		log:           opts.Logger,
+		addresses:     make([][]string, len(list)),
+		targets:       map[string]*target{},
+		unheard:       rate.Sometimes{Interval: time.Hour},
 		sent: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "prometheus_notifications_sent_total", Help: "Alerts that an Alertmanager has accepted.",
 		}, byTarget),
@@ -306,7 +313,9 @@ func (s *sender) serve(ctx context.Context, t *target) {
 	defer s.up.DeleteLabelValues(t.url)
 	probe := time.NewTimer(0)
 	defer probe.Stop()
-	for open := true; ctx.Err() == nil; {
+
+	open := true // Whether t.wake is still open.
+	for ctx.Err() == nil {
 		if batch := s.nextBatch(t); len(batch) > 0 {
 			s.deliver(ctx, t, batch)
 			probe.Reset(resendInterval + probeInterval) // While alerts fire, a probe must not hide that they are rejected.

@@ -45,6 +45,9 @@ type outgoing struct {
 	sentAt       time.Time // Zero if it has not been sent in this state.
 }
 
+// resolved is meaningful only before flush has given a firing alert its expiry.
+func (n *notification) resolved() bool { return !n.EndsAt.IsZero() }
+
 // replace sets the current alerts. Rules that differ only in their thresholds can share labels, and then an alert that
 // fires takes precedence over one that has resolved.
 func (o *outbox) replace(current []notification) {
@@ -52,11 +55,13 @@ func (o *outbox) replace(current []notification) {
 	defer o.mu.Unlock()
 	next := make(map[uint64]*outgoing, len(current))
 	for _, n := range current {
-		if next[n.hash] != nil && !n.EndsAt.IsZero() {
+		if next[n.hash] != nil && n.resolved() {
 			continue
 		}
 		a := &outgoing{notification: n}
-		if old := o.alerts[n.hash]; old != nil && old.StartsAt.Equal(n.StartsAt) && old.EndsAt.IsZero() == n.EndsAt.IsZero() {
+		old := o.alerts[n.hash]
+		sameState := old != nil && old.StartsAt.Equal(n.StartsAt) && old.resolved() == n.resolved()
+		if sameState {
 			a.sentAt = old.sentAt
 		}
 		next[n.hash] = a
@@ -86,7 +91,7 @@ func (o *outbox) flush(now, expiry time.Time, renewal bool, send func([]*notific
 		}
 		a.sentAt = now
 		n := new(a.notification)
-		if n.EndsAt.IsZero() {
+		if !n.resolved() {
 			n.EndsAt = expiry
 		}
 		due = append(due, n)
@@ -127,8 +132,12 @@ func (r *runner) notifications() (list []notification) {
 func (r *runner) notification(rule *rules.Rule, a *rules.Alert) notification {
 	b := labels.NewBuilder(a.Labels).Set(tenantLabel, r.cfg.tenantLabelValue(r.tenant))
 	n := notification{
-		Labels: b.Labels(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt), GeneratorURL: r.link(rule, a),
-		weight: rules.Weight(a.Labels, a.Annotations), subqueue: subqueueKey{r.tenant, rule.BuiltIn},
+		Labels:       b.Labels(),
+		Annotations:  a.Annotations,
+		StartsAt:     time.UnixMilli(a.FiredAt),
+		GeneratorURL: r.link(rule, a),
+		weight:       rules.Weight(a.Labels, a.Annotations),
+		subqueue:     subqueueKey{tenant: r.tenant, builtIn: rule.BuiltIn},
 	}
 	n.hash = n.Labels.Hash()
 	if a.ResolvedAt != 0 {

@@ -30,7 +30,8 @@ const needsCacheBytes = 4 << 20
 
 // list finds the metrics of a step. After an error, all queries run, and report it themselves.
 func (p *pruner) list(ctx context.Context, step int64) {
-	p.step, p.present = step, nil
+	p.step = step
+	p.present = nil
 	names, err := p.ruler.opts.MetricNames(ctx, step-pruneBehind.Milliseconds(), step+pruneAhead.Milliseconds())
 	id, _ := tenant.FromContext(ctx)
 	if err != nil || p.ruler.opts.Catalog.LastSeen(id).CheckOpen(id) != nil {
@@ -59,6 +60,7 @@ func (p *pruner) query(ctx context.Context, q rules.Query) (promql.Matrix, error
 	return p.ruler.query(ctx, q)
 }
 
+// needsOf returns no needs for an invalid expression, so that its query runs and reports the error.
 func (p *pruner) needsOf(text string) rules.Needs {
 	needs, ok := p.ruler.needs.Get(text)
 	if ok {
@@ -67,6 +69,7 @@ func (p *pruner) needsOf(text string) rules.Needs {
 	if expr, err := (promparser.Parser{}).ParseExpr(text); err == nil {
 		needs = rules.NeedsOf(expr, pruneBehind)
 	}
-	p.ruler.needs.Put(text, needs, int64(4*len(text)+128))
+	approximateBytes := int64(4*len(text) + 128)
+	p.ruler.needs.Put(text, needs, approximateBytes)
 	return needs
 }

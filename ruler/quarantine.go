@@ -65,7 +65,8 @@ func (r *runner) quarantine(d *definition) error {
 
 // setRecord replaces the group's record. The zero value deletes it.
 func (r *runner) setRecord(ctx context.Context, record crashRecord) {
-	r.crashes.record, r.crashes.unsaved = record, true
+	r.crashes.record = record
+	r.crashes.unsaved = true
 	r.syncRecord(context.WithoutCancel(ctx), "")
 }
 
@@ -74,28 +75,34 @@ func (r *runner) setRecord(ctx context.Context, record crashRecord) {
 func (r *runner) syncRecord(ctx context.Context, version string) {
 	var err error
 	record := r.crashes.record
-	switch _, applies := r.crashes.against(version); {
+	_, applies := r.crashes.against(version)
+	switch {
 	case r.crashes.unsaved:
 		err = r.writeRecord(ctx, r.id, record)
 	case !r.crashes.read || applies:
 		record, err = r.readRecord(ctx, r.id)
 	}
-	r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
-	if err == nil {
-		r.crashes = crashState{record: record, read: true}
+	if err != nil {
+		r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
+		return
 	}
+	r.crashes = crashState{record: record, read: true}
 }
 
+// readRecord returns the zero record if the group has none.
 func (r *Ruler) readRecord(ctx context.Context, id string) (record crashRecord, _ error) {
 	data, err := readObject(ctx, r.opts.Bucket, quarantinePrefix+id, maxRecordBytes)
-	if err == nil {
-		err = format.Unmarshal(data, &record)
-	} else if r.opts.Bucket.IsObjNotFoundErr(err) {
-		err = nil
+	if err != nil {
+		if r.opts.Bucket.IsObjNotFoundErr(err) {
+			return crashRecord{}, nil
+		}
+		return crashRecord{}, err
 	}
+	err = format.Unmarshal(data, &record)
 	return record, err
 }
 
+// writeRecord stores a group's record. The zero record deletes the object.
 func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) error {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
@@ -157,7 +164,7 @@ func (r *Ruler) ReportCrash(ctx context.Context, report []byte) {
 		return
 	}
 	r.opts.Logger.Error("quarantining the rule group that crashed the previous process", "object", quarantinePrefix+id)
-	record := crashRecord{version, "it crashed a ruler that restarted at " + r.timestamp()}
+	record := crashRecord{Version: version, Reason: "it crashed a ruler that restarted at " + r.timestamp()}
 	if err := r.writeRecord(ctx, id, record); err != nil {
 		r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", id)
 		r.unsavedCrashes = map[string]crashRecord{id: record}
@@ -177,10 +184,13 @@ func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect boo
 	endTrial := func() {}
 	if suspect {
 		next.Reason = "memory ran out during two of its evaluations, the second after " + r.timestamp()
-		if id != modelID(path.Dir(id)) { // The built-in alerts must not wait.
+		isModel := id == modelID(path.Dir(id))
+		if !isModel { // The built-in alerts must not wait.
 			endTrial = r.startTrial(ctx)
 		}
 	}
+
+	// With 4 of 10 GB in use, the threshold is 7 GB. Near the limit, it still takes a growth of 5% of the limit.
 	initial, limit := r.opts.Memory()
 	threshold := initial + max((limit-initial)/2, limit/20)
 	watchCtx, cancel := context.WithCancel(ctx)

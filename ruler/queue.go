@@ -67,8 +67,9 @@ func (q *fairQueue) push(n *notification) (dropped int) {
 	}
 	s.latest[n.hash] = n
 	s.weight += n.weight
-	for ; s.weight > subqueueCapacity && len(s.order) > 1; dropped++ {
+	for s.weight > subqueueCapacity && len(s.order) > 1 {
 		s.pop()
+		dropped++
 	}
 	q.len -= dropped
 	return dropped

@@ -1,7 +1,6 @@
 package ruler
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -33,7 +32,7 @@ type Ruler struct {
 	source  *source
 	model   *gpu.Model // Nil if it is disabled.
 	sender  *sender
-	gate    *fair.Gate
+	gate    *fair.Gate // Limits the queries of rules.
 	metrics metrics
 	// modelGate takes the place of gate for the GPU models, which must not wait for the slow queries of other groups.
 	modelGate *fair.Gate
@@ -58,9 +57,8 @@ type Ruler struct {
 	deleted      sync.Map // The names of the suspended tenants.
 
 	mu             sync.Mutex
-	runners        map[string]*runner    // By groupID.
-	desired        map[string]definition // By groupID, whoever owns them.
-	tenants        map[string]bool       // Those that have had samples.
+	runners        map[string]*runner // By groupID.
+	tenants        map[string]bool    // The tenants that have had samples.
 	quotas         map[fair.Client]*rules.Quota
 	unsavedCrashes map[string]crashRecord // By groupID, until the group's runner starts.
 }
@@ -84,21 +82,26 @@ func New(cfg Config, opts Options) (_ *Ruler, err error) {
 		opts.Rank = func(string) (int, int) { return 0, 1 }
 	}
 	tenantLimit := func(tenant string) int { return opts.Limits.For(tenant).MaxConcurrentQueries }
+	onePerTenant := func(string) int { return 1 }
 	r := &Ruler{
-		cfg: cfg, opts: opts, runners: map[string]*runner{}, tenants: map[string]bool{}, ready: make(chan struct{}),
+		cfg:     cfg,
+		opts:    opts,
+		runners: map[string]*runner{},
+		tenants: map[string]bool{},
+		ready:   make(chan struct{}),
 		source: &source{
 			defaults: cfg.Defaults, bucket: opts.Bucket, syncing: semaphore.NewWeighted(1), objects: map[string]*entry{},
 		},
 		gate:           fair.NewGate(cfg.MaxConcurrent, tenantLimit),
 		needs:          lru.New[string, rules.Needs](needsCacheBytes),
 		modelGate:      fair.NewGate(cfg.MaxConcurrent, nil),
-		backtests:      fair.NewGate(2, func(string) int { return 1 }),
-		backfills:      fair.NewGate(1, func(string) int { return 1 }),
-		modelBackfills: fair.NewGate(1, func(string) int { return 1 }),
+		backtests:      fair.NewGate(2, onePerTenant),
+		backfills:      fair.NewGate(1, onePerTenant),
+		modelBackfills: fair.NewGate(1, onePerTenant),
 		fills:          fair.NewGate(2, nil),
-		diagnoses:      fair.NewGate(2, func(string) int { return 1 }),
+		diagnoses:      fair.NewGate(2, onePerTenant),
 		lagging:        fair.NewGate(1, nil),
-		uploads:        fair.NewGate(2, func(string) int { return 1 }),
+		uploads:        fair.NewGate(2, onePerTenant),
 		templates:      fair.NewGate(math.MaxInt32, func(string) int { return 2 }),
 		trials:         semaphore.NewWeighted(1),
 		quotas:         map[fair.Client]*rules.Quota{},
@@ -138,7 +141,7 @@ func newMetrics(reg prometheus.Registerer) metrics {
 	}
 }
 
-// fail logs and counts the failure of a background operation, unless ctx has ended it.
+// fail logs and counts the failure of a background operation. It does nothing if err is nil or ctx has ended.
 func (r *Ruler) fail(ctx context.Context, operation, message string, err error, args ...any) {
 	if err != nil && ctx.Err() == nil {
 		r.metrics.backgroundFailures.WithLabelValues(operation).Inc()
@@ -155,7 +158,8 @@ const reconcileInterval = 250 * time.Millisecond
 
 // Run evaluates rules until ctx is canceled.
 func (r *Ruler) Run(ctx context.Context) {
-	defer r.sender.start()()
+	stopSender := r.sender.start()
+	defer stopSender() // After wg.Wait, when no runner can send any more.
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	r.poll(ctx)
@@ -174,17 +178,23 @@ func (r *Ruler) Run(ctx context.Context) {
 		close(r.ready)
 		r.runWorkers(ctx)
 	})
+
 	// Definitions are costly to build, so they are reused until a group changes. Tenants are never removed, so their
 	// number tells whether there are new ones.
 	var desired map[string]definition
-	for known := [2]int{-1}; ctx.Err() == nil; sleep(ctx, reconcileInterval) {
+	builtVersion := -1
+	builtTenants := 0
+	for ctx.Err() == nil {
 		suspended := r.suspendedTenants() // First, so that the groups of a resumed tenant are current.
 		names, version := r.source.tenants()
 		tenants := r.knownTenants()
-		if current := [2]int{version, len(tenants)}; current != known {
-			known, desired = current, r.definitions(append(names, tenants...))
+		if version != builtVersion || len(tenants) != builtTenants {
+			desired = r.definitions(append(names, tenants...))
+			builtVersion = version
+			builtTenants = len(tenants)
 		}
 		r.reconcile(ctx, &wg, desired, suspended)
+		sleep(ctx, reconcileInterval)
 	}
 }
 
@@ -200,7 +210,7 @@ func (r *Ruler) waitReady(ctx context.Context) bool {
 
 // poll reloads the stored groups, and looks for tenants that may need the GPU model.
 func (r *Ruler) poll(ctx context.Context) {
-	r.fail(ctx, "sync", "failed to reload stored rule groups", cmp.Or(r.source.sync(ctx, ""), r.source.storedErr()))
+	r.fail(ctx, "sync", "failed to reload stored rule groups", r.source.syncAll(ctx))
 	r.resume(ctx)
 	if r.model == nil {
 		return
@@ -284,16 +294,16 @@ func (r *Ruler) reconcile(
 ) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.desired = desired
 	for id, run := range r.runners {
-		switch d, ok := desired[id]; {
+		d, exists := desired[id]
+		switch {
 		case run.done.Load():
 			delete(r.runners, id)
 		case r.rankFor(id, run.maxRulers) != run.rank:
 			run.stop() // The group has moved, so its series and alerts go on.
 		case suspended[run.tenant]:
 			run.stop() // Its checkpoint stays for an undo.
-		case !ok:
+		case !exists:
 			run.update(nil)
 		default:
 			run.update(&d)
@@ -321,7 +331,7 @@ func (r *Ruler) rankFor(id string, maxRulers int) rank {
 	if index < 0 || index >= count {
 		return rank{}
 	}
-	return rank{index, count}
+	return rank{index: index, count: count}
 }
 
 // quota returns the limits on the alerts and results of a tenant's principal. The caller must hold r.mu.
@@ -369,10 +379,19 @@ func (r *Ruler) query(ctx context.Context, q rules.Query) (promql.Matrix, error)
 	}
 	m, err := r.opts.Query(ctx, q)
 	name, _ := tenant.FromContext(ctx)
-	if deleted := r.opts.Catalog.LastSeen(name).CheckOpen(name); deleted != nil { // All GPUs would seem to be missing.
+	// The query of a deleted tenant must fail. With an empty result, all of its GPUs would seem to be missing.
+	if deleted := r.opts.Catalog.LastSeen(name).CheckOpen(name); deleted != nil {
 		return nil, series.Errorf(series.Unavailable, "%v", deleted)
 	}
 	return m, err
+}
+
+// causeOr returns the reason why ctx has ended, which says more than the errors that follow from it, or else err.
+func causeOr(ctx context.Context, err error) error {
+	if cause := context.Cause(ctx); cause != nil {
+		return cause
+	}
+	return err
 }
 
 // sleep returns false if ctx is done first.

@@ -17,7 +17,6 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/format"
-	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -50,8 +49,8 @@ type runner struct {
 	lastError   string
 	jumpedAt    time.Time // When distrustsClock first saw the current jump, by the monotonic clock.
 	leap        leap
-	store       func(context.Context, promql.Matrix) error
-	quarantined bool // As last reported.
+	store       func(context.Context, promql.Matrix) error // Receives the results of the current step.
+	quarantined bool                                       // As last reported.
 	lastLink    struct {
 		rule *rules.Rule
 		url  string
@@ -67,7 +66,10 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 	run.crashes.record, run.crashes.unsaved = r.unsavedCrashes[id]
 	delete(r.unsavedCrashes, id)
 	env := rules.Env{
-		Query: r.query, Live: true, Hold: 2 * r.cfg.Interval, ExternalURL: r.cfg.ExternalURL,
+		Query:         r.query,
+		Live:          true,
+		Hold:          2 * r.cfg.Interval,
+		ExternalURL:   r.cfg.ExternalURL,
 		ReplicaLabels: r.opts.ReplicaLabels(d.tenant),
 		Append:        func(ctx context.Context, _ *rules.Rule, m promql.Matrix) error { return run.store(ctx, m) },
 		OnResolve: func(rule *rules.Rule, a rules.Alert) {
@@ -88,7 +90,8 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 // ownPart exempts a ruler that evaluates no rules from their quarantine.
 func (r *runner) ownPart(d definition) definition {
 	if r.rank.index > 0 {
-		d.version, d.fallback = "", nil
+		d.version = ""
+		d.fallback = nil
 	}
 	return d
 }
@@ -108,6 +111,8 @@ func (r *runner) update(d *definition) {
 	old.cancel()
 }
 
+// run takes the group over from its checkpoint, and evaluates each step when it is due. It returns when the runner is
+// stopped, the group is deleted, or the clock returns from a leap.
 func (r *runner) run(ctx context.Context) {
 	defer r.done.Store(true)
 	defer r.evaluator.Close()
@@ -122,41 +127,67 @@ func (r *runner) run(ctx context.Context) {
 	}
 	r.syncRecord(ctx, "")
 	r.awaitSenders(ctx)
-	for last := int64(0); ctx.Err() == nil; {
+
+	var last int64 // The latest step of this runner.
+	for ctx.Err() == nil {
 		d := r.wanted.Load()
 		if d == nil {
 			r.delete(ctx, last)
 			return
 		}
 		g := r.apply(d)
-		// Spread the groups, but not over their whole interval, which would delay alerts.
 		interval := g.Interval.Milliseconds()
-		delay := g.Offset.Milliseconds() + int64(xxhash.Sum64String(r.id)%uint64(min(interval, 60_000)/4))
+		delay := r.delay(g)
 		now := r.opts.Now().UnixMilli()
-		if t := (now - delay) / interval * interval; !r.distrustsClock(d, last, t) && t > last {
-			missed := last > 0 && t > last+interval
-			if missed {
-				r.metrics.missed.WithLabelValues(r.tenant).Add(float64((t-last)/interval - 1))
-			}
-			if missed || (!r.progress.restored && last > 0) {
-				r.restore(ctx)
-			}
-			r.noteLeap(d, t)
-			// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
-			last = max(t, r.progress.evaluated/interval*interval)
-			r.evaluate(d.ctx, d, rules.Steps{Start: last, End: last, Interval: interval})
+		// With an interval of 1m and a delay of 70s, the step 10:00:00 is due from 10:01:10 until 10:02:10.
+		due := (now - delay) / interval * interval
+		distrusted := r.distrustsClock(d, last, due)
+		if due > last && !distrusted {
+			last = r.evaluateDue(ctx, d, last, due)
 			continue
 		}
-		if r.leap.version == d.fingerprint && r.leap.from < now && now < r.leap.to {
+
+		backInLeap := r.leap.version == d.fingerprint && r.leap.from < now && now < r.leap.to
+		if backInLeap {
 			break // The clock was ahead. The next runner continues from the present.
 		}
-		if last > now-delay+max(interval, time.Minute.Milliseconds()) {
+		aheadOfClock := last > now-delay+max(interval, time.Minute.Milliseconds())
+		if aheadOfClock {
 			r.reportPause(d, fmt.Errorf("evaluation resumes at %s, because query_offset was raised or the clock was set back",
 				cliutil.Time(last+delay)))
 		}
-		_ = loop.Sleep(d.ctx, time.Duration(interval-(now-delay)%interval)*time.Millisecond)
+		untilNextStep := interval - (now-delay)%interval
+		sleep(d.ctx, time.Duration(untilNextStep)*time.Millisecond)
 	}
 	r.save(context.WithoutCancel(ctx), true)
+}
+
+// delay returns how many milliseconds after its timestamp a step of g is evaluated.
+func (r *runner) delay(g *rules.Group) int64 {
+	// Spread the groups, but not over their whole interval, which would delay alerts.
+	maxJitter := min(g.Interval, time.Minute).Milliseconds() / 4
+	jitter := int64(xxhash.Sum64String(r.id) % uint64(maxJitter))
+	return g.Offset.Milliseconds() + jitter
+}
+
+// evaluateDue evaluates the step due, or a later one that another ruler has reached, and returns it. last is the
+// previous step of this runner, or 0.
+func (r *runner) evaluateDue(ctx context.Context, d *definition, last, due int64) int64 {
+	interval := r.evaluator.Group.Interval.Milliseconds()
+	missed := last > 0 && due > last+interval
+	if missed {
+		r.metrics.missed.WithLabelValues(r.tenant).Add(float64((due-last)/interval - 1))
+	}
+	lacksCheckpoint := last > 0 && !r.progress.restored
+	if missed || lacksCheckpoint { // Another ruler may have evaluated the missed steps.
+		r.restore(ctx)
+	}
+	r.noteLeap(d, due)
+
+	// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
+	step := max(due, r.progress.evaluated/interval*interval)
+	r.evaluate(d.ctx, d, rules.Steps{Start: step, End: step, Interval: interval})
+	return step
 }
 
 // A step that lies more than maxClockJump after the previous one is evaluated only once the clock has stayed there for
@@ -168,7 +199,7 @@ const (
 
 // distrustsClock reports whether the step t must wait. last is the previous step of this runner, or 0.
 func (r *runner) distrustsClock(d *definition, last, t int64) bool {
-	if last == 0 && r.records() { // The checkpoints of other groups may be old.
+	if last == 0 && r.records() { // Only groups with recording rules save a checkpoint at every step.
 		last = r.progress.evaluated
 	}
 	if last == 0 || t-last <= (maxClockJump+r.evaluator.Group.Interval).Milliseconds() {
@@ -200,7 +231,7 @@ func (r *runner) noteLeap(d *definition, t int64) {
 		return
 	}
 	if t-from > (clockProbation + r.evaluator.Group.Interval).Milliseconds() {
-		r.leap = leap{from, t, d.fingerprint}
+		r.leap = leap{from: from, to: t, version: d.fingerprint}
 	}
 }
 
@@ -223,7 +254,9 @@ func (r *runner) setStatus(d *definition, at time.Time, seconds float64) {
 func (r *runner) awaitSenders(ctx context.Context) {
 	g := r.evaluator.Group
 	missed := r.readyAt.Add(-g.Offset).Sub(time.UnixMilli(r.progress.evaluated)) >= 2*g.Interval
-	if r.progress.version != g.Fingerprint() || !missed || len(g.Recording().Rules) < len(g.Rules) {
+	changed := r.progress.version != g.Fingerprint()
+	hasAlerts := len(g.Recording().Rules) < len(g.Rules)
+	if changed || !missed || hasAlerts {
 		return
 	}
 	// A clock that is set back ends the wait too.
@@ -250,7 +283,8 @@ func (r *runner) apply(d *definition) *rules.Group {
 // evalRules evaluates the rules at one step unless they are quarantined, and returns their errors.
 func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps) (errs []error) {
 	r.syncRecord(ctx, d.version)
-	version, stopWatching := d.version, func() bool { return false }
+	version := d.version
+	stopWatching := func() bool { return false }
 	switch err := r.quarantine(d); {
 	case err == nil:
 		_, suspect := r.crashes.against(version)
@@ -261,17 +295,17 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 		version = "" // The fallback is never quarantined.
 	}
 	r.apply(d)
-	err := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.driver.eval(ctx, d, step) })
-	if stopWatching() {
-		r.setRecord(ctx, crashRecord{})
+	panicked := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.driver.eval(ctx, d, step) })
+	if hasRecord := stopWatching(); hasRecord {
+		r.setRecord(ctx, crashRecord{}) // The process has survived.
 	}
-	if err == nil {
+	if panicked == nil {
 		return errs
 	}
 	if version != "" {
-		r.setRecord(ctx, crashRecord{version, "its evaluation panicked at " + r.timestamp()})
+		r.setRecord(ctx, crashRecord{Version: version, Reason: "its evaluation panicked at " + r.timestamp()})
 	}
-	return r.evaluator.Fail(err)
+	return r.evaluator.Fail(panicked)
 }
 
 // evaluate evaluates one step, notifies the Alertmanagers and saves the state.
@@ -288,14 +322,17 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 	if ctx.Err() != nil {
 		return
 	}
+
 	took := time.Since(start)
 	r.metrics.evaluations.WithLabelValues(r.tenant).Inc()
 	r.metrics.failures.WithLabelValues(r.tenant).Add(float64(len(errs)))
 	r.metrics.seconds.WithLabelValues(r.tenant).Add(took.Seconds())
-	if text := fmt.Sprint(errs); len(errs) > 0 && text != r.lastError {
+	errorText := fmt.Sprint(errs)
+	if len(errs) > 0 && errorText != r.lastError {
 		r.log.Warn("failed to evaluate rules", "failed", len(errs), "err", errs[0])
 	}
-	r.lastError = fmt.Sprint(errs)
+	r.lastError = errorText
+
 	r.advance(d, step)
 	if r.progress.failing || took > r.evaluator.Group.Interval {
 		r.restore(ctx) // Another ruler may be doing better. This one must not contradict it.
@@ -307,7 +344,8 @@ func (r *runner) evaluate(ctx context.Context, d *definition, step rules.Steps) 
 
 // advance records the progress of the group, and turns the steps that were left out into gaps.
 func (r *runner) advance(d *definition, step rules.Steps) {
-	p, records := &r.progress, r.records()
+	p := &r.progress
+	records := r.records()
 	// A slow alert does not make the results of recording rules incomplete.
 	failed := func(s *rules.State) bool { return rules.Retryable(s.Err) && (!s.Rule.Alerting || !records) }
 	p.failing = slices.ContainsFunc(r.evaluator.States, failed)
@@ -315,7 +353,8 @@ func (r *runner) advance(d *definition, step rules.Steps) {
 		r.driver.advance(d, step)
 	}
 	if !p.failing {
-		p.takenOver, p.evaluated = false, max(p.evaluated, step.Start)
+		p.takenOver = false
+		p.evaluated = max(p.evaluated, step.Start)
 	}
 }
 
@@ -324,8 +363,12 @@ func (r *runner) records() bool { return len(r.evaluator.Group.Recording().Rules
 
 // delete resolves the group's alerts, removes its objects, and ends its series at the step after last.
 func (r *runner) delete(ctx context.Context, last int64) {
+	// Evaluating the group without its rules resolves their alerts, and yields the staleness markers of their series.
 	var markers promql.Matrix
-	r.store = func(_ context.Context, m promql.Matrix) error { markers = append(markers, m...); return nil }
+	r.store = func(_ context.Context, m promql.Matrix) error {
+		markers = append(markers, m...)
+		return nil
+	}
 	empty := *r.evaluator.Group
 	empty.Rules = nil
 	end := time.UnixMilli(max(last, r.progress.evaluated)).Add(empty.Interval)
@@ -336,17 +379,11 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.outbox.replace(nil) // Repeating the resolutions would end the alerts of a group that takes this one's place.
 	r.reportQuarantine(nil)
 	r.setRecord(ctx, crashRecord{})
-	deleteCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
-	defer cancel()
-	objects := []string{checkpointPrefix + r.id, quarantinePrefix + r.id + fillSuffix}
-	err := format.CheckObjects(deleteCtx, r.opts.Bucket, objects...)
-	if err == nil {
-		err = bucket.Delete(deleteCtx, r.opts.Bucket, objects...)
-	}
-	if err != nil {
+	if err := r.deleteObjects(ctx); err != nil {
 		r.log.Warn("failed to delete checkpoint", "err", err)
 	}
 	r.done.Store(true) // The group may be created again.
+
 	// If the rules have only moved to another group, its results come first, and the markers are rejected.
 	wait := end.Add(empty.Offset + min(empty.Interval, time.Minute)).Sub(r.opts.Now())
 	if len(markers) > 0 && sleep(ctx, wait) {
@@ -354,6 +391,17 @@ func (r *runner) delete(ctx context.Context, last int64) {
 			r.log.Warn("failed to end the series of a deleted group", "err", err)
 		}
 	}
+}
+
+// deleteObjects removes the group's checkpoint, and the crash record of its fills.
+func (r *runner) deleteObjects(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+	objects := []string{checkpointPrefix + r.id, quarantinePrefix + r.id + fillSuffix}
+	if err := format.CheckObjects(ctx, r.opts.Bucket, objects...); err != nil {
+		return err
+	}
+	return bucket.Delete(ctx, r.opts.Bucket, objects...)
 }
 
 // write stores results. After a takeover, some are already stored, so conflicts are not errors.

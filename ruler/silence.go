@@ -173,6 +173,7 @@ func (t *silencer) checkTarget(name string, subject []string) error {
 				label, name, strings.Join(subjectLabels, ", "))
 		}
 	}
+	// An alert that has none of the subject labels can only be silenced without them.
 	lacksSubject := func(a labels.Labels) bool { return !slices.ContainsFunc(subjectLabels, a.Has) }
 	if !namesSubject && !anyAlert(lacksSubject) {
 		return invalid("name the subject of the silence with some of %s", strings.Join(subjectLabels, ", "))
@@ -287,7 +288,7 @@ func (t *silencer) list(active []silence, seesShared bool) silenceList {
 		}
 	}
 	for _, i := range slices.Sorted(maps.Keys(silencedBy)) {
-		list.Alerts = append(list.Alerts, silencedAlert{t.alerts[i], silencedBy[i]})
+		list.Alerts = append(list.Alerts, silencedAlert{Labels: t.alerts[i], SilencedBy: silencedBy[i]})
 	}
 	return list
 }

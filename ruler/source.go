@@ -86,7 +86,6 @@ func ReadDir(dir string) ([]byte, error) {
 		return nil, err
 	}
 	files := map[string][]byte{}
-	isRuleFile := func(name string) bool { return slices.Contains([]string{".yml", ".yaml", ".json"}, path.Ext(name)) }
 	for _, t := range tenants {
 		if strings.HasPrefix(t.Name(), ".") { // Kubernetes keeps the versions of a volume in hidden directories.
 			continue
@@ -97,17 +96,36 @@ func ReadDir(dir string) ([]byte, error) {
 			}
 			continue
 		}
-		entries, err := os.ReadDir(filepath.Join(dir, t.Name()))
-		for _, e := range entries {
-			if name := t.Name() + "/" + e.Name(); err == nil && isRuleFile(name) && !strings.HasPrefix(e.Name(), ".") {
-				files[name], err = os.ReadFile(filepath.Join(dir, name))
-			}
-		}
-		if err != nil {
+		if err := readTenantDir(dir, t.Name(), files); err != nil {
 			return nil, err
 		}
 	}
 	return json.Marshal(files)
+}
+
+// readTenantDir adds the contents of a tenant's rule files to files, by "<tenant>/<name>".
+func readTenantDir(dir, tenant string, files map[string][]byte) error {
+	entries, err := os.ReadDir(filepath.Join(dir, tenant))
+	if err != nil {
+		return err
+	}
+	for _, e := range entries {
+		if !isRuleFile(e.Name()) || strings.HasPrefix(e.Name(), ".") {
+			continue
+		}
+		key := tenant + "/" + e.Name()
+		content, err := os.ReadFile(filepath.Join(dir, key))
+		if err != nil {
+			return err
+		}
+		files[key] = content
+	}
+	return nil
+}
+
+func isRuleFile(name string) bool {
+	ext := path.Ext(name)
+	return ext == ".yml" || ext == ".yaml" || ext == ".json"
 }
 
 // CheckDir returns the groups of a rules directory, and the errors that LoadDir would.
@@ -138,23 +156,32 @@ func (s *source) loadDir(content []byte) (errs error) {
 			errs = errors.Join(errs, fmt.Errorf("%s must be in the directory of a tenant, such as %s/", key, tenant.Default))
 			continue
 		}
-		e := &entry{key: key}
-		if e.err = tenant.Validate(name); e.err == nil {
-			e.groups, e.err = gpu.Parse(file, files[key], s.defaults)
-		}
-		if old := s.files[key]; e.err != nil && old != nil {
-			e.groups, e.exporter = old.groups, old.exporter
-		} else if e.err == nil && gpu.IsSource(files[key]) {
-			e.exporter = files[key]
-		}
+		e := s.parseFile(name, file, files[key])
 		next[key] = e
 		if e.err != nil {
+			if old := s.files[key]; old != nil {
+				e.groups = old.groups
+				e.exporter = old.exporter
+			}
 			errs = errors.Join(errs, fmt.Errorf("tenant %s: %w", name, e.err))
 		}
 	}
 	s.files = next
 	s.version++
 	return errs
+}
+
+func (s *source) parseFile(tenantID, file string, content []byte) *entry {
+	e := &entry{key: tenantID + "/" + file}
+	if err := tenant.Validate(tenantID); err != nil {
+		e.err = err
+		return e
+	}
+	e.groups, e.err = gpu.Parse(file, content, s.defaults)
+	if e.err == nil && gpu.IsSource(content) {
+		e.exporter = content
+	}
+	return e
 }
 
 // sync reloads the stored groups of a tenant, or of all tenants if it is empty. A failed listing removes nothing.
@@ -165,7 +192,8 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	defer s.syncing.Release(1)
 	listCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
-	prefix, listed := strings.TrimPrefix(tenant+"/", "/"), map[string]time.Time{}
+	prefix := strings.TrimPrefix(tenant+"/", "/") // Empty for all tenants.
+	listed := map[string]time.Time{}              // Modification times, by key.
 	err := s.bucket.IterWithAttributes(listCtx, groupsPrefix+prefix, func(o objstore.IterObjectAttributes) error {
 		if path.Ext(o.Name) == ".json" {
 			listed[strings.TrimPrefix(o.Name, groupsPrefix)], _ = o.LastModified()
@@ -175,6 +203,8 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	if err != nil {
 		return series.Errorf(series.Unavailable, "list rule groups: %w", err)
 	}
+
+	// Work on a copy, so that s.mu is not held while objects are read.
 	s.mu.Lock()
 	next := maps.Clone(s.objects)
 	s.mu.Unlock()
@@ -186,12 +216,17 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	changed := len(next) != n
 	for key, modified := range listed {
 		old := cmp.Or(next[key], &entry{})
-		if (old.confirmed && old.modified.Equal(modified)) || ctx.Err() != nil {
+		upToDate := old.confirmed && old.modified.Equal(modified)
+		if upToDate || ctx.Err() != nil {
 			continue
 		}
 		e := s.load(ctx, key, old, modified)
-		next[key], changed = e, changed || e.stored != old.stored
+		next[key] = e
+		if e.stored != old.stored {
+			changed = true
+		}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.objects = next
@@ -202,8 +237,11 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	return ctx.Err()
 }
 
-// storedErr returns the error of one of the stored groups that could not be loaded.
-func (s *source) storedErr() error {
+// syncAll reloads the stored groups of all tenants. Unlike sync, it also fails if one of them cannot be loaded.
+func (s *source) syncAll(ctx context.Context) error {
+	if err := s.sync(ctx, ""); err != nil {
+		return err
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, e := range s.objects {
@@ -221,7 +259,8 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 		key: key, groups: old.groups, stored: old.stored, parseErr: old.parseErr, modified: modified, loadedAt: time.Now(),
 	}
 	if old.modified.Equal(modified) && !old.loadedAt.IsZero() {
-		e.loadedAt, e.confirmed = old.loadedAt, time.Since(old.loadedAt) > confirmAfter
+		e.loadedAt = old.loadedAt
+		e.confirmed = time.Since(old.loadedAt) > confirmAfter
 	}
 	stored, err := s.readGroup(ctx, key)
 	e.confirmed = e.confirmed && err == nil
@@ -230,7 +269,8 @@ func (s *source) load(ctx context.Context, key string, old *entry, modified time
 	case err != nil:
 		e.readErr = fmt.Errorf("read stored rule group %s: %w", groupsPrefix+key, err)
 	case stored != old.stored:
-		e.stored, e.parseErr = stored, nil
+		e.stored = stored
+		e.parseErr = nil
 		if groups, err := gpu.Parse(stored.Namespace, []byte(stored.File), s.defaults); err == nil {
 			e.groups = groups
 		} else {
@@ -265,10 +305,11 @@ func readObject(ctx context.Context, bkt objstore.BucketReader, name string, lim
 func (s *source) tenants() (names []string, version int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, entries := range []map[string]*entry{s.files, s.objects} {
-		for key := range entries {
-			names = append(names, path.Dir(key))
-		}
+	for key := range s.files {
+		names = append(names, path.Dir(key))
+	}
+	for key := range s.objects {
+		names = append(names, path.Dir(key))
 	}
 	return names, s.version
 }
@@ -291,18 +332,21 @@ func (s *source) entries(tenant string) (files, objects []*entry) {
 
 // groups returns a tenant's groups, and the errors of loading them. A file hides a stored group of the same name.
 func (s *source) groups(tenant string) (groups []*rules.Group, errs []error) {
-	seen := map[[2]string]bool{}
+	type groupKey struct{ file, name string }
+	seen := map[groupKey]bool{}
 	files, objects := s.entries(tenant)
 	for _, e := range slices.Concat(files, objects) {
 		if e.err != nil {
 			errs = append(errs, e.err)
 		}
 		for _, g := range e.groups {
-			if key := [2]string{g.File, g.Name}; !seen[key] {
-				seen[key], groups = true, append(groups, g)
-			} else {
+			key := groupKey{file: g.File, name: g.Name}
+			if seen[key] {
 				errs = append(errs, fmt.Errorf("stored group %q is hidden by that in the file %s", g.Name, g.File))
+				continue
 			}
+			seen[key] = true
+			groups = append(groups, g)
 		}
 	}
 	return groups, errs

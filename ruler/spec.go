@@ -44,7 +44,8 @@ func (t text) MarshalYAML() (any, error) {
 	if !utf8.ValidString(s) {
 		return nil, errors.New("a name or value is not valid UTF-8")
 	}
-	if s != "<<" && !strings.ContainsFunc(s, func(r rune) bool { return r < ' ' || r > '~' }) {
+	needsEscape := func(r rune) bool { return r < ' ' || r > '~' }
+	if s != "<<" && !strings.ContainsFunc(s, needsEscape) {
 		return s, nil
 	}
 	return &yaml.Node{Kind: yaml.ScalarNode, Style: yaml.DoubleQuotedStyle, Value: s}, nil

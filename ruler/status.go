@@ -76,7 +76,8 @@ func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64, quarantin
 		Limit: e.Group.Limit, EvaluationTime: seconds, LastEvaluation: at,
 	}
 	if quarantine != nil {
-		g.Quarantine, g.warning = quarantine.Error(), quarantine.Error()
+		g.Quarantine = quarantine.Error()
+		g.warning = quarantine.Error()
 	}
 	for _, s := range e.States {
 		r := &ruleStatus{
@@ -84,9 +85,11 @@ func newGroupStatus(e *rules.Evaluator, at time.Time, seconds float64, quarantin
 			Health: "ok", EvaluationTime: s.Duration.Seconds(), LastEvaluation: at,
 		}
 		if !s.Ran {
-			r.Health, r.LastEvaluation = "unknown", time.Time{}
+			r.Health = "unknown"
+			r.LastEvaluation = time.Time{}
 		} else if s.Err != nil {
-			r.Health, r.LastError = "err", s.Err.Error()
+			r.Health = "err"
+			r.LastError = s.Err.Error()
 		}
 		g.Rules = append(g.Rules, r)
 		if s.Rule.Alerting {
@@ -101,7 +104,8 @@ func (r *ruleStatus) addAlerts(s *rules.State) {
 	r.State = "inactive"
 	r.Annotations = &s.Rule.Annotations
 	r.Alerts = []*alertStatus{}
-	r.Duration, r.KeepFiringFor = new(s.Rule.For.Seconds()), new(s.Rule.KeepFiringFor.Seconds())
+	r.Duration = new(s.Rule.For.Seconds())
+	r.KeepFiringFor = new(s.Rule.KeepFiringFor.Seconds())
 	if r.Health == "unknown" {
 		r.State = "unknown"
 	}
@@ -139,6 +143,7 @@ const (
 	NoDelivery     = "alerts reach no Alertmanager, so nobody is notified: check --alertmanager.url and the rulers' logs"
 )
 
+// localStatus lists all groups of a tenant. Those that this ruler has not evaluated have an unknown state.
 func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 	definitions, errs := r.definitionsOf(tenant)
 	for _, err := range errs {
@@ -196,24 +201,29 @@ func (r *Ruler) clusterStatus(ctx context.Context, tenant string) (s tenantStatu
 	if len(parts) == 0 || r.cfg.Evaluates {
 		parts = append(parts, r.localStatus(tenant))
 	}
+
 	for _, p := range parts {
-		s.Groups, s.Warnings = append(s.Groups, p.Groups...), append(s.Warnings, p.Warnings...)
+		s.Groups = append(s.Groups, p.Groups...)
+		s.Warnings = append(s.Warnings, p.Warnings...)
 		s.Alertmanagers = append(s.Alertmanagers, p.Alertmanagers...)
 	}
+	// The latest evaluation of each group sorts first, and is thus the one that CompactFunc keeps.
 	slices.SortFunc(s.Groups, func(a, b *groupStatus) int {
 		return cmp.Or(cmp.Compare(a.File, b.File), cmp.Compare(a.Name, b.Name), b.LastEvaluation.Compare(a.LastEvaluation))
 	})
 	s.Groups = slices.CompactFunc(s.Groups, func(a, b *groupStatus) bool { return a.File == b.File && a.Name == b.Name })
 	// A model that nobody has evaluated may be running on a ruler that did not answer, so it is then listed as unknown.
 	s.Groups = slices.DeleteFunc(s.Groups, func(g *groupStatus) bool {
-		return g.Inactive && (!s.incomplete || !g.LastEvaluation.IsZero())
+		mayRunElsewhere := s.incomplete && g.LastEvaluation.IsZero()
+		return g.Inactive && !mayRunElsewhere
 	})
 	if slices.ContainsFunc(s.Groups, func(g *groupStatus) bool { return g.LastEvaluation.IsZero() }) {
 		s.Warnings = append(s.Warnings, "the state of some groups is unknown, so alerts may be missing")
 	}
 	slices.Sort(s.Warnings)
 	slices.Sort(s.Alertmanagers)
-	s.Warnings, s.Alertmanagers = slices.Compact(s.Warnings), slices.Compact(s.Alertmanagers)
+	s.Warnings = slices.Compact(s.Warnings)
+	s.Alertmanagers = slices.Compact(s.Alertmanagers)
 	return s
 }
 
@@ -230,13 +240,11 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 		return invalid("group_limit must be a positive integer, got %q", params.Get("group_limit"))
 	}
 	status := r.clusterStatus(req.Context(), tenant)
-	gaps, err := r.gaps(req.Context(), tenant)
-	ctx, cancel := context.WithTimeout(req.Context(), statusTimeout)
-	defer cancel()
-	notes, notesErr := r.readNotes(ctx, tenant)
-	if err := cmp.Or(err, notesErr); err != nil {
+	gaps, notes, err := r.gapsAndNotes(req.Context(), tenant)
+	if err != nil {
 		status.Warnings = append(status.Warnings, fmt.Sprint("failed to list gaps: ", err))
 	}
+
 	result := struct {
 		Groups []*groupStatus `json:"groups"`
 		Next   string         `json:"groupNextToken,omitempty"`
@@ -245,24 +253,26 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 	}{Groups: []*groupStatus{}, Problems: modelProblems(tenant, notes)}
 	skipTo := params.Get("group_next_token")
 	for _, g := range status.Groups {
-		token := groupID("", g.File, g.Name)[1:33]
+		token := pageToken(g)
 		if token == skipTo {
 			skipTo = ""
 		}
-		if g = filter.apply(g); g == nil || skipTo != "" {
+		g = filter.apply(g)
+		if g == nil || skipTo != "" {
 			continue
 		}
 		if limit > 0 && len(result.Groups) == limit {
 			result.Next = token
 			break
 		}
+		id := groupID(tenant, g.File, g.Name)
 		for _, gap := range gaps {
-			if gap.Group == groupID(tenant, g.File, g.Name) {
+			if gap.Group == id {
 				g.Gaps = append(g.Gaps, cliutil.Time(gap.From)+" to "+cliutil.Time(gap.To))
 			}
 		}
 		for _, n := range notes {
-			if n.Group == groupID(tenant, g.File, g.Name) && n.Group != modelID(tenant) {
+			if n.Group == id && id != modelID(tenant) {
 				status.Warnings = append(status.Warnings, n.warning(g))
 			}
 		}
@@ -274,6 +284,25 @@ func (r *Ruler) serveRules(w http.ResponseWriter, req *http.Request, tenant stri
 	return respond(w, result, status.Warnings)
 }
 
+// gapsAndNotes returns as much as it can read, and the first error.
+func (r *Ruler) gapsAndNotes(ctx context.Context, tenant string) ([]*gap, []note, error) {
+	gaps, gapsErr := r.gaps(ctx, tenant)
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	notes, notesErr := r.readNotes(ctx, tenant)
+	if gapsErr != nil {
+		return gaps, notes, gapsErr
+	}
+	return gaps, notes, notesErr
+}
+
+// pageToken returns the group_next_token of the page that starts with g, which is the hash in the group's ID.
+func pageToken(g *groupStatus) string {
+	name := strings.TrimPrefix(groupID("", g.File, g.Name), "/")
+	return strings.TrimSuffix(name, ".json")
+}
+
+// ruleFilter holds the parameters of /api/v1/rules that select rules.
 type ruleFilter struct {
 	params        url.Values
 	kind          string
@@ -285,7 +314,8 @@ type ruleFilter struct {
 const maxFilterBytes = 1 << 20
 
 func newRuleFilter(params url.Values) (f ruleFilter, err error) {
-	if f.kind = strings.ToLower(params.Get("type")); f.kind != "" && f.kind != "alert" && f.kind != "record" {
+	f.kind = strings.ToLower(params.Get("type"))
+	if f.kind != "" && f.kind != "alert" && f.kind != "record" {
 		return f, invalid("type must be alert or record, got %q", f.kind)
 	}
 	parser := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: maxFilterBytes}}
@@ -309,7 +339,7 @@ func (f ruleFilter) apply(g *groupStatus) *groupStatus {
 	filtered.Rules = nil
 	for _, r := range g.Rules {
 		matches := func(s []*labels.Matcher) bool { return rules.Selector(s).Matches(r.Labels) }
-		otherKind := f.kind != "" && f.kind+"ing" != r.Type
+		otherKind := f.kind != "" && f.kind+"ing" != r.Type // The types are "alerting" and "recording".
 		if otherKind || !allows("rule_name[]", r.Name) {
 			continue
 		}
@@ -317,7 +347,7 @@ func (f ruleFilter) apply(g *groupStatus) *groupStatus {
 			continue
 		}
 		if f.excludeAlerts {
-			r = new(*r)
+			r = new(*r) // Other requests share the original.
 			r.Alerts = nil
 		}
 		filtered.Rules = append(filtered.Rules, r)
@@ -329,7 +359,8 @@ func (f ruleFilter) apply(g *groupStatus) *groupStatus {
 }
 
 func (r *Ruler) serveAlerts(w http.ResponseWriter, req *http.Request, tenant string) error {
-	status, alerts := r.clusterStatus(req.Context(), tenant), []*alertStatus{}
+	status := r.clusterStatus(req.Context(), tenant)
+	alerts := []*alertStatus{}
 	for _, g := range status.Groups {
 		for _, rule := range g.Rules {
 			alerts = append(alerts, rule.Alerts...)

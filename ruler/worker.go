@@ -26,9 +26,9 @@ type worker struct {
 	schedule schedule
 	jobs     [numGapKinds]*job
 
-	objects []string // Those of the queue whose entries are in the schedule.
-	changed bool     // They are out of date.
-	notes   []note   // Those that have yet to be saved.
+	objects []string // The objects of the queue whose entries are in the schedule.
+	changed bool     // The schedule has changed since it was last saved.
+	notes   []note   // Notes that have yet to be saved.
 	loadErr error    // Why some of the tenant's groups may be missing from the schedule.
 	gauge   int      // This worker's part of the metric of gaps.
 }
@@ -91,7 +91,8 @@ func (w *worker) run(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer w.setGauge(0)
-	finished, poll := make(chan gapKind, numGapKinds), time.After(0)
+	finished := make(chan gapKind, numGapKinds)
+	poll := time.After(0)
 	for ctx.Err() == nil && w.ownsQueue(w.tenant) {
 		select {
 		case <-ctx.Done():
@@ -100,7 +101,8 @@ func (w *worker) run(ctx context.Context) {
 		case <-poll:
 			err := errors.Join(w.read(ctx), w.save(ctx))
 			w.fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
-			if err == nil && len(w.objects)+len(w.notes)+len(w.schedule.senders) == 0 {
+			idle := len(w.objects) == 0 && len(w.notes) == 0 && len(w.schedule.senders) == 0
+			if err == nil && idle {
 				return
 			}
 			poll = time.After(w.cfg.PollInterval)
@@ -145,13 +147,15 @@ func (w *worker) read(ctx context.Context) error {
 	for _, g := range groups {
 		w.schedule.groups[groupID(w.tenant, g.File, g.Name)] = g
 	}
+
 	for _, name := range queues[w.tenant] {
 		if slices.Contains(w.objects, name) {
 			continue
 		}
 		entries, err := late.Read(ctx, w.opts.Bucket, name)
 		if err != nil && w.opts.Bucket.IsObjNotFoundErr(err) { // A cached listing may keep showing it.
-			w.objects, w.changed = append(w.objects, name), true
+			w.objects = append(w.objects, name)
+			w.changed = true
 			return w.read(ctx) // Its gaps have moved to a newer object.
 		}
 		if err != nil && !errors.Is(err, late.ErrCorrupt) {
@@ -159,7 +163,8 @@ func (w *worker) read(ctx context.Context) error {
 		}
 		w.fail(ctx, "recompute", "ignoring late samples", err)
 		w.schedule.add(entries, w.opts.Now())
-		w.objects, w.changed = append(w.objects, name), true
+		w.objects = append(w.objects, name)
+		w.changed = true
 	}
 	return nil
 }
@@ -174,6 +179,8 @@ func (w *worker) save(ctx context.Context) error {
 	if err == nil {
 		w.notes = nil
 	}
+
+	// Write before deleting: a crash in between duplicates gaps, which addGap merges, but loses none.
 	var remaining late.Entries
 	for _, g := range w.schedule.all() {
 		remaining.Gaps = append(remaining.Gaps, g.Gap)
@@ -189,13 +196,16 @@ func (w *worker) save(ctx context.Context) error {
 	if err := bucket.Delete(ctx, w.opts.Bucket, old...); err != nil {
 		return err
 	}
-	w.objects, w.changed = w.objects[len(old):], false
+	w.objects = w.objects[len(old):]
+	w.changed = false
 	return nil
 }
 
 // nextJob returns the work of a kind to start, or nil. It cancels a job that is obsolete or in the way.
 func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
-	s, now := &w.schedule, w.opts.Now()
+	s := &w.schedule
+	now := w.opts.Now()
+	// A correction for a lagging sender gives way to an ordinary one, which needs the same slot.
 	yields := kind == laggingGap && w.jobs[modelGap] != nil
 	if j := w.jobs[kind]; j != nil && (yields || s.rulesOf(j.gaps[0]) == nil) {
 		j.cancel()
@@ -203,17 +213,24 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	if w.jobs[kind] != nil || yields {
 		return nil
 	}
+
 	gaps := s.take(kind, now)
 	if len(gaps) == 0 {
 		return nil
 	}
 	first := gaps[0]
 	j := &job{gaps: gaps, model: s.model, horizon: s.horizon(first, now), loadErr: w.loadErr}
-	j.group = *cmp.Or(s.groups[first.Group], &rules.Group{})
-	j.group.Rules, j.From = s.rulesOf(first), first.From
-	for _, g := range gaps {
-		j.From, j.To = min(j.From, g.From), max(j.To, min(g.To, j.horizon)+1)
+	if group := s.groups[first.Group]; group != nil {
+		j.group = *group
 	}
+	j.group.Rules = s.rulesOf(first)
+	j.From = first.From
+	for _, g := range gaps {
+		last := min(g.To, j.horizon)
+		j.From = min(j.From, g.From)
+		j.To = max(j.To, last+1) // Unlike that of a gap, a job's end is exclusive.
+	}
+
 	ctx, j.cancel = context.WithCancel(ctx)
 	w.jobs[kind] = j
 	return func() {
@@ -221,21 +238,24 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 		w.metrics.jobs.Inc()
 		defer w.metrics.jobs.Dec()
 		err := w.compute(ctx, j)
-		if ctx.Err() == nil {
+		if ctx.Err() == nil { // A canceled job does not count as a failure.
 			j.err = err
 		}
 	}
 }
 
 func (w *worker) compute(ctx context.Context, j *job) error {
-	switch g := j.gaps[0]; {
-	case j.group.Name == "" && j.loadErr != nil: // The group may not have been deleted.
+	g := j.gaps[0]
+	groupExists := j.group.Name != ""
+	switch {
+	case !groupExists && j.loadErr != nil: // The group may only have failed to load, so its gap must stay.
 		return j.loadErr
-	case len(j.group.Rules) == 0: // The gap has waited long enough for this ruler to learn of its version.
-		if j.group.Name != "" && g.From <= g.Missed {
+	case len(j.group.Rules) == 0:
+		// The group was changed or deleted. A version that is merely new to this ruler would have arrived by now.
+		if groupExists && g.From <= g.Missed {
 			j.skip(g.Missed+1, "the group has changed since; see varve rules backfill")
 		}
-		j.next = math.MaxInt64
+		j.next = math.MaxInt64 // This drops the whole gap.
 		return nil
 	case g.kind() == ruleGap:
 		return w.fill(ctx, j)
@@ -255,7 +275,8 @@ func (w *worker) finish(ctx context.Context, kind gapKind) {
 	}
 	w.schedule.finish(j, w.opts.Now())
 	w.notes = append(w.notes, j.notes...)
-	w.jobs[kind], w.changed = nil, true
+	w.jobs[kind] = nil
+	w.changed = true
 }
 
 // gaps returns the gaps of a tenant's groups, from the queue in the bucket.
