@@ -14,83 +14,101 @@ func TestLimits(t *testing.T) {
 	const uuid = "GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"
 	const longSelector = `DCGM_FI_DEV_GPU_TEMP{UUID="` + uuid + `"}`
 	names := strings.Repeat("l,", 200)
-	for name, c := range map[string]struct {
-		text                string
+	for _, c := range []struct {
+		name, text          string
 		canParse, canFormat bool
 	}{
-		"simple query":     {`sum by (node) (rate(x{a="b"}[5m]))`, true, true},
-		"1 MB literal set": {`x{node=~"` + strings.Repeat("node-00001|", 100_000) + `"}`, true, true},
-		"2 MB regexp":      {`x{node=~"(` + strings.Repeat(`node\\.1|`, 270_000) + `)"}`, false, false},
-		"brackets in strings": {
+		{"simple query", `sum by (node) (rate(x{a="b"}[5m]))`, true, true},
+		{"1 MB literal set", `x{node=~"` + strings.Repeat("node-00001|", 100_000) + `"}`, true, true},
+		{"2 MB regexp", `x{node=~"(` + strings.Repeat(`node\\.1|`, 270_000) + `)"}`, false, false},
+		{
+			"brackets in strings",
 			`x{a="` + strings.Repeat("(", 20_000) + `", b='\'` + strings.Repeat("[", 20_000) + `'}`, true, true,
 		},
-		"repetition":            {`x{a=~"GPU-[0-9a-f]{8}(-[0-9a-f]{4}){3}.{1000}"}`, true, true},
-		"many repetitions":      {`x{a=~"` + strings.Repeat("(a.{1000})", 21) + `"}`, false, false},
-		"escaped repetitions":   {`x{a=~"` + strings.Repeat(`(a.\x7b1000})`, 21) + `"}`, false, false},
-		"repetitions in a call": {`label_replace(x,"a","","b","` + strings.Repeat("(.?){900}", 9) + `")`, false, false},
-		"many matchers":         {"a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
-		"too many matchers":     {"a{" + strings.Repeat(`b!="",`, MaxMatchers+1) + "}", false, false},
-		"quoted names":          {"{" + strings.Repeat(`"b",`, MaxMatchers+1) + "}", false, false},
-		"narrow classes":        {`x{a=~"` + strings.Repeat(`n-[0-9]\\d|`, 1000) + `"}`, true, true},
-		"negated classes":       {`{` + strings.Repeat(`a=~"[^-]+",`, maxWideClasses+1) + `}`, false, false},
-		"Unicode classes":       {`x{a=~"` + strings.Repeat(`\x5cpL`, maxWideClasses+1) + `"}`, false, false},
-		"wide ranges":           {`x{a=~"(?i)` + strings.Repeat("[B-\U0001e942]", maxWideClasses+1) + `"}`, false, false},
-		"literal set in a call": {`label_replace(x,"a","","b","` + strings.Repeat("node-1|", 300_000) + `")`, false, false},
-		"600 long selectors":    {strings.Repeat(longSelector+" or ", 600) + "a", true, true},
-		"3000 selectors":        {strings.Repeat("a or ", 3000) + "a", true, false},
-		"sum of 10,000":         {strings.Repeat("1+", 9999) + "1", true, false},
-		"sum of 10,002":         {strings.Repeat("1+", 10_001) + "1", false, false},
-		"10,000 parentheses":    {strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
-		"10,001 parentheses":    {strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
-		"many signs":            {strings.Repeat("-", 10_001) + "a", false, false},
-		"deep and long":         {strings.Repeat("-", 9990) + `a{x="` + strings.Repeat("x", 1_500_000) + `"}`, false, false},
-		"100,000 GPUs":          {strings.Repeat("-", 80) + `a{x=~"` + strings.Repeat(uuid+"|", 100_000) + `"}`, true, true},
-		"many subqueries":       {"a" + strings.Repeat("[1h:]", 10_001), false, false},
-		"quote in comment":      {"#\"\n" + strings.Repeat("(", 10_001), false, false},
-		"comment in matcher":    {"x{a=~ #\n'" + strings.Repeat("(a.{1000})", 21) + "'}", false, false},
-		"wide join":             {"a * on(" + names[:40] + ") group_left(" + names[:200] + ") b", true, true},
-		"quadratic join":        {"a * on(" + names + ") #\n group_right(" + names + ") b", false, false},
-		"unterminated string":   {`x{a="`, true, true}, // left for the parser to reject
-		"trailing backslash":    {`"\`, true, true},
+		{"repetition", `x{a=~"GPU-[0-9a-f]{8}(-[0-9a-f]{4}){3}.{1000}"}`, true, true},
+		{"many repetitions", `x{a=~"` + strings.Repeat("(a.{1000})", 21) + `"}`, false, false},
+		{"escaped repetitions", `x{a=~"` + strings.Repeat(`(a.\x7b1000})`, 21) + `"}`, false, false},
+		{"repetitions in a call", `label_replace(x,"a","","b","` + strings.Repeat("(.?){900}", 9) + `")`, false, false},
+		{"many matchers", "a{" + strings.Repeat(`b!="c",`, 20_000) + "}", true, true},
+		{"too many matchers", "a{" + strings.Repeat(`b!="",`, MaxMatchers+1) + "}", false, false},
+		{"quoted names", "{" + strings.Repeat(`"b",`, MaxMatchers+1) + "}", false, false},
+		{"narrow classes", `x{a=~"` + strings.Repeat(`n-[0-9]\\d|`, 1000) + `"}`, true, true},
+		{"negated classes", `{` + strings.Repeat(`a=~"[^-]+",`, maxWideClasses+1) + `}`, false, false},
+		{"Unicode classes", `x{a=~"` + strings.Repeat(`\x5cpL`, maxWideClasses+1) + `"}`, false, false},
+		{"wide ranges", `x{a=~"(?i)` + strings.Repeat("[B-\U0001e942]", maxWideClasses+1) + `"}`, false, false},
+		{"literal set in a call", `label_replace(x,"a","","b","` + strings.Repeat("node-1|", 300_000) + `")`, false, false},
+		{"600 long selectors", strings.Repeat(longSelector+" or ", 600) + "a", true, true},
+		{"3000 selectors", strings.Repeat("a or ", 3000) + "a", true, false},
+		{"sum of 10,000", strings.Repeat("1+", 9999) + "1", true, false},
+		{"sum of 10,002", strings.Repeat("1+", 10_001) + "1", false, false},
+		{"10,000 parentheses", strings.Repeat("(", 10_000) + "1" + strings.Repeat(")", 10_000), true, false},
+		{"10,001 parentheses", strings.Repeat("(", 10_001) + "1" + strings.Repeat(")", 10_001), false, false},
+		{"many signs", strings.Repeat("-", 10_001) + "a", false, false},
+		{"deep and long", strings.Repeat("-", 9990) + `a{x="` + strings.Repeat("x", 1_500_000) + `"}`, false, false},
+		{"100,000 GPUs", strings.Repeat("-", 80) + `a{x=~"` + strings.Repeat(uuid+"|", 100_000) + `"}`, true, true},
+		{"many subqueries", "a" + strings.Repeat("[1h:]", 10_001), false, false},
+		{"quote in comment", "#\"\n" + strings.Repeat("(", 10_001), false, false},
+		{"comment in matcher", "x{a=~ #\n'" + strings.Repeat("(a.{1000})", 21) + "'}", false, false},
+		{"wide join", "a * on(" + names[:40] + ") group_left(" + names[:200] + ") b", true, true},
+		{"quadratic join", "a * on(" + names + ") #\n group_right(" + names + ") b", false, false},
+		{"unterminated string", `x{a="`, true, true}, // left for the parser to reject
+		{"trailing backslash", `"\`, true, true},
 	} {
-		for format, ok := range map[bool]bool{false: c.canParse, true: c.canFormat} {
-			err := (&Limiter{Format: format}).Check(c.text)
-			if ok {
-				require.NoError(t, err, name)
-			} else {
-				require.Equal(t, series.Invalid, series.KindOf(err), name)
+		t.Run(c.name, func(t *testing.T) {
+			check := func(l Limiter, allowed bool) {
+				t.Helper()
+				err := l.Check(c.text)
+				if allowed {
+					require.NoError(t, err)
+				} else {
+					require.Equal(t, series.Invalid, series.KindOf(err))
+				}
 			}
-		}
+			check(Limiter{}, c.canParse)
+			check(Limiter{Format: true}, c.canFormat)
+		})
 	}
 }
 
 func TestLimitsApplyToAllExpressionsTogether(t *testing.T) {
-	for text, want := range map[string]string{
-		strings.Repeat("-", 8000) + "a":                    "too many expressions",
-		strings.Repeat("-"+strings.Repeat(" ", 300), 1000): "times the length",
-		"a{" + strings.Repeat(`b!="",`, 30_000) + "}":      "label matchers",
-		`a{b=~"` + strings.Repeat("[^a]", 200) + `"}`:      "character classes",
-		`a{b=~"` + strings.Repeat("(a{1000})", 15) + `"}`:  "counted repetitions",
-		`a{b=~"` + strings.Repeat("a.", 50_000) + `"}`:     "would take more than",
+	for _, c := range []struct{ name, text, want string }{
+		{"terms", strings.Repeat("-", 8000) + "a", "too many expressions"},
+		{"print cost", strings.Repeat("-"+strings.Repeat(" ", 300), 1000), "times the length"},
+		{"matchers", "a{" + strings.Repeat(`b!="",`, 30_000) + "}", "label matchers"},
+		{"wide classes", `a{b=~"` + strings.Repeat("[^a]", 200) + `"}`, "character classes"},
+		{"repetitions", `a{b=~"` + strings.Repeat("(a{1000})", 15) + `"}`, "counted repetitions"},
+		{"memory", `a{b=~"` + strings.Repeat("a.", 50_000) + `"}`, "would take more than"},
 	} {
-		l := Limiter{MaxBytes: 40 << 20}
-		require.NoError(t, l.Check(text))
-		require.ErrorContains(t, l.Check(text), want)
+		t.Run(c.name, func(t *testing.T) {
+			l := Limiter{MaxBytes: 40 << 20}
+			require.NoError(t, l.Check(c.text))
+			require.ErrorContains(t, l.Check(c.text), c.want)
+		})
 	}
 }
 
 func TestUnwrapSets(t *testing.T) {
-	for text, want := range map[string]string{
-		`x{a=~"(b|c)"}`:                         `x{a=~ "b|c" }`,
-		"x{a!~`(b|c)`} + on (d) y{b = ~ '(b)'}": "x{a!~ `b|c` } + on (d) y{b = ~ '(b)'}",
-		`{"größe"=~'(ä|"ö")',b=~"(1)"} or y`:    `{"größe"=~ 'ä|"ö"' ,b=~ "1" } or y`,
-		`x{a=~"()"}`:                            `x{a=~ "" }`,
-		`x{a="(b|c)",b=~"(b)|(c)",c=~"(b.c)"}`:  `x{a="(b|c)",b=~"(b)|(c)",c=~"(b.c)"}`,
-		`x{a=~"(b\\.c|d)",b=~"(",c=~")",d=~""}`: `x{a=~"(b\\.c|d)",b=~"(",c=~")",d=~""}`,
-		`x{a=~"(b)"`:                            `x{a=~ "b" `,
-		`x{a=~"(b)`:                             `x{a=~"(b)`,
+	for _, c := range []struct{ name, text, want string }{
+		{"set", `x{a=~"(b|c)"}`, `x{a=~ "b|c" }`},
+		{
+			"negated matcher and invalid operator",
+			"x{a!~`(b|c)`} + on (d) y{b = ~ '(b)'}",
+			"x{a!~ `b|c` } + on (d) y{b = ~ '(b)'}",
+		},
+		{"multibyte characters", `{"größe"=~'(ä|"ö")',b=~"(1)"} or y`, `{"größe"=~ 'ä|"ö"' ,b=~ "1" } or y`},
+		{"empty set", `x{a=~"()"}`, `x{a=~ "" }`},
+		{"not sets of literals", `x{a="(b|c)",b=~"(b)|(c)",c=~"(b.c)"}`, `x{a="(b|c)",b=~"(b)|(c)",c=~"(b.c)"}`},
+		{
+			"escapes and unbalanced parentheses",
+			`x{a=~"(b\\.c|d)",b=~"(",c=~")",d=~""}`,
+			`x{a=~"(b\\.c|d)",b=~"(",c=~")",d=~""}`,
+		},
+		{"unclosed brace", `x{a=~"(b)"`, `x{a=~ "b" `},
+		{"unclosed string", `x{a=~"(b)`, `x{a=~"(b)`},
 	} {
-		require.Equal(t, want, UnwrapSets(text))
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, UnwrapSets(c.text))
+		})
 	}
 }
 
