@@ -17,23 +17,33 @@ import (
 
 func TestParseErrorsNameFileAndLine(t *testing.T) {
 	const head = "groups:\n- name: g\n  rules:\n  - record: ok\n    expr: up\n"
-	for content, want := range map[string]string{
-		head + "  - alert: A\n    expr: sum(\n":                      `7:11: group "g", rule 2, "A": could not parse`,
-		head + "  - alert: A\n    exprr: up\n":                       "line 7: field exprr not found",
-		head + "  - record: r\n    expr: up\n    for: 1m\n":          `6:13: group "g", rule 2, "r": invalid field 'for'`,
-		head + "  - alert: A\n    expr: up\n    for: soon\n":         `6:5: not a valid duration string: "soon"`,
-		head + "  - alert: A\n    expr: up\n    labels: {a: '{{'}\n": `6:5: group "g", rule 2, "A": label "a"`,
-		head + "  - alert: A\n    expr: up[5m]\n":                    `7:11: group "g": rule "A": expression must`,
-		head + "- name: g\n":                                         `6:3: groupname: "g" is repeated`,
-		head + "- name: h\n  interval: 5ms\n":                        `7:13: group "h": interval must be at least 1s`,
-		head + "\t- x":                                               "yaml: line ",
-		head + "---\n" + head:                                        "multiple YAML documents",
+	for _, c := range []struct{ name, content, want string }{
+		{"expression", head + "  - alert: A\n    expr: sum(\n", `7:11: group "g", rule 2, "A": could not parse`},
+		{"unknown field", head + "  - alert: A\n    exprr: up\n", "line 7: field exprr not found"},
+		{
+			"field of an alert",
+			head + "  - record: r\n    expr: up\n    for: 1m\n",
+			`6:13: group "g", rule 2, "r": invalid field 'for'`,
+		},
+		{"duration", head + "  - alert: A\n    expr: up\n    for: soon\n", `6:5: not a valid duration string: "soon"`},
+		{
+			"template",
+			head + "  - alert: A\n    expr: up\n    labels: {a: '{{'}\n",
+			`6:5: group "g", rule 2, "A": label "a"`,
+		},
+		{"range vector", head + "  - alert: A\n    expr: up[5m]\n", `7:11: group "g": rule "A": expression must`},
+		{"repeated group", head + "- name: g\n", `6:3: groupname: "g" is repeated`},
+		{"short interval", head + "- name: h\n  interval: 5ms\n", `7:13: group "h": interval must be at least 1s`},
+		{"invalid YAML", head + "\t- x", "yaml: line "},
+		{"two documents", head + "---\n" + head, "multiple YAML documents"},
 	} {
-		_, err := rules.Parse("gpu.yml", []byte(content), rules.Defaults{Interval: time.Minute})
-		if assert.ErrorContains(t, err, want, content) {
-			assert.ErrorContains(t, err, "gpu.yml: ")
-			assert.Equal(t, series.Invalid, series.KindOf(err))
-		}
+		t.Run(c.name, func(t *testing.T) {
+			_, err := rules.Parse("gpu.yml", []byte(c.content), rules.Defaults{Interval: time.Minute})
+			if assert.ErrorContains(t, err, c.want, c.content) {
+				assert.ErrorContains(t, err, "gpu.yml: ")
+				assert.Equal(t, series.Invalid, series.KindOf(err))
+			}
+		})
 	}
 }
 
@@ -86,24 +96,33 @@ func (b *bench) next(n int) (states []string) {
 
 func TestFailuresKeepAlerts(t *testing.T) {
 	unavailable := series.Errorf(series.Unavailable, "no quorum")
-	for name, breakRule := range map[string]func(*bench){
-		"limit":          func(b *bench) { b.values["r"] = []float64{1, 1, 1} },
-		"input":          func(b *bench) { b.values["r"], b.errs["x"] = nil, unavailable },
-		"label template": func(b *bench) { b.errs["y"] = unavailable },
+	for _, c := range []struct {
+		name      string
+		breakRule func(*bench)
+	}{
+		{"limit", func(b *bench) { b.values["r"] = []float64{1, 1, 1} }},
+		{"input", func(b *bench) {
+			b.values["r"] = nil
+			b.errs["x"] = unavailable
+		}},
+		{"label template", func(b *bench) { b.errs["y"] = unavailable }},
 	} {
-		b := newBench(t, `limit: 2, rules: [{record: r, expr: x},
-			{alert: A, expr: r, labels: {n: '{{ query "y" | len }}'}}]`)
-		b.values["r"] = []float64{1}
-		require.Equal(t, []string{"A firing"}, b.next(1), name)
-		breakRule(b)
-		require.Equal(t, []string{"A firing"}, b.next(20), name)
-		require.Error(t, b.States[1].Err, name)
+		t.Run(c.name, func(t *testing.T) {
+			b := newBench(t, `limit: 2, rules: [{record: r, expr: x},
+				{alert: A, expr: r, labels: {n: '{{ query "y" | len }}'}}]`)
+			b.values["r"] = []float64{1}
+			require.Equal(t, []string{"A firing"}, b.next(1))
+			c.breakRule(b)
+			require.Equal(t, []string{"A firing"}, b.next(20))
+			require.Error(t, b.States[1].Err)
+		})
 	}
 }
 
 func TestAlertsAreHeldAfterLongPause(t *testing.T) {
 	b := newBench(t, "rules: [{alert: A, expr: x}, {alert: B, expr: y}]")
-	b.values["x"], b.values["y"] = []float64{1}, []float64{1}
+	b.values["x"] = []float64{1}
+	b.values["y"] = []float64{1}
 	b.next(1)
 	b.errs["x"] = series.Errorf(series.Unavailable, "timeout")
 	b.next(10)

@@ -20,7 +20,9 @@ func TestDecodedLabelsShareSymbolTables(t *testing.T) {
 		runtime.ReadMemStats(&stats)
 		return int64(stats.HeapAlloc)
 	}
-	alerts, firings, before := make([]Alert, 1000), make([]Firing, 1000), heap()
+	alerts := make([]Alert, 1000)
+	firings := make([]Firing, 1000)
+	before := heap()
 	for i := range alerts {
 		data := fmt.Appendf(nil, `{"labels": {"gpu": "%d"}, "annotations": {"a": "b"}, "fired_at": 1, "ongoing": true}`, i)
 		require.NoError(t, json.Unmarshal(data, &alerts[i]))

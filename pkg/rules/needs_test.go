@@ -1,7 +1,6 @@
 package rules_test
 
 import (
-	"strings"
 	"testing"
 	"time"
 
@@ -14,16 +13,30 @@ import (
 
 func TestNeeds(t *testing.T) {
 	p := parser.NewParser(parser.Options{EnableBinopFillModifiers: true})
-	for want, exprs := range map[bool]string{
-		false: `b; 2 * b > 1; sum(rate(b[1h])); a and b; a / on () b; b unless a; b or (c and a); {__name__=~"b|c"}`,
-		true: `a unless b; b or a; b or vector(0); absent(b); absent_over_time(b[1m]); vector(scalar(b)); a > scalar(b);
-			b offset 1d; b @ 1; rate(b[2h]); rate(b[1h] anchored); max_over_time(b[1d:1m]); a + fill (0) b; hour();
-			{__name__=~"a|b"}; {__name__!="b", x="y"}; topk(scalar(b), a)`,
+	present := map[string]bool{"a": true} // The metrics b and c have no recent samples.
+	for _, c := range []struct {
+		name  string
+		met   bool
+		exprs []string
+	}{
+		{name: "only absent metrics", exprs: []string{"b", "2 * b > 1", "sum(rate(b[1h]))", `{__name__=~"b|c"}`}},
+		{name: "required side is absent", exprs: []string{"a and b", "a / on () b", "b unless a", "b or (c and a)"}},
+		{name: "optional side is absent", met: true, exprs: []string{
+			"a unless b", "b or a", "b or vector(0)", "a + fill (0) b",
+		}},
+		{name: "result without input", met: true, exprs: []string{"absent(b)", "absent_over_time(b[1m])", "hour()"}},
+		{name: "scalars", met: true, exprs: []string{"vector(scalar(b))", "a > scalar(b)", "topk(scalar(b), a)"}},
+		{name: "reads beyond the window", met: true, exprs: []string{
+			"b offset 1d", "b @ 1", "rate(b[2h])", "rate(b[1h] anchored)", "max_over_time(b[1d:1m])",
+		}},
+		{name: "may select a present metric", met: true, exprs: []string{`{__name__=~"a|b"}`, `{__name__!="b", x="y"}`}},
 	} {
-		for text := range strings.SplitSeq(exprs, ";") {
-			expr, err := p.ParseExpr(text)
-			require.NoError(t, err)
-			assert.Equal(t, want, rules.NeedsOf(expr, time.Hour).AreMet(map[string]bool{"a": true}), text)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			for _, text := range c.exprs {
+				expr, err := p.ParseExpr(text)
+				require.NoError(t, err)
+				assert.Equal(t, c.met, rules.NeedsOf(expr, time.Hour).AreMet(present), text)
+			}
+		})
 	}
 }

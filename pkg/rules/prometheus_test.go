@@ -65,12 +65,18 @@ func newScenario(t *testing.T, rng *rand.Rand, faulty bool) *scenario {
 	require.NoError(t, err)
 	s := &scenario{group: groups[0]}
 	for gpu := range 4 {
-		present, value, flip := false, 0.0, []int{2, 5, 20}[rng.IntN(3)]
+		present := false
+		value := 0.0
+		meanRun := []int{2, 5, 20}[rng.IntN(3)] // The steps until the series appears or disappears.
 		for i := range s.results {
-			if present = present != (rng.IntN(flip) == 0); rng.IntN(8) == 0 {
+			if rng.IntN(meanRun) == 0 {
+				present = !present
+			}
+			if rng.IntN(8) == 0 {
 				value = []float64{0, 1, 2500, math.NaN()}[rng.IntN(4)]
 			}
-			if s.fails[i] = faulty && rng.IntN(10) == 0; present {
+			s.fails[i] = faulty && rng.IntN(10) == 0
+			if present {
 				s.results[i] = append(s.results[i], promql.Sample{
 					Metric: labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(gpu)), T: firstStep + int64(i)*stepMs, F: value,
 				})
@@ -134,7 +140,8 @@ func describeAlert(a rules.Alert) string {
 func externalURL() *url.URL { return &url.URL{Scheme: "http", Host: "varve"} }
 
 func (s *scenario) runPrometheus(ctx context.Context) *trace {
-	tr, log := &trace{}, slog.New(slog.DiscardHandler)
+	tr := &trace{}
+	log := slog.New(slog.DiscardHandler)
 	var list []promrules.Rule
 	for _, r := range s.group.Rules {
 		if r.Alerting {
@@ -165,7 +172,8 @@ func (s *scenario) runPrometheus(ctx context.Context) *trace {
 						Labels: a.Labels, Annotations: a.Annotations, Value: rules.Value(a.Value), ActiveAt: ms(a.ActiveAt),
 						FiredAt: ms(a.FiredAt), ResolvedAt: ms(a.ResolvedAt), KeepFiringSince: ms(a.KeepFiringSince),
 					})
-					if tr.states[i] = append(tr.states[i], text); a.ResolvedAt.Equal(now) {
+					tr.states[i] = append(tr.states[i], text)
+					if a.ResolvedAt.Equal(now) {
 						tr.resolved = append(tr.resolved, text)
 					}
 				})
@@ -175,9 +183,15 @@ func (s *scenario) runPrometheus(ctx context.Context) *trace {
 	return tr
 }
 
-// requireSame evaluates the scenario in windows of up to maxWindow steps, and compares the result with want. If move is
-// set, the group often moves to a new evaluator. Only samples whose name has the prefix are compared.
-func (s *scenario) requireSame(t *testing.T, rng *rand.Rand, want *trace, maxWindow int, move bool, prefix string) {
+// variant is a way to evaluate a scenario.
+type variant struct {
+	maxWindow int    // The most steps that are evaluated at once.
+	move      bool   // The group often moves to a new evaluator.
+	prefix    string // Only the samples whose name has this prefix are compared.
+}
+
+// requireSame evaluates the scenario, and compares the result with want.
+func (s *scenario) requireSame(t *testing.T, rng *rand.Rand, want *trace, v variant) {
 	got := &trace{}
 	env := rules.Env{
 		Query: s.query, Live: true, ExternalURL: externalURL(),
@@ -194,7 +208,7 @@ func (s *scenario) requireSame(t *testing.T, rng *rand.Rand, want *trace, maxWin
 	sorted := func(list []string) []string { return slices.Sorted(slices.Values(list)) }
 	e := rules.NewEvaluator(s.group, env)
 	for first := 0; first < numSteps; {
-		last := min(numSteps-1, first+rng.IntN(maxWindow))
+		last := min(numSteps-1, first+rng.IntN(v.maxWindow))
 		end := firstStep + int64(last)*stepMs
 		e.Eval(t.Context(), rules.Steps{Start: firstStep + int64(first)*stepMs, End: end, Interval: stepMs})
 		saved := map[string][]*rules.Alert{}
@@ -203,19 +217,23 @@ func (s *scenario) requireSame(t *testing.T, rng *rand.Rand, want *trace, maxWin
 				got.states[last] = append(got.states[last], state.Rule.Name+" failed")
 			}
 			for _, a := range state.Alerts {
-				got.states[last], saved[state.Key] = append(got.states[last], describeAlert(*a)), append(saved[state.Key], a)
+				got.states[last] = append(got.states[last], describeAlert(*a))
+				saved[state.Key] = append(saved[state.Key], a)
 			}
 		}
 		require.Equal(t, sorted(want.states[last]), sorted(got.states[last]), "step %d of %s", last, s.group.Rules[0].Text())
-		if first = last + 1; move && rng.IntN(3) == 0 {
+		first = last + 1
+
+		if v.move && rng.IntN(3) == 0 {
 			data, err := json.Marshal(saved)
 			require.NoError(t, err)
-			saved, e = nil, rules.NewEvaluator(s.group, env)
+			saved = nil
+			e = rules.NewEvaluator(s.group, env)
 			require.NoError(t, json.Unmarshal(data, &saved))
 			e.Restore(saved, end, 0)
 		}
 	}
-	other := func(sample string) bool { return !strings.HasPrefix(sample, `{__name__="`+prefix) }
+	other := func(sample string) bool { return !strings.HasPrefix(sample, `{__name__="`+v.prefix) }
 	require.Equal(t, slices.DeleteFunc(sorted(want.samples), other), slices.DeleteFunc(sorted(got.samples), other))
 	require.Equal(t, sorted(want.resolved), sorted(got.resolved))
 }
@@ -224,16 +242,18 @@ func TestEvaluatorMatchesPrometheus(t *testing.T) {
 	seed, err := strconv.ParseUint(cmp.Or(os.Getenv("VARVE_SEED"), "1"), 10, 64)
 	require.NoError(t, err)
 	t.Logf("VARVE_SEED=%d", seed)
-	rng, resolved := rand.New(rand.NewPCG(seed, 0)), 0
+	rng := rand.New(rand.NewPCG(seed, 0))
+	resolved := 0
 	for i := range 12 {
 		faulty := i%2 == 0
 		s := newScenario(t, rng, faulty)
 		want := s.runPrometheus(t.Context())
 		resolved += len(want.resolved)
-		s.requireSame(t, rng, want, 1, false, "")
-		s.requireSame(t, rng, want, 1, true, "ALERTS") // After a move, the catch-up ends recorded series.
-		if !faulty {                                   // A failure affects its whole window.
-			s.requireSame(t, rng, want, 20, false, "r")
+		s.requireSame(t, rng, want, variant{maxWindow: 1})
+		// After a move, it takes a fill to end recorded series, so only those of alerts are compared.
+		s.requireSame(t, rng, want, variant{maxWindow: 1, move: true, prefix: "ALERTS"})
+		if !faulty { // A failure affects its whole window.
+			s.requireSame(t, rng, want, variant{maxWindow: 20, prefix: "r"})
 		}
 	}
 	require.Positive(t, resolved)

@@ -60,35 +60,38 @@ func TestReplaysLimitWhatTheyRetain(t *testing.T) {
 		ls := labels.FromStrings("l", fmt.Sprintf("%10000d", q.Steps.Start))
 		return promql.Matrix{{Metric: ls, Floats: []promql.FPoint{{T: q.Steps.Start}}}}, nil
 	}
-	const stepByStep = "{record: n, expr: n}, "
+	const stepByStep = "{record: n, expr: n}, " // A rule that reads itself limits windows to one step.
 	for _, c := range []struct {
-		list                     string
+		name, list               string
 		appends, builtIn, passes bool
 	}{
-		{list: "{record: r, expr: 4000}", passes: true},
-		{list: "{record: r, expr: 4000}, {record: s, expr: 4000}, {record: t, expr: 4000}"},
-		{list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r}", passes: true},
-		{list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r offset 30d}"},
-		{list: "{record: r, expr: 100}, {alert: A, expr: r offset 30d}", builtIn: true},
-		{list: "{record: r, expr: 1000}", builtIn: true, appends: true, passes: true},
-		{list: "{record: r, expr: 1000}", appends: true},
-		{list: stepByStep + "{record: r, expr: 100}", appends: true, passes: true},
-		{list: stepByStep + "{record: r, expr: churn}", passes: true},
-		{list: stepByStep + "{record: r, expr: churn}", appends: true},
+		{name: "one large result", list: "{record: r, expr: 4000}", passes: true},
+		{name: "three large results", list: "{record: r, expr: 4000}, {record: s, expr: 4000}, {record: t, expr: 4000}"},
+		{name: "recent results are read", list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r}", passes: true},
+		{name: "old results are read", list: stepByStep + "{record: r, expr: 100}, {alert: A, expr: r offset 30d}"},
+		{name: "tenant reads built-in rule", list: "{record: r, expr: 100}, {alert: A, expr: r offset 30d}", builtIn: true},
+		{name: "built-in rule is appended", list: "{record: r, expr: 1000}", builtIn: true, appends: true, passes: true},
+		{name: "large window is appended", list: "{record: r, expr: 1000}", appends: true},
+		{name: "small windows are appended", list: stepByStep + "{record: r, expr: 100}", appends: true, passes: true},
+		{name: "churn is discarded", list: stepByStep + "{record: r, expr: churn}", passes: true},
+		{name: "churn is appended", list: stepByStep + "{record: r, expr: churn}", appends: true},
 	} {
-		g := parseRules(t, c.list)
-		g.Rules[0].BuiltIn = c.builtIn
-		replay := rules.Replay{
-			Groups: []*rules.Group{g}, From: 60_000, To: 700 * 60_000, Query: query, MaxBytes: 1 << 20,
-			OnError: func(*rules.Rule, rules.Steps, error) error { return nil },
-		}
-		if c.appends {
-			replay.Append = func(context.Context, promql.Matrix) error { return nil }
-		}
-		if _, err := replay.Run(t.Context()); c.passes {
-			require.NoError(t, err, c.list)
-		} else {
-			require.ErrorContains(t, err, tooLarge, c.list)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			g := parseRules(t, c.list)
+			g.Rules[0].BuiltIn = c.builtIn
+			replay := rules.Replay{
+				Groups: []*rules.Group{g}, From: 60_000, To: 700 * 60_000, Query: query, MaxBytes: 1 << 20,
+				OnError: func(*rules.Rule, rules.Steps, error) error { return nil },
+			}
+			if c.appends {
+				replay.Append = func(context.Context, promql.Matrix) error { return nil }
+			}
+			_, err := replay.Run(t.Context())
+			if c.passes {
+				require.NoError(t, err)
+			} else {
+				require.ErrorContains(t, err, tooLarge)
+			}
+		})
 	}
 }

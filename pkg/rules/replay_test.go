@@ -57,7 +57,9 @@ func TestReplayMatchesLiveEvaluation(t *testing.T) {
 			for _, bounds := range [][]int64{{from, to + 1}, {from, middle, to + 1}} {
 				replay, got := newReplayStore(t, input)
 				for i := range len(bounds) - 1 {
-					replay.Groups, replay.From, replay.To = groups, bounds[i], bounds[i+1]-1
+					replay.Groups = groups
+					replay.From = bounds[i]
+					replay.To = bounds[i+1] - 1
 					_, err := replay.Run(t.Context())
 					require.NoError(t, err)
 				}
@@ -69,7 +71,8 @@ func TestReplayMatchesLiveEvaluation(t *testing.T) {
 
 // newReplayStore returns a replay that reads and writes a TSDB, and the set of samples that it has appended.
 func newReplayStore(t *testing.T, input string) (rules.Replay, map[string]bool) {
-	db, appended := promqltest.LoadedStorage(t, input), map[string]bool{}
+	db := promqltest.LoadedStorage(t, input)
+	appended := map[string]bool{}
 	engine := promqltest.NewTestEngineWithOpts(t, promql.EngineOpts{MaxSamples: 1e6, Timeout: time.Hour})
 	return rules.Replay{
 		Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) { return q.Exec(ctx, engine, db) },

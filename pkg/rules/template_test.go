@@ -147,20 +147,24 @@ func TestHostileTemplatesFailTheirRule(t *testing.T) {
 	const large = `{{$x := printf "%50000s" ""}}`
 	grow := func(step string) string { return `{{$x := "<%1\\"}}{{range 100}}{{$x = ` + step + `}}{{end}}` }
 	for _, text := range []string{
+		// Long loops.
 		`{{range 1000000}}{{printf "%999999s" ""}}{{end}}`,
 		`{{range 1000000000000}}{{end}}`,
 		`{{range 1000}}{{range 1000}}{{range 1000}}{{continue}}{{end}}{{end}}{{end}}`,
 		`{{range 0}}{{else}}{{with 1}}{{if 0}}{{else}}{{range 1000000000000}}{{end}}{{end}}{{end}}{{end}}`,
 		`{{range 1000}}` + strings.Repeat("x", 100) + `{{end}}`,
+		// Recursion.
 		`{{define "a"}}{{range 1}}{{template "a"}}{{end}}{{end}}{{template "a"}}`,
 		`{{template "alert" .}}`,
 		`{{define "a"}}{{if .}}{{template "a" slice . 1}}{{template "a" slice . 1}}{{end}}{{end}}` +
 			`{{template "a" "123456789012345678901234567890"}}`,
+		// Values that grow exponentially.
 		grow(`print $x $x`), grow(`println $x $x`), grow(`printf "%s%s" $x $x`), grow(`printf "%q" $x`),
 		grow(`html $x $x`), grow(`js $x`), grow(`$x | js`), grow(`urlquery $x $x`), grow(`args $x $x`),
 		grow(`reReplaceAll "" $x $x`), grow(`reReplaceAll ".+" "$0$0" $x`),
 		`{{$t := toTime 1734000000}}{{"1"` + strings.Repeat(` | $t.Format`, 100) + `}}`,
 		`{{$x := "\\"}}{{len ` + strings.Repeat(`(js `, 100) + `$x` + strings.Repeat(`)`, 100) + `}}`,
+		// One call on a large value.
 		large + `{{$y := print` + strings.Repeat(" $x", 5000) + `}}`,
 		large + `{{$y := printf "` + strings.Repeat("%[1]s", 3000) + `" $x}}`,
 		large + `{{$y := reReplaceAll "(.*z)| " "" $x}}`,
@@ -168,11 +172,14 @@ func TestHostileTemplatesFailTheirRule(t *testing.T) {
 		large + `{{match "( ?){1000}z" $x}}`,
 		large + `{{match $x ""}}`,
 		large + `{{query $x}}`,
+		// Padding and precision.
 		`{{$y := printf "` + strings.Repeat("%999999[1]d", 1000) + `" 1}}`,
 		`{{$y := printf "` + strings.Repeat("%[1]*[1]d", 1000) + `" -999999}}`,
 		`{{$y := printf "` + strings.Repeat("%.999999[1]f", 1000) + `" 1.0}}`,
 		`{{$y := printf "%999999v" (args` + strings.Repeat(" 1", 1000) + `)}}`,
+		// A short pattern that compiles to a large program.
 		`{{match "(?:` + strings.Repeat("a?", 400) + `){1000}" ""}}`,
+		// Many queries, a large result, and large output.
 		`{{range 1000}}{{$y := query "1"}}{{end}}`,
 		`{{$y := query "50000"}}`,
 		strings.Repeat(`{{$labels.instance}}`, 800) + `{{printf "%60000s" ""}}`,
@@ -198,15 +205,29 @@ func TestOversizedTemplatesAreRejected(t *testing.T) {
 	for i := range 900 {
 		aliases += fmt.Sprintf(", a%d: *a", i)
 	}
-	for fields, want := range map[string]string{
-		"labels: {x: '" + strings.Repeat("{{$labels.x}}", 40_000) + "'}": `rule "A": template "x" exceeds the limit`,
-		"annotations: {x: '" + nest("{{if 1}}", 20_000) + "'}":           `rule "A": template "x" exceeds the limit`,
-		"labels: {x: '" + nest("{{range 1}}", 11) + "'}":                 `template "x": range is nested more than 10`,
-		"annotations: {" + aliases + "}":                                 "of all alerts exceed the limit",
+	for _, c := range []struct{ name, fields, want string }{
+		{
+			"long label",
+			"labels: {x: '" + strings.Repeat("{{$labels.x}}", 40_000) + "'}",
+			`rule "A": template "x" exceeds the limit`,
+		},
+		{
+			"deeply nested annotation",
+			"annotations: {x: '" + nest("{{if 1}}", 20_000) + "'}",
+			`rule "A": template "x" exceeds the limit`,
+		},
+		{
+			"nested loops",
+			"labels: {x: '" + nest("{{range 1}}", 11) + "'}",
+			`template "x": range is nested more than 10`,
+		},
+		{"many aliases", "annotations: {" + aliases + "}", "of all alerts exceed the limit"},
 	} {
-		_, err := parseAlert("expr: up, " + fields)
-		require.ErrorContains(t, err, want)
-		require.Equal(t, series.Invalid, series.KindOf(err))
+		t.Run(c.name, func(t *testing.T) {
+			_, err := parseAlert("expr: up, " + c.fields)
+			require.ErrorContains(t, err, c.want)
+			require.Equal(t, series.Invalid, series.KindOf(err))
+		})
 	}
 	// Prometheus does not check the labels of groups.
 	_, err := rules.Parse("f", []byte("groups: [{name: g, labels: {x: '{{_leave}}'}, rules: [{alert: A, expr: up}]}]"),
