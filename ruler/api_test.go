@@ -59,10 +59,14 @@ func TestConfigurationAPI(t *testing.T) {
 			{alert: Hot, expr: "temp\n  > 90\n", for: 5m, keep_firing_for: 1m, annotations: {a: '{{ $value }}'}}]}`
 		m.post("a", "ns", "g")
 		m.expect("a", http.MethodPost, "/ns", group, http.StatusAccepted, "")
-		for path, want := range map[string]string{"": "ns: [" + group + "]", "/ns": "ns: [" + group + "]", "/ns/g": group} {
-			rec := m.request("a", http.MethodGet, configPath+path, "")
+		for _, c := range []struct{ path, want string }{
+			{"", "ns: [" + group + "]"},
+			{"/ns", "ns: [" + group + "]"},
+			{"/ns/g", group},
+		} {
+			rec := m.request("a", http.MethodGet, configPath+c.path, "")
 			require.Equal(t, "application/yaml", rec.Header().Get("Content-Type"))
-			require.YAMLEq(t, want, rec.Body.String())
+			require.YAMLEq(t, c.want, rec.Body.String())
 		}
 		m.expect("b", http.MethodGet, "/ns/g", "", http.StatusNotFound, "")
 		m.expect("b", http.MethodDelete, "/ns", "", http.StatusNotFound, "")
@@ -109,7 +113,8 @@ func TestGroupLimits(t *testing.T) {
 			o.Limits = tenant.FixedLimits(tenant.Limits{MaxRuleGroups: 2, MaxRulesPerGroup: 1})
 		}
 		w.setRules(countRule, hotRule) // Limits do not apply to files.
-		m, other := w.run("r1"), w.run("querier")
+		m := w.run("r1")
+		other := w.run("querier")
 		other.post("a", "ns", "g")
 		other.post("a", "ns", "h")
 		m.expect("a", http.MethodPost, "/x", "{name: i, rules: ["+hotRule+"]}", 400, "max_rule_groups is 2")
@@ -230,7 +235,9 @@ func FuzzConfigurationRoundTrip(f *testing.F) {
 			rec := w.run("querier").request("a", http.MethodPost, path, body)
 			if rec.Code != http.StatusAccepted {
 				_, err := gpu.Parse("f", []byte("groups: ["+body+"]"), rules.Defaults{Interval: time.Minute})
-				require.False(t, err == nil && namespace == "ns" && name == "g", rec.Body)
+				if namespace == "ns" && name == "g" { // Other names may be valid in a file, but not in a path.
+					require.Error(t, err, rec.Body)
+				}
 				require.Empty(t, w.bucket.Objects())
 				return
 			}
@@ -262,7 +269,8 @@ func TestRulesAPIDuringTakeover(t *testing.T) {
 			querier.expect("a", http.MethodPost, "/ns", fmt.Sprintf("{name: g%d, rules: [{alert: A%[1]d, expr: '1'}]}", i),
 				http.StatusAccepted, "")
 		}
-		victim, survivor := w.run("r1"), w.run("r2")
+		victim := w.run("r1")
+		survivor := w.run("r2")
 		w.run("r3")
 		w.until(2.5)
 		victim.kill()
@@ -276,7 +284,10 @@ func TestRulesAPIDuringTakeover(t *testing.T) {
 					require.NotEmpty(t, s.Warnings)
 				}
 				alerts := m.get("a", "alerts")
-				require.True(t, len(alerts.Data.Alerts) == 30 || len(alerts.Data.Alerts) < 30 && len(alerts.Warnings) > 0)
+				require.LessOrEqual(t, len(alerts.Data.Alerts), 30)
+				if len(alerts.Data.Alerts) < 30 {
+					require.NotEmpty(t, alerts.Warnings)
+				}
 			}
 		}
 		require.Positive(t, incomplete)

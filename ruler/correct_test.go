@@ -48,6 +48,22 @@ func (w *world) send(name string, from, to int, v func(minute int) float64) {
 
 func constant(v float64) func(int) float64 { return func(int) float64 { return v } }
 
+// changeAt returns values for send that change from before to after at the given minute.
+func changeAt(minute int, before, after float64) func(int) float64 {
+	return func(n int) float64 {
+		if n < minute {
+			return before
+		}
+		return after
+	}
+}
+
+// Values of node_infiniband_state_id.
+const (
+	portDown   = 1
+	portActive = 4
+)
+
 // value returns the result of an expression at a minute, or 0.
 func (w *world) value(expr string, minute float64) float64 {
 	m, err := w.queryTenant(w.t.Context(), "a", rules.Query{Expr: expr, Steps: rules.At(w.minute(minute).UnixMilli())})
@@ -116,24 +132,28 @@ func TestCorrectionKeepsOtherClustersAndTimes(t *testing.T) {
 }
 
 func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
-	for name, change := range map[string]func(*ruler.Config){
-		"labels":   func(c *ruler.Config) { c.GPU.TeamLabels = []string{"pod"} },
-		"aliases":  func(c *ruler.Config) { c.GPU.QuerySettings = "other" },
-		"interval": func(c *ruler.Config) { c.GPU.Interval = 20 * time.Second },
+	for _, tc := range []struct {
+		name   string
+		change func(*ruler.Config)
+	}{
+		{"labels", func(c *ruler.Config) { c.GPU.TeamLabels = []string{"pod"} }},
+		{"aliases", func(c *ruler.Config) { c.GPU.QuerySettings = "other" }},
+		{"interval", func(c *ruler.Config) { c.GPU.Interval = 20 * time.Second }},
 	} {
-		simulate(t, func(t *testing.T, w *world) {
+		simulateCase(t, tc.name, func(t *testing.T, w *world) {
 			w.withModel()
 			w.sendUtilization("x", "old", 0, 40)
 			w.outage(20.5)
-			w.also(func(c *ruler.Config, _ *ruler.Options) { change(c) })
+			w.also(func(c *ruler.Config, _ *ruler.Options) { tc.change(c) })
 			m := w.run("r1")
 			w.until(25.5)
-			require.Equal(t, "[]", m.problems(), name)
+			require.Equal(t, "[]", m.problems())
 			w.sendUtilization("x", "new", 0, 40)
 			w.until(35)
 			w.requireEmptyQueue()
-			require.Equal(t, 600.0, w.value(`sum(sum_over_time(varve:ledger_gpu_seconds{team="ns"}[10m]))`, 9), name)
-			require.Equal(t, 2400.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[20m]))", 29), name)
+			// The steps 0 to 9 keep their one GPU. The steps 10 to 29 have the new settings, and so get both.
+			require.Equal(t, 600.0, w.value(`sum(sum_over_time(varve:ledger_gpu_seconds{team="ns"}[10m]))`, 9))
+			require.Equal(t, 2400.0, w.value("sum(sum_over_time(varve:ledger_gpu_seconds[20m]))", 29))
 			require.Regexp(t, "(?s)other sources or settings.*--replace --start=2000-01-02 --end=2000-01-03", m.problems())
 		})
 	}
@@ -141,7 +161,7 @@ func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
 
 func TestLaggingSenderCostsABoundedShare(t *testing.T) {
 	for _, lag := range []int{8, 120} {
-		simulate(t, func(t *testing.T, w *world) {
+		simulateCase(t, fmt.Sprint(lag, " minutes behind"), func(t *testing.T, w *world) {
 			var minutes atomic.Int64 // Each correction takes one.
 			w.withModel()
 			w.also(func(_ *ruler.Config, o *ruler.Options) {
@@ -156,16 +176,16 @@ func TestLaggingSenderCostsABoundedShare(t *testing.T) {
 				w.until(float64(n) + 0.5)
 				w.sendUtilization("x", "slow", n-lag, n-lag)
 				switch n {
-				case 30:
+				case 30: // An ordinary backlog must be corrected promptly in spite of the lagging sender.
 					w.sendUtilization("x", "punctual", 15, 90)
 				case 34:
-					require.Equal(t, 1.0, w.value(`min_over_time(varve:gpu_healthy{uuid="punctual"}[25m])`, 28), lag)
+					require.Equal(t, 1.0, w.value(`min_over_time(varve:gpu_healthy{uuid="punctual"}[25m])`, 28))
 				case 40:
 					minutes.Store(0)
 				}
 			}
-			require.LessOrEqual(t, minutes.Load(), int64(3), lag)
-			require.Equal(t, 1.0, w.value(`varve:gpu_healthy{uuid="slow"}`, float64(45-lag)), lag)
+			require.LessOrEqual(t, minutes.Load(), int64(3), "a tenth of the minutes 40 to 70")
+			require.Equal(t, 1.0, w.value(`varve:gpu_healthy{uuid="slow"}`, float64(45-lag)))
 			require.Regexp(t, `cluster "x" is (9m|2h1m) behind.*UUID="slow"`, m.problems())
 			w.until(86)
 			require.Equal(t, "[]", m.problems())
@@ -216,10 +236,12 @@ func fleetLabels(i int) string {
 // sendGPU sends the readings of a GPU, which a job holds unless it is the last of its node.
 func (w *world) sendGPU(i, from, to int) {
 	ls := fleetLabels(i)
+	utilization := 0.0
 	if i%4 != 3 {
+		utilization = 90
 		ls += fmt.Sprintf(`, namespace="team-%d", pod="job%d-0"`, i%2, i%3)
 	}
-	w.send("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", from, to, constant(float64(90*min(1, 3-i%4))))
+	w.send("DCGM_FI_DEV_GPU_UTIL{"+ls+"}", from, to, constant(utilization))
 	w.send("DCGM_FI_DEV_POWER_USAGE{"+ls+"}", from, to, func(n int) float64 { return 300.5 + float64(n%2) })
 }
 
@@ -263,9 +285,7 @@ func testModelContinues(t *testing.T, queueWritableAt float64) {
 		w.run("r1")
 		w.until(30.5)
 		w.sendGPU(0, 10, 60)
-		w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(0)+"}", 15, 60, func(n int) float64 {
-			return map[bool]float64{true: 48, false: 45}[n < 20]
-		})
+		w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(0)+"}", 15, 60, changeAt(20, 48, 45)) // XID 48 needs a reset.
 		w.failUpload.Store(new("__varve__/late/"))
 		w.until(queueWritableAt)
 		w.failUpload.Store(nil)
@@ -284,9 +304,7 @@ func TestPortStateFollowsLateSamples(t *testing.T) {
 		w.sendGPU(0, 0, 70)
 		w.run("r1")
 		w.until(30.5)
-		w.send(`node_infiniband_state_id{instance="n0:9100", device="mlx5_0"}`, 0, 70, func(n int) float64 {
-			return map[bool]float64{true: 4, false: 1}[n < 5]
-		})
+		w.send(`node_infiniband_state_id{instance="n0:9100", device="mlx5_0"}`, 0, 70, changeAt(5, portActive, portDown))
 		w.until(50.5)
 		w.requireEmptyQueue()
 		require.Equal(t, "5-49:1", w.points("varve:port_down"))
@@ -299,7 +317,14 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 		simulate(t, func(t *testing.T, w *world) {
 			w.withModel()
 			for i := range 24 {
-				w.sendGPU(i, 0, map[int]int{5: 6, 9: 14}[i]+map[bool]int{true: 40}[i != 5 && i != 9])
+				lastMinute := 40
+				switch i { // Two GPUs stop reporting.
+				case 5:
+					lastMinute = 6
+				case 9:
+					lastMinute = 14
+				}
+				w.sendGPU(i, 0, lastMinute)
 			}
 			w.sendGPU(25, 10, 40)
 			w.send(`DCGM_FI_DEV_POWER_USAGE{UUID="GPU-new", Hostname="n1", rack="r0", gpu="1"}`, 25, 40, constant(70))
@@ -308,9 +333,8 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 			for i := range 24 { // Signals need the nodes and workloads of all lanes.
 				w.send(fmt.Sprintf(`train_loss{node="n%d", gpu="%d"}`, i/4, i%4), 0, 40, constant(float64(i)))
 			}
-			w.send(`node_infiniband_state_id{instance="n3:9100", device="mlx5_0"}`, 0, 40, func(n int) float64 {
-				return map[bool]float64{true: 4, false: 1}[n < 5]
-			})
+			w.send(`node_infiniband_state_id{instance="n3:9100", device="mlx5_0"}`, 0, 40, changeAt(5, portActive, portDown))
+
 			written = make([]int, rulers)
 			configure := w.configure
 			var members []*member
@@ -333,7 +357,8 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 			w.requireEmptyQueue()
 			require.Equal(t, http.StatusOK, members[rulers-1].request("a", http.MethodGet, "/api/v1/rules", "").Code)
 			require.Empty(t, members[rulers-1].get("a", "rules").Warnings)
-			results, pages = map[string]map[int64]float64{}, w.allPages()
+			results = map[string]map[int64]float64{}
+			pages = w.allPages()
 			model := rules.Selector{labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:.*")}
 			for _, s := range w.selectSeries("a", model) {
 				key := labels.NewBuilder(s.Metric).Del("lanes").Labels().String() // Each ruler has a part of the usage.
@@ -344,7 +369,8 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 					if results[key] == nil {
 						results[key] = map[int64]float64{}
 					}
-					results[key][p.T/60_000%1000] += math.Round(p.F * (1 << 30))
+					minute := p.T / 60_000 % 1000                       // Short enough to read in a diff.
+					results[key][minute] += math.Round(p.F * (1 << 30)) // Whole numbers add up alike in any order.
 				}
 			}
 		})
@@ -407,10 +433,10 @@ func TestModelSkipsAbsentMetrics(t *testing.T) {
 		w.send("clock", 0, 20, constant(1))
 		w.run("r")
 		w.until(10.5)
-		for name, want := range map[string]bool{"DCGM_FI_DEV_SM_CLOCK": true, "kube_node_info": false} {
-			_, ok := asked.Load(name)
-			require.Equal(t, want, ok, name)
-		}
+		_, ok := asked.Load("DCGM_FI_DEV_SM_CLOCK")
+		require.True(t, ok, "a metric that is present under an alias is queried")
+		_, ok = asked.Load("kube_node_info")
+		require.False(t, ok, "an absent metric is not queried")
 
 		w.send("DCGM_FI_DEV_XID_ERRORS{"+fleetLabels(0)+"}", 11, 20, constant(48))
 		w.until(12.5)

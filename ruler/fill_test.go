@@ -30,16 +30,23 @@ func (w *world) outage(until float64) {
 func (m *member) warnings() string { return strings.Join(m.get("a", "rules").Warnings, "\n") }
 
 func TestOutageIsFilledWithinTenMinutes(t *testing.T) {
-	for _, arrival := range []float64{40.8, 44.5} {
-		simulate(t, func(t *testing.T, w *world) {
+	// The ruler is back at minute 40.5, and fills its gaps five minutes later at the earliest.
+	for _, c := range []struct {
+		name      string
+		backlogAt float64
+	}{
+		{name: "backlog arrives right after the restart", backlogAt: 40.8},
+		{name: "backlog arrives shortly before the fill", backlogAt: 44.5},
+	} {
+		simulateCase(t, c.name, func(t *testing.T, w *world) {
 			require.NoError(t, w.setFile("a/f.yml", `groups:
 - {name: a, rules: [{record: twice, expr: "2 * last_over_time(own[2m] offset 1m)"}]}
 - {name: g, rules: [`+freshRule+`, {record: own, expr: "last_over_time(gpus[1m])"}, `+hotRule+`]}`))
 			w.send(`temp{gpu="0"}`, 0, 9, constant(60))
 			w.outage(40.5)
 			w.run("r1")
-			w.until(arrival)
-			w.send(`temp{gpu="0"}`, 10, 80, func(n int) float64 { return map[bool]float64{true: 95}[n < 30] })
+			w.until(c.backlogAt)
+			w.send(`temp{gpu="0"}`, 10, 80, changeAt(30, 95, 0)) // Hot only during the outage, which must not page.
 			w.until(50.5)
 			w.requireEmptyQueue()
 			require.Equal(t, []string{"0-49:1", "0-49:1", "1-49:2"},
@@ -56,7 +63,7 @@ func TestStepWithinTheOutageWaitsForTheBacklog(t *testing.T) {
 		w.send(`temp{gpu="0"}`, 0, 9, constant(60))
 		w.outage(40.5)
 		w.run("r1")
-		w.until(41.3)
+		w.until(41.3) // Within the query offset after the restart.
 		w.send(`temp{gpu="0"}`, 10, 60, constant(60))
 		w.until(50.5)
 		require.Equal(t, "0-49:1", w.points("gpus"))
@@ -64,60 +71,79 @@ func TestStepWithinTheOutageWaitsForTheBacklog(t *testing.T) {
 }
 
 func TestFillWaitsForABacklogUpToALimit(t *testing.T) {
-	for minutes, want := range map[int]float64{15: 15, 60: 31} {
-		simulate(t, func(t *testing.T, w *world) {
+	// The backlog of one more GPU arrives each minute, and a fill waits for at most 30 minutes.
+	for _, c := range []struct {
+		name     string
+		sentGPUs int
+		wantGPUs float64
+	}{
+		{name: "backlog ends in time", sentGPUs: 15, wantGPUs: 15},
+		{name: "backlog outlasts the wait", sentGPUs: 60, wantGPUs: 31},
+	} {
+		simulateCase(t, c.name, func(t *testing.T, w *world) {
 			w.setRules(freshRule)
 			w.outage(40.5)
 			w.run("r1")
-			for gpu := range minutes {
+			for gpu := range c.sentGPUs {
 				w.until(41 + float64(gpu))
 				w.send(fmt.Sprintf(`temp{gpu="%d"}`, gpu), 10, 30, constant(60))
 			}
 			w.until(110)
-			require.Equal(t, want, w.value("gpus", 20))
+			require.Equal(t, c.wantGPUs, w.value("gpus", 20))
 		})
 	}
 }
 
 func TestRecordedResultsAreFinal(t *testing.T) {
-	for edit, want := range map[string]string{"temp * 3": "0-9:120 10-29:180", "renamed * 2": "0-9:120 10:stale"} {
-		simulate(t, func(t *testing.T, w *world) {
+	for _, c := range []struct{ name, newExpr, want string }{
+		{name: "new expression has other values", newExpr: "temp * 3", want: "0-9:120 10-29:180"},
+		{name: "new expression has no result", newExpr: "renamed * 2", want: "0-9:120 10:stale"},
+	} {
+		simulateCase(t, c.name, func(t *testing.T, w *world) {
 			const weekly = `{record: weekly, expr: "max_over_time(other[7d])"}`
 			w.temp(0, 30)
 			w.setRules("{record: scaled, expr: temp * 2}", weekly)
 			w.until(1.5)
 			w.run("r1")
 			w.until(10.5)
-			w.setRules("{record: scaled, expr: "+edit+"}", weekly)
+			w.setRules("{record: scaled, expr: "+c.newExpr+"}", weekly)
 			w.until(15.5)
 			w.send("other", 1, 1, constant(1))
 			w.send(`temp{gpu="1"}`, 1, 5, constant(1))
 			w.until(30.5)
 			w.requireEmptyQueue()
-			require.Equal(t, want, w.points("scaled"))
+			require.Equal(t, c.want, w.points("scaled"))
 			require.Equal(t, "15-29:1", w.points("weekly"))
 		})
 	}
 }
 
 func TestNothingIsFilledFromBeforeAChange(t *testing.T) {
-	for editAt, want := range map[float64]string{30: "0-9:1 39-59:2", 42.5: "0-9:1 40-41:1 42-59:2"} {
-		simulate(t, func(t *testing.T, w *world) {
+	const restartAt = 40.5
+	for _, c := range []struct {
+		name   string
+		editAt float64
+		want   string
+	}{
+		{name: "edit during the outage", editAt: 30, want: "0-9:1 39-59:2"},
+		{name: "edit while the gap waits", editAt: 42.5, want: "0-9:1 40-41:1 42-59:2"},
+	} {
+		simulateCase(t, c.name, func(t *testing.T, w *world) {
 			w.setRules("{record: x, expr: '1'}")
 			w.outage(20)
-			if editAt > 40 {
-				w.until(40.5)
+			if restartAt < c.editAt {
+				w.until(restartAt)
 				w.run("r1")
 			}
-			w.until(editAt)
+			w.until(c.editAt)
 			w.setRules("{record: x, expr: '2'}")
-			if editAt < 40 {
-				w.until(40.5)
+			if c.editAt < restartAt {
+				w.until(restartAt)
 				w.run("r1")
 			}
 			w.until(60.5)
 			w.requireEmptyQueue()
-			require.Equal(t, want, w.points("x"))
+			require.Equal(t, c.want, w.points("x"))
 			require.Contains(t, w.run("querier").warnings(), "the group has changed")
 		})
 	}
@@ -201,6 +227,7 @@ func TestFailingStepsAffectNoOthers(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		w.temp(0, 750)
 		w.send(`info{gpu="0", pod="a"}`, 0, 750, constant(1))
+		// A second pod breaks the join for the lookback of five minutes: two rules fail at five steps each.
 		w.send(`info{gpu="0", pod="b"}`, 300, 300, constant(1))
 		w.setRules("{record: joined, expr: 'temp * on (gpu) info'}", "{record: reader, expr: joined}", countRule)
 		w.outage(731.5)
@@ -251,6 +278,7 @@ func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
 		})
 		w.setRules("{record: x, expr: '1'}")
 		w.outage(40.5)
+		// Two rulers in a row die during the fill. The first makes it a suspect, and the second quarantines it.
 		for _, until := range []float64{47.5, 53.5} {
 			m := w.run("r1")
 			w.until(until)

@@ -48,15 +48,17 @@ func (w *world) limit(l tenant.Limits) {
 // failGPUs enables the GPU model, and gives tenant a GPUs that raise GPURowRemapFailed from the given minute.
 func (w *world) failGPUs(n, from int) {
 	w.withModel()
-	for i := range n {
-		for name, first := range map[string]int{"DCGM_FI_DEV_GPU_TEMP": 0, "DCGM_FI_DEV_ROW_REMAP_FAILURE": from} {
-			s := promql.Series{Metric: labels.FromStrings(
-				"__name__", name, "UUID", fmt.Sprint("GPU-", i), "gpu", fmt.Sprint(i), "Hostname", "n")}
-			for minute := first; minute < 30; minute++ {
-				s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(minute)).UnixMilli(), F: 1})
-			}
-			_ = w.write("a", promql.Matrix{s})
+	writeOnes := func(name string, gpu, firstMinute int) {
+		s := promql.Series{Metric: labels.FromStrings(
+			"__name__", name, "UUID", fmt.Sprint("GPU-", gpu), "gpu", fmt.Sprint(gpu), "Hostname", "n")}
+		for minute := firstMinute; minute < 30; minute++ {
+			s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(minute)).UnixMilli(), F: 1})
 		}
+		_ = w.write("a", promql.Matrix{s})
+	}
+	for gpu := range n {
+		writeOnes("DCGM_FI_DEV_GPU_TEMP", gpu, 0)
+		writeOnes("DCGM_FI_DEV_ROW_REMAP_FAILURE", gpu, from)
 	}
 }
 
@@ -70,7 +72,7 @@ func (w *world) pages(name string) (histories []string) {
 	return histories
 }
 
-// lastError returns that of a rule of tenant a.
+// lastError returns the error that the rules API shows for a rule of tenant a.
 func (m *member) lastError(name string) string {
 	for _, g := range m.get("a", "rules").Data.Groups {
 		for _, r := range g.Rules {
@@ -165,11 +167,11 @@ func TestDeletingAGroupStopsItsWork(t *testing.T) {
 func TestChangingAGroupStopsItsWork(t *testing.T) {
 	const slowAlert = `{alert: A, expr: '1', annotations: {a: '{{ query "bomb" }}'}}`
 	file := func(group, rule string) string { return "groups: [{name: " + group + ", rules: [" + rule + "]}]" }
-	for name, files := range map[string][2]string{
-		"changed group":     {file("g", bombRule), file("g", hotRule)},
-		"deleted extension": {file("varve.gpu.x", slowAlert), ""},
+	for _, c := range []struct{ name, before, after string }{
+		{name: "changed group", before: file("g", bombRule), after: file("g", hotRule)},
+		{name: "deleted extension", before: file("varve.gpu.x", slowAlert), after: ""},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			simulate(t, func(t *testing.T, w *world) {
 				var ended atomic.Int64
 				started := w.onBomb(func(ctx context.Context) {
@@ -177,13 +179,13 @@ func TestChangingAGroupStopsItsWork(t *testing.T) {
 					ended.Add(1)
 				})
 				w.failGPUs(1, 3)
-				require.NoError(t, w.setFile("a/f.yml", files[0]))
+				require.NoError(t, w.setFile("a/f.yml", c.before))
 				w.until(1.5)
 				w.run("r1")
 				w.until(1.6)
 				require.EqualValues(t, 1, started.Load())
 				require.Zero(t, ended.Load())
-				require.NoError(t, w.setFile("a/f.yml", files[1]))
+				require.NoError(t, w.setFile("a/f.yml", c.after))
 				w.until(1.7)
 				require.EqualValues(t, 1, ended.Load())
 				w.until(5.5)
@@ -227,7 +229,7 @@ func TestChangingAGroupStopsItsCatchUp(t *testing.T) {
 
 func TestSlowGroupsDelayOnlyThoseOfTheirTenant(t *testing.T) {
 	for _, tenantSlots := range []int{0, 2} {
-		simulate(t, func(t *testing.T, w *world) {
+		simulateCase(t, fmt.Sprint("max_concurrent_queries=", tenantSlots), func(t *testing.T, w *world) {
 			w.limit(tenant.Limits{MaxConcurrentQueries: tenantSlots})
 			w.onBomb(func(ctx context.Context) {
 				select {
@@ -382,6 +384,7 @@ func TestLargeResultsFailTheirRules(t *testing.T) {
 				if !strings.Contains(q.Expr, "large") {
 					return query(ctx, q)
 				}
+				// 600 series of 1 MiB exceed the 512 MiB that results may take.
 				ls := labels.FromStrings("l", strings.Repeat("x", 1<<20))
 				return slices.Repeat(promql.Matrix{{Metric: ls, Floats: []promql.FPoint{{T: q.Steps.Start}}}}, 600), nil
 			}

@@ -62,8 +62,11 @@ func (d *fakeDNS) LookupSRV(ctx context.Context, _, _, name string) (_ string, r
 }
 
 func TestAlertmanagerDiscovery(t *testing.T) {
-	for _, url := range []string{"dns+http://all", "dnssrv+http://_web._tcp.all"} {
-		simulate(t, func(t *testing.T, w *world) {
+	for _, tc := range []struct{ name, url string }{
+		{"A records", "dns+http://all"},
+		{"SRV records", "dnssrv+http://_web._tcp.all"},
+	} {
+		simulateCase(t, tc.name, func(t *testing.T, w *world) {
 			var want []string
 			for gpu := range 20 {
 				w.temp(gpu, 20, 0, forever)
@@ -74,7 +77,10 @@ func TestAlertmanagerDiscovery(t *testing.T) {
 			w.alertmanager("dead:9093").hangs.Store(true)
 			dns := &fakeDNS{}
 			dns.hosts.Store(&[]string{"dead"})
-			w.configure = func(c *ruler.Config, o *ruler.Options) { c.AlertmanagerURLs, o.Resolver = []string{url}, dns }
+			w.configure = func(c *ruler.Config, o *ruler.Options) {
+				c.AlertmanagerURLs = []string{tc.url}
+				o.Resolver = dns
+			}
 			w.until(1.1)
 			m := w.run("r1")
 			w.until(2.5)
@@ -92,10 +98,10 @@ func TestAlertmanagerDiscovery(t *testing.T) {
 
 func TestAlertsOfOtherTenantsAreLabeled(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
-		for tenant, claimed := range map[string]string{"a": "b", "b": "a"} {
-			require.NoError(t, w.setFile(tenant+"/f.yml",
-				"groups: [{name: g, rules: [{alert: A, expr: vector(1), labels: {varve_tenant: "+claimed+"}}]}]"))
-		}
+		// Each tenant's alert claims to be the other's.
+		const file = "groups: [{name: g, rules: [{alert: A, expr: vector(1), labels: {varve_tenant: %s}}]}]"
+		require.NoError(t, w.setFile("a/f.yml", fmt.Sprintf(file, "b")))
+		require.NoError(t, w.setFile("b/f.yml", fmt.Sprintf(file, "a")))
 		w.run("r1")
 		w.until(1)
 		require.Equal(t, map[string]string{`{alertname="A"}`: "0-", `{alertname="A", varve_tenant="b"}`: "0-"},
@@ -123,7 +129,8 @@ func TestAlertmanagerAuthentication(t *testing.T) {
 			dns.hosts.Store(&[]string{server.Listener.Addr().(*net.TCPAddr).IP.String()})
 			w.configure = func(cfg *ruler.Config, o *ruler.Options) {
 				cfg.AlertmanagerURLs = []string{strings.Replace(c.url, "%s", server.Listener.Addr().String(), 1)}
-				cfg.AlertmanagerHTTPConfigFile, o.Resolver = c.file, dns
+				cfg.AlertmanagerHTTPConfigFile = c.file
+				o.Resolver = dns
 				o.Do = func(c *http.Client, req *http.Request) (*http.Response, error) {
 					client.Store(c)
 					target.Store(new(req.URL.String()))
@@ -141,24 +148,30 @@ func TestAlertmanagerAuthentication(t *testing.T) {
 }
 
 func TestWarnsWhileDeliveriesFail(t *testing.T) {
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name  string
+		early bool // The warning shows before an alert fires.
 		spoil func(*http.Response)
-		early bool // It shows before an alert fires.
 	}{
-		"wrong path": {func(r *http.Response) { r.StatusCode = http.StatusNotFound }, true},
-		"web page":   {func(r *http.Response) { r.Header = http.Header{"Content-Type": {"text/html"}} }, true},
-		"redirect":   {func(r *http.Response) { r.Request = &http.Request{Method: http.MethodGet} }, true},
-		"alerts are rejected": {func(r *http.Response) {
+		{name: "wrong path", early: true, spoil: func(r *http.Response) { r.StatusCode = http.StatusNotFound }},
+		{name: "web page", early: true, spoil: func(r *http.Response) {
+			r.Header = http.Header{"Content-Type": {"text/html"}}
+		}},
+		{name: "redirect", early: true, spoil: func(r *http.Response) {
+			r.Request = &http.Request{Method: http.MethodGet}
+		}},
+		{name: "alerts are rejected", spoil: func(r *http.Response) {
 			if r.Request.ContentLength > int64(len("[]")) {
 				r.StatusCode = http.StatusBadRequest
 			}
-		}, false},
+		}},
 	} {
-		simulate(t, func(t *testing.T, w *world) {
+		simulateCase(t, c.name, func(t *testing.T, w *world) {
 			var repaired atomic.Bool
 			w.alertmanager("dead").hangs.Store(true)
 			w.also(func(cfg *ruler.Config, o *ruler.Options) {
-				cfg.AlertmanagerURLs, o.Resolver = []string{"http://am", "http://dead", "dns+http://typo"}, &fakeDNS{}
+				cfg.AlertmanagerURLs = []string{"http://am", "http://dead", "dns+http://typo"}
+				o.Resolver = &fakeDNS{}
 				o.Do = func(_ *http.Client, req *http.Request) (*http.Response, error) {
 					resp, err := w.alertmanager(req.URL.Host).serve(req)
 					if err == nil && !repaired.Load() {
@@ -173,7 +186,7 @@ func TestWarnsWhileDeliveriesFail(t *testing.T) {
 				w.until(minute)
 				for _, m := range members {
 					got := slices.Contains(m.get("a", "alerts").Warnings, ruler.NoDelivery)
-					require.Equal(t, want, got, "%s: minute %v on %s", name, minute, m.name)
+					require.Equal(t, want, got, "minute %v on %s", minute, m.name)
 				}
 			}
 			check(2, c.early)

@@ -144,14 +144,20 @@ func TestQuarantineKeepsBuiltInAlerts(t *testing.T) {
 
 func recurse(n int) int { return recurse(n+1) + 1 } //nolint:staticcheck // It is meant to overflow the stack.
 
+func overflowStack() {
+	debug.SetMaxStack(1 << 20)
+	os.Exit(recurse(0))
+}
+
+// crashes holds the ways to end a process, by the name that it gets in VARVE_TEST_CRASH.
 var crashes = map[string]struct {
 	crash  func()
-	blamed bool
+	blamed bool // The group that was running is quarantined.
 }{
-	"stack overflow":       {func() { debug.SetMaxStack(1 << 20); os.Exit(recurse(0)) }, true},
-	"panic in a goroutine": {func() { go panic("bug") }, true},
-	"SIGQUIT":              {func() { _ = syscall.Kill(os.Getpid(), syscall.SIGQUIT) }, false},
-	"SIGKILL":              {func() { _ = syscall.Kill(os.Getpid(), syscall.SIGKILL) }, false},
+	"stack overflow":       {crash: overflowStack, blamed: true},
+	"panic in a goroutine": {crash: func() { go panic("bug") }, blamed: true},
+	"SIGQUIT":              {crash: func() { _ = syscall.Kill(os.Getpid(), syscall.SIGQUIT) }},
+	"SIGKILL":              {crash: func() { _ = syscall.Kill(os.Getpid(), syscall.SIGKILL) }},
 }
 
 // crashReport runs a ruler in another process, which crashes while it evaluates bombRule.
@@ -167,13 +173,15 @@ func crashReport(t *testing.T, kind string) []byte {
 
 func TestFatalErrorQuarantinesGroup(t *testing.T) {
 	if kind := os.Getenv("VARVE_TEST_CRASH"); kind != "" {
+		// This is the child process of crashReport, which never leaves this block.
 		file, err := os.Create(os.Getenv("VARVE_TEST_REPORT"))
 		require.NoError(t, err)
 		require.NoError(t, debug.SetCrashOutput(file, debug.CrashOptions{}))
 		t.Setenv("GODEBUG", "tracebacklabels=1")
 		simulate(t, func(_ *testing.T, w *world) {
 			w.onBomb(func(context.Context) {
-				for crashes[kind].crash(); ; { // The group is running when a signal arrives.
+				crashes[kind].crash()
+				for { // The group must be running when a signal arrives.
 					os.Getpid()
 				}
 			})
@@ -184,7 +192,7 @@ func TestFatalErrorQuarantinesGroup(t *testing.T) {
 	}
 	for kind, c := range crashes {
 		report := crashReport(t, kind)
-		simulate(t, func(t *testing.T, w *world) {
+		simulateCase(t, kind, func(t *testing.T, w *world) {
 			calls := w.onBomb(func(context.Context) {})
 			w.setRules(bombRule)
 			w.run("querier").ReportCrash(t.Context(), report)

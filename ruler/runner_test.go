@@ -48,11 +48,15 @@ func TestFailedQueriesKeepAlertsAndSeries(t *testing.T) {
 }
 
 func TestAlertsAreRenewedBetweenEvaluations(t *testing.T) {
-	for name, group := range map[string]string{"long interval": "interval: 30m", "query hangs": "interval: 1m"} {
-		t.Run(name, func(t *testing.T) {
+	for _, c := range []struct{ name, interval string }{
+		{name: "long interval", interval: "30m"},
+		{name: "query hangs", interval: "1m"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
 			simulate(t, func(t *testing.T, w *world) {
 				w.temp(0, 60, 0, forever)
-				require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, "+group+", rules: [{alert: Hot, expr: temp > 90}]}]"))
+				file := "groups: [{name: g, interval: " + c.interval + ", rules: [{alert: Hot, expr: temp > 90}]}]"
+				require.NoError(t, w.setFile("a/f.yml", file))
 				w.configure = func(_ *ruler.Config, o *ruler.Options) {
 					o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
 						if time.Now().After(w.minute(3)) {
@@ -77,7 +81,9 @@ func TestGroupMovesWithItsState(t *testing.T) {
 		w.temp(2, 60, 0, 25)       // Resolves at the new owner's first step.
 		w.setRules("{record: hot, expr: temp > 90}", hotRule)
 		w.until(1.5)
-		r1, r2, querier := w.run("r1"), w.run("r2"), w.run("querier")
+		r1 := w.run("r1")
+		r2 := w.run("r2")
+		querier := w.run("querier")
 		w.until(25.9)
 		first, _ := owner(r1, r2)
 		first.kill()
@@ -269,6 +275,7 @@ func TestRulesWaitForLateSamples(t *testing.T) {
 		require.NoError(t, w.setFile("a/f.yml", `groups:
 - {name: default, rules: [{record: patient, expr: `+expr+`}]}
 - {name: override, query_offset: 0s, rules: [{record: hasty, expr: `+expr+`}]}`))
+		// Two GPUs have four samples a minute each, so a complete step counts 8. Those of the second arrive 40 s late.
 		for at := time.Duration(0); at < 10*time.Minute; at += 15 * time.Second {
 			for gpu, delay := range []time.Duration{0, 40 * time.Second} {
 				time.AfterFunc(at+delay-time.Millisecond, func() {

@@ -47,6 +47,7 @@ import (
 
 // world simulates the surroundings of rulers in virtual time: storage, the bucket, gossip and Alertmanagers. Groups run
 // every minute with an offset of one minute, so the step at minute n is evaluated within 15 seconds of minute n+1.
+// Tests therefore act between evaluations, at minutes such as 10.5, when the step 9 is done and the step 10 is not.
 type world struct {
 	t      *testing.T
 	start  time.Time
@@ -85,6 +86,11 @@ func simulate(t *testing.T, f func(*testing.T, *world)) {
 			receiver: map[string]*receiver{},
 		})
 	})
+}
+
+// simulateCase is like simulate, in a subtest.
+func simulateCase(t *testing.T, name string, f func(*testing.T, *world)) {
+	t.Run(name, func(t *testing.T) { simulate(t, f) })
 }
 
 func (w *world) minute(n float64) time.Time {
@@ -191,8 +197,12 @@ func floatsOf(chunks []replicas.Chunk) (points []promql.FPoint) {
 func (w *world) temp(gpu, last int, hot ...int) {
 	s := promql.Series{Metric: labels.FromStrings("__name__", "temp", "gpu", fmt.Sprint(gpu))}
 	for n := -1; n <= last; n++ {
-		passed, _ := slices.BinarySearch(hot, n+1)
-		s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(n)).UnixMilli(), F: float64(60 + 35*(passed%2))})
+		boundsPassed, _ := slices.BinarySearch(hot, n+1)
+		degrees := 60.0
+		if boundsPassed%2 == 1 {
+			degrees = 95
+		}
+		s.Floats = append(s.Floats, promql.FPoint{T: w.minute(float64(n)).UnixMilli(), F: degrees})
 	}
 	_ = w.write("a", promql.Matrix{s})
 }
@@ -221,7 +231,8 @@ func (s *matrixSet) Next() bool {
 	if len(s.rest) == 0 {
 		return false
 	}
-	s.at, s.rest = s.rest[0], s.rest[1:]
+	s.at = s.rest[0]
+	s.rest = s.rest[1:]
 	return true
 }
 
@@ -249,18 +260,22 @@ func (w *world) describe(m promql.Matrix) string {
 	for _, s := range m {
 		var runs []string
 		minute := func(i int) float64 { return time.UnixMilli(s.Floats[i].T).Sub(w.start).Minutes() }
-		for first, i := 0, 0; i < len(s.Floats); i++ {
-			if i+1 < len(s.Floats) && minute(i+1) == minute(i)+1 && s.Floats[i+1].F == s.Floats[i].F {
+		first := 0 // The start of the current run.
+		for i := range s.Floats {
+			runContinues := i+1 < len(s.Floats) && minute(i+1) == minute(i)+1 && s.Floats[i+1].F == s.Floats[i].F
+			if runContinues {
 				continue
 			}
-			run, text := fmt.Sprint(minute(first)), fmt.Sprint(s.Floats[i].F)
+			run := fmt.Sprint(minute(first))
+			text := fmt.Sprint(s.Floats[i].F)
 			if i > first {
 				run += fmt.Sprint("-", minute(i))
 			}
 			if value.IsStaleNaN(s.Floats[i].F) {
 				text = "stale"
 			}
-			runs, first = append(runs, run+":"+text), i+1
+			runs = append(runs, run+":"+text)
+			first = i + 1
 		}
 		all = append(all, strings.Join(runs, " "))
 	}
@@ -303,7 +318,12 @@ func (w *world) run(name string, prepare ...func(*member)) *member {
 		AlertmanagerURLs: []string{"http://am:9093"}, ExternalURL: &url.URL{Scheme: "http", Host: "varve"},
 		DefaultTenant: "a", Dir: w.t.TempDir(), BlockRanges: block.Ranges(2 * time.Hour / time.Millisecond),
 	}
-	errIf := func(failed bool) error { return map[bool]error{true: errDown}[failed] }
+	errIf := func(failed bool) error {
+		if failed {
+			return errDown
+		}
+		return nil
+	}
 	opts := ruler.Options{
 		Bucket: memberBucket{w.bucket, m}, Rank: m.rank, Peers: m.peers, Now: time.Now, Registerer: m.registry,
 		Logger: slog.New(slog.DiscardHandler), ReplicaLabels: func(string) []string { return nil },
@@ -356,7 +376,10 @@ func (w *world) run(name string, prepare ...func(*member)) *member {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	wg.Go(func() { m.Run(ctx) })
-	m.stop = func() { cancel(); wg.Wait() }
+	m.stop = func() {
+		cancel()
+		wg.Wait()
+	}
 	w.t.Cleanup(m.stop)
 	return m
 }
@@ -377,6 +400,7 @@ func (m *member) kill() {
 	})
 }
 
+// view returns the members that m knows of.
 func (m *member) view() map[string]*member {
 	m.w.mu.Lock()
 	defer m.w.mu.Unlock()
@@ -426,7 +450,8 @@ func owner(a, b *member) (_, other *member) {
 }
 
 func (m *member) request(name, method, path, body string) *httptest.ResponseRecorder {
-	ctx, rec := tenant.NewContext(m.w.t.Context(), name), httptest.NewRecorder()
+	ctx := tenant.NewContext(m.w.t.Context(), name)
+	rec := httptest.NewRecorder()
 	m.Handler().ServeHTTP(rec, httptest.NewRequestWithContext(ctx, method, path, strings.NewReader(body)))
 	return rec
 }
@@ -537,8 +562,10 @@ func (r *receiver) serve(req *http.Request) (*http.Response, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, a := range alerts {
-		key, now := a.Labels.String(), time.Now()
-		list, firing := r.episodes[key], a.EndsAt.After(now)
+		key := a.Labels.String()
+		now := time.Now()
+		list := r.episodes[key]
+		firing := a.EndsAt.After(now)
 		if a.EndsAt.Before(a.StartsAt) {
 			r.w.t.Errorf("%s ends before it starts", key)
 		}
@@ -548,7 +575,7 @@ func (r *receiver) serve(req *http.Request) (*http.Response, error) {
 		case active:
 			list[len(list)-1].to = now
 		case firing:
-			r.episodes[key] = append(list, &episode{now, a.EndsAt})
+			r.episodes[key] = append(list, &episode{from: now, to: a.EndsAt})
 		}
 	}
 	return &http.Response{Request: req, StatusCode: http.StatusOK, Body: io.NopCloser(&bytes.Reader{})}, nil
