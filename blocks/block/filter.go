@@ -36,7 +36,12 @@ func (s Selector) String() string {
 
 // Matches reports whether s selects a series. value returns the value of one of its labels, or "" if it is absent.
 func (s Selector) Matches(value func(name string) string) bool {
-	return !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches(value(m.Name)) })
+	for _, m := range s {
+		if !m.Matches(value(m.Name)) {
+			return false
+		}
+	}
+	return true
 }
 
 // Uses returns the first of the label names that s matches on, or "" if there is none.
@@ -68,23 +73,27 @@ func (s *Selector) UnmarshalText(text []byte) error {
 
 // Restrict simplifies f for series known to satisfy matchers: it drops the clauses that cannot match them and the
 // conditions that matchers already decide. An empty result means that f hides none of those series.
+//
+// For example, given job="a", a clause for {job="b"} is dropped, and one for {job="a",gpu="0"} becomes {gpu="0"}.
 func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
 	for _, c := range f {
-		undecided, disjoint := c.Series, series.Disjoint(c.Series, matchers)
+		if series.Disjoint(c.Series, matchers) {
+			continue
+		}
+		undecided := c.Series
 		for _, known := range matchers {
 			if known.Type == labels.MatchEqual {
 				sameLabel := func(m *labels.Matcher) bool { return m.Name == known.Name }
 				undecided = slices.DeleteFunc(slices.Clone(undecided), sameLabel)
 			}
 		}
-		if disjoint {
-			continue
-		}
-		restricted = append(restricted, Clause{undecided, c.Hidden})
+		restricted = append(restricted, Clause{Series: undecided, Hidden: c.Hidden})
 		if len(undecided) == 0 {
-			break
+			break // The clause matches all remaining series, so no later one applies.
 		}
 	}
+
+	// Series are visible by default, so visible clauses at the end have no effect.
 	for len(restricted) > 0 && !restricted[len(restricted)-1].Hidden {
 		restricted = restricted[:len(restricted)-1]
 	}
@@ -101,9 +110,11 @@ func (f Filter) Hides(ls labels.Labels) bool {
 	return false
 }
 
+// hidesAll reports whether f provably hides every series: no clause exempts any, and the last one matches all.
 func (f Filter) hidesAll() bool {
-	visible := func(c Clause) bool { return !c.Hidden }
-	return len(f) > 0 && len(f[len(f)-1].Series) == 0 && !slices.ContainsFunc(f, visible)
+	endsWithCatchAll := len(f) > 0 && len(f[len(f)-1].Series) == 0
+	isVisible := func(c Clause) bool { return !c.Hidden }
+	return endsWithCatchAll && !slices.ContainsFunc(f, isVisible)
 }
 
 // Equal reports whether f and o have the same clauses in the same order.
@@ -185,11 +196,25 @@ func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
 
 // Exceeds reports whether m retains at least as much of the matching series as o (see Covers), and possibly more.
 func (m *Manifest) Exceeds(o *Manifest, matchers []*labels.Matcher) bool {
-	return m.Covers(o, matchers) && (!o.Covers(m, matchers) || !allWithin(o.Hidden(matchers), m.Hidden(matchers)))
+	if !m.Covers(o, matchers) {
+		return false
+	}
+	if !o.Covers(m, matchers) {
+		return true
+	}
+	// The same filters have been applied to both. But where one is Expired in o and only PartiallyExpired in m, m may
+	// have backfilled series that o hides.
+	return !allWithin(o.Hidden(matchers), m.Hidden(matchers))
 }
 
+// allWithin reports whether each of filters is within one of others.
 func allWithin(filters, others []Filter) bool {
-	return !slices.ContainsFunc(filters, func(f Filter) bool { return !slices.ContainsFunc(others, f.within) })
+	for _, f := range filters {
+		if !slices.ContainsFunc(others, f.within) {
+			return false
+		}
+	}
+	return true
 }
 
 // within reports whether o provably hides every series that f hides.
@@ -197,9 +222,17 @@ func (f Filter) within(o Filter) bool {
 	if o.hidesAll() {
 		return true
 	}
-	return len(f) <= len(o) && slices.EqualFunc(f, o[:len(f)], func(a, b Clause) bool {
-		return (!a.Hidden || b.Hidden) && a.Series.String() == b.Series.String()
-	})
+	if len(f) > len(o) {
+		return false
+	}
+	// If o begins with the selectors of f, a series that f hides is decided by the clause with the same index in o.
+	for i, c := range f {
+		hiddenOnlyByF := c.Hidden && !o[i].Hidden
+		if hiddenOnlyByF || c.Series.String() != o[i].Series.String() {
+			return false
+		}
+	}
+	return true
 }
 
 // MayContain reports whether any matching series may have survived retention.

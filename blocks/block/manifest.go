@@ -24,8 +24,8 @@ import (
 // may be the only copy of its data, so future releases must continue to read this version.
 const Version = 1
 
-// DisposableVersion is that of disposable blocks. Their format is the same, but a release that does not know them must
-// refuse them, or it would take them for received samples.
+// DisposableVersion is the version of disposable blocks. Their format is the same, but a release that does not know
+// them must refuse them, or it would take them for received samples.
 const DisposableVersion = 2
 
 // Manifest describes a block. It is uploaded after the block's files and is immutable: backfill, retention and
@@ -56,7 +56,7 @@ type Manifest struct {
 	// NextSources are the sources of the hour after To that were considered for ReplicaLabels or SingleReplicaLabels,
 	// sorted. It is nil if there are no such labels, or if an earlier version of Varve wrote the block. See SourcesAt.
 	NextSources []ulid.ULID `json:"next_sources,omitzero"`
-	// Replacements are those of the recomputed results in a raw block, sorted by ID. Their IDs are among Sources.
+	// Replacements describe the recomputed results of rules in a raw block, sorted by ID. Their IDs are among Sources.
 	Replacements []*Replacement `json:"replacements,omitempty"`
 	// OnlyReplacements is set if the block has no other samples than those results; see MayHaveSamples.
 	OnlyReplacements bool `json:"only_replacements,omitempty"`
@@ -149,10 +149,14 @@ const (
 // one flipped bit could attribute samples to the wrong series.
 func (f *File) VerifyMetadata(r io.ReaderAt) error {
 	checksum, err := encoding.MetadataChecksum(r, f.Bytes)
-	if err == nil && checksum != f.MetadataChecksum {
-		err = series.Errorf(series.Corrupt, "metadata checksum mismatch: got %08x, want %08x", checksum, f.MetadataChecksum)
+	if err != nil {
+		return err
 	}
-	return err
+	if checksum != f.MetadataChecksum {
+		return series.Errorf(series.Corrupt, "metadata checksum mismatch: got %08x, want %08x",
+			checksum, f.MetadataChecksum)
+	}
+	return nil
 }
 
 // MatchingMetrics returns the file's metric names that satisfy the __name__ matchers. The caller must not modify the
@@ -160,15 +164,16 @@ func (f *File) VerifyMetadata(r io.ReaderAt) error {
 func (f *File) MatchingMetrics(matchers []*labels.Matcher) []string {
 	names := f.Metrics
 	for _, m := range matchers {
-		switch {
-		case m.Name != model.MetricNameLabel:
-		case m.Type == labels.MatchEqual:
+		if m.Name != model.MetricNameLabel {
+			continue
+		}
+		if m.Type == labels.MatchEqual {
 			i, ok := slices.BinarySearch(names, m.Value)
 			if !ok {
 				return nil
 			}
 			names = names[i : i+1]
-		default:
+		} else {
 			names = slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !m.Matches(name) })
 		}
 	}
@@ -215,9 +220,12 @@ func (m *Manifest) Encode(tenant string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	dir, name := RawDir, m.startName()
+
+	dir := RawDir
+	name := m.startName()
 	if res, ok := downsample.ByWidth(m.Resolution); ok {
-		dir, name = DownsampledDir, name+"-"+res.Name
+		dir = DownsampledDir
+		name += "-" + res.Name
 	}
 	if len(m.Days) > 0 {
 		name += monthTag
@@ -241,26 +249,34 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 			name, len(data))
 	}
 	m := &Manifest{name: name}
+	if err := m.decode(data); err != nil {
+		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
+	}
+	return m, nil
+}
+
+// decode parses data into m, whose name must be set, and validates the result.
+func (m *Manifest) decode(data []byte) error {
 	supported := Version
-	if IsDisposable(name) {
+	if IsDisposable(m.name) {
 		supported = DisposableVersion
 	}
-	err := json.Unmarshal(data, m)
-	if err != nil { // In another version, the other fields may have different types.
+
+	parseErr := json.Unmarshal(data, m)
+	if parseErr != nil {
+		// In another version, fields may have different types. Read the version alone, to tell that from corruption.
 		var header struct{ Version int }
 		_ = json.Unmarshal(data, &header)
 		m.Version = cmp.Or(header.Version, supported)
 	}
-	switch {
-	case m.Version != supported:
-		err = fmt.Errorf("%w %d: this release reads version %d, upgrade Varve", ErrUnsupportedVersion, m.Version, supported)
-	case err == nil:
-		err = m.validate()
+	if m.Version != supported {
+		return fmt.Errorf("%w %d: this release reads version %d, upgrade Varve",
+			ErrUnsupportedVersion, m.Version, supported)
 	}
-	if err != nil {
-		return nil, series.Errorf(series.Corrupt, "parse %s: %w", name, err)
+	if parseErr != nil {
+		return parseErr
 	}
-	return m, nil
+	return m.validate()
 }
 
 // validate checks a decoded manifest. Its hash proves only that it is intact, so it may still name another tenant's
@@ -272,7 +288,6 @@ func (m *Manifest) validate() error {
 	if slices.Contains(m.Days, nil) {
 		return errors.New("a day is null")
 	}
-	files := m.AllFiles()
 	for _, part := range append([]*Manifest{m}, m.Days...) {
 		if part.From >= part.To {
 			return fmt.Errorf("invalid time range [%d, %d)", part.From, part.To)
@@ -281,6 +296,8 @@ func (m *Manifest) validate() error {
 			return errors.New("a replacement is null")
 		}
 	}
+
+	files := m.AllFiles()
 	for _, day := range m.Days {
 		if len(day.Days) > 0 {
 			return errors.New("a day has days of its own")
@@ -335,7 +352,12 @@ func (m *Manifest) HasSource(source ulid.ULID) bool {
 
 // HasSourcesOf reports whether m has all sources of o.
 func (m *Manifest) HasSourcesOf(o *Manifest) bool {
-	return !slices.ContainsFunc(o.Sources, func(id ulid.ULID) bool { return !m.HasSource(id) })
+	for _, id := range o.Sources {
+		if !m.HasSource(id) {
+			return false
+		}
+	}
+	return true
 }
 
 // Supersedes reports whether m covers o's time range and has all of its sources.
@@ -346,8 +368,12 @@ func (m *Manifest) Supersedes(o *Manifest) bool {
 // SupersedesAll reports whether m supersedes every block in live that it overlaps. live must be sorted by start time. A
 // corrupt manifest is never superseded.
 func (m *Manifest) SupersedesAll(live []*Manifest) bool {
-	notSuperseded := func(n *Manifest) bool { return n.err != nil || !m.Supersedes(n) }
-	return !slices.ContainsFunc(Overlapping(live, m.From, m.To), notSuperseded)
+	for _, o := range Overlapping(live, m.From, m.To) {
+		if o.err != nil || !m.Supersedes(o) {
+			return false
+		}
+	}
+	return true
 }
 
 // NewestTime returns the newest timestamp up to limit in the ULIDs of sources, in Unix milliseconds. It approximates
@@ -363,8 +389,11 @@ func NewestTime(sources []ulid.ULID, limit int64) (newest int64) {
 
 // Deduplicated reports whether the block can directly serve queries that deduplicate by replicaLabels.
 func (m *Manifest) Deduplicated(replicaLabels []string) bool {
-	return m.err == nil && !m.HasHAReplicas(replicaLabels) &&
-		isSubset(m.ReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
+	if m.err != nil || m.HasHAReplicas(replicaLabels) {
+		return false
+	}
+	// The query must ignore every label that the block has removed, or left out of its series IDs.
+	return isSubset(m.ReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
 }
 
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
@@ -381,5 +410,10 @@ func (m *Manifest) NeedsDeduplication(replicaLabels []string) bool {
 }
 
 func isSubset(subset, set []string) bool {
-	return !slices.ContainsFunc(subset, func(s string) bool { return !slices.Contains(set, s) })
+	for _, s := range subset {
+		if !slices.Contains(set, s) {
+			return false
+		}
+	}
+	return true
 }

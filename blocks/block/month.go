@@ -57,11 +57,16 @@ func (m *Manifest) SplitDays() (days []*Manifest) {
 // they are adjacent in the same monthly block and have the same retention filters and tombstones. Apart from its time
 // range, the result describes only the first day.
 func (m *Manifest) Join(next *Manifest) *Manifest {
-	if m.month == nil || m.month != next.month || m.To != next.From ||
-		!slices.EqualFunc(m.Expired, next.Expired, Filter.Equal) ||
-		!slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal) {
+	adjacentInMonth := m.month != nil && m.month == next.month && m.To == next.From
+	if !adjacentInMonth {
 		return nil
 	}
+	sameFilters := slices.EqualFunc(m.Expired, next.Expired, Filter.Equal) &&
+		slices.EqualFunc(m.PartiallyExpired, next.PartiallyExpired, Filter.Equal)
+	if !sameFilters {
+		return nil
+	}
+
 	combined := *m
 	combined.To = next.To
 	masking := m.MaskingTombstones(nil)
@@ -75,7 +80,8 @@ func (m *Manifest) Join(next *Manifest) *Manifest {
 // new run, so that its sources are not lost to a merge. blocks must be sorted by start time.
 func JoinAll(blocks []*Manifest) (joined []*Manifest) {
 	for i, m := range blocks {
-		if n := len(joined); n > 0 && (i == len(blocks)-1 || blocks[i+1].From >= m.To) {
+		overlapsNext := i+1 < len(blocks) && blocks[i+1].From < m.To
+		if n := len(joined); n > 0 && !overlapsNext {
 			if combined := joined[n-1].Join(m); combined != nil {
 				joined[n-1] = combined
 				continue

@@ -85,7 +85,8 @@ func (m *Manifest) FileDir(table, typeName string, replicaLabels []string) strin
 
 // periodDir names the month of a monthly block, and the day on which any other block starts.
 func (m *Manifest) periodDir() string {
-	whole, layout := m.WholeBlock(), time.DateOnly
+	whole := m.WholeBlock()
+	layout := time.DateOnly
 	if whole.TimeRange() == MonthRange(whole.From) {
 		layout = "2006-01"
 	}
@@ -118,8 +119,12 @@ func NewUploadID() string { return strings.ToLower(rand.Text()[:12]) }
 
 // UploadID returns the upload ID in the name of a block's file. ok is false for any other object.
 func UploadID(object string) (id string, ok bool) {
-	parts := strings.Split(path.Base(object), ".")
-	if len(parts) != 3 || len(parts[0]) != 32 || !slices.Contains([]string{ParquetExt, ProjectionExt}, path.Ext(object)) {
+	const hashDigits = 32
+	parts := strings.Split(path.Base(object), ".") // <hash>.<upload ID>.<extension>
+	if len(parts) != 3 || len(parts[0]) != hashDigits {
+		return "", false
+	}
+	if ext := path.Ext(object); ext != ParquetExt && ext != ProjectionExt {
 		return "", false
 	}
 	return parts[1], true
@@ -131,8 +136,10 @@ func MayBelongToCorrupt(blocks []*Manifest, object string) bool {
 		if m.err == nil {
 			return false
 		}
+		// The names of the files are lost with the manifest, but its own name tells which directory they are in.
 		period, _ := ParsePeriod(m.name)
-		return path.Base(path.Dir(object)) == (&Manifest{From: period.From, To: period.To}).periodDir()
+		placeholder := Manifest{From: period.From, To: period.To}
+		return path.Base(path.Dir(object)) == placeholder.periodDir()
 	})
 }
 
@@ -147,7 +154,8 @@ func hashSuffix(data []byte) string {
 // not a manifest name.
 func ParsePeriod(name string) (TimeRange, bool) {
 	base := path.Base(name)
-	from, err := time.Parse(time.DateOnly, base[:min(len(base), len(time.DateOnly))])
+	date := base[:min(len(base), len(time.DateOnly))]
+	from, err := time.Parse(time.DateOnly, date)
 	period := TimeRange{from.UnixMilli(), from.AddDate(0, 0, 1).UnixMilli()}
 	if strings.Contains(base, monthTag) {
 		period = MonthRange(period.From)

@@ -40,15 +40,26 @@ func Contains(sorted []string, name string) bool {
 }
 
 // Omits reports whether m is partial and lacks a matching metric that one of the raw blocks for its day has.
+// If the raw blocks are absent or unreadable, it assumes so.
 func (m *Manifest) Omits(raw []*Manifest, matchers []*labels.Matcher) bool {
 	if !m.Partial() {
 		return false
 	}
+	if len(raw) == 0 {
+		return true
+	}
 	lacks := func(metric string) bool { return !m.HasMetric(metric) }
-	return len(raw) == 0 || slices.ContainsFunc(raw, func(o *Manifest) bool {
-		return o.err != nil ||
-			slices.ContainsFunc(o.Data, func(f File) bool { return slices.ContainsFunc(f.MatchingMetrics(matchers), lacks) })
-	})
+	for _, o := range raw {
+		if o.err != nil {
+			return true
+		}
+		for _, f := range o.Data {
+			if slices.ContainsFunc(f.MatchingMetrics(matchers), lacks) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // OnlyMetrics returns a copy of m that hides all metrics but the given sorted ones. It is only for reading.
@@ -61,7 +72,8 @@ func (m *Manifest) WithoutMetrics(hide func(metric string) bool) *Manifest {
 	view := *m
 	view.Data = nil
 	for _, f := range m.Data {
-		if f.Metrics = slices.DeleteFunc(slices.Clone(f.Metrics), hide); len(f.Metrics) > 0 {
+		f.Metrics = slices.DeleteFunc(slices.Clone(f.Metrics), hide)
+		if len(f.Metrics) > 0 {
 			view.Data = append(view.Data, f)
 		}
 	}

@@ -44,7 +44,12 @@ func (m *Manifest) Projects(metric string) bool {
 	if len(m.Shards) == 0 {
 		return Contains(m.Projection.Metrics, metric)
 	}
-	return !slices.ContainsFunc(m.Shards, func(s Shard) bool { return !Contains(s.Projection.Metrics, metric) })
+	for _, s := range m.Shards {
+		if !Contains(s.Projection.Metrics, metric) {
+			return false
+		}
+	}
+	return true
 }
 
 // NumShards returns the number of shards, which is a power of two.
@@ -58,6 +63,7 @@ func (m *Manifest) SplitShards(within encoding.Shard) (views []*Manifest) {
 	}
 	rest := m.Data
 	for i, s := range m.Shards {
+		// Data is sorted by shard, so the files of shard i are the first n of the rest.
 		n := slices.IndexFunc(rest, func(f File) bool { return f.Shard > i })
 		if n < 0 {
 			n = len(rest)

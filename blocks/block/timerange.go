@@ -42,6 +42,7 @@ func (r Ranges) Days(tr TimeRange) (days []TimeRange) {
 }
 
 func alignedRange(t, width int64) TimeRange {
-	from := t - (t%width+width)%width
+	offset := (t%width + width) % width // Not negative, even before 1970.
+	from := t - offset
 	return TimeRange{from, from + width}
 }

@@ -86,9 +86,12 @@ func (s TombstoneState) Status() string {
 // NewTombstone returns a pending tombstone for [mint, maxt], in Unix milliseconds, truncated to end before now. It
 // returns a series.Invalid error if the range is empty or all matchers of a selector match the empty string.
 func NewTombstone(mint, maxt int64, now time.Time, selectors ...Selector) (*Tombstone, error) {
-	t := &Tombstone{From: mint, To: min(maxt, now.UnixMilli()-1) + 1, Series: selectors, State: TombstonePending}
+	last := min(maxt, now.UnixMilli()-1)
+	t := &Tombstone{From: mint, To: last + 1, Series: selectors, State: TombstonePending}
+
+	requiresLabel := func(m *labels.Matcher) bool { return !m.Matches("") }
 	for _, s := range selectors {
-		if !slices.ContainsFunc(s, func(m *labels.Matcher) bool { return !m.Matches("") }) {
+		if !slices.ContainsFunc(s, requiresLabel) {
 			return nil, series.Errorf(series.Invalid,
 				"delete series: %s needs a non-empty matcher; use {__name__=~\".+\"} to delete all series", s)
 		}
@@ -97,6 +100,7 @@ func NewTombstone(mint, maxt int64, now time.Time, selectors ...Selector) (*Tomb
 		return nil, series.Errorf(series.Invalid, "delete series: time range %s to %s is empty or in the future",
 			time.UnixMilli(mint).UTC().Format(time.RFC3339), time.UnixMilli(maxt).UTC().Format(time.RFC3339))
 	}
+
 	var err error
 	t.ID, err = ulid.New(uint64(now.UnixMilli()), ulid.DefaultEntropy())
 	return t, err
@@ -168,18 +172,27 @@ func (m *Manifest) Tombstones() []*Tombstone { return m.tombstones }
 
 // MaskingTombstones returns the tombstones that may mask matching series, based on the manifest alone.
 func (m *Manifest) MaskingTombstones(matchers []*labels.Matcher) (masking []*Tombstone) {
-	mayMask := func(s Selector) bool {
-		return m.err != nil || slices.ContainsFunc(m.filesWithSamples(), func(f File) bool {
-			f.Metrics = f.MatchingMetrics(matchers) // Usually one name, which spares testing a regexp against all.
-			return len(f.Metrics) > 0 && len(f.MatchingMetrics(s)) > 0
-		})
-	}
+	mayMask := func(s Selector) bool { return m.mayHaveMetricOfBoth(matchers, s) }
 	for _, t := range m.tombstones {
 		if slices.ContainsFunc(t.SelectorsFor(matchers), mayMask) {
 			masking = append(masking, t)
 		}
 	}
 	return masking
+}
+
+// mayHaveMetricOfBoth reports whether the block may have a metric whose name satisfies both matchers and s.
+func (m *Manifest) mayHaveMetricOfBoth(matchers []*labels.Matcher, s Selector) bool {
+	if m.err != nil {
+		return true
+	}
+	for _, f := range m.filesWithSamples() {
+		f.Metrics = f.MatchingMetrics(matchers) // Usually one name, which spares testing a regexp against all.
+		if len(f.Metrics) > 0 && len(f.MatchingMetrics(s)) > 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // WithoutTombstones returns a copy of m with no tombstones attached.

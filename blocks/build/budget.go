@@ -53,6 +53,8 @@ func PlanWithinBudget(b Block, res downsample.Resolution, spent int64) *Plan {
 	return p
 }
 
+// downsampleWithinBudget writes the metrics that are estimated to fit, in order of priority. If an unsharded block
+// turns out too large, it tries again with fewer.
 func downsampleWithinBudget(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, spent int64,
 ) (*block.Manifest, error) {
@@ -62,12 +64,17 @@ func downsampleWithinBudget(
 	}
 	limit := budget(b.Manifest, costs, res) - spent
 	essential := rank(costs, res)
-	n := affordable(costs, essential, limit-b.OnlyMetrics(nil).Bytes())
+	seriesTableBytes := b.OnlyMetrics(nil).Bytes()
+	n := affordable(costs, essential, limit-seriesTableBytes) // costs[:n] are written, and costs[n:] omitted.
+
 	if b.NumShards() > 1 { // Shards that start together must agree, so they go by the estimates alone.
 		return downsampleSubset(ctx, out, b, res, costs[n:])
 	}
+
 	for margin := int64(1); ; margin *= 2 {
-		attempt, staged := out, n > essential && limit <= maxStagedBytes && out.OnFile != nil
+		attempt := out
+		mayBeDiscarded := n > essential
+		staged := mayBeDiscarded && limit <= maxStagedBytes && out.OnFile != nil
 		if staged {
 			attempt.OnFile = nil
 		}
@@ -75,16 +82,22 @@ func downsampleWithinBudget(
 		if err != nil {
 			return nil, err
 		}
+
 		excess := StoredBytes(m) - limit
 		accepted := excess <= 0 || n == essential
 		if staged {
-			err = releaseStaged(out, m, accepted)
+			if err := releaseStaged(out, m, accepted); err != nil {
+				return m, err
+			}
 		}
-		if accepted || err != nil {
-			return m, err
+		if accepted {
+			return m, nil
 		}
-		// The estimates were too low. The growing margin bounds the number of attempts.
-		n = affordable(costs[:n], essential, totalBytes(costs[:n])-margin*(excess+limit/50))
+
+		// The estimates were too low. Cut the excess and 2% of the limit, times a growing margin that bounds the number
+		// of attempts.
+		cut := margin * (excess + limit/50)
+		n = affordable(costs[:n], essential, totalBytes(costs[:n])-cut)
 	}
 }
 
@@ -141,7 +154,8 @@ func budget(raw *block.Manifest, costs []metricCost, res downsample.Resolution) 
 	}
 	for _, c := range costs {
 		all += c.samples
-		if c.rows*res.Width < c.samples*denseInterval {
+		coveredMillis := c.rows * res.Width
+		if coveredMillis < c.samples*denseInterval {
 			dense += c.samples
 		}
 	}
@@ -156,7 +170,7 @@ func budget(raw *block.Manifest, costs []metricCost, res downsample.Resolution) 
 func rank(costs []metricCost, res downsample.Resolution) (essential int) {
 	price := func(c metricCost) float64 {
 		if c.greatlyReduced(res) && c.samples >= essentialSamples {
-			return -1
+			return -1 // Essential.
 		}
 		return float64(c.bytes) / float64(max(1, c.samples-c.rows))
 	}
@@ -173,7 +187,9 @@ func affordable(costs []metricCost, essential int, limit int64) (n int) {
 		return len(costs) // Only a complete block can replace raw samples, so even metrics that save nothing are useful.
 	}
 	for _, c := range costs {
-		if limit -= c.bytes; n >= essential && (limit < 0 || c.samples < 2*c.rows) {
+		limit -= c.bytes
+		savesLittle := c.samples < 2*c.rows
+		if n >= essential && (limit < 0 || savesLittle) {
 			break
 		}
 		n++
@@ -181,11 +197,16 @@ func affordable(costs []metricCost, essential int, limit int64) (n int) {
 	return n
 }
 
+// downsampleSubset is like downsampleWithout, but derives the names and the size of the omitted metrics from their
+// costs.
 func downsampleSubset(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []metricCost,
 ) (*block.Manifest, error) {
 	var metrics []string
-	bytes := min(1, int64(len(omitted)))
+	var bytes int64
+	if len(omitted) > 0 {
+		bytes = 1 // A positive size marks the block as partial, even if no metric adds to it below.
+	}
 	for _, c := range omitted {
 		metrics = append(metrics, c.metric)
 		// The size of a greatly reduced metric is mostly overhead that the days of a monthly block share. It is no
@@ -205,10 +226,13 @@ func downsampleWithout(
 	b.Manifest = new(*b.Manifest)
 	b.OmittedBytes = omittedBytes
 	m, err := planDownsample(b, res, omitted, nil).write(ctx, out)
-	if err == nil && b.NumShards() > 1 {
+	if err != nil {
+		return m, err
+	}
+	if b.NumShards() > 1 { // The other shards must omit the same metrics. Plan.Join clears the list.
 		m.Omitted = omitted
 	}
-	return m, err
+	return m, nil
 }
 
 // estimateCosts downsamples evenly spaced series of each metric in the largest shard into a temporary directory, and
@@ -219,32 +243,45 @@ func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Reso
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
 	shards := b.shards(encoding.Shard{})
 	largest := slices.MaxFunc(shards, func(a, b Block) int { return cmp.Compare(a.Samples, b.Samples) })
-	out = Output{Dir: dir, shard: encoding.Shard{Index: uint32(slices.Index(shards, largest)), Count: uint32(len(shards))}}
+	shard := encoding.Shard{Index: uint32(slices.Index(shards, largest)), Count: uint32(len(shards))}
+	skip := int(largest.Samples / trialSamples)
 	in := &trialInput{
-		rawBlockInput: newRawBlockInput(b, out.shard, int(largest.Samples/trialSamples)),
-		width:         res.Width, metrics: map[string]*trialMetric{},
+		rawBlockInput: newRawBlockInput(b, shard, skip),
+		width:         res.Width,
+		metrics:       map[string]*trialMetric{},
 	}
 	for _, metric := range b.MetricNames() {
 		in.metrics[metric] = &trialMetric{}
 	}
 	header := &block.Manifest{From: b.From, To: b.To, Resolution: res.Width}
-	m, err := writeDownsampled(ctx, out, in, header, downsampleOptions{})
+	m, err := writeDownsampled(ctx, Output{Dir: dir, shard: shard}, in, header, downsampleOptions{})
 	if err != nil {
 		return nil, err
 	}
+
 	for _, f := range m.Data {
 		if err := in.measure(filepath.Join(dir, path.Base(f.Name)), f); err != nil {
 			return nil, err
 		}
 	}
+
 	var costs []metricCost
 	toBlock := float64(b.Samples) / float64(max(1, largest.Samples))
 	for _, metric := range b.MetricNames() {
 		t := in.metrics[metric]
-		scale := func(n int64) int64 { return int64(toBlock * float64(n*t.allSeries/max(1, t.series))) }
-		costs = append(costs, metricCost{metric, scale(t.samples), scale(t.rows), scale(t.bytes)})
+		extrapolate := func(inTrial int64) int64 {
+			inShard := inTrial * t.allSeries / max(1, t.series)
+			return int64(toBlock * float64(inShard))
+		}
+		costs = append(costs, metricCost{
+			metric:  metric,
+			samples: extrapolate(t.samples),
+			rows:    extrapolate(t.rows),
+			bytes:   extrapolate(t.bytes),
+		})
 	}
 	return costs, nil
 }
@@ -258,14 +295,19 @@ type trialInput struct {
 
 type trialMetric struct {
 	metricCost
-	series, allSeries int64 // In the trial, and in the block.
+	series    int64 // In the trial.
+	allSeries int64 // In the shard that the trial reads.
 }
 
+// addSeries counts a series of n samples, and the intervals of the given width that they fall into.
 func (t *trialMetric) addSeries(n int, time func(i int) int64, width int64) {
-	t.series, t.samples = t.series+1, t.samples+int64(n)
-	for i, end := 0, int64(0); i < n; i++ {
-		if i == 0 || time(i) > end {
-			t.rows, end = t.rows+1, downsample.IntervalEnd(time(i), width)
+	t.series++
+	t.samples += int64(n)
+	var intervalEnd int64
+	for i := range n {
+		if i == 0 || time(i) > intervalEnd {
+			t.rows++
+			intervalEnd = downsample.IntervalEnd(time(i), width)
 		}
 	}
 }

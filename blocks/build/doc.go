@@ -1,5 +1,5 @@
 // Package build writes raw, downsampled and monthly blocks from TSDB blocks and other Parquet blocks.
 //
-// Every data file is read back and verified before it is added to a manifest. Output is deterministic, so compactors
-// that run the same job write the same objects.
+// A Plan describes a block, and writes it shard by shard. Every data file is read back and verified before it is added
+// to a manifest. The content of the files is deterministic, but their names are not; see block.NewUploadID.
 package build

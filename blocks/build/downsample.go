@@ -1,7 +1,6 @@
 package build
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,7 +26,8 @@ func PlanLike(b Block, earlier *block.Manifest) *Plan {
 	res, _ := downsample.ByWidth(earlier.Resolution)
 	b.Manifest = new(*b.Manifest)
 	b.OmittedBytes = earlier.OmittedBytes
-	return planDownsample(b, res, slices.DeleteFunc(b.MetricNames(), earlier.HasMetric), nil)
+	omitted := slices.DeleteFunc(b.MetricNames(), earlier.HasMetric)
+	return planDownsample(b, res, omitted, nil)
 }
 
 // PlanProjection plans a disposable 5m block that has a projection of a base range, but no aggregates.
@@ -41,14 +41,24 @@ func PlanProjection(b Block) *Plan {
 // planDownsample plans a block that has no aggregates of the given sorted metrics.
 func planDownsample(b Block, res downsample.Resolution, omitted []string, previous []*block.Manifest) *Plan {
 	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{
-		Version: block.Version, From: b.From, To: b.To, Resolution: res.Width, Sources: b.Sources, Labels: b.Labels,
-		ReplicaLabels: b.ReplicaLabels, SingleReplicaLabels: b.SingleReplicaLabels, NextSources: b.NextSources,
-		Expired: b.Expired, PartiallyExpired: b.PartiallyExpired, OmittedBytes: b.OmittedBytes,
-		Shard: block.Shard{MixedMetrics: b.MixedMetrics},
+		Version:             block.Version,
+		From:                b.From,
+		To:                  b.To,
+		Resolution:          res.Width,
+		Sources:             b.Sources,
+		NextSources:         b.NextSources,
+		Labels:              b.Labels,
+		ReplicaLabels:       b.ReplicaLabels,
+		SingleReplicaLabels: b.SingleReplicaLabels,
+		Expired:             b.Expired,
+		PartiallyExpired:    b.PartiallyExpired,
+		OmittedBytes:        b.OmittedBytes,
+		Shard:               block.Shard{MixedMetrics: b.MixedMetrics},
 	}}
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
-		read, part := b, p.newPart()
-		if !isProjected(part, p.Shards, b.LabelSets) {
+		part := p.newPart()
+		read := b
+		if !isProjected(part, p.Shards, b.LabelSets) { // Only a projection needs the samples of omitted metrics.
 			read.Manifest = b.WithoutMetrics(func(metric string) bool { return block.Contains(omitted, metric) })
 		}
 		opts := downsampleOptions{omitted: omitted, projected: floatMetrics(b), previous: previous}
@@ -90,7 +100,9 @@ func writeDownsampled(
 	if !res.HasDistribution(m.From, m.To) {
 		res.DistributionWidth = 0
 	}
-	m.Version, m.Kinds = block.Version, map[string]block.AggregateKind{}
+	m.Version = block.Version
+	m.Kinds = map[string]block.AggregateKind{}
+
 	w := newWriter(out, m, Input{From: m.From, To: m.To, Blocks: src.blocks()})
 	defer func() { err = errors.Join(err, corruptIfPanicked(recover()), w.close()) }()
 	if err := src.writeTable(ctx, w); err != nil {
@@ -99,9 +111,13 @@ func writeDownsampled(
 	if err := w.beginProjection(opts.projected); err != nil {
 		return nil, err
 	}
+
 	d := &downsampleWriter{
-		writer: w, downsampleOptions: opts, src: src, res: res,
-		builder: downsample.Builder{Resolution: res, From: m.From, To: m.To},
+		writer:            w,
+		downsampleOptions: opts,
+		src:               src,
+		res:               res,
+		builder:           downsample.Builder{Resolution: res, From: m.From, To: m.To},
 	}
 	return m, w.writeAll(ctx, src.MetricNames(), d.writeMetric)
 }
@@ -115,14 +131,16 @@ type rawBlockInput struct {
 	histograms []string
 
 	skip      int // Number of series to skip after each one that is read.
-	numSeries int // Of the current metric, including the skipped ones.
+	numSeries int // Number of series of the current metric, including the skipped ones.
 }
 
 func newRawBlockInput(whole Block, shard encoding.Shard, skip int) *rawBlockInput {
 	b := whole.shards(shard)[0]
 	return &rawBlockInput{
-		Block: b, series: b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.To-1), histograms: whole.HistogramMetrics(),
-		skip: skip,
+		Block:      b,
+		series:     b.Reader.Metrics(b.Tenant, b.Manifest, b.From, b.To-1),
+		histograms: whole.HistogramMetrics(),
+		skip:       skip,
 	}
 }
 
@@ -136,21 +154,31 @@ func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
 	table := b.SeriesTable
 	w.manifest.LabelSets = b.LabelSets
 	src := io.NewSectionReader(b.Reader.Open(ctx, b.Tenant, table), 0, table.Bytes)
-	return w.writeTableFile(
-		func(dst io.Writer) error { _, err := io.Copy(dst, src); return err },
-		func(r io.ReaderAt, _ int64) error { return table.VerifyMetadata(r) },
-	)
+	write := func(dst io.Writer) error {
+		_, err := io.Copy(dst, src)
+		return err
+	}
+	verify := func(r io.ReaderAt, _ int64) error { return table.VerifyMetadata(r) }
+	return w.writeTableFile(write, verify)
 }
 
 // each selects a metric, and calls f with the index, ID and series table row of each series that is not skipped.
 func (b *rawBlockInput) each(ctx context.Context, metric string, f func(int, encoding.ID, uint32) error) error {
 	err := b.series.Select(ctx, metric)
 	b.numSeries = b.series.Len()
-	for i := 0; i < b.numSeries && err == nil; i += 1 + b.skip {
-		id, row := b.series.At(i)
-		err = cmp.Or(f(i, id, row), ctx.Err())
+	if err != nil {
+		return err
 	}
-	return err
+	for i := 0; i < b.numSeries; i += 1 + b.skip {
+		id, row := b.series.At(i)
+		if err := f(i, id, row); err != nil {
+			return err
+		}
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (b *rawBlockInput) eachSeries(ctx context.Context, metric string, f samplesFunc) (bool, error) {
@@ -176,6 +204,7 @@ func (b *rawBlockInput) eachHistogram(ctx context.Context, metric string, f poin
 	})
 }
 
+// downsampleWriter computes the aggregates of one shard, and writes them metric by metric.
 type downsampleWriter struct {
 	*writer
 	downsampleOptions
@@ -198,6 +227,7 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 	if err != nil {
 		return err
 	}
+
 	// If some series have expired, the remaining ones may misrepresent the metric's kind.
 	someExpired := len(w.manifest.Missing(block.MetricSelector(metric))) > 0
 	hadKind := func(kind block.AggregateKind) bool {
@@ -207,10 +237,13 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 		return w.writeHistograms(ctx, metric)
 	}
 	w.builder.DistributionWidth = w.res.DistributionWidth
-	if w.res.DistributionWidth > 0 && profile.IsCounter() && (!someExpired || hadKind(block.KindCounter)) {
-		w.builder.DistributionWidth, w.manifest.Kinds[metric] = 0, block.KindCounter
+	isCounter := profile.IsCounter() && (!someExpired || hadKind(block.KindCounter))
+	if w.res.DistributionWidth > 0 && isCounter {
+		w.builder.DistributionWidth = 0
+		w.manifest.Kinds[metric] = block.KindCounter
 	}
 	w.isGauge = profile.IsGauge()
+
 	sections := sectionWriter{w: w.writer, metric: metric}
 	_, err = w.src.eachSeries(ctx, metric, func(id encoding.ID, row uint32, s *downsample.Samples) error {
 		profile.NormalizeScale(s)
@@ -263,10 +296,11 @@ func (w *downsampleWriter) writeSeries(
 	}
 	monotonic := !w.isGauge && b.Aggregates.Monotonic()
 	aggKind := encoding.Kind{Scale: s.Scale, RowType: encoding.AggregateRows, Monotonic: monotonic}
+	boundaryKind := encoding.Kind{Scale: s.Scale}
+	distributionKind := encoding.Kind{Scale: s.Scale, RowType: encoding.DistributionRows}
 	return errors.Join(
 		sections.writeRows(aggKind, id, row, b.Aggregates.Project(aggKind.Columns())...),
-		sections.writeRows(encoding.Kind{Scale: s.Scale}, id, row, b.Boundary.Times, b.Boundary.Values),
-		sections.writeRows(encoding.Kind{Scale: s.Scale, RowType: encoding.DistributionRows}, id, row,
-			b.Distribution.Columns()...),
+		sections.writeRows(boundaryKind, id, row, b.Boundary.Times, b.Boundary.Values),
+		sections.writeRows(distributionKind, id, row, b.Distribution.Columns()...),
 	)
 }

@@ -32,27 +32,32 @@ type sectionWriter struct {
 // writeSamples writes the series that writer.merge has buffered at the given scale.
 func (s *sectionWriter) writeSamples(id encoding.ID, scale int) error {
 	row := s.w.tableRows[id]
-	for _, group := range []struct {
-		buf   *columns
-		scale int
-	}{{&s.w.decimals, scale}, {&s.w.floats, encoding.FloatScale}} {
-		kind := encoding.Kind{Scale: group.scale, HasStarts: group.buf.hasStarts}
-		if err := s.writeRows(kind, id, row, group.buf.times, group.buf.values, group.buf.starts); err != nil {
-			return err
-		}
-		s.w.manifest.Samples += int64(len(group.buf.times))
+	if err := s.writeColumns(id, row, &s.w.decimals, scale); err != nil {
+		return err
+	}
+	if err := s.writeColumns(id, row, &s.w.floats, encoding.FloatScale); err != nil {
+		return err
 	}
 	for _, c := range s.w.histograms {
 		f, err := s.file(encoding.Kind{Scale: encoding.ChunkScale}, id)
-		if err == nil {
-			data := append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...)
-			err = f.encoder.WriteChunk(id, row, c.MinTime, c.MaxTime, data)
-		}
 		if err != nil {
+			return err
+		}
+		data := append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...)
+		if err := f.encoder.WriteChunk(id, row, c.MinTime, c.MaxTime, data); err != nil {
 			return err
 		}
 		s.w.manifest.Samples += int64(c.Chunk.NumSamples())
 	}
+	return nil
+}
+
+func (s *sectionWriter) writeColumns(id encoding.ID, row uint32, buf *columns, scale int) error {
+	kind := encoding.Kind{Scale: scale, HasStarts: buf.hasStarts}
+	if err := s.writeRows(kind, id, row, buf.times, buf.values, buf.starts); err != nil {
+		return err
+	}
+	s.w.manifest.Samples += int64(len(buf.times))
 	return nil
 }
 
@@ -91,8 +96,10 @@ func (s *sectionWriter) writeRows(kind encoding.Kind, id encoding.ID, row uint32
 }
 
 // file returns the open file of a kind for rows of the given series, starting the metric's section on first use.
+// All rows pass through it, so it also counts the block's series.
 func (s *sectionWriter) file(kind encoding.Kind, id encoding.ID) (*file, error) {
-	if len(s.open) == 0 || id != s.last { // Series arrive in order.
+	isNewSeries := len(s.open) == 0 || id != s.last // Series arrive in order.
+	if isNewSeries {
 		s.w.manifest.Series++
 		s.last = id
 	}
@@ -100,10 +107,10 @@ func (s *sectionWriter) file(kind encoding.Kind, id encoding.ID) (*file, error) 
 		return f, nil
 	}
 	f, err := s.w.file(kind)
-	if err == nil {
-		err = f.encoder.Begin(s.metric)
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := f.encoder.Begin(s.metric); err != nil {
 		return nil, err
 	}
 	if s.open == nil {
@@ -129,12 +136,12 @@ func (s *sectionWriter) end() error {
 	return nil
 }
 
-// file is a Parquet file being written under a temporary name.
+// file is a file of the block that is being written under a temporary name.
 type file struct {
 	tmp     *os.File
 	out     *bufio.Writer
 	hash    hash.Hash
-	encoder *encoding.Writer // Nil for the series table.
+	encoder *encoding.Writer // Nil for the series table and the projection.
 	metrics []string
 }
 
@@ -167,7 +174,7 @@ func (w *writer) writeTableFile(write func(io.Writer) error, verify verifyFunc) 
 	return w.notify(w.manifest.SeriesTable)
 }
 
-// kinds returns the kinds of the open files in a fixed order, so that two compactors produce the same manifest.
+// kinds returns the kinds of the open files in a fixed order, so that the order of files in a manifest is fixed too.
 func (w *writer) kinds() []encoding.Kind {
 	return slices.SortedFunc(maps.Keys(w.files), func(a, b encoding.Kind) int {
 		return cmp.Or(cmp.Compare(a.Scale, b.Scale), cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)))
@@ -178,6 +185,7 @@ func (w *writer) kinds() []encoding.Kind {
 // the files of small tenants, which have the most overhead per sample, and adds little work for large ones.
 const longTermEffortBytes = 1 << 20
 
+// file returns the open data file of a kind, and creates one if there is none.
 func (w *writer) file(kind encoding.Kind) (*file, error) {
 	if f := w.files[kind]; f != nil {
 		return f, nil
@@ -187,10 +195,12 @@ func (w *writer) file(kind encoding.Kind) (*file, error) {
 		return nil, err
 	}
 	f.encoder = encoding.NewWriter(f, kind)
-	if m := w.manifest; m.Resolution == 0 && m.To-m.From >= (24*time.Hour).Milliseconds() {
+	m := w.manifest
+	isDailyRaw := m.Resolution == 0 && m.To-m.From >= (24*time.Hour).Milliseconds()
+	if isDailyRaw {
 		f.encoder.EffortBytes = longTermEffortBytes
 	}
-	if len(w.manifest.Days) > 0 {
+	if len(m.Days) > 0 {
 		f.encoder.MaxRowGroupRows = monthlyRowGroupRows
 	}
 	w.files[kind] = f
@@ -260,7 +270,10 @@ func (w *writer) notify(desc block.File) error {
 // fileName returns the base name of a file with the given directory, extension and content hash.
 func (w *writer) fileName(dir, ext string, hash []byte) string {
 	key := fmt.Sprintf("%s %v %x", dir, w.out.shard, hash)
-	name := cmp.Or(w.out.names[key], hex.EncodeToString(hash[:16])+"."+w.out.uploadID+ext)
+	if earlier := w.out.names[key]; earlier != "" {
+		return earlier
+	}
+	name := hex.EncodeToString(hash[:16]) + "." + w.out.uploadID + ext
 	if w.out.names != nil {
 		w.out.names[key] = name
 	}

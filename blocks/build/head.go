@@ -15,7 +15,9 @@ import (
 // appended in order, but any order among series is allowed. The caller must close it.
 func NewHead(dir string) (*tsdb.Head, error) {
 	opts := tsdb.DefaultHeadOptions()
-	opts.ChunkDirRoot, opts.ChunkRange = dir, 1<<40
+	opts.ChunkDirRoot = dir
+	// A head rejects samples that are more than half of this range older than its newest one. It is about 35 years.
+	opts.ChunkRange = 1 << 40
 	opts.IsolationDisabled = true
 	opts.SamplesPerChunk = 720
 	opts.StripeSize = 256
@@ -32,19 +34,31 @@ func NewHead(dir string) (*tsdb.Head, error) {
 // Append adds the samples of m to a head.
 func Append(ctx context.Context, head *tsdb.Head, m promql.Matrix) error {
 	for _, s := range m {
-		app, ref := head.Appender(ctx), storage.SeriesRef(0)
-		var err error
-		for floats, histograms := s.Floats, s.Histograms; err == nil && len(floats)+len(histograms) > 0; {
-			if len(histograms) == 0 || (len(floats) > 0 && floats[0].T < histograms[0].T) {
-				ref, err = app.Append(ref, s.Metric, floats[0].T, floats[0].F)
-				floats = floats[1:]
-			} else {
-				ref, err = app.AppendHistogram(ref, s.Metric, histograms[0].T, nil, histograms[0].H)
-				histograms = histograms[1:]
-			}
-		}
-		if err = errors.Join(err, app.Commit()); err != nil {
+		app := head.Appender(ctx)
+		appendErr := appendSeries(app, s)
+		if err := errors.Join(appendErr, app.Commit()); err != nil {
 			return fmt.Errorf("buffer %s: %w", s.Metric, err)
+		}
+	}
+	return nil
+}
+
+// appendSeries appends the floats and histograms of s, merged by time.
+func appendSeries(app storage.Appender, s promql.Series) (err error) {
+	var ref storage.SeriesRef
+	floats := s.Floats
+	histograms := s.Histograms
+	for len(floats) > 0 || len(histograms) > 0 {
+		floatIsNext := len(histograms) == 0 || (len(floats) > 0 && floats[0].T < histograms[0].T)
+		if floatIsNext {
+			ref, err = app.Append(ref, s.Metric, floats[0].T, floats[0].F)
+			floats = floats[1:]
+		} else {
+			ref, err = app.AppendHistogram(ref, s.Metric, histograms[0].T, nil, histograms[0].H)
+			histograms = histograms[1:]
+		}
+		if err != nil {
+			return err
 		}
 	}
 	return nil

@@ -30,18 +30,25 @@ type bulkIndex struct {
 // openIndex returns a bulkIndex if it can, and otherwise the block's own reader.
 func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
 	ix, err := b.Index()
-	onDisk, ok := b.(*tsdb.Block)
-	if err != nil || !ok {
+	if err != nil {
 		return ix, err
+	}
+	onDisk, ok := b.(*tsdb.Block)
+	if !ok {
+		return ix, nil
 	}
 	file, err := fileutil.OpenMmapFile(filepath.Join(onDisk.Dir(), "index"))
 	if err != nil {
 		return nil, errors.Join(err, ix.Close())
 	}
-	if data := file.Bytes(); len(data) < index.HeaderLen || data[index.HeaderLen-1] != index.FormatV2 {
+	data := file.Bytes()
+	isV2 := len(data) >= index.HeaderLen && data[index.HeaderLen-1] == index.FormatV2
+	if !isV2 {
 		return ix, file.Close()
 	}
-	bulk, symbols := &bulkIndex{IndexReader: ix, file: file, table: labels.NewSymbolTable()}, ix.Symbols()
+
+	bulk := &bulkIndex{IndexReader: ix, file: file, table: labels.NewSymbolTable()}
+	symbols := ix.Symbols()
 	for symbols.Next() {
 		bulk.symbols = append(bulk.symbols, strings.Clone(symbols.At()))
 	}

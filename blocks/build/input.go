@@ -35,11 +35,13 @@ type inputReader interface {
 	close() error
 }
 
+// keyFunc returns the key that a label set has in the block being written; see writer.key.
 type keyFunc func(labels.Labels) seriesKey
 
 // labelSetFunc is called with a label set that it must not retain, and returns the key of its series.
 type labelSetFunc func(ref uint64, ls labels.Labels) seriesKey
 
+// tsdbReader is the inputReader of a TSDB block. Its references are those of the block's index.
 type tsdbReader struct {
 	indexReader tsdb.IndexReader
 	chunkReader tsdb.ChunkReader
@@ -77,7 +79,8 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 		return nil
 	}
 	if *partition == nil {
-		refs, hasher := make(tsdbPartition, shard.Count), encoding.Hasher{}
+		refs := make(tsdbPartition, shard.Count)
+		var hasher encoding.Hasher
 		name, value := index.AllPostingsKey()
 		err := b.eachPosting(ctx, name, value, func(ref uint64, ls labels.Labels) {
 			i := hasher.ID(ls).ShardIndex(shard.Count)
@@ -171,6 +174,8 @@ func (b *tsdbReader) appendChunks(dst []replicas.Chunk, ref uint64, from, to int
 	return dst, nil
 }
 
+// parquetReader is the inputReader of one shard of a Parquet block. A reference from eachLabelSet is a row of the
+// series table, and one from selectMetric is an index into the selected series.
 type parquetReader struct {
 	Block
 	series *scan.MetricReader
@@ -195,6 +200,7 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	if err != nil {
 		return err
 	}
+
 	first, end := uint32(0), uint32(t.Len())
 	if !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel) { // Otherwise the IDs lack the shard keys.
 		if first, end, err = t.ShardRows(ctx, p.shard); err != nil {
@@ -205,13 +211,17 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	if err != nil {
 		return err
 	}
+
+	// The table also has rows for expired and deleted series, and for the other days of a monthly block.
 	var used []bool // Nil means all rows.
-	if len(p.Expired)+len(p.Tombstones()) > 0 || p.IsPartOfMonth() {
+	if len(p.Expired) > 0 || len(p.Tombstones()) > 0 || p.IsPartOfMonth() {
 		if used, err = t.UsedRows(ctx); err != nil {
 			return err
 		}
 	}
-	p.labelSets, p.keys = sets, make([]seriesKey, t.Len())
+
+	p.labelSets = sets
+	p.keys = make([]seriesKey, t.Len())
 	for row := first; row < end; row++ {
 		if used == nil || used[row] {
 			ls, _ := p.labels(uint64(row))
@@ -222,7 +232,8 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 }
 
 func (p *parquetReader) labels(ref uint64) (labels.Labels, error) {
-	if p.builderUses%10_000 == 0 {
+	const maxBuilderUses = 10_000
+	if p.builderUses%maxBuilderUses == 0 {
 		p.builder = labels.NewScratchBuilder(32)
 	}
 	p.builderUses++

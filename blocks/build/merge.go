@@ -18,11 +18,15 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
+// This file merges the samples of a raw block, one series at a time. A series has a copy in each input that holds it,
+// and under each HA replica. Values are stored as integers where possible: at scale 2, the value 1.25 is the decimal
+// 125. An outlier is a value that its scale cannot represent, and is stored as a float.
+
 // inputSeries identifies a series in one input block.
 type inputSeries struct {
 	seriesKey
-	input int32
-	ref   uint64
+	input int32  // Index into writer.inputs.
+	ref   uint64 // From inputReader.selectMetric.
 }
 
 func (w *writer) writeMetric(ctx context.Context, metric string) error {
@@ -34,7 +38,9 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 	if err != nil {
 		return err
 	}
-	sections, mixed := sectionWriter{w: w, metric: metric}, false
+
+	sections := sectionWriter{w: w, metric: metric}
+	mixed := false
 	for copies := range source.Runs(inputs, func(s inputSeries) encoding.ID { return s.id }) {
 		mixed = mixed || w.isMixed(copies)
 		seriesScale, err := w.mergeAtBestScale(metric, copies, scale)
@@ -55,12 +61,17 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 func (w *writer) isMixed(copies []inputSeries) bool {
 	var labeled, unlabeled bool
 	for _, s := range copies {
-		p, ok := w.inputs[s.input].(*parquetReader)
-		if ok && (len(p.ReplicaLabels) > 0 || !p.TimeRange().Overlaps(w.manifest.TimeRange())) {
-			continue
+		if p, ok := w.inputs[s.input].(*parquetReader); ok {
+			isDeduplicated := len(p.ReplicaLabels) > 0 // It no longer shows how the series was received.
+			if isDeduplicated || !p.TimeRange().Overlaps(w.manifest.TimeRange()) {
+				continue
+			}
 		}
-		hasLabel := !isUnlabeled(w.haReplicas[s.haReplica])
-		labeled, unlabeled = labeled || hasLabel, unlabeled || !hasLabel
+		if isUnlabeled(w.haReplicas[s.haReplica]) {
+			unlabeled = true
+		} else {
+			labeled = true
+		}
 	}
 	return labeled && unlabeled
 }
@@ -70,7 +81,7 @@ func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries
 	for i, r := range w.inputs {
 		err := r.selectMetric(ctx, metric, w.key, func(ref uint64, k seriesKey) {
 			if _, ok := w.tableRows[k.id]; ok { // Other series lie outside the shard or the time range.
-				matches = append(matches, inputSeries{k, int32(i), ref})
+				matches = append(matches, inputSeries{seriesKey: k, input: int32(i), ref: ref})
 			}
 		})
 		if err != nil {
@@ -85,7 +96,10 @@ func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries
 
 // detectScale picks the number of decimal places for the metric's values from a subset of its samples.
 func (w *writer) detectScale(metric string, inputs []inputSeries) (int, error) {
-	const maxSeries, maxSamples = 16, 256
+	const (
+		maxSeries  = 16  // Evenly spaced among the inputs.
+		maxSamples = 256 // From the start of each.
+	)
 	var values []float64
 	n := min(maxSeries, len(inputs))
 	for i := range n {
@@ -103,24 +117,39 @@ func (w *writer) detectScale(metric string, inputs []inputSeries) (int, error) {
 // mergeAtBestScale buffers a series like merge and returns its scale. That is the metric's scale, so that a query reads
 // few files, unless too many values do not fit: the series may have been idle when the metric's scale was chosen.
 func (w *writer) mergeAtBestScale(metric string, copies []inputSeries, scale int) (int, error) {
-	const minOutliers, maxSamples = 64, 512
-	err := w.merge(metric, copies, scale, math.MaxInt)
-	n := len(w.decimals.values) + len(w.floats.values)
-	if err != nil || scale == encoding.FloatScale || len(w.floats.values) < max(minOutliers, n/encoding.OutlierRatio) {
+	const minOutliers = 64
+	if err := w.merge(metric, copies, scale, math.MaxInt); err != nil {
 		return scale, err
 	}
+	outliers := len(w.floats.values)
+	total := len(w.decimals.values) + outliers
+	fitsScale := outliers < max(minOutliers, total/encoding.OutlierRatio)
+	if scale == encoding.FloatScale || fitsScale {
+		return scale, nil
+	}
+
+	seriesScale := w.detectBufferedScale(scale)
+	if seriesScale == scale {
+		return scale, nil
+	}
+	return seriesScale, w.merge(metric, copies, seriesScale, math.MaxInt)
+}
+
+// detectBufferedScale picks a scale from evenly spaced values of the series that has been buffered at the given scale.
+func (w *writer) detectBufferedScale(scale int) int {
+	const maxSamples = 512
+	decimals := w.decimals.values
+	floats := w.floats.values
+	n := len(decimals) + len(floats)
 	values := make([]float64, 0, maxSamples)
 	for i := 0; i < n; i += 1 + n/maxSamples {
-		if k := i - len(w.decimals.values); k < 0 {
-			values = append(values, encoding.Float(w.decimals.values[i], scale))
+		if i < len(decimals) {
+			values = append(values, encoding.Float(decimals[i], scale))
 		} else {
-			values = append(values, encoding.Float(w.floats.values[k], encoding.FloatScale))
+			values = append(values, encoding.Float(floats[i-len(decimals)], encoding.FloatScale))
 		}
 	}
-	if own := encoding.DetectScale(values); own != scale {
-		return own, w.merge(metric, copies, own, math.MaxInt)
-	}
-	return scale, nil
+	return encoding.DetectScale(values)
 }
 
 // merge combines the copies of one series, one per input and HA replica, and buffers up to limit samples in w.decimals,
@@ -129,11 +158,14 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	w.decimals.clear()
 	w.floats.clear()
 	w.histograms = w.histograms[:0]
+
 	from, to := w.in.From, w.in.To-1
 	hasHAReplicas := copies[0].haReplica != copies[len(copies)-1].haReplica
 	if hasHAReplicas {
 		from, to = dedup.ReadRange(from, to, w.in.Now)
 	}
+
+	// First merge the copies of each HA replica, and then choose among the HA replicas.
 	haReplicas := make([]dedup.Replica, 0, 2)
 	for run := range source.Runs(copies, func(s inputSeries) int32 { return s.haReplica }) {
 		var all []replicas.Chunk
@@ -150,6 +182,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	if hasHAReplicas {
 		merged = dedup.Series{Replicas: haReplicas, From: w.in.From, To: w.in.To - 1, Now: w.in.Now, Up: metric == "up"}
 	}
+
 	if samples.HasHistograms(merged) {
 		return w.addMixed(merged, scale, limit)
 	}
@@ -162,14 +195,18 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 }
 
 // addMixed buffers up to limit samples of a series that may have native histograms.
+// Histograms take a second pass, which is skipped if the limit is reached.
 func (w *writer) addMixed(merged chunkenc.Iterable, scale, limit int) error {
 	w.iterator = merged.Iterator(w.iterator)
 	hasHistograms := false
 	for ; limit > 0; limit-- {
 		switch w.iterator.Next() {
 		case chunkenc.ValNone:
-			if err := w.iterator.Err(); err != nil || !hasHistograms {
+			if err := w.iterator.Err(); err != nil {
 				return err
+			}
+			if !hasHistograms {
+				return nil
 			}
 			return w.encodeHistograms(onlyHistograms{merged.Iterator(nil)})
 		case chunkenc.ValFloat:

@@ -24,10 +24,11 @@ type Plan struct {
 	header *block.Manifest // The fields that are known before writing.
 	write  func(ctx context.Context, out Output) (*block.Manifest, error)
 	finish func(*block.Manifest) // If set, completes the joined manifest.
-	// A raw block keeps the HA replicas of all shards apart if it does so for one. That decides whether IDs omit
-	// keepReplicaLabels, and by replicaLabels, the directories of the files.
-	keepReplicaLabels, replicaLabels []string
-	deduplicateBy                    []string
+
+	// A raw block keeps the HA replicas of all shards apart if it does so for one; see DropOutdated.
+	keepReplicaLabels []string // HA replicas under these labels decide whether IDs omit the labels.
+	replicaLabels     []string // HA replicas under these labels decide the directories of the files.
+	deduplicateBy     []string // Input.ReplicaLabels.
 }
 
 // A shard holds up to a few minutes of work per day, and a gigabyte's worth of label sets.
@@ -39,7 +40,8 @@ const (
 // shardsFor returns the number of shards for a block of the given size. It goes by the rate of samples, so that a day
 // and its 2h blocks get the same number.
 func shardsFor(samples, labelSets float64, tr block.TimeRange) float64 {
-	days := max(float64(tr.To)-float64(tr.From), float64(block.UTCDays)) / float64(24*time.Hour.Milliseconds())
+	millis := max(float64(tr.To)-float64(tr.From), float64(block.UTCDays)) // At least 2h.
+	days := millis / float64(24*time.Hour.Milliseconds())
 	return max(samples/days/maxShardSamplesPerDay, labelSets/maxShardLabelSets)
 }
 
@@ -49,7 +51,9 @@ func countShards(in Input) int {
 	if slices.ContainsFunc(slices.Concat(in.ReplicaLabels, in.KeepReplicaLabels), encoding.IsShardLabel) {
 		return 1 // The HA replicas of a series are in different shards of the inputs.
 	}
-	tr, n := block.TimeRange{From: in.From, To: in.To}, float64(in.MinShards)
+
+	tr := block.TimeRange{From: in.From, To: in.To}
+	n := float64(in.MinShards)
 	var samples, labelSets float64
 	for _, b := range in.TSDBBlocks {
 		meta := b.Meta()
@@ -64,14 +68,17 @@ func countShards(in Input) int {
 		// How much the inputs have in common is unknown. Three ingesters upload each sample. Even if the result is too
 		// small, the next block that is written from it will see its true size.
 		const copies = 3
-		sets, whole := float64(b.LabelSets), b.WholeBlock()
+		whole := b.WholeBlock()
+		sets := float64(b.LabelSets)
 		sets *= float64(b.To-b.From) / float64(whole.To-whole.From) // The days of a monthly block share its table.
 		samples += float64(b.Samples) / copies
 		labelSets += sets / copies
 		n = max(n, float64(b.NumShards()), shardsFor(float64(b.Samples), sets, b.TimeRange()))
 	}
-	n = min(max(1, n, shardsFor(samples, labelSets, tr)), encoding.MaxShards)
-	return 1 << int(math.Ceil(math.Log2(n)))
+
+	n = max(1, n, shardsFor(samples, labelSets, tr))
+	n = min(n, encoding.MaxShards)
+	return 1 << int(math.Ceil(math.Log2(n))) // Round up to a power of two.
 }
 
 // TimeRange returns the time range of the block.
@@ -80,7 +87,8 @@ func (p *Plan) TimeRange() block.TimeRange { return p.header.TimeRange() }
 // Write writes all shards, one after the other, and returns the block's manifest.
 func (p *Plan) Write(ctx context.Context, out Output) (_ *block.Manifest, err error) {
 	parts := make([]*block.Manifest, p.Shards)
-	for i := 0; i >= 0; i = slices.Index(parts, nil) {
+	for slices.Contains(parts, nil) { // A shard can make earlier ones outdated, which are then written again.
+		i := slices.Index(parts, nil)
 		if parts[i], err = p.WriteShard(ctx, out, i, parts); err != nil {
 			return nil, err
 		}
@@ -124,6 +132,9 @@ func (p *Plan) ReuseShard(shard *block.Manifest) *block.Manifest {
 }
 
 // DropOutdated sets to nil the parts that must be written again, because they disagree with others about the block.
+//
+// For example, shard 0 finds no HA pair and leaves the replica label out of its IDs. If shard 1 then finds a pair, the
+// IDs of the whole block must include that label.
 func (p *Plan) DropOutdated(parts []*block.Manifest) {
 	peers := written(parts)
 	for i, part := range parts {
@@ -133,8 +144,8 @@ func (p *Plan) DropOutdated(parts []*block.Manifest) {
 		missedHAReplicas := func(names []string) bool {
 			return !part.HasHAReplicas(names) && haReplicaLabels(peers, names) != nil
 		}
-		if missedHAReplicas(p.keepReplicaLabels) || missedHAReplicas(p.replicaLabels) ||
-			!slices.Equal(part.Omitted, peers[0].Omitted) {
+		omitsOtherMetrics := !slices.Equal(part.Omitted, peers[0].Omitted)
+		if missedHAReplicas(p.keepReplicaLabels) || missedHAReplicas(p.replicaLabels) || omitsOtherMetrics {
 			parts[i] = nil
 		}
 	}
@@ -156,9 +167,9 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 	if len(parts) > 1 {
 		m = joinParts(parts)
 	}
-	m.Omitted = nil
+	m.Omitted = nil // The parts list these metrics only to agree on them.
 	if len(p.keepReplicaLabels) > 0 && len(m.SingleReplicaLabels) == 0 {
-		m.NextSources = nil
+		m.NextSources = nil // The series are stored as received, whatever the next hour has.
 	}
 	if p.finish != nil {
 		p.finish(m)
@@ -166,10 +177,12 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 	if len(m.Days) > 0 {
 		return m, nil
 	}
+
+	// Within a day, a metric must be downsampled either as floats or as histograms.
 	histograms := m.HistogramMetrics()
 	for _, f := range m.Data {
 		for _, metric := range f.Metrics {
-			if _, ok := slices.BinarySearch(histograms, metric); ok && f.RowType == block.AggregateRows {
+			if f.RowType == block.AggregateRows && block.Contains(histograms, metric) {
 				return nil, fmt.Errorf("cannot downsample backfill for %s, a metric with both floats and native histograms; "+
 					"the backfilled samples stay in raw blocks", metric)
 			}
@@ -181,8 +194,9 @@ func (p *Plan) Join(parts []*block.Manifest) (*block.Manifest, error) {
 func joinParts(parts []*block.Manifest) *block.Manifest {
 	m := *parts[0]
 	m.Shard = block.Shard{LargeMetrics: map[string]int64{}}
-	m.Data, m.Kinds = nil, map[string]block.AggregateKind{}
-	var replicas []string
+	m.Data = nil
+	m.Kinds = map[string]block.AggregateKind{}
+	var replicas []string // The distinct values of SingleReplica.
 	for i, part := range parts {
 		m.Labels = source.Union(m.Labels, part.Labels)
 		m.ReplicaLabels = source.Union(m.ReplicaLabels, part.ReplicaLabels)

@@ -55,7 +55,7 @@ type projector struct {
 	from      int64 // Start of the block, in Unix ms.
 	minSeries int
 	aliased   []string // The metrics to which minSeries does not apply; sorted.
-	series    int      // Of the current metric.
+	series    int      // Number of series added for the current metric.
 }
 
 // beginProjection sets w.projector if the block gets a projection. It must follow the series table. metrics are the
@@ -97,12 +97,15 @@ func (p *projector) add(row uint32, kind encoding.Kind, columns [][]int64) {
 	}
 	p.series++
 	column := func(c encoding.Column) []int64 { return columns[slices.Index(kind.Columns(), c)] }
-	last, stale := column(encoding.Last), column(encoding.Stale)
+	last := column(encoding.Last)
+	stale := column(encoding.Stale)
 	for i, end := range column(encoding.Time) {
-		switch instant := int((end - p.from) / encoding.InstantInterval); {
+		instant := int((end - p.from) / encoding.InstantInterval)
+		switch {
 		case stale[i] == 0:
 			p.encoder.Add(row, instant, encoding.Float(last[i], kind.Scale))
 		case instant == 0:
+			// The previous period also has a value for this instant, which the stale marker must override.
 			p.encoder.Add(row, instant, math.Float64frombits(value.StaleNaN))
 		}
 	}
@@ -118,6 +121,7 @@ func (p *projector) exclude(metric string) {
 	}
 }
 
+// endMetric writes the series that have been added, or discards them if the metric is not to be projected.
 func (p *projector) endMetric(metric string) {
 	if p == nil {
 		return

@@ -24,13 +24,16 @@ import (
 func PlanRewrite(blocks ...Block) *Plan {
 	m := mergeManifests(blocks)
 	if len(blocks) > 1 {
+		// The other versions supply what has expired from the first, so only their own filters mark missing series.
 		m.PartiallyExpired = nil
 		for _, b := range blocks[1:] {
 			m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, slices.Concat(b.PartiallyExpired, b.Expired))
 		}
 	}
-	m.Version, m.Resolution = block.Version, blocks[0].Resolution
-	m.MixedMetrics = blocks[0].MixedMetrics // Their raw samples have not expired.
+	m.Version = block.Version
+	m.Resolution = blocks[0].Resolution
+	m.MixedMetrics = blocks[0].MixedMetrics // The raw samples of mixed metrics have not expired.
+
 	in := Input{From: m.From, To: m.To, Blocks: blocks}
 	for _, b := range blocks { // Each version may hold a different HA replica of the same series.
 		in.ReplicaLabels = source.Union(in.ReplicaLabels, b.SingleReplicaLabels)
@@ -46,9 +49,12 @@ func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
 	inputs := []Block{raw} // It stands in for its aggregates, which have the same shards and labels.
 	for _, b := range old {
 		previous = append(previous, b.Manifest)
-		inputs = append(inputs, Block{b.ExpiredIn(raw.Manifest), b.Reader, b.Tenant})
+		inputs = append(inputs, Block{Manifest: b.ExpiredIn(raw.Manifest), Reader: b.Reader, Tenant: b.Tenant})
 	}
-	p, fresh := PlanRewrite(inputs...), PlanDownsample(raw, res, previous...)
+	p := PlanRewrite(inputs...)
+	fresh := PlanDownsample(raw, res, previous...)
+
+	// Each shard first downsamples the raw samples into a temporary block, and then rewrites that with the old ones.
 	p.write = func(ctx context.Context, out Output) (m *block.Manifest, err error) {
 		dir, err := os.MkdirTemp(out.Dir, "")
 		if err != nil {
@@ -57,14 +63,17 @@ func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
 		if p.Shards < fresh.Shards {
 			m, err = fresh.Write(ctx, Output{Dir: dir})
 		} else {
-			m, err = fresh.WriteShard(ctx, Output{Dir: dir}, int(out.shard.Index)*fresh.Shards/p.Shards, nil)
+			enclosingShard := int(out.shard.Index) * fresh.Shards / p.Shards
+			m, err = fresh.WriteShard(ctx, Output{Dir: dir}, enclosingShard, nil)
 		}
 		if err != nil {
 			return nil, err
 		}
 		m.Labels = raw.Labels // Even if the shard is empty, so that all shards drop the same labels.
-		aggregates := Block{m, scan.NewReader(scan.Dir(dir), math.MaxInt64, nil), raw.Tenant}
-		return PlanRewrite(append([]Block{aggregates}, inputs[1:]...)...).write(ctx, out)
+
+		aggregates := Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), math.MaxInt64, nil), Tenant: raw.Tenant}
+		versions := append([]Block{aggregates}, inputs[1:]...)
+		return PlanRewrite(versions...).write(ctx, out)
 	}
 	return p
 }
@@ -100,11 +109,12 @@ func PlanMonth(blocks []Block) *Plan {
 		day.ReplicaLabels = source.Union(b.ReplicaLabels, b.SingleReplicaLabels)
 		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
 		m.Days = append(m.Days, day)
-		in.ReplicaLabels, manifests = source.Union(in.ReplicaLabels, b.SingleReplicaLabels), append(manifests, b.Manifest)
+		in.ReplicaLabels = source.Union(in.ReplicaLabels, b.SingleReplicaLabels)
+		manifests = append(manifests, b.Manifest)
 	}
 	in.ReplicaLabels = droppableLabels(in.ReplicaLabels, blocks)
 	for _, b := range block.JoinAll(manifests) {
-		in.Blocks = append(in.Blocks, Block{b, blocks[0].Reader, blocks[0].Tenant})
+		in.Blocks = append(in.Blocks, Block{Manifest: b, Reader: blocks[0].Reader, Tenant: blocks[0].Tenant})
 	}
 	p := planCopy(m, in, bindRewriter)
 	p.finish = func(m *block.Manifest) {
@@ -119,11 +129,15 @@ func PlanMonth(blocks []Block) *Plan {
 // kindOverrides returns the aggregate kinds in which a day differs from its month.
 func kindOverrides(month, day map[string]block.AggregateKind) map[string]block.AggregateKind {
 	changed := map[string]block.AggregateKind{}
-	for _, kinds := range []map[string]block.AggregateKind{month, day} {
-		for metric := range kinds {
-			if month[metric] != day[metric] {
-				changed[metric] = day[metric]
-			}
+	// A metric that a map lacks is of KindExact, so a difference may show in the keys of either.
+	for metric, kind := range month {
+		if day[metric] != kind {
+			changed[metric] = day[metric]
+		}
+	}
+	for metric, kind := range day {
+		if month[metric] != kind {
+			changed[metric] = kind
 		}
 	}
 	return changed
@@ -166,7 +180,8 @@ type inputRange struct {
 func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	var ranges []inputRange
 	for i, b := range w.in.Blocks {
-		matchers, full := block.MetricSelector(metric), scan.FullRanges([]*block.Manifest{b.Manifest})
+		matchers := block.MetricSelector(metric)
+		full := scan.FullRanges([]*block.Manifest{b.Manifest})
 		fragments, err := b.Reader.Fragments(ctx, nil, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
 		if err != nil {
 			return err
@@ -176,17 +191,20 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 			defer cursor.Close()
 			for k := range frag.Series {
 				s := &frag.Series[k]
+				// The series has another ID in the new block if that drops a replica label.
 				s.ID = w.inputs[i].(*parquetReader).keys[s.Row].id
 				if _, inShard := w.tableRows[s.ID]; inShard {
-					ranges = append(ranges, inputRange{s, i, frag, cursor})
+					ranges = append(ranges, inputRange{Ref: s, input: i, fragment: frag, cursor: cursor})
 				}
 			}
 		}
 	}
+
+	// The sort is stable, so the ranges of a series stay in the order of the inputs.
 	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
 	sections := sectionWriter{w: w.writer, metric: metric}
 	for run := range source.Runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
-		if len(w.manifest.Days) == 0 { // The inputs are versions of one day.
+		if len(w.manifest.Days) == 0 { // The inputs are versions of one day, of which the first with the series wins.
 			first := run[0].input
 			run = slices.DeleteFunc(run, func(r inputRange) bool { return r.input != first })
 		}
@@ -199,21 +217,12 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 
 func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) error {
 	id := ranges[0].ID
-	for _, r := range ranges { // Write histograms directly, and buffer all other rows.
-		var points []downsample.Point
-		var err error
-		if r.cursor.HasHistograms() {
-			points, err = r.cursor.Histograms(*r.Ref, nil)
-		} else {
-			err = r.cursor.Rows(*r.Ref, w.buffer(r.fragment.Kind).columns)
-		}
-		if err == nil {
-			err = sections.writePoints(id, w.tableRows[id], points)
-		}
-		if err != nil {
+	for _, r := range ranges {
+		if err := w.copyRange(sections, r); err != nil {
 			return fmt.Errorf("copy series %x: %w", id.Bytes(), err)
 		}
 	}
+
 	for _, buf := range w.buffers {
 		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
 			return err
@@ -230,10 +239,25 @@ func (w *rewriter) writeSeries(sections *sectionWriter, ranges []inputRange) err
 	return nil
 }
 
-func (w *rewriter) buffer(kind encoding.Kind) *rowBuffer {
-	i := slices.IndexFunc(w.buffers, func(buf *rowBuffer) bool { return buf.kind == kind })
-	if i < 0 {
-		i, w.buffers = len(w.buffers), append(w.buffers, &rowBuffer{kind, make([][]int64, len(kind.Columns()))})
+// copyRange writes histograms directly, and adds all other rows to w.buffers.
+func (w *rewriter) copyRange(sections *sectionWriter, r inputRange) error {
+	if !r.cursor.HasHistograms() {
+		return r.cursor.Rows(*r.Ref, w.buffer(r.fragment.Kind).columns)
 	}
-	return w.buffers[i]
+	points, err := r.cursor.Histograms(*r.Ref, nil)
+	if err != nil {
+		return err
+	}
+	return sections.writePoints(r.ID, w.tableRows[r.ID], points)
+}
+
+func (w *rewriter) buffer(kind encoding.Kind) *rowBuffer {
+	for _, buf := range w.buffers {
+		if buf.kind == kind {
+			return buf
+		}
+	}
+	buf := &rowBuffer{kind: kind, columns: make([][]int64, len(kind.Columns()))}
+	w.buffers = append(w.buffers, buf)
+	return buf
 }

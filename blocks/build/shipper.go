@@ -1,7 +1,6 @@
 package build
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -53,25 +52,26 @@ func (s Shipper) Upload(
 	}
 	meta := b.Meta()
 	in := Input{
-		TSDBBlocks: []tsdb.BlockReader{b}, Sources: meta.Compaction.Sources,
-		KeepReplicaLabels: s.KeepReplicaLabels, targetFileSize: s.TargetFileSize, MinShards: s.MinShards,
+		TSDBBlocks:        []tsdb.BlockReader{b},
+		Sources:           meta.Compaction.Sources,
+		KeepReplicaLabels: s.KeepReplicaLabels,
+		MinShards:         s.MinShards,
+		targetFileSize:    s.TargetFileSize,
 	}
 	if s.Progress == nil {
 		s.Progress = Progress{}
 	}
+
 	for _, tr := range split(s.Ranges, meta) {
 		in.From, in.To = tr.From, tr.To
-		u := cmp.Or(s.Progress[tr], &upload{names: map[string]string{}, uploaded: map[string]bool{}})
-		s.Progress[tr] = u
-		if u.manifest == nil {
-			err = u.write(ctx, cat, tenant, dir, in)
+		u := s.Progress[tr]
+		if u == nil {
+			u = &upload{names: map[string]string{}, uploaded: map[string]bool{}}
+			s.Progress[tr] = u
 		}
-		if err == nil && !u.committed {
-			_, err = cat.Add(ctx, tenant, []*block.Manifest{u.manifest}, s.edit(meta, tr))
-			u.committed = err == nil
-		}
+		err := u.resume(ctx, cat, tenant, dir, in, s.edit(meta, tr))
 		if errors.Is(err, catalog.ErrAbandoned) {
-			delete(s.Progress, tr)
+			delete(s.Progress, tr) // The next attempt starts again, under new names.
 		}
 		if err != nil {
 			return written, err
@@ -82,8 +82,28 @@ func (s Shipper) Upload(
 	return written, nil
 }
 
+// resume writes and commits the block, except for the steps that an earlier attempt has completed.
+func (u *upload) resume(
+	ctx context.Context, cat *catalog.Catalog, tenant, dir string, in Input, edit catalog.Edit,
+) error {
+	if u.committed {
+		return nil
+	}
+	if u.manifest == nil {
+		if err := u.write(ctx, cat, tenant, dir, in); err != nil {
+			return err
+		}
+	}
+	if _, err := cat.Add(ctx, tenant, []*block.Manifest{u.manifest}, edit); err != nil {
+		return err
+	}
+	u.committed = true
+	return nil
+}
+
 // write uploads the files that no earlier attempt has uploaded, and then the manifest.
 func (u *upload) write(ctx context.Context, cat *catalog.Catalog, tenant, dir string, in Input) error {
+	// A failed upload may have reached the bucket after all, so that file gets a new name.
 	maps.DeleteFunc(u.names, func(_, name string) bool { return !u.uploaded[name] })
 	onFile := func(f block.File) error {
 		name := path.Base(f.Name)

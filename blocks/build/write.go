@@ -26,6 +26,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// A shard is written in two passes. The first collects the label sets of all inputs, and writes them as the series
+// table, sorted by ID. The second writes the data files one metric at a time: merge.go does that for raw samples, and
+// rewrite.go for existing aggregates.
+
 // Input describes a raw block to write.
 type Input struct {
 	From, To int64 // Half-open time range in Unix milliseconds.
@@ -35,9 +39,9 @@ type Input struct {
 	Blocks     []Block
 	// Omit, if set, selects series of TSDBBlocks to leave out.
 	Omit func(labels.Labels) bool
-	// Sources are those of TSDBBlocks, in any order; see block.Manifest. Those of Blocks are inherited.
+	// Sources are the sources of TSDBBlocks, in any order; see block.Manifest. The sources of Blocks are inherited.
 	Sources []ulid.ULID
-	// Replacement, if set, is that of the results in TSDBBlocks. Its ID must be among Sources.
+	// Replacement is set if TSDBBlocks hold recomputed results of rules. Its ID must be among Sources.
 	Replacement *block.Replacement
 	// ReplicaLabels are the labels by which to deduplicate HA replicas. If empty, series are written unchanged.
 	ReplicaLabels []string
@@ -82,8 +86,8 @@ type Block struct {
 
 // shards returns the shards of b that overlap the given one.
 func (b Block) shards(within encoding.Shard) (shards []Block) {
-	for _, b.Manifest = range b.SplitShards(within) {
-		shards = append(shards, b)
+	for _, m := range b.SplitShards(within) {
+		shards = append(shards, Block{Manifest: m, Reader: b.Reader, Tenant: b.Tenant})
 	}
 	return shards
 }
@@ -101,12 +105,15 @@ func PlanRaw(in Input) *Plan {
 	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To, Sources: slices.Clone(in.Sources)}
 	isAdjacent := func(b Block) bool { return !b.TimeRange().Overlaps(m.TimeRange()) }
 	overlapping := slices.DeleteFunc(slices.Clone(in.Blocks), isAdjacent)
+
 	// Applied tombstones count as sources, but do not add them when first deduplicating a block. With more sources than
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
 	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
-	isCopy := in.Disposable || (len(in.ReplicaLabels) > 0 && !slices.ContainsFunc(overlapping, isDeduplicated))
+	isFirstDeduplication := len(in.ReplicaLabels) > 0 && !slices.ContainsFunc(overlapping, isDeduplicated)
+	isCopy := in.Disposable || isFirstDeduplication
 	inherit(m, overlapping, !isCopy)
 	m.Disposable = in.Disposable
+
 	m.OpeningSources = openingSources(m, in)
 	// A rewrite, as for retention, adds no series, so what its input has seen of the next hour still holds.
 	isRewrite := len(in.Blocks) == 1 && in.Blocks[0].TimeRange() == m.TimeRange() && len(in.Next) == 0
@@ -116,12 +123,14 @@ func PlanRaw(in Input) *Plan {
 	case len(in.KeepReplicaLabels) > 0 && !isRewrite:
 		m.NextSources = sourcesAt(in.Next, in.To)
 	}
+
 	if in.Replacement != nil {
 		m.Replacements = append(m.Replacements, in.Replacement)
 	}
-	hasOthers := func(b Block) bool { return !b.OnlyReplacements }
-	m.OnlyReplacements = (in.Replacement != nil || len(in.TSDBBlocks) == 0) && len(m.Replacements) > 0 &&
-		!slices.ContainsFunc(overlapping, hasOthers)
+	tsdbHasOtherSamples := len(in.TSDBBlocks) > 0 && in.Replacement == nil
+	blocksHaveOtherSamples := slices.ContainsFunc(overlapping, func(b Block) bool { return !b.OnlyReplacements })
+	m.OnlyReplacements = len(m.Replacements) > 0 && !tsdbHasOtherSamples && !blocksHaveOtherSamples
+
 	return planCopy(m, in, func(w *writer) metricFunc { return w.writeMetric })
 }
 
@@ -133,7 +142,7 @@ func openingSources(m *block.Manifest, in Input) []ulid.ULID {
 		opening = sortedIDs(append(opening, in.Sources...))
 	}
 	if slices.Equal(opening, m.Sources) {
-		return nil
+		return nil // Stands for all sources.
 	}
 	return opening
 }
@@ -165,10 +174,13 @@ type metricFunc func(ctx context.Context, metric string) error
 // planCopy plans a block with the series of its inputs. bind returns the function that writes them to w.
 func planCopy(header *block.Manifest, in Input, bind func(w *writer) metricFunc) *Plan {
 	p := &Plan{
-		Shards: countShards(in), header: header, keepReplicaLabels: in.KeepReplicaLabels, replicaLabels: in.replicaLabels(),
-		deduplicateBy: in.ReplicaLabels,
+		Shards:            countShards(in),
+		header:            header,
+		keepReplicaLabels: in.KeepReplicaLabels,
+		replicaLabels:     in.replicaLabels(),
+		deduplicateBy:     in.ReplicaLabels,
 	}
-	partitions := make([]tsdbPartition, len(in.TSDBBlocks))
+	partitions := make([]tsdbPartition, len(in.TSDBBlocks)) // Shared by all shards, and filled in by the first.
 	p.write = func(ctx context.Context, out Output) (_ *block.Manifest, err error) {
 		w := newWriter(out, p.newPart(), in)
 		defer func() { err = errors.Join(err, corruptIfPanicked(recover()), w.close()) }()
@@ -208,8 +220,13 @@ func newWriter(out Output, m *block.Manifest, in Input) *writer {
 	}
 	in.Blocks = shards
 	return &writer{
-		in: in, out: out, manifest: m, hasher: encoding.Hasher{Without: source.Union(in.ReplicaLabels, in.KeepReplicaLabels)},
-		haReplicaIndex: map[string]int32{}, tableRows: map[encoding.ID]uint32{}, files: map[encoding.Kind]*file{},
+		in:             in,
+		out:            out,
+		manifest:       m,
+		hasher:         encoding.Hasher{Without: source.Union(in.ReplicaLabels, in.KeepReplicaLabels)},
+		haReplicaIndex: map[string]int32{},
+		tableRows:      map[encoding.ID]uint32{},
+		files:          map[encoding.Kind]*file{},
 	}
 }
 
@@ -234,23 +251,19 @@ func (w *writer) begin(ctx context.Context) ([]string, error) {
 
 // writeAll calls write for each of the sorted metrics, and completes the manifest.
 func (w *writer) writeAll(ctx context.Context, metrics []string, write metricFunc) error {
-	lastUse := map[string]string{} // The last metric of each input file. The days of a monthly block share files.
 	for _, b := range w.in.Blocks {
 		defer b.Reader.Release(b.Tenant, b.SeriesTable)
-		for _, f := range b.Data {
-			lastUse[f.Name] = max(lastUse[f.Name], f.Metrics[len(f.Metrics)-1])
-		}
 	}
-	releases := map[string][]func(){} // By metric.
-	for _, b := range w.in.Blocks {
-		for _, f := range b.Data {
-			releases[lastUse[f.Name]] = append(releases[lastUse[f.Name]], func() { b.Reader.Release(b.Tenant, f) })
-		}
-	}
-	m, counts := w.manifest, map[string]int64{}
+	releases := releasesByMetric(w.in.Blocks)
+
+	m := w.manifest
+	counts := map[string]int64{} // Samples by metric.
 	for _, metric := range metrics {
 		before := m.Samples
-		if err := cmp.Or(write(ctx, metric), ctx.Err()); err != nil {
+		if err := write(ctx, metric); err != nil {
+			return fmt.Errorf("write %s: %w", metric, err)
+		}
+		if err := ctx.Err(); err != nil {
 			return fmt.Errorf("write %s: %w", metric, err)
 		}
 		w.projector.endMetric(metric)
@@ -259,17 +272,37 @@ func (w *writer) writeAll(ctx context.Context, metrics []string, write metricFun
 			release()
 		}
 	}
+
 	large := max(minLargeMetricSamples, m.Samples/maxLargeMetrics)
 	maps.DeleteFunc(counts, func(_ string, n int64) bool { return n < large })
 	if m.Resolution == 0 && len(counts) > 0 {
 		m.LargeMetrics = counts
 	}
+
 	for _, kind := range w.kinds() {
 		if err := w.finish(kind); err != nil {
 			return err
 		}
 	}
 	return w.finishProjection()
+}
+
+// releasesByMetric returns, for each metric, the functions that release the input files that no later metric needs.
+func releasesByMetric(inputs []Block) map[string][]func() {
+	lastUse := map[string]string{} // The last metric of each input file. The days of a monthly block share files.
+	for _, b := range inputs {
+		for _, f := range b.Data {
+			lastUse[f.Name] = max(lastUse[f.Name], f.Metrics[len(f.Metrics)-1])
+		}
+	}
+	releases := map[string][]func(){}
+	for _, b := range inputs {
+		for _, f := range b.Data {
+			metric := lastUse[f.Name]
+			releases[metric] = append(releases[metric], func() { b.Reader.Release(b.Tenant, f) })
+		}
+	}
+	return releases
 }
 
 // These limit block.Manifest.LargeMetrics.
@@ -289,14 +322,17 @@ func inherit(m *block.Manifest, inputs []Block, addTombstones bool) {
 		m.MixedMetrics = source.Union(m.MixedMetrics, b.MixedMetrics)
 		m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, b.PartiallyExpired)
 		for _, f := range b.Expired {
-			if slices.ContainsFunc(inputs, func(o Block) bool { return !slices.ContainsFunc(o.Expired, f.Equal) }) {
+			lacksFilter := func(o Block) bool { return !slices.ContainsFunc(o.Expired, f.Equal) }
+			if slices.ContainsFunc(inputs, lacksFilter) {
 				m.PartiallyExpired = block.UnionFilters(m.PartiallyExpired, []block.Filter{f})
 			} else {
 				m.Expired = block.UnionFilters(m.Expired, []block.Filter{f})
 			}
 		}
-		for i := 0; addTombstones && i < len(b.Tombstones()); i++ {
-			m.Sources = append(m.Sources, b.Tombstones()[i].ID)
+		if addTombstones {
+			for _, t := range b.Tombstones() {
+				m.Sources = append(m.Sources, t.ID)
+			}
 		}
 	}
 	m.Sources = sortedIDs(m.Sources)
@@ -386,6 +422,7 @@ type seriesKey struct {
 	haReplica int32
 }
 
+// key returns the key of a label set, and adds its HA replica to w.haReplicas if that is new.
 func (w *writer) key(ls labels.Labels) seriesKey {
 	haReplica := ""
 	if len(w.hasher.Without) > 0 {
@@ -399,11 +436,13 @@ func (w *writer) key(ls labels.Labels) seriesKey {
 	if !ok {
 		idx = int32(len(w.haReplicas))
 		haReplica = strings.Clone(haReplica)
-		w.haReplicaIndex[haReplica], w.haReplicas = idx, append(w.haReplicas, haReplica)
+		w.haReplicaIndex[haReplica] = idx
+		w.haReplicas = append(w.haReplicas, haReplica)
 	}
-	return seriesKey{w.hasher.ID(ls), idx}
+	return seriesKey{id: w.hasher.ID(ls), haReplica: idx}
 }
 
+// labelSetRef says where a label set was first seen, so that its labels can be read again instead of being held.
 type labelSetRef struct {
 	ref       uint64
 	input     int32
@@ -414,7 +453,8 @@ type labelSetRef struct {
 func (w *writer) labelSets(
 	ctx context.Context,
 ) (seen map[encoding.ID]labelSetRef, names map[string]bool, hasHAReplicas bool, err error) {
-	seen, names = map[encoding.ID]labelSetRef{}, map[string]bool{}
+	seen = map[encoding.ID]labelSetRef{}
+	names = map[string]bool{}
 	for i, r := range w.inputs {
 		err := r.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls labels.Labels) seriesKey {
 			k := w.key(ls)
@@ -422,14 +462,16 @@ func (w *writer) labelSets(
 				return k
 			}
 			prev, ok := seen[k.id]
-			if !ok {
-				seen[k.id] = labelSetRef{ref, int32(i), k.haReplica}
+			switch {
+			case !ok:
+				seen[k.id] = labelSetRef{ref: ref, input: int32(i), haReplica: k.haReplica}
+			case prev.haReplica != k.haReplica:
+				hasHAReplicas = true
+			default:
+				return k // Another occurrence of the same labels.
 			}
 			// Collect the label names of every HA replica, because one of them may lack the replica label.
-			if other := ok && prev.haReplica != k.haReplica; !ok || other {
-				hasHAReplicas = hasHAReplicas || other
-				ls.Range(func(l labels.Label) { names[l.Name] = true })
-			}
+			ls.Range(func(l labels.Label) { names[l.Name] = true })
 			return k
 		})
 		if err != nil {
@@ -439,6 +481,11 @@ func (w *writer) labelSets(
 	return seen, names, hasHAReplicas, nil
 }
 
+// writeTable writes the series table, and decides what becomes of the replica labels:
+//
+//   - Input.ReplicaLabels are removed, so {gpu="0",replica="a"} and {gpu="0",replica="b"} share a row.
+//   - Input.KeepReplicaLabels are stored. They are left out of the IDs, unless a series has several HA replicas. That
+//     shows only once all label sets have been read, which must then be read again to compute the full IDs.
 func (w *writer) writeTable(ctx context.Context) error {
 	// If the HA replicas of any shard are kept, IDs must include the replica labels.
 	if haReplicaLabels(w.out.peers, w.in.KeepReplicaLabels) != nil {
@@ -448,7 +495,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	onlyReplica := w.onlyReplica()
+	onlyReplica := w.onlyReplica() // Before changesReplica adds the HA replicas of the next hour.
 	if !hasHAReplicas && len(w.hasher.Without) > 0 {
 		if hasHAReplicas, err = w.changesReplica(ctx, seen); err != nil {
 			return err
@@ -460,15 +507,17 @@ func (w *writer) writeTable(ctx context.Context) error {
 			return err
 		}
 	}
+
 	for _, name := range haReplicaLabels(w.out.peers, w.in.replicaLabels()) {
 		names[name] = true // Even if no series of this shard has it.
 	}
 	for _, name := range w.hasher.Without {
-		switch {
-		case !names[name]:
-		case slices.Contains(w.in.KeepReplicaLabels, name):
+		if !names[name] {
+			continue
+		}
+		if slices.Contains(w.in.KeepReplicaLabels, name) {
 			w.manifest.SingleReplicaLabels = append(w.manifest.SingleReplicaLabels, name)
-		default:
+		} else {
 			delete(names, name)
 			w.manifest.ReplicaLabels = append(w.manifest.ReplicaLabels, name)
 		}
@@ -481,6 +530,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 			w.manifest.ReplicaLabels = source.Union(w.manifest.ReplicaLabels, b.ReplicaLabels)
 		}
 	}
+
 	ids := slices.SortedFunc(maps.Keys(seen), encoding.ID.Compare)
 	for row, id := range ids {
 		w.tableRows[id] = uint32(row)
@@ -506,7 +556,9 @@ func isUnlabeled(haReplica string) bool { return strings.Trim(haReplica, "\xff")
 func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelSetRef) (found bool, _ error) {
 	compare := func(_ uint64, ls labels.Labels) seriesKey {
 		k := w.key(ls)
-		if own, ok := seen[k.id]; ok && own.haReplica != k.haReplica && !isUnlabeled(w.haReplicas[own.haReplica]) {
+		own, ok := seen[k.id]
+		hadReplicaLabel := ok && !isUnlabeled(w.haReplicas[own.haReplica])
+		if hadReplicaLabel && own.haReplica != k.haReplica {
 			found = true
 		}
 		return k
@@ -529,7 +581,8 @@ func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelS
 // encodeTable writes a series table with the given sorted IDs and the named labels, except __name__.
 func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(int) (labels.Labels, error)) error {
 	delete(names, model.MetricNameLabel)
-	w.manifest.Labels, w.manifest.LabelSets = slices.Sorted(maps.Keys(names)), len(ids)
+	w.manifest.Labels = slices.Sorted(maps.Keys(names))
+	w.manifest.LabelSets = len(ids)
 	write := func(dst io.Writer) error { return encoding.WriteTable(dst, ids, w.manifest.Labels, row) }
 	return w.writeTableFile(write, func(r io.ReaderAt, size int64) error {
 		table, err := encoding.OpenTable(r, size)

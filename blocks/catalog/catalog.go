@@ -64,13 +64,18 @@ type Catalog struct {
 // New returns a Catalog with default settings.
 func New(bkt objstore.Bucket) *Catalog {
 	return &Catalog{
-		Bucket: bkt, Writer: func(context.Context) string { return "varve" }, UndoWindow: DefaultUndoWindow,
-		Now: time.Now, Logger: slog.New(slog.DiscardHandler), known: map[string]*Version{},
+		Bucket:         bkt,
+		Writer:         func(context.Context) string { return "varve" },
+		UndoWindow:     DefaultUndoWindow,
+		Now:            time.Now,
+		Logger:         slog.New(slog.DiscardHandler),
+		known:          map[string]*Version{},
 		readingHistory: semaphore.NewWeighted(1),
 	}
 }
 
 // Tenants returns the sorted tenants that have objects in the bucket, or that have had a catalog according to Dir.
+// If the bucket cannot be listed, it returns the tenants that it has found along with the error.
 func (c *Catalog) Tenants(ctx context.Context) (tenants []string, err error) {
 	dirs, err := bucket.List(ctx, c.Bucket, block.RootPrefix+"/")
 	for _, dir := range dirs {
@@ -99,12 +104,15 @@ func (c *Catalog) Read(ctx context.Context, tenant string) (*Version, error) {
 		c.countDamage(err)
 		return nil, err
 	}
-	if last < known.Number || last > known.Number+checkpointInterval {
+	logHasShrunk := last < known.Number
+	checkpointIsCloser := last > known.Number+checkpointInterval
+	if logHasShrunk || checkpointIsCloser {
 		return c.Reread(ctx, tenant)
 	}
+
 	commits, errs := ReadCommits(ctx, c.Bucket, tenant, known.Number+1, last)
 	v, err := replay(tenant, known, commits, errs)
-	if errors.Is(err, ErrDamaged) { // It may have been rebuilt.
+	if errors.Is(err, ErrDamaged) { // The catalog may have been rebuilt.
 		return c.Reread(ctx, tenant)
 	}
 	if err != nil {
@@ -121,6 +129,8 @@ func (c *Catalog) Reread(ctx context.Context, tenant string) (_ *Version, err er
 	if err != nil {
 		return nil, err
 	}
+
+	// The check for a rollback runs alongside the read, to save a round trip.
 	var history errgroup.Group
 	history.Go(func() error { return c.checkHistory(ctx, tenant, seen, last) })
 	v, err := ReadVersion(ctx, c.Bucket, tenant, last)
@@ -157,11 +167,16 @@ func (c *Catalog) lastCommit(ctx context.Context, tenant string) (int64, error) 
 	if !slices.ContainsFunc(dirs, hasManifests) {
 		return 0, err
 	}
-	last, err = LastCommit(bucket.WithoutCache(ctx), c.Bucket, tenant) // The tenant may just have been created.
-	if err == nil && last == 0 {
-		err = damaged(tenant, "is missing: %s/ is empty, although the tenant has blocks", LogPrefix(tenant))
+
+	// The tenant may have been created between the two listings.
+	last, err = LastCommit(bucket.WithoutCache(ctx), c.Bucket, tenant)
+	if err != nil {
+		return 0, err
 	}
-	return last, err
+	if last == 0 {
+		return 0, damaged(tenant, "is missing: %s/ is empty, although the tenant has blocks", LogPrefix(tenant))
+	}
+	return last, nil
 }
 
 // checkHistory fails unless a log that ends at last still has the commit of a version that was seen earlier.
@@ -174,10 +189,13 @@ func (c *Catalog) checkHistory(ctx context.Context, tenant string, seen *Version
 			last+1, seen.Number, LogPrefix(tenant))
 	}
 	commit, err := ReadCommit(ctx, c.Bucket, tenant, seen.Number)
-	if err == nil && commit.ID != seen.ID {
+	if err != nil {
+		return err
+	}
+	if commit.ID != seen.ID {
 		return damaged(tenant, "was rolled back: another commit has taken the place of commit %d", seen.Number)
 	}
-	return err
+	return nil
 }
 
 // CheckUnknown fails if a manifest that v does not know proves a rollback. It needs no memory of earlier versions.
@@ -215,6 +233,7 @@ func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Versio
 		if actsAsTenant(ctx) && v.Deleted() {
 			return nil, v.CheckOpen(tenant)
 		}
+
 		commit, err := edit(v)
 		if commit == nil || err != nil {
 			return v, err
@@ -222,24 +241,32 @@ func (c *Catalog) Update(ctx context.Context, tenant string, edit Edit) (*Versio
 		if err := v.admit(tenant, commit); err != nil {
 			return nil, err
 		}
-		if v, err = c.append(ctx, tenant, v, *commit); !errors.Is(err, ErrConflict) {
-			return v, err
+		next, err := c.append(ctx, tenant, v, *commit)
+		if !errors.Is(err, ErrConflict) {
+			return next, err
 		}
+
 		// An attempt takes about as long as its read, so this spreads dozens of writers out on any store.
-		if err := loop.Sleep(ctx, mathrand.N(readTime<<min(attempt, 5)+1)); err != nil {
+		const maxDoublings = 5
+		maxBackoff := readTime << min(attempt, maxDoublings)
+		if err := loop.Sleep(ctx, mathrand.N(maxBackoff+1)); err != nil {
 			return nil, err
 		}
 	}
 }
 
-// readForUpdate also checks the last commit, which Read takes for granted if it knows that number.
+// readForUpdate is like Read, but also notices if another commit has replaced the last known one. Read does not fetch
+// a commit whose number it knows.
 func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, error) {
 	known := c.Known(tenant)
 	v, err := c.Read(bucket.WithoutCache(ctx), tenant)
-	if err == nil && v == known && c.checkHistory(ctx, tenant, v, v.Number) != nil {
+	if err != nil {
+		return nil, err
+	}
+	if v == known && c.checkHistory(ctx, tenant, v, v.Number) != nil {
 		return c.Reread(ctx, tenant)
 	}
-	return v, err
+	return v, nil
 }
 
 // Reset declares that a tenant's state is base, whatever the log says, which must end at the commit last. It starts a
@@ -251,7 +278,7 @@ func (c *Catalog) Reset(
 	base.Epoch = max(c.Now().UnixMilli(), base.Epoch+1, c.LastSeen(tenant).Epoch+1)
 	base.Ages = nil
 	base.Number = max(last, base.Number)
-	base.Swept = base.Number + 1
+	base.Swept = base.Number + 1 // Makes a concurrent Add check its files again.
 	return c.append(ctx, tenant, &Version{Number: base.Number}, Commit{Kind: kind, Reason: reason, Base: &base})
 }
 
@@ -263,22 +290,33 @@ func (c *Catalog) append(ctx context.Context, tenant string, v *Version, commit 
 		}
 		c.probed.Store(true)
 	}
-	commit.Format, commit.Number, commit.Parent = logFormat, v.Number+1, v.ID
-	commit.ID, commit.Time, commit.Writer = c.newID(), c.Now().UTC().Truncate(time.Millisecond), c.Writer(ctx)
-	if commit.Number%checkpointInterval == 0 {
-		commit.Base = cmp.Or(commit.Base, v)
+
+	commit.Format = logFormat
+	commit.Number = v.Number + 1
+	commit.Parent = v.ID
+	commit.ID = c.newID()
+	commit.Time = c.Now().UTC().Truncate(time.Millisecond)
+	commit.Writer = c.Writer(ctx)
+	if commit.Number%checkpointInterval == 0 && commit.Base == nil {
+		commit.Base = v
 	}
+
+	// The caller's operations must stay as they are, because a retry gets another number.
 	commit.Operations = slices.Clone(commit.Operations)
 	for i := range commit.Operations {
 		op := &commit.Operations[i]
 		op.ID = cmp.Or(op.ID, commit.Number)
 		if op.Since == 0 {
-			op.Since, op.Window, op.Time, op.Writer = commit.Number, c.UndoWindow, commit.Time, commit.Writer
+			op.Since = commit.Number
+			op.Window = c.UndoWindow
+			op.Time = commit.Time
+			op.Writer = commit.Writer
 		}
 		if commit.Kind == KindErase && op.State == block.TombstoneCommitted {
 			op.WindowEnded = commit.Time
 		}
 	}
+
 	if err := writeCommit(ctx, c.Bucket, tenant, &commit); err != nil {
 		return nil, err
 	}
@@ -299,12 +337,18 @@ func (c *Catalog) Known(tenant string) *Version {
 // LastSeen is like Known, but falls back to the copy in Dir, and then to the empty version. The copy has only the
 // position in the log and the operations with tombstones.
 func (c *Catalog) LastSeen(tenant string) *Version {
-	if v := c.Known(tenant); v != nil || c.Dir == "" {
-		return cmp.Or(v, &Version{})
+	if v := c.Known(tenant); v != nil {
+		return v
+	}
+	if c.Dir == "" {
+		return &Version{}
+	}
+	data, err := os.ReadFile(filepath.Join(c.Dir, tenant+".json"))
+	if err != nil {
+		return &Version{}
 	}
 	var v Version
-	data, err := os.ReadFile(filepath.Join(c.Dir, tenant+".json"))
-	if err != nil || json.Unmarshal(data, &v) != nil || v.validate(tenant) != nil {
+	if json.Unmarshal(data, &v) != nil || v.validate(tenant) != nil {
 		return &Version{}
 	}
 	return &v
@@ -312,14 +356,24 @@ func (c *Catalog) LastSeen(tenant string) *Version {
 
 // After reports whether v is newer than o.
 func (v *Version) After(o *Version) bool {
-	return cmp.Or(cmp.Compare(v.Epoch, o.Epoch), cmp.Compare(v.Number, o.Number)) > 0
+	if v.Epoch != o.Epoch {
+		return v.Epoch > o.Epoch
+	}
+	return v.Number > o.Number
 }
 
 // overrides reports whether v may take the place of a version that its log lacks. An operator has accepted what a
 // rebuild loses, but a backup stands only for the commits that it has copied.
 func (v *Version) overrides(seen *Version) bool {
+	if v.Epoch <= seen.Epoch {
+		return false
+	}
+	isBackup := v.CopyOf.Number != 0
+	if !isBackup {
+		return true
+	}
 	copied := &Version{Epoch: v.CopyOf.Epoch, Number: v.CopyOf.Number}
-	return v.Epoch > seen.Epoch && (copied.Number == 0 || !seen.After(copied))
+	return !seen.After(copied)
 }
 
 // maxKnownTenants bounds the memory that requests for nonexistent tenants can take.
@@ -336,7 +390,9 @@ func (c *Catalog) remember(tenant string, v *Version) *Version {
 		c.known[tenant] = v
 	}
 	c.mu.Unlock()
-	if isNew && v.Number > 0 && c.Dir != "" && !c.DirReadOnly {
+
+	savesToDir := c.Dir != "" && !c.DirReadOnly
+	if isNew && v.Number > 0 && savesToDir {
 		// A full disk must not stop the uploads that would free it.
 		if err := c.save(tenant); err != nil {
 			c.Logger.Warn("failed to save the last commit, a rollback may go unnoticed", "tenant", tenant, "err", err)
@@ -345,6 +401,8 @@ func (c *Catalog) remember(tenant string, v *Version) *Version {
 	return v
 }
 
+// save writes the copy that LastSeen reads. It gets the version under the lock, so that concurrent calls cannot
+// overwrite a newer copy with an older one.
 func (c *Catalog) save(tenant string) error {
 	c.saving.Lock()
 	defer c.saving.Unlock()

@@ -49,6 +49,7 @@ func FetchFile(ctx context.Context, bkt objstore.BucketReader, object string, si
 		return fmt.Errorf("read %s: %w", object, err)
 	}
 	defer r.Close()
+
 	hash := sha256.New()
 	var dst io.Writer = hash
 	if dir != "" {
@@ -63,7 +64,9 @@ func FetchFile(ctx context.Context, bkt objstore.BucketReader, object string, si
 	if err != nil {
 		return fmt.Errorf("read %s: %w", object, err)
 	}
-	if !strings.HasPrefix(path.Base(object), hex.EncodeToString(hash.Sum(nil)[:16])+".") {
+
+	digest := hex.EncodeToString(hash.Sum(nil)[:16])
+	if !strings.HasPrefix(path.Base(object), digest+".") {
 		return series.Errorf(series.Corrupt,
 			"file %s is corrupt: its content does not match the hash in its name (read %d of %d bytes)",
 			object, n, size)
@@ -88,6 +91,8 @@ func (c *Catalog) MissingTSDBBlocks(
 	if err != nil {
 		return nil, err
 	}
+
+	// A block that has lost a file proves nothing.
 	live := Live(listing.Raw)
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(64)
@@ -104,6 +109,7 @@ func (c *Catalog) MissingTSDBBlocks(
 		return nil, err
 	}
 	live = slices.DeleteFunc(live, func(m *block.Manifest) bool { return m == nil })
+
 	missing := series.BlockSet{}
 	for _, b := range metas {
 		if !containsTSDBBlock(live, b) {

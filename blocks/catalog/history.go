@@ -30,7 +30,8 @@ func (op Operation) Entry() Entry {
 	e := Entry{ID: int(op.ID), Time: op.Time, Kind: op.Kind, Writer: op.Writer, Reason: op.Reason}
 	switch op.State {
 	case block.TombstonePending:
-		e.State, e.UndoableUntil = stateUndoable, op.UndoableUntil()
+		e.State = stateUndoable
+		e.UndoableUntil = op.UndoableUntil()
 	case block.TombstoneCanceled:
 		e.State = stateUndone
 	case block.TombstoneCommitted:
@@ -44,7 +45,7 @@ func (op Operation) Entry() Entry {
 const (
 	stateUndoable = "undoable"
 	stateUndone   = "undone"
-	// stateSuperseded is that of an operation whose blocks were replaced while it was pending.
+	// stateSuperseded is the state of an operation whose blocks were replaced while it was pending.
 	stateSuperseded = "superseded"
 )
 
@@ -61,8 +62,10 @@ func (c *Catalog) History(ctx context.Context, tenant string, n int64, all bool)
 	if err != nil {
 		return nil, err
 	}
+
 	h := history{}
-	for first := max(v.firstVisibleCommit(ctx), v.Number-n+1); first <= v.Number; first += checkpointInterval {
+	oldest := max(v.firstVisibleCommit(ctx), v.Number-n+1)
+	for first := oldest; first <= v.Number; first += checkpointInterval {
 		if err := c.readHistory(ctx, tenant, h, first, v.Number, all); err != nil {
 			return nil, err
 		}
@@ -72,6 +75,7 @@ func (c *Catalog) History(ctx context.Context, tenant string, n int64, all bool)
 			h[op.ID] = op.Entry()
 		}
 	}
+
 	if !all {
 		maps.DeleteFunc(h, func(_ int64, e Entry) bool {
 			return e.Kind.FollowsSettings() && e.State != stateUndoable && e.State != stateUndone
@@ -91,20 +95,27 @@ func (c *Catalog) readHistory(ctx context.Context, tenant string, h history, fir
 	defer c.readingHistory.Release(1)
 	commits, errs := ReadCommits(ctx, c.Bucket, tenant, first, min(last, first+checkpointInterval-1))
 	for i, commit := range commits {
-		switch err := errs[i]; {
-		case err == nil && commit.endsTenant() && actsAsTenant(ctx):
-			clear(h)
-		case err == nil:
-			h.add(commit, all)
-		case !errors.Is(err, ErrDamaged):
-			return err
-		case all: // A rebuild or a restore leaves such gaps.
-			h[first+int64(i)] = Entry{ID: int(first) + i, Kind: "unreadable"}
+		if err := errs[i]; err != nil {
+			if !errors.Is(err, ErrDamaged) {
+				return err
+			}
+			if all { // A rebuild or a restore leaves such gaps.
+				number := first + int64(i)
+				h[number] = Entry{ID: int(number), Kind: "unreadable"}
+			}
+			continue
 		}
+		if commit.endsTenant() && actsAsTenant(ctx) {
+			clear(h) // The entries so far belong to an earlier tenant of this name.
+			continue
+		}
+		h.add(commit, all)
 	}
 	return nil
 }
 
+// add records the next commit. No commit says that an operation was superseded: it just disappears from the version
+// with its last target. So each operation starts in that state, until a later commit gives it another outcome.
 func (h history) add(c *Commit, all bool) {
 	e := Entry{ID: int(c.Number), Time: c.Time, Kind: c.Kind, Writer: c.Writer, Reason: c.Reason}
 	for _, op := range c.Operations {
@@ -116,7 +127,8 @@ func (h history) add(c *Commit, all bool) {
 			h[op.ID] = op.Entry()
 		}
 	}
-	if all || e.State != "" || !isRoutine(c) {
+	beginsOperation := e.State != ""
+	if all || beginsOperation || !isRoutine(c) {
 		h[c.Number] = e
 	}
 }
@@ -133,7 +145,8 @@ func isRoutine(c *Commit) bool {
 	return false
 }
 
-// Undo commits the Edit of that name for a user, and describes the outcome. It refuses what the compactor would repeat.
+// Undo reverses an operation for a user, and describes the outcome. Unlike the function Undo, it refuses what the
+// compactor would repeat.
 func (c *Catalog) Undo(ctx context.Context, tenant, id string) (outcome string, _ error) {
 	_, err := c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
 		op, err := v.Find(id)
@@ -173,10 +186,12 @@ func (c *Catalog) confirmWithdrawn(ctx context.Context, tenant string, v *Versio
 			return "", err
 		}
 		if h[n].State != stateSuperseded {
-			break
+			break // The outcome is known, or commit n began no operation.
 		}
 	}
-	e, others := h[n], ""
+
+	e := h[n]
+	others := ""
 	if active := v.Active(e.Kind); len(active) > 0 {
 		others = fmt.Sprintf("; %s still hides data", active[len(active)-1])
 	}
@@ -192,7 +207,7 @@ func (c *Catalog) confirmWithdrawn(ctx context.Context, tenant string, v *Versio
 	return "", series.Errorf(series.Invalid, "cannot undo %s %s: %s", cmp.Or(e.Kind, "commit"), id, reason)
 }
 
-// Erase commits the Edit of that name for a user, and says what remains of the data.
+// Erase ends the undo window of an operation for a user, and says what remains of the data.
 func (c *Catalog) Erase(ctx context.Context, tenant, id string) (outcome string, _ error) {
 	v, err := c.Update(ctx, tenant, Erase(id))
 	if err == nil && v.Erasing() {
@@ -212,18 +227,25 @@ func (c *Catalog) Erase(ctx context.Context, tenant, id string) (outcome string,
 // HiddenBytes estimates the size of the data in the bucket that an operation hides. It assumes that the metrics of a
 // file are equally large, and that the operation hides all series of those that it affects.
 func (l Listing) HiddenBytes(op Operation) int64 {
-	targets, sum := Targets([]Operation{op}), op.Bytes
+	// An operation hides data either by the filters of its targets, or by tombstones.
+	sum := op.Bytes
+	targets := Targets([]Operation{op})
 	var masks []*block.Tombstone
 	if op.Kind.isDeletion() {
 		masks, _ = l.Version.Compile(op) // Loading the listing has compiled them.
 	}
 	if op.Kind == KindBackfill {
-		isOther := func(m *block.Manifest) bool { _, ok := targets[RefOf(m)]; return !ok }
-		for _, r := range block.Replacements(slices.DeleteFunc(slices.Clone(l.Raw), isOther)...) {
+		// The targets of a backfill are its results. It hides what they replace.
+		results := where(l.Raw, func(m *block.Manifest) bool {
+			_, isTarget := targets[RefOf(m)]
+			return isTarget
+		})
+		for _, r := range block.Replacements(results...) {
 			masks = append(masks, r.Tombstone())
 		}
 		targets = nil
 	}
+
 	for _, m := range slices.Concat(l.Raw, l.Downsampled) {
 		var selectors []block.Selector
 		for _, t := range masks {
@@ -254,5 +276,6 @@ func bytesOf(m *block.Manifest, selects func(metric block.Selector) bool) (sum i
 			}
 		}
 	}
-	return sum / int64(max(1, len(m.WholeBlock().Days)))
+	days := max(1, len(m.WholeBlock().Days))
+	return sum / int64(days)
 }

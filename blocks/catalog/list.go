@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -46,18 +45,30 @@ func (c *Catalog) LoadRange(ctx context.Context, tenant string, tr block.TimeRan
 }
 
 func (c *Catalog) load(ctx context.Context, tenant string, l Listing, tr block.TimeRange) (Listing, error) {
+	const maxRetries = 3
 	v, err := c.Read(ctx, tenant)
-	for attempt := 0; err == nil; attempt++ {
+	if err != nil {
+		return l, err
+	}
+	for retries := 0; ; retries++ {
 		l, err = loadRange(ctx, c.Bucket, v, l, tr)
-		if err != nil || cmp.Or(l.RawDamage, l.DownsampledDamage) == nil || attempt == 3 {
-			break
+		if err != nil {
+			return l, err
 		}
+		isIntact := l.RawDamage == nil && l.DownsampledDamage == nil
+		if isIntact || retries == maxRetries {
+			return l, nil
+		}
+
 		// After a long pause, a manifest may be missing only because the version is old.
-		if v, err = c.Read(bucket.WithoutCache(ctx), tenant); err == nil && v.ID == l.Version.ID {
-			break
+		v, err = c.Read(bucket.WithoutCache(ctx), tenant)
+		if err != nil {
+			return l, err
+		}
+		if v.ID == l.Version.ID {
+			return l, nil // The damage is real.
 		}
 	}
-	return l, err
 }
 
 // LoadVersion is like Catalog.Load for a given version.
@@ -72,16 +83,19 @@ func loadRange(
 	if err != nil {
 		return known, err
 	}
-	refs, live := slices.Clone(v.Blocks), setOf(v.Blocks)
+	live := setOf(v.Blocks)
+	refs := slices.Clone(v.Blocks)
 	for _, r := range v.Retired {
 		refs = append(refs, r.Ref)
 	}
 	refs = slices.DeleteFunc(refs, func(r Ref) bool { return !r.TimeRange().Overlaps(tr) })
-	blocks, err := readBlocks(ctx, bkt, refs, known.All())
+
+	// Even after an error, the listing gets the manifests that were read, so that a retry need not fetch them again.
+	blocks, readErr := readBlocks(ctx, bkt, refs, known.All())
 	l := Listing{Version: v, Tombstones: tombstones}
 	for _, ref := range slices.Backward(refs) {
 		switch m := blocks[ref]; {
-		case m == nil: // See err.
+		case m == nil: // See readErr.
 		case !live[ref]:
 			l.Retired = append(l.Retired, m)
 		case m.Disposable:
@@ -92,7 +106,9 @@ func loadRange(
 			l.Downsampled = append(l.Downsampled, m)
 		}
 	}
-	l.RawDamage, l.DownsampledDamage = damageOf(l.Raw), damageOf(l.Downsampled)
+
+	l.RawDamage = damageOf(l.Raw)
+	l.DownsampledDamage = damageOf(l.Downsampled)
 	for _, r := range block.Replacements(l.Raw...) {
 		l.Tombstones = append(l.Tombstones, r.Tombstone())
 	}
@@ -100,7 +116,7 @@ func loadRange(
 	block.Sort(l.Downsampled)
 	block.Sort(l.Disposable)
 	block.Sort(l.Retired)
-	return l.WithTombstones(l.Tombstones), err
+	return l.WithTombstones(l.Tombstones), readErr
 }
 
 // readBlocks returns the manifests of refs. After an error, it returns those that it could read.
@@ -113,12 +129,13 @@ func readBlocks(
 			blocks[RefOf(m)] = m
 		}
 	}
-	unknown := map[string][]Ref{}
+	unknown := map[string][]Ref{} // By manifest name, which the days of a monthly block share.
 	for _, ref := range refs {
 		if blocks[ref] == nil {
 			unknown[ref.Manifest] = append(unknown[ref.Manifest], ref)
 		}
 	}
+
 	var mu sync.Mutex
 	var group errgroup.Group // No shared context: one failure must not cancel the other reads.
 	group.SetLimit(maxConcurrentReads)
@@ -130,15 +147,16 @@ func readBlocks(
 			}
 			mu.Lock()
 			defer mu.Unlock()
+			cause := err // Why a ref is left without a manifest.
 			if err == nil {
 				for _, day := range m.SplitDays() {
 					blocks[RefOf(day)] = day
 				}
-				err = series.Errorf(series.Corrupt, "manifest %s does not match the catalog", name)
+				cause = series.Errorf(series.Corrupt, "manifest %s does not match the catalog", name)
 			}
 			for _, ref := range refs {
 				if blocks[ref] == nil {
-					blocks[ref] = block.CorruptManifest(name, ref.TimeRange(), ref.Resolution, err)
+					blocks[ref] = block.CorruptManifest(name, ref.TimeRange(), ref.Resolution, cause)
 				}
 			}
 			return nil
@@ -150,7 +168,11 @@ func readBlocks(
 func damageOf(blocks []*block.Manifest) error {
 	var errs []error
 	for _, m := range blocks {
-		if err := cmp.Or(m.Err(), m.WholeBlock().Damage); err != nil && !slices.Contains(errs, err) {
+		err := m.Err()
+		if err == nil {
+			err = m.WholeBlock().Damage
+		}
+		if err != nil && !slices.Contains(errs, err) { // The days of a monthly block share one error.
 			errs = append(errs, err)
 		}
 	}
@@ -182,8 +204,10 @@ func (l Listing) WithTombstones(tombstones []*block.Tombstone) Listing {
 
 // WithoutDroppedReplicas returns l as it will be once the operations of KindDeduplication have retired their targets.
 func (l Listing) WithoutDroppedReplicas() Listing {
-	targets, raw := Targets(l.Version.Active(KindDeduplication)), l.Raw
-	l.Raw, l.Retired = nil, slices.Clone(l.Retired)
+	targets := Targets(l.Version.Active(KindDeduplication))
+	raw := l.Raw
+	l.Raw = nil
+	l.Retired = slices.Clone(l.Retired)
 	for _, m := range raw {
 		isCopy := func(o *block.Manifest) bool { return o != m && o.Supersedes(m) }
 		if _, ok := targets[RefOf(m)]; ok && slices.ContainsFunc(raw, isCopy) {

@@ -14,14 +14,17 @@ import (
 // time range contain all of its sources, the TSDB blocks it was built from: a deduplicated copy, a repeated upload or a
 // spare. Of two equal blocks, it keeps the first. Corrupt manifests are always kept, as their sources are unknown.
 func Live(blocks []*block.Manifest) (live []*block.Manifest) {
+	// Both sorts are stable, so a block with HA replicas precedes its deduplicated copy, and is the one that stays.
 	blocks = slices.Clone(blocks)
 	slices.SortStableFunc(blocks, func(a, b *block.Manifest) int { return len(a.ReplicaLabels) - len(b.ReplicaLabels) })
 	block.Sort(blocks)
+
 	var covering []*block.Manifest // Live blocks that extend past the start of m.
 	for _, m := range blocks {
 		covering = slices.DeleteFunc(covering, func(o *block.Manifest) bool { return o.To <= m.From })
 		if m.Err() != nil || !containSources(covering, m.From, m.To, m.Sources) {
-			covering, live = append(covering, m), append(live, m)
+			covering = append(covering, m)
+			live = append(live, m)
 		}
 	}
 	return live
@@ -29,10 +32,16 @@ func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 
 // containSources reports whether every source appears in some block that covers [from, to).
 func containSources(blocks []*block.Manifest, from, to int64, sources []ulid.ULID) bool {
-	return len(blocks) > 0 && !slices.ContainsFunc(sources, func(id ulid.ULID) bool {
+	if len(blocks) == 0 {
+		return false
+	}
+	for _, id := range sources {
 		hasSource := func(m *block.Manifest) bool { return m.From <= from && m.To >= to && m.HasSource(id) }
-		return !slices.ContainsFunc(blocks, hasSource)
-	})
+		if !slices.ContainsFunc(blocks, hasSource) {
+			return false
+		}
+	}
+	return true
 }
 
 // containsTSDBBlock reports whether live, sorted by start time, contains all samples of b.
@@ -40,11 +49,14 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 	if len(b.Compaction.Sources) == 0 {
 		return false
 	}
-	for t, to := b.MinTime, block.TSDBRange(b).To; t < to; {
-		candidates, next := block.Overlapping(live, t, t+1), to
+	// A TSDB block may be spread over several blocks. Check its start, and then each time at which one of them ends.
+	end := block.TSDBRange(b).To
+	for t := b.MinTime; t < end; {
+		candidates := block.Overlapping(live, t, t+1)
 		if !containSources(candidates, t, t+1, b.Compaction.Sources) {
 			return false
 		}
+		next := end
 		for _, m := range candidates {
 			next = min(next, m.To)
 		}
@@ -87,5 +99,10 @@ func IsImported(raw []*block.Manifest, day block.TimeRange, sources []ulid.ULID)
 			imported[string(id.Entropy())] = true
 		}
 	}
-	return !slices.ContainsFunc(sources, func(id ulid.ULID) bool { return !imported[string(id.Entropy())] })
+	for _, id := range sources {
+		if !imported[string(id.Entropy())] {
+			return false
+		}
+	}
+	return true
 }

@@ -51,8 +51,10 @@ func LastCommit(ctx context.Context, bkt objstore.BucketReader, tenant string) (
 	}
 	segments = slices.DeleteFunc(segments, func(name string) bool { return !strings.HasSuffix(name, "/") })
 	slices.Sort(segments)
-	for i := len(segments) - 1; i >= 0 && last == 0; i-- { // A directory may hold only an unfinished upload.
-		names, err := bucket.List(ctx, bkt, segments[i])
+
+	// The newest directory may hold only an unfinished upload, so go back until one has a commit.
+	for _, segment := range slices.Backward(segments) {
+		names, err := bucket.List(ctx, bkt, segment)
 		if err != nil {
 			return 0, err
 		}
@@ -61,6 +63,9 @@ func LastCommit(ctx context.Context, bkt objstore.BucketReader, tenant string) (
 			if name == CommitName(tenant, n) {
 				last = max(last, n)
 			}
+		}
+		if last > 0 {
+			break
 		}
 	}
 	return last, nil
@@ -81,10 +86,8 @@ func ReadCommit(ctx context.Context, bkt objstore.BucketReader, tenant string, n
 func decodeCommit(tenant string, number int64, data []byte) (*Commit, error) {
 	name := CommitName(tenant, number)
 	var c Commit
-	data, err := decompress(data)
-	if err == nil {
-		err = json.Unmarshal(data, &c) // Format comes first, so it is set even if other fields have changed their types.
-	}
+	// Format comes first, so it is set even if other fields have changed their types.
+	err := unmarshalCompressed(data, &c)
 	switch {
 	case c.Format > logFormat:
 		return nil, fmt.Errorf("%s: %w %d, upgrade Varve", name, block.ErrUnsupportedVersion, c.Format)
@@ -99,12 +102,21 @@ func decodeCommit(tenant string, number int64, data []byte) (*Commit, error) {
 	return &c, nil
 }
 
+func unmarshalCompressed(compressed []byte, c *Commit) error {
+	data, err := decompress(compressed)
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(data, c)
+}
+
 // ReadCommits calls ReadCommit concurrently for the numbers in [first, last], and returns all results.
 func ReadCommits(
 	ctx context.Context, bkt objstore.BucketReader, tenant string, first, last int64,
 ) ([]*Commit, []error) {
 	n := max(0, last-first+1)
-	commits, errs := make([]*Commit, n), make([]error, n)
+	commits := make([]*Commit, n)
+	errs := make([]error, n)
 	var group errgroup.Group
 	group.SetLimit(checkpointInterval)
 	for i := range n {
@@ -119,16 +131,17 @@ func ReadCommits(
 
 // ReadVersion returns the version after a commit. The files of its blocks may have been deleted since.
 func ReadVersion(ctx context.Context, bkt objstore.BucketReader, tenant string, number int64) (*Version, error) {
-	commits, errs := ReadCommits(ctx, bkt, tenant, max(1, number-number%checkpointInterval), number)
+	regularCheckpoint := number - number%checkpointInterval
+	commits, errs := ReadCommits(ctx, bkt, tenant, max(1, regularCheckpoint), number)
+
+	// Start at the last checkpoint, which Reset may have written at any number. Damage before it does not matter.
 	start := 0
+	v := &Version{}
 	for i, c := range commits {
 		if c != nil && c.Base != nil {
-			start = i // Damage before a checkpoint does not matter.
+			start = i
+			v.ID = c.Parent // Makes replay accept the checkpoint.
 		}
-	}
-	v := &Version{}
-	if len(commits) > 0 && commits[start] != nil && commits[start].Base != nil {
-		v.ID = commits[start].Parent
 	}
 	return replay(tenant, v, commits[start:], errs[start:])
 }
@@ -156,22 +169,29 @@ func writeCommit(ctx context.Context, bkt objstore.Bucket, tenant string, c *Com
 		return fmt.Errorf("invalid commit: %w", err)
 	}
 	data, err := json.Marshal(c)
-	if err == nil {
-		err = json.Unmarshal(data, new(Commit)) // A commit that nobody can read would stop the tenant.
-	}
 	if err != nil {
 		return fmt.Errorf("encode commit: %w", err)
 	}
-	if err = bucket.CreateObject(ctx, bkt, CommitName(tenant, c.Number), compress(data)); err == nil {
+	// A commit that nobody can read would stop the tenant.
+	if err := json.Unmarshal(data, new(Commit)); err != nil {
+		return fmt.Errorf("encode commit: %w", err)
+	}
+
+	createErr := bucket.CreateObject(ctx, bkt, CommitName(tenant, c.Number), compress(data))
+	if createErr == nil {
 		return nil
 	}
-	// If a response is lost, the client's retry conflicts with its own first attempt.
+
+	// An error does not prove failure: if a response is lost, the client's retry conflicts with its own first attempt.
+	// The ID of the stored commit tells who won.
 	winner, readErr := ReadCommit(ctx, bkt, tenant, c.Number)
 	switch {
-	case readErr == nil && winner.ID != c.ID:
+	case readErr != nil:
+		return createErr
+	case winner.ID != c.ID:
 		return ErrConflict
-	case readErr == nil && !errors.Is(err, bucket.ErrNotDurable):
-		return nil
+	case errors.Is(createErr, bucket.ErrNotDurable):
+		return createErr
 	}
-	return err
+	return nil
 }

@@ -65,6 +65,7 @@ func readManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	if series.KindOf(err) != series.Corrupt {
 		return nil, nil, err
 	}
+
 	backup, backupErr := bucket.ReadObject(ctx, bkt, backupName(name), maxManifestBytes)
 	if backupErr != nil && !bkt.IsObjNotFoundErr(backupErr) {
 		return nil, nil, backupErr
@@ -118,8 +119,8 @@ func ReadManifest(ctx context.Context, bkt objstore.BucketReader, name string) (
 	return m, err
 }
 
-// DeleteObjects deletes objects, and the backups of those that are manifests. These go first, because a manifest
-// without its files looks like a corrupt block to a rebuild.
+// DeleteObjects deletes objects, and the backups of those that are manifests. Manifests go first, because one without
+// its files looks like a corrupt block to a rebuild.
 func DeleteObjects(ctx context.Context, bkt objstore.Bucket, names []string) error {
 	var manifests, files []string
 	for _, name := range names {

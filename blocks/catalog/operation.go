@@ -33,11 +33,11 @@ type Operation struct {
 	// WindowEnded is the time of the commit that ended the undo window; see FinalSince.
 	WindowEnded time.Time `json:"window_ended,omitzero"`
 
-	// The kinds describe these fields.
+	// The meaning of these fields depends on Kind; see KindDeletion and the constants that follow it.
 	Tombstones []block.StoredTombstone `json:"tombstones,omitempty"`
 	Targets    []Target                `json:"targets,omitempty"`
 	Objects    []string                `json:"objects,omitempty"`
-	Bytes      int64                   `json:"bytes,omitzero"` // Of Objects.
+	Bytes      int64                   `json:"bytes,omitzero"` // The total size of Objects.
 }
 
 // Target is a block of an operation. A commit that retires the block takes it off the operation.
@@ -98,16 +98,23 @@ func (op Operation) String() string { return fmt.Sprintf("%s %d", op.Kind, op.ID
 // finished reports whether a version no longer needs the operation.
 func (op Operation) finished() bool {
 	automatic := op.Kind.FollowsSettings() || op.Kind == KindOrphans
-	return automatic && (!op.State.Active() || len(op.Targets)+len(op.Objects) == 0)
+	hasWork := len(op.Targets) > 0 || len(op.Objects) > 0
+	return automatic && (!op.State.Active() || !hasWork)
 }
 
+// applyOperations returns the operations of the version after c, given those before it. It does not modify ops.
 func applyOperations(ops []Operation, c *Commit) []Operation {
+	// Of two operations with the same ID, the first survives, which is the commit's.
 	ops = slices.Concat(c.Operations, ops)
 	slices.SortStableFunc(ops, func(a, b Operation) int { return cmp.Compare(a.ID, b.ID) })
 	ops = slices.CompactFunc(ops, func(a, b Operation) bool { return a.ID == b.ID })
-	if v := (Version{Operations: ops}); v.Erasing() {
-		return []Operation{v.TenantDeletion()} // No other can be undone, or concerns the next tenant of this name.
+
+	next := Version{Operations: ops}
+	if next.Erasing() {
+		// No other operation can be undone anymore, or concerns the next tenant of this name.
+		return []Operation{next.TenantDeletion()}
 	}
+
 	gone := setOf(slices.Concat(c.Retire, c.Drop))
 	for i, op := range ops {
 		ops[i].Targets = slices.DeleteFunc(slices.Clone(op.Targets), func(t Target) bool { return gone[t.Ref] })
@@ -192,8 +199,10 @@ func Undo(id string) Edit {
 	return func(v *Version) (*Commit, error) {
 		op, err := v.Find(id)
 		switch {
-		case err != nil || op.State == block.TombstoneCanceled:
+		case err != nil:
 			return nil, err
+		case op.State == block.TombstoneCanceled:
+			return nil, nil
 		case op.State != block.TombstonePending:
 			return nil, series.Errorf(series.Invalid, "cannot undo %s: its undo window has ended; restore a backup", op)
 		}
@@ -212,13 +221,16 @@ func Undo(id string) Edit {
 func Erase(id string) Edit {
 	return func(v *Version) (*Commit, error) {
 		op, err := v.Find(id)
+		if err != nil {
+			return nil, err
+		}
 		switch op.State {
 		case block.TombstonePending:
 			return EndWindows([]Operation{op}, "on request"), nil
 		case block.TombstoneCanceled:
 			return nil, series.Errorf(series.Invalid, "cannot erase %s: it has been undone", op)
 		default:
-			return nil, err
+			return nil, nil
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/oklog/ulid/v2"
@@ -38,8 +37,8 @@ type Period struct {
 	Ranges []*Period
 
 	replicaLabels []string
-	blocks        []*block.Manifest // All that the state was decided from.
-	nextSources   []ulid.ULID       // Those of Next that a current part must have seen.
+	blocks        []*block.Manifest // All blocks that the state was decided from.
+	nextSources   []ulid.ULID       // The sources of Next that a current part must have seen.
 	intactRaw     []*block.Manifest // Including the superseded ones.
 }
 
@@ -73,13 +72,13 @@ type Aggregates struct {
 // period that ends after it, or nil.
 func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest, following *Period) *Period {
 	p := &Period{TimeRange: tr, replicaLabels: ps.replicaLabels, blocks: blocks}
-	at := func(resolution int64) (intact, corrupt []*block.Manifest) {
+	atResolution := func(resolution int64) (intact, corrupt []*block.Manifest) {
 		all := where(blocks, func(m *block.Manifest) bool { return m.Resolution == resolution })
 		return where(all, ps.isIntact), where(all, ps.isCorrupt)
 	}
 
 	// A corrupt block supersedes nothing, so its inputs or its deduplicated copy take its place if they exist.
-	intact, corrupt := at(0)
+	intact, corrupt := atResolution(0)
 	p.intactRaw = intact
 	p.Received = Live(intact)
 	p.Unreadable = where(corrupt, p.lacksSamplesOf)
@@ -90,8 +89,12 @@ func (ps *Periods) newPeriod(tr block.TimeRange, blocks []*block.Manifest, follo
 	}
 
 	for _, res := range downsample.Resolutions {
-		intact, corrupt := at(res.Width)
-		p.Aggregates = append(p.Aggregates, Aggregates{p.bestPart(intact, corrupt), res, withoutSuperseded(intact)})
+		intact, corrupt := atResolution(res.Width)
+		p.Aggregates = append(p.Aggregates, Aggregates{
+			Part:       p.bestPart(intact, corrupt),
+			Resolution: res,
+			Versions:   withoutSuperseded(intact),
+		})
 		for _, m := range corrupt {
 			if !p.CanRebuild(m) {
 				p.Unrecoverable = append(p.Unrecoverable, m)
@@ -113,7 +116,7 @@ func (p *Period) offerCopy(m *block.Manifest) {
 	if !p.CanBeCopied() || p.stateOf(m) != Current {
 		return
 	}
-	if p.lacksSamplesOf(m) { // A restore or a rebuild has taken them away.
+	if p.lacksSamplesOf(m) { // A restore or a rebuild has taken away blocks that m was copied from.
 		return
 	}
 	part := &p.Deduplicated
@@ -121,7 +124,7 @@ func (p *Period) offerCopy(m *block.Manifest) {
 		part = &p.Aggregates[0].Part
 	}
 	if part.State == Absent {
-		*part = Part{Current, m}
+		*part = Part{State: Current, Block: m}
 	}
 }
 
@@ -138,16 +141,21 @@ func (p *Period) CanBeCopied() bool {
 // AcceptsCopies reports whether queries would read disposable copies of the base ranges of a day.
 func (p *Period) AcceptsCopies() bool { return p.NeedsCompaction() && p.HasAllRawSamples() }
 
-// bestPart chooses among the blocks of one resolution.
+// bestPart chooses among the blocks of one resolution: by state first, and then preferring one without HA replicas.
 func (p *Period) bestPart(intact, corrupt []*block.Manifest) Part {
 	withoutReplicas := func(m *block.Manifest) bool { return !m.HasHAReplicas(p.replicaLabels) }
 	for _, state := range []State{Current, OtherLabels, Outdated} {
-		if blocks := where(intact, func(m *block.Manifest) bool { return p.stateOf(m) == state }); len(blocks) > 0 {
-			return Part{state, cmp.Or(first(blocks, withoutReplicas), blocks[0])}
+		candidates := where(intact, func(m *block.Manifest) bool { return p.stateOf(m) == state })
+		if len(candidates) == 0 {
+			continue
 		}
+		if m := first(candidates, withoutReplicas); m != nil {
+			return Part{State: state, Block: m}
+		}
+		return Part{State: state, Block: candidates[0]}
 	}
 	if len(corrupt) > 0 {
-		return Part{Corrupt, corrupt[0]}
+		return Part{State: Corrupt, Block: corrupt[0]}
 	}
 	return Part{State: Absent}
 }

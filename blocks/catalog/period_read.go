@@ -42,18 +42,8 @@ func (p *Period) Choices(r Read) (c Choices) {
 	}
 
 	// Retention leaves a series complete, downsampled only, or gone. The block with the most series sets the standard.
-	fullest := p.rawRetention(r.Selectors...)
-	for i, a := range usable {
-		if a.Block.Partial() {
-			continue
-		}
-		// The coarsest block has every series that is left, even where the filters do not prove it.
-		isCoarsest := i == len(usable)-1
-		if fullest == nil || (r.mayHaveMore(a.Block, fullest) && (isCoarsest || r.covers(a.Block, fullest))) {
-			fullest = a.Block
-			c.DownsampledOnly = true
-		}
-	}
+	fullest, isDownsampled := p.fullestBlock(r, usable)
+	c.DownsampledOnly = isDownsampled
 	if fullest == nil {
 		return c
 	}
@@ -81,6 +71,30 @@ func (p *Period) Choices(r Read) (c Choices) {
 		c.Raw = p.Deduplicated.Block
 	}
 	return c
+}
+
+// fullestBlock returns the block in which retention has left the most selected series, or nil. It prefers a raw block
+// to the usable aggregates, which are sorted finest first.
+func (p *Period) fullestBlock(r Read, usable []Aggregates) (fullest *block.Manifest, isDownsampled bool) {
+	fullest = p.rawRetention(r.Selectors...)
+	for i, a := range usable {
+		if a.Block.Partial() {
+			continue
+		}
+		if fullest != nil {
+			if !r.mayHaveMore(a.Block, fullest) {
+				continue
+			}
+			// The coarsest block has every series that is left, even where the filters do not prove it.
+			isCoarsest := i == len(usable)-1
+			if !isCoarsest && !r.covers(a.Block, fullest) {
+				continue
+			}
+		}
+		fullest = a.Block
+		isDownsampled = true
+	}
+	return fullest, isDownsampled
 }
 
 // answers reports whether a part has all samples of the period, even those of unreadable blocks.
@@ -116,14 +130,22 @@ func (p *Period) rawRetention(selectors ...[]*labels.Matcher) *block.Manifest {
 
 // covers reports whether retention has provably left m all the selected series that it has left other.
 func (r Read) covers(m, other *block.Manifest) bool {
-	return !slices.ContainsFunc(r.Selectors, func(matchers []*labels.Matcher) bool { return !m.Covers(other, matchers) })
+	for _, matchers := range r.Selectors {
+		if !m.Covers(other, matchers) {
+			return false
+		}
+	}
+	return true
 }
 
 // mayHaveMore reports whether m may have selected series that have expired from other. After a change of rules, the
 // filters may prove neither that nor the opposite, because a block does not record one that finds nothing to remove.
 func (r Read) mayHaveMore(m, other *block.Manifest) bool {
+	if !r.covers(other, m) {
+		return true
+	}
 	exceeds := func(matchers []*labels.Matcher) bool { return m.Exceeds(other, matchers) }
-	return !r.covers(other, m) || (r.covers(m, other) && slices.ContainsFunc(r.Selectors, exceeds))
+	return r.covers(m, other) && slices.ContainsFunc(r.Selectors, exceeds)
 }
 
 // Derived returns the blocks that Choices may return, raw first and then by resolution.
@@ -139,7 +161,7 @@ func (p *Period) Derived() (blocks []*block.Manifest) {
 	return blocks
 }
 
-// Current returns those of Derived that are up to date.
+// Current returns the Derived blocks that are up to date.
 func (p *Period) Current() (blocks []*block.Manifest) {
 	if p.answers(p.Deduplicated) {
 		blocks = append(blocks, p.Deduplicated.Block)
@@ -209,9 +231,11 @@ func ExpiredSeries(
 		missing = block.UnionFilters(missing, m.Missing(matchers))
 	}
 	if len(raw) == 0 { // The raw block was deleted by hand.
-		missing = []block.Filter{{{Hidden: true}}}
+		hideAll := block.Filter{{Hidden: true}}
+		missing = []block.Filter{hideAll}
 	}
-	var hidden [][]block.Filter // by downsampled block
+
+	var hidden [][]block.Filter // The filters of each downsampled block.
 	for _, m := range block.Overlapping(downsampled, day.From, day.To) {
 		if !m.Partial() && m.MayContain(matchers) { // A partial block never stands in for raw samples.
 			hidden = append(hidden, m.Hidden(matchers))
@@ -223,6 +247,7 @@ func ExpiredSeries(
 	return func(ls labels.Labels) bool {
 		hides := func(f block.Filter) bool { return f.Hides(ls) }
 		retains := func(filters []block.Filter) bool { return !slices.ContainsFunc(filters, hides) }
-		return !retains(missing) && slices.ContainsFunc(hidden, retains)
+		mayLackRawSamples := slices.ContainsFunc(missing, hides)
+		return mayLackRawSamples && slices.ContainsFunc(hidden, retains)
 	}
 }

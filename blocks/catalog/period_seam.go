@@ -51,7 +51,8 @@ func (p *Period) maySwitchReplicas() bool {
 		return true
 	}
 	return slices.ContainsFunc(p.Next, func(m *block.Manifest) bool {
-		if own.NextSources == nil { // An earlier version wrote it. Years of such days are not checked without a reason.
+		if own.NextSources == nil {
+			// An earlier version of Varve wrote the block. Years of such days are not checked without a reason.
 			return m.HasHAReplicas(p.replicaLabels)
 		}
 		isSameSender := own.SingleReplica != "" && m.SingleReplica == own.SingleReplica
@@ -72,7 +73,11 @@ func (p *Period) LastArrival(limit int64) (last int64) {
 
 // missesNext reports whether m was written without some of the samples in Next.
 func (p *Period) missesNext(m *block.Manifest) bool {
-	return p.dependsOnNext(m) && !p.HasUnknownNext(m) && len(without(p.nextSources, m.NextSources)) > 0
+	if !p.dependsOnNext(m) || p.HasUnknownNext(m) {
+		return false
+	}
+	unseen := without(p.nextSources, m.NextSources)
+	return len(unseen) > 0
 }
 
 // HasUnknownNext reports whether m was written by a version of Varve that did not record what it saw of Next. It

@@ -97,7 +97,8 @@ func (p *Period) DownsamplingInput(a Aggregates) *block.Manifest {
 	if a.Block == nil || len(p.Unreadable) > 0 { // The additional sources could then be samples.
 		return &raw
 	}
-	if a.Block.Supersedes(&raw) && (a.Block.Partial() || !a.Block.MayContain(nil)) {
+	hasOwnData := !a.Block.Partial() && a.Block.MayContain(nil)
+	if !hasOwnData && a.Block.Supersedes(&raw) {
 		raw.Sources = a.Block.Sources
 	}
 	return &raw
@@ -116,7 +117,7 @@ func (p *Period) CanRefill(a Aggregates, expired block.Filter) bool {
 	if a.Block.FullyRetained() {
 		return false
 	}
-	if !a.Block.MayContain(nil) {
+	if !a.Block.MayContain(nil) { // All aggregates have expired, so any series is a gain.
 		return len(raw.Without(expired).Data) > 0
 	}
 	return raw.FullyRetained() && p.CanRebuild(a.Block) && !raw.AffectedBy(expired)
@@ -139,8 +140,8 @@ func (p *Period) DispensableReplicas() *block.Manifest {
 	return received
 }
 
-// ProjectedFrom returns the raw block that it takes to rewrite the downsampled block m, or nil if it takes none. A
-// partial block also projects the metrics that it has no aggregates of.
+// ProjectedFrom returns the raw block that is needed to rewrite the downsampled block m, or nil. A partial block needs
+// one, because it also projects the metrics that it has no aggregates of.
 func (p *Period) ProjectedFrom(m *block.Manifest) *block.Manifest {
 	if !m.Partial() || len(m.Projections()) == 0 || p.Deduplicated.State != Current {
 		return nil
@@ -170,6 +171,7 @@ func (p *Period) BeforePurge(candidates []*block.Manifest) *block.Manifest {
 			}
 			tombstones = append(tombstones, t.ID)
 		}
+		// A purged tombstone becomes a source. Any other new source may have brought samples.
 		added := slices.Concat(without(raw.Sources, m.Sources), without(p.nextSources, m.NextSources))
 		return len(added) > 0 && len(without(added, tombstones)) == 0
 	})

@@ -59,12 +59,15 @@ func (ps *Periods) spares() []*block.Manifest {
 // with returns the periods of other sorted blocks from the same listing.
 func (ps *Periods) with(blocks []*block.Manifest, replicaLabels []string) *Periods {
 	next := &Periods{listing: ps.listing, replicaLabels: replicaLabels, corrupt: ps.corrupt, blocks: blocks}
+	// A period depends on the one that follows it (see Period.Next), so decide the newest first.
 	var following *Period
 	for _, group := range slices.Backward(groupNested(blocks)) {
 		following = next.newPeriod(group[0].TimeRange(), group, following)
 		next.all = append(next.all, following)
 	}
 	slices.Reverse(next.all)
+
+	// copiedRanges looks up periods, so it needs next.all to be complete.
 	for _, p := range next.all {
 		next.raw = append(next.raw, p.Raw()...)
 		p.Ranges = next.copiedRanges(p)
@@ -113,8 +116,12 @@ func (ps *Periods) Visible(expired func(*Period, *block.Manifest) block.Filter) 
 		if expired != nil {
 			views[i] = views[i].Without(expired(p, m))
 		}
+		filter, isTarget := targets[RefOf(m)]
+		if !isTarget {
+			continue
+		}
 		// If the day has received samples since the operation began, queries must be able to merge them with the others.
-		if filter, ok := targets[RefOf(m)]; ok && (m.Resolution > 0 || m.SupersedesAll(p.Raw())) {
+		if m.Resolution > 0 || m.SupersedesAll(p.Raw()) {
 			views[i] = views[i].Without(filter)
 		}
 	}
@@ -184,7 +191,7 @@ func (ps *Periods) Intact() []*block.Manifest { return where(ps.blocks, ps.isInt
 // Corrupt returns the blocks that Intact omits.
 func (ps *Periods) Corrupt() []*block.Manifest { return where(ps.blocks, ps.isCorrupt) }
 
-// Downsampled returns those of Intact that are downsampled.
+// Downsampled returns the Intact blocks that are downsampled.
 func (ps *Periods) Downsampled() []*block.Manifest {
 	return where(ps.Intact(), func(m *block.Manifest) bool { return m.Resolution > 0 })
 }
@@ -213,6 +220,7 @@ func (ps *Periods) ReplacedBy(m *block.Manifest) []*block.Manifest {
 	})
 }
 
+// redundantWith returns the live blocks that no period would need if the added blocks were live too.
 func (ps *Periods) redundantWith(added []*block.Manifest) []*block.Manifest {
 	live := slices.Concat(ps.listing.Raw, ps.listing.Downsampled)
 	blocks := slices.Concat(added, live) // Of two equal blocks, the first stays.

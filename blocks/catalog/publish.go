@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -32,11 +31,11 @@ func UploadFile(ctx context.Context, bkt objstore.Bucket, tenant, dir string, fi
 		return err
 	}
 	attrs, err := bkt.Attributes(ctx, name)
-	if err == nil && attrs.Size != file.Bytes {
-		err = fmt.Errorf("size is %d bytes, want %d", attrs.Size, file.Bytes)
-	}
 	if err != nil {
 		return fmt.Errorf("verify upload of %s: %w", name, err)
+	}
+	if attrs.Size != file.Bytes {
+		return fmt.Errorf("verify upload of %s: size is %d bytes, want %d", name, attrs.Size, file.Bytes)
 	}
 	return nil
 }
@@ -58,10 +57,14 @@ func (c *Catalog) Publish(ctx context.Context, tenant string, m *block.Manifest,
 
 // Create makes a tenant's first commit, unless it exists. It must precede the upload of any manifest.
 func (c *Catalog) Create(ctx context.Context, tenant string) error {
-	if v, err := c.Read(ctx, tenant); err != nil || v.Number > 0 {
+	v, err := c.Read(ctx, tenant)
+	if err != nil {
 		return err
 	}
-	_, err := c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
+	if v.Number > 0 {
+		return nil
+	}
+	_, err = c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
 		if v.Number > 0 {
 			return nil, nil
 		}
@@ -73,7 +76,8 @@ func (c *Catalog) Create(ctx context.Context, tenant string) error {
 // UploadManifest gives m a new ID and name, and uploads it.
 func (c *Catalog) UploadManifest(ctx context.Context, tenant string, m *block.Manifest) error {
 	seen := c.LastSeen(tenant)
-	m.ID, m.After = c.newID(), block.CommitRef{Epoch: seen.Epoch, Number: seen.Number, ID: seen.ID}
+	m.ID = c.newID()
+	m.After = block.CommitRef{Epoch: seen.Epoch, Number: seen.Number, ID: seen.ID}
 	data, err := m.Encode(tenant)
 	if err != nil {
 		return err
@@ -83,7 +87,9 @@ func (c *Catalog) UploadManifest(ctx context.Context, tenant string, m *block.Ma
 
 // Add is like Publish for blocks, or days of monthly ones, whose manifests are in the bucket too.
 func (c *Catalog) Add(ctx context.Context, tenant string, blocks []*block.Manifest, edit Edit) (*Version, error) {
-	checked := int64(-1)
+	// A deleted object stays in Garbage until a commit advances Swept. A retry therefore has to look for the objects
+	// again only if Swept has changed.
+	sweptAtLastCheck := int64(-1)
 	return c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
 		// An object is deleted only while it is garbage. One that is present and no garbage in v therefore survives any
 		// commit on top of v, however long this writer or a compactor is paused.
@@ -92,14 +98,19 @@ func (c *Catalog) Add(ctx context.Context, tenant string, blocks []*block.Manife
 			if slices.ContainsFunc(m.Objects(tenant), func(name string) bool { return garbage[name] }) {
 				return nil, ErrAbandoned
 			}
-			if checked == v.Swept {
+			if sweptAtLastCheck == v.Swept {
 				continue
 			}
-			if ok, err := Present(ctx, c.Bucket, tenant, m); !ok {
-				return nil, cmp.Or(err, ErrAbandoned)
+			present, err := Present(ctx, c.Bucket, tenant, m)
+			if err != nil {
+				return nil, err
+			}
+			if !present {
+				return nil, ErrAbandoned
 			}
 		}
-		checked = v.Swept
+		sweptAtLastCheck = v.Swept
+
 		commit, err := edit(v)
 		if commit != nil {
 			commit.Add = Refs(blocks...)

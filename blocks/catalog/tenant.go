@@ -44,7 +44,11 @@ func (c *Catalog) DeleteTenant(ctx context.Context, tenant string) (Entry, error
 
 // TenantDeletion returns the active deletion of the tenant, or the zero value.
 func (v *Version) TenantDeletion() Operation {
-	return append(v.Active(KindTenantDeletion), Operation{})[0]
+	active := v.Active(KindTenantDeletion)
+	if len(active) == 0 {
+		return Operation{}
+	}
+	return active[0]
 }
 
 // Deleted reports whether a deletion of the tenant is active.
@@ -132,21 +136,29 @@ func (c *Catalog) Recheck(ctx context.Context, tenant string) (*Version, error) 
 	if v := c.LastSeen(tenant); !v.Deleted() {
 		return v, nil
 	}
-	_, err, _ := c.rechecks.Do(tenant, func() (any, error) {
-		if last, ok := c.rechecked.Load(tenant); ok && time.Since(last.(recheck).at) < time.Second {
-			return nil, last.(recheck).err
-		}
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
-		defer cancel()
-		_, err := c.Read(ctx, tenant)
-		c.rechecked.Store(tenant, recheck{time.Now(), err})
-		return nil, err
-	})
+	_, err, _ := c.rechecks.Do(tenant, func() (any, error) { return nil, c.readUnlessRecent(ctx, tenant) })
 	v := c.LastSeen(tenant)
 	if err != nil && v.Deleted() {
 		return v, series.Errorf(series.Unavailable, "check whether tenant %s is still deleted: %v", tenant, err)
 	}
 	return v, nil
+}
+
+// readUnlessRecent reads a tenant's catalog, or repeats the outcome of a recheck that ended less than a second ago.
+func (c *Catalog) readUnlessRecent(ctx context.Context, tenant string) error {
+	if stored, ok := c.rechecked.Load(tenant); ok {
+		last := stored.(recheck)
+		if time.Since(last.at) < time.Second {
+			return last.err
+		}
+	}
+
+	// Other requests share the outcome, so this one must not cancel the read.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+	defer cancel()
+	_, err := c.Read(ctx, tenant)
+	c.rechecked.Store(tenant, recheck{at: time.Now(), err: err})
+	return err
 }
 
 // RulerObjects returns what a tenant has outside its prefix: rule groups, checkpoints, notes, crashes, its queue

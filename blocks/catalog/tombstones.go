@@ -29,7 +29,7 @@ func (c selectorCache) next(ops []Operation) selectorCache {
 		}
 		for _, t := range op.Tombstones {
 			compile, ok := c[t.ID]
-			if !ok || len(t.Series) == 0 { // A fence can hand its selectors over to another.
+			if !ok || len(t.Series) == 0 { // A fence (see KindBackfill) can hand its selectors over to another.
 				compile = sync.OnceValues(t.ParseSeries)
 			}
 			next[t.ID] = compile
@@ -48,7 +48,7 @@ func (v *Version) Compile(op Operation) ([]*block.Tombstone, error) {
 			compile = t.ParseSeries
 		}
 		selectors, err := compile()
-		if err != nil { // It quotes the selector, which readers must not see.
+		if err != nil { // The error quotes the selector, which readers must not see.
 			return nil, series.Errorf(series.Corrupt, `%s has an invalid selector; see "varve bucket log"`, op)
 		}
 		tombstones = append(tombstones, &block.Tombstone{
@@ -100,6 +100,8 @@ func (v *Version) checkRoomForDeletion(t block.StoredTombstone) error {
 		return series.Errorf(series.Invalid, "delete series: %d deletions are in progress, limit is %d; %s",
 			len(active), maxActiveDeletions, advice)
 	}
+
+	// The limiter adds up all that it checks. The new selectors go first, to tell whether they alone are too large.
 	limiter := promparser.Limiter{MaxBytes: maxCompiledBytes}
 	for _, selector := range t.Series {
 		if err := limiter.Check(selector); err != nil {

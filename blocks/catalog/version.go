@@ -15,8 +15,9 @@ import (
 
 // Version is the state of a tenant's catalog after a commit. It is immutable. The zero value is an empty catalog.
 type Version struct {
-	Number int64     `json:"number"` // Of the last commit.
-	ID     ulid.ULID `json:"id"`     // Of the last commit.
+	// Number and ID identify the last commit.
+	Number int64     `json:"number"`
+	ID     ulid.ULID `json:"id"`
 	// Epoch increases when an operator declares a new history; see Catalog.Reset.
 	Epoch int64 `json:"epoch,omitzero"`
 	// CopyOf is set if a backup has begun the epoch. It is the commit that was copied.
@@ -54,7 +55,9 @@ type Ref struct {
 }
 
 // RefOf returns the reference to a published block or day.
-func RefOf(m *block.Manifest) Ref { return Ref{m.Name(), m.From, m.To, m.Resolution} }
+func RefOf(m *block.Manifest) Ref {
+	return Ref{Manifest: m.Name(), From: m.From, To: m.To, Resolution: m.Resolution}
+}
 
 // Refs returns the references to published blocks, with monthly ones split into days.
 func Refs(blocks ...*block.Manifest) (refs []Ref) {
@@ -136,28 +139,40 @@ const (
 
 // Apply returns the version that follows v by c.
 func (v *Version) Apply(c *Commit) *Version {
-	next := *cmp.Or(c.Base, v)
-	next.Number, next.ID = c.Number, c.ID
-	next.Blocks = slices.Concat(without(next.Blocks, slices.Concat(c.Retire, c.Add)), c.Add)
+	// The copy shares its slices with an immutable version, so they are replaced below, never modified.
+	next := *v
+	if c.Base != nil {
+		next = *c.Base
+	}
+	next.Number = c.Number
+	next.ID = c.ID
+
+	// A block that is added again moves to the end, instead of being listed twice.
+	untouched := without(next.Blocks, slices.Concat(c.Retire, c.Add))
+	next.Blocks = slices.Concat(untouched, c.Add)
 
 	moved := setOf(slices.Concat(c.Add, c.Retire, c.Drop))
 	next.Retired = slices.DeleteFunc(slices.Clone(next.Retired), func(r RetiredRef) bool { return moved[r.Ref] })
 	for _, ref := range c.Retire {
-		next.Retired = append(next.Retired, RetiredRef{ref, c.Number})
+		next.Retired = append(next.Retired, RetiredRef{Ref: ref, Since: c.Number})
 	}
 
 	next.Garbage = slices.Concat(without(next.Garbage, c.Deleted), c.Condemn)
 	if len(c.Deleted) > 0 {
 		next.Swept = c.Number
 	}
+
 	next.Operations = applyOperations(next.Operations, c)
 	next.selectors = v.selectors.next(next.Operations)
 	next.Settings = cmp.Or(c.Settings, next.Settings)
-	next.Awaited = slices.Concat(without(next.Awaited, slices.Concat(c.Restored, c.Await)), c.Await)
+
+	stillAwaited := without(next.Awaited, slices.Concat(c.Restored, c.Await))
+	next.Awaited = slices.Concat(stillAwaited, c.Await)
 	if next.Erasing() {
 		next.Awaited = nil
 	}
 
+	// Ages never decrease, and are forgotten once nothing waits for them.
 	ages := map[int64]time.Duration{}
 	for _, n := range next.Waiting() {
 		ages[n] = max(next.Ages[n], c.Ages[n])
@@ -203,30 +218,41 @@ func (v *Version) Waiting() []int64 {
 // given inputs, is still valid in v. Raw blocks that have been uploaded since do not matter: a later job merges them.
 func (v *Version) Unchanged(old *Version, tr block.TimeRange, resolution int64, inputs []Ref) bool {
 	isInput := setOf(inputs)
-	relevant := func(v *Version) (facts []any) {
-		for _, ref := range v.Blocks {
-			if isInput[ref] || (resolution > 0 && ref.Resolution == resolution && ref.TimeRange().Overlaps(tr)) {
-				facts = append(facts, ref)
-			}
+	return slices.Equal(v.planFacts(tr, resolution, isInput), old.planFacts(tr, resolution, isInput))
+}
+
+// planFacts lists everything in v that the plan for a block depends on. The list is good only for comparing.
+func (v *Version) planFacts(tr block.TimeRange, resolution int64, isInput map[Ref]bool) (facts []any) {
+	// Which inputs are live or retired, and which aggregates exist for the same time.
+	for _, ref := range v.Blocks {
+		isRival := resolution > 0 && ref.Resolution == resolution && ref.TimeRange().Overlaps(tr)
+		if isInput[ref] || isRival {
+			facts = append(facts, ref)
 		}
-		for _, r := range v.Retired {
-			if isInput[r.Ref] {
-				facts = append(facts, r)
-			}
-		}
-		for _, op := range v.Operations {
-			if op.Overlaps(tr) {
-				facts = append(facts, op.ID)
-			}
-			for _, t := range op.Targets {
-				if isInput[t.Ref] && op.State == block.TombstoneCommitted {
-					facts = append(facts, op.ID, t.Ref)
-				}
-			}
-		}
-		return append(facts, v.Epoch, cmp.Or(v.Settings, &Settings{}).Since)
 	}
-	return slices.Equal(relevant(v), relevant(old))
+	for _, r := range v.Retired {
+		if isInput[r.Ref] {
+			facts = append(facts, r)
+		}
+	}
+
+	// Which operations have tombstones in the range, and which irreversible ones target the inputs.
+	for _, op := range v.Operations {
+		if op.Overlaps(tr) {
+			facts = append(facts, op.ID)
+		}
+		for _, t := range op.Targets {
+			if isInput[t.Ref] && op.State == block.TombstoneCommitted {
+				facts = append(facts, op.ID, t.Ref)
+			}
+		}
+	}
+
+	var settingsSince int64
+	if v.Settings != nil {
+		settingsSince = v.Settings.Since
+	}
+	return append(facts, v.Epoch, settingsSince)
 }
 
 // Retention returns the retention rules that a compactor last recorded.

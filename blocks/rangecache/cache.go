@@ -67,31 +67,41 @@ var (
 
 func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
 	c := &cache{
-		cfg: cfg, log: log, metrics: m,
+		cfg:     cfg,
+		log:     log,
+		metrics: m,
 		buffers: sync.Pool{New: func() any { return new([segmentSize]byte) }},
-		entries: map[key]*list.Element{}, lru: list.New(),
+		entries: map[key]*list.Element{},
+		lru:     list.New(),
 	}
 	if cfg.Dir == "" {
 		return c, nil
 	}
-	segments, index := filepath.Join(cfg.Dir, "segments"), filepath.Join(cfg.Dir, "index")
+	segments := filepath.Join(cfg.Dir, "segments")
+	index := filepath.Join(cfg.Dir, "index")
 	if cfg.Bytes < slotSize {
-		_, _ = os.Remove(segments), os.Remove(index) // Nothing would shrink the files of an earlier process.
+		// The cache is disabled, so nothing would shrink the files of an earlier process.
+		_ = os.Remove(segments)
+		_ = os.Remove(index)
 		return c, nil
 	}
+
 	err := os.MkdirAll(cfg.Dir, 0o777)
-	if err == nil {
-		c.segments, err = os.OpenFile(segments, os.O_RDWR|os.O_CREATE, 0o666)
-	}
-	if err == nil {
-		c.index, err = os.OpenFile(index, os.O_RDWR|os.O_CREATE, 0o666)
-	}
-	if err == nil {
-		err = c.load()
-	}
 	if err != nil {
 		return nil, err
 	}
+	c.segments, err = os.OpenFile(segments, os.O_RDWR|os.O_CREATE, 0o666)
+	if err != nil {
+		return nil, err
+	}
+	c.index, err = os.OpenFile(index, os.O_RDWR|os.O_CREATE, 0o666)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.load(); err != nil {
+		return nil, err
+	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	c.stop = stop
 	c.fitting.Go(func() { c.keepFitting(ctx) })
@@ -100,13 +110,17 @@ func openCache(cfg Config, log *slog.Logger, m *metrics) (*cache, error) {
 
 // load restores the index, but not its LRU order.
 func (c *cache) load() error {
-	index, err := io.ReadAll(io.LimitReader(c.index, c.cfg.Bytes/slotSize*recordSize))
+	maxSlots := c.cfg.Bytes / slotSize
+	index, err := io.ReadAll(io.LimitReader(c.index, maxSlots*recordSize))
 	if err != nil {
 		return err
 	}
 	c.numSlots.Store(int64(len(index)) / recordSize)
+	// Go backward, because allocate takes from the end of c.free, and low slots keep the files short.
 	for slot := c.numSlots.Load() - 1; slot >= 0; slot-- {
-		if r := (&record{}); r.decode(index[slot*recordSize:][:recordSize]) && int64(r.Slot) == slot {
+		r := &record{}
+		encoded := index[slot*recordSize:][:recordSize]
+		if r.decode(encoded) && int64(r.Slot) == slot {
 			c.add(r)
 		} else {
 			c.free = append(c.free, uint32(slot))
@@ -136,18 +150,19 @@ func (c *cache) fit() error {
 	if err != nil {
 		return err
 	}
+
 	var slots int64
-	free, err := disk.Free(c.cfg.Dir)
-	if err == nil {
+	free, freeErr := disk.Free(c.cfg.Dir)
+	if freeErr == nil {
 		// Short segments leave holes, so the file's size would overstate what truncating it frees.
 		spare := max(0, free+disk.Allocated(info)-c.cfg.Reserve)
 		slots = min(c.cfg.Bytes, spare/2) / slotSize
 	}
 	c.setSlots(slots)
 	if info.Size() <= slots*segmentSize {
-		return err
+		return freeErr
 	}
-	return errors.Join(err, c.segments.Truncate(slots*segmentSize), c.index.Truncate(slots*recordSize))
+	return errors.Join(freeErr, c.segments.Truncate(slots*segmentSize), c.index.Truncate(slots*recordSize))
 }
 
 // setSlots adds or removes slots at the end. The caller must hold resizeMu.
@@ -171,6 +186,7 @@ func (c *cache) setSlots(n int64) {
 	c.free = slices.DeleteFunc(c.free, func(slot uint32) bool { return int64(slot) >= n })
 }
 
+// decode reads what writeRecord has written, and reports whether it is intact.
 func (r *record) decode(b []byte) bool {
 	n, err := binary.Decode(b, binary.LittleEndian, r)
 	return err == nil && binary.LittleEndian.Uint32(b[n:]) == crc32.Update(formatSeed, castagnoli, b[:n])
@@ -232,17 +248,16 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	r := e.Value.(*record)
 	buffer := c.buffers.Get().(*[segmentSize]byte)
 	defer c.buffers.Put(buffer)
+	// Read whole pages, so that their checksums can be verified. The buffer has the offsets of the segment.
+	to := from + int64(len(dst))
 	first := from / pageSize * pageSize
-	end := min((from+int64(len(dst))+pageSize-1)/pageSize*pageSize, size)
+	end := min((to+pageSize-1)/pageSize*pageSize, size)
 	_, err := c.segments.ReadAt(buffer[first:end], int64(r.Slot)*segmentSize+first)
-	intact := err == nil
-	for off := first; off < end && intact; off += pageSize {
-		intact = crc32.Checksum(buffer[off:min(off+pageSize, end)], castagnoli) == r.Sums[off/pageSize]
-	}
-	if intact {
+	if err == nil && r.pagesIntact(buffer[:end], first) {
 		copy(dst, buffer[from:])
 		return true
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.entries[k] == e { // otherwise the segment was evicted during the unlocked read, which is not corruption
@@ -253,6 +268,18 @@ func (c *cache) read(k key, dst []byte, from, size int64) bool {
 	return false
 }
 
+// pagesIntact reports whether the pages of segment from the offset first on match their checksums.
+func (r *record) pagesIntact(segment []byte, first int64) bool {
+	end := int64(len(segment))
+	for off := first; off < end; off += pageSize {
+		page := segment[off:min(off+pageSize, end)]
+		if crc32.Checksum(page, castagnoli) != r.Sums[off/pageSize] {
+			return false
+		}
+	}
+	return true
+}
+
 // write stores a segment on a best-effort basis.
 func (c *cache) write(k key, data []byte) {
 	c.resizeMu.RLock()
@@ -261,25 +288,33 @@ func (c *cache) write(k key, data []byte) {
 	if !c.allocate(r) {
 		return
 	}
-	for off := 0; off < len(data); off += pageSize {
-		r.Sums[off/pageSize] = crc32.Checksum(data[off:min(off+pageSize, len(data))], castagnoli)
-	}
-	_, err := c.segments.WriteAt(data, int64(r.Slot)*segmentSize)
-	if err == nil {
-		err = c.writeRecord(r)
-	}
+	err := c.writeSlot(r, data) // The slot is neither free nor listed, so this needs no mu.
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err == nil {
-		c.add(r)
-	} else {
+	if err != nil {
 		c.free = append(c.free, r.Slot)
 		c.metrics.writeFailures.Inc()
 		if !c.failing {
 			c.log.Warn("failed to write to range cache, queries may be slower", "file", c.segments.Name(), "err", err)
 		}
+		c.failing = true
+		return
 	}
-	c.failing = err != nil
+	c.add(r)
+	c.failing = false
+}
+
+// writeSlot sets the checksums of r, and writes the segment and then the record.
+func (c *cache) writeSlot(r *record, data []byte) error {
+	for off := 0; off < len(data); off += pageSize {
+		page := data[off:min(off+pageSize, len(data))]
+		r.Sums[off/pageSize] = crc32.Checksum(page, castagnoli)
+	}
+	if _, err := c.segments.WriteAt(data, int64(r.Slot)*segmentSize); err != nil {
+		return err
+	}
+	return c.writeRecord(r)
 }
 
 // allocate assigns r a slot, evicting the least recently used segment if necessary.

@@ -9,16 +9,23 @@ import (
 // ownerOf returns the start of an object's ID. It is a hash of the first three elements of its name, which are the
 // prefix of its tenant.
 func ownerOf(name string) []byte {
-	elements := strings.SplitN(name, "/", 4)
-	hash := sha256.Sum256([]byte(strings.Join(elements[:min(3, len(elements))], "/")))
-	return hash[:3]
+	const (
+		prefixElements = 3 // As in __varve__/blocks/acme.
+		ownerBytes     = 3 // A collision only makes Erase drop another tenant's segments too.
+	)
+	elements := strings.SplitN(name, "/", prefixElements+1)
+	prefix := strings.Join(elements[:min(prefixElements, len(elements))], "/")
+	hash := sha256.Sum256([]byte(prefix))
+	return hash[:ownerBytes]
 }
 
 // Erase overwrites what the cache holds of the objects under a tenant's prefix.
 func (r *Reader) Erase(tenantPrefix string) error {
-	c, owner := r.cache, ownerOf(tenantPrefix)
+	owner := ownerOf(tenantPrefix)
+	c := r.cache
 	c.resizeMu.Lock() // No write may take the slots meanwhile.
 	defer c.resizeMu.Unlock()
+
 	var slots []uint32
 	c.mu.Lock()
 	for k, e := range c.entries {
@@ -28,6 +35,7 @@ func (r *Reader) Erase(tenantPrefix string) error {
 		}
 	}
 	c.mu.Unlock()
+
 	zeros := make([]byte, segmentSize)
 	for _, slot := range slots {
 		if _, err := c.segments.WriteAt(zeros, int64(slot)*segmentSize); err != nil {

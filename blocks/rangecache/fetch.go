@@ -22,14 +22,15 @@ type flight struct {
 }
 
 // fetch waits for the flight that includes the segment with index first. If there is none, it starts one, which also
-// covers the following segments up to end (exclusive) or to the first that is already cached or in flight. That
-// one has a buffer of up to the given number of segments.
+// covers the following segments up to end (exclusive) or to the first that is already cached or in flight. A new
+// flight holds up to buffered segments in memory; if it is longer, its data goes only to the cache.
 func (o *object) fetch(first, end, buffered int64) (*flight, error) {
 	r := o.reader
 	for {
 		r.mu.Lock()
 		fl := r.inflight[o.key(first)]
 		if fl == nil {
+			// The flight counts as abandoned until execute has an outcome that also holds for the waiters.
 			fl = &flight{first: first, end: first + 1, done: make(chan struct{}), abandoned: true}
 			if r.cache.has(o.key(first)) { // already cached; fl.data is nil, so the caller reads the cache
 				r.mu.Unlock()
@@ -48,6 +49,7 @@ func (o *object) fetch(first, end, buffered int64) (*flight, error) {
 			return fl, fl.err
 		}
 		r.mu.Unlock()
+
 		select {
 		case <-fl.done:
 		case <-o.ctx.Done():
@@ -69,11 +71,13 @@ func (o *object) execute(fl *flight, buffered int64) {
 		o.reader.mu.Unlock()
 		close(fl.done)
 	}()
+
 	slot := o.reader.requests.Request(fair.Reader(o.ctx))
 	defer slot.Release()
 	if fl.err = slot.Wait(o.ctx); fl.err != nil {
 		return
 	}
+
 	dl := &download{obj: o, off: fl.first * segmentSize, end: min(fl.end*segmentSize, o.size)}
 	dl.data = make([]byte, min(dl.end-dl.off, buffered*segmentSize))
 	fl.err = o.getWithRetries(dl)
@@ -98,11 +102,12 @@ func (d *download) readSegment(body io.Reader) error {
 	n, err := io.ReadFull(body, segment[d.off%segmentSize:])
 	d.off += int64(n)
 	d.obj.countFetched(n)
-	if err == nil {
-		d.obj.reader.cache.write(d.obj.key(idx), segment)
-		d.dataOff = (d.dataOff + segmentSize) % int64(len(d.data))
+	if err != nil {
+		return err
 	}
-	return err
+	d.obj.reader.cache.write(d.obj.key(idx), segment)
+	d.dataOff = (d.dataOff + segmentSize) % int64(len(d.data))
+	return nil
 }
 
 const maxAttempts = 4
@@ -110,7 +115,8 @@ const maxAttempts = 4
 // getWithRetries completes a download. After a stall or truncated response it requests the remainder and doubles the
 // timeout. It does not back off, because the bucket's client already retries requests that fail immediately.
 func (o *object) getWithRetries(dl *download) error {
-	for attempts, stallTimeout := 1, o.reader.stallTimeout; ; attempts, stallTimeout = attempts+1, 2*stallTimeout {
+	stallTimeout := o.reader.stallTimeout
+	for attempts := 1; ; attempts++ {
 		err := o.attempt(dl, stallTimeout)
 		switch {
 		case err == nil:
@@ -119,9 +125,11 @@ func (o *object) getWithRetries(dl *download) error {
 			return o.ctx.Err()
 		}
 		o.reader.metrics.failures.Inc()
-		if attempts == maxAttempts || o.reader.bkt.IsObjNotFoundErr(err) || bucket.IsRejection(err) {
+		isPermanent := o.reader.bkt.IsObjNotFoundErr(err) || bucket.IsRejection(err)
+		if isPermanent || attempts == maxAttempts {
 			return o.readError(err, dl.off)
 		}
+		stallTimeout *= 2
 	}
 }
 
@@ -131,17 +139,26 @@ func (o *object) attempt(dl *download, stallTimeout time.Duration) error {
 	defer cancel(nil)
 	timer := time.AfterFunc(stallTimeout, func() { cancel(fmt.Errorf("download stalled for %s", stallTimeout)) })
 	defer timer.Stop()
+
 	o.countRequest()
 	body, err := o.reader.bkt.GetRange(ctx, o.name, dl.off, dl.end-dl.off)
-	if err == nil {
-		defer body.Close()
+	if err != nil {
+		return causeIfCanceled(ctx, err)
 	}
-	for err == nil && dl.off < dl.end {
-		err = dl.readSegment(body)
+	defer body.Close()
+	for dl.off < dl.end {
+		if err := dl.readSegment(body); err != nil {
+			return causeIfCanceled(ctx, err)
+		}
 		timer.Reset(stallTimeout)
 	}
-	if err != nil && ctx.Err() != nil {
-		err = context.Cause(ctx)
+	return nil
+}
+
+// causeIfCanceled replaces the error of a canceled request by the reason for canceling it, such as a stall.
+func causeIfCanceled(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
 	}
 	return err
 }

@@ -18,19 +18,10 @@ type file struct {
 	handle func() (*os.File, error) // returns the file kept open for this query, or nil if too many are open
 }
 
-func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
-	fd, err := f.handle()
-	if fd == nil && err == nil {
-		if fd, err = f.open(); err == nil {
-			defer fd.Close()
-		}
-	}
-	if err == nil {
-		n, err = fd.ReadAt(p, off)
-		f.countRequest()
-		f.countFetched(n)
-	}
-	switch end := off + int64(n); {
+func (f *file) ReadAt(p []byte, off int64) (int, error) {
+	n, err := f.read(p, off)
+	end := off + int64(n)
+	switch {
 	case f.ctx.Err() != nil:
 		return n, f.ctx.Err() // cancellation closes the file
 	case err == io.EOF && end < f.size:
@@ -40,6 +31,25 @@ func (f *file) ReadAt(p []byte, off int64) (n int, err error) {
 	case err != nil && err != io.EOF:
 		return n, series.Errorf(series.Unavailable, "read %s: %w", f.name, err)
 	}
+	return n, err
+}
+
+// read is like ReadAt, but does not classify errors.
+func (f *file) read(p []byte, off int64) (int, error) {
+	fd, err := f.handle()
+	if err != nil {
+		return 0, err
+	}
+	if fd == nil {
+		fd, err = f.open()
+		if err != nil {
+			return 0, err
+		}
+		defer fd.Close()
+	}
+	n, err := fd.ReadAt(p, off)
+	f.countRequest()
+	f.countFetched(n)
 	return n, err
 }
 

@@ -69,9 +69,12 @@ func New(cfg Config, bkt objstore.BucketReader, logger *slog.Logger, reg prometh
 	}
 	provider, _ := bkt.(interface{ Provider() objstore.ObjProvider })
 	r := &Reader{
-		bkt: bkt, local: provider != nil && provider.Provider() == objstore.FILESYSTEM,
-		metrics: newMetrics(reg), stallTimeout: 2 * time.Second,
-		requests: fair.NewGate(maxRequests, nil), inflight: map[key]*flight{},
+		bkt:          bkt,
+		local:        provider != nil && provider.Provider() == objstore.FILESYSTEM,
+		metrics:      newMetrics(reg),
+		stallTimeout: 2 * time.Second,
+		requests:     fair.NewGate(maxRequests, nil),
+		inflight:     map[key]*flight{},
 	}
 	if r.local {
 		cfg.Bytes = 0
@@ -122,18 +125,21 @@ func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64
 	o := r.object(ctx, name, size)
 	end := (min(to, size) + segmentSize - 1) / segmentSize
 	for first := max(from, 0) / segmentSize; first < end; first += maxPrefetchSegments {
-		group.Go(func() error {
-			for segment, end := first, min(first+maxPrefetchSegments, end); segment < end; {
-				fl, err := o.fetch(segment, end, 1)
-				if err != nil {
-					return err
-				}
-				segment = fl.end
-			}
-			return nil
-		})
+		group.Go(func() error { return o.prefetch(first, min(first+maxPrefetchSegments, end)) })
 	}
 	return group.Wait()
+}
+
+// prefetch caches the segments [first, end). That takes several flights if some are already cached or in flight.
+func (o *object) prefetch(first, end int64) error {
+	for segment := first; segment < end; {
+		fl, err := o.fetch(segment, end, 1)
+		if err != nil {
+			return err
+		}
+		segment = fl.end
+	}
+	return nil
 }
 
 // object is an io.ReaderAt bound to one query.
@@ -153,7 +159,7 @@ func (r *Reader) object(ctx context.Context, name string, size int64) *object {
 	return o
 }
 
-func (o *object) key(segment int64) key { return key{o.id, uint32(segment)} }
+func (o *object) key(segment int64) key { return key{Object: o.id, Segment: uint32(segment)} }
 
 // segmentLen returns a segment's length. Only the last segment can be short.
 func (o *object) segmentLen(segment int64) int64 { return min(segmentSize, o.size-segment*segmentSize) }
@@ -164,24 +170,30 @@ func (o *object) ReadAt(p []byte, off int64) (n int, err error) {
 	}
 	var eof error
 	if rest := max(0, o.size-off); int64(len(p)) > rest {
-		p, eof = p[:rest], io.EOF
+		p = p[:rest]
+		eof = io.EOF
 	}
+
 	for n < len(p) {
 		if err := o.ctx.Err(); err != nil {
 			return n, err
 		}
-		segment, from := (off+int64(n))/segmentSize, (off+int64(n))%segmentSize
+		pos := off + int64(n)
+		segment := pos / segmentSize
+		from := pos % segmentSize
 		dst := p[n:min(int64(len(p)), int64(n)+segmentSize-from)]
 		if o.reader.cache.read(o.key(segment), dst, from, o.segmentLen(segment)) {
 			o.countCached(len(dst))
 			n += len(dst)
 			continue
 		}
-		fl, err := o.fetch(segment, min(segment+maxReadSegments, (off+int64(len(p))-1)/segmentSize+1), maxReadSegments)
+
+		lastSegment := (off + int64(len(p)) - 1) / segmentSize
+		fl, err := o.fetch(segment, min(segment+maxReadSegments, lastSegment+1), maxReadSegments)
 		if err != nil {
 			return n, err
 		}
-		if fl.data != nil {
+		if fl.data != nil { // Otherwise, the next iteration looks in the cache again.
 			n += copy(p[n:], fl.data[(segment-fl.first)*segmentSize+from:])
 		}
 	}

@@ -46,7 +46,8 @@ func (rules Rules) Expired(p *catalog.Period, m *block.Manifest, now time.Time) 
 	return rules.expired(m, p.StandIns(), now)
 }
 
-// expired is like Expired for the given stand-ins, which may be hypothetical.
+// expired is like Expired for the given stand-ins, which may be hypothetical. Stand-ins are the downsampled blocks that
+// can take the place of a period's raw samples; see catalog.Period.StandIns.
 func (rules Rules) expired(m *block.Manifest, standIns []*block.Manifest, now time.Time) block.Filter {
 	f := rules.filter(m, standIns, now)
 	if !slices.ContainsFunc(f, func(c block.Clause) bool { return c.Hidden }) {
@@ -60,15 +61,18 @@ func (rules Rules) expired(m *block.Manifest, standIns []*block.Manifest, now ti
 func (rules Rules) keepMixed(
 	f block.Filter, m *block.Manifest, standIns []*block.Manifest, now time.Time,
 ) (exempted block.Filter) {
+	if m.Resolution != 0 {
+		return f
+	}
 	var names []string
 	for _, o := range standIns {
-		if m.Resolution == 0 {
-			names = source.Union(names, o.MixedMetrics)
-		}
+		names = source.Union(names, o.MixedMetrics)
 	}
 	if len(names) == 0 {
 		return f
 	}
+
+	// The first matching clause decides, so an exemption is a narrower, visible clause ahead of the hidden one.
 	isMixed := matchAtLeast(names)
 	for i, c := range f {
 		if c.Hidden && !rules[i].pastAllRetention(m.To, now) {
@@ -100,6 +104,7 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, standIns []*block.Manifest, 
 	f := rules.filter(m, standIns, now)
 	filters := make([]block.Filter, len(rules))
 	for i := range rules {
+		// The clauses of the other rules stay, as visible ones, so that they still claim their own series.
 		filters[i] = slices.Clone(f)
 		for k := range f {
 			filters[i][k].Hidden = f[k].Hidden && k == i
@@ -109,9 +114,12 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, standIns []*block.Manifest, 
 	return filters
 }
 
+// filter returns one clause per rule, which is hidden if that rule's series have expired from m.
 func (rules Rules) filter(m *block.Manifest, standIns []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
-		if r.matchers.Uses(m.ReplicaLabels) != "" { // The rule might match any series that its other matchers select.
+		if r.matchers.Uses(m.ReplicaLabels) != "" {
+			// Deduplication has removed a label that the rule matches on. The rule might govern any series that its
+			// other matchers select, so keep them all; see Unevaluable.
 			removed := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
 			f = append(f, block.Clause{Series: slices.DeleteFunc(slices.Clone(r.matchers), removed)})
 			continue
@@ -202,7 +210,8 @@ func (r *Rule) mayHaveExpired(m *block.Manifest, preceding block.Filter) bool {
 		for _, c := range f {
 			sameSelector := func(o block.Clause) bool { return o.Series.String() == c.Series.String() }
 			// If a rule ahead of r has c's selector, that rule governs the series that c hid, so they do not count.
-			if !slices.ContainsFunc(preceding, sameSelector) && len(block.Filter{c}.Restrict(r.matchers)) > 0 {
+			governedByEarlierRule := slices.ContainsFunc(preceding, sameSelector)
+			if !governedByEarlierRule && len(block.Filter{c}.Restrict(r.matchers)) > 0 {
 				return true
 			}
 			if sameSelector(block.Clause{Series: r.matchers}) {

@@ -80,6 +80,7 @@ func parse(text string) (Rule, error) {
 	if err != nil {
 		return Rule{}, errorAt(text, err)
 	}
+
 	given, err := parseLifetimes(rest)
 	if err != nil {
 		return Rule{}, err
@@ -92,6 +93,7 @@ func parse(text string) (Rule, error) {
 	if slices.ContainsFunc(given, func(l lifetime) bool { return isOldLifetimeName(l.name) }) {
 		return Rule{}, &oldSyntaxError{translation: formatRule(selector, raw.text, given.longest().text)}
 	}
+
 	downsampled, ok := given.find("downsampled")
 	if !ok {
 		downsampled = raw
@@ -111,12 +113,16 @@ func errorAt(remainder string, err error) error {
 // cutSelector splits a rule after its selector.
 func cutSelector(text string) (selector, rest string, err error) {
 	text = strings.TrimLeft(text, " \t")
-	end := strings.IndexAny(text+" ", "{ \t")
+	end := strings.IndexAny(text+" ", "{ \t") // The end of the metric name, which may be empty.
 	afterName := strings.TrimSpace(text[end:])
 	firstLifetime, _, _ := strings.Cut(afterName, ",")
 	switch {
 	case strings.HasPrefix(text[end:], "{"):
-		end = cmp.Or(1+strings.LastIndex(text, "}"), len(text)) // Periods contain no braces.
+		closing := strings.LastIndex(text, "}") // Periods contain no braces.
+		if closing < 0 {
+			return text, "", nil // The selector's parser will report the missing brace.
+		}
+		end = closing + 1
 	case strings.HasPrefix(afterName, "{"):
 		return "", "", fmt.Errorf("%s is ambiguous: write %[1]s{...} for a metric; a tenant's rules go into its section "+
 			"of the limits file", text[:end])

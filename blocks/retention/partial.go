@@ -21,6 +21,7 @@ func (rules Rules) FullDownsampling(
 	if raw == nil {
 		return nil, nil
 	}
+
 	current := rules.Expired(p, raw, now)
 	var added int64
 	for _, a := range slices.Backward(p.Aggregates) {
@@ -31,8 +32,9 @@ func (rules Rules) FullDownsampling(
 		planned = append(planned, p.Planned(a))
 		next := rules.expired(raw, slices.Concat(planned, p.StandIns()), now)
 		if next.Equal(current) {
-			continue
+			continue // The blocks planned so far let nothing more expire.
 		}
+
 		before, err := reclaimable(current)
 		if err != nil {
 			return nil, err
@@ -41,7 +43,7 @@ func (rules Rules) FullDownsampling(
 		if err != nil {
 			return nil, err
 		}
-		if after-before > added {
+		if freed := after - before; freed > added {
 			return planned, nil
 		}
 	}

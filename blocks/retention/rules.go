@@ -55,7 +55,7 @@ func Fixed(rules Rules) Func { return func(string) Rules { return rules } }
 // Longest returns the longest period for which any series is kept at any resolution. If some are kept indefinitely, it
 // returns the largest duration.
 func (rules Rules) Longest() time.Duration {
-	coversAllSeries := rules.shadow(Rule{}) >= 0
+	coversAllSeries := rules.shadows(Rule{})
 	if !coversAllSeries {
 		return forever
 	}
@@ -94,7 +94,8 @@ func (rules Rules) AsRecorded(texts []string) (recorded Rules, ok bool) {
 // generated a rule that kept 5m for the metric's new name. It generates none for their translations.
 func (rules Rules) withoutRedundant() (needed Rules) {
 	for _, r := range slices.Backward(rules) {
-		redundant := needed.shadow(r) == 0 && needed[0].samePeriods(r)
+		shadowedByNext := needed.shadow(r) == 0
+		redundant := shadowedByNext && needed[0].samePeriods(r)
 		if !redundant {
 			needed = slices.Insert(needed, 0, r)
 		}

@@ -26,13 +26,13 @@ type Identity struct {
 type Identifier struct {
 	identity Identity
 	metric   string
-	renames  [][2]string // Those that apply to metric.
+	renames  [][2]string // The renames that apply to metric.
 	key      string
 
 	hasher   encoding.Hasher
 	labels   []labels.Label
 	values   []string
-	replicas []string // The first results of HAReplica, which are much faster to find here.
+	replicas []string // The first results of HAReplica. Searching them is much faster than unique.Make.
 }
 
 // NewIdentifier returns an Identifier for the series of a metric.
@@ -44,10 +44,12 @@ func NewIdentifier(identity Identity, metric string) *Identifier {
 
 // setMetric switches to the series of another metric.
 func (i *Identifier) setMetric(metric string) {
-	if i.key != "" && (metric == i.metric || len(i.identity.Renames) == 0) {
-		return
+	initialized := i.key != ""
+	if initialized && (metric == i.metric || len(i.identity.Renames) == 0) {
+		return // Only the renames depend on the metric.
 	}
-	i.metric, i.renames = metric, nil
+	i.metric = metric
+	i.renames = nil
 	if alias.IsDCGM(metric) {
 		i.renames = i.identity.Renames
 	}
@@ -80,7 +82,8 @@ func (i *Identifier) HAReplica(get func(label string) string) string {
 	return joined
 }
 
-// rename applies a {from, to} pair to labels sorted by name, preserving the order, unless their values differ.
+// rename applies a {from, to} pair to labels sorted by name, and keeps them sorted. If both labels exist with different
+// values, it changes nothing.
 func rename(list []labels.Label, pair [2]string) []labels.Label {
 	byName := func(l labels.Label, name string) int { return strings.Compare(l.Name, name) }
 	from, ok := slices.BinarySearchFunc(list, pair[0], byName)
@@ -115,7 +118,8 @@ func (i *Identifier) identify(n Name) *identified {
 	i.labels = n.Set.Append(i.labels[:0])
 	names := make([]byte, 0, 512)
 	for _, l := range i.labels {
-		names = append(append(names, l.Name...), 0xff)
+		names = append(names, l.Name...)
+		names = append(names, 0xff)
 	}
 	known := &identified{key: i.key, haReplica: i.HAReplica(n.Get), names: unique.Make(string(names))}
 	known.id = i.ID(i.labels)

@@ -15,6 +15,9 @@ type Copy struct {
 }
 
 // Join iterates over the series of several streams, by metric and then by ID.
+//
+// It is a k-way merge on two levels. Only the inputs at the current metric are in a heap, which therefore compares no
+// strings. The other inputs wait until the heap is empty.
 type Join struct {
 	Metric string // See Batch.Metric.
 	// Copies holds everything that has the current ID, ordered by Copy.From. The caller may modify it.
@@ -24,7 +27,7 @@ type Join struct {
 	started bool
 	current []position // A heap of the inputs that are at Metric.
 	waiting []*input   // The inputs that are at a later metric, sorted by it.
-	done    []func()   // Of the batches that ended with the current series.
+	done    []func()   // Batch.Done of the batches that ended with the current series.
 	err     error
 }
 
@@ -51,9 +54,10 @@ func (j *Join) Next() bool {
 		return false
 	}
 	j.Copies = j.Copies[:0]
-	for id := j.current[0].id; len(j.current) > 0 && j.current[0].id == id; {
+	id := j.current[0].id
+	for len(j.current) > 0 && j.current[0].id == id {
 		in := &j.inputs[j.current[0].input]
-		j.Copies = append(j.Copies, Copy{in.batch.Table, in.batch.From, in.refs[0]})
+		j.Copies = append(j.Copies, Copy{Table: in.batch.Table, From: in.batch.From, Ref: in.refs[0]})
 		if j.advance(in) {
 			j.current[0] = in.position()
 		} else {
@@ -79,7 +83,8 @@ func (j *Join) finishBatches() {
 
 // advance moves in to its next series, and reports whether that belongs to the current metric.
 func (j *Join) advance(in *input) bool {
-	if in.refs = in.refs[1:]; len(in.refs) > 0 {
+	in.refs = in.refs[1:]
+	if len(in.refs) > 0 {
 		return true
 	}
 	if in.batch.Done != nil {
@@ -100,7 +105,8 @@ func (j *Join) fetch(in *input) bool {
 	if j.err != nil {
 		return false
 	}
-	if in.batch, j.err = in.next(); in.batch == nil || j.err != nil {
+	in.batch, j.err = in.next()
+	if in.batch == nil || j.err != nil {
 		return false
 	}
 	in.refs = in.batch.Refs
@@ -109,15 +115,18 @@ func (j *Join) fetch(in *input) bool {
 
 // startMetric moves the inputs that have the next metric to j.current, and reports whether there are any.
 func (j *Join) startMetric() bool {
-	for i := 0; !j.started && i < len(j.inputs); i++ {
-		if j.fetch(&j.inputs[i]) {
-			j.wait(&j.inputs[i])
+	if !j.started {
+		for i := range j.inputs {
+			if in := &j.inputs[i]; j.fetch(in) {
+				j.wait(in)
+			}
 		}
+		j.started = true
 	}
-	j.started = true
 	if len(j.waiting) == 0 || j.err != nil {
 		return false
 	}
+
 	j.Metric = j.waiting[0].batch.Metric
 	for len(j.waiting) > 0 && j.waiting[0].batch.Metric == j.Metric {
 		j.current = append(j.current, j.waiting[0].position())
@@ -142,7 +151,9 @@ type position struct {
 	input int
 }
 
-func (in *input) position() position { return position{in.refs[0].ID, in.batch.From, in.index} }
+func (in *input) position() position {
+	return position{id: in.refs[0].ID, from: in.batch.From, input: in.index}
+}
 
 func (p *position) less(o *position) bool {
 	switch {
@@ -156,7 +167,7 @@ func (p *position) less(o *position) bool {
 
 // siftDown restores the heap order. The interface calls of container/heap are too slow for millions of series.
 func siftDown(h []position, i int) {
-	for child := 2*i + 1; child < len(h); i, child = child, 2*child+1 {
+	for child := 2*i + 1; child < len(h); child = 2*i + 1 {
 		if child+1 < len(h) && h[child+1].less(&h[child]) {
 			child++
 		}
@@ -164,5 +175,6 @@ func siftDown(h []position, i int) {
 			return
 		}
 		h[i], h[child] = h[child], h[i]
+		i = child
 	}
 }

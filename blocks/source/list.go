@@ -39,12 +39,14 @@ func (t *NameTable) HAReplica(row uint32) string { return t.HAReplicas[row] }
 // Batches divides refs, which are in the order of a stream, by metric.
 func (t *NameTable) Batches(refs []Ref, identity Identity) (batches []Batch) {
 	for len(refs) > 0 {
-		b, n := Batch{Table: t}, len(refs)
+		b := Batch{Table: t}
+		n := len(refs)
 		if !identity.IgnoreMetric {
 			b.Metric = t.Names[refs[0].Row].Metric
 			n = sort.Search(n, func(i int) bool { return t.Names[refs[i].Row].Metric > b.Metric })
 		}
-		b.Refs, refs = refs[:n], refs[n:]
+		b.Refs = refs[:n]
+		refs = refs[n:]
 		batches = append(batches, b)
 	}
 	return batches
@@ -73,12 +75,14 @@ func NewList(req Request, names []Name, loader Loader) (*List, error) {
 	} else {
 		sortByID(refs)
 	}
+
 	l.Batches = table.Batches(refs, req.Identity)
 	l.Info.Series = len(refs)
 	l.Info.Rows = int64(len(refs)) * estimateSamples(req.Start, req.End)
 	if len(refs) == 0 || req.LabelsOnly {
 		return l, nil
 	}
+
 	largest := slices.MaxFunc(l.Batches, func(a, b Batch) int { return len(a.Refs) - len(b.Refs) })
 	l.Info.Quantiles = Quantiles(largest.Refs)
 	var err error
@@ -96,8 +100,8 @@ func compareRefs(a, b Ref) int {
 	return cmp.Compare(a.Row, b.Row)
 }
 
-// sortByID sorts refs as compareRefs does. That would be a tenth of an instant query, so it first sorts plain integers:
-// the high bits of each ID, followed by its index.
+// sortByID sorts refs as compareRefs does. Using that directly would take a tenth of an instant query's time, so it
+// first sorts plain integers: the high bits of each ID, followed by its index in refs.
 func sortByID(refs []Ref) {
 	indexMask := uint64(1)<<bits.Len(uint(len(refs))) - 1
 	prefix := func(r Ref) uint64 { return r.ID.Locality &^ indexMask }
@@ -106,7 +110,10 @@ func sortByID(refs []Ref) {
 		keys[i] = prefix(r) | uint64(i)
 	}
 	slices.Sort(keys)
-	// Move the refs along each cycle of that permutation. A key that points to its own position is done.
+
+	// The low bits of keys[i] now say which ref belongs at i. Move the refs in place, along each cycle of that
+	// permutation: for [2 0 1], set refs[0] aside, move 2 to 0 and 1 to 2, and put it at 1. A key that points to its own
+	// position is done.
 	for start := range refs {
 		displaced := refs[start]
 		at := start
@@ -118,6 +125,8 @@ func sortByID(refs []Ref) {
 		refs[at] = displaced
 		keys[at] = uint64(at)
 	}
+
+	// Refs with the same high bits are still in their original order.
 	for run := range Runs(refs, prefix) {
 		slices.SortFunc(run, compareRefs)
 	}
@@ -125,8 +134,11 @@ func sortByID(refs []Ref) {
 
 // identify returns the series of table that are in the shard. It records their metrics, label names and HA replicas.
 func (l *List) identify(req Request, table *NameTable) []Ref {
-	identifier, refs := NewIdentifier(req.Identity, ""), make([]Ref, 0, len(table.Names))
-	metrics, nameLists := map[string]bool{}, map[unique.Handle[string]]bool{}
+	identifier := NewIdentifier(req.Identity, "")
+	refs := make([]Ref, 0, len(table.Names))
+	metrics := map[string]bool{}
+	nameLists := map[unique.Handle[string]]bool{}
+	// Consecutive series usually have the same metric and label names, so comparing them saves most map writes.
 	var previous *identified
 	var previousMetric string
 	for row, name := range table.Names {
@@ -143,18 +155,20 @@ func (l *List) identify(req Request, table *NameTable) []Ref {
 			nameLists[known.names] = true
 		}
 		l.Replicas = AddHAReplica(l.Replicas, known.haReplica)
-		previous, previousMetric = known, name.Metric
+		previous = known
+		previousMetric = name.Metric
 	}
+
 	l.Info.Metrics = slices.Sorted(maps.Keys(metrics))
 	for list := range nameLists {
-		names := strings.Split(list.Value(), "\xff")
+		names := strings.Split(list.Value(), "\xff") // The last element is empty.
 		l.Info.Labels = append(l.Info.Labels, names[:len(names)-1]...)
 	}
 	l.Info.Labels = Union(l.Info.Labels)
 	return refs
 }
 
-// AddHAReplica adds to a result of Selection.HAReplicas.
+// AddHAReplica adds a replica to a result of Selection.HAReplicas, unless that has it, or has two already.
 func AddHAReplica(distinct []string, replica string) []string {
 	if len(distinct) < 2 && !slices.Contains(distinct, replica) {
 		return append(distinct, replica)
@@ -163,7 +177,14 @@ func AddHAReplica(distinct []string, replica string) []string {
 }
 
 // estimateSamples assumes the default scrape interval, and a series that spans at most a few days.
-func estimateSamples(mint, maxt int64) int64 { return min(1+maxt/60_000-mint/60_000, 1<<12) }
+func estimateSamples(mint, maxt int64) int64 {
+	const (
+		intervalMillis = 60_000
+		maxSamples     = 1 << 12
+	)
+	// Dividing first keeps an unbounded time range from overflowing.
+	return min(1+maxt/intervalMillis-mint/intervalMillis, maxSamples)
+}
 
 // findHistograms looks at one series per batch, because loading chunks is cheaper right before they are decoded.
 func findHistograms(req Request, batches []Batch) (bool, error) {
@@ -180,9 +201,13 @@ func findHistograms(req Request, batches []Batch) (bool, error) {
 func findOccupied(ranges []block.TimeRange, loader Loader, refs []Ref) (occupied []block.TimeRange, err error) {
 	var chunks []replicas.Chunk
 	var it chunkenc.Iterator
-	ranges = slices.Clone(ranges)
-	for ; len(refs) > 0 && len(ranges) > 0; refs = refs[1:] {
-		if chunks, err = loader.AppendChunks(chunks[:0], refs[0], ranges[0].From); err != nil {
+	ranges = slices.Clone(ranges) // Each range moves to occupied as soon as one series has a sample in it.
+	for _, ref := range refs {
+		if len(ranges) == 0 {
+			break
+		}
+		chunks, err = loader.AppendChunks(chunks[:0], ref, ranges[0].From)
+		if err != nil {
 			return nil, err
 		}
 		it = replicas.Merge(chunks, ranges[0].From, ranges[len(ranges)-1].To-1).Iterator(it)
@@ -216,7 +241,8 @@ func (l *List) Streams(ctx context.Context, ids IDRange) []Stream {
 		for len(rest) > 0 && ctx.Err() == nil {
 			b := rest[0]
 			rest = rest[1:]
-			if b.Refs = ids.Clip(b.Refs); len(b.Refs) > 0 {
+			b.Refs = ids.Clip(b.Refs)
+			if len(b.Refs) > 0 {
 				return &b, nil
 			}
 		}

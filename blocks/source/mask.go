@@ -12,8 +12,11 @@ import (
 
 // Mask makes chunks omit their samples in the deleted time ranges.
 func Mask(chunks []replicas.Chunk, deleted []block.TimeRange) {
-	for i := 0; i < len(chunks) && len(deleted) > 0; i++ {
-		chunks[i].Samples = &masked{chunks[i].Samples, deleted}
+	if len(deleted) == 0 {
+		return
+	}
+	for i := range chunks {
+		chunks[i].Samples = &masked{all: chunks[i].Samples, deleted: deleted}
 	}
 }
 
@@ -26,9 +29,10 @@ type masked struct {
 func (m *masked) HasHistograms() bool { return samples.HasHistograms(m.all) }
 
 func (m *masked) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
-	if m.HasHistograms() { // They may all be deleted.
+	if m.HasHistograms() { // The histograms may all be deleted, which only the iterator can tell.
 		return samples.AppendByIterator(dst, m, mint, maxt, limit)
 	}
+	// The limit does not apply here, because deleted samples would count toward it.
 	from := dst.Len()
 	if err := samples.Append(dst, m.all, mint, maxt, samples.All); err != nil {
 		return err

@@ -44,8 +44,11 @@ func (k SetKey) BeforeName() string { return k.before }
 // Compare orders label sets as labels.Compare orders their series of one metric.
 func (k SetKey) Compare(o SetKey) int {
 	order, longer := compareLabels(k.before, o.before)
-	if order != 0 || longer != 0 {
-		return cmp.Or(order, -longer) // The shorter one continues with __name__, which sorts after the other's label.
+	if order != 0 {
+		return order
+	}
+	if longer != 0 {
+		return -longer // The shorter one continues with __name__, which sorts after the other's label.
 	}
 	order, longer = compareLabels(k.after, o.after)
 	return cmp.Or(order, longer)
@@ -71,7 +74,7 @@ func NewLabelSet(key SetKey) LabelSet {
 	b.WriteString(key.before)
 	b.WriteString(key.after)
 	encoded := b.String()
-	return LabelSet{key: SetKey{encoded[:len(key.before)], encoded[len(key.before):]}}
+	return LabelSet{key: SetKey{before: encoded[:len(key.before)], after: encoded[len(key.before):]}}
 }
 
 // Key returns the set's map key.
@@ -80,7 +83,7 @@ func (s *LabelSet) Key() SetKey { return s.key }
 // ParseName returns the name that b encodes. b must be canonical. The result refers to it, so it must not change.
 func ParseName(b series.LabelBytes) Name {
 	metric, key := Split(b)
-	return Name{metric, &LabelSet{key: key}}
+	return Name{Metric: metric, Set: &LabelSet{key: key}}
 }
 
 // Split is like ParseName, but does not allocate. The results are valid only while b is unchanged.
@@ -91,9 +94,9 @@ func Split(b series.LabelBytes) (metric string, key SetKey) {
 		if name >= model.MetricNameLabel {
 			before := all[:len(all)-len(rest)]
 			if name == model.MetricNameLabel {
-				return value, SetKey{before, next}
+				return value, SetKey{before: before, after: next}
 			}
-			return "", SetKey{before, rest}
+			return "", SetKey{before: before, after: rest}
 		}
 		rest = next
 	}
@@ -101,9 +104,13 @@ func Split(b series.LabelBytes) (metric string, key SetKey) {
 }
 
 // nextLabel is series.LabelBytes.Next for a non-empty string that is known to be well-formed.
+// A label is a protobuf message with two strings, in which each tag takes one byte and each length is a varint:
+//
+//	tag length  tag length name  tag length value
 func nextLabel(s string) (name, value, rest string) {
 	if s[1] < 0x80 { // All three lengths take one byte.
-		end, nameEnd := 2+int(s[1]), 4+int(s[3])
+		end := 2 + int(s[1])
+		nameEnd := 4 + int(s[3])
 		return s[4:nameEnd], s[nameEnd+2 : end], s[end:]
 	}
 	pair, rest := nextField(s)
@@ -112,6 +119,7 @@ func nextLabel(s string) (name, value, rest string) {
 	return name, value, rest
 }
 
+// nextField splits off a field that consists of a tag, a length and its content.
 func nextField(s string) (content, rest string) {
 	n, width := binary.Uvarint(unsafe.Slice(unsafe.StringData(s), len(s))[1:])
 	return s[1+width:][:n], s[1+width+int(n):]
@@ -132,7 +140,7 @@ func (n Name) Get(label string) string {
 			return value
 		}
 		if label == "" || name[0] > label[0] {
-			break
+			break // The names are sorted, so the label cannot follow.
 		}
 		rest = next
 	}

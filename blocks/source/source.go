@@ -15,11 +15,10 @@ import (
 	"slices"
 
 	"github.com/oklog/ulid/v2"
-	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/util/annotations"
-
 	"github.com/prometheus/prometheus/model/exemplar"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
+	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/dedup"
@@ -79,12 +78,12 @@ type Request struct {
 // a source can apply them before it computes any ID.
 func (r *Request) ShardKeys() (keys uint64) {
 	if len(r.Renames) > 0 || slices.ContainsFunc(r.ReplicaLabels, encoding.IsShardLabel) {
-		return math.MaxUint64
+		return math.MaxUint64 // The Identity may give a series another key than its stored labels do.
 	}
 	from, to := r.Within.From, r.Within.To
 	for key := range uint8(encoding.MaxShards) {
-		if r.Shard.Contains(encoding.FirstID(key)) &&
-			(from == nil || key >= from.ShardKey()) && (to == nil || key <= to.ShardKey()) {
+		inRange := (from == nil || key >= from.ShardKey()) && (to == nil || key <= to.ShardKey())
+		if inRange && r.Shard.Contains(encoding.FirstID(key)) {
 			keys |= 1 << key
 		}
 	}
@@ -133,7 +132,7 @@ type Summary struct {
 	Unconfirmed bool
 }
 
-// Add makes s describe the series of o too.
+// Add makes s describe the series of o too. It leaves Blocks and Opened as they are.
 func (s *Summary) Add(o Summary) {
 	if o.Rows > s.Rows || len(s.Quantiles) == 0 {
 		s.Quantiles = o.Quantiles
@@ -158,7 +157,8 @@ func Union[T cmp.Ordered](lists ...[]T) []T {
 // Runs yields the maximal subslices of s whose elements have the same key.
 func Runs[T any, K comparable](s []T, key func(T) K) iter.Seq[[]T] {
 	return func(yield func([]T) bool) {
-		for start, end := 0, 1; start < len(s); end++ {
+		start := 0
+		for end := 1; start < len(s); end++ {
 			if end < len(s) && key(s[end]) == key(s[start]) {
 				continue
 			}

@@ -40,7 +40,8 @@ func MergeHeadStats(heads []*HeadStats, replicas float64) *HeadStats {
 	for _, h := range heads {
 		all.Series += h.Series
 		all.Chunks += h.Chunks
-		all.MinTime, all.MaxTime = min(all.MinTime, h.MinTime), max(all.MaxTime, h.MaxTime)
+		all.MinTime = min(all.MinTime, h.MinTime)
+		all.MaxTime = max(all.MaxTime, h.MaxTime)
 		all.Metrics.add(h.Metrics)
 		all.Pairs.add(h.Pairs)
 		all.Bytes.add(h.Bytes)
@@ -50,9 +51,11 @@ func MergeHeadStats(heads []*HeadStats, replicas float64) *HeadStats {
 		}
 		all.Estimated = all.Estimated || h.Truncated
 	}
-	all.Estimated = all.Estimated && len(heads) > 1
+	all.Estimated = all.Estimated && len(heads) > 1 // Truncated lists and sketches lose accuracy only in a merge.
+
 	divide := func(n uint64) uint64 { return uint64(math.Ceil(float64(n) / replicas)) }
-	all.Series, all.Chunks = divide(all.Series), divide(all.Chunks)
+	all.Series = divide(all.Series)
+	all.Chunks = divide(all.Chunks)
 	for _, counts := range []Counts{all.Metrics, all.Pairs, all.Bytes} {
 		for name, n := range counts {
 			counts[name] = divide(n)
@@ -97,15 +100,16 @@ func NewDistinct(values []string) Distinct {
 		hashes[i] = xxhash.Sum64String(v)
 	}
 	slices.Sort(hashes)
-	return Distinct{uint64(len(values)), Truncate(hashes, maxHashes)}
+	return Distinct{Count: uint64(len(values)), Hashes: Truncate(hashes, maxHashes)}
 }
 
 func (d Distinct) union(o Distinct) Distinct {
 	hashes := Union(d.Hashes, o.Hashes)
 	count := max(d.Count, o.Count, uint64(len(hashes)))
 	if len(hashes) > maxHashes {
+		// Hashes are uniform. If the smallest maxHashes span a quarter of the range, there are four times as many.
 		estimate := maxHashes * math.MaxUint64 / float64(hashes[maxHashes])
 		count = max(count, uint64(estimate))
 	}
-	return Distinct{count, Truncate(hashes, maxHashes)}
+	return Distinct{Count: count, Hashes: Truncate(hashes, maxHashes)}
 }

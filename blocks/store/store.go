@@ -72,23 +72,25 @@ func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, er
 	metas := []tsdb.BlockMeta{}
 	for _, m := range snap.visible.Raw() {
 		b := tsdb.BlockMeta{ULID: syntheticULID(m), MinTime: m.From, MaxTime: m.To, Version: m.Version}
-		b.Stats.NumSamples, b.Stats.NumSeries = uint64(m.Samples), uint64(m.Series)
+		b.Stats.NumSamples = uint64(m.Samples)
+		b.Stats.NumSeries = uint64(m.Series)
 		b.Compaction = tsdb.BlockMetaCompaction{Level: len(m.Sources), Sources: m.Sources}
 		metas = append(metas, b)
 	}
 	return metas, nil
 }
 
-// syntheticULID derives a stable ULID for a Parquet block, which has none of its own.
+// syntheticULID derives a stable ULID for a Parquet block, with the time of its newest source.
 func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 	hash := sha256.Sum256(fmt.Append(nil, m.Name(), m.From))
 	copy(id[:], hash[:])
-	_ = id.SetTime(uint64(max(0, block.NewestTime(m.Sources, math.MaxInt64)))) // Cannot overflow: taken from another ULID.
+	newest := max(0, block.NewestTime(m.Sources, math.MaxInt64))
+	_ = id.SetTime(uint64(newest)) // Cannot overflow: taken from another ULID.
 	return id
 }
 
 // View is an immutable list of a tenant's blocks and tombstones, as queries see them in one version of the catalog.
-// Views are equal if they have the same origin.
+// Views compare equal if they come from the same snapshot.
 type View struct {
 	snap  *snapshot
 	store *Store
@@ -97,7 +99,7 @@ type View struct {
 // View returns the tenant's current blocks.
 func (s *Store) View(ctx context.Context, tenant string) (View, error) {
 	snap, err := s.get(ctx, tenant)
-	return View{snap, s}, err
+	return View{snap: snap, store: s}, err
 }
 
 // CanReplace reports whether a query may go on using v although the tenant has a more recent view. After
@@ -114,12 +116,15 @@ func (v View) Listing() catalog.Listing { return v.snap.Listing }
 // If selectors are given, the result is valid only for them. It then disregards backfills of other metrics, whose
 // blocks stay unmerged for as long as they can be undone.
 func (v View) Periods(replicaLabels []string, selectors ...[]*labels.Matcher) *catalog.Periods {
+	if len(selectors) == 0 {
+		return v.snap.periods(replicaLabels, nil)
+	}
 	selected := func(f block.File) bool {
 		return slices.ContainsFunc(selectors, func(s []*labels.Matcher) bool { return len(f.MatchingMetrics(s)) > 0 })
 	}
 	var ignored []*block.Manifest
 	for _, m := range v.snap.held {
-		if len(selectors) > 0 && m.Err() == nil && !slices.ContainsFunc(m.Data, selected) {
+		if m.Err() == nil && !slices.ContainsFunc(m.Data, selected) {
 			ignored = append(ignored, m)
 		}
 	}

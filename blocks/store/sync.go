@@ -70,16 +70,18 @@ func (s *Store) installSnapshot(t *tenantState, l listing) {
 	next := &snapshot{listing: l, rules: s.opts.Retention.For(t.name), versions: &t.versions}
 	opts := catalog.PeriodOptions{ReplicaLabels: l.Version.ReplicaLabels(), IsCorrupt: isQuarantined}
 	next.stored = l.WithoutDroppedReplicas().Periods(opts)
-	// This also hides what a compactor is about to delete, so that a mistake shows even if only that one has made it.
+	// This also hides what a compactor is about to delete, so that a wrong rule shows even if only the compactor has it.
 	next.visible = next.stored.Visible(func(p *catalog.Period, m *block.Manifest) block.Filter {
 		return next.rules.Expired(p, m, l.syncedAt)
 	})
+
 	next.held, _ = l.Version.SplitHeld(next.visible.Raw())
 	for _, p := range next.visible.All() {
 		next.downsampledOnly = append(next.downsampledOnly, p.DownsampledOnly()...)
 	}
 	items := next.items()
 	next.hash = hashItems(items)
+	// Install the snapshot first, so that a query that sees the new versions cannot read the old blocks.
 	t.current.Store(next)
 	t.versions.Track(items)
 }
@@ -155,12 +157,15 @@ func (s *Store) get(ctx context.Context, tenant string) (*snapshot, error) {
 	if current != nil && !t.damaged.Load() && s.isFresh(t, current) {
 		return current, nil
 	}
+
 	err := s.sync(ctx, t, false)
 	current = t.current.Load()
 	switch {
-	case err != nil && t.damaged.Load():
+	case err == nil:
+		return current, nil
+	case t.damaged.Load():
 		return nil, series.Errorf(series.Unavailable, "%w", err)
-	case err == nil, current != nil && s.isUsable(current):
+	case current != nil && s.isUsable(current):
 		return current, nil
 	case current != nil:
 		return nil, series.Errorf(series.Unavailable,
@@ -186,7 +191,7 @@ func (s *Store) applyRetention(t *tenantState) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if outdated() {
+	if outdated() { // Another query may have come first.
 		s.installSnapshot(t, t.current.Load().listing)
 	}
 }
@@ -213,29 +218,36 @@ func (s *Store) staleAfter(snap *snapshot) time.Duration {
 // result of any concurrent sync or a recent failure. If ctx is canceled, the sync continues in the background for the
 // benefit of later callers.
 func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
-	before, called := t.current.Load(), s.opts.Now()
+	before := t.current.Load()
+	calledAt := s.opts.Now()
 	if err := acquire(ctx, t.syncLock); err != nil {
 		return err
 	}
+
+	// Another sync may have run while this one waited for the lock. A new snapshot alone does not prove that, because
+	// a quarantine or a change of retention also installs one, from the old listing.
 	current := t.current.Load()
-	isNew := current != nil && (before == nil || current.syncedAt.After(before.syncedAt))
-	switch {
-	case current != before && current.syncedAt.After(called), isNew && !force:
-		<-t.syncLock
+	startedSinceCall := current != before && current.syncedAt.After(calledAt)
+	finishedSinceCall := current != nil && (before == nil || current.syncedAt.After(before.syncedAt))
+	if startedSinceCall || (finishedSinceCall && !force) {
+		release(t.syncLock)
 		return nil
-	case !force && t.lastErr != nil && s.opts.Now().Sub(t.failedAt) < retryAfter:
-		defer func() { <-t.syncLock }()
-		return t.lastErr
 	}
-	if err := acquire(ctx, s.sem); err != nil {
-		<-t.syncLock
+	if err := t.lastErr; !force && err != nil && s.opts.Now().Sub(t.failedAt) < retryAfter {
+		release(t.syncLock)
 		return err
 	}
+
+	if err := acquire(ctx, s.sem); err != nil {
+		release(t.syncLock)
+		return err
+	}
+	// The task takes over the lock and the semaphore, because it may outlive this call.
 	done := make(chan error, 1)
 	s.start(func() {
 		done <- s.syncLocked(t)
-		<-s.sem
-		<-t.syncLock
+		release(s.sem)
+		release(t.syncLock)
 	})
 	select {
 	case err := <-done:
@@ -245,6 +257,7 @@ func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
 	}
 }
 
+// acquire takes a slot of a channel that serves as a semaphore.
 func acquire(ctx context.Context, c chan struct{}) error {
 	select {
 	case c <- struct{}{}:
@@ -253,6 +266,8 @@ func acquire(ctx context.Context, c chan struct{}) error {
 		return ctx.Err()
 	}
 }
+
+func release(c chan struct{}) { <-c }
 
 // start runs f in a goroutine. After Close it runs f inline, where it fails fast on the canceled context.
 func (s *Store) start(f func()) {
@@ -275,8 +290,11 @@ func (s *Store) syncLocked(t *tenantState) error {
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")
 	case err != nil:
 		s.failures.Inc()
-		t.damaged.CompareAndSwap(false, errors.Is(err, catalog.ErrDamaged))
-		t.failedAt, t.lastErr = s.opts.Now(), err
+		if errors.Is(err, catalog.ErrDamaged) {
+			t.damaged.Store(true) // Only a successful sync clears it.
+		}
+		t.failedAt = s.opts.Now()
+		t.lastErr = err
 		return err
 	}
 	t.lastErr = nil
@@ -284,7 +302,7 @@ func (s *Store) syncLocked(t *tenantState) error {
 	return nil
 }
 
-// loadSnapshot lists the bucket and installs a new snapshot. It never installs a partial listing.
+// loadSnapshot reads the catalog and installs a new snapshot. It never installs a partial listing.
 func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
 	syncedAt := s.opts.Now()
 	var err error
@@ -294,11 +312,12 @@ func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
 	if err := errors.Join(t.listed.RawDamage, t.listed.DownsampledDamage); err != nil {
 		s.opts.Logger.Error("damaged manifest", "tenant", t.name, "err", err)
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= quarantineDuration }
 	maps.DeleteFunc(t.quarantined, elapsed)
-	s.installSnapshot(t, listing{t.listed, syncedAt})
+	s.installSnapshot(t, listing{Listing: t.listed, syncedAt: syncedAt})
 	return nil
 }
 

@@ -46,12 +46,14 @@ func (s *Store) tenantsToSync() []*tenantState {
 	defer s.mu.Unlock()
 	var due []*tenantState
 	for name, t := range s.tenants {
-		empty, timeout := t.empty(), idleTimeout
+		empty := t.empty()
+		timeout := idleTimeout
 		if empty {
 			timeout = min(timeout, s.cfg.MaxSnapshotAge)
 		}
+		idle := s.opts.Now().Sub(time.UnixMilli(t.lastUse.Load()))
 		switch {
-		case s.opts.Now().Sub(time.UnixMilli(t.lastUse.Load())) > timeout:
+		case idle > timeout:
 			delete(s.tenants, name)
 		case !empty:
 			due = append(due, t)

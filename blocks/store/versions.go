@@ -37,9 +37,11 @@ func (s *Store) ListVersion(ctx context.Context, tenant string) (hash uint64, ag
 	return snap.hash, s.opts.Now().Sub(snap.syncedAt), nil
 }
 
+// hashItems adds up the hashes of the items, so that their order does not matter.
 func hashItems(items map[versions.Item]bool) (hash uint64) {
 	for item := range items {
-		hash += xxhash.Sum64String(item.ID) * uint64(item.MinTime|1) // The days of a month share an ID.
+		// The days of a month share an ID, so mix in the time. An odd factor loses no bits of the hash.
+		hash += xxhash.Sum64String(item.ID) * uint64(item.MinTime|1)
 	}
 	return hash
 }
@@ -47,14 +49,20 @@ func hashItems(items map[versions.Item]bool) (hash uint64) {
 // items describes everything in the snapshot that can affect the result of a query.
 func (s *snapshot) items() map[versions.Item]bool {
 	items := map[versions.Item]bool{}
-	lists := [][]*block.Manifest{s.visible.Intact(), s.visible.Corrupt()}
-	for list, manifests := range lists {
+	addBlocks := func(manifests []*block.Manifest, state int) {
 		for _, m := range manifests {
 			// The name includes a hash of the manifest, but not the filters that retention has added since.
-			id := fmt.Sprintln(list, m.Name(), m.Expired)
+			id := fmt.Sprintln(state, m.Name(), m.Expired)
 			items[versions.Item{ID: id, MinTime: m.From, MaxTime: m.To - 1}] = true
 		}
 	}
+	const (
+		intact = iota
+		corrupt
+	)
+	addBlocks(s.visible.Intact(), intact)
+	addBlocks(s.visible.Corrupt(), corrupt)
+
 	for _, t := range s.Tombstones {
 		items[versions.Item{ID: t.ID.String(), MinTime: t.From, MaxTime: t.To - 1}] = true
 	}

@@ -2,7 +2,6 @@
 package catalogtest
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -20,7 +19,10 @@ func Load(ctx context.Context, bkt objstore.Bucket, tenant string) (catalog.List
 // Raw returns a tenant's live raw blocks. It also returns Listing.RawDamage as its error.
 func Raw(ctx context.Context, bkt objstore.Bucket, tenant string) ([]*block.Manifest, error) {
 	l, err := Load(ctx, bkt, tenant)
-	return l.Raw, cmp.Or(err, l.RawDamage)
+	if err != nil {
+		return l.Raw, err
+	}
+	return l.Raw, l.RawDamage
 }
 
 // Upload adds the block whose files are in dir.
@@ -37,12 +39,14 @@ func Update(ctx context.Context, bkt objstore.Bucket, tenant string, edit catalo
 
 // Remove takes blocks out of the catalog, whether they are live or retired. Their objects stay.
 func Remove(ctx context.Context, bkt objstore.Bucket, tenant string, blocks ...*block.Manifest) error {
-	for _, c := range []catalog.Commit{{Retire: catalog.Refs(blocks...)}, {Drop: catalog.Refs(blocks...)}} {
-		if err := Update(ctx, bkt, tenant, func(*catalog.Version) (*catalog.Commit, error) { return &c, nil }); err != nil {
-			return err
-		}
+	commit := func(c *catalog.Commit) error {
+		return Update(ctx, bkt, tenant, func(*catalog.Version) (*catalog.Commit, error) { return c, nil })
 	}
-	return nil
+	refs := catalog.Refs(blocks...)
+	if err := commit(&catalog.Commit{Retire: refs}); err != nil {
+		return err
+	}
+	return commit(&catalog.Commit{Drop: refs})
 }
 
 // Periods returns the periods of live blocks of any resolution.
