@@ -14,27 +14,43 @@ func TestFileDir(t *testing.T) {
 	from := time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
 	replica := []string{"replica"}
 	for _, c := range []struct {
-		m    Manifest
+		name string
+		m    Manifest // From and To are in hours since from.
 		want string
 	}{
-		{Manifest{To: 24}, "resolution=raw/t/type=double/period=2026-12-01"},
-		{Manifest{From: 2, To: 4, Labels: replica}, "resolution=raw/uncompacted_t/type=double/period=2026-12-01"},
-		{Manifest{To: 24, Labels: replica}, "resolution=raw/replica_t/type=double/period=2026-12-01"},
-		{Manifest{To: 24, Labels: replica, SingleReplicaLabels: replica}, "resolution=raw/t/type=double/period=2026-12-01"},
-		{Manifest{From: 24, To: 48, Resolution: 300_000}, "resolution=5m/t/type=double/period=2026-12-02"},
-		{Manifest{To: 31 * 24, Resolution: hour, Days: []*Manifest{{}}}, "resolution=1h/t/type=double/period=2026-12"},
+		{"raw day", Manifest{To: 24}, "resolution=raw/t/type=double/period=2026-12-01"},
+		{
+			"base range",
+			Manifest{From: 2, To: 4, Labels: replica},
+			"resolution=raw/uncompacted_t/type=double/period=2026-12-01",
+		},
+		{"HA replicas", Manifest{To: 24, Labels: replica}, "resolution=raw/replica_t/type=double/period=2026-12-01"},
+		{
+			"single replica",
+			Manifest{To: 24, Labels: replica, SingleReplicaLabels: replica},
+			"resolution=raw/t/type=double/period=2026-12-01",
+		},
+		{"5m day", Manifest{From: 24, To: 48, Resolution: 300_000}, "resolution=5m/t/type=double/period=2026-12-02"},
+		{
+			"month",
+			Manifest{To: 31 * 24, Resolution: hour, Days: []*Manifest{{}}},
+			"resolution=1h/t/type=double/period=2026-12",
+		},
 	} {
-		m := &c.m
-		m.From, m.To = from+m.From*hour, from+m.To*hour
-		require.Equal(t, c.want, m.FileDir("t", "double", replica))
+		t.Run(c.name, func(t *testing.T) {
+			m := &c.m
+			m.From = from + m.From*hour
+			m.To = from + m.To*hour
+			require.Equal(t, c.want, m.FileDir("t", "double", replica))
 
-		_, err := m.Encode("a")
-		require.NoError(t, err)
-		file := path.Join(TenantPrefix("a"), c.want, "x.parquet")
+			_, err := m.Encode("a")
+			require.NoError(t, err)
+			file := path.Join(TenantPrefix("a"), c.want, "x.parquet")
 
-		corrupt := []*Manifest{CorruptManifest(m.Name(), m.TimeRange(), m.Resolution, errors.New("corrupt"))}
-		require.True(t, MayBelongToCorrupt(corrupt, file), file)
-		require.False(t, MayBelongToCorrupt(corrupt, path.Join(file, "../../period=2026-12-03/x.parquet")), file)
-		require.False(t, MayBelongToCorrupt([]*Manifest{m}, file), file)
+			corrupt := []*Manifest{CorruptManifest(m.Name(), m.TimeRange(), m.Resolution, errors.New("corrupt"))}
+			require.True(t, MayBelongToCorrupt(corrupt, file), file)
+			require.False(t, MayBelongToCorrupt(corrupt, path.Join(file, "../../period=2026-12-03/x.parquet")), file)
+			require.False(t, MayBelongToCorrupt([]*Manifest{m}, file), file)
+		})
 	}
 }

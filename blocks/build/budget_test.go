@@ -18,22 +18,25 @@ func TestChooseMetrics(t *testing.T) {
 	}
 	fine, coarse := downsample.Resolutions[0], downsample.Coarsest()
 	for _, c := range []struct {
+		name  string
 		res   downsample.Resolution
 		limit int64
 		want  []string
 	}{
-		{coarse, 0, []string{"large"}}, // Too slow to scan without aggregates.
-		{fine, 0, nil},
-		{coarse, 1100, []string{"large", "constant"}},
-		{coarse, 1529, []string{"large", "constant", "noisy"}},
-		{coarse, 1530, []string{"large", "constant", "noisy", "sparse"}},
+		{"an essential metric needs no budget", coarse, 0, []string{"large"}}, // Too slow to scan without aggregates.
+		{"nothing is essential at 5m", fine, 0, nil},
+		{"the cheapest comes next", coarse, 1100, []string{"large", "constant"}},
+		{"one byte short of all", coarse, 1529, []string{"large", "constant", "noisy"}},
+		{"all fit", coarse, 1530, []string{"large", "constant", "noisy", "sparse"}},
 	} {
-		costs := slices.Clone(all)
-		essential := rank(costs, c.res)
-		var got []string
-		for _, cost := range costs[:affordable(costs, essential, c.limit)] {
-			got = append(got, cost.metric)
-		}
-		require.Equal(t, c.want, got, "%s within %d bytes", c.res.Name, c.limit)
+		t.Run(c.name, func(t *testing.T) {
+			costs := slices.Clone(all)
+			essential := rank(costs, c.res)
+			var got []string
+			for _, cost := range costs[:affordable(costs, essential, c.limit)] {
+				got = append(got, cost.metric)
+			}
+			require.Equal(t, c.want, got, "%s within %d bytes", c.res.Name, c.limit)
+		})
 	}
 }

@@ -32,8 +32,11 @@ func (scrapeSink) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 func simulateDay(tb testing.TB, nodes int, profile fleet.Profile) []testSeries {
 	tb.Helper()
 	cfg := fleet.DefaultConfig()
-	cfg.Nodes, cfg.Profile = nodes, profile
-	cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
+	cfg.Nodes = nodes
+	cfg.Profile = profile
+	cfg.Cooling = false
+	cfg.Training = false
+	cfg.VLLM = false
 	f, err := fleet.New(cfg)
 	if err != nil {
 		tb.Fatal(err)

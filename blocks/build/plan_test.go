@@ -10,26 +10,32 @@ import (
 
 func TestShardCount(t *testing.T) {
 	const gpu = 2 * 25 * 240 // Samples in 2h, from an HA pair that scrapes every 30s.
-	for name, c := range map[string]struct {
-		inputs, labelSets int
-		samples, hours    int64
-		want              int
+	for _, c := range []struct {
+		name      string
+		inputs    int   // Blocks of 2h.
+		labelSets int   // Per input.
+		samples   int64 // Per input.
+		hours     int64 // Length of the output.
+		want      int
 	}{
-		"small day":                 {12, 3000, 1000 * gpu, 24, 1},
-		"copies of three ingesters": {3, 270_000, 100_000 * gpu, 2, 16},
-		"shares of 12 ingesters":    {12, 70_000, 25_000 * gpu, 2, 16},
-		"large day":                 {12, 270_000, 100_000 * gpu, 24, 16},
-		"few samples per label set": {12, 270_000, 270_000, 24, 4},
-		"huge day":                  {12, 3e6, 1e6 * gpu, 24, 64},
+		{name: "small day", inputs: 12, labelSets: 3000, samples: 1000 * gpu, hours: 24, want: 1},
+		{name: "copies of three ingesters", inputs: 3, labelSets: 270_000, samples: 100_000 * gpu, hours: 2, want: 16},
+		{name: "shares of 12 ingesters", inputs: 12, labelSets: 70_000, samples: 25_000 * gpu, hours: 2, want: 16},
+		{name: "large day", inputs: 12, labelSets: 270_000, samples: 100_000 * gpu, hours: 24, want: 16},
+		{name: "few samples per label set", inputs: 12, labelSets: 270_000, samples: 270_000, hours: 24, want: 4},
+		{name: "huge day", inputs: 12, labelSets: 3e6, samples: 1e6 * gpu, hours: 24, want: 64},
 	} {
-		in := Input{From: from, To: from + c.hours*hour}
-		for i := range int64(c.inputs) {
-			start := from + 2*i%c.hours*hour
-			in.Blocks = append(in.Blocks, Block{Manifest: &block.Manifest{
-				From: start, To: start + 2*hour, Data: make([]block.File, 1),
-				Shard: block.Shard{Samples: c.samples, LabelSets: c.labelSets},
-			}})
-		}
-		require.Equal(t, c.want, PlanRaw(in).Shards, name)
+		t.Run(c.name, func(t *testing.T) {
+			in := Input{From: from, To: from + c.hours*hour}
+			for i := range int64(c.inputs) {
+				startHour := (2 * i) % c.hours // The inputs follow each other within a day, and coincide within 2h.
+				start := from + startHour*hour
+				in.Blocks = append(in.Blocks, Block{Manifest: &block.Manifest{
+					From: start, To: start + 2*hour, Data: make([]block.File, 1),
+					Shard: block.Shard{Samples: c.samples, LabelSets: c.labelSets},
+				}})
+			}
+			require.Equal(t, c.want, PlanRaw(in).Shards)
+		})
 	}
 }

@@ -24,7 +24,11 @@ import (
 // Tables recycle their cursors and buffers. That must not show, whichever series are read, how often, and by how many
 // goroutines that have streams of their own.
 func TestSelectInAnyOrder(t *testing.T) {
-	const numSeries, numSamples, step = 150, 1000, 60_000
+	const (
+		numSeries  = 150
+		numSamples = 1000
+		step       = 60_000
+	)
 	valueAt := func(series, i int) float64 {
 		if i%200 == 0 {
 			return float64(series) + 1./3 // stored in a second file
@@ -39,12 +43,14 @@ func TestSelectInAnyOrder(t *testing.T) {
 		}
 	}
 	m, dir := mustWrite(t, dayInput(createTSDBBlock(t, all)))
+
 	req := scantest.Request("tenant", from, from+24*hour, block.MetricSelector("m")...)
 	req.Retain = true
 	src := scan.Blocks{Reader: newDirReader(dir), Ranges: scan.FullRanges([]*block.Manifest{m})}
 	sel, err := src.Scan(t.Context(), req)
 	require.NoError(t, err)
 	defer sel.Close()
+
 	var readers sync.WaitGroup
 	for seed := range uint64(3) {
 		var selected [][]source.Copy
@@ -56,7 +62,8 @@ func TestSelectInAnyOrder(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 0))
 			for _, n := range rng.Perm(3 * numSeries) {
 				copies := selected[n%numSeries]
-				first, last := rng.IntN(numSamples/2), numSamples-1-rng.IntN(numSamples/2)
+				first := rng.IntN(numSamples / 2)
+				last := numSamples - 1 - rng.IntN(numSamples/2)
 				k, _ := strconv.Atoi(copies[0].Table.Get(copies[0].Row, "k"))
 				var chunks []replicas.Chunk
 				for _, c := range copies {

@@ -20,26 +20,29 @@ import (
 // A TSDB block that fits in one aligned 2h range becomes one 2h block. Any other becomes one block per day.
 func TestSplit(t *testing.T) {
 	for _, c := range []struct {
+		name     string
 		from, to int64 // The TSDB block's range, in hours since the Unix epoch.
 		want     [][2]int64
 	}{
-		{0, 2, [][2]int64{{0, 2}}},
-		{3, 4, [][2]int64{{2, 4}}},
-		{3, 3, [][2]int64{{2, 4}}},
-		{3, 5, [][2]int64{{0, 24}}},
-		{22, 26, [][2]int64{{0, 24}, {24, 48}}},
-		{0, 72, [][2]int64{{0, 24}, {24, 48}, {48, 72}}},
-		{-2, 0, [][2]int64{{-2, 0}}},
-		{-3, -1, [][2]int64{{-24, 0}}},
+		{"whole base range", 0, 2, [][2]int64{{0, 2}}},
+		{"part of a base range", 3, 4, [][2]int64{{2, 4}}},
+		{"empty range", 3, 3, [][2]int64{{2, 4}}},
+		{"across base ranges", 3, 5, [][2]int64{{0, 24}}},
+		{"across midnight", 22, 26, [][2]int64{{0, 24}, {24, 48}}},
+		{"three days", 0, 72, [][2]int64{{0, 24}, {24, 48}, {48, 72}}},
+		{"base range before 1970", -2, 0, [][2]int64{{-2, 0}}},
+		{"across base ranges before 1970", -3, -1, [][2]int64{{-24, 0}}},
 	} {
-		var want []block.TimeRange
-		for _, hours := range c.want {
-			want = append(want, block.TimeRange{From: hours[0] * hour, To: hours[1] * hour})
-		}
-		got := split(block.Ranges(2*hour), tsdb.BlockMeta{MinTime: c.from * hour, MaxTime: c.to * hour})
-		if !slices.Equal(got, want) {
-			t.Errorf("%dh to %dh: got %v, want %v", c.from, c.to, got, want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			var want []block.TimeRange
+			for _, hours := range c.want {
+				want = append(want, block.TimeRange{From: hours[0] * hour, To: hours[1] * hour})
+			}
+			got := split(block.Ranges(2*hour), tsdb.BlockMeta{MinTime: c.from * hour, MaxTime: c.to * hour})
+			if !slices.Equal(got, want) {
+				t.Errorf("%dh to %dh: got %v, want %v", c.from, c.to, got, want)
+			}
+		})
 	}
 }
 

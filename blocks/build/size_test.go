@@ -73,13 +73,16 @@ func TestSeriesScale(t *testing.T) {
 	for gpu, divisor := range []float64{1, 10, 1000} {
 		s := realdata.Series{Labels: labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(gpu))}
 		for i := range int64(2000) {
-			s.Times, s.Values = append(s.Times, from+i*15_000), append(s.Values, float64(max(0, i-500))/divisor)
+			s.Times = append(s.Times, from+i*15_000)
+			// The series is idle for longer than the samples from which the metric's scale is chosen.
+			s.Values = append(s.Values, float64(max(0, i-500))/divisor)
 		}
-		want, all = append(want, s), append(all, testSeries{s.Labels, toPoints(s)})
+		want = append(want, s)
+		all = append(all, testSeries{labels: s.Labels, points: toPoints(s)})
 	}
 	m, dir := mustWrite(t, dayInput(createTSDBBlock(t, all)))
 	requireSameSamples(t, m, dir, want)
-	require.Len(t, m.Data, 3)
+	require.Len(t, m.Data, 3) // One file per scale.
 	for _, f := range m.Data {
 		require.NotContains(t, f.Name, "double")
 	}

@@ -130,7 +130,8 @@ func readBack(t testing.TB, m *block.Manifest, dir, metric string) map[string][]
 		if err != nil {
 			t.Fatal(err)
 		}
-		cursor, first := f.Cursor(r), parts[0].First
+		cursor := f.Cursor(r)
+		first := parts[0].First
 		for _, run := range runs {
 			times, err := cursor.Read(encoding.Time, nil, first, int64(run.N))
 			if err != nil {
@@ -181,7 +182,12 @@ func TestWriteLossless(t *testing.T) {
 		"ratio": rng.Float64,
 		// Small integers, with a special value one time in 50.
 		"mixed": func() float64 {
-			return []float64{special[rng.IntN(len(special))], float64(rng.IntN(5))}[min(1, rng.IntN(50))]
+			rare := special[rng.IntN(len(special))]
+			usual := float64(rng.IntN(5))
+			if rng.IntN(50) == 0 {
+				return rare
+			}
+			return usual
 		},
 		"empty": nil,
 	}
@@ -207,6 +213,7 @@ func TestWriteLossless(t *testing.T) {
 		}
 		blocks = append(blocks, createTSDBBlock(t, all))
 	}
+
 	m, dir := mustWrite(t, deduplicated(dayInput(blocks...), "replica"))
 	if m.LabelSets != 30 || m.Samples == 0 {
 		t.Errorf("got %d label sets and %d samples, want 30 label sets and some samples", m.LabelSets, m.Samples)
@@ -293,13 +300,17 @@ func TestWriteMatchesTSDB(t *testing.T) {
 	rng := rand.New(rand.NewPCG(11, 12))
 	b := appendTSDBBlock(t, func(app storage.AppenderV2) {
 		for i := range 20 {
-			ts, lastStart := from, from-hour
+			ts := from
+			lastStart := from - hour
 			for n := range 400 {
 				ts += 1 + rng.Int64N(60_000)
 				if rng.IntN(100) == 0 {
 					lastStart = ts
 				}
-				start := lastStart * int64(i%2) // Only odd series have start timestamps.
+				var start int64
+				if i%2 == 1 { // Only odd series have start timestamps.
+					start = lastStart
+				}
 				ls := labels.FromStrings("__name__", fmt.Sprint("metric_", i/5), "gpu", fmt.Sprint(i), "job", "x")
 				var err error
 				// Every 150 samples, a series moves to the next case: float, float, integer histogram, float histogram.
@@ -323,6 +334,7 @@ func TestWriteMatchesTSDB(t *testing.T) {
 			}
 		}
 	})
+
 	to := from + 24*hour
 	q, err := tsdb.NewBlockQuerier(b, from, to-1)
 	if err != nil {
@@ -337,15 +349,16 @@ func TestWriteMatchesTSDB(t *testing.T) {
 	if len(want) != 20 {
 		t.Fatalf("got %d series from TSDB, want 20", len(want))
 	}
+
 	m, dir := mustWrite(t, deduplicated(dayInput(b), "replica"))
 	in := dayInput()
 	in.Blocks = []Block{{m, newDirReader(dir), "t"}}
 	rewritten, rewrittenDir := mustWrite(t, in)
-	if rewritten.Samples != m.Samples || m.Samples != 20*400 || !slices.Equal(m.Labels, []string{"gpu", "job"}) ||
-		rewritten.SeriesTable.MetadataChecksum != m.SeriesTable.MetadataChecksum {
-		t.Errorf("want 8000 samples and the same series table in both blocks\noriginal: %+v\nrewritten: %+v",
-			m, rewritten)
-	}
+	require.EqualValues(t, 20*400, m.Samples)
+	require.Equal(t, m.Samples, rewritten.Samples)
+	require.Equal(t, []string{"gpu", "job"}, m.Labels)
+	require.Equal(t, m.SeriesTable.MetadataChecksum, rewritten.SeriesTable.MetadataChecksum)
+
 	for _, written := range []struct {
 		*block.Manifest
 		dir string
@@ -372,10 +385,13 @@ func TestWriteSingleReplica(t *testing.T) {
 		ls := labels.FromStrings("__name__", "util", "gpu", gpu, "replica", replica)
 		return testSeries{labels: ls, points: []promql.FPoint{{T: from + day*24*hour, F: float64(day)}}}
 	}
-	dir, replicaLabels := t.TempDir(), []string{"other", "replica"}
+	dir := t.TempDir()
+	replicaLabels := []string{"other", "replica"}
 	var written []*block.Manifest
 	for day, input := range [][]testSeries{
-		{series(0, "a", "0"), series(0, "a", "1")}, {series(1, "b", "0")}, {series(2, "a", "0"), series(2, "b", "0")},
+		{series(0, "a", "0"), series(0, "a", "1")},
+		{series(1, "b", "0")},
+		{series(2, "a", "0"), series(2, "b", "0")},
 	} {
 		from := from + int64(day)*24*hour
 		m, err := Write(t.Context(), Output{Dir: dir}, Input{
@@ -448,6 +464,7 @@ func TestWriteDeduplicates(t *testing.T) {
 			all = append(all, s)
 		}
 	}
+
 	b := createTSDBBlock(t, all)
 	in := deduplicated(dayInput(b, b), "replica") // Passing b twice simulates two ingesters.
 	m, dir := mustWrite(t, in)
@@ -467,7 +484,9 @@ func TestWriteDeduplicates(t *testing.T) {
 			ts, v := it.At()
 			want = append(want, promql.FPoint{T: ts, F: v})
 		}
-		if name := fmt.Sprintf("gpu=%q ", fmt.Sprint(gpu)); len(want) < 5000 || !equalPoints(got[name], want) {
+		name := fmt.Sprintf("gpu=%q ", fmt.Sprint(gpu))
+		require.GreaterOrEqual(t, len(want), 5000, "most of the day's 5760 scrapes must remain")
+		if !equalPoints(got[name], want) {
 			t.Errorf("%s: got %d samples, want %d", name, len(got[name]), len(want))
 		}
 	}
@@ -486,7 +505,10 @@ func BenchmarkWrite(b *testing.B) {
 					v := 0.
 					for ts := from; ts < from+hours*hour; ts += 15_000 {
 						if rng.IntN(3) == 0 {
-							v = float64(rng.IntN(100_000)) / []float64{1, 1000}[m%2]
+							v = float64(rng.IntN(100_000))
+							if m%2 == 1 { // Every other metric has three decimal places.
+								v /= 1000
+							}
 						}
 						s.points = append(s.points, promql.FPoint{T: ts, F: v})
 					}
@@ -559,7 +581,8 @@ func TestFileNamesUniquePerBlock(t *testing.T) {
 	names := map[string]bool{}
 	for ingester := range byte(2) {
 		in := dayInput(b)
-		in.To, in.Sources = from+2*hour, []ulid.ULID{{ingester}}
+		in.To = from + 2*hour
+		in.Sources = []ulid.ULID{{ingester}}
 		m, _ := mustWrite(t, in)
 		for _, f := range m.Files() {
 			names[f.Name] = true

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -45,7 +44,8 @@ func (b hookedBucket) IterWithAttributes(
 
 func publishDay(t *testing.T, c *Catalog, day int64) *block.Manifest {
 	m := &block.Manifest{Version: block.Version, From: day * 24 * hour, To: (day + 1) * 24 * hour}
-	m.Sources, m.SeriesTable.Name = []ulid.ULID{ulid.Make()}, validFile
+	m.Sources = []ulid.ULID{ulid.Make()}
+	m.SeriesTable.Name = validFile
 	require.NoError(t, bucket.WriteObject(t.Context(), c.Bucket, m.Objects("t")[0], nil))
 	_, err := c.Publish(t.Context(), "t", m, Because(KindUpload, ""))
 	require.NoError(t, err)
@@ -66,15 +66,23 @@ func TestRoundsOfANewReader(t *testing.T) {
 	for day := range int64(blocks) {
 		publishDay(t, writer, day)
 	}
-	mustCommit(t, writer, make([]Commit, segmentSize+checkpointInterval-blocks-2)...) // The longest tail.
+	// End the log in its second directory, just before a checkpoint, where a reader needs the most commits.
+	const lastCommit = segmentSize + checkpointInterval - 1
+	const commitsSoFar = 1 + blocks // The first one creates the tenant.
+	mustCommit(t, writer, make([]Commit, lastCommit-commitsSoFar)...)
+
 	synctest.Test(t, func(t *testing.T) {
 		// Each request takes one tick of the simulated clock, which thus counts those that follow each other.
-		slow := hookedBucket{mem, func(string) error { time.Sleep(time.Second); return nil }}
+		slow := hookedBucket{Bucket: mem, before: func(string) error {
+			time.Sleep(time.Second)
+			return nil
+		}}
 		start := time.Now()
 		l, err := New(bucket.CacheListings(slow)).Load(t.Context(), "t", Listing{})
 		require.NoError(t, err)
 		require.Len(t, l.Raw, blocks)
 		require.Equal(t, writer.Known("t").Blocks, l.Version.Blocks)
+		// Two listings, one round of commits, and two rounds of manifests.
 		require.EqualValues(t, 5, time.Since(start)/time.Second)
 	})
 }
@@ -82,7 +90,8 @@ func TestRoundsOfANewReader(t *testing.T) {
 // A transient error must not be reported as corruption, after which the listing would count as complete.
 func TestLoadAfterTransientError(t *testing.T) {
 	mem := objstore.NewInMemBucket()
-	first, second := publishDay(t, New(mem), 0), publishDay(t, New(mem), 1)
+	first := publishDay(t, New(mem), 0)
+	second := publishDay(t, New(mem), 1)
 	failing := first.Name()
 	c := New(hookedBucket{mem, func(name string) error {
 		if name == failing {
@@ -99,18 +108,21 @@ func TestLoadAfterTransientError(t *testing.T) {
 	require.Equal(t, []*block.Manifest{first, second}, l.Raw)
 }
 
+// A block that is replaced and deleted between reading the version and reading its manifest is not damage.
 func TestLoadAfterLongPause(t *testing.T) {
 	writer := New(objstore.NewInMemBucket())
 	old := publishDay(t, writer, 0)
 	var next *block.Manifest
-	l, err := New(hookedBucket{writer.Bucket, func(name string) error {
+	replaceBeforeRead := func(name string) error {
 		if name != old.Name() {
 			return nil
 		}
 		next = publishDay(t, writer, 0)
 		mustCommit(t, writer, Commit{Retire: Refs(old)}, Commit{Drop: Refs(old)})
 		return DeleteObjects(t.Context(), writer.Bucket, []string{name})
-	}}).Load(t.Context(), "t", Listing{})
+	}
+	reader := New(hookedBucket{Bucket: writer.Bucket, before: replaceBeforeRead})
+	l, err := reader.Load(t.Context(), "t", Listing{})
 	require.NoError(t, errors.Join(err, l.RawDamage))
 	require.Equal(t, []*block.Manifest{next}, l.Raw)
 }
@@ -129,7 +141,9 @@ func TestCorruption(t *testing.T) {
 			corrupt[i] ^= 1
 			require.NoError(t, bucket.WriteObject(t.Context(), mem, name, corrupt))
 			l, err := New(mem).Load(t.Context(), "t", Listing{})
-			if err = errors.Join(err, l.RawDamage); err != nil || name == m.Name() {
+			err = errors.Join(err, l.RawDamage)
+			mustDetect := name == m.Name() // In a commit, some bytes of the gzip header do not matter.
+			if mustDetect || err != nil {
 				require.ErrorContains(t, err, name)
 			} else {
 				require.Equal(t, want, l)
@@ -140,20 +154,27 @@ func TestCorruption(t *testing.T) {
 }
 
 func TestDamage(t *testing.T) {
-	for message, c := range map[string]struct {
-		deleted []int64
-		added   int // By a process that has never seen the deleted commits.
+	for _, c := range []struct {
+		name    string
+		deleted []int64 // Of the commits 1 to 4.
+		added   int     // By a process that has never seen the deleted commits.
+		wantErr string
+		// tailIntact means that a running process need not notice when it writes: it knows what the lost commit said.
+		tailIntact bool
 	}{
-		"commits 3 to 4 are missing":  {deleted: []int64{3, 4}},
-		"taken the place of commit 4": {deleted: []int64{3, 4}, added: 2},
-		"rolled back":                 {deleted: []int64{4}, added: 2 * checkpointInterval},
-		"catalog/ is empty":           {deleted: []int64{1, 2, 3, 4}},
-		"03.json.gz is missing":       {deleted: []int64{3}},
+		{name: "rollback", deleted: []int64{3, 4}, wantErr: "commits 3 to 4 are missing"},
+		{name: "rollback, regrown", deleted: []int64{3, 4}, added: 2, wantErr: "taken the place of commit 4"},
+		{name: "rollback behind checkpoints", deleted: []int64{4}, added: 2 * checkpointInterval, wantErr: "rolled back"},
+		{name: "lost log", deleted: []int64{1, 2, 3, 4}, wantErr: "catalog/ is empty"},
+		{name: "hole in the log", deleted: []int64{3}, wantErr: "03.json.gz is missing", tailIntact: true},
 	} {
-		t.Run(message, func(t *testing.T) {
-			ctx, mem, dir := t.Context(), objstore.NewInMemBucket(), t.TempDir()
-			running, restarted := New(mem), New(mem)
-			running.Dir, restarted.Dir = dir, dir
+		t.Run(c.name, func(t *testing.T) {
+			ctx := t.Context()
+			mem := objstore.NewInMemBucket()
+			running := New(mem)
+			running.Dir = t.TempDir()
+			restarted := New(mem)
+			restarted.Dir = running.Dir
 			for day := range int64(3) {
 				publishDay(t, running, day)
 			}
@@ -161,11 +182,12 @@ func TestDamage(t *testing.T) {
 				require.NoError(t, mem.Delete(ctx, CommitName("t", n)))
 			}
 			mustCommit(t, New(mem), make([]Commit, c.added)...)
+
 			_, err := restarted.Read(ctx, "t")
-			require.ErrorContains(t, err, message)
+			require.ErrorContains(t, err, c.wantErr)
 			_, err = running.Reread(ctx, "t")
 			require.ErrorIs(t, err, ErrDamaged)
-			if !strings.Contains(message, "json") { // It still knows what that commit said.
+			if !c.tailIntact {
 				_, err = running.Update(ctx, "t", Because(KindUpload, ""))
 				require.ErrorIs(t, err, ErrDamaged)
 			}
@@ -184,17 +206,27 @@ func TestDamage(t *testing.T) {
 }
 
 func TestUndoAndEraseExcludeEachOther(t *testing.T) {
-	for _, edits := range [][2]func(string) Edit{{Undo, Erase}, {Erase, Undo}} {
-		ctx, c := t.Context(), New(objstore.NewInMemBucket())
-		tomb, err := block.NewTombstone(0, 1, time.Now(), block.MetricSelector("x"))
-		require.NoError(t, err)
-		_, err = c.Update(ctx, "t", Delete(tomb))
-		require.NoError(t, err)
-		_, err = c.Update(ctx, "t", func(v *Version) (*Commit, error) {
-			_, err := New(c.Bucket).Update(ctx, "t", edits[0](tomb.ID.String())) // It wins, and can be repeated.
+	for _, race := range []struct {
+		name          string
+		winner, loser func(id string) Edit
+	}{
+		{name: "undo wins", winner: Undo, loser: Erase},
+		{name: "erase wins", winner: Erase, loser: Undo},
+	} {
+		t.Run(race.name, func(t *testing.T) {
+			ctx := t.Context()
+			c := New(objstore.NewInMemBucket())
+			tomb, err := block.NewTombstone(0, 1, time.Now(), block.MetricSelector("x"))
 			require.NoError(t, err)
-			return edits[1]("1")(v)
+			_, err = c.Update(ctx, "t", Delete(tomb))
+			require.NoError(t, err)
+			_, err = c.Update(ctx, "t", func(v *Version) (*Commit, error) {
+				// The loser's retry repeats the winner's edit, which must succeed again.
+				_, err := New(c.Bucket).Update(ctx, "t", race.winner(tomb.ID.String()))
+				require.NoError(t, err)
+				return race.loser("1")(v) // The same deletion, by the number of its commit.
+			})
+			require.Equal(t, series.Invalid, series.KindOf(err))
 		})
-		require.Equal(t, series.Invalid, series.KindOf(err))
 	}
 }

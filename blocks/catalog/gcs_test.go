@@ -21,7 +21,8 @@ type fakeGCS struct{ objects sync.Map }
 
 // gcsConfig starts a fakeGCS. The client takes its address from the environment, so the test cannot be parallel.
 func gcsConfig(t testing.TB) []byte {
-	s, mux := &fakeGCS{}, http.NewServeMux()
+	s := &fakeGCS{}
+	mux := http.NewServeMux()
 	mux.HandleFunc("POST /upload/storage/v1/b/varve/o", s.upload)
 	mux.HandleFunc("GET /storage/v1/b/varve/o", s.list)
 	mux.HandleFunc("GET /storage/v1/b/varve/o/{name...}", s.get)
@@ -46,19 +47,25 @@ func gcsAttributes(name string, data []byte) map[string]string {
 	return map[string]string{"name": name, "size": strconv.Itoa(len(data))}
 }
 
-func (s *fakeGCS) upload(w http.ResponseWriter, r *http.Request) {
+// uploadedContent returns the second part of a multipart upload. The first is its metadata.
+func uploadedContent(r *http.Request) ([]byte, error) {
 	_, params, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	parts := multipart.NewReader(r.Body, params["boundary"])
-	var data []byte
-	for range 2 { // The metadata, and then the content.
-		part, err := parts.NextPart()
-		if err == nil {
-			data, err = io.ReadAll(part)
-		}
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
+	if _, err := parts.NextPart(); err != nil {
+		return nil, err
+	}
+	content, err := parts.NextPart()
+	if err != nil {
+		return nil, err
+	}
+	return io.ReadAll(content)
+}
+
+func (s *fakeGCS) upload(w http.ResponseWriter, r *http.Request) {
+	data, err := uploadedContent(r)
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
 	}
 	name := r.URL.Query().Get("name")
 	if r.URL.Query().Get("ifGenerationMatch") != "0" {
@@ -83,12 +90,17 @@ func (s *fakeGCS) get(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *fakeGCS) list(w http.ResponseWriter, r *http.Request) {
-	prefix, recursive := r.URL.Query().Get("prefix"), r.URL.Query().Get("delimiter") == ""
-	page, seen := map[string][]any{}, map[string]bool{}
+	prefix := r.URL.Query().Get("prefix")
+	recursive := r.URL.Query().Get("delimiter") == ""
+	page := map[string][]any{}
+	seen := map[string]bool{}
 	for name, data := range s.objects.Range {
 		rest, ok := strings.CutPrefix(name.(string), prefix)
-		switch dir, _, nested := strings.Cut(rest, "/"); {
-		case !ok:
+		if !ok {
+			continue
+		}
+		dir, _, nested := strings.Cut(rest, "/")
+		switch {
 		case recursive || !nested:
 			page["items"] = append(page["items"], gcsAttributes(name.(string), data.([]byte)))
 		case !seen[dir]:

@@ -18,13 +18,15 @@ func TestLiveSet(t *testing.T) {
 	datadriven.RunTest(t, "testdata/live_set", func(t *testing.T, d *datadriven.TestData) string {
 		require.Equal(t, "classify", d.Cmd, d.Pos)
 		var blocks []*block.Manifest
-		names, corrupt := map[*block.Manifest]string{}, map[*block.Manifest]bool{}
+		names := map[*block.Manifest]string{}
+		corrupt := map[*block.Manifest]bool{}
 		for line := range strings.SplitSeq(d.Input, "\n") {
 			name, spec, _ := strings.Cut(line, ": ")
 			spec, corruptFile := strings.CutSuffix(spec, " corrupt-file")
 			m := parseBlock(t, spec)
 			blocks = append(blocks, m)
-			names[m], corrupt[m] = name, corruptFile
+			names[m] = name
+			corrupt[m] = corruptFile
 		}
 		block.Sort(blocks)
 		periods := Listing{Raw: blocks}.Periods(PeriodOptions{IsCorrupt: func(m *block.Manifest) bool { return corrupt[m] }})

@@ -102,8 +102,13 @@ func TestStoresOrderConcurrentCommits(t *testing.T) {
 	})
 }
 
+// The writers are copies of the test binary. Each waits for the configuration on its stdin, so that all start at once.
 func TestStoresOrderCommitsOfProcesses(t *testing.T) {
-	const writers, commits, childFlag = 4, 25, "VARVE_TEST_WRITER"
+	const (
+		writers   = 4
+		commits   = 25
+		childFlag = "VARVE_TEST_WRITER"
+	)
 	if os.Getenv(childFlag) != "" {
 		fmt.Println("ready")
 		config, err := io.ReadAll(os.Stdin)
@@ -111,7 +116,9 @@ func TestStoresOrderCommitsOfProcesses(t *testing.T) {
 		commitChain(t, storeConfig(config).open(t), commits)
 		return
 	}
-	c, start := storeConfig(directoryConfig(t)), make(chan struct{})
+
+	c := storeConfig(directoryConfig(t))
+	start := make(chan struct{})
 	var wg sync.WaitGroup
 	for range writers {
 		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
@@ -119,7 +126,7 @@ func TestStoresOrderCommitsOfProcesses(t *testing.T) {
 		stdin, inErr := cmd.StdinPipe()
 		stdout, outErr := cmd.StdoutPipe()
 		require.NoError(t, errors.Join(inErr, outErr, cmd.Start()))
-		_, err := stdout.Read(make([]byte, 1))
+		_, err := stdout.Read(make([]byte, 1)) // Wait until the child is ready.
 		require.NoError(t, err)
 		wg.Go(func() {
 			<-start
@@ -146,7 +153,11 @@ func uploadFiles(t *testing.T, cat *catalog.Catalog, i int) *block.Manifest {
 // TestRoundsOfANewReader counts calls of the bucket, so each of those must be a single HTTP request. A truncated
 // response must still not be taken for damage.
 func TestStoresReadEachObjectWithOneRequest(t *testing.T) {
-	const blocks, commits, listings = 3, 4, 2
+	const (
+		blocks   = 3
+		commits  = 1 + blocks // The first one creates the tenant.
+		listings = 2          // The directories of the log, and the commits in the last of them.
+	)
 	s3 := blocktest.NewS3(t)
 	config := storeConfig(s3.Config)
 	writer := config.open(t)
@@ -179,7 +190,8 @@ func TestStoresReadEachObjectWithOneRequest(t *testing.T) {
 // Only damage can be repaired. Any other error would stop a restore or a rebuild.
 func TestStoresReportEmptyObjectsAsDamage(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
-		ctx, cat := t.Context(), c.open(t)
+		ctx := t.Context()
+		cat := c.open(t)
 		_, err := cat.Publish(ctx, "a", uploadFiles(t, cat, 0), catalog.Because(catalog.KindUpload, "test"))
 		require.NoError(t, err)
 		v := cat.Known("a")
@@ -198,7 +210,8 @@ func TestStoresReportEmptyObjectsAsDamage(t *testing.T) {
 // With -v, this prints the figures in docs/guides/object-storage.md.
 func TestStoresAcceptSixtyUploadsAtOnce(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
-		blocks, start := make([]*block.Manifest, 60), make(chan struct{})
+		blocks := make([]*block.Manifest, 60)
+		start := make(chan struct{})
 		var wg sync.WaitGroup
 		for i := range blocks {
 			cat := c.open(t)
@@ -229,12 +242,15 @@ type responseLoser struct {
 
 func (b responseLoser) Upload(ctx context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
 	data, err := io.ReadAll(r)
-	if err == nil {
-		err = b.Bucket.Upload(ctx, name, bytes.NewReader(data), o...)
+	if err != nil {
+		return err
+	}
+	if err := b.Bucket.Upload(ctx, name, bytes.NewReader(data), o...); err != nil {
+		return err
 	}
 	switch {
-	case err != nil || !strings.HasPrefix(name, catalog.LogPrefix("a")):
-		return err
+	case !strings.HasPrefix(name, catalog.LogPrefix("a")):
+		return nil
 	case b.retry:
 		return b.Bucket.Upload(ctx, name, bytes.NewReader(data), o...)
 	}
@@ -243,9 +259,8 @@ func (b responseLoser) Upload(ctx context.Context, name string, r io.Reader, o .
 
 func TestStoresCommitOnceIfAResponseIsLost(t *testing.T) {
 	onEachStore(t, func(t *testing.T, c storeConfig) {
-		for _, retry := range []bool{false, true} {
-			commitChain(t, catalog.New(responseLoser{c.open(t).Bucket, retry}), 1)
-		}
+		commitChain(t, catalog.New(responseLoser{Bucket: c.open(t).Bucket}), 1)
+		commitChain(t, catalog.New(responseLoser{Bucket: c.open(t).Bucket, retry: true}), 1)
 		c.requireChain(t, 2)
 	})
 }
@@ -256,26 +271,28 @@ func respondWithS3Error(w http.ResponseWriter, status int, code string) {
 }
 
 func TestStoresCommitOnceAfterAnS3Fault(t *testing.T) {
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name    string
 		applied bool // The request takes effect nevertheless.
 		rivals  int  // Commits by another writer before the response.
 		status  int  // If 0, the connection is cut.
 		code    string
 	}{
-		"connection cut":                {applied: true},
-		"connection cut, log has grown": {applied: true, rivals: 2},
-		"500 after the write":           {true, 0, http.StatusInternalServerError, "InternalError"},
-		"409, rival fails":              {false, 0, http.StatusConflict, "ConditionalRequestConflict"},
-		"409, rival wins":               {false, 1, http.StatusConflict, "ConditionalRequestConflict"},
+		{name: "connection cut", applied: true},
+		{name: "connection cut, log has grown", applied: true, rivals: 2},
+		{name: "500 after the write", applied: true, status: http.StatusInternalServerError, code: "InternalError"},
+		{name: "409, rival fails", status: http.StatusConflict, code: "ConditionalRequestConflict"},
+		{name: "409, rival wins", rivals: 1, status: http.StatusConflict, code: "ConditionalRequestConflict"},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			s3 := blocktest.NewS3(t)
 			config := storeConfig(s3.Config)
 			rival := config.open(t)
 			var injected atomic.Bool
 			s3.Intercept(func(w http.ResponseWriter, r *http.Request) bool {
-				if r.Method != http.MethodPut || !strings.Contains(r.URL.Path, catalog.LogPrefix("a")) || injected.Swap(true) {
+				isCommit := r.Method == http.MethodPut && strings.Contains(r.URL.Path, catalog.LogPrefix("a"))
+				if !isCommit || injected.Swap(true) { // Only the first commit meets the fault.
 					return false
 				}
 				if c.applied {

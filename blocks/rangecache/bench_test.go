@@ -27,7 +27,9 @@ func BenchmarkReadAt(b *testing.B) {
 		require.NoError(b, r.Prefetch(b.Context(), name, size, 0, size))
 		for _, length := range []int{4 << 10, 32 << 10, 128 << 10} {
 			b.Run(fmt.Sprintf("from=%s/bytes=%d", c.from, length), func(b *testing.B) {
-				at, p, random := r.At(b.Context(), name, size), make([]byte, length), rand.New(rand.NewPCG(1, 1))
+				at := r.At(b.Context(), name, size)
+				p := make([]byte, length)
+				random := rand.New(rand.NewPCG(1, 1))
 				b.SetBytes(int64(length))
 				b.ReportAllocs()
 				for b.Loop() {

@@ -124,8 +124,10 @@ func TestReadAtRandomRanges(t *testing.T) {
 					ctx, cancel := context.WithCancel(t.Context())
 					defer cancel()
 					at := r.At(ctx, name, size)
+					maxLengths := []int{100, 100_000, 3 * segment}
 					for range 50 {
-						p := make([]byte, rng.IntN([]int{100, 100_000, 3 * segment}[rng.IntN(3)]))
+						maxLength := maxLengths[rng.IntN(len(maxLengths))]
+						p := make([]byte, rng.IntN(maxLength))
 						off := rng.Int64N(size + 10)
 						if rng.IntN(5) == 0 {
 							if err := r.Prefetch(ctx, name, size, off, off+int64(len(p))); err != nil {
@@ -134,7 +136,9 @@ func TestReadAtRandomRanges(t *testing.T) {
 						}
 						n, err := at.ReadAt(p, off)
 						want := content[min(off, size):min(off+int64(len(p)), size)]
-						if !bytes.Equal(want, p[:n]) || (err == io.EOF) != (n < len(p)) || err != nil && err != io.EOF {
+						isShort := n < len(p)
+						errIsRight := (isShort && err == io.EOF) || (!isShort && err == nil)
+						if !bytes.Equal(want, p[:n]) || !errIsRight {
 							t.Errorf("read %d bytes at %d: got %d, error %v", len(p), off, n, err)
 						}
 					}
@@ -207,7 +211,10 @@ func TestBucketFaults(t *testing.T) {
 		t.Parallel()
 		s := newFixture(t, rangecache.Config{}, 10)
 		rangecache.SetStallTimeout(s.Reader, 10*time.Millisecond)
-		s.intercept(func(_ http.ResponseWriter, r *http.Request) bool { <-r.Context().Done(); return true })
+		s.intercept(func(_ http.ResponseWriter, r *http.Request) bool {
+			<-r.Context().Done()
+			return true
+		})
 		_, err := s.At(t.Context(), name, 10).ReadAt(make([]byte, 1), 0)
 		require.Equal(t, series.Unavailable, series.KindOf(err))
 		require.ErrorContains(t, err, "stalled for 80ms") // the timeout doubles for each of three retries
@@ -237,9 +244,10 @@ func TestCacheSurvivesRestart(t *testing.T) {
 	cfg := rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}
 	s := newFixture(t, cfg, 3*segment+100)
 	require.Equal(t, 1, s.checkRead(0, len(s.content)), "adjacent segments must be coalesced")
-	killed, err := rangecache.New(cfg, s.Client, nil, nil) // reopen without Close, as after a crash
+	killed := s.Reader
+	reopened, err := rangecache.New(cfg, s.Client, nil, nil) // without Close, as after a crash
 	require.NoError(t, err)
-	s.Reader, killed = killed, s.Reader // killed is now the old reader
+	s.Reader = reopened
 	require.Zero(t, s.checkRead(0, len(s.content)))
 	require.NoError(t, killed.Close())
 	s.restart(cfg)
@@ -333,11 +341,13 @@ func TestCacheYieldsDiskSpace(t *testing.T) {
 	cfg := rangecache.Config{Dir: filepath.Join(dir, "cache"), Bytes: 1 << 30, Reserve: 10 * segment}
 	s := newFixture(t, cfg, 50*segment)
 	s.checkRead(0, 50*segment)
+	// The cache takes half of the 30 segments beyond the reserve, which leaves 25 free.
 	require.NoError(t, disk.Require(dir, 25*segment))
 	require.Zero(t, s.checkRead(40*segment, 50*segment))
 
 	wal := filepath.Join(dir, "wal")
 	require.NoError(t, os.WriteFile(wal, make([]byte, 24*segment), 0o666))
+	// Now it may take half of 6 segments, which leaves about 13 free.
 	shrunk := func() bool { return disk.Require(dir, 12*segment) == nil }
 	require.Eventually(t, shrunk, time.Minute, 10*time.Millisecond, "without any read")
 	s.checkRead(0, 50*segment)
@@ -348,14 +358,23 @@ func TestCacheYieldsDiskSpace(t *testing.T) {
 }
 
 func TestCacheWithoutSpaceIsEmptiedOnStart(t *testing.T) {
-	for _, cfg := range []rangecache.Config{{Bytes: 1 << 30, Reserve: 1 << 60}, {Bytes: 0}} {
-		cfg.Dir = t.TempDir()
-		s := newFixture(t, rangecache.Config{Dir: cfg.Dir, Bytes: 1 << 30}, 3*segment)
-		s.checkRead(0, 3*segment)
-		s.restart(cfg)
-		require.Equal(t, 1, s.checkRead(0, 3*segment))
-		left, _ := os.ReadFile(filepath.Join(cfg.Dir, "segments"))
-		require.Zero(t, len(left))
+	for _, c := range []struct {
+		name string
+		cfg  rangecache.Config
+	}{
+		{"reserve exceeds the disk", rangecache.Config{Bytes: 1 << 30, Reserve: 1 << 60}},
+		{"zero capacity", rangecache.Config{Bytes: 0}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			cfg := c.cfg
+			cfg.Dir = t.TempDir()
+			s := newFixture(t, rangecache.Config{Dir: cfg.Dir, Bytes: 1 << 30}, 3*segment)
+			s.checkRead(0, 3*segment)
+			s.restart(cfg)
+			require.Equal(t, 1, s.checkRead(0, 3*segment))
+			left, _ := os.ReadFile(filepath.Join(cfg.Dir, "segments"))
+			require.Zero(t, len(left))
+		})
 	}
 }
 
@@ -393,7 +412,8 @@ func TestConcurrentReadsShareRequest(t *testing.T) {
 	for desc, cancelFirst := range map[string]bool{"initiator waits": false, "initiator cancels": true} {
 		t.Run(desc, func(t *testing.T) {
 			s := newFixture(t, rangecache.Config{Dir: t.TempDir(), Bytes: 1 << 30}, 2*segment)
-			requested, response := make(chan struct{}, 10), make(chan struct{})
+			requested := make(chan struct{}, 10)
+			response := make(chan struct{})
 			s.intercept(func(_ http.ResponseWriter, r *http.Request) bool {
 				requested <- struct{}{}
 				select {
@@ -404,11 +424,13 @@ func TestConcurrentReadsShareRequest(t *testing.T) {
 			})
 			read := func(ctx context.Context) error {
 				got := make([]byte, 100)
-				_, err := s.At(ctx, name, 2*segment).ReadAt(got, segment)
-				if err == nil && !bytes.Equal(got, s.content[segment:][:100]) {
-					err = fmt.Errorf("content mismatch")
+				if _, err := s.At(ctx, name, 2*segment).ReadAt(got, segment); err != nil {
+					return err
 				}
-				return err
+				if !bytes.Equal(got, s.content[segment:][:100]) {
+					return fmt.Errorf("content mismatch")
+				}
+				return nil
 			}
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()

@@ -12,7 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
 )
 
-// Data past its retention period expires only after it has been downsampled. For job a, raw and 5m data must stay until
+// Data past its retention period expires only after it has been downsampled. For job a, raw samples must stay until
 // the day has up-to-date aggregates, or until their period of 30 days has passed as well.
 func TestExpired(t *testing.T) {
 	day := 24 * time.Hour
@@ -24,7 +24,9 @@ func TestExpired(t *testing.T) {
 			To: day.Milliseconds(), Sources: []ulid.ULID{{15: source}}, Resolution: resolution.Milliseconds(),
 		}
 	}
-	raw, res5m, res1h := manifest(0, 1), manifest(5*time.Minute, 1), manifest(time.Hour, 1)
+	raw := manifest(0, 1)
+	res5m := manifest(5*time.Minute, 1)
+	res1h := manifest(time.Hour, 1)
 	outdated := manifest(time.Hour, 2) // Built from a different TSDB block than raw.
 	// hides reports whether f hides the series with the given metric name and job label.
 	hides := func(f block.Filter, name, job string) bool {
@@ -50,15 +52,17 @@ func TestExpired(t *testing.T) {
 		{"1h within retention", res1h, []*block.Manifest{res1h}, 29, false},
 		{"1h past retention", res1h, []*block.Manifest{res1h}, 30, true},
 	} {
-		now := time.UnixMilli(0).Add(time.Duration(1+c.age) * day)
-		period := catalogtest.Periods(append(c.downsampled, raw)).Of(raw)
-		f := rules.Expired(period, c.manifest, now)
-		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
-		require.False(t, hides(f, "x", "c"), "a series that matches no rule must not expire")
-		if c.manifest == raw {
-			require.False(t, hides(f, "x", "b"), "raw samples of job b must be retained forever")
-		}
-		f = rules.Deletable(period, c.manifest, now)
-		require.Equal(t, c.wantExpired, hides(f, "x", "a"), c.name)
+		t.Run(c.name, func(t *testing.T) {
+			now := time.UnixMilli(0).Add(time.Duration(1+c.age) * day)
+			period := catalogtest.Periods(append(c.downsampled, raw)).Of(raw)
+			f := rules.Expired(period, c.manifest, now)
+			require.Equal(t, c.wantExpired, hides(f, "x", "a"))
+			require.False(t, hides(f, "x", "c"), "a series that matches no rule must not expire")
+			if c.manifest == raw {
+				require.False(t, hides(f, "x", "b"), "raw samples of job b must be retained forever")
+			}
+			f = rules.Deletable(period, c.manifest, now)
+			require.Equal(t, c.wantExpired, hides(f, "x", "a"))
+		})
 	}
 }

@@ -90,31 +90,42 @@ func TestParseMetricName(t *testing.T) {
 }
 
 func TestValidate(t *testing.T) {
-	for selectors, want := range map[string]string{
-		`{replica="a"}; {}`:         "rule 1, {replica=\"a\"} raw 5d: cannot match on replica, an HA replica label: dedup",
-		`x{replica=""}`:             "cannot match on replica",
-		`{shard!="a"}`:              "",
-		`{}; up`:                    "rule 2, up raw 5d: unreachable",
-		`{__name__=~".+"}; {a="1"}`: "unreachable",
-		`up; up{job="a"}`:           "unreachable",
-		`{a=~"x.*"}; {a=~"x1|x2"}`:  "unreachable",
-		`{a=~"x.+"}; {a=~"xy.*"}`:   "unreachable",
-		`{a!=""}; {a=~"x.*"}`:       "unreachable",
-		`{a!="y"}; {a=~"x.*"}`:      "unreachable",
-		`{a="1",a="2"}`:             "no series can match",
-		`up{job="a"}; up; {}`:       "",
-		`{a=~"x.+"}; {a=~"x.*"}`:    "",
-		`{a=~"x.*"}; {a=~"x1|y"}`:   "",
-		`{a=~"x.*"}; {a=~"x.*|y"}`:  "",
-		`{a=~".+"}; {}`:             "",
+	for _, c := range []struct{ name, selectors, wantErr string }{
+		{
+			"replica label", `{replica="a"}; {}`,
+			`rule 1, {replica="a"} raw 5d: cannot match on replica, an HA replica label: dedup`,
+		},
+		{"absent replica label", `x{replica=""}`, "cannot match on replica"},
+		{"other label", `{shard!="a"}`, ""},
+		{"after all series", `{}; up`, "rule 2, up raw 5d: unreachable"},
+		{"after all names", `{__name__=~".+"}; {a="1"}`, "unreachable"},
+		{"more matchers", `up; up{job="a"}`, "unreachable"},
+		{"set within a prefix", `{a=~"x.*"}; {a=~"x1|x2"}`, "unreachable"},
+		{"longer prefix", `{a=~"x.+"}; {a=~"xy.*"}`, "unreachable"},
+		{"prefix after any value", `{a!=""}; {a=~"x.*"}`, "unreachable"},
+		{"prefix avoids the excluded value", `{a!="y"}; {a=~"x.*"}`, "unreachable"},
+		{"contradiction", `{a="1",a="2"}`, "no series can match"},
+		{"narrowest first", `up{job="a"}; up; {}`, ""},
+		{"the prefix itself remains", `{a=~"x.+"}; {a=~"x.*"}`, ""},
+		{"set beyond a prefix", `{a=~"x.*"}; {a=~"x1|y"}`, ""},
+		{"alternative beyond a prefix", `{a=~"x.*"}; {a=~"x.*|y"}`, ""},
+		{"series without the label remain", `{a=~".+"}; {}`, ""},
 	} {
-		rules, err := Parse(strings.Split(strings.ReplaceAll(selectors, "; ", " raw 5d;")+" raw 5d", ";"))
-		require.NoError(t, err)
-		if err := rules.Validate([]string{"replica"}); want == "" {
-			require.NoError(t, err, selectors)
-		} else {
-			require.ErrorContains(t, err, want, selectors)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			var texts []string
+			for selector := range strings.SplitSeq(c.selectors, "; ") {
+				texts = append(texts, selector+" raw 5d")
+			}
+			rules, err := Parse(texts)
+			require.NoError(t, err)
+
+			err = rules.Validate([]string{"replica"})
+			if c.wantErr == "" {
+				require.NoError(t, err)
+			} else {
+				require.ErrorContains(t, err, c.wantErr)
+			}
+		})
 	}
 }
 

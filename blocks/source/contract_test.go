@@ -91,11 +91,15 @@ func list(t *testing.T, scan scanFunc, req source.Request) (all []stored) {
 	require.NoError(t, err)
 	for _, next := range sel.Streams(ctx, source.IDRange{}) {
 		start := len(all)
-		for b, err := next(); b != nil || err != nil; b, err = next() {
+		for {
+			b, err := next()
 			require.NoError(t, err)
+			if b == nil {
+				break
+			}
 			for _, ref := range b.Refs {
 				name := fmt.Sprint(b.Table.Get(ref.Row, "__name__"), b.Table.Append(nil, ref.Row))
-				all = append(all, stored{b.Metric, ref.ID, name, b.Table.HAReplica(ref.Row)})
+				all = append(all, stored{batchMetric: b.Metric, id: ref.ID, name: name, replica: b.Table.HAReplica(ref.Row)})
 			}
 		}
 		require.True(t, slices.IsSortedFunc(all[start:], compareOrder))
@@ -113,7 +117,7 @@ func TestSourcesAgree(t *testing.T) {
 	for name, c := range map[string]struct {
 		haReplicas []string
 		identity   source.Identity
-		perID      int // Stored series.
+		perID      int // How many stored series share a position in a stream.
 	}{
 		"one replica":         {[]string{"a"}, source.Identity{ReplicaLabels: byReplica}, 1},
 		"one replica, kept":   {[]string{"a"}, source.Identity{}, 1},
@@ -142,7 +146,10 @@ func TestSourcesAgree(t *testing.T) {
 						for _, s := range inShard {
 							require.True(t, req.Shard.Contains(s.id), name)
 						}
-						require.True(t, count < 2 || c.perID == numNodes || len(inShard) < len(want), name)
+						allShareOneID := c.perID == numNodes
+						if count > 1 && !allShareOneID {
+							require.Less(t, len(inShard), len(want), name)
+						}
 						got = append(got, inShard...)
 					}
 					slices.SortFunc(got, compareAll)

@@ -65,14 +65,17 @@ func TestJoin(t *testing.T) {
 		for join.Next() {
 			for i, c := range join.Copies {
 				e := entry{join.Metric, c.ID, c.From, c.Row}
-				require.Equal(t, i > 0, len(got) > 0 && compareSeries(got[len(got)-1], e) == 0)
+				continuesSeries := len(got) > 0 && compareSeries(got[len(got)-1], e) == 0
+				require.Equal(t, i > 0, continuesSeries, "each step must have all copies of exactly one series")
 				require.Zero(t, done[c.Row])
 				got = append(got, e)
 			}
 		}
 		require.NoError(t, join.Err())
 		require.Equal(t, want, got)
-		require.False(t, slices.ContainsFunc(done, func(calls int) bool { return calls != 1 }), done)
+		for batch, calls := range done {
+			require.Equal(t, 1, calls, "calls of Done for batch %d", batch)
+		}
 	})
 }
 

@@ -18,8 +18,10 @@ import (
 // lengths, and series without a metric name.
 func TestNameMatchesLabels(t *testing.T) {
 	names := []string{"Hostname", "UUID", "__name__", "cluster", "replica", strings.Repeat("z", 130)}
+	// With 116 bytes of value, a label has about 128, from where its length takes two bytes. An empty value omits it.
 	values := []string{"", "", "a", "aa", "b", strings.Repeat("a", 116), strings.Repeat("a", 20_000)}
-	rng, b := rand.New(rand.NewPCG(1, 2)), labels.NewScratchBuilder(0)
+	rng := rand.New(rand.NewPCG(1, 2))
+	b := labels.NewScratchBuilder(0)
 	var all []labels.Labels
 	for range 150 {
 		b.Reset()
@@ -38,6 +40,7 @@ func TestNameMatchesLabels(t *testing.T) {
 		for _, name := range append(names, "absent") {
 			require.Equal(t, ls.Get(name), n.Get(name))
 		}
+		// A label set caches its last ID, so the first identity is repeated after the others.
 		for _, without := range [][]string{nil, {"replica"}, {"UUID", "replica"}, nil} {
 			want := labels.NewBuilder(ls).Del(without...).Labels()
 			var replica []string

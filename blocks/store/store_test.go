@@ -174,7 +174,8 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 		env.upload(testTenant, i*blockRange)
 	}
 	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir, cfg.MinFreeDisk = t.TempDir(), 1
+	cfg.Dir = t.TempDir()
+	cfg.MinFreeDisk = 1
 	now := func() time.Time { return time.Now().Add(time.Hour) }
 	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: now})
 	require.NoError(t, err)
@@ -182,12 +183,14 @@ func TestQuarantineFallsBackToInputs(t *testing.T) {
 	}
 	env.sync()
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
+
 	view, err := env.store.View(t.Context(), testTenant)
 	require.NoError(t, err)
 	found := catalogtest.Current(view.Periods(nil), 0)
 	require.Len(t, found, 1)
 	require.NoError(t, env.bkt.Delete(t.Context(), found[0].Objects(testTenant)[1])) // The first data file.
-	env = newTestEnv(t, bkt, nil)                                                    // Start with cold caches.
+
+	env = newTestEnv(t, bkt, nil) // Start with cold caches.
 	_, err = env.countSamples(t.Context(), 0, 3*blockRange)
 	require.Equal(t, series.Corrupt, series.KindOf(err), "the query that finds the corruption must fail")
 	env.requireSamples(0, 3*blockRange, 3*samplesPerBlock)
@@ -241,6 +244,7 @@ func TestMaxSnapshotAge(t *testing.T) {
 	env := newTestEnv(t, bkt, nil)
 	env.upload(testTenant, 0)
 	env.requireSamples(0, blockRange, samplesPerBlock)
+
 	bkt.fail.Store(true)
 	env.advance(env.cfg.MaxSnapshotAge)
 	env.requireSamples(0, blockRange, samplesPerBlock)
@@ -249,6 +253,7 @@ func TestMaxSnapshotAge(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorIs(t, err, errDown)
 	require.Positive(t, env.metric("varve_bucket_store_sync_failures_total"))
+
 	bkt.fail.Store(false)
 	env.advance(time.Minute)
 	env.requireSamples(0, blockRange, samplesPerBlock)
@@ -258,6 +263,7 @@ func TestConcurrentSyncsShareListing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 		env := newTestEnv(t, bkt, nil)
+		// Hold the lock until all three calls wait for it. The first listing then starts after each of them was made.
 		lock := env.store.tenant(testTenant).syncLock
 		lock <- struct{}{}
 		results := make(chan error, 3)
@@ -374,9 +380,11 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	require.LessOrEqual(t, numTenants(env.store), 10)
 	require.Equal(t, 1, bkt.listings("unknown-999"))
 	require.Equal(t, 2, bkt.listings(testTenant), "want one listing for the query and one for the background sync")
+
 	env.advance(time.Minute + time.Second)
 	query("unknown-999")
 	require.Equal(t, 2, bkt.listings("unknown-999"), "a query must reload a stale block list")
+
 	env.advance(env.cfg.MaxSnapshotAge + time.Second)
 	env.store.syncAll()
 	require.Equal(t, 1, numTenants(env.store), "idle tenants without blocks must be evicted")
@@ -433,6 +441,6 @@ func TestCacheMetrics(t *testing.T) {
 	require.Zero(t, env.metric("varve_cache_bytes"))
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	require.Positive(t, env.store.Reader().PageBytes())
-	require.Positive(t, env.metric("varve_cache_bytes")) // The first is that of the metadata.
+	require.Positive(t, env.metric("varve_cache_bytes")) // metric returns the first series, for the metadata cache.
 	require.EqualValues(t, env.cfg.MetadataCacheBytes, env.metric("varve_cache_limit_bytes"))
 }
