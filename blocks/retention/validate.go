@@ -65,7 +65,7 @@ func (r *Rule) implies(m *labels.Matcher) bool {
 	}
 	anyValue := (m.Type == labels.MatchRegexp && m.Value == ".+") || (m.Type == labels.MatchNotEqual && m.Value == "")
 	if anyValue && m.Name == model.MetricNameLabel {
-		return true // Every series has a name.
+		return true // This disregards series without a name, which an import may have.
 	}
 
 	// Otherwise, a single one of r's matchers must imply m.
