@@ -10,6 +10,10 @@ import (
 // Whether a GPU is stalled or blocked depends on the other GPUs of its workload, which other rulers may record. So each
 // step puts what is unusual into its checkpoint, and the next one reads that from all lanes. A single ruler does the
 // same from memory, which keeps the results independent of the number of rulers.
+//
+// That message from one step to the next is the bulletin. For example, GPUs A and B train one job, and A fails at
+// 10:00. That step puts the failure into the bulletin. At 10:01, B is idle, and finds a failure of its job close to the
+// time at which it last worked. So the classifier changes B's time from idle to blocked, until B works again.
 
 // Values of metricActivity's "activity" label. Unless noted, the value is the last step at which the GPU worked.
 const (
@@ -18,9 +22,9 @@ const (
 	activitySuspect  = "suspect" // It looks hung, but is not known to be spinning.
 	activitySpinning = "spinning"
 	activityBlocked  = "blocked" // The value is the time of the failure.
-	activityFailed   = "failed"  // Likewise.
+	activityFailed   = "failed"  // The value is the time of the failure.
 	activitySilent   = "silent"  // It has failed or only missed scrapes. The value is the time of its last sample.
-	activityLost     = "lost"    // Likewise, once its node has been silent for long or has left the scheduler.
+	activityLost     = "lost"    // Like silent, once its node has been silent for long or has left the scheduler.
 )
 
 const (
@@ -48,22 +52,26 @@ type task struct {
 	silent    bool // The GPU was silent at the last step.
 }
 
-// failure is that of a GPU or a port. The zero value means none. It has no uuid while a GPU is only silent.
+// failure is a fault of a GPU, a port or a node that can explain lost time. The zero value means none. Its uuid is the
+// ID of the GPU or the incident, and is empty while a GPU is only silent.
 type failure struct {
 	time         int64
 	node, uuid   string
-	workedBefore time.Duration // See the constant.
+	workedBefore time.Duration // How long before the failure a GPU may have last worked to be blocked by it.
 	lasts        bool          // It still holds, so it also explains a hang that began much later.
 }
 
 // precedes reports whether f is an earlier explanation than o, which may be zero.
 func (f failure) precedes(o failure) bool {
-	return o.time == 0 || cmp.Or(cmp.Compare(f.time, o.time), cmp.Compare(f.uuid, o.uuid), cmp.Compare(f.node, o.node)) < 0
+	if o.time == 0 {
+		return true
+	}
+	return cmp.Or(cmp.Compare(f.time, o.time), cmp.Compare(f.uuid, o.uuid), cmp.Compare(f.node, o.node)) < 0
 }
 
 // bulletin is what one step tells the next about the GPUs of all lanes.
 type bulletin struct {
-	suspect, working, blocked map[job]bool
+	suspect, working, blocked map[job]bool // The jobs in which some GPU has recorded that activity.
 	failures                  map[job][]failure
 	incidents                 map[nodeKey][]notice
 	causes                    map[string]bool // The GPUs and ports whose failure costs time.
@@ -121,7 +129,8 @@ func (b *bulletin) cause(j job, k *task, state string) (first failure) {
 		}
 		coincides := k.worked >= f.time-f.workedBefore.Milliseconds() && k.worked <= f.time+workedAfter.Milliseconds()
 		cameFirst := k.worked == 0 || k.worked >= f.time
-		if (coincides || (f.lasts && state == Stalled && cameFirst)) && f.precedes(first) {
+		explainsLaterHang := f.lasts && state == Stalled && cameFirst
+		if (coincides || explainsLaterHang) && f.precedes(first) {
 			first = f
 		}
 	}
@@ -147,7 +156,13 @@ type classifier struct {
 }
 
 func newClassifier(out *output, previous *bulletin) *classifier {
-	c := &classifier{out, previous, newBulletin(), map[string]float64{}, map[modelLane][]float64{}}
+	c := &classifier{
+		out:          out,
+		previous:     previous,
+		next:         newBulletin(),
+		maxSpinPower: map[string]float64{},
+		emptyPower:   map[modelLane][]float64{},
+	}
 	byModel := map[string][]float64{}
 	for key, watts := range previous.idlePower {
 		byModel[key.model] = append(byModel[key.model], watts)
@@ -160,9 +175,14 @@ func newClassifier(out *output, previous *bulletin) *classifier {
 
 // classify changes those busy and idle entries of the selected GPU that are stalled or blocked.
 func (c *classifier) classify(d *device, entries []entry) {
-	// A workload may restart its pods after a failure, and then go on waiting.
+	// Drop the tasks of workloads that have left the GPU, unless a failure explains why: a workload may restart its
+	// pods after a failure, and then go on waiting.
 	d.tasks = slices.DeleteFunc(d.tasks, func(k task) bool {
-		return !slices.ContainsFunc(entries, k.has) && c.previous.cause(job{d.cluster, k.peerGroup}, &k, Idle).time == 0
+		if slices.ContainsFunc(entries, k.has) {
+			return false
+		}
+		cause := c.previous.cause(job{d.cluster, k.peerGroup}, &k, Idle)
+		return cause.time == 0
 	})
 	for _, e := range entries {
 		if e.isHeld() {
@@ -171,15 +191,20 @@ func (c *classifier) classify(d *device, entries []entry) {
 	}
 	for i := range d.tasks {
 		k := &d.tasks[i]
-		state := c.advance(d, k, slices.ContainsFunc(entries, func(e entry) bool { return e.state == Busy && k.has(e) }))
+		busy := slices.ContainsFunc(entries, func(e entry) bool { return e.state == Busy && k.has(e) })
+		state := c.advance(d, k, busy)
 		for n, e := range entries {
-			if k.has(e) && ((state == Stalled && e.state == Busy) || (state == Blocked && e.state != Unknown)) {
-				entries[n].state, entries[n].cause = state, k.blockedBy
+			stalls := state == Stalled && e.state == Busy
+			blocks := state == Blocked && e.state != Unknown
+			if (stalls || blocks) && k.has(e) {
+				entries[n].state = state
+				entries[n].cause = k.blockedBy
 			}
 		}
 	}
 }
 
+// has reports whether the task's workload holds an entry.
 func (k task) has(e entry) bool { return e.isHeld() && e.peers() == k.peerGroup }
 
 // classifyMissing tells the workloads of a GPU that does not report what its silence means.
@@ -238,7 +263,8 @@ func (c *classifier) announce(d *device, activity string, since int64) {
 
 // advance records what a task does, and returns Stalled, Blocked or "".
 func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
-	j, now := job{d.cluster, k.peerGroup}, c.out.time
+	j := job{d.cluster, k.peerGroup}
+	now := c.out.time
 	suspect := d.looksHung() && d.last.power < cmp.Or(c.maxSpinPower[d.model], d.assumedSpinPower())
 	wasSilent := k.silent
 	k.silent = d.late(now) && !d.host.ready
@@ -246,12 +272,15 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 		c.record(d, k, activitySilent, d.sampleTime)
 	}
 	if busy && !suspect {
-		k.worked, k.blockedBy = now, failure{}
+		k.worked = now
+		k.blockedBy = failure{}
 		if c.previous.suspect[j] {
 			c.record(d, k, activityWorking, now)
 		}
 		return ""
 	}
+
+	// The GPU is idle or looks hung. Look for a failure that explains it.
 	isStalled := busy && d.spinning() && !c.previous.working[j]
 	observed := Idle
 	if isStalled {
@@ -265,6 +294,7 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	if k.blockedBy.uuid == "" && !wasSilent { // Silence blocks only while it lasts, and only others.
 		k.blockedBy = c.previous.cause(j, k, observed)
 	}
+
 	switch {
 	case busy && d.spinning():
 		c.record(d, k, activitySpinning, k.worked)
@@ -283,6 +313,7 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	return state
 }
 
+// record writes an activity to its metric, to the checkpoint for other rulers, and to this ruler's next bulletin.
 func (c *classifier) record(d *device, k *task, activity string, at int64) {
 	pairs := []string{"activity", activity, "namespace", k.namespace, "workload", k.name, "peers", k.replica}
 	if activity == activityBlocked {
@@ -316,6 +347,8 @@ func (c *classifier) note(d *device, entries []entry) {
 	c.out.save(recordHint, float64(h))
 }
 
+// addEmptyPower collects the power of an empty GPU. Any other GPU only adds the key of its model and lane, so that
+// finish carries their last idle power forward.
 func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
 	key := modelLane{d.model, laneDigits[d.lane : d.lane+1]}
 	values := c.emptyPower[key]
@@ -328,7 +361,8 @@ func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
 // finish records the idle power of each model and lane, which keeps its value while none of those GPUs is empty.
 func (c *classifier) finish() *bulletin {
 	for key, values := range c.emptyPower {
-		if watts := known(math.Round(median(values)), c.previous.idlePower[key]); watts > 0 {
+		watts := known(math.Round(median(values)), c.previous.idlePower[key])
+		if watts > 0 {
 			c.out.addTotal(metricIdlePower, watts, "model", key.model, "lane", key.lane)
 			c.next.idlePower[key] = watts
 		}

@@ -1,7 +1,6 @@
 package gpu
 
 import (
-	"cmp"
 	"maps"
 	"math"
 	"slices"
@@ -18,6 +17,9 @@ import (
 // A checkpoint is stored as series instead of an object, so that it shares the life cycle of the results. Whatever
 // replaces, undoes, deletes, exports or backs up a step does the same to its state, and any step can be continued.
 // This file converts between the tracker and those series, and performs no I/O.
+//
+// Recorder.restore rebuilds a tracker in three stages: load applies the stored records, loadHistory adds what the
+// recent samples show, and repeat runs the checkpoint's own step again without writing it.
 
 // checkpointVersion is the value of the label "version". It must change with the meaning of any record, and with any
 // change of the computation that must not be applied to recorded steps.
@@ -109,16 +111,22 @@ func (t *tracker) recordCheckpoint(out *output) {
 		out.digests[partition{k.cluster, k.lane}] += uint32(out.hash(recordIncident, pairs))
 		out.saveTotal(recordIncident, seconds(i.seen), append(pairs, "since", strconv.FormatInt(i.since, 10))...)
 	}
-	if t.lanes[0] {
+	if t.lanes.recordsShared() {
 		t.saveShared(out)
 	}
-	for of, all := range map[string]digests{digestBefore: t.digests, digestAfter: out.digests} {
-		for p, digest := range all {
-			out.addTotal(metricDigest, float64(digest),
-				"version", checkpointVersion, "of", of, "cluster", p.cluster, "lane", p.lane)
-		}
+
+	out.addDigests(digestBefore, t.digests)
+	out.addDigests(digestAfter, out.digests)
+	t.digests = out.digests
+	out.digests = digests{}
+}
+
+// addDigests records the digests of the state before or after the current step.
+func (o *output) addDigests(of string, all digests) {
+	for p, digest := range all {
+		o.addTotal(metricDigest, float64(digest),
+			"version", checkpointVersion, "of", of, "cluster", p.cluster, "lane", p.lane)
 	}
-	t.digests, out.digests = out.digests, digests{}
 }
 
 func (d *device) save(out *output) {
@@ -268,7 +276,8 @@ func (d *device) loadIdentity(r record, step int64) {
 		model: r.Get("model"), vendor: r.Get("vendor"), slot: r.Get("pci_bus_id"), scheduler: r.Get("scheduler"),
 		driver: r.Get("driver"), serial: r.Get("serial"),
 	}
-	d.sampleTime, d.added = step, 0
+	d.sampleTime = step
+	d.added = 0
 	d.listedIn = d.cluster
 }
 
@@ -278,15 +287,17 @@ func (d *device) loadHealth(r record) {
 	switch r.Get("record") {
 	case recordMissing:
 		d.sampleTime = since
-		d.job, d.listedIn = r.Get("scrape_job"), r.Get("listed_in")
+		d.job = r.Get("scrape_job")
+		d.listedIn = r.Get("listed_in")
 	case recordFrozen:
-		d.unchangedSince, d.repeats = since, minFrozenRepeats
+		d.unchangedSince = since
+		d.repeats = minFrozenRepeats
 	case recordReported:
 		d.reportedSince = since
 	case recordFault:
-		d.fault = event{code, since}
+		d.fault = event{code: code, time: since}
 	case recordXID:
-		d.xid = event{code, since}
+		d.xid = event{code: code, time: since}
 	case recordEnergy:
 		d.last.energy = r.value
 	case recordOwnership:
@@ -307,8 +318,11 @@ func (t *tracker) loadHosts(c *checkpoint) {
 		if kind != recordOutage && kind != recordMark {
 			continue
 		}
-		h := cmp.Or(t.hosts[r.node()], &host{})
-		t.hosts[r.node()] = h
+		h := t.hosts[r.node()]
+		if h == nil {
+			h = &host{}
+			t.hosts[r.node()] = h
+		}
 		if kind == recordOutage {
 			h.outage = r.outage()
 		} else {
@@ -319,21 +333,30 @@ func (t *tracker) loadHosts(c *checkpoint) {
 
 // loadLedger sets the part of the state that tracker.record advances.
 func (t *tracker) loadLedger(c *checkpoint) {
-	t.bulletin, t.fallen = newBulletin(), map[signalKey]float64{}
+	t.bulletin = newBulletin()
+	t.fallen = map[signalKey]float64{}
 	t.bulletin.load(c.records)
 	t.loadHosts(c)
 	clear(t.incidents)
 	t.digests = maps.Clone(c.digests)
 	maps.DeleteFunc(t.digests, func(p partition, _ uint32) bool { return !t.lanes.writes(p) })
+
+	// Drop what repeat has derived, where the checkpoint has the recorded outcome. Leases that the exporter names are
+	// not saved, so they stay.
 	for _, d := range t.order {
-		d.failed, d.closure = false, closure{}
+		d.failed = false
+		d.closure = closure{}
 		d.leases = slices.DeleteFunc(d.leases, func(l lease) bool { return l.basis != byExporter })
 		for i := range d.tasks {
-			d.tasks[i].blockedBy, d.tasks[i].silent = failure{}, false
+			d.tasks[i].blockedBy = failure{}
+			d.tasks[i].silent = false
 		}
 	}
+
 	for _, r := range c.records {
-		switch d, kind := t.devices[r.Get("uuid")], r.Get("record"); {
+		d := t.devices[r.Get("uuid")]
+		kind := r.Get("record")
+		switch {
 		case kind == recordLevel:
 			t.fallen[signalKey{
 				metric: r.Get("metric"), cluster: r.Get("cluster"), rack: r.Get("rack"), node: r.Get("node"),
@@ -342,9 +365,9 @@ func (t *tracker) loadLedger(c *checkpoint) {
 		case kind == recordIncident && t.lanes.writes(partition{lane: r.Get("lane")}):
 			n := r.notice()
 			t.incidents[n.incidentKey] = n.incident
-		case d == nil:
+		case d == nil: // The remaining kinds belong to a GPU of the inventory.
 		case kind == recordClosure:
-			d.closure = closure{millis(r.value), r.cause()}
+			d.closure = closure{since: millis(r.value), cause: r.cause()}
 		case kind == recordLease && d.mayHave(workloadKey{r.Get("namespace"), r.Get("holder")}):
 			d.leases = append(d.leases, r.lease(t.cfg.TeamLabels))
 		case kind == recordFailed:
@@ -368,7 +391,7 @@ func (k *task) load(r record) {
 		k.blockedBy = r.cause()
 	case activitySilent:
 		k.silent = true
-	case activityFailed, activityLost:
+	case activityFailed, activityLost: // Their value is not a time at which the GPU worked.
 	default:
 		k.worked = millis(r.value)
 	}
@@ -404,10 +427,14 @@ func (t *tracker) loadHistory(past *tracker, since int64) {
 			continue
 		}
 		p.last.energy = known(p.last.energy, d.last.energy)
-		if d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince && p.unchangedSince <= p.added {
-			p.unchangedSince, p.repeats = d.unchangedSince, d.repeats // It froze before the window.
+		frozeBeforeWindow := d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince
+		unchangedInWindow := p.unchangedSince <= p.added
+		if frozeBeforeWindow && unchangedInWindow {
+			p.unchangedSince = d.unchangedSince
+			p.repeats = d.repeats
 		}
-		d.history, d.arrivals = p.history, p.arrivals
+		d.history = p.history
+		d.arrivals = p.arrivals
 		if p.added > since {
 			d.added = p.added
 		}
@@ -425,7 +452,7 @@ func (t *tracker) repeat(c *checkpoint, in *input) {
 	t.sweep()
 	t.identifyAll()
 	t.record(in, &output{discards: true, steps: in.steps, digests: digests{}})
-	t.loadLedger(c)
+	t.loadLedger(c) // record has applied the step a second time, so go back to its stored outcome.
 }
 
 // link holds the digests that a complete step has stored.
@@ -434,11 +461,14 @@ type link struct{ before, after digests }
 // differ reports whether the digests that a step has left and those that the next one has started from disagree in a
 // partition that matters.
 func differ(left, assumed digests, matters func(partition) bool) bool {
-	for _, all := range []digests{left, assumed} {
-		for p := range all {
-			if left[p] != assumed[p] && matters(p) {
-				return true
-			}
+	for p, digest := range left {
+		if digest != assumed[p] && matters(p) {
+			return true
+		}
+	}
+	for p, digest := range assumed {
+		if digest != left[p] && matters(p) {
+			return true
 		}
 	}
 	return false
@@ -450,7 +480,10 @@ func (t *tracker) firstReplaced(links map[int64]link, steps rules.Steps) int64 {
 		next, hasNext := links[at+steps.Interval]
 		concerns := func(p partition) bool { return p.lane == "" || t.lanes.writes(p) }
 		if at == t.time {
-			next.before, hasNext, concerns = t.digests, true, t.lanes.writes
+			// The next step will start from the state in memory, which has only the digests that this ruler writes.
+			next.before = t.digests
+			hasNext = true
+			concerns = t.lanes.writes
 		}
 		left := links[at].after
 		matters := func(p partition) bool {

@@ -74,7 +74,9 @@ var alertNeeds = []struct {
 // checkAlerts lists the alerts that are limited on some GPUs of a source, and the configuration that would help.
 func (d *doctor) checkAlerts(s *source, devices []*device) {
 	var lines []string
-	limited := map[[2]string]bool{} // By alert and GPU.
+	// A GPU counts once for each alert, under the first need that it lacks.
+	type alertOnGPU struct{ alert, id string }
+	limited := map[alertOnGPU]bool{}
 	for _, need := range alertNeeds {
 		lacking, onWholeNode := d.lacking(devices, need.oneOf)
 		if len(lacking) == 0 {
@@ -87,15 +89,17 @@ func (d *doctor) checkAlerts(s *source, devices []*device) {
 		}
 		if len(lacks) == 0 {
 			lacks = []string{"support by the exporter"}
-			status = strings.Replace(status, unconfirmed, cannotFire, 1)
+			if status == unconfirmed {
+				status = cannotFire
+			}
 		}
 		for alert := range strings.FieldsSeq(need.alerts) {
 			before := len(limited)
 			for _, g := range lacking {
-				limited[[2]string{alert, g.id}] = true
+				limited[alertOnGPU{alert: alert, id: g.id}] = true
 			}
 			if n := len(limited) - before; n > 0 {
-				d.Alerts = append(d.Alerts, AlertCoverage{alert, status, n, lacks})
+				d.Alerts = append(d.Alerts, AlertCoverage{Alert: alert, Status: status, GPUs: n, Lacks: lacks})
 			}
 		}
 	}
@@ -107,18 +111,23 @@ func (d *doctor) checkAlerts(s *source, devices []*device) {
 
 // lacking returns the GPUs that have none of the fields, and whether some node does not even export one.
 func (d *doctor) lacking(devices []*device, oneOf []field) (lacking []*device, onWholeNode bool) {
-	supplied := map[[2]string]bool{} // By cluster and node.
+	supplied := map[nodeKey]bool{}
 	for _, g := range devices {
 		has := func(f field) bool { return d.has[gpuField{g.id, f}] }
 		isExported := func(f field) bool { return has(f) || d.exported[gpuField{g.id, f}] }
 		if slices.ContainsFunc(oneOf, isExported) {
-			supplied[[2]string{g.cluster, g.node}] = true
+			supplied[nodeKey{g.cluster, g.node}] = true
 		}
 		if !slices.ContainsFunc(oneOf, has) {
 			lacking = append(lacking, g)
 		}
 	}
-	return lacking, slices.ContainsFunc(lacking, func(g *device) bool { return !supplied[[2]string{g.cluster, g.node}] })
+	for _, g := range lacking {
+		if !supplied[nodeKey{g.cluster, g.node}] {
+			return lacking, true
+		}
+	}
+	return lacking, false
 }
 
 // supply returns the metrics or labels that would supply some fields, and the lines that enable the metrics.
@@ -128,12 +137,14 @@ func (s *source) supply(wanted []field) (names, lines []string) {
 			names = append(names, string(f))
 		}
 		for _, m := range s.Fields[f] {
-			name, kind := m.Selector[0].Value, "gauge"
+			name := m.Selector[0].Value
+			kind := "gauge"
 			if m.isCounter(f) {
 				kind = "counter"
 			}
 			fill := strings.NewReplacer("$metric", name, "$METRIC", strings.ToUpper(name), "$type", kind)
-			names, lines = append(names, name), append(lines, fill.Replace(s.Enable.Line))
+			names = append(names, name)
+			lines = append(lines, fill.Replace(s.Enable.Line))
 		}
 	}
 	return names, lines
@@ -169,7 +180,9 @@ func (d *doctor) checkFleetAlerts(readers []reader) {
 			continue
 		}
 		for alert := range strings.FieldsSeq(need.alerts) {
-			d.Alerts = append(d.Alerts, AlertCoverage{alert, cannotFire, d.GPUs.Reporting, names[:min(2, len(names))]})
+			d.Alerts = append(d.Alerts, AlertCoverage{
+				Alert: alert, Status: cannotFire, GPUs: d.GPUs.Reporting, Lacks: names[:min(2, len(names))],
+			})
 		}
 	}
 }

@@ -19,7 +19,7 @@ type device struct {
 	identity
 	added   int64 // When it first reported from its node and slot, or 0 if that is unknown.
 	lane    int
-	own     bool // It is in one of the tracker's lanes.
+	own     bool // It is in one of the tracker's lanes, so this ruler records it.
 	removed bool // It is no longer in the inventory.
 
 	// listedIn is the cluster label of the scheduler's series for its node, which may differ from its own.
@@ -31,10 +31,10 @@ type device struct {
 	isTwin   bool // The last step has shown that several GPUs have its ID.
 
 	xid            event // The last XID, while the exporter reports it.
-	fault          event // The latched XID.
+	fault          event // The most severe XID that has made the GPU unhealthy. It stays latched until a reset.
 	reportedSince  int64 // Since when the exporter has declared it unhealthy.
-	ownershipKnown bool
-	failed         bool // The ledger has counted its current failure.
+	ownershipKnown bool  // Workloads have been named for it or its scrape job, so without a holder it is free.
+	failed         bool  // The ledger has counted its current failure.
 	tasks          []task
 	leases         []lease
 	closure        closure
@@ -71,15 +71,24 @@ type identity struct {
 
 // observation holds what the sources say about a GPU at the current step.
 type observation struct {
-	info, partitionInfo, utilizations, xids []*row
-	holds, grants, checks, counters         []*row
-	readings                                []*row // One per field.
-	partitions, partReadings                []*row // One per field and partition.
-	unhealthy                               bool
-	holders                                 []holder
-	host                                    *host
-	withdrawn                               bool // See host.withdraw.
-	attributed                              bool // Some GPU of its cluster and scrape job names a workload.
+	// info holds the presence rows, whose value is the time of their scrape in Unix seconds. A GPU has several if it
+	// is partitioned, shared or scraped twice, or if its labels have changed within the lookback.
+	info []*row
+
+	partitionInfo            []*row
+	utilizations             []*row // All rows of fieldUtilization. An exporter may have one for each pod.
+	xids                     []*row
+	holds                    []*row // The rows of fieldHolder.
+	grants                   []*row // The cores and memory that a scheduler has given each holder.
+	checks                   []*row // The failed health checks.
+	counters                 []*row // The input of addRecentErrors.
+	readings                 []*row // One per field.
+	partitions, partReadings []*row // One per field and partition.
+	unhealthy                bool
+	holders                  []holder
+	host                     *host
+	withdrawn                bool // See host.withdraw.
+	attributed               bool // Some GPU of its cluster and scrape job names a workload.
 }
 
 // reset clears the slices as well, because a row behind the end of one would keep the table of its read alive.
@@ -90,7 +99,8 @@ func (o *observation) reset() {
 	} {
 		*rows = slices.Delete(*rows, 0, len(*rows))
 	}
-	o.unhealthy, o.withdrawn = false, false
+	o.unhealthy = false
+	o.withdrawn = false
 	o.holders = nil
 }
 
@@ -112,14 +122,15 @@ func (o *observation) choose(rows []*row, r *row, conflicts func(*row) bool) []*
 	if i < 0 {
 		return insertRow(rows, r)
 	}
-	old, traits, newer := rows[i], r.traits, 0
-	if r.read != old.read && traits&isFault == 0 {
+	old := rows[i]
+	if r.read != old.read && r.traits&isFault == 0 {
 		return rows
 	}
-	if traits&ofOwner != 0 {
-		newer = cmp.Compare(o.scrapeTime(r), o.scrapeTime(old))
+	byTime := 0
+	if r.traits&ofOwner != 0 {
+		byTime = cmp.Compare(o.scrapeTime(r), o.scrapeTime(old))
 	}
-	if cmp.Or(newer, cmp.Compare(r.value, old.value)) > 0 {
+	if byTime > 0 || (byTime == 0 && cmp.Less(old.value, r.value)) {
 		rows[i] = r
 	}
 	return rows
@@ -131,7 +142,10 @@ func (o *observation) scrapeTime(r *row) float64 {
 	var best *row
 	for _, info := range o.info {
 		differs := func(l labels.Label) bool { return info.get(l.Name) != l.Value }
-		if !slices.ContainsFunc(r.labels, differs) && (best == nil || len(info.labels) < len(best.labels)) {
+		if slices.ContainsFunc(r.labels, differs) {
+			continue
+		}
+		if best == nil || len(info.labels) < len(best.labels) {
 			best = info
 		}
 	}
@@ -157,7 +171,9 @@ func (t *tracker) findTwins() {
 		if serial, _, isTwin := strings.Cut(d.id, "@"); isTwin && serial != "" {
 			t.twins[serial] = true
 		} else if d.isTwin {
-			t.twins[d.id], d.removed = true, true
+			// This entry stands for several GPUs. deviceOf adds each of them again under its twinID.
+			t.twins[d.id] = true
+			d.removed = true
 		}
 	}
 	t.sweep()
@@ -165,6 +181,9 @@ func (t *tracker) findTwins() {
 
 // hasTwin reports whether each of two positions has reported the GPU's ID since the other began to. The series of a GPU
 // that has moved may still be within the lookback, but they have no new samples.
+//
+// For example, node A last reported the ID at 10:00, and node B began to at 10:01. So far, the GPU may have moved. If A
+// reports it again at 10:02, there are two GPUs.
 func (d *device) hasTwin(cfg *Config) bool {
 	previous := d.arrivals
 	d.arrivals = nil
@@ -181,7 +200,9 @@ func (d *device) hasTwin(cfg *Config) bool {
 			if a.read != b.read || a.partition != b.partition || !d.apart(a, b, cfg) {
 				continue
 			}
-			if sinceA, sinceB := arrival(a), arrival(b); a.value >= sinceB && b.value >= sinceA {
+			sinceA := arrival(a)
+			sinceB := arrival(b)
+			if a.value >= sinceB && b.value >= sinceA {
 				return true
 			}
 		}
@@ -207,13 +228,18 @@ func (d *device) apart(a, b *row, cfg *Config) bool {
 	case a.node(cfg) != b.node(cfg) && strings.HasPrefix(a.id, "00000000-0000-"): // A redacted UUID.
 		return true
 	case a.node(cfg) != b.node(cfg):
-		return !transient(a) && !transient(b) && (a.IDsMayRepeat || a.host() == "" || a.host() != b.host())
+		if transient(a) || transient(b) {
+			return false
+		}
+		sameTargetHost := a.host() != "" && a.host() == b.host()
+		return a.IDsMayRepeat || !sameTargetHost
 	case a.get(model.InstanceLabel) == b.get(model.InstanceLabel): // Partitions can have indexes of their own.
-		return a.value == b.value && differ(a.position(), b.position()) && d.shareOf(a) == 1
+		sameScrape := a.value == b.value
+		return sameScrape && differ(a.position(), b.position()) && d.shareOf(a) == 1
 	}
 	// Machines can have the same name, unless Kubernetes has named them.
-	return differ(a.host(), b.host()) && a.id == a.place(cfg) &&
-		cmp.Or(a.get("node"), a.get("pod"), b.get("node"), b.get("pod")) == ""
+	inKubernetes := a.get("node") != "" || a.get("pod") != "" || b.get("node") != "" || b.get("pod") != ""
+	return differ(a.host(), b.host()) && a.id == a.place(cfg) && !inKubernetes
 }
 
 // vitals are the readings that keep changing on a working GPU. NaN means unknown.
@@ -261,9 +287,12 @@ func (d *device) update() {
 	}
 	if newest > d.sampleTime {
 		if d.sampleTime != 0 {
-			d.interval = min(max(newest-d.sampleTime, d.interval*3/4), lookback.Milliseconds())
+			// The estimate rises to a longer gap at once, but falls by at most a quarter with each sample.
+			gap := newest - d.sampleTime
+			d.interval = min(max(gap, d.interval*3/4), lookback.Milliseconds())
 		}
-		d.previousTime, d.sampleTime = d.sampleTime, newest
+		d.previousTime = d.sampleTime
+		d.sampleTime = newest
 		d.updateVitals()
 		d.updateXID()
 		d.updateSuspicion()
@@ -275,30 +304,41 @@ func (d *device) update() {
 	}
 }
 
+// updateVitals compares the vitals of a new sample with the last ones, which shows resets and frozen readings.
 func (d *device) updateVitals() {
-	now := vitals{d.reading(fieldPower), d.reading(fieldTemperature), d.reading(fieldEnergy)}
-	if now.energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
-		d.fault, d.xidSeen = event{}, 0
+	energy := d.reading(fieldEnergy)
+	if energy < d.last.energy*resetRatio { // The driver has been reloaded, so the GPU has been reset.
+		d.fault = event{}
+		d.xidSeen = 0
 	}
-	changed := false
-	for _, v := range [][2]*float64{
-		{&d.last.power, &now.power}, {&d.last.temperature, &now.temperature}, {&d.last.energy, &now.energy},
-	} {
-		if last, value := v[0], *v[1]; !math.IsNaN(value) {
-			if !math.IsNaN(*last) && *last != value {
-				changed = true
-			}
-			*last = value
-		}
-	}
+
+	powerChanged := updateVital(&d.last.power, d.reading(fieldPower))
+	temperatureChanged := updateVital(&d.last.temperature, d.reading(fieldTemperature))
+	energyChanged := updateVital(&d.last.energy, energy)
+	changed := powerChanged || temperatureChanged || energyChanged
+
 	if changed || d.unchangedSince == 0 {
-		d.unchangedSince, d.repeats = d.sampleTime, 0
+		d.unchangedSince = d.sampleTime
+		d.repeats = 0
 	} else {
 		d.repeats++
 	}
-	if d.changes++; !changed && d.changes <= minLiveChanges {
+	// Once enough consecutive changes have shown the GPU to be alive, a repeated sample no longer restarts the count.
+	if changed || d.changes >= minLiveChanges {
+		d.changes++
+	} else {
 		d.changes = 0
 	}
+}
+
+// updateVital stores a value unless it is NaN, and reports whether it differs from a known last one.
+func updateVital(last *float64, value float64) (changed bool) {
+	if math.IsNaN(value) {
+		return false
+	}
+	changed = !math.IsNaN(*last) && *last != value
+	*last = value
+	return changed
 }
 
 // updateXID detects new XIDs. An exporter keeps reporting the last code, so only a change is an event.
@@ -306,18 +346,24 @@ func (d *device) updateXID() {
 	current := event{}
 	for _, r := range d.xids {
 		e := d.eventOf(r)
-		if e.code > 0 && e.time > d.xid.time {
+		if e.code <= 0 {
+			continue
+		}
+		if e.time > d.xid.time {
 			d.latch(e)
 		}
-		if e.code > 0 && (current.code == 0 || e.time > current.time) {
+		if current.code == 0 || e.time > current.time {
 			current = e
 		}
 	}
+
 	if current.code != 0 {
-		d.xid, d.xidSeen = current, d.sampleTime
+		d.xid = current
+		d.xidSeen = d.sampleTime
 	} else if d.xid.code == d.fault.code || d.previousTime-d.xidSeen >= minSilence.Milliseconds() {
 		d.xid = event{} // Not sooner, or an old code that a few scrapes lack would return as an event.
 	}
+
 	// A GPU that had left the bus and works again has been rebooted, even if its energy counter is absent or has already
 	// passed its old value.
 	if d.fault.code == xidOffTheBus && !d.lost() && d.xid.code != d.fault.code {
@@ -328,30 +374,37 @@ func (d *device) updateXID() {
 // eventOf dates the XID of a row. One that a GPU had from the start may be months old, so it stays undated unless the
 // readings show that the GPU has not recovered from it.
 func (d *device) eventOf(r *row) event {
-	e := event{int(r.value), d.sampleTime}
-	old := d.previousTime == 0
-	if code, err := strconv.Atoi(r.first(r.Labels.XID)); err == nil { // The value is then the time of the event.
-		e = event{code, millis(r.value)}
-		if d.xid.code != 0 && d.xid.time == 0 && e.time <= d.previousTime {
-			old = true
+	e := event{code: int(r.value), time: d.sampleTime}
+	undated := d.previousTime == 0 // This is the GPU's first sample.
+	if code, err := strconv.Atoi(r.first(r.Labels.XID)); err == nil {
+		// This exporter has the code in a label, and the time of the event in the value.
+		e = event{code: code, time: millis(r.value)}
+		lastIsUndated := d.xid.code != 0 && d.xid.time == 0
+		if lastIsUndated && e.time <= d.previousTime {
+			undated = true
 		}
-	} else if e.code == d.xid.code {
-		e, old = d.xid, d.xid.time == 0
+	} else if e.code == d.xid.code { // The exporter repeats the last event.
+		e = d.xid
+		undated = d.xid.time == 0
 	}
+	if !undated {
+		return e
+	}
+
 	unreadable := math.IsNaN(d.reading(fieldPower)) && math.IsNaN(d.reading(fieldTemperature))
-	switch {
-	case !old:
-	case xidRank(e.code) > 0 && (d.frozen() || unreadable):
+	if xidRank(e.code) > 0 && (d.frozen() || unreadable) {
 		e.time = d.sampleTime
-	default:
+	} else {
 		e.time = 0
 	}
 	return e
 }
 
+// latch makes an XID the GPU's fault, if it is more severe than the current one.
 func (d *device) latch(e event) {
 	if xidRank(e.code) > xidRank(d.fault.code) {
-		d.fault, d.changes = e, 0
+		d.fault = e
+		d.changes = 0
 	}
 }
 
@@ -370,16 +423,28 @@ func (d *device) late(t int64) bool { return t-d.sampleTime > d.interval*3/2 }
 // staleness markers, a series whose labels have changed would otherwise count for the whole lookback.
 func (d *device) current(r *row) bool {
 	since := cmp.Or(d.previousTime, d.sampleTime-time.Minute.Milliseconds()) // The first step has no previous one.
-	return millis(r.value) > since || !slices.ContainsFunc(d.info, func(i *row) bool {
-		return i.value > r.value && i.read == r.read && i.get("job") == r.get("job")
-	})
+	if millis(r.value) > since {
+		return true
+	}
+	for _, other := range d.info {
+		if other.value > r.value && other.read == r.read && other.get("job") == r.get("job") {
+			return false
+		}
+	}
+	return true
 }
 
 // frozen reports whether the GPU's readings have stopped changing. Whole watts alone can be constant on an idle GPU.
 func (d *device) frozen() bool {
-	p := d.last.power
-	return !math.IsNaN(p) && (!math.IsNaN(d.last.energy) || p != math.Trunc(p)) &&
-		d.repeats >= minFrozenRepeats && d.sampleTime-d.unchangedSince >= frozenAfter.Milliseconds()
+	power := d.last.power
+	if math.IsNaN(power) {
+		return false
+	}
+	hasOnlyWholeWatts := math.IsNaN(d.last.energy) && power == math.Trunc(power)
+	if hasOnlyWholeWatts {
+		return false
+	}
+	return d.repeats >= minFrozenRepeats && d.sampleTime-d.unchangedSince >= frozenAfter.Milliseconds()
 }
 
 func (d *device) isFaulty() bool { return d.fault.code != 0 || d.reportedSince != 0 || d.frozen() }

@@ -31,11 +31,11 @@ type name struct {
 type nameKind int
 
 const (
-	nodeName     nameKind = iota // Or its address.
-	rackName                     // The scope of these two is empty.
-	holderName                   // A pod in a namespace, or a job.
-	workloadName                 // In a namespace.
-	gpuName                      // The index of a GPU in a node, or "" for any. It names the workloads on it.
+	nodeName     nameKind = iota // The name or the address of a node, without a scope.
+	rackName                     // A rack, without a scope.
+	holderName                   // A pod in the scope of its namespace, or a pod or job without a scope.
+	workloadName                 // A workload in the scope of its namespace.
+	gpuName                      // A GPU's index, or "" for any, in the scope of its node. It names its workloads.
 )
 
 // newDirectory indexes the inventory. It uses only what every ruler knows of all GPUs.
@@ -52,28 +52,34 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 			dir.hosts[node] = append(dir.hosts[node], r)
 		}
 	}
-	nodes, racks, workloads := map[nodeKey]*subject{}, map[string]*subject{}, map[uint64]*subject{}
+
+	nodes := map[nodeKey]*subject{}
+	racks := map[string]*subject{}     // By cluster, because a rack is looked up only to learn its cluster.
+	workloads := map[uint64]*subject{} // By the hash of their labels.
 	var pairs []string
 	for _, d := range t.order {
 		key := nodeKey{d.cluster, d.node}
 		if nodes[key] == nil {
 			nodes[key] = &subject{cluster: d.cluster, node: d.node}
-			racks[d.cluster] = cmp.Or(racks[d.cluster], &subject{cluster: d.cluster})
-			dir.add(nodes[key], name{nodeName, "", d.node}, name{nodeName, "", shortName(d.node)})
+			if racks[d.cluster] == nil {
+				racks[d.cluster] = &subject{cluster: d.cluster}
+			}
+			dir.add(nodes[key], name{kind: nodeName, name: d.node}, name{kind: nodeName, name: shortName(d.node)})
 		}
 		node := nodes[key]
 		node.rack = max(node.rack, d.rack)
-		dir.add(racks[d.cluster], name{rackName, "", d.rack})
+		dir.add(racks[d.cluster], name{kind: rackName, name: d.rack})
 		for _, r := range d.info {
 			if d.current(r) {
-				dir.add(node, name{nodeName, "", r.host()})
+				dir.add(node, name{kind: nodeName, name: r.host()})
 			}
 		}
+
 		if wanted&ofWorkload == 0 || !d.reporting(t.time) {
 			continue
 		}
 		for _, h := range t.findHolders(d) {
-			if h.labels == nil {
+			if !h.isNamed() {
 				continue
 			}
 			pairs = h.appendWorkloadLabels(append(pairs[:0], "cluster", d.cluster))
@@ -82,9 +88,14 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 				workloads[hash] = &subject{cluster: d.cluster, labels: slices.Clone(pairs)}
 			}
 			pod := h.row.claim.pod
-			dir.add(workloads[hash], name{holderName, h.key.namespace, h.key.name}, name{holderName, pod.namespace, pod.name},
-				name{holderName, "", pod.name}, name{workloadName, h.peers.namespace, h.peers.name},
-				name{gpuName, d.node, d.index}, name{gpuName, d.node, ""})
+			dir.add(workloads[hash],
+				name{kind: holderName, scope: h.key.namespace, name: h.key.name},
+				name{kind: holderName, scope: pod.namespace, name: pod.name},
+				name{kind: holderName, name: pod.name},
+				name{kind: workloadName, scope: h.peers.namespace, name: h.peers.name},
+				name{kind: gpuName, scope: d.node, name: d.index},
+				name{kind: gpuName, scope: d.node},
+			)
 		}
 	}
 	return dir
@@ -138,7 +149,9 @@ func shortName(host string) string {
 
 // nodeOf returns the node of a row, and the time at which it booted or 0. One without GPUs has the row's own labels.
 func (dir *directory) nodeOf(r *row) (_ *subject, bootTime int64) {
-	cluster, node, host := r.first(dir.cfg.ClusterLabels), r.node(&dir.cfg), r.host()
+	cluster := r.first(dir.cfg.ClusterLabels)
+	node := r.node(&dir.cfg)
+	host := r.host()
 	hostName := r.first(r.Labels.Host)
 	for _, h := range dir.inCluster(dir.hosts[node], cluster) {
 		hostName = max(hostName, h.first(h.Labels.Host))
@@ -146,12 +159,18 @@ func (dir *directory) nodeOf(r *row) (_ *subject, bootTime int64) {
 			bootTime = max(bootTime, millis(h.value))
 		}
 	}
-	names := []name{{nodeName, "", node}, {nodeName, "", hostName}, {nodeName, "", shortName(node)},
-		{nodeName, "", shortName(hostName)}}
+
+	names := []name{
+		{kind: nodeName, name: node},
+		{kind: nodeName, name: hostName},
+		{kind: nodeName, name: shortName(node)},
+		{kind: nodeName, name: shortName(hostName)},
+	}
 	if found := dir.find(cluster, names...); found != nil {
 		return found, bootTime
 	}
-	if found := dir.find(cluster, name{nodeName, "", host}); found != nil && found.node == host { // Its only name.
+	// The address of the scrape target counts only for a node that has no other name.
+	if found := dir.find(cluster, name{kind: nodeName, name: host}); found != nil && found.node == host {
 		return found, bootTime
 	}
 	if node == host {
@@ -167,21 +186,27 @@ const bootGrace = 10 * time.Minute
 // locatePort sets the labels of a row's port, and reports whether the port is watched.
 func (dir *directory) locatePort(key *signalKey, r *row) bool {
 	node, bootTime := dir.nodeOf(r)
-	key.cluster, key.node = node.cluster, node.node
-	key.rack, key.kind = node.rack, r.Kind
-	key.device, key.port = r.first(r.Labels.Device), r.first(r.Labels.Port)
+	key.cluster = node.cluster
+	key.node = node.node
+	key.rack = node.rack
+	key.kind = r.Kind
+	key.device = r.first(r.Labels.Device)
+	key.port = r.first(r.Labels.Port)
 	excluded := r.ExcludedDevices.matches(key.device) || r.ExcludedDevices.matches(key.node+"/"+key.device)
-	return !excluded && max(dir.time-bootTime, bootTime-dir.time) > bootGrace.Milliseconds()
+	nearBoot := max(dir.time-bootTime, bootTime-dir.time) <= bootGrace.Milliseconds()
+	return !excluded && !nearBoot
 }
 
 // locateLoop sets the labels of a row's coolant loop.
 func (dir *directory) locateLoop(key *signalKey, r *row) {
-	key.cluster, key.rack = r.first(dir.cfg.ClusterLabels), cmp.Or(r.first(r.Labels.Rack), r.first(dir.cfg.RackLabels))
-	key.cdu, key.loop = r.first(r.Labels.CDU), r.first(r.Labels.Loop)
+	key.cluster = r.first(dir.cfg.ClusterLabels)
+	key.rack = cmp.Or(r.first(r.Labels.Rack), r.first(dir.cfg.RackLabels))
+	key.cdu = r.first(r.Labels.CDU)
+	key.loop = r.first(r.Labels.Loop)
 	if key.rack == "" {
 		key.cdu = cmp.Or(key.cdu, r.host())
 	}
-	if rack := dir.find(key.cluster, name{rackName, "", key.rack}); rack != nil {
+	if rack := dir.find(key.cluster, name{kind: rackName, name: key.rack}); rack != nil {
 		key.cluster = rack.cluster
 	}
 }
@@ -191,7 +216,7 @@ func (dir *directory) locateLoop(key *signalKey, r *row) {
 func (dir *directory) workloadOf(r *row) *subject {
 	c := r.claims()
 	if c.job != "" || c.pod.name != "" {
-		return dir.find(r.first(dir.cfg.ClusterLabels), name{holderName, "", c.job},
+		return dir.find(r.first(dir.cfg.ClusterLabels), name{kind: holderName, name: c.job},
 			name{holderName, c.pod.namespace, c.pod.name}, name{workloadName, c.pod.namespace, c.stem().name})
 	}
 	node, _ := dir.nodeOf(r)

@@ -76,6 +76,7 @@ type doctor struct {
 	cfg *Config
 	run func(rules.Query) (promql.Matrix, error)
 	err error
+	// has holds the fields for which each GPU has a usable value, and the other needs of alerts that it meets.
 	has map[gpuField]bool
 	// exported also has the fields without a usable value, such as a memory temperature of 0.
 	exported map[gpuField]bool
@@ -86,9 +87,12 @@ type doctor struct {
 func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Time, p Patient) (*Diagnosis, error) {
 	d := &doctor{
 		Diagnosis: Diagnosis{Time: at.UTC(), Exporters: []Exporter{}, Alerts: []AlertCoverage{}, Problems: []Problem{}},
-		cfg:       &m.cfg, run: func(q rules.Query) (promql.Matrix, error) { return query(ctx, q) },
-		has: map[gpuField]bool{}, exported: map[gpuField]bool{},
+		cfg:       &m.cfg,
+		run:       func(q rules.Query) (promql.Matrix, error) { return query(ctx, q) },
+		has:       map[gpuField]bool{},
+		exported:  map[gpuField]bool{},
 	}
+
 	// Several steps show how the energy counter grows, and let the tracker see GPUs that are rarely scraped.
 	const step = minSilence - time.Minute
 	steps := rules.Steps{Start: at.Add(-3 * step).UnixMilli(), End: at.UnixMilli(), Interval: step.Milliseconds()}
@@ -103,15 +107,21 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	if err != nil {
 		return nil, err
 	}
+
+	// These checks need the points of all steps, so they come before the tracker, which consumes them.
 	rows := slices.Collect(in.rows)
 	d.checkUnits(rows)
 	d.checkScrapes(rows)
-	t, out := newTracker(spec, scanner.lanes), newOutput()
+
+	// Compute the model in memory, and keep the series that have a value at the last step.
+	t := newTracker(spec, scanner.lanes)
+	out := newOutput()
 	t.run(in, out)
 	var computed promql.Matrix
 	_ = out.flush(ctx, appendTo(&computed)) // That cannot fail.
 	hasEnded := func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) }
 	computed = slices.DeleteFunc(computed, hasEnded)
+
 	d.checkJoins(t, rows)
 	d.checkOwners(t)
 	d.checkFaultSources(t, rows)
@@ -133,11 +143,14 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	return &d.Diagnosis, d.err
 }
 
-func (d *doctor) query(expr string, at time.Time, lookback time.Duration) (m promql.Matrix) {
-	if d.err == nil {
-		if m, d.err = d.run(rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), Lookback: lookback}); d.err != nil {
-			d.err = fmt.Errorf("query %s: %w", expr, d.err)
-		}
+// query returns the float series of an expression at one time. It leaves the first error in d.err.
+func (d *doctor) query(expr string, at time.Time, lookback time.Duration) promql.Matrix {
+	if d.err != nil {
+		return nil
+	}
+	m, err := d.run(rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), Lookback: lookback})
+	if err != nil {
+		d.err = fmt.Errorf("query %s: %w", expr, err)
 	}
 	// A sender may have written histograms under any name.
 	return slices.DeleteFunc(m, func(s promql.Series) bool { return len(s.Floats) == 0 })
@@ -151,7 +164,7 @@ func (d *doctor) instant(format string, args ...any) promql.Matrix {
 func (d *doctor) stored(name string) bool { return len(d.instant("count({__name__=~%q})", name)) > 0 }
 
 func (d *doctor) report(fix, format string, args ...any) {
-	d.Problems = append(d.Problems, Problem{fmt.Sprintf(format, args...), fix})
+	d.Problems = append(d.Problems, Problem{Summary: fmt.Sprintf(format, args...), Fix: fix})
 }
 
 // reportOnce reports only the first example of a problem.
@@ -163,7 +176,8 @@ func (d *doctor) reportOnce(fix, format string, args ...any) {
 
 // checkExporter describes the reporting GPUs that a reader finds, and what they lack.
 func (d *doctor) checkExporter(from reader, rows []*row) {
-	devices, conventions := map[string]*device{}, map[string]bool{}
+	devices := map[string]*device{}
+	conventions := map[string]bool{}
 	for _, r := range rows {
 		if r.read == from.presence && r.showsGPU() && r.device != nil && r.device.reporting(d.Time.UnixMilli()) {
 			devices[r.device.id] = r.device
@@ -173,9 +187,15 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 	if len(devices) == 0 {
 		return
 	}
-	name := cmp.Or(from.presence.Exporter, from.presence.Name)
-	d.Exporters = append(d.Exporters, Exporter{name, len(devices), slices.Sorted(maps.Keys(conventions))})
-	for _, r := range from.reads { // The rows do not tell, because they are only those that satisfy a condition.
+	d.Exporters = append(d.Exporters, Exporter{
+		Name:        cmp.Or(from.presence.Exporter, from.presence.Name),
+		GPUs:        len(devices),
+		Conventions: slices.Sorted(maps.Keys(conventions)),
+	})
+
+	// Query each metric by its bare name to see which GPUs export it. The rows do not tell, because they are only
+	// those that satisfy a condition.
+	for _, r := range from.reads {
 		for _, s := range d.instant("%s", r.scan.inputs[0][:1]) {
 			found := &row{labelSet: newLabelSet(r.schema.appendKey(nil, s.Metric)), read: r}
 			found.identify(d.cfg)
@@ -191,22 +211,26 @@ func (d *doctor) checkExporter(from reader, rows []*row) {
 	}
 	for id, g := range devices {
 		isMIG := slices.ContainsFunc(g.info, (*row).isOfInstance) && !d.has[gpuField{id, fieldUtilization}]
-		d.has[gpuField{id, inMIGMode}], d.has[gpuField{id, needWhole}] = isMIG, !isMIG
+		d.has[gpuField{id, inMIGMode}] = isMIG
+		d.has[gpuField{id, needWhole}] = !isMIG
 	}
 	d.checkAlerts(from.presence.source, slices.Collect(maps.Values(devices)))
 }
 
 // addConventions notes the labels in which a presence row names its node, its workload and the like.
 func (r *row) addConventions(conventions map[string]bool, cfg *Config) {
-	for what, names := range map[string][]string{
-		"clusters": cfg.ClusterLabels, "racks": cfg.RackLabels, "nodes": cfg.NodeLabels,
-		"partitions": r.Labels.Partition, "Slurm jobs": r.Labels.Job, "workloads": r.Labels.Pod,
-	} {
+	note := func(what string, names []string) {
 		usable := func(name string) bool { return r.get(name) != "" && !r.ExporterPods.matches(r.get(name)) }
 		if i := slices.IndexFunc(names, usable); i >= 0 {
 			conventions[what+" in "+names[i]] = true
 		}
 	}
+	note("clusters", cfg.ClusterLabels)
+	note("racks", cfg.RackLabels)
+	note("nodes", cfg.NodeLabels)
+	note("partitions", r.Labels.Partition)
+	note("Slurm jobs", r.Labels.Job)
+	note("workloads", r.Labels.Pod)
 }
 
 // modelSeries prefers the recorded series to the computed ones, because they reflect the server's flags and remember
@@ -216,7 +240,8 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 	if len(last) > 0 {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
 	}
-	if d.ModelRunning = d.Time.Sub(d.LastRecorded) <= lookback; d.ModelRunning {
+	d.ModelRunning = d.Time.Sub(d.LastRecorded) <= lookback
+	if d.ModelRunning {
 		wanted := rules.Named(metricInfo, metricFault, metricAllocated, metricFailedReads, metricUnmatched,
 			metricUnaccounted, metricNodeAbsent)
 		return d.query(wanted.String(), d.LastRecorded, time.Millisecond)
@@ -234,7 +259,9 @@ func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
 func (d *doctor) count(series promql.Matrix) {
 	c := &d.GPUs
 	for _, s := range series {
-		switch name, id := s.Metric.Get(model.MetricNameLabel), s.Metric.Get("uuid"); {
+		name := s.Metric.Get(model.MetricNameLabel)
+		id := s.Metric.Get("uuid")
+		switch {
 		case name == metricInfo:
 			d.has[gpuField{id, needRack}] = s.Metric.Has("rack")
 			c.Reporting++
@@ -243,12 +270,15 @@ func (d *doctor) count(series promql.Matrix) {
 					"Some GPUs have no rack, such as %s.", id)
 			}
 		case name == metricFault && s.Metric.Get("reason") == reasonMissing:
-			c.Reporting, c.Missing = c.Reporting-1, c.Missing+1
+			c.Reporting-- // A missing GPU has metricInfo too, which counts it as reporting.
+			c.Missing++
 			d.reportOnce("Check their nodes, exporters and senders. If they were removed on purpose, run varve gpu retire.",
 				"Some GPUs are missing, such as %s of %s since %s.", id, s.Metric.Get("node"), cliutil.Time(millis(s.Floats[0].F)))
 		case name == metricAllocated:
 			d.has[gpuField{id, needWorkload}] = true
-			c.Allocated, c.Free = c.Allocated+int(s.Floats[0].F), c.Free+1-int(s.Floats[0].F)
+			allocated := int(s.Floats[0].F) // 0 or 1.
+			c.Allocated += allocated
+			c.Free += 1 - allocated
 		case name == metricUnmatched:
 			d.report("Label them with their pod and namespace, their Slurm job, or their node and GPU, as the GPUs are. "+
 				"If they run without GPUs, nothing is wrong.", "Some series of the source %s match no workload.",
@@ -257,7 +287,8 @@ func (d *doctor) count(series promql.Matrix) {
 			d.reportOnce("Correct the source "+s.Metric.Get("source")+".", "The model cannot read %s", s.Metric.Get("error"))
 		}
 	}
-	if c.AllocationUnknown = c.Reporting - c.Allocated - c.Free; c.AllocationUnknown > 0 {
+	c.AllocationUnknown = c.Reporting - c.Allocated - c.Free
+	if c.AllocationUnknown > 0 {
 		d.report("Have the exporter name pods or jobs, as dcgm-exporter does with --kubernetes or --hpc-job-mapping-dir. "+
 			"A cluster without jobs looks the same.",
 			"The workloads of some GPUs are unknown.")
@@ -266,27 +297,33 @@ func (d *doctor) count(series promql.Matrix) {
 
 // checkJoins reports the metrics of schedulers that apply to no GPU.
 func (d *doctor) checkJoins(t *tracker, rows []*row) {
+	// GPUs are joined with descriptions of nodes, of pods and of batch jobs. One match shows that a join works.
 	type join struct {
 		field field
 		jobs  bool
 	}
-	matched, example := map[join]bool{}, map[join]string{}
+	matched := map[join]bool{}
+	example := map[join]string{}
 	try := func(j join, name string, candidates []*row, cluster string) {
-		matched[j], example[j] = matched[j] || len(t.inCluster(candidates, cluster)) > 0, max(example[j], name)
+		if len(t.inCluster(candidates, cluster)) > 0 {
+			matched[j] = true
+		}
+		example[j] = max(example[j], name) // The maximum does not depend on the order of the map.
 	}
 	for _, g := range t.devices {
 		try(join{field: fieldNodeInfo}, g.node, t.nodes[g.node], g.cluster)
 		for _, h := range g.holders {
-			if h.labels != nil {
+			if h.isNamed() {
 				try(join{fieldWorkloadInfo, h.row.claim.job != ""}, h.key.name, t.workloads[h.key], g.cluster)
 			}
 		}
 	}
 	for _, r := range rows {
-		if j := (join{r.field, len(r.Labels.Job) > 0}); example[j] != "" && !matched[j] {
+		j := join{field: r.field, jobs: len(r.Labels.Job) > 0}
+		if example[j] != "" && !matched[j] {
 			d.report("Make the labels for clusters, nodes and workloads agree. Until then, racks or teams are unknown.",
 				"%s matches no GPU: it has %s, but the GPUs have names such as %s.", r.Selector[0].Value, r.labelSet, example[j])
-			matched[j] = true
+			matched[j] = true // Report each join once.
 		}
 	}
 }
@@ -302,12 +339,15 @@ func (d *doctor) checkOwners(t *tracker) {
 			d.checkHolder(t, g, h, describesJobs)
 		}
 		for _, r := range g.info {
-			switch key := r.claims().key(); {
-			case !g.current(r) || !t.namesWorkload(r) || !t.hasLeft(g, key):
-			case key.namespace == "":
+			key := r.claims().key()
+			isContradicted := g.current(r) && t.namesWorkload(r) && t.hasLeft(g, key)
+			if !isContradicted {
+				continue
+			}
+			if key.isJob() {
 				d.reportOnce("Make the epilog remove the job's mapping files. The ledger follows the scheduler.",
 					"The exporter names the job %s on %s, but the scheduler says that the node is idle.", key.name, g.node)
-			default:
+			} else {
 				d.reportOnce("Unless the pod has just ended, restart the exporter. The ledger follows the scheduler.",
 					"The exporter names the pod %s/%s on %s, but the scheduler says that it has left.",
 					key.namespace, key.name, g.node)
@@ -329,10 +369,11 @@ func (d *doctor) checkOwners(t *tracker) {
 }
 
 func (d *doctor) checkHolder(t *tracker, g *device, h holder, describesJobs bool) {
-	isJob, hasTeam := h.row.claims().job != "", slices.Contains(h.labels, "team")
+	isJob := h.row.claims().job != ""
+	hasTeam := slices.Contains(h.labels, "team")
 	isBusy := g.reading(fieldUtilization) >= busyThreshold // A pod that is still starting has its GPUs already.
 	switch {
-	case h.labels == nil:
+	case !h.isNamed():
 	case isJob && !hasTeam && !describesJobs:
 		d.reportOnce("Export slurm_job_info, as the script deploy/examples/slurm/job-info.sh does.",
 			"Slurm jobs such as %s have no team.", h.key.name)
@@ -367,8 +408,9 @@ var misreadings = []misreading{
 	{"*_hertz", 1e13, 1e16, 1e6, "Hz instead of MHz"},
 }
 
+// checkUnits reports the reads whose last values lie in the range of a misreading.
 func (d *doctor) checkUnits(rows []*row) {
-	power := map[string]float64{}
+	power := map[string]float64{} // In watts, for the GPUs that report a plausible value.
 	for _, r := range rows {
 		if v := r.points[len(r.points)-1].F; r.field == fieldPower && v > 1 && v <= 5e3 {
 			power[r.id] = v
@@ -379,10 +421,12 @@ func (d *doctor) checkUnits(rows []*row) {
 		first, last := r.points[0], r.points[len(r.points)-1]
 		v := last.F
 		if r.field == fieldEnergy {
-			v = (last.F - first.F) / seconds(last.T-first.T) / power[r.id]
+			watts := (last.F - first.F) / seconds(last.T-first.T)
+			v = watts / power[r.id] // About 1 if the counter is in joules.
 		}
 		for _, m := range misreadings {
-			if ok, _ := path.Match(m.fields, string(r.field)); ok && v > m.above && v <= m.max && !reported[r.read] {
+			applies, _ := path.Match(m.fields, string(r.field)) // It fails only for an invalid pattern.
+			if applies && v > m.above && v <= m.max && !reported[r.read] {
 				name, fix := d.fixUnit(r.read, m.factor)
 				d.report(fix, "%s seems to hold %s, for example on the GPU %s.", name, m.unit, r.id)
 				reported[r.read] = true
@@ -409,7 +453,7 @@ func (d *doctor) fixUnit(r *read, factor float64) (field, fix string) {
 }
 
 // unread lists a pattern for the metrics of each accelerator, scheduler or inference server that has no source.
-var unread = [][2]string{
+var unread = []struct{ pattern, description string }{
 	{"volcano_vgpu_device_memory_allocation_for_a_certain_pod", "Volcano, so the GPUs that it shares may seem free"},
 	{"slurm_node_job", "Soperator, such as slurm_node_job"},
 	{"hw_gpu_.+", "OpenTelemetry's hardware conventions, hw_gpu_*"},
@@ -434,8 +478,9 @@ func (d *doctor) checkIgnored(rows []*row, skipped int) {
 			"%s of the source %s.", skipped, rows[i].labelSet, rows[i].Name)
 	}
 	for _, u := range unread {
-		if d.stored(u[0]) {
-			d.report("Add a source file; see varve gpu rules --help.", "The model does not read the metrics of %s.", u[1])
+		if d.stored(u.pattern) {
+			d.report("Add a source file; see varve gpu rules --help.",
+				"The model does not read the metrics of %s.", u.description)
 		}
 	}
 	// DCGM's sentinels and single bad samples are no sign of a wrong unit.
@@ -457,7 +502,7 @@ func (d *doctor) explainSilence(others []string) {
 		exporters := cliutil.Plural(int(down[0].Floats[0].F), "exporter")
 		d.report("Check that the exporters run, and that Prometheus can reach them.",
 			silent+", and the scrapes of %s fail.", model.Duration(lookback), exporters)
-	case d.GPUs.Missing > 0: // That says it all.
+	case d.GPUs.Missing > 0: // count has already reported the missing GPUs.
 	case len(d.instant(`count({__name__!=""})`)) > 0:
 		d.report("Scrape dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter, and check the relabeling. "+
 			"In a source file, check presence and labels.",
@@ -475,28 +520,42 @@ func (d *doctor) explainSilence(others []string) {
 // checkScrapes reports the targets that are scraped too rarely or answer for several nodes, and the positions that
 // several GPUs hold at once.
 func (d *doctor) checkScrapes(rows []*row) {
-	nodes, ids := map[[2]string]string{}, map[[3]string]string{}
+	type scrapeTarget struct{ cluster, instance string }
+	type gpuPlace struct{ cluster, node, position string }
+	nodes := map[scrapeTarget]string{} // The first node that each target has served.
+	ids := map[gpuPlace]string{}       // The first GPU that was seen in each place.
 	for _, r := range rows {
 		if !r.showsGPU() {
 			continue
 		}
-		cluster, node, target := r.first(d.cfg.ClusterLabels), r.node(d.cfg), r.get(model.InstanceLabel)
+		cluster := r.first(d.cfg.ClusterLabels)
+		node := r.node(d.cfg)
+		target := r.get(model.InstanceLabel)
 		for i := 1; i < len(r.points); i++ {
 			if gap := r.points[i].F - r.points[i-1].F; gap > (frozenAfter + time.Minute).Seconds() {
 				d.reportOnce("Scrape at least every ten minutes, or GPUs may seem missing.",
 					"The GPU %s had no sample for %.0f minutes.", r.id, gap/60)
 			}
 		}
-		key := [2]string{cluster, target}
-		if nodes[key] = cmp.Or(nodes[key], node); target != "" && nodes[key] != node {
+
+		key := scrapeTarget{cluster: cluster, instance: target}
+		if nodes[key] == "" {
+			nodes[key] = node
+		}
+		if target != "" && nodes[key] != node {
 			d.reportOnce("Scrape each exporter, not a load-balanced Service. Otherwise GPUs seem to come and go.",
 				"The target %s serves several nodes, such as %s and %s.", target, nodes[key], node)
 		}
-		if r.position() == "" || r.points[len(r.points)-1].T != d.Time.UnixMilli() {
+
+		isCurrent := r.points[len(r.points)-1].T == d.Time.UnixMilli()
+		if r.position() == "" || !isCurrent {
 			continue
 		}
-		place := [3]string{cluster, node, r.position()}
-		if ids[place] = cmp.Or(ids[place], r.id); ids[place] != r.id {
+		place := gpuPlace{cluster: cluster, node: node, position: r.position()}
+		if ids[place] == "" {
+			ids[place] = r.id
+		}
+		if ids[place] != r.id {
 			d.reportOnce("If nodes of several clusters have the same name, add the external label cluster.",
 				"The GPUs %s and %s both report from position %s of %s.", ids[place], r.id, r.position(), node)
 		}

@@ -47,6 +47,7 @@ func (c comparison) describe() string {
 // checkLedger names the nodes and workloads for which the ledger and the scheduler differ.
 func (d *doctor) checkLedger(t *tracker, recorded promql.Matrix) {
 	// The doctor's tracker has seen only minutes. The model also knows the owners of GPUs that have been silent longer.
+	// So a difference on a node counts only if the model has recorded it too.
 	confirmed := map[comparison]bool{}
 	var incomplete []string
 	for _, s := range recorded {
@@ -58,6 +59,7 @@ func (d *doctor) checkLedger(t *tracker, recorded promql.Matrix) {
 			incomplete = append(incomplete, fmt.Sprintf("%s lacks %g", node.describe(), s.Floats[len(s.Floats)-1].F))
 		}
 	}
+
 	differences := map[string][]string{}
 	for _, c := range t.reconcile() {
 		isConfirmed := c.node == "" || confirmed[comparison{check: c.check, nodeKey: c.nodeKey}]

@@ -108,7 +108,8 @@ func (h *host) applyStatements(facts []*row, previous *host) {
 		}
 	}
 	h.closed = len(h.closedFor) > 0
-	// A source can thus call all drain reasons faults, and list the exceptions.
+	// Maintenance overrides a fault with the same reason, so a source can call all drain reasons faults, and list the
+	// exceptions.
 	h.faults = slices.DeleteFunc(h.faults, func(f fault) bool { return slices.Contains(h.maintenance, f) })
 }
 
@@ -128,12 +129,19 @@ func (h *host) mark(reason string, previous *host) (isNew bool) {
 func (t *tracker) schedulesDespiteClosure(h, previous *host) bool {
 	o := previous.outage
 	isUnexplained := o.since != 0 && o.cause.uuid == "" && !o.planned
-	if !isUnexplained || !previous.listed || t.time-o.since <= lookback.Milliseconds() { // It may have been starting.
+	if !isUnexplained || !previous.listed {
 		return false
 	}
-	return slices.ContainsFunc(h.requests, func(q request) bool {
-		return !slices.ContainsFunc(previous.requests, func(old request) bool { return old.pod == q.pod })
-	})
+	if t.time-o.since <= lookback.Milliseconds() { // The pod may have been starting when the node was closed.
+		return false
+	}
+	for _, q := range h.requests {
+		ranBefore := slices.ContainsFunc(previous.requests, func(old request) bool { return old.pod == q.pod })
+		if !ranBefore {
+			return true
+		}
+	}
+	return false
 }
 
 func (h *host) setMark(reason string, isNew bool) {
@@ -148,7 +156,7 @@ func (h *host) setMark(reason string, isNew bool) {
 func (t *tracker) noteStatedFaults(h *host) {
 	for _, f := range h.faults {
 		key := h.incidentKey().withFault(f)
-		if t.lanes[0] {
+		if t.lanes.recordsShared() {
 			t.noteIncident(key, 0, f, mayStopJobs)
 		}
 		notices := t.bulletin.incidents[h.nodeKey]
@@ -174,7 +182,7 @@ func isHardwareReading(name string) bool {
 			return true
 		}
 	}
-	return slices.ContainsFunc([]field{fieldHeadroom, fieldMemoryHeadroom, fieldPCIeWidthRatio}, hasName)
+	return hasName(fieldHeadroom) || hasName(fieldMemoryHeadroom) || hasName(fieldPCIeWidthRatio)
 }
 
 // checkThresholds returns the faults that a reading shows. pairs holds the names and values of its labels.

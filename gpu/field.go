@@ -15,7 +15,7 @@ type field string
 // The fields that have a meaning to the tracker.
 const (
 	fieldPresence      field = "presence" // It has a key of its own in a source file.
-	fieldFailure       field = "failure"  // A row that stands in for those of a failed read.
+	fieldFailure       field = "failure"  // Marks the row that stands in for the results of a failed read.
 	fieldXID           field = "xid"
 	fieldFailedCheck   field = "failed_check"
 	fieldHolder        field = "holder"
@@ -76,7 +76,7 @@ const (
 	fieldPCIeWidthRatio field = "pcie_width_ratio"
 )
 
-// trait says how a field is read and recorded.
+// trait is a set of bits that say how a field is read and recorded. In the comments below, "it" is the field.
 type trait int
 
 const (
@@ -106,6 +106,7 @@ const (
 	recentErrors        = isRecorded | isFault | isCounter | isRecent
 )
 
+// fields has the traits of every field that a source file may name under its key "fields".
 var fields = map[field]trait{
 	fieldXID:           isFault | ofHistory,
 	fieldUnhealthy:     isFault | ofHistory,
@@ -228,7 +229,8 @@ func (f field) metricName() string {
 // maxHeadroom is the distance from a temperature limit, in °C, up to which it is recorded.
 const maxHeadroom = 10
 
-// recordReadings returns the utilization, or NaN. That of a partitioned GPU is the weighted sum of its partitions'.
+// recordReadings records the readings of the GPU that is selected in the output, and the values derived from them. It
+// returns the GPU's utilization, or NaN if that is unknown.
 func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 	d.addRecentErrors()
 	for _, r := range d.readings {
@@ -242,6 +244,7 @@ func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 				"cluster", d.cluster, "rack", d.rack, "node", d.node, "lanes", t.lanesLabel)
 		}
 	}
+
 	if limit := known(d.reading(fieldPowerLimit), d.ratedPower); limit > 0 {
 		out.maxTotal(metricPowerLimit, limit, "model", d.model, "lane", d.partition().lane)
 	}
@@ -250,6 +253,8 @@ func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 	}
 	out.add(modelPrefix+string(fieldMemoryUsed), d.memory(fieldMemoryUsed))
 	out.add(modelPrefix+string(fieldMemoryTotal), d.totalMemory())
+
+	// These series exist only while their value is alarming. An unknown value is NaN, and fails the comparison.
 	if h := known(d.reading(fieldHeadroom), d.headroom(fieldTemperature, fieldTemperatureLimit)); h <= maxHeadroom {
 		t.addReading(out, fieldHeadroom.metricName(), h)
 	}
@@ -259,9 +264,12 @@ func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 	if ratio := d.reading(fieldPCIeWidth) / d.reading(fieldPCIeMaxWidth); ratio < 1 {
 		t.addReading(out, fieldPCIeWidthRatio.metricName(), ratio)
 	}
-	if utilization = d.reading(fieldUtilization); !math.IsNaN(utilization) || len(d.partitions) == 0 {
+
+	utilization = d.reading(fieldUtilization)
+	if !math.IsNaN(utilization) || len(d.partitions) == 0 {
 		return utilization
 	}
+	// Only the partitions report a utilization, so weigh them by their size.
 	utilization = 0
 	for _, p := range d.partitions {
 		utilization += p.value * d.shareOf(p)
@@ -274,6 +282,7 @@ func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 // an error often ends the job whose labels the counter had.
 func (d *device) addRecentErrors() {
 	for _, r := range d.counters {
+		// d.counters holds both the current values and, from their follow-up reads, the recent minimums.
 		if r.then == nil || !d.isLatest(r) {
 			continue
 		}
@@ -283,13 +292,14 @@ func (d *device) addRecentErrors() {
 				lowest = min(lowest, o.value)
 			}
 		}
-		if r.value -= lowest; r.value > 0 {
+		r.value -= lowest
+		if r.value > 0 {
 			d.readings = d.choose(d.readings, r, func(o *row) bool { return o.field == r.field })
 		}
 	}
 }
 
-// mediaActivity returns that of the GPU's video engines, which utilization leaves out.
+// mediaActivity returns the activity of the GPU's video engines, which utilization leaves out.
 func (d *device) mediaActivity() float64 {
 	for _, r := range d.readings {
 		if r.field == fieldMediaActivity && d.isLatest(r) {
@@ -318,8 +328,10 @@ func (d *device) memory(f field) float64 {
 	var first *read
 	sum := math.NaN()
 	for _, r := range d.partReadings {
-		if r.field == f && cmp.Or(first, r.read) == r.read {
-			first, sum = r.read, known(sum, 0)+r.value
+		isFirstMetric := first == nil || first == r.read
+		if r.field == f && isFirstMetric {
+			first = r.read
+			sum = known(sum, 0) + r.value
 		}
 	}
 	return sum
@@ -334,7 +346,8 @@ func (d *device) totalMemory() float64 {
 func (d *device) headroom(temperature, limit field) float64 {
 	for _, r := range d.readings {
 		if r.field == temperature {
-			return known(d.reading(limit), cmp.Or(r.Limit, math.NaN())) - r.value
+			defaultLimit := cmp.Or(r.Limit, math.NaN()) // From the source file.
+			return known(d.reading(limit), defaultLimit) - r.value
 		}
 	}
 	return math.NaN()

@@ -3,6 +3,15 @@
 // The files in the sources directory map the metrics and labels of exporters to the model's fields. A tracker combines
 // those with its inventory of GPUs, and records the series named varve:gpu_*. The files in the rules directory are
 // Prometheus rule files, which read those series. See docs/reference/gpu-model.md.
+//
+// The model is computed in steps, one for each evaluation interval. A Recorder drives each step through three stages:
+//
+//  1. The scanner runs the reads that the sources define, and returns their series as rows (scanner.go, source.go).
+//  2. The tracker applies the rows to its GPUs (device.go) and nodes (scheduler.go), decides which workload holds
+//     each GPU (owner.go, lease.go), and books the step's GPU time in the ledger (ledger.go, activity.go).
+//  3. The output writes the resulting series, which include the tracker's own state (output.go, checkpoint.go).
+//
+// Several rulers can share the work by dividing the GPUs into lanes (lane.go).
 package gpu
 
 import (
@@ -69,7 +78,7 @@ func DefaultConfig() Config {
 type Model struct {
 	cfg     Config
 	builtin []member
-	plain   *Spec // Of the tenants without overrides.
+	plain   *Spec // Shared by all tenants that have neither overrides nor source files.
 }
 
 // New parses the built-in rules.
@@ -86,9 +95,12 @@ func New(cfg Config) (*Model, error) {
 			for _, r := range g.Rules {
 				r.BuiltIn = true
 				if r.Alerting {
-					r.Annotations = labels.NewBuilder(r.Annotations).Set("runbook_url", runbook+strings.ToLower(r.Name)).Labels()
+					url := runbook + strings.ToLower(r.Name)
+					r.Annotations = labels.NewBuilder(r.Annotations).Set("runbook_url", url).Labels()
 				}
-				if !slices.ContainsFunc(r.Inputs, isRaw) { // A series that has ended may lack its staleness marker.
+				// The model's series have a sample at every step, so they need no lookback. With one, a series that
+				// has ended without a staleness marker would still count.
+				if !slices.ContainsFunc(r.Inputs, isRaw) {
 					r.Lookback = time.Millisecond
 				}
 				m.builtin = append(m.builtin, member{r, g})
@@ -110,7 +122,8 @@ func isRaw(s rules.Selector) bool {
 	return !slices.ContainsFunc(s, isReserved)
 }
 
-// loadSources returns the built-in sources, changed by the given source files, and then the new ones among those.
+// loadSources returns the built-in sources, followed by the tenant's own. A custom file that has the name of an earlier
+// source changes that source instead of adding one.
 func loadSources(custom ...[]byte) (sources []*source, _ error) {
 	var builtin []string
 	entries, _ := files.ReadDir("sources") // It is embedded.
@@ -120,14 +133,17 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 		if err := parseSource(s, content); err != nil {
 			return nil, fmt.Errorf("%s: %w", e.Name(), err)
 		}
-		sources, builtin = append(sources, s), append(builtin, s.Name)
+		sources = append(sources, s)
+		builtin = append(builtin, s.Name)
 	}
+
 	var errs error
 	for _, content := range custom {
 		name := sourceName(content)
 		i := slices.IndexFunc(sources, func(s *source) bool { return s.Name == name })
 		if i < 0 {
-			i, sources = len(sources), append(sources, &source{})
+			i = len(sources)
+			sources = append(sources, &source{})
 		}
 		err := parseSource(sources[i], content)
 		if err != nil && i >= len(builtin) {
@@ -135,7 +151,10 @@ func loadSources(custom ...[]byte) (sources []*source, _ error) {
 		}
 		errs = errors.Join(errs, err)
 	}
-	for _, s := range sources { // These depend on the hardware, not on its exporter.
+
+	// Partition sizes and rated power depend on the hardware, not on its exporter. A source that lacks them takes them
+	// from the first source of the same vendor.
+	for _, s := range sources {
 		first := sources[slices.IndexFunc(sources, func(o *source) bool { return o.Vendor == s.Vendor })]
 		if s.Partitions == nil {
 			s.Partitions = first.Partitions

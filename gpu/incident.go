@@ -14,10 +14,11 @@ import (
 // Unless it disables a GPU, it counts as a failure only once it has done that, or has blocked a workload.
 type incident struct {
 	fault
-	effect      effect
-	since, seen int64 // The latter is the last step at which it held.
-	counted     bool
-	hadOutage   bool // Its node has been out of service since it began.
+	effect    effect
+	since     int64
+	seen      int64 // The last step at which it held.
+	counted   bool  // It has cost time, and must not be counted as a failure again.
+	hadOutage bool  // Its node has been out of service since it began.
 }
 
 // effect says what a fault does to workloads.
@@ -53,7 +54,8 @@ func (k incidentKey) with(name string) incidentKey {
 	return k
 }
 
-// withFault does not use the reason itself, which may be free text: teams see the ID in the label failed_uuid.
+// withFault returns the key of one of a part's faults. It hashes the reason, which may be free text, because teams see
+// the ID in the label failed_uuid.
 func (k incidentKey) withFault(f fault) incidentKey {
 	return k.with(strconv.FormatUint(xxhash.Sum64String(f.source+keySeparator+f.reason), 36))
 }
@@ -77,7 +79,8 @@ const incidentDelay = 5 * time.Minute
 // lasts reports whether an incident held at the current step or the one before.
 func (t *tracker) lasts(i incident) bool { return t.time-i.seen <= t.cfg.Interval.Milliseconds() }
 
-// noteIncident returns the time since which an incident has held. since is 0 if only its first step tells that.
+// noteIncident notes that an incident holds at the current step, and returns the time at which it began. If since is
+// 0, that is the first step at which it was noted.
 func (t *tracker) noteIncident(key incidentKey, since int64, f fault, e effect) int64 {
 	i, isKnown := t.incidents[key]
 	// A reading that hovers around its threshold is one incident.
@@ -129,7 +132,7 @@ func (t *tracker) noteFaults(d *device) (disabledSince int64) {
 		return disable(d.sampleTime, reasonMissing)
 	case !reporting && (h.down || isSingledOut) && !h.closed:
 		return disable(0, ReasonSilent)
-	case !reporting:
+	case !reporting: // The whole node is silent, and nothing shows a fault.
 	case d.frozen():
 		return disable(max(d.fault.time, d.reportedSince, d.unchangedSince), d.failure())
 	case d.isFaulty():
@@ -145,23 +148,29 @@ func (t *tracker) noteFaults(d *device) (disabledSince int64) {
 // spreadIncidents tells the workloads of the incidents that may stop them, but have left their GPUs usable.
 func (t *tracker) spreadIncidents() {
 	for node, notices := range t.bulletin.incidents {
+		h := t.hosts[node]
+		if h == nil {
+			continue
+		}
 		for _, n := range notices {
-			if n.effect != mayStopJobs || t.hosts[node] == nil {
+			if n.effect != mayStopJobs {
 				continue
 			}
 			hasPassed := n.source != ownSource && !t.lasts(n.incident)
-			isWarning := slices.Contains(t.hosts[node].warnings, n.fault)
+			isWarning := slices.Contains(h.warnings, n.fault)
 			if (hasPassed || isWarning) && !n.hadOutage {
 				t.bulletin.harmless[n.id] = true
 			}
+
 			f := n.failure()
 			f.lasts = t.lasts(n.incident)
-			for _, d := range t.hosts[node].devices {
+			for _, d := range h.devices {
+				if n.gpu != "" && n.gpu != d.id { // The incident is confined to another GPU.
+					continue
+				}
 				for _, l := range d.leases {
-					if n.gpu == "" || n.gpu == d.id {
-						j := job{d.cluster, l.peers}
-						t.bulletin.failures[j] = append(t.bulletin.failures[j], f)
-					}
+					j := job{d.cluster, l.peers}
+					t.bulletin.failures[j] = append(t.bulletin.failures[j], f)
 				}
 			}
 		}
@@ -178,7 +187,9 @@ func (t *tracker) recordIncidents(out *output, next *bulletin) {
 				t.countFailure(out, key, i.fault)
 			}
 		}
-		isOut := t.hosts[key.nodeKey] != nil && t.hosts[key.nodeKey].outage.since != 0
+
+		h := t.hosts[key.nodeKey]
+		isOut := h != nil && h.outage.since != 0
 		i.hadOutage = i.hadOutage || isOut
 		// A fault that has been repaired must not explain the next outage, however soon that follows.
 		isRepaired := i.hadOutage && !isOut && i.seen < t.time

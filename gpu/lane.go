@@ -29,8 +29,10 @@ func laneOf(id string) int {
 	if serial, _, _ := strings.Cut(id, "@"); serial != "" { // Twins stay together; see row.twinID.
 		id = serial
 	}
-	if i := strings.Index(laneDigits, strings.ToLower(id[len(id)-1:])); i >= 0 && !strings.Contains(id, "/") {
-		return i
+	digit := strings.Index(laneDigits, strings.ToLower(id[len(id)-1:]))
+	isPlace := strings.Contains(id, "/") // See row.place.
+	if digit >= 0 && !isPlace {
+		return digit
 	}
 	return int(xxhash.Sum64String(id) % uint64(NumLanes))
 }
@@ -41,28 +43,38 @@ type Rank struct{ Index, Count int }
 // laneSet says which lanes a ruler has.
 type laneSet [NumLanes]bool
 
-// lanesOf deals the lanes in turn, which also balances decimal serial numbers. The first ruler evaluates the rules as
-// well, so it sits out two rounds of three.
+// lanesOf returns the lanes of a ruler. They are dealt in turn, which also balances decimal serial numbers. The first
+// ruler evaluates the rules as well, so among three or more rulers it sits out two rounds of three. For example, three
+// rulers get their lanes in the order 2, 1; 2, 1; 2, 1, 0; and so on.
 func lanesOf(ruler Rank) (own laneSet) {
-	n, dealt := max(1, ruler.Count), 0
+	rulers := max(1, ruler.Count)
+	dealt := 0
 	for round := 1; dealt < NumLanes; round++ {
-		for i := n - 1; i >= 0 && dealt < NumLanes; i-- {
-			if i > 0 || round%3 == 0 || n < 3 {
-				own[dealt] = i == ruler.Index
-				dealt++
+		firstSitsOut := rulers >= 3 && round%3 != 0
+		for i := rulers - 1; i >= 0 && dealt < NumLanes; i-- {
+			if i == 0 && firstSitsOut {
+				continue
 			}
+			own[dealt] = i == ruler.Index
+			dealt++
 		}
 	}
 	return own
 }
 
+// recordsShared reports whether the ruler has the first lane, and so records the series that belong to no lane.
+func (s laneSet) recordsShared() bool { return s[0] }
+
 func (s laneSet) isComplete() bool { return !slices.Contains(s[:], false) }
 
 // label returns the digits of the lanes, or "" for all.
 func (s laneSet) label() string {
+	if s.isComplete() {
+		return ""
+	}
 	var digits []byte
 	for i, has := range s {
-		if has && !s.isComplete() {
+		if has {
 			digits = append(digits, laneDigits[i])
 		}
 	}
@@ -74,12 +86,16 @@ func (s laneSet) matcher(presence []row) *labels.Matcher {
 	if s.isComplete() || len(presence) == 0 || len(presence[0].Labels.ID) == 0 {
 		return nil
 	}
-	name, needed := presence[0].Labels.ID[0], s
-	for _, r := range presence { // A placeholder ends in another digit than the GPU's position hashes to.
+	name := presence[0].Labels.ID[0]
+	needed := s
+	// A GPU whose ID label is a placeholder gets its lane from its place. The last digit of that label must then pass
+	// the matcher too, even if it names another ruler's lane.
+	for _, r := range presence {
 		if v := r.get(name); v != "" && r.showsGPU() && s[laneOf(r.id)] {
 			needed[laneOf(v[len(v)-1:])] = true
 		}
 	}
+
 	var others string
 	for i, digit := range laneDigits {
 		if !needed[i] {
@@ -95,10 +111,14 @@ func (s laneSet) matcher(presence []row) *labels.Matcher {
 // AwaitLanes returns nil once all rulers have stored a step. It waits for up to an interval.
 func AwaitLanes(ctx context.Context, query rules.QueryFunc, step rules.Steps) error {
 	interval := time.Duration(step.Interval) * time.Millisecond
-	for deadline := time.Now().Add(interval); ; {
+	deadline := time.Now().Add(interval)
+	for {
 		m, err := readExactly(ctx, query, metricHeartbeat, step)
-		if err != nil || len(m) >= NumLanes {
+		if err != nil {
 			return err
+		}
+		if len(m) >= NumLanes {
+			return nil
 		}
 		if time.Now().After(deadline) {
 			return series.Errorf(series.Unavailable, "other rulers have not recorded %d of %d lanes", NumLanes-len(m),
@@ -112,6 +132,6 @@ func AwaitLanes(ctx context.Context, query rules.QueryFunc, step rules.Steps) er
 
 // writes reports whether a ruler with these lanes writes a partition of the checkpoint.
 func (s laneSet) writes(p partition) bool {
-	i := strings.Index(laneDigits, p.lane) // It is 0 for what all rulers know.
+	i := strings.Index(laneDigits, p.lane) // Shared state has the lane "", which gives 0: the first lane.
 	return i >= 0 && s[i]
 }

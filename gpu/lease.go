@@ -7,6 +7,9 @@ import (
 
 // An exporter usually names the owners of a GPU. If it does not, the GPU belongs to the running pod that has requested
 // it, or stays with its last owner until there is evidence that this has ended.
+//
+// A holder is an owner's use of a reporting GPU, and is worked out again at each step. A lease carries the owner from
+// one step to the next, also while the GPU is silent.
 
 // maxGap is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that long,
 // as it is anyway without staleness markers.
@@ -16,7 +19,7 @@ const maxGap = minSilence
 type lease struct {
 	*owner
 	basis     string
-	confirmed int64 // The last step at which the exporter or the scheduler did.
+	confirmed int64 // The last step at which the exporter or the scheduler confirmed the owner.
 	scheduled bool  // The scheduler has listed it as running, and so will tell when it ends.
 
 	// As last observed. Only the GPU's own ruler knows these.
@@ -26,9 +29,9 @@ type lease struct {
 
 // Values of lease.basis.
 const (
-	byExporter = "exporter"
-	byRequest  = "request"
-	byMemory   = "memory"
+	byExporter = "exporter" // The exporter names the owner.
+	byRequest  = "request"  // The owner has requested GPUs of the node, and tracker.place has chosen this one.
+	byMemory   = "memory"   // The owner, or its description, is remembered from an earlier step.
 	// The job on a silent GPU is no longer listed. It pays nothing, but may be back after a missed scrape.
 	dormant = "dormant"
 )
@@ -45,16 +48,19 @@ func (t *tracker) allocate(h *host) {
 			t.expireLeases(d)
 		}
 	}
+
+	// Find the pods that have requested more GPUs than the exporter names them on.
 	for _, q := range h.requests {
 		q.named = t.countNamed(h, q)
 		if q.named == 0 || (q.named < q.gpus && !h.isSliced) {
 			h.unnamed = append(h.unnamed, q)
 		}
 	}
+
 	// New pods choose first, or an idle one would move to the busy GPU that a new one has taken over.
 	var settled []request
 	for _, q := range h.unnamed {
-		if slices.ContainsFunc(h.devices, func(d *device) bool { own, _ := t.lastHeld(d, q.claims().key()); return own }) {
+		if t.heldAnyAtLastStep(h, q.claims().key()) {
 			settled = append(settled, q)
 		} else {
 			t.place(h, q)
@@ -70,6 +76,16 @@ func (t *tracker) allocate(h *host) {
 	}
 }
 
+// heldAnyAtLastStep reports whether a pod was confirmed to hold some GPU of a node at the last step.
+func (t *tracker) heldAnyAtLastStep(h *host, pod workloadKey) bool {
+	for _, d := range h.devices {
+		if byPod, _ := t.lastHeld(d, pod); byPod {
+			return true
+		}
+	}
+	return false
+}
+
 // renewLeases gives a GPU to the holders that its exporter names. One that its scheduler no longer describes keeps its
 // team and name.
 func (t *tracker) renewLeases(d *device) {
@@ -77,10 +93,11 @@ func (t *tracker) renewLeases(d *device) {
 	for i, h := range d.holders {
 		next := lease{owner: h.owner, basis: byExporter, confirmed: t.time, scheduled: t.runsOn(d, h.key)}
 		if last := d.lease(h.key); last != nil && last.described && !h.described {
-			next.owner, next.basis = last.owner, byMemory
+			next.owner = last.owner
+			next.basis = byMemory
 			d.holders[i].owner = last.owner
 		}
-		if h.labels != nil && !slices.ContainsFunc(renewed, func(l lease) bool { return l.key == h.key }) {
+		if h.isNamed() && !slices.ContainsFunc(renewed, func(l lease) bool { return l.key == h.key }) {
 			renewed = append(renewed, next)
 		}
 	}
@@ -91,13 +108,17 @@ func (t *tracker) renewLeases(d *device) {
 func (t *tracker) expireLeases(d *device) {
 	kept := d.leases[:0]
 	for _, l := range d.leases {
-		running, isSilent, isJob := t.runsOn(d, l.key), !d.reporting(t.time), l.key.isJob()
+		running := t.runsOn(d, l.key)
+		isSilent := !d.reporting(t.time)
+		isJob := l.key.isJob()
 		// Slurm ends the jobs of a dead node, but Kubernetes goes on listing its pods.
 		if running && isSilent && (d.host.ready || isJob) {
 			l.confirmed = t.time
 		}
 		l.scheduled = l.scheduled || running
-		switch hasEnded := l.scheduled && !running; {
+
+		hasEnded := l.scheduled && !running
+		switch {
 		case hasEnded && isSilent && isJob:
 			l.basis = dormant
 		case hasEnded:
@@ -105,8 +126,11 @@ func (t *tracker) expireLeases(d *device) {
 		case l.basis != byRequest:
 			l.basis = byMemory
 		}
+
 		since := l.confirmed
-		if isSilent && !l.scheduled && d.overdue(t.time) { // Without staleness markers, it has had its gap already.
+		if isSilent && !l.scheduled && d.overdue(t.time) {
+			// Without staleness markers, the last sample has kept confirming the lease for minutes. Counting from the
+			// last confirmation would grant maxGap twice.
 			since = d.sampleTime
 		}
 		if t.time-since <= maxGap.Milliseconds() {
@@ -135,7 +159,7 @@ func (t *tracker) runsBatchJob(h *host) bool {
 	return false
 }
 
-// lease returns that of a pod or job, or nil.
+// lease returns the GPU's lease to a pod or job, or nil.
 func (d *device) lease(key workloadKey) *lease {
 	for i := range d.leases {
 		if d.leases[i].key == key {
@@ -178,27 +202,36 @@ func (t *tracker) place(h *host, q request) {
 	if h.isSliced || h.down {
 		return
 	}
-	key, wanted := q.claims().key(), q.gpus-q.named
+	key := q.claims().key()
+	wanted := q.gpus - q.named
 	var candidates []*device
 	for _, d := range h.devices {
-		l, reporting := d.lease(key), d.reporting(t.time)
+		l := d.lease(key)
+		reporting := d.reporting(t.time)
 		switch {
-		case !reporting && l != nil:
+		case !reporting && l != nil: // The pod keeps this silent GPU.
 			wanted--
-		case h.lapsed && (l == nil || l.basis != byRequest): // The pod may have ended since.
-		case q.named > 0 && t.misfit(d, key) > maxLikelyMisfit: // Its other GPU may have vanished.
+		case h.lapsed && (l == nil || l.basis != byRequest):
+		// The scheduler is silent, and the pod may have ended since. It only keeps what it was given before.
+		case q.named > 0 && t.misfit(d, key) > maxLikelyMisfit:
+			// The exporter names the pod on some GPUs. The rest may have vanished, so do not guess without evidence.
 		case reporting && len(d.holders) == 0 && d.isWhole(), h.lacksOnlyExporter() && len(d.leases) == 0:
 			candidates = append(candidates, d)
 		}
 	}
-	slices.SortStableFunc(candidates, func(a, b *device) int { return cmp.Compare(t.misfit(a, key), t.misfit(b, key)) })
-	for _, d := range candidates[:max(0, min(wanted, len(candidates)))] {
+
+	slices.SortStableFunc(candidates, func(a, b *device) int {
+		return cmp.Compare(t.misfit(a, key), t.misfit(b, key))
+	})
+	granted := max(0, min(wanted, len(candidates)))
+	for _, d := range candidates[:granted] {
 		o := t.ownerOf(d, q.row)
 		if l := d.lease(key); l != nil { // The exporter may have known more about it.
 			o = l.owner
 		}
-		if o.labels != nil {
-			d.leases = append(d.leases[:0], lease{owner: o, basis: byRequest, confirmed: t.time, scheduled: true, share: 1})
+		if o.isNamed() {
+			placed := lease{owner: o, basis: byRequest, confirmed: t.time, scheduled: true, share: 1}
+			d.leases = append(d.leases[:0], placed)
 		}
 		if d.reporting(t.time) {
 			d.holders = []holder{{owner: o, row: q.row}}
@@ -211,33 +244,49 @@ func (t *tracker) place(h *host, q request) {
 func (t *tracker) lastHeld(d *device, pod workloadKey) (byPod, byAny bool) {
 	for _, l := range d.leases {
 		if t.time-l.confirmed <= t.cfg.Interval.Milliseconds() {
-			byPod, byAny = byPod || l.key == pod, true
+			byPod = byPod || l.key == pod
+			byAny = true
 		}
 	}
 	return byPod, byAny
 }
 
-// maxLikelyMisfit is the highest rank of a GPU that was busy or was the pod's.
-const maxLikelyMisfit = 2
+// The results of misfit, by what a GPU did at the last step.
+const (
+	misfitOwnAndBusy = iota
+	misfitBusy
+	misfitOwn
+	misfitUnused
+	misfitTakenOrFailed
+
+	// maxLikelyMisfit is the highest rank of a GPU that was busy or was the pod's.
+	maxLikelyMisfit = misfitOwn
+)
 
 // misfit ranks the GPUs that a pod may have. The lowest is the most likely.
 func (t *tracker) misfit(d *device, pod workloadKey) int {
 	wasOwn, wasHeld := t.lastHeld(d, pod)
 	switch hint := t.bulletin.hints[d.id]; {
 	case !wasOwn && (wasHeld || hint == hintFailed):
-		return 4
+		return misfitTakenOrFailed
 	case hint == hintBusy && wasOwn:
-		return 0
+		return misfitOwnAndBusy
 	case hint == hintBusy:
-		return 1
+		return misfitBusy
 	case wasOwn:
-		return 2
+		return misfitOwn
 	}
-	return 3
+	return misfitUnused
 }
 
+// isWhole reports whether the GPU is not divided into partitions.
 func (d *device) isWhole() bool {
-	return !slices.ContainsFunc(d.info, func(r *row) bool { return d.shareOf(r) != 1 })
+	for _, r := range d.info {
+		if d.shareOf(r) != 1 {
+			return false
+		}
+	}
+	return true
 }
 
 // keepOwnersWhileBusy bridges the scrapes in which an exporter has failed to name the workload of a GPU.
@@ -254,7 +303,8 @@ func (d *device) keepOwnersWhileBusy() {
 func (d *device) remember(usages []usage) {
 	for _, u := range usages {
 		if l := d.lease(u.key); l != nil {
-			l.share, l.unused = u.share-u.unknown, u.active == 0
+			l.share = u.share - u.unknown
+			l.unused = u.active == 0
 		}
 	}
 }

@@ -67,31 +67,36 @@ func (e entry) peers() peerGroup {
 
 // divide splits the current step of a reporting GPU. The shares add up to 1. utilization is NaN if it is unknown.
 func divide(entries []entry, d *device, disabled bool, utilization float64, usages []usage) []entry {
-	rest, state := 1.0, ""
+	wholeState := "" // If set, it applies to every part of the GPU.
 	switch {
 	case disabled:
-		state = Unhealthy
+		wholeState = Unhealthy
 	case math.IsNaN(utilization):
-		state = Unknown
+		wholeState = Unknown
 	}
 	add := func(state string, o *owner, share float64) {
 		entries = append(entries, entry{state: state, owner: o, share: share})
 	}
-	active := 0.0
+
+	rest := 1.0   // The share that has no entry yet.
+	active := 0.0 // The share that is busy for an owner.
 	for _, u := range usages {
-		rest, active = rest-u.share, active+u.active
-		if state != "" {
-			add(state, u.owner, u.share)
+		rest -= u.share
+		active += u.active
+		if wholeState != "" {
+			add(wholeState, u.owner, u.share)
 		} else {
 			add(Busy, u.owner, u.active)
 			add(Unknown, u.owner, u.unknown)
 			add(Idle, u.owner, u.share-u.active-u.unknown)
 		}
 	}
-	if state != "" {
-		add(state, nil, rest)
+	if wholeState != "" {
+		add(wholeState, nil, rest)
 		return entries
 	}
+
+	// Nobody holds the rest. It is free, apart from the partitions that the exporter omits and what is busy anyway.
 	if unseen := min(rest, d.unseenShare()); unseen > 0 {
 		add(Unknown, nil, unseen)
 		rest -= unseen
@@ -158,6 +163,7 @@ func (l *ledger) addMissing(d *device, disabledSince int64) {
 		d.failed = true
 	}
 	l.classifier.classifyMissing(d, disabledSince)
+
 	l.entries = l.entries[:0]
 	rest := 1.0
 	for _, held := range d.leases {
@@ -169,7 +175,8 @@ func (l *ledger) addMissing(d *device, disabledSince int64) {
 		if held.unused {
 			e.state = Idle
 		}
-		l.entries, rest = append(l.entries, e), rest-e.share
+		l.entries = append(l.entries, e)
+		rest -= e.share
 	}
 	l.entries = append(l.entries, entry{state: Unknown, share: rest})
 	if d.host.closed {
@@ -182,7 +189,8 @@ func (l *ledger) addMissing(d *device, disabledSince int64) {
 func (l *ledger) markUnavailable(d *device) {
 	for i, e := range l.entries {
 		if d.closure.since != 0 && e.owner == nil && (e.state == Free || e.state == Unknown) {
-			l.entries[i].state, l.entries[i].cause = Unavailable, d.closure.cause
+			l.entries[i].state = Unavailable
+			l.entries[i].cause = d.closure.cause
 		}
 	}
 }
@@ -190,9 +198,11 @@ func (l *ledger) markUnavailable(d *device) {
 // bookAll records the entries, and passes on what other GPUs need to know of them.
 func (l *ledger) bookAll(d *device, power float64) {
 	l.classifier.note(d, l.entries)
-	total, booked := 0.0, 0.0
+	total := 0.0
+	booked := 0.0
 	for i, e := range l.entries {
-		// Rounding the running total, rather than each entry, keeps the sum exact.
+		// Rounding the running total, rather than each entry, keeps the sum exact. A seventh of a minute rounds to
+		// 549 quanta, and seven of those would exceed the minute's 3,840.
 		total += e.share
 		upTo := min(l.seconds, math.Round(total*l.seconds/quantum)*quantum)
 		if i == len(l.entries)-1 {
@@ -217,10 +227,11 @@ func (d *device) failure() string {
 	return reasonFrozen
 }
 
+// book records the seconds and joules of one entry. The label "ownership" is set only if the owner is in doubt.
 func (l *ledger) book(d *device, e entry, seconds, joules float64) {
 	ownership := ""
 	switch {
-	case e.state == Unavailable:
+	case e.state == Unavailable: // The scheduler says so, whatever the exporter knows.
 	case d.host.reporting == 0 && !d.failed && (e.owner != nil || d.host.ready):
 		ownership = Unobserved
 	case !d.ownershipKnown && e.state != Unknown:

@@ -15,7 +15,8 @@ import (
 
 // hashSettings identifies what determines the recorded series, apart from samples. Alerts and the offset do not.
 func (m *Model) hashSettings(custom [][]byte, recording []*rules.Rule) float64 {
-	h, c := xxhash.New(), m.cfg
+	h := xxhash.New()
+	c := m.cfg
 	group := rules.Group{Interval: c.Interval, Rules: recording}
 	fmt.Fprintf(h, "%q", []any{
 		c.ClusterLabels, c.NodeLabels, c.RackLabels, c.TeamLabels, c.Expiry, c.QuerySettings, group.Fingerprint(),
@@ -41,7 +42,7 @@ type Origin int
 const (
 	Unrecorded    Origin = iota
 	SameSettings         // With the sources, recording rules and flags that the group has now.
-	OtherSettings        // With others, or with unknown ones.
+	OtherSettings        // With different or unknown settings.
 )
 
 // maxInterval is the longest interval of earlier settings that Origins allows for.
@@ -55,12 +56,15 @@ func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.S
 	// The result is 0 for the same settings, and otherwise the seconds that the recorded step stands for.
 	expr := fmt.Sprintf("0 * (%s == %s == %.0f) or %s or group(%s)", over("min", metricSettings),
 		over("max", metricSettings), s.settings, over("max", LedgerRecordedSeconds), over("max", metricHeartbeat))
+	// A step stands for the interval that ends with it. If that used to be five minutes, the step at 10:05 also covers
+	// today's steps from 10:01 to 10:04. So read beyond the end, and mark backward from each recorded step.
 	ahead := steps
 	ahead.End += maxInterval.Milliseconds() / steps.Interval * steps.Interval
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: ahead, Internal: true})
 	if err != nil {
 		return nil, fmt.Errorf("read the settings of recorded steps: %w", err)
 	}
+
 	origins := make([]Origin, ahead.Len())
 	for _, result := range m {
 		for _, p := range result.Floats {

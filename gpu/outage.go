@@ -27,7 +27,7 @@ type closure struct {
 // outage is the closure of a whole node. It outlasts the replacement of a GPU, and all rulers compute it alike.
 type outage struct {
 	closure
-	fault        // Of its cause.
+	fault        // The reason and the source of its cause.
 	planned bool // A source has called it maintenance.
 	listed  bool // The scheduler has listed the node, so if it says nothing at all, the outage has not ended.
 }
@@ -48,17 +48,22 @@ func (t *tracker) updateOutage(h *host) {
 		}
 		return
 	}
+
+	// If a node under maintenance is then closed for a fault, a new outage begins, and the time so far stays planned.
 	maintenanceHasFailed := o.planned && o.cause.uuid == "" && slices.ContainsFunc(h.faults, h.isClosedFor)
 	if o.since == 0 || maintenanceHasFailed {
 		*o = outage{closure: closure{since: t.time}}
 	}
 	o.listed = o.listed || h.listed
 	o.planned = o.planned || len(h.maintenance) > 0
-	if o.cause.uuid != "" && !o.isSymptom() {
+
+	// The first real cause is final. A symptom, such as a silent node, stands only until a real cause is known.
+	hasCause := o.cause.uuid != ""
+	if hasCause && !o.isSymptom() {
 		return
 	}
 	causes := t.causesOf(h, o.since)
-	if len(causes) > 0 && (o.cause.uuid == "" || !causes[0].isSymptom()) {
+	if len(causes) > 0 && (!hasCause || !causes[0].isSymptom()) {
 		o.cause = causes[0].failure()
 		o.fault = causes[0].fault
 	}
@@ -72,6 +77,7 @@ func (t *tracker) causesOf(h *host, closedSince int64) (causes []notice) {
 		mayBeKubelet := n.reason == reasonUnready && !t.bulletin.causes[n.id] // No workload has stopped.
 		needsRepair := n.effect == disablesGPU && !n.hadOutage
 		wasTolerated := !needsRepair && n.since < closedSince-failureMemory.Milliseconds()
+		// Weak evidence does not turn planned maintenance into a failure.
 		isOutweighed := h.outage.planned && (n.effect == onlyWarns || n.isSymptom() || wasTolerated)
 		if !cameLater && !mayBeKubelet && !isOutweighed {
 			causes = append(causes, n)

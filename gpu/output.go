@@ -1,7 +1,6 @@
 package gpu
 
 import (
-	"cmp"
 	"context"
 	"maps"
 	"math"
@@ -39,8 +38,8 @@ type output struct {
 	time    int64
 	device  *device
 	place   uint64  // A hash of the GPU's labels.
-	digests digests // Of the step's checkpoint so far.
-	key     []byte
+	digests digests // The hashes of the step's checkpoint so far.
+	key     []byte  // Scratch space for hash.
 }
 
 // seriesGroup holds the series of one GPU. It is dropped once it is empty.
@@ -64,6 +63,7 @@ func newOutput() *output {
 func (o *output) begin(d *device) {
 	o.device = d
 	o.place = o.hash(d.id, []string{"cluster", d.cluster, "rack", d.rack, "node", d.node, "gpu", d.index})
+	// A cached group that is empty may have been dropped by a flush, so it is looked up again.
 	if !o.discards && (d.series == nil || len(d.series.series) == 0) {
 		d.series = groupOf(o, o.byGPU, d.id)
 	}
@@ -106,6 +106,7 @@ func (o *output) addMax(metric string, v float64, pairs ...string) {
 	}
 }
 
+// ofDevice returns a series of the selected GPU, which it adds if necessary.
 func (o *output) ofDevice(metric string, pairs []string) *outputSeries {
 	d := o.device
 	s, isNew := d.series.find(o.place + o.hash(metric, pairs))
@@ -147,7 +148,8 @@ func (o *output) total(metric string, pairs []string) *outputSeries {
 func (o *output) addHeartbeat(lane string) {
 	if !o.discards {
 		pairs := []string{"lane", lane}
-		o.accumulate(o.seriesIn(&o.heartbeats, o.hash(metricHeartbeat, pairs), metricHeartbeat, pairs), seconds(o.time))
+		s := o.seriesIn(&o.heartbeats, o.hash(metricHeartbeat, pairs), metricHeartbeat, pairs)
+		o.accumulate(s, seconds(o.time))
 	}
 }
 
@@ -165,7 +167,8 @@ func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {
 	if i >= len(g.series) || g.series[i].key != key {
 		i = slices.IndexFunc(g.series, func(s outputSeries) bool { return s.key == key })
 	}
-	if isNew = i < 0; isNew {
+	isNew = i < 0
+	if isNew {
 		i = len(g.series)
 		g.series = append(g.series, outputSeries{key: key})
 	}
@@ -188,7 +191,8 @@ func (g *seriesGroup) mergeLast() *outputSeries {
 
 func (o *output) newLabels(metric string, pairs []string) *labels.Builder {
 	if o.builder == nil {
-		o.builder, o.builderSince = labels.NewBuilderWithSymbolTable(labels.NewSymbolTable()), o.time
+		o.builder = labels.NewBuilderWithSymbolTable(labels.NewSymbolTable())
+		o.builderSince = o.time
 	}
 	o.builder.Reset(labels.EmptyLabels())
 	for pair := range slices.Chunk(pairs, 2) {
@@ -224,8 +228,13 @@ func (o *output) markGap(s *outputSeries, next int64) {
 func (o *output) flush(ctx context.Context, write WriteFunc) error {
 	err := o.write(ctx, write, o.groups...)
 	if !rules.Retryable(err) {
-		err = cmp.Or(o.write(ctx, write, &o.heartbeats), err)
+		// Heartbeats declare the steps complete, so they come last. Samples that were rejected for good do not hold
+		// them back, because computing the steps again would not help.
+		if heartbeatErr := o.write(ctx, write, &o.heartbeats); heartbeatErr != nil {
+			err = heartbeatErr
+		}
 	}
+
 	stored := !rules.Retryable(err)
 	o.heartbeats.finish(stored)
 	for _, g := range o.groups {
@@ -239,8 +248,10 @@ func (o *output) flush(ctx context.Context, write WriteFunc) error {
 // batchSize is the number of series from which a batch is written.
 const batchSize = 8192
 
-// write stops at the first retryable error.
-func (o *output) write(ctx context.Context, write WriteFunc, groups ...*seriesGroup) (err error) {
+// write writes the series of some groups in batches. It stops at the first retryable error. After any other error it
+// goes on, and returns the last one.
+func (o *output) write(ctx context.Context, write WriteFunc, groups ...*seriesGroup) error {
+	var rejected error
 	var batch promql.Matrix
 	for n, g := range groups {
 		for i := range g.series {
@@ -248,14 +259,19 @@ func (o *output) write(ctx context.Context, write WriteFunc, groups ...*seriesGr
 			o.markGap(s, o.steps.End+o.steps.Interval)
 			batch = append(batch, promql.Series{Metric: s.labels, Floats: s.points})
 		}
-		if len(batch) >= batchSize || (n == len(groups)-1 && len(batch) > 0) {
-			if err = cmp.Or(write(ctx, batch), err); rules.Retryable(err) {
-				break
-			}
-			batch = batch[:0]
+		isLastBatch := n == len(groups)-1 && len(batch) > 0
+		if len(batch) < batchSize && !isLastBatch {
+			continue
 		}
+		if err := write(ctx, batch); err != nil {
+			if rules.Retryable(err) {
+				return err
+			}
+			rejected = err
+		}
+		batch = batch[:0]
 	}
-	return err
+	return rejected
 }
 
 // finish drops the samples of a group, and the series that have ended. If their markers may not have been stored, the
@@ -267,7 +283,7 @@ func (g *seriesGroup) finish(stored bool) {
 		s.points = s.points[:0]
 	}
 	g.series = slices.DeleteFunc(g.series, func(s outputSeries) bool { return !s.isOpen })
-	if cap(g.series) > len(g.series)*5/4 { // A fleet has millions.
+	if cap(g.series) > len(g.series)*5/4 { // Give up spare capacity, because a fleet has millions of series.
 		g.series = slices.Clone(g.series)
 	}
 }

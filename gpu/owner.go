@@ -10,6 +10,10 @@ import (
 	"github.com/prometheus/common/model"
 )
 
+// This file works out who uses a GPU. The labels of a row make a claim, which names a pod or a batch job. If that is a
+// real workload, it becomes an owner, with the team and the name that its scheduler reports. A holder ties an owner to
+// a GPU or to one partition, and a usage adds up all that an owner holds of one GPU.
+
 // workloadKey identifies a pod or, without a namespace, a batch job within a cluster.
 type workloadKey struct{ namespace, name string }
 
@@ -80,7 +84,7 @@ func (c *claim) stem() workloadKey {
 	return workloadKey{c.pod.namespace, c.stemName}
 }
 
-// key identifies the innermost workload.
+// key identifies the innermost workload: a batch job that runs inside a pod takes precedence over the pod.
 func (c *claim) key() workloadKey {
 	if c.job != "" {
 		return workloadKey{name: c.job}
@@ -104,7 +108,7 @@ func (t *tracker) recordJobHosts(out *output) {
 	for k, lastJob := range t.jobHosts {
 		if t.time-lastJob > t.cfg.Expiry.Milliseconds() {
 			delete(t.jobHosts, k)
-		} else if t.lanes[0] {
+		} else if t.lanes.recordsShared() {
 			out.addTotal(metricJobHost, seconds(lastJob), "cluster", k.cluster, "namespace", k.stem.namespace,
 				"workload", k.stem.name)
 		}
@@ -135,7 +139,10 @@ func newOwner(key workloadKey, values map[string]string, replica string) *owner 
 	return o
 }
 
-// appendWorkloadLabels omits the pod, whose name would only multiply the series.
+// isNamed reports whether the workload is known. The zero owner only says that a GPU or a partition is taken.
+func (o *owner) isNamed() bool { return o.labels != nil }
+
+// appendWorkloadLabels appends the owner's labels except for the pod, whose name would only multiply the series.
 func (o *owner) appendWorkloadLabels(dst []string) []string {
 	for pair := range slices.Chunk(o.labels, 2) {
 		if pair[0] != "pod" {
@@ -149,47 +156,59 @@ func (o *owner) appendWorkloadLabels(dst []string) []string {
 type holder struct {
 	*owner
 	row   *row
-	share float64 // Of the GPU; see divideAmongHolders.
+	share float64 // The fraction of the GPU that it pays for; see divideAmongHolders.
 }
 
 // findHolders returns the holders of a GPU. An owner that several scrapes report counts once.
 func (t *tracker) findHolders(d *device) (holders []holder) {
-	add := func(o *owner, r *row) {
-		redundant := func(h holder) bool { return h.row.partition == r.partition && (h.key == o.key || o.labels == nil) }
-		if !slices.ContainsFunc(holders, redundant) {
-			unnamed := func(h holder) bool { return h.row.partition == r.partition && h.labels == nil }
-			holders = append(slices.DeleteFunc(holders, unnamed), holder{owner: o, row: r})
-		}
-	}
 	for _, r := range d.info {
 		if d.current(r) && t.namesWorkload(r) && !t.hasLeft(d, r.claims().key()) {
-			add(t.ownerOf(d, r), r)
+			holders = addHolder(holders, t.ownerOf(d, r), r)
 		}
 	}
 	for _, r := range d.holds {
 		if t.namesWorkload(r) && !t.hasLeft(d, r.claims().key()) {
-			add(t.ownerOf(d, r), r)
+			holders = addHolder(holders, t.ownerOf(d, r), r)
 		}
 	}
+	// A partition that uses more memory than an idle one is taken, even if nothing says by whom.
 	for _, r := range d.partReadings {
-		if r.field == fieldMemoryUsed && r.partition != "" && r.IdlePartitionBytes > 0 && r.value > r.IdlePartitionBytes {
-			add(&owner{}, r)
+		isPartitionMemory := r.field == fieldMemoryUsed && r.partition != ""
+		if isPartitionMemory && r.IdlePartitionBytes > 0 && r.value > r.IdlePartitionBytes {
+			holders = addHolder(holders, &owner{}, r)
 		}
 	}
 	return holders
 }
 
-// namesWorkload rules out the exporter's own pod, and pods such as Slurm's workers that only wait for jobs.
-func (t *tracker) namesWorkload(r *row) bool {
-	switch c := r.claims(); {
-	case c.job != "":
-		return true
-	case c.pod.name == "" || c.pod.name == "N/A",
-		len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem()}] != 0:
-		return false
-	default:
-		return c.pod.name != c.targetPod.pod || !t.exporterPods[c.targetPod]
+// addHolder lets an owner hold the partition or GPU of a row, unless it does already. An unnamed owner holds only what
+// nobody else does, and gives way to a named one.
+func addHolder(holders []holder, o *owner, r *row) []holder {
+	for _, h := range holders {
+		if h.row.partition == r.partition && (h.key == o.key || !o.isNamed()) {
+			return holders
+		}
 	}
+	holders = slices.DeleteFunc(holders, func(h holder) bool { return h.row.partition == r.partition && !h.isNamed() })
+	return append(holders, holder{owner: o, row: r})
+}
+
+// namesWorkload reports whether a row names a job or a pod. The exporter's own pod does not count, nor do pods such as
+// Slurm's workers that only wait for jobs.
+func (t *tracker) namesWorkload(r *row) bool {
+	c := r.claims()
+	if c.job != "" {
+		return true
+	}
+	if c.pod.name == "" || c.pod.name == "N/A" {
+		return false
+	}
+	isJobHost := len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem()}] != 0
+	if isJobHost {
+		return false
+	}
+	isExporter := c.pod.name == c.targetPod.pod && t.exporterPods[c.targetPod]
+	return !isExporter
 }
 
 // ownerOf describes the workload of a row, with the help of what its scheduler reports.
@@ -202,19 +221,26 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 	if len(info) == 0 {
 		listing = t.inCluster(t.running[key], d.cluster)
 	}
+
+	// The row's label set caches the owner for as long as it is joined with the same rows.
 	joined := make([]*labelSet, 0, 8)
-	for _, rows := range [...][]*row{listing, targets} {
-		for _, i := range rows {
-			joined = append(joined, i.labelSet)
-		}
+	for _, listed := range listing {
+		joined = append(joined, listed.labelSet)
 	}
-	if r.owner == nil || !slices.Equal(joined, r.ownerInfo) {
-		r.ownerInfo, r.owner = append(r.ownerInfo[:0], joined...), &owner{}
-		if !r.ReservationNamespaces.matches(key.namespace) {
-			r.owner = newOwner(key, t.ownerLabels(r, info, targets), replicaOf(c, listing))
-			r.owner.described = len(info) > 0
-		}
+	for _, target := range targets {
+		joined = append(joined, target.labelSet)
 	}
+	if r.owner != nil && slices.Equal(joined, r.ownerInfo) {
+		return r.owner
+	}
+
+	r.ownerInfo = append(r.ownerInfo[:0], joined...)
+	if r.ReservationNamespaces.matches(key.namespace) {
+		r.owner = &owner{}
+		return r.owner
+	}
+	r.owner = newOwner(key, t.ownerLabels(r, info, targets), replicaOf(c, listing))
+	r.owner.described = len(info) > 0
 	return r.owner
 }
 
@@ -253,9 +279,12 @@ func (r *row) workloadName() string {
 // ownerLabels combines the labels of a GPU's row with those of the scheduler's rows for its workload.
 func (t *tracker) ownerLabels(r *row, info, targets []*row) map[string]string {
 	c := r.claim
-	namespace, pod, workload, user := "", "", c.job, r.first(r.Labels.User)
+	workload := c.job
+	user := r.first(r.Labels.User)
+	var namespace, pod string
 	if c.job == "" {
-		namespace, pod = c.pod.namespace, c.pod.name
+		namespace = c.pod.namespace
+		pod = c.pod.name
 	}
 	for _, i := range info {
 		workload = cmp.Or(workload, i.workloadName())
@@ -263,12 +292,16 @@ func (t *tracker) ownerLabels(r *row, info, targets []*row) map[string]string {
 	}
 	workload = cmp.Or(workload, c.stem().name)
 	values := map[string]string{"workload": workload, "namespace": namespace, "pod": pod, "user": user}
+
+	// The first team label with a value names the team. A value that the scrape target has too, such as team="infra"
+	// on all series of an exporter, says little about the workload, and is only the last resort.
 	var team, targetTeam string
-	for _, name := range t.cfg.TeamLabels { // A credential may be restricted by any of them.
+	for _, name := range t.cfg.TeamLabels { // Keep them all: a credential may be restricted by any of them.
 		value := ""
 		for _, from := range slices.Concat([]*row{r}, info) {
 			v := from.get(name)
-			if !slices.ContainsFunc(targets, func(up *row) bool { return up.get(name) == v }) {
+			isTargetLabel := slices.ContainsFunc(targets, func(up *row) bool { return up.get(name) == v })
+			if !isTargetLabel {
 				value = cmp.Or(value, v)
 			} else if name != "namespace" {
 				targetTeam = cmp.Or(targetTeam, v)
@@ -277,7 +310,8 @@ func (t *tracker) ownerLabels(r *row, info, targets []*row) map[string]string {
 		if name == "namespace" {
 			value = namespace
 		}
-		team, values[name] = cmp.Or(team, value), value
+		team = cmp.Or(team, value)
+		values[name] = value
 	}
 	values["team"] = cmp.Or(team, targetTeam)
 	return values
@@ -286,23 +320,30 @@ func (t *tracker) ownerLabels(r *row, info, targets []*row) map[string]string {
 // inCluster returns the rows of a scheduler that apply to a cluster. Either side may lack the label, as long as that is
 // not ambiguous.
 func (t *tracker) inCluster(rows []*row, cluster string) []*row {
-	with := func(name string) []*row {
-		other := func(r *row) bool { return r.first(t.cfg.ClusterLabels) != name }
-		if !slices.ContainsFunc(rows, other) {
-			return rows
-		}
-		return slices.DeleteFunc(slices.Clone(rows), other)
+	if len(rows) == 0 {
+		return rows
 	}
-	if exact := with(cluster); len(exact) > 0 || len(rows) == 0 {
+	if exact := t.withClusterLabel(rows, cluster); len(exact) > 0 {
 		return exact
 	}
 	if cluster != "" {
-		return with("")
+		return t.withClusterLabel(rows, "")
 	}
-	if first := with(rows[0].first(t.cfg.ClusterLabels)); len(first) == len(rows) {
+	// Only the rows name a cluster. They apply if they all name the same one.
+	firstCluster := rows[0].first(t.cfg.ClusterLabels)
+	if len(t.withClusterLabel(rows, firstCluster)) == len(rows) {
 		return rows
 	}
 	return nil
+}
+
+// withClusterLabel returns the rows that name exactly this cluster. It makes a copy only if it must drop some.
+func (t *tracker) withClusterLabel(rows []*row, cluster string) []*row {
+	isElsewhere := func(r *row) bool { return r.first(t.cfg.ClusterLabels) != cluster }
+	if !slices.ContainsFunc(rows, isElsewhere) {
+		return rows
+	}
+	return slices.DeleteFunc(slices.Clone(rows), isElsewhere)
 }
 
 type partitionKind struct{ model, profile string }
@@ -324,23 +365,35 @@ func (d *device) shareOf(r *row) float64 {
 	if r.partition == "" {
 		return 1
 	}
-	if kind := (partitionKind{d.model, d.profileOf(r)}); r.size == nil || r.size.partitionKind != kind {
-		r.size = &partitionSize{kind, r.share(kind.model, kind.profile)}
+	kind := partitionKind{model: d.model, profile: d.profileOf(r)}
+	if r.size == nil || r.size.partitionKind != kind {
+		r.size = &partitionSize{partitionKind: kind, share: r.share(kind.model, kind.profile)}
 	}
 	return r.size.share
 }
 
 // profileOf returns the name of the profile of a row's partition, or "".
 func (d *device) profileOf(r *row) string {
-	profile := r.first(r.Labels.Profile)
-	for _, rows := range [][]*row{d.partitionInfo, d.info} {
-		for _, i := range rows {
-			if profile == "" && i.source == r.source && i.partition == r.partition {
-				profile = i.first(i.Labels.Profile)
-			}
+	if profile := r.first(r.Labels.Profile); profile != "" {
+		return profile
+	}
+	if profile := r.profileIn(d.partitionInfo); profile != "" {
+		return profile
+	}
+	return r.profileIn(d.info)
+}
+
+// profileIn returns the first profile that other rows of the same source and partition name, or "".
+func (r *row) profileIn(others []*row) string {
+	for _, other := range others {
+		if other.source != r.source || other.partition != r.partition {
+			continue
+		}
+		if profile := other.first(other.Labels.Profile); profile != "" {
+			return profile
 		}
 	}
-	return profile
+	return ""
 }
 
 // sharers returns the number of holders that have the same partition or whole GPU as h, including h.
@@ -393,7 +446,8 @@ func (d *device) activity(h holder, utilization float64) float64 {
 // usage is what a workload holds and uses of one GPU.
 type usage struct {
 	*owner
-	share, busy float64
+	share float64 // The fraction of the GPU that it holds.
+	busy  float64 // That fraction, weighted by its utilization.
 	// The parts of share that are not idle, and that have no known activity.
 	active, unknown float64
 }
@@ -406,7 +460,8 @@ func recordOwners(out *output, d *device, utilization, power float64) (usages []
 	for _, h := range d.holders {
 		i := slices.IndexFunc(usages, func(u usage) bool { return u.key == h.key })
 		if i < 0 {
-			i, usages = len(usages), append(usages, usage{owner: h.owner})
+			i = len(usages)
+			usages = append(usages, usage{owner: h.owner})
 		}
 		share := h.share
 		activity := d.activity(h, utilization)

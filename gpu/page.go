@@ -19,13 +19,17 @@ func Page(a *rules.Alert) (path string, params url.Values, ok bool) {
 	var names []string
 	switch ls := a.Labels; {
 	case ls.Has("uuid"):
-		path, names = "/gpu", []string{"uuid"}
+		path = "/gpu"
+		names = []string{"uuid"}
 	case ls.Has("node"):
-		path, names = "/node", []string{"cluster", "node"}
+		path = "/node"
+		names = []string{"cluster", "node"}
 	case ls.Has("workload"):
-		path, names = "/workload", []string{"cluster", "team", "workload"}
+		path = "/workload"
+		names = []string{"cluster", "team", "workload"}
 	case ls.Has("rack") || ls.Has("cluster"):
-		path, names = "/", []string{"cluster", "rack"}
+		path = "/"
+		names = []string{"cluster", "rack"}
 	default:
 		return "", nil, false
 	}

@@ -41,12 +41,14 @@ type reconciler struct {
 	*tracker
 	comparisons []comparison
 
-	gpuClusters  []string          // Those of the inventory.
+	gpuClusters  []string          // The clusters that have GPUs in the inventory.
 	unseen       map[nodeKey]*host // Like hostOfFact, for the nodes that have no GPU in the inventory.
 	hasTotal     map[string]bool   // The clusters for which a total covers all batch jobs.
 	hasNodeSizes map[string]bool   // The clusters whose scheduler gives the capacity of each node.
 }
 
+// reconcile returns the comparisons of the current step. Their order matters: compareCapacity fills hasNodeSizes for
+// compareTotals, which fills hasTotal for compareAllocation.
 func (t *tracker) reconcile() []comparison {
 	c := &reconciler{
 		tracker: t, unseen: map[nodeKey]*host{}, hasTotal: map[string]bool{}, hasNodeSizes: map[string]bool{},
@@ -77,6 +79,7 @@ func (c *reconciler) clusterOf(r *row) string {
 	return cluster
 }
 
+// findUnseenHosts describes the nodes that a scheduler lists, but that have no GPU in the inventory.
 func (c *reconciler) findUnseenHosts() {
 	for _, facts := range c.nodeFacts {
 		for _, r := range facts {
@@ -121,7 +124,7 @@ func (c *reconciler) compareCapacity(h *host) {
 		return
 	}
 	reporting := float64(h.reporting)
-	// A withdrawn GPU may report or not.
+	// A withdrawn GPU may report or not. With one of eight withdrawn, both seven and eight are as expected.
 	expected := min(h.capacity, max(reporting, h.capacity-float64(h.withdrawn)))
 	c.comparisons = append(c.comparisons,
 		comparison{check: CheckCapacity, nodeKey: h.nodeKey, scheduler: expected, ledger: reporting})
@@ -213,6 +216,8 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 		}
 		return all[key]
 	}
+
+	// The scheduler's side: what each workload has asked for.
 	type class struct {
 		cluster string
 		isJob   bool
@@ -235,6 +240,8 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 			hasDemands[class{c.clusterOf(r), workload.isJob()}] = true
 		}
 	}
+
+	// The ledger's side: the leases that were confirmed at this step.
 	for _, d := range c.order {
 		for _, l := range d.leases {
 			if l.confirmed != c.time {
@@ -258,16 +265,16 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 // which it only has to hold some part.
 func (c *reconciler) compareAllocation(a *allocation) {
 	h := a.host
-	switch {
-	case h != nil:
-	case a.demand != nil:
+	if h == nil {
+		if a.demand == nil { // Its only demand is from the time when it was queued.
+			return
+		}
 		h = &host{nodeKey: nodeKey{cluster: c.clusterOf(a.demand)}, lapsed: a.demand.lapsed}
-	default: // Its only demand is from the time when it was queued.
-		return
 	}
 	if h.lapsed || h.down { // Kubernetes goes on listing the pods of a dead node, which rightly pay nothing.
 		return
 	}
+
 	result := comparison{check: CheckAllocation, nodeKey: h.nodeKey, workload: a.workload, ledger: min(1, a.held)}
 	result.isInTotal = a.workload.isJob() && c.hasTotal[h.cluster]
 	// A node on which only four of eight GPUs report looks sliced, but slices are there to be shared.
@@ -335,7 +342,9 @@ func (t *tracker) recordIncompleteNodes(out *output) {
 		smallest := hosts[:len(hosts)/(1+minAlikeNodes)]
 		usual := len(hosts[len(smallest)].devices)
 		for _, h := range smallest {
-			if len(h.devices) < usual && (usual%len(h.devices) != 0 || h.capacity == float64(usual)) {
+			isSoldSize := usual%len(h.devices) == 0
+			schedulerCountsUsual := h.capacity == float64(usual)
+			if len(h.devices) < usual && (!isSoldSize || schedulerCountsUsual) {
 				out.addTotal(metricNodeAbsent, float64(usual-len(h.devices)), h.labels()...)
 			}
 		}

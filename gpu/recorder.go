@@ -67,6 +67,7 @@ func (r *Recorder) Record(
 		return false, err
 	}
 	if err = r.out.flush(ctx, write); err != nil {
+		// The stored checkpoints may be incomplete. Follow must not mistake them for recomputed ones.
 		r.chainedSince = steps.End + 1
 	}
 	return active, err
@@ -81,16 +82,18 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 		return false, err
 	}
 	if len(t.devices) == 0 && !in.hasGPUs {
-		return false, in.firstFailure() // No series is there to show it.
+		return false, in.firstFailure() // Nothing is recorded, so metricFailedReads cannot show a failed read.
 	}
+
 	if in.actions, err = readActions(ctx, query, t.time, steps); err != nil {
 		return false, fmt.Errorf("read operator actions: %w", err)
 	}
-	if t.lanes[0] {
+	if t.lanes.recordsShared() {
 		if in.signals, err = r.scanner.readSignals(ctx, query, steps); err != nil {
 			return false, err
 		}
 	}
+	// The bulletin in memory covers only this ruler's lanes. The others are in the last step's checkpoint.
 	if !t.lanes.isComplete() && t.time != 0 {
 		kinds := labels.MustNewMatcher(labels.MatchRegexp, "record", strings.Join(bulletinRecords, "|"))
 		records, err := readRecords(ctx, query, t.time, append(versioned(metricCheckpoint), kinds))
@@ -100,7 +103,8 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 		t.bulletin.load(records)
 	}
 	t.run(in, r.out)
-	return r.out.time >= steps.Start, nil
+	active = r.out.time >= steps.Start // The tracker advances the output's time only at the steps that it records.
+	return active, nil
 }
 
 func (in *input) firstFailure() error {
@@ -112,10 +116,14 @@ func (in *input) firstFailure() error {
 	return nil
 }
 
-// readActions includes those since the last step, which may be 0. An action can be written a while after its
-// timestamp, and applying it twice is harmless.
+// readActions returns the operator's actions since the last step, which may be 0. It looks back further, because an
+// action can be written a while after its timestamp, and applying it twice is harmless.
 func readActions(ctx context.Context, query rules.QueryFunc, last int64, steps rules.Steps) (promql.Matrix, error) {
-	window := max(steps.Interval, steps.Start-cmp.Or(last, steps.Start)) + lookback.Milliseconds()
+	sinceLast := steps.Interval
+	if last != 0 {
+		sinceLast = max(sinceLast, steps.Start-last)
+	}
+	window := sinceLast + lookback.Milliseconds()
 	expr := fmt.Sprintf("max_over_time(%s[%dms])", ActionMetric, window)
 	return query(ctx, rules.Query{Expr: expr, Steps: steps, Internal: true})
 }
@@ -144,25 +152,33 @@ func (r *Recorder) Follow(ctx context.Context, query rules.QueryFunc, next int64
 	if replaced == 0 {
 		return nil
 	}
+
+	// Catch up in a separate recorder, so that this one keeps its state if that fails.
 	r.opts.Logger.Info("continuing the GPU model from a recomputed step", "step", cliutil.Time(replaced))
 	rewound := NewRecorder(r.spec, r.opts)
 	if err := rewound.catchUp(ctx, query, replaced, last); err != nil {
 		return fmt.Errorf("continue from a recomputed step: %w", err)
 	}
-	r.tracker, r.scanner, r.chainedSince = rewound.tracker, rewound.scanner, next
+	r.tracker = rewound.tracker
+	r.scanner = rewound.scanner
+	r.chainedSince = next
 	return nil
 }
 
 // catchUp restores the checkpoint of the step from, and computes the later ones up to the step to without results.
 func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, from, to int64) error {
 	r.out.discards = true
-	err := r.restore(ctx, query, from)
+	if err := r.restore(ctx, query, from); err != nil {
+		return err
+	}
 	interval := r.spec.cfg.Interval
 	// One step at a time, because each needs the bulletins of the other lanes.
-	for at := from + interval.Milliseconds(); at <= to && err == nil; at += interval.Milliseconds() {
-		_, err = r.advance(ctx, query, rules.StepsIn(at, at, interval))
+	for at := from + interval.Milliseconds(); at <= to; at += interval.Milliseconds() {
+		if _, err := r.advance(ctx, query, rules.StepsIn(at, at, interval)); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 // Diverges reports whether the stored steps after last, which is the recorder's last one, were computed from another
@@ -227,7 +243,9 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 		}
 		t.repeat(c, in)
 	}
-	r.tracker, r.scanner, r.chainedSince = t, scanner, step
+	r.tracker = t
+	r.scanner = scanner
+	r.chainedSince = step
 	return nil
 }
 
@@ -260,16 +278,29 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int64) (int64, error) {
 	window := cfg.Expiry + lookback
 	recent := fmt.Sprintf("last_over_time(%s[%s])", metricHeartbeat, model.Duration(window))
-	last := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, NumLanes)
-	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()) == %d)[%s:%s])", // It is slower.
-		metricHeartbeat, NumLanes, model.Duration(window), model.Duration(cfg.Interval))
-	for _, expr := range []string{last, lastValid} {
-		step, err := readStep(ctx, query, expr, until)
-		if err != nil || step == 0 || step >= until-window.Milliseconds() {
-			return step, err
-		}
+	oldest := until - window.Milliseconds()
+
+	// Usually, the last heartbeats of all lanes agree. Otherwise this query is negative, or empty if there are none.
+	agreed := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, NumLanes)
+	step, err := readStep(ctx, query, agreed, until)
+	if err != nil {
+		return 0, err
 	}
-	return 0, nil
+	if step == 0 || step >= oldest {
+		return step, nil
+	}
+
+	// Search the window for the last step at which every lane has a valid heartbeat, which is slower.
+	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()) == %d)[%s:%s])",
+		metricHeartbeat, NumLanes, model.Duration(window), model.Duration(cfg.Interval))
+	step, err = readStep(ctx, query, lastValid, until)
+	if err != nil {
+		return 0, err
+	}
+	if step < oldest {
+		return 0, nil
+	}
+	return step, nil
 }
 
 // readStep converts the result of an expression from Unix seconds to milliseconds. It returns 0 if there is none, and
@@ -315,7 +346,7 @@ func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules
 	m, err := readExactly(ctx, query, s.String(), rules.At(step))
 	for _, found := range m {
 		for _, p := range found.Floats {
-			list = append(list, record{found.Metric, p.F})
+			list = append(list, record{Labels: found.Metric, value: p.F})
 		}
 	}
 	return list, err
@@ -330,10 +361,11 @@ func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m
 	}
 	links := map[int64]link{}
 	for _, s := range m {
-		of, key := s.Metric.Get("of"), partition{s.Metric.Get("cluster"), s.Metric.Get("lane")}
+		of := s.Metric.Get("of")
+		key := partition{s.Metric.Get("cluster"), s.Metric.Get("lane")}
 		for _, p := range s.Floats {
 			if _, ok := links[p.T]; !ok {
-				links[p.T] = link{digests{}, digests{}}
+				links[p.T] = link{before: digests{}, after: digests{}}
 			}
 			if of == digestBefore {
 				links[p.T].before[key] = uint32(p.F)

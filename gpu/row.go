@@ -20,7 +20,7 @@ import (
 type row struct {
 	*labelSet
 	*read
-	points []promql.FPoint // Those that are still to come.
+	points []promql.FPoint // The samples from the current step on; see advance.
 	value  float64         // At the current step.
 	lapsed bool            // It is the last word of a scheduler that has fallen silent.
 }
@@ -31,8 +31,8 @@ type labelSet struct {
 	key    string // Identifies and orders the label sets of a schema.
 	labels []labels.Label
 
-	id        string // Of the GPU. Empty if the series belongs to none, or does not say to which.
-	idIsPlace bool
+	id        string // The GPU's ID. Empty if the series belongs to none, or does not say to which.
+	idIsPlace bool   // The GPU has no usable UUID or serial number; see row.place.
 	partition string
 
 	device    *device
@@ -40,7 +40,7 @@ type labelSet struct {
 	size      *partitionSize
 	claim     *claim
 	owner     *owner
-	ownerInfo []*labelSet // Those from which owner was derived.
+	ownerInfo []*labelSet // The label sets from which owner was derived.
 
 	run      int // The scanner's last run that had it.
 	rowIndex int // Its position in the last table that had it.
@@ -83,13 +83,19 @@ var containerID = regexp.MustCompile(`^[0-9a-f]{12}$`)
 // node returns the name of the row's node, or else the host of its scrape target.
 func (r *row) node(cfg *Config) string {
 	for _, name := range cfg.NodeLabels {
-		if v := r.get(name); series.IsHostName(v) && (!containerID.MatchString(v) || r.host() == "") {
+		v := r.get(name)
+		if !series.IsHostName(v) {
+			continue
+		}
+		prefersTarget := containerID.MatchString(v) && r.host() != ""
+		if !prefersTarget {
 			return v
 		}
 	}
 	return r.host()
 }
 
+// host returns the row's scrape target without its port.
 func (r *row) host() string {
 	if host, _, err := net.SplitHostPort(r.get(model.InstanceLabel)); err == nil {
 		return host
@@ -127,7 +133,8 @@ func (r *row) identify(cfg *Config) {
 		}
 	}
 	if r.position() != "" && r.node(cfg) != "" {
-		r.id, r.idIsPlace = r.place(cfg), true
+		r.id = r.place(cfg)
+		r.idIsPlace = true
 	}
 }
 
@@ -146,15 +153,17 @@ func (r *row) position() string { return cmp.Or(r.slot(), r.first(r.Labels.Index
 func (r *row) place(cfg *Config) string {
 	position := r.position()
 	if r.PartitionsHaveIndexes {
+		// Use the index of the GPU's first partition: partition 2 with the index 10 belongs to the GPU at 8.
 		index, _ := strconv.Atoi(position)
 		if n, _ := strconv.Atoi(r.first(r.Labels.Partition)); n > 0 && n <= index {
 			position = strconv.Itoa(index - n)
 		}
 	}
-	if place := path.Join(r.first(cfg.ClusterLabels), r.node(cfg), r.Vendor, position); len(place) <= maxPositionLength {
-		return place
+	place := path.Join(r.first(cfg.ClusterLabels), r.node(cfg), r.Vendor, position)
+	if len(place) > maxPositionLength {
+		return ""
 	}
-	return ""
+	return place
 }
 
 // maxPositionLength keeps an ID that joins several labels within the limit for one. Results that are rejected would
@@ -167,7 +176,8 @@ func NormalizeID(id string) string {
 	if strings.HasPrefix(id, "GPU-") {
 		return uuid
 	}
-	if len(uuid) == 36 && strings.Count(uuid, "-") == 4 && !strings.Contains(id, "/") {
+	looksLikeUUID := len(uuid) == 36 && strings.Count(uuid, "-") == 4 && !strings.Contains(id, "/")
+	if looksLikeUUID {
 		return uuid
 	}
 	return id

@@ -35,6 +35,8 @@ func (s *scanner) read(
 	if !r.isSampled() || period <= steps.Interval {
 		return s.readSteps(ctx, query, r, steps, only)
 	}
+
+	// Round down to multiples of the period. With five minutes, the steps from 10:05 to 10:09 share one query.
 	sampled := rules.Steps{Start: steps.Start / period * period, End: steps.End / period * period, Interval: period}
 	if s.samples[r].steps != sampled {
 		delete(s.samples, r) // The read reuses its memory.

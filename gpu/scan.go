@@ -87,7 +87,8 @@ func (s scan) acrossRenames(kept *schema) scan {
 // joinsOperands reports whether expr matches vectors. Such a scan has always ended a series at a rename, and
 // recomputing the past must give the results that were recorded.
 func (s scan) joinsOperands() bool {
-	return len(s.inputs) > 1 || s.endsWithSeries || slices.Contains([]function{average, rate, stepIncrease}, s.function)
+	hasOperator := s.function == average || s.function == rate || s.function == stepIncrease
+	return len(s.inputs) > 1 || s.endsWithSeries || hasOperator
 }
 
 // expr returns the scan in PromQL, for steps that are interval milliseconds apart. Going through the query engine gives
@@ -145,9 +146,12 @@ type schema struct{ names []string }
 
 func newSchema(names []string) *schema {
 	slices.Sort(names)
-	return &schema{slices.DeleteFunc(slices.Compact(names), func(name string) bool {
-		return name == "" || name == model.MetricNameLabel // The ID of a series does not cover that.
-	})}
+	names = slices.Compact(names)
+	names = slices.DeleteFunc(names, func(name string) bool {
+		// Label sets are cached by the ID of a series, which does not cover the metric name.
+		return name == "" || name == model.MetricNameLabel
+	})
+	return &schema{names: names}
 }
 
 // keySeparator is not valid UTF-8, and makes keys sort like their labels.
@@ -164,6 +168,7 @@ func (s *schema) appendKey(dst []byte, ls rules.LabelReader) []byte {
 	return dst
 }
 
+// newLabelSet parses a key that appendKey has built. The labels share the memory of the set's key.
 func newLabelSet(key []byte) *labelSet {
 	s := &labelSet{key: string(key)}
 	s.labels = make([]labels.Label, strings.Count(s.key, keySeparator)/2)

@@ -44,7 +44,7 @@ type scanner struct {
 	maxBytes int64 // See Options.
 	asStored bool  // Renamed labels keep the names that the exporters sent.
 
-	run         int
+	run         int   // Counts the calls of readFields. Cached values note the last run that used them.
 	customBytes int64 // What the tenant's own reads have returned in this run.
 	caches      map[*schema]*labelCache
 	tables      map[*read]*table
@@ -74,10 +74,14 @@ func (s *scanner) readFields(
 				continue
 			}
 			rows, err := s.read(ctx, query, r, steps, only)
-			if err == nil && r.then != nil && r.needsMore(rows) {
-				ofFields = append(ofFields, rows)
-				rows, err = s.read(ctx, query, r.then, steps, only)
+			if err != nil {
+				return err
 			}
+			ofFields = append(ofFields, rows)
+			if r.then == nil || !r.needsMore(rows) {
+				continue
+			}
+			rows, err = s.read(ctx, query, r.then, steps, only)
 			if err != nil {
 				return err
 			}
@@ -85,6 +89,7 @@ func (s *scanner) readFields(
 		}
 		return nil
 	}
+
 	for _, reader := range s.readers {
 		if reader.presence == nil {
 			ofSchedulers = append(ofSchedulers, reader.reads...)
@@ -103,6 +108,7 @@ func (s *scanner) readFields(
 			return nil, err
 		}
 	}
+
 	if in.hasGPUs || hasInventory {
 		if err := readAll(ofSchedulers, nil); err != nil {
 			return nil, err
@@ -140,24 +146,36 @@ func (s *scanner) readSteps(
 	if r.traits&(ofWorkload|isFact) != 0 { // These must not outlast their workload for long, even without a marker.
 		q.Lookback = minSilence
 	}
-	t := s.emptyTable(r)
-	err := q.Into(ctx, query, t)
-	if err == nil && t.bytes > t.maxBytes {
-		err = fmt.Errorf("the series of the tenant's own sources take too much memory: the limit is %d bytes", s.maxBytes)
-	}
-	isOptional := r.custom || r.traits&isSignal != 0
-	switch {
-	case err != nil && isOptional && ctx.Err() == nil && !rules.Retryable(err):
-		return r.failure(err, steps), nil
-	case err != nil:
+
+	t, err := s.fillTable(ctx, query, r, q)
+	if err != nil {
+		isOptional := r.custom || r.traits&isSignal != 0
+		if isOptional && ctx.Err() == nil && !rules.Retryable(err) {
+			return r.failure(err, steps), nil
+		}
 		return nil, fmt.Errorf("read %s of source %s: %w", r.field, r.Name, err)
-	case r.custom:
+	}
+	if r.custom {
 		s.customBytes += t.bytes
 	}
-	if len(t.rows) > 0 && steps.Len() <= 2 { // Longer runs are rare, and their tables large.
+	// Keep the table, so that the next run reuses its memory. Runs of more steps are rare, and their tables large.
+	if len(t.rows) > 0 && steps.Len() <= 2 {
 		s.tables[r] = t
 	}
 	return t.finish(), nil
+}
+
+// fillTable runs the query of a read, and collects its series.
+func (s *scanner) fillTable(ctx context.Context, query rules.QueryFunc, r *read, q rules.Query) (*table, error) {
+	t := s.emptyTable(r)
+	if err := q.Into(ctx, query, t); err != nil {
+		return nil, err
+	}
+	if t.bytes > t.maxBytes {
+		return nil, fmt.Errorf("the series of the tenant's own sources take too much memory: the limit is %d bytes",
+			s.maxBytes)
+	}
+	return t, nil
 }
 
 // failure returns the row that stands in for a read that a retry would not help, and that the model can do without.
@@ -210,7 +228,8 @@ func (s *scanner) emptyTable(r *read) *table {
 	}
 	if old := s.tables[r]; old != nil {
 		clear(old.rows)
-		t.rows, t.points = old.rows[:0], old.points[:0]
+		t.rows = old.rows[:0]
+		t.points = old.points[:0]
 	}
 	return t
 }
@@ -254,7 +273,8 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *labelSet {
 	set := c.byKey[string(c.key)]
 	if set == nil {
 		set = newLabelSet(c.key)
-		(&row{labelSet: set, read: t.read}).identify(t.cfg)
+		r := row{labelSet: set, read: t.read}
+		r.identify(t.cfg)
 		c.byKey[set.key] = set
 	}
 	c.byID[id] = set
@@ -279,9 +299,13 @@ func (t *table) Retract(from int64) {
 func (t *table) finish() []row {
 	merged := t.rows[:0]
 	for _, r := range t.rows {
+		ahead := r.scan.ahead.Milliseconds()
+		factor := cmp.Or(r.Factor, 1)
 		for i, p := range r.points {
-			r.points[i] = promql.FPoint{T: p.T - r.scan.ahead.Milliseconds(), F: alias.Multiply(p.F, cmp.Or(r.Factor, 1))}
+			r.points[i] = promql.FPoint{T: p.T - ahead, F: alias.Multiply(p.F, factor)}
 		}
+		// rowIndex finds an earlier row with the same label set without a map. It may be left over from another
+		// table, so it counts only if the row there does have this set.
 		if i := r.rowIndex; i < len(merged) && merged[i].labelSet == r.labelSet {
 			merged[i].points = maxPoints(merged[i].points, r.points)
 			continue

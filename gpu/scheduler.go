@@ -11,18 +11,19 @@ import (
 )
 
 // Schedulers say who holds a GPU and whether its node is usable. Exporters say what it does. This file collects what
-// schedulers say about each node, which all rulers know.
+// schedulers say about each node, which all rulers know. Each row with such state is a fact, such as "node-1 is ready"
+// or "pod a has requested two GPUs of node-1".
 
 // host is a node of the inventory at one step.
 type host struct {
 	nodeKey
 	devices   []*device
-	reporting int // How many of them do.
+	reporting int // The number of its GPUs that have a current sample.
 
 	// A node that no scheduler describes has none of these.
 	listed bool // Its scheduler describes it.
 	ready  bool // It responds to its scheduler.
-	down   bool // It does not.
+	down   bool // Its scheduler says that it does not respond.
 	closed bool // It has been cordoned, tainted, drained or powered down.
 	empty  bool // It runs no batch job.
 	lapsed bool // Its scheduler is silent, so these are the last known facts.
@@ -31,7 +32,7 @@ type host struct {
 	capacity  float64 // In GPUs or slices. NaN if it is unknown.
 	withdrawn int     // The GPUs that the scheduler has stopped offering.
 	requests  []request
-	unnamed   []request // Those whose pod the exporter names on too few GPUs.
+	unnamed   []request // The requests whose pod the exporter names on too few GPUs.
 
 	// The reasons that sources state; see applyStatements.
 	faults, warnings, closedFor, maintenance []fault
@@ -60,7 +61,7 @@ type request struct {
 	*row
 	pod   workloadKey // Unlike the row, it is still valid at the next step.
 	gpus  int
-	named int // Those of them on which the exporter names the pod.
+	named int // The number of GPUs on which the exporter names the pod.
 }
 
 // feed identifies the scheduler of a cluster.
@@ -70,18 +71,22 @@ type feed struct{ source, cluster, scrapeJob string }
 type factSet struct {
 	time       int64
 	rows       []row
-	listsNodes bool // So the feed cannot have ended just because nothing is running.
+	listsNodes bool // The feed has facts even when nothing is running, so having none means that it is down.
 }
 
 // hear adds a fact of the current step to the fact set of its feed.
 func (t *tracker) hear(r *row, heard map[feed]*factSet) {
 	key := feed{r.Name, r.first(t.cfg.ClusterLabels), r.get(model.JobLabel)}
 	s := heard[key]
-	if s == nil {
-		s = cmp.Or(t.factSets[key], &factSet{})
+	if s == nil { // The feed's first fact at this step replaces its earlier ones.
+		s = t.factSets[key]
+		if s == nil {
+			s = &factSet{}
+		}
 		clear(s.rows)
 		*s = factSet{time: t.time, rows: s.rows[:0]}
-		heard[key], t.factSets[key] = s, s
+		heard[key] = s
+		t.factSets[key] = s
 	}
 	s.rows = append(s.rows, row{labelSet: r.labelSet, read: r.read, value: r.value})
 	s.listsNodes = s.listsNodes || r.traits&listsNodes != 0
@@ -153,7 +158,8 @@ func (t *tracker) indexFact(r *row, cluster string) {
 	}
 }
 
-// describe adds a row of fieldWorkloadInfo. One of the current step takes the place of those from around it.
+// describe adds a row of fieldWorkloadInfo. The first read returns every description from the minutes around the step.
+// If a workload has several, the follow-up read returns the one at the step itself, which replaces them.
 func (t *tracker) describe(r *row) {
 	key := r.claims().key()
 	superseded := func(o *row) bool {
@@ -177,7 +183,7 @@ func (t *tracker) hasLeft(d *device, key workloadKey) bool {
 	// Descriptions are read ahead, so they include a workload that the exporter has seen first.
 	isUnknown := len(t.inCluster(t.requested[key], d.cluster))+len(t.inCluster(t.workloads[key], d.cluster)) == 0
 	isRuledOut := d.host.empty
-	if key.namespace != "" {
+	if !key.isJob() {
 		isRuledOut = d.host.isFull() && d.isWhole()
 	}
 	return hasEnded || (isUnknown && isRuledOut && !d.host.lapsed)
@@ -199,7 +205,8 @@ func (t *tracker) groupHosts() {
 	t.hosts = make(map[nodeKey]*host, len(t.hosts))
 	for _, d := range t.order {
 		key := nodeKey{d.cluster, d.node}
-		if d.host = t.hosts[key]; d.host == nil {
+		d.host = t.hosts[key]
+		if d.host == nil {
 			d.host = &host{nodeKey: key}
 			t.hosts[key] = d.host
 		}
@@ -208,6 +215,7 @@ func (t *tracker) groupHosts() {
 			d.host.reporting++
 		}
 	}
+
 	unknown := &host{}
 	for key, h := range t.hosts {
 		facts := t.inCluster(t.nodeFacts[key.node], key.cluster)
@@ -228,6 +236,7 @@ func (t *tracker) applyFacts(h *host, facts []*row, previous *host) {
 			return cmp.Or(cmp.Compare(a.index, b.index), cmp.Compare(a.id, b.id))
 		})
 	}
+
 	var capacity, allocatable resourceSum
 	h.listed = len(t.inCluster(t.nodes[h.node], h.cluster)) > 0
 	for i, r := range facts {
@@ -253,13 +262,18 @@ func (t *tracker) applyFacts(h *host, facts []*row, previous *host) {
 		}
 	}
 	h.ready = h.ready && !h.down
+
+	// A scheduler that counts at least twice the node's GPUs counts slices. If it offers 28 of the 32 slices of eight
+	// GPUs, it has withdrawn an eighth of them, which is one GPU.
 	h.capacity = capacity.value()
 	offered := allocatable.value()
 	gpus := float64(len(h.devices))
 	h.isSliced = gpus > 0 && known(h.capacity, offered) >= 2*gpus
 	if offered >= 0 && offered < h.capacity {
-		h.withdrawn = int(math.Round(min(gpus, h.capacity) * (1 - offered/h.capacity)))
+		withdrawnFraction := 1 - offered/h.capacity
+		h.withdrawn = int(math.Round(min(gpus, h.capacity) * withdrawnFraction))
 	}
+
 	h.outage = previous.outage
 	if t.schedulesDespiteClosure(h, previous) {
 		for _, f := range previous.closedFor {
@@ -325,6 +339,7 @@ func (h *host) status() string {
 // withdrawn, and hints tell all rulers which those probably are.
 type hint int
 
+// The higher its hint, the more likely a GPU is to have been withdrawn.
 const (
 	hintNone hint = iota
 	hintBusy

@@ -7,6 +7,9 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 )
 
+// A signal is a field of a network port, a coolant loop or a workload. This file finds the subject of each signal's
+// row, combines the rows of one subject, and records the result. signalsource.go has the queries.
+
 // signalKey identifies a recorded series: that of a workload, or else the one with the other labels.
 type signalKey struct {
 	metric                                             string
@@ -43,7 +46,7 @@ func isFinite(v float64) bool { return !math.IsNaN(v) && !math.IsInf(v, 0) }
 
 // combination is the value of a series at one step.
 type combination struct {
-	*read         // The first that has a value.
+	*read         // The first read that has given the series a value.
 	value, weight float64
 }
 
@@ -62,7 +65,7 @@ func combine(values map[signalKey]*combination, key signalKey, r *row, v float64
 	switch {
 	case isMax(c.read) && isMax(r.read):
 		c.value = max(c.value, v)
-	case c.Selector[0] != r.Selector[0]:
+	case c.Selector[0] != r.Selector[0]: // The row is from a later entry of the field.
 	case r.weighs:
 		c.weight += v
 	case r.Combine == combineMean:
@@ -75,76 +78,27 @@ func combine(values map[signalKey]*combination, key signalKey, r *row, v float64
 
 // recordSignals adds the signals of the current step to out.
 func (t *tracker) recordSignals(rows []*row, out *output) {
-	fallen := t.fallen
+	lastFallen := t.fallen
 	t.fallen = map[signalKey]float64{}
 	if len(rows) == 0 {
 		return
 	}
-	dir := t.newDirectory(rows, out)
-	values := map[signalKey]*combination{}
-	lastSum := map[*labelSet]*labels.Matcher{} // The name of a histogram. Its sums are read right before its weights.
-	serving := engines{}
-	wasDown := map[*labelSet]bool{} // By the labels of a port's rows. Fields are read in alphabetical order.
-	for _, r := range rows {
-		previous, ok := r.advance(t.time, out.steps.Interval)
-		key := signalKey{metric: r.name}
-		v, traits := r.value, r.traits
-		switch {
-		case !ok || traits&ofHost != 0 || (!isFinite(v) && r.field != fieldLoss):
-			continue
-		case r.field == fieldFailure:
-			out.addTotal(metricFailedReads, 1, "lane", "0", "source", r.Name, "error", r.get("error"))
-			continue
-		case r.weighs && lastSum[r.labelSet] != r.Selector[0]: // The sum is NaN, or has ended.
-			continue
-		case traits&ofWorkload != 0:
-			if r.Function == histogramMean {
-				lastSum[r.labelSet] = r.Selector[0]
-			}
-			if key.workload = dir.workloadOf(r); key.workload == nil {
-				if !r.isSampled() { // Its pod may have ended since.
-					out.addTotal(metricUnmatched, 1, "source", r.Name)
-				}
-				continue
-			}
-			if !isFinite(v) { // Recording it would spoil every average of the loss.
-				key.metric = metricLossNotFinite
-				values[key] = &combination{read: r.read, value: 1, weight: 1}
-				continue
-			}
-			serving.add(key.workload, r)
-		case traits&ofLoop != 0:
-			dir.locateLoop(&key, r)
-		case levels[r.field] == "":
-			// A port without a link, such as an unused one, counts all kinds of errors while it tries to get one.
-			ok = (r.Kind == "" || !wasDown[r.labelSet]) && dir.locatePort(&key, r)
-		default:
-			if r.field == fieldPortActive && previous == 0 {
-				wasDown[r.labelSet] = true
-			} else if v < previous && wasDown[r.labelSet] { // Without a link, a port reports an arbitrary rate.
-				previous = math.NaN()
-			}
-			fell := v < previous || len(fallen) > 0
-			if !fell || !dir.locatePort(&key, r) {
-				continue
-			}
-			v = fallen[key]
-			if isFinite(previous) {
-				v = max(v, previous)
-			}
-			ok = r.value < v
-			if ok {
-				t.fallen[key] = max(v, t.fallen[key])
-			}
-		}
-		if ok {
-			combine(values, key, r, v)
-		}
-		if ok && (r.field == fieldPortActive || r.field == fieldPortLinkDowns) {
-			t.notePort(key)
-		}
+
+	s := &signalStep{
+		tracker:    t,
+		out:        out,
+		dir:        t.newDirectory(rows, out),
+		values:     map[signalKey]*combination{},
+		serving:    engines{},
+		lastFallen: lastFallen,
+		lastSum:    map[*labelSet]*labels.Matcher{},
+		wasDown:    map[*labelSet]bool{},
 	}
-	for key, c := range values {
+	for _, r := range rows {
+		s.add(r)
+	}
+
+	for key, c := range s.values {
 		if c.Function == histogramMean || c.Combine == combineMean {
 			c.value /= c.weight
 		}
@@ -152,5 +106,113 @@ func (t *tracker) recordSignals(rows []*row, out *output) {
 			t.addSignal(out, key, c.value)
 		}
 	}
-	serving.record(out)
+	s.serving.record(out)
+}
+
+// signalStep collects the signals of one step. It relies on getting the rows in the order of their reads.
+type signalStep struct {
+	tracker *tracker
+	out     *output
+	dir     *directory
+	values  map[signalKey]*combination
+	serving engines
+
+	// lastFallen is tracker.fallen as the last step has left it.
+	lastFallen map[signalKey]float64
+	// lastSum has the name of the last histogram that had a usable sum. Its weights are read right after its sums.
+	lastSum map[*labelSet]*labels.Matcher
+	// wasDown has the ports that had no link at the last step. Fields are read in alphabetical order, so port_active
+	// fills it before the other fields of a port need it.
+	wasDown map[*labelSet]bool
+}
+
+// add moves a row to the current step, and adds its value to the series of its subject.
+func (s *signalStep) add(r *row) {
+	previous, ok := r.advance(s.tracker.time, s.out.steps.Interval)
+	if !ok || r.traits&ofHost != 0 { // The rows of hosts serve only the directory.
+		return
+	}
+	if !isFinite(r.value) && r.field != fieldLoss {
+		return
+	}
+	switch {
+	case r.field == fieldFailure:
+		s.out.addTotal(metricFailedReads, 1, "lane", "0", "source", r.Name, "error", r.get("error"))
+	case r.weighs && s.lastSum[r.labelSet] != r.Selector[0]:
+	// The histogram's sum is NaN or has ended, so its weight must not count either.
+	case r.traits&ofWorkload != 0:
+		s.addWorkloadSignal(r)
+	case r.traits&ofLoop != 0:
+		key := signalKey{metric: r.name}
+		s.dir.locateLoop(&key, r)
+		combine(s.values, key, r, r.value)
+	case levels[r.field] == "":
+		s.addPortCounter(r)
+	default:
+		s.addPortLevel(r, previous)
+	}
+}
+
+func (s *signalStep) addWorkloadSignal(r *row) {
+	if r.Function == histogramMean {
+		s.lastSum[r.labelSet] = r.Selector[0]
+	}
+	key := signalKey{metric: r.name, workload: s.dir.workloadOf(r)}
+	if key.workload == nil {
+		if !r.isSampled() { // A sampled value can be minutes old, and its pod may have ended since.
+			s.out.addTotal(metricUnmatched, 1, "source", r.Name)
+		}
+		return
+	}
+	if !isFinite(r.value) { // Recording it would spoil every average of the loss.
+		key.metric = metricLossNotFinite
+		s.values[key] = &combination{read: r.read, value: 1, weight: 1}
+		return
+	}
+	s.serving.add(key.workload, r)
+	combine(s.values, key, r, r.value)
+}
+
+func (s *signalStep) addPortCounter(r *row) {
+	// A port without a link, such as an unused one, counts all kinds of errors while it tries to get one.
+	if r.Kind != "" && s.wasDown[r.labelSet] {
+		return
+	}
+	key := signalKey{metric: r.name}
+	if !s.dir.locatePort(&key, r) {
+		return
+	}
+	combine(s.values, key, r, r.value)
+	if r.field == fieldPortLinkDowns {
+		s.tracker.notePort(key)
+	}
+}
+
+// addPortLevel adds the level from which a port has fallen, for as long as it stays below it. For example, the rates
+// 400, 200, 200, 400 give nothing, 400, 400, nothing. previous is the row's value at the last step, or NaN.
+func (s *signalStep) addPortLevel(r *row, previous float64) {
+	if r.field == fieldPortActive && previous == 0 {
+		s.wasDown[r.labelSet] = true
+	} else if r.value < previous && s.wasDown[r.labelSet] { // Without a link, a port reports an arbitrary rate.
+		previous = math.NaN()
+	}
+	mayHaveFallen := r.value < previous || len(s.lastFallen) > 0 // This spares a healthy fleet the lookups.
+	key := signalKey{metric: r.name}
+	if !mayHaveFallen || !s.dir.locatePort(&key, r) {
+		return
+	}
+
+	expected := s.lastFallen[key]
+	if isFinite(previous) {
+		expected = max(expected, previous)
+	}
+	hasFallen := r.value < expected
+	if !hasFallen {
+		return
+	}
+	s.tracker.fallen[key] = max(expected, s.tracker.fallen[key])
+	combine(s.values, key, r, expected)
+	if r.field == fieldPortActive {
+		s.tracker.notePort(key)
+	}
 }

@@ -86,16 +86,20 @@ func (s *source) signalReads(schema *schema, name field, m metric, prefix, suffi
 		if traits&isEvent != 0 {
 			sc.window = 2 * time.Minute
 		}
-		sum, weight := s.newRead(name, m, schema, sc), s.newRead(name, m, schema, sc)
-		sum.scan.function, weight.scan.function = histogramSum, histogramCount
-		weight.Factor, weight.weighs = 1, true
+		sum := s.newRead(name, m, schema, sc)
+		weight := s.newRead(name, m, schema, sc)
+		sum.scan.function = histogramSum
+		weight.scan.function = histogramCount
+		weight.Factor = 1
+		weight.weighs = true
 		return []*read{sum, weight}
 	case m.Function.isPercentile():
 		sc.inputs = append(sc.inputs, m.Selector.renamed(prefix, "_bucket"))
 		sc.function = m.Function
 		sc.window = 5 * time.Minute
 	case m.Function != "":
-		sc.function, sc.endsWithSeries = m.Function, true
+		sc.function = m.Function
+		sc.endsWithSeries = true
 	case traits&isCounter != 0:
 		sc.function = stepIncrease
 	case traits&(ofPort|ofHost) != 0:
@@ -105,29 +109,8 @@ func (s *source) signalReads(schema *schema, name field, m metric, prefix, suffi
 }
 
 // readSignals returns the rows of all signals, with those of each read in the order of their labels.
-func (s *scanner) readSignals(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (rows []*row, _ error) {
+func (s *scanner) readSignals(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (rows []*row, err error) {
 	var ofHosts []*read
-	run := func(reads []*read) error {
-		for _, read := range reads {
-			steps := steps
-			if levels[read.field] != "" { // A level is compared with that of the step before.
-				steps.Start -= steps.Interval
-			}
-			only, needed := changedTargets(ctx, query, steps, read)
-			if !needed {
-				continue
-			}
-			found, err := s.read(ctx, query, read, steps, only)
-			if err != nil {
-				return err
-			}
-			for i := range found {
-				rows = append(rows, &found[i])
-			}
-			slices.SortFunc(rows[len(rows)-len(found):], func(a, b *row) int { return strings.Compare(a.key, b.key) })
-		}
-		return nil
-	}
 	hadRows := s.hasSignals
 	s.hasSignals = map[int]bool{}
 	for i, reader := range s.readers {
@@ -139,20 +122,52 @@ func (s *scanner) readSignals(ctx context.Context, query rules.QueryFunc, steps 
 				reads = append(reads, read)
 			}
 		}
-		if len(reads) == 0 || (!hadRows[i] && isAbsent(ctx, query, steps, reads)) {
+		if len(reads) == 0 {
+			continue
+		}
+		// A source that had no rows in the last run is probably absent, which one query can confirm for all its reads.
+		if !hadRows[i] && isAbsent(ctx, query, steps, reads) {
 			continue
 		}
 		before := len(rows)
-		if err := run(reads); err != nil {
+		rows, err = s.appendSignals(ctx, query, steps, rows, reads)
+		if err != nil {
 			return nil, err
 		}
 		s.hasSignals[i] = len(rows) > before
 	}
+
+	// The descriptions of hosts serve only to locate other signals.
 	if len(rows) == 0 {
 		return nil, nil
 	}
-	err := run(ofHosts)
-	return rows, err
+	return s.appendSignals(ctx, query, steps, rows, ofHosts)
+}
+
+// appendSignals runs some reads, and appends the rows of each in the order of their labels.
+func (s *scanner) appendSignals(
+	ctx context.Context, query rules.QueryFunc, steps rules.Steps, rows []*row, reads []*read,
+) ([]*row, error) {
+	for _, read := range reads {
+		readSteps := steps
+		if levels[read.field] != "" { // A level is compared with that of the step before.
+			readSteps.Start -= steps.Interval
+		}
+		only, needed := changedTargets(ctx, query, readSteps, read)
+		if !needed {
+			continue
+		}
+		found, err := s.read(ctx, query, read, readSteps, only)
+		if err != nil {
+			return nil, err
+		}
+		first := len(rows)
+		for i := range found {
+			rows = append(rows, &found[i])
+		}
+		slices.SortFunc(rows[first:], func(a, b *row) int { return strings.Compare(a.key, b.key) })
+	}
+	return rows, nil
 }
 
 // changedTargets returns a matcher for the targets on which a port's counter has changed, or nil for all. Most never

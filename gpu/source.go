@@ -64,18 +64,19 @@ type metric struct {
 	Selector selector `yaml:"metric"`
 	If       condition
 	Function function
-	Factor   float64 // To the field's unit. Zero means 1.
-	Limit    float64 // Of a temperature, for GPUs that report none.
+	Factor   float64 // Converts to the field's unit. Zero means 1.
+	Limit    float64 // The limit of a temperature, for GPUs that report none.
 	Combine  string  // How the series of one workload become one.
-	Kind     string  // Of a port's errors.
+	Kind     string  // The kind of port errors that the metric counts.
 	Bits     bitMask
-	Reason   string // Of a statement about a node. $name stands for the value of a label.
+	Reason   string // Explains a statement about a node. $name stands for the value of a label.
 	OnlyNew  bool   `yaml:"only_new"` // See host.mark.
 }
 
 func (m metric) isCounter(f field) bool { return fields[f]&isCounter != 0 || m.Function == rate }
 
-// goType matches the name of a type in an error of the YAML decoder. yamlTerms rewords what its group leaves of it.
+// The errors of the YAML decoder name Go types, which mean nothing to an operator. goType cuts the type short, and
+// yamlTerms rewords the rest: "cannot unmarshal !!map into []string" becomes "unexpected mapping, want a list".
 var (
 	goType    = regexp.MustCompile(`(?m)( in type| into (?:\[\]|\w+)).*$`)
 	yamlTerms = strings.NewReplacer("yaml: unmarshal errors:\n  ", "", " in type", "", "cannot unmarshal", "unexpected",
@@ -91,22 +92,15 @@ func parseSource(s *source, content []byte) error {
 	if err := decoder.Decode(s); err != nil {
 		return errors.New(yamlTerms.Replace(goType.ReplaceAllString(err.Error(), "$1")))
 	}
+
+	// Decode the file again, to learn which entries and keys it sets itself.
 	var written struct {
-		Fields map[field][]struct{ Factor, Limit yaml.Node }
+		Fields map[field][]writtenKeys
 	}
 	_ = yaml.Unmarshal(content, &written) // It has just been decoded.
 	for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
-		for i, m := range written.Fields[name] {
-			if v := s.Fields[name][i].Factor; !m.Factor.IsZero() && (v == 0 || math.IsNaN(v) || math.IsInf(v, 0)) {
-				return errorAt(&m.Factor, "factor must be a number other than 0")
-			}
-			if !m.Limit.IsZero() && name != fieldTemperature && name != fieldMemoryTemperature {
-				return errorAt(&m.Limit, "only %s and %s have a limit", fieldTemperature, fieldMemoryTemperature)
-			}
-			if err := s.Fields[name][i].checkSignal(name); err != nil {
-				return err
-			}
-			if err := s.Fields[name][i].checkReason(name); err != nil {
+		for i, keys := range written.Fields[name] {
+			if err := s.Fields[name][i].check(name, keys); err != nil {
 				return err
 			}
 		}
@@ -117,6 +111,7 @@ func parseSource(s *source, content []byte) error {
 			return fmt.Errorf("field %s: the source has no presence, the metrics that every GPU reports", name)
 		}
 	}
+
 	if len(s.Presence) == 0 && s.Fields == nil {
 		return errors.New("the source has neither presence nor fields")
 	}
@@ -127,6 +122,25 @@ func parseSource(s *source, content []byte) error {
 		return errors.New("labels: id, index or slot is required")
 	}
 	return nil
+}
+
+// writtenKeys holds keys of a metric as YAML nodes, which tell "factor: 0" from an absent key, and know their line.
+type writtenKeys struct{ Factor, Limit yaml.Node }
+
+// check validates an entry of the field f.
+func (m metric) check(f field, written writtenKeys) error {
+	hasFactor := !written.Factor.IsZero()
+	if hasFactor && (m.Factor == 0 || !isFinite(m.Factor)) {
+		return errorAt(&written.Factor, "factor must be a number other than 0")
+	}
+	hasLimit := !written.Limit.IsZero()
+	if hasLimit && f != fieldTemperature && f != fieldMemoryTemperature {
+		return errorAt(&written.Limit, "only %s and %s have a limit", fieldTemperature, fieldMemoryTemperature)
+	}
+	if err := m.checkSignal(f); err != nil {
+		return err
+	}
+	return m.checkReason(f)
 }
 
 // sourceName returns the name of the source that a file describes, or "" if it is not a source file.
@@ -247,9 +261,11 @@ func (f *function) UnmarshalYAML(n *yaml.Node) error {
 // share returns the fraction of a GPU that a partition has, or NaN if that is unknown.
 func (s *source) share(model, profile string) float64 {
 	for _, p := range s.Partitions {
-		if (p.Model.Regexp != nil && !p.Model.matches(model)) || !p.Profile.matches(profile) {
+		matchesModel := p.Model.Regexp == nil || p.Model.matches(model)
+		if !matchesModel || !p.Profile.matches(profile) {
 			continue
 		}
+		// Share is a fraction that may refer to groups of the profile's pattern, such as "$1/7".
 		numerator, denominator, _ := strings.Cut(p.Profile.ReplaceAllString(profile, p.Share), "/")
 		n, _ := strconv.ParseFloat(numerator, 64)
 		d, _ := strconv.ParseFloat(denominator, 64)
@@ -295,9 +311,9 @@ type read struct {
 	scan   scan
 	field  field
 	traits trait
-	name   string  // Under which a reading is recorded.
+	name   string  // The metric name under which a reading is recorded.
 	schema *schema // The labels that the model keeps. Series that differ only in others count once.
-	then   *read   // Completes its rows; see needsMore. It may be nil.
+	then   *read   // A follow-up read, which runs only if needsMore says so. It may be nil.
 	custom bool    // A tenant has written or changed the scan.
 	weighs bool    // Its values are the weights of a histogramMean.
 }
@@ -314,34 +330,41 @@ func (s *source) readers(cfg Config) (readers []reader) {
 	if len(prefixes) == 0 {
 		prefixes = []string{""}
 	}
-	ofFields, ofSignals := s.fieldSchema(cfg), s.signalSchema(cfg)
+	fieldSchema := s.fieldSchema(cfg)
+	signalSchema := s.signalSchema(cfg)
 	for _, prefix := range prefixes {
-		r := reader{presence: s.presenceRead(ofFields, prefix)}
-		for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
-			for _, m := range s.Fields[name] {
-				if m.isThreshold(name) {
-					r.thresholds = append(r.thresholds, s.newRead(name, m, ofFields, scan{}))
-					continue
-				}
-				suffixes := []string{""}
-				if m.isCounter(name) && !strings.HasSuffix(m.Selector[0].Value, "_total") {
-					suffixes = append(suffixes, "_total") // OTLP's translation adds it to counters.
-				}
-				for _, suffix := range suffixes {
-					if fields[name]&isSignal != 0 {
-						r.signals = append(r.signals, s.signalReads(ofSignals, name, m, prefix, suffix)...)
-					} else {
-						r.reads = append(r.reads, s.fieldRead(ofFields, name, m, m.Selector.renamed(prefix, suffix)))
-					}
-				}
-			}
-		}
-		readers = append(readers, r)
+		readers = append(readers, s.newReader(prefix, fieldSchema, signalSchema))
 	}
 	return readers
 }
 
-// presenceRead returns the time of each GPU's last scrape, in seconds.
+// newReader returns the reads of a source for one prefix of its metrics, sorted by field.
+func (s *source) newReader(prefix string, fieldSchema, signalSchema *schema) reader {
+	r := reader{presence: s.presenceRead(fieldSchema, prefix)}
+	for _, name := range slices.Sorted(maps.Keys(s.Fields)) {
+		for _, m := range s.Fields[name] {
+			if m.isThreshold(name) {
+				r.thresholds = append(r.thresholds, s.newRead(name, m, fieldSchema, scan{}))
+				continue
+			}
+			suffixes := []string{""}
+			if m.isCounter(name) && !strings.HasSuffix(m.Selector[0].Value, "_total") {
+				suffixes = append(suffixes, "_total") // OTLP's translation adds it to counters.
+			}
+			for _, suffix := range suffixes {
+				if fields[name]&isSignal != 0 {
+					r.signals = append(r.signals, s.signalReads(signalSchema, name, m, prefix, suffix)...)
+				} else {
+					r.reads = append(r.reads, s.fieldRead(fieldSchema, name, m, m.Selector.renamed(prefix, suffix)))
+				}
+			}
+		}
+	}
+	return r
+}
+
+// presenceRead returns the read whose values are the times of each GPU's last scrape, in Unix seconds. It returns nil
+// for a source that reports no GPUs.
 func (s *source) presenceRead(schema *schema, prefix string) *read {
 	if len(s.Presence) == 0 {
 		return nil
@@ -353,6 +376,7 @@ func (s *source) presenceRead(schema *schema, prefix string) *read {
 	return s.newRead(fieldPresence, metric{}, schema, sc)
 }
 
+// fieldRead returns the read for one entry of a field of GPUs or schedulers.
 func (s *source) fieldRead(schema *schema, name field, m metric, input rules.Selector) *read {
 	isRecent := fields[name]&isRecent != 0
 	if isRecent && m.If != "" { // The condition is on the increase.
@@ -364,11 +388,12 @@ func (s *source) fieldRead(schema *schema, name field, m metric, input rules.Sel
 	sc := scan{inputs: []rules.Selector{input}, function: m.Function, bits: m.Bits, condition: m.If}
 	r := s.newRead(name, m, schema, sc)
 	switch {
-	case m.Function != "":
-	case isRecent:
+	case m.Function != "": // The function gives the value, without a follow-up read.
+	case isRecent: // device.addRecentErrors subtracts the recent minimum from the current value.
 		r.then = s.newRead(name, m, schema, scan{inputs: sc.inputs, function: recentMinimum})
 	case name == fieldWorkloadInfo:
-		r.scan.function, r.scan.ahead = lastValue, descriptionDelay
+		r.scan.function = lastValue
+		r.scan.ahead = descriptionDelay
 		r.then = s.newRead(name, m, schema, sc)
 	}
 	return r

@@ -49,9 +49,12 @@ func (m *Model) Spec(overrides []*rules.Group, sources [][]byte) *Spec {
 
 func (m *Model) newSpec(overrides []*rules.Group, sources [][]byte) *Spec {
 	s := &Spec{
-		Group: m.group(overrides), Sources: string(bytes.Join(sources, []byte(sourceSeparator))),
-		Inputs: []rules.Selector{rules.Named(ActionMetric)}, Output: rules.Named(trackedMetrics()...),
-		cfg: m.cfg, readers: m.readers(sources),
+		Group:   m.group(overrides),
+		Sources: string(bytes.Join(sources, []byte(sourceSeparator))),
+		Inputs:  []rules.Selector{rules.Named(ActionMetric)},
+		Output:  rules.Named(trackedMetrics()...),
+		cfg:     m.cfg,
+		readers: m.readers(sources),
 	}
 	s.settings = m.hashSettings(sources, s.Group.Recording().Rules)
 	for _, r := range allReads(s.readers) {
@@ -73,17 +76,21 @@ func (m *Model) readers(custom [][]byte) (readers []reader) {
 	for _, s := range sources {
 		readers = append(readers, s.readers(m.cfg)...)
 	}
-	if len(custom) > 0 {
-		describe := func(r *read) string { return fmt.Sprint(r.scan.expr(0), r.schema.names) }
-		builtin := map[string]bool{}
-		for _, r := range allReads(m.plain.readers) {
-			builtin[describe(r)] = true
-		}
-		for _, r := range allReads(readers) {
-			r.custom = !builtin[describe(r)]
-			if r.then != nil {
-				r.then.custom = r.custom
-			}
+	if len(custom) == 0 {
+		return readers
+	}
+
+	// A file may change only part of a built-in source. A read counts as the tenant's own only if no built-in read has
+	// the same query and keeps the same labels.
+	describe := func(r *read) string { return fmt.Sprint(r.scan.expr(0), r.schema.names) }
+	builtin := map[string]bool{}
+	for _, r := range allReads(m.plain.readers) {
+		builtin[describe(r)] = true
+	}
+	for _, r := range allReads(readers) {
+		r.custom = !builtin[describe(r)]
+		if r.then != nil {
+			r.then.custom = r.custom
 		}
 	}
 	return readers

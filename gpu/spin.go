@@ -46,8 +46,11 @@ type powerSample struct {
 }
 
 // updateSuspicion adds a new sample to the suspect ones, or forgets them. It keeps only enough to cover the window.
+//
+// A short idle pause does not end the suspicion. If a GPU hangs from 10:00 to 10:06 and again from 10:09, the earlier
+// samples move to 10:03 through 10:09, and their energy likewise, as if it had never paused.
 func (d *device) updateSuspicion() {
-	s := powerSample{d.sampleTime, d.reading(fieldPower), d.reading(fieldEnergy)}
+	s := powerSample{time: d.sampleTime, power: d.reading(fieldPower), energy: d.reading(fieldEnergy)}
 	looksHung := d.reading(fieldUtilization) >= minSpinUtilized && d.reading(fieldMemoryActivity) <= maxSpinActivity &&
 		known(d.reading(fieldTensorActivity), 0) <= maxSpinActivity
 	var last powerSample
@@ -94,10 +97,16 @@ func (d *device) spinning() bool {
 	for _, s := range d.suspect {
 		low, high = min(low, s.power), max(high, s.power)
 	}
+
+	// The energy between two samples must fit a constant power near the gauge's values. The slack allows for readings
+	// that are older than their scrape.
 	agrees := func(from, to powerSample) bool {
-		span, energy := seconds(to.time-from.time), to.energy-from.energy
+		span := seconds(to.time - from.time)
+		energy := to.energy - from.energy
 		slack := mean * maxSampleAge.Seconds()
-		return energy >= (high-mean*maxSpinPowerSpan)*span-slack && energy <= (low+mean*maxSpinPowerSpan)*span+slack
+		minEnergy := (high-mean*maxSpinPowerSpan)*span - slack
+		maxEnergy := (low+mean*maxSpinPowerSpan)*span + slack
+		return energy >= minEnergy && energy <= maxEnergy
 	}
 	for i, s := range d.suspect[1:] {
 		if !agrees(d.suspect[i], s) {

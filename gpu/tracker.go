@@ -14,37 +14,39 @@ import (
 type tracker struct {
 	cfg      Config
 	settings float64 // See Spec.
-	lanes    laneSet // Those to record. Of the other GPUs, it knows only what their presence tells.
+	lanes    laneSet // The lanes that this ruler records. It ignores the readings of GPUs in other lanes.
 	time     int64   // The last step, in Unix milliseconds, or 0.
 
 	lanesLabel string             // Caches lanes.label.
 	thresholds map[string][]*read // By the metric that they check.
 
-	devices   map[string]*device
-	order     []*device                // The same, in a stable order.
-	jobHosts  map[hostKey]int64        // The last step at which each ran a job.
-	bulletin  *bulletin                // Of the last step.
+	devices   map[string]*device       // The inventory, by ID.
+	order     []*device                // The inventory in a stable order.
+	jobHosts  map[hostKey]int64        // The last step at which each set of pods ran a job.
+	bulletin  *bulletin                // What the last step has found out about the GPUs of all lanes.
 	fallen    map[signalKey]float64    // The level to which a port has yet to return.
-	incidents map[incidentKey]incident // Of the own lanes.
+	incidents map[incidentKey]incident // The recent faults in this ruler's lanes.
 	factSets  map[feed]*factSet
-	digests   digests // Of the last checkpoint.
+	digests   digests // The hashes of the last checkpoint.
 
 	// What the sources say at the current step, apart from GPUs. The rows may be of any cluster; see inCluster.
-	nodes, aliases, targets map[string][]*row // By node, exporter's pod and instance.
-	nodeFacts               map[string][]*row // By node.
-	workloads, running      map[workloadKey][]*row
-	requested, ended        map[workloadKey][]*row
-	demands                 map[workloadKey][]*row // Requests, and the rows of fieldNeedsGPU.
-	clusterFacts            []*row
-	clusters                map[string]bool // Those that have nodes.
-	exporterPods            map[targetKey]bool
-	twins                   map[string]bool // See findTwins.
-	failures                []*row
-	skipped                 int // Series that identify no GPU.
+	nodes              map[string][]*row // By node.
+	aliases            map[string][]*row // By the exporter's pod.
+	targets            map[string][]*row // By instance.
+	nodeFacts          map[string][]*row // By node.
+	workloads, running map[workloadKey][]*row
+	requested, ended   map[workloadKey][]*row
+	demands            map[workloadKey][]*row // Requests, and the rows of fieldNeedsGPU.
+	clusterFacts       []*row
+	clusters           map[string]bool // The clusters whose scheduler currently lists nodes.
+	exporterPods       map[targetKey]bool
+	twins              map[string]bool // See findTwins.
+	failures           []*row          // One for each failed read.
+	skipped            int             // Series that identify no GPU.
 
 	hosts      map[nodeKey]*host
 	hostOfFact map[nodeKey]*host // By the names that the facts of schedulers have for them.
-	departed   []*device         // Those whose node has just left its scheduler.
+	departed   []*device         // This ruler's missing GPUs whose node has just left its scheduler.
 }
 
 func newTracker(spec *Spec, lanes laneSet) *tracker {
@@ -56,17 +58,27 @@ func newTracker(spec *Spec, lanes laneSet) *tracker {
 		}
 	}
 	return &tracker{
-		cfg: spec.cfg, settings: spec.settings, lanes: lanes, lanesLabel: lanes.label(), thresholds: thresholds,
-		devices: map[string]*device{}, jobHosts: map[hostKey]int64{}, bulletin: newBulletin(),
-		incidents: map[incidentKey]incident{}, factSets: map[feed]*factSet{},
+		cfg:        spec.cfg,
+		settings:   spec.settings,
+		lanes:      lanes,
+		lanesLabel: lanes.label(),
+		thresholds: thresholds,
+		devices:    map[string]*device{},
+		jobHosts:   map[hostKey]int64{},
+		bulletin:   newBulletin(),
+		incidents:  map[incidentKey]incident{},
+		factSets:   map[feed]*factSet{},
 	}
 }
 
 type nodeKey struct{ cluster, node string }
 
+// add puts a GPU into the inventory.
 func (t *tracker) add(id string) *device {
 	nan := math.NaN()
-	d := &device{id: id, added: t.time, history: history{interval: lookback.Milliseconds(), last: vitals{nan, nan, nan}}}
+	d := &device{id: id, added: t.time}
+	d.interval = lookback.Milliseconds() // Assume the longest, until samples show it to be shorter.
+	d.last = vitals{power: nan, temperature: nan, energy: nan}
 	d.lane = laneOf(id)
 	d.own = t.lanes[d.lane]
 	t.devices[id] = d
@@ -144,6 +156,7 @@ func (t *tracker) observe(in *input) {
 	for _, d := range t.order {
 		d.reset()
 	}
+
 	heard := map[feed]*factSet{}
 	for r := range in.rows {
 		if _, ok := r.advance(t.time, 0); !ok || !isFinite(r.value) {
@@ -171,37 +184,44 @@ func (t *tracker) observe(in *input) {
 func (t *tracker) deviceOf(r *row) *device {
 	id := r.id
 	if len(t.twins) > 0 && t.twins[id] {
-		id, r.device = r.twinID(&t.cfg), nil
+		id = r.twinID(&t.cfg)
+		r.device = nil
 	}
 	if r.device == nil || r.device.removed {
 		r.device = t.devices[id]
 	}
+	if r.device != nil || !r.showsGPU() {
+		return r.device
+	}
 	// A GPU that has left the inventory must not return because its last sample is still within the lookback.
-	if r.device == nil && r.showsGPU() && t.time-millis(r.value) < max(minSilence, t.cfg.Interval).Milliseconds() {
+	sampleAge := t.time - millis(r.value)
+	if sampleAge < max(minSilence, t.cfg.Interval).Milliseconds() {
 		r.device = t.add(id)
 	}
 	return r.device
 }
 
+// observeDevice adds a row to the observation of its GPU.
 func (t *tracker) observeDevice(r *row) {
 	d := t.deviceOf(r)
 	samePartition := func(o *row) bool { return o.field == r.field && o.partition == r.partition }
 	switch {
 	case r.field == fieldPresence && !r.showsGPU():
 		t.skipped++
-	case d == nil:
+	case d == nil: // The GPU is not in the inventory.
 	case r.field == fieldPresence:
 		d.info = insertRow(d.info, r)
 		t.observeClaim(r)
 	case r.field == fieldHolder: // Signals need the workloads of all GPUs.
 		d.holds = insertRow(d.holds, r)
-	case !d.own:
+	case !d.own: // The remaining fields matter only to the ruler that records the GPU.
 	case r.field == fieldHolderCores, r.field == fieldHolderMemory:
 		d.grants = insertRow(d.grants, r)
 	case r.traits&isRecent != 0 && r.Function == "":
 		d.counters = append(d.counters, r)
 	case r.field == fieldFailedCheck:
-		d.checks = d.choose(d.checks, r, func(o *row) bool { return o.first(o.Labels.Check) == r.first(r.Labels.Check) })
+		sameCheck := func(o *row) bool { return o.first(o.Labels.Check) == r.first(r.Labels.Check) }
+		d.checks = d.choose(d.checks, r, sameCheck)
 	case r.field == fieldPartitionInfo:
 		d.partitionInfo = insertRow(d.partitionInfo, r)
 	case r.field == fieldPartition:
@@ -221,19 +241,36 @@ func (t *tracker) observeDevice(r *row) {
 	}
 }
 
-// identify updates the labels of a reporting GPU.
-func (t *tracker) identify(d *device) {
-	var r *row
-	precedes := func(a, b *row) bool {
-		return a.read == b.read && cmp.Or(
-			cmp.Compare(a.get("job"), b.get("job")), cmp.Compare(b.value, a.value), cmp.Compare(a.partition, b.partition),
-		) < 0
-	}
-	for _, c := range d.info { // If several exporters or partitions report the GPU, always choose the same one.
-		if d.current(c) && (r == nil || precedes(c, r)) {
-			r = c
+// identityRow returns the current presence row that gives a GPU its labels, or nil. If several exporters or partitions
+// report the GPU, it always chooses the same one.
+func (d *device) identityRow() *row {
+	var best *row
+	for _, r := range d.info {
+		if !d.current(r) {
+			continue
+		}
+		if best == nil {
+			best = r
+			continue
+		}
+		if r.read != best.read { // The first source takes precedence.
+			continue
+		}
+		order := cmp.Or(
+			cmp.Compare(r.get("job"), best.get("job")),
+			cmp.Compare(best.value, r.value), // The newer scrape first.
+			cmp.Compare(r.partition, best.partition),
+		)
+		if order < 0 {
+			best = r
 		}
 	}
+	return best
+}
+
+// identify updates the labels of a reporting GPU.
+func (t *tracker) identify(d *device) {
+	r := d.identityRow()
 	if r == nil {
 		return
 	}
@@ -245,16 +282,22 @@ func (t *tracker) identify(d *device) {
 		}
 		r.identity.ratedPower = r.ratedPower(r.identity.model)
 	}
+
+	// The scheduler fills in what the exporter does not know. It also has the node of an exporter that reports the
+	// name of its own pod instead.
 	id := *r.identity
 	for _, alias := range t.inCluster(t.aliases[id.node], id.cluster) {
 		id.node = alias.first(factNodeLabels)
 	}
 	for _, n := range t.inCluster(t.nodes[id.node], id.cluster) {
-		id.rack, id.scheduler = cmp.Or(id.rack, n.first(t.cfg.RackLabels)), cmp.Or(id.scheduler, n.Scheduler)
+		id.rack = cmp.Or(id.rack, n.first(t.cfg.RackLabels))
+		id.scheduler = cmp.Or(id.scheduler, n.Scheduler)
 		d.listedIn = n.first(t.cfg.ClusterLabels)
 	}
+	// While the GPU stays in its node, it keeps the labels that are no longer reported.
 	if id.cluster == d.cluster && id.node == d.node {
-		id.rack, id.scheduler = cmp.Or(id.rack, d.rack), cmp.Or(id.scheduler, d.scheduler)
+		id.rack = cmp.Or(id.rack, d.rack)
+		id.scheduler = cmp.Or(id.scheduler, d.scheduler)
 	}
 	if id.cluster != d.cluster || id.node != d.node || id.slot != d.slot {
 		d.added = t.time
@@ -273,7 +316,9 @@ func (t *tracker) apply(actions promql.Matrix) {
 		at := millis(a.Floats[due-1].F)
 		switch a.Metric.Get("action") {
 		case ActionRetire:
-			d.removed = d.removed || (d.sampleTime <= at && !d.reporting(t.time))
+			if d.sampleTime <= at && !d.reporting(t.time) { // A GPU that has reported since the decision stays.
+				d.removed = true
+			}
 		case ActionClear:
 			if d.fault.time <= at {
 				d.fault = event{}
@@ -287,24 +332,38 @@ func (t *tracker) prune() {
 	t.departed = nil
 	missing := map[nodeKey][]*device{}
 	for _, d := range t.order {
-		if !d.reporting(t.time) {
-			key := nodeKey{d.cluster, d.node}
-			missing[key] = append(missing[key], d)
-			isListed := func(r *row) bool { return r.first(t.cfg.ClusterLabels) == d.listedIn }
-			scaledDown := d.scheduler != "" && t.clusters[d.listedIn] && !slices.ContainsFunc(t.nodes[d.node], isListed)
-			if scaledDown && d.own {
-				t.departed = append(t.departed, d)
-			}
-			hasExpired := t.time-d.sampleTime > t.cfg.Expiry.Milliseconds() && !d.host.awaitsRepair()
-			d.removed = d.removed || scaledDown || hasExpired
+		if d.reporting(t.time) {
+			continue
+		}
+		key := nodeKey{d.cluster, d.node}
+		missing[key] = append(missing[key], d)
+		scaledDown := t.isScaledDown(d)
+		if scaledDown && d.own {
+			t.departed = append(t.departed, d)
+		}
+		hasExpired := t.time-d.sampleTime > t.cfg.Expiry.Milliseconds() && !d.host.awaitsRepair()
+		if scaledDown || hasExpired {
+			d.removed = true
 		}
 	}
+
 	for _, d := range t.order {
 		for _, m := range missing[nodeKey{d.cluster, d.node}] {
-			m.removed = m.removed || (d.reporting(t.time) && d.replaces(m))
+			if d.reporting(t.time) && d.replaces(m) {
+				m.removed = true
+			}
 		}
 	}
 	t.sweep()
+}
+
+// isScaledDown reports whether the scheduler that used to list a GPU's node now lists only other nodes.
+func (t *tracker) isScaledDown(d *device) bool {
+	if d.scheduler == "" || !t.clusters[d.listedIn] {
+		return false
+	}
+	isListed := func(r *row) bool { return r.first(t.cfg.ClusterLabels) == d.listedIn }
+	return !slices.ContainsFunc(t.nodes[d.node], isListed)
 }
 
 // replaces reports whether d has taken the place of a missing GPU of its node. It must have arrived afterward: others
@@ -322,12 +381,15 @@ func (d *device) replaces(missing *device) bool {
 // record adds the current step to out.
 func (t *tracker) record(in *input, out *output) {
 	out.time = t.time
+
+	// Every ruler works out the owners and outages of all nodes, because a workload can span lanes.
 	t.allocateAll()
 	for _, h := range t.hosts {
 		t.noteStatedFaults(h)
 		t.updateOutage(h)
 	}
 	t.spreadIncidents()
+
 	ledger := &ledger{out: out, classifier: newClassifier(out, t.bulletin), seconds: seconds(out.steps.Interval)}
 	usage := t.newUsageRecorder(out)
 	for _, d := range t.order {
@@ -339,8 +401,9 @@ func (t *tracker) record(in *input, out *output) {
 		out.begin(d)
 		ledger.classifier.announce(d, activityLost, d.sampleTime)
 	}
+
 	t.recordJobHosts(out)
-	if t.lanes[0] {
+	if t.lanes.recordsShared() {
 		t.recordTotals(out)
 		t.recordServices(out)
 		t.recordChecks(out)
@@ -350,6 +413,8 @@ func (t *tracker) record(in *input, out *output) {
 		t.noteUnreadyNodes()
 		t.recordSignals(in.signals, out)
 	}
+
+	// Replace the bulletin last: everything up to here reads that of the previous step.
 	next := ledger.classifier.finish()
 	t.recordIncidents(out, next)
 	t.bulletin = next
@@ -364,18 +429,25 @@ func (t *tracker) allocateAll() {
 	}
 	for _, h := range t.hosts {
 		t.allocate(h)
-		h.ready = h.ready || (!h.down && t.runsBatchJob(h))
+		if !h.ready && !h.down { // No scheduler reports the node's state.
+			h.ready = t.runsBatchJob(h)
+		}
 		h.withdraw(t.bulletin.hints)
 	}
-	attributed := map[[2]string]bool{} // The clusters and jobs in which the exporter names workloads.
+
+	// A GPU without a workload's labels is known to be free only if its exporter would name a workload. One GPU that
+	// has such labels shows this for its whole scrape job.
+	type scrapeJob struct{ cluster, name string }
+	attributed := map[scrapeJob]bool{}
 	for _, d := range t.order {
 		names := func(r *row) bool { return d.current(r) && t.namesWorkload(r) }
-		if key := [2]string{d.cluster, d.job}; !attributed[key] && slices.ContainsFunc(d.info, names) {
+		key := scrapeJob{cluster: d.cluster, name: d.job}
+		if !attributed[key] && slices.ContainsFunc(d.info, names) {
 			attributed[key] = true
 		}
 	}
 	for _, d := range t.order {
-		d.attributed = attributed[[2]string{d.cluster, d.job}]
+		d.attributed = attributed[scrapeJob{cluster: d.cluster, name: d.job}]
 		d.ownershipKnown = d.ownershipKnown || d.attributed || len(d.holders) > 0
 	}
 }
@@ -403,7 +475,7 @@ func (t *tracker) recordTotals(out *output) {
 		case h.reporting == 0:
 			out.addTotal(metricNodeSilent, 1,
 				"cluster", d.cluster, "rack", d.rack, "node", d.node, "scheduler", d.scheduler, "status", h.status())
-		case d == h.devices[0]:
+		case d == h.devices[0]: // Once for each node.
 			total += h.reporting
 			out.addTotal(metricNodeReporting, float64(h.reporting), "cluster", d.cluster, "node", d.node)
 			if h.withdrawn > 0 && !h.closed {
@@ -424,7 +496,8 @@ func (t *tracker) recordServices(out *output) {
 	seen := map[job]bool{}
 	for _, d := range t.order {
 		for _, l := range d.leases {
-			if j := (job{d.cluster, l.peers}); j.replica != "" && l.confirmed == t.time && !seen[j] {
+			j := job{d.cluster, l.peers}
+			if j.replica != "" && l.confirmed == t.time && !seen[j] {
 				seen[j] = true
 				out.addTotal(metricReplicas, 1, l.appendWorkloadLabels([]string{"cluster", d.cluster})...)
 			}
@@ -444,9 +517,13 @@ func (t *tracker) recordDevice(ledger *ledger, totals *usageRecorder, d *device)
 		ledger.addMissing(d, disabledSince)
 		return
 	}
-	utilization, power := math.NaN(), math.NaN()
+
+	// The exporter of a frozen or lost GPU only repeats old readings, so they count as unknown.
+	utilization := math.NaN()
+	power := math.NaN()
 	if !d.frozen() && !d.lost() {
-		utilization, power = t.recordReadings(out, d), d.reading(fieldPower)
+		utilization = t.recordReadings(out, d)
+		power = d.reading(fieldPower)
 	}
 	if utilization < busyThreshold {
 		utilization = max(utilization, d.mediaActivity())
@@ -455,7 +532,8 @@ func (t *tracker) recordDevice(ledger *ledger, totals *usageRecorder, d *device)
 	if d.ownershipKnown {
 		out.add(metricAllocated, float64(min(1, len(d.holders))))
 		var sized bool
-		if usages, sized = recordOwners(out, d, utilization, power); !sized {
+		usages, sized = recordOwners(out, d, utilization, power)
+		if !sized { // Without the sizes of its partitions, the GPU's time is booked as unknown.
 			utilization = math.NaN()
 		}
 	}

@@ -86,25 +86,26 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 			isCharged := e.state == Busy || e.state == Idle || e.state == Stalled
 			return isCharged && e.share > 0 && e.owner != nil && e.owner.key == h.key
 		}
-		if h.labels == nil || !slices.ContainsFunc(entries, pays) {
+		if !h.isNamed() || !slices.ContainsFunc(entries, pays) {
 			continue
 		}
 		u.selectHolder(d, h)
 		sharers := d.sharers(h)
 		share := h.share
-		activity, sm := d.activity(h, utilization), d.readingOf(h, fieldSMActivity)
+		activity := d.activity(h, utilization)
+		sm := d.readingOf(h, fieldSMActivity)
 		u.addReading(ReadingUtilization, share, activity)
 		u.addReading(ReadingSM, share, sm)
 		u.addReading(ReadingTensor, share, d.readingOf(h, fieldTensorActivity))
 
 		memory := d.partReading(h, fieldMemoryUsed)
-		if sharers > 1 || math.IsNaN(memory) { // The exporter does not say whose it is.
+		if sharers > 1 || math.IsNaN(memory) { // The exporter does not say whose the memory of a shared GPU is.
 			continue
 		}
 		u.out.add(metricHeldMemory, memory, h.labels...)
 		u.out.maxTotal(WorkloadMemoryBytes, memory, u.workload...)
 		u.out.maxTotal(TeamMemoryBytes, memory, u.team...)
-		if sm > 0 { // It is more precise, but can be stuck at 0.
+		if sm > 0 { // SM activity is more precise than utilization, but can be stuck at 0.
 			activity = sm
 		}
 		load := max(activity, d.mediaActivity(), known(d.reading(fieldMemoryActivity), 0))
@@ -114,22 +115,27 @@ func (u *usageRecorder) add(d *device, utilization float64, entries []entry) {
 	}
 }
 
+// selectHolder sets the labels under which the usage of a holder's workload and team is recorded.
 func (u *usageRecorder) selectHolder(d *device, h holder) {
-	u.workload = h.appendWorkloadLabels(append(u.workload[:0], "cluster", d.cluster, "model", d.model, "lanes", u.lanes))
+	u.workload = append(u.workload[:0], "cluster", d.cluster, "model", d.model, "lanes", u.lanes)
+	u.workload = h.appendWorkloadLabels(u.workload)
 	u.team = u.team[:0]
 	for pair := range slices.Chunk(u.workload, 2) {
 		if pair[0] != "workload" && pair[0] != "user" {
 			u.team = append(u.team, pair...)
 		}
 	}
-	u.workload, u.team = slices.Grow(u.workload, 2), slices.Grow(u.team, 2) // For the name of a reading.
+	// Leave room for the label that addReading appends, so that it does not allocate.
+	u.workload = slices.Grow(u.workload, 2)
+	u.team = slices.Grow(u.team, 2)
 }
 
 func (u *usageRecorder) addReading(name string, share, v float64) {
 	if math.IsNaN(v) {
 		return
 	}
-	measured, active := u.secondsOf(share), u.secondsOf(share*min(1, max(0, v)))
+	measured := u.secondsOf(share)
+	active := u.secondsOf(share * min(1, max(0, v)))
 	u.out.addTotal(WorkloadMeasuredSeconds, measured, append(u.workload, "reading", name)...)
 	u.out.addTotal(WorkloadActiveSeconds, active, append(u.workload, "reading", name)...)
 	u.out.addTotal(TeamMeasuredSeconds, measured, append(u.team, "reading", name)...)
@@ -149,16 +155,19 @@ func (u *usageRecorder) addOversized(d *device, h holder, share, memory, load fl
 	}
 	total := u.slicesOf(d)
 	fractions := profileMemory[total]
-	held := Profile{total, int(math.Ceil(known(d.totalMemory(), 0) / (1 << 30)))}
+	held := Profile{Slices: total, GiB: int(math.Ceil(known(d.totalMemory(), 0) / (1 << 30)))}
 	if h.row.partition != "" {
 		held, _ = ParseProfile(d.profileOf(h.row))
 	}
+
+	// Derive the smaller profiles from the held one. For example, 3g.40gb has half of the memory, so the GPU has
+	// 80 GiB, and its smaller profiles are 1g.10gb and 2g.20gb.
 	wholeGiB := float64(held.GiB)
 	if i := held.Slices - 1; i >= 0 && i < len(fractions) {
 		wholeGiB /= fractions[i]
 	}
 	for i, fraction := range fractions {
-		p := Profile{i + 1, int(math.Round(fraction * wholeGiB))}
+		p := Profile{Slices: i + 1, GiB: int(math.Round(fraction * wholeGiB))}
 		isSmaller := p.Slices < held.Slices && p.GiB > 0
 		hasCompute := load*float64(held.Slices) <= maxFill*float64(p.Slices)
 		if isSmaller && hasCompute && p.Holds(memory) {

@@ -62,7 +62,8 @@ func (w *WorkloadAlerts) Record(
 			}
 		}
 	}
-	w.out.steps, w.out.time = step, step.Start
+	w.out.steps = step
+	w.out.time = step.Start
 	for _, pairs := range found {
 		w.out.maxTotal(metricWorkloadAlerts, 1, pairs...)
 	}
