@@ -34,14 +34,25 @@ type phases map[int]load
 
 const lastMinute = 110
 
+// gpuUUID returns the UUID of a node's GPU, such as GPU-n1-1 for the first of n1. Its last digit selects the lane, and
+// depends on the node too, so that the GPUs of a job are spread over rulers.
+func gpuUUID(node string, index int) string {
+	return fmt.Sprintf("GPU-%s-%x", node, (index+int(node[1]))%NumLanes)
+}
+
 // run adds GPUs to a node, which a job or a pod holds unless its name is empty. See ownerLabelsOf.
 func (db memDB) run(node string, first, count int, job string, p phases) {
 	for i := first; i < first+count; i++ {
-		ls := fmt.Sprintf(`{UUID="GPU-%s-%x", Hostname=%q, gpu="%d", modelName="H100", %s}`,
-			node, (i+int(node[1]))%16, node, i, ownerLabelsOf(job))
-		starts, energy := slices.Sorted(maps.Keys(p)), 1e9
+		ls := fmt.Sprintf(`{UUID=%q, Hostname=%q, gpu="%d", modelName="H100", %s}`,
+			gpuUUID(node, i), node, i, ownerLabelsOf(job))
+		starts := slices.Sorted(maps.Keys(p))
+		energy := 1e9
 		for k, from := range starts {
-			l, to := p[from], append(starts, lastMinute+1)[k+1]-1
+			l := p[from]
+			to := lastMinute
+			if k+1 < len(starts) {
+				to = starts[k+1] - 1
+			}
 			add := func(name string, present float64, v func(minute int) float64) {
 				if present >= 0 {
 					db.scrape("DCGM_FI_"+name+ls, from, to, 1, v)
@@ -55,7 +66,7 @@ func (db memDB) run(node string, first, count int, job string, p phases) {
 			}
 			add("DEV_POWER_USAGE", l.power, func(m int) float64 { return l.power + float64((m+i)%3)/2 })
 			add("DEV_TOTAL_ENERGY_CONSUMPTION", l.power, func(int) float64 {
-				energy += 60e3 * max(l.power, l.meanPower)
+				energy += 60e3 * max(l.power, l.meanPower) // The millijoules of one minute.
 				return energy
 			})
 		}
@@ -70,10 +81,11 @@ func (db memDB) run(node string, first, count int, job string, p phases) {
 }
 
 func (db memDB) xid(node string, i, from int, code float64) {
-	db.constant(fmt.Sprintf(`DCGM_FI_DEV_XID_ERRORS{UUID="GPU-%s-%x", Hostname=%q, gpu="%d"}`,
-		node, (i+int(node[1]))%16, node, i), from, lastMinute, code)
+	db.constant(fmt.Sprintf(`DCGM_FI_DEV_XID_ERRORS{UUID=%q, Hostname=%q, gpu="%d"}`,
+		gpuUUID(node, i), node, i), from, lastMinute, code)
 }
 
+// hangs adds a job on four GPUs that hangs for 70 minutes. It takes spinWindow to notice, so 60 of them are stalled.
 func hangs(db memDB, job string) {
 	db.run("n1", 0, 2, job, phases{0: training, 20: hanging, 90: training})
 	db.run("n2", 0, 2, job, phases{0: training, 20: hanging, 90: training})
@@ -85,130 +97,184 @@ func lookAlike(l load, minutes int) func(memDB) {
 }
 
 // activityCases list the GPU-minutes in the states stalled, blocked and idle, by "workload/state/failed node".
-var activityCases = map[string]struct {
+var activityCases = []struct {
+	name    string
 	setup   func(memDB)
 	minutes map[string]float64
 	alerts  string
 }{
-	"hung job": {
-		func(db memDB) { hangs(db, "a"); db.run("n3", 0, 1, "b", phases{0: training}) },
-		map[string]float64{"a/stalled/": 4 * 60}, "GPUWorkloadStalled:warning=1",
+	{
+		name: "hung job",
+		setup: func(db memDB) {
+			hangs(db, "a")
+			db.run("n3", 0, 1, "b", phases{0: training})
+		},
+		minutes: map[string]float64{"a/stalled/": 4 * 60},
+		alerts:  "GPUWorkloadStalled:warning=1",
 	},
-	"hung from the start, with a rank that has left": {
-		func(db memDB) {
+	{
+		name: "hung from the start, with a rank that has left",
+		setup: func(db memDB) {
 			db.run("n1", 0, 3, "a", phases{0: hanging, 50: training})
 			db.run("n1", 3, 1, "a", phases{0: resting, 50: training})
 		},
-		map[string]float64{"a/stalled/": 3 * 40, "a/idle/": 50}, "GPUWorkloadStalled:warning=1",
+		minutes: map[string]float64{"a/stalled/": 3 * 40, "a/idle/": 50},
+		alerts:  "GPUWorkloadStalled:warning=1",
 	},
-	"hung without workload labels": {func(db memDB) { hangs(db, "") }, map[string]float64{"/stalled/": 4 * 60}, ""},
-	"opted out": {
-		func(db memDB) { hangs(db, "a"); db.constant(`varve_ignore_stalls{workload="a"}`, 0, lastMinute, 1) },
-		map[string]float64{"a/stalled/": 4 * 60}, "",
+	{
+		name:    "hung without workload labels",
+		setup:   func(db memDB) { hangs(db, "") },
+		minutes: map[string]float64{"/stalled/": 4 * 60},
 	},
-	"opt-out withdrawn": {
-		func(db memDB) { hangs(db, "a"); db.constant(`varve_ignore_stalls{workload="a"}`, 0, lastMinute, 0) },
-		map[string]float64{"a/stalled/": 4 * 60}, "GPUWorkloadStalled:warning=1",
+	{
+		name: "opted out",
+		setup: func(db memDB) {
+			hangs(db, "a")
+			db.constant(`varve_ignore_stalls{workload="a"}`, 0, lastMinute, 1)
+		},
+		minutes: map[string]float64{"a/stalled/": 4 * 60},
 	},
-	"one rank stirs now and then": {
-		func(db memDB) {
+	{
+		name: "opt-out withdrawn",
+		setup: func(db memDB) {
+			hangs(db, "a")
+			db.constant(`varve_ignore_stalls{workload="a"}`, 0, lastMinute, 0)
+		},
+		minutes: map[string]float64{"a/stalled/": 4 * 60},
+		alerts:  "GPUWorkloadStalled:warning=1",
+	},
+	{
+		name: "one rank stirs now and then",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: hanging, 70: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: resting, 40: training, 41: resting, 55: training, 56: resting})
 		},
-		map[string]float64{"a/stalled/": 38, "a/idle/": 89}, "GPUWorkloadStalled:warning=1",
+		minutes: map[string]float64{"a/stalled/": 38, "a/idle/": 89},
+		alerts:  "GPUWorkloadStalled:warning=1",
 	},
-	"short hang": {lookAlike(hanging, 25), map[string]float64{"a/stalled/": 2 * 15}, ""},
-	"peers spin after an XID": {
-		func(db memDB) {
+	{
+		name:    "short hang",
+		setup:   lookAlike(hanging, 25),
+		minutes: map[string]float64{"a/stalled/": 2 * 15},
+	},
+	{
+		name: "peers spin after an XID",
+		setup: func(db memDB) {
 			db.run("n1", 0, 4, "a", phases{0: training, 20: hanging})
 			db.run("n2", 0, 4, "a", phases{0: training, 20: hanging})
 			db.xid("n2", 1, 20, 119)
 			db.run("n3", 0, 1, "b", phases{0: training, 20: resting, 40: training})
 		},
-		map[string]float64{"a/blocked/n2": 7 * 90, "b/idle/": 20}, "GPUNeedsReset:critical=1 GPUWorkloadBlocked:warning=1",
+		minutes: map[string]float64{"a/blocked/n2": 7 * 90, "b/idle/": 20},
+		alerts:  "GPUNeedsReset:critical=1 GPUWorkloadBlocked:warning=1",
 	},
-	"peers idle after a GPU vanishes, even once it is back": {
-		func(db memDB) {
+	{
+		name: "peers idle after a GPU vanishes, even once it is back",
+		setup: func(db memDB) {
 			db.run("n1", 0, 3, "a", phases{0: training, 22: resting, 100: training})
 			db.run("n1", 3, 1, "a", phases{0: training, 20: absent, 40: training})
 		},
-		map[string]float64{"a/blocked/n1": 3 * 78}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
+		minutes: map[string]float64{"a/blocked/n1": 3 * 78},
+		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
-	"job outlives the failure": {
-		func(db memDB) {
+	{
+		name: "job outlives the failure",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 45: resting, 60: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: absent})
 		},
-		map[string]float64{"a/idle/": 15}, "GPUMissing:critical=1",
+		minutes: map[string]float64{"a/idle/": 15},
+		alerts:  "GPUMissing:critical=1",
 	},
-	"idle long before the failure": {
-		func(db memDB) {
+	{
+		name: "idle long before the failure",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 5: resting, 60: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 40: absent})
 		},
-		map[string]float64{"a/idle/": 55}, "GPUMissing:critical=1",
+		minutes: map[string]float64{"a/idle/": 55},
+		alerts:  "GPUMissing:critical=1",
 	},
-	"exporter restarts": {
-		func(db memDB) {
+	{
+		name: "exporter restarts",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 10: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 22: training})
 		},
-		map[string]float64{"a/idle/": 40}, "",
+		minutes: map[string]float64{"a/idle/": 40},
 	},
-	"node crashes": {
-		func(db memDB) {
+	{
+		name: "node crashes",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 30: training})
 		},
-		map[string]float64{"a/idle/": 1, "a/blocked/n2": 29}, "GPUWorkloadBlocked:warning=1",
+		minutes: map[string]float64{"a/idle/": 1, "a/blocked/n2": 29},
+		alerts:  "GPUWorkloadBlocked:warning=1",
 	},
-	"GPU vanishes without staleness markers": {
-		func(db memDB) {
+	{
+		name: "GPU vanishes without staleness markers",
+		setup: func(db memDB) {
 			db.run("n1", 0, 3, "a", phases{0: training, 20: resting, 50: training})
 			db.run("n1", 3, 1, "a", phases{0: training, 20: absent})
 			db.dropStaleMarkers()
 		},
-		map[string]float64{"a/idle/": 3 * 2, "a/blocked/n1": 3 * 28}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
+		minutes: map[string]float64{"a/idle/": 3 * 2, "a/blocked/n1": 3 * 28},
+		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
-	"job pauses while scrapes are missed": {
-		func(db memDB) {
+	{
+		name: "job pauses while scrapes are missed",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 20: resting, 50: training})
 			db.run("n2", 0, 1, "a", phases{0: training, 20: absent, 22: training})
 		},
-		map[string]float64{"a/idle/": 28, "a/blocked/n2": 2}, "",
+		minutes: map[string]float64{"a/idle/": 28, "a/blocked/n2": 2},
 	},
-	"failure takes the exporter down": {
-		func(db memDB) {
+	{
+		name: "failure takes the exporter down",
+		setup: func(db memDB) {
 			db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 23: resting, 50: training})
 			db.run("n1", 2, 1, "a", phases{0: training, 20: absent})
 		},
-		map[string]float64{"a/idle/": 2, "a/blocked/n1": 2 * 26}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
+		minutes: map[string]float64{"a/idle/": 2, "a/blocked/n1": 2 * 26},
+		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
-	"failed GPU is back at once": {
-		func(db memDB) {
+	{
+		name: "failed GPU is back at once",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 21: resting, 50: training})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: absent, 22: training})
 		},
-		map[string]float64{"a/blocked/n1": 29}, "GPUWorkloadBlocked:warning=1",
+		minutes: map[string]float64{"a/blocked/n1": 29},
+		alerts:  "GPUWorkloadBlocked:warning=1",
 	},
-	"pods restart and go on waiting": {
-		func(db memDB) {
+	{
+		name: "pods restart and go on waiting",
+		setup: func(db memDB) {
 			db.run("n1", 0, 1, "a", phases{0: training, 21: resting, 26: absent, 29: resting, 50: training})
 			db.run("n1", 0, 1, "", phases{26: resting, 29: absent})
 			db.run("n1", 1, 1, "a", phases{0: training, 20: absent})
 		},
-		map[string]float64{"a/blocked/n1": 26}, "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
+		minutes: map[string]float64{"a/blocked/n1": 26},
+		alerts:  "GPUMissing:critical=1 GPUWorkloadBlocked:warning=1",
 	},
-	"all GPUs out of sight": {
-		func(db memDB) { db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 30: resting, 50: training}) },
-		map[string]float64{"a/idle/": 2 * 20}, "",
+	{
+		name: "all GPUs out of sight",
+		setup: func(db memDB) {
+			db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 30: resting, 50: training})
+		},
+		minutes: map[string]float64{"a/idle/": 2 * 20},
 	},
-	"job pauses while briefly out of sight": {
-		func(db memDB) { db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 22: resting, 50: training}) },
-		map[string]float64{"a/idle/": 2 * 28}, "",
+	{
+		name: "job pauses while briefly out of sight",
+		setup: func(db memDB) {
+			db.run("n1", 0, 2, "a", phases{0: training, 20: absent, 22: resting, 50: training})
+		},
+		minutes: map[string]float64{"a/idle/": 2 * 28},
 	},
-	"slow node": {
-		func(db memDB) {
+	{
+		name: "slow node",
+		setup: func(db memDB) {
 			slow := training
 			slow.clock = 1400
 			db.run("n1", 0, 2, "a", phases{0: training})
@@ -216,21 +282,48 @@ var activityCases = map[string]struct {
 			db.run("n3", 0, 2, "b", phases{0: slow}) // A job is compared only with itself.
 			db.run("n4", 0, 2, "b", phases{0: slow})
 		},
-		nil, "GPUNodeSlow:warning=1",
+		alerts: "GPUNodeSlow:warning=1",
 	},
 
-	"low-batch inference": {setup: lookAlike(load{utilization: 98, memory: 12, power: 140}, 70)},
-	"power cap":           {setup: lookAlike(load{utilization: 100, memory: 20, tensor: 0.3, power: 150}, 70)},
-	"FP64 code":           {setup: lookAlike(load{utilization: 100, memory: 30, power: 170}, 70)},
-	"code within caches":  {setup: lookAlike(load{utilization: 100, power: 400}, 70)},
-	"small tensors":       {setup: lookAlike(load{utilization: 100, tensor: 0.05, power: 150}, 70)},
-	"checkpoint":          {setup: lookAlike(hanging, 9)},
-	"gauge hits pauses":   {setup: lookAlike(load{utilization: 100, power: 110, meanPower: 160}, 70)},
-	"no memory activity":  {setup: lookAlike(load{utilization: 100, memory: -1, power: 110}, 70)},
-	"trainer awaits rollouts": {setup: func(db memDB) {
-		hangs(db, "a")
-		db.run("n3", 0, 1, "a", phases{0: training})
-	}},
+	{
+		name:  "low-batch inference",
+		setup: lookAlike(load{utilization: 98, memory: 12, power: 140}, 70),
+	},
+	{
+		name:  "power cap",
+		setup: lookAlike(load{utilization: 100, memory: 20, tensor: 0.3, power: 150}, 70),
+	},
+	{
+		name:  "FP64 code",
+		setup: lookAlike(load{utilization: 100, memory: 30, power: 170}, 70),
+	},
+	{
+		name:  "code within caches",
+		setup: lookAlike(load{utilization: 100, power: 400}, 70),
+	},
+	{
+		name:  "small tensors",
+		setup: lookAlike(load{utilization: 100, tensor: 0.05, power: 150}, 70),
+	},
+	{
+		name:  "checkpoint",
+		setup: lookAlike(hanging, 9),
+	},
+	{
+		name:  "gauge hits pauses",
+		setup: lookAlike(load{utilization: 100, power: 110, meanPower: 160}, 70),
+	},
+	{
+		name:  "no memory activity",
+		setup: lookAlike(load{utilization: 100, memory: -1, power: 110}, 70),
+	},
+	{
+		name: "trainer awaits rollouts",
+		setup: func(db memDB) {
+			hangs(db, "a")
+			db.run("n3", 0, 1, "a", phases{0: training})
+		},
+	},
 }
 
 // activityFleet has an empty GPU too, which shows the idle power.
@@ -243,16 +336,18 @@ func activityFleet(setup func(memDB)) memDB {
 
 func TestStalledAndBlockedTime(t *testing.T) {
 	t.Parallel()
-	g := defaultSpec(t, time.Minute)
-	for name, c := range activityCases {
-		o := replayModel(t, g, activityFleet(c.setup), minute(0), minute(lastMinute))
-		lost := fmt.Sprintf(`sum_over_time(%s{state=~"stalled|blocked|idle"}[2h]) / 60`, LedgerGPUSeconds)
-		got := o.by(minute(lastMinute), lost, "workload", "state", "failed_node")
-		assert.True(t, maps.Equal(c.minutes, got), "%s: got %v, want %v", name, got, c.minutes)
-		assert.Equal(t, c.alerts, o.alerts(), name)
-		for id, seconds := range o.by(minute(lastMinute), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid") {
-			assert.Equal(t, 3600.0, seconds, "%s: %s", name, id)
-		}
+	spec := defaultSpec(t, time.Minute)
+	for _, c := range activityCases {
+		t.Run(c.name, func(t *testing.T) {
+			o := replayModel(t, spec, activityFleet(c.setup), minute(0), minute(lastMinute))
+			lost := fmt.Sprintf(`sum_over_time(%s{state=~"stalled|blocked|idle"}[2h]) / 60`, LedgerGPUSeconds)
+			got := o.by(minute(lastMinute), lost, "workload", "state", "failed_node")
+			assert.True(t, maps.Equal(c.minutes, got), "got %v, want %v", got, c.minutes)
+			assert.Equal(t, c.alerts, o.alerts())
+			for id, seconds := range o.by(minute(lastMinute), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid") {
+				assert.Equal(t, 3600.0, seconds, id)
+			}
+		})
 	}
 }
 
@@ -277,11 +372,11 @@ func TestPodsOfOneWorkload(t *testing.T) {
 func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 	t.Parallel()
 	spec := defaultSpec(t, time.Minute)
-	for name, c := range activityCases {
-		if testing.Short() && name != "failure takes the exporter down" && name != "short hang" {
+	for _, c := range activityCases {
+		if testing.Short() && c.name != "failure takes the exporter down" && c.name != "short hang" {
 			continue
 		}
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			requireSameOnAnyRulers(t, spec, activityFleet(c.setup), 18, 52)
 		})
@@ -292,14 +387,15 @@ func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 // only from checkpoints, and are replaced every few steps.
 func requireSameOnAnyRulers(t *testing.T, spec *Spec, db memDB, from, to int) {
 	all := recordMinutes(t, NewRecorder(spec, Options{}), db.query, 0, to)
-	want, got := memDB{}, memDB{}
+	want := memDB{}
+	got := memDB{}
 	db.insert(filter(all, func(p promql.FPoint) bool { return p.T < minute(from) })...)
 	want.insert(filter(all, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
 	rulers := make([]*Recorder, 3)
 	for n := from; n <= to; n++ {
 		for i := range rulers {
 			if n == from || n%4 == i {
-				rulers[i] = NewRecorder(spec, Options{Rank: Rank{i, len(rulers)}})
+				rulers[i] = NewRecorder(spec, Options{Rank: Rank{Index: i, Count: len(rulers)}})
 			}
 			tracker := rulers[i].tracker
 			require.NoError(t, rulers[i].Follow(t.Context(), db.query, minute(n)))
@@ -371,7 +467,8 @@ func TestRealHang(t *testing.T) {
 		require.NoError(t, err)
 		for _, s := range m {
 			for _, p := range s.Floats {
-				at, get := time.UnixMilli(p.T).UTC().Format("2006-01-02 15:04"), s.Metric.Get
+				at := time.UnixMilli(p.T).UTC().Format("2006-01-02 15:04")
+				get := s.Metric.Get
 				line := fmt.Sprintf("%s %v %s %.9s %.9s", at, p.F, get("state"), get("node"), get("failed_node"))
 				list = append(list, strings.TrimSpace(line))
 			}

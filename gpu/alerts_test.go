@@ -66,7 +66,11 @@ func TestAlertsAreDocumented(t *testing.T) {
 // Each failure lasts from minute 30 to the end. The test logs the delay of the first alert.
 func TestInjectedFailures(t *testing.T) {
 	t.Parallel()
-	const one, node, full = "node-00001/1", "node-00001", fleet.Extended
+	const (
+		one  = "node-00001/1" // A single GPU.
+		node = "node-00001"
+		full = fleet.Extended
+	)
 	cases := []struct {
 		kind, target string
 		xid          int
@@ -149,20 +153,24 @@ func TestInjectedFailures(t *testing.T) {
 		{kind: "blocked_job", target: one, want: "Lost:critical WorkloadBlocked:warning"},
 		{kind: "slow_node", target: node, want: "NodeSlow:warning"},
 	}
-	g, kinds := defaultSpec(t, time.Minute), []string(nil)
+	spec := defaultSpec(t, time.Minute)
+	var kinds []string
 	for _, c := range cases {
 		kinds = append(kinds, c.kind)
 		t.Run(strings.TrimSpace(fmt.Sprintln(c.kind, c.target, c.xid, c.convention, c.profile)), func(t *testing.T) {
 			t.Parallel()
-			cfg, start := quietFleet(cmp.Or(c.convention, fleet.Operator), 3, 4), origin.Add(30*time.Minute)
-			cfg.Profile, cfg.MIG, cfg.TimeSlicing = cmp.Or(c.profile, fleet.Default25), 0, 0
+			cfg := quietFleet(cmp.Or(c.convention, fleet.Operator), 3, 4)
+			start := origin.Add(30 * time.Minute)
+			cfg.Profile = cmp.Or(c.profile, fleet.Default25)
+			cfg.MIG = 0
+			cfg.TimeSlicing = 0
 			cfg.Inject = []fleet.Injection{{Kind: c.kind, Target: c.target, XID: c.xid, Start: start}}
 			end := minute(70)
 			if c.kind == "memory_hot" || c.kind == "idle" {
 				end = minute(120)
 			}
 			_, db := scrapeFleet(t, cfg, end)
-			o := replayModel(t, g, db, minute(0), end)
+			o := replayModel(t, spec, db, minute(0), end)
 			assert.Equal(t, c.want, strings.NewReplacer("GPU", "", "=1", "").Replace(o.alerts()))
 			for _, f := range o.firings {
 				t.Logf("%s after %s", f.Labels.Get("alertname"), f.Start.Sub(start))
@@ -185,7 +193,8 @@ func TestInjectedFailures(t *testing.T) {
 // A matcher such as namespace=~"team-a|" shows every series without that label.
 func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 	t.Parallel()
-	cfg, db := DefaultConfig(), memDB{}
+	cfg := DefaultConfig()
+	db := memDB{}
 	cfg.TeamLabels = []string{"cost_center", "account"}
 	for _, job := range []struct {
 		name        string
@@ -221,8 +230,11 @@ var thermalMetrics = []string{"DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_MEMORY_TEMP",
 func TestRackFailureIsOnePage(t *testing.T) {
 	t.Parallel()
 	for _, interval := range []time.Duration{15 * time.Second, time.Minute, 5 * time.Minute} {
-		c, start := quietFleet(fleet.Operator, 18, 8), origin.Add(30*time.Minute)
-		c.NodesPerRack, c.Metrics, c.ScrapeInterval = 9, thermalMetrics, interval
+		c := quietFleet(fleet.Operator, 18, 8)
+		start := origin.Add(30 * time.Minute)
+		c.NodesPerRack = 9
+		c.Metrics = thermalMetrics
+		c.ScrapeInterval = interval
 		c.Inject = []fleet.Injection{{Kind: "coolant_loss", Target: "r0002", Start: start, Duration: 30 * time.Minute}}
 		_, db := scrapeFleet(t, c, minute(90))
 		o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(90))
@@ -248,8 +260,13 @@ func TestHealthyFleetIsSilent(t *testing.T) {
 	} {
 		t.Run(string(c.convention), func(t *testing.T) {
 			t.Parallel()
-			cfg, end := quietFleet(c.convention, 6, 4), minute(60*c.hours)
-			cfg.ScrapeInterval, cfg.NodesPerRack, cfg.Churn, cfg.MIG, cfg.TimeSlicing = c.interval, 2, 10, 0.17, 0.5
+			cfg := quietFleet(c.convention, 6, 4)
+			end := minute(60 * c.hours)
+			cfg.ScrapeInterval = c.interval
+			cfg.NodesPerRack = 2
+			cfg.Churn = 10
+			cfg.MIG = 0.17
+			cfg.TimeSlicing = 0.5
 			cfg.PowerCaps = true
 			_, db := scrapeFleet(t, cfg, end)
 			o := replayModel(t, defaultSpec(t, c.interval), db, minute(0), end)
@@ -267,8 +284,12 @@ func TestMemoryOfAClusterOverheats(t *testing.T) {
 		t.Skip("replays a lot of data")
 	}
 	t.Parallel()
-	c, start := quietFleet(fleet.Operator, 150, 8), origin.Add(5*time.Minute)
-	c.NodesPerRack, c.Metrics, c.MIG, c.TimeSlicing = 9, thermalMetrics, 0, 0
+	c := quietFleet(fleet.Operator, 150, 8)
+	start := origin.Add(5 * time.Minute)
+	c.NodesPerRack = 9
+	c.Metrics = thermalMetrics
+	c.MIG = 0
+	c.TimeSlicing = 0
 	c.Inject = []fleet.Injection{{Kind: "memory_hot", Target: "all", Start: start}}
 	_, db := scrapeFleet(t, c, minute(125))
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(125))

@@ -102,8 +102,8 @@ func (db memDB) drain(node, reason string, from, to int) {
 
 // reading adds a constant field of dcgm-exporter to a GPU from memDB.run, from a minute on.
 func (db memDB) reading(field, node string, i, from int, v float64) {
-	db.constant(fmt.Sprintf(`DCGM_FI_DEV_%s{UUID="GPU-%s-%x", Hostname=%[2]q, gpu="%[4]d", modelName="H100"}`,
-		field, node, (i+int(node[1]))%16, i), from, lastMinute, v)
+	db.constant(fmt.Sprintf(`DCGM_FI_DEV_%s{UUID=%q, Hostname=%q, gpu="%d", modelName="H100"}`,
+		field, gpuUUID(node, i), node, i), from, lastMinute, v)
 }
 
 func (db memDB) narrowLink(node string, from int) {

@@ -57,7 +57,8 @@ func (db memDB) seriesOf(ls series.LabelBytes) *promql.Series {
 func (db memDB) insert(m ...promql.Series) {
 	for _, in := range m {
 		s := db.seriesOf(series.AppendLabels(nil, in.Metric))
-		s.Floats, s.Histograms = append(s.Floats, in.Floats...), append(s.Histograms, in.Histograms...)
+		s.Floats = append(s.Floats, in.Floats...)
+		s.Histograms = append(s.Histograms, in.Histograms...)
 		slices.SortStableFunc(s.Floats, func(a, b promql.FPoint) int { return int(a.T - b.T) })
 	}
 }
@@ -105,7 +106,9 @@ func (db memDB) Querier(mint, maxt int64) (storage.Querier, error) {
 			set := &memSet{}
 			for _, s := range db.matrix(matchers...) {
 				from := sort.Search(len(s.Floats), func(i int) bool { return s.Floats[i].T >= mint })
-				if s.Floats = s.Floats[from:]; len(s.Floats) > 0 && s.Floats[0].T <= maxt || len(s.Histograms) > 0 {
+				s.Floats = s.Floats[from:]
+				hasFloatsInRange := len(s.Floats) > 0 && s.Floats[0].T <= maxt
+				if hasFloatsInRange || len(s.Histograms) > 0 {
 					set.m = append(set.m, s)
 				}
 			}
@@ -119,7 +122,11 @@ type memSet struct {
 	next int
 }
 
-func (s *memSet) Next() bool                      { s.next++; return s.next <= len(s.m) }
+func (s *memSet) Next() bool {
+	s.next++
+	return s.next <= len(s.m)
+}
+
 func (s *memSet) At() storage.Series              { return promql.NewStorageSeries(s.m[s.next-1]) }
 func (*memSet) Err() error                        { return nil }
 func (*memSet) Warnings() annotations.Annotations { return nil }
@@ -143,8 +150,14 @@ func realDB(in []realdata.Series) memDB {
 // quietFleet configures a fleet that has nothing to alert on.
 func quietFleet(convention fleet.Convention, nodes, gpusPerNode int) fleet.Config {
 	c := fleet.DefaultConfig()
-	c.Convention, c.Nodes, c.GPUsPerNode, c.ScrapeInterval = convention, nodes, gpusPerNode, time.Minute
-	c.Failures, c.Rollouts, c.Garbage, c.NoIdleJobs = 0, 0, 0, true
+	c.Convention = convention
+	c.Nodes = nodes
+	c.GPUsPerNode = gpusPerNode
+	c.ScrapeInterval = time.Minute
+	c.Failures = 0
+	c.Rollouts = 0
+	c.Garbage = 0
+	c.NoIdleJobs = true
 	return c
 }
 
@@ -249,7 +262,8 @@ func (o outcome) by(t int64, expr string, names ...string) map[string]float64 {
 // spans lists the minutes in which an expression has a result, as in "0-9 20-29".
 func (o outcome) spans(expr string) string {
 	o.t.Helper()
-	last := o.at(minute(0)+366*24*3600_000, "last_over_time("+metricHeartbeat+"[2y])")[0].Floats[0].F
+	afterAllScenarios := minute(366 * 24 * 60)
+	last := o.at(afterAllScenarios, "last_over_time("+metricHeartbeat+"[2y])")[0].Floats[0].F
 	steps := rules.StepsIn(minute(0), millis(last), time.Minute)
 	m, err := o.recorded.query(o.t.Context(), rules.Query{Expr: "count(" + expr + ")", Steps: steps})
 	require.NoError(o.t, err)
@@ -258,7 +272,8 @@ func (o outcome) spans(expr string) string {
 		first := 0
 		for i, p := range s.Floats {
 			if i+1 == len(s.Floats) || s.Floats[i+1].T != p.T+steps.Interval {
-				spans, first = append(spans, fmt.Sprintf("%d-%d", steps.Index(s.Floats[first].T), steps.Index(p.T))), i+1
+				spans = append(spans, fmt.Sprintf("%d-%d", steps.Index(s.Floats[first].T), steps.Index(p.T)))
+				first = i + 1
 			}
 		}
 	}

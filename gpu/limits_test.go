@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 )
 
-// setModel changes that of all GPUs so far.
+// setModel changes the model name of all GPUs so far.
 func (db memDB) setModel(model string) {
 	for _, byLabels := range db {
 		for _, s := range byLabels {
@@ -24,6 +24,7 @@ func TestGPUsAreJudgedByTheirOwnLimits(t *testing.T) {
 		db.run("n1", 0, 1, "ml/a", phases{0: {utilization: 99, memory: 45, power: trainingWatts, clock: 1500}})
 		db.run("n2", 0, 1, "ml/a", phases{0: {utilization: 80, memory: 10, power: 300, clock: 1980}})
 	}
+	// reasons is NVML's bit mask: 0x08 is a hardware slowdown, whose cause may be heat (0x40) or the power brake (0x80).
 	throttled := func(reasons float64) func(memDB) {
 		return func(db memDB) {
 			db.run("n1", 0, 1, "ml/a", phases{0: training})

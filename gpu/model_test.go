@@ -28,18 +28,27 @@ func TestModelOfExporterPages(t *testing.T) {
 	pages, err := realdata.ExporterPages()
 	require.NoError(t, err)
 	const unknown = -1
-	want := map[string][2]float64{ // GPUs, and allocated GPUs.
-		"operator-exported": {8, 1}, "operator-honor": {16, 1}, "helm-default": {1, unknown}, "t4-busy": {1, unknown},
-		"vgpu": {1, unknown}, "mig": {1, 1}, "fraction": {2, 1}, "smi": {1, unknown}, "smi-mig": {1, unknown},
-		"amd": {1, unknown},
+	type counts struct{ gpus, allocated float64 }
+	want := map[string]counts{
+		"operator-exported": {gpus: 8, allocated: 1},
+		"operator-honor":    {gpus: 16, allocated: 1},
+		"helm-default":      {gpus: 1, allocated: unknown},
+		"t4-busy":           {gpus: 1, allocated: unknown},
+		"vgpu":              {gpus: 1, allocated: unknown},
+		"mig":               {gpus: 1, allocated: 1},
+		"fraction":          {gpus: 2, allocated: 1},
+		"smi":               {gpus: 1, allocated: unknown},
+		"smi-mig":           {gpus: 1, allocated: unknown},
+		"amd":               {gpus: 1, allocated: unknown},
 	}
 	require.Len(t, pages, len(want))
-	g := defaultSpec(t, time.Minute)
+	spec := defaultSpec(t, time.Minute)
 	for name, page := range pages {
-		o := replayModel(t, g, realDB(page), minute(0), minute(0))
+		o := replayModel(t, spec, realDB(page), minute(0), minute(0))
 		get := func(expr string) float64 { return o.by(minute(0), expr)[""] }
-		assert.Equal(t, want[name], [2]float64{get(metricInfo), get("sum(varve:gpu_allocated) or vector(-1)")}, name)
-		assert.Equal(t, want[name][0], get(metricHealthy), name)
+		got := counts{gpus: get(metricInfo), allocated: get("sum(varve:gpu_allocated) or vector(-1)")}
+		assert.Equal(t, want[name], got, name)
+		assert.Equal(t, want[name].gpus, get(metricHealthy), name)
 		assert.Empty(t, o.alerts(), name)
 		if name == "mig" {
 			assert.Equal(t, 112.252, get("varve:gpu_power_watts"))
@@ -57,7 +66,11 @@ func TestModelMatchesSimulator(t *testing.T) {
 		t.Run(string(convention), func(t *testing.T) {
 			t.Parallel()
 			c := quietFleet(convention, 6, 4)
-			c.Inference, c.MIG, c.TimeSlicing, c.Churn, c.ScrapeInterval = 0.4, 0.3, 0.5, 20, 2*time.Minute
+			c.Inference = 0.4
+			c.MIG = 0.3
+			c.TimeSlicing = 0.5
+			c.Churn = 20
+			c.ScrapeInterval = 2 * time.Minute
 			c.Inject = []fleet.Injection{
 				{Kind: "off_the_bus", Target: "node-00001/1", Start: origin.Add(30 * time.Minute), Duration: time.Hour},
 				{Kind: "vanished", Target: "node-00002/0", Start: origin.Add(45 * time.Minute), Duration: time.Hour},
@@ -77,14 +90,19 @@ func TestModelMatchesSimulator(t *testing.T) {
 func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, seen map[string]bool) {
 	c := f.Config()
 	byGPU := func(expr string) map[string]float64 { return o.by(at, expr, "uuid") }
-	healthy, allocated, power := byGPU(metricHealthy), byGPU(metricAllocated), byGPU("varve:gpu_power_watts")
-	utilization, memory := byGPU(metricUtilization), byGPU("varve:gpu_memory_temperature_celsius")
-	shares, teams := byGPU(metricShare), o.by(at, metricShare, "uuid", "team")
+	healthy := byGPU(metricHealthy)
+	allocated := byGPU(metricAllocated)
+	power := byGPU("varve:gpu_power_watts")
+	utilization := byGPU(metricUtilization)
+	memory := byGPU("varve:gpu_memory_temperature_celsius")
+	shares := byGPU(metricShare)
+	teams := o.by(at, metricShare, "uuid", "team")
 	if c.Convention == fleet.Mixed { // Its targets have a team label, which takes precedence.
 		teams = o.by(at, metricShare, "uuid", "namespace")
 	}
 	named := byGPU(metricShare + `{workload!=""}`)
-	nodes, count := o.by(at, metricInfo, "uuid", "cluster", "node"), map[string]int{}
+	nodes := o.by(at, metricInfo, "uuid", "cluster", "node")
+	count := map[string]int{}
 	const perGPU = `{uuid!="", __name__=~"varve:gpu_.*", __name__!~"varve:gpu_(workload|busy|activity|model)_.*"}`
 	for _, s := range o.at(at, perGPU) {
 		count[s.Metric.Get("uuid")]++
@@ -101,11 +119,13 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 			g := f.GPUAt(node, index, scraped)
 			id := NormalizeID(g.ID)
 			where := []any{"%s/%d at minute %d: %+v", g.Node, index, (at - minute(0)) / 60_000, g}
-			seen[string(g.Health)], seen["free"] = true, seen["free"] || g.Health == fleet.Healthy && len(g.Owners) == 0
+			seen[string(g.Health)] = true
+			seen["free"] = seen["free"] || (g.Health == fleet.Healthy && len(g.Owners) == 0)
 			seen["shared"] = seen["shared"] || len(g.Owners) > 1
 			require.Contains(t, nodes, id+"/"+g.Cluster+"/"+g.Node, where...)
 			require.Equal(t, g.Health == fleet.Healthy, healthy[id] == 1, where...)
-			require.LessOrEqual(t, count[id], 13, where...)
+			const maxSeriesPerGPU = 13
+			require.LessOrEqual(t, count[id], maxSeriesPerGPU, where...)
 			if g.Health != fleet.Healthy {
 				continue
 			}
@@ -119,7 +139,8 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 				require.NotContains(t, named, id, where...)
 				continue
 			}
-			share, byTeam := 0.0, map[string]float64{}
+			share := 0.0
+			byTeam := map[string]float64{}
 			for _, owner := range g.Owners {
 				share += owner.Share
 				if strings.Contains(owner.Workload, "-") { // A pod.
@@ -233,13 +254,19 @@ func TestOverridesMatchByName(t *testing.T) {
 		{"varve.gpu.pbs", "record", "varve:scheduler_gpus", 5},
 	} {
 		const file = "groups: [{name: %s, rules: [{%s: %q, expr: a}, {%[2]s: %[3]q, expr: b}]}]"
-		byBuiltIn := map[bool]int{true: 0}
+		var builtIn, custom int
 		for _, r := range modelSpec(t, DefaultConfig(), fmt.Sprintf(file, c.group, c.kind, c.name)).Group.Rules {
-			if r.Name == c.name {
-				byBuiltIn[r.BuiltIn]++
+			if r.Name != c.name {
+				continue
+			}
+			if r.BuiltIn {
+				builtIn++
+			} else {
+				custom++
 			}
 		}
-		assert.Equal(t, map[bool]int{true: c.builtIn, false: 2}, byBuiltIn, c)
+		assert.Equal(t, c.builtIn, builtIn, c)
+		assert.Equal(t, 2, custom, c)
 	}
 }
 

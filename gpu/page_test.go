@@ -11,16 +11,19 @@ import (
 )
 
 func TestPage(t *testing.T) {
-	for pairs, want := range map[string]string{
-		"cluster c node n uuid u workload w": "/gpu?end=4500&range=2h5m&uuid=u",
-		"cluster c rack r node n&m":          "/node?cluster=c&end=4500&node=n%26m&range=2h5m",
-		"team t workload w failed_node n":    "/workload?end=4500&range=2h5m&team=t&workload=w",
-		"rack r":                             "/?at=900&end=4500&rack=r&range=2h5m",
-		"source dcgm":                        "?",
+	for _, c := range []struct{ name, labels, want string }{
+		{"GPU", "cluster c node n uuid u workload w", "/gpu?end=4500&range=2h5m&uuid=u"},
+		{"node", "cluster c rack r node n&m", "/node?cluster=c&end=4500&node=n%26m&range=2h5m"},
+		{"workload", "team t workload w failed_node n", "/workload?end=4500&range=2h5m&team=t&workload=w"},
+		{"rack", "rack r", "/?at=900&end=4500&rack=r&range=2h5m"},
+		{"no part of the fleet", "source dcgm", "?"},
 	} {
-		a := &rules.Alert{Labels: labels.FromStrings(strings.Fields(pairs)...), ActiveAt: 600_000, FiredAt: 900_000}
-		path, params, ok := Page(a)
-		require.Equal(t, want, path+"?"+params.Encode())
-		require.Equal(t, path != "", ok)
+		t.Run(c.name, func(t *testing.T) {
+			// The alert was pending from second 600 to 900, and the page adds an hour on either side.
+			ls := labels.FromStrings(strings.Fields(c.labels)...)
+			path, params, ok := Page(&rules.Alert{Labels: ls, ActiveAt: 600_000, FiredAt: 900_000})
+			require.Equal(t, c.want, path+"?"+params.Encode())
+			require.Equal(t, path != "", ok)
+		})
 	}
 }

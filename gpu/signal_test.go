@@ -23,6 +23,7 @@ import (
 )
 
 // stairs returns a function that begins with a value, and then changes at pairs of a minute and a value.
+// For example, stairs(4, 5, 1, 25, 4) is 4 at first, 1 from minute 5, and 4 again from minute 25.
 func stairs(first float64, changes ...float64) func(int) float64 {
 	return func(m int) float64 {
 		v := first
@@ -169,42 +170,59 @@ func (db memDB) reboot(at float64) {
 
 func TestPorts(t *testing.T) {
 	t.Parallel()
-	const state, rate, downs = "state_id", "rate_bytes_per_second", "link_downed_total"
-	for name, c := range map[string]struct {
+	const (
+		state = "state_id" // 1 is down, 2 is initializing, and 4 is active.
+		rate  = "rate_bytes_per_second"
+		downs = "link_downed_total"
+	)
+	for _, c := range []struct {
+		name                string
 		setup               func(db memDB)
 		alerts, expr, spans string
 	}{
-		"one link-down": {
-			func(db memDB) { db.port(downs, "a", stairs(7, 20, 8)) },
-			"PortLinkDowned:warning=1", "varve:port_link_downs == 1", "20-20",
+		{
+			name:   "one link-down",
+			setup:  func(db memDB) { db.port(downs, "a", stairs(7, 20, 8)) },
+			alerts: "PortLinkDowned:warning=1",
+			expr:   "varve:port_link_downs == 1",
+			spans:  "20-20",
 		},
-		"flaps, one of them during a failed scrape": {
-			func(db memDB) {
+		{
+			name: "flaps, one of them during a failed scrape",
+			setup: func(db memDB) {
 				const name = `node_infiniband_link_downed_total{instance="10.0.0.1:9100", device="a", port="1"}`
 				db.scrape(name, 0, 19, 1, stairs(0, 5, 1))
 				db.constant(name, 22, portEnd, 2)
 			},
-			"PortFlapping:critical=1 PortLinkDowned:warning=1", "varve:port_link_downs == 1", "5-5 22-22",
+			alerts: "PortFlapping:critical=1 PortLinkDowned:warning=1",
+			expr:   "varve:port_link_downs == 1",
+			spans:  "5-5 22-22",
 		},
-		"down, and back at half the rate": {
-			func(db memDB) {
+		{
+			name: "down, and back at half the rate",
+			setup: func(db memDB) {
 				db.port(state, "a", stairs(4, 5, 1, 25, 4))
 				db.port(rate, "a", stairs(50e9, 5, 1.25e9, 25, 25e9, 40, 50e9))
 			},
-			"PortDown:critical=1 PortRateDegraded:warning=1",
-			metricPortExpectedRate + " == 50e9 unless " + metricPortDown, "25-39",
+			alerts: "PortDown:critical=1 PortRateDegraded:warning=1",
+			expr:   metricPortExpectedRate + " == 50e9 unless " + metricPortDown,
+			spans:  "25-39",
 		},
-		"errors": {
-			func(db memDB) {
+		{
+			name: "errors",
+			setup: func(db memDB) {
 				db.port("symbol_error_total", "a", perMinute(3))
 				db.port("symbol_error_total", "b", perMinute(2))
 				db.port("symbol_error_total", "c", stairs(0, 3, math.NaN(), 4, math.Inf(1), 5, 0))
 				db.port("rnr_nak_retry_packets_received_total", "a", stairs(0, 9, 1))
 				db.port("port_errors_received_total", "b", perMinute(500))
 			},
-			"PortErrors:warning=1 PortFailing:critical=1", `varve:port_errors{kind="rnr_retry"}`, "9-9",
+			alerts: "PortErrors:warning=1 PortFailing:critical=1",
+			expr:   `varve:port_errors{kind="rnr_retry"}`,
+			spans:  "9-9",
 		},
-		"unused, newly used, excluded and waiting": {
+		{
+			name: "unused, newly used, excluded and waiting",
 			setup: func(db memDB) {
 				db.port(state, "unused", stairs(1))
 				db.port(downs, "unused", stairs(3))
@@ -217,7 +235,8 @@ func TestPorts(t *testing.T) {
 			},
 			expr: `{__name__=~"varve:port_.*"}`,
 		},
-		"a reboot that swaps names": {
+		{
+			name: "a reboot that swaps names",
 			setup: func(db memDB) {
 				db.reboot(15)
 				db.port(state, "a", stairs(4, 15, 1))
@@ -228,22 +247,25 @@ func TestPorts(t *testing.T) {
 			},
 			expr: `{__name__=~"varve:port_.*"}`,
 		},
-		"a reboot ends a fault": {
-			func(db memDB) {
+		{
+			name: "a reboot ends a fault",
+			setup: func(db memDB) {
 				db.reboot(20)
 				db.port(state, "a", stairs(4, 5, 1))
 			},
-			"PortDown:critical=1", metricPortDown, "5-19",
+			alerts: "PortDown:critical=1",
+			expr:   metricPortDown,
+			spans:  "5-19",
 		},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			db := memDB{}
 			db.busyGPU(1, 0, "", portEnd)
 			db.constant(`node_uname_info{instance="10.9.9.9:9100", nodename="n1.example.org"}`, 0, portEnd, 1)
 			c.setup(db)
-			g := modelSpec(t, DefaultConfig(), "{source: infiniband, excluded_devices: n1/mgmt.*}")
-			o := replayModel(t, g, db, minute(0), minute(portEnd))
+			spec := modelSpec(t, DefaultConfig(), "{source: infiniband, excluded_devices: n1/mgmt.*}")
+			o := replayModel(t, spec, db, minute(0), minute(portEnd))
 			assert.Equal(t, c.alerts, o.alerts())
 			assert.Equal(t, c.spans, o.spans(c.expr))
 			for _, f := range o.firings {
@@ -253,9 +275,10 @@ func TestPorts(t *testing.T) {
 
 			// Another ruler continues with the same results.
 			const takeover = 16
-			stored, resumed := maps.Clone(db), memDB{}
+			stored := maps.Clone(db)
+			resumed := memDB{}
 			stored.insert(filter(o.recorded.matrix(), func(p promql.FPoint) bool { return p.T < minute(takeover) })...)
-			resumed.insert(recordMinutes(t, NewRecorder(g, Options{}), stored.query, takeover, portEnd)...)
+			resumed.insert(recordMinutes(t, NewRecorder(spec, Options{}), stored.query, takeover, portEnd)...)
 			o.recorded.dropStaleMarkers()
 			ports := labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:port_.*")
 			want := filter(o.recorded.matrix(ports), func(p promql.FPoint) bool { return p.T >= minute(takeover) })

@@ -6,7 +6,6 @@ import (
 	"maps"
 	"math"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -57,168 +56,346 @@ const (
 	xidA = "DCGM_FI_DEV_XID_ERRORS{" + gpuA + "}"
 )
 
-// inventoryCases describe what happens to the GPU "a" in an hour, after which missing GPUs expire in 45 minutes.
-var inventoryCases = map[string]struct {
-	setup                     func(memDB)
-	listed, unhealthy, alerts string
-}{
-	"missing until it returns": {func(db memDB) {
-		db.working(gpuA, 0, 9)
-		db.working(gpuA, 40, 60)
-		db.working(gpuB, 0, 60)
-	}, "0-60", "10-39", "GPUMissing:critical=1"},
-	"missing without staleness markers": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.working(gpuB, 0, 60)
-		db.dropStaleMarkers()
-	}, "0-60", "25-60", "GPUMissing:critical=1"},
-	"missing after its node has rebooted": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.working(gpuB, 0, 19)
-		db.working(gpuB, 22, 60)
-		db.working(gpuC, 0, 60)
-	}, "0-60", "20-60", "GPUMissing:critical=1"},
-	"XID after a failed scrape": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+`, job="x"}`, 21, 60, 1, func(m int) float64 { return 90.5 + float64(m) })
-		db.constant(xidA, 21, 60, 48)
-	}, "0-60", "20-60", "GPUNeedsReset:critical=1"},
-	"expired": {func(db memDB) {
-		db.working(gpuA, 0, 9)
-		db.working(gpuB, 0, 60)
-	}, "0-54", "10-54", "GPUMissing:critical=1"},
-	"replaced in its slot": {func(db memDB) {
-		db.working(gpuA+`, pci_bus_id="1"`, 0, 9)
-		db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="2"`, 12, 60)
-		db.working(`UUID="new", Hostname="n1", gpu="1", pci_bus_id="1"`, 30, 60)
-	}, "0-29", "10-29", "GPUMissing:critical=1"},
-	"replaced at its index": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.working(`UUID="new", Hostname="n1", gpu="0"`, 22, 60)
-		db.dropStaleMarkers()
-	}, "0-24", "", ""},
-	"not replaced by a neighbor that moves up": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.working(gpuB, 0, 19)
-		db.working(`UUID="GPU-b", Hostname="n1", gpu="0"`, 20, 60)
-	}, "0-60", "20-60", "GPUMissing:critical=1"},
-	"retired, and added back": {func(db memDB) {
-		db.working(gpuA, 0, 9)
-		db.working(gpuA, 30, 34)
-		db.working(gpuC, 0, 60)
-		db.act(ActionRetire, "a", 5) // It is still reporting.
-		db.act(ActionRetire, "a", 20)
-		db.act(ActionRetire, "a", 45)
-	}, "0-19 30-44", "10-19 35-44", ""},
-	"scaled down": {func(db memDB) {
-		db.working(gpuA, 0, 9)
-		db.working(gpuC, 0, 60)
-		db.constant(`kube_node_info{node="n1"}`, 0, 14, 1)
-		db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
-	}, "0-14", "10-14", ""},
-	"silent cluster beside one without a cluster label": {func(db memDB) {
-		db.working(gpuA+`, cluster="b"`, 0, 19)
-		db.constant(`kube_node_info{cluster="b", node="n1"}`, 0, 19, 1)
-		db.working(gpuC, 0, 60)
-		db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
-	}, "0-60", "20-60", "GPUNodeSilent:critical=1"},
-	"two XIDs from two scrapes": {func(db memDB) {
-		db.working(gpuA, 0, 29)
-		db.working(gpuA, 32, 60)
-		db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="a"}`, 10, 60, 119)
-		db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="b"}`, 20, 60, 43)
-	}, "0-60", "10-31", "GPUNeedsReset:critical=1"},
-	"silent node that Kubernetes lists": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.working(gpuB, 0, 19)
-		db.working(gpuC, 0, 60)
-		db.constant(`kube_node_info{node="n1"}`, 0, 60, 1)
-	}, "0-60", "20-60", "GPUNodeSilent:critical=1"},
-	"silent node without a scheduler": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.working(gpuC, 0, 60)
-	}, "0-60", "20-60", "GPUNodeSilent:warning=1"},
-	"silent cluster": {func(db memDB) {
-		db.working(gpuA, 0, 19)
-		db.working(gpuC, 0, 20)
-		db.constant(`kube_node_info{node="n1"}`, 0, 19, 1)
-		db.constant(`kube_node_info{node="n2"}`, 0, 19, 1)
-	}, "0-60", "20-60", "GPUClusterSilent:critical=1"},
-	"XID outlasts later codes and an exporter restart": {func(db memDB) {
-		db.working(gpuA, 0, 39)
-		db.working(gpuA, 42, 60)
-		db.constant(xidA, 10, 14, 48)
-		db.constant(xidA, 16, 19, 45)
-	}, "0-60", "10-41", "GPUNeedsReset:critical=1"},
-	"worse XID takes over": {func(db memDB) {
-		db.working(gpuA, 0, 60)
-		db.constant(xidA, 10, 14, 136)
-		db.constant(xidA, 16, 60, 48)
-	}, "0-60", "10-60", "GPUNeedsReset:critical=1 GPUNeedsReset:warning=1"},
-	"old XID after a reset": {func(db memDB) {
-		db.working(gpuA, 0, 29)
-		db.working(gpuA, 32, 60)
-		db.constant(xidA, 10, 60, 119)
-	}, "0-60", "10-31", "GPUNeedsReset:critical=1"},
-	"cleared twice": {func(db memDB) {
-		db.working(gpuA, 0, 60)
-		db.constant(xidA, 20, 38, 119)
-		db.constant(xidA, 40, 60, 120)
-		db.act(ActionClear, "a", 25)
-		db.act(ActionClear, "a", 45)
-	}, "0-60", "20-24 40-44", "GPUNeedsReset:critical=2"},
-	"lost before the model started": {func(db memDB) {
-		db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 43, 312.5)
-		db.constant(xidA, 0, 43, 79)
-		db.working(gpuA, 45, 60)
-	}, "0-60", "10-45", "GPULost:critical=1"},
-	"lost before the model started, without readings": {func(db memDB) {
-		db.constant("DCGM_FI_DEV_GPU_UTIL{"+gpuA+"}", 0, 60, 0)
-		db.constant(xidA, 0, 60, 79)
-	}, "0-60", "0-60", "GPULost:critical=1"},
-	"XID from before the first sample, and then a new one": {func(db memDB) {
-		db.working(gpuA, 0, 60)
-		db.constant(xidA, 0, 38, 119)
-		db.constant(xidA, 40, 60, 48)
-		db.working(gpuB, 5, 60)
-		db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuB+"}", 5, 60, 31)
-	}, "0-60", "40-60", "GPUNeedsReset:critical=1"},
-	"XID from before the first sample that a scrape lacks, and then again": {func(db memDB) {
-		db.working(gpuA, 0, 60)
-		db.constant(xidA, 0, 10, 48)
-		db.constant(xidA, 12, 29, 48)
-		db.constant(xidA, 40, 60, 48)
-	}, "0-60", "40-60", "GPUNeedsReset:critical=1"},
-	"missing after its last workload": {func(db memDB) {
-		db.working(gpuA+`, pod="train"`, 0, 9)
-		db.working(gpuA, 40, 60)
-		db.working(gpuB, 0, 60)
-	}, "0-60", "10-39", "GPUMissing:critical=1"},
-	"dated XID from before the first sample, and then again": {func(db memDB) {
-		db.constant(`nvidia_smi_gpu_info{uuid="a"}`, 0, 60, 1)
-		db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 60, 40)
-		db.scrape(`nvidia_smi_xid_last_timestamp_seconds{uuid="a", xid="48"}`, 0, 60, 1,
-			func(m int) float64 { return seconds(minute(m/40*100 - 60)) })
-	}, "0-60", "40-60", "GPUNeedsReset:critical=1"},
-	"not replaced by a GPU that has reported beside it": {func(db memDB) {
-		db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
-		db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="1"`, 0, 60)
-	}, "0-60", "20-60", "GPUMissing:critical=1"},
-	"replaced by a GPU from another node": {func(db memDB) {
-		db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
-		db.working(gpuC+`, pci_bus_id="1"`, 0, 19)
-		db.working(`UUID="GPU-c", Hostname="n1", gpu="0", pci_bus_id="1"`, 25, 60)
-	}, "0-24", "20-24", ""},
-	"frozen": {func(db memDB) {
-		db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
-			func(m int) float64 { return 300.5 + float64(min(m, 5)+max(m, 49)) })
-	}, "0-60", "15-49", "GPUTelemetryFrozen:warning=1"},
-	"frozen at ten-minute scrapes": {func(db memDB) {
-		db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 10, func(m int) float64 { return 300.5 + float64(min(m, 10)) })
-	}, "0-60", "30-60", "GPUTelemetryFrozen:warning=1"},
-	"idle at whole watts": {func(db memDB) {
-		db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 60)
-	}, "0-60", "", ""},
+// inventoryCase describes what happens to the GPU "a" in an hour. Missing GPUs expire after 45 minutes.
+type inventoryCase struct {
+	name      string
+	setup     func(memDB)
+	listed    string // The minutes in which it is in the inventory; see outcome.spans.
+	unhealthy string // The minutes in which it is unhealthy.
+	alerts    string
+}
+
+var inventoryCases = []inventoryCase{
+	{
+		name: "missing until it returns",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 9)
+			db.working(gpuA, 40, 60)
+			db.working(gpuB, 0, 60)
+		},
+		listed:    "0-60",
+		unhealthy: "10-39",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "missing without staleness markers",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.working(gpuB, 0, 60)
+			db.dropStaleMarkers()
+		},
+		listed:    "0-60",
+		unhealthy: "25-60",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "missing after its node has rebooted",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.working(gpuB, 0, 19)
+			db.working(gpuB, 22, 60)
+			db.working(gpuC, 0, 60)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "XID after a failed scrape",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+`, job="x"}`, 21, 60, 1, func(m int) float64 { return 90.5 + float64(m) })
+			db.constant(xidA, 21, 60, 48)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUNeedsReset:critical=1",
+	},
+	{
+		name: "expired",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 9)
+			db.working(gpuB, 0, 60)
+		},
+		listed:    "0-54",
+		unhealthy: "10-54",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "replaced in its slot",
+		setup: func(db memDB) {
+			db.working(gpuA+`, pci_bus_id="1"`, 0, 9)
+			db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="2"`, 12, 60)
+			db.working(`UUID="new", Hostname="n1", gpu="1", pci_bus_id="1"`, 30, 60)
+		},
+		listed:    "0-29",
+		unhealthy: "10-29",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "replaced at its index",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.working(`UUID="new", Hostname="n1", gpu="0"`, 22, 60)
+			db.dropStaleMarkers()
+		},
+		listed: "0-24",
+	},
+	{
+		name: "not replaced by a neighbor that moves up",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.working(gpuB, 0, 19)
+			db.working(`UUID="GPU-b", Hostname="n1", gpu="0"`, 20, 60)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "retired, and added back",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 9)
+			db.working(gpuA, 30, 34)
+			db.working(gpuC, 0, 60)
+			db.act(ActionRetire, "a", 5) // It is still reporting.
+			db.act(ActionRetire, "a", 20)
+			db.act(ActionRetire, "a", 45)
+		},
+		listed:    "0-19 30-44",
+		unhealthy: "10-19 35-44",
+	},
+	{
+		name: "scaled down",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 9)
+			db.working(gpuC, 0, 60)
+			db.constant(`kube_node_info{node="n1"}`, 0, 14, 1)
+			db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
+		},
+		listed:    "0-14",
+		unhealthy: "10-14",
+	},
+	{
+		name: "silent cluster beside one without a cluster label",
+		setup: func(db memDB) {
+			db.working(gpuA+`, cluster="b"`, 0, 19)
+			db.constant(`kube_node_info{cluster="b", node="n1"}`, 0, 19, 1)
+			db.working(gpuC, 0, 60)
+			db.constant(`kube_node_info{node="n2"}`, 0, 60, 1)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUNodeSilent:critical=1",
+	},
+	{
+		name: "two XIDs from two scrapes",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 29)
+			db.working(gpuA, 32, 60)
+			db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="a"}`, 10, 60, 119)
+			db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuA+`, instance="b"}`, 20, 60, 43)
+		},
+		listed:    "0-60",
+		unhealthy: "10-31",
+		alerts:    "GPUNeedsReset:critical=1",
+	},
+	{
+		name: "silent node that Kubernetes lists",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.working(gpuB, 0, 19)
+			db.working(gpuC, 0, 60)
+			db.constant(`kube_node_info{node="n1"}`, 0, 60, 1)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUNodeSilent:critical=1",
+	},
+	{
+		name: "silent node without a scheduler",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.working(gpuC, 0, 60)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUNodeSilent:warning=1",
+	},
+	{
+		name: "silent cluster",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 19)
+			db.working(gpuC, 0, 20)
+			db.constant(`kube_node_info{node="n1"}`, 0, 19, 1)
+			db.constant(`kube_node_info{node="n2"}`, 0, 19, 1)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUClusterSilent:critical=1",
+	},
+	{
+		name: "XID outlasts later codes and an exporter restart",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 39)
+			db.working(gpuA, 42, 60)
+			db.constant(xidA, 10, 14, 48)
+			db.constant(xidA, 16, 19, 45)
+		},
+		listed:    "0-60",
+		unhealthy: "10-41",
+		alerts:    "GPUNeedsReset:critical=1",
+	},
+	{
+		name: "worse XID takes over",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 60)
+			db.constant(xidA, 10, 14, 136)
+			db.constant(xidA, 16, 60, 48)
+		},
+		listed:    "0-60",
+		unhealthy: "10-60",
+		alerts:    "GPUNeedsReset:critical=1 GPUNeedsReset:warning=1",
+	},
+	{
+		name: "old XID after a reset",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 29)
+			db.working(gpuA, 32, 60)
+			db.constant(xidA, 10, 60, 119)
+		},
+		listed:    "0-60",
+		unhealthy: "10-31",
+		alerts:    "GPUNeedsReset:critical=1",
+	},
+	{
+		name: "cleared twice",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 60)
+			db.constant(xidA, 20, 38, 119)
+			db.constant(xidA, 40, 60, 120)
+			db.act(ActionClear, "a", 25)
+			db.act(ActionClear, "a", 45)
+		},
+		listed:    "0-60",
+		unhealthy: "20-24 40-44",
+		alerts:    "GPUNeedsReset:critical=2",
+	},
+	{
+		name: "lost before the model started",
+		setup: func(db memDB) {
+			db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 43, 312.5)
+			db.constant(xidA, 0, 43, 79)
+			db.working(gpuA, 45, 60)
+		},
+		listed:    "0-60",
+		unhealthy: "10-45",
+		alerts:    "GPULost:critical=1",
+	},
+	{
+		name: "lost before the model started, without readings",
+		setup: func(db memDB) {
+			db.constant("DCGM_FI_DEV_GPU_UTIL{"+gpuA+"}", 0, 60, 0)
+			db.constant(xidA, 0, 60, 79)
+		},
+		listed:    "0-60",
+		unhealthy: "0-60",
+		alerts:    "GPULost:critical=1",
+	},
+	{
+		name: "XID from before the first sample, and then a new one",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 60)
+			db.constant(xidA, 0, 38, 119)
+			db.constant(xidA, 40, 60, 48)
+			db.working(gpuB, 5, 60)
+			db.constant("DCGM_FI_DEV_XID_ERRORS{"+gpuB+"}", 5, 60, 31)
+		},
+		listed:    "0-60",
+		unhealthy: "40-60",
+		alerts:    "GPUNeedsReset:critical=1",
+	},
+	{
+		name: "XID from before the first sample that a scrape lacks, and then again",
+		setup: func(db memDB) {
+			db.working(gpuA, 0, 60)
+			db.constant(xidA, 0, 10, 48)
+			db.constant(xidA, 12, 29, 48)
+			db.constant(xidA, 40, 60, 48)
+		},
+		listed:    "0-60",
+		unhealthy: "40-60",
+		alerts:    "GPUNeedsReset:critical=1",
+	},
+	{
+		name: "missing after its last workload",
+		setup: func(db memDB) {
+			db.working(gpuA+`, pod="train"`, 0, 9)
+			db.working(gpuA, 40, 60)
+			db.working(gpuB, 0, 60)
+		},
+		listed:    "0-60",
+		unhealthy: "10-39",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "dated XID from before the first sample, and then again",
+		setup: func(db memDB) {
+			db.constant(`nvidia_smi_gpu_info{uuid="a"}`, 0, 60, 1)
+			db.constant(`nvidia_smi_temperature_gpu{uuid="a"}`, 0, 60, 40)
+			db.scrape(`nvidia_smi_xid_last_timestamp_seconds{uuid="a", xid="48"}`, 0, 60, 1,
+				switchAt(40, seconds(minute(-60)), seconds(minute(40))))
+		},
+		listed:    "0-60",
+		unhealthy: "40-60",
+		alerts:    "GPUNeedsReset:critical=1",
+	},
+	{
+		name: "not replaced by a GPU that has reported beside it",
+		setup: func(db memDB) {
+			db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
+			db.working(`UUID="other", Hostname="n1", gpu="0", pci_bus_id="1"`, 0, 60)
+		},
+		listed:    "0-60",
+		unhealthy: "20-60",
+		alerts:    "GPUMissing:critical=1",
+	},
+	{
+		name: "replaced by a GPU from another node",
+		setup: func(db memDB) {
+			db.working(gpuA+`, pci_bus_id="1"`, 0, 19)
+			db.working(gpuC+`, pci_bus_id="1"`, 0, 19)
+			db.working(`UUID="GPU-c", Hostname="n1", gpu="0", pci_bus_id="1"`, 25, 60)
+		},
+		listed:    "0-24",
+		unhealthy: "20-24",
+	},
+	{
+		name: "frozen",
+		setup: func(db memDB) {
+			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
+				func(m int) float64 { return 300.5 + float64(min(m, 5)+max(m, 49)) })
+		},
+		listed:    "0-60",
+		unhealthy: "15-49",
+		alerts:    "GPUTelemetryFrozen:warning=1",
+	},
+	{
+		name: "frozen at ten-minute scrapes",
+		setup: func(db memDB) {
+			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 10, func(m int) float64 { return 300.5 + float64(min(m, 10)) })
+		},
+		listed:    "0-60",
+		unhealthy: "30-60",
+		alerts:    "GPUTelemetryFrozen:warning=1",
+	},
+	{
+		name: "idle at whole watts",
+		setup: func(db memDB) {
+			db.constant("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 60)
+		},
+		listed: "0-60",
+	},
 }
 
 func inventorySpec(t *testing.T) *Spec {
@@ -229,28 +406,36 @@ func inventorySpec(t *testing.T) *Spec {
 
 func TestInventory(t *testing.T) {
 	t.Parallel()
-	g := inventorySpec(t)
-	for name, c := range inventoryCases {
-		db := memDB{}
-		c.setup(db)
-		o := replayModel(t, g, db, minute(0), minute(60))
-		assert.Equal(t, c.listed, o.spans(`varve:gpu_info{uuid="a"}`), name)
-		assert.Equal(t, c.unhealthy, o.spans(`varve:gpu_healthy{uuid="a"} == 0`), name)
-		assert.Equal(t, c.alerts, o.alerts(), name)
+	spec := inventorySpec(t)
+	for _, c := range inventoryCases {
+		t.Run(c.name, func(t *testing.T) {
+			db := memDB{}
+			c.setup(db)
+			o := replayModel(t, spec, db, minute(0), minute(60))
+			assert.Equal(t, c.listed, o.spans(`varve:gpu_info{uuid="a"}`))
+			assert.Equal(t, c.unhealthy, o.spans(`varve:gpu_healthy{uuid="a"} == 0`))
+			assert.Equal(t, c.alerts, o.alerts())
+		})
 	}
 }
 
 func TestFailuresAreCountedOnce(t *testing.T) {
 	t.Parallel()
-	for name, want := range map[string]string{
-		"missing until it returns": "10", "missing after its node has rebooted": "22", "XID after a failed scrape": "21",
-		"XID outlasts later codes and an exporter restart": "10", "silent node without a scheduler": "",
+	for _, c := range []struct{ inventoryCase, countedAt string }{
+		{"missing until it returns", "10-10"},
+		{"missing after its node has rebooted", "22-22"},
+		{"XID after a failed scrape", "21-21"},
+		{"XID outlasts later codes and an exporter restart", "10-10"},
+		{"silent node without a scheduler", ""},
 	} {
-		db := memDB{}
-		inventoryCases[name].setup(db)
-		o := replayModel(t, inventorySpec(t), db, minute(0), minute(60))
-		first, last, _ := strings.Cut(o.spans(LedgerFailures+`{uuid="a"}`), "-")
-		assert.Equal(t, [2]string{want, want}, [2]string{first, last}, name)
+		t.Run(c.inventoryCase, func(t *testing.T) {
+			i := slices.IndexFunc(inventoryCases, func(ic inventoryCase) bool { return ic.name == c.inventoryCase })
+			require.NotEqual(t, -1, i, "no such case")
+			db := memDB{}
+			inventoryCases[i].setup(db)
+			o := replayModel(t, inventorySpec(t), db, minute(0), minute(60))
+			assert.Equal(t, c.countedAt, o.spans(LedgerFailures+`{uuid="a"}`))
+		})
 	}
 }
 
@@ -269,8 +454,8 @@ func filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix)
 func TestRestore(t *testing.T) {
 	t.Parallel()
 	spec := inventorySpec(t)
-	for name, c := range inventoryCases {
-		t.Run(name, func(t *testing.T) {
+	for _, c := range inventoryCases {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			db := memDB{}
 			c.setup(db)
@@ -292,7 +477,9 @@ func TestRestore(t *testing.T) {
 			}
 			want := record(db, 0)
 			for from := 1; from <= 60; from++ {
-				stored, wanted, got := maps.Clone(db), memDB{}, memDB{}
+				stored := maps.Clone(db)
+				wanted := memDB{}
+				got := memDB{}
 				stored.insert(filter(want, func(p promql.FPoint) bool { return p.T < minute(from) })...)
 				wanted.insert(filter(want, func(p promql.FPoint) bool { return p.T >= minute(from) })...)
 				got.insert(record(stored, from)...)
@@ -304,10 +491,11 @@ func TestRestore(t *testing.T) {
 
 func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 	t.Parallel()
-	g, db := defaultSpec(t, time.Minute), memDB{}
+	spec := defaultSpec(t, time.Minute)
+	db := memDB{}
 	db.working(gpuA, 0, 40)
 	db.working(gpuB, 0, 5) // Only the restored inventory knows it.
-	before := replayModel(t, g, db, minute(0), minute(29)).recorded
+	before := replayModel(t, spec, db, minute(0), minute(29)).recorded
 	for _, v := range []float64{4e9, 1, -1, math.Inf(1), math.NaN()} {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
@@ -315,7 +503,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 			ls, err := parser.NewParser(parser.Options{}).ParseMetric(metricHeartbeat + more)
 			require.NoError(t, err)
 			stored.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
-			m := recordMinutes(t, NewRecorder(g, Options{}), stored.query, 30, 40)
+			m := recordMinutes(t, NewRecorder(spec, Options{}), stored.query, 30, 40)
 			after := outcome{t: t, recorded: memDB{}}
 			after.recorded.insert(m...)
 			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
@@ -326,11 +514,12 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 
 func TestScrapeIntervals(t *testing.T) {
 	t.Parallel()
-	g := defaultSpec(t, time.Minute)
+	spec := defaultSpec(t, time.Minute)
 	for _, interval := range []time.Duration{5 * time.Second, 90 * time.Second, 5 * time.Minute, 10 * time.Minute} {
 		for _, markers := range []bool{true, false} {
 			c := quietFleet(fleet.Operator, 4, 2)
-			c.ScrapeInterval, c.MIG = interval, 0
+			c.ScrapeInterval = interval
+			c.MIG = 0
 			for target, kind := range map[string]string{
 				"node-00001/0": "off_the_bus", "node-00002/1": "vanished", "node-00003": "hang",
 			} {
@@ -340,7 +529,8 @@ func TestScrapeIntervals(t *testing.T) {
 			if !markers {
 				db.dropStaleMarkers()
 			}
-			o, name := replayModel(t, g, db, minute(0), minute(110)), fmt.Sprint(interval, " markers=", markers)
+			o := replayModel(t, spec, db, minute(0), minute(110))
+			name := fmt.Sprint(interval, " markers=", markers)
 			assert.Equal(t, "GPULost:critical=1 GPUMissing:critical=1 GPUNodeTelemetryFrozen:warning=1", o.alerts(), name)
 			assert.Regexp(t, `^[67]\d-110$`, o.spans("varve:gpu_healthy == 0"), name)
 		}

@@ -15,49 +15,76 @@ func TestWorkloadAlerts(t *testing.T) {
 	m, err := New(DefaultConfig())
 	require.NoError(t, err)
 	for _, c := range []struct {
+		name    string
 		alert   string
 		labels  []string
 		pending bool
 		want    map[string]float64 // Series by team.
 	}{
-		{alert: "GPULost", labels: []string{"node", "n+1", "uuid", "1"}, want: map[string]float64{"a": 1, "b": 1}},
-		{alert: "PortDown", labels: []string{"rack", "r", "node", "n+1"}, want: map[string]float64{"a": 1, "b": 1, "c": 1}},
-		{alert: "CoolantLeak", labels: []string{"rack", "r"}, want: map[string]float64{"a": 1, "b": 1, "c": 1, "d": 1}},
-		{alert: "GPULost", labels: []string{"uuid", "1"}, pending: true},
-		{alert: "GPUNodeSlow", labels: []string{"node", "n+1", "workload", "job"}},
-		{alert: "GPUApplicationError", labels: []string{"uuid", "1"}},
-		{alert: "Custom", labels: []string{"uuid", "1"}},
+		{
+			name:  "a GPU concerns all who share it",
+			alert: "GPULost", labels: []string{"node", "n+1", "uuid", "1"},
+			want: map[string]float64{"a": 1, "b": 1},
+		},
+		{
+			name:  "a port concerns its node",
+			alert: "PortDown", labels: []string{"rack", "r", "node", "n+1"},
+			want: map[string]float64{"a": 1, "b": 1, "c": 1},
+		},
+		{
+			name:  "a leak concerns its rack",
+			alert: "CoolantLeak", labels: []string{"rack", "r"},
+			want: map[string]float64{"a": 1, "b": 1, "c": 1, "d": 1},
+		},
+		{
+			name:  "pending alert",
+			alert: "GPULost", labels: []string{"uuid", "1"}, pending: true,
+		},
+		{
+			name:  "alert that names its workload",
+			alert: "GPUNodeSlow", labels: []string{"node", "n+1", "workload", "job"},
+		},
+		{
+			name:  "error of an application",
+			alert: "GPUApplicationError", labels: []string{"uuid", "1"},
+		},
+		{
+			name:  "tenant's own alert",
+			alert: "Custom", labels: []string{"uuid", "1"},
+		},
 	} {
-		db := memDB{}
-		hold := func(at int, team, cluster, node, uuid string) {
-			ls := labels.FromStrings("__name__", LedgerGPUSeconds, "cluster", cluster, "rack", "r", "node", node,
-				"uuid", uuid, "team", team, "workload", "job")
-			db.Sample(series.AppendLabels(nil, ls), minute(at), 60)
-		}
-		hold(0, "earlier", "east", "n+1", "1")
-		hold(1, "a", "east", "n+1", "1")
-		hold(1, "b", "east", "n+1", "1")
-		hold(1, "c", "east", "n+1", "2")
-		hold(1, "c", "east", "n+1", "3")
-		hold(1, "d", "east", "n2", "4")
-		hold(1, "elsewhere", "west", "n+1", "5")
-		alert := &rules.Alert{
-			Labels: labels.FromStrings(append(c.labels, "alertname", c.alert, "cluster", "east", "private", "x")...),
-		}
-		if !c.pending {
-			alert.FiredAt = minute(0)
-		}
-		states := []*rules.State{{Rule: &rules.Rule{Name: c.alert}, Alerts: map[uint64]*rules.Alert{0: alert}}}
-		w := m.NewWorkloadAlerts()
-		for _, at := range []int64{minute(1), minute(2)} {
-			require.NoError(t, w.Record(t.Context(), db.query, rules.StepsIn(at, at, time.Minute), states, db.write))
-		}
-		o := outcome{t: t, recorded: db}
-		if c.want == nil {
-			require.Empty(t, o.at(minute(1), metricWorkloadAlerts), c.alert)
-		} else {
-			require.Equal(t, c.want, o.by(minute(1), metricWorkloadAlerts+`{private=""}`, "team"), c.alert)
-		}
-		require.Empty(t, o.at(minute(2), metricWorkloadAlerts), "nobody holds the GPUs any more")
+		t.Run(c.name, func(t *testing.T) {
+			db := memDB{}
+			hold := func(at int, team, cluster, node, uuid string) {
+				ls := labels.FromStrings("__name__", LedgerGPUSeconds, "cluster", cluster, "rack", "r", "node", node,
+					"uuid", uuid, "team", team, "workload", "job")
+				db.Sample(series.AppendLabels(nil, ls), minute(at), 60)
+			}
+			hold(0, "earlier", "east", "n+1", "1")
+			hold(1, "a", "east", "n+1", "1")
+			hold(1, "b", "east", "n+1", "1")
+			hold(1, "c", "east", "n+1", "2")
+			hold(1, "c", "east", "n+1", "3")
+			hold(1, "d", "east", "n2", "4")
+			hold(1, "elsewhere", "west", "n+1", "5")
+			alert := &rules.Alert{
+				Labels: labels.FromStrings(append(c.labels, "alertname", c.alert, "cluster", "east", "private", "x")...),
+			}
+			if !c.pending {
+				alert.FiredAt = minute(0)
+			}
+			states := []*rules.State{{Rule: &rules.Rule{Name: c.alert}, Alerts: map[uint64]*rules.Alert{0: alert}}}
+			w := m.NewWorkloadAlerts()
+			for _, at := range []int64{minute(1), minute(2)} {
+				require.NoError(t, w.Record(t.Context(), db.query, rules.StepsIn(at, at, time.Minute), states, db.write))
+			}
+			o := outcome{t: t, recorded: db}
+			if c.want == nil {
+				require.Empty(t, o.at(minute(1), metricWorkloadAlerts))
+			} else {
+				require.Equal(t, c.want, o.by(minute(1), metricWorkloadAlerts+`{private=""}`, "team"))
+			}
+			require.Empty(t, o.at(minute(2), metricWorkloadAlerts), "nobody holds the GPUs any more")
+		})
 	}
 }
