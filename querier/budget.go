@@ -23,7 +23,11 @@ const (
 	responseLabelBytes     = 80 // in a remote read
 	responseSampleBytes    = 112
 	responseHistogramBytes = 512
+	responseBucketBytes    = 24 // of a native histogram
 )
+
+// reservationBatchBytes is how much a budgetedIterator accumulates before it reserves it.
+const reservationBatchBytes = 64 << 10
 
 func reserve(ctx context.Context, bytes int) error {
 	if err := budget.FromContext(ctx).Reserve(int64(bytes)); err != nil {
@@ -32,6 +36,8 @@ func reserve(ctx context.Context, bytes int) error {
 	return nil
 }
 
+// budgetedSet reserves the memory that its series take in a response. It shares err with the iterators of those series,
+// so the first failed reservation stops them all.
 type budgetedSet struct {
 	storage.SeriesSet
 	ctx   context.Context
@@ -74,12 +80,9 @@ func (it *budgetedIterator) Next() chunkenc.ValueType {
 		it.pending += responseSampleBytes
 		it.samples++
 	}
-	if it.set.err == nil && (kind == chunkenc.ValNone || it.pending > 64<<10) {
-		it.set.stats.Samples.Add(it.samples)
-		if it.set.err = iterationError(it.set.ctx, nil); it.set.err == nil {
-			it.set.err = reserve(it.set.ctx, it.pending)
-		}
-		it.pending, it.samples = 0, 0
+	batchIsComplete := kind == chunkenc.ValNone || it.pending > reservationBatchBytes
+	if batchIsComplete && it.set.err == nil {
+		it.set.err = it.flush()
 	}
 	if it.set.err != nil {
 		return chunkenc.ValNone
@@ -87,15 +90,28 @@ func (it *budgetedIterator) Next() chunkenc.ValueType {
 	return kind
 }
 
+// flush accounts for the current batch, and starts a new one. It also fails if the request has ended.
+func (it *budgetedIterator) flush() error {
+	it.set.stats.Samples.Add(it.samples)
+	it.samples = 0
+	bytes := it.pending
+	it.pending = 0
+
+	if err := iterationError(it.set.ctx, nil); err != nil {
+		return err
+	}
+	return reserve(it.set.ctx, bytes)
+}
+
 func (it *budgetedIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := it.Iterator.AtHistogram(h)
-	it.pending += responseHistogramBytes + 24*(len(h.PositiveBuckets)+len(h.NegativeBuckets))
+	it.pending += responseHistogramBytes + responseBucketBytes*(len(h.PositiveBuckets)+len(h.NegativeBuckets))
 	return t, h
 }
 
 func (it *budgetedIterator) AtFloatHistogram(h *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	t, h := it.Iterator.AtFloatHistogram(h)
-	it.pending += responseHistogramBytes + 24*(len(h.PositiveBuckets)+len(h.NegativeBuckets))
+	it.pending += responseHistogramBytes + responseBucketBytes*(len(h.PositiveBuckets)+len(h.NegativeBuckets))
 	return t, h
 }
 

@@ -32,10 +32,12 @@ type cacheSource struct{ q *Querier }
 // Scope omits the configuration, which is fixed for the life of the cache, and partial_response, because only complete
 // results are cached.
 func (cacheSource) Scope(ctx context.Context) (string, bool) {
-	tenants, opts := tenant.AllFromContext(ctx), requestOptions(ctx)
+	tenants := tenant.AllFromContext(ctx)
+	opts := requestOptions(ctx)
 	restriction := tenant.RestrictionFromContext(ctx).Selector
 	scope := fmt.Sprintln(tenants, opts.NoDedup, opts.NoAliases, opts.MaxResolution, restriction)
-	return scope, len(tenants) > 0 && !opts.NoCache
+	cacheable := len(tenants) > 0 && !opts.NoCache
+	return scope, cacheable
 }
 
 // cacheCheckTimeout is how long each of the cache's checks may delay a query if a store hangs.
@@ -50,18 +52,21 @@ func withCheckTimeout(ctx context.Context) (context.Context, context.CancelFunc)
 	return context.WithTimeout(ctx, timeout)
 }
 
+// AddVersions adds up the versions of each hour over the request's tenants, from the ingesters and the bucket.
 func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error {
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()
 	for _, tenantID := range tenant.AllFromContext(ctx) {
-		if mint, maxt := dst.Bounds(); len(s.q.stores.dataLossWarnings(mint, maxt)) > 0 {
+		mint, maxt := dst.Bounds()
+		if len(s.q.stores.dataLossWarnings(mint, maxt)) > 0 {
 			return errors.New("samples were lost")
 		}
 		own := versions.Hours{First: dst.First, Values: make([]uint64, len(dst.Values))}
 		if err := s.q.stores.ingesters.AddVersions(ctx, tenantID, own); err != nil {
 			return err
 		}
-		if err := s.q.stores.bucket.AddVersions(ctx, tenantID, own); err != nil { // It links hours, so it comes last.
+		// The bucket comes last, because it makes the version of one hour depend on that of another.
+		if err := s.q.stores.bucket.AddVersions(ctx, tenantID, own); err != nil {
 			return err
 		}
 		for i, v := range own.Values {
@@ -71,6 +76,7 @@ func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error 
 	return nil
 }
 
+// ListVersion combines the hashes of the tenants' block lists.
 func (s cacheSource) ListVersion(ctx context.Context) (sum uint64, err error) {
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()

@@ -95,7 +95,7 @@ func (c *Config) replicaLabelsFor(tenant string) []string {
 // CheckSeries returns an error if a response with n series exceeds MaxSeries.
 func (c *Config) CheckSeries(n int) error {
 	if c.MaxSeries > 0 && n > c.MaxSeries {
-		return &seriesLimitError{c.MaxSeries}
+		return &seriesLimitError{limit: c.MaxSeries}
 	}
 	return nil
 }

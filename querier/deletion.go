@@ -1,7 +1,6 @@
 package querier
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,7 +15,6 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
-	"github.com/varvedb/varve/blocks/store"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/outofrange"
@@ -46,11 +44,11 @@ func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tom
 		replicaLabels: q.stores.tenantReplicaLabels(tenant),
 	}
 	t.Series = d.storedSelectors(t.Series...)
-	var view store.View
-	err := bucket.Sync(ctx, tenant)
-	if err == nil {
-		view, err = bucket.View(ctx, tenant)
+
+	if err := bucket.Sync(ctx, tenant); err != nil {
+		return nil, series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
+	view, err := bucket.View(ctx, tenant)
 	if err != nil {
 		return nil, series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)
 	}
@@ -63,12 +61,14 @@ func (q *Querier) CheckDeletion(ctx context.Context, tenant string, t *block.Tom
 		}
 		d.aggregated = append(d.aggregated, aggregated...)
 	}
+
 	if err := d.checkReplicaLabels(slices.Concat(periods.Intact(), periods.Corrupt())); err != nil {
 		return nil, err
 	}
 	return d, d.checkWholeDays(ctx)
 }
 
+// storedSelectors expands selectors so that they match a renamed label under either of its stored names.
 func (d *Deletion) storedSelectors(selectors ...block.Selector) (stored []block.Selector) {
 	if !d.stores.aliases.RenamesLabels() {
 		return selectors
@@ -89,8 +89,11 @@ func (d *Deletion) checkReplicaLabels(blocks []*block.Manifest) error {
 			d.replicaLabels[i], why)
 	}
 	for _, m := range blocks {
+		if !m.TimeRange().Overlaps(d.tombstone.TimeRange()) {
+			continue
+		}
 		removed := slices.Concat(m.ReplicaLabels, m.SingleReplicaLabels)
-		if i := slices.IndexFunc(removed, d.tombstone.UsesLabel); i >= 0 && m.TimeRange().Overlaps(d.tombstone.TimeRange()) {
+		if i := slices.IndexFunc(removed, d.tombstone.UsesLabel); i >= 0 {
 			return series.Errorf(series.Invalid,
 				"delete series: cannot match on %s, which was an HA replica label when %s was compacted: %s",
 				removed[i], time.UnixMilli(m.From).UTC().Format(time.DateOnly), why)
@@ -103,7 +106,10 @@ func (d *Deletion) checkReplicaLabels(blocks []*block.Manifest) error {
 // They include the day's value distribution, which cannot be split.
 func (d *Deletion) checkWholeDays(ctx context.Context) error {
 	t := d.tombstone
-	outer, inner := t.TimeRange(), t.TimeRange()
+	// The error suggests two valid ranges. For Monday noon to Wednesday noon, outer grows to all three days, and inner
+	// shrinks to Tuesday.
+	outer := t.TimeRange()
+	inner := t.TimeRange()
 	for _, m := range block.Overlapping(d.aggregated, t.From, t.To) {
 		cutsStart, cutsEnd := t.Splits(m.TimeRange())
 		if !cutsStart && !cutsEnd {
@@ -119,15 +125,18 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 			}
 		}
 		if found && cutsStart {
-			outer.From, inner.From = m.From, m.To
+			outer.From = m.From
+			inner.From = m.To
 		}
 		if found && cutsEnd {
-			outer.To, inner.To = m.To, m.From
+			outer.To = m.To
+			inner.To = m.From
 		}
 	}
 	if outer == t.TimeRange() {
 		return nil
 	}
+
 	advice := "use " + rangeParams(outer) + " to delete those days entirely"
 	if inner.From < inner.To {
 		advice += ", or " + rangeParams(inner) + " to keep them"
@@ -139,7 +148,8 @@ func (d *Deletion) checkWholeDays(ctx context.Context) error {
 // rangeParams formats tr as parameters of the HTTP API.
 func rangeParams(tr block.TimeRange) string {
 	end := "end=" + time.UnixMilli(tr.To-1).UTC().Format(time.RFC3339Nano)
-	if tr.From < -365*1970*plan.DayMillis { // unbounded: RFC 3339 cannot express it
+	const aboutYearZero = -365 * 1970 * plan.DayMillis
+	if tr.From < aboutYearZero { // The start is unbounded, which RFC 3339 cannot express.
 		return end
 	}
 	return "start=" + time.UnixMilli(tr.From).UTC().Format(time.RFC3339Nano) + "&" + end
@@ -168,7 +178,8 @@ func (d *Deletion) Preview(ctx context.Context) (DeletionPreview, annotations.An
 	}
 	p := DeletionPreview{SeriesCount: len(s.seen), Examples: append([]labels.Labels{}, s.examples...)}
 	if p.SeriesCount > 0 {
-		p.MinTime, p.MaxTime = time.UnixMilli(s.first).UTC(), time.UnixMilli(s.last).UTC()
+		p.MinTime = time.UnixMilli(s.first).UTC()
+		p.MaxTime = time.UnixMilli(s.last).UTC()
 	}
 	return p, s.warnings, nil
 }
@@ -176,6 +187,7 @@ func (d *Deletion) Preview(ctx context.Context) (DeletionPreview, annotations.An
 // Remaining returns a warning for the data that the user may expect the deletion to remove, although it does not. maxt
 // is the requested end in Unix milliseconds, which the tombstone truncates to its creation time.
 func (d *Deletion) Remaining(ctx context.Context, maxt int64) (warnings annotations.Annotations) {
+	// check warns if sel has samples in tr, apart from those of the series that skip accepts.
 	check := func(tr block.TimeRange, sel block.Selector, skip func(labels.Labels) bool, reason string) {
 		s := survey{Deletion: d, skip: skip}
 		if err := s.run(ctx, tr, d.storedSelectors(sel)...); err != nil {
@@ -203,13 +215,25 @@ func (d *Deletion) Remaining(ctx context.Context, maxt int64) (warnings annotati
 // its out-of-range readings.
 func (d *Deletion) relatedSelectors(sel block.Selector) (related []block.Selector) {
 	selectsName := func(name string) bool {
-		return !slices.ContainsFunc(sel, func(m *labels.Matcher) bool { return isName(m) && !m.Matches(name) })
+		for _, m := range sel {
+			if isName(m) && !m.Matches(name) {
+				return false
+			}
+		}
+		return true
 	}
 	for _, name := range d.stores.aliases.Names() {
-		if !selectsName(name) && slices.ContainsFunc(alias.Names(d.stores.aliases.Aliases(name)), selectsName) {
-			related = append(related, append(block.MetricSelector(name), slices.DeleteFunc(slices.Clone(sel), isName)...))
+		if selectsName(name) {
+			continue
+		}
+		aliases := alias.Names(d.stores.aliases.Aliases(name))
+		if slices.ContainsFunc(aliases, selectsName) {
+			otherMatchers := slices.DeleteFunc(slices.Clone(sel), isName)
+			related = append(related, append(block.MetricSelector(name), otherMatchers...))
 		}
 	}
+
+	// The out-of-range readings of all metrics share one metric name, and keep their own in a label.
 	if selectsName(outofrange.MetricName) {
 		return related
 	}
@@ -237,9 +261,12 @@ type survey struct {
 
 func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block.Selector) error {
 	s.seen = map[uint64]struct{}{}
-	s.first, s.last = math.MaxInt64, math.MinInt64
-	// Series are not retained, so they do not count against the fetched bytes limit.
-	ctx = budget.NewContext(WithRequestOptions(ctx, RequestOptions{NoDedup: true, NoAliases: true}), nil)
+	s.first = math.MaxInt64
+	s.last = math.MinInt64
+
+	ctx = WithRequestOptions(ctx, RequestOptions{NoDedup: true, NoAliases: true})
+	// Series are not retained, so they do not count against the memory budget.
+	ctx = budget.NewContext(ctx, nil)
 	for _, sel := range selectors {
 		if err := s.readVisible(ctx, tr, sel); err != nil {
 			return asAPIError(ctx, err)
@@ -265,22 +292,24 @@ func (s *survey) addExpired(ctx context.Context) error {
 	tr := s.tombstone.TimeRange()
 	found := false
 	for i, m := range stored {
+		// visible[i] is m as queries see it. If it is the same manifest, retention hides nothing in the block.
 		if m == visible[i] || !m.TimeRange().Overlaps(tr) {
 			continue
 		}
 		for _, sel := range s.tombstone.Series {
 			hidden := visible[i].Hidden(sel)
+			if len(hidden) == 0 {
+				continue
+			}
 			add := func(ls labels.Labels, first, last int64) {
 				if slices.ContainsFunc(hidden, func(f block.Filter) bool { return f.Hides(ls) }) {
 					found = true
 					s.add(ls, first, last)
 				}
 			}
-			switch {
-			case len(hidden) == 0:
-			case isDownsampled(m):
+			if isDownsampled(m) {
 				err = s.stores.eachExpired(ctx, s.tenant, raw, m, sel, tr, add)
-			default:
+			} else {
 				err = s.readBlock(ctx, m, tr, sel, add)
 			}
 			if err != nil {
@@ -326,38 +355,54 @@ func (s *survey) readBlock(
 // readRaw calls add for each series of set that has samples.
 func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels.Labels, first, last int64)) error {
 	var it chunkenc.Iterator
-	for all := set.Read(ctx, source.IDRange{}); ; {
+	all := set.Read(ctx, source.IDRange{})
+	for {
 		next, err := all.Next()
-		if next == nil {
-			_, labelErr := set.Status()
-			return cmp.Or(err, labelErr)
+		if err != nil {
+			return err
 		}
+		if next == nil {
+			_, err := set.Status()
+			return err
+		}
+
 		merged, err := set.Samples(next.Copies)
 		if err != nil {
 			return err
 		}
-		if it = merged.Iterator(it); it.Next() != chunkenc.ValNone {
-			first, last := it.AtT(), it.AtT()
+		it = merged.Iterator(it)
+		if it.Next() != chunkenc.ValNone {
+			first := it.AtT()
+			last := first
 			// Skip the samples that cannot extend the time range found so far.
 			for kind := it.Seek(max(first, s.last)); kind != chunkenc.ValNone; kind = it.Next() {
 				last = it.AtT()
 			}
 			add(source.BuildLabels(next.Labels.List(nil)), first, last)
 		}
-		if err := cmp.Or(it.Err(), ctx.Err()); err != nil {
+		if err := it.Err(); err != nil {
+			return err
+		}
+		if err := ctx.Err(); err != nil {
 			return err
 		}
 	}
 }
 
+// add records a series with samples at first and last (Unix ms). A series may be added several times.
 func (s *survey) add(ls labels.Labels, first, last int64) {
 	if s.skip != nil && s.skip(ls) {
 		return
 	}
-	s.first, s.last = min(s.first, first), max(s.last, last)
+	s.first = min(s.first, first)
+	s.last = max(s.last, last)
 	ls = labels.NewBuilder(ls).Del(s.replicaLabels...).Labels()
 	s.seen[ls.Hash()] = struct{}{}
-	if i, found := slices.BinarySearchFunc(s.examples, ls, labels.Compare); !found && i < maxPreviewExamples {
-		s.examples = slices.Insert(s.examples[:min(len(s.examples), maxPreviewExamples-1)], i, ls.Copy())
+
+	// The examples are the first series in label order, so a new one pushes the last out of a full list.
+	i, found := slices.BinarySearchFunc(s.examples, ls, labels.Compare)
+	if !found && i < maxPreviewExamples {
+		kept := min(len(s.examples), maxPreviewExamples-1)
+		s.examples = slices.Insert(s.examples[:kept], i, ls.Copy())
 	}
 }

@@ -1,7 +1,6 @@
 package querier
 
 import (
-	"cmp"
 	"context"
 	"runtime"
 	"time"
@@ -21,6 +20,11 @@ import (
 	"github.com/varvedb/varve/querier/steps"
 )
 
+// A query runs in three layers. evaluate applies the timeout, and splits a large query among queriers (split.go).
+// execLocally runs it in this process, as one or more attempts. Each attempt plans and executes the whole query, on
+// optimistic assumptions: for example, that aggregates give the exact result. If one of them proves wrong, the attempt
+// fails and records a lesson (scans.go), and the next does without that assumption.
+
 // engine implements promql.QueryEngine with plans and the executor. Prometheus' engine parses and validates queries,
 // and evaluates the nodes of a plan that have no operator.
 type engine struct {
@@ -32,7 +36,7 @@ type engine struct {
 	checkLength func(ctx context.Context, millis float64) error
 	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
 	wrap func(storage.Queryable) storage.Queryable
-	sink rules.Sink // It may be nil.
+	sink rules.Sink // may be nil; see rules.Query.Sink
 }
 
 func (e engine) NewInstantQuery(
@@ -59,10 +63,13 @@ func (e engine) newQuery(
 		return nil, err
 	}
 	statement := parsed.Statement().(*parser.EvalStmt)
-	length := queryMillis(statement, e.cfg.LookbackDelta)
-	if err := cmp.Or(checkStatement(statement), e.checkLength(ctx, length)); err != nil {
+	if err := checkStatement(statement); err != nil {
 		return nil, err
 	}
+	if err := e.checkLength(ctx, queryMillis(statement, e.cfg.LookbackDelta)); err != nil {
+		return nil, err
+	}
+
 	result := &query{Query: parsed, e: e, queryable: q, parse: parse, startTimestamps: e.cfg.StartTimestamps}
 	if own, ok := q.(queryable); ok { // Scans read the querier's own storage directly, not through Prometheus' interfaces.
 		result.stores = own.stores
@@ -87,7 +94,7 @@ type query struct {
 	// run, if set, replaces exec.Execution.Run, in order to evaluate or to merge the shards of a split query.
 	run func(context.Context, *exec.Execution, *plan.Node) promql.Result
 
-	canceled context.Context
+	canceled context.Context // done once Cancel has been called, which may be before Exec
 	cancel   context.CancelFunc
 }
 
@@ -105,10 +112,13 @@ func (q *query) Exec(ctx context.Context) *promql.Result {
 func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
 	ctx, cancel := context.WithTimeout(ctx, q.e.cfg.Timeout)
 	defer cancel()
-	defer context.AfterFunc(q.canceled, cancel)()
-	defer q.recordStats(ctx)()
+	stopWatching := context.AfterFunc(q.canceled, cancel)
+	defer stopWatching()
+	finishStats := q.recordStats(ctx)
+	defer finishStats()
 
-	if memory := budget.FromContext(ctx); subqueryBytes(q.Statement().(*parser.EvalStmt)) > memory.Limit() {
+	memory := budget.FromContext(ctx)
+	if subqueryBytes(q.Statement().(*parser.EvalStmt)) > memory.Limit() {
 		return &promql.Result{Err: asAPIError(ctx, memory.Exceeded())}, nil
 	}
 
@@ -118,7 +128,7 @@ func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *pl
 	if q.tasks != nil && !analyze {
 		result = q.execSplit(ctx, q.tasks)
 	}
-	if result == nil {
+	if result == nil { // The query was not split, or has turned out to be indivisible.
 		result, explanation = q.execLocally(ctx, analyze)
 	}
 	result.Err = classifyQueryError(ctx, result.Err)
@@ -128,17 +138,21 @@ func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *pl
 // execLocally is like evaluate, but does not split the query, and leaves its timeout and errors to the caller. It makes
 // another attempt as long as a failed one teaches it something new.
 func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
-	parsed, learned := q.Query, &lessons{}
+	parsed := q.Query
+	learned := &lessons{}
 	for {
 		known := learned.count.Load()
 		scans := q.newScanOpener(ctx, parsed, learned, analyze)
 		result, explanation := q.attempt(ctx, parsed, scans)
-		if learned.count.Load() == known { // Any other remedy is cheaper.
+		// Turning from the bucket to the ingesters is the last resort, because any other remedy is cheaper.
+		if learned.count.Load() == known {
 			scans.learnFromBypass(result.Err)
 		}
-		if result.Err == nil || ctx.Err() != nil || learned.count.Load() == known {
+		canRetry := ctx.Err() == nil && learned.count.Load() > known
+		if result.Err == nil || !canRetry {
 			return result, explanation
 		}
+
 		var err error
 		if parsed, err = q.parse(); err != nil { // Planning modifies the statement.
 			return &promql.Result{Err: err}, nil
@@ -154,7 +168,8 @@ func (q *query) plan(ctx context.Context, parsed promql.Query) *plan.Node {
 func (q *query) planOptions(ctx context.Context) plan.Options {
 	opts := plan.Options{SubqueryStep: subqueryStep, StartTimestamps: q.startTimestamps}
 	if q.stores != nil {
-		opts.ReplicaLabels, opts.LabelAliases = q.stores.replicaLabels(ctx), q.stores.renamesLabels(ctx)
+		opts.ReplicaLabels = q.stores.replicaLabels(ctx)
+		opts.LabelAliases = q.stores.renamesLabels(ctx)
 	}
 	return opts
 }
@@ -186,21 +201,12 @@ func (q *query) attempt(
 	var retained int64
 	defer func() { endScope(retained) }()
 	defer scans.close()
+
 	root := q.plan(ctx, parsed)
 	if q.run == nil { // The shards of a split query and their merge must agree on the plan.
 		root = scans.vectorize(ctx, root)
 	}
-	// The executor reads storage only through these callbacks, which are in scans.go, projections.go and fallback.go.
-	env := exec.Env{
-		Open: scans.openScan, Projection: scans.projection, Fallback: scans.fallback,
-		Analyze: scans.analyze, Sink: q.e.sink,
-		Workers: runtime.GOMAXPROCS(0), RowsPerWorker: rowsPerWorker,
-		MaxShared: min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
-	}
-	if q.e.cfg.tune != nil {
-		q.e.cfg.tune(&env)
-	}
-	x := exec.New(root, env)
+	x := exec.New(root, q.newEnv(ctx, scans))
 	result = &promql.Result{}
 	if q.run != nil {
 		*result = q.run(ctx, x, root)
@@ -208,16 +214,23 @@ func (q *query) attempt(
 		result.Value, result.Warnings, result.Err = x.Run(ctx, q.isInstant())
 	}
 	scans.finishVectors(root, result)
-	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, "") { // Only once, or a slow query might never finish.
+
+	// Discard a result that mixes versions of the catalog, but only once, or a slow query might never finish.
+	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, "") {
 		*result = promql.Result{Err: errPinMoved}
 		scans.lessons.learn(nil, errPinMoved)
 	}
-	// Series can share a long label, but the results cache and a split query copy it for each of them.
+
+	// The result can need more than the attempt has reserved. Series can share a long label, but the results cache and
+	// a split query copy it for each of them.
 	memory := budget.FromContext(ctx)
 	retained = resultBytes(result)
-	if err := memory.Reserve(max(0, retained-memory.ScopePeak())); err != nil {
-		*result, retained = promql.Result{Err: err}, 0
+	unreserved := max(0, retained-memory.ScopePeak())
+	if err := memory.Reserve(unreserved); err != nil {
+		*result = promql.Result{Err: err}
+		retained = 0
 	}
+
 	if result.Err != nil && q.e.sink != nil {
 		q.e.sink.Retract(root.Steps.Start)
 	}
@@ -225,6 +238,26 @@ func (q *query) attempt(
 		return result, nil
 	}
 	return result, plan.Explain(root, x.Observe, scans.describe, q.describeSplit(root, true))
+}
+
+// newEnv returns the executor's environment for one attempt.
+func (q *query) newEnv(ctx context.Context, scans *scanOpener) exec.Env {
+	env := exec.Env{
+		// The executor reads storage only through these callbacks, which are in scans.go, projections.go and fallback.go.
+		Open:       scans.openScan,
+		Projection: scans.projection,
+		Fallback:   scans.fallback,
+
+		Analyze:       scans.analyze,
+		Sink:          q.e.sink,
+		Workers:       runtime.GOMAXPROCS(0),
+		RowsPerWorker: rowsPerWorker,
+		MaxShared:     min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
+	}
+	if q.e.cfg.tune != nil {
+		q.e.cfg.tune(&env)
+	}
+	return env
 }
 
 // resultBytes returns the memory of a result, which may be nil.
@@ -242,8 +275,10 @@ func (q *query) isInstant() bool {
 
 // recordStats returns a function that records the time and the reads since the call in the query's statistics.
 func (q *query) recordStats(ctx context.Context) func() {
-	s, read := q.Stats(), querystats.FromContext(ctx)
-	seriesBefore, samplesBefore := read.Series.Load(), read.Samples.Load()
+	s := q.Stats()
+	read := querystats.FromContext(ctx)
+	seriesBefore := read.Series.Load()
+	samplesBefore := read.Samples.Load()
 	var timers []*stats.Timer
 	for _, name := range []stats.QueryTiming{stats.ExecTotalTime, stats.EvalTotalTime, stats.InnerEvalTime} {
 		timers = append(timers, s.Timers.GetTimer(name).Start())

@@ -1,7 +1,6 @@
 package querier
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -58,17 +57,20 @@ type apiError struct {
 	errorType string
 }
 
+// asAPIError classifies err, unless it is nil or has been classified already.
 func asAPIError(ctx context.Context, err error) error {
 	var apiErr *apiError
 	if err == nil || errors.As(err, &apiErr) {
 		return err
 	}
-	err = cmp.Or(budget.Preempted(ctx), err)
+	if preempted := budget.Preempted(ctx); preempted != nil {
+		err = preempted // Report why the query was canceled, rather than what that interrupted.
+	}
 	code, errorType := ClassifyError(ctx, err)
 	if errorType == "timeout" { // Use the engine's wording, whichever step the deadline interrupts.
 		err = fmt.Errorf("query timed out: %w", err)
 	}
-	return &apiError{err, code, errorType}
+	return &apiError{err: err, code: code, errorType: errorType}
 }
 
 func (e *apiError) Error() string { return e.err.Error() }
@@ -109,6 +111,7 @@ func classifyQueryError(ctx context.Context, err error) error {
 	var seriesErr *series.Error
 	switch {
 	case err == nil:
+		return nil
 	case errors.Is(err, storage.ErrNotFound):
 		// Head truncation can remove an inactive series just as a query starts to read it. A retry finds the series in
 		// the block that was cut from the head.

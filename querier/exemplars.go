@@ -18,7 +18,7 @@ import (
 
 // ExemplarQuerier implements storage.ExemplarQueryable. Only ingesters store exemplars.
 func (q queryable) ExemplarQuerier(ctx context.Context) (storage.ExemplarQuerier, error) {
-	return exemplarQuerier{ctx, q.stores}, nil
+	return exemplarQuerier{ctx: ctx, stores: q.stores}, nil
 }
 
 type exemplarQuerier struct {
@@ -46,7 +46,8 @@ func (q exemplarQuerier) Select(start, end int64, selectors ...[]*labels.Matcher
 
 // selectTenant returns the exemplars that no tombstone covers, under the labels that the request sees.
 func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelector) ([]exemplar.QueryResult, error) {
-	s, ctx := q.stores, selectors[0].ctx
+	s := q.stores
+	ctx := selectors[0].ctx // All selectors have the same tenant.
 	tenantID, err := tenant.FromContext(ctx)
 	if err != nil {
 		return nil, err
@@ -59,10 +60,14 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	}
 	results, err := s.ingesters.Exemplars(ctx, tenantID, start, end, restrict(ctx, all)...)
 	results = maskExemplars(results, tombstones)
+
+	// Without their replica labels, the series of HA replicas are equal, so Select merges their exemplars.
 	replicaLabels := plan.Select(slices.Concat(all...), plan.Usage{}, s.replicaLabels(ctx)).ReplicaLabels
 	for i, r := range results {
-		ls := stream.FromLabels(labels.NewBuilder(r.SeriesLabels).Del(replicaLabels...).Labels())
-		results[i].SeriesLabels = source.BuildLabels(selectors[0].expose(ls.List(nil)))
+		deduplicated := labels.NewBuilder(r.SeriesLabels).Del(replicaLabels...).Labels()
+		ls := stream.FromLabels(deduplicated)
+		exposed := selectors[0].expose(ls.List(nil))
+		results[i].SeriesLabels = source.BuildLabels(exposed)
 	}
 	return results, err
 }

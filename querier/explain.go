@@ -66,9 +66,15 @@ func WithExplanation(ctx context.Context, analyze bool) (context.Context, *Expla
 
 func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Result) {
 	if e.analyze {
-		start, read := time.Now(), querystats.FromContext(ctx)
+		start := time.Now()
+		read := querystats.FromContext(ctx)
 		result, e.Plan = q.evaluate(ctx, true)
-		e.Total = &Total{read.Samples.Load(), read.Bytes(), budget.FromContext(ctx).Peak(), time.Since(start).Seconds()}
+		e.Total = &Total{
+			SamplesRead: read.Samples.Load(),
+			BytesRead:   read.Bytes(),
+			PeakBytes:   budget.FromContext(ctx).Peak(),
+			Seconds:     time.Since(start).Seconds(),
+		}
 		if e.Plan == nil { // The query was rejected before it started.
 			_, e.Plan = q.planScans(ctx)
 		}
@@ -82,17 +88,19 @@ func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Res
 // planScans explains the query without reading its series.
 func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanation) {
 	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
-	root, result := q.plan(ctx, q.Query), &promql.Result{}
+	root := q.plan(ctx, q.Query)
 	scans := q.newScanOpener(ctx, q.Query, &lessons{}, false)
 	defer scans.close()
 	scans.planOnly = true
 	root = scans.vectorize(scans.ctx, root)
+
 	var parts []tenantScan
 	for _, n := range root.Nodes() {
 		if n.Op == plan.OpScan && q.stores != nil {
 			parts = append(parts, scans.byTenant(n.Scan)...)
 		}
 	}
+	result := &promql.Result{}
 	for _, s := range parts {
 		annos, err := scans.chooseBlocks(s.ctx, s.Scan)
 		if err != nil {
@@ -118,31 +126,44 @@ func (o *scanOpener) chooseBlocks(ctx context.Context, sc *plan.Scan) (annotatio
 
 // describe adds what a node reads to its explanation.
 func (o *scanOpener) describe(n *plan.Node, e *plan.Explanation) {
+	if o.q.stores == nil {
+		return
+	}
 	switch {
-	case o.q.stores == nil:
 	case n.Op == plan.OpScan:
 		for _, s := range o.byTenant(n.Scan) {
-			l := o.leaves[s.Scan]
-			if l == nil {
-				continue
-			}
-			mint, maxt := s.Bounds()
-			req := l.selected.plan
-			req.Notes = append(l.selected.uncompactedDays(), req.Notes...) // Later notes take precedence.
-			e.Details = append(e.Details, s.label(append(o.q.stores.describeSelector(s, mint, maxt), req.Describe()...))...)
-			if l.stats != nil {
-				e.Stats.BytesRead += l.stats.Bytes()
-				e.Stats.Bytes += l.memory.ScopePeak()
-			}
+			o.describeScan(s, e)
 		}
 	case n.Op == plan.OpFallback && len(n.Inputs) == 0:
 		e.Details = append(e.Details, o.describeFallback(n)...)
 	}
 }
 
+// describeScan adds the selector, blocks and statistics of one tenant's scan to e, unless it was never opened.
+func (o *scanOpener) describeScan(s tenantScan, e *plan.Explanation) {
+	l := o.leaves[s.Scan]
+	if l == nil {
+		return
+	}
+	req := l.selected.plan
+	req.Notes = append(l.selected.uncompactedDays(), req.Notes...) // Later notes take precedence.
+
+	mint, maxt := s.Bounds()
+	lines := o.q.stores.describeSelector(s, mint, maxt)
+	lines = append(lines, req.Describe()...)
+	e.Details = append(e.Details, s.label(lines)...)
+	if l.stats != nil {
+		e.Stats.BytesRead += l.stats.Bytes()
+		e.Stats.Bytes += l.memory.ScopePeak()
+	}
+}
+
 // label prefixes lines with the tenant, if the request has several.
 func (s tenantScan) label(lines []string) []string {
-	for i := 0; s.tenant != "" && i < len(lines); i++ {
+	if s.tenant == "" {
+		return lines
+	}
+	for i := range lines {
 		lines[i] = "tenant " + s.tenant + ": " + lines[i]
 	}
 	return lines
@@ -155,10 +176,12 @@ func (sel *selected) uncompactedDays() (notes []plan.Note) {
 		return nil
 	}
 	for _, p := range sel.periods().All() {
+		isReceivedDay := p.To-p.From == plan.DayMillis && len(p.Received) > 0
+		if !isReceivedDay || sel.stores.ingestersCover(p.From) {
+			continue
+		}
 		note := plan.Note{TimeRange: p.TimeRange, Reason: "the daily block "}
 		switch {
-		case p.To-p.From != plan.DayMillis || len(p.Received) == 0 || sel.stores.ingestersCover(p.From):
-			continue
 		case p.Merged() == nil:
 			note.Reason += "has not been merged with later blocks yet"
 		case p.Compacted() == nil:
@@ -205,6 +228,7 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 	if len(req.Aliases) > 0 {
 		lines = append(lines, "metric aliases: "+strings.Join(alias.Names(req.Aliases), ", "))
 	}
+
 	selectors := req.Selectors()
 	view, _ := s.view(sc.ctx, tenantID) // The read itself reports an outage.
 	tombstones := s.tombstones(view, tenantID, mint, maxt)
@@ -225,6 +249,7 @@ func (s *stores) describeSelector(sc tenantScan, mint, maxt int64) (lines []stri
 				plan.FormatTime(max(t.From, mint-1)), plan.FormatTime(min(t.To-1, maxt))))
 		}
 	}
+
 	if ingesters, ok := s.ingesters.(slotDescriber); ok {
 		lines = append(lines, "ingesters: "+ingesters.DescribeSlots(tenantID, selectors))
 	}

@@ -1,7 +1,6 @@
 package querier
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -19,7 +18,8 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// fallback implements exec.Env.Fallback.
+// fallback implements exec.Env.Fallback: it evaluates expr with Prometheus' engine, within the query's memory budget.
+// If precomputed is set, the executor has put the input series into expr, and nothing is read from storage.
 func (o *scanOpener) fallback(
 	ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string,
 ) *promql.Result {
@@ -27,11 +27,13 @@ func (o *scanOpener) fallback(
 	if reason != "" {
 		q.e.metrics.fallbacks.WithLabelValues(reason).Inc()
 	}
+
 	var selectors storage.Queryable = &storage.MockQueryable{MockQuerier: storage.NoopQuerier()}
 	lookback := time.Millisecond // Precomputed samples are exactly at the steps.
 	if !precomputed {
 		lookback = q.Statement().(*parser.EvalStmt).LookbackDelta
-		if selectors = q.foreign(o.usages.Of); selectors == nil {
+		selectors = q.foreign(o.usages.Of)
+		if selectors == nil {
 			selectors = queryable{stores: q.stores, usage: o.usages.Of}
 		}
 	}
@@ -41,9 +43,10 @@ func (o *scanOpener) fallback(
 	if steps.Start == steps.End {
 		step = 0
 	}
-	// The engine only accepts text, so replace the expression of a placeholder.
 	meter := &engineMeter{Queryable: selectors, budget: budget.FromContext(ctx)}
 	defer meter.release()
+
+	// The engine only accepts text, so replace the expression of a placeholder.
 	placeholder, err := q.e.prometheus.NewRangeQuery(ctx, meter, opts, "0", start, end, step)
 	if err != nil {
 		return &promql.Result{Err: err}
@@ -51,17 +54,20 @@ func (o *scanOpener) fallback(
 	statement := placeholder.Statement().(*parser.EvalStmt)
 	statement.Expr = expr
 	meter.samples = placeholder.Stats().Samples
+
 	stepBytes := subqueryBytes(statement)
 	if err := meter.budget.Reserve(stepBytes); err != nil {
 		return &promql.Result{Err: err}
 	}
 	defer meter.budget.Release(stepBytes)
-	result := placeholder.Exec(ctx) // It is not closed, because that would recycle the result.
+	result := placeholder.Exec(ctx) // The query is not closed, because that would recycle the result.
 	if !precomputed {
 		querystats.FromContext(ctx).Samples.Add(meter.samples.SamplesRead)
 	}
-	if tooMany := promql.ErrTooManySamples(""); errors.As(result.Err, &tooMany) && budget.FromContext(ctx) != nil {
-		result.Err = budget.FromContext(ctx).Exceeded()
+	// The engine's sample limit stands in for the memory limit, so report the limit that the operator can change.
+	_, tooManySamples := errors.AsType[promql.ErrTooManySamples](result.Err)
+	if tooManySamples && meter.budget != nil {
+		result.Err = meter.budget.Exceeded()
 	}
 	return result
 }
@@ -85,22 +91,23 @@ type engineMeter struct {
 
 // update reserves memory for what the engine holds now.
 func (m *engineMeter) update() error {
-	missing := max(m.selected, int64(m.samples.PeakSamples))*engineSampleBytes - m.reserved
+	held := max(m.selected, int64(m.samples.PeakSamples))
+	missing := held*engineSampleBytes - m.reserved
 	if missing <= 0 {
 		return nil
 	}
-	err := m.budget.Reserve(missing)
-	if err == nil {
-		m.reserved += missing
+	if err := m.budget.Reserve(missing); err != nil {
+		return err
 	}
-	return err
+	m.reserved += missing
+	return nil
 }
 
 func (m *engineMeter) release() { m.budget.Release(m.reserved) }
 
 func (m *engineMeter) Querier(mint, maxt int64) (storage.Querier, error) {
 	q, err := m.Queryable.Querier(mint, maxt)
-	return meteredQuerier{q, m}, err
+	return meteredQuerier{Querier: q, meter: m}, err
 }
 
 type meteredQuerier struct {
@@ -129,7 +136,7 @@ type meteredSet struct {
 
 func (s *meteredSet) At() storage.Series {
 	s.stats.Series.Add(1)
-	return meteredSeries{s.SeriesSet.At(), s}
+	return meteredSeries{Series: s.SeriesSet.At(), set: s}
 }
 
 type meteredSeries struct {
@@ -139,8 +146,13 @@ type meteredSeries struct {
 
 func (s meteredSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	s.set.meter.selected += s.set.steps
-	if err := cmp.Or(s.set.ctx.Err(), s.set.meter.update()); err != nil {
-		return samples.ErrIterator(err)
+	ctxErr := s.set.ctx.Err()
+	budgetErr := s.set.meter.update()
+	if ctxErr != nil {
+		return samples.ErrIterator(ctxErr)
+	}
+	if budgetErr != nil {
+		return samples.ErrIterator(budgetErr)
 	}
 	return s.Series.Iterator(it)
 }

@@ -1,7 +1,6 @@
 package querier
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -16,10 +15,10 @@ import (
 )
 
 // openForeign returns the series that a scan selects from a storage.Queryable other than the querier's own, such as the
-// results of a rule backfill. No rules apply to them. The caller must close the set.
+// results of a rule backfill. Deduplication, aliases and tombstones do not apply. The caller must close the set.
 func openForeign(
 	ctx context.Context, foreign storage.Queryable, sc *plan.Scan,
-) (_ *merge.Set, _ annotations.Annotations, err error) {
+) (*merge.Set, annotations.Annotations, error) {
 	req := source.Request{Shard: sc.Shard}
 	req.Start, req.End = sc.Bounds()
 	q, err := foreign.Querier(req.Start, req.End)
@@ -27,6 +26,7 @@ func openForeign(
 		return nil, nil, err
 	}
 	closeQuerier := func() { _ = q.Close() }
+
 	hints := &storage.SelectHints{Start: req.Start, End: req.End, Func: sc.Inner().Func}
 	set := q.Select(ctx, false, hints, slices.Clone(sc.Matchers)...)
 	loader := &foreignSeries{mint: req.Start, maxt: req.End}
@@ -35,8 +35,13 @@ func openForeign(
 		loader.series = append(loader.series, set.At())
 		names = append(names, source.ParseName(series.AppendLabels(nil, set.At().Labels())))
 	}
+	if err := set.Err(); err != nil {
+		closeQuerier()
+		return nil, nil, err
+	}
+
 	list, err := source.NewList(req, names, loader)
-	if err = cmp.Or(set.Err(), err); err != nil {
+	if err != nil {
 		closeQuerier()
 		return nil, nil, err
 	}

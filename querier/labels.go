@@ -28,7 +28,8 @@ func (a *adapter) LabelNames(
 	u := a.newLabelUnion(ctx, hints)
 	for _, s := range selectTenants(ctx, matchers) {
 		names := u.lookup(s.ctx, "", 0, a.storedSelectors(s))
-		names = plan.Subtract(names, plan.Select(s.matchers, plan.Usage{}, a.stores.replicaLabels(s.ctx)).ReplicaLabels)
+		dropped := plan.Select(s.matchers, plan.Usage{}, a.stores.replicaLabels(s.ctx)).ReplicaLabels
+		names = plan.Subtract(names, dropped)
 		u.values = append(u.values, s.exposeNames(names)...)
 	}
 	return u.result("label names")
@@ -50,8 +51,11 @@ func (a *adapter) LabelValues(
 		}
 		stored := s.storedName(name)
 		u.values = append(u.values, u.lookup(s.ctx, stored, u.limit, selectors)...)
-		for i := 0; a.stores.renamesLabels(ctx) && i < len(selectors); i++ {
-			if other, narrowed := alias.OtherName(stored, selectors[i]); other != "" {
+		if !a.stores.renamesLabels(ctx) {
+			continue
+		}
+		for _, selector := range selectors {
+			if other, narrowed := alias.OtherName(stored, selector); other != "" {
 				u.values = append(u.values, u.lookup(s.ctx, other, u.limit, [][]*labels.Matcher{narrowed})...)
 			}
 		}
@@ -85,7 +89,8 @@ func (a *adapter) newLabelUnion(ctx context.Context, hints *storage.LabelHints) 
 	return u
 }
 
-// lookup is source.Source.Labels for the tenant of ctx.
+// lookup returns the values of a label for the tenant of ctx, or the label names if name is empty. A limit of zero
+// means none. It records its error in u, for result to return.
 func (u *labelUnion) lookup(ctx context.Context, name string, limit int, selectors [][]*labels.Matcher) []string {
 	if u.err != nil {
 		return nil
@@ -121,22 +126,26 @@ func (s *stores) labels(
 	if req.Tenant, err = tenant.FromContext(ctx); err != nil {
 		return nil, nil, err
 	}
-	unrestricted, o := req.Selectors, outage{ctx: ctx, stores: s}
+	o := outage{ctx: ctx, stores: s}
+	unrestricted := req.Selectors
 	req.Selectors = restrict(ctx, req.Selectors)
 	req.Partial = requestOptions(ctx).Partial
+
 	// Ask the ingesters first, so that a block that is uploaded meanwhile is visible in at least one of the two places.
 	recent, annos, err := s.ingesters.Labels(ctx, req, name)
 	if err := o.ofIngesters(err); err != nil {
 		return nil, nil, err
 	}
-	view, err := s.view(ctx, req.Tenant)
+	view, listErr := s.view(ctx, req.Tenant)
+	// Deletions apply even if the listing has failed: a nil view stands for the last known tombstones.
 	if remaining, ok := s.remainingLabels(ctx, view, req, name); ok {
 		recent = remaining
 	}
-	if err != nil {
-		err = o.ofListing(err, req.Start)
+	if listErr != nil {
+		err := o.ofListing(listErr, req.Start)
 		return recent, annos.Merge(o.report(req.Start, req.End)), err
 	}
+
 	all := slices.Concat(view.DownsampledOnly(req.Start, req.End), view.Raw(req.Start, req.End))
 	if err := checkRestriction(ctx, all); err != nil {
 		return nil, nil, err
@@ -148,6 +157,7 @@ func (s *stores) labels(
 	if err := o.ofBlocks(err); err != nil {
 		return nil, nil, err
 	}
+
 	if err := view.Listing().Version.CheckRestored(req.Start, req.End); err != nil {
 		annos.Add(err)
 	}
@@ -166,13 +176,16 @@ func (s *stores) remainingLabels(
 	ctx context.Context, view *store.View, req source.Request, name string,
 ) (values []string, ok bool) {
 	tombstones := s.tombstones(view, req.Tenant, req.Start, req.End)
-	if !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool { return t.Replacement == nil }) {
+	isDeletion := func(t *block.Tombstone) bool { return t.Replacement == nil }
+	if !slices.ContainsFunc(tombstones, isDeletion) {
 		return nil, false
 	}
-	req.AllReplicas, req.Partial = true, false // The caller would not see warnings.
+	req.AllReplicas = true
+	req.Partial = false // The caller would not see warnings.
 	if !s.hasFewSeries(ctx, req) {
 		return nil, false
 	}
+
 	req.Limit = 0
 	recent, err := s.ingesters.Scan(ctx, req)
 	if err != nil {
@@ -180,10 +193,14 @@ func (s *stores) remainingLabels(
 	}
 	set := merge.AsStored(recent, req.Start, req.End, tombstones)
 	defer set.Close()
-	for it := set.Read(ctx, source.IDRange{}); ; {
+	it := set.Read(ctx, source.IDRange{})
+	for {
 		merged, err := it.Next()
+		if err != nil {
+			return nil, false
+		}
 		if merged == nil {
-			return values, err == nil
+			return values, true
 		}
 		if deleted, _ := set.IsDeleted(merged.Copies); deleted {
 			continue
@@ -201,7 +218,8 @@ func (s *stores) remainingLabels(
 // hasFewSeries reports whether no ingester has more than maxMaskedSeries for req. It takes a scan of its own, because
 // only one without samples stops at its limit.
 func (s *stores) hasFewSeries(ctx context.Context, req source.Request) bool {
-	req.Limit, req.LabelsOnly = maxMaskedSeries, true
+	req.Limit = maxMaskedSeries
+	req.LabelsOnly = true
 	recent, err := s.ingesters.Scan(ctx, req)
 	if err != nil {
 		return false

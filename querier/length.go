@@ -15,8 +15,10 @@ import (
 // maximum query length of any tenant in ctx.
 func (q *Querier) CheckLength(ctx context.Context, millis float64) error {
 	for _, name := range tenant.AllFromContext(ctx) {
-		if limit := q.opts.Memory.Limits.For(name).MaxQueryLength; limit > 0 && millis > float64(limit.Milliseconds()) {
-			length := time.Duration(min(millis, 9e12)) * time.Millisecond // A Duration ends at 292 years.
+		limit := q.opts.Memory.Limits.For(name).MaxQueryLength
+		if limit > 0 && millis > float64(limit.Milliseconds()) {
+			const maxDurationMillis = 9e12 // A Duration overflows at 292 years.
+			length := time.Duration(min(millis, maxDurationMillis)) * time.Millisecond
 			return series.Errorf(series.Invalid, "query reads a time range of %s, but max_query_length of tenant %s is %s",
 				model.Duration(length), name, model.Duration(limit))
 		}
@@ -27,12 +29,12 @@ func (q *Querier) CheckLength(ctx context.Context, millis float64) error {
 // queryMillis returns the length of the longest time range that a selector of s reads. The lookback delta counts as far
 // as it exceeds the default. Offsets only move a range, so they do not count.
 func queryMillis(s *parser.EvalStmt, defaultLookback time.Duration) float64 {
-	lookback := max(s.LookbackDelta, defaultLookback) - defaultLookback
-	return float64(s.End.UnixMilli()) - float64(s.Start.UnixMilli()) + nestedRangeMillis(s.Expr) +
-		float64(lookback.Milliseconds())
+	extraLookback := max(s.LookbackDelta, defaultLookback) - defaultLookback
+	evaluated := float64(s.End.UnixMilli()) - float64(s.Start.UnixMilli())
+	return evaluated + nestedRangeMillis(s.Expr) + float64(extraLookback.Milliseconds())
 }
 
-// nestedRangeMillis returns the largest sum of a chain of nested ranges.
+// nestedRangeMillis returns the largest sum of a chain of nested ranges: 65 minutes for rate(x[5m])[1h:].
 func nestedRangeMillis(node parser.Node) (millis float64) {
 	for child := range parser.ChildrenIter(node) {
 		millis = max(millis, nestedRangeMillis(child))

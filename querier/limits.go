@@ -26,9 +26,10 @@ func checkStatement(s *parser.EvalStmt) (err error) {
 		}
 		return err
 	})
-	if err == nil {
-		_, err = labelSizes(s.Expr)
+	if err != nil {
+		return err
 	}
+	_, err = labelSizes(s.Expr)
 	return err
 }
 
@@ -37,7 +38,8 @@ func checkStatement(s *parser.EvalStmt) (err error) {
 func subqueryBytes(s *parser.EvalStmt) int64 {
 	// Compute this as the engine does, including the overflow for extreme timestamps.
 	rangeMillis := s.End.UnixNano()/1e6 - s.Start.UnixNano()/1e6
-	return int64(min(subquerySteps(s.Expr, float64(max(0, rangeMillis)))*subqueryStepBytes, 1<<62))
+	steps := subquerySteps(s.Expr, float64(max(0, rangeMillis)))
+	return int64(min(steps*subqueryStepBytes, 1<<62)) // The product may not fit an int64.
 }
 
 // subquerySteps returns the largest total number of steps of any chain of nested subqueries. rangeMillis is the length
@@ -76,6 +78,7 @@ func labelSizes(node parser.Node) (map[string]int, error) {
 		if err != nil {
 			return nil, err
 		}
+		// Merge the smaller map into the larger, or deep nesting would take quadratic time.
 		if len(childSizes) > len(sizes) {
 			sizes, childSizes = childSizes, sizes
 		}
@@ -87,6 +90,7 @@ func labelSizes(node parser.Node) (map[string]int, error) {
 	if !ok || (call.Func.Name != "label_join" && call.Func.Name != "label_replace") {
 		return sizes, nil
 	}
+
 	labelSize := func(name string) int {
 		if size, ok := sizes[name]; ok {
 			return size
@@ -97,16 +101,21 @@ func labelSizes(node parser.Node) (map[string]int, error) {
 	for _, arg := range call.Args[1:] {
 		args = append(args, plan.StringArg(arg))
 	}
-	target, size := args[0], 0
+	target := args[0]
+	var size int
 	if call.Func.Name == "label_join" {
-		separator, sources := args[1], args[2:]
+		separator := args[1]
+		sources := args[2:]
 		size = len(separator) * max(0, len(sources)-1)
 		for _, source := range sources {
 			size += labelSize(source)
 		}
 	} else {
+		template := args[1]
+		source := args[2]
+		pattern := args[3]
 		// The label is unchanged if the pattern does not match.
-		size = max(labelSize(target), maxReplacementBytes(args[1], args[3], labelSize(args[2])))
+		size = max(labelSize(target), maxReplacementBytes(template, pattern, labelSize(source)))
 	}
 	if size > maxDerivedLabelBytes {
 		return nil, series.Errorf(series.Invalid,
@@ -128,8 +137,13 @@ func maxReplacementBytes(template, pattern string, inputBytes int) int {
 	if err != nil {
 		return 0
 	}
-	// Count references to capture groups by expanding the template with a distinct rune for each group.
-	const first, runeBytes = '\U000F0000', 4 // Unicode private use area
+
+	// Count references to capture groups by expanding the template with a distinct rune for each group. If A stands for
+	// group 1, "$1-$1" becomes "A-A": two references and one literal byte.
+	const (
+		first     = '\U000F0000' // Unicode private use area
+		runeBytes = 4
+	)
 	var groups strings.Builder
 	var match []int
 	for i := range compiled.NumSubexp() + 1 {
@@ -145,7 +159,8 @@ func maxReplacementBytes(template, pattern string, inputBytes int) int {
 			literal += len(string(r))
 		}
 	}
-	return literal + inputBytes*(refs[0]+maxCopies(tree, refs))
+	copies := refs[0] + maxCopies(tree, refs) // Group 0 is the whole input.
+	return literal + inputBytes*copies
 }
 
 // maxCopies returns how many times one input byte can appear in the output, given the number of references to each

@@ -23,13 +23,24 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
+// This file finds the series of one selector in the ingesters and the bucket. It divides the time of a read into two
+// kinds of ranges:
+//
+//   - A planned range is read from a single compacted block, possibly a downsampled one.
+//   - A merged range is any time that is left. Its raw blocks are merged with the ingesters' samples as they are read.
+//
+// A compacted period can be planned only if its block has all samples, and no tombstone masks any. Late samples may
+// still be in the ingesters, so the scan of the ingesters also probes each such period: it asks whether they have
+// samples in it. For example, a query from Monday to Thursday, which is today, plans the first three days and merges
+// Thursday. If an ingester reports a late sample for Tuesday, then Tuesday is merged as well.
+
 // read is what a caller wants from the stores, for one tenant and selector.
 type read struct {
 	*plan.Scan // See readMode.hasWindow.
 	tenant     string
 	start, end int64 // Inclusive, in Unix ms.
 	mode       readMode
-	aliases    []alias.Alias // Of the metric.
+	aliases    []alias.Alias // Other names of the selected metric.
 
 	promQL      bool // Annotate what a query should know, such as the days that it omits.
 	allReplicas bool // See source.Request.
@@ -57,9 +68,9 @@ const (
 // Other reads are a single merged range.
 func (m readMode) hasWindow() bool { return m == evaluate || m == rawOnly }
 
-// selected holds the series of a read, and the steps that found them.
+// selected holds the series of a read, and the state of the search for them.
 type selected struct {
-	*merge.Set // Nil until the last step.
+	*merge.Set // Nil until scanAll has succeeded.
 
 	ctx    context.Context
 	stores *stores
@@ -72,7 +83,7 @@ type selected struct {
 
 	view     *store.View // Nil if the request does without the bucket.
 	blockCtx context.Context
-	cancel   context.CancelFunc // Of blockCtx.
+	cancel   context.CancelFunc // Cancels blockCtx. Both are nil until blockContext is called.
 }
 
 // open selects the series of a read, whether for PromQL or for the adapter. It selects them again if it finds HA
@@ -89,13 +100,14 @@ func (s *stores) open(ctx context.Context, r read) (*selected, error) {
 			sel.Close()
 			return nil, err
 		}
-		if needs = sel.Found().Or(sel.Needs); needs == sel.Needs {
+		needs = sel.Found().Or(sel.Needs)
+		if needs == sel.Needs {
 			sel.annotate()
 			return sel, nil
 		}
 		sel.Close()
 		if needs.HAReplicas {
-			s.haTenants.Store(r.tenant, true) // Spares its later reads the second selection.
+			s.haTenants.Store(r.tenant, true) // Spares the tenant's later reads the second selection.
 		}
 	}
 }
@@ -168,9 +180,14 @@ func (sel *selected) scanRecent() (probed []*catalog.Period, err error) {
 			sel.rules.HAReplicas = true
 		}
 		sel.findTombstones()
-		if err := sel.scanIngesters(probed); err != nil || view == nil {
+		if err := sel.scanIngesters(probed); err != nil {
 			return probed, err
 		}
+		if view == nil { // The ingesters were not asked to leave anything to the bucket.
+			return probed, nil
+		}
+
+		// The view is pinned, so listing again returns the same one for as long as it is usable.
 		if err := sel.listBlocks(); err != nil {
 			return nil, err
 		}
@@ -189,20 +206,26 @@ func (sel *selected) touchesReplicas() bool {
 	if sel.view == nil || r.mode == lookup {
 		return false
 	}
-	return slices.ContainsFunc(sel.view.Raw(r.start, r.end), func(m *block.Manifest) bool {
-		return slices.ContainsFunc(r.ReplicaLabels, func(name string) bool {
-			return block.Contains(m.Labels, name) || block.Contains(m.ReplicaLabels, name)
-		})
-	})
+	for _, m := range sel.view.Raw(r.start, r.end) {
+		for _, name := range r.ReplicaLabels {
+			if block.Contains(m.Labels, name) || block.Contains(m.ReplicaLabels, name) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
-// listBlocks sets sel.view.
+// listBlocks sets sel.view, which is nil if the listing fails. That is an error only if the read needs the bucket.
 func (sel *selected) listBlocks() (err error) {
-	sel.view, err = sel.stores.view(sel.ctx, sel.read.tenant)
-	if err == nil { // A warning would not keep rules from recording wrong results.
-		err = sel.view.Listing().Version.CheckRestored(sel.read.start, sel.read.end)
-	}
 	from, _ := sel.rules.ReadRange(sel.read.start, sel.read.end)
+	sel.view, err = sel.stores.view(sel.ctx, sel.read.tenant)
+	if err != nil {
+		return sel.outage.ofListing(err, from)
+	}
+	// A range that has yet to be restored counts as an outage. A warning would not keep rules from recording wrong
+	// results.
+	err = sel.view.Listing().Version.CheckRestored(sel.read.start, sel.read.end)
 	return sel.outage.ofListing(err, from)
 }
 
@@ -210,11 +233,19 @@ func (sel *selected) listBlocks() (err error) {
 func (sel *selected) findTombstones() {
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
 	tombstones := sel.stores.tombstones(sel.view, sel.read.tenant, from, to)
-	sel.rules.Tombstones = slices.DeleteFunc(tombstones, func(t *block.Tombstone) bool {
-		return !slices.ContainsFunc(sel.selectors(), func(m []*labels.Matcher) bool { return len(t.SelectorsFor(m)) > 0 })
-	})
+	sel.rules.Tombstones = slices.DeleteFunc(tombstones, sel.isUnaffectedBy)
 	// Only its samples tell whether a series that a tombstone selects is left with any.
 	sel.rules.LabelsOnly = sel.read.mode == lookup && len(sel.rules.Tombstones) == 0
+}
+
+// isUnaffectedBy reports whether t cannot match any series of the read.
+func (sel *selected) isUnaffectedBy(t *block.Tombstone) bool {
+	for _, matchers := range sel.selectors() {
+		if len(t.SelectorsFor(matchers)) > 0 {
+			return false
+		}
+	}
+	return true
 }
 
 // selectors returns the selectors for the stored series of the read, under any of their aliases.
@@ -225,18 +256,28 @@ func (sel *selected) selectors() [][]*labels.Matcher {
 // request returns the request for the samples in [mint, maxt] (Unix ms). The restriction of the credential is applied
 // here, so no source can return other series.
 func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) source.Request {
-	ctx, r := sel.ctx, &sel.read
+	r := &sel.read
 	return source.Request{
-		Tenant: r.tenant, Selectors: restrict(ctx, selectors), Start: mint, End: maxt, Shard: r.Shard,
-		Identity: sel.rules.Identity(), LabelsOnly: sel.rules.LabelsOnly, UsedLabels: sel.usedLabels(), Limit: r.limit,
-		Retain: r.mode == retained, Partial: requestOptions(ctx).Partial, AllReplicas: r.allReplicas,
+		Tenant:      r.tenant,
+		Selectors:   restrict(sel.ctx, selectors),
+		Start:       mint,
+		End:         maxt,
+		Shard:       r.Shard,
+		Identity:    sel.rules.Identity(),
+		LabelsOnly:  sel.rules.LabelsOnly,
+		UsedLabels:  sel.usedLabels(),
+		Limit:       r.limit,
+		Retain:      r.mode == retained,
+		Partial:     requestOptions(sel.ctx).Partial,
+		AllReplicas: r.allReplicas,
 	}
 }
 
 // usedLabels returns the stored labels that the read is expected to get one by one.
 func (sel *selected) usedLabels() []string {
 	used := sel.read.UsedLabels.Names
-	if alias.Named(used...) != (alias.Spellings{}) || sel.rules.LabelAliases {
+	usesRenamedLabel := alias.Named(used...) != (alias.Spellings{})
+	if usesRenamedLabel || sel.rules.LabelAliases {
 		for _, pair := range alias.RenamedLabels { // The merge looks at both names of a renamed label.
 			used = slices.Concat(used, pair[:])
 		}
@@ -251,13 +292,16 @@ func (sel *selected) periods() *catalog.Periods {
 
 // compactedPeriods returns the periods that the read could take from a single block each.
 func (sel *selected) compactedPeriods() []*catalog.Period {
-	s, r := sel.stores, &sel.read
+	s := sel.stores
+	r := &sel.read
 	if !r.mode.hasWindow() || sel.view == nil || sel.keepsReplicas() {
 		return nil
 	}
 	if r.prefersBucket {
 		return sel.plan.Periods(sel.periods(), r.start, r.end)
 	}
+
+	// The read prefers the ingesters, so it plans only the whole days that they may no longer have.
 	if s.ingestersCover(r.start) {
 		return nil
 	}
@@ -273,8 +317,8 @@ func (sel *selected) keepsReplicas() bool {
 	return sel.read.KeepsReplicas || requestOptions(sel.ctx).NoDedup
 }
 
-// scanIngesters also asks in which inputs of the probed periods they have samples. Those were backfilled or uploaded
-// recently, so the compacted blocks may lack them.
+// scanIngesters sets sel.inputs.Recent. It also asks the ingesters whether they have samples that affect the probed
+// periods (see inputsOf). Such samples were backfilled or uploaded recently, so the compacted blocks may lack them.
 func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	from, to := sel.rules.ReadRange(sel.read.start, sel.read.end)
 	req := sel.request(sel.selectors(), from, to)
@@ -292,19 +336,21 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	if req.SkipUploaded && len(req.Uploaded) > 0 {
 		sel.read.bypassed.Store(true)
 	}
+
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
-	if err == nil {
-		sel.inputs.Recent = recent
+	if err != nil {
+		return sel.outage.ofIngesters(err)
 	}
-	return sel.outage.ofIngesters(err)
+	sel.inputs.Recent = recent
+	return nil
 }
 
 // maxLocalSeries is the number of series up to which an ingester's own blocks are preferred to today's copies. For the
 // GPUs of one node, they take half the CPU, and no requests.
 const maxLocalSeries = 128
 
-// inputsOf returns the time range in which new samples can change what the read takes from a period. Those after its
-// end matter only to its last minutes.
+// inputsOf returns the time range in which new samples can change what the read takes from a period. Samples after the
+// period affect only the deduplication of its last minutes, so they do not count if the read ends earlier.
 func (sel *selected) inputsOf(p *catalog.Period) block.TimeRange {
 	if _, last := dedup.ReadRange(sel.read.start, sel.read.end, sel.rules.Now); last < p.To {
 		return p.TimeRange
@@ -313,19 +359,23 @@ func (sel *selected) inputsOf(p *catalog.Period) block.TimeRange {
 }
 
 // probes divides the inputs of the periods, which may overlap, into sorted and disjoint ranges.
+// If the inputs of Monday include Tuesday's first hour, the ranges are Monday, that hour, and the rest of Tuesday.
 func (sel *selected) probes(periods []*catalog.Period) (probes []block.TimeRange) {
-	end := int64(math.MinInt64)
-	for _, p := range periods {
-		for _, to := range []int64{p.To, sel.inputsOf(p).To} {
-			if to > end {
-				probes = append(probes, block.TimeRange{From: max(end, p.From), To: to})
-				end = to
-			}
+	covered := int64(math.MinInt64) // The end of the last probe.
+	cover := func(from, to int64) {
+		if to > covered {
+			probes = append(probes, block.TimeRange{From: max(covered, from), To: to})
+			covered = to
 		}
+	}
+	for _, p := range periods {
+		cover(p.From, p.To)
+		cover(p.From, sel.inputsOf(p).To)
 	}
 	return probes
 }
 
+// recent returns the summary of the ingesters' scan, which is empty if the request does without them.
 func (sel *selected) recent() source.Summary {
 	if sel.inputs.Recent == nil {
 		return source.Summary{}
@@ -352,7 +402,7 @@ func (sel *selected) checkRestriction() error {
 
 // planRanges chooses a block and a resolution for each range that needs no merging. The rest is merged.
 func (sel *selected) planRanges(probed []*catalog.Period) {
-	ctx, req := sel.ctx, &sel.plan
+	req := &sel.plan
 	if sel.rules.MetricAliases {
 		req.Aliases = sel.read.aliases
 	}
@@ -361,8 +411,10 @@ func (sel *selected) planRanges(probed []*catalog.Period) {
 		sel.noteNoRanges()
 		return
 	}
+
 	annos := req.Plan(probed, sel.cleanPeriods(probed))
-	if slices.ContainsFunc(req.Ranges, func(r scan.Range) bool { return restrictedBy(ctx, r.ReplicaLabels) != "" }) {
+	lacksRestrictedLabel := func(r scan.Range) bool { return restrictedBy(sel.ctx, r.ReplicaLabels) != "" }
+	if slices.ContainsFunc(req.Ranges, lacksRestrictedLabel) {
 		req.Ranges = nil
 		sel.noteAll("the credential is restricted by a replica label")
 		return
@@ -382,6 +434,7 @@ func (sel *selected) cleanPeriods(probed []*catalog.Period) []*catalog.Period {
 		return slices.ContainsFunc(occupied, sel.inputsOf(p).Overlaps)
 	})
 	req.NoteExcluded(probed, complete, "the ingesters hold samples that the block may lack")
+
 	clean := complete
 	for _, matchers := range restrict(sel.ctx, req.Selectors()) {
 		clean = sel.stores.bucket.Reader().Unmasked(sel.blockContext(), sel.read.tenant, clean, matchers)
@@ -390,6 +443,7 @@ func (sel *selected) cleanPeriods(probed []*catalog.Period) []*catalog.Period {
 	return clean
 }
 
+// noteNoRanges explains why the whole read is merged, if there is a reason other than a lack of compacted periods.
 func (sel *selected) noteNoRanges() {
 	switch {
 	case sel.view == nil:
@@ -404,6 +458,7 @@ func (sel *selected) noteAll(reason string) {
 	sel.plan.Note(block.TimeRange{From: sel.read.start, To: min(sel.read.end, scan.MaxTime) + 1}, reason)
 }
 
+// blockContext returns the context that the reads of blocks share. The first call starts its timeout, if it has one.
 func (sel *selected) blockContext() context.Context {
 	if sel.blockCtx == nil {
 		sel.blockCtx, sel.cancel = sel.newBlockContext(sel.ctx)
@@ -427,23 +482,25 @@ const maxConcurrentRanges = 4
 
 // scanBlocks scans the planned ranges, and the raw blocks of each merged range. It does so concurrently, because
 // each takes several rounds of requests.
-func (sel *selected) scanBlocks() (err error) {
+func (sel *selected) scanBlocks() error {
 	r := &sel.read
 	remaining := plan.MergedRanges(sel.plan.Ranges, r.start, r.end)
 	sel.inputs.Merged = make([]merge.Range, len(remaining))
-	errs := make([]error, 1+len(remaining))
+
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentRanges)
-	start := func(i int, dst *source.Selection, req source.Request, ranges []scan.Range) {
+	start := func(dst *source.Selection, dstErr *error, req source.Request, ranges []scan.Range) {
 		if len(ranges) == 0 {
 			return
 		}
-		ctx, blocks := sel.blockContext(), scan.Blocks{Reader: sel.stores.bucket.Reader(), Ranges: ranges}
+		ctx := sel.blockContext()
+		blocks := scan.Blocks{Reader: sel.stores.bucket.Reader(), Ranges: ranges}
 		group.Go(func() error {
-			*dst, errs[i] = blocks.Scan(ctx, req)
+			*dst, *dstErr = blocks.Scan(ctx, req)
 			return nil
 		})
 	}
+
 	// An unreadable copy is no reason for a partial response, because another attempt can read the received blocks.
 	planned := sel.request(sel.plan.Selectors(), r.start, r.end)
 	readsCopies := slices.ContainsFunc(sel.plan.Ranges, func(r scan.Range) bool { return r.Disposable })
@@ -451,21 +508,30 @@ func (sel *selected) scanBlocks() (err error) {
 		planned.Partial = false
 		r.bypassed.Store(true)
 	}
-	start(0, &sel.inputs.Compacted, planned, sel.plan.Ranges)
+	var plannedErr error
+	start(&sel.inputs.Compacted, &plannedErr, planned, sel.plan.Ranges)
+
+	mergedErrs := make([]error, len(remaining))
 	for i, bounds := range remaining {
 		merged := &sel.inputs.Merged[i]
 		merged.From, merged.To = bounds[0], bounds[1]
 		from, to := sel.rules.ReadRange(merged.From, merged.To)
-		start(1+i, &merged.Blocks, sel.request(sel.selectors(), from, to), sel.blocksToMerge(from, to))
+		start(&merged.Blocks, &mergedErrs[i], sel.request(sel.selectors(), from, to), sel.blocksToMerge(from, to))
 	}
-	_ = group.Wait() // The errors are in errs.
-	if readsCopies && errs[0] != nil {
-		return errs[0]
+	_ = group.Wait() // Each scan keeps its own error, because a partial response warns about all of them.
+
+	if readsCopies && plannedErr != nil {
+		return plannedErr
 	}
-	for i := 0; i < len(errs) && err == nil; i++ {
-		err = sel.outage.ofBlocks(errs[i])
+	if err := sel.outage.ofBlocks(plannedErr); err != nil {
+		return err
 	}
-	return err
+	for _, scanErr := range mergedErrs {
+		if err := sel.outage.ofBlocks(scanErr); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // blocksToMerge returns the blocks to read for [mint, maxt] (Unix ms), except those that the ingesters serve.
@@ -481,7 +547,8 @@ func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 	for i := range ranges {
 		tr := &ranges[i].TimeRange
 		if ranges[i].Resolution == 0 {
-			tr.From, tr.To = max(tr.From, mint), min(tr.To-1, maxt)+1
+			tr.From = max(tr.From, mint)
+			tr.To = min(tr.To-1, maxt) + 1 // To is exclusive, and maxt+1 could overflow.
 		}
 	}
 	return ranges
@@ -491,8 +558,10 @@ func (sel *selected) blocksToMerge(mint, maxt int64) []scan.Range {
 func (sel *selected) annotate() {
 	r := &sel.read
 	sel.annos.Merge(sel.outage.report(r.start, r.end))
-	for i := 0; sel.view != nil && i < len(sel.inputs.Merged); i++ {
-		merged := sel.inputs.Merged[i]
+	if sel.view == nil {
+		return
+	}
+	for _, merged := range sel.inputs.Merged {
 		blocks := sel.view.Raw(merged.From, merged.To)
 		if r.mode == lookup {
 			blocks = slices.Concat(sel.view.DownsampledOnly(merged.From, merged.To), blocks)
@@ -516,7 +585,8 @@ func (sel *selected) warnIfExpired(merged merge.Range) {
 		return
 	}
 	req := plan.Request{Scan: sel.read.Scan, Aliases: sel.read.aliases, MaxResolution: maxResolution(sel.ctx)}
-	if days := req.DownsampledOnlyRanges(req.Periods(sel.periods(), merged.From, merged.To)); len(days) > 0 {
+	periods := req.Periods(sel.periods(), merged.From, merged.To)
+	if days := req.DownsampledOnlyRanges(periods); len(days) > 0 {
 		sel.annos.Add(fmt.Errorf("%w: the query needs raw samples of %s, and omits those that have expired from %s to %s",
 			annotations.PromQLWarning, block.Selector(req.Matchers),
 			plan.FormatTime(days[0].From), plan.FormatTime(days[len(days)-1].To)))

@@ -21,6 +21,10 @@ import (
 	"github.com/varvedb/varve/querier/split"
 )
 
+// A piece is the part of a split query that one querier evaluates: either a range of its steps, or, if the piece lists
+// nodes, those nodes of the plan on one shard of the series. The coordinator is the querier that received the query. It
+// cuts the pieces and merges their results in split.go.
+
 // newPiece returns a piece that covers the whole query.
 func (q *query) newPiece() *split.Piece {
 	s := q.Statement().(*parser.EvalStmt)
@@ -76,9 +80,12 @@ func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Res
 	if err == nil || ctx.Err() != nil || errors.Is(err, split.ErrIndivisible) {
 		return result, err
 	}
+
 	code, classified := StatusCode(err)
 	_, isStorage := errors.AsType[promql.ErrStorage](err)
-	if (!classified && !isStorage) || code == http.StatusBadRequest || code == http.StatusUnprocessableEntity {
+	isEvaluationError := !classified && !isStorage // Such as duplicate matches in a join.
+	isRejected := code == http.StatusBadRequest || code == http.StatusUnprocessableEntity
+	if isEvaluationError || isRejected {
 		return nil, &split.QueryError{Message: err.Error(), BadData: code == http.StatusBadRequest}
 	}
 	return nil, err
@@ -88,8 +95,13 @@ func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Res
 // could miss an import or a deletion, and the coordinator would cache that result as current.
 func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
 	hash, age, err := s.stores.bucket.ListVersion(ctx, p.GetTenant())
-	if err != nil || hash == p.GetBlocksHash() || age.Milliseconds() < p.GetBlocksAge() {
+	if err != nil {
 		return err
+	}
+	isSameList := hash == p.GetBlocksHash()
+	isNewerList := age.Milliseconds() < p.GetBlocksAge()
+	if isSameList || isNewerList {
+		return nil
 	}
 	return s.stores.bucket.Sync(ctx, p.GetTenant())
 }
@@ -112,33 +124,42 @@ func (s *splitter) masksHash(ctx context.Context, tenantID string) (hash uint64,
 // Pieces need not agree on other commits: uploads and compactions are frequent, and change no result.
 func (s *splitter) masksChanged(ctx context.Context, p *split.Piece) bool {
 	hash, err := s.masksHash(ctx, p.GetTenant())
-	return err == nil && hash != p.GetMasksHash() // A piece reports by itself that it lacks the bucket.
+	if err != nil {
+		return false // A piece reports by itself that it lacks the bucket.
+	}
+	return hash != p.GetMasksHash()
 }
 
-// evaluate evaluates a piece in this process.
-func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result, error) {
+// parsePiece returns the query of a piece. It is the inverse of query.newPiece.
+func (s *splitter) parsePiece(ctx context.Context, p *split.Piece) (promql.Query, error) {
 	lookback := time.Duration(p.GetLookbackDelta()) * time.Millisecond
 	opts := promql.NewPrometheusQueryOpts(false, lookback, new(p.GetStartTimestamps()))
 	start, end := time.UnixMilli(p.GetStart()), time.UnixMilli(p.GetEnd())
-	var parsed promql.Query
-	var err error
-	if step := time.Duration(p.GetStep()) * time.Millisecond; step == 0 {
-		parsed, err = s.engine.NewInstantQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start)
-	} else {
-		parsed, err = s.engine.NewRangeQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start, end, step)
+	step := time.Duration(p.GetStep()) * time.Millisecond
+	if step == 0 {
+		return s.engine.NewInstantQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start)
 	}
+	return s.engine.NewRangeQuery(ctx, s.Queryable(), opts, string(p.GetQuery()), start, end, step)
+}
+
+// evaluate evaluates a piece in this process. The result has a matrix for each of the piece's nodes, or a single one if
+// the piece was cut by time.
+func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result, error) {
+	parsed, err := s.parsePiece(ctx, p)
 	if err != nil {
 		return nil, series.Errorf(series.Internal, "prepare piece: %w", err) // The coordinator has accepted the query.
 	}
 	q := parsed.(*query)
 	var matrices []promql.Matrix
-	if len(p.GetNodes()) > 0 {
+	bySeries := len(p.GetNodes()) > 0
+	if bySeries {
 		q.run = func(ctx context.Context, x *exec.Execution, root *plan.Node) (r promql.Result) {
 			matrices, r.Warnings, r.Err = runShard(ctx, x, root, p)
 			r.Value = slices.Concat(matrices...) // so that they remain reserved
 			return r
 		}
 	}
+
 	result, _ := q.execLocally(ctx, false)
 	if errors.Is(result.Err, exec.ErrNeedsAllSeries) || s.masksChanged(ctx, p) {
 		return nil, split.ErrIndivisible
@@ -146,7 +167,7 @@ func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result,
 	if result.Err != nil {
 		return nil, classifyQueryError(ctx, result.Err)
 	}
-	if len(p.GetNodes()) == 0 {
+	if !bySeries {
 		matrix, err := result.Matrix()
 		return &split.Result{Matrices: []promql.Matrix{matrix}, Annotations: result.Warnings}, err
 	}

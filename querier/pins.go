@@ -28,7 +28,8 @@ func withPins(ctx context.Context, p *pins) context.Context {
 	return context.WithValue(ctx, pinsKey{}, p)
 }
 
-// pinned returns the view that the request of ctx uses in place of the tenant's current one.
+// pinned returns the view that the request of ctx uses in place of the tenant's current one. That is the first
+// view that the request saw, until it becomes too old. The pin then moves to current.
 func pinned(ctx context.Context, tenant string, current store.View) store.View {
 	p, ok := ctx.Value(pinsKey{}).(*pins)
 	if !ok {
@@ -36,12 +37,13 @@ func pinned(ctx context.Context, tenant string, current store.View) store.View {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch view, ok := p.views[tenant]; {
-	case ok && view.CanReplace(current):
-		return view
-	case ok:
+	if view, ok := p.views[tenant]; ok {
+		if view.CanReplace(current) {
+			return view
+		}
 		p.moved.Store(true)
-	case p.views == nil:
+	}
+	if p.views == nil {
 		p.views = map[string]store.View{}
 	}
 	p.views[tenant] = current

@@ -21,7 +21,7 @@ import (
 type projectedName struct {
 	alias.Alias
 	selectors [][]*labels.Matcher
-	hasValues atomic.Bool // Some have been read.
+	hasValues atomic.Bool // Values have been read under this name. For an alias, the result then says so.
 }
 
 // convert converts values that have been read to the unit of the scan's metric, in place.
@@ -29,7 +29,10 @@ func (n *projectedName) convert(values []float64) {
 	if len(values) > 0 {
 		n.hasValues.Store(true)
 	}
-	for i := 0; n.Factor != 1 && i < len(values); i++ {
+	if n.Factor == 1 {
+		return
+	}
+	for i := range values {
 		values[i] = alias.Multiply(values[i], n.Factor)
 	}
 }
@@ -61,6 +64,7 @@ func (d *projectedPeriod) indexed() *block.Manifest {
 // findRenames sets d.hasRename and d.hasRenameAtEnd. next follows d, or is nil.
 func (p *projectedScan) findRenames(ctx context.Context, d, next *projectedPeriod) (err error) {
 	if next != nil {
+		// If the two periods together have no rename, then neither has d alone, so the usual case takes one check.
 		found, err := p.hasRenamedSeries(ctx, d, next)
 		d.hasRenameAtEnd = found || err != nil // The fault may be that of next alone.
 		if !d.hasRenameAtEnd {
@@ -81,11 +85,12 @@ func (p *projectedScan) hasRenamedSeries(ctx context.Context, periods ...*projec
 	if len(d.names) == 1 && !spellings.Merges(hasLabel) {
 		return false, nil
 	}
+
 	var blocks []*block.Manifest
 	for _, d := range periods {
 		blocks = append(blocks, d.indexed())
 	}
-	if slices.Contains(blocks, nil) {
+	if slices.Contains(blocks, nil) { // Without all series, a rename cannot be ruled out.
 		return true, nil
 	}
 	return p.sel.stores.bucket.Reader().HasRenamedSeries(ctx, scan.RenameRequest{

@@ -29,12 +29,17 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
+// A projection stores what an instant selector returns at every fifth minute of a period. Those times are its instants.
+//
 // A projection is used only for a period in which it is known to give the same result as the usual read. Any doubt or
 // failure leaves that period to the usual read, which also reports errors and outages. See docs/design/projections.md.
+//
+// findProjections narrows down the periods of a scan while the query is planned. The executor then calls Open for each
+// that remains, and reads one vector per step.
 
 // projectedScan implements exec.Projection.
 type projectedScan struct {
-	sel      *selected // It has no series.
+	sel      *selected // The state of the read. Its Set is nil, because no series are merged.
 	lessons  *lessons
 	planOnly bool               // See scanOpener.
 	periods  []*projectedPeriod // Sorted by time.
@@ -47,8 +52,8 @@ type projectedPeriod struct {
 
 	state  *catalog.Period
 	names  []*projectedName
-	steps  plan.Period
-	labels []string // The sorted names of the stored labels that the selected series may have.
+	steps  plan.Period // The steps of the query that the period answers.
+	labels []string    // The sorted names of the stored labels that the selected series may have.
 
 	hasRename      bool // A series is stored under several names, which the scan must merge.
 	hasRenameAtEnd bool // The same, for this period and the next together.
@@ -68,7 +73,7 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 		case hasSeveralTenants(ctx):
 			return nil, "the query has several tenants"
 		case requestOptions(ctx).explanation != nil && tenant.RestrictionFromContext(ctx).Applies():
-			// Whether they apply depends on which other series exist.
+			// Whether projections apply depends on which other series exist.
 			return nil, "a restricted credential is shown the plan without projections, which its query may still read"
 		case o.lessons.has(needsStreams, ""):
 			return nil, "a first attempt met duplicate matches, an invalid parameter, native histograms, " +
@@ -133,7 +138,7 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 }
 
 // projectsDays reports whether a query would read the projection of a day if it were evaluated by this querier alone.
-// Those of today's ranges save too little beside the last hours, which several queriers can share.
+// The projections of today's ranges save too little beside the last hours, which several queriers can share.
 func (q *query) projectsDays(ctx context.Context) bool {
 	parsed, err := q.parse() // Planning modifies the statement.
 	if err != nil {
@@ -141,10 +146,15 @@ func (q *query) projectsDays(ctx context.Context) bool {
 	}
 	scans := q.newScanOpener(ctx, parsed, &lessons{}, false)
 	scans.planOnly = true
-	readsDay := func(sc *plan.Scan) bool {
-		return slices.ContainsFunc(scans.projections[sc].periods, func(d *projectedPeriod) bool { return isDay(d.state) })
+	root := scans.vectorize(scans.ctx, q.plan(ctx, parsed))
+	for _, sc := range root.ProjectedScans() {
+		for _, d := range scans.projections[sc].periods {
+			if isDay(d.state) {
+				return true
+			}
+		}
 	}
-	return slices.ContainsFunc(scans.vectorize(scans.ctx, q.plan(ctx, parsed)).ProjectedScans(), readsDay)
+	return false
 }
 
 // keepPeriods keeps the periods that satisfy keep, and returns an error with the given reason if there are none.
@@ -179,6 +189,7 @@ func (p *projectedScan) choosePeriods() error {
 	if len(periods) == 0 {
 		return errors.New("the range has no compacted day, and no current copy of two hours")
 	}
+
 	for _, period := range periods {
 		p.periods = append(p.periods, p.newPeriod(period))
 	}
@@ -263,7 +274,8 @@ const maxConcurrentShards = 256
 func (p *projectedScan) inspectPeriods() error {
 	ctx := p.sel.blockContext()
 	var group errgroup.Group
-	group.SetLimit(max(1, maxConcurrentShards/p.periods[len(p.periods)-1].Block.NumShards()))
+	shardsPerPeriod := p.periods[len(p.periods)-1].Block.NumShards()
+	group.SetLimit(max(1, maxConcurrentShards/shardsPerPeriod))
 	for i, d := range p.periods {
 		group.Go(func() error {
 			labels, err := p.inspect(ctx, d, p.next(i))
@@ -274,7 +286,8 @@ func (p *projectedScan) inspectPeriods() error {
 			return nil
 		})
 	}
-	_ = group.Wait() // It has no errors.
+	_ = group.Wait() // The goroutines return no errors. A period that has failed is left without labels.
+
 	isReadable := func(d *projectedPeriod) bool { return d.labels != nil }
 	if err := p.keepPeriods(unreadableReason, isReadable); err != nil {
 		return err
@@ -330,7 +343,8 @@ func isTypeOrUnit(label string) bool {
 	return label == model.MetricTypeLabel || label == model.MetricUnitLabel
 }
 
-// typeAndUnitLabels returns those of the two that a selected series has. The manifest lists the labels of all metrics.
+// typeAndUnitLabels returns which of __type__ and __unit__ the selected series have. The manifest can only rule them
+// out, because it lists the labels of all metrics together.
 func typeAndUnitLabels(ctx context.Context, reader *scan.Reader, req scan.VectorRequest) (found []string, _ error) {
 	if !slices.ContainsFunc(req.Block.Labels, isTypeOrUnit) {
 		return nil, nil
@@ -384,16 +398,17 @@ func (p *projectedScan) instants(d *projectedPeriod) (instants []int) {
 	return instants
 }
 
-// assignSteps gives each period its steps. The step at its end also needs the next one.
+// assignSteps gives each period the steps that lie strictly within it, and drops the periods without any. A step on a
+// boundary needs both neighbors: at midnight, a series' latest sample may be Monday's last or Tuesday's first. Monday
+// gets that step if it can be read together with Tuesday. Otherwise the step is left to the usual read.
 func (p *projectedScan) assignSteps() error {
 	for i, d := range p.periods {
 		d.steps = plan.Period{From: p.stepsUntil(d.Block.From), To: p.stepsUntil(d.Block.To - 1)}
-		if p.next(i) == nil || p.stepsUntil(d.Block.To) == d.steps.To {
-			continue
-		}
-		if !d.hasRenameAtEnd {
-			d.Next = p.next(i).Block
-			d.labels = source.Union(d.labels, p.periods[i+1].labels)
+		next := p.next(i)
+		hasStepAtEnd := p.stepsUntil(d.Block.To) != d.steps.To
+		if hasStepAtEnd && next != nil && !d.hasRenameAtEnd {
+			d.Next = next.Block
+			d.labels = source.Union(d.labels, next.labels)
 			d.steps.To++
 		}
 	}
@@ -404,9 +419,10 @@ func (p *projectedScan) assignSteps() error {
 	return nil
 }
 
-// annotations returns those that the usual read would add for the scan's periods.
+// annotations returns the annotations that the usual read would add for the scan's periods.
 func (p *projectedScan) annotations() annotations.Annotations {
-	r, req := &p.sel.read, p.sel.plan
+	r := &p.sel.read
+	req := p.sel.plan
 	for _, d := range p.periods {
 		req.Ranges = append(req.Ranges, scan.Range{TimeRange: d.Block.TimeRange(), Manifest: d.Block})
 	}
@@ -421,7 +437,7 @@ func (p *projectedScan) annotations() annotations.Annotations {
 	return annos.Merge(p.sel.outage.report(r.start, r.end))
 }
 
-// noteUnreadable counts a failure to read a period, unless it is the query's own.
+// noteUnreadable counts a failure to read a period, unless the query has ended or run out of memory.
 func (p *projectedScan) noteUnreadable(ctx context.Context, err error) {
 	if ctx.Err() == nil && !errors.Is(err, budget.ErrExceeded) {
 		p.sel.stores.metrics.unreadableProjections.Inc()
@@ -453,15 +469,19 @@ var vectorBuffers = sync.Pool{New: func() any { return new(vector.Vector) }}
 func (p *projectedScan) Open(
 	ctx context.Context, steps plan.Period, reserve func(int),
 ) (_ vector.Operand, done func(), _ error) {
-	d := p.periods[sort.Search(len(p.periods), func(i int) bool { return p.periods[i].steps.To > steps.From })]
+	index := sort.Search(len(p.periods), func(i int) bool { return p.periods[i].steps.To > steps.From })
+	d := p.periods[index]
 	fail := func(err error) error {
 		p.noteUnreadable(ctx, err)
-		return projectionError{fmt.Errorf("read projection: %w", err), d.Block.Name()}
+		return projectionError{error: fmt.Errorf("read projection: %w", err), manifest: d.Block.Name()}
 	}
 	blockCtx, cancel := p.sel.newBlockContext(ctx)
 	context.AfterFunc(ctx, cancel)
+
+	// If the metric is stored under several names, the table has the series of one name after those of the other. With
+	// 100 series under the first name, row 0 of the second is row 100 of the table.
 	var byName []*scan.Vectors
-	var table *vector.Table // The series of one name follow those of the other.
+	var table *vector.Table
 	for _, name := range d.names {
 		v, err := p.sel.stores.bucket.Reader().Vectors(blockCtx, d.request(name))
 		if err != nil {
@@ -469,7 +489,8 @@ func (p *projectedScan) Open(
 		}
 		reserve(v.SelectionSize())
 		byName = append(byName, v)
-		if own := p.table(d, v, reserve, fail); table == nil {
+		own := p.table(d, v, reserve, fail)
+		if table == nil {
 			table = own
 		} else {
 			table = vector.Concat(table, own)
@@ -477,6 +498,7 @@ func (p *projectedScan) Open(
 	}
 	stats := querystats.FromContext(ctx)
 	stats.Series.Add(int64(table.Len))
+
 	out := vectorBuffers.Get().(*vector.Vector)
 	done = func() {
 		for _, v := range byName {
@@ -484,26 +506,31 @@ func (p *projectedScan) Open(
 		}
 		vectorBuffers.Put(out)
 	}
-	return vector.Operand{Table: respell(table, p.sel.read.Spellings), At: func(step int) (_ vector.Vector, err error) {
+	at := func(step int) (_ vector.Vector, err error) {
 		*out = out.Truncate(0)
 		var firstRow uint32
 		for i, v := range byName {
 			start := len(out.Rows)
-			if out.Rows, out.Values, err = v.Append(p.instant(d, step), out.Rows, out.Values); err != nil {
+			out.Rows, out.Values, err = v.Append(p.instant(d, step), out.Rows, out.Values)
+			if err != nil {
 				return *out, fail(err)
 			}
 			d.names[i].convert(out.Values[start:])
-			for k := start; firstRow > 0 && k < len(out.Rows); k++ {
-				out.Rows[k] += firstRow
+			if firstRow > 0 {
+				for k := start; k < len(out.Rows); k++ {
+					out.Rows[k] += firstRow
+				}
 			}
 			firstRow += uint32(v.Len())
 		}
 		stats.Samples.Add(int64(len(out.Rows)))
 		return *out, nil
-	}}, done, nil
+	}
+	return vector.Operand{Table: respell(table, p.sel.read.Spellings), At: at}, done, nil
 }
 
 // table returns the labels of the series of v, under the scan's metric name. fail wraps the errors of reading them.
+// The table loads its columns lazily and cannot return errors, so it panics with them, and the executor recovers.
 func (p *projectedScan) table(
 	d *projectedPeriod, v *scan.Vectors, reserve func(int), fail func(error) error,
 ) *vector.Table {

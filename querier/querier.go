@@ -71,13 +71,17 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	q := &Querier{cfg: cfg, opts: opts, features: features.NewRegistry()}
 	q.stores = &stores{
 		ingesters: opts.Ingesters, bucket: opts.Bucket, cfg: cfg, now: opts.Now, metrics: newMetrics(opts.Registerer),
 		completeSince: opts.IngestersCompleteSince, lostRanges: opts.LostRanges,
 		aliases: alias.NewTable(cfg.MetricAliases), logger: opts.Logger,
 	}
-	q.opts.Ingesters, q.opts.Bucket = nil, nil // Only stores applies a request's restriction to them.
+	// Keep callers of Options from reading past q.stores, which applies a request's restriction.
+	q.opts.Ingesters = nil
+	q.opts.Bucket = nil
+
 	q.engine = engine{
 		prometheus: promql.NewEngine(q.engineOptions()), cfg: cfg, metrics: q.stores.metrics, splitter: newSplitter(q),
 		checkLength: q.CheckLength,

@@ -68,7 +68,7 @@ func (a *adapter) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	ctx = withPins(ctx, &a.pins)
-	// The caller cannot repeat a read that a quorum does not settle.
+	// Read all replicas at once, because the caller cannot repeat a read that a quorum does not settle.
 	r := read{start: a.mint, end: a.maxt, mode: retained, allReplicas: true}
 	limit := 0
 	if hints != nil { // Remote read may omit them.
@@ -78,6 +78,7 @@ func (a *adapter) Select(
 	if isSeriesLookup(hints) {
 		r.mode = lookup
 	}
+
 	list := &seriesList{ctx: ctx}
 	for _, s := range selectTenants(ctx, matchers) {
 		if err := a.selectTenant(s, r, a.usageOf(ctx, matchers), limit, list); err != nil {
@@ -86,8 +87,10 @@ func (a *adapter) Select(
 	}
 	slices.SortFunc(list.series, func(x, y *storedSeries) int { return labels.Compare(x.labels, y.labels) })
 	list.series = source.Truncate(list.series, limit)
-	if err := a.stores.cfg.CheckSeries(len(list.series)); err != nil && r.mode == lookup {
-		return storage.ErrSeriesSet(err)
+	if r.mode == lookup {
+		if err := a.stores.cfg.CheckSeries(len(list.series)); err != nil {
+			return storage.ErrSeriesSet(err)
+		}
 	}
 	if a.budgeted {
 		return &budgetedSet{SeriesSet: list, ctx: ctx, stats: querystats.FromContext(ctx)}
@@ -120,7 +123,8 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 		s.matchers = a.stores.withoutRemovedLabels(s.ctx, r, s.matchers)
 	}
 	r.Scan = plan.Select(s.matchers, usage, a.stores.replicaLabels(s.ctx))
-	if r.promQL = a.usage != nil; r.promQL {
+	r.promQL = a.usage != nil
+	if r.promQL {
 		r.aliases = a.stores.metricAliases(s.ctx, r.Matchers)
 	}
 	if err := a.stores.checkComplete(s.ctx, r); err != nil {
@@ -129,7 +133,9 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 	if limit > 0 && limit < math.MaxInt32 && r.mode == lookup {
 		r.limit = max(limit, minScanLimit)
 	}
-	for start := len(list.series); ; r.limit = 0 { // The second round, if any, reads all series.
+
+	start := len(list.series)
+	for {
 		sel, err := a.keepOpen(s.ctx, r)
 		if err != nil {
 			return err
@@ -138,10 +144,13 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 		if err := list.add(s, sel, a.stores.cfg.MaxSeries); err != nil {
 			return err
 		}
-		// Deduplication and tombstones can leave fewer series than a source has returned.
-		if !sel.Summary.Truncated || len(list.series)-start >= limit {
+		added := len(list.series) - start
+		if !sel.Summary.Truncated || added >= limit {
 			return nil
 		}
+		// A source stopped at the limit, but deduplication and tombstones have left too few of its series. Start over, and
+		// read all of them.
+		r.limit = 0
 	}
 }
 
@@ -186,37 +195,47 @@ const (
 
 // add appends the series of sel. A lookup stops at its limit, or once it has more than maxSeries, unless that is zero.
 func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
-	isLookup, memory := sel.read.mode == lookup, budget.FromContext(l.ctx)
+	isLookup := sel.read.mode == lookup
+	memory := budget.FromContext(l.ctx)
 	it := sel.Read(s.ctx, source.IDRange{})
 	var list []labels.Label
-	withinLimits := func(n int) bool {
-		return (sel.read.limit == 0 || n < sel.read.limit) && (maxSeries == 0 || n <= maxSeries)
-	}
-	for n := 0; !isLookup || withinLimits(n); {
-		merged, err := it.Next()
-		if merged == nil {
-			if err != nil {
-				return err
-			}
+	added := 0
+	for {
+		atLimit := sel.read.limit != 0 && added >= sel.read.limit
+		tooMany := maxSeries != 0 && added > maxSeries // The one extra series makes Select fail.
+		if isLookup && (atLimit || tooMany) {
 			break
 		}
-		if deleted, err := sel.IsDeleted(merged.Copies); err != nil {
+		merged, err := it.Next()
+		if err != nil {
 			return err
-		} else if deleted {
+		}
+		if merged == nil {
+			break
+		}
+		deleted, err := sel.IsDeleted(merged.Copies)
+		if err != nil {
+			return err
+		}
+		if deleted {
 			continue
 		}
+
 		list = s.expose(merged.Labels.List(list))
 		stored := &storedSeries{labels: source.BuildLabels(list), list: l, set: sel.Set}
 		if !isLookup {
 			stored.copies = slices.Clone(merged.Copies)
 		}
 		size := storedSeriesBytes + budget.LabelsSize(stored.labels)/4 + copyBytes*len(stored.copies)
-		if err := cmp.Or(memory.Reserve(int64(size)), l.preload(stored), l.ctx.Err()); err != nil {
+		reserveErr := memory.Reserve(int64(size))
+		preloadErr := l.preload(stored)
+		if err := cmp.Or(reserveErr, preloadErr, l.ctx.Err()); err != nil {
 			return err
 		}
 		l.series = append(l.series, stored)
-		n++
+		added++
 	}
+
 	annos, err := sel.Status()
 	l.annos.Merge(sel.annos)
 	l.annos.Merge(annos)
@@ -231,24 +250,29 @@ const maxPreloaded = 4 << 20
 func (l *seriesList) preload(s *storedSeries) error {
 	memory := budget.FromContext(l.ctx)
 	inParquet := func(c source.Copy) bool { return merge.Columns(c) != nil }
-	if l.preloaded >= maxPreloaded || memory.Used() > memory.Limit()/4 || !slices.ContainsFunc(s.copies, inParquet) {
+	hasRoom := l.preloaded < maxPreloaded && memory.Used() <= memory.Limit()/4
+	if !hasRoom || !slices.ContainsFunc(s.copies, inParquet) {
 		return nil
 	}
 	rows := int64(0)
 	for _, c := range s.copies {
 		rows += int64(c.N)
 	}
-	if memory.Used()+rows*sampleBytes > memory.Limit()/2 || l.preloaded+rows > maxPreloaded {
+	fits := memory.Used()+rows*sampleBytes <= memory.Limit()/2 && l.preloaded+rows <= maxPreloaded
+	if !fits {
 		return nil
 	}
+
 	merged, err := s.set.Samples(s.copies)
 	if err != nil {
 		return err
 	}
 	l.buf.Truncate(0)
-	if err := samples.Append(&l.buf, merged, s.set.Start, s.set.End, samples.All); errors.Is(err, samples.ErrHistograms) {
-		return nil
-	} else if err != nil {
+	err = samples.Append(&l.buf, merged, s.set.Start, s.set.End, samples.All)
+	if errors.Is(err, samples.ErrHistograms) {
+		return nil // Only floats are preloaded.
+	}
+	if err != nil {
 		return err
 	}
 	s.floats = &samples.Floats{}
@@ -258,7 +282,7 @@ func (l *seriesList) preload(s *storedSeries) error {
 	return memory.Reserve(int64(l.buf.Len()) * sampleBytes)
 }
 
-// storedSeries implements storage.Series. That of a lookup has no samples.
+// storedSeries implements storage.Series. In a lookup, it has no samples.
 type storedSeries struct {
 	labels labels.Labels
 	list   *seriesList
@@ -281,9 +305,9 @@ func (s *storedSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	if err != nil {
 		return samples.ErrIterator(err)
 	}
-	if s.set.MergesAliases() { // They are read with a margin.
-		merged = replicas.Merge([]replicas.Chunk{{Samples: merged, MinTime: s.set.Start, MaxTime: s.set.End}},
-			s.set.Start, s.set.End)
+	if s.set.MergesAliases() { // Aliases are read with a margin, so trim the samples to the requested range.
+		whole := replicas.Chunk{Samples: merged, MinTime: s.set.Start, MaxTime: s.set.End}
+		merged = replicas.Merge([]replicas.Chunk{whole}, s.set.Start, s.set.End)
 	}
 	return merged.Iterator(it)
 }
@@ -306,7 +330,10 @@ func (l *seriesList) switchTo(s *storedSeries) {
 
 // iterationError reports err, or else ctx.Err(), to RequestOptions.OnError and classifies it for the API.
 func iterationError(ctx context.Context, err error) error {
-	if err = cmp.Or(err, ctx.Err()); err != nil {
+	if err == nil {
+		err = ctx.Err()
+	}
+	if err != nil {
 		reportError(ctx, err)
 	}
 	return asAPIError(ctx, err)

@@ -13,10 +13,11 @@ import (
 )
 
 const (
-	// recentSeriesPeriod is the time range, of a scan's end, that shares an estimate.
+	// Scans of one selector share an estimate if they end within the same recentSeriesPeriod.
 	recentSeriesPeriod = 15 * time.Minute
-	// These are the sizes of all remembered counts, and of one.
-	recentCountsBytes, recentCountBytes = 4 << 20, 64
+	// recentCountsBytes is the capacity of the cache of estimates, and recentCountBytes is the size of one entry.
+	recentCountsBytes = 4 << 20
+	recentCountBytes  = 64
 	// sampledShards makes the sample a dozen nodes in the smallest fleet whose queries are worth splitting.
 	sampledShards = 16
 )
@@ -26,10 +27,12 @@ const (
 // repeat their selectors.
 func (s *splitter) recentSeries(ctx context.Context, tenant string, sc *plan.Scan) (int, error) {
 	mint, maxt := sc.Bounds()
-	key := xxhash.Sum64String(fmt.Sprint(tenant, "\xff", sc.Selector(), maxt/recentSeriesPeriod.Milliseconds()))
+	period := maxt / recentSeriesPeriod.Milliseconds()
+	key := xxhash.Sum64String(fmt.Sprint(tenant, "\xff", sc.Selector(), period))
 	if n, ok := s.recentCounts.Get(key); ok {
 		return n, nil
 	}
+
 	sample, err := s.stores.ingesters.Scan(ctx, source.Request{
 		Tenant: tenant, Selectors: (&plan.Request{Scan: sc}).Selectors(), LabelsOnly: true,
 		Start: max(mint, maxt-time.Hour.Milliseconds()), End: maxt, Shard: encoding.Shard{Count: sampledShards},

@@ -113,41 +113,57 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 	if err := checkReplicaStored(view, r); err != nil { // First, because the errors below advise allow_expired.
 		return err
 	}
+
 	periods := view.Periods(s.tenantReplicaLabels(r.tenant))
-	matchers := r.Matchers
 	candidates := slices.Clone(periods.Raw())
 	for _, p := range periods.All() {
-		if m := p.Coarsest().Block; m != nil { // It has every series that any resolution has.
+		if m := p.Coarsest().Block; m != nil { // The coarsest block has every series that any resolution has.
 			candidates = append(candidates, m)
 		}
 	}
 	block.Sort(candidates)
+	// Check the latest block first, because the error advises starting the read after the block that fails.
 	for _, m := range slices.Backward(candidates) {
-		if m.From > r.end || m.To <= r.start || m.Err() != nil {
+		overlaps := m.From <= r.end && m.To > r.start
+		if !overlaps || m.Err() != nil {
 			continue
 		}
-		expired := m.Resolution == 0 && !m.MayContain(matchers)
-		for _, permitted := range restrict(ctx, aggregateSelectors(r, m)) {
-			if m.Resolution == 0 {
-				break
-			}
-			err := s.eachExpired(ctx, r.tenant, periods.Raw(), m, permitted, m.TimeRange(),
-				func(labels.Labels, int64, int64) { expired = true })
-			if err != nil {
-				return err
-			}
+		expired, err := s.hasExpiredSamples(ctx, r, periods.Raw(), m)
+		if err != nil {
+			return err
 		}
 		if expired {
-			return incompleteError(m, "raw samples of %s have expired", block.Selector(matchers))
+			return incompleteError(m, "raw samples of %s have expired", block.Selector(r.Matchers))
+		}
+		if m.Resolution != 0 {
+			continue
 		}
 		for _, name := range m.ReplicaLabels {
 			selects := func(lm *labels.Matcher) bool { return lm.Name == name }
-			if m.Resolution == 0 && (requestOptions(ctx).NoDedup || slices.ContainsFunc(matchers, selects)) {
+			if requestOptions(ctx).NoDedup || slices.ContainsFunc(r.Matchers, selects) {
 				return incompleteError(m, "HA deduplication has removed the label %s", name)
 			}
 		}
 	}
 	return nil
+}
+
+// hasExpiredSamples reports whether the block m shows that raw samples of r have expired. A raw block tells by its
+// manifest. A downsampled block tells by having aggregates of a series that has expired from the raw blocks.
+func (s *stores) hasExpiredSamples(
+	ctx context.Context, r read, raw []*block.Manifest, m *block.Manifest,
+) (bool, error) {
+	if m.Resolution == 0 {
+		return !m.MayContain(r.Matchers), nil
+	}
+	expired := false
+	markExpired := func(labels.Labels, int64, int64) { expired = true }
+	for _, permitted := range restrict(ctx, aggregateSelectors(r, m)) {
+		if err := s.eachExpired(ctx, r.tenant, raw, m, permitted, m.TimeRange(), markExpired); err != nil {
+			return false, err
+		}
+	}
+	return expired, nil
 }
 
 // aggregateSelectors returns selectors for the aggregates in m of all series that r selects. They have the labels as

@@ -70,8 +70,8 @@ var FamilySuffixes = map[model.MetricType][]string{
 	model.MetricTypeGaugeHistogram: {"_bucket", "_sum", "_count", "_gsum", "_gcount"},
 }
 
-// Metadata adds Options.Metadata to Recent.Metadata. It has no labels, so a restriction permits that of the metrics
-// of which the ingesters hold a permitted series.
+// Metadata returns the ingesters' metric metadata together with Options.Metadata, for one family or, if family is
+// empty, for all. An error from the ingesters is returned along with the metadata that is available.
 func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[string][]metadata.Metadata, error) {
 	all, incomplete := q.stores.ingesters.Metadata(ctx, tenantID, family)
 	for name, m := range q.opts.Metadata {
@@ -85,6 +85,9 @@ func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[st
 	if !tenant.RestrictionFromContext(ctx).Applies() || len(all) == 0 {
 		return all, incomplete
 	}
+
+	// Metadata has no labels that a restriction could match. A family is therefore permitted if the ingesters hold a
+	// permitted series of it, such as latency_bucket for the histogram latency.
 	metrics, _, err := q.stores.ingesters.Labels(ctx, allPermitted(ctx, tenantID, 0, math.MaxInt64), model.MetricNameLabel)
 	if err != nil {
 		return nil, err

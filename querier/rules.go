@@ -25,6 +25,7 @@ func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	if err == nil || steps.Len() == 1 || !mayExceedLimit {
 		return m, err
 	}
+
 	early, late := steps.Halves()
 	query.Steps = early
 	if m, err = q.Evaluate(ctx, query); err != nil {
@@ -32,41 +33,53 @@ func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	}
 	query.Steps = late
 	rest, err := q.Evaluate(ctx, query)
-	if int64(m.TotalSamples()+rest.TotalSamples())*sampleBytes > q.cfg.MaxMemory {
+	combinedBytes := int64(m.TotalSamples()+rest.TotalSamples()) * sampleBytes
+	if combinedBytes > q.cfg.MaxMemory {
 		return nil, fmt.Errorf("%w: the result is larger than --query.max-memory", budget.ErrExceeded)
 	}
 	return rules.Concat(m, rest), err
 }
 
+// evaluate runs a query once, with a memory budget of its own.
 func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matrix, error) {
 	ctx, memory, err := q.opts.Memory.Admit(ctx, q.cfg.MaxMemory)
 	if err != nil {
 		return nil, err
 	}
 	defer memory.Close()
-	engine := q.engine
-	engine.wrap, query.Wrap = query.Wrap, nil // The engine wraps the storage of each selector.
+
+	engine := q.engine // A copy, so these settings apply to this query alone.
+	// The engine wraps the storage of each selector, so query.Exec must not wrap it too.
+	engine.wrap = query.Wrap
+	query.Wrap = nil
 	engine.sink = query.Sink
 	if query.Internal {
 		engine.checkLength = func(context.Context, float64) error { return nil }
 	}
-	var m promql.Matrix
+
 	limiter := promparser.Limiter{Reserve: memory.Reserve} // The engine's parser has no access to the budget.
-	if err = limiter.Check(query.Expr); err == nil {
-		m, err = query.Exec(ctx, engine, q.Queryable())
+	if err := limiter.Check(query.Expr); err != nil {
+		return nil, classifyRuleError(ctx, err)
 	}
-	if err == nil {
-		return m, nil
+	m, err := query.Exec(ctx, engine, q.Queryable())
+	if err != nil {
+		return nil, classifyRuleError(ctx, err)
 	}
-	// Failures of storage and timeouts say nothing about the rule, so they are all retryable.
+	return m, nil
+}
+
+// classifyRuleError marks failures of storage and timeouts as series.Unavailable. They say nothing about the rule, so
+// they are all retryable. It marks an exceeded budget as series.Limited.
+func classifyRuleError(ctx context.Context, err error) error {
 	code, classified := StatusCode(err)
 	serverError := classified && code >= http.StatusInternalServerError
 	if serverError || ctx.Err() != nil || errors.As(err, new(promql.ErrQueryTimeout)) {
-		err = series.Errorf(series.Unavailable, "%w", err)
-	} else if errors.Is(err, budget.ErrExceeded) {
-		err = series.Errorf(series.Limited, "%w", err)
+		return series.Errorf(series.Unavailable, "%w", err)
 	}
-	return nil, err
+	if errors.Is(err, budget.ErrExceeded) {
+		return series.Errorf(series.Limited, "%w", err)
+	}
+	return err
 }
 
 // MetricNames returns at least the stored names of the tenant's metrics that have samples from mint to maxt, in Unix

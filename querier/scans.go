@@ -30,6 +30,9 @@ import (
 
 // lessons holds what failed attempts at a query have taught, so that the next one can succeed. It is safe for
 // concurrent use.
+//
+// For example, a scan that fails with reader.ErrNeedsRaw records needsRaw for its selector, and the next attempt reads
+// raw samples for it. query.execLocally retries only if count has grown, so the same failure is not retried twice.
 type lessons struct {
 	learned sync.Map // set of lesson
 	count   atomic.Int64
@@ -38,7 +41,7 @@ type lessons struct {
 // lesson is a fact about a selector, or about the whole query.
 type lesson struct {
 	kind    lessonKind
-	subject string // The selector, the error of a corrupt block, or as its kind says.
+	subject string // A selector, a corrupt block's error, a manifest's name, or "" for the whole query.
 }
 
 type lessonKind int
@@ -54,30 +57,23 @@ const (
 	needsIngesters                         // The bucket has failed; see read.prefersBucket.
 )
 
-// maxLessons bounds the attempts at a query.
+// maxLessons is the number of lessons after which a further corrupt block no longer causes another attempt.
 const maxLessons = 16
 
 // learn records what a scan's error, which may be nil, says about the next attempt, if anything.
 func (l *lessons) learn(sc *plan.Scan, err error) {
-	var next lesson
 	switch {
 	case errors.Is(err, reader.ErrNeedsRaw):
-		next = lesson{needsRaw, sc.Selector()}
+		l.add(lesson{kind: needsRaw, subject: sc.Selector()})
 	case errors.Is(err, samples.ErrHistograms):
-		next = lesson{hasHistograms, sc.Selector()}
+		l.add(lesson{kind: hasHistograms, subject: sc.Selector()})
 	case errors.Is(err, replicas.ErrUnconfirmed):
-		next = lesson{kind: unconfirmed}
+		l.add(lesson{kind: unconfirmed})
 	case errors.Is(err, errPinMoved):
-		next = lesson{kind: pinMoved}
-	case series.KindOf(err) == series.Corrupt:
-		next = lesson{quarantined, err.Error()}
-	default:
-		return
+		l.add(lesson{kind: pinMoved})
+	case series.KindOf(err) == series.Corrupt && l.count.Load() < maxLessons:
+		l.add(lesson{kind: quarantined, subject: err.Error()})
 	}
-	if next.kind == quarantined && l.count.Load() >= maxLessons {
-		return
-	}
-	l.add(next)
 }
 
 func (l *lessons) add(next lesson) {
@@ -86,17 +82,18 @@ func (l *lessons) add(next lesson) {
 	}
 }
 
-// maxProjectionLessons is the number of attempts after which an unreadable projection rules out all of them.
+// maxProjectionLessons is the number of lessons after which an unreadable projection rules out all of them.
 const maxProjectionLessons = 3
 
-// learnFromVectors records what the error of a vectorized attempt says about the next one, and reports whether that
-// is anything.
+// learnFromVectors records what the error of a vectorized attempt says about the next one, and reports whether the
+// error is one that reading fewer projections may avoid.
 func (l *lessons) learnFromVectors(err error) bool {
-	unreadable, ok := errors.AsType[projectionError](err)
-	switch exceeded := errors.Is(err, budget.ErrExceeded); {
-	case ok && !exceeded && l.count.Load() < maxProjectionLessons:
-		l.add(lesson{unreadableProjection, unreadable.manifest})
-	case ok || exceeded || errors.Is(err, exec.ErrNeedsStreams):
+	unreadable, isUnreadable := errors.AsType[projectionError](err)
+	exceeded := errors.Is(err, budget.ErrExceeded)
+	switch {
+	case isUnreadable && !exceeded && l.count.Load() < maxProjectionLessons:
+		l.add(lesson{kind: unreadableProjection, subject: unreadable.manifest})
+	case isUnreadable || exceeded || errors.Is(err, exec.ErrNeedsStreams):
 		l.add(lesson{kind: needsStreams})
 	default:
 		return false
@@ -105,7 +102,7 @@ func (l *lessons) learnFromVectors(err error) bool {
 }
 
 func (l *lessons) has(kind lessonKind, subject string) bool {
-	_, ok := l.learned.Load(lesson{kind, subject})
+	_, ok := l.learned.Load(lesson{kind: kind, subject: subject})
 	return ok
 }
 
@@ -163,7 +160,7 @@ type leaf struct {
 	memory *budget.Budget
 }
 
-// openScan implements exec.Env.Open.
+// openScan implements exec.Env.Open. It returns neither a leaf nor an error if the scan needs Prometheus' engine.
 func (o *scanOpener) openScan(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
 	if o.q.stores == nil || !hasSeveralTenants(ctx) {
 		return o.openLeaf(ctx, sc)
@@ -171,8 +168,11 @@ func (o *scanOpener) openScan(ctx context.Context, sc *plan.Scan) (exec.Leaf, er
 	all := &tenantsLeaf{whole: sc, scans: o.byTenant(sc)}
 	for _, s := range all.scans {
 		l, err := o.openLeaf(tenant.NewContext(ctx, s.tenant), s.Scan)
-		if l == nil {
+		if err != nil {
 			return nil, err
+		}
+		if l == nil { // If one tenant needs Prometheus' engine, the whole scan does.
+			return nil, nil
 		}
 		all.leaves = append(all.leaves, l)
 	}
@@ -183,35 +183,51 @@ func (o *scanOpener) openScan(ctx context.Context, sc *plan.Scan) (exec.Leaf, er
 func (o *scanOpener) openLeaf(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
 	l := &leaf{scan: sc, lessons: o.lessons}
 	if o.analyze {
-		ctx, _ = budget.Scope(ctx) // It ends with that of the attempt.
+		ctx, _ = budget.Scope(ctx) // The scope ends with the attempt's.
 		ctx, l.stats = querystats.NewContext(ctx)
 		l.memory = budget.FromContext(ctx)
 		o.onClose(func() { querystats.FromContext(o.ctx).Add(l.stats.Reads()) })
 	}
-	set, req, err := o.selectSeries(ctx, l)
-	if err == nil {
-		l.Reader, err = reader.New(ctx, req, set, o.lessons.has(hasHistograms, sc.Selector()))
-	}
+
+	err := o.openReader(ctx, l)
 	if errors.Is(err, reader.ErrUnsupported) {
 		l.noteFallback(err)
 		return nil, nil
-	} else if err != nil {
+	}
+	if err != nil {
 		o.lessons.learn(sc, err)
 		return nil, asAPIError(o.ctx, err)
 	}
-	o.q.e.metrics.scans.WithLabelValues(mostCompact(req.Ranges)).Inc()
 	return l, nil
+}
+
+// openReader sets l.Reader, and counts the scan.
+func (o *scanOpener) openReader(ctx context.Context, l *leaf) error {
+	set, req, err := o.selectSeries(ctx, l)
+	if err != nil {
+		return err
+	}
+	l.Reader, err = reader.New(ctx, req, set, o.lessons.has(hasHistograms, l.scan.Selector()))
+	if err != nil {
+		return err
+	}
+	o.q.e.metrics.scans.WithLabelValues(mostCompact(req.Ranges)).Inc()
+	return nil
 }
 
 // selectSeries returns the series of a leaf, and how they are read. They come from stores.open, except in a rule
 // backfill.
 func (o *scanOpener) selectSeries(ctx context.Context, l *leaf) (set *merge.Set, req plan.Request, err error) {
-	if foreign := o.q.foreign(func([]*labels.Matcher) plan.Usage { return l.scan.Usage }); foreign != nil {
-		if set, l.annos, err = openForeign(ctx, foreign, l.scan); err == nil {
-			o.onClose(set.Close)
+	usage := func([]*labels.Matcher) plan.Usage { return l.scan.Usage }
+	if foreign := o.q.foreign(usage); foreign != nil {
+		set, l.annos, err = openForeign(ctx, foreign, l.scan)
+		if err != nil {
+			return nil, req, err
 		}
-		return set, plan.Request{Scan: l.scan}, err
+		o.onClose(set.Close)
+		return set, plan.Request{Scan: l.scan}, nil
 	}
+
 	r, err := o.newRead(ctx, l.scan)
 	if err != nil {
 		return nil, req, err
@@ -232,6 +248,7 @@ func (o *scanOpener) register(l *leaf) {
 	o.leaves[l.scan] = l
 }
 
+// newRead returns the read for a scan, with the lessons of earlier attempts applied.
 func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err error) {
 	r = read{Scan: sc, promQL: true, allReplicas: o.lessons.has(unconfirmed, "")}
 	r.start, r.end = sc.Bounds()
@@ -239,10 +256,12 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 	if o.lessons.has(needsRaw, sc.Selector()) {
 		r.mode = rawOnly
 	}
-	// The last few hours have hardly any copies, and alerts should not wait for the bucket.
+
+	// The last few hours have hardly any disposable copies, and alerts should not wait for the bucket.
 	stores := o.q.stores
 	isRecent := stores.ingestersCover(r.start) && r.start > stores.now().Add(-unsettledRange).UnixMilli()
-	r.prefersBucket = (sc.BesideProjections || !isRecent) && !o.lessons.has(needsIngesters, "")
+	bucketHasFailed := o.lessons.has(needsIngesters, "")
+	r.prefersBucket = (sc.BesideProjections || !isRecent) && !bucketHasFailed
 	r.bypassed = &o.bypassed
 	r.tenant, err = tenant.FromContext(ctx)
 	return r, err

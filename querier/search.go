@@ -31,8 +31,8 @@ func searchResults(
 		return storage.ErrSearchResultSet(err, warnings)
 	}
 	if hints != nil && hints.Filter != nil {
-		hints = new(*hints)
-		hints.Filter = cancelableFilter{ctx, hints.Filter}
+		hints = new(*hints) // Leave the caller's hints unchanged.
+		hints.Filter = cancelableFilter{ctx: ctx, filter: hints.Filter}
 	}
 	results := storage.ApplySearchHints(sorted, hints)
 	if err := ctx.Err(); err != nil {

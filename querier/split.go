@@ -34,23 +34,33 @@ type splitter struct {
 	*Querier
 	coordinator  *split.Coordinator
 	configHash   uint64
-	recentCounts *lru.Cache[uint64, int] // Of recentSeries, by the hash of the tenant, the selector and the period.
+	recentCounts *lru.Cache[uint64, int] // Caches the results of recentSeries.
 }
 
 // newSplitter returns nil if q cannot take part in split queries.
 func newSplitter(q *Querier) *splitter {
+	// Create the coordinator in any case, so that its metrics are always registered.
 	coordinator := split.NewCoordinator(q.opts.Logger, q.opts.Registerer)
 	if q.opts.Queriers == nil {
 		return nil
 	}
 	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
-	return &splitter{q, coordinator, xxhash.Sum64String(settings), lru.New[uint64, int](recentCountsBytes)}
+	return &splitter{
+		Querier:      q,
+		coordinator:  coordinator,
+		configHash:   xxhash.Sum64String(settings),
+		recentCounts: lru.New[uint64, int](recentCountsBytes),
+	}
 }
 
 // split returns the tasks of a query, or nil if it should run in this querier alone, and the reason for the decision.
 // Errors are left for that run to report.
 func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason string) {
-	if s == nil || q.stores != s.stores || q.e.wrap != nil || q.e.sink != nil {
+	if s == nil {
+		return nil, ""
+	}
+	// Other queriers can reach neither foreign storage nor a sink in this process.
+	if q.stores != s.stores || q.e.wrap != nil || q.e.sink != nil {
 		return nil, ""
 	}
 	tenantID, err := tenant.FromContext(ctx)
@@ -63,6 +73,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	case len(queriers) < 2:
 		return nil, "no other querier with this version is active"
 	}
+
 	planCtx, cancel := withCheckTimeout(ctx)
 	defer cancel()
 	parsed, err := q.parse() // Planning modifies the statement.
@@ -85,11 +96,14 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	if n < 2 {
 		return nil, reason
 	}
+
+	// Prefer cutting by time. Cut by series only if that gives more pieces.
 	pieces, notByTime := s.cutByTime(q, all, n)
 	if len(pieces) < n {
 		bySeries, notBySeries := s.cutBySeries(q, root, work, n)
-		if len(bySeries) > len(pieces) && q.projectsDays(planCtx) { // They save more than other queriers would.
-			bySeries, notBySeries = nil, "shards are not evaluated on projections"
+		if len(bySeries) > len(pieces) && q.projectsDays(planCtx) { // Projections save more than other queriers would.
+			bySeries = nil
+			notBySeries = "shards are not evaluated on projections"
 		}
 		if len(bySeries) > len(pieces) {
 			pieces = bySeries
@@ -98,6 +112,8 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 			return nil, fmt.Sprintf("%s; by time: %s; by series: %s", reason, notByTime, notBySeries)
 		}
 	}
+
+	// Tell each piece what this querier knows of the catalog; see catchUp and masksChanged.
 	masks, err := s.masksHash(planCtx, tenantID) // First, so that no piece reads an older version.
 	if err != nil {
 		return nil, "failed to list blocks: " + err.Error()
@@ -108,8 +124,10 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	}
 	for _, p := range pieces {
 		p.Tenant = tenantID
-		p.ConfigHash, p.MasksHash = s.configHash, masks
-		p.BlocksHash, p.BlocksAge = hash, age.Milliseconds()
+		p.ConfigHash = s.configHash
+		p.MasksHash = masks
+		p.BlocksHash = hash
+		p.BlocksAge = age.Milliseconds()
 		setRequestOptions(ctx, p)
 	}
 	return split.Assign(pieces, queriers), reason
@@ -123,18 +141,9 @@ func (s *splitter) estimate(
 	if err != nil {
 		return nil, err
 	}
-	scans := root.Scans()
-	for _, n := range root.Nodes() {
-		if n.Op == plan.OpFallback && len(n.Inputs) == 0 {
-			mint, maxt := n.FallbackBounds(lookback)
-			for _, matchers := range parser.ExtractSelectors(n.Expr) {
-				sc := plan.Select(matchers, plan.Usage{}, nil)
-				sc.Window = plan.Window{Func: "unknown", Steps: plan.Steps{Start: maxt, End: maxt, Step: 1}, Range: maxt - mint}
-				scans = append(scans, sc)
-			}
-		}
-	}
-	work, vectorizable := map[*plan.Scan]split.Work{}, plan.VectorizableScans(root)
+	scans := slices.Concat(root.Scans(), fallbackScans(root, lookback))
+	vectorizable := plan.VectorizableScans(root)
+	work := map[*plan.Scan]split.Work{}
 	for _, sc := range scans {
 		req := plan.Request{Scan: sc, Aliases: s.stores.metricAliases(ctx, sc.Matchers), MaxResolution: maxResolution(ctx)}
 		if requestOptions(ctx).NoDedup {
@@ -158,6 +167,23 @@ func (s *splitter) estimate(
 	return work, nil
 }
 
+// fallbackScans returns a stand-in for each selector that Prometheus' engine reads by itself: a scan with a single step
+// whose window covers the selector's whole time range.
+func fallbackScans(root *plan.Node, lookback time.Duration) (scans []*plan.Scan) {
+	for _, n := range root.Nodes() {
+		if n.Op != plan.OpFallback || len(n.Inputs) > 0 {
+			continue
+		}
+		mint, maxt := n.FallbackBounds(lookback)
+		for _, matchers := range parser.ExtractSelectors(n.Expr) {
+			sc := plan.Select(matchers, plan.Usage{}, nil)
+			sc.Window = plan.Window{Func: "unknown", Steps: plan.Steps{Start: maxt, End: maxt, Step: 1}, Range: maxt - mint}
+			scans = append(scans, sc)
+		}
+	}
+	return scans
+}
+
 // cutByTime returns up to n pieces that each evaluate a range of steps, and the reason in case they are fewer than two.
 func (s *splitter) cutByTime(q *query, work []split.Work, n int) (pieces []*split.Piece, whyNot string) {
 	if q.isInstant() {
@@ -171,9 +197,12 @@ func (s *splitter) cutByTime(q *query, work []split.Work, n int) (pieces []*spli
 	if stmt.Expr, err = s.parser.ParseExpr(q.String()); err != nil {
 		return nil, err.Error()
 	}
-	if _, ok := steps.Analyze(stmt); !ok || slices.ContainsFunc(work, func(w split.Work) bool { return w.Annotated }) {
+	_, divisible := steps.Analyze(stmt)
+	annotated := slices.ContainsFunc(work, func(w split.Work) bool { return w.Annotated })
+	if !divisible || annotated {
 		return nil, "results or annotations depend on the whole range"
 	}
+
 	for _, r := range split.ByTime(steps.NewRange(stmt.Start, stmt.End, stmt.Interval), work, n) {
 		p := q.newPiece()
 		start, end := r.Times()
@@ -196,7 +225,8 @@ func (s *splitter) cutBySeries(
 			below = append(below, work[sc])
 		}
 		if split.WorthSharding(node, below, s.cfg.SplitSamples) {
-			nodes, sharded = append(nodes, uint32(i)), append(sharded, below...)
+			nodes = append(nodes, uint32(i))
+			sharded = append(sharded, below...)
 		}
 	}
 	if len(nodes) == 0 {
@@ -206,7 +236,8 @@ func (s *splitter) cutBySeries(
 	for index := range count {
 		p := q.newPiece()
 		p.Nodes = nodes
-		p.ShardIndex, p.ShardCount = index, count
+		p.ShardIndex = index
+		p.ShardCount = count
 		pieces = append(pieces, p)
 	}
 	return pieces, "too little work for several shards"
@@ -222,9 +253,11 @@ func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *prom
 	}
 	if errors.Is(err, split.ErrIndivisible) {
 		return nil
-	} else if err != nil {
+	}
+	if err != nil {
 		return &promql.Result{Err: err}
 	}
+
 	// byNode returns the i-th matrix of each result.
 	byNode := func(i int) (matrices []promql.Matrix) {
 		for _, r := range results {
@@ -233,9 +266,11 @@ func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *prom
 		return matrices
 	}
 	if nodes := tasks[0].Piece.GetNodes(); len(nodes) == 0 {
+		// The pieces were cut by time, so their results only need to be joined.
 		result = &promql.Result{}
 		result.Value, result.Err = steps.Concat(budget.FromContext(ctx), byNode(0)...)
 	} else {
+		// The pieces were cut by series. Run the plan here, with their results in place of the sharded nodes.
 		q.run = func(ctx context.Context, x *exec.Execution, root *plan.Node) (r promql.Result) {
 			shardable := plan.FindShardable(root)
 			for i, node := range nodes {
@@ -249,6 +284,7 @@ func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *prom
 			return q.execAgain(ctx)
 		}
 	}
+
 	var annos []annotations.Annotations
 	for _, r := range results {
 		annos = append(annos, r.Annotations)
@@ -263,7 +299,8 @@ func (q *query) execAgain(ctx context.Context) *promql.Result {
 	if err != nil {
 		return &promql.Result{Err: err}
 	}
-	q.Query, q.run = parsed, nil
+	q.Query = parsed
+	q.run = nil
 	result, _ := q.execLocally(ctx, false)
 	return result
 }
@@ -284,7 +321,8 @@ func (s *splitter) runTasks(ctx context.Context, tasks []split.Task) ([]*split.R
 
 // describeSplit returns a function that adds how and why the query is split to the explanation of its plan.
 func (q *query) describeSplit(root *plan.Node, analyze bool) func(*plan.Node, *plan.Explanation) {
-	tasks, details := q.tasks, map[*plan.Node][]string{}
+	tasks := q.tasks
+	details := map[*plan.Node][]string{}
 	switch {
 	case tasks != nil && analyze:
 		details[root] = []string{"would be split, but is analyzed in this querier alone: " + q.splitReason}

@@ -106,9 +106,11 @@ func (s *stores) view(ctx context.Context, tenant string) (*store.View, error) {
 	return new(pinned(ctx, tenant, current)), nil
 }
 
-// tombstones returns those of a view that overlap [mint, maxt] (Unix ms), or the last known ones if view is nil.
+// tombstones returns a view's tombstones that overlap [mint, maxt] (Unix ms), or the last known ones if view is nil.
 func (s *stores) tombstones(view *store.View, tenant string, mint, maxt int64) []*block.Tombstone {
-	if view == nil { // The new results of rules are in the bucket, and the old ones are better than none.
+	if view == nil {
+		// A replacing backfill masks the old results of a rule. Its new results are in the bucket, which is unavailable,
+		// and the old ones are better than none.
 		isReplacement := func(t *block.Tombstone) bool { return t.Replacement != nil }
 		return slices.DeleteFunc(s.bucket.Tombstones(tenant, mint, maxt), isReplacement)
 	}
@@ -173,7 +175,8 @@ type outage struct {
 	warnings annotations.Annotations
 }
 
-// ofIngesters returns nil if err is, or if the request allows a partial response.
+// ofIngesters takes the error of reading the ingesters, which may be nil, and returns the error that fails the request.
+// If the request allows a partial response, it adds a warning and returns nil instead.
 func (o *outage) ofIngesters(err error) error {
 	if err == nil || o.tolerate("ingesters", err) {
 		return nil
@@ -186,23 +189,26 @@ func (o *outage) ofBlocks(err error) error {
 	if err == nil || o.tolerate("bucket", err) {
 		return nil
 	}
-	return err // It names the object.
+	return err // The error already names the object.
 }
 
 // ofListing is like ofIngesters for listing blocks, which is also dispensable if the ingesters hold all samples from
 // mint on.
 func (o *outage) ofListing(err error, mint int64) error {
-	switch {
-	case err == nil || o.tolerate("bucket", err):
-	case series.KindOf(err) == series.Unavailable && o.ctx.Err() == nil &&
-		!requestOptions(o.ctx).NoWarnings && o.stores.ingestersCover(mint):
-		o.warnings.Add(fmt.Errorf("bucket is unavailable, result contains ingester data only: %w", err))
-	default:
-		return fmt.Errorf("query bucket: %w", err)
+	if err == nil || o.tolerate("bucket", err) {
+		return nil
 	}
-	return nil
+	bucketIsDown := series.KindOf(err) == series.Unavailable && o.ctx.Err() == nil
+	canWarn := !requestOptions(o.ctx).NoWarnings
+	if bucketIsDown && canWarn && o.stores.ingestersCover(mint) {
+		o.warnings.Add(fmt.Errorf("bucket is unavailable, result contains ingester data only: %w", err))
+		return nil
+	}
+	return fmt.Errorf("query bucket: %w", err)
 }
 
+// tolerate turns err into a warning if the request allows a partial response, and reports whether it did. A request
+// that has ended or exceeded its budget always fails, because the store is not at fault.
 func (o *outage) tolerate(store string, err error) bool {
 	if !requestOptions(o.ctx).Partial || o.ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 		return false

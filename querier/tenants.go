@@ -28,7 +28,9 @@ const originalPrefix = "original_"
 
 // exposedName returns the name that a stored label has in a request for several tenants.
 func exposedName(name string) string {
-	if rest, ok := strings.CutSuffix(name, tenant.Label); ok && strings.ReplaceAll(rest, originalPrefix, "") == "" {
+	// The names that collide are tenant.Label with any number of prefixes, including none. Each gets one more.
+	prefixes, ok := strings.CutSuffix(name, tenant.Label)
+	if ok && strings.ReplaceAll(prefixes, originalPrefix, "") == "" {
 		return originalPrefix + name
 	}
 	return name
@@ -42,7 +44,7 @@ func storedName(name string) string {
 	return name
 }
 
-// addTenant modifies the sorted labels of a stored series.
+// addTenant adds tenant.Label to the sorted labels of a stored series, and renames those that collide, in place.
 func addTenant(list []labels.Label, tenantID string) []labels.Label {
 	renamed := false
 	for i, l := range list {
@@ -68,7 +70,8 @@ func selectTenants(ctx context.Context, matchers []*labels.Matcher) (selectors [
 		return []tenantSelector{{ctx: ctx, matchers: matchers}}
 	}
 	for _, tenantID := range tenant.AllFromContext(ctx) {
-		s, matches := tenantSelector{ctx: tenant.NewContext(ctx, tenantID), tenant: tenantID}, true
+		s := tenantSelector{ctx: tenant.NewContext(ctx, tenantID), tenant: tenantID}
+		matches := true
 		for _, m := range matchers {
 			if m.Name == tenant.Label {
 				matches = matches && m.Matches(tenantID)
@@ -129,7 +132,7 @@ func (o *scanOpener) byTenant(sc *plan.Scan) []tenantScan {
 	if o.divided[sc] == nil {
 		for _, s := range selectTenants(o.ctx, sc.Matchers) {
 			part := sc.WithSelector(s.matchers, o.q.stores.replicaLabels(s.ctx))
-			o.divided[sc] = append(o.divided[sc], tenantScan{part, s.ctx, s.tenant})
+			o.divided[sc] = append(o.divided[sc], tenantScan{Scan: part, ctx: s.ctx, tenant: s.tenant})
 		}
 	}
 	return o.divided[sc]
@@ -171,11 +174,15 @@ func (t *tenantsLeaf) RowsRead() (rows int64) {
 	return rows
 }
 
-func (t *tenantsLeaf) Err() (err error) {
+// Err returns the first error. It asks every leaf all the same, because leaf.Err records lessons for the next attempt.
+func (t *tenantsLeaf) Err() (first error) {
 	for _, l := range t.leaves {
-		err = cmp.Or(err, l.Err())
+		err := l.Err()
+		if first == nil {
+			first = err
+		}
 	}
-	return err
+	return first
 }
 
 func (t *tenantsLeaf) Annotations() (annos annotations.Annotations) {
@@ -189,18 +196,21 @@ func (t *tenantsLeaf) Split(n int) []encoding.ID {
 	if len(t.leaves) == 0 {
 		return nil
 	}
-	return slices.MaxFunc(t.leaves, func(a, b exec.Leaf) int { return cmp.Compare(a.Size(), b.Size()) }).Split(n)
+	largest := slices.MaxFunc(t.leaves, func(a, b exec.Leaf) int { return cmp.Compare(a.Size(), b.Size()) })
+	return largest.Split(n)
 }
 
 func (t *tenantsLeaf) Read(ctx context.Context, from, to *encoding.ID, keep func(*stream.Labels) bool) stream.Iterator {
-	t.copyParams.Do(func() { // The executor sets them after it has opened the scan.
+	t.copyParams.Do(func() { // The executor sets StepParams only after it has opened the scan.
 		for _, s := range t.scans {
 			s.StepParams = t.whole.StepParams
 		}
 	})
-	i, next := 0, stream.Iterator(nil)
+
+	i := 0                   // The index of the tenant being read.
+	var next stream.Iterator // That tenant's series, or nil before the first is read.
 	expose := func(ls stream.Labels) stream.Labels {
-		ls.Table = tenantLabels{ls.Table, t.scans[i].tenant}
+		ls.Table = tenantLabels{stored: ls.Table, tenant: t.scans[i].tenant}
 		return ls
 	}
 	var keepStored func(*stream.Labels) bool
@@ -208,7 +218,7 @@ func (t *tenantsLeaf) Read(ctx context.Context, from, to *encoding.ID, keep func
 		keepStored = func(ls *stream.Labels) bool { return keep(new(expose(*ls))) }
 	}
 	return func() (*stream.Series, error) {
-		for ; i < len(t.leaves); i, next = i+1, nil {
+		for i < len(t.leaves) {
 			if next == nil {
 				next = t.leaves[i].Read(tenant.NewContext(ctx, t.scans[i].tenant), from, to, keepStored)
 			}
@@ -219,6 +229,8 @@ func (t *tenantsLeaf) Read(ctx context.Context, from, to *encoding.ID, keep func
 			if s != nil || err != nil {
 				return s, err
 			}
+			i++
+			next = nil
 		}
 		return nil, nil
 	}
@@ -238,5 +250,7 @@ func (t tenantLabels) Get(row uint32, name string) string {
 }
 
 func (t tenantLabels) Append(dst []labels.Label, row uint32) []labels.Label {
-	return append(dst, addTenant(t.stored.Append(dst[len(dst):], row), t.tenant)...)
+	// Use the spare capacity of dst, so that addTenant sees only the labels of this row.
+	stored := t.stored.Append(dst[len(dst):], row)
+	return append(dst, addTenant(stored, t.tenant)...)
 }
