@@ -27,8 +27,10 @@ import (
 )
 
 const (
-	util, utilRatio = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_UTIL_RATIO"
-	energy, joules  = "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "DCGM_FI_DEV_GPU_ENERGY_JOULES_TOTAL"
+	util      = "DCGM_FI_DEV_GPU_UTIL"
+	utilRatio = "DCGM_FI_DEV_GPU_UTIL_RATIO"
+	energy    = "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION"
+	joules    = "DCGM_FI_DEV_GPU_ENERGY_JOULES_TOTAL"
 )
 
 // appendUpgrade appends two GPUs at 50% utilization and 600 W, with a sample every 15 s in [from, to). Their exporters
@@ -49,7 +51,9 @@ func appendUpgrade(from, to int64, params ...string) func(storage.AppenderV2) {
 					{energy, "DCGM_FI_DRIVER_VERSION", usedJoules * 1000, true},
 					{joules, "DCGM_FI_SYSTEM_DRIVER_VERSION", usedJoules, false},
 				} {
-					if m.old && at > upgrade || !m.old && at < upgrade {
+					hasEnded := m.old && at > upgrade
+					startsLater := !m.old && at < upgrade
+					if hasEnded || startsLater {
 						continue
 					}
 					if m.old && at == upgrade {
@@ -176,10 +180,14 @@ func TestAliasesNotApplied(t *testing.T) {
 	require.NotContains(t, string(body), energy)
 	require.Equal(t, 400, s.Get("/api/v1/query", url.Values{"query": {"1"}, "aliases": {"perhaps"}}).Code)
 
-	s.Listen(func(c *querier.Config, o *querier.Options) { c.MetricAliases, o.Registerer = nil, nil })
+	s.Listen(func(c *querier.Config, o *querier.Options) {
+		c.MetricAliases = nil
+		o.Registerer = nil
+	})
 	require.Empty(t, s.Vector(util, at))
 	s.Listen(func(c *querier.Config, o *querier.Options) {
-		c.MetricAliases, o.Registerer = []alias.Pair{{Name: "busy", Alias: utilRatio, Factor: 10}}, nil
+		c.MetricAliases = []alias.Pair{{Name: "busy", Alias: utilRatio, Factor: 10}}
+		o.Registerer = nil
 	})
 	require.Equal(t, map[string]string{"{}": "5"}, s.Vector("avg(busy)", at))
 }
@@ -231,10 +239,15 @@ func TestAliasesInBlocksMatchHead(t *testing.T) {
 		for gpu := range int64(6) {
 			upgrade := int64(midnight + (24+gpu*4)*hour)
 			for at := from + gpu; at < to; at += 60_000 {
-				busy, used := float64((at/60_000*7+gpu)%101), float64((at-midnight)/10)
-				host, names := "Hostname", []string{util, energy}
+				busy := float64((at/60_000*7 + gpu) % 101)
+				used := float64((at - midnight) / 10)
+				host := "Hostname"
+				names := []string{util, energy}
 				if at >= upgrade {
-					host, names, busy, used = "hostname", []string{utilRatio, joules}, busy/100, used/1000
+					host = "hostname"
+					names = []string{utilRatio, joules}
+					busy /= 100
+					used /= 1000
 				}
 				for i, v := range []float64{busy, used} {
 					ls := labelSet("__name__", names[i], "cluster", string(rune('a'+gpu%2)),
@@ -244,7 +257,8 @@ func TestAliasesInBlocksMatchHead(t *testing.T) {
 			}
 		}
 	}
-	reference, s := newServer(t, nil), newServer(t, nil)
+	reference := newServer(t, nil)
+	s := newServer(t, nil)
 	for from := int64(midnight); from < end; from += 24 * hour {
 		queriertest.Fill(t, reference.Ingester.DB, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
 		s.writeBlock(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
@@ -293,7 +307,8 @@ func BenchmarkAliases(b *testing.B) {
 		for _, length := range []time.Duration{0, 50 * time.Minute} {
 			b.Run(fmt.Sprint(name, " ", length), func(b *testing.B) {
 				b.ReportAllocs()
-				end, text := time.UnixMilli(base+hour-1), "sum by (cluster) (avg_over_time("+name+"[5m]))"
+				end := time.UnixMilli(base + hour - 1)
+				text := "sum by (cluster) (avg_over_time(" + name + "[5m]))"
 				for b.Loop() {
 					query, err := s.Querier.Engine().NewRangeQuery(ctx, s.Querier.Queryable(), nil,
 						text, end.Add(-length), end, 30*time.Second)

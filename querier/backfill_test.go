@@ -46,7 +46,7 @@ const (
 func (l *lifecycle) upload(from, to, step int64, v float64, name string, ls ...string) {
 	l.Upload(func(app storage.AppenderV2) {
 		lset := labels.FromStrings(append([]string{"__name__", name}, ls...)...)
-		for at := from + 1000; at < to; at += step {
+		for at := from + uploadOffset; at < to; at += step {
 			switch v {
 			case nativeHistograms:
 				_, err := app.Append(0, lset, 0, midnight+at, 0, nil, testHistogram(1), storage.AppendV2Options{})
@@ -90,14 +90,14 @@ func TestBackfillExpiredSeries(t *testing.T) {
 	l.upload(0, 24*hour, minute, 0, "x", "node", "b")
 	for range 2 {
 		l.compactAll()
-		l.requireSum(`count_over_time(x{node="a"}[2d])`, 720)
-		l.requireSum(`count_over_time(x{node="b"}[2d])`, 0) // It matches the expired selector too.
+		l.requireSum(`count_over_time(x{node="a"}[2d])`, 720) // The first 12 hours, in minutes.
+		l.requireSum(`count_over_time(x{node="b"}[2d])`, 0)   // It matches the expired selector too.
 		require.Contains(t, fmt.Sprint(l.queryAt(48*hour, "count_over_time(x[2d])").Warnings), "predates a backfill")
 		form := url.Values{
 			"query": {`count_over_time(x{node="a"}[2d])`}, "time": {strconv.FormatInt((midnight+48*hour)/1000, 10)},
 			"max_source_resolution": {"0s"},
 		}
-		require.Contains(t, l.Get("/api/v1/query", form).Body, `"1080"`)
+		require.Contains(t, l.Get("/api/v1/query", form).Body, `"1080"`) // The 18 late hours.
 	}
 }
 

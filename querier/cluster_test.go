@@ -83,11 +83,17 @@ func appendRandom(app storage.AppenderV2, metric string, params ...string) {
 	}
 }
 
+// oneMetricBytes is enough memory to query one metric of appendRandom from a remote ingester, but not two.
+const oneMetricBytes = 170_000
+
 // All selectors of a query share one budget of fetched bytes. Exceeding it is the query's fault, so it never yields a
 // partial response.
 func TestMaxFetchedBytes(t *testing.T) {
-	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxMemory = 170_000 }))
-	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x"); appendRandom(app, "y") })
+	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxMemory = oneMetricBytes }))
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		appendRandom(app, "x")
+		appendRandom(app, "y")
+	})
 	for range 2 { // each request has its own budget
 		resp := s.Query("sum(rate(x[1h]))", base+hour)
 		require.Equal(t, 200, resp.Code, resp.Body)
@@ -115,9 +121,13 @@ func TestMaxTotalFetchedBytes(t *testing.T) {
 	s := newServer(t, func(c *querier.Config, opts *querier.Options) {
 		opts.Ingesters = blockingIngester{opts.Ingesters.(*queriertest.Ingester)}
 		remoteIngester(t, 0, nil)(c, opts)
-		c.MaxMemory, opts.Memory = 170_000, budget.NewPool(170_000)
+		c.MaxMemory = oneMetricBytes
+		opts.Memory = budget.NewPool(oneMetricBytes)
 	})
-	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x"); appendRandom(app, "y") })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		appendRandom(app, "x")
+		appendRandom(app, "y")
+	})
 	get := func(query string) queriertest.Response {
 		return s.Query(query, base+hour, "partial_response", "true")
 	}
@@ -164,7 +174,10 @@ func TestRemoteReadFetchLimit(t *testing.T) {
 	require.Equal(t, 200, response.StatusCode, "%s", body)
 	require.Len(t, countChunkSamples(t, body), 100)
 
-	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "y"); appendRandom(app, "z") })
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		appendRandom(app, "y")
+		appendRandom(app, "z")
+	})
 	for _, kind := range queriertest.ReadResponseTypes {
 		response, body = s.RemoteRead(base, base+hour, kind)
 		require.Equal(t, http.StatusUnprocessableEntity, response.StatusCode, "%s", body)
@@ -240,7 +253,8 @@ type brokenStream struct {
 }
 
 func (s *brokenStream) SendMsg(m any) error {
-	if s.remaining--; s.remaining < 0 {
+	s.remaining--
+	if s.remaining < 0 {
 		return status.Error(codes.Unavailable, "connection reset")
 	}
 	return s.ServerStream.SendMsg(m)
@@ -264,7 +278,7 @@ func TestIngesterFailsInMidStream(t *testing.T) {
 		})
 		intercept := func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 			if victim.Load() == int64(member) {
-				stream = &brokenStream{stream, 2} // The summary and the first series.
+				stream = &brokenStream{ServerStream: stream, remaining: 2} // The summary and the first series.
 			}
 			return handle(srv, stream)
 		}
@@ -280,7 +294,7 @@ func TestIngesterFailsInMidStream(t *testing.T) {
 		require.Empty(t, resp.Warnings)
 		require.Contains(t, string(resp.Data), fmt.Sprintf(`"%d"`, numSeries*(numSeries-1)/2))
 	}
-	require.Positive(t, store.retries.Load()) // The standby's failure needs none.
+	require.Positive(t, store.retries.Load()) // Not one per ingester, because a failed standby needs no retry.
 }
 
 // retryCounter counts the scans that ask for all replicas.

@@ -40,7 +40,8 @@ func (b *slowBucket) GetRange(ctx context.Context, name string, off, length int6
 func TestColdQueriesTakeFewRounds(t *testing.T) {
 	t.Parallel()
 	const days, nodes = 12, 1000
-	s, rng := newServer(t, nil), rand.New(rand.NewPCG(1, 2))
+	s := newServer(t, nil)
+	rng := rand.New(rand.NewPCG(1, 2))
 	for d := range int64(days) {
 		s.Upload(func(app storage.AppenderV2) {
 			for node := range nodes {
@@ -72,7 +73,8 @@ func TestColdQueriesTakeFewRounds(t *testing.T) {
 			q, err := querier.New(cfg, querier.Options{Ingesters: &queriertest.Ingester{}, Bucket: blocks})
 			require.NoError(t, err)
 
-			ctx, start := tenant.NewContext(t.Context(), testTenant), time.Now()
+			ctx := tenant.NewContext(t.Context(), testTenant)
+			start := time.Now()
 			from, to := time.UnixMilli(midnight+2*hour), time.UnixMilli(midnight+days*day-hour)
 			prepared, err := q.Engine().NewRangeQuery(ctx, q.Queryable(), nil, query, from, to, time.Hour)
 			require.NoError(t, err)

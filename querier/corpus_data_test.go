@@ -142,7 +142,8 @@ func (f *fleetBuilder) gpus() {
 				f.gauge(15_000, 4_000, "DCGM_FI_DEV_FB_FREE", busy...)
 				f.xid(g, n, gpu)
 				for id := range 3 {
-					pod, profile := []string{"p0", "p1", ""}[id], []string{"1g.10gb", "2g.20gb"}[id%2]
+					pod := []string{"p0", "p1", ""}[id]
+					profile := []string{"1g.10gb", "2g.20gb"}[id%2]
 					instance := with("GPU_I_ID", fmt.Sprint(id), "GPU_I_PROFILE", profile, "pod", pod)
 					f.gauge(0.5, 0.1, "DCGM_FI_PROF_GR_ENGINE_ACTIVE", instance...)
 				}
@@ -165,7 +166,8 @@ func (f *fleetBuilder) xid(g, n int, gpu []string) {
 func (f *fleetBuilder) cluster() {
 	for _, c := range []string{"a", "b"} {
 		for n := range 2 {
-			node, rack := fmt.Sprintf("%s-node-%d", c, n), fmt.Sprintf("%s-r%d", c, n)
+			node := fmt.Sprintf("%s-node-%d", c, n)
+			rack := fmt.Sprintf("%s-r%d", c, n)
 			f.add(func(i int) point { return point{v: float64(min(1, i%97))} },
 				"up", "cluster", c, "node", node, "job", "dcgm-exporter", "instance", node+":9400")
 			f.add(func(int) point { return point{v: 1} },

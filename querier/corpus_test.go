@@ -45,7 +45,7 @@ func corpus(t testing.TB) []corpusQuery {
 			continue
 		}
 		text, instant := strings.CutPrefix(line, "instant ")
-		queries = append(queries, corpusQuery{i + 1, text, instant})
+		queries = append(queries, corpusQuery{line: i + 1, text: text, instantOnly: instant})
 	}
 	return queries
 }
@@ -147,10 +147,10 @@ type evaluation struct {
 }
 
 var evaluations = []evaluation{
-	{"overlapping blocks", 2*hour - 3*60_000, 0, 0, false},
-	{"last sample", fleetDuration - step, 0, 0, true},
-	{"full range", 10 * 60_000, fleetDuration, 7 * time.Minute, true},
-	{"block and head", 4*hour - 40*60_000, 4*hour + 10*60_000, 45 * time.Second, false},
+	{name: "overlapping blocks", start: 2*hour - 3*minute},
+	{name: "last sample", start: fleetDuration - step, useStartTimestamps: true},
+	{name: "full range", start: 10 * minute, end: fleetDuration, step: 7 * time.Minute, useStartTimestamps: true},
+	{name: "block and head", start: 4*hour - 40*minute, end: 4*hour + 10*minute, step: 45 * time.Second},
 }
 
 func TestCorpusMatchesReference(t *testing.T) {
@@ -162,7 +162,8 @@ func TestCorpusMatchesReference(t *testing.T) {
 	nonEmpty := 0
 	for i, q := range corpus(t) {
 		found := false
-		for _, e := range size(evaluations[i%len(evaluations):][:1], evaluations) {
+		inTurn := evaluations[i%len(evaluations)]
+		for _, e := range size([]evaluation{inTurn}, evaluations) {
 			if q.instantOnly && e.step > 0 {
 				continue
 			}

@@ -38,6 +38,7 @@ func TestScansDetectBitFlips(t *testing.T) {
 	}))
 	written := s.compacted(nil, 0)
 	require.Len(t, written, 1)
+	// evaluate reads the block with empty caches, and returns the result of each query, or "" if it fails.
 	evaluate := func() (values []string) {
 		r := scan.NewReader(&s.Objects, 1<<20, nil)
 		open := func(ctx context.Context, sc *plan.Scan) (exec.Leaf, error) {
@@ -65,10 +66,11 @@ func TestScansDetectBitFlips(t *testing.T) {
 				Interval: 10 * time.Minute, LookbackDelta: 5 * time.Minute,
 			}, plan.Options{})
 			found, _, err := exec.New(root, exec.Env{Open: open, RowsPerWorker: 1}).Run(t.Context(), false)
-			values = append(values, fmt.Sprint(found, err))
 			if err != nil {
-				values[len(values)-1] = ""
+				values = append(values, "")
+				continue
 			}
+			values = append(values, fmt.Sprint(found, err))
 		}
 		return values
 	}

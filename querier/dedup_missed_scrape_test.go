@@ -29,7 +29,7 @@ func TestDedupMissedScrapes(t *testing.T) {
 				s := newLossyHAServer(t, now, offset, missed)
 				for query, want := range map[string]float64{"rate": 10, "irate": 10, "increase": 600} {
 					values := s.rangeValues(query+"(c_total[1m])", base+5*minute, now-minute, 15)
-					require.Len(t, values, 137)
+					require.Len(t, values, 34*4+1) // From minute 5 to minute 39.
 					for at, v := range values {
 						require.InDelta(t, want, v, want/1000, "%s at %v", query, at)
 					}

@@ -20,7 +20,8 @@ func unreliablePairs(rng *rand.Rand, hours int64) (data []oracleSeries) {
 		to := from + hour + rng.Int64N(hours*hour)
 		for _, replica := range []string{"a", "b"} {
 			s := oracleSeries{labels: labelSet("__name__", "x_total", "pod", fmt.Sprint(pod), "prometheus_replica", replica)}
-			skew, at := rng.Int64N(2*minute), from+rng.Int64N(30_000)
+			skew := rng.Int64N(2 * minute)
+			at := from + rng.Int64N(30_000)
 			for ; at < min(to, base+hours*hour); at += 30_000 {
 				if rng.IntN(250) == 0 {
 					at += 30_000 * rng.Int64N(20)
@@ -44,7 +45,8 @@ func TestDedupOfFewSteps(t *testing.T) {
 			appendOracle(t, app, data, func(p sample) bool { return p.at >= base+from && p.at < base+to })
 		}
 	}
-	head, mixed := newServer(t, nil), newServer(t, nil)
+	head := newServer(t, nil)
+	mixed := newServer(t, nil)
 	queriertest.Fill(t, head.Ingester.DB, between(0, day))
 	for _, from := range []int64{0, 2 * hour, 2 * hour, 4 * hour} { // Two ingesters have uploaded the second block.
 		mixed.Upload(between(from, from+2*hour))

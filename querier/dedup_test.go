@@ -115,16 +115,18 @@ func TestDedupStaleMarkerFromSurvivor(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for _, dead := range []string{"a", "b"} {
 			for _, replica := range []string{"a", "b"} {
-				ls, offset := labelSet("__name__", "x", "dead", dead, "prometheus_replica", replica), int64(0)
+				ls := labelSet("__name__", "x", "dead", dead, "prometheus_replica", replica)
+				offset := int64(0)
 				if replica != dead {
 					offset = 7_000
 				}
 				for at := base; at <= base+10*minute; at += 15_000 {
 					v := 1.0
 					if at == base+10*minute {
-						if v = math.Float64frombits(value.StaleNaN); replica == dead {
+						if replica == dead {
 							continue
 						}
+						v = math.Float64frombits(value.StaleNaN)
 					}
 					mustAppend(t, app, ls, at+offset, v)
 				}
@@ -272,7 +274,8 @@ func TestTenantReplicaLabels(t *testing.T) {
 		c := querier.DefaultConfig()
 		c.ReplicaLabels = labels
 		require.Error(t, c.Validate(), "%q", labels)
-		c.ReplicaLabels, c.TenantReplicaLabels = nil, map[string][]string{"a": labels}
+		c.ReplicaLabels = nil
+		c.TenantReplicaLabels = map[string][]string{"a": labels}
 		require.ErrorContains(t, c.Validate(), "tenant a")
 	}
 }
@@ -367,7 +370,8 @@ func BenchmarkDedup(b *testing.B) {
 // BenchmarkDuplicateChunks runs the same query over 2,000 series of one HA replica. Remote ingesters do not report
 // which blocks they cover, so uploaded data is read twice.
 func BenchmarkDuplicateChunks(b *testing.B) {
-	once, twice := newServer(b, remoteIngester(b, 0, nil)), newServer(b, remoteIngester(b, 0, nil))
+	once := newServer(b, remoteIngester(b, 0, nil))
+	twice := newServer(b, remoteIngester(b, 0, nil))
 	fillHAReplica(b, once, "a", 2_000, false)
 	fillHAReplica(b, twice, "a", 2_000, false)
 	require.NoError(b, twice.Ingester.DB.CompactHead(rangeHead(twice.Ingester.DB, base, base+6*hour)))
@@ -402,7 +406,8 @@ func fillHAReplica(b *testing.B, s *server, replica string, series int, gaps boo
 		queriertest.Fill(b, s.Ingester.DB, func(app storage.AppenderV2) {
 			ls := labelSet("__name__", "energy", "cluster", fmt.Sprint(gpu%10), "gpu", fmt.Sprint(gpu),
 				"prometheus_replica", replica)
-			ref, offset := storage.SeriesRef(0), int64(gpu*7%1000)
+			ref := storage.SeriesRef(0)
+			offset := int64(gpu * 7 % 1000)
 			if replica == "b" {
 				offset += 6_000
 			}

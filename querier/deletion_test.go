@@ -51,7 +51,8 @@ func (s *server) requirePreview(count int, first, last int64, params ...string) 
 		SeriesCount      int
 		MinTime, MaxTime string
 	}
-	got, want := preview{}, preview{count, rfc3339(first), rfc3339(last)}
+	got := preview{}
+	want := preview{count, rfc3339(first), rfc3339(last)}
 	if count == 0 {
 		want = preview{}
 	}
@@ -79,11 +80,23 @@ func TestDeletionRejectsReplicaLabels(t *testing.T) {
 func TestDeletionRejectsInvalidRequests(t *testing.T) {
 	s := newServer(t, nil)
 	s.enableDeletion(time.Now)
-	for _, params := range [][]string{
-		{"match[]", "x{"}, {"match[]", `{a=""}`}, {"start", "yesterday"}, {"start", "NaN"}, {"start", "2", "end", "1"},
-		{"dryrun", "true"}, {"dry_run", ""}, {"dry_run", "maybe"}, {"dry_run", "false", "dry_run", "true"},
+	for _, c := range []struct {
+		name   string
+		params []string
+	}{
+		{"malformed selector", []string{"match[]", "x{"}},
+		{"selector that matches the empty string", []string{"match[]", `{a=""}`}},
+		{"malformed start", []string{"start", "yesterday"}},
+		{"start is NaN", []string{"start", "NaN"}},
+		{"start after end", []string{"start", "2", "end", "1"}},
+		{"misspelled dry_run", []string{"dryrun", "true"}},
+		{"empty dry_run", []string{"dry_run", ""}},
+		{"dry_run is not a Boolean", []string{"dry_run", "maybe"}},
+		{"conflicting dry_run", []string{"dry_run", "false", "dry_run", "true"}},
 	} {
-		s.admin("delete_series", 400, append(params, "match[]", "y")...)
+		t.Run(c.name, func(t *testing.T) {
+			s.clientFor(t).admin("delete_series", 400, append(c.params, "match[]", "y")...)
+		})
 	}
 	s.admin("cancel_deletion", 400, "id", "unknown")
 	require.Empty(t, s.deletions())
@@ -145,6 +158,7 @@ func TestDeletionOfAggregates(t *testing.T) {
 	day := []string{"start", rfc3339(24 * hour), "end", rfc3339(48 * hour), "match[]", `x{team="a"}`}
 	l.requirePreview(1, 24*hour, 48*hour, day...)
 	l.admin("delete_series", 204, day...)
+	// Both ends of a deletion are inclusive. Of 4320 samples, team a has lost 1441, and team b 2881.
 	for range 2 { // masked, and then purged
 		require.Equal(t, "2879", l.Value(`sum(count_over_time(x{team="a"}[4d]))`, midnight+72*hour))
 		require.Equal(t, "1439", l.Value(`sum(count_over_time(x{team="b"}[4d]))`, midnight+72*hour))
@@ -183,19 +197,24 @@ func TestCancelDeletion(t *testing.T) {
 		require.Contains(t, l.Get("/api/v1/query", form).Body, `"5760"`, resolution)
 	}
 
-	for i, endWindow := range []func(){
-		func() { l.admin("clean_tombstones", 204) },
-		func() {
-			l.compactAll()
-			l.compactAll()
-			l.enableDeletion(time.Now)
-		},
-	} {
-		id = deleteBoth()
-		endWindow()
+	requireIrreversible := func(id, wantState string) {
+		t.Helper()
 		require.Contains(t, l.admin("cancel_deletion", 400, "id", id).Body, "undo window has ended")
-		require.Equal(t, []string{"purging", "completed"}[i], l.deletions()[len(l.deletions())-1].State)
+		deletions := l.deletions()
+		require.Equal(t, wantState, deletions[len(deletions)-1].State)
 	}
+
+	// clean_tombstones ends the undo window early.
+	id = deleteBoth()
+	l.admin("clean_tombstones", 204)
+	requireIrreversible(id, "purging")
+
+	// Two compactions advance the clock past the undo window.
+	id = deleteBoth()
+	l.compactAll()
+	l.compactAll()
+	l.enableDeletion(time.Now)
+	requireIrreversible(id, "completed")
 	l.requireSum("count_over_time(x[3d])", 0)
 }
 
@@ -226,21 +245,27 @@ func TestDeletionNamesWhatRemains(t *testing.T) {
 // A matcher on a renamed label selects the same series as in a query.
 func TestDeletionByRenamedLabel(t *testing.T) {
 	const dcgm = "DCGM_FI_DEV_XID_ERRORS"
-	for selector, want := range map[string][2]float64{
-		dcgm + `{Hostname!="n1"}`: {1 + 2, 15},
-		dcgm + `{hostname="n1"}`:  {4 + 8, 15},
-		`{Hostname="n1"}`:         {4 + 8, 2 + 4 + 8},
+	// Each metric has four series with the values 1, 2, 4 and 8, so its sum tells which of them remain.
+	for _, c := range []struct {
+		name, selector      string
+		wantDCGM, wantOther float64
+	}{
+		{"negative matcher on the old name", dcgm + `{Hostname!="n1"}`, 1 + 2, 15},
+		{"matcher on the new name", dcgm + `{hostname="n1"}`, 4 + 8, 15},
+		{"other metrics match as stored", `{Hostname="n1"}`, 4 + 8, 2 + 4 + 8},
 	} {
-		l := newLifecycle(t)
-		for _, name := range []string{dcgm, "x"} {
-			for i, label := range [][]string{{"Hostname", "n1"}, {"hostname", "n1"}, {"Hostname", "n2"}, {"hostname", "n2"}} {
-				l.upload(0, minute, minute, float64(int(1)<<i), name, append(label, "gpu", fmt.Sprint(i))...)
+		t.Run(c.name, func(t *testing.T) {
+			l := newLifecycle(t)
+			for _, name := range []string{dcgm, "x"} {
+				for i, label := range [][]string{{"Hostname", "n1"}, {"hostname", "n1"}, {"Hostname", "n2"}, {"hostname", "n2"}} {
+					l.upload(0, minute, minute, float64(int(1)<<i), name, append(label, "gpu", fmt.Sprint(i))...)
+				}
 			}
-		}
-		l.enableDeletion(time.Now)
-		l.admin("delete_series", 204, "match[]", selector)
-		l.requireSum("sum_over_time("+dcgm+"[3d])", want[0])
-		l.requireSum("sum_over_time(x[3d])", want[1])
+			l.enableDeletion(time.Now)
+			l.admin("delete_series", 204, "match[]", c.selector)
+			l.requireSum("sum_over_time("+dcgm+"[3d])", c.wantDCGM)
+			l.requireSum("sum_over_time(x[3d])", c.wantOther)
+		})
 	}
 }
 

@@ -177,37 +177,42 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 
 // Corruption of a day's only remaining block must cause an error, not an incomplete result.
 func TestDownsampledOnlyCorruption(t *testing.T) {
-	for _, corruptManifest := range []bool{false, true} {
-		s, month := newMonthServer(t, twoTeams...)
-		written, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
-		require.NoError(t, err)
-		object := month.Objects(testTenant)[0]
-		if corruptManifest {
-			object = month.Name()
-			require.NoError(t, catalog.DeleteObjects(t.Context(), s.Bucket, []string{object})) // also removes its backup
-		}
-		require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
-		s.setRetention(10)
-		s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
-		listing, _ := catalogtest.Load(t.Context(), s.Bucket, testTenant)
-		for _, m := range append(written, listing.Downsampled...) {
-			if m.Name() != month.Name() {
-				require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, testTenant, m))
-			}
-			if m.Resolution == 0 { // what the compactor leaves after raw samples expire
-				empty := m.Without(block.Filter{{Hidden: true}})
-				_, err := catalog.New(s.Bucket).Publish(t.Context(), testTenant, empty, catalog.Because(catalog.KindUpload, ""))
-				require.NoError(t, err)
-			}
-		}
-		s.setRetention(10, downsampledOnly)
-		for range 2 { // the second query finds the corruption already recorded
-			resp := s.queryAt(threeDays, sumOfX)
-			require.GreaterOrEqual(t, resp.Code, 500, resp.Body)
-			require.Contains(t, resp.Error, path.Base(object))
-		}
-		require.NotEmpty(t, s.queryAt(threeDays, sumOfX, "partial_response", "true").Warnings)
+	t.Run("data file", func(t *testing.T) { testDownsampledOnlyCorruption(t, false) })
+	t.Run("manifest", func(t *testing.T) { testDownsampledOnlyCorruption(t, true) })
+}
+
+func testDownsampledOnlyCorruption(t *testing.T, corruptManifest bool) {
+	s, month := newMonthServer(t, twoTeams...)
+	written, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
+	require.NoError(t, err)
+	object := month.Objects(testTenant)[0]
+	if corruptManifest {
+		object = month.Name()
+		require.NoError(t, catalog.DeleteObjects(t.Context(), s.Bucket, []string{object})) // also removes its backup
 	}
+	require.NoError(t, s.Bucket.Upload(t.Context(), object, strings.NewReader("corrupt")))
+	s.setRetention(10)
+	s.queryAt(threeDays, sumOfX).requireValue(t, "12960", "")
+
+	// Remove the blocks that have just answered in place of the corrupt one.
+	listing, _ := catalogtest.Load(t.Context(), s.Bucket, testTenant)
+	for _, m := range append(written, listing.Downsampled...) {
+		if m.Name() != month.Name() {
+			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, testTenant, m))
+		}
+		if m.Resolution == 0 { // what the compactor leaves after raw samples expire
+			empty := m.Without(block.Filter{{Hidden: true}})
+			_, err := catalog.New(s.Bucket).Publish(t.Context(), testTenant, empty, catalog.Because(catalog.KindUpload, ""))
+			require.NoError(t, err)
+		}
+	}
+	s.setRetention(10, downsampledOnly)
+	for range 2 { // the second query finds the corruption already recorded
+		resp := s.queryAt(threeDays, sumOfX)
+		require.GreaterOrEqual(t, resp.Code, 500, resp.Body)
+		require.Contains(t, resp.Error, path.Base(object))
+	}
+	require.NotEmpty(t, s.queryAt(threeDays, sumOfX, "partial_response", "true").Warnings)
 }
 
 // Aggregates stored under several aliases count each GPU once and are converted to the queried unit.
@@ -363,10 +368,13 @@ func TestDownsampledOnlyNewReplicaLabel(t *testing.T) {
 func TestIdleTimeInNonUTCDays(t *testing.T) {
 	add := func(app storage.AppenderV2, from, to int64) {
 		for gpu := range int64(4) {
-			rng, idle := rand.New(rand.NewPCG(uint64(from), uint64(gpu))), gpu%2 == 0
+			rng := rand.New(rand.NewPCG(uint64(from), uint64(gpu)))
+			idle := gpu%2 == 0
 			for at := from + gpu*1000; at < to; at += 30_000 {
 				v := 85 + float64(rng.IntN(16))
-				idle = idle != (rng.IntN(400) == 0)
+				if rng.IntN(400) == 0 {
+					idle = !idle
+				}
 				if idle || rng.IntN(100) == 0 { // even a busy GPU pauses briefly
 					v = 0
 				}
@@ -374,7 +382,8 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 			}
 		}
 	}
-	s, db := newServer(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)
+	s := newServer(t, nil)
+	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
 	for from := int64(midnight); from < midnight+threeDays; from += 24 * hour {
 		queriertest.Fill(t, db, func(app storage.AppenderV2) { add(app, from, from+24*hour) })
 		s.writeBlock(from, from+24*hour, s.Upload(func(app storage.AppenderV2) { add(app, from, from+24*hour) }))
@@ -407,13 +416,20 @@ func TestIdleTimeInNonUTCDays(t *testing.T) {
 // Tombstones are kept for a week. During that time, blocks without matching series must still be read directly.
 func TestUnrelatedTombstoneKeepsAggregates(t *testing.T) {
 	s, _ := newMonthServer(t, twoTeams...)
-	for _, team := range []string{"junk", "b"} {
-		matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", team)}
+	for _, deletion := range []struct {
+		team           string
+		wantSum        string
+		wantAggregates bool
+	}{
+		{team: "junk", wantSum: "12960", wantAggregates: true},
+		{team: "b", wantSum: "4320", wantAggregates: false},
+	} {
+		matchers := []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "team", deletion.team)}
 		tombstone, err := block.NewTombstone(0, math.MaxInt64, time.Now(), matchers)
 		require.NoError(t, err)
 		require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
 		s.setRetention(10)
-		s.queryAt(threeDays, sumOfX).requireValue(t, map[string]string{"junk": "12960", "b": "4320"}[team], "")
-		require.Equal(t, team == "junk", scanCount(t, s.Registry, "downsampled") > 0)
+		s.queryAt(threeDays, sumOfX).requireValue(t, deletion.wantSum, "")
+		require.Equal(t, deletion.wantAggregates, scanCount(t, s.Registry, "downsampled") > 0)
 	}
 }

@@ -48,12 +48,8 @@ func (s *server) downsampleAll() {
 			outDir := s.T.TempDir()
 			src := build.Block{Manifest: m, Reader: reader, Tenant: testTenant}
 			downsampled, err := build.PlanDownsample(src, res).Write(s.T.Context(), build.Output{Dir: outDir})
-			if err == nil {
-				err = catalogtest.Upload(s.T.Context(), s.Bucket, testTenant, outDir, downsampled)
-			}
-			if err != nil {
-				s.T.Fatal(err)
-			}
+			require.NoError(s.T, err)
+			require.NoError(s.T, catalogtest.Upload(s.T.Context(), s.Bucket, testTenant, outDir, downsampled))
 		}
 	}
 	if err := s.Store.Sync(s.T.Context(), testTenant); err != nil {
@@ -64,7 +60,9 @@ func (s *server) downsampleAll() {
 // compactMonth replaces the daily blocks of the coarsest resolution with one monthly block, which it returns.
 func (s *server) compactMonth() *block.Manifest {
 	s.T.Helper()
-	ctx, dir, reader := s.T.Context(), s.T.TempDir(), scan.NewReader(&s.Objects, 1<<20, nil)
+	ctx := s.T.Context()
+	dir := s.T.TempDir()
+	reader := scan.NewReader(&s.Objects, 1<<20, nil)
 	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels, time.Hour)
 	var inputs []build.Block
 	for _, m := range blocks {
@@ -91,7 +89,9 @@ func testHistogram(n float64) *histogram.FloatHistogram {
 		PositiveSpans: []histogram.Span{{Offset: 1, Length: 2}}, PositiveBuckets: []float64{n, 2 * n},
 	}
 	if n > 300 {
-		h.Schema, h.PositiveSpans[0].Length, h.PositiveBuckets = 0, 1, []float64{3 * n}
+		h.Schema = 0
+		h.PositiveSpans[0].Length = 1
+		h.PositiveBuckets = []float64{3 * n}
 	}
 	return h
 }
@@ -111,11 +111,13 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 			labels: labelSet("__name__", name, "cluster", string(rune('a'+i%3)), "gpu", strconv.Itoa(i/5)),
 		}
 		interval := []int64{15_000, 30_000, 20_000, 60_000}[rng.IntN(4)]
-		at, v := from+rng.Int64N(2)*rng.Int64N(interval), 0.
+		at := from + rng.Int64N(2)*rng.Int64N(interval)
+		v := 0.
 		for ; at < to; at += interval {
 			oneIn := 400
 			if boundary := downsample.IntervalEnd(at, hour); boundary-at < interval && rng.IntN(2) == 0 {
-				at, oneIn = boundary, 8 // make events likelier on hour and day boundaries
+				at = boundary // make events likelier on hour and day boundaries
+				oneIn = 8
 			}
 			switch rng.IntN(oneIn) {
 			case 0: // a gap, possibly ending on an interval boundary
@@ -124,36 +126,39 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 					at = downsample.IntervalEnd(at, 300_000) + rng.Int64N(2)*rng.Int64N(2)
 				}
 			case 1: // the series ends
-				s.times, s.values = append(s.times, at), append(s.values, math.Float64frombits(value.StaleNaN))
+				s.times = append(s.times, at)
+				s.values = append(s.values, math.Float64frombits(value.StaleNaN))
 				at += rng.Int64N(40 * 60_000)
 				continue
-			case 2:
+			case 2: // a counter reset
 				v = 0
 			}
 			if boundary := downsample.IntervalEnd(at, 300_000); boundary-at < interval && rng.IntN(10) == 0 {
 				at = boundary
 			}
-			switch i % 5 {
-			case 0:
+			switch name {
+			case util:
 				v = float64(rng.IntN(101))
-			case 1:
+			case energy:
 				v += float64(rng.IntN(10_000_000))
-			case 2:
+			case "irregular_total":
 				v += float64(rng.IntN(3)) / 8
 				if i == 7 && rng.IntN(50) == 0 {
-					s.times, s.values = append(s.times, at), append(s.values, math.NaN())
+					s.times = append(s.times, at)
+					s.values = append(s.values, math.NaN())
 					continue
 				}
-			case 4:
+			case "irregular_seconds":
 				v += float64(rng.IntN(3))
-			case 3:
+			case "odd":
 				v = rng.NormFloat64()
 				if rng.IntN(50) == 0 {
 					v = math.NaN()
 				}
 			}
-			s.times, s.values = append(s.times, at), append(s.values, v)
-			if i%5 == 0 && rng.IntN(oneIn*oneIn/16+20) == 0 {
+			s.times = append(s.times, at)
+			s.values = append(s.values, v)
+			if name == util && rng.IntN(oneIn*oneIn/16+20) == 0 {
 				s.values[len(s.values)-1] = 808_334_905 // a rare peak
 			}
 		}
@@ -206,10 +211,18 @@ func TestDownsampledMatchesReference(t *testing.T) {
 		appendIrregular(t, app, data, midnight+numDays*24*hour, end)
 	})
 
-	// The second round reads a monthly block.
-	// The last rule makes a single query read different resolutions for different days.
-	for i, rule := range []string{"{} raw 1y", "{} raw 1y", "{} raw 8d, downsampled 1y"} {
-		if i == 1 {
+	for _, round := range []struct {
+		rule         string
+		compactMonth bool
+		mayBeInexact bool
+	}{
+		{rule: "{} raw 1y"},
+		{rule: "{} raw 1y", compactMonth: true},
+		// This rule makes a single query read different resolutions for different days.
+		{rule: "{} raw 8d, downsampled 1y", mayBeInexact: true},
+	} {
+		rule := round.rule
+		if round.compactMonth {
 			s.compactMonth()
 		}
 		s.setRetention(10, rule)
@@ -227,9 +240,10 @@ func TestDownsampledMatchesReference(t *testing.T) {
 				before := scanCount(t, s.Registry, "downsampled")
 				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
 				annos := fmt.Sprint(got.annotations)
-				if total++; i == 2 && got.err == "" &&
-					(strings.Contains(annos, "no longer available") || strings.Contains(annos, "expired")) {
-					continue // the result is annotated as inexact
+				total++
+				isInexact := strings.Contains(annos, "no longer available") || strings.Contains(annos, "expired")
+				if round.mayBeInexact && got.err == "" && isInexact {
+					continue
 				}
 				if scanCount(t, s.Registry, "downsampled") > before {
 					exact++

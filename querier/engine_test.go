@@ -27,6 +27,7 @@ func nested(call string, depth int) string {
 
 // The limits are low so that a query that slips through a broken check cannot exhaust memory.
 func TestEngineRejectsOversizedQueries(t *testing.T) {
+	// The memory suffices for 100,000 subquery steps. A label, assumed to have 32 bytes, can be doubled 11 times.
 	s := newServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 64 * 100_000 })
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "a", "v", "b", "w"))
 	const overBudget = "(--query.max-memory)"
@@ -34,63 +35,68 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 	for i := range 20 {
 		joined = fmt.Sprintf(`label_join(%s,"l%d","-","a","b")`, joined, i)
 	}
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name    string
 		query   string
 		hours   int // length of a range query with a 1m step; 0 for an instant query
 		wantErr string
 	}{
-		"subquery below the limit":     {`count_over_time(x[50s:1ms])`, 0, ""},
-		"subquery over the limit":      {`count_over_time(x[100001ms:1ms])`, 0, overBudget},
-		"top-level subquery":           {`vector(1)[200s:1ms]`, 0, overBudget},
-		"default step below the limit": {`count_over_time(x[50000m:])`, 0, ""},
-		"default step over the limit":  {`count_over_time(x[100001m:])`, 0, overBudget},
-		"long range query":             {`count_over_time(x[1h:100ms])`, 2, overBudget},
-		"short range query":            {`count_over_time(x[1h:100ms] offset 1d)`, 1, ""},
-		"step-invariant subquery":      {`count_over_time(x[1h:100ms] @ end())`, 2, ""},
-		"submillisecond step":          {`x[5m:0.0001]`, 0, "[5m:100µs]"},
+		{"subquery below the limit", `count_over_time(x[50s:1ms])`, 0, ""},
+		{"subquery over the limit", `count_over_time(x[100001ms:1ms])`, 0, overBudget},
+		{"top-level subquery", `vector(1)[200s:1ms]`, 0, overBudget},
+		{"default step below the limit", `count_over_time(x[50000m:])`, 0, ""},
+		{"default step over the limit", `count_over_time(x[100001m:])`, 0, overBudget},
+		{"long range query", `count_over_time(x[1h:100ms])`, 2, overBudget},
+		{"short range query", `count_over_time(x[1h:100ms] offset 1d)`, 1, ""},
+		{"step-invariant subquery", `count_over_time(x[1h:100ms] @ end())`, 2, ""},
+		{"submillisecond step", `x[5m:0.0001]`, 0, "[5m:100µs]"},
 
-		"nested":             {`max_over_time(count_over_time(x[1m:100ms])[2h:1m])`, 0, ""},
-		"nested, long range": {`max_over_time(count_over_time(x[1m:100ms])[3h:1m])`, 0, overBudget},
-		"nested, summed":     {`max_over_time(count_over_time(x[1ms:1ms])[60s:1ms])`, 0, overBudget},
+		{"nested", `max_over_time(count_over_time(x[1m:100ms])[2h:1m])`, 0, ""},
+		{"nested, long range", `max_over_time(count_over_time(x[1m:100ms])[3h:1m])`, 0, overBudget},
+		{"nested, summed", `max_over_time(count_over_time(x[1ms:1ms])[60s:1ms])`, 0, overBudget},
 
-		"join at the limit": {nested(`label_join(%s,"a","","a","a")`, 11), 0, ""},
-		"join over the limit": {
+		{"join at the limit", nested(`label_join(%s,"a","","a","a")`, 11), 0, ""},
+		{
+			"join over the limit",
 			nested(`label_join(%s,"a","","a","a")`, 12), 0, `label_join would create 131072-byte values for label "a"`,
 		},
-		"join via another label": {nested(`label_join(label_join(%s,"b","","a","a"),"a","","b")`, 12), 0, "label_join"},
-		"join into 20 labels":    {joined, 0, ""},
-		"join with long separator": {
+		{"join via another label", nested(`label_join(label_join(%s,"b","","a","a"),"a","","b")`, 12), 0, "label_join"},
+		{"join into 20 labels", joined, 0, ""},
+		{
+			"join with long separator",
 			`label_join(x,"a","` + strings.Repeat("-", 2000) + `"` + strings.Repeat(`,"b"`, 100) + `)`, 0, "label_join",
 		},
 
-		"replace doubling":      {nested(`label_replace(%s,"a","$1$1","a","(.*)")`, 12), 0, "label_replace"},
-		"replace named groups":  {nested(`label_replace(%s,"a","${n}${n}","a","(?P<n>.*)")`, 12), 0, "label_replace"},
-		"replace nested groups": {nested(`label_replace(%s,"a","$1$2","a","((.*))")`, 12), 0, "label_replace"},
-		"replace whole match":   {nested(`label_replace(%s,"a",("$0$0"),"a",".*")`, 12), 0, "label_replace"},
-		"replace swapping":      {nested(`label_replace(%s,"a","$2-$1","a","(.*)-(.*)")`, 50), 0, ""},
-		"replace in aggregation": {
+		{"replace doubling", nested(`label_replace(%s,"a","$1$1","a","(.*)")`, 12), 0, "label_replace"},
+		{"replace named groups", nested(`label_replace(%s,"a","${n}${n}","a","(?P<n>.*)")`, 12), 0, "label_replace"},
+		{"replace nested groups", nested(`label_replace(%s,"a","$1$2","a","((.*))")`, 12), 0, "label_replace"},
+		{"replace whole match", nested(`label_replace(%s,"a",("$0$0"),"a",".*")`, 12), 0, "label_replace"},
+		{"replace swapping", nested(`label_replace(%s,"a","$2-$1","a","(.*)-(.*)")`, 50), 0, ""},
+		{
+			"replace in aggregation",
 			"sum by (a) (" + nested(`label_replace(%s,"a","$1$1","a","(.*)")`, 12) + ") + 1", 0, "label_replace",
 		},
 	} {
-		path, form := "/api/v1/query", url.Values{"query": {c.query}, "time": {queriertest.Seconds(base + hour)}}
-		if c.hours > 0 {
-			path = "/api/v1/query_range"
-			form = queriertest.RangeParams(base, base+int64(c.hours)*hour, "query", c.query, "step", "1m")
-		}
-		resp := s.Do("POST", path, form)
-		switch {
-		case c.wantErr == "":
-			if resp.Code != 200 {
-				t.Errorf("%s: got %d %s, want 200", name, resp.Code, resp.Body)
+		t.Run(c.name, func(t *testing.T) {
+			path := "/api/v1/query"
+			form := url.Values{"query": {c.query}, "time": {queriertest.Seconds(base + hour)}}
+			if c.hours > 0 {
+				path = "/api/v1/query_range"
+				form = queriertest.RangeParams(base, base+int64(c.hours)*hour, "query", c.query, "step", "1m")
 			}
-		case c.wantErr == overBudget:
-			if resp.Code != 422 || !strings.Contains(resp.Error, overBudget) {
-				t.Errorf("%s: got %d %.300s, want 422", name, resp.Code, resp.Body)
+			resp := s.clientFor(t).Do("POST", path, form)
+			switch c.wantErr {
+			case "":
+				require.Equal(t, 200, resp.Code, resp.Body)
+			case overBudget:
+				require.Equal(t, 422, resp.Code, "%.300s", resp.Body)
+			default:
+				require.Equal(t, 400, resp.Code, "%.300s", resp.Body)
 			}
-		case resp.Code != 400 || !strings.Contains(resp.Error, c.wantErr):
-			t.Errorf("%s: got %d %.300s, want 400 with %q", name, resp.Code, resp.Body, c.wantErr)
-		}
+			require.Contains(t, resp.Error, c.wantErr)
+		})
 	}
+
 	// These timestamps overflow in the engine, which sees a range of 456 years.
 	resp := s.Get("/api/v1/query_range", url.Values{
 		"query": {"count_over_time(x[1h:1h])"},

@@ -39,7 +39,8 @@ func newHistory(t *testing.T, days int64, data []irregularSeries) history {
 
 // both evaluates a query with the reference engine and on the server. Times are in ms after midnight.
 func (h history) both(query string, start, end, step int64) (want, got flatResult) {
-	ctx, q := tenant.NewContext(h.T.Context(), testTenant), corpusQuery{text: query}
+	ctx := tenant.NewContext(h.T.Context(), testTenant)
+	q := corpusQuery{text: query}
 	e := evaluation{start: midnight - base + start, end: midnight - base + end}
 	e.step = time.Duration(step) * time.Millisecond
 	want = evalFlat(ctx, h.T, referenceEngine(), h.db, q, e)
@@ -52,13 +53,15 @@ func (h history) both(query string, start, end, step int64) (want, got flatResul
 func scraped(ls labels.Labels, from, to, interval int64, f func(at int64) float64) irregularSeries {
 	s := irregularSeries{labels: ls}
 	for at := from; at < to; at += interval {
-		s.times, s.values = append(s.times, midnight+at), append(s.values, f(at))
+		s.times = append(s.times, midnight+at)
+		s.values = append(s.values, f(at))
 	}
 	return s
 }
 
 func (s irregularSeries) staleAt(at int64) irregularSeries {
-	s.times, s.values = append(s.times, midnight+at), append(s.values, math.Float64frombits(value.StaleNaN))
+	s.times = append(s.times, midnight+at)
+	s.values = append(s.values, math.Float64frombits(value.StaleNaN))
 	return s
 }
 
@@ -101,11 +104,13 @@ func TestTimeAboveThreshold(t *testing.T) {
 				require.Empty(t, diffFlat(want, got), query)
 			}
 		}
-		annotation := map[string]string{downsampledOnly: "5m lookback delta"}[rule]
+
 		resp := h.QueryRange("sum_over_time((sparse >= bool 700)[1d:1m])", midnight-40*day, midnight+2*day, "86400",
 			"lookback_delta", "15m")
 		require.Equal(t, 2, strings.Count(resp.Body, `"1440"`), resp.Body)
-		require.Contains(t, resp.Body, annotation)
+		if rule == downsampledOnly {
+			require.Contains(t, resp.Body, "5m lookback delta")
+		}
 	}
 }
 
@@ -138,11 +143,13 @@ func TestThresholdsThroughAliases(t *testing.T) {
 func eventfulSeries(rng *rand.Rand, days int64) (all []irregularSeries) {
 	for i := range 24 {
 		s := irregularSeries{labels: metric("x", "i", fmt.Sprint(i))}
-		unit, interval := []float64{1, -1, 1e-12, -0.001}[i%4], minute
+		unit := []float64{1, -1, 1e-12, -0.001}[i%4]
+		interval := minute
 		for at := rng.Int64N(2) * rng.Int64N(day); at < days*day; at += interval {
 			odds := 300
 			if toMidnight := day - at%day; toMidnight < 6*minute || at%day < 6*minute {
-				if odds = 12; toMidnight < interval && rng.IntN(3) == 0 {
+				odds = 12
+				if toMidnight < interval && rng.IntN(3) == 0 {
 					at += toMidnight
 				}
 			}
@@ -157,7 +164,8 @@ func eventfulSeries(rng *rand.Rand, days int64) (all []irregularSeries) {
 			case 3:
 				v = []float64{math.NaN(), math.Inf(1), 0}[rng.IntN(3)]
 			}
-			s.times, s.values = append(s.times, midnight+at), append(s.values, v)
+			s.times = append(s.times, midnight+at)
+			s.values = append(s.values, v)
 		}
 		all = append(all, s)
 	}
@@ -181,9 +189,11 @@ func TestThresholdsMatchReference(t *testing.T) {
 				"count_over_time((x %[1]s %[2]s)[%[3]s:1m])", "count_over_time((%[2]s %[1]s x)[%[3]s:1m] offset 1d)",
 			} {
 				threshold := []string{"700", "701", "-700", "-699", "7e-10", "-0.7", "0"}[rng.IntN(7)]
-				query, start := fmt.Sprintf(form, op, threshold, []string{"1d", "2d", "40d"}[rng.IntN(3)]), int64(0)
+				query := fmt.Sprintf(form, op, threshold, []string{"1d", "2d", "40d"}[rng.IntN(3)])
+				start := int64(0)
 				if rule == "{} raw 1y" && rng.IntN(2) == 0 { // raw samples serve the days that ranges split
-					query, start = fmt.Sprintf(form, op, threshold, "100h"), days*day-rng.Int64N(hour*20)
+					query = fmt.Sprintf(form, op, threshold, "100h")
+					start = days*day - rng.Int64N(hour*20)
 				}
 				want, got := h.both(query, start, days*day+day, day*int64(1+start/day))
 				require.Empty(t, diffFlat(want, got), "%s: %s from %d", rule, query, start)

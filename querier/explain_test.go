@@ -67,7 +67,9 @@ var legend = regexp.MustCompile(`\ntime includes .*\n.*\n$`)
 func TestExplain(t *testing.T) {
 	s := newExplainServer(t)
 	datadriven.RunTest(t, "testdata/explain", func(t *testing.T, d *datadriven.TestData) string {
-		form, times, header := url.Values{"query": {d.Input}}, map[string]int64{}, []string(nil)
+		form := url.Values{"query": {d.Input}}
+		times := map[string]int64{}
+		var header []string
 		for _, arg := range d.CmdArgs {
 			switch arg.Key {
 			case "from", "to":
@@ -98,7 +100,9 @@ func TestExplain(t *testing.T) {
 			require.NoError(t, s.Store.Sync(t.Context(), testTenant))
 			return ""
 		}
-		if form.Set("time", queriertest.Seconds(times["to"])); d.HasArg("from") {
+
+		form.Set("time", queriertest.Seconds(times["to"]))
+		if d.HasArg("from") {
 			form.Set("start", queriertest.Seconds(times["from"]))
 			form.Set("end", form.Get("time"))
 		}
@@ -134,7 +138,8 @@ func TestAnalyze(t *testing.T) {
 
 	resp, data := analyze(`sum(abs(x))`)
 	require.Equal(t, http.StatusOK, resp.Code, resp.Body)
-	sum, scan := data.Plan, data.Plan.Inputs[0].Inputs[0]
+	sum := data.Plan
+	scan := data.Plan.Inputs[0].Inputs[0]
 	require.Equal(t, plan.OpScan, scan.Operator)
 	require.EqualValues(t, 2*threeDays/minute, scan.Stats.SamplesRead)
 	require.Equal(t, scan.Stats.SamplesRead, data.Total.SamplesRead)
@@ -148,7 +153,10 @@ func TestAnalyze(t *testing.T) {
 	scan = data.Plan.Inputs[0].Inputs[0]
 	require.Greater(t, data.Plan.Stats.Bytes+scan.Stats.Bytes, data.Total.PeakBytes*9/10, data.Text)
 
-	s.Listen(func(c *querier.Config, o *querier.Options) { c.MaxMemory, o.Registerer = 1<<20, nil })
+	s.Listen(func(c *querier.Config, o *querier.Options) {
+		c.MaxMemory = 1 << 20
+		o.Registerer = nil
+	})
 	resp, data = analyze(`count_values("v", timestamp(x))`)
 	require.Equal(t, http.StatusUnprocessableEntity, resp.Code, resp.Body)
 	require.Contains(t, resp.Error, "--query.max-memory")
@@ -177,7 +185,8 @@ func TestExplainUncompactedDay(t *testing.T) {
 	require.NotContains(t, explain(), "the daily block")
 
 	s.Listen(func(c *querier.Config, o *querier.Options) { // No block is deduplicated by these labels.
-		c.ReplicaLabels, o.Registerer = append(c.ReplicaLabels, "server"), nil
+		c.ReplicaLabels = append(c.ReplicaLabels, "server")
+		o.Registerer = nil
 	})
 	require.Contains(t, explain(), "the daily block has not been deduplicated yet")
 

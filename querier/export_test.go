@@ -6,7 +6,9 @@ import "github.com/varvedb/varve/querier/exec"
 // bytes that are kept of a repeated subexpression.
 func (c *Config) Tune(workers int, maxShared int64) {
 	c.tune = func(env *exec.Env) {
-		if env.Workers, env.RowsPerWorker = workers, 1; maxShared > 0 {
+		env.Workers = workers
+		env.RowsPerWorker = 1
+		if maxShared > 0 {
 			env.MaxShared = maxShared
 		}
 	}

@@ -85,7 +85,10 @@ func TestFlakyBucket(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.Listen(func(_ *querier.Config, o *querier.Options) { o.Bucket, o.Registerer = store, nil })
+		s.Listen(func(_ *querier.Config, o *querier.Options) {
+			o.Bucket = store
+			o.Registerer = nil
+		})
 		for i, q := range queries {
 			tries := 1
 			for ; tries <= 10; tries++ {

@@ -17,11 +17,14 @@ import (
 // FuzzPiece checks that no piece from another querier makes this one panic.
 func FuzzPiece(f *testing.F) {
 	s := queriertest.NewServer(f, func(c *querier.Config, o *querier.Options) {
-		c.MaxMemory, c.Timeout, o.Queriers = 16<<20, time.Second, func() []split.Querier { return nil }
+		c.MaxMemory = 16 << 20
+		c.Timeout = time.Second
+		o.Queriers = func() []split.Querier { return nil }
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour, "job", "a"))
 	serve := func(ctx context.Context, p *split.Piece) error {
-		p.Tenant, p.ConfigHash = queriertest.Tenant, s.Querier.ConfigHash()
+		p.Tenant = queriertest.Tenant
+		p.ConfigHash = s.Querier.ConfigHash()
 		return s.API().ServePiece(ctx, p, func(context.Context, *split.Result) error { return nil })
 	}
 	for _, p := range []*split.Piece{
@@ -32,10 +35,12 @@ func FuzzPiece(f *testing.F) {
 		f.Add(transporttest.Encode(p))
 	}
 	f.Fuzz(func(t *testing.T, encoded []byte) {
-		if p := (&split.Piece{}); proto.Unmarshal(encoded, p) == nil {
-			if err := serve(t.Context(), p); err != nil {
-				require.NotRegexp(t, "panic|runtime error", err.Error())
-			}
+		p := &split.Piece{}
+		if err := proto.Unmarshal(encoded, p); err != nil {
+			return
+		}
+		if err := serve(t.Context(), p); err != nil {
+			require.NotRegexp(t, "panic|runtime error", err.Error())
 		}
 	})
 }

@@ -38,8 +38,8 @@ func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, durati
 	const scrape = 30_000
 	stale := math.Float64frombits(value.StaleNaN)
 	for i := range 24 {
-		kind := i % 4
-		ls := labels.FromStrings("__name__", []string{"floats", "ints", "hists", "mixed"}[kind], "i", fmt.Sprint(i))
+		name := []string{"floats", "ints", "hists", "mixed"}[i%4] // "ints" are integer histograms.
+		ls := labels.FromStrings("__name__", name, "i", fmt.Sprint(i))
 		var ref storage.SeriesRef
 		for at := rng.Int64N(duration / 2); at < duration; at += rng.Int64N(duration / 3) {
 			reset := at
@@ -48,10 +48,12 @@ func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, durati
 				var h *histogram.Histogram
 				var fh *histogram.FloatHistogram
 				switch n := (at - reset) / scrape; {
-				case kind == 1 || kind == 3 && n%7 > 3:
-					v, h = 0, tsdbutil.GenerateTestHistogram(n)
-				case kind == 2:
-					v, fh = 0, tsdbutil.GenerateTestFloatHistogram(n)
+				case name == "ints", name == "mixed" && n%7 > 3:
+					v = 0
+					h = tsdbutil.GenerateTestHistogram(n)
+				case name == "hists":
+					v = 0
+					fh = tsdbutil.GenerateTestFloatHistogram(n)
 				}
 				var err error
 				if ref, err = app.Append(ref, ls, 0, base+at, v, h, fh, storage.AppendV2Options{}); err != nil {
@@ -81,7 +83,8 @@ func TestGapsMatchReference(t *testing.T) {
 	reference := referenceEngine()
 	ctx := tenant.NewContext(t.Context(), testTenant)
 	pick := func(all ...string) string { return all[rng.IntN(len(all))] }
-	runs, nonEmpty := size(100, 1500), 0
+	runs := size(100, 1500)
+	nonEmpty := 0
 	for range runs {
 		selector := pick("floats", "ints", "hists", "mixed", `{__name__=~".+"}`)
 		length := pick("45s", "1m", "5m", "17m", "1h", "3h")

@@ -54,6 +54,13 @@ func newServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	return &server{Server: queriertest.NewServer(t, configure)}
 }
 
+// clientFor returns an HTTP client of the current querier of s that reports failures to a subtest.
+func (s *server) clientFor(t *testing.T) *server {
+	client := s.client()
+	client.T = t
+	return client
+}
+
 func skipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {

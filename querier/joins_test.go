@@ -53,12 +53,13 @@ func TestJoinSkipsUnmatchedSeries(t *testing.T) {
 		`sum by (gpu) (util) and on (node) info{node="n1"}`:   all + 1,
 		`rate(energy[5m]) and on (node) info{node="missing"}`: all,
 		`(util and on (node) info{node="n1"}) or util`:        all + 1,
-		// These fail because of series without a match.
+		// These fail because of series without a match. With -1, the number of series read is not checked.
 		`util{node="n1", gpu="0"} * on (node) group_left (team) owner`: -1,
 		`util{gpu="0", node!="n19"} * on (node) owner{node="n19"}`:     -1,
 	} {
 		ctx, stats := querystats.NewContext(tenant.NewContext(t.Context(), testTenant))
-		c, e := corpusQuery{text: query}, evaluation{start: 0, end: hour, step: 5 * time.Minute}
+		c := corpusQuery{text: query}
+		e := evaluation{start: 0, end: hour, step: 5 * time.Minute}
 		want, _ := evalExact(ctx, t, referenceEngine(), s.Ingester.DB, c, e)
 		got, _ := evalExact(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), c, e)
 		require.Empty(t, diffExact(want, got), query)

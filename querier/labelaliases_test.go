@@ -74,7 +74,8 @@ func appendRenamedHosts(t *testing.T, from, to int64, spelling string) func(stor
 // With every plan and range, a query returns what Prometheus would if the exporters had always used its spelling.
 func TestLabelAliasesMatchReference(t *testing.T) {
 	const end = midnight + 3*day
-	head, compacted := newServer(t, nil), newServer(t, nil)
+	head := newServer(t, nil)
+	compacted := newServer(t, nil)
 	for from := int64(midnight); from < end; from += day {
 		queriertest.Fill(t, head.Ingester.DB, appendRenamedHosts(t, from, from+day, ""))
 		if from+day == end {
@@ -179,7 +180,10 @@ func TestLabelAliases(t *testing.T) {
 
 	require.Empty(t, s.Vector(n2, at, "aliases", "false"))
 	require.Empty(t, get("label/gpu/values", "match[]", n2, "aliases", "false").Strings(t))
-	s.Listen(func(c *querier.Config, o *querier.Options) { c.MetricAliases, o.Registerer = nil, nil })
+	s.Listen(func(c *querier.Config, o *querier.Options) {
+		c.MetricAliases = nil
+		o.Registerer = nil
+	})
 	require.Empty(t, s.Vector(n2, at))
 }
 

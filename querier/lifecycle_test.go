@@ -30,13 +30,15 @@ import (
 // `{team="1"} raw 1d, downsampled forever` keeps the matching series' raw samples for a day and their aggregates
 // forever.
 func TestBlockLifecycle(t *testing.T) {
-	first, runs := testSeed(t), size[uint64](1, 3)
+	first := testSeed(t)
+	runs := size[uint64](1, 3)
 	for seed := first; seed < first+runs; seed++ {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			l := &lifecycle{server: newServer(t, nil), rng: rand.New(rand.NewPCG(seed, 17)), now: time.Now()}
 			for range size(5, 8) {
 				for range 3 {
-					[]func(){l.backfill, l.backfill, l.deleteRandom, l.changeRules, l.crash}[l.rng.IntN(5)]()
+					action := pick(l.rng, l.backfill, l.backfill, l.deleteRandom, l.changeRules, l.crash)
+					action()
 				}
 				l.compact(unlimitedUploads, 0)
 				l.check()
@@ -63,13 +65,16 @@ const (
 	unlimitedUploads = 1 << 30
 )
 
+// pickRange returns a random team and a range of hours after midnight, and logs them under the name op.
 func (l *lifecycle) pickRange(op string) (team int, from, to int64) {
-	team, from = l.rng.IntN(len(l.present)), l.rng.Int64N(48)
+	team = l.rng.IntN(len(l.present))
+	from = l.rng.Int64N(48)
 	to = min(48, from+1+l.rng.Int64N(30))
 	l.T.Logf("%s team %d, hours %d to %d", op, team, from, to)
 	return team, from, to
 }
 
+// backfill uploads a random range of a team's series, and of a new series of team "guests". It skips sealed days.
 func (l *lifecycle) backfill() {
 	team, from, to := l.pickRange("backfill")
 	tombstones := l.tombstones()
@@ -109,6 +114,7 @@ func uptime(now *time.Time) func() time.Duration {
 	return func() time.Duration { return now.Sub(start) }
 }
 
+// isSealed reports whether a compaction may have expired the raw samples of a series on day d.
 func (l *lifecycle) isSealed(ls labels.Labels, d int64) bool {
 	return slices.ContainsFunc(l.sealed[d], func(rules retention.Rules) bool {
 		return rules.RawExpired(ls.Get, midnight+(d+1)*day, l.now) != nil
@@ -143,16 +149,20 @@ func (l *lifecycle) changeRules() {
 // crash runs a compactor that fails partway. Half of the time, backfilled blocks are still too recent for it to
 // compact.
 func (l *lifecycle) crash() {
-	l.compact(l.rng.Int64N(25), time.Duration(l.rng.IntN(2))*50*365*24*time.Hour)
+	maxUploads := l.rng.Int64N(25)
+	waitPeriod := pick(l.rng, 0, 50*365*24*time.Hour)
+	l.compact(maxUploads, waitPeriod)
 }
 
 // compact runs a compactor until it has no work left, advancing its clock by 11 days to pass its delays. Uploads beyond
 // maxUploads fail. Half of the time, an ingester keeps deletions from completing.
 func (l *lifecycle) compact(maxUploads int64, waitPeriod time.Duration) {
 	l.T.Logf("compact with at most %d uploads, wait period %s", maxUploads, waitPeriod)
-	cfg, failing := compactor.DefaultConfig(2*time.Hour), &failingUploads{Bucket: l.Bucket}
-	cfg.Dir, cfg.WaitPeriod = l.T.TempDir(), max(cfg.WaitPeriod, waitPeriod)
-	ingestersErr := []error{nil, errors.New("an ingester has old samples")}[l.rng.IntN(2)]
+	cfg := compactor.DefaultConfig(2 * time.Hour)
+	failing := &failingUploads{Bucket: l.Bucket}
+	cfg.Dir = l.T.TempDir()
+	cfg.WaitPeriod = max(cfg.WaitPeriod, waitPeriod)
+	ingestersErr := pick(l.rng, nil, errors.New("an ingester has old samples"))
 	cfg.DownsampleAll = l.rng.IntN(2) == 0
 	cfg.MinShards = 1 << l.rng.IntN(3)
 	failing.remaining.Store(maxUploads)

@@ -59,7 +59,10 @@ func (s scrape) fill(t testing.TB) func(storage.AppenderV2) {
 // openWithScrapes returns a TSDB that has received the scrapes in the given order.
 func openWithScrapes(t testing.TB, scrapes ...scrape) *tsdb.DB {
 	opts := queriertest.TSDBOptions(chunkenc.EncXOR2)
-	opts.MinBlockDuration, opts.MaxBlockDuration, opts.OutOfOrderTimeWindow = 2*hour, 2*hour, 1<<50 // As in the ingester.
+	// Cut blocks and accept late samples as an ingester does.
+	opts.MinBlockDuration = 2 * hour
+	opts.MaxBlockDuration = 2 * hour
+	opts.OutOfOrderTimeWindow = 1 << 50
 	db, err := tsdb.Open(t.TempDir(), nil, nil, opts, nil)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, db.Close()) })
@@ -104,10 +107,12 @@ func labelsIn(series []labels.Labels, name string) []string {
 
 // listLabels is labelsIn over HTTP. It checks that search and a request with a limit agree with the result.
 func (s *server) listLabels(form url.Values, name string) []string {
-	path, search := "/api/v1/label/"+name+"/values", "label_values"
+	path := "/api/v1/label/" + name + "/values"
+	search := "label_values"
 	switch name {
 	case "":
-		path, search = "/api/v1/labels", "label_names"
+		path = "/api/v1/labels"
+		search = "label_names"
 	case "__name__":
 		search = "metric_names"
 	}
@@ -134,7 +139,8 @@ func (s *server) listLabels(form url.Values, name string) []string {
 
 // requireMetadata checks series, labels and search. Unless exact is set, labels may include those of other times.
 func (s *server) requireMetadata(scrapes []scrape, selector string, mint, maxt int64, exact bool) {
-	t, form := s.T, queriertest.RangeParams(mint, maxt)
+	t := s.T
+	form := queriertest.RangeParams(mint, maxt)
 	want := plainScan(t, scrapes, selector, mint, maxt)
 	allowed := want
 	if !exact {
@@ -158,7 +164,8 @@ func TestMetadataMatchesPlainScan(t *testing.T) {
 	t.Parallel()
 	// Each is on a day of its own. Ingesters take other paths for more than 1,500 series.
 	current := newScrape("current", midnight+hour+minute, 4)
-	late, old := newScrape("late", current.at-5*hour, 1600), newScrape("old", current.at-30*hour, 40)
+	late := newScrape("late", current.at-5*hour, 1600)
+	old := newScrape("old", current.at-30*hour, 40)
 	all := []scrape{old, late, current}
 	upload := func(s *server) {
 		for _, scrape := range all {
@@ -221,7 +228,8 @@ func newServerWithIngesters(t *testing.T, n int, scrapes ...scrape) (*server, *q
 		for k, s := range scrapes {
 			owned[k].at = s.at
 			for i, ls := range s.series {
-				if (i/16+member)%n < 3 {
+				pod := i / 16 // See newScrape.
+				if (pod+member)%n < 3 {
 					owned[k].series = append(owned[k].series, ls)
 				}
 			}
@@ -237,7 +245,10 @@ func newServerWithIngesters(t *testing.T, n int, scrapes ...scrape) (*server, *q
 // requireCardinality checks the two largest entries of each statistic, and returns the warnings.
 func (s *server) requireCardinality(series []labels.Labels) []string {
 	type counts = map[string]uint64
-	metrics, values, bytes, pairs := counts{}, counts{}, counts{}, counts{}
+	metrics := counts{}
+	values := counts{}
+	bytes := counts{}
+	pairs := counts{}
 	for _, ls := range series {
 		metrics[ls.Get("__name__")]++
 		ls.Range(func(l labels.Label) { pairs[l.Name+"="+l.Value]++ })

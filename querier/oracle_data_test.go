@@ -133,7 +133,8 @@ func (b *oracleBuilder) timestamps(pattern int) []int64 {
 	case 4:
 		return b.scrapes(base, oracleEnd, 15*second)
 	default: // a job that runs again on another day
-		first, restart := base+b.rng.Int64N(day), base+day+6*hour+b.rng.Int64N(day)
+		first := base + b.rng.Int64N(day)
+		restart := base + day + 6*hour + b.rng.Int64N(day)
 		return append(b.scrapes(first, first+5*hour, minute), b.scrapes(restart, restart+5*hour, minute)...)
 	}
 }
@@ -142,7 +143,8 @@ func (b *oracleBuilder) timestamps(pattern int) []int64 {
 func (b *oracleBuilder) scrapes(from, to, interval int64) (times []int64) {
 	jitter := interval / 20
 	if b.rng.IntN(3) == 0 {
-		from, jitter = from-from%interval, 1
+		from -= from % interval
+		jitter = 1
 	}
 	for at := from; at < to; at += interval {
 		times = append(times, at+b.rng.Int64N(jitter))
@@ -181,7 +183,8 @@ func (b *oracleBuilder) gauges() {
 // counter returns a generator for a counter that occasionally resets.
 func (b *oracleBuilder) counter(v float64, step func() float64) func() point {
 	return func() point {
-		if v += step(); b.rng.IntN(700) == 0 {
+		v += step()
+		if b.rng.IntN(700) == 0 {
 			v = step()
 		}
 		return point{v: v}
@@ -206,15 +209,21 @@ func (b *oracleBuilder) histograms() {
 	for i, pairs := range labelSets()[:2] {
 		times := b.timestamps(i)
 		for k, le := range []string{"0.1", "0.5", "2.5", "+Inf"} {
-			n, each := 0., float64(k+1) // buckets are cumulative
-			next := func() point { n += each; return point{v: n} }
+			n := 0. // buckets are cumulative
+			each := float64(k + 1)
+			next := func() point {
+				n += each
+				return point{v: n}
+			}
 			b.add(times, next, "latency_bucket", append([]string{"le", le}, pairs...)...)
 		}
 		// Native histograms are expensive, so these series last only 20 hours.
 		native := func(name string, next func(n int64) point) {
-			from, n := base+b.rng.Int64N(day), int64(0)
+			from := base + b.rng.Int64N(day)
+			n := int64(0)
 			b.add(b.scrapes(from, from+20*hour, minute), func() point {
-				if n++; b.rng.IntN(300) == 0 {
+				n++
+				if b.rng.IntN(300) == 0 {
 					n = 0
 				}
 				return next(n)
@@ -248,7 +257,10 @@ func (b *oracleBuilder) edgeCases() {
 		b.add(b.timestamps(i), func() point { return point{v: 612.125} }, "constant", pairs...)
 	}
 	n := 0.
-	count := func() point { n++; return point{v: n} }
+	count := func() point {
+		n++
+		return point{v: n}
+	}
 	b.add(alignedTimes(minute), count, "exact", labelSets()[0]...) // aligned with most query steps and with midnight
 	b.add(alignedTimes(hour), count, "exact", labelSets()[1]...)
 	b.add([]int64{lastMidnight - day}, count, "once", labelSets()[0]...)

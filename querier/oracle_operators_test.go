@@ -54,7 +54,8 @@ func operatorTimes(rng *rand.Rand) (q oracleQuery) {
 	q.step = pick(rng, 0, 0, 0, 61*time.Second, 5*time.Minute, 5*time.Minute, 5*time.Minute, time.Hour, time.Hour)
 	length := pick[int64](rng, 0, 3, 12, 12, 25, 25) * q.step.Milliseconds()
 	q.start = pick(rng, lastMidnight-day, lastMidnight, base+rng.Int64N(3*day), base+rng.Int64N(2*day))
-	if q.start -= rng.Int64N(length + 10*minute); rng.IntN(5) > 0 {
+	q.start -= rng.Int64N(length + 10*minute)
+	if rng.IntN(5) > 0 {
 		q.start -= q.start % max(5*minute, q.step.Milliseconds())
 	}
 	q.start = max(q.start, midnight)
@@ -156,23 +157,29 @@ type composer struct {
 
 // compose tries an operator. Sometimes it tries it again on the same operands, and joins the two similar expressions.
 func (g *composer) compose() {
-	template, before := pick(g.rng, operatorTemplates...), len(g.operands)
+	template := pick(g.rng, operatorTemplates...)
+	before := len(g.operands)
 	if g.rng.IntN(8) == 0 {
 		template = pick(g.rng, leafTemplates...)
 	}
 	g.chosen = nil
-	if g.try(template); g.rng.IntN(4) > 0 {
+	g.try(template)
+	if g.rng.IntN(4) > 0 {
 		return
 	}
-	if g.try(template); len(g.operands) == before+2 {
+	g.try(template)
+	bothHadResults := len(g.operands) == before+2
+	if bothHadResults {
 		g.chosen = slices.Clone(g.operands[before:])
 		g.try(pick(g.rng, `V - V`, `V or V`, `V unless V`))
 	}
 }
 
+// try expands a template and checks the expression. A short expression with an exact result becomes an operand.
 func (g *composer) try(template string) {
 	template, rounded := strings.CutPrefix(template, "~")
-	q, used := g.times, 0
+	q := g.times
+	used := 0
 	q.text = g.expand(template, &used)
 	if _, err := corpusParser().ParseExpr(q.text); err != nil { // a label in both on and group_left
 		return
@@ -191,7 +198,8 @@ func (g *composer) expand(template string, used *int) string {
 		case name == "V" && len(g.operands) == 0:
 			return "a"
 		case name == "V":
-			if *used++; *used > len(g.chosen) {
+			*used++
+			if *used > len(g.chosen) {
 				g.chosen = append(g.chosen, pick(g.rng, g.operands...))
 			}
 			return g.chosen[*used-1]
@@ -242,7 +250,8 @@ func operatorData(rng *rand.Rand) []oracleSeries {
 		native := func() point { return point{h: tsdbutil.GenerateTestHistogram(rng.Int64N(5))} }
 		b.churn(times, native, true, "native_work", pairs, pod)
 		b.add(times, func() point {
-			if n++; n/40%3 == 0 {
+			n++
+			if n/40%3 == 0 {
 				return small()
 			}
 			return point{fh: tsdbutil.GenerateTestFloatHistogram(n % 50)}
@@ -251,9 +260,11 @@ func operatorData(rng *rand.Rand) []oracleSeries {
 	// The first histogram is valid. The others have buckets that come and go, repeat, decrease or cannot be parsed.
 	for i, bounds := range [][]string{{"1", "2", "+Inf"}, {"1", "1.0", "+Inf"}, {"bad", "", "2", "+Inf"}} {
 		for k, le := range bounds {
-			times, next := b.scrapes(base, oracleEnd, 4*minute), func() point { return point{v: float64(8*k) + small().v} }
+			times := b.scrapes(base, oracleEnd, 4*minute)
+			next := func() point { return point{v: float64(8*k) + small().v} }
 			if i > 0 && k > 1 {
-				times, next = b.timestamps(5), func() point { return point{v: 4 * small().v} }
+				times = b.timestamps(5)
+				next = func() point { return point{v: 4 * small().v} }
 			}
 			b.add(times, next, "h_bucket", append([]string{"le", le}, labelSets()[i]...)...)
 		}
@@ -278,13 +289,16 @@ func (b *oracleBuilder) churn(
 		}
 		ls := builder.Labels()
 		if _, ok := index[ls.String()]; !ok {
-			index[ls.String()], b.series = len(b.series), append(b.series, oracleSeries{labels: ls})
+			index[ls.String()] = len(b.series)
+			b.series = append(b.series, oracleSeries{labels: ls})
 		}
-		s, length := &b.series[index[ls.String()]], min(len(times), 3+b.rng.IntN(40))
+		s := &b.series[index[ls.String()]]
+		length := min(len(times), 3+b.rng.IntN(40))
 		for _, at := range times[:length] {
 			s.samples = append(s.samples, sample{at: at, point: next()})
 		}
-		if times = times[length:]; stale && len(times) > 0 {
+		times = times[length:]
+		if stale && len(times) > 0 {
 			s.samples = append(s.samples, sample{at: times[0], point: point{v: staleMarker}})
 		}
 	}
@@ -309,9 +323,14 @@ func renamedData(rng *rand.Rand) (canonical, sent []oracleSeries) {
 				for k, host := range []string{"Hostname", "hostname"} {
 					ls := labels.FromStrings(append([]string{"__name__", "DCGM_FI_DEV_" + name, host, pairs[1]}, pairs...)...)
 					canonical = append(canonical, oracleSeries{ls, slices.Clone(samples)})
-					if k == version {
-						sent = append(sent, oracleSeries{ls, slices.Clone([][]sample{samples[:cut], samples[cut:]}[k])})
+					if k != version { // An exporter sends both old names, or both new ones.
+						continue
 					}
+					exported := samples[:cut]
+					if version == 1 {
+						exported = samples[cut:]
+					}
+					sent = append(sent, oracleSeries{ls, slices.Clone(exported)})
 				}
 				for k := range samples {
 					samples[k].v *= field.factor

@@ -32,7 +32,9 @@ func (o *oracle) diffOrder(t testing.TB, q oracleQuery, got apiResponse) string 
 		return ""
 	}
 	order := seriesOrder(got)
-	inversions := map[int]int{} // for each series that Prometheus has yet to return after its predecessor
+	// inversions[i] counts the shuffles in which Prometheus returned order[i] before order[i-1]. A single shuffle that
+	// agrees with Varve shows that its order is possible, and deletes the entry.
+	inversions := map[int]int{}
 	for i := 1; i < len(order); i++ {
 		inversions[i] = 0
 	}
@@ -121,7 +123,8 @@ func (s *shuffledSet) Next() bool {
 	if len(s.rest) == 0 {
 		return false
 	}
-	s.at, s.rest = s.rest[0], s.rest[1:]
+	s.at = s.rest[0]
+	s.rest = s.rest[1:]
 	return true
 }
 

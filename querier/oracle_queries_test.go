@@ -128,7 +128,8 @@ func (g queryGenerator) expand(template, inner string) string {
 			"latency_bucket", "odd", "constant", "exact", "once", "served_total", "nosuch",
 			"native_int", "native_float", "native_turned", "native_gauge", "native_custom",
 			`util{gpu="1"}`, `power_watts{cluster=~"a|c"}`, `{__name__=~"util|power_watts",gpu="0"}`)
-		inner, ranged = selector+modifier(), fmt.Sprintf("%s[%s]%s", selector, model.Duration(g.randomRange()), modifier())
+		inner = selector + modifier()
+		ranged = fmt.Sprintf("%s[%s]%s", selector, model.Duration(g.randomRange()), modifier())
 		if g.rng.IntN(3) == 0 {
 			inside := pick(g.rng, "%s", "(%s > 40)", "(7 >= bool %s)", "rate(%s[5m])", "(last_over_time(%s[1h]) != 0)")
 			ranged = fmt.Sprintf(inside+"[%s]%s", selector, steps, modifier())
@@ -164,7 +165,8 @@ func (g queryGenerator) listedQueries(t testing.TB) (queries []oracleQuery) {
 		t.Fatal(err)
 	}
 	for line := range strings.Lines(string(expressions)) {
-		if line = strings.TrimSpace(line); line != "" && line[0] != '#' {
+		line = strings.TrimSpace(line)
+		if line != "" && line[0] != '#' {
 			queries = append(queries, g.withTimes(line))
 		}
 	}

@@ -46,7 +46,8 @@ func TestOracle(t *testing.T) {
 	data := oracleData(rng)
 	data = append(data, boundaryData(rand.New(rand.NewPCG(seed, 1)))...)
 	slices.SortFunc(data, func(a, b oracleSeries) int { return labels.Compare(a.labels, b.labels) })
-	m, gen := newOracleMatrix(t, data, data), queryGenerator{rng}
+	m := newOracleMatrix(t, data, data)
+	gen := queryGenerator{rng}
 	today := newTodayServer(t, data)
 	m.addLayout("today", today)
 	for _, q := range slices.Concat(
@@ -123,7 +124,8 @@ func (m *oracleMatrix) addLayout(name string, s *server) {
 		"remote": listen(remoteIngester(m.t, 0, func(c *querier.Config) { c.Tune(2, 300) })),
 		"split":  startSplitting(m.t, s, 1, nil)[0].server,
 		"cache": listen(func(c *querier.Config, opts *querier.Options) {
-			c.CacheBytes, opts.Ingesters = 64<<20, unchangingIngester{s.Ingester}
+			c.CacheBytes = 64 << 20
+			opts.Ingesters = unchangingIngester{s.Ingester}
 		}),
 	}})
 }
@@ -137,7 +139,8 @@ func (unchangingIngester) AddVersions(context.Context, string, versions.Hours) e
 func (m *oracleMatrix) check(q oracleQuery) apiResponse {
 	m.t.Helper()
 	want := m.oracle.execute(m.t, q, inputOrder)
-	if m.queries++; want.hasResult() {
+	m.queries++
+	if want.hasResult() {
 		m.results++
 	} else if want.ErrorType == "execution" {
 		m.errors++
@@ -155,7 +158,8 @@ func (m *oracleMatrix) check(q oracleQuery) apiResponse {
 		}
 		if diff := m.oracle.diff(m.t, q, want, got); diff != "" {
 			m.t.Errorf("%s, %s, VARVE_SEED=%d: %s\n%s", layout.name, mode, testSeed(m.t), q, diff)
-			if m.failures++; m.failures == 20 {
+			m.failures++
+			if m.failures == 20 {
 				m.t.Fatal("too many failures")
 			}
 			break
@@ -205,7 +209,8 @@ func (m *oracleMatrix) requireCoverage() {
 		{"remote pieces", total(m.layouts, "varve_query_pieces_total", "remote"), m.queries / 10},
 		{"cache hits", total(m.layouts, "varve_query_cache_requests_total", "hit"), m.queries / 20},
 	} {
-		if m.t.Logf("%d %s in %d queries", c.got, c.what, m.queries); c.got < c.want {
+		m.t.Logf("%d %s in %d queries", c.got, c.what, m.queries)
+		if c.got < c.want {
 			m.t.Errorf("VARVE_SEED=%d: want at least %d %s", testSeed(m.t), c.want, c.what)
 		}
 	}
@@ -260,7 +265,8 @@ func runCompactor(t testing.TB) func(*bucket.Client) {
 func runCompactorAt(t testing.TB, start time.Time) func(*bucket.Client) {
 	return func(b *bucket.Client) {
 		cfg := compactor.DefaultConfig(2 * time.Hour)
-		cfg.Dir, cfg.MinFreeDisk = filepath.Join(t.TempDir(), "compactor"), 1
+		cfg.Dir = filepath.Join(t.TempDir(), "compactor")
+		cfg.MinFreeDisk = 1
 		cfg.MinShards = 4
 		now := start
 		c, err := compactor.New(cfg, compactor.Options{
@@ -282,7 +288,8 @@ func runCompactorAt(t testing.TB, start time.Time) func(*bucket.Client) {
 // execute runs q over HTTP.
 func (s *server) execute(q oracleQuery) (r apiResponse) {
 	s.T.Helper()
-	path, form := "/api/v1/query", url.Values{"query": {q.text}, "time": {formatTime(q.start)}}
+	path := "/api/v1/query"
+	form := url.Values{"query": {q.text}, "time": {formatTime(q.start)}}
 	if q.step > 0 {
 		path = "/api/v1/query_range"
 		form = url.Values{"query": {q.text}, "start": {formatTime(q.start)}, "end": {formatTime(q.end)}}
@@ -339,11 +346,11 @@ func (o *oracle) execute(t testing.TB, q oracleQuery, ties tieBreak) (r apiRespo
 	response := v1.Response{Status: "success", Data: data}
 	response.Warnings, response.Infos = result.Warnings.AsStrings(q.text, 10, 10)
 	encoded, err := v1.JSONCodec{}.Encode(&response)
-	if err == nil {
-		err = json.Unmarshal(encoded, &r)
-	}
 	if err != nil {
 		t.Fatalf("%s: encode oracle response: %v", q, err)
+	}
+	if err := json.Unmarshal(encoded, &r); err != nil {
+		t.Fatalf("%s: decode oracle response: %v", q, err)
 	}
 	return r
 }
@@ -368,17 +375,21 @@ func (o *oracle) diff(t testing.TB, q oracleQuery, want, got apiResponse) string
 		if diff == "" || !o.omitsSteps(t, q) {
 			return diff
 		}
+		// Prometheus has evaluated more steps than Varve, so it may have met more errors and annotations.
 		if want.ErrorType == "execution" && got.Status == "success" {
 			return ""
 		}
 		got := got
 		got.Infos = slices.DeleteFunc(slices.Clone(got.Infos), monotonicityCount.MatchString) // It sums up all steps.
-		want.Warnings, want.Infos = commonStrings(want.Warnings, got.Warnings), commonStrings(want.Infos, got.Infos)
+		want.Warnings = commonStrings(want.Warnings, got.Warnings)
+		want.Infos = commonStrings(want.Infos, got.Infos)
 		return diffResponses(want, got)
 	}
 	diff := compare(want)
 	for attempt := 0; diff != "" && attempt < 50; attempt++ {
-		if compare(o.execute(t, q, max(inputOrder, labelsWin-tieBreak(attempt)))) == "" {
+		// Try labelsWin, then sortedInputs, and from then on inputOrder, whose result can differ from run to run.
+		ties := max(inputOrder, labelsWin-tieBreak(attempt))
+		if compare(o.execute(t, q, ties)) == "" {
 			diff = ""
 		}
 	}
@@ -515,7 +526,8 @@ func diffJSON(path string, want, got any) string {
 	case map[string]any:
 		g, _ := got.(map[string]any)
 		if metric := w["metric"]; metric != nil {
-			if path += fmt.Sprint(metric); fmt.Sprint(metric) != fmt.Sprint(g["metric"]) {
+			path += fmt.Sprint(metric)
+			if fmt.Sprint(metric) != fmt.Sprint(g["metric"]) {
 				return fmt.Sprintf("%s: got %v", path, g["metric"])
 			}
 		}
@@ -532,8 +544,10 @@ func diffJSON(path string, want, got any) string {
 		a, errA := strconv.ParseFloat(w, 64)
 		b, errB := strconv.ParseFloat(g, 64)
 		largest := max(math.Abs(a), math.Abs(b))
-		if w == g || errA == nil && errB == nil && a == b || !math.IsInf(largest, 0) && math.Abs(a-b) < 1e-9*largest {
-			return "" // max() returns whichever of 0 and -0 comes first
+		sameNumber := errA == nil && errB == nil && a == b // max() returns whichever of 0 and -0 comes first
+		withinRounding := !math.IsInf(largest, 0) && math.Abs(a-b) < 1e-9*largest
+		if w == g || sameNumber || withinRounding {
+			return ""
 		}
 	default:
 		if want == got {

@@ -59,7 +59,8 @@ func (b tieBreak) apply(t testing.TB, expr *parser.Expr, oneStep bool) {
 		}
 	case *parser.AggregateExpr:
 		ordered := oneStep && keepsOrder(e.Expr)
-		if b.apply(t, &e.Expr, oneStep); !ordered {
+		b.apply(t, &e.Expr, oneStep)
+		if !ordered {
 			byLabels(&e.Expr)
 		}
 		if e.Param == nil {
@@ -82,7 +83,10 @@ func rankCall(k, operand parser.Expr, like *parser.AggregateExpr) parser.Expr {
 		Func: &parser.Function{Name: "oracle_rank", ReturnType: parser.ValueTypeVector},
 		Args: parser.Expressions{k, operand}, PosRange: operand.PositionRange(),
 	}
-	clause := map[bool]string{false: "by", true: "without"}[like.Without]
+	clause := "by"
+	if like.Without {
+		clause = "without"
+	}
 	for _, text := range append([]string{like.Op.String(), clause}, like.Grouping...) {
 		call.Args = append(call.Args, &parser.StringLiteral{Val: text})
 	}
@@ -100,12 +104,21 @@ func rank(
 	for _, arg := range args[2:] {
 		words = append(words, arg.(*parser.StringLiteral).Val)
 	}
-	sign := map[string]float64{"topk": 1, "bottomk": -1}[words[0]]
+	op := words[0]
+	clause := words[1]
+	grouping := words[2:]
+	var sign float64 // Zero for limitk, which ignores values.
+	switch op {
+	case "topk":
+		sign = 1
+	case "bottomk":
+		sign = -1
+	}
 	group := func(s promql.Sample) labels.Labels {
-		if words[1] == "by" {
-			return s.Metric.MatchLabels(true, words[2:]...)
+		if clause == "by" {
+			return s.Metric.MatchLabels(true, grouping...)
 		}
-		return s.Metric.DropReserved(schema.IsMetadataLabel).MatchLabels(false, words[2:]...)
+		return s.Metric.DropReserved(schema.IsMetadataLabel).MatchLabels(false, grouping...)
 	}
 	sorted := slices.SortedFunc(slices.Values(in[1]), func(a, b promql.Sample) int {
 		byValue := 0
@@ -118,7 +131,8 @@ func rank(
 	for _, s := range sorted {
 		key := group(s).String()
 		if s.H == nil || sign == 0 {
-			if taken[key]++; taken[key] > max(1, in[0][0].F) {
+			taken[key]++
+			if k := in[0][0].F; taken[key] > max(1, k) {
 				continue
 			}
 		}

@@ -74,7 +74,8 @@ func (m *oracleMatrix) checkVectors(rng *rand.Rand, n int) {
 // tryVectorized tries a template, and then aggregates the result, because only aggregations are vectorized.
 func (g *composer) tryVectorized(template string) {
 	before := len(g.operands)
-	if g.try(template); len(g.operands) > before {
+	g.try(template)
+	if len(g.operands) > before {
 		g.chosen = slices.Clone(g.operands[before:])
 		g.try(pick(g.rng, `~sum without () (V)`, `~sum without () (V)`, `~max <vby> (V)`, `~topk(1000, V)`))
 		g.chosen = nil

@@ -29,7 +29,8 @@ import (
 func (s *server) compactFully(now *time.Time, ruleTexts ...string) {
 	s.T.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir, cfg.MinFreeDisk = s.T.TempDir(), 1
+	cfg.Dir = s.T.TempDir()
+	cfg.MinFreeDisk = 1
 	cfg.MinShards = 2
 	rules, err := retention.Parse(ruleTexts)
 	require.NoError(s.T, err)
@@ -50,7 +51,8 @@ func (s *server) compactFully(now *time.Time, ruleTexts ...string) {
 
 // Omitting metrics from a resolution must not change any result or annotation.
 func TestPartialBlocks(t *testing.T) {
-	s, rng := newServer(t, nil), rand.New(rand.NewPCG(1, 2))
+	s := newServer(t, nil)
+	rng := rand.New(rand.NewPCG(1, 2))
 	const dense, sparse = minute, 30 * minute
 	intervals := map[string][4]int64{ // by day; 0 for none
 		"m_dense": {dense, dense, dense, dense}, "m_sparse": {sparse, sparse, sparse, sparse},

@@ -20,7 +20,7 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// interruptedIngester calls f during one scan.
+// interruptedIngester calls f before the scan that counts remaining down to zero.
 type interruptedIngester struct {
 	source.Recent
 	remaining atomic.Int64
@@ -53,7 +53,8 @@ func newCatalogServer(t *testing.T) *catalogServer {
 }
 
 func (s *catalogServer) restart(dir string) {
-	s.catalog, s.ingester = catalog.New(s.Bucket), &interruptedIngester{Recent: s.Ingester}
+	s.catalog = catalog.New(s.Bucket)
+	s.ingester = &interruptedIngester{Recent: s.Ingester}
 	s.catalog.Dir = dir
 	opened, err := store.Open(store.DefaultConfig(), store.Options{
 		Catalog: s.catalog, Objects: &s.Objects, Now: func() time.Time { return time.UnixMilli(s.elapsed.Load() * minute) },
@@ -62,7 +63,9 @@ func (s *catalogServer) restart(dir string) {
 	require.NoError(s.T, s.Store.Close()) // The server closes only the last one.
 	s.Store = opened
 	s.Listen(func(c *querier.Config, o *querier.Options) {
-		c.IngesterRetention, o.Ingesters, o.Registerer = 6*time.Hour, s.ingester, nil
+		c.IngesterRetention = 6 * time.Hour
+		o.Ingesters = s.ingester
+		o.Registerer = nil
 		o.Now = func() time.Time { return time.UnixMilli(base + 2*hour) }
 	})
 }
@@ -76,6 +79,8 @@ func (s *catalogServer) delete(selector string) {
 	assert.NoError(s.T, err)
 }
 
+// bothSelectors reads each team's 120 samples twice. It is 480 for both teams and 240 for one, and would be 360 if only
+// one selector saw a deletion.
 const bothSelectors = `sum(count_over_time(x[3h])) + sum(sum_over_time(x{team!=""}[4h]))`
 
 // A commit during a query affects none of its selectors, in neither the bucket nor the ingesters.
@@ -103,7 +108,7 @@ func TestSlowQueryStartsAgain(t *testing.T) {
 	s := newCatalogServer(t)
 	s.ingester.f = func() {
 		s.delete(`{team="a"}`)
-		s.elapsed.Add(11)
+		s.elapsed.Add(11) // Exceeds the store's MaxSnapshotAge.
 	}
 	s.ingester.remaining.Store(2)
 	require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))

@@ -35,7 +35,8 @@ type projectedServer struct {
 
 func newProjectedServer(t *testing.T) *projectedServer {
 	t.Parallel()
-	s, rng := &projectedServer{lifecycle: newLifecycle(t)}, rand.New(rand.NewPCG(1, 2))
+	s := &projectedServer{lifecycle: newLifecycle(t)}
+	rng := rand.New(rand.NewPCG(1, 2))
 	for _, name := range []string{"x", "y"} { // Merging the two uploads shards the days.
 		s.Upload(func(app storage.AppenderV2) {
 			for node := range 100 {
@@ -109,7 +110,7 @@ func (s *projectedServer) projectedSeries(metric string) (n int) {
 func TestExplainProjections(t *testing.T) {
 	s := newProjectedServer(t)
 	s.requireProjected("avg(x / y)", threeDays-2*hour)
-	require.Contains(t, s.explainPanel("avg(x / y)", "analyze", "true"), `"samplesRead":7000`)
+	require.Contains(t, s.explainPanel("avg(x / y)", "analyze", "true"), `"samplesRead":7000`) // 200 series, 35 steps
 	for query, reason := range map[string]string{
 		`sum(rate(x[1h]))`:                 "rate cannot be computed from projections",
 		`sum(x offset 1m)`:                 "the start, the step or an offset is not a multiple of 5m",
@@ -336,7 +337,7 @@ func TestRetentionErasesProjections(t *testing.T) {
 	require.Equal(t, expired, s.check("x"))
 	require.Equal(t, y, s.check("y"))
 	s.requireProjected("sum(x)", threeDays-2*hour)
-	require.Equal(t, 3*66, s.projectedSeries("x"))
+	require.Equal(t, 3*66, s.projectedSeries("x")) // Team 0 had 34 of each day's 100 series.
 }
 
 // Whichever byte of a projection is wrong, results stay the same, and the block stays in use.
@@ -354,7 +355,9 @@ func TestCorruptProjection(t *testing.T) {
 		require.NoError(t, os.WriteFile(name, corrupt, 0o666))
 		s.setRetention(400) // empties the caches
 		require.Equal(t, want, s.check("x + y"), "byte %d", i)
-		noticed += int(min(1, unreadable()))
+		if unreadable() > 0 {
+			noticed++
+		}
 	}
 	require.Greater(t, noticed, 5)
 

@@ -38,7 +38,8 @@ func TestPromQLSuite(t *testing.T) {
 		db := teststorage.New(tb, func(o *tsdb.Options) { *o = *queriertest.TSDBOptions(chunkenc.EncXOR2) })
 		cfg := querier.DefaultConfig()
 		cfg.Tune(2, 0)
-		e.registry, e.nodes = prometheus.NewRegistry(), map[string]float64{}
+		e.registry = prometheus.NewRegistry()
+		e.nodes = map[string]float64{}
 		var err error
 		ingester := queriertest.NewIngester(tb, db.DB)
 		e.varve, err = querier.New(cfg, querier.Options{Ingesters: ingester, Bucket: empty, Registerer: e.registry})
@@ -88,7 +89,9 @@ func (e *suiteEngine) NewRangeQuery(
 		} else {
 			q.Query, q.parseErr = engine.NewRangeQuery(ctx, db, opts, text, start, end, step)
 		}
-		if q.result = (&promql.Result{Err: q.parseErr}); q.parseErr == nil {
+		if q.parseErr != nil {
+			q.result = &promql.Result{Err: q.parseErr}
+		} else {
 			ties.apply(e.t, &q.Statement().(*parser.EvalStmt).Expr, step == 0)
 			q.result = q.Query.Exec(ctx)
 		}
@@ -125,8 +128,12 @@ func (e *suiteEngine) countFallbacks(count bool) {
 	families, err := e.registry.Gather()
 	require.NoError(e.t, err)
 	for _, f := range families {
-		for i := 0; f.GetName() == "varve_query_fallbacks_total" && i < len(f.Metric); i++ {
-			reason, n := f.Metric[i].Label[0].GetValue(), f.Metric[i].Counter.GetValue()
+		if f.GetName() != "varve_query_fallbacks_total" {
+			continue
+		}
+		for _, m := range f.Metric {
+			reason := m.Label[0].GetValue()
+			n := m.Counter.GetValue()
 			if count && n > e.nodes[reason] {
 				e.fallbacks[reason]++
 				count = false

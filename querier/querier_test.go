@@ -320,7 +320,8 @@ func TestCorruptionErrorNamesObject(t *testing.T) {
 }
 
 func TestBucketUnavailable(t *testing.T) {
-	now, lastDeparture := base+10*hour, base
+	now := base + 10*hour
+	lastDeparture := base
 	s := newServer(t, func(c *querier.Config, o *querier.Options) {
 		c.IngesterRetention = 6 * time.Hour
 		o.IngestersCompleteSince = func() time.Time { return time.UnixMilli(lastDeparture) }
@@ -394,7 +395,8 @@ func TestBucketTimeout(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newServer(t, func(c *querier.Config, o *querier.Options) {
-				c.Timeout, c.BucketTimeoutRatio = time.Minute, .005
+				c.Timeout = time.Minute
+				c.BucketTimeoutRatio = .005
 				o.Bucket = hang(o.Bucket)
 			})
 			s.Upload(queriertest.Gauge("x", base, base+hour))

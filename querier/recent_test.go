@@ -26,12 +26,14 @@ const recentEnd = base + 7*hour + hour/2
 // fillRecent writes the temperatures of GPUs from an HA pair. Each GPU changes its pod every three hours. The first six
 // hours are in local blocks, which it returns the directories of.
 func fillRecent(t testing.TB, s *server, gpus int) (dirs []string) {
-	db, b := s.Ingester.DB, labels.NewScratchBuilder(0)
+	db := s.Ingester.DB
+	b := labels.NewScratchBuilder(0)
 	queriertest.Fill(t, db, func(app storage.AppenderV2) {
 		for i := range 2 * gpus {
 			var ls labels.Labels
 			var ref storage.SeriesRef
-			gpu, pod := i/2, int64(-1)
+			gpu := i / 2
+			pod := int64(-1)
 			for at := base + int64(i%2)*7000; at < recentEnd; at += 30_000 {
 				if next := (at + int64(gpu)*hour/7) / (3 * hour); next != pod {
 					b.Reset()
@@ -46,7 +48,9 @@ func fillRecent(t testing.TB, s *server, gpus int) (dirs []string) {
 					for k := 0; k < len(pairs); k += 2 {
 						b.Add(pairs[k], pairs[k+1])
 					}
-					ls, ref, pod = b.Labels(), 0, next
+					ls = b.Labels()
+					ref = 0
+					pod = next
 				}
 				ref, _ = app.Append(ref, ls, 0, at, float64(40+(at/30_000*int64(gpu+1))%23), nil, nil, storage.AppendV2Options{})
 			}
@@ -69,10 +73,11 @@ type blockCounter struct {
 
 func (c blockCounter) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	selection, err := c.Ingester.Scan(ctx, req)
-	if err == nil {
-		c.blocks.Store(int64(len(selection.Summary().Blocks)))
+	if err != nil {
+		return selection, err
 	}
-	return selection, err
+	c.blocks.Store(int64(len(selection.Summary().Blocks)))
+	return selection, nil
 }
 
 func TestClusterReadsUploadedBlocksOnce(t *testing.T) {
@@ -119,7 +124,8 @@ func TestBucketFailsAfterIngestersAreScanned(t *testing.T) {
 		remoteIngester(t, 0, nil)(c, o)
 		c.IngesterRetention = 24 * time.Hour
 		o.Now = func() time.Time { return time.UnixMilli(recentEnd) }
-		o.Bucket, o.Registerer = failingSecondListing{o.Bucket, &atomic.Bool{}}, nil
+		o.Bucket = failingSecondListing{o.Bucket, &atomic.Bool{}}
+		o.Registerer = nil
 	})
 	got := s.Query(query, recentEnd)
 	require.Len(t, got.Warnings, 1, got.Body)
@@ -151,7 +157,7 @@ func TestFasterReplicaWinsInEveryStore(t *testing.T) {
 	require.NoError(t, s.Ingester.DB.CompactHead(rangeHead(s.Ingester.DB, base+2*hour, base+4*hour-1)))
 	want := map[string]string{`{hour="6"}`: "360"}
 	for h := range 6 {
-		want[fmt.Sprintf(`{hour="%d"}`, h)] = "420"
+		want[fmt.Sprintf(`{hour="%d"}`, h)] = "420" // Five hours of 60 samples, and one of 120.
 	}
 	for range 2 {
 		require.Equal(t, want, s.Vector("count_over_time(x[6h])", base+6*hour))

@@ -21,7 +21,8 @@ import (
 // Recent queries, such as those of alerts, must not depend on the bucket because results have been recomputed.
 func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 	s := newServer(t, nil)
-	recomputed, now := base+hour/4, base+hour
+	recomputed := base + hour/4
+	now := base + hour
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Sample(recomputed, 1, nil, "x"))
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Sample(now, 3, nil, "x"))
 
@@ -30,9 +31,11 @@ func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 
 	listen := func(wrap func(querier.Bucket) querier.Bucket) {
 		s.Listen(func(c *querier.Config, o *querier.Options) {
-			c.IngesterRetention, c.Timeout = 6*time.Hour, 10*time.Second
+			c.IngesterRetention = 6 * time.Hour
+			c.Timeout = 10 * time.Second
 			o.Now = func() time.Time { return time.UnixMilli(now) }
-			o.Bucket, o.Registerer = wrap(s.Store), nil
+			o.Bucket = wrap(s.Store)
+			o.Registerer = nil
 		})
 	}
 	listen(func(b querier.Bucket) querier.Bucket { return hangingReads{b} })
@@ -46,7 +49,8 @@ func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 
 // replace begins a backfill that leaves a metric with a single sample of 2 in tr, in a block of the given length.
 func (s *server) replace(metric string, at int64, tr block.TimeRange, length int64) {
-	t, dir := s.T, s.T.TempDir()
+	t := s.T
+	dir := s.T.TempDir()
 	head, err := build.NewHead(t.TempDir())
 	require.NoError(t, err)
 	defer head.Close()

@@ -17,7 +17,8 @@ import (
 // TestRestoreLifecycle makes a backup at a random point of TestBlockLifecycle, and then removes data for good. After a
 // restore, queries must count the same samples as at that point.
 func TestRestoreLifecycle(t *testing.T) {
-	first, runs := testSeed(t), size[uint64](1, 12)
+	first := testSeed(t)
+	runs := size[uint64](1, 12)
 	for seed := first; seed < first+runs; seed++ {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			l := &lifecycle{server: newServer(t, nil), rng: rand.New(rand.NewPCG(seed, 17)), now: time.Now()}
@@ -28,7 +29,8 @@ func TestRestoreLifecycle(t *testing.T) {
 			saved := objstore.NewInMemBucket()
 			s, _, err := backup.Backup(t.Context(), catalog.New(l.Bucket), catalog.New(saved), 0, backup.Options{})
 			require.NoError(t, err)
-			present, rules := l.present, l.rules
+			present := l.present
+			rules := l.rules
 
 			l.deleteRandom()
 			for _, tomb := range l.tombstones() {
@@ -39,7 +41,8 @@ func TestRestoreLifecycle(t *testing.T) {
 				l.compact(unlimitedUploads, 0)
 			}
 
-			l.present, l.rules = present, rules
+			l.present = present
+			l.rules = rules
 			// A day that had partly expired and awaited a merge cannot be compared with the result of that merge.
 			_, _, err = backup.Backup(t.Context(), catalog.New(l.Bucket), catalog.New(saved), 0, backup.Options{})
 			require.NoError(t, err)

@@ -55,7 +55,9 @@ func (s *server) cardinality() (status v1.TSDBStatus) {
 	resp := s.Get("/api/v1/status/tsdb", url.Values{"limit": {"1000"}})
 	require.NoError(s.T, json.Unmarshal(resp.Data, &status), resp.Body)
 	require.Positive(s.T, status.HeadStats.NumSeries)
-	status.HeadStats.ChunkCount, status.HeadStats.MinTime, status.HeadStats.MaxTime = 0, 0, 0
+	status.HeadStats.ChunkCount = 0
+	status.HeadStats.MinTime = 0
+	status.HeadStats.MaxTime = 0
 	return status
 }
 
@@ -109,7 +111,8 @@ func TestRestrictedPlansAndStatistics(t *testing.T) {
 }
 
 func TestRestrictedActiveQueries(t *testing.T) {
-	s, entered := newTeamsServer(t), make(chan struct{})
+	s := newTeamsServer(t)
+	entered := make(chan struct{})
 	s.Ingester.Hang.Store(&entered)
 	team := s.view(`{team="a"}`, testTenant)
 	for query, client := range map[string]*server{

@@ -36,7 +36,9 @@ func (s *server) setRetention(daysLater int64, ruleTexts ...string) {
 	s.T.Cleanup(func() { bucketStore.Close() })
 	s.Registry = prometheus.NewRegistry()
 	s.Listen(func(c *querier.Config, o *querier.Options) {
-		o.Bucket, o.Now, c.ReplicaLabels = bucketStore, now, append(c.ReplicaLabels, s.replicaLabels...)
+		o.Bucket = bucketStore
+		o.Now = now
+		c.ReplicaLabels = append(c.ReplicaLabels, s.replicaLabels...)
 	})
 }
 
@@ -55,8 +57,8 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 		}
 	}))
 	s.downsampleAll()
-	get := func(query string, from int64, step string) (series int, annotated bool, body string) {
-		resp := s.QueryRange(query, midnight+from, midnight+20*hour, step)
+	get := func(t *testing.T, query, step string) (series int, annotated bool, body string) {
+		resp := s.clientFor(t).QueryRange(query, midnight+hour, midnight+20*hour, step)
 		if resp.Code != 200 {
 			t.Fatalf("%s: %s", query, resp.Body)
 		}
@@ -67,45 +69,47 @@ func TestRetentionHidesExpiredSamples(t *testing.T) {
 	// if team is "guests", and otherwise for a year. In the table, days is the time since the start of the data.
 	rules := []string{`{__name__="x"} raw 7d, downsampled 1y`, `{team="guests"} raw 7d`, `{} raw 1y`}
 	const hourly = "sum by (team) (sum_over_time(x[1h]))"
-	_, _, before := get(hourly, hour, "3600")
+	_, _, before := get(t, hourly, "3600")
 	var current string
 	for _, c := range []struct {
+		name       string
 		query      string
-		from       int64
 		step       string
 		days       int64
 		rules      []string
 		wantSeries int
 		annotated  bool
 	}{
-		{"x", hour, "60", 7, rules, 2, false},
-		{"x", hour, "60", 8, rules, 2, true}, // widened to aggregates
-		{"x", hour, "60", 8, nil, 2, false},
-		{"sum by (team) (x)", hour, "60", 8, rules, 2, true},
-		{"deriv(x[10m])", hour, "60", 8, rules, 0, true},
-		{hourly, hour, "3600", 8, rules, 2, false},
-		{"y", hour, "60", 7, rules, 2, false},
-		{"y", hour, "60", 8, rules, 1, true},
-		{"sum by (team) (y)", hour, "60", 8, rules, 1, true},
-		{"sum by (team) (sum_over_time(y[1h]))", hour, "3600", 8, rules, 1, true},
-		{"deriv(y[10m])", hour, "60", 8, rules, 1, true},
-		{`y{team="home"}`, hour, "60", 8, rules, 1, false},
-		{`sum by (team) (y{team="home"})`, hour, "60", 8, rules, 1, false},
-		{"y", hour, "60", 400, rules, 0, true},
-		{hourly, hour, "3600", 400, rules, 0, true},
+		{"raw samples on their last day", "x", "60", 7, rules, 2, false},
+		{"selector widened to aggregates", "x", "60", 8, rules, 2, true},
+		{"no rules", "x", "60", 8, nil, 2, false},
+		{"sum widened to aggregates", "sum by (team) (x)", "60", 8, rules, 2, true},
+		{"function that needs raw samples", "deriv(x[10m])", "60", 8, rules, 0, true},
+		{"exact from aggregates", hourly, "3600", 8, rules, 2, false},
+		{"guests on their last day", "y", "60", 7, rules, 2, false},
+		{"selector omits guests", "y", "60", 8, rules, 1, true},
+		{"sum omits guests", "sum by (team) (y)", "60", 8, rules, 1, true},
+		{"aggregates omit guests", "sum by (team) (sum_over_time(y[1h]))", "3600", 8, rules, 1, true},
+		{"function omits guests", "deriv(y[10m])", "60", 8, rules, 1, true},
+		{"selector of the other team", `y{team="home"}`, "60", 8, rules, 1, false},
+		{"sum of the other team", `sum by (team) (y{team="home"})`, "60", 8, rules, 1, false},
+		{"both teams expired", "y", "60", 400, rules, 0, true},
+		{"aggregates expired", hourly, "3600", 400, rules, 0, true},
 	} {
 		if next := fmt.Sprint(c.days, c.rules); next != current {
 			s.setRetention(c.days, c.rules...)
 			current = next
 		}
-		series, annotated, body := get(c.query, c.from, c.step)
-		if series != c.wantSeries || annotated != c.annotated {
-			t.Errorf("%s after %d days: got %d series and annotated=%v, want %d and %v",
-				c.query, c.days, series, annotated, c.wantSeries, c.annotated)
-		}
-		if c.query == hourly && c.wantSeries > 0 && body != before {
-			t.Errorf("%s: got %s, want %s", c.query, body, before)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			series, annotated, body := get(t, c.query, c.step)
+			if series != c.wantSeries || annotated != c.annotated {
+				t.Errorf("%s after %d days: got %d series and annotated=%v, want %d and %v",
+					c.query, c.days, series, annotated, c.wantSeries, c.annotated)
+			}
+			if c.query == hourly && c.wantSeries > 0 && body != before {
+				t.Errorf("%s: got %s, want %s", c.query, body, before)
+			}
+		})
 	}
 	s.setRetention(8, rules...)
 	form := queriertest.RangeParams(midnight, midnight+24*hour-1, "match[]", "y")

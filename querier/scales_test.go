@@ -30,7 +30,8 @@ func shapedCounter(rng *rand.Rand, name string, days []dayShape) irregularSeries
 	s := irregularSeries{labels: labelSet("__name__", name)}
 	v := 0.
 	for d, shape := range days {
-		from, unit := v, math.Pow10(shape.places)
+		from := v
+		unit := math.Pow10(shape.places)
 		for i := range int64(perDay) {
 			switch progress := (float64(i-resting) + rng.Float64()) / (perDay - 2*resting); {
 			case i == perDay-resting && shape.top >= v:
@@ -38,7 +39,8 @@ func shapedCounter(rng *rand.Rand, name string, days []dayShape) irregularSeries
 			case i >= resting && i < perDay-resting:
 				v = math.Round((from+(shape.top-from)*progress)*unit) / unit
 			}
-			s.times, s.values = append(s.times, midnight+int64(d)*day+i*10*minute+second), append(s.values, v)
+			s.times = append(s.times, midnight+int64(d)*day+i*10*minute+second)
+			s.values = append(s.values, v)
 		}
 	}
 	return s
@@ -74,7 +76,8 @@ func TestChangingScalesMatchReference(t *testing.T) {
 	for i := range size(4, 40) {
 		data = append(data, shapedCounter(rng, fmt.Sprint("c", i), randomShapes(rng, numDays+1)))
 	}
-	s, db := newServer(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)
+	s := newServer(t, nil)
+	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
 	queriertest.Fill(t, db, func(app storage.AppenderV2) { appendIrregular(t, app, data, 0, end) })
 	for from := midnight; from < end-day; from += day {
 		s.writeBlock(from, from+day, s.Upload(func(app storage.AppenderV2) { appendIrregular(t, app, data, from, from+day) }))

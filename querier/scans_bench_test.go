@@ -84,7 +84,8 @@ func BenchmarkExpiredQueries(b *testing.B) {
 	s.downsampleAll()
 	s.compactMonth()
 	s.setRetention(30, downsampledOnly)
-	ctx, end := tenant.NewContext(b.Context(), testTenant), time.UnixMilli(midnight+days*day)
+	ctx := tenant.NewContext(b.Context(), testTenant)
+	end := time.UnixMilli(midnight + days*day)
 	for _, text := range []string{
 		"sum(sum_over_time((util < bool 5)[12d:1m]))", "sum(sum_over_time((util < bool 5)[11d:1m] offset 7m))",
 		"sum(quantile_over_time(0.95, util[12d]))", "sum(max_over_time(avg_over_time(util[1h])[12d:1h]))",

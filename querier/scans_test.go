@@ -38,8 +38,10 @@ func (s *server) writeBlock(from, to int64, dirs ...string) {
 			s.T.Fatal(err)
 		}
 		defer b.Close()
-		in.TSDBBlocks, in.Sources = append(in.TSDBBlocks, b), append(in.Sources, b.Meta().Compaction.Sources...)
+		in.TSDBBlocks = append(in.TSDBBlocks, b)
+		in.Sources = append(in.Sources, b.Meta().Compaction.Sources...)
 	}
+	// write uploads a block, and makes it the input of the next call, which deduplicates it if necessary.
 	write := func() *block.Manifest {
 		outDir := s.T.TempDir()
 		m, err := build.Write(s.T.Context(), build.Output{Dir: outDir}, in)
@@ -50,11 +52,13 @@ func (s *server) writeBlock(from, to int64, dirs ...string) {
 			s.T.Fatal(err)
 		}
 		reader := scan.NewReader(scan.Dir(outDir), 1<<20, nil)
-		in.TSDBBlocks, in.Blocks = nil, []build.Block{{Manifest: m, Reader: reader, Tenant: testTenant}}
+		in.TSDBBlocks = nil
+		in.Blocks = []build.Block{{Manifest: m, Reader: reader, Tenant: testTenant}}
 		return m
 	}
 	if m := write(); !m.Deduplicated(replica) {
-		in.ReplicaLabels, in.KeepReplicaLabels = replica, nil
+		in.ReplicaLabels = replica
+		in.KeepReplicaLabels = nil
 		write()
 	}
 	if err := s.Store.Sync(context.Background(), testTenant); err != nil {
@@ -247,7 +251,8 @@ func flatten(res *promql.Result, ordered bool) (r flatResult) {
 		slices.SortFunc(points, func(a, b point) int { return strings.Compare(a.key, b.key) })
 	}
 	for _, p := range points {
-		r.keys, r.values = append(r.keys, p.key), append(r.values, p.value)
+		r.keys = append(r.keys, p.key)
+		r.values = append(r.values, p.value)
 	}
 	return r
 }

@@ -87,8 +87,12 @@ func (s seamSample) labels() labels.Labels {
 
 // value counts seconds. The readings of one replica are old, so a careless switch to it looks like a counter reset.
 func (s seamSample) value() float64 {
+	lagging := "b"
+	if s.node%3 == 2 {
+		lagging = "a"
+	}
 	readAt := s.at
-	if s.replica == []string{"b", "b", "a"}[s.node%3] {
+	if s.replica == lagging {
 		readAt -= 3 * second
 	}
 	return float64(1_000_000 + (readAt-base)/second)

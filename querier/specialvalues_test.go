@@ -44,7 +44,8 @@ func TestSpecialValuesMatchReference(t *testing.T) {
 			}
 		}
 	}
-	s, db := newServer(t, nil), queriertest.OpenDB(t, chunkenc.EncXOR2)
+	s := newServer(t, nil)
+	db := queriertest.OpenDB(t, chunkenc.EncXOR2)
 	queriertest.Fill(t, db, add)
 	s.writeBlock(midnight, midnight+day, s.Upload(add))
 	s.downsampleAll()

@@ -64,12 +64,13 @@ func startSplitting(
 	}
 	for i := range n {
 		view := append([]split.Querier(nil), queriers...)
-		view[i].Evaluate = nil
+		view[i].Evaluate = nil // A member evaluates its own pieces without gRPC.
 		m := splitMember{&server{Server: &queriertest.Server{
 			T: t, Ingester: s.Ingester, Bucket: s.Bucket, Store: s.Store, Registry: prometheus.NewRegistry(),
 		}}, grpc.NewServer(grpc.WaitForHandlers(true))}
 		m.Listen(func(cfg *querier.Config, opts *querier.Options) {
-			cfg.SplitSamples, opts.Queriers = 1, func() []split.Querier { return view }
+			cfg.SplitSamples = 1
+			opts.Queriers = func() []split.Querier { return view }
 			if configure != nil {
 				configure(i, cfg, opts)
 			}
@@ -84,25 +85,18 @@ func startSplitting(
 
 // pieces returns the number of pieces that m has sent on a route.
 func (m splitMember) pieces(route string) int {
-	families, err := m.Registry.Gather()
-	require.NoError(m.T, err)
-	for _, f := range families {
-		for _, metric := range f.GetMetric() {
-			if f.GetName() == "varve_query_pieces_total" && metric.GetLabel()[0].GetValue() == route {
-				return int(metric.GetCounter().GetValue())
-			}
-		}
-	}
-	return 0
+	return int(counterValue(m.T, m.Registry, "varve_query_pieces_total", route))
 }
 
 // requireSameResponses runs queries with and without splitting, and returns how many of them were split and needed
 // no retry.
 func requireSameResponses(t *testing.T, s *server, queries []oracleQuery) (numSplit int) {
-	members, failures := startSplitting(t, s, size(1, 4), nil), 0
+	members := startSplitting(t, s, size(1, 4), nil)
+	failures := 0
 	for i, q := range queries {
 		m := members[i%len(members)]
-		before, retried := m.pieces("remote"), m.pieces("retried")
+		before := m.pieces("remote")
+		retried := m.pieces("retried")
 		got := m.execute(q)
 		if m.pieces("remote") == before {
 			continue
@@ -124,13 +118,15 @@ func TestSplitMatchesUnsplit(t *testing.T) {
 	t.Parallel()
 	t.Run("random", func(t *testing.T) {
 		rng := rand.New(rand.NewPCG(testSeed(t), 1))
-		data, gen := oracleData(rng), queryGenerator{rng}
+		data := oracleData(rng)
+		gen := queryGenerator{rng}
 		queries := gen.randomQueries(data, size(40, 300))
 		numSplit := requireSameResponses(t, newBucketServer(t, data, runCompactor(t)), queries)
 		require.Greater(t, numSplit, len(queries)/10)
 	})
 	t.Run("corpus", func(t *testing.T) {
-		s, data := newServer(t, nil), fleetData()
+		s := newServer(t, nil)
+		data := fleetData()
 		for from := int64(0); from < 4*hour; from += 2 * hour {
 			s.writeBlock(base+from, base+from+2*hour,
 				s.Upload(func(app storage.AppenderV2) { appendFleet(t, app, data, from, from+2*hour) }))
@@ -179,7 +175,8 @@ func newShardedServer(t *testing.T) *server {
 }
 
 func TestSplitBySeries(t *testing.T) {
-	s, end := newShardedServer(t), midnight+2*day+hour
+	s := newShardedServer(t)
+	end := midnight + 2*day + hour
 	var texts []string
 	for _, op := range []string{
 		"sum %s (", "avg %s (", "min %s (", "max %s (", "count %s (", "group %s (", "stddev %s (", "quantile %s (0.3, ",
@@ -231,11 +228,13 @@ func TestSplitBySeries(t *testing.T) {
 
 // Only a piece finds out that a query needs all series. That is not a failure of its querier.
 func TestIndivisibleQueryIsNotRetried(t *testing.T) {
-	s, end := newShardedServer(t), midnight+2*day+hour
+	s := newShardedServer(t)
+	end := midnight + 2*day + hour
 	members := startQueriers(t, s, nil)
 	for _, text := range []string{"sum(rate(latency[1d]))", "quantile(2, rate(x[1d]))"} {
 		for _, m := range members { // The answer of the first piece decides, and only for one member is that local.
-			q, before := oracleQuery{text: text, start: end}, m.pieces("remote")
+			q := oracleQuery{text: text, start: end}
+			before := m.pieces("remote")
 			require.Empty(t, diffResponses(s.execute(q), m.execute(q)))
 			require.Greater(t, m.pieces("remote"), before, text)
 			require.Zero(t, m.pieces("retried"), text)
@@ -321,7 +320,8 @@ func TestSplitRecentData(t *testing.T) {
 	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 400 {
-			node, replica := fmt.Sprint("n", i/2), fmt.Sprint(i%2)
+			node := fmt.Sprint("n", i/2)
+			replica := fmt.Sprint(i % 2)
 			queriertest.Gauge("up", base, base+10*minute, "node", node, "prometheus_replica", replica)(app)
 		}
 	})
@@ -331,7 +331,8 @@ func TestSplitRecentData(t *testing.T) {
 			{text: query, start: base + 10*minute, end: base + 10*minute},
 			{text: query, start: base, end: base + 10*minute, step: time.Minute},
 		} {
-			before, want := m.pieces("remote"), s.execute(q)
+			before := m.pieces("remote")
+			want := s.execute(q)
 			require.Empty(t, diffResponses(want, withPositionsOf(want, m.execute(q))), q)
 			require.Equal(t, pieces, m.pieces("remote")-before, q)
 		}
@@ -360,7 +361,8 @@ func (h *hookedIngester) Scan(ctx context.Context, req source.Request) (source.S
 
 // hang makes reads block until they are canceled. The returned channels report both events.
 func (h *hookedIngester) hang() (entered, canceled chan struct{}) {
-	entered, canceled = make(chan struct{}, 100), make(chan struct{}, 100)
+	entered = make(chan struct{}, 100)
+	canceled = make(chan struct{}, 100)
 	h.hook.Store(new(func(ctx context.Context) error {
 		entered <- struct{}{}
 		<-ctx.Done()
@@ -392,7 +394,8 @@ func TestSplitFailures(t *testing.T) {
 		ingester := &hookedIngester{Recent: s.Ingester}
 		members := startSplitting(t, s, 3, func(i int, cfg *querier.Config, opts *querier.Options) {
 			if i == 2 {
-				cfg.MaxConcurrent, opts.Ingesters = 1, ingester
+				cfg.MaxConcurrent = 1
+				opts.Ingesters = ingester
 				if configure != nil {
 					configure(cfg, opts)
 				}
@@ -408,7 +411,10 @@ func TestSplitFailures(t *testing.T) {
 	t.Run("dies during a piece", func(t *testing.T) {
 		m, other, ingester := start(t, nil)
 		entered, _ := ingester.hang()
-		go func() { <-entered; other.grpc.Stop() }()
+		go func() {
+			<-entered
+			other.grpc.Stop()
+		}()
 		requireRecovered(t, m, "retried")
 	})
 	t.Run("hangs", func(t *testing.T) {
@@ -458,7 +464,8 @@ func TestSplitFailures(t *testing.T) {
 	})
 	t.Run("has an older block list", func(t *testing.T) {
 		cfg := store.DefaultConfig()
-		cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour
+		cfg.SyncInterval = time.Hour
+		cfg.MaxSnapshotAge = 24 * time.Hour
 		stale, err := store.Open(cfg, store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects})
 		require.NoError(t, err)
 		defer stale.Close()

@@ -24,6 +24,8 @@ func TestSeveralTenantsMatchReference(t *testing.T) {
 	data := viewData(rng)
 	byTenant := map[string][]oracleSeries{}
 	var merged []oracleSeries
+	// add stores s in the named tenant with the extra labels stored. The reference gets it with the extra labels exposed
+	// instead, unless those are nil or the view's restriction excludes the series.
 	add := func(name string, s oracleSeries, stored, exposed map[string]string) {
 		with := func(extra map[string]string) oracleSeries {
 			b := labels.NewBuilder(s.labels)
@@ -65,7 +67,8 @@ func TestSeveralTenantsMatchReference(t *testing.T) {
 
 func TestSeveralTenantsKeepTheirReplicaLabels(t *testing.T) {
 	s := newServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.TenantReplicaLabels, c.MaxSeries = map[string][]string{"other": {"copy"}}, 2
+		c.TenantReplicaLabels = map[string][]string{"other": {"copy"}}
+		c.MaxSeries = 2
 	})
 	s.Ingester.Others = map[string]*tsdb.DB{"other": queriertest.OpenDB(t, chunkenc.EncXOR2)}
 	for _, db := range []*tsdb.DB{s.Ingester.DB, s.Ingester.Others["other"]} {
@@ -88,7 +91,8 @@ func TestSeveralTenantsKeepTheirReplicaLabels(t *testing.T) {
 
 func TestCacheFollowsEveryTenant(t *testing.T) {
 	s := newServer(t, func(c *querier.Config, o *querier.Options) {
-		c.CacheBytes, o.Ingesters = 1<<20, unchangingIngester{o.Ingesters.(*queriertest.Ingester)}
+		c.CacheBytes = 1 << 20
+		o.Ingesters = unchangingIngester{o.Ingesters.(*queriertest.Ingester)}
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour))
 	count := func(tenants ...string) string {

@@ -28,7 +28,8 @@ func (s *server) enableDeletion(now func() time.Time) {
 	require.NoError(s.T, s.Store.Sync(s.T.Context(), testTenant))
 	s.Registry = prometheus.NewRegistry()
 	cat := catalog.New(s.Bucket)
-	cat.Now, cat.UndoWindow = now, cmp.Or(s.undoWindow, time.Hour)
+	cat.Now = now
+	cat.UndoWindow = cmp.Or(s.undoWindow, time.Hour)
 	s.Listen(func(_ *querier.Config, o *querier.Options) {
 		o.Now = now
 		s.APIOptions.Admin = &api.AdminOptions{Catalog: cat, Reload: s.Store.Sync}

@@ -65,7 +65,8 @@ func viewData(rng *rand.Rand) []oracleSeries {
 	const upgrade = base + 40*hour
 	value := func() point { return point{v: float64(rng.IntN(90))} }
 	for i := range 4 {
-		host, cluster := fmt.Sprint("n", i), string(rune('a'+i%2))
+		host := fmt.Sprint("n", i)
+		cluster := string(rune('a' + i%2))
 		b.add(b.scrapes(base, upgrade, minute), value, temp, "Hostname", host, "cluster", cluster)
 		b.add(b.scrapes(upgrade, oracleEnd, minute), value, []string{temp, tempCelsius}[i/2],
 			"hostname", host, "cluster", cluster)
@@ -76,6 +77,8 @@ func viewData(rng *rand.Rand) []oracleSeries {
 		b.add(b.scrapes(base, oracleEnd, minute), value, "target_info", "instance", "z", "job", "y", "cluster", cluster)
 	}
 	b.add(b.scrapes(base, oracleEnd, minute), value, "served_total", "instance", "z", "job", "y", "cluster", "a")
+
+	// Keep only samples that are more than three minutes apart.
 	for i, s := range b.series {
 		b.series[i].samples = nil
 		for _, p := range s.samples {
@@ -95,7 +98,8 @@ func newLayouts(t *testing.T, byTenant map[string][]oracleSeries, allModes bool)
 		s := newServer(t, nil)
 		s.Ingester.Others = map[string]*tsdb.DB{}
 		for name, data := range byTenant {
-			db, headFrom := s.Ingester.DB, int64(0)
+			db := s.Ingester.DB
+			headFrom := int64(0)
 			if name != testTenant {
 				db = queriertest.OpenDB(t, chunkenc.EncXOR2)
 				s.Ingester.Others[name] = db
@@ -123,7 +127,8 @@ func newLayouts(t *testing.T, byTenant map[string][]oracleSeries, allModes bool)
 		queriers := m.layouts[len(m.layouts)-1].queriers
 		queriers["default"] = s.client()
 		s.Listen(func(_ *querier.Config, o *querier.Options) {
-			o.Registerer, o.Now = nil, func() time.Time { return time.UnixMilli(oracleEnd) }
+			o.Registerer = nil
+			o.Now = func() time.Time { return time.UnixMilli(oracleEnd) }
 		})
 		if !testing.Short() || layout == "compacted" {
 			queriers["federate"] = s.client()
@@ -174,7 +179,8 @@ func requireSameView(
 	t *testing.T, reference, stored []oracleLayout, view func(*server) *server, queries []oracleQuery, selectors ...string,
 ) {
 	for i, layout := range stored {
-		want, results := reference[i].queriers["default"], 0
+		want := reference[i].queriers["default"]
+		results := 0
 		modes := slices.DeleteFunc(slices.Clone(oracleModes), func(mode string) bool { return layout.queriers[mode] == nil })
 		if testing.Short() && layout.name != "expired" { // Each mode runs on one layout.
 			modes = [][]string{{"remote"}, {"default", "cache"}, {"default", "parts", "split"}}[i]
@@ -196,15 +202,16 @@ func requireSameView(
 			if w.hasResult() {
 				results++
 			}
-			if !isDuplicateError(w) || !isDuplicateError(g) {
-				if dependsOnRounding(q) {
-					w.Data = g.Data
-				}
-				if strings.Contains(q.text, "info(") { // It returns series in the order of a map.
-					w, g = sortedByLabels(w), sortedByLabels(g)
-				}
-				assert.Empty(t, diffResponses(w, g), "%s, %s: %s", layout.name, mode, q)
+			if isDuplicateError(w) && isDuplicateError(g) { // Which duplicate is found first depends on the order of series.
+				continue
 			}
+			if dependsOnRounding(q) {
+				w.Data = g.Data
+			}
+			if strings.Contains(q.text, "info(") { // It returns series in the order of a map.
+				w, g = sortedByLabels(w), sortedByLabels(g)
+			}
+			assert.Empty(t, diffResponses(w, g), "%s, %s: %s", layout.name, mode, q)
 		}
 		require.Greater(t, results, len(queries)/4)
 		for _, mode := range []string{"default", "remote"} {
@@ -242,11 +249,18 @@ func requireSameLookups(t *testing.T, where string, want, got *server, selectors
 		paths = append(paths, "label/"+name+"/values")
 	}
 	for k, selector := range append(selectors, "", `util{prometheus_replica!="a"}`, `{cluster="b"}`, `{hostname="n2"}`) {
-		for i, params := range [][]string{nil, {"dedup", "false", "aliases", "false"}, {"limit", "2"}} {
+		for i, variant := range []struct {
+			start  int64
+			params []string
+		}{
+			{},
+			{start: lastMidnight - day, params: []string{"dedup", "false", "aliases", "false"}},
+			{params: []string{"limit", "2"}},
+		} {
 			if testing.Short() && i != k%3 {
 				continue
 			}
-			form := queriertest.RangeParams([]int64{0, lastMidnight - day, 0}[i], oracleEnd+day, params...)
+			form := queriertest.RangeParams(variant.start, oracleEnd+day, variant.params...)
 			form.Set("label", "cluster")
 			form.Set("query", cmp.Or(selector, "util"))
 			if selector != "" {

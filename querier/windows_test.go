@@ -45,7 +45,8 @@ func TestMatchAllMatchersKeepAggregates(t *testing.T) {
 
 func TestScansSkipSamplesBetweenRanges(t *testing.T) {
 	queries := []string{"irate(x[5m])", "stddev_over_time(x[10m] offset 7m)", "max_over_time(irate(x[5m])[10m:1m])"}
-	h, head := newNoisyHistory(t), newHeadServer(t, []oracleSeries{oracleData(rand.New(rand.NewPCG(1, 2)))[0]})
+	h := newNoisyHistory(t)
+	head := newHeadServer(t, []oracleSeries{oracleData(rand.New(rand.NewPCG(1, 2)))[0]})
 	for _, query := range queries {
 		require.Less(t, h.rowsRead(query, midnight+hour, midnight+2*day, "4h"), 1000, query)
 		want, got := h.both(query, hour+second, 2*day, 4*hour)

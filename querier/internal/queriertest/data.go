@@ -33,7 +33,8 @@ func TSDBOptions(enc chunkenc.Encoding) *tsdb.Options {
 	opts.FloatChunkEncoding = enc
 	opts.EnableSTStorage = enc == chunkenc.EncXOR2
 	opts.EnableHistogramSTEncoding = enc == chunkenc.EncXOR2
-	opts.EnableExemplarStorage, opts.MaxExemplars = true, 1000
+	opts.EnableExemplarStorage = true
+	opts.MaxExemplars = 1000
 	opts.MinBlockDuration = (1000 * time.Hour).Milliseconds()
 	opts.MaxBlockDuration = opts.MinBlockDuration
 	opts.RetentionDuration = 0

@@ -28,7 +28,7 @@ const chunkRange = Hour / 4
 type mirror struct {
 	local.DB
 	of       *tsdb.DB
-	blocks   []*tsdb.Block // Of the TSDB.
+	blocks   []*tsdb.Block // The TSDB's blocks when it was copied.
 	appended atomic.Bool   // The TSDB has had a commit since.
 }
 

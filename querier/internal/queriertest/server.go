@@ -64,7 +64,8 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	require.NoError(t, err)
 	s.Objects.Dir = scan.Dir(s.Bucket.LocalDir)
 	cfg := store.DefaultConfig()
-	cfg.SyncInterval, cfg.MaxSnapshotAge = time.Hour, 24*time.Hour // tests sync explicitly
+	cfg.SyncInterval = time.Hour // tests sync explicitly
+	cfg.MaxSnapshotAge = 24 * time.Hour
 	opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects, Registerer: s.Registry}
 	s.Store, err = store.Open(cfg, opts)
 	require.NoError(t, err)
@@ -86,8 +87,12 @@ func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	var err error
 	s.Querier, err = querier.New(cfg, opts)
 	require.NoError(s.T, err)
-	s.APIOptions.Gatherer, s.APIOptions.Build = s.Registry, api.BuildInfo{Version: "0.1.0"}
-	q, apiOptions := s.Querier, s.APIOptions
+	s.APIOptions.Gatherer = s.Registry
+	s.APIOptions.Build = api.BuildInfo{Version: "0.1.0"}
+
+	// The API is built later, by when another call to Listen may have changed these fields.
+	q := s.Querier
+	apiOptions := s.APIOptions
 	lazyAPI := sync.OnceValue(func() *api.API {
 		a, err := api.New(q, apiOptions)
 		if err != nil {
@@ -135,7 +140,8 @@ type Response struct {
 // Do sends a request, with form in the body for POST and in the URL otherwise. header holds pairs of names and values.
 func (s *Server) Do(method, path string, form url.Values, header ...string) Response {
 	s.T.Helper()
-	target, body := s.URL+path, io.Reader(nil)
+	target := s.URL + path
+	var body io.Reader
 	if method == http.MethodPost {
 		body = strings.NewReader(form.Encode())
 	} else if len(form) > 0 {

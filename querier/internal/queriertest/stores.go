@@ -56,6 +56,7 @@ func NewIngester(t testing.TB, db *tsdb.DB) *Ingester {
 	return ing
 }
 
+// ready applies the faults that a test has set with Hang or FailWith.
 func (ing *Ingester) ready(ctx context.Context) error {
 	if entered := ing.Hang.Load(); entered != nil {
 		select {
@@ -82,7 +83,7 @@ func (ing *Ingester) db(tenant string) *tsdb.DB {
 	return ing.Others[tenant]
 }
 
-// open returns nil if the tenant has no samples.
+// open returns an up-to-date mirror of the tenant's TSDB, or nil if the tenant has no samples.
 func (ing *Ingester) open(ctx context.Context, tenant string) (*mirror, error) {
 	db := ing.db(tenant)
 	if err := ing.ready(ctx); err != nil || db == nil {
@@ -161,10 +162,11 @@ func (ing *Ingester) HeadStats(
 		return nil, err
 	}
 	stats, err := local.HeadStats(ctx, m.Head, selectors)
-	if err == nil {
-		stats.Chunks = 42
+	if err != nil {
+		return stats, err
 	}
-	return stats, err
+	stats.Chunks = 42
+	return stats, nil
 }
 
 // AddVersions implements source.Recent. It always fails, because a plain TSDB does not track its changes.
