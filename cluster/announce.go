@@ -34,7 +34,8 @@ func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if !active {
 		return slots.All(), nil
 	}
-	announced, held := r.ingester.AnnouncedSlots(), r.requiredSlots()
+	announced := r.ingester.AnnouncedSlots()
+	held := r.requiredSlots()
 	if since := r.activeSince.Load(); since != nil && r.cfg.Now().Sub(*since) < state.HandoverPeriod {
 		held = held.Union(announced) // Drop nothing yet, since peers may still disagree about slot ownership.
 	}
@@ -75,7 +76,8 @@ func (r *registration) restoreAnnounced() {
 	from := r.cfg.Now()
 	if info, err := os.Stat(r.announcedFile()); err == nil { // Wait for what remains of the propagation delay.
 		const mtimeLag = 10 * time.Millisecond // File times lag by up to one kernel tick.
-		from = from.Add(r.cfg.propagationDelay() - max(0, time.Since(info.ModTime())-mtimeLag))
+		elapsed := max(0, time.Since(info.ModTime())-mtimeLag)
+		from = from.Add(r.cfg.propagationDelay() - elapsed)
 	}
 	r.ingester.AnnounceSlots(stored, from)
 }
@@ -86,11 +88,11 @@ func readAnnounced(file string) (slots.Set, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return slots.Set{}, nil
 	}
-	var s slots.Set
-	if err == nil {
-		err = s.UnmarshalText(content)
-	}
 	if err != nil {
+		return slots.Set{}, fmt.Errorf("%s: %w", file, err)
+	}
+	var s slots.Set
+	if err := s.UnmarshalText(content); err != nil {
 		return slots.Set{}, fmt.Errorf("%s: %w", file, err)
 	}
 	return s, nil

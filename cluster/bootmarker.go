@@ -24,7 +24,7 @@ const bootIDPath = "/proc/sys/kernel/random/boot_id"
 // NewBootMarker returns the marker for the data directory dir, without creating the file.
 func NewBootMarker(dir string) BootMarker {
 	bootID, _ := os.ReadFile(bootIDPath)
-	return BootMarker{filepath.Join(dir, "boot-id"), bootID}
+	return BootMarker{file: filepath.Join(dir, "boot-id"), bootID: bootID}
 }
 
 // HostCrashed reports whether the host rebooted without a clean shutdown of the ingester.
@@ -33,7 +33,10 @@ func (m BootMarker) HostCrashed() (bool, error) {
 	if errors.Is(err, fs.ErrNotExist) || len(m.bootID) == 0 {
 		return false, nil
 	}
-	return err == nil && !bytes.Equal(stored, m.bootID), err
+	if err != nil {
+		return false, err
+	}
+	return !bytes.Equal(stored, m.bootID), nil
 }
 
 // Set records the current boot ID.

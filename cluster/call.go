@@ -130,7 +130,8 @@ func callAll[Req, Resp any](
 ) ([]*Resp, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	responses, errs := make([]*Resp, len(members)), make([]error, len(members))
+	responses := make([]*Resp, len(members))
+	errs := make([]error, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
 		wg.Go(func() { responses[i], errs[i] = call(ctx, c, m, f, req) })
@@ -146,7 +147,7 @@ func call[Req, Resp any](
 	if !m.Alive && !state.IsSuspect(&m, c.cfg.Now()) {
 		return nil, fmt.Errorf("%s: unreachable", m.Name)
 	}
-	conn, err := c.dial(m.Name, endpoint{m.GRPC, m.Process})
+	conn, err := c.dial(m.Name, endpoint{address: m.GRPC, processID: m.Process})
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", m.Name, err)
 	}

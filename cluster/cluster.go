@@ -62,7 +62,7 @@ type Cluster struct {
 
 	lifecycle
 	registration   *registration             // Nil without an ingester.
-	predecessor    *Standalone               // Likewise. See SucceedStandalone.
+	predecessor    *Standalone               // Nil without an ingester. See SucceedStandalone.
 	firstContact   atomic.Pointer[time.Time] // When another live ingester was first seen.
 	peersSynced    atomic.Bool               // Whether all peers know that this member is active.
 	sawWritable    atomic.Bool               // Whether a writable ingester has ever been seen.
@@ -121,6 +121,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 		c.registration = newRegistration(c)
 		c.predecessor = NewStandalone(c.bucket, cfg.Dir, cfg.Now(), c.log)
 	}
+
 	var err error
 	if c.dialOpts, err = transport.DialOptions(cfg.TLS); err != nil {
 		return nil, err
@@ -171,6 +172,7 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 		Version:      cfg.Version[:min(len(cfg.Version), 24)], // Gossip metadata is limited to 512 bytes.
 		FreshDisk:    c.registration != nil && !c.registration.registered(),
 	}
+
 	var err error
 	if c.gossip, err = gossip.Start(gossipCfg, c.log, reg, cfg.Now); err != nil {
 		return err
@@ -186,6 +188,7 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 	if err != nil {
 		return errors.Join(err, c.gossip.Close())
 	}
+
 	c.registerServices(reg)
 	c.wg.Go(func() {
 		if err := c.grpc.Serve(c.listener); err != nil {
@@ -193,6 +196,7 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 		}
 	})
 	c.registerMetrics(reg)
+
 	c.startedAt = cfg.Now()
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.wg.Go(func() { c.viewLoop(c.ctx) })
@@ -208,7 +212,8 @@ func (c *Cluster) Start(reg prometheus.Registerer) error {
 func (c *Cluster) registerMetrics(reg prometheus.Registerer) {
 	count := func(name, help string, match func(*state.Replica) bool) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
-			n, replicas := 0, c.current.Load().Replicas
+			n := 0
+			replicas := c.current.Load().Replicas
 			for i := range replicas {
 				if match(&replicas[i]) {
 					n++
@@ -276,7 +281,8 @@ func (c *Cluster) updateMeta(change func(*gossip.Meta)) error {
 	if c.ingester == nil {
 		return c.gossip.Update(change)
 	}
-	held, lost := c.ingester.HeldSlots(), c.registration.loss.Load() != nil
+	held := c.ingester.HeldSlots()
+	lost := c.registration.loss.Load() != nil
 	pending := uint16(min(c.ingester.PendingUploads(), math.MaxUint16))
 	readOnly := c.readOnly.Update(c.ingester.DiskErr() != nil, c.cfg.Now())
 	return c.gossip.Update(func(s *gossip.Meta) {
@@ -303,12 +309,16 @@ func (c *Cluster) Close(ctx context.Context) error {
 		errs = append(errs, c.gossip.Leave(ctx))
 	} else {
 		// Peers do not send requests to a starting member, so this avoids failed requests during the restart.
-		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) { s.State, s.FreshDisk = gossip.Starting, false }))
+		errs = append(errs, c.gossip.Update(func(s *gossip.Meta) {
+			s.State = gossip.Starting
+			s.FreshDisk = false
+		}))
 	}
+
 	time.Sleep(shutdownDelay)
-	abort := context.AfterFunc(ctx, c.grpc.Stop)
+	cancelForcedStop := context.AfterFunc(ctx, c.grpc.Stop)
 	c.grpc.GracefulStop()
-	abort()
+	cancelForcedStop()
 	c.cancel()
 	c.wg.Wait()
 	if !permanent {

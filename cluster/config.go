@@ -73,8 +73,10 @@ type Options struct {
 func (cfg *Config) Validate() error {
 	const exposed = "--%s.listen-address=%s is not a loopback IP address: set --cluster.secret-file, or set " +
 		"--cluster.insecure to give anyone who can reach the port full access to the cluster"
+	if cfg.Insecure {
+		return nil
+	}
 	switch {
-	case cfg.Insecure:
 	case cfg.TLS.Secret == nil && !isLoopback(cfg.GossipListenAddress):
 		return fmt.Errorf(exposed, "gossip", cfg.GossipListenAddress)
 	case !cfg.TLS.Enabled() && !isLoopback(cfg.GRPCListenAddress):

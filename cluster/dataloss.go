@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -44,10 +43,17 @@ func (l *localLoss) closeOpenEnded(now time.Time, e *registry.Entry) *localLoss 
 
 // merge returns a loss that covers both l and other, either of which may be nil.
 func (l *localLoss) merge(other *localLoss) *localLoss {
-	if l == nil || other == nil {
-		return cmp.Or(l, other)
+	if l == nil {
+		return other
 	}
-	merged := &localLoss{l.slots.Union(other.slots), l.detectedAt, min(l.watermark, other.watermark)}
+	if other == nil {
+		return l
+	}
+	merged := &localLoss{
+		slots:      l.slots.Union(other.slots),
+		detectedAt: l.detectedAt,
+		watermark:  min(l.watermark, other.watermark),
+	}
 	if other.detectedAt.After(l.detectedAt) {
 		merged.detectedAt = other.detectedAt
 	}
@@ -69,12 +75,12 @@ type lossRecord struct {
 
 // writeRegisteredFile writes l to file (see registration.registeredFile). If l is nil, it writes an empty file.
 func (l *localLoss) writeRegisteredFile(file string) error {
-	var content []byte
-	if l != nil {
-		var err error
-		if content, err = json.Marshal(lossRecord{&l.slots, l.detectedAt.UTC(), l.watermark}); err != nil {
-			return err
-		}
+	if l == nil {
+		return disk.WriteFile(file, nil)
+	}
+	content, err := json.Marshal(lossRecord{Slots: &l.slots, At: l.detectedAt.UTC(), Watermark: l.watermark})
+	if err != nil {
+		return err
 	}
 	return disk.WriteFile(file, content)
 }
@@ -86,13 +92,13 @@ func readLoss(file string) (*localLoss, error) {
 		return nil, err
 	}
 	var rec lossRecord
-	if err = json.Unmarshal(content, &rec); err == nil && rec.Slots == nil {
-		err = errors.New(`data loss record has no "lost" field`)
-	}
-	if err != nil {
+	if err := json.Unmarshal(content, &rec); err != nil {
 		return nil, fmt.Errorf("%s: %w", file, err)
 	}
-	return &localLoss{*rec.Slots, rec.At, rec.Watermark}, nil
+	if rec.Slots == nil {
+		return nil, fmt.Errorf(`%s: data loss record has no "lost" field`, file)
+	}
+	return &localLoss{slots: *rec.Slots, detectedAt: rec.At, watermark: rec.Watermark}, nil
 }
 
 // emptyDiskLoss returns what an ingester with the registry entry e has lost if its disk is empty, or nil if nothing.
@@ -104,7 +110,7 @@ func emptyDiskLoss(e *registry.Entry, now time.Time) *localLoss {
 	if lost.Empty() {
 		return nil
 	}
-	return &localLoss{lost, now, e.EffectiveWatermark()}
+	return &localLoss{slots: lost, detectedAt: now, watermark: e.EffectiveWatermark()}
 }
 
 // detectEmptyDisk records data loss if the registry shows that this ingester, whose disk is new, used to hold data.
@@ -142,13 +148,15 @@ func (r *registration) recordLoss(reason string) error {
 	r.invalidate()
 	loop.Notify(r.wakeViewLoop)
 	r.log.Error("data loss detected", "reason", reason, "slots", lost.slots.Len())
-	if r.registered() {
-		if r.nameHolder.Load() != nil {
-			lost = &localLoss{slots: lost.slots} // The loss continues after this process exits; see closeOpenEnded.
-		}
-		if err := lost.writeRegisteredFile(r.registeredFile()); err != nil {
-			return series.Errorf(series.Unavailable, "persist data loss in %d slots: %w", lost.slots.Len(), err)
-		}
+
+	if !r.registered() {
+		return nil
+	}
+	if r.nameHolder.Load() != nil {
+		lost = &localLoss{slots: lost.slots} // The loss continues after this process exits; see closeOpenEnded.
+	}
+	if err := lost.writeRegisteredFile(r.registeredFile()); err != nil {
+		return series.Errorf(series.Unavailable, "persist data loss in %d slots: %w", lost.slots.Len(), err)
 	}
 	return nil
 }
@@ -178,10 +186,11 @@ func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 		return lost
 	}
 	if lost != nil && lost.slots == slots.All() {
-		lost = &localLoss{e.HeldOrLost(), lost.detectedAt, lost.watermark} // Only registered slots can have had data.
+		// Only registered slots can have had data.
+		lost = &localLoss{slots: e.HeldOrLost(), detectedAt: lost.detectedAt, watermark: lost.watermark}
 	}
 	if !e.Lost.Empty() {
-		lost = lost.merge(&localLoss{e.Lost, e.LostAt, e.LostWatermark})
+		lost = lost.merge(&localLoss{slots: e.Lost, detectedAt: e.LostAt, watermark: e.LostWatermark})
 	}
 	return lost
 }
@@ -209,7 +218,8 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 	}
 	r.completedUploads.Store(&e.RecoveryUploads)
 	if e.DiskGeneration < r.diskGeneration && r.conflictErr() == nil {
-		e.DiskGeneration, e.Cluster = r.diskGeneration, r.cfg.clusterID()
+		e.DiskGeneration = r.diskGeneration
+		e.Cluster = r.cfg.clusterID()
 		if err := r.writer.Write(ctx, r.bucket, *e, r.cfg.Now()); err != nil {
 			r.log.Warn("failed to write disk generation to the ingester registry, will retry", "err", err)
 		} else if err := r.announce(e.Held); err != nil {
@@ -234,21 +244,26 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 	if err != nil {
 		return err
 	}
+
+	var saveErr error
 	if e != nil && last < e.DiskGeneration {
 		if r.registered() { // A new disk is handled by detectEmptyDisk.
 			held := e.HeldOrLost()
 			r.entrySlots.Store(&held) // Tells recordLoss which slots are affected.
 			const reason = "disk restored from an older copy: generation %d, registry has %d"
-			err = r.recordLoss(fmt.Sprintf(reason, last, e.DiskGeneration))
+			saveErr = r.recordLoss(fmt.Sprintf(reason, last, e.DiskGeneration))
 		}
 		last = e.DiskGeneration
 	}
-	r.diskGeneration, r.diskGenerationAt = last, r.cfg.Now()
-	if err == nil { // If the loss could not be saved, keep the old generation on disk so the next start detects it again.
-		err = r.incrementGeneration()
+	r.diskGeneration = last
+	r.diskGenerationAt = r.cfg.Now()
+
+	// If the loss could not be saved, keep the old generation on disk so the next start detects it again.
+	if saveErr == nil {
+		saveErr = r.incrementGeneration()
 	}
-	if err != nil {
-		r.log.Warn("failed to save data loss or disk generation, check that the data directory is writable", "err", err)
+	if saveErr != nil {
+		r.log.Warn("failed to save data loss or disk generation, check that the data directory is writable", "err", saveErr)
 	}
 	return nil
 }

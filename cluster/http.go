@@ -58,7 +58,8 @@ type memberStatus struct {
 }
 
 func (c *Cluster) status(ready func() error) clusterStatus {
-	v, cfg := c.current.Load(), c.cfg
+	v := c.current.Load()
+	cfg := c.cfg
 	s := clusterStatus{Name: cfg.ClusterName, Self: cfg.NodeName, ReplicationFactor: cfg.ReplicationFactor}
 	if err := ready(); err != nil {
 		s.NotReady = err.Error()
@@ -67,6 +68,7 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 		s.LostRanges = append(s.LostRanges, r.String())
 	}
 	s.Slots = countSlots(v, cfg.ReplicationFactor)
+
 	replicas := map[string]state.Replica{}
 	for _, r := range v.Replicas {
 		if r.Reason == "" && !r.Lost.Empty() {
@@ -75,7 +77,8 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 		replicas[r.Name] = r
 	}
 	for _, m := range v.Gossip.Members {
-		r, owned := replicas[m.Name], v.Owned[m.Name]
+		r := replicas[m.Name]
+		owned := v.Owned[m.Name]
 		delete(replicas, m.Name)
 		if r.Reason == "" && m.ReadOnly {
 			r.Reason = "read-only: disk is full or its free space is unknown"
@@ -169,10 +172,14 @@ type forgetHandler struct {
 func (h forgetHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), time.Minute)
 	defer cancel()
+	name := r.FormValue("name")
+	hasName := name != ""
+	ranges := r.FormValue("lost_ranges") == "true"
+
 	var done string
 	var err error
-	switch name, ranges := r.FormValue("name"), r.FormValue("lost_ranges") == "true"; {
-	case ranges == (name != ""):
+	switch {
+	case ranges == hasName: // Both or neither.
 		err = series.Errorf(series.Invalid, "use either /cluster/forget?name=<ingester> or ?lost_ranges=true")
 	case ranges:
 		err = h.lostRanges(ctx)

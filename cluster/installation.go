@@ -30,7 +30,8 @@ func (c *Cluster) Vouch(id string) error {
 
 // InstallationPeers returns what the other members vouch for. Call it after Start.
 func (c *Cluster) InstallationPeers() installation.Peers {
-	s, waited := c.gossip.Snapshot(), c.cfg.Now().Sub(c.startedAt)
+	s := c.gossip.Snapshot()
+	waited := c.cfg.Now().Sub(c.startedAt)
 	// Running members contact missing peers about every 15 s.
 	peers := installation.Peers{Foreign: len(s.Foreign) > 0, TimedOut: waited >= time.Minute}
 	select {
@@ -86,7 +87,8 @@ func (c *Cluster) SucceedStandalone(ctx context.Context, release func(context.Co
 func (c *Cluster) uploadUnreplicated(ctx context.Context) error {
 	c.log.Info("uploading the samples of the single process before joining")
 	// A block that is missing from the bucket would lower the watermark, which only an active member can do.
-	defer c.ingester.SetWatermark(c.ingester.Watermark())
+	original := c.ingester.Watermark()
+	defer c.ingester.SetWatermark(original)
 	c.ingester.SetWatermark(math.MinInt64)
 	return retry(ctx, c.log, "flush ingester", c.ingester.Flush)
 }
@@ -102,6 +104,9 @@ func (c *Cluster) reportLoss(lost series.LostRange) error {
 // CheckNoIngesters refuses a single process while a cluster may have samples that are not in the bucket.
 func CheckNoIngesters(ctx context.Context, bkt objstore.Bucket) error {
 	entries, err := registry.NewReader(bkt).List(ctx)
+	if err != nil {
+		return err
+	}
 	entries, _ = state.SplitMarkers(entries)
 	if names := state.OtherIngesters("", entries); len(names) > 0 {
 		return fmt.Errorf("%w: it belongs to a cluster, and a single process would miss the recent samples of the "+
@@ -109,5 +114,5 @@ func CheckNoIngesters(ctx context.Context, bkt objstore.Bucket) error {
 			"each ingester, and /cluster/forget?name=<ingester> for each that is gone",
 			installation.ErrRefused, state.FormatNames(names))
 	}
-	return err
+	return nil
 }

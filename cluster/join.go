@@ -44,13 +44,7 @@ func (c *Cluster) ensureRegistered(ctx context.Context) error {
 			}
 			return c.registration.awaitPropagation(ctx)
 		}
-		err := c.checkCanRegister(ctx)
-		if err == nil {
-			err = c.registration.detectEmptyDisk(ctx)
-		}
-		if err == nil {
-			err = c.registration.writeEntry(ctx)
-		}
+		err := c.registerNewDisk(ctx)
 		if err == nil {
 			return c.registration.awaitPropagation(ctx)
 		}
@@ -59,6 +53,18 @@ func (c *Cluster) ensureRegistered(ctx context.Context) error {
 			return err
 		}
 	}
+}
+
+// registerNewDisk makes one attempt to register an ingester whose disk is not marked as registered.
+func (c *Cluster) registerNewDisk(ctx context.Context) error {
+	if err := c.checkCanRegister(ctx); err != nil {
+		return err
+	}
+	// An entry from an earlier disk shows what was lost with that disk, so read it before replacing it.
+	if err := c.registration.detectEmptyDisk(ctx); err != nil {
+		return err
+	}
+	return c.registration.writeEntry(ctx)
 }
 
 // awaitPeer waits briefly for gossip to find another ingester.
@@ -75,7 +81,8 @@ func (c *Cluster) awaitPeer(ctx context.Context) {
 // checkCanRegister returns an error if this new ingester may be using another cluster's bucket. If it registered there,
 // that cluster would see it as an unreachable ingester and fail queries.
 func (c *Cluster) checkCanRegister(ctx context.Context) error {
-	cfg, s := c.cfg, c.gossip.Snapshot()
+	cfg := c.cfg
+	s := c.gossip.Snapshot()
 	entries, err := registry.NewReader(c.bucket).List(ctx)
 	if err != nil {
 		return err
@@ -110,6 +117,9 @@ func (c *Cluster) isAlone() bool {
 	}
 	return !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) && c.cfg.Now().Sub(c.startedAt) >= wait
 }
+
+// isSearching reports whether the member has neither seen another ingester nor concluded that there is none.
+func (c *Cluster) isSearching() bool { return c.firstContact.Load() == nil && !c.isAlone() }
 
 // gossipDelay is how long an update takes to reach almost all members.
 const gossipDelay = time.Second
@@ -160,9 +170,9 @@ func (c *Cluster) checkDiscovery() error {
 	switch {
 	case v.BucketErr != nil:
 		return v.BucketErr
-	case registryUnread && (needsRegistry || (c.firstContact.Load() == nil && !c.isAlone())):
+	case registryUnread && (needsRegistry || c.isSearching()):
 		return series.Errorf(series.Unavailable, "member is starting: %w", v.read.Err)
-	case len(v.OtherIngesters) > 0 && c.firstContact.Load() == nil && !c.isAlone():
+	case len(v.OtherIngesters) > 0 && c.isSearching():
 		return clusterNotFoundError(v.OtherIngesters)
 	case c.cfg.Roles.Writes() && !c.sawWritable.Load():
 		return series.Errorf(series.Unavailable, "distributor is starting: no writable ingester found")

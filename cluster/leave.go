@@ -28,24 +28,33 @@ func (c *Cluster) leave(ctx context.Context, force bool) error {
 	if c.ingester == nil {
 		return nil
 	}
-	err := loop.Sleep(ctx, c.cfg.pace(leaveGrace, time.Second))
-	if err == nil && !force {
-		err = c.checkCanLeave(ctx)
-	}
-	if err == nil {
-		c.ingester.StopWrites()
-		err = c.flushToBucket(ctx)
-	}
-	if err == nil && !force {
-		err = c.awaitRecovery(ctx)
-	}
-	if err == nil {
-		err = c.registration.deregister(ctx)
-	}
-	if err != nil {
+	if err := c.drainAndDeregister(ctx, force); err != nil {
 		return errors.Join(err, c.abortLeave())
 	}
 	return nil
+}
+
+// drainAndDeregister is the part of leave that applies only to ingesters. If it fails, the caller must call abortLeave.
+func (c *Cluster) drainAndDeregister(ctx context.Context, force bool) error {
+	if err := loop.Sleep(ctx, c.cfg.pace(leaveGrace, time.Second)); err != nil {
+		return err
+	}
+	if !force {
+		if err := c.checkCanLeave(ctx); err != nil {
+			return err
+		}
+	}
+
+	c.ingester.StopWrites()
+	if err := c.flushToBucket(ctx); err != nil {
+		return err
+	}
+	if !force {
+		if err := c.awaitRecovery(ctx); err != nil {
+			return err
+		}
+	}
+	return c.registration.deregister(ctx)
 }
 
 // checkCanLeave returns an error if leaving would break a write quorum. If several ingesters start leaving at once, one

@@ -20,8 +20,10 @@ const nameTimeout = 2 * time.Second
 // may have been split between them, and both record data loss.
 func (c *Cluster) nameConflictLoop(ctx context.Context) {
 	_ = loop.Wait(ctx, nameTimeout, c.gossip.Joined())
-	for claimed := false; ctx.Err() == nil; {
-		s, rivals := c.gossip.Snapshot(), c.gossip.Rivals()
+	claimed := false
+	for ctx.Err() == nil {
+		s := c.gossip.Snapshot()
+		rivals := c.gossip.Rivals()
 		for _, rival := range rivals {
 			if c.callRival(ctx, rival, false) == nil {
 				c.yieldName(ctx, rival, claimed)
@@ -29,7 +31,8 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 			}
 		}
 		// A rival that has only just started cannot be called until it has announced its address.
-		if !claimed && !slices.ContainsFunc(rivals, func(m gossip.Member) bool { return m.GRPC == "" }) {
+		awaitsAddress := slices.ContainsFunc(rivals, func(m gossip.Member) bool { return m.GRPC == "" })
+		if !claimed && !awaitsAddress {
 			claimed = true
 			c.gossip.ClaimName()
 			close(c.nameClaimed)

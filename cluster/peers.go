@@ -45,14 +45,15 @@ func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
 	wanted := map[string]endpoint{}
 	for _, r := range replicas {
 		if r.GRPC != "" {
-			wanted[r.Name] = endpoint{r.GRPC, s.Get(r.Name).Process}
+			wanted[r.Name] = endpoint{address: r.GRPC, processID: s.Get(r.Name).Process}
 		}
 	}
 	for _, m := range state.Queriers(s, c.cfg.NodeName) {
 		if m.Name != c.cfg.NodeName {
-			wanted[m.Name] = endpoint{m.GRPC, m.Process}
+			wanted[m.Name] = endpoint{address: m.GRPC, processID: m.Process}
 		}
 	}
+
 	c.closePeers(wanted)
 	for name, ep := range wanted {
 		if p := c.peers[name]; p != nil {

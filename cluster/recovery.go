@@ -21,13 +21,18 @@ import (
 
 // recoveryLoop performs recovery uploads. It backs off exponentially after a failure, because attempts are expensive.
 func (c *Cluster) recoveryLoop(ctx context.Context) {
-	const pollInterval, maxBackoff = time.Second, time.Hour
-	delay, backoff := pollInterval, time.Minute
+	const (
+		pollInterval = time.Second
+		minBackoff   = time.Minute
+		maxBackoff   = time.Hour
+	)
+	delay := pollInterval
+	backoff := minBackoff
 	for loop.Sleep(ctx, delay) == nil {
 		delay = pollInterval
 		losses := c.pendingLosses()
 		if len(losses) == 0 {
-			backoff = time.Minute
+			backoff = minBackoff
 			continue
 		}
 		log := c.log.With("member", losses[0].Name, "losses", len(losses))
@@ -37,7 +42,8 @@ func (c *Cluster) recoveryLoop(ctx context.Context) {
 			log.Info("recovery upload complete", "duration", time.Since(start).Round(time.Millisecond))
 		} else if ctx.Err() == nil {
 			log.Error("recovery upload failed", "backoff", backoff, "err", err)
-			delay, backoff = backoff, min(2*backoff, maxBackoff)
+			delay = backoff
+			backoff = min(2*backoff, maxBackoff)
 		}
 	}
 }
@@ -83,7 +89,8 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 
 // resolveLosses clears each loss whose recovery uploads all completed at least Config.VisibleAfter ago.
 func (c *Cluster) resolveLosses(ctx context.Context) {
-	cfg, v := c.cfg, c.current.Load()
+	cfg := c.cfg
+	v := c.current.Load()
 	if cfg.ReplicationFactor < 2 || !c.isActive() || c.deregistered.Load() {
 		return
 	}
@@ -143,7 +150,8 @@ const recoveryTimeout = time.Hour
 // recovery needs a peer that is down, because an ordered rollout may not start that peer until this one is ready. It
 // also does once the uploads are complete if all peers have lost their data too, since none is left to protect.
 func (c *Cluster) checkRecovered() error {
-	cfg, v := c.cfg, c.current.Load()
+	cfg := c.cfg
+	v := c.current.Load()
 	lost := c.registration.loss.Load()
 	if lost == nil || cfg.ReplicationFactor < 2 || cfg.Now().Sub(lost.detectedAt) > recoveryTimeout {
 		return nil

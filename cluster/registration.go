@@ -93,7 +93,8 @@ func (r *registration) needsWrite() bool {
 	if r.entrySlots.Load() == nil || r.hasCompactor() != r.entryHasCompactor.Load() {
 		return true
 	}
-	return !r.requiredSlots().Without(r.ingester.AnnouncedSlots()).Empty()
+	unannounced := r.requiredSlots().Without(r.ingester.AnnouncedSlots())
+	return !unannounced.Empty()
 }
 
 // hasCompactor returns the value for registry.Entry.HasCompactor. It must not be cleared before the member has read the
@@ -114,7 +115,8 @@ func (r *registration) hasStaleSlots() bool {
 	if written == nil || r.cfg.Now().Sub(r.entryWrittenAt) < state.HandoverPeriod {
 		return false
 	}
-	return !written.Without(r.requiredSlots()).Empty()
+	stale := written.Without(r.requiredSlots())
+	return !stale.Empty()
 }
 
 // requiredSlots returns the slots for which the ingester has samples or may soon receive some.
@@ -140,6 +142,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	if err := r.conflictErr(); err != nil {
 		return err // Another process has this node name, and with it the entry.
 	}
+
 	cfg := r.cfg
 	active := r.isActive()
 	held, err := r.prepareSlots(active)
@@ -150,13 +153,14 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	defer cancel()
 	if r.diskGeneration == 0 {
 		existing, err := registry.Read(ctx, r.bucket, cfg.NodeName)
-		if err == nil {
-			err = r.initGeneration(existing)
-		}
 		if err != nil {
 			return err
 		}
+		if err := r.initGeneration(existing); err != nil {
+			return err
+		}
 	}
+
 	e := registry.Entry{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Cluster: cfg.clusterID(), Written: cfg.Now(),
 		Held: held, Joining: !active, Watermark: watermark,
@@ -170,6 +174,9 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
 		return err
 	}
+
+	// Bring the disk and the ingester in line with the entry. lossMu was not held during the upload, so check that lost
+	// is still current: saving it could otherwise overwrite a loss that recordLoss has saved since.
 	r.lossMu.Lock()
 	defer r.lossMu.Unlock()
 	if r.loss.Load() != lost {

@@ -57,7 +57,7 @@ func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) err
 		}
 		return err
 	}
-	last := c.lastRegistryRead.Swap(&registrySnapshot{entries, start})
+	last := c.lastRegistryRead.Swap(&registrySnapshot{entries: entries, readAt: start})
 	changed := last.readAt.IsZero() || !slices.EqualFunc(entries, last.entries, sameVersion)
 	self := func(e registry.Entry) bool { return e.Name == c.cfg.NodeName }
 	if c.registration != nil && c.isActive() && !slices.ContainsFunc(entries, self) {
@@ -109,36 +109,19 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	if name == c.cfg.NodeName && c.registration != nil {
 		loss = c.registration.loss.Load()
 	}
+	alive := m != nil && m.Alive
 	switch {
-	case m != nil && m.Alive && loss != nil:
-		c.log.Warn("abandoning data loss recovery at operator request, queries may miss the lost samples")
-		given := localLoss{loss.slots, loss.detectedAt, cmp.Or(loss.watermark, c.registration.publishedWatermark.Load())}
-		if err := c.giveUp(ctx, name, given); err != nil {
-			return err
-		}
-		if err := loop.Sleep(ctx, c.cfg.propagationDelay()); err != nil { // Queriers must see the marker first.
-			return err
-		}
-		return c.registration.clearLoss(ctx)
-	case m != nil && m.Alive && m.DataLoss:
+	case alive && loss != nil:
+		return c.abandonRecovery(ctx, *loss)
+	case alive && m.DataLoss:
 		return series.Errorf(series.Invalid,
 			"member %s is alive and has data loss: send this request directly to it at %s", name, m.HTTP)
-	case m != nil && m.Alive:
+	case alive:
 		return series.Errorf(series.Invalid, "member %s is alive: use /cluster/leave instead", name)
 	}
-	e, err := registry.Read(ctx, c.bucket, name)
-	switch {
-	case err != nil:
-	case e != nil:
-		err = c.giveUp(ctx, name, localLoss{e.HeldOrLost(), c.cfg.Now(), e.KnownWatermark()})
-	case m == nil:
-		err = series.Errorf(series.Invalid, "unknown ingester %q", name)
-	default: // It was never registered or has been forgotten before, in which case its marker must stay as it is.
-		if e, err = registry.Read(ctx, c.bucket, markerName(name)); e == nil && err == nil {
-			err = c.cfg.markUnderReplicated(ctx, c.bucket, name, slots.All(), nil)
-		}
-	}
-	if err != nil {
+
+	knownToGossip := m != nil
+	if err := c.giveUpDeadIngester(ctx, name, knownToGossip); err != nil {
 		return err
 	}
 	if err := registry.Remove(ctx, c.bucket, name); err != nil {
@@ -147,6 +130,44 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	c.log.Warn("forgot ingester at operator request, samples stored only on it are lost", "member", name)
 	loop.Notify(c.wakeRegistryReader)
 	return nil
+}
+
+// abandonRecovery clears the local ingester's data loss without waiting for the recovery uploads of its peers.
+func (c *Cluster) abandonRecovery(ctx context.Context, loss localLoss) error {
+	c.log.Warn("abandoning data loss recovery at operator request, queries may miss the lost samples")
+	loss.watermark = cmp.Or(loss.watermark, c.registration.publishedWatermark.Load())
+	if err := c.giveUp(ctx, c.cfg.NodeName, loss); err != nil {
+		return err
+	}
+	// Queriers must see the marker before the loss disappears.
+	if err := loop.Sleep(ctx, c.cfg.propagationDelay()); err != nil {
+		return err
+	}
+	return c.registration.clearLoss(ctx)
+}
+
+// giveUpDeadIngester gives up the samples that the named ingester may not have uploaded.
+func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, knownToGossip bool) error {
+	e, err := registry.Read(ctx, c.bucket, name)
+	if err != nil {
+		return err
+	}
+	if e != nil {
+		return c.giveUp(ctx, name, localLoss{slots: e.HeldOrLost(), detectedAt: c.cfg.Now(), watermark: e.KnownWatermark()})
+	}
+	if !knownToGossip {
+		return series.Errorf(series.Invalid, "unknown ingester %q", name)
+	}
+
+	// The ingester was never registered or has been forgotten before, in which case its marker must stay as it is.
+	marker, err := registry.Read(ctx, c.bucket, markerName(name))
+	if err != nil {
+		return err
+	}
+	if marker != nil {
+		return nil
+	}
+	return c.cfg.markUnderReplicated(ctx, c.bucket, name, slots.All(), nil)
 }
 
 // giveUp records that the named ingester's data will not come back. Without other replicas, it is lost.

@@ -82,18 +82,23 @@ func (s *Standalone) change(f func(*standaloneRecord)) error {
 	defer s.mu.Unlock()
 	rec := *s.record.Load()
 	f(&rec)
-	data, err := format.Marshal(rec)
-	if err == nil {
-		err = os.MkdirAll(filepath.Dir(s.file), 0o777) // The loss may be that the directory was deleted.
-	}
-	if err == nil {
-		err = disk.WriteFile(s.file, data)
-	}
-	if err != nil {
+	if err := s.save(rec); err != nil {
 		return fmt.Errorf("save record of data loss: %w", err)
 	}
 	s.record.Store(&rec)
 	return nil
+}
+
+func (s *Standalone) save(rec standaloneRecord) error {
+	data, err := format.Marshal(rec)
+	if err != nil {
+		return err
+	}
+	// The loss being recorded may be that the directory was deleted.
+	if err := os.MkdirAll(filepath.Dir(s.file), 0o777); err != nil {
+		return err
+	}
+	return disk.WriteFile(s.file, data)
 }
 
 // MarkDisk makes WasStandalone true. Call it before accepting samples.
@@ -113,7 +118,10 @@ func (s *Standalone) ReportLoss(lost series.LostRange) error {
 // Run keeps the record in the bucket up to date until ctx is canceled. watermark returns the current value in Unix
 // milliseconds, or a negative one if that is unknown.
 func (s *Standalone) Run(ctx context.Context, watermark func() int64) {
-	for s.bucket != nil {
+	if s.bucket == nil {
+		return
+	}
+	for {
 		if err := s.sync(ctx, watermark()); err != nil && ctx.Err() == nil {
 			s.log.Warn("failed to record the upload watermark, will retry", "err", err)
 		}
@@ -136,8 +144,11 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 	rec := *s.record.Load()
 	rec.Uploaded = true
 	data, err := format.Marshal(rec)
-	if err != nil || bytes.Equal(data, s.uploaded) {
+	if err != nil {
 		return err
+	}
+	if bytes.Equal(data, s.uploaded) {
+		return nil
 	}
 	if err := format.CheckObjects(ctx, s.bucket, standaloneObject); err != nil {
 		return err
@@ -175,17 +186,19 @@ func (s *Standalone) SucceedDisk(ctx context.Context, bkt objstore.Bucket, stopp
 			lost = append(lost, *e.LostRange)
 		}
 	}
-	data, err := bucket.ReadObject(ctx, bkt, standaloneObject, bucket.MaxMetadataBytes)
+
+	data, readErr := bucket.ReadObject(ctx, bkt, standaloneObject, bucket.MaxMetadataBytes)
 	if err := format.Check(data); err != nil {
 		return fmt.Errorf("%s: %w", standaloneObject, err)
 	}
-	if err == nil {
+	if readErr == nil {
 		earlier := s.decode(data)
 		notUploaded := series.LostRange{From: earlier.Watermark, To: stopped.UnixMilli()}
 		logLostRange(s.log, notUploaded)
-		lost = append(append(lost, earlier.LostRanges...), notUploaded)
-	} else if !bkt.IsObjNotFoundErr(err) {
-		return err
+		lost = append(lost, earlier.LostRanges...)
+		lost = append(lost, notUploaded)
+	} else if !bkt.IsObjNotFoundErr(readErr) {
+		return readErr
 	}
 	return s.change(func(rec *standaloneRecord) {
 		rec.LostRanges = state.MergeLostRanges(rec.LostRanges, lost...)
@@ -193,7 +206,8 @@ func (s *Standalone) SucceedDisk(ctx context.Context, bkt objstore.Bucket, stopp
 	})
 }
 
-// Ready returns an error until a process with a new disk knows whether samples were lost, and its successor would.
+// Ready returns an error until a process with a new disk knows whether samples were lost with an earlier disk, and
+// has uploaded the record from which the loss of this disk would be detected.
 func (s *Standalone) Ready() error {
 	if !s.record.Load().Checked {
 		return series.Errorf(series.Unavailable, "checking the bucket for samples that were lost with an earlier disk")

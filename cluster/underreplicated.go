@@ -34,20 +34,27 @@ func (cfg *Config) markUnderReplicated(
 // reportHostCrash calls markUnderReplicated if the host crashed, and waits for queriers to notice. On failure, it
 // leaves the BootMarker unchanged, so that the next call detects the crash again.
 func (r *registration) reportHostCrash(ctx context.Context) {
-	crashed, err := r.bootMarker.HostCrashed()
-	if err == nil && crashed {
-		r.log.Warn("host crash detected, unsynced WAL records may be missing")
-		writeCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
-		err = r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.AnnouncedSlots(), nil)
-		cancel()
-		if err == nil {
-			err = loop.Sleep(ctx, r.cfg.propagationDelay())
-		}
-	}
-	if err == nil {
-		err = r.bootMarker.Set()
-	}
-	if err != nil && ctx.Err() == nil {
+	if err := r.tryReportHostCrash(ctx); err != nil && ctx.Err() == nil {
 		r.log.Warn("failed to check for or report host crash, will retry", "err", err)
 	}
+}
+
+func (r *registration) tryReportHostCrash(ctx context.Context) error {
+	crashed, err := r.bootMarker.HostCrashed()
+	if err != nil {
+		return err
+	}
+	if crashed {
+		r.log.Warn("host crash detected, unsynced WAL records may be missing")
+		writeCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
+		err := r.cfg.markUnderReplicated(writeCtx, r.bucket, r.cfg.NodeName, r.ingester.AnnouncedSlots(), nil)
+		cancel()
+		if err != nil {
+			return err
+		}
+		if err := loop.Sleep(ctx, r.cfg.propagationDelay()); err != nil {
+			return err
+		}
+	}
+	return r.bootMarker.Set()
 }

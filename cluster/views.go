@@ -93,7 +93,8 @@ func (c *Cluster) detectPause(last time.Time) time.Time {
 
 func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	c.recordContact(s)
-	prev, synced := &c.current.Load().State, c.lastRegistryRead.Load()
+	prev := &c.current.Load().State
+	synced := c.lastRegistryRead.Load()
 	next := state.Next(prev, c.cfg.stateConfig(), state.Input{
 		Now:            c.cfg.Now(),
 		Gossip:         s,
@@ -108,12 +109,14 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 			logLostRange(c.log, r)
 		}
 	}
+
 	c.recordWritable(next.Candidates)
 	c.connect(s, next.Replicas)
 	c.current.Store(&views{
 		State: *next, write: c.buildWriteView(next), read: c.buildReadView(next), queriers: c.buildQueriers(s),
 		rulers: state.Rulers(s),
 	})
+
 	if c.ingester != nil {
 		c.ingester.OwnershipChanged()
 		if c.registration.needsWrite() {
@@ -168,7 +171,8 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 			m.Zone = member.Zone
 		}
 		if p := c.peers[r.Name]; p != nil && r.GRPC != "" {
-			m.Ingester, m.Reason = p.store, ""
+			m.Ingester = p.store
+			m.Reason = ""
 			if !r.Lost.Empty() {
 				m.Recovered, m.Reason = s.RecoveryStatus(&r, cfg)
 			}

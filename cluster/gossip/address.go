@@ -16,7 +16,10 @@ func detectAddress() netip.Addr {
 			addrs = append(addrs, p.Addr())
 		}
 	}
-	return chooseAddress(sourceAddress("udp4", "192.0.2.1:9"), sourceAddress("udp6", "[2001:db8::1]:9"), addrs)
+	// These destinations are reserved for documentation, so they normally match only the default route.
+	v4 := sourceAddress("udp4", "192.0.2.1:9")
+	v6 := sourceAddress("udp6", "[2001:db8::1]:9")
+	return chooseAddress(v4, v6, addrs)
 }
 
 // sourceAddress returns the local address that routes to dest. It sends no packets.

@@ -12,6 +12,8 @@ import (
 // medianOffset returns the median of the peers' sorted clock offsets, counting the local clock as zero. Of two middle
 // values, it picks the one closer to zero. That would hide a skewed local clock while only one of several peers is
 // measured, so in that case it returns the one measured offset.
+//
+// For example, peers at +9m and +10m give +9m: the local clock is the odd one out. Peers at 0 and +10m give 0.
 func medianOffset(offsets []time.Duration, peers int) time.Duration {
 	if len(offsets) == 1 && peers > 1 {
 		return offsets[0]
@@ -41,11 +43,12 @@ func (d delegate) AckPayload() []byte {
 
 // NotifyPingComplete implements memberlist.PingDelegate.
 func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
-	if len(payload) == 8 {
-		peerTime := time.UnixMilli(int64(binary.BigEndian.Uint64(payload)))
-		offset := peerTime.Add(rtt / 2).Sub(d.g.now())
-		d.g.mu.Lock()
-		defer d.g.mu.Unlock()
-		d.g.members.clockOffsets[n.Name] = offset
+	if len(payload) != 8 {
+		return
 	}
+	peerTime := time.UnixMilli(int64(binary.BigEndian.Uint64(payload)))
+	offset := peerTime.Add(rtt / 2).Sub(d.g.now())
+	d.g.mu.Lock()
+	defer d.g.mu.Unlock()
+	d.g.members.clockOffsets[n.Name] = offset
 }

@@ -58,9 +58,12 @@ func (c *Config) validate() error {
 	if err := c.Self.validate(); err != nil {
 		return fmt.Errorf("gossip: %w", err)
 	}
-	for _, a := range []string{c.Listen, c.Advertise} {
-		if _, _, err := splitAddress(a); err != nil && (a != "" || a == c.Listen) {
-			return fmt.Errorf("gossip: invalid address %q: %w", a, err)
+	if _, _, err := splitAddress(c.Listen); err != nil {
+		return fmt.Errorf("gossip: invalid address %q: %w", c.Listen, err)
+	}
+	if c.Advertise != "" {
+		if _, _, err := splitAddress(c.Advertise); err != nil {
+			return fmt.Errorf("gossip: invalid address %q: %w", c.Advertise, err)
 		}
 	}
 	for _, a := range c.Join {
@@ -158,23 +161,30 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 	c.AdvertisePort = c.BindPort
 	if g.cfg.Advertise != "" {
 		c.AdvertiseAddr, c.AdvertisePort, _ = splitAddress(g.cfg.Advertise)
-	} else if ip, err := netip.ParseAddr(c.BindAddr); c.BindAddr == "" || (err == nil && ip.IsUnspecified()) {
+	} else if isWildcard(c.BindAddr) {
 		c.AdvertiseAddr = detectAddress().String()
 	}
+
 	c.EnableCompression = false // Metadata is mostly an incompressible bitmap; compression took 20% of the CPU time.
 	// Only two updates fit in a packet, so at the default 15 packets/s a full cluster restart would take minutes to
 	// converge. The shorter interval adds no traffic when idle.
 	c.GossipInterval = 100 * time.Millisecond
 	if g.cfg.Fast {
-		c.ProbeInterval, c.ProbeTimeout = 400*time.Millisecond, 200*time.Millisecond
-		c.GossipInterval, c.PushPullInterval = 50*time.Millisecond, 2*time.Second
-		c.SuspicionMult, c.SuspicionMaxTimeoutMult = 3, 2
+		c.ProbeInterval = 400 * time.Millisecond
+		c.ProbeTimeout = 200 * time.Millisecond
+		c.GossipInterval = 50 * time.Millisecond
+		c.PushPullInterval = 2 * time.Second
+		c.SuspicionMult = 3
+		c.SuspicionMaxTimeoutMult = 2
 		c.GossipToTheDeadTime = 2 * time.Second
 	}
+
 	d := delegate{g}
-	c.Delegate, c.Events = d, d
-	c.Alive, c.Ping = d, d
-	c.Logger = log.New(logWriter{g.log, &g.logLimiter, g.now}, "", 0)
+	c.Delegate = d
+	c.Events = d
+	c.Alive = d
+	c.Ping = d
+	c.Logger = log.New(logWriter{log: g.log, limiter: &g.logLimiter, now: g.now}, "", 0)
 	if secret := g.cfg.Secret; secret != nil {
 		var err error
 		if c.Keyring, err = memberlist.NewKeyring(secret.GossipKeys, secret.GossipKeys[0]); err != nil {
@@ -185,6 +195,15 @@ func (g *Gossip) memberlistConfig() (*memberlist.Config, error) {
 		}
 	}
 	return c, nil
+}
+
+// isWildcard reports whether binding to host listens on all interfaces.
+func isWildcard(host string) bool {
+	if host == "" {
+		return true
+	}
+	ip, err := netip.ParseAddr(host)
+	return err == nil && ip.IsUnspecified()
 }
 
 // Address returns the advertised gossip address.
@@ -200,8 +219,10 @@ func (g *Gossip) Update(change func(*Meta)) error {
 	defer g.mu.Unlock()
 	s := g.self
 	change(&s)
-	s.Name, s.Process = g.self.Name, g.self.Process
-	s.Started, s.Bucket = g.self.Started, g.self.Bucket
+	s.Name = g.self.Name
+	s.Process = g.self.Process
+	s.Started = g.self.Started
+	s.Bucket = g.self.Bucket
 	if s == g.self {
 		return nil
 	}
@@ -325,8 +346,9 @@ func (g *Gossip) resolveSeeds(ctx context.Context) []string {
 // cluster name.
 func (g *Gossip) handleJoinError(address string, err error) {
 	text := err.Error() // Memberlist does not wrap the cause.
-	if strings.Contains(text, "dial tcp") || strings.Contains(text, "i/o timeout") ||
-		strings.Contains(text, context.DeadlineExceeded.Error()) {
+	unreachable := strings.Contains(text, "dial tcp") || strings.Contains(text, "i/o timeout") ||
+		strings.Contains(text, context.DeadlineExceeded.Error())
+	if unreachable {
 		g.log.Debug("member unreachable", "address", address, "err", err)
 		return
 	}
@@ -477,15 +499,17 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 }
 
 func (g *Gossip) decodeNode(n *memberlist.Node) (Meta, error) {
-	meta, err := decode(n.Meta)
-	if err == nil {
-		if name, _, _ := strings.Cut(n.Name, "/"); name != meta.Name {
-			err = fmt.Errorf("node name %q does not match metadata name %q", name, meta.Name)
-		}
-	}
-	if err != nil {
+	reject := func(err error) error {
 		g.invalidMessages.Inc()
-		return meta, fmt.Errorf("member %s at %s: %w", n.Name, n.Address(), err)
+		return fmt.Errorf("member %s at %s: %w", n.Name, n.Address(), err)
+	}
+	meta, err := decode(n.Meta)
+	if err != nil {
+		return meta, reject(err)
+	}
+	name, _, _ := strings.Cut(n.Name, "/") // Memberlist knows a process as "<node name>/<process ID>".
+	if name != meta.Name {
+		return meta, reject(fmt.Errorf("node name %q does not match metadata name %q", name, meta.Name))
 	}
 	return meta, nil
 }

@@ -34,11 +34,12 @@ func encodeLeaveRecords(left map[uint64]leaveRecord, now time.Time) []byte {
 	var list []syncedLeave
 	for process, rec := range left {
 		if age := max(0, now.Sub(rec.at)); age <= maxSyncedLeaveAge {
-			list = append(list, syncedLeave{process, rec.name, age})
+			list = append(list, syncedLeave{Process: process, Name: rec.name, Age: age})
 		}
 	}
 	slices.SortFunc(list, func(a, b syncedLeave) int { return cmp.Compare(a.Age, b.Age) })
-	b, _ := format.Marshal(syncedState{list[:min(len(list), maxSyncedLeaves)]}) // These types always marshal.
+	newest := list[:min(len(list), maxSyncedLeaves)]
+	b, _ := format.Marshal(syncedState{Leaves: newest}) // These types always marshal.
 	return b
 }
 
@@ -48,7 +49,7 @@ func decodeLeaveRecords(b []byte, now time.Time) (map[uint64]leaveRecord, error)
 	err := format.Unmarshal(b, &state)
 	left := map[uint64]leaveRecord{}
 	for _, l := range state.Leaves {
-		left[l.Process] = leaveRecord{l.Name, now.Add(-max(0, l.Age))}
+		left[l.Process] = leaveRecord{name: l.Name, at: now.Add(-max(0, l.Age))}
 	}
 	return left, err
 }

@@ -87,7 +87,8 @@ func (l *members) markAlive(meta Meta, address string, now time.Time) {
 	if !ok || !m.Alive {
 		m.Since = now
 	}
-	m.Meta, m.address = meta, address
+	m.Meta = meta
+	m.address = address
 	m.Alive = true
 	l.known[meta.Process] = m
 	maps.DeleteFunc(l.known, func(_ uint64, other Member) bool { return other.Name == meta.Name && !other.Alive })
@@ -99,14 +100,16 @@ func (l *members) markGone(meta *Meta, graceful bool, now time.Time) {
 	switch {
 	case graceful:
 		if _, known := l.left[meta.Process]; !known { // Keep the original time if the message is repeated.
-			l.left[meta.Process] = leaveRecord{meta.Name, now}
+			l.left[meta.Process] = leaveRecord{name: meta.Name, at: now}
 		}
 		delete(l.known, meta.Process)
 	case !ok || !m.Alive:
+		// The process is unknown or already marked as unreachable.
 	case l.countByName(meta.Name) > 1:
 		delete(l.known, meta.Process) // Replaced by another process with the same name.
 	default:
-		m.Alive, m.Since = false, now
+		m.Alive = false
+		m.Since = now
 		l.known[meta.Process] = m
 	}
 }
@@ -136,7 +139,8 @@ const (
 
 // expire drops old unreachable members, leave records and foreign ingesters. It reports whether it dropped a member.
 func (l *members) expire(now time.Time) bool {
-	n, cutoff := len(l.known)+len(l.foreign), now.Add(-memberRetention)
+	n := len(l.known) + len(l.foreign)
+	cutoff := now.Add(-memberRetention)
 	maps.DeleteFunc(l.known, func(_ uint64, m Member) bool { return !m.Alive && m.Since.Before(cutoff) })
 	maps.DeleteFunc(l.left, func(_ uint64, rec leaveRecord) bool { return rec.at.Before(cutoff) })
 	maps.DeleteFunc(l.foreign, func(_ string, seen time.Time) bool { return now.Sub(seen) > foreignRetention })

@@ -134,7 +134,8 @@ func (s *Meta) stringFields() [7]*string {
 
 // validate returns an error if the name is invalid or the metadata cannot be encoded.
 func (s *Meta) validate() error {
-	switch excess := len(s.encode()) - memberlist.MetaMaxSize; {
+	excess := len(s.encode()) - memberlist.MetaMaxSize
+	switch {
 	case s.Name == "":
 		return errors.New("node name is empty")
 	case strings.Contains(s.Name, "/"):
@@ -168,7 +169,8 @@ func (s *Meta) encode() []byte {
 		Process: s.Process, Generation: s.generation, Bucket: s.Bucket, Started: s.Started.UnixMilli(),
 	})
 	for _, t := range s.stringFields() {
-		b = append(append(b, *t...), 0)
+		b = append(b, *t...)
+		b = append(b, 0)
 	}
 	return b
 }
@@ -192,7 +194,8 @@ func decode(b []byte) (Meta, error) {
 	rest := string(b[n:])
 	for _, t := range s.stringFields() {
 		var complete bool
-		if *t, rest, complete = strings.Cut(rest, "\x00"); !complete {
+		*t, rest, complete = strings.Cut(rest, "\x00")
+		if !complete {
 			return s, fmt.Errorf("truncated metadata for member %q", s.Name)
 		}
 	}

@@ -51,8 +51,9 @@ const nameClaimPeriod = time.Minute
 // the highest generation. The caller must hold mu.
 func (g *Gossip) supersede(other *Meta) {
 	self := &g.self
-	if other.Name == self.Name && other.Process != self.Process && self.claimed() &&
-		other.generation >= self.generation && g.now().Sub(self.Started) <= nameClaimPeriod {
+	sharesName := other.Name == self.Name && other.Process != self.Process
+	outranksClaim := self.claimed() && other.generation >= self.generation
+	if sharesName && outranksClaim && g.now().Sub(self.Started) <= nameClaimPeriod {
 		self.generation = other.generation + 1
 		loop.Notify(g.selfChanged)
 	}

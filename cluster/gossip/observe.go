@@ -43,7 +43,8 @@ func (w logWriter) Write(line []byte) (int, error) {
 	level := slog.LevelInfo
 	for prefix, l := range memberlistLevels {
 		if rest, ok := strings.CutPrefix(text, prefix); ok {
-			text, level = rest, l
+			text = rest
+			level = l
 		}
 	}
 	if level < slog.LevelInfo || w.limiter.Allow(text, w.now()) {

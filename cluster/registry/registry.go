@@ -115,12 +115,16 @@ func (w *Writer) Write(ctx context.Context, bkt objstore.Bucket, e Entry, now ti
 	if err != nil {
 		return fmt.Errorf("write registry entry %s: %w", e.Name, err)
 	}
+
+	// The new version must also sort after w.last, whose upload may have reported a failure and still complete later.
 	lowerBounds := []time.Time{w.last.Add(time.Millisecond), now}
 	if n := len(versions); n > 0 {
 		lowerBounds = append(lowerBounds, writtenAt(versions[n-1]).Add(time.Millisecond))
 	}
 	w.last = slices.MaxFunc(lowerBounds, time.Time.Compare)
-	e.Written, e.LostAt = e.Written.UTC(), e.LostAt.UTC()
+
+	e.Written = e.Written.UTC()
+	e.LostAt = e.LostAt.UTC()
 	if e.Lost.Empty() {
 		e.LostAt = time.Time{}
 	}
@@ -173,14 +177,17 @@ func writtenAt(object string) time.Time {
 func Read(ctx context.Context, bkt objstore.Bucket, name string) (*Entry, error) {
 	for {
 		versions, err := listVersions(ctx, bkt, name)
-		var e *Entry
-		if err == nil && len(versions) > 0 {
-			e, err = readVersion(ctx, bkt, versions[len(versions)-1], name)
-		}
 		if err != nil {
 			return nil, fmt.Errorf("read registry entry %s: %w", name, err)
 		}
-		if e != nil || len(versions) == 0 {
+		if len(versions) == 0 {
+			return nil, nil
+		}
+		e, err := readVersion(ctx, bkt, versions[len(versions)-1], name)
+		if err != nil {
+			return nil, fmt.Errorf("read registry entry %s: %w", name, err)
+		}
+		if e != nil {
 			return e, nil
 		}
 		// The version was deleted after the listing, so list again.
@@ -200,8 +207,12 @@ func RemoveIf(ctx context.Context, bkt objstore.Bucket, name string, cond func(*
 		return false, fmt.Errorf("remove registry entry %s: %w", name, err)
 	}
 	if cond != nil {
-		if e, err := Read(ctx, bkt, name); err != nil || e == nil || !cond(e) {
+		e, err := Read(ctx, bkt, name)
+		if err != nil {
 			return false, err
+		}
+		if e == nil || !cond(e) {
+			return false, nil
 		}
 	}
 	for _, object := range versions { // Oldest first, so that a stale version never becomes current.
@@ -239,6 +250,7 @@ func (r *Reader) List(ctx context.Context) ([]Entry, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list registry entries: %w", err)
 	}
+
 	cache := map[string]Entry{}
 	var entries []Entry
 	for _, name := range slices.Sorted(maps.Keys(last)) {
@@ -280,7 +292,8 @@ func readVersion(ctx context.Context, bkt objstore.Bucket, object, name string) 
 	var d entryJSON
 	err = json.Unmarshal(content, &d)
 	lossWithoutSlots := !d.LostAt.IsZero() && d.Lost.Empty()
-	if err != nil || d.Name != name || d.Held == nil || lossWithoutSlots {
+	corrupt := err != nil || d.Name != name || d.Held == nil || lossWithoutSlots
+	if corrupt {
 		return &Entry{Name: name, Held: slots.All(), Written: writtenAt(object)}, nil
 	}
 	d.Entry.Held = *d.Held

@@ -27,8 +27,9 @@ func (s *State) deriveCompactors(prev *State, cfg Config, in Input) {
 func compactorSeenAt(prev *State, in Input) time.Time {
 	isRunning := func(m gossip.Member) bool { return m.Alive && m.Roles.Has(gossip.Compactor) }
 	hasCompactor := func(e registry.Entry) bool { return e.HasCompactor }
-	if slices.ContainsFunc(in.Gossip.Members, isRunning) ||
-		(prev.RegistryReadAt.IsZero() && slices.ContainsFunc(in.Registry, hasCompactor)) {
+	inGossip := slices.ContainsFunc(in.Gossip.Members, isRunning)
+	inFirstRegistryRead := prev.RegistryReadAt.IsZero() && slices.ContainsFunc(in.Registry, hasCompactor)
+	if inGossip || inFirstRegistryRead {
 		return in.Now
 	}
 	return prev.compactorSeenAt

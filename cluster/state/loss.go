@@ -33,13 +33,13 @@ func Losses(ingesters, markers []registry.Entry, abandoned []string) (losses []L
 	for _, e := range ingesters {
 		switch {
 		case slices.Contains(abandoned, e.Name):
-			losses = append(losses, Loss{e.Name, e.Written.UnixMilli(), e.HeldOrLost(), true})
+			losses = append(losses, Loss{Name: e.Name, Time: e.Written.UnixMilli(), Slots: e.HeldOrLost(), RemoveEntry: true})
 		case !e.Lost.Empty():
-			losses = append(losses, Loss{e.Name, e.LostAt.UnixMilli(), e.Lost, false})
+			losses = append(losses, Loss{Name: e.Name, Time: e.LostAt.UnixMilli(), Slots: e.Lost, RemoveEntry: false})
 		}
 	}
 	for _, e := range markers {
-		losses = append(losses, Loss{e.Name, e.Written.UnixMilli(), e.Held, true})
+		losses = append(losses, Loss{Name: e.Name, Time: e.Written.UnixMilli(), Slots: e.Held, RemoveEntry: true})
 	}
 	return losses
 }

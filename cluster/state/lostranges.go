@@ -21,25 +21,32 @@ type diskLoss struct {
 func diskLosses(entries []registry.Entry, abandoned []string) map[string]diskLoss {
 	losses := map[string]diskLoss{}
 	for _, e := range entries {
-		lost, at := e.Lost, e.LostAt
+		lost := e.Lost
+		at := e.LostAt
 		if slices.Contains(abandoned, e.Name) {
-			lost, at = e.HeldOrLost(), e.Written.Add(HeartbeatInterval)
+			lost = e.HeldOrLost()
+			at = e.Written.Add(HeartbeatInterval) // The ingester may have run until its next heartbeat was due.
 		}
 		if lost.Empty() {
 			continue
 		}
-		l := diskLoss{lost, series.LostRange{From: e.KnownWatermark(), To: at.UnixMilli()}}
+		l := diskLoss{slots: lost, LostRange: series.LostRange{From: e.KnownWatermark(), To: at.UnixMilli()}}
 		name := strings.TrimSuffix(e.Name, registry.MarkerSuffix)
 		if other, ok := losses[name]; ok {
-			l = diskLoss{l.slots.Union(other.slots), series.LostRange{From: min(l.From, other.From), To: max(l.To, other.To)}}
+			l.slots = l.slots.Union(other.slots)
+			l.From = min(l.From, other.From)
+			l.To = max(l.To, other.To)
 		}
 		losses[name] = l
 	}
 	return losses
 }
 
-// unrecoverable returns the smallest range that includes every time at which a write quorum of some slot has lost its
-// data, since an acknowledged sample may have been on only those ingesters. ok is false if there is no such time.
+// unrecoverable returns a range that includes every time at which a write quorum of some slot has lost its
+// data, since an acknowledged sample may have been on only those ingesters. If ok is false, there is no such time.
+//
+// At such a time, a quorum of the slot's losses has begun, and a quorum has not yet ended. For example, with a quorum
+// of 2 and the losses [1, 5], [3, 8] and [7, 9], the range goes from the second start to the second-last end: [3, 8].
 func unrecoverable(losses map[string]diskLoss, quorum int) (r series.LostRange, ok bool) {
 	if len(losses) < quorum {
 		return r, false
@@ -47,16 +54,24 @@ func unrecoverable(losses map[string]diskLoss, quorum int) (r series.LostRange, 
 	r = series.LostRange{From: math.MaxInt64, To: math.MinInt64}
 	var from, to []int64
 	for slot := range slots.Slot(slots.Count) {
-		from, to = from[:0], to[:0]
+		from = from[:0]
+		to = to[:0]
 		for _, l := range losses {
 			if l.slots.Has(slot) {
-				from, to = append(from, l.From), append(to, l.To)
+				from = append(from, l.From)
+				to = append(to, l.To)
 			}
+		}
+		if len(from) < quorum {
+			continue
 		}
 		slices.Sort(from)
 		slices.Sort(to)
-		if n := len(from); n >= quorum && from[quorum-1] <= to[n-quorum] {
-			r = series.LostRange{From: min(r.From, from[quorum-1]), To: max(r.To, to[n-quorum])}
+		start := from[quorum-1]
+		end := to[len(to)-quorum]
+		if start <= end {
+			r.From = min(r.From, start)
+			r.To = max(r.To, end)
 		}
 	}
 	return r, r.From <= r.To
@@ -70,10 +85,14 @@ func (s *State) deriveLostRanges(cfg Config, in Input, abandoned []string) {
 			ranges = append(ranges, *e.LostRange)
 		}
 	}
-	r, ok := unrecoverable(diskLosses(slices.Concat(s.Entries, s.Markers), abandoned), cfg.ReplicationFactor/2+1)
-	if ok && !slices.ContainsFunc(ranges, func(o series.LostRange) bool { return o.From <= r.From && r.To <= o.To }) {
-		s.UnrecordedRange = &r
-		ranges = append(ranges, r)
+
+	losses := diskLosses(slices.Concat(s.Entries, s.Markers), abandoned)
+	quorum := cfg.ReplicationFactor/2 + 1
+	implied, ok := unrecoverable(losses, quorum)
+	coversImplied := func(r series.LostRange) bool { return r.From <= implied.From && implied.To <= r.To }
+	if ok && !slices.ContainsFunc(ranges, coversImplied) {
+		s.UnrecordedRange = &implied
+		ranges = append(ranges, implied)
 	}
 	s.LostRanges = MergeLostRanges(ranges)
 }

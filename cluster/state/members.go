@@ -38,7 +38,8 @@ func (d *Debouncer) Update(input bool, now time.Time) bool {
 	case d.since.IsZero():
 		d.since = now
 	case now.Sub(d.since) >= suspectPeriod:
-		d.value, d.since = input, time.Time{}
+		d.value = input
+		d.since = time.Time{}
 	}
 	return d.value
 }

@@ -25,18 +25,24 @@ type Ownership struct {
 	endedAt time.Time
 }
 
+// deriveOwners assigns the slots to ingesters. It reuses the assignment of prev while the candidates are the same.
 func (s *State) deriveOwners(prev *State, cfg Config, in Input) {
 	s.Candidates = candidates(s.Gossip, s.Entries, in.StartedAt, in.Now, cfg.RestartTimeout)
-	s.FormerOwners, s.movedAt = inHandover(prev.FormerOwners, in.Now), prev.movedAt
+	s.FormerOwners = inHandover(prev.FormerOwners, in.Now)
+	s.movedAt = prev.movedAt
 	if slices.Equal(s.Candidates, prev.Candidates) {
-		s.Owners, s.Owned = prev.Owners, prev.Owned
+		s.Owners = prev.Owners
+		s.Owned = prev.Owned
 	} else {
 		s.Owners = slots.Assign(s.Candidates, cfg.ReplicationFactor)
 		s.Owned = slotsByOwner(s.Owners)
 		if !maps.Equal(s.Owned, prev.Owned) {
-			s.FormerOwners, s.movedAt = append(s.FormerOwners, Ownership{prev.Owned, in.Now}), in.Now
+			s.FormerOwners = append(s.FormerOwners, Ownership{Owned: prev.Owned, endedAt: in.Now})
+			s.movedAt = in.Now
 		}
 	}
+
+	// An ingester also looks ahead, so that it can register slots before it has to take them over.
 	if !cfg.Roles.Has(gossip.Ingester) {
 		return
 	}
@@ -57,9 +63,16 @@ func (s *State) IncomingSlots(self string) slots.Set {
 	return recentlyOwned(s.Owned, s.FormerOwners)[self].Union(s.nextOwned)
 }
 
-// candidates returns the ingesters eligible to own slots. Unreachable ingesters keep their slots for restartTimeout,
-// and read-only ones indefinitely. Leaving ingesters and those starting for the first time own none. Ingesters that
-// died before startedAt are unknown to gossip, so they are taken from the registry.
+// candidates returns the ingesters eligible to own slots, sorted by name. An ingester is in one of three situations:
+//
+//   - It takes writes, because it is active and either alive or only just declared dead (see IsSuspect).
+//   - It keeps its slots but is marked as Down, because it is expected back: it is restarting, is read-only, or has
+//     been unreachable for at most restartTimeout.
+//   - It is no candidate, because it is leaving, is starting for the first time, or has been unreachable for longer.
+//
+// Gossip does not know the ingesters that died before startedAt, when the local member started. For example, if A dies
+// at 10:00 and the local member starts at 10:01, its peers still count A as a candidate. To agree with them, it takes
+// such ingesters from the registry, until restartTimeout after startedAt.
 func candidates(
 	s *gossip.Snapshot, entries []registry.Entry, startedAt, now time.Time, restartTimeout time.Duration,
 ) []slots.Member {
@@ -75,6 +88,7 @@ func candidates(
 		down := m.State != gossip.Active || m.ReadOnly || (!m.Alive && !IsSuspect(&m, now))
 		members = append(members, slots.Member{Name: m.Name, Zone: m.Zone, Host: m.Host, Down: down})
 	}
+
 	if now.Sub(startedAt) > restartTimeout {
 		return members
 	}

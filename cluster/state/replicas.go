@@ -36,7 +36,8 @@ func (s *State) deriveReplicas(prev *State, cfg Config, in Input) {
 	s.PartitionedSince = partitionedSince(s.Replicas, cfg.ReplicationFactor, prev.PartitionedSince, in.Now)
 	// During a possible partition, a querier that cannot read the registry does not know which slots have moved.
 	partitioned := !s.PartitionedSince.IsZero() && in.Now.Sub(s.PartitionedSince) > cfg.PropagationDelay
-	if cfg.Roles.Queries() && partitioned && in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay {
+	registryStale := in.Now.Sub(s.RegistryReadAt) > cfg.PropagationDelay
+	if cfg.Roles.Queries() && partitioned && registryStale {
 		assumeAllSlots(s.Replicas)
 	}
 	boundMissingData(s.Replicas, in.FirstContact, cfg)
@@ -70,9 +71,11 @@ func findReplicas(
 		delete(inRegistry, m.Name)
 		r := Replica{Name: m.Name, Held: m.Held.Union(owned[m.Name])}
 		r.Lost, r.since = lostSlots(m, e)
+		firstStart := m.State == gossip.Starting && m.Alive && m.FreshDisk && (!registered || e.Joining)
 		switch {
-		case m.State == gossip.Starting && m.Alive && m.FreshDisk && (!registered || e.Joining):
-			if r.Held = r.Lost; r.Held.Empty() {
+		case firstStart:
+			r.Held = r.Lost
+			if r.Held.Empty() {
 				continue // A new ingester has no data.
 			}
 			r.Reason = "ingester is starting"
@@ -80,11 +83,13 @@ func findReplicas(
 			continue // It is dead and its entry is gone, so it left or was removed by /cluster/forget.
 		case IsSuspect(&m, now) && m.State != gossip.Starting:
 			r.Held = r.Held.Union(e.Held)
-			r.GRPC, r.Suspect = m.GRPC, true
+			r.GRPC = m.GRPC
+			r.Suspect = true
 		case !m.Alive:
 			r.Held = r.Held.Union(e.Held)
 			r.Reason = "unreachable since " + m.Since.UTC().Format(time.RFC3339)
-			r.Unreachable, r.since = true, m.Since
+			r.Unreachable = true
+			r.since = m.Since
 		case m.State == gossip.Starting:
 			// The gossiped slots are incomplete during WAL replay.
 			r.Held = r.Held.Union(e.Held)
@@ -92,11 +97,15 @@ func findReplicas(
 		default:
 			// Include its registered slots, because a distributor with a stale view may write to any of them at any time.
 			r.Held = r.Held.Union(e.Held)
-			r.GRPC, r.reporting = m.GRPC, true
-			r.reported, r.reportedBy = m.Held, m.Process
+			r.GRPC = m.GRPC
+			r.reporting = true
+			r.reported = m.Held
+			r.reportedBy = m.Process
 		}
 		replicas = append(replicas, r)
 	}
+
+	// The remaining entries are those of ingesters that gossip does not list.
 	for _, e := range inRegistry {
 		reason := "unreachable and unknown to gossip, last registered at " + e.Written.UTC().Format(time.RFC3339)
 		replicas = append(replicas, Replica{Name: e.Name, Held: e.HeldOrLost(), Unreachable: true, Reason: reason})
@@ -116,19 +125,21 @@ func completeSince(before, after []Replica, prevSince, movedAt, now time.Time) t
 		byName[after[i].Name] = &after[i]
 	}
 	for i := range before {
-		b, a := &before[i], byName[before[i].Name]
-		if a == nil {
+		b := &before[i]
+		a := byName[before[i].Name]
+		if a == nil { // The ingester has left or was forgotten.
 			since = now
 			continue
 		}
 		if !a.reporting {
-			a.reported, a.reportedBy = b.reported, b.reportedBy
+			a.reported = b.reported
+			a.reportedBy = b.reportedBy
 		}
 		dropped := b.reported.Without(a.reported)
 		switch {
 		case !b.Lost.Empty() && a.Lost.Empty(): // Lost data was recovered to the bucket only.
 			since = now
-		case dropped.Empty():
+		case dropped.Empty(): // The ingester still has all its slots.
 		case a.reportedBy != b.reportedBy: // Restarted with fewer slots.
 			since = now
 		case movedAt.Add(HandoverPeriod).After(since):

@@ -92,7 +92,8 @@ func Next(prev *State, cfg Config, in Input) *State {
 		Losses:         Losses(entries, markers, abandoned),
 		ClockErr:       checkClock(in.ClockLag, cfg.CreationGracePeriod),
 	}
-	if err := CheckBucket(in.Gossip, entries, cfg.NodeName, cfg.ClusterID); err != nil && !in.RegistryReadAt.IsZero() {
+	err := CheckBucket(in.Gossip, entries, cfg.NodeName, cfg.ClusterID)
+	if err != nil && !in.RegistryReadAt.IsZero() {
 		s.mismatchSince = cmp.Or(prev.mismatchSince, in.Now)
 		// Confirm with a later read, because the peers may have registered since the last one.
 		if in.RegistryReadAt.After(s.mismatchSince) {
