@@ -13,12 +13,21 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
+// A block leaves the bucket in three stages, each with a commit of its own:
+//
+//  1. It is retired, by the job that replaces it or by retireBlocks. Running queries may still read it.
+//  2. Once it is expendable, condemnObjects drops it from the catalog and lists its objects as garbage.
+//  3. deleteGarbage deletes those objects.
+
 // verifyBlocks reads the blocks that overlap [from, to) and checks their hashes, skipping recently verified ones. It
 // must succeed before the data they supersede is deleted.
 func (c *Compactor) verifyBlocks(ctx context.Context, tenant string, blocks []*block.Manifest, from, to int64) error {
 	for _, m := range blocks {
+		if m.From >= to || m.To <= from {
+			continue
+		}
 		at, verified := c.verifiedAt[m.Name()]
-		if m.From >= to || m.To <= from || (verified && c.opts.Uptime()-at < verificationTTL) {
+		if verified && c.opts.Uptime()-at < verificationTTL {
 			continue
 		}
 		if err := c.verify(ctx, tenant, m); err != nil {
@@ -71,13 +80,17 @@ func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Com
 	if refs := catalog.Refs(t.periods.Redundant()...); len(refs) > 0 {
 		return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "other blocks have the same samples", Retire: refs}, nil
 	}
+
 	final := catalog.Targets(t.version.Select(catalog.KindDeduplication, block.TombstoneCommitted))
 	demanded := c.demanded(t, catalog.KindDeduplication)
-	refs := slices.DeleteFunc(slices.Clone(t.version.Blocks), func(ref catalog.Ref) bool {
+	var refs []catalog.Ref
+	for _, ref := range t.version.Blocks {
 		_, isFinal := final[ref]
 		_, isDemanded := demanded[ref]
-		return !isFinal || !isDemanded || awaitsUpgrade(t.periods.At(ref.TimeRange()))
-	})
+		if isFinal && isDemanded && !awaitsUpgrade(t.periods.At(ref.TimeRange())) {
+			refs = append(refs, ref)
+		}
+	}
 	if len(refs) == 0 {
 		return nil, nil
 	}
@@ -105,13 +118,15 @@ func (c *Compactor) condemnObjects(ctx context.Context, t *tenantView) (*catalog
 	return commit, err
 }
 
-// expendable returns the retired blocks that no query can be reading, and whose replacements are intact.
+// expendable returns the retired blocks that no query can be reading, and whose replacements are intact. The blocks are
+// valid even if there is an error.
 func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*block.Manifest, err error) {
 	due := map[catalog.Ref]bool{}
 	for _, r := range t.version.Retired {
 		due[r.Ref] = t.ages[r.Since] > c.cfg.DeletionDelay
 	}
-	failed := map[string]bool{}
+
+	failed := map[string]bool{} // Replacements that failed verification in this call, by name.
 	for _, m := range t.state.Retired {
 		if !due[catalog.RefOf(m)] || c.awaitsReuse(t, m) {
 			continue
@@ -126,11 +141,15 @@ func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*bl
 		}
 		intact := true
 		for _, o := range block.Overlapping(live, m.From, m.To) {
-			if !failed[o.Name()] && !c.inBackoff(o.Name()) {
+			name := o.Name()
+			if !failed[name] && !c.inBackoff(name) {
 				verifyErr := c.verifyBlocks(ctx, t.name, []*block.Manifest{o}, o.From, o.To)
-				failed[o.Name()], err = verifyErr != nil, errors.Join(err, verifyErr)
+				failed[name] = verifyErr != nil
+				err = errors.Join(err, verifyErr)
 			}
-			intact = intact && !failed[o.Name()] && !c.inBackoff(o.Name())
+			if failed[name] || c.inBackoff(name) {
+				intact = false
+			}
 		}
 		if intact {
 			blocks = append(blocks, m)
@@ -139,7 +158,8 @@ func (c *Compactor) expendable(ctx context.Context, t *tenantView) (blocks []*bl
 	return blocks, err
 }
 
-// awaitsReuse reports whether m is a deduplicated copy whose files its replacement after a purge has yet to take over.
+// awaitsReuse reports whether m is a deduplicated block that a purge has retired and that has no replacement yet. Its
+// files must stay, because the replacement reuses the shards that the purge did not affect.
 func (c *Compactor) awaitsReuse(t *tenantView, m *block.Manifest) bool {
 	p := t.periods.Of(m)
 	return p.NeedsCompaction() && c.deduplicatedBeforePurge(t, p) == m
@@ -150,12 +170,12 @@ func (c *Compactor) deleteGarbage(ctx context.Context, t *tenantView) (*catalog.
 	if len(t.version.Garbage) == 0 {
 		return nil, nil
 	}
-	// If a restarted process could not read the catalog, a rebuild may need these objects.
+	// Check that the catalog in the bucket is still readable. If it is not, rebuilding it may need these objects.
 	v, err := c.opts.Catalog.Reread(ctx, t.name)
-	if err == nil {
-		err = catalog.DeleteObjects(ctx, c.opts.Bucket, v.Garbage)
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := catalog.DeleteObjects(ctx, c.opts.Bucket, v.Garbage); err != nil {
 		return nil, err
 	}
 	reason := "deleted " + cliutil.Plural(len(v.Garbage), "object")

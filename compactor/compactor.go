@@ -55,7 +55,7 @@ type Compactor struct {
 	cfg     Config
 	opts    Options
 	metrics *metrics
-	// These are all that looks into Parquet files of raw days, so that a simulation can use a cheaper format.
+	// Only these two functions look into the Parquet files of raw days. A simulation replaces them with cheaper ones.
 	writeShard        func(*workspace, context.Context, *build.Plan, int, []*block.Manifest) (*block.Manifest, error)
 	hasMatchingSeries func(context.Context, *scan.Reader, string, *block.Manifest, block.Tombstone) (bool, error)
 
@@ -69,13 +69,13 @@ type Compactor struct {
 
 // tenantState caches per-tenant information between passes.
 type tenantState struct {
-	catalog.Listing // The last one, including corrupt blocks.
+	catalog.Listing // The most recent listing, including corrupt blocks.
 	stopwatch       stopwatch
 	unreferenced    map[string]sighting // By object name.
 	nextScan        time.Duration       // The uptime at which findOrphans is due.
-	masksData       map[string]bool     // Whether a block has data that a tombstone masks, by pair.
+	masksData       map[string]bool     // Whether a block has data that a tombstone masks, by block and tombstone.
 	reclaimable     map[string]int64    // Bytes that a retention filter would free, by block and filter.
-	stagingDirs     map[string]bool     // Of the jobs that were planned last.
+	stagingDirs     map[string]bool     // Staging directories of the most recently planned jobs.
 
 	lateSamples map[string]bool   // Whether a merge would add samples to an expired series, by its blocks.
 	heldDays    []block.TimeRange // Days that are not compacted because of such samples.
@@ -94,8 +94,11 @@ type tenantView struct {
 	held          []*block.Manifest // Results of backfills that can be undone. No other field has them.
 	periods       *catalog.Periods
 	days          []*catalog.Period                // Oldest first.
-	tombstones    []*block.Tombstone               // Of deletions, and of held. Only committed ones are attached.
 	deletable     map[*block.Manifest]block.Filter // Caches Compactor.deletable.
+
+	// tombstones holds the tombstones of deletions and of the held backfills. Only committed tombstones are also
+	// attached to the blocks; see splitTombstones.
+	tombstones []*block.Tombstone
 }
 
 type backoff struct {
@@ -144,7 +147,8 @@ func (c *Compactor) Run(ctx context.Context) error {
 		if more := c.RunOnce(ctx); more {
 			continue
 		}
-		_ = loop.Sleep(ctx, c.cfg.Interval+rand.N(c.cfg.Interval/10+1))
+		jitter := rand.N(c.cfg.Interval/10 + 1)
+		_ = loop.Sleep(ctx, c.cfg.Interval+jitter)
 	}
 	return nil
 }
@@ -159,15 +163,18 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		c.recordFailure(ctx, "", err)
 		return false
 	}
+
 	states := map[string]*tenantState{}
 	succeeded := !c.awaitsRetry()
 	jobs := 0
 	for _, tenant := range tenants {
 		state := cmp.Or(c.tenants[tenant], &tenantState{})
 		states[tenant] = state
-		ran, pending := true, 0
+		ran := true
+		pending := 0
 		for i := 0; ran && i < maxJobsPerTenant; i++ { // Replan after each job.
-			if ran, pending, err = c.compactTenant(ctx, tenant, state); err != nil {
+			ran, pending, err = c.compactTenant(ctx, tenant, state)
+			if err != nil {
 				c.recordFailure(ctx, tenant, err)
 				succeeded = false
 			}
@@ -178,8 +185,10 @@ func (c *Compactor) RunOnce(ctx context.Context) (more bool) {
 		if state.Version != nil {
 			c.reportOverdue(c.newView(tenant, state))
 		}
-		more, jobs = more || ran, jobs+pending
+		more = more || ran
+		jobs += pending
 	}
+
 	c.tenants = states // Drops deleted tenants.
 	c.pruneState()
 	c.metrics.pendingJobs.Set(float64(jobs))
@@ -246,6 +255,7 @@ func (c *Compactor) compactTenant(
 	if t.version.Erasing() {
 		return false, 0, errors.Join(errs...)
 	}
+
 	jobs, err := c.planJobs(ctx, t)
 	errs = append(errs, err)
 	tasks := make([]*task, len(jobs))
@@ -254,6 +264,7 @@ func (c *Compactor) compactTenant(
 		tasks[i] = c.newTask(t, j)
 		state.stagingDirs[tasks[i].stagingDir] = true
 	}
+
 	for _, task := range tasks {
 		done, err := c.tryTask(ctx, task)
 		errs = append(errs, err)
@@ -269,7 +280,8 @@ func (c *Compactor) maintain(ctx context.Context, t *tenantView) (*tenantView, e
 	var errs []error
 	for _, step := range slices.Concat(ifErasing(false, c.steps()), ifErasing(true, c.erasureSteps())) {
 		var err error
-		if t, err = c.runStep(ctx, t, step); t == nil {
+		t, err = c.runStep(ctx, t, step)
+		if t == nil {
 			return nil, err
 		}
 		errs = append(errs, err)
@@ -277,9 +289,11 @@ func (c *Compactor) maintain(ctx context.Context, t *tenantView) (*tenantView, e
 	return t, errors.Join(errs...)
 }
 
-// runStep is like maintain for one step. If uploads keep coming first, it gives up so that jobs can run.
+// runStep is like maintain for one step. It repeats the step if another commit, such as an upload, gets in before the
+// step's own. After a few such conflicts it gives up, so that jobs can run.
 func (c *Compactor) runStep(ctx context.Context, t *tenantView, step step) (*tenantView, error) {
-	for range 5 { // Steps cache their slow work, so later attempts are quick.
+	const maxAttempts = 5
+	for range maxAttempts { // Steps cache their slow work, so later attempts are quick.
 		commit, stepErr := step(ctx, t)
 		if errors.Is(stepErr, catalog.ErrDamaged) {
 			return nil, stepErr
@@ -292,7 +306,8 @@ func (c *Compactor) runStep(ctx context.Context, t *tenantView, step step) (*ten
 		if err != nil && !conflict {
 			return nil, err
 		}
-		if t, err = c.syncTenant(ctx, t.name, t.state); t == nil {
+		t, err = c.syncTenant(ctx, t.name, t.state)
+		if t == nil {
 			return nil, err
 		}
 		if !conflict {
@@ -303,20 +318,24 @@ func (c *Compactor) runStep(ctx context.Context, t *tenantView, step step) (*ten
 }
 
 // commit makes a commit on top of exactly the version that it was planned from, or returns catalog.ErrConflict.
-// Observations, which can take hours to make, also hold for later versions.
+// The exception is a commit that only records an observation: deleted objects, ages or orphans. Observations can take
+// hours to make, and also hold for later versions of the same epoch.
 func (c *Compactor) commit(ctx context.Context, t *tenantView, commit *catalog.Commit) error {
-	isObservation := len(commit.Deleted)+len(commit.Ages) > 0 || commit.Kind == catalog.KindOrphans
+	isObservation := len(commit.Deleted) > 0 || len(commit.Ages) > 0 || commit.Kind == catalog.KindOrphans
 	v, err := c.opts.Catalog.Update(ctx, t.name, func(v *catalog.Version) (*catalog.Commit, error) {
 		if v.Epoch != t.version.Epoch || (v.ID != t.version.ID && !isObservation) {
 			return nil, catalog.ErrConflict
 		}
 		return commit, nil
 	})
-	if err == nil && commit.Kind != catalog.KindCleanup {
+	if err != nil {
+		return err
+	}
+	if commit.Kind != catalog.KindCleanup {
 		c.opts.Logger.Info("updated catalog",
 			"tenant", t.name, "commit", v.Number, "kind", commit.Kind, "reason", commit.Reason)
 	}
-	return err
+	return nil
 }
 
 // syncTenant reads the tenant's catalog. If some raw manifests are corrupt, it returns both a usable view and an error.
@@ -344,6 +363,7 @@ func (c *Compactor) newView(tenant string, state *tenantState) *tenantView {
 	if v.Settings != nil { // Compactors with other flags than the owner's would undo each other's work.
 		t.replicaLabels = v.Settings.ReplicaLabels
 	}
+
 	var committed []*block.Tombstone
 	t.tombstones, committed = splitTombstones(state.Listing)
 	state.Listing = state.WithTombstones(committed)
@@ -380,7 +400,8 @@ func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err er
 	}
 	if ctx.Err() == nil {
 		failures := c.backoffs[key].failures
-		c.backoffs[key] = backoff{failures + 1, c.opts.Uptime() + min(time.Minute<<min(failures, 6), time.Hour)}
+		delay := min(time.Minute<<min(failures, 6), time.Hour) // The inner limit keeps the shift from overflowing.
+		c.backoffs[key] = backoff{failures: failures + 1, until: c.opts.Uptime() + delay}
 	}
 	return false, fmt.Errorf("%s: %w", t.job.describe(), err)
 }

@@ -14,7 +14,7 @@ import (
 // downsampleJob builds one resolution of a compacted period.
 type downsampleJob struct {
 	period     *catalog.Period
-	aggregates catalog.Aggregates // Those to replace.
+	aggregates catalog.Aggregates // The aggregates that the job replaces.
 	complete   bool               // Omit no metrics, so that the raw samples can expire.
 	refill     bool               // The old aggregates have nothing to carry over; see catalog.Period.CanRefill.
 }
@@ -32,6 +32,7 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	res := j.aggregates.Resolution
 	complete := j.complete || c.cfg.DownsampleAll || (j.period.MustStayComplete(j.aggregates) && !j.refill)
 
+	// After a purge, only the shards that had deleted series need to be written again.
 	reusable := j.aggregates.Versions
 	if complete {
 		reusable = j.aggregates.Complete()
@@ -39,6 +40,7 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	if base := j.period.BeforePurge(reusable); base != nil && isReusable(base, raw.Manifest) {
 		return output{Plan: build.PlanLike(raw, base), base: base}
 	}
+	// Series whose raw samples have expired exist only in the old aggregates, so they must be carried over.
 	if old := j.aggregates.Complete(); len(old) > 0 && !raw.FullyRetained() && !j.refill {
 		return output{Plan: build.PlanCarryOver(raw, res, w.open(old...))}
 	}
@@ -51,7 +53,8 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 	for _, m := range j.period.Downsampled() {
 		if m.Resolution > res.Width {
 			whole := m.WholeBlock()
-			spent += build.StoredBytes(whole) / int64(max(1, len(whole.Days)))
+			days := max(1, len(whole.Days)) // A monthly block counts with its average per day.
+			spent += build.StoredBytes(whole) / int64(days)
 		}
 	}
 	return output{Plan: build.PlanWithinBudget(raw, res, spent), variant: fmt.Sprint("spent ", spent)}
@@ -60,10 +63,13 @@ func (j downsampleJob) plan(c *Compactor, _ *tenantView, w *workspace) output {
 // isReusable reports whether shards of a downsampled block can be combined with new ones that are built from raw.
 func isReusable(m, raw *block.Manifest) bool {
 	histograms := raw.HistogramMetrics()
-	hasOnlyFloats := func(metric string) bool { return !slices.Contains(histograms, metric) }
-	return m.NumShards() > 1 && m.NumShards() == raw.NumShards() &&
-		slices.Equal(m.SingleReplicaLabels, raw.SingleReplicaLabels) &&
-		!slices.ContainsFunc(m.HistogramMetrics(), hasOnlyFloats)
+	for _, metric := range m.HistogramMetrics() {
+		if !slices.Contains(histograms, metric) {
+			return false
+		}
+	}
+	sameShards := m.NumShards() > 1 && m.NumShards() == raw.NumShards()
+	return sameShards && slices.Equal(m.SingleReplicaLabels, raw.SingleReplicaLabels)
 }
 
 // planDownsampling returns a job for each fully compacted day that is missing a resolution, newest first, to write the
@@ -98,10 +104,11 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 		return nil, nil
 	}
 	reader := c.newReader()
+	// The cache is rebuilt from the entries that are still in use, so that it does not grow.
 	known := t.state.reclaimable
 	t.state.reclaimable = map[string]int64{}
 	for _, day := range t.days {
-		planned, dayErr := rules.FullDownsampling(day, t.now, func(f block.Filter) (_ int64, err error) {
+		reclaimableBytes := func(f block.Filter) (_ int64, err error) {
 			m := day.Compacted()
 			key := fmt.Sprint(m.Name(), m.From, f)
 			bytes, ok := known[key]
@@ -112,7 +119,8 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 			}
 			t.state.reclaimable[key] = bytes
 			return bytes, nil
-		})
+		}
+		planned, dayErr := rules.FullDownsampling(day, t.now, reclaimableBytes)
 		err = errors.Join(err, dayErr)
 		if len(planned) == 0 || len(day.Unrecoverable) > 0 {
 			continue

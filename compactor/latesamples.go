@@ -22,11 +22,18 @@ import (
 func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merges []mergeJob) ([]mergeJob, error) {
 	var errs []error
 	known := t.state.lateSamples
-	t.state.lateSamples, t.state.heldDays = map[string]bool{}, nil
-	merges = slices.DeleteFunc(merges, func(j mergeJob) bool {
-		if !slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return !m.FullyRetained() }) {
-			return false
+	t.state.lateSamples = map[string]bool{}
+	t.state.heldDays = nil
+
+	var allowed []mergeJob
+	for _, j := range merges {
+		hasExpiredData := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return !m.FullyRetained() })
+		if !hasExpiredData {
+			allowed = append(allowed, j)
+			continue
 		}
+
+		// The search reads the inputs, so its result is cached for as long as the blocks stay the same.
 		downsampled := j.period.Downsampled()
 		key := fmt.Sprint(j.From, t.replicaLabels)
 		for _, m := range slices.Concat(j.inputs, downsampled) {
@@ -37,16 +44,17 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 			var err error
 			if late, err = c.findLateSamples(ctx, t, j, downsampled); err != nil {
 				errs = append(errs, fmt.Errorf("%s: look for expired series: %w", j.describe(), err))
-				return true
+				continue
 			}
 		}
 		t.state.lateSamples[key] = late
 		if late {
 			t.state.heldDays = append(t.state.heldDays, j.TimeRange)
+			continue
 		}
-		return late
-	})
-	return merges, errors.Join(errs...)
+		allowed = append(allowed, j)
+	}
+	return allowed, errors.Join(errs...)
 }
 
 // isHeldBack reports whether the last call of holdBackLateSamples has left a day as it is.

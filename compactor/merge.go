@@ -66,7 +66,10 @@ func (t *tenantView) awaitsUndoWindow(j mergeJob) bool {
 // awaitsFinalLabels reports whether a merge must wait for the undo window of new replica labels. Deduplication can be
 // reversed only where the day keeps all of its series as they were received.
 func (t *tenantView) awaitsFinalLabels(j mergeJob) bool {
-	return !t.version.Settings.ReplicaLabelsFinal() && slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool {
+	if t.version.Settings.ReplicaLabelsFinal() {
+		return false
+	}
+	return slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool {
 		return len(m.ReplicaLabels) > 0 || !m.FullyRetained()
 	})
 }

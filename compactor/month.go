@@ -28,7 +28,7 @@ func (j monthJob) plan(_ *Compactor, _ *tenantView, w *workspace) output {
 }
 
 // isSplit reports whether the days are stored in more than one block, or in one that has other days too. Deleted
-// samples of those would otherwise stay in its files.
+// samples of those other days would otherwise stay in its files.
 func (j monthJob) isSplit() bool {
 	return slices.ContainsFunc(j.days, func(d *block.Manifest) bool {
 		return d.Name() != j.days[0].Name() || len(d.WholeBlock().Days) > len(j.days)
@@ -66,7 +66,7 @@ func planMonths(t *tenantView, rewrites []rewriteJob) (jobs []job) {
 	return jobs
 }
 
-// newMonthJob returns the job for those days of a month whose blocks include selects. dropsData is set if it removes
+// newMonthJob returns the job for those days of a month whose blocks satisfy include. dropsData is set if it removes
 // data from an existing monthly block.
 func newMonthJob(
 	days []*catalog.Period, include func(*block.Manifest) bool, rewrites []rewriteJob,

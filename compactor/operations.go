@@ -14,6 +14,13 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
+// Retention and the removal of HA replicas destroy data, so each goes through a catalog.Operation that can be undone:
+//
+//  1. The flags and the clock "demand" that data be removed; see demanded.
+//  2. beginOperation records the affected blocks as the targets of an operation, which starts its undo window.
+//  3. withdrawOperations takes back the targets that are no longer demanded.
+//  4. endUndoWindows makes the operation final. Only then do planRetention and retireBlocks remove the data.
+
 // step returns a change to the catalog that needs no new block, or nil. The commit is valid even if there is an error.
 type step func(context.Context, *tenantView) (*catalog.Commit, error)
 
@@ -50,7 +57,7 @@ func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.C
 	commit := &catalog.Commit{Kind: catalog.KindSettings, Settings: &s}
 	commit.Reason = fmt.Sprintf("retention [%s], replica labels %v", strings.Join(s.Retention, "; "), s.ReplicaLabels)
 	switch {
-	case old == nil:
+	case old == nil: // The tenant's first settings need no undo window.
 		s.FinalReplicaLabels = s.ReplicaLabels
 	case !slices.Equal(s.Retention, old.Retention) || !slices.Equal(s.ReplicaLabels, old.ReplicaLabels):
 		s.FinalReplicaLabels = old.FinalReplicaLabels
@@ -61,7 +68,8 @@ func (c *Compactor) recordSettings(_ context.Context, t *tenantView) (*catalog.C
 			}
 		}
 	case !old.ReplicaLabelsFinal() && t.ages[old.Since] >= old.Window:
-		s.FinalReplicaLabels, s.Since = s.ReplicaLabels, old.Since
+		s.FinalReplicaLabels = s.ReplicaLabels
+		s.Since = old.Since
 		commit.Reason = fmt.Sprintf("replica labels %v are final", s.ReplicaLabels)
 	default:
 		return nil, nil
@@ -86,7 +94,8 @@ func (c *Compactor) demanded(t *tenantView, kind catalog.Kind) map[catalog.Ref]b
 	return targets
 }
 
-// withdrawOperations shows again what is no longer demanded, as after the correction of a clock.
+// withdrawOperations removes the targets that are no longer demanded, as after the correction of a clock, so that their
+// data is visible again. An operation that loses all its targets is canceled.
 func (c *Compactor) withdrawOperations(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 	commit := &catalog.Commit{Kind: catalog.KindUndo}
 	for _, kind := range []catalog.Kind{catalog.KindDeduplication, catalog.KindRetention} {
@@ -116,7 +125,8 @@ func (c *Compactor) withdrawOperations(_ context.Context, t *tenantView) (*catal
 // beginOperation returns the step that hides what is newly demanded, and so starts its undo window.
 func (c *Compactor) beginOperation(kind catalog.Kind) step {
 	return func(_ context.Context, t *tenantView) (*catalog.Commit, error) {
-		op, begun := catalog.Operation{Kind: kind}, catalog.Targets(t.version.Active(kind))
+		op := catalog.Operation{Kind: kind}
+		begun := catalog.Targets(t.version.Active(kind))
 		for ref, filter := range c.demanded(t, kind) {
 			if _, ok := begun[ref]; !ok {
 				op.Targets = append(op.Targets, catalog.Target{Ref: ref, Filter: filter})
@@ -137,6 +147,7 @@ func (c *Compactor) beginOperation(kind catalog.Kind) step {
 	}
 }
 
+// endUndoWindows makes final the operations that are at least as old as their undo window.
 func (c *Compactor) endUndoWindows(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 	ended := slices.DeleteFunc(t.version.Undoable(), func(op catalog.Operation) bool {
 		return t.ages[op.Since] < op.Window
@@ -146,6 +157,9 @@ func (c *Compactor) endUndoWindows(_ context.Context, t *tenantView) (*catalog.C
 
 // stopwatch measures the ages of a tenant's commits without a wall clock, as the time for which compactors have run
 // since they first saw them. Compactors that run at once do not add up, because the catalog keeps the maximum.
+//
+// For example, if the catalog gives a commit the age of 5h when the uptime is 1h, its start is -4h, and at an uptime of
+// 3h its age is 7h. The maps are keyed by commit number.
 type stopwatch struct {
 	epoch   int64
 	started map[int64]time.Duration // The uptime at which each commit had the age of zero.
@@ -153,7 +167,8 @@ type stopwatch struct {
 
 // ages returns the ages of the commits that are waiting in v, which must have been read before uptime was.
 func (w *stopwatch) ages(v *catalog.Version, uptime time.Duration) map[int64]time.Duration {
-	ages, started := map[int64]time.Duration{}, map[int64]time.Duration{}
+	ages := map[int64]time.Duration{}
+	started := map[int64]time.Duration{}
 	for _, n := range v.Waiting() {
 		ages[n] = v.Ages[n]
 		if start, ok := w.started[n]; ok && w.epoch == v.Epoch {
@@ -161,7 +176,8 @@ func (w *stopwatch) ages(v *catalog.Version, uptime time.Duration) map[int64]tim
 		}
 		started[n] = uptime - ages[n]
 	}
-	w.epoch, w.started = v.Epoch, started
+	w.epoch = v.Epoch
+	w.started = started
 	return ages
 }
 

@@ -19,6 +19,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// An orphan is an object that Varve has uploaded but that no commit has added to the catalog, for example because the
+// uploader crashed. A running upload looks the same, so an object counts as an orphan only after uploadTimeout, and is
+// deleted only after an undo window. Staged parts (see task.go) need no undo window, as they can be written again.
+
 // scanPause is the time between two listings of a tenant for each thousand of its objects, which take one request.
 const scanPause = 10 * time.Second
 
@@ -44,17 +48,18 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 		return nil, err
 	}
 	t.state.nextScan = c.opts.Uptime() + time.Duration(len(copies)/1000)*scanPause
+
 	op := catalog.Operation{Kind: catalog.KindOrphans}
 	for _, name := range c.abandoned(t, objects) {
 		if isStagedPart(t.name, name) {
-			err = bucket.Delete(ctx, c.opts.Bucket, name)
-		} else {
-			attrs, _ := c.opts.Bucket.Attributes(ctx, name) // The size is only for display.
-			op.Objects, op.Bytes = append(op.Objects, name), op.Bytes+attrs.Size
+			if err := bucket.Delete(ctx, c.opts.Bucket, name); err != nil {
+				return nil, err
+			}
+			continue
 		}
-		if err != nil {
-			return nil, err
-		}
+		attrs, _ := c.opts.Bucket.Attributes(ctx, name) // The size is only for display.
+		op.Objects = append(op.Objects, name)
+		op.Bytes += attrs.Size
 	}
 	if len(op.Objects) == 0 {
 		return nil, nil
@@ -68,14 +73,17 @@ func (c *Compactor) findOrphans(ctx context.Context, t *tenantView) (*catalog.Co
 func (c *Compactor) listObjects(
 	ctx context.Context, tenant string,
 ) (objects map[string]time.Time, copies map[string]int, err error) {
-	objects, copies = map[string]time.Time{}, map[string]int{}
+	objects = map[string]time.Time{}
+	copies = map[string]int{}
 	dir := block.TenantPrefix(tenant) + "/"
 	err = c.opts.Bucket.IterWithAttributes(ctx, dir, func(o objstore.IterObjectAttributes) error {
 		name := o.Name
 		if manifest, ok := catalog.BackupOf(tenant, name); ok {
 			name = manifest
 		}
-		if modified, _ := o.LastModified(); !strings.HasSuffix(name, "/") && !modified.Before(objects[name]) {
+		modified, _ := o.LastModified()
+		isDir := strings.HasSuffix(name, "/")
+		if !isDir && !modified.Before(objects[name]) {
 			objects[name] = modified
 		}
 		copies[name]++
@@ -88,7 +96,7 @@ func (c *Compactor) listObjects(
 }
 
 // markBlocksWithMissingFiles marks blocks as corrupt if any of their files is absent from objects. A block is intact
-// without its projection, so then it is marked only if that has it rebuilt.
+// without its projection, so a block that lacks nothing else is marked only if it can be rebuilt.
 func (c *Compactor) markBlocksWithMissingFiles(t *tenantView, kept []*block.Manifest, objects map[string]time.Time) {
 	exists := func(name string) bool { _, ok := objects[name]; return ok }
 	isRequired := func(name string) bool { return path.Ext(name) != block.ProjectionExt }
@@ -153,7 +161,8 @@ func (c *Compactor) dropReferenced(ctx context.Context, t *tenantView, objects m
 	return nil
 }
 
-// checkUnknownManifests notices a rollback even if the compactor has lost its disk.
+// checkUnknownManifests returns an error if an unreferenced manifest shows that the catalog was rolled back. It needs
+// no local state, so it works even if the compactor has lost its disk.
 func (c *Compactor) checkUnknownManifests(ctx context.Context, t *tenantView, unreferenced map[string]time.Time) error {
 	for name := range unreferenced {
 		if !block.IsManifest(name) {
@@ -163,10 +172,10 @@ func (c *Compactor) checkUnknownManifests(ctx context.Context, t *tenantView, un
 		if series.KindOf(err) == series.Corrupt && !errors.Is(err, block.ErrUnsupportedVersion) {
 			continue
 		}
-		if err == nil {
-			err = c.opts.Catalog.CheckUnknown(ctx, t.name, t.version, m)
-		}
 		if err != nil {
+			return err
+		}
+		if err := c.opts.Catalog.CheckUnknown(ctx, t.name, t.version, m); err != nil {
 			return err
 		}
 	}
@@ -185,12 +194,13 @@ const uploadTimeout = 2 * time.Hour
 
 // abandoned returns those of the unreferenced objects whose upload has timed out.
 func (c *Compactor) abandoned(t *tenantView, unreferenced map[string]time.Time) []string {
-	sightings, now := map[string]sighting{}, c.opts.Uptime()
+	sightings := map[string]sighting{}
+	now := c.opts.Uptime()
 	running := map[string]bool{}
 	for name, modified := range unreferenced {
 		s, ok := t.state.unreferenced[name]
 		if !ok || !s.modified.Equal(modified) {
-			s = sighting{now, modified}
+			s = sighting{since: now, modified: modified}
 		}
 		sightings[name] = s
 		if now-s.since <= uploadTimeout {

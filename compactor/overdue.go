@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-// Work that waits does not fail, so it shows in no other metric. These checks ignore what it is waiting for.
+// Work that is stuck waiting never fails, so the failure metrics miss it. The checks in this file report it by its age.
 
 // overdueAfter exceeds the longest normal wait: an erasure of today's samples waits up to 30 hours for the day to
 // close, and a late upload can then postpone the day's merge for 24 hours.

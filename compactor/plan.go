@@ -27,7 +27,7 @@ func (c *Compactor) planJobs(ctx context.Context, t *tenantView) (jobs []job, er
 		jobs = append(jobs, j)
 	}
 
-	// Make today fast.
+	// Write the disposable copies that speed up queries of days that are still open.
 	jobs = append(jobs, planCopies(t, merges, c.cfg)...)
 
 	// Downsample within the size budget, and beyond it where that lets raw samples expire.
@@ -81,7 +81,9 @@ func planMerges(days []*catalog.Period, cfg Config, now time.Time) (jobs []merge
 		}
 		if isOpen(day, cfg, now) {
 			jobs = append(jobs, planOpenDay(day, cfg, now)...)
-		} else if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) && quietFor(day, now) >= cfg.WaitPeriod {
+			continue
+		}
+		if day.NeedsCompaction() && waitElapsed(day.Received, cfg, now) && quietFor(day, now) >= cfg.WaitPeriod {
 			jobs = append(jobs, mergeAll(day))
 		}
 	}
@@ -91,7 +93,9 @@ func planMerges(days []*catalog.Period, cfg Config, now time.Time) (jobs []merge
 // isOpen reports whether uploads for a day are still expected. Those include the first block of the next day, because
 // deduplication reads past midnight.
 func isOpen(day *catalog.Period, cfg Config, now time.Time) bool {
-	return now.Before(time.UnixMilli(cfg.blockRanges.Base(day.To).To).Add(cfg.uploadGracePeriod))
+	nextDayFirstRange := cfg.blockRanges.Base(day.To)
+	closesAt := time.UnixMilli(nextDayFirstRange.To).Add(cfg.uploadGracePeriod)
+	return now.Before(closesAt)
 }
 
 // planOpenDay returns a job for each range that has several blocks, newest first.
@@ -115,7 +119,8 @@ func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 		newest = max(newest, block.NewestTime(m.Sources, latestPlausible(now)))
 	}
 	wait := cfg.WaitPeriod
-	if len(blocks) > 1 && total-largest < largest/10 {
+	isSmallBackfill := len(blocks) > 1 && total-largest < largest/10
+	if isSmallBackfill {
 		wait = max(wait, cfg.backfillWaitPeriod)
 	}
 	return now.Sub(time.UnixMilli(newest)) >= wait
@@ -129,6 +134,6 @@ func quietFor(p *catalog.Period, now time.Time) time.Duration {
 // maxClockSkew is how far the clock of a healthy writer can be ahead of the compactor's.
 const maxClockSkew = 10 * time.Minute
 
-// latestPlausible returns the time after which those in source IDs are ignored, in Unix milliseconds. They are from a
-// clock that was ahead, and would postpone a merge by as much.
+// latestPlausible returns the latest creation time that is believed in a source ID, in Unix milliseconds. A later one
+// is from a clock that was ahead, and would postpone a merge by as much.
 func latestPlausible(now time.Time) int64 { return now.Add(maxClockSkew).UnixMilli() }

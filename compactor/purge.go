@@ -13,6 +13,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// A tombstone masks samples: queries skip them, but they stay in the files. Once its undo window has ended, the
+// tombstone is committed, and a purge rewrites the blocks without those samples. The deletion is complete when neither
+// a block nor an ingester has any of them.
+
 // splitTombstones returns the tombstones that constrain jobs (see tenantView.tombstones), and those that jobs may
 // apply. No job may remove samples on behalf of an operation that can still be undone.
 func splitTombstones(l catalog.Listing) (constraining, committed []*block.Tombstone) {
@@ -20,13 +24,14 @@ func splitTombstones(l catalog.Listing) (constraining, committed []*block.Tombst
 	pending := block.Replacements(held...)
 	for _, tomb := range l.Tombstones {
 		if slices.Contains(pending, tomb.Replacement) {
-			tomb = new(*tomb)
+			tomb = new(*tomb) // Copy, to leave the listing's tombstone unchanged.
 			tomb.State = block.TombstonePending
 		}
 		if purgeable(tomb) {
 			committed = append(committed, tomb)
 		}
-		if !isReplacement(tomb) || !purgeable(tomb) {
+		appliedByMerge := isReplacement(tomb) && purgeable(tomb)
+		if !appliedByMerge {
 			constraining = append(constraining, tomb)
 		}
 	}
@@ -41,11 +46,8 @@ func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneCommi
 // mergeAwaitsPurge reports whether a merge would change which samples one of the tombstones masks.
 func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels []string) bool {
 	return slices.ContainsFunc(tombstones, func(tomb *block.Tombstone) bool {
-		masked := 0
-		for _, m := range j.inputs {
-			if tomb.Masks(m) {
-				masked++
-			}
+		if !slices.ContainsFunc(j.inputs, tomb.Masks) {
+			return false
 		}
 		// An import is exempt from earlier tombstones. Merging it with masked blocks would exempt their samples too.
 		exempt := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return m.IsExemptFrom(tomb.ID) })
@@ -53,9 +55,9 @@ func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels [
 		// deduplication removes that label. A merge of several inputs does so itself.
 		losesLabel := slices.ContainsFunc(replicaLabels, tomb.UsesLabel)
 		if purgeable(tomb) {
-			return masked > 0 && losesLabel && len(j.inputs) == 1
+			return losesLabel && len(j.inputs) == 1
 		}
-		return masked > 0 && (exempt || losesLabel)
+		return exempt || losesLabel
 	})
 }
 
@@ -116,29 +118,49 @@ func (c *Compactor) findMasked(
 		t.state.masksData = map[string]bool{}
 	}
 	reader := c.newReader()
-	masked, inUse = map[*block.Manifest]bool{}, map[ulid.ULID]bool{}
+	masked = map[*block.Manifest]bool{}
+	inUse = map[ulid.ULID]bool{}
 	for _, m := range t.state.All() {
 		for _, tomb := range slices.DeleteFunc(m.MaskingTombstones(nil), isReplacement) {
-			key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
-			matches, known := t.state.masksData[key]
-			if !known && !c.isCorrupt(m) {
-				if matches, err = c.hasMatchingSeries(ctx, reader, t.name, m, *tomb); series.KindOf(err) == series.Corrupt {
-					c.markCorrupt(m)
-				}
-				if err != nil {
-					return nil, nil, fmt.Errorf("match tombstones against block %s: %w", m.Name(), err)
-				}
-				t.state.masksData[key], known = matches, true
+			matches, err := c.mayMaskData(ctx, reader, t, m, tomb)
+			if err != nil {
+				return nil, nil, err
 			}
-			if matches || !known {
-				masked[m], inUse[tomb.ID] = true, true
+			if matches {
+				masked[m] = true
+				inUse[tomb.ID] = true
 			}
 		}
 	}
 	return masked, inUse, nil
 }
 
-// hasMatchingSeries ignores the tombstone's time range. Even if that holds no raw samples, it may overlap aggregates.
+// mayMaskData is hasMatchingSeries with a cache. A corrupt block cannot be read, so without a cached result it is
+// assumed to match.
+func (c *Compactor) mayMaskData(
+	ctx context.Context, reader *scan.Reader, t *tenantView, m *block.Manifest, tomb *block.Tombstone,
+) (bool, error) {
+	key := fmt.Sprint(m.Name(), "/", m.From, "/", tomb.ID)
+	if matches, ok := t.state.masksData[key]; ok {
+		return matches, nil
+	}
+	if c.isCorrupt(m) {
+		return true, nil
+	}
+
+	matches, err := c.hasMatchingSeries(ctx, reader, t.name, m, *tomb)
+	if series.KindOf(err) == series.Corrupt {
+		c.markCorrupt(m)
+	}
+	if err != nil {
+		return false, fmt.Errorf("match tombstones against block %s: %w", m.Name(), err)
+	}
+	t.state.masksData[key] = matches
+	return matches, nil
+}
+
+// hasMatchingSeries reports whether tomb selects any series of m. It ignores the tombstone's time range: even if that
+// holds no raw samples, it may overlap aggregates.
 func hasMatchingSeries(
 	ctx context.Context, r *scan.Reader, tenant string, m *block.Manifest, tomb block.Tombstone,
 ) (bool, error) {

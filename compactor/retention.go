@@ -23,8 +23,10 @@ func (j rewriteJob) describe() string { return "rewrite block " + j.original.Nam
 func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output) {
 	period := t.periods.Of(j.original)
 	if raw := period.ProjectedFrom(j.original); raw != nil && j.forRetention {
-		return output{Plan: build.PlanLike(w.open(raw.WithoutTombstones().Without(j.Expired...))[0], j.Manifest)}
+		retained := raw.WithoutTombstones().Without(j.Expired...)
+		return output{Plan: build.PlanLike(w.open(retained)[0], j.Manifest)}
 	}
+
 	inputs := w.open(j.Manifest)
 	if j.Resolution > 0 {
 		out.Plan = build.PlanRewrite(inputs...)
@@ -34,12 +36,17 @@ func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output)
 			KeepReplicaLabels: j.SingleReplicaLabels, TenantReplicaLabels: t.replicaLabels, Now: c.opts.Now().UnixMilli(),
 		})
 	}
-	switch {
-	case j.forRetention:
+
+	if j.forRetention {
 		if j.Resolution == 0 { // The aggregates will be all that remains of the dropped samples.
 			out.reliesOn = period.Downsampled()
 		}
-	case j.Resolution == 0 || len(j.SingleReplicaLabels) == 0: // Rewriting aggregates drops these labels.
+		return out
+	}
+	// A purge reuses the shards that it does not affect. But rewriting aggregates drops their SingleReplicaLabels, and
+	// reused shards would still have them.
+	dropsLabels := j.Resolution != 0 && len(j.SingleReplicaLabels) > 0
+	if !dropsLabels {
 		out.base = j.Manifest
 	}
 	return out
@@ -92,6 +99,7 @@ func (c *Compactor) planRetention(t *tenantView) (jobs []rewriteJob) {
 		blocks = append(blocks, c.retained(t, day)...)
 	}
 	c.reportUnevaluable(t, c.opts.Retention.For(t.name).Unevaluable(blocks))
+
 	final := catalog.Targets(t.version.Select(catalog.KindRetention, block.TombstoneCommitted))
 	for _, m := range blocks {
 		if m.Resolution == 0 && m.SplitBy(t.tombstones) {
@@ -111,9 +119,12 @@ func (c *Compactor) reportUnevaluable(t *tenantView, rules []retention.Unevaluab
 	for _, u := range rules {
 		blocks += u.Blocks
 	}
-	for i := 0; i < len(rules) && blocks != t.state.unevaluable; i++ {
+	if blocks == t.state.unevaluable {
+		return
+	}
+	for _, rule := range rules {
 		c.opts.Logger.Warn("cannot evaluate retention rule, keeping all series that it might match",
-			"tenant", t.name, "err", rules[i])
+			"tenant", t.name, "err", rule)
 	}
 	t.state.unevaluable = blocks
 }

@@ -62,10 +62,12 @@ func (c *Compactor) newTask(tenant *tenantView, j job) *task {
 	if t.Shards == 1 {
 		return t
 	}
+
+	// Compactors that plan the same block arrive at the same directory, and any change of the inputs gives a new one.
 	hash := sha256.New()
 	fmt.Fprintln(hash, j.key(), t.Shards, t.variant, tenant.replicaLabels)
 	if t.base != nil {
-		w.open(t.base)
+		w.open(t.base) // Adds the base to w.blocks, and thus to the hash.
 	}
 	for _, m := range w.blocks {
 		fmt.Fprintln(hash, m.Name(), m.TimeRange(), m.Sources, m.Expired)
@@ -117,11 +119,18 @@ func (t *task) runShards(ctx context.Context) (progress bool, err error) {
 			})
 		}
 	}
-	if err = group.Wait(); err == nil && progress {
-		parts, err = t.loadParts(ctx)
-	}
-	if err != nil || slices.Contains(parts, nil) {
+	if err := group.Wait(); err != nil {
 		return progress, err
+	}
+
+	if progress {
+		parts, err = t.loadParts(ctx)
+		if err != nil {
+			return progress, err
+		}
+	}
+	if slices.Contains(parts, nil) {
+		return progress, nil // Whoever finds all parts staged publishes the block.
 	}
 	return true, t.publish(ctx, parts)
 }
@@ -135,13 +144,14 @@ func (t *task) write(ctx context.Context, i int, parts []*block.Manifest) (*bloc
 // stage reuses or writes shard i, and stores its part.
 func (t *task) stage(ctx context.Context, i int) error {
 	parts, err := t.loadParts(ctx) // The shard may have waited for hours.
-	if err != nil || parts[i] != nil {
+	if err != nil {
 		return err
 	}
-	part, err := t.reuse(ctx, i)
-	if part == nil && err == nil {
-		part, err = t.write(ctx, i, parts)
+	if parts[i] != nil {
+		return nil
 	}
+
+	part, err := t.reuseOrWrite(ctx, i, parts)
 	if err != nil {
 		return fmt.Errorf("shard %d of %d: %w", i, t.Shards, err)
 	}
@@ -153,6 +163,17 @@ func (t *task) stage(ctx context.Context, i int) error {
 		"tenant", t.tenant.name, "job", t.job.describe(), "shard", i, "shards", t.Shards)
 	// The first line is the part's name, which includes a hash of the rest.
 	return bucket.WriteObject(ctx, t.c.opts.Bucket, t.partName(i), append([]byte(part.Name()+"\n"), data...))
+}
+
+func (t *task) reuseOrWrite(ctx context.Context, i int, parts []*block.Manifest) (*block.Manifest, error) {
+	part, err := t.reuse(ctx, i)
+	if err != nil {
+		return nil, err
+	}
+	if part != nil {
+		return part, nil
+	}
+	return t.write(ctx, i, parts)
 }
 
 // reuse returns a part with the files of shard i of the base, or nil if there is none or a tombstone matches it.
@@ -167,8 +188,12 @@ func (t *task) reuse(ctx context.Context, i int) (*block.Manifest, error) {
 		return nil, err
 	}
 	for _, tomb := range shard.Tombstones() {
-		if matches, err := hasMatchingSeries(ctx, reader, t.tenant.name, shard, *tomb); matches || err != nil {
+		matches, err := hasMatchingSeries(ctx, reader, t.tenant.name, shard, *tomb)
+		if err != nil {
 			return nil, err
+		}
+		if matches {
+			return nil, nil
 		}
 	}
 	return t.ReuseShard(shard), nil
@@ -176,17 +201,24 @@ func (t *task) reuse(ctx context.Context, i int) (*block.Manifest, error) {
 
 func (t *task) partName(i int) string { return path.Join(t.stagingDir, strconv.Itoa(i)) }
 
-// loadParts returns the staged parts that are not outdated.
+// loadParts returns the staged part of each shard, or nil for a shard whose part is missing or outdated.
 func (t *task) loadParts(ctx context.Context) ([]*block.Manifest, error) {
 	names, err := bucket.List(ctx, t.c.opts.Bucket, t.stagingDir+"/")
+	if err != nil {
+		return nil, err
+	}
 	parts := make([]*block.Manifest, t.Shards)
-	for i := 0; i < len(parts) && err == nil; i++ {
-		if slices.Contains(names, t.partName(i)) {
-			parts[i], err = readPart(ctx, t.c.opts.Bucket, t.partName(i))
+	for i := range parts {
+		if !slices.Contains(names, t.partName(i)) {
+			continue
+		}
+		parts[i], err = readPart(ctx, t.c.opts.Bucket, t.partName(i))
+		if err != nil {
+			return nil, err
 		}
 	}
 	t.DropOutdated(parts)
-	return parts, err
+	return parts, nil
 }
 
 // readPart returns nil if a staged part is missing or corrupt, so that it is written again.
@@ -207,21 +239,32 @@ func readPart(ctx context.Context, bkt *bucket.Client, name string) (*block.Mani
 // in all that the block depends on.
 func (t *task) edit(v *catalog.Version, m *block.Manifest) (*catalog.Commit, error) {
 	replaced := t.tenant.periods.ReplacedBy(m)
-	if !v.Unchanged(t.tenant.version, m.TimeRange(), m.Resolution, catalog.Refs(slices.Concat(t.inputs, t.reliesOn)...)) {
+	dependencies := catalog.Refs(slices.Concat(t.inputs, t.reliesOn)...)
+	if !v.Unchanged(t.tenant.version, m.TimeRange(), m.Resolution, dependencies) {
 		return nil, catalog.ErrConflict
 	}
 	return &catalog.Commit{Kind: catalog.KindCompaction, Reason: t.job.describe(), Retire: catalog.Refs(replaced...)}, nil
 }
 
+// joinAndVerify returns the block's manifest, after checking that the blocks it relies on are intact.
+func (t *task) joinAndVerify(ctx context.Context, parts []*block.Manifest) (*block.Manifest, error) {
+	m, err := t.Join(parts)
+	if err != nil {
+		return nil, err
+	}
+	if err := t.c.verifyBlocks(ctx, t.tenant.name, t.reliesOn, m.From, m.To); err != nil {
+		return nil, err
+	}
+	return m, nil
+}
+
 // publish commits the block.
 func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
-	c, tenant := t.c, t.tenant.name
-	m, err := t.Join(parts)
-	if err == nil {
-		err = c.verifyBlocks(ctx, tenant, t.reliesOn, m.From, m.To)
-	}
+	c := t.c
+	tenant := t.tenant.name
+	m, err := t.joinAndVerify(ctx, parts)
 	if err != nil {
-		if t.Shards == 1 { // Staged parts are not written again.
+		if t.Shards == 1 { // With more shards, the next attempt needs the files of the staged parts.
 			c.discard(ctx, tenant, parts[0].AllFiles())
 		}
 		return err
@@ -235,6 +278,7 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 	if err != nil {
 		return err
 	}
+
 	c.metrics.blocksWritten.Inc()
 	c.metrics.samplesWritten.Add(float64(m.Samples))
 	c.opts.Logger.Info("uploaded block", "tenant", tenant,
@@ -245,21 +289,27 @@ func (t *task) publish(ctx context.Context, parts []*block.Manifest) error {
 		c.opts.Logger.Warn("keeping all samples of day, series arrived both with and without an HA replica label",
 			"tenant", tenant, "day", cliutil.Day(m.From), "metrics", len(m.MixedMetrics), "example", m.MixedMetrics[0])
 	}
+
 	// Should the block turn out to be corrupt, it must be rebuilt from scratch.
-	for i := 0; i < t.Shards && err == nil; i++ {
-		err = t.unstage(ctx, i)
+	for i := range t.Shards {
+		if err := t.unstage(ctx, i); err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
-// unstageAbandoned has the shards written again whose files are gone.
+// unstageAbandoned deletes the staged parts whose files are gone, so that their shards are written again.
 func (t *task) unstageAbandoned(ctx context.Context, parts []*block.Manifest) error {
 	for i, part := range parts {
 		present, err := catalog.FilesPresent(ctx, t.c.opts.Bucket, t.tenant.name, part)
-		if err == nil && !present {
-			err = t.unstage(ctx, i)
-		}
 		if err != nil {
+			return err
+		}
+		if present {
+			continue
+		}
+		if err := t.unstage(ctx, i); err != nil {
 			return err
 		}
 	}

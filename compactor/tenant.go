@@ -16,7 +16,8 @@ func (c *Compactor) erasureSteps() []step {
 	return []step{retireTenant, c.deleteGarbage, c.eraseTenant, c.saveAges}
 }
 
-// ifErasing makes each attempt of the steps depend on its own view, which may be that of the name's next tenant.
+// ifErasing wraps the steps so that they do nothing unless Version.Erasing equals erasing. Each attempt checks its own
+// view, because in between another compactor may complete the erasure, and a new tenant may take the name.
 func ifErasing(erasing bool, steps []step) []step {
 	for i, step := range steps {
 		steps[i] = func(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
@@ -40,26 +41,33 @@ func retireTenant(_ context.Context, t *tenantView) (*catalog.Commit, error) {
 // the deletion.
 func (c *Compactor) eraseTenant(ctx context.Context, t *tenantView) (*catalog.Commit, error) {
 	op := t.version.TenantDeletion()
-	hasLeft := c.hasLeftIngesters(ctx, t, op.Tombstones[0]) // The question makes them drop the tenant.
+	// Ask before any early return, because the request also makes the ingesters drop the tenant.
+	hasLeft := c.hasLeftIngesters(ctx, t, op.Tombstones[0])
 	if t.ages[op.Since] <= c.cfg.DeletionDelay || len(t.version.Garbage) > 0 {
 		return nil, nil // Some process may not have learned of the deletion.
 	}
+
 	objects, _, err := c.listObjects(bucket.WithoutCache(ctx), t.name)
 	if err != nil {
 		return nil, err
 	}
 	maps.DeleteFunc(objects, func(name string, _ time.Time) bool { return uploadOf(t.name, name) == "" })
-	if len(objects)+len(t.state.Retired) > 0 {
+	if len(objects) > 0 || len(t.state.Retired) > 0 {
 		return &catalog.Commit{
 			Kind: catalog.KindCleanup, Reason: "the tenant is deleted",
 			Drop: catalog.Refs(t.state.Retired...), Condemn: slices.Sorted(maps.Keys(objects)),
 		}, nil
 	}
-	if err := c.eraseRulesAndCaches(ctx, t); err != nil || !hasLeft {
+	if err := c.eraseRulesAndCaches(ctx, t); err != nil {
 		return nil, err
 	}
+	if !hasLeft {
+		return nil, nil
+	}
+
 	// The tombstone loses its range, or rulers would never correct the GPU model of the next tenant.
-	op.State, op.Tombstones = block.TombstoneCompleted, []block.StoredTombstone{{ID: op.Tombstones[0].ID}}
+	op.State = block.TombstoneCompleted
+	op.Tombstones = []block.StoredTombstone{{ID: op.Tombstones[0].ID}}
 	reason := op.String() + ", completed"
 	return &catalog.Commit{Kind: catalog.KindErase, Reason: reason, Operations: []catalog.Operation{op}}, nil
 }
@@ -73,11 +81,18 @@ func (c *Compactor) eraseRulesAndCaches(ctx context.Context, t *tenantView) erro
 		return err
 	}
 	v, err := c.opts.Catalog.Reread(ctx, t.name)
-	if err != nil || v.ID != t.version.ID { // The caller's commit then conflicts.
+	if err != nil {
 		return err
 	}
-	if err := bucket.Delete(ctx, c.opts.Bucket, objects...); err != nil || c.opts.Reload == nil {
+	if v.ID != t.version.ID {
+		return nil // The catalog has changed, so the caller's commit will conflict.
+	}
+	if err := bucket.Delete(ctx, c.opts.Bucket, objects...); err != nil {
 		return err
+	}
+
+	if c.opts.Reload == nil {
+		return nil
 	}
 	if err := c.opts.Reload(ctx, t.name); err != nil { // A querier that is down may never return.
 		c.opts.Logger.Warn("some queriers may keep a deleted tenant in their range cache", "tenant", t.name, "err", err)

@@ -78,7 +78,8 @@ func (w *workspace) file(object string) *inputFile {
 
 // At implements scan.ObjectReader.
 func (w *workspace) At(ctx context.Context, object string, size int64) io.ReaderAt {
-	f, local := w.file(object), scan.Dir(w.inputDir()).At(ctx, object, size)
+	f := w.file(object)
+	local := scan.Dir(w.inputDir()).At(ctx, object, size)
 	return readerAtFunc(func(p []byte, off int64) (int, error) {
 		if err := w.download(ctx, f, object, size); err != nil {
 			return 0, err
@@ -114,19 +115,29 @@ func (w *workspace) download(ctx context.Context, f *inputFile, object string, s
 	if f.present {
 		return nil
 	}
-	// Besides the file itself, leave room for output of the same size as the inputs.
-	err := disk.Require(w.dir, w.c.cfg.MinFreeDisk+size+w.inputBytes.Add(size))
-	if err == nil {
-		err = catalog.FetchFile(ctx, w.c.opts.Bucket, object, size, w.inputDir())
-	}
-	f.present, f.corrupt = err == nil, series.KindOf(err) == series.Corrupt
-	if err != nil {
-		w.inputBytes.Add(-size)
-	}
+
+	err := w.fetch(ctx, object, size)
+	f.present = err == nil
+	f.corrupt = series.KindOf(err) == series.Corrupt
 	if err != nil && !f.corrupt { // Readers treat unclassified errors as corruption.
-		err = series.Errorf(series.Unavailable, "%w", err)
+		return series.Errorf(series.Unavailable, "%w", err)
 	}
 	return err
+}
+
+// fetch copies an object to the input directory if the disk has room, and counts it in inputBytes.
+func (w *workspace) fetch(ctx context.Context, object string, size int64) error {
+	// Besides the file itself, leave room for output of the same size as the inputs.
+	outputBytes := w.inputBytes.Add(size)
+	if err := disk.Require(w.dir, w.c.cfg.MinFreeDisk+size+outputBytes); err != nil {
+		w.inputBytes.Add(-size)
+		return err
+	}
+	if err := catalog.FetchFile(ctx, w.c.opts.Bucket, object, size, w.inputDir()); err != nil {
+		w.inputBytes.Add(-size)
+		return err
+	}
+	return nil
 }
 
 // write writes shard i of a plan whose inputs were opened in w, and uploads its files as they are completed.
@@ -143,6 +154,7 @@ func (w *workspace) write(
 	if err := os.Mkdir(w.inputDir(), 0o777); err != nil {
 		return nil, err
 	}
+
 	var uploaded []block.File
 	err = disk.Guard(ctx, w.dir, w.c.cfg.MinFreeDisk, func(ctx context.Context) (err error) {
 		upload := func(f block.File) error {
@@ -169,6 +181,7 @@ func (c *Compactor) discard(ctx context.Context, tenant string, files []block.Fi
 
 // upload moves an output file to the bucket.
 func (w *workspace) upload(ctx context.Context, f block.File) error {
-	return errors.Join(catalog.UploadFile(ctx, w.c.opts.Bucket, w.tenant, w.dir, f),
-		os.Remove(filepath.Join(w.dir, path.Base(f.Name))))
+	uploadErr := catalog.UploadFile(ctx, w.c.opts.Bucket, w.tenant, w.dir, f)
+	removeErr := os.Remove(filepath.Join(w.dir, path.Base(f.Name)))
+	return errors.Join(uploadErr, removeErr)
 }
