@@ -17,7 +17,8 @@ import (
 // setOwned sets the slots assigned to the member, and whether it suspects a network partition.
 func (c *testMember) setOwned(partitioned bool, owned slots.Set) {
 	v := *c.current.Load()
-	v.Owned, v.PartitionedSince = map[string]slots.Set{"i": owned}, time.Time{}
+	v.Owned = map[string]slots.Set{"i": owned}
+	v.PartitionedSince = time.Time{}
 	if partitioned {
 		v.PartitionedSince = noon
 	}
@@ -38,7 +39,8 @@ func (c *testMember) accepts(t *testing.T, tenant string) bool {
 // entry, even after a restart.
 func TestUnregisteredSlotsRejected(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	tenantSlot := func(tenant string) slots.Slot {
 		keys := slots.DefaultKeys()
 		return keys.Slot(tenant, seriesX)
@@ -94,7 +96,8 @@ func TestJoinWaitsForPropagation(t *testing.T) {
 // back, the ingester waits for the propagation delay again.
 func TestSlotDroppedAndReadded(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	require.NoError(t, c.ensureRegistered(ctx))
 	c.activeSince.Store(new(time.Time)) // Active for long enough to drop slots.
 	c.setOwned(false, slots.Set{})
@@ -121,10 +124,12 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	c.cfg.FastGossip = false // The longer delay tolerates slow machines.
-	c.cfg.Roles, c.cfg.RestartTimeout = gossip.Ingester|gossip.Querier, 10*time.Minute
-	c.peers, c.startedAt = map[string]*peer{}, time.Now()
+	c.cfg.Roles = gossip.Ingester | gossip.Querier
+	c.cfg.RestartTimeout = 10 * time.Minute
+	c.peers = map[string]*peer{}
+	c.startedAt = time.Now()
 	entries := []registry.Entry{{Name: "a"}, {Name: "b"}}
-	c.lastRegistryRead.Store(&registrySnapshot{entries, time.Now()})
+	c.lastRegistryRead.Store(&registrySnapshot{entries: entries, readAt: time.Now()})
 	snapshot := func(numDown int) *gossip.Snapshot {
 		s := &gossip.Snapshot{}
 		for k, name := range []string{"a", "b", "c", "d", "i"} {
@@ -145,6 +150,6 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	const margin = 3 * time.Second
 	require.Less(t, heldSlots(2, c.cfg.propagationDelay()-margin), slots.Count, "within the propagation delay")
 	require.Equal(t, slots.Count, heldSlots(2, margin))
-	c.lastRegistryRead.Store(&registrySnapshot{entries, c.cfg.Now()})
+	c.lastRegistryRead.Store(&registrySnapshot{entries: entries, readAt: c.cfg.Now()})
 	require.Less(t, heldSlots(2, time.Second), slots.Count, "the registry is fresh again")
 }

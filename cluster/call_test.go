@@ -15,7 +15,8 @@ import (
 // Every registered ingester must confirm, including those that gossip does not know.
 func TestCheckNoSamplesBefore(t *testing.T) {
 	t.Parallel()
-	c, now := newMember(t), time.Now()
+	c := newMember(t)
+	now := time.Now()
 	c.serve(t)
 	require.NoError(t, c.writeAt("a", now))
 	check := func(tenant string, before time.Time) error {
@@ -34,13 +35,17 @@ func TestCheckNoSamplesBefore(t *testing.T) {
 
 // serve starts a gRPC server for the member's ingester, and announces it in gossip.
 func (c *testMember) serve(t *testing.T) *Cluster {
-	c.cfg.GossipListenAddress, c.cfg.GRPCListenAddress = "127.0.0.1:0", "127.0.0.1:0"
+	c.cfg.GossipListenAddress = "127.0.0.1:0"
+	c.cfg.GRPCListenAddress = "127.0.0.1:0"
 	server, err := New(*c.cfg, Options{Bucket: c.bucket, Ingester: c.ingester, Logger: c.log})
 	require.NoError(t, err)
 	server.registerServices(nil)
 	done := make(chan error, 1)
 	go func() { done <- server.grpc.Serve(server.listener) }()
-	t.Cleanup(func() { server.grpc.Stop(); require.NoError(t, <-done) })
+	t.Cleanup(func() {
+		server.grpc.Stop()
+		require.NoError(t, <-done)
+	})
 	c.dialOpts = server.dialOpts
 
 	cfg := gossip.DefaultConfig()
@@ -57,7 +62,8 @@ func (c *testMember) serve(t *testing.T) *Cluster {
 
 func TestCallsToIngesters(t *testing.T) {
 	t.Parallel()
-	c, now := newMember(t), time.Now()
+	c := newMember(t)
+	now := time.Now()
 	c.serve(t)
 	c.activeSince.Store(&now)
 	old := now.Add(-30 * 24 * time.Hour)
@@ -79,7 +85,8 @@ func TestCallReachesSuspectMember(t *testing.T) {
 	c := newMember(t)
 	c.serve(t)
 	m := *c.gossip.Snapshot().Get("i")
-	m.Alive, m.Since = false, time.Now()
+	m.Alive = false
+	m.Since = time.Now()
 	_, err := call(t.Context(), c.Cluster, m, memberClient.Tenants, &clusterpb.Empty{})
 	require.NoError(t, err)
 
@@ -91,19 +98,28 @@ func TestCallReachesSuspectMember(t *testing.T) {
 // No request from another member may crash this one or name an invalid tenant.
 func TestInvalidCalls(t *testing.T) {
 	t.Parallel()
-	for role, name := range map[gossip.Role]string{gossip.Compactor: "a", gossip.Ingester | gossip.Ruler: "../a"} {
-		s := memberServer{c: &Cluster{cfg: &Config{Roles: role}}}
-		_, err := s.RuleStates(t.Context(), &clusterpb.TenantRequest{Tenant: name})
-		require.Error(t, err)
-		_, err = s.TooOld(t.Context(), &clusterpb.TenantRequest{Tenant: name})
-		require.Error(t, err)
-		_, err = s.IngestionStatus(t.Context(), &clusterpb.TenantRequest{Tenant: name})
-		require.Error(t, err)
-		_, err = s.CheckNoSamplesBefore(t.Context(), &clusterpb.NoSamplesRequest{Tenant: name})
-		require.Error(t, err)
-		_, err = s.Tenants(t.Context(), &clusterpb.Empty{})
-		require.Error(t, err)
-		_, err = s.ReloadTombstones(t.Context(), &clusterpb.TenantRequest{Tenant: "../a"})
-		require.Error(t, err)
+	for _, tc := range []struct {
+		name   string
+		roles  gossip.Role
+		tenant string
+	}{
+		{name: "wrong role", roles: gossip.Compactor, tenant: "a"},
+		{name: "invalid tenant", roles: gossip.Ingester | gossip.Ruler, tenant: "../a"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			s := memberServer{c: &Cluster{cfg: &Config{Roles: tc.roles}}}
+			_, err := s.RuleStates(t.Context(), &clusterpb.TenantRequest{Tenant: tc.tenant})
+			require.Error(t, err)
+			_, err = s.TooOld(t.Context(), &clusterpb.TenantRequest{Tenant: tc.tenant})
+			require.Error(t, err)
+			_, err = s.IngestionStatus(t.Context(), &clusterpb.TenantRequest{Tenant: tc.tenant})
+			require.Error(t, err)
+			_, err = s.CheckNoSamplesBefore(t.Context(), &clusterpb.NoSamplesRequest{Tenant: tc.tenant})
+			require.Error(t, err)
+			_, err = s.Tenants(t.Context(), &clusterpb.Empty{})
+			require.Error(t, err)
+			_, err = s.ReloadTombstones(t.Context(), &clusterpb.TenantRequest{Tenant: "../a"})
+			require.Error(t, err)
+		})
 	}
 }

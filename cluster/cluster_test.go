@@ -33,7 +33,8 @@ type swappableBucket struct{ objstore.Bucket }
 
 // newMember returns a member with a running ingester named "i" and no background loops.
 func newMember(t *testing.T) *testMember {
-	keys, log := slots.DefaultKeys(), slog.New(slog.DiscardHandler)
+	keys := slots.DefaultKeys()
+	log := slog.New(slog.DiscardHandler)
 	cfg := ingester.DefaultConfig()
 	cfg.Dir = t.TempDir()
 	cfg.MaintenanceInterval = time.Hour
@@ -51,7 +52,8 @@ func newMember(t *testing.T) *testMember {
 
 	gossipCfg := gossip.DefaultConfig()
 	gossipCfg.Self = gossip.Meta{Name: "i", Roles: gossip.Ingester}
-	gossipCfg.Listen, gossipCfg.Fast = "127.0.0.1:0", true
+	gossipCfg.Listen = "127.0.0.1:0"
+	gossipCfg.Fast = true
 	g, err := gossip.Start(gossipCfg, log, nil, time.Now)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, g.Close()) })
@@ -118,9 +120,12 @@ func TestReadiness(t *testing.T) {
 	err := c.Ready()
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 	require.ErrorContains(t, err, "joining the cluster")
+
 	peerCfg := gossip.DefaultConfig()
 	peerCfg.Self = gossip.Meta{Name: "other", Roles: gossip.Distributor}
-	peerCfg.Listen, peerCfg.Join, peerCfg.Fast = "127.0.0.1:0", []string{c.gossip.Address()}, true
+	peerCfg.Listen = "127.0.0.1:0"
+	peerCfg.Join = []string{c.gossip.Address()}
+	peerCfg.Fast = true
 	other, err := gossip.Start(peerCfg, c.log, nil, time.Now)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, other.Close()) })
@@ -134,6 +139,7 @@ func TestReadiness(t *testing.T) {
 	}
 	require.Equal(t, gossip.Active, other.Snapshot().Get("i").State)
 	require.NoError(t, c.ReadyForNext())
+
 	c.registration.loss.Store(&localLoss{slots: slots.Of(1), detectedAt: c.cfg.Now()})
 	require.NoError(t, c.Ready(), "data loss does not prevent serving")
 	require.ErrorContains(t, c.ReadyForNext(), "data loss")
@@ -148,6 +154,7 @@ func TestReadiness(t *testing.T) {
 	require.ErrorContains(t, c.ReadyForNext(), "data loss")
 	c.clockOffset = 2 * time.Hour
 	require.NoError(t, c.ReadyForNext(), "must stop waiting after recoveryTimeout")
+
 	c.clockOffset = 0
 	c.registration.loss.Store(nil)
 	c.ingester.StopWrites()
@@ -166,11 +173,13 @@ func TestCheckDiscovery(t *testing.T) {
 
 		unread         = &quorum.View{Err: errors.New("the registry was not read")}
 		hasIngesters   = &quorum.View{Members: make([]quorum.Member, 1)}
-		writable, down = []slots.Member{{Name: "x"}}, []slots.Member{{Name: "x", Down: true}}
+		writable       = []slots.Member{{Name: "x"}}
+		down           = []slots.Member{{Name: "x", Down: true}}
 		otherIngesters = []string{"other"}
 	)
 	querierPeer.Roles = gossip.Querier
-	for name, tc := range map[string]struct {
+	for _, tc := range []struct {
+		name       string
 		roles      gossip.Role
 		seen       members
 		read       *quorum.View
@@ -178,38 +187,79 @@ func TestCheckDiscovery(t *testing.T) {
 		candidates []slots.Member
 		wantErr    string
 	}{
-		"first ingester": {roles: gossip.Ingester, seen: members{self}, read: hasIngesters, candidates: writable},
-		"first member with all roles": {
-			roles: gossip.Ingester | gossip.Distributor | gossip.Querier,
-			seen:  members{self}, read: hasIngesters, candidates: writable,
+		{name: "first ingester", roles: gossip.Ingester, seen: members{self}, read: hasIngesters, candidates: writable},
+		{
+			name:       "first member with all roles",
+			roles:      gossip.Ingester | gossip.Distributor | gossip.Querier,
+			seen:       members{self},
+			read:       hasIngesters,
+			candidates: writable,
 		},
-		"ingester without the bucket": {
-			roles: gossip.Ingester, seen: members{self}, read: unread, wantErr: "was not read",
+		{
+			name:    "ingester without the bucket",
+			roles:   gossip.Ingester,
+			seen:    members{self},
+			read:    unread,
+			wantErr: "was not read",
 		},
-		"ingester with a peer": {roles: gossip.Ingester, seen: members{self, other}, read: unread},
-		"isolated ingester": {
-			roles: gossip.Ingester, seen: members{self, dead, querierPeer}, read: hasIngesters,
-			registered: otherIngesters, candidates: writable, wantErr: "none of the registered ingesters (other)",
+		{name: "ingester with a peer", roles: gossip.Ingester, seen: members{self, other}, read: unread},
+		{
+			name:       "isolated ingester",
+			roles:      gossip.Ingester,
+			seen:       members{self, dead, querierPeer},
+			read:       hasIngesters,
+			registered: otherIngesters,
+			candidates: writable,
+			wantErr:    "none of the registered ingesters (other)",
 		},
-		"full restart": {roles: gossip.Ingester, seen: members{self, other}, read: hasIngesters, registered: otherIngesters},
-		"isolated distributor": {
-			roles: gossip.Distributor, seen: members{querierPeer}, read: hasIngesters,
-			registered: otherIngesters, candidates: down, wantErr: "cluster not found",
+		{
+			name:       "full restart",
+			roles:      gossip.Ingester,
+			seen:       members{self, other},
+			read:       hasIngesters,
+			registered: otherIngesters,
 		},
-		"distributor before ingesters": {
-			roles: gossip.Distributor, seen: members{other}, read: hasIngesters,
-			candidates: down, wantErr: "no writable ingester",
+		{
+			name:       "isolated distributor",
+			roles:      gossip.Distributor,
+			seen:       members{querierPeer},
+			read:       hasIngesters,
+			registered: otherIngesters,
+			candidates: down,
+			wantErr:    "cluster not found",
 		},
-		"distributor": {roles: gossip.Distributor, seen: members{other}, read: unread, candidates: writable},
-		"querier before ingesters": {
-			roles: gossip.Querier, seen: members{querierPeer}, read: &quorum.View{}, wantErr: "no ingester found",
+		{
+			name:       "distributor before ingesters",
+			roles:      gossip.Distributor,
+			seen:       members{other},
+			read:       hasIngesters,
+			candidates: down,
+			wantErr:    "no writable ingester",
 		},
-		"querier without the bucket": {
-			roles: gossip.Querier, seen: members{querierPeer, other}, read: unread, wantErr: "was not read",
+		{name: "distributor", roles: gossip.Distributor, seen: members{other}, read: unread, candidates: writable},
+		{
+			name:    "querier before ingesters",
+			roles:   gossip.Querier,
+			seen:    members{querierPeer},
+			read:    &quorum.View{},
+			wantErr: "no ingester found",
 		},
-		"querier": {roles: gossip.Querier, seen: members{querierPeer, other}, read: hasIngesters, registered: otherIngesters},
+		{
+			name:    "querier without the bucket",
+			roles:   gossip.Querier,
+			seen:    members{querierPeer, other},
+			read:    unread,
+			wantErr: "was not read",
+		},
+		{
+			name:       "querier",
+			roles:      gossip.Querier,
+			seen:       members{querierPeer, other},
+			read:       hasIngesters,
+			registered: otherIngesters,
+		},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			c := &Cluster{cfg: &Config{NodeName: "self", Now: time.Now, Roles: tc.roles}}
 			s := state.State{
 				Gossip: &gossip.Snapshot{Members: tc.seen}, OtherIngesters: tc.registered, Candidates: tc.candidates,
@@ -340,7 +390,8 @@ func TestConnectionBoundToProcess(t *testing.T) {
 // An ingester registers again after being suspended, because its peers may have removed its registry entry.
 func TestReregisterAfterPause(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.registration.syncEntry(ctx))
 	require.NotNil(t, c.lookup(t, "i"))
@@ -357,7 +408,8 @@ func TestReregisterAfterPause(t *testing.T) {
 // A slot that has moved to another ingester is removed from the registry entry after state.HandoverPeriod.
 func TestStaleSlotsUnregistered(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	require.NoError(t, c.ensureRegistered(ctx))
 	c.activeSince.Store(new(time.Time))
 	before := map[string]slots.Set{"i": slots.Of(1, 2, 3)}
@@ -380,11 +432,15 @@ func TestStaleSlotsUnregistered(t *testing.T) {
 // a partition can learn of the takeover only from the registry.
 func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
-	c.peers, c.startedAt, c.cfg.RestartTimeout = map[string]*peer{}, time.Now(), 10*time.Minute
+	c := newMember(t)
+	ctx := t.Context()
+	c.peers = map[string]*peer{}
+	c.startedAt = time.Now()
+	c.cfg.RestartTimeout = 10 * time.Minute
 	require.NoError(t, c.ensureRegistered(ctx))
 	c.activeSince.Store(new(time.Time))
-	healthy, partitioned := &gossip.Snapshot{}, &gossip.Snapshot{}
+	healthy := &gossip.Snapshot{}
+	partitioned := &gossip.Snapshot{}
 	for k, name := range []string{"a", "b", "c", "i", "j"} {
 		healthy.Members = append(healthy.Members, ingesterMember(name, true, gossip.Active, time.Now()))
 		partitioned.Members = append(partitioned.Members, ingesterMember(name, k >= 3, gossip.Active, time.Now()))

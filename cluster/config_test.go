@@ -12,9 +12,11 @@ import (
 func TestOpenPortsNeedAuthentication(t *testing.T) {
 	t.Parallel()
 	const loopback = "127.0.0.1:1"
-	secret, certs := transport.TLS{Secret: &transport.Secret{}}, transport.TLS{CertFile: "a", KeyFile: "b", CAFile: "c"}
+	secret := transport.TLS{Secret: &transport.Secret{}}
+	certs := transport.TLS{CertFile: "a", KeyFile: "b", CAFile: "c"}
 	validate := func(cfg Config, gossipAddress, grpcAddress string) error {
-		cfg.GossipListenAddress, cfg.GRPCListenAddress = gossipAddress, grpcAddress
+		cfg.GossipListenAddress = gossipAddress
+		cfg.GRPCListenAddress = grpcAddress
 		return cfg.Validate()
 	}
 	require.NoError(t, validate(Config{Roles: gossip.Ingester}, loopback, "[::1]:1"))

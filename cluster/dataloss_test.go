@@ -18,7 +18,8 @@ import (
 // If data loss cannot be recorded on disk because the disk is full, it is still kept in memory and in the registry.
 func TestDataLossWithFullDisk(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	c.put(t, registry.Entry{Name: "i", Held: slots.Of(1, 2)})
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	tmpPath := c.registration.registeredFile() + ".tmp"
@@ -46,18 +47,39 @@ func TestDataLossWithFullDisk(t *testing.T) {
 
 func TestCombineLosses(t *testing.T) {
 	t.Parallel()
-	// The fields of a localLoss are the slots, the time of detection and the upload watermark. A combined loss has the
-	// union of the slots, the latest time and the lowest watermark.
-	stored, detected := &localLoss{slots.Of(1), noon, 3}, &localLoss{slots.Of(2), noon.Add(time.Hour), 4}
+	// A combined loss has the union of the slots, the latest time and the lowest watermark.
+	stored := &localLoss{slots: slots.Of(1), detectedAt: noon, watermark: 3}
+	detected := &localLoss{slots: slots.Of(2), detectedAt: noon.Add(time.Hour), watermark: 4}
 	entry := &registry.Entry{Held: slots.Of(3), Lost: slots.Of(4), LostAt: noon.Add(time.Minute), LostWatermark: 2}
-	require.Nil(t, combineLosses(nil, nil, nil))
-	require.Nil(t, combineLosses(&registry.Entry{Held: slots.Of(3)}, nil, nil))
-	require.Equal(t, &localLoss{slots.Of(1, 2), noon.Add(time.Hour), 3}, combineLosses(nil, stored, detected))
-	require.Equal(t, &localLoss{slots.Of(1, 4), noon.Add(time.Minute), 2}, combineLosses(entry, stored, nil))
-	require.Equal(t, &localLoss{slots.Of(4), noon.Add(time.Minute), 2}, combineLosses(entry, nil, nil))
-	allSlots := &localLoss{slots.All(), noon.Add(time.Hour), 1}
-	require.Equal(t, &localLoss{slots.Of(3, 4), noon.Add(time.Hour), 1}, combineLosses(entry, nil, allSlots),
-		"a loss of all slots is narrowed to the registered ones")
+	allSlots := &localLoss{slots: slots.All(), detectedAt: noon.Add(time.Hour), watermark: 1}
+	for _, tc := range []struct {
+		name                   string
+		entry                  *registry.Entry
+		stored, detected, want *localLoss
+	}{
+		{name: "no entry and no loss"},
+		{name: "entry without a loss", entry: &registry.Entry{Held: slots.Of(3)}},
+		{
+			name: "stored and detected", stored: stored, detected: detected,
+			want: &localLoss{slots: slots.Of(1, 2), detectedAt: noon.Add(time.Hour), watermark: 3},
+		},
+		{
+			name: "registered and stored", entry: entry, stored: stored,
+			want: &localLoss{slots: slots.Of(1, 4), detectedAt: noon.Add(time.Minute), watermark: 2},
+		},
+		{
+			name: "only registered", entry: entry,
+			want: &localLoss{slots: slots.Of(4), detectedAt: noon.Add(time.Minute), watermark: 2},
+		},
+		{
+			name: "all slots are narrowed to the registered ones", entry: entry, detected: allSlots,
+			want: &localLoss{slots: slots.Of(3, 4), detectedAt: noon.Add(time.Hour), watermark: 1},
+		},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			require.Equal(t, tc.want, combineLosses(tc.entry, tc.stored, tc.detected))
+		})
+	}
 	require.Equal(t, slots.All(), combineLosses(nil, stored, allSlots).slots, "no registry entry to narrow it to")
 }
 
@@ -65,7 +87,7 @@ func TestRepeatedDataLossAccumulates(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	first := c.cfg.Now().Add(-time.Hour)
-	c.registration.loss.Store(&localLoss{slots.Of(1, 2), first, 1})
+	c.registration.loss.Store(&localLoss{slots: slots.Of(1, 2), detectedAt: first, watermark: 1})
 	held := slots.Of(2, 3)
 	c.registration.entrySlots.Store(&held)
 	require.NoError(t, c.registration.reportCorruption())
@@ -78,7 +100,9 @@ func TestRepeatedDataLossAccumulates(t *testing.T) {
 // loss must therefore include the other process's slots and extend to the time of the restart.
 func TestDataLossAfterYieldingName(t *testing.T) {
 	t.Parallel()
-	c, ctx, stopped := newMember(t), t.Context(), false
+	c := newMember(t)
+	ctx := t.Context()
+	stopped := false
 	c.opts.Shutdown = func() { stopped = true }
 	held := slots.Of(1, 2)
 	c.registration.entrySlots.Store(&held)
@@ -105,7 +129,8 @@ func TestDataLossAfterYieldingName(t *testing.T) {
 // the registry. A crash during startup must not be mistaken for a restore.
 func TestRestoredDiskDetected(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	restart := func() {
 		c.registration.diskGeneration = 0
 		c.registration.loss.Store(nil)
@@ -171,7 +196,7 @@ func TestEmptyDiskLoss(t *testing.T) {
 	repeatedLoss := emptyDiskLoss(&registry.Entry{
 		Held: slots.Of(1), Watermark: 6, Lost: slots.Of(2), LostAt: noon.Add(-time.Hour), LostWatermark: 5,
 	}, noon)
-	require.Equal(t, &localLoss{slots.Of(1, 2), noon, 5}, repeatedLoss)
+	require.Equal(t, &localLoss{slots: slots.Of(1, 2), detectedAt: noon, watermark: 5}, repeatedLoss)
 
 	file := filepath.Join(t.TempDir(), "registered")
 	for _, l := range []*localLoss{nil, repeatedLoss} {

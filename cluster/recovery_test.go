@@ -16,7 +16,8 @@ import (
 // ingester and an under-replication marker. The local ingester is "i".
 func TestDataLossRecovery(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	now := c.cfg.Now()
 	registered := func(name string) *registry.Entry { return c.lookup(t, name) }
 	putLostPeer := func(uploads map[string]int64) {

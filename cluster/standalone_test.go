@@ -44,7 +44,8 @@ func TestStandaloneReportsLossWithoutWriting(t *testing.T) {
 // A lost range survives both a restart without the bucket and the loss of the disk, until it is dismissed.
 func TestStandaloneKeepsLostRanges(t *testing.T) {
 	t.Parallel()
-	bkt, dir := objstore.NewInMemBucket(), t.TempDir()
+	bkt := objstore.NewInMemBucket()
+	dir := t.TempDir()
 	s := newStandalone(bkt, dir, 10)
 	require.NoError(t, s.ReportLoss(series.LostRange{From: 1, To: 3}))
 	require.NoError(t, s.ReportLoss(series.LostRange{From: 2, To: 4}))
@@ -62,7 +63,8 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	require.NoError(t, s.sync(t.Context(), 25))
 	require.Equal(t, append(want, series.LostRange{From: 15, To: 30}), s.LostRanges())
 
-	mux, w := http.NewServeMux(), httptest.NewRecorder()
+	mux := http.NewServeMux()
+	w := httptest.NewRecorder()
 	s.Register(mux)
 	mux.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/cluster/forget?lost_ranges=true", nil))
 	require.Equal(t, http.StatusOK, w.Code)

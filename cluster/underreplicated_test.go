@@ -15,7 +15,8 @@ import (
 // read all replicas until the affected ingesters have uploaded their data.
 func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	c.ingester.AnnounceSlots(slots.Of(1, 2), time.Time{})
 	markers := func() []registry.Entry {
 		entries, err := registry.NewReader(c.bucket).List(ctx)

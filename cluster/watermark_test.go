@@ -49,7 +49,8 @@ func (c *testMember) put(t *testing.T, e registry.Entry) {
 // sample is acknowledged.
 func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	c.ingester.SetWatermark(1 << 62) // Unknown after a start, so every sample counts as older.
 	require.ErrorContains(t, c.writeAt("a", time.Now()), "joining", "the previous watermark is not loaded yet")
 	require.NoError(t, c.ensureRegistered(ctx))
@@ -89,7 +90,8 @@ func TestWatermarkLoweredBeforeOldSample(t *testing.T) {
 // Without the registry, a restarted ingester must assume the highest watermark it could have published.
 func TestWatermarkUnknownAfterRestart(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	require.NoError(t, c.registration.announce(slots.All()))
 	c.bucket.Bucket = failingBucket{c.bucket.Bucket}
@@ -130,11 +132,13 @@ func (b delayedBucket) Upload(_ context.Context, name string, r io.Reader, _ ...
 // An abandoned registry write that completes late must not raise the watermark above samples accepted since.
 func TestWatermarkDelayedWrite(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.writeAt("a", time.Now()))
-	healthy, pending := c.bucket.Bucket, []func() error{}
+	healthy := c.bucket.Bucket
+	pending := []func() error{}
 	c.bucket.Bucket = delayedBucket{healthy, &pending}
 	require.Error(t, c.registration.raiseWatermark(ctx))
 	c.bucket.Bucket = healthy
@@ -198,35 +202,49 @@ func TestLowerWatermarkWithHangingBucket(t *testing.T) {
 // registry entry.
 func TestWatermarkAfter(t *testing.T) {
 	t.Parallel()
-	c, ctx := newMember(t), t.Context()
+	c := newMember(t)
+	ctx := t.Context()
 	type entry = registry.Entry
 	lost := slots.Of(1)
-	for name, s := range map[string]struct {
+	for _, s := range []struct {
+		name            string
 		cached, current *entry
 		want            bool
 	}{
-		"below the watermark":     {&entry{Watermark: 11}, &entry{Watermark: 11}, true},
-		"at the watermark":        {&entry{Watermark: 10}, &entry{Watermark: 10}, false},
-		"lowered since the sync":  {&entry{Watermark: 11}, &entry{Watermark: 5}, false},
-		"no watermark":            {&entry{}, &entry{}, false},
-		"loss affects the query":  {&entry{Watermark: 11}, &entry{Watermark: 11, Lost: lost, LostWatermark: 10}, false},
-		"loss is after the query": {&entry{Watermark: 11}, &entry{Watermark: 12, Lost: lost, LostWatermark: 11}, true},
-		"entry removed":           {&entry{Watermark: 11}, nil, false},
-		"entry not cached":        {nil, &entry{Watermark: 11}, false},
-		"raised since the sync":   {&entry{Watermark: 5}, &entry{Watermark: 11}, false},
+		{name: "below the watermark", cached: &entry{Watermark: 11}, current: &entry{Watermark: 11}, want: true},
+		{name: "at the watermark", cached: &entry{Watermark: 10}, current: &entry{Watermark: 10}, want: false},
+		{name: "lowered since the sync", cached: &entry{Watermark: 11}, current: &entry{Watermark: 5}, want: false},
+		{name: "no watermark", cached: &entry{}, current: &entry{}, want: false},
+		{
+			name:    "loss affects the query",
+			cached:  &entry{Watermark: 11},
+			current: &entry{Watermark: 11, Lost: lost, LostWatermark: 10},
+			want:    false,
+		},
+		{
+			name:    "loss is after the query",
+			cached:  &entry{Watermark: 11},
+			current: &entry{Watermark: 12, Lost: lost, LostWatermark: 11},
+			want:    true,
+		},
+		{name: "entry removed", cached: &entry{Watermark: 11}, current: nil, want: false},
+		{name: "entry not cached", cached: nil, current: &entry{Watermark: 11}, want: false},
+		{name: "raised since the sync", cached: &entry{Watermark: 5}, current: &entry{Watermark: 11}, want: false},
 	} {
-		v := newViews(state.State{Entries: []registry.Entry{{Name: "other", Watermark: 100}}})
-		if s.cached != nil {
-			s.cached.Name = "x"
-			v.Entries = append(v.Entries, *s.cached)
-		}
-		c.current.Store(v)
-		require.NoError(t, registry.Remove(ctx, c.bucket, "x"))
-		if s.current != nil {
-			s.current.Name = "x"
-			c.put(t, *s.current)
-		}
-		require.Equal(t, s.want, c.watermarkAfter(ctx, "x", 10), name)
+		t.Run(s.name, func(t *testing.T) {
+			v := newViews(state.State{Entries: []registry.Entry{{Name: "other", Watermark: 100}}})
+			if s.cached != nil {
+				s.cached.Name = "x"
+				v.Entries = append(v.Entries, *s.cached)
+			}
+			c.current.Store(v)
+			require.NoError(t, registry.Remove(ctx, c.bucket, "x"))
+			if s.current != nil {
+				s.current.Name = "x"
+				c.put(t, *s.current)
+			}
+			require.Equal(t, s.want, c.watermarkAfter(ctx, "x", 10))
+		})
 	}
 	c.current.Store(newViews(state.State{Entries: []registry.Entry{{Name: "x", Watermark: 11}}}))
 	c.put(t, registry.Entry{Name: "x", Watermark: 11})

@@ -13,18 +13,22 @@ func TestMedianClockOffset(t *testing.T) {
 	t.Parallel()
 	const m = time.Minute
 	for _, test := range []struct {
+		name  string
 		ahead []time.Duration
 		want  time.Duration
 	}{
-		{nil, 0},
-		{[]time.Duration{15 * m}, 0}, // Two members have no majority.
-		{[]time.Duration{15 * m, 15 * m}, 15 * m},
-		{[]time.Duration{15 * m, 0}, 0},
-		{[]time.Duration{-15 * m, -14 * m, 0, -15 * m}, -14 * m},
-		{[]time.Duration{-m, m, 20 * m}, 0},
-		{[]time.Duration{15 * m, 15 * m, 0}, 0}, // Tie.
+		{"no peers", nil, 0},
+		{"two members have no majority", []time.Duration{15 * m}, 0},
+		{"local clock is behind", []time.Duration{15 * m, 15 * m}, 15 * m},
+		{"one peer is ahead", []time.Duration{15 * m, 0}, 0},
+		{"local clock and one peer are ahead", []time.Duration{-15 * m, -14 * m, 0, -15 * m}, -14 * m},
+		{"all clocks differ", []time.Duration{-m, m, 20 * m}, 0},
+		{"tie", []time.Duration{15 * m, 15 * m, 0}, 0},
 	} {
-		require.Equal(t, test.want, medianOffset(slices.Sorted(slices.Values(test.ahead)), len(test.ahead)), "%v", test.ahead)
+		t.Run(test.name, func(t *testing.T) {
+			offsets := slices.Sorted(slices.Values(test.ahead))
+			require.Equal(t, test.want, medianOffset(offsets, len(offsets)))
+		})
 	}
 	require.Equal(t, 15*m, medianOffset([]time.Duration{15 * m}, 2), "only one of two peers measured")
 }
@@ -35,7 +39,9 @@ func TestClockLag(t *testing.T) {
 	others := []*Gossip{tc.start("a", nil), tc.start("b", nil)}
 	c := DefaultConfig()
 	c.Self = Meta{Name: "slow", Roles: Distributor, State: Active}
-	c.Listen, c.Join, c.Fast = "127.0.0.1:0", []string{tc.seed}, true
+	c.Listen = "127.0.0.1:0"
+	c.Join = []string{tc.seed}
+	c.Fast = true
 	slow, err := Start(c, slog.New(slog.DiscardHandler), nil, func() time.Time { return time.Now().Add(-time.Hour) })
 	require.NoError(t, err)
 	defer slow.Close()

@@ -50,7 +50,9 @@ func (tc *testCluster) startWith(name string, log *slog.Logger, change func(*Con
 	tc.t.Helper()
 	c := DefaultConfig()
 	c.Self = Meta{Name: name, Roles: Ingester, State: Active, Host: name, GRPC: "127.0.0.1:1"}
-	c.Listen, c.Fast, c.rejoinInterval = "127.0.0.1:0", true, 300*time.Millisecond
+	c.Listen = "127.0.0.1:0"
+	c.Fast = true
+	c.rejoinInterval = 300 * time.Millisecond
 	if tc.seed != "" {
 		c.Join = []string{tc.seed}
 	}
@@ -118,7 +120,10 @@ func TestJoinAndUpdate(t *testing.T) {
 	t.Parallel()
 	tc := &testCluster{t: t}
 	a := tc.start("a", nil)
-	b := tc.start("b", func(c *Config) { c.Self.Zone, c.Self.Roles = "z2", Querier|Distributor })
+	b := tc.start("b", func(c *Config) {
+		c.Self.Zone = "z2"
+		c.Self.Roles = Querier | Distributor
+	})
 	c := tc.start("c", nil)
 	for _, g := range []*Gossip{a, b, c} {
 		tc.waitFor(g, "all members", alive("a", "b", "c"))
@@ -129,7 +134,11 @@ func TestJoinAndUpdate(t *testing.T) {
 	require.Nil(t, a.Snapshot().Get("d"))
 
 	held := slots.Of(3, 1023)
-	require.NoError(t, b.Update(func(s *Meta) { s.Held, s.State, s.Name = held, Leaving, "other" }))
+	require.NoError(t, b.Update(func(s *Meta) {
+		s.Held = held
+		s.State = Leaving
+		s.Name = "other"
+	}))
 	for _, g := range []*Gossip{a, c} {
 		tc.waitFor(g, "b's slots", func(s *Snapshot) bool {
 			m := s.Get("b")
@@ -143,12 +152,17 @@ func TestJoinAndUpdate(t *testing.T) {
 func TestUnreachableAndLeft(t *testing.T) {
 	t.Parallel()
 	tc := &testCluster{t: t}
-	a, b, c := tc.start("a", nil), tc.start("b", nil), tc.start("c", nil)
+	a := tc.start("a", nil)
+	b := tc.start("b", nil)
+	c := tc.start("c", nil)
 	tc.waitFor(a, "all members", alive("a", "b", "c"))
 	tc.waitFor(b, "all members", alive("a", "b", "c"))
 	require.NoError(t, c.Close())
 	for _, g := range []*Gossip{a, b} {
-		tc.waitFor(g, "c to become unreachable", func(s *Snapshot) bool { m := s.Get("c"); return m != nil && !m.Alive })
+		tc.waitFor(g, "c to become unreachable", func(s *Snapshot) bool {
+			m := s.Get("c")
+			return m != nil && !m.Alive
+		})
 	}
 	require.NoError(t, b.Leave(context.Background()))
 	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
@@ -181,10 +195,12 @@ func TestLeaveBroadcastsOnce(t *testing.T) {
 func TestSyncRepairsMissedLeave(t *testing.T) {
 	t.Parallel()
 	tc := &testCluster{t: t}
-	a, b, c := tc.start("a", nil), tc.start("b", nil), tc.start("c", nil)
+	a := tc.start("a", nil)
+	b := tc.start("b", nil)
+	c := tc.start("c", nil)
 	tc.waitFor(a, "all members", alive("a", "b", "c"))
 	tc.waitFor(c, "all members", alive("a", "b", "c"))
-	tc.waitFor(b, "all members", alive("a", "b", "c")) // It can only tell those that it knows.
+	tc.waitFor(b, "all members", alive("a", "b", "c")) // b announces its departure only to members that it knows.
 	require.NoError(t, b.Leave(context.Background()))
 	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
 	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
@@ -211,9 +227,13 @@ func TestRestartReplacesPredecessor(t *testing.T) {
 	tc.waitFor(a, "both", alive("a", "b"))
 	require.NoError(t, b.Close())
 	restarted := tc.start("b", func(c *Config) {
-		c.Self.GRPC, c.Self.Started = "127.0.0.1:2", time.Now().Add(-30*time.Second)
+		c.Self.GRPC = "127.0.0.1:2"
+		c.Self.Started = time.Now().Add(-30 * time.Second)
 	})
-	isNew := func(s *Snapshot) bool { m := s.Get("b"); return m != nil && m.Alive && m.GRPC == "127.0.0.1:2" }
+	isNew := func(s *Snapshot) bool {
+		m := s.Get("b")
+		return m != nil && m.Alive && m.GRPC == "127.0.0.1:2"
+	}
 	tc.waitFor(a, "the new b", isNew)
 	tc.waitFor(restarted, "itself", isNew)
 	// Declaring the old process dead must not affect the new one.
@@ -242,18 +262,26 @@ func TestRejoin(t *testing.T) {
 func TestJoinConcurrently(t *testing.T) {
 	t.Parallel()
 	const numSeeds = 3
-	calls, done, wg := make(chan int), make(chan struct{}), sync.WaitGroup{}
+	calls := make(chan int)
+	done := make(chan struct{})
+	wg := sync.WaitGroup{}
 	hangingSeed := func() string {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		wg.Go(func() { <-done; l.Close() })
+		wg.Go(func() {
+			<-done
+			l.Close()
+		})
 		wg.Go(func() {
 			for {
 				conn, err := l.Accept()
 				if err != nil {
 					return
 				}
-				wg.Go(func() { <-done; conn.Close() })
+				wg.Go(func() {
+					<-done
+					conn.Close()
+				})
 				report := func(change int) {
 					select {
 					case calls <- change:
@@ -285,22 +313,32 @@ func TestJoinConcurrently(t *testing.T) {
 
 func TestIncompatiblePeersIgnored(t *testing.T) {
 	t.Parallel()
-	old, next := randomSecret(), randomSecret()
+	old := randomSecret()
+	next := randomSecret()
 	secret := withSecrets(t, old)
 	tc := &testCluster{t: t}
 	a := tc.start("a", secret)
 	strangers := map[string]*Gossip{
-		"plain":   tc.start("plain", nil),
-		"secret":  tc.start("secret", withSecrets(t, next)),
-		"cluster": tc.start("cluster", func(c *Config) { secret(c); c.Cluster = "another" }),
-		"bucket":  tc.start("bucket", func(c *Config) { secret(c); c.Self.Bucket = 1 }),
+		"plain":  tc.start("plain", nil),
+		"secret": tc.start("secret", withSecrets(t, next)),
+		"cluster": tc.start("cluster", func(c *Config) {
+			secret(c)
+			c.Cluster = "another"
+		}),
+		"bucket": tc.start("bucket", func(c *Config) {
+			secret(c)
+			c.Self.Bucket = 1
+		}),
 	}
 	tc.waitFor(a, "the foreign ingester", func(s *Snapshot) bool { return slices.Equal(s.Foreign, []string{"bucket"}) })
 	tc.waitFor(strangers["bucket"], "a", func(s *Snapshot) bool { return slices.Contains(s.Foreign, "a") })
 	// During a rotation, members with both secrets interoperate regardless of their order.
 	b := tc.start("b", withSecrets(t, old, next))
 	tc.waitFor(b, "a", func(s *Snapshot) bool { return s.Get("a") != nil })
-	c := tc.start("c", func(c *Config) { withSecrets(t, next, old)(c); c.Join = []string{b.Address()} })
+	c := tc.start("c", func(c *Config) {
+		withSecrets(t, next, old)(c)
+		c.Join = []string{b.Address()}
+	})
 	tc.waitFor(c, "b", func(s *Snapshot) bool { return s.Get("b") != nil })
 	tc.waitFor(b, "c", func(s *Snapshot) bool { return s.Get("c") != nil })
 	for name, g := range strangers {
@@ -315,23 +353,32 @@ func TestConfigValidate(t *testing.T) {
 	t.Parallel()
 	good := func() Config {
 		c := DefaultConfig()
-		c.Self.Name, c.Listen = "a", "127.0.0.1:0"
+		c.Self.Name = "a"
+		c.Listen = "127.0.0.1:0"
 		return c
 	}
 	c := good()
 	require.NoError(t, c.validate())
 	long := strings.Repeat("x", 200)
-	for wantErr, change := range map[string]func(*Config){
-		"name is empty":        func(c *Config) { c.Self.Name = "" },
-		"contains a slash":     func(c *Config) { c.Self.Name = "a/b" },
-		"too long":             func(c *Config) { c.Self.Name, c.Self.Zone = long, long },
-		`address ""`:           func(c *Config) { c.Listen = "" },
-		"invalid port":         func(c *Config) { c.Listen = "127.0.0.1:http" },
-		"invalid join address": func(c *Config) { c.Join = []string{"host"} },
+	for _, tc := range []struct {
+		wantErr string
+		change  func(*Config)
+	}{
+		{"name is empty", func(c *Config) { c.Self.Name = "" }},
+		{"contains a slash", func(c *Config) { c.Self.Name = "a/b" }},
+		{"too long", func(c *Config) {
+			c.Self.Name = long
+			c.Self.Zone = long
+		}},
+		{`address ""`, func(c *Config) { c.Listen = "" }},
+		{"invalid port", func(c *Config) { c.Listen = "127.0.0.1:http" }},
+		{"invalid join address", func(c *Config) { c.Join = []string{"host"} }},
 	} {
-		c := good()
-		change(&c)
-		require.ErrorContains(t, c.validate(), wantErr)
+		t.Run(tc.wantErr, func(t *testing.T) {
+			c := good()
+			tc.change(&c)
+			require.ErrorContains(t, c.validate(), tc.wantErr)
+		})
 	}
 	_, err := ParseRole("ingester, bogus")
 	require.ErrorContains(t, err, `role " bogus"`)
@@ -385,7 +432,9 @@ func FuzzDecode(f *testing.F) {
 		Held: slots.All(), PendingUploads: 7, Started: time.UnixMilli(5),
 	}
 	f.Add(s.encode())
-	s.State, s.FreshDisk, s.DataLoss = Leaving, true, true
+	s.State = Leaving
+	s.FreshDisk = true
+	s.DataLoss = true
 	f.Add(s.encode())
 	got, err := decode(s.encode())
 	require.NoError(f, err)
@@ -455,11 +504,16 @@ func TestInvalidMetadata(t *testing.T) {
 
 // TestConverge logs how long joins, updates and failures take to reach 300 members.
 func TestConverge(t *testing.T) {
-	n, settle := 300, 30*time.Second
-	timings := func(c *Config) { c.Fast, c.rejoinInterval = false, 15*time.Second } // As in production.
+	n := 300
+	settle := 30 * time.Second
+	timings := func(c *Config) { // As in production.
+		c.Fast = false
+		c.rejoinInterval = 15 * time.Second
+	}
 	if testing.Short() {
 		t.Parallel()
-		n, settle = 4, 0
+		n = 4
+		settle = 0
 		timings = nil
 	}
 	tc := &testCluster{t: t}
@@ -519,7 +573,9 @@ func TestNewcomerHasRival(t *testing.T) {
 		holder := tc.start("b", func(c *Config) { c.Self.Process = 2 })
 		require.NoError(t, holder.broadcast(time.Second))
 		newcomer := tc.start("b", func(c *Config) {
-			c.Self.Process, c.Self.State, c.Self.Started = 1, Starting, time.Now().Add(ahead)
+			c.Self.Process = 1
+			c.Self.State = Starting
+			c.Self.Started = time.Now().Add(ahead)
 		})
 		<-newcomer.Joined()
 		require.Len(t, newcomer.Rivals(), 1)

@@ -35,7 +35,8 @@ func withSecrets(t testing.TB, lines ...string) func(*Config) {
 // another version byte. The same goes for a captured packet.
 func TestReplayWithOtherVersion(t *testing.T) {
 	t.Parallel()
-	tc, secret := &testCluster{t: t}, withSecrets(t, randomSecret())
+	tc := &testCluster{t: t}
+	secret := withSecrets(t, randomSecret())
 	a := tc.start("a", secret)
 	send := func(network string, msg []byte) net.Conn {
 		conn, err := net.Dial(network, a.Address())
@@ -84,12 +85,17 @@ func FuzzPorts(f *testing.F) {
 		f.Add(msg, len(msg) < 64)
 	}
 	f.Fuzz(func(t *testing.T, msg []byte, stream bool) {
-		conn, err := net.Dial(map[bool]string{false: "udp", true: "tcp"}[stream], a.Address())
+		network := "udp"
+		if stream {
+			network = "tcp"
+		}
+		conn, err := net.Dial(network, a.Address())
 		require.NoError(t, err)
 		defer conn.Close()
 		_, _ = conn.Write(msg) // The member may hang up at any point.
 		if tcp, ok := conn.(*net.TCPConn); ok {
-			_, _ = tcp.SetLinger(0), tcp.CloseWrite()
+			_ = tcp.SetLinger(0)
+			_ = tcp.CloseWrite()
 			_, _ = io.Copy(io.Discard, tcp)
 		}
 		require.Equal(t, 1, a.list.NumMembers())
@@ -105,7 +111,8 @@ func FuzzDelegate(f *testing.F) {
 		g := &Gossip{now: time.Now, members: newMembers(), self: Meta{Name: "a", Process: 1, Started: time.Now()}}
 		g.registerMetrics(nil)
 		g.ClaimName()
-		d, n := delegate{g}, &memberlist.Node{Name: name + "/0", Meta: meta}
+		d := delegate{g}
+		n := &memberlist.Node{Name: name + "/0", Meta: meta}
 		if d.NotifyAlive(n) == nil {
 			d.NotifyJoin(n)
 		}

@@ -24,7 +24,8 @@ func put(t *testing.T, bkt objstore.Bucket, e Entry) {
 }
 
 func TestRoundTrip(t *testing.T) {
-	ctx, bkt := context.Background(), objstore.NewInMemBucket()
+	ctx := context.Background()
+	bkt := objstore.NewInMemBucket()
 	got, err := NewReader(bkt).List(ctx)
 	require.NoError(t, err)
 	require.Empty(t, got)
@@ -77,7 +78,8 @@ func TestRemoveIfKeepsConcurrentWrite(t *testing.T) {
 	for call := range 10 { // Rewrite the entry before each bucket call in turn.
 		bkt := &hookBucket{Bucket: objstore.NewInMemBucket()}
 		put(t, bkt, old)
-		bkt.remaining, bkt.hook = call, func() { put(t, bkt.Bucket, rewritten) }
+		bkt.remaining = call
+		bkt.hook = func() { put(t, bkt.Bucket, rewritten) }
 		removed, err := RemoveIf(t.Context(), bkt, "a", isOld)
 		require.NoError(t, err)
 		if bkt.remaining >= 0 { // RemoveIf finished before the hook ran, so every position has been tested.
@@ -100,7 +102,8 @@ type hookBucket struct {
 }
 
 func (b *hookBucket) call() {
-	if b.remaining--; b.remaining == -1 && b.hook != nil {
+	b.remaining--
+	if b.remaining == -1 && b.hook != nil {
 		b.hook()
 	}
 }
@@ -121,17 +124,20 @@ func (b *hookBucket) Delete(ctx context.Context, name string) error {
 }
 
 func TestEffectiveWatermark(t *testing.T) {
-	for _, s := range []struct {
+	for _, tc := range []struct {
+		name  string
 		entry Entry
 		want  int64
 	}{
-		{Entry{}, 0},
-		{Entry{Watermark: 5}, 5},
-		{Entry{Watermark: 5, Lost: slots.Of(1), LostWatermark: 3}, 3},
-		{Entry{Watermark: 3, Lost: slots.Of(1), LostWatermark: 5}, 3},
-		{Entry{Watermark: 5, Lost: slots.Of(1)}, 0},
+		{"unknown", Entry{}, 0},
+		{"no loss", Entry{Watermark: 5}, 5},
+		{"raised since the loss", Entry{Watermark: 5, Lost: slots.Of(1), LostWatermark: 3}, 3},
+		{"lowered since the loss", Entry{Watermark: 3, Lost: slots.Of(1), LostWatermark: 5}, 3},
+		{"unknown at the loss", Entry{Watermark: 5, Lost: slots.Of(1)}, 0},
 	} {
-		require.Equal(t, s.want, s.entry.EffectiveWatermark(), "%+v", s.entry)
+		t.Run(tc.name, func(t *testing.T) {
+			require.Equal(t, tc.want, tc.entry.EffectiveWatermark())
+		})
 	}
 }
 
@@ -155,7 +161,8 @@ func TestCorruptEntries(t *testing.T) {
 }
 
 func TestNewerEntryIsLeftAlone(t *testing.T) {
-	ctx, bkt := t.Context(), objstore.NewInMemBucket()
+	ctx := t.Context()
+	bkt := objstore.NewInMemBucket()
 	require.NoError(t, bkt.Upload(ctx, objectName("x", time.Now()), strings.NewReader(`{"format":2}`)))
 	before := bkt.Objects()
 	_, err := NewReader(bkt).List(ctx)
@@ -234,7 +241,9 @@ func (s *delayedBucket) Upload(_ context.Context, name string, r io.Reader, _ ..
 
 // A delayed upload must not override later writes by the same process or its successor, and must be cleaned up.
 func TestDelayedWrites(t *testing.T) {
-	ctx, bkt, now := t.Context(), objstore.NewInMemBucket(), time.Now()
+	ctx := t.Context()
+	bkt := objstore.NewInMemBucket()
+	now := time.Now()
 	delayed := &delayedBucket{Bucket: bkt}
 	held := func() slots.Set {
 		e, err := Read(ctx, bkt, "a")
@@ -295,7 +304,8 @@ func TestReadDuringWrite(t *testing.T) {
 }
 
 func TestRead(t *testing.T) {
-	ctx, bkt := context.Background(), objstore.NewInMemBucket()
+	ctx := context.Background()
+	bkt := objstore.NewInMemBucket()
 	e, err := Read(ctx, bkt, "a")
 	require.NoError(t, err)
 	require.Nil(t, e)

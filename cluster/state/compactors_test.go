@@ -24,19 +24,24 @@ func TestCompactors(t *testing.T) {
 		cluster string // In the syntax of TestDataDriven. Empty before the first read of the registry.
 		owners  string
 	}
-	for name, steps := range map[string][]step{
-		"no compactor":      {{0, "", ""}, {0, ingesters, "a b"}, {1, running, "c"}},
-		"clean restart":     {{0, running, "c"}, {1, ingesters, ""}, {9, starting, ""}, {19, ingesters, ""}},
-		"killed":            {{0, running, "c"}, {10, killed, ""}, {11, killed, "a b"}, {12, running, "c"}},
-		"removed":           {{0, running, "c"}, {10, recorded, ""}, {11, recorded, "a b"}},
-		"ingester restarts": {{0, "", ""}, {1, recorded, ""}, {11, recorded, ""}, {12, recorded, "a b"}},
-		"other compactor":   {{0, running, "c"}, {1, killed + "\nmember d roles=(ingester,compactor)", "d"}},
+	for _, tc := range []struct {
+		name  string
+		steps []step
+	}{
+		{"no compactor", []step{{0, "", ""}, {0, ingesters, "a b"}, {1, running, "c"}}},
+		{"clean restart", []step{{0, running, "c"}, {1, ingesters, ""}, {9, starting, ""}, {19, ingesters, ""}}},
+		{"killed", []step{{0, running, "c"}, {10, killed, ""}, {11, killed, "a b"}, {12, running, "c"}}},
+		{"removed", []step{{0, running, "c"}, {10, recorded, ""}, {11, recorded, "a b"}}},
+		{"ingester restarts", []step{{0, "", ""}, {1, recorded, ""}, {11, recorded, ""}, {12, recorded, "a b"}}},
+		{"other compactor", []step{{0, running, "c"}, {1, killed + "\nmember d roles=(ingester,compactor)", "d"}}},
 	} {
-		t.Run(name, func(t *testing.T) {
-			s, cfg := Initial(1), Config{NodeName: "a", ReplicationFactor: 1, RestartTimeout: 10 * time.Minute}
-			for _, step := range steps {
+		t.Run(tc.name, func(t *testing.T) {
+			s := Initial(1)
+			cfg := Config{NodeName: "a", ReplicationFactor: 1, RestartTimeout: 10 * time.Minute}
+			for _, step := range tc.steps {
 				in := Input{Now: noon.Add(time.Duration(step.minute) * time.Minute), StartedAt: noon}
-				if in.Gossip, in.Registry, _ = parseCluster(t, ingesters); step.cluster != "" {
+				in.Gossip, in.Registry, _ = parseCluster(t, ingesters)
+				if step.cluster != "" {
 					in.Gossip, in.Registry, _ = parseCluster(t, step.cluster)
 					in.RegistryReadAt = in.Now
 				}

@@ -61,20 +61,26 @@ func parseCluster(t *testing.T, input string) (*gossip.Snapshot, []registry.Entr
 	states := map[string]gossip.State{
 		"": gossip.Active, "starting": gossip.Starting, "leaving": gossip.Leaving, "left": gossip.Left,
 	}
-	s, owned := &gossip.Snapshot{}, map[string]slots.Set{}
+	s := &gossip.Snapshot{}
+	owned := map[string]slots.Set{}
 	var entries []registry.Entry
 	for line := range strings.Lines(input) {
 		kind, fields, err := datadriven.ParseLine(line)
 		require.NoError(t, err)
-		name, a := fields[0].Key, args{t, &datadriven.TestData{CmdArgs: fields[1:]}}
+		name := fields[0].Key
+		a := args{t, &datadriven.TestData{CmdArgs: fields[1:]}}
 		switch kind {
 		case "member":
 			require.Contains(t, states, a.value("state"))
 			m := ingesterMember(name, !a.HasArg("dead"), states[a.value("state")], a.time("dead"))
 			m.Roles, err = gossip.ParseRole(cmp.Or(a.value("roles"), "ingester"))
 			require.NoError(t, err)
-			m.Started, m.Held, owned[name] = a.time("started"), a.slots("held"), a.slots("owns")
-			m.FreshDisk, m.DataLoss, m.ReadOnly = a.HasArg("fresh"), a.HasArg("data-loss"), a.HasArg("read-only")
+			m.Started = a.time("started")
+			m.Held = a.slots("held")
+			owned[name] = a.slots("owns")
+			m.FreshDisk = a.HasArg("fresh")
+			m.DataLoss = a.HasArg("data-loss")
+			m.ReadOnly = a.HasArg("read-only")
 			s.Members = append(s.Members, m)
 		case "foreign":
 			s.Foreign = append(s.Foreign, name)
@@ -85,7 +91,8 @@ func parseCluster(t *testing.T, input string) (*gossip.Snapshot, []registry.Entr
 				HasCompactor: a.HasArg("has-compactor"),
 			}
 			if a.HasArg("lost") {
-				e.Lost, e.LostAt = a.slots("lost"), a.time("lost-at")
+				e.Lost = a.slots("lost")
+				e.LostAt = a.time("lost-at")
 			}
 			entries = append(entries, e)
 		default:

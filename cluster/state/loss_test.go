@@ -16,21 +16,29 @@ func TestPendingUploaders(t *testing.T) {
 	l := Loss{Name: "a", Time: 7, Slots: slots.Of(1, 2)}
 	a := registry.Entry{Name: "a", Held: slots.Of(1, 2), Lost: slots.Of(1, 2)}
 	b := registry.Entry{Name: "b", Held: slots.Of(2, 3), RecoveryUploads: map[string]int64{"a": 7}}
-	for name, tc := range map[string]struct {
+	for _, tc := range []struct {
+		name       string
 		held, lost slots.Set
 		uploads    map[string]int64
 		want       []string
 	}{
-		"uploaded":                  {held: slots.Of(1), uploads: map[string]int64{"a": 7}},
-		"not uploaded":              {held: slots.Of(1), want: []string{"c"}},
-		"uploaded for earlier loss": {held: slots.Of(1), uploads: map[string]int64{"a": 6, "b": 9}, want: []string{"c"}},
-		"uploaded for later loss":   {held: slots.Of(1), uploads: map[string]int64{"a": 8}},
-		"no shared slots":           {held: slots.Of(7)},
-		"also lost, not uploaded":   {held: slots.Of(7), lost: slots.Of(1), want: []string{"c"}},
-		"also lost, uploaded":       {held: slots.Of(7), lost: slots.Of(1), uploads: map[string]int64{"a": 7}},
+		{name: "uploaded", held: slots.Of(1), uploads: map[string]int64{"a": 7}},
+		{name: "not uploaded", held: slots.Of(1), want: []string{"c"}},
+		{
+			name:    "uploaded for earlier loss",
+			held:    slots.Of(1),
+			uploads: map[string]int64{"a": 6, "b": 9},
+			want:    []string{"c"},
+		},
+		{name: "uploaded for later loss", held: slots.Of(1), uploads: map[string]int64{"a": 8}},
+		{name: "no shared slots", held: slots.Of(7)},
+		{name: "also lost, not uploaded", held: slots.Of(7), lost: slots.Of(1), want: []string{"c"}},
+		{name: "also lost, uploaded", held: slots.Of(7), lost: slots.Of(1), uploads: map[string]int64{"a": 7}},
 	} {
-		c := registry.Entry{Name: "c", Held: tc.held, Lost: tc.lost, RecoveryUploads: tc.uploads}
-		require.Equal(t, tc.want, l.PendingUploaders([]registry.Entry{a, b, c}), name)
+		t.Run(tc.name, func(t *testing.T) {
+			c := registry.Entry{Name: "c", Held: tc.held, Lost: tc.lost, RecoveryUploads: tc.uploads}
+			require.Equal(t, tc.want, l.PendingUploaders([]registry.Entry{a, b, c}))
+		})
 	}
 }
 
@@ -42,9 +50,9 @@ func TestLosses(t *testing.T) {
 	}
 	markers := []registry.Entry{{Name: "marker", Held: slots.Of(6), Written: noon, UnderReplicated: true}}
 	require.Equal(t, []Loss{
-		{"dead", noon.Add(time.Second).UnixMilli(), slots.Of(1, 2), true},
-		{"lost", noon.UnixMilli(), slots.Of(4), false},
-		{"marker", noon.UnixMilli(), slots.Of(6), true},
+		{Name: "dead", Time: noon.Add(time.Second).UnixMilli(), Slots: slots.Of(1, 2), RemoveEntry: true},
+		{Name: "lost", Time: noon.UnixMilli(), Slots: slots.Of(4)},
+		{Name: "marker", Time: noon.UnixMilli(), Slots: slots.Of(6), RemoveEntry: true},
 	}, Losses(ingesters, markers, []string{"dead"}))
 }
 

@@ -74,8 +74,10 @@ func TestWithoutDeparted(t *testing.T) {
 
 func TestCompleteSince(t *testing.T) {
 	// The arguments are the replicas before and after, the previous result, the last time that slots moved, and now.
-	ab, b := []Replica{{Name: "a"}, {Name: "b"}}, []Replica{{Name: "b"}}
-	later, moved := noon.Add(time.Hour), noon.Add(-time.Hour)
+	ab := []Replica{{Name: "a"}, {Name: "b"}}
+	b := []Replica{{Name: "b"}}
+	later := noon.Add(time.Hour)
+	moved := noon.Add(-time.Hour)
 	require.Equal(t, noon, completeSince(nil, ab, time.Time{}, moved, noon), "first observation")
 	require.Equal(t, noon, completeSince(ab, ab, noon, moved, later))
 	require.Equal(t, noon, completeSince(b, ab, noon, moved, later), "replica added")
@@ -103,21 +105,36 @@ func TestCountDistributors(t *testing.T) {
 	}
 	const both = gossip.Distributor | gossip.Ingester
 	active := member(both, true, gossip.Active, 0)
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name    string
 		members []gossip.Member
 		want    int
 	}{
-		"no members": {nil, 0},
-		"mixed roles": {[]gossip.Member{
-			member(gossip.Ingester, true, gossip.Active, 0), member(gossip.Distributor, true, gossip.Active, 0), active,
-		}, 2},
-		"unreachable": {[]gossip.Member{member(both, false, gossip.Active, time.Minute), active}, 1},
-		"suspect":     {[]gossip.Member{member(both, false, gossip.Active, time.Second), active}, 2},
-		"starting or leaving": {[]gossip.Member{
-			member(both, true, gossip.Starting, 0), member(both, true, gossip.Leaving, 0), active,
-		}, 1},
+		{name: "no members", members: nil, want: 0},
+		{
+			name: "mixed roles",
+			members: []gossip.Member{
+				member(gossip.Ingester, true, gossip.Active, 0), member(gossip.Distributor, true, gossip.Active, 0), active,
+			},
+			want: 2,
+		},
+		{
+			name:    "unreachable",
+			members: []gossip.Member{member(both, false, gossip.Active, time.Minute), active},
+			want:    1,
+		},
+		{name: "suspect", members: []gossip.Member{member(both, false, gossip.Active, time.Second), active}, want: 2},
+		{
+			name: "starting or leaving",
+			members: []gossip.Member{
+				member(both, true, gossip.Starting, 0), member(both, true, gossip.Leaving, 0), active,
+			},
+			want: 1,
+		},
 	} {
-		require.Equal(t, c.want, CountDistributors(&gossip.Snapshot{Members: c.members}, noon), name)
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, CountDistributors(&gossip.Snapshot{Members: c.members}, noon))
+		})
 	}
 }
 
@@ -140,8 +157,10 @@ func TestHeldByPeers(t *testing.T) {
 func TestBoundMissingData(t *testing.T) {
 	cfg := Config{ReplicationFactor: 3}
 	newest := func(at time.Time) int64 { return at.Add(maxClockSkew).UnixMilli() }
-	dead, unseen := Replica{Name: "dead", Unreachable: true, since: noon}, Replica{Name: "unseen", Unreachable: true}
-	lost, alive := Replica{Name: "lost", Lost: slots.Of(1), since: noon}, Replica{Name: "alive"}
+	dead := Replica{Name: "dead", Unreachable: true, since: noon}
+	unseen := Replica{Name: "unseen", Unreachable: true}
+	lost := Replica{Name: "lost", Lost: slots.Of(1), since: noon}
+	alive := Replica{Name: "alive"}
 	firstContact := noon.Add(-time.Hour)
 
 	// bounds returns each replica's MissingUntil, which is 0 if there is no bound.
