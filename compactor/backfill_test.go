@@ -117,46 +117,66 @@ func TestDeduplicationAfterRetention(t *testing.T) {
 
 // Blocks of a newer format may refer to any object, so the compactor neither writes nor deletes anything.
 func TestUnsupportedVersion(t *testing.T) {
-	for _, resolution := range []int64{0, hour} {
-		env := newReplicatedEnv(t, newMemBucket())
-		future := &block.Manifest{Version: block.Version + 1, Resolution: resolution}
-		future.From, future.To = testDay.UnixMilli(), testDay.UnixMilli()+24*hour
-		require.NoError(t, catalog.New(env.bucket).UploadManifest(t.Context(), tenant, future))
-		err := catalogtest.Update(t.Context(), env.bucket, tenant, func(*catalog.Version) (*catalog.Commit, error) {
-			return &catalog.Commit{Add: catalog.Refs(future)}, nil
+	for _, tc := range []struct {
+		name       string
+		resolution int64
+	}{
+		{name: "raw"},
+		{name: "downsampled", resolution: hour},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			env := newReplicatedEnv(t, newMemBucket())
+			future := &block.Manifest{Version: block.Version + 1, Resolution: tc.resolution}
+			future.From, future.To = testDay.UnixMilli(), testDay.UnixMilli()+24*hour
+			require.NoError(t, catalog.New(env.bucket).UploadManifest(t.Context(), tenant, future))
+			err := catalogtest.Update(t.Context(), env.bucket, tenant, func(*catalog.Version) (*catalog.Commit, error) {
+				return &catalog.Commit{Add: catalog.Refs(future)}, nil
+			})
+			require.NoError(t, err)
+			require.NoError(t, env.bucket.Upload(t.Context(), block.TenantPrefix(tenant)+"/v2/data", strings.NewReader("x")))
+			objects := func() (names []string) {
+				add := func(name string) error {
+					names = append(names, name)
+					return nil
+				}
+				require.NoError(t, env.bucket.Iter(t.Context(), "", add, objstore.WithRecursiveIter()))
+				return names
+			}
+			before := objects()
+			c := env.newCompactor(afterWait)
+			for days := range 3 {
+				c.opts.Now = func() time.Time { return afterWait.AddDate(0, 0, days) }
+				require.False(t, c.RunOnce(t.Context()))
+			}
+			require.Equal(t, before, objects())
+			require.Equal(t, 3., testutil.ToFloat64(c.metrics.failures))
 		})
-		require.NoError(t, err)
-		require.NoError(t, env.bucket.Upload(t.Context(), block.TenantPrefix(tenant)+"/v2/data", strings.NewReader("x")))
-		objects := func() (names []string) {
-			add := func(name string) error { names = append(names, name); return nil }
-			require.NoError(t, env.bucket.Iter(t.Context(), "", add, objstore.WithRecursiveIter()))
-			return names
-		}
-		before, c := objects(), env.newCompactor(afterWait)
-		for days := range 3 {
-			c.opts.Now = func() time.Time { return afterWait.AddDate(0, 0, days) }
-			require.False(t, c.RunOnce(t.Context()))
-		}
-		require.Equal(t, before, objects())
-		require.Equal(t, 3., testutil.ToFloat64(c.metrics.failures))
 	}
 }
 
 // Backfilling a counter-like or native histogram series into a gauge metric must not change which aggregates are stored
 // for the metric's existing series.
 func TestBackfillWithDifferentAggregateKind(t *testing.T) {
-	for _, h := range []*histogram.Histogram{nil, tsdbutil.GenerateTestHistogram(1)} {
-		env := newMonthEnv(t, exceptImported)
-		buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
-			for k := range int64(2500) {
-				_, err := app.Append(0, labels.FromStrings("__name__", "util", "team", "imported"), 0,
-					testDay.UnixMilli()+env.startHour*hour+k*15000, float64(k), h, nil, storage.AppendV2Options{})
-				require.NoError(t, err)
-			}
-		}))
-		env.advance()
-		require.Contains(t, []block.AggregateKind{block.KindExact, block.KindRounded}, env.retained(hour)[0].Kind("util"))
-		require.Contains(t, env.seriesIn(append(env.liveBlocks(), env.retained(hour)...)), "util/imported")
+	for _, tc := range []struct {
+		name      string
+		histogram *histogram.Histogram
+	}{
+		{name: "counter"},
+		{name: "native histogram", histogram: tsdbutil.GenerateTestHistogram(1)},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			env := newMonthEnv(t, exceptImported)
+			buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+				for k := range int64(2500) {
+					_, err := app.Append(0, labels.FromStrings("__name__", "util", "team", "imported"), 0,
+						testDay.UnixMilli()+env.startHour*hour+k*15000, float64(k), tc.histogram, nil, storage.AppendV2Options{})
+					require.NoError(t, err)
+				}
+			}))
+			env.advance()
+			require.Contains(t, []block.AggregateKind{block.KindExact, block.KindRounded}, env.retained(hour)[0].Kind("util"))
+			require.Contains(t, env.seriesIn(append(env.liveBlocks(), env.retained(hour)...)), "util/imported")
+		})
 	}
 }
 

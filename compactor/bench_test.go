@@ -19,12 +19,18 @@ import (
 // BenchmarkMerge merges three replicas of a 2h block, and twelve 2h blocks into a daily block.
 func BenchmarkMerge(b *testing.B) {
 	const series, samples = 2_000, 480
-	for name, c := range map[string]struct{ ranges, replicas int }{"replicas": {1, 3}, "day": {12, 1}} {
-		b.Run(name, func(b *testing.B) {
+	for _, tc := range []struct {
+		name             string
+		ranges, replicas int
+	}{
+		{name: "replicas", ranges: 1, replicas: 3},
+		{name: "day", ranges: 12, replicas: 1},
+	} {
+		b.Run(tc.name, func(b *testing.B) {
 			bkt, err := bucket.OpenDir(b.TempDir())
 			require.NoError(b, err)
-			for n := range c.ranges * c.replicas {
-				from := testDay.Add(time.Duration(n/c.replicas) * 2 * time.Hour)
+			for n := range tc.ranges * tc.replicas {
+				from := testDay.Add(time.Duration(n/tc.replicas) * 2 * time.Hour)
 				buildtest.Upload(b, bkt, tenant, blocktest.Write(b, func(app storage.AppenderV2) {
 					for i := range series {
 						ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%10),

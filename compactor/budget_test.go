@@ -42,7 +42,8 @@ func newBudgetedEnv(t *testing.T, series []realdata.Series) *testEnv {
 	b, err := tsdb.OpenBlock(nil, dir, nil, nil)
 	require.NoError(t, err)
 	defer b.Close()
-	env, shipper := &testEnv{t: t, bucket: newMemBucket(), budgeted: true}, build.Shipper{Ranges: block.Ranges(2 * hour)}
+	env := &testEnv{t: t, bucket: newMemBucket(), budgeted: true}
+	shipper := build.Shipper{Ranges: block.Ranges(2 * hour)}
 	_, err = shipper.Upload(t.Context(), catalog.New(env.bucket), tenant, t.TempDir(), b)
 	require.NoError(t, err)
 	return env
@@ -80,12 +81,15 @@ func TestDownsamplingBudget(t *testing.T) {
 		for _, seconds := range []time.Duration{15, 30, 60, 300, 600} {
 			interval := seconds * time.Second
 			t.Run(fmt.Sprint(dataset, "/", interval), func(t *testing.T) {
-				if testing.Short() && (dataset != "dcgm-10m" || seconds != 15 && seconds != 300) {
+				inFastSuite := dataset == "dcgm-10m" && (seconds == 15 || seconds == 300)
+				if testing.Short() && !inFastSuite {
 					t.Skip("the fast suite has one dataset, with and without 5m aggregates")
 				}
 				env := newRealEnv(t, dataset, interval)
 				env.compactAt(env.newCompactor(afterWait), afterWait)
-				day, fine, coarse := env.liveBlocks()[0], env.downsampledAt(hour/12), env.downsampledAt(hour)
+				day := env.liveBlocks()[0]
+				fine := env.downsampledAt(hour / 12)
+				coarse := env.downsampledAt(hour)
 				raw := float64(env.storedBytes(day))
 				ratio := 1 + float64(env.storedBytes(fine, coarse))/raw
 				t.Logf("raw %.2f B/sample, all resolutions %.2f times that; of %d metrics, 5m has %d and 1h has %d (%.2f)",
@@ -134,7 +138,9 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 			require.Equal(t, c.expires, env.previewExpiresRaw(rules, afterWait))
 			env.compactAt(compactor, afterWait)
 			env.compactAt(compactor, afterWait.AddDate(0, 0, 8))
-			raw, fine, coarse := env.liveBlocks()[0], env.downsampledAt(hour/12), env.downsampledAt(hour)
+			raw := env.liveBlocks()[0]
+			fine := env.downsampledAt(hour / 12)
+			coarse := env.downsampledAt(hour)
 			require.LessOrEqual(t, env.storedBytes(raw, fine, coarse), before+1000, "only manifests may grow")
 			if !c.expires {
 				require.Equal(t, day.Name(), raw.Name())

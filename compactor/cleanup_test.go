@@ -20,20 +20,23 @@ import (
 )
 
 func TestDamagedManifestIsRestored(t *testing.T) {
-	for name, damage := range map[string]func(env *testEnv, manifest string){
-		"deleted": func(env *testEnv, manifest string) { require.NoError(t, env.bucket.Delete(t.Context(), manifest)) },
-		"corrupt": func(env *testEnv, manifest string) {
+	for _, tc := range []struct {
+		name   string
+		damage func(env *testEnv, manifest string)
+	}{
+		{"deleted", func(env *testEnv, manifest string) { require.NoError(t, env.bucket.Delete(t.Context(), manifest)) }},
+		{"corrupt", func(env *testEnv, manifest string) {
 			env.modifyObject(manifest, func(b []byte) []byte { return b[1:] })
-		},
+		}},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			env := newReplicatedEnv(t, newMemBucket())
 			c := env.newCompactor(afterWait)
 			env.compactAt(c, afterWait)
 			env.compactAt(c, afterWait.Add(3*time.Hour))
 			manifest := env.liveBlocks()[0].Name()
 			for range 2 { // The repair must restore the backup too.
-				damage(env, manifest)
+				tc.damage(env, manifest)
 				blocks, err := catalogtest.Raw(t.Context(), env.bucket, tenant)
 				require.ErrorContains(t, err, manifest)
 				require.Len(t, blocks, 1)
@@ -56,7 +59,8 @@ type interleavingBucket struct {
 }
 
 func (b *interleavingBucket) step() {
-	if b.n--; b.n == 0 {
+	b.n--
+	if b.n == 0 {
 		b.interrupt()
 	}
 }
@@ -85,7 +89,8 @@ func TestConcurrentCleanup(t *testing.T) {
 				require.NoError(t, err)
 			}
 		}))
-		first, second := env.newCompactor(afterWait), env.newCompactor(afterWait)
+		first := env.newCompactor(afterWait)
+		second := env.newCompactor(afterWait)
 		first.opts.ReplicaLabels = func(string) []string { return []string{"replica"} }
 		env.compactAt(first, afterWait)
 		env.compactAt(first, afterWait.Add(3*time.Hour))
@@ -108,15 +113,23 @@ func TestConcurrentCleanup(t *testing.T) {
 }
 
 func TestNothingIsDeletedWhileTheCatalogIsDamaged(t *testing.T) {
-	for name, commits := range map[string][2]int64{"missing": {1, 99}, "damaged": {3, 3}, "rolled back": {9, 99}} {
-		t.Run(name, func(t *testing.T) {
+	for _, tc := range []struct {
+		name        string
+		first, last int64 // The numbers of the commits to delete.
+	}{
+		{name: "missing", first: 1, last: 99},
+		{name: "damaged", first: 3, last: 3},
+		{name: "rolled back", first: 9, last: 99},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
 			env := newReplicatedEnv(t, newMemBucket())
 			c := env.newCompactor(afterWait)
 			env.compactAt(c, afterWait)
-			for n := commits[0]; n <= commits[1]; n++ {
+			for n := tc.first; n <= tc.last; n++ {
 				require.NoError(t, bucket.Delete(t.Context(), env.bucket, catalog.CommitName(tenant, n)))
 			}
-			before, diskless := env.objectsWith(""), env.newCompactor(afterWait)
+			before := env.objectsWith("")
+			diskless := env.newCompactor(afterWait)
 			for days := 1; days < 30; days += 8 {
 				env.compactAt(c, afterWait.AddDate(0, 0, days))
 				env.compactAt(diskless, afterWait.AddDate(0, 0, days))
@@ -131,6 +144,7 @@ func TestUndoWindowCountsRunningTime(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadSeries(0, 24, "util/home", "util/guests")
 	env.deleteTeamAfter(5*time.Hour, "guests", 0, 24, time.Now())
+	// Each compactor runs for one of the five hours of the window, while its wall clock jumps by a year.
 	for restarts := range 5 {
 		require.EqualValues(t, 2*1440, env.liveBlocks()[0].Samples)
 		c := env.newCompactor(afterWait)

@@ -64,23 +64,27 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 		for replica := range 3 {
 			buildtest.Upload(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 				for i := range 6 {
+					isHistogram := i == 5
 					ls := labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i))
 					for k := range 24 {
-						if (k+i+rangeIdx)%7 == replica {
-							continue // Missed by this ingester.
+						missedBy := (k + i + rangeIdx) % 7 // Above 2, all three ingesters have the sample.
+						if missedBy == replica {
+							continue
 						}
 						ts := testDay.Add(time.Duration(rangeIdx)*2*time.Hour + time.Duration(k)*5*time.Minute).UnixMilli()
 						n := int64(rangeIdx*24 + k)
-						v, h := float64(n), (*histogram.Histogram)(nil)
-						if i == 5 {
-							v, h = 0, tsdbutil.GenerateTestHistogram(n%50)
-						} else if k == 3 && replica == rangeIdx%3 && (k+i+rangeIdx)%7 > 2 {
+						v := float64(n)
+						var h *histogram.Histogram
+						if isHistogram {
+							v = 0
+							h = tsdbutil.GenerateTestHistogram(n % 50)
+						} else if k == 3 && replica == rangeIdx%3 && missedBy > 2 {
 							v = -1 // Both other ingesters have this sample and outvote it.
 						}
 						_, err := app.Append(0, ls, 0, ts, v, h, nil, storage.AppendV2Options{})
 						require.NoError(t, err)
 						want := fmt.Sprint(n)
-						if i == 5 {
+						if isHistogram {
 							want = fmt.Sprint(tsdbutil.GenerateTestHistogram(n % 50).Count)
 						}
 						env.want[fmt.Sprint(ls, ts)] = want
@@ -110,7 +114,8 @@ func (env *testEnv) requireSamples() {
 	require.NoError(env.t, err)
 	got := map[string]string{}
 	for _, s := range set {
-		it, prev := s.Iterator(nil), int64(0)
+		it := s.Iterator(nil)
+		prev := int64(0)
 		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 			require.Greater(env.t, it.AtT(), prev)
 			prev = it.AtT()
@@ -141,7 +146,8 @@ func (env *testEnv) newCompactor(now time.Time) *Compactor {
 }
 
 func (c *Compactor) setBucket(bkt objstore.Bucket) {
-	c.opts.Bucket, c.opts.Catalog.Bucket = &bucket.Client{Bucket: bkt}, bkt
+	c.opts.Bucket = &bucket.Client{Bucket: bkt}
+	c.opts.Catalog.Bucket = bkt
 }
 
 func newMemBucket() *bucket.Client { return &bucket.Client{Bucket: objstore.NewInMemBucket()} }
@@ -149,14 +155,19 @@ func newMemBucket() *bucket.Client { return &bucket.Client{Bucket: objstore.NewI
 func TestMergeDailyBlock(t *testing.T) {
 	fsBucket, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	for name, b := range map[string]*bucket.Client{
-		"filesystem": fsBucket, "in-memory": newMemBucket(), "S3": blocktest.NewS3(t).Client,
+	for _, tc := range []struct {
+		name string
+		b    *bucket.Client
+	}{
+		{"filesystem", fsBucket},
+		{"in-memory", newMemBucket()},
+		{"S3", blocktest.NewS3(t).Client},
 	} {
-		t.Run(name, func(t *testing.T) {
-			if testing.Short() && name != "in-memory" {
+		t.Run(tc.name, func(t *testing.T) {
+			if testing.Short() && tc.name != "in-memory" {
 				t.Skip("skipping slow bucket in short mode")
 			}
-			env := newReplicatedEnv(t, b)
+			env := newReplicatedEnv(t, tc.b)
 			env.requireSamples()
 			require.Len(t, env.liveBlocks(), 3*numRanges)
 			c := env.newCompactor(afterWait)
@@ -261,7 +272,10 @@ func TestSkipsUnownedJobs(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
 	c := env.newCompactor(afterWait)
 	var keys []string
-	c.opts.Owns = func(key string) bool { keys = append(keys, key); return false }
+	c.opts.Owns = func(key string) bool {
+		keys = append(keys, key)
+		return false
+	}
 	require.False(t, c.RunOnce(t.Context()))
 	require.Len(t, env.liveBlocks(), 3*numRanges)
 	// The compactor asks about the tenant's cleanup, and about the merge job, whose key is <duration>/<start> in ms.
@@ -281,7 +295,9 @@ func (env *testEnv) modifyObject(object string, f func([]byte) []byte) {
 // Three ingesters must not outvote an imported day, which has a single source.
 func TestResentValuesDoNotChangeADay(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket(), want: map[string]string{}}
-	ls, first, last := labels.FromStrings("__name__", "x"), testDay.UnixMilli(), testDay.Add(20*time.Hour).UnixMilli()
+	ls := labels.FromStrings("__name__", "x")
+	first := testDay.UnixMilli()
+	last := testDay.Add(20 * time.Hour).UnixMilli()
 	upload := func(v float64, times ...int64) {
 		buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 			for _, ts := range times {

@@ -172,11 +172,14 @@ func (sim *simulation) writeTSDBBlock(from time.Time, length time.Duration, back
 		offset = time.Duration(1+sim.rng.IntN(1e6)) * time.Millisecond
 	}
 	dir := blocktest.Write(sim.t, func(app storage.AppenderV2) {
-		add := func(ls labels.Labels, k int, h bool) {
+		add := func(ls labels.Labels, k int, isHistogram bool) {
 			ts := from.Add(length*time.Duration(k)/3 + offset).UnixMilli()
-			v, hist, text := float64(ts/1000), (*histogram.Histogram)(nil), fmt.Sprint(float64(ts/1000))
-			if h {
-				v, hist = 0, tsdbutil.GenerateTestHistogram(ts/1000%50)
+			v := float64(ts / 1000)
+			text := fmt.Sprint(v)
+			var hist *histogram.Histogram
+			if isHistogram {
+				v = 0
+				hist = tsdbutil.GenerateTestHistogram(ts / 1000 % 50)
 				text = fmt.Sprint(hist.Count)
 			}
 			_, err := app.Append(0, ls, 0, ts, v, hist, nil, storage.AppendV2Options{})
@@ -212,9 +215,11 @@ func sampleKey(ls labels.Labels, ts int64) string {
 
 // upload uploads a block for a random time range in the two days after simStart.
 func (sim *simulation) upload(backfill bool) {
-	from, length := simStart.Add(time.Duration(sim.rng.IntN(24))*2*time.Hour), 2*time.Hour
+	from := simStart.Add(time.Duration(sim.rng.IntN(24)) * 2 * time.Hour)
+	length := 2 * time.Hour
 	if sim.rng.IntN(20) == 0 { // An ingester with a different block duration.
-		from, length = simStart.Add(21*time.Hour), 6*time.Hour
+		from = simStart.Add(21 * time.Hour)
+		length = 6 * time.Hour
 	}
 	buildtest.Upload(sim.t, sim.bucket, tenant, sim.writeTSDBBlock(from, length, backfill), "replica")
 }
@@ -276,7 +281,8 @@ func (sim *simulation) verify() {
 	for tries := 0; ; tries++ {
 		view, err := sim.reader.View(sim.t.Context(), tenant)
 		require.NoError(sim.t, err)
-		if err = sim.compare(view.Raw(minTime, maxTime), minTime, maxTime, "all"); err == nil {
+		err = sim.compare(view.Raw(minTime, maxTime), minTime, maxTime, "all")
+		if err == nil {
 			break
 		}
 		if !sim.corrupted || tries > 5 { // Each failure makes the store skip one corrupt block, so retry.
@@ -312,7 +318,8 @@ func (sim *simulation) compare(blocks []*block.Manifest, mint, maxt int64, desc 
 	}
 	got := map[string]string{}
 	for _, s := range set {
-		it, prev := s.Iterator(nil), int64(0)
+		it := s.Iterator(nil)
+		prev := int64(0)
 		for typ := it.Next(); typ != chunkenc.ValNone; typ = it.Next() {
 			require.Greater(sim.t, it.AtT(), prev)
 			prev = it.AtT()
@@ -349,9 +356,11 @@ func (sim *simulation) compare(blocks []*block.Manifest, mint, maxt int64, desc 
 
 func TestNoDataLossUnderFaults(t *testing.T) {
 	steps := []time.Duration{time.Minute, 5 * time.Minute, time.Hour, 3 * time.Hour, 30 * time.Hour}
-	seeds, passes := uint64(5), 30
+	seeds := uint64(5)
+	passes := 30
 	if testing.Short() {
-		seeds, passes = 2, 10
+		seeds = 2
+		passes = 10
 	}
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

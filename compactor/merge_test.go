@@ -198,21 +198,27 @@ func (env *testEnv) compactWithBackfill(c *Compactor, now time.Time) (first, sec
 
 // If a new daily block is corrupt, the blocks that it replaced are kept and merged again.
 func TestCorruptBlockDoesNotSupersede(t *testing.T) {
-	for name, corrupt := range map[string]func(env *testEnv, object string){
-		"missing": func(env *testEnv, object string) { require.NoError(env.t, env.bucket.Delete(env.t.Context(), object)) },
-		"bit flip": func(env *testEnv, object string) {
-			env.modifyObject(object, func(b []byte) []byte { b[len(b)/2] ^= 1; return b })
-		},
-		"truncated": func(env *testEnv, object string) {
+	for _, tc := range []struct {
+		name    string
+		corrupt func(env *testEnv, object string)
+	}{
+		{"missing", func(env *testEnv, object string) { require.NoError(env.t, env.bucket.Delete(env.t.Context(), object)) }},
+		{"bit flip", func(env *testEnv, object string) {
+			env.modifyObject(object, func(b []byte) []byte {
+				b[len(b)/2] ^= 1
+				return b
+			})
+		}},
+		{"truncated", func(env *testEnv, object string) {
 			env.modifyObject(object, func(b []byte) []byte { return b[:len(b)/2] })
-		},
+		}},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			env := &testEnv{t: t, bucket: newMemBucket()}
 			now := time.Now().Add(time.Hour)
 			c := env.newCompactor(now)
 			_, second := env.compactWithBackfill(c, now)
-			corrupt(env, second.Objects(tenant)[1])
+			tc.corrupt(env, second.Objects(tenant)[1])
 			c = env.newCompactor(now)
 			for hours := 49; hours < 60; hours++ {
 				env.compactAt(c, now.Add(time.Duration(hours)*time.Hour))
@@ -289,12 +295,14 @@ func TestBlockRepairedByCleaner(t *testing.T) {
 		}
 	}))
 	now := time.Now().Add(time.Hour)
-	cleaner, writer := env.newCompactor(now), env.newCompactor(now)
+	cleaner := env.newCompactor(now)
+	writer := env.newCompactor(now)
 	// The owner of the bare tenant key runs the cleanup. All other keys belong to jobs that write blocks.
 	cleaner.opts.Owns = func(key string) bool { return key == tenant }
 	writer.opts.Owns = func(key string) bool { return key != tenant }
 	replicaLabels := func(string) []string { return []string{"replica"} }
-	cleaner.opts.ReplicaLabels, writer.opts.ReplicaLabels = replicaLabels, replicaLabels
+	cleaner.opts.ReplicaLabels = replicaLabels
+	writer.opts.ReplicaLabels = replicaLabels
 	env.compactAt(writer, now)
 	deduplicated := env.dailyBlock("replica")
 	require.NotNil(t, deduplicated)

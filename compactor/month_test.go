@@ -94,7 +94,8 @@ type monthEnv struct {
 func newMonthEnv(t *testing.T, rule string) *monthEnv {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
 	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
-	env.c, env.startHour = env.newCompactor(env.now), (month.From-testDay.UnixMilli())/hour
+	env.c = env.newCompactor(env.now)
+	env.startHour = (month.From - testDay.UnixMilli()) / hour
 	env.uploadSeries(int(env.startHour), 48, "util/home", "util/guests", "util/secret")
 	env.applyRules(rule)
 	return env

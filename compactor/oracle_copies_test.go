@@ -1,7 +1,7 @@
 package compactor
 
 import (
-	"cmp"
+	"errors"
 	"maps"
 	"slices"
 	"strconv"
@@ -103,7 +103,7 @@ func (o *oracle) readProjection(m *block.Manifest) (map[sample]bool, error) {
 		ids, idIndex, idErr := v.Column("id")
 		replicas, replicaIndex, replicaErr := v.Column("replica")
 		present, _, valuesErr := v.Append(1, nil, nil)
-		if err := cmp.Or(idErr, replicaErr, valuesErr); err != nil {
+		if err := errors.Join(idErr, replicaErr, valuesErr); err != nil {
 			return nil, err
 		}
 		for _, i := range present {
@@ -111,7 +111,7 @@ func (o *oracle) readProjection(m *block.Manifest) (map[sample]bool, error) {
 			if err != nil {
 				return nil, err
 			}
-			found[sample{metric, replicas[replicaIndex[i]], t}] = true
+			found[sample{Metric: metric, Replica: replicas[replicaIndex[i]], T: t}] = true
 		}
 	}
 	return found, nil

@@ -74,7 +74,7 @@ type oracle struct {
 
 	effects  map[string]func(*catalog.Commit) // By the commit's reason. They are nil once applied.
 	samples  map[sample]*fate
-	masks    map[int64]mask             // Those that also apply to later uploads, by operation.
+	masks    map[int64]mask             // The masks that also apply to later uploads, by operation.
 	finalAt  map[int64]time.Duration    // The earliest end of each undo window.
 	lastLive map[string]time.Duration   // By object.
 	copies   map[string]map[sample]bool // What disposable blocks store, by manifest.
@@ -95,6 +95,7 @@ func newOracle(ctx context.Context, f format, totals map[string]int) *oracle {
 	}
 }
 
+// check records the first violation, and returns ok.
 func (o *oracle) check(ok bool, format string, args ...any) bool {
 	if !ok && o.violation == nil {
 		o.violation = fmt.Errorf(format, args...)
@@ -119,7 +120,7 @@ func (o *oracle) add(samples []sample, backfill int64) {
 }
 
 func (o *oracle) mask(id int64, metric string, tr block.TimeRange) {
-	o.masks[id] = mask{metric, tr}
+	o.masks[id] = mask{metric: metric, TimeRange: tr}
 	for s, f := range o.samples {
 		if s.Metric == metric && s.in(tr) {
 			f.maskedBy[id] = true
@@ -137,7 +138,13 @@ func (o *oracle) undo(id int64) {
 
 func (o *oracle) erase(op catalog.Operation) {
 	o.finalAt[op.ID] = o.now
-	metric := map[catalog.Kind]string{catalog.KindRetention: "debug", catalog.KindDeduplication: "ha"}[op.Kind]
+	var metric string // The only metric that the operation can remove.
+	switch op.Kind {
+	case catalog.KindRetention:
+		metric = "debug"
+	case catalog.KindDeduplication:
+		metric = "ha"
+	}
 	for s, f := range o.samples {
 		if s.Metric == metric && slices.ContainsFunc(op.Targets, func(t catalog.Target) bool { return s.in(t.TimeRange()) }) {
 			f.removable = o.now
@@ -157,20 +164,25 @@ func (o *oracle) Delete(ctx context.Context, name string) error {
 }
 
 func (o *oracle) Upload(ctx context.Context, name string, r io.Reader, options ...objstore.ObjectUploadOption) error {
-	if err := o.InMemBucket.Upload(ctx, name, r, options...); err != nil || !strings.Contains(name, "/catalog/") {
+	if err := o.InMemBucket.Upload(ctx, name, r, options...); err != nil {
 		return err
 	}
+	if !strings.Contains(name, "/catalog/") {
+		return nil
+	}
+
 	for name := range o.liveObjects() {
 		o.lastLive[name] = o.now
 	}
 	c, err := catalog.ReadCommit(ctx, o, tenant, o.listing.Version.Number+1)
-	if o.check(err == nil, "%s is not the next commit: %v", name, err) {
-		o.count(string(c.Kind), c.Number, c.Reason, len(c.Add), len(c.Retire))
-		o.listing, err = catalog.LoadVersion(ctx, o, o.listing.Version.Apply(c), o.listing)
-		o.check(cmp.Or(err, o.listing.RawDamage, o.listing.DownsampledDamage) == nil, "a manifest is missing")
-		o.apply(c)
-		o.compare()
+	if !o.check(err == nil, "%s is not the next commit: %v", name, err) {
+		return nil
 	}
+	o.count(string(c.Kind), c.Number, c.Reason, len(c.Add), len(c.Retire))
+	o.listing, err = catalog.LoadVersion(ctx, o, o.listing.Version.Apply(c), o.listing)
+	o.check(err == nil && o.listing.RawDamage == nil && o.listing.DownsampledDamage == nil, "a manifest is missing")
+	o.apply(c)
+	o.compare()
 	return nil
 }
 
@@ -199,39 +211,49 @@ func (o *oracle) apply(c *catalog.Commit) {
 	}
 }
 
-// compare checks the newest version.
+// compare checks the newest version against the model. A sample must be visible exactly if nothing masks it. Only
+// retention and deduplication are exempt, and they must hide a sample for an undo window before they remove it.
 func (o *oracle) compare() {
 	visible, err := o.visible(o, o.listing)
 	stored, storedErr := o.format.read(o.ctx, o, catalog.Live(o.listing.Raw))
-	o.check(cmp.Or(err, storedErr) == nil, "unreadable version: %v", cmp.Or(err, storedErr))
+	o.check(err == nil, "unreadable version: %v", err)
+	o.check(storedErr == nil, "unreadable version: %v", storedErr)
 	o.versions = append(o.versions, visible)
 	o.compareCopies(visible)
 	settings := cmp.Or(o.listing.Version.Settings, &catalog.Settings{})
 	for s, f := range maps.Clone(o.samples) {
-		merged := sample{s.Metric, "", s.T}
+		merged := sample{Metric: s.Metric, Replica: "", T: s.T}
 		expires := s.Metric == "debug" && len(settings.Retention) > 0
 		deduplicates := s.Replica != "" && len(settings.ReplicaLabels) > 0 && visible[merged]
 		rewritten := func(m *block.Manifest) bool { return s.in(m.TimeRange()) && len(m.Expired) > 0 }
 		if expires && stored[s] && f.hidden && o.now >= f.removable && slices.ContainsFunc(o.listing.Raw, rewritten) {
 			f.expired = true
 		}
+		wantVisible := len(f.maskedBy) == 0
+		if visible[s] == wantVisible || f.expired {
+			continue
+		}
+		if !o.check(expires || deduplicates, "%v is visible: %t, masked by %v", s, visible[s], f.maskedBy) {
+			continue
+		}
 		switch {
-		case visible[s] == (len(f.maskedBy) == 0), f.expired:
-		case !o.check(expires || deduplicates, "%v is visible: %t, masked by %v", s, visible[s], f.maskedBy):
 		case !stored[s]:
 			final := (f.hidden && o.now >= f.removable) || (deduplicates && o.isDeduplicated(s))
 			o.check(final, "%v was removed without an undo window", s)
 			o.count("removed " + s.Metric)
 			delete(o.samples, s)
 			if deduplicates {
+				// The deduplicated sample joins the model only at the end. Otherwise isDeduplicated would excuse the
+				// removal of other samples by the same commit.
 				defer func() { o.samples[merged] = &fate{} }()
 			}
 		case !f.hidden:
-			f.hidden, f.removable = true, o.now+simWindow
+			f.hidden = true
+			f.removable = o.now + simWindow
 		}
 	}
 	for s := range visible {
-		merged := s.Metric == "ha" && s.Replica == "" && !visible[sample{s.Metric, "a", s.T}]
+		merged := s.Metric == "ha" && s.Replica == "" && !visible[sample{Metric: s.Metric, Replica: "a", T: s.T}]
 		o.check(o.samples[s] != nil || merged, "%v has appeared", s)
 	}
 }
@@ -285,7 +307,7 @@ type format interface {
 	read(ctx context.Context, bkt objstore.Bucket, blocks []*block.Manifest) (map[sample]bool, error)
 }
 
-// parquetFormat is the real one.
+// parquetFormat is the real block format.
 type parquetFormat struct{ t *testing.T }
 
 func (parquetFormat) ranges() block.Ranges { return block.UTCDays }
@@ -319,7 +341,7 @@ func (parquetFormat) read(ctx context.Context, bkt objstore.Bucket, blocks []*bl
 	for _, s := range set {
 		it := s.Iterator(nil)
 		for it.Next() != chunkenc.ValNone {
-			samples[sample{s.Labels().Get("__name__"), s.Labels().Get("replica"), it.AtT()}] = true
+			samples[sample{Metric: s.Labels().Get("__name__"), Replica: s.Labels().Get("replica"), T: it.AtT()}] = true
 		}
 		err = cmp.Or(err, it.Err())
 	}
@@ -349,7 +371,8 @@ func (f cheapFormat) install(c *Compactor) {
 		samples := slices.Collect(maps.Keys(found))
 		for i, s := range samples {
 			if s.Metric == "ha" && (len(replicaLabels) > 0 || s.Replica == "") {
-				samples[i].Replica, m.ReplicaLabels = "", []string{"replica"}
+				samples[i].Replica = ""
+				m.ReplicaLabels = []string{"replica"}
 			}
 		}
 		return f.write(ctx, c.opts.Bucket, m, samples)
@@ -369,8 +392,11 @@ func (cheapFormat) write(
 		}
 	}
 	slices.Sort(file.Metrics)
-	file.Metrics, file.Bytes = slices.Compact(file.Metrics), int64(len(data))
-	m.Version, m.SeriesTable, m.Data = block.Version, file, []block.File{file}
+	file.Metrics = slices.Compact(file.Metrics)
+	file.Bytes = int64(len(data))
+	m.Version = block.Version
+	m.SeriesTable = file
+	m.Data = []block.File{file}
 	return m, bucket.WriteObject(ctx, bkt, path.Join(block.TenantPrefix(tenant), file.Name), data)
 }
 
@@ -379,11 +405,15 @@ func (cheapFormat) read(ctx context.Context, bkt objstore.Bucket, blocks []*bloc
 	for _, m := range blocks {
 		var samples []sample
 		data, err := bucket.ReadObject(ctx, bkt, m.Objects(tenant)[0], 1<<20)
-		if err := cmp.Or(err, json.Unmarshal(data, &samples)); err != nil {
+		if err != nil {
+			return nil, err
+		}
+		if err := json.Unmarshal(data, &samples); err != nil {
 			return nil, err
 		}
 		for _, s := range samples {
-			if !s.isMaskedIn(m) && (s.Metric != "debug" || len(m.Expired) == 0) {
+			expired := s.Metric == "debug" && len(m.Expired) > 0
+			if !s.isMaskedIn(m) && !expired {
 				found[s] = true
 			}
 		}

@@ -49,7 +49,9 @@ func (env *testEnv) delete(tomb *block.Tombstone, window time.Duration) {
 // importSeries is like uploadSeries, but exempts the samples from a tombstone, as the importer does.
 func (env *testEnv) importSeries(exempt *block.Tombstone, from, hours int, series ...string) {
 	env.t.Helper()
-	ctx, dir, source := env.t.Context(), env.t.TempDir(), &testEnv{t: env.t, bucket: newMemBucket()}
+	ctx := env.t.Context()
+	dir := env.t.TempDir()
+	source := &testEnv{t: env.t, bucket: newMemBucket()}
 	source.uploadSeries(from, hours, series...)
 	for _, m := range source.liveBlocks() {
 		require.NoError(env.t, catalog.Fetch(ctx, source.bucket, tenant, dir, m))
@@ -226,20 +228,24 @@ func TestCancelRestoresAllResolutions(t *testing.T) {
 // While a deletion is pending, samples that were imported after it stay apart from those that it masks.
 func TestImportDuringGracePeriod(t *testing.T) {
 	for _, cancel := range []bool{false, true} {
-		env, now := &testEnv{t: t, bucket: newMemBucket()}, time.Now()
-		env.uploadSeries(0, 24, "util/guests")
-		tomb := env.deleteTeamAfter(5*24*time.Hour, "guests", 0, 24, now)
-		env.importSeries(tomb, 0, 24, "temp/guests")
-		c, want := env.newCompactor(now), []string{"temp/guests"}
-		env.compactAt(c, now.AddDate(0, 0, 3))
-		require.Equal(t, want, env.seriesIn(env.liveBlocks()))
-		if cancel {
-			require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Undo(tomb.ID.String())))
-			want = append(want, "util/guests")
-		}
-		env.compactAt(c, now.AddDate(0, 0, 9))
-		require.Len(t, env.liveBlocks(), 1)
-		require.Equal(t, want, env.seriesIn(env.liveBlocks()))
+		t.Run(fmt.Sprint("cancel=", cancel), func(t *testing.T) {
+			env := &testEnv{t: t, bucket: newMemBucket()}
+			now := time.Now()
+			env.uploadSeries(0, 24, "util/guests")
+			tomb := env.deleteTeamAfter(5*24*time.Hour, "guests", 0, 24, now)
+			env.importSeries(tomb, 0, 24, "temp/guests")
+			c := env.newCompactor(now)
+			want := []string{"temp/guests"}
+			env.compactAt(c, now.AddDate(0, 0, 3))
+			require.Equal(t, want, env.seriesIn(env.liveBlocks()))
+			if cancel {
+				require.NoError(t, catalogtest.Update(t.Context(), env.bucket, tenant, catalog.Undo(tomb.ID.String())))
+				want = append(want, "util/guests")
+			}
+			env.compactAt(c, now.AddDate(0, 0, 9))
+			require.Len(t, env.liveBlocks(), 1)
+			require.Equal(t, want, env.seriesIn(env.liveBlocks()))
+		})
 	}
 }
 
@@ -250,11 +256,13 @@ func TestPartialDeletionDelaysExpiry(t *testing.T) {
 	env.uploadSeries(0, 24, "util/home", "temp/home")
 	env.c = env.newCompactor(env.now)
 	start := testDay.UnixMilli() + 90*60_000
-	for metric, end := range map[string]int64{"util": start + 10*60_000, "temp": start + 2} {
+	deleteUntil := func(metric string, end int64) {
 		tomb, err := block.NewTombstone(start+1, end, env.now, block.MetricSelector(metric))
 		require.NoError(t, err)
 		env.delete(tomb, 20*24*time.Hour)
 	}
+	deleteUntil("util", start+10*60_000) // Ten samples.
+	deleteUntil("temp", start+2)         // Between two samples.
 	env.applyRules("{} raw 1d, downsampled forever")
 	env.advance()
 	env.advance()
@@ -306,7 +314,8 @@ func TestTombstoneWaitsForIngesters(t *testing.T) {
 func TestDeletionAcrossGapDay(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
 	month := block.MonthRange(testDay.AddDate(0, 0, -40).UnixMilli())
-	env.c, env.startHour = env.newCompactor(env.now), (month.From-testDay.UnixMilli())/hour
+	env.c = env.newCompactor(env.now)
+	env.startHour = (month.From - testDay.UnixMilli()) / hour
 	env.uploadSeries(int(env.startHour), 48, "util/home", "util/guests")
 	env.uploadSeries(int(env.startHour)+48, 24, "util/home")
 	env.uploadSeries(int(env.startHour)+72, 24, "util/home", "util/guests")
@@ -352,7 +361,8 @@ func TestDeletionOnHeldDay(t *testing.T) {
 func TestDeletionAfterReplicaLabelRemoval(t *testing.T) {
 	env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
 	month := block.MonthRange(testDay.AddDate(0, 0, -70).UnixMilli())
-	env.c, env.startHour = env.newCompactor(env.now), (month.From-testDay.UnixMilli())/hour
+	env.c = env.newCompactor(env.now)
+	env.startHour = (month.From - testDay.UnixMilli()) / hour
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.uploadSeries(int(env.startHour), 48, "util/a", "util/b", "secret/a", "secret/b")
 	env.advance()

@@ -172,29 +172,31 @@ func TestRemovingAllRulesRestartsGracePeriod(t *testing.T) {
 // nor the expiry of raw samples leaves only one of them.
 func TestMixedSeriesOutlastDeduplication(t *testing.T) {
 	for _, shards := range []int{1, 4} {
-		env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
-		start := int((block.MonthRange(testDay.AddDate(0, 0, -70).UnixMilli()).From - testDay.UnixMilli()) / hour)
-		env.c = env.newCompactor(env.now)
-		env.c.cfg.MinShards = shards
-		env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
-		onDay := func(i int) []string { return env.seriesIn(env.liveBlocks()[i : i+1]) }
-		env.uploadSeries(start, 48, "load/a", "load/b", "util/a", "util/b", "rule/")
-		env.uploadSeries(start+22, 2, "load/")
-		env.advance()
-		require.Equal(t, []string{"load/", "load/a", "load/b", "rule/", "util/a", "util/b"}, onDay(0))
-		require.Equal(t, []string{"load/", "rule/", "util/"}, onDay(1))
-		require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.mixedDays))
+		t.Run(fmt.Sprint("shards=", shards), func(t *testing.T) {
+			env := &monthEnv{testEnv: &testEnv{t: t, bucket: newMemBucket()}, now: time.Now()}
+			start := int((block.MonthRange(testDay.AddDate(0, 0, -70).UnixMilli()).From - testDay.UnixMilli()) / hour)
+			env.c = env.newCompactor(env.now)
+			env.c.cfg.MinShards = shards
+			env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
+			onDay := func(i int) []string { return env.seriesIn(env.liveBlocks()[i : i+1]) }
+			env.uploadSeries(start, 48, "load/a", "load/b", "util/a", "util/b", "rule/")
+			env.uploadSeries(start+22, 2, "load/")
+			env.advance()
+			require.Equal(t, []string{"load/", "load/a", "load/b", "rule/", "util/a", "util/b"}, onDay(0))
+			require.Equal(t, []string{"load/", "rule/", "util/"}, onDay(1))
+			require.Equal(t, 1., testutil.ToFloat64(env.c.metrics.mixedDays))
 
-		env.applyRules("{} raw 1d, downsampled 1y")
-		env.advance()
-		require.Equal(t, []string{"load/", "load/a", "load/b"}, onDay(0))
-		require.Empty(t, onDay(1))
-		require.Equal(t, 6., env.seriesDays())
+			env.applyRules("{} raw 1d, downsampled 1y")
+			env.advance()
+			require.Equal(t, []string{"load/", "load/a", "load/b"}, onDay(0))
+			require.Empty(t, onDay(1))
+			require.Equal(t, 6., env.seriesDays())
 
-		env.now = env.now.AddDate(1, 0, 0)
-		env.advance()
-		require.Empty(t, env.seriesIn(env.liveBlocks()))
-		require.Zero(t, testutil.ToFloat64(env.c.metrics.mixedDays))
+			env.now = env.now.AddDate(1, 0, 0)
+			env.advance()
+			require.Empty(t, env.seriesIn(env.liveBlocks()))
+			require.Zero(t, testutil.ToFloat64(env.c.metrics.mixedDays))
+		})
 	}
 }
 

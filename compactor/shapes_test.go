@@ -51,7 +51,9 @@ func TestShapes(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			bkt, err := bucket.OpenDir(t.TempDir())
 			require.NoError(t, err)
-			env, want, wantNames := &testEnv{t: t, bucket: bkt}, map[string]int{}, map[string]bool{}
+			env := &testEnv{t: t, bucket: bkt}
+			want := map[string]int{}
+			wantNames := map[string]bool{}
 			var dirs []string
 			b := labels.NewScratchBuilder(0)
 			for _, hour := range []int{1, 3} {
@@ -62,7 +64,8 @@ func TestShapes(t *testing.T) {
 							b.Add(pair[0], pair[1])
 						}
 						b.Sort()
-						ls, ts := b.Labels(), testDay.Add(time.Duration(hour)*time.Hour)
+						ls := b.Labels()
+						ts := testDay.Add(time.Duration(hour) * time.Hour)
 						_, err := app.Append(0, ls, 0, ts.UnixMilli(), float64(i), nil, nil, storage.AppendV2Options{})
 						require.NoError(t, err)
 						want[ls.String()]++
@@ -79,7 +82,8 @@ func TestShapes(t *testing.T) {
 			require.Len(t, env.downsampledBlocks(), 2)
 			compacted := allocatedMiB()
 			got, names := readWithMasks(t, env)
-			writing, reading := compacted-start, allocatedMiB()-compacted
+			writing := compacted - start
+			reading := allocatedMiB() - compacted
 			t.Logf("allocated %d MiB to write and %d MiB to read", writing, reading)
 
 			require.Equal(t, want, got)

@@ -43,7 +43,8 @@ func (env *testEnv) uploadShards(shards, rangeIdx int, series []labels.Labels) {
 	b, err := tsdb.OpenBlock(nil, blocktest.Write(env.t, func(app storage.AppenderV2) {
 		for _, ls := range series {
 			for k := range int64(12) {
-				ts, h := testDay.UnixMilli()+int64(rangeIdx)*2*hour+k*hour/6, tsdbutil.GenerateTestHistogram(k)
+				ts := testDay.UnixMilli() + int64(rangeIdx)*2*hour + k*hour/6
+				h := tsdbutil.GenerateTestHistogram(k)
 				value := float64(h.Count)
 				if !ls.Has("histogram") {
 					h = nil
@@ -81,7 +82,8 @@ func ownsShards(shards ...int) func(string) bool {
 
 // Each compactor writes only its own shards, and together they write what one compactor would.
 func TestCompactorsShareDay(t *testing.T) {
-	shared, alone := &testEnv{t: t, bucket: newMemBucket()}, &testEnv{t: t, bucket: newMemBucket()}
+	shared := &testEnv{t: t, bucket: newMemBucket()}
+	alone := &testEnv{t: t, bucket: newMemBucket()}
 	shared.uploadShards(4, 0, slices.Concat(fleetSeries("x", "replica", "a"), fleetSeries("x", "replica", "b")))
 	shared.uploadShards(2, 1, fleetSeries("x", "replica", "a"))
 	shared.uploadShards(1, 2, fleetSeries("y"))
@@ -91,7 +93,8 @@ func TestCompactorsShareDay(t *testing.T) {
 		require.NoError(t, bucket.WriteObject(t.Context(), alone.bucket, name, data))
 	}
 	c := alone.newCompactor(afterWait)
-	c.opts.ReplicaLabels, c.cfg.Concurrency = byReplica, 3
+	c.opts.ReplicaLabels = byReplica
+	c.cfg.Concurrency = 3
 	alone.compactAt(c, afterWait)
 
 	uploads := map[string]int{}
@@ -102,7 +105,8 @@ func TestCompactorsShareDay(t *testing.T) {
 				uploads[name]++
 			}
 		})
-		c.opts.ReplicaLabels, c.opts.Owns = byReplica, ownsShards(shards...)
+		c.opts.ReplicaLabels = byReplica
+		c.opts.Owns = ownsShards(shards...)
 		compactors = append(compactors, c)
 	}
 	shared.compactAt(compactors[0], afterWait)
@@ -164,11 +168,13 @@ func TestNewerShardIsLeftAlone(t *testing.T) {
 	env.uploadShards(4, 0, fleetSeries("x"))
 	env.uploadShards(4, 1, fleetSeries("x"))
 	c := env.newCompactor(afterWait)
-	c.opts.Owns, c.opts.Catalog.UndoWindow = ownsShards(0, 1), 0
+	c.opts.Owns = ownsShards(0, 1)
+	c.opts.Catalog.UndoWindow = 0
 	env.compactAt(c, afterWait)
 	const manifest = `{"version":2}`
 	hash := sha256.Sum256([]byte(manifest))
-	name, newer := env.objectsWith("/staged/")[0], fmt.Appendf(nil, "part-%x.json\n%s", hash[:8], manifest)
+	name := env.objectsWith("/staged/")[0]
+	newer := fmt.Appendf(nil, "part-%x.json\n%s", hash[:8], manifest)
 	require.NoError(t, bucket.WriteObject(t.Context(), env.bucket, name, newer))
 	files := env.objectsWith(".parquet")
 	c.opts.Owns = ownsShards(0, 1, 2, 3)
@@ -185,7 +191,8 @@ func TestShardsOfOutdatedJobAreDeleted(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, fleetSeries("x"))
 	c := env.newCompactor(afterWait)
-	c.opts.Owns, c.opts.Catalog.UndoWindow = ownsShards(0, 1), 0
+	c.opts.Owns = ownsShards(0, 1)
+	c.opts.Catalog.UndoWindow = 0
 	env.compactAt(c, afterWait)
 	env.uploadShards(1, 1, fleetSeries("x"))
 	c.opts.Owns = ownsShards(0, 1, 2, 3)
@@ -202,11 +209,15 @@ func TestCorruptShardDoesNotStallCompactors(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, fleetSeries("x"))
 	corrupt := env.liveBlocks()[0].SplitShards(encoding.Shard{})[1].Data[0]
-	env.modifyObject(path.Join(block.TenantPrefix(tenant), corrupt.Name), func(b []byte) []byte { b[10]++; return b })
+	env.modifyObject(path.Join(block.TenantPrefix(tenant), corrupt.Name), func(b []byte) []byte {
+		b[10]++
+		return b
+	})
 	env.uploadShards(4, 0, fleetSeries("x"))
 	env.uploadShards(4, 1, fleetSeries("x"))
 	compactors := []*Compactor{env.newCompactor(afterWait), env.newCompactor(afterWait)}
-	compactors[0].opts.Owns, compactors[1].opts.Owns = ownsShards(0, 2), ownsShards(1, 3)
+	compactors[0].opts.Owns = ownsShards(0, 2)
+	compactors[1].opts.Owns = ownsShards(1, 3)
 	for i := range 6 {
 		env.compactAt(compactors[i%2], afterWait.Add(time.Duration(i)*10*time.Minute))
 	}
@@ -218,7 +229,8 @@ func TestCorruptShardDoesNotStallCompactors(t *testing.T) {
 func TestSlowUnplannedJobKeepsShards(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, fleetSeries("x"))
-	writer, cleaner := env.newCompactor(afterWait), env.newCompactor(afterWait)
+	writer := env.newCompactor(afterWait)
+	cleaner := env.newCompactor(afterWait)
 	cleaner.cfg.WaitPeriod = math.MaxInt64
 	for i := range 4 {
 		now := afterWait.Add(time.Duration(i) * 90 * time.Minute)
@@ -248,7 +260,8 @@ func TestPurgeRewritesOneShard(t *testing.T) {
 	series := slices.Concat(fleetSeries("x", "replica", "a"), fleetSeries("x", "replica", "b"))
 	env.uploadShards(4, 0, series)
 	c := env.newCompactor(afterWait)
-	c.opts.ReplicaLabels, c.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
+	c.opts.ReplicaLabels = byReplica
+	c.cfg.HAReplicaRetention = 1000 * 24 * time.Hour
 	current := func() []*block.Manifest {
 		downsampled := retainedDownsampled(env.downsampledBlocks())
 		slices.SortFunc(downsampled, func(a, b *block.Manifest) int { return int(a.Resolution - b.Resolution) })
@@ -282,7 +295,8 @@ func TestCleanupKeepsReusedShards(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	env.uploadShards(4, 0, slices.Concat(fleetSeries("x", "replica", "a"), fleetSeries("x", "replica", "b")))
 	writer := env.newCompactor(afterWait)
-	writer.opts.ReplicaLabels, writer.cfg.HAReplicaRetention = byReplica, 1000*24*time.Hour
+	writer.opts.ReplicaLabels = byReplica
+	writer.cfg.HAReplicaRetention = 1000 * 24 * time.Hour
 	env.compactAt(writer, afterWait)
 	tomb := env.deleteFirstNode()
 	writer.opts.Owns = func(key string) bool { return strings.Contains(key, "/retention/") }
@@ -292,7 +306,8 @@ func TestCleanupKeepsReusedShards(t *testing.T) {
 	writer.opts.Owns = func(key string) bool { return key != tenant }
 	var once sync.Once
 	cleaner := env.observedCompactor(func(string, bool) { once.Do(func() { env.compactAt(writer, later) }) })
-	cleaner.opts.ReplicaLabels, cleaner.cfg = byReplica, writer.cfg
+	cleaner.opts.ReplicaLabels = byReplica
+	cleaner.cfg = writer.cfg
 	cleaner.opts.Owns = func(key string) bool { return key == tenant }
 	env.compactAt(cleaner, afterWait)
 	env.compactAt(cleaner, later)
@@ -303,23 +318,25 @@ func TestCleanupKeepsReusedShards(t *testing.T) {
 // What only one shard has still decides how all shards are stored.
 func TestShardsAgree(t *testing.T) {
 	for node := range 4 {
-		env := &testEnv{t: t, bucket: newMemBucket()}
-		env.uploadShards(4, 0, slices.Concat(fleetSeries("x"), fleetSeries("ha", "replica", "a")[:8],
-			fleetSeries("ha", "replica", "b")[node:node+1], fleetSeries("x", "histogram", "true")[node:node+1]))
-		c := env.newCompactor(afterWait)
-		c.opts.ReplicaLabels = byReplica
-		env.compactAt(c, afterWait)
-		env.requireSamples()
-		day := env.liveBlocks()[0]
-		require.Empty(t, day.SingleReplicaLabels)
-		for _, f := range day.Files() {
-			require.Contains(t, f.Name, "/replica_", "other readers would count its samples twice")
-		}
-		hourly := env.downsampledAt(hour)
-		require.Equal(t, block.KindHistogram, hourly.Kind("x"))
-		for _, f := range hourly.Data {
-			require.Equal(t, f.RowType == block.HistogramRows, slices.Contains(f.Metrics, "x"), f.Name)
-		}
+		t.Run(fmt.Sprint("node=", node), func(t *testing.T) {
+			env := &testEnv{t: t, bucket: newMemBucket()}
+			env.uploadShards(4, 0, slices.Concat(fleetSeries("x"), fleetSeries("ha", "replica", "a")[:8],
+				fleetSeries("ha", "replica", "b")[node:node+1], fleetSeries("x", "histogram", "true")[node:node+1]))
+			c := env.newCompactor(afterWait)
+			c.opts.ReplicaLabels = byReplica
+			env.compactAt(c, afterWait)
+			env.requireSamples()
+			day := env.liveBlocks()[0]
+			require.Empty(t, day.SingleReplicaLabels)
+			for _, f := range day.Files() {
+				require.Contains(t, f.Name, "/replica_", "other readers would count its samples twice")
+			}
+			hourly := env.downsampledAt(hour)
+			require.Equal(t, block.KindHistogram, hourly.Kind("x"))
+			for _, f := range hourly.Data {
+				require.Equal(t, f.RowType == block.HistogramRows, slices.Contains(f.Metrics, "x"), f.Name)
+			}
+		})
 	}
 }
 

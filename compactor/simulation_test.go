@@ -33,15 +33,25 @@ var histories = flag.Int("histories", 0, "number of histories with the cheap blo
 // process, lose its response, take effect much later, or pause while the others go on. An oracle checks every version.
 func TestSimulation(t *testing.T) {
 	first, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
-	cheap, parquet := 10_000, 100
+	cheap := 10_000
+	parquet := 100
 	if testing.Short() {
-		cheap, parquet = 40, 2
+		cheap = 40
+		parquet = 2
 	}
-	for name, n := range map[string]int{"cheap": cmp.Or(*histories, cheap), "parquet": parquet} {
-		t.Run(name, func(t *testing.T) {
-			totals, dir := map[string]int{}, t.TempDir()
-			for seed := first; seed < first+uint64(n); seed++ {
-				w := newWorld(t, seed, name == "parquet", dir, totals)
+	for _, tc := range []struct {
+		name      string
+		histories int
+		parquet   bool
+	}{
+		{name: "cheap", histories: cmp.Or(*histories, cheap)},
+		{name: "parquet", histories: parquet, parquet: true},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			totals := map[string]int{}
+			dir := t.TempDir()
+			for seed := first; seed < first+uint64(tc.histories); seed++ {
+				w := newWorld(t, seed, tc.parquet, dir, totals)
 				w.run()
 				require.NoError(t, w.violation, "VARVE_SEED=%d\n%s", seed, strings.Join(w.events, "\n"))
 			}
@@ -76,7 +86,7 @@ func TestSimulationOfOpenDay(t *testing.T) {
 
 const simWindow = catalog.DefaultUndoWindow
 
-// world is one history.
+// world is one history: a random sequence of actions and faults on one bucket.
 type world struct {
 	*oracle
 	rng        *rand.Rand
@@ -89,7 +99,7 @@ type world struct {
 	faults     bool
 	serial     int64
 
-	baseRanges []int64 // Those that get samples, counted from simStart.
+	baseRanges []int64 // The ranges that get samples, counted from simStart.
 	minShards  int
 	isDayOpen  bool // The clocks stand still on the second day, although time passes.
 
@@ -149,6 +159,7 @@ func (w *world) finish() {
 	}
 }
 
+// act performs one random action.
 func (w *world) act() {
 	other := &w.others[w.rng.IntN(len(w.others))]
 	switch n := w.rng.IntN(24); {
@@ -176,6 +187,7 @@ func (w *world) changeFlags() {
 
 func oneOf[T any](w *world, choices ...T) T { return choices[w.rng.IntN(len(choices))] }
 
+// deliver lets the oldest delayed request take effect.
 func (w *world) deliver() {
 	if len(w.delayed) > 0 {
 		w.delayed[0]()
@@ -208,7 +220,8 @@ func (w *world) with(slot **process, action func(*process)) {
 		p.catalog.Now = p.now
 		*slot = p
 	}
-	p.busy, p.skew = true, 0
+	p.busy = true
+	p.skew = 0
 	if w.faults && w.rng.IntN(6) == 0 {
 		p.skew = oneOf(w, time.Duration(-2), 2) * 365 * 24 * time.Hour
 	}
@@ -223,7 +236,8 @@ func (p *process) now() time.Time {
 	return simStart.Add(40*24*time.Hour + p.w.now + p.skew)
 }
 
-// call makes a request, with a fault in a few out of the given number of cases.
+// call makes a request, with up to 6 chances in outOf of a fault: a crash, a lost response, a write that takes effect
+// later, or a pause during which other processes act.
 func (p *process) call(outOf int, request func() error) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -259,7 +273,11 @@ func (p *process) call(outOf int, request func() error) error {
 	return errInjected
 }
 
-const writeOdds, readOdds = 80, 1000
+// Values for the outOf argument of process.call.
+const (
+	writeOdds = 80
+	readOdds  = 1000
+)
 
 func (p *process) Upload(_ context.Context, name string, r io.Reader, o ...objstore.ObjectUploadOption) error {
 	data, err := io.ReadAll(r)
@@ -315,8 +333,11 @@ func (p *process) IterWithAttributes(
 // compact runs a pass. Both compactors believe that they own everything.
 func (w *world) compact(p *process) {
 	if p.compactor == nil {
-		cfg, started := DefaultConfig(time.Duration(w.format.ranges())*time.Millisecond), w.now
-		cfg.Dir, cfg.MinFreeDisk, cfg.DownsampleAll = w.dir, 1, true
+		cfg := DefaultConfig(time.Duration(w.format.ranges()) * time.Millisecond)
+		started := w.now
+		cfg.Dir = w.dir
+		cfg.MinFreeDisk = 1
+		cfg.DownsampleAll = true
 		cfg.MinShards = w.minShards
 		p.compactor, _ = New(cfg, Options{
 			Bucket: &bucket.Client{Bucket: p}, Catalog: p.catalog,
@@ -364,7 +385,8 @@ func (w *world) update(p *process, m *block.Manifest, edit catalog.Edit, effect 
 }
 
 func (w *world) upload(p *process) {
-	tr, id := w.pickRange(), w.newID()
+	tr := w.pickRange()
+	id := w.newID()
 	t := tr.From + w.serial
 	samples := []sample{{"x", "", t}, {"rule", "", t}, {"debug", "", t}, {"ha", "a", t}, {"ha", "b", t}}
 	m, err := w.format.write(w.ctx, p, &block.Manifest{From: tr.From, To: tr.To, Sources: []ulid.ULID{id}}, samples)
@@ -374,7 +396,8 @@ func (w *world) upload(p *process) {
 }
 
 func (w *world) delete(p *process) {
-	tr, metric := w.pickRange(), oneOf(w, "x", "x", "rule")
+	tr := w.pickRange()
+	metric := oneOf(w, "x", "x", "rule")
 	tr.To += oneOf(w, 0, 24*int64(w.format.ranges()))
 	tomb := &block.Tombstone{ID: w.newID(), From: tr.From, To: tr.To}
 	tomb.Series = []block.Selector{block.MetricSelector(metric)}
@@ -431,7 +454,7 @@ func (w *world) undoOrErase(p *process) {
 func (w *world) read(p *process) {
 	start := w.listing.Version.Number
 	l, err := p.catalog.Load(w.ctx, tenant, catalog.Listing{})
-	if cmp.Or(err, l.RawDamage) != nil {
+	if err != nil || l.RawDamage != nil {
 		return
 	}
 	if got, err := w.visible(p, l); err == nil {
@@ -443,7 +466,8 @@ func (w *world) read(p *process) {
 
 // backUp may fail, but otherwise copies exactly a version that is not older than its start.
 func (w *world) backUp(p *process) {
-	start, dst := w.listing.Version.Number, catalog.New(w.backups)
+	start := w.listing.Version.Number
+	dst := catalog.New(w.backups)
 	s, _, err := backup.Backup(w.ctx, p.catalog, dst, w.rng.IntN(2), backup.Options{})
 	if err != nil || start == 0 {
 		return
@@ -451,7 +475,8 @@ func (w *world) backUp(p *process) {
 	w.count("backup")
 	l, loadErr := dst.Load(w.ctx, tenant, catalog.Listing{})
 	got, err := w.visible(w.backups, l)
-	w.check(cmp.Or(loadErr, err) == nil, "unreadable backup: %v", cmp.Or(loadErr, err))
+	w.check(loadErr == nil, "unreadable backup: %v", loadErr)
+	w.check(err == nil, "unreadable backup: %v", err)
 	w.check(len(l.Disposable) == 0, "the backup lists disposable copies")
 	for name := range w.backups.Objects() {
 		w.check(!strings.Contains(name, "disposable"), "the backup has %s", name)

@@ -61,20 +61,21 @@ func TestWorkspaceHoldsOnlyCurrentFiles(t *testing.T) {
 			for i := range metrics {
 				ls := labels.FromStrings("__name__", fmt.Sprint("m", i))
 				for k := range int64(70_000) { // Enough for a file of its own.
-					ts := testDay.UnixMilli() + input*7_200_000 + 100*k
+					ts := testDay.UnixMilli() + input*2*hour + 100*k
 					_, _ = app.Append(0, ls, 0, ts, math.Sqrt(float64(k+int64(i))), nil, nil, storage.AppendV2Options{})
 				}
 			}
 		}), nil, nil)
 		require.NoError(t, err)
-		shipper := build.Shipper{Ranges: 7_200_000, TargetFileSize: 1}
+		shipper := build.Shipper{Ranges: block.Ranges(2 * hour), TargetFileSize: 1}
 		written, err := shipper.Upload(t.Context(), catalog.New(env.bucket), tenant, t.TempDir(), b)
 		require.NoError(t, err)
 		require.Len(t, written[0].Data, metrics)
 		require.NoError(t, b.Close())
 	}
 	var c *Compactor
-	peak, downloads := 0, map[string]int{}
+	peak := 0
+	downloads := map[string]int{}
 	c = env.observedCompactor(func(name string, isUpload bool) {
 		files := 0
 		require.NoError(t, filepath.WalkDir(c.cfg.Dir, func(path string, _ fs.DirEntry, err error) error {
@@ -83,7 +84,8 @@ func TestWorkspaceHoldsOnlyCurrentFiles(t *testing.T) {
 			}
 			return err
 		}))
-		if peak = max(peak, files); !isUpload {
+		peak = max(peak, files)
+		if !isUpload {
 			downloads[name]++
 		}
 	})
@@ -120,7 +122,8 @@ func TestRunningJobYieldsDiskSpace(t *testing.T) {
 				time.Sleep(5 * time.Second)
 			}
 		})
-		c.cfg.Dir, c.cfg.MinFreeDisk = filepath.Join(dir, "compactor"), 2<<20
+		c.cfg.Dir = filepath.Join(dir, "compactor")
+		c.cfg.MinFreeDisk = 2 << 20
 		_, _, err := c.compactTenant(t.Context(), tenant, &tenantState{})
 		require.ErrorContains(t, err, "insufficient disk space")
 		require.Empty(t, c.corrupt)
@@ -136,7 +139,8 @@ func TestBlockWithDeletedFileIsNotPublished(t *testing.T) {
 	previous := ""
 	c := env.observedCompactor(func(name string, isUpload bool) {
 		if isUpload {
-			_, previous = env.bucket.Delete(t.Context(), previous), name
+			_ = env.bucket.Delete(t.Context(), previous) // The first upload has no predecessor to delete.
+			previous = name
 		}
 	})
 	_, _, err := c.compactTenant(t.Context(), tenant, &tenantState{})
@@ -151,7 +155,10 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 		upload := func(name string) (exists func() bool) {
 			name = block.TenantPrefix(tenant) + "/" + name
 			require.NoError(t, env.bucket.Upload(t.Context(), name, strings.NewReader("")))
-			return func() bool { ok, _ := env.bucket.Exists(t.Context(), name); return ok }
+			return func() bool {
+				ok, _ := env.bucket.Exists(t.Context(), name)
+				return ok
+			}
 		}
 		cleaner := env.newCompactor(time.Now())
 		cleaner.opts.Catalog.UndoWindow = 0
@@ -163,7 +170,9 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 			}
 		}
 		file := func(n int, id string) string { return fmt.Sprintf("resolution=raw/%032d.%s.parquet", n, id) }
-		active, abandoned, foreign := upload(file(99, "aa")), upload(file(99, "bb")), upload("resolution=raw/mine.parquet")
+		active := upload(file(99, "aa"))
+		abandoned := upload(file(99, "bb"))
+		foreign := upload("resolution=raw/mine.parquet")
 		for hour := range 10 {
 			upload(file(hour, "aa"))
 			cleanUpFor(1)
@@ -178,7 +187,10 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 
 func TestFailingJobLeavesNoFiles(t *testing.T) {
 	env := newReplicatedEnv(t, newMemBucket())
-	env.modifyObject(env.liveBlocks()[0].Objects(tenant)[1], func(b []byte) []byte { b[10]++; return b })
+	env.modifyObject(env.liveBlocks()[0].Objects(tenant)[1], func(b []byte) []byte {
+		b[10]++
+		return b
+	})
 	_, _, err := env.newCompactor(afterWait).compactTenant(t.Context(), tenant, &tenantState{})
 	require.ErrorContains(t, err, "corrupt")
 	env.requireNoOrphans()
