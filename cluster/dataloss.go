@@ -312,10 +312,18 @@ func readGeneration(file string) (uint64, error) {
 }
 
 // clearLoss removes the data loss from the registry and the disk, so the ingester counts toward read quorums again.
-func (r *registration) clearLoss(ctx context.Context) error {
-	lost := r.loss.Swap(nil)
+// It fails if lost is not the current loss, because nobody has recovered or given up what was lost since.
+func (r *registration) clearLoss(ctx context.Context, lost *localLoss) error {
+	r.lossMu.Lock()
+	cleared := r.loss.CompareAndSwap(lost, nil)
+	r.lossMu.Unlock()
+	if !cleared {
+		return series.Errorf(series.Unavailable, "the ingester's data loss has changed in the meantime, try again")
+	}
 	if err := r.writeEntry(ctx); err != nil {
-		r.loss.CompareAndSwap(nil, lost)
+		r.lossMu.Lock()
+		defer r.lossMu.Unlock()
+		r.loss.Store(lost.merge(r.loss.Load()))
 		return err
 	}
 	loop.Notify(r.wakeViewLoop)

@@ -170,8 +170,14 @@ func TestRestoredDiskDetected(t *testing.T) {
 	require.NoError(t, c.registration.writeEntry(ctx))
 	require.Equal(t, slots.Of(1, 2), entry().Lost)
 
+	// The recovery from one loss must not clear a later one.
+	recovered := c.registration.loss.Load()
+	require.NoError(t, c.registration.reportCorruption())
+	require.Error(t, c.registration.clearLoss(ctx, recovered))
+	require.NotNil(t, c.registration.loss.Load())
+	require.NoError(t, c.registration.clearLoss(ctx, c.registration.loss.Load()))
+
 	// The generation also advances hourly, to detect the restore of a snapshot taken while the process was running.
-	require.NoError(t, c.registration.clearLoss(ctx))
 	snapshotGeneration := entry().DiskGeneration
 	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
 	require.Equal(t, snapshotGeneration, entry().DiskGeneration, "must not advance before HeartbeatInterval")

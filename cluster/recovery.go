@@ -130,7 +130,7 @@ func (c *Cluster) resolveLoss(ctx context.Context, l state.Loss) error {
 			return nil // The loss is another ingester's, or this one has lost more data since.
 		}
 		c.log.Info("data loss recovery complete", "lost_at", lost.detectedAt)
-		return c.registration.clearLoss(ctx)
+		return c.registration.clearLoss(ctx, lost)
 	}
 	removed, err := registry.RemoveIf(ctx, c.bucket, l.Name, func(e *registry.Entry) bool {
 		return e.Written.UnixMilli() == l.Time // Otherwise the entry was updated in the meantime.

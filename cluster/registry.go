@@ -112,7 +112,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	alive := m != nil && m.Alive
 	switch {
 	case alive && loss != nil:
-		return c.abandonRecovery(ctx, *loss)
+		return c.abandonRecovery(ctx, loss)
 	case alive && m.DataLoss:
 		return series.Errorf(series.Invalid,
 			"member %s is alive and has data loss: send this request directly to it at %s", name, m.HTTP)
@@ -133,8 +133,9 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 }
 
 // abandonRecovery clears the local ingester's data loss without waiting for the recovery uploads of its peers.
-func (c *Cluster) abandonRecovery(ctx context.Context, loss localLoss) error {
+func (c *Cluster) abandonRecovery(ctx context.Context, lost *localLoss) error {
 	c.log.Warn("abandoning data loss recovery at operator request, queries may miss the lost samples")
+	loss := *lost
 	loss.watermark = cmp.Or(loss.watermark, c.registration.publishedWatermark.Load())
 	if err := c.giveUp(ctx, c.cfg.NodeName, loss); err != nil {
 		return err
@@ -143,7 +144,7 @@ func (c *Cluster) abandonRecovery(ctx context.Context, loss localLoss) error {
 	if err := loop.Sleep(ctx, c.cfg.propagationDelay()); err != nil {
 		return err
 	}
-	return c.registration.clearLoss(ctx)
+	return c.registration.clearLoss(ctx, lost)
 }
 
 // giveUpDeadIngester gives up the samples that the named ingester may not have uploaded.
