@@ -135,7 +135,8 @@ func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 	}
 	if state == nil {
 		stored, err := a.storeSample(s)
-		if stored && a.origin != 0 {
+		// A resent sample that was found in a block counts as stored, although the head has no series for it.
+		if stored && a.origin != 0 && a.series != nil {
 			origins.add(a.series.ID(), a.origin, s.T, s.IsStale())
 		}
 		return stored, err
