@@ -43,6 +43,17 @@ func (ti *testIngester) appendStaleSeries(tenant string) {
 	}
 }
 
+func TestResentSampleOfEvictedRelabeledSeries(t *testing.T) {
+	t.Parallel()
+	ti := newWithStaleSeries(t, nil)
+	ti.fillMemory()
+	ti.runEviction(t.Context())
+	resent := new(batch).floats(metric(staleName(1)), sampleAt(0, 1))
+	resent.Entries[0].Origin = 5
+	ti.append("a", resent)
+	require.Equal(t, []string{"0:1", "1:stale"}, ti.readSeries("a", staleName(1)))
+}
+
 func staleName(i int) string { return fmt.Sprintf("series_%02d", i) }
 
 func (ti *testIngester) headSeries() (n uint64) {
