@@ -160,7 +160,7 @@ func (n note) problem() gpu.Problem {
 	}
 	if n.backfillHelps() {
 		p.Fix = fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
-			"It needs a server with --web.enable-admin-api, and cannot be undone:\n"+
+			"It needs a server with --web.enable-admin-api:\n"+
 			"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.From),
 			cliutil.Day(block.UTCDays.Day(n.To).To))
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -53,11 +52,15 @@ func FetchFile(ctx context.Context, bkt objstore.BucketReader, object string, si
 	hash := sha256.New()
 	var dst io.Writer = hash
 	if dir != "" {
-		f, err := os.Create(filepath.Join(dir, path.Base(object)))
-		if err != nil {
-			return err
+		f, createErr := os.Create(filepath.Join(dir, path.Base(object)))
+		if createErr != nil {
+			return createErr
 		}
-		defer func() { err = errors.Join(err, f.Close()) }()
+		defer func() {
+			if closeErr := f.Close(); err == nil {
+				err = closeErr
+			}
+		}()
 		dst = io.MultiWriter(hash, f)
 	}
 	n, err := io.Copy(dst, r)

@@ -359,9 +359,6 @@ func (c *ReadClient) Labels(
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := c.rpc.Labels(ctx, &storepb.LabelsRequest{Scan: toRequest(req), Name: []byte(name)})
-	if errors.Is(err, io.EOF) {
-		return nil, nil, nil
-	}
 	if err != nil {
 		return nil, nil, c.rpcError(ctx, err)
 	}
