@@ -34,15 +34,18 @@ func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options)
 	if err != nil {
 		return Snapshot{}, 0, err
 	}
+
 	var errs []error
 	for _, tenant := range tenants {
 		if err := c.copyTenant(ctx, tenant, &s); err != nil {
-			s.Failed, errs = append(s.Failed, tenant), append(errs, fmt.Errorf("back up tenant %s: %w", tenant, err))
+			s.Failed = append(s.Failed, tenant)
+			errs = append(errs, fmt.Errorf("back up tenant %s: %w", tenant, err))
 		}
 	}
 	if len(errs) > 0 && len(errs) == len(tenants) {
 		return Snapshot{}, c.copied.Load(), errors.Join(errs...)
 	}
+
 	errs = append(errs, c.keepStatements(s)...)
 	if err := c.finish(ctx, s); err != nil {
 		return Snapshot{}, c.copied.Load(), err
@@ -61,7 +64,7 @@ type copier struct {
 	// prunable holds each tenant's objects in dst from before its version was read. A concurrent backup of a later
 	// version needs none of them that this one does not.
 	prunable map[string][]string
-	// erased holds the tenants that have ever been deleted for good.
+	// erased holds the tenants that were being deleted for good during the previous backup, or have been since.
 	erased map[string]bool
 }
 
@@ -74,6 +77,7 @@ func (c *copier) begin(ctx context.Context) (s Snapshot, tenants []string, _ err
 	if err != nil {
 		return s, nil, err
 	}
+
 	s = Snapshot{Number: c.previous.Number + 1, Time: c.src.Now().UTC(), Tenants: map[string]Saved{}}
 	maps.Copy(s.Tenants, c.previous.Tenants)
 	if s.Rules, err = readRules(ctx, c.src.Bucket); err != nil {
@@ -85,6 +89,7 @@ func (c *copier) begin(ctx context.Context) (s Snapshot, tenants []string, _ err
 	return s, slices.Compact(tenants), err
 }
 
+// copyTenant copies the blocks of one version of a tenant, commits that version in dst, and notes the commit in s.
 func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) error {
 	last, err := catalog.LastCommit(ctx, c.dst.Bucket, tenant)
 	if err != nil {
@@ -97,6 +102,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	if err != nil {
 		return err
 	}
+
 	wasEverDeleted := isDeleted(&catalog.Version{}, l.Version)
 	c.erased[tenant] = wasEverDeleted && isDeleted(c.savedVersion(ctx, tenant), l.Version)
 	if err := s.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
@@ -105,19 +111,22 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 	if err := l.Version.CheckFullyRestored(); err != nil { // Pruning could delete the only copy of the other days.
 		return err
 	}
+
 	base := *l.Version
-	base.Retired, base.Garbage = nil, nil
+	base.Retired = nil
+	base.Garbage = nil
 	base.Blocks = slices.DeleteFunc(slices.Clone(base.Blocks), isDisposable)
 	base.CopyOf = block.CommitRef{Epoch: base.Epoch, Number: base.Number, ID: base.ID}
 	base.Operations = slices.DeleteFunc(slices.Clone(base.Operations), func(op catalog.Operation) bool {
 		return op.Kind == catalog.KindOrphans
 	})
+
 	reason := fmt.Sprintf("backup %d of commit %d", s.Number, base.Number)
 	v, err := c.dst.Reset(ctx, tenant, last, base, KindBackup, reason)
 	if err != nil {
 		return err
 	}
-	s.Tenants[tenant] = Saved{v.Number, base.Epoch, base.Number, base.ID}
+	s.Tenants[tenant] = Saved{Commit: v.Number, SourceEpoch: base.Epoch, SourceCommit: base.Number, SourceID: base.ID}
 	s.Bytes += liveBlocks(l).bytes()
 	return nil
 }
@@ -132,7 +141,10 @@ func (c *copier) savedVersion(ctx context.Context, tenant string) *catalog.Versi
 	return saved.Version
 }
 
-// catchUp copies versions until it has all of one. It pins nothing, so a compactor may delete blocks meanwhile.
+// catchUp copies versions until it has all blocks of one, and returns its listing.
+//
+// It pins nothing, so a compactor may delete blocks meanwhile. A missing file therefore counts as damage only if its
+// block is still live in the next round. If A and B have been merged into C, that round copies C and ignores them.
 func (c *copier) catchUp(ctx context.Context, tenant string) (l catalog.Listing, err error) {
 	results := faults{}
 	for {
@@ -144,7 +156,8 @@ func (c *copier) catchUp(ctx context.Context, tenant string) (l catalog.Listing,
 			m := damaged[0]
 			return l, fmt.Errorf("%s is damaged: %w; %w", cliutil.Day(m.From), results[m.Name()], catalog.ErrDamaged)
 		}
-		done, total := int64(0), live.bytes()
+		done := int64(0)
+		total := live.bytes()
 		for _, m := range slices.Backward(live) { // The newest blocks are the first to be deleted.
 			c.progress(tenant, done, total)
 			if _, tried := results[m.Name()]; !tried {
@@ -166,10 +179,11 @@ func (c *copier) copyBlock(ctx context.Context, tenant string, m *block.Manifest
 		return m.Err()
 	}
 	err := each(ctx, c.Options, m.AllFiles(), func(ctx context.Context, f block.File) error {
-		if err := c.copyMissing(ctx, tenant, f); !isLostProjection(f, err) {
-			return err
+		err := c.copyMissing(ctx, tenant, f)
+		if isLostProjection(f, err) {
+			return nil
 		}
-		return nil
+		return err
 	})
 	if err != nil {
 		return err
@@ -218,6 +232,7 @@ func (c *copier) finish(ctx context.Context, s Snapshot) error {
 			s.Rules[name] = data
 		}
 	}
+
 	data, err := format.Marshal(s)
 	if err != nil {
 		return err
@@ -225,15 +240,18 @@ func (c *copier) finish(ctx context.Context, s Snapshot) error {
 	if err := bucket.CreateObject(ctx, c.dst.Bucket, snapshotName(s.Number), data); err != nil {
 		return fmt.Errorf("record the backup (is another one running?): %w", err)
 	}
+
 	stale, err := readRules(ctx, c.dst.Bucket)
-	for _, name := range slices.Sorted(maps.Keys(s.Rules)) {
-		if err == nil && !bytes.Equal(stale[name], s.Rules[name]) {
-			err = bucket.WriteObject(ctx, c.dst.Bucket, name, s.Rules[name])
-		}
-		delete(stale, name)
-	}
 	if err != nil {
 		return err
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Rules)) {
+		if !bytes.Equal(stale[name], s.Rules[name]) {
+			if err := bucket.WriteObject(ctx, c.dst.Bucket, name, s.Rules[name]); err != nil {
+				return err
+			}
+		}
+		delete(stale, name)
 	}
 	return bucket.Delete(ctx, c.dst.Bucket, slices.Sorted(maps.Keys(stale))...) // Earlier records have them.
 }
@@ -256,6 +274,7 @@ func (c *copier) prune(ctx context.Context, keep int) error {
 			return err
 		}
 	}
+
 	used, err := usedObjects(ctx, c.dst.Bucket, kept)
 	if err != nil {
 		return fmt.Errorf("remove old backups: %w", err)
@@ -266,8 +285,10 @@ func (c *copier) prune(ctx context.Context, keep int) error {
 	return catalog.DeleteObjects(ctx, c.dst.Bucket, unused)
 }
 
+// usedObjects returns the names of the manifests and files that the given backups need.
 func usedObjects(ctx context.Context, bkt objstore.Bucket, numbers []int) (map[string]bool, error) {
-	used, listings := map[string]bool{}, map[string]catalog.Listing{}
+	used := map[string]bool{}
+	listings := map[string]catalog.Listing{}
 	for _, n := range numbers {
 		s, err := Read(ctx, bkt, n)
 		if err != nil {
@@ -275,8 +296,11 @@ func usedObjects(ctx context.Context, bkt objstore.Bucket, numbers []int) (map[s
 		}
 		for tenant := range s.Tenants {
 			l, err := s.load(ctx, bkt, tenant, listings[tenant])
-			if err = cmp.Or(err, l.RawDamage, l.DownsampledDamage); err != nil {
+			if err != nil {
 				return nil, explainUnreadable(n, err)
+			}
+			if damage := cmp.Or(l.RawDamage, l.DownsampledDamage); damage != nil {
+				return nil, explainUnreadable(n, damage)
 			}
 			listings[tenant] = l
 			for _, m := range liveBlocks(l).whole() {

@@ -11,6 +11,16 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 )
 
+// This file decides, from manifests alone, which blocks a restore (combine) or a rebuild (choose) adds and retires.
+//
+// A block's sources identify the uploads that went into it, and survive compaction. Suppose that the backup has a
+// block with the sources {1, 2}. If the bucket has {1, 2, 3}, nothing is missing. If it has {3}, the saved block is
+// added. If it has {1}, the saved block replaces that one. Retention, deduplication and downsampling remove data but
+// keep the sources, so a comparison must also check for those; see retains.
+//
+// The ID of a deletion becomes a source of the blocks that it no longer masks. Such a source stands for no samples,
+// so the functions take a set of sources to ignore.
+
 // blocks are of any resolution, with monthly ones split into days.
 type blocks []*block.Manifest
 
@@ -39,12 +49,14 @@ func (b blocks) whole() (whole blocks) {
 	seen := map[string]bool{}
 	for _, m := range b {
 		if !seen[m.Name()] {
-			seen[m.Name()], whole = true, append(whole, m.WholeBlock())
+			seen[m.Name()] = true
+			whole = append(whole, m.WholeBlock())
 		}
 	}
 	return whole
 }
 
+// bytes returns the total size. Each day of a monthly block counts as an equal share of it.
 func (b blocks) bytes() (sum int64) {
 	for _, m := range b {
 		sum += m.Bytes() / int64(max(1, len(m.WholeBlock().Days)))
@@ -76,11 +88,17 @@ func retains(m, o *block.Manifest) bool {
 // contain reports whether the blocks have all that m has of its sources, apart from the ignored ones. Equal sources
 // alone prove nothing, because retention and deduplication keep them.
 func (b blocks) contain(m *block.Manifest, ignored map[ulid.ULID]bool) bool {
-	b = b.during(m.TimeRange()).where(func(o *block.Manifest) bool { return retains(o, m) })
-	lack := func(id ulid.ULID) bool {
-		return !ignored[id] && !slices.ContainsFunc(b, func(o *block.Manifest) bool { return o.HasSource(id) })
+	candidates := b.during(m.TimeRange()).where(func(o *block.Manifest) bool { return retains(o, m) })
+	for _, id := range m.Sources {
+		if !ignored[id] && !candidates.haveSource(id) {
+			return false
+		}
 	}
-	return len(b) > 0 && !slices.ContainsFunc(m.Sources, lack)
+	return len(candidates) > 0
+}
+
+func (b blocks) haveSource(id ulid.ULID) bool {
+	return slices.ContainsFunc(b, func(m *block.Manifest) bool { return m.HasSource(id) })
 }
 
 // beyond returns the blocks that the others do not contain.
@@ -106,10 +124,14 @@ var (
 // combine decides how a day comes to have all data of its intact blocks and of the saved ones, and no damaged block.
 // deletions are the sources that stand for no data.
 func combine(intact, damaged, saved blocks, deletions map[ulid.ULID]bool) (add, retire blocks, _ error) {
-	have, want := intact.essential(deletions), saved.essential(deletions)
-	if len(want.beyond(have, deletions))+len(damaged) == 0 {
+	have := intact.essential(deletions)
+	want := saved.essential(deletions)
+	missing := want.beyond(have, deletions)
+	if len(missing) == 0 && len(damaged) == 0 {
 		return nil, nil, nil
 	}
+
+	// Keep only the blocks with data that the backup lacks, and take the rest of the day from the backup.
 	kept := have.beyond(want, deletions)
 	add = want.beyond(kept, deletions)
 	for _, m := range add {
@@ -118,8 +140,9 @@ func combine(intact, damaged, saved blocks, deletions map[ulid.ULID]bool) (add, 
 		}
 	}
 	if len(kept) == 0 {
-		add = saved // Its derived blocks are up to date.
+		add = saved // The day will be as in the backup, so the saved aggregates are up to date too.
 	}
+
 	for _, m := range damaged {
 		if !slices.Concat(kept, add).replace(m, saved, deletions) {
 			return nil, nil, errBeyondBackup
@@ -176,6 +199,8 @@ func (b blocks) replace(m *block.Manifest, saved blocks, deletions map[ulid.ULID
 	if m.Err() == nil {
 		return m.Partial() || b.contain(m, deletions)
 	}
+	// The manifest is unreadable, so the sources are unknown. Either the block can be computed again from complete raw
+	// samples, or the very same block has been saved.
 	raw := b.at(0)
 	derivable := m.Resolution > 0 && len(raw) > 0 && len(raw.where((*block.Manifest).FullyRetained)) == len(raw)
 	return derivable || slices.Contains(catalog.Refs(saved...), catalog.RefOf(m))
@@ -185,17 +210,20 @@ func (b blocks) replace(m *block.Manifest, saved blocks, deletions map[ulid.ULID
 func choose(live, candidates blocks) (add, retire blocks) {
 	// Of blocks with the same data, the last survives: a live one, or else the most compacted.
 	candidates = withoutFailedAttempts(candidates, live)
+	length := func(m *block.Manifest) int64 { return m.WholeBlock().To - m.WholeBlock().From }
 	slices.SortStableFunc(candidates, func(a, b *block.Manifest) int {
-		return cmp.Or(cmp.Compare(a.WholeBlock().To-a.WholeBlock().From, b.WholeBlock().To-b.WholeBlock().From),
-			cmp.Compare(len(a.Sources), len(b.Sources)))
+		return cmp.Or(cmp.Compare(length(a), length(b)), cmp.Compare(len(a.Sources), len(b.Sources)))
 	})
+
 	add = candidates
 	for _, m := range candidates {
-		if slices.Concat(live, add.without(m)).at(m.Resolution).contain(m, nil) {
+		others := slices.Concat(live, add.without(m)).at(m.Resolution)
+		if others.contain(m, nil) {
 			add = add.without(m)
 		}
 	}
 	replaced := func(m *block.Manifest) bool { return add.at(m.Resolution).contain(m, nil) }
+
 	// A compactor would delete a superseded block within hours, whereas an orphan gets an undo window.
 	all := slices.Concat(add, live.without(live.where(replaced)...))
 	add = add.where(func(m *block.Manifest) bool { return slices.Contains(catalog.Live(all.at(m.Resolution)), m) })

@@ -76,17 +76,21 @@ func (d *Destination) Newest(ctx context.Context) (Snapshot, error) {
 	if err != nil {
 		return Snapshot{}, err
 	}
+
 	tenants := map[string]Saved{}
 	maps.Copy(tenants, s.Tenants)
 	for tenant, head := range d.heads {
 		if isBackupCommit(head) && head.Number > tenants[tenant].Commit {
 			source := head.Base.CopyOf
-			tenants[tenant] = Saved{head.Number, source.Epoch, source.Number, source.ID}
+			tenants[tenant] = Saved{
+				Commit: head.Number, SourceEpoch: source.Epoch, SourceCommit: source.Number, SourceID: source.ID,
+			}
 		}
 	}
 	if s.Number > 0 && maps.Equal(tenants, s.Tenants) {
 		return s, nil
 	}
+
 	for _, tenant := range d.tenants {
 		if _, ok := tenants[tenant]; !ok {
 			tenants[tenant] = Saved{} // The restore reports that its catalog is unreadable.

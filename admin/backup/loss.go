@@ -55,6 +55,7 @@ func (u Unknown) HasMissingSamples(
 		tombstones = append(tombstones, compiled...)
 	}
 	m = block.AttachTombstones(blocks{m}, tombstones)[0]
+
 	live := catalog.Live(u.live.at(0).during(m.TimeRange()))
 	for _, metric := range m.MetricNames() {
 		want, err := readMetric(ctx, reader, tenant, blocks{m}, metric, m.TimeRange())

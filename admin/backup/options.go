@@ -3,7 +3,6 @@
 package backup
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -87,7 +86,20 @@ func (o Options) checkFile(ctx context.Context, bkt objstore.Bucket, tenant stri
 	case attrs.Size != f.Bytes:
 		return series.Errorf(series.Corrupt, "%s has %d bytes instead of %d", name, attrs.Size, f.Bytes)
 	case o.Checksums && catalog.FetchFile(ctx, bkt, name, f.Bytes, "") != nil:
-		return catalog.FetchFile(ctx, bkt, name, f.Bytes, "") // It may have happened in transit.
+		return catalog.FetchFile(ctx, bkt, name, f.Bytes, "") // Read it again, in case it was corrupted in transit.
+	}
+	return nil
+}
+
+// checkBlock returns the first error in a block's manifest or files.
+func (o Options) checkBlock(ctx context.Context, bkt objstore.Bucket, tenant string, m *block.Manifest) error {
+	if err := m.Err(); err != nil {
+		return err
+	}
+	for _, f := range m.Files() {
+		if err := o.checkFile(ctx, bkt, tenant, f); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -103,10 +115,7 @@ func (f faults) check(ctx context.Context, bkt objstore.Bucket, tenant string, l
 		return !checked
 	})
 	return each(ctx, o, unchecked, func(ctx context.Context, m *block.Manifest) error {
-		err, files := m.Err(), m.Files()
-		for i := 0; i < len(files) && err == nil; i++ {
-			err = o.checkFile(ctx, bkt, tenant, files[i])
-		}
+		err := o.checkBlock(ctx, bkt, tenant, m)
 		if err != nil && !isCorrupt(err) {
 			return err
 		}
@@ -144,7 +153,10 @@ func load(ctx context.Context, cat *catalog.Catalog, tenant string, known catalo
 		}
 	}
 	l, err := cat.Load(ctx, tenant, known)
-	return l, cmp.Or(err, l.CheckVersion())
+	if err != nil {
+		return l, err
+	}
+	return l, l.CheckVersion()
 }
 
 // readChecked is like Catalog.Reread, but also notices a rollback by the manifests of the lost commits.
@@ -162,16 +174,17 @@ func readChecked(ctx context.Context, cat *catalog.Catalog, tenant string) (*cat
 		if isCorrupt(err) {
 			continue
 		}
-		if err == nil {
-			err = cat.CheckUnknown(ctx, tenant, v, m)
-		}
 		if err != nil {
+			return nil, err
+		}
+		if err := cat.CheckUnknown(ctx, tenant, v, m); err != nil {
 			return nil, err
 		}
 	}
 	return v, nil
 }
 
+// unknownManifests returns the manifests among objects that are neither live, retired nor garbage in v.
 func unknownManifests(v *catalog.Version, objects []string) []string {
 	known := map[string]bool{}
 	for _, ref := range v.Blocks {
@@ -185,7 +198,8 @@ func unknownManifests(v *catalog.Version, objects []string) []string {
 	})
 }
 
-// listObjects returns the names of a tenant's files and manifests. The backup of a manifest counts as that.
+// listObjects returns the sorted names of a tenant's files and manifests. A manifest is listed even if only its spare
+// copy exists.
 func listObjects(ctx context.Context, bkt objstore.Bucket, tenant string) (objects []string, _ error) {
 	names, err := bucket.List(ctx, bkt, block.TenantPrefix(tenant)+"/", objstore.WithRecursiveIter())
 	for _, name := range names {

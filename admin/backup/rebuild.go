@@ -33,7 +33,8 @@ func Rebuild(ctx context.Context, cat *catalog.Catalog, tenant string, o Options
 	if err != nil {
 		return changes, err
 	}
-	r := report{tenant, changes}
+
+	r := report{tenant: tenant, changes: changes}
 	for _, day := range blocks(l.Downsampled).days() {
 		if !lacksRawSamples(l, day) {
 			continue
@@ -107,6 +108,7 @@ func rebuild(
 	}
 }
 
+// report collects the changes to one tenant.
 type report struct {
 	tenant  string
 	changes []Change
@@ -133,6 +135,8 @@ type rebuilder struct {
 	live   blocks // Before the rebuild.
 }
 
+// run makes one attempt. It starts from what is readable of the catalog, drops the damaged blocks, adopts the unknown
+// ones that add data, and commits the result. It returns catalog.ErrConflict if another commit came first.
 func (r *rebuilder) run(ctx context.Context) error {
 	last, err := catalog.LastCommit(ctx, r.cat.Bucket, r.tenant)
 	if err != nil {
@@ -147,6 +151,7 @@ func (r *rebuilder) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if v, err = r.dropDamaged(ctx, v); err != nil {
 		return err
 	}
@@ -161,17 +166,20 @@ func (r *rebuilder) run(ctx context.Context) error {
 	if err := r.checkLosses(found.Adoptable); err != nil {
 		return err
 	}
+
 	for _, m := range found.Adoptable {
 		r.note("adopt", m.Name(), m)
 	}
 	if r.saved == nil { // A restore finds out later what the backup cannot replace.
 		damaged := r.live.where(r.faults.damaged)
-		if lostCommits { // They may have added any of these.
+		if lostCommits { // A lost commit may have added any of the incomplete blocks.
 			damaged = append(damaged, found.incomplete...)
 		}
 		r.noteLosses(v, damaged, slices.Concat(found.live, found.Adoptable))
 	}
-	v = v.Apply(r.stamp(v, found.commit(&catalog.Commit{})))
+
+	adoption := r.stamp(v, found.commit(&catalog.Commit{}))
+	v = v.Apply(adoption)
 	for _, op := range v.Undoable() {
 		r.note("keep", fmt.Sprintf("%s, whose undo window starts again: %s", op, op.Reason))
 	}
@@ -183,9 +191,14 @@ func (r *rebuilder) run(ctx context.Context) error {
 	if r.DryRun {
 		return nil
 	}
+
 	// After a rollback, Reset skips numbers, so it would not conflict with a writer that has not noticed.
-	if now, err := catalog.LastCommit(ctx, r.cat.Bucket, r.tenant); err != nil || now != last {
-		return cmp.Or(err, catalog.ErrConflict)
+	newest, err := catalog.LastCommit(ctx, r.cat.Bucket, r.tenant)
+	if err != nil {
+		return err
+	}
+	if newest != last {
+		return catalog.ErrConflict
 	}
 	_, err = r.cat.Reset(ctx, r.tenant, last, *v, KindRebuild, "from the objects in the bucket")
 	return err
@@ -227,8 +240,10 @@ func (r *rebuilder) stamp(v *catalog.Version, c *catalog.Commit) *catalog.Commit
 	c.Number = v.Number
 	for i := range c.Operations {
 		op := &c.Operations[i]
-		op.ID, op.Since = cmp.Or(op.ID, v.Number+1), v.Number+1
-		op.Window, op.Time = max(op.Window, r.cat.UndoWindow), r.cat.Now().UTC()
+		op.ID = cmp.Or(op.ID, v.Number+1)
+		op.Since = v.Number + 1
+		op.Window = max(op.Window, r.cat.UndoWindow)
+		op.Time = r.cat.Now().UTC()
 	}
 	return c
 }
@@ -248,12 +263,14 @@ func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, 
 			}
 		}
 	}
+
 	v := &catalog.Version{}
 	for _, c := range slices.Backward(commits) {
 		v = v.Apply(c)
 	}
 	seen := r.cat.LastSeen(r.tenant)
 	v = v.Apply(&catalog.Commit{Operations: r.laterStates(v, seen)})
+
 	// A lost commit may have ended any operation, so none may remove data without a new undo window.
 	c := &catalog.Commit{Number: max(last, seen.Number)}
 	for _, op := range v.Operations {
@@ -271,7 +288,9 @@ func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, 
 // laterStates returns the operations that have begun or ended in seen, but not in v.
 func (r *rebuilder) laterStates(v, seen *catalog.Version) (ops []catalog.Operation) {
 	for _, op := range seen.Operations {
-		if salvaged, known := counterpart(v, op); known && (op.State.Active() || !salvaged.State.Active()) {
+		salvaged, known := counterpart(v, op)
+		hasEndedSince := salvaged.State.Active() && !op.State.Active()
+		if known && !hasEndedSince {
 			continue
 		}
 		if op.State == block.TombstoneCompleted { // Repeating it would also delete what has been written since.
@@ -303,7 +322,10 @@ func backfillOf(v *catalog.Version, m *block.Manifest) (op catalog.Operation) {
 // dropDamaged forgets the damaged blocks, and the retired ones of their days, so that these can be adopted.
 func (r *rebuilder) dropDamaged(ctx context.Context, v *catalog.Version) (*catalog.Version, error) {
 	l, err := catalog.LoadVersion(ctx, r.cat.Bucket, v, catalog.Listing{})
-	if err = cmp.Or(err, l.CheckVersion()); err != nil {
+	if err != nil {
+		return nil, err
+	}
+	if err := l.CheckVersion(); err != nil {
 		return nil, err
 	}
 	if err := r.faults.check(ctx, r.cat.Bucket, r.tenant, liveBlocks(l), r.Options); err != nil {
@@ -331,9 +353,9 @@ type Unknown struct {
 	Adoptable []*block.Manifest
 
 	version    *catalog.Version
-	live       blocks // Those of version whose manifests are readable.
-	replaced   blocks
-	incomplete blocks // Those of Manifests that have lost files.
+	live       blocks // The live blocks of version whose manifests are readable.
+	replaced   blocks // The live blocks that Adoptable makes redundant.
+	incomplete blocks // The unknown blocks that have lost files.
 }
 
 // FindAbandoned returns the manifests that the newest version does not have. It gives running uploads time to commit.
@@ -368,37 +390,49 @@ func examine(
 	if err != nil {
 		return u, err
 	}
+
 	isGarbage := func(name string) bool { return slices.Contains(v.Garbage, name) }
 	isWanted := func(name string) bool { return slices.Contains(only, name) }
 	var candidates blocks
 	for _, name := range u.Manifests {
-		switch m, err := catalog.ReadManifest(ctx, bkt, name); {
-		case isCorrupt(err) && !errors.Is(err, block.ErrUnsupportedVersion):
-		case err != nil:
+		m, err := catalog.ReadManifest(ctx, bkt, name)
+		if isCorrupt(err) && !errors.Is(err, block.ErrUnsupportedVersion) {
+			continue
+		}
+		if err != nil {
 			return u, err
-		case m.Disposable:
-		case only != nil && !slices.ContainsFunc(m.Objects(tenant), isWanted):
-		case !slices.ContainsFunc(m.Objects(tenant), isGarbage) && backfillOf(v, m).State != block.TombstoneCanceled:
+		}
+		if m.Disposable {
+			continue
+		}
+		isSelected := only == nil || slices.ContainsFunc(m.Objects(tenant), isWanted)
+		isBeingDeleted := slices.ContainsFunc(m.Objects(tenant), isGarbage)
+		isUndone := backfillOf(v, m).State == block.TombstoneCanceled
+		if isSelected && !isBeingDeleted && !isUndone {
 			candidates = append(candidates, m.SplitDays()...)
 		}
 	}
+
 	checked := faults{}
 	if err := checked.check(ctx, bkt, tenant, candidates, o); err != nil {
 		return u, err
 	}
 	u.incomplete = candidates.where(checked.damaged)
 	candidates = candidates.where(checked.intact)
+
 	u.live = liveBlocks(l).where(func(m *block.Manifest) bool { return m.Err() == nil })
 	for _, day := range candidates.days() {
 		add, retire := choose(u.live.during(day), candidates.during(day))
-		u.Adoptable, u.replaced = append(u.Adoptable, add...), append(u.replaced, retire...)
+		u.Adoptable = append(u.Adoptable, add...)
+		u.replaced = append(u.replaced, retire...)
 	}
 	return u, nil
 }
 
 // commit extends c to adopt the blocks.
 func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
-	c.Add, c.Retire = catalog.Refs(u.Adoptable...), catalog.Refs(u.replaced...)
+	c.Add = catalog.Refs(u.Adoptable...)
+	c.Retire = catalog.Refs(u.replaced...)
 	c.Operations = append(c.Operations, extendBackfills(u.version, u.Adoptable)...)
 	// Results of an unknown backfill mask others, so they too must get an undo window.
 	op := catalog.Operation{Kind: catalog.KindBackfill, State: block.TombstonePending, Reason: "adopted results of rules"}

@@ -28,6 +28,12 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// A restore has two phases. First, restorer.begin prepares each tenant's catalog: it repairs it if necessary, brings
+// back the operations that mask saved samples, and marks the absent days as awaited, so that queries do not take them
+// for empty. Then restorer.finish copies and commits one day at a time; combine.go decides which blocks that takes.
+//
+// Throughout, "saved" refers to the backup, and "live" to the bucket that is being restored.
+
 // Selection says what to restore. The zero value selects everything.
 type Selection struct {
 	Tenants []string
@@ -48,6 +54,7 @@ func Restore(
 	if d := sel.Days; d != nil {
 		sel.Days = &block.TimeRange{From: block.UTCDays.Day(d.From).From, To: block.UTCDays.Day(d.To - 1).To}
 	}
+
 	tenants := slices.AppendSeq(slices.Clone(s.Failed), maps.Keys(s.Tenants))
 	for name := range s.Rules {
 		tenants = append(tenants, tenantOf(name))
@@ -60,6 +67,7 @@ func Restore(
 	if len(sel.Tenants) > 0 {
 		tenants = sel.Tenants
 	}
+
 	// All tenants must know what they lack before the copying begins, which can take hours.
 	var restorers []*restorer
 	for _, tenant := range slices.Compact(slices.Sorted(slices.Values(tenants))) {
@@ -71,6 +79,7 @@ func Restore(
 		r.err = r.begin(ctx, s, sel)
 		restorers = append(restorers, r)
 	}
+
 	for _, r := range restorers {
 		if r.err == nil {
 			r.err = r.finish(ctx, s, sel)
@@ -89,6 +98,7 @@ var errSkipped = errors.New("skipped, because the tenant has been deleted; name 
 // errFoundDamage means that a saved block has turned out to be corrupt, so that its day must be planned again.
 var errFoundDamage = errors.New("a block of the backup is corrupt")
 
+// restorer restores one tenant.
 type restorer struct {
 	report
 	Options
@@ -100,8 +110,8 @@ type restorer struct {
 	faults      faults                     // Of the blocks in dst.
 	savedFaults faults                     // Of the blocks in src.
 	copies      map[string]*block.Manifest // The uploaded blocks; see upload.
-	refused     int                        // Days.
-	err         error
+	refused     int                        // The number of days that could not be restored.
+	err         error                      // The result of begin, and then of finish.
 }
 
 // begin prepares the tenant's catalog for the blocks.
@@ -115,6 +125,7 @@ func (r *restorer) begin(ctx context.Context, s Snapshot, sel Selection) (err er
 	if err := r.openCatalog(ctx, s.Tenants[r.tenant], sel.Days == nil); err != nil {
 		return err
 	}
+
 	if len(sel.Tenants) == 0 && isDeleted(r.saved.Version, r.live.Version) {
 		r.note("warn", errSkipped.Error())
 		return errSkipped
@@ -125,6 +136,7 @@ func (r *restorer) begin(ctx context.Context, s Snapshot, sel Selection) (err er
 	if r.saved.Version.Erasing() { // It no longer has the masks of earlier deletions.
 		return errors.New("it was being erased during this backup; restore an earlier one")
 	}
+
 	if err := r.checkMasks(); err != nil {
 		return err
 	}
@@ -198,13 +210,16 @@ func (r *restorer) restorable(tr block.TimeRange) blocks {
 
 // finish copies the blocks and rules.
 func (r *restorer) finish(ctx context.Context, s Snapshot, sel Selection) error {
-	err := r.restoreBlocks(ctx, r.selected)
-	if err == nil && sel.Days == nil {
-		err = r.restoreRules(ctx, s.Rules)
-	}
-	switch {
-	case err != nil:
+	if err := r.restoreBlocks(ctx, r.selected); err != nil {
 		return err
+	}
+	if sel.Days == nil {
+		if err := r.restoreRules(ctx, s.Rules); err != nil {
+			return err
+		}
+	}
+
+	switch {
 	case r.refused > 0:
 		return fmt.Errorf("%s could not be restored", cliutil.Plural(r.refused, "day"))
 	case slices.ContainsFunc(r.changes, func(c Change) bool { return c.Action == ActionLost }):
@@ -220,9 +235,16 @@ func (r *restorer) finish(ctx context.Context, s Snapshot, sel Selection) error 
 
 // isDeleted reports whether the tenant of a backup was deleted for good then, or has been since.
 func isDeleted(saved, live *catalog.Version) bool {
-	isNew := func(op catalog.Operation) bool { then, _ := counterpart(saved, op); return then.State != op.State }
-	return saved.Erasing() || live.Erasing() ||
-		slices.ContainsFunc(live.Select(catalog.KindTenantDeletion, block.TombstoneCompleted), isNew)
+	if saved.Erasing() || live.Erasing() {
+		return true
+	}
+	for _, op := range live.Select(catalog.KindTenantDeletion, block.TombstoneCompleted) {
+		then, _ := counterpart(saved, op)
+		if then.State != block.TombstoneCompleted {
+			return true
+		}
+	}
+	return false
 }
 
 func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error {
@@ -235,10 +257,10 @@ func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error 
 	for _, day := range slices.Backward(selected) { // Most queries are for recent days.
 		r.progress(r.tenant, done, saved.bytes())
 		err := r.restoreDay(ctx, day)
-		for errors.Is(err, catalog.ErrConflict) || errors.Is(err, catalog.ErrAbandoned) || err == errFoundDamage {
+		for needsNewPlan(err) {
 			err = r.restoreDay(ctx, day)
 		}
-		if (isCorrupt(err) && !errors.Is(err, catalog.ErrDamaged)) || err == errDiverged || err == errBeyondBackup {
+		if affectsOnlyItsDay(err) {
 			r.refused++
 			r.note("refuse", err.Error(), &block.Manifest{From: day.From})
 		} else if err != nil {
@@ -247,6 +269,17 @@ func (r *restorer) restoreBlocks(ctx context.Context, tr block.TimeRange) error 
 		done += saved.during(day).bytes()
 	}
 	return nil
+}
+
+// needsNewPlan reports whether restoreDay has failed because its plan was out of date.
+func needsNewPlan(err error) bool {
+	return errors.Is(err, catalog.ErrConflict) || errors.Is(err, catalog.ErrAbandoned) || err == errFoundDamage
+}
+
+// affectsOnlyItsDay reports whether the other days are worth trying after an error from restoreDay.
+func affectsOnlyItsDay(err error) bool {
+	hasCorruptBlock := isCorrupt(err) && !errors.Is(err, catalog.ErrDamaged)
+	return hasCorruptBlock || err == errDiverged || err == errBeyondBackup
 }
 
 // openCatalog loads r.live. It first rebuilds a catalog that is damaged, empty or lacks saved commits, because
@@ -264,9 +297,10 @@ func (r *restorer) openCatalog(ctx context.Context, saved Saved, mayRepair bool)
 	if empty || damaged {
 		v, r.changes, err = rebuild(ctx, r.dst, r.report, r.Options, &r.saved)
 	}
-	if err == nil {
-		r.live, err = catalog.LoadVersion(ctx, r.dst.Bucket, v, r.live)
+	if err != nil {
+		return err
 	}
+	r.live, err = catalog.LoadVersion(ctx, r.dst.Bucket, v, r.live)
 	return err
 }
 
@@ -285,13 +319,16 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 				return nil, nil
 			}
 			restored := op
-			restored.ID, restored.Since, restored.Targets = 0, 0, nil
+			restored.ID = 0
+			restored.Since = 0
+			restored.Targets = nil
 			purging := op.Kind == catalog.KindDeletion && op.State == block.TombstoneCommitted
 			if purging && len(v.Blocks) > 0 { // It may mask samples that it never applied to.
 				restored = restored.Reopened()
 			}
 			return &catalog.Commit{Kind: op.Kind, Reason: op.Reason, Operations: []catalog.Operation{restored}}, nil
 		}
+
 		commit, err := edit(r.live.Version)
 		if commit == nil {
 			continue
@@ -308,6 +345,7 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 	return nil
 }
 
+// restoreDay plans a day against the newest version, and commits the blocks that it lacks.
 func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err error) {
 	if !r.DryRun {
 		if r.live, err = load(ctx, r.dst, r.tenant, r.live); err != nil {
@@ -324,6 +362,7 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		then, _ := r.saved.Version.Find(t.ID.String())
 		deletions[t.ID] = then.State != block.TombstoneCompleted // After a rollback, the purged block must win.
 	}
+
 	complete, err := r.checkSaved(ctx, day, live, deletions)
 	if err != nil {
 		return err
@@ -332,21 +371,29 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	if err != nil {
 		return err
 	}
+
 	add, retire, err := combine(live.where(r.faults.intact), live.where(r.faults.damaged), saved, deletions)
-	if op, ok := r.replacedSince(saved, live); ok && r.replace {
-		err = errDiverged
-	} else if ok {
-		r.note("warn", op.String()+" has replaced results of rules, and stays; see --replace")
+	if op, ok := r.replacedSince(saved, live); ok {
+		if r.replace {
+			err = errDiverged
+		} else {
+			r.note("warn", op.String()+" has replaced results of rules, and stays; see --replace")
+		}
 	}
 	if err == errDiverged && r.replace && complete {
-		add, retire, err = saved, live, r.requireBackedUp(ctx, live)
+		// The backup replaces the whole day. That loses nothing as long as the live blocks have a backup too.
+		add = saved
+		retire = live
+		err = r.requireBackedUp(ctx, live)
 	}
 	if err != nil {
 		return err
 	}
+
 	r.warnOfSettings(saved, live)
 	endsWait := complete && slices.Contains(r.live.Version.Awaited, day)
-	if len(add)+len(retire) == 0 && !endsWait {
+	unchanged := len(add) == 0 && len(retire) == 0
+	if unchanged && !endsWait {
 		return r.protectAggregates(ctx, day, complete) // An earlier run may have been interrupted after its commit.
 	}
 	if !r.DryRun {
@@ -355,10 +402,12 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 		}
 	}
 	detail := fmt.Sprintf("adds %s and retires %d%s", cliutil.Plural(len(add), "block"), len(retire), revived)
-	if len(add)+len(retire) == 0 {
+	if unchanged {
 		detail = "the bucket already has all data of this day"
 	}
-	r.changes = append(r.changes, Change{r.tenant, cliutil.Day(day.From), "restore", add.bytes(), detail})
+	r.changes = append(r.changes, Change{
+		Tenant: r.tenant, Day: cliutil.Day(day.From), Action: "restore", Bytes: add.bytes(), Detail: detail,
+	})
 	return r.protectAggregates(ctx, day, complete)
 }
 
@@ -410,7 +459,7 @@ func (r *restorer) protectAggregates(ctx context.Context, day block.TimeRange, c
 func (r *restorer) replacedSince(saved, live blocks) (catalog.Operation, bool) {
 	for _, replacement := range block.Replacements(live...) {
 		op, _ := r.live.Version.Find(replacement.ID.String())
-		inBackup := slices.ContainsFunc(saved, func(m *block.Manifest) bool { return m.HasSource(replacement.ID) })
+		inBackup := saved.haveSource(replacement.ID)
 		if op.State == block.TombstoneCommitted && len(saved) > 0 && !inBackup {
 			return op, true
 		}
@@ -421,13 +470,18 @@ func (r *restorer) replacedSince(saved, live blocks) (catalog.Operation, bool) {
 // requireBackedUp returns errDiverged unless the newest backup has intact copies of the live blocks.
 func (r *restorer) requireBackedUp(ctx context.Context, live blocks) error {
 	newest, err := catalog.New(r.src).Read(ctx, r.tenant)
-	for _, m := range live {
-		if err != nil || !slices.Contains(newest.Blocks, catalog.RefOf(m)) {
-			return cmp.Or(err, errDiverged)
-		}
-		err = catalog.Fetch(ctx, r.src, r.tenant, "", m)
+	if err != nil {
+		return err
 	}
-	return err
+	for _, m := range live {
+		if !slices.Contains(newest.Blocks, catalog.RefOf(m)) {
+			return errDiverged
+		}
+		if err := catalog.Fetch(ctx, r.src, r.tenant, "", m); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // prepare returns the saved blocks of a day as they are to be added, with the tombstones attached that must be applied
@@ -451,9 +505,10 @@ func (r *restorer) prepare(
 		t := tombstones[0]
 		selector := now.Tombstones[0].Selector()
 		masked := func(m *block.Manifest) bool { return len(m.MaskingTombstones(nil)) > 0 }
-		purged := func(m *block.Manifest) bool { return m.HasSource(t.ID) }
+		if !slices.ContainsFunc(block.AttachTombstones(saved, []*block.Tombstone{t}), masked) {
+			continue
+		}
 		switch {
-		case !slices.ContainsFunc(block.AttachTombstones(saved, []*block.Tombstone{t}), masked):
 		case t.State == block.TombstonePending:
 			r.note("warn", fmt.Sprintf("%s hides %s, except for what an import or restore has added since; you can undo it",
 				now, selector))
@@ -463,12 +518,14 @@ func (r *restorer) prepare(
 				apply = append(apply, t)
 			}
 		default:
+			// The deletion began after the backup, so its samples come back. Its ID as a source exempts a block from it.
 			revived += ", with the samples of " + now.String()
-			if t.State.Active() || slices.ContainsFunc(live, purged) {
+			if t.State.Active() || live.haveSource(t.ID) {
 				sources = append(sources, t.ID, revivalID(t, saved))
 			}
 		}
 	}
+
 	if len(apply) > 0 { // Aggregates are exact only if they are computed from the purged samples.
 		saved = saved.essential(deletions)
 	}
@@ -520,7 +577,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 	var copies blocks
 	for _, m := range add {
 		c, err := r.upload(ctx, m)
-		if isCorrupt(err) { // Read it again, because it may have happened in transit.
+		if isCorrupt(err) { // Read the block again, in case it was corrupted in transit.
 			if fault := catalog.Fetch(ctx, r.src, r.tenant, "", m); isCorrupt(fault) {
 				r.savedFaults[m.Name()] = fault
 				return errFoundDamage
@@ -531,6 +588,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 		}
 		copies = append(copies, blocks(c.SplitDays()).during(day)...)
 	}
+
 	_, err := r.dst.Add(ctx, r.tenant, copies, func(v *catalog.Version) (*catalog.Commit, error) {
 		if !slices.Equal(factsOf(v, day), factsOf(r.live.Version, day)) {
 			return nil, catalog.ErrConflict
@@ -581,19 +639,22 @@ func (r *restorer) upload(ctx context.Context, m *block.Manifest) (*block.Manife
 		return c, nil
 	}
 	c, err := write(ctx, m)
-	if err == nil {
-		err = r.dst.UploadManifest(ctx, r.tenant, c)
+	if err != nil {
+		return c, err
 	}
-	if err == nil {
-		r.copies[key] = c
+	if err := r.dst.UploadManifest(ctx, r.tenant, c); err != nil {
+		return c, err
 	}
-	return c, err
+	r.copies[key] = c
+	return c, nil
 }
 
 // copyFiles gives the files new names, because a paused compactor may yet delete the old ones.
 func (r *restorer) copyFiles(ctx context.Context, m *block.Manifest) (*block.Manifest, error) {
-	c, id := *m, block.NewUploadID()
-	c.Shards, c.Data = slices.Clone(m.Shards), slices.Clone(m.Data)
+	c := *m
+	id := block.NewUploadID()
+	c.Shards = slices.Clone(m.Shards)
+	c.Data = slices.Clone(m.Data)
 	var files []*block.File
 	if len(c.Shards) == 0 {
 		files = append(files, &c.SeriesTable, &c.Projection)
@@ -605,6 +666,7 @@ func (r *restorer) copyFiles(ctx context.Context, m *block.Manifest) (*block.Man
 		files = append(files, &c.Data[i])
 	}
 	files = slices.DeleteFunc(files, func(f *block.File) bool { return f.Name == "" })
+
 	return &c, each(ctx, r.Options, files, func(ctx context.Context, f *block.File) error {
 		from := *f
 		hash, _, _ := strings.Cut(path.Base(f.Name), ".")
@@ -636,6 +698,7 @@ func (r *restorer) rewrite(ctx context.Context, m *block.Manifest) (*block.Manif
 	if err := catalog.Fetch(ctx, r.src, r.tenant, inputs, m); err != nil {
 		return nil, err
 	}
+
 	in := build.Block{Manifest: m, Reader: scan.NewReader(scan.Dir(inputs), math.MaxInt64, nil), Tenant: r.tenant}
 	if m.Resolution > 0 {
 		return build.PlanRewrite(in).Write(ctx, out)
@@ -660,11 +723,15 @@ func (r *restorer) restoreRules(ctx context.Context, objects map[string][]byte) 
 		if err != nil && !r.dst.Bucket.IsConditionNotMetErr(err) {
 			return err
 		}
-		if !exists && isStatement(name) {
+		if exists {
+			continue
+		}
+
+		if isStatement(name) {
 			r.note("restore", "statement "+path.Base(name))
 		}
 		var group struct{ Namespace, Name string }
-		if !exists && json.Unmarshal(objects[name], &group) == nil && group.Namespace != "" {
+		if json.Unmarshal(objects[name], &group) == nil && group.Namespace != "" {
 			r.note("restore", fmt.Sprintf("rule group %s of namespace %s", group.Name, group.Namespace))
 		}
 	}

@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -48,7 +47,8 @@ type Saved struct {
 // checkAncestorOf returns an error that wraps catalog.ErrDamaged unless v, the newest version in bkt, continues the
 // history that was saved.
 func (s Saved) checkAncestorOf(ctx context.Context, bkt objstore.Bucket, tenant string, v *catalog.Version) error {
-	if (&catalog.Version{Epoch: s.SourceEpoch, Number: s.SourceCommit}).After(v) {
+	savedVersion := &catalog.Version{Epoch: s.SourceEpoch, Number: s.SourceCommit}
+	if savedVersion.After(v) {
 		return series.Errorf(series.Corrupt, "its catalog was rolled back: it ends at commit %d, but an earlier backup "+
 			"has commit %d; %w", v.Number, s.SourceCommit, catalog.ErrDamaged)
 	}
@@ -56,11 +56,14 @@ func (s Saved) checkAncestorOf(ctx context.Context, bkt objstore.Bucket, tenant 
 		return nil
 	}
 	commit, err := catalog.ReadCommit(ctx, bkt, tenant, s.SourceCommit)
-	if err == nil && commit.ID != s.SourceID {
+	if err != nil {
+		return err
+	}
+	if commit.ID != s.SourceID {
 		return series.Errorf(series.Corrupt, "its catalog was rolled back, or is in a copy of the bucket: an earlier "+
 			"backup has another commit %d; %w", s.SourceCommit, catalog.ErrDamaged)
 	}
-	return err
+	return nil
 }
 
 func snapshotName(number int) string { return fmt.Sprintf("%s%06d.json", snapshotPrefix, number) }
@@ -160,7 +163,10 @@ func Forget(ctx context.Context, bkt objstore.Bucket, number int) error {
 func CheckNewest(ctx context.Context, bkt objstore.Bucket) error {
 	numbers, err := List(ctx, bkt)
 	if len(numbers) == 0 {
-		return cmp.Or(err, errors.New("no backup has finished"))
+		if err != nil {
+			return err
+		}
+		return errors.New("no backup has finished")
 	}
 	_, err = usedObjects(ctx, bkt, numbers[len(numbers)-1:])
 	return err
@@ -184,12 +190,14 @@ func Current(ctx context.Context, bkt objstore.Bucket) (s Snapshot, _ error) {
 func (s Snapshot) load(
 	ctx context.Context, bkt objstore.Bucket, tenant string, known catalog.Listing,
 ) (catalog.Listing, error) {
-	if saved, ok := s.Tenants[tenant]; !ok {
-		return catalog.Listing{Version: &catalog.Version{}}, nil // It has only rules.
-	} else if saved.Commit == 0 {
+	saved, ok := s.Tenants[tenant]
+	if !ok {
+		return catalog.Listing{Version: &catalog.Version{}}, nil // The tenant has only rules.
+	}
+	if saved.Commit == 0 {
 		return load(ctx, catalog.New(bkt), tenant, known)
 	}
-	commit, err := catalog.ReadCommit(ctx, bkt, tenant, s.Tenants[tenant].Commit)
+	commit, err := catalog.ReadCommit(ctx, bkt, tenant, saved.Commit)
 	if err != nil {
 		return known, err
 	}
@@ -200,24 +208,42 @@ func (s Snapshot) load(
 // directory named after its tenant.
 func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, error) {
 	objects := map[string][]byte{}
-	for dirs := ruleDirs(); len(dirs) > 0; {
-		names, err := bucket.List(ctx, bkt, "__varve__/"+dirs[0]+"/", objstore.WithRecursiveIter())
-		for _, name := range names {
-			if err != nil || !isRuleObject(name) || objects[name] != nil {
-				continue
-			}
-			if objects[name], err = bucket.ReadObject(ctx, bkt, name, math.MaxInt32); err != nil {
-				delete(objects, name)
-			}
-		}
-		switch {
-		case err == nil:
-			dirs = dirs[1:]
-		case len(names) == 0 || !bkt.IsObjNotFoundErr(err):
+	for _, dir := range ruleDirs() {
+		if err := readRuleDir(ctx, bkt, dir, objects); err != nil {
 			return nil, err
-		} // Otherwise list again, because a newer object has what is left of a deleted entry of the queue.
+		}
 	}
 	return objects, nil
+}
+
+// readRuleDir adds the objects in one of ruleDirs to objects. If a listed object has vanished, it lists again, because
+// a newer object has what is left of a deleted entry of the queue.
+func readRuleDir(ctx context.Context, bkt objstore.Bucket, dir string, objects map[string][]byte) error {
+	for {
+		names, err := bucket.List(ctx, bkt, "__varve__/"+dir+"/", objstore.WithRecursiveIter())
+		if err == nil {
+			err = readRuleObjects(ctx, bkt, names, objects)
+		}
+		hasVanished := err != nil && len(names) > 0 && bkt.IsObjNotFoundErr(err)
+		if !hasVanished {
+			return err
+		}
+	}
+}
+
+// readRuleObjects adds the named objects that are not in objects yet.
+func readRuleObjects(ctx context.Context, bkt objstore.Bucket, names []string, objects map[string][]byte) error {
+	for _, name := range names {
+		if !isRuleObject(name) || objects[name] != nil {
+			continue
+		}
+		data, err := bucket.ReadObject(ctx, bkt, name, math.MaxInt32)
+		if err != nil {
+			return err
+		}
+		objects[name] = data
+	}
+	return nil
 }
 
 // ruleDirs returns the directories of Snapshot.Rules, in the order in which they are read.

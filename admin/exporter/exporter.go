@@ -91,15 +91,20 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 		cfg.Match = [][]*labels.Matcher{nil}
 	}
 	cfg.Catalog = cmp.Or(cfg.Catalog, catalog.New(cfg.Bucket))
+
 	e := &exporter{Config: cfg}
 	if e.inventory, err = inventory.Load(ctx, cfg.Catalog, cfg.Tenant, nil); err != nil {
 		return err
 	}
 	e.periods = e.inventory.Visible(cfg.ReplicaLabels)
 	v := cfg.Catalog.LastSeen(cfg.Tenant)
-	if err := cmp.Or(v.CheckOpen(cfg.Tenant), v.CheckFullyRestored()); err != nil {
+	if err := v.CheckOpen(cfg.Tenant); err != nil {
 		return err
 	}
+	if err := v.CheckFullyRestored(); err != nil {
+		return err
+	}
+
 	workDir, cleanup, err := disk.Scratch(filepath.Join(cfg.Dir, cfg.Tenant))
 	if err != nil {
 		return fmt.Errorf("%w; is another export of tenant %s running?", err, cfg.Tenant)
@@ -113,7 +118,9 @@ func run(ctx context.Context, cfg Config, export func(*exporter) error) (err err
 		return err
 	}
 	defer func() { err = errors.Join(err, objects.Close()) }()
-	e.workDir, e.reader = workDir, scan.NewReader(objects, tableCacheBytes, nil)
+
+	e.workDir = workDir
+	e.reader = scan.NewReader(objects, tableCacheBytes, nil)
 	e.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
 	defer e.progress.End()
 	return export(e)
@@ -244,7 +251,11 @@ func (e *seriesExporter) exportDay(ctx context.Context, timeRange block.TimeRang
 	if err != nil {
 		return err
 	}
-	err = cmp.Or(e.writeDay(ctx, p), p.err)
+	// Write the readable blocks even if the plan has found others unusable.
+	err = e.writeDay(ctx, p)
+	if err == nil {
+		err = p.err
+	}
 	if series.KindOf(err) != series.Corrupt {
 		return err
 	}
@@ -269,7 +280,9 @@ func (e *seriesExporter) writeDay(ctx context.Context, p sources) (err error) {
 		return nil
 	}
 	defer func() { err = errors.Join(err, w.close()) }()
-	day, samples := rawDay{exporter: e.exporter, plan: p.dayPlan}, int64(0)
+
+	day := rawDay{exporter: e.exporter, plan: p.dayPlan}
+	samples := int64(0)
 	defer day.close()
 	for _, metric := range e.selectedMetrics(p.live...) {
 		err := day.eachSeries(ctx, metric, func(s outputSeries) error {
@@ -284,9 +297,11 @@ func (e *seriesExporter) writeDay(ctx context.Context, p sources) (err error) {
 	if err := w.commit(); err != nil {
 		return err
 	}
+
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.writtenDays, e.exportedSamples = e.writtenDays+1, e.exportedSamples+samples
+	e.writtenDays++
+	e.exportedSamples += samples
 	return nil
 }
 

@@ -75,11 +75,14 @@ func formatTime(t int64) string { return time.UnixMilli(t).UTC().Format("2006-01
 
 // formatFloat formats v losslessly and never as an integer, because readers infer a column's type from its first rows.
 func formatFloat(v float64) string {
-	if math.IsInf(v, 0) {
-		return strings.TrimPrefix(strings.ToLower(strconv.FormatFloat(v, 'g', -1, 64)), "+")
+	switch {
+	case math.IsInf(v, 1):
+		return "inf"
+	case math.IsInf(v, -1):
+		return "-inf"
 	}
 	text := strconv.FormatFloat(v, 'g', -1, 64)
-	if !strings.ContainsAny(text, ".eN") {
+	if !strings.ContainsAny(text, ".eN") { // Unlike 1.5, 1e+21 and NaN, it looks like an integer.
 		text += ".0"
 	}
 	return text
@@ -122,7 +125,8 @@ func newParquetWriter(w io.Writer, s *schema) (tableWriter, error) {
 		nodes = append(nodes, parquet.Optional(parquet.String()))
 	}
 	nodes = append(nodes, slices.Repeat([]parquet.Node{text}, len(s.labels))...)
-	group := orderedGroup{parquet.Group{}, s.columns()}
+
+	group := orderedGroup{Group: parquet.Group{}, order: s.columns()}
 	for i, name := range group.order {
 		group.Group[name] = nodes[i]
 	}
@@ -150,7 +154,8 @@ func (g orderedGroup) Fields() []parquet.Field {
 }
 
 func (w *parquetWriter) write(metric string, labelValues []string, rows []row) error {
-	metricValue, labels := parquet.ValueOf(metric), make([]parquet.Value, len(labelValues))
+	metricValue := parquet.ValueOf(metric)
+	labels := make([]parquet.Value, len(labelValues))
 	for i, v := range labelValues {
 		labels[i] = parquet.ValueOf(v)
 	}
@@ -165,6 +170,7 @@ func (w *parquetWriter) write(metric string, labelValues []string, rows []row) e
 	return nil
 }
 
+// appendRow buffers a row. Parquet's definition level is 1 for a value in an optional column, and otherwise 0.
 func (w *parquetWriter) appendRow(metric parquet.Value, labels []parquet.Value, r *row) {
 	column := 0
 	put := func(v parquet.Value, definitionLevel int) {

@@ -70,8 +70,11 @@ func (o *OpenMetricsTarget) add(s outputSeries) (samples int64, err error) {
 			o.skippedStale++
 			continue
 		}
-		o.line = strconv.AppendFloat(append(o.line[:prefixLen], ' '), v, 'g', -1, 64)
-		o.line = append(strconv.AppendFloat(append(o.line, ' '), float64(t)/1000, 'f', -1, 64), '\n')
+		o.line = append(o.line[:prefixLen], ' ')
+		o.line = strconv.AppendFloat(o.line, v, 'g', -1, 64)
+		o.line = append(o.line, ' ')
+		o.line = strconv.AppendFloat(o.line, float64(t)/1000, 'f', -1, 64)
+		o.line = append(o.line, '\n')
 		if _, err := o.out.Write(o.line); err != nil {
 			return samples, err
 		}
@@ -100,7 +103,9 @@ func appendSeries(b []byte, ls labels.Labels) []byte {
 		} else {
 			b = appendQuoted(b, l.Name)
 		}
-		b = append(appendQuoted(append(b, '='), l.Value), ',')
+		b = append(b, '=')
+		b = appendQuoted(b, l.Value)
+		b = append(b, ',')
 	})
 	if b[len(b)-1] == ',' {
 		b = b[:len(b)-1]
@@ -111,5 +116,7 @@ func appendSeries(b []byte, ls labels.Labels) []byte {
 var escaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
 
 func appendQuoted(b []byte, text string) []byte {
-	return append(append(append(b, '"'), escaper.Replace(text)...), '"')
+	b = append(b, '"')
+	b = append(b, escaper.Replace(text)...)
+	return append(b, '"')
 }

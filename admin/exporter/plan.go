@@ -49,6 +49,8 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 	for _, m := range live {
 		p.To = max(p.To, min(tr.To, m.To))
 	}
+
+	// A single block that covers the range, and is deduplicated if that is wanted, needs no merge.
 	candidates := live
 	if len(replicaLabels) > 0 {
 		candidates = nil
@@ -62,6 +64,7 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 		p.direct = candidates[0]
 		return p
 	}
+
 	from, to := p.From, p.To-1
 	if len(replicaLabels) > 0 {
 		from, to = dedup.ReadRange(from, to, now)
@@ -74,10 +77,10 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 type sources struct {
 	dayPlan
 	live []*block.Manifest // The raw blocks that are not superseded.
-	// Of the best block of the resolution and of each finer one, coarsest first, downsampled has those that can replace
-	// raw samples, and current those that are up to date and deduplicated as requested.
-	downsampled, current []*block.Manifest
-	err                  error // Non-nil if a block that the day needs is unusable.
+	// The next two lists have at most one block for the resolution and for each finer one, coarsest first.
+	downsampled []*block.Manifest // The blocks that can replace raw samples.
+	current     []*block.Manifest // The blocks that are up to date, and deduplicated as requested.
+	err         error             // Non-nil if a block that the day needs is unusable.
 }
 
 // planSources selects the blocks for tr at a resolution of width milliseconds, or 0 for raw samples. See planDay for
@@ -100,14 +103,20 @@ func planSources(periods *catalog.Periods, tr block.TimeRange, width int64, repl
 			s.downsampled = append(s.downsampled, a.Block)
 		}
 	}
+
 	needed := block.Overlapping(day.Unreadable, tr.From, tr.To)
 	if s.expired(nil) {
 		needed = slices.Concat(needed, corrupt, s.downsampled)
 	}
 	for _, m := range needed {
-		if s.err = cmp.Or(s.err, m.Err()); s.err == nil && m.HasHAReplicas(replicaLabels) {
+		if err := m.Err(); err != nil {
+			s.err = err
+			break
+		}
+		if m.HasHAReplicas(replicaLabels) {
 			s.err = series.Errorf(series.Invalid, "the raw samples of %s expired before its HA replicas were "+
 				"deduplicated; use --no-dedup", cliutil.Day(tr.From))
+			break
 		}
 	}
 	return s
@@ -145,7 +154,7 @@ func (s *sources) deduplicated() bool {
 func (s *sources) precomputed(metric string) *block.Manifest {
 	selector := block.MetricSelector(metric)
 	for _, m := range s.current {
-		if m.HasMetric(metric) && len(m.Missing(selector))+len(m.MaskingTombstones(selector)) == 0 {
+		if m.HasMetric(metric) && len(m.Missing(selector)) == 0 && len(m.MaskingTombstones(selector)) == 0 {
 			return m
 		}
 	}

@@ -1,7 +1,6 @@
 package exporter
 
 import (
-	"cmp"
 	"context"
 	"os"
 	"slices"
@@ -62,7 +61,9 @@ func (d *rawDay) close() {
 
 // open selects the day's block or, if there is none, merges and deduplicates the inputs into a temporary one.
 func (d *rawDay) open(ctx context.Context) (err error) {
-	if d.block, d.blockReader = d.plan.direct, d.reader; d.block != nil {
+	if d.plan.direct != nil {
+		d.block = d.plan.direct
+		d.blockReader = d.reader
 		return nil
 	}
 	if d.tempDir, err = os.MkdirTemp(d.workDir, "day-*"); err != nil {
@@ -90,9 +91,11 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 			return err
 		}
 	}
+
 	series := d.blockReader.Metrics(d.Tenant, d.block, d.plan.From, d.plan.To-1)
 	defer series.Close()
-	scratch, builder := labels.NewScratchBuilder(32), labels.NewBuilder(labels.EmptyLabels())
+	scratch := labels.NewScratchBuilder(32)
+	builder := labels.NewBuilder(labels.EmptyLabels())
 	for k, match := range d.Match {
 		if err := series.Select(ctx, metric, match...); err != nil {
 			return err
@@ -106,8 +109,12 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 				continue // An earlier selector has exported it.
 			}
 			builder.Reset(ls)
+			builder.Del(d.ReplicaLabels...)
 			stored := replicas.Merge(series.Chunks(i), d.plan.From, d.plan.To-1)
-			if err := cmp.Or(f(outputSeries{stored, builder.Del(d.ReplicaLabels...).Labels()}), ctx.Err()); err != nil {
+			if err := f(outputSeries{stored: stored, labels: builder.Labels()}); err != nil {
+				return err
+			}
+			if err := ctx.Err(); err != nil {
 				return err
 			}
 		}

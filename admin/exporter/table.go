@@ -53,7 +53,8 @@ func RunTable(ctx context.Context, cfg Config, table Table, w io.Writer) error {
 	})
 }
 
-// sampleRange returns the timestamps of the intervals that overlap tr, or tr itself if width is 0.
+// sampleRange returns the timestamps of the intervals that overlap tr, or tr itself if width is 0. With a width of 10,
+// [12, 25) overlaps the intervals (10, 20] and (20, 30], whose timestamps are [11, 31).
 func sampleRange(tr block.TimeRange, width int64) block.TimeRange {
 	if width > 0 && tr.From != math.MinInt64 {
 		tr.From = downsample.IntervalEnd(tr.From+1, width) - width + 1
@@ -99,7 +100,9 @@ func (t *tableExporter) findSchema(ctx context.Context, days []block.TimeRange) 
 			blocks = append(blocks, p.downsampled...)
 		}
 	}
-	names, hasHistograms := map[string]bool{}, false
+
+	names := map[string]bool{}
+	hasHistograms := false
 	for i, m := range blocks {
 		t.progress.Show(fmt.Sprintf("finding labels in %d of %d blocks", i, len(blocks)))
 		for _, shard := range m.SplitShards(encoding.Shard{}) {
@@ -125,7 +128,8 @@ func (t *tableExporter) findLabels(
 	for _, match := range t.Match {
 		err := t.reader.EachFragment(ctx, t.Tenant, m, match, t.samples.From, t.samples.To-1, func(f *scan.Fragment) {
 			if table == nil {
-				table, rows = f.Table, make([]bool, f.Table.Len())
+				table = f.Table
+				rows = make([]bool, f.Table.Len())
 			}
 			hasHistograms = hasHistograms || f.Scale == encoding.ChunkScale
 			for _, ref := range f.Series {
@@ -140,9 +144,11 @@ func (t *tableExporter) findLabels(
 		return false, nil
 	}
 	for _, name := range table.Names() {
-		if has, err := table.HasIn(ctx, name, rows); err != nil {
+		has, err := table.HasIn(ctx, name, rows)
+		if err != nil {
 			return false, err
-		} else if has {
+		}
+		if has {
 			names[name] = true
 		}
 	}
@@ -159,7 +165,8 @@ func (t *tableExporter) exportDay(ctx context.Context, tr block.TimeRange) error
 	}
 	day := &tableDay{tableExporter: t, sources: p, raw: rawDay{exporter: t.exporter, plan: p.dayPlan}}
 	defer day.raw.close()
-	t.held, t.heldFromLastDay = map[string]heldRow{}, t.held
+	t.heldFromLastDay = t.held
+	t.held = map[string]heldRow{}
 	for _, metric := range t.selectedMetrics(slices.Concat(p.live, p.downsampled)...) {
 		if err := day.exportMetric(ctx, metric); err != nil {
 			return err
@@ -179,7 +186,8 @@ func (t *tableExporter) add(ls labels.Labels, key string, rows []row) error {
 	}
 	rows = aggregate(rows, t.width)
 	if last := rows[len(rows)-1]; last.time%dayMillis == 0 {
-		t.held[key], rows = heldRow{ls, last}, rows[:len(rows)-1]
+		t.held[key] = heldRow{labels: ls, row: last}
+		rows = rows[:len(rows)-1]
 	}
 	return t.write(ls, rows)
 }
@@ -196,7 +204,8 @@ func (t *tableExporter) writeHeld(held map[string]heldRow) error {
 
 func (t *tableExporter) write(ls labels.Labels, rows []row) error {
 	var ok bool
-	if t.labelValues, ok = t.schema.project(t.labelValues, ls, rows); !ok {
+	t.labelValues, ok = t.schema.project(t.labelValues, ls, rows)
+	if !ok {
 		return fmt.Errorf("series %s was added to the bucket during the export and needs another column; "+
 			"run the export again", ls)
 	}

@@ -103,7 +103,8 @@ func (d *tableDay) exportDownsampled(
 	builder := labels.NewBuilder(labels.EmptyLabels())
 	export := func(ls labels.Labels, cursor *scan.Cursor, ref source.Ref) error {
 		builder.Reset(ls)
-		if ls = builder.Del(d.ReplicaLabels...).Labels(); !keep(ls) {
+		ls = builder.Del(d.ReplicaLabels...).Labels()
+		if !keep(ls) {
 			return nil
 		}
 		return d.exportSeries(ls, func(rows []row) ([]row, error) {
@@ -133,7 +134,8 @@ func (d *tableDay) readAggregates(cursor *scan.Cursor, rr source.Ref, rows []row
 	}
 	for i, t := range aggs.Columns[encoding.Time] {
 		at := func(c encoding.Column) float64 { return encoding.Float(aggs.Columns[c][i], aggs.Scale) }
-		end, count := downsample.RowEnd(t), aggs.Columns[encoding.Count][i]
+		end := downsample.RowEnd(t)
+		count := aggs.Columns[encoding.Count][i]
 		if count > 0 && end >= d.samples.From && end < d.samples.To {
 			rows = append(rows, row{
 				time: end, count: count, sum: at(encoding.Sum), min: at(encoding.Min), max: at(encoding.Max),

@@ -58,6 +58,7 @@ func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerpr
 		return nil, err
 	}
 	w.hints = []string{fmt.Sprintf("%s%x", exportHint, fingerprint[:16])}
+
 	for _, f := range entries {
 		name, isTmp := strings.CutSuffix(f.Name(), tmpSuffix)
 		id, err := ulid.ParseStrict(name)
@@ -74,7 +75,10 @@ func (t *tsdbTarget) newWriter(ctx context.Context, tr block.TimeRange, fingerpr
 			return nil, err
 		}
 	}
-	if len(w.replaces) == 1 && slices.Contains(w.hints[1:], w.hints[0]) {
+
+	ownHint := w.hints[0]
+	adoptedHints := w.hints[1:]
+	if len(w.replaces) == 1 && slices.Contains(adoptedHints, ownHint) { // The existing block already has this export.
 		return nil, nil
 	}
 	w.finalDir = filepath.Join(t.dir, w.id.String())
@@ -101,7 +105,8 @@ func (w *tsdbWriter) adopt(dir string) error {
 		return series.Errorf(series.Invalid, "block %s overlaps %s and was not written by an export; "+
 			"use another directory or time range", dir, cliutil.Day(w.timeRange.From))
 	}
-	w.replaces, w.hints = append(w.replaces, dir), append(w.hints, meta.Compaction.Hints...)
+	w.replaces = append(w.replaces, dir)
+	w.hints = append(w.hints, meta.Compaction.Hints...)
 	return nil
 }
 
@@ -136,7 +141,7 @@ func (w *tsdbWriter) add(s outputSeries) (samples int64, err error) {
 	if err != nil || len(metas) == 0 {
 		return 0, err
 	}
-	w.run = append(w.run, encodedSeries{s.labels, metas})
+	w.run = append(w.run, encodedSeries{labels: s.labels, chunks: metas})
 	w.runBytes += overhead
 	for _, c := range metas {
 		samples += int64(c.Chunk.NumSamples())
@@ -173,9 +178,13 @@ func writeRun(ctx context.Context, dir string, run []encodedSeries) (err error) 
 		return err
 	}
 	defer func() { err = errors.Join(err, ix.Close()) }()
+
 	symbols := map[string]struct{}{}
 	for _, s := range run {
-		s.labels.Range(func(l labels.Label) { symbols[l.Name], symbols[l.Value] = struct{}{}, struct{}{} })
+		s.labels.Range(func(l labels.Label) {
+			symbols[l.Name] = struct{}{}
+			symbols[l.Value] = struct{}{}
+		})
 	}
 	for _, symbol := range slices.Sorted(maps.Keys(symbols)) {
 		if err := ix.AddSymbol(symbol); err != nil {
@@ -208,6 +217,7 @@ func (w *tsdbWriter) commit() error {
 	if len(w.runs) == 0 {
 		return nil
 	}
+
 	compactor, err := tsdb.NewLeveledCompactor(w.ctx, nil, slog.New(slog.DiscardHandler), []int64{dayMillis}, nil, nil)
 	if err != nil {
 		return err
@@ -216,12 +226,14 @@ func (w *tsdbWriter) commit() error {
 	if err != nil {
 		return err
 	}
+
 	result := filepath.Join(w.tmpDir, ids[0].String())
 	meta, err := bucket.ReadMetaFile(result)
 	if err != nil {
 		return err
 	}
-	meta.ULID, meta.Compaction.Hints = w.id, slices.Compact(slices.Sorted(slices.Values(w.hints)))
+	meta.ULID = w.id
+	meta.Compaction.Hints = slices.Compact(slices.Sorted(slices.Values(w.hints)))
 	if err := writeMeta(result, meta.BlockMeta); err != nil {
 		return err
 	}

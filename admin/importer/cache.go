@@ -79,6 +79,7 @@ func (c *blockCache) get(ctx context.Context, b *sourceBlock) (*openBlock, error
 	c.mu.Lock()
 	entry := c.blocks[b.ULID]
 	c.mu.Unlock()
+
 	entry.mu.Lock()
 	defer entry.mu.Unlock()
 	for attempt := 1; entry.opened == nil; attempt++ {
@@ -112,6 +113,7 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 			err = series.Errorf(series.Corrupt, "open block: %v", p)
 		}
 	}()
+
 	dir := filepath.Join(c.im.Source.LocalDir, b.ULID.String())
 	if c.im.Source.LocalDir == "" {
 		c.im.showProgress(fmt.Sprintf("downloading block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
@@ -134,15 +136,16 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 }
 
 // addView applies the options of the import to a block that has been opened for b.
-func (im *importer) addView(ctx context.Context, b *sourceBlock, o *openBlock) (err error) {
+func (im *importer) addView(ctx context.Context, b *sourceBlock, o *openBlock) error {
 	o.view = &blockView{BlockReader: o.block, labels: externalLabels(b.Meta, im.Labels)}
-	if !im.KeepOutOfRange {
-		err = o.view.divertOutOfRange(ctx)
+	if im.KeepOutOfRange {
+		return nil
 	}
-	if err == nil {
-		im.diverted.Add(o.view.readings)
+	if err := o.view.divertOutOfRange(ctx); err != nil {
+		return err
 	}
-	return err
+	im.diverted.Add(o.view.readings)
+	return nil
 }
 
 func (c *blockCache) download(ctx context.Context, b *sourceBlock) (dir string, err error) {
@@ -174,7 +177,10 @@ func (c *blockCache) applyTombstones(ctx context.Context, o *openBlock) error {
 		return errors.Join(err, os.RemoveAll(dir))
 	}
 	err = o.close()
-	if o.dir, o.block = dir, nil; err != nil || len(ids) == 0 {
+	// Even after an error, o must own the new directory and forget the closed block, because it is closed again.
+	o.dir = dir
+	o.block = nil
+	if err != nil || len(ids) == 0 {
 		return err
 	}
 	o.block, err = tsdb.OpenBlock(nil, filepath.Join(dir, ids[0].String()), nil, nil)

@@ -24,7 +24,7 @@ type retentionCheck struct {
 
 	expired  seriesTally // Rejected, because only their aggregates remain.
 	outlived seriesTally // Older than every retention period.
-	visible  bool        // Some series is neither.
+	visible  bool        // Some series is neither expired nor outlived.
 }
 
 // seriesTally counts distinct series and remembers the first few.
@@ -37,7 +37,8 @@ type seriesTally struct {
 const maxExamples = 3
 
 func (t *seriesTally) add(ls labels.Labels) {
-	if t.n++; t.n <= maxExamples {
+	t.n++
+	if t.n <= maxExamples {
 		t.examples = append(t.examples, ls.String())
 	}
 	t.hash += labels.StableHash(ls)

@@ -73,7 +73,8 @@ func (b *sourceBlock) download(ctx context.Context, bkt objstore.BucketReader, d
 	}
 	for _, f := range b.files {
 		name := path.Join(b.ULID.String(), f.RelPath)
-		switch n, err := downloadFile(ctx, bkt, name, filepath.Join(dir, filepath.FromSlash(f.RelPath))); {
+		n, err := downloadFile(ctx, bkt, name, filepath.Join(dir, filepath.FromSlash(f.RelPath)))
+		switch {
 		case bkt.IsObjNotFoundErr(err):
 			return series.Errorf(series.Corrupt, "fetch %s: %w", name, err)
 		case err != nil:

@@ -22,13 +22,14 @@ type fingerprintFunc func(b *sourceBlock, day block.TimeRange) string
 
 // fingerprint is a fingerprintFunc. Every option that changes the imported data must be part of it.
 func (im *importer) fingerprint(b *sourceBlock, day block.TimeRange) string {
-	var deletions []ulid.ULID // Each may have removed samples of an earlier import.
+	// A deletion or retention may have removed samples of an earlier import, so an import after either is no repeat.
+	var deletions []ulid.ULID
 	for _, t := range im.tombstones {
 		if b.touchedBy(t, day) {
 			deletions = append(deletions, t.ID)
 		}
 	}
-	var expired []string // So may retention.
+	var expired []string
 	for _, m := range im.periods.At(day).Received {
 		for _, f := range slices.Concat(m.Expired, m.PartiallyExpired) {
 			expired = append(expired, fmt.Sprint(f))

@@ -75,6 +75,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if err := v.CheckOpen(im.Tenant); err != nil {
 		return err
 	}
+
 	for _, op := range v.Deletions() {
 		if op.State != block.TombstoneCanceled {
 			im.tombstones = append(im.tombstones, op.Tombstones...)
@@ -88,6 +89,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 			return fmt.Errorf("read recorded retention rules: %w", err)
 		}
 	}
+
 	if err := im.replan(ctx); err != nil {
 		return err
 	}
@@ -101,6 +103,7 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		im.printSkipped()
 		return im.corruptionError()
 	}
+
 	workDir, cleanup, err := disk.Scratch(filepath.Join(im.Dir, im.Tenant))
 	if err != nil {
 		return fmt.Errorf("%w; is another import into tenant %s running?", err, im.Tenant)
@@ -112,10 +115,12 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		if err == nil {
 			break
 		}
-		if im.Concurrency--; im.Concurrency == 0 {
+		im.Concurrency--
+		if im.Concurrency == 0 {
 			return err
 		}
 	}
+
 	im.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
 	err = disk.Guard(ctx, workDir, disk.DefaultReserve, im.importAll)
 	im.progress.End()
@@ -141,7 +146,7 @@ type importer struct {
 	existing     []*block.Manifest // The tenant's raw blocks that have all their files.
 	// tombstones are the tenant's deletions at the start of the import, except canceled ones.
 	tombstones []block.StoredTombstone
-	// active are those of them that still mask samples. Imported blocks list them as sources, and so are exempt.
+	// active are the deletions that still mask samples. Imported blocks list them as sources, and so are exempt.
 	active   []*block.Tombstone
 	plan     plan
 	progress *cliutil.Progress
@@ -183,7 +188,10 @@ func (im *importer) replan(ctx context.Context) error {
 
 func (im *importer) listDestination(ctx context.Context) (err error) {
 	listing, err := im.Catalog.Load(ctx, im.Tenant, catalog.Listing{})
-	if err := cmp.Or(err, listing.CheckVersion()); err != nil {
+	if err != nil {
+		return err
+	}
+	if err := listing.CheckVersion(); err != nil {
 		return err
 	}
 	im.manifestErr = listing.RawDamage
@@ -259,12 +267,14 @@ func (im *importer) importDays(ctx context.Context, cache *blockCache) error {
 	return group.Wait()
 }
 
+// importDay reads, converts and uploads one day.
 func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan) (err error) {
 	dir := filepath.Join(im.workDir, cliutil.Day(d.from))
 	if err := os.Mkdir(dir, 0o777); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
 	var inputs []*openBlock
 	if im.Server == nil {
 		inputs, err = im.openBlocks(ctx, cache, d)
@@ -274,21 +284,30 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 			defer func() { err = errors.Join(err, o.close()) }()
 		}
 	}
-	var m *block.Manifest
-	if err == nil {
-		m, err = im.buildDay(ctx, d, inputs, dir)
+	if err != nil {
+		return im.skipIfCorrupt(d, err)
 	}
-	if series.KindOf(err) == series.Corrupt {
-		im.finishDay(d, &block.Manifest{}, fmt.Errorf("%s: %w", cliutil.Day(d.from), err))
-		return nil
+
+	m, err := im.buildDay(ctx, d, inputs, dir)
+	if err != nil {
+		return im.skipIfCorrupt(d, err)
 	}
-	if err == nil && m.Samples > 0 {
-		err = im.upload(ctx, dir, d, m)
+	if m.Samples > 0 {
+		if err := im.upload(ctx, dir, d, m); err != nil {
+			return err
+		}
 	}
-	if err == nil {
-		im.finishDay(d, m, nil)
+	im.finishDay(d, m, nil)
+	return nil
+}
+
+// skipIfCorrupt records corruption as the outcome of a day, so that the other days go on. It returns any other error.
+func (im *importer) skipIfCorrupt(d dayPlan, err error) error {
+	if series.KindOf(err) != series.Corrupt {
+		return err
 	}
-	return err
+	im.finishDay(d, &block.Manifest{}, fmt.Errorf("%s: %w", cliutil.Day(d.from), err))
+	return nil
 }
 
 func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
@@ -296,7 +315,7 @@ func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
 	if err != nil {
 		outcome = "skipped "
 	}
-	defer im.showProgress(outcome + cliutil.Day(d.from))
+	defer im.showProgress(outcome + cliutil.Day(d.from)) // It takes im.mu, so it must run after the unlock.
 	im.mu.Lock()
 	defer im.mu.Unlock()
 	im.finishedDays[d.from] = true
@@ -304,7 +323,8 @@ func (im *importer) finishDay(d dayPlan, m *block.Manifest, err error) {
 		im.failed = append(im.failed, err)
 	}
 	if m.Samples > 0 {
-		im.uploaded, im.uploadedDays = append(im.uploaded, m), append(im.uploadedDays, d)
+		im.uploaded = append(im.uploaded, m)
+		im.uploadedDays = append(im.uploadedDays, d)
 	}
 	im.finishedBytes += d.bytes
 }
@@ -342,8 +362,12 @@ func (im *importer) publish(ctx context.Context, m *block.Manifest) error {
 		slices.SortFunc(m.Sources, ulid.ULID.Compare)
 		_, err = im.Catalog.Publish(ctx, im.Tenant, m, func(*catalog.Version) (*catalog.Commit, error) {
 			// This sees the same version, or else a later one, and then the commit conflicts.
-			if masks, err := im.maskingReplacements(ctx, m); err != nil || len(masks) > 0 {
-				return nil, cmp.Or(err, errMasked)
+			newMasks, err := im.maskingReplacements(ctx, m)
+			if err != nil {
+				return nil, err
+			}
+			if len(newMasks) > 0 {
+				return nil, errMasked
 			}
 			return &catalog.Commit{Kind: catalog.KindImport, Reason: cliutil.Day(m.From)}, nil
 		})
@@ -368,9 +392,11 @@ func lateSamples(d dayPlan, m *block.Manifest, now time.Time) late.Entries {
 	if m.ImportedModel {
 		return late.Entries{}
 	}
+	// The range starts out inverted, and grows to the part of the day that the inputs cover.
 	s := late.Samples{Metrics: m.MetricNames(), From: d.to, To: d.from, Stored: now.UnixMilli()}
 	for _, b := range d.blocks {
-		s.From, s.To = min(s.From, max(b.MinTime, d.from)), max(s.To, min(b.MaxTime, d.to)-1)
+		s.From = min(s.From, max(b.MinTime, d.from))
+		s.To = max(s.To, min(b.MaxTime, d.to)-1)
 	}
 	return late.Entries{Samples: []late.Samples{s}}
 }

@@ -24,7 +24,8 @@ const divertedBit = 1 << 62
 // divertOutOfRange reads all series that have a range, and makes the view present their out-of-range readings as series
 // of their own.
 func (v *blockView) divertOutOfRange(ctx context.Context) (err error) {
-	v.series, v.split = map[storage.SeriesRef][]chunks.Meta{}, map[chunks.ChunkRef]*outofrange.Range{}
+	v.series = map[storage.SeriesRef][]chunks.Meta{}
+	v.split = map[chunks.ChunkRef]*outofrange.Range{}
 	ix, err := v.BlockReader.Index()
 	if err != nil {
 		return err
@@ -89,14 +90,15 @@ func (v *blockView) addSeries(
 		}
 	}
 	if len(diverted) > 0 {
-		v.series[ref], v.series[ref|divertedBit] = kept, diverted
+		v.series[ref] = kept
+		v.series[ref|divertedBit] = diverted
 	}
 	return nil
 }
 
 func (v *blockView) Chunks() (tsdb.ChunkReader, error) {
 	data, err := v.BlockReader.Chunks()
-	return divertedChunks{data, v}, err
+	return divertedChunks{ChunkReader: data, view: v}, err
 }
 
 func (ix viewIndex) LabelValues(
@@ -111,13 +113,19 @@ func (ix viewIndex) LabelValues(
 
 func (ix viewIndex) Postings(ctx context.Context, name string, values ...string) (index.Postings, error) {
 	p, err := ix.IndexReader.Postings(ctx, name, values...)
+	if err != nil {
+		return p, err
+	}
 	all, _ := index.AllPostingsKey()
-	if err == nil && (name == all || name == model.MetricNameLabel && slices.Contains(values, outofrange.MetricName)) {
+	namesDiverted := name == model.MetricNameLabel && slices.Contains(values, outofrange.MetricName)
+	if name == all || namesDiverted {
 		p = index.Merge(ctx, p, index.NewListPostings(ix.view.added))
 	}
-	return p, err
+	return p, nil
 }
 
+// divertedChunks serves a split chunk in two parts: its out-of-range readings if the reference has divertedBit, and
+// otherwise the valid ones.
 type divertedChunks struct {
 	tsdb.ChunkReader
 	view *blockView

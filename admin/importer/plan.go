@@ -72,6 +72,7 @@ func newPlan(blocks []*sourceBlock, existing []*block.Manifest, fingerprint fing
 	slices.SortFunc(usable, func(a, b *sourceBlock) int {
 		return cmp.Or(cmp.Compare(a.MinTime, b.MinTime), a.ULID.Compare(b.ULID))
 	})
+
 	rawDays := dayStarts(usable)
 	p.downsampledOnly = slices.DeleteFunc(dayStarts(p.skipped[skipDownsampled]), func(from int64) bool {
 		return slices.Contains(rawDays, from)
@@ -107,10 +108,16 @@ func reasonToSkip(b *sourceBlock, blocks []*sourceBlock) skipReason {
 // unless the two are copies with different external labels.
 func supersedes(a, b *sourceBlock) bool {
 	numA, numB := len(a.Compaction.Sources), len(b.Compaction.Sources)
-	if numA < numB || numA == numB && (a.ULID.Compare(b.ULID) >= 0 || !maps.Equal(a.Thanos.Labels, b.Thanos.Labels)) ||
-		a.MinTime > b.MinTime || a.MaxTime < b.MaxTime ||
-		a.Thanos.Downsample != b.Thanos.Downsample {
+	coversRange := a.MinTime <= b.MinTime && a.MaxTime >= b.MaxTime
+	sameResolution := a.Thanos.Downsample == b.Thanos.Downsample
+	if numA < numB || !coversRange || !sameResolution {
 		return false
+	}
+	if numA == numB {
+		isOlder := a.ULID.Compare(b.ULID) < 0
+		if !isOlder || !maps.Equal(a.Thanos.Labels, b.Thanos.Labels) {
+			return false
+		}
 	}
 	return containsAll(a.Compaction.Sources, b.Compaction.Sources)
 }
@@ -120,7 +127,12 @@ func containsAll(ids, subset []ulid.ULID) bool {
 	for _, id := range ids {
 		set[id] = true
 	}
-	return !slices.ContainsFunc(subset, func(id ulid.ULID) bool { return !set[id] })
+	for _, id := range subset {
+		if !set[id] {
+			return false
+		}
+	}
+	return true
 }
 
 // dayStarts returns the start of each day that the blocks overlap, newest first.
@@ -146,7 +158,8 @@ func planDay(
 		}
 		sources := deriveSources(b.Compaction.Sources, fingerprint(b, d.timeRange()), now)
 		if !catalog.IsImported(existing, d.timeRange(), sources) {
-			d.blocks, d.sources = append(d.blocks, b), append(d.sources, sources...)
+			d.blocks = append(d.blocks, b)
+			d.sources = append(d.sources, sources...)
 			fraction := float64(min(tr.To, d.to)-max(tr.From, d.from)) / float64(tr.To-tr.From)
 			d.bytes += int64(fraction * float64(b.bytes))
 		}
@@ -161,7 +174,8 @@ func (d dayPlan) timeRange() block.TimeRange { return block.TimeRange{From: d.fr
 // peakDiskUsage estimates the scratch space in bytes for the days in progress and, if download is set, their inputs.
 func (p *plan) peakDiskUsage(download bool, concurrency int) (peak int64) {
 	for i := range p.days {
-		need, counted := int64(0), map[*sourceBlock]bool{}
+		need := int64(0)
+		counted := map[*sourceBlock]bool{}
 		for _, d := range p.days[i:min(i+concurrency, len(p.days))] {
 			need += d.bytes // Upper bound: Parquet output is smaller.
 			for _, b := range d.blocks {

@@ -58,7 +58,8 @@ func (im *importer) uploadTotals() (samples, bytes int64, maxSeries int) {
 func (im *importer) showProgress(status string) {
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	totalDays, totalBytes := len(im.finishedDays), im.finishedBytes
+	totalDays := len(im.finishedDays)
+	totalBytes := im.finishedBytes
 	for _, d := range im.plan.days {
 		if !im.finishedDays[d.from] {
 			totalDays++
@@ -146,11 +147,13 @@ func (im *importer) reportRetention() error {
 		if c.expired.n > 0 {
 			reject(c, c.expired.describe("matching a retention rule under which the day's raw samples have expired"))
 		}
-		switch outlived := c.outlived.describe("older than every retention period (--retention)"); {
-		case c.outlived.n == 0:
-		case c.visible:
+		if c.outlived.n == 0 {
+			continue
+		}
+		outlived := c.outlived.describe("older than every retention period (--retention)")
+		if c.visible {
 			im.printf("warning: %s: queries will not return %s", cliutil.Day(c.day.From), outlived)
-		default:
+		} else {
 			reject(c, outlived)
 		}
 	}

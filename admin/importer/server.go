@@ -45,7 +45,8 @@ func (im *importer) planPull() (p plan) {
 // serverBlock stands for what the server has of a day. Its ID is a hash of the request.
 func (im *importer) serverBlock(day block.TimeRange) *sourceBlock {
 	b := &sourceBlock{Meta: &bucket.Meta{}, bytes: 1} // For the progress, all days weigh the same.
-	b.MinTime, b.MaxTime = max(day.From, im.Range.From), min(day.To, im.Range.To)
+	b.MinTime = max(day.From, im.Range.From)
+	b.MaxTime = min(day.To, im.Range.To)
 	// Until a day has settled, the server may get more of its samples, so every import reads it again.
 	asOf := min(im.Now().UnixMilli(), b.MaxTime+minDayAge.Milliseconds())
 	s := im.Server
@@ -83,7 +84,8 @@ func (im *importer) pull(ctx context.Context, b *sourceBlock, dir string) (block
 // maxBufferedSamples is the number of samples after which a window ends a temporary block, to free their memory.
 const maxBufferedSamples = 100e6
 
-// pullBlock writes the samples of tr before next as TSDB blocks.
+// pullBlock reads windows from the start of tr until the buffer is full, and writes them as TSDB blocks. next is the
+// time at which it has stopped.
 func (im *importer) pullBlock(
 	ctx context.Context, tr block.TimeRange, dir string,
 ) (_ []ulid.ULID, next int64, err error) {
@@ -95,7 +97,8 @@ func (im *importer) pullBlock(
 	buf := &buffer{head: head, series: map[string]*bufferedSeries{}, omissions: &im.omissions}
 	width := im.Server.API.Window.Milliseconds()
 	for next = tr.From; next < tr.To && buf.samples < maxBufferedSamples; {
-		window := block.TimeRange{From: next, To: min(next-next%width+width, tr.To)}
+		alignedEnd := next - next%width + width
+		window := block.TimeRange{From: next, To: min(alignedEnd, tr.To)}
 		im.showProgress("reading " + cliutil.Time(window.From))
 		before := buf.samples
 		if err := im.Server.Read(ctx, window, buf); err != nil {
@@ -125,7 +128,7 @@ type buffer struct {
 type bufferedSeries struct {
 	ref      storage.SeriesRef
 	stored   int64 // The last timestamp in the head.
-	response int   // The last one that had the series.
+	response int   // The number of the last response that had the series.
 	received int64 // The highest timestamp in that response.
 	// strays are the samples that a response had out of order. That happens if Prometheus' external labels make two of
 	// its series the same.
@@ -144,14 +147,15 @@ func (b *buffer) OmitHistograms(ls labels.Labels) { b.histograms = ls.String() }
 
 func (b *buffer) Add(ctx context.Context, ls labels.Labels, it chunkenc.Iterator) (err error) {
 	ls = ls.WithoutEmpty()
-	s, app := b.seriesOf(ls), b.head.Appender(ctx)
+	s := b.seriesOf(ls)
+	app := b.head.Appender(ctx)
 	isMerged := false
 	for kind := it.Next(); kind != chunkenc.ValNone && err == nil; kind = it.Next() {
 		switch t := it.AtT(); {
-		case t < b.within.From || t >= b.within.To:
-		case t == s.received:
+		case t < b.within.From || t >= b.within.To: // Not requested.
+		case t == s.received: // This response has two values for t, and the first wins.
 			isMerged = true
-		case t < s.received:
+		case t < s.received: // Out of order within this response.
 			isMerged = true
 			s.addStray(ls, kind, it)
 			b.samples++
@@ -179,7 +183,8 @@ func (b *buffer) seriesOf(ls labels.Labels) *bufferedSeries {
 		b.series[string(b.key)] = s
 	}
 	if s.response != b.response {
-		s.response, s.received = b.response, math.MinInt64
+		s.response = b.response
+		s.received = math.MinInt64
 	}
 	return s
 }
@@ -232,6 +237,7 @@ func (b *buffer) write(ctx context.Context, dir string, tr block.TimeRange) ([]u
 			strays = append(strays, promql.NewStorageSeries(*s.strays))
 		}
 	}
+
 	log := slog.New(slog.DiscardHandler)
 	writer, err := tsdb.NewLeveledCompactor(ctx, nil, log, []int64{dayMillis}, nil, nil)
 	if err != nil {

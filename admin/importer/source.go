@@ -25,15 +25,7 @@ func OpenSource(ctx context.Context, src, tenant string) (*bucket.Client, error)
 	if err != nil {
 		return nil, fmt.Errorf("open source: %w", err)
 	}
-	var source *bucket.Client
-	if info.IsDir() {
-		source, err = bucket.OpenDir(src)
-	} else {
-		var config []byte
-		if config, err = os.ReadFile(src); err == nil {
-			source, err = bucket.Open(ctx, config)
-		}
-	}
+	source, err := openDirOrConfig(ctx, src, info.IsDir())
 	if err != nil {
 		return nil, fmt.Errorf("open source %s: %w", src, err)
 	}
@@ -47,6 +39,17 @@ func OpenSource(ctx context.Context, src, tenant string) (*bucket.Client, error)
 		}
 	}
 	return source, nil
+}
+
+func openDirOrConfig(ctx context.Context, src string, isDir bool) (*bucket.Client, error) {
+	if isDir {
+		return bucket.OpenDir(src)
+	}
+	config, err := os.ReadFile(src)
+	if err != nil {
+		return nil, err
+	}
+	return bucket.Open(ctx, config)
 }
 
 const inspectConcurrency = 16
@@ -69,11 +72,13 @@ func listBlocks(ctx context.Context, source *bucket.Client, known map[ulid.ULID]
 	if len(ids) == 0 {
 		return nil, series.Errorf(series.Invalid, "no TSDB blocks in %s%s", location(source), noBlocksHint(names))
 	}
+
 	blocks := make([]*sourceBlock, len(ids))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(inspectConcurrency)
 	for i, id := range ids {
-		if blocks[i] = known[id]; blocks[i] != nil {
+		if b := known[id]; b != nil {
+			blocks[i] = b
 			continue
 		}
 		group.Go(func() (err error) {
@@ -136,6 +141,7 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 		return nil, err
 	}
 	b.Meta = meta
+
 	deleted, err := source.Exists(ctx, path.Join(id.String(), bucket.DeletionMarkFile))
 	if err != nil {
 		return nil, fmt.Errorf("check deletion mark of block %s: %w", id, err)
@@ -161,7 +167,8 @@ func inspectBlock(ctx context.Context, source *bucket.Client, id ulid.ULID) (*so
 }
 
 func (b *sourceBlock) markCorrupt(err error) *sourceBlock {
-	b.skip, b.err = skipCorrupt, err
+	b.skip = skipCorrupt
+	b.err = err
 	return b
 }
 

@@ -45,7 +45,7 @@ type blockView struct {
 
 func (v *blockView) Index() (tsdb.IndexReader, error) {
 	ix, err := v.BlockReader.Index()
-	return viewIndex{ix, v}, err
+	return viewIndex{IndexReader: ix, view: v}, err
 }
 
 type viewIndex struct {
@@ -65,7 +65,9 @@ func (ix viewIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, meta
 	}
 	own := b.Labels()
 	if ref&divertedBit != 0 {
-		own = series.LabelBytes(outofrange.AppendLabels(nil, series.AppendLabels(nil, own))).Labels(b)
+		encoded := series.AppendLabels(nil, own)
+		diverted := outofrange.AppendLabels(nil, encoded)
+		own = series.LabelBytes(diverted).Labels(b)
 	}
 	b.Reset() // Add is not allowed after Labels.
 	own.Range(func(l labels.Label) { b.Add(l.Name, l.Value) })

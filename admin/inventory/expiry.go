@@ -60,7 +60,9 @@ func (inv *Inventory) Expired(
 			rows = append(rows, Expiry{Tenant: inv.tenant, Rule: rule.Text, Resolution: resolution})
 		}
 	}
-	cache, kept := map[string]int64{}, map[string]bool{}
+
+	cache := map[string]int64{}
+	kept := map[string]bool{}
 	for _, m := range inv.LiveBlocks() {
 		expected, unbudgeted, err := inv.futureStandIns(ctx, r, rules, periods.Of(m), now, cache)
 		if err != nil {
@@ -73,6 +75,7 @@ func (inv *Inventory) Expired(
 			if err != nil {
 				return nil, 0, err
 			}
+			// If more would expire without the size budget, these raw samples stay in place of their aggregates.
 			if m.Resolution == 0 && !due[i].Equal(filter) {
 				dueBytes, err := inv.reclaimableBytes(ctx, r, m, due[i], cache)
 				if err != nil {
@@ -83,7 +86,8 @@ func (inv *Inventory) Expired(
 				}
 			}
 			if bytes > 0 && resolution >= 0 {
-				rows[i*len(resolutions)+resolution].add(m, inv.deletionTime(&rules[i], rules, m, window, now), bytes)
+				row := &rows[i*len(resolutions)+resolution]
+				row.add(m, inv.deletionTime(&rules[i], rules, m, window, now), bytes)
 			}
 		}
 	}
@@ -135,7 +139,8 @@ func (inv *Inventory) deletionTime(
 func (inv *Inventory) reclaimableBytes(
 	ctx context.Context, r *scan.Reader, m *block.Manifest, filter block.Filter, cache map[string]int64,
 ) (bytes int64, err error) {
-	key, stored := fmt.Sprint(m.Name(), m.Expired, filter), *m.WholeBlock()
+	key := fmt.Sprint(m.Name(), m.Expired, filter)
+	stored := *m.WholeBlock()
 	if _, ok := cache[key]; !ok {
 		stored.Expired = m.Expired
 		cache[key], err = r.ReclaimableBytes(ctx, inv.tenant, &stored, filter)

@@ -21,6 +21,7 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	if v.Settings != nil {
 		replicaLabels = v.Settings.ReplicaLabels
 	}
+
 	listing := inv.listing
 	_, listing.Raw = v.SplitHeld(listing.Raw)
 	var current []*block.Manifest
@@ -31,11 +32,13 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	blocks, upToDate := disjointBlocks(current)
 	for _, m := range blocks {
 		for _, f := range m.Files() {
-			if strings.TrimPrefix(strings.Split(f.Name, "/")[1], "replica_") == table { // See block.Manifest.FileDir.
+			dir := strings.Split(f.Name, "/")[1] // See block.Manifest.FileDir.
+			if strings.TrimPrefix(dir, "replica_") == table {
 				files = append(files, path.Join(block.TenantPrefix(inv.tenant), f.Name))
 			}
 		}
 	}
+
 	for _, m := range inv.allBlocks {
 		day := cliutil.Day(m.From)
 		switch current, listed := upToDate[day]; {
@@ -58,7 +61,8 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 func disjointBlocks(days []*block.Manifest) (blocks []*block.Manifest, upToDate map[string]bool) {
 	monthsFirst := func(a, b *block.Manifest) int { return len(b.WholeBlock().Days) - len(a.WholeBlock().Days) }
 	slices.SortStableFunc(days, monthsFirst)
-	refs, upToDate := catalog.Refs(days...), map[string]bool{}
+	refs := catalog.Refs(days...)
+	upToDate = map[string]bool{}
 	listed := func(day catalog.Ref) bool {
 		_, ok := upToDate[cliutil.Day(day.From)]
 		return ok

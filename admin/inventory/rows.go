@@ -26,7 +26,8 @@ func (inv *Inventory) Summary() Tenant {
 	last := int64(0)
 	for _, m := range inv.Manifests {
 		last = max(last, m.To)
-		t.From, t.To = utcTime(inv.Manifests[0].From), utcTime(last)
+		t.From = utcTime(inv.Manifests[0].From)
+		t.To = utcTime(last)
 		t.Bytes += m.Bytes()
 	}
 	for _, m := range inv.blocksAt(Raw) {
@@ -52,7 +53,8 @@ type Block struct {
 	BytesPerSample float64 `json:"bytes_per_sample" column:"B/SAMPLE"`
 	// HAReplicas is "none", "separate", "deduplicated", or "-" if unknown.
 	HAReplicas string `json:"ha_replicas" column:"HA REPLICAS"`
-	State      string `json:"state" column:"STATE"` // "live", "disposable", "retired" or "corrupt".
+	// State is "live", "disposable", "retired", "corrupt" or "unsupported".
+	State string `json:"state" column:"STATE"`
 }
 
 // Blocks returns a row for each block, sorted by start time. replicaLabels are the tenant's HA replica labels.

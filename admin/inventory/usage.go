@@ -70,6 +70,7 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 		blocks = append(blocks, m)
 		names = source.Union(names, m.MetricNames())
 	}
+
 	for _, name := range names { // One metric at a time, to bound memory.
 		if metric != "" && name != metric {
 			continue
@@ -88,8 +89,10 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 	return rows, nil
 }
 
+// measure fills in the figures of u.Metric in blocks.
 func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
-	matchers, ranges := block.MetricSelector(u.Metric), scan.FullRanges(blocks)
+	matchers := block.MetricSelector(u.Metric)
+	ranges := scan.FullRanges(blocks)
 	fragments, err := r.Fragments(ctx, nil, inv.tenant, matchers, ranges, math.MinInt64, scan.MaxTime, false)
 	if err != nil {
 		return err
@@ -108,7 +111,8 @@ func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*blo
 		}
 		u.Bytes += frag.Size(frag.Series[0].First, rows)
 	}
-	u.Series, u.BytesPerSample = len(seen), perSample(u.Bytes, u.Samples)
+	u.Series = len(seen)
+	u.BytesPerSample = perSample(u.Bytes, u.Samples)
 	return nil
 }
 

@@ -18,6 +18,10 @@ type Corruption struct {
 	Error  string `json:"error" column:"ERROR"`
 }
 
+func newCorruption(tenant string, m *block.Manifest, err error) Corruption {
+	return Corruption{Tenant: tenant, From: cliutil.Time(m.From), Object: m.Name(), Error: err.Error()}
+}
+
 // Verifier checks block files against the hashes in their manifests.
 type Verifier struct {
 	Catalog  *catalog.Catalog
@@ -42,7 +46,7 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 			continue
 		}
 		if m.Damage != nil {
-			corrupt = append(corrupt, Corruption{tenant, cliutil.Time(m.From), m.Name(), m.Damage.Error()})
+			corrupt = append(corrupt, newCorruption(tenant, m, m.Damage))
 		}
 		if states[m.Name()] == stateRetired {
 			continue
@@ -52,7 +56,7 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 			return corrupt, err
 		}
 		if corruptErr != nil {
-			corrupt = append(corrupt, Corruption{tenant, cliutil.Time(m.From), m.Name(), corruptErr.Error()})
+			corrupt = append(corrupt, newCorruption(tenant, m, corruptErr))
 		}
 		v.Blocks++
 		v.Bytes += m.Bytes()
@@ -64,7 +68,8 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 // case it happened in transit. If the manifest no longer exists, a compactor has deleted the block since it was listed,
 // and the failure is ignored.
 func (v *Verifier) check(ctx context.Context, tenant string, m *block.Manifest) (corruptErr, err error) {
-	if err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, "", m); bucket.Classify(err) != bucket.Transient {
+	err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, "", m)
+	if bucket.Classify(err) != bucket.Transient { // Success counts as transient too.
 		err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, "", m)
 	}
 	if bucket.Classify(err) == bucket.Transient {

@@ -35,7 +35,7 @@ type API struct {
 	read func(*Client, context.Context, block.Selector, block.TimeRange, Sink) error
 }
 
-// apis returns the most faithful first.
+// apis returns the supported APIs, the most faithful first.
 func apis() []API {
 	return []API{
 		{Name: "remote read", Window: 2 * time.Hour, read: (*Client).remoteRead},
@@ -77,13 +77,17 @@ func (c *Client) remoteRead(ctx context.Context, selector block.Selector, tr blo
 		return err
 	}
 	defer body.Close()
+
 	// ChunkedReader also returns io.EOF within a frame, so look for the end in the buffer, which it shares.
 	buffered := bufio.NewReader(body)
-	frames, builder := remote.NewChunkedReader(buffered, maxMessageBytes, nil), labels.NewScratchBuilder(0)
+	frames := remote.NewChunkedReader(buffered, maxMessageBytes, nil)
+	builder := labels.NewScratchBuilder(0)
 	for {
-		if _, err := buffered.Peek(1); errors.Is(err, io.EOF) {
+		_, err := buffered.Peek(1)
+		if errors.Is(err, io.EOF) {
 			return nil
-		} else if err != nil {
+		}
+		if err != nil {
 			return fmt.Errorf("read response: %w", err)
 		}
 		var frame prompb.ChunkedReadResponse
@@ -128,7 +132,8 @@ func (c *Client) export(ctx context.Context, selector block.Selector, tr block.T
 		return err
 	}
 	defer body.Close()
-	lines, builder := bufio.NewScanner(body), labels.NewScratchBuilder(0)
+	lines := bufio.NewScanner(body)
+	builder := labels.NewScratchBuilder(0)
 	lines.Buffer(nil, maxMessageBytes)
 	for lines.Scan() {
 		metric, points, err := parseExportLine(lines.Text())
@@ -148,7 +153,8 @@ func parseExportLine(line string) (metric map[string]string, points []promql.FPo
 	head, rest, _ := strings.Cut(line, `,"values":[`) // In a label, the quotes would be escaped.
 	valueList, rest, _ := strings.Cut(rest, `],"timestamps":[`)
 	timeList, isComplete := strings.CutSuffix(rest, "]}")
-	values, times := strings.Split(valueList, ","), strings.Split(timeList, ",")
+	values := strings.Split(valueList, ",")
+	times := strings.Split(timeList, ",")
 	if !isComplete || len(values) != len(times) {
 		return nil, nil, errors.New("not an exported series")
 	}
@@ -185,6 +191,7 @@ func (c *Client) query(ctx context.Context, selector block.Selector, tr block.Ti
 		return err
 	}
 	defer body.Close()
+
 	var resp struct {
 		Status, Error string
 		IsPartial     bool // From a VictoriaMetrics cluster.
@@ -212,6 +219,7 @@ func (c *Client) query(ctx context.Context, selector block.Selector, tr block.Ti
 	case len(resp.Warnings) > 0:
 		return fmt.Errorf("the response may be incomplete: %.300q", resp.Warnings[0])
 	}
+
 	builder := labels.NewScratchBuilder(0)
 	for _, s := range resp.Data.Result {
 		ls := toLabels(&builder, s.Metric)

@@ -93,7 +93,8 @@ func Connect(ctx context.Context, cfg Config) (_ *Client, err error) {
 
 // selectAPI sets c.API to the first one that the server does not reject.
 func (c *Client) selectAPI(ctx context.Context) (err error) {
-	for _, c.API = range apis() {
+	for _, api := range apis() {
+		c.API = api
 		err = c.probePresent(ctx)
 		if err == nil || isTransient(err) {
 			break
@@ -135,6 +136,7 @@ func (c *Client) Read(ctx context.Context, window block.TimeRange, sink Sink) er
 	return err
 }
 
+// readParts reads each part in turn. It replaces a part that fails by smaller ones, and continues with the first.
 func (c *Client) readParts(ctx context.Context, window block.TimeRange, sink Sink) error {
 	for i := 0; i < len(c.parts); {
 		err := c.readPart(ctx, c.parts[i], window, sink)
@@ -181,6 +183,8 @@ func (c *Client) retry(ctx context.Context, attempts int, request func(context.C
 		requestCtx, cancel := context.WithTimeout(ctx, requestTimeout)
 		err := request(requestCtx)
 		cancel()
+
+		// With a Load of 0.25, a request that kept the server busy for 1s is followed by a pause of 3s.
 		busy := cmp.Or(c.answered, c.Now()).Sub(start)
 		c.idleUntil = start.Add(time.Duration(float64(busy) / c.Load))
 
@@ -192,7 +196,8 @@ func (c *Client) retry(ctx context.Context, attempts int, request func(context.C
 			return err
 		}
 		c.OnRetry(err)
-		c.idleUntil = c.idleUntil.Add(cmp.Or(status.retryAfter, min(time.Second<<(n-1), maxBackoff)))
+		backoff := min(time.Second<<(n-1), maxBackoff)
+		c.idleUntil = c.idleUntil.Add(cmp.Or(status.retryAfter, backoff))
 	}
 }
 
@@ -250,7 +255,8 @@ func formRequest(endpoint, accept string, form url.Values) request {
 
 // send returns the body of a successful response, which the caller must close.
 func (c *Client) send(ctx context.Context, r request) (io.ReadCloser, error) {
-	target, method := c.URL.JoinPath("api/v1", r.endpoint), http.MethodGet
+	target := c.URL.JoinPath("api/v1", r.endpoint)
+	method := http.MethodGet
 	target.RawQuery = r.params.Encode()
 	target.User = nil // Errors quote the URL, and a user name can be a token.
 	if r.body != "" {
@@ -271,6 +277,7 @@ func (c *Client) send(ctx context.Context, r request) (io.ReadCloser, error) {
 	if c.Tenant != "" {
 		req.Header.Set(tenant.Header, c.Tenant)
 	}
+
 	resp, err := c.HTTP.Do(req)
 	if err != nil {
 		return nil, err
@@ -312,7 +319,8 @@ func newStatusError(r request, resp *http.Response) error {
 		message += "; use the URL that a Prometheus data source in Grafana would have, such as http://mimir:8080/prometheus"
 	}
 	seconds, _ := strconv.Atoi(resp.Header.Get("Retry-After"))
-	return statusError{resp.StatusCode, message, min(time.Duration(max(seconds, 0))*time.Second, requestTimeout)}
+	retryAfter := time.Duration(max(seconds, 0)) * time.Second
+	return statusError{code: resp.StatusCode, message: message, retryAfter: min(retryAfter, requestTimeout)}
 }
 
 type discard struct{}

@@ -48,7 +48,7 @@ func (p part) shorten() []part {
 	if p.span <= minSpan {
 		return nil
 	}
-	return []part{{p.selector, p.span / 2}}
+	return []part{{selector: p.selector, span: p.span / 2}}
 }
 
 // labelValues sends no selector, because servers apply their limit on series to that too.
@@ -83,13 +83,15 @@ func (p part) halve(label string, values []string) []part {
 		if err != nil { // The value is too long for a regular expression.
 			return nil
 		}
-		halves = append(halves, part{append(slices.Clip(p.selector), m), p.span})
+		halves = append(halves, part{selector: append(slices.Clip(p.selector), m), span: p.span})
 	}
 	return halves
 }
 
 // atLeast returns a regular expression for the strings that do not sort before s. Unlike a list of values, it stays
 // within the length that servers allow for a query.
+//
+// For "go", it matches a first character after "g", or else "g" followed by a match of atLeast("o").
 func atLeast(s string) string {
 	pattern := ".*"
 	for _, r := range slices.Backward([]rune(s)) {
