@@ -19,7 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// charge has the teams' time during a span in which no price changes. It is the source of all that a team is billed.
+// charge holds the teams' GPU time during a span in which no price changes. Every bill is a sum of charges.
 type charge struct {
 	span
 	seconds amounts
@@ -31,7 +31,7 @@ type charge struct {
 type bill struct {
 	month  string
 	period span
-	number int // That of its statement, or 0 if the charge is in none.
+	number int // The number of the month's statement, or 0 if the charge is in none.
 }
 
 // readCharges sets d.charges and d.teams. Whole days of closed months come from their statements, and the remaining
@@ -43,6 +43,8 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 			return err
 		}
 	}
+
+	// Split the range so that each part has one set of prices and one month, and is either wholly billed or not at all.
 	bounds := append(r.priceChanges(), r.span().starts("month")...)
 	if r.Table == focusTable {
 		bounds = append(bounds, r.span().starts("day")...)
@@ -50,7 +52,9 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 	for _, day := range billed {
 		bounds = append(bounds, day.Start, day.End)
 	}
-	rd, by := newReader(ctx, query), strings.Fields("cluster team model state ownership")
+
+	rd := newReader(ctx, query)
+	by := strings.Fields("cluster team model state ownership")
 	for _, s := range r.span().split(bounds) {
 		if slices.ContainsFunc(billed, s.overlaps) {
 			continue
@@ -62,6 +66,7 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 	if d.warnings, err = rd.wait(); err != nil {
 		return err
 	}
+
 	slices.SortStableFunc(d.charges, func(a, b *charge) int {
 		return cmp.Or(strings.Compare(a.month, b.month), a.Start.Compare(b.Start))
 	})
@@ -71,12 +76,13 @@ func (r *Request) readCharges(ctx context.Context, query rules.QueryFunc, d *dat
 	return nil
 }
 
-// billOf returns the month of time that is read from the ledger. A closed month keeps its bounds in any time zone, so
-// the months next to it end and begin at those.
+// billOf returns the month in which the ledger's entries at t are billed. A closed month keeps its bounds in any time
+// zone, and its neighbors adapt. If March was closed in UTC, then 00:30 on March 1 in Berlin is billed in February.
 func (r *Request) billOf(t time.Time) bill {
 	b := bill{month: t.Format(monthFormat), period: monthOf(t)}
 	for _, s := range r.statements {
-		switch next, period := s.openMonth(t.Location()); {
+		next, period := s.openMonth(t.Location())
+		switch {
 		case s.has(t):
 			return bill{month: s.Month, period: s.span}
 		case period.has(t):
@@ -113,7 +119,7 @@ func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *
 					seconds[i].price = math.NaN()
 				}
 			}
-			d.charges = append(d.charges, &charge{day.span, seconds, b, isCorrection})
+			d.charges = append(d.charges, &charge{span: day.span, seconds: seconds, bill: b, isCorrection: isCorrection})
 		}
 	}
 	for _, s := range r.statements {
@@ -121,7 +127,7 @@ func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *
 			return nil, series.Errorf(series.Invalid, "%s was closed in %s; ask for that currency, or give prices in %s",
 				s.Month, s.Currency, r.currency)
 		}
-		b := bill{s.Month, s.span, s.Number}
+		b := bill{month: s.Month, period: s.span, number: s.Number}
 		for _, day := range s.Days {
 			if r.span().contains(day.span) {
 				add(b, s.Currency, false, day)
@@ -132,6 +138,7 @@ func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *
 			add(b, s.Currency, true, s.Corrections...)
 		}
 	}
+
 	if last := r.lastStatement(); last != nil && r.span().has(last.End) {
 		pending, lost, err := r.readCorrections(ctx, query)
 		if err != nil {
@@ -185,7 +192,9 @@ func (b builder) monthStatus() map[string]string {
 
 // months returns what each team is charged in each month, the latest month first.
 func (b builder) months() *Table {
-	all, corrections, status := map[string]amounts{}, map[string]amounts{}, b.monthStatus()
+	all := map[string]amounts{}
+	corrections := map[string]amounts{}
+	status := b.monthStatus()
 	for _, c := range b.data.charges {
 		for team, seconds := range c.seconds.where("state", chargedStates...).groups("team") {
 			key := strings.Join([]string{c.month, status[c.month], team}, keySeparator)
@@ -195,6 +204,7 @@ func (b builder) months() *Table {
 			}
 		}
 	}
+
 	measures := append(b.ifPriced(costOf("cost", "Cost", all), costOf("corrected", "Of which corrections", corrections)),
 		hoursOf("charged", "Charged", all))
 	t := table("months", "Teams by month", []string{"month", "status", "team"}, keys(all), measures, measures[0])
@@ -225,11 +235,17 @@ func (b builder) corrections() *Table {
 
 // hoursOf and costOf return measures that no query gives.
 func hoursOf(id, title string, groups map[string]amounts) measure {
-	return measure{Column{id, title, unitHours, ""}, func(key string) float64 { return groups[key].sum() / 3600 }}
+	return measure{
+		Column: Column{ID: id, Title: title, Unit: unitHours},
+		value:  func(key string) float64 { return groups[key].sum() / 3600 },
+	}
 }
 
 func costOf(id, title string, groups map[string]amounts) measure {
-	return measure{Column{id, title, unitCurrency, ""}, func(key string) float64 { return groups[key].cost() }}
+	return measure{
+		Column: Column{ID: id, Title: title, Unit: unitCurrency},
+		value:  func(key string) float64 { return groups[key].cost() },
+	}
 }
 
 func (b builder) statementNotes() (notes []string) {
@@ -243,12 +259,15 @@ func (b builder) statementNotes() (notes []string) {
 		notes = append(notes, "Statements are by team, and this credential cannot read them. These figures are not the bill.")
 	}
 	for _, s := range b.statements {
-		if s.overlaps(b.span()) && s.Currency != b.currency {
+		if !s.overlaps(b.span()) {
+			continue
+		}
+		if s.Currency != b.currency {
 			notes = append(notes, fmt.Sprintf("%s was closed in %s, so it has no costs or corrections in %s.",
 				s.Month, s.Currency, b.currency))
 		}
 		switch {
-		case !s.overlaps(b.span()) || len(s.Notes) == 0:
+		case len(s.Notes) == 0:
 		case b.Restriction != "": // Warnings can name other teams' series.
 			notes = append(notes, fmt.Sprintf("When %s was closed, the ledger was incomplete.", s.Month))
 		default:

@@ -21,13 +21,13 @@ const maxDifference = 0.01
 type check struct {
 	Cluster string `json:"cluster"`
 	Check   string `json:"check"` // See gpu.CheckAllocation.
-	Hours   int    `json:"hours"` // Those for which the scheduler gave figures.
+	Hours   int    `json:"hours"` // The number of hours for which the scheduler gave figures.
 
 	// These are in GPU-seconds.
 	Scheduler float64 `json:"scheduler"`
 	Ledger    float64 `json:"ledger"`
-	// Difference adds up those of each hour. A job that the exporter sees a minute late, and for a minute too long,
-	// cancels out. A day or a node that is billed twice and another that is not billed do not.
+	// Difference is the sum of each hour's absolute difference. A job that the exporter sees a minute late, and for a
+	// minute too long, cancels out. A day or a node that is billed twice and another that is not billed do not.
 	Difference float64 `json:"difference"`
 
 	worst amount // The hour with the largest difference.
@@ -62,6 +62,7 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 			sums[cluster+keySeparator+name] = check{}
 		}
 	}
+
 	for _, start := range slices.Sorted(maps.Keys(sides)) {
 		for key, both := range sides[start].groups("cluster", "check") {
 			if len(both.where("side", gpu.SideScheduler)) == 0 {
@@ -73,7 +74,7 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 			c.Hours++
 			c.Scheduler += scheduler
 			c.Ledger += ledger
-			ofNodes := both.where("side", "").sum()
+			ofNodes := both.where("side", "").sum() // From gpu.LedgerUnaccountedSeconds.
 			difference := max(math.Abs(scheduler-ledger), ofNodes)
 			c.Difference += difference
 			if difference > c.worst.value {
@@ -82,6 +83,7 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 			sums[key] = c
 		}
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(sums)) {
 		c := sums[key]
 		c.Cluster, c.Check, _ = strings.Cut(key, keySeparator)
@@ -131,7 +133,9 @@ func (s *statement) describeUnchecked() (notes []string) {
 	recorded := 0
 	for _, day := range s.Days {
 		for _, steps := range day.Steps {
-			recorded += min(1, steps)
+			if steps > 0 {
+				recorded++
+			}
 		}
 	}
 	for _, c := range s.Checks {

@@ -90,7 +90,8 @@ func (a amounts) sum() (total float64) {
 
 // groups splits the amounts by the values of labels. Its keys are those values, joined by keySeparator.
 func (a amounts) groups(by ...string) map[string]amounts {
-	groups, values := map[string]amounts{}, make([]string, len(by))
+	groups := map[string]amounts{}
+	values := make([]string, len(by))
 	for _, x := range a {
 		for i, name := range by {
 			values[i] = x.Get(name)
@@ -120,6 +121,7 @@ func (r *Request) total(metric string, by []string, matchers ...string) string {
 	return r.sumOver(metric, r.End.Sub(r.Start), by, matchers...)
 }
 
+// selector returns PromQL for the series of a metric in the request's cluster and team.
 func (r *Request) selector(metric string, matchers ...string) string {
 	if r.Cluster != "" && metric != gpu.LedgerRecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("cluster=%q", r.Cluster))
@@ -266,8 +268,10 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	sums := func(metric string, by ...string) timeline {
 		return daily(func(length time.Duration) string { return r.sumOver(metric, length, by) })
 	}
-	d.seconds, d.joules = sums(gpu.LedgerTeamSeconds, "cluster", "model", "state"), sums(gpu.LedgerTeamJoules)
-	d.recorded, d.queued = sums(gpu.LedgerRecordedSeconds), daily(r.queuedSeconds)
+	d.seconds = sums(gpu.LedgerTeamSeconds, "cluster", "model", "state")
+	d.joules = sums(gpu.LedgerTeamJoules)
+	d.recorded = sums(gpu.LedgerRecordedSeconds)
+	d.queued = daily(r.queuedSeconds)
 	d.failures = sums(gpu.LedgerFailures, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
 	d.warnings, err = rd.wait()
@@ -307,7 +311,11 @@ func (r *Request) readWorkloads(rd *reader, d *data) error {
 
 // withHistory returns the span of the range and the forecast's history.
 func (r *Request) withHistory() span {
-	return span{slices.MinFunc([]time.Time{r.Start, r.historyStart()}, time.Time.Compare), hourEnd(r.AsOf)}
+	start := r.Start
+	if history := r.historyStart(); history.Before(start) {
+		start = history
+	}
+	return span{Start: start, End: hourEnd(r.AsOf)}
 }
 
 // intervals divides withHistory at local midnights, and at the range's own ends. Each step is the end of an interval.

@@ -12,6 +12,14 @@ import (
 	"github.com/varvedb/varve/gpu"
 )
 
+// This file attributes lost GPU time to the failures of nodes.
+//
+// A loss is one series' sum over one hour. If it has a state label, it counts the GPU-seconds spent in that state.
+// Otherwise it is from gpu.LedgerFailures, and counts new faults. groupLosses chains the losses of consecutive hours
+// into failures, joinOutages aligns those with the periods in which the node was out of service, and setTimings
+// refines their times. For example, an XID at 10:20, the time for which it blocks a job, and a drain until 13:05
+// become one failure.
+
 // minSilence is how long GPUs must be missing for that alone to be a failure. It allows for a reboot.
 const minSilence = 30 * time.Minute
 
@@ -55,7 +63,7 @@ type timing struct {
 	ongoing bool
 }
 
-// cells returns those of the columns from, to and status.
+// cells returns the values of the columns from, to and status.
 func (t timing) cells() []string {
 	if t.ongoing {
 		return []string{t.Start.Format(time.RFC3339), "", "ongoing"}
@@ -66,8 +74,8 @@ func (t timing) cells() []string {
 // part returns the ID of the GPU, port or fault that a loss or an onset belongs to.
 func (x amount) part() string { return cmp.Or(x.Get("failed_uuid"), x.Get("uuid")) }
 
-// setTimings sets that of each failure. Its start is exact if a GPU had a fault or was blocked, or the node was closed.
-// Its end is exact if it is that of the outage, and otherwise rounded up to the hour.
+// setTimings sets the timing of each failure. The start is exact if a GPU had a fault or was blocked, or the node was
+// out of service. The end is exact if it is the end of the outage, and is otherwise rounded up to the hour.
 func (b builder) setTimings() {
 	type partHour struct {
 		part  string
@@ -82,6 +90,7 @@ func (b builder) setTimings() {
 	for _, x := range b.ongoing {
 		lasts[x.part()] = true
 	}
+
 	for _, f := range b.nodeFailures {
 		t := timing{span: f.span()}
 		isExact := f.outage != nil
@@ -101,7 +110,7 @@ func (b builder) setTimings() {
 	}
 }
 
-// failure is that of a node, however many of its GPUs take part, with all that was lost to it.
+// failure is one incident on a node, however many of its GPUs take part, with all that was lost to it.
 type failure struct {
 	start, end    time.Time // Whole hours.
 	cluster, node string
@@ -142,7 +151,7 @@ func (f *failure) cause(rangeStart time.Time) string {
 	return f.reasons(rangeStart)
 }
 
-// model returns that of the node's GPUs. Blocked GPUs may be of another.
+// model returns the model of the node's own GPUs. Blocked GPUs may be of another.
 func (f *failure) model() string {
 	own := f.reports().where("state", "", gpu.Unhealthy, gpu.Unknown, gpu.Unavailable)
 	if len(own) == 0 {
@@ -194,7 +203,8 @@ func (f *failure) counts() bool {
 // groupLosses makes failures of whole hours. A failure lasts while each hour adds to it, or resumes it. GPUs of a node
 // that fail in the same hour or the next have failed together.
 func groupLosses(losses timeline, from time.Time) (failures []*failure) {
-	byGPU, byNode := map[string]*failure{}, map[[2]string]*failure{}
+	byGPU := map[string]*failure{}
+	byNode := map[[2]string]*failure{}
 	for _, start := range slices.Sorted(maps.Keys(losses)) {
 		hour := time.Unix(start, 0).In(from.Location())
 		// Failures have no state and so come first. The time of faulty GPUs follows, because it can resume a failure.
@@ -204,14 +214,17 @@ func groupLosses(losses timeline, from time.Time) (failures []*failure) {
 		for _, x := range losses[start] {
 			id := cmp.Or(x.Get("failed_uuid"), x.Get("uuid"), x.Get("failed_node"))
 			node := [2]string{x.Get("cluster"), cmp.Or(x.Get("failed_node"), x.Get("node"))}
-			f, failed := byGPU[id], !x.Has("state")
+			isNewFault := !x.Has("state")
+
+			// Prefer the running failure of the GPU, then that of its node, and otherwise begin a new one.
+			f := byGPU[id]
 			if f != nil && f.end.Before(hour) && f.resumesWith(x) {
 				f.end = hour
 			}
-			if f == nil || f.end.Before(hour) || failed {
+			if !f.reaches(hour) || isNewFault {
 				f = byNode[node]
 			}
-			if f == nil || f.end.Before(hour) || (failed && hour.Sub(f.start) > time.Hour) {
+			if !f.reaches(hour) || (isNewFault && hour.Sub(f.start) > time.Hour) {
 				f = &failure{start: hour, cluster: node[0], node: node[1], beginsWithLoss: true}
 				byNode[node] = f
 				failures = append(failures, f)
@@ -224,12 +237,16 @@ func groupLosses(losses timeline, from time.Time) (failures []*failure) {
 	return failures
 }
 
+// reaches reports whether f, which may be nil, lasts at least until t.
+func (f *failure) reaches(t time.Time) bool { return f != nil && !f.end.Before(t) }
+
 // lossMeasures returns the measures of all that was lost, given its groups. They have no query, because only
 // failuresOf tells which time belongs to a failure.
 func (b builder) lossMeasures(groups map[string]amounts, hoursTitle, costTitle string) []measure {
 	hours := b.hours("lost", hoursTitle, "", nil, groups, lostStates...)
 	cost := b.cost("failureCost", costTitle, "", nil, groups, lostStates...)
-	hours.Query, cost.Query = "", ""
+	hours.Query = ""
+	cost.Query = ""
 	return append(b.ifPriced(cost), hours)
 }
 
@@ -255,12 +272,17 @@ func (b builder) failureCosts() *Table {
 		groups[key] = f.losses
 		downtime[key] = f.downtime(b.span())
 	}
+
 	measures := b.lossMeasures(groups, "Lost", "Cost")
 	if !b.partial() {
 		measures = append(measures, measure{downtimeColumn(), func(key string) float64 { return downtime[key] }})
 	}
-	for i, id := range []string{gpu.Unhealthy, "missing", gpu.Blocked, gpu.Unavailable} {
-		m := b.hours(id, titleOf(id), "", nil, groups, lostStates[i])
+	for _, state := range lostStates {
+		id := state
+		if state == gpu.Unknown { // Unknown time belongs to a failure only if the GPU was missing.
+			id = "missing"
+		}
+		m := b.hours(id, titleOf(id), "", nil, groups, state)
 		m.Query = ""
 		measures = append(measures, m)
 	}

@@ -76,7 +76,10 @@ func (r *Report) mostWaste() Finding {
 		detail += ", at a cost of " + cost
 	}
 	name := team.text("team")
-	return Finding{"waste", "Team with the most waste", name, detail + ".", map[string]string{"team": name}}
+	return Finding{
+		ID: "waste", Title: "Team with the most waste", Answer: name, Detail: detail + ".",
+		Labels: map[string]string{"team": name},
+	}
 }
 
 func (r *Report) failureCost() Finding {
@@ -105,7 +108,8 @@ func (r *Report) saving() Finding {
 	if len(workloads) == 0 {
 		return Finding{}
 	}
-	hours, cost := 0.0, 0.0
+	hours := 0.0
+	cost := 0.0
 	for _, w := range workloads {
 		hours += w.number("freed")
 		cost += w.number("saving")
@@ -122,21 +126,27 @@ func (r *Report) saving() Finding {
 
 func (r *Report) worstGPU() Finding {
 	for _, device := range r.records("offenders") {
-		failures, span := device.number("recentFailures"), "six months"
+		failures := device.number("recentFailures")
+		span := "six months"
 		if device.number("failures") > failures {
-			failures, span = device.number("failures"), "this time range"
+			failures = device.number("failures")
+			span = "this time range"
 		}
 		if failures < minRepeats || device.text("status") == statusRemoved {
 			continue
 		}
-		name, detail := device.text("uuid"), fmt.Sprintf("It has failed %.0f times in %s", failures, span)
+		name := device.text("uuid")
+		detail := fmt.Sprintf("It has failed %.0f times in %s", failures, span)
 		if device.text("node") != "" && device.text("gpu") != "" {
 			name = fmt.Sprintf("%s, GPU %s", device.text("node"), device.text("gpu"))
 		}
 		if status := device.text("status"); status != "" {
 			detail += ", and is " + status
 		}
-		return Finding{"replace", "GPU to replace first", name, detail + ".", map[string]string{"uuid": device.text("uuid")}}
+		return Finding{
+			ID: "replace", Title: "GPU to replace first", Answer: name, Detail: detail + ".",
+			Labels: map[string]string{"uuid": device.text("uuid")},
+		}
 	}
 	return Finding{}
 }
@@ -148,9 +158,11 @@ func (r *Report) runOut() Finding {
 		return Finding{}
 	}
 	f := slices.MinFunc(forecasts, func(a, b Forecast) int {
+		// "never" sorts after every date.
 		return strings.Compare(cmp.Or(a.Trend.RunsOut, "never"), cmp.Or(b.Trend.RunsOut, "never"))
 	})
-	t, finding := f.Trend, Finding{ID: "runOut", Title: "Capacity runs out"}
+	t := f.Trend
+	finding := Finding{ID: "runOut", Title: "Capacity runs out"}
 	if len(r.Forecasts) > 1 && t.RunsOut != "" {
 		finding.Title += " first for " + cmp.Or(f.Subject, "the unnamed cluster")
 	}
@@ -165,7 +177,8 @@ func (r *Report) runOut() Finding {
 			finding.Detail = "Demand is not growing fast enough to reach it."
 		}
 	default:
-		finding.Answer, finding.Detail = "Around "+t.RunsOut, "Past errors suggest "+t.span()+"."
+		finding.Answer = "Around " + t.RunsOut
+		finding.Detail = "Past errors suggest " + t.span() + "."
 	}
 	return finding
 }

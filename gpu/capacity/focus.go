@@ -61,7 +61,8 @@ func (b builder) focusRow(c *charge, x amount) []any {
 	if c.isCorrection {
 		class = "Correction"
 	}
-	hours, sku := x.value/3600, cmp.Or(x.Get("model"), "GPU")
+	hours := x.value / 3600
+	sku := cmp.Or(x.Get("model"), "GPU")
 	cost := hours * x.price
 	details, _ := json.Marshal(map[string]any{"GpuCount": 1, "x_Model": sku}) // It cannot fail for these types.
 	utc := func(t time.Time) string { return t.UTC().Format(time.RFC3339) }

@@ -76,6 +76,7 @@ const (
 func (r *Request) historyEnd() time.Time { return periodStart(r.AsOf, "day") }
 
 func (r *Request) historyStart() time.Time {
+	// Aim for noon, so that daylight saving time cannot change the day.
 	return periodStart(r.historyEnd().Add(-historyDays*24*time.Hour+12*time.Hour), "day")
 }
 
@@ -100,6 +101,7 @@ func (b builder) forecasts() []Forecast {
 			}
 		}
 	}
+
 	for i := range forecasts {
 		f := &forecasts[i]
 		f.History = b.history(f, seconds, recorded, queued)
@@ -120,16 +122,20 @@ func (f *Forecast) own(a amounts) amounts {
 // history converts a forecast's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity. Days with
 // unusually many of them are left out, because a gap in the telemetry would look like a drop in both.
 func (b builder) history(f *Forecast, seconds, recorded, queued timeline) []Day {
-	days, observed := []Day{}, []float64(nil)
+	days := []Day{}
+	var observed []float64
 	for _, start := range slices.Sorted(maps.Keys(recorded)) {
-		date, length := time.Unix(start, 0).In(b.Start.Location()), recorded[start].sum()
+		date := time.Unix(start, 0).In(b.Start.Location())
+		length := recorded[start].sum()
 		own := f.own(seconds[start])
 		gpus := func(states ...string) float64 { return own.where("state", states...).sum() / length }
 		known := gpus(observedStates...)
 		if length < minRecorded*24*3600 || known == 0 {
 			continue
 		}
-		if observed = append(observed, known); known < minObserved*median(observed[max(0, len(observed)-7):]) {
+		observed = append(observed, known)
+		lastWeek := observed[max(0, len(observed)-7):]
+		if known < minObserved*median(lastWeek) {
 			continue
 		}
 		days = append(days, Day{
@@ -149,7 +155,8 @@ func median(values []float64) float64 {
 func (r *Request) forecastQueries(f *Forecast) map[string]string {
 	const day = 24 * time.Hour
 	perSecond := fmt.Sprintf(" / scalar(%s)", r.sumOver(gpu.LedgerRecordedSeconds, day, nil))
-	queries, by := map[string]string{}, []string{"cluster"}
+	queries := map[string]string{}
+	by := []string{"cluster"}
 	if f.Model == "" {
 		queries["queued"] = r.queuedSeconds(day) + perSecond
 	} else {
@@ -172,40 +179,51 @@ func (f *Forecast) predict(end time.Time) {
 		f.Summary = fmt.Sprintf("No forecast: the history ends on %s.", last.Date)
 		return
 	}
-	line, t := fit(days), &Trend{HorizonDays: min(maxHorizonDays, (len(days)-minFitDays)/2)}
-	t.Demand, t.PerDay = line(last.index), line(1)-line(0)
+
+	line := fit(days)
+	t := &Trend{HorizonDays: min(maxHorizonDays, (len(days)-minFitDays)/2)}
+	t.Demand = line(last.index)
+	t.PerDay = line(1) - line(0)
 	var capacities []float64
 	for _, d := range days[len(days)-7:] {
 		capacities = append(capacities, d.Capacity)
 	}
 	t.Capacity = median(capacities) // The median ignores a short outage.
+
+	// Measure the error by forecasting each past day from what was known HorizonDays before it.
 	for known := minFitDays; known+t.HorizonDays <= len(days); known++ {
 		actual := days[known+t.HorizonDays-1]
-		t.Error, t.Trials = t.Error+math.Abs(fit(days[:known])(actual.index)-actual.demand()), t.Trials+1
+		pastLine := fit(days[:known])
+		t.Error += math.Abs(pastLine(actual.index) - actual.demand())
+		t.Trials++
 	}
 	t.Error /= float64(t.Trials)
-	date := func(demand float64) string {
-		remaining := 0.0
-		if demand < t.Capacity {
-			remaining = math.Ceil((t.Capacity - demand) / t.PerDay)
-		}
-		withinHorizon := remaining >= 0 && remaining <= maxRunOutDays // False for NaN.
-		neverRunsOut := demand < t.Capacity && t.PerDay <= 0
-		if !withinHorizon || neverRunsOut {
-			return ""
-		}
-		day, _ := time.Parse(time.DateOnly, last.Date)
-		return day.AddDate(0, 0, int(remaining)).Format(time.DateOnly)
-	}
-	t.RunsOut = date(t.Demand)
-	t.Earliest = date(t.Demand + t.Error)
-	t.Latest = date(t.Demand - t.Error)
-	f.Trend, f.Summary = t, t.describe()
+
+	t.RunsOut = t.runOutDate(last, t.Demand)
+	t.Earliest = t.runOutDate(last, t.Demand+t.Error)
+	t.Latest = t.runOutDate(last, t.Demand-t.Error)
+	f.Trend = t
+	f.Summary = t.describe()
 	if f.Model != "" {
 		f.Summary += " Queues do not say which model they wait for, so the demand is a lower bound."
 	} else if !f.IncludesQueue {
 		f.Summary += " No scheduler reports queued GPUs, so the demand is a lower bound."
 	}
+}
+
+// runOutDate returns when a demand on the last day grows to the capacity, or "" if not within maxRunOutDays.
+func (t *Trend) runOutDate(last Day, demand float64) string {
+	remaining := 0.0
+	if demand < t.Capacity {
+		remaining = math.Ceil((t.Capacity - demand) / t.PerDay)
+	}
+	withinHorizon := remaining >= 0 && remaining <= maxRunOutDays // False for NaN.
+	neverRunsOut := demand < t.Capacity && t.PerDay <= 0
+	if !withinHorizon || neverRunsOut {
+		return ""
+	}
+	day, _ := time.Parse(time.DateOnly, last.Date)
+	return day.AddDate(0, 0, int(remaining)).Format(time.DateOnly)
 }
 
 func (t *Trend) describe() string {
@@ -240,7 +258,9 @@ func fit(days []Day) func(index float64) float64 {
 			}
 		}
 	}
-	slope, intercept := median(slopes), 0.0 // Of eight days or more, two share a weekday.
+	slope := median(slopes) // There is at least one: among eight days or more, two share a weekday.
+
+	intercept := 0.0
 	recent := days[len(days)-minFitDays:]
 	for _, d := range recent {
 		intercept += (d.demand() - slope*d.index) / float64(len(recent))

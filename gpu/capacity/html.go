@@ -52,14 +52,16 @@ type tick struct {
 
 // scaleY adds ticks up to a round number that is at least top, and returns the position of a value.
 func (c *chart) scaleY(r *Report, top float64) func(float64) float64 {
+	// The step is the first of 1, 2, 5, 10, 20, 50, ... that reaches the top in five ticks.
+	factors := []float64{2, 2.5, 2}
 	step := 1.0
 	for i := 0; 5*step < top; i++ {
-		step *= []float64{2, 2.5, 2}[i%3]
+		step *= factors[i%len(factors)]
 	}
 	ticks := max(1, math.Ceil(top/step))
 	y := func(v float64) float64 { return chartHeight * (1 - min(1, max(0, v/(ticks*step)))) }
 	for i := 0.0; i <= ticks; i++ {
-		c.YTicks = append(c.YTicks, tick{y(i * step), r.format(Column{}, i*step)})
+		c.YTicks = append(c.YTicks, tick{At: y(i * step), Label: r.format(Column{}, i*step)})
 	}
 	return y
 }
@@ -77,17 +79,23 @@ func (r *Report) periodChart(t *Table) (c chart) {
 		}
 		top = max(top, sum)
 	}
-	y, width := c.scaleY(r, top), chartWidth/float64(len(t.Rows))
+
+	y := c.scaleY(r, top)
+	width := chartWidth / float64(len(t.Rows))
 	c.Legend = slices.DeleteFunc(slices.Clone(t.Columns), func(c Column) bool { return c.Unit != unitHours })
 	for k, row := range t.Rows {
-		x, sum := float64(k)*width, 0.0
+		x := float64(k) * width
+		sum := 0.0
 		if k%(1+len(t.Rows)/8) == 0 {
-			c.XTicks = append(c.XTicks, tick{x + width/2, fmt.Sprint(row[0])})
+			c.XTicks = append(c.XTicks, tick{At: x + width/2, Label: fmt.Sprint(row[0])})
 		}
 		for i, column := range t.Columns {
 			if v, _ := row[i].(float64); column.Unit == unitHours && v > 0 {
 				title := fmt.Sprintf("%s, %s: %s GPU-hours", row[0], column.Title, r.format(column, v))
-				c.Bars = append(c.Bars, bar{x + width/10, y(sum + v), width * 0.8, y(sum) - y(sum+v), column.ID, title})
+				c.Bars = append(c.Bars, bar{
+					X: x + width/10, Y: y(sum + v), Width: width * 0.8, Height: y(sum) - y(sum+v),
+					Class: column.ID, Title: title,
+				})
 				sum += v
 			}
 		}
@@ -112,12 +120,15 @@ func (r *Report) forecastChart(f Forecast) (c chart) {
 	for _, d := range f.History {
 		top = max(top, d.demand(), d.Capacity)
 	}
+
 	y := c.scaleY(r, top)
 	point := func(i, v float64) string { return fmt.Sprintf("%.1f,%.1f", chartWidth*i/end, y(v)) }
 	var demand, capacity []string
 	for _, d := range f.History {
-		demand, capacity = append(demand, point(index(d), d.demand())), append(capacity, point(index(d), d.Capacity))
+		demand = append(demand, point(index(d), d.demand()))
+		capacity = append(capacity, point(index(d), d.Capacity))
 	}
+
 	c.Legend = []Column{
 		{ID: "unknown", Title: "Healthy GPUs"}, {ID: "busy", Title: "Allocated and queued"},
 		{ID: "idle", Title: "Forecast, with its past error"},
@@ -127,8 +138,9 @@ func (r *Report) forecastChart(f Forecast) (c chart) {
 		point(last, now+e), point(end, future+e), point(end, future-e), point(last, now-e),
 	}, " ")
 	c.Lines = []line{
-		{"unknown", strings.Join(append(capacity, point(end, f.Trend.Capacity)), " ")},
-		{"busy", strings.Join(demand, " ")}, {"idle dashed", point(last, now) + " " + point(end, future)},
+		{Class: "unknown", Points: strings.Join(append(capacity, point(end, f.Trend.Capacity)), " ")},
+		{Class: "busy", Points: strings.Join(demand, " ")},
+		{Class: "idle dashed", Points: point(last, now) + " " + point(end, future)},
 	}
 	for i := 0.0; i < end; i += 1 + float64(int(end/6)) {
 		c.XTicks = append(c.XTicks, tick{chartWidth * i / end, first.AddDate(0, 0, int(i)).Format(time.DateOnly)})

@@ -55,18 +55,23 @@ type Options struct {
 const maxConcurrent = 4
 
 // NewHandler returns a handler.
-func NewHandler(opts Options) *Handler { return &Handler{opts, fair.NewGate(maxConcurrent, nil)} }
+func NewHandler(opts Options) *Handler {
+	return &Handler{opts: opts, gate: fair.NewGate(maxConcurrent, nil)}
+}
 
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	serve, methods := h.render, []string{http.MethodGet, http.MethodPost}
+	serve := h.render
+	methods := []string{http.MethodGet, http.MethodPost}
 	if r.URL.Path == ClosePath || r.URL.Path == ReopenPath {
-		serve, methods = h.changeMonth, []string{http.MethodPost}
+		serve = h.changeMonth
+		methods = []string{http.MethodPost}
 	}
 	if !slices.Contains(methods, r.Method) {
 		w.Header().Set("Allow", strings.Join(methods, ", "))
 		auth.WriteError(w, http.StatusMethodNotAllowed, "bad_data", "method not allowed, use "+methods[0])
 		return
 	}
+
 	contentType, body, err := h.admit(r, serve)
 	switch kind := series.KindOf(err); {
 	case err == nil:
@@ -115,7 +120,8 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 
 // changeMonth closes or reopens a month, with the server's own settings.
 func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte, err error) {
-	ctx, month := r.Context(), r.Form.Get("month")
+	ctx := r.Context()
+	month := r.Form.Get("month")
 	if start, err := time.Parse(monthFormat, month); err != nil || start.After(h.opts.Now()) {
 		return "", nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
@@ -123,6 +129,7 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 		return "", nil, series.Errorf(series.Invalid, "cannot close %s: --capacity.prices-file is invalid; "+
 			"the server's log says why", month)
 	}
+
 	req, err := h.newRequest(ctx, url.Values{"range": {month}})
 	if err != nil {
 		return "", nil, err
@@ -131,6 +138,7 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if req.statements, err = j.load(ctx, span{End: req.End}); err != nil {
 		return "", nil, err
 	}
+
 	change := req.close
 	if r.URL.Path == ReopenPath {
 		change = req.reopen
@@ -147,8 +155,22 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	return encodeJSON(map[string]any{"month": s.Month, "number": s.Number, "notes": notes})
 }
 
+// loadStatements sets the statements of req. They can move the bounds of its range, which may then need other ones.
+func (h *Handler) loadStatements(ctx context.Context, req *Request) (err error) {
+	j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
+	if req.statements, err = j.load(ctx, req.span()); err != nil {
+		return err
+	}
+	if req.alignMonth() {
+		req.statements, err = j.load(ctx, req.span())
+	}
+	return err
+}
+
+// render serves the endpoints that change nothing: suspects, prices and reports.
 func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
-	ctx, params := r.Context(), r.Form
+	ctx := r.Context()
+	params := r.Form
 	req, err := h.newRequest(ctx, params)
 	if err != nil {
 		return "", nil, err
@@ -160,16 +182,13 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		}
 		return encodeJSON(suspects)
 	}
+
 	if !req.isEstimate {
-		j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
-		req.statements, err = j.load(ctx, req.span())
-		if err == nil && req.alignMonth() {
-			req.statements, err = j.load(ctx, req.span())
-		}
-		if err != nil {
+		if err := h.loadStatements(ctx, &req); err != nil {
 			return "", nil, err
 		}
 	}
+
 	if r.URL.Path == PricesPath {
 		if len(params["model"]) > maxPrices {
 			return "", nil, series.Errorf(series.Invalid, "at most %d models are allowed", maxPrices)
@@ -180,6 +199,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		}
 		return encodeJSON(req.schedule(products))
 	}
+
 	width, err := parseWidth(params.Get("width"))
 	if err != nil {
 		return "", nil, err
@@ -193,14 +213,17 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	case "", "json":
 		return encodeJSON(report)
 	case "text":
-		contentType, err = "text/plain; charset=utf-8", report.WriteText(&out, width, params.Get("promql") == "true")
+		contentType = "text/plain; charset=utf-8"
+		err = report.WriteText(&out, width, params.Get("promql") == "true")
 	case "html":
-		contentType, err = "text/html; charset=utf-8", report.WriteHTML(&out)
+		contentType = "text/html; charset=utf-8"
+		err = report.WriteHTML(&out)
 	case "csv":
 		if req.Table == "" {
 			return "", nil, series.Errorf(series.Invalid, "format csv needs a table, such as teams or focus")
 		}
-		contentType, err = "text/csv; charset=utf-8", report.Tables[0].WriteCSV(&out)
+		contentType = "text/csv; charset=utf-8"
+		err = report.Tables[0].WriteCSV(&out)
 	default:
 		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
 	}

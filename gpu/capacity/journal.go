@@ -48,7 +48,11 @@ func (j *journal) load(ctx context.Context, of span) (statements []*statement, _
 			j.last = max(j.last, n)
 		}
 	}
-	for n, withdrawn := j.last, 0; n > 0 && !isEnough(statements, of); n-- {
+
+	// Read backward, because each reopening withdraws the last statement in force before it. Of "close May, close June,
+	// reopen June, close June", the first and the last are in force.
+	withdrawn := 0
+	for n := j.last; n > 0 && !isEnough(statements, of); n-- {
 		switch s, err := j.read(ctx, n); {
 		case err != nil:
 			return nil, err
@@ -63,13 +67,16 @@ func (j *journal) load(ctx context.Context, of span) (statements []*statement, _
 	return statements, nil
 }
 
+// isEnough reports whether the newest statements reach back as far as load promises for a range.
 func isEnough(statements []*statement, of span) bool {
 	if len(statements) == 0 || statements[0].Start.After(of.Start) {
 		return false
 	}
-	return len(statements) >= correctedMonths || !of.has(statements[len(statements)-1].End)
+	needsCorrections := of.has(statements[len(statements)-1].End)
+	return !needsCorrections || len(statements) >= correctedMonths
 }
 
+// read returns a statement, from its copy if the original is missing or corrupt.
 func (j *journal) read(ctx context.Context, number int) (*statement, error) {
 	s, err := j.readObject(ctx, j.name(number))
 	if err != nil && series.KindOf(err) == series.Corrupt {
@@ -125,6 +132,7 @@ func (j *journal) append(ctx context.Context, s *statement) error {
 	if err := errors.Join(err, w.Close()); err != nil {
 		return err
 	}
+
 	err = bucket.CreateObject(ctx, j.bucket, j.name(s.Number), data.Bytes())
 	if err != nil && j.bucket.IsConditionNotMetErr(err) {
 		return series.Errorf(series.Unavailable, "another request has just closed or reopened a month; try again")

@@ -21,19 +21,24 @@ func (r Request) checkNames(ctx context.Context, query rules.QueryFunc) error {
 	if r.Cluster == "" && r.Team == "" {
 		return nil
 	}
+
 	r.Cluster, r.Team = "", ""
 	var known amounts
-	rd, all, by := newReader(ctx, query), r.withHistory(), []string{"cluster", "team"}
+	rd := newReader(ctx, query)
+	all := r.withHistory()
+	by := []string{"cluster", "team"}
 	rd.startInstant(&known, r.sumOver(gpu.LedgerTeamSeconds, all.length(), by), all.End)
 	if _, err := rd.wait(); err != nil || len(known) == 0 {
 		return err
 	}
+
 	subject := "the ledger has"
 	if r.Restriction != "" {
 		subject = "this credential sees"
 	}
 	for _, label := range by {
-		name, groups := wanted[label], known.groups(label)
+		name := wanted[label]
+		groups := known.groups(label)
 		if name != "" && groups[name] == nil {
 			delete(groups, "")
 			return series.Errorf(series.Invalid, "%s no %s %q since %s; the most similar are %q",

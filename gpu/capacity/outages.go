@@ -75,6 +75,7 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 			failures = append(failures, f)
 		}
 	}
+
 	for _, f := range byHour {
 		explained := span{f.start, f.end.Add(time.Hour)} // The model remembers a fault for an hour.
 		isUnrelated := func(part *failure) bool { return part.outage.overlap(explained) < 0 }
@@ -85,6 +86,7 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 		}
 		related, unrelated := splitLosses(f.losses, parts)
 		failures = append(failures, groupLosses(unrelated, f.start)...)
+		// The failure begins with its first loss, which may be hours before the node was taken out of service.
 		if first := parts[0]; len(related) > 0 && related[0].start <= first.start.Unix() {
 			first.start = time.Unix(related[0].start, 0).In(f.start.Location())
 			first.beginsWithLoss = true
@@ -177,12 +179,14 @@ func (f *failure) downtime(within span) float64 {
 		byGPU[key] += x.value
 		worst[x.start] = max(worst[x.start], min(3600, byGPU[key]))
 	}
+
 	closedDuring := func(s span) float64 {
 		if f.outage == nil {
 			return 0
 		}
 		return max(0, f.outage.booked.overlap(s).Seconds())
 	}
+	// Count the outage in full, and of each hour's loss only what exceeds the outage's part of that hour.
 	seconds := closedDuring(within)
 	for start, lost := range worst {
 		seconds += max(0, lost-closedDuring(hourAt(start)))
@@ -199,7 +203,9 @@ func (b builder) outageTable(kind, title, note string) *Table {
 	hours := map[string]float64{}
 	for _, o := range b.outages {
 		// A silence that was too short to be a failure is unexplained too.
-		if isFailure[o] || (o.kind == gpu.OutageMaintenance) != (kind == gpu.OutageMaintenance) {
+		isMaintenance := o.kind == gpu.OutageMaintenance
+		wantsMaintenance := kind == gpu.OutageMaintenance
+		if isFailure[o] || isMaintenance != wantsMaintenance {
 			continue
 		}
 		t := timing{span: o.span, ongoing: o.ongoing}

@@ -49,6 +49,7 @@ func ParsePriceFile(content []byte, location *time.Location) (prices Prices, _ e
 	if len(entries) == 0 || !errors.Is(decoder.Decode(new(any)), io.EOF) {
 		return nil, errors.New("want one YAML document with at least one price")
 	}
+
 	seen := map[entry]int{}
 	for i, e := range entries {
 		from, err := parseDate(e.From, location)
@@ -70,10 +71,21 @@ func ParsePriceFile(content []byte, location *time.Location) (prices Prices, _ e
 	return prices, nil
 }
 
+// byPrecedence puts the more specific price first: by tenant, then cluster, then model. Among equals, the newest wins.
 func byPrecedence(a, b Price) int {
-	setFirst := func(a, b string) int { return min(len(b), 1) - min(len(a), 1) }
 	return cmp.Or(setFirst(a.Tenant, b.Tenant), setFirst(a.Cluster, b.Cluster), setFirst(a.Model, b.Model),
 		b.From.Compare(a.From))
+}
+
+// setFirst orders a field that is set before an empty one.
+func setFirst(a, b string) int {
+	switch {
+	case a != "" && b == "":
+		return -1
+	case a == "" && b != "":
+		return 1
+	}
+	return 0
 }
 
 const maxPrices = 32
@@ -92,6 +104,7 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 		prices = append(prices, Price{Model: text[:max(0, i)], Abbreviated: true, PerHour: perHour})
 	}
 	slices.SortStableFunc(prices, byPrecedence)
+
 	text := func(p Price) string { return strings.TrimPrefix(fmt.Sprintf("%s=%g", p.Model, p.PerHour), "=") }
 	for i, p := range prices {
 		if k := slices.IndexFunc(prices, func(o Price) bool { return o.covers(product{model: p.Model}) }); k < i {
@@ -103,7 +116,7 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 
 func parsePrice(text string) (float64, error) {
 	v, err := strconv.ParseFloat(text, 64)
-	if err != nil || !(v >= 0) || math.IsInf(v, 0) {
+	if err != nil || v < 0 || math.IsNaN(v) || math.IsInf(v, 0) {
 		return 0, fmt.Errorf("a price must be a number such as 2.50, got %q", text)
 	}
 	return v, nil
@@ -112,7 +125,7 @@ func parsePrice(text string) (float64, error) {
 // product is a GPU model in a cluster.
 type product struct{ cluster, model string }
 
-func (x amount) product() product { return product{x.Get("cluster"), x.Get("model")} }
+func (x amount) product() product { return product{cluster: x.Get("cluster"), model: x.Get("model")} }
 
 func (p product) String() string {
 	if p.cluster == "" {
@@ -206,9 +219,14 @@ func (r *Request) priceChanges() (times []time.Time) {
 // priceSpans divides the range wherever the price of one of its products changes.
 func (r *Request) priceSpans() []span {
 	changesNothing := func(t time.Time) bool {
-		return !slices.ContainsFunc(r.products, func(of product) bool {
-			return cmp.Compare(r.priceOf(of, t.Add(-1)).PerHour, r.priceOf(of, t).PerHour) != 0
-		})
+		for _, of := range r.products {
+			before := r.priceOf(of, t.Add(-time.Nanosecond)).PerHour
+			after := r.priceOf(of, t).PerHour
+			if cmp.Compare(before, after) != 0 { // Unlike !=, this treats two missing prices (NaN) as equal.
+				return false
+			}
+		}
+		return true
 	}
 	return r.span().split(slices.DeleteFunc(r.priceChanges(), changesNothing))
 }
@@ -227,6 +245,7 @@ func (r *Request) costQuery(metric string, by []string, common ...string) string
 				rate.perHour, grouping(by), selector, model.Duration(s.length()), offset))
 		}
 	}
+
 	switch len(terms) {
 	case 0:
 		return ""
@@ -252,7 +271,7 @@ func (r *Request) rates(at time.Time) (rates []rate) {
 		perHour[of] = r.priceOf(of, at).PerHour
 	}
 	for _, of := range r.products {
-		next := rate{perHour[of], []string{fmt.Sprintf("model=%q", of.model)}}
+		next := rate{perHour: perHour[of], matchers: []string{fmt.Sprintf("model=%q", of.model)}}
 		differs := func(o product) bool { return o.model == of.model && perHour[o] != next.perHour }
 		if slices.ContainsFunc(r.products, differs) {
 			next.matchers = append(next.matchers, fmt.Sprintf("cluster=%q", of.cluster))
@@ -329,7 +348,7 @@ type pricePeriod struct {
 func (r Request) visibleProducts(ctx context.Context, query rules.QueryFunc, models []string) ([]product, error) {
 	var products []product
 	for _, name := range models {
-		products = append(products, product{r.Cluster, name})
+		products = append(products, product{cluster: r.Cluster, model: name})
 	}
 	restriction := tenant.RestrictionFromContext(ctx)
 	if !restriction.Applies() {
@@ -354,7 +373,7 @@ func (r Request) schedule(products []product) []pricePeriod {
 	}
 	r.products = products
 	for _, s := range r.priceSpans() {
-		period := pricePeriod{s, map[string]any{}}
+		period := pricePeriod{span: s, Models: map[string]any{}}
 		for _, of := range r.products {
 			period.Models[of.model] = cell(r.priceOf(of, s.Start).PerHour)
 		}

@@ -31,6 +31,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	for _, x := range known {
 		byModel[x.Get("model")] += x.value / 3600
 	}
+
 	for _, f := range b.nodeFailures {
 		values := map[string]string{"cause": f.cause(b.Start), "model": f.model()}
 		var cells []string
@@ -56,6 +57,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	} else if len(by) == 1 { // Models without a failure have a row too.
 		inventory = byModel
 	}
+
 	recordedHours := b.recorded.within(b.Start, b.End).sum() / 3600
 	column := func(id, title, unit string, value func(reliability, string) float64) measure {
 		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 {

@@ -15,11 +15,12 @@ import (
 
 // format returns a cell as people read it.
 func (r *Report) format(c Column, value any) string {
-	v, ok := value.(float64)
-	switch text, _ := value.(string); {
+	v, isNumber := value.(float64)
+	text, _ := value.(string)
+	switch {
 	case c.ID == "status" && text == "":
 		return ""
-	case !ok:
+	case !isNumber:
 		return cmp.Or(printable(text), "-")
 	case c.Unit == unitCurrency:
 		return formatMoney(v)

@@ -11,13 +11,18 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
+
+// A report is built in two steps. Request.read runs the queries, and a builder then computes the tables without I/O.
+//
+// A row is identified by its key: the values of its labels, joined as by amounts.groups. The key of the whole fleet is
+// "". A numeric column is a measure, which computes its cell from a key, and carries the PromQL with which a reader
+// can check the figure.
 
 // Report is a capacity report. Its queries are instant queries at End, unless their table says otherwise.
 type Report struct {
@@ -118,15 +123,19 @@ const (
 func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
 	r.perGPU = hidesSums(tenant.RestrictionFromContext(ctx))
 	d, err := r.read(ctx, query)
-	if err == nil && len(d.teams) == 0 {
-		err = r.checkNames(ctx, query)
-	}
 	if err != nil {
 		return nil, err
 	}
+	if len(d.teams) == 0 {
+		if err := r.checkNames(ctx, query); err != nil {
+			return nil, err
+		}
+	}
+
 	outages := r.outagesOf(d.closed, d.stillClosed)
 	b := builder{Request: &r, data: d, outages: outages, nodeFailures: failuresOf(d.losses, outages, r.Start)}
 	b.setTimings()
+
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
 		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
@@ -135,7 +144,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	efficiency := b.efficiency(b.teamUsage, teamUsage)
 	_, reliability := b.reliabilityMeasures()
 	for _, m := range slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), reliability, efficiency) {
-		report.Summary = append(report.Summary, Figure{m.Column, cell(m.value(""))})
+		report.Summary = append(report.Summary, Figure{Column: m.Column, Value: cell(m.value(""))})
 	}
 	report.Tables = []*Table{
 		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.tokenCosts(),
@@ -146,6 +155,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.reconciliation(), b.periods(),
 	}
 	report.Findings = report.findings()
+
 	if r.Table != "" {
 		t, err := b.only(report.Tables)
 		if err != nil {
@@ -164,13 +174,22 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 
 // hidesSums reports whether a restriction requires a label that the sums by team lack, such as user.
 func hidesSums(r tenant.Restriction) bool {
-	differing := strings.Fields("__name__ rack node gpu uuid workload user")
-	return slices.ContainsFunc(r.Matchers, func(m *labels.Matcher) bool {
-		inSums := map[string]string{model.MetricNameLabel: gpu.LedgerTeamSeconds}[m.Name]
-		return slices.Contains(differing, m.Name) && !m.Matches(inSums)
-	})
+	for _, m := range r.Matchers {
+		switch m.Name {
+		case model.MetricNameLabel:
+			if !m.Matches(gpu.LedgerTeamSeconds) {
+				return true
+			}
+		case "rack", "node", "gpu", "uuid", "workload", "user":
+			if !m.Matches("") {
+				return true
+			}
+		}
+	}
+	return false
 }
 
+// builder computes the parts of a report from the results of its queries.
 type builder struct {
 	*Request
 	*data
@@ -210,6 +229,7 @@ func table(id, title string, by, keys []string, measures []measure, sortBy measu
 	for _, m := range measures {
 		t.Columns = append(t.Columns, m.Column)
 	}
+
 	order := map[string]float64{}
 	for _, key := range keys {
 		order[key] = sortBy.value(key)
@@ -234,7 +254,8 @@ func (r *Request) hours(id, title, metric string, by []string, groups map[string
 	if len(states) > 0 {
 		matchers = append(matchers, inState(states...))
 	}
-	return measure{Column{id, title, unitHours, r.total(metric, by, matchers...) + " / 3600"}, func(key string) float64 {
+	column := Column{ID: id, Title: title, Unit: unitHours, Query: r.total(metric, by, matchers...) + " / 3600"}
+	return measure{Column: column, value: func(key string) float64 {
 		if len(states) == 0 {
 			return groups[key].sum() / 3600
 		}
@@ -244,7 +265,8 @@ func (r *Request) hours(id, title, metric string, by []string, groups map[string
 
 // cost is like hours, for the cost of that time.
 func (r *Request) cost(id, title, metric string, by []string, groups map[string]amounts, states ...string) measure {
-	return measure{Column{id, title, unitCurrency, r.costQuery(metric, by, inState(states...))}, func(key string) float64 {
+	column := Column{ID: id, Title: title, Unit: unitCurrency, Query: r.costQuery(metric, by, inState(states...))}
+	return measure{Column: column, value: func(key string) float64 {
 		return groups[key].where("state", states...).cost()
 	}}
 }
@@ -259,7 +281,8 @@ func (r *Request) ifPriced(measures ...measure) []measure {
 
 func ratio(id, title string, numerator, denominator measure) measure {
 	query := strings.TrimSuffix(numerator.Query, " / 3600") + " / " + strings.TrimSuffix(denominator.Query, " / 3600")
-	return measure{Column{id, title, unitRatio, query}, func(key string) float64 {
+	column := Column{ID: id, Title: title, Unit: unitRatio, Query: query}
+	return measure{Column: column, value: func(key string) float64 {
 		return numerator.value(key) / denominator.value(key)
 	}}
 }
@@ -289,25 +312,29 @@ func (r *Request) order(metric string, by []string, groups map[string]amounts) m
 func (b builder) energyMeasures(by []string) []measure {
 	groups := b.energy.groups(by...)
 	energy := measure{
-		Column{"energy", "Energy", unitEnergy, b.total(gpu.LedgerTeamJoules, by) + " / 3.6e6"},
+		Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: b.total(gpu.LedgerTeamJoules, by) + " / 3.6e6"},
 		func(key string) float64 { return groups[key].sum() / 3.6e6 },
 	}
 	if b.energyPrice == 0 {
 		return []measure{energy}
 	}
-	return []measure{energy, {
-		Column{"energyCost", "Cost of energy", unitCurrency, fmt.Sprintf("%s * %g", energy.Query, b.energyPrice)},
-		func(key string) float64 { return energy.value(key) * b.energyPrice },
-	}}
+	query := fmt.Sprintf("%s * %g", energy.Query, b.energyPrice)
+	cost := measure{
+		Column: Column{ID: "energyCost", Title: "Cost of energy", Unit: unitCurrency, Query: query},
+		value:  func(key string) float64 { return energy.value(key) * b.energyPrice },
+	}
+	return []measure{energy, cost}
 }
 
 // fleetMeasures describe the whole fleet, or its parts with the given labels.
 func (b builder) fleetMeasures(by ...string) []measure {
-	groups, stranded := b.data.teams.groups(by...), b.stranded.groups(by...)
+	groups := b.data.teams.groups(by...)
+	stranded := b.stranded.groups(by...)
 	hours := func(id, title string, states ...string) measure {
 		return b.hours(id, title, gpu.LedgerTeamSeconds, by, groups, states...)
 	}
-	free, observed := hours("free", "Free", gpu.Free), hours("", "", observedStates...)
+	free := hours("free", "Free", gpu.Free)
+	observed := hours("", "", observedStates...)
 	return slices.Concat(
 		[]measure{hours("total", "Inventory"), ratio("busyShare", "Busy share", hours("", "", gpu.Busy), observed)},
 		b.allocation(gpu.LedgerTeamSeconds, by, groups),
@@ -380,17 +407,20 @@ func (b builder) clusters() *Table {
 func (b builder) failureCount(by []string) measure {
 	groups := b.failures.within(b.Start, b.End).groups(by...)
 	return measure{
-		Column{"failures", "Failures", unitCount, b.total(gpu.LedgerFailures, by)},
+		Column{ID: "failures", Title: "Failures", Unit: unitCount, Query: b.total(gpu.LedgerFailures, by)},
 		func(key string) float64 { return groups[key].sum() },
 	}
 }
 
 func (b builder) failureRates(id, title string, by ...string) *Table {
 	groups := b.racks.groups(by...)
-	total, failures := b.hours("total", "Inventory", gpu.LedgerRackSeconds, by, groups), b.failureCount(by)
+	total := b.hours("total", "Inventory", gpu.LedgerRackSeconds, by, groups)
+	failures := b.failureCount(by)
+	const hoursPer1000Days = 24000
+	query := fmt.Sprintf("%d * %s / (%s)", hoursPer1000Days, failures.Query, total.Query)
 	rate := measure{
-		Column{"failureRate", "Failure rate", unitRate, fmt.Sprintf("24000 * %s / (%s)", failures.Query, total.Query)},
-		func(key string) float64 { return 24000 * failures.value(key) / total.value(key) },
+		Column: Column{ID: "failureRate", Title: "Failure rate", Unit: unitRate, Query: query},
+		value:  func(key string) float64 { return hoursPer1000Days * failures.value(key) / total.value(key) },
 	}
 	unhealthy := b.hours("unhealthy", "Unhealthy", gpu.LedgerRackSeconds, by, groups, gpu.Unhealthy)
 	return table(id, title, by, keys(groups), []measure{total, failures, rate, unhealthy}, rate)
@@ -404,7 +434,7 @@ func (b builder) recentFailures() (map[string]amounts, measure) {
 	query := fmt.Sprintf("sum by (uuid) (sum_over_time(%s[%s] @ %d))",
 		b.selector(gpu.LedgerFailures), model.Duration(to.Sub(from)), to.Unix())
 	return groups, measure{
-		Column{"recentFailures", "Failures in 6 months", unitCount, query},
+		Column{ID: "recentFailures", Title: "Failures in 6 months", Unit: unitCount, Query: query},
 		func(key string) float64 { return groups[key].sum() },
 	}
 }
@@ -420,7 +450,8 @@ func (b builder) offenders() *Table {
 	by := []string{"uuid"}
 	failures := b.failures.within(b.Start, b.End).groups(by...)
 	downtime := b.losses.all().where("state", gpu.Unhealthy).groups(by...)
-	faults, inventory := b.faults.groups(by...), b.inventory.groups(by...)
+	faults := b.faults.groups(by...)
+	inventory := b.inventory.groups(by...)
 	status := func(id string) string {
 		switch {
 		case len(faults[id]) > 0:
@@ -432,18 +463,22 @@ func (b builder) offenders() *Table {
 		}
 		return ""
 	}
+
 	past, recent := b.recentFailures()
 	count := b.failureCount(by)
 	hours := b.hours("unhealthy", "Unhealthy", gpu.LedgerGPUSeconds, by, downtime, gpu.Unhealthy)
 	repeating := slices.DeleteFunc(keys(past), func(id string) bool {
 		return recent.value(id) < minRepeats || status(id) == statusRemoved
 	})
-	ids := slices.Compact(slices.Sorted(slices.Values(slices.Concat(keys(failures), keys(downtime), repeating))))
+	ids := slices.Concat(keys(failures), keys(downtime), repeating)
+	slices.Sort(ids)
+	ids = slices.Compact(ids)
 	ids = slices.DeleteFunc(ids, func(id string) bool { return id == "" }) // Ports fail too.
+	timesFailed := func(id string) float64 { return max(count.value(id), recent.value(id)) }
 	slices.SortStableFunc(ids, func(x, y string) int {
-		return cmp.Or(cmp.Compare(max(count.value(y), recent.value(y)), max(count.value(x), recent.value(x))),
-			cmp.Compare(hours.value(y), hours.value(x)))
+		return cmp.Or(cmp.Compare(timesFailed(y), timesFailed(x)), cmp.Compare(hours.value(y), hours.value(x)))
 	})
+
 	t := table("offenders", "Failed GPUs", []string{"cluster", "node", "gpu", "uuid", "model", "reasons", "status"},
 		nil, []measure{recent, count, hours}, count)
 	t.Note = "A failure is a fatal XID, frozen telemetry, a fault that the exporter reports, or a vanished GPU. " +
@@ -459,22 +494,27 @@ func (b builder) offenders() *Table {
 	return t
 }
 
+// periods returns a row for each day, week or month, beginning with the first that has any time in the ledger.
 func (b builder) periods() *Table {
 	t := &Table{
 		ID: "periods", Title: "By " + b.Period, Rows: [][]any{},
 		Columns: []Column{{ID: "period", Title: "From"}, {ID: "status", Title: "Status"}},
 		Note:    "The queries give a row when they are evaluated at its end, with a range as long as the row.",
 	}
-	length := time.Duration(map[string]int{"day": 1, "week": 7, "month": 30}[b.Period]) * 24 * time.Hour
+	daysIn := map[string]int{"day": 1, "week": 7, "month": 30}
+	length := time.Duration(daysIn[b.Period]) * 24 * time.Hour
 	for _, state := range allStates {
 		query := b.sumOver(gpu.LedgerTeamSeconds, length, nil, inState(state)) + " / 3600"
-		t.Columns = append(t.Columns, Column{state, titleOf(state), unitHours, query})
+		t.Columns = append(t.Columns, Column{ID: state, Title: titleOf(state), Unit: unitHours, Query: query})
 	}
 	query := b.sumOver(gpu.LedgerTeamJoules, length, nil) + " / 3.6e6"
-	t.Columns = append(t.Columns, Column{"energy", "Energy", unitEnergy, query})
-	seconds, joules := b.seconds.between(b.Start, b.End, b.Period), b.joules.between(b.Start, b.End, b.Period)
+	t.Columns = append(t.Columns, Column{ID: "energy", Title: "Energy", Unit: unitEnergy, Query: query})
+
+	seconds := b.seconds.between(b.Start, b.End, b.Period)
+	joules := b.joules.between(b.Start, b.End, b.Period)
 	for end := b.Start; end.Before(b.End); {
-		start, status := periodStart(end, b.Period), ""
+		start := periodStart(end, b.Period)
+		status := ""
 		for periodStart(end, b.Period).Equal(start) {
 			end = nextDay(end)
 		}
@@ -562,7 +602,9 @@ func (r *Request) gapHours() float64 {
 func (r *Request) firstGap(start, end time.Time) (first time.Time) {
 	for _, gap := range r.Gaps {
 		from := max(gap.From, start.UnixMilli(), r.Start.UnixMilli())
-		if from < min(gap.To, end.UnixMilli(), r.End.UnixMilli()) && (first.IsZero() || from < first.UnixMilli()) {
+		to := min(gap.To, end.UnixMilli(), r.End.UnixMilli())
+		isEarliest := first.IsZero() || from < first.UnixMilli()
+		if from < to && isEarliest {
 			first = time.UnixMilli(from).In(r.Start.Location())
 		}
 	}

@@ -25,7 +25,7 @@ import (
 type Settings struct {
 	Timezone string
 	Prices   Prices
-	// EnergyPrice is that of a kWh, or 0.
+	// EnergyPrice is the price of a kWh, or 0.
 	EnergyPrice float64
 	Currency    string
 	// Operator is who runs the fleet, and issues its invoices.
@@ -88,6 +88,7 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 			return r, fmt.Errorf("parameter %.80q is longer than %d bytes", name, maxParameterBytes)
 		}
 	}
+
 	zone := cmp.Or(params.Get("timezone"), defaults.Timezone, "UTC")
 	location, err := time.LoadLocation(zone)
 	if err != nil {
@@ -98,10 +99,15 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		currency: cmp.Or(params.Get("currency"), defaults.Currency), energyPrice: defaults.EnergyPrice,
 		operator: defaults.Operator, prices: defaults.Prices, isEstimate: params.Has("price"),
 	}
-	if err := cmp.Or(r.parseRange(params), r.parseRows(params)); err != nil {
+	if err := r.parseRange(params); err != nil {
 		return r, err
 	}
-	switch r.Period = params.Get("period"); {
+	if err := r.parseRows(params); err != nil {
+		return r, err
+	}
+
+	r.Period = params.Get("period")
+	switch {
 	case r.Period == "" && r.End.Sub(r.Start) > 100*24*time.Hour:
 		r.Period = "month"
 	case r.Period == "":
@@ -123,7 +129,8 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 }
 
 func (r *Request) parseRows(params url.Values) (err error) {
-	order, format := params.Get("sort"), params.Get("format")
+	order := params.Get("sort")
+	format := params.Get("format")
 	if !slices.Contains([]string{"", "waste", "cost"}, order) {
 		return fmt.Errorf("sort must be waste or cost, got %q", order)
 	}
@@ -142,41 +149,31 @@ func (r *Request) parseRows(params url.Values) (err error) {
 	return nil
 }
 
-func (r *Request) parseRange(params url.Values) (err error) {
+// parseRange sets Start, End and AsOf from the parameters range, start and end.
+func (r *Request) parseRange(params url.Values) error {
 	name := params.Get("range")
-	length, notDuration := model.ParseDuration(name)
-	endConflicts := params.Get("end") != "" && notDuration != nil
+	length, durationErr := model.ParseDuration(name)
+	isDuration := durationErr == nil
+	endConflicts := params.Get("end") != "" && !isDuration
 	if name != "" && (params.Get("start") != "" || endConflicts) {
 		return errors.New("range cannot be combined with start, nor with end unless it is a duration")
 	}
-	if first, notMonth := parseDate(name+"-01", r.Now.Location()); notMonth == nil {
-		r.Start, r.End = first, monthOf(first).End
+
+	firstDay, monthErr := parseDate(name+"-01", r.Now.Location())
+	switch {
+	case monthErr == nil:
+		r.Start, r.End = firstDay, monthOf(firstDay).End
 		r.month = name
-	} else if name != "" && notDuration != nil {
-		which, period, _ := strings.Cut(name, "-")
-		if (which != "this" && which != "last") || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
-			return fmt.Errorf("range must be a duration such as 7d, a month such as 2026-11, or this- or last- "+
-				"followed by day, week, month or year, got %q", name)
-		}
-		r.Start, r.End = periodStart(r.Now, period), r.Now
-		if which == "last" {
-			r.Start, r.End = periodStart(r.Start.Add(-time.Hour), period), r.Start
-		}
-		if period == "month" {
-			r.month = r.Start.Format(monthFormat)
-		}
-	} else {
-		if r.End, err = r.parseTime("end", params.Get("end"), r.Now); err != nil {
+	case name != "" && !isDuration:
+		if err := r.parseRelativeRange(name); err != nil {
 			return err
 		}
-		fallback := periodStart(r.End, "day").AddDate(0, 0, -30)
-		if name != "" {
-			fallback = r.End.Add(-time.Duration(length))
-		}
-		if r.Start, err = r.parseTime("start", params.Get("start"), fallback); err != nil {
+	default:
+		if err := r.parseBounds(params, time.Duration(length)); err != nil {
 			return err
 		}
 	}
+
 	if r.End.After(r.Now) {
 		r.End = r.Now
 	}
@@ -190,6 +187,38 @@ func (r *Request) parseRange(params url.Values) (err error) {
 		r.AsOf = r.End
 	}
 	return nil
+}
+
+// parseRelativeRange reads a range such as this-week or last-month.
+func (r *Request) parseRelativeRange(name string) error {
+	which, period, _ := strings.Cut(name, "-")
+	if (which != "this" && which != "last") || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
+		return fmt.Errorf("range must be a duration such as 7d, a month such as 2026-11, or this- or last- "+
+			"followed by day, week, month or year, got %q", name)
+	}
+	current := periodStart(r.Now, period)
+	r.Start, r.End = current, r.Now
+	if which == "last" {
+		r.Start = periodStart(current.Add(-time.Hour), period)
+		r.End = current
+	}
+	if period == "month" {
+		r.month = r.Start.Format(monthFormat)
+	}
+	return nil
+}
+
+// parseBounds reads start and end. length is the value of the parameter range, if that is set.
+func (r *Request) parseBounds(params url.Values, length time.Duration) (err error) {
+	if r.End, err = r.parseTime("end", params.Get("end"), r.Now); err != nil {
+		return err
+	}
+	defaultStart := periodStart(r.End, "day").AddDate(0, 0, -30)
+	if params.Get("range") != "" {
+		defaultStart = r.End.Add(-length)
+	}
+	r.Start, err = r.parseTime("start", params.Get("start"), defaultStart)
+	return err
 }
 
 // parseTime is like cliutil.ParseTime, but a date is one in the report's time zone.
@@ -221,6 +250,7 @@ func hourEnd(t time.Time) time.Time { return hourStart(t.Add(time.Hour - 1)) }
 
 // nextDay returns the first local midnight after t.
 func nextDay(t time.Time) time.Time {
+	// Aim for the next noon, because a day can have 23 or 25 hours.
 	return periodStart(periodStart(t, "day").Add(36*time.Hour), "day")
 }
 

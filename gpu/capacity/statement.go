@@ -36,7 +36,7 @@ type statement struct {
 	Days     []billedDay `json:"days,omitempty"`
 	// Corrections has the differences to what has been billed for days of earlier months.
 	Corrections []billedDay `json:"corrections,omitempty"`
-	// Checks compare the month with the schedulers. They are no notes, because teams may read those.
+	// Checks compare the month with the schedulers. They are kept out of Notes, which teams may read.
 	Checks []check `json:"checks,omitempty"`
 	// Notes say what the statement is known to lack.
 	Notes []string `json:"notes,omitempty"`
@@ -76,14 +76,16 @@ func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []sp
 		`"of", "steps", "", "")`, gpu.LedgerTotalSeconds)
 	for _, steps := range stepsOf(days) {
 		rd.startTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", gpu.LedgerTeamSeconds, steps.Interval), steps)
-		if s := (span{time.UnixMilli(steps.Start - steps.Interval), time.UnixMilli(steps.End)}); s.length() >= time.Hour {
-			rd.startTimeline(totals, control, s.everyHour())
+		covered := span{Start: time.UnixMilli(steps.Start - steps.Interval), End: time.UnixMilli(steps.End)}
+		if covered.length() >= time.Hour {
+			rd.startTimeline(totals, control, covered.everyHour())
 		}
 	}
 	warnings, err := rd.wait()
 	if err != nil {
 		return nil, nil, err
 	}
+
 	var result []billedDay
 	for _, s := range days {
 		day := billedDay{span: s}
@@ -93,7 +95,7 @@ func (r *Request) readDays(ctx context.Context, query rules.QueryFunc, days []sp
 		}
 		r.setPrices(parts[s.Start.Unix()], s.Start)
 		for _, x := range parts[s.Start.Unix()] {
-			day.Lines = append(day.Lines, lineItem{x.Map(), x.value, x.price})
+			day.Lines = append(day.Lines, lineItem{Labels: x.Map(), Seconds: x.value, PerHour: x.price})
 		}
 		result = append(result, day)
 	}
@@ -183,6 +185,7 @@ func (r *Request) readCorrections(ctx context.Context, query rules.QueryFunc) (p
 // openMonth returns the name and the span of the month after a statement. It begins where the statement ends, even if
 // the time zone has changed.
 func (s *statement) openMonth(location *time.Location) (string, span) {
+	// The middle of the month is in the same month in every time zone.
 	month := monthOf(s.End.In(location).AddDate(0, 0, 15))
 	return month.Start.Format(monthFormat), span{s.End.In(location), month.End}
 }
@@ -196,6 +199,7 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	refuse := func(format string, args ...any) error {
 		return series.Errorf(series.Invalid, "cannot close %s: %s", s.Month, fmt.Sprintf(format, args...))
 	}
+
 	if last := r.lastStatement(); last != nil {
 		next, period := last.openMonth(r.Start.Location())
 		s.span = period
@@ -215,6 +219,7 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 			"which usually takes minutes, but waits while a deletion can be undone; with --force, the rest becomes a correction",
 			s.Month, gap.Format(timeFormat))
 	}
+
 	days, warnings, err := r.readDays(ctx, query, s.split(s.starts("day")))
 	if err != nil {
 		return nil, err
@@ -224,6 +229,7 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	if len(s.Notes) > 0 && !force {
 		return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, s.Notes[0])
 	}
+
 	if s.Checks, err = r.checkMonth(ctx, query, s.span, days); err != nil {
 		return nil, err
 	}
@@ -240,16 +246,18 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	if !hasLines && len(r.statements) == 0 {
 		return nil, refuse("the ledger of tenant %s has no entries in it", r.Tenant)
 	}
+
 	pending, lost, err := r.readCorrections(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	s.Days, s.Corrections = days, pending
+	s.Days = days
+	s.Corrections = pending
 	s.Notes = append(s.Notes, describeLoss("there are no corrections for", lost)...)
 	s.Notes = append(s.Notes, r.describeOmissions(days)...)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
-			of := product{day.Lines[i].Labels["cluster"], day.Lines[i].Labels["model"]}
+			of := product{cluster: day.Lines[i].Labels["cluster"], model: day.Lines[i].Labels["model"]}
 			return nil, refuse("the %s has no price on %s; add one to --capacity.prices-file",
 				of, day.Start.Format(time.DateOnly))
 		}
@@ -321,7 +329,8 @@ func (r Request) reopen(ctx context.Context, query rules.QueryFunc, force bool) 
 // bill. A range that can have corrections starts with a whole billed day, because the ledger would give a part of that
 // day with its corrections already in it. alignMonth reports whether the range has changed.
 func (r *Request) alignMonth() bool {
-	before, location := r.span(), r.Start.Location()
+	before := r.span()
+	location := r.Start.Location()
 	for _, s := range r.statements {
 		if next, _ := s.openMonth(location); next == r.month {
 			r.Start = s.End.In(location)

@@ -59,7 +59,8 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
 	}
 	var recorded, flaps, faults, alerts, closed amounts
-	rd, slow := newReader(ctx, query), timeline{}
+	rd := newReader(ctx, query)
+	slow := timeline{}
 	losses := r.readLosses(rd)
 	r.readOutages(rd, &closed)
 	rd.startInstant(&faults, r.selector(gpu.NodeFaults), r.AsOf)
@@ -83,6 +84,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	if days := recorded.sum() / 86400; days < suspectWindow.Hours()/24-1 {
 		s.Notes = append(s.Notes, fmt.Sprintf("The ledger covers only %.1f of the 28 days.", days))
 	}
+
 	nodes := map[string]*Suspect{}
 	at := func(cluster, node string) *Suspect {
 		key := cluster + keySeparator + node
@@ -95,7 +97,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	for _, f := range failuresOf(losses, r.outagesOf(closed, nil), r.Start) {
 		n := at(f.cluster, f.node)
 		times := f.span()
-		n.Episodes = append(n.Episodes, Episode{times.Start, times.End, f.reasons(r.Start)})
+		n.Episodes = append(n.Episodes, Episode{Start: times.Start, End: times.End, Reasons: f.reasons(r.Start)})
 		n.BlockedGPUHours += f.hours(gpu.Blocked)
 	}
 	for _, x := range flaps {
@@ -113,6 +115,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	for _, x := range alerts {
 		add(&of(x).Alerts, x.Get("alertname"))
 	}
+
 	for _, n := range slices.SortedFunc(maps.Values(nodes), compareSuspects) {
 		if n.Node != "" {
 			n.Rank = len(s.Nodes) + 1
@@ -148,7 +151,8 @@ func (s *Suspects) WriteText(out io.Writer) error {
 	fmt.Fprintln(w, "RANK\tCLUSTER\tNODE\tEPISODES\tBLOCKED GPU-HOURS\tLINK FLAPS\tSLOW HOURS\tLAST EPISODE\tNOW")
 	for _, n := range s.Nodes {
 		last := "-"
-		for _, e := range n.Episodes {
+		if len(n.Episodes) > 0 {
+			e := n.Episodes[len(n.Episodes)-1]
 			last = e.Start.Format(timeFormat) + ", " + e.Reasons
 		}
 		fmt.Fprintf(w, "%d\t%s\t%s\t%d\t%.1f\t%.0f\t%.0f\t%s\t%s\n", n.Rank, printable(n.Cluster), printable(n.Node),

@@ -34,6 +34,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 		w.section(f.Title + ": " + f.Answer)
 		w.paragraph("  ", f.Detail)
 	}
+
 	if slices.ContainsFunc(r.Summary, func(f Figure) bool { return f.Value != nil && f.Value != 0.0 }) {
 		w.section("")
 		w.table(r.summaryColumns())
@@ -42,6 +43,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 	for _, f := range r.Summary {
 		query(f.Title, f.Query)
 	}
+
 	for _, f := range r.Forecasts {
 		w.section(r.forecastTitle(f))
 		w.paragraph("", f.Summary)
@@ -49,6 +51,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 			query(name, f.Queries[name])
 		}
 	}
+
 	for _, t := range r.Tables {
 		if t.TotalRows == 0 || repeatsTeams(t) {
 			continue
@@ -136,6 +139,7 @@ func (w *textWriter) table(columns []textColumn) {
 		w.tablePart(columns)
 		return
 	}
+
 	repeated, rest := w.rowNames(columns)
 	part := slices.Clone(repeated)
 	for _, c := range rest {

@@ -28,7 +28,7 @@ func (r *Request) readTokens(rd *reader, dst *tokenTotals) error {
 func (b builder) tokenCosts() *Table {
 	tokens := b.tokens.tokens.groups(byWorkload...)
 	millions := measure{
-		Column{"tokens", "Tokens", "million", b.total(tokensMetric, byWorkload) + " / 1e6"},
+		Column{ID: "tokens", Title: "Tokens", Unit: "million", Query: b.total(tokensMetric, byWorkload) + " / 1e6"},
 		func(key string) float64 { return tokens[key].sum() / 1e6 },
 	}
 	perMillion := func(m measure) measure {

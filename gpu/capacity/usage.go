@@ -55,7 +55,8 @@ func (a amounts) peak() float64 {
 func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 	mean := func(id, title, reading string) measure {
 		total := func(metric string, seconds amounts) measure {
-			groups, query := seconds.where("reading", reading).groups(by...), r.total(metric, by, `reading="`+reading+`"`)
+			groups := seconds.where("reading", reading).groups(by...)
+			query := r.total(metric, by, `reading="`+reading+`"`)
 			return measure{Column{Query: query}, func(key string) float64 { return groups[key].sum() }}
 		}
 		return ratio(id, title, total(m.active, u.active), total(m.measured, u.measured))
@@ -66,7 +67,7 @@ func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 		mean("smActivity", "SM activity", gpu.ReadingSM),
 		mean("tensorActivity", "Tensor activity", gpu.ReadingTensor),
 		{
-			Column{"peakMemory", "Peak memory", unitMemory, r.peak(m.memory, by) + " / 2^30"},
+			Column{ID: "peakMemory", Title: "Peak memory", Unit: unitMemory, Query: r.peak(m.memory, by) + " / 2^30"},
 			func(key string) float64 { return memory[key].peak() / (1 << 30) },
 		},
 	}
@@ -75,7 +76,7 @@ func (r *Request) efficiency(u usage, m usageMetrics, by ...string) []measure {
 // candidates holds the evidence on the workloads that were oversized for a while.
 type candidates struct {
 	usage
-	steps           amounts // It lists the candidates. The others can also have their namesakes in other teams.
+	steps           amounts // One for each candidate. The other fields may include workloads of the same name elsewhere.
 	oversized, busy amounts
 	isPartial       bool // There were too many to read all.
 }
@@ -92,7 +93,7 @@ const (
 	namesPerQuery = 1000
 )
 
-// readCandidates finds their names first, because few workloads qualify.
+// readCandidates finds the candidates' names before it reads their details, because few workloads qualify.
 func (r *Request) readCandidates(rd *reader, c *candidates) error {
 	samples := fmt.Sprintf("count_over_time(%s[%s])",
 		r.selector(gpu.WorkloadOversizedSeconds), model.Duration(r.span().length()))
@@ -104,6 +105,7 @@ func (r *Request) readCandidates(rd *reader, c *candidates) error {
 		return err
 	}
 	c.isPartial = r.limit > 0 && len(c.steps) == maxUnranked
+
 	byProfile := append(slices.Clip(byCandidate), "held", "fits")
 	for names := range slices.Chunk(keys(c.steps.groups("workload")), namesPerQuery) {
 		named := isOneOf("workload", names)
@@ -144,8 +146,11 @@ func smallestFit(oversized amounts, peakMemory, needed float64) (_ downsizing, o
 		}
 		f := downsizing{profile: p}
 		for _, x := range oversized {
-			if held, _ := gpu.ParseProfile(x.Get("held")); x.Get("fits") <= name && p.Slices < held.Slices {
+			held, _ := gpu.ParseProfile(x.Get("held"))
+			suffices := x.Get("fits") <= name
+			if suffices && p.Slices < held.Slices {
 				f.fitting = append(f.fitting, x)
+				// Moving from 7 slices to 2 frees 5/7 of the time.
 				x.value *= 1 - float64(p.Slices)/float64(held.Slices)
 				f.saved = append(f.saved, x)
 			}
@@ -162,17 +167,23 @@ func (b builder) oversized() *Table {
 	c := b.candidates
 	active := c.active.where("reading", gpu.ReadingUtilization).groups(byCandidate...)
 	measured := c.measured.where("reading", gpu.ReadingUtilization).groups(byCandidate...)
-	memory, busy := c.memory.groups(byCandidate...), c.busy.groups(byCandidate...)
-	fitting, saved, workloadOf := map[string]amounts{}, map[string]amounts{}, map[string]string{}
+	memory := c.memory.groups(byCandidate...)
+	busy := c.busy.groups(byCandidate...)
+	fitting := map[string]amounts{}
+	saved := map[string]amounts{}
+	workloadOf := map[string]string{}
 	oversized := c.oversized.groups(byCandidate...)
 	for workload := range c.steps.groups(byCandidate...) {
 		needed := measured[workload].sum() - maxCramped*busy[workload].sum()
 		f, ok := smallestFit(oversized[workload], memory[workload].peak(), needed)
 		if ok && active[workload].sum() > 0 { // One that has never computed has not shown what it needs.
 			row := strings.Join([]string{workload, f.fitting.list("held"), f.profile.String()}, keySeparator)
-			fitting[row], saved[row], workloadOf[row] = f.fitting, f.saved, workload
+			fitting[row] = f.fitting
+			saved[row] = f.saved
+			workloadOf[row] = workload
 		}
 	}
+
 	measures := append(b.ifPriced(costOf("saving", "Saving", saved)), hoursOf("freed", "Freed", saved), measure{
 		Column{ID: "fitRatio", Title: "Time that fits", Unit: unitRatio},
 		func(row string) float64 { return fitting[row].sum() / measured[workloadOf[row]].sum() },
