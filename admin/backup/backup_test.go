@@ -85,8 +85,10 @@ func (e *env) settle() { e.compact(8, 8*24*time.Hour) }
 func (e *env) compact(passes int, pause time.Duration) {
 	rules, err := retention.Parse(e.rules)
 	require.NoError(e, err)
-	cfg, uptime := compactor.DefaultConfig(2*time.Hour), time.Duration(0)
-	cfg.Dir, cfg.DownsampleAll = e.TempDir(), true
+	cfg := compactor.DefaultConfig(2 * time.Hour)
+	uptime := time.Duration(0)
+	cfg.Dir = e.TempDir()
+	cfg.DownsampleAll = true
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: &bucket.Client{Bucket: e.live}, Retention: retention.Fixed(rules),
 		ReplicaLabels: func(string) []string { return e.replicaLabels },
@@ -108,10 +110,11 @@ func (e *env) listing() catalog.Listing {
 	return l
 }
 
-// expect checks the visible raw samples, each as its ID and hour.
+// expect checks the visible raw samples, each as its ID and hour. After write(3, "ab"), they are "a3 b3".
 func (e *env) expect(want string) {
 	e.Helper()
-	found, reader := map[string]bool{}, scan.NewReader(rangecache.Uncached(e.live), 1<<20, nil)
+	found := map[string]bool{}
+	reader := scan.NewReader(rangecache.Uncached(e.live), 1<<20, nil)
 	require.NoError(e, reader.EachSeries(e.Context(), tenant, nil, scan.FullRanges(catalog.Live(e.listing().Raw)), 0,
 		scan.MaxTime, func(ls labels.Labels, c *scan.Cursor, ref source.Ref) error {
 			times, _, err := c.Samples(ref, 0, scan.MaxTime, nil, nil)
@@ -126,7 +129,8 @@ func (e *env) expect(want string) {
 // expectHourly is like expect for the first sample of each day in the 1h aggregates.
 func (e *env) expectHourly(want string) {
 	e.Helper()
-	found, reader := map[string]bool{}, scan.NewReader(rangecache.Uncached(e.live), 1<<20, nil)
+	found := map[string]bool{}
+	reader := scan.NewReader(rangecache.Uncached(e.live), 1<<20, nil)
 	for _, p := range catalogtest.Periods(e.listing().Downsampled).All() {
 		m := p.Coarsest().Block
 		if m == nil {
@@ -159,17 +163,20 @@ func (e *env) tryRestore(src objstore.Bucket, number int, sel backup.Selection) 
 // restore also checks that a dry run before it, and a repetition after it, change nothing.
 func (e *env) restore(number int) (changes string) {
 	e.Helper()
-	for i, dryRun := range []bool{true, false, false} {
-		before := len(e.live.Objects())
+	run := func(dryRun bool) string {
 		e.opts.DryRun = dryRun
 		out, err := e.tryRestore(e.saved, number, backup.Selection{})
 		require.NoError(e, err, out)
-		if i == 1 {
-			changes = out
-		} else {
-			require.Equal(e, before, len(e.live.Objects()), out)
-		}
+		return out
 	}
+	requireNoChange := func(dryRun bool) {
+		before := len(e.live.Objects())
+		out := run(dryRun)
+		require.Equal(e, before, len(e.live.Objects()), out)
+	}
+	requireNoChange(true)
+	changes = run(false)
+	requireNoChange(false)
 	return changes
 }
 
@@ -179,7 +186,7 @@ func (e *env) rebuild() string {
 	return fmt.Sprint(changes)
 }
 
-// lose deletes the live objects whose names contain part.
+// lose deletes the live objects whose names contain part. With "", that is the whole bucket.
 func (e *env) lose(part string) {
 	for name := range e.live.Objects() {
 		if strings.Contains(name, part) {
@@ -205,7 +212,8 @@ type hooked struct {
 
 func (h *hooked) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	if strings.HasSuffix(name, ".parquet") {
-		if h.n--; h.n == 0 {
+		h.n--
+		if h.n == 0 {
 			if err := h.hook(); err != nil {
 				return nil, err
 			}
@@ -234,7 +242,8 @@ func TestRestoreAfterLoss(t *testing.T) {
 				e.backup()
 				lose(e)
 				e.settle()
-				e.rules, e.replicaLabels = nil, nil
+				e.rules = nil
+				e.replicaLabels = nil
 				e.write(25, "c")
 				require.Contains(t, e.restore(1), "2025-06-15 restore")
 				e.expect("a1 a3 b1 b3 c25")
@@ -292,24 +301,28 @@ func TestRestoreAggregates(t *testing.T) {
 }
 
 func TestRestoreRefusesDay(t *testing.T) {
-	for name, lose := range map[string]func(*env){
-		"will delete it":       func(e *env) { e.rules = []string{`{id="a"} raw 1d`} },
-		"deduplicated again":   func(e *env) { e.replicaLabels = []string{"id"} },
-		"accept the loss with": func(e *env) { e.lose("period=") },
+	for _, tc := range []struct {
+		name     string
+		lose     func(*env)
+		wantNote string
+	}{
+		{"retention", func(e *env) { e.rules = []string{`{id="a"} raw 1d`} }, "will delete it"},
+		{"deduplication", func(e *env) { e.replicaLabels = []string{"id"} }, "deduplicated again"},
+		{"lost files", func(e *env) { e.lose("period=") }, "accept the loss with"},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			e := newEnv(t)
 			e.write(1, "ab")
 			e.write(25, "ab")
 			e.backup()
 			e.write(27, "c")
-			lose(e)
+			tc.lose(e)
 			e.settle()
 			before := e.listing().Raw
 			changes, err := e.tryRestore(e.saved, 1, backup.Selection{Replace: true})
 			require.ErrorContains(t, err, "1 day could not be restored")
 			require.Regexp(t, "2025-06-16 refuse.*2025-06-15 restore", changes)
-			require.Contains(t, changes, name)
+			require.Contains(t, changes, tc.wantNote)
 			require.Equal(t, catalog.Refs(before[1:]...), catalog.Refs(e.listing().Raw[1:]...))
 
 			e.rebuild()
@@ -332,7 +345,8 @@ func (e *env) results(atHour int64, ids string) *block.Manifest {
 	require.NoError(e, catalogtest.Remove(e.Context(), e.live, tenant, &m))
 	require.NoError(e, catalog.DeleteObjects(e.Context(), e.live, []string{m.Name()}))
 	r := &block.Replacement{ID: ulid.Make(), From: start, To: start + 4*hour, Series: []block.Selector{selector("a")}}
-	m.Replacements, m.OnlyReplacements = []*block.Replacement{r}, true
+	m.Replacements = []*block.Replacement{r}
+	m.OnlyReplacements = true
 	m.Sources = slices.SortedFunc(slices.Values(append(m.Sources, r.ID)), ulid.ULID.Compare)
 	return &m
 }
@@ -412,12 +426,19 @@ func TestCompactionDuringCopies(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "ab")
 	e.write(3, "b")
-	_, err := e.tryBackup(&hooked{e.live, 2, func() error { e.settle(); return nil }}, 0)
+	compact := func() error {
+		e.settle()
+		return nil
+	}
+	_, err := e.tryBackup(&hooked{Bucket: e.live, n: 2, hook: compact}, 0)
 	require.NoError(t, err)
 	e.delete("a")
 	e.settle()
-	_, err = e.tryRestore(&hooked{e.saved, 2, func() error { e.write(5, "c"); e.settle(); return nil }}, 1,
-		backup.Selection{})
+	writeAndCompact := func() error {
+		e.write(5, "c")
+		return compact()
+	}
+	_, err = e.tryRestore(&hooked{Bucket: e.saved, n: 2, hook: writeAndCompact}, 1, backup.Selection{})
 	require.NoError(t, err)
 	e.settle()
 	e.expect("a1 b1 b3 c5")
@@ -628,23 +649,30 @@ func TestLostDayClaimsNoSamples(t *testing.T) {
 }
 
 func TestRebuildKeepsAggregatesIfOnlySomeInputsSurvive(t *testing.T) {
-	for want, lostInputs := range map[string]int{"a1 b3": 0, "b3": 1} {
-		t.Run(want, func(t *testing.T) {
+	for _, tc := range []struct {
+		name       string
+		lostInputs int
+		wantRaw    string
+	}{
+		{name: "both inputs survive", wantRaw: "a1 b3"},
+		{name: "one input survives", lostInputs: 1, wantRaw: "b3"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
 			e := newEnv(t)
 			e.write(1, "a")
 			e.write(3, "b")
 			inputs := e.listing().Raw
 			e.compact(1, 0)
 			require.NotEmpty(t, e.listing().Downsampled)
-			for _, m := range append(e.listing().Raw, inputs[:lostInputs]...) {
+			for _, m := range append(e.listing().Raw, inputs[:tc.lostInputs]...) {
 				e.lose(m.Data[0].Name)
 			}
-			require.Equal(t, lostInputs > 0, strings.Contains(e.rebuild(), "only aggregates"))
+			require.Equal(t, tc.lostInputs > 0, strings.Contains(e.rebuild(), "only aggregates"))
 			e.settle()
-			e.expect(want)
+			e.expect(tc.wantRaw)
 			e.expectHourly("a1 b3")
 			l := e.listing()
-			require.Len(t, l.Periods(catalog.PeriodOptions{}).All()[0].DownsampledOnly(), lostInputs)
+			require.Len(t, l.Periods(catalog.PeriodOptions{}).All()[0].DownsampledOnly(), tc.lostInputs)
 		})
 	}
 }
@@ -714,7 +742,7 @@ func TestRestoreTenantWhoseDeletionCanBeUndone(t *testing.T) {
 	e.expect("a1")
 }
 
-// A server that is pointed at a backup notices if that lacks commits.
+// Pruning keeps the last backup before a loss, here number 2, because the later ones lack some of its data.
 func TestKeepSparesWhatTheBucketHasLost(t *testing.T) {
 	for name, lose := range map[string]func(*env){
 		"restore of one day": func(e *env) {
@@ -782,6 +810,7 @@ func TestRestoreRefusesResultsThatMaskEachOther(t *testing.T) {
 	e.expect("a3")
 }
 
+// A server that is pointed at a backup notices if that lacks commits.
 func TestStaleBackupIsARollback(t *testing.T) {
 	e := newEnv(t)
 	e.write(1, "a")

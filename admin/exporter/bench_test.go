@@ -25,7 +25,8 @@ func BenchmarkExport(b *testing.B) {
 		for i := range metrics * gpus {
 			ls := labels.FromStrings("__name__", fmt.Sprint("DCGM_", i%metrics), "UUID", fmt.Sprintf("GPU-%x", i/metrics*7919))
 			for n := range int64(minutes) {
-				ts, v := testDay.UnixMilli()+n*minute, float64(n*int64(i)/64%100)
+				ts := testDay.UnixMilli() + n*minute
+				v := float64(n * int64(i) / 64 % 100)
 				if _, err := app.Append(0, ls, 0, ts, v, nil, nil, storage.AppendV2Options{}); err != nil {
 					b.Fatal(err)
 				}

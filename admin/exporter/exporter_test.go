@@ -104,7 +104,9 @@ func (f *fixture) fill(app storage.AppenderV2, from int64) {
 			energy := labels.FromStrings("__name__", "energy", "Hostname", gpu, "replica", replica)
 			for t := from; t < from+2*hour; t += minute {
 				n := (t - testDay.UnixMilli()) / minute
-				if ts := t + int64(i)*7_000; replica == "b" || n <= 5*60+10 || n >= 5*60+20 {
+				ts := t + int64(i)*7_000 // Replica "b" scrapes seven seconds later.
+				inGap := replica == "a" && n > 5*60+10 && n < 5*60+20
+				if !inGap {
 					add(util, 0, ts, float64(n%100), nil)
 					add(energy, testDay.UnixMilli(), ts, float64(n)/3, nil)
 				}
@@ -152,7 +154,8 @@ func readBlocks(t testing.TB, dir string) seriesMap {
 	require.NoError(t, err)
 	last := int64(0)
 	for _, r := range all {
-		b, meta := r.(*tsdb.Block), r.Meta()
+		b := r.(*tsdb.Block)
+		meta := r.Meta()
 		require.Equal(t, filepath.Join(dir, meta.ULID.String()), b.Dir())
 		require.Equal(t, []ulid.ULID{meta.ULID}, meta.Compaction.Sources)
 		require.LessOrEqual(t, last, meta.MinTime, "blocks must not overlap")
@@ -192,7 +195,8 @@ func (f *fixture) compact() { f.compactAt(nil, time.Now().Add(time.Hour)) }
 func (f *fixture) compactAt(rules retention.Rules, times ...time.Time) {
 	f.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir, cfg.DownsampleAll = f.TempDir(), true
+	cfg.Dir = f.TempDir()
+	cfg.DownsampleAll = true
 	cfg.MinShards = 4
 	if rules == nil {
 		cfg.HAReplicaRetention = 2 * time.Since(testDay)
@@ -203,7 +207,8 @@ func (f *fixture) compactAt(rules retention.Rules, times ...time.Time) {
 		ReplicaLabels: func(string) []string { return []string{"replica"} },
 	})
 	require.NoError(f, err)
-	for _, f.now = range times {
+	for _, now := range times {
+		f.now = now
 		for c.RunOnce(f.Context()) {
 		}
 	}
@@ -316,7 +321,8 @@ func TestExportResume(t *testing.T) {
 
 // Exports into one directory add up to blocks that do not overlap, which readBlocks checks.
 func TestExportIntoEarlierExport(t *testing.T) {
-	f, dir := newFixture(t), t.TempDir()
+	f := newFixture(t)
+	dir := t.TempDir()
 	for _, selector := range []string{"util", `{Hostname="n0"}`, "util"} {
 		require.NoError(t, f.run(NewTSDBTarget(dir), selecting(selector)))
 	}

@@ -32,8 +32,11 @@ func TestSplitDays(t *testing.T) {
 }
 
 func TestPlanDay(t *testing.T) {
-	original, deduplicated, backfill := manifest(0, 24, "ab"), manifest(0, 24, "ab"), manifest(4, 6, "c")
-	deduplicated.Labels, deduplicated.ReplicaLabels = nil, []string{"replica"}
+	original := manifest(0, 24, "ab")
+	deduplicated := manifest(0, 24, "ab")
+	backfill := manifest(4, 6, "c")
+	deduplicated.Labels = nil
+	deduplicated.ReplicaLabels = []string{"replica"}
 	next := manifest(24, 26, "d")
 	tr := block.TimeRange{From: testDay.UnixMilli(), To: testDay.UnixMilli() + 24*hour}
 	now := tr.To + 100*hour
@@ -55,11 +58,13 @@ func TestPlanDay(t *testing.T) {
 			nil, []*block.Manifest{original, backfill},
 		},
 	} {
-		set := catalogtest.Periods(c.blocks, c.replicaLabels...)
-		p := planDay(set, tr, c.replicaLabels, now)
-		require.Equal(t, tr, p.TimeRange, c.name)
-		require.Same(t, c.direct, p.direct, c.name)
-		require.Equal(t, c.inputs, p.inputs, c.name)
+		t.Run(c.name, func(t *testing.T) {
+			set := catalogtest.Periods(c.blocks, c.replicaLabels...)
+			p := planDay(set, tr, c.replicaLabels, now)
+			require.Equal(t, tr, p.TimeRange)
+			require.Same(t, c.direct, p.direct)
+			require.Equal(t, c.inputs, p.inputs)
+		})
 	}
 	set := catalogtest.Periods([]*block.Manifest{backfill})
 	p := planDay(set, tr, nil, now)

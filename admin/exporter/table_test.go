@@ -42,11 +42,11 @@ func (r record) key() string { return r["metric"] + "/" + r["Hostname"] + "/" + 
 // table exports a deduplicated table in both formats, checks that they agree and returns the columns and rows.
 func (f *fixture) table(width int64, configure func(*Config)) (columns []string, rows []record) {
 	f.Helper()
-	text, err := f.runTable(Table{CSV, width}, configure)
+	text, err := f.runTable(Table{Format: CSV, Resolution: width}, configure)
 	require.NoError(f, err)
 	lines, err := csv.NewReader(bytes.NewReader(text)).ReadAll()
 	require.NoError(f, err)
-	file, err := f.runTable(Table{Parquet, width}, configure)
+	file, err := f.runTable(Table{Format: Parquet, Resolution: width}, configure)
 	require.NoError(f, err)
 	require.Equal(f, lines, readParquet(f.T, file))
 	for _, line := range lines[1:] {
@@ -60,8 +60,10 @@ func (f *fixture) table(width int64, configure func(*Config)) (columns []string,
 }
 
 func (f *fixture) runTable(table Table, configure func(*Config)) ([]byte, error) {
-	cfg, out := f.config, &bytes.Buffer{}
-	if withDedup(&cfg); configure != nil {
+	cfg := f.config
+	out := &bytes.Buffer{}
+	withDedup(&cfg)
+	if configure != nil {
 		configure(&cfg)
 	}
 	f.out.Reset()
@@ -71,7 +73,8 @@ func (f *fixture) runTable(table Table, configure func(*Config)) ([]byte, error)
 
 // readParquet returns the header and rows of a file, formatted as in CSV.
 func readParquet(t *testing.T, file []byte) [][]string {
-	r, lines := parquet.NewReader(bytes.NewReader(file)), [][]string{nil}
+	r := parquet.NewReader(bytes.NewReader(file))
+	lines := [][]string{nil}
 	for _, field := range r.Schema().Fields() {
 		lines[0] = append(lines[0], field.Name())
 	}
@@ -114,7 +117,8 @@ func TestTableOfSamples(t *testing.T) {
 	require.Equal(t, []string{"time", "metric", "value", "histogram", "Hostname", "k8s.node"}, columns)
 	require.Contains(t, f.out.String(), "skipped: 96 stale markers")
 	require.Contains(t, f.out.String(), "the bucket has no samples after 2026-03-02 02:00:00")
-	got, histograms := seriesMap{}, []string{}
+	got := seriesMap{}
+	histograms := []string{}
 	for _, r := range rows {
 		at, err := time.Parse(time.RFC3339, r["time"])
 		require.NoError(t, err)
@@ -128,8 +132,9 @@ func TestTableOfSamples(t *testing.T) {
 	require.Len(t, histograms, 48)
 	require.Contains(t, histograms[0], `{"count":"12","sum":"18.4","buckets":[[1,"-4","-2.82842712474619","1"],`)
 	delete(want, `{__name__="latency"}`)
+	const staleBits = "7ff0000000000002" // A stale marker, as floatBits formats it.
 	for name := range want {
-		want[name] = slices.DeleteFunc(want[name], func(s string) bool { return strings.HasSuffix(s, "7ff0000000000002") })
+		want[name] = slices.DeleteFunc(want[name], func(s string) bool { return strings.HasSuffix(s, staleBits) })
 	}
 	require.Equal(t, want, got)
 
@@ -173,9 +178,11 @@ func (f *fixture) requireAggregates(samples []record, width int64, configure fun
 			if v > want["max"] || math.IsNaN(want["max"]) {
 				want["max"] = v
 			}
-			want["sum"], want["last"] = want["sum"]+v, v
+			want["sum"] += v
+			want["last"] = v
 		}
-		want["first"], want["avg"] = in[0].number("value"), want["sum"]/want["count"]
+		want["first"] = in[0].number("value")
+		want["avg"] = want["sum"] / want["count"]
 		for column, v := range want {
 			require.Equal(f, fmt.Sprintf("%.9g", v), fmt.Sprintf("%.9g", r.number(column)), "%s of %s", column, r.key())
 		}
@@ -227,7 +234,7 @@ func TestTableOfIntervals(t *testing.T) {
 
 	f.expire(`{} raw 1d, downsampled forever`)
 	check(5*minute, hour)
-	_, err := f.runTable(Table{CSV, 0}, nil)
+	_, err := f.runTable(Table{Format: CSV, Resolution: 0}, nil)
 	require.ErrorContains(t, err, "nothing to export: some or all selected series have expired")
 }
 
@@ -254,6 +261,6 @@ func TestTableCorruptBlock(t *testing.T) {
 	require.NoError(t, err)
 	name := filepath.Join(f.bucket.LocalDir, block.TenantPrefix(testTenant), all[len(all)-1].Data[0].Name)
 	require.NoError(t, os.Truncate(name, 100))
-	_, err = f.runTable(Table{Parquet, 0}, nil)
+	_, err = f.runTable(Table{Format: Parquet, Resolution: 0}, nil)
 	require.Equal(t, series.Corrupt, series.KindOf(err))
 }

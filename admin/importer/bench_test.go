@@ -18,7 +18,8 @@ func BenchmarkImport(b *testing.B) {
 	const numDays = 14
 	for _, daysPerBlock := range []int{numDays, 1} {
 		b.Run(fmt.Sprintf("days=%d", daysPerBlock), func(b *testing.B) {
-			source, samples := b.TempDir(), 0
+			source := b.TempDir()
+			samples := 0
 			for from := 0; from < numDays; from += daysPerBlock {
 				var all []storage.Series
 				rng := rand.New(rand.NewPCG(1, uint64(from)))

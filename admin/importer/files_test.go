@@ -13,7 +13,8 @@ import (
 )
 
 func TestFileSizeMismatch(t *testing.T) {
-	ctx, bkt := t.Context(), objstore.NewInMemBucket()
+	ctx := t.Context()
+	bkt := objstore.NewInMemBucket()
 	b := &sourceBlock{Meta: &bucket.Meta{}}
 	b.Thanos.Files = []bucket.File{{RelPath: bucket.IndexFile, SizeBytes: 4}, {RelPath: bucket.MetaFile}}
 	index := path.Join(b.ULID.String(), bucket.IndexFile)

@@ -170,7 +170,8 @@ func (env *testEnv) objects() (names []string) {
 // External labels are added, blocks that are downsampled or marked for deletion are skipped, and a rerun imports only
 // the missing days.
 func TestImportThanos(t *testing.T) {
-	env, source := newTestEnv(t), t.TempDir()
+	env := newTestEnv(t)
+	source := t.TempDir()
 	for _, replica := range []string{"a", "b"} {
 		lbls := map[string]string{"cluster": "eu", "replica": replica}
 		writeBlock(t, source, lbls, gauge(0, 30, "util", "gpu", "0"), gauge(0, 30, "util", "gpu", "1", "cluster", "us"))
@@ -215,7 +216,8 @@ func TestImportThanos(t *testing.T) {
 
 // All shards are imported, without Mimir's internal labels.
 func TestImportMimir(t *testing.T) {
-	env, source := newTestEnv(t), t.TempDir()
+	env := newTestEnv(t)
+	source := t.TempDir()
 	for i := range 2 {
 		external := map[string]string{bucket.ShardLabel: fmt.Sprintf("%d_of_2", i+1), "__org_id__": "team-a"}
 		blockDir := writeBlock(t, filepath.Join(source, "team-a"), external, gauge(0, 2, "util", "gpu", fmt.Sprint(i)))
@@ -232,7 +234,8 @@ func TestImportMimir(t *testing.T) {
 
 // TSDB tombstones are applied, extra labels are added, and unimported WAL data is reported.
 func TestImportPrometheus(t *testing.T) {
-	env, source := newTestEnv(t), t.TempDir()
+	env := newTestEnv(t)
+	source := t.TempDir()
 	require.NoError(t, os.MkdirAll(filepath.Join(source, "wal", "00000000"), 0o777))
 	native := promql.NewStorageSeries(promql.Series{
 		Metric:     labels.FromStrings("__name__", "rpc_seconds"),
@@ -261,14 +264,16 @@ func TestImportPrometheus(t *testing.T) {
 	require.Contains(t, env.out.String(), "samples after 2025-06-15 03:50:00")
 
 	remote := newTestEnv(t) // Tombstones also apply to blocks that must be downloaded.
-	remote.Labels, remote.Source = env.Labels, &bucket.Client{Bucket: env.Source.Bucket}
+	remote.Labels = env.Labels
+	remote.Source = &bucket.Client{Bucket: env.Source.Bucket}
 	require.NoError(t, Run(t.Context(), remote.Config))
 	require.Equal(t, env.sampleCounts(), remote.sampleCounts())
 }
 
 // Corrupt blocks are skipped, and the blocks they superseded are imported instead.
 func TestImportCorruptBlocks(t *testing.T) {
-	source, s3 := t.TempDir(), blocktest.NewS3(t)
+	source := t.TempDir()
+	s3 := blocktest.NewS3(t)
 	intact := writeBlock(t, source, nil, gauge(0, 48, "intact"))
 	corrupt := writeBlock(t, source, nil, gauge(0, 48, "corrupt"))
 	input := writeBlock(t, source, nil, gauge(24, 26, "input"))
@@ -334,7 +339,8 @@ func (b *interruptingBucket) Upload(
 	ctx context.Context, name string, r io.Reader, opts ...objstore.ObjectUploadOption,
 ) error {
 	if strings.Contains(name, "/catalog/") {
-		if b.remaining--; b.remaining == 0 {
+		b.remaining--
+		if b.remaining == 0 {
 			defer b.stop()
 			if !b.after {
 				return errors.New("stopped")
@@ -362,10 +368,14 @@ func TestImportResume(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		target := env.Bucket
 		// Interrupt the import just before or after it commits the third day. The first commit creates the catalog.
-		env.Bucket = &bucket.Client{Bucket: &interruptingBucket{target.Bucket, 4, after, stop}, LocalDir: target.LocalDir}
+		interrupting := &interruptingBucket{Bucket: target.Bucket, remaining: 4, after: after, stop: stop}
+		env.Bucket = &bucket.Client{Bucket: interrupting, LocalDir: target.LocalDir}
 		require.ErrorContains(t, Run(ctx, env.Config), "run the same command again to resume")
 		env.Bucket = target
-		existing := map[bool]int{false: 2, true: 3}[after]
+		existing := 2
+		if after {
+			existing = 3
+		}
 		require.NoError(t, env.run(source, ""))
 		require.Contains(t, env.out.String(), fmt.Sprintf("already imported: %d days", existing))
 		require.Equal(t, want, env.liveFiles())
@@ -376,7 +386,8 @@ func TestImportResume(t *testing.T) {
 func TestImportIndependentOfBlockBoundaries(t *testing.T) {
 	var files [][]string
 	for _, cuts := range [][]int{{0, 50}, {0, 24, 50}, {0, 2, 20, 23, 26, 47, 48, 50}} { // Block boundaries in hours.
-		env, source := newTestEnv(t), t.TempDir()
+		env := newTestEnv(t)
+		source := t.TempDir()
 		for i := range cuts[1:] {
 			writeBlock(t, source, nil, gauge(cuts[i], cuts[i+1], "util", "gpu", "0"), gauge(cuts[i], cuts[i+1], "power"))
 		}
@@ -395,7 +406,8 @@ func TestImportIndependentOfBlockBoundaries(t *testing.T) {
 
 // An existing tombstone does not mask imported data, even if the source blocks are older than the tombstone.
 func TestImportAfterTombstone(t *testing.T) {
-	env, source := newTestEnv(t), t.TempDir()
+	env := newTestEnv(t)
+	source := t.TempDir()
 	writeBlock(t, source, nil, gauge(0, 30, "util"))
 	addTombstone := func() {
 		t.Helper()
@@ -426,7 +438,9 @@ func TestImportAgainAfterDeletion(t *testing.T) {
 	for _, state := range []block.TombstoneState{
 		block.TombstonePending, block.TombstoneCanceled, block.TombstoneCompleted,
 	} {
-		env, source, ctx := newTestEnv(t), t.TempDir(), t.Context()
+		env := newTestEnv(t)
+		source := t.TempDir()
+		ctx := t.Context()
 		writeBlock(t, source, nil, gauge(0, 30, "util"))
 		require.NoError(t, env.run(source, ""))
 		tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), block.MetricSelector("util"))
@@ -443,14 +457,16 @@ func TestImportAgainAfterDeletion(t *testing.T) {
 			}
 			require.NoError(t, catalogtest.Update(ctx, env.Bucket, env.Tenant, complete))
 		}
+		overridesDeletion := state != block.TombstoneCanceled
 		named := tomb.ID.String() + " of " + tomb.Series[0].String()
 		env.DryRun = true
 		require.NoError(t, env.run(source, ""))
-		require.Equal(t, want == 3, strings.Contains(env.out.String(), named), "%s: %s", state, &env.out)
+		require.Equal(t, overridesDeletion, strings.Contains(env.out.String(), named), "%s: %s", state, &env.out)
 		env.DryRun = false
 		for i := range 2 { // The second run is a true repeat.
 			require.NoError(t, env.run(source, ""))
-			require.Equal(t, want == 3 && i == 0, strings.Contains(env.out.String(), named), "%s: %s", state, &env.out)
+			wantWarning := overridesDeletion && i == 0
+			require.Equal(t, wantWarning, strings.Contains(env.out.String(), named), "%s: %s", state, &env.out)
 			all, err := catalogtest.Raw(ctx, env.Bucket, env.Tenant)
 			require.NoError(t, err)
 			require.Len(t, catalog.Live(all), want, state)
@@ -462,7 +478,8 @@ func TestImportAgainAfterDeletion(t *testing.T) {
 }
 
 func TestImportIgnoresDeletionOutsideBlock(t *testing.T) {
-	env, source := newTestEnv(t), t.TempDir()
+	env := newTestEnv(t)
+	source := t.TempDir()
 	writeBlock(t, source, nil, gauge(2, 4, "util"))
 	require.NoError(t, env.run(source, ""))
 	tomb, err := block.NewTombstone(0, baseTime.UnixMilli()+1, time.Now(), block.MetricSelector("util"))
@@ -474,7 +491,8 @@ func TestImportIgnoresDeletionOutsideBlock(t *testing.T) {
 
 // Whatever changes the imported data makes an import new work. Only a true repeat is skipped.
 func TestImportIdentity(t *testing.T) {
-	env, source := newTestEnv(t), t.TempDir()
+	env := newTestEnv(t)
+	source := t.TempDir()
 	dir := writeBlock(t, source, nil, gauge(0, 4, "util"), gauge(0, 4, "secret"))
 	now := env.Now()
 	env.Now = func() time.Time { return now }
@@ -528,7 +546,9 @@ func (env *testEnv) expireRaw() {
 
 // Series whose raw samples of a day have expired are rejected for that day. Everything else is imported.
 func TestImportExpiredSeries(t *testing.T) {
-	env, first, second := newTestEnv(t), t.TempDir(), t.TempDir()
+	env := newTestEnv(t)
+	first := t.TempDir()
+	second := t.TempDir()
 	env.ReplicaLabels = []string{"replica"}
 	writeBlock(t, first, map[string]string{"replica": "a"}, gauge(0, 12, "util", "gpu", "0"), gauge(0, 12, "gone"))
 	require.NoError(t, env.run(first, ""))
@@ -563,12 +583,13 @@ func TestImportPastRetention(t *testing.T) {
 	require.NoError(t, err)
 	for _, recorded := range []bool{false, true} {
 		env := newTestEnv(t)
-		if env.Retention = rules; recorded {
-			env.Retention = nil
+		if recorded {
 			record := func(*catalog.Version) (*catalog.Commit, error) {
 				return &catalog.Commit{Settings: &catalog.Settings{Retention: rules.Strings()}}, nil
 			}
 			require.NoError(t, catalogtest.Update(t.Context(), env.Bucket, env.Tenant, record))
+		} else {
+			env.Retention = rules
 		}
 		require.ErrorContains(t, env.run(source, ""), "2025-06-15: 2 series older than every retention period")
 		require.Contains(t, env.out.String(), "warning: 2025-06-16: queries will not return 1 series older than every")
@@ -578,12 +599,14 @@ func TestImportPastRetention(t *testing.T) {
 
 // A replacement that is committed just before an imported day must not mask it.
 func TestImportRacesWithReplacement(t *testing.T) {
-	env, source := newTestEnv(t), t.TempDir()
+	env := newTestEnv(t)
+	source := t.TempDir()
 	writeBlock(t, source, nil, gauge(0, 2, "util"))
 	require.NoError(t, env.run(source, ""))
 	raw, err := catalogtest.Raw(t.Context(), env.Bucket, env.Tenant)
 	require.NoError(t, err)
-	m, id := raw[0], ulid.Make()
+	m := raw[0]
+	id := ulid.Make()
 	m.Sources = []ulid.ULID{id}
 	selectors := []block.Selector{block.MetricSelector("y")}
 	m.Replacements = []*block.Replacement{{ID: id, From: m.From, To: m.To, Series: selectors}}

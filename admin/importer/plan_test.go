@@ -49,9 +49,10 @@ func shard(name string) func(*sourceBlock) {
 	return func(b *sourceBlock) {
 		b.Thanos.Labels = map[string]string{bucket.ShardLabel: name, "__org_id__": "x"}
 		data, err := json.Marshal(b.Meta)
-		if err == nil {
-			b.Meta, err = bucket.ParseMeta(data)
+		if err != nil {
+			panic(err)
 		}
+		b.Meta, err = bucket.ParseMeta(data)
 		if err != nil {
 			panic(err)
 		}
@@ -175,14 +176,16 @@ func TestPlan(t *testing.T) {
 			want: "15: 1 2 of 1",
 		},
 	} {
-		now := baseTime.AddDate(1, 0, 0)
-		if c.nowHours > 0 {
-			now = baseTime.Add(time.Duration(c.nowHours) * time.Hour)
-		}
-		p := newPlan(c.blocks, c.existing, noFingerprint, now)
-		if got := p.format(); got != c.want {
-			t.Errorf("%s: got %q, want %q", name, got, c.want)
-		}
+		t.Run(name, func(t *testing.T) {
+			now := baseTime.AddDate(1, 0, 0)
+			if c.nowHours > 0 {
+				now = baseTime.Add(time.Duration(c.nowHours) * time.Hour)
+			}
+			p := newPlan(c.blocks, c.existing, noFingerprint, now)
+			if got := p.format(); got != c.want {
+				t.Errorf("got %q, want %q", got, c.want)
+			}
+		})
 	}
 }
 
@@ -194,7 +197,13 @@ func TestPeakDiskUsage(t *testing.T) {
 	for _, c := range []struct {
 		download          bool
 		concurrency, want int
-	}{{true, 1, 2000 + 1500}, {true, 2, 3000 + 3000}, {false, 1, 1500}, {false, 2, 3000}, {false, 9, 4000}} {
+	}{
+		{download: true, concurrency: 1, want: 2000 + 1500},
+		{download: true, concurrency: 2, want: 3000 + 3000},
+		{concurrency: 1, want: 1500},
+		{concurrency: 2, want: 3000},
+		{concurrency: 9, want: 4000},
+	} {
 		if got := p.peakDiskUsage(c.download, c.concurrency); got != int64(c.want) {
 			t.Errorf("peakDiskUsage(%t, %d) = %d, want %d", c.download, c.concurrency, got, c.want)
 		}

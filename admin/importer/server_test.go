@@ -120,6 +120,7 @@ func (s *fakeServer) pull(selectors ...string) error {
 	return Run(s.Context(), s.Config)
 }
 
+// requireDays checks that n days have all four series, with a sample every ten minutes.
 func (s *fakeServer) requireDays(n int) {
 	s.Helper()
 	counts := s.sampleCounts()
@@ -133,6 +134,7 @@ func TestPullPausesAndStoresOverlapsOnce(t *testing.T) {
 	s := newFakeServer(t)
 	require.NoError(t, s.pull(`{instance="n.1"}`, "m"))
 	s.requireDays(2)
+	// At a load of 0.25, each one-second request but the last is followed by a pause of three.
 	require.Equal(t, 3*(s.worked-time.Second), s.slept)
 	require.ErrorContains(t, s.pull("other"), "no matching samples")
 }
@@ -184,7 +186,8 @@ func TestPullResumes(t *testing.T) {
 	require.ErrorContains(t, s.pull("m"), "store is down")
 	s.requireDays(1)
 
-	s.respond, s.isDown = sendAll, false
+	s.respond = sendAll
+	s.isDown = false
 	require.NoError(t, s.pull("m"))
 	require.Contains(t, s.out.String(), "already imported: 1 day")
 	s.requireDays(2)
@@ -194,7 +197,8 @@ func TestPullSkipsAnUnreadableDay(t *testing.T) {
 	s := newFakeServer(t)
 	var progress strings.Builder
 	now := s.Now()
-	s.Concurrency, s.Progress = 1, &progress
+	s.Concurrency = 1
+	s.Progress = &progress
 	s.Now = func() time.Time {
 		now = now.Add(time.Minute) // Every update of the progress is printed.
 		return now
@@ -221,6 +225,7 @@ func TestPullSkipsAnUnreadableDay(t *testing.T) {
 
 func TestPullRepeatsDaysUntilTheyHaveSettled(t *testing.T) {
 	s := newFakeServer(t)
+	// The imports run 0, 2, 4 and 6 hours after the second day ends. The first one after minDayAge is final.
 	for i, want := range []string{"2 days", "1 day", "1 day", "0 days"} {
 		s.Now = func() time.Time { return time.UnixMilli(s.Range.To).Add(time.Duration(2*i) * time.Hour) }
 		require.NoError(t, s.pull("m"))
@@ -257,7 +262,8 @@ func TestPullReportsHolesAndReadsThemAgainUnderANewName(t *testing.T) {
 	}
 	require.NoError(t, s.pull("m"))
 	require.Regexp(t, `no samples in the source: \S+ 00:00:00 to \S+ 04:00:00`, s.out.String())
-	s.respond, s.Config.Name = sendAll, "second"
+	s.respond = sendAll
+	s.Config.Name = "second"
 	require.NoError(t, s.pull("m"))
 	require.Contains(t, s.out.String(), fmt.Sprint(2*4*144, " samples"))
 }
@@ -327,11 +333,18 @@ func TestIncompleteResponsesFail(t *testing.T) {
 		require.Equal(t, n == 0 || n == frame.Len(), err == nil, "%d bytes of the second frame: %v", n, err)
 	}
 
-	for fields, isComplete := range map[string]bool{
-		`"status": "success"`: true, `"status": "error"`: false,
-		`"status": "success", "isPartial": true`: false, `"status": "success", "warnings": ["store is down"]`: false,
+	for _, tc := range []struct {
+		name, fields string
+		isComplete   bool
+	}{
+		{name: "success", fields: `"status": "success"`, isComplete: true},
+		{name: "error", fields: `"status": "error"`},
+		{name: "partial", fields: `"status": "success", "isPartial": true`},
+		{name: "warning", fields: `"status": "success", "warnings": ["store is down"]`},
 	} {
-		err := read("query", "application/json", `{`+fields+`, "data": {"resultType": "matrix"}}`)
-		require.Equal(t, isComplete, err == nil, "%s: %v", fields, err)
+		t.Run(tc.name, func(t *testing.T) {
+			err := read("query", "application/json", `{`+tc.fields+`, "data": {"resultType": "matrix"}}`)
+			require.Equal(t, tc.isComplete, err == nil, "error: %v", err)
+		})
 	}
 }

@@ -21,7 +21,8 @@ func TestFilesHoldEachSampleOnce(t *testing.T) {
 	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
 	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir, cfg.DownsampleAll = t.TempDir(), true
+	cfg.Dir = t.TempDir()
+	cfg.DownsampleAll = true
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, ReplicaLabels: replicaLabels, Now: func() time.Time { return time.Now().Add(time.Hour) },
 	})

@@ -47,7 +47,8 @@ func TestBlockStates(t *testing.T) {
 	upload(t, bkt, day)
 	upload(t, bkt, day.Add(2*time.Hour))
 	cfg := compactor.DefaultConfig(2 * time.Hour)
-	cfg.Dir, cfg.DownsampleAll = t.TempDir(), true
+	cfg.Dir = t.TempDir()
+	cfg.DownsampleAll = true
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, ReplicaLabels: replicaLabels, Now: func() time.Time { return time.Now().Add(time.Hour) },
 	})

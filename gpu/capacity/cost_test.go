@@ -88,11 +88,19 @@ func newCosts(t *testing.T) *store {
 const prices = "price=H100=3&price=A100=1"
 
 func TestCosts(t *testing.T) {
-	s, now := newCosts(t), monday.AddDate(0, 0, 7)
+	s := newCosts(t)
+	now := monday.AddDate(0, 0, 7)
 	report := s.report(prices, now)
 	for id, want := range map[string]float64{
-		"totalCost": 2063, "teamCost": 1746, "unattributedCost": 5, "operatorCost": 312, "wasteCost": 18,
-		"failureCost": 240, "lost": 80, "stalled": 16, "blocked": 70,
+		"totalCost":        2063, // The sum of the next three.
+		"teamCost":         1746, // 576 hours at 3, and the waste.
+		"unattributedCost": 5,
+		"operatorCost":     312, // The failure, and 72 free hours at 1.
+		"wasteCost":        18,  // 2 idle and 16 stalled hours at 1.
+		"failureCost":      240, // The lost hours at 3.
+		"lost":             80,
+		"stalled":          16,
+		"blocked":          70,
 	} {
 		require.Equal(t, want, report.figure(id), id)
 	}
@@ -183,7 +191,8 @@ func TestMisspelledNames(t *testing.T) {
 }
 
 func TestOngoingFailure(t *testing.T) {
-	s, onset := newStore(t), monday.Add(3*time.Hour+24*time.Minute)
+	s := newStore(t)
+	onset := monday.Add(3*time.Hour + 24*time.Minute)
 	s.book(3, 4, 0.1, "team=a workload=train state=unhealthy node=n1 uuid=u1")
 	s.during(3, 4, float64(onset.Unix()), faultMetric, "node=n1 uuid=u1 reason=xid")
 	for age, want := range map[time.Duration]string{6 * time.Minute: "ongoing", time.Hour: "2026-03-30T04:00:00Z"} {

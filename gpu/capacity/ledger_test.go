@@ -37,7 +37,9 @@ type store struct {
 
 func newStore(t *testing.T) *store {
 	opts := tsdb.DefaultHeadOptions()
-	opts.ChunkDirRoot, opts.ChunkRange, opts.IsolationDisabled = t.TempDir(), 1<<40, true
+	opts.ChunkDirRoot = t.TempDir()
+	opts.ChunkRange = 1 << 40
+	opts.IsolationDisabled = true
 	head, err := tsdb.NewHead(nil, nil, nil, nil, opts, nil)
 	require.NoError(t, err)
 	require.NoError(t, head.Init(math.MinInt64))
@@ -68,12 +70,14 @@ func (s *store) append(ctx context.Context, m promql.Matrix) (err error) {
 }
 
 func (s *store) Sample(ls series.LabelBytes, t int64, v float64) {
-	ref, lset := s.refs[string(ls)], labels.EmptyLabels()
+	ref := s.refs[string(ls)]
+	lset := labels.EmptyLabels()
 	if ref == 0 {
 		lset = ls.Labels(new(labels.NewScratchBuilder(0)))
 	}
 	ref, err := s.app.Append(ref, lset, t, v)
-	if s.refs[string(ls)] = ref; err != nil {
+	s.refs[string(ls)] = ref
+	if err != nil {
 		s.t.Fatal(err)
 	}
 }
@@ -142,9 +146,20 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 	from := time.Date(2026, 3, 2, 0, 0, 0, 0, time.UTC)
 	to := from.Add(12 * time.Hour)
 	cfg := fleet.DefaultConfig()
-	cfg.Nodes, cfg.Convention, cfg.WastefulTeam = 8, fleet.Operator, "robotics"
-	cfg.ScrapeInterval, cfg.Inference, cfg.MIG, cfg.TimeSlicing, cfg.Churn = 30*time.Second, .3, .15, .5, 4
-	cfg.Failures, cfg.Rollouts, cfg.Garbage, cfg.Cooling, cfg.Training, cfg.VLLM = 0, 0, 0, false, false, false
+	cfg.Nodes = 8
+	cfg.Convention = fleet.Operator
+	cfg.WastefulTeam = "robotics"
+	cfg.ScrapeInterval = 30 * time.Second
+	cfg.Inference = .3
+	cfg.MIG = .15
+	cfg.TimeSlicing = .5
+	cfg.Churn = 4
+	cfg.Failures = 0
+	cfg.Rollouts = 0
+	cfg.Garbage = 0
+	cfg.Cooling = false
+	cfg.Training = false
+	cfg.VLLM = false
 	cfg.Inject = []fleet.Injection{
 		{Kind: "off_the_bus", Target: "node-00001/2", Start: from.Add(2 * time.Hour), Duration: 3 * time.Hour},
 		{Kind: "vanished", Target: "node-00002/1", Start: from.Add(3 * time.Hour), Duration: 2 * time.Hour},
@@ -173,14 +188,18 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 	t.Run("teams match the ground truth", func(t *testing.T) {
 		const step = 30 * time.Second
 		type usage struct{ busy, idle, kWh float64 }
-		teams, health, energy := map[string]usage{}, map[fleet.Health]float64{}, 0.0
+		teams := map[string]usage{}
+		health := map[fleet.Health]float64{}
+		energy := 0.0
 		for at := from.Add(step / 2); at.Before(to); at = at.Add(step) {
 			for _, g := range fl.GPUs(at.UnixMilli()) {
 				kWh := g.Watts * step.Hours() / 1000
-				health[g.Health], energy = health[g.Health]+step.Hours(), energy+kWh
+				health[g.Health] += step.Hours()
+				energy += kWh
 				for _, o := range g.Owners {
 					u := teams[o.Team]
-					switch u.kWh += o.Share * kWh; {
+					u.kWh += o.Share * kWh
+					switch {
 					case g.Health != fleet.Healthy:
 					case o.Utilization >= 0.05:
 						u.busy += o.Share * step.Hours()
@@ -201,7 +220,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		rows := report.records("teams")
 		require.Len(t, rows, len(teams))
 		for _, row := range rows {
-			got := usage{row.number("busy"), row.number("idle"), row.number("energy")}
+			got := usage{busy: row.number("busy"), idle: row.number("idle"), kWh: row.number("energy")}
 			want := teams[row.text("team")]
 			want.busy += assumedBusy[row.text("team")] / 3600
 			want.idle += assumedIdle[row.text("team")] / 3600
@@ -271,13 +290,19 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 	t.Run("days follow the time zone", func(t *testing.T) {
 		rows := s.report("start=2026-03-01&timezone=America/St_Johns", to).records("periods") // UTC-3:30.
 		require.Len(t, rows, 2)
-		for i, hours := range []float64{3.5, 8.5} {
+		for i, want := range []struct {
+			hours  float64
+			status string
+		}{
+			{hours: 3.5},
+			{hours: 8.5, status: "provisional"},
+		} {
 			sum := 0.0
 			for _, state := range allStates {
 				sum += rows[i][state].(float64)
 			}
-			require.InDelta(t, 64*hours, sum, 1e-9)
-			require.Equal(t, []string{"", "provisional"}[i], rows[i]["status"])
+			require.InDelta(t, 64*want.hours, sum, 1e-9)
+			require.Equal(t, want.status, rows[i]["status"])
 		}
 	})
 }
@@ -292,9 +317,19 @@ func TestBillOfSimulatedMonth(t *testing.T) {
 	from := time.Date(2026, 4, 1, 0, 0, 0, 0, time.UTC)
 	to := from.AddDate(0, 1, 0)
 	cfg := fleet.DefaultConfig()
-	cfg.Nodes, cfg.GPUsPerNode, cfg.Convention, cfg.WastefulTeam = 10, 4, fleet.Operator, "robotics"
-	cfg.ScrapeInterval, cfg.TimeSlicing, cfg.Failures, cfg.Rollouts = time.Minute, .3, 10, 50
-	cfg.Garbage, cfg.Cooling, cfg.Training, cfg.VLLM, cfg.Kubelet = 0, false, false, false, true
+	cfg.Nodes = 10
+	cfg.GPUsPerNode = 4
+	cfg.Convention = fleet.Operator
+	cfg.WastefulTeam = "robotics"
+	cfg.ScrapeInterval = time.Minute
+	cfg.TimeSlicing = .3
+	cfg.Failures = 10
+	cfg.Rollouts = 50
+	cfg.Garbage = 0
+	cfg.Cooling = false
+	cfg.Training = false
+	cfg.VLLM = false
+	cfg.Kubelet = true
 	for day := range 30 {
 		inject := func(kind string, node int, at, d time.Duration) {
 			cfg.Inject = append(cfg.Inject, fleet.Injection{
@@ -311,7 +346,9 @@ func TestBillOfSimulatedMonth(t *testing.T) {
 	s.record(from, to, time.Minute)
 	report := s.report("range=2026-04", to)
 
-	want, drained, unobserved := map[string]float64{}, 0.0, 0.0
+	want := map[string]float64{}
+	drained := 0.0
+	unobserved := 0.0
 	for at := from.Add(time.Minute / 2); at.Before(to); at = at.Add(time.Minute) {
 		for _, g := range fl.GPUs(at.UnixMilli()) {
 			if g.Failure != nil && g.Failure.Kind.String() == "drain" {

@@ -44,17 +44,19 @@ func TestPriceFile(t *testing.T) {
 
 func TestInvalidPriceFiles(t *testing.T) {
 	const valid = "- {from: 2026-01-01, price: 1}\n"
-	for file, want := range map[string]string{
-		"":                      "at least one price",
-		"price: 1":              "want a list",
-		valid + "---\n" + valid: "one YAML document",
-		valid + valid:           "entries 1 and 2",
-		valid + "- {price: 1}":  "entry 2: from must be",
-		"- {from: 2026-01-01}":  "entry 1: a price must be",
-		valid + "- {team: a}":   "line 2: field team",
+	for _, tc := range []struct{ name, file, wantErr string }{
+		{"empty", "", "at least one price"},
+		{"not a list", "price: 1", "want a list"},
+		{"two documents", valid + "---\n" + valid, "one YAML document"},
+		{"duplicate", valid + valid, "entries 1 and 2"},
+		{"no date", valid + "- {price: 1}", "entry 2: from must be"},
+		{"no price", "- {from: 2026-01-01}", "entry 1: a price must be"},
+		{"unknown field", valid + "- {team: a}", "line 2: field team"},
 	} {
-		_, err := ParsePriceFile([]byte(file), time.UTC)
-		require.ErrorContains(t, err, want, file)
+		t.Run(tc.name, func(t *testing.T) {
+			_, err := ParsePriceFile([]byte(tc.file), time.UTC)
+			require.ErrorContains(t, err, tc.wantErr)
+		})
 	}
 }
 

@@ -24,6 +24,7 @@ import (
 
 func TestParseRequest(t *testing.T) {
 	now := time.Date(2026, 11, 4, 10, 20, 0, 0, time.UTC) // A Wednesday.
+	// want is either the start, end and period, or a part of the error.
 	for params, want := range map[string]string{
 		"":                           "2026-10-05T00:00:00Z 2026-11-04T11:00:00Z day",
 		"start=-1y":                  "2025-11-04T10:00:00Z 2026-11-04T11:00:00Z month",
@@ -69,7 +70,8 @@ const hostile = "=<img src=x onerror=alert(1)>\x1b[2J"
 
 // newLedger stores an hourly ledger of 100 GPUs. What the demand on a day exceeds is queued.
 func newLedger(t *testing.T, days int, demand func(day int) float64) (_ *store, end time.Time) {
-	s, start := newStore(t), time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
+	s := newStore(t)
+	start := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
 	add := func(value func(demand float64) float64, pairs ...string) {
 		series := promql.Series{Metric: labels.FromStrings(append([]string{"__name__"}, pairs...)...)}
 		for h := range 24 * days {
@@ -95,7 +97,12 @@ func TestForecast(t *testing.T) {
 		}
 		return f
 	}
-	weekend := func(day int) float64 { return float64(day % 7 / 5 * -14) }
+	weekend := func(day int) float64 {
+		if day%7 >= 5 { // Day 0 is a Monday.
+			return -14
+		}
+		return 0
+	}
 
 	// The weekly mean is 4 below the line, so it reaches 100 on day 128.
 	f := forecast(70, func(day int) float64 { return 40 + 0.5*float64(day) + weekend(day) })
@@ -127,13 +134,14 @@ func TestForecast(t *testing.T) {
 
 // GPUs that stay silent are not capacity, but a gap in the telemetry of the whole fleet changes nothing.
 func TestForecastWithUnknownTime(t *testing.T) {
-	s, start := newStore(t), time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
+	s := newStore(t)
+	start := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
 	for h := range 24 * 60 {
 		gpus := map[string]float64{gpu.Busy: 60, gpu.Free: 40}
 		if h >= 24*50 {
 			gpus = map[string]float64{gpu.Busy: 60, gpu.Free: 24, gpu.Unknown: 16}
 		}
-		if h/12 == 2*58 {
+		if h/24 == 58 && h%24 < 12 { // The whole fleet is silent for half a day.
 			gpus = map[string]float64{gpu.Unknown: 100}
 		}
 		s.add(start.Add(time.Duration(h+1)*time.Hour), 3600, gpu.LedgerRecordedSeconds)
@@ -167,7 +175,8 @@ func TestAsOf(t *testing.T) {
 		}
 		return rows
 	}
-	current, past := s.report("range=last-week", now), s.report("start=2026-02-02&end=2026-02-09", now)
+	current := s.report("range=last-week", now)
+	past := s.report("start=2026-02-02&end=2026-02-09", now)
 	require.Equal(t, past.Summary, current.Summary)
 	require.Equal(t, []string{"often: 1 4 down (xid)", "earlier: 0 3 ", "twice: 2 2 "}, offenders(current))
 	require.Equal(t, []string{"earlier: 0 3 ", "often: 1 2 ", "twice: 2 2 "}, offenders(past))
@@ -208,7 +217,8 @@ func TestRestrictedCredential(t *testing.T) {
 
 // The sums by team have no user label, so a credential that is restricted to a user cannot see them.
 func TestCredentialRestrictedToAUser(t *testing.T) {
-	s, now := newStore(t), time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
+	s := newStore(t)
+	now := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
 	s.add(now, 7200, gpu.LedgerGPUSeconds, "state", gpu.Idle, "team", "a", "user", "bob")
 	req, err := ParseRequest(nil, Settings{}, now)
 	require.NoError(t, err)

@@ -13,7 +13,8 @@ import (
 )
 
 func TestSuspects(t *testing.T) {
-	s, now := newStore(t), monday.AddDate(0, 0, 7)
+	s := newStore(t)
+	now := monday.AddDate(0, 0, 7)
 	fail := func(from, to int, node, index string) {
 		id := fmt.Sprintf("node=%s uuid=%[1]s%s", node, index)
 		s.during(from, from+1, 1, gpu.LedgerFailures, id+" reason=xid")

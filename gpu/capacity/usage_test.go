@@ -15,19 +15,27 @@ type gauge func(minute int) float64
 
 func steady(v float64) gauge { return func(int) float64 { return v } }
 
-// burst is high for some minutes.
+// burst is high for some minutes after the first half hour.
 func burst(low, high float64, minutes int) gauge {
-	return func(m int) float64 { return map[bool]float64{true: high, false: low}[m > 30 && m <= 30+minutes] }
+	return func(m int) float64 {
+		if m > 30 && m <= 30+minutes {
+			return high
+		}
+		return low
+	}
 }
 
 func TestEfficiency(t *testing.T) {
 	t.Parallel()
-	s, gpus := newStore(t), 0
+	s := newStore(t)
+	gpus := 0
 	// run adds two hours of a GPU with a size in MiB.
 	run := func(labels string, size float64, used gauge, readings map[string]gauge) {
-		readings["DEV_FB_USED"], readings["DEV_GPU_TEMP"] = used, steady(50)
+		readings["DEV_FB_USED"] = used
+		readings["DEV_GPU_TEMP"] = steady(50)
 		readings["DEV_FB_FREE"] = func(m int) float64 { return size - used(m) }
-		if gpus++; !strings.Contains(labels, "UUID") {
+		gpus++
+		if !strings.Contains(labels, "UUID") {
 			labels += fmt.Sprint(" UUID=GPU-", gpus)
 		}
 		for name, read := range readings {
