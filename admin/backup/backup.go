@@ -71,11 +71,13 @@ type copier struct {
 // begin reads the rulers' objects before any blocks, so that a restored ruler repeats work rather than skips it.
 func (c *copier) begin(ctx context.Context) (s Snapshot, tenants []string, _ error) {
 	numbers, err := List(ctx, c.dst.Bucket)
-	if len(numbers) > 0 {
-		c.previous, err = Read(ctx, c.dst.Bucket, slices.Max(numbers))
-	}
 	if err != nil {
 		return s, nil, err
+	}
+	if len(numbers) > 0 {
+		if c.previous, err = Read(ctx, c.dst.Bucket, slices.Max(numbers)); err != nil {
+			return s, nil, err
+		}
 	}
 
 	s = Snapshot{Number: c.previous.Number + 1, Time: c.src.Now().UTC(), Tenants: map[string]Saved{}}

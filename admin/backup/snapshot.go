@@ -162,10 +162,10 @@ func Forget(ctx context.Context, bkt objstore.Bucket, number int) error {
 // CheckNewest fails if a tenant has vanished from the newest backup, which its catalog alone cannot show.
 func CheckNewest(ctx context.Context, bkt objstore.Bucket) error {
 	numbers, err := List(ctx, bkt)
+	if err != nil {
+		return err
+	}
 	if len(numbers) == 0 {
-		if err != nil {
-			return err
-		}
 		return errors.New("no backup has finished")
 	}
 	_, err = usedObjects(ctx, bkt, numbers[len(numbers)-1:])
@@ -221,10 +221,11 @@ func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, err
 func readRuleDir(ctx context.Context, bkt objstore.Bucket, dir string, objects map[string][]byte) error {
 	for {
 		names, err := bucket.List(ctx, bkt, "__varve__/"+dir+"/", objstore.WithRecursiveIter())
-		if err == nil {
-			err = readRuleObjects(ctx, bkt, names, objects)
+		if err != nil {
+			return err
 		}
-		hasVanished := err != nil && len(names) > 0 && bkt.IsObjNotFoundErr(err)
+		err = readRuleObjects(ctx, bkt, names, objects)
+		hasVanished := err != nil && bkt.IsObjNotFoundErr(err)
 		if !hasVanished {
 			return err
 		}
