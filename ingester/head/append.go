@@ -88,9 +88,12 @@ func (a *Appender) Append(s *Series, sample *Sample) (Outcome, error) {
 // InBlocks reports whether a block has the given sample of a series that is not in the head. Its errors are those of
 // Append.
 func (a *Appender) InBlocks(ls series.LabelBytes, sample *Sample) (bool, error) {
-	if !slices.ContainsFunc(a.head.blocks, func(b *localBlock) bool { return b.times().contains(sample.T) }) {
+	coversSample := func(b *localBlock) bool { return b.times().contains(sample.T) }
+	if !slices.ContainsFunc(a.head.blocks, coversSample) {
 		return false, nil
 	}
+
+	// The finder takes a series. This stand-in has no samples in the head, so only the blocks are searched.
 	name, key := source.Split(ls)
 	absent := newSeries(0, &labelSet{LabelSet: source.NewLabelSet(key)}, &metric{name: name})
 	found, err := a.finder.find(a.ctx, a.head, absent, sample.T)
@@ -98,7 +101,7 @@ func (a *Appender) InBlocks(ls series.LabelBytes, sample *Sample) (bool, error) 
 		return false, err
 	}
 	if !found.stored.sameValue(sample) {
-		return false, &ConflictError{*found.stored}
+		return false, &ConflictError{Stored: *found.stored}
 	}
 	return true, nil
 }
@@ -115,6 +118,9 @@ func convertStalenessMarker(marker *Sample, last chunkenc.Encoding) {
 }
 
 // store adds a sample without logging it, and reports whether it is now in memory. The caller must hold s.mu.
+//
+// Searching for a duplicate is expensive, so a series remembers how far the last search has found it free of samples.
+// If it has samples at 10 and 50, storing one at 20 takes a search, but then storing 30 and 40 takes none.
 func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _ error) {
 	t := sample.T
 	freeUntil := s.knownFreeUntil(t)
@@ -123,11 +129,11 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 		if err != nil {
 			return 0, false, err
 		}
-		if found.stored != nil && !found.stored.sameValue(sample) {
-			return 0, false, &ConflictError{*found.stored}
-		}
 		if found.stored != nil {
-			if found.inMemory {
+			if !found.stored.sameValue(sample) {
+				return 0, false, &ConflictError{Stored: *found.stored}
+			}
+			if found.inMemory { // Append logs it again, so the times of the record must cover it.
 				a.added.add(buffered{times: Range{t, t}})
 			}
 			return Duplicate, found.inMemory, nil
@@ -137,13 +143,13 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 
 	if t <= s.pace.Last {
 		s.insertLate(sample, freeUntil, a.head.opts.ChunkRange)
-		a.added.add(buffered{Range{t, t}, int64(sample.Size())})
+		a.added.add(buffered{times: Range{t, t}, bytes: int64(sample.Size())})
 		return Late, true, nil
 	}
 	closedBytes := s.appendInOrder(sample, a.head.opts.ChunkRange)
 	s.freeUntil = freeUntil
 	a.head.setStale(s, sample.IsStale())
-	a.added.add(buffered{Range{t, t}, int64(closedBytes)})
+	a.added.add(buffered{times: Range{t, t}, bytes: int64(closedBytes)})
 	return InOrder, true, nil
 }
 
@@ -172,14 +178,8 @@ func (a *Appender) Commit() error {
 	a.ctx = nil
 	a.finder = finder{}
 
-	err := h.Err()
-	if err == nil {
-		err = h.wal.commit(a.record.compressed(), a.added.times)
-	} else {
-		// Definitions are always logged. Those of this request may be too late for the checkpoint that clears the error,
-		// and later WALs depend on them. If this fails too, the WAL keeps the error.
-		_ = h.wal.commit(nil, emptyRange())
-	}
+	err := a.log(h)
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.recent.add(a.added)
@@ -189,4 +189,15 @@ func (a *Appender) Commit() error {
 		h.walErr = err
 	}
 	return err
+}
+
+// log writes the request to the WAL of h. The caller must hold the barrier.
+func (a *Appender) log(h *Head) error {
+	if err := h.Err(); err != nil {
+		// Definitions are always logged. Those of this request may be too late for the checkpoint that clears the error,
+		// and later WALs depend on them. If this fails too, the WAL keeps the error.
+		_ = h.wal.commit(nil, emptyRange())
+		return err
+	}
+	return h.wal.commit(a.record.compressed(), a.added.times)
 }

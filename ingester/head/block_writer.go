@@ -52,7 +52,7 @@ func (noPool) Put(chunkenc.Chunk) error { return nil }
 // blockInput presents chunk files to TSDB's block writer. It is a tsdb.BlockReader, a tsdb.ChunkReader, and as much of
 // a tsdb.IndexReader as the writer needs to read all series once, in order.
 type blockInput struct {
-	tsdb.IndexReader // Nil.
+	tsdb.IndexReader // Nil. It stands in for the methods that the writer never calls.
 
 	head  *Head
 	files []*chunkFile
@@ -74,7 +74,7 @@ type blockInput struct {
 // findSeries sets sorted and strings. It reads the files instead of the index, because a block of late samples may have
 // only a few of the head's series.
 func (in *blockInput) findSeries(ctx context.Context) error {
-	bitmap := map[uint64]uint64{} // Of series IDs, in words of 64.
+	bitmap := map[uint64]uint64{} // The set of series IDs: bit id%64 of the word id/64.
 	for _, f := range in.files {
 		for _, p := range f.pages {
 			if err := ctx.Err(); err != nil {
@@ -93,10 +93,12 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 			}
 		}
 	}
+
 	bySet := map[*labelSet][]*Series{}
 	for high, word := range bitmap {
-		for ; word != 0; word &= word - 1 {
-			s := in.head.index.series.get(high*64 + uint64(bits.TrailingZeros64(word)))
+		for ; word != 0; word &= word - 1 { // Clears the lowest bit that is set.
+			id := high*64 + uint64(bits.TrailingZeros64(word))
+			s := in.head.index.series.get(id)
 			bySet[s.set] = append(bySet[s.set], s)
 		}
 	}
@@ -105,6 +107,7 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 	return nil
 }
 
+// sortedStrings returns the distinct label names and values of the series, for the block's symbol table.
 func sortedStrings(bySet map[*labelSet][]*Series) []string {
 	all := map[string]struct{}{model.MetricNameLabel: {}}
 	var list []labels.Label

@@ -85,7 +85,9 @@ func (h *Head) LoadBlocks() error {
 	}
 	for _, e := range entries {
 		dir := filepath.Join(h.fs.root, e.Name())
-		if _, err := ulid.ParseStrict(e.Name()); err != nil || !e.IsDir() || loaded[dir] {
+		_, nameErr := ulid.ParseStrict(e.Name())
+		isBlock := nameErr == nil && e.IsDir()
+		if !isBlock || loaded[dir] {
 			continue
 		}
 		var opened *tsdb.Block
@@ -115,7 +117,7 @@ func (h *Head) DeleteBlock(block *tsdb.Block) error {
 	if i < 0 {
 		return nil
 	}
-	// A partly deleted block would look corrupt.
+	// Rename the block first, because it would look corrupt if a crash left it partly deleted.
 	trash := block.Dir() + deletionSuffix
 	if err := h.fs.rename(block.Dir(), trash); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err

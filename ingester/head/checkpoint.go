@@ -25,7 +25,7 @@ func (h *Head) Checkpoint(ctx context.Context, closeBefore int64) error {
 	return errors.Join(repairErr, h.checkpoint(ctx, closeBefore))
 }
 
-// repairIfSuspect requires checkpointMu.
+// repairIfSuspect drops the damaged pages of the chunk files if a read has met one. The caller must hold checkpointMu.
 func (h *Head) repairIfSuspect(ctx context.Context) error {
 	h.mu.Lock()
 	suspect := h.suspect
@@ -37,7 +37,10 @@ func (h *Head) repairIfSuspect(ctx context.Context) error {
 	return err
 }
 
-// checkpoint requires checkpointMu.
+// checkpoint is Checkpoint without the repair. The caller must hold checkpointMu.
+//
+// The order of its steps keeps every sample durable and readable throughout: the old WALs are deleted only after commit
+// has made the new files durable, and chunks leave memory only after publish has shown their file to all readers.
 func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 	// Everything in the earlier WALs is in memory by now, so the checkpoint will have it. It will also have some of the
 	// samples that are appended while it is written. Replay recognizes those as duplicates.
@@ -53,6 +56,7 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 	}
 	slices.SortFunc(c.columns, func(a, b column) int { return cmp.Compare(a.metric.id, b.metric.id) })
 	c.files, c.dropped = h.covered.apply(h.files)
+
 	if err := c.write(ctx); err != nil {
 		c.discard()
 		return fmt.Errorf("write checkpoint %d: %w", c.number, err)
@@ -62,6 +66,7 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 		c.unmap()
 		return fmt.Errorf("commit checkpoint %d: %w", c.number, err)
 	}
+
 	c.publish()
 	c.freeMemory()
 	h.warnIfNotRemoved(h.removeObsolete(c.number))
@@ -79,7 +84,8 @@ func (h *Head) warnIfNotRemoved(err error) {
 func (h *Head) startNextWAL() error {
 	previous := h.wal
 	if previous.awaitsCheckpoint && previous.failure() == nil {
-		return nil // Otherwise, each attempt on a full disk would leave another WAL behind.
+		// Keep the WAL that a failed checkpoint has started, or each attempt on a full disk would leave one behind.
+		return nil
 	}
 	next, err := h.createWAL(previous.number + 1)
 	if err != nil {
@@ -105,11 +111,11 @@ type checkpoint struct {
 	closeBefore int64
 	columns     []column // The series to write. The new WAL has the definitions and all samples of any others.
 
-	files   []*chunkFile // Those that the checkpoint lists.
-	dropped []*chunkFile // Those that have been cut entirely.
-	added   *chunkFile   // Its own, or nil.
+	files   []*chunkFile // The chunk files that the checkpoint lists.
+	dropped []*chunkFile // The chunk files that have been cut entirely.
+	added   *chunkFile   // The chunk file that the checkpoint has written, or nil.
 	written [][]int      // By column and series, the bytes of Series.closed that are in that file.
-	open    Range        // Of the chunks that stay in memory.
+	open    Range        // The times of the chunks that stay in memory.
 
 	out        *frameWriter
 	entries    encoding.Encbuf
@@ -282,6 +288,7 @@ func (c *checkpoint) freeMemory() {
 				continue
 			}
 			s.mu.Lock()
+			// Keep the chunks that were closed meanwhile. Copying them lets the old array be collected.
 			s.closed = append(chunkList(nil), s.closed[written[i]:]...)
 			s.filed = c.number
 			s.mu.Unlock()

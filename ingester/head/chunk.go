@@ -54,7 +54,8 @@ func (l chunkList) all(yield func(chunk) bool) {
 		minTime, n := binary.Varint(l[1:])
 		duration, rest := cutUvarint(l[1+n:])
 		length, rest := cutUvarint(rest)
-		if !yield(chunk{Range{minTime, minTime + int64(duration)}, encoding, rest[:length]}) {
+		times := Range{minTime, minTime + int64(duration)}
+		if !yield(chunk{times: times, encoding: encoding, data: rest[:length]}) {
 			return
 		}
 		l = rest[length:]
@@ -91,7 +92,8 @@ func (b *chunkBuilder) times() Range { return Range{b.minTime, b.minTime + int64
 // setMinTime starts the time range of a chunk.
 func (b *chunkBuilder) setMinTime(t, width int64) {
 	b.minTime = t
-	b.maxDuration = uint32(min(AlignDown(t, width)+width-1-t, math.MaxUint32))
+	maxTime := AlignDown(t, width) + width - 1
+	b.maxDuration = uint32(min(maxTime-t, math.MaxUint32))
 }
 
 // histogramChunk is an open chunk of histograms and its appender. Most series have floats, so it has no field of its
@@ -118,6 +120,7 @@ func (b *chunkBuilder) add(closed chunkList, s *Sample, width int64) chunkList {
 	return closed
 }
 
+// fits reports whether there is an open chunk with the time range, the type and the room for s.
 func (b *chunkBuilder) fits(s *Sample) bool {
 	if b.app == nil || uint64(s.T-b.minTime) > uint64(b.maxDuration) {
 		return false
@@ -179,9 +182,9 @@ func (b *chunkBuilder) addHistogram(closed chunkList, open *histogramChunk, s *S
 // chunk returns the open chunk, which must exist. It is valid until the builder changes.
 func (b *chunkBuilder) chunk() chunk {
 	if open, ok := b.app.(*histogramChunk); ok {
-		return chunk{b.times(), open.chunk.Encoding(), open.chunk.Bytes()}
+		return chunk{times: b.times(), encoding: open.chunk.Encoding(), data: open.chunk.Bytes()}
 	}
-	return chunk{b.times(), chunkenc.EncXOR2, b.floats.Bytes()}
+	return chunk{times: b.times(), encoding: chunkenc.EncXOR2, data: b.floats.Bytes()}
 }
 
 // close appends the open chunk, if any, to closed, and empties the builder.

@@ -93,6 +93,7 @@ func (d pageData) all(yield func(uint64, chunkList) bool) {
 
 // readChunks returns the chunks of a series in a file, including any that have been cut.
 func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
+	// A series is never split, so it can only be in the last page that does not start after it.
 	metricID := s.metric.id
 	next := sort.Search(len(f.pages), func(i int) bool {
 		p := &f.pages[i]
@@ -128,10 +129,11 @@ func (h *Head) mapFile(f *chunkFile) error {
 	path := h.fs.path(f.number, kindChunks)
 	return h.fs.do("map", path, func() error {
 		info, err := os.Stat(path)
-		if err != nil && !errors.Is(err, os.ErrNotExist) {
+		missing := errors.Is(err, os.ErrNotExist)
+		if err != nil && !missing {
 			return err
 		}
-		if err != nil || info.Size() == 0 {
+		if missing || info.Size() == 0 {
 			f.refs = newRefCount(io.NopCloser(nil))
 			return nil
 		}
@@ -188,7 +190,7 @@ type chunkFileWriter struct {
 	chunkRange int64
 	pages      []page
 	page       []byte           // The content of the last page, unless it has been written.
-	lastID     uint64           // Of the last series in that page.
+	lastID     uint64           // The ID of the last series in that page.
 	spans      map[int64]*Range // By the start of the chunk range.
 }
 
@@ -205,13 +207,14 @@ func (w *chunkFileWriter) add(s *Series, list chunkList) error {
 			w.spans[start] = new(c.times)
 		}
 	}
+
 	if len(w.page)+len(list) > targetPageSize {
 		if err := w.endPage(); err != nil {
 			return err
 		}
 	}
 	if len(w.page) == 0 {
-		w.pages = append(w.pages, page{s.metric.id, s.id, w.out.offset()})
+		w.pages = append(w.pages, page{metric: s.metric.id, series: s.id, offset: w.out.offset()})
 		w.lastID = 0
 	}
 	w.page = binary.AppendUvarint(w.page, s.id-w.lastID)

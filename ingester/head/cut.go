@@ -49,6 +49,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 		if err := h.LoadBlocks(); err != nil {
 			return err
 		}
+		// Record the progress after each block, so that a cut which fails later does not write this block again.
 		h.checkpointMu.Lock()
 		h.covered = &coverage{lastFile: files[len(files)-1].number, maxTime: times.Max}
 		h.checkpointMu.Unlock()
@@ -87,13 +88,17 @@ func (h *Head) prepareCut(ctx context.Context, before int64) ([]*chunkFile, erro
 
 // planBlocks returns the time ranges of the blocks to write, in order. Each consists of whole spans, so no chunk is
 // split. Ranges without samples are skipped, of which a sample from a wrong clock can leave thousands.
+//
+// With a block width of 120, the spans [0, 29], [10, 20], [90, 119] and [600, 610] give the blocks [0, 119] and
+// [600, 610].
 func planBlocks(files []*chunkFile, opts CutOptions) (blocks []Range) {
 	var spans []Range
 	for _, f := range files {
 		spans = append(spans, f.spans...)
 	}
 	slices.SortFunc(spans, func(a, b Range) int { return cmp.Compare(a.Min, b.Min) })
-	var width int64 // Of the last block.
+
+	var width int64 // The width of the aligned range of the last block.
 	for _, span := range spans {
 		last := len(blocks) - 1
 		// Overlapping spans lie in the same aligned range, unless the widths have been reconfigured.
@@ -101,7 +106,8 @@ func planBlocks(files []*chunkFile, opts CutOptions) (blocks []Range) {
 		if span.Min >= opts.Before && !overlapsLast {
 			break
 		}
-		if overlapsLast || (last >= 0 && AlignDown(span.Min, width) <= blocks[last].Min) {
+		inRangeOfLast := last >= 0 && AlignDown(span.Min, width) <= blocks[last].Min
+		if overlapsLast || inRangeOfLast {
 			blocks[last] = blocks[last].union(span)
 			continue
 		}
@@ -149,13 +155,16 @@ func (h *Head) removeEmptySeries(keepSince int64) (found bool, _ error) {
 		if err != nil {
 			return false, err
 		}
-		if last, stale := s.Last(); !hasSamples && (stale || last < keepSince) {
+		last, stale := s.Last()
+		hasEnded := stale || last < keepSince
+		if !hasSamples && hasEnded {
 			empty = append(empty, s)
 		}
 	}
 	if len(empty) == 0 {
 		return false, nil
 	}
+
 	r := &removal{metrics: map[*metric]struct{}{}}
 	for batch := range slices.Chunk(empty, removalBatchSize) {
 		h.removeSeries(batch, r)

@@ -34,8 +34,8 @@ const (
 
 // fileSystem performs the file operations of a head.
 type fileSystem struct {
-	root string // Holds the blocks and Dir.
-	do   func(op, path string, do func() error) error
+	root string                                       // Holds the blocks and Dir.
+	do   func(op, path string, do func() error) error // See Options.Intercept.
 }
 
 func (fs fileSystem) dir() string { return filepath.Join(fs.root, Dir) }
@@ -60,7 +60,7 @@ func (fs fileSystem) list() ([]dirEntry, error) {
 	for _, e := range all {
 		digits, kind, _ := strings.Cut(e.Name(), ".")
 		if number, err := strconv.ParseUint(digits, 10, 32); err == nil {
-			entries = append(entries, dirEntry{uint32(number), kind})
+			entries = append(entries, dirEntry{number: uint32(number), kind: kind})
 		}
 	}
 	return entries, nil
@@ -258,6 +258,6 @@ func (r *refCount) retain() { r.n.Add(1) }
 
 func (r *refCount) release() {
 	if r.n.Add(-1) == 0 {
-		r.mapped.Close() // It was only read.
+		r.mapped.Close() // The file was only read, so an error loses nothing.
 	}
 }

@@ -19,15 +19,15 @@ import (
 // finding says what a series has at a timestamp.
 type finding struct {
 	stored   *Sample // Nil if there is no sample.
-	inMemory bool    // It is neither in a chunk file nor in a block yet.
+	inMemory bool    // The sample is neither in a chunk file nor in a block yet.
 	// freeUntil is a later time before which there is no sample either. It is valid only if stored is nil.
 	freeUntil int64
 }
 
 // finder searches for the sample of a series at a timestamp. The zero value is ready to use.
 type finder struct {
-	t int64
-	finding
+	t       int64 // The timestamp of the current search.
+	finding       // Its result so far.
 
 	// Buffers.
 	it      chunkenc.Iterator
@@ -44,7 +44,7 @@ func (f *finder) find(ctx context.Context, h *Head, s *Series, t int64) (finding
 	}
 	f.t = t
 	f.finding = finding{freeUntil: math.MaxInt64}
-	if t <= s.pace.Last {
+	if t <= s.pace.Last { // Only blocks can have a later sample.
 		if err := f.searchMemory(s); err != nil {
 			return finding{}, err
 		}
@@ -124,6 +124,7 @@ func (f *finder) searchBlock(b *localBlock, name source.Name) error {
 	if err != nil {
 		return err
 	}
+
 	if f.symbols == nil {
 		f.symbols = labels.NewSymbolTable()
 	}
@@ -138,6 +139,7 @@ func (f *finder) searchBlock(b *localBlock, name source.Name) error {
 	if err != nil || !found {
 		return err
 	}
+
 	if err := ix.Series(refs[i], &f.builder, &f.metas); err != nil {
 		return err
 	}
@@ -161,6 +163,7 @@ func (f *finder) searchBlock(b *localBlock, name source.Name) error {
 	return nil
 }
 
+// searchChunk sets stored if c has the sample, and otherwise lowers freeUntil to the chunk's next sample.
 func (f *finder) searchChunk(c chunkenc.Chunk) error {
 	f.it = c.Iterator(f.it)
 	typ := f.it.Seek(f.t)

@@ -107,7 +107,7 @@ type Head struct {
 // buffered describes samples in memory.
 type buffered struct {
 	times Range
-	bytes int64 // Of closed chunks and late samples.
+	bytes int64 // The size of closed chunks and late samples.
 }
 
 func nothingBuffered() buffered { return buffered{times: emptyRange()} }
@@ -223,6 +223,7 @@ type Range struct{ Min, Max int64 }
 // AllTime returns the range that contains every timestamp.
 func AllTime() Range { return Range{math.MinInt64, math.MaxInt64} }
 
+// emptyRange returns the range whose union with any other range is that other range.
 func emptyRange() Range { return Range{math.MaxInt64, math.MinInt64} }
 
 // Empty reports whether r contains no timestamp.

@@ -16,9 +16,10 @@ const idsPerPage = 256
 
 type idPage[T any] struct {
 	entries [idsPerPage]atomic.Pointer[T]
-	used    int
+	used    int // The number of entries that are not nil.
 }
 
+// splitID returns the index of an ID at each level of the tree: in the root, in a branch and in a leaf.
 func splitID(id uint64) (top, middle, bottom uint64) {
 	return id / idsPerPage / idsPerPage, id / idsPerPage % idsPerPage, id % idsPerPage
 }

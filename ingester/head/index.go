@@ -28,7 +28,7 @@ type seriesIndex struct {
 	// These can be read without mu.
 	series    idTable[Series]
 	setsByID  idTable[labelSet]
-	postings  *index.MemPostings // Of set IDs. It may still list sets that have been removed.
+	postings  *index.MemPostings // Maps labels to set IDs. It may still list sets that have been removed.
 	numSeries atomic.Int64
 
 	mu      sync.RWMutex // Guards the fields below, and the lists of series in sets and metrics.
@@ -58,7 +58,7 @@ type metric struct {
 	// series is sorted by ID. It is only appended to or replaced, so a copy of the slice can be read without a lock. It
 	// may still list series that have been removed.
 	series    []*Series
-	numSeries int // Excludes those.
+	numSeries int // Excludes the removed series.
 }
 
 // makeColumn returns an empty list with room for more than n series.
@@ -182,11 +182,13 @@ func (x *seriesIndex) addSeries(id uint64, set *labelSet, m *metric) *Series {
 		set.series = append(slices.Grow([]*Series(nil), n+n/4+1), set.series...)
 	}
 	set.series = slices.Insert(set.series, i, s)
+
 	if n := len(m.series); n == cap(m.series) {
 		m.series = append(m.makeColumn(n), m.series...)
 	}
 	m.series = append(m.series, s)
 	m.numSeries++
+
 	x.series.add(id, s)
 	x.numSeries.Add(1)
 	x.onSeries(s, 1, unsharedBytes(s, len(set.series)))
@@ -216,7 +218,8 @@ func (x *seriesIndex) remove(set *labelSet, members []*Series, r *removal) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for i, s := range members {
-		x.onSeries(s, -1, unsharedBytes(s, len(set.series)-i))
+		inSet := len(set.series) - i // set.series still lists the members that this loop has removed.
+		x.onSeries(s, -1, unsharedBytes(s, inSet))
 		x.series.remove(s.id)
 		x.numSeries.Add(-1)
 		s.metric.numSeries--
@@ -294,7 +297,7 @@ func (x *seriesIndex) columns() []column {
 	defer x.mu.RUnlock()
 	all := make([]column, 0, len(x.metrics))
 	for _, m := range x.metrics {
-		all = append(all, column{m, m.series})
+		all = append(all, column{metric: m, series: m.series})
 	}
 	return all
 }

@@ -146,6 +146,7 @@ func (h *Head) createDir() error {
 }
 
 // planRecovery returns the number of the checkpoint to load, or 0 if there is none, and those of the WALs to replay.
+// Any trace of a WAL puts it on the list, so that the replay notices if its log has been deleted.
 func planRecovery(entries []dirEntry) (checkpoint uint32, wals []uint32, _ error) {
 	for _, e := range entries {
 		switch e.kind {

@@ -23,7 +23,7 @@ const (
 	tagSeries = 3
 
 	// Only in checkpoints.
-	tagState = 4 // Of the preceding series.
+	tagState = 4 // The state of the preceding series.
 	tagFile  = 5
 	tagEnd   = 6
 )
@@ -128,7 +128,7 @@ const (
 	typeFloat          = 0
 	typeHistogram      = 1
 	typeFloatHistogram = 2
-	hasStart           = 0x80 // Added to the others.
+	hasStart           = 0x80 // A flag on any of the types: a start timestamp follows.
 )
 
 func (r *sampleRecord) reset() {

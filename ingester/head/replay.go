@@ -30,7 +30,7 @@ type replayer struct {
 	sets    idTable[labelSet]
 	series  idTable[Series]
 
-	current  *Series // Of the last series entry.
+	current  *Series // The series of the last tagSeries entry, to which a tagState entry applies.
 	complete bool    // The checkpoint's last entry has been read.
 	unsorted bool    // Series were defined out of order, because the first log lacked some.
 
@@ -129,6 +129,7 @@ func (r *replayer) loadCheckpoint(ctx context.Context) error {
 	return nil
 }
 
+// readEitherCopy returns the payload of the frame at offset. It reads all copies, to mark those that are damaged.
 func readEitherCopy(fs fileSystem, copies []*checkpointCopy, offset int64) ([]byte, error) {
 	var intact []byte
 	var readErr error
@@ -144,7 +145,7 @@ func readEitherCopy(fs fileSystem, copies []*checkpointCopy, offset int64) ([]by
 	switch {
 	case intact != nil:
 		return intact, nil
-	case readErr != nil: // It may be temporary.
+	case readErr != nil: // A read error may be temporary, so the checkpoint is not given up.
 		return nil, readErr
 	default:
 		return nil, fmt.Errorf("%w at offset %d", ErrUnrecoverable, offset)
@@ -178,7 +179,10 @@ func (r *replayer) applyEntry(d *encoding.Decbuf) error {
 	case tagSet:
 		r.defineSet(d.Uvarint64(), d.UvarintBytes())
 	case tagSeries:
-		r.current = r.defineSeries(d.Uvarint64(), d.Uvarint64(), d.Uvarint64())
+		id := d.Uvarint64()
+		setID := d.Uvarint64()
+		metricID := d.Uvarint64()
+		r.current = r.defineSeries(id, setID, metricID)
 	case tagState:
 		if err := r.restoreState(r.current, decodeState(d)); err != nil {
 			return err
@@ -277,17 +281,21 @@ type walContents struct {
 	records     uint64      // The last sequence number.
 	hasGaps     bool        // Some earlier ones are missing.
 	endsCleanly bool        // The log exists, and has nothing unreadable after its last record.
-	orphaned    Range       // Of the samples whose series is undefined.
+	orphaned    Range       // The times of the samples whose series is undefined.
 }
 
 // lost returns the range of the committed samples that the replay may have missed.
 func (c walContents) lost(hostCrashed bool) Range {
-	switch {
-	case c.summary == nil && (hostCrashed || c.hasGaps || !c.endsCleanly): // Nothing says what the log held.
-		return AllTime()
-	case c.summary == nil:
+	if c.summary == nil {
+		mayLackRecords := hostCrashed || c.hasGaps || !c.endsCleanly
+		if mayLackRecords {
+			return AllTime() // Nothing says what the log held.
+		}
 		return c.orphaned
+	}
+	switch {
 	case hostCrashed && c.summary.floor != math.MaxInt64:
+		// The summary may be as outdated as the log. Only its floor is known to have been synced.
 		return Range{c.summary.floor, math.MaxInt64}
 	case c.hasGaps || c.records < c.summary.records:
 		return c.summary.times
@@ -296,6 +304,8 @@ func (c walContents) lost(hostCrashed bool) Range {
 	}
 }
 
+// replayWAL applies both logs of a WAL and reports their damage. The copy of the definitions comes first, so that
+// samples find their series even if the main log has lost its definition.
 func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 	fs := r.head.fs
 	summary, err := readSummary(fs, number)
@@ -307,6 +317,7 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 			return err
 		}
 	}
+
 	contents := walContents{summary: summary, orphaned: emptyRange()}
 	for _, kind := range []string{kindDefinitions, kindWAL} {
 		path := fs.path(number, kind)
@@ -325,7 +336,9 @@ func (r *replayer) replayWAL(ctx context.Context, number uint32) error {
 		if damage.Bytes == 0 && damage.Lost.Empty() {
 			continue
 		}
-		damage.Torn = reader.skipped == 0 && (damage.Lost.Empty() || r.head.opts.HostCrashed)
+		// Only damage at the end of a log counts as torn. A loss of committed samples also takes a crash of the host.
+		onlyAtEnd := reader.skipped == 0
+		damage.Torn = onlyAtEnd && (damage.Lost.Empty() || r.head.opts.HostCrashed)
 		if err := r.report(damage); err != nil {
 			return err
 		}
@@ -356,7 +369,7 @@ func readSummary(fs fileSystem, number uint32) (*walSummary, error) {
 
 func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 	sequence, compressed := cutUvarint(payload)
-	if sequence == 0 {
+	if sequence == definitionsSequence {
 		return r.applyEntries(compressed)
 	}
 	if sequence != contents.records+1 {
@@ -370,6 +383,7 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 	return decodeSamples(body, func(id uint64, sample *Sample) error {
 		s := r.series.get(id)
 		if s == nil {
+			// Both definitions of the series are lost. A new series with its ID would inherit these samples.
 			r.head.index.lastID.series = max(r.head.index.lastID.series, id)
 			contents.orphaned = contents.orphaned.union(Range{sample.T, sample.T})
 			return nil

@@ -91,7 +91,10 @@ func (s *Sample) clone() Sample {
 
 // Size approximates the memory of s in bytes.
 func (s *Sample) Size() int {
-	const sampleBytes, histogramBytes = 40, 168
+	const (
+		sampleBytes    = 40
+		histogramBytes = 168
+	)
 	switch {
 	case s.H != nil:
 		spans := len(s.H.PositiveSpans) + len(s.H.NegativeSpans)

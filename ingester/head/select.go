@@ -58,17 +58,17 @@ func (v *Snapshot) Labels(ctx context.Context, name string, matchers []*labels.M
 		return v.allValues(ctx, name)
 	}
 	found := map[string]struct{}{}
-	var done *labelSet // Its other series have nothing to add, and often follow.
+	var lastSet *labelSet // The set that was added last. Its other series have nothing to add, and often follow.
 	var list []labels.Label
 	mayAdd := func(s *Series) bool {
 		if name == model.MetricNameLabel {
 			_, known := found[s.metric.name]
 			return !known
 		}
-		return s.set != done
+		return s.set != lastSet
 	}
 	add := func(s *Series) bool {
-		done = s.set
+		lastSet = s.set
 		if name != "" {
 			found[s.Name().Get(name)] = struct{}{}
 			return true
@@ -83,18 +83,20 @@ func (v *Snapshot) Labels(ctx context.Context, name string, matchers []*labels.M
 	if err := v.visit(ctx, v.head.index.matching(ctx, matchers), mayAdd, add); err != nil {
 		return nil, err
 	}
-	delete(found, "")
+	delete(found, "") // The value of series that lack the label.
 	return slices.Collect(maps.Keys(found)), nil
 }
 
 // allValues looks for one series with each value of a label, instead of visiting all series.
 func (v *Snapshot) allValues(ctx context.Context, name string) (values []string, _ error) {
 	x := v.head.index
+	wantAll := func(*Series) bool { return true }
 	addIfAny := func(value string, candidates iter.Seq[*Series]) error {
-		return v.visit(ctx, candidates, func(*Series) bool { return true }, func(*Series) bool {
+		addAndStop := func(*Series) bool {
 			values = append(values, value)
 			return false
-		})
+		}
+		return v.visit(ctx, candidates, wantAll, addAndStop)
 	}
 	if name == model.MetricNameLabel {
 		for _, c := range x.columns() {
@@ -113,7 +115,8 @@ func (v *Snapshot) allValues(ctx context.Context, name string) (values []string,
 	return values, nil
 }
 
-// query finds the series that satisfy some matchers.
+// query finds the series that satisfy some matchers. As in seriesIndex, a row holds the series of one label set, and a
+// column those of one metric.
 type query struct {
 	ctx        context.Context
 	index      *seriesIndex
@@ -177,25 +180,30 @@ func listedValues(m *labels.Matcher) []string {
 
 // matchingColumns returns the series of the metrics whose names satisfy all matchers.
 func (x *seriesIndex) matchingColumns(ctx context.Context, matchers []*labels.Matcher) map[*metric][]*Series {
-	var candidates []column
-	if i := slices.IndexFunc(matchers, func(m *labels.Matcher) bool { return len(listedValues(m)) > 0 }); i < 0 {
-		candidates = x.columns()
-	} else {
-		x.mu.RLock()
-		for _, name := range listedValues(matchers[i]) {
-			if m := x.metrics[name]; m != nil {
-				candidates = append(candidates, column{m, m.series})
-			}
-		}
-		x.mu.RUnlock()
-	}
 	columns := map[*metric][]*Series{}
-	for _, c := range candidates {
+	for _, c := range x.candidateColumns(matchers) {
 		if ctx.Err() == nil && satisfies(source.Name{Metric: c.metric.name}, matchers) {
 			columns[c.metric] = c.series
 		}
 	}
 	return columns
+}
+
+// candidateColumns returns the metrics of the first matcher that lists their names, or all metrics if none does.
+func (x *seriesIndex) candidateColumns(matchers []*labels.Matcher) []column {
+	i := slices.IndexFunc(matchers, func(m *labels.Matcher) bool { return len(listedValues(m)) > 0 })
+	if i < 0 {
+		return x.columns()
+	}
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	var candidates []column
+	for _, name := range listedValues(matchers[i]) {
+		if m := x.metrics[name]; m != nil {
+			candidates = append(candidates, column{metric: m, series: m.series})
+		}
+	}
+	return candidates
 }
 
 func satisfies(name source.Name, matchers []*labels.Matcher) bool {
@@ -264,6 +272,8 @@ func (q *query) candidateRows() index.Postings {
 			patterns = append(patterns, m)
 		}
 	}
+
+	// Postings can be read only once, so each use needs a lookup of its own.
 	lookUpListed := func() index.Postings {
 		if len(listed) == 0 {
 			return postings.All()
@@ -337,10 +347,11 @@ func (q *query) loadRow(set *labelSet) {
 	q.index.mu.RLock()
 	defer q.index.mu.RUnlock()
 	q.row = q.row[:0]
+	binarySearchSteps := len(q.columns) * bits.Len(uint(len(set.series)))
 	switch {
 	case q.allMetrics:
 		q.row = append(q.row, set.series...)
-	case len(q.columns)*bits.Len(uint(len(set.series))) < len(set.series): // Binary searches take fewer steps.
+	case binarySearchSteps < len(set.series):
 		for m := range q.columns {
 			if s := set.get(m); s != nil {
 				q.row = append(q.row, s)

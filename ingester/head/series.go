@@ -29,7 +29,7 @@ type Series struct {
 	// INVARIANT: No block has a sample of the series after pace.Last and before freeUntil.
 	freeUntil int64
 	stale     bool // The sample at pace.Last is a staleness marker.
-	removed   bool // It has left the head. Another series may have the same labels by now.
+	removed   bool // The series has left the head. Another series may have the same labels by now.
 	// filed is the number of the last checkpoint that has moved chunks out of closed. If a later chunk file has chunks of
 	// the series, then so does closed.
 	filed uint32

@@ -75,6 +75,9 @@ func (v *Snapshot) Close() {
 }
 
 // filesUpTo returns the files that complement what a series had in memory when Series.filed had the given value.
+//
+// A checkpoint publishes its file before it frees memory. In between, a series with filed == 6 still has the chunks
+// that it also has in file 7, so reading that file would return them twice.
 func (v *Snapshot) filesUpTo(filed uint32) []*chunkFile {
 	files := *v.files.Load()
 	for len(files) > 0 && files[len(files)-1].number > filed {
@@ -158,9 +161,13 @@ func (v *Snapshot) inRange(s *Series) (bool, error) {
 	filed := s.filed
 	removed := s.removed
 	s.mu.Unlock()
-	if found || removed || times.Empty() {
-		return found, nil
+	if found {
+		return true, nil
 	}
+	if removed || times.Empty() {
+		return false, nil
+	}
+
 	for _, f := range slices.Backward(v.filesUpTo(filed)) {
 		if !f.overlaps(times) {
 			continue

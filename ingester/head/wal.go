@@ -38,7 +38,7 @@ type wal struct {
 	summaryFile *os.File
 	summary     walSummary
 	frame       []byte // A buffer.
-	err         error  // Of the first commit that failed.
+	err         error  // The error of the first commit that failed.
 }
 
 // walSummary says what has been committed to a WAL. It has a file of its own, which each commit overwrites. The log
@@ -54,7 +54,12 @@ type walSummary struct {
 	floor int64
 }
 
-const walSummarySize = frameHeaderSize + 5*8
+const (
+	walSummarySize = frameHeaderSize + 5*8 // A frame with five 64-bit numbers.
+	nonceSize      = 8
+	// definitionsSequence is the sequence number of every record that defines metrics, label sets and series.
+	definitionsSequence = 0
+)
 
 func newSummary() walSummary {
 	return walSummary{nonce: rand.Uint64(), times: emptyRange(), floor: math.MaxInt64}
@@ -73,7 +78,13 @@ func (s walSummary) encode(dst []byte) []byte {
 
 func decodeSummary(payload []byte) walSummary {
 	d := encoding.Decbuf{B: payload}
-	return walSummary{nonce: d.Be64(), records: d.Be64(), times: Range{d.Be64int64(), d.Be64int64()}, floor: d.Be64int64()}
+	var s walSummary
+	s.nonce = d.Be64()
+	s.records = d.Be64()
+	s.times.Min = d.Be64int64()
+	s.times.Max = d.Be64int64()
+	s.floor = d.Be64int64()
+	return s
 }
 
 // createWAL durably creates an empty WAL. It replaces what an earlier attempt has left.
@@ -165,6 +176,7 @@ func (w *wal) logRequest(samples []byte, times Range) error {
 		return nil
 	}
 	if times.Min < w.summary.floor {
+		// Lower the floor by more than necessary, so that the next slightly older sample needs no fsync.
 		w.summary.floor = Before(times.Min, w.usualLag)
 		if err := w.writeSummary(); err != nil {
 			return err
@@ -173,6 +185,8 @@ func (w *wal) logRequest(samples []byte, times Range) error {
 			return err
 		}
 	}
+
+	// The record precedes the summary, or a crash in between would look like the loss of a committed record.
 	if err := w.logRecord(w.log, w.summary.records+1, samples); err != nil {
 		return err
 	}
@@ -190,10 +204,10 @@ func (w *wal) logDefinitions() error {
 		return nil
 	}
 	body := snappy.Encode(nil, queued)
-	if err := w.logRecord(w.definitions, 0, body); err != nil {
+	if err := w.logRecord(w.definitions, definitionsSequence, body); err != nil {
 		return err
 	}
-	return w.logRecord(w.log, 0, body)
+	return w.logRecord(w.log, definitionsSequence, body)
 }
 
 func (w *wal) logRecord(log *wlog.WL, sequence uint64, body []byte) error {

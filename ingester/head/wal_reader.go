@@ -2,7 +2,6 @@ package head
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -65,7 +64,8 @@ func (r *logReader) readSegment(ctx context.Context, fs fileSystem, path string)
 		return err
 	}
 	defer f.Close()
-	// The previous process may have been killed. After a clean shutdown of this one, no power cut would be suspected.
+	// The previous process may have been killed before it synced the segment. If this one shuts down cleanly and the
+	// power fails afterwards, the next one would not suspect a loss.
 	if err := fs.sync(f); err != nil {
 		return err
 	}
@@ -118,14 +118,17 @@ func parseFragment(b []byte) (typ byte, data []byte, ok bool) {
 	return b[0], data, crc32.Checksum(data, castagnoli) == binary.BigEndian.Uint32(b[3:])
 }
 
+// finishRecord passes the collected fragments to visit if they form an intact record, and otherwise drops them.
 func (r *logReader) finishRecord() error {
 	payload, ok := parseFrame(r.record)
-	if !ok || len(payload) < 8 {
+	if !ok || len(payload) < nonceSize {
 		r.dropRecord()
 		return nil
 	}
 	nonce := binary.BigEndian.Uint64(payload)
-	r.nonce = cmp.Or(r.nonce, nonce)
+	if r.nonce == 0 {
+		r.nonce = nonce
+	}
 	if nonce != r.nonce {
 		r.dropRecord()
 		return nil
@@ -133,9 +136,10 @@ func (r *logReader) finishRecord() error {
 	r.record = r.record[:0]
 	r.skipped += r.trailing
 	r.trailing = 0
-	return r.visit(payload[8:])
+	return r.visit(payload[nonceSize:])
 }
 
+// dropRecord discards the collected fragments, if any, and counts them as unreadable.
 func (r *logReader) dropRecord() {
 	r.trailing += int64(len(r.record))
 	r.record = r.record[:0]
