@@ -114,7 +114,7 @@ func (c *Cache) add(o owner, ref storage.SeriesRef, encoded series.LabelBytes, c
 		c.indexes[o] = cachedIndex{}
 		runtime.AddCleanup(o.Value(), c.remove, o)
 	}
-	if e, ok := c.indexes[o][ref]; ok {
+	if e, ok := c.indexes[o][ref]; ok { // Another query has decoded it meanwhile.
 		return e
 	}
 	set := c.sets[key]
@@ -123,9 +123,10 @@ func (c *Cache) add(o owner, ref storage.SeriesRef, encoded series.LabelBytes, c
 	}
 	set.entries++
 	s.name.Set = set.LabelSet
-	c.indexes[o][ref] = entry{s, set.shardKey}
+	added := entry{cachedSeries: s, shardKey: set.shardKey}
+	c.indexes[o][ref] = added
 	c.bytes += s.size()
-	return entry{s, set.shardKey}
+	return added
 }
 
 func (c *Cache) addSet(encoded series.LabelBytes) *sharedSet {
@@ -159,7 +160,8 @@ func (c *Cache) evict(index cachedIndex, ref storage.SeriesRef) {
 	delete(index, ref)
 	c.bytes -= e.size()
 	set := c.sets[e.name.Set.Key()]
-	if set.entries--; set.entries == 0 {
+	set.entries--
+	if set.entries == 0 {
 		delete(c.sets, set.Key())
 		c.bytes -= int64(set.bytes)
 	}

@@ -47,6 +47,8 @@ func (s *selection) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int
 			return nil, err
 		}
 	}
+
+	// If any chunks overlap or are out of order, replace all of them with one that merges their samples.
 	for i := start + 1; i < len(dst); i++ {
 		if dst[i].MinTime <= dst[i-1].MaxTime { // Late samples, or a block that is still in the head too.
 			merged := replicas.Merge(slices.Clone(dst[start:]), s.req.Start, s.req.End)
@@ -90,8 +92,9 @@ func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bo
 		inBlock = p
 	}
 	inHead := s.headSeriesOf(ref)
+	headOverlaps := inHead != nil && s.snapshot.Times().Min <= to && inHead.pace.Last >= from
 	switch {
-	case inHead != nil && s.snapshot.Times().Min <= to && inHead.pace.Last >= from:
+	case headOverlaps:
 		return inHead.pace, inBlock == nil
 	case inBlock != nil:
 		return s.blockPace(inBlock)

@@ -24,6 +24,9 @@ import (
 
 // selection collects the series of one request from the head and the blocks. It implements source.Loader and
 // source.Pacer.
+//
+// Each selected series has a row, which is its index in names. What one block has of a series is a piece. The pieces of
+// all series share one slice, in which those of each series are linked into a chain.
 type selection struct {
 	db       DB
 	req      source.Request
@@ -39,9 +42,9 @@ type selection struct {
 	inHead []headSeries
 	chains []chain // Nil if no block is open.
 
-	byName    map[seriesKey]int32 // Rows. Nil if all series come from one place.
-	pieces    []piece             // The first is unused.
-	limit     int                 // On names; zero means none.
+	byName    map[seriesKey]int32 // The row of each series. Nil if all series come from one place.
+	pieces    []piece             // The first is unused, so that index 0 can end a chain.
+	limit     int                 // The maximum number of series, or 0 for no limit.
 	truncated bool
 
 	// Buffers for reading the index of a block.
@@ -114,7 +117,7 @@ func (s *selection) findInHead(ctx context.Context) error {
 			s.truncated = true
 			return false
 		}
-		s.inHead = append(s.inHead, headSeries{series, series.Pace()})
+		s.inHead = append(s.inHead, headSeries{Series: series, pace: series.Pace()})
 		if len(s.inHead)%batchSize == 0 {
 			overBudget = s.reserve(batchSize * headSeriesBytes)
 		}
@@ -128,7 +131,8 @@ func (s *selection) findInHead(ctx context.Context) error {
 			return overBudget
 		}
 	}
-	if err := s.reserve(len(s.inHead) % batchSize * headSeriesBytes); err != nil {
+	inLastBatch := len(s.inHead) % batchSize
+	if err := s.reserve(inLastBatch * headSeriesBytes); err != nil {
 		return err
 	}
 	s.names = make([]source.Name, len(s.inHead))
@@ -149,7 +153,7 @@ func (s *selection) findInBlocks(ctx context.Context) error {
 		defer func() { s.byName = nil }()
 	}
 	for row, name := range s.names {
-		s.byName[seriesKey{name.Metric, name.Set.Key()}] = int32(row)
+		s.byName[seriesKey{metric: name.Metric, labels: name.Set.Key()}] = int32(row)
 	}
 	for _, b := range s.blocks {
 		for _, matchers := range s.req.Selectors {
@@ -185,9 +189,9 @@ func (s *selection) reserve(bytes int) error {
 // grow makes room for n more pieces, most of which are expected to belong to series that are already selected.
 func (s *selection) grow(n int) {
 	s.pieces = slices.Grow(s.pieces, n)
-	n = max(0, n-len(s.names))
-	s.names = slices.Grow(s.names, n)
-	s.chains = slices.Grow(s.chains, n)
+	newRows := max(0, n-len(s.names))
+	s.names = slices.Grow(s.names, newRows)
+	s.chains = slices.Grow(s.chains, newRows)
 }
 
 // values returns the sorted values of a label.
@@ -226,8 +230,9 @@ func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.
 		if c.postings, err = tsdb.PostingsForMatchers(ctx, r, lookups...); err != nil {
 			return c, err
 		}
-		if refs := take(nil, c.postings, maxFiltered+1); len(refs) <= maxFiltered && c.postings.Err() == nil {
-			return candidates{index.NewListPostings(refs), c.filters}, nil
+		refs := take(nil, c.postings, maxFiltered+1)
+		if len(refs) <= maxFiltered && c.postings.Err() == nil {
+			return candidates{postings: index.NewListPostings(refs), filters: c.filters}, nil
 		}
 	}
 	postings, err := matchingPostings(ctx, r, matchers)
@@ -239,7 +244,7 @@ func matchingPostings(ctx context.Context, r tsdb.IndexReader, matchers []*label
 		name, value := index.AllPostingsKey()
 		return r.Postings(ctx, name, value)
 	}
-	return tsdb.PostingsForMatchers(ctx, r, slices.Clone(matchers)...) // It reorders them.
+	return tsdb.PostingsForMatchers(ctx, r, slices.Clone(matchers)...) // TSDB reorders the matchers.
 }
 
 func matchingRefs(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) ([]storage.SeriesRef, error) {
@@ -262,7 +267,8 @@ var refBuffers = sync.Pool{New: func() any { return new([]storage.SeriesRef) }}
 
 // addCandidates adds the selected series of a block, except those without chunks in the time range.
 func (s *selection) addCandidates(ctx context.Context, b *blockReader, c candidates) error {
-	n := math.MaxInt // Knowing the number of series saves growing the selection.
+	// Without a limit, take all postings at once: knowing their number saves growing the selection repeatedly.
+	n := math.MaxInt
 	if s.limit > 0 {
 		n = batchSize
 	}
@@ -284,7 +290,10 @@ func (s *selection) addRefs(
 	ctx context.Context, b *blockReader, refs []storage.SeriesRef, filters []*labels.Matcher,
 ) error {
 	shardKeys := s.req.ShardKeys()
-	s.grow(len(source.Truncate(refs, s.limit)) * bits.OnesCount64(shardKeys) / encoding.MaxShards)
+	numWanted := len(source.Truncate(refs, s.limit))
+	expectedInShards := numWanted * bits.OnesCount64(shardKeys) / encoding.MaxShards
+	s.grow(expectedInShards)
+
 	entries := make([]entry, 0, min(len(refs), batchSize))
 	for batch := range slices.Chunk(refs, batchSize) {
 		if s.truncated || ctx.Err() != nil {
@@ -310,12 +319,17 @@ func (s *selection) addCandidate(
 	b *blockReader, ref storage.SeriesRef, e entry, shardKeys uint64, filters []*labels.Matcher,
 ) (err error) {
 	if e.cachedSeries == nil {
-		if e, err = s.decode(b, ref); e.cachedSeries == nil {
+		e, err = s.decode(b, ref)
+		if err != nil {
 			return err
+		}
+		if e.cachedSeries == nil { // The series has no chunks.
+			return nil
 		}
 	}
 	rejects := func(m *labels.Matcher) bool { return !m.Matches(e.name.Get(m.Name)) }
-	if shardKeys&(1<<e.shardKey) == 0 || slices.ContainsFunc(filters, rejects) {
+	inShard := shardKeys&(1<<e.shardKey) != 0
+	if !inShard || slices.ContainsFunc(filters, rejects) {
 		return nil
 	}
 	if len(clip(e.chunks, s.req.Start, s.req.End)) > 0 {
@@ -334,7 +348,7 @@ func (s *selection) decode(b *blockReader, ref storage.SeriesRef) (entry, error)
 	}
 	metas := make([]chunkMeta, len(s.metas))
 	for i, m := range s.metas {
-		metas[i] = chunkMeta{uint64(m.Ref), m.MinTime, m.MaxTime}
+		metas[i] = chunkMeta{ref: uint64(m.Ref), mint: m.MinTime, maxt: m.MaxTime}
 	}
 	s.builder.SetSymbolTable(s.symbols) // A block has set its own, which would retain the labels until it is deleted.
 	s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
@@ -354,7 +368,7 @@ func clip(metas []chunkMeta, from, to int64) []chunkMeta {
 
 // add appends a piece to the chain of its series.
 func (s *selection) add(name source.Name, added piece) {
-	key := seriesKey{name.Metric, name.Set.Key()}
+	key := seriesKey{metric: name.Metric, labels: name.Set.Key()}
 	row, selected := s.byName[key]
 	if !selected {
 		if s.limit > 0 && len(s.names) == s.limit {
@@ -368,6 +382,7 @@ func (s *selection) add(name source.Name, added piece) {
 			s.byName[key] = row
 		}
 	}
+
 	at := int32(len(s.pieces))
 	s.pieces = append(s.pieces, added)
 	c := &s.chains[row]

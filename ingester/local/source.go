@@ -170,10 +170,16 @@ func (s *selection) openBlocks(ctx context.Context) error {
 
 // selectsMoreThan reports whether a selector has more than n candidates. Errors are left for reading the block.
 func (b *blockReader) selectsMoreThan(ctx context.Context, selectors [][]*labels.Matcher, n int) bool {
-	return slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool {
+	for _, matchers := range selectors {
 		c, err := findCandidates(ctx, b.index, matchers)
-		return err == nil && len(take(nil, c.postings, n+1)) > n
-	})
+		if err != nil {
+			continue
+		}
+		if len(take(nil, c.postings, n+1)) > n {
+			return true
+		}
+	}
+	return false
 }
 
 // overlaps reports whether the head or an open block may have samples in r.
@@ -206,7 +212,9 @@ func (b *blockReader) matchingNames(ctx context.Context, matchers []*labels.Matc
 	if err != nil {
 		return nil, err
 	}
-	if found, err = b.index.LabelNamesFor(ctx, index.NewListPostings(source.Truncate(refs, maxExactSeries))); err != nil {
+	firstRefs := source.Truncate(refs, maxExactSeries)
+	found, err = b.index.LabelNamesFor(ctx, index.NewListPostings(firstRefs))
+	if err != nil {
 		return nil, err
 	}
 	if len(refs) <= maxExactSeries {

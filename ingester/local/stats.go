@@ -38,6 +38,7 @@ func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher)
 		}
 	}
 
+	// Many series share a label set, so the labels are visited once per set instead of once per series.
 	byLabel := map[string]source.Counts{model.MetricNameLabel: byMetric}
 	var list []labels.Label
 	for set, n := range bySet {
@@ -71,7 +72,8 @@ func (c *headCounter) addLabel(name string, byValue source.Counts) {
 	}
 }
 
-// keepLargest adds an entry, and drops the smallest ones if there are too many.
+// keepLargest adds an entry, and drops the smallest ones if there are too many. It lets the entries grow to three
+// times the number that it keeps, so that it rarely has to sort them.
 func (c *headCounter) keepLargest(counts source.Counts, name string, n uint64) {
 	counts[name] = n
 	if len(counts) <= 3*source.MaxStats {
