@@ -46,6 +46,7 @@ func (a *API) admin(handle tenantFunc) http.Handler {
 	})
 }
 
+// deleteSeries serves /api/v1/admin/tsdb/delete_series. It commits a tombstone, or previews its effect in a dry run.
 func (a *API) deleteSeries(
 	w http.ResponseWriter, r *http.Request, tenant string,
 ) (data any, warnings annotations.Annotations, err error) {
@@ -66,6 +67,7 @@ func (a *API) deleteSeries(
 	if err := a.checkTenantExists(ctx, tenant); err != nil {
 		return nil, nil, err
 	}
+
 	checked, err := a.querier.CheckDeletion(ctx, tenant, t)
 	if err != nil {
 		return nil, nil, err
@@ -75,6 +77,7 @@ func (a *API) deleteSeries(
 		preview, extra, err := checked.Preview(ctx)
 		return preview, warnings.Merge(extra), err
 	}
+
 	v, err := a.update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		if !auth.FromContext(ctx).IsServerAdmin() {
 			if err := v.CheckRoomInHistory(); err != nil {
@@ -89,9 +92,10 @@ func (a *API) deleteSeries(
 	a.log.Info("created deletion", "tenant", tenant, "id", t.ID, "series", t.Series,
 		"from", time.UnixMilli(max(0, t.From)).UTC(), "to", time.UnixMilli(t.To).UTC())
 	w.Header().Set(deletionIDHeader, t.ID.String())
+
 	warnings.Merge(a.reloadTombstones(ctx, tenant))
 	if len(warnings) == 0 {
-		return nil, nil, nil
+		return nil, nil, nil // Status 204, as in Prometheus. Only warnings need a body.
 	}
 	op, err := v.Find(t.ID.String())
 	return describeDeletion(op), warnings, err
@@ -113,10 +117,13 @@ func (a *API) checkTenantExists(ctx context.Context, tenant string) error {
 		return nil
 	}
 	head, err := a.querier.HeadStats(ctx, tenant)
-	if err == nil && head == nil {
+	if err != nil {
+		return err
+	}
+	if head == nil {
 		return series.Errorf(series.Invalid, "tenant %s has no data to delete", tenant)
 	}
-	return err
+	return nil
 }
 
 // deletionParams are the parameters of delete_series. Others are rejected, because ignoring a misspelled "dry_run" or
@@ -130,7 +137,8 @@ func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, er
 			return nil, 0, series.Errorf(series.Invalid, "unknown parameter %q: expected one of %q", name, deletionParams)
 		}
 		repeated := name != "match[]" && len(values) > 1
-		if repeated || (name == "dry_run" && values[0] == "") {
+		emptyDryRun := name == "dry_run" && values[0] == "" // It would count as false.
+		if repeated || emptyDryRun {
 			return nil, 0, series.Errorf(series.Invalid, "invalid parameter %q: must have exactly one value", name)
 		}
 	}
@@ -140,6 +148,7 @@ func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, er
 	if err := checkDeletionSize(form["match[]"]); err != nil {
 		return nil, 0, err
 	}
+
 	var selectors []block.Selector
 	for _, text := range form["match[]"] {
 		matchers, err := a.querier.Parser().ParseMetricSelector(text)
@@ -187,7 +196,9 @@ func timeParam(form url.Values, name string, unbounded time.Time) (int64, error)
 	if err != nil || math.IsNaN(seconds) {
 		return 0, series.Errorf(series.Invalid, "invalid parameter %q: must be Unix seconds or RFC 3339, got %q", name, text)
 	}
-	return int64(math.Round(min(max(seconds, float64(v1.MinTime.Unix())), float64(v1.MaxTime.Unix())) * 1000)), nil
+	seconds = max(seconds, float64(v1.MinTime.Unix()))
+	seconds = min(seconds, float64(v1.MaxTime.Unix()))
+	return int64(math.Round(seconds * 1000)), nil
 }
 
 // reloadTimeout limits the wait for other processes after a tombstone has changed.
@@ -218,7 +229,10 @@ type deletion struct {
 func describeDeletion(op catalog.Operation) deletion {
 	t := op.Tombstones[0]
 	d := deletion{
-		ID: t.ID.String(), State: op.State.Status(), Created: t.ID.Timestamp().UTC(), Selectors: t.Series,
+		ID:              t.ID.String(),
+		State:           op.State.Status(),
+		Created:         t.ID.Timestamp().UTC(),
+		Selectors:       t.Series,
 		CancelableUntil: op.UndoableUntil(),
 	}
 	if start := time.UnixMilli(t.From).UTC(); start.Year() > 0 {
@@ -249,7 +263,8 @@ func (a *API) listDeletions(
 func (a *API) cancelDeletion(
 	_ http.ResponseWriter, r *http.Request, tenant string,
 ) (any, annotations.Annotations, error) {
-	ctx, id := r.Context(), r.Form.Get("id")
+	ctx := r.Context()
+	id := r.Form.Get("id")
 	_, err := a.update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		if op, _ := v.Find(id); op.Kind != catalog.KindDeletion {
 			return nil, series.Errorf(series.Invalid, "invalid parameter %q: tenant %s has no deletion %q", "id", tenant, id)

@@ -92,13 +92,20 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 	if opts.ConfigYAML == nil {
 		opts.ConfigYAML = func(context.Context) string { return "" }
 	}
-	cfg, deps := q.Config(), q.Options()
+	cfg := q.Config()
+	deps := q.Options()
 	a := &API{
-		querier: q, cfg: cfg, deps: deps, opts: opts,
-		log: deps.Logger, started: deps.Now(), metrics: newMetrics(deps.Registerer),
+		querier: q,
+		cfg:     cfg,
+		deps:    deps,
+		opts:    opts,
+		log:     deps.Logger,
+		started: deps.Now(),
+		metrics: newMetrics(deps.Registerer),
 	}
 	a.queryGate = a.newGate("queries", cfg.MaxConcurrent)
 	a.remoteReadGate = a.newGate("remote_reads", remoteReadConcurrent)
+
 	if deps.Registerer != nil {
 		deps.Registerer.MustRegister(tenantUsage{a})
 	}
@@ -110,6 +117,7 @@ func New(q *querier.Querier, opts Options) (*API, error) {
 		Name: "varve_queries_memory_limit_bytes",
 		Help: "Memory that all read requests together may reserve. It shrinks when an ingester in the process needs memory.",
 	}, func() float64 { return float64(deps.Memory.Limit()) })
+
 	var err error
 	if a.gzip, err = gzhttp.NewWrapper(gzhttp.EnableZstd(false), gzhttp.CompressionLevel(compressionLevel)); err != nil {
 		return nil, fmt.Errorf("set up compression: %w", err)
@@ -188,12 +196,10 @@ func (a *API) features() features.Collector {
 	for _, algorithm := range v1.FuzzAlgorithms() {
 		r.Enable(features.API, "search_fuzz_alg_"+algorithm)
 	}
-	for _, name := range []string{"remote_write_receiver", "otlp_write_receiver"} {
-		r.Set(features.API, name, a.opts.AcceptsWrites)
-	}
-	for _, name := range []string{"lifecycle", "query_cost"} {
-		r.Disable(features.API, name)
-	}
+	r.Set(features.API, "remote_write_receiver", a.opts.AcceptsWrites)
+	r.Set(features.API, "otlp_write_receiver", a.opts.AcceptsWrites)
+	r.Disable(features.API, "lifecycle")
+	r.Disable(features.API, "query_cost")
 	r.Set(features.API, "admin", a.opts.Admin != nil)
 	for _, name := range []string{"exemplar_storage", "native_histograms", "st_storage"} {
 		r.Enable(features.TSDB, name)
@@ -210,7 +216,8 @@ func (a *API) runtimeInfo() (v1.RuntimeInfo, error) {
 	if err != nil {
 		return v1.RuntimeInfo{}, fmt.Errorf("get hostname: %w", err)
 	}
-	reloaded, reloadTime := true, time.Time{}
+	reloaded := true
+	var reloadTime time.Time
 	if a.opts.ReloadStatus != nil {
 		reloaded, reloadTime = a.opts.ReloadStatus()
 	}

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -38,18 +37,24 @@ func intParam(r *http.Request, name string, fallback int) (int, error) {
 // serveMetadata serves /api/v1/metadata. The limit applies to families sorted by name. As in Prometheus, a negative
 // limit or a limit_per_metric below 1 means no limit.
 func (a *API) serveMetadata(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
-	limit, limitErr := intParam(r, "limit", -1)
-	perMetric, err := intParam(r, "limit_per_metric", -1)
-	if err := cmp.Or(limitErr, err); err != nil {
+	limit, err := intParam(r, "limit", -1)
+	if err != nil {
 		return nil, nil, err
 	}
+	perMetric, err := intParam(r, "limit_per_metric", -1)
+	if err != nil {
+		return nil, nil, err
+	}
+
 	var warnings annotations.Annotations
 	byFamily, err := a.metadata(r, r.FormValue("metric"))
-	if err != nil && querier.AllowsPartial(r.Context()) && r.Context().Err() == nil {
+	if err != nil {
+		if !querier.AllowsPartial(r.Context()) || r.Context().Err() != nil {
+			return nil, nil, err
+		}
 		warnings.Add(fmt.Errorf("partial response: failed to query ingesters: %w", err))
-	} else if err != nil {
-		return nil, nil, err
 	}
+
 	families := slices.Sorted(maps.Keys(byFamily))
 	if limit >= 0 {
 		families = families[:min(len(families), limit)]
@@ -63,11 +68,13 @@ func (a *API) serveMetadata(_ http.ResponseWriter, r *http.Request) (any, annota
 
 // metadata returns the distinct metadata that the request's tenants have for a metric family, or for all families if
 // family is empty. On error, the result is valid but may be incomplete.
-func (a *API) metadata(r *http.Request, family string) (all map[string][]metadata.Metadata, err error) {
+func (a *API) metadata(r *http.Request, family string) (all map[string][]metadata.Metadata, firstErr error) {
 	all = map[string][]metadata.Metadata{}
 	for _, tenantID := range tenant.AllFromContext(r.Context()) {
-		byFamily, tenantErr := a.querier.Metadata(r.Context(), tenantID, family)
-		err = cmp.Or(err, tenantErr)
+		byFamily, err := a.querier.Metadata(r.Context(), tenantID, family)
+		if firstErr == nil {
+			firstErr = err
+		}
 		for name, entries := range byFamily {
 			for _, m := range entries {
 				if !slices.Contains(all[name], m) {
@@ -76,7 +83,7 @@ func (a *API) metadata(r *http.Request, family string) (all map[string][]metadat
 			}
 		}
 	}
-	return all, err
+	return all, firstErr
 }
 
 // tsdbStatus serves /api/v1/status/tsdb for the tenant's head.
@@ -94,7 +101,9 @@ func (a *API) tsdbStatus(_ http.ResponseWriter, r *http.Request, name string) (a
 	if err != nil {
 		return nil, nil, err
 	}
-	stats = cmp.Or(stats, &source.HeadStats{})
+	if stats == nil { // The tenant has no head.
+		stats = &source.HeadStats{}
+	}
 	var warnings annotations.Annotations
 	if stats.Estimated {
 		warnings.Add(errors.New("some numbers are estimates, because an ingester's series are missing, " +
@@ -104,7 +113,8 @@ func (a *API) tsdbStatus(_ http.ResponseWriter, r *http.Request, name string) (a
 }
 
 func toTSDBStatus(stats *source.HeadStats, limit int) v1.TSDBStatus {
-	values, pairs := source.Counts{}, 0
+	values := source.Counts{}
+	pairs := 0
 	for name, distinct := range stats.Values {
 		values[name] = distinct.Count
 		pairs += int(distinct.Count)
@@ -160,7 +170,8 @@ func (b BuildInfo) response() versionResponse {
 
 func (a *API) serveBuildInfo(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
 	info := a.opts.Build.response()
-	if p := auth.FromContext(r.Context()); a.opts.ServesRules && slices.Contains(p.Scopes, auth.Rules) {
+	principal := auth.FromContext(r.Context())
+	if a.opts.ServesRules && slices.Contains(principal.Scopes, auth.Rules) {
 		info.Features = map[string]string{"ruler_config_api": "true"}
 	}
 	return info, nil, nil

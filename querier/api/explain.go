@@ -42,7 +42,7 @@ func (a *API) serveExplain(router http.Handler) http.HandlerFunc {
 		}
 		resp.Data = nil
 		if explanation.Plan != nil {
-			resp.Data = explainData{explanation, explanation.String()}
+			resp.Data = explainData{Explanation: explanation, Text: explanation.String()}
 		}
 		a.write(w, buffered.code, resp)
 	}

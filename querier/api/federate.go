@@ -38,21 +38,26 @@ func (a *API) serveFederate(w http.ResponseWriter, r *http.Request) {
 		a.respondError(w, r, err)
 		return
 	}
+
 	format := expfmt.NegotiateAccept(r.Header, federateFormats...)
 	w.Header().Set("Content-Type", string(format))
 	encoder := expfmt.NewEncoder(w, format)
 	for len(samples) > 0 {
-		family, n := sampleFamily(samples[0]), 1
+		family := sampleFamily(samples[0])
+		n := 1
 		for n < len(samples) && sampleFamily(samples[n]) == family {
 			n++
 		}
-		if format.FormatType() != expfmt.TypeTextPlain || !family.native { // the text format has no native histograms
-			if err := encoder.Encode(family.toProto(samples[:n])); err != nil {
-				a.log.Debug("failed to write response", "err", err)
-				return
-			}
-		}
+		members := samples[:n]
 		samples = samples[n:]
+
+		if family.native && format.FormatType() == expfmt.TypeTextPlain {
+			continue // The text format has no native histograms.
+		}
+		if err := encoder.Encode(family.toProto(members)); err != nil {
+			a.log.Debug("failed to write response", "err", err)
+			return
+		}
 	}
 }
 
@@ -62,10 +67,20 @@ const (
 	federatedLabelBytes  = 112
 )
 
+// federatedSize returns the approximate memory that exposing s takes, in bytes.
+func federatedSize(s promql.Sample) int64 {
+	bytes := federatedSampleBytes + federatedLabelBytes*s.Metric.Len() + budget.LabelsSize(s.Metric)
+	if s.H != nil {
+		bytes += 2 * s.H.Size()
+	}
+	return int64(bytes)
+}
+
 // latestSamples returns the latest sample of each matching series within the lookback delta, sorted by family. It omits
 // stale series.
 func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) (promql.Vector, error) {
-	now, lookback := a.deps.Now().UnixMilli(), a.cfg.LookbackDelta.Milliseconds()
+	now := a.deps.Now().UnixMilli()
+	lookback := a.cfg.LookbackDelta.Milliseconds()
 	q, err := a.querier.Queryable().Querier(now-lookback, now)
 	if err != nil {
 		return nil, err
@@ -76,6 +91,7 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 		sets = append(sets, q.Select(ctx, true, &storage.SelectHints{Start: now - lookback, End: now}, matchers...))
 	}
 	set := storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge)
+
 	var samples promql.Vector
 	var it chunkenc.Iterator
 	for n := 1; set.Next(); n++ {
@@ -87,11 +103,7 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 		if s, ok := latestSample(it, now-lookback, now); ok && cur.Labels().Has(model.MetricNameLabel) {
 			s.Metric = cur.Labels()
 			samples = append(samples, s)
-			bytes := federatedSampleBytes + federatedLabelBytes*s.Metric.Len() + budget.LabelsSize(s.Metric)
-			if s.H != nil {
-				bytes += 2 * s.H.Size()
-			}
-			if err := budget.FromContext(ctx).Reserve(int64(bytes)); err != nil {
+			if err := budget.FromContext(ctx).Reserve(federatedSize(s)); err != nil {
 				return nil, err
 			}
 		}
@@ -99,6 +111,7 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 			return nil, it.Err()
 		}
 	}
+
 	slices.SortStableFunc(samples, func(a, b promql.Sample) int {
 		x, y := sampleFamily(a), sampleFamily(b)
 		return cmp.Or(cmp.Compare(x.name, y.name), cmp.Compare(x.kind, y.kind))
@@ -109,14 +122,16 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 // latestSample returns the last sample in [mint, maxt], or false if there is none or it is a staleness marker.
 func latestSample(it chunkenc.Iterator, mint, maxt int64) (s promql.Sample, ok bool) {
 	for kind := it.Seek(mint); kind != chunkenc.ValNone && it.AtT() <= maxt; kind = it.Next() {
-		s, ok = promql.Sample{}, true
+		s = promql.Sample{}
+		ok = true
 		if kind == chunkenc.ValFloat {
 			s.T, s.F = it.At()
 		} else {
 			s.T, s.H = it.AtFloatHistogram(nil)
 		}
 	}
-	return s, ok && !value.IsStaleNaN(s.F) && (s.H == nil || !value.IsStaleNaN(s.H.Sum))
+	stale := value.IsStaleNaN(s.F) || (s.H != nil && value.IsStaleNaN(s.H.Sum))
+	return s, ok && !stale
 }
 
 // family identifies a metric family in the exposition.
@@ -130,7 +145,8 @@ type family struct {
 func sampleFamily(s promql.Sample) family {
 	f := family{name: s.Metric.Get(model.MetricNameLabel), kind: dto.MetricType_UNTYPED}
 	if s.H != nil {
-		f.kind, f.native = dto.MetricType_HISTOGRAM, !s.H.UsesCustomBuckets()
+		f.kind = dto.MetricType_HISTOGRAM
+		f.native = !s.H.UsesCustomBuckets()
 		if s.H.CounterResetHint == histogram.GaugeType {
 			f.kind = dto.MetricType_GAUGE_HISTOGRAM
 		}
@@ -157,7 +173,8 @@ func (f family) toProto(samples promql.Vector) *dto.MetricFamily {
 		})
 		if !s.Metric.Has(model.InstanceLabel) {
 			// An empty instance label keeps the scraper from attaching this server's address.
-			instance, empty := model.InstanceLabel, ""
+			instance := model.InstanceLabel
+			empty := ""
 			m.Label = append(m.Label, &dto.LabelPair{Name: &instance, Value: &empty})
 		}
 		out.Metric = append(out.Metric, m)
@@ -173,10 +190,15 @@ func nativeHistogram(h *histogram.FloatHistogram) *dto.Histogram {
 		return spans
 	}
 	return &dto.Histogram{
-		SampleCountFloat: &h.Count, SampleSum: &h.Sum,
-		Schema: &h.Schema, ZeroThreshold: &h.ZeroThreshold, ZeroCountFloat: &h.ZeroCount,
-		PositiveSpan: spans(h.PositiveSpans), PositiveCount: h.PositiveBuckets,
-		NegativeSpan: spans(h.NegativeSpans), NegativeCount: h.NegativeBuckets,
+		SampleCountFloat: &h.Count,
+		SampleSum:        &h.Sum,
+		Schema:           &h.Schema,
+		ZeroThreshold:    &h.ZeroThreshold,
+		ZeroCountFloat:   &h.ZeroCount,
+		PositiveSpan:     spans(h.PositiveSpans),
+		PositiveCount:    h.PositiveBuckets,
+		NegativeSpan:     spans(h.NegativeSpans),
+		NegativeCount:    h.NegativeBuckets,
 	}
 }
 

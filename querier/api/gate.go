@@ -45,13 +45,18 @@ func (a *API) acquire(ctx context.Context, q *request, g *gate) error {
 	return ctx.Err()
 }
 
+// wait waits in the queue of g. Only running out of Config.MaxWait counts as a rejection, not the end of ctx.
 func (a *API) wait(ctx context.Context, slot *fair.Slot, g *gate) error {
 	g.waiting.Inc()
 	defer g.waiting.Dec()
 	waitCtx, cancel := context.WithTimeout(ctx, a.cfg.MaxWait)
 	defer cancel()
-	if slot.Wait(waitCtx) == nil || ctx.Err() != nil {
-		return ctx.Err()
+	waitErr := slot.Wait(waitCtx)
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if waitErr == nil {
+		return nil
 	}
 	g.rejected.Inc()
 	return series.Errorf(series.Unavailable, "too many concurrent requests: timed out after %s in queue; %s",

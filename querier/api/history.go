@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// serveLog serves /api/v1/admin/log: the history of the tenant's catalog.
 func (a *API) serveLog(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
 	all, err := boolParam(r.Form, "all", false)
 	if err != nil {
@@ -18,10 +19,11 @@ func (a *API) serveLog(_ http.ResponseWriter, r *http.Request, tenant string) (a
 	}
 	commits := int64(catalog.DefaultHistoryCommits)
 	if r.Form.Has("commits") {
-		commits, _ = strconv.ParseInt(r.Form.Get("commits"), 10, 64) // History rejects 0.
+		commits, _ = strconv.ParseInt(r.Form.Get("commits"), 10, 64) // Malformed text gives 0, which History rejects.
 	}
 	entries, err := a.opts.Admin.Catalog.History(r.Context(), tenant, commits, all)
-	return append([]catalog.Entry{}, entries...), nil, catalogError(err)
+	entries = append([]catalog.Entry{}, entries...) // Encode as [], not null.
+	return entries, nil, catalogError(err)
 }
 
 func (a *API) undo(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
@@ -46,17 +48,21 @@ func (a *API) erase(_ http.ResponseWriter, r *http.Request, tenant string) (any,
 func (a *API) deleteTenant(
 	_ http.ResponseWriter, r *http.Request, tenant string,
 ) (any, annotations.Annotations, error) {
-	ctx, cat := r.Context(), a.opts.Admin.Catalog
+	ctx := r.Context()
+	cat := a.opts.Admin.Catalog
 	if r.Form.Get("tenant") != tenant || len(r.Form) != 1 { // A forgotten header must not delete the default tenant.
 		return nil, nil, series.Errorf(series.Invalid, "to delete tenant %s, pass exactly tenant=%[1]s", tenant)
 	}
 	rules, err := cat.RulerObjects(ctx, tenant)
-	if err == nil && len(rules) == 0 {
-		err = a.checkTenantExists(ctx, tenant)
-	}
 	if err != nil {
 		return nil, nil, catalogError(err)
 	}
+	if len(rules) == 0 { // A tenant that has only rules can be deleted too.
+		if err := a.checkTenantExists(ctx, tenant); err != nil {
+			return nil, nil, catalogError(err)
+		}
+	}
+
 	entry, err := cat.DeleteTenant(ctx, tenant)
 	if err != nil {
 		return nil, nil, catalogError(err)

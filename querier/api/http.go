@@ -2,7 +2,6 @@ package api
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -49,7 +48,8 @@ const labelValuesPath = "/label/:name/values"
 // cmd/varve/routes.go.
 func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	api := a.compress(upstream.ServeHTTP)
-	get, getPost := []string{http.MethodGet}, []string{http.MethodGet, http.MethodPost}
+	get := []string{http.MethodGet}
+	getPost := []string{http.MethodGet, http.MethodPost}
 	postPut := []string{http.MethodPost, http.MethodPut}
 	table := map[string]*endpoint{}
 	add := func(h http.Handler, g *gate, methods []string, paths ...string) {
@@ -57,6 +57,8 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 			table[apiPath+p] = &endpoint{name: strings.TrimPrefix(p, "/"), methods: methods, handler: h, gate: g}
 		}
 	}
+
+	// Endpoints that are served by Prometheus' handlers.
 	add(api, a.queryGate, getPost, "/query", "/query_range", "/query_exemplars", "/labels", "/series")
 	add(a.compress(a.serveExplain(upstream)), a.queryGate, getPost, "/explain")
 	add(api, a.queryGate, get, labelValuesPath)
@@ -66,6 +68,8 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(api, nil, get, "/scrape_pools", "/scrape_pools/config", "/targets", "/targets/metadata", "/targets/relabel_steps",
 		"/features", "/notifications", "/notifications/live", "/openapi.yaml",
 		"/status/runtimeinfo", "/status/self_metrics", "/status/walreplay")
+
+	// The admin API.
 	add(a.admin(a.deleteSeries), a.queryGate, postPut, "/admin/tsdb/delete_series")
 	add(a.admin(a.listDeletions), a.queryGate, get, "/admin/tsdb/deletions")
 	add(a.admin(a.cancelDeletion), nil, postPut, "/admin/tsdb/cancel_deletion")
@@ -75,6 +79,8 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.admin(a.erase), nil, postPut, "/admin/erase")
 	add(a.admin(a.deleteTenant), nil, postPut, "/admin/delete_tenant")
 	add(a.admin(rejectSnapshot), nil, postPut, "/admin/tsdb/snapshot")
+
+	// Metadata and status, served by Varve's own handlers.
 	add(a.wrap(a.serveMetadata), a.queryGate, get, "/metadata")
 	add(a.forTenant(a.tsdbStatus), a.queryGate, get, "/status/tsdb")
 	add(a.forTenant(a.serveBlocks), a.queryGate, get, "/status/tsdb/blocks")
@@ -83,9 +89,12 @@ func (a *API) routes(upstream http.Handler) map[string]*endpoint {
 	add(a.wrap(a.serveBuildInfo), nil, get, "/status/buildinfo")
 	add(a.wrap(a.serveConfig), nil, get, "/status/config")
 	add(a.wrap(a.serveFlags), nil, get, "/status/flags")
+
+	// Endpoints that copy data to other servers.
 	add(upstream, a.remoteReadGate, []string{http.MethodPost}, "/read") // handles its own compression
 	table[apiPath+"/read"].remoteRead = true
 	table["/federate"] = &endpoint{name: "federate", methods: get, handler: a.compress(a.serveFederate), gate: a.queryGate}
+
 	for _, p := range []string{apiPath + "/read", apiPath + "/query_exemplars", "/federate"} {
 		table[p].noWarnings = true
 	}
@@ -149,12 +158,15 @@ const requestTimeoutFactor = 5
 func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error) {
 	ctx := r.Context()
 	if e.gate == nil {
-		if ctx, err = a.prepare(ctx, w, r, e); err == nil {
-			e.call(ctx, w, r)
+		ctx, err = a.prepare(ctx, w, r, e)
+		if err != nil {
+			return err
 		}
-		return err
+		e.call(ctx, w, r)
+		return nil
 	}
 
+	// Admission comes before reading the body, so that the body counts against the memory budget.
 	admitted, q, err := a.admit(ctx, description{Endpoint: e.name, Client: r.RemoteAddr})
 	if err != nil {
 		return err
@@ -162,23 +174,27 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error)
 	defer func() {
 		code := w.code
 		if err != nil {
-			err = cmp.Or(budget.Preempted(admitted), err)
+			err = preferPreemption(admitted, err)
 			code, _ = querier.ClassifyError(admitted, err)
 		}
 		a.finish(q, code)
 	}()
-	defer w.abortOnPreemption(admitted)()
+	stopWatching := w.abortOnPreemption(admitted)
+	defer stopWatching()
+
 	ctx, err = a.prepare(admitted, w, r, e)
-	q.setParameters(r.Form)
+	q.setParameters(r.Form) // Even on error, because finish may log the request.
 	if err != nil {
 		return err
 	}
 	if err := a.acquire(ctx, q, e.gate); err != nil {
 		return err
 	}
+
 	// The engine has its own timeout, but other endpoints rely on this one. Remote read keeps reading data while it
 	// streams the response, so it gets the longer timeout.
-	timeout, requestTimeout := a.cfg.Timeout, requestTimeoutFactor*a.cfg.Timeout
+	timeout := a.cfg.Timeout
+	requestTimeout := requestTimeoutFactor * a.cfg.Timeout
 	if e.remoteRead {
 		timeout = requestTimeout
 	}
@@ -192,20 +208,27 @@ func (a *API) serve(w *deadlineWriter, r *http.Request, e *endpoint) (err error)
 func (e *endpoint) call(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 	inner := r.WithContext(ctx)
 	u := *r.URL
-	u.Path, u.RawPath = strings.TrimPrefix(u.Path, apiPath), "" // Prometheus' router expects no prefix
+	u.Path = strings.TrimPrefix(u.Path, apiPath) // Prometheus' router expects no prefix
+	u.RawPath = ""
 	inner.URL = &u
 	e.handler.ServeHTTP(w, inner)
 }
 
-// budgetedBody reserves memory for a request body as it arrives: for the buffer, its growth and the decoded copy.
+// bodyMemoryFactor is the memory of a request body per byte: for the buffer, its growth and the decoded copy.
+const bodyMemoryFactor = 3
+
+// budgetedBody reserves memory for a request body as it arrives.
 type budgetedBody struct {
 	io.ReadCloser
 	budget *budget.Budget
 }
 
 func (b budgetedBody) Read(p []byte) (int, error) {
-	n, err := b.ReadCloser.Read(p)
-	return n, cmp.Or(b.budget.Reserve(3*int64(n)), err)
+	n, readErr := b.ReadCloser.Read(p)
+	if err := b.budget.Reserve(bodyMemoryFactor * int64(n)); err != nil {
+		return n, err
+	}
+	return n, readErr
 }
 
 func bodyError(op string, err error) error {
@@ -267,6 +290,8 @@ func (a *API) rewriteReadRequest(ctx context.Context, body []byte) ([]byte, erro
 			return nil, err
 		}
 	}
+
+	// Compile the matchers only after the whole request has passed the limits.
 	for i, query := range req.Queries {
 		if _, err := remote.FromLabelMatchers(query.Matchers); err != nil {
 			return nil, series.Errorf(series.Invalid, "remote read query %d: %w", i+1, err)
@@ -287,7 +312,8 @@ func readMillis(q *prompb.Query) float64 {
 	}
 	start, end := q.StartTimestampMs, q.EndTimestampMs
 	if h := q.Hints; h != nil {
-		start, end = min(start, h.StartMs), max(end, h.EndMs)
+		start = min(start, h.StartMs)
+		end = max(end, h.EndMs)
 	}
 	return float64(end) - float64(start)
 }
@@ -295,7 +321,8 @@ func readMillis(q *prompb.Query) float64 {
 // prepare reads, validates and normalizes the request, and adds its options to ctx.
 func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e *endpoint) (context.Context, error) {
 	memory := budget.FromContext(ctx)
-	r.Body = budgetedBody{http.MaxBytesReader(w.ResponseWriter, r.Body, a.cfg.MaxBodyBytes), memory}
+	limited := http.MaxBytesReader(w.ResponseWriter, r.Body, a.cfg.MaxBodyBytes)
+	r.Body = budgetedBody{ReadCloser: limited, budget: memory}
 	if e.remoteRead {
 		body, err := io.ReadAll(r.Body)
 		if err != nil {
@@ -308,18 +335,17 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 		w.errStatus = &errorStatus{}
 		return parseOptions(ctx, w, e, r.Header, r.URL.Query())
 	}
+
 	if err := r.ParseForm(); err != nil {
 		return nil, bodyError("parse form", err)
 	}
 	if err := dedupSelectors(r.Form); err != nil {
 		return nil, err
 	}
-	if e.name != "format_query" && e.name != "parse_query" { // these echo the expression
-		for _, exprs := range [][]string{r.Form["query"], r.Form["match[]"]} {
-			for i := range exprs {
-				exprs[i] = promparser.UnwrapSets(exprs[i])
-			}
-		}
+	echoesExpression := e.name == "format_query" || e.name == "parse_query"
+	if !echoesExpression {
+		unwrapSets(r.Form["query"])
+		unwrapSets(r.Form["match[]"])
 	}
 	if err := checkQueries(r.Form, e.name == "format_query", memory); err != nil {
 		return nil, err
@@ -332,21 +358,42 @@ func (a *API) prepare(ctx context.Context, w *deadlineWriter, r *http.Request, e
 	return parseOptions(ctx, w, e, r.Header, r.Form)
 }
 
+// unwrapSets rewrites the matchers of each expression from (a|b) to the faster a|b, in place.
+func unwrapSets(exprs []string) {
+	for i := range exprs {
+		exprs[i] = promparser.UnwrapSets(exprs[i])
+	}
+}
+
 // parseOptions adds the parameters that extend Prometheus' API to ctx.
 func parseOptions(
 	ctx context.Context, w *deadlineWriter, e *endpoint, header http.Header, form url.Values,
 ) (context.Context, error) {
-	partial, partialErr := boolParam(form, "partial_response", false)
-	dedup, dedupErr := boolParam(form, "dedup", true)
-	aliases, aliasesErr := boolParam(form, "aliases", true)
-	if err := cmp.Or(partialErr, dedupErr, aliasesErr); err != nil {
+	partial, err := boolParam(form, "partial_response", false)
+	if err != nil {
 		return nil, err
 	}
-	// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.
-	opts := querier.RequestOptions{NoDedup: !dedup, NoAliases: !aliases, NoWarnings: e.noWarnings && e.name != "federate"}
-	opts.NoAliases = opts.NoAliases || e.remoteRead || e.name == "federate" // These copy data, so they use stored names.
-	// Statistics describe the evaluation of all steps.
-	opts.NoCache = hasNoStore(header) || form.Get("stats") != ""
+	dedup, err := boolParam(form, "dedup", true)
+	if err != nil {
+		return nil, err
+	}
+	aliases, err := boolParam(form, "aliases", true)
+	if err != nil {
+		return nil, err
+	}
+
+	isFederation := e.name == "federate"
+	copiesData := e.remoteRead || isFederation
+	opts := querier.RequestOptions{
+		Partial: partial && !e.noWarnings,
+		NoDedup: !dedup,
+		// A copy gets the stored names.
+		NoAliases: !aliases || copiesData,
+		// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.
+		NoWarnings: e.noWarnings && !isFederation,
+		// Statistics describe the evaluation of all steps.
+		NoCache: hasNoStore(header) || form.Get("stats") != "",
+	}
 	if e.remoteRead {
 		allowExpired, err := boolParam(form, "allow_expired", false)
 		if err != nil {
@@ -361,7 +408,6 @@ func parseOptions(
 		return nil, err
 	}
 	opts.MaxResolution = resolution
-	opts.Partial = partial && !e.noWarnings
 	return querier.WithRequestOptions(ctx, opts), nil
 }
 
@@ -383,7 +429,8 @@ func parseMaxResolution(text string) (*time.Duration, error) {
 
 // hasNoStore reports whether a request has the no-store directive of RFC 9111.
 func hasNoStore(header http.Header) bool {
-	for directive := range strings.SplitSeq(strings.Join(header.Values("Cache-Control"), ","), ",") {
+	directives := strings.Join(header.Values("Cache-Control"), ",")
+	for directive := range strings.SplitSeq(directives, ",") {
 		if strings.EqualFold(strings.TrimSpace(directive), "no-store") {
 			return true
 		}

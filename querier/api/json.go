@@ -25,7 +25,9 @@ func (c jsonCodec) Encode(r *v1.Response) ([]byte, error) {
 	switch data := r.Data.(type) {
 	case *v1.QueryData:
 		if s, ok := data.Stats.(senderStats); ok {
-			data.Stats, s.sender.result = s.QueryStats, r
+			// The statistics have carried the sender here; see send.go. Restore them, and hand the response over.
+			data.Stats = s.QueryStats
+			s.sender.result = r
 			return nil, nil
 		}
 	case []labels.Labels:
@@ -35,6 +37,7 @@ func (c jsonCodec) Encode(r *v1.Response) ([]byte, error) {
 }
 
 // splitEnvelope encodes r, which must have an empty array under key, and splits the text inside that array.
+// For the key "data", the parts may be `{"status":"success","data":[` and `]}`.
 func splitEnvelope(r *v1.Response, key string) (before, after []byte, err error) {
 	text, err := v1.JSONCodec{}.Encode(r)
 	if err != nil {
@@ -77,13 +80,17 @@ func writeResult(w io.Writer, r *v1.Response) error {
 	e.err = nil
 	defer func() { e.w = nil }()
 
-	envelope, data := *r, *r.Data.(*v1.QueryData)
+	// Prometheus' codec encodes a copy of the response with an empty result. The real one is streamed into the gap.
+	data := *r.Data.(*v1.QueryData)
 	result := data.Result
-	envelope.Data, data.Result = &data, promql.Matrix{}
+	data.Result = promql.Matrix{}
+	envelope := *r
+	envelope.Data = &data
 	before, after, err := splitEnvelope(&envelope, "result")
 	if err != nil {
 		return err
 	}
+
 	e.buf = append(e.buf, before...)
 	switch result := result.(type) {
 	case promql.Matrix:
@@ -126,29 +133,33 @@ func (e *encoder) flush(size int) bool {
 	return e.err == nil
 }
 
+// histogramBatchSize is the number of histograms that Prometheus' codec encodes at a time.
+const histogramBatchSize = 16
+
 func (e *encoder) matrix(result promql.Matrix) {
 	for i, s := range result {
 		e.metric(i, s.Metric)
 		if len(s.Floats) > 0 {
 			e.buf = append(e.buf, `,"values":[`...)
 			for _, p := range s.Floats {
+				// Flush before a point and not after it, so that the last comma is still in the buffer below.
 				if len(e.buf) >= writeSize && !e.flush(0) {
 					return
 				}
 				e.buf = append(e.appendPoint(e.buf, p.T, p.F), ',')
 			}
-			e.buf[len(e.buf)-1] = ']'
+			e.buf[len(e.buf)-1] = ']' // Replaces the last comma.
 		}
 		if len(s.Histograms) > 0 {
 			e.buf = append(e.buf, `,"histograms":[`...)
-			for points := range slices.Chunk(s.Histograms, 16) {
+			for points := range slices.Chunk(s.Histograms, histogramBatchSize) {
 				if !e.flush(writeSize) {
 					return
 				}
 				e.elements(points)
 				e.buf = append(e.buf, ',')
 			}
-			e.buf[len(e.buf)-1] = ']'
+			e.buf[len(e.buf)-1] = ']' // Replaces the last comma.
 		}
 		e.buf = append(e.buf, '}')
 		if !e.flush(writeSize) {
@@ -161,7 +172,8 @@ func (e *encoder) vector(result promql.Vector) {
 	for i, s := range result {
 		e.metric(i, s.Metric)
 		if s.H == nil {
-			e.buf = e.appendPoint(append(e.buf, `,"value":`...), s.T, s.F)
+			e.buf = append(e.buf, `,"value":`...)
+			e.buf = e.appendPoint(e.buf, s.T, s.F)
 		} else {
 			e.buf = append(e.buf, `,"histogram":`...)
 			e.elements([]promql.HPoint{{T: s.T, H: s.H}})
@@ -180,7 +192,9 @@ func (e *encoder) elements(v any) {
 		e.err = err
 		return
 	}
-	e.buf = append(e.buf, text[bytes.IndexByte(text, '[')+1:bytes.LastIndexByte(text, ']')]...)
+	opening := bytes.IndexByte(text, '[')
+	closing := bytes.LastIndexByte(text, ']')
+	e.buf = append(e.buf, text[opening+1:closing]...)
 }
 
 // metric opens the JSON object for the result at index and appends its labels.
@@ -188,7 +202,8 @@ func (e *encoder) metric(index int, ls labels.Labels) {
 	if index > 0 {
 		e.buf = append(e.buf, ',')
 	}
-	e.buf = appendLabels(append(e.buf, `{"metric":`...), ls)
+	e.buf = append(e.buf, `{"metric":`...)
+	e.buf = appendLabels(e.buf, ls)
 }
 
 func appendLabels(b []byte, ls labels.Labels) []byte {
@@ -199,7 +214,9 @@ func appendLabels(b []byte, ls labels.Labels) []byte {
 			b = append(b, ',')
 		}
 		comma = true
-		b = appendString(append(appendString(b, l.Name), ':'), l.Value)
+		b = appendString(b, l.Name)
+		b = append(b, ':')
+		b = appendString(b, l.Value)
 	})
 	return append(b, '}')
 }
@@ -211,7 +228,9 @@ func appendString(b []byte, text string) []byte {
 			return append(b, escaped...)
 		}
 	}
-	return append(append(append(b, '"'), text...), '"')
+	b = append(b, '"')
+	b = append(b, text...)
+	return append(b, '"')
 }
 
 // appendPoint appends [seconds,"value"] for a timestamp in Unix ms.
@@ -222,16 +241,22 @@ func (e *encoder) appendPoint(b []byte, t int64, v float64) []byte {
 		b = append(b, cached.text[:cached.size]...)
 	} else {
 		start := len(b)
-		if b = append(appendTimestamp(append(b, '['), t), ',', '"'); len(b)-start <= len(cached.text) {
-			cached.t, cached.size = t, uint8(copy(cached.text[:], b[start:]))
+		b = append(b, '[')
+		b = appendTimestamp(b, t)
+		b = append(b, ',', '"')
+		if len(b)-start <= len(cached.text) {
+			cached.t = t
+			cached.size = uint8(copy(cached.text[:], b[start:]))
 		}
 	}
 	return append(appendValue(b, v), '"', ']')
 }
 
+// appendTimestamp appends Unix ms as seconds: 1500 as 1.500, and 2000 as 2.
 func appendTimestamp(b []byte, t int64) []byte {
 	if t < 0 {
-		b, t = append(b, '-'), -t
+		b = append(b, '-')
+		t = -t
 	}
 	b = strconv.AppendInt(b, t/1000, 10)
 	if ms := t % 1000; ms != 0 {
@@ -243,20 +268,28 @@ func appendTimestamp(b []byte, t int64) []byte {
 // appendValue appends the shortest decimal that parses as v.
 func appendValue(b []byte, v float64) []byte {
 	abs := math.Abs(v)
-	if n := int64(v); abs < 1e15 && float64(n) == v && (n != 0 || !math.Signbit(v)) { // a whole number other than -0
-		return strconv.AppendInt(b, n, 10)
+	whole := int64(v)
+	if abs < 1e15 && float64(whole) == v {
+		isNegativeZero := whole == 0 && math.Signbit(v)
+		if !isNegativeZero {
+			return strconv.AppendInt(b, whole, 10)
+		}
 	}
+
 	// Sensors report few decimals. No two decimals of up to 15 digits parse as the same float, so this is the shortest.
-	if n := uint64(abs*1000 + .5); abs < 1e12 && n != 0 && float64(n)/1000 == abs {
+	thousandths := uint64(abs*1000 + .5)
+	if abs < 1e12 && thousandths != 0 && float64(thousandths)/1000 == abs {
 		if v < 0 {
 			b = append(b, '-')
 		}
-		b = append(strconv.AppendUint(b, n/1000, 10), '.', byte('0'+n/100%10), byte('0'+n/10%10), byte('0'+n%10))
-		for b[len(b)-1] == '0' {
+		b = strconv.AppendUint(b, thousandths/1000, 10)
+		b = append(b, '.', byte('0'+thousandths/100%10), byte('0'+thousandths/10%10), byte('0'+thousandths%10))
+		for b[len(b)-1] == '0' { // v is not whole, so a digit remains after the point.
 			b = b[:len(b)-1]
 		}
 		return b
 	}
+
 	if abs != 0 && (abs < 1e-6 || abs >= 1e21) { // the same thresholds as in Prometheus
 		return strconv.AppendFloat(b, v, 'e', -1, 64)
 	}

@@ -29,17 +29,19 @@ func (tenantUsage) Describe(ch chan<- *prometheus.Desc) {
 }
 
 func (u tenantUsage) Collect(ch chan<- prometheus.Metric) {
-	requests, memory := map[[2]string]float64{}, map[string]float64{}
+	type tenantState struct{ tenant, state string }
+	requests := map[tenantState]float64{}
+	memory := map[string]float64{}
 	for key := range u.api.active.Range {
 		q := key.(*request)
 		status := q.status()
 		for name := range q.client.Tenants() {
-			requests[[2]string{name, status.State}]++
+			requests[tenantState{tenant: name, state: status.State}]++
 			memory[name] += float64(status.Memory)
 		}
 	}
-	for labels, n := range requests {
-		ch <- prometheus.MustNewConstMetric(descTenantQueries, prometheus.GaugeValue, n, labels[:]...)
+	for key, n := range requests {
+		ch <- prometheus.MustNewConstMetric(descTenantQueries, prometheus.GaugeValue, n, key.tenant, key.state)
 	}
 	for tenant, bytes := range memory {
 		ch <- prometheus.MustNewConstMetric(descTenantMemory, prometheus.GaugeValue, bytes, tenant)

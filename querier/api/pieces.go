@@ -25,6 +25,7 @@ func (a *API) ServePiece(
 	} else {
 		desc.Time = formatTime(p.GetStart())
 	}
+
 	admitted, q, err := a.admit(ctx, desc)
 	if err != nil {
 		return err
@@ -34,6 +35,7 @@ func (a *API) ServePiece(
 		return series.Errorf(series.Unavailable, "all query slots are in use; %s", a.describeLimit(ctx, a.queryGate))
 	}
 	q.start()
+
 	ctx, cancel := context.WithTimeout(admitted, a.cfg.Timeout)
 	defer cancel()
 	result, err := a.querier.EvaluatePiece(ctx, p)

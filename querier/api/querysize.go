@@ -1,7 +1,6 @@
 package api
 
 import (
-	"cmp"
 	"fmt"
 	"net/url"
 	"slices"
@@ -48,9 +47,11 @@ func checkQueries(form url.Values, format bool, memory *budget.Budget) error {
 	limiter := promparser.Limiter{Format: format, Reserve: memory.Reserve}
 	for _, parameter := range []string{"query", "match[]", "match"} {
 		for _, text := range form[parameter] {
-			if err := limiter.Check(text); series.KindOf(err) == series.Invalid {
+			err := limiter.Check(text)
+			if series.KindOf(err) == series.Invalid {
 				return fmt.Errorf("invalid parameter %q: %w", parameter, err)
-			} else if err != nil {
+			}
+			if err != nil {
 				return err
 			}
 		}
@@ -61,15 +62,29 @@ func checkQueries(form url.Values, format bool, memory *budget.Budget) error {
 // checkReadRequest limits the queries and matchers of an encoded remote read request, because two bytes can decode into
 // a hundred. It rejects malformed protobuf, some of which the decoder would accept.
 func checkReadRequest(encoded []byte) error {
-	const queriesField, matchersField, hintsField, groupingField = 1, 3, 4, 5
-	queries, matchers := 0, 0
-	count := func([]byte) error { matchers++; return nil }
-	err := eachField(encoded, queriesField, func(query []byte) error {
+	// Field numbers in Prometheus' protobuf messages.
+	const (
+		queriesField  = 1 // ReadRequest.queries
+		matchersField = 3 // Query.matchers
+		hintsField    = 4 // Query.hints
+		groupingField = 5 // ReadHints.grouping
+	)
+	var queries, matchers int
+	countMatcher := func([]byte) error {
+		matchers++
+		return nil
+	}
+	// Grouping labels share the limit on matchers.
+	countGrouping := func(hints []byte) error { return eachField(hints, groupingField, countMatcher) }
+	countQuery := func(query []byte) error {
 		queries++
-		return cmp.Or(eachField(query, matchersField, count), eachField(query, hintsField, func(hints []byte) error {
-			return eachField(hints, groupingField, count)
-		}))
-	})
+		if err := eachField(query, matchersField, countMatcher); err != nil {
+			return err
+		}
+		return eachField(query, hintsField, countGrouping)
+	}
+
+	err := eachField(encoded, queriesField, countQuery)
 	switch {
 	case err != nil:
 		return series.Errorf(series.Invalid, "decode remote read request: %w", err)

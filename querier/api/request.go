@@ -75,12 +75,15 @@ func (q *request) setParameters(form url.Values) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.desc.Query = truncate(cmp.Or(form.Get("query"), strings.Join(form["match[]"], " or ")))
-	q.desc.Start, q.desc.End = truncate(form.Get("start")), truncate(form.Get("end"))
+	q.desc.Start = truncate(form.Get("start"))
+	q.desc.End = truncate(form.Get("end"))
 	q.desc.Step = truncate(form.Get("step"))
+	// Show a plausible number of seconds as a duration: "90" becomes "1m30s".
 	if seconds, err := strconv.ParseFloat(q.desc.Step, 64); err == nil && seconds >= .001 && seconds < 1e9 {
 		q.desc.Step = formatStep(int64(math.Round(seconds * 1000)))
 	}
-	if q.desc.Endpoint == "query" || (q.desc.Endpoint == "explain" && q.desc.Step == "") {
+	isInstant := q.desc.Endpoint == "query" || (q.desc.Endpoint == "explain" && q.desc.Step == "")
+	if isInstant {
 		q.desc.Time = cmp.Or(truncate(form.Get("time")), formatTime(q.started.UnixMilli()))
 	}
 }
@@ -111,7 +114,8 @@ func (a *API) admit(ctx context.Context, desc description) (context.Context, *re
 	if ctx, q.budget, err = a.deps.Memory.Admit(ctx, a.cfg.MaxMemory); err != nil {
 		return ctx, nil, err
 	}
-	q.client, q.inFlight = fair.Reader(ctx), a.metrics.inFlight
+	q.client = fair.Reader(ctx)
+	q.inFlight = a.metrics.inFlight
 	ctx, q.stats = querystats.NewContext(ctx)
 	a.active.Store(q, nil)
 	return context.WithValue(ctx, requestKey{}, q), q, nil
@@ -129,7 +133,8 @@ func (q *request) claim(g *gate) *fair.Slot {
 func (q *request) start() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.state, q.queueTime = stateRunning, time.Since(q.started)
+	q.state = stateRunning
+	q.queueTime = time.Since(q.started)
 	q.inFlight.Inc()
 }
 
@@ -139,7 +144,8 @@ const sendBytes = 1 << 20
 // startSending trades the request's slot for the memory that a slow client holds. If that memory is not available, the
 // request keeps its slot. Either way, the number of slow clients is bounded.
 func (q *request) startSending(bodyBytes int64) {
-	if q.budget.Reserve(sendBytes+max(0, bodyBytes-q.budget.Used())) == nil {
+	unreservedBody := max(0, bodyBytes-q.budget.Used())
+	if err := q.budget.Reserve(sendBytes + unreservedBody); err == nil {
 		q.releaseSlot()
 	}
 	q.mu.Lock()
@@ -165,26 +171,35 @@ func (a *API) finish(q *request, code int) {
 	q.releaseSlot()
 	q.budget.Close()
 	a.active.Delete(q)
-	message := "slow query"
-	if code == http.StatusUnprocessableEntity && q.budget.WasExceeded() {
-		message = "query exceeded its memory limit"
-	} else if a.cfg.SlowQueryThreshold == 0 || time.Since(q.started) < a.cfg.SlowQueryThreshold {
-		return
+
+	switch {
+	case code == http.StatusUnprocessableEntity && q.budget.WasExceeded():
+		a.logRequest("query exceeded its memory limit", q, code)
+	case a.cfg.SlowQueryThreshold != 0 && time.Since(q.started) >= a.cfg.SlowQueryThreshold:
+		a.logRequest("slow query", q, code)
 	}
+}
+
+// logRequest logs a warning with the parameters and the cost of a request.
+func (a *API) logRequest(message string, q *request, code int) {
 	s := q.status()
 	args := []any{"tenant", q.tenant, "endpoint", s.Endpoint}
-	for _, p := range [][2]string{ // The logger itself uses the key "time".
-		{"query", s.Query}, {"eval_time", s.Time}, {"start", s.Start}, {"end", s.End}, {"step", s.Step},
-		{"credential", s.Credential},
-	} {
-		if p[1] != "" {
-			args = append(args, p[0], p[1])
+	addIfSet := func(key, value string) {
+		if value != "" {
+			args = append(args, key, value)
 		}
 	}
-	a.log.Warn(message, append(args, "client", s.Client, "status", code,
+	addIfSet("query", s.Query)
+	addIfSet("eval_time", s.Time) // The logger itself uses the key "time".
+	addIfSet("start", s.Start)
+	addIfSet("end", s.End)
+	addIfSet("step", s.Step)
+	addIfSet("credential", s.Credential)
+	args = append(args, "client", s.Client, "status", code,
 		"duration_seconds", s.Duration, "queue_seconds", s.QueueTime, "peak_memory_bytes", s.PeakMemory,
 		"series", s.Series, "samples", s.Samples, "cached_steps", s.CachedSteps,
-		"bucket_bytes", s.BucketBytes, "cache_bytes", s.CacheBytes, "ingester_bytes", s.IngesterBytes)...)
+		"bucket_bytes", s.BucketBytes, "cache_bytes", s.CacheBytes, "ingester_bytes", s.IngesterBytes)
+	a.log.Warn(message, args...)
 }
 
 // requestStatus is an element of the list of active queries.
@@ -208,17 +223,26 @@ type requestStatus struct {
 func (q *request) status() requestStatus {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	duration, queueTime := time.Since(q.started), q.queueTime
+	duration := time.Since(q.started)
+	queueTime := q.queueTime
 	if q.state == stateQueued {
 		queueTime = duration
 	}
 	seconds := func(d time.Duration) float64 { return float64(d.Milliseconds()) / 1000 }
 	return requestStatus{
-		description: q.desc, Tenant: q.tenant, State: q.state,
-		Received: q.started.UTC(), Duration: seconds(duration), QueueTime: seconds(queueTime),
-		Memory: q.budget.Used(), PeakMemory: q.budget.Peak(),
-		Series: q.stats.Series.Load(), Samples: q.stats.Samples.Load(), BucketBytes: q.stats.BucketBytes.Load(),
-		CachedSteps: q.stats.CachedSteps.Load(), CacheBytes: q.stats.CacheBytes.Load(),
+		description:   q.desc,
+		Tenant:        q.tenant,
+		State:         q.state,
+		Received:      q.started.UTC(),
+		Duration:      seconds(duration),
+		QueueTime:     seconds(queueTime),
+		Memory:        q.budget.Used(),
+		PeakMemory:    q.budget.Peak(),
+		Series:        q.stats.Series.Load(),
+		Samples:       q.stats.Samples.Load(),
+		BucketBytes:   q.stats.BucketBytes.Load(),
+		CachedSteps:   q.stats.CachedSteps.Load(),
+		CacheBytes:    q.stats.CacheBytes.Load(),
 		IngesterBytes: q.stats.IngesterBytes.Load(),
 	}
 }
@@ -226,7 +250,8 @@ func (q *request) status() requestStatus {
 // serveActiveQueries serves /api/v1/status/active_queries: the tenant's requests on this querier, oldest first. The
 // text of a query can reveal labels, so a restricted client gets only the requests that have the same restriction.
 func (a *API) serveActiveQueries(_ http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error) {
-	tenants, own := joinTenants(r.Context()), tenant.RestrictionFromContext(r.Context())
+	tenants := joinTenants(r.Context())
+	own := tenant.RestrictionFromContext(r.Context())
 	hidden := func(s requestStatus) bool {
 		return s.Tenant != tenants || (own.Applies() && s.Matchers != own.Selector)
 	}

@@ -1,7 +1,6 @@
 package api
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -37,7 +36,8 @@ type handlerFunc func(w http.ResponseWriter, r *http.Request) (any, annotations.
 // wrap returns a handler that sends what handle returns in Prometheus' envelope, with compression.
 func (a *API) wrap(handle handlerFunc) http.Handler {
 	return a.compress(func(w http.ResponseWriter, r *http.Request) {
-		switch data, warnings, err := handle(w, r); {
+		data, warnings, err := handle(w, r)
+		switch {
 		case err != nil:
 			a.respondError(w, r, err)
 		case data == nil && len(warnings) == 0:
@@ -74,12 +74,21 @@ func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
 		a.writeError(w, http.StatusGone, "not_found", err.Error())
 		return
 	}
-	err = cmp.Or(budget.Preempted(r.Context()), err)
+	err = preferPreemption(r.Context(), err)
 	code, errorType := querier.ClassifyError(r.Context(), err)
 	if errorType == "unavailable" {
 		w.Header().Set("Retry-After", "5")
 	}
 	a.writeError(w, code, errorType, err.Error())
+}
+
+// preferPreemption returns the reason why the query of ctx was preempted, or err if it was not. Preemption cancels the
+// context, so err may say no more than "context canceled".
+func preferPreemption(ctx context.Context, err error) error {
+	if reason := budget.Preempted(ctx); reason != nil {
+		return reason
+	}
+	return err
 }
 
 func (a *API) writeError(w http.ResponseWriter, code int, errorType, message string) {
@@ -123,7 +132,9 @@ func newDeadlineWriter(w http.ResponseWriter, timeout time.Duration) *deadlineWr
 
 func (w *deadlineWriter) WriteHeader(code int) {
 	if code == http.StatusInternalServerError && w.errStatus != nil {
-		code = cmp.Or(int(w.errStatus.Load()), code)
+		if recorded := w.errStatus.Load(); recorded != 0 {
+			code = int(recorded)
+		}
 	}
 	if w.code == 0 {
 		w.code = code
@@ -146,7 +157,8 @@ func (w *deadlineWriter) Write(p []byte) (int, error) {
 	for {
 		chunk := p[written:min(written+writeSize, len(p))]
 		w.extend()
-		if !w.end.IsZero() && !time.Now().Before(w.end) {
+		pastHardLimit := !w.end.IsZero() && !time.Now().Before(w.end)
+		if pastHardLimit {
 			return written, fmt.Errorf("write response: %w", os.ErrDeadlineExceeded)
 		}
 		n, err := w.ResponseWriter.Write(chunk)
@@ -173,7 +185,8 @@ func (w *deadlineWriter) extend() {
 	w.abortIfPreempted() // last, so that a concurrent abort cannot be undone
 }
 
-// abortIfPreempted is called after either flag is set, so their order does not matter.
+// abortIfPreempted makes writes fail once both preempted and sending are set. It is called after setting either flag,
+// so their order does not matter.
 func (w *deadlineWriter) abortIfPreempted() {
 	if w.preempted.Load() && w.sending.Load() {
 		_ = w.control.SetWriteDeadline(time.Now())
@@ -190,7 +203,7 @@ func (w *deadlineWriter) abortOnPreemption(ctx context.Context) (stop func()) {
 		w.abortIfPreempted()
 	})
 	return func() {
-		if !cancel() {
+		if !cancel() { // The callback has started, and must not use the writer after the handler has returned.
 			<-done
 		}
 	}

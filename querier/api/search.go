@@ -23,7 +23,7 @@ func (a *API) withMetadata(search http.Handler) http.HandlerFunc {
 				a.respondError(w, r, err)
 				return
 			}
-			w = &metadataWriter{w, http.NewResponseController(w), families}
+			w = &metadataWriter{ResponseWriter: w, control: http.NewResponseController(w), families: families}
 		}
 		search.ServeHTTP(w, r) // also reports invalid parameters
 	}
@@ -74,11 +74,15 @@ func lookupMetadata(families map[string][]metadata.Metadata, metric string) meta
 	if exact := families[metric]; len(exact) > 0 {
 		return exact[0]
 	}
-	if i := strings.LastIndexByte(metric, '_'); i > 0 {
-		for _, m := range families[metric[:i]] {
-			if slices.Contains(querier.FamilySuffixes[m.Type], metric[i:]) {
-				return m
-			}
+	// For example, latency_bucket belongs to the family latency if that is a histogram.
+	i := strings.LastIndexByte(metric, '_')
+	if i <= 0 {
+		return metadata.Metadata{}
+	}
+	family, suffix := metric[:i], metric[i:]
+	for _, m := range families[family] {
+		if slices.Contains(querier.FamilySuffixes[m.Type], suffix) {
+			return m
 		}
 	}
 	return metadata.Metadata{}

@@ -50,7 +50,9 @@ func (a *API) withSender(h http.Handler, w http.ResponseWriter, r *http.Request)
 func (s *sender) WriteHeader(code int) {
 	if s.result != nil {
 		b := s.req.budget
-		missing := s.base + steps.ResultBytes(s.result.Data.(*v1.QueryData).Result) - b.Used()
+		result := s.result.Data.(*v1.QueryData).Result
+		needed := s.base + steps.ResultBytes(result)
+		missing := needed - b.Used() // Negative if the query has reserved more than it still needs.
 		b.Release(max(0, -missing))
 		if err := b.Reserve(max(0, missing)); err != nil {
 			s.failed = true
@@ -81,15 +83,15 @@ func (s *sender) Write(p []byte) (int, error) {
 		s.started = true
 		s.req.startSending(int64(cap(p)))
 	}
-	switch {
-	case s.failed:
-	case s.result == nil:
+	if s.failed {
+		return len(p), nil
+	}
+	if s.result == nil {
 		return s.ResponseWriter.Write(p)
-	default:
-		if err := writeResult(s.ResponseWriter, s.result); err != nil {
-			s.api.log.Debug("failed to write response", "err", err)
-			panic(http.ErrAbortHandler) // a truncated response must not end normally
-		}
+	}
+	if err := writeResult(s.ResponseWriter, s.result); err != nil {
+		s.api.log.Debug("failed to write response", "err", err)
+		panic(http.ErrAbortHandler) // a truncated response must not end normally
 	}
 	return len(p), nil
 }

@@ -22,16 +22,21 @@ type blockStats struct {
 	CacheBytes int64 `json:"cacheBytes"`
 }
 
-// renderStats implements v1.StatsRenderer.
+// renderStats implements v1.StatsRenderer. It also passes the request's sender on to the codec; see send.go.
 func renderStats(ctx context.Context, s *stats.Statistics, param string) stats.QueryStats {
 	var rendered stats.QueryStats
 	if param != "" {
-		builtin, read := stats.NewQueryStats(s).Builtin(), querystats.FromContext(ctx)
-		blocks := blockStats{read.BucketRequests.Load(), read.BucketBytes.Load(), read.CacheBytes.Load()}
-		rendered = &queryStats{&builtin, blocks, budget.FromContext(ctx).Peak()}
+		builtin := stats.NewQueryStats(s).Builtin()
+		read := querystats.FromContext(ctx)
+		blocks := blockStats{
+			Requests:   read.BucketRequests.Load(),
+			Bytes:      read.BucketBytes.Load(),
+			CacheBytes: read.CacheBytes.Load(),
+		}
+		rendered = &queryStats{BuiltinStats: &builtin, Blocks: blocks, PeakMemory: budget.FromContext(ctx).Peak()}
 	}
 	if sender, ok := ctx.Value(senderKey{}).(*sender); ok {
-		return senderStats{rendered, sender}
+		return senderStats{QueryStats: rendered, sender: sender}
 	}
 	return rendered
 }
