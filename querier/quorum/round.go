@@ -19,7 +19,7 @@ import (
 
 // read holds what the calls of one request have in common: a view, the slots, and the ingesters that have failed.
 type read struct {
-	s       *Store
+	store   *Store
 	view    *View
 	wanted  slots.Set
 	partial bool // Go on even if the result may be incomplete.
@@ -38,25 +38,30 @@ func (s *Store) newRead(ctx context.Context, wanted slots.Set, mint, maxt int64)
 	if err := view.validate(); err != nil {
 		return nil, err
 	}
-	// The answer holds for the whole request, which need not see writes that are acknowledged after it has started.
-	var inBucket sync.Map
+
+	// Each ingester is looked up in the bucket at most once. The answer holds for the whole request, which need not see
+	// writes that are acknowledged after it has started.
+	var lookups sync.Map // ingester name -> func() bool
 	isUploaded := func(member string) bool {
-		lookup, _ := inBucket.LoadOrStore(member, sync.OnceValue(func() bool {
-			return view.InBucket != nil && view.InBucket(ctx, member, maxt)
-		}))
-		return lookup.(func() bool)()
+		newLookup := sync.OnceValue(func() bool { return view.InBucket != nil && view.InBucket(ctx, member, maxt) })
+		stored, _ := lookups.LoadOrStore(member, newLookup)
+		lookup := stored.(func() bool)
+		return lookup()
 	}
 	tracker := newFailureTracker(view, wanted, mint, isUploaded)
-	return &read{s: s, view: view, wanted: wanted, tracker: tracker, queried: view.readSet(wanted)}, nil
+	return &read{store: s, view: view, wanted: wanted, tracker: tracker, queried: view.readSet(wanted)}, nil
 }
 
 // minimize turns the ingesters that a quorum does not need into standbys. Every querier makes the same choice for the
 // same request and view, so an unacknowledged sample on one ingester does not appear and disappear between queries.
 func (r *read) minimize(req source.Request) {
 	seed := xxhash.Sum64String(fmt.Sprint(req.Tenant, req.Selectors))
-	r.queried, r.standby = r.view.minimalReadSet(r.wanted, r.tracker, seed, func(i int) bool {
-		return !r.view.Members[i].Suspect && !r.s.timeouts.isSlow(r.name(i))
-	})
+	r.queried, r.standby = r.view.minimalReadSet(r.wanted, r.tracker, seed, r.isReliable)
+}
+
+// isReliable reports whether an ingester can be expected to respond promptly.
+func (r *read) isReliable(member int) bool {
+	return !r.view.Members[member].Suspect && !r.store.timeouts.isSlow(r.name(member))
 }
 
 func (r *read) name(member int) string { return r.view.Members[member].Name }
@@ -84,7 +89,7 @@ type round[T any] struct {
 
 	pending   map[int]time.Time // When each ingester that has yet to respond was called.
 	responses chan response[T]
-	received  []response[T] // Successful ones.
+	received  []response[T] // The successful responses.
 }
 
 // gather calls fetch on the ingesters of r concurrently. It hedges, and abandons slow ingesters if the result is
@@ -95,14 +100,19 @@ func gather[T any](
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	rd := &round[T]{
-		read: r, ctx: ctx, fetch: fetch, discard: discard, pending: map[int]time.Time{}, responses: make(chan response[T]),
+		read:      r,
+		ctx:       ctx,
+		fetch:     fetch,
+		discard:   discard,
+		pending:   map[int]time.Time{},
+		responses: make(chan response[T]),
 	}
-	r.s.metrics.queried.Observe(float64(len(r.queried)))
+	r.store.metrics.queried.Observe(float64(len(r.queried)))
 	for _, member := range r.queried {
 		rd.call(member)
 	}
 	err := rd.await()
-	if ctx.Err() != nil { // It also causes the errors of ingesters.
+	if ctx.Err() != nil { // Do not blame the ingesters for calls that have failed because the request has ended.
 		err = fmt.Errorf("query ingesters: %w", ctx.Err())
 	}
 	slices.SortFunc(rd.received, func(a, b response[T]) int { return a.member - b.member })
@@ -114,7 +124,7 @@ func (rd *round[T]) call(member int) {
 	go func() {
 		value, err := rd.fetch(rd.ctx, rd.view.Members[member].Ingester)
 		select {
-		case rd.responses <- response[T]{member, value, err}:
+		case rd.responses <- response[T]{member: member, value: value, err: err}:
 		case <-rd.ctx.Done():
 			rd.drop(value, err)
 		}
@@ -129,12 +139,16 @@ func (rd *round[T]) drop(value T, err error) {
 
 const slowCheckInterval = 50 * time.Millisecond
 
+// await returns once every ingester that was called has responded or has been abandoned, or the read has failed.
 func (rd *round[T]) await() error {
 	start := time.Now()
 	ticker := time.NewTicker(slowCheckInterval)
 	defer ticker.Stop()
-	err := rd.checkQuorum()
-	for err == nil && len(rd.pending) > 0 {
+	if err := rd.checkQuorum(); err != nil { // The view may already list too many failures.
+		return err
+	}
+	for len(rd.pending) > 0 {
+		var err error
 		select {
 		case resp := <-rd.responses:
 			err = rd.receive(resp)
@@ -143,20 +157,24 @@ func (rd *round[T]) await() error {
 		case <-rd.ctx.Done():
 			err = rd.ctx.Err()
 		}
+		if err != nil {
+			return err
+		}
 	}
-	return err
+	return nil
 }
 
 func (rd *round[T]) receive(resp response[T]) error {
 	delete(rd.pending, resp.member)
 	switch {
 	case resp.err == nil:
-		rd.s.timeouts.markHealthy(rd.name(resp.member))
+		rd.store.timeouts.markHealthy(rd.name(resp.member))
 		rd.received = append(rd.received, resp)
 		return nil
 	case errors.Is(resp.err, budget.ErrExceeded) || rd.ctx.Err() != nil:
-		return resp.err
+		return resp.err // The query itself has failed, so no other replica can help.
 	}
+
 	rd.markFailed(resp.member, resp.err)
 	if !rd.completeWithout(rd.standby) {
 		rd.hedge(hedgeFailure)
@@ -175,11 +193,12 @@ func (rd *round[T]) hedge(reason string) {
 	if len(rd.standby) == 0 {
 		return
 	}
-	rd.s.metrics.hedged.WithLabelValues(reason).Inc()
+	rd.store.metrics.hedged.WithLabelValues(reason).Inc()
 	for _, member := range rd.standby {
 		rd.call(member)
 	}
-	rd.queried, rd.standby = append(rd.queried, rd.standby...), nil
+	rd.queried = append(rd.queried, rd.standby...)
+	rd.standby = nil
 }
 
 // handleSlow deals with the ingesters that have not responded, by calling the standbys or by abandoning them. It
@@ -187,41 +206,50 @@ func (rd *round[T]) hedge(reason string) {
 // could drop a recently slow ingester after its short timeout, and then need it when another hangs.
 func (rd *round[T]) handleSlow(waited time.Duration) error {
 	slow := slices.Collect(maps.Keys(rd.pending))
-	withinTimeout := func(member int) bool { return time.Since(rd.pending[member]) < rd.timeout(member) }
 	switch {
-	case !slices.ContainsFunc(slow, withinTimeout) && rd.canAbandon(slow):
+	case rd.allTimedOut() && rd.canAbandon(slow):
 		for _, member := range slow {
-			rd.s.timeouts.markSlow(rd.name(member))
+			rd.store.timeouts.markSlow(rd.name(member))
 			rd.markFailed(member, errTimeout)
 		}
 		clear(rd.pending)
 		return rd.checkQuorum()
 	case len(slow) == len(rd.queried): // All are slow, so the request is probably expensive. Wait longer.
-		if waited >= rd.s.cfg.timeout {
+		if waited >= rd.store.cfg.timeout {
 			rd.hedge(hedgeSlow)
 		}
-	case len(rd.standby) > 0 && waited >= rd.s.cfg.hedgeDelay():
+	case len(rd.standby) > 0 && waited >= rd.store.cfg.hedgeDelay():
 		for _, member := range slow {
-			rd.s.timeouts.markSlow(rd.name(member)) // Stop waiting as soon as the standbys respond.
+			rd.store.timeouts.markSlow(rd.name(member)) // Stop waiting as soon as the standbys respond.
 		}
 		rd.hedge(hedgeSlow)
 	}
 	return nil
 }
 
+// allTimedOut reports whether every ingester that has yet to respond has used up its timeout.
+func (rd *round[T]) allTimedOut() bool {
+	for member, calledAt := range rd.pending {
+		if time.Since(calledAt) < rd.timeout(member) {
+			return false
+		}
+	}
+	return true
+}
+
 func (r *read) timeout(member int) time.Duration {
 	if r.view.Members[member].Suspect {
-		return r.s.timeouts.short()
+		return r.store.timeouts.short()
 	}
-	return r.s.timeouts.get(r.name(member))
+	return r.store.timeouts.get(r.name(member))
 }
 
 func (r *read) markFailed(member int, err error) {
-	r.s.metrics.failures.WithLabelValues(r.name(member)).Inc()
+	r.store.metrics.failures.WithLabelValues(r.name(member)).Inc()
 	r.tracker.add(member, err)
 }
 
-// checkQuorum fails if too many ingesters have, unless partial results are allowed.
+// checkQuorum returns an error if too many ingesters have failed, unless partial results are allowed.
 func (r *read) checkQuorum() error {
 	r.quorumErr = r.tracker.check()
 	if r.partial {

@@ -45,14 +45,16 @@ func (s *Store) Labels(
 	if err != nil {
 		return nil, nil, err
 	}
-	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) ([]string, error) {
+	fetch := func(ctx context.Context, ing source.Recent) ([]string, error) {
 		values, _, err := ing.Labels(ctx, req, name) // An ingester has no warnings.
 		return values, err
-	}, nil)
+	}
+	responses, err := gather(ctx, r, fetch, nil)
 	if err != nil {
 		return nil, nil, err
 	}
-	return source.Truncate(source.Union(concat(responses)), req.Limit), r.warnings(), nil
+	values := source.Union(concat(responses))
+	return source.Truncate(values, req.Limit), r.warnings(), nil
 }
 
 func (s *Store) startRead(ctx context.Context, req source.Request) (*read, error) {
@@ -110,25 +112,42 @@ func (s *selection) Close() {
 
 func (s *selection) Streams(ctx context.Context, ids source.IDRange) (streams []source.Stream) {
 	for _, m := range s.members {
-		memberCtx, abandon := context.WithCancelCause(ctx) //nolint:govet // It ends with the request.
+		memberCtx, abandon := context.WithCancelCause(ctx) // It ends with the request.
+		scan := &memberScan{selection: s, member: m.member, ctx: memberCtx, abandon: abandon}
 		for _, next := range m.value.Streams(memberCtx, ids) {
-			streams = append(streams, func() (*source.Batch, error) {
-				timer := time.AfterFunc(s.s.cfg.timeout, func() {
-					if s.tryAbandon(m.member) {
-						abandon(errTimeout)
-					}
-				})
-				b, err := next()
-				timer.Stop()
-				if err == nil || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
-					return b, err
-				}
-				abandon(err) // Frees the ingester. An earlier cause stays.
-				return nil, s.streamFailed(m.member, context.Cause(memberCtx))
-			})
+			streams = append(streams, func() (*source.Batch, error) { return scan.nextBatch(ctx, next) })
 		}
 	}
-	return streams //nolint:govet // See abandon.
+	return streams
+}
+
+// memberScan is what the streams of one ingester share, so that giving up on one of them ends them all.
+type memberScan struct {
+	selection *selection
+	member    int
+	ctx       context.Context         // The context of the streams.
+	abandon   context.CancelCauseFunc // Cancels ctx.
+}
+
+// nextBatch reads from one of the ingester's streams. If the ingester fails or stalls, and the scan can do without it,
+// the stream ends without an error.
+func (m *memberScan) nextBatch(requestCtx context.Context, next source.Stream) (*source.Batch, error) {
+	s := m.selection
+	timer := time.AfterFunc(s.store.cfg.timeout, func() {
+		if s.tryAbandon(m.member) {
+			m.abandon(errTimeout)
+		}
+	})
+	batch, err := next()
+	timer.Stop()
+	if err == nil {
+		return batch, nil
+	}
+	if requestCtx.Err() != nil || errors.Is(err, budget.ErrExceeded) { // The ingester is not at fault.
+		return batch, err
+	}
+	m.abandon(err) // Frees the ingester. An earlier cause, such as errTimeout, stays.
+	return nil, s.streamFailed(m.member, context.Cause(m.ctx))
 }
 
 // tryAbandon counts a slow ingester as failed, if the others, including the standbys, are a quorum. It decides and
@@ -149,10 +168,10 @@ func (s *selection) streamFailed(member int, err error) error {
 	defer s.mu.Unlock()
 	s.markFailed(member, err)
 	if errors.Is(err, errTimeout) {
-		s.s.timeouts.markSlow(s.name(member))
+		s.store.timeouts.markSlow(s.name(member))
 	}
 	if len(s.standby) > 0 && !s.completeWithout(s.standby) {
-		s.s.metrics.hedged.WithLabelValues(hedgeFailure).Inc()
+		s.store.metrics.hedged.WithLabelValues(hedgeFailure).Inc()
 		return series.Errorf(series.Unavailable, "%w: %s (%w)", replicas.ErrUnconfirmed, s.name(member), err)
 	}
 	return s.checkQuorum()

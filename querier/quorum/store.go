@@ -55,9 +55,10 @@ func (s *Store) Exemplars(
 	if err != nil {
 		return nil, err
 	}
-	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) ([]exemplar.QueryResult, error) {
+	fetch := func(ctx context.Context, ing source.Recent) ([]exemplar.QueryResult, error) {
 		return ing.Exemplars(ctx, tenant, start, end, selectors...)
-	}, nil)
+	}
+	responses, err := gather(ctx, r, fetch, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +89,10 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 		})
 		all[name] = slices.Compact(meta)
 	}
-	return all, cmp.Or(err, r.quorumErr)
+	if err != nil {
+		return all, err
+	}
+	return all, r.quorumErr
 }
 
 // HeadStats implements source.Recent. It assumes that each series has all of its replicas, and that the ingesters that
@@ -100,22 +104,31 @@ func (s *Store) HeadStats(
 	if err != nil {
 		return nil, err
 	}
-	responses, err := gather(ctx, r, func(ctx context.Context, ing source.Recent) (*source.HeadStats, error) {
+	fetch := func(ctx context.Context, ing source.Recent) (*source.HeadStats, error) {
 		return ing.HeadStats(ctx, tenant, selectors...)
-	}, nil)
+	}
+	responses, err := gather(ctx, r, fetch, nil)
+	if err != nil {
+		return nil, err
+	}
 	var heads []*source.HeadStats
 	for _, resp := range responses {
 		if resp.value != nil {
 			heads = append(heads, resp.value)
 		}
 	}
-	if err != nil || len(heads) == 0 {
-		return nil, err
+	if len(heads) == 0 {
+		return nil, nil
 	}
+
+	// With 3 replicas and responses from 5 of 6 ingesters, the average series has been counted 2.5 times.
 	members := len(r.view.Members)
-	replicas := float64(min(r.view.ReplicationFactor, members)*len(responses)) / float64(members)
-	stats := source.MergeHeadStats(heads, replicas)
-	stats.Estimated = stats.Estimated || len(responses) < members || len(r.tracker.failures) > 0
+	replicas := min(r.view.ReplicationFactor, members)
+	timesCounted := float64(replicas*len(responses)) / float64(members)
+	stats := source.MergeHeadStats(heads, timesCounted)
+	if len(responses) < members || len(r.tracker.failures) > 0 {
+		stats.Estimated = true
+	}
 	return stats, nil
 }
 
@@ -142,15 +155,16 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Help: "Total number of reads sent to additional ingesters, by reason: failure or slow.",
 		}, []string{"reason"}),
 	}
-	for _, reason := range []string{hedgeFailure, hedgeSlow} {
-		m.hedged.WithLabelValues(reason)
-	}
+	// Export both counters from the start.
+	m.hedged.WithLabelValues(hedgeFailure)
+	m.hedged.WithLabelValues(hedgeSlow)
 	return m
 }
 
 // DescribeSlots says how many slots the selectors can match, and how many ingesters hold them.
 func (s *Store) DescribeSlots(tenant string, selectors [][]*labels.Matcher) string {
-	wanted, view := s.matching(tenant, selectors), s.view()
+	wanted := s.matching(tenant, selectors)
+	view := s.view()
 	return fmt.Sprintf("%d of %d slots, on %d of %d ingesters",
 		wanted.Len(), slots.Count, len(view.readSet(wanted)), len(view.Members))
 }

@@ -66,6 +66,9 @@ type View struct {
 // maxFailures returns how many replicas of a slot may be missing: one less than the write quorum.
 func (v *View) maxFailures() int { return v.ReplicationFactor / 2 }
 
+// readQuorum returns how many replicas of a slot a read needs.
+func (v *View) readQuorum() int { return v.ReplicationFactor - v.maxFailures() }
+
 // validate returns an error if cluster membership is unknown.
 func (v *View) validate() error {
 	switch {
@@ -81,11 +84,13 @@ func (v *View) validate() error {
 // returns all reachable ingesters: Held may be out of date, and the read cannot afford to overlook a second replica.
 func (v *View) readSet(wanted slots.Set) []int {
 	var matching, reachable []int
-	failed := false
+	holderIsDown := false
 	for i, m := range v.Members {
 		holds := m.Held.Overlaps(wanted)
 		if m.Ingester == nil {
-			failed = failed || holds
+			if holds {
+				holderIsDown = true
+			}
 			continue
 		}
 		reachable = append(reachable, i)
@@ -93,7 +98,7 @@ func (v *View) readSet(wanted slots.Set) []int {
 			matching = append(matching, i)
 		}
 	}
-	if failed {
+	if holderIsDown {
 		return reachable
 	}
 	return matching
@@ -102,6 +107,9 @@ func (v *View) readSet(wanted slots.Set) []int {
 // minimalReadSet splits the result of readSet into ingesters to query and standbys, which a quorum does not need. A
 // slot can do without maxFailures replicas, and its standbys share that allowance with its failed and unreliable (slow
 // or suspect) replicas. The seed picks among equally good splits.
+//
+// With replicas A, B and C, the allowance is one. If all are healthy, one of them becomes the standby. If A is slow, it
+// uses up the allowance, so all three are queried, and the read can finish without A.
 func (v *View) minimalReadSet(
 	wanted slots.Set, tracker *failureTracker, seed uint64, reliable func(i int) bool,
 ) (queried, standby []int) {
@@ -109,13 +117,18 @@ func (v *View) minimalReadSet(
 	if v.Current == nil || !v.Current() {
 		return queried, nil
 	}
-	var discounted, available [slots.Count]uint8 // per slot: allowance used up, and replicas left to query
+
+	var (
+		discounted [slots.Count]uint8 // How much of each slot's allowance is used up.
+		available  [slots.Count]uint8 // How many replicas of each slot have their data and are not standbys.
+	)
 	for _, f := range tracker.failures {
 		affected := f.slots.Intersection(wanted)
 		for slot := range affected.Slots() {
 			discounted[slot]++
 		}
 	}
+
 	type candidate struct {
 		member             int
 		holds              slots.Set
@@ -124,7 +137,12 @@ func (v *View) minimalReadSet(
 	var order []candidate
 	for _, i := range queried {
 		m := &v.Members[i]
-		c := candidate{i, m.Held.Intersection(wanted), seededHash(m.Zone, seed), seededHash(m.Name, seed)}
+		c := candidate{
+			member:   i,
+			holds:    m.Held.Intersection(wanted),
+			zoneHash: seededHash(m.Zone, seed),
+			nameHash: seededHash(m.Name, seed),
+		}
 		if c.holds.Empty() {
 			continue
 		}
@@ -139,15 +157,20 @@ func (v *View) minimalReadSet(
 			}
 		}
 	}
+
 	// Ingesters in one zone usually share no slots, so sorting by zone lets all of them be standbys at once.
 	slices.SortFunc(order, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(a.zoneHash, b.zoneHash), cmp.Compare(a.nameHash, b.nameHash))
 	})
+
+	// In that order, make a standby of each ingester that all of its slots can spare.
 	queried = queried[:0]
 	for _, c := range order {
 		redundant := true
 		for slot := range c.holds.Slots() {
-			if int(discounted[slot]) >= v.maxFailures() || int(available[slot]) <= v.ReplicationFactor-v.maxFailures() {
+			allowanceUsedUp := int(discounted[slot]) >= v.maxFailures()
+			neededForQuorum := int(available[slot]) <= v.readQuorum()
+			if allowanceUsedUp || neededForQuorum {
 				redundant = false
 				break
 			}
@@ -166,7 +189,10 @@ func (v *View) minimalReadSet(
 }
 
 func seededHash(name string, seed uint64) uint64 {
-	return xxhash.Sum64(binary.LittleEndian.AppendUint64(append(make([]byte, 0, 64), name...), seed))
+	buf := make([]byte, 0, 64) // Most names need no allocation.
+	buf = append(buf, name...)
+	buf = binary.LittleEndian.AppendUint64(buf, seed)
+	return xxhash.Sum64(buf)
 }
 
 // failureTracker records failed ingesters and decides whether the rest form a quorum.
@@ -192,10 +218,12 @@ func newFailureTracker(v *View, wanted slots.Set, mint int64, isUploaded func(me
 	for i, m := range v.Members {
 		switch {
 		case m.MissingUntil != 0 && m.MissingUntil < mint:
+			// Whatever the ingester is missing is older than the query.
 		case m.Ingester == nil:
 			t.add(i, errors.New(m.Reason))
 		case !m.Lost.Empty():
-			t.failures = append(t.failures, failure{i, m.Lost, errors.New(m.Reason), m.Recovered})
+			loss := failure{member: i, slots: m.Lost, err: errors.New(m.Reason), recovered: m.Recovered}
+			t.failures = append(t.failures, loss)
 		}
 	}
 	return t
@@ -212,12 +240,18 @@ func (t *failureTracker) add(member int, err error) {
 func (t *failureTracker) check() error {
 	uncovered := t.uncovered()
 	if !uncovered.Empty() {
+		// Looking into the bucket may block, so it is the last resort.
 		t.dropUploaded(uncovered)
 		uncovered = t.uncovered()
 	}
 	if uncovered.Empty() {
 		return nil
 	}
+	return t.quorumError(uncovered)
+}
+
+// quorumError describes the failures in the uncovered slots, of which there must be at least one.
+func (t *failureTracker) quorumError(uncovered slots.Set) error {
 	var failed []error
 	for _, f := range t.failures {
 		if f.slots.Overlaps(uncovered) {
@@ -229,6 +263,8 @@ func (t *failureTracker) check() error {
 	for _, err := range failed[1:] {
 		causes = fmt.Errorf("%w, %w", causes, err)
 	}
+
+	// Pass on a more specific kind of error if an ingester has reported one.
 	kind := series.Unavailable
 	for _, f := range t.failures {
 		if k := series.KindOf(f.err); k == series.Corrupt || k == series.Invalid || k == series.Limited {
@@ -236,7 +272,7 @@ func (t *failureTracker) check() error {
 		}
 	}
 	return series.Errorf(kind, "no read quorum for %d of %d slots (need %d of %d replicas): %w",
-		uncovered.Len(), t.wanted.Len(), t.view.ReplicationFactor-t.view.maxFailures(), t.view.ReplicationFactor, causes)
+		uncovered.Len(), t.wanted.Len(), t.view.readQuorum(), t.view.ReplicationFactor, causes)
 }
 
 // dropUploaded forgets failures in the affected slots if the failed ingester has uploaded all the queried data.
