@@ -65,10 +65,10 @@ const metricsPerGPU = 147
 // benchFleet sends its series as Prometheus does: scattered over many queues.
 type benchFleet struct {
 	rng    *rand.Rand
-	queues [50][]int // Of indexes into ids.
+	queues [50][]int // Each holds indexes into ids.
 	ids    []uint64  // By GPU and then by metric, or 0 for a new series.
 	names  []string
-	labels []series.LabelBytes // Of each GPU.
+	labels []series.LabelBytes // The current labels of each GPU.
 }
 
 func newBenchFleet(gpus int) *benchFleet {

@@ -77,11 +77,12 @@ func doHalf(t *testing.T, rng *rand.Rand, root, op, path string, do func() error
 		}
 		switch op {
 		case "write", "log", "close log":
-			end := len(data) / 2 // Of an overwrite.
+			end := len(data) / 2 // An overwrite stops in the middle, and an append anywhere in the new bytes.
 			if len(data) > len(old) {
 				end = len(old) + rng.IntN(len(data)-len(old))
 			}
-			require.NoError(t, os.WriteFile(changed, append(data[:end], old[min(end, len(old)):]...), 0o666))
+			untouched := old[min(end, len(old)):]
+			require.NoError(t, os.WriteFile(changed, append(data[:end], untouched...), 0o666))
 		case "write atomically":
 			require.NoError(t, os.Truncate(changed, int64(len(data)/2)))
 			require.NoError(t, os.Rename(changed, changed+".tmp"))
@@ -168,6 +169,7 @@ func (d *durability) cutPower(rng *rand.Rand) image {
 	return left
 }
 
+// loseUnsynced returns what a power cut may leave of a file that has changed from synced to data since its last sync.
 func loseUnsynced(rng *rand.Rand, synced, data []byte) []byte {
 	if bytes.Equal(synced, data) {
 		return data
@@ -177,7 +179,8 @@ func loseUnsynced(rng *rand.Rand, synced, data []byte) []byte {
 	}
 	from := len(synced) + rng.IntN(len(data)-len(synced))
 	zeroed := bytes.Clone(data)
-	clear(zeroed[from:min(len(data), from+pick(rng, sectorSize, len(data)))])
+	holeSize := pick(rng, sectorSize, len(data))
+	clear(zeroed[from:min(len(data), from+holeSize)])
 	return pick(rng, data, data[:len(synced)], data[:from], zeroed)
 }
 
@@ -197,10 +200,10 @@ func damageFile(t *testing.T, rng *rand.Rand, how, path string, data []byte) ext
 	require.NoError(t, err)
 	defer f.Close()
 	at := rng.IntN(len(bytes.TrimRight(data, "\x00"))) // Most of a closed log is padding.
-	hit := extent{path, 0, len(data)}
+	hit := extent{path: path, from: 0, to: len(data)}
 	switch how {
 	case "flip":
-		hit = extent{path, at, at + 1}
+		hit = extent{path: path, from: at, to: at + 1}
 		_, err = f.WriteAt([]byte{data[at] ^ 1<<rng.IntN(8)}, int64(at))
 	case "zero":
 		hit.from = at - at%sectorSize

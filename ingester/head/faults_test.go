@@ -66,6 +66,7 @@ func TestEveryOperation(t *testing.T) {
 		require.Contains(t, ops, known.name)
 	}
 
+	const shortStride = 149 // A prime, so that the few cases of a short run differ in their kind and moment.
 	cases := 0
 	for i, op := range ops {
 		for _, kind := range []faultKind{crash, powerCut, failure, fullDisk} {
@@ -74,7 +75,7 @@ func TestEveryOperation(t *testing.T) {
 					continue
 				}
 				cases++
-				if testing.Short() && cases%149 != 0 {
+				if testing.Short() && cases%shortStride != 0 {
 					continue
 				}
 				t.Run(fmt.Sprintf("%d/%s %s %s", i, kind, when, op), func(t *testing.T) {
@@ -210,7 +211,8 @@ type fault struct {
 	skip int
 }
 
-// operations has roughly the number of calls in a row, so that faults reach each of them, and rare operations too.
+// operations lists file operations of the head, and roughly how often it calls each in a row. randomFault uses that to
+// reach each of those calls, and rare operations too.
 var operations = []struct {
 	name  string
 	calls int
@@ -235,7 +237,7 @@ func randomFault(rng *rand.Rand, kinds ...faultKind) fault {
 // intercept is Options.Intercept.
 func (h *history) intercept(op, path string, do func() error) error {
 	if meanwhile := h.meanwhile; meanwhile != nil {
-		h.meanwhile = nil
+		h.meanwhile = nil // Its own file operations must not call it again.
 		meanwhile(op)
 		h.meanwhile = meanwhile
 	}
@@ -250,7 +252,7 @@ func (h *history) intercept(op, path string, do func() error) error {
 		return errors.Join(errInjected, syscall.ENOSPC)
 	}
 	if op == "sync" || op == "sync directory" {
-		do = func() error { return nil }
+		do = func() error { return nil } // h.disk simulates durability, so a real sync would only take time.
 	}
 	h.ops = append(h.ops, op)
 	f, due := h.dueFault(op)
@@ -280,6 +282,7 @@ func (h *history) intercept(op, path string, do func() error) error {
 	return errInjected
 }
 
+// dueFault counts an operation toward the next fault, and removes and returns that fault if it strikes now.
 func (h *history) dueFault(op string) (_ fault, due bool) {
 	if len(h.faults) == 0 {
 		return fault{}, false

@@ -128,6 +128,7 @@ type samples map[point]content
 
 var errTwoValues = errors.New("two values")
 
+// include returns an error unless all has every sample of want.
 func (all samples) include(want samples) error {
 	for p, c := range want {
 		if all[p] != c {

@@ -25,7 +25,7 @@ type history struct {
 	head *head.Head // Nil while it is stopped.
 
 	now       int64
-	sent      []point // To choose resends from.
+	sent      []point // The points that resend chooses from.
 	snapshots []openSnapshot
 	meanwhile func(op string) // Runs before each file operation, like another goroutine.
 
@@ -33,9 +33,9 @@ type history struct {
 	checkpointed   int  // The number of commits before the last successful checkpoint began.
 	cutInterrupted bool // Samples may have been left in two places.
 
-	faults           []fault // Those that have yet to strike, in order.
-	failures         int     // Since the last repair.
-	fullSteps        int     // For how long the disk stays full.
+	faults           []fault // The faults that have yet to strike, in order.
+	failures         int     // The number of injected errors since the last repair.
+	fullSteps        int     // For how many steps the disk stays full.
 	crashed          image   // What the next process will find. The current one can do nothing once it is set.
 	hostCrashed      bool
 	damagedWhileOpen bool
@@ -43,7 +43,7 @@ type history struct {
 	disk       durability
 	ops        []string
 	audited    image          // If set, the files after the last operation.
-	lastRecord extent         // Written to a log.
+	lastRecord extent         // Where the last record was written to a log.
 	logClosers []func() error // A fault may have kept the head from closing its logs.
 }
 
@@ -230,6 +230,7 @@ func (h *history) unusualRequest() {
 	switch h.rng.IntN(10) {
 	case 0: // The samples exceed a page of the WAL.
 		for i := range int64(3600) {
+			// 24 series have 150 samples each, 3 ms apart and newest first.
 			points = append(points, point{named("__name__", fmt.Sprint("bulk", i/150)), h.now - i%150*3})
 		}
 	case 1: // The labels exceed a page of the WAL, and a frame of the checkpoint.
@@ -321,7 +322,9 @@ func (h *history) cut(before int64) {
 	sent := len(h.sent)
 	if !h.maintain(func() error { return h.head.Cut(h.t.Context(), opts) }) {
 		h.cutInterrupted = true
-	} else if len(h.sent) == sent {
+		return
+	}
+	if len(h.sent) == sent { // Samples that arrive during the cut may stay.
 		require.GreaterOrEqual(h.t, h.head.Stats().Times.Min, before, "the cut has left samples behind")
 	}
 }

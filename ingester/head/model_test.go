@@ -14,7 +14,7 @@ type model struct {
 	t        *testing.T
 	want     map[point]*expected
 	lossy    bool         // A fault may have destroyed samples.
-	reported []head.Range // As lost.
+	reported []head.Range // The ranges that the head has reported as lost.
 }
 
 type expected struct {

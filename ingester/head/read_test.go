@@ -252,6 +252,7 @@ func TestConcurrentUse(t *testing.T) {
 	request := func(i int64) (points []point) {
 		for _, metric := range metricNames[2:6] {
 			name := named("__name__", metric, "pod", strconv.FormatInt(i/30%5, 10))
+			// Each series gets a current sample and a late one.
 			points = append(points, point{name, i * interval}, point{name, i*interval - chunkRange - 1})
 		}
 		return points
@@ -274,7 +275,7 @@ func TestConcurrentUse(t *testing.T) {
 	}
 	h, err := head.Open(t.Context(), dir, opts)
 	require.NoError(t, err)
-	var committed atomic.Int64 // A number of requests.
+	var committed atomic.Int64 // How many of the requests have been committed at least once.
 	read := func() error {
 		n := committed.Load()
 		got, err := readAndClose(h.Snapshot(head.AllTime()))
