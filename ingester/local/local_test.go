@@ -123,7 +123,8 @@ func readTSDB(t *testing.T, db testDB, req source.Request) []string {
 
 func format(t *testing.T, all []storage.Series) (lines []string) {
 	for _, s := range all {
-		line, it := []byte(s.Labels().String()), s.Iterator(nil)
+		line := []byte(s.Labels().String())
+		it := s.Iterator(nil)
 		for it.Next() != chunkenc.ValNone {
 			at, v := it.At()
 			line = fmt.Append(line, " ", at, v)
@@ -139,15 +140,20 @@ func TestScanMatchesTSDB(t *testing.T) {
 	db := openDB(t)
 	// The caches hold everything, only part of it, and nothing.
 	caches := []*Cache{NewCache(1 << 20), NewCache(20_000), NewCache(0)}
+	ranges := []head.Range{
+		{Min: 0, Max: math.MaxInt64},
+		{Min: hour, Max: 3 * hour},            // Parts of both blocks.
+		{Min: 4*hour + minute, Max: 6 * hour}, // Only the head.
+	}
 	compare := func() {
-		for _, r := range [][2]int64{{0, math.MaxInt64}, {hour, 3 * hour}, {4*hour + minute, 6 * hour}} {
+		for _, r := range ranges {
 			for _, selector := range []string{
 				`temp`, `{UUID=~"1.*"}`, `temp{pod!="0", UUID!~"1.*", other=""}`, `{UUID=~"1|2", pod=~"1|3|"}`,
 				`{__name__=~"temp|power", pod=~".+"}`,
 			} {
 				m, err := parser.NewParser(parser.Options{}).ParseMetricSelector(selector)
 				require.NoError(t, err)
-				req := scantest.Request("", r[0], r[1], m...)
+				req := scantest.Request("", r.Min, r.Max, m...)
 				want := readTSDB(t, db, req)
 				require.NotEmpty(t, want)
 				for _, cache := range caches {
@@ -240,8 +246,10 @@ func TestFullCacheKeepsMostEntries(t *testing.T) {
 		return len(seen) - before
 	}
 	large := NewCache(1 << 20)
-	all, small, misses := query(large), NewCache(large.Size()*19/20), 0
-	query(small)
+	all := query(large)
+	small := NewCache(large.Size() * 19 / 20) // It has room for 95% of the entries.
+	misses := 0
+	query(small) // Fills the cache.
 	for range 10 {
 		misses += query(small)
 	}
@@ -259,8 +267,10 @@ func TestRangesOfIDsPartitionSeries(t *testing.T) {
 	whole, err := src.Scan(t.Context(), req)
 	require.NoError(t, err)
 	defer whole.Close()
-	bound, streamed := whole.Summary().Quantiles[20], 0
-	for _, req.Within = range []source.IDRange{{To: &bound}, {From: &bound}} {
+	bound := whole.Summary().Quantiles[20]
+	streamed := 0
+	for _, ids := range []source.IDRange{{To: &bound}, {From: &bound}} {
+		req.Within = ids
 		sel, err := src.Scan(t.Context(), req)
 		require.NoError(t, err)
 		require.Less(t, sel.Summary().Series, 180)
@@ -290,7 +300,7 @@ func TestLabelRequestsDecodeFewSeries(t *testing.T) {
 	req.LabelsOnly = true
 	req.Limit = 10
 	require.Len(t, read(t, src, req), 10)
-	require.Equal(t, 11, src.Cache.numEntries())
+	require.Equal(t, 11, src.Cache.numEntries(), "one series beyond the limit reveals the truncation")
 }
 
 func TestPace(t *testing.T) {
@@ -307,7 +317,10 @@ func TestPace(t *testing.T) {
 		require.NoError(t, sel.find(t.Context()))
 		return sel
 	}
-	const unknown, empty = int64(-1), int64(0)
+	const (
+		unknown = int64(-1)
+		empty   = int64(0)
+	)
 	// step returns the interval at which the series is known to have been scraped in [from, to).
 	step := func(sel *selection, from, to int64) int64 {
 		pace, known := sel.Pace(source.Ref{}, from, to-1)
