@@ -43,6 +43,8 @@ func TestResponsesMatchPrometheus(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("power", base, until, "gpu", "0"))
 	text, err := os.ReadFile("testdata/api.txt")
 	require.NoError(t, err)
+
+	// Lines alternate between a request and its expected response.
 	var request string
 	for line := range strings.Lines(string(text)) {
 		line = strings.TrimSpace(line)
@@ -53,9 +55,11 @@ func TestResponsesMatchPrometheus(t *testing.T) {
 			request = line
 			continue
 		}
-		target, tenant := request, testTenant
+		target := request
+		tenant := testTenant
 		if other, ok := strings.CutPrefix(request, "empty "); ok {
-			target, tenant = other, "empty"
+			target = other
+			tenant = "empty"
 		}
 		path, query, _ := strings.Cut(target, "?")
 		form, err := url.ParseQuery(query)
@@ -65,7 +69,9 @@ func TestResponsesMatchPrometheus(t *testing.T) {
 			if method == http.MethodPost && resp.Code == http.StatusMethodNotAllowed {
 				continue
 			}
-			if got := strings.TrimSpace(fmt.Sprint(resp.Code, " ", strings.ReplaceAll(resp.Body, "\n", "␤"))); got != line {
+			body := strings.ReplaceAll(resp.Body, "\n", "␤")
+			got := strings.TrimSpace(fmt.Sprint(resp.Code, " ", body))
+			if got != line {
 				t.Errorf("%s %s:\n got %s\nwant %s", method, request, got, line)
 			}
 		}
@@ -94,7 +100,8 @@ func TestSearchIncludesMetadata(t *testing.T) {
 	require.Equal(t, want, s.Get(path, form).Body)
 	require.Equal(t, want, s.Do(http.MethodPost, path, form).Body)
 	require.Contains(t, s.Do(http.MethodGet, path, form, "X-Scope-OrgID", "other").Body, `{"results":[]}`)
-	form["include_score"], form["search[]"] = []string{"true"}, []string{"a", "w"}
+	form["include_score"] = []string{"true"}
+	form["search[]"] = []string{"a", "w"}
 	require.Contains(t, s.Get(path, form).Body, `{"name":"lat_bucket","score":0.4995,"type":"histogram"}`)
 
 	s.Ingester.FailWith(series.Errorf(series.Unavailable, "ingester is starting"))
@@ -166,7 +173,8 @@ up{job="a",instance=""} 2 %[3]d
 	var family dto.MetricFamily
 	decoder := expfmt.NewDecoder(strings.NewReader(resp.Body), expfmt.NewFormat(expfmt.TypeProtoDelim))
 	require.NoError(t, decoder.Decode(&family))
-	got, floats := family.Metric[0].Histogram, native.ToFloat(nil)
+	got := family.Metric[0].Histogram
+	floats := native.ToFloat(nil)
 	require.Equal(t, dto.MetricType_HISTOGRAM, family.GetType())
 	require.Equal(t, floats.PositiveBuckets, got.PositiveCount)
 	require.Equal(t, floats.NegativeBuckets, got.NegativeCount)
@@ -180,7 +188,8 @@ up{job="a",instance=""} 2 %[3]d
 	s.Listen(func(c *querier.Config, o *querier.Options) {
 		c.IngesterRetention = 6 * time.Hour
 		o.Now = func() time.Time { return time.UnixMilli(now) }
-		o.Bucket, o.Registerer = queriertest.UnavailableBucket{Bucket: o.Bucket}, nil
+		o.Bucket = queriertest.UnavailableBucket{Bucket: o.Bucket}
+		o.Registerer = nil
 	})
 	require.Equal(t, want, text(all))
 	s.Ingester.FailWith(series.Errorf(series.Unavailable, "ingester is starting"))
@@ -212,7 +221,7 @@ func (s slowIngesters) Labels(
 	return nil, nil, series.Errorf(series.Unavailable, "the connection was closed") // does not wrap the context's error
 }
 
-// seriesOf returns n series of the metric x that all read from it.
+// seriesOf returns n series of the metric x whose samples all come from the given iterator.
 func seriesOf(req source.Request, n int, it chunkenc.Iterator) (source.Selection, error) {
 	var names []source.Name
 	for i := range n {
@@ -252,7 +261,8 @@ func TestTimeoutAndCancellationStatus(t *testing.T) {
 	}
 
 	s.Listen(func(_ *querier.Config, o *querier.Options) {
-		o.Ingesters, o.Registerer = slowIngesters{o.Ingesters, &onRead}, nil
+		o.Ingesters = slowIngesters{o.Ingesters, &onRead}
+		o.Registerer = nil
 	})
 	form.Set("timeout", "0.1")
 	for _, path := range []string{"/api/v1/query", "/api/v1/query_range"} {

@@ -19,7 +19,8 @@ import (
 // newFuzzServer returns a server with samples in the bucket and in the ingester.
 func newFuzzServer(f *testing.F) *queriertest.Server {
 	s := queriertest.NewServer(f, func(c *querier.Config, _ *querier.Options) {
-		c.MaxMemory, c.Timeout = 16<<20, time.Second
+		c.MaxMemory = 16 << 20
+		c.Timeout = time.Second
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour, "job", "a"))
 	queriertest.Fill(f, s.Ingester.DB, queriertest.Gauge("x", base, base+2*hour, "job", "b"))

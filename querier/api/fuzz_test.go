@@ -17,10 +17,12 @@ import (
 // another format.
 func FuzzServeHTTP(f *testing.F) {
 	s := queriertest.NewServer(f, func(c *querier.Config, _ *querier.Options) {
-		c.MaxMemory, c.MaxBodyBytes, c.Timeout = 1<<20, 1<<16, time.Second
+		c.MaxMemory = 1 << 20
+		c.MaxBodyBytes = 1 << 16
+		c.Timeout = time.Second
 	})
 	queriertest.Fill(f, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "job", "a"))
-	for _, seed := range [][5]string{
+	for _, seed := range []struct{ method, path, query, body, tenant string }{
 		{"GET", "/api/v1/query", "query=x&time=1760047200", "", ""},
 		{"POST", "/api/v1/query_range", "", "query=rate(x[5m])&start=1&end=2&step=1", ""},
 		{"GET", "/api/v1/label/U__gpu_2e_uuid/values", "match[]=x&limit=1", "", testTenant},
@@ -34,7 +36,7 @@ func FuzzServeHTTP(f *testing.F) {
 		{"GET", "/api/v1/query_range", "query=x[5m:0.0001]&start=1&end=1&step=0.0001", "", ""},
 		{"GET", "/api/v1/query", "query=label_replace(x[1ms:1ms],\"a\",\"$1$1\",\"a\",\"(.*)\")", "", ""},
 	} {
-		f.Add(seed[0], seed[1], seed[2], seed[3], seed[4])
+		f.Add(seed.method, seed.path, seed.query, seed.body, seed.tenant)
 	}
 	f.Fuzz(func(t *testing.T, method, path, query, body, tenant string) {
 		r, err := http.NewRequest(method, "http://x/", strings.NewReader(body))
@@ -53,7 +55,8 @@ func FuzzServeHTTP(f *testing.F) {
 		}
 		var resp queriertest.Response
 		err = json.Unmarshal(w.Body.Bytes(), &resp)
-		if err != nil || resp.Status != "success" && resp.Status != "error" {
+		hasStatus := resp.Status == "success" || resp.Status == "error"
+		if err != nil || !hasStatus {
 			t.Errorf("%s %q?%q: got %d %q, want an API response: %v", method, path, query, w.Code, w.Body, err)
 		}
 	})

@@ -37,7 +37,9 @@ func TestEndpointsAndMethods(t *testing.T) {
 	instantForm := url.Values{"query": {"x"}, "time": {queriertest.Seconds(base + hour/2)}}
 	rangeForm := queriertest.RangeParams(base, base+hour, "query", "x", "step", "60")
 	match := url.Values{"match[]": {"x"}}
-	get, both, post := []string{"GET"}, []string{"GET", "POST"}, []string{"POST", "PUT"}
+	get := []string{"GET"}
+	both := []string{"GET", "POST"}
+	post := []string{"POST", "PUT"}
 	cases := []struct {
 		path    string
 		methods []string
@@ -88,14 +90,19 @@ func TestEndpointsAndMethods(t *testing.T) {
 					name, resp.Code, resp.Body, resp.Header.Get("Content-Type"), c.code)
 				continue
 			}
-			wantStatus := map[bool]string{true: "success", false: "error"}[c.code == 200]
+			wantStatus := "error"
+			if c.code == 200 {
+				wantStatus = "success"
+			}
 			if resp.Status != wantStatus {
 				t.Errorf("%s: status is %q, want %q", name, resp.Status, wantStatus)
 			}
 			data := string(resp.Data)
-			if whole, ok := strings.CutPrefix(c.data, "="); ok && data != whole {
+			whole, exact := strings.CutPrefix(c.data, "=")
+			if exact && data != whole {
 				t.Errorf("%s: data is %s, want %s", name, data, whole)
-			} else if !ok && !strings.Contains(data, c.data) {
+			}
+			if !exact && !strings.Contains(data, c.data) {
 				t.Errorf("%s: data is %.300s, want %s in it", name, data, c.data)
 			}
 		}
@@ -106,7 +113,8 @@ func TestEndpointsAndMethods(t *testing.T) {
 			if !slices.Contains(c.methods, "POST") {
 				break
 			}
-			inURL, inBody := url.Values{name: c.form[name]}, maps.Clone(c.form)
+			inURL := url.Values{name: c.form[name]}
+			inBody := maps.Clone(c.form)
 			inBody.Del(name)
 			want := s.Do("POST", prefix+c.path, c.form)
 			resp := s.Do("POST", prefix+c.path+"?"+inURL.Encode(), inBody)
@@ -213,21 +221,27 @@ func TestMetadataParameters(t *testing.T) {
 func TestTenantIsolation(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
-	cases := map[string]struct {
+	cases := []struct {
+		name   string
 		header []string
 		code   int
 		data   string
 	}{
-		"owning tenant":  {[]string{"X-Scope-OrgID", testTenant}, 200, `["x"]`},
-		"other tenant":   {[]string{"X-Scope-OrgID", "other"}, 200, `[]`},
-		"path traversal": {[]string{"X-Scope-OrgID", "../fleet"}, 400, ``},
-		"two tenants":    {[]string{"X-Scope-OrgID", testTenant, "X-Scope-OrgID", "other"}, 400, ``},
+		{"owning tenant", []string{"X-Scope-OrgID", testTenant}, 200, `["x"]`},
+		{"other tenant", []string{"X-Scope-OrgID", "other"}, 200, `[]`},
+		{"path traversal", []string{"X-Scope-OrgID", "../fleet"}, 400, ``},
+		{"two tenants", []string{"X-Scope-OrgID", testTenant, "X-Scope-OrgID", "other"}, 400, ``},
 	}
-	for name, c := range cases {
-		resp := s.Do("GET", "/api/v1/label/__name__/values", nil, c.header...)
-		if resp.Code != c.code || string(resp.Data) != c.data || c.code != 200 && resp.ErrorType != "bad_data" {
-			t.Errorf("%s: got %d %s, want %d %s", name, resp.Code, resp.Body, c.code, c.data)
-		}
+	for _, c := range cases {
+		t.Run(c.name, func(t *testing.T) {
+			s.T = t
+			resp := s.Do("GET", "/api/v1/label/__name__/values", nil, c.header...)
+			require.Equal(t, c.code, resp.Code, resp.Body)
+			require.Equal(t, c.data, string(resp.Data))
+			if c.code != 200 {
+				require.Equal(t, "bad_data", resp.ErrorType)
+			}
+		})
 	}
 }
 
@@ -253,8 +267,8 @@ func TestErrorStatusCodes(t *testing.T) {
 			"/metadata", "/status/tsdb",
 		} {
 			resp := s.Get("/api/v1"+path, form)
-			hasMessage := strings.Contains(resp.Error, c.err.Error())
-			if resp.Code != c.code || resp.Status != "error" || !hasMessage && c.errorType != "timeout" {
+			messageOK := c.errorType == "timeout" || strings.Contains(resp.Error, c.err.Error())
+			if resp.Code != c.code || resp.Status != "error" || !messageOK {
 				t.Errorf("%s, %s: got %d %s, want %d with %q", path, c.name, resp.Code, resp.Body, c.code, c.err)
 			}
 			exact := path == "/query" || path == "/query_range" || path == "/series"
@@ -267,53 +281,64 @@ func TestErrorStatusCodes(t *testing.T) {
 
 func TestLimits(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.MaxMemory, c.MaxSeries, c.MaxLabels = 384<<10, 3, 3
+		c.MaxMemory = 384 << 10
+		c.MaxSeries = 3
+		c.MaxLabels = 3
 	})
 	for i := range 4 {
 		pairs := []string{"i", fmt.Sprint(i), fmt.Sprintf("l%d", i), "v"}
 		queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, pairs...))
 	}
-	cases := map[string]struct {
+	cases := []struct {
+		name      string
 		path      string
 		form      url.Values
 		code      int
 		errorType string
 		text      string
 	}{
-		"few samples": {"/query", url.Values{"query": {"x"}, "time": {queriertest.Seconds(base)}}, 200, "", ""},
-		"too many samples": {
+		{"few samples", "/query", url.Values{"query": {"x"}, "time": {queriertest.Seconds(base)}}, 200, "", ""},
+		{
+			"too many samples",
 			"/query_range", queriertest.RangeParams(base, base+hour, "query", "x", "step", "0.4"),
 			422, "execution", "--query.max-memory",
 		},
-		"too many points": {
+		{
+			"too many points",
 			"/query_range", queriertest.RangeParams(0, 99_999_000, "query", "x", "step", "1"),
 			400, "bad_data", "11,000",
 		},
-		"few series":        {"/series", url.Values{"match[]": {`x{i!="3"}`}}, 200, "", ""},
-		"too many series":   {"/series", url.Values{"match[]": {"x"}}, 422, "execution", "more than 3 series"},
-		"series with limit": {"/series", url.Values{"match[]": {"x"}, "limit": {"2"}}, 200, "", ""},
-		"too many values":   {"/label/i/values", nil, 422, "execution", "4 values of label i"},
-		"values with limit": {"/label/i/values", url.Values{"limit": {"2"}}, 200, "", ""},
-		"too many names":    {"/labels", nil, 422, "execution", "6 label names"},
-		"tiny timeout": {
+		{"few series", "/series", url.Values{"match[]": {`x{i!="3"}`}}, 200, "", ""},
+		{"too many series", "/series", url.Values{"match[]": {"x"}}, 422, "execution", "more than 3 series"},
+		{"series with limit", "/series", url.Values{"match[]": {"x"}, "limit": {"2"}}, 200, "", ""},
+		{"too many values", "/label/i/values", nil, 422, "execution", "4 values of label i"},
+		{"values with limit", "/label/i/values", url.Values{"limit": {"2"}}, 200, "", ""},
+		{"too many names", "/labels", nil, 422, "execution", "6 label names"},
+		{
+			"tiny timeout",
 			"/query", url.Values{"query": {"x"}, "timeout": {"0.000000001"}}, 503, "timeout", "timed out",
 		},
-		"negative timeout": {"/query", url.Values{"query": {"x"}, "timeout": {"-1"}}, 400, "bad_data", "positive"},
-		"invalid PromQL":   {"/query", url.Values{"query": {"x{"}}, 400, "bad_data", "parse error"},
-		"no query":         {"/query", nil, 400, "bad_data", ""},
-		"20 kB body": {
+		{"negative timeout", "/query", url.Values{"query": {"x"}, "timeout": {"-1"}}, 400, "bad_data", "positive"},
+		{"invalid PromQL", "/query", url.Values{"query": {"x{"}}, 400, "bad_data", "parse error"},
+		{"no query", "/query", nil, 400, "bad_data", ""},
+		{
+			"20 kB body",
 			"POST /query", url.Values{"query": {"x + " + strings.Repeat(" ", 20_000) + "x"}}, 200, "", "",
 		},
 	}
-	for name, c := range cases {
-		method, path := "GET", c.path
-		if after, ok := strings.CutPrefix(c.path, "POST "); ok {
-			method, path = "POST", after
-		}
-		resp := s.Do(method, "/api/v1"+path, c.form)
-		if resp.Code != c.code || resp.ErrorType != c.errorType || !strings.Contains(resp.Error, c.text) {
-			t.Errorf("%s: got %d %s, want %d %s with %q", name, resp.Code, resp.Body, c.code, c.errorType, c.text)
-		}
+	for _, c := range cases {
+		t.Run(c.name, func(t *testing.T) {
+			s.T = t
+			method := "GET"
+			path, isPost := strings.CutPrefix(c.path, "POST ")
+			if isPost {
+				method = "POST"
+			}
+			resp := s.Do(method, "/api/v1"+path, c.form)
+			require.Equal(t, c.code, resp.Code, resp.Body)
+			require.Equal(t, c.errorType, resp.ErrorType)
+			require.Contains(t, resp.Error, c.text)
+		})
 	}
 }
 
@@ -356,7 +381,8 @@ func TestMaxBodyBytes(t *testing.T) {
 
 func TestDisconnectFreesConcurrencyLimit(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.MaxConcurrent, c.MaxWait = 1, time.Millisecond
+		c.MaxConcurrent = 1
+		c.MaxWait = time.Millisecond
 	})
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	entered := make(chan struct{})
@@ -395,7 +421,8 @@ func TestDisconnectFreesConcurrencyLimit(t *testing.T) {
 
 func TestQueuedQueryRuns(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.MaxConcurrent, c.MaxWait = 1, time.Minute
+		c.MaxConcurrent = 1
+		c.MaxWait = time.Minute
 	})
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour))
 	entered := make(chan struct{})
@@ -424,7 +451,9 @@ func TestQueuedQueryRuns(t *testing.T) {
 // A client that stops reading its response must be disconnected, so that it does not block other queries.
 func TestWriteTimeout(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.MaxConcurrent, c.MaxWait, c.WriteTimeout = 1, time.Minute, time.Second
+		c.MaxConcurrent = 1
+		c.MaxWait = time.Minute
+		c.WriteTimeout = time.Second
 	})
 	// The response is about 20 MB, more than the socket buffers can hold.
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
@@ -468,7 +497,8 @@ func TestSubmillisecondStep(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
 	for step, code := range map[string]int{"0.0001": 400, "1e-9": 400, "0.001": 200, "1ms": 200, "0.0015": 200} {
 		resp := s.QueryRange("vector(1)", 1000, 1000, step)
-		if resp.Code != code || code == 400 && !strings.Contains(resp.Error, `invalid parameter "step"`) {
+		blamesStep := strings.Contains(resp.Error, `invalid parameter "step"`)
+		if resp.Code != code || (code == 400 && !blamesStep) {
 			t.Errorf("step %s: got %d %s, want %d", step, resp.Code, resp.Body, code)
 		}
 	}

@@ -38,7 +38,10 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 	at := func() int64 { return times[rng.IntN(len(times))] }
 	value := func() float64 {
 		if rng.IntN(2) == 0 {
-			return float64(rng.Int64N(int64(math.Pow10(1+rng.IntN(17))))) / math.Pow10(rng.IntN(5))
+			digits := 1 + rng.IntN(17)
+			mantissa := rng.Int64N(int64(math.Pow10(digits)))
+			decimals := rng.IntN(5)
+			return float64(mantissa) / math.Pow10(decimals)
 		}
 		return values[rng.IntN(len(values))]
 	}
@@ -48,14 +51,19 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 		for range rng.IntN(4) {
 			vector = append(vector, promql.Sample{Metric: metric(), T: at(), F: value()})
 			s := promql.Series{Metric: metric()}
-			for range rng.IntN(4) + 9000*max(0, 5-i) { // some results span several writes
+			numPoints := rng.IntN(4)
+			if i < 5 { // The first results span several writes.
+				numPoints += 9000 * (5 - i)
+			}
+			for range numPoints {
 				s.Floats = append(s.Floats, promql.FPoint{T: at(), F: value()})
 			}
 			matrix = append(matrix, s)
 		}
 		if i%10 == 0 && len(vector) > 0 {
 			h := &histogram.FloatHistogram{Count: 1, Sum: 2}
-			vector[0].H, matrix[0].Histograms = h, slices.Repeat([]promql.HPoint{{H: h}}, 1+i)
+			vector[0].H = h
+			matrix[0].Histograms = slices.Repeat([]promql.HPoint{{H: h}}, 1+i)
 		}
 		for _, result := range []parser.Value{
 			vector, matrix, promql.Scalar{T: at(), V: value()}, promql.String{V: `"result":[]`},
@@ -80,12 +88,14 @@ func TestJSONMatchesPrometheus(t *testing.T) {
 }
 
 func BenchmarkJSON(b *testing.B) {
-	matrix, rng := make(promql.Matrix, 100), rand.New(rand.NewPCG(1, 2))
+	matrix := make(promql.Matrix, 100)
+	rng := rand.New(rand.NewPCG(1, 2))
+	divisors := []float64{1000, 1, 7} // Values with three decimals, with none, and with full precision.
 	for i := range matrix {
 		matrix[i].Metric = labels.FromStrings("__name__", "util", "cluster", "a", "UUID", "GPU-c0ffee",
 			"node", "gpu-node-17")
 		for k := range int64(720) {
-			p := promql.FPoint{T: 1760059800000 + k*120_000, F: float64(rng.IntN(100_000)) / []float64{1000, 1, 7}[i%3]}
+			p := promql.FPoint{T: 1760059800000 + k*120_000, F: float64(rng.IntN(100_000)) / divisors[i%3]}
 			matrix[i].Floats = append(matrix[i].Floats, p)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -85,13 +86,16 @@ func TestActiveQueriesAndCancellation(t *testing.T) {
 func TestSlowClient(t *testing.T) {
 	pool := budget.NewPool(100 << 20)
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {
-		c.MaxConcurrent, c.WriteTimeout, opts.Memory = 1, time.Hour, pool
+		c.MaxConcurrent = 1
+		c.WriteTimeout = time.Hour
+		opts.Memory = pool
 	})
 	for i := range 3 {
 		startQuery(t, s, largeQuery)
-		awaitStates(t, s, strings.Fields(strings.Repeat("sending ", i+1))...)
+		awaitStates(t, s, slices.Repeat([]string{"sending"}, i+1)...)
 	}
-	require.InDelta(t, 16*864_000, activeQueries(t, s)[0].MemoryBytes, 2<<20)
+	const bytesPerPoint = 16
+	require.InDelta(t, bytesPerPoint*864_000, activeQueries(t, s)[0].MemoryBytes, 2<<20)
 	require.Equal(t, "1", s.Value("vector(1)", base))
 
 	pool.SetLimit(50 << 20)
@@ -108,7 +112,10 @@ func TestSlowClient(t *testing.T) {
 func TestFloodDoesNotBlockOtherTenants(t *testing.T) {
 	pool := budget.NewPool(100 << 20)
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {
-		c.MaxConcurrent, c.MaxWait, c.WriteTimeout, opts.Memory = 1, time.Hour, time.Hour, pool
+		c.MaxConcurrent = 1
+		c.MaxWait = time.Hour
+		c.WriteTimeout = time.Hour
+		opts.Memory = pool
 	})
 	requireOtherRuns := func() {
 		t.Helper()
@@ -118,7 +125,7 @@ func TestFloodDoesNotBlockOtherTenants(t *testing.T) {
 	}
 	for i := range 3 {
 		startQuery(t, s, largeQuery)
-		awaitStates(t, s, strings.Fields(strings.Repeat("sending ", i+1))...)
+		awaitStates(t, s, slices.Repeat([]string{"sending"}, i+1)...)
 	}
 	pool.SetLimit(pool.Used())
 	require.Equal(t, http.StatusServiceUnavailable, s.Query("count_over_time(vector(1)[1d:1s])", base).Code)
@@ -136,7 +143,9 @@ func TestTenantQueryLimits(t *testing.T) {
 	pool := budget.NewPool(1 << 30)
 	pool.Limits = func(string) *tenant.Limits { return current.Load() }
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {
-		c.MaxWait, c.WriteTimeout, opts.Memory = time.Millisecond, time.Hour, pool
+		c.MaxWait = time.Millisecond
+		c.WriteTimeout = time.Hour
+		opts.Memory = pool
 	})
 	running := startQuery(t, s, endlessQuery)
 	awaitStates(t, s, "running")
@@ -164,7 +173,8 @@ func TestTenantQueryLimits(t *testing.T) {
 
 func TestPreemptedQueryIsRetryable(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxConcurrent = 1 })
-	result, queued := make(chan queriertest.Response), make(chan queriertest.Response)
+	result := make(chan queriertest.Response)
+	queued := make(chan queriertest.Response)
 	go func() { result <- s.Query(endlessQuery, base) }()
 	awaitStates(t, s, "running")
 	go func() { queued <- s.Query("1", base) }()
@@ -179,7 +189,8 @@ func TestPreemptedQueryIsRetryable(t *testing.T) {
 
 func TestEveryEndpointHasABudget(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {
-		c.MaxMemory, opts.Now = 100<<10, func() time.Time { return time.UnixMilli(base) }
+		c.MaxMemory = 100 << 10
+		opts.Now = func() time.Time { return time.UnixMilli(base) }
 	})
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 200 {
@@ -248,7 +259,8 @@ func (l logLines) Write(p []byte) (int, error) {
 func TestSlowQueryLog(t *testing.T) {
 	lines := make(logLines, 10)
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {
-		c.SlowQueryThreshold, opts.Logger = time.Nanosecond, slog.New(slog.NewJSONHandler(lines, nil))
+		c.SlowQueryThreshold = time.Nanosecond
+		opts.Logger = slog.New(slog.NewJSONHandler(lines, nil))
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour))
 	require.Equal(t, http.StatusOK, s.QueryRange("sum(x)", base, base+hour, "60").Code)
@@ -266,7 +278,9 @@ func TestSlowQueryLog(t *testing.T) {
 func TestQueryOverMemoryLimitIsLogged(t *testing.T) {
 	lines := make(logLines, 10)
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {
-		c.MaxMemory, c.SlowQueryThreshold, opts.Logger = 2<<20, time.Hour, slog.New(slog.NewJSONHandler(lines, nil))
+		c.MaxMemory = 2 << 20
+		c.SlowQueryThreshold = time.Hour
+		opts.Logger = slog.New(slog.NewJSONHandler(lines, nil))
 	})
 	require.Equal(t, http.StatusUnprocessableEntity, s.Query(`label_join(vector(1), "", "")`, base).Code) // not logged
 	require.Contains(t, s.Query(largeQuery, base).Error, "subqueries")

@@ -56,11 +56,16 @@ func TestRemoteReadInvalidMatcher(t *testing.T) {
 // A few bytes of protobuf can decode into many messages, so they are counted first.
 func TestRemoteReadRequestSize(t *testing.T) {
 	s := queriertest.NewServer(t, nil)
-	query := func(fields []byte) []byte { return protowire.AppendBytes([]byte{0x0a}, fields) }
+	query := func(fields []byte) []byte {
+		return protowire.AppendBytes(protowire.AppendTag(nil, 1, protowire.BytesType), fields)
+	}
+	emptyMatcher := protowire.AppendBytes(protowire.AppendTag(nil, 3, protowire.BytesType), nil)
+	// The decoder truncates the field number 2^32+1 to 1, and so would take the field for a query.
+	overflowingTag := protowire.AppendVarint(nil, (1<<32|1)<<3|uint64(protowire.BytesType))
 	for want, encoded := range map[string][]byte{
 		"10001 queries":        bytes.Repeat(query(nil), 10_001),
-		"60000 label matchers": bytes.Repeat(query(bytes.Repeat([]byte{0x1a, 0}, 30_000)), 2),
-		"invalid field number": append(protowire.AppendVarint(nil, (1<<32|1)<<3|2), 0), // decodes as a query
+		"60000 label matchers": bytes.Repeat(query(bytes.Repeat(emptyMatcher, 30_000)), 2),
+		"invalid field number": protowire.AppendBytes(overflowingTag, nil),
 	} {
 		body := bytes.NewReader(snappy.Encode(nil, encoded))
 		response, err := http.Post(s.URL+"/api/v1/read", "application/x-protobuf", body)
@@ -77,30 +82,19 @@ func TestRemoteReadPortableEncodings(t *testing.T) {
 	s.Upload(queriertest.Gauge("x", base, base+hour))
 	// With start timestamps, the head uses chunk encodings that Prometheus versions before 3.14 cannot read.
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		add := func(name string, at int64, v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) {
+			_, err := app.Append(0, labels.FromStrings("__name__", name), base, at, v, h, fh, storage.AppendV2Options{})
+			require.NoError(t, err)
+		}
 		for at := base + hour/2; at < base+2*hour; at += step {
 			n := (at - base) / step
 			h := tsdbutil.GenerateTestHistogram(n)
-			for name, f := range map[string]func(ls labels.Labels) error{
-				"x": func(ls labels.Labels) error {
-					_, err := app.Append(0, ls, base, at, 1, nil, nil, storage.AppendV2Options{})
-					return err
-				},
-				"h": func(ls labels.Labels) error {
-					_, err := app.Append(0, ls, base, at, 0, h, nil, storage.AppendV2Options{})
-					return err
-				},
-				"fh": func(ls labels.Labels) error {
-					_, err := app.Append(0, ls, base, at, 0, nil, h.ToFloat(nil), storage.AppendV2Options{})
-					return err
-				},
-			} {
-				if err := f(labels.FromStrings("__name__", name)); err != nil {
-					t.Fatal(err)
-				}
-			}
+			add("x", at, 1, nil, nil)
+			add("h", at, 0, h, nil)
+			add("fh", at, 0, nil, h.ToFloat(nil))
 		}
 	})
-	want := map[string]int{"x": 240, "h": 180, "fh": 180}
+	want := map[string]int{"x": 240, "h": 180, "fh": 180} // Two hours of x, and 90 minutes of the others.
 
 	response, body := s.RemoteRead(base, base+2*hour, prompb.ReadRequest_SAMPLES)
 	if response.StatusCode != 200 {
@@ -131,11 +125,11 @@ func TestRemoteReadPortableEncodings(t *testing.T) {
 	last := map[string]int64{}
 	for {
 		var frame prompb.ChunkedReadResponse
-		if err := stream.NextProto(&frame); errors.Is(err, io.EOF) {
+		err := stream.NextProto(&frame)
+		if errors.Is(err, io.EOF) {
 			break
-		} else if err != nil {
-			t.Fatal(err)
 		}
+		require.NoError(t, err)
 		for _, series := range frame.ChunkedSeries {
 			name := series.Labels[0].Value
 			for _, c := range series.Chunks {
@@ -195,7 +189,10 @@ func (c *slowClient) WriteHeader(code int) { c.code = code }
 
 func (c *slowClient) Flush() {}
 
-func (c *slowClient) SetWriteDeadline(d time.Time) error { c.deadline = d; return nil }
+func (c *slowClient) SetWriteDeadline(d time.Time) error {
+	c.deadline = d
+	return nil
+}
 
 func (c *slowClient) Write(p []byte) (int, error) {
 	c.writes++
@@ -235,7 +232,8 @@ func manySeries(app storage.AppenderV2) {
 // A client that reads slowly must not keep a head querier open indefinitely.
 func TestRemoteReadSlowClient(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.Timeout, c.WriteTimeout = 100*time.Millisecond, time.Hour
+		c.Timeout = 100 * time.Millisecond
+		c.WriteTimeout = time.Hour
 	})
 	queriertest.Fill(t, s.Ingester.DB, manySeries)
 	stalled := &slowClient{read: func(c *slowClient) error {

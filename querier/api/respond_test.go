@@ -24,18 +24,28 @@ func (r *deadlineRecorder) SetWriteDeadline(t time.Time) error {
 
 // A query can be preempted after it has produced its result, but before it has written the first byte.
 func TestPreemptionBeforeFirstWrite(t *testing.T) {
-	for code, aborted := range map[int]bool{http.StatusOK: true, http.StatusServiceUnavailable: false} {
-		ctx, b, err := budget.NewPool(1<<20).Admit(context.Background(), 1<<20)
-		require.NoError(t, err)
-		recorder := &deadlineRecorder{ResponseRecorder: httptest.NewRecorder()}
-		w := newDeadlineWriter(recorder, time.Hour)
-		stop := w.abortOnPreemption(ctx)
-		b.Preempt()
-		stop()
-		w.WriteHeader(code)
-		_, err = w.Write([]byte("{}"))
-		require.NoError(t, err)
-		require.Equal(t, aborted, !recorder.deadline.After(time.Now()), "status %d", code)
-		b.Close()
+	cases := []struct {
+		name    string
+		code    int
+		aborted bool
+	}{
+		{name: "a result is aborted", code: http.StatusOK, aborted: true},
+		{name: "an error is still sent", code: http.StatusServiceUnavailable, aborted: false},
+	}
+	for _, c := range cases {
+		t.Run(c.name, func(t *testing.T) {
+			ctx, b, err := budget.NewPool(1<<20).Admit(context.Background(), 1<<20)
+			require.NoError(t, err)
+			recorder := &deadlineRecorder{ResponseRecorder: httptest.NewRecorder()}
+			w := newDeadlineWriter(recorder, time.Hour)
+			stop := w.abortOnPreemption(ctx)
+			b.Preempt()
+			stop()
+			w.WriteHeader(c.code)
+			_, err = w.Write([]byte("{}"))
+			require.NoError(t, err)
+			require.Equal(t, c.aborted, !recorder.deadline.After(time.Now()))
+			b.Close()
+		})
 	}
 }
