@@ -77,7 +77,8 @@ func TestBudgetErrorAbortsQuery(t *testing.T) {
 	errOverBudget := series.Errorf(series.Limited, "%w: 7 bytes", budget.ErrExceeded)
 	fx.fakes[2].err = errOverBudget
 	ctx := t.Context()
-	for _, fx.partial = range []bool{false, true} {
+	for _, partial := range []bool{false, true} {
+		fx.partial = partial
 		fx.fakes[2].failAfter = 1
 		_, _, err := fx.query(ctx, eq("__name__", "m"))
 		require.ErrorIs(t, err, budget.ErrExceeded, "in the middle of a stream")
@@ -98,7 +99,11 @@ func TestExemplarsDeduplicated(t *testing.T) {
 		return exemplar.Exemplar{Labels: labels.FromStrings("trace_id", "1"), Ts: 1, Value: value}
 	}
 	for i, f := range fx.fakes {
-		f.exemplars = []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{x(1), x(2)}[:2-i/2]}}
+		stored := []exemplar.Exemplar{x(1), x(2)}
+		if i == 2 { // The last replica has missed one.
+			stored = stored[:1]
+		}
+		f.exemplars = []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: stored}}
 	}
 	got, err := fx.nonSelectCalls(t.Context())["exemplars"]()
 	require.NoError(t, err)

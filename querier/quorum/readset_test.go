@@ -53,7 +53,12 @@ func seedMatcher(k int) *labels.Matcher {
 // Two of three replicas cover every acknowledged sample. With zones, a read skips one whole zone.
 func TestMinimalReadSet(t *testing.T) {
 	cases := []struct{ members, zones, maxQueried int }{
-		{3, 1, 2}, {3, 3, 2}, {6, 3, 4}, {12, 3, 8}, {48, 3, 32}, {12, 1, 11},
+		{members: 3, zones: 1, maxQueried: 2},
+		{members: 3, zones: 3, maxQueried: 2},
+		{members: 6, zones: 3, maxQueried: 4},
+		{members: 12, zones: 3, maxQueried: 8},
+		{members: 48, zones: 3, maxQueried: 32},
+		{members: 12, zones: 1, maxQueried: 11},
 	}
 	if testing.Short() {
 		cases = cases[:3]
@@ -114,6 +119,9 @@ func TestMinimalReadSet(t *testing.T) {
 func TestMinimalReadSetSingleFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fail := errors.New("disk failure")
+		modes := []string{
+			"unavailable", "fails", "fails mid-stream", "fails mid-stream", "hangs", "hangs mid-stream", "healthy",
+		}
 		runs := uint64(80)
 		if testing.Short() {
 			runs = 8
@@ -133,7 +141,8 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 					missing = append(missing, rnd.IntN(4))
 				}
 				keys := slots.DefaultKeys()
-				slot, replica := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(text))), 0
+				slot := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(text)))
+				replica := 0
 				for i, m := range fx.view.Members {
 					if m.Held.Has(slot) {
 						for at, p := range want[text] {
@@ -146,33 +155,32 @@ func TestMinimalReadSetSingleFailure(t *testing.T) {
 				}
 			}
 			victim := rnd.IntN(len(fx.fakes))
-			// The victim is unavailable (0), fails at once (1), fails mid-stream (2, 3), hangs at once (4), hangs
-			// mid-stream (5) or is healthy (6).
-			mode := seed % 7
+			mode := modes[seed%uint64(len(modes))]
 			switch mode {
-			case 0:
+			case "unavailable":
 				fx.setUnavailable(victim)
-			case 1:
+			case "fails":
 				fx.fakes[victim].err = fail
-			case 2, 3:
-				fx.fakes[victim].err, fx.fakes[victim].failAfter = fail, 1+rnd.IntN(5)
-			case 4:
+			case "fails mid-stream":
+				fx.fakes[victim].err = fail
+				fx.fakes[victim].failAfter = 1 + rnd.IntN(5)
+			case "hangs":
 				fx.fakes[victim].hang = make(chan struct{})
-			case 5:
-				fx.setTimeout(200 * time.Millisecond)
-				fx.fakes[victim].hang, fx.fakes[victim].hangAfter = make(chan struct{}), 1+rnd.IntN(10)
+			case "hangs mid-stream":
+				fx.fakes[victim].hang = make(chan struct{})
+				fx.fakes[victim].hangAfter = 1 + rnd.IntN(10)
 			}
 			if fx.fakes[victim].hang != nil { // a short timeout would make the other modes flaky
 				fx.setTimeout(200 * time.Millisecond)
 			}
 			for range 3 {
 				got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
-				require.NoError(t, err, "seed %d, mode %d", seed, mode)
+				require.NoError(t, err, "seed %d, mode %s", seed, mode)
 				require.Empty(t, warnings)
-				require.Equal(t, want, got, "seed %d, mode %d", seed, mode)
+				require.Equal(t, want, got, "seed %d, mode %s", seed, mode)
 			}
 			values, err := fx.labels(t.Context(), "node")
-			require.NoError(t, err, "seed %d, mode %d", seed, mode)
+			require.NoError(t, err, "seed %d, mode %s", seed, mode)
 			require.Len(t, values, 20)
 		}
 	})
@@ -196,6 +204,7 @@ func TestConflictQueriesStandby(t *testing.T) {
 			got, _, err := fx.query(t.Context(), eq("__name__", "m"), seedMatcher(k))
 			require.NoError(t, err)
 			require.Equal(t, want, got)
+			// The first attempt calls two replicas, and a retry calls all three.
 			require.Equal(t, 2+3*(fx.retries-before), fx.takeCalls())
 		}
 		require.NotZero(t, fx.retries)
@@ -241,7 +250,8 @@ func TestSlowIngesterAwaitedIfStandbyFails(t *testing.T) {
 				}
 				fx.fakes[dead].err = errors.New("connection refused")
 				release := make(chan struct{})
-				fx.fakes[slow].hang, fx.fakes[slow].hangAfter = release, dead*3
+				fx.fakes[slow].hang = release
+				fx.fakes[slow].hangAfter = dead * 3
 				time.AfterFunc(700*time.Millisecond, func() { close(release) })
 				got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
 				require.NoError(t, err, "%d is dead, %d slow", dead, slow)
@@ -275,7 +285,8 @@ func TestSuspectIngesterShortTimeout(t *testing.T) {
 			fx := newFixture(t, 3).withCurrentView()
 			fx.setTimeout(time.Hour)
 			fx.addSeries("m node-1 0", []point{{1, 7}})
-			fx.fakes[i].hang, fx.view.Members[i].Suspect = make(chan struct{}), true
+			fx.fakes[i].hang = make(chan struct{})
+			fx.view.Members[i].Suspect = true
 			got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 			require.NoError(t, err)
 			require.Len(t, got, 1)

@@ -28,8 +28,14 @@ func (fx *fixture) addSparseSeries() map[string][]point {
 
 // A query survives the loss of any one ingester in the middle of a stream. Losing two is never silent.
 func TestFailureInMidStream(t *testing.T) {
-	fail := func(f *fakeIngester) { f.err, f.failAfter = errors.New("connection reset"), 5 }
-	hang := func(f *fakeIngester) { f.hang, f.hangAfter = make(chan struct{}), 5 }
+	fail := func(f *fakeIngester) {
+		f.err = errors.New("connection reset")
+		f.failAfter = 5
+	}
+	hang := func(f *fakeIngester) {
+		f.hang = make(chan struct{})
+		f.hangAfter = 5
+	}
 	for name, inject := range map[string]func(*fakeIngester){"fails": fail, "hangs": hang} {
 		runWithFakeClock(t, name, func(t *testing.T) {
 			retries := 0
@@ -45,12 +51,14 @@ func TestFailureInMidStream(t *testing.T) {
 				retries += fx.retries
 
 				inject(fx.fakes[(victim+1)%3])
-				for _, fx.partial = range []bool{false, true} {
+				for _, partial := range []bool{false, true} {
+					fx.partial = partial
 					ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 					_, warnings, err = fx.query(ctx)
 					cancel()
 					require.NotErrorIs(t, err, replicas.ErrUnconfirmed)
-					require.True(t, err != nil || fx.partial && len(warnings) == 1)
+					warned := partial && len(warnings) == 1
+					require.True(t, err != nil || warned)
 				}
 			}
 			require.Equal(t, 2, retries, "only the standby's failure goes unnoticed")
@@ -65,7 +73,8 @@ func TestConcurrentStreamsKeepQuorum(t *testing.T) {
 		fx.addSparseSeries()
 		release := make(chan struct{})
 		for _, f := range fx.fakes {
-			f.hang, f.hangAfter = release, 1
+			f.hang = release
+			f.hangAfter = 1
 			f.cancelDelay = time.Second
 		}
 		sel, err := fx.store.Scan(t.Context(), fx.request())

@@ -1,7 +1,6 @@
 package quorum
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -71,7 +70,7 @@ func (f *fakeIngester) Scan(ctx context.Context, req source.Request) (source.Sel
 	var points pointLoader
 	for text := range f.series {
 		ls := f.parse(text)
-		if !slices.ContainsFunc(req.Selectors[0], func(m *labels.Matcher) bool { return !m.Matches(ls.Get(m.Name)) }) {
+		if matchesAll(ls, req.Selectors[0]) {
 			names = append(names, source.ParseName(series.AppendLabels(nil, ls)))
 			points = append(points, f.series[text])
 		}
@@ -83,6 +82,15 @@ func (f *fakeIngester) Scan(ctx context.Context, req source.Request) (source.Sel
 	f.open.Add(1)
 	list.OnClose = func() { f.open.Add(-1) }
 	return fakeSelection{list, f}, nil
+}
+
+func matchesAll(ls labels.Labels, matchers []*labels.Matcher) bool {
+	for _, m := range matchers {
+		if !m.Matches(ls.Get(m.Name)) {
+			return false
+		}
+	}
+	return true
 }
 
 func (f *fakeIngester) Labels(
@@ -103,7 +111,11 @@ func (f *fakeIngester) Labels(
 func (f *fakeIngester) Exemplars(
 	ctx context.Context, _ string, _, _ int64, _ ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
-	return f.exemplars, cmp.Or(f.err, f.wait(ctx))
+	waitErr := f.wait(ctx)
+	if f.err != nil {
+		return f.exemplars, f.err
+	}
+	return f.exemplars, waitErr
 }
 
 func (f *fakeIngester) Metadata(ctx context.Context, _, _ string) (map[string][]metadata.Metadata, error) {
@@ -148,7 +160,8 @@ type fakeSelection struct {
 }
 
 func (s fakeSelection) Streams(ctx context.Context, ids source.IDRange) []source.Stream {
-	join, n := source.NewJoin(s.List.Streams(ctx, ids)), 0
+	join := source.NewJoin(s.List.Streams(ctx, ids))
+	n := 0
 	return []source.Stream{func() (*source.Batch, error) {
 		if n == s.f.hangAfter {
 			if err := s.f.wait(ctx); err != nil {
@@ -158,8 +171,12 @@ func (s fakeSelection) Streams(ctx context.Context, ids source.IDRange) []source
 		if s.f.failAfter > 0 && n == s.f.failAfter {
 			return nil, s.f.err
 		}
-		if n++; !join.Next() {
-			return nil, cmp.Or(join.Err(), ctx.Err())
+		n++
+		if !join.Next() {
+			if err := join.Err(); err != nil {
+				return nil, err
+			}
+			return nil, ctx.Err()
 		}
 		c := join.Copies[0]
 		return &source.Batch{Metric: join.Metric, Table: c.Table, Refs: []source.Ref{c.Ref}}, ctx.Err()
@@ -200,11 +217,13 @@ func newFixture(t testing.TB, n int) *fixture {
 }
 
 func (fx *fixture) setTimeout(d time.Duration) {
-	fx.store.cfg.timeout, fx.store.timeouts = d, newTimeouts(d)
+	fx.store.cfg.timeout = d
+	fx.store.timeouts = newTimeouts(d)
 }
 
 func (fx *fixture) setUnavailable(i int) {
-	fx.view.Members[i].Ingester, fx.view.Members[i].Reason = nil, "unreachable"
+	fx.view.Members[i].Ingester = nil
+	fx.view.Members[i].Reason = "unreachable"
 }
 
 // request selects tenant "a"'s samples in [0, 100] ms.
@@ -234,7 +253,10 @@ func (fx *fixture) scan(ctx context.Context, req source.Request) (map[string][]p
 	defer sel.Close()
 	got, err := readPoints(ctx, sel)
 	warnings, statusErr := sel.Status()
-	return got, warnings, cmp.Or(err, statusErr)
+	if err != nil {
+		return got, warnings, err
+	}
+	return got, warnings, statusErr
 }
 
 func (fx *fixture) labels(ctx context.Context, name string) ([]string, error) {
@@ -295,7 +317,8 @@ func TestSlowIngesterAwaitedIfPeerHangs(t *testing.T) {
 			fx.setTimeout(time.Second)
 			fx.addSeries("m node-1 0", []point{{1, 7}})
 			slow := make(chan struct{})
-			fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].hang = slow, make(chan struct{})
+			fx.fakes[slowIdx].hang = slow
+			fx.fakes[(slowIdx+1)%3].hang = make(chan struct{})
 			fx.store.timeouts.markSlow(fx.view.Members[slowIdx].Name)
 			time.AfterFunc(300*time.Millisecond, func() { close(slow) }) // longer than shortTimeout
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -320,7 +343,8 @@ func TestSlowIngesterAwaitedIfPeerFails(t *testing.T) {
 				fx.setTimeout(200 * time.Millisecond)
 				fx.addSeries("m node-1 0", []point{{1, 7}})
 				slow := make(chan struct{})
-				fx.fakes[slowIdx].hang, fx.fakes[(slowIdx+1)%3].err = slow, errors.New("disk failure")
+				fx.fakes[slowIdx].hang = slow
+				fx.fakes[(slowIdx+1)%3].err = errors.New("disk failure")
 				time.AfterFunc(time.Second, func() { close(slow) }) // longer than the timeout
 				got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
 				require.NoError(t, err)
@@ -375,10 +399,13 @@ func TestMatchersPruneReadSet(t *testing.T) {
 func TestIngesterFailures(t *testing.T) {
 	fail := errors.New("disk failure")
 	faults := map[string]func(*fixture, int){
-		"unavailable":      func(fx *fixture, i int) { fx.setUnavailable(i) },
-		"fails":            func(fx *fixture, i int) { fx.fakes[i].err = fail },
-		"fails mid-stream": func(fx *fixture, i int) { fx.fakes[i].err, fx.fakes[i].failAfter = fail, 3 },
-		"hangs":            func(fx *fixture, i int) { fx.fakes[i].hang = make(chan struct{}) },
+		"unavailable": func(fx *fixture, i int) { fx.setUnavailable(i) },
+		"fails":       func(fx *fixture, i int) { fx.fakes[i].err = fail },
+		"fails mid-stream": func(fx *fixture, i int) {
+			fx.fakes[i].err = fail
+			fx.fakes[i].failAfter = 3
+		},
+		"hangs": func(fx *fixture, i int) { fx.fakes[i].hang = make(chan struct{}) },
 	}
 	for name, inject := range faults {
 		runWithFakeClock(t, name, func(t *testing.T) {
@@ -427,14 +454,15 @@ func TestIngesterFailures(t *testing.T) {
 			// Slots that still have a quorum are unaffected.
 			keys := slots.DefaultKeys()
 			for node := range 30 {
-				slot := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(fmt.Sprintf("m node-%d 0", node))))
-				both := fx.view.Members[1].Held.Has(slot) && fx.view.Members[2].Held.Has(slot)
+				text := fmt.Sprintf("m node-%d 0", node)
+				slot := keys.Slot("a", series.AppendLabels(nil, fx.fakes[0].parse(text)))
+				lostQuorum := fx.view.Members[1].Held.Has(slot) && fx.view.Members[2].Held.Has(slot)
 				got, _, err := fx.query(t.Context(), eq("cluster", "c"), eq("node", fmt.Sprintf("node-%d", node)))
 				if name != "fails mid-stream" { // a single series never reaches failAfter
-					require.Equal(t, both, err != nil, "node %d: %v", node, err)
+					require.Equal(t, lostQuorum, err != nil, "node %d: %v", node, err)
 				}
 				if err == nil {
-					require.Equal(t, map[string][]point{fmt.Sprintf("m node-%d 0", node): want[fmt.Sprintf("m node-%d 0", node)]}, got)
+					require.Equal(t, map[string][]point{text: want[text]}, got)
 				}
 			}
 		})
@@ -442,20 +470,30 @@ func TestIngesterFailures(t *testing.T) {
 }
 
 func TestMaxFailures(t *testing.T) {
-	for rf, tolerated := range map[int]int{1: 0, 2: 1, 3: 1, 4: 2, 5: 2} {
-		fx := newFixture(t, rf)
-		fx.view.ReplicationFactor = rf
-		for i := range fx.view.Members {
-			fx.view.Members[i].Held = slots.All()
-		}
-		for i := range tolerated {
-			fx.setUnavailable(i)
-		}
-		_, _, err := fx.query(t.Context(), eq("__name__", "m"))
-		require.NoError(t, err, "%d of %d", tolerated, rf)
-		fx.setUnavailable(tolerated)
-		_, _, err = fx.query(t.Context(), eq("__name__", "m"))
-		require.Error(t, err, "%d of %d", tolerated+1, rf)
+	cases := []struct{ replicas, tolerated int }{
+		{replicas: 1, tolerated: 0},
+		{replicas: 2, tolerated: 1},
+		{replicas: 3, tolerated: 1},
+		{replicas: 4, tolerated: 2},
+		{replicas: 5, tolerated: 2},
+	}
+	for _, c := range cases {
+		t.Run(fmt.Sprintf("%d replicas", c.replicas), func(t *testing.T) {
+			fx := newFixture(t, c.replicas)
+			fx.view.ReplicationFactor = c.replicas
+			for i := range fx.view.Members {
+				fx.view.Members[i].Held = slots.All()
+			}
+			for i := range c.tolerated {
+				fx.setUnavailable(i)
+			}
+			_, _, err := fx.query(t.Context(), eq("__name__", "m"))
+			require.NoError(t, err)
+
+			fx.setUnavailable(c.tolerated)
+			_, _, err = fx.query(t.Context(), eq("__name__", "m"))
+			require.Error(t, err)
+		})
 	}
 }
 
@@ -468,7 +506,8 @@ func TestDataLossCountsAsFailure(t *testing.T) {
 		fx.addSeries(text, want[text])
 	}
 	fx.fakes[2].series = map[string][]point{}
-	fx.view.Members[2].Lost, fx.view.Members[2].Reason = fx.view.Members[2].Held, "data loss"
+	fx.view.Members[2].Lost = fx.view.Members[2].Held
+	fx.view.Members[2].Reason = "data loss"
 	got, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err)
 	require.Equal(t, want, got)
@@ -477,7 +516,8 @@ func TestDataLossCountsAsFailure(t *testing.T) {
 	fx.setUnavailable(2)
 	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
 	require.NoError(t, err, "an ingester that lost data and is unavailable must count as one failure")
-	fx.view.Members[2].Ingester, fx.view.Members[2].Reason = fx.fakes[2], "data loss"
+	fx.view.Members[2].Ingester = fx.fakes[2]
+	fx.view.Members[2].Reason = "data loss"
 
 	fx.setUnavailable(1)
 	_, _, err = fx.query(t.Context(), eq("__name__", "m"))
@@ -493,7 +533,8 @@ func TestDataLossOnMajority(t *testing.T) {
 	lost := fx.view.Members[:2]
 	for i := range lost {
 		fx.fakes[i].series = map[string][]point{}
-		lost[i].Lost, lost[i].Reason = lost[i].Held, "data loss"
+		lost[i].Lost = lost[i].Held
+		lost[i].Reason = "data loss"
 	}
 	_, _, err := fx.query(t.Context(), eq("__name__", "m"))
 	require.ErrorContains(t, err, "ingester-00 (data loss), ingester-01 (data loss)")
@@ -533,7 +574,8 @@ func TestFailureBeforeQueryRange(t *testing.T) {
 	}
 	require.NoError(t, read(50))
 	require.Error(t, read(49))
-	fx.view.Members[1].Ingester, fx.view.Members[1].Lost = fx.fakes[1], slots.All()
+	fx.view.Members[1].Ingester = fx.fakes[1]
+	fx.view.Members[1].Lost = slots.All()
 	require.NoError(t, read(50))
 	require.Error(t, read(49))
 }
@@ -576,23 +618,28 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 	ctx := t.Context()
 	check := func() (errs []error) {
 		values, err := fx.labels(ctx, "node")
-		if errs = append(errs, err); err == nil && fx.fakes[0].err == nil {
+		errs = append(errs, err)
+		if err == nil && fx.fakes[0].err == nil {
 			require.Equal(t, []string{"n", "n0", "n1", "n2"}, values)
 		}
 		names, err := fx.labels(ctx, "")
-		if errs = append(errs, err); err == nil {
+		errs = append(errs, err)
+		if err == nil {
 			require.Equal(t, []string{"cluster"}, names)
 		}
 		found, err := fx.store.Exemplars(ctx, "a", 0, 10, []*labels.Matcher{eq("__name__", "m")})
-		if errs = append(errs, err); err == nil {
+		errs = append(errs, err)
+		if err == nil {
 			require.Equal(t, []exemplar.QueryResult{{SeriesLabels: ls, Exemplars: []exemplar.Exemplar{one, two}}}, found)
 		}
 		meta, err := fx.store.Metadata(ctx, "a", "")
-		if errs = append(errs, err); err == nil {
+		errs = append(errs, err)
+		if err == nil {
 			require.Equal(t, map[string][]metadata.Metadata{"m": {{Help: "another"}, {Help: "one"}}, "k": {{Help: "k"}}}, meta)
 		}
 		stats, err := fx.store.HeadStats(ctx, "a", nil)
-		if errs = append(errs, err); err == nil && fx.fakes[0].err == nil {
+		errs = append(errs, err)
+		if err == nil && fx.fakes[0].err == nil {
 			require.EqualValues(t, 2, stats.Series)
 			require.EqualValues(t, 4, stats.Chunks)
 		}

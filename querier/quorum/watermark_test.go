@@ -22,7 +22,8 @@ func TestIngesterNotRequiredBeforeWatermark(t *testing.T) {
 		runWithFakeClock(t, name, func(t *testing.T) {
 			fx := newFixture(t, 3)
 			fx.addSeries("m n 0", []point{{1, 7}})
-			watermarks, lookups := map[string]int64{}, atomic.Int64{}
+			watermarks := map[string]int64{}
+			var lookups atomic.Int64
 			fx.view.InBucket = func(_ context.Context, member string, upTo int64) bool {
 				lookups.Add(1)
 				return upTo < watermarks[member]
@@ -48,7 +49,8 @@ func TestIngesterNotRequiredBeforeWatermark(t *testing.T) {
 				return err
 			}
 			// The fixture's queries end at 100 ms.
-			watermarks["ingester-00"], watermarks["ingester-01"] = 100, 100
+			watermarks["ingester-00"] = 100
+			watermarks["ingester-01"] = 100
 			short, cancel := context.WithTimeout(t.Context(), time.Second) // hung members block until the deadline
 			defer cancel()
 			require.Error(t, query(short), "a watermark equal to maxt must not be enough")
@@ -66,10 +68,12 @@ func TestWatermarkCoversOnlySamples(t *testing.T) {
 	fx.setUnavailable(1)
 	fx.view.InBucket = func(_ context.Context, _ string, upTo int64) bool { return upTo <= 100 }
 	calls := fx.nonSelectCalls(t.Context())
-	for name, want := range map[string]bool{
-		"label values": true, "label names": true, "exemplars": false, "metadata": false, "stats": false,
-	} {
+	for _, name := range []string{"label values", "label names"} {
 		_, err := calls[name]()
-		require.Equal(t, want, err == nil, "%s: %v", name, err)
+		require.NoError(t, err, name)
+	}
+	for _, name := range []string{"exemplars", "metadata", "stats"} {
+		_, err := calls[name]()
+		require.Error(t, err, name)
 	}
 }
