@@ -93,6 +93,8 @@ const (
 	cacheStripes = 64
 	// entryOverhead is the size of an entry and its share of the hash table, in bytes.
 	entryOverhead = 80
+	// nonCanonicalOverhead approximates the size of a nonCanonical or a validationError, without its text.
+	nonCanonicalOverhead = 48
 	// maxCachedLabelBytes is the size above which label sets are not cached, because they are probably invalid.
 	maxCachedLabelBytes = 64 << 10
 )
@@ -110,7 +112,10 @@ func (c *labelCache) hash(raw []byte) uint64 {
 
 // sweep evicts the entries that have not been used since the previous sweep, and returns their series references.
 func (c *labelCache) sweep() []series.Ref {
-	return c.retain(func(e *cacheEntry) bool { return e.flags.And(^flagReferenced)&flagReferenced != 0 })
+	return c.retain(func(e *cacheEntry) bool {
+		oldFlags := e.flags.And(^flagReferenced)
+		return oldFlags&flagReferenced != 0
+	})
 }
 
 // close empties the cache and releases its budget. In-flight requests may continue to use it, but their inserts are not
@@ -146,6 +151,7 @@ func link(prev, next *cacheEntry) {
 	}
 }
 
+// touch protects e from the next sweep.
 func (e *cacheEntry) touch() {
 	if e.flags.Load()&flagReferenced == 0 { // An unconditional store would invalidate the cache line on other cores.
 		e.flags.Or(flagReferenced)
@@ -158,6 +164,7 @@ func (e *cacheEntry) prediction() remotewrite.Prediction {
 	return remotewrite.Prediction{Before: e.rest.raw[:at], Name: e.name.raw, After: e.rest.raw[at:]}
 }
 
+// matches reports whether raw equals e.rest with e.name inserted at its offset.
 func (e *cacheEntry) matches(raw []byte) bool {
 	i := e.rest.nameOffset
 	j := i + len(e.name.raw)
@@ -195,14 +202,16 @@ func (e *cacheEntry) validationError(p privilege) *validationError {
 
 // size returns the entry's size in bytes, excluding its shared fragments.
 func (e *cacheEntry) size() int64 {
-	n := int64(entryOverhead)
-	if x := e.nonCanonical; x != nil && x != dropped && x != onlyForRuler {
-		n += int64(len(x.labels)) + 48
-		if x.invalid != nil {
-			n += int64(len(x.invalid.message)) + 48
-		}
+	x := e.nonCanonical
+	isShared := x == dropped || x == onlyForRuler
+	if x == nil || isShared {
+		return entryOverhead
 	}
-	return n
+	n := entryOverhead + nonCanonicalOverhead + len(x.labels)
+	if x.invalid != nil {
+		n += nonCanonicalOverhead + len(x.invalid.message)
+	}
+	return int64(n)
 }
 
 // find returns the entry for raw, whose hash is h, or nil.
@@ -226,20 +235,24 @@ func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 	before, nameField, after := cutName(raw)
 	name := keyOf(nil, nameField)
 	rest := keyOf(before, after)
+
 	s := c.stripe(h)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if other := s.find(h, raw); other != nil {
 		return other
 	}
+
 	// The fragments are counted in full, because finding out whether they are new takes a lock.
 	maxSize := e.size() + int64(len(raw)) + 2*fragmentOverhead
-	if len(raw) > maxCachedLabelBytes || c.closed.Load() || !c.budget.Allows(maxSize, c.budget.max) {
+	cacheable := len(raw) <= maxCachedLabelBytes && !c.closed.Load() && c.budget.Allows(maxSize, c.budget.max)
+	if !cacheable {
 		e.name = newFragment(name)
 		e.rest = newFragment(rest)
 		e.markEvicted()
 		return e
 	}
+
 	var nameBytes, restBytes int64
 	e.name, nameBytes = c.fragments.intern(name)
 	e.rest, restBytes = c.fragments.intern(rest)
@@ -249,7 +262,7 @@ func (c *labelCache) insert(h uint64, raw []byte, x *nonCanonical) *cacheEntry {
 }
 
 func (c *labelCache) stripe(h uint64) *cacheStripe {
-	return &c.stripes[h>>32%cacheStripes]
+	return &c.stripes[(h>>32)%cacheStripes]
 }
 
 // size returns the number of entries and their size in bytes.
@@ -275,7 +288,9 @@ func (s *cacheStripe) find(h uint64, raw []byte) *cacheEntry {
 	return nil
 }
 
-func (s *cacheStripe) home(h uint64) int  { return int(h) & (len(s.slots) - 1) }
+// home returns the slot at which probing for the hash h starts.
+func (s *cacheStripe) home(h uint64) int { return int(h) & (len(s.slots) - 1) }
+
 func (s *cacheStripe) nextSlot(i int) int { return (i + 1) & (len(s.slots) - 1) }
 
 func (s *cacheStripe) put(e *cacheEntry) {
@@ -312,7 +327,8 @@ func (c *labelCache) retain(keep func(*cacheEntry) bool) (unused []series.Ref) {
 			if keep(e) {
 				return false
 			}
-			c.budget.Add(-e.size() - c.fragments.release(e))
+			fragmentBytes := c.fragments.release(e)
+			c.budget.Add(-e.size() - fragmentBytes)
 			// Other entries may still point to e. Clear e.next so that they do not keep a chain of evicted ones alive.
 			e.markEvicted()
 			e.next.Store(nil)

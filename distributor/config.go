@@ -141,7 +141,8 @@ func (c *Config) MaxCachedSeries() int { return int(min(c.CacheBytes/entryOverhe
 // MaxInflightBytes.
 func (c *Config) ClampRequestLimits() {
 	if excess := c.maxRequestMemory() - c.MaxInflightBytes; excess > 0 {
-		c.MaxRequestBytes = max(c.MaxRequestBytes-int(excess+1)/2, c.MaxDecodedBytes)
+		reduction := int(excess+1) / 2 // maxRequestMemory counts MaxRequestBytes twice.
+		c.MaxRequestBytes = max(c.MaxRequestBytes-reduction, c.MaxDecodedBytes)
 	}
 }
 
@@ -155,5 +156,6 @@ func (c *Config) maxRequestMemory() int64 {
 
 // maxRawLabelBytes returns the encoded size of the largest valid label set.
 func (c *Config) maxRawLabelBytes() int {
-	return c.MaxLabelNamesPerSeries * (c.MaxLabelNameLength + c.MaxLabelValueLength + 16)
+	const framingBytes = 16 // For the protobuf tags and lengths of one label.
+	return c.MaxLabelNamesPerSeries * (c.MaxLabelNameLength + c.MaxLabelValueLength + framingBytes)
 }

@@ -34,8 +34,10 @@ type stallDeadline struct {
 // advance records that n more bytes have arrived and returns the new deadline.
 func (s *stallDeadline) advance(n int, now time.Time) time.Time {
 	s.received += n
-	if s.received-s.progressBytes > s.progressBytes/minGrowthDivisor {
-		s.progressBytes, s.progressAt = s.received, now
+	growth := s.received - s.progressBytes
+	if growth > s.progressBytes/minGrowthDivisor {
+		s.progressBytes = s.received
+		s.progressAt = now
 	}
 	if deadline := s.progressAt.Add(s.timeout); deadline.Before(s.end) {
 		return deadline

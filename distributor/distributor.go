@@ -57,11 +57,11 @@ type Distributor struct {
 	metrics    *metrics
 	tenants    tenants
 	inflight   fair.Quota // Bytes of all in-flight requests.
-	cacheBytes fair.Quota // Of all label caches.
+	cacheBytes fair.Quota // Bytes of all label caches.
 	requests   sync.Pool  // Of *request.
 	otlp       otlpDecoder
 	late       lateSamples
-	started    int64 // In Unix milliseconds.
+	started    int64 // When SetCatalog was called, in Unix milliseconds. See errTombstonesPending.
 
 	loadAwaited atomic.Bool // See Ready.
 	loadedAll   atomic.Bool // LoadTombstones has succeeded.
@@ -91,7 +91,8 @@ func New(
 }
 
 func (d *Distributor) newTenantState(name string) *tenantState {
-	cache := newLabelCache(cacheBudget{d.cacheBytes.Open(fair.Client{Tenant: name}), d.cfg.CacheBytes}, d.hash)
+	account := d.cacheBytes.Open(fair.Client{Tenant: name})
+	cache := newLabelCache(cacheBudget{Account: account, max: d.cfg.CacheBytes}, d.hash)
 	return &tenantState{
 		name:       name,
 		relabeling: d.cfg.Limits.For(name).Relabeling,

@@ -35,7 +35,8 @@ const fragmentOverhead = 128
 func (f *fragment) size() int64 { return int64(len(f.raw)) + fragmentOverhead }
 
 func (f *fragment) cacheFamily(fam *family) {
-	f.families[1].Store(f.families[0].Swap(fam))
+	previous := f.families[0].Swap(fam)
+	f.families[1].Store(previous)
 }
 
 // cutName slices raw labels around the first __name__ field. If there is none, it returns them all as before.
@@ -46,7 +47,9 @@ func cutName(raw []byte) (before, name, after []byte) {
 			break // Validation will report it.
 		}
 		if string(label) == model.MetricNameLabel {
-			return raw[:len(raw)-len(left)], left[:len(left)-len(next)], next
+			start := len(raw) - len(left)
+			end := len(raw) - len(next)
+			return raw[:start], raw[start:end], next
 		}
 		left = next
 	}
@@ -75,7 +78,7 @@ type fragmentKey struct{ before, after string }
 // keyOf returns a key that is valid while the slices are unchanged.
 func keyOf(before, after []byte) fragmentKey {
 	view := func(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
-	return fragmentKey{view(before), view(after)}
+	return fragmentKey{before: view(before), after: view(after)}
 }
 
 // key shares the memory of f.raw, which is never modified.
@@ -105,11 +108,15 @@ func (t *fragmentTable) intern(key fragmentKey) (f *fragment, grown int64) {
 func (t *fragmentTable) release(e *cacheEntry) (freed int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, f := range []*fragment{e.name, e.rest} {
-		if f.refCount--; f.refCount == 0 {
-			delete(t.fragments, f.key())
-			freed += f.size()
-		}
+	return t.releaseFragment(e.name) + t.releaseFragment(e.rest)
+}
+
+// releaseFragment drops one reference to f. The caller must hold t.mu.
+func (t *fragmentTable) releaseFragment(f *fragment) (freed int64) {
+	f.refCount--
+	if f.refCount != 0 {
+		return 0
 	}
-	return freed
+	delete(t.fragments, f.key())
+	return f.size()
 }

@@ -1,7 +1,6 @@
 package distributor
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -32,11 +31,13 @@ func (d *Distributor) serveRemoteWrite(w http.ResponseWriter, r *http.Request) {
 	start := d.now()
 	req := d.getRequest()
 	defer d.putRequest(req)
+
 	var res series.AppendResult
 	p, err := d.handleRemoteWrite(w, r, req, &res)
 	if p == remotewrite.Protocol2 {
 		setWrittenHeaders(w.Header(), &res)
 	}
+
 	code := http.StatusNoContent
 	switch {
 	case err != nil:
@@ -134,14 +135,17 @@ func (d *Distributor) receive(w http.ResponseWriter, r *http.Request, req *reque
 	}
 	req.privilege = clientPrivilege(r.Context())
 	req.memory = d.reserve(fair.Writer(r.Context(), t.name))
+
 	if r.ContentLength > int64(d.cfg.MaxBodyBytes) {
 		return nil, tooLarge(r.ContentLength, d.cfg.MaxBodyBytes)
 	}
 	body := newDeadlineReader(w, r, d.cfg.bodyStallTimeout)
 	hint := max(int(r.ContentLength), 0)
-	if req.body, err = readAll(body, req.body, hint, d.cfg.MaxBodyBytes, req.memory.grow); err != nil {
+	req.body, err = readAll(body, req.body, hint, d.cfg.MaxBodyBytes, req.memory.grow)
+	if err != nil {
 		return nil, err
 	}
+
 	d.setTombstones(t, req)
 	return t, d.checkOpen(r.Context(), t)
 }
@@ -163,8 +167,10 @@ func readAll(r io.Reader, buf []byte, hint, limit int, grow func(int) error) ([]
 	buf = buf[:0]
 	reserved := 0
 	want := min(hint+1, maxRead) // The extra byte detects EOF without growing the buffer.
+	want = max(want, minRead)
 	for {
-		if want = min(max(want, minRead), limit+1); want > reserved {
+		want = min(want, limit+1) // One byte beyond the limit proves that the body is too large.
+		if want > reserved {
 			if err := grow(want - reserved); err != nil {
 				return buf, err
 			}
@@ -173,6 +179,7 @@ func readAll(r io.Reader, buf []byte, hint, limit int, grow func(int) error) ([]
 		if cap(buf) < reserved {
 			buf = append(make([]byte, 0, reserved), buf...) // Unlike slices.Grow, this allocates no more than is reserved.
 		}
+
 		n, err := r.Read(buf[len(buf):reserved])
 		buf = buf[:len(buf)+n]
 		switch {
@@ -247,5 +254,9 @@ func (d *Distributor) errorStatus(h http.Header, r *http.Request, err error) int
 
 // setRetryAfter sets the header, unless it already has a more specific value.
 func setRetryAfter(h http.Header, wait time.Duration) {
-	h.Set("Retry-After", cmp.Or(h.Get("Retry-After"), strconv.Itoa(int(math.Ceil(wait.Seconds())))))
+	if h.Get("Retry-After") != "" {
+		return
+	}
+	seconds := int(math.Ceil(wait.Seconds()))
+	h.Set("Retry-After", strconv.Itoa(seconds))
 }

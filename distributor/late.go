@@ -14,7 +14,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// lateSamples collects where clients have written samples that rules may have missed.
+// A sample is late if it is older than Config.LateAfter when it is stored, so that rules may have been evaluated
+// without it. noteLate summarizes such samples in memory by cluster, time range and metric name. ReportLate moves the
+// summaries to a queue in the bucket, from which rulers learn what to evaluate again.
+
+// lateSamples holds the summaries that have not been reported yet.
 type lateSamples struct {
 	mu       sync.Mutex
 	byTenant map[string]lateWindows
@@ -31,33 +35,38 @@ type lateKey struct {
 
 type lateWindow struct {
 	late.Samples
-	metrics map[string]bool // Nil stands for any.
+	metrics map[string]bool // The names of the late metrics. Nil means that any metric may be late.
 }
 
 const (
 	lateWindowWidth = int64(10 * time.Minute / time.Millisecond)
-	// Beyond these limits, the clusters and metrics of a tenant's further windows, and the metrics of a window, are not
-	// told apart. That only makes rulers compute more.
+	// maxLateWindows limits the detailed windows of a tenant. Further ones name neither a cluster nor metrics, which
+	// only makes rulers compute more.
 	maxLateWindows = 1024
+	// maxLateMetrics limits the metrics that a window names. Beyond it, the window applies to all metrics.
 	maxLateMetrics = 2048
 )
 
-// window returns the window for a key. The caller must hold l.mu.
+// window returns the window for a key, creating it if necessary. The caller must hold l.mu.
 func (l *lateSamples) window(tenant string, key lateKey, example func() string) *lateWindow {
 	if l.byTenant[tenant] == nil {
 		l.byTenant[tenant] = lateWindows{}
 	}
-	all := l.byTenant[tenant]
-	if all[key] == nil && len(all) >= maxLateWindows {
+	windows := l.byTenant[tenant]
+	full := len(windows) >= maxLateWindows
+	if full && windows[key] == nil {
 		key.cluster = ""
 	}
-	if all[key] == nil {
-		all[key] = &lateWindow{Samples: late.Samples{From: math.MaxInt64, Example: example()}}
-		if len(all) <= maxLateWindows {
-			all[key].metrics = map[string]bool{}
-		}
+	if w := windows[key]; w != nil {
+		return w
 	}
-	return all[key]
+
+	w := &lateWindow{Samples: late.Samples{From: math.MaxInt64, Example: example()}}
+	if !full {
+		w.metrics = map[string]bool{}
+	}
+	windows[key] = w
+	return w
 }
 
 func (w *lateWindow) addMetric(name string) {
@@ -74,7 +83,9 @@ func (l *lateSamples) putBack(tenant string, windows lateWindows) {
 	defer l.mu.Unlock()
 	for key, old := range windows {
 		w := l.window(tenant, key, func() string { return old.Example })
-		w.From, w.To, w.Stored = min(w.From, old.From), max(w.To, old.To), max(w.Stored, old.Stored)
+		w.From = min(w.From, old.From)
+		w.To = max(w.To, old.To)
+		w.Stored = max(w.Stored, old.Stored)
 		if old.metrics == nil {
 			w.metrics = nil
 		}
@@ -93,10 +104,15 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 	}
 	d.late.mu.Lock()
 	defer d.late.mu.Unlock()
-	var times []int64
-	var key lateKey
-	var w *lateWindow // That of key.
-	var noted string  // The metric that was last added to w.
+
+	// Consecutive samples usually share their window and metric, so remembering the last ones saves map lookups. The
+	// zero key matches no sample, because timestamps before minTimestamp are rejected.
+	var (
+		key        lateKey
+		w          *lateWindow // The window of key.
+		lastMetric string      // The metric that was last added to w.
+		times      []int64
+	)
 	for i, e := range req.entries {
 		times = req.storedTimes(times[:0], i)
 		metric, cluster := e.metricAndCluster(d.cfg.ClusterLabels)
@@ -105,13 +121,16 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 				continue
 			}
 			if index := t / lateWindowWidth; index != key.index || cluster != key.cluster {
-				key = lateKey{cluster, index}
-				w, noted = d.late.window(tenant, key, e.String), ""
+				key = lateKey{cluster: cluster, index: index}
+				w = d.late.window(tenant, key, e.String)
+				lastMetric = ""
 			}
-			w.From, w.To, w.Stored = min(w.From, t), max(w.To, t), now
-			if metric != noted {
+			w.From = min(w.From, t)
+			w.To = max(w.To, t)
+			w.Stored = now
+			if metric != lastMetric {
 				w.addMetric(metric)
-				noted = metric
+				lastMetric = metric
 			}
 		}
 	}
@@ -125,7 +144,8 @@ func (req *request) hasSamplesUpTo(t int64) bool {
 // metricAndCluster returns the metric name of the series, and the first of the cluster labels that it has.
 func (e *cacheEntry) metricAndCluster(clusterLabels []string) (metric, cluster string) {
 	if e.nonCanonical != nil && e.nonCanonical.labels != nil {
-		return firstValue(e.nonCanonical.labels, model.MetricNameLabel), firstValue(e.nonCanonical.labels, clusterLabels...)
+		ls := e.nonCanonical.labels
+		return firstValue(ls, model.MetricNameLabel), firstValue(ls, clusterLabels...)
 	}
 	return e.name.firstValue(model.MetricNameLabel), e.rest.firstValue(clusterLabels...)
 }
@@ -138,6 +158,7 @@ func (f *fragment) firstValue(names ...string) string {
 	return *f.value.Load()
 }
 
+// firstValue returns the value of the first of the named labels that ls has, or "".
 func firstValue(ls series.LabelBytes, names ...string) string {
 	for _, name := range names {
 		if value := ls.Get(name); len(value) > 0 {
@@ -147,12 +168,15 @@ func firstValue(ls series.LabelBytes, names ...string) string {
 	return ""
 }
 
-// markNotStored is a series.AppendResult.OnNotStored.
+// samplePosition identifies a sample in a batch, as in series.AppendResult.OnNotStored.
+type samplePosition struct{ entry, pos int }
+
+// markNotStored records a sample that the appender did not store. It is a series.AppendResult.OnNotStored.
 func (req *request) markNotStored(entry, pos int, _ series.Reason) {
 	if req.notStored == nil {
-		req.notStored = map[[2]int]bool{}
+		req.notStored = map[samplePosition]bool{}
 	}
-	req.notStored[[2]int{entry, pos}] = true
+	req.notStored[samplePosition{entry: entry, pos: pos}] = true
 }
 
 // storedTimes fills buf with the timestamps of those samples of batch entry i that have been stored.
@@ -164,18 +188,21 @@ func (req *request) storedTimes(buf []int64, i int) []int64 {
 	for _, h := range req.batch.HistogramsOf(e) {
 		buf = append(buf, h.T)
 	}
-	if req.notStored != nil {
-		slices.Sort(buf[:e.Samples.Len()]) // Positions refer to this order.
-		slices.Sort(buf[e.Samples.Len():])
-		all := buf
-		buf = buf[:0]
-		for pos, t := range all {
-			if !req.notStored[[2]int{i, pos}] {
-				buf = append(buf, t)
-			}
+	if req.notStored == nil {
+		return buf
+	}
+
+	// The appender's positions count floats first and then histograms, each in timestamp order.
+	floats := e.Samples.Len()
+	slices.Sort(buf[:floats])
+	slices.Sort(buf[floats:])
+	stored := buf[:0]
+	for pos, t := range buf {
+		if !req.notStored[samplePosition{entry: i, pos: pos}] {
+			stored = append(stored, t)
 		}
 	}
-	return buf
+	return stored
 }
 
 // lateReportTimeout limits one call of ReportLate, which a shutdown waits for.
@@ -190,10 +217,12 @@ func (d *Distributor) ReportLate(ctx context.Context) {
 	byTenant := d.late.byTenant
 	d.late.byTenant = map[string]lateWindows{}
 	d.late.mu.Unlock()
+
 	for tenant, windows := range byTenant {
 		var e late.Entries
 		for key, w := range windows {
-			w.Cluster, w.Metrics = key.cluster, slices.Sorted(maps.Keys(w.metrics))
+			w.Cluster = key.cluster
+			w.Metrics = slices.Sorted(maps.Keys(w.metrics))
 			e.Samples = append(e.Samples, w.Samples)
 		}
 		if _, err := late.Add(ctx, d.catalog.Bucket, tenant, e); err != nil {

@@ -85,8 +85,10 @@ const maxRetryAfter = 60
 
 // retryAfter returns the time until the balance is positive again, or 0 if it already is.
 func (l *rateLimiter) retryAfter(now time.Time) time.Duration {
-	if tokens, rate := l.charge(now, 0); rate > 0 && tokens <= 0 {
-		return time.Duration(min(math.Ceil((1-tokens)/rate), maxRetryAfter)) * time.Second
+	tokens, rate := l.charge(now, 0) // Only refills the bucket.
+	if rate > 0 && tokens <= 0 {
+		secondsToOneToken := math.Ceil((1 - tokens) / rate)
+		return time.Duration(min(secondsToOneToken, maxRetryAfter)) * time.Second
 	}
 	return 0
 }
@@ -100,10 +102,12 @@ func (l *rateLimiter) charge(now time.Time, n int) (tokens, rate float64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.lastRefill.IsZero() {
-		l.tokens, l.lastRefill = burst, now
+		l.tokens = burst
+		l.lastRefill = now
 	}
 	if elapsed := now.Sub(l.lastRefill); elapsed > 0 {
-		l.tokens, l.lastRefill = l.tokens+elapsed.Seconds()*rate, now
+		l.tokens += elapsed.Seconds() * rate
+		l.lastRefill = now
 	}
 	l.tokens = min(l.tokens, burst) - float64(n)
 	return l.tokens, rate

@@ -75,7 +75,8 @@ func (c *metadataCache) intern(m *remotewrite.Metadata, now int64) (*family, ser
 	}
 	key := series.Metadata{Family: string(m.Family)}
 	key.Type = m.Type
-	key.Help, key.Unit = string(help), string(m.Unit)
+	key.Help = string(help)
+	key.Unit = string(m.Unit)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -78,7 +78,8 @@ func newMetrics(reg prometheus.Registerer, d *Distributor) *metrics {
 		otlpWarnings: counterVec("varve_otlp_translation_warnings_total",
 			"Total number of warnings from OTLP translation.", "category"),
 	}
-	// A counter that appears with its first increment has no increase, and one request can lose a whole backlog.
+	// Export this counter as 0 from the start. Otherwise increase() would miss its first increment, and a single
+	// request can lose a whole backlog.
 	m.discardedSamples.WithLabelValues(string(series.ReasonTooOld))
 	gauge := func(name, help string, value func() int64) {
 		factory.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value()) })

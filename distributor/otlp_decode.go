@@ -39,6 +39,9 @@ func (d *Distributor) decompressOTLP(req *request, encoding string) (_ []byte, e
 	return req.decoded, nil
 }
 
+// expectedCompressionRatio only sets the initial size of the buffer for a decompressed body.
+const expectedCompressionRatio = 8
+
 func (d *Distributor) gunzip(req *request) ([]byte, error) {
 	z, _ := d.otlp.gzip.Get().(*gzip.Reader)
 	if z == nil {
@@ -48,7 +51,7 @@ func (d *Distributor) gunzip(req *request) ([]byte, error) {
 	if err := z.Reset(bytes.NewReader(req.body)); err != nil {
 		return req.decoded, series.Errorf(series.Invalid, "invalid header: %w", err)
 	}
-	return readAll(z, req.decoded, 8*len(req.body), d.cfg.MaxDecodedBytes, req.memory.grow)
+	return readAll(z, req.decoded, expectedCompressionRatio*len(req.body), d.cfg.MaxDecodedBytes, req.memory.grow)
 }
 
 // maxZstdWindow limits the window size that a zstd frame can request, and thus the decoder's memory.
@@ -75,17 +78,20 @@ func (d *Distributor) unzstd(req *request) ([]byte, error) {
 	if err := z.Reset(bytes.NewReader(req.body)); err != nil {
 		return req.decoded, series.Errorf(series.Invalid, "invalid header: %w", err)
 	}
-	return readAll(z, req.decoded, 8*len(req.body), d.cfg.MaxDecodedBytes, req.memory.grow)
+	return readAll(z, req.decoded, expectedCompressionRatio*len(req.body), d.cfg.MaxDecodedBytes, req.memory.grow)
 }
 
 // parseOTLP unmarshals an export request. It first checks the nesting depth, which the decoder does not limit, and
 // reserves an estimate of the memory required, because two bytes of input can expand into a 200-byte struct.
 func (d *Distributor) parseOTLP(req *request, media string, body []byte) (pmetricotlp.ExportRequest, error) {
 	export := pmetricotlp.NewExportRequest()
-	estimate, unmarshal := estimateProtoSize, export.UnmarshalProto
+	estimate := estimateProtoSize
+	unmarshal := export.UnmarshalProto
 	if media == typeJSON {
-		estimate, unmarshal = estimateJSONSize, export.UnmarshalJSON
+		estimate = estimateJSONSize
+		unmarshal = export.UnmarshalJSON
 	}
+
 	cost, err := estimate(body)
 	if err != nil {
 		return export, series.Errorf(series.Invalid, "decode OTLP export of %d bytes: %w", len(body), err)
@@ -108,6 +114,7 @@ func (d *Distributor) parseOTLP(req *request, media string, body []byte) (pmetri
 const (
 	messageCost = 256
 	stringCost  = 24
+	numberCost  = 8
 )
 
 // maxOTLPDepth limits message nesting, which is otherwise unbounded because attribute values are recursive.
@@ -119,7 +126,8 @@ type otlpMessage map[protowire.Number]otlpMessage
 // otlpExport describes an export request. The field numbers are those of OTLP's metrics.proto, resource.proto and
 // common.proto.
 var otlpExport = func() otlpMessage {
-	leaf, anyValue := otlpMessage{}, otlpMessage{}
+	leaf := otlpMessage{} // Any message without nested messages.
+	anyValue := otlpMessage{}
 	keyValue := otlpMessage{2: anyValue}
 	anyValue[5] = otlpMessage{1: anyValue} // ArrayValue.
 	anyValue[6] = otlpMessage{1: keyValue} // KeyValueList.
@@ -133,7 +141,8 @@ var otlpExport = func() otlpMessage {
 		11: {1: {6: leaf, 7: keyValue}},                        // Summary.
 		12: keyValue,
 	}
-	resource, scope := otlpMessage{1: keyValue, 3: leaf}, otlpMessage{3: keyValue}
+	resource := otlpMessage{1: keyValue, 3: leaf}
+	scope := otlpMessage{3: keyValue}
 	scopeMetrics := otlpMessage{1: scope, 2: metric}
 	resourceMetrics := otlpMessage{1: resource, 2: scopeMetrics, 1000: scopeMetrics}
 	return otlpMessage{1: resourceMetrics}
@@ -162,14 +171,15 @@ func (m otlpMessage) decodedSize(msg []byte, depth int) (total int, _ error) {
 		}
 		value := msg[tagSize : tagSize+size]
 		msg = msg[tagSize+size:]
+
 		if typ != protowire.BytesType {
-			total += 8
+			total += numberCost
 			continue
 		}
 		content, _ := protowire.ConsumeBytes(value)
 		kind, isMessage := m[n]
 		if !isMessage { // A string, bytes or packed field.
-			total += stringCost + 8*len(content) // In packed bucket counts, one byte can decode to eight.
+			total += stringCost + numberCost*len(content) // In packed bucket counts, each byte can be a number.
 			continue
 		}
 		nested, err := kind.decodedSize(content, depth+1)
@@ -192,20 +202,21 @@ func estimateJSONSize(body []byte) (int, error) {
 		return 0, fmt.Errorf("nesting depth %d exceeds the limit of %d", depth, 2*maxOTLPDepth)
 	}
 	count := func(s string) int { return bytes.Count(body, []byte(s)) }
-	messages := count("{") + count("[") + count(",") - count(",{")
+	messages := count("{") + count("[") + count(",") - count(",{") // ",{" starts one message, not two.
 	return len(body) + messageCost*messages + stringCost*count(","), nil
 }
 
 // jsonDepth returns the greatest nesting depth of valid JSON.
 func jsonDepth(body []byte) (deepest int) {
-	depth, quoted := 0, false
+	depth := 0
+	quoted := false
 	for i := 0; i < len(body); i++ {
 		switch c := body[i]; {
 		case c == '\\':
-			i++
+			i++ // Skip the escaped character, which may be a quote.
 		case c == '"':
 			quoted = !quoted
-		case quoted:
+		case quoted: // Brackets in a string do not nest.
 		case c == '{' || c == '[':
 			depth++
 			deepest = max(deepest, depth)

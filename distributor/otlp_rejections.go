@@ -81,7 +81,7 @@ func (r *otlpRejections) clear() {
 	clear(r.byKey)
 }
 
-// expire requires r.mu.
+// expire forgets the rejections that have not recurred for rejectionExpiry. The caller must hold r.mu.
 func (r *otlpRejections) expire(now time.Time) {
 	maps.DeleteFunc(r.byKey, func(_ string, rejection otlpRejection) bool {
 		return now.Sub(rejection.lastRejected) >= rejectionExpiry

@@ -30,7 +30,8 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 	})
 	// Save the rejections so far (req.received counts only rejected points yet). If the conversion has to be
 	// repeated, its own rejections are discarded so that they are not counted twice, but these must be kept.
-	prechecks, rejected := req.local, req.received
+	prechecks := req.local
+	rejected := req.received
 	req.local = series.AppendResult{}
 
 	conv, err := d.convert(ctx, t, req, md)
@@ -41,16 +42,22 @@ func (d *Distributor) translate(ctx context.Context, t *tenantState, req *reques
 		// An untranslatable data point makes the converter skip the rest of its metric. Find and remove such points,
 		// then convert the remainder again.
 		req.rewind()
-		req.local, req.received = prechecks, rejected
+		req.local = prechecks
+		req.received = rejected
 		req.rejectPoints(md, d.newIsolator(ctx).checkFor)
-		prechecks, req.local = req.local, series.AppendResult{}
-		if conv, err = d.convert(ctx, t, req, md); err != nil {
+		prechecks = req.local
+		req.local = series.AppendResult{}
+
+		conv, err = d.convert(ctx, t, req, md)
+		if err != nil {
 			return err
 		}
 	}
+
 	prechecks.Rejected.Merge(&req.local.Rejected)
 	prechecks.Dropped.Merge(&req.local.Dropped)
 	req.local = prechecks
+
 	for category, n := range otlptranslator.CountWarningsByCategory(conv.warnings) {
 		example, _ := conv.warnings.AsStrings("", 1, 0)
 		d.warnOTLP(ctx, t, string(category), n, fmt.Sprint(example))
@@ -95,7 +102,7 @@ func (d *Distributor) convert(
 	case ctx.Err() != nil:
 		return conversion{}, series.Errorf(series.Unavailable, "translate OTLP metrics: %w", ctx.Err())
 	}
-	return conversion{warnings, errs}, nil
+	return conversion{warnings: warnings, errs: errs}, nil
 }
 
 func (d *Distributor) translatorSettings() otlptranslator.Settings {
@@ -139,11 +146,14 @@ func (a *otlpAppender) Append(
 		return 0, a.err
 	}
 	if opts.MetricFamilyName == "target_info" {
-		if a.targetInfos++; a.targetInfos > maxTargetInfos {
+		a.targetInfos++
+		if a.targetInfos > maxTargetInfos {
 			return 0, errTargetInfos
 		}
 	}
-	b, meta := &a.req.batch, &opts.Metadata
+
+	b := &a.req.batch
+	meta := &opts.Metadata
 	a.rawLabels = series.AppendLabels(a.rawLabels[:0], ls)
 	s := remotewrite.Series{
 		Samples:    rangeAt(len(b.Samples)),
@@ -183,7 +193,8 @@ func (a *otlpAppender) addSeries(s *remotewrite.Series, exemplars int) error {
 const sampleCost, exemplarCost = 128, 256
 
 func (a *otlpAppender) reserve(n int) error {
-	if a.usedBytes += n; a.usedBytes <= a.reservedBytes {
+	a.usedBytes += n
+	if a.usedBytes <= a.reservedBytes {
 		return nil
 	}
 	if a.usedBytes > a.d.cfg.MaxRequestBytes {
@@ -248,20 +259,22 @@ func (req *request) rejectPoints(md pmetric.Metrics, checkFor metricCheck) {
 				if check == nil {
 					return false
 				}
-				kept := removePoints(m, func(p point) bool {
-					reason, text := check(p)
-					if reason == "" {
-						return false
-					}
-					req.received++
-					msg := func() string { return fmt.Sprintf("metric %.200q: %s", m.Name(), text) }
-					req.local.Rejected.Add(reason, 1, msg)
-					return true
-				})
+				kept := removePoints(m, func(p point) bool { return req.rejectIfInvalid(m, p, check) })
 				return kept == 0
 			})
 		}
 	}
+}
+
+// rejectIfInvalid reports whether p, a data point of m, fails check. If so, it counts p as received and rejected.
+func (req *request) rejectIfInvalid(m pmetric.Metric, p point, check pointCheck) bool {
+	reason, text := check(p)
+	if reason == "" {
+		return false
+	}
+	req.received++
+	req.local.Rejected.Add(reason, 1, func() string { return fmt.Sprintf("metric %.200q: %s", m.Name(), text) })
+	return true
 }
 
 // removePoints removes the data points of m for which remove returns true, and returns how many are left.
@@ -374,12 +387,16 @@ func (d *Distributor) newIsolator(ctx context.Context) *isolator {
 
 // checkFor is a metricCheck. It returns nil if m can be translated as a whole.
 func (s *isolator) checkFor(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics, m pmetric.Metric) pointCheck {
-	cost := 10 + rm.Resource().Attributes().Len() + sm.Scope().Attributes().Len()
-	if s.budget -= cost; s.budget < 0 {
+	const attemptCost = 10 // The fixed part of an attempt, in the unit of isolationBudget.
+	cost := attemptCost + rm.Resource().Attributes().Len() + sm.Scope().Attributes().Len()
+	s.budget -= cost
+	if s.budget < 0 {
 		return func(point) (series.Reason, string) {
 			return series.ReasonUntranslatable, "too many untranslatable data points in the request"
 		}
 	}
+
+	// Build an export that holds only m, with its resource and scope.
 	md := pmetric.NewMetrics()
 	single := md.ResourceMetrics().AppendEmpty()
 	rm.Resource().CopyTo(single.Resource())
@@ -391,8 +408,10 @@ func (s *isolator) checkFor(rm pmetric.ResourceMetrics, sm pmetric.ScopeMetrics,
 	if metricErr == nil {
 		return nil
 	}
+
 	return func(p point) (series.Reason, string) {
-		if s.budget -= cost; s.budget < 0 {
+		s.budget -= cost
+		if s.budget < 0 {
 			return series.ReasonUntranslatable, metricErr.Error()
 		}
 		setPoint(metric, p)

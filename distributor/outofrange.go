@@ -11,10 +11,11 @@ import (
 func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	samples := req.outOfRange
 	req.outOfRange = samples[:0]
-	req.scratch = source.appendLabels(req.scratch[:0])
-	n := len(req.scratch)
-	req.scratch = outofrange.AppendLabels(req.scratch, req.scratch)
-	raw := req.scratch[n:]
+
+	// The scratch buffer holds the source's labels, followed by the labels that are derived from them.
+	sourceLabels := source.appendLabels(req.scratch[:0])
+	req.scratch = outofrange.AppendLabels(sourceLabels, sourceLabels)
+	raw := req.scratch[len(sourceLabels):]
 
 	// Unlike lookupRaw, this leaves the predictions alone, because the next request will probably not have this series.
 	// It also skips validation: the source is valid, and the added label must not count against the sender's limit.

@@ -14,6 +14,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// Every write passes through this file in two steps. First, scan (or translate, for OTLP) decodes one series at a time
+// and appends its data to request.batch, where processSeries validates it. The current series is always at the end of
+// the batch's slices, so invalid data is removed by compacting and truncating them. Then commit passes the batch to the
+// Appender and accounts for every sample.
+
 // request holds the state and buffers of one write request. Requests are pooled. Each series is looked up in the
 // tenant's labelCache, starting with a prediction: the cache entry that followed the previous series last time.
 type request struct {
@@ -39,11 +44,11 @@ type request struct {
 	privilege privilege
 
 	tombstones        []mask
-	tombstonesPending bool  // The first listing has not ended.
+	tombstonesPending bool  // The tenant's tombstones are still being listed for the first time.
 	minUndeleted      int64 // Lowest timestamp that is valid and after all tombstones.
 
-	notStored   map[[2]int]bool // By entry and position; see series.AppendResult.OnNotStored.
-	onNotStored func(entry, pos int, _ series.Reason)
+	notStored   map[samplePosition]bool               // What the appender did not store.
+	onNotStored func(entry, pos int, _ series.Reason) // markNotStored, bound once to save an allocation per request.
 
 	local         series.AppendResult // What the distributor itself rejected or dropped, before calling the appender.
 	relabelDrops  series.AppendResult // What relabeling dropped. Only the counts of items are used.
@@ -89,10 +94,14 @@ func (d *Distributor) putRequest(req *request) {
 		max(cap(b.Entries), cap(b.Histograms), cap(b.Exemplars), cap(b.Metadata)) > maxPooledElements {
 		*b = series.Batch{}
 	}
-	req.body, req.decoded = resetBuffer(req.body), resetBuffer(req.decoded)
-	req.arena, req.scratch = resetBuffer(req.arena), resetBuffer(req.scratch)
+	req.body = resetBuffer(req.body)
+	req.decoded = resetBuffer(req.decoded)
+	req.arena = resetBuffer(req.arena)
+	req.scratch = resetBuffer(req.scratch)
+
 	req.local.Reset()
-	req.predictedHits, req.hashHits = 0, 0
+	req.predictedHits = 0
+	req.hashHits = 0
 	req.misses = 0
 	d.requests.Put(req)
 }
@@ -142,6 +151,7 @@ func (d *Distributor) scan(t *tenantState, req *request, p remotewrite.Protocol,
 		}
 		req.symbols.reset()
 	}
+
 	for req.next() {
 		s := req.cursor.Series()
 		e, err := d.lookup(t, req, s)
@@ -167,7 +177,8 @@ const resolvedPerByte = 16
 
 // next predicts the next series from the previous one and advances the cursor.
 func (req *request) next() bool {
-	if req.prediction = predict(req.prev); req.prediction != nil {
+	req.prediction = predict(req.prev)
+	if req.prediction != nil {
 		req.prediction.prefetchNext()
 		if req.protocol == remotewrite.Protocol1 {
 			req.cursor.Expect(req.prediction.prediction())
@@ -205,10 +216,12 @@ func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite
 // appendSeries removes the invalid samples, histograms and exemplars of s and adds a batch entry for the rest.
 func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
 	var origin uint64
-	if e.nonCanonical != nil && e.nonCanonical.origin != 0 {
+	relabeled := e.nonCanonical != nil && e.nonCanonical.origin != 0
+	if relabeled {
 		origin = e.nonCanonical.origin
 		req.advanceStaleMarkers(s)
 	}
+
 	req.filterSamples(s, e, d.cfg.DivertOutOfRange)
 	if len(req.outOfRange) > 0 {
 		if err := req.appendOutOfRange(t, e); err != nil {
@@ -226,6 +239,7 @@ func (d *Distributor) appendSeries(t *tenantState, req *request, s *remotewrite.
 	if !s.Metadata.IsZero() {
 		d.addMetadata(t, req, e, &s.Metadata)
 	}
+
 	if s.Samples.Len() == 0 && s.Histograms.Len() == 0 && s.Exemplars.Len() == 0 {
 		return nil
 	}
@@ -249,19 +263,25 @@ func (req *request) labelsOf(i int) series.LabelBytes {
 // lookup returns the cache entry for the labels of s, creating it if necessary. The prediction is confirmed by
 // s.MatchedPrediction in remote write 1.0, and by the symbol references s.Refs in 2.0, without resolving the labels.
 func (d *Distributor) lookup(t *tenantState, req *request, s *remotewrite.Series) (*cacheEntry, error) {
-	e := req.prediction
-	if e != nil && (s.MatchedPrediction || (len(s.Refs) > 0 && req.symbols.matches(e, s.Refs))) && !e.evicted() {
-		return req.recordPredictedHit(e), nil
+	if e := req.prediction; e != nil {
+		confirmed := s.MatchedPrediction || (len(s.Refs) > 0 && req.symbols.matches(e, s.Refs))
+		if confirmed && !e.evicted() {
+			return req.recordPredictedHit(e), nil
+		}
 	}
+
 	raw, ok := req.cursor.Labels()
 	if !ok {
 		return nil, req.cursor.Err()
 	}
 	e, err := d.lookupRaw(t, req, raw)
-	if err == nil && len(s.Refs) > 0 {
+	if err != nil {
+		return nil, err
+	}
+	if len(s.Refs) > 0 {
 		req.symbols.add(e, s.Refs, req.cursor.Symbol)
 	}
-	return e, err
+	return e, nil
 }
 
 func (req *request) recordPredictedHit(e *cacheEntry) *cacheEntry {
@@ -288,7 +308,8 @@ func (d *Distributor) lookupRaw(t *tenantState, req *request, raw []byte) (*cach
 		}
 		x, err := req.validator.resolve(raw, t.relabeling.Rules)
 		if err != nil {
-			return nil, fmt.Errorf("parse labels of series %d: %w", req.predictedHits+req.hashHits+req.misses, err)
+			seriesNumber := req.predictedHits + req.hashHits + req.misses
+			return nil, fmt.Errorf("parse labels of series %d: %w", seriesNumber, err)
 		}
 		e = t.cache.insert(h, raw, x)
 	}
@@ -304,6 +325,7 @@ func (req *request) rejectSeries(s *remotewrite.Series, v *validationError) {
 	req.removeFromBatch(s)
 }
 
+// removeFromBatch removes the data of s, which must be the series that was decoded last.
 func (req *request) removeFromBatch(s *remotewrite.Series) {
 	b := &req.batch
 	clear(b.Histograms[s.Histograms.From:])
@@ -443,16 +465,18 @@ func (req *request) filterExemplars(s *remotewrite.Series, enabled bool) error {
 		if err != nil {
 			return fmt.Errorf("parse exemplar labels: %w", err)
 		}
+		badTimestamp := x.T > req.maxTime || (x.T != 0 && x.T < minTimestamp) // 0 means unknown.
 		switch {
 		case !enabled:
 			reason = series.ReasonExemplarsDisabled
-		case reason == "" && (x.T > req.maxTime || (x.T != 0 && x.T < minTimestamp)):
+		case reason == "" && badTimestamp:
 			reason = series.ReasonExemplarInvalid
 		}
 		if reason != "" {
 			req.local.Dropped.Add(reason, 1, nil)
 			continue
 		}
+		// The validator reuses its buffer for the next exemplar, so copy the labels.
 		start := len(req.arena)
 		req.arena = append(req.arena, labels...)
 		x.Labels = req.arena[start:len(req.arena):len(req.arena)]
@@ -473,11 +497,13 @@ func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m
 		f = e.name.cachedFamily(m)
 	}
 	if f == nil {
-		var reason series.Reason
 		if e != nil {
-			m.Family = familyName(series.LabelBytes(e.name.raw).Get(model.MetricNameLabel), m.Type)
+			metricName := series.LabelBytes(e.name.raw).Get(model.MetricNameLabel)
+			m.Family = familyName(metricName, m.Type)
 		}
-		if f, reason = t.metadata.intern(m, req.now); f == nil {
+		var reason series.Reason
+		f, reason = t.metadata.intern(m, req.now)
+		if f == nil {
 			req.local.Dropped.Add(reason, 1, nil)
 			return
 		}
@@ -500,6 +526,7 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	}
 	t.limiter.charge(d.now(), req.received)
 	d.metrics.countRequest(req)
+
 	res.Reset()
 	sent := len(req.batch.Samples) + len(req.batch.Histograms)
 	if len(req.batch.Entries) > 0 || len(req.batch.Metadata) > 0 {
@@ -513,33 +540,32 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 			t.limiter.charge(d.now(), -req.received)
 			return err
 		}
-		for i, e := range req.entries {
-			if r := req.batch.Entries[i].Ref; r != e.ref() {
-				if old := t.cache.setRef(e, r); old != (series.Ref{}) {
-					unused = append(unused, old)
-				}
-			}
-		}
+		unused = req.cacheRefs(t.cache)
 		d.noteLate(t.name, req)
 	}
+
 	// Refund the shed (temporarily rejected) samples, because they are charged again when the sender retries them.
 	t.limiter.charge(d.now(), -res.Shed)
-	if got := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed; got != sent {
-		d.metrics.unaccounted.Add(float64(max(got-sent, sent-got)))
-		d.logger.Error("BUG: appender miscounted samples", "tenant", t.name, "sent", sent, "accounted", got)
+	accounted := res.Samples + res.Histograms + res.Rejected.Total() + res.Shed
+	if accounted != sent {
+		d.metrics.unaccounted.Add(float64(max(accounted-sent, sent-accounted)))
+		d.logger.Error("BUG: appender miscounted samples", "tenant", t.name, "sent", sent, "accounted", accounted)
 	}
+
 	// Merge keeps its receiver's message. Merge into req.local and swap, so that the distributor's own message wins.
 	req.local.Rejected.Merge(&res.Rejected)
 	req.local.Dropped.Merge(&res.Dropped)
 	res.Rejected, req.local.Rejected = req.local.Rejected, res.Rejected
 	res.Dropped, req.local.Dropped = req.local.Dropped, res.Dropped
+
 	d.metrics.countAppended(res)
-	if res.ShedErr == nil { // Otherwise the retry is counted.
+	if res.ShedErr == nil { // A request with shed samples is counted when the sender retries it.
 		t.usage.count(req, res)
 		if req.privilege != privilegeRuler {
 			t.recent.add(d.now(), res)
 		}
 	}
+
 	// Remote write 2.0 senders treat samples that are not reported as written as an error.
 	res.Samples += req.relabelDrops.Samples
 	res.Histograms += req.relabelDrops.Histograms
@@ -547,11 +573,28 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 	return res.ShedErr
 }
 
+// cacheRefs stores the series references that the appender has left in the batch. It returns the references that the
+// cache has replaced or cannot keep.
+func (req *request) cacheRefs(cache *labelCache) (unused []series.Ref) {
+	for i, e := range req.entries {
+		ref := req.batch.Entries[i].Ref
+		if ref == e.ref() {
+			continue
+		}
+		if old := cache.setRef(e, ref); old != (series.Ref{}) {
+			unused = append(unused, old)
+		}
+	}
+	return unused
+}
+
 // forget tells the appender to release series references that the cache does not hold. It must run after every Append:
 // if the tenant was dropped during the request, Append recreates its state in the appender, which would leak.
 func (d *Distributor) forget(t *tenantState, unused []series.Ref) {
+	if d.forgetter == nil {
+		return
+	}
 	switch {
-	case d.forgetter == nil:
 	case t.cache.closed.Load():
 		d.forgetter.ForgetTenant(t.name)
 	case len(unused) > 0:

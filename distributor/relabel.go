@@ -19,26 +19,30 @@ import (
 // resolve relabels and validates raw labels. It returns nil if anyone may store them as they are, and an error for
 // malformed protobuf. Validation comes last, so that a rule can remove a label that is too long.
 func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCanonical, error) {
-	relabeled, origin := raw, uint64(0)
+	relabeled := raw
+	var origin uint64
 	if len(rules) > 0 && lv.load(raw) {
 		before := lv.encodeBuilder()
 		if !relabel.ProcessBuilder(&lv.builder, rules...) {
 			return dropped, nil
 		}
 		if after := lv.encodeBuilder(); !bytes.Equal(before, after) {
-			relabeled, origin = after, xxhash.Sum64(before)|1
+			relabeled = after
+			origin = xxhash.Sum64(before) | 1 // Never 0, which means that the labels are unchanged.
 		}
 	}
+
 	canonical, invalid, err := lv.validate(relabeled)
-	switch {
-	case invalid != nil:
+	if err != nil {
+		return nil, err
+	}
+	if invalid != nil {
 		if origin != 0 {
 			invalid.message += " after relabeling"
 		}
 		return &nonCanonical{invalid: invalid}, nil
-	case err != nil:
-		return nil, err
 	}
+
 	switch needs := neededPrivilege(canonical); {
 	case !bytes.Equal(canonical, raw):
 		return &nonCanonical{labels: bytes.Clone(canonical), origin: origin, needs: needs}, nil
@@ -57,16 +61,24 @@ var dropped = &nonCanonical{}
 var onlyForRuler = &nonCanonical{needs: privilegeRuler}
 
 // load fills lv.builder with raw. It returns false for labels that are malformed, repeated or far too many, all of
-// which validate rejects. The builder takes quadratic time.
+// which validate rejects. The number of labels is limited because the builder takes quadratic time.
 func (lv *labelValidator) load(raw []byte) bool {
 	lv.builder.Reset(labels.EmptyLabels())
-	for n := 0; len(raw) > 0; {
+	count := 0
+	for len(raw) > 0 {
 		name, value, rest, err := remotewrite.NextLabel(raw)
+		if err != nil {
+			return false
+		}
 		raw = rest
-		if err == nil && len(value) == 0 {
+		if len(value) == 0 {
 			continue
 		}
-		if n++; err != nil || n > 2*lv.maxLabels || lv.builder.Get(string(name)) != "" {
+
+		count++
+		tooMany := count > 2*lv.maxLabels // Rules may still bring a smaller excess within the limit.
+		repeated := lv.builder.Get(string(name)) != ""
+		if tooMany || repeated {
 			return false
 		}
 		lv.builder.Set(string(name), string(value))
@@ -77,7 +89,9 @@ func (lv *labelValidator) load(raw []byte) bool {
 // encodeBuilder returns the labels of lv.builder in canonical form.
 func (lv *labelValidator) encodeBuilder() []byte {
 	lv.pairs = lv.pairs[:0]
-	lv.builder.Range(func(l labels.Label) { lv.pairs = append(lv.pairs, labelPair{bytesOf(l.Name), bytesOf(l.Value)}) })
+	lv.builder.Range(func(l labels.Label) {
+		lv.pairs = append(lv.pairs, labelPair{name: bytesOf(l.Name), value: bytesOf(l.Value)})
+	})
 	slices.SortFunc(lv.pairs, compareNames)
 	return bytes.Clone(lv.encode())
 }

@@ -21,9 +21,12 @@ var resultEncoders = sync.Pool{New: func() any { return remotewrite.NewEncoder(r
 // names. It returns the samples that were permanently rejected. An error is retryable, and means that later series were
 // not written.
 func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.Matrix) (*series.Rejections, error) {
-	rejected, encoder := &series.Rejections{}, resultEncoders.Get().(*remotewrite.Encoder)
+	encoder := resultEncoders.Get().(*remotewrite.Encoder)
 	defer resultEncoders.Put(encoder)
 	encoder.Reset()
+
+	rejected := &series.Rejections{}
+	batchBytes := min(resultBatchBytes, d.cfg.MaxDecodedBytes/2)
 	var ls []byte
 	for i, s := range m {
 		ls = series.AppendLabels(ls[:0], s.Metric)
@@ -34,7 +37,9 @@ func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.
 		for _, p := range s.Histograms {
 			encoder.Histogram(series.Histogram{T: p.T, FH: p.H})
 		}
-		if encoder.Len() < min(resultBatchBytes, d.cfg.MaxDecodedBytes/2) && i < len(m)-1 {
+
+		moreSeries := i < len(m)-1
+		if moreSeries && encoder.Len() < batchBytes {
 			continue
 		}
 		if err := d.writeBatch(ctx, tenant, encoder, rejected); err != nil {
@@ -45,6 +50,7 @@ func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.
 	return rejected, nil
 }
 
+// writeBatch writes the series in encoder with the ruler's privilege, and adds their rejections to rejected.
 func (d *Distributor) writeBatch(
 	ctx context.Context, tenant string, encoder *remotewrite.Encoder, rejected *series.Rejections,
 ) error {
@@ -57,6 +63,7 @@ func (d *Distributor) writeBatch(
 	if err := d.checkOpen(ctx, t); err != nil {
 		return err
 	}
+
 	req.decoded = encoder.AppendBody(req.decoded[:0])
 	if err := d.scan(t, req, remotewrite.Protocol1, req.decoded); err != nil {
 		return err

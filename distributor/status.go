@@ -78,7 +78,7 @@ func (w *recentWrites) add(now time.Time, res *series.AppendResult) {
 	})
 }
 
-// reject requires w.mu.
+// reject counts rejected samples. An empty example keeps the reason's previous one. The caller must hold w.mu.
 func (w *recentWrites) reject(now time.Time, reason series.Reason, samples int, example string) {
 	r := w.rejected[reason]
 	if r == nil || now.Sub(r.last) >= rejectionExpiry {
@@ -100,7 +100,7 @@ func (w *recentWrites) clear() {
 // recordRefusal records a request that has failed as a whole. Only the samples that had been decoded are counted, so
 // none if it was refused before its body was read.
 func (d *Distributor) recordRefusal(ctx context.Context, req *request, err error) {
-	name, _ := tenant.FromContext(ctx) // Without one, no state is found.
+	name, _ := tenant.FromContext(ctx) // On error, the name is empty and has no state.
 	t := d.tenants.find(name)
 	if t == nil {
 		return

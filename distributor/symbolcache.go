@@ -36,7 +36,8 @@ type restRefs struct {
 
 func (c *symbolCache) reset() {
 	c.refs = c.refs[:0]
-	if c.generation++; c.generation == 0 { // Wrapped around.
+	c.generation++
+	if c.generation == 0 { // Wrapped around.
 		clear(c.names[:])
 		clear(c.otherLabels[:])
 		c.generation = 1
@@ -45,14 +46,22 @@ func (c *symbolCache) reset() {
 
 // matches reports whether refs are known to encode the labels of e.
 func (c *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
-	name, rest := &c.names[e.name.id%symbolCacheSlots], &c.otherLabels[e.rest.id%symbolCacheSlots]
+	name := &c.names[e.name.id%symbolCacheSlots]
+	rest := &c.otherLabels[e.rest.id%symbolCacheSlots]
 	if name.generation != c.generation || name.fragmentID != e.name.id ||
 		rest.generation != c.generation || rest.fragmentID != e.rest.id {
 		return false
 	}
-	known, at := c.refs[rest.from:rest.to], rest.nameIndex
-	return len(refs) == len(known)+2 && refs[at] == name.label[0] && refs[at+1] == name.label[1] &&
-		slices.Equal(refs[:at], known[:at]) && slices.Equal(refs[at+2:], known[at:])
+
+	// refs must be the references of the other labels, with those of the name inserted. For example, [1 2 5 6] with
+	// the name [3 4] at index 2 matches [1 2 3 4 5 6].
+	known := c.refs[rest.from:rest.to]
+	if len(refs) != len(known)+2 {
+		return false
+	}
+	at := rest.nameIndex
+	sameName := refs[at] == name.label[0] && refs[at+1] == name.label[1]
+	return sameName && slices.Equal(refs[:at], known[:at]) && slices.Equal(refs[at+2:], known[at:])
 }
 
 // add records that refs encode the labels of e. The caller must have verified that they do. symbol resolves a
@@ -65,11 +74,22 @@ func (c *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []by
 		if string(symbol(refs[at])) != model.MetricNameLabel {
 			continue
 		}
-		c.names[e.name.id%symbolCacheSlots] = nameRefs{c.generation, e.name.id, [2]uint32{refs[at], refs[at+1]}}
+		c.names[e.name.id%symbolCacheSlots] = nameRefs{
+			generation: c.generation,
+			fragmentID: e.name.id,
+			label:      [2]uint32{refs[at], refs[at+1]},
+		}
+
 		from := len(c.refs)
-		c.refs = append(append(c.refs, refs[:at]...), refs[at+2:]...)
-		to := len(c.refs)
-		c.otherLabels[e.rest.id%symbolCacheSlots] = restRefs{c.generation, e.rest.id, uint32(from), uint32(to), uint32(at)}
+		c.refs = append(c.refs, refs[:at]...)
+		c.refs = append(c.refs, refs[at+2:]...)
+		c.otherLabels[e.rest.id%symbolCacheSlots] = restRefs{
+			generation: c.generation,
+			fragmentID: e.rest.id,
+			from:       uint32(from),
+			to:         uint32(len(c.refs)),
+			nameIndex:  uint32(at),
+		}
 		return
 	}
 }

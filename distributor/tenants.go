@@ -44,6 +44,7 @@ func (t *tenants) find(name string) *tenantState {
 	return t.byName[name]
 }
 
+// get returns the state for a write of the tenant at now, creating it if necessary.
 func (t *tenants) get(name string, now time.Time) *tenantState {
 	s := t.find(name)
 	if !t.isCurrent(s) {
@@ -70,6 +71,7 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 	}
 	s := t.d.newTenantState(name)
 	if old != nil {
+		// The relabeling rules have changed. Replace only the label and metadata caches.
 		t.drop(old)
 		s.limiter = old.limiter
 		s.usage = old.usage
@@ -78,13 +80,15 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 		s.otlpRejections = old.otlpRejections
 	} else if len(t.byName) >= t.d.cfg.MaxTenants {
 		byLastWrite := func(a, b *tenantState) int { return cmp.Compare(a.lastWrite.Load(), b.lastWrite.Load()) }
-		t.drop(slices.MinFunc(slices.Collect(maps.Values(t.byName)), byLastWrite))
+		leastRecent := slices.MinFunc(slices.Collect(maps.Values(t.byName)), byLastWrite)
+		t.drop(leastRecent)
 	}
 	s.lastWrite.Store(now.UnixMilli())
 	t.byName[name] = s
 	return s
 }
 
+// drop removes s, and releases its label cache and series references. The caller must hold t.mu.
 func (t *tenants) drop(s *tenantState) {
 	delete(t.byName, s.name)
 	s.cache.close()

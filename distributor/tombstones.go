@@ -1,7 +1,6 @@
 package distributor
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
@@ -18,6 +17,10 @@ import (
 
 // An active tombstone or a replacement masks everything that matches it in the ingesters, no matter when it was
 // written. Such samples are rejected, because they would be acknowledged and yet never be returned.
+//
+// Each tenant's masks are cached, and are listed (read from the catalog in the bucket) on three occasions: at startup
+// by LoadTombstones, on request by ReloadTombstones, and periodically during writes by refreshTombstones. If a listing
+// fails, writes continue with the masks that are already known.
 
 const (
 	// tombstoneRefreshInterval is how often the tombstones of a tenant with writes are listed. Only a distributor that
@@ -33,10 +36,10 @@ const (
 	maxConcurrentLoads = 16
 )
 
-// mask is an active tombstone or a fence.
+// mask holds the series and time range that an active operation, such as a deletion or a backfill, hides.
 type mask struct {
 	*block.Tombstone
-	Cause string // For the sender.
+	Cause string // Names the operation and a remedy, for the error that the sender receives.
 }
 
 // tombstoneCache holds a tenant's masks.
@@ -51,7 +54,8 @@ type tombstoneCache struct {
 // SetCatalog makes the distributor reject the samples that the tombstones in cat mask, and lets it report late ones.
 // It must be called before the first write.
 func (d *Distributor) SetCatalog(cat *catalog.Catalog) {
-	d.catalog, d.late.byTenant = cat, map[string]lateWindows{}
+	d.catalog = cat
+	d.late.byTenant = map[string]lateWindows{}
 	d.started = d.now().UnixMilli()
 }
 
@@ -63,6 +67,16 @@ func (d *Distributor) LoadTombstones(ctx context.Context) {
 	defer timer.Stop()
 	ctx, cancel := context.WithTimeout(ctx, tombstoneLoadTimeout)
 	defer cancel()
+
+	if err := d.readAllCatalogs(ctx); err != nil {
+		d.logger.Warn("failed to list tombstones, will retry at each tenant's first write", "err", err)
+		return
+	}
+	d.loadedAll.Store(true)
+}
+
+// readAllCatalogs reads the catalog of every tenant that it can list, so that Catalog.LastSeen returns it afterward.
+func (d *Distributor) readAllCatalogs(ctx context.Context) error {
 	tenants, listErr := d.catalog.Tenants(ctx)
 	var reads errgroup.Group
 	reads.SetLimit(maxConcurrentLoads)
@@ -72,11 +86,11 @@ func (d *Distributor) LoadTombstones(ctx context.Context) {
 			return err
 		})
 	}
-	if err := cmp.Or(listErr, reads.Wait()); err != nil {
-		d.logger.Warn("failed to list tombstones, will retry at each tenant's first write", "err", err)
-		return
+	readErr := reads.Wait()
+	if listErr != nil {
+		return listErr
 	}
-	d.loadedAll.Store(true)
+	return readErr
 }
 
 // Ready returns an error until LoadTombstones has returned, or has taken maxStartupWait.
@@ -105,6 +119,7 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 	defer c.loading.Release(1)
 	defer c.attempted.Store(true)
 	defer func() { c.checkedAt.Store(d.now().UnixMilli()) }()
+
 	v, err := d.catalog.Read(ctx, t.name)
 	if err != nil {
 		return err
@@ -120,7 +135,7 @@ func (d *Distributor) loadTombstones(ctx context.Context, t *tenantState) error 
 
 func masksOf(v *catalog.Version) (masks []mask) {
 	for _, op := range v.Operations {
-		if !op.State.Active() || op.Kind == catalog.KindTenantDeletion { // See checkOpen.
+		if !op.State.Active() || op.Kind == catalog.KindTenantDeletion { // checkOpen handles deleted tenants.
 			continue
 		}
 		tombstones, _ := v.Compile(op) // Queries report an invalid selector. It must not stop all writes.
@@ -130,7 +145,7 @@ func masksOf(v *catalog.Version) (masks []mask) {
 			if op.Kind == catalog.KindBackfill {
 				cause = fmt.Sprintf(`%s, which has replaced the series; use "varve import"`, op)
 			}
-			masks = append(masks, mask{t, cause})
+			masks = append(masks, mask{Tombstone: t, Cause: cause})
 		}
 	}
 	return masks
@@ -139,43 +154,60 @@ func masksOf(v *catalog.Version) (masks []mask) {
 // refreshTombstones lists the tenant's tombstones in the background if that is due at now, in Unix milliseconds. It
 // waits for that only if the tenant is new or has been idle.
 func (d *Distributor) refreshTombstones(t *tenantState, now int64) {
-	c, interval := t.tombstones, tombstoneRefreshInterval.Milliseconds()
+	c := t.tombstones
+	interval := tombstoneRefreshInterval.Milliseconds()
 	checkedAt := c.checkedAt.Load()
 	age := max(now-checkedAt, checkedAt-now) // The clock may have been set back.
-	if d.catalog != nil && age >= interval {
-		done := c.refresh.DoChan("", func() (any, error) {
-			ctx, cancel := context.WithTimeout(context.Background(), tombstoneLoadTimeout)
-			defer cancel()
-			if err := d.loadTombstones(ctx, t); err != nil {
-				d.logger.Warn("failed to list tombstones, writes into newly deleted ranges may be accepted but stay hidden",
-					"tenant", t.name, "err", err)
-			}
-			return nil, nil
-		})
-		if age >= 2*interval {
-			select {
-			case <-done:
-			case <-time.After(maxTombstoneWait):
-				c.checkedAt.CompareAndSwap(checkedAt, now) // Spare the next writes the wait.
-			}
+	if d.catalog == nil || age < interval {
+		return
+	}
+
+	done := c.refresh.DoChan("", func() (any, error) {
+		ctx, cancel := context.WithTimeout(context.Background(), tombstoneLoadTimeout)
+		defer cancel()
+		if err := d.loadTombstones(ctx, t); err != nil {
+			d.logger.Warn("failed to list tombstones, writes into newly deleted ranges may be accepted but stay hidden",
+				"tenant", t.name, "err", err)
 		}
+		return nil, nil
+	})
+
+	newOrIdle := age >= 2*interval // Steady writes would have caused a listing by now.
+	if !newOrIdle {
+		return
+	}
+	select {
+	case <-done:
+	case <-time.After(maxTombstoneWait):
+		c.checkedAt.CompareAndSwap(checkedAt, now) // Spare the next writes the wait.
 	}
 }
 
-// setTombstones makes the request reject the samples that the tenant's tombstones and fences cover.
+// seedTombstones fills the empty cache of a tenant from the catalog version that this process has seen last. If
+// LoadTombstones has succeeded, that counts as the tenant's first listing.
+func (d *Distributor) seedTombstones(t *tenantState) {
+	// Read the flag first. Otherwise LoadTombstones could finish in between, and vouch for an older version.
+	loaded := d.loadedAll.Load()
+	masks := masksOf(d.catalog.LastSeen(t.name))
+	seeded := t.tombstones.active.CompareAndSwap(nil, &masks)
+	if seeded && loaded {
+		t.tombstones.attempted.Store(true)
+	}
+}
+
+// setTombstones makes the request reject the samples that the tenant's masks cover.
 func (d *Distributor) setTombstones(t *tenantState, req *request) {
-	if c := t.tombstones; d.catalog != nil && c.active.Load() == nil {
-		loaded := d.loadedAll.Load() // Before LastSeen, which may otherwise be older.
-		if c.active.CompareAndSwap(nil, new(masksOf(d.catalog.LastSeen(t.name)))) && loaded {
-			c.attempted.Store(true)
-		}
+	if d.catalog != nil && t.tombstones.active.Load() == nil {
+		d.seedTombstones(t)
 	}
 	d.refreshTombstones(t, req.now)
+
 	req.tombstonesPending = d.catalog != nil && !t.tombstones.attempted.Load()
-	req.tombstones, req.minUndeleted = nil, minTimestamp
+	req.tombstones = nil
 	if active := t.tombstones.active.Load(); active != nil {
 		req.tombstones = *active
 	}
+	req.minUndeleted = minTimestamp
 	for _, tomb := range req.tombstones {
 		req.minUndeleted = max(req.minUndeleted, tomb.To)
 	}
@@ -204,7 +236,8 @@ func (req *request) checkNotDeleted(t int64, e *cacheEntry) bool {
 			continue
 		}
 		req.scratch = e.appendLabels(req.scratch[:0])
-		if tomb.Matches(func(name string) string { return string(series.LabelBytes(req.scratch).Get(name)) }) {
+		labelValue := func(name string) string { return string(series.LabelBytes(req.scratch).Get(name)) }
+		if tomb.Matches(labelValue) {
 			req.local.Rejected.Add(series.ReasonDeleted, 1, func() string {
 				return fmt.Sprintf("series %s: timestamp %d is covered by %s", e, t, tomb.Cause)
 			})

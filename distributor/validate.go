@@ -20,7 +20,7 @@ type validationError struct {
 }
 
 func invalidf(reason series.Reason, format string, args ...any) *validationError {
-	return &validationError{reason, fmt.Sprintf(format, args...)}
+	return &validationError{reason: reason, message: fmt.Sprintf(format, args...)}
 }
 
 // labelValidator validates raw labels and converts them to canonical form. It holds scratch buffers and is not safe for
@@ -69,12 +69,14 @@ func (lv *labelValidator) parse(raw []byte) (*validationError, error) {
 		}
 		raw = rest
 		if invalid == nil {
-			if invalid = lv.validateLabel(name, value); invalid == nil && len(value) > 0 {
-				lv.pairs = append(lv.pairs, labelPair{name, value})
+			invalid = lv.validateLabel(name, value)
+			if invalid == nil && len(value) > 0 {
+				lv.pairs = append(lv.pairs, labelPair{name: name, value: value})
 			}
 		} else if string(name) == model.MetricNameLabel {
 			// Still collect the metric name for the error message. It may come after the invalid label.
-			lv.pairs = append(lv.pairs[:min(len(lv.pairs), lv.maxLabels)], labelPair{name, value})
+			lv.pairs = lv.pairs[:min(len(lv.pairs), lv.maxLabels)] // Repeated names must not grow it without bound.
+			lv.pairs = append(lv.pairs, labelPair{name: name, value: value})
 		}
 	}
 	return invalid, nil
@@ -143,7 +145,7 @@ func (lv *labelValidator) validateExemplar(raw []byte) (series.LabelBytes, serie
 		}
 		raw = rest
 		if reason != "" {
-			continue
+			continue // Keep parsing, only to detect malformed protobuf.
 		}
 		runes += utf8.RuneCount(name) + utf8.RuneCount(value)
 		switch {
@@ -152,7 +154,7 @@ func (lv *labelValidator) validateExemplar(raw []byte) (series.LabelBytes, serie
 		case runes > maxExemplarRunes:
 			reason = series.ReasonExemplarTooLong
 		case len(value) > 0:
-			lv.pairs = append(lv.pairs, labelPair{name, value})
+			lv.pairs = append(lv.pairs, labelPair{name: name, value: value})
 		}
 	}
 	if reason != "" {

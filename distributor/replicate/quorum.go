@@ -60,8 +60,19 @@ func (t *tally) add(v vote) {
 	}
 }
 
+// quorumOf returns how many owners must accept a sample with replication factor rf.
+func quorumOf(rf int) int { return rf/2 + 1 }
+
+// decide returns the outcome of the votes so far. For example, with rf 3:
+//
+//	accept, accept, outstanding       stored
+//	reject, reject, outstanding       rejected
+//	accept, reject, outstanding       undecided
+//	accept, reject, expired           rejected
+//	accept, reject, unreachable       retryLater
+//	accept, unreachable, unreachable  unavailable
 func (t tally) decide(rf int) decision {
-	quorum := uint8(rf/2 + 1)
+	quorum := uint8(quorumOf(rf))
 	conclusive := t.accepted + t.rejected
 	switch {
 	case t.accepted >= quorum:
@@ -103,11 +114,17 @@ func addAll(tallies []sampleTally, v vote, overrides []sampleVote) {
 			s.add(v)
 			continue
 		}
-		x := overrides[0]
+		override := overrides[0]
 		overrides = overrides[1:]
-		s.add(x.vote)
-		if x.vote == voteReject && (s.reason == "" || (s.msg == "" && x.msg != "")) {
-			s.reason, s.msg = x.reason, x.msg
+		s.add(override.vote)
+		if override.vote != voteReject {
+			continue
+		}
+		isFirstRejection := s.reason == ""
+		isFirstMessage := s.msg == "" && override.msg != ""
+		if isFirstRejection || isFirstMessage {
+			s.reason = override.reason
+			s.msg = override.msg
 		}
 	}
 }

@@ -44,7 +44,8 @@ type inflightRequest struct {
 }
 
 func (t *refTable) nextRequestID() uint32 {
-	if t.lastRequestID++; t.lastRequestID == 0 {
+	t.lastRequestID++
+	if t.lastRequestID == 0 { // In a record, 0 means that no request has contained the series.
 		t.lastRequestID++
 	}
 	return t.lastRequestID
@@ -66,8 +67,9 @@ func (t *refTable) doneChannels(owner *Owner, predecessors []uint32) (done []<-c
 func (t *refTable) finishSubBatch(id uint32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	f := t.inflight[id]
-	if f.pending--; f.pending == 0 {
+	req := t.inflight[id]
+	req.pending--
+	if req.pending == 0 {
 		delete(t.inflight, id)
 	}
 }
@@ -109,19 +111,28 @@ const maxOwnerRefs = 3
 
 func newRefTable(maxSeries int) *refTable {
 	return &refTable{
-		epoch: rand.Uint64() | 1, max: min(maxSeries, math.MaxUint32),
-		inflight: map[uint32]*inflightRequest{}, outages: map[string]outage{},
+		epoch:    newEpoch(),
+		max:      min(maxSeries, math.MaxUint32),
+		inflight: map[uint32]*inflightRequest{},
+		outages:  map[string]outage{},
 	}
 }
+
+// newEpoch returns a random epoch. It is never 0, the epoch of the zero Ref.
+func newEpoch() uint64 { return rand.Uint64() | 1 }
 
 // add allocates a record for a new series and returns its reference. A full table is reset first, after which every
 // series is sent with labels again, as after a restart.
 func (t *refTable) add(slot slots.Slot) series.Ref {
-	if (t.free == 0 && t.n >= t.max) || len(t.ownerEpochs) == maxOwnerEpochs {
-		t.epoch = rand.Uint64() | 1 // Never 0, the epoch of the zero Ref.
-		t.pages, t.ownerEpochs = nil, nil
-		t.n, t.free = 0, 0
+	outOfRecords := t.free == 0 && t.n >= t.max
+	if outOfRecords || len(t.ownerEpochs) == maxOwnerEpochs {
+		t.epoch = newEpoch()
+		t.pages = nil
+		t.ownerEpochs = nil
+		t.n = 0
+		t.free = 0
 	}
+
 	pos := t.free
 	if pos == 0 {
 		if t.n%pageSize == 0 {
@@ -131,7 +142,7 @@ func (t *refTable) add(slot slots.Slot) series.Ref {
 		pos = uint32(t.n)
 	}
 	r := t.record(pos)
-	t.free = uint32(r.ids[0])
+	t.free = uint32(r.ids[0]) // The next free record. A new record holds 0, so the list stays empty.
 	*r = record{generation: r.generation, slot: slot}
 	return series.Ref{Epoch: t.epoch, ID: uint64(r.generation)<<32 | uint64(pos)}
 }
@@ -160,7 +171,8 @@ func (t *refTable) forget(refs []series.Ref) {
 	defer t.mu.Unlock()
 	for _, ref := range refs {
 		if r := t.lookup(ref); r != nil {
-			*r = record{generation: r.generation + 1, ids: [maxOwnerRefs]uint64{uint64(t.free)}}
+			*r = record{generation: r.generation + 1}
+			r.ids[0] = uint64(t.free) // Push the record onto the free list.
 			t.free = uint32(ref.ID)
 		}
 	}
@@ -192,6 +204,8 @@ func (t *refTable) setOwnerRef(ref series.Ref, owner string, ownerRef series.Ref
 	if r == nil {
 		return // The record was freed or the table was reset in the meantime.
 	}
+
+	// Use the element that already belongs to the owner, or else the first unused one.
 	pos := -1
 	for i, id := range r.ids {
 		switch {
@@ -211,7 +225,8 @@ func (t *refTable) setOwnerRef(ref series.Ref, owner string, ownerRef series.Ref
 		pos = rand.IntN(maxOwnerRefs)
 	}
 	if idx, ok := t.epochIndex(owner, ownerRef.Epoch); ok {
-		r.epochs[pos], r.ids[pos] = idx, ownerRef.ID
+		r.epochs[pos] = idx
+		r.ids[pos] = ownerRef.ID
 	}
 }
 
@@ -221,14 +236,15 @@ const maxOwnerEpochs = 1 << 16
 // epochIndex interns an owner's epoch and returns its index, or false if there are too many. The list is short: it
 // grows by one with each ingester restart.
 func (t *refTable) epochIndex(owner string, epoch uint64) (uint16, bool) {
+	key := ownerEpoch{owner: owner, epoch: epoch}
 	for i := len(t.ownerEpochs) - 1; i >= 0; i-- {
-		if t.ownerEpochs[i] == (ownerEpoch{owner, epoch}) {
+		if t.ownerEpochs[i] == key {
 			return uint16(i), true
 		}
 	}
 	if len(t.ownerEpochs) == maxOwnerEpochs {
 		return 0, false
 	}
-	t.ownerEpochs = append(t.ownerEpochs, ownerEpoch{owner, epoch})
+	t.ownerEpochs = append(t.ownerEpochs, key)
 	return uint16(len(t.ownerEpochs) - 1), true
 }

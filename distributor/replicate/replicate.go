@@ -117,13 +117,15 @@ const failureLogInterval = time.Minute
 // logResult logs at most one failure per failureLogInterval, and the first success after a failure.
 func (o *Owner) logResult(log *slog.Logger, err error, now time.Time) {
 	lastLogged := o.lastLogged.Load()
-	switch {
-	case err == nil || series.KindOf(err) == series.Invalid: // A validation error is not the ingester's fault.
+	healthy := err == nil || series.KindOf(err) == series.Invalid // A validation error is not the ingester's fault.
+	if healthy {
 		if lastLogged != 0 && o.lastLogged.CompareAndSwap(lastLogged, 0) {
 			log.Info("ingester is accepting writes again", "member", o.name)
 		}
-	case now.Sub(time.UnixMilli(lastLogged)) < failureLogInterval:
-	case o.lastLogged.CompareAndSwap(lastLogged, now.UnixMilli()):
+		return
+	}
+	due := now.Sub(time.UnixMilli(lastLogged)) >= failureLogInterval
+	if due && o.lastLogged.CompareAndSwap(lastLogged, now.UnixMilli()) {
 		log.Warn("failed to write to ingester", "member", o.name, "err", err)
 	}
 }
@@ -152,7 +154,7 @@ func (r *Replicator) Admit() error {
 	if v.ClockErr != nil {
 		return fmt.Errorf("cannot validate sample timestamps: %w", v.ClockErr)
 	}
-	quorum := r.cfg.ReplicationFactor/2 + 1
+	quorum := quorumOf(r.cfg.ReplicationFactor)
 	reachable := 0
 	for i, m := range v.Owners.Members() {
 		if !m.Down && v.Ingesters[i].ingester != nil {
@@ -170,7 +172,8 @@ func (r *Replicator) Admit() error {
 func (r *Replicator) Append(ctx context.Context, tenant string, b *series.Batch, res *series.AppendResult) error {
 	req := r.newRequest(tenant, b)
 	if err := req.replicate(ctx, r.view()); err != nil {
-		req.table.forget(req.added) // After an error the caller does not keep them, so it would never Forget them.
+		// After an error, the caller does not keep the new references, so it would never Forget them.
+		req.table.forget(req.added)
 		return err
 	}
 	req.fillResult(res)

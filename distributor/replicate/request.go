@@ -42,8 +42,14 @@ func (r *Replicator) newRequest(tenant string, b *series.Batch) *request {
 		t, _ = r.tables.LoadOrStore(tenant, newRefTable(r.cfg.MaxSeries))
 	}
 	req := &request{
-		r: r, tenant: tenant, table: t.(*refTable), batch: b, start: r.cfg.Now(), droppedMetadata: len(b.Metadata),
-		refs: make([]series.Ref, 0, len(b.Entries)), tallies: make([]tally, 0, len(b.Entries)),
+		r:               r,
+		tenant:          tenant,
+		table:           t.(*refTable),
+		batch:           b,
+		start:           r.cfg.Now(),
+		refs:            make([]series.Ref, 0, len(b.Entries)),
+		tallies:         make([]tally, 0, len(b.Entries)),
+		droppedMetadata: len(b.Metadata),
 	}
 	req.ownerResult.OnNotStored = req.addNotAccepted
 	return req
@@ -69,7 +75,11 @@ func (req *request) replicate(ctx context.Context, v *View) error {
 func (req *request) route(v *View) error {
 	rf := req.r.cfg.ReplicationFactor
 	byOwner := make([]*subBatch, len(v.Ingesters))
-	sizeHint := min(len(req.batch.Entries), (rf*len(req.batch.Entries)*5/4)/max(1, len(v.Ingesters)))
+	// Expect an owner to get an even share of the entries' copies, plus a quarter for imbalance.
+	copies := rf * len(req.batch.Entries)
+	sizeHint := min(len(req.batch.Entries), (copies*5/4)/max(1, len(v.Ingesters)))
+
+	// Holding the lock throughout orders requests the same way for all series, so two never wait for each other.
 	req.table.mu.Lock()
 	defer req.table.mu.Unlock()
 	req.id = req.table.nextRequestID()
@@ -78,24 +88,28 @@ func (req *request) route(v *View) error {
 		e := &req.batch.Entries[i]
 		rec := req.table.lookup(e.Ref)
 		if rec == nil {
-			e.Ref = req.table.add(req.r.cfg.Keys.Slot(req.tenant, req.batch.Labels(i)))
+			slot := req.r.cfg.Keys.Slot(req.tenant, req.batch.Labels(i))
+			e.Ref = req.table.add(slot)
 			rec = req.table.lookup(e.Ref)
 			req.added = append(req.added, e.Ref)
 		}
 		owners := v.Owners.Of(rec.slot)
-		if len(owners) <= rf/2 {
+		if len(owners) < quorumOf(rf) {
 			return series.Errorf(series.Unavailable,
 				"too few ingesters for a quorum: %d of %d up for slot %d, need %d on distinct hosts",
-				len(owners), rf, rec.slot, rf/2+1)
+				len(owners), rf, rec.slot, quorumOf(rf))
 		}
-		if n := rec.lastRequestID; n != req.id {
+
+		if previous := rec.lastRequestID; previous != req.id {
 			rec.lastRequestID = req.id
-			if req.table.inflight[n] != nil && !slices.Contains(predecessors, n) {
-				predecessors = append(predecessors, n)
+			if req.table.inflight[previous] != nil && !slices.Contains(predecessors, previous) {
+				predecessors = append(predecessors, previous)
 			}
 		}
+
 		req.refs = append(req.refs, e.Ref)
-		req.tallies = append(req.tallies, tally{owners: uint8(len(owners)), numMayAccept: req.recordAbsences(v, rec.slot)})
+		expectedBack := req.recordAbsences(v, rec.slot)
+		req.tallies = append(req.tallies, tally{owners: uint8(len(owners)), numMayAccept: expectedBack})
 		for _, m := range owners {
 			if byOwner[m] == nil {
 				byOwner[m] = req.newSubBatch(v.Ingesters[m], sizeHint)
@@ -103,6 +117,7 @@ func (req *request) route(v *View) error {
 			byOwner[m].add(req, i, rec)
 		}
 	}
+
 	if len(req.batch.Entries) == 0 && len(req.batch.Metadata) > 0 {
 		if err := req.routeMetadata(v); err != nil {
 			return err
@@ -110,9 +125,11 @@ func (req *request) route(v *View) error {
 		req.undecided = 1
 	}
 	req.undecided += len(req.batch.Entries)
+
 	req.table.inflight[req.id] = &inflightRequest{subBatches: slices.Clone(req.subBatches), pending: len(req.subBatches)}
 	for _, sb := range req.subBatches {
-		sb.done, sb.predecessors = make(chan struct{}), req.table.doneChannels(sb.owner, predecessors)
+		sb.done = make(chan struct{})
+		sb.predecessors = req.table.doneChannels(sb.owner, predecessors)
 	}
 	req.responses = make(chan response, 2*len(req.subBatches)) // A sub-batch is resent at most once, with labels.
 	return nil
@@ -133,15 +150,17 @@ func (req *request) recordAbsences(v *View, slot slots.Slot) (n uint8) {
 // ReplicationFactor ingesters. With that many copies, metadata queries tolerate as many failures as sample queries.
 // Senders repeat metadata periodically, so an ingester that misses it gets another chance.
 func (req *request) routeMetadata(v *View) error {
-	rf, n := req.r.cfg.ReplicationFactor, len(v.Ingesters)
+	rf := req.r.cfg.ReplicationFactor
+	n := len(v.Ingesters)
 	for k := range n {
-		if i := (int(req.id) + k) % n; len(req.subBatches) < rf && !v.Owners.Members()[i].Down {
+		i := (int(req.id) + k) % n
+		if len(req.subBatches) < rf && !v.Owners.Members()[i].Down {
 			req.newSubBatch(v.Ingesters[i], 0)
 		}
 	}
-	if len(req.subBatches) <= rf/2 {
+	if len(req.subBatches) < quorumOf(rf) {
 		return series.Errorf(series.Unavailable, "write metadata: too few ingesters for a quorum: %d of %d up, need %d",
-			len(req.subBatches), n, rf/2+1)
+			len(req.subBatches), n, quorumOf(rf))
 	}
 	req.metadataTally.owners = uint8(len(req.subBatches))
 	return nil

@@ -44,7 +44,8 @@ func (req *request) subtractSamples(i int, res *series.AppendResult) {
 		default:
 			continue
 		}
-		if k < req.batch.Entries[i].Samples.Len() {
+		isFloat := k < req.batch.Entries[i].Samples.Len() // Floats precede histograms.
+		if isFloat {
 			res.Samples--
 		} else {
 			res.Histograms--
@@ -88,11 +89,13 @@ func (req *request) firstRejectionMessage(entries []int) string {
 	for _, i := range entries {
 		samples, _ := req.sizes(i)
 		for _, s := range req.sampleTallies[i][:samples] {
-			switch {
-			case s.decide(req.r.cfg.ReplicationFactor) != rejected:
-			case s.msg != "":
+			if s.decide(req.r.cfg.ReplicationFactor) != rejected {
+				continue
+			}
+			if s.msg != "" {
 				return s.msg
-			case msg == "":
+			}
+			if msg == "" {
 				msg = fmt.Sprintf("series %s: sample rejected by ingesters", req.batch.Labels(i))
 			}
 		}

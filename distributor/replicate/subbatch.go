@@ -31,6 +31,8 @@ type subBatch struct {
 	state   atomic.Int32  // One of the constants below.
 }
 
+// The states of a sub-batch. The request's goroutine (detach) and the sending goroutine (complete) race to move it out
+// of stateInFlight. Whichever comes second learns from the state what is left to clean up.
 const (
 	stateDone      int32 = iota // Not in flight.
 	stateInFlight               // In flight, and its request is waiting.
@@ -48,15 +50,20 @@ type response struct {
 // newSubBatch creates an empty sub-batch that shares the sample slices of the request's batch.
 func (req *request) newSubBatch(owner *Owner, sizeHint int) *subBatch {
 	sb := &subBatch{owner: owner, entries: make([]int, 0, sizeHint), refs: make([]series.Ref, 0, sizeHint)}
-	sb.batch.Entries = make([]series.Entry, 0, sizeHint)
 	parent := req.batch
-	sb.batch.Samples, sb.batch.Histograms = parent.Samples, parent.Histograms
-	sb.batch.Exemplars, sb.batch.Metadata = parent.Exemplars, parent.Metadata
-	sb.batch.LabelsOf = func(i int) series.LabelBytes { return parent.Labels(sb.entries[i]) }
+	sb.batch = series.Batch{
+		Entries:    make([]series.Entry, 0, sizeHint),
+		Samples:    parent.Samples,
+		Histograms: parent.Histograms,
+		Exemplars:  parent.Exemplars,
+		Metadata:   parent.Metadata,
+		LabelsOf:   func(i int) series.LabelBytes { return parent.Labels(sb.entries[i]) },
+	}
 	req.subBatches = append(req.subBatches, sb)
 	return sb
 }
 
+// add appends entry i of the request's batch, with the owner's reference in place of the table's.
 func (sb *subBatch) add(req *request, i int, rec *record) {
 	e := req.batch.Entries[i]
 	e.Ref = req.table.ownerRef(rec, sb.owner.name)
@@ -72,9 +79,12 @@ func (req *request) send(sb *subBatch, entries []int) {
 		req.skip(sb, series.Errorf(series.Unavailable, "ingester %s: no usable address", sb.owner.name))
 		return
 	}
+
 	client := fair.Client{Tenant: req.tenant}
-	pending, backlog := sb.owner.pending.Open(client), sb.owner.backlogBytes.Open(client)
-	if !backlog.Allows(1, req.r.cfg.QueueBytes) || !pending.Take(1, int64(req.r.cfg.queueLength)) {
+	pending := sb.owner.pending.Open(client)
+	backlog := sb.owner.backlogBytes.Open(client)
+	queued := backlog.Allows(1, req.r.cfg.QueueBytes) && pending.Take(1, int64(req.r.cfg.queueLength))
+	if !queued {
 		pending.Close()
 		backlog.Close()
 		req.r.metrics.queueFull.WithLabelValues(sb.owner.name).Inc()
@@ -82,19 +92,25 @@ func (req *request) send(sb *subBatch, entries []int) {
 			sb.owner.name, sb.owner.pending.Used(), sb.owner.backlogBytes.Used()))
 		return
 	}
+
 	call := sb.owner.ingester.NewCall(req.tenant, &sb.batch, entries)
 	const perEntry = 16 // Size of an element of sb.refs.
-	sb.size, sb.backlog = int64(call.Size()+perEntry*len(sb.refs)), backlog
+	sb.size = int64(call.Size() + perEntry*len(sb.refs))
+	sb.backlog = backlog
 	sb.state.Store(stateInFlight)
-	// The goroutine may outlive the request, and must not keep its memory alive.
-	r, responses := req.r, req.responses
-	table, id := req.table, req.id
+
+	// The goroutine may outlive the request, and must not keep its memory alive by referring to req.
+	r := req.r
+	responses := req.responses
+	table := req.table
+	id := req.id
 	r.sending.Go(func() {
 		defer backlog.Close()
 		defer pending.Close()
 		defer pending.Add(-1)
 		ctx, cancel := context.WithTimeout(context.Background(), r.cfg.timeout)
 		defer cancel()
+
 		sb.waitForPredecessors(ctx)
 		err := call.Do(ctx)
 		sb.owner.logResult(r.cfg.Logger, err, time.Now())
@@ -103,6 +119,7 @@ func (req *request) send(sb *subBatch, entries []int) {
 		} else {
 			r.metrics.failures.WithLabelValues(sb.owner.name).Inc()
 		}
+
 		resend := err == nil && len(call.Unknown()) > 0
 		if sb.complete(resend) {
 			sb.finish(table, id)
@@ -132,7 +149,8 @@ func (req *request) resendWithLabels(sb *subBatch, unknown []int) (known []int) 
 // skip reports sb as failed without sending it. sb.done is still closed only after sb's predecessors have finished,
 // because later sub-batches wait only for sb and would otherwise overtake those predecessors.
 func (req *request) skip(sb *subBatch, err error) {
-	table, id := req.table, req.id
+	table := req.table // As in send, the goroutine must not refer to req.
+	id := req.id
 	if len(sb.predecessors) == 0 {
 		sb.finish(table, id)
 	} else {
@@ -150,14 +168,15 @@ func (sb *subBatch) detach(t *refTable, id uint32) {
 	if sb.state.CompareAndSwap(stateInFlight, stateDetached) {
 		sb.backlog.Add(sb.size)
 	} else {
-		sb.refs = nil
+		sb.refs = nil // Only a call in flight still needs them, for refTable.updateRefs.
 	}
 	if sb.state.CompareAndSwap(stateResending, stateDone) {
 		// The request ended before it could resend, and its labels are no longer valid. Unblock later sub-batches.
 		sb.finish(t, id)
 	}
 	sb.batch = series.Batch{}
-	sb.entries, sb.resent = nil, nil
+	sb.entries = nil
+	sb.resent = nil
 }
 
 // complete is called when sb's call returns. resend indicates that the owner needs some entries again, with labels. It

@@ -32,7 +32,8 @@ func (req *request) wait(ctx context.Context) error {
 // handleResponse counts an owner's response, or its failure, as votes. Entries whose series references the owner did
 // not recognize are resent with labels instead, and are counted when the second response arrives.
 func (req *request) handleResponse(resp response) error {
-	sb, entries := resp.subBatch, resp.subBatch.entries
+	sb := resp.subBatch
+	entries := sb.entries
 	if sb.resent != nil {
 		entries = sb.resent
 	}
@@ -44,17 +45,19 @@ func (req *request) handleResponse(resp response) error {
 	if len(req.batch.Entries) == 0 {
 		return req.countMetadataVote(resp.err)
 	}
-	switch {
-	case resp.err == nil:
-	case series.KindOf(resp.err) == series.Invalid:
+
+	if resp.err != nil {
+		if series.KindOf(resp.err) != series.Invalid {
+			req.errs = append(req.errs, resp.err)
+			return req.countAll(entries, req.failureVote(sb.owner))
+		}
 		req.rejectAll(entries, resp.err)
-	default:
-		req.errs = append(req.errs, resp.err)
-		return req.countAll(entries, req.failureVote(sb.owner))
 	}
 	if len(unknown) > 0 {
 		entries = req.resendWithLabels(sb, unknown)
 	}
+
+	// The owner has accepted everything but req.notAccepted, which after rejectAll holds every sample.
 	if len(req.notAccepted) == 0 {
 		return req.countAll(entries, voteAccept)
 	}
@@ -113,6 +116,7 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 	if req.shedErr == nil {
 		req.shedErr = req.ownerResult.ShedErr
 	}
+
 	described := false // A response has only one message, which describes its first rejected sample.
 	for k := range req.notAccepted {
 		x := &req.notAccepted[k]
@@ -123,10 +127,13 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 				"invalid response from ingester %s: series %s: sample index %d out of range (%d sent)",
 				sb.owner.name, req.batch.Labels(x.entry), x.pos, total)
 		}
-		if x.vote == voteReject && x.pos < samples && !described {
-			x.msg, described = req.ownerResult.Rejected.First, true
+		isRejectedSample := x.vote == voteReject && x.pos < samples // Later positions are exemplars.
+		if isRejectedSample && !described {
+			x.msg = req.ownerResult.Rejected.First
+			described = true
 		}
 	}
+
 	slices.SortFunc(req.notAccepted, func(a, b sampleVote) int {
 		return cmp.Or(cmp.Compare(a.entry, b.entry), cmp.Compare(a.pos, b.pos))
 	})
@@ -172,7 +179,9 @@ func (req *request) rejectAll(entries []int, err error) {
 	for _, i := range entries {
 		_, total := req.sizes(i)
 		for pos := range total {
-			req.notAccepted = append(req.notAccepted, sampleVote{i, pos, voteReject, series.ReasonRequestRejected, msg})
+			req.notAccepted = append(req.notAccepted, sampleVote{
+				entry: i, pos: pos, vote: voteReject, reason: series.ReasonRequestRejected, msg: msg,
+			})
 		}
 	}
 }
@@ -198,8 +207,9 @@ func (req *request) count(i int, v vote, overrides []sampleVote) error {
 	if len(req.sampleTallies) > 0 {
 		addAll(req.sampleTallies[i], v, overrides)
 	}
+
 	if before != undecided {
-		return nil
+		return nil // An earlier vote has already subtracted the entry from req.undecided.
 	}
 	switch req.decide(i) {
 	case undecided:

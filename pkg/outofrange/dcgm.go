@@ -13,7 +13,11 @@ var ranges = dcgmRanges()
 // exporter converts units, they are also below the converted blank values. Some DCGM versions report the old unit under
 // the new name, so the bounds of a new name allow for both.
 func dcgmRanges() map[string]*Range {
-	const dev, prof, v1 = "DCGM_FI_DEV_", "DCGM_FI_PROF_", "dcgm_"
+	const (
+		dev  = "DCGM_FI_DEV_"
+		prof = "DCGM_FI_PROF_"
+		v1   = "dcgm_" // dcgm-exporter 1.x.
+	)
 	all := map[string]*Range{}
 	add := func(r *Range, prefix, names string) {
 		for name := range strings.FieldsSeq(names) {

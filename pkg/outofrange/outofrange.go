@@ -26,28 +26,39 @@ func AppendLabels(dst []byte, source series.LabelBytes) []byte {
 		source = exportSourceLabel(source)
 	}
 	metric := source.Get(model.MetricNameLabel)
-	for added := false; ; {
+	added := false // Whether dst has SourceLabel, which must be inserted in order of name.
+	for {
 		name, value, rest, ok := source.Next()
-		if !added && (!ok || string(name) > SourceLabel) {
-			dst, added = series.AppendLabel(dst, []byte(SourceLabel), metric), true
-		}
 		if !ok {
-			return dst
+			break
+		}
+		if !added && string(name) > SourceLabel {
+			dst = series.AppendLabel(dst, []byte(SourceLabel), metric)
+			added = true
 		}
 		if string(name) == model.MetricNameLabel {
 			value = []byte(MetricName)
 		}
-		dst, source = series.AppendLabel(dst, name, value), rest
+		dst = series.AppendLabel(dst, name, value)
+		source = rest
 	}
+	if !added {
+		dst = series.AppendLabel(dst, []byte(SourceLabel), metric)
+	}
+	return dst
 }
 
 func exportSourceLabel(source series.LabelBytes) series.LabelBytes {
 	builder := labels.NewScratchBuilder(0)
-	ls, name := source.Labels(&builder), SourceLabel
+	ls := source.Labels(&builder)
+	name := SourceLabel
 	for ls.Has(name) {
 		name = model.ExportedLabelPrefix + name
 	}
-	return series.AppendLabels(nil, labels.NewBuilder(ls).Set(name, ls.Get(SourceLabel)).Del(SourceLabel).Labels())
+	renamed := labels.NewBuilder(ls)
+	renamed.Set(name, ls.Get(SourceLabel))
+	renamed.Del(SourceLabel)
+	return series.AppendLabels(nil, renamed.Labels())
 }
 
 // DCGM's dcgm_structs.h defines four consecutive sentinels, called blank values, for each field type. Those for int64
@@ -73,7 +84,10 @@ func (r *Range) Excludes(v float64) bool {
 	return v < r.min || v > r.max || (v >= int32Blank && r.isBlank(v))
 }
 
+// isBlank reports whether v, which must be at least int32Blank, is a blank value of any field type.
 func (r *Range) isBlank(v float64) bool {
 	return v == math.Trunc(v) &&
-		((v <= int32Blank+3 && !r.reaches2G) || (v >= float64Blank && v <= float64Blank+3) || v == int64Blank)
+		((v <= int32Blank+3 && !r.reaches2G) ||
+			(v >= float64Blank && v <= float64Blank+3) ||
+			v == int64Blank)
 }

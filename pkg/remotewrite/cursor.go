@@ -116,7 +116,8 @@ func (c *Cursor) Reset(p Protocol, body []byte, b *series.Batch, limits Limits) 
 	c.batch = b
 	c.limits = limits
 	c.err = nil
-	c.granted, c.used = 0, 0
+	c.granted = 0
+	c.used = 0
 	c.resolved = 0
 	if p == Protocol2 {
 		c.readSymbols()
@@ -136,7 +137,8 @@ func (c *Cursor) Release() {
 	c.request = message{}
 	c.prediction = Prediction{}
 	c.batch = nil
-	c.body, c.encoded = nil, nil
+	c.body = nil
+	c.encoded = nil
 	c.metadata = resetSlice(c.metadata, maxRetainedElements)
 	c.symbols = resetSlice(c.symbols, maxRetainedElements)
 	c.refs = resetSlice(c.refs, maxRetainedElements)
@@ -223,13 +225,15 @@ func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 func (c *Cursor) beginSeries() {
 	b := c.batch
 	s := &c.current
-	s.RawLabels, s.Refs = nil, nil
+	s.RawLabels = nil
+	s.Refs = nil
 	s.MatchedPrediction = false
 	s.Samples = emptyRange(len(b.Samples))
 	s.Histograms = emptyRange(len(b.Histograms))
 	s.Exemplars = emptyRange(len(b.Exemplars))
 	s.Metadata = Metadata{}
-	s.BadHistograms, s.HistogramError = 0, ""
+	s.BadHistograms = 0
+	s.HistogramError = ""
 	c.rawLabels = c.rawLabels[:0]
 }
 
@@ -260,12 +264,13 @@ func (c *Cursor) sample(msg []byte) bool {
 	}
 	var s series.Sample
 	m := message{b: msg}
-	// Fast path for the usual encoding: the value followed by the timestamp.
-	if len(msg) > 10 && msg[0] == 1<<3|wireFixed64 && msg[9] == 2<<3|wireVarint {
-		if t, n := protowire.ConsumeVarint(msg[10:]); n > 0 {
+	// Fast path for the usual encoding: a tag and the 8 bytes of the value, then a tag and the timestamp.
+	const timestampAt = 10
+	if len(msg) > timestampAt && msg[0] == 1<<3|wireFixed64 && msg[timestampAt-1] == 2<<3|wireVarint {
+		if t, n := protowire.ConsumeVarint(msg[timestampAt:]); n > 0 {
 			s.V = math.Float64frombits(binary.LittleEndian.Uint64(msg[1:]))
 			s.T = int64(t)
-			m.end = 10 + n
+			m.end = timestampAt + n
 		}
 	}
 	for m.next() {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/prometheus/common/model"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -32,17 +33,22 @@ func (c *Cursor) nextV1() bool {
 }
 
 // seriesV1 decodes a TimeSeries: labels (1), samples (2), exemplars (3) and histograms (4).
+//
+// Senders normally put all labels first, and these leading labels are used in place. But protobuf allows fields in any
+// order, so later (stray) labels are collected in c.rawLabels, and joined with a copy of the leading ones.
 func (c *Cursor) seriesV1(msg []byte) bool {
 	c.beginSeries()
 	if !c.reserve(entryBytes) {
 		return false
 	}
-	i := c.prediction.match(msg) // Skip parsing the labels if they are the ones that the caller predicted.
-	c.current.MatchedPrediction = i > 0
-	if i == 0 {
-		i = leadingLabelsLen(msg)
+
+	labelsEnd := c.prediction.match(msg) // Skip parsing the labels if they are the ones that the caller predicted.
+	c.current.MatchedPrediction = labelsEnd > 0
+	if labelsEnd == 0 {
+		labelsEnd = leadingLabelsLen(msg)
 	}
-	m := message{b: msg, end: i}
+
+	m := message{b: msg, end: labelsEnd}
 	for m.next() {
 		ok := true
 		switch m.tag {
@@ -61,7 +67,8 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 			return false
 		}
 	}
-	c.current.RawLabels = msg[:i]
+
+	c.current.RawLabels = msg[:labelsEnd]
 	if len(c.rawLabels) > 0 {
 		c.current.MatchedPrediction = false
 		if !c.joinLabels(&c.current.RawLabels, c.rawLabels) {
@@ -74,16 +81,22 @@ func (c *Cursor) seriesV1(msg []byte) bool {
 
 // match returns the length of the labels at the start of msg if they equal the prediction, and 0 otherwise.
 func (p *Prediction) match(msg []byte) int {
-	i := len(p.Before)
-	j := i + len(p.Name)
-	n := j + len(p.After)
-	if n == 0 || n > len(msg) || (n < len(msg) && msg[n] == 1<<3|wireBytes) { // The last case is an additional label.
+	nameStart := len(p.Before)
+	nameEnd := nameStart + len(p.Name)
+	end := nameEnd + len(p.After)
+	if end == 0 || end > len(msg) {
 		return 0
 	}
-	if !bytes.Equal(msg[i:j], p.Name) || !bytes.Equal(msg[:i], p.Before) || !bytes.Equal(msg[j:n], p.After) {
+	hasMoreLabels := end < len(msg) && msg[end] == 1<<3|wireBytes
+	if hasMoreLabels {
 		return 0
 	}
-	return n
+	if bytes.Equal(msg[nameStart:nameEnd], p.Name) &&
+		bytes.Equal(msg[:nameStart], p.Before) &&
+		bytes.Equal(msg[nameEnd:end], p.After) {
+		return end
+	}
+	return 0
 }
 
 // leadingLabelsLen returns the length of the consecutive label fields at the start of msg. It stops at any unusual
@@ -108,7 +121,8 @@ func (c *Cursor) addStrayLabel(stray *[]byte, label []byte) bool {
 	if !c.reserve(len(label) + 6) { // The tag and length take at most 6 bytes.
 		return false
 	}
-	*stray = append(appendHeader(*stray, 1, len(label)), label...)
+	*stray = appendHeader(*stray, 1, len(label))
+	*stray = append(*stray, label...)
 	return true
 }
 
@@ -118,7 +132,8 @@ func (c *Cursor) joinLabels(leading *[]byte, stray []byte) bool {
 		return false
 	}
 	start := len(c.arena)
-	c.arena = append(append(c.arena, *leading...), stray...)
+	c.arena = append(c.arena, *leading...)
+	c.arena = append(c.arena, stray...)
 	*leading = slices.Clip(c.arena[start:])
 	return true
 }
@@ -159,7 +174,7 @@ func (c *Cursor) metadataV1(msg []byte) bool {
 	if !c.reserve(metadataBytes) {
 		return false
 	}
-	meta := Metadata{Type: metricTypes[0]}
+	meta := Metadata{Type: model.MetricTypeUnknown}
 	m := message{b: msg}
 	for m.next() {
 		switch m.tag {

@@ -27,8 +27,11 @@ func (c *Cursor) readSymbols() {
 			m.skip("Request", 4, 5)
 		}
 	}
+	if !c.check(&m) || len(c.body) == 0 {
+		return
+	}
+
 	switch {
-	case !c.check(&m) || len(c.body) == 0:
 	case len(c.symbols) == 0:
 		c.fail(c.body, 0, errors.New("no symbols; the first symbol must be the empty string"))
 	case c.symbols[0].len != 0:
@@ -103,6 +106,7 @@ func (c *Cursor) addRef(ref uint64) bool {
 	return true
 }
 
+// packedRefs appends the symbol references of a packed field to c.refs. Each takes at least one byte of data.
 func (c *Cursor) packedRefs(data []byte) bool {
 	if needed := len(c.refs) + len(data); needed > cap(c.refs) {
 		if !c.reserve(refBytes * needed) {
@@ -151,7 +155,8 @@ func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, boo
 		}
 		dst = appendLabel(dst, c.Symbol(name), c.Symbol(value))
 	}
-	if c.resolved += len(dst) - start; c.resolved > c.limits.Resolved {
+	c.resolved += len(dst) - start
+	if c.resolved > c.limits.Resolved {
 		c.err = series.Errorf(series.Invalid, "decode request of %d bytes: expanded labels exceed %d bytes: %w",
 			len(c.body), c.limits.Resolved, ErrTooLarge)
 		return dst, false
@@ -167,16 +172,18 @@ func (c *Cursor) Symbol(ref uint32) []byte {
 
 // appendLabel is series.AppendLabel with a fast path for short labels, since this dominates the cost of decoding 2.0.
 func appendLabel(dst, name, value []byte) []byte {
-	pair := len(name) + len(value) + 4
-	if pair > 127 {
+	pair := len(name) + len(value) + 4 // The name and the value each have a tag and a length.
+	if pair > 127 {                    // The length would take more than one byte.
 		return series.AppendLabel(dst, name, value)
 	}
 	n := len(dst)
 	dst = slices.Grow(dst, pair+2)[:n+pair+2]
 	b := dst[n:]
+	// Write the tag and length of the label, then of its name, and after the name those of its value.
 	b[0], b[1] = 1<<3|wireBytes, byte(pair)
 	b[2], b[3] = 1<<3|wireBytes, byte(len(name))
-	b = b[4+copy(b[4:], name):]
+	copy(b[4:], name)
+	b = b[4+len(name):]
 	b[0], b[1] = 2<<3|wireBytes, byte(len(value))
 	copy(b[2:], value)
 	return dst
@@ -217,7 +224,8 @@ func (c *Cursor) exemplarV2(msg []byte) bool {
 	}
 	start := len(c.arena)
 	var ok bool
-	if c.arena, ok = c.resolve(msg, c.arena, c.refs[seriesRefs:], maxExemplarLabelBytes); !ok {
+	c.arena, ok = c.resolve(msg, c.arena, c.refs[seriesRefs:], maxExemplarLabelBytes)
+	if !ok {
 		return false
 	}
 	c.refs = c.refs[:seriesRefs]

@@ -104,9 +104,11 @@ func (e *Encoder) appendLabels(dst []byte, labels series.LabelBytes, cache *[]sy
 		return append(dst, labels...)
 	}
 	e.packed = e.packed[:0]
-	prev, n := *cache, 0
+	prev := *cache
+	n := 0
 	for ; len(labels) > 0; n++ {
-		if n == len(prev) || !bytes.HasPrefix(labels, prev[n].label) {
+		cached := n < len(prev) && bytes.HasPrefix(labels, prev[n].label)
+		if !cached {
 			name, value, rest, ok := labels.Next()
 			if !ok {
 				break
@@ -115,7 +117,7 @@ func (e *Encoder) appendLabels(dst []byte, labels series.LabelBytes, cache *[]sy
 				prev = slices.Grow(prev, 1)[:n+1] // Unlike append, this keeps the buffer of an earlier label.
 			}
 			label := append(prev[n].label[:0], labels[:len(labels)-len(rest)]...)
-			prev[n] = symbolPair{label, intern(e, name), intern(e, value)}
+			prev[n] = symbolPair{label: label, name: intern(e, name), value: intern(e, value)}
 		}
 		labels = labels[len(prev[n].label):]
 		e.packed = binary.AppendUvarint(e.packed, uint64(prev[n].name))
@@ -134,7 +136,7 @@ func (e *Encoder) Sample(st, t int64, v float64) {
 	if e.protocol != Protocol2 {
 		st = 0
 	}
-	dst := append(e.cur, 2<<3|wireBytes, 0)
+	dst := append(e.cur, 2<<3|wireBytes, 0) // The 0 is a placeholder for the length.
 	start := len(dst)
 	dst = appendDouble(dst, 1, v)
 	dst = appendInt(dst, 2, t)
@@ -163,7 +165,8 @@ func (e *Encoder) Exemplar(x series.Exemplar) {
 	msg := e.appendLabels(e.exemplar[:0], x.Labels, &e.prevExemplar)
 	msg = appendDouble(msg, 2, x.V)
 	e.exemplar = appendInt(msg, 3, x.T)
-	e.cur = append(appendHeader(e.cur, e.field(3, 4), len(e.exemplar)), e.exemplar...)
+	e.cur = appendHeader(e.cur, e.field(3, 4), len(e.exemplar))
+	e.cur = append(e.cur, e.exemplar...)
 }
 
 // Metadata adds metadata. In 1.0 it is a separate entry that ends the current series. In 2.0 it applies to the current
@@ -210,7 +213,8 @@ func (e *Encoder) Snappy() []byte {
 
 // Reset empties the encoder and keeps its memory.
 func (e *Encoder) Reset() {
-	e.done, e.cur = e.done[:0], e.cur[:0]
+	e.done = e.done[:0]
+	e.cur = e.cur[:0]
 	e.inSeries = false
 	if e.protocol != Protocol2 {
 		return
@@ -219,20 +223,25 @@ func (e *Encoder) Reset() {
 		e.symbols = map[string]*symbol{}
 	}
 	e.request++
-	e.table, e.count = e.table[:0], 0
-	e.prev, e.prevExemplar = e.prev[:0], e.prevExemplar[:0]
+	e.table = e.table[:0]
+	e.count = 0
+	e.prev = e.prev[:0]
+	e.prevExemplar = e.prevExemplar[:0]
 	intern(e, "") // The specification requires the first symbol to be empty.
 }
 
+// finish moves the current series, if there is one, to e.done.
 func (e *Encoder) finish() {
 	if !e.inSeries {
 		return
 	}
 	e.done = appendHeader(e.done, e.field(1, 5), len(e.cur))
 	e.done = append(e.done, e.cur...)
-	e.cur, e.inSeries = e.cur[:0], false
+	e.cur = e.cur[:0]
+	e.inSeries = false
 }
 
+// intern returns the reference of text in the current request's symbol table, adding it if necessary.
 func intern[T string | []byte](e *Encoder, text T) uint32 {
 	s, ok := e.symbols[string(text)]
 	if !ok {
@@ -240,7 +249,8 @@ func intern[T string | []byte](e *Encoder, text T) uint32 {
 		e.symbols[string(text)] = s
 	}
 	if s.request != e.request {
-		s.request, s.ref = e.request, e.count
+		s.request = e.request
+		s.ref = e.count
 		e.count++
 		e.table = appendHeader(e.table, 4, len(text))
 		e.table = append(e.table, text...)
@@ -269,7 +279,7 @@ func appendMessage(dst []byte, number int, m marshaler) []byte {
 
 // appendHeader appends the tag and length of a length-delimited field.
 func appendHeader(dst []byte, number, size int) []byte {
-	dst = append(dst, byte(number<<3|2))
+	dst = append(dst, byte(number<<3|wireBytes))
 	return binary.AppendUvarint(dst, uint64(size))
 }
 
@@ -278,7 +288,7 @@ func appendDouble(dst []byte, number int, v float64) []byte {
 	if bits == 0 {
 		return dst
 	}
-	dst = append(dst, byte(number<<3|1))
+	dst = append(dst, byte(number<<3|wireFixed64))
 	return binary.LittleEndian.AppendUint64(dst, bits)
 }
 
@@ -286,6 +296,6 @@ func appendInt(dst []byte, number int, v int64) []byte {
 	if v == 0 {
 		return dst
 	}
-	dst = append(dst, byte(number<<3))
+	dst = append(dst, byte(number<<3|wireVarint))
 	return binary.AppendUvarint(dst, uint64(v))
 }

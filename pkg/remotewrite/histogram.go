@@ -30,11 +30,15 @@ func (c *Cursor) histogram(msg []byte) bool {
 	} else {
 		out.H = p.ToIntHistogram()
 	}
-	if problem := checkHistogram(&p); problem == "" {
-		c.batch.Histograms = append(c.batch.Histograms, out)
-	} else if c.current.BadHistograms++; c.current.BadHistograms == 1 {
-		c.current.HistogramError = fmt.Sprintf("%s, at timestamp %d", problem, out.T)
+
+	if problem := checkHistogram(&p); problem != "" {
+		if c.current.BadHistograms == 0 {
+			c.current.HistogramError = fmt.Sprintf("%s, at timestamp %d", problem, out.T)
+		}
+		c.current.BadHistograms++
+		return true // Only this histogram is skipped.
 	}
+	c.batch.Histograms = append(c.batch.Histograms, out)
 	return true
 }
 

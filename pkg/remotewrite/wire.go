@@ -48,15 +48,17 @@ func (m *message) read() bool {
 	b := m.b[m.start:]
 	tag, tagLen := uint64(b[0]), 1
 	if tag >= 0x80 {
-		if tag, tagLen = protowire.ConsumeVarint(b); tagLen < 0 {
+		tag, tagLen = protowire.ConsumeVarint(b)
+		if tagLen < 0 {
 			return m.fail(wireError(tagLen))
 		}
 	}
 	if number := tag >> 3; number == 0 || number > uint64(protowire.MaxValidNumber) {
 		return m.fail(fmt.Errorf("%w: field number out of range", errStrict))
 	}
+
 	b = b[tagLen:]
-	var n int
+	var n int // The size of the field without its tag, or a negative protowire error code.
 	switch wireType := tag & 7; {
 	case wireType == wireFixed64:
 		m.value, n = protowire.ConsumeFixed64(b)

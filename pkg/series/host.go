@@ -9,7 +9,10 @@ func IsHostName[T string | []byte](value T) bool {
 		return false
 	}
 	for i := range len(value) {
-		if c := value[i]; (c < '0' || c > '9') && (c != '-' || i > 0) { // Linux uses -1 for "no NUMA node".
+		c := value[i]
+		isDigit := c >= '0' && c <= '9'
+		isSign := c == '-' && i == 0 // Linux uses -1 for "no NUMA node".
+		if !isDigit && !isSign {
 			return true
 		}
 	}

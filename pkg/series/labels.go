@@ -35,6 +35,9 @@ const (
 	tagValue = 0x12 // Label.value, field 2, length-delimited
 )
 
+// shortLabelOverhead is the size of a label's three tags and three lengths, if each length takes one byte.
+const shortLabelOverhead = 6
+
 // AppendLabel appends one encoded label to dst. The caller must append labels in order of name.
 func AppendLabel[T string | []byte](dst []byte, name, value T) []byte {
 	dst = append(dst, tagLabel)
@@ -51,9 +54,10 @@ func AppendLabel[T string | []byte](dst []byte, name, value T) []byte {
 // is about 30 times faster than going through labels.FromStrings, which allocates a symbol table per label set.
 func FromStrings(pairs ...string) (b LabelBytes) {
 	byName := func(x, y []string) int { return strings.Compare(x[0], y[0]) }
-	for _, l := range slices.SortedFunc(slices.Chunk(pairs, 2), byName) {
-		if l[1] != "" {
-			b = AppendLabel(b, l[0], l[1])
+	for _, pair := range slices.SortedFunc(slices.Chunk(pairs, 2), byName) {
+		name, value := pair[0], pair[1]
+		if value != "" {
+			b = AppendLabel(b, name, value)
 		}
 	}
 	return b
@@ -71,12 +75,19 @@ func AppendLabels(dst []byte, ls labels.Labels) []byte {
 
 // Next returns the first label and the remaining ones. ok is false if b is empty or malformed.
 func (b LabelBytes) Next() (name, value []byte, rest LabelBytes, ok bool) {
-	if len(b) >= 6 && b[0] == tagLabel && b[1] < 0x80 && b[2] == tagName { // Usually, each length takes one byte.
-		end, nameEnd := 2+int(b[1]), 4+int(b[3])
-		if end <= len(b) && nameEnd+2 <= end && b[nameEnd] == tagValue && nameEnd+2+int(b[nameEnd+1]) == end {
-			return b[4:nameEnd:nameEnd], b[nameEnd+2 : end : end], b[end:], true
+	// Fast path for the usual case, in which each length takes one byte:
+	//
+	//	0         1          2        3          4     nameEnd   nameEnd+1   valueStart
+	//	tagLabel  len(pair)  tagName  len(name)  name  tagValue  len(value)  value
+	if len(b) >= shortLabelOverhead && b[0] == tagLabel && b[1] < 0x80 && b[2] == tagName {
+		end := 2 + int(b[1])
+		nameEnd := 4 + int(b[3])
+		valueStart := nameEnd + 2
+		if end <= len(b) && valueStart <= end && b[nameEnd] == tagValue && valueStart+int(b[nameEnd+1]) == end {
+			return b[4:nameEnd:nameEnd], b[valueStart:end:end], b[end:], true
 		}
 	}
+
 	pair, rest, ok := readField(b, tagLabel)
 	if !ok {
 		return nil, nil, nil, false
@@ -100,6 +111,8 @@ func (b LabelBytes) Validate() error {
 	var prev []byte
 	for rest := b; len(rest) > 0; {
 		name, value, next, ok := rest.Next()
+		size := len(rest) - len(next)
+		isShort := size == shortLabelOverhead+len(name)+len(value) // One-byte lengths are always minimal.
 		switch {
 		case !ok:
 			return fmt.Errorf("malformed label: cannot decode the last %d bytes of the encoded label set", len(rest))
@@ -107,10 +120,11 @@ func (b LabelBytes) Validate() error {
 			return fmt.Errorf("label %q has an empty name or value", name)
 		case bytes.Compare(prev, name) >= 0:
 			return fmt.Errorf("label %q is duplicate or out of order after %q", name, prev)
-		case len(rest)-len(next) != 6+len(name)+len(value) && len(rest)-len(next) != labelLen(len(name), len(value)):
+		case !isShort && size != labelLen(len(name), len(value)):
 			return fmt.Errorf("label %q has a non-minimal length encoding", name)
 		}
-		prev, rest = name, next
+		prev = name
+		rest = next
 	}
 	return nil
 }
@@ -154,15 +168,19 @@ func (b LabelBytes) Labels(builder *labels.ScratchBuilder) labels.Labels {
 // yoloString converts b without copying. The result is valid only while b is unmodified.
 func yoloString(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
 
-// maxStringLen is the length in bytes after which String omits further labels.
-const maxStringLen = 400
+// Limits of String, in bytes.
+const (
+	maxStringLen      = 400 // Further labels are omitted.
+	maxShownMetricLen = 120 // A longer metric name is truncated.
+	maxShownLabelLen  = 80  // A longer label name or value is truncated.
+)
 
 // String formats the series for error messages. The result is valid UTF-8 and at most a few hundred bytes long. b need
 // not be canonical: formatting stops at the first malformed label.
 func (b LabelBytes) String() string {
 	var dst []byte
 	if name := b.Get(model.MetricNameLabel); name != nil {
-		dst = appendQuotedOrBare(dst, name, 120)
+		dst = appendQuotedOrBare(dst, name, maxShownMetricLen)
 	}
 	dst = append(dst, '{')
 	first := true
@@ -183,9 +201,9 @@ func (b LabelBytes) String() string {
 			dst = append(dst, "..."...)
 			break
 		}
-		dst = appendQuotedOrBare(dst, n, 80)
+		dst = appendQuotedOrBare(dst, n, maxShownLabelLen)
 		dst = append(dst, '=')
-		dst = appendQuoted(dst, v, 80)
+		dst = appendQuoted(dst, v, maxShownLabelLen)
 	}
 	return string(append(dst, '}'))
 }

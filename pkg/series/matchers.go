@@ -8,10 +8,6 @@ import (
 
 // Disjoint reports whether it is certain that no series matches both selectors.
 func Disjoint(x, y []*labels.Matcher) bool {
-	excludes := func(a, b *labels.Matcher) bool {
-		values := PossibleValues(a)
-		return len(values) > 0 && !slices.ContainsFunc(values, b.Matches)
-	}
 	for _, a := range x {
 		for _, b := range y {
 			if a.Name == b.Name && (excludes(a, b) || excludes(b, a)) {
@@ -20,6 +16,13 @@ func Disjoint(x, y []*labels.Matcher) bool {
 		}
 	}
 	return false
+}
+
+// excludes reports whether the values that a accepts can be listed, and b accepts none of them. For example,
+// job=~"x|y" excludes job="z".
+func excludes(a, b *labels.Matcher) bool {
+	values := PossibleValues(a)
+	return len(values) > 0 && !slices.ContainsFunc(values, b.Matches)
 }
 
 // PossibleValues returns all values that m accepts, or nil if they cannot be listed.

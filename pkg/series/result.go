@@ -81,7 +81,7 @@ func (r *Rejections) Add(reason Reason, n int, message func() string) {
 			return
 		}
 	}
-	r.counts = append(r.counts, reasonCount{reason, n})
+	r.counts = append(r.counts, reasonCount{reason: reason, n: n})
 }
 
 // Merge adds the counts of other to r. If r is not empty, it keeps its first message.
@@ -117,7 +117,10 @@ func (r *Rejections) Each(f func(reason Reason, n int)) {
 	}
 }
 
-func (r *Rejections) reset() { r.First, r.counts = "", r.counts[:0] }
+func (r *Rejections) reset() {
+	r.First = ""
+	r.counts = r.counts[:0]
+}
 
 // Error returns the first message followed by the counts, sorted by reason so that the text is deterministic.
 func (r *Rejections) Error() string {
@@ -165,10 +168,12 @@ func (a *AppendResult) NotStored(entry, pos int, reason Reason) {
 
 // Reset empties a.
 func (a *AppendResult) Reset() {
-	a.Samples, a.Histograms = 0, 0
+	a.Samples = 0
+	a.Histograms = 0
 	a.Exemplars = 0
 	a.Rejected.reset()
 	a.Dropped.reset()
-	a.Shed, a.ShedErr = 0, nil
+	a.Shed = 0
+	a.ShedErr = nil
 	a.Unknown = a.Unknown[:0]
 }

@@ -57,7 +57,8 @@ const separator = 0xff
 // replicas. A series without a node label is hashed by all its labels except the replica labels, so that a large
 // exporter cannot overload one slot.
 func (k *Keys) Slot(tenant string, ls series.LabelBytes) Slot {
-	cluster, node := firstValue(ls, k.Cluster, notEmpty[[]byte]), firstValue(ls, k.Node, series.IsHostName[[]byte])
+	cluster := firstValue(ls, k.Cluster, notEmpty[[]byte])
+	node := firstValue(ls, k.Node, series.IsHostName[[]byte])
 	if len(node) == 0 {
 		return k.labelSetSlot(tenant, ls)
 	}
@@ -66,7 +67,8 @@ func (k *Keys) Slot(tenant string, ls series.LabelBytes) Slot {
 
 // SlotForLabels is like Slot, but takes labels.Labels.
 func (k *Keys) SlotForLabels(tenant string, ls labels.Labels) Slot {
-	cluster, node := firstValue(ls, k.Cluster, notEmpty[string]), firstValue(ls, k.Node, series.IsHostName[string])
+	cluster := firstValue(ls, k.Cluster, notEmpty[string])
+	node := firstValue(ls, k.Node, series.IsHostName[string])
 	if node == "" {
 		return k.labelSetSlot(tenant, series.AppendLabels(nil, ls))
 	}
@@ -143,16 +145,24 @@ func (k *Keys) Matching(tenant string, matchers []*labels.Matcher) Set {
 
 // firstValues returns every value that firstValue can yield for a series that satisfies matchers, including "" if the
 // series may have no usable value. ok is false if the matchers do not limit the values to a finite set.
+//
+// For example, with the names node and Hostname, {node=~"a|", Hostname="b"} yields a and b. {Hostname="b"} alone is not
+// limited, because a matching series may have any node, which takes precedence.
 func firstValues(names []string, usable func(string) bool, matchers []*labels.Matcher) (values []string, ok bool) {
 	for _, name := range names {
 		allowed, ok := possibleValues(name, matchers)
 		if !ok {
 			return nil, false
 		}
-		n := len(allowed)
-		allowed = slices.DeleteFunc(allowed, func(v string) bool { return !usable(v) })
-		values = append(values, allowed...)
-		if len(allowed) == n { // The label has a usable value, so later names are never used.
+		alwaysUsable := true
+		for _, value := range allowed {
+			if usable(value) {
+				values = append(values, value)
+			} else {
+				alwaysUsable = false
+			}
+		}
+		if alwaysUsable { // firstValue never gets to the later names.
 			return values, true
 		}
 	}

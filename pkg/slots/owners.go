@@ -39,12 +39,16 @@ func Assign(members []Member, rf int) *Owners {
 	o := &Owners{members: slices.Clone(members)}
 	slices.SortStableFunc(o.members, func(a, b Member) int { return cmp.Compare(a.Name, b.Name) })
 	o.members = slices.CompactFunc(o.members, func(a, b Member) bool { return a.Name == b.Name })
-	zones, hashes := map[string]bool{}, make([]uint64, len(o.members))
+
+	zones := map[string]bool{}
+	hashes := make([]uint64, len(o.members))
 	for i, m := range o.members {
 		zones[m.Zone] = true
 		hashes[i] = xxhash.Sum64String(m.Name)
 	}
-	perZone := (rf + max(1, len(zones)) - 1) / max(1, len(zones))
+	zoneCount := max(1, len(zones))
+	perZone := (rf + zoneCount - 1) / zoneCount
+
 	scores := make([]uint64, len(o.members))
 	for slot := range Slot(Count) {
 		seed := mix(uint64(slot) + 1)
@@ -78,12 +82,15 @@ func (o *Owners) Slots() []Set {
 
 // assign picks the owners of a slot, given the members' scores for it and the most owners that a zone may have.
 func (o *Owners) assign(slot Slot, scores []uint64, rf, perZone int) {
-	inZone, onHost := map[string]int{}, map[string]bool{}
+	inZone := map[string]int{}
+	onHost := map[string]bool{}
 	// pick adds the highest-scoring allowed member on an unused host, if there is one.
 	pick := func(allowed func(*Member) bool) {
 		best := -1
 		for i, score := range scores {
-			if m := &o.members[i]; (best < 0 || score > scores[best]) && allowed(m) && !onHost[m.hostKey()] {
+			m := &o.members[i]
+			isBetter := best < 0 || score > scores[best]
+			if isBetter && allowed(m) && !onHost[m.hostKey()] {
 				best = i
 			}
 		}
@@ -99,10 +106,13 @@ func (o *Owners) assign(slot Slot, scores []uint64, rf, perZone int) {
 			o.bySlot[slot] = append(o.bySlot[slot], uint16(best))
 		}
 	}
+
+	// Down members are picked like any other, which reserves their place.
 	for range rf {
 		pick(func(m *Member) bool { return inZone[m.Zone] < perZone })
 	}
-	for range rf/2 + 1 - len(o.bySlot[slot]) {
+	missingForQuorum := rf/2 + 1 - len(o.bySlot[slot])
+	for range missingForQuorum {
 		pick(func(m *Member) bool { return !m.Down })
 	}
 }

@@ -9,7 +9,8 @@ import (
 // Rendezvous assigns arbitrary keys to members by rendezvous hashing. It holds their distinct names, in any order.
 type Rendezvous []string
 
-// Rank returns how many of the n members precede one for key, or -1 if it is not a member. The owner has rank 0.
+// Rank returns how many of the n members precede the named one for key, or -1 if there is no such member. The owner of
+// key has rank 0.
 func (r Rendezvous) Rank(key, name string) (rank, n int) {
 	if !slices.Contains(r, name) {
 		return -1, len(r)

@@ -89,7 +89,7 @@ func (s Set) Without(o Set) Set {
 func (s Set) Slots() iter.Seq[Slot] {
 	return func(yield func(Slot) bool) {
 		for i, w := range s {
-			for ; w != 0; w &= w - 1 {
+			for ; w != 0; w &= w - 1 { // Clears the lowest set bit.
 				if !yield(Slot(i*64 + bits.TrailingZeros64(w))) {
 					return
 				}

@@ -3,6 +3,7 @@ package tenant
 import (
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
 	"github.com/prometheus/prometheus/model/relabel"
@@ -67,7 +68,7 @@ func (l *Limits) Values() map[string]float64 {
 // Validate returns an error for an invalid limit. It does not parse retention rules.
 func (l *Limits) Validate() error {
 	for key, value := range l.Values() {
-		if !(value >= 0) {
+		if value < 0 || math.IsNaN(value) {
 			return fmt.Errorf("%s must not be negative, got %g", key, value)
 		}
 	}

@@ -40,18 +40,26 @@ func ParseLimits(content []byte, defaults Limits) (*Overrides, error) {
 	}
 	s := &Overrides{Defaults: defaults, Tenants: map[string]*Limits{}}
 	// Keys are visited in sorted order, so the defaults are complete before the tenants copy them.
-	return s, eachKey(root, func(key string, value *yaml.Node) error {
+	err = eachKey(root, func(key string, value *yaml.Node) error {
 		switch key {
 		case "defaults":
 			return s.Defaults.override(value)
 		case "tenants":
-			return eachKey(value, func(name string, value *yaml.Node) error {
-				s.Tenants[name] = new(s.Defaults)
-				return cmp.Or(Validate(name), s.Tenants[name].override(value))
-			})
+			return eachKey(value, s.addTenant)
 		}
 		return errors.New("unknown key, expected defaults or tenants")
 	})
+	return s, err
+}
+
+// addTenant gives a tenant a copy of the defaults, overridden by its section of the file.
+func (s *Overrides) addTenant(name string, section *yaml.Node) error {
+	if err := Validate(name); err != nil {
+		return err
+	}
+	limits := s.Defaults
+	s.Tenants[name] = &limits
+	return limits.override(section)
 }
 
 func parseDocument(content []byte) (*yaml.Node, error) {
@@ -63,10 +71,23 @@ func parseDocument(content []byte) (*yaml.Node, error) {
 	if doc.IsZero() { // Most likely, the file is being rewritten.
 		return nil, errors.New(`the file is empty; to set no limits, write "{}"`)
 	}
-	if err := decoder.Decode(&extra); !errors.Is(err, io.EOF) {
-		return nil, cmp.Or(err, fmt.Errorf("line %d: multiple YAML documents are not supported", extra.Line))
+
+	err := decoder.Decode(&extra)
+	if err == nil {
+		return nil, fmt.Errorf("line %d: multiple YAML documents are not supported", extra.Line)
+	}
+	if !errors.Is(err, io.EOF) {
+		return nil, err
 	}
 	return doc.Content[0], nil
+}
+
+// resolveAlias returns the node that an alias such as *small refers to, and any other node unchanged.
+func resolveAlias(node *yaml.Node) *yaml.Node {
+	if node.Alias != nil {
+		return node.Alias
+	}
+	return node
 }
 
 // lineError is an error at a line of the file.
@@ -93,14 +114,17 @@ func eachKey(mapping *yaml.Node, f func(key string, value *yaml.Node) error) err
 	if err := mapping.Decode(&values); err != nil {
 		return atLine(mapping.Line, "mapping", err)
 	}
-	lines := map[string]int{} // Merged keys are missing.
+
+	// A key that was merged in with << is not in mapping.Content. Its errors name the line of its value instead.
+	keyLines := map[string]int{}
 	for pair := range slices.Chunk(mapping.Content, 2) {
-		lines[pair[0].Value] = pair[0].Line
+		key := pair[0]
+		keyLines[key.Value] = key.Line
 	}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
-		value := new(values[key])
-		if err := f(key, cmp.Or(value.Alias, value)); err != nil {
-			return atLine(cmp.Or(lines[key], value.Line), key, err)
+		value := values[key]
+		if err := f(key, resolveAlias(&value)); err != nil {
+			return atLine(cmp.Or(keyLines[key], value.Line), key, err)
 		}
 	}
 	return nil
@@ -114,7 +138,10 @@ func (l *Limits) override(section *yaml.Node) error {
 		}
 		return l.set(key, value)
 	})
-	return cmp.Or(err, l.Validate())
+	if err != nil {
+		return err
+	}
+	return l.Validate()
 }
 
 func (l *Limits) set(key string, value *yaml.Node) (err error) {
@@ -130,11 +157,7 @@ func (l *Limits) set(key string, value *yaml.Node) (err error) {
 	case "max_concurrent_queries":
 		l.MaxConcurrentQueries, err = parseNumber[int](value)
 	case "max_query_memory":
-		size, err := units.ParseBase2Bytes(value.Value)
-		l.MaxQueryMemory = int64(size)
-		if err != nil || size < 0 || value.Value == "" {
-			return fmt.Errorf("expected a size such as 512MiB, got %q", value.Value)
-		}
+		l.MaxQueryMemory, err = parseSize(value)
 	case "max_query_length":
 		l.MaxQueryLength, err = parseDuration(value)
 	case "max_rule_groups":
@@ -154,6 +177,14 @@ func (l *Limits) set(key string, value *yaml.Node) (err error) {
 	return err
 }
 
+func parseSize(value *yaml.Node) (int64, error) {
+	size, err := units.ParseBase2Bytes(value.Value)
+	if err != nil || size < 0 || value.Value == "" {
+		return 0, fmt.Errorf("expected a size such as 512MiB, got %q", value.Value)
+	}
+	return int64(size), nil
+}
+
 func parseDuration(value *yaml.Node) (time.Duration, error) {
 	d, err := model.ParseDuration(value.Value)
 	if err != nil {
@@ -165,7 +196,9 @@ func parseDuration(value *yaml.Node) (time.Duration, error) {
 // parseNumber is stricter than the YAML decoder, which would truncate 0.5 to the integer 0, and so lift the limit.
 func parseNumber[T int | float64](value *yaml.Node) (T, error) {
 	var f float64
-	if err := value.Decode(&f); err != nil || !(f >= 0 && f < math.MaxInt64) {
+	err := value.Decode(&f)
+	inRange := f >= 0 && f < math.MaxInt64 // False for NaN.
+	if err != nil || !inRange {
 		return 0, fmt.Errorf("expected a non-negative number, got %q", value.Value)
 	}
 	if float64(T(f)) != f {
@@ -174,6 +207,7 @@ func parseNumber[T int | float64](value *yaml.Node) (T, error) {
 	return T(f), nil
 }
 
+// parseRetention accepts a list of rules, or a bare duration such as 30d as the only rule.
 func parseRetention(list *yaml.Node) (rules []string, err error) {
 	if _, err := parseDuration(list); err == nil {
 		return []string{list.Value}, nil
@@ -181,10 +215,13 @@ func parseRetention(list *yaml.Node) (rules []string, err error) {
 	if list.Kind != yaml.SequenceNode {
 		return nil, errors.New("expected a list of rules")
 	}
-	if err = list.Decode(&rules); err == nil && len(rules) < len(list.Content) { // The decoder skips empty items.
-		err = errors.New("missing rule")
+	if err := list.Decode(&rules); err != nil {
+		return nil, err
 	}
-	return rules, err
+	if len(rules) < len(list.Content) { // The decoder skips empty items.
+		return nil, errors.New("missing rule")
+	}
+	return rules, nil
 }
 
 var relabelKeys = []string{"source_labels", "separator", "regex", "modulus", "target_label", "replacement", "action"}
@@ -194,15 +231,8 @@ func parseRelabeling(list *yaml.Node) (r Relabeling, err error) {
 		return r, errors.New("expected a list of rules")
 	}
 	for _, item := range list.Content {
-		// The decoder ignores unknown keys, so a misspelled regex would make the rule match every series.
-		err := eachKey(cmp.Or(item.Alias, item), func(key string, _ *yaml.Node) error {
-			if !slices.Contains(relabelKeys, key) {
-				return errors.New("unknown key in relabeling rule")
-			}
-			return nil
-		})
-		c := &relabel.Config{}
-		if err = cmp.Or(err, item.Decode(c), c.Validate(model.UTF8Validation)); err != nil {
+		c, err := parseRelabelRule(item)
+		if err != nil {
 			return r, atLine(item.Line, "relabeling rule", err)
 		}
 		r.Rules = append(r.Rules, c)
@@ -211,4 +241,26 @@ func parseRelabeling(list *yaml.Node) (r Relabeling, err error) {
 		}, c.Modulus)
 	}
 	return r, nil
+}
+
+func parseRelabelRule(item *yaml.Node) (*relabel.Config, error) {
+	// The decoder ignores unknown keys, so a misspelled regex would make the rule match every series.
+	err := eachKey(resolveAlias(item), func(key string, _ *yaml.Node) error {
+		if !slices.Contains(relabelKeys, key) {
+			return errors.New("unknown key in relabeling rule")
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	c := &relabel.Config{}
+	if err := item.Decode(c); err != nil {
+		return nil, err
+	}
+	if err := c.Validate(model.UTF8Validation); err != nil {
+		return nil, err
+	}
+	return c, nil
 }

@@ -35,7 +35,7 @@ func Restrict(ctx context.Context, matchers []*labels.Matcher) context.Context {
 		texts[i] = m.String()
 	}
 	selector := "{" + strings.Join(texts, ",") + "}"
-	return context.WithValue(ctx, restrictionKey{}, Restriction{selector, matchers})
+	return context.WithValue(ctx, restrictionKey{}, Restriction{Selector: selector, Matchers: matchers})
 }
 
 // Unrestrict returns a context in which all series can be read. The caller must apply the restriction of ctx to
