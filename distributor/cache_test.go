@@ -33,15 +33,19 @@ func (c *labelCache) lookupAll(keys []series.LabelBytes) (hits int) {
 	var last *cacheEntry
 	for _, k := range keys {
 		e := predictedEntry(last, k)
+		hit := true
 		if e == nil {
 			h := c.hash(k)
-			if e = c.find(h, k); e == nil {
+			e = c.find(h, k)
+			if e == nil {
 				e = c.insert(h, k, nil)
-				hits--
+				hit = false
 			}
 			link(last, e)
 		}
-		hits++
+		if hit {
+			hits++
+		}
 		last = e
 	}
 	return hits
@@ -56,12 +60,14 @@ func makeKeys(prefix string, from, to int) []series.LabelBytes {
 }
 
 func newTestCache(maxBytes int64, hash func([]byte) uint64) *labelCache {
-	return newLabelCache(cacheBudget{new(fair.Quota).Open(fair.Client{}), maxBytes}, hash)
+	account := new(fair.Quota).Open(fair.Client{})
+	return newLabelCache(cacheBudget{Account: account, max: maxBytes}, hash)
 }
 
 // A cache that evicts to admit would have no hits at all on more series than it holds.
 func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
-	c, keys := newTestCache(200_000, seededHash()), makeKeys("m", 0, 1000)
+	c := newTestCache(200_000, seededHash())
+	keys := makeKeys("m", 0, 1000)
 	c.lookupAll(keys)
 	cached, _ := c.size()
 	require.Less(t, cached, len(keys))
@@ -73,7 +79,8 @@ func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
 }
 
 func TestSweepMakesRoomForNewSeries(t *testing.T) {
-	c, steady := newTestCache(200_000, seededHash()), makeKeys("steady", 0, 100)
+	c := newTestCache(200_000, seededHash())
+	steady := makeKeys("steady", 0, 100)
 	c.lookupAll(steady)
 	for round := range 40 { // Churn through several times the capacity.
 		churned := makeKeys("churn", 100*(round+1), 100*(round+2))
@@ -110,7 +117,8 @@ func TestCacheByteLimit(t *testing.T) {
 func TestFullCacheAdmitsOtherTenants(t *testing.T) {
 	const limit = 1 << 20
 	d := newTestDistributor(t, nopAppender{}, func(c *Config) { c.CacheBytes = limit })
-	flood, other := d.tenants.get("a", testNow).cache, d.tenants.get("b", testNow).cache
+	flood := d.tenants.get("a", testNow).cache
+	other := d.tenants.get("b", testNow).cache
 	flood.lookupAll(makeKeys("k", 0, 20_000))
 	other.lookupAll(makeKeys("k", 0, 500))
 	flood.lookupAll(makeKeys("k", 20_000, 40_000))
@@ -135,10 +143,14 @@ func (c *labelCache) actualBytes() int64 {
 
 func TestCacheEviction(t *testing.T) {
 	c := newTestCache(1<<20, func([]byte) uint64 { return 1 })
-	a, b, d := rawLabels("__name__", "a"), rawLabels("__name__", "b"), rawLabels("__name__", "d")
+	a := rawLabels("__name__", "a")
+	b := rawLabels("__name__", "b")
+	d := rawLabels("__name__", "d")
 	ea := c.insert(1, a, nil)
 	eb := c.insert(1, b, nil)
 	link(ea, eb)
+
+	// Only a goes unused between two sweeps.
 	c.sweep()
 	eb.touch()
 	ed := c.insert(1, d, nil)
@@ -148,6 +160,8 @@ func TestCacheEviction(t *testing.T) {
 	require.Nil(t, c.find(1, a))
 	require.Same(t, eb, c.find(1, b))
 	require.Same(t, ed, c.find(1, d))
+
+	// Now d goes unused. b still points to it, but must not predict it.
 	link(eb, ed)
 	c.sweep()
 	eb.touch()
@@ -158,6 +172,7 @@ func TestCacheEviction(t *testing.T) {
 // Lookups must agree with a map of all inserted entries, however often the hash function collides.
 func TestCacheMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
+		// The mask keeps only some bits of the hash: none, a few low or high ones, or all.
 		bits := rapid.SampledFrom([]uint64{0, 1, 7, 7 << 32, ^uint64(0)}).Draw(t, "bits")
 		hash := seededHash()
 		maxBytes := int64(rapid.IntRange(300, 20_000).Draw(t, "bytes"))
@@ -166,7 +181,8 @@ func TestCacheMatchesModel(t *testing.T) {
 		var last *cacheEntry
 		for range rapid.IntRange(1, 200).Draw(t, "steps") {
 			// Use few values, so that fragments are shared, and vary the position of the metric name.
-			a, b := rapid.IntRange(0, 3).Draw(t, "a"), rapid.IntRange(0, 1).Draw(t, "b")
+			a := rapid.IntRange(0, 3).Draw(t, "a")
+			b := rapid.IntRange(0, 1).Draw(t, "b")
 			pairs := []string{"a", fmt.Sprint(a), "b", fmt.Sprint(b)}
 			pos := 2 * rapid.IntRange(0, 2).Draw(t, "name position")
 			name := fmt.Sprint("m", rapid.IntRange(0, 3).Draw(t, "name"))
@@ -239,7 +255,7 @@ func BenchmarkCacheHashed(b *testing.B) {
 		if c.find(c.hash(k), k) == nil {
 			b.Fatal("unexpected cache miss")
 		}
-		i += 7919
+		i += 7919 // A prime stride visits all keys, but not in the order of their allocation.
 	}
 }
 
@@ -262,8 +278,10 @@ func BenchmarkCachePredicted(b *testing.B) {
 		}
 		e.touch()
 		last = e
-		if i++; i == len(keys) {
-			last, i = nil, 0
+		i++
+		if i == len(keys) {
+			last = nil
+			i = 0
 		}
 	}
 }

@@ -94,7 +94,8 @@ func TestRemoteWriteWithClientGolang(t *testing.T) {
 	t.Run("2.0 metadata only", func(t *testing.T) {
 		srv := newTestServer(t, nil)
 		req := good()
-		req.Timeseries[0].Samples, req.Timeseries[0].Exemplars = nil, nil
+		req.Timeseries[0].Samples = nil
+		req.Timeseries[0].Exemplars = nil
 		req.Timeseries = req.Timeseries[:1]
 		stats, err := client(srv).Write(ctx, remote.WriteV2MessageType, req)
 		if err != nil || stats.Samples != 0 || len(srv.store.metadata) != 1 {

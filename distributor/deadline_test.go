@@ -31,18 +31,38 @@ func TestStallDeadline(t *testing.T) {
 			}
 		}
 	}
-	for name, c := range map[string]struct {
-		bytes func(second int) int
-		want  int
+	steady := func(rate int) func(int) int {
+		return func(int) int { return rate }
+	}
+	every5Seconds := func(second int) int {
+		if second%5 == 4 {
+			return 1000
+		}
+		return 0
+	}
+	burstThen := func(rate int) func(int) int {
+		return func(second int) int {
+			if second == 1 {
+				return 16_000_000 + rate
+			}
+			return rate
+		}
+	}
+	for _, c := range []struct {
+		name        string
+		bytes       func(second int) int
+		wantSeconds int
 	}{
-		"no data":          {func(int) int { return 0 }, 10},
-		"1 B/s":            {func(int) int { return 1 }, 120},
-		"100 kB/s":         {func(int) int { return 100_000 }, 120},
-		"1 kB every 5 s":   {func(s int) int { return 1000 * ((s % 5) / 4) }, 120},
-		"16 MB then stall": {func(s int) int { return 16_000_000 * (1 / s) }, 11},
-		"16 MB then 1 B/s": {func(s int) int { return 1 + 16_000_000*(1/s) }, 11},
+		{"no data", steady(0), 10},
+		{"1 byte per second", steady(1), 120},
+		{"100 kB per second", steady(100_000), 120},
+		{"1 kB every 5 seconds", every5Seconds, 120},
+		{"16 MB then stall", burstThen(0), 11},
+		{"16 MB then 1 byte per second", burstThen(1), 11},
 	} {
-		require.Equal(t, c.want, secondsUntilTimeout(c.bytes), name)
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.wantSeconds, secondsUntilTimeout(c.bytes))
+		})
 	}
 }
 

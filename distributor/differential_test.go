@@ -233,7 +233,8 @@ func (*recorder) Admit() error { return nil }
 func (r *recorder) Append(_ context.Context, _ string, b *series.Batch, res *series.AppendResult) error {
 	lb := labels.NewScratchBuilder(0)
 	for i := range b.Entries {
-		e, ls := &b.Entries[i], b.Labels(i)
+		e := &b.Entries[i]
+		ls := b.Labels(i)
 		key := ls.Labels(&lb).String()
 		if canonical := series.AppendLabels(nil, ls.Labels(&lb)); string(canonical) != string(ls) {
 			r.t.Fatalf("got label bytes %q, want canonical %q", ls, canonical)
@@ -247,7 +248,9 @@ func (r *recorder) Append(_ context.Context, _ string, b *series.Batch, res *ser
 			r.t.Fatalf("exemplars out of order: %v", xs)
 		}
 	}
-	res.Samples, res.Histograms, res.Exemplars = len(b.Samples), len(b.Histograms), len(b.Exemplars)
+	res.Samples = len(b.Samples)
+	res.Histograms = len(b.Histograms)
+	res.Exemplars = len(b.Exemplars)
 	return nil
 }
 
@@ -267,16 +270,15 @@ func (v outcome) String() string {
 			lines = append(lines, fmt.Sprintf("%s histograms %v", k, ts))
 		}
 	}
-	for _, m := range []struct {
-		name string
-		by   map[series.Reason]int
-	}{{"rejected", v.rejected}, {"dropped", v.dropped}} {
-		for reason, n := range m.by {
+	addCounts := func(name string, counts map[series.Reason]int) {
+		for reason, n := range counts {
 			if n > 0 {
-				lines = append(lines, fmt.Sprintf("%s %s %d", m.name, reason, n))
+				lines = append(lines, fmt.Sprintf("%s %s %d", name, reason, n))
 			}
 		}
 	}
+	addCounts("rejected", v.rejected)
+	addCounts("dropped", v.dropped)
 	slices.Sort(lines)
 	return strings.Join(lines, "\n") + fmt.Sprintf("\n%d exemplars", v.exemplars)
 }
@@ -290,6 +292,7 @@ func drawSeries(t *rapid.T, e *remotewrite.Encoder, now int64, reuse series.Labe
 	})
 	value := rapid.SampledFrom([]string{"1", "2", "m", "x", "", "\xfe", "значение", strings.Repeat("v", 60)})
 	recent := rapid.Int64Range(now-1000, now+1000)
+	// The fixed values include wrong units, and both sides of each bound. 600,000 ms is the creation grace period.
 	timestamp := rapid.OneOf(recent, recent, rapid.SampledFrom([]int64{
 		0, -1, 1, now / 1000, now * 1000, minTimestamp, minTimestamp - 1, now + 600_000, now + 600_001,
 		math.MaxInt64, math.MinInt64,
@@ -346,7 +349,8 @@ func drawRequest(t *rapid.T, e *remotewrite.Encoder, now int64, prev []series.La
 			fallthrough
 		default:
 			if len(prev) > 0 {
-				reuse, prev = prev[0], prev[1:]
+				reuse = prev[0]
+				prev = prev[1:]
 			}
 		}
 		sent = append(sent, drawSeries(t, e, now, reuse))
@@ -359,7 +363,9 @@ func TestPushMatchesReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		rec := &recorder{t: t}
 		cfg := DefaultConfig()
-		cfg.MaxLabelNamesPerSeries, cfg.MaxLabelNameLength, cfg.MaxLabelValueLength = 6, 30, 50
+		cfg.MaxLabelNamesPerSeries = 6
+		cfg.MaxLabelNameLength = 30
+		cfg.MaxLabelValueLength = 50
 		cfg.CacheBytes = rapid.SampledFrom([]int64{2000, 30_000}).Draw(t, "cached")
 		d := mustNew(t, rec, cfg)
 		var sent []series.LabelBytes

@@ -76,8 +76,9 @@ func TestAppenderForgetsEvictedRefs(t *testing.T) {
 		senders.Go(func() {
 			for round := range 200 {
 				names := []string{"same", "same", "twice"}
+				first := (s + 1) * round * 7 % 400 // Each sender moves through the names at its own speed.
 				for i := range 20 {
-					names = append(names, fmt.Sprint("n", (s+1)*round*7%400+i))
+					names = append(names, fmt.Sprint("n", first+i))
 				}
 				pushSeries(t, d, "a", names...)
 				if round%10 == 0 {

@@ -14,6 +14,12 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
+func limitRequestsForFuzzing(c *Config) {
+	c.MaxBodyBytes = 1 << 20
+	c.MaxDecodedBytes = 1 << 20
+	c.MaxRequestBytes = 8 << 20
+}
+
 // FuzzHTTP covers what comes before FuzzPush and FuzzOTLP: content negotiation and decompression.
 func FuzzHTTP(f *testing.F) {
 	e := remotewrite.NewEncoder(v2)
@@ -26,14 +32,18 @@ func FuzzHTTP(f *testing.F) {
 	_, err := w.Write(o.json(f))
 	require.NoError(f, errors.Join(err, w.Close()))
 	f.Add(true, typeJSON+"; charset=utf-8", "gzip", compressed.Bytes())
-	f.Add(true, typeProtobuf, "zstd", []byte("\x28\xb5\x2f\xfd\x20\x00\x01\x00\x00"))
-	s := newTestServer(f, func(c *Config) { c.MaxDecodedBytes, c.MaxBodyBytes, c.MaxRequestBytes = 1<<20, 1<<20, 8<<20 })
+	f.Add(true, typeProtobuf, "zstd", []byte("\x28\xb5\x2f\xfd\x20\x00\x01\x00\x00")) // An empty frame.
+
+	s := newTestServer(f, limitRequestsForFuzzing)
 	f.Fuzz(func(t *testing.T, otlp bool, contentType, encoding string, body []byte) {
 		if strings.ContainsFunc(contentType+encoding, unicode.IsControl) {
 			return // The HTTP client would not send these.
 		}
 		s.t = t
-		path := map[bool]string{false: "/api/v1/write", true: "/api/v1/otlp/v1/metrics"}[otlp]
+		path := "/api/v1/write"
+		if otlp {
+			path = otlpPath
+		}
 		resp := s.send(http.MethodPost, path, 0, bytes.NewReader(body),
 			"Content-Type", contentType, "Content-Encoding", encoding)
 		require.Contains(t, []int{200, 204, 400, 413, 415}, resp.code, resp.body)

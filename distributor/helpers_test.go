@@ -84,7 +84,8 @@ func (m *memAppender) Append(_ context.Context, tenant string, b *series.Batch, 
 			res.ShedErr = series.Errorf(series.Unavailable, "memory is full")
 			continue
 		}
-		e, ls := &b.Entries[i], b.Labels(i)
+		e := &b.Entries[i]
+		ls := b.Labels(i)
 		key := tenant + "/" + ls.Labels(&lb).String()
 		m.order = append(m.order, key)
 		id, known := m.ids[string(ls)]
@@ -153,7 +154,9 @@ func (nopAppender) Append(_ context.Context, _ string, b *series.Batch, res *ser
 	for i := range b.Entries {
 		b.Entries[i].Ref = series.Ref{Epoch: 1, ID: uint64(i + 1)}
 	}
-	res.Samples, res.Histograms, res.Exemplars = len(b.Samples), len(b.Histograms), len(b.Exemplars)
+	res.Samples = len(b.Samples)
+	res.Histograms = len(b.Histograms)
+	res.Exemplars = len(b.Exemplars)
 	return nil
 }
 
@@ -281,7 +284,7 @@ func (s *testServer) send(method, path string, p remotewrite.Protocol, body io.R
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	return response{resp.StatusCode, string(text), resp.Header, resp.Close}
+	return response{code: resp.StatusCode, body: string(text), header: resp.Header, closed: resp.Close}
 }
 
 // isConnClosed reports whether the server closed the connection before the client read the response. After rejecting a

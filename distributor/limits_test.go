@@ -16,17 +16,20 @@ import (
 )
 
 func TestPerInstance(t *testing.T) {
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name         string
 		limit        float64
 		distributors int
 		want         float64
 	}{
-		"single instance":    {1000, 1, 1000},
-		"one of four":        {1000, 4, 250},
-		"empty cluster view": {1000, 0, 1000},
-		"no limit":           {0, 3, 0},
+		{name: "single instance", limit: 1000, distributors: 1, want: 1000},
+		{name: "one of four", limit: 1000, distributors: 4, want: 250},
+		{name: "empty cluster view", limit: 1000, distributors: 0, want: 1000},
+		{name: "no limit", limit: 0, distributors: 3, want: 0},
 	} {
-		require.Equal(t, c.want, perInstance(c.limit, c.distributors), name)
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, perInstance(c.limit, c.distributors))
+		})
 	}
 }
 
@@ -72,7 +75,8 @@ func (b unreadableBody) Read([]byte) (int, error) {
 }
 
 func TestAdmitRejectsBeforeReadingBody(t *testing.T) {
-	d, mux := newTestDistributor(t, fullAppender{}, nil), http.NewServeMux()
+	d := newTestDistributor(t, fullAppender{}, nil)
+	mux := http.NewServeMux()
 	d.Register(mux)
 	for _, path := range []string{"/api/v1/write", "/otlp/v1/metrics"} {
 		r := httptest.NewRequest(http.MethodPost, path, unreadableBody{t})

@@ -36,7 +36,7 @@ func TestOTLPRejectionsAreReported(t *testing.T) {
 
 	exportDeltas(newOTLPBuilder(), 100)
 	require.Len(t, srv.IngestionStatus(tenant.Default).OtlpRejections, 10)
-	require.Equal(t, 11, warnings())
+	require.Equal(t, 11, warnings(), "nine new metrics fit within maxRejectedMetrics")
 	require.Empty(t, srv.IngestionStatus("other").OtlpRejections)
 	srv.advance(time.Hour)
 	require.Empty(t, srv.IngestionStatus(tenant.Default).OtlpRejections)

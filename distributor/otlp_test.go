@@ -297,7 +297,7 @@ func TestOTLPTranslation(t *testing.T) {
 	if got := srv.store.exemplars["anonymous/"+seriesKey("requests_total", "")]; fmt.Sprint(got) != "[3]" {
 		t.Errorf("exemplars %v", got)
 	}
-	if got := srv.store.floats["anonymous/"+seriesKey("stale", "")][now]; got != 0x7ff0000000000002 {
+	if got := srv.store.floats["anonymous/"+seriesKey("stale", "")][now]; got != value.StaleNaN {
 		t.Errorf("got %x for a point without a value, want the stale marker", got)
 	}
 	if n := srv.discardedExemplars(series.ReasonExemplarInvalid); n != 1 {
@@ -305,7 +305,9 @@ func TestOTLPTranslation(t *testing.T) {
 	}
 	found := false
 	for m := range srv.store.metadata {
-		found = found || m.Family == "requests_total" && m.Help == "Requests served." && m.Type == "counter"
+		if m.Family == "requests_total" && m.Help == "Requests served." && m.Type == "counter" {
+			found = true
+		}
 	}
 	if !found {
 		t.Errorf("metadata %+v", srv.store.metadata)
@@ -366,7 +368,8 @@ func TestOTLPStaleMarkers(t *testing.T) {
 	}
 	send(testNow.Add(-time.Minute), false)
 	send(testNow, true)
-	now, staleSeries := ms(testNow), 0
+	now := ms(testNow)
+	staleSeries := 0
 	for key, samples := range srv.store.floats {
 		if strings.Contains(key, "target_info") {
 			continue // Belongs to the resource, not to a data point.
@@ -617,6 +620,22 @@ func TestOTLPWithSDKExporter(t *testing.T) {
 	}
 }
 
+// pushOTLP writes a decompressed export request, bypassing HTTP and admission.
+func (d *Distributor) pushOTLP(ctx context.Context, media string, body []byte) error {
+	req := d.getRequest()
+	defer d.putRequest(req)
+	req.memory = d.reserve(fair.Client{})
+	export, err := d.parseOTLP(req, media, body)
+	if err != nil {
+		return err
+	}
+	tenant := d.tenants.get("anonymous", testNow)
+	if err := d.translate(ctx, tenant, req, export.Metrics()); err != nil {
+		return err
+	}
+	return d.commit(ctx, tenant, req, &series.AppendResult{})
+}
+
 func FuzzOTLP(f *testing.F) {
 	o := newOTLPBuilder()
 	o.gauge("x", 1, testNow)
@@ -624,24 +643,12 @@ func FuzzOTLP(f *testing.F) {
 	f.Add(o.json(f), true)
 	f.Add(nestedAttribute(3), false)
 	f.Fuzz(func(t *testing.T, body []byte, asJSON bool) {
-		d := newTestDistributor(t, newMemAppender(t), func(c *Config) {
-			c.MaxDecodedBytes, c.MaxBodyBytes, c.MaxRequestBytes = 1<<20, 1<<20, 8<<20
-		})
+		d := newTestDistributor(t, newMemAppender(t), limitRequestsForFuzzing)
 		media := typeProtobuf
 		if asJSON {
 			media = typeJSON
 		}
-		req := d.getRequest()
-		defer d.putRequest(req)
-		req.memory = d.reserve(fair.Client{})
-		export, err := d.parseOTLP(req, media, body)
-		if err == nil {
-			tenant := d.tenants.get("anonymous", testNow)
-			if err = d.translate(context.Background(), tenant, req, export.Metrics()); err == nil {
-				var res series.AppendResult
-				err = d.commit(context.Background(), tenant, req, &res)
-			}
-		}
+		err := d.pushOTLP(t.Context(), media, body)
 		if err != nil && series.KindOf(err) != series.Invalid {
 			t.Fatalf("kind %s: %v", series.KindOf(err), err)
 		}

@@ -17,6 +17,10 @@ func TestOutOfRangeReadingsAreDiverted(t *testing.T) {
 	const (
 		source   = `{__name__="DCGM_FI_DEV_GPU_UTIL", gpu="0"}`
 		diverted = `{__name__="varve_out_of_range", gpu="0", source_metric="DCGM_FI_DEV_GPU_UTIL"}`
+
+		// Sentinels with which DCGM reports missing data.
+		int32Blank   = 2147483634
+		float64Blank = 1 << 47
 	)
 	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
 		// The source series has as many labels as the limit allows.
@@ -26,22 +30,24 @@ func TestOutOfRangeReadingsAreDiverted(t *testing.T) {
 		for i := range int64(3) { // Later requests use the label cache.
 			e := remotewrite.NewEncoder(p)
 			e.Series(rawLabels("__name__", gpuUtil, "gpu", "0"))
-			for k, v := range []float64{60, 2147483634, 61, math.Float64frombits(value.StaleNaN)} {
+			for k, v := range []float64{60, int32Blank, 61, math.Float64frombits(value.StaleNaN)} {
 				e.Sample(0, at+4*i+int64(k), v)
 			}
 			for _, name := range []string{"DCGM_FI_DEV_POWER_USAGE", "DCGM_FI_DEV_POWER_USAGE:node_sum"} {
 				e.Series(rawLabels("__name__", name, "gpu", "0"))
-				e.Sample(0, at+i, 1<<47)
+				e.Sample(0, at+i, float64Blank)
 			}
 			for _, s := range []*testServer{srv, keepAll} {
 				resp := s.post(p, e.Snappy())
 				require.Equal(t, 204, resp.code, resp.body)
 			}
 		}
+
+		// Of the six samples in each of the three requests, one of utilization and one of power are diverted.
 		require.Len(t, srv.store.values(source), 9)
 		require.Equal(t, 61., srv.store.values(source)[at+2])
 		require.True(t, value.IsStaleNaN(srv.store.values(source)[at+3]))
-		require.Equal(t, map[int64]float64{at + 1: 2147483634, at + 5: 2147483634, at + 9: 2147483634},
+		require.Equal(t, map[int64]float64{at + 1: int32Blank, at + 5: int32Blank, at + 9: int32Blank},
 			srv.store.values(diverted))
 		require.Empty(t, srv.store.values(`{__name__="DCGM_FI_DEV_POWER_USAGE", gpu="0"}`))
 		require.Len(t, srv.store.values(`{__name__="DCGM_FI_DEV_POWER_USAGE:node_sum", gpu="0"}`), 3)

@@ -23,7 +23,7 @@ func fleetBodies(p remotewrite.Protocol, requests int) [][]byte {
 		enc.Reset()
 		for i := range 2000 {
 			n := r*2000 + i
-			gpu := n / 40
+			gpu := n / 40 // A GPU has 4 kinds of errors on 10 links, and a node has 8 GPUs.
 			enc.Series(rawLabels(
 				"DCGM_FI_DRIVER_VERSION", "570.133.20",
 				"Hostname", fmt.Sprintf("gpu-node-%04d", gpu/8),
@@ -79,7 +79,10 @@ func BenchmarkPushV2(b *testing.B) { benchmarkPush(b, remotewrite.Protocol2, nil
 
 // BenchmarkPushLate is like BenchmarkPushV1 for a backlog.
 func BenchmarkPushLate(b *testing.B) {
-	benchmarkPush(b, remotewrite.Protocol1, func(c *Config) { c.LateAfter, c.ClusterLabels = 0, []string{"cluster"} })
+	benchmarkPush(b, remotewrite.Protocol1, func(c *Config) {
+		c.LateAfter = 0
+		c.ClusterLabels = []string{"cluster"}
+	})
 }
 
 // BenchmarkPushParallel is like BenchmarkPushV1 with concurrent senders that write disjoint series.

@@ -29,6 +29,8 @@ func (s *testServer) rejectedByReason() map[string]int64 {
 func TestIngestionStatusWindows(t *testing.T) {
 	s := newTestServer(t, nil)
 	result := promql.Matrix{{Metric: labels.FromStrings("__name__", "r"), Floats: []promql.FPoint{{T: ms(testNow)}}}}
+
+	// For three minutes, a sender writes three valid samples and an invalid one every 15 s. Rule results do not count.
 	for range 3 {
 		for range 4 {
 			s.advance(15 * time.Second)
@@ -38,6 +40,8 @@ func TestIngestionStatusWindows(t *testing.T) {
 		require.NoError(t, err)
 		require.InDelta(t, 3.0/15, s.IngestionStatus(tenant.Default).SamplesPerSecond, 1e-9)
 	}
+
+	// The rate covers a minute, but rejections are kept for an hour: the 12 so far, and one more.
 	s.advance(30 * time.Minute)
 	s.writeBefore(remotewrite.Protocol1, "latest", 1, tomorrow)
 	status := s.IngestionStatus(tenant.Default)

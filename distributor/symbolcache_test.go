@@ -20,10 +20,12 @@ func TestSymbolCache(t *testing.T) {
 	c := newTestCache(1<<20, seededHash())
 	// Each list holds alternating label names and values as indexes into symbols. For example, power0 is
 	// {UUID="u", __name__="power", gpu="0"}.
-	power0, power1 := []uint32{7, 8, 1, 2, 4, 5}, []uint32{7, 8, 1, 2, 4, 6}
+	power0 := []uint32{7, 8, 1, 2, 4, 5}
+	power1 := []uint32{7, 8, 1, 2, 4, 6}
 	temperature1 := []uint32{7, 8, 1, 3, 4, 6}
 	temperature0 := []uint32{7, 8, 1, 3, 4, 5}
-	e0, e1 := entry(c, power0...), entry(c, temperature1...)
+	e0 := entry(c, power0...)
+	e1 := entry(c, temperature1...)
 	mixed := entry(c, temperature0...)
 
 	var sc symbolCache

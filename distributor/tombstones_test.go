@@ -42,11 +42,12 @@ func (s *testServer) writeBefore(p remotewrite.Protocol, metric string, value fl
 }
 
 func TestWriteIntoDeletedRange(t *testing.T) {
-	s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
+	s := newTestServer(t, nil)
+	bkt := objstore.NewInMemBucket()
 	s.SetCatalog(catalog.New(bkt))
 	x := s.deleteMetric(bkt, "x") // Before the first write, as after a restart.
 	for _, p := range []remotewrite.Protocol{remotewrite.Protocol1, remotewrite.Protocol2} {
-		resp := s.writeBefore(p, "x", 1, 21, 20, 10, 9)
+		resp := s.writeBefore(p, "x", 1, 21, 20, 10, 9) // Both ends of the deleted range, and 1 ms outside each.
 		require.Equal(t, http.StatusBadRequest, resp.code)
 		require.Contains(t, resp.body, x.ID.String())
 		require.Equal(t, http.StatusNoContent, s.writeBefore(p, "y", 1, 15).code)
@@ -102,9 +103,11 @@ func (unavailableBucket) Upload(context.Context, string, io.Reader, ...objstore.
 }
 
 func TestTombstonesSurviveARestartWithoutTheBucket(t *testing.T) {
-	dir, bkt := t.TempDir(), objstore.NewInMemBucket()
+	dir := t.TempDir()
+	bkt := objstore.NewInMemBucket()
 	start := func(bkt objstore.Bucket) *testServer {
-		s, cat := newTestServer(t, nil), catalog.New(bkt)
+		s := newTestServer(t, nil)
+		cat := catalog.New(bkt)
 		cat.Dir = dir
 		s.SetCatalog(cat)
 		return s
@@ -129,7 +132,8 @@ func (b slowBucket) Iter(ctx context.Context, dir string, f func(string) error, 
 }
 
 func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
-	s, bkt := newTestServer(t, nil), slowBucket{objstore.NewInMemBucket(), make(chan struct{})}
+	s := newTestServer(t, nil)
+	bkt := slowBucket{objstore.NewInMemBucket(), make(chan struct{})}
 	s.SetCatalog(catalog.New(bkt))
 	s.deleteMetric(bkt.Bucket, "x")
 	require.Equal(t, http.StatusServiceUnavailable, s.writeBefore(remotewrite.Protocol1, "x", 1, 15).code)
@@ -140,7 +144,8 @@ func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
 }
 
 func TestWritesContinueIfTheBucketHangsAfterStartup(t *testing.T) {
-	s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
+	s := newTestServer(t, nil)
+	bkt := objstore.NewInMemBucket()
 	s.SetCatalog(catalog.New(bkt))
 	x := s.deleteMetric(bkt, "x")
 	require.Error(t, s.Ready())
@@ -156,17 +161,27 @@ func TestWritesContinueIfTheBucketHangsAfterStartup(t *testing.T) {
 
 // The deletion of a tenant may have been undone while the catalog is unreadable, so senders must keep their samples.
 func TestUnconfirmedTenantDeletionIsRetryable(t *testing.T) {
-	for damaged, want := range map[bool]int{false: http.StatusBadRequest, true: http.StatusServiceUnavailable} {
-		s, bkt := newTestServer(t, nil), objstore.NewInMemBucket()
-		s.SetCatalog(catalog.New(bkt))
-		_, err := s.catalog.DeleteTenant(t.Context(), "anonymous")
-		require.NoError(t, err)
-		if damaged {
-			next := catalog.CommitName("anonymous", s.catalog.Known("anonymous").Number+1)
-			require.NoError(t, bkt.Upload(t.Context(), next, strings.NewReader("corrupt")))
-		}
-		for range 2 { // The second write shares the read of the first.
-			require.Equal(t, want, s.writeBefore(remotewrite.Protocol1, "x", 1, 1).code)
-		}
+	for _, c := range []struct {
+		name    string
+		damaged bool
+		want    int
+	}{
+		{name: "readable catalog", want: http.StatusBadRequest},
+		{name: "damaged catalog", damaged: true, want: http.StatusServiceUnavailable},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := newTestServer(t, nil)
+			bkt := objstore.NewInMemBucket()
+			s.SetCatalog(catalog.New(bkt))
+			_, err := s.catalog.DeleteTenant(t.Context(), "anonymous")
+			require.NoError(t, err)
+			if c.damaged {
+				next := catalog.CommitName("anonymous", s.catalog.Known("anonymous").Number+1)
+				require.NoError(t, bkt.Upload(t.Context(), next, strings.NewReader("corrupt")))
+			}
+			for range 2 { // The second write shares the read of the first.
+				require.Equal(t, c.want, s.writeBefore(remotewrite.Protocol1, "x", 1, 1).code)
+			}
+		})
 	}
 }

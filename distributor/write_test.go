@@ -208,6 +208,7 @@ func TestInvalidSampleRejectedIndividually(t *testing.T) {
 		now := ms(testNow)
 		e := remotewrite.NewEncoder(p)
 		e.Series(rawLabels("__name__", "x"))
+		// The creation grace period ends at now+600_000. The value of each sample is its index.
 		for i, at := range []int64{now - 2, now + 700_000, now - 1, 5, now, now + 600_000, now + 600_001} {
 			e.Sample(0, at, float64(i))
 		}
@@ -428,7 +429,10 @@ func TestMalformedAndOversizedBodies(t *testing.T) {
 
 type zeroReader struct{}
 
-func (zeroReader) Read(b []byte) (int, error) { clear(b); return len(b), nil }
+func (zeroReader) Read(b []byte) (int, error) {
+	clear(b)
+	return len(b), nil
+}
 
 // Many concurrent requests close to the size limit must not exceed the in-flight memory limit.
 func TestInflightBytesLimit(t *testing.T) {
@@ -438,7 +442,9 @@ func TestInflightBytesLimit(t *testing.T) {
 	}
 	const limit = 64 << 20
 	srv := newTestServer(t, func(c *Config) {
-		c.MaxBodyBytes, c.MaxDecodedBytes, c.MaxRequestBytes = 4<<20, 8<<20, 20<<20
+		c.MaxBodyBytes = 4 << 20
+		c.MaxDecodedBytes = 8 << 20
+		c.MaxRequestBytes = 20 << 20
 		c.MaxInflightBytes = limit
 	})
 	e := remotewrite.NewEncoder(v1)
@@ -492,6 +498,7 @@ func TestRateLimit(t *testing.T) {
 			addSample(e, 1, "__name__", "x", "i", fmt.Sprint(i))
 		}
 		want204(t, srv.post(p, e.Snappy()))
+		// The balance is now 20 - 100 = -80. At 10 per second, it is zero after 8 s and positive after 9 s.
 		resp := srv.post(p, []byte("not even decoded"))
 		if resp.code != 429 || resp.header.Get("Retry-After") != "9" {
 			t.Errorf("got status %d, Retry-After %q: %s", resp.code, resp.header.Get("Retry-After"), resp.body)
@@ -552,7 +559,10 @@ func TestSeriesLimitStatus(t *testing.T) {
 		addSample(e, 1, "__name__", "x", "i", "1")
 		addSample(e, 1, "__name__", "x", "i", "2")
 		resp := srv.post(v2, e.Snappy())
-		want := map[bool]int{false: 400, true: 429}[retry]
+		want := 400
+		if retry {
+			want = 429
+		}
 		if resp.code != want || (resp.header.Get("Retry-After") != "") != retry {
 			t.Errorf("got status %d, Retry-After %q, want %d: %s",
 				resp.code, resp.header.Get("Retry-After"), want, resp.body)
@@ -659,7 +669,9 @@ func TestInvalidExemplarsDropped(t *testing.T) {
 func TestMetadata(t *testing.T) {
 	meta := func(family string, typ model.MetricType, help, unit string) series.Metadata {
 		m := series.Metadata{Family: family}
-		m.Type, m.Help, m.Unit = typ, help, unit
+		m.Type = typ
+		m.Help = help
+		m.Unit = unit
 		return m
 	}
 	t.Run("1.0 without series", func(t *testing.T) {
@@ -765,7 +777,11 @@ func TestAlternatingHelpTextsDoNotAllocate(t *testing.T) {
 		e.Series(rawLabels("__name__", "x", "i", fmt.Sprint(i)))
 		e.Sample(0, ms(testNow), 1)
 		m := series.Metadata{Family: "x"}
-		m.Type, m.Help = model.MetricTypeGauge, []string{"old help", "new help"}[i%2]
+		m.Type = model.MetricTypeGauge
+		m.Help = "old help"
+		if i%2 == 1 {
+			m.Help = "new help"
+		}
 		e.Metadata(m)
 	}
 	body := e.AppendBody(nil)
@@ -834,14 +850,26 @@ func TestStartTimestamps(t *testing.T) {
 	now := ms(testNow)
 	srv := newTestServer(t, nil)
 	e := remotewrite.NewEncoder(v2)
-	for i, st := range []int64{0, now - 1000, now, now + 1, -1, 1_700_000_000, math.MaxInt64} {
+	cases := []struct {
+		name       string
+		sent, want int64
+	}{
+		{name: "unset", sent: 0, want: 0},
+		{name: "before the sample", sent: now - 1000, want: now - 1000},
+		{name: "at the sample", sent: now, want: now},
+		{name: "after the sample", sent: now + 1, want: 0},
+		{name: "negative", sent: -1, want: 0},
+		{name: "in seconds", sent: 1_700_000_000, want: 0},
+		{name: "maximum", sent: math.MaxInt64, want: 0},
+	}
+	for i, c := range cases {
 		e.Series(rawLabels("__name__", "x", "i", fmt.Sprint(i)))
-		e.Sample(st, now, 1)
+		e.Sample(c.sent, now, 1)
 	}
 	want204(t, srv.post(v2, e.Snappy())) // An invalid start timestamp does not reject its sample.
-	for i, want := range []int64{0, now - 1000, now, 0, 0, 0, 0} {
-		if got := srv.store.starts[fmt.Sprintf(`anonymous/{__name__="x", i="%d"}`, i)]; got != want {
-			t.Errorf("series %d has start %d, want %d", i, got, want)
+	for i, c := range cases {
+		if got := srv.store.starts[fmt.Sprintf(`anonymous/{__name__="x", i="%d"}`, i)]; got != c.want {
+			t.Errorf("%s: got start %d, want %d", c.name, got, c.want)
 		}
 	}
 	if n := testutil.ToFloat64(srv.metrics.droppedStarts); n != 4 {
@@ -911,7 +939,7 @@ func TestLabelCacheLookupCounts(t *testing.T) {
 	}
 	want204(t, srv.post(v1, e.Snappy()))
 	want204(t, srv.post(v1, e.Snappy())) // memAppender verifies the references.
-	srv.store.epoch = 8
+	srv.store.epoch++                    // As after a restart of the ingester.
 	want204(t, srv.post(v1, e.Snappy()))
 	want204(t, srv.post(v1, e.Snappy()))
 	got := [3]float64{
@@ -955,11 +983,15 @@ func TestConcurrentWrites(t *testing.T) {
 	var wg sync.WaitGroup
 	for w := range 8 {
 		wg.Go(func() {
-			p := []remotewrite.Protocol{v1, v2}[w%2]
+			p := v1
+			if w%2 == 1 {
+				p = v2
+			}
 			e := remotewrite.NewEncoder(p)
 			for round := range 30 {
 				e.Reset()
 				for i := range 100 {
+					// The writers share 300 series, which they visit in different orders. Each also has 100 of its own.
 					addSample(e, float64(i), "__name__", "n", "i", fmt.Sprint((i*(1+w%3)+round)%300))
 					e.Series(rawLabels("i", fmt.Sprint(i), "__name__", "own", "w", fmt.Sprint(w)))
 					e.Sample(0, ms(testNow)+int64(round), float64(i))

@@ -75,7 +75,8 @@ func TestConflictWithUnreachableIngester(t *testing.T) {
 			requireResponse := func(code int, written string, v float64) {
 				t.Helper()
 				gotCode, gotWritten := write(v)
-				require.Equal(t, []any{code, written}, []any{gotCode, gotWritten})
+				require.Equal(t, code, gotCode)
+				require.Equal(t, written, gotWritten)
 			}
 
 			// Only the first ingester stores the value 5. It then rejects 6 at the same timestamp as a conflict, while

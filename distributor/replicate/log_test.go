@@ -17,7 +17,8 @@ func TestWriteFailureLogRateLimit(t *testing.T) {
 	t.Parallel()
 	noon := time.Date(2026, 3, 1, 12, 0, 0, 0, time.UTC)
 	var log bytes.Buffer
-	owner, logger := NewOwner("ingester-0", nil), slog.New(slog.NewTextHandler(&log, nil))
+	owner := NewOwner("ingester-0", nil)
+	logger := slog.New(slog.NewTextHandler(&log, nil))
 	writeErr := errors.New("certificate required")
 	lines := func() int { return strings.Count(log.String(), "\n") }
 	owner.logResult(logger, nil, noon)

@@ -49,7 +49,9 @@ func newFakeIngester(name string) *fakeIngester {
 
 // restart invalidates all references, but keeps the samples.
 func (f *fakeIngester) restart() {
-	f.epoch, f.refs, f.names = rand.Uint64()|1, map[string]uint64{}, nil
+	f.epoch = rand.Uint64() | 1
+	f.refs = map[string]uint64{}
+	f.names = nil
 }
 
 func newFakeEntry(b *series.Batch, i int) fakeEntry {
@@ -88,7 +90,8 @@ func (f *fakeIngester) NewCall(_ string, b *series.Batch, resend []int) Call {
 	c := &fakeCall{ingester: f}
 	for i := range b.Entries {
 		e := newFakeEntry(b, i)
-		if e.ref = b.Entries[i].Ref; e.ref.ID == 0 {
+		e.ref = b.Entries[i].Ref
+		if e.ref.ID == 0 {
 			e.labels = string(b.Labels(i))
 		}
 		c.entries = append(c.entries, e)
@@ -320,7 +323,10 @@ func TestDecideEveryCombination(t *testing.T) {
 			combinations *= len(votes)
 		}
 		for number := range combinations {
-			cast, count, early := []vote{}, map[vote]int{}, undecided
+			// Each base-3 digit of number is one owner's vote.
+			cast := []vote{}
+			count := map[vote]int{}
+			early := undecided
 			total := tally{owners: uint8(rf)}
 			for n := number; len(cast) < rf; n /= len(votes) {
 				v := votes[n%len(votes)]
@@ -350,37 +356,52 @@ func TestDecideEveryCombination(t *testing.T) {
 
 func TestDecide(t *testing.T) {
 	for _, c := range []struct {
+		name  string
 		votes tally
 		rf    int
 		want  decision
 	}{
-		{tally{owners: 3}, 3, undecided},
-		{tally{owners: 3, accepted: 1}, 3, undecided},
-		{tally{owners: 3, accepted: 2}, 3, stored},
-		{tally{owners: 3, accepted: 1, rejected: 1}, 3, undecided},
-		{tally{owners: 3, rejected: 2}, 3, rejected},
-		{tally{owners: 3, rejected: 1, inconclusive: 1, numMayAccept: 1}, 3, undecided},
-		{tally{owners: 3, inconclusive: 1, numMayAccept: 1}, 3, undecided},
-		{tally{owners: 3, inconclusive: 2, numMayAccept: 2}, 3, unavailable},
-		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, numMayAccept: 1}, 3, retryLater},
-		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, retry: 1, numMayAccept: 1}, 3, retryLater},
-		{tally{owners: 3, accepted: 1, inconclusive: 2, retry: 1, numMayAccept: 2}, 3, retryLater},
+		{"no votes", tally{owners: 3}, 3, undecided},
+		{"one accepts", tally{owners: 3, accepted: 1}, 3, undecided},
+		{"two accept", tally{owners: 3, accepted: 2}, 3, stored},
+		{"tie", tally{owners: 3, accepted: 1, rejected: 1}, 3, undecided},
+		{"two reject", tally{owners: 3, rejected: 2}, 3, rejected},
+		{"one rejects, one unreachable", tally{owners: 3, rejected: 1, inconclusive: 1, numMayAccept: 1}, 3, undecided},
+		{"one unreachable", tally{owners: 3, inconclusive: 1, numMayAccept: 1}, 3, undecided},
+		{"two unreachable", tally{owners: 3, inconclusive: 2, numMayAccept: 2}, 3, unavailable},
+		{
+			"tie, one unreachable",
+			tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, numMayAccept: 1}, 3, retryLater,
+		},
+		{
+			"tie, one asks for a retry",
+			tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1, retry: 1, numMayAccept: 1}, 3, retryLater,
+		},
+		{
+			"one accepts, one asks for a retry, one unreachable",
+			tally{owners: 3, accepted: 1, inconclusive: 2, retry: 1, numMayAccept: 2}, 3, retryLater,
+		},
 
 		// An owner has been unreachable for longer than Config.RestartTimeout, so it is not counted in numMayAccept.
-		{tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1}, 3, rejected},
-		{tally{owners: 3, rejected: 1, inconclusive: 2}, 3, unavailable},
-		{tally{owners: 5, accepted: 2, rejected: 2, inconclusive: 1}, 5, rejected},
-		{tally{owners: 5, accepted: 2, rejected: 1, inconclusive: 2, numMayAccept: 1}, 5, retryLater},
-		{tally{owners: 5, accepted: 1, rejected: 1, inconclusive: 3}, 5, unavailable},
+		{"tie, one expired", tally{owners: 3, accepted: 1, rejected: 1, inconclusive: 1}, 3, rejected},
+		{"one rejects, two expired", tally{owners: 3, rejected: 1, inconclusive: 2}, 3, unavailable},
+		{"tie, one of five expired", tally{owners: 5, accepted: 2, rejected: 2, inconclusive: 1}, 5, rejected},
+		{
+			"one of five expired, and an unreachable one could complete the quorum",
+			tally{owners: 5, accepted: 2, rejected: 1, inconclusive: 2, numMayAccept: 1}, 5, retryLater,
+		},
+		{"three of five expired", tally{owners: 5, accepted: 1, rejected: 1, inconclusive: 3}, 5, unavailable},
 
 		// The third owner was skipped because it is temporarily down, or does not exist.
-		{tally{owners: 2, numMayAccept: 1, accepted: 1}, 3, undecided},
-		{tally{owners: 2, numMayAccept: 1, accepted: 2}, 3, stored},
-		{tally{owners: 2, numMayAccept: 1, accepted: 1, rejected: 1}, 3, retryLater},
-		{tally{owners: 2, numMayAccept: 2, accepted: 1, inconclusive: 1}, 3, unavailable},
-		{tally{owners: 2, accepted: 1, rejected: 1}, 3, rejected},
+		{"one down, one accepts", tally{owners: 2, numMayAccept: 1, accepted: 1}, 3, undecided},
+		{"one down, two accept", tally{owners: 2, numMayAccept: 1, accepted: 2}, 3, stored},
+		{"one down, tie", tally{owners: 2, numMayAccept: 1, accepted: 1, rejected: 1}, 3, retryLater},
+		{"one down, one unreachable", tally{owners: 2, numMayAccept: 2, accepted: 1, inconclusive: 1}, 3, unavailable},
+		{"no third owner, tie", tally{owners: 2, accepted: 1, rejected: 1}, 3, rejected},
 	} {
-		require.Equal(t, c.want, c.votes.decide(c.rf), "%+v, replication factor %d", c.votes, c.rf)
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, c.votes.decide(c.rf))
+		})
 	}
 }
 
@@ -467,7 +488,8 @@ func TestQuorumSuffices(t *testing.T) {
 
 	tc.ingesters[1].mu.Lock()
 	close(tc.ingesters[1].hang)
-	tc.ingesters[1].hang, tc.ingesters[1].err = nil, series.Errorf(series.Internal, "broken")
+	tc.ingesters[1].hang = nil
+	tc.ingesters[1].err = series.Errorf(series.Internal, "broken")
 	tc.ingesters[1].mu.Unlock()
 	_, err = tc.send(context.Background(), 3, 1, nodes(10)...)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
@@ -513,10 +535,12 @@ func TestRejectionQuorum(t *testing.T) {
 	require.Contains(t, res.Rejected.First, "rejects")
 	tc.Close()
 
-	tc.ingesters[1].reject, tc.ingesters[1].err = nil, errDown
+	tc.ingesters[1].reject = nil
+	tc.ingesters[1].err = errDown
 	res, err = tc.send(context.Background(), 3, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Shed})
+	require.Equal(t, 3, res.Samples)
+	require.Equal(t, 1, res.Shed)
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 	require.ErrorContains(t, res.ShedErr, "connection refused")
 	for _, node := range []int{0, 2, 3} {
@@ -604,9 +628,11 @@ func TestPerSampleQuorum(t *testing.T) {
 				for _, ts := range c.conflicts[i] {
 					f.stored[nodeLabels(0)][ts] = -1
 				}
-				f.minTime, f.minExemplarTime, f.err = c.minTime[i], c.minExemplarTime[i], c.err[i]
+				f.minTime = c.minTime[i]
+				f.minExemplarTime = c.minExemplarTime[i]
+				f.err = c.err[i]
 			}
-			res, err := tc.sendSeries(0, 1, 1, 2, 3)
+			res, err := tc.sendSeries(0, 1, 1, 2, 3) // Node 0 gets the value 1 at the times 1, 2 and 3.
 			require.NoError(t, err)
 			got := map[series.Reason]int{}
 			res.Rejected.Each(func(reason series.Reason, n int) { got[reason] = n })
@@ -614,7 +640,8 @@ func TestPerSampleQuorum(t *testing.T) {
 				c.rejected = map[series.Reason]int{}
 			}
 			require.Equal(t, c.rejected, got)
-			require.Equal(t, []int{c.stored, c.shed}, []int{res.Samples, res.Shed})
+			require.Equal(t, c.stored, res.Samples)
+			require.Equal(t, c.shed, res.Shed)
 			require.Equal(t, c.exemplars, res.Exemplars)
 			require.Equal(t, 3-c.exemplars, res.Dropped.Total())
 			require.Contains(t, res.Rejected.First, c.msg)
@@ -629,9 +656,11 @@ func TestResultMatchesQuorum(t *testing.T) {
 		rnd := rand.New(rand.NewPCG(seed, 11))
 		tc := newTestCluster(t, 3+rnd.IntN(3), nil)
 		for round := range int64(30) {
-			node, first := rnd.IntN(5), 100*round
+			node := rnd.IntN(5)
+			first := 100 * round
 			for _, f := range tc.ingesters {
-				f.err, f.minTime = nil, first+int64(rnd.IntN(4))
+				f.err = nil
+				f.minTime = first + int64(rnd.IntN(4))
 				if rnd.IntN(10) == 0 {
 					f.restart()
 				}
@@ -639,7 +668,7 @@ func TestResultMatchesQuorum(t *testing.T) {
 					f.stored[nodeLabels(node)] = map[int64]float64{}
 				}
 				for range rnd.IntN(4) {
-					f.stored[nodeLabels(node)][first+int64(rnd.IntN(12))] = -1
+					f.stored[nodeLabels(node)][first+int64(rnd.IntN(12))] = -1 // Conflicts with the value sent below.
 				}
 			}
 			if rnd.IntN(2) == 0 {
@@ -706,7 +735,8 @@ func TestMetadataOnlyBatch(t *testing.T) {
 		_, err := send()
 		require.NoError(t, err)
 	}
-	tc.ingesters[2].err, tc.ingesters[3].err = tc.ingesters[1].err, tc.ingesters[1].err
+	tc.ingesters[2].err = tc.ingesters[1].err
+	tc.ingesters[3].err = tc.ingesters[1].err
 	failed := 0
 	for range 5 {
 		if _, err := send(); err != nil {
@@ -744,7 +774,8 @@ func TestRejectionWithTwoIngesters(t *testing.T) {
 	tc.ingesters[1].reject = func(s string) bool { return s == nodeLabels(1) }
 	res, err := tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Rejected.Total()})
+	require.Equal(t, 3, res.Samples)
+	require.Equal(t, 1, res.Rejected.Total())
 }
 
 // An ingester that rejects the whole request, for example at its tenant limit, counts as just one vote.
@@ -759,7 +790,8 @@ func TestWholeRequestRejected(t *testing.T) {
 	tc.ingesters[1].err = tc.ingesters[0].err
 	res, err = tc.send(context.Background(), 2, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.Equal(t, []int{0, 4}, []int{res.Samples, res.Rejected.Total()})
+	require.Equal(t, 0, res.Samples)
+	require.Equal(t, 4, res.Rejected.Total())
 	require.Positive(t, res.Rejected.Count(series.ReasonRequestRejected))
 	require.Contains(t, res.Rejected.First, "1000 tenants")
 }
@@ -777,12 +809,14 @@ func TestIngesterMemoryFull(t *testing.T) {
 	tc.Close()
 
 	tc = newTestCluster(t, 3, nil)
-	tc.ingesters[1].full, tc.ingesters[2].full = isNode0, isNode0
+	tc.ingesters[1].full = isNode0
+	tc.ingesters[2].full = isNode0
 	res, err = tc.send(context.Background(), 1, 1, nodes(4)...)
 	require.NoError(t, err)
 	require.Equal(t, series.Unavailable, series.KindOf(res.ShedErr))
 	require.ErrorContains(t, res.ShedErr, "memory is full")
-	require.Equal(t, []int{3, 1}, []int{res.Samples, res.Shed})
+	require.Equal(t, 3, res.Samples)
+	require.Equal(t, 1, res.Shed)
 	tc.Close()
 	labeled := tc.ingesters[1].labeledEntries
 	_, err = tc.send(context.Background(), 2, 1, 1, 2, 3)
@@ -797,10 +831,12 @@ func TestIngesterMemoryFull(t *testing.T) {
 	require.NoError(t, res.ShedErr)
 	tc.Close()
 	tc.ingesters[0].err = nil
-	tc.ingesters[1].full, tc.ingesters[2].full = nil, nil
+	tc.ingesters[1].full = nil
+	tc.ingesters[2].full = nil
 	res, err = tc.send(context.Background(), 4, 1, nodes(4)...)
 	require.NoError(t, err)
-	require.Equal(t, []int{4, 0}, []int{res.Samples, res.Shed})
+	require.Equal(t, 4, res.Samples)
+	require.Equal(t, 0, res.Shed)
 }
 
 // A restarted ingester does not recognize old references, so the same request resends the series with labels.
@@ -842,9 +878,7 @@ func TestSlowOwnerGetsSamplesInOrder(t *testing.T) {
 	slow := tc.ingesters[2]
 	tc.Close() // Wait until the slow owner has the first sample.
 	hang := make(chan struct{})
-	slow.mu.Lock()
-	slow.hang = hang
-	slow.mu.Unlock()
+	slow.setHang(hang)
 	calls := func() int {
 		slow.mu.Lock()
 		defer slow.mu.Unlock()
@@ -858,9 +892,7 @@ func TestSlowOwnerGetsSamplesInOrder(t *testing.T) {
 		"one call each for nodes 0 and 1")
 	time.Sleep(50 * time.Millisecond)
 	require.Equal(t, 2, calls()-before, "the next call for node 0 waits for the previous one")
-	slow.mu.Lock()
-	slow.hang = nil
-	slow.mu.Unlock()
+	slow.setHang(nil)
 	close(hang)
 	tc.Close()
 	require.Equal(t, 3, calls()-before)
@@ -892,7 +924,9 @@ func (f *fakeIngester) requireCalls(t *testing.T, n int, msg string) {
 // Dropping a sub-batch because of a full queue must not let later samples overtake earlier ones.
 func TestFullQueuePreservesOrder(t *testing.T) {
 	tc := newTestCluster(t, 3, func(c *Config) { c.queueLength = 2 })
-	slow, first, second := tc.ingesters[2], make(chan struct{}), make(chan struct{})
+	slow := tc.ingesters[2]
+	first := make(chan struct{})
+	second := make(chan struct{})
 	send := func(ts int64, node int) {
 		t.Helper()
 		_, err := tc.send(t.Context(), ts, 1, node)
@@ -913,7 +947,9 @@ func TestFullQueuePreservesOrder(t *testing.T) {
 	slow.requireCalls(t, 2, "the third sample of node 0 waits for the first")
 	close(first)
 	tc.Close()
-	require.Equal(t, []int{3, 2, 3}, []int{tc.replicas(0, 1), tc.replicas(0, 2), tc.replicas(0, 3)})
+	require.Equal(t, 3, tc.replicas(0, 1))
+	require.Equal(t, 2, tc.replicas(0, 2))
+	require.Equal(t, 3, tc.replicas(0, 3))
 	table, _ := tc.tables.Load("a")
 	require.Empty(t, table.(*refTable).inflight)
 }
@@ -924,7 +960,9 @@ func TestResendPreservesOrder(t *testing.T) {
 	_, err := tc.send(t.Context(), 1, 1, 0)
 	require.NoError(t, err)
 	tc.Close()
-	restarted, others, labeled := tc.ingesters[2], make(chan struct{}), make(chan struct{})
+	restarted := tc.ingesters[2]
+	others := make(chan struct{})
+	labeled := make(chan struct{})
 	tc.ingesters[0].setHang(others)
 	tc.ingesters[1].setHang(others)
 	restarted.mu.Lock()
@@ -946,7 +984,8 @@ func TestResendPreservesOrder(t *testing.T) {
 	restarted.requireCalls(t, 3, "the third sample waits")
 	close(labeled)
 	tc.Close()
-	require.Equal(t, []int{3, 3}, []int{tc.replicas(0, 2), tc.replicas(0, 3)})
+	require.Equal(t, 3, tc.replicas(0, 2))
+	require.Equal(t, 3, tc.replicas(0, 3))
 	table, _ := tc.tables.Load("a")
 	require.Empty(t, table.(*refTable).inflight)
 }
@@ -965,30 +1004,37 @@ func TestQueueLengthLimit(t *testing.T) {
 }
 
 func TestFullQueueAdmitsOtherTenants(t *testing.T) {
-	for _, configure := range []func(*Config){
-		func(c *Config) { c.queueLength = 4 }, func(c *Config) { c.QueueBytes = 4 * fakeSize },
+	for _, limit := range []struct {
+		name      string
+		configure func(*Config)
+	}{
+		{"queue length", func(c *Config) { c.queueLength = 4 }},
+		{"queue bytes", func(c *Config) { c.QueueBytes = 4 * fakeSize }},
 	} {
-		tc := newTestCluster(t, 3, configure)
-		slow := tc.view.Ingesters[0]
-		tc.ingesters[0].hang = make(chan struct{})
-		for round := range int64(5) {
-			_, err := tc.send(t.Context(), round, 1, 0)
-			require.NoError(t, err)
-		}
-		require.EqualValues(t, 4, slow.pending.Used())
-		b := &series.Batch{
-			Samples: []series.Sample{{}},
-			Entries: []series.Entry{{Labels: series.LabelBytes(nodeLabels(1)), Samples: series.Range{To: 1}}},
-		}
-		require.NoError(t, tc.Append(t.Context(), "b", b, &series.AppendResult{}))
-		require.EqualValues(t, 5, slow.pending.Used())
+		t.Run(limit.name, func(t *testing.T) {
+			tc := newTestCluster(t, 3, limit.configure)
+			slow := tc.view.Ingesters[0]
+			tc.ingesters[0].hang = make(chan struct{})
+			for round := range int64(5) {
+				_, err := tc.send(t.Context(), round, 1, 0)
+				require.NoError(t, err)
+			}
+			require.EqualValues(t, 4, slow.pending.Used())
+			b := &series.Batch{
+				Samples: []series.Sample{{}},
+				Entries: []series.Entry{{Labels: series.LabelBytes(nodeLabels(1)), Samples: series.Range{To: 1}}},
+			}
+			require.NoError(t, tc.Append(t.Context(), "b", b, &series.AppendResult{}))
+			require.EqualValues(t, 5, slow.pending.Used())
+		})
 	}
 }
 
 // Once an owner's backlog exceeds QueueBytes, it is skipped until it catches up.
 func TestQueueBytesLimit(t *testing.T) {
 	tc := newTestCluster(t, 3, func(c *Config) { c.QueueBytes = 3 * fakeSize })
-	slow, hang := tc.ingesters[0], make(chan struct{})
+	slow := tc.ingesters[0]
+	hang := make(chan struct{})
 	slow.hang = hang
 	for round := range int64(20) {
 		res, err := tc.send(t.Context(), round, 1, nodes(5)...)
@@ -998,9 +1044,7 @@ func TestQueueBytesLimit(t *testing.T) {
 	require.EqualValues(t, 3, tc.view.Ingesters[0].pending.Used())
 	require.GreaterOrEqual(t, tc.view.Ingesters[0].backlogBytes.Used(), int64(3*fakeSize))
 
-	slow.mu.Lock()
-	slow.hang = nil
-	slow.mu.Unlock()
+	slow.setHang(nil)
 	close(hang)
 	tc.Close()
 	for _, owner := range tc.view.Ingesters {
@@ -1071,6 +1115,7 @@ func TestForgetReusesRecords(t *testing.T) {
 		defer table.(*refTable).mu.Unlock()
 		return table.(*refTable).n
 	}
+	// Each round writes two new series and then forgets them. Only node 1000 stays.
 	for round := range int64(20) {
 		_, err := tc.send(t.Context(), round, 1, int(2*round), int(2*round+1), 1000)
 		require.NoError(t, err)
@@ -1111,7 +1156,10 @@ func TestFaults(t *testing.T) {
 
 func runFaults(t *testing.T, seed uint64) {
 	rnd := rand.New(rand.NewPCG(seed, 7))
-	tc := newTestCluster(t, 3+rnd.IntN(5), func(c *Config) { c.timeout, c.MaxSeries = 20*time.Millisecond, 50 })
+	tc := newTestCluster(t, 3+rnd.IntN(5), func(c *Config) {
+		c.timeout = 20 * time.Millisecond
+		c.MaxSeries = 50
+	})
 	type sample struct {
 		node int
 		ts   int64
@@ -1127,7 +1175,8 @@ func runFaults(t *testing.T, seed uint64) {
 	for round := range int64(60) {
 		for _, f := range tc.ingesters {
 			f.mu.Lock()
-			f.err, f.reject = nil, nil
+			f.err = nil
+			f.reject = nil
 			if f.hang != nil {
 				close(f.hang)
 				f.hang = nil
@@ -1148,14 +1197,15 @@ func runFaults(t *testing.T, seed uint64) {
 			f.mu.Unlock()
 		}
 		list := rnd.Perm(30)[:1+rnd.IntN(29)]
-		ts, v := round-int64(rnd.IntN(3)), float64(rnd.IntN(2))
+		ts := round - int64(rnd.IntN(3))
+		v := float64(rnd.IntN(2))
 		res, err := tc.send(context.Background(), ts, v, list...)
 		if err != nil {
 			require.Equal(t, series.Unavailable, series.KindOf(err))
 			continue
 		}
 		if res.Rejected.Total()+res.Shed > 0 {
-			partial = append(partial, partialAck{list, ts, v, res.Samples})
+			partial = append(partial, partialAck{nodes: list, ts: ts, v: v, n: res.Samples})
 			continue
 		}
 		for _, node := range list {

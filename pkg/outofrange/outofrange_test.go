@@ -13,7 +13,12 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-const int32Blank, float64Blank, int64Blank = 2147483632, 140737488355328, 9223372036854775794
+// Sentinels with which DCGM reports missing data.
+const (
+	int32Blank   = 2147483632
+	float64Blank = 140737488355328
+	int64Blank   = 9223372036854775794
+)
 
 func TestExcludes(t *testing.T) {
 	for name, c := range map[string]struct{ kept, diverted []float64 }{
@@ -66,14 +71,29 @@ func TestRealReadingsAreKept(t *testing.T) {
 
 func TestAppendLabels(t *testing.T) {
 	const name, source, exported = "__name__", "source_metric", "exported_source_metric"
-	for _, c := range [][2][]string{
-		{{"UUID", "u", name, "x"}, {"UUID", "u", name, "varve_out_of_range", source, "x"}},
-		{{name, "x", "zone", "a"}, {name, "varve_out_of_range", source, "x", "zone", "a"}},
+	for _, c := range []struct {
+		name         string
+		labels, want []string
+	}{
 		{
-			{name, "x", exported, "b", source, "a"},
-			{name, "varve_out_of_range", "exported_" + exported, "a", exported, "b", source, "x"},
+			name:   "source label sorts last",
+			labels: []string{"UUID", "u", name, "x"},
+			want:   []string{"UUID", "u", name, "varve_out_of_range", source, "x"},
+		},
+		{
+			name:   "source label sorts between others",
+			labels: []string{name, "x", "zone", "a"},
+			want:   []string{name, "varve_out_of_range", source, "x", "zone", "a"},
+		},
+		{
+			name:   "source label and its exported name are taken",
+			labels: []string{name, "x", exported, "b", source, "a"},
+			want:   []string{name, "varve_out_of_range", "exported_" + exported, "a", exported, "b", source, "x"},
 		},
 	} {
-		require.EqualValues(t, series.FromStrings(c[1]...), outofrange.AppendLabels(nil, series.FromStrings(c[0]...)))
+		t.Run(c.name, func(t *testing.T) {
+			got := outofrange.AppendLabels(nil, series.FromStrings(c.labels...))
+			require.EqualValues(t, series.FromStrings(c.want...), got)
+		})
 	}
 }

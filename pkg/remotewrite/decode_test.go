@@ -64,7 +64,9 @@ func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 		}
 		// Predict that the next series has the same labels. Where the prediction is split does not matter.
 		last = append(last[:0], raw...)
-		c.Expect(Prediction{last[:len(raw)/3], last[len(raw)/3 : len(raw)/2], last[len(raw)/2:]})
+		nameStart := len(raw) / 3
+		nameEnd := len(raw) / 2
+		c.Expect(Prediction{Before: last[:nameStart], Name: last[nameStart:nameEnd], After: last[nameEnd:]})
 		var err error
 		if ps.Labels, err = pairs(raw); err != nil {
 			return out, err
@@ -93,7 +95,9 @@ func scan(p Protocol, body []byte, limits Limits) (decoded, error) {
 
 func copyMetadata(m *Metadata) series.Metadata {
 	out := series.Metadata{Family: string(m.Family)}
-	out.Type, out.Help, out.Unit = m.Type, string(m.Help), string(m.Unit)
+	out.Type = m.Type
+	out.Help = string(m.Help)
+	out.Unit = string(m.Unit)
 	return out
 }
 
@@ -137,12 +141,12 @@ func referenceV1(body []byte) (decoded, error) {
 			s.Samples = append(s.Samples, series.Sample{T: x.Timestamp, V: x.Value})
 		}
 		for _, h := range ts.Histograms {
-			_, zf := h.ZeroCount.(*prompb.Histogram_ZeroCountFloat)
-			_, zi := h.ZeroCount.(*prompb.Histogram_ZeroCountInt)
+			_, zeroFloat := h.ZeroCount.(*prompb.Histogram_ZeroCountFloat)
+			_, zeroInt := h.ZeroCount.(*prompb.Histogram_ZeroCountInt)
 			switch float := h.IsFloatHistogram(); {
 			case h.ResetHint < 0 || h.ResetHint > 3,
-				float && (zi || len(h.PositiveDeltas)+len(h.NegativeDeltas) > 0),
-				!float && (zf || len(h.PositiveCounts)+len(h.NegativeCounts) > 0):
+				float && (zeroInt || len(h.PositiveDeltas)+len(h.NegativeDeltas) > 0),
+				!float && (zeroFloat || len(h.PositiveCounts)+len(h.NegativeCounts) > 0):
 				s.Hists = append(s.Hists, "bad")
 			case float:
 				hist := series.Histogram{T: h.Timestamp, FH: h.ToFloatHistogram()}
@@ -162,7 +166,9 @@ func referenceV1(body []byte) (decoded, error) {
 	}
 	for _, m := range req.Metadata {
 		x := series.Metadata{Family: m.MetricFamilyName}
-		x.Type, x.Help, x.Unit = metricType(uint64(m.Type)), m.Help, m.Unit
+		x.Type = metricType(uint64(m.Type))
+		x.Help = m.Help
+		x.Unit = m.Unit
 		out.Metadata = append(out.Metadata, x)
 	}
 	return out, nil
@@ -215,12 +221,12 @@ func referenceV2(body []byte) (decoded, error) {
 			s.Samples = append(s.Samples, series.Sample{ST: x.StartTimestamp, T: x.Timestamp, V: x.Value})
 		}
 		for _, h := range ts.Histograms {
-			_, zf := h.ZeroCount.(*writev2.Histogram_ZeroCountFloat)
-			_, zi := h.ZeroCount.(*writev2.Histogram_ZeroCountInt)
+			_, zeroFloat := h.ZeroCount.(*writev2.Histogram_ZeroCountFloat)
+			_, zeroInt := h.ZeroCount.(*writev2.Histogram_ZeroCountInt)
 			switch float := h.IsFloatHistogram(); {
 			case h.ResetHint < 0 || h.ResetHint > 3,
-				float && (zi || len(h.PositiveDeltas)+len(h.NegativeDeltas) > 0),
-				!float && (zf || len(h.PositiveCounts)+len(h.NegativeCounts) > 0):
+				float && (zeroInt || len(h.PositiveDeltas)+len(h.NegativeDeltas) > 0),
+				!float && (zeroFloat || len(h.PositiveCounts)+len(h.NegativeCounts) > 0):
 				s.Hists = append(s.Hists, "bad")
 			case float:
 				hist := series.Histogram{ST: h.StartTimestamp, T: h.Timestamp, FH: h.ToFloatHistogram()}
@@ -317,12 +323,14 @@ func fullRequest(p Protocol) []byte {
 	dcgm := series.AppendLabel(series.AppendLabel(nil, "UUID", "GPU-1"), "__name__", "DCGM_FI_DEV_GPU_UTIL")
 	e.Series(dcgm)
 	e.Sample(1_700_000_000_000, 1_700_000_015_000, 42)
-	e.Sample(0, 1_700_000_030_000, math.Float64frombits(0x7ff0000000000002))
+	e.Sample(0, 1_700_000_030_000, math.Float64frombits(0x7ff0000000000002)) // A staleness marker.
 	e.Exemplar(series.Exemplar{Labels: series.AppendLabel(nil, "trace_id", "abc"), T: 1_700_000_015_000, V: 1.5})
 	e.Exemplar(series.Exemplar{V: 0})
 	if p == Protocol2 {
 		m := series.Metadata{}
-		m.Type, m.Help, m.Unit = model.MetricTypeGauge, "GPU utilization (in %).", "percent"
+		m.Type = model.MetricTypeGauge
+		m.Help = "GPU utilization (in %)."
+		m.Unit = "percent"
 		e.Metadata(m)
 	}
 	e.Series(series.AppendLabel(nil, "__name__", "latency"))
@@ -333,7 +341,9 @@ func fullRequest(p Protocol) []byte {
 	e.Sample(0, -5, math.Inf(-1))
 	if p == Protocol1 {
 		m := series.Metadata{Family: "latency"}
-		m.Type, m.Help, m.Unit = model.MetricTypeHistogram, "How long.", "seconds"
+		m.Type = model.MetricTypeHistogram
+		m.Help = "How long."
+		m.Unit = "seconds"
 		e.Metadata(m)
 	}
 	return e.AppendBody(nil)
@@ -387,10 +397,9 @@ func TestCursorDoesNotCopyLabels(t *testing.T) {
 	e2.Series(labels)
 	e2.Sample(0, 1, 2)
 	c.Reset(Protocol2, e2.AppendBody(nil), &b, noLimits)
-	if got, ok := []byte(nil), c.Next(); ok {
-		if got, ok = c.Labels(); !ok || !bytes.Equal(got, labels) {
-			t.Errorf("2.0 labels: got %q, want %q", got, labels)
-		}
+	require.True(t, c.Next())
+	if got, ok := c.Labels(); !ok || !bytes.Equal(got, labels) {
+		t.Errorf("2.0 labels: got %q, want %q", got, labels)
 	}
 }
 
@@ -416,12 +425,12 @@ func TestCursorExpect(t *testing.T) {
 			var cur Cursor
 			var b series.Batch
 			cur.Reset(Protocol1, field(nil, 1, c.message), &b, noLimits)
-			cur.Expect(Prediction{c.predicted[:i/2], c.predicted[i/2 : i], c.predicted[i:]})
+			cur.Expect(Prediction{Before: c.predicted[:i/2], Name: c.predicted[i/2 : i], After: c.predicted[i:]})
 			if !cur.Next() {
 				t.Fatal(cur.Err())
 			}
 			if s := cur.Series(); string(s.RawLabels) != string(c.raw) || s.MatchedPrediction != c.expected {
-				t.Errorf("%s, split at %d: got labels %q, Expected = %v", c.name, i, s.RawLabels, s.MatchedPrediction)
+				t.Errorf("%s, split at %d: got labels %q, matched = %v", c.name, i, s.RawLabels, s.MatchedPrediction)
 			}
 		}
 	}
@@ -484,7 +493,8 @@ func TestCursorUnusualEncodings(t *testing.T) {
 }
 
 func TestCursorMalformedRequests(t *testing.T) {
-	good1, good2 := fullRequest(Protocol1), fullRequest(Protocol2)
+	good1 := fullRequest(Protocol1)
+	good2 := fullRequest(Protocol2)
 	// v1 and v2 return a request with one series that has only the given field.
 	v1 := func(number int, data ...byte) []byte { return field(nil, 1, field(nil, number, data)) }
 	v2 := func(number int, data ...byte) []byte {
@@ -593,7 +603,10 @@ func TestCursorLimits(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			requested := 0
-			grow := func(n int) error { requested += n; return nil }
+			grow := func(n int) error {
+				requested += n
+				return nil
+			}
 			limits := Limits{SeriesLabels: 1 << 20, Memory: 2 << 20, Resolved: 8 << 20, Grow: grow}
 			_, err := scan(c.p, c.body, limits)
 			if name == "long symbol in one series" {
@@ -695,7 +708,8 @@ func FuzzDecompress(f *testing.F) {
 	f.Fuzz(func(t *testing.T, body []byte) {
 		const limit = 1 << 20
 		out, err := Decompress(nil, body, limit, unlimited)
-		want, wantErr := []byte(nil), errors.New("too large")
+		var want []byte
+		wantErr := errors.New("too large")
 		if n, err := snappy.DecodedLen(body); err == nil && n <= limit {
 			want, wantErr = snappy.Decode(nil, body)
 		}
@@ -726,11 +740,12 @@ func FuzzScanV2(f *testing.F) {
 func floatRequest(p Protocol, n int) []byte {
 	e := NewEncoder(p)
 	for i := range n {
+		gpu := i / 40 // A GPU has 40 metrics, and a node has 8 GPUs.
 		e.Series(series.FromStrings(
-			"DCGM_FI_DRIVER_VERSION", "570.133.20", "Hostname", fmt.Sprintf("gpu-node-%04d", i/320),
-			"UUID", fmt.Sprintf("GPU-%08x-1f3a-4c5d-9e7b-%012x", i/40, i/40*7919),
+			"DCGM_FI_DRIVER_VERSION", "570.133.20", "Hostname", fmt.Sprintf("gpu-node-%04d", gpu/8),
+			"UUID", fmt.Sprintf("GPU-%08x-1f3a-4c5d-9e7b-%012x", gpu, gpu*7919),
 			"__name__", fmt.Sprintf("DCGM_FI_PROF_METRIC_NUMBER_%02d", i%40), "cluster", "eu-1",
-			"device", fmt.Sprintf("nvidia%d", i/40%8), "gpu", fmt.Sprint(i/40%8), "instance", "10.1.2.3:9400",
+			"device", fmt.Sprintf("nvidia%d", gpu%8), "gpu", fmt.Sprint(gpu%8), "instance", "10.1.2.3:9400",
 			"job", "dcgm-exporter", "modelName", "NVIDIA H100 80GB HBM3"))
 		e.Sample(0, 1_796_126_400_000, float64(i%100))
 	}

@@ -248,13 +248,15 @@ func TestEncoderPreservesFloatBits(t *testing.T) {
 				if err := r.Unmarshal(body); err != nil {
 					t.Fatal(err)
 				}
-				got, ts = r.Timeseries[0].Samples[0].Value, r.Timeseries[0].Samples[0].Timestamp
+				got = r.Timeseries[0].Samples[0].Value
+				ts = r.Timeseries[0].Samples[0].Timestamp
 			} else {
 				var r writev2.Request
 				if err := r.Unmarshal(body); err != nil {
 					t.Fatal(err)
 				}
-				got, ts = r.Timeseries[0].Samples[0].Value, r.Timeseries[0].Samples[0].Timestamp
+				got = r.Timeseries[0].Samples[0].Value
+				ts = r.Timeseries[0].Samples[0].Timestamp
 			}
 			if math.Float64bits(got) != bits || ts != -5 {
 				t.Errorf("%s, protocol %d: got %x at %d, want %x at -5", name, p, math.Float64bits(got), ts, bits)
@@ -285,7 +287,8 @@ func TestRequestHeaders(t *testing.T) {
 func TestEncoderReuseDoesNotAllocate(t *testing.T) {
 	ls := make([]series.LabelBytes, 200)
 	for i := range ls {
-		name, uuid := fmt.Sprintf("m%d", i%20), fmt.Sprintf("GPU-%d", i/20)
+		name := fmt.Sprintf("m%d", i%20)
+		uuid := fmt.Sprintf("GPU-%d", i/20)
 		ls[i] = series.FromStrings("__name__", name, "UUID", uuid, "cluster", "c")
 	}
 	for _, p := range []Protocol{Protocol1, Protocol2} {
@@ -308,6 +311,7 @@ func TestEncoderReuseDoesNotAllocate(t *testing.T) {
 func BenchmarkEncode(b *testing.B) {
 	const n = 2000
 	ls := make([]series.LabelBytes, n)
+	// A GPU has 147 metrics.
 	for i := range ls {
 		ls[i] = series.FromStrings(
 			"__name__", fmt.Sprintf("DCGM_FI_DEV_METRIC_%d", i%147), "UUID", fmt.Sprintf("GPU-%036d", i/147),

@@ -15,10 +15,14 @@ import (
 )
 
 func countLabels(b LabelBytes) (n int) {
-	for _, _, rest, ok := b.Next(); ok; _, _, rest, ok = rest.Next() {
+	for {
+		_, _, rest, ok := b.Next()
+		if !ok {
+			return n
+		}
 		n++
+		b = rest
 	}
-	return n
 }
 
 // Every label set survives a round trip, and encodings are equal if and only if the label sets are.
@@ -26,8 +30,10 @@ func TestLabelBytesRoundTrip(t *testing.T) {
 	text := rapid.StringMatching(`[A-Za-z_.é]{1,40}|x{100,300}`)
 	rapid.Check(t, func(t *rapid.T) {
 		set := rapid.MapOfN(text, text, 0, 12)
-		a, b := labels.FromMap(set.Draw(t, "a")), labels.FromMap(set.Draw(t, "b"))
-		ab, bb := LabelBytes(AppendLabels(nil, a)), LabelBytes(AppendLabels(nil, b))
+		a := labels.FromMap(set.Draw(t, "a"))
+		b := labels.FromMap(set.Draw(t, "b"))
+		ab := LabelBytes(AppendLabels(nil, a))
+		bb := LabelBytes(AppendLabels(nil, b))
 		builder := labels.NewScratchBuilder(0)
 		if got := ab.Labels(&builder); !labels.Equal(got, a) {
 			t.Fatalf("got %s, want %s", got, a)

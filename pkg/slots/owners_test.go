@@ -29,7 +29,8 @@ func (o *Owners) names() (out [Count][]string) {
 }
 
 func drawMembers(t *rapid.T) []Member {
-	zones, hosts := rapid.IntRange(1, 5).Draw(t, "zones"), rapid.IntRange(1, 30).Draw(t, "hosts")
+	zones := rapid.IntRange(1, 5).Draw(t, "zones")
+	hosts := rapid.IntRange(1, 30).Draw(t, "hosts")
 	members := make([]Member, rapid.IntRange(0, 30).Draw(t, "members"))
 	for i := range members {
 		host := rapid.IntRange(0, hosts-1).Draw(t, "host")
@@ -42,14 +43,17 @@ func TestAssignFailureDomains(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		members := drawMembers(t)
 		rf := rapid.IntRange(1, 5).Draw(t, "rf")
-		zones, hosts := map[string]int{}, map[string]bool{}
+		zones := map[string]int{}
+		hosts := map[string]bool{}
 		for _, m := range members {
 			if !hosts[m.Host] {
 				zones[m.Zone]++
 			}
 			hosts[m.Host] = true
 		}
-		perZone, want := 0, 0
+		// A zone supplies one owner per host, up to its limit.
+		perZone := 0
+		want := 0
 		if len(zones) > 0 {
 			perZone = (rf + len(zones) - 1) / len(zones)
 		}
@@ -58,7 +62,8 @@ func TestAssignFailureDomains(t *testing.T) {
 		}
 		o := Assign(members, rf)
 		for slot := range Slot(Count) {
-			inZone, onHost := map[string]int{}, map[string]bool{}
+			inZone := map[string]int{}
+			onHost := map[string]bool{}
 			for _, m := range o.Of(slot) {
 				m := o.Members()[m]
 				require.False(t, onHost[m.Host], "slot %d has two owners on %s", slot, m.Host)
@@ -84,7 +89,8 @@ func TestAssignMinimalMovement(t *testing.T) {
 		if !zoneKnown {
 			return // a new zone changes the per-zone limit
 		}
-		before, after := Assign(members[:len(members)-1], rf).names(), Assign(members, rf).names()
+		before := Assign(members[:len(members)-1], rf).names()
+		after := Assign(members, rf).names()
 		for slot := range Count {
 			for _, name := range after[slot] {
 				require.True(t, name == joiner.Name || slices.Contains(before[slot], name),
@@ -132,19 +138,14 @@ func TestBalance(t *testing.T) {
 		{30, 3, 1.4}, {48, 3, 1.5}, {100, 4, 1.8}, {300, 3, 2.6}, {1000, 5, 5},
 	} {
 		members := cluster(c.members, c.zones)
-		load := func(members []Member) (out map[string]int, maxLoad int) {
-			out = map[string]int{}
-			for slot, owners := range Assign(members, rf).names() {
-				for _, name := range owners {
-					out[name] += nodes[slot]
-				}
+		load := map[string]int{}
+		maxLoad := 0
+		for slot, owners := range Assign(members, rf).names() {
+			for _, name := range owners {
+				load[name] += nodes[slot]
+				maxLoad = max(maxLoad, load[name])
 			}
-			for _, n := range out {
-				maxLoad = max(maxLoad, n)
-			}
-			return out, maxLoad
 		}
-		_, maxLoad := load(members)
 		mean := float64(rf*100_000) / float64(c.members)
 
 		// Count the replicas that move when a member joins.

@@ -51,10 +51,12 @@ func TestRendezvousBalance(t *testing.T) {
 
 func TestRendezvousMinimalMovement(t *testing.T) {
 	all := members(8)
-	before, after := Rendezvous(all), Rendezvous(slices.Delete(slices.Clone(all), 3, 4))
+	before := Rendezvous(all)
+	after := Rendezvous(slices.Delete(slices.Clone(all), 3, 4))
 	gained := map[string]int{}
 	for _, k := range keys(20_000) {
-		oldOwner, newOwner := owner(before, k), owner(after, k)
+		oldOwner := owner(before, k)
+		newOwner := owner(after, k)
 		if oldOwner != all[3] {
 			require.Equal(t, oldOwner, newOwner, "key moved between remaining members")
 			continue
@@ -66,7 +68,8 @@ func TestRendezvousMinimalMovement(t *testing.T) {
 
 func TestRendezvousOrderIndependent(t *testing.T) {
 	all := members(5)
-	a, b := Rendezvous(slices.Clone(all)), Rendezvous(slices.Concat(all[2:], all[:2]))
+	a := Rendezvous(slices.Clone(all))
+	b := Rendezvous(slices.Concat(all[2:], all[:2]))
 	slices.Reverse(all)
 	c := Rendezvous(all)
 	for _, k := range keys(1000) {

@@ -27,7 +27,9 @@ func TestSet(t *testing.T) {
 		}
 		a, inA := draw("a")
 		b, inB := draw("b")
-		union, both, without := a.Union(b), a.Intersection(b), a.Without(b)
+		union := a.Union(b)
+		both := a.Intersection(b)
+		without := a.Without(b)
 		n := 0
 		for slot := range Slot(Count) {
 			require.Equal(t, inA[slot], a.Has(slot))
@@ -150,7 +152,8 @@ func TestMatching(t *testing.T) {
 		return k.Matching("a", matchers)
 	}
 	node := func(cluster, node string) Slot { return nodeSlot("a", cluster, node) }
-	eu1, eu2 := node("eu", "n1"), node("eu", "n2")
+	eu1 := node("eu", "n1")
+	eu2 := node("eu", "n2")
 	for selector, want := range map[string]Set{
 		`cluster="eu", node="n1"`:                  Of(eu1),
 		`cluster="eu", node=~"n1|n2"`:              Of(eu1, eu2),
@@ -192,15 +195,18 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 	narrowed := 0
 	for seed := range cases {
 		rnd := rand.New(rand.NewPCG(seed, 1))
-		lset, pairs := map[string]string{}, []string(nil)
+		lset := map[string]string{}
+		var pairs []string
 		for _, name := range names {
 			if v := values[rnd.IntN(len(values))]; v != "" {
-				lset[name], pairs = v, append(pairs, name, v)
+				lset[name] = v
+				pairs = append(pairs, name, v)
 			}
 		}
 		var matchers []*labels.Matcher
 		for range rnd.IntN(6) {
-			name, typ := names[rnd.IntN(len(names)-1)], labels.MatchType(rnd.IntN(4))
+			name := names[rnd.IntN(len(names)-1)]
+			typ := labels.MatchType(rnd.IntN(4))
 			value := values[rnd.IntN(len(values))]
 			if rnd.IntN(2) == 0 {
 				value = lset[name] // force a match
@@ -210,13 +216,16 @@ func TestMatchingNoFalseNegatives(t *testing.T) {
 			}
 			matchers = append(matchers, labels.MustNewMatcher(typ, name, value))
 		}
-		if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return !m.Matches(lset[m.Name]) }) {
-			set := k.Matching("a", matchers)
-			slot := k.Slot("a", encodeLabels(pairs...))
-			require.True(t, set.Has(slot), "%s is in slot %d, which %v excludes", pairs, slot, matchers)
-			if set != All() {
-				narrowed++
-			}
+		rejectsSeries := func(m *labels.Matcher) bool { return !m.Matches(lset[m.Name]) }
+		if slices.ContainsFunc(matchers, rejectsSeries) {
+			continue
+		}
+
+		set := k.Matching("a", matchers)
+		slot := k.Slot("a", encodeLabels(pairs...))
+		require.True(t, set.Has(slot), "%s is in slot %d, which %v excludes", pairs, slot, matchers)
+		if set != All() {
+			narrowed++
 		}
 	}
 	require.Greater(t, narrowed, int(cases/2000), "too few cases pruned any slot")

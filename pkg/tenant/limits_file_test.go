@@ -34,16 +34,23 @@ func TestParseLimits(t *testing.T) {
 	s, err := ParseLimits([]byte(example), flags)
 	require.NoError(t, err)
 	want := flags
-	want.IngestionRate, want.MaxQueryLength = 2.5, 31*24*time.Hour
+	want.IngestionRate = 2.5
+	want.MaxQueryLength = 31 * 24 * time.Hour
 	require.Equal(t, &want, s.For("unlisted"))
 	require.Equal(t, &want, s.For("c"))
 
-	a, b := s.For("a"), s.For("b")
+	a := s.For("a")
+	b := s.For("b")
 	require.Len(t, a.Relabeling.Rules, 1)
-	want.MaxSeries, want.MaxQueryMemory, want.Relabeling = 1_000_000, 2<<30, a.Relabeling
-	want.Retention, want.RetentionLine = []string{"up raw 30d, downsampled 5y"}, 6
+	want.MaxSeries = 1_000_000
+	want.MaxQueryMemory = 2 << 30
+	want.Relabeling = a.Relabeling
+	want.Retention = []string{"up raw 30d, downsampled 5y"}
+	want.RetentionLine = 6
 	require.Equal(t, &want, a)
-	require.Equal(t, []any{1_000_000, 0., 0}, []any{b.MaxSeries, b.IngestionRate, len(b.Retention)})
+	require.Equal(t, 1_000_000, b.MaxSeries)
+	require.Zero(t, b.IngestionRate)
+	require.Empty(t, b.Retention)
 	require.Equal(t, a.Relabeling.Key, b.Relabeling.Key)
 	require.Equal(t, []string{"{} raw 1d"}, flags.Retention)
 
@@ -59,7 +66,10 @@ func TestParseLimits(t *testing.T) {
 }
 
 func TestParseLimitsErrors(t *testing.T) {
-	const a, rules = "tenants:\n a:\n  ", "tenants:\n a:\n  metric_relabel_configs:\n  - "
+	const (
+		a     = "tenants:\n a:\n  "                 // Continues on line 3, in the section of tenant a.
+		rules = a + "metric_relabel_configs:\n  - " // Continues on line 4, in its first relabeling rule.
+	)
 	for content, want := range map[string]string{
 		"tenant:\n a: {}":                "line 1: tenant: unknown key",
 		"":                               "the file is empty",
