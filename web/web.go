@@ -56,19 +56,16 @@ func newHandler(files, docs fs.FS) http.Handler {
 			http.Error(w, "method not allowed", http.StatusMethodNotAllowed)
 			return
 		}
-		from, name := files, "dist/"+cmp.Or(r.PathValue("file"), "index.html")
-		if page := r.PathValue("page"); page != "" {
-			from, name = docs, page
-		} else if _, err := fs.Stat(files, name); err != nil && strings.HasSuffix(r.Pattern, "/runbook") {
-			from, name = docs, runbook // The links in alerts must work without the UI too.
-		}
+		from, name := locate(r, files, docs)
 		content, err := fs.ReadFile(from, name)
-		if err != nil && name != "dist/index.html" {
-			http.NotFound(w, r)
-			return
-		} else if err != nil {
+		if err != nil {
+			if name != "dist/index.html" {
+				http.NotFound(w, r)
+				return
+			}
 			content = []byte(notBuiltPage)
 		}
+
 		h := w.Header()
 		h.Set("Content-Security-Policy", contentSecurityPolicy)
 		if path.Ext(name) == ".md" {
@@ -80,4 +77,16 @@ func newHandler(files, docs fs.FS) http.Handler {
 		h.Set("ETag", fmt.Sprintf(`W/"%x"`, sha256.Sum256(content)))
 		http.ServeContent(w, r, path.Base(name), time.Time{}, bytes.NewReader(content))
 	}))
+}
+
+// locate returns the file that answers a request. All pages of the UI share index.html.
+func locate(r *http.Request, files, docs fs.FS) (from fs.FS, name string) {
+	if page := r.PathValue("page"); page != "" {
+		return docs, page
+	}
+	name = "dist/" + cmp.Or(r.PathValue("file"), "index.html")
+	if _, err := fs.Stat(files, name); err != nil && strings.HasSuffix(r.Pattern, "/runbook") {
+		return docs, runbook // The links in alerts must work without the UI too.
+	}
+	return files, name
 }

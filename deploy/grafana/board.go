@@ -75,7 +75,7 @@ func option(text, value string) dashboard.VariableOption {
 	}
 }
 
-// variable adds a choice among the values that a label has in a metric.
+// variable returns a choice among the values that a label has in a metric.
 func (b *board) variable(label, title, metric string) *dashboard.QueryVariableBuilder {
 	query := b.expand(fmt.Sprintf("label_values(%s{$filter}, %s)", metric, label))
 	return dashboard.NewQueryVariableBuilder(label).Label(title).Datasource(datasource).
@@ -95,8 +95,10 @@ func (b *board) filter(label, title, metric string) {
 	b.matchers = append(b.matchers, fmt.Sprintf(`%s=~"$%[1]s"`, label))
 }
 
+// expand puts a query on one line, and replaces $filter with the matchers that have been added so far.
 func (b *board) expand(expr string) string {
-	expr = strings.ReplaceAll(strings.Join(strings.Fields(expr), " "), "$filter", strings.Join(b.matchers, ", "))
+	expr = strings.Join(strings.Fields(expr), " ")
+	expr = strings.ReplaceAll(expr, "$filter", strings.Join(b.matchers, ", "))
 	return strings.NewReplacer("{}", "", "( ", "(").Replace(expr)
 }
 
@@ -231,10 +233,12 @@ func (b *board) racks(width uint32, title, unit, description, expr string) {
 func (b *board) table(width uint32, title, description, labels string, columns ...query) {
 	p := table.NewPanelBuilder().Id(b.id()).Title(title).Description(description).Span(width).Height(9).
 		Datasource(datasource).NoValue("-").MinWidth(70)
-	var fields []string
-	names := map[string]string{}
+
+	var fields []string          // Grafana's names of the columns, in order.
+	names := map[string]string{} // Column headers by field.
 	for label := range strings.FieldsSeq(labels) {
-		fields, names[label] = append(fields, label), strings.ToUpper(label[:1])+label[1:]
+		fields = append(fields, label)
+		names[label] = strings.ToUpper(label[:1]) + label[1:]
 		if label == "gpu" || label == "uuid" || label == "xid" {
 			names[label] = strings.ToUpper(label)
 		}
@@ -242,16 +246,19 @@ func (b *board) table(width uint32, title, description, labels string, columns .
 			p.OverrideByName(names[label], []dashboard.DynamicConfigValue{{Id: "custom.width", Value: w}})
 		}
 	}
+
 	var targets []cog.Builder[variants.Dataquery]
 	for i, c := range columns {
 		field := "Value"
 		if len(columns) > 1 {
 			field = fmt.Sprintf("Value #%c", 'A'+i)
 		}
-		fields, names[field] = append(fields, field), c.name
+		fields = append(fields, field)
+		names[field] = c.name
 		targets = append(targets, b.target(i, c).Instant().Format(prometheus.PromQueryFormatTable))
 		p.OverrideByName(c.name, []dashboard.DynamicConfigValue{{Id: "unit", Value: c.unit}})
 	}
+
 	order := map[string]int{}
 	for i, field := range fields {
 		order[field] = i

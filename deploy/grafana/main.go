@@ -29,13 +29,14 @@ func generate() (map[string][]byte, error) {
 	files := map[string][]byte{}
 	for _, b := range []*board{fleet(), node(), workloads(), capacity(), server()} {
 		d, err := b.Build()
-		if err == nil {
-			files[b.name+".json"], err = json.MarshalIndent(d, "", "  ")
-		}
 		if err != nil {
 			return nil, fmt.Errorf("generate dashboard %s: %w", b.name, err)
 		}
-		files[b.name+".json"] = append(files[b.name+".json"], '\n')
+		content, err := json.MarshalIndent(d, "", "  ")
+		if err != nil {
+			return nil, fmt.Errorf("generate dashboard %s: %w", b.name, err)
+		}
+		files[b.name+".json"] = append(content, '\n')
 	}
 	return files, nil
 }

@@ -44,12 +44,14 @@ var row = regexp.MustCompile(`(?m)^\| \[(.+)\]\(.+\) \| ([\d.]+) (\S+) \| ([\d.]
 
 func parse(readme string) (bars []bar, _ error) {
 	for _, m := range row.FindAllStringSubmatch(readme, -1) {
+		name := m[1]
+		ownUnit, peerUnit := m[3], m[5]
 		own, ownErr := strconv.ParseFloat(m[2], 64)
 		peer, peerErr := strconv.ParseFloat(m[4], 64)
-		if ownErr != nil || peerErr != nil || peer == 0 || m[3] != m[5] {
-			return nil, fmt.Errorf("%s: want two positive numbers in the same unit", m[1])
+		if ownErr != nil || peerErr != nil || peer == 0 || ownUnit != peerUnit {
+			return nil, fmt.Errorf("%s: want two positive numbers in the same unit", name)
 		}
-		bars = append(bars, bar{m[1], own / peer})
+		bars = append(bars, bar{name: name, ratio: own / peer})
 	}
 	if len(bars) == 0 {
 		return nil, errors.New("no table of benchmarks found")
@@ -58,10 +60,22 @@ func parse(readme string) (bars []bar, _ error) {
 }
 
 // The layout, in pixels.
-const width, left, longestBar, top, rowHeight = 860, 440, 360, 44, 30
+const (
+	width      = 860
+	left       = 440 // Where the bars start.
+	longestBar = 360
+	top        = 44 // Where the first row starts.
+	rowHeight  = 30
+)
+
+const (
+	winColor  = "#2563eb"
+	lossColor = "#d97706"
+)
 
 func draw(bars []bar) string {
-	largest, height := 1.0, top+rowHeight*len(bars)+30
+	height := top + rowHeight*len(bars) + 30
+	largest := 1.0 // The scale always includes the line of parity.
 	for _, b := range bars {
 		largest = max(largest, b.ratio)
 	}
@@ -72,9 +86,11 @@ func draw(bars []bar) string {
 	add(`<rect width="100%%" height="100%%" rx="6" fill="white"/>`)
 	add(`<text x="16" y="26" font-weight="bold">Varve's cost relative to VictoriaMetrics. Shorter is better.</text>`)
 	for i, b := range bars {
-		y, length, color := top+rowHeight*i, longestBar*b.ratio/largest, "#2563eb"
+		y := top + rowHeight*i
+		length := longestBar * b.ratio / largest
+		color := winColor
 		if b.ratio > 1 {
-			color = "#d97706"
+			color = lossColor
 		}
 		add(`<text x="%d" y="%d" text-anchor="end">%s</text>`, left-10, y+15, html.EscapeString(b.name))
 		add(`<rect x="%d" y="%d" width="%.0f" height="20" fill="%s"/>`, left, y, length, color)

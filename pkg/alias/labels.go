@@ -40,6 +40,8 @@ func MayMatchDCGM(matchers []*labels.Matcher) (may, only bool) {
 
 // Selectors translates a selector into selectors on stored labels, following RenamedLabels. No series matches more than
 // one of them. If the translation changes nothing, the result is the selector itself.
+//
+// For example, dcgm_fb_used{hostname="a"} becomes {Hostname="a", hostname=""} and {hostname="a", hostname!=""}.
 func Selectors(matchers []*labels.Matcher) [][]*labels.Matcher {
 	selectors := [][]*labels.Matcher{matchers}
 	may, only := MayMatchDCGM(matchers)
@@ -56,6 +58,8 @@ func Selectors(matchers []*labels.Matcher) [][]*labels.Matcher {
 	if only || len(selectors) == 1 {
 		return selectors
 	}
+
+	// The translation holds only for DCGM metrics. All others keep the original selector.
 	for i := range selectors {
 		selectors[i] = append(selectors[i], isDCGM)
 	}
@@ -76,7 +80,8 @@ func splitSelector(matchers []*labels.Matcher, pair [2]string) (selectors [][]*l
 		for k, m := range renamed {
 			if m.Name == name {
 				clone := *m
-				clone.Name, renamed[k] = pair[1-i], &clone
+				clone.Name = pair[1-i]
+				renamed[k] = &clone
 			}
 		}
 		absent := labels.MustNewMatcher(labels.MatchEqual, name, "")
@@ -92,14 +97,19 @@ func OtherName(name string, matchers []*labels.Matcher) (other string, narrowed 
 	may, only := MayMatchDCGM(matchers)
 	requiresName := func(m *labels.Matcher) bool { return m.Name == name && !m.Matches("") }
 	for _, pair := range RenamedLabels {
-		if i := slices.Index(pair[:], name); i >= 0 && may && !slices.ContainsFunc(matchers, requiresName) {
+		if i := slices.Index(pair[:], name); i >= 0 {
 			other = pair[1-i]
-			narrowed = append(slices.Clip(matchers), labels.MustNewMatcher(labels.MatchEqual, name, ""),
-				labels.MustNewMatcher(labels.MatchNotEqual, other, ""))
-			if !only {
-				narrowed = append(narrowed, isDCGM)
-			}
 		}
+	}
+	if other == "" || !may || slices.ContainsFunc(matchers, requiresName) {
+		return "", nil
+	}
+
+	lacksName := labels.MustNewMatcher(labels.MatchEqual, name, "")
+	hasOther := labels.MustNewMatcher(labels.MatchNotEqual, other, "")
+	narrowed = append(slices.Clip(matchers), lacksName, hasOther)
+	if !only {
+		narrowed = append(narrowed, isDCGM)
 	}
 	return other, narrowed
 }
@@ -158,13 +168,13 @@ func (s Spellings) Or(fallback Spellings) Spellings {
 	return s
 }
 
-// wanted reports whether pair i is returned under its old name, and whether under its new one.
-func (s Spellings) wanted(i int) [2]bool { return [2]bool{s[i]&OldName != 0, s[i]&NewName != 0} }
-
 // Renames reports whether Values can change a series whose label names all satisfy has.
 func (s Spellings) Renames(has func(name string) bool) bool {
 	for i, pair := range RenamedLabels {
-		if wanted := s.wanted(i); (wanted[0] && has(pair[1])) || (wanted[1] && has(pair[0])) {
+		oldName, newName := pair[0], pair[1]
+		wantsOld := s[i]&OldName != 0
+		wantsNew := s[i]&NewName != 0
+		if (wantsOld && has(newName)) || (wantsNew && has(oldName)) {
 			return true
 		}
 	}
@@ -188,10 +198,12 @@ func (s Spellings) Values(i int, stored [2]string) (seen [2]string) {
 	if s[i] == AsStored || areTwoLabels {
 		return stored
 	}
-	for k, wanted := range s.wanted(i) {
-		if wanted {
-			seen[k] = cmp.Or(stored[0], stored[1])
-		}
+	value := cmp.Or(stored[0], stored[1])
+	if s[i]&OldName != 0 {
+		seen[0] = value
+	}
+	if s[i]&NewName != 0 {
+		seen[1] = value
 	}
 	return seen
 }

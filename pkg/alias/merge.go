@@ -69,6 +69,7 @@ func (m *mergeIterator) Next() chunkenc.ValueType {
 
 func (m *mergeIterator) next() chunkenc.ValueType {
 	for {
+		// Move each source past m.t, and find the earliest sample that follows.
 		t := int64(math.MaxInt64)
 		for i := range m.sources {
 			c := &m.sources[i]
@@ -86,7 +87,8 @@ func (m *mergeIterator) next() chunkenc.ValueType {
 		m.t = t
 		if c := m.pick(); c != nil {
 			m.switched = m.switched || c != m.cur
-			m.cur, m.typ = c, c.typ
+			m.cur = c
+			m.typ = c.typ
 			return m.typ
 		}
 	}
@@ -97,7 +99,8 @@ func (m *mergeIterator) next() chunkenc.ValueType {
 func (m *mergeIterator) pick() (staleMarker *cursor) {
 	for i := range m.sources {
 		c := &m.sources[i]
-		switch atT := c.typ != chunkenc.ValNone && c.t == m.t; {
+		atT := c.typ != chunkenc.ValNone && c.t == m.t
+		switch {
 		case atT && !c.stale:
 			return c
 		case atT && staleMarker == nil:
@@ -117,7 +120,7 @@ func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 		m.sources[i].seek(t)
 	}
 	if t > m.t {
-		m.t = t - 1
+		m.t = t - 1 // next returns the first sample after m.t.
 	}
 	m.switched = true
 	return m.next()
@@ -171,7 +174,8 @@ type cursor struct {
 }
 
 func (c *cursor) next() {
-	c.prevT, c.hasPrev = c.t, !c.stale
+	c.prevT = c.t
+	c.hasPrev = !c.stale
 	c.load(c.it.Next())
 }
 
@@ -187,7 +191,8 @@ func (c *cursor) seek(t int64) {
 }
 
 func (c *cursor) load(typ chunkenc.ValueType) {
-	c.typ, c.stale = typ, false
+	c.typ = typ
+	c.stale = false
 	switch typ {
 	case chunkenc.ValNone:
 	case chunkenc.ValFloat:

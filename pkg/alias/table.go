@@ -51,6 +51,7 @@ func NewTable(pairs []Pair) *Table {
 		edges[p.Name] = append(edges[p.Name], Alias{Name: p.Alias, Factor: p.Factor})
 		edges[p.Alias] = append(edges[p.Alias], Alias{Name: p.Name, Factor: 1 / p.Factor})
 	}
+
 	t := &Table{aliases: map[string][]Alias{}}
 	for name := range edges {
 		t.aliases[name] = reachable(name, edges)
@@ -115,7 +116,8 @@ func Parse(specs []string) (pairs []Pair, err error) {
 			p.Factor, err = strconv.ParseFloat(strings.TrimSpace(factor), 64)
 		}
 		validNames := ok && p.Name != "" && p.Alias != "" && p.Name != p.Alias
-		if !validNames || err != nil || !(p.Factor >= 0 && p.Factor <= math.MaxFloat64) {
+		validFactor := err == nil && p.Factor >= 0 && p.Factor <= math.MaxFloat64 // Excludes NaN and infinity.
+		if !validNames || !validFactor {
 			return nil, series.Errorf(series.Invalid,
 				"invalid metric alias %q: expected new=old, or new=old*factor if the unit has changed", spec)
 		}

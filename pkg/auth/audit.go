@@ -22,14 +22,15 @@ type denial struct {
 func (d *denial) Error() string { return d.message }
 
 func deny(code int, format string, args ...any) error {
-	return &denial{code, fmt.Sprintf(format, args...)}
+	return &denial{code: code, message: fmt.Sprintf(format, args...)}
 }
 
 // reject logs a denial and responds with it, in the format of the Prometheus API.
 func (g *Guard) reject(w http.ResponseWriter, r *http.Request, p *Principal, err error) {
 	d := &denial{code: http.StatusInternalServerError}
-	errors.As(err, &d)
+	errors.As(err, &d) // Any other error stays a 500 without a message.
 	g.denied.WithLabelValues(strconv.Itoa(d.code)).Inc()
+
 	limiter := g.logKnown
 	if p == g.anonymous {
 		limiter = g.logAnonymous
@@ -37,6 +38,7 @@ func (g *Guard) reject(w http.ResponseWriter, r *http.Request, p *Principal, err
 	if limiter.AllowN(g.cfg.Now(), 1) {
 		g.audit("denied request", r, p, "tenant", clip(r.Header.Get(tenant.Header)), "status", d.code, "reason", d.message)
 	}
+
 	errorType := "forbidden"
 	switch d.code {
 	case http.StatusBadRequest:
@@ -98,4 +100,5 @@ func (g *Guard) audit(message string, r *http.Request, p *Principal, args ...any
 	_ = g.cfg.Logger.Handler().Handle(r.Context(), record) // There is nowhere to report a failure to log.
 }
 
+// clip shortens text that a client has sent to a length that is safe to log.
 func clip(text string) string { return fmt.Sprintf("%.256s", text) }

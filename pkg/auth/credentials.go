@@ -12,11 +12,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/pkg/lru"
-
 	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -55,6 +54,13 @@ type grant struct {
 
 func (g *grant) expired(now time.Time) bool { return !g.expires.IsZero() && !now.Before(g.expires) }
 
+// expireBy makes g expire at t, unless it expires earlier.
+func (g *grant) expireBy(t time.Time) {
+	if !g.expired(t) {
+		g.expires = t
+	}
+}
+
 // orRenewal chooses between the grant that a client has matched so far, which may be nil, and the next match. The first
 // applies. Once it has expired, only one with the same name replaces it, because another may grant more.
 func (g *grant) orRenewal(next *grant, now time.Time) *grant {
@@ -85,23 +91,27 @@ func (c *Credential) grant() (_ *grant, err error) {
 	if err := validateScopes(c.Scopes); err != nil {
 		return nil, err
 	}
-	g := &grant{Principal{Name: c.Name, Tenants: c.Tenants, Scopes: c.Scopes}, c.Expires}
+
+	g := &grant{Principal: Principal{Name: c.Name, Tenants: c.Tenants, Scopes: c.Scopes}, expires: c.Expires}
 	if slices.Contains(c.Scopes, Metrics) && !g.HasTenant(AnyTenant) {
 		return nil, fmt.Errorf("the metrics scope reveals all tenants, so tenants must be [%q]", AnyTenant)
 	}
-	if c.Matchers != "" {
-		if g.Matchers, err = (promparser.Parser{}).ParseMetricSelector(c.Matchers); err != nil {
-			return nil, fmt.Errorf("matchers: %w", err)
-		}
-		if len(g.Matchers) == 0 {
-			return nil, errors.New("matchers: the selector is empty")
-		}
-		if slices.ContainsFunc(g.Matchers, func(m *labels.Matcher) bool { return m.Name == tenant.Label }) {
-			return nil, fmt.Errorf("matchers: %s is not a stored label; list the tenants instead", tenant.Label)
-		}
-		if slices.ContainsFunc(c.Scopes, func(s Scope) bool { return s != Read }) {
-			return nil, errors.New("a credential with matchers can have only the read scope")
-		}
+	if c.Matchers == "" {
+		return g, nil
+	}
+
+	g.Matchers, err = promparser.Parser{}.ParseMetricSelector(c.Matchers)
+	if err != nil {
+		return nil, fmt.Errorf("matchers: %w", err)
+	}
+	if len(g.Matchers) == 0 {
+		return nil, errors.New("matchers: the selector is empty")
+	}
+	if slices.ContainsFunc(g.Matchers, func(m *labels.Matcher) bool { return m.Name == tenant.Label }) {
+		return nil, fmt.Errorf("matchers: %s is not a stored label; list the tenants instead", tenant.Label)
+	}
+	if slices.ContainsFunc(c.Scopes, func(s Scope) bool { return s != Read }) {
+		return nil, errors.New("a credential with matchers can have only the read scope")
 	}
 	return g, nil
 }
@@ -139,7 +149,8 @@ func parseCredentials(content []byte) (*credentials, error) {
 	if len(bytes.TrimSpace(content)) == 0 { // Most likely, the file is being rewritten.
 		return nil, errors.New("the file is empty; to have no credentials, leave a comment in it")
 	}
-	// Only a decoder rejects unknown keys, and only nodes have line numbers.
+
+	// The content is parsed twice: only a decoder rejects unknown keys, and only nodes have line numbers.
 	strict := yaml.NewDecoder(bytes.NewReader(content))
 	strict.KnownFields(true)
 	if err := strict.Decode(new([]Credential)); err != nil && !errors.Is(err, io.EOF) {
@@ -152,6 +163,7 @@ func parseCredentials(content []byte) (*credentials, error) {
 	if err := yaml.Unmarshal(content, &nodes); err != nil {
 		return nil, secret.YAMLError(err)
 	}
+
 	all := &credentials{
 		tokens: map[digest]*grant{}, issuers: map[string]*issuer{}, verified: lru.New[digest, *grant](jwtCacheSize),
 	}
@@ -185,9 +197,14 @@ func (all *credentials) add(c *Credential) error {
 	if err != nil {
 		return err
 	}
-	switch token, certificate, oidc := c.TokenSHA256 != "", c.Certificate != "", c.OIDC != nil; {
+
+	token := c.TokenSHA256 != ""
+	certificate := c.Certificate != ""
+	oidc := c.OIDC != nil
+	switch {
 	case token && !certificate && !oidc:
 		hash, err := hex.DecodeString(c.TokenSHA256)
+		// The hash of the empty string would admit clients that send an empty token.
 		if err != nil || len(hash) != sha256.Size || digest(hash) == sha256.Sum256(nil) {
 			return errors.New(`token_sha256 must be the SHA-256 hash of a token in 64 hex digits; use "varve token create"`)
 		}
@@ -196,12 +213,12 @@ func (all *credentials) add(c *Credential) error {
 		}
 		all.tokens[digest(hash)] = g
 	case certificate && !token && !oidc:
-		all.certificates = append(all.certificates, certificateGrant{g, c.Certificate})
+		all.certificates = append(all.certificates, certificateGrant{grant: g, name: c.Certificate})
 	case oidc && !token && !certificate:
 		if err := c.OIDC.validate(); err != nil {
 			return fmt.Errorf("oidc: %w", err)
 		}
-		all.oidc = append(all.oidc, oidcGrant{g, c.OIDC})
+		all.oidc = append(all.oidc, oidcGrant{grant: g, OIDC: c.OIDC})
 		all.issuers[c.OIDC.Issuer] = newIssuer(c.OIDC.Issuer)
 	default:
 		return errors.New("exactly one of token_sha256, certificate and oidc is required")

@@ -165,7 +165,9 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 	if p, err = g.authenticate(r); err != nil {
 		return g.anonymous, nil, err
 	}
-	switch hasScope := slices.Contains(p.Scopes, policy.Scope); {
+
+	hasScope := p.HasScope(policy.Scope)
+	switch {
 	case policy.AdmitsServerAdmins && p.IsServerAdmin():
 		if r.Header.Get(tenant.Header) != "" {
 			tenants, err = g.resolveTenants(policy, p, r)
@@ -233,10 +235,11 @@ func (g *Guard) findToken(all *credentials, header string, r *http.Request, now 
 		return found, nil
 	}
 	found, err := all.verifyJWT(token, now, g.cfg.Logger)
-	if err == nil {
-		all.verified.Put(hash, found, 1)
+	if err != nil {
+		return nil, err
 	}
-	return found, err
+	all.verified.Put(hash, found, 1)
+	return found, nil
 }
 
 // findCertificate returns the grant of the first credential that names a verified client certificate, or nil.
@@ -260,16 +263,11 @@ func (all *credentials) findCertificate(cert *x509.Certificate, now time.Time) *
 // resolveTenants returns the tenants that the request names, or else the one that its principal implies.
 func (g *Guard) resolveTenants(policy Policy, p *Principal, r *http.Request) ([]string, error) {
 	names, err := tenant.FromHeader(r.Header)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, deny(http.StatusBadRequest, "header %s: %v", tenant.Header, err)
-	case len(names) > 0:
-	case len(p.Tenants) == 1 && p.Tenants[0] != AnyTenant:
-		return p.Tenants, nil
-	case g.cfg.DefaultTenant != "" && p.HasTenant(g.cfg.DefaultTenant):
-		return []string{g.cfg.DefaultTenant}, nil
-	default:
-		return nil, deny(http.StatusBadRequest, "missing tenant: header %s is required", tenant.Header)
+	}
+	if len(names) == 0 {
+		return g.impliedTenant(p)
 	}
 	for _, name := range names {
 		if !p.HasTenant(name) {
@@ -280,4 +278,15 @@ func (g *Guard) resolveTenants(policy Policy, p *Principal, r *http.Request) ([]
 		return nil, deny(http.StatusBadRequest, "header %s: this endpoint accepts only one tenant", tenant.Header)
 	}
 	return names, nil
+}
+
+// impliedTenant returns the tenant of a request that names none: the principal's only one, or else the default.
+func (g *Guard) impliedTenant(p *Principal) ([]string, error) {
+	if len(p.Tenants) == 1 && p.Tenants[0] != AnyTenant {
+		return p.Tenants, nil
+	}
+	if g.cfg.DefaultTenant != "" && p.HasTenant(g.cfg.DefaultTenant) {
+		return []string{g.cfg.DefaultTenant}, nil
+	}
+	return nil, deny(http.StatusBadRequest, "missing tenant: header %s is required", tenant.Header)
 }

@@ -90,11 +90,20 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 		jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512,
 		jose.ES256, jose.ES384, jose.ES512, jose.EdDSA,
 	})
-	var standard jwt.Claims
-	if err != nil || token.UnsafeClaimsWithoutVerification(&standard) != nil || all.issuers[standard.Issuer] == nil {
+	if err != nil {
 		return nil, errInvalidToken
 	}
-	key, err := all.issuers[standard.Issuer].key(token.Headers[0].KeyID, now, log)
+
+	// Until token.Claims has verified the signature, the claims serve only to choose the key.
+	var standard jwt.Claims
+	if err := token.UnsafeClaimsWithoutVerification(&standard); err != nil {
+		return nil, errInvalidToken
+	}
+	signer := all.issuers[standard.Issuer]
+	if signer == nil {
+		return nil, errInvalidToken
+	}
+	key, err := signer.key(token.Headers[0].KeyID, now, log)
 	if err != nil {
 		return nil, err
 	}
@@ -105,6 +114,7 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 	if standard.Expiry == nil || standard.Validate(jwt.Expected{Time: now}) != nil {
 		return nil, deny(http.StatusUnauthorized, "the JWT has expired, is not yet valid or has no expiration time")
 	}
+
 	var found *grant
 	for _, entry := range all.oidc {
 		if entry.matches(claims) {
@@ -114,13 +124,12 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 	if found == nil {
 		return nil, deny(http.StatusUnauthorized, "no credential matches the audience and claims of the JWT")
 	}
+
+	// The caller caches this copy of the grant until it expires.
 	g := *found
 	g.Name += ":" + standard.Subject
-	for _, limit := range []time.Time{standard.Expiry.Time().Add(jwt.DefaultLeeway), now.Add(jwtCacheTime)} {
-		if !g.expired(limit) {
-			g.expires = limit
-		}
-	}
+	g.expireBy(standard.Expiry.Time().Add(jwt.DefaultLeeway))
+	g.expireBy(now.Add(jwtCacheTime))
 	return &g, nil
 }
 
@@ -133,8 +142,8 @@ type issuer struct {
 
 type keySet struct {
 	keys      []jose.JSONWebKey // From the last successful fetch.
-	attempted time.Time
-	failed    bool
+	attempted time.Time         // The time of the last fetch, successful or not.
+	failed    bool              // Whether that fetch failed.
 }
 
 func newIssuer(url string) *issuer {
@@ -155,19 +164,27 @@ func (s *keySet) find(id string) *jose.JSONWebKey {
 // key returns the key with the given ID. Known keys remain valid while the issuer is unreachable.
 func (i *issuer) key(id string, now time.Time, log *slog.Logger) (*jose.JSONWebKey, error) {
 	set := i.latest.Load()
-	if key := set.find(id); key == nil {
+	known := set.find(id)
+	if known != nil && now.Sub(set.attempted) < maxKeyAge {
+		return known, nil
+	}
+
+	// If another request is fetching, only requests with an unknown key wait for the result.
+	if known == nil {
 		i.fetching.Lock()
-	} else if now.Sub(set.attempted) < maxKeyAge || !i.fetching.TryLock() {
-		return key, nil
+	} else if !i.fetching.TryLock() {
+		return known, nil
 	}
 	defer i.fetching.Unlock()
-	if set = i.latest.Load(); now.Sub(set.attempted) >= minKeyAge {
+
+	set = i.latest.Load() // The previous holder of the lock may have replaced it.
+	if now.Sub(set.attempted) >= minKeyAge {
 		keys, err := i.fetchKeys()
 		if err != nil {
 			log.Error("failed to fetch keys of OIDC issuer", "issuer", i.url, "err", err)
 			keys = set.keys
 		}
-		set = &keySet{keys, now, err != nil}
+		set = &keySet{keys: keys, attempted: now, failed: err != nil}
 		i.latest.Store(set)
 	}
 	if key := set.find(id); key != nil {

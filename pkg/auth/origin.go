@@ -30,7 +30,8 @@ func (g *Guard) checkOrigin(r *http.Request) error {
 	if g.crossOrigin.Check(r) != nil {
 		return deny(http.StatusForbidden, "cross-origin request denied; see --web.cors.origin")
 	}
-	if g.cfg.LocalOnly && isPublicName(r.Host) && r.Context().Value(http.LocalAddrContextKey) != nil {
+	fromNetwork := r.Context().Value(http.LocalAddrContextKey) != nil // Only an http.Server sets this key.
+	if g.cfg.LocalOnly && fromNetwork && isPublicName(r.Host) {
 		return deny(http.StatusForbidden, "without authentication, Varve accepts only local host names; "+
 			"behind a proxy, set --auth.credentials-file or --auth.anonymous-scopes")
 	}

@@ -51,7 +51,7 @@ func offline(kind string, provider []byte) ([]byte, error) {
 	case kind == "AZURE":
 		settings["storage_create_container"] = yaml.Node{Kind: yaml.ScalarNode, Value: "false"}
 	case kind == "GCS" && settings["service_account"].Value == "" && os.Getenv("GOOGLE_APPLICATION_CREDENTIALS") == "":
-		// The credentials may come from the metadata server.
+		// A placeholder keeps the client from asking the metadata server for credentials.
 		settings["service_account"] = yaml.Node{Kind: yaml.ScalarNode, Value: `{"type": "authorized_user"}`}
 	default:
 		return provider, nil
@@ -64,9 +64,12 @@ func checkDir(dir string, inspect func(*Client) error) error {
 	if err := inspect(newClient(&dirBucket{dir: dir}, dir)); err != nil {
 		return err
 	}
+	// With the suffix, Stat fails if dir is a regular file.
 	if _, err := os.Stat(dir + "/."); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
+	// The directory is missing. It can be created if its closest existing ancestor is writable.
 	for ; ; dir = filepath.Dir(dir) {
 		err := unix.Access(dir, unix.W_OK)
 		if err == nil {

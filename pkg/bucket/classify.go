@@ -35,14 +35,15 @@ func Classify(err error) ErrorClass {
 	var seriesErr *series.Error
 	var errno syscall.Errno
 	var netErr net.Error
+	hasKind := errors.As(err, &seriesErr)
 	switch {
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return Transient
 	case errors.Is(err, os.ErrClosed), errors.Is(err, tsdb.ErrClosing):
 		return Transient
-	case errors.As(err, &seriesErr) && (seriesErr.Kind == series.Unavailable || seriesErr.Kind == series.Limited):
+	case hasKind && (seriesErr.Kind == series.Unavailable || seriesErr.Kind == series.Limited):
 		return Transient
-	case seriesErr != nil && seriesErr.Kind == series.Corrupt:
+	case hasKind && seriesErr.Kind == series.Corrupt:
 		return Corrupt
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, storage.ErrNotFound):
 		return NotFound

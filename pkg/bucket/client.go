@@ -21,6 +21,10 @@ import (
 )
 
 // Client is an open bucket.
+//
+// A call to an object store passes through listCache, which saves LIST requests, the configured prefix, watchedBucket,
+// which fails stalled calls, and remoteBucket, which masks credentials. A directory has only a watchedBucket over a
+// dirBucket.
 type Client struct {
 	objstore.Bucket
 	// LocalDir is the root directory of a filesystem bucket, whose files can be read in place. It is empty otherwise.
@@ -89,7 +93,7 @@ func openProvider(ctx context.Context, cfg *config, wrap func(http.RoundTripper)
 	if err != nil {
 		return nil, fmt.Errorf("open %s bucket: %w", cfg.kind, cfg.redact(err))
 	}
-	return newClient(remoteBucket{bkt, cfg.redactor}, ""), nil
+	return newClient(remoteBucket{Bucket: bkt, Redactor: cfg.redactor}, ""), nil
 }
 
 type listing = []objstore.IterObjectAttributes

@@ -61,6 +61,8 @@ func parseConfig(data []byte) (*config, error) {
 	if !validDir(cfg.prefix) {
 		return nil, errors.New(`prefix must not contain backslashes, or elements that are empty, "." or ".."`)
 	}
+
+	// The content of a YAML mapping alternates between keys and values.
 	var secrets []string
 	for pairs := doc.Config.Content; len(pairs) > 1; pairs = pairs[2:] {
 		key, value := pairs[0].Value, pairs[1]
@@ -79,13 +81,9 @@ func parseConfig(data []byte) (*config, error) {
 	// The providers parse their part themselves. Decoding it here first gives errors the line numbers of the file.
 	switch cfg.kind {
 	case "FILESYSTEM":
-		if _, err = decodeConfig[filesystem.Config](data); err == nil && cfg.public["directory"] == "" {
-			err = errors.New("config.directory is missing")
-		}
+		err = validateFilesystemConfig(data, cfg.public["directory"])
 	case "S3":
-		if _, err = decodeConfig[s3.Config](data); err == nil {
-			err = s3utils.CheckValidBucketName(cfg.public["bucket"]) // The client would check it only with each request.
-		}
+		err = validateS3Config(data, cfg.public["bucket"])
 	case "GCS":
 		_, err = decodeConfig[gcs.Config](data)
 	case "AZURE":
@@ -95,10 +93,28 @@ func parseConfig(data []byte) (*config, error) {
 	default:
 		return nil, errors.New("type must be FILESYSTEM, S3, GCS or AZURE")
 	}
-	if err == nil {
-		cfg.provider, err = yaml.Marshal(&doc.Config)
+	if err != nil {
+		return cfg, cfg.redact(err)
 	}
+	cfg.provider, err = yaml.Marshal(&doc.Config)
 	return cfg, cfg.redact(err)
+}
+
+func validateFilesystemConfig(data []byte, directory string) error {
+	if _, err := decodeConfig[filesystem.Config](data); err != nil {
+		return err
+	}
+	if directory == "" {
+		return errors.New("config.directory is missing")
+	}
+	return nil
+}
+
+func validateS3Config(data []byte, bucketName string) error {
+	if _, err := decodeConfig[s3.Config](data); err != nil {
+		return err
+	}
+	return s3utils.CheckValidBucketName(bucketName) // The client would check it only with each request.
 }
 
 // redact removes secrets from an error that occurred while decoding or applying the configuration.
@@ -118,7 +134,8 @@ func appendSecrets(secrets []string, n *yaml.Node) []string {
 		secrets = append(secrets, value)
 	}
 	for i, child := range n.Content {
-		if n.Kind != yaml.MappingNode || i%2 == 1 {
+		isKey := n.Kind == yaml.MappingNode && i%2 == 0
+		if !isKey {
 			secrets = appendSecrets(secrets, child)
 		}
 	}

@@ -150,8 +150,10 @@ func writeAtomic(
 		return err
 	}
 	defer root.Remove(temp) //nolint:errcheck // It is gone after a rename, and the compactor removes leftovers.
-	err = errors.Join(f.Chmod(0o644), copySynced(f, progressReader{io.NopCloser(r), ctx}), f.Close())
-	if err != nil {
+
+	chmodErr := f.Chmod(0o644) // Overrides the umask.
+	copyErr := copySynced(f, progressReader{ReadCloser: io.NopCloser(r), ctx: ctx})
+	if err := errors.Join(chmodErr, copyErr, f.Close()); err != nil {
 		return err
 	}
 	if err := ctx.Err(); err != nil {
@@ -168,8 +170,11 @@ func copySynced(f *os.File, r io.Reader) error {
 		if err != nil {
 			return err
 		}
-		if err := f.Sync(); err != nil || n < step {
+		if err := f.Sync(); err != nil {
 			return err
+		}
+		if n < step {
+			return nil
 		}
 	}
 }
@@ -212,7 +217,10 @@ func (b *dirBucket) Delete(ctx context.Context, name string) error {
 	}
 	for dir := path.Dir(name); dir != "."; dir = path.Dir(dir) {
 		// Remove fails for a directory with files, but not for a symbolic link to one.
-		if info, err := root.Lstat(dir); err != nil || !info.IsDir() || root.Remove(dir) != nil {
+		if info, err := root.Lstat(dir); err != nil || !info.IsDir() {
+			break
+		}
+		if err := root.Remove(dir); err != nil {
 			break
 		}
 	}

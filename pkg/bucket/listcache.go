@@ -24,11 +24,17 @@ import (
 // only listings that it started at least settleTime after it first saw the marker's current value. A listing therefore
 // shows every write that has succeeded, like an uncached one. It also shows a write whose process crashed, unless that
 // write took several seconds. Only durations are compared, so clocks need not agree.
+//
+// For example, a writer updates the marker at 0 s, and finishes another write at 4 s without updating it. A reader that
+// sees the new value at 1 s and lists at once misses that write, so it does not keep the listing. It keeps one from
+// 11 s on, when any further write has to change the marker again.
 const (
 	markerPrefix = "__varve__/changes/"
 	markInterval = 5 * time.Second
 	// markTimeout limits the update after a write.
 	markTimeout = 30 * time.Second
+	// maxMarkRetries limits the retries of a throttled update.
+	maxMarkRetries = 10
 	// INVARIANT: settleTime exceeds markInterval.
 	settleTime = 2 * markInterval
 	// maxListingAge bounds how long a change without a marker update, such as a manual one, goes unnoticed.
@@ -87,7 +93,7 @@ func WithPass(ctx context.Context) context.Context {
 	if ctx.Value(passKey{}) != nil {
 		return ctx
 	}
-	return context.WithValue(ctx, passKey{}, new(int))
+	return context.WithValue(ctx, passKey{}, new(int)) // The address identifies the pass.
 }
 
 type uncachedKey struct{}
@@ -108,10 +114,15 @@ func (c *listCache) IterWithAttributes(
 		return c.Bucket.IterWithAttributes(ctx, dir, f, options...)
 	}
 	objects, err := c.list(ctx, dir, options)
-	for i := 0; i < len(objects) && err == nil; i++ {
-		err = f(objects[i])
+	if err != nil {
+		return err
 	}
-	return err
+	for _, object := range objects {
+		if err := f(object); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (c *listCache) list(
@@ -121,10 +132,11 @@ func (c *listCache) list(
 	if err != nil {
 		return nil, err
 	}
-	key := listingKey{dir, objstore.ApplyIterOptions(options...)}
+	key := listingKey{dir: dir, params: objstore.ApplyIterOptions(options...)}
 	c.mu.Lock()
 	objects, hit := cache.listings[key]
 	if !hit {
+		// A fresh listing may be newer than the cached ones, so the pass must check the marker before using those.
 		cache.pass = nil
 	}
 	settled := time.Since(cache.seenAt) >= settleTime
@@ -132,6 +144,7 @@ func (c *listCache) list(
 	if hit {
 		return objects, nil
 	}
+
 	if objects, err = listAll(ctx, c.Bucket, dir, options); err != nil {
 		return nil, err
 	}
@@ -154,13 +167,15 @@ func (c *listCache) validCache(ctx context.Context, marker string) (*markerCache
 	if checked {
 		return cache, nil
 	}
+
 	value, err := c.readMarker(ctx, marker)
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", marker, err)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if cache = c.caches[marker]; cache == nil || cache.value != value {
+	cache = c.caches[marker]
+	if cache == nil || cache.value != value {
 		cache = &markerCache{value: value, seenAt: time.Now(), listings: map[listingKey][]objstore.IterObjectAttributes{}}
 		c.caches[marker] = cache
 	}
@@ -168,7 +183,8 @@ func (c *listCache) validCache(ctx context.Context, marker string) (*markerCache
 	return cache, nil
 }
 
-// expire drops all listings every maxListingAge, and the caches that had none. The caller must hold c.mu.
+// expire drops all listings every maxListingAge, and the caches that had none. It does so early if there are
+// maxMarkers caches, and keeps at most half that many. The caller must hold c.mu.
 func (c *listCache) expire() {
 	if time.Since(c.clearedAt) < maxListingAge && len(c.caches) < maxMarkers {
 		return
@@ -185,13 +201,18 @@ func (c *listCache) expire() {
 
 // readMarker returns "" if the marker does not exist.
 func (c *listCache) readMarker(ctx context.Context, marker string) (string, error) {
-	var value []byte
 	r, err := c.Bucket.Get(ctx, marker)
-	if err == nil {
-		defer r.Close()
-		// Stopping before the end saves the request with which resumingReader checks for truncation.
-		value, err = io.ReadAll(io.LimitReader(r, 16))
+	if c.IsObjNotFoundErr(err) {
+		return "", nil
 	}
+	if err != nil {
+		return "", err
+	}
+	defer r.Close()
+
+	// Stopping before the end saves the request with which resumingReader checks for truncation.
+	const prefixBytes = 16
+	value, err := io.ReadAll(io.LimitReader(r, prefixBytes))
 	if c.IsObjNotFoundErr(err) {
 		return "", nil
 	}
@@ -231,22 +252,25 @@ func (c *listCache) write(ctx context.Context, name string, f func() error) erro
 	if err := c.mark(ctx, marker); err != nil {
 		return err
 	}
-	err := f()
-	// Readers must learn of the write even if its caller has given up.
+	writeErr := f()
+
+	// Readers must learn of the write even if its caller has given up. That includes a write that reports an error,
+	// because it may still have taken effect.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), markTimeout)
 	defer cancel()
 	markErr := c.mark(ctx, marker)
-	if err == nil { // A write that reports an error may still have taken effect.
-		err = markErr
+	if writeErr != nil {
+		return writeErr
 	}
-	return err
+	return markErr
 }
 
 // mark ensures that the marker has changed within the last markInterval.
 func (c *listCache) mark(ctx context.Context, marker string) error {
 	for attempt := 0; ; attempt++ {
 		c.mu.Lock()
-		start, last := time.Now(), c.markedAt[marker]
+		start := time.Now()
+		last := c.markedAt[marker]
 		c.mu.Unlock()
 		// Also check the wall clock, because the monotonic clock stops while the host is suspended.
 		if max(start.Sub(last), start.Round(0).Sub(last)) < markInterval {
@@ -261,7 +285,7 @@ func (c *listCache) mark(ctx context.Context, marker string) error {
 			c.markedAt[marker] = start
 			return nil
 		}
-		if !throttled || attempt == 10 || ctx.Err() != nil {
+		if !throttled || attempt == maxMarkRetries || ctx.Err() != nil {
 			return fmt.Errorf("upload %s: %w", marker, err)
 		}
 	}

@@ -54,12 +54,14 @@ func (m *Meta) sources() []ulid.ULID {
 	if len(m.Compaction.Sources) == 0 {
 		return []ulid.ULID{m.ULID}
 	}
-	sources, shard := slices.Clone(m.Compaction.Sources), m.Thanos.Labels[ShardLabel]
+	sources := slices.Clone(m.Compaction.Sources)
+	shard := m.Thanos.Labels[ShardLabel]
+	if shard == "" {
+		return sources
+	}
 	for i := range sources {
-		if shard != "" {
-			hash := sha256.Sum256([]byte(sources[i].String() + " " + shard))
-			copy(sources[i][6:], hash[:]) // keep the 6-byte timestamp
-		}
+		hash := sha256.Sum256([]byte(sources[i].String() + " " + shard))
+		copy(sources[i][6:], hash[:]) // keep the 6-byte timestamp
 	}
 	return sources
 }

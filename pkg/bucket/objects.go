@@ -37,6 +37,7 @@ func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, data []b
 
 // CreateObject creates an object unless it exists, in which case bkt.IsConditionNotMetErr recognizes the error.
 func CreateObject(ctx context.Context, bkt objstore.Bucket, name string, data []byte) error {
+	const maxAttempts = 10
 	for attempt := 1; ; attempt++ {
 		err := bkt.Upload(ctx, name, bytes.NewReader(data), objstore.WithIfNotExists())
 		if err == nil {
@@ -44,7 +45,11 @@ func CreateObject(ctx context.Context, bkt objstore.Bucket, name string, data []
 		}
 		// S3 answers 409 while another conditional write is in progress, which may yet fail.
 		undecided := httpStatus(err) == http.StatusConflict && !bkt.IsConditionNotMetErr(err)
-		if !undecided || attempt == 10 || loop.Sleep(ctx, rand.N(time.Duration(attempt)*100*time.Millisecond)) != nil {
+		if !undecided || attempt == maxAttempts {
+			return fmt.Errorf("create %s: %w", name, err)
+		}
+		backoff := rand.N(time.Duration(attempt) * 100 * time.Millisecond)
+		if loop.Sleep(ctx, backoff) != nil {
 			return fmt.Errorf("create %s: %w", name, err)
 		}
 	}

@@ -26,9 +26,11 @@ func (c *Client) Probe(ctx context.Context, write bool) error {
 		if err := c.Upload(ctx, probeObject, strings.NewReader("varve\n")); err != nil {
 			return c.ProbeError("upload "+probeObject, err)
 		}
-		if err := ProbeCreate(ctx, c); errors.Is(err, errUnconditional) {
+		err := ProbeCreate(ctx, c)
+		if errors.Is(err, errUnconditional) {
 			return err
-		} else if err != nil {
+		}
+		if err != nil {
 			return c.ProbeError("test conditional writes", err)
 		}
 	}
@@ -43,9 +45,12 @@ var errUnconditional = series.Errorf(series.Invalid, "the object store does not 
 
 // ProbeCreate checks that CreateObject works. Some S3-compatible stores silently ignore its condition.
 func ProbeCreate(ctx context.Context, bkt objstore.Bucket) error {
+	// The object exists after the first attempt at the latest, so a working store refuses one of the two.
 	for range 2 {
-		switch err := CreateObject(ctx, bkt, probeObject, []byte("varve\n")); {
+		err := CreateObject(ctx, bkt, probeObject, []byte("varve\n"))
+		switch {
 		case err == nil:
+			continue
 		case bkt.IsConditionNotMetErr(err):
 			return nil
 		case httpStatus(err) == http.StatusNotImplemented:
@@ -69,11 +74,13 @@ func IsRejection(err error) bool {
 	}
 }
 
-// ProbeError adds the kind and the advice of Probe's errors to that of another first request.
+// ProbeError describes a failed first request to the bucket as Probe does, with a series.Kind and advice.
 func (c *Client) ProbeError(op string, err error) error {
-	kind, hint := series.Unavailable, "; check the endpoint and the network"
+	kind := series.Unavailable
+	hint := "; check the endpoint and the network"
 	if IsRejection(err) {
-		kind, hint = series.Invalid, "; check the bucket name, credentials and permissions"
+		kind = series.Invalid
+		hint = "; check the bucket name, credentials and permissions"
 	}
 	return series.Errorf(kind, "probe bucket %s: %s: %w%s", c.Location, op, err, hint)
 }

@@ -20,11 +20,11 @@ func ReadMeta(ctx context.Context, bkt objstore.BucketReader, id ulid.ULID) (*Me
 		return nil, err
 	}
 	m, err := ParseMeta(data)
-	if err == nil && m.ULID != id {
-		err = fmt.Errorf("meta.json of block %s has mismatched ULID %s", id, m.ULID)
-	}
 	if err != nil {
 		return nil, series.Errorf(series.Corrupt, "%w", err)
+	}
+	if m.ULID != id {
+		return nil, series.Errorf(series.Corrupt, "meta.json of block %s has mismatched ULID %s", id, m.ULID)
 	}
 	return m, nil
 }
@@ -42,11 +42,11 @@ func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, lim
 	}
 	defer r.Close()
 	data, err := io.ReadAll(io.LimitReader(r, limit+1))
-	if err == nil && int64(len(data)) > limit {
-		err = fmt.Errorf("size exceeds limit of %d bytes", limit)
-	}
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	if int64(len(data)) > limit {
+		return nil, fmt.Errorf("read %s: size exceeds limit of %d bytes", name, limit)
 	}
 	return data, nil
 }

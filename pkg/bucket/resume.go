@@ -25,7 +25,8 @@ const maxResumes = 3
 func (b *resumingReader) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	b.offset += int64(n)
-	if err == nil || (err == io.EOF && (b.trustEOF || b.offset == b.end)) {
+	complete := err == io.EOF && (b.trustEOF || b.offset == b.end)
+	if err == nil || complete {
 		return n, err
 	}
 	return n, b.resume(b.bucket.Redact(err))
@@ -49,7 +50,9 @@ func (b *resumingReader) resume(cause error) error {
 	if b.offset >= b.end {
 		return io.EOF
 	}
-	if b.resumes++; b.resumes > maxResumes {
+
+	b.resumes++
+	if b.resumes > maxResumes {
 		return series.Errorf(series.Unavailable,
 			"read %s: response truncated at byte %d of %d: %w", b.name, b.offset, b.end, cause)
 	}

@@ -1,7 +1,6 @@
 package bucket
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -64,11 +63,14 @@ func EachSeries(
 		if errors.Is(err, storage.ErrNotFound) {
 			continue // The series was just removed from the head.
 		}
-		if err = cmp.Or(err, ctx.Err()); err == nil {
-			builder.SetSymbolTable(symbols) // A block has set its own, which would retain the labels until it is closed.
-			err = f(postings.At(), builder.Labels())
-		}
 		if err != nil {
+			return err
+		}
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		builder.SetSymbolTable(symbols) // A block has set its own, which would retain the labels until it is closed.
+		if err := f(postings.At(), builder.Labels()); err != nil {
 			return err
 		}
 	}

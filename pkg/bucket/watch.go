@@ -83,13 +83,15 @@ func await[T any](c *call, f func(context.Context) (T, error)) (zero T, _ error)
 	if c.bucket.abandoned.Load() >= maxAbandoned {
 		return zero, c.stall()
 	}
-	var result T
+
+	var result T // Read only after done, because an abandoned f may still write it.
 	done := make(chan error, 1)
 	go func() {
 		var err error
 		result, err = f(c.ctx)
 		done <- err
 	}()
+
 	timer := time.NewTimer(stallTimeout)
 	defer timer.Stop()
 	for {
@@ -129,7 +131,7 @@ func (c *call) stall() error {
 	return err
 }
 
-// finish is await for a call without a body.
+// finish runs a call without a body from beginning to end.
 func finish[T any](c *call, f func(context.Context) (T, error)) (T, error) {
 	defer c.cancel(nil)
 	return begin(c, f)
@@ -150,6 +152,7 @@ func (b *watchedBucket) Iter(ctx context.Context, dir string, f func(string) err
 func (b *watchedBucket) IterWithAttributes(
 	ctx context.Context, dir string, f func(objstore.IterObjectAttributes) error, o ...objstore.IterOption,
 ) error {
+	// The listing is collected first, so that a slow f is no stall, and an abandoned listing cannot call f.
 	objects, err := finish(b.newCall(ctx, "list", dir), func(ctx context.Context) (listing, error) {
 		return listAll(ctx, b.Bucket, dir, o)
 	})
@@ -273,12 +276,12 @@ func withProgress(rt http.RoundTripper) http.RoundTripper { return progressTrans
 
 func (t progressTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if req.Body != nil && req.Body != http.NoBody {
-		req = new(*req)
-		req.Body = progressReader{req.Body, req.Context()}
+		req = new(*req) // A RoundTripper must not modify the original.
+		req.Body = progressReader{ReadCloser: req.Body, ctx: req.Context()}
 	}
 	resp, err := t.RoundTripper.RoundTrip(req)
 	if err == nil && resp.StatusCode/100 == 2 { // The GCS client retries errors forever.
-		resp.Body = progressReader{resp.Body, req.Context()}
+		resp.Body = progressReader{ReadCloser: resp.Body, ctx: req.Context()}
 	}
 	return resp, err
 }

@@ -32,9 +32,9 @@ type Budget struct {
 	account     *fair.Account           // In the pool. Nil if the budget is from Scope.
 	tenantLimit int64                   // The lowest limit of its tenants. Zero means none.
 	cancel      context.CancelCauseFunc // Nil unless the budget is from Pool.Admit or Pool.AdmitRead.
-	isRead      bool
-	isRoutine   bool
-	parent      *Budget // Nil unless the budget is from Scope.
+	isRead      bool                    // The budget is from Pool.AdmitRead.
+	isRoutine   bool                    // See Routine.
+	parent      *Budget                 // Nil unless the budget is from Scope.
 
 	exceeded  atomic.Bool
 	closeOnce sync.Once
@@ -103,16 +103,17 @@ const tenantLimitName = "--limits.max-query-memory"
 // Exceeded returns the error of a query that needs more than Limit bytes.
 func (b *Budget) Exceeded() error {
 	name := "--query.max-memory"
-	if b = b.root(); b != nil {
-		b.exceeded.Store(true)
-		if b.limit == b.tenantLimit {
+	root := b.root()
+	if root != nil {
+		root.exceeded.Store(true)
+		if root.limit == root.tenantLimit {
 			name = tenantLimitName
 		}
 	}
 	return series.Errorf(series.Limited,
 		"%w: the query needs more than %s (%s); "+
 			"select fewer series, shorten the range, increase the step of the query or its subqueries, or raise the limit",
-		ErrExceeded, format(b.Limit()), name)
+		ErrExceeded, format(root.Limit()), name)
 }
 
 // WasExceeded reports whether the query has ever asked for more than its limit. It may have succeeded with less.
@@ -140,11 +141,13 @@ func Scope(ctx context.Context) (_ context.Context, end func(keep int64)) {
 	return NewContext(ctx, b), b.closeExcept
 }
 
+// closeExcept closes b, and leaves up to keep bytes of its reservations to its parent.
 func (b *Budget) closeExcept(keep int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.giveBack(max(0, b.used-keep))
-	b.used, b.closed = 0, true
+	b.used = 0
+	b.closed = true
 }
 
 // root returns the budget of the whole query.
@@ -226,7 +229,7 @@ func LabelsSize(ls labels.Labels) (bytes int) {
 	return bytes
 }
 
-// format returns a size in the syntax of the flags, rounded down to two units.
+// format returns a size in the syntax of the flags, rounded down to two units, such as 1GiB512MiB.
 func format(bytes int64) string {
 	unit := int64(1)
 	for bytes/unit >= 1<<20 {

@@ -7,7 +7,8 @@ import (
 
 // ExportCache registers the metrics for the fill of a cache. size and limit are in bytes, and reg may be nil.
 func ExportCache(reg prometheus.Registerer, name string, size func() int64, limit int64) {
-	factory, labels := promauto.With(reg), prometheus.Labels{"cache": name}
+	factory := promauto.With(reg)
+	labels := prometheus.Labels{"cache": name}
 	factory.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "varve_cache_bytes", Help: "Approximate memory used by a cache.", ConstLabels: labels,
 	}, func() float64 { return float64(size()) })

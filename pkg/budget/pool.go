@@ -107,8 +107,11 @@ func (p *Pool) admit(ctx context.Context, b *Budget) (context.Context, *Budget, 
 	}
 	client := fair.Reader(ctx)
 	for name := range client.Tenants() {
-		if limit := p.tenantLimit(name); limit > 0 && (b.tenantLimit == 0 || limit < b.tenantLimit) {
-			b.tenantLimit, b.limit = limit, min(b.limit, limit)
+		limit := p.tenantLimit(name)
+		isLowest := b.tenantLimit == 0 || limit < b.tenantLimit
+		if limit > 0 && isLowest {
+			b.tenantLimit = limit
+			b.limit = min(b.limit, limit)
 		}
 	}
 	b.account = p.quota.Open(client)
@@ -126,7 +129,7 @@ func (p *Pool) tenantLimit(tenant string) int64 { return p.Limits.For(tenant).Ma
 // add lists b as running, after waiting for Drain if it must.
 func (p *Pool) add(ctx context.Context, b *Budget) error {
 	p.mu.Lock()
-	for p.resumed != nil && (!b.isRead || !p.hasQueries()) {
+	for p.holdsBack(b) {
 		resumed := p.resumed
 		p.mu.Unlock()
 		select {
@@ -139,6 +142,15 @@ func (p *Pool) add(ctx context.Context, b *Budget) error {
 	defer p.mu.Unlock()
 	p.admitted[b] = struct{}{}
 	return nil
+}
+
+// holdsBack reports whether b must wait until Drain returns. The caller must hold p.mu.
+func (p *Pool) holdsBack(b *Budget) bool {
+	if p.resumed == nil {
+		return false
+	}
+	mayServeRunningQuery := b.isRead && p.hasQueries()
+	return !mayServeRunningQuery
 }
 
 // hasQueries reports whether anything other than reads is running. The caller must hold p.mu.
@@ -186,18 +198,20 @@ func (p *Pool) Drain(urgent bool, f func()) {
 		close(p.resumed)
 		p.resumed = nil
 	}()
+
 	if urgent {
 		p.preemptFor(drainGrace, p.capacity/graceDivisor)
 	} else {
-		p.preemptFor(drainGrace, math.MaxInt64)
+		p.preemptFor(drainGrace, math.MaxInt64) // Only waits.
 	}
-	p.preemptFor(cancelGrace, -1)
+	p.preemptFor(cancelGrace, -1) // Preempts all queries, even those that hold nothing.
 	f()
 }
 
 // preemptFor preempts queries that hold more than the given bytes, until none are running or timeout has passed.
 func (p *Pool) preemptFor(timeout time.Duration, bytes int64) {
-	for end := time.Now().Add(timeout); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
+	deadline := time.Now().Add(timeout)
+	for time.Now().Before(deadline) {
 		p.mu.Lock()
 		running := len(p.admitted)
 		for b := range p.admitted {
@@ -209,6 +223,7 @@ func (p *Pool) preemptFor(timeout time.Duration, bytes int64) {
 		if running == 0 {
 			return
 		}
+		time.Sleep(5 * time.Millisecond)
 	}
 }
 

@@ -16,9 +16,11 @@ func Time(t int64) string { return time.UnixMilli(t).UTC().Format(time.DateTime)
 // Bytes formats a size, such as "1.5 GiB".
 func Bytes(n int64) string {
 	const units = "KMGTP"
-	value, unit := float64(n), -1
+	value := float64(n)
+	unit := -1 // Index into units, or -1 for plain bytes.
 	for value >= 1024 && unit < len(units)-1 {
-		value, unit = value/1024, unit+1
+		value /= 1024
+		unit++
 	}
 	if unit < 0 {
 		return fmt.Sprintf("%d B", n)

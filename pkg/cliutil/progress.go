@@ -25,6 +25,9 @@ type Progress struct {
 // printInterval is the minimum time between lines if out is not a terminal.
 const printInterval = 30 * time.Second
 
+// clearLine moves a terminal's cursor to the start of the line and erases the line.
+const clearLine = "\r\x1b[K"
+
 // NewProgress returns a Progress that measures elapsed time from this call.
 func NewProgress(out io.Writer, now func() time.Time) *Progress {
 	p := &Progress{out: out, now: now, start: now(), lastPrint: now()}
@@ -49,7 +52,7 @@ func (p *Progress) Show(line string) {
 		fmt.Fprintln(p.out, line)
 		return
 	}
-	fmt.Fprintf(p.out, "\r\x1b[K%s", line[:min(len(line), p.width-1)])
+	fmt.Fprint(p.out, clearLine+line[:min(len(line), p.width-1)])
 }
 
 // ETA returns a suffix such as ", 5s left", or "" if done is zero.
@@ -64,6 +67,6 @@ func (p *Progress) ETA(done, total int64) string {
 // End clears the status line on a terminal.
 func (p *Progress) End() {
 	if p.width > 0 {
-		fmt.Fprint(p.out, "\r\x1b[K")
+		fmt.Fprint(p.out, clearLine)
 	}
 }

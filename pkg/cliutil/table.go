@@ -18,19 +18,25 @@ func List[R any](w io.Writer, asJSON bool, rows []R) error {
 		encoder.SetIndent("", "  ")
 		return encoder.Encode(append([]R{}, rows...)) // encode nil as []
 	}
-	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	printLine := func(cell func(f reflect.StructField) string) {
-		var line []string
-		for f := range reflect.TypeFor[R]().Fields() {
-			if f.Tag.Get("column") != "" {
-				line = append(line, cell(f))
-			}
+
+	var columns []reflect.StructField
+	var headers []string
+	for field := range reflect.TypeFor[R]().Fields() {
+		if header := field.Tag.Get("column"); header != "" {
+			columns = append(columns, field)
+			headers = append(headers, header)
 		}
-		fmt.Fprintln(table, strings.Join(line, "\t"))
 	}
-	printLine(func(f reflect.StructField) string { return f.Tag.Get("column") })
-	for _, r := range rows {
-		printLine(func(f reflect.StructField) string { return formatCell(reflect.ValueOf(r).FieldByIndex(f.Index), f) })
+
+	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(table, strings.Join(headers, "\t"))
+	for _, row := range rows {
+		var cells []string
+		for _, field := range columns {
+			value := reflect.ValueOf(row).FieldByIndex(field.Index)
+			cells = append(cells, formatCell(value, field))
+		}
+		fmt.Fprintln(table, strings.Join(cells, "\t"))
 	}
 	return table.Flush()
 }

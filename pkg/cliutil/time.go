@@ -38,12 +38,16 @@ func ParseTime(text string, now time.Time, fallback int64) (int64, error) {
 			return t.UnixMilli(), nil
 		}
 	}
-	if d, err := model.ParseDuration(text[1:]); err == nil && text[0] == '-' {
-		return now.Add(-time.Duration(d)).UnixMilli(), nil
-	} else if err == nil && text[0] == '+' {
-		return now.Add(time.Duration(d)).UnixMilli(), nil
+	if d, err := model.ParseDuration(text[1:]); err == nil {
+		switch text[0] {
+		case '-':
+			return now.Add(-time.Duration(d)).UnixMilli(), nil
+		case '+':
+			return now.Add(time.Duration(d)).UnixMilli(), nil
+		}
 	}
-	if seconds, err := strconv.ParseFloat(text, 64); err == nil && math.Abs(seconds) < 1e12 {
+	const maxSeconds = 1e12 // A larger number is probably in milliseconds.
+	if seconds, err := strconv.ParseFloat(text, 64); err == nil && math.Abs(seconds) < maxSeconds {
 		return int64(math.Round(seconds * 1000)), nil
 	}
 	return 0, fmt.Errorf("invalid time %q: expected a value such as 2026-12-20T14:00:00Z, 2026-12-20, 1797775200 or -7d",

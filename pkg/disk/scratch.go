@@ -23,11 +23,10 @@ func Scratch(dir string) (work string, cleanup func() error, err error) {
 		return "", nil, fmt.Errorf("lock %s: %w", lock.Name(), errors.Join(err, lock.Close()))
 	}
 	work = filepath.Join(dir, "work")
-	err = os.RemoveAll(work)
-	if err == nil {
-		err = os.Mkdir(work, 0o777)
+	if err := os.RemoveAll(work); err != nil {
+		return "", nil, errors.Join(err, lock.Close())
 	}
-	if err != nil {
+	if err := os.Mkdir(work, 0o777); err != nil {
 		return "", nil, errors.Join(err, lock.Close())
 	}
 	return work, func() error { return errors.Join(os.RemoveAll(work), lock.Close()) }, nil

@@ -91,5 +91,8 @@ func (g *Gate) grant(s *Slot) {
 
 func (g *Gate) admits(s *Slot) bool {
 	limitOf := func(tenant string) int64 { return int64(g.tenantSlots(tenant)) }
-	return (g.tenantSlots == nil || s.account.ExceededLimit(1, limitOf) == 0) && s.account.Allows(1, g.slots)
+	if g.tenantSlots != nil && s.account.ExceededLimit(1, limitOf) != 0 {
+		return false
+	}
+	return s.account.Allows(1, g.slots)
 }

@@ -9,7 +9,9 @@ import (
 // two levels, the one that holds the least goes first, and then the one that has been served the least.
 //
 // The latter is start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996). Each level has a virtual clock, to which
-// usage.served is raised when its request is chosen, so that a client cannot save up service while it is idle.
+// usage.served is raised when its request is chosen, so that a client cannot save up service while it is idle. For
+// example, a tenant that arrives after another has been served 100 times goes first once, not 100 times. queue.clock is
+// the clock of the tenants, and tenantAccount.clock that of one tenant's principals.
 //
 // The zero value is an empty queue. The owner's lock guards it, and the served and clock fields of its accounts.
 type queue struct {
@@ -30,20 +32,32 @@ func (q *queue) push(s *Slot) {
 // next returns the request that is first in line among the accounts whose oldest request is eligible, or nil.
 func (q *queue) next(eligible func(*Slot) bool) *Slot {
 	var first *Slot
-	for a, list := range q.waiting {
+	for _, list := range q.waiting {
 		s := list[0]
-		if eligible(s) && (first == nil || cmp.Or(a.compareTo(first.account), cmp.Compare(s.arrival, first.arrival)) < 0) {
+		if !eligible(s) {
+			continue
+		}
+		if first == nil || s.precedes(first) {
 			first = s
 		}
 	}
 	return first
 }
 
+// precedes reports whether s is ahead of other in line.
+func (s *Slot) precedes(other *Slot) bool {
+	if order := s.account.compareTo(other.account); order != 0 {
+		return order < 0
+	}
+	return s.arrival < other.arrival
+}
+
 func (u *usage) compare(other *usage) int {
 	return cmp.Or(cmp.Compare(u.used.Load(), other.used.Load()), cmp.Compare(u.served, other.served))
 }
 
-// compareTo breaks ties between tenants by name, because the principals of different tenants are not comparable.
+// compareTo is negative if a is ahead of b in line. It breaks ties between tenants by name, because the principals of
+// different tenants are not comparable.
 func (a *Account) compareTo(b *Account) int {
 	s, t := a.lastTenant(), b.lastTenant()
 	return cmp.Or(s.compare(&t.usage), cmp.Compare(s.name, t.name), a.compare(&b.usage))

@@ -77,7 +77,8 @@ func (q *Quota) Open(c Client) *Account {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.accounts == nil {
-		q.tenants, q.accounts = map[string]*tenantAccount{}, map[Client]*Account{}
+		q.tenants = map[string]*tenantAccount{}
+		q.accounts = map[Client]*Account{}
 	}
 	a := q.accounts[c]
 	if a == nil {
@@ -104,7 +105,8 @@ func (a *Account) Close() {
 	q := a.quota
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if a.refs--; a.refs > 0 {
+	a.refs--
+	if a.refs > 0 {
 		return
 	}
 	delete(q.accounts, a.client)
@@ -173,22 +175,30 @@ func (a *Account) take(n, limit int64, small bool) bool {
 // Allows reports whether Take would succeed.
 func (a *Account) Allows(n, limit int64) bool { return a.allows(a.quota.used.Load(), n, limit, false) }
 
+// allows applies the policy of Quota to a request for n more, when all clients together hold used.
+//
+// With a limit of 80 and two tenants, a share is 40. A tenant that stays within 40 may raise the total to 100. If it
+// does not and has two principals, one that stays within 20 may still raise the total to 90.
 func (a *Account) allows(used, n, limit int64, small bool) bool {
 	if n <= limit-used {
 		return true
 	}
 	// Shares and the overdraft are at least 1, so that they also work for a handful of slots.
 	share := max(1, limit/max(1, a.quota.numTenants.Load()))
-	overdraft := min((limit-1)/8+1, (math.MaxInt64-limit)/2)
+	eighth := (limit-1)/8 + 1
+	overdraft := min(eighth, (math.MaxInt64-limit)/2) // limit+2*overdraft must not overflow.
 	principals := int64(1)
 	for _, t := range a.tenants {
 		principals = max(principals, t.numAccounts.Load())
 	}
+	principalShare := max(1, share/principals)
+
 	switch {
 	case n <= share-a.TenantUsed():
-		overdraft *= 2
-	case !small && n > max(1, share/principals)-a.Used():
+		return n <= limit+2*overdraft-used
+	case small || n <= principalShare-a.Used():
+		return n <= limit+overdraft-used
+	default:
 		return false
 	}
-	return n <= limit+overdraft-used
 }

@@ -9,6 +9,13 @@ import (
 	"time"
 )
 
+// This file decides, without I/O, whether a process may use a bucket. It compares three sources: the record on the
+// process's disk (its data directory), the Record in the bucket, and the IDs that its peers gossip.
+//
+// A disk is new while it has no installation ID, and a bucket is unclaimed while it has none. The holder is the one
+// disk to which a bucket is reserved, if any. A takeover is an operator's override of a refusal, with the code that
+// the refusal prints. A takeover by new disks changes the suffix of the ID, which supersedes the old disks.
+
 var (
 	// ErrRefused means that the process must stop.
 	ErrRefused = errors.New("refusing to use the bucket")
@@ -109,7 +116,7 @@ func (f facts) decide() (Record, error) {
 	case f.mismatch() != nil:
 		return Record{}, f.mismatch()
 	case f.bucket.ID == "":
-		return f.found()
+		return f.foundInstallation()
 	case f.superseded() && f.Ingester && !f.Embedded:
 		return Record{}, f.refuseSuperseded()
 	case f.Single:
@@ -118,6 +125,7 @@ func (f facts) decide() (Record, error) {
 	return f.bucket, f.admitMember()
 }
 
+// takeOver decides about a process that has the right takeover code.
 func (f facts) takeOver() (Record, error) {
 	if !f.Ingester {
 		return Record{}, fmt.Errorf("%w: no ingester has taken over %s yet", ErrWaiting, f.location)
@@ -136,8 +144,8 @@ func (f facts) takeOver() (Record, error) {
 	return next, nil
 }
 
-// found decides about a new disk and an unclaimed bucket.
-func (f facts) found() (Record, error) {
+// foundInstallation decides about a new disk and an unclaimed bucket.
+func (f facts) foundInstallation() (Record, error) {
 	switch {
 	case f.Single:
 		return Record{ID: f.disk.Disk, Holder: f.disk.Disk}, nil
@@ -151,6 +159,7 @@ func (f facts) found() (Record, error) {
 	return Record{ID: f.disk.Disk}, nil
 }
 
+// admitSingle decides about a single process and a claimed bucket, of which it must be or become the holder.
 func (f facts) admitSingle() (Record, error) {
 	wasMember := f.disk.ID != "" && f.bucket.Holder == ""
 	switch {
@@ -168,8 +177,13 @@ const (
 	disksGone      = "that installation has stopped for good and its disks are gone"
 )
 
+// admitMember decides about a cluster member and a claimed bucket.
 func (f facts) admitMember() error {
 	vouchedFor := slices.Contains(f.peers.IDs, f.bucket.ID)
+	// An installation is named after its founding disk, which may have crashed before it saved the ID.
+	belongs := cmp.Or(f.disk.ID, f.disk.Disk) == f.bucket.ID
+
+	// Only an ingester gives up, once it has had the time to find the cluster. Other roles keep waiting.
 	kind := ErrWaiting
 	if f.Ingester && f.peers.TimedOut && !vouchedFor {
 		kind = ErrRefused
@@ -180,7 +194,7 @@ func (f facts) admitMember() error {
 	case f.bucket.Holder != "":
 		return f.explain(kind, "belongs to a single process, whose recent samples a cluster would miss. Restart that "+
 			"process with its disk as an ingester of this cluster, which uploads them. "+strangerAdvice, disksGone)
-	case vouchedFor || cmp.Or(f.disk.ID, f.disk.Disk) == f.bucket.ID:
+	case vouchedFor || belongs:
 		return nil
 	case f.superseded(): // This member has no samples, so it may join the successors like a new one.
 		return f.explainSuperseded(kind, "To join the running installation, correct --cluster.join")

@@ -1,7 +1,6 @@
 package installation
 
 import (
-	"cmp"
 	"context"
 	"io"
 
@@ -15,8 +14,11 @@ import (
 func (g *Guard) Gate() objstore.Bucket {
 	admit := func(ctx context.Context) error {
 		if err := g.Admit(ctx, Peers{}); err != nil {
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
 			// The cause is not wrapped, or callers could take it for a statement about their own object.
-			return cmp.Or(ctx.Err(), series.Errorf(series.Unavailable, "identify bucket: %v", err))
+			return series.Errorf(series.Unavailable, "identify bucket: %v", err)
 		}
 		return nil
 	}
@@ -28,7 +30,11 @@ var ErrReadOnly = series.Errorf(series.Invalid, "this server runs with --read-on
 
 // ReadOnly returns a view of bkt that cannot change it, and so needs no admission.
 func ReadOnly(bkt objstore.Bucket) objstore.Bucket {
-	return &gate{bkt, func(context.Context) error { return nil }, func(context.Context) error { return ErrReadOnly }}
+	return &gate{
+		Bucket: bkt,
+		read:   func(context.Context) error { return nil },
+		write:  func(context.Context) error { return ErrReadOnly },
+	}
 }
 
 // gate asks for permission before each call.

@@ -39,13 +39,14 @@ func NewGuard(cfg Config, bkt *bucket.Client) (*Guard, error) {
 	return &Guard{cfg: cfg, bucket: *bkt, disk: onDisk}, err
 }
 
-// facts requires mu.
+// facts gathers the inputs of a decision, given the bucket's record. The caller must hold g.mu.
 func (g *Guard) facts(r Record, peers Peers) facts {
-	return facts{g.cfg, cmp.Or(g.bucket.LocalDir, g.bucket.Location), g.disk, r, peers}
+	location := cmp.Or(g.bucket.LocalDir, g.bucket.Location)
+	return facts{Config: g.cfg, location: location, disk: g.disk, bucket: r, peers: peers}
 }
 
-// Compare is the check of commands. It fails if the data directory has an ID that the bucket does not have, or if
-// either has a newer format.
+// Compare is what commands use instead of Admit. It fails if the data directory has an ID that the bucket does not
+// have, or if either has a newer format.
 func Compare(ctx context.Context, cfg Config, bkt *bucket.Client) error {
 	g, err := NewGuard(cfg, bkt)
 	if err != nil {
@@ -55,9 +56,12 @@ func Compare(ctx context.Context, cfg Config, bkt *bucket.Client) error {
 		return format.CheckObjects(ctx, bkt, Object)
 	}
 	r, err := Read(ctx, g.bucket)
-	f := g.facts(r, Peers{})
-	if err != nil || f.TakeOver == f.code() {
+	if err != nil {
 		return err
+	}
+	f := g.facts(r, Peers{})
+	if f.TakeOver == f.code() {
+		return nil
 	}
 	return f.mismatch()
 }
@@ -81,24 +85,32 @@ func (g *Guard) Admit(ctx context.Context, peers Peers) error {
 		return err
 	}
 	next, err := g.facts(current, peers).decide()
-	if err == nil {
-		err = g.checkCopies(ctx)
+	if err != nil {
+		return err
 	}
-	if err == nil && next != current {
-		err = g.claim(ctx, current, next)
+	if err := g.checkCopies(ctx); err != nil {
+		return err
 	}
-	if err == nil {
-		err = g.save(func(d *diskRecord) {
-			d.ID, d.Single = next.ID, g.cfg.Single
-			d.SpentCode = cmp.Or(g.cfg.TakeOver, d.SpentCode)
-		})
+
+	// The bucket is written before the disk, because a disk with an ID that its bucket lacks is refused.
+	if next != current {
+		if err := g.claim(ctx, current, next); err != nil {
+			return err
+		}
 	}
-	if err == nil {
-		g.admitted.Store(&next)
+	err = g.save(func(d *diskRecord) {
+		d.ID = next.ID
+		d.Single = g.cfg.Single
+		d.SpentCode = cmp.Or(g.cfg.TakeOver, d.SpentCode)
+	})
+	if err != nil {
+		return err
 	}
-	return err
+	g.admitted.Store(&next)
+	return nil
 }
 
+// claim replaces the bucket's record.
 func (g *Guard) claim(ctx context.Context, current, next Record) error {
 	if g.cfg.Single {
 		if err := g.CheckNoCluster(ctx, g.bucket); err != nil {
@@ -112,7 +124,8 @@ func (g *Guard) claim(ctx context.Context, current, next Record) error {
 	return err
 }
 
-// save requires mu. It skips needless writes, so that a process can restart with a full disk.
+// save applies a change to the record in the data directory. The caller must hold g.mu.
+// It skips needless writes, so that a process can restart with a full disk.
 func (g *Guard) save(change func(*diskRecord)) error {
 	next := g.disk
 	change(&next)

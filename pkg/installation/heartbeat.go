@@ -17,6 +17,10 @@ import (
 
 // A copy of a data directory has the IDs of the original. To tell the two apart, a running ingester keeps changing a
 // heartbeat, first on its disk and then in the bucket.
+//
+// For example, a copy that was taken at heartbeat 7 starts and finds 9 in the bucket, so it watches the heartbeat. If
+// that changes, the original is running, and the copy is refused. If it stays for missedHeartbeats intervals, the copy
+// continues with 10. Should the original come back, it finds its own 9 outdated and stops.
 const (
 	heartbeatPrefix = "__varve__/heartbeats/"
 	// missedHeartbeats is the number of intervals without a heartbeat after which a process is taken to have stopped.
@@ -59,10 +63,16 @@ func (g *Guard) readHeartbeat(ctx context.Context, disk string) (stored heartbea
 	if err := format.Check(data); err != nil {
 		return stored, fmt.Errorf("%w: heartbeat of disk %s: %w", ErrRefused, disk, err)
 	}
-	if g.bucket.IsObjNotFoundErr(err) || (err == nil && json.Unmarshal(data, &stored) != nil) {
-		return heartbeat{}, nil // The next heartbeat repairs it.
+	if g.bucket.IsObjNotFoundErr(err) {
+		return heartbeat{}, nil
 	}
-	return stored, err
+	if err != nil {
+		return heartbeat{}, err
+	}
+	if err := json.Unmarshal(data, &stored); err != nil {
+		return heartbeat{}, nil //nolint:nilerr // The next heartbeat replaces a corrupt one.
+	}
+	return stored, nil
 }
 
 // usedElsewhere reports whether the disk was copied or moved without a shutdown. It requires mu.
@@ -93,6 +103,8 @@ func (g *Guard) checkCopies(ctx context.Context) error {
 	if !outdated && !g.usedElsewhere() {
 		return nil
 	}
+
+	// The wait spans calls: each returns ErrMayBeCopy until the heartbeat changes or the time is up.
 	if g.watch.since.IsZero() {
 		g.watch = watch{first: stored, since: time.Now()}
 	}
@@ -102,6 +114,8 @@ func (g *Guard) checkCopies(ctx context.Context) error {
 	if patience := missedHeartbeats * g.cfg.HeartbeatInterval; time.Since(g.watch.since) < patience {
 		return fmt.Errorf("%w: waiting up to %s to see whether the original is in use", ErrMayBeCopy, patience)
 	}
+
+	// The original has stopped, so this disk takes its place.
 	if outdated {
 		if err := g.OnOutdated(ctx, g.bucket); err != nil {
 			return err
@@ -124,7 +138,7 @@ func (g *Guard) RunHeartbeat(ctx context.Context, log *slog.Logger) error {
 	if !g.cfg.hasHeartbeat() {
 		return nil
 	}
-	for ; ctx.Err() == nil; _ = loop.Sleep(ctx, g.cfg.HeartbeatInterval) {
+	for ctx.Err() == nil {
 		err := g.beat(ctx, g.cfg.Place)
 		if errors.Is(err, ErrRefused) {
 			return err
@@ -132,7 +146,9 @@ func (g *Guard) RunHeartbeat(ctx context.Context, log *slog.Logger) error {
 		if err != nil && ctx.Err() == nil {
 			log.Warn("failed to write heartbeat, will retry", "err", err)
 		}
+		_ = loop.Sleep(ctx, g.cfg.HeartbeatInterval) // A cancellation ends the loop.
 	}
+
 	// The last heartbeat outdates all earlier copies, and lets the directory start elsewhere without a wait.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastHeartbeatTimeout)
 	defer cancel()
@@ -156,13 +172,15 @@ func (g *Guard) checkNotSuperseded(ctx context.Context) error {
 	return nil
 }
 
-// beat holds mu only for the disk, so that a stalled bucket blocks nothing else. It must not be called concurrently.
+// beat writes the next heartbeat, unless another disk has taken over.
+// It holds mu only for the disk, so that a stalled bucket blocks nothing else. It must not be called concurrently.
 func (g *Guard) beat(ctx context.Context, place string) error {
 	if err := g.checkNotSuperseded(ctx); err != nil {
 		return err
 	}
 	g.mu.Lock()
-	disk, own := g.disk.Disk, g.disk.Heartbeat
+	disk := g.disk.Disk
+	own := g.disk.Heartbeat
 	g.mu.Unlock()
 	stored, err := g.readHeartbeat(ctx, disk)
 	if err != nil {
@@ -171,6 +189,8 @@ func (g *Guard) beat(ctx context.Context, place string) error {
 	if own.outdatedBy(stored) {
 		return g.refuseCopy(stored)
 	}
+
+	// The disk comes first. Otherwise a crash in between would make this heartbeat look like that of a copy.
 	next := own.next(place)
 	g.mu.Lock()
 	err = g.save(func(d *diskRecord) { d.Heartbeat = next })

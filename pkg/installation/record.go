@@ -13,7 +13,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/thanos-io/objstore"
@@ -66,13 +65,16 @@ func Read(ctx context.Context, bkt objstore.BucketReader) (r Record, _ error) {
 	if bkt.IsObjNotFoundErr(err) {
 		return r, nil
 	}
+	if err != nil {
+		return r, err
+	}
 	if err := format.Check(data); err != nil {
 		return r, fmt.Errorf("%w: %s: %w", ErrRefused, Object, err)
 	}
-	if err == nil && (json.Unmarshal(data, &r) != nil || r.ID == "") {
-		err = fmt.Errorf("%w: %s is corrupt; delete it and try again", ErrRefused, Object)
+	if err := json.Unmarshal(data, &r); err != nil || r.ID == "" {
+		return r, fmt.Errorf("%w: %s is corrupt; delete it and try again", ErrRefused, Object)
 	}
-	return r, err
+	return r, nil
 }
 
 // CheckFormats fails if a newer release has written the data directory or the bucket, whoever they belong to.
@@ -101,9 +103,10 @@ func (r Record) replace(ctx context.Context, bkt objstore.Bucket, old Record) er
 func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Bucket) error {
 	from, srcErr := Read(ctx, src)
 	to, dstErr := Read(ctx, dst)
-	switch err := errors.Join(srcErr, dstErr); {
-	case err != nil:
+	if err := errors.Join(srcErr, dstErr); err != nil {
 		return err
+	}
+	switch {
 	case to.ID != "" && !to.Backup:
 		return fmt.Errorf("the destination is not a backup, but the bucket of installation %s; choose an empty one", to.ID)
 	case to.ID == "" || to.ID == unclaimed:
@@ -135,7 +138,9 @@ func CheckSource(ctx context.Context, src, dst objstore.BucketReader, accepted s
 	if err := errors.Join(srcErr, dstErr); err != nil {
 		return err
 	}
-	if to.ID == "" || slices.Contains([]string{"", unclaimed, nameOf(to.ID), nameOf(accepted)}, nameOf(from.ID)) {
+	source := nameOf(from.ID)
+	eitherUnclaimed := to.ID == "" || source == "" || source == unclaimed
+	if eitherUnclaimed || source == nameOf(to.ID) || source == nameOf(accepted) {
 		return nil
 	}
 	return fmt.Errorf("the backup is of installation %s, but the bucket belongs to installation %s. A restore would add "+
@@ -146,10 +151,14 @@ func CheckSource(ctx context.Context, src, dst objstore.BucketReader, accepted s
 // Reclaim gives a bucket that has lost its record the ID of the data directory, if that has one.
 func Reclaim(ctx context.Context, cfg Config, bkt objstore.Bucket) error {
 	onDisk, diskErr := readDisk(cfg.Dir)
-	current, err := Read(ctx, bkt)
-	if err = errors.Join(diskErr, err); err != nil || current.ID != "" || onDisk.ID == "" {
+	current, bucketErr := Read(ctx, bkt)
+	if err := errors.Join(diskErr, bucketErr); err != nil {
 		return err
 	}
+	if current.ID != "" || onDisk.ID == "" {
+		return nil
+	}
+
 	r := Record{ID: onDisk.ID}
 	if onDisk.Single {
 		r.Holder = onDisk.Disk
@@ -188,11 +197,14 @@ func readDisk(dir string) (r diskRecord, _ error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return r, nil
 	}
+	if err != nil {
+		return r, err
+	}
 	if err := format.CheckUpTo(data, dirFormat); err != nil {
 		return r, fmt.Errorf("data directory %s: %w", dir, err)
 	}
-	if err == nil && json.Unmarshal(data, &r) != nil {
-		err = fmt.Errorf("%s is corrupt; delete it and try again", name)
+	if err := json.Unmarshal(data, &r); err != nil {
+		return r, fmt.Errorf("%s is corrupt; delete it and try again", name)
 	}
-	return r, err
+	return r, nil
 }

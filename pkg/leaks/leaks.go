@@ -10,7 +10,7 @@ import (
 
 // Main runs a package's tests and fails if they leak goroutines that options do not exempt. Call it from TestMain.
 func Main(m *testing.M, options ...goleak.Option) {
-	goleak.VerifyTestMain(graceRunner{m, options}, options...)
+	goleak.VerifyTestMain(graceRunner{M: m, options: options}, options...)
 }
 
 // graceRunner gives goroutines a minute to exit. goleak's half second is too short for connection teardown on slow
@@ -23,7 +23,11 @@ type graceRunner struct {
 // Run implements goleak.TestingM.
 func (r graceRunner) Run() int {
 	code := r.M.Run()
-	for start := time.Now(); code == 0 && time.Since(start) < time.Minute && goleak.Find(r.options...) != nil; {
+	if code != 0 {
+		return code
+	}
+	start := time.Now()
+	for time.Since(start) < time.Minute && goleak.Find(r.options...) != nil {
 		time.Sleep(100 * time.Millisecond)
 	}
 	return code

@@ -49,13 +49,15 @@ func (c *Cache[K, V]) Put(key K, value V, bytes int64) (evicted int) {
 		if other := c.randomKey(); c.entries[other].lastUse < c.entries[victim].lastUse {
 			victim = other
 		}
-		if c.entries[victim].lastUse < c.uses || len(c.entries) == 1 {
+		// Both draws can hit the entry that was used last. Draw again then, unless no other is left.
+		usedLast := c.entries[victim].lastUse == c.uses
+		if !usedLast || len(c.entries) == 1 {
 			c.remove(victim)
 			evicted++
 		}
 	}
 	c.uses++
-	c.entries[key] = &entry[V]{value, bytes, c.uses}
+	c.entries[key] = &entry[V]{value: value, bytes: bytes, lastUse: c.uses}
 	c.bytes += bytes
 	return evicted
 }

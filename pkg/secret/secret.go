@@ -26,7 +26,8 @@ func Scrub(text string) string {
 	if !strings.ContainsAny(text, "@?") {
 		return text
 	}
-	return paramRE.ReplaceAllString(userinfoRE.ReplaceAllString(text, "${1}"+Mask+"@"), "${1}"+Mask)
+	text = userinfoRE.ReplaceAllString(text, "${1}"+Mask+"@")
+	return paramRE.ReplaceAllString(text, "${1}"+Mask)
 }
 
 // ParseURL parses the HTTP or HTTPS URL of a server. Its errors quote nothing, because Scrub cannot find the password
@@ -76,7 +77,7 @@ func (r Redactor) Redact(err error) error {
 		return nil
 	}
 	if text := Scrub(r.replacer.Replace(err.Error())); text != err.Error() {
-		return &redactedError{text, err}
+		return &redactedError{text: text, err: err}
 	}
 	return err
 }
@@ -102,18 +103,20 @@ func YAMLError(err error) error {
 	}
 	var faults []string
 	for _, m := range yamlLineRE.FindAllStringSubmatch(err.Error(), -1) {
+		position, message := m[1], m[2]
 		reason := "invalid value"
-		switch kind := yamlTypeRE.FindStringSubmatch(m[2]); {
+		kind := yamlTypeRE.FindStringSubmatch(message)
+		switch {
 		case strings.HasPrefix(m[0], "yaml: "): // Syntax errors have fixed messages.
-			reason = m[2]
+			reason = message
 		case kind != nil:
 			reason += ", expected " + kind[1]
-		case strings.Contains(m[2], " already "):
+		case strings.Contains(message, " already "):
 			reason = "duplicate key"
-		case strings.HasPrefix(m[2], "field "):
+		case strings.HasPrefix(message, "field "):
 			reason = "unknown key"
 		}
-		faults = append(faults, m[1]+reason)
+		faults = append(faults, position+reason)
 	}
 	return errors.New(cmp.Or(strings.Join(faults, "; "), "invalid YAML; check that values with punctuation are quoted"))
 }

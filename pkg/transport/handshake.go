@@ -24,7 +24,12 @@ type mutualTLS struct {
 }
 
 func newMutualTLS(latest func() configs, serverName string, log *slog.Logger) mutualTLS {
-	return mutualTLS{tls13(&tls.Config{}), latest, serverName, &rejectionLog{log: log}}
+	return mutualTLS{
+		TransportCredentials: tls13(&tls.Config{}),
+		latest:               latest,
+		serverName:           serverName,
+		rejections:           &rejectionLog{log: log},
+	}
 }
 
 func tls13(c *tls.Config) credentials.TransportCredentials {
@@ -84,7 +89,11 @@ type lingerConn struct {
 }
 
 func (l *lingerConn) Close() error {
-	if half, ok := l.Conn.(interface{ CloseWrite() error }); ok && !l.accepted && half.CloseWrite() == nil {
+	half, canHalfClose := l.Conn.(interface{ CloseWrite() error })
+	if l.accepted || !canHalfClose {
+		return l.Conn.Close()
+	}
+	if err := half.CloseWrite(); err == nil {
 		_ = l.SetReadDeadline(time.Now().Add(lingerTimeout))
 		_, _ = io.Copy(io.Discard, l.Conn) // until EOF or the deadline
 	}

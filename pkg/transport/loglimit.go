@@ -33,7 +33,8 @@ func (l *LogLimiter) Allow(message string, now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.seen == nil || now.Sub(l.since) >= logInterval {
-		l.since, l.seen = now, map[string]bool{}
+		l.since = now
+		l.seen = map[string]bool{}
 	}
 	if l.seen[key] || len(l.seen) == maxLogMessages {
 		return false

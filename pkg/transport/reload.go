@@ -93,7 +93,8 @@ func loadConfigs(t TLS) (configs, error) {
 		if err != nil {
 			return configs{}, err
 		}
-		c.server.ClientCAs, c.server.ClientAuth = cas, tls.RequireAndVerifyClientCert
+		c.server.ClientCAs = cas
+		c.server.ClientAuth = tls.RequireAndVerifyClientCert
 		c.client.RootCAs = cas
 	}
 	return c, nil
@@ -106,10 +107,12 @@ func readCAs(file string) (*x509.CertPool, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read TLS CA file: %w", err)
 	}
-	pool, n := x509.NewCertPool(), 0
+	pool := x509.NewCertPool()
+	n := 0
 	for {
 		var block *pem.Block
-		if block, rest = pem.Decode(rest); block == nil {
+		block, rest = pem.Decode(rest)
+		if block == nil {
 			break
 		}
 		if block.Type != "CERTIFICATE" {

@@ -32,7 +32,8 @@ func ParseSecret(text []byte) (*Secret, error) {
 	var secrets [][]byte
 	for i, line := range strings.Split(string(text), "\n") {
 		line, _, _ = strings.Cut(line, "#")
-		if line = strings.TrimSpace(line); line == "" {
+		line = strings.TrimSpace(line)
+		if line == "" {
 			continue
 		}
 		secret, err := decodeSecret(line)
@@ -84,6 +85,8 @@ func deriveKeys(secrets [][]byte) (*Secret, error) {
 		}
 		s.GossipKeys = append(s.GossipKeys, gossipKey)
 		cas.AddCert(ca.Leaf)
+
+		// Every CA is trusted, but only the first signs this member's certificate.
 		if i > 0 {
 			continue
 		}
@@ -106,11 +109,13 @@ func issue(key ed25519.PrivateKey, ca *tls.Certificate) (*tls.Certificate, error
 	template := &x509.Certificate{NotBefore: time.Unix(0, 0), NotAfter: time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)}
 	if ca == nil {
 		template.Subject = pkix.Name{CommonName: "Varve cluster CA"}
-		template.IsCA, template.BasicConstraintsValid = true, true
+		template.IsCA = true
+		template.BasicConstraintsValid = true
 		template.KeyUsage = x509.KeyUsageCertSign
 		ca = &tls.Certificate{Leaf: template, PrivateKey: key}
 	} else {
-		template.DNSNames, template.KeyUsage = []string{memberName}, x509.KeyUsageDigitalSignature
+		template.DNSNames = []string{memberName}
+		template.KeyUsage = x509.KeyUsageDigitalSignature
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, ca.Leaf, key.Public(), ca.PrivateKey)
 	if err != nil {

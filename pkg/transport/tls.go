@@ -46,7 +46,8 @@ func (t TLS) credentials() (credentials.TransportCredentials, error) {
 	case !t.Enabled():
 		return insecure.NewCredentials(), nil
 	case !t.hasFiles():
-		return newMutualTLS(func() configs { return configs{t.Secret.TLS, t.Secret.TLS} }, memberName, t.logger()), nil
+		fromSecret := func() configs { return configs{server: t.Secret.TLS, client: t.Secret.TLS} }
+		return newMutualTLS(fromSecret, memberName, t.logger()), nil
 	case t.CertFile == "" || t.KeyFile == "" || t.CAFile == "":
 		return nil, errors.New("mutual TLS needs a certificate, a key and a CA file")
 	}

@@ -23,7 +23,8 @@ import (
 func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 	t.Helper()
 	opts := tsdb.DefaultHeadOptions()
-	opts.ChunkDirRoot, opts.ChunkRange = t.TempDir(), (1000 * time.Hour).Milliseconds()
+	opts.ChunkDirRoot = t.TempDir()
+	opts.ChunkRange = (1000 * time.Hour).Milliseconds()
 	opts.StripeSize = 64 // The defaults take longer to allocate than most blocks take to write.
 	opts.ChunkWriteBufferSize = chunks.MinWriteBufferSize
 	opts.EnableSTStorage.Store(true)
@@ -32,9 +33,11 @@ func Write(t testing.TB, fill func(storage.AppenderV2)) string {
 	head, err := tsdb.NewHead(nil, nil, nil, nil, opts, nil)
 	require.NoError(t, err)
 	defer head.Close()
+
 	app := head.AppenderV2(context.Background())
 	fill(app)
 	require.NoError(t, app.Commit())
+
 	log := slog.New(slog.DiscardHandler)
 	compactor, err := tsdb.NewLeveledCompactor(context.Background(), nil, log, []int64{opts.ChunkRange}, nil, nil)
 	require.NoError(t, err)

@@ -75,8 +75,8 @@ func (s *S3) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	suffix := s.suffix.Load()
-	if suffix == nil || r.Method != http.MethodGet || !strings.HasSuffix(r.URL.Path, *suffix) ||
-		s.truncations.Add(-1) < 0 {
+	matches := suffix != nil && r.Method == http.MethodGet && strings.HasSuffix(r.URL.Path, *suffix)
+	if !matches || s.truncations.Add(-1) < 0 {
 		s.server.ServeHTTP(w, r)
 		return
 	}

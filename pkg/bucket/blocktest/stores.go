@@ -40,7 +40,8 @@ func S3Handler(t testing.TB) (_ http.Handler, bucketName string) {
 	require.NoError(t, client.MakeBucket(context.Background(), bucketName, minio.MakeBucketOptions{}))
 	// The proxy keeps the Host header, which is signed. Tests cancel requests on purpose, so it does not log.
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
-	proxy.Transport, proxy.ErrorLog = transport, log.New(io.Discard, "", 0)
+	proxy.Transport = transport
+	proxy.ErrorLog = log.New(io.Discard, "", 0)
 	return proxy, bucketName
 }
 
