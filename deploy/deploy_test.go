@@ -80,11 +80,15 @@ func readCompose(t *testing.T) compose {
 func TestYAMLFilesParse(t *testing.T) {
 	n := 0
 	err := filepath.WalkDir(".", func(path string, e fs.DirEntry, err error) error {
-		if err == nil && e.Name() == "templates" { // TestHelm renders them.
+		if err != nil {
+			return err
+		}
+		if e.Name() == "templates" { // TestHelm renders them.
 			return filepath.SkipDir
 		}
-		if err != nil || e.IsDir() || filepath.Ext(path) != ".yaml" && filepath.Ext(path) != ".yml" {
-			return err
+		isYAML := filepath.Ext(path) == ".yaml" || filepath.Ext(path) == ".yml"
+		if e.IsDir() || !isYAML {
+			return nil
 		}
 		n++
 		var doc any // A credentials file is a list.
@@ -269,7 +273,8 @@ func TestGrafanaProvisioning(t *testing.T) {
 		} `yaml:"providers"`
 	}
 	decodeYAML(t, "grafana/provisioning/dashboards/fleet.yaml", &providers)
-	grafana, dir := c.Services["grafana"], providers.Providers[0].Options.Path
+	grafana := c.Services["grafana"]
+	dir := providers.Providers[0].Options.Path
 	mounted := slices.ContainsFunc(grafana.Volumes, func(v string) bool {
 		return strings.HasPrefix(v, "./grafana/dashboards:"+dir+":")
 	})
@@ -343,11 +348,14 @@ func TestAlerts(t *testing.T) {
 	}
 	var sources strings.Builder
 	err := filepath.WalkDir("..", func(path string, e fs.DirEntry, err error) error {
-		if err == nil && e.IsDir() && strings.HasPrefix(e.Name(), ".") && path != ".." {
+		if err != nil {
+			return err
+		}
+		if e.IsDir() && strings.HasPrefix(e.Name(), ".") && path != ".." {
 			return filepath.SkipDir
 		}
-		if err != nil || e.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
-			return err
+		if e.IsDir() || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+			return nil
 		}
 		b, err := os.ReadFile(path)
 		sources.Write(b)

@@ -3,7 +3,6 @@ package deploy_test
 import (
 	"archive/zip"
 	"bytes"
-	"cmp"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/x509"
@@ -110,13 +109,16 @@ func render(t *testing.T, args ...string) helmRelease {
 		}
 		require.NoError(t, yaml.Unmarshal([]byte(doc), &head))
 		require.Equal(t, "metrics", head.Metadata.Namespace, doc)
-		switch name := head.Metadata.Name; head.Kind {
+		name := head.Metadata.Name
+		switch head.Kind {
 		case "Deployment":
 			s := decodeInto(t, new(map[string]appsv1.Deployment), name, doc).Spec
-			r.workloads[name] = workload{s.Template, s.Selector.MatchLabels, nil}
+			r.workloads[name] = workload{PodTemplateSpec: s.Template, selector: s.Selector.MatchLabels}
 		case "StatefulSet":
 			s := decodeInto(t, new(map[string]appsv1.StatefulSet), name, doc).Spec
-			r.workloads[name] = workload{s.Template, s.Selector.MatchLabels, s.VolumeClaimTemplates}
+			r.workloads[name] = workload{
+				PodTemplateSpec: s.Template, selector: s.Selector.MatchLabels, claims: s.VolumeClaimTemplates,
+			}
 		case "CronJob":
 			decodeInto(t, &r.cronJobs, name, doc)
 		case "Service":
@@ -153,9 +155,14 @@ func matches(selector, labels map[string]string) bool {
 
 // selected returns the sorted names of the workloads whose pods match a selector.
 func (r helmRelease) selected(selector map[string]string) []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.workloads)), func(name string) bool {
-		return !matches(selector, r.workloads[name].Labels)
-	})
+	var names []string
+	for name, w := range r.workloads {
+		if matches(selector, w.Labels) {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 func buildVarve(t *testing.T) string {
@@ -192,7 +199,9 @@ func TestHelm(t *testing.T) {
 			require.NoError(t, err)
 			r := render(t, args...)
 
-			all, writer, reader := []string{"varve"}, "varve", "varve"
+			all := []string{"varve"}
+			writer := "varve"
+			reader := "varve"
 			if strings.HasPrefix(name, "cluster") {
 				writer, reader = "varve-distributor", "varve-querier"
 				all = []string{"varve-compactor", writer, "varve-ingester", reader, "varve-ruler"}
@@ -254,11 +263,12 @@ func checkPorts(t *testing.T, c corev1.Container, policy networkingv1.NetworkPol
 	}
 	members := []networkingv1.NetworkPolicyPeer{{PodSelector: &policy.PodSelector}}
 	for _, port := range c.Ports {
-		rules := slices.DeleteFunc(slices.Clone(policy.Ingress), func(r networkingv1.NetworkPolicyIngressRule) bool {
-			return len(r.Ports) > 0 && !slices.ContainsFunc(r.Ports, func(p networkingv1.NetworkPolicyPort) bool {
-				return p.Port.IntVal == port.ContainerPort && *p.Protocol == port.Protocol
-			})
-		})
+		var rules []networkingv1.NetworkPolicyIngressRule
+		for _, rule := range policy.Ingress {
+			if opensPort(rule, port) {
+				rules = append(rules, rule)
+			}
+		}
 		require.Len(t, rules, 1, port.Name)
 		if port.Name == "http" {
 			require.NotEqual(t, members, rules[0].From)
@@ -266,6 +276,16 @@ func checkPorts(t *testing.T, c corev1.Container, policy networkingv1.NetworkPol
 			require.Equal(t, members, rules[0].From, port.Name)
 		}
 	}
+}
+
+// opensPort reports whether a rule applies to a port. A rule that lists no ports applies to all.
+func opensPort(rule networkingv1.NetworkPolicyIngressRule, port corev1.ContainerPort) bool {
+	for _, p := range rule.Ports {
+		if p.Port.IntVal == port.ContainerPort && *p.Protocol == port.Protocol {
+			return true
+		}
+	}
+	return len(rule.Ports) == 0
 }
 
 // checkConfig runs varve config check with a container's arguments and files.
@@ -290,14 +310,18 @@ func (r helmRelease) localArgs(t *testing.T, w workload) []string {
 		require.NotContains(t, volumes, v.Name)
 		volumes[v.Name] = r.files(t, v)
 	}
-	c, root := w.Spec.Containers[0], t.TempDir()
+	c := w.Spec.Containers[0]
+	root := t.TempDir()
 	var replacements []string
 	for _, m := range c.VolumeMounts {
 		require.Contains(t, volumes, m.Name)
 		replacements = append(replacements, m.MountPath, root+m.MountPath)
 	}
 	for _, e := range c.Env {
-		value := cmp.Or(map[string]string{"POD_IP": "10.0.0.1"}[e.Name], "example")
+		value := "example"
+		if e.Name == "POD_IP" {
+			value = "10.0.0.1"
+		}
 		replacements = append(replacements, "$("+e.Name+")", value)
 	}
 	expand := strings.NewReplacer(replacements...).Replace
@@ -399,9 +423,8 @@ func TestHelmOptions(t *testing.T) {
 	})
 	require.NotContains(t, r.policies["varve"].Spec.PolicyTypes, networkingv1.PolicyTypeEgress,
 		"queriers and rulers must reach Alertmanager")
-	rules := r.files(t, ruler.Volumes[slices.IndexFunc(ruler.Volumes, func(v corev1.Volume) bool {
-		return v.Name == "rules"
-	})])
+	rulesVolume := slices.IndexFunc(ruler.Volumes, func(v corev1.Volume) bool { return v.Name == "rules" })
+	rules := r.files(t, ruler.Volumes[rulesVolume])
 	require.ElementsMatch(t, []string{"fleet/text.yml", "team(a)/object.yaml", "team(a)/operator.yaml"},
 		slices.Collect(maps.Keys(rules)))
 	require.Contains(t, string(rules["team(a)/object.yaml"]), "{{ $labels.instance }} is down.")

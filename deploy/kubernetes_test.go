@@ -62,14 +62,19 @@ func startControlPlane(t *testing.T) *controlPlane {
 		require.NoError(t, err)
 		var out strings.Builder
 		cmd := exec.CommandContext(t.Context(), path, args...)
-		cmd.Dir, cmd.Stdout, cmd.Stderr = dir, &out, &out
+		cmd.Dir = dir
+		cmd.Stdout = &out
+		cmd.Stderr = &out
 		require.NoError(t, cmd.Start())
 		t.Cleanup(func() {
-			if _ = cmd.Wait(); t.Failed() {
+			_ = cmd.Wait() // The end of the test's context has killed it.
+			if t.Failed() {
 				t.Logf("%s:\n%s", name, out.String()[max(0, out.Len()-2000):])
 			}
 		})
 	}
+
+	// Find a free port for the API server.
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	require.NoError(t, l.Close())
@@ -121,7 +126,10 @@ func TestHelmKubernetes(t *testing.T) {
 	create("/apis/scheduling.k8s.io/v1/priorityclasses", "metadata: {name: monitoring}")
 	// Unless pods are spread, they all go to the large node.
 	for name, cores := range map[string]int{"cpu1": 256, "cpu2": 16, "cpu3": 16, "gpu1": 64} {
-		taints := map[string]string{"gpu1": "{key: nvidia.com/gpu, effect: NoSchedule}"}[name]
+		taints := ""
+		if name == "gpu1" {
+			taints = "{key: nvidia.com/gpu, effect: NoSchedule}"
+		}
 		create("/api/v1/nodes", `
 metadata: {name: %[1]s, labels: {kubernetes.io/hostname: %[1]s, pool: general, disk: nvme}}
 spec: {taints: [%[2]s]}

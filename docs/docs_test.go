@@ -134,7 +134,8 @@ func anchors(markdown string) []string {
 	seen := map[string]int{}
 	for _, match := range headingRE.FindAllStringSubmatch(codeBlockRE.ReplaceAllString(markdown, ""), -1) {
 		id := strings.ReplaceAll(punctuationRE.ReplaceAllString(strings.ToLower(match[1]), ""), " ", "-")
-		if seen[id]++; seen[id] > 1 {
+		seen[id]++
+		if seen[id] > 1 {
 			id = fmt.Sprintf("%s-%d", id, seen[id]-1)
 		}
 		ids = append(ids, id)

@@ -17,7 +17,8 @@ func TestHandler(t *testing.T) {
 		for _, pattern := range Patterns() {
 			mux.Handle(pattern, newHandler(files, docs))
 		}
-		r, w := httptest.NewRequest(method, target, nil), httptest.NewRecorder()
+		r := httptest.NewRequest(method, target, nil)
+		w := httptest.NewRecorder()
 		r.Header.Set("If-None-Match", etag)
 		mux.ServeHTTP(w, r)
 		return w

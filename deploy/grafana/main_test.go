@@ -37,11 +37,17 @@ func TestDashboardsAreCurrent(t *testing.T) {
 // TestPanels checks the layout, and that queries read only the permitted metrics and honor the dashboard's filter.
 // TestDashboards in e2e runs them.
 func TestPanels(t *testing.T) {
-	literals := strings.NewReplacer("$__rate_interval", "1m", "$__interval", "1m", "$__range", "1h", "$price", "1")
-	for b, metrics := range map[*board]string{
-		fleet(): "^varve:", node(): "^varve:", capacity(): "^varve:", workloads(): "^(varve:|vllm:|megatron_)",
-		server(): "^(varve|process)_",
+	for _, c := range []struct {
+		board   *board
+		metrics string
+	}{
+		{fleet(), "^varve:"},
+		{node(), "^varve:"},
+		{capacity(), "^varve:"},
+		{workloads(), "^(varve:|vllm:|megatron_)"},
+		{server(), "^(varve|process)_"},
 	} {
+		b := c.board
 		d, err := b.Build()
 		require.NoError(t, err)
 		require.Equal(t, "varve", *d.Templating.List[0].Current.Value.String, "the UID of the data source")
@@ -53,31 +59,37 @@ func TestPanels(t *testing.T) {
 			widths[p.Panel.GridPos.Y] += p.Panel.GridPos.W
 			for _, target := range p.Panel.Targets {
 				query := target.(prometheus.Dataquery).Expr
-				expr, err := parser.NewParser(parser.Options{}).ParseExpr(literals.Replace(query))
-				require.NoError(t, err, query)
-				require.NotRegexp(t, `/ sum\(\w+\(`+gpu.LedgerRecordedSeconds, query, "restricted credentials cannot read it")
-				parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
-					if a, ok := n.(*parser.AggregateExpr); ok {
-						checkAggregation(t, a)
-					}
-					s, ok := n.(*parser.VectorSelector)
-					if !ok || s.Name == gpu.LedgerRecordedSeconds { // It has no labels.
-						return nil
-					}
-					require.Regexp(t, metrics, s.Name, query)
-					for _, want := range b.matchers {
-						require.True(t, slices.ContainsFunc(s.LabelMatchers, func(m *labels.Matcher) bool {
-							return m.String() == want
-						}), "%s lacks %s", s, want)
-					}
-					return nil
-				})
+				checkQuery(t, b, query, c.metrics)
 			}
 		}
 		for y, width := range widths {
 			require.EqualValues(t, 24, width, "%s at %d", b.name, y)
 		}
 	}
+}
+
+// checkQuery checks that each selector has the board's filter, and a name that matches the pattern metrics.
+func checkQuery(t *testing.T, b *board, query, metrics string) {
+	literals := strings.NewReplacer("$__rate_interval", "1m", "$__interval", "1m", "$__range", "1h", "$price", "1")
+	expr, err := parser.NewParser(parser.Options{}).ParseExpr(literals.Replace(query))
+	require.NoError(t, err, query)
+	require.NotRegexp(t, `/ sum\(\w+\(`+gpu.LedgerRecordedSeconds, query, "restricted credentials cannot read it")
+	parser.Inspect(expr, func(n parser.Node, _ []parser.Node) error {
+		if a, ok := n.(*parser.AggregateExpr); ok {
+			checkAggregation(t, a)
+		}
+		s, ok := n.(*parser.VectorSelector)
+		if !ok || s.Name == gpu.LedgerRecordedSeconds { // It has no labels.
+			return nil
+		}
+		require.Regexp(t, metrics, s.Name, query)
+		for _, want := range b.matchers {
+			require.True(t, slices.ContainsFunc(s.LabelMatchers, func(m *labels.Matcher) bool {
+				return m.String() == want
+			}), "%s lacks %s", s, want)
+		}
+		return nil
+	})
 }
 
 func TestAnnotations(t *testing.T) {

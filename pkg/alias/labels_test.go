@@ -31,6 +31,7 @@ func TestSelectors(t *testing.T) {
 		for _, name := range names {
 			stored[name] = pick("", "", "a", "b")
 		}
+
 		var matchers []*labels.Matcher
 		if rng.IntN(2) == 0 {
 			matchers = append(matchers, labels.MustNewMatcher(labels.MatchEqual, "__name__", stored["__name__"]))
@@ -42,18 +43,29 @@ func TestSelectors(t *testing.T) {
 			matchers = append(matchers, m)
 			value := stored[m.Name]
 			if stored["__name__"] != "up" {
-				value = cmp.Or(value, stored[names[i^1]])
+				otherSpelling := names[i^1] // The names of a pair are adjacent.
+				value = cmp.Or(value, stored[otherSpelling])
 			}
 			if !m.Matches(value) {
 				want = 0
 			}
 		}
+
 		got := 0
 		for _, selector := range alias.Selectors(matchers) {
-			if !slices.ContainsFunc(selector, func(m *labels.Matcher) bool { return !m.Matches(stored[m.Name]) }) {
+			if matchesAll(selector, stored) {
 				got++
 			}
 		}
 		require.Equal(t, want, got, "%v on %v", matchers, stored)
 	}
+}
+
+func matchesAll(matchers []*labels.Matcher, stored map[string]string) bool {
+	for _, m := range matchers {
+		if !m.Matches(stored[m.Name]) {
+			return false
+		}
+	}
+	return true
 }

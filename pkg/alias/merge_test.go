@@ -96,7 +96,7 @@ func TestMergeAcrossRename(t *testing.T) {
 
 	// The old series gets a stale marker in the first scrape of the new name, or later if the target is dropped.
 	for _, at := range []int64{hour / 2, hour/2 + 20_000} {
-		withStaleMarker := append(old[:len(old):len(old)], point{at, stale})
+		withStaleMarker := append(slices.Clip(old), point{at, stale})
 		require.Equal(t, all, merge(0, farFuture, source(renamed, 1), source(withStaleMarker, 1e-3)))
 		require.Equal(t, every(0, hour, 1000), merge(0, farFuture, source(withStaleMarker, 1), source(renamed, 1e3)))
 	}
@@ -111,17 +111,22 @@ func TestMergePrefersQueriedName(t *testing.T) {
 	require.Equal(t, slices.Concat(other.within(0, 20*minute-1), queried, other.within(40*minute-15_000, hour)), got)
 
 	// After a longer gap or a stale marker, the alias takes over.
-	queried = append(append(every(0, 10*minute, 1), every(20*minute, 30*minute, 1)...), point{30 * minute, stale})
+	queried = slices.Concat(every(0, 10*minute, 1), every(20*minute, 30*minute, 1), samples{{30 * minute, stale}})
 	got = merge(0, farFuture, source(queried, 1), source(other, 1))
-	want := append(every(0, 10*minute, 1), other.within(10*minute-15_000, 20*minute)...)
-	want = append(append(want, queried.within(20*minute, 30*minute-1)...), other.within(30*minute-15_000, hour)...)
+	want := slices.Concat(
+		every(0, 10*minute, 1),
+		other.within(10*minute-15_000, 20*minute),
+		queried.within(20*minute, 30*minute-1),
+		other.within(30*minute-15_000, hour),
+	)
 	require.Equal(t, want, got)
 }
 
 // The merged series goes stale only when all sources have.
 func TestMergeStaleMarkers(t *testing.T) {
 	down := point{10 * minute, stale}
-	queried, other := append(every(0, 10*minute, 1), down), append(every(0, 10*minute, 2), down)
+	queried := append(every(0, 10*minute, 1), down)
+	other := append(every(0, 10*minute, 2), down)
 	got := merge(0, farFuture, source(queried, 1), source(other, 1))
 	require.Len(t, got, len(queried))
 	require.True(t, value.IsStaleNaN(got[len(got)-1].v))
@@ -129,7 +134,8 @@ func TestMergeStaleMarkers(t *testing.T) {
 
 // An alias must not take over while the next sample of the queried metric may still arrive.
 func TestMergeWaitsForPendingSample(t *testing.T) {
-	queried, other := every(0, 10*minute, 1), every(0, 10*minute+15_001, 2)
+	queried := every(0, 10*minute, 1)
+	other := every(0, 10*minute+15_001, 2)
 	require.Equal(t, queried, merge(0, 10*minute+15_000, source(queried, 1), source(other, 1)))
 	// Five minutes later, that sample is overdue, and the alias's last two samples are used.
 	require.Len(t, merge(0, 15*minute, source(queried, 1), source(other, 1)), len(queried)+2)
@@ -214,7 +220,8 @@ func TestMergeIndependentOfQueryRange(t *testing.T) {
 				c.Samples = c.Samples.(samples).within(from, to)
 				clipped = append(clipped, c)
 			}
-			want, got := fmt.Sprint(full.within(mint, maxt)), fmt.Sprint(merge(mint, now, clipped...).within(mint, maxt))
+			want := fmt.Sprint(full.within(mint, maxt))
+			got := fmt.Sprint(merge(mint, now, clipped...).within(mint, maxt))
 			if got != want {
 				t.Fatalf("between %d and %d ms: got %s, want %s", mint, maxt, got, want)
 			}

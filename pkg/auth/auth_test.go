@@ -23,6 +23,7 @@ import (
 )
 
 // fixture is a guard with a manual clock, in front of a handler that responds with the principal and the tenants.
+// The clock starts at Unix time 2e9, which is 2033-05-18T03:33:20Z.
 type fixture struct {
 	*auth.Guard
 	now    time.Time
@@ -43,6 +44,7 @@ func newFixture(t testing.TB, cfg auth.Config, credentials string) *fixture {
 	return f
 }
 
+// serve sends r with additional headers, given as alternating names and values.
 func (f *fixture) serve(r *http.Request, header ...string) *httptest.ResponseRecorder {
 	for ; len(header) > 0; header = header[2:] {
 		r.Header.Add(header[0], header[1])
@@ -84,22 +86,37 @@ const readA = "tenants: [a], scopes: [read]"
 
 func TestTokens(t *testing.T) {
 	f := newFixture(t, auth.Config{}, entry("x", readA)+entry("old", readA+", expires: 2033-05-18T04:00:00Z"))
-	for header, want := range map[string]string{
-		"Bearer secret-x": "x[a]", "bearer secret-x": "x[a]", basic("x:secret-x"): "x[a]", "Bearer secret-old": "old[a]",
-		"": "401", "Bearer": "401", "Bearer secret-y": "401", "secret-x": "401", "Digest secret-x": "401",
-		basic("old:secret-x"): "401", basic("x:"): "401", basic(":"): "401", "Basic !": "401",
-		fmt.Sprintf("Bearer %x", sha256.Sum256([]byte("secret-x"))): "401",
+	for _, c := range []struct{ name, header, want string }{
+		{"bearer token", "Bearer secret-x", "x[a]"},
+		{"lower-case scheme", "bearer secret-x", "x[a]"},
+		{"basic authentication", basic("x:secret-x"), "x[a]"},
+		{"about to expire", "Bearer secret-old", "old[a]"},
+		{"no header", "", "401"},
+		{"no token", "Bearer", "401"},
+		{"unknown token", "Bearer secret-y", "401"},
+		{"no scheme", "secret-x", "401"},
+		{"unknown scheme", "Digest secret-x", "401"},
+		{"wrong user", basic("old:secret-x"), "401"},
+		{"no password", basic("x:"), "401"},
+		{"no user or password", basic(":"), "401"},
+		{"invalid base64", "Basic !", "401"},
+		{"hash as token", fmt.Sprintf("Bearer %x", sha256.Sum256([]byte("secret-x"))), "401"},
 	} {
-		require.Equal(t, want, f.get("Authorization", header), header)
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, f.get("Authorization", c.header))
+		})
 	}
+
 	f.now = f.now.Add(time.Hour)
 	require.Equal(t, "401", f.bearer("secret-old"))
 	require.NotContains(t, f.log.String(), "secret-")
 
 	require.Error(t, f.Load([]byte(entry("y", readA)+"- name: z")))
-	require.Equal(t, []string{"x[a]", "401"}, []string{f.bearer("secret-x"), f.bearer("secret-y")})
+	require.Equal(t, "x[a]", f.bearer("secret-x"))
+	require.Equal(t, "401", f.bearer("secret-y"))
 	require.NoError(t, f.Load([]byte(entry("y", readA))))
-	require.Equal(t, []string{"401", "y[a]"}, []string{f.bearer("secret-x"), f.bearer("secret-y")})
+	require.Equal(t, "401", f.bearer("secret-x"))
+	require.Equal(t, "y[a]", f.bearer("secret-y"))
 	require.NoError(t, f.Load([]byte("# None.\n")))
 	require.Equal(t, "401", f.bearer("secret-y"))
 
@@ -124,7 +141,8 @@ func TestTenants(t *testing.T) {
 		require.Equal(t, wants, got, name)
 	}
 	f = newFixture(t, auth.Config{}, file)
-	require.Equal(t, []string{"one[a]", "400"}, []string{f.bearer("secret-one"), f.bearer("secret-all")})
+	require.Equal(t, "one[a]", f.bearer("secret-one"))
+	require.Equal(t, "400", f.bearer("secret-all"))
 }
 
 func TestGateway(t *testing.T) {
@@ -161,18 +179,31 @@ func TestCertificates(t *testing.T) {
 func TestExpiredEntries(t *testing.T) {
 	issuer := authtest.NewIssuer(t)
 	oidc := fmt.Sprintf("oidc: {issuer: %q, audience: varve, claims: {groups: x}}", issuer.URL)
-	for proof, subject := range map[string]string{"certificate: c": "", oidc: ":alice"} {
-		line := func(fields string) string { return fmt.Sprintf("- {%s, %s, %s}\n", fields, readA, proof) }
-		expired := line("name: x, expires: 2020-01-01T00:00:00Z") + line("name: wider")
-		for file, want := range map[string]string{expired: "401", expired + line("name: x"): "x" + subject + "[a]"} {
+	for _, c := range []struct {
+		name, proof string
+		renewed     bool
+		want        string
+	}{
+		{"certificate does not fall back to another name", "certificate: c", false, "401"},
+		{"certificate is renewed", "certificate: c", true, "x[a]"},
+		{"JWT does not fall back to another name", oidc, false, "401"},
+		{"JWT is renewed", oidc, true, "x:alice[a]"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			line := func(fields string) string { return fmt.Sprintf("- {%s, %s, %s}\n", fields, readA, c.proof) }
+			file := line("name: x, expires: 2020-01-01T00:00:00Z") + line("name: wider")
+			if c.renewed {
+				file += line("name: x")
+			}
+
 			r := httptest.NewRequest(http.MethodGet, "/", nil)
 			cert := &x509.Certificate{DNSNames: []string{"c"}, NotAfter: time.Unix(3e9, 0)}
 			r.TLS = &tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{cert}}}
-			if proof == oidc {
+			if c.proof == oidc {
 				r.Header.Set("Authorization", "Bearer "+issuer.Sign(claims{"groups": "x"}))
 			}
-			require.Equal(t, want, outcome(newFixture(t, auth.Config{}, file).serve(r)), file)
-		}
+			require.Equal(t, c.want, outcome(newFixture(t, auth.Config{}, file).serve(r)), file)
+		})
 	}
 }
 
@@ -189,25 +220,27 @@ func TestJWTClaims(t *testing.T) {
 	valid := strings.Split(issuer.Sign(claims{"groups": "x"}), ".")
 	altered := strings.Split(issuer.Sign(claims{"groups": "y"}), ".")
 	encode := func(s string) string { return base64.RawURLEncoding.EncodeToString([]byte(s)) }
-	for name, c := range map[string][2]string{
-		"string claim":     {strings.Join(valid, "."), "x:alice[a]"},
-		"first match":      {issuer.Sign(claims{"groups": []string{"y", "x"}, "aud": []string{"o", "varve"}}), "x:alice[a]"},
-		"second issuer":    {other.Sign(claims{"groups": "z"}), "z:alice[a]"},
-		"no group":         {issuer.Sign(claims{}), "401"},
-		"nested group":     {issuer.Sign(claims{"groups": []any{claims{"x": "x"}}}), "401"},
-		"foreign group":    {other.Sign(claims{"groups": "x"}), "401"},
-		"foreign key":      {other.Sign(claims{"groups": "x", "iss": issuer.URL}), "401"},
-		"unknown issuer":   {issuer.Sign(claims{"groups": "x", "iss": "https://example.com"}), "401"},
-		"other audience":   {issuer.Sign(claims{"groups": "x", "aud": "other"}), "401"},
-		"expired":          {issuer.Sign(claims{"groups": "x", "exp": 2e9 - 100}), "401"},
-		"never expires":    {issuer.Sign(claims{"groups": "x", "exp": nil}), "401"},
-		"not yet valid":    {issuer.Sign(claims{"groups": "x", "nbf": 2e9 + 100}), "401"},
-		"oversized":        {issuer.Sign(claims{"groups": "x", "pad": strings.Repeat("x", 16<<10)}), "401"},
-		"unsigned":         {encode(`{"alg":"none"}`) + "." + valid[1] + ".", "401"},
-		"symmetric":        {encode(`{"alg":"HS256"}`) + "." + valid[1] + "." + valid[2], "401"},
-		"altered contents": {valid[0] + "." + altered[1] + "." + valid[2], "401"},
+	for _, c := range []struct{ name, token, want string }{
+		{"string claim", strings.Join(valid, "."), "x:alice[a]"},
+		{"first match", issuer.Sign(claims{"groups": []string{"y", "x"}, "aud": []string{"o", "varve"}}), "x:alice[a]"},
+		{"second issuer", other.Sign(claims{"groups": "z"}), "z:alice[a]"},
+		{"no group", issuer.Sign(claims{}), "401"},
+		{"nested group", issuer.Sign(claims{"groups": []any{claims{"x": "x"}}}), "401"},
+		{"foreign group", other.Sign(claims{"groups": "x"}), "401"},
+		{"foreign key", other.Sign(claims{"groups": "x", "iss": issuer.URL}), "401"},
+		{"unknown issuer", issuer.Sign(claims{"groups": "x", "iss": "https://example.com"}), "401"},
+		{"other audience", issuer.Sign(claims{"groups": "x", "aud": "other"}), "401"},
+		{"expired", issuer.Sign(claims{"groups": "x", "exp": 2e9 - 100}), "401"},
+		{"never expires", issuer.Sign(claims{"groups": "x", "exp": nil}), "401"},
+		{"not yet valid", issuer.Sign(claims{"groups": "x", "nbf": 2e9 + 100}), "401"},
+		{"oversized", issuer.Sign(claims{"groups": "x", "pad": strings.Repeat("x", 16<<10)}), "401"},
+		{"unsigned", encode(`{"alg":"none"}`) + "." + valid[1] + ".", "401"},
+		{"symmetric", encode(`{"alg":"HS256"}`) + "." + valid[1] + "." + valid[2], "401"},
+		{"altered contents", valid[0] + "." + altered[1] + "." + valid[2], "401"},
 	} {
-		require.Equal(t, c[1], f.bearer(c[0]), name)
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, f.bearer(c.token))
+		})
 	}
 
 	expiring := issuer.Sign(claims{"groups": "x", "exp": 2e9 - 50}) // Within the allowance for clock skew.
@@ -221,7 +254,10 @@ func TestJWTClaims(t *testing.T) {
 func TestJWTKeys(t *testing.T) {
 	issuer, forger := authtest.NewIssuer(t), authtest.NewIssuer(t)
 	f := newFixture(t, auth.Config{}, oidcEntry("x", issuer.URL))
-	after := func(d time.Duration, token string) string { f.now = f.now.Add(d); return f.bearer(token) }
+	after := func(d time.Duration, token string) string {
+		f.now = f.now.Add(d)
+		return f.bearer(token)
+	}
 	first := issuer.Sign(claims{"groups": "x"})
 	issuer.Down.Store(true)
 	require.Equal(t, "503", after(0, first))
@@ -229,6 +265,7 @@ func TestJWTKeys(t *testing.T) {
 	require.Equal(t, "x:alice[a]", after(10*time.Second, first))
 
 	forged := forger.Sign(claims{"groups": "x", "iss": issuer.URL})
+	// Fetches are 10 s apart, so only the 100th request causes one.
 	for range 99 {
 		require.Equal(t, "503", after(time.Second/10, forged), "the key may be newer than the last fetch")
 	}
@@ -247,41 +284,46 @@ func TestJWTKeys(t *testing.T) {
 
 func TestInvalidCredentials(t *testing.T) {
 	const secret = "varve_MARKER"
-	for content, want := range map[string]string{
-		"  token: " + secret:                         "line 5: unknown key",
-		"  token_sha256:" + secret:                   "line ",
-		"  token_sha256: " + secret:                  `line 2: credential "y": token_sha256 must be`,
-		"  expires: " + secret:                       "invalid",
-		"":                                           "exactly one of",
-		"  certificate: c\n  token_sha256: a":        "exactly one of",
-		"  matchers:":                                "line 5: value is missing",
-		"  matchers: ''":                             "line 5: value is missing",
-		"  matchers: '{}'":                           "matchers: the selector is empty",
-		`  matchers: '{__tenant_id__!="b"}'`:         "not a stored label",
-		"  matchers: '{a=}'":                         "matchers: ",
-		`  matchers: {a="b"}`:                        "line 5: ",
-		"  certificate: c\n-":                        "value is missing",
-		"  certificate: c\n---\n- name: z":           "after the first YAML document",
-		"  oidc: {issuer: 'https://i', audience: v}": "claims are required",
-		"  oidc: {issuer: 'http://i', audience: v, claims: {a: b}}":          "must use https",
-		fmt.Sprintf("  token_sha256: %x", sha256.Sum256(nil)):                "token_sha256 must be",
-		fmt.Sprintf("  token_sha256: %x", sha256.Sum256([]byte("secret-x"))): `"x" has the same token`,
+	for _, c := range []struct{ name, content, want string }{
+		{"token key", "  token: " + secret, "line 5: unknown key"},
+		{"missing space", "  token_sha256:" + secret, "line "},
+		{"token as hash", "  token_sha256: " + secret, `line 2: credential "y": token_sha256 must be`},
+		{"token as time", "  expires: " + secret, "invalid"},
+		{"no proof", "", "exactly one of"},
+		{"two proofs", "  certificate: c\n  token_sha256: a", "exactly one of"},
+		{"null matchers", "  matchers:", "line 5: value is missing"},
+		{"blank matchers", "  matchers: ''", "line 5: value is missing"},
+		{"empty selector", "  matchers: '{}'", "matchers: the selector is empty"},
+		{"tenant matcher", `  matchers: '{__tenant_id__!="b"}'`, "not a stored label"},
+		{"invalid selector", "  matchers: '{a=}'", "matchers: "},
+		{"unquoted selector", `  matchers: {a="b"}`, "line 5: "},
+		{"empty entry", "  certificate: c\n-", "value is missing"},
+		{"two documents", "  certificate: c\n---\n- name: z", "after the first YAML document"},
+		{"no claims", "  oidc: {issuer: 'https://i', audience: v}", "claims are required"},
+		{"plaintext issuer", "  oidc: {issuer: 'http://i', audience: v, claims: {a: b}}", "must use https"},
+		{"empty token", fmt.Sprintf("  token_sha256: %x", sha256.Sum256(nil)), "token_sha256 must be"},
+		{"duplicate token", fmt.Sprintf("  token_sha256: %x", sha256.Sum256([]byte("secret-x"))), `"x" has the same token`},
 	} {
-		err := auth.ValidateCredentials([]byte(entry("x", readA) + "- name: y\n  tenants: [a]\n  scopes: [read]\n" + content))
-		require.ErrorContains(t, err, want, content)
-		require.NotContains(t, err.Error(), "varve_", content)
+		t.Run(c.name, func(t *testing.T) {
+			file := entry("x", readA) + "- name: y\n  tenants: [a]\n  scopes: [read]\n" + c.content
+			err := auth.ValidateCredentials([]byte(file))
+			require.ErrorContains(t, err, c.want)
+			require.NotContains(t, err.Error(), "varve_")
+		})
 	}
-	for fields, want := range map[string]string{
-		"tenants: [a]":                                     "are required",
-		"scopes: [read]":                                   "are required",
-		"tenants: [../a], scopes: [read]":                  "invalid character",
-		"tenants: [a], scopes: [root]":                     `unknown scope "root"`,
-		"tenants: [a], scopes: [metrics]":                  "reveals all tenants",
-		"tenants: [a], scopes: [read, admin], matchers: m": "only the read scope",
-		"tenants: [a], scopes: [read, rules], matchers: m": "only the read scope",
-		"tenants: [a], scopes: [write], matchers: m":       "only the read scope",
+	for _, c := range []struct{ name, fields, want string }{
+		{"no scopes", "tenants: [a]", "are required"},
+		{"no tenants", "scopes: [read]", "are required"},
+		{"invalid tenant", "tenants: [../a], scopes: [read]", "invalid character"},
+		{"unknown scope", "tenants: [a], scopes: [root]", `unknown scope "root"`},
+		{"metrics of one tenant", "tenants: [a], scopes: [metrics]", "reveals all tenants"},
+		{"admin with matchers", "tenants: [a], scopes: [read, admin], matchers: m", "only the read scope"},
+		{"rules with matchers", "tenants: [a], scopes: [read, rules], matchers: m", "only the read scope"},
+		{"write with matchers", "tenants: [a], scopes: [write], matchers: m", "only the read scope"},
 	} {
-		require.ErrorContains(t, auth.ValidateCredentials([]byte(entry("x", fields))), want, fields)
+		t.Run(c.name, func(t *testing.T) {
+			require.ErrorContains(t, auth.ValidateCredentials([]byte(entry("x", c.fields))), c.want)
+		})
 	}
 	require.ErrorContains(t, auth.ValidateCredentials([]byte("\n")), "empty")
 }
@@ -314,7 +356,8 @@ func TestOrigins(t *testing.T) {
 		{"OPTIONS", stranger, "cross-site", "204", ""},
 	} {
 		w := f.serve(httptest.NewRequest(c.method, "/", nil), "Origin", c.origin, "Sec-Fetch-Site", c.site)
-		require.Equal(t, []string{c.want, c.allowed}, []string{outcome(w), w.Header().Get("Access-Control-Allow-Origin")}, c)
+		require.Equal(t, c.want, outcome(w), c)
+		require.Equal(t, c.allowed, w.Header().Get("Access-Control-Allow-Origin"), c)
 	}
 }
 

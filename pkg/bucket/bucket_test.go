@@ -16,15 +16,17 @@ import (
 )
 
 func TestOpenInvalidConfig(t *testing.T) {
-	for name, c := range map[string]struct{ input, want string }{
-		"unknown key":          {"type: S3\nnonsense: 1\n", "line 2: unknown key"},
-		"unknown type":         {"type: TAPE\n", "FILESYSTEM, S3, GCS or AZURE"},
-		"missing directory":    {"type: FILESYSTEM\nconfig: {}\n", "config.directory is missing"},
-		"unknown provider key": {"type: S3\nconfig: {bukket: x}\n", "line 2: unknown key"},
-		"invalid YAML":         {"type: [", "parse bucket configuration"},
+	for _, c := range []struct{ name, input, want string }{
+		{"unknown key", "type: S3\nnonsense: 1\n", "line 2: unknown key"},
+		{"unknown type", "type: TAPE\n", "FILESYSTEM, S3, GCS or AZURE"},
+		{"missing directory", "type: FILESYSTEM\nconfig: {}\n", "config.directory is missing"},
+		{"unknown provider key", "type: S3\nconfig: {bukket: x}\n", "line 2: unknown key"},
+		{"invalid YAML", "type: [", "parse bucket configuration"},
 	} {
-		_, err := Open(context.Background(), []byte(c.input))
-		require.ErrorContains(t, err, c.want, name)
+		t.Run(c.name, func(t *testing.T) {
+			_, err := Open(context.Background(), []byte(c.input))
+			require.ErrorContains(t, err, c.want)
+		})
 	}
 }
 
@@ -49,9 +51,9 @@ func TestFilesystemUploadIsAtomic(t *testing.T) {
 	failing := io.MultiReader(bytes.NewReader([]byte("ne")), iotest.ErrReader(errors.New("read failed")))
 	require.Error(t, b.Upload(ctx, "t/meta.json", failing))
 	require.ErrorIs(t, b.Upload(canceled, "t/meta.json", bytes.NewReader([]byte("new"))), context.Canceled)
-	var names []string
-	collect := func(name string) error { names = append(names, name); return nil }
-	require.NoError(t, b.Iter(ctx, "", collect, objstore.WithRecursiveIter()))
+
+	names, err := List(ctx, b, "", objstore.WithRecursiveIter())
+	require.NoError(t, err)
 	require.Equal(t, []string{"t/meta.json"}, names)
 	r, err := b.Get(ctx, "t/meta.json")
 	require.NoError(t, err)
@@ -63,15 +65,17 @@ func TestFilesystemUploadIsAtomic(t *testing.T) {
 
 func TestParseMeta(t *testing.T) {
 	const id = `"ulid":"01M8QZJTK005Y8BMEEQS211AA4"`
-	for name, input := range map[string]string{
-		"empty":               ``,
-		"invalid JSON":        `{`,
-		"no ulid":             `{"version":1}`,
-		"unsupported version": `{` + id + `,"version":2}`,
-		"inverted time range": `{` + id + `,"version":1,"minTime":2,"maxTime":1}`,
+	for _, c := range []struct{ name, input string }{
+		{"empty", ``},
+		{"invalid JSON", `{`},
+		{"no ulid", `{"version":1}`},
+		{"unsupported version", `{` + id + `,"version":2}`},
+		{"inverted time range", `{` + id + `,"version":1,"minTime":2,"maxTime":1}`},
 	} {
-		_, err := ParseMeta([]byte(input))
-		require.Error(t, err, name)
+		t.Run(c.name, func(t *testing.T) {
+			_, err := ParseMeta([]byte(c.input))
+			require.Error(t, err)
+		})
 	}
 	const thanos = `"thanos":{"downsample":{"resolution":300000}}`
 	m, err := ParseMeta([]byte(`{` + id + `,"version":1,"minTime":1,"maxTime":2,` + thanos + `}`))

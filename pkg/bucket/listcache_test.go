@@ -50,8 +50,9 @@ func (b *hookedBucket) Upload(ctx context.Context, name string, r io.Reader, _ .
 	return b.Bucket.Upload(ctx, name, r)
 }
 
-func listNames(ctx context.Context, t *testing.T, bkt objstore.Bucket) (names []string) {
-	require.NoError(t, bkt.Iter(ctx, testDir, func(name string) error { names = append(names, name); return nil }))
+func listNames(ctx context.Context, t *testing.T, bkt objstore.Bucket) []string {
+	names, err := List(ctx, bkt, testDir)
+	require.NoError(t, err)
 	return names
 }
 
@@ -65,8 +66,11 @@ func warmUp(t *testing.T, bkt objstore.Bucket) {
 // Whatever the timing of writes and listings, a cached listing must equal the bucket's own.
 func TestCachedListingsShowCompletedWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ctx, rng, mem := t.Context(), rand.New(rand.NewPCG(1, 2)), objstore.NewInMemBucket()
-		raw, listings := &hookedBucket{Bucket: mem}, 0
+		ctx := t.Context()
+		rng := rand.New(rand.NewPCG(1, 2))
+		mem := objstore.NewInMemBucket()
+		raw := &hookedBucket{Bucket: mem}
+		listings := 0
 		clients := []objstore.Bucket{CacheListings(raw), CacheListings(raw), CacheListings(raw)}
 		pause := func() { time.Sleep(time.Duration(rng.ExpFloat64() * float64(markInterval))) }
 		check := func() {
@@ -82,7 +86,9 @@ func TestCachedListingsShowCompletedWrites(t *testing.T) {
 		}
 		for range 5000 {
 			pause()
-			switch c, name := clients[rng.IntN(3)], fmt.Sprint(testDir, rng.IntN(20)); rng.IntN(20) {
+			c := clients[rng.IntN(3)]
+			name := fmt.Sprint(testDir, rng.IntN(20))
+			switch rng.IntN(20) {
 			case 0:
 				require.NoError(t, c.Upload(ctx, name, strings.NewReader("")))
 			case 1:
@@ -110,7 +116,8 @@ func TestListCacheFaults(t *testing.T) {
 				if written {
 					return errors.New("crashed")
 				}
-				if written = name == testDir+"x"; written {
+				if name == testDir+"x" {
+					written = true
 					listNames(t.Context(), t, f.reader)
 					time.Sleep(markInterval)
 					listNames(t.Context(), t, f.reader)
@@ -123,7 +130,8 @@ func TestListCacheFaults(t *testing.T) {
 		"marker is throttled": func(t *testing.T, f fixture) {
 			n := 0
 			f.raw.beforeUpload = func(string) error {
-				if n++; n <= 3 {
+				n++
+				if n <= 3 {
 					return &googleapi.Error{Code: http.StatusTooManyRequests}
 				}
 				return nil
@@ -169,10 +177,13 @@ func TestListCacheFaults(t *testing.T) {
 			require.Empty(t, listNames(t.Context(), t, f.reader), "a missing object must not be listed again")
 		},
 		"a pass reads the marker once and sees its own writes": func(t *testing.T, f fixture) {
-			ctx, lists, gets := WithPass(t.Context()), f.raw.lists, f.raw.gets
+			ctx := WithPass(t.Context())
+			lists := f.raw.lists
+			gets := f.raw.gets
 			listNames(ctx, t, f.reader)
 			listNames(ctx, t, f.reader)
-			require.Equal(t, []int{lists, gets + 1}, []int{f.raw.lists, f.raw.gets})
+			require.Equal(t, lists, f.raw.lists)
+			require.Equal(t, gets+1, f.raw.gets)
 			require.NoError(t, put(f.reader))
 			require.Len(t, listNames(ctx, t, f.reader), 1)
 		},
@@ -180,7 +191,7 @@ func TestListCacheFaults(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				raw := &hookedBucket{Bucket: objstore.NewInMemBucket()}
-				f := fixture{raw, CacheListings(raw), CacheListings(raw)}
+				f := fixture{raw: raw, reader: CacheListings(raw), writer: CacheListings(raw)}
 				warmUp(t, f.reader)
 				test(t, f)
 			})

@@ -12,7 +12,8 @@ import (
 )
 
 func TestResumeTruncatedResponses(t *testing.T) {
-	s, ctx := blocktest.NewS3(t), t.Context()
+	s := blocktest.NewS3(t)
+	ctx := t.Context()
 	content := strings.Repeat("0123456789", 10_000)
 	require.NoError(t, s.Upload(ctx, "t/object", strings.NewReader(content)))
 	read := func(r io.ReadCloser, err error) (string, error) {
@@ -21,6 +22,7 @@ func TestResumeTruncatedResponses(t *testing.T) {
 		got, err := io.ReadAll(r)
 		return string(got), err
 	}
+	// A read resumes up to three times.
 	for truncations := range 4 {
 		s.TruncateResponses("t/object", truncations)
 		got, err := read(s.Get(ctx, "t/object"))

@@ -23,7 +23,7 @@ import (
 // content is an object that is also a valid listing for S3 and Azure.
 const content = "<R><Contents><Key>a</Key></Contents><Blobs><Blob><Name>a</Name><Properties/></Blob></Blobs></R>"
 
-// pausingReader pauses before each few bytes but the first ones.
+// pausingReader returns at most 16 bytes at a time, and pauses before every read but the first.
 type pausingReader struct {
 	io.Reader
 	pause   func()
@@ -57,8 +57,16 @@ func (pause pausingServer) RoundTrip(req *http.Request) (*http.Response, error) 
 	default:
 		pause()
 	}
-	status := map[string]int{"s3 DELETE": 204, "a.azure DELETE": 202, "a.azure PUT": 201}
-	resp.StatusCode = max(resp.StatusCode, status[req.URL.Host+" "+req.Method])
+
+	// Each provider expects its own status for success.
+	switch req.URL.Host + " " + req.Method {
+	case "s3 DELETE":
+		resp.StatusCode = http.StatusNoContent
+	case "a.azure DELETE":
+		resp.StatusCode = http.StatusAccepted
+	case "a.azure PUT":
+		resp.StatusCode = http.StatusCreated
+	}
 	return resp, err
 }
 

@@ -24,7 +24,9 @@ func TestBudget(t *testing.T) {
 		require.Equal(t, series.Limited, series.KindOf(err))
 		require.ErrorContains(t, err, "more than 2MiB (--query.max-memory)")
 	}
-	require.Equal(t, []int64{1 << 20, 1 << 20, 2 << 20}, []int64{pool.Used(), b.Used(), b.Peak()})
+	require.EqualValues(t, 1<<20, pool.Used())
+	require.EqualValues(t, 1<<20, b.Used())
+	require.EqualValues(t, 2<<20, b.Peak())
 
 	b.Close()
 	require.NoError(t, b.Reserve(100))
@@ -44,14 +46,18 @@ func TestScope(t *testing.T) {
 	b := FromContext(inner)
 	require.NoError(t, b.Reserve(80))
 	require.ErrorIs(t, b.Reserve(11), ErrExceeded)
-	require.Equal(t, []int64{90, 90, 90}, []int64{pool.Used(), b.Used(), b.Peak()})
+	require.EqualValues(t, 90, pool.Used())
+	require.EqualValues(t, 90, b.Used())
+	require.EqualValues(t, 90, b.Peak())
 
 	endInner(30)
 	b.Release(80) // A goroutine may outlive the scope.
 	require.NoError(t, b.Reserve(5))
 	require.EqualValues(t, 40, pool.Used())
 	endOuter(0)
-	require.Equal(t, []int64{10, 10, 90}, []int64{pool.Used(), query.Used(), query.Peak()})
+	require.EqualValues(t, 10, pool.Used())
+	require.EqualValues(t, 10, query.Used())
+	require.EqualValues(t, 90, query.Peak())
 
 	b.Preempt()
 	require.ErrorIs(t, Preempted(ctx), ErrExceeded)
@@ -74,7 +80,7 @@ func TestPool(t *testing.T) {
 	require.ErrorIs(t, err, ErrExceeded)
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 
-	// Small queries may overdraw the pool, but not without bound.
+	// Small queries may overdraw the pool, but not without bound: here, 5 bytes each and 125 in total.
 	require.Error(t, pool.NewBudget(800).Reserve(6))
 	for range 25 {
 		require.NoError(t, pool.NewBudget(800).Reserve(5))
@@ -104,7 +110,10 @@ func TestDrain(t *testing.T) {
 			synctest.Wait()
 			return result
 		}
-		short, long, large := run(100, time.Second), run(0, time.Hour), run(101, time.Second)
+		// A query is large if it holds more than a sixteenth of the pool, which is 100 bytes.
+		short := run(100, time.Second)
+		long := run(0, time.Hour)
+		large := run(101, time.Second)
 		var late <-chan error
 		pool.Drain(true, func() {
 			late = run(500, time.Second)
@@ -133,7 +142,10 @@ func TestDrainHoldsBackReadsOnlyAfterQueries(t *testing.T) {
 			return err
 		}
 		result := make(chan error, 1)
-		time.AfterFunc(time.Second, func() { result <- read(); query.Close() })
+		time.AfterFunc(time.Second, func() {
+			result <- read()
+			query.Close()
+		})
 		pool.Drain(false, func() { require.ErrorIs(t, read(), context.DeadlineExceeded) })
 		require.NoError(t, <-result)
 		require.NoError(t, Preempted(ctx))
@@ -145,7 +157,10 @@ func TestDrainIgnoresSuspendedQueries(t *testing.T) {
 		pool := NewPool(1000)
 		ctx, b, _ := pool.Admit(t.Context(), 1000)
 		defer b.Close()
-		require.NoError(t, b.Suspend(ctx, func() error { pool.Drain(true, func() {}); return nil }))
+		require.NoError(t, b.Suspend(ctx, func() error {
+			pool.Drain(true, func() {})
+			return nil
+		}))
 		require.NoError(t, Preempted(ctx))
 		pool.Drain(true, func() {})
 		require.Error(t, Preempted(ctx))
@@ -161,7 +176,8 @@ func TestSetLimit(t *testing.T) {
 	require.Error(t, b.Reserve(1001))
 	require.NoError(t, b.Reserve(1000))
 	b.Release(700)
-	require.Equal(t, []int64{1000, 300}, []int64{pool.ResetPeak(), pool.ResetPeak()})
+	require.EqualValues(t, 1000, pool.ResetPeak())
+	require.EqualValues(t, 300, pool.ResetPeak())
 }
 
 func TestTenants(t *testing.T) {
@@ -172,7 +188,10 @@ func TestTenants(t *testing.T) {
 		return b.Reserve(bytes)
 	}
 	pool.Limits = func(name string) *tenant.Limits {
-		return &tenant.Limits{MaxQueryMemory: map[string]int64{"b": 100}[name]}
+		if name == "b" {
+			return &tenant.Limits{MaxQueryMemory: 100}
+		}
+		return &tenant.Limits{}
 	}
 	require.Equal(t, series.Limited, series.KindOf(reserve(101, "a", "b")))
 	require.NoError(t, reserve(100, "a", "b"))

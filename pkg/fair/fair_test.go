@@ -27,10 +27,10 @@ func TestQuota(t *testing.T) {
 	flood := q.Open(id("a/x"))
 	require.Equal(t, 80, takeAll(flood, 80), "a client that is alone gets everything")
 	neighbor := q.Open(id("a/y"))
-	require.Equal(t, 10, takeAll(neighbor, 80))
+	require.Equal(t, 10, takeAll(neighbor, 80), "another principal may overdraw by an eighth")
 	require.Zero(t, takeAll(q.Open(id("a/z")), 80), "more principals give a tenant no more")
 	other := q.Open(id("b"))
-	require.Equal(t, 10, takeAll(other, 80))
+	require.Equal(t, 10, takeAll(other, 80), "another tenant may overdraw by a second eighth")
 
 	// What the flood releases goes to the others, up to their shares.
 	flood.Add(-20)
@@ -76,7 +76,8 @@ func TestGate(t *testing.T) {
 	request := func(client string, n int) (slots []*Slot, granted int) {
 		for range n {
 			s := g.Request(id(client))
-			if slots = append(slots, s); s.Granted() {
+			slots = append(slots, s)
+			if s.Granted() {
 				granted++
 			}
 		}
@@ -112,9 +113,18 @@ func TestSeveralTenantsAreEachCharged(t *testing.T) {
 	require.Equal(t, 10, takeAll(q.Open(id("other")), 80))
 	require.EqualValues(t, 90, q.Open(id("fleet")).TenantUsed())
 
-	g := NewGate(10, func(tenant string) int { return map[string]int{"b": 1}[tenant] })
-	first, second, third := g.Request(id("a|b")), g.Request(id("a|b")), g.Request(id("b"))
-	require.Equal(t, []bool{true, false, false}, []bool{first.Granted(), second.Granted(), third.Granted()})
+	g := NewGate(10, func(tenant string) int {
+		if tenant == "b" {
+			return 1
+		}
+		return 0
+	})
+	first := g.Request(id("a|b"))
+	second := g.Request(id("a|b"))
+	third := g.Request(id("b"))
+	require.True(t, first.Granted())
+	require.False(t, second.Granted())
+	require.False(t, third.Granted())
 	first.Release()
 	require.NotEqual(t, second.Granted(), third.Granted())
 }

@@ -13,13 +13,19 @@ type object struct {
 }
 
 func TestRoundTrip(t *testing.T) {
-	for want, in := range map[string]object{`{"format":1}`: {}, `{"format":1,"n":7}`: {7}} {
-		data, err := format.Marshal(in)
+	for _, c := range []struct {
+		in   object
+		want string
+	}{
+		{object{}, `{"format":1}`},
+		{object{N: 7}, `{"format":1,"n":7}`},
+	} {
+		data, err := format.Marshal(c.in)
 		require.NoError(t, err)
-		require.Equal(t, want, string(data))
+		require.Equal(t, c.want, string(data))
 		var out object
 		require.NoError(t, format.Unmarshal(data, &out))
-		require.Equal(t, in, out)
+		require.Equal(t, c.in, out)
 	}
 	_, err := format.Marshal([]object{})
 	require.ErrorContains(t, err, "not encoded as a JSON object")

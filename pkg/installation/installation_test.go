@@ -43,6 +43,7 @@ func start(t *testing.T, cfg installation.Config, bkt *bucket.Client) error {
 	return newGuard(t, cfg, bkt).Admit(t.Context(), installation.Peers{Searched: true, TimedOut: true})
 }
 
+// codeOf returns the takeover code that a refusal offers.
 func codeOf(t *testing.T, err error) string {
 	t.Helper()
 	require.ErrorIs(t, err, installation.ErrRefused)
@@ -51,7 +52,10 @@ func codeOf(t *testing.T, err error) string {
 }
 
 func TestTakeOverWorksOnce(t *testing.T) {
-	bkt, old, successor, stranger := newBucket(t), newSingle(t), newSingle(t), newSingle(t)
+	bkt := newBucket(t)
+	old := newSingle(t)
+	successor := newSingle(t)
+	stranger := newSingle(t)
 	require.NoError(t, start(t, old, bkt))
 	successor.TakeOver = codeOf(t, start(t, successor, bkt))
 	require.NoError(t, start(t, successor, bkt))
@@ -70,7 +74,11 @@ func TestTakeOverWorksOnce(t *testing.T) {
 }
 
 func TestBackup(t *testing.T) {
-	ctx, live, backup, other, cfg := t.Context(), newBucket(t), newBucket(t), newBucket(t), newSingle(t)
+	ctx := t.Context()
+	live := newBucket(t)
+	backup := newBucket(t)
+	other := newBucket(t)
+	cfg := newSingle(t)
 	require.NoError(t, installation.MarkBackup(ctx, live, backup), "before the first server")
 	require.NoError(t, start(t, cfg, live))
 	require.NoError(t, start(t, newSingle(t), other))
@@ -83,9 +91,11 @@ func TestBackup(t *testing.T) {
 }
 
 func TestMembersFoundOneInstallation(t *testing.T) {
-	ctx, bkt := t.Context(), newBucket(t)
+	ctx := t.Context()
+	bkt := newBucket(t)
 	require.ErrorIs(t, start(t, installation.Config{Dir: t.TempDir()}, bkt), installation.ErrWaiting, "no ingester")
-	guards, errs := make([]*installation.Guard, 5), make([]error, 5)
+	guards := make([]*installation.Guard, 5)
+	errs := make([]error, 5)
 	var wg sync.WaitGroup
 	for i := range guards {
 		guards[i] = newGuard(t, installation.Config{Dir: t.TempDir(), Ingester: true}, bkt)
@@ -105,7 +115,10 @@ func TestMembersFoundOneInstallation(t *testing.T) {
 
 // A process that has started during an outage has not been able to check its bucket.
 func TestGate(t *testing.T) {
-	ctx, right, wrong, cfg := t.Context(), newBucket(t), newBucket(t), newSingle(t)
+	ctx := t.Context()
+	right := newBucket(t)
+	wrong := newBucket(t)
+	cfg := newSingle(t)
 	require.NoError(t, start(t, cfg, right))
 	require.NoError(t, bucket.WriteObject(ctx, newGuard(t, cfg, right).Gate(), "x", nil))
 
@@ -120,7 +133,8 @@ func TestGate(t *testing.T) {
 }
 
 func TestReclaimedBucketStaysWithSingleProcess(t *testing.T) {
-	cfg, restored := newSingle(t), newBucket(t)
+	cfg := newSingle(t)
+	restored := newBucket(t)
 	require.NoError(t, start(t, cfg, newBucket(t)))
 	require.NoError(t, installation.Reclaim(t.Context(), cfg, restored))
 	require.ErrorContains(t, start(t, installation.Config{Dir: cfg.Dir}, restored), "belongs to a single process")
@@ -128,7 +142,9 @@ func TestReclaimedBucketStaysWithSingleProcess(t *testing.T) {
 }
 
 func TestReclaimSpendsTheCode(t *testing.T) {
-	ctx, bkt, cfg := t.Context(), newBucket(t), newSingle(t)
+	ctx := t.Context()
+	bkt := newBucket(t)
+	cfg := newSingle(t)
 	require.NoError(t, start(t, cfg, bkt))
 	require.NoError(t, bkt.Delete(ctx, installation.Object))
 	cfg.TakeOver = codeOf(t, installation.Compare(ctx, cfg, bkt))
@@ -145,17 +161,28 @@ type running struct {
 	outdated bool
 }
 
-func (r *running) stop() error { r.cancel(); return <-r.done }
+func (r *running) stop() error {
+	r.cancel()
+	return <-r.done
+}
 
-// run retries the admission like a server, and returns how long that took. The test must be in a bubble.
+// run retries the admission like a server, and returns how long that took. The test must be in a
+// synctest bubble.
 func run(t *testing.T, cfg installation.Config, bkt *bucket.Client) (*running, time.Duration, error) {
-	cfg.Place, cfg.HeartbeatInterval = cmp.Or(cfg.Place, cfg.Dir), 30*time.Second
-	g, r, begin := newGuard(t, cfg, bkt), &running{done: make(chan error, 1)}, time.Now()
-	g.OnOutdated = func(context.Context, objstore.Bucket) error { r.outdated = true; return nil }
+	cfg.Place = cmp.Or(cfg.Place, cfg.Dir)
+	cfg.HeartbeatInterval = 30 * time.Second
+	g := newGuard(t, cfg, bkt)
+	r := &running{done: make(chan error, 1)}
+	begin := time.Now()
+	g.OnOutdated = func(context.Context, objstore.Bucket) error {
+		r.outdated = true
+		return nil
+	}
 	admit := func() error { return g.Admit(t.Context(), installation.Peers{Searched: true}) }
 	err := admit()
-	for ; errors.Is(err, installation.ErrMayBeCopy); err = admit() {
+	for errors.Is(err, installation.ErrMayBeCopy) {
 		time.Sleep(time.Second)
+		err = admit()
 	}
 	if err != nil {
 		return nil, time.Since(begin), err
@@ -177,7 +204,8 @@ func copyDisk(t *testing.T, cfg installation.Config) installation.Config {
 func TestCopiedDisk(t *testing.T) {
 	for _, single := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
-			bkt, cfg := &bucket.Client{Bucket: objstore.NewInMemBucket()}, newSingle(t)
+			bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}
+			cfg := newSingle(t)
 			cfg.Single = single
 			mustRun := func(cfg installation.Config, wait time.Duration, outdated bool) *running {
 				t.Helper()
@@ -194,6 +222,7 @@ func TestCopiedDisk(t *testing.T) {
 				require.ErrorContains(t, err, "another copy")
 			}
 
+			t.Log("copies are refused while the original runs, whether it was stopped (cold) or running (hot) when copied")
 			require.NoError(t, mustRun(cfg, 0, false).stop())
 			cold := copyDisk(t, cfg)
 			original := mustRun(cfg, 0, false)
@@ -209,6 +238,7 @@ func TestCopiedDisk(t *testing.T) {
 			t.Log("a directory that was shut down moves without a wait")
 			cfg = copyDisk(t, cfg)
 			moved := mustRun(cfg, 0, false)
+			// Simulate a crash by keeping the disk and the bucket as they were before the shutdown.
 			crashed := copyDisk(t, cfg)
 			crashed.Place = cfg.Dir
 			stored := bkt.Bucket.(*objstore.InMemBucket).Objects()
@@ -225,7 +255,7 @@ func TestCopiedDisk(t *testing.T) {
 			require.NoError(t, mustRun(crashed, 0, false).stop())
 
 			t.Log("an old copy takes the place of a lost disk")
-			require.NoError(t, mustRun(hot, 90*time.Second, true).stop())
+			require.NoError(t, mustRun(hot, 90*time.Second, true).stop()) // Three heartbeat intervals.
 			require.NoError(t, mustRun(hot, 0, false).stop())
 		})
 	}
@@ -234,7 +264,8 @@ func TestCopiedDisk(t *testing.T) {
 // Two copies that cannot be told apart at startup do not both keep running.
 func TestOneOfTwoEqualDisksStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		bkt, cfg := &bucket.Client{Bucket: objstore.NewInMemBucket()}, newSingle(t)
+		bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}
+		cfg := newSingle(t)
 		cfg.Place = "same"
 		first, _, err := run(t, cfg, bkt)
 		require.NoError(t, err)
@@ -285,7 +316,9 @@ func admitAndRelease(t *testing.T, cfg installation.Config, bkt *bucket.Client) 
 }
 
 func TestTakeOverWithNewDisksShutsOutOldOnes(t *testing.T) {
-	ctx, bkt, backup := t.Context(), newBucket(t), newBucket(t)
+	ctx := t.Context()
+	bkt := newBucket(t)
+	backup := newBucket(t)
 	a, peersOfA := startCluster(t, bkt)
 	querier := installation.Config{Dir: t.TempDir()}
 	require.NoError(t, newGuard(t, querier, bkt).Admit(ctx, peersOfA))

@@ -10,23 +10,36 @@ import (
 
 func TestHitRateOfCycleFallsGradually(t *testing.T) {
 	const capacity, rounds = 1000, 20
-	for keys, want := range map[int]float64{capacity: 0.95, capacity * 11 / 10: 0.6, capacity * 5 / 4: 0.35} {
-		c, hits := lru.New[int, int](10*capacity), 0
-		for i := range rounds * keys {
-			if value, ok := c.Get(i % keys); ok {
-				require.Equal(t, i%keys, value)
-				hits++
-			} else {
-				c.Put(i%keys, i%keys, 10)
+	for _, tc := range []struct {
+		name       string
+		keys       int
+		minHitRate float64
+	}{
+		{"fits", capacity, 0.95}, // Only the first round misses.
+		{"a tenth too large", capacity * 11 / 10, 0.6},
+		{"a quarter too large", capacity * 5 / 4, 0.35},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			c := lru.New[int, int](10 * capacity)
+			hits := 0
+			for i := range rounds * tc.keys {
+				key := i % tc.keys
+				if value, ok := c.Get(key); ok {
+					require.Equal(t, key, value)
+					hits++
+				} else {
+					c.Put(key, key, 10)
+				}
 			}
-		}
-		require.EqualValues(t, 10*capacity, c.Bytes())
-		require.GreaterOrEqual(t, float64(hits)/float64(rounds*keys), want, "%d keys", keys)
+			require.EqualValues(t, 10*capacity, c.Bytes())
+			require.GreaterOrEqual(t, float64(hits)/float64(rounds*tc.keys), tc.minHitRate)
+		})
 	}
 }
 
 func TestEntryInUseOutlivesScan(t *testing.T) {
-	c, misses := lru.New[int, int](100), 0
+	c := lru.New[int, int](100)
+	misses := 0
 	for i := range 20_000 {
 		c.Put(i, i, 1)
 		if _, ok := c.Get(-1); !ok {

@@ -81,16 +81,17 @@ func TestHandshake(t *testing.T) {
 	named := member
 	named.ServerName = "varve.internal"
 	nameOnly := ca.member("varve.internal")
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name           string
 		server, client TLS
 		encrypted      bool
 	}{
-		"plaintext":                    {TLS{}, TLS{}, false},
-		"mTLS with IP address":         {member, ca.member(), true},
-		"mTLS with shared server name": {named, named, true},
-		"mTLS ignores client names":    {member, nameOnly, true},
+		{"plaintext", TLS{}, TLS{}, false},
+		{"mTLS with IP address", member, ca.member(), true},
+		{"mTLS with shared server name", named, named, true},
+		{"mTLS ignores client names", member, nameOnly, true},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			serial, err := probe(t, c.client, serve(t, c.server))
 			require.NoError(t, err)
 			require.Equal(t, c.encrypted, serial != "")
@@ -107,19 +108,20 @@ func TestHandshakeErrors(t *testing.T) {
 	ca.issue(expired, -time.Hour)
 	misnamed := member
 	misnamed.ServerName = "other.internal"
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name           string
 		server, client TLS
 		want           []string
 	}{
-		"untrusted client":           {member, trusting, []string{"unknown certificate authority"}},
-		"expired client certificate": {member, expired, []string{"expired certificate"}},
-		"plaintext client":           {member, TLS{}, nil},
-		"untrusted server":           {untrusted, member, []string{"signed by unknown authority", "127.0.0.1"}},
-		"server name mismatch":       {member, misnamed, []string{"valid for varve.internal, not other.internal"}},
-		"expired server certificate": {expired, member, []string{"has expired"}},
-		"plaintext server":           {TLS{}, member, []string{"does not look like a TLS handshake"}},
+		{"untrusted client", member, trusting, []string{"unknown certificate authority"}},
+		{"expired client certificate", member, expired, []string{"expired certificate"}},
+		{"plaintext client", member, TLS{}, nil},
+		{"untrusted server", untrusted, member, []string{"signed by unknown authority", "127.0.0.1"}},
+		{"server name mismatch", member, misnamed, []string{"valid for varve.internal, not other.internal"}},
+		{"expired server certificate", expired, member, []string{"has expired"}},
+		{"plaintext server", TLS{}, member, []string{"does not look like a TLS handshake"}},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			address := serve(t, c.server)
 			for range 5 { // repeat to catch a race between the alert and the close
 				_, err := probe(t, c.client, address)
@@ -244,7 +246,10 @@ func TestRenewalWithoutRestart(t *testing.T) {
 		return err != nil && strings.Contains(err.Error(), "unknown authority")
 	})
 	newcomer.CAFile = client.CAFile
-	eventually(t, func() bool { _, err := probe(t, newcomer, address); return err == nil })
+	eventually(t, func() bool {
+		_, err := probe(t, newcomer, address)
+		return err == nil
+	})
 	_, err = probe(t, client, address)
 	require.NoError(t, err)
 	next.issue(server, time.Hour)
@@ -309,42 +314,46 @@ func TestValidate(t *testing.T) {
 	caPEM := encode("CERTIFICATE", ca.cert.Raw)
 	cert, key := good.CertFile, good.KeyFile
 	twoCAs := file("two.pem", caPEM, []byte("# a comment\n"), caPEM)
-	emptyCA, truncatedCA := file("empty.pem", []byte("not PEM")), file("cut.pem", caPEM, caPEM[:100])
+	emptyCA := file("empty.pem", []byte("not PEM"))
+	truncatedCA := file("cut.pem", caPEM, caPEM[:100])
 	malformedCA := file("junk.pem", encode("CERTIFICATE", []byte("junk")))
 	files := func(cert, key, ca string) TLS { return TLS{CertFile: cert, KeyFile: key, CAFile: ca} }
 	incomplete := []string{"needs a certificate, a key and a CA"}
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name string
 		tls  TLS
 		want []string // nil if valid
 	}{
-		"plaintext":           {TLS{}, nil},
-		"mutual TLS":          {good, nil},
-		"several CAs":         {files(cert, key, twoCAs), nil},
-		"no CA":               {files(cert, key, ""), incomplete},
-		"no key":              {files(cert, "", ca.file), incomplete},
-		"no certificate":      {files("", key, ca.file), incomplete},
-		"only a server name":  {TLS{ServerName: "varve"}, incomplete},
-		"missing certificate": {files("/no.crt", key, ca.file), []string{"load TLS certificate", "open /no.crt"}},
-		"missing key":         {files(cert, "/no.key", ca.file), []string{"load TLS certificate", "open /no.key"}},
-		"mismatched key":      {files(cert, other.KeyFile, ca.file), []string{other.KeyFile, "does not match"}},
-		"missing CA file":     {files(cert, key, "/no.pem"), []string{"read TLS CA file", "/no.pem"}},
-		"empty CA file":       {files(cert, key, emptyCA), []string{"empty.pem", "no certificates found"}},
-		"key in CA file":      {files(cert, key, key), []string{key, "PRIVATE KEY"}},
-		"truncated CA file":   {files(cert, key, truncatedCA), []string{"cut.pem", "after certificate 1"}},
-		"malformed CA":        {files(cert, key, malformedCA), []string{"junk.pem", "certificate 1"}},
+		{"plaintext", TLS{}, nil},
+		{"mutual TLS", good, nil},
+		{"several CAs", files(cert, key, twoCAs), nil},
+		{"no CA", files(cert, key, ""), incomplete},
+		{"no key", files(cert, "", ca.file), incomplete},
+		{"no certificate", files("", key, ca.file), incomplete},
+		{"only a server name", TLS{ServerName: "varve"}, incomplete},
+		{"missing certificate", files("/no.crt", key, ca.file), []string{"load TLS certificate", "open /no.crt"}},
+		{"missing key", files(cert, "/no.key", ca.file), []string{"load TLS certificate", "open /no.key"}},
+		{"mismatched key", files(cert, other.KeyFile, ca.file), []string{other.KeyFile, "does not match"}},
+		{"missing CA file", files(cert, key, "/no.pem"), []string{"read TLS CA file", "/no.pem"}},
+		{"empty CA file", files(cert, key, emptyCA), []string{"empty.pem", "no certificates found"}},
+		{"key in CA file", files(cert, key, key), []string{key, "PRIVATE KEY"}},
+		{"truncated CA file", files(cert, key, truncatedCA), []string{"cut.pem", "after certificate 1"}},
+		{"malformed CA", files(cert, key, malformedCA), []string{"junk.pem", "certificate 1"}},
 	} {
-		err := c.tls.Validate()
-		if c.want == nil {
-			require.NoError(t, err, name)
-			continue
-		}
-		for _, want := range c.want {
-			require.ErrorContains(t, err, want, name)
-		}
-		_, err = ServerOptions(c.tls)
-		require.Error(t, err, name)
-		_, err = DialOptions(c.tls)
-		require.Error(t, err, name)
+		t.Run(c.name, func(t *testing.T) {
+			err := c.tls.Validate()
+			if c.want == nil {
+				require.NoError(t, err)
+				return
+			}
+			for _, want := range c.want {
+				require.ErrorContains(t, err, want)
+			}
+			_, err = ServerOptions(c.tls)
+			require.Error(t, err)
+			_, err = DialOptions(c.tls)
+			require.Error(t, err)
+		})
 	}
 }
 
@@ -360,7 +369,9 @@ func copyFiles(t *testing.T, to string, from ...string) {
 
 func eventually(t *testing.T, ok func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(time.Minute); !ok(); time.Sleep(100 * time.Millisecond) {
+	deadline := time.Now().Add(time.Minute)
+	for !ok() {
 		require.True(t, time.Now().Before(deadline), "condition not met within a minute")
+		time.Sleep(100 * time.Millisecond)
 	}
 }

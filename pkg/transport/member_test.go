@@ -25,7 +25,10 @@ func TestMemberIdentityCheck(t *testing.T) {
 	healthpb.RegisterHealthServer(server, health.NewServer())
 	done := make(chan error, 1)
 	go func() { done <- server.Serve(l) }()
-	defer func() { server.Stop(); require.NoError(t, <-done) }()
+	defer func() {
+		server.Stop()
+		require.NoError(t, <-done)
+	}()
 
 	probe := func(options ...grpc.DialOption) (unary, stream error) {
 		conn, err := grpc.NewClient(l.Addr().String(), append(options, dialOpts...)...)

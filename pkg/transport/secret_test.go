@@ -40,7 +40,7 @@ func TestParseSecret(t *testing.T) {
 		_, err := ParseSecret([]byte(text))
 		require.ErrorContains(t, err, want)
 		for word := range strings.FieldsSeq(text) {
-			if len(word) > 6 {
+			if len(word) > 6 { // A shorter word could be in the message by chance.
 				require.NotContains(t, err.Error(), word)
 			}
 		}
@@ -67,7 +67,9 @@ func TestSecretHandshake(t *testing.T) {
 		address := serve(t, server)
 		for j, client := range append(rotation, TLS{}, own) {
 			serial, err := probe(t, client, address)
-			if j < len(rotation) && max(i-j, j-i) <= 1 {
+			usesSecret := j < len(rotation)
+			stepsApart := max(i-j, j-i)
+			if usesSecret && stepsApart <= 1 {
 				require.NoError(t, err, "steps %d and %d of a rotation", i, j)
 				require.NotEmpty(t, serial)
 			} else {
