@@ -108,6 +108,7 @@ func (e *Engine) NewRangeQuery(
 	if err != nil {
 		return nil, err
 	}
+
 	k := key{query: strings.Clone(text), step: step, lookback: e.opts.LookbackDelta} // text may be part of a large form
 	if opts != nil && opts.LookbackDelta() > 0 {
 		k.lookback = opts.LookbackDelta()
@@ -115,6 +116,7 @@ func (e *Engine) NewRangeQuery(
 	if opts != nil && opts.UseStartTimestamps() != nil {
 		k.startTimestamps = strconv.FormatBool(*opts.UseStartTimestamps())
 	}
+
 	var reach steps.Reach
 	scope, ok := e.opts.Source.Scope(ctx)
 	if ok {
@@ -124,8 +126,10 @@ func (e *Engine) NewRangeQuery(
 		e.requests.WithLabelValues(resultUncacheable).Inc()
 		return whole, nil
 	}
+
 	r := steps.NewRange(start, end, step)
-	k.scope, k.phase = scope, (r.Start%r.Step+r.Step)%r.Step
+	k.scope = scope
+	k.phase = (r.Start%r.Step + r.Step) % r.Step // Not negative, even if Start is.
 	q := &query{Query: whole, engine: e, data: data, opts: opts, key: k, steps: r, reach: reach, end: end}
 	q.canceled, q.cancel = context.WithCancel(context.Background())
 	return q, nil

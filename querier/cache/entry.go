@@ -19,7 +19,7 @@ import (
 type key struct {
 	scope, query    string
 	step, lookback  time.Duration
-	phase           int64  // of the steps, in ms
+	phase           int64  // the timestamp of any step modulo the step, in ms
 	startTimestamps string // empty for the default
 }
 
@@ -45,7 +45,8 @@ type note struct {
 // within returns the part of n that is in r.
 func (n note) within(r plan.Steps) (_ note, ok bool) {
 	common, ok := intersect(n.steps, r)
-	return note{common, n.annos, n.exact && common == n.steps}, ok
+	isWhole := common == n.steps
+	return note{steps: common, annos: n.annos, exact: n.exact && isWhole}, ok
 }
 
 // intersect returns the steps that a and b, which must have the same step and phase, have in common.
@@ -70,7 +71,9 @@ func newEntry(r plan.Steps, v versions.Hours, m promql.Matrix, notes []note, max
 	if steps.ResultBytes(m) > maxBytes {
 		return nil
 	}
-	e.matrix, e.labels = make(promql.Matrix, len(m)), make([]series.LabelBytes, len(m))
+
+	e.matrix = make(promql.Matrix, len(m))
+	e.labels = make([]series.LabelBytes, len(m))
 	var buf []byte
 	for i, s := range m {
 		buf = series.AppendLabels(buf[:0], s.Metric)
@@ -83,6 +86,7 @@ func newEntry(r plan.Steps, v versions.Hours, m promql.Matrix, notes []note, max
 		}
 		e.bytes += seriesBytes + pointBytes*int64(cap(e.matrix[i].Floats)+cap(e.matrix[i].Histograms))
 	}
+
 	for _, n := range notes {
 		if n, ok := n.within(r); ok && len(n.annos) > 0 {
 			e.notes = append(e.notes, n)
@@ -99,7 +103,8 @@ func newEntry(r plan.Steps, v versions.Hours, m promql.Matrix, notes []note, max
 
 // result returns the entry's series. The caller must not modify their points.
 func (e *entry) result() promql.Matrix {
-	m, builder := slices.Clone(e.matrix), labels.NewScratchBuilder(16)
+	m := slices.Clone(e.matrix)
+	builder := labels.NewScratchBuilder(16)
 	for i := range m {
 		m[i].Metric = e.labels[i].Labels(&builder)
 	}
@@ -115,7 +120,8 @@ func (e *Engine) get(k key, r plan.Steps) (best *entry) {
 	most := 0
 	for _, candidate := range entries {
 		if common, ok := intersect(candidate.steps, r); ok && common.Len() > most {
-			best, most = candidate, common.Len()
+			best = candidate
+			most = common.Len()
 		}
 	}
 	return best
@@ -127,12 +133,20 @@ func (e *Engine) replace(k key, r plan.Steps, added ...*entry) {
 	old, _ := e.entries.Get(k)
 	overlaps := func(o *entry) bool { return o.steps.Start <= r.End && r.Start <= o.steps.End }
 	entries := append(added, slices.DeleteFunc(slices.Clone(old), overlaps)...)
-	bytes, n := keyBytes+int64(len(k.scope)+len(k.query)), 0
+	bytes := keyBytes + int64(len(k.scope)+len(k.query))
 	if bytes > e.opts.MaxBytes/maxEntryDivisor {
 		return
 	}
-	for ; n < min(len(entries), maxEntriesPerKey) && bytes+entries[n].bytes <= e.opts.MaxBytes; n++ {
-		bytes += entries[n].bytes
+
+	// Keep as many of the newest entries as fit.
+	n := 0
+	for _, candidate := range entries {
+		if n == maxEntriesPerKey || bytes+candidate.bytes > e.opts.MaxBytes {
+			break
+		}
+		bytes += candidate.bytes
+		n++
 	}
-	e.evictions.Add(float64(e.entries.Put(k, slices.Clone(entries[:n]), bytes)))
+	evicted := e.entries.Put(k, slices.Clone(entries[:n]), bytes)
+	e.evictions.Add(float64(evicted))
 }

@@ -24,6 +24,10 @@ import (
 
 // query is a range query that can be evaluated in pieces.
 //
+// A step is settled once its result no longer depends on the current time; see reads. Only settled steps are cached. A
+// query takes the runs of steps from the cache whose samples still have the same versions, evaluates each remaining
+// run as a piece, and joins the results.
+//
 // Samples between two steps can cause annotations, such as the one for aliases, even if neither step uses them. That
 // time belongs to the later step, so a piece is evaluated from the step before its first if there are such gaps.
 type query struct {
@@ -72,6 +76,7 @@ func (q *query) Exec(ctx context.Context) *promql.Result {
 		q.engine.requests.WithLabelValues(bypass).Inc()
 		return q.Query.Exec(ctx)
 	}
+
 	piecesCtx, endScope := budget.Scope(ctx)
 	result := q.evaluateInPieces(piecesCtx, settled, current)
 	q.pieces = nil
@@ -93,20 +98,23 @@ func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, curren
 		cached, err = q.complete(ctx, old, cached)
 	case q.reach.Summaries: // Keep the annotations of the middle apart from those of the steps that soon change.
 		cached = nil
-		err = q.evaluate(ctx, append(q.cutStart(settled), subtract([]plan.Steps{q.steps}, settled)...)...)
+		runs := append(q.cutStart(settled), q.stepsOutside(settled)...)
+		err = q.evaluate(ctx, runs...)
 	default:
 		return nil
 	}
 	if err != nil {
 		return &promql.Result{Err: err}
 	}
+
 	if listed, err := q.engine.opts.Source.ListVersion(ctx); err != nil || listed != q.listed {
 		return nil // The pieces may have read different versions of the catalog.
 	}
 	if hasAnnotation(q.notes, describesRange) {
-		q.engine.replace(q.key, settled)
+		q.engine.replace(q.key, settled) // Drop the entry, or the next query would try it in vain too.
 		return nil
 	}
+
 	m, err := join(ctx, old, cached, q.pieces)
 	if err != nil { // The result may still fit in the budget if it need not be copied.
 		return nil
@@ -123,11 +131,18 @@ func (q *query) evaluateWhole(ctx context.Context, settled plan.Steps, current v
 	q.count(ctx, 0)
 	result := q.Query.Exec(ctx)
 	if m, err := result.Matrix(); err == nil {
-		q.store(settled, current, m, []note{{q.steps, steps.MergeAnnotations(result.Warnings), true}})
+		whole := note{steps: q.steps, annos: steps.MergeAnnotations(result.Warnings), exact: true}
+		q.store(settled, current, m, []note{whole})
 	}
 	return result
 }
 
+// stepsOutside returns the runs of the query's steps that are in none of the given runs.
+func (q *query) stepsOutside(runs ...plan.Steps) []plan.Steps {
+	return subtract([]plan.Steps{q.steps}, runs...)
+}
+
+// count records the use of the cache in the query's statistics and in the metrics.
 func (q *query) count(ctx context.Context, cachedSteps int) {
 	stats := querystats.FromContext(ctx)
 	stats.Steps.Add(int64(q.steps.Len()))
@@ -170,6 +185,7 @@ func (q *query) currentVersions(ctx context.Context) (settled plan.Steps, curren
 	if n == 0 {
 		return settled, current, resultUncacheable
 	}
+
 	settled = q.steps.Slice(0, n)
 	mint, _, _ := q.reads(settled.Start)
 	_, maxt, _ := q.reads(settled.End)
@@ -177,13 +193,16 @@ func (q *query) currentVersions(ctx context.Context) (settled plan.Steps, curren
 	source := q.engine.opts.Source
 	var err error
 	q.listed, err = source.ListVersion(ctx)
-	switch {
-	case !ok:
-		bypass = resultUncacheable
-	case err != nil || source.AddVersions(ctx, current) != nil:
-		bypass = resultUnverified
+	if !ok {
+		return settled, current, resultUncacheable
 	}
-	return settled, current, bypass
+	if err != nil {
+		return settled, current, resultUnverified
+	}
+	if err := source.AddVersions(ctx, current); err != nil {
+		return settled, current, resultUnverified
+	}
+	return settled, current, ""
 }
 
 // validRuns returns the settled steps that e, which may be nil, has computed from the current versions.
@@ -195,6 +214,7 @@ func (q *query) validRuns(e *entry, settled plan.Steps, current versions.Hours) 
 	if common.Start > settled.Start { // The entry has not seen the time before its first step.
 		common.Start += q.overlap()
 	}
+
 	var lastMint, lastMaxt int64
 	valid := false
 	for t := common.Start; t <= common.End; t += common.Step {
@@ -202,11 +222,12 @@ func (q *query) validRuns(e *entry, settled plan.Steps, current versions.Hours) 
 			valid = slices.Equal(e.versions.Within(mint, maxt), current.Within(mint, maxt))
 			lastMint, lastMaxt = mint, maxt
 		}
-		switch n := len(runs); {
-		case !valid:
-		case n > 0 && runs[n-1].End == t-common.Step:
+		if !valid {
+			continue
+		}
+		if n := len(runs); n > 0 && runs[n-1].End == t-common.Step {
 			runs[n-1].End = t
-		default:
+		} else {
 			runs = append(runs, plan.Steps{Start: t, End: t, Step: common.Step})
 		}
 	}
@@ -230,7 +251,7 @@ func worthUsing(cached []plan.Steps, all plan.Steps) bool {
 // Annotations belong to a run of steps, and Prometheus does not tell which of them caused one. That does not matter if
 // the whole run is used, or if other steps of the query have the same annotation, as is usual.
 func (q *query) complete(ctx context.Context, e *entry, cached []plan.Steps) ([]plan.Steps, error) {
-	if err := q.evaluate(ctx, subtract([]plan.Steps{q.steps}, cached...)...); err != nil {
+	if err := q.evaluate(ctx, q.stepsOutside(cached...)...); err != nil {
 		return nil, err
 	}
 	notes := notesWithin(e, cached)
@@ -240,11 +261,12 @@ func (q *query) complete(ctx context.Context, e *entry, cached []plan.Steps) ([]
 			continue
 		}
 		// Notes overlap by a step, which may have been evaluated already.
-		doubtful := subtract([]plan.Steps{n.steps}, subtract([]plan.Steps{q.steps}, cached...)...)
+		doubtful := subtract([]plan.Steps{n.steps}, q.stepsOutside(cached...)...)
 		if len(doubtful) == 0 {
 			continue
 		}
-		if err := q.evaluate(ctx, append(q.cutStart(doubtful[0]), doubtful[1:]...)...); err != nil {
+		runs := append(q.cutStart(doubtful[0]), doubtful[1:]...)
+		if err := q.evaluate(ctx, runs...); err != nil {
 			return nil, err
 		}
 		cached = subtract(cached, n.steps)
@@ -266,7 +288,8 @@ func (q *query) cutStart(r plan.Steps) []plan.Steps {
 func isConfirmed(annos annotations.Annotations, cached, evaluated []note) bool {
 	for text, anno := range annos {
 		has := func(n note) bool { return n.exact && n.annos[text] != nil }
-		if steps.IsSummary(anno) || (!slices.ContainsFunc(cached, has) && !slices.ContainsFunc(evaluated, has)) {
+		occursElsewhere := slices.ContainsFunc(cached, has) || slices.ContainsFunc(evaluated, has)
+		if steps.IsSummary(anno) || !occursElsewhere {
 			return false
 		}
 	}
@@ -292,8 +315,8 @@ func (q *query) evaluate(ctx context.Context, runs ...plan.Steps) error {
 		if err != nil {
 			return err
 		}
-		q.pieces = append(q.pieces, piece{r, steps.Trim(m, r)})
-		q.notes = append(q.notes, note{extended, result.Warnings, true})
+		q.pieces = append(q.pieces, piece{steps: r, matrix: steps.Trim(m, r)})
+		q.notes = append(q.notes, note{steps: extended, annos: result.Warnings, exact: true})
 	}
 	return nil
 }
@@ -305,7 +328,7 @@ func join(ctx context.Context, e *entry, cached []plan.Steps, pieces []piece) (p
 		all = e.result()
 	}
 	for _, r := range cached {
-		pieces = append(pieces, piece{r, steps.Trim(all, r)})
+		pieces = append(pieces, piece{steps: r, matrix: steps.Trim(all, r)})
 	}
 	slices.SortFunc(pieces, func(a, b piece) int { return cmp.Compare(a.steps.Start, b.steps.Start) })
 	matrices := make([]promql.Matrix, len(pieces))
@@ -361,11 +384,12 @@ func subtract(runs []plan.Steps, holes ...plan.Steps) []plan.Steps {
 		var rest []plan.Steps
 		for _, r := range runs {
 			before := plan.Steps{Start: r.Start, End: min(r.End, hole.Start-r.Step), Step: r.Step}
+			if before.Start <= before.End {
+				rest = append(rest, before)
+			}
 			after := plan.Steps{Start: max(r.Start, hole.End+r.Step), End: r.End, Step: r.Step}
-			for _, part := range []plan.Steps{before, after} {
-				if part.Start <= part.End {
-					rest = append(rest, part)
-				}
+			if after.Start <= after.End {
+				rest = append(rest, after)
 			}
 		}
 		runs = rest

@@ -18,6 +18,10 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
+// An aggregation keeps a cell for each group and step: the running state of a sum, a count or an extreme. Each part of
+// the input stream fills cells of its own, which are merged at the end, and only then turned into results. If a query
+// is split between queriers, the cells themselves are sent and merged; see shard.go.
+
 // aggregate evaluates an aggregation. param is nil if it has no scalar parameter.
 func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
 	e := n.Expr.(*parser.AggregateExpr)
@@ -35,12 +39,23 @@ func (n *node) aggregate(param scalar, in stream.Stream) (value, error) {
 
 // isValidParameter reports whether an aggregation's parameter causes neither an error nor an annotation.
 func isValidParameter(op parser.ItemType, param scalar) bool {
-	invalid := func(k float64) bool { return !(math.Abs(k) < 1<<62) }
+	isValid := isValidK
 	if op == parser.QUANTILE {
-		invalid = func(q float64) bool { return !(q >= 0 && q <= 1) }
+		isValid = isValidQuantile
 	}
-	return !slices.ContainsFunc(param, invalid)
+	for _, v := range param {
+		if !isValid(v) {
+			return false
+		}
+	}
+	return true
 }
+
+// isValidK reports whether the k of topk, bottomk or limitk safely converts to an int64. NaN does not.
+func isValidK(k float64) bool { return math.Abs(k) < 1<<62 }
+
+// isValidQuantile reports whether q is in [0, 1]. NaN is not.
+func isValidQuantile(q float64) bool { return q >= 0 && q <= 1 }
 
 // reducer aggregates each group into one series.
 type reducer interface {
@@ -55,6 +70,7 @@ type reduction[C any] struct {
 	// addAll is like add for the values of one cell, whose state it can keep in registers.
 	addAll func(c *C, values []float64)
 	merge  func(dst, src *C)
+	// result returns false if the cell is empty.
 	result func(c *C, step int) (float64, bool)
 }
 
@@ -63,21 +79,28 @@ func newReducer(op parser.ItemType, param scalar) reducer {
 	switch op {
 	case parser.SUM, parser.AVG:
 		s := summation{mean: op == parser.AVG}
-		return reduction[sum]{s.add, s.addAll, s.merge, s.result}
+		return reduction[sum]{add: s.add, addAll: s.addAll, merge: s.merge, result: s.result}
 	case parser.COUNT, parser.GROUP:
 		return count(op == parser.GROUP)
 	case parser.MIN, parser.MAX:
 		e := extremum{isMax: op == parser.MAX}
-		return reduction[extreme]{e.add, e.addAll, e.merge, e.result}
+		return reduction[extreme]{add: e.add, addAll: e.addAll, merge: e.merge, result: e.result}
 	case parser.QUANTILE:
 		return quantile(param)
 	}
-	return reduction[moments]{addMoments, (*moments).addAll, (*moments).merge, func(c *moments, _ int) (float64, bool) {
+	return deviation(op)
+}
+
+// deviation returns the reducer of stddev or stdvar.
+func deviation(op parser.ItemType) reducer {
+	result := func(c *moments, _ int) (float64, bool) {
+		variance := c.squares / c.n
 		if op == parser.STDDEV {
-			return math.Sqrt(c.squares / c.n), c.n > 0
+			return math.Sqrt(variance), c.n > 0
 		}
-		return c.squares / c.n, c.n > 0
-	}}
+		return variance, c.n > 0
+	}
+	return reduction[moments]{add: addMoments, addAll: (*moments).addAll, merge: (*moments).merge, result: result}
 }
 
 // onStream implements reducer.
@@ -89,35 +112,44 @@ func (r reduction[C]) onStream(n *node, in stream.Stream, by grouping) (value, e
 		in = unranked(in)
 	}
 	steps := n.Steps.Len()
-	groups, err := groupBy(n, in, by, func(w *window[C], s *stream.Series, m *meter) {
+	add := func(w *window[C], s *stream.Series, m *meter) {
 		w.cover(s.Points, steps, m)
 		m.bytes += r.add(w.cells, w.first, s.Points)
-	}, mergeWindows(r.merge))
+	}
+	groups, err := groupBy(n, in, by, add, mergeWindows(r.merge))
+	if err != nil {
+		return value{}, err
+	}
+
 	list := sortedGroups(groups)
-	return value{Stream: generated(by.schema(in.Schema), len(list), func(i int, out *stream.Series) {
+	fill := func(i int, out *stream.Series) {
 		g := list[i]
-		list[i] = nil
+		list[i] = nil // The group can be garbage collected once it has been returned.
 		g.identify(out)
 		for k := range g.state.cells {
+			step := g.state.first + k
+			cell := &g.state.cells[k]
 			if n.partial {
-				out.Points = appendState(out.Points, g.state.first+k, &g.state.cells[k])
-			} else if v, ok := r.result(&g.state.cells[k], g.state.first+k); ok {
-				out.Points = append(out.Points, stream.Point{Step: g.state.first + k, V: v})
+				out.Points = appendState(out.Points, step, cell)
+			} else if v, ok := r.result(cell, step); ok {
+				out.Points = append(out.Points, stream.Point{Step: step, V: v})
 			}
 		}
-	}, n.releaser())}, err
+	}
+	return value{Stream: generated(by.schema(in.Schema), len(list), fill, n.releaser())}, nil
 }
 
 // sum is a compensated sum of n values.
 type sum struct {
-	sum, comp float64
-	n         int32
-	scaled    bool // by overflowScale; only for a mean
+	sum    float64
+	comp   float64 // the accumulated rounding error of sum
+	n      int32
+	scaled bool // by overflowScale; only for a mean
 }
 
 // twoSum returns a+b and its rounding error, which is NaN on overflow. This is Knuth's algorithm. It gives the same
 // result as kahansum.Inc, without branches.
-func twoSum(a, b float64) (total, err float64) {
+func twoSum(a, b float64) (total, roundoff float64) {
 	total = a + b
 	rounded := total - a
 	return total, (a - (total - rounded)) + (b - rounded)
@@ -130,10 +162,13 @@ type summation struct{ mean bool }
 func (s summation) add(cells []sum, first int, points []stream.Point) int {
 	for _, p := range points {
 		c := &cells[p.Step-first]
-		if total, err := twoSum(c.sum, p.V); !c.scaled && !math.IsNaN(err) {
-			c.sum, c.comp = total, c.comp+err
+		total, roundoff := twoSum(c.sum, p.V)
+		if !c.scaled && !math.IsNaN(roundoff) {
+			c.sum = total
+			c.comp += roundoff
 			c.n++
 		} else {
+			// The slow path handles overflow, infinities and NaN.
 			s.merge(c, &sum{sum: p.V, n: 1})
 		}
 	}
@@ -143,20 +178,22 @@ func (s summation) add(cells []sum, first int, points []stream.Point) int {
 func (s summation) addAll(c *sum, values []float64) {
 	total, comp := c.sum, c.comp
 	for _, v := range values {
-		var err float64
-		total, err = twoSum(total, v)
-		comp += err
+		var roundoff float64
+		total, roundoff = twoSum(total, v)
+		comp += roundoff
 	}
 	if !c.scaled && !math.IsNaN(comp) {
 		*c = sum{sum: total, comp: comp, n: c.n + int32(len(values))}
 		return
 	}
+	// c is still unchanged. Start over on the slow path, which handles overflow, infinities and NaN.
 	for _, v := range values {
 		s.merge(c, &sum{sum: v, n: 1})
 	}
 }
 
-// merge scales the terms of a mean down instead of overflowing.
+// merge scales the terms of a mean down instead of overflowing: the mean of 1e308 and 1e308 is finite, although their
+// sum is not.
 func (s summation) merge(dst, src *sum) {
 	if s.mean && (dst.scaled || src.scaled || math.IsInf(dst.sum+src.sum, 0)) {
 		dst.scale()
@@ -196,12 +233,13 @@ func (c *sum) scale() {
 // count counts the series of each group. With presence, it returns 1 instead.
 func count(presence bool) reducer {
 	addAll := func(c *int32, values []float64) { *c += int32(len(values)) }
-	return reduction[int32]{addCounts, addAll, mergeCounts, func(c *int32, _ int) (float64, bool) {
+	result := func(c *int32, _ int) (float64, bool) {
 		if presence {
 			return 1, *c > 0
 		}
 		return float64(*c), *c > 0
-	}}
+	}
+	return reduction[int32]{add: addCounts, addAll: addAll, merge: mergeCounts, result: result}
 }
 
 func addCounts(cells []int32, first int, points []stream.Point) int {
@@ -220,8 +258,8 @@ type extreme struct {
 }
 
 func (c *extreme) add(v float64, isMax bool) {
-	if !c.ok || (isMax && v > c.v) || (!isMax && v < c.v) || c.v != c.v {
-		*c = extreme{v, true}
+	if !c.ok || (isMax && v > c.v) || (!isMax && v < c.v) || math.IsNaN(c.v) {
+		*c = extreme{v: v, ok: true}
 	}
 }
 
@@ -279,16 +317,23 @@ func (c *moments) addAll(values []float64) {
 
 // merge uses the pairwise formula of Chan, Golub and LeVeque.
 func (c *moments) merge(o *moments) {
-	if c.n == 0 || o.n == 0 {
-		if c.n == 0 {
-			*c = *o
-		}
+	if c.n == 0 {
+		*c = *o
 		return
 	}
-	n, delta := c.n+o.n, o.mean-c.mean
-	*c = moments{n, c.mean + delta*o.n/n, c.squares + o.squares + delta*delta*c.n*o.n/n}
+	if o.n == 0 {
+		return
+	}
+	n := c.n + o.n
+	delta := o.mean - c.mean
+	*c = moments{
+		n:       n,
+		mean:    c.mean + delta*o.n/n,
+		squares: c.squares + o.squares + delta*delta*c.n*o.n/n,
+	}
 }
 
+// quantile returns the reducer of quantile, whose cells hold all of their values.
 func quantile(q scalar) reducer {
 	add := func(cells [][]float64, first int, points []stream.Point) (bytes int) {
 		for _, p := range points {
@@ -301,23 +346,25 @@ func quantile(q scalar) reducer {
 	}
 	addAll := func(c *[]float64, values []float64) { *c = append(*c, values...) }
 	merge := func(dst, src *[]float64) { addAll(dst, *src) }
-	return reduction[[]float64]{add, addAll, merge, func(c *[]float64, step int) (float64, bool) {
+	result := func(c *[]float64, step int) (float64, bool) {
 		if len(*c) == 0 {
 			return 0, false
 		}
 		return rangefn.Quantile(q.at(step), *c), true
-	}}
+	}
+	return reduction[[]float64]{add: add, addAll: addAll, merge: merge, result: result}
 }
 
 // valueBlock identifies blockSteps consecutive counts of a value. Blocks suit both the values that recur at every step
 // and those that occur only once.
 type valueBlock struct {
-	bits  uint64
-	index int
+	bits  uint64 // of the value
+	index int    // the step divided by blockSteps
 }
 
 const blockSteps = 16
 
+// valueCounts is the state of a group in count_values: how many series have each value at each step.
 type valueCounts map[valueBlock]*[blockSteps]int32
 
 func (c *valueCounts) block(key valueBlock, m *meter) *[blockSteps]int32 {
@@ -327,7 +374,8 @@ func (c *valueCounts) block(key valueBlock, m *meter) *[blockSteps]int32 {
 	counts := (*c)[key]
 	if counts == nil {
 		counts = new([blockSteps]int32)
-		(*c)[key], m.bytes = counts, m.bytes+groupBytes
+		(*c)[key] = counts
+		m.bytes += groupBytes
 	}
 	return counts
 }
@@ -337,10 +385,12 @@ func (c *valueCounts) add(s *stream.Series, m *meter) {
 	var counts *[blockSteps]int32
 	for _, p := range s.Points {
 		if math.IsNaN(p.V) {
-			p.V = math.NaN()
+			p.V = math.NaN() // All NaNs count as one value, whatever their bits.
 		}
-		if key := (valueBlock{math.Float64bits(p.V), p.Step / blockSteps}); counts == nil || key != last {
-			last, counts = key, c.block(key, m)
+		key := valueBlock{bits: math.Float64bits(p.V), index: p.Step / blockSteps}
+		if counts == nil || key != last {
+			last = key
+			counts = c.block(key, m)
 		}
 		counts[p.Step%blockSteps]++
 	}
@@ -348,7 +398,7 @@ func (c *valueCounts) add(s *stream.Series, m *meter) {
 
 func (c *valueCounts) merge(o *valueCounts) {
 	for key, src := range *o {
-		dst := c.block(key, &meter{}) // o has paid for it
+		dst := c.block(key, &meter{}) // The memory was already charged for the block in o.
 		for i := range src {
 			dst[i] += src[i]
 		}
@@ -361,15 +411,24 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 	if !model.UTF8Validation.IsValidLabelName(label) {
 		return value{}, needsEngineError{reason: plan.ReasonParameter}
 	}
-	names := slices.DeleteFunc(slices.Clone(e.Grouping), func(name string) bool { return name == label })
-	with, rest := newGrouping(append(names, label), false), newGrouping(names, false)
+
+	// For count_values by (a) ("v", x), the input is grouped by a, and the result has the labels a and v.
+	names := plan.Subtract(e.Grouping, []string{label})
+	inputBy := newGrouping(names, false)
+	resultBy := newGrouping(append(names, label), false)
 	if e.Without {
-		with, rest = newGrouping(e.Grouping, true), newGrouping(append(names, label), true)
+		inputBy = newGrouping(append(names, label), true)
+		resultBy = newGrouping(e.Grouping, true)
 	}
-	if n.merging || !with.keeps(label) { // The shards have added the label, or the grouping drops it.
-		return count(false).onStream(n, unranked(in), with)
+	if n.merging || !resultBy.keeps(label) { // The shards have added the label, or the grouping drops it.
+		return count(false).onStream(n, unranked(in), resultBy)
 	}
-	groups, err := groupBy(n, in, rest, (*valueCounts).add, (*valueCounts).merge)
+	groups, err := groupBy(n, in, inputBy, (*valueCounts).add, (*valueCounts).merge)
+	if err != nil {
+		return value{}, err
+	}
+
+	// Once a group's blocks are sorted by value and step, each run with the same value is a series of the result.
 	type result struct {
 		*group[valueCounts]
 		blocks []valueBlock
@@ -378,18 +437,20 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 	for _, g := range sortedGroups(groups) {
 		keys := slices.AppendSeq(make([]valueBlock, 0, len(g.state)), maps.Keys(g.state))
 		sortFunc(n, keys, func(a, b valueBlock) int { return cmp.Or(cmp.Compare(a.bits, b.bits), a.index-b.index) })
-		for first, i := 0, 1; i <= len(keys); i++ {
+		first := 0
+		for i := 1; i <= len(keys); i++ {
 			if i == len(keys) || keys[i].bits != keys[first].bits {
-				results = append(results, result{g, keys[first:i]})
+				results = append(results, result{group: g, blocks: keys[first:i]})
 				first = i
 			}
 		}
 	}
+
 	schema := stream.Schema{
-		Has:           func(name string) bool { return name == label || (rest.keeps(name) && in.Has(name)) },
-		MixedMetadata: rest.schema(in.Schema).MixedMetadata || slices.Contains(metadataLabels, label),
+		Has:           func(name string) bool { return name == label || (inputBy.keeps(name) && in.Has(name)) },
+		MixedMetadata: inputBy.schema(in.Schema).MixedMetadata || slices.Contains(metadataLabels, label),
 	}
-	return value{Stream: generated(schema, len(results), func(i int, out *stream.Series) {
+	fill := func(i int, out *stream.Series) {
 		r := results[i]
 		text := strconv.FormatFloat(math.Float64frombits(r.blocks[0].bits), 'f', -1, 64)
 		out.Labels = r.labels.With([]labels.Label{{Name: label, Value: text}})
@@ -400,5 +461,6 @@ func countValues(n *node, in stream.Stream, e *parser.AggregateExpr) (value, err
 				}
 			}
 		}
-	}, n.releaser())}, err
+	}
+	return value{Stream: generated(schema, len(results), fill, n.releaser())}, nil
 }

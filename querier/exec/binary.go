@@ -9,16 +9,17 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-func (n *node) negate(in value) (_ value, err error) {
+func (n *node) negate(in value) (value, error) {
 	if in.scalar != nil {
 		s, err := n.newScalar(func(step int) float64 { return -in.scalar.at(step) })
 		return value{scalar: s}, err
 	}
-	return value{Stream: n.dropMetadata(each(in.Stream, func(s *stream.Series) {
+	negated := each(in.Stream, func(s *stream.Series) {
 		for i := range s.Points {
 			s.Points[i].V = -s.Points[i].V
 		}
-	}))}, nil
+	})
+	return value{Stream: n.dropMetadata(negated)}, nil
 }
 
 // isFilter reports whether an operator returns samples of one operand unchanged, including their metric name.
@@ -33,7 +34,7 @@ func (n *node) binary(left, right value) (value, error) {
 	}
 	var out stream.Stream
 	var err error
-	switch m := e.VectorMatching; {
+	switch {
 	case left.scalar != nil && right.scalar != nil:
 		s, err := n.newScalar(func(step int) float64 {
 			v, _ := plan.Apply(e.Op, true, left.scalar.at(step), right.scalar.at(step))
@@ -44,8 +45,7 @@ func (n *node) binary(left, right value) (value, error) {
 		out = n.withScalar(e, left.Stream, right.scalar, false)
 	case left.scalar != nil:
 		out = n.withScalar(e, right.Stream, left.scalar, true)
-	case left.IDScheme != "" && left.IDScheme == right.IDScheme && !m.On && len(m.MatchingLabels) == 0 &&
-		(m.Card == parser.CardOneToOne || m.Card == parser.CardManyToMany):
+	case canMergeJoin(e.VectorMatching, left.Schema, right.Schema):
 		n.algorithm = "merge join"
 		out = mergeJoin(e, left.Stream, right.Stream)
 	case e.Op.IsSetOperator():
@@ -58,9 +58,18 @@ func (n *node) binary(left, right value) (value, error) {
 	return value{Stream: out}, err
 }
 
+// canMergeJoin reports whether two series of the operands match exactly if their IDs are equal.
+func canMergeJoin(m *parser.VectorMatching, left, right stream.Schema) bool {
+	comparableIDs := left.IDScheme != "" && left.IDScheme == right.IDScheme
+	matchesAllLabels := !m.On && len(m.MatchingLabels) == 0
+	hasGroupModifier := m.Card == parser.CardManyToOne || m.Card == parser.CardOneToMany
+	return comparableIDs && matchesAllLabels && !hasGroupModifier
+}
+
 // withScalar evaluates an operator between a vector and a scalar. swap is set if the scalar is on the left.
 func (n *node) withScalar(e *parser.BinaryExpr, in stream.Stream, operand scalar, swap bool) stream.Stream {
-	op, returnBool := e.Op, e.ReturnBool
+	op := e.Op
+	returnBool := e.ReturnBool
 	filter := isFilter(e)
 	out := each(in, func(s *stream.Series) {
 		kept := s.Points[:0]
@@ -69,16 +78,17 @@ func (n *node) withScalar(e *parser.BinaryExpr, in stream.Stream, operand scalar
 			if swap {
 				a, b = b, a
 			}
-			v, ok := plan.BasicArithmetic(op, a, b)
+			v, ok := plan.BasicArithmetic(op, a, b) // An inlined shortcut for plan.Apply.
 			if !ok {
 				v, ok = plan.Apply(op, returnBool, a, b)
 			}
-			if ok {
-				if !filter {
-					p.V = v
-				}
-				kept = append(kept, p)
+			if !ok {
+				continue
 			}
+			if !filter {
+				p.V = v
+			}
+			kept = append(kept, p)
 		}
 		s.Points = kept
 	})
@@ -105,7 +115,7 @@ func mergeJoin(e *parser.BinaryExpr, left, right stream.Stream) stream.Stream {
 	return out
 }
 
-// merger iterates over one part of a merge join.
+// merger iterates over one part of a merge join. Index 0 of each array is for the left operand, and 1 for the right.
 type merger struct {
 	e    *parser.BinaryExpr
 	next [2]stream.Iterator
@@ -130,12 +140,12 @@ func (j *merger) iterate() (_ *stream.Series, err error) {
 		switch {
 		case left == nil && right == nil:
 			return nil, nil
-		case right == nil || (left != nil && left.ID.Compare(right.ID) < 0):
+		case right == nil || (left != nil && left.ID.Compare(right.ID) < 0): // The left series has no match.
 			j.used[0] = true
 			if op == parser.LOR || op == parser.LUNLESS {
 				out = left
 			}
-		case left == nil || left.ID != right.ID:
+		case left == nil || left.ID != right.ID: // The right series has no match.
 			j.used[1] = true
 			if op == parser.LOR {
 				out = right
@@ -155,23 +165,27 @@ func (j *merger) iterate() (_ *stream.Series, err error) {
 	}
 }
 
-// combine applies an operator other than or to the points of two matching series. It overwrites left.
+// combine applies any operator but "or" to the points of two matching series. It overwrites left.
 func combine(op parser.ItemType, returnBool bool, left, right []stream.Point) []stream.Point {
-	kept, i := left[:0], 0
+	kept := left[:0]
+	i := 0
 	for _, p := range left {
 		for i < len(right) && right[i].Step < p.Step {
 			i++
 		}
-		ok := i < len(right) && right[i].Step == p.Step
+		matched := i < len(right) && right[i].Step == p.Step
+		keep := matched
 		switch {
 		case op == parser.LUNLESS:
-			ok = !ok
-		case ok && op != parser.LAND:
-			if p.V, ok = plan.BasicArithmetic(op, p.V, right[i].V); !ok {
-				p.V, ok = plan.Apply(op, returnBool, p.V, right[i].V)
+			keep = !matched
+		case matched && op != parser.LAND:
+			v, isBasic := plan.BasicArithmetic(op, p.V, right[i].V)
+			if !isBasic {
+				v, keep = plan.Apply(op, returnBool, p.V, right[i].V)
 			}
+			p.V = v
 		}
-		if ok {
+		if keep {
 			kept = append(kept, p)
 		}
 	}
@@ -199,12 +213,18 @@ func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (st
 	if e.Op != parser.LOR {
 		return n.filterBy(by, left, right, e.Op == parser.LAND)
 	}
+
+	// "a or b" is a followed by "b unless a". That reads a twice, so it is held in memory.
 	t, err := n.materialize(left, 0)
 	if err != nil {
 		return stream.Stream{}, err
 	}
 	left = t.stream()
 	right, err = n.filterBy(by, right, t.stream(), false)
+	if err != nil {
+		return stream.Stream{}, err
+	}
+
 	out := stream.Stream{Schema: unionSchema(left.Schema, right.Schema), Parts: max(left.Parts, right.Parts)}
 	out.Open = func(part int) stream.Iterator {
 		var rest []stream.Iterator
@@ -213,27 +233,40 @@ func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (st
 				rest = append(rest, in.Open(i))
 			}
 		}
-		return func() (*stream.Series, error) {
-			for ; len(rest) > 0; rest = rest[1:] {
-				if s, err := rest[0](); s != nil || err != nil {
-					return s, err
-				}
-			}
-			return nil, nil
-		}
+		return concatIterators(rest)
 	}
-	return out, err
+	return out, nil
 }
 
-// filterBy keeps the points of in for which it equals want whether other has a matching one.
-func (n *node) filterBy(by grouping, in, other stream.Stream, want bool) (stream.Stream, error) {
+// concatIterators returns the series of each iterator in turn.
+func concatIterators(rest []stream.Iterator) stream.Iterator {
+	return func() (*stream.Series, error) {
+		for len(rest) > 0 {
+			s, err := rest[0]()
+			if s != nil || err != nil {
+				return s, err
+			}
+			rest = rest[1:]
+		}
+		return nil, nil
+	}
+}
+
+// filterBy evaluates "in and other" if wantMatch is set, and otherwise "in unless other".
+func (n *node) filterBy(by grouping, in, other stream.Stream, wantMatch bool) (stream.Stream, error) {
 	steps := n.Steps.Len()
-	groups, err := groupBy(n, other, by, func(w *window[bool], s *stream.Series, m *meter) {
+	markPresent := func(w *window[bool], s *stream.Series, m *meter) {
 		w.cover(s.Points, steps, m)
 		for _, p := range s.Points {
 			*w.at(p.Step) = true
 		}
-	}, mergeWindows(func(dst, src *bool) { *dst = *dst || *src }))
+	}
+	merge := mergeWindows(func(dst, src *bool) { *dst = *dst || *src })
+	groups, err := groupBy(n, other, by, markPresent, merge)
+	if err != nil {
+		return stream.Stream{}, err
+	}
+
 	return transform(in, func() func(*stream.Series) error {
 		keyer := by.newKeyer()
 		return func(s *stream.Series) error {
@@ -243,12 +276,14 @@ func (n *node) filterBy(by grouping, in, other stream.Stream, want bool) (stream
 			}
 			kept := s.Points[:0]
 			for _, p := range s.Points {
-				if c := present.find(p.Step); (c != nil && *c) == want {
+				cell := present.find(p.Step)
+				matched := cell != nil && *cell
+				if matched == wantMatch {
 					kept = append(kept, p)
 				}
 			}
 			s.Points = kept
 			return nil
 		}
-	}), err
+	}), nil
 }

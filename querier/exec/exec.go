@@ -4,12 +4,19 @@
 // aggregations, consume their input when they are built, and retain only what their result needs. All retained memory
 // counts against the budget in the query's context.
 //
+// These terms recur throughout the package:
+//
+//   - A part is the share of a stream's series that one goroutine reads.
+//   - The rank of a series is its position in an order that the expression defines, as sort does. Parts are read
+//     concurrently, so the order of arrival cannot express that.
+//   - Fragments are series of a stream that have equal labels and different steps. They are joined in the result.
+//   - The metadata of a series are its metric name, type and unit.
+//
 // Results, errors and annotations are those of Prometheus' engine, which also evaluates the nodes that have no operator
 // here. See docs/design/queries.md.
 package exec
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -84,7 +91,7 @@ type Execution struct {
 type node struct {
 	*plan.Node
 	x    *Execution
-	leaf Leaf
+	leaf Leaf // nil unless the node is an open scan
 	// result is set if the node has been evaluated for all of its consumers. tooLarge is set if that was given up.
 	result   func() value
 	tooLarge bool
@@ -93,14 +100,15 @@ type node struct {
 	shards           promql.Matrix
 	partial, merging bool
 
-	// See semijoin.go.
-	newFilter             func() func(*stream.Labels) bool
-	scanSize              int64
-	sizeKnown, aggregated bool
+	// The state of semi-join reductions; see semijoin.go.
+	newFilter  func() func(*stream.Labels) bool // if set, says which series of a scan to read
+	sizeKnown  bool                             // size has computed the next two fields
+	scanSize   int64
+	aggregated bool
 
 	mu        sync.Mutex // guards annos
 	annos     annotations.Annotations
-	algorithm string
+	algorithm string // for Observe
 
 	held                                atomic.Int64 // reserved bytes
 	numSeries, numSamples, bytes, nanos atomic.Int64 // for Observe
@@ -162,6 +170,7 @@ func (x *Execution) run(ctx context.Context, evaluate func() error) (annotations
 		}
 		return evaluate()
 	})
+
 	var annos annotations.Annotations
 	for _, pn := range byLastUse(x.root) { // A later annotation replaces an equal one, as in Prometheus.
 		n := x.nodes[pn]
@@ -185,7 +194,8 @@ func byLastUse(root *plan.Node) (nodes []*plan.Node) {
 	var visit func(*plan.Node)
 	visit = func(n *plan.Node) {
 		if !seen[n] {
-			seen[n], nodes = true, append(nodes, n)
+			seen[n] = true
+			nodes = append(nodes, n)
 			for _, input := range slices.Backward(n.Inputs) {
 				visit(input)
 			}
@@ -220,7 +230,9 @@ func (x *Execution) openScans() error {
 	var scans []*node
 	needed := map[*plan.Node]bool{}
 	for _, n := range x.root.Nodes() {
-		if (!needed[n] && !slices.Contains(x.outputs, n)) || x.nodes[n].shards != nil {
+		isNeeded := needed[n] || slices.Contains(x.outputs, n)
+		evaluatedByShards := x.nodes[n].shards != nil
+		if !isNeeded || evaluatedByShards {
 			continue
 		}
 		for _, input := range n.Inputs {
@@ -230,17 +242,23 @@ func (x *Execution) openScans() error {
 			scans = append(scans, x.nodes[n])
 		}
 	}
+
 	err := x.parallel(len(scans), maxConcurrentOpens, func(i int) error {
-		defer func(start time.Time) { scans[i].lookupTime = time.Since(start) }(time.Now())
-		leaf, err := x.env.Open(x.ctx, scans[i].Scan)
-		if err == nil {
-			scans[i].leaf = leaf
+		n := scans[i]
+		start := time.Now()
+		defer func() { n.lookupTime = time.Since(start) }()
+		leaf, err := x.env.Open(x.ctx, n.Scan)
+		if err != nil {
+			return err
 		}
-		return err
+		n.leaf = leaf
+		return nil
 	})
 	if err != nil {
 		return err
 	}
+
+	// All scans share the bounds, so that a merge join finds matching series in the same part of both operands.
 	var largest int64
 	for _, n := range scans {
 		if n.leaf == nil {
@@ -248,7 +266,8 @@ func (x *Execution) openScans() error {
 		}
 		if size := n.leaf.Size(); size > largest {
 			largest = size
-			x.bounds = n.leaf.Split(int(min(int64(x.env.Workers), size/x.env.RowsPerWorker)))
+			parts := min(int64(x.env.Workers), size/x.env.RowsPerWorker)
+			x.bounds = n.leaf.Split(int(parts))
 		}
 	}
 	return nil
@@ -265,17 +284,19 @@ func (x *Execution) parallel(n, limit int, f func(i int) error) error {
 	for i := range n {
 		group.Go(func() error {
 			err := protect(func() error { return f(i) })
-			if err != nil && !errors.Is(err, errTooLarge) && !errors.Is(err, errIrregular) {
+			recoverable := errors.Is(err, errTooLarge) || errors.Is(err, errIrregular)
+			if err != nil && !recoverable {
 				x.cancel(err)
 			}
 			return err
 		})
 	}
 	err := group.Wait()
-	if x.ctx.Err() == nil {
-		return err
+	if x.ctx.Err() != nil {
+		// The group may have seen a mere cancellation before the error that caused it.
+		return context.Cause(x.ctx)
 	}
-	return context.Cause(x.ctx)
+	return err
 }
 
 // checkInterval is the number of series and points after which a loop checks for cancellation.
@@ -284,15 +305,21 @@ const checkInterval = 1 << 12
 // drain reads the parts of a stream concurrently. newSink returns the function that receives the series of a part. It
 // reports the memory that it retains to the meter.
 func (n *node) drain(in stream.Stream, newSink func(part int, m *meter) func(*stream.Series) error) error {
+	// Add the time of each part and subtract the elapsed time: two parts that run side by side for 3s overlap by 3s.
 	defer n.x.addTime(&n.x.overlap, -1)()
 	return n.x.parallel(in.Parts, in.Parts, func(part int) error {
 		defer n.x.addTime(&n.x.overlap, 1)()
 		m := &meter{n: n}
-		next, sink := n.cancelable(in).Open(part), newSink(part, m)
+		next := n.cancelable(in).Open(part)
+		sink := newSink(part, m)
 		for {
 			s, err := next()
-			if s == nil || err != nil {
-				return cmp.Or(err, m.flush(0))
+			if err != nil {
+				_ = m.flush(0) // The error of the input takes precedence.
+				return err
+			}
+			if s == nil {
+				return m.flush(0)
 			}
 			if err := sink(s); err != nil {
 				return err
@@ -312,6 +339,7 @@ type meter struct {
 
 const meterBatch = 32 << 10
 
+// flush reserves the counted bytes, if there are at least atLeast.
 func (m *meter) flush(atLeast int) error {
 	if m.bytes == 0 || m.bytes < atLeast {
 		return nil
@@ -348,14 +376,19 @@ const annotationBytes = 768
 // annotate adds annotations to the result. A parameter can cause a distinct one at each step, so it reserves memory for
 // them, and panics with an error if that fails or the query is canceled. See protect.
 func (n *node) annotate(annos annotations.Annotations) {
-	if len(annos) > 0 {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		before := len(n.annos)
-		n.annos.Merge(annos)
-		if err := cmp.Or(n.x.budget.Reserve(int64(len(n.annos)-before)*annotationBytes), n.x.ctx.Err()); err != nil {
-			panic(err)
-		}
+	if len(annos) == 0 {
+		return
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	before := len(n.annos)
+	n.annos.Merge(annos)
+	added := int64(len(n.annos) - before)
+	if err := n.x.budget.Reserve(added * annotationBytes); err != nil {
+		panic(err)
+	}
+	if err := n.x.ctx.Err(); err != nil {
+		panic(err)
 	}
 }
 
@@ -366,19 +399,26 @@ var errTooLarge = errors.New("shared result is too large")
 
 // build returns the node's value. A shared node is evaluated once and kept, unless that takes too much memory. Each
 // consumer then gets a stream of its own, which trades CPU for memory.
-func (n *node) build() (v value, err error) {
+func (n *node) build() (value, error) {
 	if n.result != nil {
 		return n.result(), nil
 	}
-	if v, err = n.buildMeasured(); err != nil || !n.Shared || n.tooLarge || n.result != nil {
+	v, err := n.buildMeasured()
+	if err != nil {
 		return v, err
 	}
+	alreadyKept := n.result != nil // by fallback
+	if !n.Shared || n.tooLarge || alreadyKept {
+		return v, nil
+	}
+
 	if v.scalar != nil {
 		n.result = func() value { return v }
 		return v, nil
 	}
 	t, err := n.materialize(v.Stream, n.x.env.MaxShared)
-	if n.tooLarge = errors.Is(err, errTooLarge); n.tooLarge {
+	if errors.Is(err, errTooLarge) {
+		n.tooLarge = true
 		n.release()
 		return n.buildMeasured()
 	}
@@ -388,7 +428,8 @@ func (n *node) build() (v value, err error) {
 
 // buildMeasured builds the node's operator, and counts its output if the execution is analyzed.
 func (n *node) buildMeasured() (value, error) {
-	stop, overlap := n.measure(), n.x.overlap.Load()
+	stop := n.measure()
+	overlap := n.x.overlap.Load()
 	v, err := n.buildOperator()
 	n.nanos.Add(n.x.overlap.Load() - overlap)
 	stop()
@@ -401,6 +442,7 @@ func (n *node) buildMeasured() (value, error) {
 	if !n.x.env.Analyze {
 		return v, nil
 	}
+
 	if v.scalar != nil {
 		n.numSeries.Add(1)
 		n.numSamples.Add(int64(n.Steps.Len()))
@@ -427,13 +469,15 @@ func (n *node) buildMeasured() (value, error) {
 func (n *node) cancelable(in stream.Stream) stream.Stream {
 	out := in
 	out.Open = func(part int) stream.Iterator {
-		next, work := in.Open(part), 0
+		next := in.Open(part)
+		work := 0
 		return func() (*stream.Series, error) {
 			s, err := next()
 			if s == nil {
 				return nil, err
 			}
-			if work += 1 + len(s.Points) + len(s.Histograms); work > checkInterval {
+			work += 1 + len(s.Points) + len(s.Histograms)
+			if work > checkInterval {
 				work = 0
 				if n.x.ctx.Err() != nil {
 					return nil, n.x.ctx.Err()
@@ -449,7 +493,8 @@ func (n *node) cancelable(in stream.Stream) stream.Stream {
 func sortFunc[T any](n *node, list []T, compare func(a, b T) int) {
 	work := 0
 	slices.SortFunc(list, func(a, b T) int {
-		if work++; work%checkInterval == 0 && n.x.ctx.Err() != nil {
+		work++
+		if work%checkInterval == 0 && n.x.ctx.Err() != nil {
 			panic(n.x.ctx.Err())
 		}
 		return compare(a, b)
@@ -476,6 +521,7 @@ type needsEngineError struct {
 
 func (e needsEngineError) Error() string { return "BUG: unhandled fallback: " + e.reason }
 
+// buildOperator builds the node's inputs and applies its operator, or Prometheus' engine if the operator asks for it.
 func (n *node) buildOperator() (v value, err error) {
 	if err := n.x.ctx.Err(); err != nil {
 		return v, err
@@ -487,25 +533,30 @@ func (n *node) buildOperator() (v value, err error) {
 	if err != nil {
 		return v, err
 	}
-	if n.Op == plan.OpGenerate || n.Op == plan.OpAbsent || n.Op == plan.OpRepeat { // for the points that it creates
+	createsPoints := n.Op == plan.OpGenerate || n.Op == plan.OpAbsent || n.Op == plan.OpRepeat
+	if createsPoints {
 		if err := n.reserve(int64(pointBytes) * int64(n.Steps.Len())); err != nil {
 			return v, err
 		}
 	}
+
 	v, err = n.operator(inputs)
-	if needs := (needsEngineError{}); errors.As(err, &needs) {
-		if n.x.isShard && (n.partial || len(inputs) == 0) {
-			return v, ErrNeedsAllSeries
-		}
-		if needs.consumed {
-			n.release()
-			if inputs, err = n.buildInputs(); err != nil {
-				return v, err
-			}
-		}
-		return n.fallback(inputs, needs.reason)
+	var needs needsEngineError
+	if !errors.As(err, &needs) {
+		return v, err
 	}
-	return v, err
+
+	// The engine can neither return the states of an aggregation nor read only a shard of a selector.
+	if n.x.isShard && (n.partial || len(inputs) == 0) {
+		return v, ErrNeedsAllSeries
+	}
+	if needs.consumed {
+		n.release()
+		if inputs, err = n.buildInputs(); err != nil {
+			return v, err
+		}
+	}
+	return n.fallback(inputs, needs.reason)
 }
 
 func (n *node) buildInputs() (inputs []value, err error) {
@@ -534,7 +585,9 @@ const bytesPerStep = 48
 
 // reserveSteps rejects a subquery with too many steps before anything is allocated for them.
 func (n *node) reserveSteps(steps plan.Steps) error {
-	return n.reserve(min(int64(steps.Len()), 1<<50) * bytesPerStep * int64(len(n.x.bounds)+1))
+	numSteps := min(int64(steps.Len()), 1<<50) // Capped against overflow below.
+	parts := int64(len(n.x.bounds) + 1)
+	return n.reserve(numSteps * bytesPerStep * parts)
 }
 
 // operator returns the node's value, given those of its inputs.
@@ -563,6 +616,8 @@ func (n *node) operator(in []value) (value, error) {
 	case plan.OpFallback:
 		return value{}, needsEngineError{reason: n.Reason}
 	}
+
+	// The operators in the second switch handle only floats.
 	if slices.ContainsFunc(in, func(v value) bool { return v.Histograms }) {
 		if n.partial {
 			return value{}, ErrNeedsAllSeries
@@ -594,6 +649,7 @@ func (n *node) scan() (value, error) {
 	if t := n.Scan.Threshold; t != nil && t.ReturnBool && n.leaf.Schema().MixedMetadata {
 		return value{}, needsEngineError{reason: plan.ReasonModifier}
 	}
+
 	params := make([]value, len(n.Inputs))
 	for i, input := range n.Inputs {
 		var err error
@@ -604,6 +660,7 @@ func (n *node) scan() (value, error) {
 	if err := n.setParams(&n.Scan.Window, params); err != nil {
 		return value{}, err
 	}
+
 	bounds := n.x.bounds
 	out := stream.Stream{Schema: n.leaf.Schema(), Parts: len(bounds) + 1, Open: func(part int) stream.Iterator {
 		var from, to *encoding.ID

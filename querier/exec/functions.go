@@ -22,7 +22,8 @@ import (
 func transform(in stream.Stream, newFunc func() func(*stream.Series) error) stream.Stream {
 	out := in
 	out.Open = func(part int) stream.Iterator {
-		next, f := in.Open(part), newFunc()
+		next := in.Open(part)
+		f := newFunc()
 		return func() (*stream.Series, error) {
 			for {
 				s, err := next()
@@ -44,7 +45,10 @@ func transform(in stream.Stream, newFunc func() func(*stream.Series) error) stre
 // each is like transform, for a function that has no state and cannot fail.
 func each(in stream.Stream, f func(*stream.Series)) stream.Stream {
 	return transform(in, func() func(*stream.Series) error {
-		return func(s *stream.Series) error { f(s); return nil }
+		return func(s *stream.Series) error {
+			f(s)
+			return nil
+		}
 	})
 }
 
@@ -85,7 +89,7 @@ func (n *node) setParams(w *plan.Window, inputs []value) error {
 			w.StepParams = append(w.StepParams, in.scalar)
 		}
 		for _, q := range in.scalar {
-			if w.Func == "quantile_over_time" && !(q >= 0 && q <= 1) {
+			if w.Func == "quantile_over_time" && !isValidQuantile(q) {
 				warnings++
 			}
 		}
@@ -99,15 +103,17 @@ func (n *node) subquery(inputs []value) (_ value, err error) {
 		return value{}, err
 	}
 	in := inputs[n.SubqueryInput()].Stream
-	if !n.isInstant() || !n.x.nodes[n.Inputs[n.SubqueryInput()]].isInstant() {
+	body := n.x.nodes[n.Inputs[n.SubqueryInput()]]
+	if !n.isInstant() || !body.isInstant() {
 		in = unranked(in)
 	}
-	if in.Fragmented {
+	if in.Fragmented { // A range function must see all points of a series at once.
 		if in, err = n.defragment(in); err != nil {
 			return value{}, err
 		}
 	}
-	steps := n.Inputs[n.SubqueryInput()].Steps
+
+	steps := body.Steps
 	out := transform(in, func() func(*stream.Series) error {
 		f := rangefn.New(n.Window)
 		var samples rangefn.Samples
@@ -128,17 +134,27 @@ func (n *node) subquery(inputs []value) (_ value, err error) {
 
 // defragment joins the series that have equal labels.
 func (n *node) defragment(in stream.Stream) (stream.Stream, error) {
-	groups, err := groupBy(n, in, grouping{without: true}, func(points *[]stream.Point, s *stream.Series, m *meter) {
+	add := func(points *[]stream.Point, s *stream.Series, m *meter) {
 		*points = append(*points, s.Points...)
 		m.bytes += 2 * pointBytes * len(s.Points)
-	}, func(dst, src *[]stream.Point) { *dst = append(*dst, *src...) })
-	list, schema := sortedGroups(groups), in.Schema
-	schema.Fragmented, schema.IDScheme = false, ""
-	return generated(schema, len(list), func(i int, out *stream.Series) {
-		out.Labels, out.Rank = list[i].labels, list[i].rank
+	}
+	merge := func(dst, src *[]stream.Point) { *dst = append(*dst, *src...) }
+	groups, err := groupBy(n, in, byAllLabels(), add, merge)
+	if err != nil {
+		return stream.Stream{}, err
+	}
+
+	list := sortedGroups(groups)
+	schema := in.Schema
+	schema.Fragmented = false
+	schema.IDScheme = ""
+	fill := func(i int, out *stream.Series) {
+		out.Labels = list[i].labels
+		out.Rank = list[i].rank
 		out.Points = append(out.Points, list[i].state...)
 		slices.SortFunc(out.Points, func(a, b stream.Point) int { return a.Step - b.Step })
-	}, nil), err
+	}
+	return generated(schema, len(list), fill, nil), nil
 }
 
 // caller calls the implementation of a function in Prometheus.
@@ -159,8 +175,9 @@ func newCaller(n *plan.Node) *caller {
 
 // call evaluates the function. params are its last arguments, which are taken at the given step.
 func (c *caller) call(params []value, step int) promql.Vector {
+	firstParam := len(c.values) - len(params)
 	for i, param := range params {
-		c.values[len(c.values)-len(params)+i][0].F = param.scalar.at(step)
+		c.values[firstParam+i][0].F = param.scalar.at(step)
 	}
 	out, _ := c.function(c.values, nil, c.args, &c.helper) // none of these functions returns annotations
 	c.helper.Out = out[:0]
@@ -173,6 +190,8 @@ const mapBatch = 256
 
 // mapSamples applies a function to each sample.
 func (n *node) mapSamples(in stream.Stream, params []value) value {
+	// The points of a series pose as the samples of one vector. A call takes a single value for each parameter, so
+	// that works only if the parameters are the same at all steps.
 	batch := mapBatch
 	if slices.ContainsFunc(params, func(v value) bool { return len(v.scalar) > 1 }) {
 		batch = 1
@@ -181,12 +200,14 @@ func (n *node) mapSamples(in stream.Stream, params []value) value {
 		c := newCaller(n.Node)
 		return func(s *stream.Series) error {
 			kept := s.Points[:0]
-			for points := s.Points; len(points) > 0; points = points[len(c.values[0]):] {
+			for rest := s.Points; len(rest) > 0; {
 				if err := n.x.ctx.Err(); err != nil {
 					return err
 				}
+				points := rest[:min(batch, len(rest))]
+				rest = rest[len(points):]
 				c.values[0] = c.values[0][:0]
-				for _, p := range points[:min(batch, len(points))] {
+				for _, p := range points {
 					c.values[0] = append(c.values[0], promql.Sample{T: n.Steps.At(p.Step), F: p.V})
 				}
 				results := c.call(params, points[0].Step)
@@ -194,6 +215,7 @@ func (n *node) mapSamples(in stream.Stream, params []value) value {
 					kept = append(kept, stream.Point{Step: points[i].Step, V: results[i].F})
 				}
 			}
+
 			for _, p := range s.Histograms {
 				c.values[0] = append(c.values[0][:0], promql.Sample{T: n.Steps.At(p.Step), H: p.H})
 				if results := c.call(params, p.Step); len(results) > 0 {
@@ -203,7 +225,8 @@ func (n *node) mapSamples(in stream.Stream, params []value) value {
 			if len(s.Histograms) > 0 {
 				slices.SortFunc(kept, func(a, b stream.Point) int { return a.Step - b.Step })
 			}
-			s.Points, s.Histograms = kept, s.Histograms[:0]
+			s.Points = kept
+			s.Histograms = s.Histograms[:0]
 			return nil
 		}
 	})
@@ -248,24 +271,35 @@ type tally struct {
 // tallies counts the samples at each step, with or without native histograms.
 func (n *node) tallies(in stream.Stream, histograms bool) (*window[tally], error) {
 	steps := n.Steps.Len()
-	groups, err := groupBy(n, in, grouping{}, func(w *window[tally], s *stream.Series, m *meter) {
+	add := func(w *window[tally], s *stream.Series, m *meter) {
 		w.cover(s.Points, steps, m)
 		for _, p := range s.Points {
-			*w.at(p.Step) = tally{w.at(p.Step).n + 1, p.V}
+			t := w.at(p.Step)
+			t.n++
+			t.v = p.V
 		}
-		for i := 0; histograms && i < len(s.Histograms); i++ {
-			w.cover([]stream.Point{{Step: s.Histograms[i].Step}}, steps, m)
-			w.at(s.Histograms[i].Step).n++
+		if !histograms {
+			return
 		}
-	}, mergeWindows(func(dst, src *tally) {
-		if src.n > 0 {
-			*dst = tally{dst.n + src.n, src.v}
+		for _, p := range s.Histograms {
+			w.cover([]stream.Point{{Step: p.Step}}, steps, m)
+			w.at(p.Step).n++
 		}
-	}))
-	for _, g := range groups {
-		return &g.state, err
 	}
-	return &window[tally]{}, err
+	merge := mergeWindows(func(dst, src *tally) {
+		if src.n > 0 {
+			dst.n += src.n
+			dst.v = src.v
+		}
+	})
+	groups, err := groupBy(n, in, grouping{}, add, merge)
+	if err != nil {
+		return nil, err
+	}
+	for _, g := range groups { // Grouping by no labels yields at most one group.
+		return &g.state, nil
+	}
+	return &window[tally]{}, nil
 }
 
 func (n *node) toScalar(in stream.Stream) (value, error) {
@@ -284,15 +318,19 @@ func (n *node) toScalar(in stream.Stream) (value, error) {
 
 func (n *node) absent(in stream.Stream) (value, error) {
 	w, err := n.tallies(in, true)
+	if err != nil {
+		return value{}, err
+	}
 	ls := plan.AbsentLabels(n.Expr.(*parser.Call))
-	return value{Stream: generated(stream.Schema{Has: ls.Has}, 1, func(_ int, out *stream.Series) {
+	fill := func(_ int, out *stream.Series) {
 		out.Labels = stream.FromLabels(ls)
 		for step := range n.Steps.Len() {
 			if t := w.find(step); t == nil || t.n == 0 {
 				out.Points = append(out.Points, stream.Point{Step: step, V: 1})
 			}
 		}
-	}, nil)}, err
+	}
+	return value{Stream: generated(stream.Schema{Has: ls.Has}, 1, fill, nil)}, nil
 }
 
 // sort orders the series of a single step. At several steps it has no effect.
@@ -327,19 +365,25 @@ func (n *node) histogramQuantile(q scalar, in stream.Stream) (value, error) {
 	n.checkQuantiles(q)
 	in = unranked(in) // Prometheus returns classic histograms in random order.
 	by := grouping{names: []string{model.BucketLabel}, without: true}
-	groups, err := groupBy(n, in, by, func(buckets *[]bucket, s *stream.Series, m *meter) {
+	addBucket := func(buckets *[]bucket, s *stream.Series, m *meter) {
 		le := s.Labels.Get(model.BucketLabel)
 		upperBound, err := strconv.ParseFloat(le, 64)
 		if err != nil || math.IsNaN(upperBound) {
 			n.warn(annotations.NewBadBucketLabelWarning("", le, args[1].PositionRange()))
 			return
 		}
-		*buckets = append(*buckets, bucket{upperBound, slices.Clone(s.Points)})
+		*buckets = append(*buckets, bucket{upperBound: upperBound, points: slices.Clone(s.Points)})
 		m.bytes += 2*int(unsafe.Sizeof(bucket{})) + pointBytes*len(s.Points)
-	}, func(dst, src *[]bucket) { *dst = append(*dst, *src...) })
+	}
+	merge := func(dst, src *[]bucket) { *dst = append(*dst, *src...) }
+	groups, err := groupBy(n, in, by, addBucket, merge)
+	if err != nil {
+		return value{}, err
+	}
+
 	list := sortedGroups(groups)
 	var counts promql.Buckets
-	out := generated(by.schema(in.Schema), len(list), func(i int, out *stream.Series) {
+	fill := func(i int, out *stream.Series) {
 		buckets := list[i].state
 		slices.SortFunc(buckets, func(a, b bucket) int { return cmp.Compare(a.upperBound, b.upperBound) })
 		out.Labels = list[i].labels
@@ -358,14 +402,15 @@ func (n *node) histogramQuantile(q scalar, in stream.Stream) (value, error) {
 				n.warn(annotations.NewHistogramQuantileForcedMonotonicityInfo("", pos, n.Steps.At(step), low, high, diff))
 			}
 		}
-	}, n.releaser())
+	}
+	out := generated(by.schema(in.Schema), len(list), fill, n.releaser())
 	out.IDScheme = ""
-	return value{Stream: n.dropMetadata(out)}, err
+	return value{Stream: n.dropMetadata(out)}, nil
 }
 
 func (n *node) checkQuantiles(q scalar) {
 	for _, v := range q {
-		if !(v >= 0 && v <= 1) {
+		if !isValidQuantile(v) {
 			n.warn(annotations.NewInvalidQuantileWarning(v, n.Expr.(*parser.Call).Args[0].PositionRange()))
 		}
 	}

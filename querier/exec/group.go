@@ -14,10 +14,10 @@ import (
 	"github.com/varvedb/varve/querier/stream"
 )
 
-// grouping selects the labels that series are grouped or matched by: the sorted names, or with without all others.
+// grouping selects the labels that series are grouped or matched by.
 type grouping struct {
-	names   []string
-	without bool
+	names   []string // sorted
+	without bool     // selects all labels except names
 	// perRank makes groupBy keep series of different ranks apart.
 	perRank bool
 }
@@ -29,6 +29,9 @@ func newGrouping(names []string, without bool) grouping {
 	}
 	return grouping{names: source.Union(names), without: without}
 }
+
+// byAllLabels returns the grouping that selects every label, including the metadata.
+func byAllLabels() grouping { return grouping{without: true} }
 
 // matchedBy returns the labels by which a binary operator matches series.
 func matchedBy(m *parser.VectorMatching) grouping { return newGrouping(m.MatchingLabels, !m.On) }
@@ -64,7 +67,9 @@ func (g grouping) newKeyer() *keyer { return &keyer{grouping: g} }
 func (k *keyer) key(ls *stream.Labels) uint64 {
 	if k.without {
 		k.list = ls.List(k.list)
-		names, kept := k.names, k.list[:0]
+		// Both lists are sorted, so one pass removes the excluded names.
+		names := k.names
+		kept := k.list[:0]
 		for _, l := range k.list {
 			for len(names) > 0 && names[0] < l.Name {
 				names = names[1:]
@@ -82,9 +87,14 @@ func (k *keyer) key(ls *stream.Labels) uint64 {
 			}
 		}
 	}
+
+	const separator = 0xff // never occurs in UTF-8
 	buf := k.buf[:0]
 	for i := range k.list {
-		buf = append(append(append(append(buf, k.list[i].Name...), 0xff), k.list[i].Value...), 0xff)
+		buf = append(buf, k.list[i].Name...)
+		buf = append(buf, separator)
+		buf = append(buf, k.list[i].Value...)
+		buf = append(buf, separator)
 	}
 	k.buf = buf
 	return xxhash.Sum64(buf)
@@ -101,7 +111,8 @@ type group[S any] struct {
 // identify makes out the series of the group. See grouping.schema.
 func (g *group[S]) identify(out *stream.Series) {
 	out.ID.Hash = g.key
-	out.Labels, out.Rank = g.labels, g.rank
+	out.Labels = g.labels
+	out.Rank = g.rank
 }
 
 // groupBytes approximates the size of a group and its map entry.
@@ -119,7 +130,8 @@ func groupBy[S any](
 	oneGroup := !by.without && len(by.names) == 0 && !by.perRank
 	parts := make([]map[uint64]*group[S], in.Parts)
 	err := n.drain(in, func(part int, m *meter) func(*stream.Series) error {
-		groups, keyer := map[uint64]*group[S]{}, by.newKeyer()
+		groups := map[uint64]*group[S]{}
+		keyer := by.newKeyer()
 		parts[part] = groups
 		var g *group[S] // Series of the same cluster, node or GPU are adjacent, which often saves the lookup.
 		return func(s *stream.Series) error {
@@ -145,6 +157,7 @@ func groupBy[S any](
 	if err != nil {
 		return nil, err
 	}
+
 	for _, groups := range parts[1:] {
 		for key, g := range groups {
 			if dst := parts[0][key]; dst != nil {
@@ -203,7 +216,7 @@ func (w *window[C]) find(step int) *C {
 	return nil
 }
 
-// cover extends the window to the steps of points, which are below steps.
+// cover extends the window to the steps of points. steps is the number of steps that the node has.
 func (w *window[C]) cover(points []stream.Point, steps int, m *meter) {
 	if len(points) == 0 {
 		return
@@ -224,15 +237,18 @@ func (w *window[C]) cover(points []stream.Point, steps int, m *meter) {
 	m.bytes += (len(w.cells) - before) * int(unsafe.Sizeof(w.cells[0]))
 }
 
+// extend makes the window cover at least the steps [from, to).
 func (w *window[C]) extend(from, to int) {
 	if len(w.cells) == 0 {
 		w.first = from
 	}
-	from, to = min(from, w.first), max(to, w.first+len(w.cells))
+	from = min(from, w.first)
+	to = max(to, w.first+len(w.cells))
 	if to-from > len(w.cells) {
 		cells := make([]C, to-from)
 		copy(cells[w.first-from:], w.cells)
-		w.first, w.cells = from, cells
+		w.first = from
+		w.cells = cells
 	}
 }
 

@@ -29,7 +29,7 @@ func (n *node) histogramOperator(in []value) (value, error) {
 type histogramSum struct {
 	sum, comp *histogram.FloatHistogram
 	hints     [histogram.GaugeType + 1]bool // the counter reset hints of the terms
-	irregular bool
+	irregular bool                          // a term could not be added, or only by reconciling custom bucket bounds
 }
 
 // add adds h, and returns the bytes that it has allocated.
@@ -49,15 +49,18 @@ func (c *histogramSum) add(h *histogram.FloatHistogram) int {
 func (c *histogramSum) compensate() {
 	if c.comp != nil && !c.irregular {
 		_, _, _, err := c.sum.Add(c.comp)
-		c.comp, c.irregular = nil, err != nil
+		c.comp = nil
+		c.irregular = err != nil
 	}
 }
 
 func (c *histogramSum) merge(o *histogramSum) {
-	for _, h := range []*histogram.FloatHistogram{o.sum, o.comp} { // Adding these first would round off the compensation.
-		if h != nil {
-			c.add(h)
-		}
+	// Add the sum and its compensation separately. Combining them first would round the compensation off.
+	if o.sum != nil {
+		c.add(o.sum)
+	}
+	if o.comp != nil {
+		c.add(o.comp)
 	}
 	for hint, seen := range o.hints {
 		c.hints[hint] = c.hints[hint] || seen
@@ -70,34 +73,43 @@ func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
 		in = unranked(in)
 	}
 	steps := n.Steps.Len()
-	groups, err := groupBy(n, rejectFloats(in), by, func(w *window[histogramSum], s *stream.Series, m *meter) {
-		w.cover([]stream.Point{{Step: s.Histograms[0].Step}, {Step: s.Histograms[len(s.Histograms)-1].Step}}, steps, m)
+	add := func(w *window[histogramSum], s *stream.Series, m *meter) {
+		first, last := s.Histograms[0], s.Histograms[len(s.Histograms)-1]
+		w.cover([]stream.Point{{Step: first.Step}, {Step: last.Step}}, steps, m)
 		for _, p := range s.Histograms {
 			c := w.at(p.Step)
 			m.bytes += c.add(p.H)
 			c.hints[p.H.CounterResetHint] = true
 		}
-	}, mergeWindows((*histogramSum).merge))
+	}
+	groups, err := groupBy(n, rejectFloats(in), by, add, mergeWindows((*histogramSum).merge))
+	if err != nil {
+		return value{}, err
+	}
+
 	list := sortedGroups(groups)
 	for _, g := range list {
 		for i := range g.state.cells {
 			c := &g.state.cells[i]
 			c.compensate()
-			if c.irregular || (c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset]) {
+			hintsConflict := c.hints[histogram.CounterReset] && c.hints[histogram.NotCounterReset]
+			if c.irregular || hintsConflict {
 				return value{}, errIrregular
 			}
 		}
 	}
+
 	schema := by.schema(in.Schema)
 	schema.Histograms = true
-	return value{Stream: generated(schema, len(list), func(i int, out *stream.Series) {
+	fill := func(i int, out *stream.Series) {
 		list[i].identify(out)
 		for k, c := range list[i].state.cells {
 			if c.sum != nil {
 				out.Histograms = append(out.Histograms, stream.HPoint{Step: list[i].state.first + k, H: c.sum.Compact(0)})
 			}
 		}
-	}, n.releaser())}, err
+	}
+	return value{Stream: generated(schema, len(list), fill, n.releaser())}, nil
 }
 
 func rejectFloats(in stream.Stream) stream.Stream {

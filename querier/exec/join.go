@@ -1,7 +1,6 @@
 package exec
 
 import (
-	"cmp"
 	"errors"
 	"math"
 	"slices"
@@ -17,6 +16,11 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/stream"
 )
+
+// A hash join evaluates an operator such as a * on (x) group_left (y) b. The series that agree on the matching labels,
+// here x, form a match group. At each step, a group may have any number of samples on the "many" side, here a, but at
+// most one on the "one" side. A one-to-one join treats its left operand as the "many" side, and fails if two samples
+// of it have the same partner.
 
 // The texts are those of Prometheus.
 var (
@@ -61,11 +65,13 @@ func (n *node) hashJoin(e *parser.BinaryExpr, many, one stream.Stream) (out stre
 	if j.swapped {
 		many, one = one, many
 	}
-	if err = j.load(one); err == nil && len(j.duplicates) > 0 {
-		many, err = j.rejectDuplicates(many)
-	}
-	if err != nil {
+	if err := j.load(one); err != nil {
 		return out, err
+	}
+	if len(j.duplicates) > 0 {
+		if many, err = j.rejectDuplicates(many); err != nil {
+			return out, err
+		}
 	}
 	if m.Card == parser.CardOneToOne {
 		return j.oneToOne(many), nil
@@ -73,20 +79,27 @@ func (n *node) hashJoin(e *parser.BinaryExpr, many, one stream.Stream) (out stre
 	return j.manyToOne(many, one.Schema), nil
 }
 
+// duplicateBytes is charged for two pointers in join.duplicates, in a slice that may have twice the capacity.
+const duplicateBytes = 32
+
+// put stores src in a cell of the hash table, or records a duplicate if the cell is occupied. It returns the bytes that
+// it has allocated.
+func (j *join) put(dst *match, src match, step int) int {
+	if dst.partner == nil {
+		*dst = src
+		return 0
+	}
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.duplicates[step] = append(j.duplicates[step], dst.partner, src.partner)
+	return duplicateBytes
+}
+
 // load builds the hash table.
 func (j *join) load(one stream.Stream) (err error) {
-	steps, include := j.Steps.Len(), source.Union(j.VectorMatching.Include)
-	put := func(dst *match, src match, step int) int {
-		if dst.partner == nil {
-			*dst = src
-			return 0
-		}
-		j.mu.Lock()
-		defer j.mu.Unlock()
-		j.duplicates[step] = append(j.duplicates[step], dst.partner, src.partner)
-		return 32
-	}
-	j.groups, err = groupBy(j.node, one, j.by, func(w *window[match], s *stream.Series, m *meter) {
+	steps := j.Steps.Len()
+	include := source.Union(j.VectorMatching.Include)
+	add := func(w *window[match], s *stream.Series, m *meter) {
 		p := &partner{labels: s.Labels, include: make([]labels.Label, len(include))}
 		for i, name := range include {
 			p.include[i] = labels.Label{Name: name, Value: s.Labels.Get(name)}
@@ -94,61 +107,80 @@ func (j *join) load(one stream.Stream) (err error) {
 		m.bytes += int(unsafe.Sizeof(*p)) + labelBytes*len(include) + s.Labels.EditBytes()
 		w.cover(s.Points, steps, m)
 		for _, point := range s.Points {
-			m.bytes += put(w.at(point.Step), match{v: point.V, partner: p}, point.Step)
+			m.bytes += j.put(w.at(point.Step), match{v: point.V, partner: p}, point.Step)
 		}
-	}, func(dst, src *window[match]) {
+	}
+	merge := func(dst, src *window[match]) {
 		dst.extend(src.first, src.first+len(src.cells))
 		for i, c := range src.cells {
 			if c.partner != nil {
-				put(dst.at(src.first+i), c, src.first+i)
+				step := src.first + i
+				j.put(dst.at(step), c, step)
 			}
 		}
-	})
+	}
+	j.groups, err = groupBy(j.node, one, j.by, add, merge)
 	return err
 }
 
 // rejectDuplicates fails if the "many" side has any sample at a step with duplicates, and otherwise returns that side.
-// Prometheus' engine evaluates the first such step, to produce the error that users know.
 func (j *join) rejectDuplicates(many stream.Stream) (stream.Stream, error) {
 	t, err := j.materialize(many, 0)
 	if err != nil {
 		return many, err
 	}
 	w, err := j.tallies(t.stream(), false)
+	if err != nil {
+		return many, err
+	}
 	first := math.MaxInt
 	for step := range j.duplicates {
 		if c := w.find(step); c != nil && c.n > 0 {
 			first = min(first, step)
 		}
 	}
-	if err != nil || first == math.MaxInt {
-		return t.stream(), err
+	if first == math.MaxInt {
+		return t.stream(), nil
 	}
+	return many, j.duplicateError(first)
+}
+
+// duplicateError has Prometheus' engine evaluate a step with duplicates, to produce the error that users know.
+func (j *join) duplicateError(step int) error {
 	var partners []*partner
 	seen := map[*partner]bool{}
-	for _, p := range j.duplicates[first] {
+	for _, p := range j.duplicates[step] {
+
 		if !seen[p] {
-			seen[p], partners = true, append(partners, p)
+			seen[p] = true
+			partners = append(partners, p)
 		}
 	}
-	at := plan.Steps{Start: j.Steps.At(first), End: j.Steps.At(first), Step: 1}
+
+	at := plan.Steps{Start: j.Steps.At(step), End: j.Steps.At(step), Step: 1}
 	fill := func(i int, out *stream.Series) {
-		out.Labels, out.Points = partners[i].labels, append(out.Points, stream.Point{})
+		out.Labels = partners[i].labels
+		out.Points = append(out.Points, stream.Point{})
 	}
-	sides := []value{{scalar: scalar{0}}, {Stream: generated(stream.Schema{}, len(partners), fill, nil)}}
-	var operands []parser.Expr
-	for _, side := range sides {
-		matrix, err := j.collect(side, at, byLabels)
-		if err != nil {
-			return many, err
-		}
-		operands = append(operands, precomputed(matrix))
+	// Any sample on the "many" side triggers the error, so a series without labels stands in for that side.
+	many, err := j.collect(value{scalar: scalar{0}}, at, byLabels)
+	if err != nil {
+		return err
 	}
+	one, err := j.collect(value{Stream: generated(stream.Schema{}, len(partners), fill, nil)}, at, byLabels)
+	if err != nil {
+		return err
+	}
+
+	operands := []parser.Expr{precomputed(many), precomputed(one)}
 	if j.swapped {
 		slices.Reverse(operands)
 	}
 	result := j.x.env.Fallback(j.x.ctx, j.WithInputs(operands), at, true, "")
-	return many, cmp.Or(result.Err, errors.New("BUG: no error for duplicate series in a match group"))
+	if result.Err == nil {
+		return errors.New("BUG: no error for duplicate series in a match group")
+	}
+	return result.Err
 }
 
 // apply evaluates the operator on a point of the "many" side, and appends the result unless it is filtered out.
@@ -174,18 +206,21 @@ func (j *join) oneToOne(left stream.Stream) stream.Stream {
 	out := transform(left, func() func(*stream.Series) error {
 		keyer := j.by.newKeyer()
 		return func(s *stream.Series) error {
-			g, points := j.groups[keyer.key(&s.Labels)], s.Points
+			g := j.groups[keyer.key(&s.Labels)]
+			points := s.Points
 			s.Points = points[:0]
 			if g == nil {
 				return nil
 			}
 			for _, p := range points {
-				if c := g.state.find(p.Step); c != nil && c.partner != nil {
-					if atomic.SwapUint32(&c.taken, 1) != 0 {
-						return errImplicitMany
-					}
-					s.Points = j.apply(s.Points, p, c)
+				c := g.state.find(p.Step)
+				if c == nil || c.partner == nil {
+					continue
 				}
+				if atomic.SwapUint32(&c.taken, 1) != 0 {
+					return errImplicitMany
+				}
+				s.Points = j.apply(s.Points, p, c)
 			}
 			if m.On {
 				s.Labels = g.labels
@@ -195,9 +230,11 @@ func (j *join) oneToOne(left stream.Stream) stream.Stream {
 			return nil
 		}
 	})
+
 	out.Has = func(name string) bool { return kept.keeps(name) && left.Has(name) }
 	if m.On || len(deleted) > 0 {
-		out.IDScheme, out.Fragmented = "", true
+		out.IDScheme = ""
+		out.Fragmented = true
 	}
 	if isFilter(j.BinaryExpr) {
 		return out
@@ -213,11 +250,13 @@ func (j *join) oneToOne(left stream.Stream) stream.Stream {
 // manyToOne returns the series of the "many" side with the labels that they take from their partners. A series whose
 // partner changes those labels over time is split into fragments.
 func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
-	include, filter := j.VectorMatching.Include, isFilter(j.BinaryExpr)
+	include := j.VectorMatching.Include
+	filter := isFilter(j.BinaryExpr)
 	var dropped []labels.Label
 	if !filter {
-		dropped = deletions(metadataLabels[1:], many.Has)
+		dropped = deletions(typeAndUnitLabels, many.Has)
 	}
+	// Results can have equal labels only if the join drops or overwrites a label in which series may differ.
 	mayCollide := (!filter && many.MixedMetadata) || slices.ContainsFunc(include, many.Has)
 	// A sample that a comparison filters out still counts as a duplicate, so it is only marked at first.
 	out := fragments(many, func() func(s, out *stream.Series) int {
@@ -228,7 +267,8 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 				return len(s.Points)
 			}
 			var current *partner
-			points, i := s.Points[:0], 0
+			points := s.Points[:0]
+			i := 0
 			for ; i < len(s.Points); i++ {
 				p := s.Points[i]
 				c := g.state.find(p.Step)
@@ -236,15 +276,18 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 					continue
 				}
 				if current != nil && current != c.partner && !slices.Equal(current.include, c.include) {
-					break
+					break // The copied labels change, so the next fragment starts here.
 				}
+				current = c.partner
 				before := len(points)
-				if current, points = c.partner, j.apply(points, p, c); len(points) == before && mayCollide {
+				points = j.apply(points, p, c)
+				if len(points) == before && mayCollide {
 					points = append(points, stream.Point{Step: p.Step, V: filteredOut})
 				}
 			}
 			if current != nil {
-				out.Labels, out.Points = s.Labels.With(dropped), slices.Clip(points)
+				out.Labels = s.Labels.With(dropped)
+				out.Points = slices.Clip(points)
 				if !filter {
 					out.Labels.Name = ""
 				}
@@ -253,6 +296,7 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 			return i
 		}
 	})
+
 	out.Has = func(name string) bool {
 		if slices.Contains(include, name) {
 			return one.Has(name)
@@ -262,13 +306,14 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 	isMetadata := func(name string) bool { return slices.Contains(metadataLabels, name) }
 	out.MixedMetadata = (filter && many.MixedMetadata) || slices.ContainsFunc(include, isMetadata)
 	if len(include) > 0 {
-		out.IDScheme, out.Fragmented = "", true
+		out.IDScheme = ""
+		out.Fragmented = true
 	}
 	if !mayCollide {
 		return out
 	}
 	errDuplicate := errAmbiguousGroup
-	if m := j.VectorMatching; m.On && slices.Contains(m.MatchingLabels, metadataLabels[0]) && !filter {
+	if m := j.VectorMatching; m.On && slices.ContainsFunc(m.MatchingLabels, isName) && !filter {
 		errDuplicate = errSameLabels // The duplicates come from the match groups of different metrics.
 	}
 	return each(j.requireUnique(out, errDuplicate), func(s *stream.Series) {
@@ -284,7 +329,8 @@ var filteredOut = math.Float64frombits(promvalue.StaleNaN)
 func fragments(in stream.Stream, newFunc func() func(s, out *stream.Series) int) stream.Stream {
 	result := in
 	result.Open = func(part int) stream.Iterator {
-		next, f := in.Open(part), newFunc()
+		next := in.Open(part)
+		f := newFunc()
 		var rest, out stream.Series
 		return func() (*stream.Series, error) {
 			for {

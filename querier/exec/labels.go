@@ -21,6 +21,9 @@ var errSameLabels = errors.New("vector cannot contain metrics with the same labe
 // metadataLabels are the labels that arithmetic and most functions drop, sorted.
 var metadataLabels = []string{model.MetricNameLabel, model.MetricTypeLabel, model.MetricUnitLabel}
 
+// typeAndUnitLabels are the metadataLabels other than the metric name, which stream.Labels holds separately.
+var typeAndUnitLabels = []string{model.MetricTypeLabel, model.MetricUnitLabel}
+
 // deletions returns the edits that delete those of the sorted names that series may have.
 func deletions(names []string, has func(string) bool) (edits []labels.Label) {
 	for _, name := range names {
@@ -45,7 +48,7 @@ func stripMetadata(in stream.Stream) stream.Stream {
 	if !slices.ContainsFunc(metadataLabels, in.Has) {
 		return in
 	}
-	edits := deletions(metadataLabels[1:], in.Has)
+	edits := deletions(typeAndUnitLabels, in.Has)
 	out := each(in, func(s *stream.Series) {
 		s.Labels.Name = ""
 		if len(edits) > 0 {
@@ -60,46 +63,63 @@ func stripMetadata(in stream.Stream) stream.Stream {
 // span is the range of steps [from, to).
 type span struct{ from, to int }
 
+const spanBytes = 16
+
+// appendSpans appends the runs of consecutive steps at which s has samples. It extends none of the existing spans.
+func appendSpans(spans []span, s *stream.Series) []span {
+	start := len(spans)
+	add := func(step int) {
+		if last := len(spans) - 1; last >= start && spans[last].to == step {
+			spans[last].to++
+		} else {
+			spans = append(spans, span{from: step, to: step + 1})
+		}
+	}
+	for _, p := range s.Points {
+		add(p.Step)
+	}
+	for _, p := range s.Histograms {
+		add(p.Step)
+	}
+	return spans
+}
+
+// anyOverlap reports whether two spans share a step. It sorts the spans.
+func anyOverlap(spans []span) bool {
+	slices.SortFunc(spans, func(a, b span) int { return a.from - b.from })
+	for i := 1; i < len(spans); i++ {
+		if spans[i].from < spans[i-1].to {
+			return true
+		}
+	}
+	return false
+}
+
 // requireUnique returns a stream that fails with errDuplicate if two series have the same labels at the same step.
 // Series that are equal at different steps pass as fragments, so none has to be held back.
 func (n *node) requireUnique(in stream.Stream, errDuplicate error) stream.Stream {
-	var mu sync.Mutex
-	seen, m := map[uint64][]span{}, &meter{n: n}
+	var mu sync.Mutex // Guards seen and m. Duplicates may be in different parts.
+	seen := map[uint64][]span{}
+	m := &meter{n: n}
 	out := transform(in, func() func(*stream.Series) error {
-		keyer := grouping{without: true}.newKeyer()
+		keyer := byAllLabels().newKeyer()
 		return func(s *stream.Series) error {
 			key := keyer.key(&s.Labels)
 			mu.Lock()
 			defer mu.Unlock()
-			spans := seen[key]
-			before, start := cap(spans), len(spans)
-			add := func(step int) {
-				if last := len(spans) - 1; last >= start && spans[last].to == step {
-					spans[last].to++
-				} else {
-					spans = append(spans, span{step, step + 1})
-				}
-			}
-			for _, p := range s.Points {
-				add(p.Step)
-			}
-			for _, p := range s.Histograms {
-				add(p.Step)
-			}
-			if start > 0 {
-				slices.SortFunc(spans, func(a, b span) int { return a.from - b.from })
-				for i := 1; i < len(spans); i++ {
-					if spans[i].from < spans[i-1].to {
-						return errDuplicate
-					}
-				}
+			earlier := seen[key]
+			spans := appendSpans(earlier, s)
+			if len(earlier) > 0 && anyOverlap(spans) {
+				return errDuplicate
 			}
 			seen[key] = spans
-			m.bytes += groupBytes + 16*(cap(spans)-before)
+			m.bytes += groupBytes + spanBytes*(cap(spans)-cap(earlier))
 			return m.flush(meterBatch)
 		}
 	})
-	out.Fragmented, out.IDScheme = true, ""
+
+	out.Fragmented = true
+	out.IDScheme = ""
 	return out
 }
 
@@ -110,23 +130,25 @@ const maxCachedEdits = 1 << 12
 type labelFunc struct {
 	target    string
 	sources   []string
-	separator string
+	separator string // only for label_join; label_replace has a single source
 	// compute takes the joined values of the sources. It returns false if the target label stays as it is.
 	compute func(joined string) (string, bool)
 }
 
 // newLabelFunc returns false if an argument is invalid.
 func newLabelFunc(call *parser.Call) (f labelFunc, valid bool) {
-	f = labelFunc{plan.StringArg(call.Args[1]), plan.SourceLabels(call), plan.StringArg(call.Args[2]), nil}
+	f = labelFunc{target: plan.StringArg(call.Args[1]), sources: plan.SourceLabels(call)}
 	valid = model.UTF8Validation.IsValidLabelName(f.target)
 	if call.Func.Name == "label_join" {
+		f.separator = plan.StringArg(call.Args[2])
 		f.compute = func(joined string) (string, bool) { return joined, true }
 		for _, source := range f.sources {
 			valid = valid && model.UTF8Validation.IsValidLabelName(source)
 		}
 		return f, valid
 	}
-	template := f.separator
+
+	template := plan.StringArg(call.Args[2])
 	pattern, err := regexp.Compile("^(?s:" + plan.StringArg(call.Args[4]) + ")$")
 	f.compute = func(source string) (string, bool) {
 		match := pattern.FindStringSubmatchIndex(source)
@@ -142,11 +164,12 @@ func newLabelFunc(call *parser.Call) (f labelFunc, valid bool) {
 func (n *node) relabel(in stream.Stream) (value, error) {
 	f, valid := newLabelFunc(n.Expr.(*parser.Call))
 	if !valid {
-		return value{}, needsEngineError{reason: plan.ReasonParameter} // it reports the error
+		return value{}, needsEngineError{reason: plan.ReasonParameter} // The engine reports the error.
 	}
 	target := f.target
 	out := transform(in, func() func(*stream.Series) error {
-		values, cache := make([]string, len(f.sources)), map[string][]labels.Label{}
+		values := make([]string, len(f.sources))
+		cache := map[string][]labels.Label{}
 		m := &meter{n: n}
 		return func(s *stream.Series) error {
 			for i, name := range f.sources {
@@ -171,6 +194,7 @@ func (n *node) relabel(in stream.Stream) (value, error) {
 			return m.flush(meterBatch)
 		}
 	})
+
 	out.Has = func(name string) bool { return name == target || in.Has(name) }
 	out.MixedMetadata = in.MixedMetadata || schema.IsMetadataLabel(target)
 	if target != model.MetricNameLabel {

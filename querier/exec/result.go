@@ -39,9 +39,11 @@ func sizeOf(s *stream.Series) int {
 // evaluate returns the result of the root node.
 func (n *node) evaluate() (parser.Value, error) {
 	instant := n.x.instant
-	kind, source := n.Expr.Type(), n
+	kind := n.Expr.Type()
+	source := n
 	switch {
 	case n.Op == plan.OpFallback && len(n.Inputs) == 0 && instant:
+		// The engine evaluates the whole query, so its result needs no conversion.
 		defer n.measure()()
 		result := n.x.env.Fallback(n.x.ctx, n.Expr, n.Steps, false, n.Reason)
 		n.annotate(result.Warnings)
@@ -53,6 +55,7 @@ func (n *node) evaluate() (parser.Value, error) {
 			return nil, err
 		}
 	}
+
 	v, err := source.build()
 	if err != nil {
 		return nil, err
@@ -63,9 +66,10 @@ func (n *node) evaluate() (parser.Value, error) {
 	if n.x.env.Sink != nil && v.scalar == nil && !instant {
 		return promql.Matrix{}, n.drainTo(n.x.env.Sink, v.Stream)
 	}
-	instant = instant && kind == parser.ValueTypeVector
+
+	wantVector := instant && kind == parser.ValueTypeVector
 	order := byLabels
-	if instant {
+	if wantVector {
 		order = byRank
 	}
 	matrix, err := n.collect(v, source.Steps, order)
@@ -73,7 +77,7 @@ func (n *node) evaluate() (parser.Value, error) {
 		n.count(matrix)
 		n.nanos.Store(source.nanos.Load())
 	}
-	if err != nil || !instant {
+	if err != nil || !wantVector {
 		return matrix, err
 	}
 	return toVector(matrix), nil
@@ -165,7 +169,8 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 			if order == byRank {
 				out.rank = s.Rank
 			}
-			if list = s.Labels.List(list); len(list) > 0 {
+			list = s.Labels.List(list)
+			if len(list) > 0 {
 				out.Metric = source.BuildLabels(list)
 			}
 			if len(s.Points) > 0 {
@@ -181,13 +186,15 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 				parts[part] = slices.Grow(parts[part], len(parts[part]))
 			}
 			parts[part] = append(parts[part], out)
-			m.bytes += sizeOf(s) + labelBytes*len(list) + max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
+			unsharedBytes := max(0, budget.LabelsSize(out.Metric)-usualLabelsBytes)
+			m.bytes += sizeOf(s) + labelBytes*len(list) + unsharedBytes
 			return nil
 		}
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	all := slices.Concat(parts...)
 	if order != anyOrder {
 		sortFunc(n, all, func(a, b rankedSeries) int {
@@ -211,9 +218,11 @@ func (n *node) collect(v value, steps plan.Steps, order seriesOrder) (promql.Mat
 func joinFragments(matrix promql.Matrix) promql.Matrix {
 	joined := matrix[:0]
 	for i := 0; i < len(matrix); {
-		s, first := matrix[i], i
-		for i++; i < len(matrix) && labels.Equal(matrix[i].Metric, s.Metric); i++ {
-			s.Floats, s.Histograms = append(s.Floats, matrix[i].Floats...), append(s.Histograms, matrix[i].Histograms...)
+		first := i
+		s := matrix[first]
+		for i = first + 1; i < len(matrix) && labels.Equal(matrix[i].Metric, s.Metric); i++ {
+			s.Floats = append(s.Floats, matrix[i].Floats...)
+			s.Histograms = append(s.Histograms, matrix[i].Histograms...)
 		}
 		if i > first+1 {
 			slices.SortFunc(s.Floats, func(a, b promql.FPoint) int { return cmp.Compare(a.T, b.T) })
@@ -267,10 +276,15 @@ type table struct {
 
 // materialize reads a stream into a table. It returns errTooLarge beyond limit bytes, unless limit is 0.
 func (n *node) materialize(in stream.Stream, limit int64) (*table, error) {
-	const maxChunk, maxArena = 1 << 10, 1 << 13
-	t := &table{in.Schema, make([][][]stream.Series, in.Parts)}
+	// Series are allocated in chunks, and their points in arenas. Each is about twice as large as the previous one, up
+	// to these lengths, so that a small table stays small and a large one takes few allocations.
+	const (
+		maxChunk = 1 << 10
+		maxArena = 1 << 13
+	)
+	t := &table{Schema: in.Schema, parts: make([][][]stream.Series, in.Parts)}
 	var total atomic.Int64
-	return t, n.drain(in, func(part int, m *meter) func(*stream.Series) error {
+	err := n.drain(in, func(part int, m *meter) func(*stream.Series) error {
 		var chunk []stream.Series
 		var arena []stream.Point
 		return func(s *stream.Series) error {
@@ -295,6 +309,7 @@ func (n *node) materialize(in stream.Stream, limit int64) (*table, error) {
 			return nil
 		}
 	})
+	return t, err
 }
 
 // rankByPosition makes the order in which the table holds its series part of the result.
@@ -302,7 +317,8 @@ func (t *table) rankByPosition() {
 	rank := 0
 	for _, chunk := range slices.Concat(t.parts...) {
 		for i := range chunk {
-			chunk[i].Rank, t.MaxRank = rank, rank
+			chunk[i].Rank = rank
+			t.MaxRank = rank
 			rank++
 		}
 	}
@@ -318,7 +334,8 @@ func (t *table) stream() stream.Stream {
 				if len(chunks) == 0 {
 					return nil, nil
 				}
-				chunk, chunks = chunks[0], chunks[1:]
+				chunk = chunks[0]
+				chunks = chunks[1:]
 			}
 			s := &chunk[0]
 			chunk = chunk[1:]
@@ -349,7 +366,9 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 			if err := n.reserve(n.engineBytes(matrix)); err != nil {
 				return value{}, err
 			}
-			ordered = ordered && (input.scalar != nil || !shuffles(n.Node, matrix))
+			if input.scalar == nil && shuffles(n.Node, matrix) {
+				ordered = false
+			}
 			operands[i] = precomputed(matrix)
 			if input.scalar != nil {
 				operands[i] = &parser.Call{Func: parser.Functions["scalar"], Args: parser.Expressions{operands[i]}}
@@ -357,11 +376,13 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 		}
 		expr = n.WithInputs(operands)
 	}
+
 	result := n.x.env.Fallback(n.x.ctx, expr, n.Steps, len(inputs) > 0, reason)
 	n.annotate(result.Warnings)
 	if result.Err != nil {
 		return value{}, result.Err
 	}
+
 	n.release()
 	if matrix, ok := result.Value.(promql.Matrix); ok && n.Steps != n.Steps.Dense() {
 		result.Value = dropOmittedSteps(matrix, n.Steps)
@@ -414,7 +435,8 @@ func (n *node) collectForEngine(v value, steps plan.Steps) (promql.Matrix, error
 	}
 	filled := make(scalar, dense.Len())
 	for i := range filled {
-		filled[i] = v.scalar[min(steps.Ceil(dense.At(i)), len(v.scalar)-1)]
+		neighbor := min(steps.Ceil(dense.At(i)), len(v.scalar)-1)
+		filled[i] = v.scalar[neighbor]
 	}
 	return n.collect(value{scalar: filled}, dense, byLabels)
 }
@@ -437,7 +459,8 @@ const maxPreallocatedPoints = 5000
 func (n *node) engineBytes(input promql.Matrix) (bytes int64) {
 	steps := n.Steps.Dense().Len()
 	for _, s := range input {
-		points, size := len(s.Floats)+len(s.Histograms), pointBytes
+		points := len(s.Floats) + len(s.Histograms)
+		size := pointBytes
 		if len(s.Histograms) > 0 {
 			size += s.Histograms[len(s.Histograms)/2].H.Size()
 		}
@@ -447,7 +470,8 @@ func (n *node) engineBytes(input promql.Matrix) (bytes int64) {
 		case plan.OpSubquery: // One input point can yield a result at every step.
 			bytes += int64(steps) * int64(size)
 		default:
-			bytes += int64(points*size + max(0, min(steps, maxPreallocatedPoints)-points)*pointBytes)
+			unusedPoints := max(0, min(steps, maxPreallocatedPoints)-points)
+			bytes += int64(points*size + unusedPoints*pointBytes)
 		}
 	}
 	return bytes
@@ -477,7 +501,9 @@ func (n *node) fromEngine(result parser.Value) (*table, error) {
 			}
 		}
 	}
-	all, bytes := make([]stream.Series, 0, len(matrix)), 0
+
+	all := make([]stream.Series, 0, len(matrix))
+	bytes := 0
 	schema := stream.Schema{Has: func(string) bool { return true }, MixedMetadata: true}
 	for _, s := range matrix {
 		out := stream.Series{Labels: stream.FromLabels(s.Metric), Points: make([]stream.Point, len(s.Floats))}
@@ -491,5 +517,6 @@ func (n *node) fromEngine(result parser.Value) (*table, error) {
 		all = append(all, out)
 		bytes += sizeOf(&out) + labelBytes*s.Metric.Len()
 	}
-	return &table{schema, [][][]stream.Series{{all}}}, n.reserve(int64(bytes))
+	t := &table{Schema: schema, parts: [][][]stream.Series{{all}}} // one part with one chunk
+	return t, n.reserve(int64(bytes))
 }

@@ -12,6 +12,8 @@ import (
 // A semi-join reduction evaluates the small operand of a join first, and makes the scan under the other skip the series
 // that can have no match, before their samples are read. It applies only where the skipped series could cause neither
 // an error nor an annotation.
+//
+// For example, if a has series on two nodes, "b and on (node) a" reads the samples of b only for those two nodes.
 
 // reductionRatio is how many times more an operand must read than the other to be worth reducing.
 const reductionRatio = 4
@@ -20,46 +22,57 @@ const reductionRatio = 4
 func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 	operands := []*node{n.x.nodes[n.Inputs[0]], n.x.nodes[n.Inputs[1]]}
 	values := make([]value, 2)
-	small, ok := smallOperand(e.Op, operands[0], operands[1])
+	small, mayReduce := smallOperand(e.Op, operands[0], operands[1])
+	large := 1 - small
 	var err error
 	if values[small], err = operands[small].build(); err != nil {
 		return nil, err
 	}
-	m := e.VectorMatching
-	target, by, unique := operands[1-small].reducibleScan(matchedBy(m))
-	if ok && target != nil && !values[small].Histograms {
-		// Duplicates on the "one" side are an error even if they have no match.
-		checksDuplicates := !e.Op.IsSetOperator()
-		smallIsOne := (small == 0) == (m.Card == parser.CardOneToMany)
-		t, err := n.materialize(values[small].Stream, 0)
-		if err != nil {
-			return nil, err
-		}
-		values[small].Stream = t.stream()
-		keys, err := n.countKeys(t.stream(), by)
-		if err != nil {
-			return nil, err
-		}
-		switch {
-		case checksDuplicates && smallIsOne && hasDuplicates(keys): // Any sample of the other side can trigger the error.
-		case checksDuplicates && !smallIsOne && !unique:
-			err = target.addDuplicateKeys(keys, by)
-			fallthrough
-		default:
-			target.restrict(keys, by)
-		}
-		if err != nil {
+	if mayReduce && !values[small].Histograms {
+		smallIsOne := (small == 0) == (e.VectorMatching.Card == parser.CardOneToMany)
+		if values[small].Stream, err = n.reduce(e, operands[large], values[small].Stream, smallIsOne); err != nil {
 			return nil, err
 		}
 	}
-	values[1-small], err = operands[1-small].build()
+	values[large], err = operands[large].build()
 	return values, err
+}
+
+// reduce restricts the scan under the large operand, if possible. That consumes the stream of the small operand, so it
+// returns a replacement. smallIsOne is set if the small operand is the "one" side of the join.
+func (n *node) reduce(e *parser.BinaryExpr, large *node, small stream.Stream, smallIsOne bool) (stream.Stream, error) {
+	scan, by, unique := large.reducibleScan(matchedBy(e.VectorMatching))
+	if scan == nil {
+		return small, nil
+	}
+	t, err := n.materialize(small, 0)
+	if err != nil {
+		return stream.Stream{}, err
+	}
+	keys, err := n.countKeys(t.stream(), by)
+	if err != nil {
+		return stream.Stream{}, err
+	}
+
+	// Duplicates on the "one" side are an error even if they have no match, and skipping series must not hide it.
+	checksDuplicates := !e.Op.IsSetOperator()
+	if checksDuplicates && smallIsOne && hasDuplicates(keys) {
+		return t.stream(), nil // Any sample of the large operand can trigger the error.
+	}
+	if checksDuplicates && !smallIsOne && !unique {
+		if err := scan.addDuplicateKeys(keys, by); err != nil {
+			return stream.Stream{}, err
+		}
+	}
+	scan.restrict(keys, by)
+	return t.stream(), nil
 }
 
 // smallOperand returns the index of the operand to evaluate first, and whether it may reduce the other.
 func smallOperand(op parser.ItemType, left, right *node) (int, bool) {
 	leftSize, _ := left.size()
 	rightSize, aggregated := right.size()
+	// "or" returns the unmatched series of both operands, and "unless" those of the left, so they cannot be skipped.
 	switch {
 	case op == parser.LOR:
 		return 0, false
@@ -83,7 +96,7 @@ func (n *node) size() (int64, bool) {
 	}
 	for _, input := range n.Inputs {
 		size, aggregated := n.x.nodes[input].size()
-		n.scanSize = min(n.scanSize+size, 1<<60)
+		n.scanSize = min(n.scanSize+size, 1<<60) // A shared node counts for each use, so the sum could overflow.
 		n.aggregated = (n.aggregated && aggregated) || n.Op == plan.OpAggregate
 	}
 	return n.scanSize, n.aggregated
@@ -92,15 +105,15 @@ func (n *node) size() (int64, bool) {
 // reducibleScan returns the scan under n whose series can be skipped if their key under the returned grouping has no
 // match, or nil. unique reports that n returns at most one series per match group.
 func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) {
-	for aggregated := false; !n.Shared && !slices.ContainsFunc(metadataLabels, by.keeps); {
+	aggregated := false
+	// Descend through the operators that keep the matching labels. The other consumers of a shared node need all of its
+	// series, and metadata may be dropped on the way up from the scan.
+	for !n.Shared && !slices.ContainsFunc(metadataLabels, by.keeps) {
 		var next *plan.Node
 		switch n.Op {
 		case plan.OpScan:
 			noLabels := !by.without && len(by.names) == 0
-			if n.leaf == nil || n.Scan.Metric == "" || n.Scan.DoubtsCounter(n.Scan.Metric) || noLabels {
-				return nil, by, false
-			}
-			if schema := n.leaf.Schema(); schema.Histograms || schema.MixedMetadata || len(n.Inputs) > 0 {
+			if noLabels || !n.maySkipSeries() {
 				return nil, by, false
 			}
 			ignoresOnlyMetadata := by.without && len(by.names) == len(metadataLabels)
@@ -135,10 +148,20 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 	return nil, by, false
 }
 
+// maySkipSeries reports whether a scan is open, and none of its series can cause an error or an annotation.
+func (n *node) maySkipSeries() bool {
+	if n.leaf == nil || n.Scan.Metric == "" || n.Scan.DoubtsCounter(n.Scan.Metric) {
+		return false
+	}
+	schema := n.leaf.Schema()
+	return !schema.Histograms && !schema.MixedMetadata && len(n.Inputs) == 0
+}
+
 // countKeys returns the number of series with each key.
 func (n *node) countKeys(in stream.Stream, by grouping) (map[uint64]*group[int], error) {
-	return groupBy(n, in, by, func(count *int, _ *stream.Series, _ *meter) { *count++ },
-		func(dst, src *int) { *dst += *src })
+	add := func(count *int, _ *stream.Series, _ *meter) { *count++ }
+	merge := func(dst, src *int) { *dst += *src }
+	return groupBy(n, in, by, add, merge)
 }
 
 func hasDuplicates(keys map[uint64]*group[int]) bool {
@@ -152,15 +175,17 @@ func hasDuplicates(keys map[uint64]*group[int]) bool {
 
 // addDuplicateKeys adds the keys that several series of a scan have. It reads only labels.
 func (n *node) addDuplicateKeys(keys map[uint64]*group[int], by grouping) error {
-	seen, keyer := map[uint64]bool{}, by.newKeyer()
-	_, err := n.leaf.Read(n.x.ctx, nil, nil, func(ls *stream.Labels) bool {
+	seen := map[uint64]bool{}
+	keyer := by.newKeyer()
+	next := n.leaf.Read(n.x.ctx, nil, nil, func(ls *stream.Labels) bool {
 		key := keyer.key(ls)
 		if seen[key] {
-			keys[key] = nil
+			keys[key] = nil // restrict looks only at the keys of the map.
 		}
 		seen[key] = true
 		return false
-	})()
+	})
+	_, err := next() // The filter rejects every series, so one call visits them all.
 	return err
 }
 

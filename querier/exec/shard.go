@@ -25,7 +25,8 @@ var ErrNeedsAllSeries = errors.New("query cannot be evaluated on a shard of the 
 func (x *Execution) RunShard(
 	ctx context.Context, nodes []plan.Shardable,
 ) ([]promql.Matrix, annotations.Annotations, error) {
-	x.outputs, x.isShard = nil, true
+	x.outputs = nil
+	x.isShard = true
 	for _, s := range nodes {
 		x.outputs = append(x.outputs, s.Node)
 		x.nodes[s.Node].partial = s.Partial
@@ -75,23 +76,33 @@ func (n *node) mergeShards() (value, error) {
 
 // appendState appends the state of an aggregation's cell, or nothing if the cell is empty.
 func appendState(points []stream.Point, step int, cell any) []stream.Point {
-	add := func(used bool, state ...float64) {
-		for i := 0; used && i < len(state); i++ {
-			points = append(points, stream.Point{Step: step, V: state[i]})
+	add := func(state ...float64) {
+		for _, v := range state {
+			points = append(points, stream.Point{Step: step, V: v})
 		}
 	}
 	switch c := cell.(type) {
 	case *sum:
-		add(c.n > 0, c.sum, c.comp, float64(c.n))
-		add(c.scaled, 1)
+		if c.n > 0 {
+			add(c.sum, c.comp, float64(c.n))
+		}
+		if c.scaled {
+			add(1) // The presence of a fourth number marks a scaled sum.
+		}
 	case *int32:
-		add(*c > 0, float64(*c))
+		if *c > 0 {
+			add(float64(*c))
+		}
 	case *extreme:
-		add(c.ok, c.v)
+		if c.ok {
+			add(c.v)
+		}
 	case *moments:
-		add(c.n > 0, c.n, c.mean, c.squares)
+		if c.n > 0 {
+			add(c.n, c.mean, c.squares)
+		}
 	case *[]float64:
-		add(true, *c...)
+		add(*c...)
 	default:
 		panic(fmt.Errorf("BUG: no state for %T", cell))
 	}
@@ -102,13 +113,13 @@ func appendState(points []stream.Point, step int, cell any) []stream.Point {
 func setState(cell any, state []stream.Point) int {
 	switch c := cell.(type) {
 	case *sum:
-		*c = sum{state[0].V, state[1].V, int32(state[2].V), len(state) > 3}
+		*c = sum{sum: state[0].V, comp: state[1].V, n: int32(state[2].V), scaled: len(state) > 3}
 	case *int32:
 		*c = int32(state[0].V)
 	case *extreme:
-		*c = extreme{state[0].V, true}
+		*c = extreme{v: state[0].V, ok: true}
 	case *moments:
-		*c = moments{state[0].V, state[1].V, state[2].V}
+		*c = moments{n: state[0].V, mean: state[1].V, squares: state[2].V}
 	case *[]float64:
 		*c = (*c)[:0]
 		for _, p := range state {
@@ -124,7 +135,8 @@ func addStates[C any](merge func(dst, src *C)) func(cells []C, first int, points
 	return func(cells []C, first int, points []stream.Point) (bytes int) {
 		var cell C
 		for len(points) > 0 {
-			step, length := points[0].Step, 1
+			step := points[0].Step
+			length := 1
 			for length < len(points) && points[length].Step == step {
 				length++
 			}

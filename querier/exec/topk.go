@@ -33,11 +33,17 @@ type entry struct {
 
 // ranking orders entries for topk, bottomk or limitk.
 type ranking struct {
-	sign float64 // 1, -1 or 0
+	sign float64 // 1 if large values come first, -1 if small ones do, and 0 if values do not matter
 }
 
 func newRanking(op parser.ItemType) ranking {
-	return ranking{map[parser.ItemType]float64{parser.TOPK: 1, parser.BOTTOMK: -1}[op]}
+	switch op {
+	case parser.TOPK:
+		return ranking{sign: 1}
+	case parser.BOTTOMK:
+		return ranking{sign: -1}
+	}
+	return ranking{sign: 0}
 }
 
 // rejects reports whether its value alone keeps an entry out of a heap; see offer.
@@ -63,9 +69,15 @@ func (r ranking) compare(a, b entry) int {
 func (r ranking) offer(heap *[]entry, k int, e entry) bool {
 	h := *heap
 	if len(h) < k {
+		// There is room. Append e, and sift it up.
 		h = append(h, e)
-		for i := len(h) - 1; i > 0 && r.compare(h[i], h[(i-1)/2]) > 0; i = (i - 1) / 2 {
-			h[i], h[(i-1)/2] = h[(i-1)/2], h[i]
+		for i := len(h) - 1; i > 0; {
+			parent := (i - 1) / 2
+			if r.compare(h[i], h[parent]) <= 0 {
+				break
+			}
+			h[i], h[parent] = h[parent], h[i]
+			i = parent
 		}
 		*heap = h
 		return true
@@ -73,8 +85,10 @@ func (r ranking) offer(heap *[]entry, k int, e entry) bool {
 	if r.rejects(h, k, e.v) || r.compare(e, h[0]) >= 0 {
 		return false
 	}
+
+	// e displaces the root. Sift it down.
 	i := 0
-	for child := 1; child < len(h); i, child = child, 2*child+1 {
+	for child := 1; child < len(h); child = 2*i + 1 {
 		if child+1 < len(h) && r.compare(h[child+1], h[child]) > 0 {
 			child++
 		}
@@ -82,6 +96,7 @@ func (r ranking) offer(heap *[]entry, k int, e entry) bool {
 			break
 		}
 		h[i] = h[child]
+		i = child
 	}
 	h[i] = e
 	return true
@@ -112,7 +127,7 @@ func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemT
 // firstK returns the first k series of each group at each step. They keep their ranks, if they have any.
 func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (stream.Stream, error) {
 	steps := n.Steps.Len()
-	groups, err := groupBy(n, in, by, func(l *leaders, s *stream.Series, m *meter) {
+	add := func(l *leaders, s *stream.Series, m *meter) {
 		l.cover(s.Points, steps, m)
 		if l.spare == nil {
 			l.spare = &contender{}
@@ -125,7 +140,7 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 		for _, p := range s.Points {
 			heap := l.at(p.Step)
 			before := len(*heap)
-			if r.offer(heap, int(param.at(p.Step)), entry{p.V, c}) {
+			if r.offer(heap, int(param.at(p.Step)), entry{v: p.V, contender: c}) {
 				l.spare = nil
 				m.bytes += entryBytes * (len(*heap) - before)
 			}
@@ -133,14 +148,23 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 		if m.bytes > charged { // Otherwise c has replaced another contender.
 			m.bytes += int(unsafe.Sizeof(*c)) + labelBytes*cap(c.list) + c.labels.EditBytes()
 		}
-	}, func(dst, src *leaders) {
+	}
+	merge := func(dst, src *leaders) {
 		dst.extend(src.first, src.first+len(src.cells))
 		for i, heap := range src.cells {
+			step := src.first + i
 			for _, e := range heap {
-				r.offer(dst.at(src.first+i), int(param.at(src.first+i)), e)
+				r.offer(dst.at(step), int(param.at(step)), e)
 			}
 		}
-	})
+	}
+	groups, err := groupBy(n, in, by, add, merge)
+	if err != nil {
+		return stream.Stream{}, err
+	}
+
+	// Turn the heaps of each step into the points of each series. For an unordered input, an instant query returns the
+	// groups in order of their labels, and the series of each group in order of the ranking.
 	list := sortedGroups(groups)
 	setsOrder := n.isInstant() && in.MaxRank == 0
 	if setsOrder {
@@ -160,14 +184,18 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 			}
 		}
 	}
+
 	schema := stream.Schema{Has: in.Has, MixedMetadata: in.MixedMetadata, Fragmented: in.Fragmented, MaxRank: in.MaxRank}
 	if setsOrder {
 		for i, w := range winners {
-			w.rank, schema.MaxRank = i, i
+			w.rank = i
+			schema.MaxRank = i
 		}
 	}
-	return generated(schema, len(winners), func(i int, out *stream.Series) {
-		out.Labels, out.Rank = winners[i].labels, winners[i].rank
+	fill := func(i int, out *stream.Series) {
+		out.Labels = winners[i].labels
+		out.Rank = winners[i].rank
 		out.Points = append(out.Points, winners[i].points...)
-	}, n.releaser()), err
+	}
+	return generated(schema, len(winners), fill, n.releaser()), nil
 }

@@ -14,12 +14,13 @@ import (
 )
 
 // An operand of a vectorized aggregation that has no projections, such as a small metric or a range function, is
-// evaluated as a stream for all steps and held in memory. Each period transposes its share.
+// evaluated as a stream for all steps and held in memory. Each plan.Period then transposes the points at its steps from
+// a list per series to a vector per step.
 
 // heldOperand is a scalar, or else the series of a vector.
 type heldOperand struct {
 	scalar scalar
-	series [][]stream.Series
+	series [][]stream.Series // in the chunks of a table
 	// mixed is set if series may differ in their metric name alone.
 	mixed bool
 }
@@ -37,7 +38,8 @@ func (n *node) holdOperands(inputs []value) (operands []heldOperand, err error) 
 		t, err := n.materialize(in.Stream, n.x.env.MaxShared)
 		if errors.Is(err, errTooLarge) {
 			return nil, ErrNeedsStreams
-		} else if err != nil {
+		}
+		if err != nil {
 			return nil, err
 		}
 		operands = append(operands, heldOperand{series: slices.Concat(t.parts...), mixed: in.MixedMetadata})
@@ -80,6 +82,7 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 			}
 		}
 	}
+
 	if names[model.MetricTypeLabel] || names[model.MetricUnitLabel] {
 		return out, ErrNeedsStreams
 	}
@@ -97,7 +100,8 @@ func (p *period) tableOf(rows []*stream.Labels, names []string) *vector.Table {
 		p.mustReserve((4 + vector.StringBytes) * len(rows))
 		c := vector.Column{Values: make([]string, len(rows)), Index: make([]uint32, len(rows))}
 		for row, ls := range rows {
-			c.Values[row], c.Index[row] = ls.Get(name), uint32(row)
+			c.Values[row] = ls.Get(name)
+			c.Index[row] = uint32(row)
 		}
 		return c
 	}}

@@ -1,7 +1,6 @@
 package exec
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -46,6 +45,9 @@ func (n *node) vectorized(inputs []value) (value, error) {
 	}
 	releaseOperands := n.releaser()
 	defer releaseOperands()
+
+	// The remaining inputs evaluate the aggregation on streams, each for a run of steps outside the periods. Their
+	// results and those of the periods are fragments of the same series, so all become parts of one stream.
 	inputs = inputs[len(operands):]
 	var parts []func() stream.Iterator
 	for i, in := range inputs {
@@ -62,6 +64,7 @@ func (n *node) vectorized(inputs []value) (value, error) {
 			parts = append(parts, func() stream.Iterator { return shifted.Open(part) })
 		}
 	}
+
 	var next atomic.Int64
 	for range n.vectorWorkers() {
 		parts = append(parts, func() stream.Iterator { return n.periodResults(&next, operands) })
@@ -76,7 +79,7 @@ func (n *node) vectorizedSchema(inputs []value) stream.Schema {
 	e := aggregation(n.Vectorized.Node)
 	by := newGrouping(e.Grouping, e.Without)
 	if plan.SelectsSeries(e.Op) {
-		by = grouping{names: metadataLabels[1:], without: true}
+		by = grouping{names: typeAndUnitLabels, without: true}
 	}
 	has := func(name string) bool {
 		return by.keeps(name) || slices.ContainsFunc(inputs, func(in value) bool { return in.Has(name) })
@@ -91,11 +94,13 @@ func (n *node) vectorWorkers() int {
 		rows = max(rows, n.x.env.Projection(sc).MaxRows())
 	}
 	const columnsAndPages = 3
-	bytes := int64(rows) * rowBytes * int64(columnsAndPages+len(n.Vectorized.Nodes()))
-	return max(1, min(n.x.env.Workers, len(n.Vectorized.Periods), int(min(n.x.budget.Limit()/2/bytes, 1<<10))))
+	periodBytes := int64(rows) * rowBytes * int64(columnsAndPages+len(n.Vectorized.Nodes()))
+	affordable := int(min(n.x.budget.Limit()/2/periodBytes, 1<<10))
+	return max(1, min(n.x.env.Workers, len(n.Vectorized.Periods), affordable))
 }
 
-// periodResults returns an iterator that evaluates periods for as long as next yields their indexes.
+// periodResults returns an iterator over the results of periods. The iterators of all workers share next, the index of
+// the first period that none of them has claimed.
 func (n *node) periodResults(next *atomic.Int64, operands []heldOperand) stream.Iterator {
 	var results []stream.Series
 	return func() (_ *stream.Series, err error) {
@@ -121,7 +126,7 @@ type period struct {
 	ctx      context.Context
 	budget   *budget.Budget
 	operands []heldOperand
-	done     []func() // Of the open scans.
+	done     []func() // Each closes an open scan.
 }
 
 // reserve reserves memory until the end of the period, and checks for cancellation.
@@ -142,10 +147,11 @@ func (p *period) mustReserve(bytes int) {
 // open returns the value of a scan, which is valid until close.
 func (p *period) open(sc *plan.Scan) (vector.Operand, error) {
 	out, done, err := p.x.env.Projection(sc).Open(p.ctx, p.Period, p.mustReserve)
-	if err == nil {
-		p.done = append(p.done, done)
+	if err != nil {
+		return out, err
 	}
-	return out, err
+	p.done = append(p.done, done)
+	return out, nil
 }
 
 func (p *period) close() {
@@ -166,10 +172,14 @@ func (n *node) evaluatePeriod(steps plan.Period, operands []heldOperand) (result
 	if err != nil {
 		return nil, err
 	}
+
 	positions := make([]int32, out.Len) // 1 plus the index in results, by row.
 	for _, step := range p.stepsByPage(n.Steps) {
 		v, err := out.At(step)
-		if err = cmp.Or(err, ctx.Err()); err != nil {
+		if err != nil {
+			return nil, err
+		}
+		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
 		bytes := 2 * pointBytes * len(v.Rows)
@@ -243,6 +253,7 @@ func (p *period) build(n *plan.Node) (out vector.Operand, err error) {
 		}
 		operands = append(operands, operand)
 	}
+
 	switch {
 	case n.Op == plan.OpScan:
 		return p.open(n.Scan)
@@ -257,7 +268,8 @@ func (p *period) build(n *plan.Node) (out vector.Operand, err error) {
 	case n.Op == plan.OpAggregate:
 		return aggregateVectors(aggregation(n), p.scalar(n.Inputs[0]), operands[0])
 	case n.Op == plan.OpBinary && len(scalars) > 0:
-		return vectorsWithScalar(n, operands[0], scalars[0].scalar, p.scalar(n.Inputs[0]) != nil), nil
+		scalarOnLeft := p.scalar(n.Inputs[0]) != nil
+		return vectorsWithScalar(n, operands[0], scalars[0].scalar, scalarOnLeft), nil
 	case n.Op == plan.OpBinary:
 		return p.join(n, operands[0], operands[1])
 	}

@@ -10,20 +10,26 @@ import (
 	"github.com/varvedb/varve/querier/vector"
 )
 
+// This file implements joins for vectorized aggregations. A match group is the rows that agree on the matching labels.
+// At each step, it may have any number of samples on the "many" side, but at most one, their partner, on the "one"
+// side. Rows are assigned to groups once per period, so that matching at a step only indexes arrays.
+
 // join evaluates an operator between vectors.
 func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand, error) {
 	e := n.Expr.(*parser.BinaryExpr)
 	m := e.VectorMatching
 	by := matchedBy(m)
 	if m.Card == parser.CardOneToMany {
-		left, right = right, left
+		left, right = right, left // From here on, the "many" side is on the left.
 	}
 	groups := vector.GroupBy(by.keeps, left.Table, right.Table)
 	if e.Op.IsSetOperator() {
 		return setOperationVectors(e.Op, groups, left, right), nil
 	}
+
 	j := &vectorJoin{BinaryExpr: e, many: left, one: right, groups: groups}
-	j.matched, j.partners = newMarks(groups.Len), make([]uint32, groups.Len)
+	j.matched = newMarks(groups.Len)
+	j.partners = make([]uint32, groups.Len)
 	t := left.Table
 	if !isFilter(e) {
 		t = t.WithoutName()
@@ -41,19 +47,21 @@ func (p *period) join(n *plan.Node, left, right vector.Operand) (vector.Operand,
 // setOperationVectors is setOperation for vectors.
 func setOperationVectors(op parser.ItemType, groups vector.Groups, left, right vector.Operand) vector.Operand {
 	present := newMarks(groups.Len)
-	// filter keeps the samples of v for which it equals want whether other has a matching one.
-	filter := func(v, other vector.Vector, groupOf, otherGroupOf []uint32, want bool) vector.Vector {
+	// filter evaluates "v and other" if wantMatch is set, and otherwise "v unless other".
+	filter := func(v, other vector.Vector, groupOf, otherGroupOf []uint32, wantMatch bool) vector.Vector {
 		present.clear()
 		for _, row := range other.Rows {
 			present.add(otherGroupOf[row])
 		}
 		kept := 0
 		for i, row := range v.Rows {
-			v.Rows[kept], v.Values[kept] = row, v.Values[i]
-			kept += toInt(present.has(groupOf[row]) == want)
+			v.Rows[kept] = row
+			v.Values[kept] = v.Values[i]
+			kept += toInt(present.has(groupOf[row]) == wantMatch)
 		}
 		return v.Truncate(kept)
 	}
+
 	t := left.Table
 	if op == parser.LOR {
 		t = vector.Concat(left.Table, right.Table)
@@ -61,9 +69,14 @@ func setOperationVectors(op parser.ItemType, groups vector.Groups, left, right v
 	var union vector.Vector
 	return transformVectors(left, t, func(step int, l vector.Vector) (vector.Vector, error) {
 		r, err := right.At(step)
-		if err != nil || op != parser.LOR {
-			return filter(l, r, groups.Of[0], groups.Of[1], op == parser.LAND), err
+		if err != nil {
+			return vector.Vector{}, err
 		}
+		if op != parser.LOR {
+			return filter(l, r, groups.Of[0], groups.Of[1], op == parser.LAND), nil
+		}
+
+		// "l or r" is l followed by "r unless l". In t, the rows of the right operand follow those of the left.
 		r = filter(r, l, groups.Of[1], groups.Of[0], false)
 		for i := range r.Rows {
 			r.Rows[i] += uint32(left.Len)
@@ -89,12 +102,15 @@ type vectorJoin struct {
 	paired   []uint32      // for each sample that match has returned, the index of its partner in oneSide
 }
 
-// match returns the samples of the "many" side that have a partner.
+// match returns the samples of the "many" side that have a partner. It returns ErrNeedsStreams if it finds duplicates.
 func (j *vectorJoin) match(step int) (v vector.Vector, err error) {
 	if j.oneSide, err = j.one.At(step); err != nil {
 		return v, err
 	}
-	matched, taken, partners, groupOf := j.matched, j.taken, j.partners, j.groups.Of[1]
+	matched := j.matched
+	taken := j.taken
+	partners := j.partners
+	groupOf := j.groups.Of[1]
 	matched.clear()
 	for i, row := range j.oneSide.Rows {
 		group := groupOf[row]
@@ -103,13 +119,15 @@ func (j *vectorJoin) match(step int) (v vector.Vector, err error) {
 		}
 		partners[group] = uint32(i)
 	}
+
 	if v, err = j.many.At(step); err != nil {
 		return v, err
 	}
 	if taken != nil {
 		taken.clear()
 	}
-	paired, groupOf := slices.Grow(j.paired[:0], len(v.Rows)), j.groups.Of[0]
+	paired := slices.Grow(j.paired[:0], len(v.Rows))
+	groupOf = j.groups.Of[0]
 	for i, row := range v.Rows {
 		group := groupOf[row]
 		if !matched.has(group) {
@@ -118,7 +136,8 @@ func (j *vectorJoin) match(step int) (v vector.Vector, err error) {
 		if taken != nil && !taken.add(group) {
 			return v, ErrNeedsStreams
 		}
-		v.Rows[len(paired)], v.Values[len(paired)] = row, v.Values[i]
+		v.Rows[len(paired)] = row
+		v.Values[len(paired)] = v.Values[i]
 		paired = append(paired, partners[group])
 	}
 	j.paired = paired
@@ -141,6 +160,7 @@ func (j *vectorJoin) apply(matches vector.Operand) vector.Operand {
 }
 
 // variants lists the combinations of copied labels that each match group has on the "one" side of a join.
+// With on (gpu) group_left (pod), a GPU that runs two pods in the course of the period is a group with two variants.
 type variants struct {
 	of       []uint32 // the variant, by row
 	position []uint32 // among the variants of its group, by variant
@@ -153,7 +173,10 @@ func (j *vectorJoin) newVariants(names []string) variants {
 	by := matchedBy(j.VectorMatching)
 	all := vector.GroupBy(func(name string) bool { return by.keeps(name) || slices.Contains(names, name) }, j.one.Table)
 	v := variants{of: all.Of[0], position: make([]uint32, all.Len), starts: make([]uint32, j.groups.Len+1)}
-	groupOf, seen := j.groups.Of[1], newMarks(all.Len)
+
+	// A counting sort: count the variants of each group, turn the counts into offsets, and then place the rows.
+	groupOf := j.groups.Of[1]
+	seen := newMarks(all.Len)
 	for row, variant := range v.of {
 		if seen.add(variant) {
 			count := &v.starts[groupOf[row]+1]
@@ -186,8 +209,10 @@ func (p *period) include(j *vectorJoin, t *vector.Table) (vector.Operand, error)
 	if err := p.reserve(total * rowBytes); err != nil {
 		return j.many, err
 	}
+
 	first := make([]uint32, t.Len) // The first row of the result, by row of t.
-	manyRows, oneRows := make([]uint32, 0, total), make([]uint32, 0, total)
+	manyRows := make([]uint32, 0, total)
+	oneRows := make([]uint32, 0, total)
 	for row, group := range j.groups.Of[0] {
 		first[row] = uint32(len(manyRows))
 		for _, partner := range variants.in(group) {
@@ -195,6 +220,7 @@ func (p *period) include(j *vectorJoin, t *vector.Table) (vector.Operand, error)
 			oneRows = append(oneRows, partner)
 		}
 	}
+
 	table := t.Gather(manyRows).With(names, j.one.Gather(oneRows).Column)
 	out := transformVectors(vector.Operand{At: j.match}, table, func(_ int, v vector.Vector) (vector.Vector, error) {
 		for i, row := range v.Rows {

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 
@@ -81,8 +82,12 @@ func vectorsWithScalar(n *plan.Node, in vector.Operand, operand scalar, swap boo
 // applyPairwise evaluates an operator on a[i] and b[i] for each sample i of v, which it overwrites. A filter leaves the
 // values of v as they are.
 func applyPairwise(e *parser.BinaryExpr, v vector.Vector, a, b []float64) vector.Vector {
-	op, rows := e.Op, v.Rows
-	values, a, b := v.Values[:len(rows)], a[:len(rows)], b[:len(rows)]
+	op := e.Op
+	rows := v.Rows
+	// Equal lengths let the compiler drop the bounds checks.
+	values := v.Values[:len(rows)]
+	a = a[:len(rows)]
+	b = b[:len(rows)]
 	if !isFilter(e) {
 		for i := range values {
 			result, ok := plan.BasicArithmetic(op, a[i], b[i])
@@ -93,16 +98,19 @@ func applyPairwise(e *parser.BinaryExpr, v vector.Vector, a, b []float64) vector
 		}
 		return v
 	}
+
+	// Copy every sample, but advance only past those that are kept. See toInt.
 	kept := 0
 	for i := range values {
 		holds := plan.Holds(op, a[i], b[i])
-		rows[kept], values[kept] = rows[i], values[i]
+		rows[kept] = rows[i]
+		values[kept] = values[i]
 		kept += toInt(holds)
 	}
 	return v.Truncate(kept)
 }
 
-// toInt compiles to no branch, which would often be mispredicted.
+// toInt returns 1 for true and 0 for false. It compiles without a branch, which a filter would often mispredict.
 func toInt(b bool) (n int) {
 	if b {
 		n = 1
@@ -119,7 +127,10 @@ func (p *period) relabel(n *plan.Node, in vector.Operand) (vector.Operand, error
 	if in.Len == 0 {
 		return in, nil
 	}
-	groups := vector.GroupBy(newGrouping(append([]string{f.target}, f.sources...), false).keeps, in.Table)
+
+	// The target label is an input too, because it keeps its value if the pattern does not match.
+	by := newGrouping(append([]string{f.target}, f.sources...), false)
+	groups := vector.GroupBy(by.keeps, in.Table)
 	column := vector.Column{Index: groups.Of[0]}
 	values := make([]string, len(f.sources))
 	for _, row := range groups.Representatives() {
@@ -160,9 +171,10 @@ func (m *marks) add(i uint32) bool {
 	return isNew
 }
 
-// requireUniqueVectors restores the invariant of vector.Operand, or fails.
+// requireUniqueVectors returns an operand that fails with ErrNeedsStreams if two samples of a step have the same labels
+// apart from the metric name. That would break the invariant of vector.Operand.
 func requireUniqueVectors(in vector.Operand) vector.Operand {
-	groups := vector.GroupBy(grouping{without: true}.keeps, in.Table)
+	groups := vector.GroupBy(byAllLabels().keeps, in.Table)
 	seen := newMarks(groups.Len)
 	return transformVectors(in, in.Table, func(_ int, v vector.Vector) (vector.Vector, error) {
 		seen.clear()
@@ -186,7 +198,10 @@ func aggregateVectors(e *parser.AggregateExpr, param scalar, in vector.Operand) 
 	if plan.SelectsSeries(e.Op) {
 		return firstKVectors(in, vector.GroupBy(by.keeps, in.Table), param, newRanking(e.Op)), nil
 	}
-	groups, t := vector.Groups{Len: 1}, &vector.Table{Len: 1, Reserve: in.Reserve}
+
+	// If no labels remain, all rows form one group.
+	groups := vector.Groups{Len: 1}
+	t := &vector.Table{Len: 1, Reserve: in.Reserve}
 	if kept := in.Keep(by.keeps); len(kept.Names) > 0 && in.Len > 0 {
 		groups = vector.GroupBy(by.keeps, in.Table)
 		t = kept.Gather(groups.Representatives())
@@ -218,12 +233,14 @@ func (r reduction[C]) onVectors(groups vector.Groups) vectorFunc {
 
 // addRuns adds each run of samples in the same group to that group's cell.
 func (r reduction[C]) addRuns(cells []C, groupOf []uint32, v vector.Vector) {
-	for start, end := 0, 0; start < len(v.Rows); start = end {
+	for start := 0; start < len(v.Rows); {
 		group := groupOf[v.Rows[start]]
-		for end++; end < len(v.Rows) && groupOf[v.Rows[end]] == group; {
+		end := start + 1
+		for end < len(v.Rows) && groupOf[v.Rows[end]] == group {
 			end++
 		}
 		r.addAll(&cells[group], v.Values[start:end])
+		start = end
 	}
 }
 
@@ -238,12 +255,13 @@ func firstKVectors(in vector.Operand, groups vector.Groups, param scalar, r rank
 			if r.rejects(*heap, k, v.Values[i]) {
 				continue
 			}
-			spare.labels = stream.Labels{Name: in.Get(row, metadataLabels[0]), Table: in.Table, Row: row}
+			spare.labels = stream.Labels{Name: in.Get(row, model.MetricNameLabel), Table: in.Table, Row: row}
 			spare.list = spare.list[:0]
-			if r.offer(heap, k, entry{v.Values[i], spare}) {
+			if r.offer(heap, k, entry{v: v.Values[i], contender: spare}) {
 				spare = &contender{}
 			}
 		}
+
 		out := v.Truncate(0)
 		for group, heap := range heaps {
 			for _, e := range heap {

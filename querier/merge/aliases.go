@@ -17,7 +17,9 @@ import (
 // name comes first, and then the old names of renamed labels.
 type StoredName struct {
 	metric int // 0 for the queried name, or 1 plus the index in Rules.Aliases.
-	labels int // 0 if all renamed labels have their old name.
+	// labels has a digit in base 3 for each of alias.RenamedLabels: 0 for the old name, 1 for both names with the same
+	// value, and 2 for the new name.
+	labels int
 }
 
 // Compare orders names by precedence.
@@ -30,8 +32,10 @@ func (s *Set) StoredName(c source.Copy) (n StoredName) {
 	}
 	metric := c.Table.Get(c.Row, model.MetricNameLabel)
 	n.metric = 1 + slices.IndexFunc(s.Aliases, func(a alias.Alias) bool { return a.Name == metric })
-	for i := 0; s.LabelAliases && i < len(alias.RenamedLabels); i++ {
-		pair := alias.RenamedLabels[i]
+	if !s.LabelAliases {
+		return n
+	}
+	for i, pair := range alias.RenamedLabels {
 		oldValue, newValue := c.Table.Get(c.Row, pair[0]), c.Table.Get(c.Row, pair[1])
 		n.labels *= 3
 		switch {
@@ -62,7 +66,8 @@ func (s *Set) aliasOf(n StoredName) alias.Alias {
 func (s *Set) mergeAliases(period []source.Copy) (chunkenc.Iterable, error) {
 	s.SortByPrecedence(period)
 	merged := &aliasSeries{now: s.Now}
-	for same := range runs(period, func(a, b *source.Copy) bool { return s.StoredName(*a) == s.StoredName(*b) }) {
+	sameName := func(a, b *source.Copy) bool { return s.StoredName(*a) == s.StoredName(*b) }
+	for same := range runs(period, sameName) {
 		stored, err := s.deduplicate(&Scratch{}, same)
 		if err != nil {
 			return nil, err

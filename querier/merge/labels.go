@@ -31,7 +31,7 @@ func (it *Iterator) labels(metric string, c source.Copy) stream.Labels {
 	return ls
 }
 
-// editedLabels implements stream.LabelTable.
+// editedLabels is a stream.LabelTable that drops and renames the labels of a stored table as they are read.
 type editedLabels struct {
 	stored    source.Table
 	dropped   []string
@@ -49,7 +49,10 @@ func (t *editedLabels) Get(row uint32, name string) string {
 	if slices.Contains(t.dropped, name) {
 		return ""
 	}
-	for i := 0; t.renames && i < len(alias.RenamedLabels); i++ {
+	if !t.renames {
+		return t.stored.Get(row, name)
+	}
+	for i := range alias.RenamedLabels {
 		if k := slices.Index(alias.RenamedLabels[i][:], name); k >= 0 {
 			return t.values(row, i)[k]
 		}
@@ -60,9 +63,11 @@ func (t *editedLabels) Get(row uint32, name string) string {
 func (t *editedLabels) Append(dst []labels.Label, row uint32) []labels.Label {
 	all := t.stored.Append(dst, row) // The caller reuses this array, so it must have room for the dropped labels too.
 	own := slices.DeleteFunc(all[len(dst):], func(l labels.Label) bool { return slices.Contains(t.dropped, l.Name) })
-	for i := 0; t.renames && i < len(alias.RenamedLabels); i++ {
-		for k, value := range t.values(row, i) {
-			own = stream.Set(own, labels.Label{Name: alias.RenamedLabels[i][k], Value: value})
+	if t.renames {
+		for i := range alias.RenamedLabels {
+			for k, value := range t.values(row, i) {
+				own = stream.Set(own, labels.Label{Name: alias.RenamedLabels[i][k], Value: value})
+			}
 		}
 	}
 	return append(all[:len(dst)], own...)
@@ -72,7 +77,8 @@ func (t *editedLabels) Append(dst []labels.Label, row uint32) []labels.Label {
 func (s *Set) Schema() stream.Schema {
 	schema := stream.Schema{Histograms: s.Summary.Histograms}
 	schema.Has = func(name string) bool {
-		return name == model.MetricNameLabel || (s.renames && alias.Named(name) != (alias.Spellings{})) || s.HasLabel(name)
+		isRenamed := s.renames && alias.Named(name) != (alias.Spellings{})
+		return name == model.MetricNameLabel || isRenamed || s.HasLabel(name)
 	}
 	severalNames := len(s.Summary.Metrics) > 1 && len(s.Aliases) == 0
 	schema.MixedMetadata = severalNames || s.HasLabel(model.MetricTypeLabel) || s.HasLabel(model.MetricUnitLabel)

@@ -8,6 +8,9 @@
 //
 // Sources return series in one order, so a single pass finds everything that belongs together. A series with one clean
 // source skips all four steps. See docs/design/queries.md.
+//
+// A copy is what one source has of one stored series. The time of a query is divided into periods, which are merged
+// separately: compacted ranges, for which one block has everything, and the merged ranges between them.
 package merge
 
 import (
@@ -53,7 +56,11 @@ type Needs struct{ HAReplicas, MetricAliases, LabelAliases bool }
 
 // Or returns the needs of both n and o.
 func (n Needs) Or(o Needs) Needs {
-	return Needs{n.HAReplicas || o.HAReplicas, n.MetricAliases || o.MetricAliases, n.LabelAliases || o.LabelAliases}
+	return Needs{
+		HAReplicas:    n.HAReplicas || o.HAReplicas,
+		MetricAliases: n.MetricAliases || o.MetricAliases,
+		LabelAliases:  n.LabelAliases || o.LabelAliases,
+	}
 }
 
 // MergesAliases reports whether several stored series may make up one series.
@@ -123,7 +130,7 @@ type Set struct {
 
 	in          Inputs
 	renames     bool          // Some series may have a label under another name than Spellings asks for.
-	editsLabels bool          // Or they may have replica labels.
+	editsLabels bool          // renames is set, or some series may have replica labels.
 	usesAlias   []atomic.Bool // By index in Aliases: a series that was read has samples under that name.
 	hasLabel    sync.Map      // Caches HasLabel.
 }
@@ -154,11 +161,13 @@ func (s *Set) Found() (found Needs) {
 	found.MetricAliases = slices.ContainsFunc(s.Aliases, func(a alias.Alias) bool {
 		return slices.Contains(s.Summary.Metrics, a.Name)
 	})
+	// mayHaveLabel needs only the summary, and usually spares asking the sources with HasLabel.
 	found.LabelAliases = s.hasDCGM() && s.Spellings.Merges(s.mayHaveLabel) && s.Spellings.Merges(s.HasLabel)
 	found.HAReplicas = s.HAReplicas
 	if found.HAReplicas || s.LabelsOnly || len(s.in.Merged) == 0 {
 		return found
 	}
+
 	var distinct []string
 	for _, sel := range s.in.selections() {
 		if sel != s.in.Compacted {
@@ -197,7 +206,9 @@ func (s *Set) Status() (annos annotations.Annotations, err error) {
 	for _, sel := range s.in.selections() {
 		warnings, selErr := sel.Status()
 		annos.Merge(warnings)
-		err = cmp.Or(err, selErr)
+		if err == nil {
+			err = selErr
+		}
 	}
 	return annos, err
 }
@@ -206,7 +217,7 @@ func (s *Set) Status() (annos annotations.Annotations, err error) {
 type Series struct {
 	ID     encoding.ID
 	Labels stream.Labels
-	// Copies holds what the sources have, in time order. Those of one compacted or merged range have its start as From.
+	// Copies holds what the sources have, in time order. The From of a copy is the start of its period.
 	Copies []source.Copy
 }
 
@@ -215,7 +226,7 @@ type Iterator struct {
 	set    *Set
 	join   *source.Join
 	series Series
-	edited *editedLabels // Of the last series.
+	edited *editedLabels // The label table of the last series, which the next one can usually share.
 }
 
 // recent is the source.Batch.From of Inputs.Recent, which sorts after all merged ranges.
@@ -256,7 +267,8 @@ func startingAt(from int64, streams []source.Stream) []source.Stream {
 func (it *Iterator) Next() (*Series, error) {
 	for it.join.Next() {
 		s := &it.series
-		if s.Copies = it.set.assignToRanges(it.join.Copies); len(s.Copies) == 0 {
+		s.Copies = it.set.assignToRanges(it.join.Copies)
+		if len(s.Copies) == 0 {
 			continue
 		}
 		it.join.Copies = s.Copies // Reuses the memory.
@@ -272,7 +284,9 @@ func (it *Iterator) Next() (*Series, error) {
 	return nil, it.join.Err()
 }
 
-// assignToRanges replaces each recent copy by one for each merged range.
+// assignToRanges replaces each recent copy by one for each merged range. Recent copies come last, and may have samples
+// for any of those ranges. For example, with a compacted Tuesday between merged ranges on Monday and Wednesday, the
+// copies [block, recent] become [recent for Monday, block, recent for Wednesday].
 func (s *Set) assignToRanges(copies []source.Copy) []source.Copy {
 	end := len(copies)
 	start := end
@@ -290,7 +304,8 @@ func (s *Set) assignToRanges(copies []source.Copy) []source.Copy {
 		}
 		copies[i].From = s.in.Merged[0].From
 	}
-	if len(s.in.Merged) > 1 || (start > 0 && copies[start-1].From > copies[start].From) {
+	precedesOtherCopy := start > 0 && copies[start-1].From > copies[start].From
+	if len(s.in.Merged) > 1 || precedesOtherCopy {
 		slices.SortStableFunc(copies, func(a, b source.Copy) int { return cmp.Compare(a.From, b.From) })
 	}
 	return copies

@@ -44,12 +44,16 @@ func (s *Set) IsClean(period []source.Copy) bool {
 	}
 	for _, c := range period {
 		columns := Columns(c)
-		if columns == nil || columns.Scale == encoding.ChunkScale || c.Row != period[0].Row ||
-			columns.Table != first.Table || columns.Metric != first.Metric {
+		if columns == nil || columns.Scale == encoding.ChunkScale {
+			return false
+		}
+		sameSeries := c.Row == period[0].Row && columns.Table == first.Table && columns.Metric == first.Metric
+		if !sameSeries {
 			return false
 		}
 	}
-	return s.mergedRangeOf(period[0]) == nil || (s.Needs == Needs{} && !first.Masked())
+	isCompacted := s.mergedRangeOf(period[0]) == nil
+	return isCompacted || (s.Needs == Needs{} && !first.Masked())
 }
 
 // Samples returns the merged raw samples of one period. Only those within Bounds are valid. The result implements
@@ -84,6 +88,7 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 		from, to = s.aliasRange(mint, maxt)
 		return s.mergeCopies(&scratch.merged, copies, from, to)
 	}
+
 	d := &scratch.deduplicated
 	d.Series = dedup.Series{Now: s.Now, Replicas: d.Replicas[:0]}
 	d.Up = copies[0].Table.Get(copies[0].Row, model.MetricNameLabel) == "up"
@@ -104,12 +109,18 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 
 func hasOneReplica(copies []source.Copy) bool {
 	id := copies[0].Table.HAReplica(copies[0].Row)
-	return !slices.ContainsFunc(copies[1:], func(c source.Copy) bool { return c.Table.HAReplica(c.Row) != id })
+	for _, c := range copies[1:] {
+		if c.Table.HAReplica(c.Row) != id {
+			return false
+		}
+	}
+	return true
 }
 
 // gatherReplica moves the n copies of one HA replica to the front, and keeps the order otherwise.
 func gatherReplica(copies []source.Copy) (id string, n int) {
-	id, n = copies[0].Table.HAReplica(copies[0].Row), 1
+	id = copies[0].Table.HAReplica(copies[0].Row)
+	n = 1
 	for i := 1; i < len(copies); i++ {
 		if c := copies[i]; c.Table.HAReplica(c.Row) == id {
 			copy(copies[n+1:], copies[n:i])
@@ -199,22 +210,25 @@ type lazyReplica struct {
 	set      *Set
 	copies   []source.Copy
 	from, to int64
-	pacer    source.Pacer // Of the only copy, or nil.
+	pacer    source.Pacer // See pacerOf. It may be nil.
 
-	first  mergedCopies     // For the first load.
+	first  mergedCopies     // The memory for the first load, which is reused across series.
 	merged *replicas.Series // Nil until loaded.
 	since  int64            // merged lacks earlier samples.
 }
 
+// load makes r.merged hold the samples from since on. It loads them again if an earlier call started later.
 func (r *lazyReplica) load(since int64) (err error) {
-	if since = max(since, r.from); r.merged == nil || since < r.since {
-		dst := &r.first
-		if r.merged != nil { // An iterator may still be reading it.
-			dst = &mergedCopies{}
-		}
-		r.since = since
-		r.merged, err = r.set.mergeCopies(dst, r.copies, since, r.to)
+	since = max(since, r.from)
+	if r.merged != nil && since >= r.since {
+		return nil
 	}
+	dst := &r.first
+	if r.merged != nil { // An iterator may still be reading r.first.
+		dst = &mergedCopies{}
+	}
+	r.since = since
+	r.merged, err = r.set.mergeCopies(dst, r.copies, since, r.to)
 	return err
 }
 

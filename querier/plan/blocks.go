@@ -13,6 +13,12 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 )
 
+// This file chooses the block that a scan reads in each catalog.Period. A period may have a raw block, and downsampled
+// blocks with an aggregate for each interval of their resolution. Aggregates give the exact result if the ranges of the
+// query consist of whole intervals; see isAligned. Otherwise the scan reads raw samples. If those have expired, it
+// widens the ranges to whole intervals, and the read is called coarse. The time for which no block is chosen makes up
+// the merged ranges, where samples from raw blocks and ingesters are merged.
+
 // Periods returns the periods that overlap [mint, maxt] (Unix ms), and that the request might read from one block.
 func (req *Request) Periods(all *catalog.Periods, mint, maxt int64) (periods []*catalog.Period) {
 	isAllowed := func(m *block.Manifest) bool { return m.Resolution <= req.MaxResolution }
@@ -46,7 +52,7 @@ func (req *Request) candidates(periods, clean []*catalog.Period) []candidates {
 	read := req.read()
 	for i, p := range periods {
 		read.Dirty = !slices.Contains(clean, p)
-		all[i] = candidates{p.TimeRange, p.Choices(read)}
+		all[i] = candidates{TimeRange: p.TimeRange, Choices: p.Choices(read)}
 		if all[i].Raw != nil && req.mergesAliasesIn(all[i].Raw) {
 			all[i].Raw = nil
 		}
@@ -104,17 +110,20 @@ func (req *Request) Plan(periods, clean []*catalog.Period) (annos annotations.An
 			req.annotate(&annos, r, c)
 		}
 	}
+
 	if !downsampledOnly && !req.worthDownsampling(chosen) {
 		for _, r := range chosen {
 			if r.Resolution > 0 {
 				req.Note(r.TimeRange, "aggregates cover too little of the scan to be faster")
 			}
 		}
-		chosen, annos = nil, nil
+		chosen = nil
+		annos = nil
 		for _, c := range cands {
 			chosen = append(chosen, scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw})
 		}
 	}
+
 	req.Ranges = nil
 	needsBoundary := slices.ContainsFunc(chosen, func(r scan.Range) bool { return r.Boundary })
 	for _, r := range chosen {
@@ -174,15 +183,16 @@ func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []enco
 	if r.Manifest == nil || r.Resolution == 0 || r.Histograms {
 		return nil
 	}
-	add := func(cond bool, cols ...encoding.Column) {
-		if cond {
-			columns = append(columns, cols...)
-		}
+	if !r.Distributions {
+		columns = append(columns, AggregateColumns[req.Inner().Func]...)
+		columns = append(columns, encoding.Count)
 	}
-	add(!r.Distributions, AggregateColumns[req.Inner().Func]...)
-	add(!r.Distributions, encoding.Count)
-	add(needsBoundary, encoding.Last, encoding.LastTime) // the last boundary sample is stored in the aggregate
-	add(len(req.Aliases) > 0 || req.MergesLabels || r.Coarse, ExtentColumns...)
+	if needsBoundary { // The last boundary sample is stored in the aggregate.
+		columns = append(columns, encoding.Last, encoding.LastTime)
+	}
+	if len(req.Aliases) > 0 || req.MergesLabels || r.Coarse {
+		columns = append(columns, ExtentColumns...)
+	}
 	slices.Sort(columns)
 	return slices.Compact(columns)
 }
@@ -199,7 +209,8 @@ func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
 	}
 	n := len(scanRanges)
 	if n > 0 && scanRanges[n-1].TimeRange.To == r.TimeRange.From && scanRanges[n-1].Coarse == r.Coarse {
-		last, merged := &scanRanges[n-1], r.Manifest
+		last := &scanRanges[n-1]
+		merged := r.Manifest
 		if last.Manifest != r.Manifest {
 			merged = last.Join(r.Manifest)
 		}
@@ -216,6 +227,9 @@ func appendRange(scanRanges []scan.Range, r scan.Range) []scan.Range {
 // isAligned reports whether all ranges of the window start and end on multiples of width within s, so that aggregates
 // of that width give the same results as raw samples. A range may also start up to boundaryWidth earlier. That takes
 // boundary samples, the raw samples that downsampling keeps from the end of each interval.
+//
+// For example, with a width of 1h and steps on the hour, [2h] is two whole intervals. [5m] starts 5m before the end of
+// an interval, so it is exact only if boundaryWidth is at least 5m.
 func (w *Window) isAligned(width, boundaryWidth int64, s block.TimeRange) (exact, needsBoundary bool) {
 	exact = allSteps(w.Steps, w.Offset, s, width, func(end int64) bool { return end%width == 0 })
 	if !exact || w.IsInstant() {
@@ -254,9 +268,10 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 		return false
 	}
 	mint, maxt := req.Bounds()
-	// Assume that up to one day of raw samples follows the last block.
 	downsampled := int64(0)
-	raw := min(max(0, maxt-scanRanges[len(scanRanges)-1].TimeRange.To), DayMillis)
+	// Assume that up to one day of raw samples follows the last block.
+	blocksEnd := scanRanges[len(scanRanges)-1].TimeRange.To
+	raw := min(max(0, maxt-blocksEnd), DayMillis)
 	for _, r := range scanRanges {
 		length := min(r.TimeRange.To, maxt+1) - max(r.TimeRange.From, mint)
 		if r.Resolution > 0 {
@@ -301,13 +316,14 @@ func (req *Request) chooseHistograms(c candidates) scan.Range {
 	c.Downsampled = slices.DeleteFunc(slices.Clone(c.Downsampled), func(m *block.Manifest) bool {
 		return m.Resolution > 0 && m.Kind(req.Metric) != block.KindHistogram
 	})
-	needsAll := req.Func == "changes" || req.Func == "timestamp" // samples, not just the retained ones
+	needsEverySample := req.Func == "changes" || req.Func == "timestamp" // Downsampling retains only some.
 	c.Raw = nil
-	if len(c.Downsampled) == 0 || len(req.Aliases) > 0 || needsAll {
+	if len(c.Downsampled) == 0 || len(req.Aliases) > 0 || needsEverySample {
 		return scan.Range{}
 	}
 	r := req.chooseAggregates(c)
-	r.Boundary, r.Histograms = false, true
+	r.Boundary = false
+	r.Histograms = true
 	return r
 }
 

@@ -26,7 +26,8 @@ func (s *Scan) Quantile() (q float64, ok bool) {
 	if s.Func != "quantile_over_time" || s.Range < DayMillis || s.Params == nil {
 		return 0, false
 	}
-	return s.Params[0], s.Params[0] >= 0 && s.Params[0] <= 1
+	q = s.Params[0]
+	return q, q >= 0 && q <= 1
 }
 
 // distributionChooser returns a function that chooses between a day's value distribution and its samples, or nil if
@@ -35,7 +36,8 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 	if _, quantile := req.Quantile(); !quantile && req.Threshold == nil {
 		return nil
 	}
-	// A distribution cannot be merged sample by sample with that of an alias.
+	// A distribution cannot be merged sample by sample with that of an alias. A day is rough if that may be necessary,
+	// and its raw samples could still give the exact result. Those are read unless there are too many rough days.
 	isRough := func(c candidates, r scan.Range) bool {
 		hasLabel := func(name string) bool { return slices.Contains(c.Raw.Labels, name) }
 		mayMerge := c.Raw == nil || req.Spellings.Merges(hasLabel)
@@ -47,15 +49,19 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 			roughDays++
 		}
 	}
+
 	choose := func(c candidates) scan.Range {
-		if r := req.chooseDistribution(c); roughDays > maxSampleDays || !isRough(c, r) {
-			return r
+		r := req.chooseDistribution(c)
+		if roughDays <= maxSampleDays && isRough(c, r) {
+			return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 		}
-		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
+		return r
 	}
+
 	beatsAggregates := func(c candidates) bool {
 		r := req.chooseAggregates(c)
-		return (r.Manifest == nil || r.Resolution == 0 || r.Coarse) && choose(c).Distributions
+		hasExactAggregates := r.Manifest != nil && r.Resolution != 0 && !r.Coarse
+		return !hasExactAggregates && choose(c).Distributions
 	}
 	if !slices.ContainsFunc(cands, beatsAggregates) {
 		return nil
@@ -90,7 +96,8 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 // thresholdsExact reports whether the distributions in m give the threshold scan the same results as raw samples.
 func (req *Request) thresholdsExact(m *block.Manifest) bool {
 	shiftsDigits := func(o alias.Alias) bool { // a unit conversion that does more than move the decimal point
-		return m.Kind(o.Name) == block.KindRounded && o.Factor != math.Pow10(int(math.Round(math.Log10(o.Factor))))
+		nearestPowerOfTen := math.Pow10(int(math.Round(math.Log10(o.Factor))))
+		return m.Kind(o.Name) == block.KindRounded && o.Factor != nearestPowerOfTen
 	}
 	t := req.Threshold
 	if t.Steps.Step != downsample.DistributionStep || t.Range != downsample.DistributionLookback {

@@ -47,7 +47,8 @@ type Stats struct {
 
 // Explain describes a plan. The observers can add what planning the reads and executing each node has shown.
 func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
-	shared, lookups := map[*Node]int{}, 0.0
+	shared := map[*Node]int{}
+	lookups := 0.0 // The total LookupSeconds of the nodes explained so far.
 	var explain func(n *Node, outer Steps) *Explanation
 	explain = func(n *Node, outer Steps) *Explanation {
 		e := &Explanation{Operator: n.Op, Text: n.String(), Shared: shared[n]}
@@ -77,6 +78,7 @@ func Explain(root *Node, observers ...func(*Node, *Explanation)) *Explanation {
 		for _, observe := range observers {
 			observe(n, e)
 		}
+
 		before := lookups
 		for _, input := range n.Inputs {
 			e.Inputs = append(e.Inputs, explain(input, n.Steps))
@@ -122,18 +124,20 @@ func (e *Explanation) String() string {
 // maxIndent limits the bytes of indentation, which would otherwise be quadratic in the depth of the plan.
 const maxIndent = 200
 
+// format writes the tree under e. first is the prefix of its first line, and rest that of the others.
 func (e *Explanation) format(b *strings.Builder, first, rest string) {
 	b.WriteString(first + strings.TrimSpace(string(e.Operator)+" "+e.Text))
 	if e.Shared > 0 {
 		fmt.Fprintf(b, "  [shared #%d]", e.Shared)
 	}
 	b.WriteByte('\n')
-	details, indent := e.Details, rest+"    "
+	details := e.Details
+	indent := rest + "    "
 	if len(e.Inputs) > 0 {
 		indent = rest + "│   "
 	}
 	if e.Stats != nil {
-		details = append(details[:len(details):len(details)], e.Stats.String())
+		details = append(slices.Clip(details), e.Stats.String())
 	}
 	for _, line := range details {
 		b.WriteString(indent + line + "\n")
@@ -212,10 +216,11 @@ func (n *Node) String() string {
 
 // SubqueryInput returns the index of the input that is the body of an OpSubquery node.
 func (n *Node) SubqueryInput() int {
-	return max(0, slices.IndexFunc(n.Window.Args, func(arg parser.Expr) bool {
+	i := slices.IndexFunc(n.Window.Args, func(arg parser.Expr) bool {
 		_, ok := arg.(*parser.MatrixSelector)
 		return ok
-	}))
+	})
+	return max(0, i) // A subquery without a function has no Args, and its body is the only input.
 }
 
 // format writes the window as PromQL. step is what follows the range within the brackets.
@@ -237,7 +242,8 @@ func (w *Window) format(operand, step string) string {
 		} else if w.Params == nil {
 			args = append(args, "_") // an input
 		} else {
-			args, params = append(args, formatFloat(params[0])), params[1:]
+			args = append(args, formatFloat(params[0]))
+			params = params[1:]
 		}
 	}
 	return w.Func + "(" + strings.Join(args, ", ") + ")"
@@ -321,7 +327,7 @@ type Note struct {
 
 // Note adds to req.Notes.
 func (req *Request) Note(period block.TimeRange, reason string) {
-	req.Notes = append(req.Notes, Note{period, reason})
+	req.Notes = append(req.Notes, Note{TimeRange: period, Reason: reason})
 }
 
 // NoteExcluded adds a note for each of the periods that is not among the kept ones.
@@ -333,8 +339,8 @@ func (req *Request) NoteExcluded(periods, kept []*catalog.Period, reason string)
 	}
 }
 
-// whyNotCoarser returns what kept the planner from choosing more compact data than r, or "" if there is none. The
-// request allows the given number of downsampled resolutions.
+// whyNotCoarser returns what kept the planner from choosing more compact data than r, or "" if there is none.
+// histograms is set if the scan may read native histograms.
 func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) string {
 	next := 0 // the index of the next coarser resolution
 	for r.Manifest != nil && next < len(downsample.Resolutions) && downsample.Resolutions[next].Width <= r.Resolution {
@@ -360,6 +366,7 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 	case downsample.Resolutions[next].Width > req.MaxResolution:
 		return "limited by max_source_resolution"
 	}
+
 	i := slices.IndexFunc(c.Downsampled, func(m *block.Manifest) bool {
 		return m.Resolution >= downsample.Resolutions[next].Width
 	})
@@ -380,6 +387,7 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 
 // Describe returns a line for each period of the scan that is read in a different way, or for a different reason.
 func (req *Request) Describe() (lines []string) {
+	// The description can change only where a range or a note starts or ends.
 	mint, maxt := req.Bounds()
 	cuts := []int64{mint, maxt + 1}
 	for _, r := range req.Ranges {
@@ -390,9 +398,12 @@ func (req *Request) Describe() (lines []string) {
 	}
 	slices.Sort(cuts)
 	cuts = slices.DeleteFunc(slices.Compact(cuts), func(t int64) bool { return t < mint || t > maxt+1 })
+
 	for i := 0; i+1 < len(cuts); {
-		from, how := cuts[i], req.describeAt(cuts[i])
-		for i++; i+1 < len(cuts) && req.describeAt(cuts[i]) == how; {
+		from := cuts[i]
+		how := req.describeAt(from)
+		i++
+		for i+1 < len(cuts) && req.describeAt(cuts[i]) == how {
 			i++
 		}
 		lines = append(lines, DescribeRead(from, cuts[i]-1, how))
@@ -420,10 +431,12 @@ func DescribeRead(mint, maxt int64, how string) string {
 
 // describeAt says which data the scan reads for time t, and why.
 func (req *Request) describeAt(t int64) string {
-	how, reason := MergedSamples, "recent, or no compacted block"
+	how := MergedSamples
+	reason := "recent, or no compacted block"
 	for _, r := range req.Ranges {
 		if r.TimeRange.From <= t && t < r.TimeRange.To {
-			how, reason = describeRange(r), ""
+			how = describeRange(r)
+			reason = ""
 		}
 	}
 	for _, note := range req.Notes {

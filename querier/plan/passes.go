@@ -57,8 +57,10 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 	if at < 0 {
 		return n
 	}
-	operand, params := n.Inputs[at], slices.Concat(n.Inputs[:at], n.Inputs[at+1:])
-	switch instant, _ := call.Args[at].(*parser.VectorSelector); {
+	operand := n.Inputs[at]
+	params := slices.Concat(n.Inputs[:at], n.Inputs[at+1:])
+	instant, _ := call.Args[at].(*parser.VectorSelector)
+	switch {
 	case operand.Op == OpFallback:
 		return wholeFallback(n, operand.Reason)
 	case instant != nil && instant.Timestamp != nil && instant.OriginalOffset != 0:
@@ -66,7 +68,7 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 	case name == "start_timestamp", p.StartTimestamps && IsCounterFunc(name) && operand.Op == opRange:
 		return wholeFallback(n, ReasonStartTimestamps)
 	}
-	w, pos := operand.Window, posrange.PositionRange{} // In Prometheus' annotations, a subquery has no position.
+
 	var constants []float64
 	if !slices.ContainsFunc(params, isNotNumber) {
 		for _, param := range params {
@@ -74,20 +76,30 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 		}
 		params = nil
 	}
-	if n.Scan = operand.Scan; n.Scan != nil {
-		n.Op, n.Inputs = OpScan, params
-		w, pos = &n.Scan.Window, call.Args[at].PositionRange()
+
+	w := operand.Window
+	var pos posrange.PositionRange // In Prometheus' annotations, a subquery has no position.
+	if operand.Scan != nil {
+		n.Scan = operand.Scan
+		n.Op = OpScan
+		n.Inputs = params
+		w = &n.Scan.Window
+		pos = call.Args[at].PositionRange()
 	} else {
-		n.Op, n.Window = OpSubquery, w
+		n.Op = OpSubquery
+		n.Window = w
 		n.Inputs[at] = operand.Inputs[0]
 	}
-	w.Func, w.Params = name, constants
+	w.Func = name
+	w.Params = constants
 	w.Args = slices.Clone(call.Args)
 	w.Args[at] = w.rangeArg(pos)
+
 	if name != "absent_over_time" {
 		return n
 	}
-	w.Func = "last_over_time" // it keeps the metric name, so series cannot collide
+	// absent_over_time(x[r]) becomes absent(last_over_time(x[r])). That keeps the metric name, so series cannot collide.
+	w.Func = "last_over_time"
 	n.Expr = &parser.Call{Func: parser.Functions[w.Func], Args: call.Args, PosRange: call.PosRange}
 	return &Node{Op: OpAbsent, Expr: call, Steps: n.Steps, Inputs: []*Node{n}}
 }
@@ -95,23 +107,28 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 // pushDownThresholds turns time above or below a threshold, as in sum_over_time((x < bool 5)[30d:1m]), into a single
 // scan, because daily value distributions answer it without reading samples.
 func pushDownThresholds(n *Node) *Node {
-	if n.Op != OpSubquery || n.Window.Range < DayMillis || n.Inputs[0].Op != OpBinary ||
-		!slices.Contains([]string{"sum_over_time", "avg_over_time", "count_over_time"}, n.Window.Func) {
+	if n.Op != OpSubquery || n.Window.Range < DayMillis || n.Inputs[0].Op != OpBinary {
+		return n
+	}
+	if f := n.Window.Func; f != "sum_over_time" && f != "avg_over_time" && f != "count_over_time" {
 		return n
 	}
 	e := n.Inputs[0].Expr.(*parser.BinaryExpr)
 	operand, number := n.Inputs[0].Inputs[0], n.Inputs[0].Inputs[1]
 	op := e.Op
-	if operand.Op == OpNumber {
+	if operand.Op == OpNumber { // Turn 5 > x into x < 5.
 		operand, number = number, operand
 		op = mirrored[op]
 	}
 	sc := operand.Scan
-	if mirrored[op] == 0 || number.Op != OpNumber || sc == nil || sc.Func != "" || sc.Offset != 0 || sc.Metric == "" {
+	_, isComparison := mirrored[op]
+	isPlainSelector := sc != nil && sc.Func == "" && sc.Offset == 0 && sc.Metric != ""
+	if !isComparison || number.Op != OpNumber || !isPlainSelector {
 		return n
 	}
+
 	sc.Steps = sc.Steps.Dense() // Value distributions may widen the ranges.
-	sc.Threshold = &Threshold{sc.Window, op, number.Value, e.ReturnBool}
+	sc.Threshold = &Threshold{Window: sc.Window, Op: op, Number: number.Value, ReturnBool: e.ReturnBool}
 	sc.Window = *n.Window
 	return &Node{Op: OpScan, Expr: n.Expr, Steps: n.Steps, Scan: sc}
 }
@@ -148,7 +165,8 @@ func classifyCalls(n *Node) *Node {
 	case name == "absent" || name == "scalar" || name == "histogram_quantile":
 		n.Op = Op(name)
 	default:
-		n.Op, n.Reason = OpFallback, ReasonFunction
+		n.Op = OpFallback
+		n.Reason = ReasonFunction
 	}
 	return n
 }
@@ -160,13 +178,16 @@ func markFallbacks(n *Node) *Node {
 		return wholeFallback(n, ReasonResultType)
 	case *parser.AggregateExpr:
 		if e.Op == parser.LIMIT_RATIO {
-			n.Op, n.Reason = OpFallback, ReasonFunction
+			n.Op = OpFallback
+			n.Reason = ReasonFunction
 		}
 	case *parser.BinaryExpr:
 		if m := e.VectorMatching; m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil) {
-			n.Op, n.Reason = OpFallback, ReasonModifier
+			n.Op = OpFallback
+			n.Reason = ReasonModifier
 		} else if isTrim(e.Op) {
-			n.Op, n.Reason = OpFallback, ReasonHistograms
+			n.Op = OpFallback
+			n.Reason = ReasonHistograms
 		}
 	}
 	return n
@@ -187,25 +208,32 @@ func shareSubexpressions(root *Node) *Node {
 		if n.Op == OpNumber || n.Op == OpFallback { // the engine's result may depend on the enclosing expression
 			return n
 		}
-		key := fmt.Append(nil, n.Op, n.Steps, n.String())
-		if n.Scan != nil {
-			key = fmt.Append(key, n.Scan.Matchers, n.Scan.Usage, n.Scan.SkipBuckets)
+		key := sharingKey(n)
+		if canonical[key] == nil {
+			canonical[key] = n
 		}
-		for _, input := range n.Inputs {
-			if input.Op == OpNumber {
-				key = fmt.Appendf(key, " #%x", math.Float64bits(input.Value))
-			} else {
-				key = fmt.Appendf(key, " %p", input)
-			}
-		}
-		if canonical[string(key)] == nil {
-			canonical[string(key)] = n
-		}
-		return canonical[string(key)]
+		return canonical[key]
 	}
 	root = share(root)
 	markShared(root)
 	return root
+}
+
+// sharingKey returns a key that two nodes have in common only if their results are equal. Equal inputs must already
+// have been merged, because it identifies them by address. Numbers are never merged, and go by their value.
+func sharingKey(n *Node) string {
+	key := fmt.Append(nil, n.Op, n.Steps, n.String())
+	if n.Scan != nil {
+		key = fmt.Append(key, n.Scan.Matchers, n.Scan.Usage, n.Scan.SkipBuckets)
+	}
+	for _, input := range n.Inputs {
+		if input.Op == OpNumber {
+			key = fmt.Appendf(key, " #%x", math.Float64bits(input.Value))
+		} else {
+			key = fmt.Appendf(key, " %p", input)
+		}
+	}
+	return string(key)
 }
 
 // markShared sets Node.Shared throughout a plan.
@@ -213,7 +241,8 @@ func markShared(root *Node) {
 	used := map[*Node]bool{}
 	for _, n := range root.Nodes() {
 		for _, input := range n.Inputs {
-			input.Shared, used[input] = used[input], true
+			input.Shared = used[input]
+			used[input] = true
 		}
 	}
 }
@@ -274,6 +303,7 @@ func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
 		if !m.On && len(m.MatchingLabels) > 0 {
 			return all
 		}
+		// The "one" side is the left operand with group_right, and otherwise the right one.
 		oneSide := (i == 0) == (m.Card == parser.CardOneToMany)
 		keepsOnlyMatching := m.On && m.Card == parser.CardOneToOne
 		if (oneSide && e.Op != parser.LOR) || keepsOnlyMatching {
@@ -343,16 +373,24 @@ func Holds(op parser.ItemType, a, b float64) bool {
 // AbsentLabels returns the labels of the result of absent or absent_over_time. As in Prometheus, they come from a
 // selector argument, and include a label only if its first equality matcher is also its last matcher.
 func AbsentLabels(call *parser.Call) labels.Labels {
-	arg, list := call.Args[0], []labels.Label(nil)
+	arg := call.Args[0]
 	if matrix, ok := arg.(*parser.MatrixSelector); ok {
 		arg = matrix.VectorSelector
 	}
-	selector, ok := arg.(*parser.VectorSelector)
-	for i := 0; ok && i < len(selector.LabelMatchers); i++ {
-		m, matchers := selector.LabelMatchers[i], selector.LabelMatchers
+	var matchers []*labels.Matcher
+	if selector, ok := arg.(*parser.VectorSelector); ok {
+		matchers = selector.LabelMatchers
+	}
+
+	var list []labels.Label
+	for i, m := range matchers {
+		if schema.IsMetadataLabel(m.Name) || m.Value == "" {
+			continue
+		}
 		same := func(o *labels.Matcher) bool { return o.Name == m.Name }
 		first := slices.IndexFunc(matchers, func(o *labels.Matcher) bool { return same(o) && o.Type == labels.MatchEqual })
-		if first == i && !slices.ContainsFunc(matchers[i+1:], same) && !schema.IsMetadataLabel(m.Name) && m.Value != "" {
+		isLast := !slices.ContainsFunc(matchers[i+1:], same)
+		if first == i && isLast {
 			list = append(list, labels.Label{Name: m.Name, Value: m.Value})
 		}
 	}

@@ -100,7 +100,7 @@ type planner struct {
 
 // New returns the plan for a statement that Prometheus' engine has preprocessed.
 func New(s *parser.EvalStmt, o Options) *Node {
-	p := planner{o, s.LookbackDelta.Milliseconds(), FindUsages(s.Expr, o)}
+	p := planner{Options: o, lookback: s.LookbackDelta.Milliseconds(), usages: FindUsages(s.Expr, o)}
 	// Truncate as the engine does, including the overflow for extreme timestamps.
 	steps := Steps{Start: s.Start.UnixNano() / 1e6, End: s.End.UnixNano() / 1e6, Step: max(1, s.Interval.Milliseconds())}
 	root := p.lower(s.Expr, steps)
@@ -156,7 +156,8 @@ func (p planner) lower(expr parser.Expr, steps Steps) *Node {
 	case *parser.ParenExpr:
 		return p.lower(e.Expr, steps)
 	case *parser.NumberLiteral:
-		n.Op, n.Value = OpNumber, e.Val
+		n.Op = OpNumber
+		n.Value = e.Val
 	case *parser.StringLiteral:
 		return wholeFallback(n, ReasonResultType)
 	case *parser.VectorSelector:
@@ -231,9 +232,11 @@ func (n *Node) WithInputs(inputs []parser.Expr) parser.Expr {
 	expr := shallowCopy(n.Expr)
 	for i, operand := range operands(expr) {
 		if _, ok := (*operand).(*parser.SubqueryExpr); ok {
+			// The input is only the body of the subquery, so the range and the step around it must stay.
 			*operand = shallowCopy(*operand)
 			operand = operands(*operand)[0]
 		}
+		// The parentheses carry the position of the original operand, for annotations.
 		*operand = &parser.ParenExpr{Expr: inputs[i], PosRange: (*operand).PositionRange()}
 	}
 	return expr
@@ -267,22 +270,26 @@ func (p planner) lowerSelector(n *Node, s *parser.VectorSelector, rangeMillis in
 
 // lowerSubquery plans the body of a subquery, which is evaluated at the multiples of its step in all outer ranges.
 func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
-	offset, ok := fixedOffset(n.Steps, s.OriginalOffset, s.Timestamp)
+	offset, isFixed := fixedOffset(n.Steps, s.OriginalOffset, s.Timestamp)
 	inner := Steps{Step: s.Step.Milliseconds(), End: n.Steps.At(n.Steps.Len()-1) - offset}
 	if inner.Step == 0 {
 		inner.Step = p.SubqueryStep
 	}
 	rangeStart := n.Steps.Start - offset - s.Range.Milliseconds() // ranges are left-open
-	if inner.Start = rangeStart / inner.Step * inner.Step; inner.Start <= rangeStart {
+	inner.Start = rangeStart / inner.Step * inner.Step
+	if inner.Start <= rangeStart {
 		inner.Start += inner.Step
 	}
+
 	// If a subquery starts at the same time as its parent, the engine shifts each @ inside it by the subquery's offset.
-	if !ok || (inner.Start == n.Steps.Start && offset != 0 && Contains(s.Expr, hasAt)) {
+	shiftsAt := inner.Start == n.Steps.Start && offset != 0 && Contains(s.Expr, hasAt)
+	if !isFixed || shiftsAt {
 		return wholeFallback(n, ReasonModifier)
 	}
 	if inner.End < inner.Start {
 		return wholeFallback(n, ReasonParameter)
 	}
+
 	n.Window = &Window{Steps: n.Steps, Offset: offset, Range: s.Range.Milliseconds()}
 	n.Op = OpSubquery
 	n.Inputs = []*Node{p.lower(s.Expr, inner.within(n.Window.Spans()))}

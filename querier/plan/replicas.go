@@ -79,7 +79,8 @@ func keepInOperands(n *parser.BinaryExpr, keep []string) (left, right []string) 
 	if m.On {
 		matched = intersect(keep, m.MatchingLabels)
 	}
-	many, one := Subtract(keep, m.Include), source.Union(matched, intersect(keep, m.Include))
+	many := Subtract(keep, m.Include)
+	one := source.Union(matched, intersect(keep, m.Include))
 	switch m.Card {
 	case parser.CardManyToOne:
 		return many, one

@@ -33,7 +33,8 @@ type Request struct {
 func (req *Request) WithMetric(name string) *Request {
 	sc := *req.Scan
 	if name != sc.Metric { // A selector with further matchers on the name has no aliases, and must keep them.
-		sc.Metric, sc.Matchers = name, withName(slices.Clone(sc.Matchers), name)
+		sc.Metric = name
+		sc.Matchers = withName(slices.Clone(sc.Matchers), name)
 	}
 	return &Request{Scan: &sc, MaxResolution: req.MaxResolution}
 }
@@ -52,7 +53,10 @@ func (req *Request) metricNames() []string {
 // Selectors returns disjoint selectors for the stored series that the scans read, under any of their aliases.
 func (req *Request) Selectors() [][]*labels.Matcher {
 	selectors := req.labelSelectors()
-	for i := 0; len(req.Aliases) > 0 && i < len(selectors); i++ {
+	if len(req.Aliases) == 0 {
+		return selectors
+	}
+	for i := range selectors {
 		selectors[i] = alias.Matchers(selectors[i], req.metricNames())
 	}
 	return selectors
@@ -86,8 +90,7 @@ func (req *Request) selectorsFor(name string) [][]*labels.Matcher {
 }
 
 // RetentionAnnotations returns annotations for matching series that have expired from the planned ranges. Most aliases
-// were never stored, so they are reported only if a rule singles them out by name. If a made-up metric name counts as
-// expired too, the rule does not.
+// were never stored, so they are reported only if a retention rule singles them out by name.
 func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Annotations {
 	var manifests []*block.Manifest
 	for _, p := range req.Ranges {
@@ -100,10 +103,16 @@ func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Anno
 		return annos
 	}
 	annos := annotate(req.labelSelectors())
-	if len(annos) == 0 && len(annotate(req.selectorsFor("any"))) == 0 { // made-up name
-		for _, o := range aliases {
-			annos.Merge(annotate(req.selectorsFor(o.Name)))
-		}
+	if len(annos) > 0 {
+		return annos
+	}
+	// If a made-up metric has expired too, the rule applies to metrics in general, and says nothing about the aliases.
+	const madeUpName = "any"
+	if len(annotate(req.selectorsFor(madeUpName))) > 0 {
+		return annos
+	}
+	for _, o := range aliases {
+		annos.Merge(annotate(req.selectorsFor(o.Name)))
 	}
 	return annos
 }
@@ -111,10 +120,11 @@ func (req *Request) RetentionAnnotations(aliases []alias.Alias) annotations.Anno
 // metricsIn returns the names that occur in a block.
 func metricsIn(m *block.Manifest, names []string) (found []string) {
 	for _, name := range names {
-		if slices.ContainsFunc(m.Data, func(o block.File) bool {
+		hasMetric := func(o block.File) bool {
 			_, ok := slices.BinarySearch(o.Metrics, name)
 			return ok
-		}) {
+		}
+		if slices.ContainsFunc(m.Data, hasMetric) {
 			found = append(found, name)
 		}
 	}

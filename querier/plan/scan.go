@@ -19,6 +19,8 @@ import (
 // Steps describes evenly spaced evaluation timestamps in Unix ms. An instant query has one step.
 //
 // The body of a subquery may have sparse steps, which omit the timestamps between the ranges of the outer steps.
+// For example, at outer steps of 1h, the body of max_over_time(x[5m:1m]) needs only 5 of every 60 steps. Each such run
+// of steps lies in one span.
 type Steps struct {
 	Start, End, Step int64
 	sparse           *sparseSteps // nil unless some timestamps are omitted
@@ -34,6 +36,7 @@ type sparseSteps struct {
 
 func (s *sparseSteps) at(i int) int64 {
 	n := int64(i) + s.skipped
+	// This is step n%perSpan of span n/perSpan. Naming those would push Steps.At over the inlining budget.
 	return s.first(n/s.perSpan) + n%s.perSpan*s.step
 }
 
@@ -45,14 +48,16 @@ func (s *sparseSteps) first(span int64) int64 {
 // before returns the number of steps before t, which must not precede the first span.
 func (s *sparseSteps) before(t int64) int64 {
 	span := (t - s.Origin) / s.Period
-	return span*s.perSpan + min(s.perSpan, (t-s.first(span)+s.step-1)/s.step) - s.skipped
+	inSpan := min(s.perSpan, (t-s.first(span)+s.step-1)/s.step)
+	return span*s.perSpan + inSpan - s.skipped
 }
 
-// within omits steps outside the needed spans, if those are at least half of them. Start must be a multiple of Step,
-// and not precede the spans.
+// within omits the steps outside the needed spans, provided that this saves at least half of all steps. Start must be
+// a multiple of Step, and not precede the spans.
 func (s Steps) within(needed samples.Spans) Steps {
 	perSpan := (needed.Length + s.Step - 1) / s.Step
-	if needed.Length = perSpan * s.Step; needed.Period == 0 || needed.Length > needed.Period/2 {
+	needed.Length = perSpan * s.Step
+	if needed.Period == 0 || needed.Length > needed.Period/2 {
 		return s
 	}
 	fewer := s
@@ -112,8 +117,8 @@ type Window struct {
 	Offset int64 // ms
 	Range  int64 // ms; the lookback delta for an instant selector
 
-	// StepParams replaces Params otherwise. The executor sets it from the node's inputs, with a value for each step or
-	// a single one for all of them.
+	// StepParams holds the scalar arguments if some are not constants. The executor sets it from the node's inputs,
+	// each with a value for each step or a single one for all of them.
 	StepParams [][]float64
 }
 
@@ -122,7 +127,8 @@ func (w *Window) Param(i int, at int64) float64 {
 	if w.StepParams == nil {
 		return w.Params[i]
 	}
-	return w.StepParams[i][min(w.Steps.Ceil(at), len(w.StepParams[i])-1)]
+	values := w.StepParams[i]
+	return values[min(w.Steps.Ceil(at), len(values)-1)]
 }
 
 // Spans returns a set of timestamps that covers the range of each step.
@@ -132,7 +138,8 @@ func (w *Window) Spans() samples.Spans {
 		spans = w.Steps.sparse.Spans
 	}
 	reach := max(0, w.Range-1)
-	spans.Origin, spans.Length = spans.Origin-w.Offset-reach, spans.Length+reach
+	spans.Origin -= w.Offset + reach
+	spans.Length += reach
 	if w.Steps.Len() == 1 {
 		return samples.Spans{}
 	}
@@ -202,7 +209,7 @@ type Usages map[*parser.VectorSelector]Usage
 // FindUsages analyzes the selectors of a whole query, so that they mean the same to a scan and to the fallback.
 func FindUsages(expr parser.Expr, o Options) Usages {
 	usages := Usages{}
-	replicaMarker{o.ReplicaLabels, usages}.mark(expr, nil)
+	replicaMarker{replicaLabels: o.ReplicaLabels, usages: usages}.mark(expr, nil)
 	if o.LabelAliases {
 		markSpellings(expr, usages)
 	}
@@ -242,7 +249,8 @@ func Select(matchers []*labels.Matcher, usage Usage, replicaLabels []string) *Sc
 // WithSelector returns a scan that evaluates the same function as s on other series. See Select for the parameters.
 func (s *Scan) WithSelector(matchers []*labels.Matcher, replicaLabels []string) *Scan {
 	sc := Select(matchers, s.Usage, replicaLabels)
-	sc.Window, sc.Threshold = s.Window, s.Threshold
+	sc.Window = s.Window
+	sc.Threshold = s.Threshold
 	sc.UsedLabels = s.UsedLabels
 	sc.SkipBuckets = s.SkipBuckets
 	sc.Shard = s.Shard

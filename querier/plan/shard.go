@@ -22,24 +22,43 @@ type Shardable struct {
 // FindShardable returns the highest shardable nodes of a plan, in a deterministic order.
 func FindShardable(root *Node) (found []Shardable) {
 	nodes := root.Nodes()
-	constant, withinShard := map[*Node]bool{}, map[*Node]bool{}
 	ordered := needOrder(root)
+
+	// Classify the nodes from the leaves up.
+	constant := map[*Node]bool{}    // scalars that need no data
+	withinShard := map[*Node]bool{} // nodes in which each series of the result comes from one shard
 	sharded := func(n *Node) bool { // The inputs are shards of series, or scalars that need no data.
-		return slices.ContainsFunc(n.Inputs, func(in *Node) bool { return withinShard[in] }) &&
-			!slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !withinShard[in] && !constant[in] })
+		anySharded := false
+		for _, in := range n.Inputs {
+			if withinShard[in] {
+				anySharded = true
+			} else if !constant[in] {
+				return false
+			}
+		}
+		return anySharded
 	}
 	for _, n := range slices.Backward(nodes) {
-		constantInputs := !slices.ContainsFunc(n.Inputs, func(in *Node) bool { return !constant[in] })
+		constantInputs := true
+		for _, in := range n.Inputs {
+			constantInputs = constantInputs && constant[in]
+		}
 		constant[n] = mayBeConstant(n) && constantInputs
 		losesOrder := ordered[n] && isOr(n) // The results of shards do not say which operand a series came from.
 		withinShard[n] = (n.Op == OpScan && constantInputs) || (sharded(n) && keepsShard(n) && !losesOrder)
 	}
+
+	// Descend from the root, and stop at the first shardable node on each path.
 	needed := map[*Node]bool{root: true}
 	for _, n := range nodes {
+		if !needed[n] {
+			continue
+		}
 		switch {
-		case !needed[n]:
-		case withinShard[n] || (n.Op == OpAggregate && sharded(n)):
-			found = append(found, Shardable{n, !withinShard[n]})
+		case withinShard[n]:
+			found = append(found, Shardable{Node: n})
+		case n.Op == OpAggregate && sharded(n):
+			found = append(found, Shardable{Node: n, Partial: true})
 		default:
 			for _, input := range n.Inputs {
 				needed[input] = true
@@ -73,7 +92,9 @@ func needsInputOrder(n *Node, i int, needed bool) bool {
 		return SelectsSeries(e.Op) || (needed && n.Steps.Len() == 1 && grouped)
 	case *parser.BinaryExpr:
 		if m := e.VectorMatching; m != nil && n.Op == OpBinary && e.Op != parser.LOR {
-			return needed && (i == 1) == (m.Card == parser.CardOneToMany)
+			// The result has the order of the right operand with group_right, and otherwise that of the left.
+			givesOrder := (i == 1) == (m.Card == parser.CardOneToMany)
+			return needed && givesOrder
 		}
 	}
 	if n.Op == OpSubquery {

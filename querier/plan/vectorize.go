@@ -12,6 +12,10 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
+// A projection stores what an instant selector returns for all series of a metric at each multiple of 5m in a day. This
+// file finds the aggregations that can read projections. A node is covered at the steps where it can, and those steps
+// are divided into periods. Any other steps, such as those of the current day, are evaluated on streams as usual.
+
 // Period is the steps from From to To-1.
 type Period struct{ From, To int }
 
@@ -80,6 +84,7 @@ func (v *vectorizer) replace(n *Node) *Node {
 		v.replaced[n] = v.vectorized(n, c.periods)
 		return v.replaced[n]
 	}
+
 	out := new(*n)
 	out.Inputs = nil
 	for _, input := range n.Inputs {
@@ -102,7 +107,8 @@ func (v *vectorizer) cover(n *Node) coverage {
 	if ok {
 		return c
 	}
-	switch c.reason = obstacle(n); {
+	c.reason = obstacle(n)
+	switch {
 	case c.reason != "":
 		c.mayBeLarge = true
 	case n.Op == OpScan:
@@ -115,10 +121,13 @@ func (v *vectorizer) cover(n *Node) coverage {
 	return c
 }
 
+// coverInputs intersects the periods of those inputs of n that have any.
 func (v *vectorizer) coverInputs(n *Node) (c coverage) {
 	for i, input := range n.Inputs {
-		switch own := v.cover(input); {
-		case own.mayBeLarge && !isLookupSide(n, i): // A stream passes through, whereas a transposed operand is held.
+		own := v.cover(input)
+		switch {
+		case own.mayBeLarge && !isLookupSide(n, i):
+			// Transposing would hold this operand in memory, whereas streams pass it through series by series.
 			return own
 		case len(own.periods) == 0:
 			if input.Expr.Type() != parser.ValueTypeScalar {
@@ -127,7 +136,8 @@ func (v *vectorizer) coverInputs(n *Node) (c coverage) {
 		case c.periods == nil:
 			c.periods = own.periods
 		default:
-			if c.periods = overlaps(c.periods, own.periods); len(c.periods) == 0 {
+			c.periods = overlaps(c.periods, own.periods)
+			if len(c.periods) == 0 {
 				return coverage{reason: "the operands have projections on different days", mayBeLarge: true}
 			}
 		}
@@ -158,7 +168,8 @@ func isLookupSide(n *Node, i int) bool {
 // overlaps returns the intersections of two lists of sorted and disjoint periods.
 func overlaps(a, b []Period) (common []Period) {
 	for len(a) > 0 && len(b) > 0 {
-		if p := (Period{max(a[0].From, b[0].From), min(a[0].To, b[0].To)}); p.From < p.To {
+		p := Period{From: max(a[0].From, b[0].From), To: min(a[0].To, b[0].To)}
+		if p.From < p.To {
 			common = append(common, p)
 		}
 		if a[0].To < b[0].To {
@@ -234,32 +245,43 @@ func (s *Scan) obstacle() string {
 // vectorized returns the node that evaluates n on vectors in the given periods, and as usual between them.
 func (v *vectorizer) vectorized(n *Node, periods []Period) *Node {
 	out := &Node{Op: OpVectorized, Expr: n.Expr, Steps: n.Steps, Vectorized: &Vectorized{Periods: periods}}
-	out.Vectorized.Node = v.copyCovered(n, n.Steps, map[*Node]*Node{}, func(operand *Node) *Node {
+	addOperand := func(operand *Node) *Node {
 		out.Inputs = append(out.Inputs, v.replace(operand))
 		input := &Node{Op: OpInput, Expr: operand.Expr, Steps: n.Steps, Input: len(out.Inputs) - 1}
 		if operand.Expr.Type() != parser.ValueTypeScalar {
 			input.Note = v.cover(operand).reason
 		}
 		return input
-	})
+	}
+	out.Vectorized.Node = v.copyCovered(n, n.Steps, map[*Node]*Node{}, addOperand)
 	out.Vectorized.Operands = len(out.Inputs)
+
 	for _, node := range n.Nodes() {
 		if c := v.coverage[node]; node.Op == OpScan && len(c.periods) > 0 && c.reason != "" {
 			out.Note = "not vectorized at some steps: " + c.reason
 		}
 	}
+
 	from := 0
-	for _, p := range append(slices.Clip(periods), Period{From: n.Steps.Len()}) {
+	for _, p := range periods {
 		if from < p.From {
-			steps := n.Steps.Slice(from, p.From)
-			rest := v.copyCovered(n, steps, map[*Node]*Node{}, func(operand *Node) *Node {
-				return &Node{Op: OpSlice, Expr: operand.Expr, Steps: steps, Inputs: []*Node{v.replace(operand)}}
-			})
-			rest.Note = "evaluates the steps that have no projection"
-			out.Inputs = append(out.Inputs, rest)
+			out.Inputs = append(out.Inputs, v.streamed(n, n.Steps.Slice(from, p.From)))
 		}
 		from = p.To
 	}
+	if from < n.Steps.Len() {
+		out.Inputs = append(out.Inputs, v.streamed(n, n.Steps.Slice(from, n.Steps.Len())))
+	}
+	return out
+}
+
+// streamed returns a copy of n that evaluates a run of its steps without projections. The operands that have no periods
+// are evaluated for all steps anyway, so it takes a slice of their results.
+func (v *vectorizer) streamed(n *Node, steps Steps) *Node {
+	out := v.copyCovered(n, steps, map[*Node]*Node{}, func(operand *Node) *Node {
+		return &Node{Op: OpSlice, Expr: operand.Expr, Steps: steps, Inputs: []*Node{v.replace(operand)}}
+	})
+	out.Note = "evaluates the steps that have no projection"
 	return out
 }
 
@@ -276,7 +298,8 @@ func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, o
 	c := &Node{Op: n.Op, Expr: n.Expr, Steps: steps, Value: n.Value, Scan: n.Scan}
 	if n.Scan != nil && steps != n.Steps {
 		c.Scan = new(*n.Scan)
-		c.Scan.Steps, c.Scan.BesideProjections = steps, true
+		c.Scan.Steps = steps
+		c.Scan.BesideProjections = true
 	}
 	for _, input := range n.Inputs {
 		c.Inputs = append(c.Inputs, v.copyCovered(input, steps, copies, other))

@@ -11,6 +11,11 @@ import (
 )
 
 // fastPath implements common range functions more efficiently than the engine, mostly on scaled integers.
+//
+// Each load method prepares for one series, and returns a function that is then called for its ranges in time order. A
+// range is the samples with the indexes [low, high). Neither bound ever decreases, so the function can slide: it keeps
+// the state of the previous range, and looks only at the samples that enter or leave. Functions that compare values
+// work on keys, which are integers that sort like the values, whether those are decimals or floats.
 type fastPath struct {
 	*Samples
 
@@ -23,6 +28,7 @@ type fastPath struct {
 	sorted   sortedRange
 	counts   []int // see countTransitions
 
+	// The state of rate, increase and delta.
 	resets   []int // indexes of counter resets
 	resetPos int   // first reset that is not before the range
 	shape    rangeShape
@@ -33,14 +39,15 @@ type fastPath struct {
 	scratch  []int64
 	extremes slidingExtremes
 
-	special bool // buildKeys has seen NaN or -0
-	found   int  // see contains
+	hasNaNOrNegativeZero bool // set by buildKeys
+	found                int  // see contains
 }
 
 // load starts a new series and returns its implementation, or nil if there is none. reference is Prometheus'
 // implementation, for single steps that a fast path cannot evaluate accurately.
 func (f *fastPath) load(w *plan.Window, s *Samples, reference rangeFunc) rangeFunc {
-	f.Samples, f.found = s, 0
+	f.Samples = s
+	f.found = 0
 	switch w.Func {
 	case "count_over_time":
 		return func(low, high int, _ int64) (float64, bool) { return float64(high - low), true }
@@ -131,14 +138,17 @@ func (f *fastPath) loadExtreme(w *plan.Window, sign int64) rangeFunc {
 // extremeValue returns the value of the extreme key in [low, high). As in Prometheus, the first zero wins whatever its
 // sign, and the last NaN if there are no numbers.
 func (f *fastPath) extremeValue(key int64, low, high int) float64 {
-	switch v := keyValue(key, f.Scale); {
-	case f.special && math.IsNaN(v):
-		return f.At(high - 1)
-	case f.special && v == 0 && f.contains(low, high, isZero):
-		return f.At(f.found)
-	default:
+	v := keyValue(key, f.Scale)
+	if !f.hasNaNOrNegativeZero {
 		return v
 	}
+	if math.IsNaN(v) {
+		return f.At(high - 1)
+	}
+	if v == 0 && f.contains(low, high, isZero) {
+		return f.At(f.found)
+	}
+	return v
 }
 
 func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
@@ -166,10 +176,12 @@ func (f *fastPath) loadSum(mean bool, reference rangeFunc) rangeFunc {
 }
 
 func (f *fastPath) loadVariance(w *plan.Window, reference rangeFunc) rangeFunc {
-	f.moments.mid, f.moments.overlaps = 0, overlaps(w, minMomentsOverlap)
+	f.moments.mid = 0
+	f.moments.overlaps = overlaps(w, minMomentsOverlap)
 	root := w.Func == "stddev_over_time"
 	return func(low, high int, at int64) (float64, bool) {
-		switch v, reliable := f.moments.variance(f.Samples, low, high); {
+		v, reliable := f.moments.variance(f.Samples, low, high)
+		switch {
 		case reliable && root:
 			return math.Sqrt(v), true
 		case reliable:
@@ -185,22 +197,31 @@ func (f *fastPath) loadRegression(w *plan.Window, reference rangeFunc) rangeFunc
 	if !overlaps(w, minMomentsOverlap) { // sliding would save little, and it rounds differently
 		return nil
 	}
-	f.moments.mid, f.moments.overlaps = 0, true
+	f.moments.mid = 0
+	f.moments.overlaps = true
 	predict := w.Func == "predict_linear"
 	return func(low, high int, at int64) (float64, bool) {
 		if high-low < 2 {
 			return 0, false
 		}
 		if predict {
-			l, ahead := f.moments.regression(f.Samples, low, high, at), w.Param(0, at)
-			if v := l.slope*ahead + l.intercept; accurate(v, l.slopeErr*math.Abs(ahead)+l.interceptErr) {
+			fit := f.moments.regression(f.Samples, low, high, at)
+			ahead := w.Param(0, at)
+			v := fit.slope*ahead + fit.intercept
+			if accurate(v, fit.slopeErr*math.Abs(ahead)+fit.interceptErr) {
 				return v, true
 			}
-		} else if l := f.moments.regression(f.Samples, low, high, f.Times[low]); accurate(l.slope, l.slopeErr) {
-			return l.slope, true
+		} else {
+			fit := f.moments.regression(f.Samples, low, high, f.Times[low])
+			if accurate(fit.slope, fit.slopeErr) {
+				return fit.slope, true
+			}
 		}
-		// With samples on both sides of the step, Prometheus may predict an infinity instead.
-		if (!predict || f.Times[high-1] <= at || f.Times[low] >= at) && f.contains(low, high, isNotFinite) {
+
+		// A value that is not finite makes the result NaN. But with samples on both sides of the step, Prometheus may
+		// predict an infinity instead.
+		mayBeInfinite := predict && f.Times[low] < at && at < f.Times[high-1]
+		if !mayBeInfinite && f.contains(low, high, isNotFinite) {
 			return math.NaN(), true
 		}
 		return reference(low, high, at)
@@ -213,22 +234,27 @@ type rangeShape struct {
 	samples        int
 }
 
+// loadIncrease loads rate, increase or delta.
 func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
-	seconds, counter := 1., w.Func != "delta"
+	seconds := 1.
+	counter := w.Func != "delta"
 	if w.Func == "rate" {
 		seconds = (time.Duration(w.Range) * time.Millisecond).Seconds()
 	}
-	f.resets, f.resetPos = f.resets[:0], 0
+	f.resets = f.resets[:0]
+	f.resetPos = 0
 	if counter {
 		f.findResets()
 	}
 	return func(low, high int, at int64) (float64, bool) {
-		n, s := high-low, f.Samples
+		n := high - low
+		s := f.Samples
 		if n < 2 {
 			return 0, false
 		}
 		firstValue := s.At(low)
 		delta := s.At(high-1) - firstValue
+		// Add the value that each reset in the range discarded: 5, 7, 2 is an increase of 2 - 5 + 7.
 		for i := f.resetPos; i < len(f.resets) && f.resets[i] < high; i++ {
 			if f.resets[i] <= low {
 				f.resetPos++
@@ -236,13 +262,17 @@ func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
 				delta += s.At(f.resets[i] - 1)
 			}
 		}
+
 		first, last := s.Times[low], s.Times[high-1]
 		start, end := at-w.Offset-w.Range, at-w.Offset
-		if counter && (n == 2 || firstValue <= delta) && delta > 0 { // Extrapolation may stop at zero.
+		// A counter is not extrapolated below zero. If it starts close to zero, the factor depends on its values.
+		mayReachZero := counter && (n == 2 || firstValue <= delta) && delta > 0
+		if mayReachZero {
 			factor := ExtrapolationFactor(delta, firstValue, first, last, float64(n), start, end, true)
 			return delta * (factor / seconds), true
 		}
-		if shape := (rangeShape{first - start, end - last, n}); shape != f.shape {
+		shape := rangeShape{toStart: first - start, toEnd: end - last, samples: n}
+		if shape != f.shape {
 			f.shape = shape
 			f.factor = ExtrapolationFactor(0, 0, first, last, float64(n), start, end, false) / seconds
 		}
@@ -270,7 +300,8 @@ func (f *fastPath) loadLastStep(perSecond bool) rangeFunc {
 // countTransitions sets counts[i] to the number of changes, or only of decreases, up to sample i.
 func (f *fastPath) countTransitions(decreases bool) {
 	f.counts = resized(f.counts, len(f.Values))
-	n, prev := 0, f.At(0)
+	n := 0
+	prev := f.At(0)
 	for i := range f.counts {
 		v := f.At(i)
 		if decreases {
@@ -278,30 +309,41 @@ func (f *fastPath) countTransitions(decreases bool) {
 		} else {
 			n += boolToInt(v != prev) & boolToInt(!math.IsNaN(v) || !math.IsNaN(prev))
 		}
-		f.counts[i], prev = n, v
+		f.counts[i] = n
+		prev = v
 	}
 }
 
 // buildKeys fills keys. NaN sorts first, or last if sign is -1, and -0 sorts before 0.
 func (f *fastPath) buildKeys(sign int64) {
-	f.keys, f.special = f.Values, false
+	f.keys = f.Values
+	f.hasNaNOrNegativeZero = false
 	if f.Scale != encoding.FloatScale {
 		return
+	}
+	const negativeZeroBits = math.MinInt64
+	// Both extreme integers are the keys of some NaN, so keyValue still returns NaN for them.
+	nanKey := int64(math.MinInt64)
+	if sign < 0 {
+		nanKey = math.MaxInt64
 	}
 	keys := resized(f.keyBuf, len(f.Values))
 	for i, v := range f.Values {
 		keys[i] = flip(v)
 		if math.IsNaN(math.Float64frombits(uint64(v))) {
-			keys[i], f.special = math.MinInt64^sign>>63, true // the key of another NaN
-		} else if v == math.MinInt64 {
-			f.special = true
+			keys[i] = nanKey
+			f.hasNaNOrNegativeZero = true
+		} else if v == negativeZeroBits {
+			f.hasNaNOrNegativeZero = true
 		}
 	}
-	f.keys, f.keyBuf = keys, keys
+	f.keys = keys
+	f.keyBuf = keys
 }
 
-// flip converts between float bits and order-preserving integers. It is its own inverse.
-func flip(v int64) int64 { return v ^ v>>63&math.MaxInt64 }
+// flip converts between float bits and order-preserving integers. It is its own inverse. As integers, the bits of
+// negative floats sort backward, so it inverts all of their bits but the sign.
+func flip(v int64) int64 { return v ^ ((v >> 63) & math.MaxInt64) }
 
 // keyValue returns the value that a key stands for, given the scale of the samples.
 func keyValue(key int64, scale int) float64 {
@@ -333,6 +375,8 @@ func quickselect(keys []int64, n int) {
 	for low, high := 0, len(keys); high-low > 1; {
 		a, b := keys[low], keys[(low+high)/2]
 		pivot := max(min(a, b), min(max(a, b), keys[high-1])) // the median of three
+
+		// Move the keys below the pivot to the front. Each key is swapped, but the front grows only if it belongs there.
 		rest := keys[low:high]
 		less := 0
 		for i, k := range rest {
@@ -343,13 +387,16 @@ func quickselect(keys []int64, n int) {
 			high = low + less
 			continue
 		}
+
+		// Move the keys that equal the pivot next. That ensures progress even if all keys are equal.
 		rest = rest[less:]
 		same := 0
 		for i, k := range rest {
 			rest[i], rest[same] = rest[same], k
 			same += boolToInt(k == pivot)
 		}
-		if low += less + same; n < low {
+		low += less + same
+		if n < low {
 			return
 		}
 	}
@@ -388,7 +435,8 @@ type slidingExtremes struct {
 
 // extreme is like extremeKey for overlapping ranges. Neither bound may decrease between calls.
 func (f *fastPath) extreme(sign int64, low, high int) int64 {
-	e, invert := &f.extremes, sign>>63 // inverting all bits reverses the order
+	e := &f.extremes
+	invert := sign >> 63 // All ones for the minimum. Inverting the bits of the keys reverses their order.
 	if low >= e.mid {
 		*e = slidingExtremes{older: resized(e.older, high-low), newer: math.MinInt64, mid: high, to: high}
 		best := int64(math.MinInt64)
@@ -401,7 +449,8 @@ func (f *fastPath) extreme(sign int64, low, high int) int64 {
 	for _, k := range f.keys[e.to:high] {
 		newer = max(newer, k^invert)
 	}
-	e.newer, e.to = newer, high
+	e.newer = newer
+	e.to = high
 	return max(e.older[e.mid-1-low], newer) ^ invert
 }
 
@@ -409,20 +458,22 @@ func (f *fastPath) extreme(sign int64, low, high int) int64 {
 // so it accumulates no error; if it could overflow, the range is summed as floats instead.
 func (f *fastPath) sum(low, high int) float64 {
 	if low >= f.to {
-		f.total, f.magnitude = 0, 0
+		f.total = 0
+		f.magnitude = 0
 		f.from, f.to = low, low
 	}
 	total, magnitude := f.total, f.magnitude
 	for _, d := range f.Values[f.to:high] {
 		total += d
-		magnitude |= d ^ d>>63
+		magnitude |= d ^ (d >> 63) // |d|, less 1 if d is negative
 	}
 	for _, d := range f.Values[f.from:low] {
 		total -= d
 	}
 	f.total, f.magnitude = total, magnitude
 	f.from, f.to = low, high
-	if bits.Len64(uint64(magnitude))+bits.Len(uint(high-low)) < 64 {
+	fitsInt64 := bits.Len64(uint64(magnitude))+bits.Len(uint(high-low)) < 64
+	if fitsInt64 {
 		return encoding.FromDecimal(total, f.Scale)
 	}
 	return f.sumFloats(low, high)
@@ -467,13 +518,14 @@ func ExtrapolationFactor(
 	toStart, toEnd := float64(first-start)/1000, float64(end-last)/1000
 	sampled := float64(last-first) / 1000
 	interval := sampled / (n - 1)
-	if toStart >= interval*1.1 {
+	threshold := interval * 1.1
+	if toStart >= threshold {
 		toStart = interval / 2
 	}
 	if counter && delta > 0 && firstValue >= 0 {
 		toStart = min(toStart, sampled*(firstValue/delta))
 	}
-	if toEnd >= interval*1.1 {
+	if toEnd >= threshold {
 		toEnd = interval / 2
 	}
 	return (sampled + toStart + toEnd) / sampled
@@ -482,6 +534,7 @@ func ExtrapolationFactor(
 // Quantile returns the q-quantile of values with linear interpolation, for 0 <= q <= 1. It overwrites values. NaN sorts
 // first, as in Prometheus.
 func Quantile(q float64, values []float64) float64 {
+	// Convert the values to keys in place, which saves an allocation.
 	keys := unsafe.Slice((*int64)(unsafe.Pointer(unsafe.SliceData(values))), len(values))
 	for i, v := range values {
 		keys[i] = flip(keys[i])

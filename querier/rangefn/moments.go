@@ -10,6 +10,9 @@ import (
 // range of zeros would not sum to zero. The types in this file split the range in two instead. They keep the sum of
 // every suffix of the older part, and a running sum of the newer part. Once the older part has left the range, the
 // whole range becomes the older part, so each sample is added at most twice.
+//
+// For example, the range [0, 4) sets mid to 4 and sums the suffixes [3, 4) to [0, 4). The range [2, 6) is then the
+// suffix [2, 4) plus the newer part [4, 6). The range [4, 8) starts over. Setting mid to 0 starts a new series.
 
 // floatSum is a compensated sum over a sliding range.
 type floatSum struct {
@@ -18,6 +21,7 @@ type floatSum struct {
 	mid, to int
 }
 
+// compensated is a sum and its accumulated rounding error.
 type compensated struct{ sum, err float64 }
 
 func (c compensated) add(v float64) compensated {
@@ -93,13 +97,13 @@ func (m *slidingMoments) eval(s *Samples, low, high int) *moments {
 		previous := &m.newer // still zero
 		for i := range m.older {
 			x, y := m.relative(s, high-1-i)
-			m.older[i].setSum(previous, &moments{x, y, x * x, x * y, y * y})
+			m.older[i].setSum(previous, &moments{x: x, y: y, xx: x * x, xy: x * y, yy: y * y})
 			previous = &m.older[i]
 		}
 	}
 	for ; m.to < high; m.to++ {
 		x, y := m.relative(s, m.to)
-		m.newer.setSum(&m.newer, &moments{x, y, x * x, x * y, y * y})
+		m.newer.setSum(&m.newer, &moments{x: x, y: y, xx: x * x, xy: x * y, yy: y * y})
 	}
 	m.total.setSum(&m.older[m.mid-1-low], &m.newer)
 	return &m.total
@@ -130,7 +134,8 @@ func (m *slidingMoments) level(n float64) float64 {
 
 // variance returns the population variance of samples [low, high).
 func (m *slidingMoments) variance(s *Samples, low, high int) (v float64, reliable bool) {
-	sums, n := m.eval(s, low, high), float64(high-low)
+	sums := m.eval(s, low, high)
+	n := float64(high - low)
 	if sums.constant() {
 		return 0, true
 	}
@@ -144,19 +149,24 @@ type line struct{ slope, intercept, slopeErr, interceptErr float64 }
 // regression fits a line to samples [low, high), of which there must be at least two. The slope is per second, and the
 // intercept is the value at the timestamp at.
 func (m *slidingMoments) regression(s *Samples, low, high int, at int64) line {
-	sums, n := m.eval(s, low, high), float64(high-low)
+	sums := m.eval(s, low, high)
+	n := float64(high - low)
 	if sums.constant() {
 		return line{intercept: m.origin}
 	}
 	meanX, meanY := sums.x/n, sums.y/n
 	varX := sums.xx - sums.x*meanX
 	slope := (sums.xy - sums.x*meanY) / varX
+
+	// Rounding errors are proportional to the magnitudes of the times and values that enter the sums.
 	sizeX := float64(max(at-s.Times[low], s.Times[high-1]-at)) * 1e-3
 	sizeY := m.level(n) + math.Sqrt(sums.yy) + math.Abs(slope)*sizeX
 	slopeErr := epsilon * n * sizeX * sizeY / varX
 	return line{
-		slope: slope, intercept: m.origin + meanY + slope*(float64(at-m.originTime)*1e-3-meanX),
-		slopeErr: slopeErr, interceptErr: epsilon*(math.Abs(m.origin)+sizeY) + slopeErr*sizeX,
+		slope:        slope,
+		intercept:    m.origin + meanY + slope*(float64(at-m.originTime)*1e-3-meanX),
+		slopeErr:     slopeErr,
+		interceptErr: epsilon*(math.Abs(m.origin)+sizeY) + slopeErr*sizeX,
 	}
 }
 

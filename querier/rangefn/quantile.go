@@ -22,27 +22,36 @@ func (r *sortedRange) slide(keys []int64, low, high int) []int64 {
 		r.sorted = r.sorted[:0]
 		r.from, r.to = low, low
 	}
-	r.leaving, r.entering = append(r.leaving[:0], keys[r.from:low]...), append(r.entering[:0], keys[r.to:high]...)
+	r.leaving = append(r.leaving[:0], keys[r.from:low]...)
+	r.entering = append(r.entering[:0], keys[r.to:high]...)
 	r.from, r.to = low, high
 	slices.Sort(r.leaving)
 	slices.Sort(r.entering)
-	rest, merged := r.sorted, r.spare[:0]
+
+	// Apply the changes in ascending order, and copy the unchanged keys between them in bulk.
+	rest := r.sorted
+	merged := r.spare[:0]
 	leaving, entering := r.leaving, r.entering
 	for len(leaving)+len(entering) > 0 {
 		switch {
 		case len(leaving) == 0 || (len(entering) > 0 && entering[0] < leaving[0]):
 			i := lowerBound(rest, entering[0])
-			merged = append(append(merged, rest[:i]...), entering[0])
-			rest, entering = rest[i:], entering[1:]
+			merged = append(merged, rest[:i]...)
+			merged = append(merged, entering[0])
+			rest = rest[i:]
+			entering = entering[1:]
 		case len(entering) == 0 || leaving[0] < entering[0]:
 			i := lowerBound(rest, leaving[0])
 			merged = append(merged, rest[:i]...)
-			rest, leaving = rest[i+1:], leaving[1:]
-		default:
-			leaving, entering = leaving[1:], entering[1:]
+			rest = rest[i+1:]
+			leaving = leaving[1:]
+		default: // The same key leaves and enters.
+			leaving = leaving[1:]
+			entering = entering[1:]
 		}
 	}
-	r.sorted, r.spare = append(merged, rest...), r.sorted
+	r.spare = r.sorted
+	r.sorted = append(merged, rest...)
 	return r.sorted
 }
 
@@ -50,7 +59,8 @@ func (r *sortedRange) slide(keys []int64, low, high int) []int64 {
 func lowerBound(sorted []int64, key int64) int {
 	i := 0
 	for n := len(sorted); n > 0; n /= 2 {
-		i += (n - n/2) & -boolToInt(sorted[i+n/2] < key)
+		mask := -boolToInt(sorted[i+n/2] < key) // All ones if the key is in the upper half.
+		i += (n - n/2) & mask
 	}
 	return i
 }
@@ -59,7 +69,8 @@ func lowerBound(sorted []int64, key int64) int {
 func sortedQuantile(q float64, keys []int64, scale int) float64 {
 	rank := q * float64(len(keys)-1)
 	below := int(rank)
-	value, frac := keyValue(keys[below], scale), rank-float64(below)
+	value := keyValue(keys[below], scale)
+	frac := rank - float64(below)
 	if frac == 0 {
 		return value
 	}

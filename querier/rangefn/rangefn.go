@@ -57,33 +57,44 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 	if f.IsInstant() {
 		return f.evalInstant(s, dst), nil
 	}
-	eval, before := f.function(s), len(dst)
+	eval := f.function(s)
+	before := len(dst)
 	if len(s.Times) == 0 {
 		if v, ok := eval(0, len(s.Values), f.Steps.Start); ok {
 			dst = append(dst, stream.Point{V: v})
 		}
 		return dst, nil
 	}
-	steps, offset, length, times := f.Steps, f.Offset, f.Range, s.Times // Else they are reloaded at each step.
+
+	// Without local copies, these fields would be reloaded at each step.
+	steps := f.Steps
+	offset := f.Offset
+	length := f.Range
+	times := s.Times
 	var low, high, work int
 	size, stride := 0, 0 // size and advance of the previous range in samples, used as search hints
-	for step, numSteps := steps.Ceil(times[0]+offset), steps.Len(); step < numSteps; step++ {
+	numSteps := steps.Len()
+	for step := steps.Ceil(times[0] + offset); step < numSteps; step++ {
 		at := steps.At(step)
-		end, prevHigh := at-offset, high
+		end := at - offset
+		prevHigh := high
 		high = after(times, end, high, high+stride)
 		low = after(times, end-length, low, high-size)
-		size, stride = high-low, high-prevHigh
+		size = high - low
+		stride = high - prevHigh
 		if low == high {
 			if high == len(times) {
 				break
 			}
+			// The range is empty. Skip to the first step that can see the next sample.
 			step = max(step, steps.Ceil(times[high]+offset)-1)
 			continue
 		}
 		if v, ok := eval(low, high, at); ok {
 			dst = append(dst, stream.Point{Step: step, V: v})
 		}
-		if work += size; work > checkInterval {
+		work += size
+		if work > checkInterval {
 			work = 0
 			if ctx.Err() != nil {
 				return dst, ctx.Err()
@@ -99,21 +110,29 @@ func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stre
 // evalInstant implements Eval for a window that looks only at the latest sample.
 func (f *Func) evalInstant(s *Samples, dst []stream.Point) []stream.Point {
 	// The compiler cannot tell that appending to dst leaves these unchanged.
-	steps, offset := f.Steps, f.Offset
-	times, values, scale := s.Times, s.Values[:len(s.Times)], s.Scale
+	steps := f.Steps
+	offset := f.Offset
+	times := s.Times
+	values := s.Values[:len(s.Times)]
+	scale := s.Scale
+
 	timestamp := f.Func == "timestamp"
 	var high, stride int
 	lookback := max(1, f.Range) // Even if it is under 1 ms, a sample at the step counts.
-	for step, numSteps := steps.Ceil(times[0]+offset), steps.Len(); step < numSteps; step++ {
-		end, prevHigh := steps.At(step)-offset, high
+	numSteps := steps.Len()
+	for step := steps.Ceil(times[0] + offset); step < numSteps; step++ {
+		end := steps.At(step) - offset
+		prevHigh := high
 		high = after(times, end, high, high+stride)
 		stride = high - prevHigh
-		switch t, v := times[high-1], values[high-1]; {
-		case t <= end-lookback && high == len(times):
+		t, v := times[high-1], values[high-1]
+		tooOld := t <= end-lookback
+		switch {
+		case tooOld && high == len(times):
 			return dst
-		case t <= end-lookback:
+		case tooOld: // Skip to the first step that can see the next sample.
 			step = steps.Ceil(times[high]+offset) - 1
-		case downsample.IsStale(v, scale):
+		case downsample.IsStale(v, scale): // The step has no result.
 		case timestamp:
 			dst = append(dst, stream.Point{Step: step, V: float64(t) / 1000})
 		default:
@@ -141,7 +160,8 @@ type rangeFunc func(low, high int, at int64) (float64, bool)
 func (f *Func) function(s *Samples) rangeFunc {
 	function := promql.FunctionCalls[f.Func]
 	reference := func(low, high int, at int64) (float64, bool) {
-		f.matrix[0].Floats, f.matrix[0].Histograms = s.floats()[low:high], nil
+		f.matrix[0].Floats = s.floats()[low:high]
+		f.matrix[0].Histograms = nil
 		out := f.call(function, f.Args, at)
 		if len(out) == 0 {
 			return 0, false
@@ -172,7 +192,8 @@ func (f *Func) Call(name string, args parser.Expressions, at int64, samples prom
 	if len(samples.Floats)+len(samples.Histograms) == 0 {
 		return promql.Sample{}, false
 	}
-	if samples.Metric = f.matrix[0].Metric; samples.Metric.Get(model.MetricNameLabel) != f.Metric {
+	samples.Metric = f.matrix[0].Metric // Reuse the labels of the previous call, unless the name has changed.
+	if samples.Metric.Get(model.MetricNameLabel) != f.Metric {
 		samples.Metric = labels.FromStrings(model.MetricNameLabel, f.Metric)
 	}
 	f.matrix[0] = samples

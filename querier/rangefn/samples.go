@@ -20,7 +20,8 @@ type Samples struct {
 
 // Reset clears the buffer and reserves space for n values.
 func (s *Samples) Reset(n int) {
-	s.Times, s.Values = s.Times[:0], slices.Grow(s.Values[:0], n)
+	s.Times = s.Times[:0]
+	s.Values = slices.Grow(s.Values[:0], n)
 	s.points = s.points[:0]
 }
 
@@ -41,8 +42,8 @@ func (s *Samples) floats() []promql.FPoint {
 // resized returns a slice of n arbitrary elements that reuses the memory of buf.
 func resized[T any](buf []T, n int) []T { return slices.Grow(buf[:0], n)[:n] }
 
-// after returns the first index at or after from whose timestamp exceeds t. It starts at guess, or just before, if that
-// is not too far.
+// after returns the first index at or after from whose timestamp exceeds t. The search starts at guess or guess-1,
+// unless that would skip the result. With regular scrapes, it then takes constant time. guess may be out of bounds.
 func after(times []int64, t int64, from, guess int) int {
 	if uint(guess-1) < uint(len(times)) && times[guess-1] <= t {
 		from = guess
@@ -58,9 +59,11 @@ func after(times []int64, t int64, from, guess int) int {
 // SetPoints replaces the samples with the results of a subquery.
 func (s *Samples) SetPoints(steps plan.Steps, points []stream.Point) {
 	s.Reset(len(points))
-	s.Times, s.Values = slices.Grow(s.Times, len(points))[:len(points)], s.Values[:len(points)]
+	s.Times = slices.Grow(s.Times, len(points))[:len(points)]
+	s.Values = s.Values[:len(points)]
 	s.Scale = encoding.FloatScale
 	for i, p := range points {
-		s.Times[i], s.Values[i] = steps.At(p.Step), int64(math.Float64bits(p.V))
+		s.Times[i] = steps.At(p.Step)
+		s.Values[i] = int64(math.Float64bits(p.V))
 	}
 }

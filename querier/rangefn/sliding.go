@@ -40,7 +40,8 @@ func (e *SlidingExtreme) Load(values []int64, scale int, sign int64) {
 	e.column.Values, e.column.Scale = values, scale
 	e.fast.Samples = &e.column
 	e.sign = sign
-	e.fast.extremes.mid, e.fast.found = 0, 0
+	e.fast.extremes.mid = 0
+	e.fast.found = 0
 	e.fast.buildKeys(sign)
 }
 

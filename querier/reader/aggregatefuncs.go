@@ -14,17 +14,28 @@ import (
 type aggEvaluator struct {
 	aggs        *aggregates
 	result      func(*aggEvaluator, *plan.Window) (float64, bool) // nil for an instant selector or timestamp
-	acc         summary                                           // of the current range
+	acc         summary                                           // the samples in the current range
 	needs       [encoding.ColumnCount]bool
 	start, end  int64 // current range (start, end], Unix ms
 	low, high   int   // aggregates in the range
 	boundaryPos int   // first raw sample of aggs.boundary in the range
 
-	counts, sum rangefn.SlidingSum
-	// Index 0 sums what happened within aggregates, and index 1 what happened between one aggregate and the next.
-	correction, resets, changes [2]rangefn.SlidingSum
-	transitions                 [encoding.ColumnCount][]int64 // backs index 1
+	counts, sum                 rangefn.SlidingSum
+	correction, resets, changes transitionSum
 	min, max                    rangefn.SlidingExtreme
+}
+
+// transitionSum sums a quantity that accrues from each sample to the next, such as the number of resets. An aggregate
+// records only what happened within it: the samples [5, 7] and [2, 3] have no resets, but there is one between them.
+type transitionSum struct {
+	within  rangefn.SlidingSum
+	between rangefn.SlidingSum
+	buf     []int64 // backs between; buf[i] is for the transition from aggregate i-1 to i
+}
+
+// eval returns the sum over the aggregates [low, high).
+func (t *transitionSum) eval(low, high int) float64 {
+	return t.within.Eval(low, high) + t.between.Eval(low+1, high)
 }
 
 // summary describes consecutive samples.
@@ -38,15 +49,17 @@ type summary struct {
 
 // merge appends the later samples that o describes.
 func (s *summary) merge(o summary) {
-	if s.n == 0 || o.n == 0 {
-		if s.n == 0 {
-			*s = o
-		}
+	if s.n == 0 {
+		*s = o
+		return
+	}
+	if o.n == 0 {
 		return
 	}
 	correction, resets, changes := transition(s.last, o.first)
 	s.correction = s.correction + correction + o.correction
-	s.resets, s.changes = s.resets+resets+o.resets, s.changes+changes+o.changes
+	s.resets = s.resets + resets + o.resets
+	s.changes = s.changes + changes + o.changes
 	s.n += o.n
 	s.sum += o.sum
 	s.last, s.lastAt = o.last, o.lastAt
@@ -61,13 +74,17 @@ func (s *summary) merge(o summary) {
 // transition returns the resets and changes from value a to b, and the correction: the value that a reset discarded.
 func transition(a, b float64) (correction, resets, changes float64) {
 	if b < a {
-		correction, resets = a, 1
+		correction = a
+		resets = 1
 	}
-	if b != a && (!math.IsNaN(a) || !math.IsNaN(b)) {
+	if isChange(a, b) {
 		changes = 1
 	}
 	return correction, resets, changes
 }
+
+// isChange reports whether two values differ. Unlike !=, it considers NaN equal to NaN.
+func isChange(a, b float64) bool { return b != a && (!math.IsNaN(a) || !math.IsNaN(b)) }
 
 func sampleSummary(t int64, v float64) summary {
 	return summary{n: 1, sum: v, min: v, max: v, first: v, last: v, firstAt: t, lastAt: t}
@@ -75,7 +92,7 @@ func sampleSummary(t int64, v float64) summary {
 
 // load starts a new series.
 func (s *aggEvaluator) load(aggs *aggregates, function string) {
-	if s.aggs == nil {
+	if s.aggs == nil { // This is the first series. All have the same function.
 		for _, c := range plan.AggregateColumns[function] {
 			s.needs[c] = true
 		}
@@ -87,6 +104,7 @@ func (s *aggEvaluator) load(aggs *aggregates, function string) {
 	if s.result == nil {
 		return
 	}
+
 	s.counts.Load(aggs.Columns[encoding.Count], 0)
 	if s.needs[encoding.Sum] {
 		s.sum.Load(aggs.Columns[encoding.Sum], aggs.Scale)
@@ -103,7 +121,7 @@ func (s *aggEvaluator) load(aggs *aggregates, function string) {
 }
 
 // loadTransitions loads a column that also accrues between adjacent aggregates, if the function needs it.
-func (s *aggEvaluator) loadTransitions(c encoding.Column, t *[2]rangefn.SlidingSum) {
+func (s *aggEvaluator) loadTransitions(c encoding.Column, t *transitionSum) {
 	if !s.needs[c] {
 		return
 	}
@@ -111,28 +129,30 @@ func (s *aggEvaluator) loadTransitions(c encoding.Column, t *[2]rangefn.SlidingS
 	if c.IsScaled() {
 		scale = s.aggs.Scale
 	}
-	t[0].Load(s.aggs.Columns[c], scale)
+	t.within.Load(s.aggs.Columns[c], scale)
+
 	first, last := s.aggs.Columns[encoding.First], s.aggs.Columns[encoding.Last]
-	transitions := append(s.transitions[c][:0], 0)
+	transitions := append(t.buf[:0], 0)
 	for i := 1; i < len(first); i++ {
 		a, b := encoding.Float(last[i-1], s.aggs.Scale), encoding.Float(first[i], s.aggs.Scale)
 		var delta int64
 		switch isReset := b < a; {
 		case c == encoding.ResetCorrection && isReset:
 			delta = last[i-1]
-		case c == encoding.Resets && isReset, c == encoding.Changes && b != a && (!math.IsNaN(a) || !math.IsNaN(b)):
+		case c == encoding.Resets && isReset, c == encoding.Changes && isChange(a, b):
 			delta = 1
 		}
 		transitions = append(transitions, delta)
 	}
-	s.transitions[c] = transitions
-	t[1].Load(transitions, scale)
+	t.buf = transitions
+	t.between.Load(transitions, scale)
 }
 
 // move locates the aggregates in a range. Neither bound may decrease between calls.
 func (s *aggEvaluator) move(start, end int64) {
 	s.start, s.end = start, end
-	ends, starts := s.aggs.Columns[encoding.Time], s.aggs.starts
+	ends := s.aggs.Columns[encoding.Time]
+	starts := s.aggs.starts
 	for s.high < len(ends) && ends[s.high] <= end {
 		s.high++
 	}
@@ -151,14 +171,16 @@ func (s *aggEvaluator) exhausted(start int64) bool {
 func (s *aggEvaluator) value(w *plan.Window) (float64, bool) {
 	if s.result == nil {
 		t, v, ok := s.latest()
-		if w.Func != "" {
+		if w.Func != "" { // timestamp
 			v = float64(t) / 1000
 		}
 		return v, ok
 	}
+
 	s.acc = summary{}
 	s.summarize(&s.acc)
-	if s.low > 0 && s.aggs.Columns[encoding.Time][s.low-1] > s.start {
+	startsWithinInterval := s.low > 0 && s.aggs.Columns[encoding.Time][s.low-1] > s.start
+	if startsWithinInterval {
 		whole := s.acc
 		s.acc = s.summarizeBoundary()
 		s.acc.merge(whole)
@@ -197,7 +219,8 @@ var aggregateFuncs = map[string]func(s *aggEvaluator, w *plan.Window) (float64, 
 // aggregate, after its first sample, it returns that aggregate's last sample.
 func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
 	cols := &s.aggs.Columns
-	high := s.high // Several aggregates share an interval if the metric was renamed within it.
+	// First try the interval in which the range ends. It has several aggregates if the metric was renamed within it.
+	high := s.high
 	for high < s.aggs.Len() && s.aggs.starts[high] < s.end {
 		high++
 	}
@@ -210,6 +233,8 @@ func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
 			return t, encoding.Float(cols[encoding.Last][i], s.aggs.Scale), t > s.start
 		}
 	}
+
+	// Then go back through the earlier aggregates, up to a staleness marker.
 	for i := s.high - 1; i >= 0 && cols[encoding.Stale][i] == 0; i-- {
 		if cols[encoding.Count][i] > 0 {
 			t = cols[encoding.LastTime][i]
@@ -228,6 +253,7 @@ func (s *aggEvaluator) summarizeBoundary() (acc summary) {
 	for i := s.boundaryPos; i < len(boundary.Times) && boundary.Times[i] <= ends[s.low-1]; i++ {
 		acc.merge(sampleSummary(boundary.Times[i], boundary.At(i)))
 	}
+	// The last sample of the interval is stored in its aggregate, not among the boundary samples.
 	if at := s.aggs.Columns[encoding.LastTime][s.low-1]; at > s.start {
 		acc.merge(sampleSummary(at, encoding.Float(s.aggs.Columns[encoding.Last][s.low-1], s.aggs.Scale)))
 	}
@@ -258,17 +284,17 @@ func (s *aggEvaluator) summarize(acc *summary) {
 		acc.last = at(encoding.Last, high-1)
 	}
 	if s.needs[encoding.FirstTime] {
-		acc.firstAt, acc.lastAt = s.aggs.Columns[encoding.FirstTime][low], s.aggs.Columns[encoding.LastTime][high-1]
+		acc.firstAt = s.aggs.Columns[encoding.FirstTime][low]
+		acc.lastAt = s.aggs.Columns[encoding.LastTime][high-1]
 	}
-	both := func(t *[2]rangefn.SlidingSum) float64 { return t[0].Eval(low, high) + t[1].Eval(low+1, high) }
 	if s.needs[encoding.ResetCorrection] {
-		acc.correction = both(&s.correction)
+		acc.correction = s.correction.eval(low, high)
 	}
 	if s.needs[encoding.Resets] {
-		acc.resets = both(&s.resets)
+		acc.resets = s.resets.eval(low, high)
 	}
 	if s.needs[encoding.Changes] {
-		acc.changes = both(&s.changes)
+		acc.changes = s.changes.eval(low, high)
 	}
 }
 

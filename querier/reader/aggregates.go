@@ -24,8 +24,10 @@ func (a *aggregates) reset(active []encoding.Column) {
 	for _, c := range a.active {
 		a.Columns[c] = a.Columns[c][:0]
 	}
-	a.starts, a.active = a.starts[:0], active
-	a.boundary.Times, a.boundary.Values = a.boundary.Times[:0], a.boundary.Values[:0]
+	a.starts = a.starts[:0]
+	a.active = active
+	a.boundary.Times = a.boundary.Times[:0]
+	a.boundary.Values = a.boundary.Values[:0]
 }
 
 // addSamples appends raw samples. A staleness marker becomes an empty, stale aggregate.
@@ -47,6 +49,7 @@ func (a *aggregates) addSamples(s *downsample.Samples) {
 		}
 		a.Columns[c] = dst
 	}
+
 	for i, v := range s.Values {
 		if !downsample.IsStale(v, s.Scale) {
 			a.Columns[encoding.Count][start+i] = 1
@@ -75,7 +78,8 @@ func (a *aggregates) pad() {
 // been read.
 func (a *aggregates) hasSample(start, end int64) bool {
 	ends := a.Columns[encoding.Time]
-	for i, _ := slices.BinarySearch(ends, start+1); i < len(ends) && a.starts[i] < end; i++ {
+	first, _ := slices.BinarySearch(ends, start+1)
+	for i := first; i < len(ends) && a.starts[i] < end; i++ {
 		endsAfter := a.starts[i] >= start || a.Columns[encoding.LastTime][i] > start
 		startsBefore := ends[i] <= end || a.Columns[encoding.FirstTime][i] <= end
 		if endsAfter && startsBefore {
@@ -87,7 +91,7 @@ func (a *aggregates) hasSample(start, end int64) bool {
 
 // staleAt returns the timestamp of the staleness marker that ends aggregate i, if there is one.
 func (a *aggregates) staleAt(i int) (int64, bool) {
-	stale := a.Columns[encoding.Stale][i]
+	stale := a.Columns[encoding.Stale][i] // 1 plus the ms from the marker to the end of the interval, or 0
 	return a.Columns[encoding.Time][i] - stale + 1, stale != 0
 }
 
@@ -99,7 +103,8 @@ func (a *aggregates) setBounds(width int64) {
 	for i := len(a.starts); i < len(ends); i++ {
 		start := ends[i] - width
 		if end := downsample.RowEnd(ends[i]); end != ends[i] {
-			start, ends[i] = end-1, end
+			start = end - 1
+			ends[i] = end
 		}
 		a.starts = append(a.starts, start)
 	}
@@ -107,17 +112,20 @@ func (a *aggregates) setBounds(width int64) {
 
 // sort orders the aggregates starting at index from, which may come from several files.
 func (a *aggregates) sort(from int) {
-	ends, firsts := a.Columns[encoding.Time], a.Columns[encoding.FirstTime]
+	ends := a.Columns[encoding.Time]
+	firsts := a.Columns[encoding.FirstTime]
 	order := make([]int, len(ends)-from)
 	for i := range order {
 		order[i] = from + i
 	}
 	slices.SortFunc(order, func(x, y int) int {
-		if by := cmp.Or(cmp.Compare(ends[x], ends[y]), cmp.Compare(a.starts[x], a.starts[y])); by != 0 || len(firsts) == 0 {
-			return by
+		byInterval := cmp.Or(cmp.Compare(ends[x], ends[y]), cmp.Compare(a.starts[x], a.starts[y]))
+		if byInterval != 0 || len(firsts) == 0 {
+			return byInterval
 		}
 		return cmp.Compare(firsts[x], firsts[y]) // the metric was renamed within this interval
 	})
+
 	sorted := make([]int64, len(order))
 	permute := func(column []int64) {
 		for i, at := range order {
@@ -138,10 +146,13 @@ func (a *aggregates) hasHugeTerms() bool {
 	if a.Scale != encoding.FloatScale || len(a.Columns[encoding.Sum])+len(a.Columns[encoding.ResetCorrection]) == 0 {
 		return false
 	}
-	return slices.ContainsFunc(a.active, func(c encoding.Column) bool {
-		return c.IsScaled() &&
-			slices.ContainsFunc(a.Columns[c], func(v int64) bool { return rangefn.IsHuge(encoding.Float(v, a.Scale)) })
-	})
+	isHuge := func(v int64) bool { return rangefn.IsHuge(encoding.Float(v, a.Scale)) }
+	for _, c := range a.active {
+		if c.IsScaled() && slices.ContainsFunc(a.Columns[c], isHuge) {
+			return true
+		}
+	}
+	return false
 }
 
 // dropEmpty removes aggregates without samples, which range functions must not see.
@@ -160,13 +171,15 @@ func (a *aggregates) drop(from int, remove func(i int) bool) {
 		if remove(i) {
 			continue
 		}
-		a.Columns[encoding.Time][n], a.starts[n] = a.Columns[encoding.Time][i], a.starts[i]
+		a.Columns[encoding.Time][n] = a.Columns[encoding.Time][i]
+		a.starts[n] = a.starts[i]
 		for _, c := range a.active {
 			a.Columns[c][n] = a.Columns[c][i]
 		}
 		n++
 	}
-	a.starts, a.Columns[encoding.Time] = a.starts[:n], a.Columns[encoding.Time][:n]
+	a.starts = a.starts[:n]
+	a.Columns[encoding.Time] = a.Columns[encoding.Time][:n]
 	for _, c := range a.active {
 		a.Columns[c] = a.Columns[c][:n]
 	}
@@ -181,6 +194,7 @@ type call struct {
 }
 
 // widen extends the range (start, end] to whole intervals where no finer data exists.
+// With hourly aggregates, (10:20, 11:20] becomes (10:00, 12:00].
 func (c *call) widen(start, end int64) (from, to int64) {
 	if c.widthAt == nil || c.IsInstant() {
 		return start, end
@@ -207,7 +221,8 @@ func (c *call) overAggregates(
 	if a.Len() == 0 {
 		return dst
 	}
-	w, before := c.Window, len(dst)
+	w := c.Window
+	before := len(dst)
 	length := max(1, w.Range) // As in package rangefn, a sample at the step always counts.
 	c.aggEval.load(a, w.Func)
 	first, _ := c.widen(a.starts[0], a.starts[0])

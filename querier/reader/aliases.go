@@ -23,14 +23,17 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 	if preferred == other {
 		return
 	}
-	cols, starts := &w.aggregates.Columns, w.aggregates.starts
+	cols := &w.aggregates.Columns
+	starts := w.aggregates.starts
 	counts := cols[encoding.Count]
 	firsts, lasts := cols[encoding.FirstTime], cols[encoding.LastTime]
 	w.aggregates.drop(mid, func(i int) bool {
 		k, found := slices.BinarySearch(starts[start:mid], starts[i])
-		switch k += start; {
-		case !found:
+		if !found {
 			return false
+		}
+		k += start // The preferred name's aggregate for the same interval as the alias' aggregate i.
+		switch {
 		case counts[i] == 0: // the alias has only a staleness marker here, and the preferred name continues
 			return true
 		case counts[k] == 0: // the preferred name has only a staleness marker; sort it first, or it would hide the alias
@@ -38,13 +41,17 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 			return false
 		}
 		w.reader.overlaps.Store(true)
-		if firsts[i] > lasts[k] || lasts[i] < firsts[k] {
+		disjoint := firsts[i] > lasts[k] || lasts[i] < firsts[k]
+		if disjoint {
 			return false
 		}
-		later, earlier := lasts[i]-lasts[k], firsts[k]-firsts[i]
-		if later > aliasTolerance || (later >= -aliasTolerance && earlier > aliasTolerance) {
+		endsLaterBy := lasts[i] - lasts[k]
+		startsEarlierBy := firsts[k] - firsts[i]
+		aliasWins := endsLaterBy > aliasTolerance || (endsLaterBy >= -aliasTolerance && startsEarlierBy > aliasTolerance)
+		if aliasWins { // drop can remove only aggregate i, so empty the other one instead.
 			w.countDuplicates(preferred, cols[encoding.Time][k], counts[k])
-			counts[k], firsts[k] = 0, starts[k]
+			counts[k] = 0
+			firsts[k] = starts[k]
 			return false
 		}
 		w.countDuplicates(other, cols[encoding.Time][i], counts[i])
@@ -55,7 +62,7 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 // countDuplicates records that n samples of a stored series were dropped in favor of an alias, in the interval that
 // ends at end. If the query reads value distributions, the count is kept per day instead.
 func (w *worker) countDuplicates(name merge.StoredName, end, n int64) {
-	if w.reader.distributions {
+	if w.reader.mode == readDistributions {
 		end = downsample.IntervalEnd(end, plan.DayMillis)
 	}
 	if w.duplicates == nil {

@@ -18,6 +18,11 @@ import (
 
 // A value distribution counts how often a series had each value on one day. Distributions serve quantiles and threshold
 // scans such as sum_over_time((util < bool 5)[30d:1m]).
+//
+// Each value has two weights. Quantiles use its number of samples. Threshold scans use its minutes: the number of
+// steps, one per minute, at which an instant selector returns the value. A step just after midnight may see the last
+// sample of the previous day, so the weights stand only for the steps in the day's span. The steps between two spans
+// are evaluated on samples; see addEdges.
 
 // distSeries holds a series as daily distributions where the plan uses them, and as samples elsewhere.
 type distSeries struct {
@@ -55,7 +60,8 @@ func (c *distSeries) add(duplicates map[int64]int64) {
 	for i := 0; i < len(c.buf.Ends); {
 		day := distDay{time: c.buf.Ends[i], lead: 1}
 		i = c.addValues(&day, i)
-		if prev.time == day.time-plan.DayMillis+downsample.MidnightOffset {
+		followsMidnightRow := prev.time == day.time-plan.DayMillis+downsample.MidnightOffset
+		if followsMidnightRow {
 			day.lead = prev.lead
 		}
 		prev = day
@@ -96,7 +102,8 @@ func (c *distSeries) addValues(day *distDay, i int) int {
 		}
 		if k := slices.IndexFunc(rows.Carry[i:end], func(n int64) bool { return n > 0 }); k >= 0 {
 			last := &c.values[day.from+k]
-			day.carry, day.carried = rows.Carry[i+k], last.v
+			day.carry = rows.Carry[i+k]
+			day.carried = last.v
 			last.n -= float64(lookbackSteps - day.carry) // addEdges accounts for these steps
 		}
 	}
@@ -106,16 +113,18 @@ func (c *distSeries) addValues(day *distDay, i int) int {
 
 func appendWeighted(dst []weighted, values, weights []int64, scale int) []weighted {
 	dst = slices.Grow(dst, len(values))[:len(dst)+len(values)]
-	added, weights := dst[len(dst)-len(values):], weights[:len(values)]
+	added := dst[len(dst)-len(values):]
+	weights = weights[:len(values)]
 	for i, v := range values {
-		added[i] = weighted{encoding.Float(v, scale), float64(weights[i])}
+		added[i] = weighted{v: encoding.Float(v, scale), n: float64(weights[i])}
 	}
 	return dst
 }
 
 // nextDay splits off the entries of the first day in days. A midnight row belongs to the day that it starts.
 func nextDay(days []distDay) (end int64, day, rest []distDay) {
-	end, n := downsample.IntervalEnd(days[0].time, plan.DayMillis), 1
+	end = downsample.IntervalEnd(days[0].time, plan.DayMillis)
+	n := 1
 	for n < len(days) && days[n].time <= end {
 		n++
 	}
@@ -124,9 +133,11 @@ func nextDay(days []distDay) (end int64, day, rest []distDay) {
 
 // span returns the period [from, to) whose steps the weights of a day count.
 func span(end int64, day []distDay) (from, to int64) {
-	lead, carry := day[0].lead, int64(0)
+	lead := day[0].lead
+	carry := int64(0)
 	for i := range day {
-		lead, carry = min(lead, day[i].lead), max(carry, day[i].carry)
+		lead = min(lead, day[i].lead)
+		carry = max(carry, day[i].carry)
 	}
 	to = end
 	if carry > 0 {
@@ -139,10 +150,12 @@ func span(end int64, day []distDay) (from, to int64) {
 // its start, a staleness marker where its weights take over, and its last sample. Those steps are then evaluated as
 // usual, whether the neighboring day has a distribution or raw samples.
 func (c *distSeries) addEdges(days []distDay) {
-	s, start := &c.samples, len(c.samples.Values)
+	s := &c.samples
+	start := len(c.samples.Values)
 	add := func(t int64, v float64) {
 		if n := len(s.Times); n == 0 || t > s.Times[n-1] { // several aliases may supply the same sample
-			s.Times, s.Values = append(s.Times, t), append(s.Values, int64(math.Float64bits(v)))
+			s.Times = append(s.Times, t)
+			s.Values = append(s.Values, int64(math.Float64bits(v)))
 		}
 	}
 	for len(days) > 0 {
@@ -164,6 +177,7 @@ func (c *distSeries) addEdges(days []distDay) {
 	s.MergeTail(start, encoding.FloatScale)
 }
 
+// loadDist reads one series into w.dist.
 func (w *worker) loadDist(copies []source.Copy) error {
 	c := &w.dist
 	c.samples.Reset(0)
@@ -183,13 +197,15 @@ func (w *worker) loadDistRange(copies []source.Copy) error {
 	if !merge.IsDownsampled(copies[0]) {
 		return w.loadDistSamples(copies)
 	}
-	p, start := merge.Columns(copies[0]).Range(), len(w.dist.days)
+	p := merge.Columns(copies[0]).Range()
+	start := len(w.dist.days)
 	w.aggregates.reset(p.Columns)
 	if err := w.loadDownsampled(copies); err != nil { // also fills w.duplicates
 		return err
 	}
 	w.dist.extend(p, &w.aggregates)
-	inner := w.reader.Threshold
+
+	isThreshold := w.reader.Threshold != nil
 	var names []merge.StoredName
 	for _, s := range copies {
 		src := merge.Columns(s)
@@ -200,17 +216,19 @@ func (w *worker) loadDistRange(copies []source.Copy) error {
 		if err != nil {
 			return err
 		}
-		if err := cursor.Distribution(s.Ref, w.mint, w.maxt, inner != nil, w.needsCounts, &w.dist.buf); err != nil {
+		if err := cursor.Distribution(s.Ref, w.mint, w.maxt, isThreshold, w.needsCounts, &w.dist.buf); err != nil {
 			return err
 		}
 		name := w.reader.set.StoredName(s)
-		if names = append(names, name); name != names[0] {
+		names = append(names, name)
+		if name != names[0] {
 			w.reader.overlaps.Store(true)
 		}
 		w.dist.add(w.duplicates[name])
 	}
+
 	slices.SortStableFunc(w.dist.days[start:], func(a, b distDay) int { return cmp.Compare(a.time, b.time) })
-	if inner != nil {
+	if isThreshold {
 		w.dist.addEdges(w.dist.days[start:])
 	}
 	return nil
@@ -241,9 +259,11 @@ func (w *worker) loadDistSamples(copies []source.Copy) error {
 	if err := w.load(copies); err != nil {
 		return err
 	}
-	buf, to := &w.samples, &w.dist.samples
+	buf := &w.samples
+	to := &w.dist.samples
 	start := len(to.Values)
-	to.Times, to.Values = append(to.Times, buf.Times...), append(to.Values, buf.Values...)
+	to.Times = append(to.Times, buf.Times...)
+	to.Values = append(to.Values, buf.Values...)
 	to.MergeTail(start, buf.Scale)
 	if n := len(buf.Times); n > 0 {
 		w.dist.first = min(w.dist.first, buf.Times[0])
@@ -258,11 +278,13 @@ var countAndSum = []encoding.Column{encoding.Count, encoding.Sum}
 // one per step that is evaluated on samples, and one for the other steps of each day with a distribution. The latter is
 // placed at noon, which is safe because ranges do not split such days.
 func (w *worker) evalThreshold(dst []stream.Point) ([]stream.Point, error) {
-	ds, aggs := &w.dist, &w.subqueryAggs
+	ds := &w.dist
+	aggs := &w.subqueryAggs
 	days := ds.days
 	aggs.reset(countAndSum)
 	add := func(t int64, count, sum float64) {
-		aggs.Columns[encoding.Time], aggs.starts = append(aggs.Columns[encoding.Time], t), append(aggs.starts, t-1)
+		aggs.Columns[encoding.Time] = append(aggs.Columns[encoding.Time], t)
+		aggs.starts = append(aggs.starts, t-1)
 		aggs.Columns[encoding.Count] = append(aggs.Columns[encoding.Count], int64(count))
 		aggs.Columns[encoding.Sum] = append(aggs.Columns[encoding.Sum], int64(math.Float64bits(sum)))
 	}
@@ -275,6 +297,7 @@ func (w *worker) evalThreshold(dst []stream.Point) ([]stream.Point, error) {
 			days = rest
 		}
 	}
+
 	t := w.reader.Threshold
 	points, err := w.inner.Eval(w.ctx, &ds.samples, dst)
 	for _, p := range points {
@@ -287,8 +310,8 @@ func (w *worker) evalThreshold(dst []stream.Point) ([]stream.Point, error) {
 	return w.outer.overAggregates(aggs, w.outer.Steps.Len(), ds.hasSample, points[:0]), err
 }
 
-// needsCounts reports whether rd needs the counts of distributions. Threshold scans do only to compare aliases,
-// and to estimate other steps and lookback deltas than the distributions were made for.
+// needsCounts reports whether rd needs the sample counts of distributions. A threshold scan needs them only to compare
+// aliases, and to estimate other steps and lookback deltas than the distributions were made for.
 func (rd *Reader) needsCounts() bool {
 	t := rd.Threshold
 	return len(rd.columns) > 0 || t == nil || t.Steps.Step < minuteMillis || t.Range != downsample.DistributionLookback
@@ -326,15 +349,19 @@ func tallyDay(t *plan.Threshold, ds *distSeries, end int64, day []distDay) (coun
 	}
 	// Scale the minutes to other steps and lookback deltas. For the defaults, steps is minutes.total.
 	from, to := span(end, day)
-	step, length := t.Steps.Step, float64(to-from)/minuteMillis
+	step := t.Steps.Step
+	length := float64(to-from) / minuteMillis
 	steps := minutes.total
 	if lookback := float64(t.Range) / minuteMillis; lookback != lookbackSteps {
 		// The lookback delta matters only if samples are further apart than it or than the default.
-		if minutes.total/samples.total > min(lookback, lookbackSteps-0.5) {
+		minutesPerSample := minutes.total / samples.total
+		if minutesPerSample > min(lookback, lookbackSteps-0.5) {
 			steps = min(lookback*samples.total, length)
 		}
 	}
-	steps *= float64((downsample.IntervalEnd(to, step)-downsample.IntervalEnd(from, step))/step) / length
+	stepsInSpan := (downsample.IntervalEnd(to, step) - downsample.IntervalEnd(from, step)) / step
+	steps *= float64(stepsInSpan) / length
+
 	best := minutes
 	if step < minuteMillis && samples.total > minutes.total && agree(t, minutes, samples) {
 		best = samples // shorter steps also see the samples between the minutes
@@ -362,13 +389,15 @@ func agree(threshold *plan.Threshold, minutes, samples tally) bool {
 // weighted is a value and its number of samples or minutes.
 type weighted struct{ v, n float64 }
 
+// evalQuantile evaluates quantile_over_time on w.dist. It stops early if the query is canceled.
 func (w *worker) evalQuantile(dst []stream.Point) []stream.Point {
 	first, last := w.dist.first, w.dist.last
 	if first > last {
 		return dst
 	}
 	c := w.outer
-	for step, steps := c.Steps.Ceil(first+c.Offset), c.Steps.Len(); step < steps && w.ctx.Err() == nil; step++ {
+	steps := c.Steps.Len()
+	for step := c.Steps.Ceil(first + c.Offset); step < steps && w.ctx.Err() == nil; step++ {
 		end := c.Steps.At(step) - c.Offset
 		if end-c.Range >= last {
 			break
@@ -384,8 +413,9 @@ func (w *worker) evalQuantile(dst []stream.Point) []stream.Point {
 func (c *distSeries) collect(start, end int64) []weighted {
 	c.inRange = c.inRange[:0]
 	times := c.samples.Times
-	for i, _ := slices.BinarySearch(times, start+1); i < len(times) && times[i] <= end; i++ {
-		c.inRange = append(c.inRange, weighted{c.samples.At(i), 1})
+	first, _ := slices.BinarySearch(times, start+1)
+	for i := first; i < len(times) && times[i] <= end; i++ {
+		c.inRange = append(c.inRange, weighted{v: c.samples.At(i), n: 1})
 	}
 	i := sort.Search(len(c.days), func(i int) bool { return downsample.RowEnd(c.days[i].time) > start })
 	for ; i < len(c.days) && downsample.RowEnd(c.days[i].time) <= end; i++ {
@@ -395,8 +425,10 @@ func (c *distSeries) collect(start, end int64) []weighted {
 }
 
 // weightedQuantile returns the q-quantile, interpolating linearly between values.
+// A value with weight n occupies n ranks: for 10 with weight 3 and 20 with weight 1, ranks 0 to 2 are 10, and 3 is 20.
 func weightedQuantile(q float64, values []weighted) float64 {
-	total, sorted := 0., true // a single day is already sorted
+	total := 0.0
+	sorted := true // A single day is already sorted.
 	for i, w := range values {
 		total += w.n
 		sorted = sorted && (i == 0 || values[i-1].v <= w.v)
@@ -405,17 +437,21 @@ func weightedQuantile(q float64, values []weighted) float64 {
 		// NaN sorts first, as in the engine.
 		slices.SortFunc(values, func(a, b weighted) int { return cmp.Compare(a.v, b.v) })
 	}
+
 	rank := q * (total - 1)
-	low, frac := math.Floor(rank), rank-math.Floor(rank)
-	// Search from the top, since high quantiles are the most common.
-	i, below := len(values)-1, total-values[len(values)-1].n
-	for ; i > 0 && below > low; below -= values[i].n {
+	low := math.Floor(rank)
+	frac := rank - low
+	// Find the value at rank low. Search from the top, since high quantiles are the most common.
+	i := len(values) - 1
+	below := total - values[i].n // the total weight of values[:i]
+	for i > 0 && below > low {
 		i--
+		below -= values[i].n
 	}
-	next := values[i].v
 	if frac == 0 {
-		return next
+		return values[i].v
 	}
+	next := values[i].v // the value at rank low+1
 	if i+1 < len(values) && low+1 >= below+values[i].n {
 		next = values[i+1].v
 	}

@@ -1,7 +1,6 @@
 package reader
 
 import (
-	"cmp"
 	"slices"
 	"time"
 
@@ -81,8 +80,12 @@ func (w *worker) appendRawPoints(
 			followsOtherPeriod := periodStart > 0 && len(dst) == periodStart
 			p = w.decoder.decode(it, followsOtherPeriod, w.reader.SkipBuckets)
 		}
-		if dst = append(dst, p); p.H != nil && len(dst)%checkPoints == 0 {
-			if err := cmp.Or(w.reserveAtLeast(int64(len(dst)*p.H.Size())), w.ctx.Err()); err != nil {
+		dst = append(dst, p)
+		if p.H != nil && len(dst)%checkPoints == 0 {
+			if err := w.reserveAtLeast(int64(len(dst) * p.H.Size())); err != nil {
+				return dst, err
+			}
+			if err := w.ctx.Err(); err != nil {
 				return dst, err
 			}
 		}
@@ -132,14 +135,16 @@ func (w *worker) evalPoints(out *stream.Series) error {
 	if len(w.points) == 0 {
 		return nil
 	}
-	c, bytes := w.outer, int64(0)
+	c := w.outer
+	bytes := int64(0)
 	for _, p := range w.points {
 		if p.H != nil {
 			bytes += int64(p.H.Size())
 		}
 	}
 	for step := range c.Steps.Len() {
-		switch v, ok := w.evalPointsAt(c.Steps.At(step)); {
+		v, ok := w.evalPointsAt(c.Steps.At(step))
+		switch {
 		case ok && v.H != nil:
 			out.Histograms = append(out.Histograms, stream.HPoint{Step: step, H: v.H})
 			bytes += int64(v.H.Size())
@@ -147,7 +152,10 @@ func (w *worker) evalPoints(out *stream.Series) error {
 			out.Points = append(out.Points, stream.Point{Step: step, V: v.F})
 			c.CheckCounterName()
 		}
-		if err := cmp.Or(w.grow(bytes), w.ctx.Err()); err != nil {
+		if err := w.grow(bytes); err != nil {
+			return err
+		}
+		if err := w.ctx.Err(); err != nil {
 			return err
 		}
 	}
@@ -156,7 +164,8 @@ func (w *worker) evalPoints(out *stream.Series) error {
 
 // evalPointsAt returns the scan's value at a timestamp, or false if there is none.
 func (w *worker) evalPointsAt(at int64) (promql.Sample, bool) {
-	c, all := w.outer, w.points
+	c := w.outer
+	all := w.points
 	end := at - c.Offset
 	start := end - c.Range
 	if c.IsInstant() {
@@ -171,8 +180,10 @@ func (w *worker) evalPointsAt(at int64) (promql.Sample, bool) {
 		}
 		return promql.Sample{F: p.F, H: p.H}, ok
 	}
+
 	low, high := downsample.CountUpTo(all, start), downsample.CountUpTo(all, end)
-	if low == high && (low == 0 || all[low-1].Skipped == 0) { // Widening must not extend the series.
+	followsSkipped := low > 0 && all[low-1].Skipped != 0
+	if low == high && !followsSkipped { // The range has no samples, and widening must not extend the series.
 		return promql.Sample{}, false
 	}
 	from, to := c.widen(start, end)
@@ -208,7 +219,8 @@ func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v
 		// Use exactly the sampled range, so that the engine does not extrapolate.
 		selector := *c.Args[0].(*parser.MatrixSelector)
 		selector.Range = time.Duration(last.T-first.T) * time.Millisecond
-		if v, ok = c.Call(name, parser.Expressions{&selector}, last.T+c.Offset, w.inRange); ok {
+		v, ok = c.Call(name, parser.Expressions{&selector}, last.T+c.Offset, w.inRange)
+		if ok {
 			factor *= rangefn.ExtrapolationFactor(v.H.Count, first.H.Count, first.T, last.T, n, start, end, name == "increase")
 		}
 	default:
@@ -224,7 +236,8 @@ func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v
 // sum of skipped samples as an extra sample.
 func (w *worker) fill(points []downsample.Point, withSums bool) (n float64) {
 	s := &w.inRange
-	s.Floats, s.Histograms = s.Floats[:0], s.Histograms[:0]
+	s.Floats = s.Floats[:0]
+	s.Histograms = s.Histograms[:0]
 	for _, p := range points {
 		switch {
 		case p.H != nil:

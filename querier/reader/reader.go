@@ -37,6 +37,16 @@ var (
 	ErrUnsupported = errors.New("threshold scans do not support native histograms")
 )
 
+// mode is the form in which a scan loads and evaluates each series.
+type mode int
+
+const (
+	readSamples       mode = iota // raw floats
+	readAggregates                // aggregates, and raw floats where there are none
+	readDistributions             // daily value distributions, and raw floats where there are none
+	readHistograms                // raw or downsampled points that may be native histograms
+)
+
 // Reader evaluates one scan. It does no I/O of its own, but pulls samples from the sources behind its merge.Set. It
 // is safe for concurrent use.
 type Reader struct {
@@ -45,44 +55,55 @@ type Reader struct {
 	schema stream.Schema
 	budget *budget.Budget
 
-	columns       []encoding.Column // aggregate columns that any range reads
-	downsampled   bool              // some ranges are downsampled
-	rawFrom       int64             // end of the last downsampled range
-	distributions bool              // the plan reads value distributions
-	coarse        bool              // some ranges are not aligned with the aggregates
-	histograms    bool              // there may be native histograms
-	huge          atomic.Bool       // some sum has a term for which rangefn.IsHuge is true
-	overlaps      atomic.Bool       // some interval has data under several aliases
-	rowsRead      atomic.Int64
+	mode        mode
+	columns     []encoding.Column // aggregate columns that any range reads
+	downsampled bool              // some ranges are downsampled
+	rawFrom     int64             // end of the last downsampled range
+	coarse      bool              // some ranges are not aligned with the aggregates
+
+	// What the workers have found so far.
+	huge     atomic.Bool // some sum has a term for which rangefn.IsHuge is true
+	overlaps atomic.Bool // some interval has data under several aliases
+	rowsRead atomic.Int64
 
 	mu    sync.Mutex // guards annos
 	annos annotations.Annotations
 }
 
-// New returns a reader for the series in set, which were selected as req describes. histograms is set if they are known
-// to include native histograms, whatever the set's summary says. New fails with ErrNeedsRaw or ErrUnsupported.
-func New(ctx context.Context, req plan.Request, set *merge.Set, histograms bool) (*Reader, error) {
+// New returns a reader for the series in set, which were selected as req describes. sawHistograms is set if they are
+// known to include native histograms, whatever the set's summary says. New fails with ErrNeedsRaw or ErrUnsupported.
+func New(ctx context.Context, req plan.Request, set *merge.Set, sawHistograms bool) (*Reader, error) {
 	rd := &Reader{Request: req, set: set, schema: set.Schema(), budget: budget.FromContext(ctx)}
 	for _, r := range req.Ranges {
 		if r.Resolution > 0 {
 			rd.addDownsampled(r)
 		}
 	}
-	if histograms = histograms || rd.schema.Histograms; histograms && rd.Threshold != nil {
-		return nil, ErrUnsupported
+	if sawHistograms || rd.schema.Histograms {
+		if rd.Threshold != nil {
+			return nil, ErrUnsupported
+		}
+		if rd.downsampled && rd.mode != readHistograms { // The metric has changed its type.
+			return nil, ErrNeedsRaw
+		}
+		rd.mode = readHistograms
 	}
-	if histograms && rd.downsampled && !rd.histograms { // The metric has changed its type.
-		return nil, ErrNeedsRaw
-	}
-	rd.histograms = rd.histograms || histograms
-	rd.schema.Histograms = rd.histograms
+	rd.schema.Histograms = rd.mode == readHistograms
 	return rd, nil
 }
 
+// addDownsampled notes what a downsampled range needs. The planner chooses the same kind of rows for all of them.
 func (rd *Reader) addDownsampled(r scan.Range) {
 	rd.downsampled = true
 	rd.rawFrom = r.TimeRange.To
-	rd.distributions, rd.histograms = r.Distributions, r.Histograms
+	switch {
+	case r.Histograms:
+		rd.mode = readHistograms
+	case r.Distributions:
+		rd.mode = readDistributions
+	default:
+		rd.mode = readAggregates
+	}
 	rd.coarse = rd.coarse || r.Coarse
 	if len(r.Columns) > len(rd.columns) {
 		rd.columns = r.Columns
@@ -98,7 +119,10 @@ func (rd *Reader) Size() int64 { return rd.set.Summary.Rows }
 // Split returns up to n-1 increasing IDs that divide the series into parts of about equal size.
 func (rd *Reader) Split(n int) (bounds []encoding.ID) {
 	quantiles := rd.set.Summary.Quantiles
-	for i := 1; i < n && len(quantiles) > 0; i++ {
+	if len(quantiles) == 0 {
+		return nil
+	}
+	for i := 1; i < n; i++ {
 		bounds = append(bounds, quantiles[i*len(quantiles)/n])
 	}
 	return slices.Compact(bounds)
@@ -108,7 +132,7 @@ func (rd *Reader) Split(n int) (bounds []encoding.ID) {
 // series that keep accepts. The iterator may return ErrNeedsRaw, or samples.ErrHistograms if the reader must be created
 // again with histograms.
 func (rd *Reader) Read(ctx context.Context, from, to *encoding.ID, keep func(*stream.Labels) bool) stream.Iterator {
-	var w *worker // It is large, and most scans of alerts find nothing.
+	var w *worker // Created on demand, because it is large and most scans of alerts find nothing.
 	merged := rd.set.Read(ctx, source.IDRange{From: from, To: to})
 	return func() (*stream.Series, error) {
 		for {
@@ -125,8 +149,13 @@ func (rd *Reader) Read(ctx context.Context, from, to *encoding.ID, keep func(*st
 			if w == nil {
 				w = newWorker(ctx, rd)
 			}
-			if err := cmp.Or(w.evaluate(s), w.grow(0)); err != nil {
+			err = w.evaluate(s)
+			budgetErr := w.grow(0) // The buffers may have grown even if the evaluation failed.
+			if err != nil {
 				return nil, err
+			}
+			if budgetErr != nil {
+				return nil, budgetErr
 			}
 			w.numSeries++
 			if w.numSeries+w.rowsRead > reportInterval {
@@ -197,7 +226,8 @@ func (rd *Reader) annotateCoarse(annos *annotations.Annotations) {
 		if width == 0 {
 			from = r.TimeRange.From
 		}
-		to, width = r.TimeRange.To, max(width, plan.Granularity(r))
+		to = r.TimeRange.To
+		width = max(width, plan.Granularity(r))
 	}
 	if width == 0 {
 		return

@@ -57,12 +57,13 @@ const minGap = 30 * 60 * 1000
 func newWorker(ctx context.Context, rd *Reader) *worker {
 	w := &worker{ctx: ctx, reader: rd, needsCounts: rd.needsCounts()}
 	w.mint, w.maxt = rd.Bounds()
-	if !rd.distributions { // They widen the ranges.
+	if rd.mode != readDistributions { // Distributions widen the ranges.
 		w.needed = rd.Inner().Spans().IfGapsReach(minGap)
 	}
-	if !rd.distributions && !rd.coarse {
+	if rd.mode != readDistributions && !rd.coarse {
 		w.ranges = rd.Inner().Spans()
 	}
+
 	newCall := func(window *plan.Window) *call {
 		c := &call{Func: rangefn.New(window), scaled: slices.Contains(scaledFuncs, window.Func)}
 		if rd.coarse {
@@ -75,6 +76,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	if rd.Threshold != nil {
 		w.inner = newCall(rd.Inner())
 	}
+
 	w.rawStep = min(w.inner.Steps.Ceil(rd.rawFrom+w.inner.Offset+w.inner.Range), w.inner.Steps.Len())
 	w.keepStale = w.inner.IsInstant()
 	w.valuesOnly = !rd.downsampled && w.inner.IgnoresTimes()
@@ -87,7 +89,8 @@ func (w *worker) report() {
 	stats.Series.Add(w.numSeries)
 	stats.Samples.Add(w.rowsRead)
 	w.reader.rowsRead.Add(w.rowsRead)
-	w.numSeries, w.rowsRead = 0, 0
+	w.numSeries = 0
+	w.rowsRead = 0
 }
 
 // finish releases the worker's memory and passes on its annotations. It may be called again.
@@ -103,33 +106,43 @@ func (w *worker) finish() {
 // evaluate sets w.out to the result for one series, which may have no points.
 func (w *worker) evaluate(s *merge.Series) (err error) {
 	w.outer.Metric = s.Labels.Name
-	if t := w.reader.Threshold; t != nil && !w.reader.distributions {
+	if t := w.reader.Threshold; t != nil && w.reader.mode != readDistributions {
 		// The selector may have a value at each step of the subquery.
 		if err := w.reserveAtLeast(int64(t.Steps.Len()) * sampleBytes); err != nil {
 			return err
 		}
 	}
-	out, copies := &w.out, s.Copies
+
+	out := &w.out
+	copies := s.Copies
 	*out = stream.Series{ID: s.ID, Labels: s.Labels, Points: out.Points[:0], Histograms: out.Histograms[:0]}
-	switch {
-	case w.reader.histograms:
-		if err = w.loadPoints(copies); err == nil {
-			w.rowsRead += int64(len(w.points))
-			err = w.evalPoints(out)
+	switch w.reader.mode {
+	case readHistograms:
+		if err := w.loadPoints(copies); err != nil {
+			return err
 		}
-	case w.reader.distributions:
-		if err = w.loadDist(copies); err == nil {
-			w.rowsRead += int64(len(w.dist.values))
-			out.Points, err = w.evalDist(out.Points)
+		w.rowsRead += int64(len(w.points))
+		err = w.evalPoints(out)
+	case readDistributions:
+		if err := w.loadDist(copies); err != nil {
+			return err
 		}
-	case w.reader.downsampled:
+		w.rowsRead += int64(len(w.dist.values))
+		out.Points, err = w.evalDist(out.Points)
+		return err // evalDist has applied any threshold.
+	case readAggregates:
 		out.Points, err = w.evalAggregates(copies, out.Points)
-	default:
-		if err = w.load(copies); err == nil {
-			out.Points, err = w.inner.Eval(w.ctx, &w.samples, out.Points)
+	case readSamples:
+		if err := w.load(copies); err != nil {
+			return err
 		}
+		out.Points, err = w.inner.Eval(w.ctx, &w.samples, out.Points)
 	}
-	if err == nil && w.reader.Threshold != nil && !w.reader.distributions {
+	if err != nil {
+		return err
+	}
+
+	if w.reader.Threshold != nil {
 		out.Points, err = w.applyThreshold(out.Points)
 	}
 	return err
@@ -138,28 +151,35 @@ func (w *worker) evaluate(s *merge.Series) (err error) {
 // evalAggregates evaluates a series on aggregates. The steps that see only the raw samples after the last downsampled
 // block are evaluated on those directly, which saves converting them.
 func (w *worker) evalAggregates(copies []source.Copy, dst []stream.Point) ([]stream.Point, error) {
-	c, split, n := w.inner, w.rawStep, len(copies)
-	for n > 0 && copies[n-1].From >= w.reader.rawFrom {
-		n--
+	c := w.inner
+	firstRaw := len(copies)
+	for firstRaw > 0 && copies[firstRaw-1].From >= w.reader.rawFrom {
+		firstRaw--
 	}
-	if err := w.loadAggregates(copies[:n]); err != nil {
+	if err := w.loadAggregates(copies[:firstRaw]); err != nil {
 		return nil, err
 	}
 	w.rowsRead += int64(w.aggregates.Len())
-	hasRaw := n < len(copies)
+
+	hasRaw := firstRaw < len(copies)
 	if hasRaw {
-		if err := w.load(copies[n:]); err != nil {
+		if err := w.load(copies[firstRaw:]); err != nil {
 			return nil, err
 		}
+		// The steps just before rawStep see both kinds of data. Convert the raw samples that they need.
 		raw := &w.samples.Samples
-		if n, _ = slices.BinarySearch(raw.Times, c.Steps.At(split-1)-c.Offset+1); n > 0 {
+		lastNeeded := c.Steps.At(w.rawStep-1) - c.Offset
+		if n, _ := slices.BinarySearch(raw.Times, lastNeeded+1); n > 0 {
 			w.aggregates.addSamples(&downsample.Samples{Times: raw.Times[:n], Values: raw.Values[:n], Scale: raw.Scale})
 		}
 	}
 	if !w.keepStale {
 		w.aggregates.dropEmpty()
 	}
-	dst = c.overAggregates(&w.aggregates, split, w.aggregates.hasSample, dst)
+	dst = c.overAggregates(&w.aggregates, w.rawStep, w.aggregates.hasSample, dst)
+
+	// Search the aggregates for huge terms only if a result is NaN or very large. Averages and rates are smaller than
+	// their terms, hence the wide margin.
 	mayHaveOverflowed := func(p stream.Point) bool { return !(math.Abs(p.V) < rangefn.Huge/1e30) }
 	if slices.ContainsFunc(dst, mayHaveOverflowed) && w.aggregates.hasHugeTerms() {
 		if !w.reader.DownsampledOnly {
@@ -167,13 +187,15 @@ func (w *worker) evalAggregates(copies []source.Copy, dst []stream.Point) ([]str
 		}
 		w.reader.huge.Store(true)
 	}
-	if !hasRaw || split == c.Steps.Len() {
+
+	if !hasRaw || w.rawStep == c.Steps.Len() {
 		return dst, nil
 	}
 	before := len(dst)
 	dst, err := c.Eval(w.ctx, &w.samples, dst)
-	n = sort.Search(len(dst)-before, func(i int) bool { return dst[before+i].Step >= split })
-	return slices.Delete(dst, before, before+n), err
+	// Eval also returns points before rawStep, which lack the downsampled part of their range.
+	incomplete := sort.Search(len(dst)-before, func(i int) bool { return dst[before+i].Step >= w.rawStep })
+	return slices.Delete(dst, before, before+incomplete), err
 }
 
 func (w *worker) evalDist(dst []stream.Point) ([]stream.Point, error) {
@@ -185,7 +207,8 @@ func (w *worker) evalDist(dst []stream.Point) ([]stream.Point, error) {
 
 // applyThreshold replaces the selector's values in points with the results of a threshold scan.
 func (w *worker) applyThreshold(points []stream.Point) ([]stream.Point, error) {
-	t, kept := w.reader.Threshold, points[:0]
+	t := w.reader.Threshold
+	kept := points[:0]
 	for _, p := range points {
 		if v, ok := t.Apply(p.V); ok {
 			kept = append(kept, stream.Point{Step: p.Step, V: v})
@@ -197,8 +220,14 @@ func (w *worker) applyThreshold(points []stream.Point) ([]stream.Point, error) {
 
 // grow makes the query's budget cover the buffers, given the size of what the current series holds elsewhere.
 func (w *worker) grow(bytes int64) error {
-	bytes += int64(cap(w.samples.Values)+cap(w.subquery.Values)+cap(w.dist.samples.Values))*sampleBytes +
-		int64(cap(w.out.Points)+cap(w.dist.values))*16 + int64(cap(w.aggregates.starts)*(2+len(w.reader.columns)))*8
+	const (
+		pairBytes = 16 // a stream.Point or a weighted value
+		cellBytes = 8  // one column of an aggregate
+	)
+	columns := 2 + len(w.reader.columns) // including the start and the end of the interval
+	bytes += int64(cap(w.samples.Values)+cap(w.subquery.Values)+cap(w.dist.samples.Values)) * sampleBytes
+	bytes += int64(cap(w.out.Points)+cap(w.dist.values)) * pairBytes
+	bytes += int64(cap(w.aggregates.starts)*columns) * cellBytes
 	return w.reserveAtLeast(bytes)
 }
 
@@ -207,11 +236,11 @@ func (w *worker) reserveAtLeast(bytes int64) error {
 	if bytes <= w.reserved {
 		return nil
 	}
-	err := w.reader.budget.Reserve(bytes - w.reserved)
-	if err == nil {
-		w.reserved = bytes
+	if err := w.reader.budget.Reserve(bytes - w.reserved); err != nil {
+		return err
 	}
-	return err
+	w.reserved = bytes
+	return nil
 }
 
 // sampleBytes is the size of a buffered sample, including a copy in Prometheus' representation.
@@ -247,9 +276,12 @@ func (w *worker) appendMerged(period []source.Copy) error {
 	if err != nil {
 		return err
 	}
-	s, start := &w.samples, len(w.samples.Values)
-	w.floats.Times = slices.Grow(s.Times, start-len(s.Times))[:start] // The earlier samples may lack theirs.
-	w.floats.Values, w.floats.Starts = s.Values, w.floats.Starts[:0]
+	s := &w.samples
+	start := len(w.samples.Values)
+	// With valuesOnly, the earlier samples have no timestamps, so pad Times to the length of Values.
+	w.floats.Times = slices.Grow(s.Times, start-len(s.Times))[:start]
+	w.floats.Values = s.Values
+	w.floats.Starts = w.floats.Starts[:0]
 	w.floats.Needed = w.needed
 	from, to := w.reader.set.Bounds(period[0])
 	if err := samples.Append(&w.floats, merged, from, to, samples.All); err != nil {
@@ -267,7 +299,8 @@ func (w *worker) appendColumns(period []source.Copy) error {
 		period[0], period[1] = period[1], period[0]
 	}
 	for _, c := range period {
-		columns, start := merge.Columns(c), len(w.samples.Values)
+		columns := merge.Columns(c)
+		start := len(w.samples.Values)
 		cursor, err := columns.Open()
 		if err != nil {
 			return err
@@ -322,13 +355,15 @@ func (w *worker) loadPeriod(copies []source.Copy) error {
 
 // loadDownsampled appends a series' aggregates and boundary samples.
 func (w *worker) loadDownsampled(copies []source.Copy) error {
-	set, start := w.reader.set, w.aggregates.Len()
+	set := w.reader.set
+	start := w.aggregates.Len()
 	w.duplicates = nil
 	if set.MergesAliases() {
 		set.SortByPrecedence(copies)
 	}
 	for _, s := range copies {
-		src, mid := merge.Columns(s), w.aggregates.Len()
+		src := merge.Columns(s)
+		mid := w.aggregates.Len()
 		if src.RowType != encoding.AggregateRows {
 			continue
 		}
@@ -346,6 +381,8 @@ func (w *worker) loadDownsampled(copies []source.Copy) error {
 			w.aggregates.sort(start)
 		}
 	}
+
+	// Boundary samples come second, because they need w.duplicates to be complete.
 	for _, s := range copies {
 		if merge.Columns(s).RowType == encoding.SampleRows {
 			if err := w.loadBoundary(s); err != nil {
@@ -356,8 +393,10 @@ func (w *worker) loadDownsampled(copies []source.Copy) error {
 	return nil
 }
 
+// loadBoundary appends the boundary samples of a copy, except in intervals where another alias has won.
 func (w *worker) loadBoundary(s source.Copy) (err error) {
-	src, boundary := merge.Columns(s), &w.aggregates.boundary
+	src := merge.Columns(s)
+	boundary := &w.aggregates.boundary
 	start := len(boundary.Values)
 	cursor, err := src.Open()
 	if err != nil {
@@ -371,11 +410,13 @@ func (w *worker) loadBoundary(s source.Copy) (err error) {
 		n := start
 		for i, t := range boundary.Times[start:] {
 			if duplicates[downsample.IntervalEnd(t, src.Resolution())] == 0 {
-				boundary.Times[n], boundary.Values[n] = t, boundary.Values[start+i]
+				boundary.Times[n] = t
+				boundary.Values[n] = boundary.Values[start+i]
 				n++
 			}
 		}
-		boundary.Times, boundary.Values = boundary.Times[:n], boundary.Values[:n]
+		boundary.Times = boundary.Times[:n]
+		boundary.Values = boundary.Values[:n]
 	}
 	boundary.MergeTail(start, src.ApplyFactor(boundary.Values[start:]))
 	return nil

@@ -26,7 +26,8 @@ type timeCoder struct{ last, delta int64 }
 
 func (c *timeCoder) encode(t int64) int64 {
 	prev := c.delta
-	c.last, c.delta = t, t-c.last
+	c.delta = t - c.last
+	c.last = t
 	return c.delta - prev
 }
 
@@ -44,7 +45,8 @@ func encodeSeries(s promql.Series) *querierpb.Series {
 	}
 	var times timeCoder
 	for _, p := range s.Floats {
-		out.Times, out.Floats = append(out.Times, times.encode(p.T)), append(out.Floats, p.F)
+		out.Times = append(out.Times, times.encode(p.T))
+		out.Floats = append(out.Floats, p.F)
 	}
 	var buf encoding.Encbuf
 	for _, p := range s.Histograms {
@@ -57,8 +59,11 @@ func encodeSeries(s promql.Series) *querierpb.Series {
 
 // decodedBytes returns the approximate memory that decodeSeries allocates for the series.
 func decodedBytes(encoded []*querierpb.Series) int64 {
-	const seriesBytes, pointBytes = int(unsafe.Sizeof(promql.Series{})), int(unsafe.Sizeof(promql.FPoint{}))
-	const histogramBytes = int(unsafe.Sizeof(histogram.FloatHistogram{}))
+	const (
+		seriesBytes    = int(unsafe.Sizeof(promql.Series{}))
+		pointBytes     = int(unsafe.Sizeof(promql.FPoint{}))
+		histogramBytes = int(unsafe.Sizeof(histogram.FloatHistogram{}))
+	)
 	size := 0
 	for _, s := range encoded {
 		size += seriesBytes + len(s.Labels) + pointBytes*len(s.Times)
@@ -99,24 +104,27 @@ func decodeSeries(in *querierpb.Series, builder *labels.ScratchBuilder) (s promq
 // fitsHistogram reports whether buf holds all of its next histogram. Prometheus' decoder allocates the declared number
 // of spans and buckets without checking.
 func fitsHistogram(buf encoding.Decbuf) bool {
-	buf.Byte() // counter reset hint
-	floatLists := 2
+	buf.Byte()      // counter reset hint
+	floatLists := 2 // positive and negative buckets
 	if histogram.IsCustomBucketsSchema(int32(buf.Varint64())) {
-		floatLists++
+		floatLists++ // bucket bounds
 	}
 	buf.Skip(4 * 8) // zero threshold, zero count, count and sum
-	for range 2 {
+	for range 2 {   // positive and negative spans
 		for spans := buf.Uvarint64(); spans > 0 && buf.Err() == nil; spans-- {
 			buf.Varint64()
 			buf.Uvarint64()
 		}
 	}
 	for range floatLists {
-		buf.Skip(8 * int(min(buf.Uvarint64(), uint64(buf.Len())+1)))
+		length := min(buf.Uvarint64(), uint64(buf.Len())+1) // Capped, so that a huge length fails without overflowing.
+		buf.Skip(8 * int(length))
 	}
 	return buf.Err() == nil
 }
 
+// encodeAnnotations encodes each annotation with two texts: Key, by which equal annotations are merged, and Text, which
+// adds the position in the query.
 func encodeAnnotations(annos annotations.Annotations, query string) (out []*querierpb.Annotation) {
 	for _, err := range annos {
 		encoded := &querierpb.Annotation{
@@ -198,10 +206,11 @@ func encodeOccurrences(err error) *querierpb.Occurrences {
 	o.MinTime, o.MaxTime = field("minTs").Int(), field("maxTs").Int()
 	o.MinBucket, o.MaxBucket = field("minBucket").Float(), field("maxBucket").Float()
 	o.MaxDiff = field("maxDiff").Float()
-	o.Count++ // This one counts from 0.
+	o.Count++ // Prometheus counts the occurrences of this annotation from 0.
 	return o
 }
 
+// decodeOccurrences is the inverse of encodeOccurrences. info tells the two kinds of annotation apart.
 func decodeOccurrences(o *querierpb.Occurrences, info bool) error {
 	name := string(o.MetricName)
 	position := posrange.PositionRange{Start: posrange.Pos(o.PositionStart), End: posrange.Pos(o.PositionEnd)}

@@ -12,7 +12,8 @@ import (
 // Sum returns the work of some scans in samples, and the part of it that is in ingesters.
 func Sum(work []Work) (total, recent float64) {
 	for _, w := range work {
-		total, recent = total+w.Total(), recent+w.Recent
+		total += w.Total()
+		recent += w.Recent
 	}
 	return total, recent
 }
@@ -28,31 +29,39 @@ const maxOverlap = 0.15
 
 // ByTime cuts the steps of a query into at most n ranges with similar work. It returns fewer if windows are long.
 func ByTime(r plan.Steps, work []Work, n int) (ranges []plan.Steps) {
+	// Both sides of a cut read the samples in the overlap. For rate(x[1h]) at steps of 1m, that is about 59m.
 	overlap := int64(0)
 	for _, w := range work {
 		mint, maxt := w.Bounds()
 		overlap = max(overlap, maxt-mint-(r.End-r.Start)-r.Step)
 	}
 	if overlap > 0 {
-		n = min(n, 1+int(maxOverlap*float64(r.End-r.Start+overlap)/float64(overlap)))
+		maxCuts := int(maxOverlap * float64(r.End-r.Start+overlap) / float64(overlap))
+		n = min(n, 1+maxCuts)
 	}
+
 	// upTo returns the work for the steps up to t.
 	upTo := func(t int64) (samples float64) {
 		for _, w := range work {
 			_, maxt := w.Bounds()
+			readTo := t + maxt - r.End // The last timestamp that the step at t reads, given the scan's offset.
 			for _, l := range w.Loads {
-				samples += l.Samples * float64(min(max(t+maxt-r.End, l.From), l.To)-l.From) / float64(l.To-l.From)
+				covered := min(max(readTo, l.From), l.To) - l.From
+				samples += l.Samples * float64(covered) / float64(l.To-l.From)
 			}
 		}
 		return samples
 	}
+
+	// Cut i goes where i/n of the work is done, rounded to the nearest step.
 	first, last := upTo(r.Start-r.Step), upTo(r.End)
 	from := 0
 	for i := 1; i < n; i++ {
 		target := first + (last-first)*float64(i)/float64(n)
 		to := sort.Search(r.Len(), func(step int) bool { return upTo(r.At(step)-r.Step/2) > target })
 		if from < to && to < r.Len() {
-			ranges, from = append(ranges, r.Slice(from, to)), to
+			ranges = append(ranges, r.Slice(from, to))
+			from = to
 		}
 	}
 	return append(ranges, r.Slice(from, r.Len()))
@@ -70,18 +79,21 @@ func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 		if len(w.Ranges) > 0 {
 			resolution = max(resolution, w.Ranges[0].Resolution)
 		}
-		return (maxt-mint)/resolution/int64(s.Steps.Len()) >= minRowsPerPoint
+		rowsPerSeries := (maxt - mint) / resolution
+		return rowsPerSeries/int64(s.Steps.Len()) >= minRowsPerPoint
 	}
 	total, recent := Sum(work)
+	isLarge := total >= float64(minSamples)
 	// Fetching the copies of a series from ingesters costs several times as much as passing on its result.
-	return total >= float64(minSamples) && (s.Partial || recent > total/2 || slices.ContainsFunc(work, reduces))
+	mostlyRecent := recent > total/2
+	return isLarge && (s.Partial || mostlyRecent || slices.ContainsFunc(work, reduces))
 }
 
 // Assign assigns each piece to a different querier. queriers must be sorted by name, and at least as many as pieces.
 //
 // The result does not depend on the coordinator, and keeps the pieces in order. Each querier therefore keeps reading,
 // and caching, the same part of a dashboard's data. If there are more queriers than pieces, neighbors take turns by
-// query.
+// query: with two pieces and four queriers, some queries use queriers 0 and 2, and the others 1 and 3.
 func Assign(pieces []*Piece, queriers []Querier) []Task {
 	tasks := make([]Task, len(pieces))
 	self := slices.IndexFunc(queriers, func(q Querier) bool { return q.Evaluate == nil })
@@ -90,7 +102,7 @@ func Assign(pieces []*Piece, queriers []Querier) []Task {
 			p.Coordinator = queriers[self].Name
 		}
 		turn := int(xxhash.Sum64(p.GetQuery()) % uint64(len(queriers)))
-		tasks[i] = Task{p, queriers[(i*len(queriers)+turn)/len(pieces)]}
+		tasks[i] = Task{Piece: p, Querier: queriers[(i*len(queriers)+turn)/len(pieces)]}
 	}
 	return tasks
 }

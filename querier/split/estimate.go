@@ -1,7 +1,6 @@
 package split
 
 import (
-	"cmp"
 	"slices"
 	"sort"
 
@@ -71,14 +70,15 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 		annos := w.Plan(periods, periods)
 		omitted := func(r block.TimeRange) bool { return w.reads(r) == nil }
 		omitsDays := w.DownsampledOnly && slices.ContainsFunc(w.DownsampledOnlyRanges(periods), omitted)
-		w.Annotated = omitsDays || len(annos)+len(w.RetentionAnnotations(aliases)) > 0 ||
-			slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
+		coarse := slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
+		w.Annotated = omitsDays || coarse || len(annos) > 0 || len(w.RetentionAnnotations(aliases)) > 0
 	}
 
-	share, interval := w.share(all, aliases), scrapeInterval(all)
+	share := w.share(all, aliases)
+	interval := scrapeInterval(all)
 	add := func(r block.TimeRange, samplesPerMilli float64) {
 		if from, to := max(r.From, mint), min(r.To, maxt+1); from < to {
-			w.Loads = append(w.Loads, Load{from, to, samplesPerMilli * float64(to-from)})
+			w.Loads = append(w.Loads, Load{From: from, To: to, Samples: samplesPerMilli * float64(to-from)})
 		}
 	}
 	for _, p := range periods {
@@ -118,7 +118,7 @@ func (w *Work) RecentRange(all *catalog.Periods, now int64) block.TimeRange {
 // AddRecent adds the work of reading series from ingesters, in a time range that is not empty.
 func (w *Work) AddRecent(r block.TimeRange, series int) {
 	w.Recent = float64(series) * (recentSeriesCost + float64(r.To-r.From)/defaultInterval)
-	w.Loads = append(w.Loads, Load{r.From, r.To, w.Recent})
+	w.Loads = append(w.Loads, Load{From: r.From, To: r.To, Samples: w.Recent})
 }
 
 // reads returns the compacted block that the scan reads for the start of r, or nil.
@@ -150,7 +150,11 @@ func costPerMilli(m *block.Manifest, interval float64) float64 {
 	if m.Resolution > 0 {
 		cost = cost*aggregateCost*interval/float64(m.Resolution) + seriesCost*float64(m.Series)
 	}
-	return cost / float64(cmp.Or(int64(len(m.Days))*plan.DayMillis, m.To-m.From))
+	length := m.To - m.From
+	if len(m.Days) > 0 {
+		length = int64(len(m.Days)) * plan.DayMillis
+	}
+	return cost / float64(length)
 }
 
 // share returns the fraction of all samples that the scan selects, judging by the last block that it reads.
@@ -189,16 +193,22 @@ func metricShare(m *block.Manifest, matchers []*labels.Matcher) (share float64) 
 	if len(names) == 0 || m.Samples == 0 {
 		return 0
 	}
+
+	// The manifest counts the samples of large metrics only. Assume that the other metrics share the rest evenly.
 	rest := m.Samples
 	for _, n := range m.LargeMetrics {
 		rest -= n
 	}
-	average := int64(-1) // of the other metrics
+	average := int64(-1) // computed on first use
 	for _, name := range source.Union(names) {
-		if m.LargeMetrics[name] == 0 && average < 0 {
-			average = rest / int64(max(1, len(m.MetricNames())-len(m.LargeMetrics)))
+		samples := m.LargeMetrics[name]
+		if samples == 0 {
+			if average < 0 {
+				average = rest / int64(max(1, len(m.MetricNames())-len(m.LargeMetrics)))
+			}
+			samples = average
 		}
-		share += float64(cmp.Or(m.LargeMetrics[name], average)) / float64(m.Samples)
+		share += float64(samples) / float64(m.Samples)
 	}
 	return share
 }

@@ -71,8 +71,10 @@ const frameBytes = 256 << 10
 
 type frameStream = grpc.ServerStreamingServer[querierpb.Frame]
 
+// sendResult sends the series in frames. The last frame has the summary, which shows that the result is complete.
 func sendResult(stream frameStream, r *Result, query string, read *querystats.Stats) error {
-	frame, size := &querierpb.Frame{}, 0
+	frame := &querierpb.Frame{}
+	size := 0
 	for node, matrix := range r.Matrices {
 		for _, s := range matrix {
 			encoded := encodeSeries(s)
@@ -83,7 +85,8 @@ func sendResult(stream frameStream, r *Result, query string, read *querystats.St
 				if err := stream.Send(frame); err != nil {
 					return err
 				}
-				frame, size = &querierpb.Frame{}, 0
+				frame = &querierpb.Frame{}
+				size = 0
 			}
 		}
 	}
@@ -111,23 +114,29 @@ func (c *Client) Evaluate(ctx context.Context, piece *Piece) (_ *Result, err err
 	if err != nil {
 		return nil, transport.FromStatus(c.name, err)
 	}
-	memory, reserved := budget.FromContext(ctx), int64(0)
+
+	memory := budget.FromContext(ctx)
+	reserved := int64(0)
 	defer func() {
 		if err != nil {
 			memory.Release(reserved)
 		}
 	}()
+
 	result := &Result{Matrices: make([]promql.Matrix, max(1, len(piece.GetNodes())))}
 	builder := labels.NewScratchBuilder(0)
 	for {
 		frame, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			return nil, series.Errorf(series.Internal, "%s: result ended without a summary", c.name)
-		} else if status.Code(err) == codeIndivisible {
+		}
+		if status.Code(err) == codeIndivisible {
 			return nil, ErrIndivisible
-		} else if err != nil {
+		}
+		if err != nil {
 			return nil, transport.FromStatus(c.name, err)
 		}
+
 		size := decodedBytes(frame.GetSeries())
 		if err := memory.Reserve(size); err != nil {
 			return nil, err
@@ -143,6 +152,7 @@ func (c *Client) Evaluate(ctx context.Context, piece *Piece) (_ *Result, err err
 			}
 			result.Matrices[encoded.GetNode()] = append(result.Matrices[encoded.GetNode()], s)
 		}
+
 		if summary := frame.GetSummary(); summary != nil {
 			if e := summary.GetError(); e != nil {
 				return nil, &QueryError{Message: string(e.GetMessage()), BadData: e.GetBadData()}

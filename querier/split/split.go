@@ -62,8 +62,14 @@ func NewCoordinator(log *slog.Logger, reg prometheus.Registerer) *Coordinator {
 		Name: "varve_query_pieces_total",
 		Help: "Total number of pieces of split queries, by route: local, remote, retried (locally after another " +
 			"querier failed) or hedged (also evaluated locally because another querier was slow).",
-	}, []string{"route"}).WithLabelValues
-	return &Coordinator{log, pieces("local"), pieces("remote"), pieces("retried"), pieces("hedged")}
+	}, []string{"route"})
+	return &Coordinator{
+		log:     log,
+		local:   pieces.WithLabelValues("local"),
+		remote:  pieces.WithLabelValues("remote"),
+		retried: pieces.WithLabelValues("retried"),
+		hedged:  pieces.WithLabelValues("hedged"),
+	}
 }
 
 // Once half of the pieces are done, the others are hedged when they have taken hedgeFactor times as long, but at least
@@ -79,27 +85,31 @@ const (
 // If several pieces fail, Run returns the error of the first, which an unsplit query would have met first.
 func (c *Coordinator) Run(ctx context.Context, tasks []Task, local EvaluateFunc) ([]*Result, error) {
 	r := &run{Coordinator: c, evaluateLocally: local, localTurn: make(chan struct{}, 1)}
-	defer r.wg.Wait()
+	defer r.wg.Wait() // Runs after cancel, which stops the evaluations that are still in progress.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	overdue := make(chan struct{})
 	hedge := sync.OnceFunc(func() { close(overdue) })
 	if deadline, ok := ctx.Deadline(); ok {
-		defer time.AfterFunc(time.Until(deadline)/2, hedge).Stop()
+		timer := time.AfterFunc(time.Until(deadline)/2, hedge)
+		defer timer.Stop()
 	}
 
-	start, outcomes := time.Now(), make([]chan outcome, len(tasks))
+	start := time.Now()
+	outcomes := make([]chan outcome, len(tasks))
+	half := (len(tasks) + 1) / 2
 	var done atomic.Int64
 	for i, task := range tasks {
 		outcomes[i] = make(chan outcome, 1)
 		r.wg.Go(func() {
 			outcomes[i] <- r.evaluate(ctx, task, overdue)
-			if int(done.Add(1)) == (len(tasks)+1)/2 {
+			if int(done.Add(1)) == half {
 				elapsed := time.Since(start)
 				time.AfterFunc(max(hedgeFactor*elapsed, minHedgeDelay)-elapsed, hedge)
 			}
 		})
 	}
+
 	results := make([]*Result, len(tasks))
 	for i := range tasks {
 		o := <-outcomes[i]
@@ -132,9 +142,11 @@ func (r *run) evaluate(ctx context.Context, task Task, overdue <-chan struct{}) 
 		r.local.Inc()
 		return <-r.start(ctx, r.evaluateInTurn, task.Piece)
 	}
+
 	r.remote.Inc()
-	remote, tenant := r.start(ctx, task.Querier.Evaluate, task.Piece), task.Piece.GetTenant()
-	var local <-chan outcome
+	remote := r.start(ctx, task.Querier.Evaluate, task.Piece)
+	tenant := task.Piece.GetTenant()
+	var local <-chan outcome // Nil, and so never ready, until a local evaluation starts.
 	for {
 		select {
 		case o := <-local:
@@ -142,7 +154,8 @@ func (r *run) evaluate(ctx context.Context, task Task, overdue <-chan struct{}) 
 		case <-overdue:
 			r.hedged.Inc()
 			r.log.Warn("querier is slow to evaluate a piece", "querier", task.Querier.Name, "tenant", tenant)
-			local, overdue = r.start(ctx, r.evaluateInTurn, task.Piece), nil
+			local = r.start(ctx, r.evaluateInTurn, task.Piece)
+			overdue = nil // A closed channel would be selected again.
 		case o := <-remote:
 			if ctx.Err() != nil || !retryable(o.err) {
 				return o
@@ -150,7 +163,8 @@ func (r *run) evaluate(ctx context.Context, task Task, overdue <-chan struct{}) 
 			r.log.Warn("querier failed to evaluate a piece", "querier", task.Querier.Name, "tenant", tenant, "err", o.err)
 			if local == nil {
 				r.retried.Inc()
-				local, overdue = r.start(ctx, r.evaluateInTurn, task.Piece), nil
+				local = r.start(ctx, r.evaluateInTurn, task.Piece)
+				overdue = nil
 			}
 		}
 	}

@@ -30,12 +30,17 @@ func Trim(m promql.Matrix, r plan.Steps) promql.Matrix {
 }
 
 func trim[P any](points []P, r plan.Steps, timestamp func(P) int64) []P {
-	points = points[sort.Search(len(points), func(i int) bool { return timestamp(points[i]) >= r.Start }):]
-	return points[:sort.Search(len(points), func(i int) bool { return timestamp(points[i]) > r.End })]
+	from := sort.Search(len(points), func(i int) bool { return timestamp(points[i]) >= r.Start })
+	points = points[from:]
+	to := sort.Search(len(points), func(i int) bool { return timestamp(points[i]) > r.End })
+	return points[:to]
 }
 
 // Approximate heap sizes in bytes.
-const seriesBytes, pointBytes = 96, 16
+const (
+	seriesBytes = 96
+	pointBytes  = 16
+)
 
 // ResultBytes returns the approximate memory of a query result, which may be nil.
 func ResultBytes(result parser.Value) int64 {
@@ -79,11 +84,14 @@ func Concat(memory *budget.Budget, pieces ...promql.Matrix) (promql.Matrix, erro
 	if err := memory.Reserve(int64(bytes)); err != nil {
 		return nil, err
 	}
+
 	isEmpty := func(m promql.Matrix) bool { return len(m) == 0 }
 	byFirstLabels := func(a, b promql.Matrix) int { return labels.Compare(a[0].Metric, b[0].Metric) }
 	joined := promql.Matrix{}
 	var floats [][]promql.FPoint
-	for pieces = slices.DeleteFunc(slices.Clone(pieces), isEmpty); len(pieces) > 0; {
+	// Each round takes the series with the lowest labels off the front of every piece that has it.
+	pieces = slices.DeleteFunc(slices.Clone(pieces), isEmpty)
+	for len(pieces) > 0 {
 		s := promql.Series{Metric: slices.MinFunc(pieces, byFirstLabels)[0].Metric}
 		floats = floats[:0]
 		for i, m := range pieces {
@@ -129,6 +137,7 @@ func clone(annotation error) error {
 // Composes reports whether a query has the annotation if and only if one of its pieces has it. That holds for those of
 // PromQL and of metric aliases. Those about retention and accuracy describe a range, or the blocks chosen for it.
 func Composes(annotation error) bool {
+	// An annotation of PromQL has a position, so its text changes once it is given a query.
 	if positioned, ok := clone(annotation).(mutableAnnotation); ok {
 		positioned.SetQuery("query")
 		if positioned.Error() != annotation.Error() {

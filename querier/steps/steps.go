@@ -40,13 +40,16 @@ const (
 // parser, and is modified.
 func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 	start, end := s.Start.UnixMilli(), s.End.UnixMilli()
-	if s.Interval < 2*time.Millisecond || start >= end || start < -maxTime || end > maxTime || usesRange(s.Expr) {
+	hasUsableSteps := s.Interval >= 2*time.Millisecond && start < end // plan.Steps.Times may add 1ms to a piece.
+	if !hasUsableSteps || start < -maxTime || end > maxTime || usesRange(s.Expr) {
 		return Reach{}, false
 	}
 	var err error
 	if s.Expr, err = promql.PreprocessExpr(s.Expr, s.Start, s.End, s.Interval); err != nil {
 		return Reach{}, false
 	}
+
+	// For a single step at time 0, the bounds of the samples are relative to the step.
 	s.Start, s.End = time.UnixMilli(0), time.UnixMilli(0)
 	from, to := promql.FindMinMaxTime(&s)
 	if from > to || from < -maxTime || to > maxTime {
@@ -55,7 +58,7 @@ func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 	if span := end + to - (start + from); span > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
 		return Reach{}, false
 	}
-	return Reach{from, to, hasGaps(s), plan.Contains(s.Expr, isHistogramQuantile)}, true
+	return Reach{From: from, To: to, Gaps: hasGaps(s), Summaries: plan.Contains(s.Expr, isHistogramQuantile)}, true
 }
 
 func hasGaps(s parser.EvalStmt) bool {

@@ -58,12 +58,14 @@ func (l *Labels) EditBytes() int { return len(l.edits) * int(unsafe.Sizeof(label
 func (l Labels) With(edits []labels.Label) Labels {
 	isName := func(e labels.Label) bool { return e.Name == model.MetricNameLabel }
 	if i := slices.IndexFunc(edits, isName); i >= 0 {
-		l.Name, edits = edits[i].Value, slices.Concat(edits[:i], edits[i+1:])
+		l.Name = edits[i].Value
+		edits = slices.Concat(edits[:i], edits[i+1:])
 	}
 	switch {
 	case len(l.edits) == 0:
 		l.edits = edits
 	case len(edits) > 0:
+		// Other label sets may share the existing edits, so modify a copy.
 		l.edits = append(make([]labels.Label, 0, len(l.edits)+len(edits)), l.edits...)
 		for _, e := range edits {
 			if i, found := search(l.edits, e.Name); found {

@@ -23,7 +23,7 @@ type Vector struct {
 }
 
 // Truncate returns the first n samples of v.
-func (v Vector) Truncate(n int) Vector { return Vector{v.Rows[:n], v.Values[:n]} }
+func (v Vector) Truncate(n int) Vector { return Vector{Rows: v.Rows[:n], Values: v.Values[:n]} }
 
 // Operand is the value of an expression at some steps.
 //
@@ -36,7 +36,8 @@ type Operand struct {
 	At func(step int) (Vector, error)
 }
 
-// Column holds one label of all rows. Values may have duplicates, and has "" for rows without the label.
+// Column holds one label of all rows, as a dictionary. For three rows with the values "a", "b" and "a", Values could be
+// ["a", "b"] and Index [0, 1, 0]. Values may have duplicates, and has "" for rows without the label.
 type Column struct {
 	Values []string
 	Index  []uint32 // into Values, by row; nil if all rows have Values[0]
@@ -44,6 +45,9 @@ type Column struct {
 
 // StringBytes is the size of an element of Column.Values, without the bytes that it refers to.
 const StringBytes = 16
+
+// indexBytes is the size of an element of Column.Index.
+const indexBytes = 4
 
 // Constant returns a column in which all rows have one value.
 func Constant(value string) Column { return Column{Values: []string{value}} }
@@ -129,7 +133,8 @@ func (t *Table) keepsIDs(keep func(name string) bool) bool {
 func (t *Table) Keep(keep func(name string) bool) *Table {
 	out := &Table{Len: t.Len, Names: t.namesWhere(keep), Load: t.Column, Reserve: t.Reserve}
 	if t.keepsIDs(keep) {
-		out.Scheme, out.IDs = t.Scheme, t.IDs
+		out.Scheme = t.Scheme
+		out.IDs = t.IDs
 	}
 	return out
 }
@@ -154,7 +159,8 @@ func (t *Table) With(names []string, load func(name string) Column) *Table {
 func (t *Table) Choose(names [2]string, choose func(values [2]string) string) Column {
 	a := t.Column(names[0])
 	b := t.Column(names[1])
-	t.Reserve(4*t.Len + StringBytes*(len(a.Values)+len(b.Values)))
+	t.Reserve(indexBytes*t.Len + StringBytes*(len(a.Values)+len(b.Values)))
+	// The dictionary starts with "", so a row that matches neither case below has no value.
 	c := Column{Values: slices.Concat([]string{""}, a.Values, b.Values), Index: make([]uint32, t.Len)}
 	for row := range uint32(t.Len) {
 		switch choose([2]string{a.Value(row), b.Value(row)}) {
@@ -174,12 +180,12 @@ func (t *Table) Gather(rows []uint32) *Table {
 		if c.Index == nil {
 			return c
 		}
-		t.Reserve(4 * len(rows))
+		t.Reserve(indexBytes * len(rows))
 		index := make([]uint32, len(rows))
 		for i, row := range rows {
 			index[i] = c.Index[row]
 		}
-		return Column{c.Values, index}
+		return Column{Values: c.Values, Index: index}
 	}}
 }
 
@@ -187,10 +193,11 @@ func (t *Table) Gather(rows []uint32) *Table {
 func Concat(a, b *Table) *Table {
 	out := &Table{Len: a.Len + b.Len, Names: source.Union(a.Names, b.Names), Reserve: a.Reserve}
 	out.Load = func(name string) Column {
-		out.Reserve(4*out.Len + StringBytes*(len(a.Column(name).Values)+len(b.Column(name).Values)))
+		out.Reserve(indexBytes*out.Len + StringBytes*(len(a.Column(name).Values)+len(b.Column(name).Values)))
 		c := Column{Index: make([]uint32, 0, out.Len)}
 		for _, t := range []*Table{a, b} {
-			part, first := t.Column(name), uint32(len(c.Values))
+			part := t.Column(name)
+			first := uint32(len(c.Values))
 			c.Values = append(c.Values, part.Values...)
 			for row := range uint32(t.Len) {
 				c.Index = append(c.Index, first+part.index(row))
@@ -199,7 +206,8 @@ func Concat(a, b *Table) *Table {
 		return c
 	}
 	if a.Scheme != "" && a.Scheme == b.Scheme {
-		out.Scheme, out.IDs = a.Scheme, func() []uint32 { return slices.Concat(a.IDs(), b.IDs()) }
+		out.Scheme = a.Scheme
+		out.IDs = func() []uint32 { return slices.Concat(a.IDs(), b.IDs()) }
 	}
 	return out
 }
@@ -219,9 +227,11 @@ func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
 	if !slices.ContainsFunc(tables, needsLabels) {
 		return groupByID(tables)
 	}
+
 	numbers := newNumbering()
 	for i, t := range tables {
 		var groups []uint32
+		// Where possible, a later table reuses the groups of the first, which saves loading and hashing its columns.
 		if i > 0 {
 			groups = tables[0].translate(g.Of[0], t)
 		}
@@ -234,7 +244,7 @@ func GroupBy(keep func(name string) bool, tables ...*Table) (g Groups) {
 	return g
 }
 
-// groupByID uses the IDs as groups, and renumbers them if the tables have only a few of them.
+// groupByID uses the IDs as groups. It renumbers them if they are so sparse that they break the invariant of Groups.
 func groupByID(tables []*Table) (g Groups) {
 	rows := 0
 	for _, t := range tables {
@@ -248,6 +258,7 @@ func groupByID(tables []*Table) (g Groups) {
 	if g.Len <= 2*rows {
 		return g
 	}
+
 	numbers := newNumbering()
 	numbers.maxKeys = rows
 	for i, ids := range g.Of {
@@ -273,6 +284,7 @@ func (t *Table) translate(numbers []uint32, other *Table) []uint32 {
 	for row, id := range ids {
 		byID[id] = numbers[row] + 1
 	}
+
 	translated := make([]uint32, other.Len)
 	for row, id := range other.IDs() {
 		if int(id) >= len(byID) || byID[id] == 0 {
@@ -286,7 +298,8 @@ func (t *Table) translate(numbers []uint32, other *Table) []uint32 {
 // hashes returns the hash of each value of a label, together with its name. It is 0 for a missing label.
 func (t *Table) hashes(name string) []uint64 {
 	t.Reserve(0) // Checks for cancellation.
-	values, buf := t.Column(name).Values, append([]byte(name), 0xff)
+	values := t.Column(name).Values
+	buf := append([]byte(name), 0xff)
 	hashes := make([]uint64, len(values))
 	for i, value := range values {
 		if value != "" {
@@ -318,13 +331,16 @@ func newNumbering() *numbering { return &numbering{slots: make([]uint32, 1<<10)}
 
 // numberRows returns the number of each row's key, which is the sum of the hashes of the named labels.
 func (n *numbering) numberRows(t *Table, names []string) []uint32 {
-	columns, hashes := make([]Column, len(names)), make([][]uint64, len(names))
-	combinations := 1
+	columns := make([]Column, len(names))
+	hashes := make([][]uint64, len(names))
+	combinations := 1 // An upper bound on the distinct keys of t.
 	for i, name := range names {
-		columns[i], hashes[i] = t.Column(name), t.hashes(name)
+		columns[i] = t.Column(name)
+		hashes[i] = t.hashes(name)
 		combinations = min(t.Len, combinations*len(hashes[i]))
 	}
 	n.maxKeys = len(n.keys) + combinations
+
 	numbers := make([]uint32, t.Len)
 	var batch [1024]uint64 // Stays in the CPU's cache.
 	for first := 0; first < t.Len; first += len(batch) {
