@@ -68,7 +68,7 @@ func (f *fixture) NewRangeQuery(
 	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
 ) (promql.Query, error) {
 	query, err := f.QueryEngine.NewRangeQuery(ctx, q, opts, qs, start, end, step)
-	return countingQuery{query, f, int(end.Sub(start)/step) + 1}, err
+	return countingQuery{Query: query, f: f, steps: int(end.Sub(start)/step) + 1}, err
 }
 
 type countingQuery struct {
@@ -112,7 +112,8 @@ func (f *fixture) run(text string, start, end int) int {
 }
 
 func TestMovingRangesMatchEngine(t *testing.T) {
-	f, rng := newFixture(t, 1<<20), rand.New(rand.NewPCG(1, 2))
+	f := newFixture(t, 1<<20)
+	rng := rand.New(rand.NewPCG(1, 2))
 	for _, query := range []string{
 		`rate(gauge[5m])`, `rate(mixed[5m])`, `mixed`, `sort(gauge)`, `histogram_quantile(0.5, h_bucket)`,
 		`max_over_time(histogram_quantile(0.5, h_bucket)[30m:])`, `time()`,
@@ -134,6 +135,7 @@ func TestAnnotationsDoNotDefeatTheCache(t *testing.T) {
 		for start := 100; start < 130; start++ {
 			evaluated += f.run(query, start, start+400) // The annotation does not apply to the newest steps.
 		}
+		// Without the cache, each of the 30 queries would evaluate about 400 steps.
 		require.Less(t, evaluated, 30*400/5, query)
 	}
 	f.run(`histogram_quantile(0.9, h_bucket)`, 100, 950)
@@ -195,7 +197,7 @@ func TestCachedResultCountsAgainstBudget(t *testing.T) {
 		require.NoError(t, q.Exec(ctx).Err)
 		return memory.Used()
 	}
-	require.Greater(t, exec(1<<20), int64(16*301))
+	require.Greater(t, exec(1<<20), 301*pointBytes)
 	require.Zero(t, f.evaluated)
 	require.Zero(t, exec(1000))
 	require.Equal(t, 301, f.evaluated, "want the engine to decide whether the result fits")
@@ -207,5 +209,5 @@ func TestCachedStepsAreNotJoinedWithAnotherVersion(t *testing.T) {
 	added := f.run("gauge", 0, 210)
 	require.Less(t, added, 20)
 	f.committing = true
-	require.Equal(t, added+221, f.run("gauge", 0, 220))
+	require.Equal(t, added+221, f.run("gauge", 0, 220), "want the new steps, and then all 221 again")
 }

@@ -72,9 +72,19 @@ func newPlan(t *testing.T, d *datadriven.TestData, query string) *plan.Node {
 
 func TestVectorizableScans(t *testing.T) {
 	d := &datadriven.TestData{CmdArgs: []datadriven.CmdArg{{Key: "step", Vals: []string{"5m"}}}}
-	for query, want := range map[string]int{
-		`avg(x)`: 1, `avg(x / y)`: 2, `avg(x) > y`: 1, `x`: 0, `x > scalar(avg(x))`: 0,
+	for _, c := range []struct {
+		name  string
+		query string
+		want  int
+	}{
+		{name: "aggregation", query: `avg(x)`, want: 1},
+		{name: "aggregation of a join", query: `avg(x / y)`, want: 2},
+		{name: "operand outside the aggregation", query: `avg(x) > y`, want: 1},
+		{name: "no aggregation", query: `x`, want: 0},
+		{name: "scan that is also streamed", query: `x > scalar(avg(x))`, want: 0},
 	} {
-		require.Len(t, plan.VectorizableScans(newPlan(t, d, query)), want, query)
+		t.Run(c.name, func(t *testing.T) {
+			require.Len(t, plan.VectorizableScans(newPlan(t, d, c.query)), c.want)
+		})
 	}
 }

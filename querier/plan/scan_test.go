@@ -10,14 +10,16 @@ import (
 
 // At any depth of nesting, the steps of a subquery are ordered and include all that an outer range contains.
 func TestSparseSteps(t *testing.T) {
-	rng, sparse := rand.New(rand.NewPCG(1, 2)), 0
+	rng := rand.New(rand.NewPCG(1, 2))
+	sparse := 0
 	for range 2000 {
 		start := rng.Int64N(2000) - 1000
 		outer := Steps{Start: start, End: start + rng.Int64N(1000), Step: 1 + rng.Int64N(300)}
-		for range 3 {
+		for range 3 { // levels of nesting
 			w := Window{Steps: outer, Offset: rng.Int64N(40) - 20, Range: 1 + rng.Int64N(40)}
 			dense := Steps{Start: outer.Start - w.Offset - w.Range + 1, End: outer.At(outer.Len()-1) - w.Offset}
-			for dense.Step = 1 + rng.Int64N(20); dense.Start%dense.Step != 0; {
+			dense.Step = 1 + rng.Int64N(20)
+			for dense.Start%dense.Step != 0 {
 				dense.Start++
 			}
 			if dense.End < dense.Start {
@@ -27,6 +29,7 @@ func TestSparseSteps(t *testing.T) {
 			if inner != dense {
 				sparse++
 			}
+
 			var times []int64
 			for i := range inner.Len() {
 				at := inner.At(i)
@@ -45,5 +48,5 @@ func TestSparseSteps(t *testing.T) {
 			outer = inner
 		}
 	}
-	require.Greater(t, sparse, 1000)
+	require.Greater(t, sparse, 1000, "too few cases had sparse steps")
 }

@@ -22,7 +22,9 @@ func TestSamplesMergeMixedScales(t *testing.T) {
 		next := int64(0)
 		for range random.IntN(5) { // days
 			for range 1 + random.IntN(2) { // files per day
-				scale, start, at := random.IntN(4)-1, len(s.Values), next
+				scale := random.IntN(4) - 1
+				start := len(s.Values)
+				at := next
 				for range random.IntN(5) {
 					at += 2 * (1 + random.Int64N(5))
 					v := random.Int64N(2000) - 1000
@@ -30,7 +32,8 @@ func TestSamplesMergeMixedScales(t *testing.T) {
 						values := []float64{math.Float64frombits(value.StaleNaN), 0.25, 3, 1. / 3, math.Copysign(0, -1)}
 						v = int64(math.Float64bits(values[random.IntN(len(values))]))
 					}
-					s.Times, s.Values = append(s.Times, at), append(s.Values, v)
+					s.Times = append(s.Times, at)
+					s.Values = append(s.Values, v)
 					want = append(want, promql.FPoint{T: at, F: encoding.Float(v, scale)})
 				}
 				s.MergeTail(start, scale)
@@ -38,9 +41,11 @@ func TestSamplesMergeMixedScales(t *testing.T) {
 			}
 			next += 100
 		}
+
 		slices.SortFunc(want, func(a, b promql.FPoint) int { return int(a.T - b.T) })
 		for range 2 { // with and without stale markers
-			if s.points = s.points[:0]; random.IntN(2) == 0 {
+			s.points = s.points[:0]
+			if random.IntN(2) == 0 {
 				s.TryDecimals()
 			}
 			downsample.ToFloats(s.Values, s.Scale)
@@ -66,12 +71,16 @@ func TestSamplesAfter(t *testing.T) {
 		}
 		slices.Sort(s.Times)
 		s.Times = slices.Compact(s.Times)
-		at, from, guess := random.Int64N(70)-5, random.IntN(len(s.Times)+1), random.IntN(40)-5
+		at := random.Int64N(70) - 5
+		from := random.IntN(len(s.Times) + 1)
+		guess := random.IntN(40) - 5
 		want := from
 		for want < len(s.Times) && s.Times[want] <= at {
 			want++
 		}
-		if got := after(s.Times, at, from, guess); got != want && (from == 0 || s.Times[from-1] <= at) {
+		got := after(s.Times, at, from, guess)
+		fromIsValid := from == 0 || s.Times[from-1] <= at // Callers never start beyond the result.
+		if fromIsValid && got != want {
 			t.Fatalf("times %v: after(%d, %d) = %d, want %d", s.Times, at, from, got, want)
 		}
 	}
@@ -84,12 +93,14 @@ func TestQuickselect(t *testing.T) {
 		for i := range keys {
 			keys[i] = random.Int64N(1 + random.Int64N(60))
 		}
-		want, n := slices.Sorted(slices.Values(keys)), random.IntN(len(keys))
+		want := slices.Sorted(slices.Values(keys))
+		n := random.IntN(len(keys))
 		quickselect(keys, n)
 		if keys[n] != want[n] || slices.Max(keys[:n+1]) > want[n] || slices.Min(keys[n:]) < want[n] {
 			t.Fatalf("got %v at index %d of %v, want %v", keys[n], n, keys, want)
 		}
-		if slices.Sort(keys); !slices.Equal(keys, want) {
+		slices.Sort(keys)
+		if !slices.Equal(keys, want) {
 			t.Fatalf("got %v, want %v", keys, want)
 		}
 	}

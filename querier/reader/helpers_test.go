@@ -2,7 +2,6 @@ package reader
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -36,7 +35,7 @@ func (memObjects) Evict(string, int64)                                         {
 const (
 	minute   = int64(60_000)
 	day      = 24 * 60 * minute
-	baseTime = int64(1_749_945_600_000)
+	baseTime = int64(1_749_945_600_000) // a midnight in UTC
 )
 
 // job is a GPU job, with one series per metric.
@@ -58,11 +57,12 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 			ls := labels.FromStrings("cluster", fmt.Sprint("c", gpu/48), "node", fmt.Sprint("n", gpu/8),
 				"UUID", fmt.Sprint("GPU-", gpu),
 				"namespace", fmt.Sprint("team-", random.IntN(12)), "pod", fmt.Sprint("pod-", len(jobs)))
-			jobs = append(jobs, job{hasher.ID(ls), ls, at, to})
+			jobs = append(jobs, job{id: hasher.ID(ls), labels: ls, from: at, to: to})
 			at = to + minute
 		}
 	}
 	slices.SortFunc(jobs, func(a, b job) int { return a.id.Compare(b.id) })
+
 	objects = memObjects{}
 	for d := range n {
 		from, to := baseTime+int64(d)*day, baseTime+int64(d+1)*day
@@ -70,9 +70,11 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 		var active []job
 		for _, j := range jobs {
 			if j.from < to && j.to > from {
-				ids, active = append(ids, j.id), append(active, j)
+				ids = append(ids, j.id)
+				active = append(active, j)
 			}
 		}
+
 		var table, file bytes.Buffer
 		names := []string{"cluster", "node", "UUID", "namespace", "pod"}
 		labelsAt := func(row int) (labels.Labels, error) { return active[row].labels, nil }
@@ -84,15 +86,19 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 				var times, values []int64
 				v := int64(1e9)
 				for at := max(from, j.from); at < min(to, j.to); at += minute {
-					if v += 40_000 + random.Int64N(5000); metric == "util" {
+					v += 40_000 + random.Int64N(5000)
+					if metric == "util" {
 						v = random.Int64N(101)
 					}
-					times, values = append(times, at+int64(j.id.Locality&1023)), append(values, v)
+					scrapeOffset := int64(j.id.Locality & 1023)
+					times = append(times, at+scrapeOffset)
+					values = append(values, v)
 				}
 				check(b, w.Write(j.id, uint32(row), times, values, nil))
 			}
 		}
 		check(b, w.Close())
+
 		object := func(name string, file []byte, metrics ...string) block.File {
 			sum, err := encoding.MetadataChecksum(bytes.NewReader(file), int64(len(file)))
 			check(b, err)
@@ -138,10 +144,15 @@ func readAll(
 	if err != nil {
 		return nil, err
 	}
-	for next := rd.Read(t.Context(), nil, nil, nil); ; {
+
+	next := rd.Read(t.Context(), nil, nil, nil)
+	for {
 		s, err := next()
-		if s == nil || err != nil {
-			return all, cmp.Or(err, rd.Err())
+		if err != nil {
+			return all, err
+		}
+		if s == nil {
+			return all, rd.Err()
 		}
 		all = append(all, fmt.Sprint(s.Labels.Get("namespace"), s.Labels.Get("pod"), s.Points))
 	}

@@ -74,7 +74,8 @@ func TestAnnotationsRoundTrip(t *testing.T) {
 	remote := func(from, to int64) annotations.Annotations {
 		return decodeAnnotations(encodeAnnotations(piece(from, to), query))
 	}
-	want, got := piece(1, 100), steps.MergeAnnotations(remote(1, 2), piece(2, 7), remote(7, 100))
+	want := piece(1, 100)
+	got := steps.MergeAnnotations(remote(1, 2), piece(2, 7), remote(7, 100))
 	wantWarnings, wantInfos := want.CountWarningsAndInfo()
 	gotWarnings, gotInfos := got.CountWarningsAndInfo()
 	require.Equal(t, [2]int{wantWarnings, wantInfos}, [2]int{gotWarnings, gotInfos})

@@ -35,7 +35,8 @@ func estimate(r plan.Steps, window int64, samples []int64, extra ...*labels.Matc
 }
 
 func TestCount(t *testing.T) {
-	r, days := plan.Steps{Start: hour, End: 4 * day, Step: hour}, []int64{1000, 1000, 1000, 1000}
+	r := plan.Steps{Start: hour, End: 4 * day, Step: hour}
+	days := []int64{1000, 1000, 1000, 1000}
 	work := estimate(r, hour, days)
 	require.InDelta(t, 4000, work[0].Total(), 1)
 	require.Equal(t, 1, Count(work, 2100, 8))
@@ -44,11 +45,14 @@ func TestCount(t *testing.T) {
 	require.Equal(t, 1, Count(estimate(r, hour, days, labels.MustNewMatcher(labels.MatchEqual, "node", "a")), 1100, 8))
 
 	r.End = 10 * day // An hour is still in the ingesters, and the rest is in the future.
+	// estimate puts 10 series in the ingesters, and each has 120 samples in that hour.
 	require.InDelta(t, 4000+10*(recentSeriesCost+120), estimate(r, hour, days)[0].Total(), 1)
 }
 
 func TestByTime(t *testing.T) {
-	r, days := plan.Steps{Start: hour, End: 4 * day, Step: hour}, []int64{1000, 1000, 1000, 3000}
+	r := plan.Steps{Start: hour, End: 4 * day, Step: hour}
+	days := []int64{1000, 1000, 1000, 3000}
+	// Each piece gets 2,000 samples: two days, then a day and 8 hours, and then the last 16 hours.
 	require.Equal(t, []plan.Steps{r.Slice(0, 48), r.Slice(48, 80), r.Slice(80, 96)},
 		ByTime(r, estimate(r, hour, days), 3))
 	require.Len(t, ByTime(r, estimate(r, 12*hour, days), 4), 2, "windows overlap too much for more")
@@ -66,6 +70,7 @@ func TestAssign(t *testing.T) {
 			pieces := make([]*Piece, n)
 			for i := range pieces {
 				pieces[i] = &Piece{Query: []byte(query)}
+
 			}
 			for _, task := range Assign(pieces, queriers) {
 				s += task.Querier.Name
@@ -80,8 +85,7 @@ func TestAssign(t *testing.T) {
 
 func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 	const samples = 10 * 2880 // Of ten targets that are scraped every 30s.
-	metric := "x"
-	total := func(series int, function string, vectorized bool) float64 {
+	total := func(metric string, series int, function string, vectorized bool) float64 {
 		m := &block.Manifest{
 			To: day, Resolution: encoding.InstantInterval, Data: []block.File{{Metrics: []string{"x"}}},
 			Shard: block.Shard{Samples: samples, Series: series, LabelSets: series},
@@ -94,9 +98,13 @@ func TestEstimateFollowsChurnAndProjections(t *testing.T) {
 		sc.Window = plan.Window{Func: function, Steps: steps, Range: encoding.InstantInterval}
 		return Estimate(plan.Request{Scan: sc, MaxResolution: hour}, blocks, vectorized).Total()
 	}
-	require.InDelta(t, 90*seriesCost, total(100, "max_over_time", false)-total(10, "max_over_time", false), 1)
-	require.InDelta(t, 288*100*projectedCost, total(100, "", true), 1)
-	require.Greater(t, total(100, "", false), 2*total(100, "", true))
-	metric = "missing"
-	require.Zero(t, total(100, "", true))
+
+	costOfChurn := total("x", 100, "max_over_time", false) - total("x", 10, "max_over_time", false)
+	require.InDelta(t, 90*seriesCost, costOfChurn, 1)
+
+	const stepsPerDay = 288
+	projected := total("x", 100, "", true)
+	require.InDelta(t, stepsPerDay*100*projectedCost, projected, 1)
+	require.Greater(t, total("x", 100, "", false), 2*projected)
+	require.Zero(t, total("missing", 100, "", true))
 }

@@ -32,7 +32,8 @@ func FuzzResult(f *testing.F) {
 		})},
 		Summary: &querierpb.Summary{Annotations: encodeAnnotations(annos, query), Stats: []int64{1, 2}},
 	}))
-	manySpans := binary.AppendUvarint(make([]byte, 34), 1<<60)
+	const headerBytes = 1 + 1 + 4*8 // The hint, the schema and four floats precede the number of spans.
+	manySpans := binary.AppendUvarint(make([]byte, headerBytes), 1<<60)
 	f.Add(transporttest.Encode(&querierpb.Frame{Series: []*querierpb.Series{{Times: []int64{1}, Histograms: manySpans}}}))
 	f.Fuzz(func(t *testing.T, frame []byte) {
 		result, err := NewClient("q", transporttest.Respond(frame)).Evaluate(t.Context(), &Piece{Query: []byte(query)})

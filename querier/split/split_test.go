@@ -30,39 +30,51 @@ func after(d time.Duration, err error) EvaluateFunc {
 }
 
 // The test runs on a fake clock. A local evaluation takes 10 s, and the query may take 2 min.
+// Hedging starts at 30 s if half of the pieces took 10 s, and at 60 s in any case.
 func TestRun(t *testing.T) {
 	const s = time.Second
-	ok, hung, down := after(10*s, nil), after(time.Hour, nil), after(s, errors.New("connection refused"))
+	ok := after(10*s, nil)
+	hung := after(time.Hour, nil)
+	down := after(s, errors.New("connection refused"))
 	first, second := &QueryError{Message: "first"}, &QueryError{Message: "second"}
-	for name, c := range map[string]struct {
-		queriers []EvaluateFunc
+	for _, c := range []struct {
+		name     string
+		queriers []EvaluateFunc // nil stands for the local querier
 		took     time.Duration
-		local    int
+		local    int // the number of local evaluations
 		err      error
 	}{
-		"concurrently":           {queriers: []EvaluateFunc{ok, nil, ok, ok}, took: 10 * s, local: 1},
-		"retries take turns":     {queriers: []EvaluateFunc{down, nil, down, ok}, took: 30 * s, local: 3},
-		"somewhat slow":          {queriers: []EvaluateFunc{ok, nil, ok, after(29*s, nil)}, took: 29 * s, local: 1},
-		"hedge wins":             {queriers: []EvaluateFunc{ok, nil, ok, hung}, took: 40 * s, local: 2},
-		"hedge loses":            {queriers: []EvaluateFunc{ok, nil, ok, after(35*s, nil)}, took: 35 * s, local: 2},
-		"failure during a hedge": {queriers: []EvaluateFunc{nil, after(35*s, errors.New("EOF"))}, took: 40 * s, local: 2},
-		"all hang":               {queriers: []EvaluateFunc{hung, hung}, took: 80 * s, local: 2},
-		"earliest error": {
+		{name: "concurrently", queriers: []EvaluateFunc{ok, nil, ok, ok}, took: 10 * s, local: 1},
+		{name: "retries take turns", queriers: []EvaluateFunc{down, nil, down, ok}, took: 30 * s, local: 3},
+		{name: "somewhat slow", queriers: []EvaluateFunc{ok, nil, ok, after(29*s, nil)}, took: 29 * s, local: 1},
+		{name: "hedge wins", queriers: []EvaluateFunc{ok, nil, ok, hung}, took: 40 * s, local: 2},
+		{name: "hedge loses", queriers: []EvaluateFunc{ok, nil, ok, after(35*s, nil)}, took: 35 * s, local: 2},
+		{
+			name:     "failure during a hedge",
+			queriers: []EvaluateFunc{nil, after(35*s, errors.New("EOF"))}, took: 40 * s, local: 2,
+		},
+		{name: "all hang", queriers: []EvaluateFunc{hung, hung}, took: 80 * s, local: 2},
+		{
+			name:     "earliest error",
 			queriers: []EvaluateFunc{ok, after(20*s, first), after(s, second), hung}, took: 20 * s, err: first,
 		},
-		"local budget": {queriers: []EvaluateFunc{after(s, budget.ErrExceeded), ok}, took: s, err: budget.ErrExceeded},
+		{name: "local budget", queriers: []EvaluateFunc{after(s, budget.ErrExceeded), ok}, took: s, err: budget.ErrExceeded},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 				defer cancel()
 				var tasks []Task
 				for i, evaluate := range c.queriers {
-					tasks = append(tasks, Task{&Piece{Start: int64(i)}, Querier{Evaluate: evaluate}})
+					tasks = append(tasks, Task{Piece: &Piece{Start: int64(i)}, Querier: Querier{Evaluate: evaluate}})
 				}
-				start, local := time.Now(), 0
-				results, err := NewCoordinator(slog.New(slog.DiscardHandler), nil).Run(ctx, tasks,
-					func(ctx context.Context, p *Piece) (*Result, error) { local++; return ok(ctx, p) })
+				start := time.Now()
+				local := 0
+				evaluateLocally := func(ctx context.Context, p *Piece) (*Result, error) {
+					local++
+					return ok(ctx, p)
+				}
+				results, err := NewCoordinator(slog.New(slog.DiscardHandler), nil).Run(ctx, tasks, evaluateLocally)
 				require.Equal(t, c.err, err)
 				require.Equal(t, c.took, time.Since(start))
 				require.Equal(t, c.local, local)

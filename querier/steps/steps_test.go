@@ -46,9 +46,9 @@ func TestAnalyze(t *testing.T) {
 		require.False(t, ok, query)
 	}
 	_, ok := analyze(`quantile_over_time(0.5, x[1d])`, 35*day)
-	require.False(t, ok)
+	require.False(t, ok, "the whole query may read value distributions, and its pieces may not")
 	_, ok = analyze(`x`, 0)
-	require.False(t, ok)
+	require.False(t, ok, "a single step cannot be cut")
 }
 
 func TestConcatUndoesTrim(t *testing.T) {
