@@ -63,11 +63,13 @@ func (c *demoCommand) Run(ctx context.Context, stdout io.Writer) (err error) {
 	if d.bucket, err = bucket.OpenDir(filepath.Join(d.dir, "bucket")); err != nil {
 		return err
 	}
+
 	debug.SetGCPercent(400) // The simulation allocates much and keeps little.
-	if err := d.run(ctx); ctx.Err() == nil {
-		return err
+	err = d.run(ctx)
+	if ctx.Err() != nil {
+		return nil // Ctrl-C is the normal way to end the demo.
 	}
-	return nil
+	return err
 }
 
 func findVarve() (string, error) {
@@ -99,6 +101,7 @@ func (d *demoRun) run(ctx context.Context) error {
 	if err := checkFree(d.Listen); err != nil {
 		return err
 	}
+
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return d.serve(ctx) })
 	if d.awaitReady(ctx) {
@@ -134,12 +137,18 @@ Open Capacity, or run: %s capacity --range=last-week --url=%s
 // would otherwise find all GPUs missing before the live samples have caught up.
 func (d *demoRun) writeRecent(ctx context.Context) error {
 	p := d.Recent()
-	err := demo.Write(ctx, d.bucket, demoTenant, p, model.Recorder(d.bucket, demoTenant))
-	for err == nil && time.Since(p.To.Round(0)) > time.Minute { // The monotonic clock stops while a laptop sleeps.
-		p.From, p.To = p.To, time.Now()
-		err = demo.Write(ctx, d.bucket, demoTenant, p, nil)
+	if err := demo.Write(ctx, d.bucket, demoTenant, p, model.Recorder(d.bucket, demoTenant)); err != nil {
+		return err
 	}
-	return err
+	// Round(0) selects the wall clock, because the monotonic clock stops while a laptop sleeps.
+	for time.Since(p.To.Round(0)) > time.Minute {
+		p.From = p.To
+		p.To = time.Now()
+		if err := demo.Write(ctx, d.bucket, demoTenant, p, nil); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // serve runs Varve and a receiver of its alerts. It never returns nil, so the end of Varve ends the demo.
@@ -157,6 +166,7 @@ func (d *demoRun) serve(ctx context.Context) error {
 		return err
 	}
 	defer log.Close()
+
 	args := []string{
 		"--storage.path=" + d.dir, "--web.listen-address=" + d.Listen,
 		"--capacity.price=2.50", "--capacity.energy-price=0.12",
@@ -168,6 +178,7 @@ func (d *demoRun) serve(ctx context.Context) error {
 		args = append(args, "--alertmanager.url=http://"+listener.Addr().String())
 	}
 	args = append(args, d.Args...)
+
 	cmd := exec.CommandContext(ctx, d.varve, args...)
 	cmd.Stderr = log
 	if err := cmd.Start(); err != nil {
@@ -175,7 +186,8 @@ func (d *demoRun) serve(ctx context.Context) error {
 	}
 	_ = cmd.Wait() // The state says how it ended.
 	text, _ := os.ReadFile(log.Name())
-	return fmt.Errorf("varve has stopped (%s); its log ends with:\n%s", cmd.ProcessState, text[max(0, len(text)-2000):])
+	logTail := text[max(0, len(text)-2000):]
+	return fmt.Errorf("varve has stopped (%s); its log ends with:\n%s", cmd.ProcessState, logTail)
 }
 
 // awaitReady returns false if ctx is canceled first.
@@ -195,7 +207,10 @@ func (d *demoRun) sendLive(ctx context.Context) error {
 	}
 	l := &load{
 		cmd:   &loadCommand{URL: d.url + "/api/v1/write", Concurrency: 1, SamplesPerSend: 2000},
-		fleet: f, from: d.Start.UnixMilli(), to: math.MaxInt64, quiet: true,
+		fleet: f,
+		from:  d.Start.UnixMilli(),
+		to:    math.MaxInt64,
+		quiet: true,
 	}
 	if err := l.connect(); err != nil {
 		return err
@@ -229,10 +244,12 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 	return nil
 }
 
+// recordWithProgress is model.Record, and shows how far into the period the stored results have advanced.
 func (d *demoRun) recordWithProgress(ctx context.Context, p demo.Period, in storage.Queryable, store demo.Store) error {
 	progress := cliutil.NewProgress(d.out, time.Now)
 	defer progress.End()
-	done, total := int64(0), p.To.Sub(p.From).Milliseconds()
+	done := int64(0)
+	total := p.To.Sub(p.From).Milliseconds()
 	return model.Record(ctx, p, in, func(ctx context.Context, m promql.Matrix) error {
 		if len(m) > 0 && len(m[0].Floats) > 0 {
 			done = max(done, m[0].Floats[0].T-p.From.UnixMilli())

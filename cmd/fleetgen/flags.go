@@ -45,13 +45,34 @@ type fleetFlags struct {
 func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 	defaults := fleet.DefaultConfig()
 	cfg := fleet.Config{
-		Seed: f.Seed, Clusters: f.Clusters, Nodes: f.Nodes, GPUsPerNode: f.GPUs, NodesPerRack: f.NodesPerRack,
-		Convention: fleet.Convention(f.Convention), Exporter: fleet.Version(f.ExporterVersion),
-		Profile: fleet.Profile(f.Profile), ScrapeInterval: f.Interval, CollectInterval: f.Collect,
-		Inference: f.Inference, MIG: f.MIG, Video: defaults.Video, TimeSlicing: defaults.TimeSlicing, Liquid: defaults.Liquid,
-		Failures: f.Failures, Churn: f.Churn, Rollouts: f.Rollouts, Garbage: f.Garbage,
-		NoIdleJobs: f.NoIdleJobs, WastefulTeam: f.WastefulTeam, InfiniBand: f.InfiniBand, Kubelet: f.Kubernetes,
-		Cooling: !f.OnlyGPUs, Training: !f.OnlyGPUs, VLLM: !f.OnlyGPUs, TargetSeries: true, HostSeries: f.HostSeries,
+		Seed:            f.Seed,
+		Clusters:        f.Clusters,
+		Nodes:           f.Nodes,
+		GPUsPerNode:     f.GPUs,
+		NodesPerRack:    f.NodesPerRack,
+		Convention:      fleet.Convention(f.Convention),
+		Exporter:        fleet.Version(f.ExporterVersion),
+		Profile:         fleet.Profile(f.Profile),
+		ScrapeInterval:  f.Interval,
+		CollectInterval: f.Collect,
+		Inference:       f.Inference,
+		MIG:             f.MIG,
+		Video:           defaults.Video,
+		TimeSlicing:     defaults.TimeSlicing,
+		Liquid:          defaults.Liquid,
+		Failures:        f.Failures,
+		Churn:           f.Churn,
+		Rollouts:        f.Rollouts,
+		Garbage:         f.Garbage,
+		NoIdleJobs:      f.NoIdleJobs,
+		WastefulTeam:    f.WastefulTeam,
+		InfiniBand:      f.InfiniBand,
+		Kubelet:         f.Kubernetes,
+		Cooling:         !f.OnlyGPUs,
+		Training:        !f.OnlyGPUs,
+		VLLM:            !f.OnlyGPUs,
+		TargetSeries:    true,
+		HostSeries:      f.HostSeries,
 	}
 	for _, s := range f.Inject {
 		in, err := parseInjection(s, now)
@@ -59,7 +80,9 @@ func (f *fleetFlags) build(now time.Time) (*fleet.Fleet, error) {
 			return nil, fmt.Errorf("--inject=%s: %w", s, err)
 		}
 		cfg.Inject = append(cfg.Inject, in)
-		cfg.InfiniBand = cfg.InfiniBand || in.Kind == "port_flap"
+		if in.Kind == "port_flap" {
+			cfg.InfiniBand = true
+		}
 	}
 	return fleet.New(cfg)
 }
@@ -72,12 +95,14 @@ func parseInjection(s string, now time.Time) (in fleet.Injection, err error) {
 		return in, errors.New("want KIND[=XID]@START[/DURATION]:TARGET")
 	}
 	kind, xid, hasXID := strings.Cut(kind, "=")
-	in.Kind, in.Target = kind, rest[colon+1:]
+	in.Kind = kind
+	in.Target = rest[colon+1:]
 	if hasXID {
 		if in.XID, err = strconv.Atoi(xid); err != nil {
 			return in, fmt.Errorf("parse XID: %w", err)
 		}
 	}
+
 	start, duration, _ := strings.Cut(rest[:colon], "/")
 	at, err := cliutil.ParseTime(start, now, 0)
 	in.Start = time.UnixMilli(at)

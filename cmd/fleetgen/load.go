@@ -87,6 +87,7 @@ func (c *loadCommand) prepare(now time.Time) (*load, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	l := &load{cmd: c, fleet: f}
 	if l.from, err = cliutil.ParseTime(c.From, now, now.UnixMilli()); err != nil {
 		return nil, fmt.Errorf("--from: %w", err)
@@ -121,7 +122,9 @@ func (l *load) run(ctx context.Context) {
 	for i := range senders {
 		senders[i] = l.newSender(ctx, i)
 	}
-	// No sender starts a window before all have delivered the previous one.
+
+	// Sample time advances in windows of at most maxSkew, and no sender starts a window before all have delivered the
+	// previous one. Windows in the past follow each other at once. Those that reach the present are paced.
 	for to := l.from; ctx.Err() == nil; {
 		now := time.Now().UnixMilli()
 		to = min(to+maxSkew.Milliseconds(), l.to, now)

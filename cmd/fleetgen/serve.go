@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -29,20 +28,26 @@ func (c *serveCommand) Run(ctx context.Context, stdout io.Writer) error {
 		return err
 	}
 	host, _, err := net.SplitHostPort(c.Listen)
-	if err := cmp.Or(err, checkHost(host, c.AllowRemote)); err != nil {
+	if err != nil {
+		return fmt.Errorf("--listen: %w", err)
+	}
+	if err := checkHost(host, c.AllowRemote); err != nil {
 		return fmt.Errorf("--listen: %w", err)
 	}
 	ln, err := new(net.ListenConfig).Listen(ctx, "tcp", c.Listen)
 	if err != nil {
 		return fmt.Errorf("listen on %s: %w", c.Listen, err)
 	}
+
 	fmt.Fprintf(stdout, "serving %d targets at http://%s (/sd lists them)\n", len(f.Targets()), ln.Addr())
 	srv := &http.Server{Handler: newHandler(f, ln.Addr().String()), ReadHeaderTimeout: 10 * time.Second}
-	defer context.AfterFunc(ctx, func() { srv.Close() })()
-	if err := srv.Serve(ln); ctx.Err() == nil {
-		return err
+	stopWatching := context.AfterFunc(ctx, func() { srv.Close() })
+	defer stopWatching()
+	err = srv.Serve(ln)
+	if ctx.Err() != nil {
+		return nil
 	}
-	return nil
+	return err
 }
 
 // newHandler exposes each target at its own path. Service discovery lists them all under the given address.

@@ -44,19 +44,26 @@ Examples:
 }
 
 func (c *configCheckCmd) Run(e cli.Env) error {
-	subject, args := "configuration", append([]string{"serve"}, c.Args...)
-	if file := c.Args[0]; file == "" {
+	first := c.Args[0]
+	if first == "" {
 		return errors.New("file name is empty")
-	} else if file[0] != '-' {
-		subject, args[1] = file, "--config.file="+file
 	}
+	subject := "configuration"
+	args := append([]string{"serve"}, c.Args...)
+	startsWithFile := first[0] != '-'
+	if startsWithFile {
+		subject = first
+		args[1] = "--config.file=" + first
+	}
+
 	cmds, _, err := parse(args, e.Stdout, e.Stderr)
-	if err == nil {
-		err = cmds.Serve.validateComponents(e.Ctx, e.Stderr)
+	if err != nil {
+		return err
 	}
-	if err == nil {
-		_, err = fmt.Fprintln(e.Stdout, subject, "is valid")
+	if err := cmds.Serve.validateComponents(e.Ctx, e.Stderr); err != nil {
+		return err
 	}
+	_, err = fmt.Fprintln(e.Stdout, subject, "is valid")
 	return err
 }
 
@@ -75,6 +82,7 @@ func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) e
 	if f.compacts() {
 		errs = append(errs, f.compactorConfig().Validate())
 	}
+
 	check := func(flag, value string, validate func(string) error) {
 		if value == "" {
 			return
@@ -90,24 +98,26 @@ func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) e
 	if f.clustered() {
 		check("grpc.listen-address", f.GRPC.ListenAddress, validateAddress)
 		check("gossip.listen-address", f.Gossip.ListenAddress, validateAddress)
-		errs = append(errs, new(f.clusterConfig(nil)).Validate())
+		clusterCfg := f.clusterConfig(nil)
+		errs = append(errs, clusterCfg.Validate())
 	}
 	return errors.Join(errs...)
 }
 
 func validateCredentialsFile(path string) error {
 	content, err := os.ReadFile(path)
-	if err == nil {
-		err = auth.ValidateCredentials(content)
+	if err != nil {
+		return err
 	}
-	return err
+	return auth.ValidateCredentials(content)
 }
 
 func validateAddress(address string) error {
 	_, port, err := net.SplitHostPort(address)
-	if err == nil {
-		_, err = net.LookupPort("tcp", port)
+	if err != nil {
+		return err
 	}
+	_, err = net.LookupPort("tcp", port)
 	return err
 }
 
@@ -119,7 +129,8 @@ func (f *serveCmd) compacts() bool {
 func (f *serveCmd) logger(w io.Writer) *slog.Logger {
 	var level slog.Level
 	_ = level.UnmarshalText([]byte(f.Log.Level)) // Cannot fail: the flag accepts only valid levels.
-	w, options := secret.Writer(w), &slog.HandlerOptions{Level: level}
+	w = secret.Writer(w)
+	options := &slog.HandlerOptions{Level: level}
 	if f.Log.Format == "json" {
 		return slog.New(slog.NewJSONHandler(w, options))
 	}
@@ -146,7 +157,8 @@ func (f *serveCmd) grpcTLS(log *slog.Logger) transport.TLS {
 
 func (f *serveCmd) slotKeys() slots.Keys {
 	k := slots.DefaultKeys()
-	k.Cluster, k.Node = f.Slots.ClusterLabels, f.Slots.NodeLabels
+	k.Cluster = f.Slots.ClusterLabels
+	k.Node = f.Slots.NodeLabels
 	return k
 }
 
@@ -186,7 +198,8 @@ func (f *serveCmd) ingesterConfig() ingester.Config {
 	}
 	c.OutOfOrderTimeWindow = f.Ingester.OutOfOrderTimeWindow
 	// Resent samples and rules that catch up are checked for conflicts against local data, so some must be kept.
-	c.LocalRetention = max(f.Ingester.LocalRetention, min(c.OutOfOrderTimeWindow, 2*time.Hour)+c.BlockDuration)
+	minLocalRetention := min(c.OutOfOrderTimeWindow, 2*time.Hour) + c.BlockDuration
+	c.LocalRetention = max(f.Ingester.LocalRetention, minLocalRetention)
 	c.MaintenanceInterval = f.Ingester.MaintenanceInterval
 	c.VisibleAfter = f.Ingester.VisibleAfter
 	c.IdleTimeout = f.Ingester.IdleTimeout
@@ -232,14 +245,18 @@ func defaultCompactorConcurrency(roles gossip.Role, cpus int, memoryLimit int64)
 func (f *serveCmd) distributorConfig() distributor.Config {
 	c := distributor.DefaultConfig()
 	c.MaxBodyBytes = int(f.Write.MaxBody)
-	c.MaxRequestBytes = int(f.Write.MaxDecoded) * (c.MaxRequestBytes / c.MaxDecodedBytes)
+	// The memory of a request has no flag. It keeps its default ratio to the size of the decoded body.
+	memoryPerDecodedByte := c.MaxRequestBytes / c.MaxDecodedBytes
+	c.MaxRequestBytes = int(f.Write.MaxDecoded) * memoryPerDecodedByte
 	c.MaxDecodedBytes = int(f.Write.MaxDecoded)
 	c.MaxInflightBytes = int64(f.Write.MaxInflightBytes)
 	c.ClampRequestLimits()
+
 	c.CacheBytes = f.memory.labelCache
 	if f.clustered() {
 		c.CacheBytes -= c.CacheBytes / 3 // Reserved for the replicator: 40 bytes per cache entry of 80 or more.
 	}
+
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.LateAfter = f.Rules.QueryOffset
 	c.ClusterLabels = withCustom(f.Slots.ClusterLabels, gpu.DefaultConfig().ClusterLabels)
@@ -270,7 +287,8 @@ func (f *serveCmd) querierConfig() querier.Config {
 	if f.ReadOnly {
 		c.IngesterRetention = 0
 	}
-	c.ReplicaLabels, c.TenantReplicaLabels = cli.SplitList(f.ReplicaLabels...), map[string][]string{}
+	c.ReplicaLabels = cli.SplitList(f.ReplicaLabels...)
+	c.TenantReplicaLabels = map[string][]string{}
 	for tenant := range f.TenantReplicaLabels {
 		c.TenantReplicaLabels[tenant] = f.ReplicaLabelsOf(tenant)
 	}
@@ -280,7 +298,8 @@ func (f *serveCmd) querierConfig() querier.Config {
 func (f *serveCmd) bucketStoreConfig() store.Config {
 	c := store.DefaultConfig()
 	c.SyncInterval = f.BucketStore.SyncInterval
-	c.MetadataCacheBytes, c.PageCacheBytes = f.memory.metadataCache, f.memory.pageCache
+	c.MetadataCacheBytes = f.memory.metadataCache
+	c.PageCacheBytes = f.memory.pageCache
 	// Ingesters assume that queriers see an uploaded block after VisibleAfter, so older block lists must not be used.
 	c.MaxSnapshotAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
 	return c

@@ -56,6 +56,7 @@ func readConfigFile(path string) (*configFile, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read config file: %w", err)
 	}
+
 	var doc, extra yaml.Node
 	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	switch err := decoder.Decode(&doc); {
@@ -70,6 +71,7 @@ func readConfigFile(path string) (*configFile, error) {
 	if err := c.flatten("", doc.Content[0]); err != nil {
 		return nil, err
 	}
+
 	dropComments(&doc)
 	text, err = yaml.Marshal(&doc)
 	c.text = string(text)
@@ -85,6 +87,7 @@ func dropComments(n *yaml.Node) {
 	}
 }
 
+// flatten records the values below n under their flag names. key is the dotted path to n, and empty for the root.
 func (c *configFile) flatten(key string, n *yaml.Node) error {
 	if len(key) > 256 { // Longer than any flag, and the only bound on a recursive anchor.
 		return c.errorf(n.Line, "keys are nested too deeply")
@@ -92,11 +95,13 @@ func (c *configFile) flatten(key string, n *yaml.Node) error {
 	switch n.Kind {
 	case yaml.MappingNode:
 		for i := 0; i < len(n.Content); i += 2 {
+			name, value := n.Content[i], n.Content[i+1]
 			// A missing space, as in {key:value}, makes the value part of the key, which errors would then quote.
-			if strings.ContainsAny(n.Content[i].Value, ":= ") {
-				return c.errorf(n.Content[i].Line, "keys must not contain colons, equals signs or spaces")
+			if strings.ContainsAny(name.Value, ":= ") {
+				return c.errorf(name.Line, "keys must not contain colons, equals signs or spaces")
 			}
-			if err := c.flatten(strings.TrimPrefix(key+"."+n.Content[i].Value, "."), n.Content[i+1]); err != nil {
+			childKey := strings.TrimPrefix(key+"."+name.Value, ".")
+			if err := c.flatten(childKey, value); err != nil {
 				return err
 			}
 		}
@@ -156,8 +161,11 @@ func (c *configFile) Resolve(_ *kong.Context, _ *kong.Path, flag *kong.Flag) (an
 
 // annotate prefixes err with the file name and line number if err is about a flag that the file sets.
 func (c *configFile) annotate(err error) error {
+	if err == nil {
+		return nil
+	}
 	for key, v := range c.values {
-		if err != nil && v.used && strings.HasPrefix(err.Error(), "--"+key+":") {
+		if v.used && strings.HasPrefix(err.Error(), "--"+key+":") {
 			return c.errorf(v.line, "%w", err)
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"net/http"
 	"path"
-	"slices"
 	"time"
 
 	"github.com/varvedb/varve/pkg/auth"
@@ -18,25 +17,34 @@ const refreshTimeout = 250 * time.Millisecond
 // closeToDeleted makes the routes reject deleted tenants, unless they manage the deletion. That takes a credential for
 // all tenants, so that a tenant cannot reverse its own offboarding. The distributor checks writes itself.
 func (s *server) closeToDeleted(routes []route) []route {
+	if s.bucketStore == nil {
+		return routes
+	}
 	for i, route := range routes {
-		name := path.Base(route.pattern)
-		if route.policy.Scope == auth.Write || s.bucketStore == nil || name == "log" || name == "tenant" {
+		endpoint := path.Base(route.pattern)
+		showsDeletion := endpoint == "log" || endpoint == "tenant" // admin/log and status/tenant.
+		if route.policy.Scope == auth.Write || showsDeletion {
 			continue
 		}
-		manages := slices.Contains([]string{"undo", "erase", "delete_tenant"}, name)
-		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			exempt := manages && auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
-			if route.policy.IsAdministrative(r) {
-				s.readCatalogs(r.Context())
-			}
-			if err := s.checkNotDeleted(r.Context()); err != nil && !exempt {
-				auth.WriteError(w, http.StatusGone, "not_found", err.Error())
-				return
-			}
-			route.handler.ServeHTTP(w, r)
-		})
+		managesDeletion := endpoint == "undo" || endpoint == "erase" || endpoint == "delete_tenant"
+		routes[i].handler = s.rejectDeleted(route, managesDeletion)
 	}
 	return routes
+}
+
+// rejectDeleted wraps the handler of one route for closeToDeleted.
+func (s *server) rejectDeleted(route route, managesDeletion bool) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		exempt := managesDeletion && auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
+		if route.policy.IsAdministrative(r) {
+			s.readCatalogs(r.Context())
+		}
+		if err := s.checkNotDeleted(r.Context()); err != nil && !exempt {
+			auth.WriteError(w, http.StatusGone, "not_found", err.Error())
+			return
+		}
+		route.handler.ServeHTTP(w, r)
+	}
 }
 
 // readCatalogs brings the catalogs of a request's tenants up to date. A commit checks for a deletion itself (see
@@ -53,8 +61,10 @@ func (s *server) checkNotDeleted(ctx context.Context) error {
 	refreshCtx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
 	for _, name := range tenant.AllFromContext(ctx) {
-		_, _ = s.bucketStore.View(refreshCtx, name) // It reads the catalog if that is due.
-		v, _ := s.catalog.Recheck(ctx, name)        // Unlike a write, a request that is wrongly rejected loses nothing.
+		// View is called only because it reads the catalog if that is due.
+		_, _ = s.bucketStore.View(refreshCtx, name)
+		// A deletion counts even if it cannot be confirmed: unlike a write, a wrongly rejected request loses nothing.
+		v, _ := s.catalog.Recheck(ctx, name)
 		if err := v.CheckOpen(name); err != nil {
 			return err
 		}

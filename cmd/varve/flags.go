@@ -182,16 +182,15 @@ type capacityFlags struct {
 func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
 	c := f.Capacity
 	prices, err := capacity.ParsePrices(c.Price)
+	if err != nil {
+		return capacity.Settings{}, err
+	}
 	s := capacity.Settings{
 		Timezone: c.Timezone, Prices: prices, EnergyPrice: c.EnergyPrice, Currency: c.Currency, Operator: c.Operator,
 	}
-	if err == nil {
-		_, err = capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now())
-	}
-	if err != nil {
-		return s, fmt.Errorf("invalid --capacity flag: %w", err)
-	}
-	return s, nil
+	// Validate the settings by parsing a request that uses them.
+	_, err = capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now())
+	return s, err
 }
 
 // complete validates the parsed flags and fills in the values that are derived from them.
@@ -212,6 +211,7 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 			return err
 		}
 	}
+
 	if err := f.validateBacklogWindow(); err != nil {
 		return err
 	}
@@ -219,7 +219,7 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 		return err
 	}
 	if f.capacity, err = f.capacitySettings(); err != nil {
-		return err
+		return fmt.Errorf("invalid --capacity flag: %w", err)
 	}
 	defaults := f.defaultLimits()
 	if err := defaults.Validate(); err != nil {
@@ -228,27 +228,40 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 	if f.limits, err = f.ReadLimits(defaults, &f.DedupFlags); err != nil {
 		return err
 	}
+	if err := f.completeMemory(); err != nil {
+		return err
+	}
+
+	f.configYAML = secret.Scrub(file.text)
+	f.flagValues = map[string]string{}
+	for _, flag := range flags {
+		f.flagValues[flag.Name] = secret.Scrub(fmt.Sprint(flag.Target.Interface()))
+	}
+	return nil
+}
+
+// completeMemory divides --memory.limit, and fills in and validates the flags that default to a share of it.
+func (f *serveCmd) completeMemory() error {
 	if f.MemoryLimit == 0 {
 		f.MemoryLimit = units.Base2Bytes(defaultMemoryLimit())
 	} else if f.MemoryLimit < minMemoryLimit {
 		return fmt.Errorf("--memory.limit: must be at least %s, got %s", minMemoryLimit, f.MemoryLimit)
 	}
 	f.memory = divideMemory(int64(f.MemoryLimit), f.roles)
-	f.Query.CacheSize = cmp.Or(f.Query.CacheSize, new(units.Base2Bytes(f.memory.resultsCache)))
+
+	if f.Query.CacheSize == nil { // The flag is a pointer, because 0 disables the cache.
+		f.Query.CacheSize = new(units.Base2Bytes(f.memory.resultsCache))
+	}
 	if size := *f.Query.CacheSize; size < 0 || size > f.MemoryLimit/4 {
 		return fmt.Errorf("--query.cache-size: must be between 0 and %s, a quarter of --memory.limit, got %s",
 			f.MemoryLimit/4, size)
 	}
 	f.memory.resultsCache = int64(*f.Query.CacheSize)
+
 	f.Query.MaxMemory = cmp.Or(f.Query.MaxMemory, units.Base2Bytes(f.memory.queries/2))
 	if f.Query.MaxMemory < 0 || int64(f.Query.MaxMemory) > f.memory.queries {
 		return fmt.Errorf("--query.max-memory: must be positive and at most %s, the queries' share of --memory.limit, got %s",
 			units.Base2Bytes(f.memory.queries), f.Query.MaxMemory)
-	}
-
-	f.configYAML, f.flagValues = secret.Scrub(file.text), map[string]string{}
-	for _, flag := range flags {
-		f.flagValues[flag.Name] = secret.Scrub(fmt.Sprint(flag.Target.Interface()))
 	}
 	return nil
 }
@@ -256,7 +269,8 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 // validateBacklogWindow rejects flags that let a backlog reach a day whose deduplication is final. The compactor could
 // no longer tell another writer's series from a replica there, and would keep only one of them.
 func (f *serveCmd) validateBacklogWindow() error {
-	window, retention := f.Ingester.OutOfOrderTimeWindow, f.Compactor.HAReplicaRetention
+	window := f.Ingester.OutOfOrderTimeWindow
+	retention := f.Compactor.HAReplicaRetention
 	if retention < 0 || window-f.UndoWindow <= retention { // The compactor reports a negative retention.
 		return nil
 	}
@@ -264,12 +278,14 @@ func (f *serveCmd) validateBacklogWindow() error {
 		"plus --undo.window (%s), or deduplication could discard a backlog", window, retention, f.UndoWindow)
 }
 
+// completeCluster validates the flags that only a cluster member uses, and fills in their defaults.
 func (f *serveCmd) completeCluster() error {
 	if f.Cluster.SecretFile != "" {
 		text, err := os.ReadFile(f.Cluster.SecretFile)
-		if err == nil {
-			f.clusterSecret, err = transport.ParseSecret(text)
+		if err != nil {
+			return fmt.Errorf("--cluster.secret-file: %w", err)
 		}
+		f.clusterSecret, err = transport.ParseSecret(text)
 		if err != nil {
 			return fmt.Errorf("--cluster.secret-file: %w", err)
 		}
@@ -277,6 +293,7 @@ func (f *serveCmd) completeCluster() error {
 	if err := f.grpcTLS(nil).Validate(); err != nil {
 		return fmt.Errorf("--grpc.tls: %w", err)
 	}
+
 	keys := f.slotKeys()
 	if err := keys.Validate(); err != nil {
 		return fmt.Errorf("--slots.cluster-labels, --slots.node-labels: %w", err)
@@ -287,12 +304,14 @@ func (f *serveCmd) completeCluster() error {
 	if limit := units.Base2Bytes(transport.MaxMessage / 4 * 3); f.Write.MaxDecoded > limit {
 		return fmt.Errorf("--write.max-decoded: must be at most %s in a cluster, got %s", limit, f.Write.MaxDecoded)
 	}
+
 	hostname, err := os.Hostname()
 	if err != nil && (f.Node.Name == "" || f.Node.Host == "") {
 		return fmt.Errorf("get hostname (set --node.name and --node.host instead): %w", err)
 	}
 	f.hostDefaulted = f.Node.Host == ""
-	f.Node.Name, f.Node.Host = cmp.Or(f.Node.Name, hostname), cmp.Or(f.Node.Host, hostname)
+	f.Node.Name = cmp.Or(f.Node.Name, hostname)
+	f.Node.Host = cmp.Or(f.Node.Host, hostname)
 	f.Gossip.ListenAddress = cmp.Or(f.Gossip.ListenAddress, ":9435")
 	return nil
 }
@@ -301,5 +320,8 @@ func (f *serveCmd) allRoles() bool { return len(f.Target) == 1 && f.Target[0] ==
 
 // clustered reports whether the process is a cluster member rather than a standalone store.
 func (f *serveCmd) clustered() bool {
-	return !f.ReadOnly && (!f.allRoles() || f.Gossip.ListenAddress != "" || len(f.Cluster.Join) > 0)
+	if f.ReadOnly {
+		return false
+	}
+	return !f.allRoles() || f.Gossip.ListenAddress != "" || len(f.Cluster.Join) > 0
 }

@@ -30,7 +30,8 @@ func (f *serveCmd) authConfig() (auth.Config, error) {
 				`set --auth.credentials-file (see "varve token create --help"), or, if a gateway or firewall keeps others `+
 				"out, set --auth.anonymous-scopes=read,write,metrics", f.Web.ListenAddress)
 		}
-		c.AnonymousScopes, c.LocalOnly = auth.AllScopes(), true
+		c.AnonymousScopes = auth.AllScopes()
+		c.LocalOnly = true
 	}
 	return c, nil
 }
@@ -82,13 +83,15 @@ func (s *server) listen() error {
 	if s.links, err = s.flags.webLinks(); err != nil {
 		return err
 	}
-	cfg.Logger, cfg.Registerer = s.log.With("component", "audit"), s.registry
+	cfg.Logger = s.log.With("component", "audit")
+	cfg.Registerer = s.registry
 	if s.guard, err = auth.NewGuard(cfg); err != nil {
 		return err
 	}
 	if err := s.reloader.watch("credentials", s.flags.Auth.CredentialsFile, s.guard.Load); err != nil {
 		return err
 	}
+
 	tlsConfig, err := s.flags.webTLS(s.log.With("component", "http"))
 	if err != nil {
 		return err
@@ -136,7 +139,9 @@ type httpErrorLog struct {
 
 func (l *httpErrorLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
-	if _, rest, _ := strings.Cut(text, ": "); strings.HasPrefix(rest, "panic serving") {
+	// A panic is logged as "http: panic serving ...". Later in a line, the same words may come from a client.
+	_, message, _ := strings.Cut(text, ": ")
+	if strings.HasPrefix(message, "panic serving") {
 		l.log.Error(text)
 	} else if l.limiter.Allow(text, time.Now()) {
 		l.log.Warn(transport.TruncateLog(text))

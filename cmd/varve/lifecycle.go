@@ -21,10 +21,11 @@ func (s *server) run(ctx context.Context) error {
 	s.log.Info("listening", "http", s.flags.webScheme()+"://"+s.listener.Addr().String(), "data", s.flags.StoragePath,
 		"bucket", s.bucket.Name(), "version", versionText())
 
+	// Background work has its own context, so that it goes on while the process drains.
 	backgroundCtx, stopBackground := context.WithCancel(context.Background())
 	if s.distributor != nil {
-		s.background.Go(func() error { s.distributor.Run(backgroundCtx); return nil })
-		s.background.Go(func() error { s.reportLateSamples(backgroundCtx); return nil })
+		s.goBackground(func() { s.distributor.Run(backgroundCtx) })
+		s.goBackground(func() { s.reportLateSamples(backgroundCtx) })
 	}
 	var left <-chan struct{}
 	if s.cluster != nil {
@@ -34,25 +35,8 @@ func (s *server) run(ctx context.Context) error {
 	err := s.start(ctx)
 	if err == nil {
 		s.log.Info("started")
-		if s.standalone != nil {
-			s.background.Go(func() error { s.standalone.Run(backgroundCtx, s.ingester.NextWatermark); return nil })
-		}
-		if s.compactor != nil {
-			s.background.Go(func() error { return s.compactor.Run(backgroundCtx) })
-		}
-		if s.flags.roles.Has(gossip.Ruler) {
-			s.background.Go(func() error { s.ruler.Run(backgroundCtx); return nil })
-		}
-		select {
-		case <-ctx.Done():
-			s.log.Info("shutting down")
-			s.drain()
-		case <-left:
-			s.log.Info("left the cluster, shutting down")
-			s.drain()
-		case err = <-serveErr:
-			err = fmt.Errorf("serve HTTP: %w", err)
-		}
+		s.startPeriodicWork(backgroundCtx)
+		err = s.awaitShutdown(ctx, left, serveErr)
 	} else if ctx.Err() != nil {
 		err = nil // Interrupted during startup.
 	}
@@ -64,6 +48,41 @@ func (s *server) run(ctx context.Context) error {
 		err = errors.Join(s.cluster.Err(), err)
 	}
 	return err
+}
+
+// goBackground runs f in a goroutine that stop waits for.
+func (s *server) goBackground(f func()) {
+	s.background.Go(func() error {
+		f()
+		return nil
+	})
+}
+
+// startPeriodicWork starts the loops that run only once start has succeeded.
+func (s *server) startPeriodicWork(ctx context.Context) {
+	if s.standalone != nil {
+		s.goBackground(func() { s.standalone.Run(ctx, s.ingester.NextWatermark) })
+	}
+	if s.compactor != nil {
+		s.background.Go(func() error { return s.compactor.Run(ctx) })
+	}
+	if s.flags.roles.Has(gossip.Ruler) {
+		s.goBackground(func() { s.ruler.Run(ctx) })
+	}
+}
+
+// awaitShutdown waits for a reason to shut down. It then drains the process, unless the HTTP server has failed.
+func (s *server) awaitShutdown(ctx context.Context, left <-chan struct{}, serveErr <-chan error) error {
+	select {
+	case <-ctx.Done():
+		s.log.Info("shutting down")
+	case <-left:
+		s.log.Info("left the cluster, shutting down")
+	case err := <-serveErr:
+		return fmt.Errorf("serve HTTP: %w", err)
+	}
+	s.drain()
+	return nil
 }
 
 // start starts the stateful components. Gossip starts before the WAL replay, so that peers wait for this ingester
@@ -85,6 +104,9 @@ func (s *server) start(ctx context.Context) error {
 	} else if err := s.standalone.MarkDisk(); err != nil {
 		return err
 	}
+
+	// The probe runs beside the WAL replay, so that a bucket outage does not delay it. Only a data directory that may be
+	// a copy of another waits, because it must accept no samples before it is admitted.
 	s.probing.Go(func() error {
 		err := s.probe.run(ctx, s.cluster)
 		if err != nil {
@@ -97,14 +119,16 @@ func (s *server) start(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if s.distributor != nil {
-		s.background.Go(func() error { s.loadTombstones(ctx); return nil })
+		s.goBackground(func() { s.loadTombstones(ctx) })
 	}
 	if s.ingester != nil {
 		if err := s.ingester.Start(ctx); err != nil {
 			return err
 		}
 	}
+
 	if s.cluster != nil {
 		return s.activate(ctx)
 	}
@@ -143,6 +167,7 @@ func (s *server) activate(ctx context.Context) error {
 	if err := s.probe.await(ctx); err != nil {
 		return err
 	}
+	// If a single process used the bucket before, its samples have no replicas, and must be dealt with first.
 	guard := s.probe.guard
 	if s.ingester != nil && (guard.Holds() || cluster.WasStandalone(s.flags.StoragePath)) {
 		if err := s.cluster.SucceedStandalone(ctx, guard.Release); err != nil {
@@ -187,8 +212,11 @@ func (s *server) ready() error {
 // readyForNext returns the reason why a rolling restart must not proceed to the next member, or nil. It is stricter
 // than ready: it also fails while the ingester is recovering from data loss or rejecting writes.
 func (s *server) readyForNext() error {
-	if err := s.ready(); err != nil || s.cluster == nil {
+	if err := s.ready(); err != nil {
 		return err
+	}
+	if s.cluster == nil {
+		return nil
 	}
 	return s.cluster.ReadyForNext()
 }
@@ -217,7 +245,7 @@ func (s *server) stop() error {
 	}{
 		{"http", true, s.stopHTTP},
 		{"background", true, s.background.Wait},
-		{"distributor", s.distributor != nil, func() error { s.distributor.ReportLate(context.Background()); return nil }},
+		{"distributor", s.distributor != nil, s.stopDistributor},
 		{"cluster", s.cluster != nil, s.stopCluster},
 		{"bucket-store", s.bucketStore != nil, s.bucketStore.Close},
 		{"range-cache", s.rangeCache != nil, s.rangeCache.Close},
@@ -259,6 +287,12 @@ func (s *server) stopHTTP() error {
 		return s.http.Close()
 	}
 	return err
+}
+
+// stopDistributor reports the late samples that have arrived since the last periodic report.
+func (s *server) stopDistributor() error {
+	s.distributor.ReportLate(context.Background())
+	return nil
 }
 
 // stopCluster waits for in-flight replication and then stops gossip and gRPC.

@@ -36,10 +36,11 @@ func (s *server) initLimits() error {
 		defaults := f.defaultLimits()
 		defaults.Retention = f.Retention
 		l, err := cli.ParseLimits(content, defaults, f.aliases, &f.DedupFlags)
-		if err == nil {
-			s.currentLimits.Store(l)
+		if err != nil {
+			return err
 		}
-		return err
+		s.currentLimits.Store(l)
+		return nil
 	})
 }
 

@@ -61,14 +61,19 @@ func run(e cli.Env, args []string) error {
 	if done, err := completeCommandLine(e.Stdout); done || err != nil {
 		return err
 	}
-	_, parsed, err := parse(args, e.Stdout, e.Stderr)
-	if err == nil {
-		err = parsed.Run(e)
-	}
+	err := parseAndRun(e, args)
 	if errors.Is(err, errExit) {
 		return nil
 	}
 	return secret.NewRedactor(nil).Redact(err)
+}
+
+func parseAndRun(e cli.Env, args []string) error {
+	_, parsed, err := parse(args, e.Stdout, e.Stderr)
+	if err != nil {
+		return err
+	}
+	return parsed.Run(e)
 }
 
 // errExit is returned by parse after it has handled --help or --version.
@@ -76,21 +81,26 @@ var errExit = errors.New("exit requested")
 
 // parse parses a command line together with the configuration file that it names, and validates the server's flags.
 func parse(args []string, stdout, stderr io.Writer) (*commands, *kong.Context, error) {
-	var c commands
-	exited := false
-	options := []kong.Option{kong.Writers(stdout, stderr), kong.Exit(func(int) { exited = true })}
 	file, err := readConfigFile(configFileArg(args))
 	if err != nil {
 		return nil, nil, err
 	}
-	parsed, err := newParser(&c, append(options, kong.Resolvers(file))...).Parse(args)
+
+	var c commands
+	exited := false // Kong would otherwise end the process after --help or --version.
+	parser := newParser(&c, kong.Writers(stdout, stderr), kong.Exit(func(int) { exited = true }), kong.Resolvers(file))
+	parsed, err := parser.Parse(args)
 	if exited {
 		return nil, nil, errExit
 	}
 	if parseErr, ok := errors.AsType[*kong.ParseError](err); ok {
 		err = withSuggestion(parseErr)
 	}
-	if err == nil && parsed.Command() == "serve" {
+	if err != nil {
+		return &c, parsed, file.annotate(err)
+	}
+
+	if parsed.Command() == "serve" {
 		err = c.Serve.complete(parsed.Flags(), file)
 	}
 	return &c, parsed, file.annotate(err)

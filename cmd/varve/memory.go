@@ -35,10 +35,14 @@ func defaultMemoryLimit() int64 {
 // memoryUsage returns the bytes that the runtime counts toward its memory limit, and that limit.
 func memoryUsage() (used, limit int64) {
 	samples := []metrics.Sample{
-		{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}, {Name: "/gc/gomemlimit:bytes"},
+		{Name: "/memory/classes/total:bytes"},
+		{Name: "/memory/classes/heap/released:bytes"},
+		{Name: "/gc/gomemlimit:bytes"},
 	}
 	metrics.Read(samples)
-	return int64(samples[0].Value.Uint64() - samples[1].Value.Uint64()), int64(samples[2].Value.Uint64())
+	total := samples[0].Value.Uint64()
+	released := samples[1].Value.Uint64()
+	return int64(total - released), int64(samples[2].Value.Uint64())
 }
 
 // memoryShares divides --memory.limit. All sizes are in bytes.
@@ -70,6 +74,8 @@ func divideMemory(limit int64, roles gossip.Role) memoryShares {
 	return shares
 }
 
+// The headroom is how far the heap may grow beyond its live data before a collection. GOGC sets it in percent.
+//
 // By default, Go lets the heap double between collections. Varve's heap is mostly long-lived head series, and appending
 // to an existing series does not allocate, so collections are rare at any GOGC. A smaller headroom therefore saves
 // gigabytes of memory at little CPU cost. Queries do allocate, so the headroom grows back to Go's default while they
@@ -100,8 +106,11 @@ type gcPlan struct {
 	startAfter uint64 // The allocated bytes after which Varve starts the collection. With 0, only the runtime does.
 }
 
-// planGC takes the size of the live heap and how much other and routine queries have reserved since the previous
-// collection, all in bytes.
+// planGC takes the size of the live heap, and what queries have reserved since the previous collection: routine for
+// those of the GPU model, and queried for all others. All sizes are in bytes.
+//
+// For example, a heap of 512 MiB gets GOGC=16 if there are only writes. If queries have reserved 16 MiB, it gets a
+// headroom of 16 times as much, which is GOGC=50.
 func planGC(live, queried, routine uint64) gcPlan {
 	if live == 0 {
 		return gcPlan{percent: defaultGCPercent}
@@ -110,7 +119,7 @@ func planGC(live, queried, routine uint64) gcPlan {
 	forQueries := min(queried*queryHeadroom, max(maxHeadroom, live))
 	forRoutine := min(routine*queryHeadroom, live*routinePercent/100)
 	headroom := max(forWrites, forQueries, forRoutine)
-	percent := int((headroom*100 + live/2) / live)
+	percent := int((headroom*100 + live/2) / live) // Rounded to the nearest.
 	if live < largeHeap {
 		return gcPlan{percent: percent}
 	}
@@ -124,12 +133,13 @@ func tuneGC(ctx context.Context, queries *budget.Pool, ready func() error) {
 		return
 	}
 	current := defaultGCPercent
-	var reserved, reservedRoutinely int64
+	var reserved, reservedRoutinely int64 // The pool's running totals at the previous collection.
 	for ctx.Err() == nil {
 		queried := queries.Total() - reserved
 		reserved += queried
 		routine := queries.RoutineTotal() - reservedRoutinely
 		reservedRoutinely += routine
+
 		plan := gcPlan{percent: current}
 		if ready() == nil {
 			plan = planGC(readRuntimeMetric("/gc/heap/live:bytes"), uint64(queried), uint64(routine))

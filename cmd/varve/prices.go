@@ -33,9 +33,10 @@ func (s *server) reloadPrices() error {
 	if i < 0 {
 		return nil
 	}
-	err := r.load(r.files[i], r.files[i].state())
-	if err != nil {
+	file := r.files[i]
+	if err := r.load(file, file.state()); err != nil {
 		r.log.Error("failed to reload the prices", "err", err)
+		return err
 	}
-	return err
+	return nil
 }

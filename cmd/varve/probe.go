@@ -46,8 +46,10 @@ type bucketProbe struct {
 func (s *server) guardBucket(ctx context.Context) error {
 	f := s.flags
 	cfg := f.Installation()
-	cfg.Single, cfg.Ingester = !f.clustered(), f.roles.Has(gossip.Ingester)
-	cfg.Place, cfg.HeartbeatInterval = placeOf(f.StoragePath), f.Ingester.HeartbeatInterval
+	cfg.Single = !f.clustered()
+	cfg.Ingester = f.roles.Has(gossip.Ingester)
+	cfg.Place = placeOf(f.StoragePath)
+	cfg.HeartbeatInterval = f.Ingester.HeartbeatInterval
 	if cfg.Ingester && !cfg.Single {
 		cfg.Member = f.Node.Name
 	}
@@ -55,16 +57,20 @@ func (s *server) guardBucket(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	guard.CheckNoCluster, guard.OnOutdated = cluster.CheckNoIngesters, s.reportOutdatedDisk
+	guard.CheckNoCluster = cluster.CheckNoIngesters
+	guard.OnOutdated = s.reportOutdatedDisk
 	s.bucket.Bucket = guard.Gate()
+
 	s.probe = &bucketProbe{bucket: s.bucket, guard: guard, log: s.log}
 	s.probe.needsWrite = f.compacts() || f.roles.Has(gossip.Ruler)
-	s.probe.result.Store(new(error(
-		series.Errorf(series.Unavailable, "waiting for bucket %s to respond", s.bucket.Location))))
+	pending := series.Errorf(series.Unavailable, "waiting for bucket %s to respond", s.bucket.Location)
+	s.probe.result.Store(&pending)
 
 	ctx, cancel := context.WithTimeout(ctx, firstProbeTimeout)
 	defer cancel()
-	if err = guard.Admit(ctx, installation.Peers{}); errors.Is(err, installation.ErrRefused) {
+	// Only a refusal ends the process. After any other error, bucketProbe.run tries again.
+	err = guard.Admit(ctx, installation.Peers{})
+	if errors.Is(err, installation.ErrRefused) {
 		return err
 	}
 	s.probe.mayBeCopy = guard.MayBeCopy()
@@ -74,7 +80,8 @@ func (s *server) guardBucket(ctx context.Context) error {
 
 // placeOf describes where a directory is, such as "host-1:/var/lib/varve".
 func placeOf(dir string) string {
-	host, _ := os.Hostname() // Without either, a copy is noticed up to one heartbeat later.
+	// Without the hostname or the path, a copy of the directory is still noticed, but up to one heartbeat later.
+	host, _ := os.Hostname()
 	abs, _ := filepath.Abs(dir)
 	return host + ":" + abs
 }
@@ -91,7 +98,8 @@ func (s *server) reportOutdatedDisk(ctx context.Context, bkt objstore.Bucket) er
 // canceled. c is nil in a single process.
 func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 	lastLogged := ""
-	for start := time.Now(); ; {
+	start := time.Now()
+	for {
 		err := p.try(ctx, c)
 		if err == nil {
 			return p.guard.RunHeartbeat(ctx, p.log)
@@ -102,12 +110,16 @@ func (p *bucketProbe) run(ctx context.Context, c *cluster.Cluster) error {
 		if errors.Is(err, installation.ErrRefused) {
 			return err
 		}
-		pause, routine := probeInterval, false
+
+		pause := probeInterval
+		worthLogging := true
 		if isWaiting(err) {
+			// A short wait for another process is normal, so poll quickly and quietly at first.
 			waited := time.Since(start)
-			pause, routine = min(100*time.Millisecond+waited/20, probeInterval), waited < 5*time.Second
+			pause = min(100*time.Millisecond+waited/20, probeInterval)
+			worthLogging = waited >= 5*time.Second
 		}
-		if !routine && err.Error() != lastLogged {
+		if worthLogging && err.Error() != lastLogged {
 			lastLogged = err.Error()
 			p.log.Error("bucket probe failed, retrying", "err", err)
 		}
@@ -122,14 +134,15 @@ func isWaiting(err error) bool {
 	return errors.Is(err, installation.ErrWaiting) || errors.Is(err, installation.ErrMayBeCopy)
 }
 
+// try makes one attempt to be admitted and to probe the bucket, and stores the result for ready.
 func (p *bucketProbe) try(ctx context.Context, c *cluster.Cluster) (err error) {
 	defer func() { p.result.Store(&err) }()
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	switch err := p.admit(ctx, c); {
-	case errors.Is(err, installation.ErrRefused) || isWaiting(err):
-		return err
-	case err != nil:
+	if err := p.admit(ctx, c); err != nil {
+		if errors.Is(err, installation.ErrRefused) || isWaiting(err) {
+			return err
+		}
 		return suggestReadOnly(p.bucket.ProbeError("identify", err))
 	}
 	if !p.passedBefore {
@@ -166,7 +179,7 @@ func (p *bucketProbe) ready() error {
 	return *p.result.Load()
 }
 
-// await returns nil once ready does.
+// await blocks until ready succeeds or ctx is canceled.
 func (p *bucketProbe) await(ctx context.Context) error {
 	for p.ready() != nil {
 		if err := loop.Sleep(ctx, 20*time.Millisecond); err != nil {

@@ -38,11 +38,14 @@ func (s *server) protectBucket(ctx context.Context) error {
 		return err
 	}
 	tenants, err := bucket.List(ctx, s.bucket, block.RootPrefix+"/")
-	if err == nil && len(tenants) == 0 {
+	if err != nil {
+		return err
+	}
+	if len(tenants) == 0 {
 		return fmt.Errorf("--read-only: bucket %s has nothing under %s/; check --objstore.config-file",
 			cmp.Or(s.bucket.LocalDir, s.bucket.Location), block.RootPrefix)
 	}
-	return err
+	return nil
 }
 
 // refuseChanges wraps the handler of a route for --read-only.

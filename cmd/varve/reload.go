@@ -83,13 +83,20 @@ func (r *reloader) watchWith(name, path string, read func(string) ([]byte, error
 	return r.load(f, f.state())
 }
 
-func (r *reloader) load(f *watchedFile, state fileState) error {
-	f.polled, f.loaded = state, state
-	err := errors.New(state.err)
-	if state.err == "" {
-		err = f.apply([]byte(state.content))
+func (f *watchedFile) applyState(state fileState) error {
+	if state.err != "" {
+		return errors.New(state.err)
 	}
-	if f.failed = err != nil; f.failed {
+	return f.apply([]byte(state.content))
+}
+
+// load applies a state of the file and records the outcome. The caller must hold r.mu.
+func (r *reloader) load(f *watchedFile, state fileState) error {
+	f.polled = state
+	f.loaded = state
+	err := f.applyState(state)
+	f.failed = err != nil
+	if err != nil {
 		r.successful.WithLabelValues(f.name).Set(0)
 		return fmt.Errorf("load %s file %s: %w", f.name, f.path, err)
 	}
@@ -106,7 +113,10 @@ func (r *reloader) reload(force bool) (errs error) {
 	defer r.mu.Unlock()
 	for _, f := range r.files {
 		state := f.state()
-		if !force && (state == f.loaded || state != f.polled) {
+		changed := state != f.loaded
+		settled := state == f.polled
+		due := force || (changed && settled)
+		if !due {
 			f.polled = state
 			continue
 		}
@@ -126,7 +136,9 @@ func (r *reloader) status() (ok bool, last time.Time) {
 	defer r.mu.Unlock()
 	ok = true
 	for _, f := range r.files {
-		ok = ok && !f.failed
+		if f.failed {
+			ok = false
+		}
 		if f.appliedAt.After(last) {
 			last = f.appliedAt
 		}
@@ -155,7 +167,9 @@ func (r *reloader) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	if req.Method != http.MethodPost && req.Method != http.MethodPut {
 		w.Header().Set("Allow", "POST, PUT")
 		http.Error(w, "method not allowed, use POST", http.StatusMethodNotAllowed)
-	} else if err := r.reload(true); err != nil {
+		return
+	}
+	if err := r.reload(true); err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 	}
 }

@@ -30,6 +30,8 @@ func (s *server) routes() (routes []route) {
 		query = auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants, Matchers: true}
 		// The server's settings, of which readers see only those that affect their queries.
 		settings = auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants, Matchers: true, AdmitsServerAdmins: true}
+		// Reads that enforce label matchers on a single tenant.
+		queryOneTenant = auth.Policy{Scope: auth.Read, Matchers: true}
 		// Reads that reveal something about all series of a tenant.
 		readTenant  = auth.Policy{Scope: auth.Read}
 		write       = auth.Policy{Scope: auth.Write}
@@ -42,11 +44,12 @@ func (s *server) routes() (routes []route) {
 			h = refuseChanges(policy, h)
 		}
 		for _, pattern := range patterns {
-			routes = append(routes, route{pattern, policy, h})
+			routes = append(routes, route{pattern: pattern, policy: policy, handler: h})
 			// Mimir and Cortex serve the Prometheus API under /prometheus. The endpoints that manage the server are not
 			// mounted there, so that a proxy can expose the whole prefix.
-			if policy.Tenancy != auth.AllTenants || strings.HasPrefix(pattern, "/api/") {
-				routes = append(routes, route{"/prometheus" + pattern, policy, h})
+			managesServer := policy.Tenancy == auth.AllTenants && !strings.HasPrefix(pattern, "/api/")
+			if !managesServer {
+				routes = append(routes, route{pattern: "/prometheus" + pattern, policy: policy, handler: h})
 			}
 		}
 	}
@@ -62,6 +65,7 @@ func (s *server) routes() (routes []route) {
 	add(adminServer, pprof.Profile, "/debug/pprof/profile")
 	add(adminServer, pprof.Symbol, "/debug/pprof/symbol")
 	add(adminServer, pprof.Trace, "/debug/pprof/trace")
+
 	if s.cluster != nil {
 		mux := http.NewServeMux()
 		s.cluster.Register(mux, s.ready)
@@ -74,6 +78,7 @@ func (s *server) routes() (routes []route) {
 	if s.ingester != nil {
 		add(adminServer, s.serveFlush, "/ingester/flush")
 	}
+
 	writePaths := []string{"/api/v1/write", "/api/v1/push", "/otlp/v1/metrics", "/api/v1/otlp/v1/metrics"}
 	if s.flags.ReadOnly {
 		add(write, serveReadOnly, writePaths...)
@@ -84,6 +89,7 @@ func (s *server) routes() (routes []route) {
 		s.distributor.Register(mux)
 		add(write, mux.ServeHTTP, writePaths...)
 	}
+
 	if s.queryAPI != nil {
 		api := func(policy auth.Policy, paths ...string) {
 			for _, path := range paths {
@@ -94,14 +100,20 @@ func (s *server) routes() (routes []route) {
 		api(query, "query", "query_range", "query_exemplars", "explain", "series", "labels", "label/{name}/values",
 			"search/metric_names", "search/label_names", "search/label_values", "read", "metadata", "format_query",
 			"parse_query", "status/active_queries")
-		api(auth.Policy{Scope: auth.Read, Matchers: true}, "status/tsdb")
+		api(queryOneTenant, "status/tsdb")
+
 		reports := capacity.NewHandler(capacity.Options{
-			Settings: s.reportSettings.Load, Query: s.querier.Evaluate, Gaps: s.ruler.ModelGaps, Bucket: s.bucket,
-			Now: s.flags.now, Reload: s.reloadPrices,
+			Settings: s.reportSettings.Load,
+			Query:    s.querier.Evaluate,
+			Gaps:     s.ruler.ModelGaps,
+			Bucket:   s.bucket,
+			Now:      s.flags.now,
+			Reload:   s.reloadPrices,
 		})
-		add(auth.Policy{Scope: auth.Read, Matchers: true}, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath)
+		add(queryOneTenant, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath)
 		add(adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)
 		add(readTenant, reports.ServeHTTP, capacity.SuspectsPath) // A ranking of only some nodes would mislead.
+
 		api(readTenant, "status/tsdb/blocks")
 		add(readTenant, s.serveTenantStatus, "/api/v1/status/tenant")
 		api(info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications", "notifications/live",
@@ -114,6 +126,7 @@ func (s *server) routes() (routes []route) {
 		api(settings, "status/config", "status/flags")
 		api(metrics, "status/self_metrics")
 	}
+
 	if s.ruler != nil {
 		rules := s.ruler.Handler().ServeHTTP
 		alerts := auth.Policy{Scope: auth.Read, Instead: "query ALERTS and ALERTS_FOR_WORKLOAD"}
@@ -122,7 +135,7 @@ func (s *server) routes() (routes []route) {
 		add(info, rules, "/api/v1/alertmanagers")
 		add(readTenant, rules, "/api/v1/silences")
 		add(auth.Policy{Scope: auth.Silence}, rules, "/api/v1/silences/create", "/api/v1/silences/expire")
-		add(auth.Policy{Scope: auth.Read, Matchers: true}, rules, "/api/v1/rules/backtest")
+		add(queryOneTenant, rules, "/api/v1/rules/backtest")
 		add(adminTenant, rules, "/api/v1/rules/backfill") // It bypasses the limits of writes.
 		add(auth.Policy{Scope: auth.Rules}, rules,
 			"/config/v1/rules", "/config/v1/rules/{namespace}", "/config/v1/rules/{namespace}/{group}")

@@ -61,22 +61,29 @@ func (f *rulerFlags) validateRulesDir(dir string, warnings io.Writer) error {
 // rulerConfig returns the configuration of a ruler that listens on the given address.
 func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	c := ruler.Config{
-		Defaults: f.ruleDefaults(), Evaluates: f.roles.Has(gossip.Ruler),
-		EnableAdminAPI: f.Web.EnableAdminAPI,
-		MaxConcurrent:  f.Rules.MaxConcurrent, PollInterval: f.Rules.PollInterval,
-		AlertmanagerURLs: f.Alertmanager.URL, AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
-		ExternalURL: &url.URL{Scheme: f.webScheme(), Host: address}, DefaultTenant: f.Tenant.Default,
-		Dir:         filepath.Join(f.StoragePath, "ruler"),
-		MinFreeDisk: f.diskReserve(),
-		BlockRanges: block.Ranges(f.Ingester.BlockDuration.Milliseconds()),
-		Aliases:     alias.NewTable(f.aliases),
+		Defaults:                   f.ruleDefaults(),
+		Evaluates:                  f.roles.Has(gossip.Ruler),
+		EnableAdminAPI:             f.Web.EnableAdminAPI,
+		MaxConcurrent:              f.Rules.MaxConcurrent,
+		PollInterval:               f.Rules.PollInterval,
+		AlertmanagerURLs:           f.Alertmanager.URL,
+		AlertmanagerHTTPConfigFile: f.Alertmanager.HTTPConfigFile,
+		ExternalURL:                &url.URL{Scheme: f.webScheme(), Host: address},
+		DefaultTenant:              f.Tenant.Default,
+		Dir:                        filepath.Join(f.StoragePath, "ruler"),
+		MinFreeDisk:                f.diskReserve(),
+		BlockRanges:                block.Ranges(f.Ingester.BlockDuration.Milliseconds()),
+		Aliases:                    alias.NewTable(f.aliases),
 	}
 	if u := f.Web.ExternalURL; u != nil {
 		c.ExternalURL = &url.URL{Scheme: u.Scheme, Host: u.Host, Path: strings.TrimSuffix(u.Path, "/")}
 	}
+
 	model := gpu.DefaultConfig()
-	model.Defaults, model.Expiry = c.Defaults, f.GPU.Expiry
-	model.TeamLabels, model.RackLabels = cli.SplitList(f.GPU.TeamLabels...), cli.SplitList(f.GPU.RackLabels...)
+	model.Defaults = c.Defaults
+	model.Expiry = f.GPU.Expiry
+	model.TeamLabels = cli.SplitList(f.GPU.TeamLabels...)
+	model.RackLabels = cli.SplitList(f.GPU.RackLabels...)
 	model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
 	model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
@@ -90,21 +97,34 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 // withCustom puts the configured labels that are not among the defaults in front of them.
 func withCustom(configured, defaults []string) []string {
 	isDefault := func(name string) bool { return slices.Contains(defaults, name) }
-	return append(slices.DeleteFunc(slices.Clone(configured), isDefault), defaults...)
+	custom := slices.DeleteFunc(slices.Clone(configured), isDefault)
+	return append(custom, defaults...)
 }
 
 func (s *server) initRuler() (err error) {
 	options := ruler.Options{
-		Bucket: s.bucket, Catalog: s.catalog, Blocks: s.bucketStore, Query: s.querier.Evaluate, Ready: s.ready,
-		Reload: s.reloadTombstonesEverywhere, ReplicaLabels: s.flags.ReplicaLabelsOf, Limits: s.limits, Memory: memoryUsage,
-		Logger: s.log.With("component", "ruler"), Registerer: s.registry, Now: s.flags.now, Tenants: s.activeTenants,
-		MetricNames: s.querier.MetricNames, OtherTenants: s.otherTenants,
+		Bucket:        s.bucket,
+		Catalog:       s.catalog,
+		Blocks:        s.bucketStore,
+		Query:         s.querier.Evaluate,
+		Ready:         s.ready,
+		Reload:        s.reloadTombstonesEverywhere,
+		ReplicaLabels: s.flags.ReplicaLabelsOf,
+		Limits:        s.limits,
+		Memory:        memoryUsage,
+		Logger:        s.log.With("component", "ruler"),
+		Registerer:    s.registry,
+		Now:           s.flags.now,
+		Tenants:       s.activeTenants,
+		MetricNames:   s.querier.MetricNames,
+		OtherTenants:  s.otherTenants,
 	}
 	if s.distributor != nil {
 		options.Write = s.distributor.WriteResults
 	}
 	if c := s.cluster; c != nil {
-		options.Rank, options.Peers = c.RulerRank, c.RuleStates
+		options.Rank = c.RulerRank
+		options.Peers = c.RuleStates
 	}
 	if s.ruler, err = ruler.New(s.flags.rulerConfig(s.listener.Addr().String()), options); err != nil {
 		return err
@@ -112,8 +132,8 @@ func (s *server) initRuler() (err error) {
 	return s.reloader.watchWith("rules", s.flags.Rules.Dir, ruler.ReadDir, s.ruler.LoadDir)
 }
 
-// reportLateSamples passes the distributor's late samples on to the rulers until ctx is canceled. While there are none,
-// it leaves them in memory, where they do not pile up.
+// reportLateSamples passes the distributor's late samples on to the rulers until ctx is canceled. While the cluster has
+// no ruler, the reports stay in the distributor's memory, where they do not pile up.
 func (s *server) reportLateSamples(ctx context.Context) {
 	for loop.Sleep(ctx, s.flags.Rules.PollInterval/2) == nil {
 		if s.cluster == nil || s.cluster.HasRulers() {
@@ -135,6 +155,7 @@ func (s *server) trackCrashes(ctx context.Context) error {
 		return err
 	}
 	defer file.Close()
+
 	report, err := io.ReadAll(io.LimitReader(file, 1<<20)) // The goroutine that crashed comes first.
 	if err != nil {
 		return err
@@ -143,8 +164,10 @@ func (s *server) trackCrashes(ctx context.Context) error {
 	if err := file.Truncate(0); err != nil {
 		return err
 	}
-	// The report names the group only with this setting, which go:debug directives do not accept.
-	if err := os.Setenv("GODEBUG", strings.TrimPrefix(os.Getenv("GODEBUG")+",tracebacklabels=1", ",")); err != nil {
+
+	// The report names the rule group only with this setting, which go:debug directives do not accept.
+	godebug := strings.TrimPrefix(os.Getenv("GODEBUG")+",tracebacklabels=1", ",")
+	if err := os.Setenv("GODEBUG", godebug); err != nil {
 		return err
 	}
 	return debug.SetCrashOutput(file, debug.CrashOptions{})

@@ -124,6 +124,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 			return nil, err
 		}
 	}
+
 	s := &server{log: log, flags: f, registry: prometheus.NewRegistry(), queries: budget.NewPool(f.memory.queries)}
 	s.started = time.Now()
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -133,6 +134,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 		return nil, err
 	}
 	s.queries.Limits = s.limits
+
 	if err := s.listen(); err != nil {
 		return nil, err
 	}
@@ -141,30 +143,23 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 			s.listener.Close()
 		}
 	}()
+
 	if s.bucket, err = f.OpenAnyBucket(ctx); err != nil {
 		return nil, err
 	}
 	s.bucket.Instrument(log.With("component", "bucket"), s.registry)
 	s.initCatalog()
-	for _, component := range []struct {
-		enabled bool
-		init    func() error
-	}{
-		{f.ReadOnly, func() error { return s.protectBucket(ctx) }},
-		{!f.ReadOnly, func() error { return s.guardBucket(ctx) }},
-		{f.roles.Has(gossip.Ingester), s.initIngester},
-		{f.clustered(), s.initCluster},
-		{f.roles.Queries(), s.initBucketStore},
-		{f.roles.Queries(), s.initQuerier},
-		{f.roles.Writes(), s.initDistributor},
-		{f.roles.Queries(), s.initRuler},
-		{f.compacts(), s.initCompactor},
-	} {
-		if component.enabled {
-			if err := component.init(); err != nil {
-				return nil, err
-			}
-		}
+	if f.ReadOnly {
+		err = s.protectBucket(ctx)
+	} else {
+		err = s.guardBucket(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	if err := s.initComponents(); err != nil {
+		return nil, err
 	}
 	s.registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "varve_lost_ranges",
@@ -172,6 +167,34 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	}, func() float64 { return float64(len(s.lostRanges())) }))
 	s.http = s.newHTTPServer()
 	return s, nil
+}
+
+// initComponents creates the components of the process's roles, each after its dependencies. Where one needs a
+// later one, as the ingester needs the cluster, it gets a closure that reads the field of s when it is called.
+func (s *server) initComponents() error {
+	f := s.flags
+	components := []struct {
+		enabled bool
+		init    func() error
+	}{
+		{f.roles.Has(gossip.Ingester), s.initIngester},
+		{f.clustered(), s.initCluster},
+		{f.roles.Queries(), s.initBucketStore},
+		{f.roles.Queries(), s.initQuerier},
+		{f.roles.Has(gossip.Querier), s.initQueryAPI},
+		{f.roles.Writes(), s.initDistributor},
+		{f.roles.Queries(), s.initRuler},
+		{f.compacts(), s.initCompactor},
+	}
+	for _, component := range components {
+		if !component.enabled {
+			continue
+		}
+		if err := component.init(); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // uptime is monotonic, even with --clock-skew.
@@ -184,7 +207,8 @@ func (s *server) uptime() time.Duration {
 
 func (s *server) initCatalog() {
 	s.catalog = s.flags.OpenCatalog(s.bucket, s.flags.now)
-	s.catalog.DirReadOnly, s.catalog.Logger = false, s.log.With("component", "catalog")
+	s.catalog.DirReadOnly = false
+	s.catalog.Logger = s.log.With("component", "catalog")
 	if s.flags.ReadOnly {
 		s.catalog.Dir = "" // A copy may be older than what this disk has seen.
 	}
@@ -215,7 +239,8 @@ func (s *server) initIngester() (err error) {
 		Shutdown:      func() { s.shutdown() },
 	}
 	if s.flags.clustered() {
-		options.SlotKeys, options.ReplicationFactor = new(s.flags.slotKeys()), s.flags.ReplicationFactor
+		options.SlotKeys = new(s.flags.slotKeys())
+		options.ReplicationFactor = s.flags.ReplicationFactor
 		cluster.SetIngesterHooks(&options, func() *cluster.Cluster { return s.cluster })
 	} else {
 		var remote objstore.Bucket
@@ -229,6 +254,7 @@ func (s *server) initIngester() (err error) {
 		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
 		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.
 	}
+
 	cfg := s.flags.ingesterConfig()
 	cfg.Limits = s.limits
 	s.ingester, err = ingester.New(cfg, options)
@@ -311,11 +337,11 @@ func (s *server) initQuerier() error {
 	if s.flags.ReadOnly {
 		options.Ingesters = noIngesters{}
 	}
-	q, err := querier.New(s.flags.querierConfig(), options)
-	s.querier = q
-	if err != nil || !s.flags.roles.Has(gossip.Querier) {
-		return err
-	}
+	s.querier, err = querier.New(s.flags.querierConfig(), options)
+	return err
+}
+
+func (s *server) initQueryAPI() (err error) {
 	apiOptions := api.Options{
 		Gatherer:      s.registry,
 		AcceptsWrites: s.flags.roles.Has(gossip.Distributor),
@@ -331,11 +357,14 @@ func (s *server) initQuerier() error {
 			apiOptions.Admin.CheckClock = s.cluster.CheckClock
 		}
 	}
-	s.queryAPI, err = api.New(q, apiOptions)
-	if err == nil && s.cluster != nil {
+	s.queryAPI, err = api.New(s.querier, apiOptions)
+	if err != nil {
+		return err
+	}
+	if s.cluster != nil {
 		s.cluster.ServePieces(s.queryAPI)
 	}
-	return err
+	return nil
 }
 
 // lostRanges returns the time ranges in which acknowledged samples may be permanently missing.
@@ -383,12 +412,14 @@ func (s *server) initDistributor() (err error) {
 		replicationCfg.Logger = s.log.With("component", "cluster")
 		replicationCfg.Keys = s.flags.slotKeys()
 		replicationCfg.ReplicationFactor = s.flags.ReplicationFactor
-		replicationCfg.RestartTimeout, replicationCfg.Now = s.flags.Cluster.RestartTimeout, s.flags.now
+		replicationCfg.RestartTimeout = s.flags.Cluster.RestartTimeout
+		replicationCfg.Now = s.flags.now
 		replicationCfg.QueueBytes = cfg.MaxInflightBytes / 8
 		replicationCfg.MaxSeries = 2 * cfg.MaxCachedSeries() // In-flight requests may refer to series that are not cached.
 		s.replicator = replicate.New(replicationCfg, s.cluster.WriteView, s.registry)
 		appender = s.replicator
 	}
+
 	s.distributor, err = distributor.New(cfg, appender, s.registry, s.log.With("component", "distributor"), s.flags.now)
 	if err != nil {
 		return err

@@ -45,16 +45,16 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
 	l := s.limits(name)
-	stored, _, err := s.bucketStore.Stored(r.Context(), name)
 	status := map[string]any{
-		"limits": l.Values(), "retention": append([]string{}, l.Retention...), "resolutions": summarizeBlocks(stored),
+		"limits":    l.Values(),
+		"retention": append([]string{}, l.Retention...), // Never null in JSON.
 	}
-	if err == nil {
-		status["undoable"], err = s.undoable(r.Context(), name)
-	}
-	if err != nil { // The limits are of use even so.
+
+	// Each part reports its own error, because the others are of use without it.
+	if err := s.addBucketStatus(r.Context(), name, status); err != nil {
 		status["bucketError"] = err.Error()
 	}
+
 	tooOld, err := s.tooOldSamples(r.Context(), name)
 	if tooOld.Samples > 0 {
 		status["tooOld"] = tooOld
@@ -62,6 +62,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		status["tooOldError"] = err.Error()
 	}
+
 	responses, err := s.ingestionStatuses(r.Context(), name)
 	if err != nil {
 		status["ingestionError"] = err.Error()
@@ -71,6 +72,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if len(ingestion.otlpRejections) > 0 {
 		status["otlpRejections"] = ingestion.otlpRejections
 	}
+
 	if others := s.otherTenants(r.Context(), name); len(others) > 0 {
 		status["otherTenants"] = others
 	}
@@ -78,6 +80,17 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 		status["bucket"] = s.bucket.Name()
 	}
 	respond(w, status)
+}
+
+// addBucketStatus adds the tenant's blocks and undoable operations to status.
+func (s *server) addBucketStatus(ctx context.Context, tenant string, status map[string]any) error {
+	stored, _, err := s.bucketStore.Stored(ctx, tenant)
+	status["resolutions"] = summarizeBlocks(stored) // The response has this key even after an error.
+	if err != nil {
+		return err
+	}
+	status["undoable"], err = s.undoable(ctx, tenant)
+	return err
 }
 
 // otherTenants returns the active tenants, except the given one, that the credential of ctx may read.
@@ -102,12 +115,14 @@ func (s *server) undoable(ctx context.Context, tenant string) ([]undoableStatus,
 	if err != nil {
 		return nil, err
 	}
-	listing, list := view.Listing(), []undoableStatus{}
+	listing := view.Listing()
+	list := []undoableStatus{}
 	for _, op := range slices.Backward(listing.Version.Undoable()) {
 		if !slices.Contains(auth.FromContext(ctx).Scopes, auth.Admin) {
-			op.Reason, op.Writer = "", ""
+			op.Reason = ""
+			op.Writer = ""
 		}
-		list = append(list, undoableStatus{op.Entry(), listing.HiddenBytes(op)})
+		list = append(list, undoableStatus{Entry: op.Entry(), EstimatedBytes: listing.HiddenBytes(op)})
 	}
 	return list, nil
 }
@@ -167,6 +182,8 @@ func sumIngestion(responses []*clusterpb.IngestionStatusResponse) ingestionStatu
 	}
 	slices.Sort(total.otlpRejections)
 	total.otlpRejections = slices.Compact(total.otlpRejections)
+
+	// Sorting brings the entries of a reason together, with the latest example last.
 	slices.SortFunc(rejected, func(a, b *clusterpb.RejectedSamples) int {
 		return cmp.Or(cmp.Compare(a.Reason, b.Reason), cmp.Compare(a.LastRejected, b.LastRejected))
 	})
@@ -192,20 +209,24 @@ type resolutionStatus struct {
 
 // summarizeBlocks takes blocks and days of monthly blocks, and returns their totals from the finest resolution on.
 func summarizeBlocks(manifests []*block.Manifest) []resolutionStatus {
-	totals, seen := []resolutionStatus{}, map[*block.Manifest]bool{}
+	totals := []resolutionStatus{}
+	seen := map[*block.Manifest]bool{}
+	compareResolution := func(t resolutionStatus, seconds int64) int { return cmp.Compare(t.Seconds, seconds) }
 	for _, m := range manifests {
-		i, found := slices.BinarySearchFunc(totals, m.Resolution/1000, func(t resolutionStatus, seconds int64) int {
-			return int(t.Seconds - seconds)
-		})
+		seconds := m.Resolution / 1000
+		i, found := slices.BinarySearchFunc(totals, seconds, compareResolution)
 		if !found {
-			totals = slices.Insert(totals, i, resolutionStatus{Seconds: m.Resolution / 1000, From: m.From / 1000})
+			totals = slices.Insert(totals, i, resolutionStatus{Seconds: seconds, From: m.From / 1000})
 		}
 		t := &totals[i]
-		t.From, t.To = min(t.From, m.From/1000), max(t.To, m.To/1000)
+		t.From = min(t.From, m.From/1000)
+		t.To = max(t.To, m.To/1000)
+
+		// A monthly block appears once for each of its days, but counts only once.
 		if whole := m.WholeBlock(); !seen[whole] {
 			seen[whole] = true
-			t.Blocks = t.Blocks + 1
-			t.Bytes = t.Bytes + whole.Bytes()
+			t.Blocks++
+			t.Bytes += whole.Bytes()
 		}
 	}
 	return totals

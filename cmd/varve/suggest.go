@@ -25,7 +25,7 @@ func withSuggestion(err *kong.ParseError) error {
 
 // suggestFlag names the successor of a former flag, if the command has it.
 func suggestFlag(err *kong.ParseError, unknown string) error {
-	successor := map[string]struct{ name, value, note string }{
+	successors := map[string]struct{ name, value, note string }{
 		"--json":     {name: "format", value: "json"},
 		"--html":     {name: "format", value: "html"},
 		"--min-time": {name: "start"},
@@ -33,7 +33,12 @@ func suggestFlag(err *kong.ParseError, unknown string) error {
 		"--from":     {name: "start"},
 		"--to":       {name: "end", note: ", where a date means the start of that day"},
 		"--day":      {name: "time"},
-	}[unknown]
+	}
+	successor, ok := successors[unknown]
+	if !ok {
+		return err
+	}
+
 	for _, f := range err.Context.Flags() {
 		if f.Name != successor.name {
 			continue

@@ -49,9 +49,12 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 	if err != nil {
 		return nil, err
 	}
+
 	var firings promql.Matrix
 	r := rules.Replay{
-		From: p.From.UnixMilli() + 1, To: p.To.UnixMilli(), Append: store,
+		From:   p.From.UnixMilli() + 1,
+		To:     p.To.UnixMilli(),
+		Append: store,
 		Query: func(ctx context.Context, query rules.Query) (promql.Matrix, error) {
 			return query.Exec(ctx, q.Engine(), stored)
 		},
@@ -62,6 +65,7 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 	if err != nil {
 		return nil, err
 	}
+
 	for _, s := range evaluators[0].States {
 		for _, a := range s.Alerts {
 			if a.State() == "firing" {

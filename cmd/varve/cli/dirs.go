@@ -51,6 +51,7 @@ func checkOwner(name string) error {
 	if uid == 0 {
 		return nil
 	}
+
 	owner := fmt.Sprintf("'#%d'", uid)
 	if u, err := user.LookupId(fmt.Sprint(uid)); err == nil {
 		owner = u.Username
@@ -79,7 +80,8 @@ func (f *StorageFlags) CheckBackupDir(dir string) error {
 	}
 	// The flags need not name the data directory, and the host may have several.
 	for parent := resolve(dir); parent != filepath.Dir(parent); parent = filepath.Dir(parent) {
-		if parent == resolve(f.StoragePath) || exists(filepath.Join(parent, installation.File)) {
+		isDataDir := parent == resolve(f.StoragePath) || exists(filepath.Join(parent, installation.File))
+		if isDataDir {
 			return fmt.Errorf("%s is inside the data directory %s, where Varve may delete it; "+
 				"choose a directory on another disk", dir, parent)
 		}

@@ -73,15 +73,16 @@ func (f *StorageFlags) OpenAnyBucket(ctx context.Context) (*bucket.Client, error
 	if f.ObjstoreConfigFile == "" {
 		return bucket.OpenDir(dir)
 	}
+
 	config, err := os.ReadFile(f.ObjstoreConfigFile)
 	if err != nil {
 		return nil, fmt.Errorf("read --objstore.config-file: %w", WithoutPath(err))
 	}
 	bkt, err := bucket.Open(ctx, config)
-	if err == nil {
-		err = os.MkdirAll(f.StoragePath, 0o777)
-	}
 	if err != nil {
+		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
+	}
+	if err := os.MkdirAll(f.StoragePath, 0o777); err != nil {
 		return nil, fmt.Errorf("%s: %w", f.ObjstoreConfigFile, err)
 	}
 	return bkt, nil
@@ -91,8 +92,11 @@ func (f *StorageFlags) OpenAnyBucket(ctx context.Context) (*bucket.Client, error
 // data directory has seen.
 func (f *StorageFlags) OpenCatalog(bkt *bucket.Client, now func() time.Time) *catalog.Catalog {
 	cat := catalog.New(bkt)
-	cat.Dir, cat.DirReadOnly = filepath.Join(f.StoragePath, "catalog"), true
-	cat.UndoWindow, cat.Now = f.UndoWindow, now
+	cat.Dir = filepath.Join(f.StoragePath, "catalog")
+	cat.DirReadOnly = true
+	cat.UndoWindow = f.UndoWindow
+	cat.Now = now
+
 	writer, _ := os.Hostname() // It is only for display.
 	if u, err := user.Current(); err == nil {
 		writer = u.Username + "@" + writer

@@ -33,18 +33,24 @@ func (f *RetentionFlags) ReadLimits(defaults tenant.Limits, dedup *DedupFlags) (
 		return nil, err
 	}
 	defaults.Retention = f.Retention
-	l, err := parseRetention(&tenant.Overrides{Defaults: defaults}, aliases, dedup)
-	if err != nil || f.LimitsFile == "" {
-		return l, err
+	// --retention must be valid even if the file overrides it.
+	fromFlags, err := parseRetention(&tenant.Overrides{Defaults: defaults}, aliases, dedup)
+	if err != nil {
+		return nil, err
 	}
+	if f.LimitsFile == "" {
+		return fromFlags, nil
+	}
+
 	content, err := os.ReadFile(f.LimitsFile)
-	if err == nil {
-		l, err = ParseLimits(content, defaults, aliases, dedup)
-	}
 	if err != nil {
 		return nil, fmt.Errorf("load limits file %s: %w", f.LimitsFile, err)
 	}
-	return l, nil
+	fromFile, err := ParseLimits(content, defaults, aliases, dedup)
+	if err != nil {
+		return nil, fmt.Errorf("load limits file %s: %w", f.LimitsFile, err)
+	}
+	return fromFile, nil
 }
 
 // RetentionLimits is ReadLimits for commands that use only the retention rules.
@@ -65,30 +71,61 @@ func ParseLimits(
 
 // parseRetention parses the retention rules of each tenant, and validates them against its HA replica labels.
 func parseRetention(set *tenant.Overrides, aliases []alias.Pair, dedup *DedupFlags) (*TenantLimits, error) {
-	l, table := &TenantLimits{set, map[string]retention.Rules{}}, alias.NewTable(aliases)
-	names := slices.AppendSeq(slices.AppendSeq([]string{""}, maps.Keys(set.Tenants)), maps.Keys(dedup.TenantReplicaLabels))
+	// The empty name stands for the defaults. A tenant with its own replica labels is listed even if it has the default
+	// rules, because those may be invalid for its labels.
+	names := []string{""}
+	names = slices.AppendSeq(names, maps.Keys(set.Tenants))
+	names = slices.AppendSeq(names, maps.Keys(dedup.TenantReplicaLabels))
 	slices.Sort(names)
-	expanded := map[string]retention.Rules{} // Expanding aliases is slow, and many tenants have the same rules.
+
+	parser := retentionParser{aliases: alias.NewTable(aliases), expanded: map[string]retention.Rules{}}
+	byTenant := map[string]retention.Rules{}
 	for _, name := range names {
-		t := set.For(name)
-		rules, err := retention.Parse(t.Retention)
-		if err == nil {
-			err = rules.Validate(dedup.ReplicaLabelsOf(name))
+		limits := set.For(name)
+		rules, err := parser.parse(limits.Retention, dedup.ReplicaLabelsOf(name))
+		if err != nil {
+			return nil, locateRetentionError(err, name, limits.RetentionLine)
 		}
-		key := strings.Join(t.Retention, "\x00")
-		if err == nil && expanded[key] == nil {
-			expanded[key], err = rules.WithAliases(table)
-		}
-		if err != nil && name != "" {
-			err = fmt.Errorf("tenant %s: %w", name, err)
-		}
-		switch {
-		case err != nil && t.RetentionLine > 0:
-			return nil, fmt.Errorf("line %d: retention: %w", t.RetentionLine, err)
-		case err != nil:
-			return nil, fmt.Errorf("--retention: %w", err)
-		}
-		l.rules[name] = expanded[key]
+		byTenant[name] = rules
 	}
-	return l, nil
+	return &TenantLimits{Overrides: set, rules: byTenant}, nil
+}
+
+// retentionParser parses retention rules and expands their metric aliases. It caches the expansion, which is slow,
+// because many tenants have the same rules.
+type retentionParser struct {
+	aliases  *alias.Table
+	expanded map[string]retention.Rules // By the joined text of the rules.
+}
+
+func (p *retentionParser) parse(texts, replicaLabels []string) (retention.Rules, error) {
+	rules, err := retention.Parse(texts)
+	if err != nil {
+		return nil, err
+	}
+	if err := rules.Validate(replicaLabels); err != nil {
+		return nil, err
+	}
+
+	key := strings.Join(texts, "\x00")
+	if cached := p.expanded[key]; cached != nil {
+		return cached, nil
+	}
+	expanded, err := rules.WithAliases(p.aliases)
+	if err != nil {
+		return nil, err
+	}
+	p.expanded[key] = expanded
+	return expanded, nil
+}
+
+// locateRetentionError adds the origin of invalid rules to err: a line of the limits file, or --retention if line is 0.
+func locateRetentionError(err error, tenantName string, line int) error {
+	if tenantName != "" {
+		err = fmt.Errorf("tenant %s: %w", tenantName, err)
+	}
+	if line > 0 {
+		return fmt.Errorf("line %d: retention: %w", line, err)
+	}
+	return fmt.Errorf("--retention: %w", err)
 }

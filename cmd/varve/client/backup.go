@@ -33,18 +33,25 @@ func (f CheckFlags) options(e *bucketEnv, dryRun bool) backup.Options {
 	return backup.Options{DryRun: dryRun, Checksums: f.Checksums, Concurrency: f.Concurrency, Progress: show}
 }
 
-// openLocation opens a directory, or the bucket that a file configures.
+// openLocation opens a directory, or the bucket that a file configures. With create, the directory may be new.
 func openLocation(e cli.Env, name string, create bool) (*bucket.Client, error) {
-	info, err := os.Stat(name)
-	looksLikeFile := slices.Contains([]string{".yml", ".yaml"}, filepath.Ext(name))
-	switch {
-	case strings.Contains(name, ":/"):
+	if strings.Contains(name, ":/") {
 		return nil, series.Errorf(series.Invalid, "expected a directory or a file like --objstore.config-file, not a URL")
-	case err != nil && (!create || looksLikeFile):
+	}
+	info, err := os.Stat(name)
+	if err != nil {
+		// A mistyped name of a configuration file must not become a directory.
+		ext := filepath.Ext(name)
+		looksLikeFile := ext == ".yml" || ext == ".yaml"
+		if create && !looksLikeFile {
+			return bucket.OpenDir(name)
+		}
 		return nil, err
-	case err != nil || info.IsDir():
+	}
+	if info.IsDir() {
 		return bucket.OpenDir(name)
 	}
+
 	config, err := os.ReadFile(name)
 	if err != nil {
 		return nil, err
@@ -83,10 +90,11 @@ func (e *bucketEnv) printChanges(changes []backup.Change, err error, summary str
 	if len(changes) > 0 || e.flags.wantsJSON() {
 		err = errors.Join(err, printRows(e, changes))
 	}
-	if err == nil {
-		fmt.Fprintln(e.Stderr, summary)
+	if err != nil {
+		return err
 	}
-	return err
+	fmt.Fprintln(e.Stderr, summary)
+	return nil
 }
 
 type bucketBackupCmd struct {
@@ -98,33 +106,42 @@ type bucketBackupCmd struct {
 func (c *bucketBackupCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.backup) }
 
 func (c *bucketBackupCmd) backup(e *bucketEnv) error {
-	_, err := e.existingTenants("")
-	if err = cmp.Or(err, e.requireLive()); err != nil {
+	if _, err := e.existingTenants(""); err != nil {
+		return err
+	}
+	if err := e.requireLive(); err != nil {
 		return err
 	}
 	dst, err := c.claimDestination(e)
 	if err != nil {
 		return err
 	}
-	cat := e.flags.OpenCatalog(dst, e.Now)
-	cat.Dir = "" // It describes the source.
-	s, copied, err := backup.Backup(e.Ctx, e.catalog, cat, int(c.Keep), c.options(e, false))
+
+	dstCatalog := e.flags.OpenCatalog(dst, e.Now)
+	dstCatalog.Dir = "" // The local copy of the catalog describes the live bucket, not the destination.
+	s, copied, err := backup.Backup(e.Ctx, e.catalog, dstCatalog, int(c.Keep), c.options(e, false))
 	if s.Number == 0 {
 		return err
 	}
+
+	// If only some tenants have failed, there is both a backup to print and an error to return.
 	s.Rules = nil
 	err = errors.Join(err, printRows(e, []backup.Snapshot{s}))
 	fmt.Fprintf(e.Stderr, "copied %s; samples that ingesters have yet to upload are not included\n", cliutil.Bytes(copied))
-	if err == nil && c.Keep > 0 {
-		err = c.explainProtected(e, dst)
+	if err != nil {
+		return err
 	}
-	return err
+	if c.Keep > 0 {
+		return c.explainProtected(e, dst)
+	}
+	return nil
 }
 
 // explainProtected names the backups that have stayed in spite of --keep.
 func (c *bucketBackupCmd) explainProtected(e *bucketEnv, dst *bucket.Client) error {
 	numbers, err := backup.List(e.Ctx, dst)
-	for _, n := range numbers[:max(0, len(numbers)-int(c.Keep))] {
+	protected := numbers[:max(0, len(numbers)-int(c.Keep))]
+	for _, n := range protected {
 		fmt.Fprintf(e.Stderr, "kept backup %d: a catalog was restored or rebuilt after it, so later backups may lack some "+
 			"of its data; once you no longer need it, run \"varve bucket backups %s --delete=%[1]d\"\n", n, c.Dest)
 	}
@@ -143,6 +160,7 @@ func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error)
 			return nil, err
 		}
 	}
+
 	dst, err := openLocation(e.Env, c.Dest, true)
 	if err != nil {
 		return nil, err
@@ -196,21 +214,27 @@ func (c *bucketBackupsCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err != nil {
 		return err
 	}
+
 	var rows []backup.Snapshot
 	for _, n := range numbers {
 		s, readErr := backup.Read(e.Ctx, src, n)
-		s.Number, s.Rules = n, nil
-		rows, err = append(rows, s), errors.Join(err, readErr)
+		s.Number = n
+		s.Rules = nil
+		rows = append(rows, s)
+		err = errors.Join(err, readErr)
 	}
 	return errors.Join(err, cliutil.List(e.Stdout, parent.wantsJSON(), rows))
 }
 
 func listBackups(e cli.Env, src *bucket.Client) ([]int, error) {
 	numbers, err := backup.List(e.Ctx, src)
-	if err == nil && len(numbers) == 0 {
-		err = series.Errorf(series.Invalid, "%s has no finished backup", cmp.Or(src.LocalDir, src.Location))
+	if err != nil {
+		return nil, err
 	}
-	return numbers, err
+	if len(numbers) == 0 {
+		return nil, series.Errorf(series.Invalid, "%s has no finished backup", cmp.Or(src.LocalDir, src.Location))
+	}
+	return numbers, nil
 }
 
 type bucketRestoreCmd struct {
@@ -240,6 +264,7 @@ func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err != nil {
 		return fmt.Errorf("backup in %s: %w", cmp.Or(src.LocalDir, src.Location), err)
 	}
+
 	if !c.DryRun {
 		if err := parent.CheckUser(); err != nil {
 			return err
@@ -254,6 +279,8 @@ func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
 	return parent.runOn(e, dst, func(e *bucketEnv) error { return c.restore(e, src, backups, s) })
 }
 
+// snapshot selects what to restore: the backup that --backup names, the newest one, or the current state of a source
+// that is a plain copy of a bucket.
 func (c *bucketRestoreCmd) snapshot(
 	e cli.Env, src *bucket.Client, backups *backup.Destination,
 ) (s backup.Snapshot, err error) {
@@ -265,6 +292,7 @@ func (c *bucketRestoreCmd) snapshot(
 	default:
 		s, err = backup.Current(e.Ctx, src)
 	}
+
 	switch {
 	case err != nil:
 		return s, err
@@ -293,33 +321,50 @@ func (c *bucketRestoreCmd) restore(
 			return series.Errorf(series.Invalid, "--start must be before --end, which is exclusive")
 		}
 	}
-	err := e.requireLive()
-	if err == nil && !c.DryRun {
-		err = installation.Reclaim(e.Ctx, e.flags.Installation(), e.bucket)
-	}
-	if err == nil {
-		err = installation.CheckSource(e.Ctx, src, e.bucket, c.SourceInstallation)
-	}
-	if err != nil {
+	if err := c.prepareBucket(e, src); err != nil {
 		return err
 	}
+
+	// A restore that fails may still have made changes, which are recorded and printed like any others.
 	changes, err := backup.Restore(e.Ctx, src, s, e.catalog, sel, c.options(e, c.DryRun))
 	copied := slices.ContainsFunc(changes, func(c backup.Change) bool { return c.Action == "restore" })
 	if copied && !c.DryRun {
 		defer warnOfRoot(e.Env, e.bucket)
 	}
-	restoredAll := len(sel.Tenants) == 0 && sel.Days == nil && (copied || err == nil)
-	if restoredAll && backups.IsBackup() && !c.DryRun {
+
+	// After a full restore, the bucket may continue the backups that it came from.
+	selectsAll := len(sel.Tenants) == 0 && sel.Days == nil
+	tookEffect := !c.DryRun && (copied || err == nil)
+	if selectsAll && tookEffect && backups.IsBackup() {
 		err = errors.Join(err, backups.RecordRestore(e.Ctx, e.bucket))
 	}
-	summary := fmt.Sprintf("restored into %s; running servers apply changes within two minutes",
-		cmp.Or(e.bucket.LocalDir, e.bucket.Location))
-	if !slices.ContainsFunc(changes, func(c backup.Change) bool { return c.Action != "warn" }) {
-		summary = "nothing to restore; try an earlier --backup, or --checksums if files are corrupt"
-	} else if c.DryRun {
-		summary = "dry run: nothing was changed"
+	return e.printChanges(changes, err, c.summarize(changes, e.bucket))
+}
+
+// prepareBucket checks that the live bucket may be restored from src. If the bucket has lost its installation ID, it
+// first gets that of the data directory.
+func (c *bucketRestoreCmd) prepareBucket(e *bucketEnv, src *bucket.Client) error {
+	if err := e.requireLive(); err != nil {
+		return err
 	}
-	return e.printChanges(changes, err, summary)
+	if !c.DryRun {
+		if err := installation.Reclaim(e.Ctx, e.flags.Installation(), e.bucket); err != nil {
+			return err
+		}
+	}
+	return installation.CheckSource(e.Ctx, src, e.bucket, c.SourceInstallation)
+}
+
+func (c *bucketRestoreCmd) summarize(changes []backup.Change, dst *bucket.Client) string {
+	hasChanges := slices.ContainsFunc(changes, func(c backup.Change) bool { return c.Action != "warn" })
+	if !hasChanges {
+		return "nothing to restore; try an earlier --backup, or --checksums if files are corrupt"
+	}
+	if c.DryRun {
+		return "dry run: nothing was changed"
+	}
+	location := cmp.Or(dst.LocalDir, dst.Location)
+	return fmt.Sprintf("restored into %s; running servers apply changes within two minutes", location)
 }
 
 type bucketRebuildCmd struct {
@@ -337,20 +382,31 @@ func (c *bucketRebuildCmd) Run(e cli.Env, parent *bucketCmd) error {
 	return parent.run(e, c.rebuild)
 }
 
-func (c *bucketRebuildCmd) rebuild(e *bucketEnv) error {
-	tenants, err := e.existingTenants("")
-	if c.Tenant != "" { // It may have vanished completely.
-		tenants, err = []string{c.Tenant}, tenant.Validate(c.Tenant)
+// selectTenants accepts a --tenant that the bucket does not list, because all of its objects may have vanished.
+func (c *bucketRebuildCmd) selectTenants(e *bucketEnv) ([]string, error) {
+	if c.Tenant == "" {
+		return e.existingTenants("")
 	}
-	if err = cmp.Or(err, e.requireLive()); err != nil {
+	return []string{c.Tenant}, tenant.Validate(c.Tenant)
+}
+
+func (c *bucketRebuildCmd) rebuild(e *bucketEnv) error {
+	tenants, err := c.selectTenants(e)
+	if err != nil {
 		return err
 	}
+	if err := e.requireLive(); err != nil {
+		return err
+	}
+
 	var all []backup.Change
 	for i, name := range tenants {
 		e.showProgress(i, len(tenants), "tenants")
 		changes, tenantErr := backup.Rebuild(e.Ctx, e.catalog, name, c.options(e, !c.Confirm))
-		all, err = append(all, changes...), errors.Join(err, tenantErr)
+		all = append(all, changes...)
+		err = errors.Join(err, tenantErr)
 	}
+
 	outcome := "rebuilt; running servers apply changes within two minutes"
 	if !c.Confirm {
 		outcome = "preview only: pass --confirm to accept the bucket as it is, with any changes above"

@@ -33,6 +33,7 @@ func (c *billingReopenCmd) Run(e cli.Env) error {
 	return c.change(e, "reopen", "Reopened %s. It follows the ledger and the prices again.\n")
 }
 
+// change asks the server to close or reopen the month. outcome is the format of the message, and takes the month.
 func (f *monthFlags) change(e cli.Env, action, outcome string) error {
 	params := url.Values{"month": {f.Month}, "force": {strconv.FormatBool(f.Force)}}
 	body, err := f.call(e.Ctx, "admin/billing/"+action, params, nil, nil)

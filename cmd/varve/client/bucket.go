@@ -79,8 +79,15 @@ func (c *bucketCmd) run(e cli.Env, f func(*bucketEnv) error) error {
 func (c *bucketCmd) runOn(e cli.Env, bkt *bucket.Client, f func(*bucketEnv) error) error {
 	progress := cliutil.NewProgress(e.Stderr, time.Now)
 	defer progress.End()
-	reader := scan.NewReader(rangecache.Uncached(bkt), 64<<20, nil)
-	return f(&bucketEnv{e, c, bkt, c.OpenCatalog(bkt, e.Now), reader, progress})
+	const cacheBytes = 64 << 20
+	return f(&bucketEnv{
+		Env:      e,
+		flags:    c,
+		bucket:   bkt,
+		reader:   scan.NewReader(rangecache.Uncached(bkt), cacheBytes, nil),
+		catalog:  c.OpenCatalog(bkt, e.Now),
+		progress: progress,
+	})
 }
 
 // load returns a tenant's inventory. If the tenant has no blocks, it returns an error along with the empty inventory.
@@ -89,10 +96,13 @@ func (e *bucketEnv) load(name string) (*inventory.Inventory, error) {
 		return nil, err
 	}
 	inv, err := inventory.Load(e.Ctx, e.catalog, name, nil)
-	if err == nil && len(inv.Manifests) == 0 {
-		err = series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
+	if err != nil {
+		return inv, err
 	}
-	return inv, err
+	if len(inv.Manifests) == 0 {
+		return inv, series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
+	}
+	return inv, nil
 }
 
 // tenants returns the named tenant, or all tenants if name is empty.
@@ -126,6 +136,7 @@ func (c *bucketLsCmd) list(e *bucketEnv) error {
 		}
 		return printRows(e, inv.Blocks(e.flags.ReplicaLabelsOf(c.Tenant)))
 	}
+
 	tenants, err := e.catalog.Tenants(e.Ctx)
 	if err != nil {
 		return err
@@ -161,6 +172,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
+
 	periods := c.selectPeriods(inv.Periods(c.Resolution), e.Now())
 	var rows []inventory.Usage
 	for i, period := range periods {
@@ -174,6 +186,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	if c.Metric == "" && c.Top > 0 {
 		rows = rows[:min(c.Top, len(rows))]
 	}
+
 	if len(rows) == 0 {
 		e.progress.End()
 		fmt.Fprintf(e.Stderr, "no matching data at resolution %s; run \"varve bucket ls\" to list blocks\n", c.Resolution)
@@ -215,11 +228,14 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
-	rows, numRules := []inventory.Expiry{}, 0
+
+	rows := []inventory.Expiry{}
+	numRules := 0
+	useRecordedRules := len(e.flags.Retention) == 0 && e.flags.LimitsFile == ""
 	for i, name := range tenants {
 		e.showProgress(i, len(tenants), "tenants")
 		tenantRules := configured.Retention(name)
-		if len(e.flags.Retention) == 0 && e.flags.LimitsFile == "" {
+		if useRecordedRules {
 			if tenantRules, err = e.recordedRules(name); err != nil {
 				return err
 			}
@@ -231,6 +247,7 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 		}
 		rows = append(rows, expired...)
 	}
+
 	e.progress.End()
 	for _, name := range slices.Sorted(maps.Keys(configured.Tenants)) {
 		if c.Tenant == "" && !slices.Contains(tenants, name) {
@@ -272,12 +289,14 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 		return nil, nil
 	}
 	inv, err := e.load(name)
+	// A tenant that is gone has no blocks, which load reports as an error.
 	if e.catalog.LastSeen(name).Gone() {
 		return nil, nil
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	for _, u := range rules.Unevaluable(inv.LiveBlocks()) {
 		e.progress.End()
 		fmt.Fprintf(e.Stderr, "warning: tenant %s: %s; series that it might match do not expire there\n", name, u)

@@ -75,15 +75,27 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		return err
 	}
 	params := url.Values{
-		"range": {c.Range}, "start": {string(c.Start)}, "end": {string(c.End)}, "timezone": {c.Timezone},
-		"cluster": {c.Cluster}, "price": c.Price, "energy_price": {c.EnergyPrice}, "currency": {c.Currency},
-		"team": {c.Team}, "sort": {c.Sort}, "limit": {c.Limit}, "table": {c.Table}, "period": {c.Period},
-		"format": {format}, "promql": {strconv.FormatBool(c.PromQL)},
-		"width": {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
+		"range":        {c.Range},
+		"start":        {string(c.Start)},
+		"end":          {string(c.End)},
+		"timezone":     {c.Timezone},
+		"cluster":      {c.Cluster},
+		"price":        c.Price,
+		"energy_price": {c.EnergyPrice},
+		"currency":     {c.Currency},
+		"team":         {c.Team},
+		"sort":         {c.Sort},
+		"limit":        {c.Limit},
+		"table":        {c.Table},
+		"period":       {c.Period},
+		"format":       {format},
+		"promql":       {strconv.FormatBool(c.PromQL)},
+		"width":        {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
 	}
 	if format == "csv" {
 		params.Set("format", "json") // The server's CSV lacks the notes.
 	}
+
 	body, err := c.call(e.Ctx, "capacity", params, nil, nil)
 	if err != nil {
 		return err
@@ -93,7 +105,11 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		_, err = io.Copy(e.Stdout, body)
 		return err
 	}
-	// One table has no room for the report's notes, so they go to standard error.
+	return printTableAsCSV(e, body)
+}
+
+// printTableAsCSV prints the only table of a JSON report. CSV has no room for the notes, so they go to standard error.
+func printTableAsCSV(e cli.Env, body io.Reader) error {
 	var response struct{ Data capacity.Report }
 	if err := json.NewDecoder(body).Decode(&response); err != nil {
 		return fmt.Errorf("read the report: %w", err)
@@ -108,12 +124,15 @@ func (c *capacityCmd) Run(e cli.Env) error {
 }
 
 func terminalWidth(out io.Writer) int {
-	if file, ok := out.(*os.File); ok {
-		if width, _, err := term.GetSize(int(file.Fd())); err == nil && width > 0 {
-			return max(width, capacity.MinWidth)
-		}
+	file, ok := out.(*os.File)
+	if !ok {
+		return capacity.DefaultWidth
 	}
-	return capacity.DefaultWidth
+	width, _, err := term.GetSize(int(file.Fd()))
+	if err != nil || width <= 0 {
+		return capacity.DefaultWidth
+	}
+	return max(width, capacity.MinWidth)
 }
 
 type gpuSuspectsCmd struct {

@@ -61,6 +61,7 @@ func (c *exportCmd) Run(e cli.Env) error {
 			return err
 		}
 	}
+
 	if cfg.Bucket, err = c.OpenBucket(e.Ctx); err != nil {
 		return err
 	}
@@ -74,19 +75,27 @@ func (c *exportCmd) Run(e cli.Env) error {
 	if c.Dedup {
 		cfg.ReplicaLabels = c.ReplicaLabelsOf(c.Tenant)
 	}
-	cfg.Out, cfg.Progress = e.Stdout, e.Stderr
+
+	cfg.Out = e.Stdout
+	cfg.Progress = e.Stderr
 	if c.Format == "blocks" {
 		return exporter.Run(e.Ctx, cfg, exporter.NewTSDBTarget(c.Output))
 	}
-	// Hold the report back until the file is in place: if standard output is a closed pipe, printing ends the process.
+	return c.exportFileAndReport(e, cfg)
+}
+
+// exportFileAndReport holds the exporter's report back until the file is in place: if standard output is a closed pipe,
+// printing ends the process.
+func (c *exportCmd) exportFileAndReport(e cli.Env, cfg exporter.Config) error {
 	var report bytes.Buffer
 	out := e.Stdout
 	if c.Output == "-" {
 		out = e.Stderr
 	}
 	cfg.Out = &report
-	err = c.exportFile(e, cfg)
-	if err == nil || (c.Format == "openmetrics" && series.KindOf(err) == series.Corrupt) {
+	err := c.exportFile(e, cfg)
+	skippedCorruptBlocks := c.Format == "openmetrics" && series.KindOf(err) == series.Corrupt
+	if err == nil || skippedCorruptBlocks {
 		fmt.Fprint(out, report.String())
 	}
 	return err

@@ -33,9 +33,11 @@ func (c *bucketFilesCmd) list(e *bucketEnv) error {
 	if len(files) == 0 {
 		return series.Errorf(series.Invalid, "no compacted day has --table=%s at --resolution=%s", c.Table, c.Resolution)
 	}
-	prefix := cmp.Or(c.Prefix, e.bucket.LocalDir)
-	for i := 0; prefix != "" && i < len(files); i++ {
-		files[i] = strings.TrimSuffix(prefix, "/") + "/" + files[i]
+
+	if prefix := cmp.Or(c.Prefix, e.bucket.LocalDir); prefix != "" {
+		for i, file := range files {
+			files[i] = strings.TrimSuffix(prefix, "/") + "/" + file
+		}
 	}
 	if e.flags.wantsJSON() {
 		return printRows(e, files)

@@ -54,26 +54,36 @@ func (c *gpuDoctorCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
+
 	if c.wantsJSON() {
 		err = json.NewEncoder(e.Stdout).Encode(d)
 	} else {
 		err = printDiagnosis(e.Stdout, d)
 	}
-	if err == nil && d.Silent() {
+	if err != nil {
+		return err
+	}
+	if d.Silent() {
 		return errors.New("no GPU is reporting")
 	}
-	return err
+	return nil
+}
+
+func describeModelState(d *gpu.Diagnosis) string {
+	last := d.LastRecorded.Format(time.RFC3339)
+	switch {
+	case d.ModelRunning:
+		return "running, last recorded for " + last
+	case d.LastRecorded.IsZero():
+		return "not recorded yet (if it is on, it starts about three minutes after the first samples)"
+	default:
+		return "not running, last recorded for " + last
+	}
 }
 
 func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	state := "not recorded yet (if it is on, it starts about three minutes after the first samples)"
-	if last := d.LastRecorded.Format(time.RFC3339); d.ModelRunning {
-		state = "running, last recorded for " + last
-	} else if !d.LastRecorded.IsZero() {
-		state = "not running, last recorded for " + last
-	}
-	fmt.Fprintf(w, "Time:\t%s\nModel:\t%s\n", d.Time.Format(time.RFC3339), state)
+	fmt.Fprintf(w, "Time:\t%s\nModel:\t%s\n", d.Time.Format(time.RFC3339), describeModelState(d))
 	for _, e := range d.Exporters {
 		facts := append([]string{e.Name, cliutil.Plural(e.GPUs, "GPU")}, e.Conventions...)
 		fmt.Fprintf(w, "Exporter:\t%s\n", strings.Join(facts, ", "))
@@ -81,10 +91,11 @@ func printDiagnosis(out io.Writer, d *gpu.Diagnosis) error {
 	c := d.GPUs
 	fmt.Fprintf(w, "GPUs:\t%d reporting (%d allocated, %d free, %d unknown), %d missing\n",
 		c.Reporting, c.Allocated, c.Free, c.AllocationUnknown, c.Missing)
-	for i, a := range d.Alerts {
-		if i == 0 {
-			fmt.Fprint(w, "\nThese alerts lack some input. All others have what they need.\nALERT\tSTATUS\tGPUS\tLACKS\n")
-		}
+
+	if len(d.Alerts) > 0 {
+		fmt.Fprint(w, "\nThese alerts lack some input. All others have what they need.\nALERT\tSTATUS\tGPUS\tLACKS\n")
+	}
+	for _, a := range d.Alerts {
 		fmt.Fprintf(w, "%s\t%s\t%d\t%s\n", a.Alert, a.Status, a.GPUs, strings.Join(a.Lacks, ",\n\t\t\t"))
 	}
 	for _, p := range d.Problems {
@@ -128,31 +139,50 @@ func (c *gpuClearCmd) Run(e cli.Env) error {
 	return c.act(e, gpu.ActionClear, "xid", "has an XID fault")
 }
 
-// act records an action for the selected GPUs that have a fault with the given reason.
-func (c *gpuActionFlags) act(e cli.Env, action, reason, condition string) error {
+// queryFaults returns the faults with the given reason of the GPUs that --node, --rack and --cluster select.
+func (c *gpuActionFlags) queryFaults(e cli.Env, reason string) (model.Vector, error) {
 	matchers := []string{fmt.Sprintf("reason=%q", reason)}
-	for name, value := range map[string]string{"node": c.Node, "rack": c.Rack, "cluster": c.Cluster} {
+	matchIfSet := func(name, value string) {
 		if value != "" {
 			matchers = append(matchers, fmt.Sprintf("%s=%q", name, value))
 		}
 	}
-	if len(c.UUIDs) == 0 && len(matchers) == 1 {
+	matchIfSet("node", c.Node)
+	matchIfSet("rack", c.Rack)
+	matchIfSet("cluster", c.Cluster)
+
+	// The model is not recorded while no GPU reports, so read its last step.
+	lastStep, err := c.vector(e.Ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]) <= time())", nil)
+	if err != nil {
+		return nil, err
+	}
+	if len(lastStep) == 0 {
+		return nil, errors.New("the tenant has no GPU model; see varve gpu doctor")
+	}
+	query := "varve:gpu_fault_timestamp_seconds{" + strings.Join(matchers, ",") + "}"
+	return c.vector(e.Ctx, query, url.Values{"time": {lastStep[0].Value.String()}})
+}
+
+// act records an action for the selected GPUs that have a fault with the given reason. It does so by writing a sample
+// of gpu.ActionMetric for each. condition describes the fault in errors, as in "no selected GPU is missing".
+func (c *gpuActionFlags) act(e cli.Env, action, reason, condition string) error {
+	if len(c.UUIDs) == 0 && c.Node == "" && c.Rack == "" && c.Cluster == "" {
 		return errors.New("expected UUIDs, --node, --rack or --cluster")
 	}
-	// The model is not recorded while no GPU reports, so read its last step.
-	last, err := c.vector(e.Ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]) <= time())", nil)
-	if err != nil || len(last) == 0 {
-		return cmp.Or(err, errors.New("the tenant has no GPU model; see varve gpu doctor"))
-	}
-	faults, err := c.vector(e.Ctx, "varve:gpu_fault_timestamp_seconds{"+strings.Join(matchers, ",")+"}",
-		url.Values{"time": {last[0].Value.String()}})
+	faults, err := c.queryFaults(e, reason)
 	if err != nil {
 		return err
 	}
-	if faults, err = c.selectUUIDs(faults); err != nil || len(faults) == 0 {
-		return fmt.Errorf("%w %s", cmp.Or(err, errors.New("no selected GPU")), condition)
+	faults, err = c.selectUUIDs(faults)
+	if err != nil {
+		return fmt.Errorf("%w %s", err, condition)
 	}
-	encoder, now := remotewrite.NewEncoder(remotewrite.Protocol1), e.Now().UnixMilli()
+	if len(faults) == 0 {
+		return fmt.Errorf("no selected GPU %s", condition)
+	}
+
+	encoder := remotewrite.NewEncoder(remotewrite.Protocol1)
+	now := e.Now().UnixMilli()
 	for _, s := range faults {
 		m := s.Metric
 		fmt.Fprintf(e.Stdout, "%s: node %s, GPU %s, %s\n", action, m["node"], m["gpu"], m["uuid"])
@@ -163,7 +193,9 @@ func (c *gpuActionFlags) act(e cli.Env, action, reason, condition string) error 
 	if c.DryRun {
 		return nil
 	}
-	writer, header := c.serverFlags, http.Header{}
+
+	writer := c.serverFlags
+	header := http.Header{}
 	writer.URL = cmp.Or(c.WriteURL, c.URL)
 	remotewrite.SetRequestHeaders(header, remotewrite.Protocol1)
 	body, err := writer.call(e.Ctx, "write", nil, header, encoder.Snappy())
@@ -201,13 +233,14 @@ fields that it lists.`
 
 func (c *gpuRulesCmd) Run(e cli.Env) error {
 	names, _ := fs.Glob(gpu.Files(), "*/*")
-	content := []byte(strings.Join(names, "\n") + "\n")
-	if c.File != "" {
-		var err error
-		if content, err = fs.ReadFile(gpu.Files(), c.File); err != nil {
-			return fmt.Errorf("no built-in file %q: expected one of %s", c.File, strings.Join(names, ", "))
-		}
+	if c.File == "" {
+		_, err := fmt.Fprintln(e.Stdout, strings.Join(names, "\n"))
+		return err
 	}
-	_, err := e.Stdout.Write(content)
+	content, err := fs.ReadFile(gpu.Files(), c.File)
+	if err != nil {
+		return fmt.Errorf("no built-in file %q: expected one of %s", c.File, strings.Join(names, ", "))
+	}
+	_, err = e.Stdout.Write(content)
 	return err
 }

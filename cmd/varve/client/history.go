@@ -61,7 +61,8 @@ func changeNamedTenant(e cli.Env, parent *bucketCmd, name string, f func(*bucket
 	if err := tenant.Validate(name); err != nil {
 		return err
 	}
-	return (&OneTenantFlag{name}).change(e, parent, f)
+	flag := OneTenantFlag{Tenant: name}
+	return flag.change(e, parent, f)
 }
 
 // printOutcome prints the result of a change to the catalog, unless that has failed.

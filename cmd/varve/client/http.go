@@ -43,6 +43,7 @@ func (f *serverFlags) do(
 	}
 	maps.Copy(req.Header, header)
 	req.Close = true
+
 	client, err := f.Client(f.Tenant)
 	if err != nil {
 		return nil, err
@@ -52,11 +53,14 @@ func (f *serverFlags) do(
 		return nil, fmt.Errorf("no server answers at %s (%w); start Varve, or set its address with --url or VARVE_URL",
 			secret.Scrub(f.URL), op.Err)
 	}
-	if err == nil && resp.StatusCode == http.StatusUnauthorized {
+	if err != nil {
+		return resp, err
+	}
+	if resp.StatusCode == http.StatusUnauthorized {
 		defer resp.Body.Close()
 		return nil, fmt.Errorf("%w; pass a valid token with --token-file or VARVE_TOKEN", responseError(resp))
 	}
-	return resp, err
+	return resp, nil
 }
 
 // call is like do for a POST request, but returns the message of an unsuccessful response as an error.
@@ -77,8 +81,8 @@ func (f *serverFlags) call(
 // responseError returns the status and the message of an unsuccessful response.
 func responseError(resp *http.Response) error {
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
-	failure := struct{ Error string }{strings.TrimSpace(string(text))}
-	_ = json.Unmarshal(text, &failure) // Not all errors are JSON.
+	failure := struct{ Error string }{Error: strings.TrimSpace(string(text))}
+	_ = json.Unmarshal(text, &failure) // If the body is not JSON, all of its text remains the message.
 	return fmt.Errorf("%s: %s", resp.Status, failure.Error)
 }
 
@@ -95,7 +99,8 @@ func (f *serverFlags) fetch(ctx context.Context, endpoint string, params url.Val
 	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusNotFound {
 		return responseError(resp)
 	}
-	err = json.NewDecoder(resp.Body).Decode(&struct{ Data any }{data})
+	response := struct{ Data any }{Data: data}
+	err = json.NewDecoder(resp.Body).Decode(&response)
 	if resp.StatusCode == http.StatusNotFound || err != nil {
 		return fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
 	}

@@ -76,12 +76,21 @@ func (c *importCmd) Run(e cli.Env) error {
 	if err := c.CheckUser(); err != nil {
 		return err
 	}
+
 	tenant := cmp.Or(c.Tenant, c.DefaultTenant)
 	cfg := importer.Config{
-		Tenant: tenant, Labels: c.Label, ReplicaLabels: c.ReplicaLabelsOf(tenant), Retention: tenants.Retention(tenant),
-		Dir: filepath.Join(c.StoragePath, "import"), Concurrency: runtime.GOMAXPROCS(0), DryRun: c.DryRun,
-		Now: e.Now, Out: e.Stdout, Progress: e.Stderr, KeepOutOfRange: c.KeepOutOfRange,
-		Name: fmt.Sprintln(c.Name, c.FromTokenFile, c.FromHTTPConfig), // Other credentials may select other data.
+		Tenant:         tenant,
+		Labels:         c.Label,
+		ReplicaLabels:  c.ReplicaLabelsOf(tenant),
+		Retention:      tenants.Retention(tenant),
+		Dir:            filepath.Join(c.StoragePath, "import"),
+		Concurrency:    runtime.GOMAXPROCS(0),
+		DryRun:         c.DryRun,
+		Now:            e.Now,
+		Out:            e.Stdout,
+		Progress:       e.Stderr,
+		KeepOutOfRange: c.KeepOutOfRange,
+		Name:           fmt.Sprintln(c.Name, c.FromTokenFile, c.FromHTTPConfig), // Other credentials may select other data.
 	}
 	if strings.Contains(c.Source, "://") {
 		err = c.openServer(e, &cfg)
@@ -91,24 +100,29 @@ func (c *importCmd) Run(e cli.Env) error {
 	if err != nil {
 		return err
 	}
+
 	if cfg.Bucket, err = c.OpenBucket(e.Ctx); err != nil {
 		return err
 	}
-	if err := (&bucketEnv{Env: e, bucket: cfg.Bucket}).requireLive(); err != nil {
+	destination := bucketEnv{Env: e, bucket: cfg.Bucket}
+	if err := destination.requireLive(); err != nil {
 		return err
 	}
 	cfg.Catalog = c.OpenCatalog(cfg.Bucket, e.Now)
 	if !c.DryRun {
 		defer warnOfRoot(e, cfg.Bucket)
 	}
-	err = importer.Run(e.Ctx, cfg)
-	if err == nil && c.GPU && !c.DryRun {
+	if err := importer.Run(e.Ctx, cfg); err != nil {
+		return err
+	}
+	if c.GPU && !c.DryRun {
 		fmt.Fprintln(e.Stdout, "next: start Varve on the same storage, unless it is running. After a minute or two, it "+
 			`computes the ledger of these days. Then run "varve capacity" with a --range that has samples, such as 14d`)
 	}
-	return err
+	return nil
 }
 
+// openBlocks makes a directory or a bucket of TSDB blocks the source in cfg.
 func (c *importCmd) openBlocks(e cli.Env, cfg *importer.Config) (err error) {
 	cfg.Source, err = importer.OpenSource(e.Ctx, c.Source, c.FromTenant)
 	switch {
@@ -120,6 +134,7 @@ func (c *importCmd) openBlocks(e cli.Env, cfg *importer.Config) (err error) {
 	return err
 }
 
+// openServer makes a running server the source in cfg, and sets the time range to read from it.
 func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
 	address, err := secret.ParseURL(c.Source)
 	if err != nil {
@@ -142,10 +157,17 @@ func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
 	if err != nil {
 		return err
 	}
-	sometimes, statusLine := &rate.Sometimes{Interval: 30 * time.Second}, cliutil.NewProgress(e.Stderr, e.Now)
+
+	sometimes := &rate.Sometimes{Interval: 30 * time.Second}
+	statusLine := cliutil.NewProgress(e.Stderr, e.Now)
 	cfg.Server, err = pull.Connect(e.Ctx, pull.Config{
-		URL: address, HTTP: client, Tenant: c.FromTenant, Selectors: selectors, Load: float64(c.Load) / 100,
-		Now: time.Now, Sleep: loop.Sleep,
+		URL:       address,
+		HTTP:      client,
+		Tenant:    c.FromTenant,
+		Selectors: selectors,
+		Load:      float64(c.Load) / 100,
+		Now:       time.Now,
+		Sleep:     loop.Sleep,
 		OnRetry: func(err error) {
 			sometimes.Do(func() {
 				statusLine.End()
@@ -162,8 +184,9 @@ func (c *importCmd) openServer(e cli.Env, cfg *importer.Config) error {
 // timeRange by default covers last month in every time zone.
 func (c *importCmd) timeRange(now time.Time) (block.TimeRange, error) {
 	year, month, _ := now.UTC().Date()
+	dayBeforeLastMonth := time.Date(year, month-1, 0, 0, 0, 0, 0, time.UTC) // Day 0 precedes the first.
 	tr := block.TimeRange{
-		From: c.Start.Millis(now, time.Date(year, month-1, 0, 0, 0, 0, 0, time.UTC).UnixMilli()),
+		From: c.Start.Millis(now, dayBeforeLastMonth.UnixMilli()),
 		To:   min(c.End.Millis(now, now.UnixMilli()), now.UnixMilli()),
 	}
 	if tr.From < 0 || tr.From >= tr.To {
@@ -173,6 +196,7 @@ func (c *importCmd) timeRange(now time.Time) (block.TimeRange, error) {
 	return tr, nil
 }
 
+// selectors returns the series to import: those of any --match, which --gpu narrows to the inputs of the GPU model.
 func (c *importCmd) selectors() (selectors []block.Selector, _ error) {
 	texts := c.Match
 	if len(texts) == 0 && !c.GPU {
@@ -207,7 +231,8 @@ func (c *importCmd) gpuMetrics() (block.Selector, error) {
 	if err != nil {
 		return nil, err
 	}
-	names, aliases := model.Spec(nil, nil).InputMetrics(), alias.NewTable(pairs)
+	names := model.Spec(nil, nil).InputMetrics()
+	aliases := alias.NewTable(pairs)
 	for _, name := range names {
 		names = append(names, alias.Names(aliases.Aliases(name))...)
 	}

@@ -74,6 +74,7 @@ func (c *queryCmd) Run(e cli.Env) error {
 		return err
 	}
 	defer reply.Body.Close()
+
 	body, err := io.ReadAll(reply.Body)
 	if err != nil {
 		return fmt.Errorf("read response: %w", err)
@@ -82,6 +83,7 @@ func (c *queryCmd) Run(e cli.Env) error {
 	if json.Unmarshal(body, &resp) != nil || resp.Status == "" {
 		return fmt.Errorf("unexpected response from %s: %s: %.200q", secret.Scrub(c.URL), reply.Status, body)
 	}
+
 	switch {
 	case c.Format == "json":
 		_, err = fmt.Fprintf(e.Stdout, "%s\n", body)
@@ -100,16 +102,21 @@ func (c *queryCmd) Run(e cli.Env) error {
 }
 
 // request returns the API endpoint and the parameters that the flags ask for.
-func (c *queryCmd) request(now time.Time) (endpoint string, form url.Values, err error) {
-	endpoint, form = "query", url.Values{"query": {c.Query}}
+func (c *queryCmd) request(now time.Time) (string, url.Values, error) {
+	endpoint := "query"
+	form := url.Values{"query": {c.Query}}
 	switch {
 	case c.Start != "":
-		endpoint, err = "query_range", c.setRange(form, now)
+		endpoint = "query_range"
+		if err := c.setRange(form, now); err != nil {
+			return "", nil, err
+		}
 	case c.End != "" || c.Step != "":
-		err = errors.New("--end and --step require --start")
+		return "", nil, errors.New("--end and --step require --start")
 	case c.Time != "":
 		form.Set("time", formatSeconds(c.Time.Millis(now, 0)))
 	}
+
 	if c.Explain || c.Analyze {
 		endpoint = "explain"
 		form.Set("analyze", strconv.FormatBool(c.Analyze))
@@ -117,19 +124,16 @@ func (c *queryCmd) request(now time.Time) (endpoint string, form url.Values, err
 	for name, value := range c.Param {
 		form.Set(name, value)
 	}
-	return endpoint, form, err
+	return endpoint, form, nil
 }
 
 func (c *queryCmd) setRange(form url.Values, now time.Time) error {
 	start := c.Start.Millis(now, 0)
 	end := c.End.Millis(now, now.UnixMilli())
 	interval := defaultStep(time.Duration(end-start) * time.Millisecond)
-	if text := c.Step; text != "" {
-		if _, err := strconv.ParseFloat(text, 64); err == nil {
-			text += "s"
-		}
+	if c.Step != "" {
 		var err error
-		if interval, err = cli.ParseDuration(text); err != nil {
+		if interval, err = parseStep(c.Step); err != nil {
 			return fmt.Errorf("--step: %w", err)
 		}
 	}
@@ -137,8 +141,9 @@ func (c *queryCmd) setRange(form url.Values, now time.Time) error {
 	if step <= 0 {
 		return errors.New("--step must be at least 1ms")
 	}
-	if strings.HasPrefix(string(c.Start), "-") {
-		start -= start % step
+	isRelative := strings.HasPrefix(string(c.Start), "-")
+	if isRelative {
+		start -= start % step // Aligned steps can be answered from downsampled data.
 	}
 	form.Set("start", formatSeconds(start))
 	form.Set("end", formatSeconds(end))
@@ -146,9 +151,19 @@ func (c *queryCmd) setRange(form url.Values, now time.Time) error {
 	return nil
 }
 
-// defaultStep returns the smallest multiple of a round duration that divides length into at most 250 steps.
+// parseStep parses a duration or a number of seconds.
+func parseStep(text string) (time.Duration, error) {
+	if _, err := strconv.ParseFloat(text, 64); err == nil {
+		text += "s"
+	}
+	return cli.ParseDuration(text)
+}
+
+// defaultStep returns the smallest multiple of a round duration that divides length into at most 250 steps. For
+// example, a day needs steps of at least 5m46s, which are rounded up to 10m in units of 5m.
 func defaultStep(length time.Duration) time.Duration {
-	step, unit := max(length/250, time.Second), 15*time.Second
+	step := max(length/250, time.Second)
+	unit := 15 * time.Second
 	for _, larger := range []time.Duration{time.Minute, 5 * time.Minute, time.Hour, 24 * time.Hour} {
 		if step > larger/2 {
 			unit = larger
@@ -174,12 +189,14 @@ func printResult(out io.Writer, kind model.ValueType, result json.RawMessage) (e
 	if kind == model.ValMatrix || kind == model.ValVector {
 		err = json.Unmarshal(result, &list)
 	} else {
+		// A scalar or a string is printed like one series without labels.
 		list = make([]resultSeries, 1)
 		err = json.Unmarshal(result, &list[0].Value)
 	}
 	if err != nil {
 		return fmt.Errorf("decode result: %w", err)
 	}
+
 	w := bufio.NewWriterSize(out, 64<<10)
 	if common := cutCommonLabels(list); len(common) > 0 {
 		fmt.Fprintf(w, "common labels: %s\n\n", common)
@@ -231,7 +248,7 @@ func printMatrix(w io.Writer, list []resultSeries) error {
 		if _, err := fmt.Fprintln(w, s.Metric); err != nil {
 			return err
 		}
-		// Timestamps and values alternate, and contain no punctuation of JSON.
+		// Timestamps and values contain no punctuation of JSON, so [[1,"5"],[2,"NaN"]] splits into 1, 5, 2 and NaN.
 		fields := bytes.FieldsFunc(s.Values, func(r rune) bool { return r <= ' ' || strings.ContainsRune(`[],"`, r) })
 		for ; len(fields) > 1; fields = fields[2:] {
 			var t model.Time

@@ -37,28 +37,37 @@ func (c *rulesCheckCmd) Run(e cli.Env) (errs error) {
 		return err
 	}
 	for _, file := range c.Files {
-		var groups []*rules.Group
-		content, err := os.ReadFile(file)
-		if err == nil {
-			groups, err = gpu.Parse(file, content, gpu.DefaultConfig().Defaults)
+		content, groups, err := readRuleFile(file)
+		if err != nil {
+			errs = errors.Join(errs, err)
+			continue
 		}
-		errs = errors.Join(errs, err)
-		if err == nil {
-			n := 0
-			for _, g := range groups {
-				n += len(g.Rules)
-			}
-			contents := cliutil.Plural(n, "rule")
-			if gpu.IsSource(content) {
-				contents = "a source of the GPU model"
-			}
-			fmt.Fprintf(e.Stdout, "%s is valid: %s\n", file, contents)
-			for _, warning := range model.Clashes(groups...) {
-				fmt.Fprintln(e.Stdout, "Warning:", warning)
-			}
+		fmt.Fprintf(e.Stdout, "%s is valid: %s\n", file, describeRuleFile(content, groups))
+		for _, warning := range model.Clashes(groups...) {
+			fmt.Fprintln(e.Stdout, "Warning:", warning)
 		}
 	}
 	return errs
+}
+
+func readRuleFile(name string) ([]byte, []*rules.Group, error) {
+	content, err := os.ReadFile(name)
+	if err != nil {
+		return nil, nil, err
+	}
+	groups, err := gpu.Parse(name, content, gpu.DefaultConfig().Defaults)
+	return content, groups, err
+}
+
+func describeRuleFile(content []byte, groups []*rules.Group) string {
+	if gpu.IsSource(content) {
+		return "a source of the GPU model"
+	}
+	numRules := 0
+	for _, g := range groups {
+		numRules += len(g.Rules)
+	}
+	return cliutil.Plural(numRules, "rule")
 }
 
 // replayFlags are shared by backtests and backfills.
@@ -71,22 +80,25 @@ type replayFlags struct {
 	serverFlags
 }
 
-// replay sends the file to an endpoint and passes the events of the response to handle.
+// replay sends the file to an endpoint and passes the events of the response to handle. It returns the time range of
+// the flags, cut off at the present.
 func (c *replayFlags) replay(
 	e cli.Env, endpoint string, params url.Values, handle func(ruler.Event),
 ) (start, end time.Time, err error) {
 	from := c.Start.Millis(e.Now(), 0)
 	to := c.End.Millis(e.Now(), e.Now().UnixMilli())
-	start, end = time.UnixMilli(from).UTC(), time.UnixMilli(min(to, e.Now().UnixMilli())).UTC()
+	start = time.UnixMilli(from).UTC()
+	end = time.UnixMilli(min(to, e.Now().UnixMilli())).UTC()
+	if c.File == "" && !c.GPU {
+		return start, end, errors.New("expected a rule file, --gpu, or both")
+	}
 	var content []byte
 	if c.File != "" {
-		content, err = os.ReadFile(c.File)
-	} else if !c.GPU {
-		err = errors.New("expected a rule file, --gpu, or both")
+		if content, err = os.ReadFile(c.File); err != nil {
+			return start, end, err
+		}
 	}
-	if err != nil {
-		return start, end, err
-	}
+
 	params.Set("file", c.File)
 	params.Set("start", formatSeconds(from))
 	params.Set("end", formatSeconds(to))
@@ -99,20 +111,25 @@ func (c *replayFlags) replay(
 	return start, end, readEvents(e, body, handle)
 }
 
+// readEvents passes a stream of JSON events to handle, until one of them reports an error or the end.
 func readEvents(e cli.Env, body io.Reader, handle func(ruler.Event)) error {
 	progress := cliutil.NewProgress(e.Stderr, e.Now)
 	defer progress.End()
-	for decoder := json.NewDecoder(body); ; {
+	decoder := json.NewDecoder(body)
+	for {
 		var event ruler.Event
-		switch err := decoder.Decode(&event); {
-		case err != nil:
+		if err := decoder.Decode(&event); err != nil {
 			return fmt.Errorf("response ended early: %w", err)
-		case event.Error != "":
+		}
+		if event.Error != "" {
 			return errors.New(event.Error)
-		case event.Done:
+		}
+		if event.Done {
 			return nil
-		case event.Day != nil:
-			progress.End()
+		}
+
+		if event.Day != nil {
+			progress.End() // The handler is about to print a line.
 		}
 		handle(event)
 		if event.Progress > 0 {
@@ -140,25 +157,33 @@ Examples:
 	varve rules backtest --start=2026-01-01 --gpu --incidents=incidents.csv`
 }
 
-func (c *rulesBacktestCmd) Run(e cli.Env) error {
-	var incidents []backtest.Incident
-	if c.Incidents != "" {
-		content, err := os.ReadFile(c.Incidents)
-		if err == nil {
-			incidents, err = backtest.ParseIncidents(bytes.NewReader(content))
-		}
-		if err != nil {
-			return fmt.Errorf("%s: %w", c.Incidents, err)
-		}
+func (c *rulesBacktestCmd) readIncidents() ([]backtest.Incident, error) {
+	if c.Incidents == "" {
+		return nil, nil
 	}
+	content, err := os.ReadFile(c.Incidents)
+	if err != nil {
+		return nil, err
+	}
+	return backtest.ParseIncidents(bytes.NewReader(content))
+}
+
+func (c *rulesBacktestCmd) Run(e cli.Env) error {
+	incidents, err := c.readIncidents()
+	if err != nil {
+		return fmt.Errorf("%s: %w", c.Incidents, err)
+	}
+
 	var names []string
 	var firings []rules.Firing
 	start, end, err := c.replay(e, "backtest", url.Values{}, func(event ruler.Event) {
-		names, firings = append(names, event.Alerts...), append(firings, event.Firings...)
+		names = append(names, event.Alerts...)
+		firings = append(firings, event.Firings...)
 	})
 	if err != nil {
 		return err
 	}
+
 	report := backtest.NewReport(start, end, names, firings)
 	if c.Incidents != "" {
 		report.Score(incidents, c.MaxLead)
@@ -189,16 +214,20 @@ Examples:
 }
 
 func (c *rulesBackfillCmd) Run(e cli.Env) error {
-	counts, failed := map[ruler.Outcome]int{}, 0
-	var operation int64
+	counts := map[ruler.Outcome]int{} // Days by outcome.
+	failed := 0                       // Failed evaluations.
+	var operation int64               // The ID to undo, which is printed even if a later day fails.
 	defer func() {
 		if operation > 0 {
 			fmt.Fprintf(e.Stderr, "To reverse this, run \"varve bucket undo --tenant=NAME %d\".\n", operation)
 		}
 	}()
-	changed, heading := ruler.Added, "Series to add to"
+
+	changed := ruler.Added
+	heading := "Series to add to"
 	if c.Replace {
-		changed, heading = ruler.Replaced, "Series to replace"
+		changed = ruler.Replaced
+		heading = "Series to replace"
 	}
 	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "replace": {strconv.FormatBool(c.Replace)}}
 	_, _, err := c.replay(e, "backfill", params, func(event ruler.Event) {
@@ -220,6 +249,7 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	if err != nil || c.DryRun {
 		return err
 	}
+
 	fmt.Fprintf(e.Stdout, "Days: %d %s, %d unchanged, %d skipped.\n",
 		counts[changed], changed, counts[ruler.Unchanged], counts[ruler.Skipped])
 	switch {

@@ -42,12 +42,14 @@ func (c *tokenCreateCmd) Run(e cli.Env) error {
 	}
 	if c.ExpiresIn < 0 {
 		return errors.New("--expires-in is negative")
-	} else if c.ExpiresIn > 0 {
+	}
+	if c.ExpiresIn > 0 {
 		credential.Expires = e.Now().Add(c.ExpiresIn).UTC().Truncate(time.Second)
 	}
 	if err := credential.Validate(); err != nil {
 		return err
 	}
+
 	token, hash := auth.NewToken()
 	credential.TokenSHA256 = hash
 	if err := appendCredential(c.File, credential); err != nil {
@@ -74,6 +76,7 @@ func appendCredential(path string, c auth.Credential) error {
 	if err := auth.ValidateCredentials(append(content, entry...)); err != nil {
 		return err
 	}
+
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o644) // Hashes of random tokens are not secret.
 	if err != nil {
 		return err

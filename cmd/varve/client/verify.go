@@ -29,7 +29,7 @@ func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error {
 		return err
 	}
 	return parent.runOn(e, bkt, func(e *bucketEnv) error {
-		e.catalog.Dir = "" // It describes the live bucket.
+		e.catalog.Dir = "" // The local copy of the catalog describes the live bucket, not the backup.
 		return errors.Join(c.verify(e), backup.CheckNewest(e.Ctx, bkt))
 	})
 }
@@ -39,17 +39,17 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
+
 	verifier := inventory.Verifier{Catalog: e.catalog, Progress: e.progress}
 	var rows []inventory.Corruption
-	witnessed := c.Backup != ""
+	// A rollback of the whole bucket shows only in comparison with the catalog that a server has last seen.
+	mayMissRollback := c.Backup == ""
 	for _, name := range tenants {
-		witnessed = witnessed || e.catalog.LastSeen(name).Number > 0
-		corrupt, err := verifier.Verify(e.Ctx, name)
-		rows = append(rows, corrupt...)
-		if err == nil && c.Backup == "" && e.requireLive() == nil { // A backup also has the manifests of earlier ones.
-			corrupt, err = e.unknownBlocks(name)
-			rows = append(rows, corrupt...)
+		if e.catalog.LastSeen(name).Number > 0 {
+			mayMissRollback = false
 		}
+		corrupt, err := c.verifyTenant(e, &verifier, name)
+		rows = append(rows, corrupt...)
 		if errors.Is(err, catalog.ErrDamaged) {
 			rows = append(rows, inventory.Corruption{Tenant: name, Object: catalog.LogPrefix(name), Error: err.Error()})
 		} else if err != nil {
@@ -59,22 +59,42 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 			rows = append(rows, inventory.Corruption{Tenant: name, Object: catalog.LogPrefix(name), Error: err.Error()})
 		}
 	}
+
 	e.progress.End()
 	fmt.Fprintf(e.Stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
-	if !witnessed {
+	if mayMissRollback {
 		fmt.Fprintln(e.Stderr, "to also detect a rollback of the whole bucket, pass the --storage.path of a server")
 	}
 	if len(rows) > 0 || e.flags.wantsJSON() {
-		err = printRows(e, rows)
-	}
-	if err == nil && len(rows) > 0 {
-		advice := `see "varve bucket restore --checksums" and "varve bucket rebuild"`
-		if c.Backup != "" {
-			advice = `"varve bucket backup --checksums" makes a complete backup again`
+		if err := printRows(e, rows); err != nil {
+			return err
 		}
-		err = series.Errorf(series.Corrupt, "found %s; %s", cliutil.Plural(len(rows), "problem"), advice)
 	}
-	return err
+	if len(rows) == 0 {
+		return nil
+	}
+
+	advice := `see "varve bucket restore --checksums" and "varve bucket rebuild"`
+	if c.Backup != "" {
+		advice = `"varve bucket backup --checksums" makes a complete backup again`
+	}
+	return series.Errorf(series.Corrupt, "found %s; %s", cliutil.Plural(len(rows), "problem"), advice)
+}
+
+// verifyTenant returns the problems of one tenant. If it fails, it also returns those that it has found so far.
+func (c *bucketVerifyCmd) verifyTenant(
+	e *bucketEnv, verifier *inventory.Verifier, name string,
+) ([]inventory.Corruption, error) {
+	corrupt, err := verifier.Verify(e.Ctx, name)
+	if err != nil {
+		return corrupt, err
+	}
+	isLive := c.Backup == "" && e.requireLive() == nil
+	if !isLive {
+		return corrupt, nil // A backup also has the manifests of earlier ones, so unknown blocks are normal there.
+	}
+	unknown, err := e.unknownBlocks(name)
+	return append(corrupt, unknown...), err
 }
 
 // unknownBlocks returns the blocks with samples that the catalog lacks, and mentions other manifests without a commit.
