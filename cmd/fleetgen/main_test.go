@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -31,49 +30,53 @@ func TestMain(m *testing.M) { leaks.Main(m) }
 type store struct {
 	mu         sync.Mutex // guards the fields below
 	timestamps map[string][]int64
-	values     map[string][]uint64
 	samples    int
 	metadata   map[string]string // type by family
 	sizes      []int             // samples in each accepted request
 	requests   int
 	newest     int64 // timestamp
 	maxLag     int64 // of a sample behind newest
-	// respond returns the status for request n, or 0 to accept it.
-	respond func(n int) (status int, header http.Header)
-	err     error
+	// failures maps the number of a request, counted from 1, to the status with which it fails.
+	failures func(request int) (status int)
+	err      error
 }
 
-func newStore(t *testing.T, respond func(n int) (int, http.Header)) (*store, string) {
+// newStore returns a store and its URL. It accepts a request if failures is nil or returns 0.
+func newStore(t *testing.T, failures func(request int) int) (*store, string) {
 	s := &store{
-		timestamps: map[string][]int64{}, values: map[string][]uint64{}, metadata: map[string]string{}, respond: respond,
+		timestamps: map[string][]int64{}, metadata: map[string]string{}, failures: failures,
 	}
 	srv := httptest.NewServer(s)
 	t.Cleanup(srv.Close)
 	return s, srv.URL
 }
 
+func readSnappy(r io.Reader) ([]byte, error) {
+	compressed, err := io.ReadAll(r)
+	if err != nil {
+		return nil, err
+	}
+	return snappy.Decode(nil, compressed)
+}
+
 func (s *store) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	body, err := io.ReadAll(r.Body)
-	if err == nil {
-		body, err = snappy.Decode(nil, body)
-	}
+	body, err := readSnappy(r.Body)
 	if err != nil {
 		s.err = err
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	s.requests++
-	if s.respond != nil {
-		if status, header := s.respond(s.requests); status != 0 {
-			for k, v := range header {
-				w.Header()[k] = v
-			}
+	if s.failures != nil {
+		if status := s.failures(s.requests); status != 0 {
 			http.Error(w, "injected error", status)
 			return
 		}
 	}
+
 	before := s.samples
 	if s.err = s.appendV1(body); s.err != nil {
 		http.Error(w, s.err.Error(), http.StatusBadRequest)
@@ -93,10 +96,10 @@ func (s *store) appendV1(body []byte) error {
 		ts := &req.Timeseries[i]
 		ls := ts.ToLabels(&b, nil)
 		for _, x := range ts.Samples {
-			s.add(ls, x.Timestamp, x.Value)
+			s.add(ls, x.Timestamp)
 		}
 		for _, x := range ts.Histograms {
-			s.add(ls, x.Timestamp, x.Sum)
+			s.add(ls, x.Timestamp)
 		}
 	}
 	for _, m := range req.Metadata {
@@ -105,10 +108,9 @@ func (s *store) appendV1(body []byte) error {
 	return nil
 }
 
-func (s *store) add(ls labels.Labels, t int64, v float64) {
+func (s *store) add(ls labels.Labels, t int64) {
 	k := ls.String()
 	s.timestamps[k] = append(s.timestamps[k], t)
-	s.values[k] = append(s.values[k], math.Float64bits(v))
 	s.samples++
 	s.newest = max(s.newest, t)
 	s.maxLag = max(s.maxLag, s.newest-t)
@@ -160,7 +162,7 @@ func TestLoadOrdering(t *testing.T) {
 }
 
 func TestLoadWaitsForSlowSender(t *testing.T) {
-	s, url := newStore(t, func(n int) (int, http.Header) { return valueIf(n == 3, 503), nil })
+	s, url := newStore(t, failRequests(map[int]int{3: 503}))
 	r := runLoad(t.Context(), t, url, "--from", "-1h", "--to", "now", "--interval=1m", "--only-gpus", "--concurrency=2")
 	s.checkOrder(t)
 	require.Equal(t, report{accepted: s.samples, retries: 1}, r)
@@ -168,23 +170,18 @@ func TestLoadWaitsForSlowSender(t *testing.T) {
 }
 
 func TestLoadRetries(t *testing.T) {
-	s, url := newStore(t, func(n int) (int, http.Header) { return map[int]int{1: 503, 3: 429, 4: 500}[n], nil })
+	s, url := newStore(t, failRequests(map[int]int{1: 503, 3: 429, 4: 500}))
 	r := runLoad(t.Context(), t, url, testFrom, testTo, "--samples-per-send=500", "--concurrency=2")
 	s.checkOrder(t)
 	require.Equal(t, report{accepted: s.samples, retries: 3}, r)
 }
 
-func valueIf(cond bool, status int) int {
-	if cond {
-		return status
-	}
-	return 0
+func failRequests(statusByRequest map[int]int) func(int) int {
+	return func(request int) int { return statusByRequest[request] }
 }
 
 func TestLoadRejection(t *testing.T) {
-	s, url := newStore(t, func(n int) (int, http.Header) {
-		return valueIf(n == 2, 400), nil
-	})
+	s, url := newStore(t, failRequests(map[int]int{2: 400}))
 	r := runLoad(t.Context(), t, url, testFrom, testTo, "--concurrency=1", "--samples-per-send=500")
 	// The first request after the metadata is rejected.
 	require.Equal(t, report{accepted: s.samples, rejected: 500}, r)
@@ -193,28 +190,31 @@ func TestLoadRejection(t *testing.T) {
 // Live samples must not wait for a full request, and a retry must not outlast the run.
 func TestLoadLiveUntilCanceled(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
-	_, url := newStore(t, func(int) (int, http.Header) { cancel(); return 503, nil })
+	_, url := newStore(t, func(int) int {
+		cancel()
+		return http.StatusServiceUnavailable
+	})
 	r := runLoad(ctx, t, url, "--interval=1s", "--samples-per-send=1000000000")
 	require.Zero(t, r.accepted+r.rejected)
 }
 
 func TestInvalidArguments(t *testing.T) {
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name string
 		args []string
 		want string
 	}{
-		"remote URL":            {[]string{"load", "--url", "http://192.0.2.1/api/v1/write"}, "not a loopback address"},
-		"URL without host":      {[]string{"load", "--url", "api/v1/write"}, "must be http://"},
-		"remote listen address": {[]string{"serve", "--listen", "0.0.0.0:0"}, "not a loopback address"},
-		"malformed time":        {[]string{"load", "--from", "yesterday"}, "invalid time"},
-		"time before epoch":     {[]string{"load", "--from", "2020-01-01T00:00:00Z"}, "after the simulation epoch"},
-		"zero nodes":            {[]string{"load", "--nodes", "0"}, "invalid node count 0"},
-		"unknown flag":          {[]string{"load", "--frob"}, "unknown flag"},
+		{"remote URL", []string{"load", "--url", "http://192.0.2.1/api/v1/write"}, "not a loopback address"},
+		{"URL without host", []string{"load", "--url", "api/v1/write"}, "must be http://"},
+		{"remote listen address", []string{"serve", "--listen", "0.0.0.0:0"}, "not a loopback address"},
+		{"malformed time", []string{"load", "--from", "yesterday"}, "invalid time"},
+		{"time before epoch", []string{"load", "--from", "2020-01-01T00:00:00Z"}, "after the simulation epoch"},
+		{"zero nodes", []string{"load", "--nodes", "0"}, "invalid node count 0"},
+		{"unknown flag", []string{"load", "--frob"}, "unknown flag"},
 	} {
-		err := run(t.Context(), c.args, io.Discard)
-		if err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%s: got error %v, want one with %q", name, err, c.want)
-		}
+		t.Run(c.name, func(t *testing.T) {
+			require.ErrorContains(t, run(t.Context(), c.args, io.Discard), c.want)
+		})
 	}
 }
 

@@ -28,6 +28,9 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
+// Series and rules in these tests have one sample a minute, so 1440 is the count of one day, and 2880 of two. Checks
+// in a "for range 2" loop that ends with compactFully run both before and after compaction.
+
 // pastDay returns the start of day n of the tests' history, which begins ten days before the simulation.
 func pastDay(n int) time.Time {
 	return simulationStart.Truncate(day).Add(time.Duration(n-10) * day)
@@ -88,7 +91,8 @@ func (p pastSeries) each(f func(ls labels.Labels, t int64, v float64)) {
 	for _, m := range selector(p.selector) {
 		b.Set(m.Name, m.Value)
 	}
-	for ls, t := b.Labels(), p.from; t.Before(p.to); t = t.Add(time.Minute) {
+	ls := b.Labels()
+	for t := p.from; t.Before(p.to); t = t.Add(time.Minute) {
 		f(ls, t.UnixMilli(), 50+math.Sin(float64(t.Unix())))
 	}
 }
@@ -117,7 +121,8 @@ func (s *simulation) sendSeries(series ...pastSeries) {
 	for _, p := range series {
 		var ts prompb.TimeSeries
 		p.each(func(ls labels.Labels, t int64, v float64) {
-			ts.Labels, ts.Samples = prompb.FromLabels(ls, nil), append(ts.Samples, prompb.Sample{Timestamp: t, Value: v})
+			ts.Labels = prompb.FromLabels(ls, nil)
+			ts.Samples = append(ts.Samples, prompb.Sample{Timestamp: t, Value: v})
 		})
 		req.Timeseries = append(req.Timeseries, ts)
 	}
@@ -242,6 +247,7 @@ func TestBackfillDependentRules(t *testing.T) {
 	require.Equal(t, "2880", s.values("sum_over_time(c[3d])", pastDay(2)))
 	require.Equal(t, "1", s.values("max_over_time(c[3d])", pastDay(2)))
 	require.Equal(t, "3600", s.values("min_over_time(lag[3d])", pastDay(2)))
+	// The first hour has no value at the offset.
 	require.Equal(t, "2820", s.values("count_over_time(lag[3d])", pastDay(2)))
 	at := pastDay(0).Add(7 * time.Hour)
 	require.Equal(t, s.result("sum(rate(hist[5m]))", at), s.result("sum(h:rate)", at))
@@ -290,6 +296,7 @@ func TestBackfillReplacesOnlyItsSeries(t *testing.T) {
 
 	// The days are now in monthly blocks, and lose their HA replicas.
 	s.compactFully()
+	// With the lookback, 56 samples raise the count at 60 steps, and so the total by 120.
 	s.importSeries(pastSeries{`in{i="2"}`, pastDay(1), pastDay(1).Add(56 * time.Minute)})
 	want = others()
 	s.requireBackfill(rule("2 * count(in)"), 1, "replaced replaced")
@@ -303,6 +310,7 @@ func TestBackfillResumesAfterCrash(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(2)})
+	// Crash at the nth write to the bucket, for ever larger n, until the backfill needs fewer writes than that.
 	for n := int64(1); ; n += int64(scaled(4, 1)) {
 		file := ruleFile("r", fmt.Sprintf(`label_replace(vector(1), "version", "%d", "", "")`, n))
 		s.bucket.crashAt.Store(s.bucket.writes.Load() + n)
@@ -412,7 +420,8 @@ func TestBackfillAddsUnlessToldToReplace(t *testing.T) {
 	noon := pastDay(0).Add(12 * time.Hour)
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)},
 		pastSeries{`r{site="a"}`, noon.Add(-time.Second), noon.Add(59 * time.Minute)})
-	const imported, counts = `{__name__=~"in|r",site="a"}[3d]`, "sort(count_over_time(r[3d]))"
+	const imported = `{__name__=~"in|r",site="a"}[3d]`
+	const counts = "sort(count_over_time(r[3d]))"
 	want := s.result(imported, pastDay(2))
 	s.requireBackfill(ruleFile("r", "in > bool 0", "reader", "count(r)"), 0, "added")
 	s.requireBackfill(ruleFile("r", "2 * in", "in", "vector(1)"), 0, "unchanged")
@@ -467,38 +476,40 @@ func (s *simulation) doctor() string {
 func TestGPUModelKeepsWhatItCannotReproduce(t *testing.T) {
 	t.Parallel()
 	from, to := pastDay(7).Add(time.Hour), pastDay(7).Add(2*time.Hour)
-	for reason, prepare := range map[string]func(*simulation){
-		"were imported": func(s *simulation) {
+	for _, c := range []struct {
+		name    string
+		reason  string // What the doctor says.
+		prepare func(*simulation)
+	}{
+		{name: "imported results", reason: "were imported", prepare: func(s *simulation) {
 			s.importSeries(pastSeries{`varve:ledger_gpu_seconds{uuid="elsewhere"}`, from, to})
-		},
-		"other sources or settings": func(s *simulation) {
+		}},
+		{name: "changed settings", reason: "other sources or settings", prepare: func(s *simulation) {
 			s.serveFlags = append(gpuModelFlags, "--gpu.team-labels=owner")
 			s.restart()
-		},
-		"results were deleted": func(s *simulation) {
-			resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {`{__name__=~"varve:.+"}`}}, nil)
-			require.Less(s.t, resp.Code, 300, resp.Body)
-		},
-		"were deleted": func(s *simulation) {
-			resp := s.post("/api/v1/admin/tsdb/delete_series", url.Values{"match[]": {`{UUID="1"}`}}, nil)
-			require.Less(s.t, resp.Code, 300, resp.Body)
-		},
+		}},
+		{name: "deleted results", reason: "results were deleted", prepare: func(s *simulation) {
+			s.mustAdmin("tsdb/delete_series", url.Values{"match[]": {`{__name__=~"varve:.+"}`}})
+		}},
+		{name: "deleted inputs", reason: "were deleted", prepare: func(s *simulation) {
+			s.mustAdmin("tsdb/delete_series", url.Values{"match[]": {`{UUID="1"}`}})
+		}},
 	} {
-		t.Run(reason, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			s := newSimulation(t, 0, append(gpuModelFlags, "--gpu.expiry=1h")...)
 			s.importSeries(gpuSeries("0", from, to), gpuSeries("1", from, to))
 			s.settle()
-			prepare(s)
+			c.prepare(s)
 			s.compactFully()
 			const ledger = "varve:ledger_gpu_seconds[1h]"
 			want := s.result(ledger, to)
 			s.importSeries(gpuSeries("2", from, to))
 			s.settle()
 			require.Equal(t, want, s.result(ledger, to))
-			require.Regexp(t, reason+".*backfill --gpu --replace", s.doctor())
+			require.Regexp(t, c.reason+".*backfill --gpu --replace", s.doctor())
 			s.requireBackfill("", 7, "replaced", "--gpu")
 			require.Contains(t, s.result(ledger, to), `"uuid":"2"`)
-			require.NotContains(t, s.doctor(), reason)
+			require.NotContains(t, s.doctor(), c.reason)
 		})
 	}
 }
@@ -602,6 +613,7 @@ func TestGPUModelIsComputedAfterImport(t *testing.T) {
 	s.importSeries(gpuSeries("2", pastDay(0), pastDay(0).Add(time.Hour)))
 	s.settle()
 	require.Equal(t, "1 0 0", s.values("varve:gpu_healthy", end))
+	// Three GPUs for 86,400 seconds.
 	s.requireValues("259200", "sum(sum_over_time(varve:ledger_team_seconds[1d]))", pastDay(2))
 
 	// The model outlives its inputs.
@@ -641,7 +653,7 @@ func TestOnlyTheModelFollowsABacklog(t *testing.T) {
 	for _, d := range []time.Duration{5 * time.Minute, 40 * time.Minute, 5 * time.Hour} {
 		s.settle()
 		s.stop() // A restart wakes the groups.
-		s.setTime(outage.Add(d).Add(s.now.Sub(outage)))
+		s.setTime(s.now.Add(d))
 		s.start()
 		require.Eventually(t, func() bool {
 			s.setTime(s.now.Add(time.Second)) // Groups without alerts wait for senders.
@@ -649,12 +661,14 @@ func TestOnlyTheModelFollowsABacklog(t *testing.T) {
 			return strings.Contains(body, "built-in") && !strings.Contains(body, `"health":"unknown"`)
 		}, 10*time.Minute, 20*time.Millisecond)
 	}
+
 	s.restart() // The gaps have then been queued.
 	s.settle()
 	end := outage.Add(4 * time.Hour)
 	const states = "sum by (state) (sum_over_time(varve:ledger_rack_seconds[3h]))"
 	require.Equal(t, "0", s.values("sum_over_time(varve:gpu_healthy[3h])", end))
 	require.Equal(t, "180", s.values("sum_over_time(r:none[3h])", end))
+
 	s.sendSeries(gpuSeries("0", outage, s.now), pastSeries{
 		`DCGM_FI_DEV_GPU_UTIL{UUID="0",gpu="0",Hostname="node"}`, outage, s.now,
 	})

@@ -29,6 +29,7 @@ func TestBacktestReport(t *testing.T) {
 		modelTenant, sha256.Sum256([]byte("token")))
 	s := newSimulation(t, 0, "--auth.credentials-file="+writeConfig(t, credentials), "--auth.anonymous-scopes=read")
 	at := func(hour float64) time.Time { return pastDay(0).Add(time.Duration(hour * float64(time.Hour))) }
+	// Node b is hot across midnight, c for too short a time to fire, and d until the end of the backtest.
 	s.importSeries(
 		pastSeries{`hot{node="a"}`, at(1), at(2)}, pastSeries{`hot{node="b"}`, at(23.5), at(24.5)},
 		pastSeries{`hot{node="c"}`, at(5), at(5.05)}, pastSeries{`hot{node="d"}`, at(47), at(48)})

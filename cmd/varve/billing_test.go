@@ -91,8 +91,10 @@ func TestClosedMonths(t *testing.T) {
 	require.ErrorContains(t, billing("close", 0), "has no price")
 	require.ErrorContains(t, billing("close", 1), "no entries")
 	require.ErrorContains(t, billing("close", 3), "wait until")
+
 	require.NoError(t, os.WriteFile(prices, []byte("- {prize: 2}"), 0o666))
 	require.ErrorContains(t, billing("close", 0), "prices-file is invalid")
+
 	setPrice(2)
 	deletion := s.deleteMatching(`{team="a", state="busy"}`)
 	require.ErrorContains(t, billing("close", 0), "time may be missing on 1 day")
@@ -144,15 +146,19 @@ func TestClosedMonths(t *testing.T) {
 	require.Contains(t, out, "\nb,120,", "a range that cuts a corrected day counts the late samples once")
 
 	// A team's own credential sees the same.
-	for n, want := range []bool{false, true} {
+	teamBillOf := func(n int) string {
 		ctx := tenant.Restrict(t.Context(), selector(`{team="b"}`))
 		r := httptest.NewRequestWithContext(tenant.NewContext(ctx, modelTenant), http.MethodGet,
 			"/api/v1/capacity?table=teams&format=csv&range="+month(n), nil)
-		w, routes := httptest.NewRecorder(), s.server.routes()
-		routes[slices.IndexFunc(routes, func(o route) bool { return o.pattern == r.URL.Path })].handler.ServeHTTP(w, r)
-		require.Equal(t, want, strings.Contains(w.Body.String(), "\nb,120,"), w.Body)
+		routes := s.server.routes()
+		i := slices.IndexFunc(routes, func(o route) bool { return o.pattern == r.URL.Path })
+		w := httptest.NewRecorder()
+		routes[i].handler.ServeHTTP(w, r)
 		require.NotContains(t, w.Body.String(), "\na,")
+		return w.Body.String()
 	}
+	require.NotContains(t, teamBillOf(0), "\nb,120,")
+	require.Contains(t, teamBillOf(1), "\nb,120,")
 
 	// Reopening makes the correction pending again.
 	require.ErrorContains(t, billing("reopen", 0), "the last closed month is "+month(1))
@@ -179,6 +185,7 @@ func TestClosedMonths(t *testing.T) {
 		requireUnchanged()
 	}
 
+	// Each statement is stored twice. Only the loss of both objects needs a backup.
 	backup := t.TempDir()
 	_, err = s.catalogCommand("backup", backup)
 	require.NoError(t, err)

@@ -78,10 +78,11 @@ func TestBucketRetentionPreview(t *testing.T) {
 	require.Empty(t, runBucket("--retention={} raw 30d"))
 	require.Len(t, runBucket("--retention={} raw 1d, downsampled 1y"), 1,
 		"days that have yet to be downsampled must be listed")
-	for tenant, rows := range map[string]int{"other": 0, "acme": 1} {
-		file := writeConfig(t, "{tenants: {"+tenant+": {retention: ['{} raw 1d']}}}")
-		require.Len(t, runBucket("--limits.file="+file), rows)
+	limitsFor := func(tenant string) string {
+		return "--limits.file=" + writeConfig(t, "{tenants: {"+tenant+": {retention: ['{} raw 1d']}}}")
 	}
+	require.Empty(t, runBucket(limitsFor("other")))
+	require.Len(t, runBucket(limitsFor("acme")), 1)
 	all := runBucket("--retention={} raw 1d", "--tenant=acme")
 	require.Len(t, all, 1)
 	require.Equal(t, from, all[0].From)
@@ -149,8 +150,10 @@ func TestBucketResolutions(t *testing.T) {
 		_, err := app.Append(0, labels.FromStrings("__name__", "junk"), 0, at, 1, nil, nil, storage.AppendV2Options{})
 		require.NoError(t, err)
 	}))
-	cfg, now := compactor.DefaultConfig(2*time.Hour), time.Now()
-	cfg.Dir, cfg.DownsampleAll = t.TempDir(), true
+	cfg := compactor.DefaultConfig(2 * time.Hour)
+	now := time.Now()
+	cfg.Dir = t.TempDir()
+	cfg.DownsampleAll = true
 	started := now
 	c, err := compactor.New(cfg, compactor.Options{
 		Bucket: bkt, Now: func() time.Time { return now }, Uptime: func() time.Duration { return now.Sub(started) },

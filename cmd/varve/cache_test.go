@@ -45,6 +45,7 @@ func (s *simulation) load(p panel, header ...string) string {
 	}
 	w := httptest.NewRecorder()
 	s.server.http.Handler.ServeHTTP(w, r)
+
 	var body struct {
 		Warnings, Infos []string
 		Data            struct {
@@ -56,6 +57,7 @@ func (s *simulation) load(p panel, header ...string) string {
 	}
 	require.Equal(s.t, http.StatusOK, w.Code, "%+v: %s", p, w.Body)
 	require.NoError(s.t, json.Unmarshal(w.Body.Bytes(), &body))
+
 	lines := slices.Sorted(slices.Values(slices.Concat(body.Warnings, body.Infos)))
 	for _, r := range body.Data.Result {
 		lines = append(lines, fmt.Sprint(r.Metric))
@@ -72,9 +74,10 @@ func (s *simulation) load(p panel, header ...string) string {
 func (s *simulation) refresh(p panel) string {
 	s.t.Helper()
 	require.NoError(s.t, s.server.bucketStore.Sync(s.t.Context(), modelTenant))
-	before, got := s.load(p, "Cache-Control", "no-store"), s.load(p)
-	if approximate := "merged per downsampling interval"; strings.Contains(before, approximate) &&
-		!strings.Contains(got, approximate) {
+	before := s.load(p, "Cache-Control", "no-store")
+	got := s.load(p)
+	const approximate = "merged per downsampling interval"
+	if strings.Contains(before, approximate) && !strings.Contains(got, approximate) {
 		return got // The planner chose raw samples for each piece, but aggregates for the whole range.
 	}
 	if got != before { // The ingester may have deleted a block in the meantime.
@@ -161,16 +164,17 @@ func (s *simulation) scrape() {
 			s.send(from, s.now, float64(2+i), "__name__", pick(s, "x", "x", "y"), "team", "2", "prometheus_replica", replica)
 		}
 	}
-	if d := from.Truncate(day); !slices.ContainsFunc(s.days, d.Equal) {
-		s.days = append(s.days, d)
-	}
+	s.noteDay(from)
 }
 
 // writeLate fills some gaps of an HA replica.
 func (s *simulation) writeLate() {
-	from, i := s.now.Add(-time.Duration(1+s.rng.IntN(115))*time.Minute), s.rng.IntN(2)
+	from := s.now.Add(-time.Duration(1+s.rng.IntN(115)) * time.Minute)
+	replicas := []string{"a", "b"}
+	i := s.rng.IntN(len(replicas))
 	to := from.Add(min(s.now.Sub(from), pick(s, time.Minute, time.Hour)))
-	s.send(from, to, float64(2+i), "__name__", "x", "team", "2", "prometheus_replica", []string{"a", "b"}[i])
+	rate := float64(2 + i) // As in scrape.
+	s.send(from, to, rate, "__name__", "x", "team", "2", "prometheus_replica", replicas[i])
 }
 
 func (s *simulation) randomPanel() panel {
@@ -297,9 +301,11 @@ func TestCacheInvalidation(t *testing.T) {
 			if c.uploaded != nil {
 				c.uploaded()
 			}
+
 			p := panel{query: c.query, span: 20 * time.Hour, step: 5 * time.Minute, end: ago(0)}
 			if c.retention > 0 { // Aggregates give exact results for whole hours.
-				p.span, p.step = 200*time.Hour, time.Hour
+				p.span = 200 * time.Hour
+				p.step = time.Hour
 			}
 			before := s.refresh(p)
 			// A new block list or a TSDB that is still closing may invalidate the first results.
@@ -342,6 +348,7 @@ func TestDashboardRefreshEvaluatesOnlyNewSteps(t *testing.T) {
 	s.mustSend(s.now.Add(-100*time.Minute), s.now.Add(-99*time.Minute), 1, "__name__", "lagging")
 	require.Greater(t, s.cachedSteps(func() { s.refresh(p) }), 1440*8/10)
 
+	// None of these variants of the panel may use its cached steps.
 	for _, change := range []func(*panel){
 		func(p *panel) { p.header = http.Header{"Cache-Control": {"max-age=0, No-Store"}} },
 		func(p *panel) { p.header = http.Header{"X-Scope-Orgid": {"other"}} },
@@ -373,7 +380,9 @@ func TestCacheKeepsAnnotationsBetweenSteps(t *testing.T) {
 
 func TestCacheSizeFlag(t *testing.T) {
 	for arg, want := range map[string]int64{
-		"--log.level=info": 32 << 20, "--query.cache-size=0": 0, "--query.cache-size=100MiB": 100 << 20,
+		"--log.level=info":          32 << 20,
+		"--query.cache-size=0":      0,
+		"--query.cache-size=100MiB": 100 << 20,
 	} {
 		f, err := parseServe(t, "", "--memory.limit=1GiB", arg)
 		require.NoError(t, err)
@@ -387,7 +396,8 @@ func TestCacheStatus(t *testing.T) {
 	s, _ := startServer(t, "--storage.path="+t.TempDir())
 	s.waitReady(t, 200, "ready")
 	s.writeSample(t)
-	for _, c := range [][2]string{
+	// Each request finds what the previous ones have cached.
+	for _, c := range []struct{ params, want string }{
 		{"end=540", `Varve; fwd=miss; detail="0 of 10 steps cached"`},
 		{"end=540", `Varve; hit; detail="10 of 10 steps cached"`},
 		{"end=600", `Varve; fwd=partial; detail="10 of 11 steps cached"`},
@@ -395,7 +405,7 @@ func TestCacheStatus(t *testing.T) {
 	} {
 		w := httptest.NewRecorder()
 		s.http.Handler.ServeHTTP(w, httptest.NewRequestWithContext(
-			t.Context(), http.MethodGet, "/api/v1/query_range?query=x&start=0&step=60&"+c[0], nil))
-		require.Equal(t, c[1], w.Header().Get("Cache-Status"), c[0])
+			t.Context(), http.MethodGet, "/api/v1/query_range?query=x&start=0&step=60&"+c.params, nil))
+		require.Equal(t, c.want, w.Header().Get("Cache-Status"), c.params)
 	}
 }

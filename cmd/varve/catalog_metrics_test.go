@@ -14,10 +14,11 @@ import (
 // The alert VarveCatalogDamaged must fire even if nobody queries the tenant.
 func TestDamagedCatalogIsCounted(t *testing.T) {
 	t.Parallel()
-	for name, missing := range map[string]string{
-		"missing": catalog.LogPrefix(modelTenant), "rolled back": catalog.CommitName(modelTenant, 3),
+	for _, c := range []struct{ name, removed string }{
+		{name: "missing", removed: catalog.LogPrefix(modelTenant)},
+		{name: "rolled back", removed: catalog.CommitName(modelTenant, 3)}, // The newest commit.
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			s := newSimulation(t, 0)
 			metrics := func() string {
 				_, body := s.server.request(t, http.MethodGet, "/metrics", "")
@@ -28,7 +29,7 @@ func TestDamagedCatalogIsCounted(t *testing.T) {
 			s.compact()
 			require.EqualValues(t, 3, s.server.catalog.Known(modelTenant).Number)
 			require.Contains(t, metrics(), "varve_catalog_damaged_reads_total 0")
-			require.NoError(t, os.RemoveAll(filepath.Join(s.server.bucket.LocalDir, missing)))
+			require.NoError(t, os.RemoveAll(filepath.Join(s.server.bucket.LocalDir, c.removed)))
 			s.compact()
 			require.Regexp(t, "varve_catalog_damaged_reads_total [1-9]", metrics())
 		})

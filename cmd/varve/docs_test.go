@@ -71,7 +71,8 @@ func TestConfigurationReference(t *testing.T) {
 	var b strings.Builder
 	b.WriteString(configurationIntro)
 	app := newParser(&commands{}).Model
-	groups, byGroup := []string{}, map[string][]*kong.Flag{}
+	groups := []string{}
+	byGroup := map[string][]*kong.Flag{}
 	for _, f := range app.DefaultCmd.Flags {
 		require.NotNil(t, f.Group, "--%s has no group", f.Name)
 		if byGroup[f.Group.Title] == nil {
@@ -79,11 +80,13 @@ func TestConfigurationReference(t *testing.T) {
 		}
 		byGroup[f.Group.Title] = append(byGroup[f.Group.Title], f)
 	}
+
 	b.WriteString("\n## varve serve\n")
 	for _, group := range groups {
 		fmt.Fprintf(&b, "\n### %s\n", group)
 		writeFlags(&b, byGroup[group])
 	}
+
 	for _, cmd := range app.Leaves(true) {
 		if cmd == app.DefaultCmd {
 			continue
@@ -170,13 +173,15 @@ func TestMetricsReference(t *testing.T) {
 		s.registry.Describe(descs)
 		close(descs)
 	}()
+
 	var rows []string
 	for desc := range descs {
 		m := descPattern.FindStringSubmatch(desc.String())
 		if m == nil {
 			continue
 		}
-		name, help := m[1], escapeMarkdown(m[2])
+		name := m[1]
+		help := escapeMarkdown(m[2])
 		var labels []string
 		for _, label := range labelPattern.FindAllStringSubmatch(m[3]+","+m[4], -1) {
 			labels = append(labels, "`"+label[1]+"`")

@@ -34,6 +34,7 @@ type patient struct {
 	encoder *remotewrite.Encoder
 }
 
+// startClinic starts a server. admit returns a patient on it, whose tenant is named after the given test.
 func startClinic(t *testing.T, args ...string) (admit func(t *testing.T) *patient) {
 	s, _ := startServer(t, append(args, "--storage.path="+t.TempDir())...)
 	s.waitReady(t, http.StatusOK, "")
@@ -69,6 +70,8 @@ func (p *patient) record(name string, v float64, more ...string) {
 	require.Zero(p.t, rejected.Total())
 }
 
+// examine sends the pending samples and returns the doctor's output with spaces collapsed. The output ends in FAILED
+// if the command has failed.
 func (p *patient) examine(args ...string) string {
 	if body := p.encoder.Snappy(); p.encoder.Len() > 0 {
 		code, text := p.server.requestWith(p.t, http.MethodPost, "/api/v1/write", string(body),
@@ -143,9 +146,16 @@ func TestDoctorOnConventions(t *testing.T) {
 				skipIfShort(t)
 			}
 			cfg := fleet.DefaultConfig()
-			cfg.Nodes, cfg.Convention, cfg.Exporter, cfg.Profile = 2, c.convention, c.exporter, c.profile
-			cfg.Failures, cfg.Rollouts, cfg.ScrapeInterval = 0, 0, 2*time.Minute
-			cfg.Cooling, cfg.Training, cfg.VLLM = false, false, false
+			cfg.Nodes = 2
+			cfg.Convention = c.convention
+			cfg.Exporter = c.exporter
+			cfg.Profile = c.profile
+			cfg.Failures = 0
+			cfg.Rollouts = 0
+			cfg.ScrapeInterval = 2 * time.Minute
+			cfg.Cooling = false
+			cfg.Training = false
+			cfg.VLLM = false
 			f, err := fleet.New(cfg)
 			require.NoError(t, err)
 			p := admit(t)
@@ -168,11 +178,20 @@ func TestDoctorOnConventions(t *testing.T) {
 
 func TestDoctorFindsWrongUnits(t *testing.T) {
 	write := func(p *patient) {
-		for name, v := range map[string][2]float64{
-			"GPU_TEMP_CELSIUS": {60}, "BOARD_POWER_WATTS": {500}, "GPU_UTIL_RATIO": {87}, "FB_USED_BYTES": {80_000},
-			"FB_FREE_BYTES": {1000}, "GPU_ENERGY_JOULES_TOTAL": {1e12, 500e3}, "SM_CLOCK_HERTZ": {1980},
+		for _, m := range []struct {
+			name         string
+			value, slope float64
+		}{
+			{name: "GPU_TEMP_CELSIUS", value: 60},
+			{name: "BOARD_POWER_WATTS", value: 500},
+			// The other five are not in the unit of their names.
+			{name: "GPU_UTIL_RATIO", value: 87},                          // percent
+			{name: "FB_USED_BYTES", value: 80_000},                       // MiB
+			{name: "FB_FREE_BYTES", value: 1000},                         // MiB
+			{name: "GPU_ENERGY_JOULES_TOTAL", value: 1e12, slope: 500e3}, // mJ
+			{name: "SM_CLOCK_HERTZ", value: 1980},                        // MHz
 		} {
-			p.add("DCGM_FI_DEV_"+name, v[0], v[1], "UUID", "GPU-1")
+			p.add("DCGM_FI_DEV_"+m.name, m.value, m.slope, "UUID", "GPU-1")
 		}
 	}
 	admit := startClinic(t)

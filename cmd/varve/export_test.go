@@ -56,11 +56,13 @@ func TestExport(t *testing.T) {
 	from := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
 	dir := testStore(t, from)
 	command := []string{"export", "--storage.path", dir, "--match=up", "--match={__name__=~'temp.*'}"}
-	blocks, text := filepath.Join(t.TempDir(), "blocks"), filepath.Join(t.TempDir(), "text")
+	blocks := filepath.Join(t.TempDir(), "blocks")
+	text := filepath.Join(t.TempDir(), "text")
 	out, err := execute(t, append(command, "--start=2026-12-20T15:00:00Z", blocks)...)
 	require.NoError(t, err)
 	require.Contains(t, out, "exported 1 day from tenant acme: 120 samples\n")
 	require.Contains(t, out, "the bucket has no samples after 2026-12-20 16:00:00")
+	// 1797778800 is the same start in Unix seconds.
 	_, err = execute(t, append(command, "--start=1797778800", "--format=openmetrics", text)...)
 	require.NoError(t, err)
 	toStdout, err := execute(t, append(command, "--start=1797778800", "--format=openmetrics", "-")...)
@@ -88,6 +90,7 @@ func TestExport(t *testing.T) {
 		return lines
 	}
 	list := strings.Fields(promtool(t, "tsdb", "list", blocks))
+	// The block's start, end and duration, and its numbers of samples, chunks and series.
 	require.Equal(t, strings.Fields("1797778800000 1797782400000 1h0m0s 120 2 2"), list[len(list)-7:len(list)-1])
 	require.Contains(t, promtool(t, "tsdb", "analyze", blocks), "Series: 2")
 	imported := t.TempDir()
@@ -101,7 +104,8 @@ type writerFunc func([]byte) (int, error)
 func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
 
 func TestExportTable(t *testing.T) {
-	dir, outDir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)), t.TempDir()
+	dir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
+	outDir := t.TempDir()
 	command := []string{"export", "--storage.path", dir, "--tenant=acme", "--match=up", "--resolution=1h"}
 	const want = `time,metric,count,sum,avg,min,max,first,last,reset_correction,gpu
 2026-12-20T14:00:00.000Z,up,1,0.0,0.0,0.0,0.0,0.0,0.0,0.0,0

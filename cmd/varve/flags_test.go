@@ -78,20 +78,28 @@ otlp:
 }
 
 func TestInvalidConfigFile(t *testing.T) {
-	for _, c := range []struct{ config, want string }{
-		{"web:\n  listen-address: :1\nquery:\n  timeuot: 3h\n", "varve.yaml:4: unknown key query.timeuot"},
-		{"nonsense: {a: 1}\n", "varve.yaml:1: unknown key nonsense.a"},
-		{"log.level: info\nlog:\n  level: warn\n", "varve.yaml:3: key log.level is already set on line 1"},
-		{"query:\n  timeout: many\n", `varve.yaml:2: --query.timeout: invalid duration "many"`},
-		{"cluster:\n  join: [{a: b}]\n", "varve.yaml:2: items of cluster.join must be scalars"},
-		{"web: {listen-address: a}\n---\nfoo: 1\n", "varve.yaml:2: multiple YAML documents"},
-		{"http: [", "varve.yaml: line 1"},
-		{"a: &a {b: *a}\n", "varve.yaml:1: keys are nested too deeply"},
-		{"- a\n", "varve.yaml:1: expected a mapping"},
-		{"\nmemory.limit: 1MiB\n", "varve.yaml:2: --memory.limit: must be at least 128MiB"},
+	for _, c := range []struct{ name, config, want string }{
+		{
+			"mistyped key",
+			"web:\n  listen-address: :1\nquery:\n  timeuot: 3h\n", "varve.yaml:4: unknown key query.timeuot",
+		},
+		{"unknown section", "nonsense: {a: 1}\n", "varve.yaml:1: unknown key nonsense.a"},
+		{
+			"duplicate key",
+			"log.level: info\nlog:\n  level: warn\n", "varve.yaml:3: key log.level is already set on line 1",
+		},
+		{"invalid value", "query:\n  timeout: many\n", `varve.yaml:2: --query.timeout: invalid duration "many"`},
+		{"mapping in a list", "cluster:\n  join: [{a: b}]\n", "varve.yaml:2: items of cluster.join must be scalars"},
+		{"two documents", "web: {listen-address: a}\n---\nfoo: 1\n", "varve.yaml:2: multiple YAML documents"},
+		{"syntax error", "http: [", "varve.yaml: line 1"},
+		{"recursive anchor", "a: &a {b: *a}\n", "varve.yaml:1: keys are nested too deeply"},
+		{"list at the top level", "- a\n", "varve.yaml:1: expected a mapping"},
+		{"value out of range", "\nmemory.limit: 1MiB\n", "varve.yaml:2: --memory.limit: must be at least 128MiB"},
 	} {
-		_, err := parseServe(t, c.config)
-		require.ErrorContains(t, err, c.want)
+		t.Run(c.name, func(t *testing.T) {
+			_, err := parseServe(t, c.config)
+			require.ErrorContains(t, err, c.want)
+		})
 	}
 }
 

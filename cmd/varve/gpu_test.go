@@ -156,6 +156,7 @@ func TestTeamSeesGPUWhileItHoldsIt(t *testing.T) {
 		return body
 	}
 	asTeam := func(expr string) string { return query(expr, "Authorization", "Bearer token") }
+	// The teams' readings were 60, 50 and 40. The token must see only its own 50, in MiB and MHz.
 	for metric, want := range map[string]int{
 		`varve:gpu_workload_memory_used_bytes{uuid="healthy"}`: 50 << 20,
 		`varve:gpu_busy_clock_hertz{uuid="healthy"}`:           50e6,
@@ -182,8 +183,15 @@ func TestGPUModelOfHAPairs(t *testing.T) {
 	for _, version := range []fleet.Version{"1.7", "4.9.0"} {
 		t.Run(string(version), func(t *testing.T) {
 			t.Parallel()
-			c, now := fleet.DefaultConfig(), time.Now()
-			c.Nodes, c.GPUsPerNode, c.Exporter, c.MIG, c.Failures, c.Rollouts, c.Garbage = 2, 4, version, 0, 0, 0, 0
+			c := fleet.DefaultConfig()
+			now := time.Now()
+			c.Nodes = 2
+			c.GPUsPerNode = 4
+			c.Exporter = version
+			c.MIG = 0
+			c.Failures = 0
+			c.Rollouts = 0
+			c.Garbage = 0
 			c.Inject = []fleet.Injection{
 				{Kind: "off_the_bus", Target: "node-00001/1", Start: now.Add(-3 * time.Minute)},
 				{Kind: "straggler", Target: "node-00002/0", Start: now.Add(-time.Hour)}, // It brings a job that is busy.
@@ -194,7 +202,10 @@ func TestGPUModelOfHAPairs(t *testing.T) {
 			s := startGPUServer(t, "--rules.evaluation-interval=5s")
 			s.writeGPUs(t, func(b gpuBatch) {
 				for i := range f.Targets() {
-					for replica := 0; replica < 2 && f.Targets()[i].Kind == fleet.NodeTarget; replica++ {
+					if f.Targets()[i].Kind != fleet.NodeTarget {
+						continue
+					}
+					for replica := range 2 {
 						scraper := f.NewScraper(&f.Targets()[i], replica, now.Add(-5*time.Minute).UnixMilli())
 						for scraper.At() <= now.UnixMilli() {
 							scraper.Scrape(b)

@@ -66,8 +66,8 @@ func locate(layering, pkg string) (name string, layer int) {
 // importAllowed reports whether pkg, a path relative to the module, may import the package with the full path imported.
 func importAllowed(pkg, imported string) bool {
 	for dependency, dirs := range restricted {
-		if within(imported, dependency) &&
-			!slices.ContainsFunc(strings.Fields(dirs), func(dir string) bool { return within(pkg, dir) }) {
+		mayUse := slices.ContainsFunc(strings.Fields(dirs), func(dir string) bool { return within(pkg, dir) })
+		if within(imported, dependency) && !mayUse {
 			return false
 		}
 	}
@@ -113,7 +113,7 @@ func TestImports(t *testing.T) {
 }
 
 func TestImportRulesRejectViolations(t *testing.T) {
-	for _, c := range [][2]string{
+	for _, c := range []struct{ pkg, imported string }{
 		{"querier/api", module + "ingester"},
 		{"querier", module + "ingester/local"},
 		{"ingester/head", module + "ingester/local"},
@@ -129,7 +129,7 @@ func TestImportRulesRejectViolations(t *testing.T) {
 		{"pkg/series", module + "pkg/tenant"},
 		{"ingester", "google.golang.org/grpc/codes"},
 	} {
-		require.False(t, importAllowed(c[0], c[1]), "%s imports %s", c[0], c[1])
+		require.False(t, importAllowed(c.pkg, c.imported), "%s imports %s", c.pkg, c.imported)
 	}
 }
 

@@ -45,7 +45,12 @@ func TestLifecycleMatchesModel(t *testing.T) {
 	const incomparableFilters = 41 // A seed that has found a bug.
 	for _, seed := range append(testSeeds(t, scaled(1, 50)), incomparableFilters) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
-			s := newSimulation(t, seed, fmt.Sprint("--compactor.min-shards=", 1+seed%2*3))
+			minShards := 1
+			if seed%2 == 1 {
+				minShards = 4
+			}
+			s := newSimulation(t, seed, fmt.Sprint("--compactor.min-shards=", minShards))
+			// A step that is listed several times is drawn more often.
 			steps := []func(){
 				s.write, s.write, s.importBlock, s.importBlock, s.importBlock, s.delete, s.delete, s.cancelDeletion,
 				s.changeRules, s.advance, s.advance, s.compact, s.compact, s.compactFully, s.crash, s.backfill, s.backfill,
@@ -131,7 +136,8 @@ func newSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation 
 
 func newStoppedSimulation(t *testing.T, seed uint64, serveFlags ...string) *simulation {
 	s := &simulation{t: t, rng: rand.New(rand.NewPCG(seed, 23)), dir: t.TempDir(), downsampleAll: seed%3 != 2}
-	s.samples, s.serveFlags = map[sampleID]*sampleState{}, serveFlags
+	s.samples = map[sampleID]*sampleState{}
+	s.serveFlags = serveFlags
 	s.stop = func() {}
 	s.setTime(simulationStart)
 	var err error
@@ -140,7 +146,8 @@ func newStoppedSimulation(t *testing.T, seed uint64, serveFlags ...string) *simu
 	t.Cleanup(func() {
 		s.stop()
 		require.NoError(t, s.serverLog.Close())
-		if text, _ := os.ReadFile(s.serverLog.Name()); t.Failed() {
+		if t.Failed() {
+			text, _ := os.ReadFile(s.serverLog.Name())
 			t.Logf("operations:\n%s\nend of the server's log:\n%s", strings.Join(s.log, "\n"), text[max(0, len(text)-4096):])
 		}
 	})
@@ -210,8 +217,14 @@ func (s *simulation) start() {
 	require.NoError(s.t, err)
 	// Only settle and stop report late samples, or settle could miss a report in flight. The ruler has its own copy.
 	srv.flags.Rules.PollInterval = day
+
 	s.bucket = &crashingBucket{Bucket: srv.bucket.Bucket}
-	s.server, s.compactor, srv.compactor, srv.bucket.Bucket = srv, srv.compactor, nil, s.bucket
+	srv.bucket.Bucket = s.bucket
+	// Take the compactor from the server, so that it runs only when the test says so.
+	s.compactor = srv.compactor
+	srv.compactor = nil
+	s.server = srv
+
 	done := make(chan error, 1)
 	go func() { done <- srv.run(ctx) }()
 	s.stop = func() {
@@ -245,10 +258,16 @@ func (s *simulation) randomSamples(from, to time.Time) (samples []sampleID) {
 		id.t = t.UnixMilli()
 		samples = append(samples, id)
 	}
-	if d := from.Truncate(day); !slices.ContainsFunc(s.days, d.Equal) {
-		s.days = append(s.days, d)
-	}
+	s.noteDay(from)
 	return samples
+}
+
+// noteDay adds the day of t to the days with samples.
+func (s *simulation) noteDay(t time.Time) {
+	start := t.Truncate(day)
+	if !slices.ContainsFunc(s.days, start.Equal) {
+		s.days = append(s.days, start)
+	}
 }
 
 func describe(samples []sampleID) string {
@@ -293,10 +312,13 @@ func (s *simulation) randomRange() (from, to time.Time) {
 	if len(s.days) > 0 && s.rng.IntN(5) > 0 {
 		from = pick(s, s.days...)
 	}
-	if to = from.Add(day); s.rng.IntN(2) == 0 {
+	to = from.Add(day)
+	if s.rng.IntN(2) == 0 {
 		start := s.rng.IntN(int(day / slot))
 		end := start + 1 + s.rng.IntN(int(day/slot)-start)
-		from, to = from.Add(time.Duration(start)*slot), from.Add(time.Duration(end)*slot)
+		midnight := from
+		from = midnight.Add(time.Duration(start) * slot)
+		to = midnight.Add(time.Duration(end) * slot)
 	}
 	if to.After(s.now) {
 		return s.now.Add(-3 * slot), s.now
@@ -327,10 +349,14 @@ func (s *simulation) importBlock() {
 		})
 		s.blocks = append(s.blocks, importedBlock{filepath.Dir(dir), samples})
 	} else {
-		i, last := s.rng.IntN(len(s.blocks)), len(s.blocks)-1
+		// Move an earlier block to the end, from where it is imported again.
+		i := s.rng.IntN(len(s.blocks))
+		last := len(s.blocks) - 1
 		s.blocks[i], s.blocks[last] = s.blocks[last], s.blocks[i]
 	}
-	b, team := s.blocks[len(s.blocks)-1], pick(s, "0", "1")
+
+	b := s.blocks[len(s.blocks)-1]
+	team := pick(s, "0", "1")
 	for i := range b.samples {
 		b.samples[i].team = team
 	}
@@ -366,6 +392,7 @@ func (s *simulation) deleteRange(from, to time.Time) {
 	}, nil)
 	d.id = resp.Header().Get("X-Varve-Deletion-Id")
 	s.logf("delete %s %s: %d %s %s", d.selector, describeRange(d.from, d.to), resp.Code, d.id, resp.Body)
+
 	if strings.Contains(resp.Body.String(), "has no data to delete") {
 		for id, required := range s.visible(`{__name__=~".+"}`, false) {
 			require.False(s.t, required, "rejected a deletion although %v exists", id)
@@ -378,15 +405,25 @@ func (s *simulation) deleteRange(from, to time.Time) {
 		require.Contains(s.t, resp.Body.String(), "bad_data")
 		return
 	}
+
 	require.Less(s.t, resp.Code, 300)
 	s.storeModel.delete(d.id, selector(d.selector), d.from, d.to)
 	s.deletions = append(s.deletions, d)
-	if alias := map[string]string{"x": "y", "y": "x"}[d.selector]; alias != "" {
-		for id, required := range s.visible(alias, false) {
-			if required && id.t >= d.from && id.t < d.to {
-				require.Contains(s.t, resp.Body.String(), `__name__=\"`+alias, "the response must name what remains")
-				break
-			}
+
+	// x and y are aliases, but a deletion of one leaves the samples of the other.
+	var alias string
+	switch d.selector {
+	case "x":
+		alias = "y"
+	case "y":
+		alias = "x"
+	default:
+		return
+	}
+	for id, required := range s.visible(alias, false) {
+		if required && id.t >= d.from && id.t < d.to {
+			require.Contains(s.t, resp.Body.String(), `__name__=\"`+alias, "the response must name what remains")
+			return
 		}
 	}
 }
@@ -402,10 +439,12 @@ func (*simulation) series(t int64) (ids []sampleID) {
 // backfill replaces the metric z on a past day with the series of one team, from a random time of the day on.
 func (s *simulation) backfill() {
 	from, _ := s.randomRange()
-	start, team := from.Truncate(day), pick(s, "0", "1")
+	start := from.Truncate(day)
+	team := pick(s, "0", "1")
 	if s.now.Sub(start) < day+time.Hour {
 		return
 	}
+	// The expression computes sampleID.value.
 	expr := fmt.Sprintf(`label_replace((vector(time()) >= %d) / 60 - %d, "team", "%s", "", "")`,
 		from.Unix(), earliest.Unix()/60, team)
 	expr = fmt.Sprintf(`label_replace(%s, "node", "n%s", "", "")`, expr, team)
@@ -417,15 +456,14 @@ func (s *simulation) backfill() {
 		return
 	}
 	require.NoError(s.t, err)
+
 	maps.DeleteFunc(s.samples, func(id sampleID, _ *sampleState) bool {
 		return id.name == "z" && time.UnixMilli(id.t).Truncate(day).Equal(start)
 	})
 	for t := from; t.Before(start.Add(day)); t = t.Add(time.Minute) {
 		s.add(sampleID{name: "z", team: team, t: t.UnixMilli()})
 	}
-	if !slices.ContainsFunc(s.days, start.Equal) {
-		s.days = append(s.days, start)
-	}
+	s.noteDay(start)
 }
 
 func (s *simulation) cancelDeletion() {
@@ -516,7 +554,9 @@ type crashingBucket struct {
 }
 
 func (b *crashingBucket) write(op func() error) error {
-	if n, at := b.writes.Add(1), b.crashAt.Load(); at > 0 && n >= at {
+	n := b.writes.Add(1)
+	crashAt := b.crashAt.Load()
+	if crashAt > 0 && n >= crashAt {
 		return errors.New("simulated crash")
 	}
 	return op()
@@ -554,15 +594,17 @@ func (s *simulation) query(path, name string, params url.Values) (_ map[sampleID
 	points := map[sampleID]float64{}
 	for _, r := range body.Data.Result {
 		for _, p := range r.Values {
-			t, timeErr := p[0].Int64()
-			v, valueErr := p[1].Float64()
-			require.NoError(s.t, cmp.Or(timeErr, valueErr))
-			points[sampleID{name, r.Metric["team"], r.Metric["prometheus_replica"], t * 1000}] = v
+			t, err := p[0].Int64()
+			require.NoError(s.t, err)
+			v, err := p[1].Float64()
+			require.NoError(s.t, err)
+			points[sampleID{name: name, team: r.Metric["team"], replica: r.Metric["prometheus_replica"], t: t * 1000}] = v
 		}
 	}
 	return points, strings.Contains(resp.Body.String(), "predates a backfill")
 }
 
+// check compares the server's query results with the model.
 func (s *simulation) check() {
 	require.NoError(s.t, s.server.bucketStore.Sync(s.t.Context(), modelTenant))
 	for _, name := range modelMetrics {
@@ -596,46 +638,64 @@ func (s *simulation) checkRaw(name string) {
 // checkAggregates checks the number and the sum of the samples in each step.
 func (s *simulation) checkAggregates(name string, step time.Duration) {
 	visible := s.visible(name, false)
+	s.checkWeightedSum("count_over_time", name, step, visible, func(sampleID) float64 { return 1 })
+	s.checkWeightedSum("sum_over_time", name, step, visible, sampleID.value)
+}
+
+// checkWeightedSum checks a function that adds up a weight for each sample. Some visible samples are optional, so each
+// step must lie between the sum of the required samples and that of all.
+func (s *simulation) checkWeightedSum(
+	function, name string, step time.Duration, visible map[sampleID]bool, weight func(sampleID) float64,
+) {
 	hasExpired := func(t int64) bool { return slices.ContainsFunc(s.series(t), s.mayLackRaw) }
-	for function, weight := range map[string]func(sampleID) float64{
-		"count_over_time": func(sampleID) float64 { return 1 }, "sum_over_time": sampleID.value,
-	} {
-		query := fmt.Sprintf("%s(%s[%ds])", function, name, step/time.Second)
-		got, outdated := s.query("/api/v1/query_range", name, url.Values{
-			"query": {query}, "step": {seconds(step.Milliseconds())},
-			"start": {seconds(earliest.UnixMilli())}, "end": {seconds(s.now.Add(day).UnixMilli())},
-		})
-		least, most := map[sampleID]float64{}, map[sampleID]float64{}
-		for id, required := range visible {
-			// With a warning, a day on which some series has expired may lack its latest changes.
-			required = required && (!outdated || !hasExpired(id.t))
-			w := weight(id)
-			id.t = (id.t + step.Milliseconds() - 1) / step.Milliseconds() * step.Milliseconds()
-			if most[id] += w; required {
-				least[id] += w
-			}
+	query := fmt.Sprintf("%s(%s[%ds])", function, name, step/time.Second)
+	got, outdated := s.query("/api/v1/query_range", name, url.Values{
+		"query": {query}, "step": {seconds(step.Milliseconds())},
+		"start": {seconds(earliest.UnixMilli())}, "end": {seconds(s.now.Add(day).UnixMilli())},
+	})
+
+	least := map[sampleID]float64{}
+	most := map[sampleID]float64{}
+	for id, required := range visible {
+		// With a warning, a day on which some series has expired may lack its latest changes.
+		if required && outdated && hasExpired(id.t) {
+			required = false
 		}
-		for _, points := range []map[sampleID]float64{got, least} {
-			for id := range points {
-				if got[id] < least[id] || got[id] > most[id] {
-					s.t.Fatalf("%s of %s: got %v, want %v to %v", query, describe([]sampleID{id}), got[id], least[id], most[id])
-				}
-			}
+		w := weight(id)
+		// A sample counts toward the first step at or after it.
+		id.t = (id.t + step.Milliseconds() - 1) / step.Milliseconds() * step.Milliseconds()
+		most[id] += w
+		if required {
+			least[id] += w
 		}
+	}
+
+	checkStep := func(id sampleID) {
+		if got[id] < least[id] || got[id] > most[id] {
+			s.t.Fatalf("%s of %s: got %v, want %v to %v", query, describe([]sampleID{id}), got[id], least[id], most[id])
+		}
+	}
+	for id := range got {
+		checkStep(id)
+	}
+	for id := range least {
+		checkStep(id)
 	}
 }
 
 // checkProjections compares an aggregation that may read projections with one that cannot, because it names a metadata
 // label.
 func (s *simulation) checkProjections(name string) {
-	var results [2]map[sampleID]float64
-	for i, without := range []string{"", "__unit__"} {
-		results[i], _ = s.query("/api/v1/query_range", name, url.Values{
+	maxWithout := func(without string) map[sampleID]float64 {
+		points, _ := s.query("/api/v1/query_range", name, url.Values{
 			"query": {fmt.Sprintf("max without (%s) (%s)", without, name)}, "step": {"7200"},
 			"start": {seconds(earliest.UnixMilli())}, "end": {seconds(s.now.UnixMilli())},
 		})
+		return points
 	}
-	require.Equal(s.t, results[1], results[0], name)
+	got := maxWithout("")
+	require.Equal(s.t, maxWithout("__unit__"), got, name)
+
 	if !s.hasReadProjections {
 		w := httptest.NewRecorder()
 		s.server.http.Handler.ServeHTTP(w, httptest.NewRequestWithContext(s.t.Context(), http.MethodGet, "/metrics", nil))

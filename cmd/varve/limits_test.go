@@ -163,7 +163,8 @@ func TestReloadIngestionRate(t *testing.T) {
 	for _, tenants := range []string{limited, limited + "  metric_relabel_configs: [{action: labeldrop, regex: x}]"} {
 		s.reload(tenants)
 		resp := s.write("a", "m 1 2 1")
-		require.Equal(t, []any{429, "60"}, []any{resp.code, resp.header.Get("Retry-After")})
+		require.Equal(t, 429, resp.code)
+		require.Equal(t, "60", resp.header.Get("Retry-After"))
 		require.Contains(t, resp.text, "ingestion rate limit of 0.001 samples/s")
 	}
 	s.mustWrite("b", "m 1 2 1")
@@ -266,38 +267,51 @@ func TestMaxQueryLength(t *testing.T) {
 		require.Contains(t, resp.text, "time range of 2d, but max_query_length of tenant a is 1d")
 		require.Equal(t, 200, s.get("b", path, twoDays...).code)
 	}
+
 	require.Equal(t, 200, s.get("a", "query", "query", "m", "lookback_delta", "1d").code)
 	require.Contains(t, s.get("a", "query", "query", "m", "lookback_delta", "10y").text, "max_query_length")
 	for query, want := range map[string]int{
-		"m[1d]": 200, "m - m offset 1y": 200, "max_over_time(rate(m[12h])[12h:1h])": 200,
-		"m[25h]": 400, "m[1h*25]": 400, "1 + max_over_time(rate(m[13h] @ 0)[12h:1h])": 400,
+		"m[1d]":                               200,
+		"m - m offset 1y":                     200,
+		"max_over_time(rate(m[12h])[12h:1h])": 200,
+		"m[25h]":                              400,
+		"m[1h*25]":                            400,
+		"1 + max_over_time(rate(m[13h] @ 0)[12h:1h])": 400,
 	} {
 		resp := s.get("a", "query", "query", query)
 		require.Equal(t, want, resp.code, "%s: %s", query, resp.text)
 		require.Equal(t, want == 400, strings.Contains(resp.text, "max_query_length"), resp.text)
 	}
-	for want, queries := range map[int][]*prompb.Query{
-		200: {{EndTimestampMs: day.Milliseconds()}},
-		400: {{StartTimestampMs: math.MinInt64, EndTimestampMs: math.MaxInt64}, {Hints: &prompb.ReadHints{EndMs: 1e12}}},
+
+	for _, c := range []struct {
+		name  string
+		query *prompb.Query
+		want  int
+	}{
+		{"one day", &prompb.Query{EndTimestampMs: day.Milliseconds()}, 200},
+		{"overflowing range", &prompb.Query{StartTimestampMs: math.MinInt64, EndTimestampMs: math.MaxInt64}, 400},
+		{"long range in the hints", &prompb.Query{Hints: &prompb.ReadHints{EndMs: 1e12}}, 400},
 	} {
-		for _, q := range queries {
-			q.Matchers = []*prompb.LabelMatcher{{Name: "__name__", Value: "m"}}
-			body, err := (&prompb.ReadRequest{Queries: []*prompb.Query{q}}).Marshal()
+		t.Run("remote read/"+c.name, func(t *testing.T) {
+			c.query.Matchers = []*prompb.LabelMatcher{{Name: "__name__", Value: "m"}}
+			body, err := (&prompb.ReadRequest{Queries: []*prompb.Query{c.query}}).Marshal()
 			require.NoError(t, err)
 			resp := s.post("a", "/api/v1/read", remotewrite.Protocol1, snappy.Encode(nil, body))
-			require.Equal(t, want, resp.code, resp.text)
-		}
+			require.Equal(t, c.want, resp.code, resp.text)
+		})
 	}
 }
 
 func TestReloaderSkipsChangingFile(t *testing.T) {
-	r, path := newReloader(slog.New(slog.DiscardHandler), nil), filepath.Join(t.TempDir(), "file")
+	r := newReloader(slog.New(slog.DiscardHandler), nil)
+	path := filepath.Join(t.TempDir(), "file")
 	require.NoError(t, os.WriteFile(path, []byte("a"), 0o666))
 	var applied []string
 	require.NoError(t, r.watch("test", path, func(content []byte) error {
 		applied = append(applied, string(content))
 		return nil
 	}))
+	// Of the new contents, only "bc" stays the same for two polls.
 	for _, content := range []string{"a", "", "b", "bc", "bc", "bc"} {
 		require.NoError(t, os.WriteFile(path, []byte(content), 0o666))
 		require.NoError(t, r.reload(false))

@@ -96,7 +96,7 @@ func TestDurations(t *testing.T) {
 	require.NoError(t, kong.Visit(newParser(&commands{}).Model, func(node kong.Visitable, next kong.Next) error {
 		if f, ok := node.(*kong.Flag); ok && f.Target.Type() == reflect.TypeFor[time.Duration]() {
 			require.NoError(t, f.Parse(kong.Scan("1y2w3d"), f.Target), f.Name)
-			require.Equal(t, 382*24*time.Hour, f.Target.Interface(), f.Name)
+			require.Equal(t, (365+14+3)*day, f.Target.Interface(), f.Name)
 			count++
 		}
 		return next(nil)
@@ -142,7 +142,8 @@ func TestConfigCheckOfBuckets(t *testing.T) {
 		"FILESYSTEM, config: {":                                  "directory is missing",
 		"SWIFT, config: {":                                       "type must be",
 	} {
-		if err := check("{type: " + config + "}}"); want == "" {
+		err := check("{type: " + config + "}}")
+		if want == "" {
 			require.NoError(t, err, config)
 		} else {
 			require.ErrorContains(t, err, want, config)

@@ -64,8 +64,17 @@ func TestTuneGC(t *testing.T) {
 	t.Setenv("GOGC", "")
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan struct{})
-	go func() { tuneGC(ctx, queries, func() error { return nil }); close(done) }()
-	require.Eventually(t, func() bool { runtime.GC(); return percent() < 30 }, time.Minute, time.Millisecond)
+	go func() {
+		defer close(done)
+		tuneGC(ctx, queries, func() error { return nil })
+	}()
+	percentAfterGC := func() uint64 {
+		runtime.GC()
+		return percent()
+	}
+
+	// With the ballast, the headroom is small unless queries run.
+	require.Eventually(t, func() bool { return percentAfterGC() < 30 }, time.Minute, time.Millisecond)
 	require.Eventually(t, func() bool {
 		b := queries.NewBudget(1 << 30)
 		defer b.Close()
@@ -73,9 +82,11 @@ func TestTuneGC(t *testing.T) {
 		runtime.GC()
 		return err == nil && percent() == 100
 	}, time.Minute, time.Millisecond)
-	require.Eventually(t, func() bool { runtime.GC(); return percent() < 30 }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return percentAfterGC() < 30 }, time.Minute, time.Millisecond)
 	runtime.KeepAlive(ballast)
-	require.Eventually(t, func() bool { runtime.GC(); return percent() > 60 }, time.Minute, time.Millisecond)
+
+	// Without the ballast, the minimum headroom is a large share of the heap.
+	require.Eventually(t, func() bool { return percentAfterGC() > 60 }, time.Minute, time.Millisecond)
 	stop()
 	<-done
 }

@@ -16,7 +16,8 @@ type storeModel struct {
 	samples map[sampleID]*sampleState
 	// applied lists the rules under which the store was allowed to destroy data, and when.
 	applied []storeModel
-	// hiding is like applied for the compactor's last whole pass and those since. Only another one shows their data again.
+	// hiding lists the rules and times of the compactor's last whole pass and of the interrupted ones since. What had
+	// expired under them may stay hidden until the next whole pass.
 	hiding []storeModel
 }
 
@@ -35,16 +36,19 @@ func (id sampleID) labels() labels.Labels {
 }
 
 func (id sampleID) matches(selector block.Selector) bool {
-	return !slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
+	for _, m := range selector {
+		value := id.name
 		switch m.Name {
 		case "team":
-			return !m.Matches(id.team)
+			value = id.team
 		case "prometheus_replica":
-			return !m.Matches(id.replica)
-		default:
-			return !m.Matches(id.name)
+			value = id.replica
 		}
-	})
+		if !m.Matches(value) {
+			return false
+		}
+	}
+	return true
 }
 
 type sampleState struct {
@@ -95,7 +99,8 @@ func (m *storeModel) compact() {
 	m.applied = append(m.applied, storeModel{now: m.now.Add(-7 * day), rules: slices.Clone(m.rules)})
 	for id, s := range m.samples {
 		raw, aggregates := m.expired(id, m.now.Add(-7*day))
-		s.rawLost, s.lost = s.rawLost || raw, s.lost || aggregates
+		s.rawLost = s.rawLost || raw
+		s.lost = s.lost || aggregates
 	}
 }
 

@@ -59,18 +59,19 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 			return status, code
 		}
 	}
-	for name, c := range map[string]struct {
+	for _, c := range []struct {
+		name   string
 		reject func(r *http.Request) (int, string)
 		want   string
 	}{
-		"no such bucket":         {nil, "probe bucket S3 metrics/some/where: identify: "},
-		"invalid credentials":    {reject(403, "InvalidAccessKeyId"), "InvalidAccessKeyId"},
-		"read-only credentials":  {reject(403, "AccessDenied", "PUT"), "use --read-only"},
-		"write-only credentials": {reject(403, "AccessDenied", "GET"), "credentials and permissions"},
-		"wrong region":           {reject(301, "PermanentRedirect"), "check the bucket name"},
-		"unavailable":            {reject(503, "SlowDown"), "check the endpoint"},
+		{"no such bucket", nil, "probe bucket S3 metrics/some/where: identify: "},
+		{"invalid credentials", reject(403, "InvalidAccessKeyId"), "InvalidAccessKeyId"},
+		{"read-only credentials", reject(403, "AccessDenied", "PUT"), "use --read-only"},
+		{"write-only credentials", reject(403, "AccessDenied", "GET"), "credentials and permissions"},
+		{"wrong region", reject(301, "PermanentRedirect"), "check the bucket name"},
+		{"unavailable", reject(503, "SlowDown"), "check the endpoint"},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
 			s := newS3Server(t)
 			if c.reject != nil {
@@ -130,18 +131,27 @@ func TestStandaloneDiskWiped(t *testing.T) {
 	s := newS3Server(t)
 	require.NoError(t, s.backend.CreateBucket("metrics"))
 	first, second := t.TempDir(), t.TempDir()
-	for i, dir := range []string{first, first, second, second} {
-		args := []string{"--storage.path=" + dir, "--objstore.config-file=" + s.config}
-		if i == 2 {
+	for _, start := range []struct {
+		dir      string
+		takeOver bool
+	}{
+		{dir: first},
+		{dir: first},
+		{dir: second, takeOver: true},
+		{dir: second}, // The report must survive a restart.
+	} {
+		wiped := start.dir == second
+		args := []string{"--storage.path=" + start.dir, "--objstore.config-file=" + s.config}
+		if start.takeOver {
 			args = append(args, takeOverFlag(t, args...))
 		}
 		srv, stop := startServer(t, args...)
 		srv.waitReady(t, 200, "ready")
-		if dir == second {
+		if wiped {
 			require.Len(t, srv.lostRanges(), 1)
 		}
 		_, recent := srv.request(t, http.MethodGet, "/api/v1/query?query=x", "")
-		require.Equal(t, dir == second, strings.Contains(recent, "may be missing"), recent)
+		require.Equal(t, wiped, strings.Contains(recent, "may be missing"), recent)
 		_, old := srv.request(t, http.MethodGet, "/api/v1/query?query=x%20offset%2010h", "")
 		require.NotContains(t, old, "warnings")
 		stop()

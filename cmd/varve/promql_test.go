@@ -31,12 +31,17 @@ func TestOnlyPromparserParsesPromQL(t *testing.T) {
 	const root = "../../"
 	found := 0
 	require.NoError(t, filepath.WalkDir(root, func(name string, d fs.DirEntry, err error) error {
-		if err == nil && (d.Name() == "node_modules" || d.IsDir() && name != root && d.Name()[0] == '.') {
-			return fs.SkipDir
-		}
-		if err != nil || !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") {
+		if err != nil {
 			return err
 		}
+		isHiddenDir := d.IsDir() && name != root && d.Name()[0] == '.'
+		if isHiddenDir || d.Name() == "node_modules" {
+			return fs.SkipDir
+		}
+		if !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") {
+			return nil
+		}
+
 		file, err := goparser.ParseFile(token.NewFileSet(), name, nil, goparser.SkipObjectResolution)
 		require.NoError(t, err)
 		for _, used := range prometheusSymbols(file) {

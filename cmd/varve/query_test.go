@@ -53,6 +53,7 @@ func TestQuery(t *testing.T) {
 	require.NoError(t, json.Unmarshal([]byte(out), &resp))
 	require.Equal(t, "scan", resp.Data.Plan.Operator)
 
+	// The first query fills the cache, and only the last one may use it.
 	for _, noCache := range []string{"false", "true", "true", "false"} {
 		_, err = query("--no-cache="+noCache, "--start=-1d", "x")
 		require.NoError(t, err)

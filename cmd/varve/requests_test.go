@@ -54,7 +54,9 @@ func TestIdleRequests(t *testing.T) {
 	const hours = 48
 	// The requests per hour that listing the blocks and tombstones would take. The catalog must not cost more.
 	budgets := map[string]struct{ lists, gets float64 }{
-		"querier": {5, 61}, "distributor": {2, 120}, "compactor": {6.7, 17},
+		"querier":     {5, 61},
+		"distributor": {2, 120},
+		"compactor":   {6.7, 17},
 	}
 	mem := objstore.NewInMemBucket()
 	buildtest.Upload(t, mem, "a", blocktest.Write(t, func(app storage.AppenderV2) {
@@ -74,11 +76,17 @@ func TestIdleRequests(t *testing.T) {
 			s, err := store.Open(store.DefaultConfig(), store.Options{Catalog: catalog.New(bkt)})
 			assert.NoError(t, err)
 			defer s.Close()
-			every(ctx, 10*time.Minute, func() error { _, err := s.Blocks(ctx, "a"); return err })
+			every(ctx, 10*time.Minute, func() error {
+				_, err := s.Blocks(ctx, "a")
+				return err
+			})
 		},
 		"distributor": func(ctx context.Context, bkt objstore.Bucket) {
 			cat := catalog.New(bkt)
-			every(ctx, time.Minute, func() error { _, err := cat.Read(ctx, "a"); return err })
+			every(ctx, time.Minute, func() error {
+				_, err := cat.Read(ctx, "a")
+				return err
+			})
 		},
 		"compactor": func(ctx context.Context, bkt objstore.Bucket) {
 			cfg := compactor.DefaultConfig(2 * time.Hour)
@@ -88,30 +96,34 @@ func TestIdleRequests(t *testing.T) {
 			assert.NoError(t, c.Run(ctx))
 		},
 	} {
-		var lists, gets [2]float64
-		for i, wrap := range []func(objstore.Bucket) objstore.Bucket{
-			func(bkt objstore.Bucket) objstore.Bucket { return bkt }, bucket.CacheListings,
-		} {
+		requestsPerHour := func(cached bool) (lists, gets float64) {
 			synctest.Test(t, func(t *testing.T) {
 				bkt := &countingBucket{Bucket: mem}
+				var polled objstore.Bucket = bkt
+				if cached {
+					polled = bucket.CacheListings(bkt)
+				}
 				ctx, cancel := context.WithCancel(t.Context())
 				var wg sync.WaitGroup
-				wg.Go(func() { run(ctx, wrap(bkt)) })
+				wg.Go(func() { run(ctx, polled) })
 				time.Sleep(time.Hour + time.Second) // Skip the first listings, and do not coincide with a poll.
 				bkt.lists.Store(0)
 				bkt.gets.Store(0)
 				time.Sleep(hours * time.Hour)
-				lists[i] = float64(bkt.lists.Load()) / hours
-				gets[i] = float64(bkt.gets.Load()) / hours
-				fmt.Fprintf(t.Output(), "%s, cache %t: %.1f LIST and %.1f GET requests per hour\n",
-					role, i == 1, lists[i], gets[i])
+				lists = float64(bkt.lists.Load()) / hours
+				gets = float64(bkt.gets.Load()) / hours
+				fmt.Fprintf(t.Output(), "%s, cache %t: %.1f LIST and %.1f GET requests per hour\n", role, cached, lists, gets)
 				cancel()
 				wg.Wait()
 			})
+			return lists, gets
 		}
-		require.Positive(t, lists[1], role)
-		require.Less(t, lists[1], lists[0]/10, role)
-		require.LessOrEqual(t, lists[1], budgets[role].lists, role)
-		require.LessOrEqual(t, gets[1], budgets[role].gets, role)
+
+		uncachedLists, _ := requestsPerHour(false)
+		lists, gets := requestsPerHour(true)
+		require.Positive(t, lists, role)
+		require.Less(t, lists, uncachedLists/10, role)
+		require.LessOrEqual(t, lists, budgets[role].lists, role)
+		require.LessOrEqual(t, gets, budgets[role].gets, role)
 	}
 }

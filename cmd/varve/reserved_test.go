@@ -21,8 +21,9 @@ import (
 func startWithTokens(t *testing.T, args ...string) *server {
 	credentials := ""
 	for name, permissions := range map[string]string{
-		"user": "scopes: [read, write, rules]", "admin": "scopes: [read, write, rules, admin]",
-		"team": `scopes: [read], matchers: '{namespace=~"own|"}'`,
+		"user":  "scopes: [read, write, rules]",
+		"admin": "scopes: [read, write, rules, admin]",
+		"team":  `scopes: [read], matchers: '{namespace=~"own|"}'`,
 	} {
 		credentials += fmt.Sprintf("- {name: %s, tenants: [anonymous], %s, token_sha256: %x}\n",
 			name, permissions, sha256.Sum256([]byte(name)))
@@ -40,7 +41,8 @@ func TestWritesOfReservedNames(t *testing.T) {
 	// Each request also has the series ordinary{case=id}.
 	remoteWrite := func(p remotewrite.Protocol) func(token, name, id string) (int, string) {
 		return func(token, name, id string) (int, string) {
-			e, header := remotewrite.NewEncoder(p), http.Header{}
+			e := remotewrite.NewEncoder(p)
+			header := http.Header{}
 			for _, name := range []string{name, "ordinary"} {
 				e.Series(series.FromStrings("__name__", name, "case", id))
 				e.Sample(0, now.UnixMilli(), 1)
@@ -63,7 +65,9 @@ func TestWritesOfReservedNames(t *testing.T) {
 		return s.requestWith(t, "POST", "/otlp/v1/metrics", body, header...)
 	}
 	for protocol, write := range map[string]func(token, name, id string) (int, string){
-		"1.0": remoteWrite(remotewrite.Protocol1), "2.0": remoteWrite(remotewrite.Protocol2), "OTLP": otlp,
+		"1.0":  remoteWrite(remotewrite.Protocol1),
+		"2.0":  remoteWrite(remotewrite.Protocol2),
+		"OTLP": otlp,
 	} {
 		// A repeated series finds the cache entry that the other writer has left.
 		for _, c := range []struct{ token, name, want string }{
@@ -75,11 +79,13 @@ func TestWritesOfReservedNames(t *testing.T) {
 			{"user", gpu.ActionMetric, "needs the admin scope"},
 		} {
 			status, body := write(c.token, c.name, protocol+c.name)
-			assert.Equal(t, c.want != "" && protocol != "OTLP", status == http.StatusBadRequest, "%s %v", protocol, c)
-			assert.Equal(t, c.want != "", strings.Contains(body, "reserved_name: 1)"), "%s %v: %s", protocol, c, body)
+			rejected := c.want != ""
+			assert.Equal(t, rejected && protocol != "OTLP", status == http.StatusBadRequest, "%s %v", protocol, c)
+			assert.Equal(t, rejected, strings.Contains(body, "reserved_name: 1)"), "%s %v: %s", protocol, c, body)
 			assert.Contains(t, body, c.want, protocol)
 		}
 	}
+	// Each of the three protocols has stored three ordinary series, and the admin's action.
 	s.waitModel(t, `count(ordinary) == 9 and count({case!=""}) == 12 and count(`+gpu.ActionMetric+`) == 3`,
 		bearer("user")...)
 
@@ -101,6 +107,7 @@ func TestRulesThatChangeTheModel(t *testing.T) {
 	record := func(group, name string) string {
 		return fmt.Sprintf("{name: %s, rules: [{record: %q, expr: up}]}", group, name)
 	}
+	// The requests run in order, and each finds the groups that the earlier ones have stored.
 	for _, c := range []struct {
 		token, method, path, body string
 		status                    int

@@ -37,6 +37,7 @@ func TestRestrictedToken(t *testing.T) {
 			require.Equal(t, 200, w.Code, w.Body)
 		}
 	}
+
 	params := "?" + url.Values{"query": {`{team=~".+"}`}, "match[]": {`{team=~".+"}`}}.Encode()
 	for _, path := range []string{
 		"/api/v1/query", "/api/v1/series", "/api/v1/label/__name__/values", "/api/v1/search/metric_names",

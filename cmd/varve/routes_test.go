@@ -122,12 +122,13 @@ func TestRoutes(t *testing.T) {
 					}
 					w := httptest.NewRecorder()
 					router.ServeHTTP(w, r)
+					want := denied
 					if allowed == "everyone" || slices.Contains(strings.Fields(allowed), name) {
-						denied = []int{reached}
+						want = []int{reached}
 					}
-					if !slices.Contains(denied, w.Code) {
+					if !slices.Contains(want, w.Code) {
 						t.Fatalf("%s %s as %s %q: got %d, want %v; allowed: %s",
-							method, route.pattern, kind, name, w.Code, denied, allowed)
+							method, route.pattern, kind, name, w.Code, want, allowed)
 					}
 				}
 				check("", "a", 401)
@@ -157,6 +158,8 @@ func TestRoutes(t *testing.T) {
 			}
 		}
 	}
+
+	// No other spelling of a path gets a reader past the guard.
 	for _, path := range []string{
 		"/api/v1/nosuch", "/prometheus/metrics", "/prometheus/cluster",
 		"/prometheus/prometheus/api/v1/status/runtimeinfo", "/api/v1/status%2Fruntimeinfo",
@@ -219,22 +222,25 @@ func TestDefaultsAreSafe(t *testing.T) {
 	s.writeSample(t)
 	const deletion = "/api/v1/admin/tsdb/delete_series?match[]=x"
 	for _, c := range []struct {
-		method, path string
-		header       []string
-		want         int
+		name, method, path string
+		header             []string
+		want               int
 	}{
-		{"GET", "/api/v1/labels", []string{"Origin", "https://evil.example"}, 200}, // But without CORS headers.
-		{"GET", "/api/v1/labels", []string{"Host", "host.docker.internal:9433"}, 200},
-		{"GET", "/api/v1/labels", []string{"Host", "rebound.example:9433"}, 403},
-		{"POST", deletion, []string{"Origin", "https://evil.example"}, 403},
-		{"POST", "/prometheus" + deletion, []string{"Sec-Fetch-Site", "cross-site"}, 403},
-		{"GET", deletion, nil, 405},
-		{"GET", "/-/reload", nil, 405},
-		{"POST", deletion, []string{tenant.Header, "new"}, 400},
-		{"GET", "/api/v1/labels", []string{"Authorization", strings.Repeat("x", 200<<10)}, 431},
+		// send checks that no response has CORS headers, so the foreign page cannot see what it has read.
+		{"foreign read", "GET", "/api/v1/labels", []string{"Origin", "https://evil.example"}, 200},
+		{"Docker host", "GET", "/api/v1/labels", []string{"Host", "host.docker.internal:9433"}, 200},
+		{"DNS rebinding", "GET", "/api/v1/labels", []string{"Host", "rebound.example:9433"}, 403},
+		{"foreign deletion", "POST", deletion, []string{"Origin", "https://evil.example"}, 403},
+		{"cross-site deletion", "POST", "/prometheus" + deletion, []string{"Sec-Fetch-Site", "cross-site"}, 403},
+		{"deletion by GET", "GET", deletion, nil, 405},
+		{"reload by GET", "GET", "/-/reload", nil, 405},
+		{"deletion for an unknown tenant", "POST", deletion, []string{tenant.Header, "new"}, 400},
+		{"huge header", "GET", "/api/v1/labels", []string{"Authorization", strings.Repeat("x", 200<<10)}, 431},
 	} {
-		status, body := s.send(t, c.method, c.path, c.header...)
-		require.Equal(t, c.want, status, "%s %s %.100s: %s", c.method, c.path, c.header, body)
+		t.Run(c.name, func(t *testing.T) {
+			status, body := s.send(t, c.method, c.path, c.header...)
+			require.Equal(t, c.want, status, body)
+		})
 	}
 	tenants, err := catalog.New(s.bucket).Tenants(t.Context())
 	require.NoError(t, err)
@@ -255,8 +261,10 @@ func TestTokenCreate(t *testing.T) {
 	second, err := create("--tenant=a", "--scope=read")
 	require.NoError(t, err)
 	for args, want := range map[string]string{
-		"--scope=root": "unknown scope", "--scope=admin --matchers=up": "only the read scope",
-		"--scope=read --matchers=": "--matchers is empty", "--scope=read --expires-in=-1h": "negative",
+		"--scope=root":                  "unknown scope",
+		"--scope=admin --matchers=up":   "only the read scope",
+		"--scope=read --matchers=":      "--matchers is empty",
+		"--scope=read --expires-in=-1h": "negative",
 	} {
 		out, err := create(append(strings.Fields(args), "--tenant=a")...)
 		require.ErrorContains(t, err, want)

@@ -44,7 +44,8 @@ func (s *server) waitResponse(t *testing.T, path, text string, header ...string)
 	t.Helper()
 	var body string
 	for start := time.Now(); time.Since(start) < 2*time.Minute; time.Sleep(50 * time.Millisecond) {
-		if _, body = s.requestWith(t, http.MethodGet, path, "", header...); strings.Contains(body, text) {
+		_, body = s.requestWith(t, http.MethodGet, path, "", header...)
+		if strings.Contains(body, text) {
 			return
 		}
 	}
@@ -56,7 +57,8 @@ func TestRuleConfigurationStaysWithinTenant(t *testing.T) {
 	t.Parallel()
 	credentials := ""
 	for name, permissions := range map[string]string{
-		"a": "tenants: [a], scopes: [rules]", "b": "tenants: [b], scopes: [read]",
+		"a":   "tenants: [a], scopes: [rules]",
+		"b":   "tenants: [b], scopes: [read]",
 		"all": "tenants: ['*'], scopes: [read, rules]",
 	} {
 		credentials += fmt.Sprintf("- {name: %s, %s, token_sha256: %x}\n", name, permissions, sha256.Sum256([]byte(name)))
@@ -123,6 +125,7 @@ func TestRulerHidesAlertmanagerSecrets(t *testing.T) {
 		"--alertmanager.url=dns+http://u:"+canary+"@127.0.0.1:1", "--alertmanager.url=http://"+canary+"@127.0.0.1:2",
 		"--alertmanager.http-config-file="+writeConfig(t, "http_headers: {X-Key: {secrets: ["+canary+"]}}"))
 	require.NoError(t, err)
+
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var log lockedBuffer
@@ -130,6 +133,7 @@ func TestRulerHidesAlertmanagerSecrets(t *testing.T) {
 	require.NoError(t, err)
 	done := make(chan error, 1)
 	go func() { done <- s.run(ctx) }()
+
 	require.Eventually(t, func() bool {
 		log.mu.Lock()
 		defer log.mu.Unlock()
@@ -140,9 +144,14 @@ func TestRulerHidesAlertmanagerSecrets(t *testing.T) {
 	status, body := s.request(t, http.MethodPost, "/-/reload", "")
 	assert.Equal(t, http.StatusInternalServerError, status)
 	assert.Contains(t, body, `tenant anonymous: f.yml: 3:28: group "g", rule 1, "A": could not parse expression`)
+
 	for path, want := range map[string]string{
-		"/api/v1/alertmanagers": am.URL, "/api/v1/status/flags": "@127.0.0.1:1", "/api/v1/status/config": "",
-		"/metrics": am.URL, "/api/v1/rules": `"name":"one"`, "/": "",
+		"/api/v1/alertmanagers": am.URL,
+		"/api/v1/status/flags":  "@127.0.0.1:1",
+		"/api/v1/status/config": "",
+		"/metrics":              am.URL,
+		"/api/v1/rules":         `"name":"one"`,
+		"/":                     "",
 	} {
 		_, body := s.request(t, http.MethodGet, path, "")
 		assert.Contains(t, body, want, path)

@@ -23,6 +23,7 @@ func assertNoCanary(t *testing.T, text string) {
 func TestErrorsHideSecrets(t *testing.T) {
 	const s3 = "type: S3\nconfig:\n  bucket: metrics\n  endpoint: localhost:1\n  access_key: a\n"
 	const azure = "type: AZURE\nconfig:\n  storage_account: a\n  container: b\n"
+	// In each configuration, $ stands for the secret.
 	for config, want := range map[string]string{
 		s3 + "  secret_kye: $\n":                     "line 6: unknown key",
 		s3 + "  secret_key:$: x\n":                   "line 6: unknown key",
@@ -85,8 +86,13 @@ func TestServerHidesSecrets(t *testing.T) {
 		s, _ := startServer(t, "--storage.path="+t.TempDir(), "--objstore.config-file="+bucketFile, "--config.file="+file)
 		s.waitReady(t, 503, "Denied")
 		for path, want := range map[string]string{
-			"/-/ready": "Denied", "/api/v1/query?query=up&time=1": "Denied", "/api/v1/status/flags": "@host",
-			"/api/v1/status/config": "@host", "/api/v1/status/runtimeinfo": "", "/metrics": "", "/": "",
+			"/-/ready":                      "Denied",
+			"/api/v1/query?query=up&time=1": "Denied",
+			"/api/v1/status/flags":          "@host",
+			"/api/v1/status/config":         "@host",
+			"/api/v1/status/runtimeinfo":    "",
+			"/metrics":                      "",
+			"/":                             "",
 		} {
 			_, body := s.request(t, http.MethodGet, path, "")
 			assert.Contains(t, body, want, path)

@@ -59,7 +59,8 @@ func (s *server) waitReady(t *testing.T, status int, text string) {
 	var got int
 	var body string
 	for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(10 * time.Millisecond) {
-		if got, body = s.request(t, http.MethodGet, "/-/ready", ""); got == status && strings.Contains(body, text) {
+		got, body = s.request(t, http.MethodGet, "/-/ready", "")
+		if got == status && strings.Contains(body, text) {
 			return
 		}
 	}
@@ -114,7 +115,9 @@ func TestPrometheusPrefix(t *testing.T) {
 		status, body := s.request(t, http.MethodGet, prefix+"/version", "")
 		var version struct{ Version, GoVersion, Application string }
 		require.NoError(t, json.Unmarshal([]byte(body), &version), body)
-		require.Equal(t, []any{200, "3.16.0", "Varve"}, []any{status, version.Version, version.Application})
+		require.Equal(t, 200, status)
+		require.Equal(t, "3.16.0", version.Version)
+		require.Equal(t, "Varve", version.Application)
 		for path, want := range map[string]string{
 			"/federate?match[]=x":                  `x{instance=""} 1 `,
 			"/api/v1/features":                     `"remote_write_receiver":true,"search":true`,
@@ -130,9 +133,9 @@ func TestPrometheusPrefix(t *testing.T) {
 		}
 	}
 	for _, path := range []string{"/metrics", "/debug/pprof/"} {
-		for prefix, want := range map[string]int{"": 200, "/prometheus": 404} {
-			status, _ := s.request(t, http.MethodGet, prefix+path, "")
-			require.Equal(t, want, status, prefix+path)
-		}
+		status, _ := s.request(t, http.MethodGet, path, "")
+		require.Equal(t, 200, status, path)
+		status, _ = s.request(t, http.MethodGet, "/prometheus"+path, "")
+		require.Equal(t, 404, status, path)
 	}
 }

@@ -94,9 +94,12 @@ func TestSummarizeBlocks(t *testing.T) {
 	month := &block.Manifest{Resolution: 3_600_000, Shard: block.Shard{SeriesTable: files}, Days: []*block.Manifest{
 		{From: 1000, To: 2000}, {From: 2000, To: 3000},
 	}}
-	require.Equal(t,
-		[]resolutionStatus{{0, 2, 20, 4, 6}, {3600, 1, 10, 1, 3}},
-		summarizeBlocks(append(month.SplitDays(),
-			&block.Manifest{From: 5000, To: 6000, Shard: block.Shard{SeriesTable: files}},
-			&block.Manifest{From: 4000, To: 5000, Shard: block.Shard{SeriesTable: files}})))
+	manifests := append(month.SplitDays(),
+		&block.Manifest{From: 5000, To: 6000, Shard: block.Shard{SeriesTable: files}},
+		&block.Manifest{From: 4000, To: 5000, Shard: block.Shard{SeriesTable: files}})
+	want := []resolutionStatus{
+		{Seconds: 0, Blocks: 2, Bytes: 20, From: 4, To: 6},
+		{Seconds: 3600, Blocks: 1, Bytes: 10, From: 1, To: 3},
+	}
+	require.Equal(t, want, summarizeBlocks(manifests))
 }

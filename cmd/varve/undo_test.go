@@ -91,6 +91,7 @@ func TestUndoDeletion(t *testing.T) {
 	s.requireValues("3", count, pastDay(12))
 	require.Equal(t, "undoable", s.logged(catalog.KindDeletion)[1].State)
 	undo(id, "undid deletion")
+	// The first series has its 1440 imported and 10 sent samples back, and keeps the 3 from after the deletion.
 	s.requireValues("1453", count, pastDay(12))
 	s.compactFully()
 	s.requireValues("1453", count, pastDay(12))
@@ -122,6 +123,7 @@ func TestUndoBackfill(t *testing.T) {
 	s.mustAdmin("undo", url.Values{"id": {id}})
 	require.Equal(t, http.StatusNoContent, sendFenced())
 	const counts = `sort(count_over_time(r{i!="3"}[20d]))`
+	// The later import has 7 samples. The first series has two imported days, and 10 + 3 sent samples.
 	s.requireValues("7 2893", counts, pastDay(12))
 	s.compactFully()
 	s.requireValues("7 2893", counts, pastDay(12))

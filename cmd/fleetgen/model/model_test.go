@@ -84,7 +84,7 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	assert.Len(t, by(`ALERTS{alertname=~"GPUWorkload.*|PortFlapping"}`, "alertname"), 3)
 	assert.Empty(t, by(`count_over_time(ALERTS{alertname="GPUAllocatedButIdle", team!~"robotics|notebooks"}[4d])`))
 
-	// Spinning takes ten minutes to detect, and a failure one step to block others.
+	// Each value is GPUs times minutes. Spinning takes ten minutes to detect, and a failure one step to block others.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"stalled " + hung:                           16 * (70 - 10),
 		"blocked " + blocked + " node-00006":        15 * (95 - 1),

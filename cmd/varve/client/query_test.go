@@ -11,7 +11,8 @@ import (
 )
 
 func TestPrintResult(t *testing.T) {
-	const a, b = `"metric":{"__name__":"x","job":"j","gpu":"0"}`, `"metric":{"__name__":"x","job":"j","pod":"p"}`
+	const a = `"metric":{"__name__":"x","job":"j","gpu":"0"}`
+	const b = `"metric":{"__name__":"x","job":"j","pod":"p"}`
 	const histogram = `[3,{"count":"2","sum":"5"}]`
 	var out strings.Builder
 	require.NoError(t, printResult(&out, model.ValMatrix, json.RawMessage(
@@ -36,7 +37,11 @@ TIME                  VALUE                                        SERIES
 func TestDefaultStep(t *testing.T) {
 	const day = 24 * time.Hour
 	for length, want := range map[time.Duration]time.Duration{
-		0: 15 * time.Second, time.Hour: 15 * time.Second, day: 10 * time.Minute, 7 * day: time.Hour, 365 * day: 2 * day,
+		0:         15 * time.Second,
+		time.Hour: 15 * time.Second,
+		day:       10 * time.Minute,
+		7 * day:   time.Hour,
+		365 * day: 2 * day,
 	} {
 		require.Equal(t, want, defaultStep(length), length)
 	}
