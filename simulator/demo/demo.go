@@ -2,7 +2,6 @@
 package demo
 
 import (
-	"slices"
 	"time"
 
 	"github.com/varvedb/varve/simulator/fleet"
@@ -20,20 +19,25 @@ const (
 // Scenario is the demo that starts at a given time.
 type Scenario struct{ Start time.Time }
 
-// midnight ends the history.
+// midnight returns the end of the history: the last UTC midnight before the Recent period.
 func (s Scenario) midnight() time.Time { return s.Start.Add(-detailed).Truncate(day) }
 
-// first starts the history, which covers five weeks and the last calendar month.
+// first returns the start of the history, which covers five weeks and the last calendar month.
 func (s Scenario) first() time.Time {
 	year, month, _ := s.Start.UTC().Date()
 	lastMonth := time.Date(year, month-1, 1, 0, 0, 0, 0, time.UTC)
-	return slices.MinFunc([]time.Time{lastMonth, s.midnight().Add(-historyDays * day)}, time.Time.Compare)
+	fiveWeeksAgo := s.midnight().Add(-historyDays * day)
+	if fiveWeeksAgo.Before(lastMonth) {
+		return fiveWeeksAgo
+	}
+	return lastMonth
 }
 
 // Config returns the fleet: 128 GPUs in four racks. Nodes 1 to 7 train, 8 to 14 serve models, 15 transcodes video, and
 // 16 has MIG partitions.
 func (s Scenario) Config() fleet.Config {
-	cfg, midnight := fleet.DefaultConfig(), s.midnight()
+	cfg := fleet.DefaultConfig()
+	midnight := s.midnight()
 	cfg.Nodes = 16
 	cfg.Inference = 0.45
 	cfg.Convention = fleet.Operator
@@ -42,19 +46,24 @@ func (s Scenario) Config() fleet.Config {
 	cfg.ScrapeInterval = 30 * time.Second
 	cfg.NoJitter = true
 	cfg.Garbage = 0
-	cfg.NoIdleJobs, cfg.WastefulTeam = true, "robotics"
+	cfg.NoIdleJobs = true
+	cfg.WastefulTeam = "robotics"
 	cfg.Demand = &fleet.Demand{At: midnight, Level: 0.86, PerWeek: 0.07}
 	// Random failures and GPU replacements would make the story depend on the date.
-	cfg.Failures, cfg.Rollouts = 0, 0
+	cfg.Failures = 0
+	cfg.Rollouts = 0
+
 	inject := func(kind, target string, start time.Time, duration time.Duration) {
 		cfg.Inject = append(cfg.Inject, fleet.Injection{Kind: kind, Target: target, Start: start, Duration: duration})
 	}
 	ago := func(hours time.Duration) time.Time { return midnight.Add(-hours * time.Hour) }
 	// Counters are integrated from the last reboot, so a recent one makes the simulation much cheaper.
 	inject("node_down", "all", s.first().Add(-time.Hour), time.Minute)
+
+	// Incidents in the history.
 	const worstGPU = "node-00006/3"
 	inject("memory_error", worstGPU, ago(590), 3*time.Hour)
-	// These are less than seven days apart, so that the last calendar week has one.
+	// The blocked jobs are less than seven days apart, so that the last calendar week has one.
 	inject("blocked_job", worstGPU, ago(370), 7*time.Hour)
 	inject("blocked_job", worstGPU, ago(205), 11*time.Hour)
 	inject("blocked_job", worstGPU, ago(62), 14*time.Hour)
@@ -63,6 +72,7 @@ func (s Scenario) Config() fleet.Config {
 	inject("memory_error", "node-00010/1", ago(130), 4*time.Hour)
 	inject("idle", "node-00014/0", ago(100), 0)
 
+	// Incidents in the Recent period. Those with a duration of 0 are never repaired.
 	inject("straggler", "node-00007/5", s.Start.Add(-150*time.Minute), 0)
 	inject("blocked_job", worstGPU, s.Start.Add(-95*time.Minute), 0)
 	inject("coolant_loss", "r0003", s.Start.Add(-25*time.Minute), 0)
@@ -88,9 +98,11 @@ func (s Scenario) Recent() Period {
 
 // Past returns the periods before Recent, oldest first. No failure spans two, so they can be recorded in any order.
 func (s Scenario) Past() []Period {
-	midnight, from := s.midnight(), s.Start.Add(-detailed)
+	midnight := s.midnight()
+	from := s.Start.Add(-detailed)
 	oldest := s.coarse(s.first(), midnight.Add(-workloadDays*day), 15*time.Minute, 30*time.Minute)
-	oldest.Config.Training, oldest.Config.VLLM = false, false
+	oldest.Config.Training = false
+	oldest.Config.VLLM = false
 	return []Period{
 		oldest,
 		s.coarse(oldest.To, midnight, 15*time.Minute, 30*time.Minute),

@@ -26,22 +26,27 @@ func Monitor(ctx context.Context, url string, t time.Time) error {
 	if err != nil {
 		return err
 	}
+
 	enc := remotewrite.NewEncoder(remotewrite.Protocol1)
-	for parser := textparse.NewPromParser(page, labels.NewSymbolTable(), false); ; {
+	parser := textparse.NewPromParser(page, labels.NewSymbolTable(), false)
+	for {
 		entry, err := parser.Next()
 		if errors.Is(err, io.EOF) {
 			break
-		} else if err != nil {
+		}
+		if err != nil {
 			return fmt.Errorf("parse %s: %w", scrape.URL, err)
 		}
 		if entry == textparse.EntrySeries {
 			var ls labels.Labels
 			parser.Labels(&ls)
 			_, _, v := parser.Series()
-			enc.Series(series.AppendLabels(nil, labels.NewBuilder(ls).Set("job", "varve").Set("instance", scrape.Host).Labels()))
+			ls = labels.NewBuilder(ls).Set("job", "varve").Set("instance", scrape.Host).Labels()
+			enc.Series(series.AppendLabels(nil, ls))
 			enc.Sample(0, t.UnixMilli(), v)
 		}
 	}
+
 	write, err := http.NewRequestWithContext(ctx, http.MethodPost, url+"/api/v1/write", bytes.NewReader(enc.Snappy()))
 	if err != nil {
 		return err
@@ -54,9 +59,10 @@ func Monitor(ctx context.Context, url string, t time.Time) error {
 // IsReady reports whether the Varve at url serves requests.
 func IsReady(ctx context.Context, url string) bool {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/-/ready", nil)
-	if err == nil {
-		_, err = do(req)
+	if err != nil {
+		return false
 	}
+	_, err = do(req)
 	return err == nil
 }
 
@@ -67,8 +73,11 @@ func do(req *http.Request) ([]byte, error) {
 	}
 	defer resp.Body.Close()
 	body, err := io.ReadAll(resp.Body)
-	if err == nil && resp.StatusCode/100 != 2 {
-		err = fmt.Errorf("%s %s: %s: %.200s", req.Method, req.URL, resp.Status, body)
+	if err != nil {
+		return body, err
 	}
-	return body, err
+	if resp.StatusCode/100 != 2 {
+		return body, fmt.Errorf("%s %s: %s: %.200s", req.Method, req.URL, resp.Status, body)
+	}
+	return body, nil
 }

@@ -26,13 +26,13 @@ import (
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
-// Recorder passes the results of rules for the steps that account for a period to store.
+// Recorder evaluates rules over the stored samples of a period, and passes their results to store.
 type Recorder func(ctx context.Context, p Period, stored storage.Queryable, store Store) error
 
 // Store appends series.
 type Store func(context.Context, promql.Matrix) error
 
-// Write uploads a period, with what record makes of it, as one block for each UTC day. This takes a fraction of the
+// Write uploads a period, with the series that record adds, as one block for each UTC day. This takes a fraction of the
 // time of remote write. record may be nil.
 func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Period, record Recorder) error {
 	dir, err := os.MkdirTemp("", "fleetgen")
@@ -45,9 +45,14 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Period, re
 		return err
 	}
 	defer head.Close()
-	if err := scrape(ctx, head, p); err != nil || head.NumSeries() == 0 {
+
+	if err := scrape(ctx, head, p); err != nil {
 		return err
 	}
+	if head.NumSeries() == 0 {
+		return nil
+	}
+
 	stored := storage.QueryableFunc(func(mint, maxt int64) (storage.Querier, error) {
 		return tsdb.NewBlockQuerier(tsdb.NewRangeHead(head, mint, maxt), mint, maxt)
 	})
@@ -57,14 +62,16 @@ func Write(ctx context.Context, bkt objstore.Bucket, tenant string, p Period, re
 			return err
 		}
 	}
+
 	for _, tr := range block.UTCDays.Days(block.TimeRange{From: p.From.UnixMilli(), To: head.MaxTime() + 1}) {
 		m, err := build.Write(ctx, build.Output{Dir: dir}, build.Input{
 			From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{head}, Sources: []ulid.ULID{ulid.Make()},
 			KeepReplicaLabels: []string{fleet.ReplicaLabel},
 		})
-		if err == nil {
-			_, err = catalog.New(bkt).Upload(ctx, tenant, dir, m, catalog.Because(catalog.KindImport, "demo"))
+		if err != nil {
+			return fmt.Errorf("write %s: %w", cliutil.Day(tr.From), err)
 		}
+		_, err = catalog.New(bkt).Upload(ctx, tenant, dir, m, catalog.Because(catalog.KindImport, "demo"))
 		if err != nil {
 			return fmt.Errorf("write %s: %w", cliutil.Day(tr.From), err)
 		}
@@ -112,6 +119,7 @@ func scrapeSparsely(s *fleet.Scraper, p Period, app *appender) {
 		app.only = append(app.only, name+"_sum", name+"_count")
 	}
 	for step := p.From.Truncate(p.Step).Add(p.Step); !step.After(p.To); step = step.Add(p.Step) {
+		// A rate needs two samples: one just inside the start of its window, and one just before the step.
 		for _, ago := range []time.Duration{290 * time.Second, 110 * time.Second, time.Second} {
 			if ago < p.Step {
 				s.ScrapeAt(step.Add(-ago).UnixMilli(), app)
@@ -137,7 +145,10 @@ func (a *appender) Histogram(ls series.LabelBytes, t int64, h *histogram.Histogr
 }
 
 func (a *appender) add(encoded series.LabelBytes, t int64, v float64, h *histogram.Histogram) {
-	if t < a.from || a.err != nil || a.only != nil && !slices.Contains(a.only, string(encoded.Get("__name__"))) {
+	if t < a.from || a.err != nil {
+		return
+	}
+	if a.only != nil && !slices.Contains(a.only, string(encoded.Get("__name__"))) {
 		return
 	}
 	ref, known := a.refs[string(encoded)]

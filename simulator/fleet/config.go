@@ -155,7 +155,7 @@ func (c *Config) validate() error {
 		{"inference + video + mig", c.Inference + c.Video + c.MIG},
 	}
 	for _, s := range fractions {
-		if !(s.value >= 0 && s.value <= 1) {
+		if !(s.value >= 0 && s.value <= 1) { // The negation also rejects NaN.
 			return invalid("invalid %s fraction %v: must be 0 to 1", s.name, s.value)
 		}
 	}

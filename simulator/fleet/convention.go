@@ -116,7 +116,7 @@ func (s *dcgmSource) amdGroups(gpu *gpuReading, collectedAt int64) (groups []*gr
 	if partitions == nil {
 		partitions = []migInstance{{profile: migProfile{name: "spx"}}}
 		if gpu.job.holdsGPUs(collectedAt) {
-			partitions[0].pod = gpu.job.workload(s.node, -1)
+			partitions[0].pod = gpu.job.workload(s.node, noTimeSlice)
 		}
 	}
 	for _, p := range partitions {

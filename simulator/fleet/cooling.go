@@ -28,7 +28,8 @@ func newCoolingSource(base baseSource) source {
 	add := func(name, help string, ls ...label) {
 		extra = append(extra, extraSeries{family: &family{name: name, kind: gauge, help: help}, name: name, labels: ls})
 	}
-	cdu, loop := label{"cdu", "cdu-" + s.rack.name}, label{"loop", "secondary"}
+	cdu := label{"cdu", "cdu-" + s.rack.name}
+	loop := label{"loop", "secondary"}
 	add("coolant_supply_temperature_celsius", "Coolant temperature at the rack inlet.", cdu, loop)
 	add("coolant_return_temperature_celsius", "Coolant temperature at the rack outlet.", cdu, loop)
 	add("coolant_flow_liters_per_minute", "Coolant flow through the rack.", cdu, loop)
@@ -52,13 +53,14 @@ func (s *coolingSource) refresh(t int64) bool {
 	flow := math.Round(100*(ratedFlow*loss.flowFactor(at)+0.3*noise.child(1).normal())) / 100
 	dailySwing := 2 * math.Sin(dailyFrequency*seconds(at-epoch))
 	supplyTemp := 34 + 6*s.rack.key.child(2).uniform() + dailySwing + 0.05*noise.child(2).normal()
+	// The rise in temperature is kW / (L/s × kJ/(L·K)).
 	returnTemp := supplyTemp + heatWatts/1000/(max(flow, 1)/60*coolantSpecificHeat)
 	const leak, wattsPerGPU = 0, 950
 	copy(s.group.vals, []float64{roundTo(supplyTemp, 1), roundTo(returnTemp, 1), flow, leak, gpus * wattsPerGPU})
 	return true
 }
 
-// heat returns the watts that reach the coolant at t. They do so about as slowly as they reach the GPU memory.
+// heat returns the watts that reach the coolant at t. It assumes the same lag as for the GPU memory.
 func (s *coolingSource) heat(t int64) float64 {
 	w := 0.0
 	for i, n := range s.rack.nodes {

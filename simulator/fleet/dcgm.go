@@ -10,6 +10,12 @@ import (
 
 // dcgmSource simulates a node's dcgm-exporter, which exposes the hardware readings of NVIDIA's Data Center GPU Manager.
 // It also stands in for the other GPU exporters, which expose the same readings under other names.
+//
+// It caches at three levels, each of which invalidates the next when it changes:
+//
+//  1. The node's driver, exporter and failure, which depend on the scrape time. See updateNodeState.
+//  2. The labels of each GPU, which depend on the time of the last collection (reading of the hardware). See relabel.
+//  3. The values, which are computed once per collection. See fill.
 type dcgmSource struct {
 	baseSource
 	interval      int64 // milliseconds between collections
@@ -27,7 +33,7 @@ type dcgmSource struct {
 
 func newDCGMSource(base baseSource) source {
 	s := &dcgmSource{baseSource: base}
-	if s.target == nil { // It is not scraped.
+	if s.target == nil { // Fleet.GPUAt reads a node without scraping a target.
 		s.target = &Target{Kind: NodeTarget, fleet: s.fleet, node: s.node}
 	}
 	s.interval = s.fleet.cfg.CollectInterval.Milliseconds()
@@ -82,13 +88,13 @@ func (s *dcgmSource) isSilent(t int64) bool {
 
 // updateNodeState looks up the node's exporter, driver and failure at t.
 func (s *dcgmSource) updateNodeState(t int64) {
-	var v span
-	s.driver, s.nodeStateValid = s.fleet.driverAt(s.node, t)
-	s.failure, v = s.fleet.failureAt(s.node, t)
-	s.nodeStateValid = s.nodeStateValid.intersect(v)
-	s.target, v = s.target.at(t)
-	s.nodeStateValid = s.nodeStateValid.intersect(v)
-	s.groupsValid, s.filled = span{}, false
+	var driverValid, failureValid, targetValid span
+	s.driver, driverValid = s.fleet.driverAt(s.node, t)
+	s.failure, failureValid = s.fleet.failureAt(s.node, t)
+	s.target, targetValid = s.target.at(t)
+	s.nodeStateValid = driverValid.intersect(failureValid).intersect(targetValid)
+	s.groupsValid = span{}
+	s.filled = false
 }
 
 // relabel rebuilds all groups for the given collection time. Series that keep their labels continue; see transferSent.
@@ -118,8 +124,10 @@ func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 	frozen := (failure.is(firmwareHang, at) || failure.is(offTheBus, at)) && failure.affects(i)
 	failureValid := valid
 	if frozen {
+		// A frozen GPU keeps reporting its last collection before the failure, including the job that it ran then.
 		at = s.lastScheduledCollection(failure.At)
 	}
+
 	job := gpu.job
 	if job == nil || at < job.start || at >= job.end {
 		job = s.fleet.jobWithHistory(s.node, i, at)
@@ -132,12 +140,14 @@ func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 	if frozen && failure.Kind == offTheBus {
 		lastXID = xid{code: failure.XID, at: failure.At}
 	}
+
 	*gpu = gpuReading{
 		fleet: s.fleet, node: s.node, index: i, board: board, driver: s.driver, job: job, xid: lastXID, meter: gpu.meter,
 	}
 	switch {
 	case frozen:
-		gpu.frozenAt, gpu.failure = at, failure
+		gpu.frozenAt = at
+		gpu.failure = failure
 	case failure.active(at) && failure.affects(i):
 		gpu.failure = failure
 	default:
@@ -150,6 +160,7 @@ func (s *dcgmSource) lookUpGPU(i int, at int64) *gpuReading {
 		valid = valid.intersect(v)
 	}
 	if frozen {
+		// The other spans surround the time of the freeze, and what has changed since then is not reported.
 		valid = failureValid
 	}
 	s.groupsValid = s.groupsValid.intersect(valid)
@@ -192,7 +203,7 @@ func (s *dcgmSource) buildGroups(gpu *gpuReading, collectedAt int64) []*group {
 	default:
 		ls := s.deviceLabels(gpu)
 		if gpu.job.holdsGPUs(collectedAt) {
-			ls = append(ls, s.workloadLabels(gpu.job.workload(s.node, -1))...)
+			ls = append(ls, s.workloadLabels(gpu.job.workload(s.node, noTimeSlice))...)
 		}
 		groups = append(groups, s.metricsGroup(gpu, ls))
 	}
@@ -269,6 +280,7 @@ func (s *dcgmSource) fill(t int64) {
 		if gpu.frozenAt != 0 {
 			at = gpu.frozenAt
 		}
+		// Adjacent GPUs often run the same job, and can then share its lagged power.
 		if lagged.job == nil || lagged.job.key != gpu.job.key || lagged.t != at {
 			lagged = laggedPowerAt(gpu.job, at)
 		}
@@ -292,9 +304,10 @@ func (s *dcgmSource) fillGPU(i int) {
 func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, index int) {
 	mig := s.node.role == roleMIG
 	amd := s.fleet.cfg.Convention == AMD
-	part, memory := gpu, 1.0
+	part := gpu
+	memoryShare := 1.0
 	if mig {
-		part, memory = gpu.partition(index)
+		part, memoryShare = gpu.partition(index)
 	}
 	next := 0
 	for _, m := range s.fleet.metrics.all {
@@ -306,7 +319,7 @@ func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, index int) {
 		case m.needsBus && gpu.offBus():
 			v = absent
 		case m.memory:
-			v = math.Floor(m.value(part) * memory)
+			v = math.Floor(m.value(part) * memoryShare)
 		case amd:
 			v = amdValue(m, gpu, index)
 		default:
@@ -320,6 +333,8 @@ func (s *dcgmSource) fillGroup(gpu *gpuReading, grp *group, index int) {
 		next++
 	}
 	if s.fleet.cfg.Convention == NvidiaSMI {
-		copy(grp.vals[next:], []float64{1, 1, math.Floor(seconds(gpu.xid.at))}) // See smiGroup.
+		// The extra series of smiGroup. Without an XID, the group has room only for the first value.
+		const info, xidCount = 1, 1
+		copy(grp.vals[next:], []float64{info, xidCount, math.Floor(seconds(gpu.xid.at))})
 	}
 }

@@ -17,7 +17,7 @@ func (d *Demand) trend(t int64) float64 {
 	return d.Level + d.PerWeek*float64(t-d.At.UnixMilli())/float64(week)
 }
 
-// at peaks at 15:00 UTC and on Wednesdays. The epoch is a Monday.
+// at returns the demand at t, which peaks at 15:00 UTC and on Wednesdays. The epoch is a Monday.
 func (d *Demand) at(t int64) float64 {
 	s := seconds(t - epoch)
 	return d.trend(t) * (1 + 0.04*math.Cos(dailyFrequency*(s-15*3600)) + 0.04*math.Cos(weeklyFrequency*(s-2.5*86400)))
@@ -39,13 +39,18 @@ var (
 )
 
 func (s *queueSource) refresh(t int64) bool {
-	f, queued := s.fleet, 0.0
+	f := s.fleet
+	queued := 0.0
 	for i := range f.nodes {
 		n := &f.nodes[i]
-		for gpu := 0; n.cluster == s.target.Name && gpu < f.cfg.GPUsPerNode; gpu++ {
+		if n.cluster != s.target.Name {
+			continue
+		}
+		for gpu := range f.cfg.GPUsPerNode {
 			queued += f.cfg.Demand.at(t) - boolToFloat(f.jobAt(n, gpu, t).holdsGPUs(t))
 		}
 	}
+
 	pending := max(1, int(math.Round(queued/gpusPerPendingPod)))
 	for len(s.pods) < pending {
 		k := f.key.child(120).child(uint64(len(s.pods)))

@@ -1,9 +1,6 @@
 package fleet
 
-import (
-	"iter"
-	"slices"
-)
+import "iter"
 
 // FailureKind identifies a failure mode. Many are reported as an XID, which is an NVIDIA driver error code.
 type FailureKind uint8
@@ -85,9 +82,12 @@ type Failure struct {
 
 // reboots reports whether the node reboots when the failure is repaired.
 func (f *Failure) reboots() bool {
-	return !slices.Contains([]FailureKind{
-		hostEngineHang, hotDie, hotMemory, straggler, idleJob, hungJob, slowNode, portFlap, exporterDown, drain,
-	}, f.Kind)
+	switch f.Kind {
+	case hostEngineHang, hotDie, hotMemory, straggler, idleJob, hungJob, slowNode, portFlap, exporterDown, drain:
+		return false
+	default:
+		return true
+	}
 }
 
 // overlaps reports whether f and o, each followed by a reboot, have any time in common.
@@ -95,7 +95,7 @@ func (f *Failure) overlaps(o *Failure) bool {
 	return f.At < o.Until+rebootDuration && o.At < f.Until+rebootDuration
 }
 
-// is reports whether a failure of the given kind is active at t.
+// is reports whether a failure of the given kind is active at t. Like active and affects, it accepts a nil f.
 func (f *Failure) is(kind FailureKind, t int64) bool { return f.active(t) && f.Kind == kind }
 
 func (f *Failure) active(t int64) bool { return f != nil && f.At <= t && t < f.Until }
@@ -126,6 +126,7 @@ func (f *Fleet) failureIn(n *gpuNode, period int64) *Failure {
 	return failure
 }
 
+// drawFailure is like failureIn, but does not check whether the failure overlaps another.
 func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	rate := ratePerNodeDay * float64(failurePeriod/day) * f.cfg.Failures
 	if n.failureProne {
@@ -135,6 +136,7 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	if period < 0 || k.uniform() >= rate {
 		return nil
 	}
+
 	failure := &Failure{GPU: k.child(1).pick(f.cfg.GPUsPerNode), Node: n.name, key: k}
 	failure.At = epoch + period*failurePeriod + int64(k.child(2).uniform()*float64(failurePeriod))
 	setDuration := func(minHours, maxHours float64) {
@@ -165,10 +167,12 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 		setDuration(0.5, 3)
 		pickXID(119, 120)
 	case u < 0.88:
-		failure.Kind, failure.GPU = nodeDown, -1
+		failure.Kind = nodeDown
+		failure.GPU = -1
 		setDuration(1, 48)
 	case u < 0.94:
-		failure.Kind, failure.GPU = hostEngineHang, -1
+		failure.Kind = hostEngineHang
+		failure.GPU = -1
 		setDuration(0.4, 2)
 	default:
 		failure.Kind = narrowLink
@@ -177,8 +181,8 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 	return failure
 }
 
-// failures yields the random failures of n in the periods from from to to, followed by all injected ones. No failure
-// lasts longer than a period unless it is injected.
+// failures yields the random failures of n in the periods that overlap [from, to], followed by all injected ones. No
+// failure lasts longer than a period unless it is injected.
 func (f *Fleet) failures(n *gpuNode, from, to int64) iter.Seq[*Failure] {
 	return func(yield func(*Failure) bool) {
 		for period := floorDiv(from-epoch, failurePeriod); period <= floorDiv(to-epoch, failurePeriod); period++ {

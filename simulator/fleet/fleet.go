@@ -5,6 +5,9 @@
 // time and produce the same samples. Counters are integrated in closed form over the jobs since the driver was last
 // loaded, and temperatures depend on the last few minutes of power draw. Only stale markers depend on earlier scrapes.
 //
+// Lookups such as driverAt and failureAt also return the span of time in which their result stays valid. A caller
+// intersects the spans of all that it has looked up, and repeats the lookups only when time leaves that intersection.
+//
 // Each Target has a source, which computes its series in groups that share labels. A Scraper turns a source into
 // samples, and a Page renders it as text. Times and durations are int64 milliseconds unless noted otherwise. The
 // coefficients in the formulas only need to give realistic values, and the constants passed to randKey.child are
@@ -158,26 +161,31 @@ func (f *Fleet) addCluster(cluster, numNodes int) {
 			role:         roles[i],
 			failureProne: nodeKey.child(1).uniform() < 0.05,
 		}
-		node.timeSliced = node.role == roleInference && nodeKey.child(2).uniform() < f.cfg.TimeSlicing &&
-			(f.cfg.Convention == Mixed || f.cfg.Convention.isOperator())
+		canTimeSlice := f.cfg.Convention == Mixed || f.cfg.Convention.isOperator()
+		node.timeSliced = canTimeSlice && node.role == roleInference && nodeKey.child(2).uniform() < f.cfg.TimeSlicing
 		f.nodes = append(f.nodes, node)
 		node.rack.nodes = append(node.rack.nodes, &f.nodes[node.index])
 	}
-	first := len(f.nodes) - numNodes
-	for i := 0; i < numNodes; {
-		// Split each run of nodes with the same role into pools of at most 4,096 GPUs.
+	f.assignPools(f.nodes[len(f.nodes)-numNodes:], clusterKey)
+}
+
+// assignPools splits each run of a cluster's nodes with the same role into pools. Their sizes are powers of two, so
+// that the schedule can halve them: seven training nodes become pools of 4, 2 and 1.
+func (f *Fleet) assignPools(nodes []gpuNode, clusterKey randKey) {
+	const maxPoolGPUs = 4096
+	for i := 0; i < len(nodes); {
 		sameRole := 1
-		for i+sameRole < numNodes && roles[i+sameRole] == roles[i] {
+		for i+sameRole < len(nodes) && nodes[i+sameRole].role == nodes[i].role {
 			sameRole++
 		}
 		size := 1
-		for size*2 <= sameRole && size*2*f.cfg.GPUsPerNode <= 4096 {
+		for size*2 <= sameRole && size*2*f.cfg.GPUsPerNode <= maxPoolGPUs {
 			size *= 2
 		}
 		k := clusterKey.child(4).child(uint64(i))
 		pool := nodePool{key: k, first: i, size: size, offset: int64(k.child(1).uniform() * float64(scheduleWindow))}
 		for j := range size {
-			f.nodes[first+i+j].pool = pool
+			nodes[i+j].pool = pool
 		}
 		i += size
 	}
@@ -191,18 +199,18 @@ func (f *Fleet) assignRoles(n int) []role {
 		}
 		return max(int(share*float64(n)+0.5), min(1, n/8)) // at least one node if the cluster has eight or more
 	}
+
+	// Roles are assigned from the last node backward. The nodes that remain have the zero value, roleTraining.
 	roles := make([]role, n)
-	at := n
-	for _, part := range []struct {
-		role  role
-		nodes int
-	}{{roleMIG, count(f.cfg.MIG)}, {roleVideo, count(f.cfg.Video)}, {roleInference, count(f.cfg.Inference)}} {
-		for range part.nodes {
-			if at > 0 {
-				at--
-				roles[at] = part.role
-			}
+	remaining := n
+	assign := func(r role, share float64) {
+		for range min(count(share), remaining) {
+			remaining--
+			roles[remaining] = r
 		}
 	}
+	assign(roleMIG, f.cfg.MIG)
+	assign(roleVideo, f.cfg.Video)
+	assign(roleInference, f.cfg.Inference)
 	return roles
 }

@@ -69,16 +69,13 @@ func (f *Fleet) advanceMeter(m *meter, n *gpuNode, gpu int, loaded, t int64) {
 		m.startSegment(f, n, gpu)
 	}
 	for m.segment.to <= t {
-		joules, cappedJoules, busy := m.totalsAt(m.segment.to)
-		m.joules = joules
-		m.cappedJoules = cappedJoules
-		m.throttledSeconds = busy
+		m.joules, m.cappedJoules, m.throttledSeconds = m.totalsAt(m.segment.to)
 		m.segmentStart = m.segment.to
 		m.startSegment(f, n, gpu)
 	}
 }
 
-// startSegment looks up the job, failure and power cap in effect at m.from.
+// startSegment looks up the job, failure and power cap in effect at m.segmentStart.
 func (m *meter) startSegment(f *Fleet, n *gpuNode, gpu int) {
 	if m.job == nil || m.segmentStart >= m.job.end || m.segmentStart < m.job.start {
 		m.job = f.jobAt(n, gpu, m.segmentStart)
@@ -112,11 +109,12 @@ func (f *Failure) powerFactor() float64 {
 }
 
 // totalsAt returns the totals at t, which must not be after the end of the current segment.
-func (m *meter) totalsAt(t int64) (joules, cappedJoules, busy float64) {
+func (m *meter) totalsAt(t int64) (joules, cappedJoules, throttledSeconds float64) {
 	t = max(t, m.segmentStart)
 	joules = m.job.joules(t) - m.job.joules(m.segmentStart)
-	busy = m.job.busySeconds(t) - m.job.busySeconds(m.segmentStart)
+	busy := m.job.busySeconds(t) - m.job.busySeconds(m.segmentStart)
 	if m.capWatts > 0 {
+		// The job draws exactly the cap while it computes. Its other phases, such as checkpoints, stay below the cap.
 		uncapped := joules - m.job.busyWatts*busy
 		return m.joules + m.powerFactor*uncapped, m.cappedJoules + m.capWatts*busy, m.throttledSeconds + busy
 	}
@@ -131,6 +129,7 @@ var (
 	memoryLagWeights = lagWeights(100)
 )
 
+// lagWeights integrates a decay with a time constant of tau seconds around each of lagSeconds. The weights sum to 1.
 func lagWeights(tau float64) (w [len(lagSeconds)]float64) {
 	sum := 0.0
 	for i := range lagSeconds {
@@ -199,8 +198,9 @@ func (g *gpuReading) collect(t int64, lagged laggedPower, interval int64) {
 	f.advanceMeter(&g.meter, g.node, g.index, g.driver.loadedAt, t)
 	// Counters lag the collection by up to half an interval.
 	at := t - int64(0.5*float64(interval)*g.sampleKey.child(3).uniform())
-	joules, cappedJoules, busy := g.meter.totalsAt(at)
-	g.joules, g.powerThrottleNanos = joules*g.powerBias+cappedJoules, math.Floor(busy*1e9)
+	joules, cappedJoules, throttledSeconds := g.meter.totalsAt(at)
+	g.joules = joules*g.powerBias + cappedJoules
+	g.powerThrottleNanos = math.Floor(throttledSeconds * 1e9)
 	g.thermalThrottleNanos = g.throttledNanos(at)
 }
 
@@ -254,9 +254,11 @@ func (f *Failure) ramp(t, length int64) float64 {
 }
 
 func (g *gpuReading) setTemperatures(lagged laggedPower, factor float64) {
-	degreesPerWatt, inlet := 0.063, 23.5
+	degreesPerWatt := 0.063
+	inlet := 23.5
 	if g.node.rack.liquid {
-		degreesPerWatt, inlet = 0.034, 24.5
+		degreesPerWatt = 0.034
+		inlet = 24.5
 	}
 	inlet += 2 * (g.board.key.child(1).uniform() - 0.5)
 	die := inlet + degreesPerWatt*g.powerBias*factor*lagged.dieWatts
@@ -373,13 +375,16 @@ const appXIDPeriod = 16 * day
 
 // lastXID returns the XID that gpu reports at t. An XID persists until the driver is reloaded.
 func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, failure *Failure) (xid, span) {
-	last, valid := xid{at: loaded}, always
+	last := xid{at: loaded}
+	valid := always
 	if failure != nil && failure.XID != 0 && failure.affects(gpu) && failure.At >= loaded && failure.At <= t {
 		last = xid{code: failure.XID, at: failure.At}
 	}
 	if f.cfg.Failures == 0 {
 		return last, valid
 	}
+
+	// Search backward for the latest application XID, as far as the period in which the driver was loaded.
 	period := floorDiv(t-epoch, appXIDPeriod)
 	valid = span{math.MinInt64, epoch + (period+1)*appXIDPeriod}
 	for ; period >= 0 && epoch+(period+1)*appXIDPeriod > loaded; period-- {
@@ -389,12 +394,13 @@ func (f *Fleet) lastXID(n *gpuNode, gpu int, loaded, t int64, failure *Failure) 
 		}
 		at := epoch + period*appXIDPeriod + int64(k.child(1).uniform()*float64(appXIDPeriod))
 		valid = valid.intersect(splitAt(at, t))
-		if at <= t && at > last.at {
+		if at > t {
+			continue
+		}
+		if at > last.at {
 			last = xid{code: [...]int{13, 31, 43}[k.child(2).pick(3)], at: at}
 		}
-		if at <= t {
-			break
-		}
+		break
 	}
 	return last, valid
 }
@@ -411,20 +417,25 @@ func (f *Fleet) remappedRows(n *gpuNode, gpu int, b board, t int64) float64 {
 	if f.cfg.Failures == 0 {
 		rows = min(rows, maxRemappedRows-1)
 	}
-	for _, host := range []*gpuNode{n, f.neighbor(n)} {
-		if host == nil {
-			continue
-		}
-		for x := range f.failures(host, b.installedAt, t) {
-			if x.Kind != memoryError || !x.affects(gpu) || x.At > t {
-				continue
-			}
-			if hosted, _ := f.boardAt(host, gpu, x.At); hosted.key == b.key {
-				rows++
-			}
-		}
+	rows += f.memoryErrors(n, gpu, b, t)
+	if neighbor := f.neighbor(n); neighbor != nil {
+		rows += f.memoryErrors(neighbor, gpu, b, t)
 	}
 	return min(rows, 16)
+}
+
+// memoryErrors counts the memory errors up to t that b had while it was in slot gpu of host.
+func (f *Fleet) memoryErrors(host *gpuNode, gpu int, b board, t int64) float64 {
+	count := 0.0
+	for failure := range f.failures(host, b.installedAt, t) {
+		if failure.Kind != memoryError || !failure.affects(gpu) || failure.At > t {
+			continue
+		}
+		if hosted, _ := f.boardAt(host, gpu, failure.At); hosted.key == b.key {
+			count++
+		}
+	}
+	return count
 }
 
 // coolantThrottledMillis returns the time in (from, t] during which coolant loss throttled the rack's GPUs.
@@ -432,8 +443,9 @@ func (r *rack) coolantThrottledMillis(from, t int64) int64 {
 	ms := int64(0)
 	for _, loss := range r.injected {
 		// Throttling starts at 70% flow, three minutes after the pump fails, and is active half of the time.
-		a, b := max(loss.At+3*minute, from), min(loss.Until-minute, t)
-		ms += max(0, b-a) / 2
+		start := max(loss.At+3*minute, from)
+		end := min(loss.Until-minute, t)
+		ms += max(0, end-start) / 2
 	}
 	return ms
 }

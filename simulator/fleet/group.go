@@ -58,6 +58,8 @@ func newGroup(spec groupSpec, plain []seriesDesc, extra []extraSeries) *group {
 		base = insertLabel(base, p)
 	}
 	g.head, g.tail = splitName(base)
+
+	// The label sets of the extra series share one buffer, with an estimated 80 bytes for the labels that each adds.
 	g.extra = make([]seriesDesc, 0, len(extra))
 	arena := make([]byte, 0, len(extra)*(len(g.head)+len(g.tail)+80))
 	var scratch []label
@@ -128,9 +130,13 @@ func insertLabel(sorted []label, p label) []label {
 // marker. A driver error, for example, replaces a GPU's group but changes the labels of only one series.
 func (g *group) transferSent(to []*group) {
 	for i, sent := range g.sent {
-		for _, o := range to {
-			if k := o.find(g, i); sent && k >= 0 {
-				g.sent[i], o.sent[k] = false, true
+		if !sent {
+			continue
+		}
+		for _, successor := range to {
+			if k := successor.find(g, i); k >= 0 {
+				g.sent[i] = false
+				successor.sent[k] = true
 				break
 			}
 		}
@@ -140,7 +146,9 @@ func (g *group) transferSent(to []*group) {
 // find returns the index in g of the series at index i in o, or -1.
 func (g *group) find(o *group, i int) int {
 	if i < len(o.plain) {
-		if i < len(g.plain) && &g.plain[i] == &o.plain[i] && bytes.Equal(g.head, o.head) && bytes.Equal(g.tail, o.tail) {
+		// Groups share the descriptions of their plain series, so the address identifies the metric.
+		sameMetric := i < len(g.plain) && &g.plain[i] == &o.plain[i]
+		if sameMetric && bytes.Equal(g.head, o.head) && bytes.Equal(g.tail, o.tail) {
 			return i
 		}
 		return -1
@@ -189,12 +197,13 @@ func (s *baseSource) groups() []*group { return s.current }
 
 func (s *baseSource) nodeDownAt(t int64) bool {
 	failure, _ := s.fleet.failureAt(s.node, t)
-	return failure.active(t) && failure.Kind == nodeDown
+	return failure.is(nodeDown, t)
 }
 
 // startCollection returns false if the groups already hold the values for time t. Otherwise the caller must set them.
 func (s *baseSource) startCollection(t int64) bool {
 	outdated := !s.filled || t != s.collectedAt
-	s.collectedAt, s.filled = t, true
+	s.collectedAt = t
+	s.filled = true
 	return outdated
 }

@@ -51,8 +51,8 @@ func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
 	}
 	home := n.indexInCluster // The node whose slot the board belongs to.
 	swaps, _, swapsValid := f.weeklyEvents(slot(26, home/2), 0.001, t)
-	if f.neighbor(n) != nil {
-		home ^= swaps % 2
+	if f.neighbor(n) != nil && swaps%2 == 1 { // Every second swap brings the boards back.
+		home ^= 1
 	}
 	replacements, installedAt, valid := f.weeklyEvents(slot(20, home), 0.001, t)
 	k := slot(21, home).child(uint64(replacements))
@@ -61,7 +61,9 @@ func (f *Fleet) boardAt(n *gpuNode, gpu int, t int64) (board, span) {
 
 // neighbor returns the node with which n swaps boards, or nil. Nodes 2i and 2i+1 of a cluster are neighbors.
 func (f *Fleet) neighbor(n *gpuNode) *gpuNode {
-	if i := n.index - n.indexInCluster + (n.indexInCluster ^ 1); i < len(f.nodes) && f.nodes[i].cluster == n.cluster {
+	firstInCluster := n.index - n.indexInCluster
+	i := firstInCluster + (n.indexInCluster ^ 1)
+	if i < len(f.nodes) && f.nodes[i].cluster == n.cluster {
 		return &f.nodes[i]
 	}
 	return nil
@@ -70,8 +72,12 @@ func (f *Fleet) neighbor(n *gpuNode) *gpuNode {
 // weeklyEvents counts the events up to t that have a chance, times Config.Rollouts, of occurring in each week. last is
 // the time of the latest, or the epoch.
 func (f *Fleet) weeklyEvents(k randKey, chance float64, t int64) (count int, last int64, valid span) {
-	last, valid = epoch, always
-	for w := epoch; w <= t && f.cfg.Rollouts != 0; w += week {
+	if f.cfg.Rollouts == 0 {
+		return 0, epoch, always
+	}
+	last = epoch
+	valid = always
+	for w := epoch; w <= t; w += week {
 		valid.to = w + week
 		if draw := k.child(uint64(w / week)); draw.uniform() < chance*f.cfg.Rollouts {
 			at := w + int64(draw.child(1).uniform()*float64(week))
@@ -97,7 +103,7 @@ type exporter struct {
 // exporterAt returns the exporter of n at t. It restarts about once a quarter.
 func (f *Fleet) exporterAt(n *gpuNode, t int64) (exporter, span) {
 	restarts, last, valid := f.weeklyEvents(n.key.child(27), 1.0/13, t)
-	return exporter{restarts, span{last, last + restartDuration}}, valid
+	return exporter{restarts: restarts, down: span{last, last + restartDuration}}, valid
 }
 
 func uuid4(k randKey) string {
@@ -149,9 +155,11 @@ func (f *Fleet) upgradesBefore(n *gpuNode, t int64) int64 {
 	return upgrades
 }
 
+// driverAt returns the driver of n at t, and the span from the last reboot to the next upgrade. A repair may reboot the
+// node before that span ends, so callers that cache the driver must intersect the span with that of failureAt.
 func (f *Fleet) driverAt(n *gpuNode, t int64) (driver, span) {
 	upgrades := f.upgradesBefore(n, t)
-	valid := always // It starts with the last reboot.
+	valid := always
 	if f.cfg.Rollouts != 0 {
 		valid.to = f.driverUpgradeTime(n, upgrades)
 	}

@@ -91,8 +91,9 @@ func nativeHistogram(m mixture, n, numSlow float64) *histogram.Histogram {
 	const schema, from, to = 3, -40, 60 // bucket indices for values from about 0.03 to 180
 	bound := func(i int) float64 { return math.Pow(2, float64(i)/8) }
 	h := &histogram.Histogram{Schema: schema, ZeroThreshold: 1e-128}
-	prevCount, prevCumulative := int64(0), 0.0
-	gap := 0
+	prevCount := int64(0)
+	prevCumulative := 0.0
+	gap := 0 // empty buckets since the last span
 	for i := from; i <= to; i++ {
 		cumulative := math.Floor((n-numSlow)*cdf(bound(i), m.median, m.sigma) +
 			numSlow*cdf(bound(i), m.slowMedian, m.slowSigma))

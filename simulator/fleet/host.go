@@ -105,16 +105,16 @@ func (s *hostSource) addPortSeries(n int, port []label, list *seriesList) {
 		}
 		return float64(count)
 	}
-	state := func(up, down float64) hostReader {
-		return func(t int64, noise randKey) float64 {
-			if flaps(t, noise) > flaps(t-flapDuration, noise) {
-				return down
-			}
-			return up
+	state := func(t int64, noise randKey) float64 {
+		const down, active = 1, 4 // InfiniBand port states
+		justFlapped := flaps(t, noise) > flaps(t-flapDuration, noise)
+		if justFlapped {
+			return down
 		}
+		return active
 	}
 	list.add("node_infiniband_link_downed_total", counter, flaps, port...)
-	list.add("node_infiniband_state_id", gauge, state(4, 1), port...)
+	list.add("node_infiniband_state_id", gauge, state, port...)
 	list.add("node_infiniband_rate_bytes_per_second", gauge, constantly(50e9), port...)
 	list.add("node_infiniband_symbol_error_total", counter, constantly(0), port...)
 }
@@ -149,10 +149,10 @@ func (s *hostSource) uptime(t int64, noise randKey) float64 {
 
 func (s *hostSource) refresh(t int64) bool {
 	if !s.valid.contains(t) {
-		var v span
-		s.driver, s.valid = s.fleet.driverAt(s.node, t)
-		_, v = s.fleet.failureAt(s.node, t)
-		s.valid = s.valid.intersect(v)
+		driver, driverValid := s.fleet.driverAt(s.node, t)
+		_, failureValid := s.fleet.failureAt(s.node, t)
+		s.driver = driver
+		s.valid = driverValid.intersect(failureValid)
 	}
 	if s.driver.down.contains(t) || s.nodeDownAt(t) {
 		return false

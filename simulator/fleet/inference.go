@@ -132,14 +132,18 @@ func (s *vllmSource) findEngine(old []*engine, j *job) *engine {
 	return nil
 }
 
+// newEngine defines the series of a job's engine, in the order in which fill sets their values.
 func (s *vllmSource) newEngine(j *job) *engine {
 	e := &engine{job: j}
 	model := vllmModels[j.key.child(23).pick(len(vllmModels))]
 	pod := j.pod(s.node.indexInCluster)
-	ls := []label{{"model_name", model.name}, {"engine", "0"}, {"namespace", j.namespace}, {"pod", pod}}
+	ls := []label{{"model_name", model.name}, {"engine", "0"}}
 	if j.slurmID != "" {
-		ls = append(ls[:2], label{"slurm_job_id", j.slurmID})
+		ls = append(ls, label{"slurm_job_id", j.slurmID})
+	} else {
+		ls = append(ls, label{"namespace", j.namespace}, label{"pod", pod})
 	}
+
 	var extra []extraSeries
 	for i := range vllmGauges {
 		extra = append(extra, extraSeries{family: &vllmGauges[i], name: vllmGauges[i].name})

@@ -31,20 +31,52 @@ var defaultXIDs = map[FailureKind]int{
 	offTheBus: 79, vanished: 79, blockedJob: 79, firmwareHang: 119, memoryError: 48, remapFailure: 64, linkError: 74,
 }
 
-var ofWholeNodes = []FailureKind{nodeDown, hostEngineHang, coolantLoss, hungJob, portFlap, exporterDown, drain}
+// wholeNodeKinds cannot be injected into a single GPU.
+var wholeNodeKinds = []FailureKind{nodeDown, hostEngineHang, coolantLoss, hungJob, portFlap, exporterDown, drain}
 
 // inject adds a failure to each node or rack that in targets.
 func (f *Fleet) inject(in Injection, k randKey) error {
-	x := Failure{Kind: FailureKind(slices.Index(FailureKinds(), in.Kind) + 1), GPU: -1}
-	x.At, x.XID = in.Start.UnixMilli(), cmp.Or(in.XID, defaultXIDs[x.Kind])
-	x.Until = x.At + cmp.Or(in.Duration.Milliseconds(), 3650*day)
+	const unrepaired = 3650 * day
+	kind := FailureKind(slices.Index(FailureKinds(), in.Kind) + 1) // 0 if the name is unknown
+	failure := Failure{Kind: kind, GPU: -1, At: in.Start.UnixMilli(), XID: cmp.Or(in.XID, defaultXIDs[kind])}
+	failure.Until = failure.At + cmp.Or(in.Duration.Milliseconds(), unrepaired)
 	name, index, oneGPU := strings.Cut(in.Target, "/")
 	if oneGPU {
-		var err error
-		if x.GPU, err = strconv.Atoi(index); err != nil || x.GPU < 0 || x.GPU >= f.cfg.GPUsPerNode {
+		gpu, err := strconv.Atoi(index)
+		if err != nil || gpu < 0 || gpu >= f.cfg.GPUsPerNode {
 			return fmt.Errorf("GPU must be 0 to %d", f.cfg.GPUsPerNode-1)
 		}
+		failure.GPU = gpu
 	}
+	if err := in.validate(failure); err != nil {
+		return err
+	}
+
+	matches := func(full, cluster string) bool { return name == "all" || name == full || cluster+"-"+name == full }
+	found := false
+	for i := range f.nodes {
+		n := &f.nodes[i]
+		targetsRack := matches(n.rack.name, n.cluster)
+		targetsNode := kind != coolantLoss && matches(n.name, n.cluster)
+		if !targetsRack && !targetsNode {
+			continue
+		}
+		found = true
+		failure.Node = n.name
+		failure.key = k.child(uint64(i))
+		if err := f.injectInto(n, failure); err != nil {
+			return err
+		}
+	}
+	if !found {
+		return errors.New("no such node or rack; coolant_loss needs a rack")
+	}
+	return nil
+}
+
+// validate checks the injection, and the failure x that was derived from it.
+func (in Injection) validate(x Failure) error {
+	oneGPU := x.GPU >= 0
 	switch {
 	case x.Kind == 0:
 		return fmt.Errorf("kind must be one of %q", FailureKinds())
@@ -54,42 +86,32 @@ func (f *Fleet) inject(in Injection, k randKey) error {
 		return errors.New("XID must be positive")
 	case in.XID != 0 && !slices.Contains([]FailureKind{xidOnly, memoryError, remapFailure, linkError}, x.Kind):
 		return errors.New("kind does not take an XID")
-	case oneGPU && slices.Contains(ofWholeNodes, x.Kind):
+	case oneGPU && slices.Contains(wholeNodeKinds, x.Kind):
 		return errors.New("kind cannot affect a single GPU")
 	case !oneGPU && (x.Kind == straggler || x.Kind == blockedJob):
 		return errors.New("kind needs a single GPU")
 	}
-	matches := func(full, cluster string) bool { return name == "all" || name == full || cluster+"-"+name == full }
-	found := false
-	for i := range f.nodes {
-		n := &f.nodes[i]
-		if !matches(n.rack.name, n.cluster) && (x.Kind == coolantLoss || !matches(n.name, n.cluster)) {
-			continue
+	return nil
+}
+
+// injectInto adds a failure to n, or a coolant loss to its rack.
+func (f *Fleet) injectInto(n *gpuNode, failure Failure) error {
+	if failure.Kind == coolantLoss {
+		if n == n.rack.nodes[0] { // Add it once per rack.
+			n.rack.injected = append(n.rack.injected, failure)
 		}
-		found = true
-		x.Node = n.name
-		x.key = k.child(uint64(i))
-		switch {
-		case x.Kind == coolantLoss:
-			if r := n.rack; n == r.nodes[0] {
-				r.injected = append(r.injected, x)
-			}
-		case slices.ContainsFunc(n.injected, func(o Failure) bool { return o.overlaps(&x) }):
-			return fmt.Errorf("node %s has another failure or reboot at that time", n.name)
-		default:
-			if err := f.injectJob(n, x); err != nil {
-				return err
-			}
-			own := x
-			if x.Kind == blockedJob { // Only the job sets it apart.
-				own.Kind = offTheBus
-			}
-			n.injected = append(n.injected, own)
-		}
+		return nil
 	}
-	if !found {
-		return errors.New("no such node or rack; coolant_loss needs a rack")
+	if slices.ContainsFunc(n.injected, func(o Failure) bool { return o.overlaps(&failure) }) {
+		return fmt.Errorf("node %s has another failure or reboot at that time", n.name)
 	}
+	if err := f.injectJob(n, failure); err != nil {
+		return err
+	}
+	if failure.Kind == blockedJob { // Apart from the job that was just added, the two kinds are the same.
+		failure.Kind = offTheBus
+	}
+	n.injected = append(n.injected, failure)
 	return nil
 }
 
@@ -108,9 +130,11 @@ func (f *Fleet) injectJob(n *gpuNode, x Failure) error {
 	j := injectedJob{span: span{x.At, x.Until}, cause: x, firstNode: n.indexInCluster, nodes: 1}
 	switch x.Kind {
 	case throttling, straggler, idleJob, drain:
+		// The job runs on n alone, for as long as the failure.
 	case hungJob, blockedJob, slowNode:
 		j.from -= healthyLead
-		j.firstNode, j.nodes = n.indexInCluster&^1, 2
+		j.firstNode = n.indexInCluster &^ 1 // the even one of the two neighbors
+		j.nodes = 2
 		if x.Kind == slowNode {
 			j.to += healthyLead
 		}
@@ -119,7 +143,8 @@ func (f *Fleet) injectJob(n *gpuNode, x Failure) error {
 	}
 	first := n.index - n.indexInCluster + j.firstNode
 	for i := first; i < first+j.nodes; i++ {
-		if j.nodes > 1 && (i == len(f.nodes) || f.nodes[i].cluster != n.cluster || f.nodes[i].role != roleTraining) {
+		canTrain := i < len(f.nodes) && f.nodes[i].cluster == n.cluster && f.nodes[i].role == roleTraining
+		if j.nodes > 1 && !canTrain {
 			return fmt.Errorf("node %s and its neighbor must both be training nodes", n.name)
 		}
 		member := &f.nodes[i]
@@ -147,9 +172,11 @@ func (in *injectedJob) on(f *Fleet, n *gpuNode) *job {
 		kind = jobNone
 	}
 	if n.role == roleTraining {
-		first, units = in.firstNode, in.nodes
+		first = in.firstNode
+		units = in.nodes
 	} else if kind == jobIdle && x.GPU >= 0 {
-		first, units = x.GPU, 1
+		first = x.GPU
+		units = 1
 	}
 	j := f.newJob(n, x.key, kind, in.span, first, units)
 	switch x.Kind {

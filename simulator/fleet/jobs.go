@@ -56,7 +56,10 @@ func (j *job) timeSlices() int { return 2 + j.key.child(70).pick(maxTimeSlices-1
 
 const maxTimeSlices = 4
 
-// workload returns the job's container on n. slice is -1 without time slicing.
+// noTimeSlice replaces the index of a time slice for a GPU that is not shared.
+const noTimeSlice = -1
+
+// workload returns the job's container on n. slice is the index of a time slice, or noTimeSlice.
 func (j *job) workload(n *gpuNode, slice int) *workload {
 	w := &workload{
 		container: j.container, namespace: j.namespace,
@@ -64,7 +67,8 @@ func (j *job) workload(n *gpuNode, slice int) *workload {
 	}
 	if slice >= 0 {
 		k := j.key.child(71).child(uint64(slice))
-		w.pod, w.slurmID = fmt.Sprintf("%s-%s", j.name, podSuffix(k, 5)), ""
+		w.pod = fmt.Sprintf("%s-%s", j.name, podSuffix(k, 5))
+		w.slurmID = ""
 	}
 	return w
 }
@@ -88,22 +92,30 @@ func (f *Fleet) jobAt(n *gpuNode, gpu int, t int64) *job {
 	j := f.scheduledJobAt(n, gpu, t)
 	for i := range n.injectedJobs {
 		in := &n.injectedJobs[i]
-		if in.contains(t) && (in.cause.Kind != idleJob || in.cause.affects(gpu)) {
+		takesGPU := in.cause.Kind != idleJob || in.cause.affects(gpu) // Only an idle job can take part of a node.
+		if in.contains(t) && takesGPU {
 			return in.on(f, n)
 		}
+		// Cut the scheduled job where the injected one starts or ends, so that callers look it up again there.
 		valid := in.steadyAround(t)
-		j.start, j.end = max(j.start, valid.from), min(j.end, valid.to)
+		j.start = max(j.start, valid.from)
+		j.end = min(j.end, valid.to)
 	}
 	return j
 }
 
+// scheduledJobAt bisects the schedule window that contains t, and keeps the piece with the GPU and t at each step. For
+// node 5 on day 20, it might go from nodes 0-7 on days 0-32 to nodes 4-7, then to days 14-32, and stop there. Each draw
+// depends only on the path so far, so all nodes and times in the final piece find the same job.
 func (f *Fleet) scheduledJobAt(n *gpuNode, gpu int, t int64) *job {
-	pool, unit := n.pool, n.indexInCluster
+	pool := n.pool
+	unit := n.indexInCluster
 	if n.role != roleTraining { // Jobs do not span nodes, so the pool consists of this node's GPUs.
 		offset := int64(n.key.child(11).uniform() * float64(scheduleWindow))
 		pool = nodePool{key: n.key.child(10), size: ceilPowerOfTwo(f.cfg.GPUsPerNode), offset: offset}
 		unit = gpu
 	}
+
 	start := floorDiv(t-pool.offset, scheduleWindow)*scheduleWindow + pool.offset
 	k := pool.key.child(uint64(start / minute))
 	first := pool.first
@@ -133,13 +145,15 @@ func (f *Fleet) scheduledJobAt(n *gpuNode, gpu int, t int64) *job {
 			k = k.child(1004)
 		}
 	}
+
 	k = k.child(2000)
 	kind := f.drawJobKind(n, k)
 	if d := f.cfg.Demand; d != nil && n.role != roleMIG && k.child(12).uniform() >= d.trend((start+end)/2) {
 		kind = jobNone
 	}
 	j := f.newJob(n, k, kind, span{start, end}, first, size)
-	if j.kind != jobNone && j.namespace == f.cfg.WastefulTeam && n.role != roleMIG && k.child(11).uniform() < 0.6 {
+	wasteful := j.kind != jobNone && j.namespace == f.cfg.WastefulTeam
+	if wasteful && n.role != roleMIG && k.child(11).uniform() < 0.6 {
 		j.kind = jobIdle
 	}
 	return j
@@ -170,6 +184,8 @@ func (f *Fleet) jobWithHistory(n *gpuNode, gpu int, t int64) *job {
 	return j
 }
 
+// stopSplitting draws whether a piece of the schedule becomes one job. With a churn of 2, it treats a piece as if it
+// were twice as long, which halves the duration of jobs.
 func (f *Fleet) stopSplitting(k randKey, length int64) bool {
 	if f.cfg.Churn == 0 {
 		return true
@@ -241,9 +257,11 @@ func (f *Fleet) nameJob(j *job) {
 		j.name = fmt.Sprintf("vllm-%s-%s", model.short, podSuffix(j.key.child(25), 10))
 		j.container = "vllm"
 	case jobVideo:
-		j.name, j.container = "transcode-"+suffix, "transcoder"
+		j.name = "transcode-" + suffix
+		j.container = "transcoder"
 	case jobIdle:
-		j.name, j.container = "notebook-"+suffix, "jupyter"
+		j.name = "notebook-" + suffix
+		j.container = "jupyter"
 		j.namespace = "notebooks"
 	}
 }
@@ -286,9 +304,10 @@ func (j *job) phaseAt(t int64) (phase, float64) {
 	if elapsed < 0 || j.kind == jobNone || j.kind == jobIdle {
 		return phaseIdle, 0
 	}
-	if t >= j.stalledAt && j.spins {
-		return phaseSpin, 0
-	} else if t >= j.stalledAt {
+	if t >= j.stalledAt {
+		if j.spins {
+			return phaseSpin, 0
+		}
 		return phaseIdle, 0
 	}
 	if elapsed < j.loadTime {
@@ -339,8 +358,8 @@ func (j *job) joules(t int64) float64 {
 	if t > j.stalledAt {
 		return j.joules(j.stalledAt) + j.uncappedWatts(t)*seconds(t-j.stalledAt)
 	}
-	x := seconds(min(t, j.allocatedAt) - j.start)
-	sum := idleWatts * x
+	freeSeconds := seconds(min(t, j.allocatedAt) - j.start)
+	sum := idleWatts * freeSeconds
 	if t <= j.allocatedAt {
 		return sum
 	}
@@ -370,6 +389,7 @@ func (j *job) busySeconds(t int64) float64 {
 		return 0
 	}
 	work := j.checkpointInterval - j.checkpointDuration
+	// Each cycle is work followed by a checkpoint. Add the work of the whole cycles and that of the current one.
 	return seconds(elapsed/j.checkpointInterval*work + min(elapsed%j.checkpointInterval, work))
 }
 
@@ -403,7 +423,8 @@ func (j *job) demandIntegral(t int64) float64 {
 	s := seconds(t - epoch)
 	burstIndex := math.Floor(s / burstSeconds)
 	k := j.key.child(30)
-	a, b := k.child(uint64(burstIndex)).uniform(), k.child(uint64(burstIndex)+1).uniform()
+	a := k.child(uint64(burstIndex)).uniform()
+	b := k.child(uint64(burstIndex) + 1).uniform()
 	bursts := burstSeconds*a + (b-a)*(s-burstIndex*burstSeconds)
 	phase := 2*math.Pi*15/24 + j.peakPhase
 	return 0.54*s + 0.27/dailyFrequency*math.Sin(dailyFrequency*s-phase) +

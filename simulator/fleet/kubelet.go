@@ -35,7 +35,10 @@ func (s *kubeletSource) build(t int64) {
 	s.current = nil
 	s.readers = nil
 	s.filled = false
-	state, usage := seriesList{help: "Kubernetes metric."}, seriesList{help: "Kubernetes metric."}
+
+	// state collects the series of kube-state-metrics, and usage those of cAdvisor.
+	state := seriesList{help: "Kubernetes metric."}
+	usage := seriesList{help: "Kubernetes metric."}
 	node := label{"node", n.name}
 	const allocatable = "kube_node_status_allocatable"
 	state.add(allocatable, gauge, constantly(112), node, label{"resource", "cpu"})
@@ -45,6 +48,7 @@ func (s *kubeletSource) build(t int64) {
 		gpus *= maxTimeSlices
 	}
 	state.add(allocatable, gauge, constantly(float64(gpus)), node, label{"resource", gpuResource})
+
 	failure, failureValid := s.fleet.failureAt(n, t)
 	driver, driverValid := s.fleet.driverAt(n, t)
 	s.valid = failureValid.intersect(driverValid).intersect(driver.down.steadyAround(t))
@@ -56,19 +60,22 @@ func (s *kubeletSource) build(t int64) {
 
 	daemon := &job{key: n.key.child(311), name: "node-agent", namespace: "kube-system", container: "agent"}
 	daemon.allocatedAt = epoch
-	s.addPod(kubePod{daemon, daemon.workload(n, -1), "DaemonSet", "", 0}, &state, &usage)
+	s.addPod(kubePod{of: daemon, workload: daemon.workload(n, noTimeSlice), owner: "DaemonSet"}, &state, &usage)
 	for _, p := range s.gpuPods(t) {
 		s.addPod(p, &state, &usage)
 	}
-	if down { // Only kube-state-metrics runs elsewhere.
+	if down { // cAdvisor goes down with the node, whereas kube-state-metrics runs elsewhere.
 		usage = seriesList{}
 	}
 
 	spec := s.target.groupSpec(s.replica, nil)
 	s.current = append(s.current, newGroup(spec, nil, usage.extra))
-	spec.target = append(slices.DeleteFunc(spec.target, func(l label) bool {
+
+	// kube-state-metrics has only those target labels that the whole cluster shares.
+	shared := slices.DeleteFunc(spec.target, func(l label) bool {
 		return !slices.Contains([]string{"cluster", "region", "prometheus", ReplicaLabel}, l.name)
-	}), label{"job", "kube-state-metrics"}, label{"instance", "kube-state-metrics:8080"})
+	})
+	spec.target = append(shared, label{"job", "kube-state-metrics"}, label{"instance", "kube-state-metrics:8080"})
 	s.current = append(s.current, newGroup(spec, nil, state.extra))
 	s.readers = [][]hostReader{usage.readers, state.readers}
 }
@@ -79,8 +86,9 @@ const gpuResource = "nvidia_com_gpu"
 type kubePod struct {
 	of *job
 	*workload
-	owner, resource string
-	gpus            float64
+	owner    string  // kind of the owner, such as "Job"
+	resource string  // name of the requested GPU resource
+	gpus     float64 // requested amount of that resource
 }
 
 // gpuPods returns the pods that the node's GPU exporter names at t, and narrows s.valid.
@@ -90,7 +98,7 @@ func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
 		if i := slices.IndexFunc(pods, func(p kubePod) bool { return p.pod == w.pod }); i >= 0 {
 			pods[i].gpus++
 		} else if w.slurmID == "" {
-			pods = append(pods, kubePod{j, w, owner, resource, 1})
+			pods = append(pods, kubePod{of: j, workload: w, owner: owner, resource: resource, gpus: 1})
 		}
 	}
 	for gpu := range s.fleet.cfg.GPUsPerNode {
@@ -112,9 +120,9 @@ func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
 				add(j, j.workload(n, slice), "ReplicaSet", gpuResource)
 			}
 		case n.role == roleTraining:
-			add(j, j.workload(n, -1), "Job", gpuResource)
+			add(j, j.workload(n, noTimeSlice), "Job", gpuResource)
 		default:
-			add(j, j.workload(n, -1), "ReplicaSet", gpuResource)
+			add(j, j.workload(n, noTimeSlice), "ReplicaSet", gpuResource)
 		}
 		s.valid = s.valid.intersect(valid)
 	}
@@ -123,20 +131,23 @@ func (s *kubeletSource) gpuPods(t int64) (pods []kubePod) {
 
 // addPod adds a pod's kube-state-metrics series to state, and its cAdvisor series to usage.
 func (s *kubeletSource) addPod(p kubePod, state, usage *seriesList) {
-	j, gpus := p.of, p.gpus
+	j := p.of
+	gpus := p.gpus
 	k := j.key.child(312).child(uint64(s.node.index))
-	node, container := label{"node", s.node.name}, label{"container", p.container}
+	node := label{"node", s.node.name}
+	container := label{"container", p.container}
 	pod := func(ls ...label) []label {
 		return append(ls, label{"namespace", p.namespace}, label{"pod", p.pod}, label{"uid", podSuffix(k, 32)})
 	}
-	cores, memory := 0.5+12*gpus, (1+128*gpus)*(1<<30)
+	cores := 0.5 + 12*gpus
+	memory := (1 + 128*gpus) * (1 << 30)
 	state.add("kube_pod_info", gauge, constantly(1), pod(node, label{"host_ip", s.node.address()})...)
 	state.add("kube_pod_owner", gauge, constantly(1), pod(label{"owner_kind", p.owner}, label{"owner_name", p.job})...)
-	for _, phase := range []string{"Pending", "Running"} {
-		state.add("kube_pod_status_phase", gauge, func(t int64, _ randKey) float64 {
-			return boolToFloat(t < j.readyAt() == (phase == "Pending"))
-		}, pod(label{"phase", phase})...)
-	}
+	pending := func(t int64, _ randKey) float64 { return boolToFloat(t < j.readyAt()) }
+	running := func(t int64, _ randKey) float64 { return boolToFloat(t >= j.readyAt()) }
+	state.add("kube_pod_status_phase", gauge, pending, pod(label{"phase", "Pending"})...)
+	state.add("kube_pod_status_phase", gauge, running, pod(label{"phase", "Running"})...)
+
 	resource := func(kind, name string, v float64) {
 		state.add("kube_pod_container_resource_"+kind, gauge, constantly(v), pod(node, container, label{"resource", name})...)
 	}

@@ -33,7 +33,8 @@ var legacyFields = map[string]string{
 func legacyMetrics(metrics []*metric) (converted []*metric) {
 	for _, m := range metrics {
 		if name, ok := legacyFields[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
-			m.name, m.isXID = name, false
+			m.name = name
+			m.isXID = false
 			converted = append(converted, m)
 		}
 	}

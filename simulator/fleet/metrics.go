@@ -50,6 +50,9 @@ func newMetricSet(cfg Config) (s metricSet, err error) {
 		s.all = smiMetrics()
 	default:
 		s.all, err = dcgmMetrics(cfg)
+		if err != nil {
+			return metricSet{}, err
+		}
 	}
 	for _, m := range s.all {
 		if m.isXID {
@@ -61,7 +64,7 @@ func newMetricSet(cfg Config) (s metricSet, err error) {
 			s.mig = append(s.mig, desc)
 		}
 	}
-	return s, err
+	return s, nil
 }
 
 // dcgmMetrics returns the metrics that cfg selects, with the names and units of its version of dcgm-exporter.
@@ -84,7 +87,8 @@ func dcgmMetrics(cfg Config) ([]*metric, error) {
 		m.needsBus = strings.Contains(m.name, "_FB_") || strings.Contains(m.name, "_ENERGY_")
 		if to, ok := renamedIn49[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok && cfg.Exporter == v490 {
 			m.name = "DCGM_FI_" + to.name
-			m.mul, m.div = to.mul, to.div
+			m.mul = to.mul
+			m.div = to.div
 		}
 	}
 	if cfg.Exporter == v17 {
@@ -105,7 +109,8 @@ func (f *Fleet) Families() []series.Metadata {
 	var families []series.Metadata
 	for i := range f.targets {
 		tg := &f.targets[i]
-		if visited[tg.Kind]++; visited[tg.Kind] > maxTargets {
+		visited[tg.Kind]++
+		if visited[tg.Kind] > maxTargets {
 			continue
 		}
 		src := tg.newSource(0)
@@ -297,7 +302,7 @@ func (g *gpuReading) fbUsed() float64 {
 
 // linkFactor returns the fraction of NVLink bandwidth available.
 func (g *gpuReading) linkFactor() float64 {
-	if g.failure.active(g.t) && g.failure.Kind == linkError {
+	if g.failure.is(linkError, g.t) {
 		return 0.5
 	}
 	return 1
@@ -391,7 +396,7 @@ func (g *gpuReading) doubleBitErrors() float64 { return boolToFloat(g.failure.is
 func (g *gpuReading) linkErrors(kind int) float64 {
 	k := g.board.key.child(13)
 	faultyBoard := k.uniform() < 0.004 && g.fleet.cfg.Failures != 0
-	failing := g.failure.active(g.t) && g.failure.Kind == linkError
+	failing := g.failure.is(linkError, g.t)
 	if !faultyBoard && !failing {
 		return 0
 	}

@@ -16,13 +16,17 @@ type migProfile struct {
 // migLayouts lists the ways to partition a GPU into equal instances. Their instance IDs overlap, so an ID can refer to
 // a different profile after the GPU is repartitioned.
 var migLayouts = []partitioning{
-	{migProfile{"1g.10gb", 1, 1.0 / 7}, 7, 1}, {migProfile{"2g.20gb", 2, 2.0 / 7}, 3, 1},
-	{migProfile{"3g.40gb", 4, 3.0 / 7}, 2, 1}, {migProfile{"7g.80gb", 8, 1}, 1, 0},
+	{migProfile: migProfile{name: "1g.10gb", slices: 1, share: 1.0 / 7}, instances: 7, firstID: 1},
+	{migProfile: migProfile{name: "2g.20gb", slices: 2, share: 2.0 / 7}, instances: 3, firstID: 1},
+	{migProfile: migProfile{name: "3g.40gb", slices: 4, share: 3.0 / 7}, instances: 2, firstID: 1},
+	{migProfile: migProfile{name: "7g.80gb", slices: 8, share: 1}, instances: 1, firstID: 0},
 }
 
 // amdLayouts lists the compute partition modes that take the place of MIG on AMD GPUs.
 var amdLayouts = []partitioning{
-	{migProfile{"cpx", 1, 0.125}, 8, 0}, {migProfile{"qpx", 2, 0.25}, 4, 0}, {migProfile{"dpx", 4, 0.5}, 2, 0},
+	{migProfile: migProfile{name: "cpx", slices: 1, share: 0.125}, instances: 8},
+	{migProfile: migProfile{name: "qpx", slices: 2, share: 0.25}, instances: 4},
+	{migProfile: migProfile{name: "dpx", slices: 4, share: 0.5}, instances: 2},
 }
 
 type partitioning struct {
@@ -69,7 +73,8 @@ func (g *gpuReading) partition(i int) (r *gpuReading, memory float64) {
 	r = g
 	if g.partitions[i].pod == nil {
 		free := *g
-		free.phase, free.job = phaseIdle, &job{}
+		free.phase = phaseIdle
+		free.job = &job{}
 		r = &free
 	}
 	return r, float64(g.partitions[i].profile.slices) / 8

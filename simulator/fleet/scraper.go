@@ -40,7 +40,10 @@ func (f *Fleet) NewScraper(tg *Target, replica int, from int64) *Scraper {
 	s := &Scraper{fleet: f, target: tg, replica: replica, src: tg.newSource(replica)}
 	interval := f.cfg.ScrapeInterval.Milliseconds()
 	offset := int64(tg.key.child(1).child(uint64(replica)).uniform() * float64(interval))
-	s.schedule(floorDiv(max(from, epoch+day)-offset+interval-1, interval)*interval + offset)
+	// Scrapes are at offset plus a multiple of the interval. Round up to the next one.
+	earliest := max(from, epoch+day)
+	intervals := floorDiv(earliest-offset+interval-1, interval)
+	s.schedule(intervals*interval + offset)
 	return s
 }
 
@@ -78,6 +81,7 @@ func (s *Scraper) ScrapeAt(t int64, app Appender) {
 	if up {
 		current = s.src.groups()
 	}
+	// Groups that have ended get stale markers, except for the series that continue in a current group.
 	if !slices.Equal(s.prevGroups, current) {
 		for _, g := range s.prevGroups {
 			if !slices.Contains(current, g) {
@@ -95,6 +99,7 @@ func (s *Scraper) ScrapeAt(t int64, app Appender) {
 	}
 }
 
+// emitUp appends the up series. A restart of the exporter can change its labels, which ends the previous series.
 func (s *Scraper) emitUp(t int64, up bool, app Appender) {
 	if !s.upValid.contains(t) {
 		tg, valid := s.target.at(t)
@@ -103,7 +108,8 @@ func (s *Scraper) emitUp(t int64, up bool, app Appender) {
 			s.up.transferSent([]*group{next})
 			s.emit(s.up, t, true, app)
 		}
-		s.up, s.upValid = next, valid
+		s.up = next
+		s.upValid = valid
 	}
 	s.up.vals[0] = boolToFloat(up)
 	s.emit(s.up, t, false, app)

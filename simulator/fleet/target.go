@@ -32,7 +32,7 @@ type Target struct {
 	node  *gpuNode
 	rack  *rack
 
-	exporter exporter // See at.
+	exporter exporter // set only in the copy that the method at returns
 }
 
 // at returns the target with the labels that it has at t, and the span in which it keeps them.
@@ -75,6 +75,7 @@ func (tg *Target) groupSpec(replica int, ls []label) groupSpec {
 	}
 	target := tg.labels(replica)
 	if tg.Kind == NodeTarget && tg.fleet.cfg.Convention == OperatorHonor {
+		// With honorLabels, an exporter label replaces the target label of the same name.
 		target = slices.DeleteFunc(target, func(t label) bool {
 			return slices.ContainsFunc(ls, func(l label) bool { return l.name == t.name })
 		})
@@ -86,13 +87,15 @@ func (tg *Target) groupSpec(replica int, ls []label) groupSpec {
 func (tg *Target) labels(replica int) []label {
 	cfg := &tg.fleet.cfg
 	ls := []label{{"job", tg.job}}
-	if tg.Kind == queueTarget {
+	switch {
+	case tg.Kind == queueTarget:
 		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
 			label{"instance", fmt.Sprintf("kube-state-metrics:%d", targetPorts[tg.Kind])})
-	} else if n := tg.node; n != nil {
-		address := n.exporterAddress(tg.exporter)
-		if tg.Kind != NodeTarget {
-			address = n.address()
+	case tg.node != nil:
+		n := tg.node
+		address := n.address()
+		if tg.Kind == NodeTarget {
+			address = n.exporterAddress(tg.exporter)
 		}
 		ls = append(ls, label{"cluster", n.cluster}, label{"region", n.rack.region}, label{"node", n.name},
 			label{"rack", n.rack.name}, label{"zone", n.rack.zone}, label{"partition", n.role.String()},
@@ -106,7 +109,7 @@ func (tg *Target) labels(replica int) []label {
 				label{"container", "nvidia-dcgm-exporter"}, label{"endpoint", "gpu-metrics"},
 				label{"service", "nvidia-dcgm-exporter"})
 		}
-	} else {
+	default: // A rack's cooling unit.
 		ls = append(ls, label{"cluster", tg.rack.cluster}, label{"region", tg.rack.region},
 			label{"rack", tg.rack.name}, label{"instance", fmt.Sprintf("cdu-%s:%d", tg.rack.name, targetPorts[tg.Kind])})
 	}

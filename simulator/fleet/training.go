@@ -85,7 +85,7 @@ func (s *trainingSource) buildLeader() {
 
 func (j *job) stepSeconds() float64 { return j.key.child(201).between(1.5, 9) }
 
-// stepDurations returns the distribution of the job's steps, in units of which a second has perSecond.
+// stepDurations returns the distribution of the job's steps, in seconds times perSecond: 1000 gives milliseconds.
 func (j *job) stepDurations(perSecond float64) mixture {
 	median := j.stepSeconds() * perSecond
 	return mixture{median: median, sigma: 0.08, slowMedian: median / slowPace, slowSigma: 0.08}

@@ -63,13 +63,15 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	n := &f.nodes[node]
 	s := newDCGMSource(baseSource{fleet: f, node: n}).(*dcgmSource)
 	s.updateNodeState(t)
-	down, silent := s.isDown(t), s.isSilent(t)
+	down := s.isDown(t)
+	silent := s.isSilent(t)
 	hung := s.failure.is(hostEngineHang, t)
 	nodeFailure := s.failure
 	s.failure = nil // The GPUs keep working during a hang.
 	at := s.collectionTime(t)
 	s.coolantLoss, _ = n.rack.coolantLossAt(at)
 	g := s.lookUpGPU(index, at)
+
 	gpu := GPU{Cluster: n.cluster, Rack: n.rack.name, Node: n.name, Index: index, ID: g.id(), Model: modelName}
 	if f.cfg.Convention == AMD {
 		gpu.Model = amdModelName
@@ -85,19 +87,22 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 		gpu.Health = Missing
 		return gpu
 	}
-	gpu.Health = Dead
+
+	gpu.Health = Dead // unless it proves to be neither frozen nor in need of recovery
 	gpu.Silent = silent
 	gpu.Frozen = hung || g.frozenAt != 0
 	gpu.Owners = g.owners(cmp.Or(g.frozenAt, at))
 	if g.frozenAt != 0 {
 		return gpu
 	}
+
 	g.measure(at, laggedPowerAt(g.job, at), s.interval)
 	gpu.Watts = g.watts
 	gpu.Celsius = g.temp
 	gpu.MemoryCelsius = g.memTemp
 	if g.recoveryAction() == 0 {
-		gpu.Health, gpu.Utilization = Healthy, g.utilization()
+		gpu.Health = Healthy
+		gpu.Utilization = g.utilization()
 		gpu.Waiting = g.job.holdsGPUs(at) && at >= g.job.stalledAt
 		g.setUtilization(gpu.Owners)
 	}
@@ -121,12 +126,12 @@ func (g *gpuReading) owners(t int64) (owners []Owner) {
 			add(g.job.workload(g.node, slice), 1/float64(g.job.timeSlices()))
 		}
 	default:
-		add(g.job.workload(g.node, -1), 1)
+		add(g.job.workload(g.node, noTimeSlice), 1)
 	}
 	return owners
 }
 
-// setUtilization completes the result of owners.
+// setUtilization sets the utilization of each owner. Under MIG, owners has one entry per allocated partition, in order.
 func (g *gpuReading) setUtilization(owners []Owner) {
 	for i := range owners {
 		owners[i].Utilization = g.utilization()
@@ -134,11 +139,13 @@ func (g *gpuReading) setUtilization(owners []Owner) {
 	for i, p := range g.partitions {
 		if p.pod != nil && len(owners) > 0 {
 			r, _ := g.partition(i)
-			owners[0].Utilization, owners = r.engineActive(), owners[1:]
+			owners[0].Utilization = r.engineActive()
+			owners = owners[1:]
 		}
 	}
 }
 
+// utilization returns the GPU's utilization from 0 to 1. Under MIG, each call draws new values; see partition.
 func (g *gpuReading) utilization() float64 {
 	if g.partitions == nil {
 		return g.util() / 100
