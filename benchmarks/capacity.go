@@ -31,7 +31,7 @@ func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.
 	if err := c.writeLedger(ctx); err != nil {
 		return err
 	}
-	if err := compactAll(ctx, targets[0], c.Dir); err != nil { // It combines the months.
+	if err := compactAll(ctx, targets[0], c.Dir); err != nil { // The compactor combines the months.
 		return err
 	}
 	results := newTable("Request", "Store", "GPUs", "Wall, s", "CPU, s", "Peak RSS, MB")
@@ -89,7 +89,7 @@ func (c *capacityCommand) requests() []request {
 	}
 }
 
-// measure adds one row.
+// measure sends req to a new process of t, and adds its cost to results.
 func (c *capacityCommand) measure(ctx context.Context, t *target, req request, results *table) error {
 	s, err := startStore(ctx, t, c.Dir, "--compactor.interval=24h", fmt.Sprint("--query.timeout=", c.Timeout))
 	if err != nil {
@@ -100,11 +100,12 @@ func (c *capacityCommand) measure(ctx context.Context, t *target, req request, r
 		return err
 	}
 	cost, body, err := meter{Timeout: c.Timeout}.once(ctx, s, req)
-	if err == nil && req.path == capacityPath && !req.params.Has("team") {
+	coversAllGPUs := req.path == capacityPath && !req.params.Has("team")
+	if err == nil && coversAllGPUs {
 		err = c.checkHours(body)
 	}
 	u, usageErr := s.usage()
-	if err = errors.Join(err, usageErr); err != nil {
+	if err := errors.Join(err, usageErr); err != nil {
 		return err
 	}
 	results.add(req.Name, t.name, c.Nodes*gpusPerNode, cost.wall.Seconds(), cost.cpu.Seconds(), megabytes(u.peakRSS))

@@ -72,10 +72,13 @@ func (e endpoint) exchange(ctx context.Context, method, url string, header http.
 	}
 	defer resp.Body.Close()
 	body, err = io.ReadAll(resp.Body)
-	if err == nil && resp.StatusCode/100 != 2 {
-		return nil, nil, &statusError{resp.StatusCode, body}
+	if err != nil {
+		return body, resp.Header, err
 	}
-	return body, resp.Header, err
+	if resp.StatusCode/100 != 2 {
+		return nil, nil, &statusError{status: resp.StatusCode, body: body}
+	}
+	return body, resp.Header, nil
 }
 
 func get(ctx context.Context, url string) ([]byte, error) {
@@ -88,7 +91,8 @@ func get(ctx context.Context, url string) ([]byte, error) {
 
 // query returns the unparsed response to req.
 func (e endpoint) query(ctx context.Context, req request) ([]byte, error) {
-	params, header := maps.Clone(req.params), http.Header{}
+	params := maps.Clone(req.params)
+	header := http.Header{}
 	if !req.useCache {
 		header.Set("Cache-Control", "no-store")
 		for name, value := range e.noCache {

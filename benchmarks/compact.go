@@ -98,6 +98,9 @@ func (c *compactCommand) shipDay(ctx context.Context, dir string) error {
 // each GPU starts at its own place in it. If GPUs repeated each other, a projection would compress too well.
 func recordedMetrics(gpus, rounds int) (metrics []templateMetric, err error) {
 	set, err := realdata.Load("dcgm-10m")
+	if err != nil {
+		return nil, err
+	}
 	byMetric := map[string][]float64{}
 	for _, s := range set {
 		name := s.Labels.Get(model.MetricNameLabel)
@@ -112,7 +115,7 @@ func recordedMetrics(gpus, rounds int) (metrics []templateMetric, err error) {
 		}
 		metrics = append(metrics, m)
 	}
-	return metrics, err
+	return metrics, nil
 }
 
 // seriesIn returns the samples of the rounds in [from, to).
@@ -121,8 +124,10 @@ func (l *load) seriesIn(from, to int) (set []realdata.Series) {
 	builder := labels.NewScratchBuilder(32)
 	for node := range l.nodes {
 		for replica, name := range l.replicas {
+			// Each iteration covers the rounds [start, end) of one pod, whose series have their own labels.
 			for end := from; end < to; {
-				start, pod := end, podAt(node, l.roundStart(end))
+				start := end
+				pod := podAt(node, l.roundStart(end))
 				var times []int64
 				for ; end < to && podAt(node, l.roundStart(end)) == pod; end++ {
 					times = append(times, l.scrapeTime(node, replica, end))
@@ -154,6 +159,7 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 	if err := os.CopyFS(bucketDir(dir), os.DirFS(input)); err != nil {
 		return err
 	}
+
 	start := time.Now()
 	s, err := startStore(ctx, t, dir, "--compactor.wait-period=1ms")
 	if err != nil {
@@ -163,9 +169,13 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 	polls := 0
 	err = poll(ctx, 20*time.Millisecond, func() (bool, error) {
 		scratch, err := diskUsage(s.dataDir(), "/compactor/")
-		peakScratch = max(peakScratch, scratch)
-		if polls++; err != nil || polls%10 != 0 { // A scrape costs Varve CPU time.
+		if err != nil {
 			return false, err
+		}
+		peakScratch = max(peakScratch, scratch)
+		polls++
+		if polls%10 != 0 { // Read Varve's metrics less often, because serving them costs it CPU time.
+			return false, nil
 		}
 		finished, err := s.lastCompaction(ctx)
 		return finished > 0, err
@@ -178,6 +188,7 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 	if err != nil {
 		return err
 	}
+
 	after, err := listBlocks(ctx, bucketDir(dir))
 	if err != nil {
 		return err

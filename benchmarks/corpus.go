@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -40,8 +39,8 @@ const (
 	refreshRange = "24h"
 	historyRange = "90d"
 
-	india         = 5*time.Hour + 30*time.Minute
-	beforeLastDay = endOfData + time.Minute
+	india         = 5*time.Hour + 30*time.Minute // offset from UTC, which is not a whole number of hours
+	beforeLastDay = endOfData + time.Minute      // age of a range that ends before the last, partial day
 )
 
 // dashboardRanges have the steps that Grafana chooses for a panel 900 pixels wide.
@@ -99,7 +98,7 @@ func (c *corpusCommand) datasets() []dataset {
 			d.Nodes = c.Nodes
 		}
 		if c.Days > 0 {
-			d.RawDays = (d.RawDays*c.Days + d.Days - 1) / d.Days // Keep their share.
+			d.RawDays = (d.RawDays*c.Days + d.Days - 1) / d.Days // Keep the share of raw days, rounded up.
 			d.Days = c.Days
 		}
 	}
@@ -194,7 +193,7 @@ func (s *session) measureRanges(ctx context.Context, ranges []string) error {
 		}
 	}
 	switch {
-	case s.Cold:
+	case s.Cold: // A refresh measures the results cache, which a restart would empty.
 	case slices.Contains(ranges, refreshRange):
 		return s.measureRefresh(ctx, refreshRange, end)
 	case slices.Contains(ranges, historyRange):
@@ -277,10 +276,11 @@ func (s *session) restart(ctx context.Context, i int) error {
 		return err
 	}
 	st, err := s.start(ctx, old.target, old.dir)
-	if err == nil {
-		s.stores[i] = st
+	if err != nil {
+		return err
 	}
-	return err
+	s.stores[i] = st
+	return nil
 }
 
 // requests binds the queries that apply to the named range. Like Grafana, it aligns end to the step, in local time.
@@ -294,9 +294,12 @@ func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]
 	if d.History {
 		board.node = nodeName(0)
 	}
+
+	wantRules := rangeName == rulesRange
 	var requests []request
 	for _, q := range queries {
-		if (q.Kind == "rule") != (rangeName == rulesRange) {
+		isRule := q.Kind == "rule"
+		if isRule != wantRules {
 			continue
 		}
 		req := q.bind(board)
@@ -311,19 +314,24 @@ func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]
 	return requests, nil
 }
 
+// readsYearMetrics reports whether every matcher for a metric name in expr matches up or one of yearMetrics.
 func readsYearMetrics(expr parser.Expr) bool {
 	for _, selector := range parser.ExtractSelectors(expr) {
-		if slices.ContainsFunc(selector, func(m *labels.Matcher) bool {
-			return m.Name == model.MetricNameLabel && !m.Matches("up") && !slices.ContainsFunc(yearMetrics, m.Matches)
-		}) {
-			return false
+		for _, m := range selector {
+			if m.Name != model.MetricNameLabel {
+				continue
+			}
+			available := m.Matches("up") || slices.ContainsFunc(yearMetrics, m.Matches)
+			if !available {
+				return false
+			}
 		}
 	}
 	return true
 }
 
-// compare runs each query on one store after another, so that a busy machine affects all of them alike. If cached names
-// a pass, each runs once with the results cache on.
+// compare runs each query on one store after another, so that a busy machine affects all of them alike. If cached is
+// not empty, each query runs once with the results cache on, and cached names that pass in the report.
 func (s *session) compare(ctx context.Context, queries []query, rangeName string, end time.Time, cached string) error {
 	requests, err := s.data.requests(queries, rangeName, end)
 	if err != nil {
@@ -358,6 +366,7 @@ func (s *session) measure(ctx context.Context, i int, req request, results *chec
 			return err
 		}
 	}
+
 	st := s.stores[i]
 	fallbacks := st.fallbacks(ctx)
 	before, err := st.usage()
@@ -409,10 +418,12 @@ func (s *session) measureRefresh(ctx context.Context, rangeName string, end time
 		return err
 	}
 	next := end.Add(dashboardRanges[rangeName].step)
-	step := block.TimeRange{From: end.UnixMilli(), To: next.UnixMilli()}
-	for i := 0; i < len(s.stores) && next.After(s.data.End); i++ {
-		if _, err := s.data.writeLive(ctx, s.stores[i], step); err != nil {
-			return fmt.Errorf("%s: %w", s.stores[i].name, err)
+	if next.After(s.data.End) {
+		step := block.TimeRange{From: end.UnixMilli(), To: next.UnixMilli()}
+		for _, st := range s.stores {
+			if _, err := s.data.writeLive(ctx, st, step); err != nil {
+				return fmt.Errorf("%s: %w", st.name, err)
+			}
 		}
 	}
 	return s.compare(ctx, panels, rangeName, next, "refresh")

@@ -46,8 +46,8 @@ func (o outcome) notable() bool {
 func (r *corpusReport) write(w io.Writer, all, withMemory bool) {
 	r.totals(withMemory).write(w)
 	header := slices.Concat([]string{"Query", "Range"}, perStore(r.targets, ", CPU ms"))
-	for i := 0; withMemory && i < len(r.targets); i++ {
-		header = append(header, r.targets[i].name+", MB")
+	if withMemory {
+		header = append(header, perStore(r.targets, ", MB")...)
 	}
 	details := newTable(append(header, "Notes")...)
 	for _, o := range r.outcomes {
@@ -97,7 +97,7 @@ func (r *corpusReport) totals(withMemory bool) table {
 		}
 		for i, t := range r.targets {
 			row := append([]any{rest[0].set, rest[0].rangeName, t.name}, summarize(rest[:n], i)...)
-			totals.add(row[:len(header)]...)
+			totals.add(row[:len(header)]...) // This drops the last figure, the memory, unless it has a column.
 		}
 		rest = rest[n:]
 	}

@@ -82,19 +82,23 @@ func (d *dataset) generate(replica int, tr block.TimeRange) ([]memSeries, error)
 	cfg.Metrics = yearMetrics
 	if !d.GPUOnly {
 		cfg.Metrics = corpusGPUMetrics
-		cfg.VLLM, cfg.Kubelet = true, true
+		cfg.VLLM = true
+		cfg.Kubelet = true
 		cfg.HostSeries = 50
 	}
 	set, err := scrape(cfg, replica, tr.From, tr.To)
+	if err != nil {
+		return nil, err
+	}
 	set = withLabel(set, fleet.ReplicaLabel, "")
 	if d.Copies <= 1 {
-		return set, err
+		return set, nil
 	}
 	var clones []memSeries
 	for i := range d.Copies {
 		clones = append(clones, cloneSeries(set, i)...)
 	}
-	return clones, err
+	return clones, nil
 }
 
 // writeDays calls write with the samples of each whole day, and returns their number for checkedMetric.
@@ -117,11 +121,14 @@ func (d *dataset) writeDays(ctx context.Context, write func([]memSeries) error) 
 // loadOrCreate reads the JSON file at path into v. If there is none, it calls create to fill the file's directory and
 // v, and then writes the file. It refuses to use a directory that an interrupted run, or anyone else, has left.
 func loadOrCreate(path string, v any, create func() error) error {
-	if data, err := os.ReadFile(path); err == nil {
-		return json.Unmarshal(data, v)
-	} else if !errors.Is(err, fs.ErrNotExist) {
+	saved, err := os.ReadFile(path)
+	if err == nil {
+		return json.Unmarshal(saved, v)
+	}
+	if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	if err := os.Mkdir(filepath.Dir(path), 0o777); err != nil {
 		return fmt.Errorf("%w; remove it if an earlier run was interrupted", err)
 	}
@@ -223,7 +230,7 @@ func (d *dataset) writeLastDay(ctx context.Context, t *target, l *loaded) error 
 		return err
 	}
 	l.Samples += samples
-	const wantUploaded = 8 // At endOfData.
+	const wantUploaded = 8 // The 2h blocks from midnight to 16:00, the last boundary before endOfData.
 	if err := s.waitShipped(ctx, wantUploaded); err != nil {
 		return err
 	}
@@ -278,6 +285,7 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 	return countChecked(first), s.replay(ctx, pair, nil)
 }
 
+// loadPeer sends the whole data set to VictoriaMetrics by remote write.
 func (d *dataset) loadPeer(ctx context.Context, t *target, l *loaded) error {
 	s, err := d.startAt(ctx, t, l.dir, d.End)
 	if err != nil {
@@ -307,12 +315,12 @@ func (d *dataset) check(ctx context.Context, s *store, l loaded) error {
 		metric = historyMetric
 	}
 	got, err := s.countSamples(ctx, metric, d.day(0).From, d.End.UnixMilli())
-	// Deduplication takes a few samples from the second replica, or drops them where timestamps jitter.
-	if err == nil && !within(float64(got), float64(l.Samples), 1e-3) {
-		err = fmt.Errorf("the store has %d of %d samples of %s", got, l.Samples, metric)
-	}
 	if err != nil {
 		return fmt.Errorf("check the data in %s: %w", l.dir, err)
+	}
+	// Deduplication takes a few samples from the second replica, or drops them where timestamps jitter.
+	if !within(float64(got), float64(l.Samples), 1e-3) {
+		return fmt.Errorf("check the data in %s: the store has %d of %d samples of %s", l.dir, got, l.Samples, metric)
 	}
 	return nil
 }
@@ -321,7 +329,8 @@ func (d *dataset) check(ctx context.Context, s *store, l loaded) error {
 // immutable, so they are linked.
 func copyData(to, from string) error {
 	return fs.WalkDir(os.DirFS(from), "data", func(name string, e fs.DirEntry, err error) error {
-		src, dst := filepath.Join(from, name), filepath.Join(to, name)
+		src := filepath.Join(from, name)
+		dst := filepath.Join(to, name)
 		switch {
 		case err != nil:
 			return err

@@ -48,14 +48,22 @@ func allFloods() []flood {
 	unfinished := "POST /api/v1/write" + headers + "Content-Length: 16000000\r\n\r\n" + strings.Repeat("x", 15<<20)
 	return []flood{
 		{name: "none"},
-		{"heavy queries", 64, func(ctx context.Context, c *tenantClient) error { return c.panel(ctx, heavyQuery) }},
-		{"small queries", 64, func(ctx context.Context, c *tenantClient) error { return c.panel(ctx, smallQuery) }},
-		{"unread responses", 64, func(ctx context.Context, c *tenantClient) error {
+		{name: "heavy queries", connections: 64, request: func(ctx context.Context, c *tenantClient) error {
+			return c.panel(ctx, heavyQuery)
+		}},
+		{name: "small queries", connections: 64, request: func(ctx context.Context, c *tenantClient) error {
+			return c.panel(ctx, smallQuery)
+		}},
+		{name: "unread responses", connections: 64, request: func(ctx context.Context, c *tenantClient) error {
 			req := c.bind(`{__name__=~"DCGM.+"}`)
 			return c.stall(ctx, "GET "+req.path+"?"+req.params.Encode()+headers+"\r\n")
 		}},
-		{"unfinished writes", 128, func(ctx context.Context, c *tenantClient) error { return c.stall(ctx, unfinished) }},
-		{"new series", 16, func(ctx context.Context, c *tenantClient) error { return c.push(ctx, 0, 2000) }},
+		{name: "unfinished writes", connections: 128, request: func(ctx context.Context, c *tenantClient) error {
+			return c.stall(ctx, unfinished)
+		}},
+		{name: "new series", connections: 16, request: func(ctx context.Context, c *tenantClient) error {
+			return c.push(ctx, 0, 2000)
+		}},
 	}
 }
 
@@ -85,15 +93,19 @@ func (c *tenantClient) bind(expr string) request {
 // panel runs a range query over all data.
 func (c *tenantClient) panel(ctx context.Context, expr string) error {
 	body, err := c.query(ctx, c.bind(expr))
-	if err == nil && !bytes.Contains(body, []byte(`"values"`)) {
+	if err != nil {
+		return err
+	}
+	if !bytes.Contains(body, []byte(`"values"`)) {
 		return errors.New("empty result")
 	}
-	return err
+	return nil
 }
 
 // push writes a sample for each of the given numbers of existing and new series. It does not retry.
 func (c *tenantClient) push(ctx context.Context, existing, created int) error {
-	enc, t := remotewrite.NewEncoder(c.protocol), c.start+c.writes.Add(1)
+	enc := remotewrite.NewEncoder(c.protocol)
+	t := c.start + c.writes.Add(1)
 	for i := range existing + created {
 		id := int64(i)
 		if i >= existing {
@@ -112,7 +124,8 @@ func (c *tenantClient) stall(ctx context.Context, text string) error {
 		return err
 	}
 	defer conn.Close()
-	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	stop := context.AfterFunc(ctx, func() { conn.Close() })
+	defer stop()
 	_, err = io.Copy(conn, io.LimitReader(strings.NewReader(text), int64(len(text)))) // Avoids a copy of all of text.
 	return errors.Join(err, loop.Sleep(ctx, 5*time.Second))
 }
@@ -143,7 +156,10 @@ func (r *runner) measureFloods(ctx context.Context) error {
 func (r *runner) measureFlood(ctx context.Context, s *store, name string) error {
 	const existing, created = 490, 10
 	d := r.stream.dashboard(r.stream.round)
-	job := floodJob{name, s.writeURL, s.queryURL, s.protocol, d.end, d.length, d.step, r.stream.nodes}
+	job := floodJob{
+		Name: name, WriteURL: s.writeURL, QueryURL: s.queryURL, Protocol: s.protocol,
+		End: d.end, Length: d.length, Step: d.step, Nodes: r.stream.nodes,
+	}
 	stop, err := startFlood(ctx, job)
 	if err != nil {
 		return err
@@ -151,6 +167,7 @@ func (r *runner) measureFlood(ctx context.Context, s *store, name string) error 
 	quiet := newTenantClient(s.endpoint, d, r.stream.nodes)
 	small := func() error { return quiet.panel(ctx, smallQuery) }
 	repeat(r.FloodDuration/10, 10*time.Millisecond, small) // Let the flood build up.
+
 	var queries, writes attempts
 	start := time.Now()
 	u, err := s.during(func() error {
@@ -167,12 +184,14 @@ func (r *runner) measureFlood(ctx context.Context, s *store, name string) error 
 	if err := errors.Join(err, stopErr); err != nil {
 		return err
 	}
+
 	stored, err := quiet.countSamples(ctx, writtenMetric, quiet.start+1, quiet.start+quiet.writes.Load())
 	if err != nil {
 		return err
 	}
+	sent := len(writes.latencies) * (existing + created)
 	r.report.floods.add(s.name, name, rate, cores, milliseconds(quantile(queries.latencies, 0.5)),
-		milliseconds(quantile(queries.latencies, 0.99)), queries, writes, len(writes.latencies)*(existing+created)-stored)
+		milliseconds(quantile(queries.latencies, 0.99)), queries, writes, sent-stored)
 	return nil
 }
 
@@ -207,22 +226,30 @@ func startFlood(ctx context.Context, job floodJob) (stop func() (float64, error)
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
-	// Lower its priority only once it has started, which could otherwise take longer than the measurement.
 	out := bufio.NewReader(pipe)
-	if _, err = out.ReadString('\n'); err == nil {
-		err = exec.Command("chrt", "--idle", "--all-tasks", "--pid", "0", strconv.Itoa(cmd.Process.Pid)).Run()
-	}
-	if err != nil {
+	if err := lowerPriority(cmd.Process.Pid, out); err != nil {
 		return nil, errors.Join(fmt.Errorf("start flood with chrt: %w", err), cmd.Process.Kill(), cmd.Wait())
 	}
 	return func() (rate float64, err error) {
-		if err = cmd.Process.Signal(os.Interrupt); err == nil {
-			_, err = fmt.Fscan(out, &rate)
+		defer func() {
+			_ = cmd.Process.Kill() // At its priority, exiting could take long.
+			_ = cmd.Wait()
+		}()
+		if err := cmd.Process.Signal(os.Interrupt); err != nil {
+			return 0, err
 		}
-		_ = cmd.Process.Kill() // At its priority, exiting could take long.
-		_ = cmd.Wait()
+		_, err = fmt.Fscan(out, &rate)
 		return rate, err
 	}, nil
+}
+
+// lowerPriority gives the flood process the lowest priority once it has printed its first line to out. At that
+// priority, starting could take longer than the measurement.
+func lowerPriority(pid int, out *bufio.Reader) error {
+	if _, err := out.ReadString('\n'); err != nil {
+		return err
+	}
+	return exec.Command("chrt", "--idle", "--all-tasks", "--pid", "0", strconv.Itoa(pid)).Run()
 }
 
 // sendFlood prints a line, runs a floodJob until ctx is done, and prints the requests sent per second.
@@ -241,8 +268,9 @@ func sendFlood(ctx context.Context, text string, w io.Writer) error {
 	start := time.Now()
 	for range f.connections {
 		go func() {
-			for ; ctx.Err() == nil; sent.Add(1) {
+			for ctx.Err() == nil {
 				_ = f.request(ctx, noisy) // The flood is expected to be rejected.
+				sent.Add(1)
 			}
 		}()
 	}
@@ -258,12 +286,14 @@ type attempts struct {
 
 func (a attempts) String() string { return fmt.Sprintf("%d of %d", a.failed, len(a.latencies)) }
 
-// repeat calls f at a fixed interval, without waiting for earlier calls, so that a stall affects all that it should.
+// repeat calls f at a fixed interval, without waiting for earlier calls. Otherwise, a stall of the store would count
+// as one slow request, however many were due in the meantime.
 func repeat(duration, interval time.Duration, f func() error) (a attempts) {
 	var wg sync.WaitGroup
 	var mu sync.Mutex
-	for i, first := time.Duration(0), time.Now(); i < duration; i += interval {
-		time.Sleep(time.Until(first.Add(i)))
+	first := time.Now()
+	for offset := time.Duration(0); offset < duration; offset += interval {
+		time.Sleep(time.Until(first.Add(offset)))
 		wg.Go(func() {
 			start := time.Now()
 			err := f()

@@ -43,7 +43,7 @@ func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err err
 		if err != nil {
 			return err
 		}
-		if err := compactAll(ctx, single, days); err != nil { // It combines the months.
+		if err := compactAll(ctx, single, days); err != nil { // The compactor combines the months.
 			return err
 		}
 		if err := copyData(l.dir, days); err != nil {
@@ -85,6 +85,7 @@ func (l *load) encodeHistory(enc *remotewrite.Encoder, node, replica, first, end
 	podIn := func(round int) int { return podAt(node, l.roundStart(round)) }
 	g := gpuLabels{hostname: l.hostname}
 	for gpu := node * gpusPerNode; gpu < (node+1)*gpusPerNode; gpu++ {
+		// Start with the pod of the previous round, whose stale marker may be due in the first one.
 		for pod := podIn(first - 1); pod <= podIn(end-1); pod++ {
 			g.set(gpu, pod, haPair[replica])
 			enc.Series(g.with(nil, name))
@@ -135,7 +136,8 @@ func writeDownsampled(
 ) error {
 	return withTempDir(func(dir string) error {
 		source := ulid.MustNew(uint64(tr.From), nil)
-		cat, reason := catalog.New(bkt), catalog.Because(catalog.KindImport, "benchmark")
+		cat := catalog.New(bkt)
+		reason := catalog.Because(catalog.KindImport, "benchmark")
 		for _, res := range resolutions {
 			m, err := build.DownsampleFloats(ctx, dir, tr, source, res, shards...)
 			if err != nil {
@@ -183,7 +185,7 @@ func newHistoryDay(d *dataset, tr block.TimeRange) *historyDay {
 			g.set(gpu, pod, "")
 			encoded = g.with(encoded[:0], nil)
 			ls := encoded.Labels(&builder)
-			day.series = append(day.series, historySeries{hasher.ID(ls), ls, gpu, pod})
+			day.series = append(day.series, historySeries{id: hasher.ID(ls), labels: ls, gpu: gpu, pod: pod})
 		}
 	}
 	slices.SortFunc(day.series, func(a, b historySeries) int { return a.id.Compare(b.id) })
@@ -192,7 +194,7 @@ func newHistoryDay(d *dataset, tr block.TimeRange) *historyDay {
 
 func (day *historyDay) shards(nodes int) (shards []build.FloatSource) {
 	for _, own := range splitShards(nodes, day.series, func(s historySeries) encoding.ID { return s.id }) {
-		shards = append(shards, &historyDay{day.TimeRange, day.interval, own})
+		shards = append(shards, &historyDay{TimeRange: day.TimeRange, interval: day.interval, series: own})
 	}
 	return shards
 }
@@ -206,8 +208,10 @@ func splitShards[T any](nodes int, rows []T, id func(T) encoding.ID) (shards [][
 	}
 	for index := range count {
 		shard := encoding.Shard{Index: index, Count: count}
+		// Shards are consecutive ranges of IDs, so each takes a prefix of the remaining rows.
 		n := sort.Search(len(rows), func(i int) bool { return !shard.Contains(id(rows[i])) })
-		shards, rows = append(shards, rows[:n]), rows[n:]
+		shards = append(shards, rows[:n])
+		rows = rows[n:]
 	}
 	return shards
 }
@@ -229,10 +233,12 @@ func (day *historyDay) EachSeries(_ string, f func(encoding.ID, uint32, *downsam
 	for row, s := range day.series {
 		buf = downsample.Samples{Times: buf.Times[:0], Values: buf.Values[:0]}
 		node := s.gpu / gpusPerNode
-		start, end := podStart(node, s.pod), podStart(node, s.pod+1)
-		for t := day.From + day.interval - 1 - mix(node)%scrapeInterval.Milliseconds(); t < day.To; t += day.interval {
+		start := podStart(node, s.pod)
+		end := podStart(node, s.pod+1)
+		firstScrape := day.From + day.interval - 1 - mix(node)%scrapeInterval.Milliseconds()
+		for t := firstScrape; t < day.To; t += day.interval {
 			switch {
-			case t < start:
+			case t < start: // The pod does not exist yet.
 			case t < end:
 				buf.Times = append(buf.Times, t)
 				buf.Values = append(buf.Values, noise(s.gpu, t))

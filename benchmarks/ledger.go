@@ -53,7 +53,7 @@ func (b *ledgerBuilder) add(metric string, from, to int, amount int64, pairs ...
 	id := b.hasher.ID(ls)
 	row := b.rows[id]
 	if row == nil {
-		row = &ledgerRow{id, ls, map[string]*[24]int64{}}
+		row = &ledgerRow{id: id, labels: ls, hours: map[string]*[24]int64{}}
 		b.rows[id] = row
 	}
 	if row.hours[metric] == nil {
@@ -73,10 +73,13 @@ func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 	b := &ledgerBuilder{rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16)}
 	b.add(recordedSeconds, 0, 24, 3600)
 	for node := range nodes {
-		for from, to := 0, 0; from < 24; from = to {
+		for from := 0; from < 24; {
+			// Adding the node's number staggers the hours at which nodes change their workloads.
 			sinceEpoch := int(tr.From/hourMillis) + from + node
-			to = min(24, from+workloadHours-sinceEpoch%workloadHours)
+			hoursLeft := workloadHours - sinceEpoch%workloadHours
+			to := min(24, from+hoursLeft)
 			b.addWorkload(node, sinceEpoch/workloadHours, from, to)
+			from = to
 		}
 	}
 	day := &ledgerDay{from: tr.From}
@@ -91,22 +94,26 @@ func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 	team := []string{"team", ledgerTeam(mix(node, workload, 0) % 20)}
 	name := []string{"workload", fmt.Sprint("job-", node, "-", workload), "user", fmt.Sprint("user-", node%200)}
-	states := map[string]int64{"busy": 3600}
+	states := map[string]int64{"busy": 3600} // the seconds of each hour that a GPU spends in each state
 	if mix(node, workload, 1)%5 == 0 {
-		states, team, name = map[string]int64{"free": 3600}, nil, nil
+		states = map[string]int64{"free": 3600}
+		team = nil
+		name = nil
 	} else if idle := 60 * (mix(node, workload, 2) % 200); idle > 0 && idle <= 3000 {
 		states = map[string]int64{"busy": 3600 - idle, "idle": idle}
 	}
+
 	model := []string{"cluster", clusterName(node), "model", fmt.Sprint("model-", node%2)}
 	rack := []string{"rack", fmt.Sprint("r", node/nodesPerRack)}
 	sums := map[string]int64{} // by state
 	for i := range gpusPerNode {
-		own, id := states, []string{"node", nodeName(node), "gpu", fmt.Sprint(i), "uuid", fmt.Sprint("GPU-", node, "-", i)}
+		gpuStates := states
+		id := []string{"node", nodeName(node), "gpu", fmt.Sprint(i), "uuid", fmt.Sprint("GPU-", node, "-", i)}
 		if mix(node, workload, i, from)%3000 == 0 {
-			own = map[string]int64{"unhealthy": 3600}
+			gpuStates = map[string]int64{"unhealthy": 3600}
 			b.add(gpuFailures, from, from+1, 1, model, rack, id, []string{"reason", "xid"})
 		}
-		for state, seconds := range own {
+		for state, seconds := range gpuStates {
 			b.add(gpuSeconds, from, to, seconds, model, []string{"state", state}, team, name, rack, id)
 			sums[state] += seconds
 		}
@@ -124,14 +131,15 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 
 func (day *ledgerDay) shards(nodes int) (shards []build.FloatSource) {
 	for _, rows := range splitShards(nodes, day.rows, func(row *ledgerRow) encoding.ID { return row.id }) {
-		shards = append(shards, &ledgerDay{day.from, rows})
+		shards = append(shards, &ledgerDay{from: day.from, rows: rows})
 	}
 	return shards
 }
 
 func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 	for _, row := range day.rows {
-		ids, sets = append(ids, row.id), append(sets, row.labels)
+		ids = append(ids, row.id)
+		sets = append(sets, row.labels)
 	}
 	return ids, sets
 }

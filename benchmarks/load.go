@@ -81,6 +81,8 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	}
 	start := now.Add(-f.Duration - 2*f.Interval).Truncate(ingesterBlockDuration)
 	l.start = start.UnixMilli()
+
+	// Simulate the template nodes, whose values all other nodes repeat.
 	cfg := plainFleet(templateNodes, f.Interval)
 	cfg.Profile = f.Profile
 	cfg.Failures = 0
@@ -88,6 +90,9 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	cfg.Rollouts = 0
 	cfg.TargetSeries = false
 	set, err := scrape(cfg, 0, l.start, start.Add(f.Duration+f.Interval).UnixMilli())
+	if err != nil {
+		return nil, err
+	}
 	byMetric := map[string][][]float64{}
 	for _, s := range set {
 		name := s.Labels.Get(model.MetricNameLabel)
@@ -100,7 +105,7 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 		}
 		l.metrics = append(l.metrics, m)
 	}
-	return l, err
+	return l, nil
 }
 
 // gpus returns the size of each tenant's fleet.
@@ -184,7 +189,8 @@ type gpuLabels struct {
 
 // set gives g the labels of dcgm-exporter on Kubernetes. If replica is empty, the label is omitted.
 func (g *gpuLabels) set(gpu, pod int, replica string) {
-	node, index := gpu/gpusPerNode, gpu%gpusPerNode
+	node := gpu / gpusPerNode
+	index := gpu % gpusPerNode
 	encode := func(dst series.LabelBytes, pairs ...string) series.LabelBytes {
 		for pair := range slices.Chunk(pairs, 2) {
 			if pair[1] != "" {
@@ -193,7 +199,8 @@ func (g *gpuLabels) set(gpu, pod int, replica string) {
 		}
 		return dst
 	}
-	id, workload := mix(gpu), mix(node, pod)
+	id := mix(gpu)
+	workload := mix(node, pod)
 	namespaces := [...]string{"research-llm", "speech", "recsys", "search", "vision"}
 	oldLabel, newLabel := g.hostname.values(node)
 	g.before = encode(g.before[:0], "DCGM_FI_DRIVER_VERSION", "570.86.15", "Hostname", oldLabel,
@@ -209,7 +216,9 @@ func (g *gpuLabels) set(gpu, pod int, replica string) {
 
 // with appends the labels of one of the GPU's series to dst. name is the encoded __name__ label.
 func (g *gpuLabels) with(dst, name series.LabelBytes) series.LabelBytes {
-	return append(append(append(dst, g.before...), name...), g.after...)
+	dst = append(dst, g.before...)
+	dst = append(dst, name...)
+	return append(dst, g.after...)
 }
 
 // sender encodes the requests of a load.
@@ -230,7 +239,8 @@ func (l *load) requestsPerRound() int {
 // request returns the ith request of a round. It is valid until the next call.
 func (s *sender) request(round, i int) []byte {
 	s.enc.Reset()
-	replica, first := i%len(s.replicas), i/len(s.replicas)*s.nodesPerRequest()
+	replica := i % len(s.replicas)
+	first := i / len(s.replicas) * s.nodesPerRequest()
 	for node := first; node < min(first+s.nodesPerRequest(), s.nodes); node++ {
 		pod := podAt(node, s.roundStart(round))
 		s.encodePod(node, replica, round, pod, false)
@@ -319,13 +329,17 @@ func (s *stream) sendUntil(ctx context.Context, end int) error {
 		group, ctx := errgroup.WithContext(ctx)
 		for _, sender := range s.senders {
 			group.Go(func() error {
-				for i := int(taken.Add(1)); i <= requests; i = int(taken.Add(1)) {
-					req := sender.request(s.round, (i-1)/s.Tenants)
-					if err := s.send(ctx, s.endpoints[(i-1)%s.Tenants], req); err != nil {
+				for {
+					// Senders take the next request as they become free. Consecutive ones go to the tenants in turn.
+					i := int(taken.Add(1)) - 1
+					if i >= requests {
+						return nil
+					}
+					req := sender.request(s.round, i/s.Tenants)
+					if err := s.send(ctx, s.endpoints[i%s.Tenants], req); err != nil {
 						return err
 					}
 				}
-				return nil
 			})
 		}
 		if err := group.Wait(); err != nil {
@@ -341,7 +355,9 @@ func (s *stream) send(ctx context.Context, e endpoint, req []byte) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.writes.latencies = append(s.writes.latencies, time.Since(start))
-	s.writes.failed += min(retries, 1)
+	if retries > 0 {
+		s.writes.failed++
+	}
 	return err
 }
 

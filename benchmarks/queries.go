@@ -24,6 +24,16 @@ type query struct {
 
 var queryKinds = []string{"panel", "stat", "rule", "labels", "series"}
 
+func (q query) isValid() bool {
+	if q.Name == "" || q.Query == "" || !slices.Contains(queryKinds, q.Kind) {
+		return false
+	}
+	if q.Kind == "labels" {
+		return q.Label != ""
+	}
+	return q.Label == ""
+}
+
 // readQueries returns the queries whose names match pattern, from the built-in sets or files that sets names.
 func readQueries(sets []string, pattern string) (queries []query, err error) {
 	re, err := regexp.Compile(pattern)
@@ -36,7 +46,7 @@ func readQueries(sets []string, pattern string) (queries []query, err error) {
 			return nil, fmt.Errorf("read query set: %w", err)
 		}
 		for i, q := range list {
-			if q.Name == "" || q.Query == "" || !slices.Contains(queryKinds, q.Kind) || (q.Kind == "labels") != (q.Label != "") {
+			if !q.isValid() {
 				return nil, fmt.Errorf("%s, query %d: want a name, a query, a kind in %q, and a label for the kind labels only",
 					set, i+1, queryKinds)
 			}
@@ -79,7 +89,8 @@ func (q query) bind(d dashboard) request {
 		"$cluster", "gpu-eu-01", "$node", d.node, "$instance", "10.120.0.0:9100",
 		"$namespace", "(research-llm|speech|recsys|search)", "$model", "meta-llama/Llama-3.1-8B-Instruct")
 	req := request{query: q, expr: variables.Replace(q.Query)}
-	start, end := formatSeconds(d.end.Add(-d.length).UnixMilli()), formatSeconds(d.end.UnixMilli())
+	start := formatSeconds(d.end.Add(-d.length).UnixMilli())
+	end := formatSeconds(d.end.UnixMilli())
 	switch q.Kind {
 	case "panel":
 		req.path = "/api/v1/query_range"
@@ -140,7 +151,7 @@ func (m meter) measure(ctx context.Context, s *store, req request) (cost, []byte
 		return first, body, err
 	}
 	var total cost
-	var runs time.Duration
+	var runs time.Duration // a count, typed to divide durations
 	for ; total.cpu < m.MinCPU && runs < maxRuns; runs++ {
 		var c cost
 		if c, body, err = m.once(ctx, s, req); err != nil {
@@ -148,5 +159,5 @@ func (m meter) measure(ctx context.Context, s *store, req request) (cost, []byte
 		}
 		total.add(c)
 	}
-	return cost{total.cpu / runs, total.wall / runs, total.busiest / runs}, body, nil
+	return cost{cpu: total.cpu / runs, wall: total.wall / runs, busiest: total.busiest / runs}, body, nil
 }

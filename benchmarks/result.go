@@ -21,9 +21,11 @@ type point struct{ t, v float64 }
 // UnmarshalJSON parses [timestamp, "value"].
 func (p *point) UnmarshalJSON(b []byte) (err error) {
 	t, v, _ := bytes.Cut(b, []byte(","))
-	if p.t, err = strconv.ParseFloat(string(bytes.Trim(t, "[ ")), 64); err == nil {
-		p.v, err = strconv.ParseFloat(string(bytes.Trim(v, `"] `)), 64)
+	p.t, err = strconv.ParseFloat(string(bytes.Trim(t, "[ ")), 64)
+	if err != nil {
+		return err
 	}
+	p.v, err = strconv.ParseFloat(string(bytes.Trim(v, `"] `)), 64)
 	return err
 }
 
@@ -37,6 +39,8 @@ func parseResult(body []byte) (*result, error) {
 	}
 	r := &result{series: map[string][]point{}, annotations: append(resp.Warnings, resp.Infos...)}
 	slices.Sort(r.annotations)
+
+	// The endpoints for series and label values return a list, and those for queries an object.
 	var list []json.RawMessage
 	if bytes.HasPrefix(resp.Data, []byte("[")) && json.Unmarshal(resp.Data, &list) == nil {
 		for _, element := range list {
@@ -95,12 +99,14 @@ func (c *checker) check(t *target, body []byte) (notes []string, err error) {
 	}
 	points, magnitude := r.summary()
 	if c.first == nil {
-		c.first, c.firstKind = r, t.Kind
+		c.first = r
+		c.firstKind = t.Kind
 		if points == 0 {
 			notes = append(notes, "no data")
 		}
 		return notes, nil
 	}
+
 	const tolerance = 0.25
 	wantPoints, wantMagnitude := c.first.summary()
 	same := within(float64(points), float64(wantPoints), tolerance) && within(magnitude, wantMagnitude, tolerance)
@@ -123,5 +129,8 @@ func samePoints(a, b []point) bool {
 
 // within reports whether x and y are equal up to a relative tolerance. NaN equals NaN.
 func within(x, y, tolerance float64) bool {
-	return x == y || (math.IsNaN(x) && math.IsNaN(y)) || math.Abs(x-y)/max(math.Abs(x), math.Abs(y)) <= tolerance
+	if x == y || (math.IsNaN(x) && math.IsNaN(y)) {
+		return true
+	}
+	return math.Abs(x-y)/max(math.Abs(x), math.Abs(y)) <= tolerance
 }

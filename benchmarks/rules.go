@@ -40,7 +40,7 @@ func (c *rulesCommand) Run(ctx context.Context, targets []*target, stdout io.Wri
 	return nil
 }
 
-// measure adds one row.
+// measure sends the fleet to s in real time, and adds what s uses after the warm-up to results.
 func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, results *table) error {
 	flags := loadFlags{
 		Profile: "default-25", HA: c.HA, Duration: c.WarmUp + c.Duration, Interval: c.Interval / 2, Batch: 2000, Senders: 4,
@@ -50,7 +50,8 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	if err != nil {
 		return err
 	}
-	l.start, l.nodeSize = time.Now().UnixMilli(), min(c.GPUs, gpusPerNode)
+	l.start = time.Now().UnixMilli()
+	l.nodeSize = min(c.GPUs, gpusPerNode)
 	stream := l.newStream(s.endpoint)
 	if err := stream.sendLive(ctx, c.WarmUp); err != nil {
 		return err
@@ -58,12 +59,15 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	start := time.Now()
 	u, err := s.during(func() error { return stream.sendLive(ctx, l.Duration) })
 	elapsed := time.Since(start).Seconds()
-	if err == nil && model {
-		err = checkModel(ctx, s, stream, time.Now().Add(-c.Offset))
-	}
 	if err != nil {
 		return err
 	}
+	if model {
+		if err := checkModel(ctx, s, stream, time.Now().Add(-c.Offset)); err != nil {
+			return err
+		}
+	}
+
 	var busiest time.Duration
 	for i, p := range s.processes {
 		if len(s.processes) == 1 || strings.HasPrefix(p.name, "ruler") {

@@ -56,6 +56,7 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 			return fmt.Errorf("--tenants: %w", err)
 		}
 	}
+
 	queries, err := readQueries(c.Sets, "")
 	if err != nil {
 		return err
@@ -64,6 +65,7 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 	if err != nil {
 		return fmt.Errorf("generate load: %w", err)
 	}
+
 	report := newRunReport(l, c.Protocol, targets)
 	defer report.write(stdout) // A large run takes long, so keep what it has measured before a failure.
 	for i := range c.Repeat * len(targets) {
@@ -140,6 +142,7 @@ func (r *runner) measureWrites(ctx context.Context) error {
 	creationTime := time.Since(start) - r.Settle
 	series := float64(r.stream.series())
 	r.record("New series per second", series/creationTime.Seconds())
+
 	rounds := r.stream.rounds(min(r.WriteOnly, r.Load.Duration))
 	u, err := r.store.during(write(1 + rounds))
 	if err != nil {
@@ -184,10 +187,16 @@ func (r *runner) checkStored(ctx context.Context) error {
 	deadline := time.Now().Add(r.VisibleWithin)
 	return poll(ctx, 200*time.Millisecond, func() (bool, error) {
 		missing, err := r.stream.missing(ctx)
-		if err == nil && missing != r.lost && time.Now().After(deadline) {
-			err = fmt.Errorf("the store lacks %d acknowledged samples of %s", missing-r.lost, checkedMetric)
+		if err != nil {
+			return false, err
 		}
-		return missing == r.lost, err
+		if missing == r.lost {
+			return true, nil
+		}
+		if time.Now().After(deadline) {
+			return false, fmt.Errorf("the store lacks %d acknowledged samples of %s", missing-r.lost, checkedMetric)
+		}
+		return false, nil
 	})
 }
 
@@ -195,15 +204,16 @@ func (r *runner) checkStored(ctx context.Context) error {
 func (r *runner) measureQueries(ctx context.Context) error {
 	d := r.stream.dashboard(r.stream.round - r.stream.rounds(r.QueryAge))
 	r.refresh(ctx, d)
-	r.panels = attempts{}
+	r.panels = attempts{} // That refresh only warmed the caches.
+
 	var total cost
 	u, err := r.store.during(func() error {
 		for _, q := range r.queries {
 			c, body, err := r.Meter.measure(ctx, r.store, q.bind(d))
-			if err == nil {
-				err = r.report.check(r.store.target, q, body)
-			}
 			if err != nil {
+				return fmt.Errorf("query %q: %w", q.Name, err)
+			}
+			if err := r.report.check(r.store.target, q, body); err != nil {
 				return fmt.Errorf("query %q: %w", q.Name, err)
 			}
 			r.record("Query CPU, ms: "+q.Name, milliseconds(c.cpu))
@@ -225,7 +235,11 @@ func (r *runner) restartAfterKill(ctx context.Context) error {
 	if err := r.stream.sendUntil(ctx, r.stream.round+1); err != nil {
 		return err
 	}
-	if err := r.restart(ctx, "SIGKILL", func() error { r.store.kill(); return nil }); err != nil {
+	kill := func() error {
+		r.store.kill()
+		return nil
+	}
+	if err := r.restart(ctx, "SIGKILL", kill); err != nil {
 		return err
 	}
 	r.record("Restart after SIGKILL, % of the writes' CPU", 100*r.startCPU.Seconds()/r.writeCPU.Seconds())
@@ -266,13 +280,16 @@ func (r *runner) restart(ctx context.Context, signal string, stop func() error) 
 func (r *runner) runSteadily(ctx context.Context) error {
 	first := r.stream.round
 	filling, err := r.writeAndQuery(ctx, min(fullHead, r.Load.Duration), false)
-	if err == nil && r.Restart {
-		err = r.restart(ctx, "SIGTERM", r.store.stop)
-	}
 	if err != nil {
 		return err
 	}
-	cutting, err := r.writeAndQuery(ctx, r.Load.Duration, r.Load.Duration > blockDue && r.store.Kind == varveKind)
+	if r.Restart {
+		if err := r.restart(ctx, "SIGTERM", r.store.stop); err != nil {
+			return err
+		}
+	}
+	uploadsBlock := r.Load.Duration > blockDue && r.store.Kind == varveKind
+	cutting, err := r.writeAndQuery(ctx, r.Load.Duration, uploadsBlock)
 	if err != nil {
 		return err
 	}
@@ -286,35 +303,46 @@ func (r *runner) runSteadily(ctx context.Context) error {
 // writeAndQuery sends the samples up to an offset into the load, and returns the store's CPU time. If untilUploaded is
 // set, it goes on in real time until every ingester has uploaded a block per tenant.
 func (r *runner) writeAndQuery(ctx context.Context, end time.Duration, untilUploaded bool) (time.Duration, error) {
+	// Queries run beside the writes, one refresh at a time. If the next is due before the last has ended, writes wait.
 	var dashboards errgroup.Group
 	dashboards.SetLimit(1)
-	next := func() error {
+	sendRound := func() error {
 		d := r.stream.dashboard(r.stream.round)
 		if r.stream.round%r.stream.rounds(r.Refresh) == 0 {
-			dashboards.Go(func() error { r.refresh(ctx, d); return ctx.Err() })
+			dashboards.Go(func() error {
+				r.refresh(ctx, d)
+				return ctx.Err()
+			})
 		}
 		return r.stream.sendUntil(ctx, r.stream.round+1)
 	}
 	u, err := r.store.during(func() (err error) {
 		defer func() { err = errors.Join(err, dashboards.Wait()) }()
-		for err == nil && r.stream.round < r.stream.rounds(end) {
-			err = next()
-		}
-		if err != nil || !untilUploaded {
-			return err
-		}
-		ctx, cancel := context.WithTimeoutCause(ctx, time.Hour, errors.New("no block was uploaded within an hour"))
-		defer cancel()
-		sent := time.Now()
-		return poll(ctx, time.Second, func() (bool, error) {
-			if time.Since(sent) < r.Load.Interval {
-				return r.store.allUploaded(ctx, r.Load.Tenants)
+		for r.stream.round < r.stream.rounds(end) {
+			if err := sendRound(); err != nil {
+				return err
 			}
-			sent = sent.Add(r.Load.Interval)
-			return false, next()
-		})
+		}
+		if untilUploaded {
+			return r.sendUntilUploaded(ctx, sendRound)
+		}
+		return nil
 	})
 	return u.cpu, err
+}
+
+// sendUntilUploaded calls sendRound once per scrape interval, until every ingester has uploaded a block per tenant.
+func (r *runner) sendUntilUploaded(ctx context.Context, sendRound func() error) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, time.Hour, errors.New("no block was uploaded within an hour"))
+	defer cancel()
+	lastSent := time.Now()
+	return poll(ctx, time.Second, func() (bool, error) {
+		if time.Since(lastSent) < r.Load.Interval {
+			return r.store.allUploaded(ctx, r.Load.Tenants)
+		}
+		lastSent = lastSent.Add(r.Load.Interval)
+		return false, sendRound()
+	})
 }
 
 // refresh runs each query once.

@@ -41,7 +41,7 @@ func (r *runReport) add(t *target, title string, value float64) {
 	if !slices.Contains(r.titles, title) {
 		r.titles = append(r.titles, title)
 	}
-	r.figures[figure{title, t, r.repetition}] = value
+	r.figures[figure{title: title, store: t, repetition: r.repetition}] = value
 }
 
 // cell summarizes a store's values of a figure, and their ratios to the first store's. Each ratio is taken within a
@@ -49,12 +49,12 @@ func (r *runReport) add(t *target, title string, value float64) {
 func (r *runReport) cell(title string, t *target) string {
 	var values, ratios []float64
 	for i := range r.repetition + 1 {
-		value, ok := r.figures[figure{title, t, i}]
+		value, ok := r.figures[figure{title: title, store: t, repetition: i}]
 		if !ok {
 			continue
 		}
 		values = append(values, value)
-		if base := r.figures[figure{title, r.targets[0], i}]; base > 0 {
+		if base := r.figures[figure{title: title, store: r.targets[0], repetition: i}]; base > 0 {
 			ratios = append(ratios, value/base)
 		}
 	}

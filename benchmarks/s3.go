@@ -26,8 +26,9 @@ import (
 
 // These are set by scripts/with-stores.sh, which also deletes the buckets afterward.
 const (
-	minioEnv                       = "VARVE_MINIO"
-	minioAccessKey, minioSecretKey = "test", "testsecret"
+	minioEnv       = "VARVE_MINIO"
+	minioAccessKey = "test"
+	minioSecretKey = "testsecret"
 )
 
 // slowS3 is a proxy for MinIO that delays and counts requests.
@@ -89,9 +90,13 @@ func (s *slowS3) moveBucket(ctx context.Context, dir string) error {
 		return err
 	}
 	err := fs.WalkDir(os.DirFS(bucketDir(dir)), ".", func(object string, e fs.DirEntry, err error) error {
-		if err == nil && !e.IsDir() {
-			_, err = s.direct.FPutObject(ctx, name, object, filepath.Join(bucketDir(dir), object), minio.PutObjectOptions{})
+		if err != nil {
+			return err
 		}
+		if e.IsDir() {
+			return nil
+		}
+		_, err = s.direct.FPutObject(ctx, name, object, filepath.Join(bucketDir(dir), object), minio.PutObjectOptions{})
 		return err
 	})
 	if err != nil {

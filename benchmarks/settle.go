@@ -59,14 +59,18 @@ func (s *store) merge(ctx context.Context) error {
 func (s *store) allUploaded(ctx context.Context, blocks int) (bool, error) {
 	for i := range s.processes {
 		uploads, err := sumMetrics(ctx, s.processes[i:i+1], "varve_ingester_shipper_uploads_total")
-		if int(uploads) < blocks && !errors.Is(err, errNoMetric) {
+		if errors.Is(err, errNoMetric) { // The process is not an ingester.
+			continue
+		}
+		if err != nil || int(uploads) < blocks {
 			return false, err
 		}
 	}
 	return true, nil
 }
 
-// lastCompaction returns when Varve's compactor last finished a pass, in Unix seconds, or 0. It fails if a job has.
+// lastCompaction returns when Varve's compactor last finished a pass, in Unix seconds, or 0. It returns an error
+// if any compaction has failed.
 func (s *store) lastCompaction(ctx context.Context) (float64, error) {
 	failures, err := s.metric(ctx, "varve_compactor_failures_total")
 	if err != nil {
@@ -118,13 +122,17 @@ func compactAll(ctx context.Context, t *target, dir string, args ...string) erro
 			return false, err
 		}
 		size, err := diskUsage(bucketDir(dir))
+		if err != nil {
+			return false, err
+		}
 		if size != lastSize {
 			passes = 0
 		} else if pass > lastPass {
 			passes++
 		}
-		lastPass, lastSize = pass, size
-		return passes == quietPasses, err
+		lastPass = pass
+		lastSize = size
+		return passes == quietPasses, nil
 	})
 	if err != nil {
 		return err

@@ -56,7 +56,8 @@ func scrape(cfg fleet.Config, replica int, from, to int64) ([]memSeries, error) 
 	c := collector{index: map[string]int{}}
 	for i := range fl.Targets() {
 		// Start early, so that series that end with the first scrape get their stale markers.
-		for s := fl.NewScraper(&fl.Targets()[i], replica, from-2*cfg.ScrapeInterval.Milliseconds()); s.At() < to; {
+		s := fl.NewScraper(&fl.Targets()[i], replica, from-2*cfg.ScrapeInterval.Milliseconds())
+		for s.At() < to {
 			s.Scrape(&c)
 		}
 	}
@@ -105,10 +106,12 @@ func (c *collector) Sample(ls series.LabelBytes, t int64, v float64) {
 	if !ok {
 		i = len(c.series)
 		builder := labels.NewScratchBuilder(20)
-		c.index[string(ls)], c.series = i, append(c.series, memSeries{Labels: ls.Labels(&builder)})
+		c.index[string(ls)] = i
+		c.series = append(c.series, memSeries{Labels: ls.Labels(&builder)})
 	}
 	s := &c.series[i]
-	s.Times, s.Values = append(s.Times, t), append(s.Values, v)
+	s.Times = append(s.Times, t)
+	s.Values = append(s.Values, v)
 }
 
 // Histogram implements fleet.Appender.
@@ -129,6 +132,7 @@ func countChecked(set []memSeries) (n int) {
 	return n
 }
 
+// inParallel calls f for each i in [0, n), up to GOMAXPROCS at once. After an error, it skips the remaining calls.
 func inParallel(ctx context.Context, n int, f func(i int) error) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(runtime.GOMAXPROCS(0))

@@ -74,7 +74,8 @@ func (r *storedSize) measure(ctx context.Context) error {
 		return err
 	}
 	_, _, r.samples = realdata.Bounds(data)
-	measure, args := r.measurePeer, []string(nil)
+	measure := r.measurePeer
+	var args []string
 	if r.target.Kind == varveKind {
 		measure = r.measureVarve
 		args = []string{"--ingester.maintenance-interval=1s", "--ingester.idle-timeout=10s", "--compactor.interval=24h"}
@@ -84,10 +85,13 @@ func (r *storedSize) measure(ctx context.Context) error {
 			return err
 		}
 		stored, err := measure(ctx, s, data)
-		if err == nil && stored != r.samples {
+		if err != nil {
+			return err
+		}
+		if stored != r.samples {
 			return fmt.Errorf("the store holds %d of %d samples", stored, r.samples)
 		}
-		return err
+		return nil
 	})
 }
 

@@ -128,7 +128,8 @@ func (s *store) launch(spec processSpec, name string) error {
 	}
 	defer log.Close()
 	p.cmd.Dir = s.dir
-	p.cmd.Stdout, p.cmd.Stderr = log, log
+	p.cmd.Stdout = log
+	p.cmd.Stderr = log
 	if err := p.cmd.Start(); err != nil {
 		return err
 	}
@@ -258,8 +259,10 @@ type usage struct {
 func (s *store) usage() (u usage, err error) {
 	for _, p := range s.processes {
 		// The CPU clock is exact, whereas /proc counts in steps of 10 ms. See clock_getcpuclockid(3).
+		const schedulerClock = 2 // CPUCLOCK_SCHED, in the low three bits below the complement of the PID
+		clockID := int32(^p.cmd.Process.Pid<<3 | schedulerClock)
 		var t unix.Timespec
-		if err := unix.ClockGettime(int32(^p.cmd.Process.Pid<<3|2), &t); err != nil {
+		if err := unix.ClockGettime(clockID, &t); err != nil {
 			return u, errors.Join(fmt.Errorf("read CPU clock of %s: %w", p.name, err), p.checkAlive())
 		}
 		u.cpu += time.Duration(t.Nano())
@@ -268,7 +271,7 @@ func (s *store) usage() (u usage, err error) {
 			return u, errors.Join(err, p.checkAlive())
 		}
 		u.peakRSS += rss
-		u.byProcess = append(u.byProcess, processUsage{time.Duration(t.Nano()), rss})
+		u.byProcess = append(u.byProcess, processUsage{cpu: time.Duration(t.Nano()), peakRSS: rss})
 	}
 	return u, nil
 }
@@ -291,7 +294,7 @@ func (s *store) during(f func() error) (usage, error) {
 	return u, failure
 }
 
-// resetPeakRSS lowers the peak RSS of the processes to their current RSS.
+// resetPeakRSS lowers the peak RSS of the processes to their current RSS. See clear_refs in proc(5).
 func (s *store) resetPeakRSS() error {
 	for _, p := range s.processes {
 		if err := os.WriteFile(p.procFile("clear_refs"), []byte("5"), 0); err != nil {
@@ -322,9 +325,10 @@ func readField(path, key string) (string, error) {
 // readKilobytes returns a field that is given in kB, in bytes.
 func readKilobytes(path, key string) (n int64, err error) {
 	value, err := readField(path, key)
-	if err == nil {
-		_, err = fmt.Sscanf(value, "%d kB", &n)
+	if err != nil {
+		return 0, err
 	}
+	_, err = fmt.Sscanf(value, "%d kB", &n)
 	return n << 10, err
 }
 
@@ -332,14 +336,12 @@ func readKilobytes(path, key string) (n int64, err error) {
 // It skips files that are deleted in the meantime.
 func diskUsage(dir string, parts ...string) (total int64, err error) {
 	err = fs.WalkDir(os.DirFS(dir), ".", func(path string, e fs.DirEntry, err error) error {
-		var info fs.FileInfo
-		if err == nil {
-			info, err = e.Info()
+		if err != nil {
+			return ignoreNotExist(err)
 		}
-		if errors.Is(err, fs.ErrNotExist) {
-			return nil
-		} else if err != nil {
-			return err
+		info, err := e.Info()
+		if err != nil {
+			return ignoreNotExist(err)
 		}
 		inside := func(part string) bool { return strings.Contains("/"+path, part) }
 		if !e.IsDir() && (len(parts) == 0 || slices.ContainsFunc(parts, inside)) {
@@ -348,4 +350,11 @@ func diskUsage(dir string, parts ...string) (total int64, err error) {
 		return nil
 	})
 	return total, err
+}
+
+func ignoreNotExist(err error) error {
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
 }

@@ -59,9 +59,11 @@ type processSpec struct {
 
 // readYAML decodes the built-in file dir/name.yaml or, if name has an extension, the file at that path.
 func readYAML(dir, name string, v any) error {
-	read, path := builtin.ReadFile, dir+"/"+name+".yaml"
+	read := builtin.ReadFile
+	path := dir + "/" + name + ".yaml"
 	if filepath.Ext(name) != "" {
-		read, path = os.ReadFile, name
+		read = os.ReadFile
+		path = name
 	}
 	text, err := read(path)
 	if err != nil {

@@ -25,7 +25,7 @@ type todayCommand struct {
 	Meter    meter            `embed:""`
 }
 
-// These are times of day.
+// These are the times of day at which a store's clock starts for the writes and the queries, and at which samples end.
 const (
 	// todayWriteTime is early enough for the ingester to consider its uploads visible at todayQueryTime.
 	todayWriteTime = 23 * time.Hour
@@ -74,7 +74,7 @@ func (c *todayCommand) Run(ctx context.Context, targets []*target, stdout io.Wri
 	defer r.report.writeFigures(stdout)
 	for i := range c.Repeat * len(targets) {
 		r.report.repetition = i / len(targets)
-		r.target = targets[(i+r.report.repetition)%len(targets)] // AB, BA, AB
+		r.target = targets[(i+r.report.repetition)%len(targets)] // Alternate the order: AB, BA, AB.
 		slog.Info("measuring", "store", r.target.name, "repetition", 1+r.report.repetition)
 		if err := r.measure(ctx); err != nil {
 			return fmt.Errorf("%s: %w", r.target.name, err)
@@ -124,12 +124,14 @@ func (r *todayRunner) openDataset(ctx context.Context, t *target) error {
 	})
 }
 
+// measure takes r.target through the writes, the compaction, and the cold and warm queries, in a new directory.
 func (r *todayRunner) measure(ctx context.Context) (err error) {
 	r.storeDir, err = os.MkdirTemp(r.Dir, "run-") // Hard links need the same file system.
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(r.storeDir)) }()
+
 	live := block.TimeRange{From: r.midnight.UnixMilli(), To: r.midnight.Add(todayEnd).UnixMilli()}
 	if r.Days == 0 {
 		live.From -= dayLength.Milliseconds()
@@ -145,11 +147,14 @@ func (r *todayRunner) measure(ctx context.Context) (err error) {
 			return fmt.Errorf("move the bucket to MinIO: %w", err)
 		}
 	}
-	for _, title := range []string{compactingStart, idleStart} {
-		if err := r.measureStart(ctx, title); err != nil {
-			return fmt.Errorf("compact: %w", err)
-		}
+
+	if err := r.measureStart(ctx, compactingStart); err != nil {
+		return fmt.Errorf("compact: %w", err)
 	}
+	if err := r.measureStart(ctx, idleStart); err != nil { // The first start has left nothing to compact.
+		return fmt.Errorf("compact: %w", err)
+	}
+
 	cold, warm := r.requests()
 	for _, req := range cold {
 		if err := r.withIdleStore(ctx, func(s *store) error { return r.measureCold(ctx, s, req) }); err != nil {

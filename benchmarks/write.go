@@ -22,11 +22,14 @@ func (e endpoint) post(ctx context.Context, req []byte) error {
 	header := http.Header{}
 	remotewrite.SetRequestHeaders(header, e.protocol)
 	_, response, err := e.exchange(ctx, http.MethodPost, e.writeURL, header, req)
+	if err != nil {
+		return err
+	}
 	// A store that knows only 1.0 may decode a 2.0 request as an empty one, and acknowledge it.
-	if err == nil && e.protocol == remotewrite.Protocol2 && response.Get(samplesWrittenHeader) == "" {
+	if e.protocol == remotewrite.Protocol2 && response.Get(samplesWrittenHeader) == "" {
 		return errors.New("the store does not support this version: its response lacks " + samplesWrittenHeader)
 	}
-	return err
+	return nil
 }
 
 // write sends req, and retries for a while after 429 and 5xx.
@@ -51,13 +54,15 @@ func (e endpoint) write(ctx context.Context, req []byte) (retries int, _ error) 
 // writeSeries sends one series after another, so Varve accepts only a short time range this way.
 func (e endpoint) writeSeries(ctx context.Context, set []memSeries) error {
 	const batchSize = 100_000
-	enc, pending := remotewrite.NewEncoder(e.protocol), 0
+	enc := remotewrite.NewEncoder(e.protocol)
+	pending := 0
 	for i, s := range set {
 		enc.Series(series.AppendLabels(nil, s.Labels))
 		for k, t := range s.Times {
 			enc.Sample(0, t, s.Values[k])
 		}
-		if pending += len(s.Times); pending >= batchSize || i == len(set)-1 {
+		pending += len(s.Times)
+		if pending >= batchSize || i == len(set)-1 {
 			if _, err := e.write(ctx, bytes.Clone(enc.Snappy())); err != nil {
 				return err
 			}
@@ -73,11 +78,13 @@ func (e endpoint) replay(ctx context.Context, set []memSeries, flush func(contex
 	const step = 30 * 60 * 1000
 	first, last, _ := realdata.Bounds(set)
 	for from := first; from <= last; from += step {
-		err := e.writeSeries(ctx, realdata.Between(set, from, from+step))
-		if err == nil && flush != nil {
-			err = flush(ctx)
+		if err := e.writeSeries(ctx, realdata.Between(set, from, from+step)); err != nil {
+			return err
 		}
-		if err != nil {
+		if flush == nil {
+			continue
+		}
+		if err := flush(ctx); err != nil {
 			return err
 		}
 	}

@@ -44,7 +44,7 @@ type Dataset struct {
 // Datasets returns all datasets.
 func Datasets() []Dataset {
 	dataset := func(name, file string, transforms ...func([]Series) []Series) Dataset {
-		return Dataset{name, file, transforms}
+		return Dataset{Name: name, file: file, transforms: transforms}
 	}
 	byTarget := func(ls labels.Labels) string { return ls.Get("instance") }
 	return []Dataset{
@@ -106,6 +106,8 @@ func readFile(name string) (series []Series, err error) {
 	return series, nil
 }
 
+// parseLine parses three tab-separated fields: the labels as JSON, the timestamps, each relative to the previous one,
+// and the values. For example, the timestamps "1000,15,15" stand for 1000, 1015 and 1030.
 func parseLine(line string) (s Series, err error) {
 	fields := strings.Split(line, "\t")
 	if len(fields) != 3 || strings.Count(fields[1], ",") != strings.Count(fields[2], ",") {
@@ -116,7 +118,8 @@ func parseLine(line string) (s Series, err error) {
 		return s, err
 	}
 	s.Labels = labels.FromMap(pairs)
-	values, t := strings.Split(fields[2], ","), int64(0)
+	values := strings.Split(fields[2], ",")
+	t := int64(0)
 	for i, text := range strings.Split(fields[1], ",") {
 		delta, deltaErr := strconv.ParseInt(text, 10, 64)
 		v, valueErr := strconv.ParseFloat(values[i], 64)
@@ -124,7 +127,8 @@ func parseLine(line string) (s Series, err error) {
 			return s, err
 		}
 		t += delta
-		s.Times, s.Values = append(s.Times, t), append(s.Values, v)
+		s.Times = append(s.Times, t)
+		s.Values = append(s.Values, v)
 	}
 	return s, nil
 }
@@ -146,7 +150,7 @@ func Between(series []Series, from, to int64) (out []Series) {
 		i, _ := slices.BinarySearch(s.Times, from)
 		j, _ := slices.BinarySearch(s.Times, to)
 		if i < j {
-			out = append(out, Series{s.Labels, s.Times[i:j], s.Values[i:j]})
+			out = append(out, Series{Labels: s.Labels, Times: s.Times[i:j], Values: s.Values[i:j]})
 		}
 	}
 	return out
@@ -154,11 +158,12 @@ func Between(series []Series, from, to int64) (out []Series) {
 
 // Bounds returns the first and last timestamp of all series, and the number of samples.
 func Bounds(series []Series) (first, last int64, samples int) {
-	first, last = math.MaxInt64, math.MinInt64
+	first = math.MaxInt64
+	last = math.MinInt64
 	for _, s := range series {
 		first = min(first, s.Times[0])
 		last = max(last, s.Times[len(s.Times)-1])
-		samples = samples + len(s.Times)
+		samples += len(s.Times)
 	}
 	return first, last, samples
 }
@@ -166,10 +171,11 @@ func Bounds(series []Series) (first, last int64, samples int) {
 // every15s moves samples that are 10 minutes apart to 15 seconds apart. They start one interval after the original
 // midnight, so that jitter cannot move a sample to the previous day.
 func every15s(series []Series) []Series {
+	const oldInterval, newInterval = 600_000, 15_000 // milliseconds
 	first, _, _ := Bounds(series)
 	for _, s := range series {
 		for i, t := range s.Times {
-			s.Times[i] = first + 15_000 + (t-first)/40
+			s.Times[i] = first + newInterval + (t-first)/(oldInterval/newInterval)
 		}
 	}
 	return series
@@ -198,7 +204,8 @@ func WriteBlock(ctx context.Context, dir string, series []Series) (_ string, err
 	}
 	defer func() { err = errors.Join(err, w.Close()) }()
 	for _, s := range series {
-		app, ref := w.Appender(ctx), storage.SeriesRef(0)
+		app := w.Appender(ctx)
+		ref := storage.SeriesRef(0)
 		for i, t := range s.Times {
 			if ref, err = app.Append(ref, s.Labels, t, s.Values[i]); err != nil {
 				return "", errors.Join(fmt.Errorf("append %s at %d: %w", s.Labels, t, err), app.Rollback())
