@@ -305,22 +305,28 @@ func TestRunReport(t *testing.T) {
 
 func TestRunFails(t *testing.T) {
 	fake := fakeTarget(t)
-	for want, args := range map[string][]string{
-		"lacks 8 acknowledged":       {fake + ",arg=drop"},
-		"lacks 64 acknowledged":      {fake, "--tenants=2"}, // It stores only the default tenant.
-		"--tenants must be positive": {fake, "--tenants=0"},
-		"--write-only must be":       {fake, "--write-only=3h"},
-		"--query-age must":           {fake, "--query-age=90s"},
-		"--repeat must be positive":  {fake, "--repeat=0"},
-		"exited unexpectedly":        {fake + ",binary=false"},
-		"two stores are called fake": {fake, fake},
-		`unknown key or process "x"`: {fake + ",x=1"},
-		"invalid number of replicas": {fake + ",fake=0"},
-		"field title not found":      {"--store=" + writeFile(t, "a.yaml", "title: a")},
-		"query 2: want a name":       {fake, "--sets=" + writeFile(t, "q.yaml", "[{name: a, kind: rule, query: up}, {}]")},
+	emptySecondQuery := writeFile(t, "q.yaml", "[{name: a, kind: rule, query: up}, {}]")
+	for _, tc := range []struct {
+		wantErr string
+		args    []string
+	}{
+		{"lacks 8 acknowledged", []string{fake + ",arg=drop"}},
+		{"lacks 64 acknowledged", []string{fake, "--tenants=2"}}, // It stores only the default tenant.
+		{"--tenants must be positive", []string{fake, "--tenants=0"}},
+		{"--write-only must be", []string{fake, "--write-only=3h"}},
+		{"--query-age must", []string{fake, "--query-age=90s"}},
+		{"--repeat must be positive", []string{fake, "--repeat=0"}},
+		{"exited unexpectedly", []string{fake + ",binary=false"}},
+		{"two stores are called fake", []string{fake, fake}},
+		{`unknown key or process "x"`, []string{fake + ",x=1"}},
+		{"invalid number of replicas", []string{fake + ",fake=0"}},
+		{"field title not found", []string{"--store=" + writeFile(t, "a.yaml", "title: a")}},
+		{"query 2: want a name", []string{fake, "--sets=" + emptySecondQuery}},
 	} {
-		_, err := report(t, smallRun(args...)...)
-		require.ErrorContains(t, err, want)
+		t.Run(tc.wantErr, func(t *testing.T) {
+			_, err := report(t, smallRun(tc.args...)...)
+			require.ErrorContains(t, err, tc.wantErr)
+		})
 	}
 }
 
@@ -469,9 +475,11 @@ func TestLoad(t *testing.T) {
 	}
 	l, err := newLoad(f, 20, now)
 	require.NoError(t, err)
-	require.Equal(t, 2*24*39, l.series())
+	require.Equal(t, 2*24*39, l.series()) // 2 replicas, 20 GPUs rounded up to whole nodes, and 39 metrics
 	require.Less(t, l.roundStart(l.rounds(f.Duration)), now.UnixMilli())
-	s, active, ended := l.newStream(endpoint{}).senders[0], map[string]int{}, 0
+	s := l.newStream(endpoint{}).senders[0]
+	active := map[string]int{}
+	ended := 0
 	for round := range l.rounds(f.Duration) {
 		for i := range l.requestsPerRound() {
 			req, err := decodeRequest(s.request(round, i))
@@ -485,7 +493,8 @@ func TestLoad(t *testing.T) {
 				if previous, ok := active[key]; ok {
 					require.Equal(t, round-1, previous)
 				}
-				if active[key] = round; value.IsStaleNaN(sample.Value) {
+				active[key] = round
+				if value.IsStaleNaN(sample.Value) {
 					delete(active, key)
 					ended++
 				}
@@ -554,7 +563,7 @@ func TestQueriesSelectGeneratedSeries(t *testing.T) {
 		require.NoError(t, err)
 		for _, selector := range parser.ExtractSelectors(expr) {
 			found := slices.ContainsFunc(set, func(s memSeries) bool {
-				return !slices.ContainsFunc(selector, func(m *labels.Matcher) bool { return !m.Matches(s.Labels.Get(m.Name)) })
+				return labels.Selector(selector).Matches(s.Labels)
 			})
 			require.Equal(t, !strings.HasPrefix(req.Query, "absent"), found, "%s: %v", req.Name, selector)
 		}
@@ -567,34 +576,41 @@ func TestChecker(t *testing.T) {
 	}
 	const values = `[1,"100"],[2,"NaN"],[3,"+Inf"]`
 	first := matrix(values, "")
-	for name, tc := range map[string]struct {
-		first, other, kind string
-		notes              int
+	for _, tc := range []struct {
+		name         string
+		first, other string // responses
+		kind         string // of the other store
+		notes        int
 	}{
-		"equal":               {first, first, varveKind, 0},
-		"other value":         {first, matrix(`[1,"100.1"],[2,"NaN"],[3,"+Inf"]`, ""), varveKind, 1},
-		"other infinity":      {first, matrix(`[1,"100"],[2,"NaN"],[3,"1"]`, ""), varveKind, 1},
-		"other annotation":    {first, matrix(values, `"info"`), varveKind, 1},
-		"similar peer":        {first, matrix(`[1,"110"],[3,"+Inf"]`, ""), "", 0},
-		"peer with other sum": {first, matrix(`[1,"200"],[3,"+Inf"]`, ""), "", 1},
-		"peer with less data": {first, matrix(`[1,"100"]`, ""), "", 1},
-		"empty result":        {matrix("", ""), matrix("", ""), varveKind, 1},
-		"reordered list":      {`{"data":["a","b"]}`, `{"data":["b","a"]}`, varveKind, 0},
-		"other list":          {`{"data":["a","b"]}`, `{"data":["a","c"]}`, varveKind, 1},
+		{"equal", first, first, varveKind, 0},
+		{"other value", first, matrix(`[1,"100.1"],[2,"NaN"],[3,"+Inf"]`, ""), varveKind, 1},
+		{"other infinity", first, matrix(`[1,"100"],[2,"NaN"],[3,"1"]`, ""), varveKind, 1},
+		{"other annotation", first, matrix(values, `"info"`), varveKind, 1},
+		{"similar peer", first, matrix(`[1,"110"],[3,"+Inf"]`, ""), "", 0},
+		{"peer with other sum", first, matrix(`[1,"200"],[3,"+Inf"]`, ""), "", 1},
+		{"peer with less data", first, matrix(`[1,"100"]`, ""), "", 1},
+		{"empty result", matrix("", ""), matrix("", ""), varveKind, 1},
+		{"reordered list", `{"data":["a","b"]}`, `{"data":["b","a"]}`, varveKind, 0},
+		{"other list", `{"data":["a","b"]}`, `{"data":["a","c"]}`, varveKind, 1},
 	} {
-		var c checker
-		notes, err := c.check(&target{Kind: varveKind}, []byte(tc.first))
-		require.NoError(t, err)
-		more, err := c.check(&target{Kind: tc.kind}, []byte(tc.other))
-		require.NoError(t, err)
-		require.Len(t, append(notes, more...), tc.notes, name)
+		t.Run(tc.name, func(t *testing.T) {
+			var c checker
+			notes, err := c.check(&target{Kind: varveKind}, []byte(tc.first))
+			require.NoError(t, err)
+			more, err := c.check(&target{Kind: tc.kind}, []byte(tc.other))
+			require.NoError(t, err)
+			require.Len(t, append(notes, more...), tc.notes)
+		})
 	}
 }
 
 func TestCorpusReport(t *testing.T) {
 	result := func(name, rangeName string, a, b time.Duration, notes ...string) outcome {
-		runs := []queryRun{{cost: cost{a, a, a}}, {cost: cost{b, b, b / 2}, failed: len(notes) > 0}}
-		return outcome{query{Name: name, set: "s"}, rangeName, runs, notes}
+		runs := []queryRun{
+			{cost: cost{cpu: a, wall: a, busiest: a}},
+			{cost: cost{cpu: b, wall: b, busiest: b / 2}, failed: len(notes) > 0},
+		}
+		return outcome{query: query{Name: name, set: "s"}, rangeName: rangeName, runs: runs, notes: notes}
 	}
 	const s = time.Second
 	r := corpusReport{targets: []*target{{name: "a"}, {name: "b"}}, outcomes: []outcome{

@@ -40,7 +40,7 @@ func TestIncidentsMatchXID79(t *testing.T) {
 	}
 	rows, err := csv.NewReader(strings.NewReader(IncidentsCSV)).ReadAll()
 	require.NoError(t, err)
-	require.Len(t, rows, 15)
+	require.Len(t, rows, 15) // a header and 14 incidents
 	for _, row := range rows[1:] {
 		at, err := time.Parse(time.RFC3339, row[0])
 		require.NoError(t, err)

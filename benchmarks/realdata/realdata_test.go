@@ -8,11 +8,20 @@ import (
 )
 
 func TestLoad(t *testing.T) {
-	for name, want := range map[string][2]int{"dcgm-sparse": {684, 1_168_842}, "hpc": {288, 377_019}} {
-		series, err := Load(name)
-		require.NoError(t, err)
-		_, _, samples := Bounds(series)
-		require.Equal(t, want, [2]int{len(series), samples}, name)
+	for _, tc := range []struct {
+		name            string
+		series, samples int
+	}{
+		{name: "dcgm-sparse", series: 684, samples: 1_168_842},
+		{name: "hpc", series: 288, samples: 377_019},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			series, err := Load(tc.name)
+			require.NoError(t, err)
+			_, _, samples := Bounds(series)
+			require.Equal(t, tc.series, len(series))
+			require.Equal(t, tc.samples, samples)
+		})
 	}
 	_, err := Load("other")
 	require.ErrorContains(t, err, `unknown dataset "other"`)

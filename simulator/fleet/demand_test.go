@@ -11,10 +11,16 @@ import (
 
 func TestDemand(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.Clusters, c.Inference, c.Video, c.MIG, c.Failures = 50, 1, 1, 0, 0, 0
+		c.Nodes = 50
+		c.Clusters = 1
+		c.Inference = 1
+		c.Video = 0
+		c.MIG = 0
+		c.Failures = 0
 		c.Demand = &Demand{At: time.UnixMilli(testTime), Level: 0.4, PerWeek: 0.1}
 	})
 	page := f.NewPage(&f.targets[len(f.targets)-1])
+	// The demand for the 400 GPUs is 40% at first, and 90% five weeks later.
 	for weeks, want := range map[int64]float64{0: 160, 5: 360} {
 		at, allocated := testTime+weeks*week, 0.0
 		for i := range f.nodes {

@@ -77,10 +77,15 @@ func (f *Fleet) Failures(from, to int64) []Failure {
 
 // withEvents enables failures, churn, power caps and invalid values at high rates.
 func withEvents(c *Config) {
-	c.Nodes, c.Clusters = 24, 2
+	c.Nodes = 24
+	c.Clusters = 2
 	c.Profile = Extended
-	c.PowerCaps, c.HostSeries = true, 30
-	c.MIG, c.TimeSlicing, c.Failures, c.Churn = 0.1, 0.5, 20, 4
+	c.PowerCaps = true
+	c.HostSeries = 30
+	c.MIG = 0.1
+	c.TimeSlicing = 0.5
+	c.Failures = 20
+	c.Churn = 4
 	c.Garbage = 1e-3
 }
 
@@ -189,7 +194,11 @@ func runDigest(t *testing.T, from, hashFrom, to int64, configure func(*Config)) 
 }
 
 func TestDeterministic(t *testing.T) {
-	configure := func(c *Config) { withEvents(c); c.Nodes = 8; c.TargetSeries = false }
+	configure := func(c *Config) {
+		withEvents(c)
+		c.Nodes = 8
+		c.TargetSeries = false
+	}
 	from, to := testTime, testTime+scaled(8, 80)*minute
 	midpoint := testTime + scaled(4, 50)*minute + 7*second
 	a := runDigest(t, from, midpoint, to, configure)
@@ -210,7 +219,12 @@ func TestDeterministic(t *testing.T) {
 
 // A long-running source must match a source created at each timestamp.
 func TestStartTimeIndependent(t *testing.T) {
-	configure := func(c *Config) { withEvents(c); c.Nodes, c.Clusters, c.Failures = 4, 1, 60 }
+	configure := func(c *Config) {
+		withEvents(c)
+		c.Nodes = 4
+		c.Clusters = 1
+		c.Failures = 60
+	}
 	f := testFleet(t, configure)
 	for i := range f.targets {
 		tg := &f.targets[i]
@@ -308,28 +322,36 @@ func TestLabelBytesAreCanonical(t *testing.T) {
 }
 
 func TestConfigValidation(t *testing.T) {
-	for name, configure := range map[string]func(*Config){
-		"no nodes":                 func(c *Config) { c.Nodes = 0 },
-		"more clusters than nodes": func(c *Config) { c.Clusters = 11 },
-		"no GPUs":                  func(c *Config) { c.GPUsPerNode = 0 },
-		"unknown profile":          func(c *Config) { c.Profile = "a100" },
-		"unknown exporter":         func(c *Config) { c.Exporter = "1.0" },
-		"zero interval":            func(c *Config) { c.ScrapeInterval = 0 },
-		"inference above 1":        func(c *Config) { c.Inference = 1.1 },
-		"NaN fraction":             func(c *Config) { c.Liquid = math.NaN() },
-		"fractions sum above 1":    func(c *Config) { c.Inference, c.Video = 0.6, 0.6 },
-		"negative rate":            func(c *Config) { c.Failures = -1 },
+	for _, tc := range []struct {
+		name      string
+		configure func(*Config)
+	}{
+		{"no nodes", func(c *Config) { c.Nodes = 0 }},
+		{"more clusters than nodes", func(c *Config) { c.Clusters = 11 }},
+		{"no GPUs", func(c *Config) { c.GPUsPerNode = 0 }},
+		{"unknown profile", func(c *Config) { c.Profile = "a100" }},
+		{"unknown exporter", func(c *Config) { c.Exporter = "1.0" }},
+		{"zero interval", func(c *Config) { c.ScrapeInterval = 0 }},
+		{"inference above 1", func(c *Config) { c.Inference = 1.1 }},
+		{"NaN fraction", func(c *Config) { c.Liquid = math.NaN() }},
+		{"fractions sum above 1", func(c *Config) { c.Inference, c.Video = 0.6, 0.6 }},
+		{"negative rate", func(c *Config) { c.Failures = -1 }},
 	} {
-		cfg := DefaultConfig()
-		configure(&cfg)
-		if _, err := New(cfg); series.KindOf(err) != series.Invalid {
-			t.Errorf("%s: got error %v, want kind Invalid", name, err)
-		}
+		t.Run(tc.name, func(t *testing.T) {
+			cfg := DefaultConfig()
+			tc.configure(&cfg)
+			if _, err := New(cfg); series.KindOf(err) != series.Invalid {
+				t.Errorf("got error %v, want kind Invalid", err)
+			}
+		})
 	}
 }
 
 func TestFamilies(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures = 40, 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes = 40
+		c.Failures = 0
+	})
 	types := map[string]string{}
 	for _, m := range f.Families() {
 		require.NotContains(t, types, m.Family)
@@ -347,7 +369,11 @@ func BenchmarkScrape(b *testing.B) {
 	for _, p := range []Profile{Default25, Extended} {
 		for _, collect := range []time.Duration{30 * time.Second, 15 * time.Second} {
 			b.Run(string(p)+"/collect="+collect.String(), func(b *testing.B) {
-				f := testFleet(b, func(c *Config) { c.Nodes, c.Profile, c.CollectInterval = 50, p, collect })
+				f := testFleet(b, func(c *Config) {
+					c.Nodes = 50
+					c.Profile = p
+					c.CollectInterval = collect
+				})
 				var scrapers []*Scraper
 				for i := range f.targets {
 					if f.targets[i].Kind == NodeTarget {

@@ -17,7 +17,11 @@ import (
 )
 
 func healthy(c *Config) {
-	c.Failures, c.Rollouts, c.Garbage, c.NoIdleJobs, c.NoJitter = 0, 0, 0, true, true
+	c.Failures = 0
+	c.Rollouts = 0
+	c.Garbage = 0
+	c.NoIdleJobs = true
+	c.NoJitter = true
 }
 
 // readings returns the values of a GPU by short metric name, from the next scrape of s at or after t.
@@ -77,7 +81,9 @@ func TestInject(t *testing.T) {
 		t.Run(kind, func(t *testing.T) {
 			f := testFleet(t, func(c *Config) {
 				healthy(c)
-				c.Profile, c.Liquid, c.ScrapeInterval = Extended, 0, 5*time.Minute
+				c.Profile = Extended
+				c.Liquid = 0
+				c.ScrapeInterval = 5 * time.Minute
 				c.Inject = []Injection{{
 					Kind: kind, Target: cmp.Or(tt.target, "node-00002/3"), XID: tt.xid,
 					Start: time.UnixMilli(testTime), Duration: 3 * time.Hour,
@@ -85,7 +91,9 @@ func TestInject(t *testing.T) {
 			})
 			tg := f.target("/node/gpu-eu-01-node-00002/metrics")
 			s := f.NewScraper(tg, 0, testTime-20*minute)
-			before, early, late := readings(s, 3, 0), readings(s, 3, testTime+hour), readings(s, 3, testTime+2*hour)
+			before := readings(s, 3, 0)
+			early := readings(s, 3, testTime+hour)
+			late := readings(s, 3, testTime+2*hour)
 			require.Equal(t, late, readings(f.NewScraper(tg, 0, testTime+2*hour), 3, 0), "depends on earlier scrapes")
 			for name, limit := range tt.above {
 				require.Greater(t, late[name], limit, name)
@@ -97,6 +105,7 @@ func TestInject(t *testing.T) {
 			require.Equal(t, tt.health == Missing || kind == "exporter_down", len(late) == 0)
 			require.Equal(t, tt.frozen, len(late) > 0 && maps.Equal(early, late))
 
+			// GPUAt counts nodes from 0. Node 4 is in another rack, and must not be affected.
 			truth := f.GPUAt(1, 3, testTime+2*hour)
 			require.Equal(t, cmp.Or(tt.health, Healthy), truth.Health)
 			require.Equal(t, tt.frozen, truth.Frozen)
@@ -112,6 +121,8 @@ func TestInject(t *testing.T) {
 				_, ok := late[name]
 				require.Equal(t, kind != "off_the_bus" && len(late) > 0, ok, name)
 			}
+
+			// After the repair, all series are back. The energy counter has been reset if the node has rebooted.
 			after := readings(s, 3, testTime+3*hour+10*minute)
 			require.Len(t, after, len(before))
 			require.Zero(t, after["XID_ERRORS"])
@@ -166,26 +177,35 @@ func TestInjectedJobs(t *testing.T) {
 }
 
 func TestInvalidInjections(t *testing.T) {
-	for want, in := range map[string]Injection{
-		"kind must be":    {Kind: "fire", Target: "all"},
-		"no such node":    {Kind: "hang", Target: "node-00011"},
-		"needs a rack":    {Kind: "coolant_loss", Target: "node-00002"},
-		"GPU must be":     {Kind: "idle", Target: "node-00002/8"},
-		"XID must be":     {Kind: "xid", Target: "node-00002"},
-		"partitioned":     {Kind: "idle", Target: "node-00010"},
-		"neighbor":        {Kind: "hung_job", Target: "node-00009"},
-		"another failure": {Kind: "hang", Target: "r0001"},
+	for _, tc := range []struct {
+		wantErr string
+		in      Injection
+	}{
+		{"kind must be", Injection{Kind: "fire", Target: "all"}},
+		{"no such node", Injection{Kind: "hang", Target: "node-00011"}},
+		{"needs a rack", Injection{Kind: "coolant_loss", Target: "node-00002"}},
+		{"GPU must be", Injection{Kind: "idle", Target: "node-00002/8"}},
+		{"XID must be", Injection{Kind: "xid", Target: "node-00002"}},
+		{"partitioned", Injection{Kind: "idle", Target: "node-00010"}},
+		{"neighbor", Injection{Kind: "hung_job", Target: "node-00009"}},
+		{"another failure", Injection{Kind: "hang", Target: "r0001"}},
 	} {
-		c := DefaultConfig()
-		in.Start = time.UnixMilli(testTime)
-		c.Inject = []Injection{{Kind: "vanished", Target: "node-00001/0", Start: in.Start}, in}
-		_, err := New(c)
-		require.ErrorContains(t, err, want)
+		t.Run(tc.wantErr, func(t *testing.T) {
+			c := DefaultConfig()
+			in := tc.in
+			in.Start = time.UnixMilli(testTime)
+			c.Inject = []Injection{{Kind: "vanished", Target: "node-00001/0", Start: in.Start}, in}
+			_, err := New(c)
+			require.ErrorContains(t, err, tc.wantErr)
+		})
 	}
 }
 
 func TestHealthyFleet(t *testing.T) {
-	f := testFleet(t, func(c *Config) { healthy(c); c.Nodes = 200 })
+	f := testFleet(t, func(c *Config) {
+		healthy(c)
+		c.Nodes = 200
+	})
 	for i := range f.nodes {
 		s := newDCGMSource(baseSource{fleet: f, node: &f.nodes[i]}).(*dcgmSource)
 		s.updateNodeState(testTime)
@@ -200,7 +220,10 @@ func TestHealthyFleet(t *testing.T) {
 }
 
 func TestWastefulTeam(t *testing.T) {
-	f := testFleet(t, func(c *Config) { healthy(c); c.WastefulTeam = "robotics" })
+	f := testFleet(t, func(c *Config) {
+		healthy(c)
+		c.WastefulTeam = "robotics"
+	})
 	held, idle := map[string]float64{}, map[string]float64{}
 	for at := testTime; at < testTime+60*day; at += 6 * hour {
 		for _, g := range f.GPUs(at) {
@@ -234,7 +257,10 @@ func TestConventionsAgreeWithTruth(t *testing.T) {
 		t.Run(string(convention), func(t *testing.T) {
 			f := testFleet(t, func(c *Config) {
 				healthy(c)
-				c.Convention, c.Nodes, c.MIG, c.TimeSlicing = convention, 16, 0.2, 0.7
+				c.Convention = convention
+				c.Nodes = 16
+				c.MIG = 0.2
+				c.TimeSlicing = 0.7
 			})
 			free, shared := 0, 0
 			for node := range f.nodes {
@@ -262,8 +288,8 @@ func TestConventionsAgreeWithTruth(t *testing.T) {
 						}
 						w := cmp.Or(get(tt.workload), get("hpc_job"))
 						isExporter := strings.HasPrefix(get("pod"), "nvidia-dcgm-exporter")
-						require.Equal(t, convention.isOperator() && (convention == Operator || get("namespace") == "gpu-operator"),
-							isExporter)
+						wantExporter := convention == Operator || (convention == OperatorHonor && get("namespace") == "gpu-operator")
+						require.Equal(t, wantExporter, isExporter)
 						if w != "" && !strings.HasPrefix(w, "nvidia-dcgm-exporter") {
 							got = append(got, w)
 						}
@@ -278,6 +304,7 @@ func TestConventionsAgreeWithTruth(t *testing.T) {
 					each(tt.util, func(_ func(string) string, v float64) { require.Equal(t, truth.Utilization, v/100) })
 					if f.nodes[node].role == roleMIG && convention.isDCGM() {
 						each("DCGM_FI_PROF_GR_ENGINE_ACTIVE", func(get func(string) string, v float64) {
+							// A profile such as "3g.40gb" has three of the seven compute slices.
 							active += v * float64(get("GPU_I_PROFILE")[0]-'0') / 7
 						})
 						require.InDelta(t, truth.Utilization, active, 1e-9)

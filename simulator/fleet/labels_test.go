@@ -12,8 +12,14 @@ import (
 )
 
 func TestTargetLabels(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Clusters, c.Failures = 60, 3, 0 })
-	regions, teams, partitions := map[string]string{}, map[string]string{}, map[string]bool{}
+	f := testFleet(t, func(c *Config) {
+		c.Nodes = 60
+		c.Clusters = 3
+		c.Failures = 0
+	})
+	regions := map[string]string{}
+	teams := map[string]string{}
+	partitions := map[string]bool{}
 	for _, k := range collect(f, "", testTime, testTime+15*second).order {
 		ls := series.LabelBytes(k)
 		get := func(name string) string { return string(ls.Get(name)) }
@@ -46,7 +52,11 @@ func TestTargetLabels(t *testing.T) {
 func gpuLabelSets(t *testing.T, configure func(*Config)) []string {
 	t.Helper()
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.Failures, c.MIG, c.Inference, c.TimeSlicing = 60, 0, 0.3, 0.3, 0.5
+		c.Nodes = 60
+		c.Failures = 0
+		c.MIG = 0.3
+		c.Inference = 0.3
+		c.TimeSlicing = 0.5
 		configure(c)
 	})
 	var b bytes.Buffer

@@ -59,7 +59,9 @@ func legacyNames() []string {
 
 func TestLegacyExporterNames(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Exporter, c.Nodes, c.Failures = v17, 8, 0
+		c.Exporter = v17
+		c.Nodes = 8
+		c.Failures = 0
 	})
 	require.ElementsMatch(t, legacyNames(), f.metricNames())
 	sets := map[string]bool{}
@@ -83,8 +85,12 @@ func TestLegacyExporterNames(t *testing.T) {
 func TestLegacyExporterValues(t *testing.T) {
 	at := func(v Version) *recorder {
 		f := testFleet(t, func(c *Config) {
-			c.Exporter, c.Nodes, c.NoJitter = v, 6, true
-			c.Failures, c.MIG, c.TimeSlicing = 0, 0, 0
+			c.Exporter = v
+			c.Nodes = 6
+			c.NoJitter = true
+			c.Failures = 0
+			c.MIG = 0
+			c.TimeSlicing = 0
 		})
 		return collect(f, NodeTarget, testTime, testTime+minute)
 	}

@@ -56,7 +56,10 @@ func h100Names() (defaults, all []string) {
 
 func TestProfileSubset(t *testing.T) {
 	subset := []string{"DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_THERMAL_VIOLATION"}
-	f := testFleet(t, func(c *Config) { c.Profile, c.Metrics = Extended, subset })
+	f := testFleet(t, func(c *Config) {
+		c.Profile = Extended
+		c.Metrics = subset
+	})
 	if got := f.metricNames(); !slices.Equal(got, subset) {
 		t.Errorf("got %q, want %q", got, subset)
 	}
@@ -205,7 +208,13 @@ func checkPagesMatchScrapes(t *testing.T, f *Fleet) {
 }
 
 func TestTimeSlicesMatchDevice(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Inference, c.TimeSlicing, c.MIG, c.Failures = 8, 0.9, 1, 0, 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes = 8
+		c.Inference = 0.9
+		c.TimeSlicing = 1
+		c.MIG = 0
+		c.Failures = 0
+	})
 	c := collect(f, NodeTarget, testTime, testTime+15*second)
 	device, slices := map[string]float64{}, map[string][]float64{}
 	c.each("DCGM_FI_DEV_FB_USED", func(ls series.LabelBytes, ps []point) {
@@ -281,11 +290,19 @@ func TestEnergyMatchesPower(t *testing.T) {
 	skipIfShort(t)
 	// The range includes failures, job changes and driver reloads.
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.CollectInterval, c.Failures, c.NoJitter = 10, 15*time.Second, 20, true
-		c.MIG, c.Cooling, c.Training, c.VLLM, c.TargetSeries = 0, false, false, false, false
+		c.Nodes = 10
+		c.CollectInterval = 15 * time.Second
+		c.Failures = 20
+		c.NoJitter = true
+		c.MIG = 0
+		c.Cooling = false
+		c.Training = false
+		c.VLLM = false
+		c.TargetSeries = false
 	})
 	c := collect(f, NodeTarget, testTime, testTime+21*hour)
-	power, energy := byGPU(c, "DCGM_FI_DEV_POWER_USAGE"), byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION")
+	power := byGPU(c, "DCGM_FI_DEV_POWER_USAGE")
+	energy := byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION")
 	resets, checked := 0, 0
 	for id, es := range energy {
 		// A GPU that is off the bus reports power but no energy.
@@ -304,7 +321,8 @@ func TestEnergyMatchesPower(t *testing.T) {
 				if es[i].v < es[i-1].v && es[i].v > 2e9 {
 					t.Errorf("%s: energy reset from %v to %v, want about 0", id, es[i-1].v, es[i].v)
 				}
-				from, integral = i, 0
+				from = i
+				integral = 0
 				continue
 			}
 			integral += (ps[i].v + ps[i-1].v) / 2 * seconds(es[i].t-es[i-1].t)
@@ -315,7 +333,8 @@ func TestEnergyMatchesPower(t *testing.T) {
 						id, es[from].t, es[i].t, got, integral, 100*(got/integral-1))
 				}
 				checked++
-				from, integral = i, 0
+				from = i
+				integral = 0
 			}
 		}
 	}
@@ -331,7 +350,10 @@ func TestCounterResets(t *testing.T) {
 	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		withEvents(c)
-		c.Nodes, c.Clusters, c.MIG, c.Failures = 100, 1, 0, 10
+		c.Nodes = 100
+		c.Clusters = 1
+		c.MIG = 0
+		c.Failures = 10
 		c.ScrapeInterval = 2 * time.Minute
 	})
 	// Cover one failure and repair of each kind, and a driver upgrade.
@@ -379,7 +401,9 @@ func checkResets(t *testing.T, f *Fleet, n *gpuNode, from, to int64) (resets int
 				resets++
 				reloaded := false
 				for at := range loads {
-					reloaded = reloaded || at > ps[i-1].t && at <= ps[i].t
+					if ps[i-1].t < at && at <= ps[i].t {
+						reloaded = true
+					}
 				}
 				if persistent || !reloaded {
 					t.Errorf("%s of %s on %s reset from %v to %v between %d and %d; driver loads: %v",
@@ -393,7 +417,10 @@ func checkResets(t *testing.T, f *Fleet, n *gpuNode, from, to int64) (resets int
 
 func TestCollectInterval(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.ScrapeInterval, c.CollectInterval, c.NoJitter, c.Failures = 5*time.Second, 30*time.Second, true, 0
+		c.ScrapeInterval = 5 * time.Second
+		c.CollectInterval = 30 * time.Second
+		c.NoJitter = true
+		c.Failures = 0
 	})
 	c := collect(f, NodeTarget, testTime, testTime+30*minute)
 	changes, pairs := 0, 0
@@ -411,7 +438,12 @@ func TestCollectInterval(t *testing.T) {
 }
 
 func TestJobChurn(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.Rollouts, c.MIG = 600, 0, 0, 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes = 600
+		c.Failures = 0
+		c.Rollouts = 0
+		c.MIG = 0
+	})
 	const days = 20
 	changes, gpuDays := 0, 0.0
 	var weights, hours []float64 // per job, weighted by GPUs below
@@ -420,7 +452,8 @@ func TestJobChurn(t *testing.T) {
 		n := &f.nodes[i]
 		units, gpus := 1, 8.0
 		if n.role != roleTraining {
-			units, gpus = 8, 1.0
+			units = 8
+			gpus = 1.0
 		}
 		for u := range units {
 			gpuDays += gpus * days
@@ -470,7 +503,8 @@ func weightedMedian(xs, ws []float64) float64 {
 	slices.SortFunc(order, func(a, b int) int { return cmp.Compare(xs[a], xs[b]) })
 	sum := 0.0
 	for _, i := range order {
-		if sum += ws[i]; sum >= total/2 {
+		sum += ws[i]
+		if sum >= total/2 {
 			return xs[i]
 		}
 	}
@@ -479,7 +513,12 @@ func weightedMedian(xs, ws []float64) float64 {
 
 func TestMultiNodeJob(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Nodes, c.Failures, c.Rollouts, c.Inference, c.Video, c.MIG = 16, 0, 0, 0, 0, 0
+		c.Nodes = 16
+		c.Failures = 0
+		c.Rollouts = 0
+		c.Inference = 0
+		c.Video = 0
+		c.MIG = 0
 	})
 	for at := testTime; at < testTime+30*day; at += 6 * hour {
 		for i := range f.nodes {
@@ -497,7 +536,9 @@ func TestStaleMarkers(t *testing.T) {
 	skipIfShort(t)
 	f := testFleet(t, func(c *Config) {
 		withEvents(c)
-		c.Nodes, c.Clusters, c.Churn = 5, 1, 20
+		c.Nodes = 5
+		c.Clusters = 1
+		c.Churn = 20
 	})
 	c := collect(f, "", testTime, testTime+80*minute)
 	stale := 0
@@ -531,7 +572,13 @@ func TestStaleMarkers(t *testing.T) {
 }
 
 func TestMIGInstanceIDReuse(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.MIG, c.Inference, c.Video, c.Failures = 2, 1, 0, 0, 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes = 2
+		c.MIG = 1
+		c.Inference = 0
+		c.Video = 0
+		c.Failures = 0
+	})
 	profiles := map[string]map[string]bool{} // by GPU and instance id
 	counts := map[string]int{"1g.10gb": 7, "2g.20gb": 3, "3g.40gb": 2, "7g.80gb": 1}
 	for at := testTime; at < testTime+10*day; at += 3 * hour {
@@ -543,7 +590,9 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 		power := map[string]map[float64]bool{}
 		for _, g := range src.groups() {
 			ls := series.LabelBytes(append(append(slices.Clone(g.head), g.plain[0].encodedName...), g.tail...))
-			gpu, id, profile := string(ls.Get("gpu")), string(ls.Get("GPU_I_ID")), string(ls.Get("GPU_I_PROFILE"))
+			gpu := string(ls.Get("gpu"))
+			id := string(ls.Get("GPU_I_ID"))
+			profile := string(ls.Get("GPU_I_PROFILE"))
 			k := gpu + "/" + id
 			if profiles[k] == nil {
 				profiles[k] = map[string]bool{}
@@ -588,8 +637,13 @@ func TestMIGInstanceIDReuse(t *testing.T) {
 func withFailure(t *testing.T, kind FailureKind, check func(t *testing.T, f *Fleet, tg *Target, failure Failure)) {
 	t.Run(kind.String(), func(t *testing.T) {
 		f := testFleet(t, func(c *Config) {
-			c.Nodes, c.Profile, c.Failures, c.MIG = 200, Extended, 10, 0
-			c.Cooling, c.Training, c.VLLM = false, false, false
+			c.Nodes = 200
+			c.Profile = Extended
+			c.Failures = 10
+			c.MIG = 0
+			c.Cooling = false
+			c.Training = false
+			c.VLLM = false
 		})
 		for _, failure := range f.Failures(testTime, testTime+60*day) {
 			if failure.Kind != kind {
@@ -764,7 +818,8 @@ func TestFailureSignatures(t *testing.T) {
 
 func TestCoolantLoss(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Liquid, c.Failures = 1, 0
+		c.Liquid = 1
+		c.Failures = 0
 		c.Inject = []Injection{{Kind: "coolant_loss", Target: "r0001", Start: time.UnixMilli(testTime)}}
 	})
 	c := scrapeRange(f, f.target("/cdu/gpu-eu-01-r0001/metrics"), testTime-3*minute, testTime+8*minute)
@@ -798,14 +853,22 @@ func TestFailureRate(t *testing.T) {
 }
 
 func TestHAPairSeries(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.NoJitter, c.Failures, c.Rollouts = 3, true, 0, 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes = 3
+		c.NoJitter = true
+		c.Failures = 0
+		c.Rollouts = 0
+	})
 	for i := range f.targets {
 		tg := &f.targets[i]
-		a, b := f.NewScraper(tg, 0, testTime), f.NewScraper(tg, 1, testTime)
+		a := f.NewScraper(tg, 0, testTime)
+		b := f.NewScraper(tg, 1, testTime)
 		ca, cb := newRecorder(), newRecorder()
-		first := [2]int64{a.At() % 15000, b.At() % 15000}
+		const interval = 15 * second
+		offsetA := a.At() % interval
+		offsetB := b.At() % interval
 		for range 40 {
-			if a.At()%15000 != first[0] || b.At()%15000 != first[1] {
+			if a.At()%interval != offsetA || b.At()%interval != offsetB {
 				t.Fatalf("%s: scrape offset changed", tg.Path())
 			}
 			a.Scrape(ca)
@@ -830,7 +893,10 @@ func TestHAPairSeries(t *testing.T) {
 }
 
 func TestHistogramsAreCumulative(t *testing.T) {
-	f := testFleet(t, func(c *Config) { c.Nodes, c.Failures = 12, 0 })
+	f := testFleet(t, func(c *Config) {
+		c.Nodes = 12
+		c.Failures = 0
+	})
 	c := collect(f, vllmTarget, testTime, testTime+10*minute)
 	train := collect(f, trainTarget, testTime, testTime+10*minute)
 	c.order = append(c.order, train.order...)
@@ -875,7 +941,8 @@ func TestHistogramsAreCumulative(t *testing.T) {
 		}
 		inf := set[len(set)-1].ps
 		for j, p := range counts[id] {
-			if p.v != inf[j].v && (!value.IsStaleNaN(p.v) || !value.IsStaleNaN(inf[j].v)) {
+			bothStale := value.IsStaleNaN(p.v) && value.IsStaleNaN(inf[j].v)
+			if p.v != inf[j].v && !bothStale {
 				t.Fatalf("%s: count is %v, +Inf has %v", id, p.v, inf[j].v)
 			}
 		}
@@ -901,7 +968,9 @@ func TestHistogramsAreCumulative(t *testing.T) {
 
 func TestGarbageRate(t *testing.T) {
 	f := testFleet(t, func(c *Config) {
-		c.Garbage, c.CollectInterval, c.Metrics = 0.01, 15*time.Second, []string{"DCGM_FI_DEV_GPU_UTIL"}
+		c.Garbage = 0.01
+		c.CollectInterval = 15 * time.Second
+		c.Metrics = []string{"DCGM_FI_DEV_GPU_UTIL"}
 	})
 	total, garbage := 0.0, 0.0
 	for _, ps := range byGPU(collect(f, NodeTarget, testTime, testTime+2*hour), "DCGM_FI_DEV_GPU_UTIL") {
@@ -915,7 +984,12 @@ func TestGarbageRate(t *testing.T) {
 
 func TestExporter49Units(t *testing.T) {
 	scrape := func(v Version) *recorder {
-		f := testFleet(t, func(c *Config) { c.Nodes, c.Failures, c.MIG, c.Exporter = 1, 0, 0, v })
+		f := testFleet(t, func(c *Config) {
+			c.Nodes = 1
+			c.Failures = 0
+			c.MIG = 0
+			c.Exporter = v
+		})
 		return collect(f, NodeTarget, testTime, testTime+minute)
 	}
 	old, current := scrape(v483), scrape(v490)

@@ -9,9 +9,18 @@ import (
 
 // withPowerCaps configures a training-only fleet with power caps.
 func withPowerCaps(c *Config) {
-	c.Nodes, c.CollectInterval, c.Failures, c.Rollouts, c.NoJitter = 6, 15*time.Second, 0, 0, true
-	c.Inference, c.Video, c.MIG, c.Training, c.TargetSeries = 0, 0, 0, false, false
-	c.Profile, c.PowerCaps = Extended, true
+	c.Nodes = 6
+	c.CollectInterval = 15 * time.Second
+	c.Failures = 0
+	c.Rollouts = 0
+	c.NoJitter = true
+	c.Inference = 0
+	c.Video = 0
+	c.MIG = 0
+	c.Training = false
+	c.TargetSeries = false
+	c.Profile = Extended
+	c.PowerCaps = true
 }
 
 func TestPowerCapFleetWide(t *testing.T) {
@@ -51,7 +60,8 @@ func TestPowerCapEnergy(t *testing.T) {
 	limit := f.powerCapIn((testTime - epoch) / week)
 	from, to := limit.from-30*minute, limit.from+90*minute
 	c := collect(f, NodeTarget, from, to)
-	energy, violation := byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION"), byGPU(c, "DCGM_FI_DEV_POWER_VIOLATION")
+	energy := byGPU(c, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION")
+	violation := byGPU(c, "DCGM_FI_DEV_POWER_VIOLATION")
 	throttled := 0
 	for id, ps := range byGPU(c, "DCGM_FI_DEV_POWER_USAGE") {
 		integral, atLimit := 0.0, 0.0
