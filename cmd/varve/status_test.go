@@ -35,7 +35,7 @@ func TestSessionAndTenantStatus(t *testing.T) {
 		return body
 	}
 	require.Contains(t, get("session", "restricted"), `"credential":"restricted","currency":"USD","defaultTenant":"",`+
-		`"matchers":["team=\"x\""],"querier":true,"tenants":["a"]`)
+		`"links":[],"matchers":["team=\"x\""],"querier":true,"scopes":["read"],"tenants":["a"]`)
 	require.Contains(t, get("session", "operator"), `"defaultTenant":"anonymous"`)
 
 	_, err := execute(t, "gpu", "doctor", "--url=http://"+s.listener.Addr().String(),
