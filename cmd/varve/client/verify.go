@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/installation"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -89,8 +90,11 @@ func (c *bucketVerifyCmd) verifyTenant(
 	if err != nil {
 		return corrupt, err
 	}
-	isLive := c.Backup == "" && e.requireLive() == nil
-	if !isLive {
+	record, err := installation.Read(e.Ctx, e.bucket)
+	if err != nil {
+		return corrupt, err
+	}
+	if c.Backup != "" || record.Backup {
 		return corrupt, nil // A backup also has the manifests of earlier ones, so unknown blocks are normal there.
 	}
 	unknown, err := e.unknownBlocks(name)
