@@ -61,6 +61,17 @@ function App() {
   const section = currentPage() in menu ? currentPage() : (sections[currentPage()] ?? "");
   // A page starts afresh when its subject changes, so that it never shows the previous subject's data.
   const subject = [currentPage(), ...["tenant", "node", "uuid", "workload"].map((name) => param(name))].join("\n");
+  const content = () => {
+    // The runbook needs neither a credential nor a querier.
+    if (currentPage() === "runbook") return <RunbookPage />;
+    if (denial !== undefined) return <SignIn reason={denial} />;
+    if (session.error?.status === 403) return <SignIn reason={session.error.message} />;
+    return (
+      <Loaded load={session} what="the session">
+        {(session) => <Page key={subject} session={session} />}
+      </Loaded>
+    );
+  };
   return (
     <ThemeContext value={theme}>
       <header class="top">
@@ -82,17 +93,7 @@ function App() {
           <IconButton icon="theme" label="Switch theme" onClick={toggleTheme} />
         </div>
       </header>
-      <main>
-        {currentPage() === "runbook" ? (
-          <RunbookPage /> // It needs neither a credential nor a querier.
-        ) : denial !== undefined || session.error?.status === 403 ? (
-          <SignIn reason={denial ?? session.error!.message} />
-        ) : (
-          <Loaded load={session} what="the session">
-            {(session) => <Page key={subject} session={session} />}
-          </Loaded>
-        )}
-      </main>
+      <main>{content()}</main>
     </ThemeContext>
   );
 }

@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 import { type Episode, loadEpisodes } from "../lib/alerts";
 import { type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { formatSpan, plural } from "../lib/format";
-import { groupBy } from "../lib/math";
+import { groupBy, trueFirst } from "../lib/math";
 import { LEDGER, alertsOf, around, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { useSilences } from "../lib/silences";
@@ -23,11 +23,11 @@ const urgency = (e: Episode) => severities[e.severity].rank;
 
 /** Groups episodes that need the same explanation. The ongoing ones come first, and then the more severe. */
 function kinds(episodes: Episode[]) {
-  const sorted = episodes.toSorted((a, b) => +b.ongoing - +a.ongoing || urgency(a) - urgency(b));
+  const sorted = episodes.toSorted((a, b) => trueFirst(a.ongoing, b.ongoing) || urgency(a) - urgency(b));
   return [...groupBy(sorted, (e) => `${e.name} ${e.labels.xid} ${e.severity}`).values()];
 }
 
-/** Such an alert asks for no action, and can last for days. */
+/** An informational alert asks for no action, and can last for days. */
 const isInformational = (e: Episode) => e.severity === "info" && !!e.labels.alertname;
 
 export const marksOf = (episodes: Episode[] = []): Mark[] =>
@@ -135,7 +135,7 @@ function EpisodeList({ episodes, runbook }: { episodes: Episode[]; runbook: Runb
   const list = (episodes: Episode[]) => (
     <ul class="episodes">
       {kinds(episodes)
-        .sort((a, b) => +needsAction(b) - +needsAction(a))
+        .sort((a, b) => trueFirst(needsAction(a), needsAction(b)))
         .map((episodes) => (
           <Kind key={episodes[0].name + episodes[0].labels.xid} {...{ episodes, runbook }} />
         ))}
@@ -187,7 +187,8 @@ function Kind({ episodes, runbook }: { episodes: Episode[]; runbook: Runbook }) 
   const { name, severity, ongoing, labels } = episodes[0];
   const xid = labels.xid ? runbook.xid(labels.xid) : undefined;
   const entry = labels.alertname ? runbook.alert(name) : (xid ?? runbook.alert(remedies[labels.reason]));
-  const meaning = xid ? `${labels.alertname ? `XID ${labels.xid}: ` : ""}${xid.meaning}` : entry?.meaning;
+  const xidPrefix = labels.alertname ? `XID ${labels.xid}: ` : ""; // A fault has the XID in its name.
+  const meaning = xid ? xidPrefix + xid.meaning : entry?.meaning;
   return (
     <li style={{ borderColor: `var(--${severities[severity].color})` }}>
       <div class="controls">

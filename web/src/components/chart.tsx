@@ -62,7 +62,8 @@ export function Chart(props: ChartProps) {
 
 function Plot(props: ChartProps) {
   const ref = useRef<HTMLDivElement>(null);
-  const [width, theme] = [useWidth(ref), useTheme()];
+  const width = useWidth(ref);
+  const theme = useTheme();
   const [only, setOnly] = useState<string>();
   const [allNames, setAllNames] = useState(false);
   const [cursor, setCursor] = useState<{ index: number; x: number; y: number; value: number }>();
@@ -94,7 +95,10 @@ function Plot(props: ChartProps) {
       },
     ];
     const plot = new uPlot(options, data, ref.current!);
-    return () => (plot.destroy(), setCursor(undefined));
+    return () => {
+      plot.destroy();
+      setCursor(undefined);
+    };
   }, inputs);
 
   return (
@@ -177,6 +181,7 @@ function nearest(lines: Line[], index: number, value: number, kind: ChartProps["
   return present.sort((a, b) => distances.get(a)! - distances.get(b)!).slice(0, MAX_NEAREST);
 }
 
+/** The distances between ticks: 1, 2 and 5 times each power of ten from 1e-15 to 1e24. */
 const ROUND_STEPS = Array.from({ length: 120 }, (_, i) => Number(`${[1, 2, 5][i % 3]}e${Math.floor(i / 3) - 15}`));
 
 const tickFormats = {
@@ -207,12 +212,14 @@ function drawBand({ ctx, bbox, valToPos }: uPlot, times: number[], { values, mar
   const y = (v: number) => clamp(valToPos(v, "y", true), bbox.top, bbox.top + bbox.height);
   const point = (i: number, edge: Value[] | undefined, sign: number) =>
     `${valToPos(times[i], "x", true)} ${y(edge?.[i] ?? values[i]! + sign * (margin ?? 0))}`;
-  const pieces = values.map((v, i) =>
-    v === null || values[i - 1] == null
-      ? ""
-      : `M${[point(i - 1, high, 1), point(i, high, 1), point(i, low, -1), point(i - 1, low, -1)].join("L")}Z`,
-  );
-  ctx.fillStyle = `${cssValue(color!)}${margin ? "2e" : "40"}`;
+  // The band is a quadrilateral between each two successive values, as an SVG path.
+  const pieces = values.map((v, i) => {
+    if (v === null || values[i - 1] == null) return "";
+    const corners = [point(i - 1, high, 1), point(i, high, 1), point(i, low, -1), point(i - 1, low, -1)];
+    return `M${corners.join("L")}Z`;
+  });
+  const hexAlpha = margin ? "2e" : "40";
+  ctx.fillStyle = cssValue(color!) + hexAlpha;
   ctx.fill(new Path2D(pieces.join("")));
 }
 
@@ -242,7 +249,8 @@ const shadeMarks = (plot: uPlot, marks: Mark[]) =>
 /** Draws a line over the time of each mark, and one with its label where it begins. */
 function drawMarks(plot: uPlot, marks: Mark[]) {
   const { ctx, bbox, valToPos } = plot;
-  const [px, right] = [devicePixelRatio, bbox.left + bbox.width];
+  const px = devicePixelRatio;
+  const right = bbox.left + bbox.width;
   fillMarks(plot, marks, 1, (from, to) => [from, bbox.top - 5 * px, to - from, 2 * px]);
   fillMarks(plot, marks, 1, (from) => [from, bbox.top - 5 * px, px, bbox.height + 5 * px]);
   ctx.save();
@@ -261,19 +269,28 @@ function drawMarks(plot: uPlot, marks: Mark[]) {
   ctx.restore();
 }
 
+/** Turns each line into the running total. The largest comes first, so that the others are drawn over it. */
+function stack(lines: Line[], times: number[], kind: "areas" | "bars"): Line[] {
+  const known = times.map((_, i) => lines.some((line) => line.values[i] !== null));
+  const totals = times.map(() => 0);
+  const stacked: Line[] = [];
+  for (const line of lines) {
+    const values = line.values.map((v, i) => {
+      if (!known[i]) return null;
+      totals[i] += v ?? 0;
+      return totals[i];
+    });
+    stacked.push({ ...line, values: kind === "areas" ? withLeftEdges(values) : values });
+  }
+  return stacked.reverse();
+}
+
+/** An area covers the step before each value, so the first of a run needs a left edge: [null, 3] becomes [3, 3]. */
+const withLeftEdges = (values: Value[]) => values.map((v, i) => v ?? values[i + 1] ?? null);
+
 function configure(props: ChartProps, marks: Mark[], width: number): [uPlot.Options, uPlot.AlignedData] {
   const { times, unit, kind = "lines", marker } = props;
-  let { lines } = props;
-  if (kind !== "lines") {
-    // Each line becomes the running total. The largest is drawn first, and the others cover it.
-    const known = times.map((_, i) => lines.some((line) => line.values[i] !== null));
-    const total = times.map(() => 0);
-    const stack = (line: Line) => line.values.map((v, i) => (known[i] ? (total[i] += v ?? 0) : null));
-    lines = lines.map((line) => ({ ...line, values: stack(line) })).reverse();
-    // An area covers the step before each value, so the first of a run needs a left edge.
-    const edged = (values: Value[]) => values.map((v, i) => v ?? values[i + 1] ?? null);
-    if (kind === "areas") lines = lines.map((line) => ({ ...line, values: edged(line.values) }));
-  }
+  const lines = kind === "lines" ? props.lines : stack(props.lines, times, kind);
   const margin = kind === "bars" ? ((times[1] ?? times[0] + DAY) - times[0]) / 2 : 0;
   const axis: uPlot.Axis = { stroke: cssValue("muted"), font: `11px ${cssValue("font")}`, ticks: { show: false } };
   const paths = {
@@ -331,6 +348,7 @@ function configure(props: ChartProps, marks: Mark[], width: number): [uPlot.Opti
       ...lines.map(({ color, margin, low, values }): uPlot.Series => {
         const stroke = cssValue(color!);
         if (kind !== "lines") return { fill: stroke, width: 0, paths: paths[kind], points: { show: false } };
+        // A value between two gaps is not part of any line, so it gets a point.
         const lone = values.flatMap((v, i) => (v !== null && values[i - 1] == null && values[i + 1] == null ? i : []));
         return {
           stroke,

@@ -60,7 +60,10 @@ export function DownloadButton(props: { file: string; text: string; quiet?: bool
   const [error, setError] = useState("");
   const save = async () => {
     const url = URL.createObjectURL(await props.content());
-    Object.assign(document.createElement("a"), { href: url, download: props.file }).click();
+    const link = document.createElement("a");
+    link.href = url;
+    link.download = props.file;
+    link.click();
     setTimeout(() => URL.revokeObjectURL(url), 60_000);
     setError("");
   };
@@ -82,12 +85,18 @@ export function DownloadButton(props: { file: string; text: string; quiet?: bool
 export function useDraft<T>(value: T, commit: (value: T) => void, delay = 150) {
   const [draft, setDraft] = useState(value);
   const timer = useRef(0);
-  useEffect(() => void (timer.current || setDraft(value)), [value]);
+  useEffect(() => {
+    const isEditing = timer.current !== 0;
+    if (!isEditing) setDraft(value);
+  }, [value]);
   useEffect(() => () => clearTimeout(timer.current), []);
   const change = (next: T) => {
     setDraft(next);
     clearTimeout(timer.current);
-    timer.current = setTimeout(() => ((timer.current = 0), commit(next)), delay);
+    timer.current = setTimeout(() => {
+      timer.current = 0;
+      commit(next);
+    }, delay);
   };
   return [draft, change] as const;
 }
@@ -132,10 +141,16 @@ interface FieldProps {
 /** An input that reports its value on Enter, on losing focus, or when a date is picked. */
 export function Field({ label, value, type = "text", placeholder, suggestions, onChange }: FieldProps) {
   const ref = useRef<HTMLInputElement>(null);
-  useEffect(() => void (ref.current!.value === value || (ref.current!.value = value)), [value]);
+  useEffect(() => {
+    const input = ref.current!;
+    if (input.value !== value) input.value = value;
+  }, [value]);
   const list = suggestions && `${label.replaceAll(" ", "-")}-list`;
-  // While a year is being typed, it is 2, 20 and 202.
-  const report = () => (type === "text" || ref.current!.validity.valid) && onChange(ref.current!.value);
+  const report = () => {
+    const input = ref.current!;
+    // While a year is being typed, it is 2, 20 and 202. The attribute min makes those dates invalid.
+    if (type === "text" || input.validity.valid) onChange(input.value);
+  };
   const attributes = { type: type as "text", min: type === "date" ? "2000-01-01" : "2000-01-01T00:00", list };
   return (
     <>
@@ -151,8 +166,11 @@ export function Field({ label, value, type = "text", placeholder, suggestions, o
   );
 }
 
-const localInput = (seconds: number) =>
-  new Date((seconds - new Date(seconds * 1000).getTimezoneOffset() * 60) * 1000).toISOString().slice(0, 16);
+/** Formats a time for a datetime-local input: 2025-01-31T14:05, in the browser's zone. */
+function localInput(seconds: number) {
+  const offset = new Date(seconds * 1000).getTimezoneOffset() * 60;
+  return new Date((seconds - offset) * 1000).toISOString().slice(0, 16);
+}
 
 /** Chooses the length and the end of a window. With instant, it chooses only the end. */
 export function TimePicker(props: { window: Window; onChange: SetWindow; instant?: boolean }) {

@@ -40,16 +40,17 @@ export function createEditor(host: HTMLElement, doc: string, run: () => void) {
   // In a shadow root, CodeMirror adds its styles through the CSSOM, which the content security policy allows.
   const root = host.attachShadow({ mode: "open" });
   const remote = { url: baseURL(), fetchFn: authorizedFetch };
+  const onEnter = (view: EditorView) => {
+    closeCompletion(view);
+    run();
+    return true; // The key is handled.
+  };
   return new EditorView({
     doc,
     root,
     parent: root,
     extensions: [
-      keymap.of([
-        { key: "Enter", run: (view) => (closeCompletion(view), run(), true), shift: insertNewlineAndIndent },
-        ...defaultKeymap,
-        ...historyKeymap,
-      ]),
+      keymap.of([{ key: "Enter", run: onEnter, shift: insertNewlineAndIndent }, ...defaultKeymap, ...historyKeymap]),
       history(),
       bracketMatching(),
       closeBrackets(),

@@ -73,7 +73,7 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
 /** Returns the search box, followed by the results. */
 const stops = () => [...document.querySelectorAll<HTMLElement>("[role=search] input, .found a")];
 
-/** Moves the focus among those with the arrow keys. Escape returns to the search box. */
+/** Moves the focus among the search box and the results with the arrow keys. Escape returns to the search box. */
 export function moveThroughResults(event: KeyboardEvent) {
   const all = stops();
   const at = all.indexOf(event.target as HTMLElement);

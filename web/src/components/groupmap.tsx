@@ -30,9 +30,9 @@ export function looksOf(group: Group, mode: Mode): Look[] {
     look("unknown", unknown),
   ];
   if (states.busy === undefined || mode === "power" || mode === "temperature") {
-    looks = [
-      look(mode === "health" || mode === "team" ? "unknown" : "busy", others, { utilization, power, temperature }),
-    ];
+    // The states are not loaded yet, or do not decide the color.
+    const state = mode === "health" || mode === "team" ? "unknown" : "busy";
+    looks = [look(state, others, { utilization, power, temperature })];
   } else if (mode === "team") {
     const teams = group.teams?.toSorted((a, b) => b.value - a.value) ?? [];
     const rest = others - total(teams);
@@ -91,6 +91,8 @@ function drawGroups(mode: Mode, coloring: Coloring, ctx: CanvasRenderingContext2
     if (kind === "cluster") write(ctx, group.labels.cluster, box, "600 13px", cssValue("text"));
     if (kind === "rack") write(ctx, nameOf(group), box, height > 14 ? "11px" : "10px", cssValue("muted"));
     if (kind !== "cell") continue;
+
+    // A cell is a bar with a segment for each look. before counts the GPUs of the segments drawn so far.
     let before = 0;
     const edge = () => box.x + Math.round(box.width * Math.min(1, before / group.gpus));
     for (const look of looksOf(group, mode)) {
@@ -103,6 +105,7 @@ function drawGroups(mode: Mode, coloring: Coloring, ctx: CanvasRenderingContext2
       ctx.lineWidth = 1;
       if (!color && edge() > x) ctx.strokeRect(x + 0.5, y + 0.5, edge() - x - 1, height - 1);
     }
+
     const severity = (["critical", "warning"] as const).find((severity) => group.alerts[severity]);
     if (!severity) continue;
     const color = cssValue(severities[severity].color);
@@ -113,7 +116,11 @@ function drawGroups(mode: Mode, coloring: Coloring, ctx: CanvasRenderingContext2
       ctx.strokeRect(box.x + 1.5, y + 1.5, box.width - 3, height - 3);
     }
   }
-  // One GPU is less than a pixel of its rack, so faults get a mark of their own.
+  drawFaultBadges(ctx, boxes);
+}
+
+/** One GPU is less than a pixel of its rack, so faults get a mark of their own. */
+function drawFaultBadges(ctx: CanvasRenderingContext2D, boxes: Box<Group>[]) {
   for (const box of boxes) {
     const { unhealthy } = box.item.states;
     if (box.kind !== "cell" || !(unhealthy || box.item.missing)) continue;

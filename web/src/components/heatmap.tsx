@@ -30,8 +30,10 @@ interface CellMapProps<T> {
 
 /** A canvas whose boxes can be selected and opened with the pointer and the keyboard. */
 export function CellMap<T extends { labels: Labels }>({ label, arrange, draw, describe, open }: CellMapProps<T>) {
-  const [frame, canvas] = [useRef<HTMLDivElement>(null), useRef<HTMLCanvasElement>(null)];
-  const [width, theme] = [useWidth(frame), useTheme()];
+  const frame = useRef<HTMLDivElement>(null);
+  const canvas = useRef<HTMLCanvasElement>(null);
+  const width = useWidth(frame);
+  const theme = useTheme();
   const plan = useMemo(() => (width ? arrange(width) : { boxes: [], height: 0 }), [arrange, width]);
   useLayoutEffect(() => {
     canvas.current!.width = width * devicePixelRatio;
@@ -54,6 +56,7 @@ export function CellMap<T extends { labels: Labels }>({ label, arrange, draw, de
     if (direction && !event.altKey) {
       const next = active ? neighbor(plan.boxes, active, direction) : first()!;
       const y = canvas.current!.getBoundingClientRect().top + next.y;
+      // Keep the selection 100 pixels away from the top and the bottom of the viewport.
       scrollBy(0, Math.min(0, y - 100) + Math.max(0, y + 100 - innerHeight));
       select(next);
       event.preventDefault();
@@ -142,12 +145,14 @@ function Summary({ gpu }: { gpu: GPU }) {
   );
 }
 
+/** Writes text into a box, shortened to fit. */
 export function write(ctx: CanvasRenderingContext2D, text: string, box: Box<unknown>, font: string, color: string) {
   const centered = box.kind === "cell";
   ctx.font = `${font} ${cssValue("font")}`;
   // The names of hardware tend to differ at their ends, so a long one loses its start.
   const room = box.width - (centered ? 4 : 0);
-  for (let n = text.length - 1, full = text; n > 0 && ctx.measureText(text).width > room; n--) {
+  const full = text;
+  for (let n = full.length - 1; n > 0 && ctx.measureText(text).width > room; n--) {
     text = centered ? `${full.slice(0, n)}…` : `…${full.slice(-n)}`;
   }
   ctx.fillStyle = color;
@@ -203,8 +208,10 @@ function drawGPUs(coloring: Coloring, ctx: CanvasRenderingContext2D, boxes: Box<
     if (gpu.faults.length && width >= 130 && height >= 17) {
       write(ctx, faultName(gpu.faults[0].labels), box, font, color ? textOn(color) : cssValue("muted"));
     } else if (gpu.faults.length) {
-      // A fault has a shape as well as a color. In a small cell, it is a ring.
-      const [cx, cy, r] = [x + width / 2, y + height / 2, Math.min(width, height, 28) / 4];
+      // A fault has a cross as well as a color. A tiny unhealthy cell gets a ring instead, below.
+      const cx = x + width / 2;
+      const cy = y + height / 2;
+      const r = Math.min(width, height, 28) / 4;
       ctx.strokeStyle = color ? textOn(color) : cssValue("unknown");
       ctx.lineWidth = 1.5;
       if (height >= 8) ctx.stroke(new Path2D(`M${cx - r} ${cy - r}l${2 * r} ${2 * r}m0 ${-2 * r}l${-2 * r} ${2 * r}`));
@@ -212,5 +219,9 @@ function drawGPUs(coloring: Coloring, ctx: CanvasRenderingContext2D, boxes: Box<
       write(ctx, coloring.text(gpu), box, font, textOn(color));
     }
   }
-  for (const box of boxes) if (box.kind === "cell" && box.height < 8 && box.item.state === "unhealthy") ring(ctx, box);
+
+  // Rings extend over neighboring cells, so they are drawn last.
+  for (const box of boxes) {
+    if (box.kind === "cell" && box.height < 8 && box.item.state === "unhealthy") ring(ctx, box);
+  }
 }

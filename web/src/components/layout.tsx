@@ -8,7 +8,9 @@ import { useNow } from "../lib/time";
 type Children = { children?: ComponentChildren };
 
 export function PageHeader(props: Children & { title: string; above?: ComponentChildren; below?: ComponentChildren }) {
-  useEffect(() => void (document.title = `${props.title} · Varve`), [props.title]);
+  useEffect(() => {
+    document.title = `${props.title} · Varve`;
+  }, [props.title]);
   return (
     <header class="page-header">
       <div>

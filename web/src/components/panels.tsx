@@ -77,9 +77,11 @@ export function heldGPUs(metric: string, labels: Matchers, by: string, window: W
     const end = Math.min(window.end, clock() - MODEL_DELAY);
     return { query: `${seconds(complete)} / ${complete}`, window: { ...window, end } };
   }
+  // GPU-seconds divided by the seconds that the ledger has recorded: 2,400 in 300 seconds are 8 GPUs.
   const average = (over: number) =>
     `${seconds(over)} / on () group_left () ${ledger("recorded_seconds", "", "", over)}`;
-  const [short, long] = [window.step, MAX_INTERVAL];
+  const short = window.step;
+  const long = MAX_INTERVAL;
   // The longer span stands in only for steps without a record, or a workload would seem to outlast its end.
   const sparse = ` or (${average(long)} unless on () ${ledger("recorded_seconds", "", "", short)})`;
   return { query: average(short) + (short < long ? sparse : ""), window: withLastStep(window) };
@@ -136,7 +138,8 @@ const coolant: [string, string, Unit][] = [
 
 /** Charts of a rack's nodes and coolant. */
 export function RackPanels({ labels, window }: Scope) {
-  const [match, over] = [selector(labels), overStep(window)];
+  const match = selector(labels);
+  const over = overStep(window);
   const common = { toLines: linesBy("node"), window: withLastStep(window), optional: true };
   const power = `sum by (node) (${reading("power_watts", match, "node, uuid", false, over)})`;
   return (

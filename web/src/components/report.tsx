@@ -146,6 +146,7 @@ export function ReportControls({ report }: { report?: Report }) {
 }
 
 export function describePeriod({ start, end, timezone, prices, provisionalFrom }: Report) {
+  // The end is exclusive, so a report that ends at midnight has the day before as its last.
   const last = dayOf(end) - (end.includes("T00:00") ? DAY / 2 : 0);
   const from = new Date(provisionalFrom ?? end).toLocaleString("en-US", {
     timeZone: timezone === "Local" ? undefined : timezone,
@@ -168,14 +169,23 @@ const unitsByID: Record<string, Unit> = { availability: "fineRatio", differenceR
 const unitOf = (m: Measure) => unitsByID[m.id!] ?? units[m.unit!] ?? "number";
 
 /** Most reports have no rows for these tables. */
-const HIDDEN_IF_EMPTY = "corrections oversized tokens unexplained maintenance availability causes reconciliation".split(
-  " ",
-);
+const HIDDEN_IF_EMPTY = [
+  "corrections",
+  "oversized",
+  "tokens",
+  "unexplained",
+  "maintenance",
+  "availability",
+  "causes",
+  "reconciliation",
+];
 const colorOf = (m: Measure) => (m.id in states ? m.id : undefined);
 
 /** Returns the unit of a measure, unless its numbers show it. */
 function unitText({ unit }: Measure, report: Report) {
-  return unit === "currency" ? report.currency : ["ratio", "kWh", "count"].includes(unit!) ? undefined : unit;
+  if (unit === "currency") return report.currency;
+  if (unit === "ratio" || unit === "kWh" || unit === "count") return undefined;
+  return unit;
 }
 
 const explanations: Labels = {
@@ -228,6 +238,7 @@ export function targetsOf(report: Report): Record<string, (labels: Labels) => st
   // A failure has its own times. Otherwise, links to hardware end at the time of its status.
   const ofFailure = (l: Labels) => (l.from ? around(parseTime(l.from), l.to ? parseTime(l.to) : asOf) : undefined);
   const latest = during(asOf - Math.max(30 * DAY, Math.ceil((asOf - start) / DAY) * DAY), asOf);
+  // A failure's row can list several teams or workloads, which have no common page.
   const several = (l: Labels) => l.from && `${l.team}${l.workload}`.includes(", ");
   return {
     workload: (l) =>
@@ -300,7 +311,7 @@ interface TableCardProps {
   only?(row: Row): boolean;
 }
 
-/** Shows a table. One of users is left out if no exporter names any, as are some that are usually empty. */
+/** Shows a table. The table of users is left out if no exporter names any, as are some that are usually empty. */
 export function TableCard({ id, report, period, only = () => true }: TableCardProps) {
   const table = tableOf(report, id);
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
@@ -326,7 +337,7 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
   return (
     <Card
       title={table.title}
-      note={id === "periods" && !param("promql") ? undefined : table.note} // That one is about its queries.
+      note={id === "periods" && !param("promql") ? undefined : table.note} // That note is about the queries.
       actions={<Download file={`${id}.csv`} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />}
     >
       {table.rows.length < table.totalRows && (

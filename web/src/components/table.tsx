@@ -1,7 +1,7 @@
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { type Unit, compareText, format } from "../lib/format";
-import { max } from "../lib/math";
+import { max, trueLast } from "../lib/math";
 import { param, setParams } from "../lib/url";
 import { Empty } from "./layout";
 
@@ -41,13 +41,19 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
   const sortBy = columns.find((c) => c.title === order.replace(/^-/, ""));
   if (sortBy) {
     rows = rows.toSorted((x, y) => {
-      const [a, b] = [sortBy.value(x), sortBy.value(y)];
-      if (missing(a) || missing(b)) return +missing(a) - +missing(b);
-      return (typeof a === "number" ? a - (b as number) : compareText(a!, b as string)) * (descending ? -1 : 1);
+      const a = sortBy.value(x);
+      const b = sortBy.value(y);
+      if (missing(a) || missing(b)) return trueLast(missing(a), missing(b));
+      const comparison = typeof a === "number" ? a - (b as number) : compareText(a!, b as string);
+      return descending ? -comparison : comparison;
     });
   }
-  const sort = (c: Column<Row>) =>
-    setParams({ [`sort.${id}`]: ((c === sortBy ? !descending : c.unit) ? "-" : "") + c.title }, "replaceState");
+  const sort = (c: Column<Row>) => {
+    // The first click sorts numbers in descending order and text in ascending order. The next reverses that.
+    const descend = c === sortBy ? !descending : Boolean(c.unit);
+    setParams({ [`sort.${id}`]: descend ? `-${c.title}` : c.title }, "replaceState");
+  };
+  const direction = descending ? "descending" : "ascending";
   const largest = max(columns.flatMap((c) => (c.bar && c.unit !== "ratio" ? (rows.map(c.value) as number[]) : [])));
   return (
     <>
@@ -56,10 +62,7 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
           <thead>
             <tr>
               {columns.map((c) => (
-                <th
-                  class={c.unit && "number"}
-                  aria-sort={c === sortBy ? (descending ? "descending" : "ascending") : undefined}
-                >
+                <th class={c.unit && "number"} aria-sort={c === sortBy ? direction : undefined}>
                   <button onClick={() => sort(c)}>{c.title}</button>
                   {c.caption && <small>{c.caption}</small>}
                 </th>
@@ -86,13 +89,15 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, .
   );
 }
 
+/** full is the value at which a bar has its full width. */
 function Cell<Row>({ column: c, row, full }: { column: Column<Row>; row: Row; full: number }) {
   const value = c.value(row);
   if (missing(value)) return <td class={c.unit ? "number muted none" : "muted none"}>–</td>;
   const content = c.render?.(row) ?? (c.unit ? format(value as number, c.unit) : value);
   const link = c.link?.(row);
+  const textClass = c.wrap ? "wrap" : undefined;
   return (
-    <td class={c.unit ? "number" : c.wrap ? "wrap" : undefined} data-title={c.title}>
+    <td class={c.unit ? "number" : textClass} data-title={c.title}>
       {link ? <a href={link}>{content}</a> : content}
       {c.bar && (
         <span class="bar">

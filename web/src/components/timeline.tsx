@@ -20,7 +20,7 @@ interface Row extends Pick<ChartProps, "times" | "lines" | "unit" | "kind"> {
   query: string;
 }
 
-/** Each has its name in the model, and the function that sums up a step. */
+/** The metrics that a workload reports. Each has its name in the model, and the function that sums up a step. */
 const signals: (Omit<Row, "times" | "lines" | "query"> & { name: string; fn?: string; serving?: boolean })[] = [
   { title: "Step time", name: "step_seconds", unit: "seconds" },
   { title: "Time to first token", name: "first_token_seconds", unit: "seconds", serving: true },
@@ -43,6 +43,8 @@ const readings: [string, string, Unit, number?][] = [
   ["Temperature", "temperature_celsius", "celsius"],
 ];
 
+const OUTLIER_COLORS = ["series-5", "series-3", "series-7"];
+
 const hasData = (row: Row) => row.lines.some((line) => line.values.some((v) => v !== null));
 
 interface Request {
@@ -59,7 +61,8 @@ async function loadSignals(api: Client, request: Request) {
   const window = withLastStep(request.window);
   const booked = (state: string[]) =>
     `group(${overStep(window)(`varve:ledger_workload_seconds${selector({ ...request.labels, state })}`, "sum")})`;
-  // A trainer that hangs keeps reporting the throughput of its last step.
+  // A trainer that hangs keeps reporting the throughput of its last step. This factor is 0 in the steps in which
+  // the workload only waited, and otherwise 1.
   const progressing = `(0 * ${booked(WAITING)} unless ${booked(["busy"])}) or vector(1)`;
   const load = async ({ name, fn = "avg", ...row }: (typeof signals)[number]) => {
     const reported = `max(${overStep(window)(`varve:workload_${name}${selector(request.labels)}`, fn)})`;
@@ -106,7 +109,7 @@ async function loadHardware(api: Client, { labels, nodes, restricted, ...request
     const nameOf = (s: Series) => s.labels.node ?? `GPU ${s.labels.gpu}`;
     const lines: Line[] = [
       { label: outliers.length ? "Median" : "", values: middle, low, high },
-      ...outliers.map((s, i) => ({ label: nameOf(s), values: s.values, color: `series-${[5, 3, 7][i]}` })),
+      ...outliers.map((s, i) => ({ label: nameOf(s), values: s.values, color: OUTLIER_COLORS[i] })),
     ];
     const behind = outliers.map((s, i) => [
       i ? ", " : ". Below the others: ",

@@ -1,4 +1,8 @@
 // The history of the alerts and faults of a GPU, a node, a rack or a workload.
+//
+// The queries here return a series for each alert or fault. Its value is the Unix time at which that began, or 1 if
+// the start was not recorded. Each series is cut into spans, one for each occurrence, and a span with a name and a
+// severity is an episode.
 import { type Client, type Labels, type Matchers, type Series, also, matchingWords, selector } from "./api";
 import { groupBy } from "./math";
 import {
@@ -26,6 +30,8 @@ export interface Episode {
   /** Whether it lasts at the time that the page shows. */
   ongoing: boolean;
 }
+
+type Span = Omit<Episode, "name" | "severity">;
 
 /** Returns an expression whose values are times of start, given a function that makes a selector cover a step. */
 type Query = (over?: (series: string) => string) => string;
@@ -68,32 +74,46 @@ async function readEpisodes(api: Client, query: Query, window: Window, time: num
   const fine = withLastStep({ ...window, step });
   const over = (series: string) => overStep(fine)(series, "max");
   const [past, present] = await Promise.all([api.queryRange(query(over), fine), api.query(query(), time)]);
+
   const times = steps(fine);
   const seen = past.flatMap((series) => spans(series, times, step));
+
+  // Mark the spans that the instant query has also found. What only that query has found gets a span of its own.
   const bySeries = groupBy(seen, (span) => JSON.stringify(span.labels));
   for (const { labels, value } of present) {
     const span = bySeries.get(JSON.stringify(labels))?.findLast((s) => s.start <= time && time <= s.end + step);
     if (span) span.ongoing = true;
     else if (value) seen.push({ labels, start: isTime(value) ? value : time, end: time, ongoing: true });
   }
-  const episodes = seen.map(({ labels, start, end, ongoing }): Episode => {
-    const name = labels.alertname ?? faultName(labels);
-    // The exporter repeats a harmless XID for long, but it is an event.
-    if (!labels.alertname && !labels.reason)
-      return { labels, name, severity: "info", start, end: start, ongoing: false };
-    const severity = labels.alertname ? severityOf(labels) : labels.reason === "missing" ? "warning" : "critical";
-    end = Math.min(window.end, Math.max(start, end, ongoing ? time : 0));
-    return { labels, name, severity, start, end, ongoing };
-  });
-  // An alert on an XID is as old as its fault, even if the ruler has started since.
-  for (const alike of groupBy(episodes, (e) => e.labels.xid && `${e.labels.uuid} ${e.labels.xid}`).values()) {
-    for (const alert of alike.filter((e) => e.labels.xid && e.labels.alertname)) {
-      alert.start =
-        alike.find((e) => e.labels.reason && e.start < alert.start && alert.start <= e.end)?.start ?? alert.start;
-    }
-  }
+
+  const episodes = seen.map((span) => toEpisode(span, window, time));
+  backdateXIDAlerts(episodes);
   const visible = episodes.filter((e) => e.start <= window.end && (e.ongoing || e.end >= window.end - window.range));
   return withoutSymptoms(visible).sort((a, b) => b.start - a.start);
+}
+
+/** The labels tell what a span is: an alert has an alertname, a fault has a reason, and a harmless XID has neither. */
+function toEpisode({ labels, start, end, ongoing }: Span, window: Window, time: number): Episode {
+  const name = labels.alertname ?? faultName(labels);
+  if (!labels.alertname && !labels.reason) {
+    // The exporter repeats a harmless XID for a long time, but it is a single event.
+    return { labels, name, severity: "info", start, end: start, ongoing: false };
+  }
+  const faultSeverity = labels.reason === "missing" ? "warning" : "critical";
+  const severity = labels.alertname ? severityOf(labels) : faultSeverity;
+  const lastSeen = Math.max(start, end, ongoing ? time : 0);
+  return { labels, name, severity, start, end: Math.min(window.end, lastSeen), ongoing };
+}
+
+/** Moves the start of each alert on an XID back to the start of its fault, which may predate the ruler's start. */
+function backdateXIDAlerts(episodes: Episode[]) {
+  const withXID = episodes.filter((e) => e.labels.xid);
+  for (const alike of groupBy(withXID, (e) => `${e.labels.uuid} ${e.labels.xid}`).values()) {
+    for (const alert of alike.filter((e) => e.labels.alertname)) {
+      const fault = alike.find((e) => e.labels.reason && e.start < alert.start && alert.start <= e.end);
+      if (fault) alert.start = fault.start;
+    }
+  }
 }
 
 /**
@@ -113,19 +133,24 @@ function query(labels: Matchers, over = (series: string) => series) {
     .join(" or ");
 }
 
+/** Tells a time of start from the value 1 of an alert whose start was not recorded. */
 const isTime = (value: number) => value > 1;
 
 /** Divides a series wherever its time of start changes or, if it has none, at its gaps. */
 function spans({ labels, values }: Series, times: number[], step: number) {
-  const all: Omit<Episode, "name" | "severity">[] = [];
+  const all: Span[] = [];
   values.forEach((value, i) => {
     if (!value) return;
     const last = all.at(-1);
     const continues = isTime(value) ? last && value <= last.end : values[i - 1];
     const start = isTime(value) ? value : times[i] - step + MINUTE;
-    // The start can be recorded later than the alert, and still be earlier.
-    if (continues) Object.assign(last!, { start: Math.min(last!.start, start), end: times[i] });
-    else all.push({ labels, start, end: times[i], ongoing: false });
+    if (last && continues) {
+      // The recorded start can appear some steps after the alert, and name a time before the alert's first step.
+      last.start = Math.min(last.start, start);
+      last.end = times[i];
+    } else {
+      all.push({ labels, start, end: times[i], ongoing: false });
+    }
   });
   return all;
 }
@@ -137,9 +162,14 @@ const SAME_INCIDENT = 15 * MINUTE;
 function withoutSymptoms(episodes: Episode[]) {
   const byNode = groupBy(episodes, (e) => e.labels.node);
   const explains = ({ labels: cause, start }: Episode, { labels: fault, start: since }: Episode) => {
-    if (Math.abs(start - since) > SAME_INCIDENT || (cause.uuid ?? fault.uuid) !== fault.uuid) return false;
+    if (Math.abs(start - since) > SAME_INCIDENT) return false;
+    const concernsOtherGPU = cause.uuid !== undefined && cause.uuid !== fault.uuid;
+    if (concernsOtherGPU) return false;
+
+    // An XID is explained only by an alert on that XID. Any hardware alert or XID fault explains the other faults.
     if (fault.xid) return cause.alertname && cause.xid === fault.xid;
-    return cause.alertname ? cause.alertname.startsWith("GPU") && !cause.workload : cause.reason === "xid";
+    if (cause.alertname) return cause.alertname.startsWith("GPU") && !cause.workload;
+    return cause.reason === "xid";
   };
   const explained = (fault: Episode) =>
     byNode.get(fault.labels.node)!.some((cause) => cause.end >= fault.end - SAME_INCIDENT && explains(cause, fault));

@@ -24,9 +24,10 @@ export interface Session {
   credential: string;
   tenants: string[];
   defaultTenant: string;
+  /** If there are any, the credential is "restricted": it sees only the series that match, such as one team's. */
   matchers: string[];
   scopes: string[];
-  /** Whether this process has one to ask for silences. */
+  /** Whether this process has an Alertmanager to ask for silences. */
   alertmanager: boolean;
   /** See web/link.go. */
   links: { title: string; url: string }[];
@@ -106,7 +107,8 @@ export class Client {
 
   /** Returns the data of an endpoint under /api/v1. */
   async get<T>(path: string, params: Params = {}, init?: RequestInit): Promise<T> {
-    const body = await (await this.send(`api/v1/${path}`, params, init)).json();
+    const response = await this.send(`api/v1/${path}`, params, init);
+    const body = await response.json();
     for (const warning of [...(body.warnings ?? []), ...(body.infos ?? [])]) this.warnings.add(warning);
     return body.data;
   }
@@ -128,7 +130,11 @@ export class Client {
     return result.map((s) => {
       if (s.histograms) this.warnings.add("Native histograms are not drawn. Use histogram_quantile, or the table.");
       const values = Array<Value>(times.length).fill(null);
-      for (const [t, v] of s.values ?? []) if (isFinite(+v)) values[Math.round((t - times[0]) / window.step)] = +v;
+      for (const [time, text] of s.values ?? []) {
+        const value = Number(text);
+        const index = Math.round((time - times[0]) / window.step);
+        if (isFinite(value)) values[index] = value;
+      }
       return { labels: s.metric, values };
     });
   }
@@ -137,9 +143,12 @@ export class Client {
   async *stream<T>(path: string, params: Params, body: string): AsyncGenerator<T> {
     const response = await this.send(`api/v1/${path}`, params, { method: "POST", body });
     const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
-    for (let rest = "", chunk; !(chunk = await reader.read()).done;) {
-      const lines = (rest + chunk.value).split("\n");
-      rest = lines.pop()!;
+    let unfinishedLine = "";
+    while (true) {
+      const chunk = await reader.read();
+      if (chunk.done) return;
+      const lines = (unfinishedLine + chunk.value).split("\n");
+      unfinishedLine = lines.pop()!;
       for (const line of lines) yield JSON.parse(line);
     }
   }
@@ -168,8 +177,13 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
     const finish = (result: { data?: T; error?: Error }) => {
       if (!controller.signal.aborted) setState({ key, warnings: [...api.warnings], ...result });
     };
-    const preview = (data: T) =>
-      controller.signal.aborted || setState((s) => (s.data && s.key ? s : { data, warnings: [] }));
+    const preview = (data: T) => {
+      if (controller.signal.aborted) return;
+      setState((shown) => {
+        const isComplete = shown.data && shown.key; // Only finish sets the key.
+        return isComplete ? shown : { data, warnings: [] };
+      });
+    };
     load(api, preview).then(
       (data) => finish({ data }),
       (error) => finish({ error }),
@@ -184,10 +198,15 @@ export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g,
 /** Returns the matcher of the values that contain a word, in any case. */
 export const containing = (name: string, word: string) => `${name}=~${JSON.stringify(`(?i).*${escapeRegex(word)}.*`)}`;
 
-/** Adds matchers to a selector's braces. */
+/** Adds matchers to a selector's braces: also('{a="1"}', 'b="2"') is {b="2", a="1"}. */
 export const also = (match: string, matchers: string) => match.replace("{", () => `{${matchers}, `);
 
-/** Narrows an expression, which is made from a selector's braces, to the series that have each word in some label. */
+/**
+ * Narrows an expression, which is made from a selector's braces, to the series that have each word in some label. For
+ * the words x and y and the names node and rack, that is:
+ *
+ *     (expr(node contains x) or expr(rack contains x)) and (expr(node contains y) or expr(rack contains y))
+ */
 export function matchingWords(words: string[], names: string[], match: string, expr: (match: string) => string) {
   if (!words.length) return expr(match);
   const having = (word: string) => names.map((name) => expr(also(match, containing(name, word)))).join(" or ");
@@ -197,7 +216,7 @@ export function matchingWords(words: string[], names: string[], match: string, e
 /** An empty value matches an absent label, a list matches any of its values, and an undefined value is left out. */
 export type Matchers = Record<string, string | string[] | undefined>;
 
-/** Returns a PromQL selector's braces. */
+/** Returns a PromQL selector's braces, such as {cluster="a", node=~"n1|n2"}. The UI calls such a string a match. */
 export function selector(labels: Matchers) {
   const quoted = (name: string) => (/^[a-zA-Z_]\w*$/.test(name) ? name : JSON.stringify(name));
   const test = (value: Matchers[string]) =>

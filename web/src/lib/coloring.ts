@@ -20,8 +20,12 @@ function scale(field: "utilization" | "temperature" | "power", unit: Unit, low: 
   const name = `ramp-${field}`;
   const colors = Array.from({ length: 101 }, (_, i) => rampColor(name, i / 100));
   return {
-    color: ({ [field]: v }) =>
-      v === undefined ? undefined : colors[Math.round(100 * clamp((v - low) / (high - low), 0, 1))],
+    color: (gpu) => {
+      const value = gpu[field];
+      if (value === undefined) return undefined;
+      const position = clamp((value - low) / (high - low), 0, 1);
+      return colors[Math.round(100 * position)];
+    },
     text: (gpu) => format(gpu[field], unit),
     ramp: { name, low: format(low, unit), high: format(high, unit) },
   };
@@ -44,6 +48,12 @@ function byUtilization(): Coloring {
 export function alertColor({ alerts }: Look) {
   const severity = alerts?.length ? severityOf(alerts[0]) : "info";
   return severity === "info" ? undefined : cssValue(severities[severity].color);
+}
+
+/** The scale ends at the highest reading, rounded up to a multiple of 100 W. */
+function byPower(gpus: Look[]): Coloring {
+  const highest = max(gpus.map((g) => g.power)) || 100;
+  return scale("power", "watts", 0, 100 * Math.ceil(highest / 100));
 }
 
 function byHealth(): Coloring {
@@ -77,11 +87,11 @@ function byTeam(gpus: Look[]): Coloring {
   };
 }
 
-/** Each takes the whole fleet, so that a search does not change the colors. */
+/** Each coloring takes the whole fleet, so that a search does not change the colors. */
 export const colorings = {
   utilization: byUtilization,
   temperature: () => scale("temperature", "celsius", 30, 90),
-  power: (gpus: Look[]) => scale("power", "watts", 0, 100 * Math.ceil((max(gpus.map((g) => g.power)) || 100) / 100)),
+  power: byPower,
   health: byHealth,
   team: byTeam,
 };

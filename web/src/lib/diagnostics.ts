@@ -91,7 +91,7 @@ function traffic({ cluster, nodes, uuid }: Hardware, window: Window): Diagnostic
   ];
 }
 
-/** Their traffic stays within the host, or is also counted on another device. */
+/** The network devices whose traffic stays within the host, or is also counted on another device. */
 const VIRTUAL_DEVICES = "lo|(veth|cali|cilium|lxc|docker|flannel|cni|br|virbr|bond|tun|vxlan|ib).*|.*[.].*";
 
 /** match selects node-exporters. Two jobs may scrape the same one. */
@@ -154,7 +154,10 @@ async function findExporters(api: Client, { cluster, nodes }: Hardware, window: 
 
 const labeled = (expr: string, name: string, value: string) => `label_replace(${expr}, "${name}", "${value}", "", "")`;
 
-/** Loads some charts with one query, and returns those that have data. */
+/**
+ * Loads some charts with one query, and returns those that have data. Each expression gets labels such as
+ * {chart="Throttling", line="heat"}, which keep "or" from dropping its series, and assign them to their chart.
+ */
 async function loadCharts(api: Client, diagnostics: Diagnostic[], window: Window, nameOf: (s: Series) => string) {
   const charts = diagnostics.map((diagnostic) => {
     const parts = Object.entries(diagnostic.lines).map(([name, expr]) => labeled(expr, "line", name));

@@ -1,4 +1,5 @@
 // Arranges GPUs for the heat map: a block for each rack, a row for each node and a cell for each GPU.
+// Blocks flow from left to right in lines, like words. A pitch is the distance between the starts of two neighbors.
 import type { Labels } from "./api";
 import { groupBy, max } from "./math";
 import { type GPU, nodeKey } from "./model";
@@ -23,11 +24,30 @@ const ROW_HEIGHTS = [72, 56, 44, 34, 28, 24, 20, 17, 15, 12, 10, 8, 7, 6, 5];
 
 /** A longer rack, or a cluster without racks, continues in another block. */
 const MAX_ROWS = 18;
-const [CLUSTER_HEIGHT, RACK_HEIGHT, MIN_NAMED_ROW] = [28, 21, 15];
+
+/** The heights of headings. Like all sizes here, they are in CSS pixels. */
+const CLUSTER_HEIGHT = 28;
+const RACK_HEIGHT = 21;
+
+/** The smallest height of a row that shows its node's name. */
+const MIN_NAMED_ROW = 15;
+
+function gpuSpacing(rowHeight: number) {
+  if (rowHeight >= 28) return 4;
+  if (rowHeight >= 12) return 2;
+  return 1;
+}
+
+function groupSpacing(cellHeight: number) {
+  if (cellHeight >= 14) return 5;
+  if (cellHeight >= 10) return 3;
+  return 1;
+}
 
 /** gpus must be sorted by location. nameWidth is the room that a node's name needs. */
 export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorplan<GPU> {
   const by = (items: GPU[], key: (l: Labels) => string) => [...groupBy(items, (g) => key(g.labels)).values()];
+  // Indexed by cluster, block, node and GPU.
   const clusters = by(gpus, (l) => l.cluster).map((cluster) =>
     by(cluster, (l) => l.rack).flatMap((rack) => split(by(rack, nodeKey))),
   );
@@ -38,25 +58,38 @@ export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorpla
 
   /** Places the blocks, which is cheap enough to try with each row height. */
   const place = (row: number) => {
-    const [name, gap] = row >= MIN_NAMED_ROW ? [nameWidth, 24] : [0, 10];
+    const showsNames = row >= MIN_NAMED_ROW;
+    const name = showsNames ? nameWidth : 0;
+    const gap = showsNames ? 24 : 10;
     const minCell = row >= 20 ? Math.max(row, 42) : row; // Large cells have room for their value.
     const perLine = Math.floor((width + gap) / (name + slots * minCell + gap));
-    // The largest cluster fills its lines evenly.
+    // The largest cluster fills its lines evenly: 10 blocks with room for 8 in a line become 5 + 5, not 8 + 2.
     const lines = Math.ceil(largest / Math.max(1, perLine));
     const columns = lines > 1 ? Math.ceil(largest / lines) : Math.max(1, Math.min(perLine, clusters.flat().length));
     const pitch = Math.min((width + gap) / columns, name + slots * 4 * row + gap);
+
     const blocks = [];
-    let [column, top, bottom] = [0, 0, 0];
+    let column = 0;
+    let top = 0;
+    let bottom = 0;
     for (const cluster of clusters) {
       for (const [i, nodes] of cluster.entries()) {
+        const startsCluster = i === 0;
         // A cluster shares a line with the previous one only if both fit into it.
-        if (column >= columns || (i === 0 && column > 0 && column + cluster.length > columns)) {
-          [column, top] = [0, bottom + gap * 0.6];
+        const needsOwnLine = startsCluster && column > 0 && column + cluster.length > columns;
+        if (column >= columns || needsOwnLine) {
+          column = 0;
+          top = bottom + gap * 0.6;
         }
-        if (i === 0 && column === 0 && nodes[0][0].labels.cluster) top += CLUSTER_HEIGHT;
-        blocks.push({ nodes, x: Math.round(column++ * pitch), y: Math.round(top), span: i ? 0 : cluster.length });
+        if (startsCluster && column === 0 && nodes[0][0].labels.cluster) top += CLUSTER_HEIGHT;
+
+        // The first block carries the cluster's heading, which may extend over this many blocks.
+        const span = startsCluster ? cluster.length : 0;
+        blocks.push({ nodes, x: Math.round(column * pitch), y: Math.round(top), span });
+        column++;
         bottom = Math.max(bottom, top + rackHeight + nodes.length * row);
       }
+      // A cluster of several lines does not share its last one.
       if (cluster.length > columns) column = columns;
     }
     const cell = Math.floor((pitch - gap - name) / slots);
@@ -66,7 +99,7 @@ export function arrange(gpus: GPU[], width: number, nameWidth: number): Floorpla
   const { blocks, row, name, cell, pitch, height } = plans.find((plan) => plan.fits) ?? plans.at(-1)!;
 
   const boxes: Box<GPU>[] = [];
-  const spacing = row >= 28 ? 4 : row >= 12 ? 2 : 1;
+  const spacing = gpuSpacing(row);
   for (const { nodes, x, y, span } of blocks) {
     const item = nodes[0][0];
     if (span && item.labels.cluster) {
@@ -106,16 +139,21 @@ export function arrangeGroups<T extends { labels: Labels }>(groups: T[], width: 
   const heading = groups.some((g) => g.labels.cluster) ? CLUSTER_HEIGHT : 0;
   const gap = 16;
 
-  /** Places blocks that are up to across to a line. */
+  /** Places the blocks, each narrow enough that `across` of them fit side by side. */
   const place = ([cellWidth, cellHeight, name]: number[], across: number) => {
-    const spacing = cellHeight >= 14 ? 5 : cellHeight >= 10 ? 3 : 1;
+    const spacing = groupSpacing(cellHeight);
     const room = Math.floor((width + gap) / across) - gap;
     const columns = Math.max(1, Math.floor((room + spacing) / (cellWidth + spacing)));
     const pitch = { x: Math.floor((room + spacing) / columns), y: name + cellHeight + spacing };
-    let [x, y, bottom] = [0, 0, 0];
+    let x = 0;
+    let y = 0;
+    let bottom = 0;
     const blocks = clusters.map((items) => {
       const span = Math.min(room, Math.max(160, items.length * pitch.x));
-      if (x + span > width) [x, y] = [0, bottom + gap / 2];
+      if (x + span > width) {
+        x = 0;
+        y = bottom + gap / 2;
+      }
       const block = { items, x, y, span };
       x += span + gap;
       bottom = Math.max(bottom, y + heading + Math.ceil(items.length / columns) * pitch.y);
@@ -123,6 +161,8 @@ export function arrangeGroups<T extends { labels: Labels }>(groups: T[], width: 
     });
     return { blocks, columns, pitch, name, cell: { width: pitch.x - spacing, height: cellHeight }, height: bottom };
   };
+
+  // Find the shortest plan for each cell size, and take the largest size that fits on about a screen.
   const choices = [1, 2, 3, 4, 5, 6, 7, 8].filter((across) => across === 1 || width / across >= 176);
   const plans = GROUP_SIZES.map((size) => choices.map((n) => place(size, n)).sort((a, b) => a.height - b.height)[0]);
   const { blocks, columns, pitch, name, cell, height } = plans.find((plan) => plan.height <= 800) ?? plans.at(-1)!;
@@ -133,7 +173,8 @@ export function arrangeGroups<T extends { labels: Labels }>(groups: T[], width: 
       boxes.push({ kind: "cluster", item: items[0], x: left, y: top, width: Math.min(span, 240), height: heading - 4 });
     }
     items.forEach((item, i) => {
-      const [x, y] = [left + (i % columns) * pitch.x, top + heading + Math.floor(i / columns) * pitch.y];
+      const x = left + (i % columns) * pitch.x;
+      const y = top + heading + Math.floor(i / columns) * pitch.y;
       if (name) boxes.push({ kind: "rack", item, x, y, width: cell.width, height: name - 1 });
       boxes.push({ kind: "cell", item, x, y: y + name, ...cell });
     });
@@ -150,12 +191,18 @@ function split<T>(rows: T[]) {
 
 /** Returns the closest box in a direction, preferring those that are straight ahead. */
 export function neighbor<T>(boxes: Box<T>[], from: Box<T>, [dx, dy]: number[]) {
-  let [best, bestDistance] = [from, Infinity];
+  let best = from;
+  let bestDistance = Infinity;
   for (const box of boxes) {
-    const [x, y] = [box.x - from.x, box.y - from.y];
+    const x = box.x - from.x;
+    const y = box.y - from.y;
     const ahead = x * dx + y * dy;
-    const distance = ahead + 50 * Math.abs(x * dy + y * dx);
-    if (box.kind === "cell" && ahead > 0 && distance < bestDistance) [best, bestDistance] = [box, distance];
+    const sideways = Math.abs(x * dy + y * dx);
+    const distance = ahead + 50 * sideways;
+    if (box.kind === "cell" && ahead > 0 && distance < bestDistance) {
+      best = box;
+      bestDistance = distance;
+    }
   }
   return best;
 }

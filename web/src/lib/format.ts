@@ -5,13 +5,20 @@ import { clock, formatDuration } from "./time";
 function plain(v: number) {
   const size = Math.abs(v);
   if (size && size < 0.01) return v.toPrecision(2);
-  return v.toLocaleString("en-US", { maximumFractionDigits: size >= 100 ? 0 : size >= 1 ? 1 : 2 });
+  let maximumFractionDigits = 2;
+  if (size >= 100) maximumFractionDigits = 0;
+  else if (size >= 1) maximumFractionDigits = 1;
+  return v.toLocaleString("en-US", { maximumFractionDigits });
 }
 
 function scaled(v: number, base: number, suffixes: string[]) {
   let i = 0;
-  for (; Math.abs(v) >= base && i < suffixes.length - 1; i++) v /= base;
-  return +v.toPrecision(Math.abs(v) >= 1000 ? 4 : 3) + suffixes[i];
+  while (Math.abs(v) >= base && i < suffixes.length - 1) {
+    v /= base;
+    i++;
+  }
+  const digits = Math.abs(v) >= 1000 ? 4 : 3; // As in 1023 KiB.
+  return Number(v.toPrecision(digits)) + suffixes[i]; // Number drops trailing zeros.
 }
 
 const withUnit = (base: number, prefixes: string[], unit: string) => (v: number) =>
@@ -31,15 +38,18 @@ const formats = {
   /** For values of any size that may be close together, such as those of a query. */
   precise: (v: number) => {
     const power = Math.max(0, Math.min(5, Math.floor(Math.log10(Math.abs(v)) / 3)));
-    return +(v / 1000 ** power).toPrecision(6) + si[power];
+    return Number((v / 1000 ** power).toPrecision(6)) + si[power];
   },
   compact: (v: number) => scaled(v, 1000, si),
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
   /** Two decimals, rounded as in gpu/capacity/render.go. */
-  money: (v: number) => price((Math.sign(v) * Math.round(100 * Math.abs(v))) / 100 || 0),
+  money: (v: number) => {
+    const cents = Math.sign(v) * Math.round(100 * Math.abs(v));
+    return price(cents / 100 || 0); // Avoids "-0.00".
+  },
   price,
   ratio: (v: number) => `${Math.round(100 * v)}%`,
-  fineRatio: (v: number) => `${+(100 * v).toFixed(3)}%`,
+  fineRatio: (v: number) => `${Number((100 * v).toFixed(3))}%`,
   celsius: (v: number) => `${Math.round(v)} °C`,
   watts: withUnit(1000, si, "W"),
   hertz: withUnit(1000, si, "Hz"),

@@ -1,7 +1,14 @@
 // Queries of the GPU model (docs/reference/gpu-model.md).
+//
+// The functions that build PromQL share some parameters:
+//   - match is a selector's braces, such as {cluster="a"}.
+//   - by is a list of labels to group by, such as "node, gpu".
+//   - over wraps a selector in a function over time; see overStep.
+//   - restricted says that the credential sees only some series, typically those with its team's label. Series of
+//     the hardware lack that label, so queries fall back on the series of workloads.
 import { type Client, type Labels, type Matchers, type Sample, also, selector } from "./api";
 import { compareText } from "./format";
-import { groupBy, max, mean, sum } from "./math";
+import { groupBy, max, mean, sum, trueLast } from "./math";
 import { HOUR, MINUTE, type Window, clock, formatDuration } from "./time";
 import { type Params, href, param } from "./url";
 
@@ -63,11 +70,15 @@ type Over = (series: string, fn: string) => string;
 
 /**
  * Returns the expression of a GPU's utilization or power while workloads hold it, from the workloads' own series. Pods
- * can follow each other within a step, so it divides totals instead of adding up averages.
+ * can follow each other within a step, so it divides totals instead of adding up averages:
+ *
+ *     sum by (uuid) (sum_over_time(varve:gpu_workload_busy_ratio{team="a"}[1h]))
+ *       / sum by (uuid) (sum_over_time(varve:gpu_workload_share_ratio{team="a"}[1h]))
  */
 export function heldReading(name: "utilization_ratio" | "power_watts", match: string, by: string, over: Over) {
   const total = (metric: string) => `sum by (${by}) (${over(metric + match, "sum")})`;
-  return `${total(`varve:gpu_workload_${name === "power_watts" ? name : "busy_ratio"}`)} / ${total(SHARE)}`;
+  const metric = name === "power_watts" ? "varve:gpu_workload_power_watts" : "varve:gpu_workload_busy_ratio";
+  return `${total(metric)} / ${total(SHARE)}`;
 }
 
 /** The metrics that repeat a reading with the labels of a workload. */
@@ -78,19 +89,26 @@ const workloadMetrics: Record<string, string> = {
 
 /** Returns the expression of a reading for each GPU. A restricted credential may see only its workloads' series. */
 export function reading(name: string, match: string, by: string, restricted: boolean, over: Over = (s) => s) {
-  const direct = `max by (${by}) (${over(`varve:gpu_${name}${match}`, name.endsWith("celsius") ? "max" : "avg")})`;
-  const own = restricted && workloadMetrics[name];
+  const fn = name.endsWith("celsius") ? "max" : "avg";
+  // For example: max by (uuid) (avg_over_time(varve:gpu_power_watts{node="n1"}[1h]))
+  const direct = `max by (${by}) (${over(`varve:gpu_${name}${match}`, fn)})`;
+  if (!restricted) return direct;
+
+  const own = workloadMetrics[name];
   // A sum would count twice where pods follow each other within a step.
   if (own) return `(${direct} or max by (${by}) (${over(own + match, "avg")}))`;
   const derivable = name === "utilization_ratio" || name === "power_watts";
-  return restricted && derivable ? `${direct} or ${heldReading(name, match, by, over)}` : direct;
+  return derivable ? `${direct} or ${heldReading(name, match, by, over)}` : direct;
 }
 
 /** Makes selectors cover the whole of each step of a window, which also lets them read aggregates. */
 export function overStep({ step }: Window): Over {
   return (series, fn) => {
+    if (step <= MINUTE) return series;
     const summary = `${fn}_over_time(${series}[${formatDuration(step)}])`;
-    return step <= MINUTE ? series : step < MAX_INTERVAL ? `(${summary} or ${series})` : summary;
+    // A step that is shorter than the model's interval can be empty. The plain selector then looks further back.
+    if (step < MAX_INTERVAL) return `(${summary} or ${series})`;
+    return summary;
   };
 }
 
@@ -98,7 +116,7 @@ export function overStep({ step }: Window): Over {
 export const ledger = (metric: string, match: string, by: string, seconds: number) =>
   `sum by (${by}) (sum_over_time(varve:ledger_${metric}${match}[${formatDuration(seconds)}]))`;
 
-/** Each has its order of urgency, the name of its color, and the tone of its notices. */
+/** Each severity has its order of urgency, the name of its color, and the tone of its notices. */
 export const severities = {
   critical: { rank: 0, color: "unhealthy", tone: "bad" },
   warning: { rank: 1, color: "alert", tone: "warning" },
@@ -107,11 +125,15 @@ export const severities = {
 export type Severity = keyof typeof severities;
 
 /** Other people's rules have other severities, which are better noticed than missed. */
-export const severityOf = ({ severity }: Labels): Severity =>
-  severity === "critical" ? severity : severity === "info" || severity === "none" ? "info" : "warning";
+export function severityOf({ severity }: Labels): Severity {
+  if (severity === "critical") return "critical";
+  if (severity === "info" || severity === "none") return "info";
+  return "warning";
+}
+
 export const bySeverity = (a: Labels, b: Labels) => severities[severityOf(a)].rank - severities[severityOf(b)].rank;
 
-/** Returns a selector that excludes the alerts of other places, but not those that name no place. */
+/** Returns a selector that excludes the alerts of other places, but not those that name no place: {node=~"n1|"}. */
 export function nearby({ cluster, rack, node, uuid }: Matchers) {
   const orNone = (value: Matchers[string]) => (value === undefined ? value : [value, ""].flat());
   return selector({ cluster: orNone(cluster), rack: orNone(rack), node: orNone(node), uuid: orNone(uuid) });
@@ -136,6 +158,8 @@ export function firingAlerts(match: string, over = (series: string) => series) {
  */
 export function alertsOf(labels: Matchers, entries: string, over = (series: string) => series) {
   const gpus = `group by (cluster, rack, node, uuid, team, workload) (${entries})`;
+  // Each key is the labels to join on, and its value selects the alerts of that level. For nodes, that makes:
+  //   <firing alerts>{uuid="", node!=""} and on (cluster, node) <gpus>
   const levels = {
     uuid: 'uuid!=""',
     "cluster, node": 'uuid="", node!=""',
@@ -158,6 +182,7 @@ export function withStart(match: string, alerts: string, over = (series: string)
   const stalls = over(`ALERTS${also(match, 'alertname="GPUWorkloadStalled", alertstate="firing"')}`);
   const spinning = over('varve:gpu_activity_timestamp_seconds{activity="spinning"}');
   const job = "cluster, namespace, workload";
+  // The first of these sources that has an alert gives it its value.
   const starts = [
     `${stalls} * on (${job}) group_left () (max by (${job}) (${spinning}) > 0)`,
     over(`ALERTS_FOR_STATE${match}`),
@@ -225,16 +250,21 @@ export class Snapshot {
       this.restricted ? this.query(`max by (uuid) (varve:gpu_allocated${match}) > 0`) : [],
       ...fields.map(this.read),
     ]);
+
     for (const { labels } of owners.sort((a, b) => b.value - a.value)) gpus.get(labels.uuid)?.owners.push(labels);
-    faults.sort((a, b) => +!a.labels.xid - +!b.labels.xid); // An XID says more than its symptoms.
+    faults.sort((a, b) => trueLast(!a.labels.xid, !b.labels.xid)); // An XID says more than its symptoms.
     for (const fault of faults) gpus.get(fault.labels.uuid)?.faults.push(fault);
     assign(gpus, fields, values);
+
+    // Derive each state from the readings, and then let the ledger override it.
     const taken = new Set(allocated.map((s) => s.labels.uuid));
     for (const gpu of gpus.values()) gpu.state = stateOf(gpu, gpu.owners.length > 0 || taken.has(gpu.labels.uuid));
     for (const { labels } of booked) {
       const gpu = gpus.get(labels.uuid);
       if (!gpu || gpu.state === "unhealthy") continue;
-      if (gpu.state !== "unknown" || !WAITING.includes(labels.state as State)) gpu.state = labels.state as State;
+      const bookedState = labels.state as State;
+      const staysUnknown = gpu.state === "unknown" && WAITING.includes(bookedState);
+      if (!staysUnknown) gpu.state = bookedState;
     }
     return [...gpus.values()];
   }
@@ -252,7 +282,9 @@ export class Snapshot {
 function inventory(samples: Sample[]) {
   const order = (a: Sample, b: Sample) => compareLocations(a.labels, b.labels);
   const gpus = new Map<string, GPU>();
-  for (const node of [...groupBy(samples, (s) => nodeKey(s.labels)).values()].sort((a, b) => order(a[0], b[0]))) {
+  const nodes = [...groupBy(samples, (s) => nodeKey(s.labels)).values()];
+  nodes.sort((a, b) => order(a[0], b[0]));
+  for (const node of nodes) {
     const unread = { state: "unknown", utilization: undefined, power: undefined, temperature: undefined } as const;
     node
       .sort(order)
@@ -261,6 +293,7 @@ function inventory(samples: Sample[]) {
   return gpus;
 }
 
+/** Stores readings in the GPUs. values[i] has the samples of fields[i]. */
 function assign(gpus: Map<string, GPU>, fields: Reading[], values: Sample[][]) {
   fields.forEach((field, i) => {
     for (const { labels, value } of values[i]) {
@@ -274,7 +307,8 @@ function assign(gpus: Map<string, GPU>, fields: Reading[], values: Sample[][]) {
 function stateOf({ faults, utilization }: GPU, allocated: boolean): State {
   if (faults.length) return faults.some((f) => f.labels.reason === "missing") ? "unknown" : "unhealthy";
   if (utilization === undefined) return "unknown";
-  return utilization >= BUSY_RATIO ? "busy" : allocated ? "idle" : "free";
+  if (utilization >= BUSY_RATIO) return "busy";
+  return allocated ? "idle" : "free";
 }
 
 /** Sums up GPUs at one instant. */

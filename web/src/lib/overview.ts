@@ -1,4 +1,15 @@
 // Queries for more GPUs than the fleet page can show singly. None of them returns a series for each GPU.
+//
+// The expressions are sets of GPUs: "and on (uuid)" intersects two sets, and "unless on (uuid)" subtracts one. For
+// example, the idle GPUs are:
+//
+//   varve:gpu_utilization_ratio < 0.05
+//     unless on (uuid) varve:gpu_fault_timestamp_seconds
+//     unless on (uuid) varve:ledger_gpu_seconds{state=~"stalled|blocked|unavailable"}
+//     and on (uuid) varve:gpu_workload_share_ratio
+//
+// Such a set is narrowed to the page's filter, and then aggregated by rack or node. The parameter m is always a
+// selector's braces, such as {cluster="a"}.
 import { type Client, type Labels, type Sample, also, containing, selector } from "./api";
 import { groupBy, max, sum } from "./math";
 import {
@@ -41,7 +52,7 @@ export interface Group {
   gpus: number;
   /** The first preview counts only the unhealthy GPUs. */
   states: Partial<Record<State, number>> & { unhealthy: number };
-  /** Those in the state unknown that do not report. */
+  /** How many of the GPUs in the state unknown do not report. */
   missing: number;
   /** The number of firing alerts. */
   alerts: Record<Severity, number>;
@@ -95,6 +106,7 @@ export class Overview {
     if (team) this.conditions.push(SHARE + selector({ ...this.labels, team }));
   }
 
+  /** Keeps those GPUs of an expression that meet all conditions. */
   private narrow = (expr: string) => [expr, ...this.conditions].map((e) => `(${e})`).join(" and on (uuid) ");
   private query = (query: string) => this.api.query(query, this.time);
 
@@ -103,13 +115,16 @@ export class Overview {
   private read = (name: string, m: string) =>
     this.restricted ? `(${reading(name, m, LOCATION, true)})` : `varve:gpu_${name}${m}`;
   private held: Expr = (m) => `(${SHARE}${m}${this.restricted ? ` or varve:gpu_allocated${m} > 0` : ""})`;
+  /** The utilization of the GPUs without a fault. test is a comparison such as "< 0.05", or empty. */
   private working = (m: string, test: string) =>
     `${this.read("utilization_ratio", m)} ${test} unless on (uuid) ${FAULT}${m}`;
   private missing: Expr = (m) => FAULT + also(m, 'reason="missing"');
+  /** The GPUs that the ledger has in one of the states. */
   private booked = (m: string, states: State[]) => LEDGER + also(m, `state=~"${states.join("|")}"`);
   private waiting = (m: string, states: State[]) =>
     `group by (${LOCATION}) (${this.booked(m, states)}) unless on (uuid) ${FAULT}${m}`;
   private inService = (expr: string, m: string) => `${expr} unless on (uuid) ${this.booked(m, ["unavailable"])}`;
+  /** Like working, without the GPUs that are stalled, blocked or unavailable. */
   private running = (m: string, test: string) => `${this.working(m, test)} unless on (uuid) ${this.booked(m, BOOKED)}`;
 
   /** The GPUs in each state, as in a Snapshot. */
@@ -133,6 +148,7 @@ export class Overview {
     const { match } = this;
     const having = (name: string) => also(match, containing(name, word));
     const named = Object.entries({ ...reasons, xid: "XID" }).filter(([, name]) => name.toLowerCase().includes(word));
+    // The workload of a Slurm job is its number, so a search for its name goes through the job_id of JOB_INFO.
     const ofJobs = (jobMatch: string, on: string) => {
       const jobs = JOB_NAME_LABELS.map((name) => JOB_INFO + also(jobMatch, containing(name, word))).join(" or ");
       return `${SHARE}${also(match, 'workload=~"[0-9].*"')} and on (${on}) label_join(${jobs}, "workload", "", "job_id")`;
@@ -207,13 +223,18 @@ export class Overview {
    */
   async load(racks: Sample[], limit: number, color: string, preview: (summary: Summary) => void): Promise<Summary> {
     const { match } = this;
-    const whole = this.labels.rack ? [] : racks.filter((r) => r.labels.rack);
-    const loose = whole.length ? also(match, 'rack=""') : match;
-    const byNode = whole.length < racks.length && (await this.countNodes(loose)) <= limit;
-    const parts = byNode ? [["cluster, rack, node", loose]] : [["cluster, rack", match]];
-    if (byNode && whole.length) parts.push(["cluster, rack", also(match, 'rack!=""')]);
-    const each = async (operator: string, expr: Expr, further = "", parameter = "") => {
-      const queries = parts.map(([by, m]) => `${operator} by (${by}${further}) (${parameter}${this.narrow(expr(m))})`);
+    const wholeRacks = this.labels.rack ? [] : racks.filter((r) => r.labels.rack);
+    const otherGPUs = wholeRacks.length ? also(match, 'rack=""') : match;
+    const byNode = wholeRacks.length < racks.length && (await this.countNodes(otherGPUs)) <= limit;
+    const parts = byNode ? [{ by: "cluster, rack, node", m: otherGPUs }] : [{ by: "cluster, rack", m: match }];
+    if (byNode && wholeRacks.length) parts.push({ by: "cluster, rack", m: also(match, 'rack!=""') });
+
+    // Aggregates an expression for each group, and returns the samples by nodeKey. With both parts, a count is:
+    //   count by (cluster, rack, node) (expr{rack=""}) or count by (cluster, rack) (expr{rack!=""})
+    const each = async (operator: string, expr: Expr, { moreLabels = "", parameter = "" } = {}) => {
+      const queries = parts.map(
+        ({ by, m }) => `${operator} by (${by}${moreLabels}) (${parameter}${this.narrow(expr(m))})`,
+      );
       return groupBy(await this.query(queries.join(" or ")), (s) => nodeKey(s.labels));
     };
     const power: Expr = (m) => this.read("power_watts", m);
@@ -236,7 +257,7 @@ export class Overview {
       readings[first](),
       this.query(`count by (cluster, rack, ${byNode ? "node, " : ""}severity) (${this.firing()})`),
     ]);
-    const wholeRack = (l: Labels) => !byNode || (l.rack && whole.length > 0);
+    const wholeRack = (l: Labels) => !byNode || (l.rack && wholeRacks.length > 0);
     const alertsByPlace = groupBy(alerts, ({ labels: l }) =>
       nodeKey(wholeRack(l) ? { cluster: l.cluster, rack: l.rack } : l),
     );
@@ -263,13 +284,17 @@ export class Overview {
     };
     if (first === color) preview(summary());
 
+    // The second round counts the states.
     const [working, idle, stalls, blocks, closed, teams] = await Promise.all([
-      each("count_values", (m) => this.running(m, `>= bool ${BUSY_RATIO}`), "", '"busy", '),
+      // One query counts both the busy GPUs, as {busy="1"}, and the idle or free ones, as {busy="0"}.
+      each("count_values", (m) => this.running(m, `>= bool ${BUSY_RATIO}`), { parameter: '"busy", ' }),
       each("count", this.states.idle),
       each("count", this.states.stalled),
       each("count", this.states.blocked),
       each("count", this.states.unavailable),
-      color === "team" ? each("sum", (m) => `${SHARE}${m} unless on (uuid) ${FAULT}${m}`, ", team") : undefined,
+      color === "team"
+        ? each("sum", (m) => `${SHARE}${m} unless on (uuid) ${FAULT}${m}`, { moreLabels: ", team" })
+        : undefined,
     ]);
     groups = groups.map((g) => {
       const [busy, low] = ["1", "0"].map((value) => valueOf(working, g, value) ?? 0);
@@ -281,6 +306,7 @@ export class Overview {
     });
     preview(summary());
 
+    // The last round loads the remaining readings and the totals.
     const read = (name: Reading) => (name === first ? shown : readings[name]());
     const [utilizations, powers, temperatures, metered, nodes, allocated] = await Promise.all([
       read("utilization"),
@@ -296,6 +322,7 @@ export class Overview {
       power: valueOf(powers, g),
       temperature: valueOf(temperatures, g),
     }));
+    // A group without a reading yields NaN, which sum skips.
     const totalPower = sum(groups.map((g) => g.power! * valueOf(metered, g)!));
     const peak = max(groups.map((g) => g.temperature));
     const warmest = groups.find((g) => g.temperature === peak);
@@ -329,7 +356,8 @@ export class Overview {
 
   /** Returns the number of idle GPUs of the workloads that have the most. */
   async idleWorkloads() {
-    const [by, { match }] = ["cluster, team, workload", this];
+    const { match } = this;
+    const by = "cluster, team, workload";
     const idle = this.narrow(`${SHARE}${match} and on (uuid) (${this.running(match, `< ${BUSY_RATIO}`)})`);
     const rows = await this.query(`topk(${MAX_ROWS}, count by (${by}) (group by (${by}, uuid) (${idle})))`);
     return rows.sort((a, b) => b.value - a.value);

@@ -4,7 +4,7 @@ import { compareText } from "./format";
 import { SHARE, ledger } from "./model";
 import { DAY, type Window, formatDuration } from "./time";
 
-/** See deploy/examples/slurm/job-info.sh. Other exporters have the second of the labels. */
+/** See deploy/examples/slurm/job-info.sh. Other exporters call the label job_name instead of name. */
 export const JOB_INFO = "slurm_job_info";
 export const JOB_NAME_LABELS = ["name", "job_name"];
 

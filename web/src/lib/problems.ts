@@ -1,14 +1,14 @@
 // Decides what needs attention in the fleet.
 import type { Labels, Sample } from "./api";
 import { format, plural } from "./format";
-import { groupBy, max, min } from "./math";
+import { groupBy, max, min, trueLast } from "./math";
 import { type GPU, type Severity, type State, faultName, severities, severityOf, states, subjectKey } from "./model";
 import { MAX_ALERTS } from "./overview";
 import { type Muted, pick } from "./silences";
 
 /** An alert, or something that is wrong whether or not it has one. */
 export interface Symptom {
-  /** They name its subject and, if it is an alert, that too. */
+  /** The labels of its subject or, if it is an alert, of the alert. */
   labels: Labels;
   text: string;
   severity: Severity;
@@ -33,7 +33,7 @@ export interface Problem {
 
 export interface Evidence {
   gpus: GPU[];
-  /** The UUIDs of those that are close to a temperature limit. */
+  /** The UUIDs of the GPUs that are close to a temperature limit. */
   hot: Set<string>;
   /** See Overview.alertSummary. */
   counts: Sample[];
@@ -47,7 +47,7 @@ export interface Evidence {
 const MIN_GROUP = 4;
 
 const rank = (s: Symptom) => severities[s.severity].rank;
-const byUrgency = (a: Symptom, b: Symptom) => +!!a.muted - +!!b.muted || rank(a) - rank(b);
+const byUrgency = (a: Symptom, b: Symptom) => trueLast(Boolean(a.muted), Boolean(b.muted)) || rank(a) - rank(b);
 
 /** The alerts for each reason of a fault, for heat, and for each state of a workload. */
 const reporters: Record<string, RegExp> = {
@@ -123,7 +123,7 @@ export function findProblems(evidence: Evidence): Problem[] {
   const ofAlert = (labels: Labels): Symptom => ({ labels, text: labels.alertname, severity: severityOf(labels) });
   const alerts = evidence.examples.map(({ labels, value }) => ({
     ...ofAlert(labels),
-    since: value > 1 ? value : undefined,
+    since: value > 1 ? value : undefined, // The value is 1 if the start was not recorded.
     muted: evidence.muted(labels),
   }));
   const silenced = alerts.filter((a) => a.muted);
@@ -135,6 +135,7 @@ export function findProblems(evidence: Evidence): Problem[] {
     return { ...symptom, muted: cover?.muted };
   });
 
+  // List MAX_ALERTS alerts of each name, and any whose subject has a row anyway. One more row counts the rest.
   const listed: Symptom[] = [...observed, ...silenced];
   const hasRow = new Set(listed.map((s) => subjectKey(s.labels)));
   const overflow: Problem[] = [];

@@ -39,7 +39,8 @@ function parse(tokens: Token[]) {
     const [first, second] = body.filter((t): t is Tokens.Paragraph => t.type === "paragraph");
     if (heading.depth !== 3 || !first) continue;
     const text = first.tokens.map((t) => (t.type === "strong" ? "" : (t as Tokens.Text).text)).join("");
-    const entry = { alert: heading.text, meaning: text.trim().split(/(?<=\.)\s/)[0], action: second?.tokens ?? [] };
+    const [firstSentence] = text.trim().split(/(?<=\.)\s/);
+    const entry = { alert: heading.text, meaning: firstSentence, action: second?.tokens ?? [] };
     alerts.set(entry.alert, entry);
     for (const item of body.flatMap((t) => (t.type === "list" ? (t as Tokens.List).items : []))) {
       const [, codes, meaning] = item.text.match(/^XID (.+?): (.+)/s) ?? [];

@@ -1,5 +1,5 @@
 import { type Labels, seriesName } from "./api";
-import { groupBy, mean } from "./math";
+import { groupBy, mean, trueLast } from "./math";
 
 /** The labels by which people know a series, in the order in which they are shown. */
 const FAMILIAR = ["__name__", "cluster", "node", "Hostname", "hostname", "gpu", "team", "workload"];
@@ -17,7 +17,7 @@ export function distinguishingLabels(sets: Labels[]) {
   let kept = labelNames(sets).filter((name) => sets.some((labels) => labels[name] !== sets[0][name]));
   const lengths = new Map(kept.map((name) => [name, mean(sets.map((labels) => labels[name]?.length))]));
   const leastUseful = (a: string, b: string) =>
-    +FAMILIAR.includes(a) - +FAMILIAR.includes(b) || lengths.get(b)! - lengths.get(a)!;
+    trueLast(FAMILIAR.includes(a), FAMILIAR.includes(b)) || lengths.get(b)! - lengths.get(a)!;
   for (const name of kept.filter((name) => name !== "__name__").sort(leastUseful)) {
     const others = kept.filter((other) => other !== name);
     const distinct = new Set(sets.map((labels) => JSON.stringify(others.map((other) => labels[other]))));
@@ -31,9 +31,11 @@ export function shortNames(sets: Labels[]) {
   const names = sets.length > 1 ? distinguishingLabels(sets) : labelNames(sets).slice(0, 4);
   const shown = sets.map((): Labels => ({}));
   for (const name of names) {
+    // Namesakes are the indexes of the series that the labels shown so far do not tell apart.
     for (const namesakes of groupBy([...sets.keys()], (i) => JSON.stringify(shown[i])).values()) {
       const helps = namesakes.some((i) => sets[i][name] !== sets[namesakes[0]][name]);
-      if (!helps && !FAMILIAR.includes(name) && sets.length > 1) continue;
+      const isShown = helps || FAMILIAR.includes(name) || sets.length === 1;
+      if (!isShown) continue;
       for (const i of namesakes) shown[i][name] = sets[i][name] ?? "";
     }
   }

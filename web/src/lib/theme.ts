@@ -12,7 +12,9 @@ export function useThemeSetting() {
   const system = () => (media.matches ? "dark" : "light");
   const current = () => localStorage.getItem("varve.theme") || system();
   const [theme, setTheme] = useState(current);
-  useEffect(() => void (media.onchange = () => setTheme(current())), []);
+  useEffect(() => {
+    media.onchange = () => setTheme(current());
+  }, []);
   if (document.documentElement.dataset.theme !== theme) {
     document.documentElement.dataset.theme = theme; // This must precede the drawing of any canvas.
     resolved.clear();
@@ -51,5 +53,6 @@ const channels = (hex: string) => [1, 3, 5].map((i) => parseInt(hex.slice(i, i +
 /** Returns a color for text on a background. */
 export function textOn(background: string) {
   const [r, g, b] = channels(background);
-  return 0.299 * r + 0.587 * g + 0.114 * b > 140 ? "#10151d" : "#ffffff";
+  const brightness = 0.299 * r + 0.587 * g + 0.114 * b; // The weights of ITU-R BT.601.
+  return brightness > 140 ? "#10151d" : "#ffffff";
 }

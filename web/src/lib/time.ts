@@ -2,13 +2,19 @@
 import { useEffect, useState } from "preact/hooks";
 import { param, setParams } from "./url";
 
-export const [MINUTE, HOUR, DAY] = [60, 3600, 86400];
+export const MINUTE = 60;
+export const HOUR = 3600;
+export const DAY = 86400;
 const units = { y: 365 * DAY, w: 7 * DAY, d: DAY, h: HOUR, m: MINUTE, s: 1 };
 
 /** Parses a Prometheus duration such as 1h30m. It returns 0 if the text is invalid. */
 export function parseDuration(text: string) {
   if (!/^(\d+[ywdhms])+$/.test(text)) return 0;
-  return [...text.matchAll(/(\d+)(.)/g)].reduce((sum, [, n, unit]) => sum + +n * units[unit as "s"], 0);
+  let seconds = 0;
+  for (const [, count, unit] of text.matchAll(/(\d+)(.)/g)) {
+    seconds += Number(count) * units[unit as keyof typeof units];
+  }
+  return seconds;
 }
 
 /** Returns a Prometheus duration, cut to its largest units. */
@@ -17,6 +23,7 @@ export function formatDuration(seconds: number, maxUnits = Infinity) {
   seconds = Math.round(seconds);
   for (const [unit, length] of Object.entries(units)) {
     if (unit === "w" || (seconds < length && !parts.length)) continue;
+    // An empty part counts toward maxUnits, so that 1d0h5m cut to two units is 1d.
     parts.push(seconds >= length ? Math.floor(seconds / length) + unit : "");
     seconds %= length;
   }
@@ -62,10 +69,15 @@ export const clock = () => Math.floor(Date.now() / 1000);
 export function useNow(interval = MINUTE) {
   const [now, setNow] = useState(clock);
   useEffect(() => {
-    const tick = () => document.hidden || setNow(clock());
+    const tick = () => {
+      if (!document.hidden) setNow(clock());
+    };
     const timer = setInterval(tick, interval * 1000);
     document.addEventListener("visibilitychange", tick);
-    return () => (clearInterval(timer), document.removeEventListener("visibilitychange", tick));
+    return () => {
+      clearInterval(timer);
+      document.removeEventListener("visibilitychange", tick);
+    };
   }, [interval]);
   return now;
 }
@@ -75,12 +87,14 @@ export const timeParam = (name: string) => (/^\d{1,10}$/.test(param(name)) ? Num
 
 /** Returns the window in the parameters end and range or start, with steps no finer than the GPU model's. */
 export function useWindow(defaultRange = 6 * HOUR, refresh = MINUTE) {
-  const [end, now] = [timeParam("end"), useNow(refresh)];
+  const end = timeParam("end");
+  const now = useNow(refresh);
   const start = timeParam("start");
   const sinceStart = start && Math.max(MINUTE, Math.min(end ?? now, now) - start);
   const range = parseDuration(param("range")) || sinceStart || defaultRange;
   // The link in a notification ends some time after the alert, which may not have come yet.
-  return makeWindow(range, end! > clock() ? undefined : end, now, MINUTE);
+  const endsInFuture = end !== undefined && end > clock();
+  return makeWindow(range, endsInFuture ? undefined : end, now, MINUTE);
 }
 
 export const setWindow: SetWindow = (range, end) =>

@@ -51,7 +51,9 @@ export function navigate(url: string) {
 /** Changes parameters of the current page. Continuous input, such as typing, should replace the history entry. */
 export function setParams(params: Params, mode: "pushState" | "replaceState" = "pushState") {
   const url = location.pathname + search({ ...Object.fromEntries(new URLSearchParams(location.search)), ...params });
-  history[url === location.pathname + location.search ? "replaceState" : mode](null, "", url);
+  const isUnchanged = url === location.pathname + location.search;
+  if (isUnchanged || mode === "replaceState") history.replaceState(null, "", url);
+  else history.pushState(null, "", url);
   notify();
 }
 

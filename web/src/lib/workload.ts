@@ -1,6 +1,6 @@
 // Queries of a workload's page. Only those for small workloads return a time series for each GPU.
 import { type Client, type Labels, type Matchers, type Series, type Value, selector } from "./api";
-import { groupBy, sum } from "./math";
+import { groupBy, sum, trueFirst } from "./math";
 import {
   LEDGER,
   PAID,
@@ -18,6 +18,8 @@ import { search } from "./url";
 
 /** The states in which utilization says nothing. A stalled GPU even reports 100%. */
 export const LOST: State[] = [...WAITING, "unhealthy"];
+
+const JOULES_PER_KWH = 3.6e6;
 
 const GPU = "cluster, node, gpu, uuid";
 
@@ -58,7 +60,7 @@ export function meanUsage(labels: Matchers, over: Over) {
 export const peakMemory = (labels: Matchers, over: Over) =>
   `max(${over(`varve:usage_workload_memory_bytes${selector(labels)}`, "max")})`;
 
-/** Its size is that of the workload's GPUs, if they are whole and all alike. */
+/** Returns mean readings and peak memory. size is the memory of one GPU, if the GPUs are whole and all alike. */
 async function loadUsage(api: Client, labels: Labels, window: Window, members: Member[]) {
   const over = overLast(window.range);
   const uuid = members.slice(0, MAX_HISTORIES).map((m) => m.labels.uuid);
@@ -89,6 +91,7 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
     api.query(`${highest("replicas")} > 1 or ${highest("waiting_requests")}`, window.end),
   ]);
   if (!seconds.length || !history.length) return null;
+
   const times = steps(stepped);
   const timeOf = (step: number) => Math.min(times[step], window.end);
   const active = times.flatMap((_, i) => (history.some((s) => s.values[i] !== null) ? i : []));
@@ -97,11 +100,11 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
   const waits = history
     .filter((s) => WAITING.includes(s.labels.state as State))
     .map(({ labels, values }) => {
+      // Find the last run of steps in this state. For [1, null, 1, 1, null], start is 2 and end is 3.
       const end = values.findLastIndex((v) => v !== null);
       const start = values.findLastIndex((v, i) => i < end && v === null) + 1;
       return {
         labels,
-        // These are of its latest time in this state.
         start: times[start] - window.step,
         end: timeOf(end),
         earlier: start === 0 || values.some((v, i) => i < start && v !== null),
@@ -116,8 +119,8 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
     last,
     waits: waits.sort((a, b) => b.end - a.end),
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
-    energy: joules[0]?.value / 3.6e6,
-    /** Its replicas do not work in step, so one may rightly do less than the others. */
+    energy: joules[0]?.value / JOULES_PER_KWH,
+    /** A service's replicas do not work in step, so one may rightly do less than the others. */
     isService: serving.length > 0,
     running: current.length > 0,
     members,
@@ -172,9 +175,9 @@ async function loadMembers(api: Client, labels: Labels, window: Window, last: nu
     for (const m of members) m.history = mergeHistory(byGPU.get(m.labels.uuid) ?? []);
   }
   // Of many GPUs, only the first are seen, so those that draw the least power come first.
-  const byPower = (a: Member, b: Member) => members.length > MAX_HISTORIES && (a.power ?? 0) - (b.power ?? 0);
+  const byPower = (a: Member, b: Member) => (members.length > MAX_HISTORIES ? (a.power ?? 0) - (b.power ?? 0) : 0);
   return members.sort(
-    (a, b) => +isStraggler(b) - +isStraggler(a) || byPower(a, b) || compareLocations(a.labels, b.labels),
+    (a, b) => trueFirst(isStraggler(a), isStraggler(b)) || byPower(a, b) || compareLocations(a.labels, b.labels),
   );
 }
 
@@ -185,14 +188,16 @@ type Read = (only: Matchers) => string;
 export const memberReading =
   (name: string, labels: Labels, nodes: string[], window: Window, restricted: boolean): Read =>
   (only) => {
-    const [match, over] = [selector({ ...labels, ...only }), overStep(window)];
+    const match = selector({ ...labels, ...only });
+    const over = overStep(window);
     if (name === "utilization_ratio" || name === "power_watts") return heldReading(name, match, GPU, over);
     const all = reading(name, selector({ cluster: labels.cluster, node: nodes, ...only }), GPU, restricted, over);
     return `${all} and on (uuid) ${over(SHARE + match, "max")}`;
   };
 
 /** The most nodes or GPUs that are singled out, and for how long they must have been behind the others. */
-const [MAX_OUTLIERS, OUTLIER_TIME] = [3, 10 * MINUTE];
+const MAX_OUTLIERS = 3;
+const OUTLIER_TIME = 10 * MINUTE;
 
 /**
  * Sums up a reading of any number of GPUs. Outliers are the nodes, or with by="gpu" the GPUs, whose lowest reading has
@@ -209,6 +214,7 @@ export async function loadBand(api: Client, read: Read, window: Window, by: stri
     behind:
       fraction && `bottomk(${MAX_OUTLIERS}, ${lowest}) < on () group_left () ${fraction} * quantile(0.75, ${expr})`,
   };
+  // One query loads all parts, which the label "part" tells apart.
   const named = Object.entries(parts).flatMap(([name, e]) =>
     e ? `label_replace(${e}, "part", "${name}", "", "")` : [],
   );
@@ -225,7 +231,8 @@ export async function loadBand(api: Client, read: Read, window: Window, by: stri
 }
 
 function longestRun({ values }: Series) {
-  let [longest, run] = [0, 0];
+  let longest = 0;
+  let run = 0;
   for (const v of values) {
     run = v === null ? 0 : run + 1;
     longest = Math.max(longest, run);
@@ -242,7 +249,8 @@ interface PricePeriod {
 
 /** Returns the prices in a window, which are the server's unless the user has entered some. */
 async function loadPrices(api: Client, cluster: string, models: string[], window: Window, entered: string) {
-  const [start, end] = [window.end - window.range, window.end];
+  const start = window.end - window.range;
+  const end = window.end;
   const params = new URLSearchParams(search({ cluster, start, end }));
   for (const model of models) params.append("model", model);
   for (const part of entered.split(",")) if (part.trim()) params.append("price", part.trim());

@@ -266,7 +266,7 @@ function AlertText({ alert }: { alert: Alert }) {
 
 function RuleLinks({ rule }: { rule: Rule }) {
   const runbook = (rule.alerts?.[0] ?? rule).annotations?.runbook_url ?? "";
-  // This address works, whatever the external URL is.
+  // Prefer a relative link to the embedded runbook, which works whatever the external URL is.
   const own = useContext(RunbookContext)?.alert(rule.name) && (!runbook || runbook.includes("/runbook#"));
   return (
     <>

@@ -67,14 +67,17 @@ export function Backtest() {
 }
 
 async function backtest(api: Client, file: string, range: number, onProgress: (fraction: number) => void) {
-  const [start, end] = [clock() - range, clock()];
-  const [names, firings] = [[] as string[], [] as { labels: Labels; start: number; end: number; ongoing?: boolean }[]];
+  const start = clock() - range;
+  const end = clock();
+  const names: string[] = [];
+  const firings: { labels: Labels; start: number; end: number; ongoing?: boolean }[] = [];
   for await (const event of api.stream<Event>("rules/backtest", { start, end }, file)) {
     if (event.error) throw new Error(event.error);
     names.push(...(event.alerts ?? []));
     for (const f of event.firings ?? []) firings.push({ ...f, start: parseTime(f.start), end: parseTime(f.end) });
     if (event.progress) onProgress(event.progress);
     if (!event.done) continue;
+
     const byName = groupBy(firings, (f) => f.labels.alertname);
     const alerts = names.map((name) => {
       const own = byName.get(name) ?? [];
@@ -90,7 +93,13 @@ async function backtest(api: Client, file: string, range: number, onProgress: (f
 
 function Result({ file, range }: { file: string; range: number }) {
   const [progress, setProgress] = useState(0);
-  const load = useLoad((api) => (setProgress(0), backtest(api, file, range, setProgress)), [file, range]);
+  const load = useLoad(
+    (api) => {
+      setProgress(0);
+      return backtest(api, file, range, setProgress);
+    },
+    [file, range],
+  );
   if (load.loading) return <progress aria-label="Backtest" value={progress} />;
   return (
     <Loaded load={load} what="the backtest">

@@ -127,6 +127,7 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
     const daysLeft = trend?.runsOut ? (dayOf(trend.runsOut) - last) / DAY : 0;
     const ahead = trend ? Math.round(Math.min(180, Math.max(28, daysLeft + 7))) : 0;
     const future = Array.from({ length: ahead }, (_, i) => dayOf(addDays(history.at(-1)!.date, i + 1)));
+    // A line has values for the past. next gives its value a number of days into the future.
     const line = (
       label: string,
       color: string,

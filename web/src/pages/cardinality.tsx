@@ -3,7 +3,7 @@ import { Segmented } from "../components/controls";
 import { Card, Icon, Loaded, Tile } from "../components/layout";
 import { Panel } from "../components/panels";
 import { type Column, Table } from "../components/table";
-import { type Client, selector, useLoad } from "../lib/api";
+import { type Client, escapeRegex, selector, useLoad } from "../lib/api";
 import { format, formatTime } from "../lib/format";
 import { sum } from "../lib/math";
 import { MINUTE, clock, makeWindow, parseDuration } from "../lib/time";
@@ -41,7 +41,7 @@ async function counts(api: Client, query: string, time: number, label: string) {
 
 function metricGrowth(api: Client, head: HeadStatus, period: string) {
   const rows = head.seriesCountByMetricName.map(({ name, value }) => ({ name, inMemory: value }));
-  const pattern = rows.map((row) => row.name.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")).join("|");
+  const pattern = rows.map((row) => escapeRegex(row.name)).join("|");
   const query = `count by (__name__) ({__name__=~${JSON.stringify(pattern)}})`;
   return growth(rows, period, (time) => counts(api, query, time, "__name__"));
 }
@@ -54,20 +54,23 @@ async function labelGrowth(api: Client, metric: string, period: string) {
     ...asStored,
   });
   const rows = names.filter((name) => name !== "__name__").map((name) => ({ name }));
+  // One query counts the values of all labels. The part for the label pod is:
+  //   label_replace(count(group by ("pod") ({__name__="m", "pod"!=""})), "label", "pod", "", "")
   const query = rows
     .map(({ name }) => JSON.stringify(name))
     .map((name) => {
       const values = `count(group by (${name}) (${series.slice(0, -1)}, ${name}!=""}))`;
+      // Double each $, which is special both to label_replace and to replaceAll.
       return `label_replace(${values}, "label", ${name.replaceAll("$", "$$$$")}, "", "")`;
     })
     .join(" or ");
-  return (await growth(rows, period, (time) => counts(api, query, time, "label"))).sort(
-    (a, b) => b.active! - a.active!,
-  );
+  const counted = await growth(rows, period, (time) => counts(api, query, time, "label"));
+  return counted.sort((a, b) => b.active! - a.active!);
 }
 
 export function Cardinality({ maxSeries }: { maxSeries?: number }) {
-  const [period, metric] = [choice("period", periods), param("metric")];
+  const period = choice("period", periods);
+  const metric = param("metric");
   const head = useLoad((api) => api.get<HeadStatus>("status/tsdb", { limit: TOP }), []);
   const picker = (
     <Segmented label="Growth period" options={periods} value={period} onChange={(period) => setParams({ period })} />

@@ -30,7 +30,7 @@ import {
   withAlerts,
   workloadKey,
 } from "../lib/model";
-import { type Filter, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
+import { type Filter, type Group, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
 import { useTheme } from "../lib/theme";
 import { DAY, HOUR, type Window, setWindow, steps, timeParam, useWindow } from "../lib/time";
 import { choice, param, setParams } from "../lib/url";
@@ -103,14 +103,17 @@ function Fleet({ racks: all, time, window }: Moment & { racks: Sample[] }) {
   const load = useLoad<{ time: number; filter: Filter; gpus?: GPU[]; summary?: Summary }>(
     async (api, preview) => {
       const overview = new Overview(api, filter, time, restricted);
-      const racks = Object.values(filter).some((value) => value?.length) ? await overview.racks() : all;
+      const isFiltered = Object.values(filter).some((value) => value?.length);
+      const racks = isFiltered ? await overview.racks() : all;
       // The heat map does not wait for readings that it does not show.
       if (total(racks) > limit) {
         const summary = await overview.load(racks, limit, color, (summary) => preview({ time, filter, summary }));
         return { time, filter, summary };
       }
-      const [snapshot, sensors] = [overview.snapshot(), ["power", "temperature"] as Reading[]];
-      const [shown, others] = [true, false].map((is) => sensors.filter((s) => (s === color) === is));
+      const snapshot = overview.snapshot();
+      const sensors: Reading[] = ["power", "temperature"];
+      const shown = sensors.filter((sensor) => sensor === color);
+      const others = sensors.filter((sensor) => sensor !== color);
       const [bare, alerts] = await Promise.all([snapshot.load(shown), overview.alerts()]);
       const gpus = withAlerts(bare, alerts);
       preview({ time, filter, gpus });
@@ -131,6 +134,12 @@ function Fleet({ racks: all, time, window }: Moment & { racks: Sample[] }) {
   );
 }
 
+function levelOf({ labels }: Group) {
+  if (labels.node) return "node";
+  if (labels.rack) return "rack";
+  return "cluster";
+}
+
 function Groups({ summary: { groups, totals }, filter, time, window }: Moment & { summary: Summary; filter: Filter }) {
   const restricted = useSession().matchers.length > 0;
   const mode = choice("color", modes);
@@ -138,7 +147,7 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
   const overview = (api: Client) => new Overview(api, filter, time, restricted);
   const troubled = useLoad((api) => overview(api).troubled(), [filter, time]);
   const idle = useLoad((api) => overview(api).idleWorkloads(), [filter, time]);
-  const kinds = new Set(groups.map(({ labels }) => (labels.node ? "node" : labels.rack ? "rack" : "cluster")));
+  const kinds = new Set(groups.map(levelOf));
   const note = `Each cell is a ${[...kinds].sort().reverse().join(" or ")}. Click one, or search, to see single GPUs.`;
   const map = (
     <MapCard {...{ coloring, window, note }}>
@@ -248,7 +257,9 @@ function MapCard(props: { coloring: Coloring; window: Window; note?: string; chi
 function States({ window }: { window: Window }) {
   const { cluster, rack, team } = currentFilter();
   if (searchWords().length) return null; // It would show more than was found.
-  const metric = rack ? (team ? "gpu_seconds" : "rack_seconds") : "team_seconds";
+  let metric = "team_seconds";
+  if (rack && team) metric = "gpu_seconds";
+  else if (rack) metric = "rack_seconds";
   return <StatesPanel {...{ metric, window }} labels={{ cluster, rack, team }} height={150} marker={timeParam("at")} />;
 }
 

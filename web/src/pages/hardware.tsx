@@ -41,7 +41,8 @@ import { param } from "../lib/url";
 
 /** Loads the GPUs that have the labels at the end of the window. */
 function useGPUs(labels: Partial<Labels>) {
-  const [window, restricted] = [useWindow(), useSession().matchers.length > 0];
+  const window = useWindow();
+  const restricted = useSession().matchers.length > 0;
   const load = useLoad(
     (api) => new Snapshot(api, labels, window.end, restricted).load(["power", "temperature"]),
     [labels, window.end],
@@ -242,6 +243,7 @@ function GPUSummary({ gpu }: { gpu: GPU }) {
 function Identity({ labels, window }: Scope) {
   const info = `varve:gpu_info${selector(labels)}`;
   const by = "group by (cluster, node, pci_bus_id, serial, driver)";
+  // The current identity has the value 1, and earlier ones have 0.
   const query = `${by} (${info}) or 0 * ${by} (count_over_time(${info}[${formatDuration(window.range)}]))`;
   const load = useLoad((api) => api.query(query, window.end), [query, window.end]);
   const column = (title: string, name: string) => ({ title, value: (s: Sample) => s.labels[name] ?? "Not exported" });

@@ -59,7 +59,7 @@ function PastAlerts({ window }: { window: Window }) {
               {
                 title: "Status",
                 wrap: true,
-                value: (e) => +e.ongoing,
+                value: (e) => Number(e.ongoing),
                 render: (e) => (e.ongoing ? ["Firing. ", <SilenceOf alert={e.labels} />] : "Ended"),
               },
             ]}

@@ -23,7 +23,8 @@ import {
 import { type Params, param, setParams } from "../lib/url";
 
 const tabs = { graph: "Graph", table: "Table", explain: "Plan" };
-const [MAX_LINES, MAX_ROWS] = [200, 10_000];
+const MAX_LINES = 200;
+const MAX_ROWS = 10_000;
 
 const examples = {
   "GPUs by model": "count by (model) (varve:gpu_info)",
@@ -34,9 +35,11 @@ const examples = {
 };
 
 export function QueryPage() {
+  // The parameters of each panel have its ID as a prefix: g0.expr, g0.tab, g1.expr and so on.
   const keys = [...new URLSearchParams(location.search).keys()];
   const ids = [...new Set(keys.flatMap((key) => key.match(/^g(\d+)\./)?.[1] ?? []))].map(Number).sort((a, b) => a - b);
   if (!ids.length) ids.push(0);
+  // The first panel may have no parameter yet, and needs one to remain beside the new panel.
   const add = () =>
     setParams({ [`g${ids[0]}.tab`]: param(`g${ids[0]}.tab`, "graph"), [`g${ids.at(-1)! + 1}.tab`]: "graph" });
   const remove = (id: number) =>
@@ -53,12 +56,18 @@ export function QueryPage() {
   );
 }
 
+function parseTab(text: string): keyof typeof tabs {
+  if (text === "explain") return "explain";
+  if (text === "table" || text === "1") return "table"; // Prometheus 2 numbers its tabs.
+  return "graph";
+}
+
 function QueryPanel({ prefix, onRemove }: { prefix: string; onRemove?(): void }) {
   const get = (name: string) => param(prefix + name);
   const set = (params: Params) =>
     setParams(Object.fromEntries(Object.entries(params).map(([k, v]) => [prefix + k, v])));
   const expr = get("expr");
-  const tab = get("tab") === "explain" ? "explain" : ["table", "1"].includes(get("tab")) ? "table" : "graph";
+  const tab = parseTab(get("tab"));
   const stacked = get("display_mode") === "stacked" || get("stacked") === "1";
   const [now, setNow] = useState(clock);
   const endText = get("end_input") || get("moment_input");
@@ -91,6 +100,11 @@ function QueryPanel({ prefix, onRemove }: { prefix: string; onRemove?(): void })
   }, [editor, expr]);
 
   const request = { expr, window, runs };
+  const result = () => {
+    if (tab === "graph") return <GraphView {...request} stacked={stacked} onZoom={setWindow} />;
+    if (tab === "table") return <TableView {...request} id={prefix.slice(0, -1)} />;
+    return <PlanView {...request} analyze={!!get("analyze")} />;
+  };
   return (
     <section class="card query" aria-label="Query">
       <div class="editor-row">
@@ -126,12 +140,8 @@ function QueryPanel({ prefix, onRemove }: { prefix: string; onRemove?(): void })
             ))}
           </div>
         </Empty>
-      ) : tab === "graph" ? (
-        <GraphView {...request} stacked={stacked} onZoom={setWindow} />
-      ) : tab === "table" ? (
-        <TableView {...request} id={prefix.slice(0, -1)} />
       ) : (
-        <PlanView {...request} analyze={!!get("analyze")} />
+        result()
       )}
     </section>
   );
@@ -198,7 +208,8 @@ function GraphView({ stacked, onZoom, ...request }: Request & { stacked: boolean
 /** Returns the samples of a series as text. Those of a range vector have their times. */
 function samplesText({ value, values = [], histogram, histograms = [] }: RawSeries) {
   const describe = (h: { count: string; sum: string }) => `{count: ${h.count}, sum: ${h.sum}}`;
-  if (value || histogram) return value?.[1] ?? describe(histogram![1]);
+  if (value) return value[1];
+  if (histogram) return describe(histogram[1]);
   return [...values.map(([t, v]) => `${v} @${t}`), ...histograms.map(([t, h]) => `${describe(h)} @${t}`)].join("\n");
 }
 

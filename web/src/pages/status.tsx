@@ -21,9 +21,16 @@ interface TenantStatus {
   ingestion: { samplesPerSecond: number; rejected: { reason: string; samples: number; example: string }[] };
   ingestionError?: string;
   resolutions: { seconds: number; blocks: number; bytes: number; from: number; to: number }[];
-  /** Only admins get the reason and the writer. */
-  undoable?: (Record<"kind" | "time" | "undoableUntil", string> &
-    Record<"id" | "estimatedBytes", number> & { reason?: string; writer?: string })[];
+  undoable?: {
+    id: number;
+    kind: string;
+    time: string;
+    undoableUntil: string;
+    estimatedBytes: number;
+    /** Only admins get the reason and the writer. */
+    reason?: string;
+    writer?: string;
+  }[];
 }
 
 export function StatusPage() {
@@ -135,7 +142,8 @@ function Doctor() {
   const load = useLoad(
     async (api) => {
       const [fleet] = await api.query(`max(max_over_time(${REPORTING}[1d]))`, clock());
-      return runs || fleet?.value <= MAX_UNASKED_GPUS ? api.get<Diagnosis>("gpu/doctor") : null;
+      const isSmall = fleet !== undefined && fleet.value <= MAX_UNASKED_GPUS;
+      return runs > 0 || isSmall ? api.get<Diagnosis>("gpu/doctor") : null;
     },
     [runs],
   );
@@ -253,8 +261,15 @@ function Undoable({ undoable = [] }: TenantStatus) {
   );
 }
 
-type ActiveQuery = Record<"endpoint" | "query" | "state" | "client", string> &
-  Record<"durationSeconds" | "memoryBytes" | "series", number>;
+interface ActiveQuery {
+  endpoint: string;
+  query: string;
+  state: string;
+  client: string;
+  durationSeconds: number;
+  memoryBytes: number;
+  series: number;
+}
 
 function ActiveQueries() {
   const load = useLoad((api) => api.get<ActiveQuery[]>("status/active_queries"), [useNow(5)]);

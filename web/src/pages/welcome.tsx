@@ -16,6 +16,7 @@ async function findHistory(api: Client, now: number) {
   // The tenant's limits may forbid the longer range.
   const days = await reportingSteps(now, 10 * 365 * DAY, DAY).catch(() => reportingSteps(now, 7 * DAY, DAY));
   if (!days.length) return null;
+  // Narrow the last day down to its last hour, and that to its last minute.
   const hours = await reportingSteps(days.at(-1)!, DAY, HOUR);
   const minutes = await reportingSteps(hours.at(-1)!, HOUR, MINUTE);
   return { first: days[0] - DAY, last: minutes.at(-1) ?? hours.at(-1)! };
@@ -46,7 +47,11 @@ function History({ first, last }: { first: number; last: number }) {
 export function NoGPUs({ time }: { time: number }) {
   const { matchers } = useSession();
   const past = useLoad((api) => findHistory(api, time), []);
-  const history = past.data;
+  const headline = (receiving: boolean) => {
+    if (past.data) return "No GPUs are reporting";
+    if (receiving) return "Metrics are arriving, but no GPUs yet";
+    return "Connect Prometheus";
+  };
   const load = useLoad(
     async (api) => {
       const names = await api.get<string[]>("label/__name__/values", { limit: 1, start: time - HOUR });
@@ -72,13 +77,7 @@ export function NoGPUs({ time }: { time: number }) {
             <Attention troubled={{ ...load, data: { gpus: [], hot: new Set() } }} filter={{}} time={time} />
           )}
           <section class="card welcome">
-            <h2>
-              {history
-                ? "No GPUs are reporting"
-                : receiving
-                  ? "Metrics are arriving, but no GPUs yet"
-                  : "Connect Prometheus"}
-            </h2>
+            <h2>{headline(receiving)}</h2>
             <Loaded load={past} what="the history">
               {(history) => history && <History {...history} />}
             </Loaded>

@@ -41,11 +41,11 @@ function WorkloadView() {
   const alerts = useEpisodes({ labels, window });
   const { waits, aligned } = alignStarts(load.data?.waits ?? [], alerts.data);
   const episodes = { ...alerts, data: aligned };
-  const { first, last } = load.data ?? {};
+  const { first = 0, last = 0 } = load.data ?? {};
   // An alert can be older than the workload.
-  const marks = marksOf(episodes.data).map((mark) => ({ ...mark, start: Math.max(mark.start, first ?? 0) }));
-  const short = first! > 0 && last! - first! < window.range / 2 && window.range > HOUR;
-  const run = short ? during(Math.min(first! - window.step, last! - HOUR), last! + window.step) : undefined;
+  const marks = marksOf(episodes.data).map((mark) => ({ ...mark, start: Math.max(mark.start, first) }));
+  const isWorthZooming = first > 0 && last - first < window.range / 2 && window.range > HOUR;
+  const run = isWorthZooming ? during(Math.min(first - window.step, last - HOUR), last + window.step) : undefined;
   // A search knows only that the workload ran in its time range.
   useEffect(() => {
     if (param("zoom") && load.data) setParams({ ...run, zoom: undefined }, "replaceState");
@@ -179,7 +179,7 @@ function Elsewhere({ labels, window }: { labels: Labels; window: Window }) {
   );
 }
 
-/** Each has hundreds of series, and a line in each chart. */
+/** Each host has hundreds of series, and a line in each chart. */
 const MAX_HOSTS = 8;
 
 function Hosts({ cluster, workload: { nodes, window } }: { cluster: string; workload: Workload }) {
