@@ -63,7 +63,8 @@ func TestAnalytics(t *testing.T) {
 	toolPath(t, "duckdb")
 	const days = 3
 	start := time.Date(2025, 6, 29, 0, 0, 0, 0, time.UTC)
-	block, dir := writeFleetBlock(t, start, start.AddDate(0, 0, days)), t.TempDir()
+	block := writeFleetBlock(t, start, start.AddDate(0, 0, days))
+	dir := t.TempDir()
 	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
 	varve := startVarve(t, dir,
 		"--compactor.downsample-all", "--compactor.min-shards=2",
@@ -89,8 +90,14 @@ func TestAnalytics(t *testing.T) {
 func analyticsExamples(t *testing.T, ofLedger bool) (page string, examples []string) {
 	content, err := os.ReadFile("../docs/guides/analytics.md")
 	require.NoError(t, err)
-	isOther := func(example string) bool { return strings.Contains(example, "FROM gpu_hours") != ofLedger }
-	return string(content), slices.DeleteFunc(strings.Split(string(content), "\n### ")[1:], isOther)
+	page = string(content)
+	for _, example := range strings.Split(page, "\n### ")[1:] {
+		readsLedger := strings.Contains(example, "FROM gpu_hours")
+		if readsLedger == ofLedger {
+			examples = append(examples, example)
+		}
+	}
+	return page, examples
 }
 
 func requireExamplesAgree(t *testing.T, varve *server, bucket string, examples []string) {
@@ -119,7 +126,8 @@ func requireExamplesAgree(t *testing.T, varve *server, bucket string, examples [
 func requireSameFromListedFiles(t *testing.T, dir, page string) {
 	files := runTool(t, nil, filepath.Join(binDir, "varve"),
 		"bucket", "files", "--tenant=anonymous", "--storage.path="+dir)
-	list, bucket := filepath.Join(dir, "samples.txt"), filepath.Join(dir, "bucket")
+	list := filepath.Join(dir, "samples.txt")
+	bucket := filepath.Join(dir, "bucket")
 	require.NoError(t, os.WriteFile(list, []byte(files), 0o666))
 	_, section, _ := strings.Cut(page, "## Read the files")
 	read := strings.NewReplacer("samples.txt", list, "\nFROM", "\nCREATE TABLE t AS FROM").
@@ -176,11 +184,13 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 		{"backfill into a monthly block", daily + month + "b raw 24 48 yz, b-1h 1h 24 48 yz", "a b b-1h month"},
 		{"raw data expired", "a-1h 1h 0 24 x, a-5m 5m 0 24 x, " + month, "a-5m month month"},
 	} {
-		b := newAnalyticsCatalog(t)
-		for spec := range strings.SplitSeq(strings.TrimSuffix(c.manifests, ", "), ", ") {
-			b.commit(&catalog.Commit{Add: b.write(spec)})
-		}
-		require.Equal(t, c.want, b.chosen(), c.name)
+		t.Run(c.name, func(t *testing.T) {
+			b := newAnalyticsCatalog(t)
+			for spec := range strings.SplitSeq(strings.TrimSuffix(c.manifests, ", "), ", ") {
+				b.commit(&catalog.Commit{Add: b.write(spec)})
+			}
+			require.Equal(t, c.want, b.chosen())
+		})
 	}
 }
 
@@ -188,8 +198,10 @@ func TestAnalyticsBlockSelection(t *testing.T) {
 func TestAnalyticsFollowsCatalog(t *testing.T) {
 	t.Parallel()
 	b := newAnalyticsCatalog(t)
-	a, month := b.write("a raw 0 24 x"), b.write("month 1h 0 48 x/y")
-	retired, held := b.write("retired raw 0 24 xy"), b.write("held raw 0 24 r")
+	a := b.write("a raw 0 24 x")
+	month := b.write("month 1h 0 48 x/y")
+	retired := b.write("retired raw 0 24 xy")
+	held := b.write("held raw 0 24 r")
 	b.write("orphan raw 0 24 xyz")
 	b.commit(&catalog.Commit{Add: slices.Concat(a, month, retired, held, b.write("pair raw 48 72 p ha"))})
 	b.commit(&catalog.Commit{Retire: slices.Concat(retired, month[1:]), Settings: &catalog.Settings{}})
@@ -198,7 +210,7 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindDeletion, Tombstones: []block.StoredTombstone{{}}}))
 	const want = "4 backfill 5 retention 6 deletion a month pair"
 	require.Equal(t, want, b.chosen())
-	for range 45 {
+	for range 45 { // Commits 7 to 51.
 		b.commit(&catalog.Commit{})
 	}
 	require.Equal(t, want, b.chosen(), "after a checkpoint")
@@ -216,6 +228,7 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	require.Error(t, err)
 	require.Contains(t, string(out), "no day has been compacted yet")
 
+	// A missing commit makes the script fail, until the catalog is reset.
 	require.NoError(t, b.Bucket.Delete(t.Context(), catalog.CommitName("anonymous", 52)))
 	out, err = runAnalytics(t, b.dir, "FROM chosen")
 	require.Error(t, err)
@@ -237,7 +250,7 @@ func newAnalyticsCatalog(t *testing.T) analyticsCatalog {
 	dir := t.TempDir()
 	cat := catalog.New(openAnalyticsBucket(t, dir))
 	require.NoError(t, cat.Create(t.Context(), "anonymous"))
-	return analyticsCatalog{cat, t, dir}
+	return analyticsCatalog{Catalog: cat, t: t, dir: dir}
 }
 
 func (b analyticsCatalog) commit(c *catalog.Commit) {
@@ -326,7 +339,8 @@ func (m valuesByLabels) put(lset map[string]string, v float64) {
 func rowsToValues(rows []map[string]any) valuesByLabels {
 	values := valuesByLabels{}
 	for _, row := range rows {
-		lset, number := map[string]string{}, math.NaN()
+		lset := map[string]string{}
+		number := math.NaN()
 		for name, v := range row {
 			if f, ok := v.(float64); ok {
 				number = f
@@ -342,9 +356,11 @@ func rowsToValues(rows []map[string]any) valuesByLabels {
 // queryYear evaluates query at the end of 2025 or, if byDay is set, at the end of each day of 2025.
 func (s *server) queryYear(query string, byDay bool) valuesByLabels {
 	s.t.Helper()
-	path, params := "/api/v1/query", url.Values{"query": {query}, "time": {"2026-01-01T00:00:00Z"}}
+	path := "/api/v1/query"
+	params := url.Values{"query": {query}, "time": {"2026-01-01T00:00:00Z"}}
 	if byDay {
-		path, params = "/api/v1/query_range", url.Values{
+		path = "/api/v1/query_range"
+		params = url.Values{
 			"query": {query}, "start": {"2025-01-02T00:00:00Z"}, "end": {"2026-01-01T00:00:00Z"}, "step": {"1d"},
 		}
 	}
@@ -376,8 +392,13 @@ func (s *server) queryYear(query string, byDay bool) valuesByLabels {
 // a counter that resets periodically, including at hour boundaries, and whose label names collide with SQL columns.
 func writeFleetBlock(t *testing.T, from, to time.Time) (dir string) {
 	cfg := fleet.DefaultConfig()
-	cfg.Clusters, cfg.Nodes, cfg.Garbage = 2, 4, 0
-	cfg.Cooling, cfg.Training, cfg.VLLM, cfg.TargetSeries = false, false, false, false
+	cfg.Clusters = 2
+	cfg.Nodes = 4
+	cfg.Garbage = 0
+	cfg.Cooling = false
+	cfg.Training = false
+	cfg.VLLM = false
+	cfg.TargetSeries = false
 	cfg.Metrics = []string{
 		"DCGM_FI_DEV_FB_FREE", "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_POWER_USAGE",
 		"DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION",
@@ -385,10 +406,11 @@ func writeFleetBlock(t *testing.T, from, to time.Time) (dir string) {
 	f, err := fleet.New(cfg)
 	require.NoError(t, err)
 	return blocktest.Write(t, func(app storage.AppenderV2) {
-		sink := &scrapeSink{t, app, map[string]storage.SeriesRef{}, labels.NewScratchBuilder(30)}
+		sink := &scrapeSink{t: t, app: app, refs: map[string]storage.SeriesRef{}, b: labels.NewScratchBuilder(30)}
 		for i := range f.Targets() {
 			for replica := range 2 {
-				for s := f.NewScraper(&f.Targets()[i], replica, from.UnixMilli()); s.At() < to.UnixMilli(); {
+				s := f.NewScraper(&f.Targets()[i], replica, from.UnixMilli())
+				for s.At() < to.UnixMilli() {
 					s.Scrape(sink)
 				}
 			}

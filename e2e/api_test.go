@@ -177,7 +177,8 @@ func TestInvalidWrites(t *testing.T) {
 		return snappy.Encode(nil, encodeV2(t, symbols, writev2.TimeSeries{LabelsRefs: refs, Samples: sample}))
 	}
 	messageV1 := encodeV1(t, good("envelope"))
-	bodyV1, bodyV2 := snappy.Encode(nil, messageV1), withRefs(symbols, 1, 2)
+	bodyV1 := snappy.Encode(nil, messageV1)
+	bodyV2 := withRefs(symbols, 1, 2)
 	for _, c := range []struct {
 		name     string
 		body     []byte

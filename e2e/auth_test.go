@@ -29,10 +29,14 @@ func runBinary(t *testing.T, name string, args ...string) string {
 // second Prometheus must get every sample of the first through remote read.
 func TestTokenRotation(t *testing.T) {
 	t.Parallel()
-	prometheus, dir, addr := toolPath(t, "prometheus-3"), t.TempDir(), freeAddress(t)
+	prometheus := toolPath(t, "prometheus-3")
+	dir := t.TempDir()
+	addr := freeAddress(t)
 	ca := newAuthority(t, "trusted")
-	serverKeys, clientKeys := ca.newKeyPair(), ca.newKeyPair()
-	credentials, tokenFile := filepath.Join(dir, "credentials.yaml"), filepath.Join(dir, "token")
+	serverKeys := ca.newKeyPair()
+	clientKeys := ca.newKeyPair()
+	credentials := filepath.Join(dir, "credentials.yaml")
+	tokenFile := filepath.Join(dir, "token")
 	write := func(path, text string) { require.NoError(t, disk.WriteFile(path, []byte(text))) }
 	const certificate = "- {name: cli, tenants: [fleet], scopes: [read], certificate: member}\n"
 	createToken := func() (token, entry string) {
@@ -65,7 +69,8 @@ func TestTokenRotation(t *testing.T) {
 	waitFor(t, "Varve is ready", func() bool { return status("/-/ready", "") == 200 })
 
 	start := func(name, config string) *server {
-		file, listen := filepath.Join(dir, name+".yml"), freeAddress(t)
+		file := filepath.Join(dir, name+".yml")
+		listen := freeAddress(t)
 		write(file, config+fmt.Sprintf("    authorization: {credentials_file: %s}\n    tls_config: {ca_file: %s}\n",
 			tokenFile, ca.file))
 		s := &server{url: "http://" + listen, process: startProcess(t, prometheus, "--config.file="+file,

@@ -16,11 +16,15 @@ import (
 func TestBackfillTwoMonths(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	const days, numSeries = 60, 5
+	const (
+		days      = 60
+		numSeries = 5
+	)
 	dir := t.TempDir()
 	varve := startVarve(t, dir)
 	now := time.Now().Truncate(time.Minute)
-	start, sent := now.Add(-days*24*time.Hour), 0
+	start := now.Add(-days * 24 * time.Hour)
+	sent := 0
 	count := func() string { return varve.value(t, fmt.Sprintf("sum(count_over_time(x[%dd]))", days+1), now) }
 	write := func(from time.Time, minutes int) {
 		list := make([]prompb.TimeSeries, numSeries)

@@ -54,6 +54,7 @@ func checkBacklog(t *testing.T, binary string, distributor, querier *server) {
 
 	cutOff.Store(true)
 	end := time.Now().Add(12 * time.Second).Truncate(time.Millisecond)
+	// The range of 30 days starts at end, so it counts only later samples.
 	waitFor(t, "the local site has written for half a day", func() bool {
 		return samples(querier, `up{site="local"}`, stretch(end).Add(30*24*time.Hour)) != ""
 	})
@@ -103,7 +104,8 @@ func startSite(
 		w.WriteHeader(max(code, http.StatusOK))
 	}))
 	t.Cleanup(link.Close)
-	addr, dir := freeAddress(t), t.TempDir()
+	addr := freeAddress(t)
+	dir := t.TempDir()
 	config := filepath.Join(dir, "prometheus.yml")
 	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil, `
 global: {scrape_interval: 200ms, external_labels: {site: %s}}

@@ -26,11 +26,12 @@ func TestClusterBackfillsRules(t *testing.T) {
 		require.NoError(t, err, "%s", out)
 		return string(out)
 	}
+	const stepsPerDay = 24 * 60
 	for _, value := range []int{1, 2} {
 		require.Contains(t, backfill(value), "1 replaced")
 		waitFor(t, "the other querier to return the results", func() bool {
 			result := reader.instant("sum_over_time(r[2d])", day.Add(36*time.Hour))
-			return len(result) == 1 && string(result[0].Value[1]) == fmt.Sprintf(`"%d"`, 1440*value)
+			return len(result) == 1 && string(result[0].Value[1]) == fmt.Sprintf(`"%d"`, stepsPerDay*value)
 		})
 	}
 	c.nodes["ingester-0"].kill()

@@ -20,9 +20,14 @@ func TestClusterCacheSeesEveryWrite(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t)
 	distributor, querier := c.startDefault()
-	const step, steps = 10 * time.Minute, 72
-	start, rng := time.Now().Add(-steps*step).Truncate(step), rand.New(rand.NewPCG(1, 2))
-	want, writes := map[string]int{}, 0
+	const (
+		step  = 10 * time.Minute
+		steps = 72
+	)
+	start := time.Now().Add(-steps * step).Truncate(step)
+	rng := rand.New(rand.NewPCG(1, 2))
+	want := map[string]int{}
+	writes := 0
 	writeAndCheck := func() {
 		writes++
 		at := start.Add(time.Duration(rng.IntN(steps)) * step)

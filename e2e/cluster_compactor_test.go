@@ -28,7 +28,8 @@ func TestClusterCompactsReplicas(t *testing.T) {
 	start := time.Now().Add(-steps * step).Truncate(2 * time.Hour)
 	c.start("ingester-0", "ingester")
 	c.start("ingester-1", "ingester")
-	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
+	distributor := c.start("distributor", "distributor")
+	querier := c.start("querier", "querier")
 	compactor := c.start("compactor", "compactor")
 	c.waitSettled(2)
 	for from := 0; from < steps; from += 48 {

@@ -25,7 +25,7 @@ func TestClusterDeletesSeries(t *testing.T) {
 	for range 10 {
 		require.Equal(t, 204, l.write(distributor))
 	}
-	var id string
+	var id string // Of the latest deletion.
 	remove := func(at *node) int {
 		resp, err := http.PostForm(at.url+"/api/v1/admin/tsdb/delete_series", url.Values{
 			"match[]": {`m{node="node-0"}`}, "end": {fmt.Sprint(l.at(4).Unix())},
@@ -41,6 +41,7 @@ func TestClusterDeletesSeries(t *testing.T) {
 		}
 		return counts
 	}
+	// Each of the two nodes has 4 series of 10 samples. The deletion covers the first 5 samples of node-0's series.
 	before, after := []string{`"40"`, `"40"`}, []string{`"20"`, `"40"`}
 	require.Equal(t, http.StatusForbidden, remove(nonAdmin))
 	require.Equal(t, before, count(querier))

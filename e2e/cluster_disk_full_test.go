@@ -17,7 +17,8 @@ func TestClusterReassignsSlotsOfFullDisk(t *testing.T) {
 		c.start(fmt.Sprintf("ingester-%d", i), "ingester")
 	}
 	c.start("ingester-full", "ingester", "--ingester.min-free-disk=1EiB")
-	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
+	distributor := c.start("distributor", "distributor")
+	querier := c.start("querier", "querier")
 	c.waitSettled(5)
 	l := newLedger(t, 200)
 	require.Equal(t, 204, l.write(distributor))

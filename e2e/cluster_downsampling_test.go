@@ -41,7 +41,8 @@ func TestClusterQueriesMonthlyBlock(t *testing.T) {
 				if name == "coolant_celsius" && i == 7000 {
 					v = 6553 // A rare peak.
 				}
-				ls, at := labels.FromStrings("__name__", name, "cluster", "eu"), start.UnixMilli()+i*15_000
+				ls := labels.FromStrings("__name__", name, "cluster", "eu")
+				at := start.UnixMilli() + i*15_000
 				_, err := app.Append(0, ls, 0, at, float64(v), h, nil, storage.AppendV2Options{})
 				require.NoError(t, err)
 			}

@@ -61,7 +61,7 @@ type faultStats struct {
 type guarantee struct{ writes, queries bool }
 
 var (
-	fullyAvailable  = guarantee{true, true}
+	fullyAvailable  = guarantee{writes: true, queries: true}
 	writesAvailable = guarantee{writes: true}
 	noGuarantee     = guarantee{}
 )
@@ -101,7 +101,8 @@ func (c *chaos) faults() []fault {
 
 // nextFault picks a random fault. If VARVE_FAULT is set, only kinds that contain its value are eligible.
 func (c *chaos) nextFault() fault {
-	faults, sum := c.faults(), 0
+	faults := c.faults()
+	sum := 0
 	if filter := os.Getenv("VARVE_FAULT"); filter != "" {
 		faults = slices.DeleteFunc(faults, func(f fault) bool { return !strings.Contains(f.kind, filter) })
 	}
@@ -110,7 +111,8 @@ func (c *chaos) nextFault() fault {
 	}
 	k := c.rng.IntN(sum)
 	for _, f := range faults {
-		if k -= f.weight; k < 0 {
+		k -= f.weight
+		if k < 0 {
 			return f
 		}
 	}
@@ -170,8 +172,8 @@ var probeClient = http.Client{Timeout: time.Second}
 func (c *chaos) pickReady(role string) *node {
 	nodes := c.running(role)
 	c.routingRNG.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
-	for timedOut, tries := true, 0; timedOut && tries < 5; tries++ {
-		timedOut = false
+	for range 5 {
+		timedOut := false
 		for _, n := range nodes {
 			resp, err := probeClient.Get(n.url + "/-/ready")
 			if err != nil {
@@ -182,6 +184,9 @@ func (c *chaos) pickReady(role string) *node {
 			if resp.StatusCode == http.StatusOK {
 				return n
 			}
+		}
+		if !timedOut {
+			break
 		}
 	}
 	return nil
@@ -202,7 +207,8 @@ func (c *chaos) exercise(rounds int, g guarantee) {
 
 func (c *chaos) write(l *ledger, mustSucceed bool) {
 	c.t.Helper()
-	code, to := 0, c.pickReady("distributor")
+	code := 0
+	to := c.pickReady("distributor")
 	start := time.Now()
 	if to != nil {
 		code = l.write(to)
@@ -219,7 +225,8 @@ func (c *chaos) write(l *ledger, mustSucceed bool) {
 
 func (c *chaos) query(l *ledger, mustSucceed bool) {
 	c.t.Helper()
-	err, from := errors.New("no querier is ready"), c.pickReady("querier")
+	err := errors.New("no querier is ready")
+	from := c.pickReady("querier")
 	start := time.Now()
 	if from != nil {
 		err = l.check(from)
@@ -281,7 +288,8 @@ func (c *chaos) cutLink() (heal func()) {
 }
 
 func (c *chaos) dropPackets() (heal func()) {
-	n, percent := c.pick("ingester"), 5+c.rng.IntN(26)
+	n := c.pick("ingester")
+	percent := 5 + c.rng.IntN(26)
 	heal, err := n.host.dropPackets(percent)
 	if err != nil {
 		c.logf("skipping packet loss: %v", err)
@@ -341,7 +349,9 @@ func (c *chaos) fillDisk() (heal func()) {
 func (c *chaos) skewClock(after time.Duration) func() (heal func()) {
 	return func() (heal func()) {
 		n := c.pick([]string{"ingester", "distributor", "querier"}[c.rng.IntN(3)])
-		n.skew, n.skewDelay = []time.Duration{-2 * time.Minute, 2 * time.Minute}[c.rng.IntN(2)], after
+		offsets := []time.Duration{-2 * time.Minute, 2 * time.Minute}
+		n.skew = offsets[c.rng.IntN(len(offsets))]
+		n.skewDelay = after
 		c.logf("restarting %s with a clock skew of %s after %s", n.name, n.skew, n.skewDelay)
 		n.interrupt()
 		c.start(n.name, n.role)
@@ -350,7 +360,8 @@ func (c *chaos) skewClock(after time.Duration) func() (heal func()) {
 			c.exercise(1, fullyAvailable)
 		}
 		return func() {
-			n.skew, n.skewDelay = 0, 0
+			n.skew = 0
+			n.skewDelay = 0
 			n.interrupt()
 			c.start(n.name, n.role)
 		}
@@ -400,22 +411,25 @@ func (c *chaos) breakBucket() (heal func()) {
 
 // partition splits the nodes randomly into two groups that cannot reach each other. Both can reach the bucket.
 func (c *chaos) partition() (heal func()) {
-	side := map[bool][]*node{}
+	var left, right []*node
 	for _, role := range []string{"ingester", "distributor", "querier", "compactor"} {
 		for _, n := range c.running(role) {
-			left := c.rng.IntN(2) == 0
-			side[left] = append(side[left], n)
+			if c.rng.IntN(2) == 0 {
+				left = append(left, n)
+			} else {
+				right = append(right, n)
+			}
 		}
 	}
-	c.logf("partitioning %s from %s", nodeNames(side[true]), nodeNames(side[false]))
-	for _, a := range side[true] {
-		for _, b := range side[false] {
+	c.logf("partitioning %s from %s", nodeNames(left), nodeNames(right))
+	for _, a := range left {
+		for _, b := range right {
 			a.host.cut(b.host)
 		}
 	}
 	return func() {
-		for _, a := range side[true] {
-			for _, b := range side[false] {
+		for _, a := range left {
+			for _, b := range right {
 				a.host.heal(b.host)
 			}
 		}
@@ -435,8 +449,11 @@ func nodeNames(nodes []*node) string {
 func (c *chaos) leave(n *node) {
 	c.t.Helper()
 	n.requestLeave()
-	for left := false; !left; left = n.exitsWithin(100 * time.Millisecond) {
+	for {
 		c.exercise(1, fullyAvailable)
+		if n.exitsWithin(100 * time.Millisecond) {
+			break
+		}
 	}
 }
 
@@ -450,7 +467,10 @@ func (c *chaos) killTwo() (heal func()) {
 	c.logf("killing %s and %s", a.name, b.name)
 	a.kill()
 	b.kill()
-	return func() { c.start(a.name, a.role); c.start(b.name, b.role) }
+	return func() {
+		c.start(a.name, a.role)
+		c.start(b.name, b.role)
+	}
 }
 
 func (c *chaos) killRole(role string) func() (heal func()) {
@@ -555,7 +575,8 @@ func (c *chaos) startCluster() {
 	restartTimeout := []time.Duration{10 * time.Minute, 8 * time.Second}[c.rng.IntN(2)]
 	c.args = append(c.args, "--cluster.restart-timeout="+restartTimeout.String())
 	c.args = append(c.args, "--compactor.min-shards=4", "--compactor.interval=2s", "--compactor.wait-period=5s")
-	if c.s3 = c.rng.IntN(2) == 0; c.s3 {
+	c.s3 = c.rng.IntN(2) == 0
+	if c.s3 {
 		c.useS3(func(s3 http.Handler) http.Handler {
 			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if c.bucketDown.Load() {

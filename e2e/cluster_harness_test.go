@@ -89,24 +89,9 @@ func (c *cluster) start(name, role string, args ...string) *node {
 	c.t.Helper()
 	n := c.nodes[name]
 	if n == nil {
-		n = &node{c: c, name: name, role: role, args: args}
-		if c.net == nil {
-			n.http, n.gossip, n.grpc = freeAddress(c.t), freeAddress(c.t), freeAddress(c.t)
-		} else {
-			n.host = c.net.host(name)
-			n.http, n.gossip, n.grpc = n.host.ip+":9433", n.host.ip+":9435", n.host.ip+":9434"
-			credentials := filepath.Join(c.t.TempDir(), "credentials.yaml")
-			require.NoError(c.t, os.WriteFile(credentials, fmt.Appendf(nil,
-				"- {name: test, tenants: ['*'], scopes: [read, write, admin, metrics], token_sha256: %x}",
-				sha256.Sum256([]byte(clusterToken))), 0o600))
-			n.args = append(slices.Clone(n.args), "--auth.credentials-file="+credentials)
-		}
-		c.nodes[name] = n
-		c.seeds = append(c.seeds, n.gossip)
-		if c.beforeStart != nil {
-			c.beforeStart(n)
-		}
+		n = c.addNode(name, role, args)
 	}
+
 	argv := slices.Concat([]string{
 		c.binary,
 		"--target=" + n.role, "--node.name=" + n.name, "--node.host=host-of-" + n.name,
@@ -133,6 +118,33 @@ func (c *cluster) start(name, role string, args ...string) *node {
 	return n
 }
 
+// addNode gives a new node its addresses and registers it, without starting it.
+func (c *cluster) addNode(name, role string, args []string) *node {
+	c.t.Helper()
+	n := &node{c: c, name: name, role: role, args: args}
+	if c.net == nil {
+		n.http = freeAddress(c.t)
+		n.gossip = freeAddress(c.t)
+		n.grpc = freeAddress(c.t)
+	} else {
+		n.host = c.net.host(name)
+		n.http = n.host.ip + ":9433"
+		n.gossip = n.host.ip + ":9435"
+		n.grpc = n.host.ip + ":9434"
+		credentials := filepath.Join(c.t.TempDir(), "credentials.yaml")
+		require.NoError(c.t, os.WriteFile(credentials, fmt.Appendf(nil,
+			"- {name: test, tenants: ['*'], scopes: [read, write, admin, metrics], token_sha256: %x}",
+			sha256.Sum256([]byte(clusterToken))), 0o600))
+		n.args = append(slices.Clone(n.args), "--auth.credentials-file="+credentials)
+	}
+	c.nodes[name] = n
+	c.seeds = append(c.seeds, n.gossip)
+	if c.beforeStart != nil {
+		c.beforeStart(n)
+	}
+	return n
+}
+
 // dir returns the node's data directory.
 func (n *node) dir() string { return filepath.Join(n.c.dir, n.name) }
 
@@ -142,7 +154,8 @@ func (c *cluster) startDefault() (distributor, querier *node) {
 	for i := range 3 {
 		c.start(fmt.Sprintf("ingester-%d", i), "ingester")
 	}
-	distributor, querier = c.start("distributor", "distributor"), c.start("querier", "querier")
+	distributor = c.start("distributor", "distributor")
+	querier = c.start("querier", "querier")
 	c.waitSettled(3)
 	return distributor, querier
 }
@@ -165,7 +178,8 @@ func (n *node) status() (s clusterStatus, err error) {
 		return s, err
 	}
 	defer resp.Body.Close()
-	return s, json.NewDecoder(resp.Body).Decode(&s)
+	err = json.NewDecoder(resp.Body).Decode(&s)
+	return s, err
 }
 
 // waitStatus waits until the node's cluster status satisfies cond. The description is a verb phrase, such as "is
@@ -198,8 +212,8 @@ func (c *cluster) waitSettled(ingesters int) {
 		n.waitStatus(fmt.Sprintf("is ready and sees %d ingesters", ingesters), func(s clusterStatus) bool {
 			active := 0
 			for _, m := range s.Members {
-				if strings.Contains(m.Roles, "ingester") && m.State == "active" && m.Alive &&
-					!m.Started.Before(c.nodes[m.Name].startedAt) {
+				isActiveIngester := strings.Contains(m.Roles, "ingester") && m.State == "active" && m.Alive
+				if isActiveIngester && !m.Started.Before(c.nodes[m.Name].startedAt) {
 					active++
 				}
 			}
@@ -225,7 +239,7 @@ func postStatus(url string) int {
 }
 
 // ledger writes deterministic samples and records which were acknowledged, so that query results can be verified.
-// Request k has one sample per series, k steps after start.
+// Request k has one sample per series, k steps after start. It has nothing to do with the GPU ledger.
 type ledger struct {
 	t        *testing.T
 	tenant   string // Empty for the default tenant.
@@ -273,7 +287,8 @@ func (l *ledger) resend(to *node) {
 func (l *ledger) send(to *node, k int) int {
 	l.encoder.Reset()
 	for i := range l.series {
-		node, gpu := fmt.Sprintf("node-%d", i/4), fmt.Sprint(i%4)
+		node := fmt.Sprintf("node-%d", i/4)
+		gpu := fmt.Sprint(i % 4)
 		l.encoder.Series(series.FromStrings("__name__", "m", "cluster", "c", "node", node, "gpu", gpu))
 		l.encoder.Sample(0, l.at(k).UnixMilli(), l.value(i, k))
 	}
@@ -310,7 +325,8 @@ func (l *ledger) check(from *node) error {
 		return fmt.Errorf("%d: %s", resp.StatusCode, decoded.Error)
 	}
 	require.Len(l.t, decoded.Warnings, l.warnings)
-	got := map[string]map[int]string{}
+
+	got := map[string]map[int]string{} // Values by series and request number.
 	for _, p := range decoded.result(l.t) {
 		values := map[int]string{}
 		for _, v := range p.Values {
@@ -326,12 +342,14 @@ func (l *ledger) check(from *node) error {
 		}
 		got[p.Metric["node"]+"/"+p.Metric["gpu"]] = values
 	}
+
 	missing := 0
 	for i := range l.series {
 		name := fmt.Sprintf("node-%d/%d", i/4, i%4)
 		for _, k := range l.acked {
 			if v := got[name][k]; v != l.valueJSON(i, k) {
-				if missing++; missing < 5 {
+				missing++
+				if missing < 5 {
 					l.t.Errorf("series %s, request %d: got %q, want %s", name, k, v, l.valueJSON(i, k))
 				}
 			}

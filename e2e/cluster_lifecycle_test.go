@@ -27,6 +27,8 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 	l := newLedger(t, 40)
 	require.Equal(t, 204, l.write(distributor))
 	leaver := c.nodes["ingester-1"]
+
+	// A direct connection to the ingester plays the distributor whose view is stale.
 	secretText, err := os.ReadFile(c.secretFile)
 	require.NoError(t, err)
 	secret, err := transport.ParseSecret(secretText)
@@ -45,18 +47,20 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		defer cancel()
 		call := staleClient.NewCall("anonymous", b, nil)
-		err := call.Do(ctx)
-		if err == nil {
-			call.AddTo(&res)
-			require.Equal(t, 1, res.Samples)
+		if err := call.Do(ctx); err != nil {
+			return err
 		}
-		return err
+		call.AddTo(&res)
+		require.Equal(t, 1, res.Samples)
+		return nil
 	}
 	require.NoError(t, write(0))
-	acked, rejection := 1, ""
+
+	acked := 1
+	rejection := ""
 	const leaving = "ingester is leaving the cluster"
 	leaver.requestLeave()
-	for left := false; !left; left = leaver.exitsWithin(20 * time.Millisecond) {
+	for {
 		err := write(acked)
 		switch {
 		case err == nil:
@@ -68,6 +72,9 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 		}
 		if len(l.acked) < 30 {
 			require.Equal(t, 204, l.write(distributor), "the other ingesters should accept the write")
+		}
+		if leaver.exitsWithin(20 * time.Millisecond) {
+			break
 		}
 	}
 	leaver.requireSuccess()
@@ -182,13 +189,15 @@ func TestClusterLeaveWaitsForRecovery(t *testing.T) {
 	for i := range 4 {
 		c.start(fmt.Sprintf("ingester-%d", i), "ingester")
 	}
-	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
+	distributor := c.start("distributor", "distributor")
+	querier := c.start("querier", "querier")
 	c.waitSettled(4)
 	l := newLedger(t, 80)
 	for range 3 {
 		require.Equal(t, 204, l.write(distributor))
 	}
-	down, lost := c.nodes["ingester-1"], c.nodes["ingester-0"]
+	down := c.nodes["ingester-1"]
+	lost := c.nodes["ingester-0"]
 	down.kill()
 	lost.kill()
 	require.NoError(t, os.RemoveAll(lost.dir()))

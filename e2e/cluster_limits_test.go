@@ -32,7 +32,7 @@ func (s *sender) write(from, to int) (rejected int, text string) {
 		e.Series(series.FromStrings("__name__", "m", "pod", fmt.Sprintf("pod-%d", i)))
 		e.Sample(0, s.start.Add(time.Duration(s.seconds)*time.Second).UnixMilli(), float64(i))
 	}
-	code, text := 503, ""
+	var code int
 	waitFor(s.t, "the write stops returning 503", func() bool { // A slow machine may need retries.
 		code, text = s.to.post(remotewrite.Protocol2, e.Snappy())
 		return code != 503
@@ -56,9 +56,6 @@ func TestClusterSeriesLimit(t *testing.T) {
 	for _, rf := range []int{1, 3} {
 		t.Run(fmt.Sprintf("replication factor %d", rf), func(t *testing.T) {
 			t.Parallel()
-			if rf > 1 && testing.Short() {
-				t.Skip("one replication factor is enough in short mode")
-			}
 			const (
 				limit = 20_000
 				// grace is how long a new ingester may exceed the limit, because the series that it takes over from other
@@ -124,7 +121,8 @@ func TestClusterRateLimit(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--replication-factor=1", "--limits.ingestion-rate=100", "--limits.ingestion-burst-size=100")
 	c.start("ingester-0", "ingester")
-	first, second := c.start("distributor", "distributor"), c.start("distributor-2", "distributor")
+	first := c.start("distributor", "distributor")
+	second := c.start("distributor-2", "distributor")
 	c.waitSettled(1)
 	for _, d := range []*node{first, second} {
 		d.waitStatus("sees both distributors", func(s clusterStatus) bool {

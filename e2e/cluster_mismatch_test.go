@@ -55,19 +55,25 @@ func TestClusterRejectsMisconfiguredMembers(t *testing.T) {
 func TestClusterRejectsNamesakes(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	c, l := newCluster(t, "--replication-factor=1"), newLedger(t, 4)
-	ingester, front := c.start("ingester-0", "ingester"), c.start("front", "distributor,querier")
+	c := newCluster(t, "--replication-factor=1")
+	l := newLedger(t, 4)
+	ingester := c.start("ingester-0", "ingester")
+	front := c.start("front", "distributor,querier")
 	c.waitSettled(1)
 	otherBucket := filepath.Join(c.dir, "other.yaml")
 	writeBucketConfig(t, otherBucket, filepath.Join(c.dir, "other"))
-	const exits = "has the same node name"
-	for i, tc := range []struct{ flag, want string }{
-		{"--objstore.config-file=" + otherBucket, "bucket mismatch"},
-		{"--cluster.secret-file=" + c.writeFile("other-secret", newSecret()), "cluster not found"},
-		{"--cluster.name=other", "cluster not found"},
-		{"--clock-skew=1h", exits},
-		{"--clock-skew=-1h", exits},
-		{"--target=querier", exits},
+	const nameConflict = "has the same node name"
+	otherSecret := c.writeFile("other-secret", newSecret())
+	for i, tc := range []struct {
+		flag, want string
+		exits      bool
+	}{
+		{flag: "--objstore.config-file=" + otherBucket, want: "bucket mismatch", exits: true},
+		{flag: "--cluster.secret-file=" + otherSecret, want: "cluster not found"},
+		{flag: "--cluster.name=other", want: "cluster not found"},
+		{flag: "--clock-skew=1h", want: nameConflict, exits: true},
+		{flag: "--clock-skew=-1h", want: nameConflict, exits: true},
+		{flag: "--target=querier", want: nameConflict, exits: true},
 	} {
 		stranger := c.start(fmt.Sprint("stranger-", i), "ingester", "--node.name="+ingester.name, tc.flag)
 		waitFor(t, "the stranger is rejected: "+tc.flag, func() bool {
@@ -75,7 +81,7 @@ func TestClusterRejectsNamesakes(t *testing.T) {
 			require.Equal(t, 204, l.write(front))
 			require.NoError(t, l.check(front))
 			time.Sleep(100 * time.Millisecond)
-			return strings.Contains(stranger.log.String(), tc.want) && stranger.exited() == (tc.want != "cluster not found")
+			return strings.Contains(stranger.log.String(), tc.want) && stranger.exited() == tc.exits
 		})
 		if stranger.exited() {
 			require.Equal(t, 1, stranger.cmd.ProcessState.ExitCode())
@@ -95,7 +101,9 @@ func TestClusterNameConflictAfterPause(t *testing.T) {
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
 	require.Equal(t, 204, l.write(distributor))
-	first, healthy, down := c.nodes["ingester-0"], c.nodes["ingester-1"], c.nodes["ingester-2"]
+	first := c.nodes["ingester-0"]
+	healthy := c.nodes["ingester-1"]
+	down := c.nodes["ingester-2"]
 	first.signal(syscall.SIGSTOP)
 	second := c.start("second", "ingester", "--node.name="+first.name)
 	second.waitStatus("is ready", func(s clusterStatus) bool { return s.NotReady == "" })

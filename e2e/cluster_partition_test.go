@@ -35,7 +35,8 @@ func (c *cluster) waitHandover(maxSlots int) {
 // blockableBucket creates a second path to the bucket that can be blocked. It returns the flag that selects this path.
 func (c *cluster) blockableBucket() (flag string, block, unblock func()) {
 	c.t.Helper()
-	dir, link := filepath.Join(c.dir, "bucket"), filepath.Join(c.dir, "bucket-link")
+	dir := filepath.Join(c.dir, "bucket")
+	link := filepath.Join(c.dir, "bucket-link")
 	config := link + ".yaml"
 	require.NoError(c.t, os.MkdirAll(dir, 0o777))
 	writeBucketConfig(c.t, config, link)
@@ -65,11 +66,15 @@ func TestClusterNetworkPartition(t *testing.T) {
 			querierSide = append(querierSide, c.start(fmt.Sprintf("ingester-%d", i), "ingester"))
 		}
 	}
-	distributor, querier := c.start("distributor", "distributor", bucketFlag), c.start("querier", "querier")
-	distributorSide, querierSide = append(distributorSide, distributor), append(querierSide, querier)
+	distributor := c.start("distributor", "distributor", bucketFlag)
+	querier := c.start("querier", "querier")
+	distributorSide = append(distributorSide, distributor)
+	querierSide = append(querierSide, querier)
 	c.waitSettled(5)
 	const nodes = 30 // Simulated GPU nodes, not cluster members.
-	start, round, acked := time.Now().Add(-10*time.Minute).Truncate(time.Second), 0, [nodes]int{}
+	start := time.Now().Add(-10 * time.Minute).Truncate(time.Second)
+	round := 0
+	var acked [nodes]int // The latest acknowledged round of each node.
 	name := func(i int) string { return fmt.Sprintf("node-%d", i) }
 	// write sends the next sample of each node in its own request and returns the number of successful requests.
 	write := func() (n int) {

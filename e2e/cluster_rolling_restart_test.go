@@ -149,15 +149,18 @@ func buildRevision(t *testing.T, revision string) string {
 
 // rollingRestarts starts clusters with the first binary, and restarts all members with each of the others in turn.
 func rollingRestarts(t *testing.T, binaries ...string) {
-	for name, roles := range map[string][]string{
-		"separate roles": {
+	for _, tc := range []struct {
+		name  string
+		roles []string
+	}{
+		{name: "separate roles", roles: []string{
 			"ingester", "ingester", "ingester", "distributor", "distributor", "querier", "querier", "compactor",
-		},
-		"combined roles": {"all", "all", "all"},
+		}},
+		{name: "combined roles", roles: []string{"all", "all", "all"}},
 	} {
-		t.Run(name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
-			rollingRestart(t, roles, binaries)
+			rollingRestart(t, tc.roles, binaries)
 		})
 	}
 }
@@ -179,13 +182,15 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 	}
 	c.waitSettled(3)
 
+	// Give the tenant "past" 18 hours of samples, so that its queries also read the bucket.
 	const (
 		step   = 5 * time.Minute
 		steps  = 18 * 12
 		series = 20
 	)
 	start := time.Now().Add(-steps * step).Truncate(time.Hour)
-	pastReader, pastWriter := c.balance(queriers...).withTenant("past"), c.balance(distributors...).withTenant("past")
+	pastReader := c.balance(queriers...).withTenant("past")
+	pastWriter := c.balance(distributors...).withTenant("past")
 	for from := 0; from < steps; from += 24 {
 		pastWriter.writeWithRetry(remotewrite.Protocol1, historyRequest(series, start, step, from, from+24))
 	}
@@ -201,6 +206,7 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 	var mu sync.Mutex
 	failed := map[string]int{}
 	done := map[string]int{}
+	// repeat calls f in the background until stop is closed, and counts its calls and its errors.
 	repeat := func(what string, f func() error) {
 		wg.Go(func() {
 			for {
@@ -220,10 +226,16 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 		})
 	}
 	const writing = "write and query"
-	rounds := func() int { mu.Lock(); defer mu.Unlock(); return done[writing] }
+	rounds := func() int {
+		mu.Lock()
+		defer mu.Unlock()
+		return done[writing]
+	}
 	var ledgers []*ledger
 	for i := range 3 {
-		l, to, from := newLedger(t, 40), c.balance(distributors...), c.balance(queriers...)
+		l := newLedger(t, 40)
+		to := c.balance(distributors...)
+		from := c.balance(queriers...)
 		l.tenant = fmt.Sprintf("tenant-%d", i)
 		ledgers = append(ledgers, l)
 		repeat(writing, func() error {
@@ -254,6 +266,7 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 		time.Sleep(100 * time.Millisecond)
 		return nil
 	})
+
 	for _, binary := range binaries[1:] {
 		c.binary = binary
 		dirFormat := dirFormatOf(t, binary)

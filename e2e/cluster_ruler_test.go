@@ -3,7 +3,6 @@ package e2e
 import (
 	"encoding/json"
 	"fmt"
-	"maps"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -46,17 +45,20 @@ func (p *pager) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (p *pager) matching(prefix, suffix string) map[string]int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	counts := maps.Clone(p.counts)
-	maps.DeleteFunc(counts, func(k string, _ int) bool {
-		return !strings.HasPrefix(k, prefix) || !strings.HasSuffix(k, suffix)
-	})
+	counts := map[string]int{}
+	for key, n := range p.counts {
+		if strings.HasPrefix(key, prefix) && strings.HasSuffix(key, suffix) {
+			counts[key] = n
+		}
+	}
 	return counts
 }
 
 // startAlertmanagers starts a cluster of two, which notify the pager of each alert separately. The first one notifies
 // at once. The second waits for peerTimeout, and then does so only if it has not heard that the first has.
 func startAlertmanagers(t *testing.T, c *cluster, p *pager, peerTimeout time.Duration) (first, second *server) {
-	path, webhook := toolPath(t, "alertmanager"), httptest.NewServer(p)
+	path := toolPath(t, "alertmanager")
+	webhook := httptest.NewServer(p)
 	t.Cleanup(webhook.Close)
 	config := c.writeFile("alertmanager.yml", fmt.Sprintf(`
 route: {receiver: pager, group_by: ['...'], group_wait: 0s, group_interval: 1s, repeat_interval: 1h}
@@ -92,10 +94,16 @@ type ruleGroup struct {
 	}
 }
 
+// Two of three rulers and one of two Alertmanagers are killed. Alerts must keep their start and must not resolve by
+// mistake, the first failover must not repeat a notification, and the recorded series must have every step.
 func TestClusterRulerFailover(t *testing.T) {
 	t.Parallel()
-	const groups, interval = 8, 2 * time.Second
-	c, pages := newCluster(t, "--replication-factor=1"), &pager{counts: map[string]int{}}
+	const (
+		groups   = 8
+		interval = 2 * time.Second
+	)
+	c := newCluster(t, "--replication-factor=1")
+	pages := &pager{counts: map[string]int{}}
 	am1, am2 := startAlertmanagers(t, c, pages, 6*time.Second)
 	c.args = append(c.args, "--alertmanager.url="+am1.url, "--alertmanager.url="+am2.url, "--rules.poll-interval=500ms",
 		"--rules.query-offset=1s", "--rules.evaluation-interval="+interval.String())
@@ -132,7 +140,9 @@ func TestClusterRulerFailover(t *testing.T) {
 			activeAt = map[string]string{}
 			for _, g := range data.Groups {
 				require.True(t, g.Rules[1].Health != "unknown" || len(resp.Warnings) > 0)
-				if alerts := g.Rules[1].Alerts; g.LastEvaluation.After(since) && len(alerts) > 0 && alerts[0].State == "firing" {
+				alerts := g.Rules[1].Alerts
+				isFiring := len(alerts) > 0 && alerts[0].State == "firing"
+				if isFiring && g.LastEvaluation.After(since) {
 					activeAt[g.Name] = alerts[0].ActiveAt
 				}
 			}
@@ -149,10 +159,12 @@ func TestClusterRulerFailover(t *testing.T) {
 
 	// killRuler kills the ruler with the most groups, just as a GPU becomes hot.
 	killRuler := func(gpu string) {
-		victim, most := rulers[0], 0.0
+		victim := rulers[0]
+		most := 0.0
 		for _, r := range rulers {
 			if !r.exited() && metricValue(t, r.server, "varve_ruler_groups") > most {
-				victim, most = r, metricValue(t, r.server, "varve_ruler_groups")
+				victim = r
+				most = metricValue(t, r.server, "varve_ruler_groups")
 			}
 		}
 		require.Positive(t, most)
@@ -184,7 +196,7 @@ func TestClusterRulerFailover(t *testing.T) {
 	for _, selector := range []string{`{__name__=~"hot:.+", gpu="0"}`, `ALERTS_FOR_STATE{gpu="0"}`} {
 		end := time.Now().Add(-5 * interval).Truncate(interval)
 		params := url.Values{"query": {"count(" + selector + ")"}, "step": {"1"}, "end": {formatTime(end)}}
-		start := time.Time{}
+		var start time.Time // When the last of the alerts became active.
 		for _, text := range activeAt {
 			if at, err := time.Parse(time.RFC3339, text); assert.NoError(t, err) && at.After(start) {
 				start = at

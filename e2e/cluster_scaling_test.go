@@ -57,7 +57,8 @@ func (f *haFleet) write(ctx context.Context, to *node) error {
 func encodeGPUs(e *remotewrite.Encoder, from, to int, replica string, at time.Time) {
 	e.Reset()
 	for gpu := from; gpu < to; gpu++ {
-		node, index := fmt.Sprint("node-", gpu/8), strconv.Itoa(gpu%8)
+		node := fmt.Sprint("node-", gpu/8)
+		index := strconv.Itoa(gpu % 8)
 		for metric := range 25 {
 			e.Series(series.FromStrings("__name__", "m"+strconv.Itoa(metric), "cluster", "c", "gpu", index, "node", node,
 				"prometheus_replica", replica))
@@ -74,7 +75,8 @@ func (f *haFleet) check(from *node) error {
 	}
 	f.queries++
 	for _, matchers := range []string{"", `{prometheus_replica="b"}`} {
-		query, start := fmt.Sprintf("sum(count_over_time(m%d%s[1h]))", f.queries%25, matchers), time.Now()
+		query := fmt.Sprintf("sum(count_over_time(m%d%s[1h]))", f.queries%25, matchers)
+		start := time.Now()
 		resp := from.query(query, f.at(rounds-1))
 		f.slowestQuery = max(f.slowestQuery, time.Since(start))
 		want := fmt.Sprintf(`"%d"`, rounds*int64(f.gpus))
@@ -93,30 +95,37 @@ func TestClusterScalesUnderLoad(t *testing.T) {
 	gpus, err := strconv.Atoi(cmp.Or(os.Getenv("VARVE_GPUS"), "160"))
 	require.NoError(t, err)
 	c := newCluster(t, "--shutdown-delay=3s", "--memory.limit=3GiB")
-	names := []string{"distributor-0", "distributor-1", "querier-0", "querier-1"}
-	for i := range 6 {
-		names = append(names, fmt.Sprint("ingester-", i))
-	}
+	distributors := []string{"distributor-0", "distributor-1"}
+	queriers := []string{"querier-0", "querier-1"}
+	oldIngesters := []string{"ingester-0", "ingester-1", "ingester-2"}
+	newIngesters := []string{"ingester-3", "ingester-4", "ingester-5"}
 	start := func(name string) { c.start(name, strings.Split(name, "-")[0]) }
-	for _, name := range names[:7] {
+	for _, name := range slices.Concat(distributors, queriers, oldIngesters) {
 		start(name)
 	}
 	c.waitSettled(3)
 
-	// Two cores keep up with this.
+	// Two cores keep up if a round has 1.5ms for each GPU.
 	interval := max(time.Second, (time.Duration(gpus) * 1500 * time.Microsecond).Truncate(time.Second))
 	f := &haFleet{gpus: gpus, start: time.Now().Truncate(time.Second), interval: interval}
-	to, from := c.balance(names[:2]...), c.balance(names[2:4]...)
+	to := c.balance(distributors...)
+	from := c.balance(queriers...)
 	ctx, stop := context.WithCancel(t.Context())
 	load, ctx := errgroup.WithContext(ctx)
-	finish := func() error { stop(); return load.Wait() }
+	finish := func() error {
+		stop()
+		return load.Wait()
+	}
 	defer func() { require.NoError(t, finish()) }()
 	load.Go(func() error { return f.write(ctx, to) })
-	load.Go(func() (err error) {
-		for ; err == nil && ctx.Err() == nil; time.Sleep(interval / 10) {
-			err = f.check(from)
+	load.Go(func() error {
+		for ctx.Err() == nil {
+			if err := f.check(from); err != nil {
+				return err
+			}
+			time.Sleep(interval / 10)
 		}
-		return err
+		return nil
 	})
 	settle := func(ingesters int) {
 		c.waitSettled(ingesters)
@@ -128,11 +137,11 @@ func TestClusterScalesUnderLoad(t *testing.T) {
 	}
 
 	settle(3)
-	for _, name := range names[7:] {
+	for _, name := range newIngesters {
 		start(name)
 	}
 	settle(6)
-	for _, name := range names {
+	for _, name := range slices.Concat(distributors, queriers, oldIngesters, newIngesters) {
 		n := c.nodes[name]
 		n.signal(syscall.SIGTERM)
 		<-n.done
@@ -140,10 +149,10 @@ func TestClusterScalesUnderLoad(t *testing.T) {
 		start(name)
 		settle(6)
 	}
-	for i, name := range slices.Backward(names[4:7]) {
+	for i, name := range slices.Backward(oldIngesters) {
 		c.nodes[name].requestLeave()
 		waitFor(t, name+" has left", c.nodes[name].exited)
-		settle(3 + i)
+		settle(len(newIngesters) + i)
 	}
 	require.NoError(t, finish())
 	require.NoError(t, f.check(from))

@@ -49,7 +49,7 @@ type keyPair struct{ cert, key string }
 
 func (a *authority) newKeyPair() keyPair {
 	dir := a.t.TempDir()
-	p := keyPair{filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key")}
+	p := keyPair{cert: filepath.Join(dir, "tls.crt"), key: filepath.Join(dir, "tls.key")}
 	a.issue(p)
 	return p
 }
@@ -108,23 +108,26 @@ func (a *authority) flags(p keyPair) []string {
 func TestClusterOwnCertificates(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	c, l := newCluster(t, "--replication-factor=1"), newLedger(t, 4)
-	ca, otherCA := newAuthority(t, "trusted"), newAuthority(t, "untrusted")
+	c := newCluster(t, "--replication-factor=1")
+	l := newLedger(t, 4)
+	ca := newAuthority(t, "trusted")
+	otherCA := newAuthority(t, "untrusted")
 	ingesterKeys := ca.newKeyPair()
 	ingester := c.start("ingester-0", "ingester", ca.flags(ingesterKeys)...)
 	front := c.start("front", "distributor,querier", ca.flags(ca.newKeyPair())...)
 	c.waitSettled(1)
 	require.Equal(t, 204, l.write(front))
 
-	for name, tc := range map[string]struct {
+	for _, tc := range []struct {
+		name string
 		args []string
 		want string
 	}{
-		"untrusted-cert": {ca.flags(otherCA.newKeyPair()), "unknown certificate authority"},
-		"wrong-ca":       {otherCA.flags(ca.newKeyPair()), "certificate signed by unknown authority"},
-		"only-secret":    {nil, "failed to verify certificate"},
+		{name: "untrusted-cert", args: ca.flags(otherCA.newKeyPair()), want: "unknown certificate authority"},
+		{name: "wrong-ca", args: otherCA.flags(ca.newKeyPair()), want: "certificate signed by unknown authority"},
+		{name: "only-secret", want: "failed to verify certificate"},
 	} {
-		n := c.start(name, "distributor,querier", tc.args...)
+		n := c.start(tc.name, "distributor,querier", tc.args...)
 		n.waitReady()
 		require.Equal(t, 503, l.write(n))
 		n.waitLog(tc.want)
@@ -150,10 +153,13 @@ func TestClusterOwnCertificates(t *testing.T) {
 func TestClusterSecretRotation(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	c, l := newCluster(t, "--replication-factor=1"), newLedger(t, 4)
-	ingester, front := c.start("ingester-0", "ingester"), c.start("front", "distributor,querier")
+	c := newCluster(t, "--replication-factor=1")
+	l := newLedger(t, 4)
+	ingester := c.start("ingester-0", "ingester")
+	front := c.start("front", "distributor,querier")
 	c.waitSettled(1)
-	old, next := readFile(t, c.secretFile), newSecret()
+	old := readFile(t, c.secretFile)
+	next := newSecret()
 	for _, text := range []string{old + next, next + old, next} {
 		c.writeFile("secret", text)
 		for _, n := range []*node{ingester, front} {

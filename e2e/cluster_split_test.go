@@ -55,11 +55,14 @@ func TestClusterSplitsQueries(t *testing.T) {
 	want := run()
 	require.Zero(t, pieces("remote"))
 
-	frozen, killed := c.start("querier-1", "querier"), c.start("querier-2", "querier")
+	frozen := c.start("querier-1", "querier")
+	killed := c.start("querier-2", "querier")
 	c.waitSettled(1)
 	waitFor(t, "both queries run on all queriers", func() bool {
-		sent, failed := pieces("remote"), pieces("retried")
+		sent := pieces("remote")
+		failed := pieces("retried")
 		require.Equal(t, want, run())
+		// Each of the two queries sends a piece to each of the two other queriers.
 		return pieces("remote") == sent+4 && pieces("retried") == failed
 	})
 

@@ -148,8 +148,11 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 
 	leaver := c.nodes["ingester-1"]
 	leaver.requestLeave()
-	for left := false; !left; left = leaver.exitsWithin(200 * time.Millisecond) {
+	for {
 		writeAndCheck(1)
+		if leaver.exitsWithin(200 * time.Millisecond) {
+			break
+		}
 	}
 	leaver.requireSuccess()
 	writeAndCheck(3)
@@ -175,7 +178,9 @@ func TestClusterDataLossAfterWALCorruption(t *testing.T) {
 	c := newCluster(t, "--ingester.visible-after=1h") // Delays data loss recovery beyond the end of the test.
 	distributor, querier := c.startDefault()
 	l := newLedger(t, 40)
-	corrupt, healthy, down := c.nodes["ingester-0"], c.nodes["ingester-1"], c.nodes["ingester-2"]
+	corrupt := c.nodes["ingester-0"]
+	healthy := c.nodes["ingester-1"]
+	down := c.nodes["ingester-2"]
 	down.kill()
 	for range 3 {
 		require.Equal(t, 204, l.write(distributor), "two ingesters are a quorum")
@@ -263,7 +268,9 @@ func TestClusterDataLossAfterDiskLoss(t *testing.T) {
 	for range 3 {
 		require.Equal(t, 204, l.write(distributor))
 	}
-	lost, healthy, down := c.nodes["ingester-0"], c.nodes["ingester-1"], c.nodes["ingester-2"]
+	lost := c.nodes["ingester-0"]
+	healthy := c.nodes["ingester-1"]
+	down := c.nodes["ingester-2"]
 	down.kill()
 	for range 3 {
 		require.Equal(t, 204, l.write(distributor), "two ingesters are a quorum")
@@ -334,7 +341,9 @@ func TestClusterDataLossAfterDiskRestore(t *testing.T) {
 	for range 3 {
 		require.Equal(t, 204, l.write(distributor))
 	}
-	restored, healthy, down := c.nodes["ingester-0"], c.nodes["ingester-1"], c.nodes["ingester-2"]
+	restored := c.nodes["ingester-0"]
+	healthy := c.nodes["ingester-1"]
+	down := c.nodes["ingester-2"]
 	restored.interrupt()
 	older := filepath.Join(t.TempDir(), "copy")
 	require.NoError(t, os.CopyFS(older, os.DirFS(restored.dir())))

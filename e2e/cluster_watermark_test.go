@@ -43,7 +43,8 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, "--ingester.idle-timeout=1s")
 	distributor, querier := c.startDefault()
-	old, recent := newLedger(t, 40), newLedger(t, 40)
+	old := newLedger(t, 40)
+	recent := newLedger(t, 40)
 	old.start = old.start.Add(-30 * time.Hour)
 	for _, l := range []*ledger{old, recent} {
 		for range 3 {
@@ -55,7 +56,8 @@ func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	require.NoError(t, old.check(querier))
 	require.NoError(t, recent.check(querier))
 
-	one, two := c.nodes["ingester-1"], c.nodes["ingester-2"]
+	one := c.nodes["ingester-1"]
+	two := c.nodes["ingester-2"]
 	namesBoth := func(text string) bool {
 		return strings.Contains(text, "ingester-1 (") && strings.Contains(text, "ingester-2 (")
 	}

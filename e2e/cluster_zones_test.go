@@ -20,7 +20,8 @@ func TestClusterZones(t *testing.T) {
 	for i := range 6 {
 		c.start(fmt.Sprintf("ingester-%d", i), "ingester", fmt.Sprintf("--node.zone=zone-%d", i/2))
 	}
-	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
+	distributor := c.start("distributor", "distributor")
+	querier := c.start("querier", "querier")
 	c.waitSettled(6)
 	const nodes = 60
 	start := time.Now().Add(-10 * time.Minute).Truncate(time.Second)
@@ -108,7 +109,8 @@ func TestClusterMigratesZoneByZone(t *testing.T) {
 	for i := range 6 {
 		join(i)
 	}
-	distributor, querier := c.start("distributor", "distributor"), c.start("querier", "querier")
+	distributor := c.start("distributor", "distributor")
+	querier := c.start("querier", "querier")
 	c.waitSettled(6)
 	l := newLedger(t, 40)
 	writeAndRead := func() {
@@ -130,8 +132,11 @@ func TestClusterMigratesZoneByZone(t *testing.T) {
 			leavers = append(leavers, n)
 		}
 		for _, n := range leavers {
-			for left := false; !left; left = n.exitsWithin(100 * time.Millisecond) {
+			for {
 				writeAndRead()
+				if n.exitsWithin(100 * time.Millisecond) {
+					break
+				}
 			}
 			n.requireSuccess()
 		}

@@ -31,7 +31,8 @@ func TestScansOfCompactedBlocks(t *testing.T) {
 		testCompactedScans(t, "--objstore.config-file="+config)
 	})
 	t.Run("unreliable S3", func(t *testing.T) {
-		s3, config := blocktest.NewS3(t), filepath.Join(t.TempDir(), "bucket.yml")
+		s3 := blocktest.NewS3(t)
+		config := filepath.Join(t.TempDir(), "bucket.yml")
 		require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
 		verify := injectReadFaults(t, s3)
 		testCompactedScans(t, "--objstore.config-file="+config)
@@ -76,7 +77,9 @@ func injectReadFaults(t *testing.T, s3 *blocktest.S3) (verify func()) {
 	})
 	return func() {
 		t.Logf("%d reads, %d errors, %d stalls, %d bit flips", reads.Load(), errors.Load(), stalls.Load(), flips.Load())
-		require.Positive(t, errors.Load()*stalls.Load()*flips.Load())
+		require.Positive(t, errors.Load())
+		require.Positive(t, stalls.Load())
+		require.Positive(t, flips.Load())
 		require.Zero(t, s3.PendingTruncations())
 	}
 }

@@ -44,16 +44,26 @@ func (v view) requireFull(t *testing.T) {
 	require.Greater(t, len(v), 10)
 	for title, results := range v {
 		for i, m := range results {
-			assert.True(t, slices.ContainsFunc(m, func(s *model.SampleStream) bool {
-				return slices.ContainsFunc(s.Values, func(p model.SamplePair) bool { return !math.IsNaN(float64(p.Value)) })
-			}), "query %d of %q is empty", i, title)
+			assert.True(t, hasNumber(m), "query %d of %q is empty", i, title)
 		}
 	}
 }
 
+func hasNumber(m model.Matrix) bool {
+	for _, s := range m {
+		for _, p := range s.Values {
+			if !math.IsNaN(float64(p.Value)) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 var labelValues = regexp.MustCompile(`^label_values\((.+), (\w+)\)$`)
 
-// openDashboard runs the queries of a dashboard as Grafana does. choices override the defaults of its variables.
+// openDashboard runs the queries of a dashboard as Grafana does. choices are name-value pairs that override the
+// defaults of its variables.
 func openDashboard(t *testing.T, s *server, name string, end time.Time, length time.Duration, choices ...string) view {
 	t.Helper()
 	content, err := os.ReadFile("../deploy/grafana/dashboards/" + name + ".json")
@@ -87,6 +97,7 @@ func openDashboard(t *testing.T, s *server, name string, end time.Time, length t
 		require.Empty(t, resp.Warnings, params)
 		return resp.Data
 	}
+
 	v := view{}
 	for _, variable := range dashboard.Templating.List {
 		value := variable.Query
@@ -94,8 +105,10 @@ func openDashboard(t *testing.T, s *server, name string, end time.Time, length t
 			args := labelValues.FindStringSubmatch(expand(variable.Query))
 			var values []string
 			mustUnmarshal(t, get("label/"+args[2]+"/values", url.Values{"match[]": {args[1]}}), &values)
-			v["$"+variable.Name] = []model.Matrix{slices.Repeat(model.Matrix{{Values: []model.SamplePair{{}}}}, len(values))}
-			if value = variable.AllValue; value == "" && len(values) > 0 {
+			oneSeries := model.Matrix{{Values: []model.SamplePair{{}}}}
+			v["$"+variable.Name] = []model.Matrix{slices.Repeat(oneSeries, len(values))}
+			value = variable.AllValue
+			if value == "" && len(values) > 0 {
 				value = values[0]
 			}
 		}
@@ -104,6 +117,7 @@ func openDashboard(t *testing.T, s *server, name string, end time.Time, length t
 		}
 		variables[variable.Name] = value
 	}
+
 	for _, panel := range dashboard.Panels {
 		for i, target := range panel.Targets {
 			require.Len(t, v[panel.Title], i, "the title %q is not unique", panel.Title)
@@ -121,8 +135,9 @@ func openDashboard(t *testing.T, s *server, name string, end time.Time, length t
 			}
 			for _, s := range matrix.Result {
 				for _, p := range s.Values {
-					require.False(t, panel.FieldConfig.Defaults.Unit == "percentunit" && (p.Value < 0 || p.Value > 1.0001),
-						"%q shows %v", panel.Title, p.Value)
+					isRatio := panel.FieldConfig.Defaults.Unit == "percentunit"
+					outOfRange := p.Value < 0 || p.Value > 1.0001
+					require.False(t, isRatio && outOfRange, "%q shows %v", panel.Title, p.Value)
 				}
 			}
 			v[panel.Title] = append(v[panel.Title], matrix.Result)
@@ -144,7 +159,8 @@ func backfillModel(t *testing.T, s *server, tenant string, at time.Time) {
 func TestDashboards(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	dir, end := t.TempDir(), time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
+	dir := t.TempDir()
+	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
 	cfg := demo.Scenario{Start: end}.Config()
 	cfg.ScrapeInterval = time.Minute
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
@@ -160,14 +176,19 @@ func TestDashboards(t *testing.T) {
 
 	f, err := fleet.New(cfg)
 	require.NoError(t, err)
-	const deadNode, migNode = "gpu-eu-01-node-00006", "gpu-eu-01-node-00016"
+	const (
+		deadNode = "gpu-eu-01-node-00006"
+		migNode  = "gpu-eu-01-node-00016"
+	)
 	var allocated, wattHours, migWattHours, busyHours float64
 	for _, gpu := range f.GPUs(end.UnixMilli()) {
 		allocated += min(1, float64(len(gpu.Owners)))
 	}
+	// Sample the simulator every 5 minutes, so that each sample stands for 1/12 of an hour.
 	for at := end.Add(-110*time.Minute + 30*time.Second); at.Before(end); at = at.Add(5 * time.Minute) {
 		for _, gpu := range f.GPUs(at.UnixMilli()) {
-			if wattHours += gpu.Watts / 12; gpu.Node == migNode {
+			wattHours += gpu.Watts / 12
+			if gpu.Node == migNode {
 				migWattHours += gpu.Watts / 12
 			}
 			if gpu.Utilization >= 0.05 && !gpu.Waiting {
@@ -184,9 +205,10 @@ func TestDashboards(t *testing.T) {
 	assert.InEpsilon(t, wattHours, capacity.value(t, "Energy", 0), 0.03)
 	assert.InEpsilon(t, busyHours, capacity.value(t, "Busy share", 0)*capacity.value(t, "GPU-hours", 0), 0.05)
 	assert.Equal(t, 1.0, capacity.value(t, "Failed GPUs", 0))
-	assert.EqualValues(t, "5", slices.MaxFunc(views["workloads"]["Stragglers"][0], func(a, b *model.SampleStream) int {
+	worstStraggler := slices.MaxFunc(views["workloads"]["Stragglers"][0], func(a, b *model.SampleStream) int {
 		return int(1000 * (a.Values[0].Value - b.Values[0].Value))
-	}).Metric["gpu"])
+	})
+	assert.EqualValues(t, "5", worstStraggler.Metric["gpu"])
 
 	// Each MIG instance repeats the power of its board.
 	mig := openDashboard(t, varve, "node", end, 110*time.Minute, "node", migNode)
@@ -223,13 +245,16 @@ func TestDashboardsOnExporterPages(t *testing.T) {
 	pages, err := realdata.ExporterPages()
 	require.NoError(t, err)
 	require.ElementsMatch(t, slices.Collect(maps.Keys(truth)), slices.Collect(maps.Keys(pages)))
-	varve, end := startVarve(t, t.TempDir(), "--gpu.model"), time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
+	varve := startVarve(t, t.TempDir(), "--gpu.model")
+	end := time.Date(2026, 11, 2, 12, 0, 0, 0, time.UTC)
 	for name, page := range pages {
 		t.Run(name, func(t *testing.T) {
 			if name != "mig" && name != "smi" {
 				skipIfShort(t)
 			}
-			tenant, enc, boardWatts := varve.withTenant(name), remotewrite.NewEncoder(remotewrite.Protocol1), 0.0
+			tenant := varve.withTenant(name)
+			enc := remotewrite.NewEncoder(remotewrite.Protocol1)
+			boardWatts := 0.0
 			for _, s := range page {
 				enc.Series(series.AppendLabels(nil, s.Labels))
 				for i := range 5 {
@@ -248,7 +273,7 @@ func TestDashboardsOnExporterPages(t *testing.T) {
 			want := truth[name]
 			assert.Equal(t, want.gpus, views["fleet"].value(t, "GPUs", 0))
 			assert.Equal(t, 0.0, views["fleet"].value(t, "Unhealthy", 0))
-			assert.InDelta(t, want.gpus/12, views["capacity"].value(t, "GPU-hours", 0), 1e-9)
+			assert.InDelta(t, want.gpus/12, views["capacity"].value(t, "GPU-hours", 0), 1e-9) // 5 minutes each.
 			assert.NotEmpty(t, views["node"]["Inventory"][0])
 			if math.IsNaN(want.allocated) {
 				assert.Empty(t, views["fleet"]["Allocated"][0])

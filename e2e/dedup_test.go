@@ -126,7 +126,8 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 		startHAReplica(t, "b", fleetAddr, varveAddr, "pair"),
 	}
 	startHAReplica(t, "", fleetAddr, varveAddr, "truth")
-	pair, reference := varve.withTenant("pair"), varve.withTenant("truth")
+	pair := varve.withTenant("pair")
+	reference := varve.withTenant("truth")
 	allWritten := func(at time.Time) {
 		t.Helper()
 		waitWritten(t, reference, "", at)
@@ -174,15 +175,18 @@ func testHAFailover(t *testing.T, duration time.Duration, varveAddr string, varv
 			require.LessOrEqual(t, skipped, 2+delay, "%s: gap too long: got %v from %v and %v", ls, times, a, b)
 		}
 	}
-	for query, tolerance := range map[string]float64{
-		"resets(%s[%ds])":   0,
-		"increase(%s[%ds])": .02 + float64(outages+irregular)/float64(window),
+	for _, tc := range []struct {
+		function  string
+		tolerance float64 // Relative.
+	}{
+		{function: "resets", tolerance: 0},
+		{function: "increase", tolerance: .02 + float64(outages+irregular)/float64(window)},
 	} {
-		query = fmt.Sprintf(query, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", window)
+		query := fmt.Sprintf("%s(%s[%ds])", tc.function, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", window)
 		want, got := instantValues(t, reference, query, end), instantValues(t, pair, query, end)
 		require.Equal(t, len(want), len(got))
 		for ls, v := range got {
-			require.InDelta(t, want[ls], v, tolerance*math.Abs(want[ls]), "%s for %s", query, ls)
+			require.InDelta(t, want[ls], v, tc.tolerance*math.Abs(want[ls]), "%s for %s", query, ls)
 		}
 	}
 	require.Equal(t, pair.instant("count(up)", end)[0].Value, reference.instant("count(up)", end)[0].Value)

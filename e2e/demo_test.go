@@ -15,7 +15,8 @@ import (
 // TestDemo runs the demo as a release archive has it: two binaries in one directory.
 func TestDemo(t *testing.T) {
 	t.Parallel()
-	addr, fleetgen := freeAddress(t), filepath.Join(binDir, "fleetgen")
+	addr := freeAddress(t)
+	fleetgen := filepath.Join(binDir, "fleetgen")
 	args := []string{"demo", "--listen=" + addr}
 	if testing.Short() {
 		args = append(args, "--no-history")

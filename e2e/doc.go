@@ -6,5 +6,7 @@
 //   - VARVE_RACE builds Varve with the race detector.
 //   - VARVE_SEED repeats a randomized run.
 //   - VARVE_FAULTS sets the number of faults in TestClusterFaults, and VARVE_FAULT filters them by name.
+//   - VARVE_GPUS sets the size of the fleet in TestClusterScalesUnderLoad.
+//   - VARVE_UPGRADE_FROM enables the upgrade tests. It is a Git revision or the absolute path of a binary.
 //   - VARVE_TOOLS_REQUIRED fails tests that would otherwise be skipped because a program in .tools is missing.
 package e2e

@@ -33,25 +33,28 @@ import (
 var binDir string
 
 func TestMain(m *testing.M) {
-	os.Exit(func() int {
-		dir, err := os.MkdirTemp("", "varve-e2e-*")
-		if err != nil {
-			panic(err)
-		}
-		defer os.RemoveAll(dir)
-		binDir = dir
-		http.DefaultClient.Transport = withClusterToken{}
-		// With the race detector, fleetgen would miss the timeouts of scrapes on a busy machine.
-		err = errors.Join(buildBinary("varve", os.Getenv("VARVE_RACE") != ""), buildBinary("fleetgen", false))
-		if err != nil {
-			fmt.Fprintln(os.Stderr, "build the binaries under test:", err)
-			return 1
-		}
-		if err := setDefaultParallelism(); err != nil {
-			panic(err)
-		}
-		return m.Run()
-	}())
+	os.Exit(buildAndRun(m))
+}
+
+// buildAndRun returns the exit code. It is separate from TestMain because os.Exit skips deferred calls.
+func buildAndRun(m *testing.M) int {
+	dir, err := os.MkdirTemp("", "varve-e2e-*")
+	if err != nil {
+		panic(err)
+	}
+	defer os.RemoveAll(dir)
+	binDir = dir
+	http.DefaultClient.Transport = withClusterToken{}
+	// With the race detector, fleetgen would miss the timeouts of scrapes on a busy machine.
+	err = errors.Join(buildBinary("varve", os.Getenv("VARVE_RACE") != ""), buildBinary("fleetgen", false))
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "build the binaries under test:", err)
+		return 1
+	}
+	if err := setDefaultParallelism(); err != nil {
+		panic(err)
+	}
+	return m.Run()
 }
 
 func buildBinary(name string, race bool) error {
@@ -208,7 +211,10 @@ func startProcess(t *testing.T, name string, args ...string) *process {
 	p.cmd.Stdout, p.cmd.Stderr = p.log, p.log
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // Do not outlive a crashed test binary.
 	require.NoError(t, p.cmd.Start())
-	go func() { _ = p.cmd.Wait(); close(p.done) }()
+	go func() {
+		_ = p.cmd.Wait()
+		close(p.done)
+	}()
 	t.Cleanup(func() {
 		p.signal(syscall.SIGKILL)
 		<-p.done
@@ -444,6 +450,7 @@ func metricValue(t *testing.T, s *server, name string) float64 {
 	lines := bufio.NewScanner(resp.Body)
 	for lines.Scan() {
 		rest, ok := strings.CutPrefix(lines.Text(), strings.TrimSuffix(name, "}"))
+		// The name must end here, so that m does not match m_total.
 		if !ok || rest == "" || !strings.ContainsRune("{ ,}", rune(rest[0])) {
 			continue
 		}

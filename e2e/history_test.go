@@ -88,7 +88,8 @@ func (h *history) pick(choices ...string) string { return choices[h.rng.IntN(len
 
 func (h *history) run(restart func()) {
 	h.rng = rand.New(rand.NewPCG(testSeed(h.t), 0))
-	h.samples, h.imported = map[historyKey]string{}, map[historyKey]string{}
+	h.samples = map[historyKey]string{}
+	h.imported = map[historyKey]string{}
 	h.setGroup("{name: clock, rules: [{record: clock, expr: 'vector(time()) + (sum(load) or vector(0))'}]}")
 	waitFor(h.t, "the first result", func() bool { return len(h.api.instant("clock", time.Now())) > 0 })
 	backlog := func() { h.send(time.Duration(2+h.rng.IntN(60))*time.Second, 20) }
@@ -107,6 +108,7 @@ func (h *history) run(restart func()) {
 	}
 	waitFor(h.t, "the unchanged rule has every step, and all imports are visible", func() bool {
 		h.check()
+		// With a step of 1s, a series without holes has 1 + last - first samples.
 		const steps = "timestamp(clock)[1h:1s]"
 		complete := "count_over_time(clock[1h]) == 1 + max_over_time(" + steps + ") - min_over_time(" + steps + ")"
 		time.Sleep(200 * time.Millisecond)
@@ -139,7 +141,8 @@ func (h *history) send(age time.Duration, samples int) {
 			continue
 		}
 		for _, p := range s.Samples {
-			h.samples[historyKey{labels.FromStrings(pairs...).String(), p.Timestamp}] = fmt.Sprint(p.Value)
+			key := historyKey{series: labels.FromStrings(pairs...).String(), t: p.Timestamp}
+			h.samples[key] = fmt.Sprint(p.Value)
 		}
 	}
 }
@@ -153,7 +156,7 @@ func (h *history) importDay() {
 		for t := start; t < start+60_000; t += 1000 {
 			_, err := app.Append(0, ls, 0, t, 5, nil, nil, storage.AppendV2Options{})
 			require.NoError(h.t, err)
-			h.imported[historyKey{ls.String(), t}] = "5"
+			h.imported[historyKey{series: ls.String(), t: t}] = "5"
 		}
 	})
 	out, err := exec.Command(filepath.Join(binDir, "varve"), "import", filepath.Dir(dir), "--tenant=anonymous",
@@ -161,15 +164,20 @@ func (h *history) importDay() {
 	require.NoError(h.t, err, "%s", out)
 }
 
+// edit replaces one of three rule groups with random rules.
 func (h *history) edit() {
 	var list []string
 	for range 1 + h.rng.IntN(2) {
-		expr := h.pick("%s * 2 %% 100", "%s * 3 %% 100", "count(%s)", "count_over_time(%s[30s])", "renamed or %s < 0")
-		list = append(list, fmt.Sprintf("{record: %q, expr: %q, labels: %s}", h.pick(historyMetrics...),
-			fmt.Sprintf(expr, h.pick(historyMetrics...)), h.pick("{}", "{}", `{hostname: ""}`, "{by: rule}")))
+		template := h.pick("%s * 2 %% 100", "%s * 3 %% 100", "count(%s)", "count_over_time(%s[30s])",
+			"renamed or %s < 0")
+		record := h.pick(historyMetrics...)
+		expr := fmt.Sprintf(template, h.pick(historyMetrics...))
+		ruleLabels := h.pick("{}", "{}", `{hostname: ""}`, "{by: rule}")
+		list = append(list, fmt.Sprintf("{record: %q, expr: %q, labels: %s}", record, expr, ruleLabels))
 	}
-	h.setGroup(fmt.Sprintf("{name: %s, query_offset: %s, rules: [%s]}", h.pick("a", "b", "c"),
-		h.pick("1s", "1s", "1s", "40s", "2d"), strings.Join(list, ", ")))
+	name := h.pick("a", "b", "c")
+	offset := h.pick("1s", "1s", "1s", "40s", "2d")
+	h.setGroup(fmt.Sprintf("{name: %s, query_offset: %s, rules: [%s]}", name, offset, strings.Join(list, ", ")))
 }
 
 func (h *history) setGroup(group string) {
@@ -199,7 +207,8 @@ func (h *history) check() {
 		for _, p := range s.Values {
 			seconds, err := strconv.ParseFloat(string(p[0]), 64)
 			require.NoError(h.t, err)
-			stored[historyKey{s.Metric.String(), int64(seconds*1000 + 0.5)}] = strings.Trim(string(p[1]), `"`)
+			key := historyKey{series: s.Metric.String(), t: int64(seconds*1000 + 0.5)}
+			stored[key] = strings.Trim(string(p[1]), `"`)
 		}
 	}
 	for key, want := range h.imported {
@@ -266,12 +275,11 @@ func TestBacklogOfHAPairAfterRule(t *testing.T) {
 		code, text := h.api.write(s)
 		require.Equal(t, http.StatusNoContent, code, text)
 	}
-	for expr, want := range map[string]int{
-		`sum_over_time(load{prometheus_replica!=""}[1h]) == 10`: 2,
-		`sum_over_time(load{prometheus_replica=""}[1h]) >= 8`:   1,
-	} {
+	queryStored := func(expr string) []resultSeries {
 		at := strconv.FormatInt(time.Now().Add(5*time.Minute).Unix(), 10)
 		params := url.Values{"query": {expr}, "time": {at}, "dedup": {"false"}}
-		require.Len(t, h.api.get("/api/v1/query", params).result(t), want, expr)
+		return h.api.get("/api/v1/query", params).result(t)
 	}
+	require.Len(t, queryStored(`sum_over_time(load{prometheus_replica!=""}[1h]) == 10`), 2, "the HA pair's series")
+	require.Len(t, queryStored(`sum_over_time(load{prometheus_replica=""}[1h]) >= 8`), 1, "the rule's series")
 }

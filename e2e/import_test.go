@@ -36,16 +36,22 @@ func TestImport(t *testing.T) {
 		testImport(t, dir, bkt)
 	})
 	t.Run("S3", func(t *testing.T) {
-		s3, config := blocktest.NewS3(t), filepath.Join(t.TempDir(), "bucket.yml")
+		s3 := blocktest.NewS3(t)
+		config := filepath.Join(t.TempDir(), "bucket.yml")
 		require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
 		testImport(t, t.TempDir(), s3.Client, "--objstore.config-file="+config)
 	})
 }
 
 func testImport(t *testing.T, dir string, bkt *bucket.Client, args ...string) {
-	const blocks, width, step = 9, 20 * time.Hour, time.Minute // The blocks span eight calendar days.
+	const (
+		blocks = 9 // They span eight calendar days.
+		width  = 20 * time.Hour
+		step   = time.Minute
+	)
 	start := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -20)
-	source, options := t.TempDir(), storage.AppendV2Options{}
+	source := t.TempDir()
+	options := storage.AppendV2Options{}
 	for i := range blocks {
 		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range int(width / step) {
@@ -114,7 +120,9 @@ func runImport(t *testing.T, args ...string) string {
 // before and after the compactor deduplicates them, and a second import must skip the blocks.
 func TestImportHAReplicas(t *testing.T) {
 	t.Parallel()
-	source, dir, options := t.TempDir(), t.TempDir(), storage.AppendV2Options{}
+	source := t.TempDir()
+	dir := t.TempDir()
+	options := storage.AppendV2Options{}
 	start := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -50)
 	for i, replica := range []string{"a", "b"} {
 		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
@@ -166,7 +174,8 @@ func TestImportHAReplicas(t *testing.T) {
 // must be rejected, and those of another cluster must be visible once they are compacted.
 func TestImportIntoExpiredDay(t *testing.T) {
 	t.Parallel()
-	dir, start := t.TempDir(), time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -50)
+	dir := t.TempDir()
+	start := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -50)
 	importArgs := func(cluster string, hour int) []string { // Twelve hours of samples.
 		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
 			for k := range 720 {

@@ -28,7 +28,10 @@ import (
 // bounds of the import's requests, and then a staleness marker.
 type sourceHistory struct{ start time.Time }
 
-const sourceSteps, sourceNodes = 300, 6
+const (
+	sourceSteps = 300
+	sourceNodes = 6
+)
 
 func (h sourceHistory) at(step int) time.Time {
 	return h.start.Add(time.Duration(step) * 5 * time.Minute)
@@ -44,7 +47,7 @@ func (h sourceHistory) each(from, to int, add func(ls labels.Labels, t int64, v 
 					v = math.Float64frombits(value.StaleNaN)
 				}
 				ls := labels.FromStrings("__name__", name, "instance", fmt.Sprintf("10.0.0.%d:9400", 7+node))
-				add(ls, h.at(step).UnixMilli()+int64(node%3-1), v)
+				add(ls, h.at(step).UnixMilli()+int64(node%3-1), v) // 1ms before, on or after the step.
 			}
 		}
 	}
@@ -61,13 +64,15 @@ func (h sourceHistory) send(s *server, from, to int) {
 }
 
 func (h sourceHistory) startPrometheus(t *testing.T, tool string, args ...string) string {
-	binary, config := toolPath(t, tool), filepath.Join(t.TempDir(), "prometheus.yml")
+	binary := toolPath(t, tool)
+	config := filepath.Join(t.TempDir(), "prometheus.yml")
 	require.NoError(t, os.WriteFile(config, []byte("global: {external_labels: {cluster: eu}}"), 0o666))
 	dir := t.TempDir()
 	w, err := tsdb.NewBlockWriter(slog.New(slog.DiscardHandler), dir, 1<<40) // Prometheus 2 can read its chunks.
 	require.NoError(t, err)
 	defer w.Close()
-	app, histogram := w.Appender(t.Context()), tsdbutil.GenerateTestHistogram(0)
+	app := w.Appender(t.Context())
+	histogram := tsdbutil.GenerateTestHistogram(0)
 	_, err = app.AppendHistogram(0, labels.FromStrings("__name__", "latency"), h.start.UnixMilli(), histogram, nil)
 	require.NoError(t, err)
 	h.each(0, sourceSteps+1, func(ls labels.Labels, at int64, v float64) {
@@ -98,7 +103,8 @@ func (h sourceHistory) startVictoriaMetrics(t *testing.T, binary string) string 
 
 // startThanos starts a querier in front of a Prometheus and its sidecar.
 func (h sourceHistory) startThanos(t *testing.T) string {
-	binary, sidecar := peerPath(t, "thanos"), freeAddress(t)
+	binary := peerPath(t, "thanos")
+	sidecar := freeAddress(t)
 	start := func(args ...string) *server {
 		addr := freeAddress(t)
 		s := &server{url: "http://" + addr, process: startProcess(t, binary, append(args, "--http-address="+addr)...)}
@@ -154,6 +160,7 @@ func (h sourceHistory) check(t *testing.T, wantOutput string, hasMarkers bool, a
 		return len(varve.instant(fmt.Sprintf(format, power, want), time.Now())) == sourceNodes
 	}
 	waitFor(t, "Varve has every sample once", func() bool { return holds("count_over_time(%s[2d]) == %d", sourceSteps+1) })
+	// The values are 0 to sourceSteps-1, and sourceSteps+1.
 	require.True(t, holds("sum_over_time(%s[2d]) == %d", sourceSteps*(sourceSteps+1)/2+1))
 	require.Len(t, varve.instant("dcgm_gpu_temp == 40.5", h.at(1)), sourceNodes)
 	afterEnd := url.Values{
@@ -165,7 +172,9 @@ func (h sourceHistory) check(t *testing.T, wantOutput string, hasMarkers bool, a
 
 func TestImportFromURL(t *testing.T) {
 	t.Parallel()
-	h := sourceHistory{time.Now().Add(-25*time.Hour - 10*time.Minute).Truncate(5 * time.Minute)}
+	h := sourceHistory{start: time.Now().Add(-25*time.Hour - 10*time.Minute).Truncate(5 * time.Minute)}
+	// Each node has 3 metrics, of which --gpu selects 2. A series has one more sample than steps if the source returns
+	// its staleness marker. A full import from Prometheus also has the histogram.
 	samples := func(n int) string { return fmt.Sprintf(": %d samples", n) }
 	t.Run("Prometheus 3", func(t *testing.T) {
 		varve := h.check(t, samples(3*sourceNodes*(sourceSteps+1)+1), true, h.startPrometheus(t, "prometheus-3"))
@@ -192,9 +201,11 @@ func TestImportFromURL(t *testing.T) {
 		args := []string{source, "--from-tenant=lab", "--from-token-file=" + token, "--label=cluster=eu"}
 		h.check(t, samples(2*sourceNodes*sourceSteps), false, append(args, "--gpu")...)
 
-		for want, args := range map[string][]string{"--from-token-file": args[:2], "skipped native histograms": args} {
-			args = append([]string{"import", "--match=latency", "--start=-27h", "--storage.path=" + t.TempDir()}, args...)
-			startProcess(t, filepath.Join(binDir, "varve"), args...).waitLog(want)
+		importHistogram := func(args ...string) *process {
+			common := []string{"import", "--match=latency", "--start=-27h", "--storage.path=" + t.TempDir()}
+			return startProcess(t, filepath.Join(binDir, "varve"), append(common, args...)...)
 		}
+		importHistogram(source, "--from-tenant=lab").waitLog("--from-token-file")
+		importHistogram(args...).waitLog("skipped native histograms")
 	})
 }

@@ -26,7 +26,8 @@ const minioSecret = "not-a-secret"
 
 // startMinIO starts MinIO with a user for each of the policies in docs/guides/object-storage.md.
 func startMinIO(t *testing.T) objectStore {
-	address, dir := freeAddress(t), t.TempDir()
+	address := freeAddress(t)
+	dir := t.TempDir()
 	minio := startProcess(t, "env", "MINIO_ROOT_USER=admin", "MINIO_ROOT_PASSWORD="+minioSecret, "MINIO_BROWSER=off",
 		"MINIO_UPDATE=off", toolPath(t, "conda/bin/minio"), "server", "--address="+address,
 		"--certs-dir="+filepath.Join(dir, "certs"), filepath.Join(dir, "data"))
@@ -104,8 +105,10 @@ func writeTempFile(t *testing.T, content string) string {
 // runTool runs a program that must succeed, with additional environment variables, and returns its standard output.
 func runTool(t *testing.T, env []string, name string, args ...string) string {
 	t.Helper()
-	cmd, stderr := exec.CommandContext(t.Context(), name, args...), &strings.Builder{}
-	cmd.Env, cmd.Stderr = slices.Concat(os.Environ(), env), stderr
+	cmd := exec.CommandContext(t.Context(), name, args...)
+	stderr := &strings.Builder{}
+	cmd.Env = slices.Concat(os.Environ(), env)
+	cmd.Stderr = stderr
 	out, err := cmd.Output()
 	require.NoError(t, err, "%s %.200q: %s%s", name, args, out, stderr)
 	return string(out)

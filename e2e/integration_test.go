@@ -28,12 +28,21 @@ import (
 // access that docs/guides/object-storage.md asks for.
 func TestIntegration(t *testing.T) {
 	skipIfShort(t)
-	for name, start := range map[string]func(*testing.T) objectStore{"MinIO": startMinIO, "Azurite": startAzurite} {
-		t.Run(name, func(t *testing.T) {
+	for _, store := range []struct {
+		name  string
+		start func(*testing.T) objectStore
+	}{
+		{name: "MinIO", start: startMinIO},
+		{name: "Azurite", start: startAzurite},
+	} {
+		t.Run(store.name, func(t *testing.T) {
 			t.Parallel()
 			today := time.Now().UTC().Truncate(oneDay)
 			l := &lifeCycle{
-				t: t, objectStore: start(t), writtenDay: today.AddDate(0, 0, -3), importedDay: today.AddDate(0, 0, -70),
+				t:           t,
+				objectStore: store.start(t),
+				writtenDay:  today.AddDate(0, 0, -3),
+				importedDay: today.AddDate(0, 0, -70),
 			}
 			l.importDay()
 			l.writeAndDelete()
@@ -89,6 +98,7 @@ func (l *lifeCycle) sums(s *server) map[string]string {
 	return sums
 }
 
+// sumsAfterDeletion returns series * value * samplesPerDay for each metric. For util, that is 2 * 7 * 1440.
 func sumsAfterDeletion() map[string]string {
 	return map[string]string{"util": "20160", "watts": "720", "old": "2880", "kept": "4320"}
 }

@@ -105,12 +105,14 @@ func (w *killWriter) labelPairs(k, i int) []string {
 // send sends the next request and reports whether it was acknowledged.
 func (w *killWriter) send(s *server) bool {
 	if w.sent == nil {
-		w.sent, w.acked = map[int]bool{}, map[int]bool{}
+		w.sent = map[int]bool{}
+		w.acked = map[int]bool{}
 	}
 	n := w.next
 	switch {
 	case len(w.delayed) > 0 && n >= w.delayed[0]+5:
-		n, w.delayed = w.delayed[0], w.delayed[1:]
+		n = w.delayed[0]
+		w.delayed = w.delayed[1:]
 	case n%10 == 3:
 		w.delayed = append(w.delayed, n)
 		n++

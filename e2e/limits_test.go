@@ -72,6 +72,7 @@ func driverUpgrade(t *testing.T, s *server, now time.Time) func(*testing.T, *ser
 	stale := math.Float64frombits(value.StaleNaN)
 	code, text = send(s, append(gpus("2", 2000, 15, 1), gpus("1", 2000, 15, stale)...))
 	require.Equal(t, 204, code, text)
+	// Beside the 2,000 active series, only 1,000 of another driver's 1,500 fit. They are marked stale afterward.
 	check := func(t *testing.T, s *server, other string, second int) {
 		code, text := send(s, append(gpus("2", 2000, second, 1), gpus(other, 1500, second, 1)...))
 		require.Equal(t, 400, code, text)

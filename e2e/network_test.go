@@ -118,11 +118,12 @@ func (h *netHost) dropPackets(percent int) (heal func(), err error) {
 		}
 		return nil
 	}
-	return func() {
+	heal = func() {
 		if err := run("-D"); err != nil {
 			h.net.t.Fatal(err)
 		}
-	}, run("-A")
+	}
+	return heal, run("-A")
 }
 
 // throttle limits the host's outgoing traffic to 1 Mbit/s until heal is called. Packets queued for 400ms are dropped.
@@ -134,9 +135,10 @@ func (h *netHost) throttle() (heal func(), err error) {
 		}
 		return nil
 	}
-	return func() {
+	heal = func() {
 		if err := run("del", "dev", h.veth, "root"); err != nil {
 			h.net.t.Fatal(err)
 		}
-	}, run("add", "dev", h.veth, "root", "tbf", "rate", "1mbit", "burst", "32k", "latency", "400ms")
+	}
+	return heal, run("add", "dev", h.veth, "root", "tbf", "rate", "1mbit", "burst", "32k", "latency", "400ms")
 }

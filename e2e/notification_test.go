@@ -68,7 +68,8 @@ receivers:
 // startAlertmanagerWith starts an Alertmanager with the given configuration, and waits until it is ready.
 func startAlertmanagerWith(t *testing.T, yaml string) *server {
 	t.Helper()
-	config, address := filepath.Join(t.TempDir(), "alertmanager.yml"), freeAddress(t)
+	config := filepath.Join(t.TempDir(), "alertmanager.yml")
+	address := freeAddress(t)
 	require.NoError(t, os.WriteFile(config, []byte(yaml), 0o666))
 	alertmanager := &server{url: "http://" + address, process: startProcess(t, toolPath(t, "alertmanager"),
 		"--config.file="+config, "--storage.path="+t.TempDir(), "--web.listen-address="+address, "--cluster.listen-address=")}

@@ -52,15 +52,23 @@ func TestOverload(t *testing.T) {
 			})
 		}
 	}
-	peak, queries := 0, 0
+	peak := 0
+	queries := 0
 	acceptedBefore := -1 // Requests for existing series accepted before memory was full.
 	loadStart := time.Now()
 	full := func() bool { return metricValue(t, varve, "varve_ingester_memory_full") == 1 }
 	overloaded := func() bool {
 		return totalRejected(churning) > 0 && acceptedBefore >= 0 && totalAccepted(existing) > acceptedBefore && full()
 	}
-	// A slow machine gets extra time to fill the memory.
-	for time.Since(loadStart) < duration || time.Since(loadStart) < duration+4*time.Minute && !overloaded() {
+	keepLoading := func() bool {
+		elapsed := time.Since(loadStart)
+		if elapsed < duration {
+			return true
+		}
+		// A slow machine gets extra time to fill the memory.
+		return elapsed < duration+4*time.Minute && !overloaded()
+	}
+	for keepLoading() {
 		require.NotEmpty(t, varve.instant("count(known_0)", start.Add(time.Second)), "query during overload")
 		queries++
 		peak = max(peak, residentMemory(t, varve))
@@ -95,7 +103,8 @@ func TestRecoveryFromMemoryPressure(t *testing.T) {
 	dir := t.TempDir()
 	varve := startVarve(t, dir, "--memory.limit=128MiB")
 	o := newOverloader("backfill", remotewrite.Protocol2, time.Now().Add(-72*time.Hour).Truncate(time.Hour), true)
-	o.step, o.retry = time.Second, true
+	o.step = time.Second
+	o.retry = true
 	for range 150 {
 		waitFor(t, "the request succeeds", func() bool { return o.send(varve) == 204 })
 	}

@@ -29,7 +29,8 @@ import (
 // end up with every sample they have, and return the same results as the current Prometheus for the query corpus.
 func TestEndToEndPrometheus(t *testing.T) {
 	t.Parallel()
-	old, current := toolPath(t, "prometheus-2"), toolPath(t, "prometheus-3")
+	old := toolPath(t, "prometheus-2")
+	current := toolPath(t, "prometheus-3")
 	scrapeFor := 5 * time.Minute
 	if testing.Short() {
 		scrapeFor = 10 * time.Second
@@ -39,7 +40,8 @@ func TestEndToEndPrometheus(t *testing.T) {
 	startProcess(t, filepath.Join(binDir, "fleetgen"), "serve", "--listen="+fleetAddr, "--nodes=3", "--gpus-per-node=4",
 		"--garbage=0",
 		"--collect=2s", "--interval=1s", "--mig=0.3", "--inference=0.5", "--churn=200")
-	varveAddr, dir := freeAddress(t), t.TempDir()
+	varveAddr := freeAddress(t)
+	dir := t.TempDir()
 	varve := startVarveAt(t, varveAddr, dir)
 
 	// Prometheus 2.42 does not send the configured headers, so it writes to the default tenant.
@@ -80,7 +82,8 @@ func TestEndToEndPrometheus(t *testing.T) {
 		reference *server
 		tenant    string
 	}{{prom2, "anonymous"}, {prom3, "current"}} {
-		reference, actual := side.reference, varve.withTenant(side.tenant)
+		reference := side.reference
+		actual := varve.withTenant(side.tenant)
 		waitFor(t, "all scrapes in the compared range complete", func() bool {
 			return len(reference.instant("up", time.Now())) > 0 &&
 				len(reference.instant("timestamp(up) <= "+formatTime(end), time.Now())) == 0
@@ -109,7 +112,8 @@ func TestEndToEndPrometheus(t *testing.T) {
 		compareResponses(t, reference, actual, "/api/v1/query_exemplars", exemplars)
 	}
 
-	queries, nonEmpty := corpus(t), 0
+	queries := corpus(t)
+	nonEmpty := 0
 	for _, query := range queries {
 		// Prometheus breaks ties by the order in which series were created, so compare only what ties cannot affect.
 		if strings.HasPrefix(query.text, "topk") || strings.HasPrefix(query.text, "bottomk") {
@@ -329,7 +333,7 @@ func corpus(t *testing.T) []corpusQuery {
 			continue // Negative offsets read data that may still be arriving between the two requests.
 		}
 		query, instant := strings.CutPrefix(line, "instant ")
-		queries = append(queries, corpusQuery{query, instant})
+		queries = append(queries, corpusQuery{text: query, instant: instant})
 	}
 	require.NoError(t, lines.Err())
 	return queries

@@ -32,16 +32,16 @@ func TestIngestionProtocols(t *testing.T) {
 	varve := startVarve(t, dir, "--query.start-timestamps")
 	checkRemoteWrite := sendRemoteWrite(t, varve)
 	checkOTLP := sendOTLP(t, varve)
-	for _, when := range []string{"from memory", "after kill -9"} {
-		t.Run(when, func(t *testing.T) {
-			if when != "from memory" {
-				varve.kill()
-				varve = startVarve(t, dir, "--query.start-timestamps")
-			}
-			checkRemoteWrite(t, varve)
-			checkOTLP(t, varve)
-		})
-	}
+	t.Run("from memory", func(t *testing.T) {
+		checkRemoteWrite(t, varve)
+		checkOTLP(t, varve)
+	})
+	t.Run("after kill -9", func(t *testing.T) {
+		varve.kill()
+		restarted := startVarve(t, dir, "--query.start-timestamps")
+		checkRemoteWrite(t, restarted)
+		checkOTLP(t, restarted)
+	})
 }
 
 // sendRemoteWrite writes with client_golang's remote write client and returns a function that verifies the data.
@@ -75,15 +75,14 @@ func sendRemoteWrite(t *testing.T, varve *server) (check func(*testing.T, *serve
 			UnitRef: symbols.Symbolize("steps"),
 		},
 	}}
+	addHistogram := func(kind string, h writev2.Histogram) {
+		list = append(list, writev2.TimeSeries{
+			LabelsRefs: refs("__name__", "hist", "kind", kind), Histograms: []writev2.Histogram{h},
+		})
+	}
 	for kind, h := range kinds {
-		for name, h := range map[string]writev2.Histogram{
-			kind:            writev2.FromIntHistogram(0, now.UnixMilli(), h),
-			kind + "_float": writev2.FromFloatHistogram(0, now.UnixMilli(), h.ToFloat(nil)),
-		} {
-			list = append(list, writev2.TimeSeries{
-				LabelsRefs: refs("__name__", "hist", "kind", name), Histograms: []writev2.Histogram{h},
-			})
-		}
+		addHistogram(kind, writev2.FromIntHistogram(0, now.UnixMilli(), h))
+		addHistogram(kind+"_float", writev2.FromFloatHistogram(0, now.UnixMilli(), h.ToFloat(nil)))
 	}
 	api, err := remote.NewAPI(varve.url, remote.WithAPIPath("api/v1/write"))
 	require.NoError(t, err)

@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"cmp"
 	"fmt"
 	"math"
 	"net/http"
@@ -38,7 +37,8 @@ type archive struct {
 
 func newArchive(t *testing.T) *archive {
 	t.Parallel()
-	s3, config := blocktest.NewS3(t), filepath.Join(t.TempDir(), "bucket.yml")
+	s3 := blocktest.NewS3(t)
+	config := filepath.Join(t.TempDir(), "bucket.yml")
 	require.NoError(t, os.WriteFile(config, s3.Config, 0o600))
 	return &archive{
 		t: t, bucket: s3.Client, dir: t.TempDir(), storage: []string{"--objstore.config-file=" + config},
@@ -58,14 +58,28 @@ func (a *archive) restart(args ...string) {
 
 func (a *archive) date(day int) string { return a.first.AddDate(0, 0, day).Format(time.DateOnly) }
 
+// upload adds four samples, one for each series, to a day that is counted from a.first.
 func (a *archive) upload(day int) {
 	buildtest.Upload(a.t, a.bucket, "anonymous", blocktest.Write(a.t, func(app storage.AppenderV2) {
 		for i := range 4 {
-			ls, at := labels.FromStrings("__name__", "m", "replica", fmt.Sprint(i)), a.first.AddDate(0, 0, day).Add(time.Hour)
+			ls := labels.FromStrings("__name__", "m", "replica", fmt.Sprint(i))
+			at := a.first.AddDate(0, 0, day).Add(time.Hour)
 			_, err := app.Append(0, ls, 0, at.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
 			require.NoError(a.t, err)
 		}
 	}))
+}
+
+// mustRun runs a "varve bucket" command that must succeed, and returns its output.
+func (a *archive) mustRun(args ...string) string {
+	a.t.Helper()
+	return a.command(true, args...)
+}
+
+// mustFail runs a "varve bucket" command that must fail, and returns its output.
+func (a *archive) mustFail(args ...string) string {
+	a.t.Helper()
+	return a.command(false, args...)
 }
 
 // command runs "varve bucket", and returns its output.
@@ -88,21 +102,32 @@ func (a *archive) await(want string) {
 }
 
 // awaitCompaction waits until each day has one block of each resolution, each month has one hourly block, and no
-// operation is left.
+// operation is left. With swept, it also waits until retired blocks and garbage have been deleted.
 func (a *archive) awaitCompaction(days int, swept bool) {
 	waitFor(a.t, "the days are compacted", func() bool {
 		l, err := catalogtest.Load(a.t.Context(), a.bucket, "anonymous")
 		require.NoError(a.t, err)
 		compacted := len(l.Raw) == days && len(l.Downsampled) == 2*days && len(l.Version.Operations) == 0
-		months := map[block.TimeRange]string{}
-		for _, m := range l.Downsampled {
-			if month := block.MonthRange(m.From); m.Resolution == time.Hour.Milliseconds() {
-				months[month] = cmp.Or(months[month], m.Name())
-				compacted = compacted && months[month] == m.Name()
-			}
+		if !compacted || !hasOneHourlyBlockPerMonth(l.Downsampled) {
+			return false
 		}
-		return compacted && (!swept || len(l.Retired)+len(l.Version.Garbage) == 0)
+		return !swept || len(l.Retired)+len(l.Version.Garbage) == 0
 	})
+}
+
+func hasOneHourlyBlockPerMonth(downsampled []*block.Manifest) bool {
+	names := map[block.TimeRange]string{}
+	for _, m := range downsampled {
+		if m.Resolution != time.Hour.Milliseconds() {
+			continue
+		}
+		month := block.MonthRange(m.From)
+		if name, ok := names[month]; ok && name != m.Name() {
+			return false
+		}
+		names[month] = m.Name()
+	}
+	return true
 }
 
 // objects returns the objects whose names contain part. The server must not be changing them.
@@ -119,6 +144,7 @@ func (a *archive) objects(part string) map[string][]byte {
 	return objects
 }
 
+// lose deletes the objects whose names contain part.
 func (a *archive) lose(part string) {
 	for name := range a.objects(part) {
 		require.NoError(a.t, a.bucket.Delete(a.t.Context(), name))
@@ -126,10 +152,11 @@ func (a *archive) lose(part string) {
 }
 
 func TestRecoveryRestoreAfterDeduplication(t *testing.T) {
-	a, saved := newArchive(t), t.TempDir()
+	a := newArchive(t)
+	saved := t.TempDir()
 	a.upload(0)
 	a.restart()
-	a.command(true, "backup", saved)
+	a.mustRun("backup", saved)
 	a.restart("--deduplication.replica-label=replica")
 	waitFor(t, "only the deduplicated copy is left", func() bool {
 		raw, err := catalogtest.Raw(t.Context(), a.bucket, "anonymous")
@@ -137,17 +164,17 @@ func TestRecoveryRestoreAfterDeduplication(t *testing.T) {
 	})
 	a.restart()
 	a.upload(1)
-	a.await(`"5"`)
+	a.await(`"5"`) // One deduplicated sample of day 0, and four of day 1.
 
-	a.command(true, "backup", saved)
-	require.Regexp(t, `(?m)^1 .*\n2 `, a.command(true, "backups", saved))
-	require.Contains(t, a.command(true, "restore", saved), "nothing to restore")
-	a.command(true, "restore", saved, "--backup=1", "--tenant=anonymous", "--start="+a.date(0), "--end="+a.date(1))
+	a.mustRun("backup", saved)
+	require.Regexp(t, `(?m)^1 .*\n2 `, a.mustRun("backups", saved))
+	require.Contains(t, a.mustRun("restore", saved), "nothing to restore")
+	a.mustRun("restore", saved, "--backup=1", "--tenant=anonymous", "--start="+a.date(0), "--end="+a.date(1))
 	a.await(`"8"`)
 	a.awaitCompaction(2, true)
 	a.await(`"8"`)
-	a.command(true, "verify")
-	a.command(true, "verify", saved)
+	a.mustRun("verify")
+	a.mustRun("verify", saved)
 }
 
 func TestRecoveryRollback(t *testing.T) {
@@ -168,7 +195,7 @@ func TestRecoveryRollback(t *testing.T) {
 	a.restart()
 	a.await(`"8"`)
 	saved := t.TempDir()
-	a.command(true, "backup", saved)
+	a.mustRun("backup", saved)
 	a.interrupt()
 
 	a.lose("__varve__/blocks/")
@@ -177,52 +204,55 @@ func TestRecoveryRollback(t *testing.T) {
 	}
 	a.restart()
 	a.await("was rolled back: commits")
-	require.Contains(t, a.command(false, "verify"), "was rolled back: commits")
-	require.Contains(t, a.command(false, "backup", saved, "--keep=1"), "was rolled back")
-	require.Contains(t, a.command(true, "rebuild"), "preview only")
+	require.Contains(t, a.mustFail("verify"), "was rolled back: commits")
+	require.Contains(t, a.mustFail("backup", saved, "--keep=1"), "was rolled back")
+	require.Contains(t, a.mustRun("rebuild"), "preview only")
 	waitFor(t, "the compactor has tried", func() bool { return strings.Count(a.log.String(), "compaction failed") >= 3 })
 	require.Equal(t, old, a.objects("__varve__/blocks/"))
 
-	a.command(true, "rebuild", "--confirm")
+	a.mustRun("rebuild", "--confirm")
 	a.await(`"4"`)
-	a.command(true, "restore", saved)
+	a.mustRun("restore", saved)
 	a.await(`"8"`)
-	a.command(true, "verify")
+	a.mustRun("verify")
 }
 
 func TestRecoveryVanishedDay(t *testing.T) {
-	a, saved := newArchive(t), t.TempDir()
-	require.Contains(t, a.command(false, "verify"), "has nothing under")
+	a := newArchive(t)
+	saved := t.TempDir()
+	require.Contains(t, a.mustFail("verify"), "has nothing under")
 	a.upload(0)
 	a.upload(1)
 	a.restart()
 	a.awaitCompaction(2, true)
 	a.interrupt()
-	a.command(true, "backup", saved)
+	a.mustRun("backup", saved)
 	a.lose(a.date(0))
 	remains := a.objects(".parquet")
 	a.restart()
 	a.await(a.date(0))
-	require.Regexp(t, a.date(0)+".* is missing", a.command(false, "verify"))
-	require.Regexp(t, a.date(0)+" +drop", a.command(true, "rebuild"))
+	require.Regexp(t, a.date(0)+".* is missing", a.mustFail("verify"))
+	require.Regexp(t, a.date(0)+" +drop", a.mustRun("rebuild"))
 	a.waitLog("compaction failed")
 	require.Subset(t, a.objects(".parquet"), remains)
 
-	a.command(true, "restore", saved)
+	a.mustRun("restore", saved)
 	a.await(`"8"`)
-	a.command(true, "verify")
+	a.mustRun("verify")
 }
 
 func TestRecoveryMoveToS3AndLoseIt(t *testing.T) {
 	a := newArchive(t)
-	s3, s3Flags := a.bucket, a.storage
+	s3 := a.bucket
+	s3Flags := a.storage
 	_, config, _ := strings.Cut(s3Flags[0], "=")
 	dir, err := bucket.OpenDir(filepath.Join(a.dir, "bucket"))
 	require.NoError(t, err)
-	a.bucket, a.storage = dir, nil
+	a.bucket = dir
+	a.storage = nil
 	a.upload(0)
-	require.Contains(t, a.command(false, "backup", dir.LocalDir), "not a backup")
-	require.Contains(t, a.command(false, "backup", filepath.Join(dir.LocalDir, "copy")), "inside the bucket")
+	require.Contains(t, a.mustFail("backup", dir.LocalDir), "not a backup")
+	require.Contains(t, a.mustFail("backup", filepath.Join(dir.LocalDir, "copy")), "inside the bucket")
 	a.restart()
 	resp, err := http.Post(a.url+"/config/v1/rules/team", "application/yaml",
 		strings.NewReader("{name: vital, rules: [{alert: Down, expr: up == 0}]}"))
@@ -237,48 +267,51 @@ func TestRecoveryMoveToS3AndLoseIt(t *testing.T) {
 		a.interrupt()
 	}
 	complete()
-	a.command(true, "backup", config)
+	a.mustRun("backup", config)
 
-	a.bucket, a.storage = s3, s3Flags
+	a.bucket = s3
+	a.storage = s3Flags
 	a.server = startVarve(t, t.TempDir(), s3Flags[0], "--read-only")
 	a.await(`"4"`)
-	require.Contains(t, a.command(false, "restore", dir.LocalDir), "select a backup")
+	require.Contains(t, a.mustFail("restore", dir.LocalDir), "select a backup")
 	a.restart(takeOverFlag(t, refusal(t, a.dir, s3Flags...)))
 	complete()
 
 	saved := t.TempDir()
-	a.command(true, "backup", saved)
+	a.mustRun("backup", saved)
 	a.lose("")
-	a.command(true, "restore", saved, takeOverFlag(t, a.command(false, "restore", saved)))
+	a.mustRun("restore", saved, takeOverFlag(t, a.mustFail("restore", saved)))
 	a.restart()
 	complete()
 
 	// A new installation is restored from the old directory, which is a plain copy.
-	a.dir, a.storage = t.TempDir(), nil
-	a.command(true, "restore", dir.LocalDir)
+	a.dir = t.TempDir()
+	a.storage = nil
+	a.mustRun("restore", dir.LocalDir)
 	a.restart()
 	complete()
-	require.Contains(t, a.command(false, "backup", saved), "another installation")
-	accept := regexp.MustCompile(`--source-installation=\w+`).FindString(a.command(false, "restore", saved))
-	a.command(true, "restore", saved, accept)
+	require.Contains(t, a.mustFail("backup", saved), "another installation")
+	accept := regexp.MustCompile(`--source-installation=\w+`).FindString(a.mustFail("restore", saved))
+	a.mustRun("restore", saved, accept)
 }
 
 func TestRecoveryScheduledBackupAfterPartialRestore(t *testing.T) {
-	a, saved := newArchive(t), t.TempDir()
+	a := newArchive(t)
+	saved := t.TempDir()
 	a.upload(0)
 	a.upload(1)
-	a.command(true, "backup", saved)
+	a.mustRun("backup", saved)
 	a.lose("")
-	a.command(true, "restore", saved, "--start="+a.date(1))
+	a.mustRun("restore", saved, "--start="+a.date(1))
 	for range 2 {
-		require.Contains(t, a.command(true, "backup", saved, "--keep=1"), "kept backup 1")
+		require.Contains(t, a.mustRun("backup", saved, "--keep=1"), "kept backup 1")
 	}
-	a.command(true, "restore", saved, "--backup=1")
+	a.mustRun("restore", saved, "--backup=1")
 	a.restart()
 	a.await(`"8"`)
-	require.Contains(t, a.command(false, "backups", saved, "--delete=3"), "is the newest")
-	a.command(true, "backups", saved, "--delete=1")
-	require.NotContains(t, a.command(true, "backup", saved, "--keep=1"), "kept backup")
+	require.Contains(t, a.mustFail("backups", saved, "--delete=3"), "is the newest")
+	a.mustRun("backups", saved, "--delete=1")
+	require.NotContains(t, a.mustRun("backup", saved, "--keep=1"), "kept backup")
 }
 
 // A sample that arrives for a day whose raw samples are lost must not hide the aggregates, which are all that is left.
@@ -289,10 +322,11 @@ func TestRecoveryLateSampleForLostDay(t *testing.T) {
 	a.awaitCompaction(1, true)
 	a.interrupt()
 	a.lose("resolution=raw")
-	require.Regexp(t, a.date(0)+" +lost.*only aggregates", a.command(true, "rebuild", "--confirm"))
-	a.command(true, "verify")
+	require.Regexp(t, a.date(0)+" +lost.*only aggregates", a.mustRun("rebuild", "--confirm"))
+	a.mustRun("verify")
 	buildtest.Upload(t, a.bucket, "anonymous", blocktest.Write(t, func(app storage.AppenderV2) {
-		ls, at := labels.FromStrings("__name__", "m", "replica", "0"), a.first.Add(5*time.Hour)
+		ls := labels.FromStrings("__name__", "m", "replica", "0")
+		at := a.first.Add(5 * time.Hour)
 		_, err := app.Append(0, ls, 0, at.UnixMilli(), 1, nil, nil, storage.AppendV2Options{})
 		require.NoError(t, err)
 	}))

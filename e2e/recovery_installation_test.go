@@ -47,7 +47,8 @@ func takeOverFlag(t *testing.T, refusal string) string {
 
 // newClusterOnS3 also returns the bucket, and the flag that selects it.
 func newClusterOnS3(t *testing.T, args ...string) (*cluster, *blocktest.S3, string) {
-	c, s3 := newCluster(t, args...), blocktest.NewS3(t)
+	c := newCluster(t, args...)
+	s3 := blocktest.NewS3(t)
 	require.NoError(t, os.WriteFile(c.bucketConfig, s3.Config, 0o600))
 	return c, s3, "--objstore.config-file=" + c.bucketConfig
 }
@@ -68,7 +69,8 @@ func denyWrites(s3 *blocktest.S3) *atomic.Int64 {
 
 // startWithSamples starts a single process and writes samples to it.
 func startWithSamples(t *testing.T, dir string, args ...string) (*node, *ledger) {
-	n, l := &node{server: startVarve(t, dir, args...)}, newLedger(t, 120)
+	n := &node{server: startVarve(t, dir, args...)}
+	l := newLedger(t, 120)
 	require.Equal(t, 204, l.write(n))
 	return n, l
 }
@@ -125,7 +127,8 @@ func TestRecoveryClusterTakesOverFromSingleProcess(t *testing.T) {
 func TestRecoverySecondCluster(t *testing.T) {
 	t.Parallel()
 	c, s3, bucketFlag := newClusterOnS3(t, "--replication-factor=1")
-	production, l := c.start("a", "all"), newLedger(t, 40)
+	production := c.start("a", "all")
+	l := newLedger(t, 40)
 	c.waitSettled(1)
 	waitFor(t, "writes succeed", func() bool { return l.write(production) == 204 })
 
@@ -154,7 +157,8 @@ func TestRecoveryCopiedDataDirectory(t *testing.T) {
 	t.Parallel()
 	_, _, bucketFlag := newClusterOnS3(t)
 	const fast = "--ingester.heartbeat-interval=200ms"
-	dir, copied := t.TempDir(), t.TempDir()
+	dir := t.TempDir()
+	copied := t.TempDir()
 	original, l := startWithSamples(t, dir, bucketFlag)
 	original.interrupt()
 	require.NoError(t, os.CopyFS(copied, os.DirFS(dir)))
@@ -174,7 +178,8 @@ func TestRecoveryCopiedDataDirectory(t *testing.T) {
 func TestRecoveryCopiedLinkToBucket(t *testing.T) {
 	t.Parallel()
 	const fast = "--ingester.heartbeat-interval=200ms"
-	dir, copied := t.TempDir(), t.TempDir()
+	dir := t.TempDir()
+	copied := t.TempDir()
 	require.NoError(t, os.Symlink(t.TempDir(), filepath.Join(dir, "bucket")))
 	original, l := startWithSamples(t, dir)
 	original.interrupt()
@@ -262,7 +267,8 @@ func TestRecoveryReadOnlyCopy(t *testing.T) {
 func TestRecoveryOldClusterReturns(t *testing.T) {
 	t.Parallel()
 	a, _, bucketFlag := newClusterOnS3(t, "--replication-factor=1")
-	old, l := a.start("a", "all"), newLedger(t, 40)
+	old := a.start("a", "all")
+	l := newLedger(t, 40)
 	a.waitSettled(1)
 	waitFor(t, "writes succeed", func() bool { return l.write(old) == 204 })
 	old.kill()

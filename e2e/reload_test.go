@@ -30,7 +30,8 @@ func newConfigMap(t *testing.T, limits string) *configMap {
 
 // update sets the limits of the default tenant.
 func (m *configMap) update(limits string) {
-	version, link := m.t.TempDir(), filepath.Join(m.dir, "..data_tmp")
+	version := m.t.TempDir()
+	link := filepath.Join(m.dir, "..data_tmp")
 	content := "tenants:\n  anonymous: {" + limits + "}\n"
 	require.NoError(m.t, os.WriteFile(filepath.Join(version, "limits.yaml"), []byte(content), 0o666))
 	require.NoError(m.t, os.Symlink(version, link))
@@ -71,7 +72,8 @@ func TestClusterLimitsFile(t *testing.T) {
 	first, _ := c.startDefault()
 	second := c.start("distributor-2", "distributor")
 	second.waitReady()
-	start, seconds := time.Now().Add(-20*time.Minute), 0
+	start := time.Now().Add(-20 * time.Minute)
+	seconds := 0
 	// write sends the next sample of the series [from, to), which all belong to one GPU server, and so to one slot.
 	write := func(d *node, metric string, from, to int) (code int, text string) {
 		e := remotewrite.NewEncoder(remotewrite.Protocol2)
@@ -130,7 +132,8 @@ func TestClusterLimitsFile(t *testing.T) {
 	reload("ingestion_rate: 1000, ingestion_burst_size: 1500", "ingestion_rate", 1000)
 	for _, want := range []int{429, 204} {
 		waitFor(t, fmt.Sprint("a write returns ", want), func() bool {
-			if code, text = write(first, "m", 0, 2000); code == 429 {
+			code, text = write(first, "m", 0, 2000)
+			if code == 429 {
 				require.Contains(t, text, "ingestion rate limit of 1000 samples/s (500 on this distributor)")
 				mustWrite(&node{server: first.withTenant("b")}, "m", 0, 2000)
 			}

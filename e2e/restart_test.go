@@ -311,7 +311,8 @@ func duplicateSeries(t *testing.T, s *server, now time.Time) func(*testing.T, *s
 	at := func(seconds int, v float64) prompb.Sample {
 		return prompb.Sample{Timestamp: now.Add(time.Duration(seconds) * time.Second).UnixMilli(), Value: v}
 	}
-	x, reordered := []string{"__name__", "x", "a", "1"}, []string{"a", "1", "__name__", "x"}
+	x := []string{"__name__", "x", "a", "1"}
+	reordered := []string{"a", "1", "__name__", "x"}
 	check := func(t *testing.T, s *server) {
 		code, text := s.write(entry(x, at(0, 1), at(15, 2)), entry(reordered, at(0, 1), at(15, 3)), entry(x, at(-15, 0)))
 		require.Equal(t, 400, code, text)
@@ -365,12 +366,9 @@ func tornRecord(t *testing.T, s *server, now time.Time) func(*testing.T, *server
 	code, text := s.write(newSeries(now, 0, "__name__", "x"))
 	require.Equal(t, 204, code, text)
 	return func(t *testing.T, s *server) {
-		got := map[string]float64{}
-		for _, kind := range []string{"torn tail", "corruption"} {
-			got[kind] = metricValue(t, s, fmt.Sprintf(`varve_ingester_wal_corruptions_total{kind="%s"}`, kind))
-		}
+		require.Equal(t, 1.0, metricValue(t, s, `varve_ingester_wal_corruptions_total{kind="torn tail"}`))
 		// The two corrupt WALs are those of truncatedRecord and corruptRecords.
-		require.Equal(t, map[string]float64{"torn tail": 1, "corruption": 2}, got)
+		require.Equal(t, 2.0, metricValue(t, s, `varve_ingester_wal_corruptions_total{kind="corruption"}`))
 		require.Empty(t, s.query("x", now).Warnings)
 		code, text := s.write(newSeries(now.Add(time.Second), 1, "__name__", "x"))
 		require.Equal(t, 204, code, text)
@@ -444,7 +442,8 @@ func corruptRecords(t *testing.T, s *server, now time.Time) func(*testing.T, *se
 // boot ID and warn that samples may be missing.
 func TestPowerLoss(t *testing.T) {
 	t.Parallel()
-	dir, now := t.TempDir(), time.Now()
+	dir := t.TempDir()
+	now := time.Now()
 	boot := filepath.Join(dir, "boot-id")
 	if _, err := os.Stat("/proc/sys/kernel/random/boot_id"); err != nil {
 		t.Skip("power loss detection requires Linux")
@@ -476,13 +475,14 @@ func corruptWAL(t *testing.T, dir string, indexes ...int) {
 	file := lastWALSegment(t, dir)
 	content, err := os.ReadFile(file)
 	require.NoError(t, err)
-	// A record has a 7-byte header: type (1 byte), length (2) and checksum (4).
-	for i, at := 0, 0; i <= slices.Max(indexes); i++ {
+	const headerSize = 7 // Type (1 byte), length (2) and checksum (4).
+	at := 0
+	for i := range slices.Max(indexes) + 1 {
 		length := int(binary.BigEndian.Uint16(content[at+1:]))
 		if slices.Contains(indexes, i) {
-			content[at+7+length/2] ^= 1
+			content[at+headerSize+length/2] ^= 1
 		}
-		at += 7 + length
+		at += headerSize + length
 	}
 	require.NoError(t, os.WriteFile(file, content, 0o666))
 }

@@ -110,7 +110,7 @@ func (s *server) requirePost(want int, path, body string) {
 // waitCompactorPass waits until a whole pass has succeeded.
 func (s *server) waitCompactorPass() {
 	const metric = "varve_compactor_last_success_timestamp_seconds"
-	for range 2 {
+	for range 2 { // The first pass to finish may have begun before this call.
 		before := metricValue(s.t, s, metric)
 		waitFor(s.t, "the compactor finishes a pass", func() bool { return metricValue(s.t, s, metric) > before })
 	}
@@ -124,7 +124,8 @@ func TestRecoveryFromWrongClock(t *testing.T) {
 	s.interrupt()
 
 	var id string
-	for _, skew := range []string{"17520h", "26280h"} { // The second jump exceeds the window that the first has begun.
+	// The clock jumps to two and then three years ahead. The second jump exceeds the undo window of the first.
+	for _, skew := range []string{"17520h", "26280h"} {
 		s = in.start("--retention=1y", "--clock-skew="+skew)
 		s.waitCompactorPass()
 		id = s.waitOperation(catalog.KindRetention, "undoable")
@@ -224,7 +225,7 @@ func TestRecoveryDeletesTenant(t *testing.T) {
 	cached := func() bool {
 		data, err := os.ReadFile(filepath.Join(in.dir, "querier", "range-cache", "segments"))
 		require.NoError(t, err)
-		return strings.Contains(string(data), "PAR1")
+		return strings.Contains(string(data), "PAR1") // Parquet's magic number.
 	}
 	require.True(t, cached())
 	in.mustRun("bucket", "delete-tenant", "--tenant=left")
@@ -272,7 +273,8 @@ func TestRecoveryDeletesTenantWithIngestersDown(t *testing.T) {
 	querier.requirePost(http.StatusOK, "/api/v1/admin/delete_tenant?tenant=anonymous", "")
 	code, text := distributor.write(newSeries(time.Now(), 1, "__name__", "m"))
 	require.Equal(t, http.StatusBadRequest, code, text)
-	late, forgotten := down[0], down[1]
+	late := down[0]
+	forgotten := down[1]
 	late.kill()
 	forgotten.kill()
 	id := querier.waitOperation(catalog.KindTenantDeletion, "undoable")
