@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"net/http"
@@ -101,7 +102,7 @@ func startSite(
 		assert.NoError(t, err)
 		code, text := varve.post(remotewrite.Protocol1, snappy.Encode(nil, body))
 		assert.NotEqual(t, http.StatusBadRequest, code, text)
-		w.WriteHeader(max(code, http.StatusOK))
+		w.WriteHeader(cmp.Or(code, http.StatusBadGateway)) // Without a response, Prometheus must retry.
 	}))
 	t.Cleanup(link.Close)
 	addr := freeAddress(t)
