@@ -52,7 +52,7 @@ func (t *tenantEnv) lacks(name string) bool {
 // quarantine moves an unreadable entry of the tenant's directory into quarantineDir.
 func (t *tenantEnv) quarantine(name string, cause error) error {
 	dest := filepath.Join(t.dir, quarantineDir, name)
-	t.log.Error("quarantining unreadable data", "name", name, "dest", dest, "err", cause)
+	t.log.Error("moving unreadable data to the quarantine directory", "name", name, "dest", dest, "err", cause)
 	t.ing.metrics.quarantined.Inc()
 	if err := os.MkdirAll(filepath.Dir(dest), 0o777); err != nil {
 		return fmt.Errorf("create quarantine directory: %w", err)

@@ -50,7 +50,7 @@ const (
 	needsRaw             lessonKind = iota // Aggregates do not give the exact result.
 	hasHistograms                          // A metric has series of floats as well as of native histograms.
 	unconfirmed                            // A quorum of ingesters did not settle the query.
-	quarantined                            // A block is corrupt. The store now lists any others in its place.
+	corruptBlock                           // A block is corrupt. The store now lists any others in its place.
 	pinMoved                               // See pins.moved.
 	unreadableProjection                   // The subject is the block's manifest.
 	needsStreams                           // The query must not be vectorized.
@@ -72,7 +72,7 @@ func (l *lessons) learn(sc *plan.Scan, err error) {
 	case errors.Is(err, errPinMoved):
 		l.add(lesson{kind: pinMoved})
 	case series.KindOf(err) == series.Corrupt && l.count.Load() < maxLessons:
-		l.add(lesson{kind: quarantined, subject: err.Error()})
+		l.add(lesson{kind: corruptBlock, subject: err.Error()})
 	}
 }
 
@@ -112,7 +112,7 @@ type scanOpener struct {
 	q       *query
 	usages  plan.Usages
 	lessons *lessons
-	pins    *pins // Each attempt has its own, so that it sees which blocks have been quarantined.
+	pins    *pins // Each attempt has its own, so that it sees which blocks have been marked as corrupt.
 	analyze bool
 
 	bypassed    atomic.Bool                   // See read.prefersBucket.

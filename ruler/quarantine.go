@@ -83,7 +83,7 @@ func (r *runner) syncRecord(ctx context.Context, version string) {
 		record, err = r.readRecord(ctx, r.id)
 	}
 	if err != nil {
-		r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", r.id)
+		r.fail(ctx, "quarantine", "failed to synchronize rule group quarantine", err, "group", r.id)
 		return
 	}
 	r.crashes = crashState{record: record, read: true}
@@ -166,7 +166,7 @@ func (r *Ruler) ReportCrash(ctx context.Context, report []byte) {
 	r.opts.Logger.Error("quarantining the rule group that crashed the previous process", "object", quarantinePrefix+id)
 	record := crashRecord{Version: version, Reason: "it crashed a ruler that restarted at " + r.timestamp()}
 	if err := r.writeRecord(ctx, id, record); err != nil {
-		r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", id)
+		r.fail(ctx, "quarantine", "failed to synchronize rule group quarantine", err, "group", id)
 		r.unsavedCrashes = map[string]crashRecord{id: record}
 	}
 }
@@ -199,7 +199,7 @@ func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect boo
 		for sleep(watchCtx, memoryCheckInterval) {
 			if used, _ := r.opts.Memory(); used > threshold {
 				err := r.writeRecord(context.WithoutCancel(ctx), id, next)
-				r.fail(ctx, "quarantine", "failed to synchronize quarantine", err, "group", id)
+				r.fail(ctx, "quarantine", "failed to synchronize rule group quarantine", err, "group", id)
 				wrote <- true
 				return
 			}

@@ -13,7 +13,7 @@ func (s *Store) registerMetrics(reg prometheus.Registerer) {
 	})
 	s.corruptions = factory.NewCounter(prometheus.CounterOpts{
 		Name: "varve_bucket_store_corruptions_total",
-		Help: "Total number of blocks quarantined after a query found corruption.",
+		Help: "Total number of blocks marked as corrupt by a query.",
 	})
 	// gauge registers a gauge that is computed at scrape time from the tenants' snapshots, their cached block lists.
 	gauge := func(name, help string, fold func(acc float64, snap *snapshot) float64) {

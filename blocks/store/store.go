@@ -46,7 +46,7 @@ func Open(cfg Config, opts Options) (*Store, error) {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
 	s := &Store{cfg: cfg, opts: opts, sem: make(chan struct{}, maxConcurrentSyncs), tenants: map[string]*tenantState{}}
-	s.reader = scan.NewReader(opts.Objects, cfg.MetadataCacheBytes, s.quarantine)
+	s.reader = scan.NewReader(opts.Objects, cfg.MetadataCacheBytes, s.markCorrupt)
 	if cfg.PageCacheBytes > 0 {
 		s.reader.CachePages(cfg.PageCacheBytes)
 	}

@@ -167,7 +167,7 @@ func TestView(t *testing.T) {
 }
 
 // Queries fall back to the inputs of a corrupt daily block while they still exist.
-func TestQuarantineFallsBackToInputs(t *testing.T) {
+func TestCorruptBlockFallsBackToInputs(t *testing.T) {
 	bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, nil)
 	for i := range int64(3) {

@@ -28,7 +28,7 @@ type listing struct {
 }
 
 // snapshot is an immutable view of a tenant's blocks. It is derived from a listing by hiding expired series and setting
-// aside quarantined blocks, in which a query has found corruption. Lists are sorted by start time.
+// aside the blocks in which a query has found corruption. Lists are sorted by start time.
 type snapshot struct {
 	listing
 	rules           retention.Rules
@@ -60,15 +60,15 @@ func (s *snapshot) periods(replicaLabels []string, ignored []*block.Manifest) *c
 }
 
 // installSnapshot determines which listed blocks queries should read, hides expired series and makes the result the
-// tenant's current snapshot. Quarantined blocks do not supersede others, so queries fall back to their inputs if those
+// tenant's current snapshot. Corrupt blocks do not supersede others, so queries fall back to their inputs if those
 // still exist. The caller must hold t.mu.
 func (s *Store) installSnapshot(t *tenantState, l listing) {
-	isQuarantined := func(m *block.Manifest) bool {
-		_, ok := t.quarantined[m.Name()]
+	isCorrupt := func(m *block.Manifest) bool {
+		_, ok := t.corruptSince[m.Name()]
 		return ok
 	}
 	next := &snapshot{listing: l, rules: s.opts.Retention.For(t.name), versions: &t.versions}
-	opts := catalog.PeriodOptions{ReplicaLabels: l.Version.ReplicaLabels(), IsCorrupt: isQuarantined}
+	opts := catalog.PeriodOptions{ReplicaLabels: l.Version.ReplicaLabels(), IsCorrupt: isCorrupt}
 	next.stored = l.WithoutDroppedReplicas().Periods(opts)
 	// This also hides what a compactor is about to delete, so that a wrong rule shows even if only the compactor has it.
 	next.visible = next.stored.Visible(func(p *catalog.Period, m *block.Manifest) block.Filter {
@@ -134,8 +134,8 @@ type tenantState struct {
 	lastErr  error
 	listed   catalog.Listing // Kept even if the sync fails, so that the next one does not download those manifests again.
 
-	mu          sync.Mutex           // Guards quarantined and stores to current.
-	quarantined map[string]time.Time // Time of quarantine by manifest name.
+	mu           sync.Mutex           // Guards corruptSince and stores to current.
+	corruptSince map[string]time.Time // When each block was marked as corrupt, by manifest name.
 }
 
 // empty reports whether the tenant has no known data. Such a tenant may not exist at all.
@@ -225,7 +225,7 @@ func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
 	}
 
 	// Another sync may have run while this one waited for the lock. A new snapshot alone does not prove that, because
-	// a quarantine or a change of retention also installs one, from the old listing.
+	// a corrupt block or a change of retention also installs one, from the old listing.
 	current := t.current.Load()
 	startedSinceCall := current != before && current.syncedAt.After(calledAt)
 	finishedSinceCall := current != nil && (before == nil || current.syncedAt.After(before.syncedAt))
@@ -315,26 +315,26 @@ func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= quarantineDuration }
-	maps.DeleteFunc(t.quarantined, elapsed)
+	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= corruptRetryDelay }
+	maps.DeleteFunc(t.corruptSince, elapsed)
 	s.installSnapshot(t, listing{Listing: t.listed, syncedAt: syncedAt})
 	return nil
 }
 
-const quarantineDuration = 15 * time.Minute
+const corruptRetryDelay = 15 * time.Minute
 
-// quarantine stops using a corrupt block for quarantineDuration. Queries still try to read it if no other blocks cover
+// markCorrupt stops using a corrupt block for corruptRetryDelay. Queries still try to read it if no other blocks cover
 // its data.
-func (s *Store) quarantine(tenant string, m *block.Manifest, err error) {
+func (s *Store) markCorrupt(tenant string, m *block.Manifest, err error) {
 	t := s.tenant(tenant)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if _, known := t.quarantined[m.Name()]; known {
+	if _, known := t.corruptSince[m.Name()]; known {
 		return
 	}
-	t.quarantined[m.Name()] = s.opts.Now()
+	t.corruptSince[m.Name()] = s.opts.Now()
 	s.corruptions.Inc()
-	s.opts.Logger.Error("quarantined corrupt block", "tenant", tenant, "block", m.Name(), "err", err)
+	s.opts.Logger.Error("marked block as corrupt", "tenant", tenant, "block", m.Name(), "err", err)
 	if last := t.current.Load(); last != nil {
 		s.installSnapshot(t, last.listing)
 	}

@@ -11,7 +11,7 @@ func (s *Store) tenant(name string) *tenantState {
 		if len(s.tenants) >= s.cfg.maxTenants {
 			s.evictLocked()
 		}
-		t = &tenantState{name: name, syncLock: make(chan struct{}, 1), quarantined: map[string]time.Time{}}
+		t = &tenantState{name: name, syncLock: make(chan struct{}, 1), corruptSince: map[string]time.Time{}}
 		s.tenants[name] = t
 	}
 	t.lastUse.Store(s.opts.Now().UnixMilli())
