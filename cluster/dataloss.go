@@ -196,7 +196,7 @@ func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 }
 
 // resumeEntry restores state from the registry entry that the previous process wrote, and updates the disk generation
-// in it (see generationFile). It returns the entry, or nil if there is none or the bucket is unavailable.
+// in it (see diskGenerationFile). It returns the entry, or nil if there is none or the bucket is unavailable.
 func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -210,7 +210,7 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 		r.log.Warn("failed to read registry entry, using local state only", "err", err)
 		return nil, nil
 	}
-	if err := r.initGeneration(e); err != nil {
+	if err := r.initDiskGeneration(e); err != nil {
 		return nil, err
 	}
 	if e == nil {
@@ -229,18 +229,20 @@ func (r *registration) resumeEntry(ctx context.Context) (*registry.Entry, error)
 	return e, nil
 }
 
-// generationFile stores the disk generation, a counter that is incremented on disk and then copied to the registry. If
-// it is lower on disk, the disk was restored from an older copy and lacks the samples written since.
-func (r *registration) generationFile() string { return filepath.Join(r.cfg.Dir, "disk-generation") }
+// diskGenerationFile stores the disk generation, a counter that is incremented on disk and then copied to the registry.
+// If it is lower on disk, the disk was restored from an older copy and lacks the samples written since.
+func (r *registration) diskGenerationFile() string {
+	return filepath.Join(r.cfg.Dir, "disk-generation")
+}
 
-// initGeneration loads and increments the disk generation, once per process. It records data loss if the generation on
-// disk is lower than that in the registry entry e, which may be nil.
-func (r *registration) initGeneration(e *registry.Entry) error {
+// initDiskGeneration loads and increments the disk generation, once per process. It records data loss if the generation
+// on disk is lower than that in the registry entry e, which may be nil.
+func (r *registration) initDiskGeneration(e *registry.Entry) error {
 	if r.diskGeneration != 0 {
 		return nil
 	}
 	r.entryHasCompactor.Store(e != nil && e.HasCompactor)
-	last, err := readGeneration(r.generationFile())
+	last, err := readDiskGeneration(r.diskGenerationFile())
 	if err != nil {
 		return err
 	}
@@ -260,7 +262,7 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 
 	// If the loss could not be saved, keep the old generation on disk so the next start detects it again.
 	if saveErr == nil {
-		saveErr = r.incrementGeneration()
+		saveErr = r.incrementDiskGeneration()
 	}
 	if saveErr != nil {
 		r.log.Warn("failed to save data loss or disk generation, check that the data directory is writable", "err", saveErr)
@@ -268,11 +270,11 @@ func (r *registration) initGeneration(e *registry.Entry) error {
 	return nil
 }
 
-// incrementGeneration updates only the disk. The caller must hold writeLock and then write the registry entry.
-func (r *registration) incrementGeneration() error {
+// incrementDiskGeneration updates only the disk. The caller must hold writeLock and then write the registry entry.
+func (r *registration) incrementDiskGeneration() error {
 	r.diskGenerationAt = r.cfg.Now()
 	next := r.diskGeneration + 1
-	if err := disk.WriteFile(r.generationFile(), strconv.AppendUint(nil, next, 10)); err != nil {
+	if err := disk.WriteFile(r.diskGenerationFile(), strconv.AppendUint(nil, next, 10)); err != nil {
 		return fmt.Errorf("write disk generation: %w", err)
 	}
 	r.diskGeneration = next
@@ -289,14 +291,14 @@ func (r *registration) advanceDiskGeneration(ctx context.Context) error {
 	if !due || !r.isActive() || r.deregistered.Load() {
 		return nil
 	}
-	if err := r.incrementGeneration(); err != nil {
+	if err := r.incrementDiskGeneration(); err != nil {
 		return err
 	}
 	return r.writeLocked(ctx, r.publishedWatermark.Load())
 }
 
-// readGeneration returns 0 if file does not exist.
-func readGeneration(file string) (uint64, error) {
+// readDiskGeneration returns 0 if file does not exist.
+func readDiskGeneration(file string) (uint64, error) {
 	content, err := os.ReadFile(file)
 	if errors.Is(err, os.ErrNotExist) {
 		return 0, nil

@@ -146,7 +146,7 @@ func TestRestoredDiskDetected(t *testing.T) {
 		require.Equal(t, n+1, entry().DiskGeneration, "each start must increment the registered generation")
 	}
 	restart()
-	require.NoError(t, c.registration.initGeneration(entry())) // Crash before the registry write.
+	require.NoError(t, c.registration.initDiskGeneration(entry())) // Crash before the registry write.
 	restart()
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.Nil(t, c.registration.loss.Load())
@@ -154,8 +154,8 @@ func TestRestoredDiskDetected(t *testing.T) {
 
 	restart()
 	// Restore an older disk: its generation is 4, but the registry has 5.
-	require.NoError(t, os.WriteFile(c.registration.generationFile(), []byte("4"), 0o666))
-	require.NoError(t, c.registration.initGeneration(entry())) // Crash after detecting the loss.
+	require.NoError(t, os.WriteFile(c.registration.diskGenerationFile(), []byte("4"), 0o666))
+	require.NoError(t, c.registration.initDiskGeneration(entry())) // Crash after detecting the loss.
 	restart()
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NotNil(t, c.registration.loss.Load(), "the loss detected before the crash must be read back from disk")
@@ -165,7 +165,7 @@ func TestRestoredDiskDetected(t *testing.T) {
 	// If the bucket is unavailable at startup, the next registry write detects the restore.
 	restart()
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
-	require.NoError(t, os.WriteFile(c.registration.generationFile(), []byte("6"), 0o666))
+	require.NoError(t, os.WriteFile(c.registration.diskGenerationFile(), []byte("6"), 0o666))
 	require.NoError(t, c.markActive())
 	require.NoError(t, c.registration.writeEntry(ctx))
 	require.Equal(t, slots.Of(1, 2), entry().Lost)
@@ -189,7 +189,7 @@ func TestRestoredDiskDetected(t *testing.T) {
 	restart()
 	require.NoError(t, os.WriteFile(c.registration.registeredFile(), nil, 0o666))
 	restored := strconv.AppendUint(nil, snapshotGeneration, 10)
-	require.NoError(t, os.WriteFile(c.registration.generationFile(), restored, 0o666))
+	require.NoError(t, os.WriteFile(c.registration.diskGenerationFile(), restored, 0o666))
 	require.NoError(t, c.ensureRegistered(ctx))
 	require.NotNil(t, c.registration.loss.Load())
 }

@@ -156,7 +156,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 		if err != nil {
 			return err
 		}
-		if err := r.initGeneration(existing); err != nil {
+		if err := r.initDiskGeneration(existing); err != nil {
 			return err
 		}
 	}

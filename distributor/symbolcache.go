@@ -13,7 +13,7 @@ import (
 // of an entry have been seen in the request, checking whether a series has that entry's labels only takes comparing
 // about two dozen integers, without resolving the references to strings.
 type symbolCache struct {
-	generation  uint32 // Incremented for each request. Table elements of other generations count as empty.
+	requestID   uint32 // Incremented for each request. Table elements of other requests count as empty.
 	names       [symbolCacheSlots]nameRefs
 	otherLabels [symbolCacheSlots]restRefs
 	refs        []uint32
@@ -24,23 +24,23 @@ type symbolCache struct {
 const symbolCacheSlots = 1 << 11
 
 type nameRefs struct {
-	generation, fragmentID uint32
-	label                  [2]uint32 // References of the label's name and value.
+	requestID, fragmentID uint32
+	label                 [2]uint32 // References of the label's name and value.
 }
 
 type restRefs struct {
-	generation, fragmentID uint32
-	from, to               uint32 // Range in symbolCache.refs.
-	nameIndex              uint32 // Offset in that range from which the two references of __name__ were cut.
+	requestID, fragmentID uint32
+	from, to              uint32 // Range in symbolCache.refs.
+	nameIndex             uint32 // Offset in that range from which the two references of __name__ were cut.
 }
 
 func (c *symbolCache) reset() {
 	c.refs = c.refs[:0]
-	c.generation++
-	if c.generation == 0 { // Wrapped around.
+	c.requestID++
+	if c.requestID == 0 { // Wrapped around.
 		clear(c.names[:])
 		clear(c.otherLabels[:])
-		c.generation = 1
+		c.requestID = 1
 	}
 }
 
@@ -48,8 +48,8 @@ func (c *symbolCache) reset() {
 func (c *symbolCache) matches(e *cacheEntry, refs []uint32) bool {
 	name := &c.names[e.name.id%symbolCacheSlots]
 	rest := &c.otherLabels[e.rest.id%symbolCacheSlots]
-	if name.generation != c.generation || name.fragmentID != e.name.id ||
-		rest.generation != c.generation || rest.fragmentID != e.rest.id {
+	if name.requestID != c.requestID || name.fragmentID != e.name.id ||
+		rest.requestID != c.requestID || rest.fragmentID != e.rest.id {
 		return false
 	}
 
@@ -75,7 +75,7 @@ func (c *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []by
 			continue
 		}
 		c.names[e.name.id%symbolCacheSlots] = nameRefs{
-			generation: c.generation,
+			requestID:  c.requestID,
 			fragmentID: e.name.id,
 			label:      [2]uint32{refs[at], refs[at+1]},
 		}
@@ -84,7 +84,7 @@ func (c *symbolCache) add(e *cacheEntry, refs []uint32, symbol func(uint32) []by
 		c.refs = append(c.refs, refs[:at]...)
 		c.refs = append(c.refs, refs[at+2:]...)
 		c.otherLabels[e.rest.id%symbolCacheSlots] = restRefs{
-			generation: c.generation,
+			requestID:  c.requestID,
 			fragmentID: e.rest.id,
 			from:       uint32(from),
 			to:         uint32(len(c.refs)),

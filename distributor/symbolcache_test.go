@@ -56,15 +56,15 @@ func TestSymbolCache(t *testing.T) {
 		t.Error("colliding fragment did not replace the earlier one")
 	}
 
-	// A reset invalidates all slots, even when the generation wraps around.
-	for _, generation := range []uint32{sc.generation, math.MaxUint32} {
-		sc.generation = generation
+	// A reset invalidates all slots, even when the request ID wraps around.
+	for _, requestID := range []uint32{sc.requestID, math.MaxUint32} {
+		sc.requestID = requestID
 		sc.add(e0, power0, symbol)
 		if !sc.matches(e0, power0) {
 			t.Error("added entry does not match")
 		}
 		sc.reset()
-		if sc.matches(e0, power0) || sc.generation == 0 {
+		if sc.matches(e0, power0) || sc.requestID == 0 {
 			t.Error("references of the previous request still match")
 		}
 	}

@@ -21,22 +21,22 @@ import (
 // Once the deletion of a tenant can no longer be undone, the tenant is being erased, and each ingester must drop it:
 // close it and remove its directory. After the deletion has completed, a new tenant may use the same name.
 //
-// The generation tells such tenants apart. It is the ID of the last completed deletion of the name, or zero. Each
-// directory records its generation, so that an ingester that missed a deletion does not upload the old tenant's samples
-// to the new one.
+// The tenant generation tells such tenants apart. It is the ID of the last completed deletion of the name, or zero.
+// Each directory records its generation, so that an ingester that missed a deletion does not upload the old tenant's
+// samples to the new one.
 
 const (
-	// generationFile records the generation that a tenant's directory belongs to.
-	generationFile = "generation.json"
+	// tenantGenerationFile records the generation that a tenant's directory belongs to.
+	tenantGenerationFile = "generation.json"
 	// erasedDir holds a tenant's directory while it is being removed. The name is not a valid tenant ID.
 	erasedDir = "erased~"
 	// startupCheckTimeout is short, because an ingester must start while the bucket is down. Uploads check again.
 	startupCheckTimeout = 3 * time.Second
 )
 
-// generation returns the catalog.Version.Generation of the tenant's directory, if one has been recorded.
+// generation returns the catalog.Version.TenantGeneration of the tenant's directory, if one has been recorded.
 func (t *tenantEnv) generation() (g ulid.ULID, ok bool) {
-	data, err := os.ReadFile(filepath.Join(t.dir, generationFile))
+	data, err := os.ReadFile(filepath.Join(t.dir, tenantGenerationFile))
 	if err != nil {
 		return g, false
 	}
@@ -50,7 +50,7 @@ func (t *tenantEnv) checkNotErased(v *catalog.Version) error {
 	if v.Erasing() {
 		return errErased(t.name)
 	}
-	deletedSince := recorded && !v.Generation().IsZero() && g != v.Generation()
+	deletedSince := recorded && !v.TenantGeneration().IsZero() && g != v.TenantGeneration()
 	if deletedSince {
 		return errErased(t.name)
 	}
@@ -106,8 +106,8 @@ func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
 	if _, ok := t.generation(); ok {
 		return nil
 	}
-	data, _ := json.Marshal(v.Generation()) // It cannot fail.
-	return disk.WriteFile(filepath.Join(t.dir, generationFile), data)
+	data, _ := json.Marshal(v.TenantGeneration()) // It cannot fail.
+	return disk.WriteFile(filepath.Join(t.dir, tenantGenerationFile), data)
 }
 
 // reportNextGeneration reports as lost what the directory has received since a completed deletion. That happens if an
@@ -120,7 +120,7 @@ func (t *tenantDB) reportNextGeneration(v *catalog.Version) error {
 	newest := h.newest()
 	h.release()
 
-	deletion, _ := v.Find(v.Generation().String())
+	deletion, _ := v.Find(v.TenantGeneration().String())
 	deletedAt := deletion.Time.UnixMilli()
 	if v.Erasing() || newest < deletedAt {
 		return nil
@@ -143,7 +143,7 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 	erased := filepath.Join(i.cfg.Dir, erasedDir)
 	dest := erased
 	if !v.Erasing() {
-		dest = fmt.Sprintf("%s~deleted-%s", t.dir, v.Generation())
+		dest = fmt.Sprintf("%s~deleted-%s", t.dir, v.TenantGeneration())
 		t.log.Warn("tenant was deleted while this ingester was away, remove its old directory", "dir", dest)
 	}
 	if err := fileutil.Rename(t.dir, dest); err != nil && !os.IsNotExist(err) {

@@ -412,7 +412,7 @@ func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 		return nil, err
 	}
 	i.tenants[name] = t
-	i.requestDeletionCheck() // The check also records the generation of a new directory.
+	i.requestDeletionCheck() // The check also records the tenant generation of a new directory.
 	i.memory.shared.Store(len(i.tenants) > 1)
 	return t, nil
 }

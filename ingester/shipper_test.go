@@ -312,7 +312,7 @@ func TestIdleTenantClosesAndReopens(t *testing.T) {
 	entries, err := os.ReadDir(tenant.dir)
 	require.NoError(t, err)
 	for _, e := range entries {
-		require.Contains(t, []string{metadataFile, uploadStateFile, generationFile}, e.Name())
+		require.Contains(t, []string{metadataFile, uploadStateFile, tenantGenerationFile}, e.Name())
 	}
 	require.Empty(t, ti.read("a", byName("x")))
 	families, err := ti.Metadata(t.Context(), "a", "x")

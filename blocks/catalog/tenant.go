@@ -57,9 +57,9 @@ func (v *Version) Deleted() bool { return v.TenantDeletion().State.Active() }
 // Erasing reports whether a deletion of the tenant is active, and can no longer be undone.
 func (v *Version) Erasing() bool { return v.TenantDeletion().State == block.TombstoneCommitted }
 
-// Generation tells apart the tenants that have had the same name, even across epochs. It is the ID of the completed
-// deletion's tombstone, or zero.
-func (v *Version) Generation() (id ulid.ULID) {
+// TenantGeneration tells apart the tenants that have had the same name, even across epochs. It is the ID of the
+// completed deletion's tombstone, or zero.
+func (v *Version) TenantGeneration() (id ulid.ULID) {
 	for _, op := range v.Select(KindTenantDeletion, block.TombstoneCompleted) {
 		for _, t := range op.Tombstones {
 			id = t.ID
@@ -69,7 +69,9 @@ func (v *Version) Generation() (id ulid.ULID) {
 }
 
 // Gone reports whether only the commits remain of a deleted tenant.
-func (v *Version) Gone() bool { return !v.Generation().IsZero() && len(v.Blocks) == 0 && !v.Deleted() }
+func (v *Version) Gone() bool {
+	return !v.TenantGeneration().IsZero() && len(v.Blocks) == 0 && !v.Deleted()
+}
 
 // ErrDeleted marks the errors of CheckOpen.
 var ErrDeleted = errors.New("has been deleted")

@@ -93,8 +93,8 @@ func (tc *testCluster) waitFor(g *Gossip, desc string, cond func(*Snapshot) bool
 
 func summarize(s *Snapshot) (text string) {
 	for _, m := range s.Members[:min(10, len(s.Members))] {
-		text += fmt.Sprintf("%s (%s, alive %v, generation %d, held %d) ",
-			m.Name, m.State, m.Alive, m.generation, m.Held.Len())
+		text += fmt.Sprintf("%s (%s, alive %v, incarnation %d, held %d) ",
+			m.Name, m.State, m.Alive, m.incarnation, m.Held.Len())
 	}
 	return text
 }
@@ -216,7 +216,7 @@ func TestSyncRepairsMissedLeave(t *testing.T) {
 	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil && !s.Left["b"].IsZero() })
 }
 
-// A restarted process replaces its predecessor immediately, even with a new address and a lower generation.
+// A restarted process replaces its predecessor immediately, even with a new address and a lower incarnation.
 func TestRestartReplacesPredecessor(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {

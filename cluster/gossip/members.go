@@ -147,7 +147,7 @@ func (l *members) expire(now time.Time) bool {
 	return len(l.known)+len(l.foreign) < n
 }
 
-// snapshot selects one process per name, preferring the highest generation.
+// snapshot selects one process per name, preferring the highest incarnation.
 func (l *members) snapshot() *Snapshot {
 	s := &Snapshot{Left: map[string]time.Time{}, superseded: make(chan struct{})}
 	s.Foreign = slices.Sorted(maps.Keys(l.foreign))
@@ -157,7 +157,11 @@ func (l *members) snapshot() *Snapshot {
 		}
 	}
 	s.Members = slices.SortedFunc(maps.Values(l.known), func(a, b Member) int {
-		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(b.generation, a.generation), cmp.Compare(a.Process, b.Process))
+		return cmp.Or(
+			cmp.Compare(a.Name, b.Name),
+			cmp.Compare(b.incarnation, a.incarnation),
+			cmp.Compare(a.Process, b.Process),
+		)
 	})
 	s.Members = slices.CompactFunc(s.Members, func(a, b Member) bool { return a.Name == b.Name })
 	return s

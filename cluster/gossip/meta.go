@@ -89,9 +89,9 @@ type Meta struct {
 	Roles   Role
 	State   State
 	Process uint64 // Random ID chosen at startup.
-	// generation orders processes with the same name. The live process with the highest generation is the member.
+	// incarnation orders processes with the same name. The live process with the highest incarnation is the member.
 	// It is 0 unless the process has claimed the name.
-	generation     uint64
+	incarnation    uint64
 	Started        time.Time // Truncated to milliseconds.
 	GRPC           string    // Advertised host:port.
 	HTTP           string    // Advertised host:port.
@@ -119,7 +119,7 @@ type header struct {
 	State                                 State
 	FreshDisk, DataLoss, ReadOnly, Skewed bool
 	PendingUploads                        uint16
-	Process, Generation, Bucket           uint64
+	Process, Incarnation, Bucket          uint64
 	Started                               int64 // Unix milliseconds.
 	Held                                  slots.Set
 }
@@ -148,7 +148,7 @@ func (s *Meta) validate() error {
 	return nil
 }
 
-func (s *Meta) claimed() bool { return s.generation != 0 }
+func (s *Meta) claimed() bool { return s.incarnation != 0 }
 
 // precedes reports whether s has a better claim to a name than o: it alone has claimed the name, or else it alone is
 // past starting, or else it started first. The process ID breaks ties, so all members agree on the order.
@@ -166,7 +166,7 @@ func (s *Meta) encode() []byte {
 	b, _ := binary.Append(nil, binary.BigEndian, header{ // This fails only if the size of a type is not fixed.
 		Format: formatVersion, Roles: s.Roles, State: s.State, Held: s.Held, PendingUploads: s.PendingUploads,
 		FreshDisk: s.FreshDisk, DataLoss: s.DataLoss, ReadOnly: s.ReadOnly, Skewed: s.Skewed,
-		Process: s.Process, Generation: s.generation, Bucket: s.Bucket, Started: s.Started.UnixMilli(),
+		Process: s.Process, Incarnation: s.incarnation, Bucket: s.Bucket, Started: s.Started.UnixMilli(),
 	})
 	for _, t := range s.stringFields() {
 		b = append(b, *t...)
@@ -189,7 +189,7 @@ func decode(b []byte) (Meta, error) {
 	s := Meta{
 		Roles: h.Roles, State: h.State, Held: h.Held, PendingUploads: h.PendingUploads,
 		FreshDisk: h.FreshDisk, DataLoss: h.DataLoss, ReadOnly: h.ReadOnly, Skewed: h.Skewed,
-		Process: h.Process, generation: h.Generation, Bucket: h.Bucket, Started: time.UnixMilli(h.Started),
+		Process: h.Process, incarnation: h.Incarnation, Bucket: h.Bucket, Started: time.UnixMilli(h.Started),
 	}
 	rest := string(b[n:])
 	for _, t := range s.stringFields() {

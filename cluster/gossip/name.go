@@ -29,7 +29,7 @@ func (g *Gossip) Rivals() (rivals []Member) {
 func (g *Gossip) ClaimName() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.self.generation = uint64(g.self.Started.UnixMilli())
+	g.self.incarnation = uint64(g.self.Started.UnixMilli())
 	for _, m := range g.members.known {
 		g.supersede(&m.Meta)
 	}
@@ -40,21 +40,21 @@ func (g *Gossip) ClaimName() {
 func (g *Gossip) YieldName() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.self.generation = 0
+	g.self.incarnation = 0
 	loop.Notify(g.selfChanged)
 }
 
 // nameClaimPeriod is how long after startup another process with the same name is assumed to be a dead predecessor.
 const nameClaimPeriod = time.Minute
 
-// supersede raises the generation of a claim above that of a predecessor whose clock was ahead, because peers prefer
-// the highest generation. The caller must hold mu.
+// supersede raises the incarnation of a claim above that of a predecessor whose clock was ahead, because peers prefer
+// the highest incarnation. The caller must hold mu.
 func (g *Gossip) supersede(other *Meta) {
 	self := &g.self
 	sharesName := other.Name == self.Name && other.Process != self.Process
-	outranksClaim := self.claimed() && other.generation >= self.generation
+	outranksClaim := self.claimed() && other.incarnation >= self.incarnation
 	if sharesName && outranksClaim && g.now().Sub(self.Started) <= nameClaimPeriod {
-		self.generation = other.generation + 1
+		self.incarnation = other.incarnation + 1
 		loop.Notify(g.selfChanged)
 	}
 }

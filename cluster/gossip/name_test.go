@@ -9,8 +9,8 @@ import (
 
 func TestServingProcessKeepsItsName(t *testing.T) {
 	t.Parallel()
-	serving := &Meta{State: Active, generation: 2, Started: time.Unix(2, 0)}
-	earlier := &Meta{State: Starting, generation: 1, Started: time.Unix(1, 0)}
+	serving := &Meta{State: Active, incarnation: 2, Started: time.Unix(2, 0)}
+	earlier := &Meta{State: Starting, incarnation: 1, Started: time.Unix(1, 0)}
 	require.True(t, serving.precedes(earlier))
 	require.False(t, earlier.precedes(serving))
 }

@@ -106,7 +106,7 @@ func FuzzPorts(f *testing.F) {
 func FuzzDelegate(f *testing.F) {
 	left := encodeLeaveRecords(map[uint64]leaveRecord{2: {"b", time.Now()}}, time.Now())
 	f.Add("b", (&Meta{Name: "b", Process: 2, Roles: Ingester}).encode(), left, make([]byte, 8))
-	f.Add("a", (&Meta{Name: "a", generation: 1 << 63}).encode(), left, []byte{1})
+	f.Add("a", (&Meta{Name: "a", incarnation: 1 << 63}).encode(), left, []byte{1})
 	f.Fuzz(func(t *testing.T, name string, meta, state, msg []byte) {
 		g := &Gossip{now: time.Now, members: newMembers(), self: Meta{Name: "a", Process: 1, Started: time.Now()}}
 		g.registerMetrics(nil)

@@ -362,7 +362,7 @@ func checkFixtureDeletedTenants(s *simulation) {
 	require.Equal(s.t, http.StatusGone, status, body)
 
 	s.requireValues("", "count_over_time(predecessor[1d])", fixtureDay.Add(day))
-	generation := s.loadListing().Version.Generation()
+	generation := s.loadListing().Version.TenantGeneration()
 	require.NotZero(s.t, generation)
 	stored := contentOf(s.t, s.dir, fixtureTenantDir, "generation.json")
 	require.JSONEq(s.t, fmt.Sprintf("%q", generation), string(stored))

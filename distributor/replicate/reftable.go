@@ -13,7 +13,7 @@ import (
 // refTable holds a record for each of a tenant's series, with its slot. It deals with two kinds of series.Ref:
 //
 //   - A table reference identifies a record. The distributor caches it, so a known series is routed without reading
-//     its labels. Its ID holds the record's generation in the upper 32 bits and its 1-based index in the lower 32.
+//     its labels. Its ID holds the record's version in the upper 32 bits and its 1-based index in the lower 32.
 //   - An owner reference is assigned by an owner (an ingester that stores the slot) and is kept in the record. It is
 //     sent to that owner in place of the labels.
 type refTable struct {
@@ -100,7 +100,7 @@ type page [pageSize]record
 // record is the state of one series. It takes 40 bytes.
 type record struct {
 	lastRequestID uint32 // The most recent request that contained the series.
-	generation    uint32 // Incremented when the record is freed, to invalidate stale references.
+	version       uint32 // Incremented when the record is freed, to invalidate stale references.
 	slot          slots.Slot
 	epochs        [maxOwnerRefs]uint16 // Indexes into refTable.ownerEpochs.
 	ids           [maxOwnerRefs]uint64 // The owners' series IDs. Zero marks an unused element.
@@ -143,8 +143,8 @@ func (t *refTable) add(slot slots.Slot) series.Ref {
 	}
 	r := t.record(pos)
 	t.free = uint32(r.ids[0]) // The next free record. A new record holds 0, so the list stays empty.
-	*r = record{generation: r.generation, slot: slot}
-	return series.Ref{Epoch: t.epoch, ID: uint64(r.generation)<<32 | uint64(pos)}
+	*r = record{version: r.version, slot: slot}
+	return series.Ref{Epoch: t.epoch, ID: uint64(r.version)<<32 | uint64(pos)}
 }
 
 // record returns the record at the 1-based index pos.
@@ -159,7 +159,7 @@ func (t *refTable) lookup(ref series.Ref) *record {
 	if ref.Epoch != t.epoch || pos == 0 || uint64(pos) > uint64(t.n) {
 		return nil
 	}
-	if r := t.record(pos); r.generation == uint32(ref.ID>>32) {
+	if r := t.record(pos); r.version == uint32(ref.ID>>32) {
 		return r
 	}
 	return nil
@@ -171,7 +171,7 @@ func (t *refTable) forget(refs []series.Ref) {
 	defer t.mu.Unlock()
 	for _, ref := range refs {
 		if r := t.lookup(ref); r != nil {
-			*r = record{generation: r.generation + 1}
+			*r = record{version: r.version + 1}
 			r.ids[0] = uint64(t.free) // Push the record onto the free list.
 			t.free = uint32(ref.ID)
 		}
