@@ -129,9 +129,9 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	c.peers = map[string]*peer{}
 	c.startedAt = time.Now()
 	entries := []registry.Entry{{Name: "a"}, {Name: "b"}}
-	c.lastRegistryRead.Store(&registrySnapshot{entries: entries, readAt: time.Now()})
-	snapshot := func(numDown int) *gossip.Snapshot {
-		s := &gossip.Snapshot{}
+	c.lastRegistryRead.Store(&registryCopy{entries: entries, readAt: time.Now()})
+	membership := func(numDown int) *gossip.Membership {
+		s := &gossip.Membership{}
 		for k, name := range []string{"a", "b", "c", "d", "i"} {
 			s.Members = append(s.Members, ingesterMember(name, k >= numDown, gossip.Active, time.Now().Add(-time.Minute)))
 		}
@@ -141,7 +141,7 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	// for which the querier assumes that ingester "a" has data.
 	heldSlots := func(numDown int, after time.Duration) int {
 		c.clockOffset += after
-		c.updateViews(snapshot(numDown))
+		c.updateViews(membership(numDown))
 		return c.current.Load().read.Members[0].Held.Len()
 	}
 	require.Less(t, heldSlots(1, 0), slots.Count)
@@ -150,6 +150,6 @@ func TestPartitionWithStaleRegistry(t *testing.T) {
 	const margin = 3 * time.Second
 	require.Less(t, heldSlots(2, c.cfg.propagationDelay()-margin), slots.Count, "within the propagation delay")
 	require.Equal(t, slots.Count, heldSlots(2, margin))
-	c.lastRegistryRead.Store(&registrySnapshot{entries: entries, readAt: c.cfg.Now()})
+	c.lastRegistryRead.Store(&registryCopy{entries: entries, readAt: c.cfg.Now()})
 	require.Less(t, heldSlots(2, time.Second), slots.Count, "the registry is fresh again")
 }

@@ -112,7 +112,7 @@ func isLiveIngester(m gossip.Member) bool { return m.Roles.Has(gossip.Ingester) 
 
 // members returns the selected members, except those that have left.
 func (c *Cluster) members(selected func(gossip.Member) bool) []gossip.Member {
-	return slices.DeleteFunc(slices.Clone(c.gossip.Snapshot().Members), func(m gossip.Member) bool {
+	return slices.DeleteFunc(slices.Clone(c.gossip.Membership().Members), func(m gossip.Member) bool {
 		return m.State == gossip.Left || !selected(m)
 	})
 }

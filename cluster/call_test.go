@@ -84,7 +84,7 @@ func TestCallReachesSuspectMember(t *testing.T) {
 	t.Parallel()
 	c := newMember(t)
 	c.serve(t)
-	m := *c.gossip.Snapshot().Get("i")
+	m := *c.gossip.Membership().Get("i")
 	m.Alive = false
 	m.Since = time.Now()
 	_, err := call(t.Context(), c.Cluster, m, memberClient.Tenants, &clusterpb.Empty{})

@@ -56,7 +56,7 @@ type Cluster struct {
 
 	peers            map[string]*peer // By node name. Accessed only by viewLoop.
 	current          atomic.Pointer[views]
-	lastRegistryRead atomic.Pointer[registrySnapshot]
+	lastRegistryRead atomic.Pointer[registryCopy]
 
 	wakeViewLoop, wakeRegistryReader, wakeRegistryWriter chan struct{} // See loop.Notify.
 
@@ -110,7 +110,7 @@ func New(cfg Config, opts Options) (*Cluster, error) {
 		nameClaimed:        make(chan struct{}),
 		left:               make(chan struct{}),
 	}
-	c.lastRegistryRead.Store(&registrySnapshot{})
+	c.lastRegistryRead.Store(&registryCopy{})
 	initial := state.Initial(cfg.ReplicationFactor)
 	c.current.Store(&views{
 		State: *initial,

@@ -64,7 +64,7 @@ func newMember(t *testing.T) *testMember {
 	c.registration = newRegistration(c.Cluster)
 	c.ctx = t.Context()
 	t.Cleanup(c.wg.Wait)
-	c.lastRegistryRead.Store(&registrySnapshot{})
+	c.lastRegistryRead.Store(&registryCopy{})
 	c.current.Store(newViews(state.State{Owned: map[string]slots.Set{"i": slots.All()}}))
 	return c
 }
@@ -88,7 +88,7 @@ func (c *testMember) send(ctx context.Context, tenant string, at time.Time) erro
 func (c *testMember) awaitState(t *testing.T, want gossip.State) gossip.Meta {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); {
-		s := c.gossip.Snapshot()
+		s := c.gossip.Membership()
 		if m := s.Get("i"); m != nil && m.State == want {
 			return m.Meta
 		}
@@ -129,7 +129,7 @@ func TestReadiness(t *testing.T) {
 	other, err := gossip.Start(peerCfg, c.log, nil, time.Now)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, other.Close()) })
-	for c.gossip.Snapshot().Get("other") == nil {
+	for c.gossip.Membership().Get("other") == nil {
 		time.Sleep(time.Millisecond)
 	}
 	require.NoError(t, c.markActive())
@@ -137,7 +137,7 @@ func TestReadiness(t *testing.T) {
 	for c.Ready() != nil {
 		time.Sleep(time.Millisecond)
 	}
-	require.Equal(t, gossip.Active, other.Snapshot().Get("i").State)
+	require.Equal(t, gossip.Active, other.Membership().Get("i").State)
 	require.NoError(t, c.ReadyForNext())
 
 	c.registration.loss.Store(&localLoss{slots: slots.Of(1), detectedAt: c.cfg.Now()})
@@ -262,7 +262,7 @@ func TestCheckDiscovery(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			c := &Cluster{cfg: &Config{NodeName: "self", Now: time.Now, Roles: tc.roles}}
 			s := state.State{
-				Gossip: &gossip.Snapshot{Members: tc.seen}, OtherIngesters: tc.registered, Candidates: tc.candidates,
+				Gossip: &gossip.Membership{Members: tc.seen}, OtherIngesters: tc.registered, Candidates: tc.candidates,
 			}
 			c.recordContact(s.Gossip)
 			c.recordWritable(s.Candidates)
@@ -273,7 +273,7 @@ func TestCheckDiscovery(t *testing.T) {
 				return
 			}
 			require.NoError(t, err)
-			c.recordContact(&gossip.Snapshot{})
+			c.recordContact(&gossip.Membership{})
 			c.recordWritable(nil)
 			require.NoError(t, c.checkDiscovery(), "must stay ready without peers")
 		})
@@ -333,7 +333,7 @@ func TestConcurrentLeave(t *testing.T) {
 		return gossip.Member{Meta: gossip.Meta{Name: name, Roles: gossip.Ingester, State: gossip.Leaving}, Alive: true}
 	}
 	observe := func(members []gossip.Member, candidates ...slots.Member) {
-		c.current.Store(newViews(state.State{Gossip: &gossip.Snapshot{Members: members}, Candidates: candidates}))
+		c.current.Store(newViews(state.State{Gossip: &gossip.Membership{Members: members}, Candidates: candidates}))
 	}
 	a, j := slots.Member{Name: "a", Host: "a"}, slots.Member{Name: "j", Host: "j"}
 	leavers := []gossip.Member{leaver("g"), leaver("h"), leaver("i")}
@@ -361,7 +361,7 @@ func TestConnectionBoundToProcess(t *testing.T) {
 	seen := func(name string, process uint64) gossip.Member {
 		return gossip.Member{Meta: gossip.Meta{Name: name, Process: process}}
 	}
-	s := &gossip.Snapshot{Members: []gossip.Member{seen("gone", 1), seen("i", server.processID)}}
+	s := &gossip.Membership{Members: []gossip.Member{seen("gone", 1), seen("i", server.processID)}}
 	replicas := []state.Replica{{Name: "i", GRPC: address}, {Name: "gone", GRPC: address}}
 	c.connect(s, replicas)
 	defer func() {
@@ -439,8 +439,8 @@ func TestSlotsRegisteredBeforeTakeover(t *testing.T) {
 	c.cfg.RestartTimeout = 10 * time.Minute
 	require.NoError(t, c.ensureRegistered(ctx))
 	c.activeSince.Store(new(time.Time))
-	healthy := &gossip.Snapshot{}
-	partitioned := &gossip.Snapshot{}
+	healthy := &gossip.Membership{}
+	partitioned := &gossip.Membership{}
 	for k, name := range []string{"a", "b", "c", "i", "j"} {
 		healthy.Members = append(healthy.Members, ingesterMember(name, true, gossip.Active, time.Now()))
 		partitioned.Members = append(partitioned.Members, ingesterMember(name, k >= 3, gossip.Active, time.Now()))
@@ -472,7 +472,7 @@ func ingesterMember(name string, alive bool, st gossip.State, since time.Time) g
 
 func newViews(s state.State) *views {
 	if s.Gossip == nil {
-		s.Gossip = &gossip.Snapshot{}
+		s.Gossip = &gossip.Membership{}
 	}
 	return &views{State: s, read: &quorum.View{}}
 }

@@ -30,7 +30,7 @@ func (c *Cluster) Vouch(id string) error {
 
 // InstallationPeers returns what the other members vouch for. Call it after Start.
 func (c *Cluster) InstallationPeers() installation.Peers {
-	s := c.gossip.Snapshot()
+	s := c.gossip.Membership()
 	waited := c.cfg.Now().Sub(c.startedAt)
 	// Running members contact missing peers about every 15 s.
 	peers := installation.Peers{Foreign: len(s.Foreign) > 0, TimedOut: waited >= time.Minute}

@@ -71,7 +71,7 @@ func (c *Cluster) registerNewDisk(ctx context.Context) error {
 func (c *Cluster) awaitPeer(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.pace(2*gossipDelay, gossipDelay/4))
 	defer cancel()
-	for !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) {
+	for !state.HasPeerIngester(c.gossip.Membership(), c.cfg.NodeName) {
 		if loop.Sleep(ctx, 10*time.Millisecond) != nil {
 			return
 		}
@@ -82,7 +82,7 @@ func (c *Cluster) awaitPeer(ctx context.Context) {
 // that cluster would see it as an unreachable ingester and fail queries.
 func (c *Cluster) checkCanRegister(ctx context.Context) error {
 	cfg := c.cfg
-	s := c.gossip.Snapshot()
+	s := c.gossip.Membership()
 	entries, err := registry.NewReader(c.bucket).List(ctx)
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func (c *Cluster) isAlone() bool {
 	if c.registration == nil || c.gossip.SawIncompatiblePeer() {
 		return false
 	}
-	return !state.HasPeerIngester(c.gossip.Snapshot(), c.cfg.NodeName) && c.cfg.Now().Sub(c.startedAt) >= wait
+	return !state.HasPeerIngester(c.gossip.Membership(), c.cfg.NodeName) && c.cfg.Now().Sub(c.startedAt) >= wait
 }
 
 // isSearching reports whether the member has neither seen another ingester nor concluded that there is none.
@@ -185,7 +185,7 @@ func (c *Cluster) checkDiscovery() error {
 
 // recordContact records when another ingester was first seen. Like recordWritable, it never resets: a ready member
 // must stay ready when its peers fail, or an ingester outage would remove every member from the load balancer.
-func (c *Cluster) recordContact(s *gossip.Snapshot) {
+func (c *Cluster) recordContact(s *gossip.Membership) {
 	if state.HasPeerIngester(s, c.cfg.NodeName) {
 		now := c.cfg.Now()
 		c.firstContact.CompareAndSwap(nil, &now)

@@ -22,7 +22,7 @@ func (c *Cluster) nameConflictLoop(ctx context.Context) {
 	_ = loop.Wait(ctx, nameTimeout, c.gossip.Joined())
 	claimed := false
 	for ctx.Err() == nil {
-		s := c.gossip.Snapshot()
+		s := c.gossip.Membership()
 		rivals := c.gossip.Rivals()
 		for _, rival := range rivals {
 			if c.callRival(ctx, rival, false) == nil {

@@ -41,7 +41,7 @@ func (c writeClient) NewCall(tenant string, b *series.Batch, resend []int) repli
 // connect updates c.peers to hold one connection per reachable ingester and per querier that shares queries. Each is
 // bound to a process ID, so a restarted ingester rejects it until gossip has told this member about the new process,
 // and thus about any data that it lost.
-func (c *Cluster) connect(s *gossip.Snapshot, replicas []state.Replica) {
+func (c *Cluster) connect(s *gossip.Membership, replicas []state.Replica) {
 	wanted := map[string]endpoint{}
 	for _, r := range replicas {
 		if r.GRPC != "" {

@@ -21,8 +21,8 @@ const (
 	idleReadInterval = 5 * time.Minute
 )
 
-// registrySnapshot is a copy of the registry, the directory in the bucket that has an entry for every ingester.
-type registrySnapshot struct {
+// registryCopy is a copy of the registry, the directory in the bucket that has an entry for every ingester.
+type registryCopy struct {
 	entries []registry.Entry
 	readAt  time.Time // When the read started; zero before the first read.
 }
@@ -57,7 +57,7 @@ func (c *Cluster) readRegistry(ctx context.Context, reader *registry.Reader) err
 		}
 		return err
 	}
-	last := c.lastRegistryRead.Swap(&registrySnapshot{entries: entries, readAt: start})
+	last := c.lastRegistryRead.Swap(&registryCopy{entries: entries, readAt: start})
 	changed := last.readAt.IsZero() || !slices.EqualFunc(entries, last.entries, sameVersion)
 	self := func(e registry.Entry) bool { return e.Name == c.cfg.NodeName }
 	if c.registration != nil && c.isActive() && !slices.ContainsFunc(entries, self) {
@@ -104,7 +104,7 @@ func (c *Cluster) forget(ctx context.Context, name string) error {
 	if c.lastRegistryRead.Load().readAt.IsZero() {
 		return fmt.Errorf("member is starting: %w", errRegistryUnread)
 	}
-	m := c.gossip.Snapshot().Get(name)
+	m := c.gossip.Membership().Get(name)
 	var loss *localLoss // Loaded once, because recovery may clear it concurrently.
 	if name == c.cfg.NodeName && c.registration != nil {
 		loss = c.registration.loss.Load()

@@ -66,7 +66,7 @@ func (c *Cluster) viewLoop(ctx context.Context) {
 		if err := c.updateMeta(func(m *gossip.Meta) { m.Skewed = c.CheckClock() != nil }); err != nil {
 			c.log.Error("failed to update gossip metadata", "err", err)
 		}
-		s := c.gossip.Snapshot()
+		s := c.gossip.Membership()
 		c.updateViews(s)
 		select {
 		case <-ctx.Done():
@@ -91,7 +91,7 @@ func (c *Cluster) detectPause(last time.Time) time.Time {
 	return now
 }
 
-func (c *Cluster) updateViews(s *gossip.Snapshot) {
+func (c *Cluster) updateViews(s *gossip.Membership) {
 	c.recordContact(s)
 	prev := &c.current.Load().State
 	synced := c.lastRegistryRead.Load()
@@ -128,7 +128,7 @@ func (c *Cluster) updateViews(s *gossip.Snapshot) {
 	}
 }
 
-func (c *Cluster) buildQueriers(s *gossip.Snapshot) (queriers []split.Querier) {
+func (c *Cluster) buildQueriers(s *gossip.Membership) (queriers []split.Querier) {
 	for _, m := range state.Queriers(s, c.cfg.NodeName) {
 		if m.Name == c.cfg.NodeName {
 			queriers = append(queriers, split.Querier{Name: m.Name})

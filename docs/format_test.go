@@ -53,7 +53,7 @@ func TestFormatListsFields(t *testing.T) {
 		{"Queue field", []any{late.Entries{}}},
 		{"Late samples field", []any{late.Samples{}}},
 		{"Gap field", []any{late.Gap{}}},
-		{"Backup field", []any{backup.Snapshot{}}},
+		{"Backup field", []any{backup.Record{}}},
 		{"Saved tenant field", []any{backup.Saved{}}},
 		{"Installation field", []any{installation.Record{}}},
 		{"Registry field", []any{registry.Entry{}}},

@@ -108,7 +108,7 @@ func TestSlowQueryStartsAgain(t *testing.T) {
 	s := newCatalogServer(t)
 	s.ingester.f = func() {
 		s.delete(`{team="a"}`)
-		s.elapsed.Add(11) // Exceeds the store's MaxSnapshotAge.
+		s.elapsed.Add(11) // Exceeds the store's MaxBlockListAge.
 	}
 	s.ingester.remaining.Store(2)
 	require.Equal(t, "240", s.Value(bothSelectors, base+2*hour))

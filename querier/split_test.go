@@ -465,7 +465,7 @@ func TestSplitFailures(t *testing.T) {
 	t.Run("has an older block list", func(t *testing.T) {
 		cfg := store.DefaultConfig()
 		cfg.SyncInterval = time.Hour
-		cfg.MaxSnapshotAge = 24 * time.Hour
+		cfg.MaxBlockListAge = 24 * time.Hour
 		stale, err := store.Open(cfg, store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects})
 		require.NoError(t, err)
 		defer stale.Close()

@@ -27,12 +27,12 @@ import (
 //
 // Objects keep their names, so those of earlier and of interrupted backups are not copied again. If keep is positive
 // and all went well, only that many backups stay, and the last one before each rebuild of a catalog.
-func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options) (_ Snapshot, copied int64, _ error) {
+func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options) (_ Record, copied int64, _ error) {
 	ctx = bucket.WithoutCache(ctx)
 	c := &copier{Options: o, src: src, dst: dst, prunable: map[string][]string{}, erased: map[string]bool{}}
 	s, tenants, err := c.begin(ctx)
 	if err != nil {
-		return Snapshot{}, 0, err
+		return Record{}, 0, err
 	}
 
 	var errs []error
@@ -43,12 +43,12 @@ func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options)
 		}
 	}
 	if len(errs) > 0 && len(errs) == len(tenants) {
-		return Snapshot{}, c.copied.Load(), errors.Join(errs...)
+		return Record{}, c.copied.Load(), errors.Join(errs...)
 	}
 
 	errs = append(errs, c.keepStatements(s)...)
 	if err := c.finish(ctx, s); err != nil {
-		return Snapshot{}, c.copied.Load(), err
+		return Record{}, c.copied.Load(), err
 	}
 	if keep > 0 && len(errs) == 0 {
 		return s, c.copied.Load(), c.prune(ctx, keep)
@@ -59,7 +59,7 @@ func Backup(ctx context.Context, src, dst *catalog.Catalog, keep int, o Options)
 type copier struct {
 	Options
 	src, dst *catalog.Catalog
-	previous Snapshot
+	previous Record
 	copied   atomic.Int64
 	// prunable holds each tenant's objects in dst from before its version was read. A concurrent backup of a later
 	// version needs none of them that this one does not.
@@ -69,30 +69,30 @@ type copier struct {
 }
 
 // begin reads the rulers' objects before any blocks, so that a restored ruler repeats work rather than skips it.
-func (c *copier) begin(ctx context.Context) (s Snapshot, tenants []string, _ error) {
+func (c *copier) begin(ctx context.Context) (rec Record, tenants []string, _ error) {
 	numbers, err := List(ctx, c.dst.Bucket)
 	if err != nil {
-		return s, nil, err
+		return rec, nil, err
 	}
 	if len(numbers) > 0 {
 		if c.previous, err = Read(ctx, c.dst.Bucket, slices.Max(numbers)); err != nil {
-			return s, nil, err
+			return rec, nil, err
 		}
 	}
 
-	s = Snapshot{Number: c.previous.Number + 1, Time: c.src.Now().UTC(), Tenants: map[string]Saved{}}
-	maps.Copy(s.Tenants, c.previous.Tenants)
-	if s.Rules, err = readRules(ctx, c.src.Bucket); err != nil {
-		return s, nil, err
+	rec = Record{Number: c.previous.Number + 1, Time: c.src.Now().UTC(), Tenants: map[string]Saved{}}
+	maps.Copy(rec.Tenants, c.previous.Tenants)
+	if rec.Rules, err = readRules(ctx, c.src.Bucket); err != nil {
+		return rec, nil, err
 	}
 	tenants, err = c.src.Tenants(ctx)
-	tenants = slices.AppendSeq(tenants, maps.Keys(s.Tenants))
+	tenants = slices.AppendSeq(tenants, maps.Keys(rec.Tenants))
 	slices.Sort(tenants)
-	return s, slices.Compact(tenants), err
+	return rec, slices.Compact(tenants), err
 }
 
-// copyTenant copies the blocks of one version of a tenant, commits that version in dst, and notes the commit in s.
-func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) error {
+// copyTenant copies the blocks of one version of a tenant, commits that version in dst, and notes the commit in rec.
+func (c *copier) copyTenant(ctx context.Context, tenant string, rec *Record) error {
 	last, err := catalog.LastCommit(ctx, c.dst.Bucket, tenant)
 	if err != nil {
 		return err
@@ -107,7 +107,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 
 	wasEverDeleted := isDeleted(&catalog.Version{}, l.Version)
 	c.erased[tenant] = wasEverDeleted && isDeleted(c.savedVersion(ctx, tenant), l.Version)
-	if err := s.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
+	if err := rec.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
 		return err
 	}
 	if err := l.Version.CheckFullyRestored(); err != nil { // Pruning could delete the only copy of the other days.
@@ -123,13 +123,13 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, s *Snapshot) err
 		return op.Kind == catalog.KindOrphans
 	})
 
-	reason := fmt.Sprintf("backup %d of commit %d", s.Number, base.Number)
+	reason := fmt.Sprintf("backup %d of commit %d", rec.Number, base.Number)
 	v, err := c.dst.Reset(ctx, tenant, last, base, KindBackup, reason)
 	if err != nil {
 		return err
 	}
-	s.Tenants[tenant] = Saved{Commit: v.Number, SourceEpoch: base.Epoch, SourceCommit: base.Number, SourceID: base.ID}
-	s.Bytes += liveBlocks(l).bytes()
+	rec.Tenants[tenant] = Saved{Commit: v.Number, SourceEpoch: base.Epoch, SourceCommit: base.Number, SourceID: base.ID}
+	rec.Bytes += liveBlocks(l).bytes()
 	return nil
 }
 
@@ -213,13 +213,13 @@ func isLostProjection(f block.File, err error) bool {
 	return isCorrupt(err) && path.Ext(f.Name) == block.ProjectionExt
 }
 
-// keepStatements gives s the statements of the previous backup that the bucket has lost or changed, and returns an
+// keepStatements gives rec the statements of the previous backup that the bucket has lost or changed, and returns an
 // error for each. Only the deletion of their tenant may remove them.
-func (c *copier) keepStatements(s Snapshot) (errs []error) {
+func (c *copier) keepStatements(rec Record) (errs []error) {
 	for _, name := range slices.Sorted(maps.Keys(c.previous.Rules)) {
 		saved := c.previous.Rules[name]
-		if isStatement(name) && !bytes.Equal(saved, s.Rules[name]) && !c.erased[tenantOf(name)] {
-			s.Rules[name] = saved
+		if isStatement(name) && !bytes.Equal(saved, rec.Rules[name]) && !c.erased[tenantOf(name)] {
+			rec.Rules[name] = saved
 			errs = append(errs, fmt.Errorf("the statement %s is missing or has changed; remove it if it exists, and "+
 				"restore it from this backup", name))
 		}
@@ -228,18 +228,18 @@ func (c *copier) keepStatements(s Snapshot) (errs []error) {
 }
 
 // finish records the backup, and puts its rules where servers look for them.
-func (c *copier) finish(ctx context.Context, s Snapshot) error {
+func (c *copier) finish(ctx context.Context, rec Record) error {
 	for name, data := range c.previous.Rules {
-		if slices.Contains(s.Failed, tenantOf(name)) {
-			s.Rules[name] = data
+		if slices.Contains(rec.Failed, tenantOf(name)) {
+			rec.Rules[name] = data
 		}
 	}
 
-	data, err := format.Marshal(s)
+	data, err := format.Marshal(rec)
 	if err != nil {
 		return err
 	}
-	if err := bucket.CreateObject(ctx, c.dst.Bucket, snapshotName(s.Number), data); err != nil {
+	if err := bucket.CreateObject(ctx, c.dst.Bucket, recordName(rec.Number), data); err != nil {
 		return fmt.Errorf("record the backup (is another one running?): %w", err)
 	}
 
@@ -247,9 +247,9 @@ func (c *copier) finish(ctx context.Context, s Snapshot) error {
 	if err != nil {
 		return err
 	}
-	for _, name := range slices.Sorted(maps.Keys(s.Rules)) {
-		if !bytes.Equal(stale[name], s.Rules[name]) {
-			if err := bucket.WriteObject(ctx, c.dst.Bucket, name, s.Rules[name]); err != nil {
+	for _, name := range slices.Sorted(maps.Keys(rec.Rules)) {
+		if !bytes.Equal(stale[name], rec.Rules[name]) {
+			if err := bucket.WriteObject(ctx, c.dst.Bucket, name, rec.Rules[name]); err != nil {
 				return err
 			}
 		}
@@ -272,7 +272,7 @@ func (c *copier) prune(ctx context.Context, keep int) error {
 	for i, n := range numbers {
 		if i >= len(numbers)-keep || slices.Contains(protected, n) {
 			kept = append(kept, n)
-		} else if err := bucket.Delete(ctx, c.dst.Bucket, snapshotName(n)); err != nil {
+		} else if err := bucket.Delete(ctx, c.dst.Bucket, recordName(n)); err != nil {
 			return err
 		}
 	}

@@ -71,10 +71,10 @@ func (d *Destination) LacksInstallation() bool {
 
 // Newest returns the newest backup. If its record is lost, or was never written, Newest updates the one before it
 // from the catalogs, and the result has no Number.
-func (d *Destination) Newest(ctx context.Context) (Snapshot, error) {
+func (d *Destination) Newest(ctx context.Context) (Record, error) {
 	s, err := d.lastRecord(ctx)
 	if err != nil {
-		return Snapshot{}, err
+		return Record{}, err
 	}
 
 	tenants := map[string]Saved{}
@@ -97,17 +97,17 @@ func (d *Destination) Newest(ctx context.Context) (Snapshot, error) {
 		}
 	}
 	rules, err := readRules(ctx, d.bucket)
-	return Snapshot{Tenants: tenants, Rules: rules}, err
+	return Record{Tenants: tenants, Rules: rules}, err
 }
 
 // lastRecord returns the newest record, or the zero value if there is none.
-func (d *Destination) lastRecord(ctx context.Context) (Snapshot, error) {
+func (d *Destination) lastRecord(ctx context.Context) (Record, error) {
 	numbers, err := List(ctx, d.bucket)
 	if err != nil {
-		return Snapshot{}, err
+		return Record{}, err
 	}
 	if len(numbers) == 0 {
-		return Snapshot{}, nil
+		return Record{}, nil
 	}
 	return Read(ctx, d.bucket, slices.Max(numbers))
 }

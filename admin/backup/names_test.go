@@ -22,24 +22,24 @@ func FuzzRecordNames(f *testing.F) {
 		f.Add(name)
 	}
 	f.Fuzz(func(t *testing.T, name string) {
-		accepts := func(s backup.Snapshot) bool {
-			s.Number = 1
-			data, err := json.Marshal(s)
+		accepts := func(rec backup.Record) bool {
+			rec.Number = 1
+			data, err := json.Marshal(rec)
 			require.NoError(t, err)
 			bkt := objstore.NewInMemBucket()
 			require.NoError(t, bucket.WriteObject(t.Context(), bkt, "__varve__/backups/000001.json", data))
 			_, err = backup.Read(t.Context(), bkt, 1)
 			return err == nil
 		}
-		require.True(t, accepts(backup.Snapshot{
+		require.True(t, accepts(backup.Record{
 			Tenants: map[string]backup.Saved{"acme": {}},
 			Rules:   map[string][]byte{"__varve__/rules/acme/1f.json": nil},
 		}))
-		if accepts(backup.Snapshot{Tenants: map[string]backup.Saved{name: {}}}) {
+		if accepts(backup.Record{Tenants: map[string]backup.Saved{name: {}}}) {
 			require.Equal(t, block.RootPrefix, path.Dir(block.TenantPrefix(name)))
 			require.Equal(t, name, path.Base(block.TenantPrefix(name)))
 		}
-		if accepts(backup.Snapshot{Rules: map[string][]byte{name: nil}}) {
+		if accepts(backup.Record{Rules: map[string][]byte{name: nil}}) {
 			require.Equal(t, path.Clean(name), name)
 			require.Regexp(t, "^__varve__/(rules|ruler|late|statements)/[^/]+/[^/]+$", name)
 		}

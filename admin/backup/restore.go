@@ -48,15 +48,15 @@ type Selection struct {
 // Restore adds to dst what it lacks of a backup in src, and keeps all that it has. Each day is one commit, so an
 // interrupted restore continues where it stopped. The changes are valid even if some days or tenants have failed.
 func Restore(
-	ctx context.Context, src objstore.Bucket, s Snapshot, dst *catalog.Catalog, sel Selection, o Options,
+	ctx context.Context, src objstore.Bucket, rec Record, dst *catalog.Catalog, sel Selection, o Options,
 ) (changes []Change, err error) {
 	ctx = bucket.WithoutCache(ctx)
 	if d := sel.Days; d != nil {
 		sel.Days = &block.TimeRange{From: block.UTCDays.Day(d.From).From, To: block.UTCDays.Day(d.To - 1).To}
 	}
 
-	tenants := slices.AppendSeq(slices.Clone(s.Failed), maps.Keys(s.Tenants))
-	for name := range s.Rules {
+	tenants := slices.AppendSeq(slices.Clone(rec.Failed), maps.Keys(rec.Tenants))
+	for name := range rec.Rules {
 		tenants = append(tenants, tenantOf(name))
 	}
 	for _, tenant := range sel.Tenants {
@@ -76,13 +76,13 @@ func Restore(
 			faults: faults{}, savedFaults: faults{}, copies: map[string]*block.Manifest{},
 			selected: *cmp.Or(sel.Days, &block.TimeRange{From: math.MinInt64, To: math.MaxInt64}),
 		}
-		r.err = r.begin(ctx, s, sel)
+		r.err = r.begin(ctx, rec, sel)
 		restorers = append(restorers, r)
 	}
 
 	for _, r := range restorers {
 		if r.err == nil {
-			r.err = r.finish(ctx, s, sel)
+			r.err = r.finish(ctx, rec, sel)
 		}
 		if r.err != nil && r.err != errSkipped {
 			err = errors.Join(err, fmt.Errorf("restore tenant %s: %w", r.tenant, r.err))
@@ -115,14 +115,14 @@ type restorer struct {
 }
 
 // begin prepares the tenant's catalog for the blocks.
-func (r *restorer) begin(ctx context.Context, s Snapshot, sel Selection) (err error) {
-	if slices.Contains(s.Failed, r.tenant) {
+func (r *restorer) begin(ctx context.Context, rec Record, sel Selection) (err error) {
+	if slices.Contains(rec.Failed, r.tenant) {
 		r.note("warn", "this backup failed for the tenant, so it has only what the one before had")
 	}
-	if r.saved, err = r.loadSaved(ctx, s, sel.Salvage); err != nil {
+	if r.saved, err = r.loadSaved(ctx, rec, sel.Salvage); err != nil {
 		return fmt.Errorf("read the backup: %w", err)
 	}
-	if err := r.openCatalog(ctx, s.Tenants[r.tenant], sel.Days == nil); err != nil {
+	if err := r.openCatalog(ctx, rec.Tenants[r.tenant], sel.Days == nil); err != nil {
 		return err
 	}
 
@@ -148,8 +148,8 @@ func (r *restorer) begin(ctx context.Context, s Snapshot, sel Selection) (err er
 
 // loadSaved returns the tenant's listing in the backup. A lost commit takes its deletions with it, and a restore cannot
 // be undone, so only an operator can decide to do without one.
-func (r *restorer) loadSaved(ctx context.Context, s Snapshot, salvage bool) (catalog.Listing, error) {
-	saved, err := s.load(ctx, r.src, r.tenant, catalog.Listing{})
+func (r *restorer) loadSaved(ctx context.Context, rec Record, salvage bool) (catalog.Listing, error) {
+	saved, err := rec.load(ctx, r.src, r.tenant, catalog.Listing{})
 	if !errors.Is(err, catalog.ErrDamaged) {
 		return saved, err
 	}
@@ -209,12 +209,12 @@ func (r *restorer) restorable(tr block.TimeRange) blocks {
 }
 
 // finish copies the blocks and rules.
-func (r *restorer) finish(ctx context.Context, s Snapshot, sel Selection) error {
+func (r *restorer) finish(ctx context.Context, rec Record, sel Selection) error {
 	if err := r.restoreBlocks(ctx, r.selected); err != nil {
 		return err
 	}
 	if sel.Days == nil {
-		if err := r.restoreRules(ctx, s.Rules); err != nil {
+		if err := r.restoreRules(ctx, rec.Rules); err != nil {
 			return err
 		}
 	}

@@ -21,10 +21,10 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-const snapshotPrefix = "__varve__/backups/"
+const recordPrefix = "__varve__/backups/"
 
-// Snapshot records a finished backup.
-type Snapshot struct {
+// Record describes a finished backup.
+type Record struct {
 	Number  int              `json:"number" column:"BACKUP"`
 	Time    time.Time        `json:"time" column:"TIME"`
 	Bytes   int64            `json:"bytes" column:"BYTES"`
@@ -66,14 +66,14 @@ func (s Saved) checkAncestorOf(ctx context.Context, bkt objstore.Bucket, tenant 
 	return nil
 }
 
-func snapshotName(number int) string { return fmt.Sprintf("%s%06d.json", snapshotPrefix, number) }
+func recordName(number int) string { return fmt.Sprintf("%s%06d.json", recordPrefix, number) }
 
 // List returns the sorted numbers of the backups in a bucket.
 func List(ctx context.Context, bkt objstore.Bucket) (numbers []int, _ error) {
-	names, err := bucket.List(ctx, bkt, snapshotPrefix)
+	names, err := bucket.List(ctx, bkt, recordPrefix)
 	for _, name := range names {
 		var n int
-		if _, err := fmt.Sscanf(path.Base(name), "%d.json", &n); err == nil && name == snapshotName(n) {
+		if _, err := fmt.Sscanf(path.Base(name), "%d.json", &n); err == nil && name == recordName(n) {
 			numbers = append(numbers, n)
 		}
 	}
@@ -82,38 +82,38 @@ func List(ctx context.Context, bkt objstore.Bucket) (numbers []int, _ error) {
 }
 
 // Read returns one of the backups in a bucket.
-func Read(ctx context.Context, bkt objstore.Bucket, number int) (s Snapshot, _ error) {
-	data, err := bucket.ReadObject(ctx, bkt, snapshotName(number), math.MaxInt32)
+func Read(ctx context.Context, bkt objstore.Bucket, number int) (rec Record, _ error) {
+	data, err := bucket.ReadObject(ctx, bkt, recordName(number), math.MaxInt32)
 	if bkt.IsObjNotFoundErr(err) {
-		return s, series.Errorf(series.Invalid, "there is no backup %d", number)
+		return rec, series.Errorf(series.Invalid, "there is no backup %d", number)
 	}
 	if err != nil {
-		return s, err
+		return rec, err
 	}
-	err = format.Unmarshal(data, &s)
+	err = format.Unmarshal(data, &rec)
 	if errors.Is(err, format.ErrNewer) {
-		return s, fmt.Errorf("%s: %w", snapshotName(number), err)
+		return rec, fmt.Errorf("%s: %w", recordName(number), err)
 	}
 	if err != nil {
-		return s, series.Errorf(series.Corrupt, "%s is corrupt, delete it: %w", snapshotName(number), err)
+		return rec, series.Errorf(series.Corrupt, "%s is corrupt, delete it: %w", recordName(number), err)
 	}
-	if err := s.validate(number); err != nil {
-		return Snapshot{}, series.Errorf(series.Corrupt, "%s is invalid, correct or delete it: %w", snapshotName(number), err)
+	if err := rec.validate(number); err != nil {
+		return Record{}, series.Errorf(series.Corrupt, "%s is invalid, correct or delete it: %w", recordName(number), err)
 	}
-	return s, nil
+	return rec, nil
 }
 
 // validate checks the names in a decoded record, under which a restore would read and create objects.
-func (s Snapshot) validate(number int) error {
-	if s.Number != number {
-		return fmt.Errorf("it describes backup %d", s.Number)
+func (rec Record) validate(number int) error {
+	if rec.Number != number {
+		return fmt.Errorf("it describes backup %d", rec.Number)
 	}
-	for _, name := range slices.Concat(slices.Sorted(maps.Keys(s.Tenants)), s.Failed) {
+	for _, name := range slices.Concat(slices.Sorted(maps.Keys(rec.Tenants)), rec.Failed) {
 		if err := tenant.Validate(name); err != nil {
 			return err
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(s.Rules)) {
+	for _, name := range slices.Sorted(maps.Keys(rec.Rules)) {
 		if !isRuleObject(name) {
 			return fmt.Errorf("%.200q is not the name of a tenant's rule group, rule state or statement", name)
 		}
@@ -124,7 +124,7 @@ func (s Snapshot) validate(number int) error {
 // protectedBackups returns those of the sorted backups that are the last before a tenant's catalog was rebuilt, as it
 // also is by a restore after a loss. Later backups may lack any part of their data, so only Forget deletes them.
 func protectedBackups(ctx context.Context, bkt objstore.Bucket, numbers []int) (protected []int, _ error) {
-	var previous Snapshot
+	var previous Record
 	for _, n := range numbers {
 		s, err := Read(ctx, bkt, n)
 		if err != nil {
@@ -156,7 +156,7 @@ func Forget(ctx context.Context, bkt objstore.Bucket, number int) error {
 	if err := CheckNewest(ctx, bkt); err != nil {
 		return fmt.Errorf("keeping backup %d, because the newest is damaged: %w", number, err)
 	}
-	return bucket.Delete(ctx, bkt, snapshotName(number))
+	return bucket.Delete(ctx, bkt, recordName(number))
 }
 
 // CheckNewest fails if a tenant has vanished from the newest backup, which its catalog alone cannot show.
@@ -173,24 +173,24 @@ func CheckNewest(ctx context.Context, bkt objstore.Bucket) error {
 }
 
 // Current describes the newest state of any bucket, so that a copy by other tools can be restored too.
-func Current(ctx context.Context, bkt objstore.Bucket) (s Snapshot, _ error) {
+func Current(ctx context.Context, bkt objstore.Bucket) (rec Record, _ error) {
 	tenants, err := catalog.New(bkt).Tenants(ctx)
 	if err != nil {
-		return s, err
+		return rec, err
 	}
-	s.Tenants = map[string]Saved{}
+	rec.Tenants = map[string]Saved{}
 	for _, tenant := range tenants {
-		s.Tenants[tenant] = Saved{} // See Snapshot.load.
+		rec.Tenants[tenant] = Saved{} // See Record.load.
 	}
-	s.Rules, err = readRules(ctx, bkt)
-	return s, err
+	rec.Rules, err = readRules(ctx, bkt)
+	return rec, err
 }
 
 // load returns the listing of a tenant, or its newest one if no commit is recorded.
-func (s Snapshot) load(
+func (rec Record) load(
 	ctx context.Context, bkt objstore.Bucket, tenant string, known catalog.Listing,
 ) (catalog.Listing, error) {
-	saved, ok := s.Tenants[tenant]
+	saved, ok := rec.Tenants[tenant]
 	if !ok {
 		return catalog.Listing{Version: &catalog.Version{}}, nil // The tenant has only rules.
 	}
@@ -247,10 +247,10 @@ func readRuleObjects(ctx context.Context, bkt objstore.Bucket, names []string, o
 	return nil
 }
 
-// ruleDirs returns the directories of Snapshot.Rules, in the order in which they are read.
+// ruleDirs returns the directories of Record.Rules, in the order in which they are read.
 func ruleDirs() []string { return []string{"ruler", "late", "rules", "statements"} }
 
-// isRuleObject reports whether name is like "__varve__/rules/acme/1f3c.json", and so can be in Snapshot.Rules.
+// isRuleObject reports whether name is like "__varve__/rules/acme/1f3c.json", and so can be in Record.Rules.
 func isRuleObject(name string) bool {
 	elements := strings.Split(name, "/")
 	if !bucket.ValidName(name) || len(elements) != 4 {

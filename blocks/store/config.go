@@ -8,16 +8,16 @@ import (
 
 // Config configures a Store. Start from DefaultConfig.
 type Config struct {
-	// SyncInterval is how often a tenant's snapshot, the cached list of its blocks, is reloaded from the bucket.
+	// SyncInterval is how often a tenant's cached block list is reloaded from the bucket.
 	SyncInterval time.Duration
-	// MaxSnapshotAge is how long a snapshot remains usable while syncs fail. It must be shorter than the time for which
-	// ingesters keep their local copies of uploaded blocks, or queries could miss samples.
-	MaxSnapshotAge time.Duration
+	// MaxBlockListAge is how long a block list remains usable while syncs fail. It must be shorter than the time for
+	// which ingesters keep their local copies of uploaded blocks, or queries could miss samples.
+	MaxBlockListAge time.Duration
 	// MetadataCacheBytes limits the memory used to cache series tables and Parquet metadata.
 	MetadataCacheBytes int64
 	// PageCacheBytes limits the memory used to cache decompressed pages. Zero disables that cache.
 	PageCacheBytes int64
-	// maxTenants limits the number of cached snapshots.
+	// maxTenants limits the number of cached block lists.
 	maxTenants int
 }
 
@@ -25,7 +25,7 @@ type Config struct {
 func DefaultConfig() Config {
 	return Config{
 		SyncInterval:       time.Minute,
-		MaxSnapshotAge:     10 * time.Minute,
+		MaxBlockListAge:    10 * time.Minute,
 		MetadataCacheBytes: 256 << 20,
 		maxTenants:         10_000,
 	}
@@ -36,9 +36,9 @@ func (c Config) Validate() error {
 	switch {
 	case c.SyncInterval < time.Millisecond:
 		return series.Errorf(series.Invalid, "bucket store: sync interval %s must be at least 1ms", c.SyncInterval)
-	case c.MaxSnapshotAge < c.SyncInterval:
-		return series.Errorf(series.Invalid, "bucket store: max snapshot age %s must be at least the sync interval %s",
-			c.MaxSnapshotAge, c.SyncInterval)
+	case c.MaxBlockListAge < c.SyncInterval:
+		return series.Errorf(series.Invalid, "bucket store: max block list age %s must be at least the sync interval %s",
+			c.MaxBlockListAge, c.SyncInterval)
 	}
 	return nil
 }

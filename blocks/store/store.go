@@ -65,12 +65,12 @@ func (s *Store) Sync(ctx context.Context, tenant string) error {
 
 // Blocks describes the tenant's queryable raw blocks as TSDB block metadata, sorted by start time.
 func (s *Store) Blocks(ctx context.Context, tenant string) ([]tsdb.BlockMeta, error) {
-	snap, err := s.get(ctx, tenant)
+	list, err := s.get(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
 	metas := []tsdb.BlockMeta{}
-	for _, m := range snap.visible.Raw() {
+	for _, m := range list.visible.Raw() {
 		b := tsdb.BlockMeta{ULID: syntheticULID(m), MinTime: m.From, MaxTime: m.To, Version: m.Version}
 		b.Stats.NumSamples = uint64(m.Samples)
 		b.Stats.NumSeries = uint64(m.Series)
@@ -90,26 +90,26 @@ func syntheticULID(m *block.Manifest) (id ulid.ULID) {
 }
 
 // View is an immutable list of a tenant's blocks and tombstones, as queries see them in one version of the catalog.
-// Views compare equal if they come from the same snapshot.
+// Views compare equal if they come from the same block list.
 type View struct {
-	snap  *snapshot
+	list  *blockList
 	store *Store
 }
 
 // View returns the tenant's current blocks.
 func (s *Store) View(ctx context.Context, tenant string) (View, error) {
-	snap, err := s.get(ctx, tenant)
-	return View{snap: snap, store: s}, err
+	list, err := s.get(ctx, tenant)
+	return View{list: list, store: s}, err
 }
 
 // CanReplace reports whether a query may go on using v although the tenant has a more recent view. After
-// Config.MaxSnapshotAge, ingesters may no longer serve the blocks that v lacks.
+// Config.MaxBlockListAge, ingesters may no longer serve the blocks that v lacks.
 func (v View) CanReplace(current View) bool {
-	return v.snap.Version.ID == current.snap.Version.ID || v.store.isUsable(v.snap)
+	return v.list.Version.ID == current.list.Version.ID || v.store.isUsable(v.list)
 }
 
 // Listing returns the catalog's version and blocks, including those that queries do not see.
-func (v View) Listing() catalog.Listing { return v.snap.Listing }
+func (v View) Listing() catalog.Listing { return v.list.Listing }
 
 // Periods returns the state of each period as queries see it. replicaLabels must be sorted.
 //
@@ -117,54 +117,54 @@ func (v View) Listing() catalog.Listing { return v.snap.Listing }
 // blocks stay unmerged for as long as they can be undone.
 func (v View) Periods(replicaLabels []string, selectors ...[]*labels.Matcher) *catalog.Periods {
 	if len(selectors) == 0 {
-		return v.snap.periods(replicaLabels, nil)
+		return v.list.periods(replicaLabels, nil)
 	}
 	selected := func(f block.File) bool {
 		return slices.ContainsFunc(selectors, func(s []*labels.Matcher) bool { return len(f.MatchingMetrics(s)) > 0 })
 	}
 	var ignored []*block.Manifest
-	for _, m := range v.snap.held {
+	for _, m := range v.list.held {
 		if m.Err() == nil && !slices.ContainsFunc(m.Data, selected) {
 			ignored = append(ignored, m)
 		}
 	}
-	return v.snap.periods(replicaLabels, ignored)
+	return v.list.periods(replicaLabels, ignored)
 }
 
 // Raw returns the blocks that together hold all raw samples in [mint, maxt] (Unix ms), sorted by start time.
 func (v View) Raw(mint, maxt int64) []*block.Manifest {
 	tr := block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}
 	isEmpty := func(m *block.Manifest) bool { return !m.MayHaveSamples(tr) }
-	return slices.DeleteFunc(block.Overlapping(v.snap.visible.Raw(), tr.From, tr.To), isEmpty)
+	return slices.DeleteFunc(block.Overlapping(v.list.visible.Raw(), tr.From, tr.To), isEmpty)
 }
 
 // DownsampledOnly is like Raw for the downsampled blocks that have series whose raw samples have expired.
 func (v View) DownsampledOnly(mint, maxt int64) []*block.Manifest {
-	return block.JoinAll(block.Overlapping(v.snap.downsampledOnly, mint, min(maxt, scan.MaxTime)+1))
+	return block.JoinAll(block.Overlapping(v.list.downsampledOnly, mint, min(maxt, scan.MaxTime)+1))
 }
 
 // Stored returns the tenant's raw blocks and then its downsampled blocks, each sorted by start time. visible has the
 // same blocks as queries see them. An element differs only if retention may hide series that it has yet to delete.
 func (s *Store) Stored(ctx context.Context, tenant string) (stored, visible []*block.Manifest, err error) {
-	snap, err := s.get(ctx, tenant)
+	list, err := s.get(ctx, tenant)
 	if err != nil {
 		return nil, nil, err
 	}
-	stored = slices.Concat(snap.stored.Raw(), snap.stored.Downsampled())
-	visible = slices.Concat(snap.visible.Raw(), snap.visible.Downsampled())
+	stored = slices.Concat(list.stored.Raw(), list.stored.Downsampled())
+	visible = slices.Concat(list.visible.Raw(), list.visible.Downsampled())
 	return stored, visible, nil
 }
 
 // Tombstones returns the tombstones that apply to the tenant's ingesters and overlap [mint, maxt], in Unix
 // milliseconds.
 func (v View) Tombstones(mint, maxt int64) []*block.Tombstone {
-	return overlapping(v.snap.Tombstones, mint, maxt)
+	return overlapping(v.list.Tombstones, mint, maxt)
 }
 
 // Tombstones is like View.Tombstones for the last known version, even from before a restart. It does not sync.
 func (s *Store) Tombstones(tenant string, mint, maxt int64) []*block.Tombstone {
-	if snap := s.tenant(tenant).current.Load(); snap != nil {
-		return overlapping(snap.Tombstones, mint, maxt)
+	if list := s.tenant(tenant).current.Load(); list != nil {
+		return overlapping(list.Tombstones, mint, maxt)
 	}
 	tombstones, _ := s.opts.Catalog.LastSeen(tenant).Tombstones() // An invalid selector matches nothing.
 	return overlapping(tombstones, mint, maxt)

@@ -238,15 +238,15 @@ func (f *faultyBucket) Get(ctx context.Context, name string) (io.ReadCloser, err
 	return f.Bucket.Get(ctx, name)
 }
 
-// While the bucket is down, queries use the cached block list (the snapshot) until it is older than MaxSnapshotAge.
-func TestMaxSnapshotAge(t *testing.T) {
+// While the bucket is down, queries use the cached block list until it is older than MaxBlockListAge.
+func TestMaxBlockListAge(t *testing.T) {
 	bkt := &faultyBucket{Bucket: objstore.NewInMemBucket()}
 	env := newTestEnv(t, bkt, nil)
 	env.upload(testTenant, 0)
 	env.requireSamples(0, blockRange, samplesPerBlock)
 
 	bkt.fail.Store(true)
-	env.advance(env.cfg.MaxSnapshotAge)
+	env.advance(env.cfg.MaxBlockListAge)
 	env.requireSamples(0, blockRange, samplesPerBlock)
 	env.advance(time.Second)
 	_, err := env.countSamples(t.Context(), 0, blockRange)
@@ -385,7 +385,7 @@ func TestBackgroundSyncSkipsEmptyTenants(t *testing.T) {
 	query("unknown-999")
 	require.Equal(t, 2, bkt.listings("unknown-999"), "a query must reload a stale block list")
 
-	env.advance(env.cfg.MaxSnapshotAge + time.Second)
+	env.advance(env.cfg.MaxBlockListAge + time.Second)
 	env.store.syncAll()
 	require.Equal(t, 1, numTenants(env.store), "idle tenants without blocks must be evicted")
 }

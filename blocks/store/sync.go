@@ -27,9 +27,9 @@ type listing struct {
 	syncedAt time.Time
 }
 
-// snapshot is an immutable view of a tenant's blocks. It is derived from a listing by hiding expired series and setting
-// aside the blocks in which a query has found corruption. Lists are sorted by start time.
-type snapshot struct {
+// blockList is an immutable view of a tenant's blocks. It is derived from a listing by hiding expired series and
+// setting aside the blocks in which a query has found corruption. Lists are sorted by start time.
+type blockList struct {
 	listing
 	rules           retention.Rules
 	stored          *catalog.Periods
@@ -37,16 +37,16 @@ type snapshot struct {
 	held            []*block.Manifest // The visible raw blocks of backfills that can be undone.
 	downsampledOnly []*block.Manifest // The visible blocks with series whose raw samples have expired.
 	periodsCache    sync.Map          // Maps the arguments of periods to its result.
-	versions        *versions.Log     // Shared by all snapshots of the tenant.
+	versions        *versions.Log     // Shared by all block lists of the tenant.
 	hash            uint64            // See Store.ListVersion.
 }
 
-func (s *snapshot) empty() bool {
+func (s *blockList) empty() bool {
 	return len(s.Raw)+len(s.Downsampled)+len(s.Tombstones) == 0
 }
 
 // periods returns the visible periods under the given replica labels, as if the ignored blocks did not exist.
-func (s *snapshot) periods(replicaLabels []string, ignored []*block.Manifest) *catalog.Periods {
+func (s *blockList) periods(replicaLabels []string, ignored []*block.Manifest) *catalog.Periods {
 	var names []string
 	for _, m := range ignored {
 		names = append(names, m.Name())
@@ -59,15 +59,15 @@ func (s *snapshot) periods(replicaLabels []string, ignored []*block.Manifest) *c
 	return periods.(*catalog.Periods)
 }
 
-// installSnapshot determines which listed blocks queries should read, hides expired series and makes the result the
-// tenant's current snapshot. Corrupt blocks do not supersede others, so queries fall back to their inputs if those
+// installBlockList determines which listed blocks queries should read, hides expired series and makes the result the
+// tenant's current block list. Corrupt blocks do not supersede others, so queries fall back to their inputs if those
 // still exist. The caller must hold t.mu.
-func (s *Store) installSnapshot(t *tenantState, l listing) {
+func (s *Store) installBlockList(t *tenantState, l listing) {
 	isCorrupt := func(m *block.Manifest) bool {
 		_, ok := t.corruptSince[m.Name()]
 		return ok
 	}
-	next := &snapshot{listing: l, rules: s.opts.Retention.For(t.name), versions: &t.versions}
+	next := &blockList{listing: l, rules: s.opts.Retention.For(t.name), versions: &t.versions}
 	opts := catalog.PeriodOptions{ReplicaLabels: l.Version.ReplicaLabels(), IsCorrupt: isCorrupt}
 	next.stored = l.WithoutDroppedReplicas().Periods(opts)
 	// This also hides what a compactor is about to delete, so that a wrong rule shows even if only the compactor has it.
@@ -81,13 +81,13 @@ func (s *Store) installSnapshot(t *tenantState, l listing) {
 	}
 	items := next.items()
 	next.hash = hashItems(items)
-	// Install the snapshot first, so that a query that sees the new versions cannot read the old blocks.
+	// Install the block list first, so that a query that sees the new versions cannot read the old blocks.
 	t.current.Store(next)
 	t.versions.Track(items)
 }
 
-// Store is a queryable view of the bucket, with a snapshot of each recently queried tenant. It is safe for concurrent
-// use.
+// Store is a queryable view of the bucket, with a block list for each recently queried tenant. It is safe for
+// concurrent use.
 type Store struct {
 	cfg         Config
 	opts        Options
@@ -124,7 +124,7 @@ func (s *Store) Close() error {
 
 type tenantState struct {
 	name     string
-	current  atomic.Pointer[snapshot]
+	current  atomic.Pointer[blockList]
 	damaged  atomic.Bool  // The catalog was found damaged after current was synced.
 	lastUse  atomic.Int64 // Unix ms.
 	versions versions.Log
@@ -147,10 +147,10 @@ func (t *tenantState) empty() bool {
 // retryAfter is how long a sync error is cached, so that successive queries do not each wait for a stalled bucket.
 const retryAfter = 5 * time.Second
 
-// get returns the tenant's snapshot, syncing first if it is missing or stale. If the sync fails, it returns the
-// previous snapshot unless that is older than MaxSnapshotAge or the catalog is damaged. All errors are of kind
+// get returns the tenant's block list, syncing first if it is missing or stale. If the sync fails, it returns the
+// previous block list unless that is older than MaxBlockListAge or the catalog is damaged. All errors are of kind
 // series.Unavailable, so that alerts and other recent queries are still served from the ingesters, with a warning.
-func (s *Store) get(ctx context.Context, tenant string) (*snapshot, error) {
+func (s *Store) get(ctx context.Context, tenant string) (*blockList, error) {
 	t := s.tenant(tenant)
 	s.applyRetention(t)
 	current := t.current.Load()
@@ -170,17 +170,17 @@ func (s *Store) get(ctx context.Context, tenant string) (*snapshot, error) {
 	case current != nil:
 		return nil, series.Errorf(series.Unavailable,
 			"block list of tenant %s is too old to query (last synced %s, limit %s) and cannot be synced: %w",
-			tenant, current.syncedAt.UTC().Format(time.RFC3339), s.cfg.MaxSnapshotAge, err)
+			tenant, current.syncedAt.UTC().Format(time.RFC3339), s.cfg.MaxBlockListAge, err)
 	default:
 		return nil, series.Errorf(series.Unavailable, "sync block list for tenant %s: %w", tenant, err)
 	}
 }
 
-func (s *Store) isUsable(snap *snapshot) bool {
-	return s.opts.Now().Sub(snap.syncedAt) <= s.cfg.MaxSnapshotAge
+func (s *Store) isUsable(list *blockList) bool {
+	return s.opts.Now().Sub(list.syncedAt) <= s.cfg.MaxBlockListAge
 }
 
-// applyRetention derives a new snapshot from the last listing if the tenant's retention rules have changed.
+// applyRetention derives a new block list from the last listing if the tenant's retention rules have changed.
 func (s *Store) applyRetention(t *tenantState) {
 	outdated := func() bool {
 		current := t.current.Load()
@@ -192,29 +192,29 @@ func (s *Store) applyRetention(t *tenantState) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if outdated() { // Another query may have come first.
-		s.installSnapshot(t, t.current.Load().listing)
+		s.installBlockList(t, t.current.Load().listing)
 	}
 }
 
-// isFresh reports whether a query can use snap without a sync. What this process has committed is visible at once.
-func (s *Store) isFresh(t *tenantState, snap *snapshot) bool {
-	if known := s.opts.Catalog.Known(t.name); known != nil && known.After(snap.Version) {
+// isFresh reports whether a query can use list without a sync. What this process has committed is visible at once.
+func (s *Store) isFresh(t *tenantState, list *blockList) bool {
+	if known := s.opts.Catalog.Known(t.name); known != nil && known.After(list.Version) {
 		return false
 	}
-	age := s.opts.Now().Sub(snap.syncedAt)
-	return age.Abs() <= s.staleAfter(snap) // A snapshot from a clock that was ahead hides too much.
+	age := s.opts.Now().Sub(list.syncedAt)
+	return age.Abs() <= s.staleAfter(list) // A block list from a clock that was ahead hides too much.
 }
 
-// staleAfter returns the age at which a query must sync snap. It is shorter for empty snapshots, which are not synced
+// staleAfter returns the age at which a query must sync list. It is shorter for empty block lists, which are not synced
 // in the background.
-func (s *Store) staleAfter(snap *snapshot) time.Duration {
-	if snap.empty() {
+func (s *Store) staleAfter(list *blockList) time.Duration {
+	if list.empty() {
 		return s.cfg.SyncInterval
 	}
 	return 2 * s.cfg.SyncInterval
 }
 
-// sync updates the tenant's snapshot. It reuses a listing that started after the call and, unless force is set, the
+// sync updates the tenant's block list. It reuses a listing that started after the call and, unless force is set, the
 // result of any concurrent sync or a recent failure. If ctx is canceled, the sync continues in the background for the
 // benefit of later callers.
 func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
@@ -224,7 +224,7 @@ func (s *Store) sync(ctx context.Context, t *tenantState, force bool) error {
 		return err
 	}
 
-	// Another sync may have run while this one waited for the lock. A new snapshot alone does not prove that, because
+	// Another sync may have run while this one waited for the lock. A new block list alone does not prove that, because
 	// a corrupt block or a change of retention also installs one, from the old listing.
 	current := t.current.Load()
 	startedSinceCall := current != before && current.syncedAt.After(calledAt)
@@ -284,7 +284,7 @@ func (s *Store) start(f func()) {
 
 // syncLocked runs one sync and records its outcome. The caller must hold t.syncLock.
 func (s *Store) syncLocked(t *tenantState) error {
-	err := s.loadSnapshot(s.ctx, t)
+	err := s.loadBlockList(s.ctx, t)
 	switch {
 	case s.ctx.Err() != nil:
 		return series.Errorf(series.Unavailable, "sync block list: store is closing")
@@ -302,8 +302,8 @@ func (s *Store) syncLocked(t *tenantState) error {
 	return nil
 }
 
-// loadSnapshot reads the catalog and installs a new snapshot. It never installs a partial listing.
-func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
+// loadBlockList reads the catalog and installs a new block list. It never installs a partial listing.
+func (s *Store) loadBlockList(ctx context.Context, t *tenantState) error {
 	syncedAt := s.opts.Now()
 	var err error
 	if t.listed, err = s.opts.Catalog.Load(ctx, t.name, t.listed); err != nil {
@@ -317,7 +317,7 @@ func (s *Store) loadSnapshot(ctx context.Context, t *tenantState) error {
 	defer t.mu.Unlock()
 	elapsed := func(_ string, since time.Time) bool { return syncedAt.Sub(since) >= corruptRetryDelay }
 	maps.DeleteFunc(t.corruptSince, elapsed)
-	s.installSnapshot(t, listing{Listing: t.listed, syncedAt: syncedAt})
+	s.installBlockList(t, listing{Listing: t.listed, syncedAt: syncedAt})
 	return nil
 }
 
@@ -336,6 +336,6 @@ func (s *Store) markCorrupt(tenant string, m *block.Manifest, err error) {
 	s.corruptions.Inc()
 	s.opts.Logger.Error("marked block as corrupt", "tenant", tenant, "block", m.Name(), "err", err)
 	if last := t.current.Load(); last != nil {
-		s.installSnapshot(t, last.listing)
+		s.installBlockList(t, last.listing)
 	}
 }

@@ -49,7 +49,7 @@ func (s *Store) tenantsToSync() []*tenantState {
 		empty := t.empty()
 		timeout := idleTimeout
 		if empty {
-			timeout = min(timeout, s.cfg.MaxSnapshotAge)
+			timeout = min(timeout, s.cfg.MaxBlockListAge)
 		}
 		idle := s.opts.Now().Sub(time.UnixMilli(t.lastUse.Load()))
 		switch {

@@ -16,12 +16,12 @@ import (
 // Call it after adding those of the ingesters. Once raw samples have expired, any sample of a day can decide whether
 // the day is read from aggregates, so AddVersions gives all hours of such a day the same version.
 func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hours) error {
-	snap, err := s.get(ctx, tenant)
+	list, err := s.get(ctx, tenant)
 	if err != nil {
 		return err
 	}
-	snap.versions.AddTo(dst)
-	for _, m := range snap.downsampledOnly {
+	list.versions.AddTo(dst)
+	for _, m := range list.downsampledOnly {
 		dst.Link(m.From, m.To-1)
 	}
 	return nil
@@ -30,11 +30,11 @@ func (s *Store) AddVersions(ctx context.Context, tenant string, dst versions.Hou
 // ListVersion returns a hash of the tenant's blocks, tombstones and retention, which is the same in all processes that
 // agree on them, and the time since they were listed.
 func (s *Store) ListVersion(ctx context.Context, tenant string) (hash uint64, age time.Duration, err error) {
-	snap, err := s.get(ctx, tenant)
+	list, err := s.get(ctx, tenant)
 	if err != nil {
 		return 0, 0, err
 	}
-	return snap.hash, s.opts.Now().Sub(snap.syncedAt), nil
+	return list.hash, s.opts.Now().Sub(list.syncedAt), nil
 }
 
 // hashItems adds up the hashes of the items, so that their order does not matter.
@@ -46,8 +46,8 @@ func hashItems(items map[versions.Item]bool) (hash uint64) {
 	return hash
 }
 
-// items describes everything in the snapshot that can affect the result of a query.
-func (s *snapshot) items() map[versions.Item]bool {
+// items describes everything in the block list that can affect the result of a query.
+func (s *blockList) items() map[versions.Item]bool {
 	items := map[versions.Item]bool{}
 	addBlocks := func(manifests []*block.Manifest, state int) {
 		for _, m := range manifests {

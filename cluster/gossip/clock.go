@@ -30,7 +30,7 @@ func medianOffset(offsets []time.Duration, peers int) time.Duration {
 // ClockLag returns how far the local clock is behind the cluster median, or a negative duration if it is ahead.
 // Detecting skew requires at least three members.
 func (g *Gossip) ClockLag() time.Duration {
-	peers := g.Snapshot().count(true) - 1
+	peers := g.Membership().count(true) - 1
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return medianOffset(slices.Sorted(maps.Values(g.members.clockOffsets)), peers)

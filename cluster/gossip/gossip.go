@@ -1,7 +1,7 @@
 // Package gossip tracks cluster membership: each member's name, roles, addresses and state, and the slots for
 // which it has data. It is the only package that imports hashicorp/memberlist.
 //
-// Membership is eventually consistent, so a Snapshot may be stale and differ between members. A member that stops
+// Gossip is eventually consistent, so a Membership may be stale and differ between members. A member that stops
 // responding stays listed as unreachable, whereas a process that left gracefully is removed and cannot rejoin.
 package gossip
 
@@ -93,7 +93,7 @@ type Gossip struct {
 	now             func() time.Time
 	list            *memberlist.Memberlist
 	address         string // Cached because memberlist mutates its copy concurrently.
-	current         atomic.Pointer[Snapshot]
+	current         atomic.Pointer[Membership]
 	invalidMessages prometheus.Counter
 	logLimiter      transport.LogLimiter
 
@@ -125,7 +125,7 @@ func Start(cfg Config, log *slog.Logger, reg prometheus.Registerer, now func() t
 		joined: make(chan struct{}),
 	}
 	g.initIdentity()
-	g.current.Store(g.members.snapshot())
+	g.current.Store(g.members.membership())
 	g.registerMetrics(reg)
 	config, err := g.memberlistConfig()
 	if err != nil {
@@ -209,8 +209,8 @@ func isWildcard(host string) bool {
 // Address returns the advertised gossip address.
 func (g *Gossip) Address() string { return g.address }
 
-// Snapshot returns the current membership.
-func (g *Gossip) Snapshot() *Snapshot { return g.current.Load() }
+// Membership returns the current membership.
+func (g *Gossip) Membership() *Membership { return g.current.Load() }
 
 // Update applies change to the local metadata and broadcasts the result asynchronously. Changes to Name, Process,
 // Started and Bucket are ignored.
@@ -303,7 +303,7 @@ const maxConcurrentJoins = 16
 // joinMissing contacts unreachable members and seeds that are not yet members. It calls joined after each success.
 func (g *Gossip) joinMissing(ctx context.Context, joined func()) {
 	var missing []string
-	for _, m := range g.Snapshot().Members {
+	for _, m := range g.Membership().Members {
 		if !m.Alive {
 			missing = append(missing, m.address)
 		}
@@ -311,7 +311,7 @@ func (g *Gossip) joinMissing(ctx context.Context, joined func()) {
 	missing = append(missing, g.resolveSeeds(ctx)...)
 	slices.Sort(missing)
 	forEachAddress(slices.Compact(missing), func(address string) {
-		if ctx.Err() != nil || address == g.Address() || g.Snapshot().aliveAt(address) {
+		if ctx.Err() != nil || address == g.Address() || g.Membership().aliveAt(address) {
 			return
 		}
 		if _, err := g.list.Join([]string{address}); err != nil {
@@ -367,7 +367,7 @@ func (g *Gossip) SawIncompatiblePeer() bool { return g.sawIncompatible.Load() }
 // to synced, and reports whether there were any. An unresponsive peer blocks it for about 10 s.
 func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 	var peers []string
-	for _, m := range g.Snapshot().Members {
+	for _, m := range g.Membership().Members {
 		if m.Alive && m.address != g.Address() && !synced[m.Process] {
 			synced[m.Process] = true
 			peers = append(peers, m.address)
@@ -405,14 +405,15 @@ func (g *Gossip) expire() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.members.expire(g.now()) {
-		g.scheduleSnapshot()
+		g.schedulePublish()
 	}
 }
 
-// scheduleSnapshot makes publishLoop build a new snapshot. The caller must hold mu.
-func (g *Gossip) scheduleSnapshot() { loop.Notify(g.membersChanged) }
+// schedulePublish makes publishLoop build a new membership. The caller must hold mu.
+func (g *Gossip) schedulePublish() { loop.Notify(g.membersChanged) }
 
-// publishLoop builds snapshots. It coalesces events, because joining a large cluster produces hundreds at once.
+// publishLoop builds each new Membership. It coalesces events, because joining a large cluster produces hundreds at
+// once.
 func (g *Gossip) publishLoop(ctx context.Context) {
 	for {
 		select {
@@ -421,7 +422,7 @@ func (g *Gossip) publishLoop(ctx context.Context) {
 		case <-g.membersChanged:
 		}
 		g.mu.Lock()
-		s := g.members.snapshot()
+		s := g.members.membership()
 		g.mu.Unlock()
 		close(g.current.Swap(s).superseded)
 		if loop.Sleep(ctx, 20*time.Millisecond) != nil {
@@ -451,7 +452,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	if meta.Bucket != d.g.self.Bucket {
 		if meta.State == Active && meta.Roles.Has(Ingester) {
 			d.g.members.foreign[meta.Name] = d.g.now()
-			d.g.scheduleSnapshot()
+			d.g.schedulePublish()
 		}
 		return errors.New("member uses another bucket")
 	}
@@ -481,7 +482,7 @@ func (d delegate) handleAlive(n *memberlist.Node) {
 	} else {
 		g.members.markAlive(meta, n.Address(), g.now())
 	}
-	g.scheduleSnapshot()
+	g.schedulePublish()
 }
 
 // NotifyLeave implements memberlist.EventDelegate.
@@ -495,7 +496,7 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	defer g.mu.Unlock()
 	delete(g.members.clockOffsets, n.Name)
 	g.members.markGone(&meta, meta.State == Left, g.now())
-	g.scheduleSnapshot()
+	g.schedulePublish()
 }
 
 func (g *Gossip) decodeNode(n *memberlist.Node) (Meta, error) {
@@ -534,7 +535,7 @@ func (d delegate) MergeRemoteState(buf []byte, _ bool) {
 	for process, rec := range left {
 		if process != g.self.Process && !g.members.hasLeft(&Meta{Process: process}) {
 			g.members.markGone(&Meta{Name: rec.name, Process: process}, true, rec.at)
-			g.scheduleSnapshot()
+			g.schedulePublish()
 		}
 	}
 }

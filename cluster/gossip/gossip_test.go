@@ -74,12 +74,12 @@ func (tc *testCluster) startWith(name string, log *slog.Logger, change func(*Con
 	return g
 }
 
-// waitFor blocks until g's snapshot satisfies cond.
-func (tc *testCluster) waitFor(g *Gossip, desc string, cond func(*Snapshot) bool) {
+// waitFor blocks until g's membership satisfies cond.
+func (tc *testCluster) waitFor(g *Gossip, desc string, cond func(*Membership) bool) {
 	tc.t.Helper()
 	deadline := time.After(3 * time.Minute) // A dropped message is only repaired by the next sync, every 30 s.
 	for {
-		s := g.Snapshot()
+		s := g.Membership()
 		if cond(s) {
 			return
 		}
@@ -91,7 +91,7 @@ func (tc *testCluster) waitFor(g *Gossip, desc string, cond func(*Snapshot) bool
 	}
 }
 
-func summarize(s *Snapshot) (text string) {
+func summarize(s *Membership) (text string) {
 	for _, m := range s.Members[:min(10, len(s.Members))] {
 		text += fmt.Sprintf("%s (%s, alive %v, incarnation %d, held %d) ",
 			m.Name, m.State, m.Alive, m.incarnation, m.Held.Len())
@@ -99,8 +99,8 @@ func summarize(s *Snapshot) (text string) {
 	return text
 }
 
-func alive(names ...string) func(*Snapshot) bool {
-	return func(s *Snapshot) bool {
+func alive(names ...string) func(*Membership) bool {
+	return func(s *Membership) bool {
 		n := 0
 		for _, m := range s.Members {
 			if m.Alive {
@@ -128,10 +128,10 @@ func TestJoinAndUpdate(t *testing.T) {
 	for _, g := range []*Gossip{a, b, c} {
 		tc.waitFor(g, "all members", alive("a", "b", "c"))
 	}
-	m := a.Snapshot().Get("b")
+	m := a.Membership().Get("b")
 	require.Equal(t, "z2", m.Zone)
 	require.Equal(t, "distributor,querier", m.Roles.String())
-	require.Nil(t, a.Snapshot().Get("d"))
+	require.Nil(t, a.Membership().Get("d"))
 
 	held := slots.Of(3, 1023)
 	require.NoError(t, b.Update(func(s *Meta) {
@@ -140,7 +140,7 @@ func TestJoinAndUpdate(t *testing.T) {
 		s.Name = "other"
 	}))
 	for _, g := range []*Gossip{a, c} {
-		tc.waitFor(g, "b's slots", func(s *Snapshot) bool {
+		tc.waitFor(g, "b's slots", func(s *Membership) bool {
 			m := s.Get("b")
 			return m != nil && m.Held == held && m.State == Leaving
 		})
@@ -159,13 +159,13 @@ func TestUnreachableAndLeft(t *testing.T) {
 	tc.waitFor(b, "all members", alive("a", "b", "c"))
 	require.NoError(t, c.Close())
 	for _, g := range []*Gossip{a, b} {
-		tc.waitFor(g, "c to become unreachable", func(s *Snapshot) bool {
+		tc.waitFor(g, "c to become unreachable", func(s *Membership) bool {
 			m := s.Get("c")
 			return m != nil && !m.Alive
 		})
 	}
 	require.NoError(t, b.Leave(context.Background()))
-	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
+	tc.waitFor(a, "b to leave", func(s *Membership) bool { return s.Get("b") == nil })
 
 	// Replay stale gossip about b.
 	stale := b.self
@@ -173,7 +173,7 @@ func TestUnreachableAndLeft(t *testing.T) {
 	require.ErrorContains(t, delegate{a}.NotifyAlive(node(&stale)), "member has left")
 	restarted := tc.start("b", nil)
 	tc.waitFor(a, "b again", alive("a", "b"))
-	tc.waitFor(restarted, "a", func(s *Snapshot) bool { return s.Get("a") != nil })
+	tc.waitFor(restarted, "a", func(s *Membership) bool { return s.Get("a") != nil })
 }
 
 func TestLeaveBroadcastsOnce(t *testing.T) {
@@ -186,7 +186,7 @@ func TestLeaveBroadcastsOnce(t *testing.T) {
 		tc.waitFor(a, "b", alive("a", "b"))
 		tc.waitFor(b, "a", alive("a", "b"))
 		require.NoError(t, b.Leave(context.Background()))
-		tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
+		tc.waitFor(a, "b to leave", func(s *Membership) bool { return s.Get("b") == nil })
 		require.NotContains(t, log.String(), "failed to broadcast member metadata")
 		require.NotContains(t, log.String(), "failed to broadcast leave message")
 	}
@@ -202,18 +202,18 @@ func TestSyncRepairsMissedLeave(t *testing.T) {
 	tc.waitFor(c, "all members", alive("a", "b", "c"))
 	tc.waitFor(b, "all members", alive("a", "b", "c")) // b announces its departure only to members that it knows.
 	require.NoError(t, b.Leave(context.Background()))
-	tc.waitFor(a, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
-	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil })
+	tc.waitFor(a, "b to leave", func(s *Membership) bool { return s.Get("b") == nil })
+	tc.waitFor(c, "b to leave", func(s *Membership) bool { return s.Get("b") == nil })
 
 	// Make c forget that b left, as if it had missed the broadcast.
 	c.mu.Lock()
-	before := c.Snapshot()
+	before := c.Membership()
 	delete(c.members.left, b.self.Process)
 	c.members.known[b.self.Process] = Member{Meta: b.self, Since: time.Now()}
-	c.scheduleSnapshot()
+	c.schedulePublish()
 	c.mu.Unlock()
-	tc.waitFor(c, "the injected snapshot", func(s *Snapshot) bool { return s != before })
-	tc.waitFor(c, "b to leave", func(s *Snapshot) bool { return s.Get("b") == nil && !s.Left["b"].IsZero() })
+	tc.waitFor(c, "the injected membership", func(s *Membership) bool { return s != before })
+	tc.waitFor(c, "b to leave", func(s *Membership) bool { return s.Get("b") == nil && !s.Left["b"].IsZero() })
 }
 
 // A restarted process replaces its predecessor immediately, even with a new address and a lower incarnation.
@@ -230,7 +230,7 @@ func TestRestartReplacesPredecessor(t *testing.T) {
 		c.Self.GRPC = "127.0.0.1:2"
 		c.Self.Started = time.Now().Add(-30 * time.Second)
 	})
-	isNew := func(s *Snapshot) bool {
+	isNew := func(s *Membership) bool {
 		m := s.Get("b")
 		return m != nil && m.Alive && m.GRPC == "127.0.0.1:2"
 	}
@@ -239,7 +239,7 @@ func TestRestartReplacesPredecessor(t *testing.T) {
 	// Declaring the old process dead must not affect the new one.
 	time.Sleep(5 * time.Second)
 	tc.waitFor(a, "the new b", isNew)
-	require.Len(t, a.Snapshot().Members, 2)
+	require.Len(t, a.Membership().Members, 2)
 }
 
 // Two partitions merge through a member that can reach both.
@@ -330,21 +330,21 @@ func TestIncompatiblePeersIgnored(t *testing.T) {
 			c.Self.Bucket = 1
 		}),
 	}
-	tc.waitFor(a, "the foreign ingester", func(s *Snapshot) bool { return slices.Equal(s.Foreign, []string{"bucket"}) })
-	tc.waitFor(strangers["bucket"], "a", func(s *Snapshot) bool { return slices.Contains(s.Foreign, "a") })
+	tc.waitFor(a, "the foreign ingester", func(s *Membership) bool { return slices.Equal(s.Foreign, []string{"bucket"}) })
+	tc.waitFor(strangers["bucket"], "a", func(s *Membership) bool { return slices.Contains(s.Foreign, "a") })
 	// During a rotation, members with both secrets interoperate regardless of their order.
 	b := tc.start("b", withSecrets(t, old, next))
-	tc.waitFor(b, "a", func(s *Snapshot) bool { return s.Get("a") != nil })
+	tc.waitFor(b, "a", func(s *Membership) bool { return s.Get("a") != nil })
 	c := tc.start("c", func(c *Config) {
 		withSecrets(t, next, old)(c)
 		c.Join = []string{b.Address()}
 	})
-	tc.waitFor(c, "b", func(s *Snapshot) bool { return s.Get("b") != nil })
-	tc.waitFor(b, "c", func(s *Snapshot) bool { return s.Get("c") != nil })
+	tc.waitFor(c, "b", func(s *Membership) bool { return s.Get("b") != nil })
+	tc.waitFor(b, "c", func(s *Membership) bool { return s.Get("c") != nil })
 	for name, g := range strangers {
 		<-g.Joined()
-		require.Nil(t, a.Snapshot().Get(name), name)
-		require.Nil(t, g.Snapshot().Get("a"), name)
+		require.Nil(t, a.Membership().Get(name), name)
+		require.Nil(t, g.Membership().Get("a"), name)
 		require.Equal(t, name != "bucket", g.SawIncompatiblePeer(), name)
 	}
 }
@@ -498,8 +498,10 @@ func TestInvalidMetadata(t *testing.T) {
 		delegate{a}.NotifyLeave(n)
 	}
 	require.NoError(t, a.Update(func(s *Meta) { s.Zone = "updated" }))
-	tc.waitFor(a, "a later snapshot", func(s *Snapshot) bool { return s.Get("a") != nil && s.Get("a").Zone == "updated" })
-	require.Len(t, a.Snapshot().Members, 1)
+	tc.waitFor(a, "a later membership", func(s *Membership) bool {
+		return s.Get("a") != nil && s.Get("a").Zone == "updated"
+	})
+	require.Len(t, a.Membership().Members, 1)
 }
 
 // TestConverge logs how long joins, updates and failures take to reach 300 members.
@@ -523,19 +525,19 @@ func TestConverge(t *testing.T) {
 		members = append(members, tc.start(fmt.Sprintf("m%d", i), timings))
 	}
 	started := time.Now()
-	waitAll := func(cond func(*Snapshot) bool) {
+	waitAll := func(cond func(*Membership) bool) {
 		for _, g := range members {
 			tc.waitFor(g, "all members", cond)
 		}
 	}
-	waitAll(func(s *Snapshot) bool { return len(s.Members) == n })
+	waitAll(func(s *Membership) bool { return len(s.Members) == n })
 	t.Logf("%d members converged %.1f s after the first start, %.1f s after the last",
 		n, time.Since(start).Seconds(), time.Since(started).Seconds())
 
 	change := func(when string, held slots.Set) {
 		start := time.Now()
 		require.NoError(t, members[0].Update(func(s *Meta) { s.Held = held }))
-		waitAll(func(s *Snapshot) bool { return s.Get("m0").Held == held })
+		waitAll(func(s *Membership) bool { return s.Get("m0").Held == held })
 		t.Logf("%s: slot update propagated in %.1f s", when, time.Since(start).Seconds())
 	}
 	// Join messages are still circulating at this point.
@@ -555,7 +557,7 @@ func TestConverge(t *testing.T) {
 	require.NoError(t, victim.Close())
 	for _, g := range members {
 		if g != victim {
-			tc.waitFor(g, "failure detection", func(s *Snapshot) bool { return !s.Get(victim.self.Name).Alive })
+			tc.waitFor(g, "failure detection", func(s *Membership) bool { return !s.Get(victim.self.Name).Alive })
 		}
 	}
 	t.Logf("failure propagated in %.1f s", time.Since(start).Seconds())
@@ -583,6 +585,6 @@ func TestNewcomerHasRival(t *testing.T) {
 		<-peer.Joined()
 		tc.waitFor(holder, "the peer", alive("a", "b"))
 		require.Empty(t, holder.Rivals())
-		require.EqualValues(t, 2, holder.Snapshot().Get("b").Process)
+		require.EqualValues(t, 2, holder.Membership().Get("b").Process)
 	}
 }

@@ -18,8 +18,8 @@ type Member struct {
 	address string
 }
 
-// Snapshot is an immutable view of the membership.
-type Snapshot struct {
+// Membership is an immutable view of the cluster's members.
+type Membership struct {
 	Members []Member // INVARIANT: sorted by name, without duplicates.
 	// Left maps node names to the time of their most recent graceful departure.
 	Left map[string]time.Time
@@ -29,11 +29,11 @@ type Snapshot struct {
 	superseded chan struct{}
 }
 
-// Superseded returns a channel that is closed when there is a newer snapshot.
-func (s *Snapshot) Superseded() <-chan struct{} { return s.superseded }
+// Superseded returns a channel that is closed when there is a newer membership.
+func (s *Membership) Superseded() <-chan struct{} { return s.superseded }
 
 // Get returns the member with the given name, or nil.
-func (s *Snapshot) Get(name string) *Member {
+func (s *Membership) Get(name string) *Member {
 	i, ok := slices.BinarySearchFunc(s.Members, name, func(m Member, name string) int { return cmp.Compare(m.Name, name) })
 	if !ok {
 		return nil
@@ -42,7 +42,7 @@ func (s *Snapshot) Get(name string) *Member {
 }
 
 // Names returns the sorted names of the selected members.
-func (s *Snapshot) Names(selected func(*Member) bool) (names []string) {
+func (s *Membership) Names(selected func(*Member) bool) (names []string) {
 	for i := range s.Members {
 		if selected(&s.Members[i]) {
 			names = append(names, s.Members[i].Name)
@@ -51,11 +51,11 @@ func (s *Snapshot) Names(selected func(*Member) bool) (names []string) {
 	return names
 }
 
-func (s *Snapshot) count(alive bool) int {
+func (s *Membership) count(alive bool) int {
 	return len(s.Names(func(m *Member) bool { return m.Alive == alive }))
 }
 
-func (s *Snapshot) aliveAt(address string) bool {
+func (s *Membership) aliveAt(address string) bool {
 	return slices.ContainsFunc(s.Members, func(m Member) bool { return m.Alive && m.address == address })
 }
 
@@ -64,7 +64,7 @@ func (s *Snapshot) aliveAt(address string) bool {
 type members struct {
 	known   map[uint64]Member // INVARIANT: A dead process is the only one with its name.
 	left    map[uint64]leaveRecord
-	foreign map[string]time.Time // When each member in Snapshot.Foreign was last seen.
+	foreign map[string]time.Time // When each member in Membership.Foreign was last seen.
 	// clockOffsets holds how far each peer's clock was ahead in its last probe ack, by memberlist node name.
 	clockOffsets map[string]time.Duration
 }
@@ -147,9 +147,9 @@ func (l *members) expire(now time.Time) bool {
 	return len(l.known)+len(l.foreign) < n
 }
 
-// snapshot selects one process per name, preferring the highest incarnation.
-func (l *members) snapshot() *Snapshot {
-	s := &Snapshot{Left: map[string]time.Time{}, superseded: make(chan struct{})}
+// membership selects one process per name, preferring the highest incarnation.
+func (l *members) membership() *Membership {
+	s := &Membership{Left: map[string]time.Time{}, superseded: make(chan struct{})}
 	s.Foreign = slices.Sorted(maps.Keys(l.foreign))
 	for _, rec := range l.left {
 		if rec.at.After(s.Left[rec.name]) {

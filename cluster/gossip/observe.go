@@ -20,10 +20,10 @@ func (g *Gossip) registerMetrics(reg prometheus.Registerer) {
 	})
 	factory.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "varve_gossip_members", Help: "Number of live members, including this one.",
-	}, func() float64 { return float64(g.Snapshot().count(true)) })
+	}, func() float64 { return float64(g.Membership().count(true)) })
 	factory.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "varve_gossip_members_unreachable", Help: "Number of members that stopped responding without leaving.",
-	}, func() float64 { return float64(g.Snapshot().count(false)) })
+	}, func() float64 { return float64(g.Membership().count(false)) })
 }
 
 // memberlistLevels demotes memberlist's log lines by one level, because it logs routine peer failures as errors.

@@ -119,7 +119,7 @@ func FuzzDelegate(f *testing.F) {
 		d.NotifyPingComplete(n, 0, msg)
 		d.MergeRemoteState(state, true)
 		d.NotifyLeave(n)
-		for _, m := range g.members.snapshot().Members {
+		for _, m := range g.members.membership().Members {
 			require.Equal(t, g.self.Bucket, m.Bucket)
 		}
 		_, err := decodeLeaveRecords(d.LocalState(false), time.Now())

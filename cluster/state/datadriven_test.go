@@ -57,11 +57,11 @@ func runCommand(t *testing.T, d *datadriven.TestData) string {
 	return cmp.Or(strings.Join(out, "\n"), "none")
 }
 
-func parseCluster(t *testing.T, input string) (*gossip.Snapshot, []registry.Entry, map[string]slots.Set) {
+func parseCluster(t *testing.T, input string) (*gossip.Membership, []registry.Entry, map[string]slots.Set) {
 	states := map[string]gossip.State{
 		"": gossip.Active, "starting": gossip.Starting, "leaving": gossip.Leaving, "left": gossip.Left,
 	}
-	s := &gossip.Snapshot{}
+	s := &gossip.Membership{}
 	owned := map[string]slots.Set{}
 	var entries []registry.Entry
 	for line := range strings.Lines(input) {

@@ -63,7 +63,7 @@ func (l *Loss) HasSurvivor(ingesters []registry.Entry) bool {
 
 // abandonedIngesters returns the ingesters that are not expected to return; see abandonAfter. An ingester unknown to
 // gossip counts as unreachable since start, the time at which the local member began to observe the cluster.
-func abandonedIngesters(s *gossip.Snapshot, entries []registry.Entry, start, now time.Time) (names []string) {
+func abandonedIngesters(s *gossip.Membership, entries []registry.Entry, start, now time.Time) (names []string) {
 	for _, e := range entries {
 		downSince := start
 		if m := s.Get(e.Name); m != nil {

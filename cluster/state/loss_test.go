@@ -57,7 +57,7 @@ func TestLosses(t *testing.T) {
 }
 
 func TestAbandonedIngesters(t *testing.T) {
-	s := &gossip.Snapshot{Members: []gossip.Member{ // Must be sorted by name.
+	s := &gossip.Membership{Members: []gossip.Member{ // Must be sorted by name.
 		ingesterMember("alive", true, gossip.Active, noon.Add(-9*time.Hour)),
 		ingesterMember("dead", false, gossip.Active, noon.Add(-4*time.Hour)),
 		ingesterMember("partitioned", false, gossip.Active, noon.Add(-4*time.Hour)),

@@ -60,14 +60,14 @@ func OtherIngesters(name string, entries []registry.Entry) (others []string) {
 }
 
 // HasPeerIngester reports whether an ingester other than self is alive, in any state.
-func HasPeerIngester(s *gossip.Snapshot, self string) bool {
+func HasPeerIngester(s *gossip.Membership, self string) bool {
 	return slices.ContainsFunc(s.Members, func(m gossip.Member) bool {
 		return m.Alive && m.Roles.Has(gossip.Ingester) && m.Name != self
 	})
 }
 
 // CountLeavingAfter returns the number of leaving ingesters whose names sort after name.
-func CountLeavingAfter(s *gossip.Snapshot, name string) int {
+func CountLeavingAfter(s *gossip.Membership, name string) int {
 	return len(s.Names(func(m *gossip.Member) bool {
 		return m.Alive && m.Roles.Has(gossip.Ingester) && m.State == gossip.Leaving && m.Name > name
 	}))
@@ -75,7 +75,7 @@ func CountLeavingAfter(s *gossip.Snapshot, name string) int {
 
 // CountDistributors returns the number of active distributors. It includes those that were only just declared dead, so
 // that rate limits do not fluctuate when a distributor is overloaded.
-func CountDistributors(s *gossip.Snapshot, now time.Time) int {
+func CountDistributors(s *gossip.Membership, now time.Time) int {
 	n := 0
 	for i := range s.Members {
 		m := &s.Members[i]
@@ -89,7 +89,7 @@ func CountDistributors(s *gossip.Snapshot, now time.Time) int {
 // Queriers returns the members among which the querier named self splits large queries, sorted by name: itself, and
 // the active queriers that serve gRPC. They must run the same version, because each plans its piece on its own. The
 // result is empty if self is not a querier.
-func Queriers(s *gossip.Snapshot, self string) (queriers []gossip.Member) {
+func Queriers(s *gossip.Membership, self string) (queriers []gossip.Member) {
 	local := s.Get(self)
 	if local == nil || !local.Roles.Has(gossip.Querier) {
 		return nil
@@ -105,7 +105,7 @@ func Queriers(s *gossip.Snapshot, self string) (queriers []gossip.Member) {
 
 // HeldByPeers returns the slots for which ingesters other than the named one have data. It uses the registry
 // only for ingesters unknown to gossip, because registry entries also list owned slots that have no samples.
-func HeldByPeers(name string, s *gossip.Snapshot, entries []registry.Entry) (held slots.Set) {
+func HeldByPeers(name string, s *gossip.Membership, entries []registry.Entry) (held slots.Set) {
 	for i := range s.Members {
 		if m := &s.Members[i]; m.Name != name {
 			held = held.Union(m.Held)
@@ -136,7 +136,7 @@ func checkClock(lag, gracePeriod time.Duration) error {
 // CheckBucket returns an error if the registry belongs to another cluster or lists none of the active peers. Ingesters
 // register before becoming active, so such peers must be using a different bucket. It also returns an error if the
 // bucket is unused and gossip has found a cluster with another one.
-func CheckBucket(s *gossip.Snapshot, entries []registry.Entry, self, clusterID string) error {
+func CheckBucket(s *gossip.Membership, entries []registry.Entry, self, clusterID string) error {
 	active := s.Names(func(m *gossip.Member) bool {
 		return m.Name != self && m.Alive && m.State == gossip.Active && m.Roles.Has(gossip.Ingester)
 	})
@@ -172,7 +172,7 @@ func FormatNames(names []string) string {
 }
 
 // Rulers assigns the rule groups to the active rulers. Those with a skewed clock are the last resort.
-func Rulers(s *gossip.Snapshot) slots.Rendezvous {
+func Rulers(s *gossip.Membership) slots.Rendezvous {
 	isRuler := func(m *gossip.Member) bool {
 		return m.Roles.Has(gossip.Ruler) && m.Alive && (m.State == gossip.Active || m.State == gossip.Leaving)
 	}

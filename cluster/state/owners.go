@@ -74,7 +74,7 @@ func (s *State) IncomingSlots(self string) slots.Set {
 // at 10:00 and the local member starts at 10:01, its peers still count A as a candidate. To agree with them, it takes
 // such ingesters from the registry, until restartTimeout after startedAt.
 func candidates(
-	s *gossip.Snapshot, entries []registry.Entry, startedAt, now time.Time, restartTimeout time.Duration,
+	s *gossip.Membership, entries []registry.Entry, startedAt, now time.Time, restartTimeout time.Duration,
 ) []slots.Member {
 	var members []slots.Member
 	for _, m := range s.Members {

@@ -56,7 +56,7 @@ func (s *State) AllowsMinimalReads(cfg Config, now time.Time) bool {
 // findReplicas combines gossip with the registry entries, which were read at readAt, and the slots that each ingester
 // owns or recently owned. The result is sorted by name.
 func findReplicas(
-	s *gossip.Snapshot, entries []registry.Entry, readAt time.Time, owned map[string]slots.Set, now time.Time,
+	s *gossip.Membership, entries []registry.Entry, readAt time.Time, owned map[string]slots.Set, now time.Time,
 ) []Replica {
 	var replicas []Replica
 	inRegistry := map[string]registry.Entry{}

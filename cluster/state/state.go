@@ -32,7 +32,7 @@ type Config struct {
 // Input is a member's observation of the cluster at time Now.
 type Input struct {
 	Now            time.Time
-	Gossip         *gossip.Snapshot
+	Gossip         *gossip.Membership
 	Registry       []registry.Entry
 	RegistryReadAt time.Time     // When the read started; zero before the first read.
 	StartedAt      time.Time     // When the member started gossiping.
@@ -42,7 +42,7 @@ type Input struct {
 
 // State is one member's view of the cluster. It must not be modified.
 type State struct {
-	Gossip         *gossip.Snapshot
+	Gossip         *gossip.Membership
 	Entries        []registry.Entry // Registered ingesters, except those that have since left.
 	Markers        []registry.Entry // Under-replication markers; see registry.Entry.UnderReplicated.
 	RegistryReadAt time.Time
@@ -75,7 +75,7 @@ type State struct {
 
 // Initial returns the state of a member that has not observed the cluster yet.
 func Initial(replicationFactor int) *State {
-	return &State{Gossip: &gossip.Snapshot{}, Owners: slots.Assign(nil, replicationFactor)}
+	return &State{Gossip: &gossip.Membership{}, Owners: slots.Assign(nil, replicationFactor)}
 }
 
 // Next returns the state that follows prev, given a new observation.
@@ -117,7 +117,7 @@ func (s *State) NeedsRegistryRead(prev *State) bool {
 
 // registryChanged reports whether gossip implies a registry update: a member left, or an ingester became active,
 // restarted or changed its data loss flag.
-func registryChanged(prev, s *gossip.Snapshot) bool {
+func registryChanged(prev, s *gossip.Membership) bool {
 	for _, m := range prev.Members {
 		if s.Get(m.Name) == nil {
 			return true
@@ -146,7 +146,7 @@ func SplitMarkers(entries []registry.Entry) (ingesters, markers []registry.Entry
 
 // withoutDeparted drops the entries of ingesters that left after the registry was read. An ingester always deregisters
 // before it announces its departure.
-func withoutDeparted(entries []registry.Entry, readAt time.Time, s *gossip.Snapshot) []registry.Entry {
+func withoutDeparted(entries []registry.Entry, readAt time.Time, s *gossip.Membership) []registry.Entry {
 	return slices.DeleteFunc(slices.Clone(entries), func(e registry.Entry) bool {
 		left, ok := s.Left[e.Name]
 		return ok && !readAt.After(left)

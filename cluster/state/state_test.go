@@ -66,7 +66,7 @@ func TestUnwritableWithout(t *testing.T) {
 }
 
 func TestWithoutDeparted(t *testing.T) {
-	s := &gossip.Snapshot{Left: map[string]time.Time{"a": noon}}
+	s := &gossip.Membership{Left: map[string]time.Time{"a": noon}}
 	entries := []registry.Entry{{Name: "a", Held: slots.Of(1)}, {Name: "b", Held: slots.Of(1)}}
 	require.Equal(t, entries[1:], withoutDeparted(entries, noon.Add(-time.Second), s))
 	require.Equal(t, entries, withoutDeparted(entries, noon.Add(time.Second), s), "registered again after leaving")
@@ -133,7 +133,7 @@ func TestCountDistributors(t *testing.T) {
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			require.Equal(t, c.want, CountDistributors(&gossip.Snapshot{Members: c.members}, noon))
+			require.Equal(t, c.want, CountDistributors(&gossip.Membership{Members: c.members}, noon))
 		})
 	}
 }
@@ -144,7 +144,7 @@ func TestHeldByPeers(t *testing.T) {
 		m.Held = held
 		return m
 	}
-	s := &gossip.Snapshot{Members: []gossip.Member{
+	s := &gossip.Membership{Members: []gossip.Member{
 		holds("a", slots.Of(1)), holds("b", slots.Of(2)), holds("new", slots.Set{}),
 	}}
 	entries := []registry.Entry{
@@ -188,7 +188,7 @@ func TestQueriers(t *testing.T) {
 		change(&m)
 		return m
 	}
-	s := &gossip.Snapshot{Members: []gossip.Member{
+	s := &gossip.Membership{Members: []gossip.Member{
 		querier("all-in-one", func(m *gossip.Member) { m.Roles |= gossip.Ingester }),
 		querier("dead", func(m *gossip.Member) { m.Alive = false }),
 		querier("ingester", func(m *gossip.Member) { m.Roles = gossip.Ingester }),

@@ -224,7 +224,7 @@ func (f *serveCmd) compactorConfig() compactor.Config {
 	c.DownsampleAll = f.Compactor.DownsampleAll
 	c.HAReplicaRetention = f.Compactor.HAReplicaRetention
 	// Superseded blocks must be kept until even the longest query on the oldest usable block list has finished.
-	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.bucketStoreConfig().MaxSnapshotAge+f.Query.Timeout)
+	c.DeletionDelay = max(f.Compactor.DeletionDelay, f.bucketStoreConfig().MaxBlockListAge+f.Query.Timeout)
 	c.MinFreeDisk = f.diskReserve()
 	return c
 }
@@ -301,6 +301,6 @@ func (f *serveCmd) bucketStoreConfig() store.Config {
 	c.MetadataCacheBytes = f.memory.metadataCache
 	c.PageCacheBytes = f.memory.pageCache
 	// Ingesters assume that queriers see an uploaded block after VisibleAfter, so older block lists must not be used.
-	c.MaxSnapshotAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
+	c.MaxBlockListAge = max(f.Ingester.VisibleAfter-c.SyncInterval, c.SyncInterval)
 	return c
 }

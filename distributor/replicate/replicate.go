@@ -91,7 +91,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// View is an immutable snapshot of slot ownership.
+// View is an immutable copy of slot ownership.
 type View struct {
 	Owners *slots.Owners
 	// INVARIANT: Ingesters is parallel to Owners.Members().

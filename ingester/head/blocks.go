@@ -59,7 +59,7 @@ func (b *localBlock) forgetSeries() {
 }
 
 // Blocks returns the blocks by their minimum time. Opening a reader of one fails with tsdb.ErrClosing if it has been
-// deleted since. Snapshot.Blocks avoids that.
+// deleted since. View.Blocks avoids that.
 func (h *Head) Blocks() []*tsdb.Block {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -108,7 +108,7 @@ func (h *Head) LoadBlocks() error {
 	return nil
 }
 
-// DeleteBlock unloads a block, and deletes its directory unless the caller has moved that away. Snapshots that have the
+// DeleteBlock unloads a block, and deletes its directory unless the caller has moved that away. Views that have the
 // block can go on reading it.
 func (h *Head) DeleteBlock(block *tsdb.Block) error {
 	h.blocksMu.Lock()

@@ -256,14 +256,14 @@ func (c *checkpoint) commit() error {
 	return fs.syncDir(fs.dir())
 }
 
-// publish shows the new list of chunk files to appenders and snapshots.
+// publish shows the new list of chunk files to appenders and views.
 func (c *checkpoint) publish() {
 	h := c.head
 	h.betweenAppends(func() {
 		h.files = c.files
 		if c.added != nil {
-			for snapshot := range h.snapshots { // They have yet to read some of the chunks that are about to leave memory.
-				snapshot.pin(c.added)
+			for view := range h.views { // They have yet to read some of the chunks that are about to leave memory.
+				view.pin(c.added)
 			}
 		}
 		for _, b := range h.blocks {

@@ -331,7 +331,7 @@ func (h *history) damage() {
 		paths = glob(h.t, h.dir, head.Dir, "*."+kind)
 		paths = slices.DeleteFunc(paths, func(path string) bool { return h.fileSize(path) == 0 })
 	}
-	h.checkSnapshots()
+	h.checkViews()
 	names := map[uint64]seriesName{}
 	for s := range h.head.AllSeries() {
 		names[s.ID()] = nameOfSeries(s)

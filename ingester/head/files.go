@@ -241,7 +241,7 @@ func (w *frameWriter) close() {
 	}
 }
 
-// refCount keeps a file or block memory-mapped while the head or a snapshot uses it, even after it has been deleted.
+// refCount keeps a file or block memory-mapped while the head or a view uses it, even after it has been deleted.
 type refCount struct {
 	n      atomic.Int32
 	mapped io.Closer

@@ -95,13 +95,13 @@ type Head struct {
 	files  []*chunkFile  // Oldest first.
 	blocks []*localBlock // By minimum time.
 
-	snapshots map[*Snapshot]struct{}
-	recent    buffered // What was appended since the current WAL was started.
-	earlier   buffered // What else is in memory.
-	newest    int64    // See Stats.Newest.
-	changed   bool     // See Stats.Changed.
-	suspect   bool     // A read has found a damaged chunk file.
-	walErr    error    // See Err.
+	views   map[*View]struct{}
+	recent  buffered // What was appended since the current WAL was started.
+	earlier buffered // What else is in memory.
+	newest  int64    // See Stats.Newest.
+	changed bool     // See Stats.Changed.
+	suspect bool     // A read has found a damaged chunk file.
+	walErr  error    // See Err.
 }
 
 // buffered describes samples in memory.
@@ -203,7 +203,7 @@ func (h *Head) betweenAppends(change func()) {
 }
 
 // Close syncs the WAL and releases all files. No other calls may be in progress or follow, except to read the chunks
-// of an open snapshot and to close it.
+// of an open view and to close it.
 func (h *Head) Close() error {
 	for _, f := range h.files {
 		f.refs.release()

@@ -178,7 +178,7 @@ func (all samples) addBlock(b *tsdb.Block) error {
 	return all.addSeriesSet(q.Select(context.Background(), false, nil, everything))
 }
 
-func selectSeries(v *head.Snapshot, shards uint64, matchers ...*labels.Matcher) ([]*head.Series, error) {
+func selectSeries(v *head.View, shards uint64, matchers ...*labels.Matcher) ([]*head.Series, error) {
 	var found []*head.Series
 	err := v.Select(context.Background(), matchers, shards, func(s *head.Series) bool {
 		found = append(found, s)
@@ -187,8 +187,8 @@ func selectSeries(v *head.Snapshot, shards uint64, matchers ...*labels.Matcher) 
 	return found, err
 }
 
-// readAndClose returns all samples in the chunks and blocks of a snapshot.
-func readAndClose(v *head.Snapshot) (samples, error) {
+// readAndClose returns all samples in the chunks and blocks of a view.
+func readAndClose(v *head.View) (samples, error) {
 	defer v.Close()
 	found, err := selectSeries(v, head.AllShards)
 	if err != nil {

@@ -26,7 +26,7 @@ type history struct {
 
 	now       int64
 	sent      []point // The points that resend chooses from.
-	snapshots []openSnapshot
+	views     []openView
 	meanwhile func(op string) // Runs before each file operation, like another goroutine.
 
 	commits        int
@@ -47,8 +47,8 @@ type history struct {
 	logClosers []func() error // A fault may have kept the head from closing its logs.
 }
 
-type openSnapshot struct {
-	*head.Snapshot
+type openView struct {
+	*head.View
 	want samples
 }
 
@@ -96,7 +96,7 @@ func (h *history) randomSteps(n int) {
 		h.step(pick(h.rng,
 			h.scrape, h.scrape, h.scrape, h.scrape, h.scrape, h.backfill, h.backfill, h.resend, h.resend,
 			h.unusualRequest, h.checkpoint, h.checkpoint, h.cutOld, pick(h.rng, h.cutOld, h.cutAll), h.deleteBlock,
-			h.openSnapshot, h.check, pick(h.rng, h.kill, h.restart)))
+			h.openView, h.check, pick(h.rng, h.kill, h.restart)))
 		if h.fullSteps == 0 && oneIn(h.rng, 3) {
 			h.step(h.repair)
 		}
@@ -169,7 +169,7 @@ func (h *history) open() {
 
 func (h *history) stop() {
 	if h.head != nil {
-		h.checkSnapshots()
+		h.checkViews()
 		h.succeeded(h.head.Close())
 		h.head = nil
 	}
@@ -303,7 +303,7 @@ func (h *history) interfere(op string) {
 		h.checkpoint()
 	}
 	if oneIn(h.rng, 12) {
-		pick(h.rng, h.scrape, h.backfill, h.resend, h.openSnapshot)()
+		pick(h.rng, h.scrape, h.backfill, h.resend, h.openView)()
 	}
 }
 
@@ -334,7 +334,7 @@ func (h *history) deleteBlock() {
 	if len(blocks) == 0 {
 		return
 	}
-	h.checkSnapshots()
+	h.checkViews()
 	slices.SortFunc(blocks, func(a, b *tsdb.Block) int { // Their IDs are random.
 		return cmp.Or(cmp.Compare(a.MinTime(), b.MinTime()), cmp.Compare(a.Size(), b.Size()))
 	})
@@ -351,17 +351,17 @@ func (h *history) deleteBlock() {
 	}
 }
 
-func (h *history) openSnapshot() {
+func (h *history) openView() {
 	from := h.now - h.rng.Int64N(3*chunkRange)
 	times := pick(h.rng, head.AllTime(), head.Range{Min: from, Max: from + h.rng.Int64N(2*chunkRange)})
-	h.snapshots = append(h.snapshots, openSnapshot{h.head.Snapshot(times), h.certain(times)})
+	h.views = append(h.views, openView{h.head.View(times), h.certain(times)})
 }
 
-// checkSnapshots checks that the open snapshots still have what was committed before them, and closes them.
-func (h *history) checkSnapshots() {
-	for _, v := range h.snapshots {
-		got, err := readAndClose(v.Snapshot)
-		// A snapshot can outlive the second copy of a deleted sample, and then see its replacement too.
+// checkViews checks that the open views still have what was committed before them, and closes them.
+func (h *history) checkViews() {
+	for _, v := range h.views {
+		got, err := readAndClose(v.View)
+		// A view can outlive the second copy of a deleted sample, and then see its replacement too.
 		if errors.Is(err, errTwoValues) && h.cutInterrupted {
 			continue
 		}
@@ -369,17 +369,17 @@ func (h *history) checkSnapshots() {
 			require.NoError(h.t, got.include(v.want))
 		}
 	}
-	h.snapshots = nil
+	h.views = nil
 }
 
 func (h *history) check() {
-	got, err := readAndClose(h.head.Snapshot(head.AllTime()))
+	got, err := readAndClose(h.head.View(head.AllTime()))
 	if !h.succeeded(err) {
 		require.True(h.t, h.head.Stats().NeedsRepair)
 		if !h.succeeded(h.head.Checkpoint(h.t.Context(), math.MinInt64)) {
 			return
 		}
-		got, err = readAndClose(h.head.Snapshot(head.AllTime()))
+		got, err = readAndClose(h.head.View(head.AllTime()))
 		require.NoError(h.t, err, "a checkpoint has not repaired the chunk file")
 	}
 	h.compare(got)

@@ -25,13 +25,13 @@ func Open(ctx context.Context, dir string, opts Options) (*Head, error) {
 	}
 	opts.setDefaults()
 	h := &Head{
-		opts:      opts,
-		fs:        fileSystem{root: dir, do: opts.Intercept},
-		index:     newSeriesIndex(opts.OnSeries),
-		snapshots: map[*Snapshot]struct{}{},
-		newest:    math.MinInt64,
-		recent:    nothingBuffered(),
-		earlier:   nothingBuffered(),
+		opts:    opts,
+		fs:      fileSystem{root: dir, do: opts.Intercept},
+		index:   newSeriesIndex(opts.OnSeries),
+		views:   map[*View]struct{}{},
+		newest:  math.MinInt64,
+		recent:  nothingBuffered(),
+		earlier: nothingBuffered(),
 	}
 	if err := h.load(ctx); err != nil {
 		return nil, errors.Join(err, h.Close())

@@ -200,7 +200,7 @@ func checkRandomQuery(t *testing.T, rng *rand.Rand, h *head.Head, stored map[poi
 		}
 	}
 
-	v := h.Snapshot(times)
+	v := h.View(times)
 	defer v.Close()
 	found, err := selectSeries(v, shards, matchers...)
 	require.NoError(t, err)
@@ -228,7 +228,7 @@ func TestChunksDoNotDependOnCheckpoints(t *testing.T) {
 				require.NoError(t, h.Checkpoint(t.Context(), head.AlignDown(at, chunkRange)))
 			}
 		}
-		v := h.Snapshot(head.AllTime())
+		v := h.View(head.AllTime())
 		defer v.Close()
 		encoded := map[point]string{}
 		for s := range h.AllSeries() {
@@ -278,7 +278,7 @@ func TestConcurrentUse(t *testing.T) {
 	var committed atomic.Int64 // How many of the requests have been committed at least once.
 	read := func() error {
 		n := committed.Load()
-		got, err := readAndClose(h.Snapshot(head.AllTime()))
+		got, err := readAndClose(h.View(head.AllTime()))
 		if err != nil {
 			return err
 		}
@@ -346,7 +346,7 @@ func TestSeriesCreatedDuringRemoval(t *testing.T) {
 	done.Store(true)
 	writer.Wait()
 
-	v := h.Snapshot(head.AllTime())
+	v := h.View(head.AllTime())
 	defer v.Close()
 	found, err := selectSeries(v, head.AllShards, labels.MustNewMatcher(labels.MatchEqual, "__name__", "x"))
 	require.NoError(t, err)

@@ -21,7 +21,7 @@ const AllShards = math.MaxUint64
 
 // Select calls yield for each series that satisfies all matchers and has chunks in the time range, in no particular
 // order, until yield returns false. shardKeys has a bit for each encoding.ID.ShardKey to include.
-func (v *Snapshot) Select(
+func (v *View) Select(
 	ctx context.Context, matchers []*labels.Matcher, shardKeys uint64, yield func(*Series) bool,
 ) error {
 	if !v.stored.Overlaps(v.times) {
@@ -32,7 +32,7 @@ func (v *Snapshot) Select(
 }
 
 // visit calls yield for those candidates that are wanted and have chunks in the time range, until it returns false.
-func (v *Snapshot) visit(ctx context.Context, candidates iter.Seq[*Series], wanted, yield func(*Series) bool) error {
+func (v *View) visit(ctx context.Context, candidates iter.Seq[*Series], wanted, yield func(*Series) bool) error {
 	for s := range candidates {
 		if !wanted(s) {
 			continue
@@ -50,7 +50,7 @@ func (v *Snapshot) visit(ctx context.Context, candidates iter.Seq[*Series], want
 
 // Labels returns the values of a label among the series that Select finds, or their label names if name is empty, in no
 // particular order.
-func (v *Snapshot) Labels(ctx context.Context, name string, matchers []*labels.Matcher) ([]string, error) {
+func (v *View) Labels(ctx context.Context, name string, matchers []*labels.Matcher) ([]string, error) {
 	if !v.stored.Overlaps(v.times) {
 		return nil, nil
 	}
@@ -88,7 +88,7 @@ func (v *Snapshot) Labels(ctx context.Context, name string, matchers []*labels.M
 }
 
 // allValues looks for one series with each value of a label, instead of visiting all series.
-func (v *Snapshot) allValues(ctx context.Context, name string) (values []string, _ error) {
+func (v *View) allValues(ctx context.Context, name string) (values []string, _ error) {
 	x := v.head.index
 	wantAll := func(*Series) bool { return true }
 	addIfAny := func(value string, candidates iter.Seq[*Series]) error {

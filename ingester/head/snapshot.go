@@ -10,20 +10,20 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 )
 
-// Snapshot reads a time range. It sees all samples that were committed before it was opened, and possibly later ones.
+// View reads a time range. It sees all samples that were committed before it was opened, and possibly later ones.
 // It holds up neither appends nor checkpoints nor cuts, but keeps the space of deleted files in use. It is safe for
 // concurrent use.
-type Snapshot struct {
+type View struct {
 	head   *Head
 	times  Range
-	stored Range                        // Stats.Times when the snapshot was opened.
+	stored Range                        // Stats.Times when the view was opened.
 	files  atomic.Pointer[[]*chunkFile] // Changed under head.mu.
 	blocks []*localBlock                // Guarded by head.mu.
 }
 
-// Snapshot opens a snapshot, which the caller must close.
-func (h *Head) Snapshot(times Range) *Snapshot {
-	v := &Snapshot{head: h, times: times}
+// View opens a view, which the caller must close.
+func (h *Head) View(times Range) *View {
+	v := &View{head: h, times: times}
 	v.files.Store(new([]*chunkFile))
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -31,15 +31,15 @@ func (h *Head) Snapshot(times Range) *Snapshot {
 	for _, f := range h.files {
 		v.pin(f)
 	}
-	h.snapshots[v] = struct{}{}
+	h.views[v] = struct{}{}
 	return v
 }
 
-// Times returns Stats.Times as of the moment when the snapshot was opened.
-func (v *Snapshot) Times() Range { return v.stored }
+// Times returns Stats.Times as of the moment when the view was opened.
+func (v *View) Times() Range { return v.stored }
 
-// pin adds a file if the snapshot needs it. The caller must hold head.mu.
-func (v *Snapshot) pin(f *chunkFile) {
+// pin adds a file if the view needs it. The caller must hold head.mu.
+func (v *View) pin(f *chunkFile) {
 	if f.overlaps(v.times) {
 		f.refs.retain()
 		v.files.Store(new(append(*v.files.Load(), f)))
@@ -48,7 +48,7 @@ func (v *Snapshot) pin(f *chunkFile) {
 
 // Blocks returns all current blocks by their minimum time, and keeps them open. Call it after selecting series or
 // labels, because a cut may remove a series at any time. Blocks may then repeat samples of the selected series.
-func (v *Snapshot) Blocks() []*tsdb.Block {
+func (v *View) Blocks() []*tsdb.Block {
 	h := v.head
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -61,10 +61,10 @@ func (v *Snapshot) Blocks() []*tsdb.Block {
 	return blocks
 }
 
-// Close invalidates all chunks and blocks that the snapshot has returned. Readers of those blocks must be closed first.
-func (v *Snapshot) Close() {
+// Close invalidates all chunks and blocks that the view has returned. Readers of those blocks must be closed first.
+func (v *View) Close() {
 	v.head.mu.Lock()
-	delete(v.head.snapshots, v)
+	delete(v.head.views, v)
 	v.head.mu.Unlock()
 	for _, f := range *v.files.Load() {
 		f.refs.release()
@@ -78,7 +78,7 @@ func (v *Snapshot) Close() {
 //
 // A checkpoint publishes its file before it frees memory. In between, a series with filed == 6 still has the chunks
 // that it also has in file 7, so reading that file would return them twice.
-func (v *Snapshot) filesUpTo(filed uint32) []*chunkFile {
+func (v *View) filesUpTo(filed uint32) []*chunkFile {
 	files := *v.files.Load()
 	for len(files) > 0 && files[len(files)-1].number > filed {
 		files = files[:len(files)-1]
@@ -88,10 +88,10 @@ func (v *Snapshot) filesUpTo(filed uint32) []*chunkFile {
 
 // AppendChunks appends the chunks of a series that overlap the time range and do not end before since (Unix ms). They
 // are in order and do not overlap, unless the series has had late samples.
-func (v *Snapshot) AppendChunks(dst []replicas.Chunk, s *Series, since int64) ([]replicas.Chunk, error) {
+func (v *View) AppendChunks(dst []replicas.Chunk, s *Series, since int64) ([]replicas.Chunk, error) {
 	times := Range{max(since, v.times.Min), v.times.Max}
 
-	// Read memory first. Chunks are in a file that the snapshot has before they leave it, so none are missed.
+	// Read memory first. Chunks are in a file that the view has before they leave it, so none are missed.
 	mem := s.readMemory(times)
 	dst, err := v.head.appendFromFiles(dst, v.filesUpTo(mem.filed), s, times)
 	if err != nil {
@@ -154,7 +154,7 @@ func (h *Head) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Seri
 }
 
 // inRange reports whether a series is still in the head, and has a chunk or a late sample in the time range.
-func (v *Snapshot) inRange(s *Series) (bool, error) {
+func (v *View) inRange(s *Series) (bool, error) {
 	s.mu.Lock()
 	times := Range{v.times.Min, min(v.times.Max, s.pace.Last)}
 	found := s.inMemoryWithin(times)
@@ -185,7 +185,7 @@ func (v *Snapshot) inRange(s *Series) (bool, error) {
 	return false, nil
 }
 
-// inMemoryWithin is like Snapshot.inRange, but ignores the files. The caller must hold s.mu.
+// inMemoryWithin is like View.inRange, but ignores the files. The caller must hold s.mu.
 func (s *Series) inMemoryWithin(times Range) bool {
 	if s.open != nil && times.contains(s.pace.Last) { // The usual case follows no pointer.
 		return true

@@ -43,7 +43,7 @@ func (s *selection) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int
 		}
 	}
 	if inHead := s.headSeriesOf(ref); inHead != nil {
-		if dst, err = s.snapshot.AppendChunks(dst, inHead.Series, since); err != nil {
+		if dst, err = s.view.AppendChunks(dst, inHead.Series, since); err != nil {
 			return nil, err
 		}
 	}
@@ -92,7 +92,7 @@ func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bo
 		inBlock = p
 	}
 	inHead := s.headSeriesOf(ref)
-	headOverlaps := inHead != nil && s.snapshot.Times().Min <= to && inHead.pace.Last >= from
+	headOverlaps := inHead != nil && s.view.Times().Min <= to && inHead.pace.Last >= from
 	switch {
 	case headOverlaps:
 		return inHead.pace, inBlock == nil

@@ -33,9 +33,9 @@ type selection struct {
 	budget   *budget.Budget
 	reserved int64 // Bytes.
 
-	snapshot *head.Snapshot
-	blocks   []*blockReader  // In time order.
-	served   series.BlockSet // All local blocks, apart from skipped ones.
+	view   *head.View
+	blocks []*blockReader  // In time order.
+	served series.BlockSet // All local blocks, apart from skipped ones.
 
 	// These are indexed by row. The series that the head has come first.
 	names  []source.Name
@@ -61,7 +61,7 @@ type seriesKey struct {
 
 type headSeries struct {
 	*head.Series
-	// pace is from before the blocks were listed. A later cut changes it, although the snapshot keeps the samples.
+	// pace is from before the blocks were listed. A later cut changes it, although the view keeps the samples.
 	pace dedup.Pace
 }
 
@@ -82,7 +82,7 @@ const batchSize = 1024
 func (db DB) newSelection(ctx context.Context, req source.Request) *selection {
 	s := &selection{db: db, req: req, budget: budget.FromContext(ctx)}
 	s.inHead = *headSeriesBuffers.Get().(*[]headSeries)
-	s.snapshot = db.Head.Snapshot(head.Range{Min: req.Start, Max: req.End})
+	s.view = db.Head.View(head.Range{Min: req.Start, Max: req.End})
 	return s
 }
 
@@ -90,7 +90,7 @@ func (s *selection) close() {
 	for _, b := range s.blocks {
 		b.close()
 	}
-	s.snapshot.Close()
+	s.view.Close()
 	clear(s.inHead)
 	headSeriesBuffers.Put(new(s.inHead[:0]))
 	s.inHead = nil
@@ -124,7 +124,7 @@ func (s *selection) findInHead(ctx context.Context) error {
 		return overBudget == nil
 	}
 	for _, matchers := range s.req.Selectors {
-		if err := s.snapshot.Select(ctx, matchers, s.req.ShardKeys(), add); err != nil {
+		if err := s.view.Select(ctx, matchers, s.req.ShardKeys(), add); err != nil {
 			return err
 		}
 		if overBudget != nil {

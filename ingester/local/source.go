@@ -66,7 +66,7 @@ func (db DB) Labels(ctx context.Context, req source.Request, name string) ([]str
 	defer sel.close()
 	var all []string
 	for _, matchers := range req.Selectors {
-		values, err := sel.snapshot.Labels(ctx, name, matchers)
+		values, err := sel.view.Labels(ctx, name, matchers)
 		if err != nil {
 			return nil, err
 		}
@@ -141,10 +141,10 @@ func (b *blockReader) close() {
 	b.chunks.Close()
 }
 
-// openBlocks sets s.blocks and s.served. It must follow the selection from the head; see head.Snapshot.Blocks.
+// openBlocks sets s.blocks and s.served. It must follow the selection from the head; see head.View.Blocks.
 func (s *selection) openBlocks(ctx context.Context) error {
 	s.served = series.BlockSet{}
-	for _, b := range s.snapshot.Blocks() {
+	for _, b := range s.view.Blocks() {
 		id := b.Meta().ULID
 		maySkip := s.req.SkipUploaded && s.req.Uploaded.Has(id)
 		if maySkip && s.req.SkipAbove == 0 {
@@ -186,7 +186,7 @@ func (b *blockReader) selectsMoreThan(ctx context.Context, selectors [][]*labels
 func (s *selection) overlaps(r block.TimeRange) bool {
 	times := head.Range{Min: r.From, Max: r.To - 1}
 	inBlock := func(b *blockReader) bool { return b.times.Overlaps(times) }
-	return s.snapshot.Times().Overlaps(times) || slices.ContainsFunc(s.blocks, inBlock)
+	return s.view.Times().Overlaps(times) || slices.ContainsFunc(s.blocks, inBlock)
 }
 
 // labels returns label values or names from the index. It sets no limit, because TSDB applies that before it sorts.

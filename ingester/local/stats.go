@@ -22,8 +22,8 @@ func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher)
 		c.Chunks += uint64(s.NumChunks())
 	}
 
-	snapshot := h.Snapshot(head.AllTime())
-	defer snapshot.Close()
+	view := h.View(head.AllTime())
+	defer view.Close()
 	byMetric := source.Counts{}
 	bySet := map[*source.LabelSet]uint64{}
 	count := func(s *head.Series) bool {
@@ -33,7 +33,7 @@ func HeadStats(ctx context.Context, h *head.Head, selectors [][]*labels.Matcher)
 		return true
 	}
 	for _, matchers := range selectors {
-		if err := snapshot.Select(ctx, matchers, head.AllShards, count); err != nil {
+		if err := view.Select(ctx, matchers, head.AllShards, count); err != nil {
 			return nil, err
 		}
 	}

@@ -23,7 +23,7 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// Member is a snapshot of an ingester's state.
+// Member is a copy of an ingester's state.
 type Member struct {
 	Name string
 	Zone string
@@ -47,7 +47,7 @@ type Member struct {
 	Suspect bool
 }
 
-// View is an immutable snapshot of the ingesters and their slots.
+// View is an immutable copy of the ingesters and their slots.
 type View struct {
 	// Members lists all ingesters that have not been permanently removed, sorted by name.
 	Members []Member

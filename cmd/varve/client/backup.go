@@ -126,7 +126,7 @@ func (c *bucketBackupCmd) backup(e *bucketEnv) error {
 
 	// If only some tenants have failed, there is both a backup to print and an error to return.
 	s.Rules = nil
-	err = errors.Join(err, printRows(e, []backup.Snapshot{s}))
+	err = errors.Join(err, printRows(e, []backup.Record{s}))
 	fmt.Fprintf(e.Stderr, "copied %s; samples that ingesters have yet to upload are not included\n", cliutil.Bytes(copied))
 	if err != nil {
 		return err
@@ -215,7 +215,7 @@ func (c *bucketBackupsCmd) Run(e cli.Env, parent *bucketCmd) error {
 		return err
 	}
 
-	var rows []backup.Snapshot
+	var rows []backup.Record
 	for _, n := range numbers {
 		s, readErr := backup.Read(e.Ctx, src, n)
 		s.Number = n
@@ -260,7 +260,7 @@ func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err != nil {
 		return err
 	}
-	s, err := c.snapshot(e, src, backups)
+	s, err := c.selectBackup(e, src, backups)
 	if err != nil {
 		return fmt.Errorf("backup in %s: %w", cmp.Or(src.LocalDir, src.Location), err)
 	}
@@ -279,37 +279,37 @@ func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
 	return parent.runOn(e, dst, func(e *bucketEnv) error { return c.restore(e, src, backups, s) })
 }
 
-// snapshot selects what to restore: the backup that --backup names, the newest one, or the current state of a source
-// that is a plain copy of a bucket.
-func (c *bucketRestoreCmd) snapshot(
+// selectBackup selects what to restore: the backup that --backup names, the newest one, or the current state of a
+// source that is a plain copy of a bucket.
+func (c *bucketRestoreCmd) selectBackup(
 	e cli.Env, src *bucket.Client, backups *backup.Destination,
-) (s backup.Snapshot, err error) {
+) (rec backup.Record, err error) {
 	switch {
 	case c.Backup != 0:
-		s, err = backup.Read(e.Ctx, src, c.Backup)
+		rec, err = backup.Read(e.Ctx, src, c.Backup)
 	case backups.IsBackup():
-		s, err = backups.Newest(e.Ctx)
+		rec, err = backups.Newest(e.Ctx)
 	default:
-		s, err = backup.Current(e.Ctx, src)
+		rec, err = backup.Current(e.Ctx, src)
 	}
 
 	switch {
 	case err != nil:
-		return s, err
-	case s.Number > 0:
-		fmt.Fprintf(e.Stderr, "using backup %d of %s\n", s.Number, cliutil.Time(s.Time.UnixMilli()))
-	case len(s.Tenants) == 0:
-		return s, series.Errorf(series.Invalid,
+		return rec, err
+	case rec.Number > 0:
+		fmt.Fprintf(e.Stderr, "using backup %d of %s\n", rec.Number, cliutil.Time(rec.Time.UnixMilli()))
+	case len(rec.Tenants) == 0:
+		return rec, series.Errorf(series.Invalid,
 			"it has no finished backup; name the directory or prefix that contains __varve__")
 	case backups.IsBackup():
 		fmt.Fprintln(e.Stderr, "warning: the newest backup has not finished, or has lost its record; "+
 			"using the last complete copy of each tenant, so check that no tenant is missing")
 	}
-	return s, nil
+	return rec, nil
 }
 
 func (c *bucketRestoreCmd) restore(
-	e *bucketEnv, src *bucket.Client, backups *backup.Destination, s backup.Snapshot,
+	e *bucketEnv, src *bucket.Client, backups *backup.Destination, rec backup.Record,
 ) error {
 	sel := backup.Selection{Tenants: c.Tenant, Replace: c.Replace, Salvage: c.Salvage}
 	if c.Start != "" || c.End != "" {
@@ -326,7 +326,7 @@ func (c *bucketRestoreCmd) restore(
 	}
 
 	// A restore that fails may still have made changes, which are recorded and printed like any others.
-	changes, err := backup.Restore(e.Ctx, src, s, e.catalog, sel, c.options(e, c.DryRun))
+	changes, err := backup.Restore(e.Ctx, src, rec, e.catalog, sel, c.options(e, c.DryRun))
 	copied := slices.ContainsFunc(changes, func(c backup.Change) bool { return c.Action == "restore" })
 	if copied && !c.DryRun {
 		defer warnOfRoot(e.Env, e.bucket)

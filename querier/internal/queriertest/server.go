@@ -65,7 +65,7 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 	s.Objects.Dir = scan.Dir(s.Bucket.LocalDir)
 	cfg := store.DefaultConfig()
 	cfg.SyncInterval = time.Hour // tests sync explicitly
-	cfg.MaxSnapshotAge = 24 * time.Hour
+	cfg.MaxBlockListAge = 24 * time.Hour
 	opts := store.Options{Catalog: catalog.New(s.Bucket), Objects: &s.Objects, Registerer: s.Registry}
 	s.Store, err = store.Open(cfg, opts)
 	require.NoError(t, err)
