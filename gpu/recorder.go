@@ -59,7 +59,7 @@ func (r *Recorder) Record(
 ) (active bool, _ error) {
 	if r.tracker == nil || r.tracker.time == 0 { // Without any step so far, history may yet be computed.
 		if err := r.restoreLast(ctx, query, steps.Start-1); err != nil {
-			return false, fmt.Errorf("restore the checkpoint: %w", err)
+			return false, fmt.Errorf("restore the model checkpoint: %w", err)
 		}
 	}
 	active, err := r.advance(ctx, query, steps)
@@ -357,7 +357,7 @@ func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m
 	expr := fmt.Sprintf("%s and on () count(%s) >= %d", versioned(metricDigest), metricHeartbeat, NumLanes)
 	m, err := readExactly(ctx, query, expr, steps)
 	if err != nil {
-		return nil, fmt.Errorf("read the hashes of checkpoints: %w", err)
+		return nil, fmt.Errorf("read the hashes of model checkpoints: %w", err)
 	}
 	links := map[int64]link{}
 	for _, s := range m {

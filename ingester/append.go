@@ -101,7 +101,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	stats := h.db.Stats()
 	// bufferSize shrinks while memory is full, so this is four times the amount that normally triggers a checkpoint.
 	if h.ing.memFull.Load() && stats.BufferedBytes >= 4*memoryFullDivisor*h.bufferSize() {
-		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing checkpoints; "+
+		return series.Errorf(series.Unavailable, "tenant %s: memory is full, and samples are outpacing head checkpoints; "+
 			"retry later, and check the ingester's log for errors if this persists", h.name)
 	}
 

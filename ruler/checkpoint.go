@@ -66,13 +66,13 @@ func (r *runner) restore(ctx context.Context) {
 	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
 	missing := err != nil && r.opts.Bucket.IsObjNotFoundErr(err)
 	if err != nil && !missing {
-		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
+		r.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
 		return
 	}
 	p := &r.progress
 	if err := format.Check(data); err != nil {
 		p.restored = false // Do not overwrite a format that this binary cannot read.
-		r.fail(ctx, "checkpoint", "failed to read checkpoint", err, "group", r.id)
+		r.fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
 		return
 	}
 	now := r.opts.Now()
@@ -83,7 +83,7 @@ func (r *runner) restore(ctx context.Context) {
 	}
 	var c checkpoint
 	if err := json.Unmarshal(data, &c); err != nil {
-		r.fail(ctx, "checkpoint", "ignoring corrupt checkpoint", err, "group", r.id)
+		r.fail(ctx, "checkpoint", "ignoring corrupt rule group checkpoint", err, "group", r.id)
 		return
 	}
 	c.capTimes(now.UnixMilli())
@@ -200,7 +200,7 @@ func (r *runner) save(ctx context.Context, force bool) {
 	}
 
 	if err := r.writeCheckpoint(writeCtx, c); err != nil {
-		r.fail(ctx, "checkpoint", "failed to write checkpoint", err, "group", r.id)
+		r.fail(ctx, "checkpoint", "failed to write rule group checkpoint", err, "group", r.id)
 		return
 	}
 	p.saved = hash

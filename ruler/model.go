@@ -170,7 +170,8 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	isRejected := func(s *rules.State) bool { return s.Rule.BuiltIn && !s.Rule.Alerting && isRejection(s.Err) }
 	incomplete := m.err != nil || slices.ContainsFunc(m.evaluator.States, isRejected)
 	missedSteps := step.Start > p.evaluated+step.Interval
-	justJoined := m.rank.index > 0 && p.evaluated == 0 // Only the first ruler has a checkpoint to continue from.
+	// Only the first ruler has a rule group checkpoint to continue from.
+	justJoined := m.rank.index > 0 && p.evaluated == 0
 	switch {
 	case p.evaluated > 0 && (p.takenOver || missedSteps):
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: p.evaluated + 1, To: step.Start})
@@ -180,7 +181,7 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	p.advanced = true
 }
 
-// resume makes a gap if the runner has had to start without the checkpoint. It covers the steps since, too.
+// resume makes a gap if the runner has had to start without the rule group checkpoint. It covers the steps since, too.
 func (m *modelDriver) resume(c checkpoint, first bool) {
 	p := &m.progress
 	alreadyPassed := c.Evaluated > 0 && c.Evaluated <= p.evaluated

@@ -380,7 +380,7 @@ func (r *runner) delete(ctx context.Context, last int64) {
 	r.reportQuarantine(nil)
 	r.setRecord(ctx, crashRecord{})
 	if err := r.deleteObjects(ctx); err != nil {
-		r.log.Warn("failed to delete checkpoint", "err", err)
+		r.log.Warn("failed to delete rule group checkpoint", "err", err)
 	}
 	r.done.Store(true) // The group may be created again.
 

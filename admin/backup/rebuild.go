@@ -248,7 +248,8 @@ func (r *rebuilder) stamp(v *catalog.Version, c *catalog.Commit) *catalog.Commit
 	return c
 }
 
-// salvage applies the readable commits since the last readable checkpoint, and what a server has saved of later ones.
+// salvage applies the readable commits since the last readable catalog checkpoint, and what a server has saved of later
+// ones.
 func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, error) {
 	var commits []*catalog.Commit
 	isCheckpoint := func(c *catalog.Commit) bool { return c.Base != nil }

@@ -204,8 +204,8 @@ func (rec Record) load(
 	return catalog.LoadVersion(ctx, bkt, new(catalog.Version).Apply(commit), known)
 }
 
-// readRules returns the checkpoints, the queue, the rule groups and the statements of closed months. Each is in a
-// directory named after its tenant.
+// readRules returns the rule group checkpoints, the queue, the rule groups and the statements of closed months. Each is
+// in a directory named after its tenant.
 func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, error) {
 	objects := map[string][]byte{}
 	for _, dir := range ruleDirs() {

@@ -163,7 +163,7 @@ func (c *Catalog) readUnlessRecent(ctx context.Context, tenant string) error {
 	return err
 }
 
-// RulerObjects returns what a tenant has outside its prefix: rule groups, checkpoints, notes, crashes, its queue
+// RulerObjects returns what a tenant has outside its prefix: rule groups, their checkpoints, notes, crashes, its queue
 // and its statements.
 func (c *Catalog) RulerObjects(ctx context.Context, tenant string) (objects []string, _ error) {
 	for _, dir := range []string{"rules", "ruler", "quarantine", "late", "statements"} {

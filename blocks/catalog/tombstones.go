@@ -87,8 +87,8 @@ const (
 	// maxCompiledBytes bounds the memory of the active deletions in each process. It allows for about 55 kB of regular
 	// expressions, or 40,000 UUIDs in sets such as a|b.
 	maxCompiledBytes = 16 << 20
-	// maxHistoryBytes bounds the JSON of the deletions and backfills in any state, which every checkpoint repeats. It
-	// allows for about 40,000 short ones.
+	// maxHistoryBytes bounds the JSON of the deletions and backfills in any state, which every catalog checkpoint
+	// repeats. It allows for about 40,000 short ones.
 	maxHistoryBytes = 16 << 20
 )
 

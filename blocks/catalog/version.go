@@ -102,7 +102,7 @@ type Commit struct {
 	Parent ulid.ULID `json:"parent"`
 	Time   time.Time `json:"time"` // By the writer's clock, and only for display.
 	Writer string    `json:"writer"`
-	// Base, if set, makes the commit a checkpoint. The changes apply to it, so readers need no earlier commit.
+	// Base, if set, makes the commit a catalog checkpoint. The changes apply to it, so readers need no earlier commit.
 	Base *Version `json:"base,omitempty"`
 
 	Kind   Kind   `json:"kind"`

@@ -59,12 +59,12 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 
 	if err := c.write(ctx); err != nil {
 		c.discard()
-		return fmt.Errorf("write checkpoint %d: %w", c.number, err)
+		return fmt.Errorf("write head checkpoint %d: %w", c.number, err)
 	}
 	h.wal.awaitsCheckpoint = false
 	if err := c.commit(); err != nil { // It may have taken effect, so its files must stay.
 		c.unmap()
-		return fmt.Errorf("commit checkpoint %d: %w", c.number, err)
+		return fmt.Errorf("commit head checkpoint %d: %w", c.number, err)
 	}
 
 	c.publish()

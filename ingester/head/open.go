@@ -15,7 +15,7 @@ import (
 
 // ErrUnrecoverable means that both copies of the checkpoint are missing, or damaged in the same place. The samples in
 // Dir cannot be attributed to their series then. Open succeeds once the caller has moved Dir away.
-var ErrUnrecoverable = errors.New("both copies of the checkpoint are missing or damaged")
+var ErrUnrecoverable = errors.New("both copies of the head checkpoint are missing or damaged")
 
 // Open loads or creates the head in dir, and opens the TSDB blocks there. It reads every byte of the head, and passes
 // any damage to opts.OnDamage. No other head may be using dir.
@@ -70,7 +70,7 @@ func (h *Head) load(ctx context.Context) error {
 	r := &replayer{head: h, checkpoint: checkpoint, app: Appender{ctx: ctx, head: h, added: nothingBuffered()}}
 	if checkpoint > 0 {
 		if err := r.loadCheckpoint(ctx); err != nil {
-			return fmt.Errorf("load checkpoint %d: %w", checkpoint, err)
+			return fmt.Errorf("load head checkpoint %d: %w", checkpoint, err)
 		}
 	}
 	lostPages, err := h.dropDamagedPages(ctx)

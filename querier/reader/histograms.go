@@ -64,8 +64,8 @@ func (w *worker) appendMergedPoints(period []source.Copy) error {
 	return err
 }
 
-// checkPoints is the number of histograms that are decoded between checks of the budget and the context.
-const checkPoints = 1 << 10
+// histogramsPerCheck is the number of histograms that are decoded between checks of the budget and the context.
+const histogramsPerCheck = 1 << 10
 
 // appendRawPoints is like downsample.AppendPoints, but keeps counter reset hints.
 func (w *worker) appendRawPoints(
@@ -81,7 +81,7 @@ func (w *worker) appendRawPoints(
 			p = w.decoder.decode(it, followsOtherPeriod, w.reader.SkipBuckets)
 		}
 		dst = append(dst, p)
-		if p.H != nil && len(dst)%checkPoints == 0 {
+		if p.H != nil && len(dst)%histogramsPerCheck == 0 {
 			if err := w.reserveAtLeast(int64(len(dst) * p.H.Size())); err != nil {
 				return dst, err
 			}
