@@ -281,13 +281,13 @@ func (r *registration) incrementDiskGeneration() error {
 	return nil
 }
 
-// advanceDiskGeneration increments the disk generation and writes it to the registry, once per state.HeartbeatInterval.
+// advanceDiskGeneration increments the disk generation and writes it to the registry, once per state.RenewalInterval.
 func (r *registration) advanceDiskGeneration(ctx context.Context) error {
 	if err := r.writeLock.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer r.writeLock.Release(1)
-	due := r.diskGeneration != 0 && r.cfg.Now().Sub(r.diskGenerationAt) >= state.HeartbeatInterval
+	due := r.diskGeneration != 0 && r.cfg.Now().Sub(r.diskGenerationAt) >= state.RenewalInterval
 	if !due || !r.isActive() || r.deregistered.Load() {
 		return nil
 	}

@@ -180,8 +180,8 @@ func TestRestoredDiskDetected(t *testing.T) {
 	// The generation also advances hourly, to detect the restore of a snapshot taken while the process was running.
 	snapshotGeneration := entry().DiskGeneration
 	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
-	require.Equal(t, snapshotGeneration, entry().DiskGeneration, "must not advance before HeartbeatInterval")
-	c.clockOffset = state.HeartbeatInterval
+	require.Equal(t, snapshotGeneration, entry().DiskGeneration, "must not advance before RenewalInterval")
+	c.clockOffset = state.RenewalInterval
 	require.NoError(t, c.registration.advanceDiskGeneration(ctx))
 	require.Equal(t, snapshotGeneration+1, entry().DiskGeneration)
 	require.NoError(t, c.registration.advanceDiskGeneration(ctx))

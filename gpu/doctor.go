@@ -236,7 +236,7 @@ func (r *row) addConventions(conventions map[string]bool, cfg *Config) {
 // modelSeries prefers the recorded series to the computed ones, because they reflect the server's flags and remember
 // missing GPUs.
 func (d *doctor) modelSeries(computed promql.Matrix) promql.Matrix {
-	last := d.instant("max(last_over_time(%s[%s]) <= time())", metricHeartbeat, model.Duration(d.cfg.Expiry))
+	last := d.instant("max(last_over_time(%s[%s]) <= time())", metricCompletion, model.Duration(d.cfg.Expiry))
 	if len(last) > 0 {
 		d.LastRecorded = time.UnixMilli(millis(last[0].Floats[0].F)).UTC()
 	}

@@ -314,7 +314,7 @@ const (
 	metricPowerLimit    = modelPrefix + "model_power_limit_watts"
 	metricStuckRequests = reservedPrefix + "workload_stuck_requests"
 	metricReplicas      = reservedPrefix + "workload_replicas"
-	metricHeartbeat     = modelPrefix + "model_timestamp_seconds"
+	metricCompletion    = modelPrefix + "model_timestamp_seconds"
 	metricSettings      = modelPrefix + "model_settings_hash"
 	metricCheckpoint    = modelPrefix + "model_checkpoint"
 	metricDigest        = modelPrefix + "model_checkpoint_hash"
@@ -328,7 +328,8 @@ func trackedMetrics() []string {
 	names := []string{
 		metricInfo, metricHealthy, metricFault, metricXID, metricAllocated, metricShare, metricWorkloadBusy,
 		metricWorkloadPower, metricEnergy, metricReporting, metricSkipped, metricFailedReads, metricJobHost,
-		metricNodeReporting, metricNodeSilent, metricHeartbeat, fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
+		metricNodeReporting, metricNodeSilent, metricCompletion,
+		fieldMemoryUsed.metricName(), fieldMemoryTotal.metricName(),
 		fieldHeadroom.metricName(), fieldMemoryHeadroom.metricName(), fieldPCIeWidthRatio.metricName(),
 		LedgerGPUSeconds, LedgerGPUJoules, LedgerFailures, LedgerRecordedSeconds, metricActivity, metricIdlePower,
 		metricLossNotFinite, metricUnmatched, metricSettings, metricCheckpoint, metricDigest,

@@ -263,7 +263,7 @@ func (o outcome) by(t int64, expr string, names ...string) map[string]float64 {
 func (o outcome) spans(expr string) string {
 	o.t.Helper()
 	afterAllScenarios := minute(366 * 24 * 60)
-	last := o.at(afterAllScenarios, "last_over_time("+metricHeartbeat+"[2y])")[0].Floats[0].F
+	last := o.at(afterAllScenarios, "last_over_time("+metricCompletion+"[2y])")[0].Floats[0].F
 	steps := rules.StepsIn(minute(0), millis(last), time.Minute)
 	m, err := o.recorded.query(o.t.Context(), rules.Query{Expr: "count(" + expr + ")", Steps: steps})
 	require.NoError(o.t, err)

@@ -113,7 +113,7 @@ func AwaitLanes(ctx context.Context, query rules.QueryFunc, step rules.Steps) er
 	interval := time.Duration(step.Interval) * time.Millisecond
 	deadline := time.Now().Add(interval)
 	for {
-		m, err := readExactly(ctx, query, metricHeartbeat, step)
+		m, err := readExactly(ctx, query, metricCompletion, step)
 		if err != nil {
 			return err
 		}

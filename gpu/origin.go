@@ -55,7 +55,7 @@ func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.S
 	}
 	// The result is 0 for the same settings, and otherwise the seconds that the recorded step stands for.
 	expr := fmt.Sprintf("0 * (%s == %s == %.0f) or %s or group(%s)", over("min", metricSettings),
-		over("max", metricSettings), s.settings, over("max", LedgerRecordedSeconds), over("max", metricHeartbeat))
+		over("max", metricSettings), s.settings, over("max", LedgerRecordedSeconds), over("max", metricCompletion))
 	// A step stands for the interval that ends with it. If that used to be five minutes, the step at 10:05 also covers
 	// today's steps from 10:01 to 10:04. So read beyond the end, and mark backward from each recorded step.
 	ahead := steps

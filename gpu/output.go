@@ -23,10 +23,10 @@ type WriteFunc func(context.Context, promql.Matrix) error
 // output collects the samples of a tracker. It remembers the series that have a value, so it builds their labels only
 // once, writes them in the same order each time, and ends them with staleness markers. It outlives the tracker's state.
 type output struct {
-	groups     []*seriesGroup
-	byGPU      map[string]*seriesGroup
-	totals     map[uint64]*seriesGroup // A series that belongs to no GPU is a group of its own.
-	heartbeats seriesGroup
+	groups            []*seriesGroup
+	byGPU             map[string]*seriesGroup
+	totals            map[uint64]*seriesGroup // A series that belongs to no GPU is a group of its own.
+	completionMarkers seriesGroup
 	// discards is set while the tracker repeats steps that have been stored.
 	discards bool
 
@@ -144,11 +144,11 @@ func (o *output) total(metric string, pairs []string) *outputSeries {
 	return o.seriesIn(groupOf(o, o.totals, key), key, metric, pairs)
 }
 
-// addHeartbeat declares that the step of a lane is complete. It is stored after all other series.
-func (o *output) addHeartbeat(lane string) {
+// addCompletionMarker declares that the step of a lane is complete. It is stored after all other series.
+func (o *output) addCompletionMarker(lane string) {
 	if !o.discards {
 		pairs := []string{"lane", lane}
-		s := o.seriesIn(&o.heartbeats, o.hash(metricHeartbeat, pairs), metricHeartbeat, pairs)
+		s := o.seriesIn(&o.completionMarkers, o.hash(metricCompletion, pairs), metricCompletion, pairs)
 		o.accumulate(s, seconds(o.time))
 	}
 }
@@ -228,15 +228,15 @@ func (o *output) markGap(s *outputSeries, next int64) {
 func (o *output) flush(ctx context.Context, write WriteFunc) error {
 	err := o.write(ctx, write, o.groups...)
 	if !rules.Retryable(err) {
-		// Heartbeats declare the steps complete, so they come last. Samples that were rejected for good do not hold
+		// Completion markers declare the steps complete, so they come last. Samples that were rejected for good do not hold
 		// them back, because computing the steps again would not help.
-		if heartbeatErr := o.write(ctx, write, &o.heartbeats); heartbeatErr != nil {
-			err = heartbeatErr
+		if markerErr := o.write(ctx, write, &o.completionMarkers); markerErr != nil {
+			err = markerErr
 		}
 	}
 
 	stored := !rules.Retryable(err)
-	o.heartbeats.finish(stored)
+	o.completionMarkers.finish(stored)
 	for _, g := range o.groups {
 		g.finish(stored)
 	}
@@ -306,7 +306,7 @@ func (o *output) renewSymbols() {
 		return
 	}
 	o.builder = nil
-	for _, g := range append(slices.Clip(o.groups), &o.heartbeats) {
+	for _, g := range append(slices.Clip(o.groups), &o.completionMarkers) {
 		for i, s := range g.series {
 			b := o.newLabels("", nil)
 			s.labels.Range(func(l labels.Label) { b.Set(l.Name, l.Value) })

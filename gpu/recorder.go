@@ -187,7 +187,7 @@ func (r *Recorder) Diverges(
 	ctx context.Context, query rules.QueryFunc, last int64, scope rules.Selector,
 ) (bool, error) {
 	expiry := r.spec.cfg.Expiry.Milliseconds()
-	expr := fmt.Sprintf("min(min_over_time(%s[%dms]))", metricHeartbeat, expiry)
+	expr := fmt.Sprintf("min(min_over_time(%s[%dms]))", metricCompletion, expiry)
 	next, err := readStep(ctx, query, expr, last+expiry)
 	if err != nil {
 		return false, err
@@ -206,7 +206,7 @@ func (r *Recorder) Diverges(
 // RecordedUntil returns the last stored step that can depend on the state at the given one, or else that step.
 func (r *Recorder) RecordedUntil(ctx context.Context, query rules.QueryFunc, step int64) (int64, error) {
 	expiry := r.spec.cfg.Expiry.Milliseconds()
-	last, err := readStep(ctx, query, fmt.Sprintf("max(max_over_time(%s[%dms]))", metricHeartbeat, expiry), step+expiry)
+	last, err := readStep(ctx, query, fmt.Sprintf("max(max_over_time(%s[%dms]))", metricCompletion, expiry), step+expiry)
 	return max(step, last), err
 }
 
@@ -273,14 +273,15 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, t 
 // lastStep returns the last step that all lanes have recorded up to the given time, or 0 if its inventory would have
 // expired.
 //
-// The value of a heartbeat is its own timestamp. An import can hold others, and restoring from a step that was never
-// recorded would lose the inventory.
+// The value of a completion marker is its own timestamp. An import can hold others, and restoring from a step that was
+// never recorded would lose the inventory.
 func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int64) (int64, error) {
 	window := cfg.Expiry + lookback
-	recent := fmt.Sprintf("last_over_time(%s[%s])", metricHeartbeat, model.Duration(window))
+	recent := fmt.Sprintf("last_over_time(%s[%s])", metricCompletion, model.Duration(window))
 	oldest := until - window.Milliseconds()
 
-	// Usually, the last heartbeats of all lanes agree. Otherwise this query is negative, or empty if there are none.
+	// Usually, the last completion markers of all lanes agree. Otherwise this query is negative, or empty if there are
+	// none.
 	agreed := fmt.Sprintf("min(%s) == max(%[1]s) and count(%[1]s) == %d or -count(%[1]s)", recent, NumLanes)
 	step, err := readStep(ctx, query, agreed, until)
 	if err != nil {
@@ -290,9 +291,9 @@ func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int6
 		return step, nil
 	}
 
-	// Search the window for the last step at which every lane has a valid heartbeat, which is slower.
+	// Search the window for the last step at which every lane has a valid completion marker, which is slower.
 	lastValid := fmt.Sprintf("max_over_time((vector(time()) and count(%s == time()) == %d)[%s:%s])",
-		metricHeartbeat, NumLanes, model.Duration(window), model.Duration(cfg.Interval))
+		metricCompletion, NumLanes, model.Duration(window), model.Duration(cfg.Interval))
 	step, err = readStep(ctx, query, lastValid, until)
 	if err != nil {
 		return 0, err
@@ -354,7 +355,7 @@ func readRecords(ctx context.Context, query rules.QueryFunc, step int64, s rules
 
 // readLinks returns the digests of those steps that all lanes have stored.
 func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (map[int64]link, error) {
-	expr := fmt.Sprintf("%s and on () count(%s) >= %d", versioned(metricDigest), metricHeartbeat, NumLanes)
+	expr := fmt.Sprintf("%s and on () count(%s) >= %d", versioned(metricDigest), metricCompletion, NumLanes)
 	m, err := readExactly(ctx, query, expr, steps)
 	if err != nil {
 		return nil, fmt.Errorf("read the hashes of model checkpoints: %w", err)

@@ -31,8 +31,8 @@ type Spec struct {
 
 // Names of the series that say which steps have been recorded, and at which of those any GPU was reporting.
 const (
-	HeartbeatMetric = metricHeartbeat
-	ReportingMetric = metricReporting
+	CompletionMetric = metricCompletion
+	ReportingMetric  = metricReporting
 )
 
 // sourceSeparator joins a tenant's source files into one YAML stream.

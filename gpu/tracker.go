@@ -458,7 +458,7 @@ func (t *tracker) recordLanes(out *output) {
 		if !t.lanes[i] {
 			continue
 		}
-		out.addHeartbeat(string(digit))
+		out.addCompletionMarker(string(digit))
 		out.addTotal(metricSettings, t.settings, "lane", string(digit))
 		for _, r := range t.failures {
 			out.addTotal(metricFailedReads, 1, "lane", string(digit), "source", r.Name, "error", r.get("error"))

@@ -500,14 +500,14 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 		for _, more := range []string{"", `{job="other"}`} {
 			stored := maps.Clone(db)
 			stored.insert(before.matrix()...)
-			ls, err := parser.NewParser(parser.Options{}).ParseMetric(metricHeartbeat + more)
+			ls, err := parser.NewParser(parser.Options{}).ParseMetric(metricCompletion + more)
 			require.NoError(t, err)
 			stored.insert(promql.Series{Metric: ls, Floats: []promql.FPoint{{T: minute(29) + 1, F: v}}})
 			m := recordMinutes(t, NewRecorder(spec, Options{}), stored.query, 30, 40)
 			after := outcome{t: t, recorded: memDB{}}
 			after.recorded.insert(m...)
 			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
-				after.by(minute(40), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid"), "%s%s %v", metricHeartbeat, more, v)
+				after.by(minute(40), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid"), "%s%s %v", metricCompletion, more, v)
 		}
 	}
 }

@@ -180,7 +180,7 @@ func clusterSelector(clusters []string) rules.Selector {
 
 // deletedRanges returns the times at which any deletion so far may have affected the model in tr. One in another
 // cluster counts too, because it would change the fleet's totals. erased are those at which one has taken the
-// heartbeat, so that recorded steps look unrecorded.
+// completion marker, so that recorded steps look unrecorded.
 func (b *modelSubject) deletedRanges(
 	ctx context.Context, tr block.TimeRange,
 ) (ranges, erased []block.TimeRange, _ error) {
@@ -188,7 +188,7 @@ func (b *modelSubject) deletedRanges(
 	if err != nil {
 		return nil, nil, err
 	}
-	heartbeat := labels.FromStrings(model.MetricNameLabel, gpu.HeartbeatMetric)
+	completionMarker := labels.FromStrings(model.MetricNameLabel, gpu.CompletionMetric)
 	inputs := block.TimeRange{From: tr.From - reach(b.spec.Group.Rules), To: tr.To}
 	for _, op := range v.Deletions() {
 		if op.State == block.TombstoneCanceled || !op.Overlaps(inputs) {
@@ -199,7 +199,7 @@ func (b *modelSubject) deletedRanges(
 			return nil, nil, err
 		}
 		t := tombstones[0]
-		if t.Matches(heartbeat.Get) {
+		if t.Matches(completionMarker.Get) {
 			erased = append(erased, t.TimeRange())
 		}
 		affects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }

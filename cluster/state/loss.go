@@ -10,13 +10,13 @@ import (
 	"github.com/varvedb/varve/pkg/slots"
 )
 
-// HeartbeatInterval is how often an ingester rewrites its registry entry to show that it is running. Each time, it also
-// increments registry.Entry.DiskGeneration, so restoring a disk snapshot taken before the last heartbeat is detected.
-const HeartbeatInterval = time.Hour
+// RenewalInterval is how often an ingester rewrites its registry entry to show that it is running. Each time, it also
+// increments registry.Entry.DiskGeneration, so restoring a disk snapshot taken before the last renewal is detected.
+const RenewalInterval = time.Hour
 
-// abandonAfter is how long an ingester must be both unreachable and without a heartbeat before its data is considered
-// lost. A partitioned ingester keeps writing heartbeats.
-const abandonAfter = 3 * HeartbeatInterval
+// abandonAfter is how long an ingester must be both unreachable and without a renewal before its data is considered
+// lost. A partitioned ingester keeps renewing its entry.
+const abandonAfter = 3 * RenewalInterval
 
 // Loss is an event after which some samples may have only one replica left, so that the ingesters that have them must
 // upload all their data (a "recovery upload"). The registry records three kinds: an ingester reports data loss, an

@@ -25,7 +25,7 @@ func diskLosses(entries []registry.Entry, abandoned []string) map[string]diskLos
 		at := e.LostAt
 		if slices.Contains(abandoned, e.Name) {
 			lost = e.HeldOrLost()
-			at = e.Written.Add(HeartbeatInterval) // The ingester may have run until its next heartbeat was due.
+			at = e.Written.Add(RenewalInterval) // The ingester may have run until its next renewal was due.
 		}
 		if lost.Empty() {
 			continue

@@ -111,7 +111,7 @@ func recentEntries(entries []registry.Entry, restartTimeout time.Duration) []reg
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(entries), func(e registry.Entry) bool {
-		return e.Joining || newest.Sub(e.Written) > HeartbeatInterval+restartTimeout+maxClockSkew
+		return e.Joining || newest.Sub(e.Written) > RenewalInterval+restartTimeout+maxClockSkew
 	})
 }
 
