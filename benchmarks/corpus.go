@@ -40,7 +40,7 @@ const (
 	historyRange = "90d"
 
 	india         = 5*time.Hour + 30*time.Minute // offset from UTC, which is not a whole number of hours
-	beforeLastDay = endOfData + time.Minute      // age of a range that ends before the last, partial day
+	beforeLastDay = endOfData + time.Minute      // age of a range that ends before the last, incomplete day
 )
 
 // dashboardRanges have the steps that Grafana chooses for a panel 900 pixels wide.

@@ -28,7 +28,7 @@ type dataset struct {
 	Ranges   []string      // names of the dashboard ranges that it serves
 	Nodes    int           // simulated nodes
 	Copies   int           // if above 1, the number of relabeled copies of each node
-	Days     int           // whole days before the last, partial one
+	Days     int           // whole days before the last, incomplete one
 	RawDays  int           // if positive, Varve's retention of raw samples; older days have only aggregates
 	Interval time.Duration // scrape interval of Days; the last day has scrapeInterval
 	GPUOnly  bool          // only dcgm-exporter is scraped, and only for yearMetrics
@@ -66,7 +66,7 @@ func (d *dataset) String() string {
 		gpusPerNode*d.Nodes*max(1, d.Copies), d.Interval, d.Days, d.End.Format(time.RFC3339))
 }
 
-// day returns the time range of the ith day. The last, partial one has the index d.Days.
+// day returns the time range of the ith day. The last, incomplete one has the index d.Days.
 func (d *dataset) day(i int) block.TimeRange {
 	from := d.End.Truncate(dayLength).AddDate(0, 0, i-d.Days)
 	return block.TimeRange{From: from.UnixMilli(), To: min(from.Add(dayLength).UnixMilli(), d.End.UnixMilli())}

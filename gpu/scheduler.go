@@ -350,8 +350,8 @@ const (
 
 // wantsHints reports whether there is a choice among the GPUs of a node.
 func (h *host) wantsHints() bool {
-	isPartial := func(q request) bool { return q.gpus < len(h.devices) || q.named > 0 }
-	return h.withdrawn > 0 || (!h.isSliced && slices.ContainsFunc(h.unnamed, isPartial))
+	wantsSubset := func(q request) bool { return q.gpus < len(h.devices) || q.named > 0 }
+	return h.withdrawn > 0 || (!h.isSliced && slices.ContainsFunc(h.unnamed, wantsSubset))
 }
 
 // withdraw marks the GPUs that a scheduler has probably withdrawn. It waits a step for their hints.

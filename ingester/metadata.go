@@ -104,7 +104,7 @@ func (m *metadataLog) insert(f *series.Metadata) error {
 		return err
 	}
 	line = append(line, '\n')
-	// Write after the last complete line, overwriting the remains of any partial write.
+	// Write after the last complete line, overwriting the remains of any torn write.
 	if _, err := m.file.WriteAt(line, m.size); err != nil {
 		return fmt.Errorf("write %s: %w", metadataFile, err)
 	}

@@ -150,7 +150,7 @@ func (i *Ingester) deletedSeriesAreGone(ctx context.Context, tenant string, end 
 	return len(tombstones) > 0, nil
 }
 
-// checkReadable rejects reads until startup has finished, because a partial result would look complete.
+// checkReadable rejects reads until startup has finished, because missing samples would go unnoticed.
 func (i *Ingester) checkReadable() error {
 	if i.ready.Load() && i.stopping.Load() {
 		return nil // Let queries that were already admitted finish during shutdown.

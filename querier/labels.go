@@ -129,7 +129,7 @@ func (s *stores) labels(
 	o := outage{ctx: ctx, stores: s}
 	unrestricted := req.Selectors
 	req.Selectors = restrict(ctx, req.Selectors)
-	req.Partial = requestOptions(ctx).Partial
+	req.PartialResponse = requestOptions(ctx).PartialResponse
 
 	// Ask the ingesters first, so that a block that is uploaded meanwhile is visible in at least one of the two places.
 	recent, annos, err := s.ingesters.Labels(ctx, req, name)
@@ -181,7 +181,7 @@ func (s *stores) remainingLabels(
 		return nil, false
 	}
 	req.AllReplicas = true
-	req.Partial = false // The caller would not see warnings.
+	req.PartialResponse = false // The caller would not see warnings.
 	if !s.hasFewSeries(ctx, req) {
 		return nil, false
 	}

@@ -8,9 +8,9 @@ import (
 )
 
 type metrics struct {
-	partial   prometheus.Counter
-	scans     *prometheus.CounterVec
-	fallbacks *prometheus.CounterVec
+	partialResponses prometheus.Counter
+	scans            *prometheus.CounterVec
+	fallbacks        *prometheus.CounterVec
 
 	unreadableProjections, vectorRestarts prometheus.Counter
 }
@@ -18,7 +18,7 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) *metrics {
 	factory := promauto.With(reg)
 	m := &metrics{
-		partial: factory.NewCounter(prometheus.CounterOpts{
+		partialResponses: factory.NewCounter(prometheus.CounterOpts{
 			Name: "varve_queries_partial_total",
 			Help: "Total number of reads that warned that data from the ingesters or the bucket may be missing.",
 		}),

@@ -258,18 +258,18 @@ func (sel *selected) selectors() [][]*labels.Matcher {
 func (sel *selected) request(selectors [][]*labels.Matcher, mint, maxt int64) source.Request {
 	r := &sel.read
 	return source.Request{
-		Tenant:      r.tenant,
-		Selectors:   restrict(sel.ctx, selectors),
-		Start:       mint,
-		End:         maxt,
-		Shard:       r.Shard,
-		Identity:    sel.rules.Identity(),
-		LabelsOnly:  sel.rules.LabelsOnly,
-		UsedLabels:  sel.usedLabels(),
-		Limit:       r.limit,
-		Retain:      r.mode == retained,
-		Partial:     requestOptions(sel.ctx).Partial,
-		AllReplicas: r.allReplicas,
+		Tenant:          r.tenant,
+		Selectors:       restrict(sel.ctx, selectors),
+		Start:           mint,
+		End:             maxt,
+		Shard:           r.Shard,
+		Identity:        sel.rules.Identity(),
+		LabelsOnly:      sel.rules.LabelsOnly,
+		UsedLabels:      sel.usedLabels(),
+		Limit:           r.limit,
+		Retain:          r.mode == retained,
+		PartialResponse: requestOptions(sel.ctx).PartialResponse,
+		AllReplicas:     r.allReplicas,
 	}
 }
 
@@ -328,7 +328,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		inBulk := sel.read.forProjections || sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
 		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasCopies)
-		req.SkipUploaded = (inBulk || hasCopies) && sel.read.prefersBucket && !req.Partial
+		req.SkipUploaded = (inBulk || hasCopies) && sel.read.prefersBucket && !req.PartialResponse
 		if !inBulk {
 			req.SkipAbove = maxLocalSeries
 		}
@@ -505,7 +505,7 @@ func (sel *selected) scanBlocks() error {
 	planned := sel.request(sel.plan.Selectors(), r.start, r.end)
 	readsCopies := slices.ContainsFunc(sel.plan.Ranges, func(r scan.Range) bool { return r.Disposable })
 	if readsCopies {
-		planned.Partial = false
+		planned.PartialResponse = false
 		r.bypassed.Store(true)
 	}
 	var plannedErr error

@@ -37,7 +37,7 @@ func (q *query) newPiece() *split.Piece {
 // setRequestOptions copies the restriction and the request options of ctx to a piece, for PieceContext.
 func setRequestOptions(ctx context.Context, p *split.Piece) {
 	opts := requestOptions(ctx)
-	p.PartialResponse = opts.Partial
+	p.PartialResponse = opts.PartialResponse
 	p.NoDedup = opts.NoDedup
 	p.NoAliases = opts.NoAliases
 	p.Restriction = tenant.RestrictionFromContext(ctx).Selector
@@ -58,7 +58,7 @@ func PieceContext(ctx context.Context, p *split.Piece) (context.Context, error) 
 		}
 		ctx = tenant.Restrict(ctx, matchers)
 	}
-	opts := RequestOptions{NoDedup: p.GetNoDedup(), NoAliases: p.GetNoAliases(), Partial: p.GetPartialResponse()}
+	opts := RequestOptions{NoDedup: p.GetNoDedup(), NoAliases: p.GetNoAliases(), PartialResponse: p.GetPartialResponse()}
 	if p.MaxResolution != nil {
 		opts.MaxResolution = new(time.Duration(p.GetMaxResolution()) * time.Millisecond)
 	}

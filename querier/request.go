@@ -12,8 +12,8 @@ type RequestOptions struct {
 	NoDedup bool
 	// NoAliases disables metric and label aliases.
 	NoAliases bool
-	// Partial skips unreadable data and reports it in a warning, instead of failing the request.
-	Partial bool
+	// PartialResponse skips unreadable data and reports it in a warning, instead of failing the request.
+	PartialResponse bool
 	// NoWarnings indicates that the response cannot carry warnings, so an unavailable bucket must fail the request.
 	NoWarnings bool
 	// RemoteRead changes what happens if a selector requires an HA replica on days that no longer store it. PromQL would
@@ -49,5 +49,5 @@ func reportError(ctx context.Context, err error) {
 	}
 }
 
-// AllowsPartial reports whether the request of ctx has RequestOptions.Partial.
-func AllowsPartial(ctx context.Context) bool { return requestOptions(ctx).Partial }
+// AllowsPartialResponse reports whether the request of ctx has RequestOptions.PartialResponse.
+func AllowsPartialResponse(ctx context.Context) bool { return requestOptions(ctx).PartialResponse }

@@ -83,7 +83,7 @@ func classifyRuleError(ctx context.Context, err error) error {
 }
 
 // MetricNames returns at least the stored names of the tenant's metrics that have samples from mint to maxt, in Unix
-// milliseconds. It fails rather than return a partial result.
+// milliseconds. It fails rather than return a partial response.
 func (q *Querier) MetricNames(ctx context.Context, mint, maxt int64) ([]string, error) {
 	ctx, memory, err := q.opts.Memory.Admit(ctx, q.cfg.MaxMemory)
 	if err != nil {

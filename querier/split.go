@@ -344,7 +344,7 @@ func (q *query) describeSplit(root *plan.Node, analyze bool) func(*plan.Node, *p
 		shardable := plan.FindShardable(root)
 		for _, i := range tasks[0].Piece.GetNodes() {
 			how := "concatenated"
-			if shardable[i].Partial {
+			if shardable[i].PartialAggregation {
 				how = "partial aggregations merged"
 			}
 			n := shardable[i].Node

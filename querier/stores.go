@@ -210,7 +210,7 @@ func (o *outage) ofListing(err error, mint int64) error {
 // tolerate turns err into a warning if the request allows a partial response, and reports whether it did. A request
 // that has ended or exceeded its budget always fails, because the store is not at fault.
 func (o *outage) tolerate(store string, err error) bool {
-	if !requestOptions(o.ctx).Partial || o.ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
+	if !requestOptions(o.ctx).PartialResponse || o.ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 		return false
 	}
 	o.warnings.Add(fmt.Errorf("partial response: failed to query %s: %w", store, err))
@@ -219,7 +219,7 @@ func (o *outage) tolerate(store string, err error) bool {
 
 // blockContext leaves time to respond without the bucket if it hangs and the request allows that.
 func (o *outage) blockContext() (context.Context, context.CancelFunc) {
-	if !requestOptions(o.ctx).Partial {
+	if !requestOptions(o.ctx).PartialResponse {
 		return o.ctx, func() {}
 	}
 	return o.stores.withBucketTimeout(o.ctx)
@@ -229,7 +229,7 @@ func (o *outage) blockContext() (context.Context, context.CancelFunc) {
 func (o *outage) report(mint, maxt int64) annotations.Annotations {
 	o.warnings.Merge(o.stores.dataLossWarnings(mint, maxt))
 	if len(o.warnings) > 0 {
-		o.stores.metrics.partial.Inc()
+		o.stores.metrics.partialResponses.Inc()
 	}
 	return o.warnings
 }

@@ -31,7 +31,7 @@ type Blocks struct {
 func (b Blocks) Scan(ctx context.Context, req source.Request) (source.Selection, error) {
 	s := &selection{ctx: ctx, req: req, reader: b.Reader, budget: budget.FromContext(ctx)}
 	var err error
-	s.warnings, err = b.readPartial(ctx, req, s.find)
+	s.warnings, err = b.readAvailable(ctx, req, s.find)
 	if err != nil {
 		s.Close()
 		return nil, err
@@ -41,13 +41,13 @@ func (b Blocks) Scan(ctx context.Context, req source.Request) (source.Selection,
 	return s, nil
 }
 
-// readPartial calls read for all ranges together. If that fails and req allows partial responses, it retries range by
+// readAvailable calls read for all ranges together. If that fails and req allows partial responses, it retries range by
 // range, and returns a warning for each failure.
-func (b Blocks) readPartial(
+func (b Blocks) readAvailable(
 	ctx context.Context, req source.Request, read func([]Range) error,
 ) (warnings annotations.Annotations, err error) {
 	err = read(b.Ranges)
-	if err == nil || !req.Partial || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
+	if err == nil || !req.PartialResponse || ctx.Err() != nil || errors.Is(err, budget.ErrExceeded) {
 		return nil, err
 	}
 	for i := range b.Ranges {
@@ -90,7 +90,7 @@ func (s *selection) find(ranges []Range) error {
 		if ranges[i].shard == s.req.Shard {
 			ranges[i].limit = s.req.Limit
 			// A partial response can skip only the blocks whose lookup fails.
-			ranges[i].mayDefer = s.req.Limit == 0 && !s.req.Partial && r.hasIDsOf(s.req.Identity)
+			ranges[i].mayDefer = s.req.Limit == 0 && !s.req.PartialResponse && r.hasIDsOf(s.req.Identity)
 		}
 	}
 

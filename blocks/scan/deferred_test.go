@@ -51,7 +51,7 @@ func TestLargePartialSelection(t *testing.T) {
 	require.NoError(t, os.WriteFile(name, data, 0o666))
 
 	req := scantest.Request("t", 0, day, selector(t, "gpu")...)
-	req.Partial = true
+	req.PartialResponse = true
 	src := scan.Blocks{Reader: scan.NewReader(scan.Dir(dir), 1<<30, nil), Ranges: scan.FullRanges([]*block.Manifest{m})}
 	sel, err := src.Scan(t.Context(), req)
 	require.NoError(t, err)

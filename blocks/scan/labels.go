@@ -23,7 +23,7 @@ func (b Blocks) Labels(
 		reader: b.Reader, tenant: req.Tenant, mint: req.Start, maxt: min(req.End, MaxTime), limit: req.Limit,
 		found: map[string]bool{},
 	}
-	warnings, err := b.readPartial(ctx, req, func(ranges []Range) error {
+	warnings, err := b.readAvailable(ctx, req, func(ranges []Range) error {
 		group, ctx := errgroup.WithContext(ctx)
 		group.SetLimit(maxConcurrentLookups)
 		// The latest blocks are the smallest, and spare the others the search for what they have.

@@ -58,8 +58,8 @@ type Request struct {
 	// Retain keeps the samples of a Batch readable after it is done, until the selection is closed.
 	Retain bool
 
-	// Partial turns unreadable data into warnings.
-	Partial bool
+	// PartialResponse turns unreadable data into warnings.
+	PartialResponse bool
 	// AllReplicas reads every ingester that has the series instead of a quorum. See replicas.ErrUnconfirmed.
 	AllReplicas bool
 

@@ -302,7 +302,7 @@ func (s *Store) syncLocked(t *tenantState) error {
 	return nil
 }
 
-// loadBlockList reads the catalog and installs a new block list. It never installs a partial listing.
+// loadBlockList reads the catalog and installs a new block list. It never installs an incomplete listing.
 func (s *Store) loadBlockList(ctx context.Context, t *tenantState) error {
 	syncedAt := s.opts.Now()
 	var err error

@@ -153,7 +153,7 @@ func (s *statement) describeUnchecked() (notes []string) {
 
 // checks returns none for a part of the fleet, because they cover whole clusters.
 func (b builder) checks() []check {
-	if b.partial() {
+	if b.seesSubset() {
 		return nil
 	}
 	return checksOf(b.sides, keys(b.data.teams.groups("cluster")))

@@ -263,7 +263,7 @@ func (b builder) failureCosts() *Table {
 	downtime := map[string]float64{}
 	for _, f := range b.nodeFailures {
 		reasons := f.reasons(b.Start)
-		if b.partial() { // The failures themselves belong to no team, so they may be hidden.
+		if b.seesSubset() { // The failures themselves belong to no team, so they may be hidden.
 			reasons = f.losses.list("reason")
 		}
 		row := append(f.timing.cells(), f.cluster, f.node, f.losses.where("state", "", gpu.Unhealthy).list("gpu"),
@@ -274,7 +274,7 @@ func (b builder) failureCosts() *Table {
 	}
 
 	measures := b.lossMeasures(groups, "Lost", "Cost")
-	if !b.partial() {
+	if !b.seesSubset() {
 		measures = append(measures, measure{downtimeColumn(), func(key string) float64 { return downtime[key] }})
 	}
 	for _, state := range lostStates {

@@ -82,7 +82,7 @@ func (r *Request) historyStart() time.Time {
 
 func (b builder) forecasts() []Forecast {
 	forecasts := []Forecast{}
-	if b.partial() {
+	if b.seesSubset() {
 		return forecasts
 	}
 	days := func(t timeline) timeline { return t.between(b.historyStart(), b.historyEnd(), "day") }

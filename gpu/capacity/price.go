@@ -314,7 +314,7 @@ func (b builder) priceNotes() (notes []string) {
 		notes = append(notes, fmt.Sprintf("The %s has no price for some or all of this time, so costs that include it "+
 			"are blank.", of))
 	}
-	if !b.isEstimate && (b.partial() || b.Cluster != "") {
+	if !b.isEstimate && (b.seesSubset() || b.Cluster != "") {
 		return notes
 	}
 	for _, p := range b.prices {

@@ -61,7 +61,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	recordedHours := b.recorded.within(b.Start, b.End).sum() / 3600
 	column := func(id, title, unit string, value func(reliability, string) float64) measure {
 		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 {
-			if b.partial() { // Most of a failure belongs to no team.
+			if b.seesSubset() { // Most of a failure belongs to no team.
 				return math.NaN()
 			}
 			return value(groups[key], key)
@@ -80,7 +80,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 			return g.repairHours / g.repairs
 		}),
 	}
-	if b.partial() {
+	if b.seesSubset() {
 		return nil, measures
 	}
 	return slices.Collect(maps.Keys(inventory)), measures

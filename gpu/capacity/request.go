@@ -65,8 +65,8 @@ type Request struct {
 	spans    []span // See priceSpans.
 }
 
-// partial reports whether the request sees only some of the fleet.
-func (r *Request) partial() bool { return r.Restriction != "" || r.Team != "" }
+// seesSubset reports whether the request sees only some of the fleet.
+func (r *Request) seesSubset() bool { return r.Restriction != "" || r.Team != "" }
 
 const (
 	maxLength = 10 * 366 * 24 * time.Hour

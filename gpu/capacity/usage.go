@@ -78,7 +78,7 @@ type candidates struct {
 	usage
 	steps           amounts // One for each candidate. The other fields may include workloads of the same name elsewhere.
 	oversized, busy amounts
-	isPartial       bool // There were too many to read all.
+	isTruncated     bool // There were too many to read all.
 }
 
 var byCandidate = []string{"cluster", "team", "workload", "model"}
@@ -104,7 +104,7 @@ func (r *Request) readCandidates(rd *reader, c *candidates) error {
 	if err := rd.instant(&c.steps, expr, r.End); err != nil {
 		return err
 	}
-	c.isPartial = r.limit > 0 && len(c.steps) == maxUnranked
+	c.isTruncated = r.limit > 0 && len(c.steps) == maxUnranked
 
 	byProfile := append(slices.Clip(byCandidate), "held", "fits")
 	for names := range slices.Chunk(keys(c.steps.groups("workload")), namesPerQuery) {
@@ -195,7 +195,7 @@ func (b builder) oversized() *Table {
 	t := table(oversizedTable, "Workloads that fit a smaller MIG profile", by, keys(saved), measures, measures[0])
 	t.Note = "Their peak memory, and their load in 95% of their busy time, stay within 80% of that profile. Test their " +
 		"latency before you move them."
-	if c.isPartial {
+	if c.isTruncated {
 		t.Note += fmt.Sprintf(" Only the %d longest-running workloads were examined; the CSV covers all.", maxUnranked)
 	}
 	return t

@@ -132,7 +132,7 @@ func (b *dirBucket) Upload(ctx context.Context, name string, r io.Reader, o ...o
 	}
 	publish := root.Rename
 	if objstore.ApplyObjectUploadOptions(o...).IfNotExists {
-		publish = root.Link // It fails if the object exists. Unlike O_EXCL, it never shows a partial file.
+		publish = root.Link // It fails if the object exists. Unlike O_EXCL, it never shows an incomplete file.
 	}
 	if err := writeAtomic(ctx, root, name, r, publish); err != nil {
 		return fmt.Errorf("write %s: %w", path.Join(b.dir, name), err)

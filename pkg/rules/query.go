@@ -94,7 +94,7 @@ func (q Query) Into(ctx context.Context, query QueryFunc, sink Sink) error {
 	return nil
 }
 
-// QueryFunc evaluates a query. It fails rather than return a partial result. The caller may modify the result.
+// QueryFunc evaluates a query. It fails rather than return a partial response. The caller may modify the result.
 type QueryFunc func(context.Context, Query) (promql.Matrix, error)
 
 // Exec evaluates q with an engine.

@@ -49,7 +49,7 @@ func (a *API) serveMetadata(_ http.ResponseWriter, r *http.Request) (any, annota
 	var warnings annotations.Annotations
 	byFamily, err := a.metadata(r, r.FormValue("metric"))
 	if err != nil {
-		if !querier.AllowsPartial(r.Context()) || r.Context().Err() != nil {
+		if !querier.AllowsPartialResponse(r.Context()) || r.Context().Err() != nil {
 			return nil, nil, err
 		}
 		warnings.Add(fmt.Errorf("partial response: failed to query ingesters: %w", err))

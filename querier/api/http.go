@@ -385,8 +385,8 @@ func parseOptions(
 	isFederation := e.name == "federate"
 	copiesData := e.remoteRead || isFederation
 	opts := querier.RequestOptions{
-		Partial: partial && !e.noWarnings,
-		NoDedup: !dedup,
+		PartialResponse: partial && !e.noWarnings,
+		NoDedup:         !dedup,
 		// A copy gets the stored names.
 		NoAliases: !aliases || copiesData,
 		// NoWarnings makes a bucket outage an error. Federation is exempt, because the ingesters hold all that it reads.

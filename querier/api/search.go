@@ -19,7 +19,7 @@ func (a *API) withMetadata(search http.Handler) http.HandlerFunc {
 		include, err := boolParam(r.Form, "include_metadata", false)
 		if err == nil && include {
 			families, err := a.metadata(r, "")
-			if err != nil && !querier.AllowsPartial(r.Context()) {
+			if err != nil && !querier.AllowsPartialResponse(r.Context()) {
 				a.respondError(w, r, err)
 				return
 			}

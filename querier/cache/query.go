@@ -338,7 +338,8 @@ func join(ctx context.Context, e *entry, cached []plan.Steps, pieces []piece) (p
 	return steps.Concat(budget.FromContext(ctx), matrices...)
 }
 
-// store caches the settled steps of a result, unless it is partial or has other annotations that do not compose.
+// store caches the settled steps of a result, unless it is a partial response or has other annotations that do not
+// compose.
 func (q *query) store(settled plan.Steps, current versions.Hours, m promql.Matrix, notes []note) {
 	if hasAnnotation(notes, func(anno error) bool { return !steps.Composes(anno) }) {
 		return

@@ -129,7 +129,7 @@ func (r reduction[C]) onStream(n *node, in stream.Stream, by grouping) (value, e
 		for k := range g.state.cells {
 			step := g.state.first + k
 			cell := &g.state.cells[k]
-			if n.partial {
+			if n.returnsStates {
 				out.Points = appendState(out.Points, step, cell)
 			} else if v, ok := r.result(cell, step); ok {
 				out.Points = append(out.Points, stream.Point{Step: step, V: v})

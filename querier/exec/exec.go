@@ -95,10 +95,10 @@ type node struct {
 	// result is set if the node has been evaluated for all of its consumers. tooLarge is set if that was given up.
 	result   func() value
 	tooLarge bool
-	// shards is set by Merge. partial is set if the node is an aggregation that returns states, and merging if it
+	// shards is set by Merge. returnsStates is set if the node is an aggregation that returns states, and merging if it
 	// receives them.
-	shards           promql.Matrix
-	partial, merging bool
+	shards                 promql.Matrix
+	returnsStates, merging bool
 
 	// The state of semi-join reductions; see semijoin.go.
 	newFilter  func() func(*stream.Labels) bool // if set, says which series of a scan to read
@@ -547,7 +547,7 @@ func (n *node) buildOperator() (v value, err error) {
 	}
 
 	// The engine can neither return the states of an aggregation nor read only a shard of a selector.
-	if n.x.isShard && (n.partial || len(inputs) == 0) {
+	if n.x.isShard && (n.returnsStates || len(inputs) == 0) {
 		return v, ErrNeedsAllSeries
 	}
 	if needs.consumed {
@@ -619,7 +619,7 @@ func (n *node) operator(in []value) (value, error) {
 
 	// The operators in the second switch handle only floats.
 	if slices.ContainsFunc(in, func(v value) bool { return v.Histograms }) {
-		if n.partial {
+		if n.returnsStates {
 			return value{}, ErrNeedsAllSeries
 		}
 		return n.histogramOperator(in)

@@ -29,7 +29,7 @@ func (x *Execution) RunShard(
 	x.isShard = true
 	for _, s := range nodes {
 		x.outputs = append(x.outputs, s.Node)
-		x.nodes[s.Node].partial = s.Partial
+		x.nodes[s.Node].returnsStates = s.PartialAggregation
 	}
 	results := make([]promql.Matrix, len(nodes))
 	annos, err := x.run(ctx, func() error {
@@ -56,7 +56,7 @@ func (x *Execution) RunShard(
 func (x *Execution) Merge(s plan.Shardable, shards []promql.Matrix) {
 	n := x.nodes[s.Node]
 	n.shards = append(promql.Matrix{}, slices.Concat(shards...)...) // not nil, even without series
-	n.merging = s.Partial
+	n.merging = s.PartialAggregation
 }
 
 // mergeShards returns the value of a node that was passed to Merge.

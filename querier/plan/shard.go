@@ -14,9 +14,9 @@ import (
 // and matches on them, series that it combines, or that could turn out to be duplicates, are in the same shard.
 type Shardable struct {
 	*Node
-	// Partial is set for an aggregation whose groups span shards, so that the results must be merged. Otherwise they
-	// only need to be concatenated.
-	Partial bool
+	// PartialAggregation is set for an aggregation whose groups span shards, so that the results must be merged.
+	// Otherwise they only need to be concatenated.
+	PartialAggregation bool
 }
 
 // FindShardable returns the highest shardable nodes of a plan, in a deterministic order.
@@ -58,7 +58,7 @@ func FindShardable(root *Node) (found []Shardable) {
 		case withinShard[n]:
 			found = append(found, Shardable{Node: n})
 		case n.Op == OpAggregate && sharded(n):
-			found = append(found, Shardable{Node: n, Partial: true})
+			found = append(found, Shardable{Node: n, PartialAggregation: true})
 		default:
 			for _, input := range n.Inputs {
 				needed[input] = true

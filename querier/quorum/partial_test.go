@@ -48,7 +48,7 @@ func TestPartialResultRequiresWarnings(t *testing.T) {
 		require.ErrorContains(t, err, "ingester-01 (down), ingester-02 (down)", name)
 		require.ErrorIs(t, err, down, "error must wrap the ingesters' errors")
 		if name == "metadata" {
-			require.Equal(t, fx.fakes[0].meta, got, "partial result must accompany the error")
+			require.Equal(t, fx.fakes[0].meta, got, "partial response must accompany the error")
 		} else {
 			require.Empty(t, got, name)
 		}

@@ -19,10 +19,10 @@ import (
 
 // read holds what the calls of one request have in common: a view, the slots, and the ingesters that have failed.
 type read struct {
-	store   *Store
-	view    *View
-	wanted  slots.Set
-	partial bool // Go on even if the result may be incomplete.
+	store           *Store
+	view            *View
+	wanted          slots.Set
+	partialResponse bool // Go on even if the result may be incomplete.
 
 	mu      sync.Mutex // Guards the fields below, once gather has returned.
 	tracker *failureTracker
@@ -93,7 +93,8 @@ type round[T any] struct {
 }
 
 // gather calls fetch on the ingesters of r concurrently. It hedges, and abandons slow ingesters if the result is
-// complete without them. It fails without a quorum, unless r.partial is set. The responses are valid even on error.
+// complete without them. It fails without a quorum, unless r.partialResponse is set. The responses are valid even on
+// error.
 func gather[T any](
 	ctx context.Context, r *read, fetch func(context.Context, source.Recent) (T, error), discard func(T),
 ) ([]response[T], error) {
@@ -249,10 +250,10 @@ func (r *read) markFailed(member int, err error) {
 	r.tracker.add(member, err)
 }
 
-// checkQuorum returns an error if too many ingesters have failed, unless partial results are allowed.
+// checkQuorum returns an error if too many ingesters have failed, unless partial responses are allowed.
 func (r *read) checkQuorum() error {
 	r.quorumErr = r.tracker.check()
-	if r.partial {
+	if r.partialResponse {
 		return nil
 	}
 	return r.quorumErr

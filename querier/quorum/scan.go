@@ -26,7 +26,7 @@ func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection,
 	}
 	// Moving samples between processes costs more than reading them from the bucket's cache. However, a partial response
 	// needs the ingesters' copy if reading a block from the bucket fails.
-	req.SkipUploaded = !req.Partial
+	req.SkipUploaded = !req.PartialResponse
 	req.SkipAbove = 0
 	scan := func(ctx context.Context, ing source.Recent) (source.Selection, error) { return ing.Scan(ctx, req) }
 	sel := &selection{read: r}
@@ -62,7 +62,7 @@ func (s *Store) startRead(ctx context.Context, req source.Request) (*read, error
 	if err != nil {
 		return nil, err
 	}
-	r.partial = req.Partial
+	r.partialResponse = req.PartialResponse
 	if !req.AllReplicas {
 		r.minimize(req)
 	}

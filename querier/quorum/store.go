@@ -46,7 +46,7 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.timeout)}
 }
 
-// Exemplars implements source.Recent. Its API has no warnings, so a partial result is an error.
+// Exemplars implements source.Recent. Its API has no warnings, so a partial response is an error.
 func (s *Store) Exemplars(
 	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
@@ -66,13 +66,13 @@ func (s *Store) Exemplars(
 }
 
 // Metadata implements source.Recent. It returns the union of all ingesters' metadata. On a quorum error it also
-// returns the partial result.
+// returns the partial response.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
 	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
 	if err != nil {
 		return nil, err
 	}
-	r.partial = true
+	r.partialResponse = true
 	all := map[string][]metadata.Metadata{}
 	fetch := func(ctx context.Context, ing source.Recent) (map[string][]metadata.Metadata, error) {
 		return ing.Metadata(ctx, tenant, family)

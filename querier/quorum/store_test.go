@@ -228,7 +228,7 @@ func (fx *fixture) setUnavailable(i int) {
 
 // request selects tenant "a"'s samples in [0, 100] ms.
 func (fx *fixture) request(ms ...*labels.Matcher) source.Request {
-	return source.Request{Tenant: "a", Selectors: [][]*labels.Matcher{ms}, End: 100, Partial: fx.partial}
+	return source.Request{Tenant: "a", Selectors: [][]*labels.Matcher{ms}, End: 100, PartialResponse: fx.partial}
 }
 
 // query reads as the querier does: from a quorum, and again from all replicas if that does not settle it.

@@ -244,7 +244,7 @@ func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
 	return 0, 0, false
 }
 
-// summarizeBoundary summarizes the samples of the partial interval at the start of the range.
+// summarizeBoundary summarizes the samples of the incomplete interval at the start of the range.
 func (s *aggEvaluator) summarizeBoundary() (acc summary) {
 	ends := s.aggs.Columns[encoding.Time]
 	boundary := &s.aggs.boundary

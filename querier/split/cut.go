@@ -86,7 +86,7 @@ func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 	isLarge := total >= float64(minSamples)
 	// Fetching the copies of a series from ingesters costs several times as much as passing on its result.
 	mostlyRecent := recent > total/2
-	return isLarge && (s.Partial || mostlyRecent || slices.ContainsFunc(work, reduces))
+	return isLarge && (s.PartialAggregation || mostlyRecent || slices.ContainsFunc(work, reduces))
 }
 
 // Assign assigns each piece to a different querier. queriers must be sorted by name, and at least as many as pieces.

@@ -133,7 +133,7 @@ func (c *exportCmd) exportOpenMetrics(e cli.Env, cfg exporter.Config) error {
 	return errors.Join(err, corruption)
 }
 
-// writeOutput calls write and then moves its output into place, so that a failed export leaves no partial file and
+// writeOutput calls write and then moves its output into place, so that a failed export leaves no incomplete file and
 // keeps an earlier one. Standard output, pipes, devices and links are written directly.
 func (c *exportCmd) writeOutput(e cli.Env, write func(io.Writer) error) error {
 	if c.Output == "-" {
