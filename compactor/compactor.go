@@ -91,12 +91,12 @@ type tenantView struct {
 	ages          map[int64]time.Duration // See stopwatch.
 	now           time.Time
 	replicaLabels []string          // Sorted.
-	held          []*block.Manifest // Results of backfills that can be undone. No other field has them.
+	held          []*block.Manifest // Results of rule backfills that can be undone. No other field has them.
 	periods       *catalog.Periods
 	days          []*catalog.Period                // Oldest first.
 	deletable     map[*block.Manifest]block.Filter // Caches Compactor.deletable.
 
-	// tombstones holds the tombstones of deletions and of the held backfills. Only committed tombstones are also
+	// tombstones holds the tombstones of deletions and of the held rule backfills. Only committed tombstones are also
 	// attached to the blocks; see splitTombstones.
 	tombstones []*block.Tombstone
 }

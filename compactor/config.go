@@ -24,8 +24,8 @@ type Config struct {
 	uploadGracePeriod time.Duration
 	// WaitPeriod is the minimum age of the newest input before blocks are merged.
 	WaitPeriod time.Duration
-	// backfillWaitPeriod replaces a shorter WaitPeriod if a merge would grow its largest input by less than 10%.
-	backfillWaitPeriod time.Duration
+	// smallMergeWaitPeriod replaces a shorter WaitPeriod if a merge would grow its largest input by less than 10%.
+	smallMergeWaitPeriod time.Duration
 	// DeletionDelay is how long a block is kept after it has been retired. It must exceed the time that
 	// queriers need to discover the replacement.
 	DeletionDelay time.Duration
@@ -44,12 +44,12 @@ func DefaultConfig(blockDuration time.Duration) Config {
 		HAReplicaRetention: 30 * 24 * time.Hour,
 		Interval:           5 * time.Minute, // Each pass lists every object.
 		// An ingester cuts a block half a block duration after the block's end. The rest is slack for the upload.
-		uploadGracePeriod:  blockDuration*3/4 + blockDuration,
-		WaitPeriod:         20 * time.Minute, // Ingesters spread their uploads over this period.
-		backfillWaitPeriod: 24 * time.Hour,
-		DeletionDelay:      2 * time.Hour,
-		Concurrency:        1,
-		MinFreeDisk:        256 << 20,
+		uploadGracePeriod:    blockDuration*3/4 + blockDuration,
+		WaitPeriod:           20 * time.Minute, // Ingesters spread their uploads over this period.
+		smallMergeWaitPeriod: 24 * time.Hour,
+		DeletionDelay:        2 * time.Hour,
+		Concurrency:          1,
+		MinFreeDisk:          256 << 20,
 	}
 }
 

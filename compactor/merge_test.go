@@ -84,7 +84,7 @@ func (env *testEnv) compactAt(c *Compactor, now time.Time) {
 	}
 }
 
-// Backfill produces a new version of the daily block after backfillWaitPeriod.
+// Backfill produces a new version of the daily block after smallMergeWaitPeriod.
 func TestDailyBlockLifecycle(t *testing.T) {
 	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
@@ -107,7 +107,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 	require.Nil(t, env.dailyBlock(), "backfill is not merged yet")
 	env.compactAt(c, soon)
 	require.Nil(t, env.dailyBlock(), "within the backfill wait period")
-	later := soon.Add(c.cfg.backfillWaitPeriod)
+	later := soon.Add(c.cfg.smallMergeWaitPeriod)
 	env.compactAt(c, later)
 	second := env.dailyBlock()
 	require.NotNil(t, second)

@@ -35,7 +35,7 @@ func (j monthJob) isSplit() bool {
 	})
 }
 
-// monthWaitPeriod is how long to wait for backfill after a month ends. Later backfill rewrites the whole block.
+// monthWaitPeriod is how long to wait for sample backfills after a month ends. A later one rewrites the whole block.
 const monthWaitPeriod = 48 * time.Hour
 
 // planMonths returns jobs at the coarsest resolution, newest first, for two kinds of month: one that has ended but is

@@ -109,8 +109,8 @@ func planOpenDay(day *catalog.Period, cfg Config, now time.Time) (jobs []mergeJo
 	return jobs
 }
 
-// waitElapsed reports whether the newest block was created long enough ago to merge. A backfill of under 10% of the
-// largest block waits longer, so that more can be batched with it, because each merge rewrites the whole range.
+// waitElapsed reports whether the newest block was created long enough ago to merge. A sample backfill of under 10% of
+// the largest block waits longer, so that more can be batched with it, because each merge rewrites the whole range.
 func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 	var total, largest, newest int64
 	for _, m := range blocks {
@@ -119,9 +119,9 @@ func waitElapsed(blocks []*block.Manifest, cfg Config, now time.Time) bool {
 		newest = max(newest, block.NewestTime(m.Sources, latestPlausible(now)))
 	}
 	wait := cfg.WaitPeriod
-	isSmallBackfill := len(blocks) > 1 && total-largest < largest/10
-	if isSmallBackfill {
-		wait = max(wait, cfg.backfillWaitPeriod)
+	isSmallMerge := len(blocks) > 1 && total-largest < largest/10
+	if isSmallMerge {
+		wait = max(wait, cfg.smallMergeWaitPeriod)
 	}
 	return now.Sub(time.UnixMilli(newest)) >= wait
 }

@@ -430,7 +430,7 @@ func (w *world) backfill(p *process) {
 			return nil, nil
 		}
 		targets := []catalog.Target{{Ref: catalog.RefOf(m)}}
-		return catalog.Begin(catalog.Operation{Kind: catalog.KindBackfill, Targets: targets}), nil
+		return catalog.Begin(catalog.Operation{Kind: catalog.KindRuleBackfill, Targets: targets}), nil
 	}, func(c *catalog.Commit) {
 		w.mask(c.Number, "rule", tr)
 		w.add(samples, c.Number)

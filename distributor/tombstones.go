@@ -36,7 +36,7 @@ const (
 	maxConcurrentLoads = 16
 )
 
-// mask holds the series and time range that an active operation, such as a deletion or a backfill, hides.
+// mask holds the series and time range that an active operation, such as a deletion or a rule backfill, hides.
 type mask struct {
 	*block.Tombstone
 	Cause string // Names the operation and a remedy, for the error that the sender receives.
@@ -142,7 +142,7 @@ func masksOf(v *catalog.Version) (masks []mask) {
 		for _, t := range tombstones {
 			cause := fmt.Sprintf(`deletion %s, which is still in progress; cancel it, wait until it has completed, `+
 				`or use "varve import"`, t.ID)
-			if op.Kind == catalog.KindBackfill {
+			if op.Kind == catalog.KindRuleBackfill {
 				cause = fmt.Sprintf(`%s, which has replaced the series; use "varve import"`, op)
 			}
 			masks = append(masks, mask{Tombstone: t, Cause: cause})

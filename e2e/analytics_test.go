@@ -205,7 +205,7 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	b.write("orphan raw 0 24 xyz")
 	b.commit(&catalog.Commit{Add: slices.Concat(a, month, retired, held, b.write("pair raw 48 72 p ha"))})
 	b.commit(&catalog.Commit{Retire: slices.Concat(retired, month[1:]), Settings: &catalog.Settings{}})
-	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindBackfill, Targets: []catalog.Target{{Ref: held[0]}}}))
+	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindRuleBackfill, Targets: []catalog.Target{{Ref: held[0]}}}))
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindRetention, Targets: []catalog.Target{{Ref: a[0]}}}))
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindDeletion, Tombstones: []block.StoredTombstone{{}}}))
 	const want = "4 backfill 5 retention 6 deletion a month pair"

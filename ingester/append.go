@@ -95,7 +95,7 @@ func (h *tenantHead) append(ctx context.Context, b *series.Batch, res *series.Ap
 	h.limiter.observeLimit(h.ing.now())
 	now := h.ing.now().UnixMilli()
 	h.lastWrite.Store(now)
-	if err := h.throttleBackfill(ctx, b, now); err != nil {
+	if err := h.throttleSampleBackfill(ctx, b, now); err != nil {
 		return err
 	}
 	stats := h.db.Stats()
@@ -436,7 +436,7 @@ func (a *batchAppender) rejectOverLimit(at int64, err error) {
 		if a.head.progress.refuse(a.now) {
 			loop.Notify(a.head.ing.evictCh)
 		}
-		// Once memory has been full for a while, more retries would hold up existing series. A backfill can wait.
+		// Once memory has been full for a while, more retries would hold up existing series. A sample backfill can wait.
 		if memory.permanent && !isHistorical(at, a.now) {
 			a.reject(series.ReasonMemoryFull, memory.Error)
 			return

@@ -12,7 +12,7 @@ import (
 )
 
 // The head does no work of its own, so the ingester decides when to checkpoint it and when to cut blocks. Both follow
-// the time of the samples, so that a backfill needs no more memory than live data. The clock and the amount of
+// the time of the samples, so that a sample backfill needs no more memory than live data. The clock and the amount of
 // data set further bounds.
 //
 //   - A checkpoint moves closed chunks and late samples from memory to a chunk file. One is due after each chunk range,
@@ -107,7 +107,7 @@ func (h *tenantHead) bufferSize() int64 {
 func (h *tenantHead) checkpointDue(stats head.Stats, now int64) bool {
 	cfg := &h.ing.cfg
 	rangeEnded := closedBefore(stats.Times.Max, cfg.chunkRange()) > h.schedule.checkpointedTo.Load()
-	worthAFile := stats.BufferedBytes >= cfg.minBufferSize/32 // A small backfill ends a range with each request.
+	worthAFile := stats.BufferedBytes >= cfg.minBufferSize/32 // A small sample backfill ends a range with each request.
 	overdue := stats.Changed && now-h.schedule.checkpointedAt.Load() >= 2*cfg.chunkRange()
 	scheduled := rangeEnded && worthAFile
 	bufferFull := stats.BufferedBytes >= h.bufferSize()
@@ -132,7 +132,7 @@ func (h *tenantHead) checkpoint(ctx context.Context) error {
 }
 
 // dayMillis is the width of historical blocks. It matches the bucket's daily blocks, which are aligned to UTC. Every
-// block has a fixed cost, so a backfill that sends a month of data per minute would outpace 2h blocks.
+// block has a fixed cost, so a sample backfill that sends a month of data per minute would outpace 2h blocks.
 const dayMillis = int64(24 * time.Hour / time.Millisecond)
 
 // isHistorical reports whether end is more than a day before now, so its upload is not urgent. Times are in Unix ms.

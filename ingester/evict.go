@@ -13,9 +13,9 @@ import (
 // which they can leave it. A series is inactive if it is stale (it ends in a staleness marker) or idle (it has had no
 // sample for seriesIdleTimeout).
 //
-// Idleness is measured from the tenant's newest sample, so a head can stall: a backfill fills the memory, its next
-// series are rejected, its newest timestamp stops advancing, and no series ever becomes idle. The type progress detects
-// this, and evictInactive then measures idleness by the clock.
+// Idleness is measured from the tenant's newest sample, so a head can stall: a sample backfill fills the memory, its
+// next series are rejected, its newest timestamp stops advancing, and no series ever becomes idle. The type progress
+// detects this, and evictInactive then measures idleness by the clock.
 
 // evictionConcurrency is the number of tenants that evict at a time. It keeps a large tenant from blocking the others,
 // while limiting the blocks being written when memory is short.
@@ -75,7 +75,7 @@ const (
 	// blockedAfter is how long a head must have made no progress before a rejection marks it as stalled.
 	blockedAfter = 5 * time.Second
 	// silentAfter is the same for a head without rejections. It is short enough to free the memory of a finished
-	// backfill before other tenants reach Config.memoryFullTimeout.
+	// sample backfill before other tenants reach Config.memoryFullTimeout.
 	silentAfter = time.Minute
 )
 
@@ -122,8 +122,8 @@ func (p *progress) shouldEmpty(now int64) bool {
 const minEvictionDivisor = 20
 
 // evictInactive evicts the series that are inactive as of the newest sample. If those are too few to relieve a stalled
-// head, it goes by the clock instead. That selects all series of a backfill, but never one with current samples, which
-// could lose its place to a flood of new series.
+// head, it goes by the clock instead. That selects all series of a sample backfill, but never one with current samples,
+// which could lose its place to a flood of new series.
 func (h *tenantHead) evictInactive(ctx context.Context) error {
 	newest := h.newest()
 	if cutoff := h.limiter.idleCutoff(newest); h.worthEvicting(cutoff) {

@@ -16,7 +16,7 @@ import (
 //
 //   - A backlog is what one sender delivers after an outage. Its samples are late: well behind the tenant's newest
 //     sample, or older than the newest sample of their own series.
-//   - A backfill replays history in order. Its samples are far behind the clock, but are not late.
+//   - A sample backfill replays history in order. Its samples are far behind the clock, but are not late.
 //
 // Both go into the head like any other sample, so queries see them at once. However long they are, they take bounded
 // memory and disk space, because the sender is asked to retry while checkpoints, cuts or uploads are behind.
@@ -104,7 +104,7 @@ func (a *batchAppender) expiredBy(at int64) *retention.Rule {
 var errBacklogFull = errors.New("backlog is outpacing compaction and upload; retry later, " +
 	"and check the ingester's log for errors if this persists")
 
-// Limits on how far a backlog or backfill may run ahead of cuts and uploads.
+// Limits on how far a backlog or sample backfill may run ahead of cuts and uploads.
 const (
 	// maxHeadBlockRanges allows for one block being cut, one being filled, and one in between.
 	maxHeadBlockRanges = 3
@@ -121,7 +121,7 @@ func (h *tenantHead) backlogFull(stats head.Stats) bool {
 		h.db.FilesBefore(h.cutHorizon(stats)) >= maxUncutFiles
 }
 
-// backlogged is like backlogFull for a backfill, whose samples are old but not late.
+// backlogged is like backlogFull for a sample backfill, whose samples are old but not late.
 func (h *tenantHead) backlogged() bool {
 	stats := h.db.Stats()
 	if stats.Times.Empty() {
@@ -132,16 +132,16 @@ func (h *tenantHead) backlogged() bool {
 	return headTooWide || h.backlogFull(stats)
 }
 
-// Most cuts finish within backfillTimeout, so a backfill request waits that long before it fails with a
+// Most cuts finish within backfillTimeout, so a sample backfill request waits that long before it fails with a
 // retryable error.
 const (
 	backfillTimeout      = time.Second
 	backfillPollInterval = 10 * time.Millisecond
 )
 
-// throttleBackfill delays a request that contains only historical samples while the tenant is backlogged. Other
+// throttleSampleBackfill delays a request that contains only historical samples while the tenant is backlogged. Other
 // requests never wait.
-func (h *tenantHead) throttleBackfill(ctx context.Context, b *series.Batch, now int64) error {
+func (h *tenantHead) throttleSampleBackfill(ctx context.Context, b *series.Batch, now int64) error {
 	if !h.backlogged() {
 		return nil
 	}

@@ -65,7 +65,7 @@ func (s *server) replace(metric string, at int64, tr block.TimeRange, length int
 	})
 	require.NoError(t, err)
 	begin := func(*catalog.Version) (*catalog.Commit, error) {
-		op := catalog.Operation{Kind: catalog.KindBackfill, Targets: []catalog.Target{{Ref: catalog.RefOf(m)}}}
+		op := catalog.Operation{Kind: catalog.KindRuleBackfill, Targets: []catalog.Target{{Ref: catalog.RefOf(m)}}}
 		return catalog.Begin(op), nil
 	}
 	_, err = catalog.New(s.Bucket).Upload(t.Context(), testTenant, dir, m, begin)

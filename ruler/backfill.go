@@ -391,7 +391,7 @@ func (b *backfill) extend(
 		op.Tombstones = slices.Clone(op.Tombstones)
 		op.Targets = slices.Clone(op.Targets)
 	default:
-		op = catalog.Operation{Kind: catalog.KindBackfill, Reason: b.describe(tr)}
+		op = catalog.Operation{Kind: catalog.KindRuleBackfill, Reason: b.describe(tr)}
 	}
 	change(&op)
 	commit := catalog.Begin(op)
@@ -401,7 +401,7 @@ func (b *backfill) extend(
 
 // noteOperation remembers the operation that the last commit of v has extended, if any.
 func (b *backfill) noteOperation(v *catalog.Version) {
-	for _, op := range v.Active(catalog.KindBackfill) {
+	for _, op := range v.Active(catalog.KindRuleBackfill) {
 		if op.Since == v.Number {
 			*b.operation = op.ID
 		}
@@ -577,7 +577,7 @@ func (b *backfill) commit(ctx context.Context, m *block.Manifest, r *block.Repla
 // theirs, so an undo must withdraw them too. They would otherwise go on hiding, or compete with, the restored ones.
 func joinBackfills(v *catalog.Version, masks []ulid.ULID, target catalog.Target) (ops []catalog.Operation) {
 	isMask := func(t block.StoredTombstone) bool { return slices.Contains(masks, t.ID) }
-	for _, op := range v.Select(catalog.KindBackfill, block.TombstonePending) {
+	for _, op := range v.Select(catalog.KindRuleBackfill, block.TombstonePending) {
 		if slices.ContainsFunc(op.Tombstones, isMask) {
 			op.Targets = append(slices.Clip(op.Targets), target)
 			ops = append(ops, op)

@@ -354,7 +354,7 @@ func (e *env) results(atHour int64, ids string) *block.Manifest {
 func (e *env) commitResults(cat *catalog.Catalog, m *block.Manifest) {
 	_, err := cat.Publish(e.Context(), tenant, m, func(*catalog.Version) (*catalog.Commit, error) {
 		return catalog.Begin(catalog.Operation{
-			Kind: catalog.KindBackfill, Tombstones: []block.StoredTombstone{m.Replacements[0].Tombstone().Stored()},
+			Kind: catalog.KindRuleBackfill, Tombstones: []block.StoredTombstone{m.Replacements[0].Tombstone().Stored()},
 			Targets: []catalog.Target{{Ref: catalog.RefOf(m)}},
 		}), nil
 	})
@@ -791,7 +791,7 @@ func TestFailedBackfillIsNotAdopted(t *testing.T) {
 			e.expect("a3 b1")
 			adopt(e)
 			e.expect("a3 b1")
-			fences := e.listing().Version.Active(catalog.KindBackfill)[0].Tombstones
+			fences := e.listing().Version.Active(catalog.KindRuleBackfill)[0].Tombstones
 			require.Equal(t, selector("a").String(), fences[0].Selector())
 			e.settle()
 			e.expect("a3 b1")

@@ -277,7 +277,7 @@ func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, 
 	for _, op := range v.Operations {
 		if op.Kind.FollowsSettings() || op.Kind == catalog.KindOrphans {
 			c.Operations = append(c.Operations, op.With(block.TombstoneCanceled)) // The compactor begins it again.
-		} else if op.State == block.TombstoneCommitted && op.Kind != catalog.KindBackfill {
+		} else if op.State == block.TombstoneCommitted && op.Kind != catalog.KindRuleBackfill {
 			c.Operations = append(c.Operations, op.Reopened())
 		}
 	}
@@ -312,8 +312,8 @@ func counterpart(v *catalog.Version, op catalog.Operation) (catalog.Operation, b
 	return catalog.Operation{}, false
 }
 
-// backfillOf returns the operation in v that has added the results in m, or else the zero value.
-func backfillOf(v *catalog.Version, m *block.Manifest) (op catalog.Operation) {
+// ruleBackfillOf returns the operation in v that has added the results in m, or else the zero value.
+func ruleBackfillOf(v *catalog.Version, m *block.Manifest) (op catalog.Operation) {
 	if m.OnlyReplacements && len(m.Replacements) == 1 {
 		op, _ = v.Find(m.Replacements[0].ID.String())
 	}
@@ -338,7 +338,7 @@ func (r *rebuilder) dropDamaged(ctx context.Context, v *catalog.Version) (*catal
 		if r.faults.damaged(m) {
 			r.note("drop", r.faults[m.Name()].Error(), m)
 			gone = slices.Concat(gone, blocks{m}, blocks(l.Retired).during(m.TimeRange()))
-		} else if op := backfillOf(v, m); op.State == block.TombstoneCanceled {
+		} else if op := ruleBackfillOf(v, m); op.State == block.TombstoneCanceled {
 			r.note("drop", op.String()+" has been undone", m)
 			gone = append(gone, m)
 		}
@@ -408,7 +408,7 @@ func examine(
 		}
 		isSelected := only == nil || slices.ContainsFunc(m.Objects(tenant), isWanted)
 		isBeingDeleted := slices.ContainsFunc(m.Objects(tenant), isGarbage)
-		isUndone := backfillOf(v, m).State == block.TombstoneCanceled
+		isUndone := ruleBackfillOf(v, m).State == block.TombstoneCanceled
 		if isSelected && !isBeingDeleted && !isUndone {
 			candidates = append(candidates, m.SplitDays()...)
 		}
@@ -434,12 +434,14 @@ func examine(
 func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
 	c.Add = catalog.Refs(u.Adoptable...)
 	c.Retire = catalog.Refs(u.replaced...)
-	c.Operations = append(c.Operations, extendBackfills(u.version, u.Adoptable)...)
-	// Results of an unknown backfill mask others, so they too must get an undo window.
-	op := catalog.Operation{Kind: catalog.KindBackfill, State: block.TombstonePending, Reason: "adopted results of rules"}
+	c.Operations = append(c.Operations, extendRuleBackfills(u.version, u.Adoptable)...)
+	// Results of an unknown rule backfill mask others, so they too must get an undo window.
+	op := catalog.Operation{
+		Kind: catalog.KindRuleBackfill, State: block.TombstonePending, Reason: "adopted results of rules",
+	}
 	for _, m := range u.Adoptable {
 		masks := m.OnlyReplacements && len(m.Replacements) == 1 && len(m.Replacements[0].Series) > 0
-		if masks && backfillOf(u.version, m).ID == 0 {
+		if masks && ruleBackfillOf(u.version, m).ID == 0 {
 			op.Targets = append(op.Targets, catalog.Target{Ref: catalog.RefOf(m)})
 			op.Tombstones = append(op.Tombstones, m.Replacements[0].Tombstone().Stored())
 		}
@@ -450,10 +452,11 @@ func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
 	return c
 }
 
-// extendBackfills returns the pending backfills that any of the added blocks belong to, with those among their targets.
-func extendBackfills(v *catalog.Version, added blocks) (ops []catalog.Operation) {
-	for _, op := range v.Select(catalog.KindBackfill, block.TombstonePending) {
-		own := added.where(func(m *block.Manifest) bool { return backfillOf(v, m).ID == op.ID })
+// extendRuleBackfills returns the pending rule backfills that any of the added blocks belong to, with those among their
+// targets.
+func extendRuleBackfills(v *catalog.Version, added blocks) (ops []catalog.Operation) {
+	for _, op := range v.Select(catalog.KindRuleBackfill, block.TombstonePending) {
+		own := added.where(func(m *block.Manifest) bool { return ruleBackfillOf(v, m).ID == op.ID })
 		for _, m := range own {
 			op.Targets = append(slices.Clip(op.Targets), catalog.Target{Ref: catalog.RefOf(m)})
 		}

@@ -201,10 +201,10 @@ func (r *restorer) awaitAbsentDays(ctx context.Context) error {
 	return err
 }
 
-// restorable returns the saved blocks in tr, except those of backfills that have been undone since.
+// restorable returns the saved blocks in tr, except those of rule backfills that have been undone since.
 func (r *restorer) restorable(tr block.TimeRange) blocks {
 	return liveBlocks(r.saved).during(tr).where(func(m *block.Manifest) bool {
-		return backfillOf(r.live.Version, m).State != block.TombstoneCanceled
+		return ruleBackfillOf(r.live.Version, m).State != block.TombstoneCanceled
 	})
 }
 
@@ -455,7 +455,8 @@ func (r *restorer) protectAggregates(ctx context.Context, day block.TimeRange, c
 	return markExpired(ctx, r.dst, r.tenant, day)
 }
 
-// replacedSince returns a backfill that can no longer be undone, and that masks saved samples but is not in the backup.
+// replacedSince returns a rule backfill that can no longer be undone, and that masks saved samples but is not in the
+// backup.
 func (r *restorer) replacedSince(saved, live blocks) (catalog.Operation, bool) {
 	for _, replacement := range block.Replacements(live...) {
 		op, _ := r.live.Version.Find(replacement.ID.String())
@@ -597,7 +598,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 		if complete {
 			c.Restored = []block.TimeRange{day}
 		}
-		c.Operations = extendBackfills(v, copies)
+		c.Operations = extendRuleBackfills(v, copies)
 		if v.Settings == nil && r.saved.Version.Settings != nil { // Other replica labels must get an undo window.
 			c.Settings = new(*r.saved.Version.Settings)
 			c.Settings.Since = v.Number + 1

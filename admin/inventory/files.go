@@ -48,7 +48,7 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 			warnings = append(warnings, day+" is omitted: it has no fully compacted block at this resolution")
 		}
 	}
-	backfills := v.Select(catalog.KindBackfill, block.TombstonePending)
+	backfills := v.Select(catalog.KindRuleBackfill, block.TombstonePending)
 	for _, op := range slices.Concat(v.Active(catalog.KindDeletion), v.Active(catalog.KindRetention), backfills) {
 		warnings = append(warnings, fmt.Sprintf("the files do not reflect %s yet: %s", op, op.Reason))
 	}

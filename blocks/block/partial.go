@@ -81,7 +81,7 @@ func (m *Manifest) WithoutMetrics(hide func(metric string) bool) *Manifest {
 }
 
 // ExpiredIn returns a view of a downsampled block with only the metrics of which raw may lack series. For the others,
-// raw is complete, so a series that it does not have has been removed by a backfill of rules.
+// raw is complete, so a series that it does not have has been removed by a rule backfill.
 func (m *Manifest) ExpiredIn(raw *Manifest) *Manifest {
 	return m.WithoutMetrics(func(metric string) bool { return len(raw.Missing(MetricSelector(metric))) == 0 })
 }

@@ -15,9 +15,9 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// PlanRewrite plans to rewrite one day of downsampled data, dropping expired and deleted data. After backfill, several
-// versions of the day may be given. The first must be built from the raw samples that still exist; the others supply
-// the series whose raw samples have expired.
+// PlanRewrite plans to rewrite one day of downsampled data, dropping expired and deleted data. After sample backfill,
+// several versions of the day may be given. The first must be built from the raw samples that still exist; the others
+// supply the series whose raw samples have expired.
 //
 // Each series is copied whole from the first version that has it. Aggregates of the same series and day are never
 // merged, because they do not reveal which samples they have in common.

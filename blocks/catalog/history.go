@@ -136,7 +136,7 @@ func (h history) add(c *Commit, all bool) {
 // isRoutine reports whether servers make commits like c every day, without anybody asking.
 func isRoutine(c *Commit) bool {
 	switch c.Kind {
-	case KindUpload, KindCompaction, KindCleanup, KindRules, KindBackfill: // A backfill has many commits.
+	case KindUpload, KindCompaction, KindCleanup, KindRules, KindRuleBackfill: // A rule backfill has many commits.
 		return true
 	case KindErase:
 		isNotable := func(op Operation) bool { return !op.Kind.FollowsSettings() }
@@ -234,8 +234,8 @@ func (l Listing) HiddenBytes(op Operation) int64 {
 	if op.Kind.isDeletion() {
 		masks, _ = l.Version.Compile(op) // Loading the listing has compiled them.
 	}
-	if op.Kind == KindBackfill {
-		// The targets of a backfill are its results. It hides what they replace.
+	if op.Kind == KindRuleBackfill {
+		// The targets of a rule backfill are its results. It hides what they replace.
 		results := where(l.Raw, func(m *block.Manifest) bool {
 			_, isTarget := targets[RefOf(m)]
 			return isTarget

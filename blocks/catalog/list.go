@@ -219,9 +219,9 @@ func (l Listing) WithoutDroppedReplicas() Listing {
 	return l
 }
 
-// SplitHeld separates the blocks of the backfills that can still be undone from the others.
+// SplitHeld separates the blocks of the rule backfills that can still be undone from the others.
 func (v *Version) SplitHeld(blocks []*block.Manifest) (held, others []*block.Manifest) {
-	targets := Targets(v.Select(KindBackfill, block.TombstonePending))
+	targets := Targets(v.Select(KindRuleBackfill, block.TombstonePending))
 	for _, m := range blocks {
 		if _, ok := targets[RefOf(m)]; ok {
 			held = append(held, m)

@@ -50,9 +50,9 @@ type Target struct {
 const (
 	// KindDeletion hides what its tombstone masks.
 	KindDeletion Kind = "deletion"
-	// KindBackfill adds its targets, whose replacements mask earlier results. Its tombstones are fences: they mask
+	// KindRuleBackfill adds its targets, whose replacements mask earlier results. Its tombstones are fences: they mask
 	// nothing, but make distributors, which read no manifests, reject the samples that the replacements would mask.
-	KindBackfill Kind = "backfill"
+	KindRuleBackfill Kind = "backfill"
 	// KindRetention hides what the filters of its targets select.
 	KindRetention Kind = "retention"
 	// KindDeduplication hides its targets, which have the series of each HA replica and a deduplicated copy.
@@ -207,7 +207,7 @@ func Undo(id string) Edit {
 			return nil, series.Errorf(series.Invalid, "cannot undo %s: its undo window has ended; restore a backup", op)
 		}
 		c := &Commit{Kind: KindUndo, Reason: op.String(), Operations: []Operation{op.With(block.TombstoneCanceled)}}
-		if op.Kind == KindBackfill {
+		if op.Kind == KindRuleBackfill {
 			for _, t := range op.Targets {
 				c.Retire = append(c.Retire, t.Ref)
 			}

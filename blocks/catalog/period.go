@@ -33,7 +33,7 @@ type Period struct {
 	// so that an operator can restore them.
 	Unrecoverable []*block.Manifest
 	// Ranges are the base ranges that have disposable copies, sorted, if the period is a day only because some block
-	// spans it. That happens today after a backfill of rules. Queries read these ranges in place of the day.
+	// spans it. That happens today after a rule backfill. Queries read these ranges in place of the day.
 	Ranges []*Period
 
 	replicaLabels []string

@@ -29,7 +29,7 @@ func (c selectorCache) next(ops []Operation) selectorCache {
 		}
 		for _, t := range op.Tombstones {
 			compile, ok := c[t.ID]
-			if !ok || len(t.Series) == 0 { // A fence (see KindBackfill) can hand its selectors over to another.
+			if !ok || len(t.Series) == 0 { // A fence (see KindRuleBackfill) can hand its selectors over to another.
 				compile = sync.OnceValues(t.ParseSeries)
 			}
 			next[t.ID] = compile
@@ -87,7 +87,7 @@ const (
 	// maxCompiledBytes bounds the memory of the active deletions in each process. It allows for about 55 kB of regular
 	// expressions, or 40,000 UUIDs in sets such as a|b.
 	maxCompiledBytes = 16 << 20
-	// maxHistoryBytes bounds the JSON of the deletions and backfills in any state, which every catalog checkpoint
+	// maxHistoryBytes bounds the JSON of the deletions and rule backfills in any state, which every catalog checkpoint
 	// repeats. It allows for about 40,000 short ones.
 	maxHistoryBytes = 16 << 20
 )
@@ -120,8 +120,9 @@ func (v *Version) checkRoomForDeletion(t block.StoredTombstone) error {
 	return nil
 }
 
-// CheckRoomInHistory returns a series.Invalid error once the deletions and backfills that the tenant has ever made have
-// reached their limit. None is ever forgotten, so callers exempt operators, who could otherwise never delete again.
+// CheckRoomInHistory returns a series.Invalid error once the deletions and rule backfills that the tenant has ever made
+// have reached their limit. None is ever forgotten, so callers exempt operators, who could otherwise never delete
+// again.
 func (v *Version) CheckRoomInHistory() error {
 	data, err := json.Marshal(v.withTombstones())
 	if err != nil {

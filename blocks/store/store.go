@@ -113,7 +113,7 @@ func (v View) Listing() catalog.Listing { return v.list.Listing }
 
 // Periods returns the state of each period as queries see it. replicaLabels must be sorted.
 //
-// If selectors are given, the result is valid only for them. It then disregards backfills of other metrics, whose
+// If selectors are given, the result is valid only for them. It then disregards rule backfills of other metrics, whose
 // blocks stay unmerged for as long as they can be undone.
 func (v View) Periods(replicaLabels []string, selectors ...[]*labels.Matcher) *catalog.Periods {
 	if len(selectors) == 0 {

@@ -34,7 +34,7 @@ type blockList struct {
 	rules           retention.Rules
 	stored          *catalog.Periods
 	visible         *catalog.Periods  // Without the expired series.
-	held            []*block.Manifest // The visible raw blocks of backfills that can be undone.
+	held            []*block.Manifest // The visible raw blocks of rule backfills that can be undone.
 	downsampledOnly []*block.Manifest // The visible blocks with series whose raw samples have expired.
 	periodsCache    sync.Map          // Maps the arguments of periods to its result.
 	versions        *versions.Log     // Shared by all block lists of the tenant.

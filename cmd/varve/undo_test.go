@@ -106,7 +106,7 @@ func TestUndoBackfill(t *testing.T) {
 	recent := s.now.Add(-30 * time.Minute)
 	s.sendSeries(pastSeries{`r{i="1"}`, recent, recent.Add(10 * time.Minute)})
 	s.requireBackfill(ruleFile("r", "vector(1)"), 8, "replaced replaced replaced")
-	ops := s.logged(catalog.KindBackfill)
+	ops := s.logged(catalog.KindRuleBackfill)
 	require.Len(t, ops, 1)
 	id := fmt.Sprint(ops[0].ID)
 	sendFenced := func() int { return s.send(recent, recent.Add(time.Minute), 1, "__name__", "r", "i", "3") }
@@ -148,7 +148,7 @@ func TestUndoBackfillWithdrawsLaterCorrections(t *testing.T) {
 	require.Contains(t, s.result(recorded, to), `"uuid":"1"`)
 	s.compactFor(3 * time.Hour)
 
-	ops := s.logged(catalog.KindBackfill)
+	ops := s.logged(catalog.KindRuleBackfill)
 	require.Len(t, ops, 1)
 	s.mustAdmin("undo", url.Values{"id": {fmt.Sprint(ops[0].ID)}})
 	require.Equal(t, want, s.result(recorded, to))
