@@ -18,9 +18,9 @@ type AlertCoverage struct {
 
 // Values of AlertCoverage.Status.
 const (
-	cannotFire  = "cannot fire"
-	fallback    = "fallback"    // It uses a fixed limit or a less direct reading.
-	unconfirmed = "unconfirmed" // Exporters omit the field until the first error.
+	cannotFire       = "cannot fire"
+	fallbackCoverage = "fallback"    // It uses a fixed limit or a less direct reading.
+	unconfirmed      = "unconfirmed" // Exporters omit the field until the first error.
 )
 
 // Labels and properties that alerts need like fields.
@@ -39,24 +39,24 @@ var alertNeeds = []struct {
 }{
 	{"GPURackCoolingFailure", cannotFire, []field{needRack}},
 	{"GPURackCoolingFailure GPUTemperatureHigh GPUTemperatureCritical", cannotFire, []field{fieldTemperature}},
-	{"GPUTemperatureHigh GPUTemperatureCritical", fallback, []field{fieldTemperatureLimit, fieldHeadroom}},
+	{"GPUTemperatureHigh GPUTemperatureCritical", fallbackCoverage, []field{fieldTemperatureLimit, fieldHeadroom}},
 	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", cannotFire, []field{fieldMemoryTemperature}},
-	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallback, []field{fieldMemoryLimit}},
+	{"GPUMemoryTemperatureHigh GPUMemoryTemperatureCritical", fallbackCoverage, []field{fieldMemoryLimit}},
 	{"GPUNodeTemperatureHigh GPUNodeTemperatureCritical", cannotFire, []field{fieldTemperature, fieldMemoryTemperature}},
 	{"GPUPowerBrake", cannotFire, []field{"power_brake"}},
 	{"GPUHardwareSlowdown", cannotFire, []field{"hardware_slowdown"}},
 	{"GPUThermalThrottling", cannotFire, []field{"thermal_throttling_ratio", fieldClock}},
-	{"GPUThermalThrottling", fallback, []field{"thermal_throttling_ratio"}},
+	{"GPUThermalThrottling", fallbackCoverage, []field{"thermal_throttling_ratio"}},
 	{"GPULost GPUNeedsReset GPUApplicationError GPUDegrading GPUUnclassifiedXID", unconfirmed, []field{fieldXID}},
 	{"GPURowRemapFailed", cannotFire, []field{fieldRemapFailed}},
 	{"GPURowRemapPending", cannotFire, []field{"row_remap_pending"}},
 	{"GPUUncorrectableMemoryErrors", cannotFire, []field{"uncorrected_ecc_errors", "recent_uncorrectable_remapped_rows"}},
-	{"GPUUncorrectableMemoryErrors", fallback, []field{"uncorrected_ecc_errors"}},
+	{"GPUUncorrectableMemoryErrors", fallbackCoverage, []field{"uncorrected_ecc_errors"}},
 	{"GPUCorrectedMemoryErrors", cannotFire, []field{"recent_corrected_ecc_errors"}},
 	{"GPUUnhealthy", cannotFire, []field{fieldUnhealthy}},
 	{"GPUHealthCheckFailing", cannotFire, []field{fieldFailedCheck}},
 	{"GPULinkErrors", unconfirmed, []field{"recent_link_errors", fieldXID}},
-	{"GPULinkErrors", fallback, []field{"recent_link_errors"}},
+	{"GPULinkErrors", fallbackCoverage, []field{"recent_link_errors"}},
 	{"GPUPCIeReplays", cannotFire, []field{"recent_pcie_replays"}},
 	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeWidth}},
 	{"GPUPCIeWidthDegraded", cannotFire, []field{fieldPCIeMaxWidth}},

@@ -315,10 +315,10 @@ func (d *device) isLatest(r *row) bool {
 	return at == 0 || at > d.previousTime
 }
 
-// known returns v, or fallback if that is NaN.
-func known(v, fallback float64) float64 {
+// known returns v, or defaultValue if that is NaN.
+func known(v, defaultValue float64) float64 {
 	if math.IsNaN(v) {
-		return fallback
+		return defaultValue
 	}
 	return v
 }

@@ -75,7 +75,7 @@ func (r *Ruler) defineModel(tenant string, overrides []*rules.Group) []definitio
 			recording = append(recording, o.Recording())
 		}
 		d.version = g.Fingerprint()
-		d.fallback = r.model.Spec(recording, nil).Group
+		d.exemptRules = r.model.Spec(recording, nil).Group
 	}
 	return []definition{d}
 }

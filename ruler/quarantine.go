@@ -56,7 +56,7 @@ func (r *runner) quarantine(d *definition) error {
 	switch {
 	case record.Reason == "":
 		return nil
-	case d.fallback != nil:
+	case d.exemptRules != nil:
 		return series.Errorf(series.Unavailable, "the tenant's alerts in the GPU model are quarantined, and the built-in "+
 			"ones run in their place, because %s; change them to run them again", record.Reason)
 	}

@@ -253,9 +253,9 @@ type definition struct {
 	fingerprint string
 	// version identifies the rules that a crash would quarantine. It is empty if there are none.
 	version string
-	// fallback, if set, runs while the group is quarantined.
-	fallback *rules.Group
-	kind     kind
+	// exemptRules, if set, run while the group is quarantined.
+	exemptRules *rules.Group
+	kind        kind
 
 	// The runner sets these. ctx covers the work on this definition, and ends when it is replaced or deleted.
 	ctx    context.Context

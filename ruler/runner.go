@@ -91,7 +91,7 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 func (r *runner) ownPart(d definition) definition {
 	if r.rank.index > 0 {
 		d.version = ""
-		d.fallback = nil
+		d.exemptRules = nil
 	}
 	return d
 }
@@ -268,8 +268,8 @@ func (r *runner) awaitSenders(ctx context.Context) {
 // apply gives the evaluator the group to run for a definition, and returns it.
 func (r *runner) apply(d *definition) *rules.Group {
 	g := d.group
-	if d.fallback != nil && r.quarantine(d) != nil {
-		g = d.fallback
+	if d.exemptRules != nil && r.quarantine(d) != nil {
+		g = d.exemptRules
 	}
 	if g != r.evaluator.Group {
 		r.evaluator.Update(g)
@@ -289,10 +289,10 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 	case err == nil:
 		_, suspect := r.crashes.against(version)
 		stopWatching = r.watchMemory(ctx, r.id, version, suspect)
-	case d.fallback == nil:
+	case d.exemptRules == nil:
 		return r.evaluator.Fail(err)
 	default:
-		version = "" // The fallback is never quarantined.
+		version = "" // The built-in alerts are never quarantined.
 	}
 	r.apply(d)
 	panicked := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.driver.eval(ctx, d, step) })

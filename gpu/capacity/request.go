@@ -222,14 +222,14 @@ func (r *Request) parseBounds(params url.Values, length time.Duration) (err erro
 }
 
 // parseTime is like cliutil.ParseTime, but a date is one in the report's time zone.
-func (r *Request) parseTime(name, text string, fallback time.Time) (time.Time, error) {
+func (r *Request) parseTime(name, text string, defaultTime time.Time) (time.Time, error) {
 	location := r.Now.Location()
 	if date, err := parseDate(text, location); err == nil {
 		return date, nil
 	}
-	ms, err := cliutil.ParseTime(text, r.Now, fallback.UnixMilli())
+	ms, err := cliutil.ParseTime(text, r.Now, defaultTime.UnixMilli())
 	if err != nil {
-		return fallback, fmt.Errorf("%s: %w", name, err)
+		return defaultTime, fmt.Errorf("%s: %w", name, err)
 	}
 	return time.UnixMilli(ms).In(location), nil
 }

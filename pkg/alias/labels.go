@@ -158,11 +158,11 @@ func (s Spellings) Union(o Spellings) Spellings {
 	return s
 }
 
-// Or replaces each AsStored in s with the spelling in fallback.
-func (s Spellings) Or(fallback Spellings) Spellings {
+// Or replaces each AsStored in s with the spelling in defaults.
+func (s Spellings) Or(defaults Spellings) Spellings {
 	for i := range s {
 		if s[i] == AsStored {
-			s[i] = fallback[i]
+			s[i] = defaults[i]
 		}
 	}
 	return s

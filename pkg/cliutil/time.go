@@ -20,16 +20,16 @@ func (f *TimeFlag) UnmarshalText(text []byte) error {
 }
 
 // Millis is ParseTime for the flag.
-func (f TimeFlag) Millis(now time.Time, fallback int64) int64 {
-	ms, _ := ParseTime(string(f), now, fallback) // UnmarshalText has checked it.
+func (f TimeFlag) Millis(now time.Time, defaultMillis int64) int64 {
+	ms, _ := ParseTime(string(f), now, defaultMillis) // UnmarshalText has checked it.
 	return ms
 }
 
-// ParseTime converts the value of a time flag to Unix ms. It returns fallback if text is empty.
-func ParseTime(text string, now time.Time, fallback int64) (int64, error) {
+// ParseTime converts the value of a time flag to Unix ms. It returns defaultMillis if text is empty.
+func ParseTime(text string, now time.Time, defaultMillis int64) (int64, error) {
 	switch text {
 	case "":
-		return fallback, nil
+		return defaultMillis, nil
 	case "now":
 		return now.UnixMilli(), nil
 	}

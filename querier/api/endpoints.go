@@ -21,11 +21,11 @@ import (
 	"github.com/varvedb/varve/querier"
 )
 
-// intParam parses an integer parameter, returning fallback if it is absent.
-func intParam(r *http.Request, name string, fallback int) (int, error) {
+// intParam parses an integer parameter, returning defaultValue if it is absent.
+func intParam(r *http.Request, name string, defaultValue int) (int, error) {
 	s := r.FormValue(name)
 	if s == "" {
-		return fallback, nil
+		return defaultValue, nil
 	}
 	n, err := strconv.Atoi(s)
 	if err != nil {

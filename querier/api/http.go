@@ -438,10 +438,10 @@ func hasNoStore(header http.Header) bool {
 	return false
 }
 
-func boolParam(form url.Values, name string, fallback bool) (bool, error) {
+func boolParam(form url.Values, name string, defaultValue bool) (bool, error) {
 	s := form.Get(name)
 	if s == "" {
-		return fallback, nil
+		return defaultValue, nil
 	}
 	on, err := strconv.ParseBool(s)
 	if err != nil {
