@@ -11,9 +11,9 @@ import (
 // A holder is an owner's use of a reporting GPU, and is worked out again at each step. A lease carries the owner from
 // one step to the next, also while the GPU is silent.
 
-// maxGap is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that long,
-// as it is anyway without staleness markers.
-const maxGap = minSilence
+// maxUnconfirmed is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that
+// long, as it is anyway without staleness markers.
+const maxUnconfirmed = minSilence
 
 // lease is what is remembered of an owner of a GPU.
 type lease struct {
@@ -130,10 +130,10 @@ func (t *tracker) expireLeases(d *device) {
 		since := l.confirmed
 		if isSilent && !l.scheduled && d.overdue(t.time) {
 			// Without staleness markers, the last sample has kept confirming the lease for minutes. Counting from the
-			// last confirmation would grant maxGap twice.
+			// last confirmation would grant maxUnconfirmed twice.
 			since = d.sampleTime
 		}
-		if t.time-since <= maxGap.Milliseconds() {
+		if t.time-since <= maxUnconfirmed.Milliseconds() {
 			kept = append(kept, l)
 		}
 	}

@@ -207,12 +207,12 @@ func (o *output) accumulate(s *outputSeries, v float64) {
 		s.points[n-1].F += v
 		return
 	}
-	o.markGap(s, o.time)
+	o.markStale(s, o.time)
 	s.points = append(s.points, promql.FPoint{T: o.time, F: v})
 }
 
-// markGap adds a staleness marker if a series has lost its value at a step before next.
-func (o *output) markGap(s *outputSeries, next int64) {
+// markStale adds a staleness marker if a series has lost its value at a step before next.
+func (o *output) markStale(s *outputSeries, next int64) {
 	due := o.steps.Start
 	if n := len(s.points); n > 0 {
 		due = s.points[n-1].T + o.steps.Interval
@@ -256,7 +256,7 @@ func (o *output) write(ctx context.Context, write WriteFunc, groups ...*seriesGr
 	for n, g := range groups {
 		for i := range g.series {
 			s := &g.series[i]
-			o.markGap(s, o.steps.End+o.steps.Interval)
+			o.markStale(s, o.steps.End+o.steps.Interval)
 			batch = append(batch, promql.Series{Metric: s.labels, Floats: s.points})
 		}
 		isLastBatch := n == len(groups)-1 && len(batch) > 0

@@ -99,7 +99,7 @@ func (c *Catalog) readHistory(ctx context.Context, tenant string, h history, fir
 			if !errors.Is(err, ErrDamaged) {
 				return err
 			}
-			if all { // A rebuild or a restore leaves such gaps.
+			if all { // A rebuild or a restore leaves such holes in the log.
 				number := first + int64(i)
 				h[number] = Entry{ID: int(number), Kind: "unreadable"}
 			}

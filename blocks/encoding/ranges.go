@@ -12,9 +12,9 @@ import (
 // what to fetch ahead of a read. Their results may be unordered, empty or overlapping.
 type ByteRange struct{ From, To int64 }
 
-// maxCoalesceGap is the largest gap that is read instead of starting a new range. A request costs more than
-// transferring this many bytes.
-const maxCoalesceGap = 256 << 10
+// maxCoalesceDistance is the most unwanted bytes that are read instead of starting a new range. A request costs more
+// than transferring this many bytes.
+const maxCoalesceDistance = 256 << 10
 
 // Coalesce sorts ranges in place, drops the empty ones, and joins those that are close together.
 func Coalesce(ranges []ByteRange) (joined []ByteRange) {
@@ -24,7 +24,7 @@ func Coalesce(ranges []ByteRange) (joined []ByteRange) {
 			continue
 		}
 		last := len(joined) - 1
-		if last >= 0 && r.From-joined[last].To <= maxCoalesceGap {
+		if last >= 0 && r.From-joined[last].To <= maxCoalesceDistance {
 			joined[last].To = max(joined[last].To, r.To)
 		} else {
 			joined = append(joined, r)

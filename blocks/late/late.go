@@ -32,7 +32,7 @@ type Samples struct {
 	Example string `json:"example,omitempty"`
 }
 
-// Gap is a range of a rule group's steps that have yet to be computed.
+// Gap is an evaluation gap: a range of a rule group's steps that have yet to be computed.
 type Gap struct {
 	Group string `json:"group"`
 	From  int64  `json:"from"`

@@ -44,9 +44,9 @@ func (s Spans) Within(mint, maxt int64) iter.Seq2[int64, int64] {
 	}
 }
 
-// IfGapsReach returns s if its gaps are at least gap ms long, and otherwise the set of all timestamps.
-func (s Spans) IfGapsReach(gap int64) Spans {
-	if s.Period-s.Length < gap {
+// IfApartBy returns s if its spans are at least distance ms apart, and otherwise the set of all timestamps.
+func (s Spans) IfApartBy(distance int64) Spans {
+	if s.Period-s.Length < distance {
 		return Spans{}
 	}
 	return s

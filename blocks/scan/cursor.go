@@ -139,7 +139,7 @@ func (c *Cursor) AggregatesIn(
 		return err
 	}
 	needed.Length += width - 1 // A row is stamped with the end of its interval.
-	needed = needed.IfGapsReach(minSkippedRows * width)
+	needed = needed.IfApartBy(minSkippedRows * width)
 	if needed.Period == 0 {
 		err = c.appendAggregates(dst, c.firstRow, c.numRows)
 	} else {

@@ -103,12 +103,12 @@ func (s *server) routes() (routes []route) {
 		api(queryOneTenant, "status/tsdb")
 
 		reports := capacity.NewHandler(capacity.Options{
-			Settings: s.reportSettings.Load,
-			Query:    s.querier.Evaluate,
-			Gaps:     s.ruler.ModelGaps,
-			Bucket:   s.bucket,
-			Now:      s.flags.now,
-			Reload:   s.reloadPrices,
+			Settings:       s.reportSettings.Load,
+			Query:          s.querier.Evaluate,
+			EvaluationGaps: s.ruler.ModelGaps,
+			Bucket:         s.bucket,
+			Now:            s.flags.now,
+			Reload:         s.reloadPrices,
 		})
 		add(queryOneTenant, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath)
 		add(adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)

@@ -257,7 +257,7 @@ func TestCaveatSaysWhetherWaitingHelps(t *testing.T) {
 	} {
 		req, err := ParseRequest(nil, Settings{}, now)
 		require.NoError(t, err)
-		req.Gaps = []block.TimeRange{{From: now.Add(-pending).UnixMilli(), To: now.UnixMilli()}}
+		req.EvaluationGaps = []block.TimeRange{{From: now.Add(-pending).UnixMilli(), To: now.UnixMilli()}}
 		report, err := Build(t.Context(), s.query, req)
 		require.NoError(t, err)
 		require.Contains(t, strings.Join(report.Caveats(), " "), want)

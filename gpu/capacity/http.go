@@ -44,8 +44,8 @@ type Options struct {
 	// Reload brings the settings up to date, or says why they are not.
 	Reload func() error
 	Query  rules.QueryFunc
-	// Gaps returns Request.Gaps for a tenant.
-	Gaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
+	// EvaluationGaps returns Request.EvaluationGaps for a tenant.
+	EvaluationGaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
 	// Bucket holds the statements.
 	Bucket objstore.Bucket
 	Now    func() time.Time
@@ -112,8 +112,8 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 	}
 	req.Tenant = name
 	req.Restriction = tenant.RestrictionFromContext(ctx).Selector
-	if req.Gaps, err = h.opts.Gaps(ctx, name); err != nil { // Any hour may be affected.
-		req.Gaps = []block.TimeRange{{To: math.MaxInt64}}
+	if req.EvaluationGaps, err = h.opts.EvaluationGaps(ctx, name); err != nil { // Any hour may be affected.
+		req.EvaluationGaps = []block.TimeRange{{To: math.MaxInt64}}
 	}
 	return req, nil
 }

@@ -126,7 +126,7 @@ func (s *store) report(params string, now time.Time) *Report {
 	require.NoError(s.t, err)
 	req, err := ParseRequest(values, Settings{Currency: "EUR"}, now)
 	require.NoError(s.t, err)
-	req.Gaps = []block.TimeRange{{From: now.Add(-time.Hour).UnixMilli(), To: now.UnixMilli()}}
+	req.EvaluationGaps = []block.TimeRange{{From: now.Add(-time.Hour).UnixMilli(), To: now.UnixMilli()}}
 	report, err := Build(s.t.Context(), s.query, req)
 	require.NoError(s.t, err)
 	return report

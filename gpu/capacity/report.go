@@ -138,7 +138,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 
 	report := &Report{
 		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.currency,
-		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstGap(r.Start, r.End),
+		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.firstProvisional(r.Start, r.End),
 		Team: r.Team, Prices: r.describePrices(), Notes: b.notes(), Forecasts: b.forecasts(),
 	}
 	efficiency := b.efficiency(b.teamUsage, teamUsage)
@@ -518,7 +518,7 @@ func (b builder) periods() *Table {
 		for periodStart(end, b.Period).Equal(start) {
 			end = nextDay(end)
 		}
-		if !b.firstGap(start, end).IsZero() {
+		if !b.firstProvisional(start, end).IsZero() {
 			status = "provisional"
 		} else if start.Before(b.Start) || end.After(b.End) {
 			status = "partial"
@@ -543,7 +543,7 @@ func (b builder) coverageNotes() (notes []string) {
 	length := min(b.End.Sub(b.Start), b.Now.Sub(b.Start)).Hours()
 	if missing := length - b.recorded.within(b.Start, b.End).sum()/3600; missing > maxLag.Hours() {
 		reason := "Varve has no GPU samples of that time, or the GPU model was off."
-		if pending := min(missing, b.gapHours()); pending > maxLag.Hours() {
+		if pending := min(missing, b.provisionalHours()); pending > maxLag.Hours() {
 			reason = fmt.Sprintf("Varve has yet to compute up to %.1f of them, so the figures may be far too low. "+
 				"Try again in a few minutes.", pending)
 		}
@@ -561,7 +561,7 @@ func (b builder) coverageNotes() (notes []string) {
 }
 
 func (b builder) notes() []string {
-	if len(b.data.teams) == 0 && !b.firstGap(b.Start, b.End).IsZero() {
+	if len(b.data.teams) == 0 && !b.firstProvisional(b.Start, b.End).IsZero() {
 		return []string{"The ledger has no entries in this time range yet. They are being computed, so try again later."}
 	}
 	if len(b.data.teams) == 0 {
@@ -588,19 +588,20 @@ func (b builder) notes() []string {
 	return append(notes, b.warnings...)
 }
 
-// gapHours returns the length of the gaps within the report. Those that overlap count twice.
-func (r *Request) gapHours() float64 {
+// provisionalHours returns the length of the evaluation gaps within the report. Those that overlap count twice.
+func (r *Request) provisionalHours() float64 {
 	var sum time.Duration
-	for _, gap := range r.Gaps {
+	for _, gap := range r.EvaluationGaps {
 		millis := min(gap.To, r.End.UnixMilli()) - max(gap.From, r.Start.UnixMilli())
 		sum += time.Duration(max(0, millis)) * time.Millisecond
 	}
 	return sum.Hours()
 }
 
-// firstGap returns the first time from start to end that is in the report and in one of its gaps, or zero.
-func (r *Request) firstGap(start, end time.Time) (first time.Time) {
-	for _, gap := range r.Gaps {
+// firstProvisional returns the first time from start to end that is in the report and in one of its evaluation gaps, or
+// zero.
+func (r *Request) firstProvisional(start, end time.Time) (first time.Time) {
+	for _, gap := range r.EvaluationGaps {
 		from := max(gap.From, start.UnixMilli(), r.Start.UnixMilli())
 		to := min(gap.To, end.UnixMilli(), r.End.UnixMilli())
 		isEarliest := first.IsZero() || from < first.UnixMilli()

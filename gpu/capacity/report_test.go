@@ -274,8 +274,8 @@ func TestFormats(t *testing.T) {
 func (s *store) handler(settings Settings, now time.Time) *Handler {
 	return NewHandler(Options{
 		Settings: func() *Settings { return &settings }, Query: s.query, Bucket: objstore.NewInMemBucket(),
-		Gaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
-		Now:  func() time.Time { return now },
+		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
+		Now:            func() time.Time { return now },
 	})
 }
 

@@ -37,8 +37,8 @@ type Request struct {
 	// Start and End are whole hours in their location, which is the report's time zone.
 	Start, End time.Time
 	Now        time.Time
-	// Gaps are the ranges in which the ledger has yet to be recomputed.
-	Gaps []block.TimeRange
+	// EvaluationGaps are the ranges in which the ledger has yet to be recomputed.
+	EvaluationGaps []block.TimeRange
 	// AsOf is the time of the forecasts and of the GPUs' status: the end if the request names one, and otherwise Now.
 	AsOf    time.Time
 	Period  string // day, week or month.

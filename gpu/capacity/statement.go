@@ -213,11 +213,11 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 	if ready := s.End.Add(closeDelay); r.Now.Before(ready) {
 		return nil, refuse("wait until %s, an hour after it ends", ready.Format(time.RFC3339))
 	}
-	gap := r.firstGap(s.Start, s.End)
-	if !gap.IsZero() && !force {
+	provisionalFrom := r.firstProvisional(s.Start, s.End)
+	if !provisionalFrom.IsZero() && !force {
 		return nil, series.Errorf(series.Unavailable, "cannot close %s yet: its ledger is being computed from %s on, "+
 			"which usually takes minutes, but waits while a deletion can be undone; with --force, the rest becomes a correction",
-			s.Month, gap.Format(timeFormat))
+			s.Month, provisionalFrom.Format(timeFormat))
 	}
 
 	days, warnings, err := r.readDays(ctx, query, s.split(s.starts("day")))
@@ -239,8 +239,8 @@ func (r Request) close(ctx context.Context, query rules.QueryFunc, force bool) (
 		}
 		s.Notes = append(s.Notes, "The ledger differed from the scheduler by over 1%, so some time may be billed wrongly.")
 	}
-	if !gap.IsZero() {
-		s.Notes = append(s.Notes, "Hours from "+gap.Format(timeFormat)+" on were provisional.")
+	if !provisionalFrom.IsZero() {
+		s.Notes = append(s.Notes, "Hours from "+provisionalFrom.Format(timeFormat)+" on were provisional.")
 	}
 	hasLines := slices.ContainsFunc(days, func(d billedDay) bool { return len(d.Lines) > 0 })
 	if !hasLines && len(r.statements) == 0 {

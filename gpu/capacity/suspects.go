@@ -78,7 +78,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	}
 
 	s := &Suspects{Start: r.Start, End: r.End, Nodes: []Suspect{}, Notes: append([]string{}, warnings...)}
-	if !r.firstGap(r.Start, r.End).IsZero() {
+	if !r.firstProvisional(r.Start, r.End).IsZero() {
 		s.Notes = append(s.Notes, "The ranking is provisional: some hours have yet to be recomputed.")
 	}
 	if days := recorded.sum() / 86400; days < suspectWindow.Hours()/24-1 {

@@ -115,7 +115,7 @@ type textWriter struct {
 	width int
 }
 
-const columnGap = "  "
+const columnSeparator = "  "
 
 func (w *textWriter) section(title string) {
 	fmt.Fprintln(w)
@@ -143,8 +143,8 @@ func (w *textWriter) table(columns []textColumn) {
 	repeated, rest := w.rowNames(columns)
 	part := slices.Clone(repeated)
 	for _, c := range rest {
-		c.width = min(c.width, w.width-tableWidth(repeated)-len(columnGap))
-		if tableWidth(part)+len(columnGap)+c.width > w.width {
+		c.width = min(c.width, w.width-tableWidth(repeated)-len(columnSeparator))
+		if tableWidth(part)+len(columnSeparator)+c.width > w.width {
 			w.tablePart(part)
 			fmt.Fprintln(w)
 			part = slices.Clone(repeated)
@@ -170,7 +170,7 @@ func (w *textWriter) rowNames(columns []textColumn) (repeated, rest []textColumn
 }
 
 func tableWidth(columns []textColumn) int {
-	width := len(columnGap) * (len(columns) - 1)
+	width := len(columnSeparator) * (len(columns) - 1)
 	for _, c := range columns {
 		width += c.width
 	}
@@ -204,7 +204,7 @@ func (w *textWriter) row(columns []textColumn, cell func(textColumn) string) {
 				texts[i] = fmt.Sprintf("%-*s", c.width, texts[i])
 			}
 		}
-		fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, columnGap), " "))
+		fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, columnSeparator), " "))
 	}
 }
 

@@ -277,17 +277,17 @@ func (r *replayer) restoreState(s *Series, state seriesState) error {
 
 // walContents describes what the replay of a WAL has found.
 type walContents struct {
-	summary     *walSummary // Nil if it is missing or damaged.
-	records     uint64      // The last sequence number.
-	hasGaps     bool        // Some earlier ones are missing.
-	endsCleanly bool        // The log exists, and has nothing unreadable after its last record.
-	orphaned    Range       // The times of the samples whose series is undefined.
+	summary      *walSummary // Nil if it is missing or damaged.
+	records      uint64      // The last sequence number.
+	lacksEarlier bool        // Some earlier ones are missing.
+	endsCleanly  bool        // The log exists, and has nothing unreadable after its last record.
+	orphaned     Range       // The times of the samples whose series is undefined.
 }
 
 // lost returns the range of the committed samples that the replay may have missed.
 func (c walContents) lost(hostCrashed bool) Range {
 	if c.summary == nil {
-		mayLackRecords := hostCrashed || c.hasGaps || !c.endsCleanly
+		mayLackRecords := hostCrashed || c.lacksEarlier || !c.endsCleanly
 		if mayLackRecords {
 			return AllTime() // Nothing says what the log held.
 		}
@@ -297,7 +297,7 @@ func (c walContents) lost(hostCrashed bool) Range {
 	case hostCrashed && c.summary.floor != math.MaxInt64:
 		// The summary may be as outdated as the log. Only its floor is known to have been synced.
 		return Range{c.summary.floor, math.MaxInt64}
-	case c.hasGaps || c.records < c.summary.records:
+	case c.lacksEarlier || c.records < c.summary.records:
 		return c.summary.times
 	default:
 		return c.orphaned
@@ -373,7 +373,7 @@ func (r *replayer) applyRecord(payload []byte, contents *walContents) error {
 		return r.applyEntries(compressed)
 	}
 	if sequence != contents.records+1 {
-		contents.hasGaps = true
+		contents.lacksEarlier = true
 	}
 	contents.records = sequence
 	body, err := r.decompress(compressed)

@@ -10,15 +10,15 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 )
 
-// maxGap is the gap between samples, in milliseconds, at which a source is considered to have ended. It equals
+// maxSampleGap is the gap between samples, in milliseconds, at which a source is considered to have ended. It equals
 // Prometheus' default lookback delta.
-const maxGap = int64(5 * time.Minute / time.Millisecond)
+const maxSampleGap = int64(5 * time.Minute / time.Millisecond)
 
 // ReadRange returns the range to read, in Unix milliseconds, so that the result of Merge within [mint, maxt] does not
 // depend on the query range.
 func ReadRange(mint, maxt int64) (from, to int64) {
 	mint, maxt = max(mint, math.MinInt64/2), min(maxt, math.MaxInt64/2) // Avoid overflow.
-	return mint - maxGap, maxt + maxGap
+	return mint - maxSampleGap, maxt + maxSampleGap
 }
 
 // Source holds the samples of a series under one metric name.
@@ -179,11 +179,12 @@ func (c *cursor) next() {
 	c.load(c.it.Next())
 }
 
-// seek advances to the first sample at or after t. It steps through the last maxGap before t to keep prevT accurate.
+// seek advances to the first sample at or after t. It steps through the last maxSampleGap before t to keep prevT
+// accurate.
 func (c *cursor) seek(t int64) {
-	if c.typ != chunkenc.ValNone && c.t < t-maxGap {
+	if c.typ != chunkenc.ValNone && c.t < t-maxSampleGap {
 		c.hasPrev = false
-		c.load(c.it.Seek(t - maxGap))
+		c.load(c.it.Seek(t - maxSampleGap))
 	}
 	for c.typ != chunkenc.ValNone && c.t < t {
 		c.next()
@@ -206,13 +207,13 @@ func (c *cursor) load(typ chunkenc.ValueType) {
 }
 
 // active reports whether the source spans the time between its previous and its next sample: neither is a stale marker,
-// and they are less than maxGap apart.
+// and they are less than maxSampleGap apart.
 func (c *cursor) active() bool {
 	next := c.t
 	if c.typ == chunkenc.ValNone {
 		next = c.now
 	}
-	return c.hasPrev && !c.stale && next-c.prevT < maxGap
+	return c.hasPrev && !c.stale && next-c.prevT < maxSampleGap
 }
 
 // Multiply returns v*factor, as close to the exact decimal result as possible. With plain floating-point

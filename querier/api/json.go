@@ -80,7 +80,7 @@ func writeResult(w io.Writer, r *v1.Response) error {
 	e.err = nil
 	defer func() { e.w = nil }()
 
-	// Prometheus' codec encodes a copy of the response with an empty result. The real one is streamed into the gap.
+	// Prometheus' codec encodes a copy of the response with an empty result. The real one is streamed in its place.
 	data := *r.Data.(*v1.QueryData)
 	result := data.Result
 	data.Result = promql.Matrix{}

@@ -29,7 +29,7 @@ import (
 // run as a piece, and joins the results.
 //
 // Samples between two steps can cause annotations, such as the one for aliases, even if neither step uses them. That
-// time belongs to the later step, so a piece is evaluated from the step before its first if there are such gaps.
+// time belongs to the later step, so a piece is evaluated from the step before its first if samples are skipped.
 type query struct {
 	promql.Query // for all steps; executed only if the cache cannot help
 	engine       *Engine
@@ -158,7 +158,7 @@ func (q *query) count(ctx context.Context, cachedSteps int) {
 
 // overlap returns how much earlier than its first step the evaluation of a piece starts, in ms.
 func (q *query) overlap() int64 {
-	if q.reach.Gaps {
+	if q.reach.SkipsSamples {
 		return q.steps.Step
 	}
 	return 0

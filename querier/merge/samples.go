@@ -190,12 +190,12 @@ func (s *Set) IsDeleted(copies []source.Copy) (bool, error) {
 // deduplicated skips the hours that a query does not need.
 type deduplicated struct{ dedup.Series }
 
-// minSkippedGap is the shortest gap, in ms, that is worth skipping in HA replicas. Deduplication reads whole hours, so
-// even a short span usually takes two.
-const minSkippedGap = 3 * 60 * 60 * 1000
+// minSkippedTime is the shortest time, in ms, that is worth skipping in HA replicas. Deduplication reads whole hours,
+// so even a short span usually takes two.
+const minSkippedTime = 3 * 60 * 60 * 1000
 
 func (d *deduplicated) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
-	needed := dst.Needed.IfGapsReach(minSkippedGap)
+	needed := dst.Needed.IfApartBy(minSkippedTime)
 	for from, to := range needed.Within(max(mint, d.From), min(maxt, d.To)) {
 		if err := d.Series.AppendFloats(dst, from, to, limit); err != nil {
 			return err

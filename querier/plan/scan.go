@@ -143,7 +143,7 @@ func (w *Window) Spans() samples.Spans {
 	if w.Steps.Len() == 1 {
 		return samples.Spans{}
 	}
-	return spans.IfGapsReach(1)
+	return spans.IfApartBy(1)
 }
 
 // IsInstant reports whether the window looks only at the latest sample, and therefore at staleness markers.

@@ -51,14 +51,15 @@ type worker struct {
 	reserved  int64 // bytes of the buffers
 }
 
-// minGap is the shortest time between two ranges, in ms, for which skipping the samples is faster than decoding them.
-const minGap = 30 * 60 * 1000
+// minSkippedTime is the shortest time between two ranges, in ms, for which skipping the samples is faster than decoding
+// them.
+const minSkippedTime = 30 * 60 * 1000
 
 func newWorker(ctx context.Context, rd *Reader) *worker {
 	w := &worker{ctx: ctx, reader: rd, needsCounts: rd.needsCounts()}
 	w.mint, w.maxt = rd.Bounds()
 	if rd.mode != readDistributions { // Distributions widen the ranges.
-		w.needed = rd.Inner().Spans().IfGapsReach(minGap)
+		w.needed = rd.Inner().Spans().IfApartBy(minSkippedTime)
 	}
 	if rd.mode != readDistributions && !rd.coarse {
 		w.ranges = rd.Inner().Spans()

@@ -21,8 +21,8 @@ func NewRange(start, end time.Time, step time.Duration) plan.Steps {
 // that HA deduplication and aliases add.
 type Reach struct {
 	From, To int64
-	// Gaps is set if a selector or a subquery has samples between two steps that neither step uses.
-	Gaps bool
+	// SkipsSamples is set if a selector or a subquery has samples between two steps that neither step uses.
+	SkipsSamples bool
 	// Summaries is set if the query is likely to have annotations for which IsSummary is true.
 	Summaries bool
 }
@@ -58,10 +58,12 @@ func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 	if span := end + to - (start + from); span > maxExactSpan.Milliseconds() && mayUseDistributions(s.Expr) {
 		return Reach{}, false
 	}
-	return Reach{From: from, To: to, Gaps: hasGaps(s), Summaries: plan.Contains(s.Expr, isHistogramQuantile)}, true
+	return Reach{
+		From: from, To: to, SkipsSamples: skipsSamples(s), Summaries: plan.Contains(s.Expr, isHistogramQuantile),
+	}, true
 }
 
-func hasGaps(s parser.EvalStmt) bool {
+func skipsSamples(s parser.EvalStmt) bool {
 	switch n := s.Expr.(type) {
 	case *parser.VectorSelector:
 		return s.LookbackDelta < s.Interval
@@ -72,7 +74,7 @@ func hasGaps(s parser.EvalStmt) bool {
 	}
 	for child := range parser.ChildrenIter(s.Expr) {
 		s.Expr = child.(parser.Expr)
-		if hasGaps(s) {
+		if skipsSamples(s) {
 			return true
 		}
 	}

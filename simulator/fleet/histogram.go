@@ -93,25 +93,25 @@ func nativeHistogram(m mixture, n, numSlow float64) *histogram.Histogram {
 	h := &histogram.Histogram{Schema: schema, ZeroThreshold: 1e-128}
 	prevCount := int64(0)
 	prevCumulative := 0.0
-	gap := 0 // empty buckets since the last span
+	offset := 0 // empty buckets since the last span
 	for i := from; i <= to; i++ {
 		cumulative := math.Floor((n-numSlow)*cdf(bound(i), m.median, m.sigma) +
 			numSlow*cdf(bound(i), m.slowMedian, m.slowSigma))
 		count := int64(cumulative - prevCumulative)
 		prevCumulative = cumulative
 		if count == 0 {
-			gap++
+			offset++
 			continue
 		}
 		switch {
 		case len(h.PositiveSpans) == 0:
 			h.PositiveSpans = append(h.PositiveSpans, histogram.Span{Offset: int32(i), Length: 1})
-		case gap > 0:
-			h.PositiveSpans = append(h.PositiveSpans, histogram.Span{Offset: int32(gap), Length: 1})
+		case offset > 0:
+			h.PositiveSpans = append(h.PositiveSpans, histogram.Span{Offset: int32(offset), Length: 1})
 		default:
 			h.PositiveSpans[len(h.PositiveSpans)-1].Length++
 		}
-		gap = 0
+		offset = 0
 		h.PositiveBuckets = append(h.PositiveBuckets, count-prevCount)
 		prevCount = count
 		h.Count += uint64(count)

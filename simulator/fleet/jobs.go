@@ -201,8 +201,8 @@ func (f *Fleet) stopSplitting(k randKey, length int64) bool {
 func (f *Fleet) newJob(n *gpuNode, k randKey, kind jobKind, when span, firstUnit, numUnits int) *job {
 	start, end := when.from, when.to
 	j := &job{key: k, kind: kind, start: start, end: end, firstUnit: firstUnit, numUnits: numUnits, stalledAt: never}
-	gap := int64(k.child(1).between(45, 600)) * second
-	j.allocatedAt = start + min(gap, (end-start)/10)
+	delay := int64(k.child(1).between(45, 600)) * second
+	j.allocatedAt = start + min(delay, (end-start)/10)
 	if n.role == roleTraining {
 		j.spansNodes = numUnits > 1
 		j.numGPUs = numUnits * f.cfg.GPUsPerNode
