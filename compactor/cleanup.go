@@ -81,7 +81,7 @@ func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Com
 		return &catalog.Commit{Kind: catalog.KindCleanup, Reason: "other blocks have the same samples", Retire: refs}, nil
 	}
 
-	final := catalog.Targets(t.version.Select(catalog.KindDeduplication, block.TombstoneCommitted))
+	final := catalog.Targets(t.version.Select(catalog.KindDeduplication, block.TombstoneFinal))
 	demanded := c.demanded(t, catalog.KindDeduplication)
 	var refs []catalog.Ref
 	for _, ref := range t.version.Blocks {
@@ -102,7 +102,7 @@ func (c *Compactor) condemnObjects(ctx context.Context, t *tenantView) (*catalog
 	expendable, err := c.expendable(ctx, t)
 	commit := &catalog.Commit{Kind: catalog.KindCleanup, Drop: catalog.Refs(expendable...)}
 	objects := objectNames(t.name, expendable)
-	for _, op := range t.version.Select(catalog.KindOrphans, block.TombstoneCommitted) {
+	for _, op := range t.version.Select(catalog.KindOrphans, block.TombstoneFinal) {
 		commit.Operations = append(commit.Operations, op.With(block.TombstoneCompleted))
 		for _, name := range op.Objects {
 			objects[name] = true

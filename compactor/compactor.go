@@ -96,7 +96,7 @@ type tenantView struct {
 	days          []*catalog.Period                // Oldest first.
 	deletable     map[*block.Manifest]block.Filter // Caches Compactor.deletable.
 
-	// tombstones holds the tombstones of deletions and of the held rule backfills. Only committed tombstones are also
+	// tombstones holds the tombstones of deletions and of the held rule backfills. Only final tombstones are also
 	// attached to the blocks; see splitTombstones.
 	tombstones []*block.Tombstone
 }
@@ -364,9 +364,9 @@ func (c *Compactor) newView(tenant string, state *tenantState) *tenantView {
 		t.replicaLabels = v.Settings.ReplicaLabels
 	}
 
-	var committed []*block.Tombstone
-	t.tombstones, committed = splitTombstones(state.Listing)
-	state.Listing = state.WithTombstones(committed)
+	var final []*block.Tombstone
+	t.tombstones, final = splitTombstones(state.Listing)
+	state.Listing = state.WithTombstones(final)
 	l := state.Listing
 	t.held, l.Raw = v.SplitHeld(l.Raw)
 	t.periods = l.Periods(catalog.PeriodOptions{ReplicaLabels: t.replicaLabels, IsCorrupt: c.isCorrupt})

@@ -195,7 +195,7 @@ func (o *oracle) apply(c *catalog.Commit) {
 		switch {
 		case op.ID == c.Number:
 			o.finalAt[op.ID] = o.now + simWindow
-		case op.State == block.TombstoneCommitted:
+		case op.State == block.TombstoneFinal:
 			o.check(o.now >= o.finalAt[op.ID], "the undo window of %s ended early", op)
 		case op.State == block.TombstoneCompleted:
 			delete(o.masks, op.ID)

@@ -31,7 +31,7 @@ func findOverdue(t *tenantView) (overdue overdueWork) {
 	}
 	for _, op := range t.version.Deletions() {
 		// A time in the future is from a clock that was ahead, so the erasure may be of any age.
-		isLate := op.State == block.TombstoneCommitted && t.now.Sub(op.FinalSince()).Abs() >= overdueAfter
+		isLate := op.State == block.TombstoneFinal && t.now.Sub(op.FinalSince()).Abs() >= overdueAfter
 		// A deletion from such a clock cannot wait at all, because distributors reject current samples until it is over.
 		coversPresent := op.Kind == catalog.KindDeletion && op.Tombstones[0].To > latestPlausible(t.now)
 		if isLate || (coversPresent && op.State.Active()) {

@@ -14,12 +14,12 @@ import (
 )
 
 // A tombstone masks samples: queries skip them, but they stay in the files. Once its undo window has ended, the
-// tombstone is committed, and a purge rewrites the blocks without those samples. The deletion is complete when neither
+// tombstone is final, and a purge rewrites the blocks without those samples. The deletion is complete when neither
 // a block nor an ingester has any of them.
 
 // splitTombstones returns the tombstones that constrain jobs (see tenantView.tombstones), and those that jobs may
 // apply. No job may remove samples on behalf of an operation that can still be undone.
-func splitTombstones(l catalog.Listing) (constraining, committed []*block.Tombstone) {
+func splitTombstones(l catalog.Listing) (constraining, final []*block.Tombstone) {
 	held, _ := l.Version.SplitHeld(l.Raw)
 	pending := block.Replacements(held...)
 	for _, tomb := range l.Tombstones {
@@ -28,20 +28,20 @@ func splitTombstones(l catalog.Listing) (constraining, committed []*block.Tombst
 			tomb.State = block.TombstonePending
 		}
 		if purgeable(tomb) {
-			committed = append(committed, tomb)
+			final = append(final, tomb)
 		}
 		appliedByMerge := isReplacement(tomb) && purgeable(tomb)
 		if !appliedByMerge {
 			constraining = append(constraining, tomb)
 		}
 	}
-	return constraining, committed
+	return constraining, final
 }
 
 // isReplacement reports whether a tombstone needs no purge, because merging in the new results applies it.
 func isReplacement(t *block.Tombstone) bool { return t.Replacement != nil }
 
-func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneCommitted }
+func purgeable(t *block.Tombstone) bool { return t.State == block.TombstoneFinal }
 
 // mergeAwaitsPurge reports whether a merge would change which samples one of the tombstones masks.
 func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels []string) bool {
@@ -68,7 +68,7 @@ func (c *Compactor) deduplicatedBeforePurge(t *tenantView, p *catalog.Period) *b
 	return p.BeforePurge(slices.DeleteFunc(slices.Clone(t.state.Retired), unusable))
 }
 
-// planPurges returns jobs that remove the data of committed tombstones from the blocks that no other job will replace.
+// planPurges returns jobs that remove the data of final tombstones from the blocks that no other job will replace.
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
 	masked, _, err := c.findMasked(ctx, t)
 	for _, day := range t.days {
@@ -105,7 +105,7 @@ func (t *tenantView) blocksToPurge(day *catalog.Period, masked map[*block.Manife
 	return blocks
 }
 
-// findMasked returns the blocks in which committed tombstones mask data, and the IDs of those tombstones. It includes
+// findMasked returns the blocks in which final tombstones mask data, and the IDs of those tombstones. It includes
 // retired and corrupt blocks, which queries may have to read again. After an error, the results are incomplete.
 func (c *Compactor) findMasked(
 	ctx context.Context, t *tenantView,
@@ -176,7 +176,7 @@ func (c *Compactor) completeDeletions(ctx context.Context, t *tenantView) (*cata
 		return nil, err
 	}
 	commit := &catalog.Commit{Kind: catalog.KindErase}
-	for _, op := range t.version.Select(catalog.KindDeletion, block.TombstoneCommitted) {
+	for _, op := range t.version.Select(catalog.KindDeletion, block.TombstoneFinal) {
 		if tomb := op.Tombstones[0]; !inUse[tomb.ID] && c.hasLeftIngesters(ctx, t, tomb) {
 			commit.Operations = append(commit.Operations, op.With(block.TombstoneCompleted))
 			commit.Reason += op.String() + ", "

@@ -100,7 +100,7 @@ func (c *Compactor) planRetention(t *tenantView) (jobs []rewriteJob) {
 	}
 	c.reportUnevaluable(t, c.opts.Retention.For(t.name).Unevaluable(blocks))
 
-	final := catalog.Targets(t.version.Select(catalog.KindRetention, block.TombstoneCommitted))
+	final := catalog.Targets(t.version.Select(catalog.KindRetention, block.TombstoneFinal))
 	for _, m := range blocks {
 		if m.Resolution == 0 && m.SplitBy(t.tombstones) {
 			continue // Aggregates cannot be split, so deleting part of a day needs its raw samples.

@@ -277,7 +277,7 @@ func (r *rebuilder) salvage(ctx context.Context, last int64) (*catalog.Version, 
 	for _, op := range v.Operations {
 		if op.Kind.FollowsSettings() || op.Kind == catalog.KindOrphans {
 			c.Operations = append(c.Operations, op.With(block.TombstoneCanceled)) // The compactor begins it again.
-		} else if op.State == block.TombstoneCommitted && op.Kind != catalog.KindRuleBackfill {
+		} else if op.State == block.TombstoneFinal && op.Kind != catalog.KindRuleBackfill {
 			c.Operations = append(c.Operations, op.Reopened())
 		}
 	}

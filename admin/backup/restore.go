@@ -322,8 +322,8 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 			restored.ID = 0
 			restored.Since = 0
 			restored.Targets = nil
-			purging := op.Kind == catalog.KindDeletion && op.State == block.TombstoneCommitted
-			if purging && len(v.Blocks) > 0 { // It may mask samples that it never applied to.
+			isFinalDeletion := op.Kind == catalog.KindDeletion && op.State == block.TombstoneFinal
+			if isFinalDeletion && len(v.Blocks) > 0 { // It may mask samples that it never applied to.
 				restored = restored.Reopened()
 			}
 			return &catalog.Commit{Kind: op.Kind, Reason: op.Reason, Operations: []catalog.Operation{restored}}, nil
@@ -461,7 +461,7 @@ func (r *restorer) replacedSince(saved, live blocks) (catalog.Operation, bool) {
 	for _, replacement := range block.Replacements(live...) {
 		op, _ := r.live.Version.Find(replacement.ID.String())
 		inBackup := saved.haveSource(replacement.ID)
-		if op.State == block.TombstoneCommitted && len(saved) > 0 && !inBackup {
+		if op.State == block.TombstoneFinal && len(saved) > 0 && !inBackup {
 			return op, true
 		}
 	}

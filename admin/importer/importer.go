@@ -199,8 +199,8 @@ func (im *importer) listDestination(ctx context.Context) (err error) {
 		return err
 	}
 	// Aggregates make way for imported samples only if their deletion cannot be canceled anymore.
-	uncommitted := func(t *block.Tombstone) bool { return t.State != block.TombstoneCommitted }
-	downsampled := block.AttachTombstones(listing.Downsampled, slices.DeleteFunc(slices.Clone(im.active), uncommitted))
+	notFinal := func(t *block.Tombstone) bool { return t.State != block.TombstoneFinal }
+	downsampled := block.AttachTombstones(listing.Downsampled, slices.DeleteFunc(slices.Clone(im.active), notFinal))
 	im.periods = catalog.Listing{Raw: im.existing, Downsampled: downsampled}.Periods(catalog.PeriodOptions{})
 	return nil
 }

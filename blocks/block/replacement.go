@@ -7,7 +7,7 @@ import (
 )
 
 // Replacement says that a raw block holds recomputed results of rules, in place of all other samples of those series
-// in a time range. It acts as a committed Tombstone, which takes effect together with the results because it is part
+// in a time range. It acts as a final Tombstone, which takes effect together with the results because it is part
 // of their manifest. See docs/design/ruler.md.
 type Replacement struct {
 	ID     ulid.ULID  `json:"id"`
@@ -27,7 +27,7 @@ func Replacements(blocks ...*Manifest) (all []*Replacement) {
 
 // Tombstone returns the tombstone that masks the replaced samples.
 func (r *Replacement) Tombstone() *Tombstone {
-	return &Tombstone{ID: r.ID, From: r.From, To: r.To, Series: r.Series, State: TombstoneCommitted, Replacement: r}
+	return &Tombstone{ID: r.ID, From: r.From, To: r.To, Series: r.Series, State: TombstoneFinal, Replacement: r}
 }
 
 // MayHaveSamples reports whether an overlapping block may have samples in tr. A block of results spans a whole base

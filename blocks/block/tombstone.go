@@ -22,7 +22,7 @@ type Tombstone struct {
 	Series []Selector // A series is deleted if any selector matches its stored labels.
 
 	State TombstoneState
-	// Replacement is set if the tombstone stands for one. It is then always committed.
+	// Replacement is set if the tombstone stands for one. It is then always final.
 	Replacement *Replacement
 }
 
@@ -60,7 +60,7 @@ func (t StoredTombstone) TimeRange() TimeRange { return TimeRange{t.From, t.To} 
 // Selector describes the deleted series for users.
 func (t StoredTombstone) Selector() string { return strings.Join(t.Series, " or ") }
 
-// TombstoneState is a stage in the life of a tombstone: pending, and then either canceled, or committed and eventually
+// TombstoneState is a stage in the life of a tombstone: pending, and then either canceled, or final and eventually
 // completed.
 type TombstoneState string
 
@@ -68,16 +68,16 @@ type TombstoneState string
 const (
 	TombstonePending   TombstoneState = "pending"   // Masks samples, but they must not be removed.
 	TombstoneCanceled  TombstoneState = "canceled"  // Has no effect.
-	TombstoneCommitted TombstoneState = "committed" // Can no longer be canceled, so its samples may be removed.
+	TombstoneFinal     TombstoneState = "committed" // Can no longer be canceled, so its samples may be removed.
 	TombstoneCompleted TombstoneState = "completed" // No masked samples exist anymore, so it has no further effect.
 )
 
 // Active reports whether a tombstone in this state masks samples.
-func (s TombstoneState) Active() bool { return s == TombstonePending || s == TombstoneCommitted }
+func (s TombstoneState) Active() bool { return s == TombstonePending || s == TombstoneFinal }
 
-// Status names the state for users: pending, purging, completed or canceled.
+// Status names the state in the deletions API: pending, purging (for final), completed or canceled.
 func (s TombstoneState) Status() string {
-	if s == TombstoneCommitted {
+	if s == TombstoneFinal {
 		return "purging"
 	}
 	return string(s)

@@ -312,7 +312,7 @@ func (c *Catalog) append(ctx context.Context, tenant string, v *Version, commit 
 			op.Time = commit.Time
 			op.Writer = commit.Writer
 		}
-		if commit.Kind == KindErase && op.State == block.TombstoneCommitted {
+		if commit.Kind == KindErase && op.State == block.TombstoneFinal {
 			op.WindowEnded = commit.Time
 		}
 	}

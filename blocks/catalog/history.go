@@ -34,7 +34,7 @@ func (op Operation) Entry() Entry {
 		e.UndoableUntil = op.UndoableUntil()
 	case block.TombstoneCanceled:
 		e.State = stateUndone
-	case block.TombstoneCommitted:
+	case block.TombstoneFinal:
 		e.State = "final"
 	case block.TombstoneCompleted:
 		e.State = "completed"

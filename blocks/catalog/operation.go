@@ -73,7 +73,7 @@ func (op Operation) With(state block.TombstoneState) Operation {
 // reopenedNote ends the Reason of an operation that has been reopened.
 const reopenedNote = "; was final, so an undo brings back only what is still stored"
 
-// Reopened returns a committed operation with a new undo window, for a repair that cannot tell what else it would now
+// Reopened returns a final operation with a new undo window, for a repair that cannot tell what else it would now
 // remove. Compactors may have carried out part of it, which its Reason says from then on.
 func (op Operation) Reopened() Operation {
 	op.Reason = strings.TrimSuffix(op.Reason, reopenedNote) + reopenedNote
@@ -83,7 +83,7 @@ func (op Operation) Reopened() Operation {
 // UndoableUntil returns the earliest end of the undo window. Time in which no compactor runs extends it.
 func (op Operation) UndoableUntil() time.Time { return op.Time.Add(op.Window) }
 
-// FinalSince returns when a committed operation became irreversible, or its start if that is unknown. The time comes
+// FinalSince returns when a final operation became irreversible, or its start if that is unknown. The time comes
 // from a writer's clock, so use it only for alerts.
 func (op Operation) FinalSince() time.Time { return cmp.Or(op.WindowEnded, op.Time) }
 
@@ -132,9 +132,9 @@ func (v *Version) Select(kind Kind, states ...block.TombstoneState) (ops []Opera
 	return ops
 }
 
-// Active returns the pending and committed operations of a kind.
+// Active returns the pending and final operations of a kind.
 func (v *Version) Active(kind Kind) []Operation {
-	return v.Select(kind, block.TombstonePending, block.TombstoneCommitted)
+	return v.Select(kind, block.TombstonePending, block.TombstoneFinal)
 }
 
 // Undoable returns the pending operations.
@@ -242,7 +242,7 @@ func EndWindows(ops []Operation, why string) *Commit {
 	}
 	c := &Commit{Kind: KindErase}
 	for _, op := range ops {
-		c.Operations = append(c.Operations, op.With(block.TombstoneCommitted))
+		c.Operations = append(c.Operations, op.With(block.TombstoneFinal))
 		c.Reason += op.String() + ", "
 	}
 	c.Reason += why

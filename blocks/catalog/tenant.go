@@ -55,7 +55,7 @@ func (v *Version) TenantDeletion() Operation {
 func (v *Version) Deleted() bool { return v.TenantDeletion().State.Active() }
 
 // Erasing reports whether a deletion of the tenant is active, and can no longer be undone.
-func (v *Version) Erasing() bool { return v.TenantDeletion().State == block.TombstoneCommitted }
+func (v *Version) Erasing() bool { return v.TenantDeletion().State == block.TombstoneFinal }
 
 // TenantGeneration tells apart the tenants that have had the same name, even across epochs. It is the ID of the
 // completed deletion's tombstone, or zero.
@@ -83,7 +83,7 @@ func (v *Version) CheckOpen(tenant string) error {
 	case block.TombstonePending:
 		return series.Errorf(series.Invalid,
 			`tenant %s %w; "varve bucket undo --tenant=%s %d" brings it back`, tenant, ErrDeleted, tenant, op.ID)
-	case block.TombstoneCommitted:
+	case block.TombstoneFinal:
 		return series.Errorf(series.Invalid,
 			"tenant %s %w; its name can be used again once %s has completed", tenant, ErrDeleted, op)
 	}

@@ -242,7 +242,7 @@ func (v *Version) planFacts(tr block.TimeRange, resolution int64, isInput map[Re
 			facts = append(facts, op.ID)
 		}
 		for _, t := range op.Targets {
-			if isInput[t.Ref] && op.State == block.TombstoneCommitted {
+			if isInput[t.Ref] && op.State == block.TombstoneFinal {
 				facts = append(facts, op.ID, t.Ref)
 			}
 		}
