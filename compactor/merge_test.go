@@ -138,7 +138,7 @@ func TestHAReplicaRetention(t *testing.T) {
 	env.compactAt(c, now)
 	deduplicated := env.dailyBlock("other", "replica")
 	require.NotNil(t, deduplicated)
-	require.Equal(t, []string{"replica"}, deduplicated.ReplicaLabels)
+	require.Equal(t, []string{"replica"}, deduplicated.RemovedReplicaLabels)
 	require.EqualValues(t, 12*24, deduplicated.Samples)
 	require.EqualValues(t, 2*12*24, env.dailyBlock().Samples)
 	env.compactAt(c, now.Add(4*time.Hour))
@@ -398,7 +398,7 @@ func TestMergeWithSharedSource(t *testing.T) {
 	require.NotNil(t, env.dailyBlock("replica"))
 	live := env.liveBlocks()
 	require.Len(t, live, 1)
-	require.Empty(t, live[0].ReplicaLabels)
+	require.Empty(t, live[0].RemovedReplicaLabels)
 	require.Len(t, live[0].Sources, 3)
 }
 

@@ -372,7 +372,7 @@ func (f cheapFormat) install(c *Compactor) {
 		for i, s := range samples {
 			if s.Metric == "ha" && (len(replicaLabels) > 0 || s.Replica == "") {
 				samples[i].Replica = ""
-				m.ReplicaLabels = []string{"replica"}
+				m.RemovedReplicaLabels = []string{"replica"}
 			}
 		}
 		return f.write(ctx, c.opts.Bucket, m, samples)

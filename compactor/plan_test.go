@@ -149,7 +149,7 @@ func parseBlock(t *testing.T, line string) *block.Manifest {
 		case "ha-replicas":
 			m.Labels = []string{"replica"}
 		case "deduplicated":
-			m.ReplicaLabels = []string{"replica"}
+			m.RemovedReplicaLabels = []string{"replica"}
 		case "single":
 			m.Labels = []string{"replica"}
 			m.SingleReplicaLabels = m.Labels

@@ -158,11 +158,11 @@ func TestPurgeHAReplicas(t *testing.T) {
 	check := func(wantOriginal, wantDeduplicated int64) {
 		t.Helper()
 		require.Equal(t, wantOriginal, env.liveBlocks()[0].Samples)
-		require.Empty(t, env.liveBlocks()[0].ReplicaLabels)
+		require.Empty(t, env.liveBlocks()[0].RemovedReplicaLabels)
 		deduplicated := env.dailyBlock("team")
 		require.NotNil(t, deduplicated)
 		require.Equal(t, wantDeduplicated, deduplicated.Samples)
-		require.Equal(t, []string{"team"}, deduplicated.ReplicaLabels)
+		require.Equal(t, []string{"team"}, deduplicated.RemovedReplicaLabels)
 		require.Len(t, retainedDownsampled(env.downsampledBlocks()), 2)
 		for _, m := range retainedDownsampled(env.downsampledBlocks()) {
 			require.Equal(t, wantDeduplicated, m.Samples)
@@ -182,7 +182,7 @@ func TestPurgeHAReplicas(t *testing.T) {
 	check(2*1080, 1080) // The debug series has expired, and 18 hours of each util series remain.
 	compactAfter(40)    // Past HAReplicaRetention, so only the deduplicated block is kept.
 	compactAfter(48)    // Past the undo window.
-	require.Equal(t, []string{"team"}, env.liveBlocks()[0].ReplicaLabels)
+	require.Equal(t, []string{"team"}, env.liveBlocks()[0].RemovedReplicaLabels)
 	require.EqualValues(t, 1080, env.liveBlocks()[0].Samples)
 }
 
@@ -366,7 +366,7 @@ func TestDeletionAfterReplicaLabelRemoval(t *testing.T) {
 	env.c.opts.ReplicaLabels = func(string) []string { return []string{"team"} }
 	env.uploadSeries(int(env.startHour), 48, "util/a", "util/b", "secret/a", "secret/b")
 	env.advance()
-	require.Equal(t, []string{"team"}, env.liveBlocks()[0].ReplicaLabels)
+	require.Equal(t, []string{"team"}, env.liveBlocks()[0].RemovedReplicaLabels)
 	require.Equal(t, 4., env.seriesDays())
 
 	env.c.opts.ReplicaLabels = func(string) []string { return nil }

@@ -160,7 +160,7 @@ func TestRecoveryRestoreAfterDeduplication(t *testing.T) {
 	a.restart("--deduplication.replica-label=replica")
 	waitFor(t, "only the deduplicated copy is left", func() bool {
 		raw, err := catalogtest.Raw(t.Context(), a.bucket, "anonymous")
-		return err == nil && len(raw) == 1 && len(raw[0].ReplicaLabels) > 0
+		return err == nil && len(raw) == 1 && len(raw[0].RemovedReplicaLabels) > 0
 	})
 	a.restart()
 	a.upload(1)

@@ -145,7 +145,7 @@ func TestSoak(t *testing.T) {
 	day := block.Ranges(blockDuration.Milliseconds()).Day(midnight.UnixMilli() - 1)
 	blocks := rawBlocks(t, s3)
 	assert.True(t, slices.ContainsFunc(blocks, func(m *block.Manifest) bool {
-		return m.TimeRange() == day && len(m.ReplicaLabels) > 0
+		return m.TimeRange() == day && len(m.RemovedReplicaLabels) > 0
 	}), "the day before midnight was not compacted and deduplicated")
 	assert.True(t, slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return m.From >= day.To }),
 		"no block was cut after midnight")

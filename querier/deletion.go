@@ -92,7 +92,7 @@ func (d *Deletion) checkReplicaLabels(blocks []*block.Manifest) error {
 		if !m.TimeRange().Overlaps(d.tombstone.TimeRange()) {
 			continue
 		}
-		removed := slices.Concat(m.ReplicaLabels, m.SingleReplicaLabels)
+		removed := slices.Concat(m.RemovedReplicaLabels, m.SingleReplicaLabels)
 		if i := slices.IndexFunc(removed, d.tombstone.UsesLabel); i >= 0 {
 			return series.Errorf(series.Invalid,
 				"delete series: cannot match on %s, which was an HA replica label when %s was compacted: %s",

@@ -319,7 +319,7 @@ func TestRemoteReadOfDeduplicatedReplica(t *testing.T) {
 	blocks, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
 	require.NoError(t, err)
 	for _, m := range blocks {
-		if len(m.ReplicaLabels) == 0 {
+		if len(m.RemovedReplicaLabels) == 0 {
 			require.NoError(t, catalogtest.Remove(t.Context(), s.Bucket, testTenant, m))
 		}
 	}

@@ -208,7 +208,7 @@ func (sel *selected) touchesReplicas() bool {
 	}
 	for _, m := range sel.view.Raw(r.start, r.end) {
 		for _, name := range r.ReplicaLabels {
-			if block.Contains(m.Labels, name) || block.Contains(m.ReplicaLabels, name) {
+			if block.Contains(m.Labels, name) || block.Contains(m.RemovedReplicaLabels, name) {
 				return true
 			}
 		}
@@ -413,7 +413,7 @@ func (sel *selected) planRanges(probed []*catalog.Period) {
 	}
 
 	annos := req.Plan(probed, sel.cleanPeriods(probed))
-	lacksRestrictedLabel := func(r scan.Range) bool { return restrictedBy(sel.ctx, r.ReplicaLabels) != "" }
+	lacksRestrictedLabel := func(r scan.Range) bool { return restrictedBy(sel.ctx, r.RemovedReplicaLabels) != "" }
 	if slices.ContainsFunc(req.Ranges, lacksRestrictedLabel) {
 		req.Ranges = nil
 		sel.noteAll("the credential is restricted by a replica label")
@@ -596,7 +596,7 @@ func (sel *selected) warnIfExpired(merged merge.Range) {
 // removedLabelWarnings returns a warning if a matcher uses a replica label that deduplication has removed.
 func removedLabelWarnings(blocks []*block.Manifest, matchers []*labels.Matcher) (annos annotations.Annotations) {
 	for _, m := range slices.Backward(blocks) {
-		if name := block.Selector(matchers).Uses(m.ReplicaLabels); name != "" {
+		if name := block.Selector(matchers).Uses(m.RemovedReplicaLabels); name != "" {
 			return annos.Add(fmt.Errorf("HA deduplication has removed the label %s from stored data before %s",
 				name, plan.FormatTime(m.To)))
 		}

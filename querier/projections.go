@@ -195,7 +195,7 @@ func (p *projectedScan) choosePeriods() error {
 	}
 	anyHasMetric := slices.ContainsFunc(p.periods, (*projectedPeriod).hasMetric)
 	isProjected := func(d *projectedPeriod) bool {
-		return anyHasMetric && d.Block != nil && restrictedBy(sel.ctx, d.Block.ReplicaLabels) == ""
+		return anyHasMetric && d.Block != nil && restrictedBy(sel.ctx, d.Block.RemovedReplicaLabels) == ""
 	}
 	if err := p.keepPeriods("no projection of "+sel.read.Metric+" is stored", isProjected); err != nil {
 		return err

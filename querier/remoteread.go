@@ -78,7 +78,7 @@ func checkReplicaStored(view *store.View, r read) error {
 }
 
 func requiresRemovedLabel(matcher *labels.Matcher, m *block.Manifest) bool {
-	return slices.Contains(m.ReplicaLabels, matcher.Name) && !matcher.Matches("")
+	return slices.Contains(m.RemovedReplicaLabels, matcher.Name) && !matcher.Matches("")
 }
 
 // withoutRemovedLabels returns the matchers of a remote series lookup, except those that require a label that
@@ -138,7 +138,7 @@ func (s *stores) checkComplete(ctx context.Context, r read) error {
 		if m.Resolution != 0 {
 			continue
 		}
-		for _, name := range m.ReplicaLabels {
+		for _, name := range m.RemovedReplicaLabels {
 			selects := func(lm *labels.Matcher) bool { return lm.Name == name }
 			if requestOptions(ctx).NoDedup || slices.ContainsFunc(r.Matchers, selects) {
 				return incompleteError(m, "HA deduplication has removed the label %s", name)
@@ -169,7 +169,7 @@ func (s *stores) hasExpiredSamples(
 // aggregateSelectors returns selectors for the aggregates in m of all series that r selects. They have the labels as
 // they were stored, except those that deduplication has removed.
 func aggregateSelectors(r read, m *block.Manifest) (selectors [][]*labels.Matcher) {
-	isRemoved := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
+	isRemoved := func(lm *labels.Matcher) bool { return slices.Contains(m.RemovedReplicaLabels, lm.Name) }
 	for _, matchers := range (&plan.Request{Scan: r.Scan}).Selectors() {
 		selectors = append(selectors, slices.DeleteFunc(slices.Clone(matchers), isRemoved))
 	}

@@ -44,7 +44,7 @@ func restrictedBy(ctx context.Context, names []string) string {
 // checkRestriction fails if the restriction of ctx depends on a label that the series of a block no longer have.
 func checkRestriction(ctx context.Context, blocks []*block.Manifest) error {
 	for _, m := range slices.Backward(blocks) {
-		if name := restrictedBy(ctx, m.ReplicaLabels); name != "" {
+		if name := restrictedBy(ctx, m.RemovedReplicaLabels); name != "" {
 			return series.Errorf(series.Invalid,
 				"the credential is restricted by the label %s, which HA deduplication has removed from data before %s",
 				name, plan.FormatTime(m.To))

@@ -77,7 +77,8 @@ func (b blocks) days() (days []block.TimeRange) {
 func retains(m, o *block.Manifest) bool {
 	hasLabel := func(name string) bool { return block.Contains(o.Labels, name) }
 	switch {
-	case o.HasHAReplicas(m.ReplicaLabels), o.Resolution == 0 && slices.ContainsFunc(m.ReplicaLabels, hasLabel):
+	case o.HasHAReplicas(m.RemovedReplicaLabels),
+		o.Resolution == 0 && slices.ContainsFunc(m.RemovedReplicaLabels, hasLabel):
 		return false
 	case m.Resolution != o.Resolution:
 		return m.Resolution == 0 && m.FullyRetained()

@@ -22,7 +22,7 @@ const ActionLost = "lost"
 // describe names the data of a block for an operator. others are the intact blocks, if m is lost.
 func describe(m *block.Manifest, others blocks) string {
 	isDeduplicatedCopy := func(o *block.Manifest) bool {
-		return o.Supersedes(m) && o.FullyRetained() && m.HasHAReplicas(o.ReplicaLabels)
+		return o.Supersedes(m) && o.FullyRetained() && m.HasHAReplicas(o.RemovedReplicaLabels)
 	}
 	data := "raw samples"
 	if res, ok := downsample.ByWidth(m.Resolution); ok {

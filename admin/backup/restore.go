@@ -565,7 +565,7 @@ func (r *restorer) warnOfSettings(saved, live blocks) {
 		if m.AffectedBy(rules.Deletable(periods.Of(m), m, r.dst.Now())) {
 			r.note("warn", fmt.Sprintf("retention %q hides some of this data, and will delete it", rules.Strings()))
 		}
-		lostReplicas := func(o *block.Manifest) bool { return m.HasHAReplicas(o.ReplicaLabels) }
+		lostReplicas := func(o *block.Manifest) bool { return m.HasHAReplicas(o.RemovedReplicaLabels) }
 		if m.HasHAReplicas(settings.ReplicaLabels) && slices.ContainsFunc(catalog.Live(live.at(0)), lostReplicas) {
 			r.note("warn", fmt.Sprintf("series that differ only in %v will be deduplicated again", settings.ReplicaLabels))
 		}

@@ -313,7 +313,7 @@ func (e *exporter) fingerprint(p dayPlan) [sha256.Size]byte {
 		p.inputs = []*block.Manifest{p.direct}
 	}
 	for _, m := range p.inputs {
-		fmt.Fprintf(hash, " %d %d %q %q %v", m.From, m.To, m.Sources, m.ReplicaLabels, m.Expired)
+		fmt.Fprintf(hash, " %d %d %q %q %v", m.From, m.To, m.Sources, m.RemovedReplicaLabels, m.Expired)
 		for _, t := range m.MaskingTombstones(nil) { // After an undo, the same block has more to export.
 			fmt.Fprint(hash, " ", t.ID)
 		}

@@ -36,7 +36,7 @@ func TestPlanDay(t *testing.T) {
 	deduplicated := manifest(0, 24, "ab")
 	backfill := manifest(4, 6, "c")
 	deduplicated.Labels = nil
-	deduplicated.ReplicaLabels = []string{"replica"}
+	deduplicated.RemovedReplicaLabels = []string{"replica"}
 	next := manifest(24, 26, "d")
 	tr := block.TimeRange{From: testDay.UnixMilli(), To: testDay.UnixMilli() + 24*hour}
 	now := tr.To + 100*hour

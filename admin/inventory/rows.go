@@ -92,7 +92,7 @@ func haStatus(m *block.Manifest, replicaLabels []string) string {
 	switch {
 	case m.Err() != nil:
 		return "-"
-	case len(m.ReplicaLabels) > 0:
+	case len(m.RemovedReplicaLabels) > 0:
 		return "deduplicated"
 	case m.HasHAReplicas(replicaLabels):
 		return "separate"

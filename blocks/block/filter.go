@@ -162,7 +162,7 @@ func restrictAll(filters []Filter, matchers []*labels.Matcher) (restricted []Fil
 func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
 	// A filter on a label that deduplication removed afterward has already been applied, and would now misfire.
 	obsolete := func(f Filter) bool {
-		return slices.ContainsFunc(f, func(c Clause) bool { return c.Series.Uses(m.ReplicaLabels) != "" })
+		return slices.ContainsFunc(f, func(c Clause) bool { return c.Series.Uses(m.RemovedReplicaLabels) != "" })
 	}
 	return restrictAll(slices.DeleteFunc(slices.Clone(m.Expired), obsolete), matchers)
 }

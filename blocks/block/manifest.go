@@ -53,8 +53,9 @@ type Manifest struct {
 	Sources []ulid.ULID `json:"sources,omitzero"`
 	// OpeningSources are those of a raw block's Sources that may have changed its first hour, sorted. Nil means all.
 	OpeningSources []ulid.ULID `json:"opening_sources,omitzero"`
-	// NextSources are the sources of the hour after To that were considered for ReplicaLabels or SingleReplicaLabels,
-	// sorted. It is nil if there are no such labels, or if an earlier version of Varve wrote the block. See SourcesAt.
+	// NextSources are the sources of the hour after To that were considered for RemovedReplicaLabels or
+	// SingleReplicaLabels, sorted. It is nil if there are no such labels, or if an earlier version of Varve wrote the
+	// block. See SourcesAt.
 	NextSources []ulid.ULID `json:"next_sources,omitzero"`
 	// Replacements describe the recomputed results of rules in a raw block, sorted by ID. Their IDs are among Sources.
 	Replacements []*Replacement `json:"replacements,omitempty"`
@@ -62,8 +63,8 @@ type Manifest struct {
 	OnlyReplacements bool `json:"only_replacements,omitempty"`
 	// ImportedModel is set if series of the GPU model were imported into the day, which rulers must therefore keep.
 	ImportedModel bool `json:"imported_model,omitempty"`
-	// ReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
-	ReplicaLabels []string `json:"replica_labels,omitempty"`
+	// RemovedReplicaLabels are the sorted labels that HA deduplication removed. If empty, series are stored as received.
+	RemovedReplicaLabels []string `json:"replica_labels,omitempty"`
 	// SingleReplicaLabels are the sorted HA replica labels, set only if no two series differ in them alone. They are
 	// stored but excluded from series IDs, so the block serves queries with and without deduplication.
 	SingleReplicaLabels []string `json:"single_replica_labels,omitempty"`
@@ -393,7 +394,7 @@ func (m *Manifest) Deduplicated(replicaLabels []string) bool {
 		return false
 	}
 	// The query must ignore every label that the block has removed, or left out of its series IDs.
-	return isSubset(m.ReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
+	return isSubset(m.RemovedReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
 }
 
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
@@ -406,7 +407,7 @@ func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {
 // NeedsDeduplication reports whether the block is not yet deduplicated by replicaLabels, but can be. It cannot be if an
 // earlier deduplication removed a label that is not in replicaLabels.
 func (m *Manifest) NeedsDeduplication(replicaLabels []string) bool {
-	return m.err == nil && !m.Deduplicated(replicaLabels) && isSubset(m.ReplicaLabels, replicaLabels)
+	return m.err == nil && !m.Deduplicated(replicaLabels) && isSubset(m.RemovedReplicaLabels, replicaLabels)
 }
 
 func isSubset(subset, set []string) bool {

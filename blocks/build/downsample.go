@@ -41,19 +41,19 @@ func PlanProjection(b Block) *Plan {
 // planDownsample plans a block that has no aggregates of the given sorted metrics.
 func planDownsample(b Block, res downsample.Resolution, omitted []string, previous []*block.Manifest) *Plan {
 	p := &Plan{Shards: b.NumShards(), header: &block.Manifest{
-		Version:             block.Version,
-		From:                b.From,
-		To:                  b.To,
-		Resolution:          res.Width,
-		Sources:             b.Sources,
-		NextSources:         b.NextSources,
-		Labels:              b.Labels,
-		ReplicaLabels:       b.ReplicaLabels,
-		SingleReplicaLabels: b.SingleReplicaLabels,
-		Expired:             b.Expired,
-		PartiallyExpired:    b.PartiallyExpired,
-		OmittedBytes:        b.OmittedBytes,
-		Shard:               block.Shard{MixedMetrics: b.MixedMetrics},
+		Version:              block.Version,
+		From:                 b.From,
+		To:                   b.To,
+		Resolution:           res.Width,
+		Sources:              b.Sources,
+		NextSources:          b.NextSources,
+		Labels:               b.Labels,
+		RemovedReplicaLabels: b.RemovedReplicaLabels,
+		SingleReplicaLabels:  b.SingleReplicaLabels,
+		Expired:              b.Expired,
+		PartiallyExpired:     b.PartiallyExpired,
+		OmittedBytes:         b.OmittedBytes,
+		Shard:                block.Shard{MixedMetrics: b.MixedMetrics},
 	}}
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
 		part := p.newPart()

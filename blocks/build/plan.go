@@ -199,7 +199,7 @@ func joinParts(parts []*block.Manifest) *block.Manifest {
 	var replicas []string // The distinct values of SingleReplica.
 	for i, part := range parts {
 		m.Labels = source.Union(m.Labels, part.Labels)
-		m.ReplicaLabels = source.Union(m.ReplicaLabels, part.ReplicaLabels)
+		m.RemovedReplicaLabels = source.Union(m.RemovedReplicaLabels, part.RemovedReplicaLabels)
 		m.SingleReplicaLabels = source.Union(m.SingleReplicaLabels, part.SingleReplicaLabels)
 		if len(part.SingleReplicaLabels) > 0 {
 			replicas = source.Union(replicas, []string{part.SingleReplica})

@@ -106,7 +106,7 @@ func PlanMonth(blocks []Block) *Plan {
 		day := mergeManifests([]Block{b})
 		// Even without an HA pair, the replica label may change from day to day. Treat it as deduplicated, so that it
 		// does not split a series within the month.
-		day.ReplicaLabels = source.Union(b.ReplicaLabels, b.SingleReplicaLabels)
+		day.RemovedReplicaLabels = source.Union(b.RemovedReplicaLabels, b.SingleReplicaLabels)
 		day.Kinds = kindOverrides(m.Kinds, day.Kinds)
 		m.Days = append(m.Days, day)
 		in.ReplicaLabels = source.Union(in.ReplicaLabels, b.SingleReplicaLabels)

@@ -108,7 +108,7 @@ func PlanRaw(in Input) *Plan {
 
 	// Applied tombstones count as sources, but do not add them when first deduplicating a block. With more sources than
 	// the original, the result would supersede it, and the data of the individual HA replicas would be deleted early.
-	isDeduplicated := func(b Block) bool { return len(b.ReplicaLabels) > 0 }
+	isDeduplicated := func(b Block) bool { return len(b.RemovedReplicaLabels) > 0 }
 	isFirstDeduplication := len(in.ReplicaLabels) > 0 && !slices.ContainsFunc(overlapping, isDeduplicated)
 	isCopy := in.Disposable || isFirstDeduplication
 	inherit(m, overlapping, !isCopy)
@@ -519,7 +519,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 			w.manifest.SingleReplicaLabels = append(w.manifest.SingleReplicaLabels, name)
 		} else {
 			delete(names, name)
-			w.manifest.ReplicaLabels = append(w.manifest.ReplicaLabels, name)
+			w.manifest.RemovedReplicaLabels = append(w.manifest.RemovedReplicaLabels, name)
 		}
 	}
 	if len(w.manifest.SingleReplicaLabels) > 0 {
@@ -527,7 +527,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 	}
 	for _, b := range w.in.Blocks {
 		if b.TimeRange().Overlaps(w.manifest.TimeRange()) {
-			w.manifest.ReplicaLabels = source.Union(w.manifest.ReplicaLabels, b.ReplicaLabels)
+			w.manifest.RemovedReplicaLabels = source.Union(w.manifest.RemovedReplicaLabels, b.RemovedReplicaLabels)
 		}
 	}
 

@@ -468,8 +468,8 @@ func TestWriteDeduplicates(t *testing.T) {
 	b := createTSDBBlock(t, all)
 	in := deduplicated(dayInput(b, b), "replica") // Passing b twice simulates two ingesters.
 	m, dir := mustWrite(t, in)
-	if !slices.Equal(m.ReplicaLabels, []string{"replica"}) || !slices.Equal(m.Labels, []string{"gpu"}) {
-		t.Errorf("got replica labels %v and labels %v, want [replica] and [gpu]", m.ReplicaLabels, m.Labels)
+	if !slices.Equal(m.RemovedReplicaLabels, []string{"replica"}) || !slices.Equal(m.Labels, []string{"gpu"}) {
+		t.Errorf("got replica labels %v and labels %v, want [replica] and [gpu]", m.RemovedReplicaLabels, m.Labels)
 	}
 	got := readBack(t, m, dir, "util")
 	for gpu := range 5 {
@@ -539,8 +539,8 @@ func TestWriteMissingReplicaLabel(t *testing.T) {
 		blocks = append(blocks, createTSDBBlock(t, []testSeries{{ls, []promql.FPoint{{T: from, F: 1}}}}))
 	}
 	m, _ := mustWrite(t, deduplicated(dayInput(blocks...), "other", "replica"))
-	if !slices.Equal(m.ReplicaLabels, []string{"replica"}) || len(m.Labels) > 0 {
-		t.Errorf("got replica labels %q and labels %q, want [replica] and none", m.ReplicaLabels, m.Labels)
+	if !slices.Equal(m.RemovedReplicaLabels, []string{"replica"}) || len(m.Labels) > 0 {
+		t.Errorf("got replica labels %q and labels %q, want [replica] and none", m.RemovedReplicaLabels, m.Labels)
 	}
 }
 

@@ -16,7 +16,9 @@ import (
 func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 	// Both sorts are stable, so a block with HA replicas precedes its deduplicated copy, and is the one that stays.
 	blocks = slices.Clone(blocks)
-	slices.SortStableFunc(blocks, func(a, b *block.Manifest) int { return len(a.ReplicaLabels) - len(b.ReplicaLabels) })
+	slices.SortStableFunc(blocks, func(a, b *block.Manifest) int {
+		return len(a.RemovedReplicaLabels) - len(b.RemovedReplicaLabels)
+	})
 	block.Sort(blocks)
 
 	var covering []*block.Manifest // Live blocks that extend past the start of m.
@@ -69,7 +71,7 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 func Uploaded(raw []*block.Manifest) series.BlockSet {
 	uploaded := series.BlockSet{}
 	for _, m := range raw {
-		if len(m.ReplicaLabels) > 0 {
+		if len(m.RemovedReplicaLabels) > 0 {
 			continue
 		}
 		for _, id := range m.Sources {

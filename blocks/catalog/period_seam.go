@@ -24,7 +24,7 @@ func (p *Period) hasReplicaLabel(m *block.Manifest) bool {
 	return slices.ContainsFunc(p.replicaLabels, func(name string) bool { return block.Contains(m.Labels, name) })
 }
 
-func hasLostReplicas(m *block.Manifest) bool { return len(m.ReplicaLabels) > 0 }
+func hasLostReplicas(m *block.Manifest) bool { return len(m.RemovedReplicaLabels) > 0 }
 
 // findNext sets p.Next and p.nextSources.
 func (p *Period) findNext(following *Period) {

@@ -166,7 +166,7 @@ func (p *Period) BeforePurge(candidates []*block.Manifest) *block.Manifest {
 		}
 		var tombstones []ulid.ULID
 		for _, t := range m.Tombstones() {
-			if slices.ContainsFunc(m.ReplicaLabels, t.UsesLabel) {
+			if slices.ContainsFunc(m.RemovedReplicaLabels, t.UsesLabel) {
 				return false // A deduplicated block cannot tell which of its series this tombstone has changed.
 			}
 			tombstones = append(tombstones, t.ID)

@@ -117,10 +117,10 @@ func (rules Rules) ExpiredByRule(m *block.Manifest, standIns []*block.Manifest, 
 // filter returns one clause per rule, which is hidden if that rule's series have expired from m.
 func (rules Rules) filter(m *block.Manifest, standIns []*block.Manifest, now time.Time) (f block.Filter) {
 	for _, r := range rules {
-		if r.matchers.Uses(m.ReplicaLabels) != "" {
+		if r.matchers.Uses(m.RemovedReplicaLabels) != "" {
 			// Deduplication has removed a label that the rule matches on. The rule might govern any series that its
 			// other matchers select, so keep them all; see Unevaluable.
-			removed := func(lm *labels.Matcher) bool { return slices.Contains(m.ReplicaLabels, lm.Name) }
+			removed := func(lm *labels.Matcher) bool { return slices.Contains(m.RemovedReplicaLabels, lm.Name) }
 			f = append(f, block.Clause{Series: slices.DeleteFunc(slices.Clone(r.matchers), removed)})
 			continue
 		}
@@ -151,7 +151,7 @@ func (rules Rules) Unevaluable(blocks []*block.Manifest) (found []Unevaluable) {
 	for _, r := range rules {
 		u := Unevaluable{Rule: r.Text, TimeRange: block.TimeRange{From: math.MaxInt64, To: math.MinInt64}}
 		for _, m := range blocks {
-			if label := r.matchers.Uses(m.ReplicaLabels); label != "" {
+			if label := r.matchers.Uses(m.RemovedReplicaLabels); label != "" {
 				u.Label = label
 				u.Blocks++
 				u.From = min(u.From, m.From)
@@ -175,7 +175,7 @@ func (rules Rules) PastAllRetention(to int64, now time.Time) block.Filter {
 // rewritten together, so they become deletable together.
 func (rules Rules) Deletable(p *catalog.Period, m *block.Manifest, now time.Time) block.Filter {
 	whole := *m.WholeBlock()
-	whole.ReplicaLabels = m.ReplicaLabels
+	whole.RemovedReplicaLabels = m.RemovedReplicaLabels
 	return rules.Expired(p, &whole, now)
 }
 

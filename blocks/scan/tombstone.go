@@ -129,7 +129,7 @@ func (c *tombstoneCheck) masksPeriod(ctx context.Context, p *catalog.Period) boo
 
 // masksBlock reports whether tomb may mask matching samples in m.
 func (c *tombstoneCheck) masksBlock(ctx context.Context, m *block.Manifest, tomb *block.Tombstone) bool {
-	if slices.ContainsFunc(m.ReplicaLabels, tomb.UsesLabel) {
+	if slices.ContainsFunc(m.RemovedReplicaLabels, tomb.UsesLabel) {
 		return true // A deduplicated block does not record which HA replica a sample came from.
 	}
 	key := m.Name() + tomb.ID.String()
