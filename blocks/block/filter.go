@@ -168,6 +168,7 @@ func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
 }
 
 // Missing returns filters that describe every matching series that retention may have removed from the block.
+// Unlike Hidden, it includes PartiallyExpired, so some of those series may be present and visible.
 func (m *Manifest) Missing(matchers []*labels.Matcher) []Filter {
 	return UnionFilters(restrictAll(m.Expired, matchers), restrictAll(m.PartiallyExpired, matchers))
 }

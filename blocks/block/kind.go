@@ -52,7 +52,8 @@ func (m *Manifest) HasHistograms(matchers []*labels.Matcher) bool {
 func (m *Manifest) HistogramMetrics() []string {
 	view := *m
 	view.Data = slices.DeleteFunc(slices.Clone(m.Data), func(f File) bool {
-		return !strings.Contains(f.Name, HistogramRows+"/") // Raw files have no RowType.
+		// Raw files have no RowType, but package build puts histograms in a table of that name; see FileDir.
+		return !strings.Contains(f.Name, HistogramRows+"/")
 	})
 	return view.MetricNames()
 }

@@ -69,10 +69,11 @@ func (m *Manifest) FileDir(table, typeName string, replicaLabels []string) strin
 	if res, ok := downsample.ByWidth(m.Resolution); ok {
 		resolution = res.Name
 	}
+	isUncompacted := m.To-m.From < 24*time.Hour.Milliseconds() // The compactor will merge it into a daily block.
 	switch {
 	case m.Disposable:
 		table = "disposable_" + table
-	case m.To-m.From < 24*time.Hour.Milliseconds():
+	case isUncompacted:
 		table = "uncompacted_" + table
 	case m.HasHAReplicas(replicaLabels):
 		table = "replica_" + table

@@ -40,13 +40,14 @@ const (
 	maxStagedBytes = 256 << 20
 )
 
-// PlanWithinBudget is like PlanDownsample, but omits metrics to stay within the day's budget, of which the coarser
+// PlanWithinBudget is like PlanDownsample, but omits metrics to aim for the day's budget, of which the coarser
 // resolutions have already spent the given number of bytes. The result may be partial; see block.Manifest.Partial.
+// It can still exceed the budget: essential metrics are always written, and a sharded block goes by estimates.
 func PlanWithinBudget(b Block, res downsample.Resolution, spent int64) *Plan {
 	p := PlanDownsample(b, res)
 	p.write = func(ctx context.Context, out Output) (*block.Manifest, error) {
-		if len(out.peers) > 0 { // All shards omit the same metrics.
-			return downsampleWithout(ctx, out, b, res, out.peers[0].Omitted, out.peers[0].OmittedBytes)
+		if len(out.otherParts) > 0 { // All shards omit the same metrics.
+			return downsampleWithout(ctx, out, b, res, out.otherParts[0].Omitted, out.otherParts[0].OmittedBytes)
 		}
 		return downsampleWithinBudget(ctx, out, b, res, spent)
 	}
@@ -219,7 +220,7 @@ func downsampleSubset(
 	return downsampleWithout(ctx, out, b, res, metrics, bytes)
 }
 
-// downsampleWithout writes a part that lacks the given sorted metrics, and lists them in Omitted.
+// downsampleWithout writes a part that lacks the given sorted metrics. In a sharded block, Omitted lists them.
 func downsampleWithout(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []string, omittedBytes int64,
 ) (*block.Manifest, error) {
@@ -286,7 +287,7 @@ func estimateCosts(ctx context.Context, out Output, b Block, res downsample.Reso
 	return costs, nil
 }
 
-// trialInput counts the samples that it supplies.
+// trialInput is the downsampleInput of estimateCosts. It counts the samples that it supplies.
 type trialInput struct {
 	*rawBlockInput
 	width   int64 // Of the resolution, in milliseconds.

@@ -62,7 +62,7 @@ func planDownsample(b Block, res downsample.Resolution, omitted []string, previo
 			read.Manifest = b.WithoutMetrics(func(metric string) bool { return block.Contains(omitted, metric) })
 		}
 		opts := downsampleOptions{omitted: omitted, projected: floatMetrics(b), previous: previous}
-		return writeDownsampled(ctx, out, newRawBlockInput(read, out.shard, 0), part, opts)
+		return writeDownsampled(ctx, out, newRawBlockInput(read, out.shard, skipNoSeries), part, opts)
 	}
 	return p
 }
@@ -122,7 +122,7 @@ func writeDownsampled(
 	return m, w.writeAll(ctx, src.MetricNames(), d.writeMetric)
 }
 
-// rawBlockInput reads one shard of a raw block.
+// rawBlockInput is the downsampleInput for one shard of a raw block.
 type rawBlockInput struct {
 	Block
 	series  *scan.MetricReader
@@ -134,6 +134,10 @@ type rawBlockInput struct {
 	numSeries int // Number of series of the current metric, including the skipped ones.
 }
 
+// skipNoSeries is the rawBlockInput.skip that reads every series.
+const skipNoSeries = 0
+
+// newRawBlockInput reads a shard, which must be one of those in which whole is stored.
 func newRawBlockInput(whole Block, shard encoding.Shard, skip int) *rawBlockInput {
 	b := whole.shards(shard)[0]
 	return &rawBlockInput{

@@ -43,6 +43,7 @@ func (s *sectionWriter) writeSamples(id encoding.ID, scale int) error {
 		if err != nil {
 			return err
 		}
+		// Package scan needs the encoding, in the first byte, to rebuild the chunk.
 		data := append([]byte{byte(c.Chunk.Encoding())}, c.Chunk.Bytes()...)
 		if err := f.encoder.WriteChunk(id, row, c.MinTime, c.MaxTime, data); err != nil {
 			return err
@@ -168,7 +169,7 @@ func (w *writer) writeTableFile(write func(io.Writer) error, verify verifyFunc) 
 	if err := write(f); err != nil {
 		return err
 	}
-	if w.manifest.SeriesTable, err = w.commit(f, w.fileDir(block.SeriesTable, ""), block.ParquetExt, verify); err != nil {
+	if w.manifest.SeriesTable, err = w.seal(f, w.fileDir(block.SeriesTable, ""), block.ParquetExt, verify); err != nil {
 		return err
 	}
 	return w.notify(w.manifest.SeriesTable)
@@ -217,7 +218,7 @@ func (w *writer) finish(kind encoding.Kind) error {
 	}
 	footer := int64(0)
 	dir := w.fileDir(w.table(kind), kind.TypeName())
-	desc, err := w.commit(f, dir, block.ParquetExt, func(r io.ReaderAt, size int64) error {
+	desc, err := w.seal(f, dir, block.ParquetExt, func(r io.ReaderAt, size int64) error {
 		written, err := encoding.Open(r, size)
 		if err != nil {
 			return err
@@ -283,8 +284,8 @@ func (w *writer) fileName(dir, ext string, hash []byte) string {
 // verifyFunc reads a file back and checks its contents.
 type verifyFunc func(r io.ReaderAt, size int64) error
 
-// commit flushes f, verifies it and moves it to its final name. dir is its directory in the bucket.
-func (w *writer) commit(f *file, dir, ext string, verify verifyFunc) (desc block.File, err error) {
+// seal flushes f, verifies it and gives it its final name in Output.Dir. dir is its future directory in the bucket.
+func (w *writer) seal(f *file, dir, ext string, verify verifyFunc) (desc block.File, err error) {
 	if err := f.out.Flush(); err != nil {
 		return desc, err
 	}

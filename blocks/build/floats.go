@@ -37,6 +37,7 @@ func DownsampleFloats(
 	return p.Write(ctx, Output{Dir: dir})
 }
 
+// floatInput implements downsampleInput for a FloatSource, which has neither Parquet blocks nor native histograms.
 type floatInput struct{ src FloatSource }
 
 func (in floatInput) MetricNames() []string { return in.src.Metrics() }

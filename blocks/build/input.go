@@ -67,6 +67,7 @@ func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbRead
 
 func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b.chunkReader.Close()) }
 
+// prepare implements inputReader. It has nothing to do, because selectMetric computes the keys from the labels.
 func (*tsdbReader) prepare(context.Context, keyFunc) error { return nil }
 
 // tsdbPartition holds the sorted series references of each shard of a TSDB block.

@@ -58,6 +58,7 @@ func (w *writer) writeMetric(ctx context.Context, metric string) error {
 }
 
 // isMixed reports whether a series was received both with and without a replica label in the block's time range.
+// See block.Shard.MixedMetrics.
 func (w *writer) isMixed(copies []inputSeries) bool {
 	var labeled, unlabeled bool
 	for _, s := range copies {
@@ -118,7 +119,7 @@ func (w *writer) detectScale(metric string, inputs []inputSeries) (int, error) {
 // few files, unless too many values do not fit: the series may have been idle when the metric's scale was chosen.
 func (w *writer) mergeAtBestScale(metric string, copies []inputSeries, scale int) (int, error) {
 	const minOutliers = 64
-	if err := w.merge(metric, copies, scale, math.MaxInt); err != nil {
+	if err := w.merge(metric, copies, scale, samples.All); err != nil {
 		return scale, err
 	}
 	outliers := len(w.floats.values)
@@ -132,7 +133,7 @@ func (w *writer) mergeAtBestScale(metric string, copies []inputSeries, scale int
 	if seriesScale == scale {
 		return scale, nil
 	}
-	return seriesScale, w.merge(metric, copies, seriesScale, math.MaxInt)
+	return seriesScale, w.merge(metric, copies, seriesScale, samples.All)
 }
 
 // detectBufferedScale picks a scale from evenly spaced values of the series that has been buffered at the given scale.
@@ -184,7 +185,7 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	}
 
 	if samples.HasHistograms(merged) {
-		return w.addMixed(merged, scale, limit)
+		return w.addWithHistograms(merged, scale, limit)
 	}
 	w.merged.Truncate(0)
 	err := samples.Append(&w.merged, merged, from, to, limit)
@@ -194,9 +195,9 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	return err
 }
 
-// addMixed buffers up to limit samples of a series that may have native histograms.
+// addWithHistograms buffers up to limit samples of a series that may have native histograms.
 // Histograms take a second pass, which is skipped if the limit is reached.
-func (w *writer) addMixed(merged chunkenc.Iterable, scale, limit int) error {
+func (w *writer) addWithHistograms(merged chunkenc.Iterable, scale, limit int) error {
 	w.iterator = merged.Iterator(w.iterator)
 	hasHistograms := false
 	for ; limit > 0; limit-- {
@@ -230,7 +231,7 @@ func (w *writer) add(t int64, v float64, start int64, scale int) {
 	w.floats.add(t, int64(math.Float64bits(v)), start)
 }
 
-// onlyHistograms skips the floats of a mixed series, which addMixed has already buffered.
+// onlyHistograms skips the floats of a series, which addWithHistograms has already buffered.
 type onlyHistograms struct{ chunkenc.Iterator }
 
 func (o onlyHistograms) Next() chunkenc.ValueType {

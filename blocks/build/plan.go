@@ -45,8 +45,8 @@ func shardsFor(samples, labelSets float64, tr block.TimeRange) float64 {
 	return max(samples/days/maxShardSamplesPerDay, labelSets/maxShardLabelSets)
 }
 
-// countShards returns the number of shards for the block that is written from the given inputs. No input has more, so
-// that each shard reads one shard of each input.
+// countShards returns the number of shards for the block that is written from the given inputs. Normally no input
+// with data in its time range has more, so that each shard reads one shard of each of those.
 func countShards(in Input) int {
 	if slices.ContainsFunc(slices.Concat(in.ReplicaLabels, in.KeepReplicaLabels), encoding.IsShardLabel) {
 		return 1 // The HA replicas of a series are in different shards of the inputs.
@@ -100,7 +100,7 @@ func (p *Plan) Write(ctx context.Context, out Output) (_ *block.Manifest, err er
 // WriteShard writes shard i and returns its part. It follows the decisions that other parts have made for the block.
 func (p *Plan) WriteShard(ctx context.Context, out Output, i int, parts []*block.Manifest) (*block.Manifest, error) {
 	out.shard = encoding.Shard{Index: uint32(i), Count: uint32(p.Shards)}
-	out.peers = written(parts)
+	out.otherParts = written(parts)
 	out.uploadID = block.NewUploadID()
 	return p.write(ctx, out)
 }
@@ -136,15 +136,15 @@ func (p *Plan) ReuseShard(shard *block.Manifest) *block.Manifest {
 // For example, shard 0 finds no HA pair and leaves the replica label out of its IDs. If shard 1 then finds a pair, the
 // IDs of the whole block must include that label.
 func (p *Plan) DropOutdated(parts []*block.Manifest) {
-	peers := written(parts)
+	finished := written(parts)
 	for i, part := range parts {
 		if part == nil {
 			continue
 		}
 		missedHAReplicas := func(names []string) bool {
-			return !part.HasHAReplicas(names) && haReplicaLabels(peers, names) != nil
+			return !part.HasHAReplicas(names) && haReplicaLabels(finished, names) != nil
 		}
-		omitsOtherMetrics := !slices.Equal(part.Omitted, peers[0].Omitted)
+		omitsOtherMetrics := !slices.Equal(part.Omitted, finished[0].Omitted)
 		if missedHAReplicas(p.keepReplicaLabels) || missedHAReplicas(p.replicaLabels) || omitsOtherMetrics {
 			parts[i] = nil
 		}

@@ -100,6 +100,7 @@ func (p *projector) add(row uint32, kind encoding.Kind, columns [][]int64) {
 	last := column(encoding.Last)
 	stale := column(encoding.Stale)
 	for i, end := range column(encoding.Time) {
+		// The row of a sample at exactly p.from is stamped downsample.MidnightOffset later, and so becomes instant 0.
 		instant := int((end - p.from) / encoding.InstantInterval)
 		switch {
 		case stale[i] == 0:
@@ -150,7 +151,7 @@ func (w *writer) finishProjection() error {
 		_, err := encoding.OpenProjection(r, size)
 		return err
 	}
-	desc, err := w.commit(p.file, w.fileDir(block.ProjectionTable, ""), block.ProjectionExt, verify)
+	desc, err := w.seal(p.file, w.fileDir(block.ProjectionTable, ""), block.ProjectionExt, verify)
 	if err != nil {
 		return err
 	}

@@ -149,7 +149,8 @@ func mergeManifests(blocks []Block) *block.Manifest {
 	m := &block.Manifest{
 		From: first.From, To: first.To, OmittedBytes: first.OmittedBytes, Kinds: map[string]block.AggregateKind{},
 	}
-	inherit(m, blocks, true)
+	const addTombstones = true // Copying the rows applies them.
+	inherit(m, blocks, addTombstones)
 	for _, b := range blocks {
 		mergeKinds(m.Kinds, b.AllKinds())
 	}
@@ -192,6 +193,7 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 			for k := range frag.Series {
 				s := &frag.Series[k]
 				// The series has another ID in the new block if that drops a replica label.
+				// A rewrite has no TSDBBlocks, so w.inputs holds exactly one parquetReader for each of w.in.Blocks.
 				s.ID = w.inputs[i].(*parquetReader).keys[s.Row].id
 				if _, inShard := w.tableRows[s.ID]; inShard {
 					ranges = append(ranges, inputRange{Ref: s, input: i, fragment: frag, cursor: cursor})
@@ -204,7 +206,9 @@ func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
 	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
 	sections := sectionWriter{w: w.writer, metric: metric}
 	for run := range source.Runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
-		if len(w.manifest.Days) == 0 { // The inputs are versions of one day, of which the first with the series wins.
+		inputsAreVersions := len(w.manifest.Days) == 0 // From PlanRewrite. Those of PlanMonth are different days.
+		if inputsAreVersions {
+			// The first version that has the series wins.
 			first := run[0].input
 			run = slices.DeleteFunc(run, func(r inputRange) bool { return r.input != first })
 		}

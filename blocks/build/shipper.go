@@ -26,7 +26,7 @@ type Shipper struct {
 	Progress Progress
 	// Replaces are the results of an earlier upload of the same TSDB block, which have been damaged in the bucket.
 	Replaces []catalog.Ref
-	// Admit, if set, can refuse the version to which a block would be added.
+	// Admit, if set, can refuse to add a block, given the version of the tenant's catalog that it would be added to.
 	Admit func(*catalog.Version) error
 }
 
@@ -126,7 +126,8 @@ func (u *upload) write(ctx context.Context, cat *catalog.Catalog, tenant, dir st
 	return nil
 }
 
-// edit retires what the block for tr replaces. If that has lost its manifest, nobody else can tell what it held.
+// edit returns the catalog commit for the block of tr. It retires (takes out of the catalog) those of s.Replaces that
+// have the same range. If one of them has lost its manifest, nobody else can tell that the new block supersedes it.
 func (s Shipper) edit(meta tsdb.BlockMeta, tr block.TimeRange) catalog.Edit {
 	return func(v *catalog.Version) (*catalog.Commit, error) {
 		if s.Admit != nil {

@@ -70,10 +70,10 @@ type Output struct {
 	// OnFile, if set, is called for each completed file. It may delete the file.
 	OnFile func(block.File) error
 
-	names    map[string]string // If not nil, it remembers base names, so that a file that is written again keeps its own.
-	uploadID string            // See block.NewUploadID.
-	shard    encoding.Shard    // The one being written.
-	peers    []*block.Manifest // The parts that have been written before it.
+	names      map[string]string // If not nil, it remembers base names, so that a rewritten file keeps its own.
+	uploadID   string            // See block.NewUploadID.
+	shard      encoding.Shard    // The one being written.
+	otherParts []*block.Manifest // The parts that have been written before it; see Plan.
 }
 
 // Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer
@@ -292,6 +292,7 @@ func releasesByMetric(inputs []Block) map[string][]func() {
 	lastUse := map[string]string{} // The last metric of each input file. The days of a monthly block share files.
 	for _, b := range inputs {
 		for _, f := range b.Data {
+			// File.Metrics is sorted, as is the order in which writeAll writes, and never empty in a data file.
 			lastUse[f.Name] = max(lastUse[f.Name], f.Metrics[len(f.Metrics)-1])
 		}
 	}
@@ -488,7 +489,7 @@ func (w *writer) labelSets(
 //     shows only once all label sets have been read, which must then be read again to compute the full IDs.
 func (w *writer) writeTable(ctx context.Context) error {
 	// If the HA replicas of any shard are kept, IDs must include the replica labels.
-	if haReplicaLabels(w.out.peers, w.in.KeepReplicaLabels) != nil {
+	if haReplicaLabels(w.out.otherParts, w.in.KeepReplicaLabels) != nil {
 		w.hasher.Without = nil
 	}
 	seen, names, hasHAReplicas, err := w.labelSets(ctx)
@@ -508,7 +509,7 @@ func (w *writer) writeTable(ctx context.Context) error {
 		}
 	}
 
-	for _, name := range haReplicaLabels(w.out.peers, w.in.replicaLabels()) {
+	for _, name := range haReplicaLabels(w.out.otherParts, w.in.replicaLabels()) {
 		names[name] = true // Even if no series of this shard has it.
 	}
 	for _, name := range w.hasher.Without {

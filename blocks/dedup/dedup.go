@@ -314,7 +314,7 @@ func (p *planner) splice(r, next *run) (bool, error) {
 	// Use only points in the two runs' windows, because otherwise the result would depend on the query range.
 	from := max(next.from-switchMargin(interval), windowStart(r.to, p.now))
 	to := min(next.from+switchMargin(interval), windowEnd(windowStart(next.from, p.now), p.now)-1)
-	all := samples.Spans{}
+	all := samples.Spans{} // The zero value contains every timestamp.
 	if err := p.loadValues(r.replica, from, all); err != nil {
 		return false, err
 	}

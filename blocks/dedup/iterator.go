@@ -16,6 +16,7 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	if !ok {
 		s = &iterator{}
 	}
+	// The caller may ask for any value, and the zero Spans contains every timestamp.
 	s.rest, s.err = s.planner.plan(in, samples.Spans{})
 	s.it = nil
 	s.typ = chunkenc.ValNone

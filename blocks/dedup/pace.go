@@ -126,6 +126,7 @@ func (p *planner) knownEmpty(from, to int64) bool {
 }
 
 // knownFirst reports whether the paces show that the output is the first replica, throughout the read range.
+// The first is the one with the lowest ID, which wins a tie; planner.plan has sorted them.
 func (p *planner) knownFirst() bool {
 	for start := p.from; start <= p.to; start = windowEnd(start, p.now) {
 		if !p.knownFirstIn(start) {
@@ -182,6 +183,7 @@ func (p *planner) planFirst(from, to int64, needed samples.Spans) ([]run, error)
 // reads only the first few samples of the others, and none if their pace is known.
 func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {
 	limit := windowEnd(start, p.now)
+	// planner.plan has loaded the first replica for the whole read range.
 	points := p.replicas[0].points.since(start).before(limit)
 	interval, regular := estimateInterval(points)
 	if !regular || points.missing(0) {

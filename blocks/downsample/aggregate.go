@@ -100,9 +100,9 @@ func (a *Aggregates) Monotonic() bool {
 	return true
 }
 
-// MergeTail converts the non-empty columns to a common scale. The aggregates from index start on are in the given
-// scale, and the earlier ones are in a.Scale.
-func (a *Aggregates) MergeTail(start, scale int) {
+// UnifyScale converts the non-empty columns to a common scale. The aggregates from index start on are in the given
+// scale, and the earlier ones are in a.Scale. Unlike Samples.MergeTail, it does not sort the rows.
+func (a *Aggregates) UnifyScale(start, scale int) {
 	switch {
 	case start == 0:
 		a.Scale = scale

@@ -30,6 +30,7 @@ func (s *Samples) add(t, v int64) {
 
 // MergeTail merges the samples from index start on, which were appended in the given scale, with the earlier ones.
 // Afterward all samples share s.Scale and are sorted by time.
+// Each of the two parts must already be sorted. Samples with equal timestamps are all kept.
 func (s *Samples) MergeTail(start, scale int) {
 	if start == len(s.Values) {
 		return

@@ -9,6 +9,7 @@ import (
 
 // EachChunk calls fn for each native histogram chunk in rows [first, first+n). fn may retain the chunk. r must read the
 // same bytes that the file was opened with.
+// In a raw block, a chunk is a TSDB chunk after its encoding byte; otherwise it comes from downsample.EncodePoints.
 func (f *File) EachChunk(r io.ReaderAt, first, n int64, fn func(chunk []byte) error) (err error) {
 	cr := columnReader{file: f, r: r, name: "chunks", column: f.indexes.chunk}
 	defer func() { err = cr.fail(recover(), err) }()

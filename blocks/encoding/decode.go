@@ -32,6 +32,7 @@ type pageDecoder struct {
 }
 
 // reset starts decoding a page and checks that it has the expected number of rows.
+// page must have bitpack.PaddingInt64 bytes of spare capacity, because bitpack.Unpack may read past its input.
 func (d *pageDecoder) reset(encoding format.Encoding, page, dictionary []byte, rows int64) error {
 	d.encoding = encoding
 	d.values = nil

@@ -109,7 +109,8 @@ func (w *numericWriter) write(values []int64) {
 // in it stays open, because that gains less than another page costs.
 func (w *numericWriter) endMetric() {
 	const minRows, minChanges = 4096, 512
-	if w.pageRows == timePageRows {
+	holdsTimestamps := w.pageRows == timePageRows
+	if holdsTimestamps {
 		return // Metrics share their timestamps, which compress best in one page.
 	}
 	changes := 0

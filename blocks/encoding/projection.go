@@ -212,6 +212,7 @@ func (p *ProjectionPage) MemorySize() int64 { return int64(len(p.presence) + 2*l
 
 // Append appends the series that have a value at an instant of the page, numbered from base, and their values. It is
 // fastest if the instants increase.
+// series and values must have the same length.
 func (p *ProjectionPage) Append(instant int, base uint32, series []uint32, values []float64) (
 	_ []uint32, _ []float64, err error,
 ) {

@@ -36,6 +36,7 @@ type instantBuffer struct {
 func NewProjectionWriter(out io.Writer) *ProjectionWriter {
 	return &ProjectionWriter{
 		MaxPartValues: 4 << 20, out: countingWriter{w: out},
+		// They only encode pages and never flush one, so they need no effort counter, and any decimal scale will do.
 		decimals: newNumericWriter(Value, 0, nil), floats: newNumericWriter(Value, FloatScale, nil),
 	}
 }

@@ -189,6 +189,7 @@ func (w *Writer) endGroup() error {
 	if w.chunks != nil {
 		w.chunks.flushPage()
 	}
+	// Time is the first numeric column of every Kind.
 	w.numbers[0].meta.Statistics = format.Statistics{
 		MinValue: binary.LittleEndian.AppendUint64(nil, uint64(w.minTime)),
 		MaxValue: binary.LittleEndian.AppendUint64(nil, uint64(w.maxTime)),

@@ -84,7 +84,8 @@ func List(ctx context.Context, bkt objstore.BucketReader, tenant string) (map[st
 // ErrCorrupt marks an object that cannot be decoded.
 var ErrCorrupt = errors.New("corrupt object")
 
-// Read returns the entries of an object. If a worker has deleted it, a newer one holds what is left of them.
+// Read returns the entries of an object. The ruler that processes the queue writes the remaining gaps to a new object
+// before it deletes the old ones, so no work is lost with an object that has vanished since List.
 func Read(ctx context.Context, bkt objstore.BucketReader, name string) (e Entries, _ error) {
 	data, err := bucket.ReadObject(ctx, bkt, name, maxObjectBytes)
 	if err != nil {

@@ -129,7 +129,8 @@ func (c *cache) load() error {
 	return c.fit()
 }
 
-// keepFitting calls fit until ctx is done, because the WAL also grows while there are no queries.
+// keepFitting calls fit until ctx is done, because other files on the disk, such as an ingester's WAL, also grow while
+// there are no queries.
 func (c *cache) keepFitting(ctx context.Context) {
 	failing := false
 	for loop.Sleep(ctx, disk.PollInterval) == nil {

@@ -19,7 +19,8 @@ func ownerOf(name string) []byte {
 	return hash[:ownerBytes]
 }
 
-// Erase overwrites what the cache holds of the objects under a tenant's prefix.
+// Erase overwrites the cached segments of the objects under a tenant's prefix. It does not find segments that were
+// evicted earlier, whose bytes stay on disk until other segments overwrite them.
 func (r *Reader) Erase(tenantPrefix string) error {
 	owner := ownerOf(tenantPrefix)
 	c := r.cache

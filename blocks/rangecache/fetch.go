@@ -72,9 +72,9 @@ func (o *object) execute(fl *flight, buffered int64) {
 		close(fl.done)
 	}()
 
-	slot := o.reader.requests.Request(fair.Reader(o.ctx))
-	defer slot.Release()
-	if fl.err = slot.Wait(o.ctx); fl.err != nil {
+	permit := o.reader.requests.Request(fair.Reader(o.ctx))
+	defer permit.Release()
+	if fl.err = permit.Wait(o.ctx); fl.err != nil {
 		return
 	}
 

@@ -132,8 +132,9 @@ func (r *Reader) Prefetch(ctx context.Context, name string, size, from, to int64
 
 // prefetch caches the segments [first, end). That takes several flights if some are already cached or in flight.
 func (o *object) prefetch(first, end int64) error {
+	const buffered = 1 // Each segment goes to the cache as it arrives.
 	for segment := first; segment < end; {
-		fl, err := o.fetch(segment, end, 1)
+		fl, err := o.fetch(segment, end, buffered)
 		if err != nil {
 			return err
 		}

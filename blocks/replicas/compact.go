@@ -13,6 +13,7 @@ func Compact(all []Chunk) ([]Chunk, error) {
 	merged := Merge(all, math.MinInt64, math.MaxInt64)
 	all = merged.chunks
 	for i := range all {
+		// Merge has added up the weights of identical chunks, but here they all come from the same replica.
 		all[i].Weight = 1
 		encoding, _ := all[i].encoded()
 		overlapsPrevious := i > 0 && all[i].MinTime <= all[i-1].MaxTime

@@ -8,6 +8,7 @@ import (
 )
 
 // AppendFloats implements samples.Reader.
+// The chunks are sorted by MinTime, so it can stop at the first one that starts too late.
 func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) error {
 	mint, maxt = max(mint, r.mint), min(maxt, r.maxt)
 	from := dst.Len()

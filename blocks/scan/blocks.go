@@ -87,7 +87,8 @@ func (s *selection) find(ranges []Range) error {
 		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsShardLabel) && r.storedWith(s.req.ReplicaLabels) {
 			ranges[i].shard = s.req.Shard
 		}
-		if ranges[i].shard == s.req.Shard {
+		lookupAppliesShard := ranges[i].shard == s.req.Shard // Otherwise, identify has to filter the full list.
+		if lookupAppliesShard {
 			ranges[i].limit = s.req.Limit
 			// A partial response can skip only the blocks whose lookup fails.
 			ranges[i].mayDefer = s.req.Limit == 0 && !s.req.PartialResponse && r.hasIDsOf(s.req.Identity)
@@ -286,7 +287,7 @@ func (s *selection) HAReplicas() (distinct []string) {
 		table := s.tables[frag.Table.SeriesTable]
 		err := frag.each(s.ctx, func(ref source.Ref) bool {
 			distinct = source.AddHAReplica(distinct, table.HAReplica(ref.Row))
-			rowsMayDiffer := len(table.haReplicas()) > 1
+			rowsMayDiffer := len(table.haReplicas()) > 1 // A single entry stands for all rows.
 			return len(distinct) < 2 && rowsMayDiffer
 		})
 		s.fail(err)

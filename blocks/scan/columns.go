@@ -98,9 +98,11 @@ func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
 
 // voteWeight keeps a sender from changing stored samples by repeating their timestamps: a merged block outvotes as many
 // replicas as it has sources, and a compacted or imported day outvotes any number.
+// When chunks conflict at a timestamp, package replicas picks the value with the most weight. An ingester has 1.
 func voteWeight(m *block.Manifest) int {
 	weight := max(1, 2*len(m.Sources)-1)
-	if m.TimeRange() == block.UTCDays.Day(m.From) {
+	isCompactedOrImported := m.TimeRange() == block.UTCDays.Day(m.From)
+	if isCompactedOrImported {
 		weight += 1 << 16
 	}
 	return weight

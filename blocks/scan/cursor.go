@@ -140,7 +140,8 @@ func (c *Cursor) AggregatesIn(
 	}
 	needed.Length += width - 1 // A row is stamped with the end of its interval.
 	needed = needed.IfApartBy(minSkippedRows * width)
-	if needed.Period == 0 {
+	needsAll := needed.Period == 0 // See samples.Spans.
+	if needsAll {
 		err = c.appendAggregates(dst, c.firstRow, c.numRows)
 	} else {
 		dst.Columns[encoding.Time], err = c.keepNeeded(needed, dst.Columns[encoding.Time], func(first int64, n int) error {
@@ -164,7 +165,7 @@ func (c *Cursor) AggregatesIn(
 		}
 		scale = downsample.Convert(scaled, scale, c.frag.Factor)
 	}
-	dst.MergeTail(start, scale)
+	dst.UnifyScale(start, scale)
 	return nil
 }
 
@@ -178,7 +179,8 @@ func (c *Cursor) appendAggregates(dst *downsample.Aggregates, first int64, n int
 		case physical < 0: // The file omits the column, because it is always zero.
 			dst.Columns[column] = append(dst.Columns[column], make([]int64, n)...)
 		case physical != column && slices.Contains(c.frag.scanRange.Columns, physical):
-			// Copy instead of rewinding to decode the column again.
+			// Copy instead of rewinding to decode the column again. It has been read already, because Range.Columns
+			// is sorted, and First and Last sort before Min and Max.
 			read := dst.Columns[physical]
 			dst.Columns[column] = append(dst.Columns[column], read[len(read)-n:]...)
 		default:

@@ -13,7 +13,7 @@ import (
 
 // Under churn, a long query reads tens of millions of series. Listing them all beforehand would take gigabytes, so a
 // selection defers that for a large fragment: it keeps the search instead, and its streams repeat that a part at a
-// time.
+// time. A part is a few thousand consecutive series in a metric's index; see encoding.Part.
 
 const (
 	// maxListedSeries is the number of series beyond which a fragment may be deferred.

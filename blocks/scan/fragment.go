@@ -89,8 +89,8 @@ type Fragment struct {
 	rows      int64   // Of all series; an estimate if they are deferred.
 	truncated bool    // The lookup has stopped here, because of Range.limit.
 	scanRange Range
-	visible   rowMask // The rows of the table that have not expired for the metric.
-	masks     []mask  // Tombstones that apply to the metric.
+	visible   rowMask    // The rows of the table that have not expired for the metric.
+	deletions []deletion // Tombstones that apply to the metric.
 	manifest  *block.Manifest
 	object    string
 	desc      block.File // The manifest's entry for object.
@@ -320,7 +320,7 @@ func (t *SeriesTable) eachSection(
 			if frag.visible, err = t.visibleRows(ctx, name); err != nil {
 				return err
 			}
-			if frag.masks, err = t.masks(ctx, name); err != nil {
+			if frag.deletions, err = t.deletions(ctx, name); err != nil {
 				return err
 			}
 			if more, err := f(frag); !more || err != nil {
@@ -414,7 +414,7 @@ func (f *Fragment) find(ctx context.Context, s search, yield func(source.Ref) bo
 	runs := runBuffers.Get().(*[]encoding.Run)
 	defer runBuffers.Put(runs)
 	for _, part := range s.parts {
-		err := f.reader.read(ctx, f.object, f.desc.Bytes, f.desc.Bytes, func(r io.ReaderAt) (err error) {
+		err := f.reader.read(ctx, f.object, f.desc.Bytes, noPrefetch, func(r io.ReaderAt) (err error) {
 			*runs, err = f.ReadRuns(r, &part, *runs)
 			if err != nil {
 				return err

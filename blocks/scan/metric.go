@@ -52,6 +52,7 @@ func (r *MetricReader) Select(ctx context.Context, metric string, matchers ...*l
 	tables := make([]*Columns, len(fragments))
 	var all []seriesRows
 	for i, frag := range fragments {
+		// These tables have no labels or request, so they cannot serve as a source.Table.
 		tables[i] = &Columns{Fragment: *frag, ctx: ctx}
 		r.passCursor(tables[i])
 		for _, ref := range frag.Series {
@@ -130,6 +131,7 @@ func (r *MetricReader) Chunks(i int) (chunks []replicas.Chunk) {
 }
 
 // Samples replaces dst with the float samples of series i, keeping decimals where possible.
+// The series must have no native histograms, whose files lack a value column. Use Chunks for those.
 func (r *MetricReader) Samples(i int, dst *downsample.Samples) error {
 	*dst = downsample.Samples{Times: dst.Times[:0], Values: dst.Values[:0]}
 	for _, rows := range r.series[i] {

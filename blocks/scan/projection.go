@@ -63,7 +63,7 @@ func (r *Reader) openProjection(
 // read is like Reader.read. A corrupt projection does not make its block corrupt.
 func (s *projectedShard) read(ctx context.Context, decode func(io.ReaderAt) error) error {
 	size := s.manifest.Projection.Bytes
-	if err := s.reader.read(ctx, s.object, size, size, decode); err != nil {
+	if err := s.reader.read(ctx, s.object, size, noPrefetch, decode); err != nil {
 		return fmt.Errorf("read %s: %w", s.object, err)
 	}
 	return nil

@@ -3,6 +3,7 @@ package scan
 import (
 	"context"
 	"io"
+	"math"
 	"path"
 	"sync"
 
@@ -149,8 +150,10 @@ func getOrLoad[T any](
 // entryBytes approximates the size of a cache entry with its key.
 const entryBytes = 384
 
-// read calls decode with a reader for an object, as retryCorrupt does. It first fetches the bytes [from, size), so a
-// caller that wants no prefetch passes size twice.
+// noPrefetch is the offset from which Reader.read fetches nothing ahead.
+const noPrefetch int64 = math.MaxInt64
+
+// read calls decode with a reader for an object, as retryCorrupt does. It first fetches the bytes [from, size).
 func (r *Reader) read(ctx context.Context, object string, size, from int64, decode func(io.ReaderAt) error) error {
 	ctx, cancel := context.WithCancel(ctx) // Closes a local file.
 	defer cancel()
@@ -164,12 +167,13 @@ func (r *Reader) read(ctx context.Context, object string, size, from int64, deco
 	})
 }
 
-// Files up to this size are fetched whole, which is faster than separate requests for the footer and each column.
+// Downsampled files up to this size are fetched whole, which is faster than requests for the footer and each column.
 const smallFileSize = 1 << 20
 
 // footerStart returns the offset from which a data file is fetched when it is opened.
 func footerStart(file block.File) int64 {
-	if file.Bytes <= smallFileSize && file.RowType != "" { // Small downsampled files are fetched whole.
+	isDownsampled := file.RowType != ""
+	if file.Bytes <= smallFileSize && isDownsampled {
 		return 0
 	}
 	return file.Bytes - file.FooterBytes

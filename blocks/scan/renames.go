@@ -47,6 +47,7 @@ func (r *Reader) hasRenamedSeriesIn(ctx context.Context, req RenameRequest, shar
 	}
 	req.Blocks = views
 	// Series that agree on all labels agree on any one. Usually no GPU has two names, which spares reading the others.
+	// UUID is dcgm-exporter's label for a GPU.
 	found, err := r.hasNameConflict(ctx, req, func(label string) bool { return label == "UUID" })
 	if !found || err != nil {
 		return false, err

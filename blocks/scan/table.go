@@ -49,7 +49,7 @@ func readPart[T any](
 	ctx context.Context, t *SeriesTable, whole bool, decode func(io.ReaderAt) (T, error),
 ) (part T, err error) {
 	size := t.manifest.SeriesTable.Bytes
-	from := size
+	from := noPrefetch
 	if whole {
 		from = 0
 	}

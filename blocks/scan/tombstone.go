@@ -14,13 +14,13 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
-// mask is a tombstone resolved against a series table: the time range and table rows whose samples it deletes.
-type mask struct {
+// deletion is a tombstone resolved against a series table: the time range and table rows whose samples it deletes.
+type deletion struct {
 	block.TimeRange
 	rows rowMask
 }
 
-func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, err error) {
+func (t *SeriesTable) deletions(ctx context.Context, metric string) (deletions []deletion, err error) {
 	if len(t.manifest.Tombstones()) == 0 { // Fast path.
 		return nil, nil
 	}
@@ -31,18 +31,18 @@ func (t *SeriesTable) masks(ctx context.Context, metric string) (masks []mask, e
 			if err != nil {
 				return nil, err
 			}
-			masks = append(masks, mask{TimeRange: tomb.TimeRange(), rows: rows})
+			deletions = append(deletions, deletion{TimeRange: tomb.TimeRange(), rows: rows})
 		}
 	}
-	return masks, nil
+	return deletions, nil
 }
 
 // Masked reports whether tombstones may mask any of the fragment's rows.
-func (f *Fragment) Masked() bool { return len(f.masks) > 0 }
+func (f *Fragment) Masked() bool { return len(f.deletions) > 0 }
 
 // MaskedRanges returns the masked time ranges of the series in the given table row.
 func (f *Fragment) MaskedRanges(row uint32) (masked []block.TimeRange) {
-	for _, m := range f.masks {
+	for _, m := range f.deletions {
 		if m.rows.has(row) {
 			masked = append(masked, m.TimeRange)
 		}
@@ -104,10 +104,13 @@ type tombstoneCheck struct {
 	results  map[string]bool // Results of masksBlock, by block name and tombstone ID.
 }
 
-// masksPeriod reports whether any tombstone may mask matching samples in the current blocks or the inputs of p.
+// masksPeriod reports whether any tombstone may mask matching samples in the current blocks of p (its up-to-date
+// deduplicated and downsampled ones), or in the hour after p if that is among its inputs. See catalog.Period.
 func (c *tombstoneCheck) masksPeriod(ctx context.Context, p *catalog.Period) bool {
 	for _, m := range p.Current() {
 		for _, tomb := range m.MaskingTombstones(c.matchers) {
+			// A witness is the period's coarsest block, if it has every series in question. It is usually monthly, so
+			// one cached result can clear a month of days.
 			witness := p.Witness(m, tomb, c.matchers)
 			if witness != nil && !c.masksBlock(ctx, witness, tomb) {
 				continue
@@ -117,6 +120,7 @@ func (c *tombstoneCheck) masksPeriod(ctx context.Context, p *catalog.Period) boo
 			}
 		}
 	}
+	// Deduplication also reads the hour after the period, so a deletion there can change its result.
 	for _, m := range p.Next {
 		for _, tomb := range m.MaskingTombstones(c.matchers) {
 			if tomb.TimeRange().Overlaps(p.Inputs()) && c.masksBlock(ctx, m, tomb) {
@@ -239,6 +243,7 @@ func (r *Reader) EachAggregated(
 
 // extent returns the first and last sample time of the unmasked downsampled rows of rr that overlap tr. If there are
 // none, first is greater than last.
+// For aggregates, Range.Columns must include Count, FirstTime and LastTime.
 func (c *Cursor) extent(rr source.Ref, tr block.TimeRange) (first, last int64, err error) {
 	first, last = math.MaxInt64, math.MinInt64
 	add := func(from, to int64) {

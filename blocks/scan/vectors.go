@@ -16,6 +16,9 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 )
 
+// A projection holds the value of each series at every fifth minute, its "instants"; see encoding.Projection. This file
+// speaks of days and midnight, but the same holds for a projected two-hour range and its end.
+
 // VectorRequest selects the series of one metric in the projection of a period.
 type VectorRequest struct {
 	Tenant, Metric string
@@ -65,8 +68,10 @@ type vectorPart struct {
 	file     io.ReaderAt
 	page     *encoding.ProjectionPage // From projectionPages; nil until one is loaded.
 	reserved int64                    // For page, in bytes.
-	loaded   int                      // The number of page, or -1.
+	loaded   int                      // The number of page, or noPage.
 }
+
+const noPage = -1
 
 // Vectors selects series from a projection. ctx must remain valid while the result is in use.
 func (r *Reader) Vectors(ctx context.Context, req VectorRequest) (*Vectors, error) {
@@ -104,7 +109,7 @@ func (v *Vectors) selectParts(s *projectedShard) (parts []*vectorPart, err error
 		return nil, err
 	}
 	for i := range s.index {
-		part := &vectorPart{projectedShard: s, ProjectionPart: &s.index[i], len: s.index[i].Series, loaded: -1}
+		part := &vectorPart{projectedShard: s, ProjectionPart: &s.index[i], len: s.index[i].Series, loaded: noPage}
 		parts = append(parts, part)
 		if selected == nil {
 			continue
@@ -231,7 +236,7 @@ func (v *Vectors) Close() {
 			projectionPages.Put(p.page)
 		}
 		p.page = nil
-		p.loaded = -1
+		p.loaded = noPage
 	}
 }
 
@@ -317,7 +322,7 @@ func (v *Vectors) addMidnight(r *Reader) error {
 			continue
 		}
 		for i := range s.index {
-			part := &vectorPart{projectedShard: s, ProjectionPart: &s.index[i], loaded: -1}
+			part := &vectorPart{projectedShard: s, ProjectionPart: &s.index[i], loaded: noPage}
 			if err := v.addMidnightPart(part, finder); err != nil {
 				return err
 			}

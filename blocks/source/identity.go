@@ -122,7 +122,7 @@ func (i *Identifier) identify(n Name) *identified {
 		names = append(names, 0xff)
 	}
 	known := &identified{key: i.key, haReplica: i.HAReplica(n.Get), names: unique.Make(string(names))}
-	known.id = i.ID(i.labels)
+	known.id = i.ID(i.labels) // It may rename i.labels, whereas names must hold the stored ones.
 	n.Set.identified.Store(known)
 	return known
 }

@@ -62,7 +62,7 @@ func (a *aggregates) addSamples(s *downsample.Samples) {
 			}
 		}
 	}
-	a.MergeTail(start, s.Scale)
+	a.UnifyScale(start, s.Scale)
 }
 
 // pad fills the active columns with zeros where a scan range did not read them.
