@@ -91,12 +91,12 @@ type tenantView struct {
 	ages          map[int64]time.Duration // See stopwatch.
 	now           time.Time
 	replicaLabels []string          // Sorted.
-	held          []*block.Manifest // Results of rule backfills that can be undone. No other field has them.
+	undoable      []*block.Manifest // Results of rule backfills that can be undone. periods and days omit them.
 	periods       *catalog.Periods
 	days          []*catalog.Period                // Oldest first.
 	deletable     map[*block.Manifest]block.Filter // Caches Compactor.deletable.
 
-	// tombstones holds the tombstones of deletions and of the held rule backfills. Only final tombstones are also
+	// tombstones holds the tombstones of deletions and of the undoable rule backfills. Only final tombstones are also
 	// attached to the blocks; see splitTombstones.
 	tombstones []*block.Tombstone
 }
@@ -368,7 +368,7 @@ func (c *Compactor) newView(tenant string, state *tenantState) *tenantView {
 	t.tombstones, final = splitTombstones(state.Listing)
 	state.Listing = state.WithTombstones(final)
 	l := state.Listing
-	t.held, l.Raw = v.SplitHeld(l.Raw)
+	t.undoable, l.Raw = v.SplitUndoable(l.Raw)
 	t.periods = l.Periods(catalog.PeriodOptions{ReplicaLabels: t.replicaLabels, IsCorrupt: c.isCorrupt})
 	t.days = t.periods.Days(c.cfg.blockRanges)
 	return t

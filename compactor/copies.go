@@ -59,10 +59,11 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 			if !p.CanBeCopied() || !isSettled(p, cfg, t.now) || awaitsMerge || t.awaitsUndoWindow(mergeAll(p)) {
 				continue
 			}
+			lacksProjection := p.Aggregates[0].State == catalog.Absent // It counts as the finest resolution.
 			switch m := p.Deduplicated.Block; {
 			case m == nil && slices.ContainsFunc(p.Received, isLarge):
 				jobs = append(jobs, copyJob{period: p})
-			case m != nil && isLarge(m) && p.Aggregates[0].State == catalog.Absent:
+			case m != nil && isLarge(m) && lacksProjection:
 				jobs = append(jobs, copyJob{period: p, project: true})
 			}
 		}

@@ -10,5 +10,6 @@
 //
 // All durable state is in the catalog, and each change is conditional on what it was planned from. A compactor may thus
 // crash or pause at any point, and two may run the same job. A retired block is deleted only after
-// Config.DeletionDelay, and only once its replacements have been read back and verified.
+// Config.DeletionDelay, and only once its replacements have been read back and verified. Disposable blocks need no such
+// verification, and the blocks of an erased tenant follow their own rules (tenant.go).
 package compactor

@@ -126,7 +126,7 @@ func (c *Compactor) planFullDownsampling(ctx context.Context, t *tenantView) (jo
 			continue
 		}
 		for _, a := range day.Aggregates {
-			if a.Width == planned[0].Resolution {
+			if a.Width == planned[0].Resolution { // The coarsest. Any other is planned again after this job.
 				jobs = append(jobs, downsampleJob{period: day, aggregates: a, complete: true})
 			}
 		}

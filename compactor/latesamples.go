@@ -57,8 +57,8 @@ func (c *Compactor) holdBackLateSamples(ctx context.Context, t *tenantView, merg
 	return allowed, errors.Join(errs...)
 }
 
-// isHeldBack reports whether the last call of holdBackLateSamples has left a day as it is.
-func (t *tenantView) isHeldBack(day *catalog.Period) bool {
+// isHeldByLateSamples reports whether the last call of holdBackLateSamples has left a day as it is.
+func (t *tenantView) isHeldByLateSamples(day *catalog.Period) bool {
 	return slices.ContainsFunc(t.state.heldDays, day.Overlaps)
 }
 

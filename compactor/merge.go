@@ -78,7 +78,7 @@ func (t *tenantView) awaitsFinalLabels(j mergeJob) bool {
 
 // verify checks the hashes of a block's files, and records corruption.
 func (c *Compactor) verify(ctx context.Context, tenant string, m *block.Manifest) error {
-	err := catalog.Fetch(ctx, c.opts.Bucket, tenant, "", m)
+	err := catalog.Fetch(ctx, c.opts.Bucket, tenant, catalog.VerifyOnly, m)
 	if series.KindOf(err) == series.Corrupt {
 		c.markCorrupt(m)
 	}

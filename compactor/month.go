@@ -45,7 +45,7 @@ func planMonths(t *tenantView, rewrites []rewriteJob) (jobs []job) {
 	// A day that is held back because of late samples may never be downsampled. Its month must not wait for it, because a
 	// monthly block keeps the deleted data of other days until it is rewritten.
 	awaitsDownsampling := func(day *catalog.Period) bool {
-		return len(day.Received) > 0 && !day.IsDownsampled(day.Coarsest()) && !t.isHeldBack(day)
+		return len(day.Received) > 0 && !day.IsDownsampled(day.Coarsest()) && !t.isHeldByLateSamples(day)
 	}
 	monthOf := func(day *catalog.Period) block.TimeRange { return block.MonthRange(day.From) }
 	for days := range source.Runs(t.days, monthOf) {

@@ -116,7 +116,8 @@ func (c *Compactor) markBlocksWithMissingFiles(t *tenantView, kept []*block.Mani
 func (c *Compactor) repairManifests(ctx context.Context, live []*block.Manifest, copies map[string]int) error {
 	damaged := map[string]bool{}
 	for _, m := range live {
-		if copies[m.Name()] == 1 || m.WholeBlock().Damage != nil {
+		hasLostOneCopy := copies[m.Name()] == 1 // With both gone, there is nothing to repair from.
+		if hasLostOneCopy || m.WholeBlock().Damage != nil {
 			damaged[m.Name()] = true
 		}
 	}

@@ -20,8 +20,10 @@ import (
 // splitTombstones returns the tombstones that constrain jobs (see tenantView.tombstones), and those that jobs may
 // apply. No job may remove samples on behalf of an operation that can still be undone.
 func splitTombstones(l catalog.Listing) (constraining, final []*block.Tombstone) {
-	held, _ := l.Version.SplitHeld(l.Raw)
-	pending := block.Replacements(held...)
+	// The results of a rule backfill hide earlier ones by a block.Replacement. A listing presents that as a final
+	// tombstone, even while the backfill can be undone.
+	undoable, _ := l.Version.SplitUndoable(l.Raw)
+	pending := block.Replacements(undoable...)
 	for _, tomb := range l.Tombstones {
 		if slices.Contains(pending, tomb.Replacement) {
 			tomb = new(*tomb) // Copy, to leave the listing's tombstone unchanged.
@@ -52,10 +54,13 @@ func mergeAwaitsPurge(j mergeJob, tombstones []*block.Tombstone, replicaLabels [
 		// An import is exempt from earlier tombstones. Merging it with masked blocks would exempt their samples too.
 		exempt := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool { return m.IsExemptFrom(tomb.ID) })
 		// If a label of the selector has since become a replica label, the tombstone must be applied before
-		// deduplication removes that label. A merge of several inputs does so itself.
+		// deduplication removes that label.
 		losesLabel := slices.ContainsFunc(replicaLabels, tomb.UsesLabel)
 		if purgeable(tomb) {
-			return losesLabel && len(j.inputs) == 1
+			// A merge of several inputs applies a final tombstone itself. A single input may be deduplicated right away
+			// (see mergeJob.plan), so it needs a purge first.
+			mayOnlyDeduplicate := len(j.inputs) == 1
+			return losesLabel && mayOnlyDeduplicate
 		}
 		return exempt || losesLabel
 	})
@@ -68,7 +73,8 @@ func (c *Compactor) deduplicatedBeforePurge(t *tenantView, p *catalog.Period) *b
 	return p.BeforePurge(slices.DeleteFunc(slices.Clone(t.state.Retired), unusable))
 }
 
-// planPurges returns jobs that remove the data of final tombstones from the blocks that no other job will replace.
+// planPurges returns jobs that remove the data of final tombstones, except where blocksToPurge leaves that to another
+// job. It must follow holdBackLateSamples, which decides which days will not be merged.
 func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewriteJob, err error) {
 	masked, _, err := c.findMasked(ctx, t)
 	for _, day := range t.days {
@@ -82,9 +88,12 @@ func (c *Compactor) planPurges(ctx context.Context, t *tenantView) (jobs []rewri
 // blocksToPurge returns those of a day's masked blocks that must be rewritten next.
 func (t *tenantView) blocksToPurge(day *catalog.Period, masked map[*block.Manifest]bool) (blocks []*block.Manifest) {
 	// Merging applies tombstones. But if a clock was ahead, the day may not even begin for years.
-	willBeMerged := !t.isHeldBack(day) && day.From <= t.now.UnixMilli()
+	willBeMerged := !t.isHeldByLateSamples(day) && day.From <= t.now.UnixMilli()
 	for _, m := range day.Received {
-		awaitsMerge := willBeMerged && m.To < day.To
+		// A block that ends before midnight is not the daily block, so planMerges will replace it. The others are
+		// purged here, even if they cover only the day's last hours.
+		endsWithinDay := m.To < day.To
+		awaitsMerge := willBeMerged && endsWithinDay
 		if masked[m] && !awaitsMerge {
 			blocks = append(blocks, m)
 		}
@@ -95,7 +104,7 @@ func (t *tenantView) blocksToPurge(day *catalog.Period, masked map[*block.Manife
 	}
 	// That leaves the series that have only aggregates.
 	for _, a := range day.Aggregates {
-		awaitsRebuild := !day.IsDownsampled(a) && !t.isHeldBack(day)
+		awaitsRebuild := !day.IsDownsampled(a) && !t.isHeldByLateSamples(day)
 		for _, m := range a.Versions {
 			if masked[m] && !awaitsRebuild {
 				blocks = append(blocks, m)
@@ -106,7 +115,7 @@ func (t *tenantView) blocksToPurge(day *catalog.Period, masked map[*block.Manife
 }
 
 // findMasked returns the blocks in which final tombstones mask data, and the IDs of those tombstones. It includes
-// retired and corrupt blocks, which queries may have to read again. After an error, the results are incomplete.
+// retired and corrupt blocks, which queries may have to read again. After an error, it returns nothing.
 func (c *Compactor) findMasked(
 	ctx context.Context, t *tenantView,
 ) (masked map[*block.Manifest]bool, inUse map[ulid.ULID]bool, err error) {
@@ -121,6 +130,7 @@ func (c *Compactor) findMasked(
 	masked = map[*block.Manifest]bool{}
 	inUse = map[ulid.ULID]bool{}
 	for _, m := range t.state.All() {
+		// These are all final, because newView attaches no others to the blocks.
 		for _, tomb := range slices.DeleteFunc(m.MaskingTombstones(nil), isReplacement) {
 			matches, err := c.mayMaskData(ctx, reader, t, m, tomb)
 			if err != nil {

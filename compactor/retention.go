@@ -79,7 +79,7 @@ func (c *Compactor) deletable(t *tenantView) map[*block.Manifest]block.Filter {
 	t.deletable = map[*block.Manifest]block.Filter{}
 	for _, day := range t.days {
 		// Raw samples are deleted only once their day is merged, so that a series never loses just some of them.
-		isMerged := day.Merged() != nil && !anyOverlaps(t.held, day.From, day.To)
+		isMerged := day.Merged() != nil && !anyOverlaps(t.undoable, day.From, day.To)
 		for _, m := range c.retained(t, day) {
 			if m.Resolution == 0 && !isMerged {
 				continue

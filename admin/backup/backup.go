@@ -114,6 +114,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, rec *Record) err
 		return err
 	}
 
+	// The saved version must not list the objects that have not been copied.
 	base := *l.Version
 	base.Retired = nil
 	base.Garbage = nil
@@ -124,6 +125,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, rec *Record) err
 	})
 
 	reason := fmt.Sprintf("backup %d of commit %d", rec.Number, base.Number)
+	// Reset stores all of base in one commit, which is all that Record.load reads.
 	v, err := c.dst.Reset(ctx, tenant, last, base, KindBackup, reason)
 	if err != nil {
 		return err

@@ -145,7 +145,7 @@ func combine(intact, damaged, saved blocks, deletions map[ulid.ULID]bool) (add, 
 	}
 
 	for _, m := range damaged {
-		if !slices.Concat(kept, add).replace(m, saved, deletions) {
+		if !slices.Concat(kept, add).makeUpFor(m, saved, deletions) {
 			return nil, nil, errBeyondBackup
 		}
 	}
@@ -195,8 +195,9 @@ func withoutFailedAttempts(candidates, live blocks) blocks {
 	})
 }
 
-// replace reports whether the blocks provably make up for a damaged one.
-func (b blocks) replace(m *block.Manifest, saved blocks, deletions map[ulid.ULID]bool) bool {
+// makeUpFor reports whether the blocks provably have the data of the damaged block m, or all that it derives from.
+// If m is unreadable, it also suffices that saved, which may be nil, has that very block.
+func (b blocks) makeUpFor(m *block.Manifest, saved blocks, deletions map[ulid.ULID]bool) bool {
 	if m.Err() == nil {
 		return m.Partial() || b.contain(m, deletions)
 	}

@@ -54,6 +54,7 @@ func OpenDestination(ctx context.Context, bkt objstore.Bucket) (*Destination, er
 	return d, nil
 }
 
+// isBackupCommit reports whether copyTenant wrote c, so that c.Base is a whole saved version.
 func isBackupCommit(c *catalog.Commit) bool { return c.Kind == KindBackup && c.Base != nil }
 
 // IsBackup reports whether d holds backups, rather than a live bucket or a plain copy of one.
@@ -183,6 +184,7 @@ func (d *Destination) isOriginOf(ctx context.Context, live objstore.Bucket) (boo
 }
 
 // checkCopyOf fails unless live has one of the commits that d has copied. Their IDs are random, so one is proof.
+// It requires LacksInstallation, which ensures that each of d.heads has a Base.
 func (d *Destination) checkCopyOf(ctx context.Context, live objstore.Bucket) error {
 	for tenant, head := range d.heads {
 		commit, err := catalog.ReadCommit(ctx, live, tenant, head.Base.CopyOf.Number)

@@ -74,7 +74,8 @@ func objectName(tenant string, f block.File) string {
 
 func isCorrupt(err error) bool { return err != nil && series.KindOf(err) == series.Corrupt }
 
-// checkFile returns a series.Corrupt error if a file is missing or damaged.
+// checkFile returns a series.Corrupt error if a file is missing, has the wrong size or, with o.Checksums, the wrong
+// hash.
 func (o Options) checkFile(ctx context.Context, bkt objstore.Bucket, tenant string, f block.File) error {
 	name := objectName(tenant, f)
 	attrs, err := bkt.Attributes(ctx, name)
@@ -85,8 +86,9 @@ func (o Options) checkFile(ctx context.Context, bkt objstore.Bucket, tenant stri
 		return fmt.Errorf("stat %s: %w", name, err)
 	case attrs.Size != f.Bytes:
 		return series.Errorf(series.Corrupt, "%s has %d bytes instead of %d", name, attrs.Size, f.Bytes)
-	case o.Checksums && catalog.FetchFile(ctx, bkt, name, f.Bytes, "") != nil:
-		return catalog.FetchFile(ctx, bkt, name, f.Bytes, "") // Read it again, in case it was corrupted in transit.
+	case o.Checksums && catalog.FetchFile(ctx, bkt, name, f.Bytes, catalog.VerifyOnly) != nil:
+		// Read it again, in case it was corrupted in transit.
+		return catalog.FetchFile(ctx, bkt, name, f.Bytes, catalog.VerifyOnly)
 	}
 	return nil
 }
@@ -125,6 +127,8 @@ func (f faults) check(ctx context.Context, bkt objstore.Bucket, tenant string, l
 		return nil
 	})
 }
+
+// A block that has not been checked counts as intact, so call check first.
 
 func (f faults) intact(m *block.Manifest) bool  { return f[m.Name()] == nil }
 func (f faults) damaged(m *block.Manifest) bool { return f[m.Name()] != nil }

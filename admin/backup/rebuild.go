@@ -69,6 +69,7 @@ func lacksRawSamples(l catalog.Listing, day block.TimeRange) bool {
 		sources = slices.DeleteFunc(sources, m.HasSource)
 	}
 	for _, op := range l.Version.Deletions() {
+		// An applied deletion is listed as a source, but stands for no samples.
 		sources = slices.DeleteFunc(sources, func(id ulid.ULID) bool { return id == op.Tombstones[0].ID })
 	}
 	return len(sources) > 0
@@ -131,8 +132,8 @@ type rebuilder struct {
 	cat    *catalog.Catalog
 	faults faults // Of live blocks.
 	result *catalog.Version
-	saved  *catalog.Listing
-	live   blocks // Before the rebuild.
+	saved  *catalog.Listing // The backup about to be restored, or nil if the rebuild is not part of a restore.
+	live   blocks           // Before the rebuild.
 }
 
 // run makes one attempt. It starts from what is readable of the catalog, drops the damaged blocks, adopts the unknown
@@ -212,7 +213,7 @@ func (r *rebuilder) noteLosses(v *catalog.Version, damaged, remaining blocks) {
 	}
 	for _, m := range damaged {
 		isEmpty := m.Err() == nil && len(m.Data) == 0
-		if !isEmpty && !remaining.during(m.TimeRange()).replace(m, nil, deletions) {
+		if !isEmpty && !remaining.during(m.TimeRange()).makeUpFor(m, nil, deletions) {
 			r.note(ActionLost, describe(m, remaining), m)
 		}
 	}
@@ -441,7 +442,8 @@ func (u Unknown) commit(c *catalog.Commit) *catalog.Commit {
 	}
 	for _, m := range u.Adoptable {
 		masks := m.OnlyReplacements && len(m.Replacements) == 1 && len(m.Replacements[0].Series) > 0
-		if masks && ruleBackfillOf(u.version, m).ID == 0 {
+		hasOperation := ruleBackfillOf(u.version, m).ID != 0
+		if masks && !hasOperation {
 			op.Targets = append(op.Targets, catalog.Target{Ref: catalog.RefOf(m)})
 			op.Tombstones = append(op.Tombstones, m.Replacements[0].Tombstone().Stored())
 		}

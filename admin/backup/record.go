@@ -37,7 +37,8 @@ type Record struct {
 
 // Saved locates a tenant in a backup.
 type Saved struct {
-	Commit int64 `json:"commit"` // In the backup's catalog.
+	// Commit is a catalog checkpoint in the backup's own catalog. If it is 0, the newest version there applies.
+	Commit int64 `json:"commit"`
 	// The version of the source, by which the next backup notices a rollback.
 	SourceEpoch  int64     `json:"source_epoch"`
 	SourceCommit int64     `json:"source_commit"`
@@ -201,11 +202,12 @@ func (rec Record) load(
 	if err != nil {
 		return known, err
 	}
+	// One commit is enough: copyTenant writes it with Catalog.Reset, which makes it a catalog checkpoint that holds the
+	// whole version.
 	return catalog.LoadVersion(ctx, bkt, new(catalog.Version).Apply(commit), known)
 }
 
-// readRules returns the rule group checkpoints, the queue, the rule groups and the statements of closed months. Each is
-// in a directory named after its tenant.
+// readRules returns the objects in ruleDirs by name. Each is in a subdirectory named after its tenant.
 func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, error) {
 	objects := map[string][]byte{}
 	for _, dir := range ruleDirs() {
@@ -216,8 +218,8 @@ func readRules(ctx context.Context, bkt objstore.Bucket) (map[string][]byte, err
 	return objects, nil
 }
 
-// readRuleDir adds the objects in one of ruleDirs to objects. If a listed object has vanished, it lists again, because
-// a newer object has what is left of a deleted entry of the queue.
+// readRuleDir adds the objects in one of ruleDirs to objects. If a listed object has vanished, it lists again: a ruler
+// moves the unfinished work of its queue (see package late) to a new object, which the first listing may have missed.
 func readRuleDir(ctx context.Context, bkt objstore.Bucket, dir string, objects map[string][]byte) error {
 	for {
 		names, err := bucket.List(ctx, bkt, "__varve__/"+dir+"/", objstore.WithRecursiveIter())
@@ -248,6 +250,13 @@ func readRuleObjects(ctx context.Context, bkt objstore.Bucket, names []string, o
 }
 
 // ruleDirs returns the directories of Record.Rules, in the order in which they are read.
+//
+//   - ruler has the rule group and model checkpoints, which say up to which step rulers have evaluated.
+//   - late has the queue of earlier steps that they have yet to compute or correct; see package late.
+//   - rules has the rule groups, and statements has the bills of closed months.
+//
+// A ruler queues the steps that it has missed before it saves a checkpoint beyond them. If the queue were read first, a
+// backup could have that checkpoint without those steps, and a restored ruler would never compute them.
 func ruleDirs() []string { return []string{"ruler", "late", "rules", "statements"} }
 
 // isRuleObject reports whether name is like "__varve__/rules/acme/1f3c.json", and so can be in Record.Rules.

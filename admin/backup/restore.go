@@ -318,6 +318,8 @@ func (r *restorer) restoreOperations(ctx context.Context, tr block.TimeRange) er
 			case known:
 				return nil, nil
 			}
+			// Commit numbers of the backup mean nothing here, so Catalog.Update must assign ID and Since again. Blocks
+			// get new names too, and extendRuleBackfills adds them to the targets as they are copied.
 			restored := op
 			restored.ID = 0
 			restored.Since = 0
@@ -433,7 +435,7 @@ func (r *restorer) checkSaved(
 		switch {
 		case errors.Is(fault, block.ErrUnsupportedVersion):
 			return false, fault
-		case intactSaved.replace(m, nil, deletions) || intactLive.replace(m, intactLive, deletions):
+		case intactSaved.makeUpFor(m, nil, deletions) || intactLive.makeUpFor(m, intactLive, deletions):
 			r.note("warn", fmt.Sprintf("skipped %s; other blocks have the data: %v", describe(m, nil), fault), m)
 		default:
 			r.note(ActionLost, fmt.Sprintf("%s: %v", describe(m, slices.Concat(intactSaved, intactLive)), fault), m)
@@ -478,7 +480,7 @@ func (r *restorer) requireBackedUp(ctx context.Context, live blocks) error {
 		if !slices.Contains(newest.Blocks, catalog.RefOf(m)) {
 			return errDiverged
 		}
-		if err := catalog.Fetch(ctx, r.src, r.tenant, "", m); err != nil {
+		if err := catalog.Fetch(ctx, r.src, r.tenant, catalog.VerifyOnly, m); err != nil {
 			return err
 		}
 	}
@@ -579,7 +581,7 @@ func (r *restorer) commit(ctx context.Context, day block.TimeRange, add, retire 
 	for _, m := range add {
 		c, err := r.upload(ctx, m)
 		if isCorrupt(err) { // Read the block again, in case it was corrupted in transit.
-			if fault := catalog.Fetch(ctx, r.src, r.tenant, "", m); isCorrupt(fault) {
+			if fault := catalog.Fetch(ctx, r.src, r.tenant, catalog.VerifyOnly, m); isCorrupt(fault) {
 				r.savedFaults[m.Name()] = fault
 				return errFoundDamage
 			}
@@ -711,7 +713,8 @@ func (r *restorer) rewrite(ctx context.Context, m *block.Manifest) (*block.Manif
 	})
 }
 
-// restoreRules creates the objects that are missing. By their names, rule groups come after their checkpoints.
+// restoreRules creates the objects of Record.Rules that are missing. In sorted order, the checkpoints in ruler/ precede
+// the groups in rules/, so a running ruler does not start a restored group without its saved state.
 func (r *restorer) restoreRules(ctx context.Context, objects map[string][]byte) error {
 	for _, name := range slices.Sorted(maps.Keys(objects)) {
 		if tenantOf(name) != r.tenant {

@@ -247,7 +247,8 @@ type seriesExporter struct {
 
 // exportDay records corruption instead of returning it, so that the other days are still exported.
 func (e *seriesExporter) exportDay(ctx context.Context, timeRange block.TimeRange) error {
-	p, err := e.reloadAndPlan(ctx, timeRange, 0)
+	const rawResolution = 0
+	p, err := e.reloadAndPlan(ctx, timeRange, rawResolution)
 	if err != nil {
 		return err
 	}

@@ -36,6 +36,7 @@ func (o *OpenMetricsTarget) Close() error {
 	return o.out.Flush()
 }
 
+// concurrency implements Target. The samples of a series must be written in time order, and so must the days.
 func (*OpenMetricsTarget) concurrency() int { return 1 }
 
 func (o *OpenMetricsTarget) skipped() (descs []string) {
@@ -52,6 +53,8 @@ func (o *OpenMetricsTarget) skipped() (descs []string) {
 func (o *OpenMetricsTarget) newWriter(context.Context, block.TimeRange, [sha256.Size]byte) (writer, error) {
 	return o, nil
 }
+
+// commit and close implement writer. They do nothing, because all days share one stream, which Close ends.
 
 func (o *OpenMetricsTarget) commit() error { return nil }
 func (o *OpenMetricsTarget) close() error  { return nil }

@@ -122,7 +122,7 @@ func planSources(periods *catalog.Periods, tr block.TimeRange, width int64, repl
 	return s
 }
 
-// expired reports whether raw samples of matching series may have expired.
+// expired reports whether raw samples of matching series may have expired. Nil matchers select all series.
 func (s *sources) expired(matchers []*labels.Matcher) bool {
 	hasExpired := func(m *block.Manifest) bool { return len(m.Missing(matchers)) > 0 }
 	return len(s.live) == 0 || slices.ContainsFunc(s.live, hasExpired)

@@ -46,7 +46,8 @@ func RunTable(ctx context.Context, cfg Config, table Table, w io.Writer) error {
 		if t.out, err = table.Format(w, &t.schema); err != nil {
 			return err
 		}
-		if err := e.forEachDay(ctx, days, 1, t.exportDay); err != nil {
+		const oneAtATime = 1 // Each day completes the last rows of the day before; see tableExporter.held.
+		if err := e.forEachDay(ctx, days, oneAtATime, t.exportDay); err != nil {
 			return err
 		}
 		return t.finish()
@@ -176,6 +177,7 @@ func (t *tableExporter) exportDay(ctx context.Context, tr block.TimeRange) error
 }
 
 // add accepts the rows of a series for one day, in time order and at the table's resolution or a finer one.
+// There must be at least one.
 func (t *tableExporter) add(ls labels.Labels, key string, rows []row) error {
 	if t.width == 0 {
 		return t.write(ls, rows)

@@ -75,6 +75,8 @@ var errBlockUnavailable = errors.New("source block is no longer available")
 
 // get opens and verifies b on first use. It returns errBlockUnavailable if b was deleted, and a series.Corrupt error if
 // verification fails twice.
+//
+// b must belong to an unfinished day that was passed to reset, which has created its entry.
 func (c *blockCache) get(ctx context.Context, b *sourceBlock) (*openBlock, error) {
 	c.mu.Lock()
 	entry := c.blocks[b.ULID]

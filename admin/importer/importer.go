@@ -279,7 +279,7 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 	if im.Server == nil {
 		inputs, err = im.openBlocks(ctx, cache, d)
 	} else {
-		inputs, err = im.pull(ctx, d.blocks[0], dir)
+		inputs, err = im.pull(ctx, d.blocks[0], dir) // The day has only its serverBlock; see planPull.
 		for _, o := range inputs {
 			defer func() { err = errors.Join(err, o.close()) }()
 		}
@@ -342,7 +342,9 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 		}
 	}
 	m.ImportedModel = slices.ContainsFunc(m.MetricNames(), series.IsModelMetric)
-	// This precedes the manifest, because a repeated import would skip the day. Rulers wait a while before they start.
+	// Ask rulers to compute the day's GPU model, through their queue in the bucket; see package late. If the commit
+	// came first, a crash in between would lose the request, because a repeated import skips the day. Rulers wait a
+	// while before they start.
 	if _, err := late.Add(ctx, im.Bucket, im.Tenant, lateSamples(d, m, im.Now())); err != nil {
 		return err
 	}
@@ -351,7 +353,9 @@ func (im *importer) upload(ctx context.Context, dir string, d dayPlan, m *block.
 
 var errMasked = errors.New("a replacement would mask the block")
 
-// publish commits a block, exempt from all replacements that precede the commit. Rulers may make one at any time.
+// publish commits a block, exempt from all replacements that precede the commit. A block.Replacement is a tombstone by
+// which recomputed results of rules hide earlier ones, and rulers may commit one at any time. It does not apply to a
+// block that lists its ID as a source.
 func (im *importer) publish(ctx context.Context, m *block.Manifest) error {
 	for {
 		masks, err := im.maskingReplacements(ctx, m)
@@ -441,7 +445,7 @@ func (im *importer) buildDay(ctx context.Context, d dayPlan, blocks []*openBlock
 	inputs := cliutil.Plural(len(in.TSDBBlocks), "block")
 	im.showProgress(fmt.Sprintf("converting %s (%s)", cliutil.Day(d.from), inputs))
 	m, err := build.Write(ctx, build.Output{Dir: dir}, in)
-	if bucket.Classify(err) != bucket.Transient {
+	if bucket.Classify(err) != bucket.Transient { // Success counts as transient too.
 		return nil, series.Errorf(series.Corrupt, "%w", err)
 	}
 	return m, err

@@ -26,6 +26,7 @@ type Expiry struct {
 	Bytes         int64     `json:"bytes" column:"BYTES"` // Estimated.
 }
 
+// add extends e by a block. Blocks must come in order of their start, and bytes must be positive.
 func (e *Expiry) add(m *block.Manifest, deleteAt time.Time, bytes int64) {
 	if e.Bytes == 0 {
 		e.From = utcTime(m.From)
@@ -95,7 +96,8 @@ func (inv *Inventory) Expired(
 }
 
 // futureStandIns returns the stand-ins that a period will have once the compactor has caught up with the rules, and
-// those that it would have without a size budget.
+// those that it would have without the size budget of downsampling. Stand-ins are the aggregates that allow raw samples
+// to expire; see catalog.Period.StandIns.
 func (inv *Inventory) futureStandIns(
 	ctx context.Context, r *scan.Reader, rules retention.Rules, p *catalog.Period, now time.Time, cache map[string]int64,
 ) (expected, unbudgeted []*block.Manifest, err error) {

@@ -23,7 +23,7 @@ func (inv *Inventory) Files(resolution, table string, replicaLabels []string) (f
 	}
 
 	listing := inv.listing
-	_, listing.Raw = v.SplitHeld(listing.Raw)
+	_, listing.Raw = v.SplitUndoable(listing.Raw)
 	var current []*block.Manifest
 	for _, day := range listing.Periods(catalog.PeriodOptions{ReplicaLabels: replicaLabels}).Days(block.UTCDays) {
 		current = append(current, day.Current()...)

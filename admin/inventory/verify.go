@@ -31,8 +31,8 @@ type Verifier struct {
 	Bytes  int64 // Bytes read so far.
 }
 
-// Verify reads all of a tenant's blocks that are not superseded and returns the corrupt ones. A non-nil error means
-// that verification could not be completed.
+// Verify reads a tenant's blocks, except the retired and disposable ones, and returns those that are corrupt. A non-nil
+// error means that verification could not be completed.
 func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corruption, err error) {
 	inv, err := Load(ctx, v.Catalog, tenant, nil)
 	if err != nil {
@@ -68,9 +68,9 @@ func (v *Verifier) Verify(ctx context.Context, tenant string) (corrupt []Corrupt
 // case it happened in transit. If the manifest no longer exists, a compactor has deleted the block since it was listed,
 // and the failure is ignored.
 func (v *Verifier) check(ctx context.Context, tenant string, m *block.Manifest) (corruptErr, err error) {
-	err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, "", m)
+	err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, catalog.VerifyOnly, m)
 	if bucket.Classify(err) != bucket.Transient { // Success counts as transient too.
-		err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, "", m)
+		err = catalog.Fetch(ctx, v.Catalog.Bucket, tenant, catalog.VerifyOnly, m)
 	}
 	if bucket.Classify(err) == bucket.Transient {
 		return nil, err

@@ -272,6 +272,8 @@ func (c *Catalog) readForUpdate(ctx context.Context, tenant string) (*Version, e
 // Reset declares that a tenant's state is base, whatever the log says, which must end at the commit last. It starts a
 // new epoch, so that processes accept the result even if they have seen later commits. It returns ErrConflict if the
 // log has grown. The IDs of operations stay unique, and all ages start again.
+//
+// The commit is a catalog checkpoint, so it can be read without any earlier one.
 func (c *Catalog) Reset(
 	ctx context.Context, tenant string, last int64, base Version, kind Kind, reason string,
 ) (*Version, error) {

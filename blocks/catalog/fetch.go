@@ -20,8 +20,11 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Fetch downloads a block's files into dir, for use with scan.Dir, and verifies their hashes. If dir is empty, it only
-// verifies them. A missing or corrupt file yields a series.Corrupt error.
+// VerifyOnly, in place of a directory, makes Fetch and FetchFile store nothing.
+const VerifyOnly = ""
+
+// Fetch downloads a block's files into dir, for use with scan.Dir, and verifies their hashes. A missing or corrupt file
+// yields a series.Corrupt error.
 func Fetch(ctx context.Context, bkt objstore.BucketReader, tenant, dir string, m *block.Manifest) error {
 	if m.Err() != nil {
 		return m.Err()
@@ -51,7 +54,7 @@ func FetchFile(ctx context.Context, bkt objstore.BucketReader, object string, si
 
 	hash := sha256.New()
 	var dst io.Writer = hash
-	if dir != "" {
+	if dir != VerifyOnly {
 		f, createErr := os.Create(filepath.Join(dir, path.Base(object)))
 		if createErr != nil {
 			return createErr

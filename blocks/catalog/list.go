@@ -219,15 +219,15 @@ func (l Listing) WithoutDroppedReplicas() Listing {
 	return l
 }
 
-// SplitHeld separates the blocks of the rule backfills that can still be undone from the others.
-func (v *Version) SplitHeld(blocks []*block.Manifest) (held, others []*block.Manifest) {
+// SplitUndoable separates the blocks of the rule backfills that can still be undone from the others.
+func (v *Version) SplitUndoable(blocks []*block.Manifest) (undoable, others []*block.Manifest) {
 	targets := Targets(v.Select(KindRuleBackfill, block.TombstonePending))
 	for _, m := range blocks {
 		if _, ok := targets[RefOf(m)]; ok {
-			held = append(held, m)
+			undoable = append(undoable, m)
 		} else {
 			others = append(others, m)
 		}
 	}
-	return held, others
+	return undoable, others
 }

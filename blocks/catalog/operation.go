@@ -80,7 +80,8 @@ func (op Operation) Reopened() Operation {
 	return op.With(block.TombstonePending)
 }
 
-// UndoableUntil returns the earliest end of the undo window. Time in which no compactor runs extends it.
+// UndoableUntil returns the earliest end of the undo window, unless Erase ends it. Time in which no compactor runs
+// extends it.
 func (op Operation) UndoableUntil() time.Time { return op.Time.Add(op.Window) }
 
 // FinalSince returns when a final operation became irreversible, or its start if that is unknown. The time comes

@@ -121,7 +121,7 @@ func (p *Period) offerCopy(m *block.Manifest) {
 	}
 	part := &p.Deduplicated
 	if m.Resolution > 0 {
-		part = &p.Aggregates[0].Part
+		part = &p.Aggregates[0].Part // m is a projection, and those belong to the finest resolution.
 	}
 	if part.State == Absent {
 		*part = Part{State: Current, Block: m}

@@ -163,8 +163,8 @@ func (c *Catalog) readUnlessRecent(ctx context.Context, tenant string) error {
 	return err
 }
 
-// RulerObjects returns what a tenant has outside its prefix: rule groups, their checkpoints, notes, crashes, its queue
-// and its statements.
+// RulerObjects returns what a tenant has outside its prefix: its rule groups, the state that rulers save of them, the
+// records of groups that crashed a ruler, its queue of steps to compute (see package late), and its statements.
 func (c *Catalog) RulerObjects(ctx context.Context, tenant string) (objects []string, _ error) {
 	for _, dir := range []string{"rules", "ruler", "quarantine", "late", "statements"} {
 		prefix := fmt.Sprintf("__varve__/%s/%s/", dir, tenant)

@@ -55,7 +55,7 @@ func Fixed(rules Rules) Func { return func(string) Rules { return rules } }
 // Longest returns the longest period for which any series is kept at any resolution. If some are kept indefinitely, it
 // returns the largest duration.
 func (rules Rules) Longest() time.Duration {
-	coversAllSeries := rules.shadows(Rule{})
+	coversAllSeries := rules.shadows(Rule{}) // A rule without matchers selects every series.
 	if !coversAllSeries {
 		return forever
 	}

@@ -123,7 +123,7 @@ func (v View) Periods(replicaLabels []string, selectors ...[]*labels.Matcher) *c
 		return slices.ContainsFunc(selectors, func(s []*labels.Matcher) bool { return len(f.MatchingMetrics(s)) > 0 })
 	}
 	var ignored []*block.Manifest
-	for _, m := range v.list.held {
+	for _, m := range v.list.undoable {
 		if m.Err() == nil && !slices.ContainsFunc(m.Data, selected) {
 			ignored = append(ignored, m)
 		}

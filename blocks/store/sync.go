@@ -34,7 +34,7 @@ type blockList struct {
 	rules           retention.Rules
 	stored          *catalog.Periods
 	visible         *catalog.Periods  // Without the expired series.
-	held            []*block.Manifest // The visible raw blocks of rule backfills that can be undone.
+	undoable        []*block.Manifest // The visible raw blocks of rule backfills that can be undone.
 	downsampledOnly []*block.Manifest // The visible blocks with series whose raw samples have expired.
 	periodsCache    sync.Map          // Maps the arguments of periods to its result.
 	versions        *versions.Log     // Shared by all block lists of the tenant.
@@ -75,7 +75,7 @@ func (s *Store) installBlockList(t *tenantState, l listing) {
 		return next.rules.Expired(p, m, l.syncedAt)
 	})
 
-	next.held, _ = l.Version.SplitHeld(next.visible.Raw())
+	next.undoable, _ = l.Version.SplitUndoable(next.visible.Raw())
 	for _, p := range next.visible.All() {
 		next.downsampledOnly = append(next.downsampledOnly, p.DownsampledOnly()...)
 	}

@@ -12,6 +12,7 @@ import (
 )
 
 // AddVersions adds the versions of the tenant's blocks, tombstones and retention to dst, which must cover whole days.
+// These are numbers that change with the samples of an hour (see package versions), not versions of the catalog.
 //
 // Call it after adding those of the ingesters. Once raw samples have expired, any sample of a day can decide whether
 // the day is read from aggregates, so AddVersions gives all hours of such a day the same version.

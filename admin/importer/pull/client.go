@@ -323,6 +323,7 @@ func newStatusError(r request, resp *http.Response) error {
 	return statusError{code: resp.StatusCode, message: message, retryAfter: min(retryAfter, requestTimeout)}
 }
 
+// discard is the Sink for probes, of which only the success matters.
 type discard struct{}
 
 func (discard) Begin(block.TimeRange)                                       {}
