@@ -65,7 +65,8 @@ func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error 
 		if err := s.q.stores.ingesters.AddVersions(ctx, tenantID, own); err != nil {
 			return err
 		}
-		// The bucket comes last, because it makes the version of one hour depend on that of another.
+		// The bucket comes last, because it gives all hours of a day without raw samples one version. Otherwise a
+		// late sample in an ingester would invalidate only its own hour, although it can change how the day is read.
 		if err := s.q.stores.bucket.AddVersions(ctx, tenantID, own); err != nil {
 			return err
 		}

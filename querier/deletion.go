@@ -173,7 +173,7 @@ func (d *Deletion) Preview(ctx context.Context) (DeletionPreview, annotations.An
 	if err := s.run(ctx, d.tombstone.TimeRange(), d.tombstone.Series...); err != nil {
 		return DeletionPreview{}, nil, err
 	}
-	if err := s.addExpired(ctx); err != nil {
+	if err := s.addHidden(ctx); err != nil {
 		return DeletionPreview{}, nil, err
 	}
 	p := DeletionPreview{SeriesCount: len(s.seen), Examples: append([]labels.Labels{}, s.examples...)}
@@ -280,8 +280,9 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 	return nil
 }
 
-// addExpired adds the tombstone's samples that retention hides but has not deleted yet, and warns if there are any.
-func (s *survey) addExpired(ctx context.Context) error {
+// addHidden adds the tombstone's samples that retention hides but has not deleted yet, and warns if there are any.
+// It must follow run, which initializes the survey.
+func (s *survey) addHidden(ctx context.Context) error {
 	stored, visible, err := s.stores.bucket.Stored(ctx, s.tenant)
 	if err != nil {
 		return series.Errorf(series.Unavailable, "delete series: list blocks: %w", err)

@@ -144,7 +144,8 @@ func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, 
 		known := learned.count.Load()
 		scans := q.newScanOpener(ctx, parsed, learned, analyze)
 		result, explanation := q.attempt(ctx, parsed, scans)
-		// Turning from the bucket to the ingesters is the last resort, because any other remedy is cheaper.
+		// The attempt may have bypassed the ingesters for the bucket (see read.prefersBucket). Turning back to them is the
+		// last resort, because any other remedy is cheaper.
 		if learned.count.Load() == known {
 			scans.learnFromBypass(result.Err)
 		}
@@ -216,7 +217,7 @@ func (q *query) attempt(
 	scans.finishVectors(root, result)
 
 	// Discard a result that mixes versions of the catalog, but only once, or a slow query might never finish.
-	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, "") {
+	if scans.pins.moved.Load() && !scans.lessons.has(pinMoved, wholeQuery) {
 		*result = promql.Result{Err: errPinMoved}
 		scans.lessons.learn(nil, errPinMoved)
 	}

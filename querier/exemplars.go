@@ -21,6 +21,7 @@ func (q queryable) ExemplarQuerier(ctx context.Context) (storage.ExemplarQuerier
 	return exemplarQuerier{ctx: ctx, stores: q.stores}, nil
 }
 
+// exemplarQuerier implements storage.ExemplarQuerier.
 type exemplarQuerier struct {
 	ctx    context.Context
 	stores *stores

@@ -134,7 +134,7 @@ func (o *scanOpener) describe(n *plan.Node, e *plan.Explanation) {
 		for _, s := range o.byTenant(n.Scan) {
 			o.describeScan(s, e)
 		}
-	case n.Op == plan.OpFallback && len(n.Inputs) == 0:
+	case n.IsWholeFallback():
 		e.Details = append(e.Details, o.describeFallback(n)...)
 	}
 }

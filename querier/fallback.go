@@ -20,6 +20,7 @@ import (
 
 // fallback implements exec.Env.Fallback: it evaluates expr with Prometheus' engine, within the query's memory budget.
 // If precomputed is set, the executor has put the input series into expr, and nothing is read from storage.
+// reason is one of plan.Reasons, or empty if the engine only helps an operator, which does not count as a fallback.
 func (o *scanOpener) fallback(
 	ctx context.Context, expr parser.Expr, steps plan.Steps, precomputed bool, reason string,
 ) *promql.Result {

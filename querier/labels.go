@@ -20,6 +20,13 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
+const (
+	// listNames, in place of a label's name, asks for the label names instead of values, as in source.Source.Labels.
+	listNames = ""
+	// noLimit is the source.Request.Limit that returns everything.
+	noLimit = 0
+)
+
 // LabelNames implements storage.LabelQuerier. It returns the stored names, without the replica labels that no matcher
 // requires.
 func (a *adapter) LabelNames(
@@ -27,7 +34,7 @@ func (a *adapter) LabelNames(
 ) ([]string, annotations.Annotations, error) {
 	u := a.newLabelUnion(ctx, hints)
 	for _, s := range selectTenants(ctx, matchers) {
-		names := u.lookup(s.ctx, "", 0, a.storedSelectors(s))
+		names := u.lookup(s.ctx, listNames, noLimit, a.storedSelectors(s))
 		dropped := plan.Select(s.matchers, plan.Usage{}, a.stores.replicaLabels(s.ctx)).ReplicaLabels
 		names = plan.Subtract(names, dropped)
 		u.values = append(u.values, s.exposeNames(names)...)
@@ -89,8 +96,8 @@ func (a *adapter) newLabelUnion(ctx context.Context, hints *storage.LabelHints) 
 	return u
 }
 
-// lookup returns the values of a label for the tenant of ctx, or the label names if name is empty. A limit of zero
-// means none. It records its error in u, for result to return.
+// lookup returns the values of a label for the tenant of ctx, or the label names if name is listNames.
+// It records its error in u, for result to return.
 func (u *labelUnion) lookup(ctx context.Context, name string, limit int, selectors [][]*labels.Matcher) []string {
 	if u.err != nil {
 		return nil
@@ -176,7 +183,7 @@ func (s *stores) remainingLabels(
 	ctx context.Context, view *store.View, req source.Request, name string,
 ) (values []string, ok bool) {
 	tombstones := s.tombstones(view, req.Tenant, req.Start, req.End)
-	isDeletion := func(t *block.Tombstone) bool { return t.Replacement == nil }
+	isDeletion := func(t *block.Tombstone) bool { return t.Replacement == nil } // Not a replacing backfill.
 	if !slices.ContainsFunc(tombstones, isDeletion) {
 		return nil, false
 	}
@@ -186,7 +193,7 @@ func (s *stores) remainingLabels(
 		return nil, false
 	}
 
-	req.Limit = 0
+	req.Limit = noLimit
 	recent, err := s.ingesters.Scan(ctx, req)
 	if err != nil {
 		return nil, false
@@ -206,7 +213,7 @@ func (s *stores) remainingLabels(
 			continue
 		}
 		for _, l := range merged.Labels.List(nil) {
-			if name == "" {
+			if name == listNames {
 				values = append(values, l.Name)
 			} else if l.Name == name {
 				values = append(values, l.Value)

@@ -33,6 +33,10 @@ import (
 // still be in the ingesters, so the scan of the ingesters also probes each such period: it asks whether they have
 // samples in it. For example, a query from Monday to Thursday, which is today, plans the first three days and merges
 // Thursday. If an ingester reports a late sample for Tuesday, then Tuesday is merged as well.
+//
+// Until a day is compacted, its two-hour ranges can be planned too, once the compactor has written disposable blocks
+// for them. This file calls those "copies". They only speed up reads: the received blocks, which hold the samples as
+// they were uploaded, remain. They are unrelated to source.Copy. See docs/design/periods.md.
 
 // read is what a caller wants from the stores, for one tenant and selector.
 type read struct {
@@ -47,9 +51,9 @@ type read struct {
 	limit       int  // See source.Request.
 
 	// prefersBucket makes the read take recent periods from the bucket, although the ingesters may still have their
-	// samples. If it does so, it sets *bypassed.
-	prefersBucket bool
-	bypassed      *atomic.Bool
+	// samples. If it does so, it sets *bypassedIngesters.
+	prefersBucket     bool
+	bypassedIngesters *atomic.Bool
 	// forProjections is set if the read only finds out which projections are current.
 	forProjections bool
 }
@@ -310,6 +314,7 @@ func (sel *selected) compactedPeriods() []*catalog.Period {
 	})
 }
 
+// isDay tells a day from a two-hour range, the only other kind of period.
 func isDay(p *catalog.Period) bool { return p.To-p.From >= plan.DayMillis }
 
 // keepsReplicas reports whether the read needs a replica label, which compacted blocks may have removed.
@@ -334,7 +339,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		}
 	}
 	if req.SkipUploaded && len(req.Uploaded) > 0 {
-		sel.read.bypassed.Store(true)
+		sel.read.bypassedIngesters.Store(true)
 	}
 
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
@@ -506,7 +511,7 @@ func (sel *selected) scanBlocks() error {
 	readsCopies := slices.ContainsFunc(sel.plan.Ranges, func(r scan.Range) bool { return r.Disposable })
 	if readsCopies {
 		planned.PartialResponse = false
-		r.bypassed.Store(true)
+		r.bypassedIngesters.Store(true)
 	}
 	var plannedErr error
 	start(&sel.inputs.Compacted, &plannedErr, planned, sel.plan.Ranges)

@@ -106,7 +106,8 @@ func (s *splitter) catchUp(ctx context.Context, p *split.Piece) error {
 	return s.stores.bucket.Sync(ctx, p.GetTenant())
 }
 
-// masksHash identifies the tombstones of the tenant's active operations.
+// masksHash identifies the tombstones that mask the tenant's samples: those of the catalog's active operations, such as
+// deletions and replacing backfills.
 func (s *splitter) masksHash(ctx context.Context, tenantID string) (hash uint64, _ error) {
 	view, err := s.stores.view(ctx, tenantID)
 	if err != nil {
@@ -179,6 +180,8 @@ func runShard(
 	ctx context.Context, x *exec.Execution, root *plan.Node, p *split.Piece,
 ) ([]promql.Matrix, annotations.Annotations, error) {
 	var nodes []plan.Shardable
+	// The piece names nodes by their index in the coordinator's plan. This plan is the same, because the queriers agree
+	// on their version and configHash, and query.attempt does not vectorize a shard.
 	shardable := plan.FindShardable(root)
 	for _, i := range p.GetNodes() {
 		if int(i) >= len(shardable) {

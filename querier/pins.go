@@ -9,7 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/store"
 )
 
-// pins makes all reads of a request use one version of each tenant's catalog. The zero value is ready to use.
+// pins makes all reads of a request use one version of each tenant's catalog, for as long as that version is usable
+// (see store.View.CanReplace). The zero value is ready to use.
 type pins struct {
 	mu    sync.Mutex
 	views map[string]store.View // By tenant.

@@ -42,7 +42,7 @@ type projectedScan struct {
 	sel      *selected // The state of the read. Its Set is nil, because no series are merged.
 	lessons  *lessons
 	planOnly bool               // See scanOpener.
-	periods  []*projectedPeriod // Sorted by time.
+	periods  []*projectedPeriod // Sorted by time. Never empty after choosePeriods: keepPeriods fails instead.
 	omitted  []string           // Why other compacted periods are not among them.
 }
 
@@ -53,7 +53,7 @@ type projectedPeriod struct {
 	state  *catalog.Period
 	names  []*projectedName
 	steps  plan.Period // The steps of the query that the period answers.
-	labels []string    // The sorted names of the stored labels that the selected series may have.
+	labels []string    // The sorted stored labels that the series may have. Nil if inspect fails.
 
 	hasRename      bool // A series is stored under several names, which the scan must merge.
 	hasRenameAtEnd bool // The same, for this period and the next together.
@@ -75,7 +75,7 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 		case requestOptions(ctx).explanation != nil && tenant.RestrictionFromContext(ctx).Applies():
 			// Whether projections apply depends on which other series exist.
 			return nil, "a restricted credential is shown the plan without projections, which its query may still read"
-		case o.lessons.has(needsStreams, ""):
+		case o.lessons.has(needsStreams, wholeQuery):
 			return nil, "a first attempt met duplicate matches, an invalid parameter, native histograms, " +
 				"unreadable projections or the memory limit"
 		}
@@ -465,7 +465,7 @@ func (p *projectedScan) MaxRows() (rows int) {
 
 var vectorBuffers = sync.Pool{New: func() any { return new(vector.Vector) }}
 
-// Open implements exec.Projection.
+// Open implements exec.Projection. steps lies within one of p.periods, because plan.Vectorize only intersects them.
 func (p *projectedScan) Open(
 	ctx context.Context, steps plan.Period, reserve func(int),
 ) (_ vector.Operand, done func(), _ error) {

@@ -68,7 +68,8 @@ func (a *adapter) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	ctx = withPins(ctx, &a.pins)
-	// Read all replicas at once, because the caller cannot repeat a read that a quorum does not settle.
+	// Read all ingesters that replicate a series. A quorum of them may leave samples unconfirmed, and unlike a scan (see
+	// lessons), the caller cannot then repeat the read.
 	r := read{start: a.mint, end: a.maxt, mode: retained, allReplicas: true}
 	limit := 0
 	if hints != nil { // Remote read may omit them.
@@ -150,7 +151,7 @@ func (a *adapter) selectTenant(s tenantSelector, r read, usage plan.Usage, limit
 		}
 		// A source stopped at the limit, but deduplication and tombstones have left too few of its series. Start over, and
 		// read all of them.
-		r.limit = 0
+		r.limit = noLimit
 	}
 }
 
@@ -201,7 +202,7 @@ func (l *seriesList) add(s tenantSelector, sel *selected, maxSeries int) error {
 	var list []labels.Label
 	added := 0
 	for {
-		atLimit := sel.read.limit != 0 && added >= sel.read.limit
+		atLimit := sel.read.limit != noLimit && added >= sel.read.limit
 		tooMany := maxSeries != 0 && added > maxSeries // The one extra series makes Select fail.
 		if isLookup && (atLimit || tooMany) {
 			break
@@ -287,7 +288,7 @@ type storedSeries struct {
 	labels labels.Labels
 	list   *seriesList
 	set    *merge.Set
-	copies []source.Copy   // All in one merged range.
+	copies []source.Copy   // One period, as Set.Samples requires; see readMode.hasWindow.
 	floats *samples.Floats // Replaces copies if the series was preloaded.
 }
 

@@ -18,9 +18,9 @@ import (
 	"github.com/varvedb/varve/querier/plan"
 )
 
-// restrict narrows selectors on stored labels to the series that the credential of ctx may read. Every request to a
-// source gets its selectors from here. The restriction is never part of a query, so it cannot affect plans, the labels
-// of absent or the text of annotations.
+// restrict narrows selectors on stored labels to the series that the credential of ctx may read. Every request whose
+// series a query returns gets its selectors from here. The restriction is never part of a query, so it cannot affect
+// the logical plan, the labels of absent or the text of annotations.
 func restrict(ctx context.Context, selectors [][]*labels.Matcher) (narrowed [][]*labels.Matcher) {
 	r := tenant.RestrictionFromContext(ctx)
 	if !r.Applies() {

@@ -41,8 +41,11 @@ type lessons struct {
 // lesson is a fact about a selector, or about the whole query.
 type lesson struct {
 	kind    lessonKind
-	subject string // A selector, a corrupt block's error, a manifest's name, or "" for the whole query.
+	subject string // A selector, a corrupt block's error, a manifest's name, or wholeQuery.
 }
+
+// wholeQuery is the subject of a lesson that was added without one.
+const wholeQuery = ""
 
 type lessonKind int
 
@@ -115,9 +118,9 @@ type scanOpener struct {
 	pins    *pins // Each attempt has its own, so that it sees which blocks have been marked as corrupt.
 	analyze bool
 
-	bypassed    atomic.Bool                   // See read.prefersBucket.
-	planOnly    bool                          // The plan will not be executed, so nothing is prefetched.
-	projections map[*plan.Scan]*projectedScan // Not modified once the plan is executed.
+	bypassedIngesters atomic.Bool                   // See read.prefersBucket.
+	planOnly          bool                          // The plan will not be executed, so nothing is prefetched.
+	projections       map[*plan.Scan]*projectedScan // Not modified once the plan is executed.
 
 	mu      sync.Mutex // guards the fields below
 	leaves  map[*plan.Scan]*leaf
@@ -250,7 +253,7 @@ func (o *scanOpener) register(l *leaf) {
 
 // newRead returns the read for a scan, with the lessons of earlier attempts applied.
 func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err error) {
-	r = read{Scan: sc, promQL: true, allReplicas: o.lessons.has(unconfirmed, "")}
+	r = read{Scan: sc, promQL: true, allReplicas: o.lessons.has(unconfirmed, wholeQuery)}
 	r.start, r.end = sc.Bounds()
 	r.aliases = o.q.stores.metricAliases(ctx, sc.Matchers)
 	if o.lessons.has(needsRaw, sc.Selector()) {
@@ -260,19 +263,20 @@ func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err er
 	// The last few hours have hardly any disposable copies, and alerts should not wait for the bucket.
 	stores := o.q.stores
 	isRecent := stores.ingestersCover(r.start) && r.start > stores.now().Add(-unsettledRange).UnixMilli()
-	bucketHasFailed := o.lessons.has(needsIngesters, "")
+	bucketHasFailed := o.lessons.has(needsIngesters, wholeQuery)
 	r.prefersBucket = (sc.BesideProjections || !isRecent) && !bucketHasFailed
-	r.bypassed = &o.bypassed
+	r.bypassedIngesters = &o.bypassedIngesters
 	r.tenant, err = tenant.FromContext(ctx)
 	return r, err
 }
 
-// unsettledRange is about how long it can take until a sample is in the disposable copies of its base range.
+// unsettledRange is about how long it can take until a sample is in the disposable copies of its two-hour range.
+// See "Today" in docs/design/periods.md.
 const unsettledRange = 6 * time.Hour
 
 // learnFromBypass makes the next attempt prefer the ingesters if this one may have failed because it did not.
 func (o *scanOpener) learnFromBypass(err error) {
-	if err == nil || !o.bypassed.Load() {
+	if err == nil || !o.bypassedIngesters.Load() {
 		return
 	}
 	kind := series.KindOf(err)

@@ -171,7 +171,7 @@ func (s *splitter) estimate(
 // whose window covers the selector's whole time range.
 func fallbackScans(root *plan.Node, lookback time.Duration) (scans []*plan.Scan) {
 	for _, n := range root.Nodes() {
-		if n.Op != plan.OpFallback || len(n.Inputs) > 0 {
+		if !n.IsWholeFallback() {
 			continue
 		}
 		mint, maxt := n.FallbackBounds(lookback)

@@ -169,11 +169,13 @@ func (q *query) overlap() int64 {
 func (q *query) reads(t int64) (mint, maxt int64, settled bool) {
 	mint, maxt = alias.ReadRange(t-q.overlap()+q.reach.From, t+q.reach.To)
 	mint, maxt = dedup.ReadRange(mint, maxt, q.now)
-	return mint, maxt, maxt < math.MaxInt64-1
+	isOpenEnded := maxt >= math.MaxInt64-1 // dedup.ReadRange has no end if the last hour has not settled.
+	return mint, maxt, !isOpenEnded
 }
 
 // currentVersions returns the steps that may be cached and the versions of what they read, or a reason to bypass the
-// cache. It must be called before anything is evaluated.
+// cache. It must be called before anything is evaluated. Otherwise a result could be cached under the version of a
+// sample that arrived too late for it, and would never be recomputed.
 func (q *query) currentVersions(ctx context.Context) (settled plan.Steps, current versions.Hours, bypass string) {
 	n := sort.Search(q.steps.Len(), func(i int) bool {
 		_, _, settled := q.reads(q.steps.At(i))

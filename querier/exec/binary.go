@@ -215,7 +215,7 @@ func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (st
 	}
 
 	// "a or b" is a followed by "b unless a". That reads a twice, so it is held in memory.
-	t, err := n.materialize(left, 0)
+	t, err := n.materialize(left, noLimit)
 	if err != nil {
 		return stream.Stream{}, err
 	}

@@ -110,7 +110,7 @@ type node struct {
 	annos     annotations.Annotations
 	algorithm string // for Observe
 
-	held                                atomic.Int64 // reserved bytes
+	reserved                            atomic.Int64 // bytes
 	numSeries, numSamples, bytes, nanos atomic.Int64 // for Observe
 	lookupTime                          time.Duration
 }
@@ -354,21 +354,21 @@ func (n *node) reserve(bytes int64) error {
 	if err := n.x.budget.Reserve(bytes); err != nil {
 		return err
 	}
-	n.held.Add(bytes)
+	n.reserved.Add(bytes)
 	n.bytes.Add(bytes)
 	return nil
 }
 
 // releaser returns a function that releases what the node holds now, but not what it reserves later.
 func (n *node) releaser() func() {
-	bytes := n.held.Load()
+	bytes := n.reserved.Load()
 	return sync.OnceFunc(func() {
-		n.held.Add(-bytes)
+		n.reserved.Add(-bytes)
 		n.x.budget.Release(bytes)
 	})
 }
 
-func (n *node) release() { n.x.budget.Release(n.held.Swap(0)) }
+func (n *node) release() { n.x.budget.Release(n.reserved.Swap(0)) }
 
 // annotationBytes approximates the size of an annotation, including its copies in the result.
 const annotationBytes = 768

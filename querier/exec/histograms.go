@@ -74,7 +74,7 @@ func (n *node) sumHistograms(in stream.Stream, by grouping) (value, error) {
 	}
 	steps := n.Steps.Len()
 	add := func(w *window[histogramSum], s *stream.Series, m *meter) {
-		first, last := s.Histograms[0], s.Histograms[len(s.Histograms)-1]
+		first, last := s.Histograms[0], s.Histograms[len(s.Histograms)-1] // Not empty, because of rejectFloats.
 		w.cover([]stream.Point{{Step: first.Step}, {Step: last.Step}}, steps, m)
 		for _, p := range s.Histograms {
 			c := w.at(p.Step)
@@ -136,6 +136,6 @@ func (n *node) nativeQuantile(q scalar, in stream.Stream) (value, error) {
 		s.Histograms = s.Histograms[:0]
 	})
 	out.Histograms = false
-	t, err := n.materialize(out, 0) // Nothing can be returned until all series are known to be regular.
+	t, err := n.materialize(out, noLimit) // Nothing can be returned until all series are known to be regular.
 	return value{Stream: n.dropMetadata(t.stream())}, err
 }

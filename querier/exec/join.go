@@ -125,7 +125,7 @@ func (j *join) load(one stream.Stream) (err error) {
 
 // rejectDuplicates fails if the "many" side has any sample at a step with duplicates, and otherwise returns that side.
 func (j *join) rejectDuplicates(many stream.Stream) (stream.Stream, error) {
-	t, err := j.materialize(many, 0)
+	t, err := j.materialize(many, noLimit)
 	if err != nil {
 		return many, err
 	}
@@ -176,7 +176,7 @@ func (j *join) duplicateError(step int) error {
 	if j.swapped {
 		slices.Reverse(operands)
 	}
-	result := j.x.env.Fallback(j.x.ctx, j.WithInputs(operands), at, true, "")
+	result := j.x.env.Fallback(j.x.ctx, j.WithInputs(operands), at, true, notAFallback)
 	if result.Err == nil {
 		return errors.New("BUG: no error for duplicate series in a match group")
 	}

@@ -42,7 +42,7 @@ func (n *node) evaluate() (parser.Value, error) {
 	kind := n.Expr.Type()
 	source := n
 	switch {
-	case n.Op == plan.OpFallback && len(n.Inputs) == 0 && instant:
+	case n.IsWholeFallback() && instant:
 		// The engine evaluates the whole query, so its result needs no conversion.
 		defer n.measure()()
 		result := n.x.env.Fallback(n.x.ctx, n.Expr, n.Steps, false, n.Reason)
@@ -274,7 +274,10 @@ type table struct {
 	parts [][][]stream.Series // each in chunks, which unlike a single slice need no copying as they grow
 }
 
-// materialize reads a stream into a table. It returns errTooLarge beyond limit bytes, unless limit is 0.
+// noLimit lets materialize use as much memory as the query's budget allows.
+const noLimit = 0
+
+// materialize reads a stream into a table. It returns errTooLarge beyond limit bytes, unless limit is noLimit.
 func (n *node) materialize(in stream.Stream, limit int64) (*table, error) {
 	// Series are allocated in chunks, and their points in arenas. Each is about twice as large as the previous one, up
 	// to these lengths, so that a small table stays small and a large one takes few allocations.
@@ -348,10 +351,13 @@ func (t *table) stream() stream.Stream {
 	}}
 }
 
-// fallback evaluates the node with Prometheus' engine, on the values of its inputs. The node is never a scalar. Without
-// a reason, the engine only finishes the work of an operator, which is not reported as a fallback.
+// notAFallback is the reason to pass when Prometheus' engine only finishes the work of an operator. Neither metrics nor
+// explanations report that.
+const notAFallback = ""
+
+// fallback evaluates the node with Prometheus' engine, on the values of its inputs. The node is never a scalar.
 func (n *node) fallback(inputs []value, reason string) (value, error) {
-	if reason != "" {
+	if reason != notAFallback {
 		n.algorithm = plan.DescribeFallback(reason)
 	}
 	expr := n.Expr

@@ -45,7 +45,7 @@ func (n *node) reduce(e *parser.BinaryExpr, large *node, small stream.Stream, sm
 	if scan == nil {
 		return small, nil
 	}
-	t, err := n.materialize(small, 0)
+	t, err := n.materialize(small, noLimit)
 	if err != nil {
 		return stream.Stream{}, err
 	}

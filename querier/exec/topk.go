@@ -121,7 +121,7 @@ func (n *node) topK(in stream.Stream, by grouping, param scalar, op parser.ItemT
 	if err != nil || !by.perRank {
 		return value{Stream: out}, err
 	}
-	return n.fallback([]value{{scalar: param}, {Stream: out}}, "")
+	return n.fallback([]value{{scalar: param}, {Stream: out}}, notAFallback)
 }
 
 // firstK returns the first k series of each group at each step. They keep their ranks, if they have any.

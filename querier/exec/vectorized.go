@@ -21,6 +21,9 @@ import (
 // A plan.Vectorized aggregation is evaluated one period at a time, and within that one step at a time. Its operators
 // share their arithmetic with those on streams, and implement only the cases that succeed. For anything else they
 // return ErrNeedsStreams, so that errors and annotations have one source.
+//
+// A period is a run of steps that each scan reads from one projection, which stores a metric's values by time instead
+// of by series. See plan.Vectorize.
 
 // ErrNeedsStreams means that the query must be planned again without plan.Vectorize.
 var ErrNeedsStreams = errors.New("query cannot be evaluated on vectors")

@@ -47,7 +47,7 @@ func mapVectors(n *plan.Node, in vector.Operand, params []value) vector.Operand 
 				c.values[0] = append(c.values[0], promql.Sample{T: at, F: f})
 			}
 			results := c.call(params, step)
-			if len(results) == 0 {
+			if len(results) == 0 { // Then no other batch has results either; see mapBatch.
 				return v.Truncate(0), nil
 			}
 			for i := range results {

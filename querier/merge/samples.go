@@ -20,7 +20,7 @@ func (s *Set) Bounds(c source.Copy) (from, to int64) {
 	if merged := s.mergedRangeOf(c); merged != nil {
 		return merged.From, merged.To
 	}
-	r := Columns(c).Range().TimeRange
+	r := Columns(c).Range().TimeRange // A compacted range is always read from a Parquet block.
 	return max(r.From, s.Start), min(r.To-1, s.End)
 }
 
@@ -52,6 +52,7 @@ func (s *Set) IsClean(period []source.Copy) bool {
 			return false
 		}
 	}
+	// The querier passes a range as compacted only if its raw samples need neither masking nor merging.
 	isCompacted := s.mergedRangeOf(period[0]) == nil
 	return isCompacted || (s.Needs == Needs{} && !first.Masked())
 }
@@ -256,8 +257,8 @@ func (r *lazyReplica) Pace(from, to int64) (_ dedup.Pace, known bool) {
 	return r.pacer.Pace(r.copies[0].Ref, from, to)
 }
 
-// pacerOf returns the source that knows the pace of an HA replica, or nil. A source knows neither other copies nor
-// tombstones.
+// pacerOf returns the source that knows the pace of an HA replica, or nil. A dedup.Pace says how regularly a series was
+// scraped, which spares decoding it. A source knows neither other copies nor tombstones, so either rules it out.
 func (s *Set) pacerOf(copies []source.Copy) source.Pacer {
 	table, ok := copies[0].Table.(*source.NameTable)
 	if !ok || len(copies) > 1 || len(s.deleted(copies[0])) > 0 {

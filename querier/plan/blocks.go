@@ -24,7 +24,7 @@ func (req *Request) Periods(all *catalog.Periods, mint, maxt int64) (periods []*
 	isAllowed := func(m *block.Manifest) bool { return m.Resolution <= req.MaxResolution }
 	tr := block.TimeRange{From: mint, To: min(maxt, scan.MaxTime) + 1}
 	for _, p := range all.Overlapping(tr) {
-		if len(p.Ranges) > 0 {
+		if len(p.Ranges) > 0 { // An uncompacted day, whose two-hour ranges with disposable blocks are read in its place.
 			periods = append(periods, p.Ranges...)
 		} else {
 			periods = append(periods, p)
@@ -311,7 +311,8 @@ func Granularity(r scan.Range) int64 {
 	return r.Resolution
 }
 
-// chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block.
+// chooseHistograms chooses a downsampled block for native histograms. It never chooses a raw block. A result without a
+// Manifest leaves the period to be merged.
 func (req *Request) chooseHistograms(c candidates) scan.Range {
 	c.Downsampled = slices.DeleteFunc(slices.Clone(c.Downsampled), func(m *block.Manifest) bool {
 		return m.Resolution > 0 && m.Kind(req.Metric) != block.KindHistogram

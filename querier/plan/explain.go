@@ -188,7 +188,7 @@ func (n *Node) String() string {
 		return n.Window.format("", ":"+formatDuration(n.Inputs[n.SubqueryInput()].Steps.Step))
 	case n.Op == OpAbsent:
 		return strings.TrimSuffix(AbsentLabels(n.Expr.(*parser.Call)).String(), "{}")
-	case n.Op == OpVectorized, n.Op == OpFallback && len(n.Inputs) == 0:
+	case n.Op == OpVectorized, n.IsWholeFallback():
 		return n.Expr.String()
 	}
 	switch e := n.Expr.(type) {

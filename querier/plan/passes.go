@@ -174,7 +174,7 @@ func classifyCalls(n *Node) *Node {
 // markFallbacks leaves the constructs without an operator to the engine. Their inputs are still executed as usual.
 func markFallbacks(n *Node) *Node {
 	switch e := n.Expr.(type) {
-	case *parser.MatrixSelector:
+	case *parser.MatrixSelector: // pushDownRangeFunctions has absorbed those that are the argument of a function.
 		return wholeFallback(n, ReasonResultType)
 	case *parser.AggregateExpr:
 		if e.Op == parser.LIMIT_RATIO {

@@ -122,6 +122,9 @@ func rewrite(n *Node, pass func(*Node) *Node) *Node {
 	return pass(n)
 }
 
+// IsWholeFallback reports whether Prometheus' engine evaluates all of n.Expr, and reads the selectors in it by itself.
+func (n *Node) IsWholeFallback() bool { return n.Op == OpFallback && len(n.Inputs) == 0 }
+
 // Nodes returns the nodes of a plan, each once and before its inputs. Of two siblings, the later comes first.
 func (n *Node) Nodes() []*Node {
 	var nodes []*Node

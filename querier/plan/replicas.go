@@ -15,7 +15,8 @@ type replicaMarker struct {
 	usages        Usages
 }
 
-// mark sets Usage.GroupedBy for the selectors under node, so that its result retains the replica labels in keep.
+// mark sets Usage.GroupedBy for the selectors under node, so that deduplication preserves the replica labels that an
+// aggregation groups by. keep lists those that the expressions around node need from it.
 func (p replicaMarker) mark(node parser.Node, keep []string) {
 	switch n := node.(type) {
 	case *parser.VectorSelector:
@@ -68,8 +69,9 @@ func SelectsSeries(op parser.ItemType) bool {
 	return op == parser.TOPK || op == parser.BOTTOMK || op == parser.LIMITK || op == parser.LIMIT_RATIO
 }
 
-// keepInOperands returns the replica labels that each operand must retain. The operand that supplies the result's
-// labels retains all of keep; the other retains those used for matching or included by a group modifier.
+// keepInOperands returns the replica labels that each operand must retain: those of keep that it is matched on, or
+// that it supplies to the result. A one-to-one match drops the labels that it does not match on, so neither operand
+// retains those. A label that group_left or group_right includes comes from the "one" side instead of the "many" side.
 func keepInOperands(n *parser.BinaryExpr, keep []string) (left, right []string) {
 	m := n.VectorMatching
 	if m == nil || n.Op == parser.LOR {

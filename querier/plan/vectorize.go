@@ -12,25 +12,27 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 )
 
-// A projection stores what an instant selector returns for all series of a metric at each multiple of 5m in a day. This
-// file finds the aggregations that can read projections. A node is covered at the steps where it can, and those steps
-// are divided into periods. Any other steps, such as those of the current day, are evaluated on streams as usual.
+// A projection stores what an instant selector returns for all series of a metric at each multiple of 5m. It spans a
+// compacted day or, until the day is compacted, a two-hour range that has settled (see docs/design/periods.md).
+//
+// This file finds the aggregations that can read projections. A node is covered at the steps where it can, and those
+// steps are divided into periods. Any other steps, such as those of the last few hours, are evaluated on streams.
 
-// Period is the steps from From to To-1.
+// Period is the steps from From to To-1. Unlike a catalog.Period, it holds indexes of steps, not times.
 type Period struct{ From, To int }
 
 // Vectorized is an aggregation that is evaluated on projections, a step at a time. See docs/design/projections.md.
 type Vectorized struct {
 	*Node // Its leaves are numbers, scans that read projections, and OpInput nodes.
-	// Periods are sorted and disjoint. Within one of them, each scan reads a single day.
+	// Periods are sorted and disjoint. Within one of them, each scan reads a single day or two-hour range.
 	Periods []Period
 	// Operands is the number of inputs of the OpVectorized node that OpInput nodes refer to. They come first.
 	Operands int
 }
 
 // Vectorize replaces the highest aggregations that can read projections by OpVectorized nodes, and returns the new
-// root. Other aggregations get a Note. projected returns the periods that a scan can read from the projection of one
-// day each, and why there are none or some days are left out.
+// root. Other aggregations get a Note. projected returns the periods that a scan can read from one projection
+// each, and why there are none or some are left out.
 func Vectorize(root *Node, projected func(*Scan) (_ []Period, reason string)) *Node {
 	v := vectorizer{projected: projected, replaced: map[*Node]*Node{}, coverage: map[*Node]coverage{}}
 	root = v.replace(root)
@@ -310,6 +312,7 @@ func (v *vectorizer) copyCovered(n *Node, steps Steps, copies map[*Node]*Node, o
 
 // Projection returns the 5m block of a clean period if its projection has the result of the scan, or if the period
 // lacks the metric, and otherwise nil.
+// The caller must check that the period is clean, as defined by Plan.
 func (req *Request) Projection(p *catalog.Period) *block.Manifest {
 	read := req.read()
 	read.Projected = req.Metric
@@ -317,7 +320,7 @@ func (req *Request) Projection(p *catalog.Period) *block.Manifest {
 	if c.Outdated || len(c.Downsampled) == 0 {
 		return nil
 	}
-	m := c.Downsampled[0]
+	m := c.Downsampled[0] // The finest resolution.
 	if m.Resolution != encoding.InstantInterval || !block.UTCDays.IsPeriod(p.TimeRange) {
 		return nil
 	}

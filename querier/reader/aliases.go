@@ -40,7 +40,7 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 			firsts[k] = starts[k]
 			return false
 		}
-		w.reader.overlaps.Store(true)
+		w.reader.aliasesOverlap.Store(true)
 		disjoint := firsts[i] > lasts[k] || lasts[i] < firsts[k]
 		if disjoint {
 			return false

@@ -222,7 +222,7 @@ func (w *worker) loadDistRange(copies []source.Copy) error {
 		name := w.reader.set.StoredName(s)
 		names = append(names, name)
 		if name != names[0] {
-			w.reader.overlaps.Store(true)
+			w.reader.aliasesOverlap.Store(true)
 		}
 		w.dist.add(w.duplicates[name])
 	}
@@ -389,7 +389,8 @@ func agree(threshold *plan.Threshold, minutes, samples tally) bool {
 // weighted is a value and its number of samples or minutes.
 type weighted struct{ v, n float64 }
 
-// evalQuantile evaluates quantile_over_time on w.dist. It stops early if the query is canceled.
+// evalQuantile evaluates quantile_over_time on w.dist. It stops early if the query is canceled. The planner chooses
+// distributions only for a constant quantile in [0, 1]; see plan.Scan.Quantile.
 func (w *worker) evalQuantile(dst []stream.Point) []stream.Point {
 	first, last := w.dist.first, w.dist.last
 	if first > last {

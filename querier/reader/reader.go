@@ -62,9 +62,9 @@ type Reader struct {
 	coarse      bool              // some ranges are not aligned with the aggregates
 
 	// What the workers have found so far.
-	huge     atomic.Bool // some sum has a term for which rangefn.IsHuge is true
-	overlaps atomic.Bool // some interval has data under several aliases
-	rowsRead atomic.Int64
+	huge           atomic.Bool // some sum has a term for which rangefn.IsHuge is true
+	aliasesOverlap atomic.Bool // some interval has data under several aliases
+	rowsRead       atomic.Int64
 
 	mu    sync.Mutex // guards annos
 	annos annotations.Annotations
@@ -105,7 +105,7 @@ func (rd *Reader) addDownsampled(r scan.Range) {
 		rd.mode = readAggregates
 	}
 	rd.coarse = rd.coarse || r.Coarse
-	if len(r.Columns) > len(rd.columns) {
+	if len(r.Columns) > len(rd.columns) { // Ranges differ only in plan.ExtentColumns, so the longest list has all.
 		rd.columns = r.Columns
 	}
 }
@@ -191,7 +191,7 @@ func (rd *Reader) Annotations() annotations.Annotations {
 		annos.Add(fmt.Errorf("%w: sums and averages of %s may be wrong, because its values are close to overflowing "+
 			"and raw samples have expired", annotations.PromQLInfo, block.Selector(rd.Matchers)))
 	}
-	if rd.overlaps.Load() {
+	if rd.aliasesOverlap.Load() {
 		annos.Add(fmt.Errorf("%w: aliases of %s were merged per downsampling interval; "+
 			"set max_source_resolution=0s to merge raw samples", annotations.PromQLInfo, cmp.Or(rd.Metric, "DCGM metrics")))
 	}

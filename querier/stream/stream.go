@@ -21,7 +21,8 @@ type HPoint struct {
 
 // Series is the value of an expression for one label set, at the steps where it has one.
 //
-// INVARIANT: A series has at least one point, and at most one per step. Both lists are sorted by step.
+// INVARIANT: A series has at least one point, and at most one per step. Both lists are sorted by step. The only
+// exception is a partial aggregation, whose state takes several points per step; see exec.Execution.RunShard.
 type Series struct {
 	ID         encoding.ID // meaningful only if the stream has an IDScheme
 	Labels     Labels

@@ -41,6 +41,9 @@ func (m *mirror) matches(db *tsdb.DB) bool {
 }
 
 // newMirror copies db to a new head in dir. The caller must close the head.
+//
+// db must have been opened with TSDBOptions, which installs skipBlocks. Blocks are copied as files, and without it,
+// copyHead would append their samples to the head as well.
 func newMirror(dir string, db *tsdb.DB) (*mirror, error) {
 	ctx := context.Background() // The copy outlives the query that needs it first.
 	m := &mirror{of: db, blocks: slices.Clone(db.Blocks())}
@@ -66,6 +69,7 @@ func newMirror(dir string, db *tsdb.DB) (*mirror, error) {
 	return m, nil
 }
 
+// skipSyncs is a head.Options.Intercept that omits fsyncs, because a mirror need not survive a crash.
 func skipSyncs(op, _ string, do func() error) error {
 	if op == "sync" || op == "sync directory" {
 		return nil
@@ -82,6 +86,7 @@ func skipBlocks(b tsdb.BlockReader, mint, maxt int64) (storage.ChunkQuerier, err
 	return tsdb.NewBlockChunkQuerier(b, mint, maxt)
 }
 
+// copyHead appends the samples in the head of src to dst. It relies on skipBlocks to omit those in blocks.
 func copyHead(ctx context.Context, dst *head.Head, src *tsdb.DB) (err error) {
 	q, err := src.ChunkQuerier(math.MinInt64, math.MaxInt64)
 	if err != nil {
