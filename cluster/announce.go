@@ -29,24 +29,24 @@ import (
 func (r *registration) announcedFile() string { return filepath.Join(r.cfg.Dir, "announced-slots") }
 
 // prepareSlots returns the slots for the next version of the entry and stops accepting new series for all other slots.
-// Until the ingester is active, its held slots are unknown, so it lists them all. The caller must hold writeLock.
+// Until the ingester is active, its held slots are unknown, so it lists every slot. The caller must hold writeLock.
 func (r *registration) prepareSlots(active bool) (slots.Set, error) {
 	if !active {
 		return slots.All(), nil
 	}
 	announced := r.ingester.AnnouncedSlots()
-	held := r.requiredSlots()
+	listed := r.requiredSlots()
 	if since := r.activeSince.Load(); since != nil && r.cfg.Now().Sub(*since) < state.HandoverPeriod {
-		held = held.Union(announced) // Drop nothing yet, since peers may still disagree about slot ownership.
+		listed = listed.Union(announced) // Drop nothing yet, since peers may still disagree about slot ownership.
 	}
-	if dropped := announced.Without(held); dropped.Empty() {
-		return held, nil
+	if dropped := announced.Without(listed); dropped.Empty() {
+		return listed, nil
 	}
-	if err := r.announce(announced.Intersection(held)); err != nil {
-		return held, err
+	if err := r.announce(announced.Intersection(listed)); err != nil {
+		return listed, err
 	}
 	// Read the required slots again, since a dropped slot may have received a series just before the call to announce.
-	return held.Union(r.requiredSlots()), nil
+	return listed.Union(r.requiredSlots()), nil
 }
 
 // announce limits new series to the slots in s, which must already be in the registry entry, and saves s to disk.

@@ -110,7 +110,8 @@ var (
 
 func isLiveIngester(m gossip.Member) bool { return m.Roles.Has(gossip.Ingester) && m.Alive }
 
-// members returns the selected members, except those that have left.
+// members returns the selected members, except those that have left. It includes unreachable ones, unless selected
+// checks Alive.
 func (c *Cluster) members(selected func(gossip.Member) bool) []gossip.Member {
 	return slices.DeleteFunc(slices.Clone(c.gossip.Membership().Members), func(m gossip.Member) bool {
 		return m.State == gossip.Left || !selected(m)

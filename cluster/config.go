@@ -103,6 +103,9 @@ func (cfg *Config) gossipLabel() string {
 	return fmt.Sprintf("%s, slot keys %016x", cfg.clusterID(), hash)
 }
 
+// isUnreplicated reports whether each sample is on only one ingester, so that no peer can make up for its loss.
+func (cfg *Config) isUnreplicated() bool { return cfg.ReplicationFactor < 2 }
+
 // pace chooses between the normal value of a protocol interval and the one for FastGossip.
 func (cfg *Config) pace(normal, fast time.Duration) time.Duration {
 	if cfg.FastGossip {

@@ -185,7 +185,8 @@ func combineLosses(e *registry.Entry, stored, detected *localLoss) *localLoss {
 	if e == nil {
 		return lost
 	}
-	if lost != nil && lost.slots == slots.All() {
+	slotsUnknown := lost != nil && lost.slots == slots.All() // See recordLoss.
+	if slotsUnknown {
 		// Only registered slots can have had data.
 		lost = &localLoss{slots: e.HeldOrLost(), detectedAt: lost.detectedAt, watermark: lost.watermark}
 	}

@@ -21,8 +21,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// Vouch tells the other members which installation this one's disk belongs to, so that those with new disks can join.
-// It also rereads the registry, which is unavailable before admission.
+// Vouch tells the other members which installation (cluster or single process) this one's disk belongs to, so that
+// those with new disks can join. It also rereads the registry, which is unavailable until package installation has
+// admitted this process to the bucket.
 func (c *Cluster) Vouch(id string) error {
 	loop.Notify(c.wakeRegistryReader)
 	return c.gossip.Update(func(s *gossip.Meta) { s.Installation = id })
@@ -108,7 +109,7 @@ func CheckNoIngesters(ctx context.Context, bkt objstore.Bucket) error {
 		return err
 	}
 	entries, _ = state.SplitMarkers(entries)
-	if names := state.OtherIngesters("", entries); len(names) > 0 {
+	if names := state.OtherIngesters(state.ExceptNone, entries); len(names) > 0 {
 		return fmt.Errorf("%w: it belongs to a cluster, and a single process would miss the recent samples of the "+
 			"ingesters %s. Start this process as a member. To dissolve the cluster, then POST /cluster/leave?force=true to "+
 			"each ingester, and /cluster/forget?name=<ingester> for each that is gone",

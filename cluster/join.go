@@ -163,7 +163,7 @@ func (c *Cluster) ReadyForNext() error {
 // wrong secret or join address, it never sees any of the registered ingesters.
 func (c *Cluster) checkDiscovery() error {
 	v := c.current.Load()
-	registryUnread := v.read.Err != nil
+	registryUnread := v.read.Err != nil // Its only other cause is BucketErr, which is checked first.
 	// Queries need the registry, but a member that also takes writes must be able to restart during a bucket outage.
 	writesOnly := c.cfg.Roles.Has(gossip.Distributor) && c.registryFailed.Load()
 	needsRegistry := c.cfg.Roles.Queries() && !writesOnly

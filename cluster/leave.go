@@ -115,7 +115,7 @@ func (c *Cluster) flushToBucket(ctx context.Context) error {
 // loss, and queriers could mistake an incomplete result for a complete one.
 func (c *Cluster) awaitRecovery(ctx context.Context) error {
 	logged := false
-	for c.registration.loss.Load() != nil && c.cfg.ReplicationFactor > 1 {
+	for c.registration.loss.Load() != nil && !c.cfg.isUnreplicated() {
 		if !logged {
 			c.log.Warn("waiting for data loss recovery before leaving, use /cluster/forget to skip")
 			logged = true

@@ -45,6 +45,7 @@ func (c *Cluster) connect(s *gossip.Membership, replicas []state.Replica) {
 	wanted := map[string]endpoint{}
 	for _, r := range replicas {
 		if r.GRPC != "" {
+			// Package state takes the address from s, so s lists the member.
 			wanted[r.Name] = endpoint{address: r.GRPC, processID: s.Get(r.Name).Process}
 		}
 	}

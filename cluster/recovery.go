@@ -51,7 +51,7 @@ func (c *Cluster) recoveryLoop(ctx context.Context) {
 // pendingLosses returns the losses that still need a recovery upload from this ingester.
 func (c *Cluster) pendingLosses() (losses []state.Loss) {
 	v := c.current.Load()
-	if c.cfg.ReplicationFactor < 2 || !c.isActive() || c.deregistered.Load() {
+	if c.cfg.isUnreplicated() || !c.isActive() || c.deregistered.Load() {
 		return nil
 	}
 	for _, l := range v.Losses {
@@ -91,7 +91,7 @@ func (c *Cluster) uploadForRecovery(ctx context.Context, losses []state.Loss) er
 func (c *Cluster) resolveLosses(ctx context.Context) {
 	cfg := c.cfg
 	v := c.current.Load()
-	if cfg.ReplicationFactor < 2 || !c.isActive() || c.deregistered.Load() {
+	if cfg.isUnreplicated() || !c.isActive() || c.deregistered.Load() {
 		return
 	}
 	prev := c.uploadsCompleteAt
@@ -153,7 +153,7 @@ func (c *Cluster) checkRecovered() error {
 	cfg := c.cfg
 	v := c.current.Load()
 	lost := c.registration.loss.Load()
-	if lost == nil || cfg.ReplicationFactor < 2 || cfg.Now().Sub(lost.detectedAt) > recoveryTimeout {
+	if lost == nil || cfg.isUnreplicated() || cfg.Now().Sub(lost.detectedAt) > recoveryTimeout {
 		return nil
 	}
 	for _, l := range v.Losses {

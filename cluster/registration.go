@@ -145,7 +145,7 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 
 	cfg := r.cfg
 	active := r.isActive()
-	held, err := r.prepareSlots(active)
+	listed, err := r.prepareSlots(active)
 	if err != nil {
 		return err
 	}
@@ -163,13 +163,13 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 
 	e := registry.Entry{
 		Name: cfg.NodeName, Zone: cfg.Zone, Host: cfg.Host, Cluster: cfg.clusterID(), Written: cfg.Now(),
-		Held: held, Joining: !active, Watermark: watermark,
+		Held: listed, Joining: !active, Watermark: watermark,
 		DiskGeneration: r.diskGeneration, RecoveryUploads: r.recoveryUploads(), HasCompactor: r.hasCompactor(),
 	}
 	lost := r.loss.Load()
 	if lost != nil {
 		lost.copyTo(&e)
-		e.Joining = false
+		e.Joining = false // Joining would say that it never had data; see emptyDiskLoss.
 	}
 	if err := r.writer.Write(ctx, r.bucket, e, cfg.Now()); err != nil {
 		return err
@@ -185,14 +185,14 @@ func (r *registration) writeLocked(ctx context.Context, watermark int64) error {
 	if err := lost.writeRegisteredFile(r.registeredFile()); err != nil {
 		return fmt.Errorf("write registration file: %w", err)
 	}
-	if err := r.announce(held); err != nil {
+	if err := r.announce(listed); err != nil {
 		return err
 	}
 	r.entryHasCompactor.Store(e.HasCompactor)
 	r.publishedWatermark.Store(watermark)
 	r.ingester.SetWatermark(watermark)
 	if active {
-		r.entrySlots.Store(&held)
+		r.entrySlots.Store(&listed)
 		r.entryWrittenAt = cfg.Now()
 	}
 	return nil

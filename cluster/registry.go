@@ -173,7 +173,7 @@ func (c *Cluster) giveUpDeadIngester(ctx context.Context, name string, knownToGo
 
 // giveUp records that the named ingester's data will not come back. Without other replicas, it is lost.
 func (c *Cluster) giveUp(ctx context.Context, name string, l localLoss) error {
-	if c.cfg.ReplicationFactor < 2 && !l.slots.Empty() {
+	if c.cfg.isUnreplicated() && !l.slots.Empty() {
 		return c.recordLostRange(ctx, series.LostRange{From: l.watermark, To: l.detectedAt.UnixMilli()})
 	}
 	return c.cfg.markUnderReplicated(ctx, c.bucket, name, l.slots, &l)

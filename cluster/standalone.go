@@ -44,11 +44,11 @@ type standaloneRecord struct {
 // Standalone reports data loss for a single process as Cluster does for its members. It has no peers to recover from,
 // so every loss is a lost range. It is safe for concurrent use.
 type Standalone struct {
-	bucket    objstore.Bucket
-	log       *slog.Logger
-	file      string
-	startedAt time.Time
-	uploaded  []byte // The last record uploaded. Only Run uses it.
+	bucket     objstore.Bucket
+	log        *slog.Logger
+	file       string
+	startedAt  time.Time
+	lastUpload []byte // The last record uploaded. Only Run uses it.
 
 	mu     sync.Mutex                       // Serializes change.
 	record atomic.Pointer[standaloneRecord] // INVARIANT: It has the content of file.
@@ -147,7 +147,7 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 	if err != nil {
 		return err
 	}
-	if bytes.Equal(data, s.uploaded) {
+	if bytes.Equal(data, s.lastUpload) {
 		return nil
 	}
 	if err := format.CheckObjects(ctx, s.bucket, standaloneObject); err != nil {
@@ -161,7 +161,7 @@ func (s *Standalone) sync(ctx context.Context, watermark int64) error {
 			return err
 		}
 	}
-	s.uploaded = data
+	s.lastUpload = data
 	return nil
 }
 

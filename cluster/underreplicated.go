@@ -20,7 +20,7 @@ func markerName(name string) string { return name + registry.MarkerSuffix }
 func (cfg *Config) markUnderReplicated(
 	ctx context.Context, bkt objstore.Bucket, name string, held slots.Set, lost *localLoss,
 ) error {
-	if cfg.ReplicationFactor < 2 || held.Empty() {
+	if cfg.isUnreplicated() || held.Empty() {
 		return nil
 	}
 	now := cfg.Now()

@@ -57,7 +57,7 @@ func (c *Cluster) HasRulers() bool { return len(c.current.Load().rulers) > 0 }
 
 // viewLoop rebuilds the views whenever their inputs change.
 func (c *Cluster) viewLoop(ctx context.Context) {
-	defer c.closePeers(nil)
+	defer c.closePeers(nil)               // No connection is wanted anymore.
 	ticker := time.NewTicker(time.Second) // The state also changes as time passes, for example when a timeout expires.
 	defer ticker.Stop()
 	last := c.cfg.Now()
@@ -131,7 +131,7 @@ func (c *Cluster) updateViews(s *gossip.Membership) {
 func (c *Cluster) buildQueriers(s *gossip.Membership) (queriers []split.Querier) {
 	for _, m := range state.Queriers(s, c.cfg.NodeName) {
 		if m.Name == c.cfg.NodeName {
-			queriers = append(queriers, split.Querier{Name: m.Name})
+			queriers = append(queriers, split.Querier{Name: m.Name}) // A nil Evaluate marks the local querier.
 		} else if p := c.peers[m.Name]; p != nil {
 			queriers = append(queriers, split.Querier{Name: m.Name, Evaluate: p.pieces.Evaluate})
 		}
@@ -151,6 +151,14 @@ func (c *Cluster) buildWriteView(s *state.State) *replicate.View {
 	return v
 }
 
+// buildReadView must follow connect, which fills c.peers. Each ingester ends up in one of four states:
+//
+//   - Serving: Ingester is set, and Reason is empty. This includes a Suspect one.
+//   - Serving after data loss: Ingester is set, and Reason and Recovered describe the recovery.
+//   - Unreachable (dead according to gossip, or unknown to it): Ingester is nil. Reason and MissingUntil are those of
+//     its state.Replica.
+//   - Possibly running, but starting or without a usable address: Ingester is nil, Reason says why, and MissingUntil
+//     is 0.
 func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 	cfg := c.cfg.stateConfig()
 	v := &quorum.View{
@@ -179,7 +187,8 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 		} else if m.Reason == "" {
 			m.Reason = "no valid gRPC address"
 		}
-		if m.Ingester == nil && !r.Unreachable {
+		runningButNotServing := m.Ingester == nil && !r.Unreachable
+		if runningButNotServing {
 			m.MissingUntil = 0 // No upper bound: the ingester cannot be queried, but may still accept samples.
 		}
 		v.Members = append(v.Members, m)

@@ -61,7 +61,12 @@ func (e *cacheEntry) evicted() bool { return e.flags.Load()&flagEvicted != 0 }
 func (e *cacheEntry) markEvicted()  { e.flags.Or(flagEvicted) }
 
 // nonCanonical describes raw labels that cannot be stored as they are, or not by every writer. Canonical labels are
-// sorted and have no empty values.
+// sorted and have no empty values. labelValidator.resolve produces four kinds:
+//
+//   - Dropped by relabeling: the pointer is droppedByRule.
+//   - Invalid: only invalid is set.
+//   - Rewritten: labels is set, and so is origin if relabeling changed them. needs may be set too.
+//   - Canonical, but with a reserved name: only needs is set.
 type nonCanonical struct {
 	invalid *validationError
 	labels  series.LabelBytes // The canonical form, after relabeling. Nil if it is the raw one.
@@ -203,7 +208,7 @@ func (e *cacheEntry) validationError(p privilege) *validationError {
 // size returns the entry's size in bytes, excluding its shared fragments.
 func (e *cacheEntry) size() int64 {
 	x := e.nonCanonical
-	isShared := x == dropped || x == onlyForRuler
+	isShared := x == droppedByRule || x == onlyForRuler
 	if x == nil || isShared {
 		return entryOverhead
 	}

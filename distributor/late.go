@@ -16,7 +16,7 @@ import (
 
 // A sample is late if it is older than Config.LateAfter when it is stored, so that rules may have been evaluated
 // without it. noteLate summarizes such samples in memory by cluster, time range and metric name. ReportLate moves the
-// summaries to a queue in the bucket, from which rulers learn what to evaluate again.
+// summaries to a queue in the bucket (see package late), from which rulers learn what to evaluate again.
 
 // lateSamples holds the summaries that have not been reported yet.
 type lateSamples struct {
@@ -95,7 +95,8 @@ func (l *lateSamples) putBack(tenant string, windows lateWindows) {
 	}
 }
 
-// noteLate records the samples of a request that have been stored, and are older than Config.LateAfter.
+// noteLate records the samples of a request that have been stored, and are older than Config.LateAfter. It ignores rule
+// results, and does nothing unless SetCatalog has been called, which also creates d.late.byTenant.
 func (d *Distributor) noteLate(tenant string, req *request) {
 	now := d.now().UnixMilli()
 	threshold := now - d.cfg.LateAfter.Milliseconds()

@@ -427,7 +427,8 @@ func (s *isolator) try(md pmetric.Metrics) error {
 	return err
 }
 
-// discardAppender is a storage.AppenderV2 that discards all samples.
+// discardAppender is a storage.AppenderV2 that discards all samples. It embeds otlpAppender only for Commit and
+// Rollback, which do nothing.
 type discardAppender struct{ otlpAppender }
 
 // Append implements storage.AppenderV2.

@@ -8,6 +8,7 @@ import (
 )
 
 // appendOutOfRange adds a batch entry for req.outOfRange, the readings that filterSamples took from the series source.
+// They go to a separate series; see package outofrange.
 func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 	samples := req.outOfRange
 	req.outOfRange = samples[:0]
@@ -27,7 +28,7 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 		}
 		e = t.cache.insert(h, raw, nil)
 	}
-	if e.nonCanonical == dropped { // A client has sent this very series, and a rule drops it.
+	if e.nonCanonical == droppedByRule { // A client has sent this very series, and a rule drops it.
 		req.relabelDrops.Samples += len(samples)
 		req.received -= len(samples)
 		return nil

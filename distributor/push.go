@@ -189,7 +189,7 @@ func (req *request) next() bool {
 
 // processSeries validates s, whose cache entry is e, and adds its valid data to the batch.
 func (d *Distributor) processSeries(t *tenantState, req *request, s *remotewrite.Series, e *cacheEntry) error {
-	if e.nonCanonical == dropped {
+	if e.nonCanonical == droppedByRule {
 		req.dropSeries(s)
 		return nil
 	}
@@ -387,6 +387,7 @@ func (req *request) filterHistograms(s *remotewrite.Series, e *cacheEntry) {
 
 // checkTimestamp reports whether t is valid. If not, it records the rejection of one sample of e.
 func (req *request) checkTimestamp(t int64, e *cacheEntry) bool {
+	// Most samples are newer than every deletion. minUndeleted is never below minTimestamp; see setTombstones.
 	if t >= req.minUndeleted && t <= req.maxTime {
 		return true
 	}
@@ -520,6 +521,7 @@ func (d *Distributor) addMetadata(t *tenantState, req *request, e *cacheEntry, m
 // commit passes the batch to the appender. It fills res with the outcome of every sample received, including those that
 // the distributor rejected.
 func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, res *series.AppendResult) error {
+	// A deletion that this process has yet to learn of may cover the samples from before it started.
 	if req.tombstonesPending && req.hasSamplesUpTo(d.started-1) {
 		req.unmarkForwarded()
 		return errTombstonesPending

@@ -24,7 +24,7 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 	if len(rules) > 0 && lv.load(raw) {
 		before := lv.encodeBuilder()
 		if !relabel.ProcessBuilder(&lv.builder, rules...) {
-			return dropped, nil
+			return droppedByRule, nil
 		}
 		if after := lv.encodeBuilder(); !bytes.Equal(before, after) {
 			relabeled = after
@@ -54,8 +54,8 @@ func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCano
 	return nil, nil
 }
 
-// dropped marks the label sets that relabeling drops.
-var dropped = &nonCanonical{}
+// droppedByRule marks the label sets that relabeling drops. It is recognized by its address.
+var droppedByRule = &nonCanonical{}
 
 // onlyForRuler is shared by the series of the GPU model, of which a large fleet has millions.
 var onlyForRuler = &nonCanonical{needs: privilegeRuler}

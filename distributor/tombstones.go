@@ -15,8 +15,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// An active tombstone or a replacement masks everything that matches it in the ingesters, no matter when it was
-// written. Such samples are rejected, because they would be acknowledged and yet never be returned.
+// An active tombstone of a deletion or of a replacing rule backfill masks everything that matches it in the ingesters,
+// no matter when it was written. Such samples are rejected, because they would be acknowledged and yet never returned.
 //
 // Each tenant's masks are cached, and are listed (read from the catalog in the bucket) on three occasions: at startup
 // by LoadTombstones, on request by ReloadTombstones, and periodically during writes by refreshTombstones. If a listing

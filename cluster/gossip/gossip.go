@@ -288,7 +288,8 @@ func (g *Gossip) rejoinLoop(ctx context.Context) {
 		joined()
 		g.expire()
 		pause := g.cfg.rejoinInterval/2 + rand.N(g.cfg.rejoinInterval)
-		if len(g.list.Members()) == 1 {
+		seesOnlyItself := len(g.list.Members()) == 1
+		if seesOnlyItself {
 			pause = min(pause, time.Second) // Retry quickly, since peers may still be starting.
 		}
 		if loop.Sleep(ctx, pause) != nil {
@@ -441,7 +442,8 @@ func (d delegate) NodeMeta(int) []byte {
 	return d.g.self.encode()
 }
 
-// NotifyAlive rejects processes that have left, use another bucket or have invalid metadata.
+// NotifyAlive rejects processes that have left, use another bucket or have invalid metadata. It implements
+// memberlist.AliveDelegate.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	meta, err := d.g.decodeNode(n)
 	if err != nil {
@@ -515,14 +517,14 @@ func (g *Gossip) decodeNode(n *memberlist.Node) (Meta, error) {
 	return meta, nil
 }
 
-// LocalState adds recent leave records to a push/pull sync.
+// LocalState implements memberlist.Delegate. It adds recent leave records to a push/pull sync; see leaverecords.go.
 func (d delegate) LocalState(bool) []byte {
 	d.g.mu.Lock()
 	defer d.g.mu.Unlock()
 	return encodeLeaveRecords(d.g.members.left, d.g.now())
 }
 
-// MergeRemoteState applies the leave records from a peer's LocalState.
+// MergeRemoteState implements memberlist.Delegate. It applies the leave records from a peer's LocalState.
 func (d delegate) MergeRemoteState(buf []byte, _ bool) {
 	g := d.g
 	left, err := decodeLeaveRecords(buf, g.now())
@@ -540,8 +542,8 @@ func (d delegate) MergeRemoteState(buf []byte, _ bool) {
 	}
 }
 
-// GetBroadcasts is a no-op because Varve broadcasts no user messages.
+// GetBroadcasts implements memberlist.Delegate. Varve broadcasts no user messages.
 func (delegate) GetBroadcasts(int, int) [][]byte { return nil }
 
-// NotifyMsg is a no-op because Varve sends no user messages.
+// NotifyMsg implements memberlist.Delegate. Varve sends no user messages.
 func (delegate) NotifyMsg([]byte) {}

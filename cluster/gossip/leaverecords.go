@@ -9,7 +9,7 @@ import (
 )
 
 // A member that misses a leave broadcast would treat the departed member as unreachable. To repair this, every
-// push/pull sync carries the recent leave records.
+// push/pull sync (memberlist's periodic exchange of its whole state with one peer) carries the recent leave records.
 
 const (
 	// maxSyncedLeaves is enough for a rolling restart of a large cluster.

@@ -49,7 +49,11 @@ func WasActive(name string, entries []registry.Entry) bool {
 	return slices.ContainsFunc(entries, func(e registry.Entry) bool { return e.Name == name && !e.Joining })
 }
 
-// OtherIngesters returns the registered ingesters that have been active, except the named one.
+// ExceptNone makes OtherIngesters leave out no name, since a node name is never empty.
+const ExceptNone = ""
+
+// OtherIngesters returns the registered ingesters that have been active, except the named one. entries must hold only
+// ingesters; see SplitMarkers.
 func OtherIngesters(name string, entries []registry.Entry) (others []string) {
 	for _, e := range entries {
 		if e.Name != name && !e.Joining {
@@ -150,7 +154,7 @@ func CheckBucket(s *gossip.Membership, entries []registry.Entry, self, clusterID
 		}
 	}
 	// Only a bucket that has never had an active ingester is in doubt, so a stranger cannot disturb a running cluster.
-	if len(s.Foreign) > 0 && len(active) == 0 && len(OtherIngesters("", entries)) == 0 {
+	if len(s.Foreign) > 0 && len(active) == 0 && len(OtherIngesters(ExceptNone, entries)) == 0 {
 		return series.Errorf(series.Unavailable, "bucket mismatch: active ingesters %s use another bucket; "+
 			"check --objstore.config-file", FormatNames(s.Foreign))
 	}

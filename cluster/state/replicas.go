@@ -12,7 +12,9 @@ import (
 )
 
 // Replica describes an ingester that queriers must account for, because it may hold replicas of acknowledged samples
-// that are not yet visible in the bucket. It does not necessarily own any slots.
+// that are not yet visible in the bucket. It does not necessarily own any slots. It is in one of four states: serving
+// (GRPC is set), Suspect (GRPC is set), starting (Reason is set) or Unreachable (Reason is set). Lost can be set in any
+// of them.
 type Replica struct {
 	Name        string
 	Held        slots.Set // Slots for which it may have samples.

@@ -1,6 +1,6 @@
 // Package state decides which ingesters own each slot, which ones a query needs, and which have lost data. Its
 // inputs are gossip, the registry of ingesters in the bucket, and the current time. It performs no I/O, so members with
-// the same inputs reach the same decisions without coordination.
+// the same history of inputs reach the same decisions without coordination.
 //
 // It errs on the side of caution: queries account for an ingester until it leaves or its registry entry is removed,
 // because it may hold samples that are not yet uploaded. See docs/design/replication.md.
@@ -101,7 +101,7 @@ func Next(prev *State, cfg Config, in Input) *State {
 		}
 	}
 	s.deriveOwners(prev, cfg, in)
-	s.deriveReplicas(prev, cfg, in)
+	s.deriveReplicas(prev, cfg, in) // Reads the ownership that deriveOwners has set.
 	s.deriveCompactors(prev, cfg, in)
 	s.deriveLostRanges(cfg, in, abandoned)
 	return s

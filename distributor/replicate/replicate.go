@@ -5,8 +5,9 @@
 // It maintains these invariants:
 //
 //   - A sample is reported as stored only if a quorum of its owners accepted it.
-//   - A sample is rejected permanently only if no retry could reach a quorum.
-//   - Sub-batches that share a series are sent to each owner in request order.
+//   - A sample is rejected permanently only if no retry could reach a quorum, not counting the owners that have been
+//     unreachable for Config.RestartTimeout.
+//   - Sub-batches that share a series are sent to each owner in request order, unless an earlier one times out.
 //   - A slow owner does not delay requests that have a quorum without it. Its sub-batches wait in a bounded queue and
 //     are dropped when the queue is full. Tenants share that queue fairly.
 package replicate
@@ -66,7 +67,8 @@ type Config struct {
 	// Logger receives failures to write to an owner, which would otherwise be visible only to clients, if at all.
 	Logger *slog.Logger
 	// QueueBytes limits an owner's backlog: the sub-batches still being sent to it after their requests returned. While
-	// the backlog is at this limit, the owner is not sent new writes.
+	// the backlog is at this limit, the owner is not sent new writes, except by tenants within their share of it; see
+	// fair.Quota.
 	QueueBytes int64
 	// MaxSeries limits the number of series tracked per tenant, at 40 bytes each. Exceeding it discards the references
 	// of all of them, so it should be larger than the distributor's label cache.

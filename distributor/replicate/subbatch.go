@@ -83,6 +83,7 @@ func (req *request) send(sb *subBatch, entries []int) {
 	client := fair.Client{Tenant: req.tenant}
 	pending := sb.owner.pending.Open(client)
 	backlog := sb.owner.backlogBytes.Open(client)
+	// The backlog only has to have room left. It is charged in detach, if sb outlives its request.
 	queued := backlog.Allows(1, req.r.cfg.QueueBytes) && pending.Take(1, int64(req.r.cfg.queueLength))
 	if !queued {
 		pending.Close()

@@ -15,7 +15,7 @@ func (req *request) wait(ctx context.Context) error {
 	for req.undecided > 0 {
 		select {
 		case <-ctx.Done():
-			if len(req.batch.Entries) == 0 {
+			if req.isMetadataOnly() {
 				return series.Errorf(series.Unavailable, "wait for metadata quorum: %w", ctx.Err())
 			}
 			return series.Errorf(series.Unavailable, "wait for quorum on %d of %d series: %w",
@@ -42,7 +42,7 @@ func (req *request) handleResponse(resp response) error {
 		defer resp.call.Release() // Deferred because unknown points into the call's memory.
 		unknown, resp.err = req.readResponse(sb, resp.call)
 	}
-	if len(req.batch.Entries) == 0 {
+	if req.isMetadataOnly() {
 		return req.countMetadataVote(resp.err)
 	}
 
@@ -68,6 +68,9 @@ func (req *request) handleResponse(resp response) error {
 	}
 	return nil
 }
+
+// isMetadataOnly reports whether the batch has no series, so that its votes go to metadataTally; see routeMetadata.
+func (req *request) isMetadataOnly() bool { return len(req.batch.Entries) == 0 }
 
 // failureVote records that owner missed a write, and returns a vote that depends on how long it has been failing.
 func (req *request) failureVote(owner *Owner) vote {
@@ -150,7 +153,8 @@ func (req *request) readResponse(sb *subBatch, call Call) (unknown []int, err er
 // addNotAccepted records a sample that the owner did not accept. entry is an index into the sub-batch.
 func (req *request) addNotAccepted(entry, pos int, reason series.Reason) {
 	v := voteReject
-	if reason == "" {
+	isShed := reason == "" // See series.AppendResult.OnNotStored.
+	if isShed {
 		v = voteRetry
 	}
 	req.notAccepted = append(req.notAccepted, sampleVote{entry: entry, pos: pos, vote: v, reason: reason})

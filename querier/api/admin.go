@@ -31,7 +31,9 @@ type AdminOptions struct {
 // deletionIDHeader carries the ID of a new deletion, because Prometheus' response has no body.
 const deletionIDHeader = "X-Varve-Deletion-Id"
 
-// admin is like forTenant, unless the admin API is disabled.
+// admin is like forTenant, unless the admin API is disabled. handle may therefore rely on Options.Admin being set. A
+// tenant's own admin, unlike an operator, can neither change a deleted tenant nor see the log of earlier tenants of the
+// same name; see catalog.AsTenant.
 func (a *API) admin(handle tenantFunc) http.Handler {
 	if a.opts.Admin == nil {
 		return a.compress(func(w http.ResponseWriter, _ *http.Request) {
@@ -227,7 +229,7 @@ type deletion struct {
 }
 
 func describeDeletion(op catalog.Operation) deletion {
-	t := op.Tombstones[0]
+	t := op.Tombstones[0] // catalog.Delete gives a deletion exactly one.
 	d := deletion{
 		ID:              t.ID.String(),
 		State:           op.State.Status(),

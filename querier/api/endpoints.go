@@ -66,6 +66,9 @@ func (a *API) serveMetadata(_ http.ResponseWriter, r *http.Request) (any, annota
 	return result, warnings, nil
 }
 
+// allFamilies is the family for which API.metadata returns everything.
+const allFamilies = ""
+
 // metadata returns the distinct metadata that the request's tenants have for a metric family, or for all families if
 // family is empty. On error, the result is valid but may be incomplete.
 func (a *API) metadata(r *http.Request, family string) (all map[string][]metadata.Metadata, firstErr error) {

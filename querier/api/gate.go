@@ -10,7 +10,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// gate limits the number of concurrent requests. Its queue is bounded by wait time, not by length.
+// gate limits the number of concurrent requests. Its queue is bounded by wait time, not by length. A slot is the right
+// to run one request, and is unrelated to the hash slots of ingesters.
 type gate struct {
 	*fair.Gate
 	name     string
@@ -37,6 +38,7 @@ func (a *API) tenantSlots(tenant string) int {
 // acquire waits for a slot of g, until ctx is done or Config.MaxWait elapses. It is released by startSending or finish.
 func (a *API) acquire(ctx context.Context, q *request, g *gate) error {
 	if slot := q.claim(g); !slot.Granted() {
+		// A queued request allocates nothing, so whoever drains query memory need not wait for it.
 		if err := q.budget.Suspend(ctx, func() error { return a.wait(ctx, slot, g) }); err != nil {
 			return err
 		}

@@ -11,6 +11,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// These handlers are wrapped by API.admin, so Options.Admin is set. API.prepare has already parsed r.Form.
+
 // serveLog serves /api/v1/admin/log: the history of the tenant's catalog.
 func (a *API) serveLog(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
 	all, err := boolParam(r.Form, "all", false)

@@ -101,7 +101,7 @@ func writeResult(w io.Writer, r *v1.Response) error {
 		e.elements(result)
 	}
 	e.buf = append(e.buf, after...)
-	e.flush(0)
+	e.flush(anySize)
 	return e.err
 }
 
@@ -124,6 +124,9 @@ type timestampText struct {
 
 var encoders = sync.Pool{New: func() any { return &encoder{buf: make([]byte, 0, writeSize+4096)} }}
 
+// anySize makes flush write whatever is buffered.
+const anySize = 0
+
 // flush writes the buffer if it has at least size bytes. It reports whether all writes have succeeded.
 func (e *encoder) flush(size int) bool {
 	if len(e.buf) >= size && e.err == nil {
@@ -143,7 +146,7 @@ func (e *encoder) matrix(result promql.Matrix) {
 			e.buf = append(e.buf, `,"values":[`...)
 			for _, p := range s.Floats {
 				// Flush before a point and not after it, so that the last comma is still in the buffer below.
-				if len(e.buf) >= writeSize && !e.flush(0) {
+				if len(e.buf) >= writeSize && !e.flush(anySize) {
 					return
 				}
 				e.buf = append(e.appendPoint(e.buf, p.T, p.F), ',')

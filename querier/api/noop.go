@@ -9,7 +9,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// noopRetriever provides empty responses for the scrape endpoints, which have no equivalent in Varve.
+// noopRetriever provides empty responses for the scrape endpoints, which have no equivalent in Varve. It implements
+// v1.ScrapePoolsRetriever and v1.TargetRetriever.
 type noopRetriever struct{}
 
 func (noopRetriever) ScrapePools() []string { return []string{} }
@@ -24,7 +25,8 @@ func (noopRetriever) ScrapePoolConfig(pool string) (*config.ScrapeConfig, error)
 	return nil, series.Errorf(series.Invalid, "scrape pool %q not found: Varve does not scrape targets", pool)
 }
 
-// noopTSDB reports that no WAL is being replayed. API.routes replaces all other handlers that use a TSDB.
+// noopTSDB reports that no WAL is being replayed. API.routes replaces all other handlers that use a TSDB. That matters,
+// because the embedded interface is nil and its methods would panic.
 type noopTSDB struct{ v1.TSDBAdminStats }
 
 func (noopTSDB) WALReplayStatus() (tsdb.WALReplayStatus, error) { return tsdb.WALReplayStatus{}, nil }

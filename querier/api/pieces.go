@@ -10,7 +10,8 @@ import (
 	"github.com/varvedb/varve/querier/split"
 )
 
-// ServePiece implements split.Handler. A piece is subject to the same limits as a query, but does not wait for a slot.
+// ServePiece implements split.Handler. A piece, a part of another querier's query, is subject to the same limits as a
+// query, but does not wait for a slot of the gate. Its sender holds one too, so waiting could deadlock two queriers.
 func (a *API) ServePiece(
 	ctx context.Context, p *split.Piece, send func(context.Context, *split.Result) error,
 ) (err error) {
@@ -18,7 +19,8 @@ func (a *API) ServePiece(
 		return err
 	}
 	desc := description{Endpoint: "piece", Query: truncate(string(p.GetQuery())), Client: truncate(p.GetCoordinator())}
-	if p.GetStep() > 0 {
+	isRangeQuery := p.GetStep() > 0
+	if isRangeQuery {
 		desc.Start = formatTime(p.GetStart())
 		desc.End = formatTime(p.GetEnd())
 		desc.Step = formatStep(p.GetStep())

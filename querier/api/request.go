@@ -96,7 +96,7 @@ func formatStep(ms int64) string {
 
 type requestKey struct{}
 
-// requestFromContext returns the request that ctx belongs to, or nil if its endpoint is not limited.
+// requestFromContext returns the request that ctx belongs to, or nil if its endpoint has no gate.
 func requestFromContext(ctx context.Context) *request {
 	q, _ := ctx.Value(requestKey{}).(*request)
 	return q
@@ -258,7 +258,8 @@ func (a *API) serveActiveQueries(_ http.ResponseWriter, r *http.Request) (any, a
 	return slices.DeleteFunc(a.activeQueries(), hidden), nil, nil
 }
 
-// serveAllActiveQueries serves /api/v1/admin/active_queries, which covers all tenants.
+// serveAllActiveQueries serves /api/v1/admin/active_queries, which covers all tenants. It relies on cmd/varve/routes.go
+// to admit only admins of the whole server.
 func (a *API) serveAllActiveQueries(http.ResponseWriter, *http.Request) (any, annotations.Annotations, error) {
 	return a.activeQueries(), nil, nil
 }

@@ -82,8 +82,8 @@ func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
 	a.writeError(w, code, errorType, err.Error())
 }
 
-// preferPreemption returns the reason why the query of ctx was preempted, or err if it was not. Preemption cancels the
-// context, so err may say no more than "context canceled".
+// preferPreemption returns the reason why the query of ctx was preempted (canceled to free its memory; see package
+// budget), or err if it was not. After a preemption, err may say no more than "context canceled".
 func preferPreemption(ctx context.Context, err error) error {
 	if reason := budget.Preempted(ctx); reason != nil {
 		return reason

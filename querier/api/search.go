@@ -18,7 +18,7 @@ func (a *API) withMetadata(search http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		include, err := boolParam(r.Form, "include_metadata", false)
 		if err == nil && include {
-			families, err := a.metadata(r, "")
+			families, err := a.metadata(r, allFamilies)
 			if err != nil && !querier.AllowsPartialResponse(r.Context()) {
 				a.respondError(w, r, err)
 				return
@@ -67,6 +67,7 @@ func (mw *metadataWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
+// Flush implements http.Flusher.
 func (mw *metadataWriter) Flush() { _ = mw.control.Flush() } // the next write reports any error
 
 // lookupMetadata returns the metadata of a metric or its family, or the zero value.

@@ -15,7 +15,7 @@ import (
 // result instead, renderStats puts the request's sender into the response, the codec hands the response over to that
 // sender and returns no bytes, and the sender encodes the result when the API writes the empty body.
 
-// sender is the http.ResponseWriter of a limited request, in front of the compressor.
+// sender is the http.ResponseWriter of a request to an endpoint with a gate, in front of the compressor.
 type sender struct {
 	http.ResponseWriter
 	api  *API
@@ -36,7 +36,7 @@ type senderStats struct {
 	sender *sender
 }
 
-// withSender calls h with a sender, if the request is limited.
+// withSender calls h with a sender, if the request's endpoint has a gate.
 func (a *API) withSender(h http.Handler, w http.ResponseWriter, r *http.Request) {
 	if q := requestFromContext(r.Context()); q != nil {
 		s := &sender{ResponseWriter: w, api: a, r: r, req: q, base: q.budget.Used()}

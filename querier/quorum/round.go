@@ -52,8 +52,9 @@ func (s *Store) newRead(ctx context.Context, wanted slots.Set, mint, maxt int64)
 	return &read{store: s, view: view, wanted: wanted, tracker: tracker, queried: view.readSet(wanted)}, nil
 }
 
-// minimize turns the ingesters that a quorum does not need into standbys. Every querier makes the same choice for the
-// same request and view, so an unacknowledged sample on one ingester does not appear and disappear between queries.
+// minimize turns the ingesters that a quorum does not need into standbys. Unless it has found one slow, every querier
+// makes the same choice for the same request and view, so an unacknowledged sample on one ingester does not appear and
+// disappear between queries.
 func (r *read) minimize(req source.Request) {
 	seed := xxhash.Sum64String(fmt.Sprint(req.Tenant, req.Selectors))
 	r.queried, r.standby = r.view.minimalReadSet(r.wanted, r.tracker, seed, r.isReliable)

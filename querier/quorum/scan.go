@@ -27,7 +27,7 @@ func (s *Store) Scan(ctx context.Context, req source.Request) (source.Selection,
 	// Moving samples between processes costs more than reading them from the bucket's cache. However, a partial response
 	// needs the ingesters' copy if reading a block from the bucket fails.
 	req.SkipUploaded = !req.PartialResponse
-	req.SkipAbove = 0
+	req.SkipAbove = 0 // SkipUploaded applies to blocks of any size.
 	scan := func(ctx context.Context, ing source.Recent) (source.Selection, error) { return ing.Scan(ctx, req) }
 	sel := &selection{read: r}
 	if sel.members, err = gather(ctx, r, scan, source.Selection.Close); err != nil {
@@ -87,6 +87,7 @@ func (s *selection) Summary() (all source.Summary) {
 	for _, m := range s.members {
 		all.Add(m.value.Summary())
 	}
+	// The standbys were not read, so a conflict between the others must make the caller read all replicas.
 	all.Unconfirmed = len(s.standby) > 0
 	return all
 }

@@ -46,12 +46,16 @@ func New(cfg Config, view func() *View, reg prometheus.Registerer) *Store {
 	return &Store{cfg: cfg, view: view, metrics: newMetrics(reg), timeouts: newTimeouts(cfg.timeout)}
 }
 
+// neverInBucket is the maxt of a read of what only ingesters have. No upload reaches that time, so View.InBucket never
+// excuses a failed ingester.
+const neverInBucket = math.MaxInt64
+
 // Exemplars implements source.Recent. Its API has no warnings, so a partial response is an error.
 func (s *Store) Exemplars(
 	ctx context.Context, tenant string, start, end int64, selectors ...[]*labels.Matcher,
 ) ([]exemplar.QueryResult, error) {
 	// Exemplars are never uploaded, so the bucket cannot replace an ingester.
-	r, err := s.newRead(ctx, s.matching(tenant, selectors), start, math.MaxInt64)
+	r, err := s.newRead(ctx, s.matching(tenant, selectors), start, neverInBucket)
 	if err != nil {
 		return nil, err
 	}
@@ -68,7 +72,7 @@ func (s *Store) Exemplars(
 // Metadata implements source.Recent. It returns the union of all ingesters' metadata. On a quorum error it also
 // returns the partial response.
 func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string][]metadata.Metadata, error) {
-	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
+	r, err := s.newRead(ctx, slots.All(), 0, neverInBucket)
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +104,7 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 func (s *Store) HeadStats(
 	ctx context.Context, tenant string, selectors ...[]*labels.Matcher,
 ) (*source.HeadStats, error) {
-	r, err := s.newRead(ctx, slots.All(), 0, math.MaxInt64)
+	r, err := s.newRead(ctx, slots.All(), 0, neverInBucket)
 	if err != nil {
 		return nil, err
 	}

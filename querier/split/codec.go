@@ -124,7 +124,7 @@ func fitsHistogram(buf encoding.Decbuf) bool {
 }
 
 // encodeAnnotations encodes each annotation with two texts: Key, by which equal annotations are merged, and Text, which
-// adds the position in the query.
+// adds the position in the query. Key must be read first, because SetQuery changes what Error returns.
 func encodeAnnotations(annos annotations.Annotations, query string) (out []*querierpb.Annotation) {
 	for _, err := range annos {
 		encoded := &querierpb.Annotation{

@@ -71,7 +71,7 @@ func ByTime(r plan.Steps, work []Work, n int) (ranges []plan.Steps) {
 // Otherwise, sending the points and their labels adds too much to the cost of computing them.
 const minRowsPerPoint = 100
 
-// WorthSharding reports whether to evaluate a node by shard, given the work of its scans.
+// WorthSharding reports whether to evaluate a node of the plan by shard, given the work of its scans.
 func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 	reduces := func(w Work) bool {
 		mint, maxt := w.Bounds()
@@ -90,13 +90,14 @@ func WorthSharding(s plan.Shardable, work []Work, minSamples int64) bool {
 }
 
 // Assign assigns each piece to a different querier. queriers must be sorted by name, and at least as many as pieces.
+// The pieces must be of one query. It also sets their Coordinator to the local querier's name.
 //
-// The result does not depend on the coordinator, and keeps the pieces in order. Each querier therefore keeps reading,
+// The choice does not depend on the coordinator, and keeps the pieces in order. Each querier therefore keeps reading,
 // and caching, the same part of a dashboard's data. If there are more queriers than pieces, neighbors take turns by
 // query: with two pieces and four queriers, some queries use queriers 0 and 2, and the others 1 and 3.
 func Assign(pieces []*Piece, queriers []Querier) []Task {
 	tasks := make([]Task, len(pieces))
-	self := slices.IndexFunc(queriers, func(q Querier) bool { return q.Evaluate == nil })
+	self := slices.IndexFunc(queriers, Querier.isLocal)
 	for i, p := range pieces {
 		if self >= 0 {
 			p.Coordinator = queriers[self].Name

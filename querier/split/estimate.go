@@ -68,7 +68,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 	}
 	if len(periods) > 0 {
 		annos := w.Plan(periods, periods)
-		omitted := func(r block.TimeRange) bool { return w.reads(r) == nil }
+		omitted := func(r block.TimeRange) bool { return w.blockFor(r) == nil }
 		omitsDays := w.DownsampledOnly && slices.ContainsFunc(w.DownsampledOnlyRanges(periods), omitted)
 		coarse := slices.ContainsFunc(w.Ranges, func(r scan.Range) bool { return r.Coarse })
 		w.Annotated = omitsDays || coarse || len(annos) > 0 || len(w.RetentionAnnotations(aliases)) > 0
@@ -82,7 +82,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 		}
 	}
 	for _, p := range periods {
-		m := w.reads(p.TimeRange)
+		m := w.blockFor(p.TimeRange)
 		if m == nil {
 			continue
 		}
@@ -96,7 +96,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 		add(p.TimeRange, cost)
 	}
 	for _, m := range all.Raw() {
-		if m.To > mint && m.From <= maxt && w.reads(m.TimeRange()) == nil {
+		if m.To > mint && m.From <= maxt && w.blockFor(m.TimeRange()) == nil {
 			add(m.TimeRange(), share*costPerMilli(m, interval)*uncompactedCost)
 		}
 	}
@@ -121,8 +121,8 @@ func (w *Work) AddRecent(r block.TimeRange, series int) {
 	w.Loads = append(w.Loads, Load{From: r.From, To: r.To, Samples: w.Recent})
 }
 
-// reads returns the compacted block that the scan reads for the start of r, or nil.
-func (w *Work) reads(r block.TimeRange) *block.Manifest {
+// blockFor returns the compacted block that the scan reads for the start of r, or nil.
+func (w *Work) blockFor(r block.TimeRange) *block.Manifest {
 	mint, _ := w.Bounds()
 	t := max(r.From, mint)
 	i := sort.Search(len(w.Ranges), func(i int) bool { return w.Ranges[i].TimeRange.To > t })
@@ -157,7 +157,8 @@ func costPerMilli(m *block.Manifest, interval float64) float64 {
 	return cost / float64(length)
 }
 
-// share returns the fraction of all samples that the scan selects, judging by the last block that it reads.
+// share returns the fraction of all samples that the scan selects, judging by the newest raw block that starts by the
+// end of the scan, or else by the last block that it reads.
 func (w *Work) share(all *catalog.Periods, aliases []alias.Alias) float64 {
 	_, maxt := w.Bounds()
 	var last *block.Manifest

@@ -31,7 +31,7 @@ type Piece = querierpb.Piece
 
 // Result is the result of a piece.
 type Result struct {
-	Matrices    []promql.Matrix // One for each of the piece's nodes, or else one for the whole query.
+	Matrices    []promql.Matrix // One for each of the piece's plan nodes, or else one for the whole query.
 	Annotations annotations.Annotations
 }
 
@@ -43,6 +43,8 @@ type Querier struct {
 	Name     string
 	Evaluate EvaluateFunc // Nil for the local querier.
 }
+
+func (q Querier) isLocal() bool { return q.Evaluate == nil }
 
 // Task is a piece and the querier that it is assigned to.
 type Task struct {
@@ -138,7 +140,7 @@ type outcome struct {
 func (r *run) evaluate(ctx context.Context, task Task, overdue <-chan struct{}) outcome {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	if task.Querier.Evaluate == nil {
+	if task.Querier.isLocal() {
 		r.local.Inc()
 		return <-r.start(ctx, r.evaluateInTurn, task.Piece)
 	}
