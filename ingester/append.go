@@ -40,7 +40,7 @@ func (i *Ingester) Append(ctx context.Context, tenant string, b *series.Batch, r
 	if err := i.Admit(); err != nil {
 		return err
 	}
-	h, err := i.acquire(tenant, true)
+	h, err := i.acquire(tenant, forWrite)
 	if err != nil {
 		return err
 	}
@@ -82,7 +82,7 @@ func (i *Ingester) DiskErr() error {
 	if err := i.diskErr.Load(); err != nil {
 		return *err
 	}
-	return i.failed()
+	return i.fatalErr()
 }
 
 // append writes a batch to the tenant's head.
@@ -177,8 +177,8 @@ type batchAppender struct {
 	scratch []byte // Buffer for the labels method.
 }
 
-// recycle updates the versions of the hours written, and returns a to the pool. It must run even after a panic, because
-// an open appender would stall the head.
+// recycle invalidates the cached query results of the hours written (see versions.go), and returns a to the pool. It
+// must run even after a panic, because an open appender would stall the head.
 func (a *batchAppender) recycle() {
 	ing := a.head.ing
 	_ = a.app.Commit() // A no-op unless the request has failed already.
@@ -227,7 +227,7 @@ func (a *batchAppender) appendDeferred() error {
 	newest := max(a.head.newest(), batchMaxTime(a.batch))
 	for _, i := range a.deferred {
 		// A rejection for the series limit is permanent, so it must not rest on an outdated count of idle series.
-		if limiter.idleCountOutdated(newest) && limiter.checkLimit() != nil {
+		if limiter.idleCountOutdated(newest) && limiter.checkSeriesLimit() != nil {
 			if err := a.pause(func() { limiter.updateIdleCount(newest) }); err != nil {
 				return err
 			}
@@ -266,7 +266,7 @@ func (a *batchAppender) appendEntry(i int) error {
 		}
 		a.series = a.app.ByLabels(ls)
 	}
-	if a.series == nil && !a.finalPass && a.head.limiter.checkLimit() != nil {
+	if a.series == nil && !a.finalPass && a.head.limiter.checkSeriesLimit() != nil {
 		a.deferred = append(a.deferred, i)
 		return nil
 	}
@@ -449,11 +449,14 @@ func (a *batchAppender) rejectOverLimit(at int64, err error) {
 	a.rejectRetryable("create series", err)
 }
 
+// reasonShed is the empty reason, by which series.AppendResult.NotStored marks a sample that should be retried.
+const reasonShed series.Reason = ""
+
 // rejectRetryable rejects the current sample, because the named operation on its series is not possible yet, and asks
 // the client to retry.
 func (a *batchAppender) rejectRetryable(operation string, err error) {
 	a.res.Shed++
-	a.res.NotStored(a.entryIdx, a.sampleIdx, "")
+	a.res.NotStored(a.entryIdx, a.sampleIdx, reasonShed)
 	if a.res.ShedErr == nil {
 		a.res.ShedErr = series.Errorf(series.Unavailable, "%s %s: %w", operation, a.labels(), err)
 	}

@@ -63,7 +63,7 @@ func (h *tenantHead) triggerWork() {
 // startWork runs work in the background, unless running is set already. After a failure, running stays set during the
 // backoff, which keeps every write from triggering another attempt.
 func (h *tenantHead) startWork(operation string, running *atomic.Bool, work func(context.Context) error) {
-	if h.ing.failed() != nil || !running.CompareAndSwap(false, true) {
+	if h.ing.fatalErr() != nil || !running.CompareAndSwap(false, true) {
 		return
 	}
 	if open, _ := h.tenant.retainIfOpen(); open == nil { // The reference makes close wait for the work.
@@ -164,7 +164,7 @@ const maxHeadFiles = 256
 // senders have usually moved on. For example, 10:00-12:00 is due once there is a sample at 13:00 plus CutDelay.
 func (h *tenantHead) cutHorizon(stats head.Stats) int64 {
 	if stats.Files >= maxHeadFiles {
-		return math.MaxInt64
+		return allSamples
 	}
 	cfg := &h.ing.cfg
 	due := max(stats.Times.Max, 0) - (cfg.BlockDuration/2 + cfg.CutDelay).Milliseconds()
@@ -201,14 +201,20 @@ func (h *tenantHead) cutDueBlocks(ctx context.Context) error {
 		if err := h.cut(ctx, horizon, keepSince); err != nil {
 			return err
 		}
-		// The horizon may be math.MaxInt64, which no later one could exceed.
+		// The horizon may be allSamples, which no later one could exceed.
 		h.schedule.noteCut(min(horizon, stats.Times.Max), now)
 	}
 }
 
-// cutAll moves all samples to blocks, and removes all series.
+// Values for the before and keepSince arguments of tenantHead.cut.
+const (
+	allSamples   = math.MaxInt64 // Cut samples of any age.
+	keepNoSeries = math.MaxInt64 // Remove every series that the cut leaves empty.
+)
+
+// cutAll moves all samples to blocks, and removes all series, except for what is written meanwhile.
 func (h *tenantHead) cutAll(ctx context.Context) error {
-	return h.cut(ctx, math.MaxInt64, math.MaxInt64)
+	return h.cut(ctx, allSamples, keepNoSeries)
 }
 
 // cut moves samples to blocks; see head.CutOptions. The caller must hold a reference to the tenant.

@@ -24,7 +24,7 @@ type Config struct {
 	// CutDelay postpones each cut of a block, in the time of the samples. See StaggeredCutDelay.
 	CutDelay time.Duration
 	// LocalRetention is how long an uploaded block is kept on disk, measured from its newest sample, so that queries
-	// for recent data do not need the bucket. A block is never deleted before it has been uploaded.
+	// for recent data do not need the bucket. An intact block is never removed before its upload.
 	LocalRetention time.Duration
 	// VisibleAfter is how long after its upload a block is assumed to be visible to all queriers, so it must exceed the
 	// time that they take to discover it. Until then, the local copy is kept.
@@ -51,8 +51,9 @@ type Config struct {
 	// MinFreeDisk is the number of bytes to keep free on Dir's file system, so that the head can still be cut and
 	// uploaded. Below it, writes fail with a retryable error.
 	MinFreeDisk int64
-	// MemoryLimit is the number of bytes that the process may use. When the heap approaches it, new series are rejected
-	// with a retryable error. Existing series are unaffected. 0 means no limit.
+	// MemoryLimit is the number of bytes that the process may use, or 0 for no limit. When the heap approaches it, new
+	// series and large native histograms are rejected, at first with a retryable error; see memoryFullTimeout. Other
+	// writes must be retried only if they outpace head checkpoints.
 	MemoryLimit int64
 	// IndexCacheBytes limits the cache of the series that queries have selected from local blocks.
 	IndexCacheBytes int64

@@ -21,8 +21,8 @@ func (i *Ingester) fail(err error) error {
 	return err
 }
 
-// failed returns the error of the first call to fail, or nil.
-func (i *Ingester) failed() error {
+// fatalErr returns the error of the first call to fail, or nil.
+func (i *Ingester) fatalErr() error {
 	if err := i.failure.Load(); err != nil {
 		return *err
 	}

@@ -157,7 +157,7 @@ func (i *Ingester) drop(t *tenantDB, v *catalog.Version) error {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	delete(i.tenants, t.name)
-	i.memory.shared.Store(len(i.tenants) > 1)
+	i.memory.multiTenant.Store(len(i.tenants) > 1)
 	t.log.Info("dropped deleted tenant")
 	return nil
 }

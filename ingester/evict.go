@@ -2,7 +2,6 @@ package ingester
 
 import (
 	"context"
-	"math"
 	"sync/atomic"
 	"time"
 
@@ -156,7 +155,7 @@ func (h *tenantHead) worthEvicting(cutoff int64) bool {
 func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
 	h.ing.memory.freeing.Store(true)
 	before := h.db.NumSeries()
-	if err := h.cut(ctx, math.MaxInt64, cutoff); err != nil {
+	if err := h.cut(ctx, allSamples, cutoff); err != nil {
 		return err
 	}
 	h.log.Info("evicted inactive series", "series_before", before, "series_after", h.db.NumSeries())

@@ -83,7 +83,8 @@ func (l *limiter) observeLimit(now time.Time) {
 }
 
 // ownedSeries returns the active series in the slots that this ingester owns, divided by the replication factor, so
-// that the sum over all ingesters is the tenant's total.
+// that the sum over all ingesters approximates the tenant's total. It includes idle series unless they were counted
+// recently, which happens only at the limit; see active_series.go.
 func (l *limiter) ownedSeries() float64 {
 	active, _ := l.activeSeries()
 	if l.seriesBySlot == nil {

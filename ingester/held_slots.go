@@ -152,6 +152,7 @@ func (t *tenantDB) collectHeldSlots(next *atomicSlotSet) error {
 
 // recordOpenResult updates heldSlots.unknown after an attempt to open the tenant. After the first successful attempt,
 // the tenant's slots are known, even if reopening it fails later.
+// Dropping a tenant counts as a success, because none of its samples are left to query.
 func (t *tenantDB) recordOpenResult(opened bool) {
 	h := &t.ing.held
 	switch {

@@ -334,7 +334,7 @@ func (i *Ingester) openTenant(name string) error {
 	}
 
 	t.hostCrashed = i.opts.HostCrashed
-	h, err := t.retain(true)
+	h, err := t.retain(forWrite)
 	if err != nil {
 		t.log.Error("failed to open tenant, will retry", "err", err)
 		return nil
@@ -413,7 +413,7 @@ func (i *Ingester) addTenant(name string) (*tenantDB, error) {
 	}
 	i.tenants[name] = t
 	i.requestDeletionCheck() // The check also records the tenant generation of a new directory.
-	i.memory.shared.Store(len(i.tenants) > 1)
+	i.memory.multiTenant.Store(len(i.tenants) > 1)
 	return t, nil
 }
 
@@ -491,7 +491,7 @@ func (h *tenantHead) maintain(ctx context.Context, idle bool) error {
 	}
 	h.triggerWork()
 	h.shipper.verifySuspectBlocks(h.db)
-	return errors.Join(cutErr, h.shipper.uploadPending(ctx, h.db, false))
+	return errors.Join(cutErr, h.shipper.uploadPending(ctx, h.db, verifyDueUploads))
 }
 
 // Flush cuts all samples into blocks and uploads those, without interrupting reads or writes. If it returns nil, every
@@ -512,7 +512,7 @@ func (i *Ingester) Flush(ctx context.Context) error {
 
 // flush implements Flush. A closed tenant has nothing to upload. One that failed to open might, so it causes an error.
 func (t *tenantDB) flush(ctx context.Context) error {
-	h, err := t.retain(false)
+	h, err := t.retain(forRead)
 	if h == nil {
 		return err
 	}
@@ -520,13 +520,13 @@ func (t *tenantDB) flush(ctx context.Context) error {
 
 	// Upload before cutting, to fail early if the bucket is down. The cluster repeats a flush until the bucket is back,
 	// and each attempt would otherwise leave another block on disk.
-	if err := h.shipper.uploadPending(ctx, h.db, false); err != nil {
+	if err := h.shipper.uploadPending(ctx, h.db, verifyDueUploads); err != nil {
 		return err
 	}
-	if err := h.cut(ctx, math.MaxInt64, h.limiter.idleCutoff(h.newest())); err != nil {
+	if err := h.cut(ctx, allSamples, h.limiter.idleCutoff(h.newest())); err != nil {
 		return err
 	}
-	return h.shipper.uploadPending(ctx, h.db, true)
+	return h.shipper.uploadPending(ctx, h.db, verifyAllUploads)
 }
 
 // Uploads returns the number of TSDB blocks that this process has uploaded.
@@ -557,7 +557,7 @@ func (i *Ingester) Close() error {
 	if err := i.closeAll(); err != nil {
 		return err
 	}
-	return i.failed()
+	return i.fatalErr()
 }
 
 func (i *Ingester) closeAll() error {

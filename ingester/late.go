@@ -121,8 +121,8 @@ func (h *tenantHead) backlogFull(stats head.Stats) bool {
 		h.db.FilesBefore(h.cutHorizon(stats)) >= maxUncutFiles
 }
 
-// backlogged is like backlogFull for a sample backfill, whose samples are old but not late.
-func (h *tenantHead) backlogged() bool {
+// backfillMustWait is like backlogFull for a sample backfill, whose samples are old but not late.
+func (h *tenantHead) backfillMustWait() bool {
 	stats := h.db.Stats()
 	if stats.Times.Empty() {
 		return h.backlogFull(stats)
@@ -139,10 +139,10 @@ const (
 	backfillPollInterval = 10 * time.Millisecond
 )
 
-// throttleSampleBackfill delays a request that contains only historical samples while the tenant is backlogged. Other
-// requests never wait.
+// throttleSampleBackfill delays a request that contains only historical samples while backfillMustWait holds. It never
+// delays other requests.
 func (h *tenantHead) throttleSampleBackfill(ctx context.Context, b *series.Batch, now int64) error {
-	if !h.backlogged() {
+	if !h.backfillMustWait() {
 		return nil
 	}
 	newest := batchMaxTime(b)
@@ -154,7 +154,7 @@ func (h *tenantHead) throttleSampleBackfill(ctx context.Context, b *series.Batch
 	}
 
 	deadline := time.Now().Add(backfillTimeout)
-	for h.backlogged() {
+	for h.backfillMustWait() {
 		if ctx.Err() != nil || time.Now().After(deadline) {
 			return series.Errorf(series.Unavailable,
 				"tenant %s: backfill is outpacing compaction and upload (head starts at %s, %d local blocks); "+

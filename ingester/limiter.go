@@ -107,7 +107,7 @@ func (e *seriesLimitError) Error() string {
 // admitSeries rejects a new series if the tenant is at its limit, memory is full, or queriers do not know yet to ask
 // this ingester for it (see claimSlot).
 func (l *limiter) admitSeries(ls series.LabelBytes) error {
-	if err := l.checkLimit(); err != nil && l.limitApplies(ls, err) {
+	if err := l.checkSeriesLimit(); err != nil && l.limitApplies(ls, err) {
 		return err
 	}
 	if err := l.checkMemory(); err != nil {
@@ -116,8 +116,8 @@ func (l *limiter) admitSeries(ls series.LabelBytes) error {
 	return l.claimSlot(ls)
 }
 
-// checkLimit returns an error if the tenant has reached its limit of active series.
-func (l *limiter) checkLimit() *seriesLimitError {
+// checkSeriesLimit returns an error if the tenant has reached its limit of active series.
+func (l *limiter) checkSeriesLimit() *seriesLimitError {
 	limit := l.maxSeries()
 	if limit == 0 {
 		return nil

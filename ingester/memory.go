@@ -62,43 +62,43 @@ type memoryMonitor struct {
 	measuredAt time.Time  // When measureHeap last ran.
 	collectAt  time.Time  // When collectIfDue runs next.
 
-	freeing   atomic.Bool                     // Set from the start of an eviction until its effect has been measured.
-	measuring atomic.Bool                     // Set while heapExceeds runs.
-	created   atomic.Int64                    // Series created during the current measurement.
-	shared    atomic.Bool                     // Whether the ingester has several tenants.
-	overShare atomic.Pointer[map[string]bool] // See tenantsOverShare. INVARIANT: Not nil while memory is full.
-	reserve   seriesReserve
+	freeing     atomic.Bool                     // Set from the start of an eviction until its effect has been measured.
+	measuring   atomic.Bool                     // Set while heapExceeds runs.
+	created     atomic.Int64                    // Series created during the current measurement.
+	multiTenant atomic.Bool                     // Whether the ingester has several tenants.
+	overShare   atomic.Pointer[map[string]bool] // See tenantsOverShare. INVARIANT: Not nil while memory is full.
+	reserve     seriesReserve
 }
 
 // seriesReserve is the memory for new series while memory is full. It is only for tenants below their share of the
 // head. Each may take from it as long as it holds less than what is left, so the first gets at most half, and the next
 // half of the rest. This is the dynamic threshold of Choudhury and Hahne (IEEE/ACM Transactions on Networking, 1998).
 type seriesReserve struct {
-	mu   sync.Mutex
-	left int64
-	held map[string]int64 // Bytes by tenant.
+	mu    sync.Mutex
+	left  int64
+	taken map[string]int64 // Bytes by tenant.
 }
 
 func (r *seriesReserve) reset(bytes int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.left = bytes
-	r.held = map[string]int64{}
+	r.taken = map[string]int64{}
 }
 
 // admits reports whether the tenant, after one more series, would hold no more than what is then left.
 func (r *seriesReserve) admits(tenant string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.held[tenant]+seriesBytes <= r.left-seriesBytes
+	return r.taken[tenant]+seriesBytes <= r.left-seriesBytes
 }
 
 // add charges bytes to the tenant. If they are negative, it refunds at most what the tenant holds.
 func (r *seriesReserve) add(tenant string, bytes int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	bytes = max(bytes, -r.held[tenant])
-	r.held[tenant] += bytes
+	bytes = max(bytes, -r.taken[tenant])
+	r.taken[tenant] += bytes
 	r.left -= bytes
 }
 
@@ -113,7 +113,7 @@ func (l *limiter) memoryAdmits() bool {
 // belowShare reports whether memory is full because of other tenants.
 func (l *limiter) belowShare() bool {
 	m := &l.ing.memory
-	if !l.ing.memFull.Load() || !m.shared.Load() {
+	if !l.ing.memFull.Load() || !m.multiTenant.Load() {
 		return false
 	}
 	overShare := *m.overShare.Load()

@@ -20,6 +20,9 @@ import (
 //	origin   1 2 1 2 1 2
 //	verdict  . . x x . x
 
+// notRelabeled is the origin of a series whose labels relabeling has not changed.
+const notRelabeled = 0
+
 // origins holds the originState of each relabeled series in a head.
 type origins struct {
 	byRef sync.Map     // From the series ID to *originState.
@@ -125,7 +128,7 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 // counts as stored.
 func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 	origins := &a.head.origins
-	if a.origin == 0 && origins.n.Load() == 0 {
+	if a.origin == notRelabeled && origins.n.Load() == 0 {
 		return a.storeSample(s)
 	}
 
@@ -136,7 +139,7 @@ func (a *batchAppender) appendSample(s *head.Sample) (stored bool, err error) {
 	if state == nil {
 		stored, err := a.storeSample(s)
 		// A resent sample that was found in a block counts as stored, although the head has no series for it.
-		if stored && a.origin != 0 && a.series != nil {
+		if stored && a.origin != notRelabeled && a.series != nil {
 			origins.add(a.series.ID(), a.origin, s.T, s.IsStale())
 		}
 		return stored, err

@@ -97,6 +97,7 @@ func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[strin
 // CheckNoSamplesBefore returns nil only if neither the tenant's head nor its local blocks start before the given time
 // in Unix ms. With catalog.EndOfTime, it asks about a tenant that is being erased, and has it dropped. For any
 // other time in the future, only the samples of the deletions that end at that time count.
+// The compactor calls it to learn whether this ingester may still have deleted samples.
 func (i *Ingester) CheckNoSamplesBefore(ctx context.Context, tenant string, before int64) error {
 	if before == catalog.EndOfTime && i.checkReadable() == nil {
 		return i.checkDropped(ctx, tenant)
@@ -163,7 +164,7 @@ func (i *Ingester) acquireForRead(tenant string) (*tenantHead, error) {
 	if err := i.checkReadable(); err != nil {
 		return nil, err
 	}
-	return i.acquire(tenant, false)
+	return i.acquire(tenant, forRead)
 }
 
 // HeadStats implements source.Recent.

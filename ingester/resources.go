@@ -6,9 +6,10 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// monitor checks the disk and the slots, which change without notice.
+// monitor checks the files, the free disk space and the owned slots, which change without notice, and starts the head
+// checkpoints and cuts that are due.
 func (i *Ingester) monitor(context.Context) {
-	if i.failed() != nil {
+	if i.fatalErr() != nil {
 		return // The loss has been reported.
 	}
 	i.checkFiles()

@@ -116,6 +116,12 @@ func (s *shipper) recordUpload(db *head.Head, id ulid.ULID) error {
 	return disk.WriteFile(filepath.Join(s.dir, uploadStateFile), data)
 }
 
+// Values for the verifyAll argument of uploadPending.
+const (
+	verifyDueUploads = false
+	verifyAllUploads = true
+)
+
 // uploadPending deletes the local blocks that are no longer needed, and uploads those that are not in the bucket,
 // oldest first. A failed block does not stop the others, and is retried on the next call. Of a corrupt block, only the
 // readable part is uploaded. If verifyAll is set, all earlier uploads are verified first, not just those that are due.

@@ -55,8 +55,8 @@ const (
 	stateOpen                         // Serving reads and writes.
 	stateReopening                    // Reads and writes fail.
 	stateClosing                      // Everything is in the bucket, so reads return nothing. Writes wait.
-	stateFailed                       // The head could not be opened, so local samples are unreadable.
-	stateStopped                      // The ingester has shut down. This state is final.
+	stateFailed                       // The head could not be opened or closed, so local samples are unreadable.
+	stateStopped                      // The ingester has shut down, or has dropped the tenant. This state is final.
 )
 
 // newTenant prepares a tenant's directory and returns the tenant in stateClosed.
@@ -94,6 +94,12 @@ func (t *tenantDB) initDir() (err error) {
 	t.metadata, err = openMetadata(t.dir, t.ing.cfg.maxMetadataFamilies, t.log)
 	return err
 }
+
+// Values for the write argument of retain and Ingester.acquire.
+const (
+	forRead  = false
+	forWrite = true // Opens a closed tenant.
+)
 
 // retain returns the head, with a reference that keeps it open until release is called. It returns nil for a closed
 // tenant, unless write is set, which opens it. If the tenant has samples that cannot be read, retain returns an error,
@@ -173,7 +179,7 @@ func (t *tenantDB) endTransition(state tenantState, operation string, err error)
 // open repairs the tenant's directory and opens the head in it.
 func (t *tenantDB) open() (*tenantHead, error) {
 	started := time.Now()
-	if err := t.ing.failed(); err != nil {
+	if err := t.ing.fatalErr(); err != nil {
 		return nil, err
 	}
 	for _, name := range blockDirs(t.dir) {

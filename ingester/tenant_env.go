@@ -50,6 +50,7 @@ func (t *tenantEnv) lacks(name string) bool {
 }
 
 // quarantine moves an unreadable entry of the tenant's directory into quarantineDir.
+// It replaces an earlier entry of the same name, so only the last unreadable head is kept.
 func (t *tenantEnv) quarantine(name string, cause error) error {
 	dest := filepath.Join(t.dir, quarantineDir, name)
 	t.log.Error("moving unreadable data to the quarantine directory", "name", name, "dest", dest, "err", cause)

@@ -26,6 +26,7 @@ type watermark struct {
 }
 
 // lowerTo returns nil once no querier relies on a watermark above oldest.
+// Without a cluster, lower is nil. It is never called then, because New leaves enforced at math.MinInt64.
 func (w *watermark) lowerTo(ctx context.Context, oldest int64) error {
 	if oldest >= w.enforced.Load() {
 		return nil

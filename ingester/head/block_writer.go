@@ -98,6 +98,7 @@ func (in *blockInput) findSeries(ctx context.Context) error {
 	for high, word := range bitmap {
 		for ; word != 0; word &= word - 1 { // Clears the lowest bit that is set.
 			id := high*64 + uint64(bits.TrailingZeros64(word))
+			// The series exists: removeEmptySeries keeps those with uncut chunks, which are all that f.offers accepts.
 			s := in.head.index.series.get(id)
 			bySet[s.set] = append(bySet[s.set], s)
 		}
@@ -220,17 +221,23 @@ func (in *blockInput) addFloats(merged *replicas.Series) error {
 	return nil
 }
 
+// Symbols implements tsdb.IndexReader.
 func (in *blockInput) Symbols() index.StringIter { return index.NewStringListIter(in.strings) }
 
+// Postings implements tsdb.IndexReader. The writer asks only for all series, so the arguments are ignored.
 func (in *blockInput) Postings(context.Context, string, ...string) (index.Postings, error) {
 	return index.NewListPostings(in.sorted), nil
 }
 
+// SortedPostings implements tsdb.IndexReader. The result of Postings is already sorted by labels.
 func (*blockInput) SortedPostings(p index.Postings) index.Postings { return p }
 
+// ChunkOrIterable implements tsdb.ChunkReader. Series has put the chunk into m.
 func (*blockInput) ChunkOrIterable(m chunks.Meta) (chunkenc.Chunk, chunkenc.Iterable, error) {
 	return m.Chunk, nil, nil
 }
+
+// The remaining methods implement tsdb.BlockReader, and the Close of both readers.
 
 func (in *blockInput) Index() (tsdb.IndexReader, error)  { return in, nil }
 func (in *blockInput) Chunks() (tsdb.ChunkReader, error) { return in, nil }

@@ -54,7 +54,9 @@ func (h *Head) checkpoint(ctx context.Context, closeBefore int64) error {
 		columns:     h.index.columns(),
 		open:        emptyRange(),
 	}
+	// readChunks searches a chunk file by metric ID and then by series ID. Each column is already sorted by the latter.
 	slices.SortFunc(c.columns, func(a, b column) int { return cmp.Compare(a.metric.id, b.metric.id) })
+	// Leave out the chunks that a cut has copied to blocks since the last checkpoint.
 	c.files, c.dropped = h.covered.apply(h.files)
 
 	if err := c.write(ctx); err != nil {

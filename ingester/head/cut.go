@@ -19,6 +19,9 @@ type CutOptions struct {
 	KeepSince int64
 }
 
+// keepChunksOpen is the closeBefore of a checkpoint that closes no open chunk.
+const keepChunksOpen = math.MinInt64
+
 // Cut moves all samples that were committed before the call and are older than opts.Before into TSDB blocks. It then
 // removes the series that have no samples left. It reads only immutable files, so appends, reads and checkpoints
 // continue meanwhile. If it fails, nothing is lost, and it can be repeated. A crash may leave samples both in a block
@@ -58,7 +61,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 	h.checkpointMu.Lock()
 	defer h.checkpointMu.Unlock()
 	if h.covered != nil {
-		if err := h.checkpoint(ctx, math.MinInt64); err != nil {
+		if err := h.checkpoint(ctx, keepChunksOpen); err != nil {
 			return err
 		}
 	}
@@ -67,7 +70,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 		return err
 	}
 	// Removals are not logged. A restart would load these series beside their successors, and both may not fit in memory.
-	return h.checkpoint(ctx, math.MinInt64)
+	return h.checkpoint(ctx, keepChunksOpen)
 }
 
 // prepareCut moves all samples before the given time to chunk files. It returns all files, each with a reference.

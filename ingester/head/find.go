@@ -91,6 +91,8 @@ func (f *finder) searchMemory(s *Series) error {
 	return nil
 }
 
+// searchFiles needs no chunkFile.offers: chunks that have been cut end before the file's times, so they cannot contain
+// a timestamp for which the file is searched.
 func (f *finder) searchFiles(h *Head, s *Series) error {
 	for _, file := range h.files {
 		if !f.consider(file.times()) {

@@ -90,7 +90,8 @@ type Head struct {
 	waiting atomic.Int32 // The callers of pauseAppends that do not have the barrier yet.
 
 	mu sync.Mutex // Guards the fields below.
-	// Changing these three also takes the barrier, so either lock suffices to read them. The slices are immutable.
+	// Changing these three also takes the barrier, so either lock suffices to read them. So does checkpointMu for wal
+	// and files, and blocksMu for blocks. The slices are immutable.
 	wal    *wal
 	files  []*chunkFile  // Oldest first.
 	blocks []*localBlock // By minimum time.

@@ -91,7 +91,8 @@ func (h *Head) load(ctx context.Context) error {
 	if err := h.LoadBlocks(); err != nil {
 		return err
 	}
-	if _, err := h.removeEmptySeries(math.MaxInt64); err != nil {
+	const keepNone = math.MaxInt64
+	if _, err := h.removeEmptySeries(keepNone); err != nil {
 		return err
 	}
 
@@ -106,7 +107,7 @@ func (h *Head) load(ctx context.Context) error {
 		return nil
 	}
 	// A checkpoint restores the second copies, and keeps the damage from being reported again. The head works without it.
-	if err := h.Checkpoint(ctx, math.MinInt64); err != nil {
+	if err := h.Checkpoint(ctx, keepChunksOpen); err != nil {
 		h.opts.Logger.Warn("failed to replace damaged files of the head", "err", err)
 	}
 	return nil

@@ -256,6 +256,8 @@ func (r *replayer) defineSeries(id, setID, metricID uint64) *Series {
 }
 
 // restoreState appends the samples of the open chunk again, which also restores the state of its encoder.
+// s is not nil: only checkpoints have states, and checkpoint.write puts each after the definitions of its series, label
+// set and metric.
 func (r *replayer) restoreState(s *Series, state seriesState) error {
 	if state.open.encoding != chunkenc.EncNone {
 		r.it = state.open.decoder().Iterator(r.it)
@@ -294,7 +296,7 @@ func (c walContents) lost(hostCrashed bool) Range {
 		return c.orphaned
 	}
 	switch {
-	case hostCrashed && c.summary.floor != math.MaxInt64:
+	case hostCrashed && c.summary.floor != noFloor:
 		// The summary may be as outdated as the log. Only its floor is known to have been synced.
 		return Range{c.summary.floor, math.MaxInt64}
 	case c.lacksEarlier || c.records < c.summary.records:

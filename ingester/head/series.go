@@ -19,7 +19,8 @@ type Series struct {
 	metric *metric
 
 	mu sync.Mutex // Guards the fields below.
-	// pace describes the newest samples.
+	// pace holds the newest timestamp, and how regularly the samples before it are spaced, for the deduplication of HA
+	// pairs. Whatever inserts or removes older samples must call pace.Forget.
 	//
 	// INVARIANT: Neither memory nor a chunk file has a sample after pace.Last. A sample up to that time is late.
 	pace dedup.Pace

@@ -59,10 +59,12 @@ const (
 	nonceSize      = 8
 	// definitionsSequence is the sequence number of every record that defines metrics, label sets and series.
 	definitionsSequence = 0
+	// noFloor is the floor of a WAL that an empty head has started. It proves that no sample has been logged.
+	noFloor = math.MaxInt64
 )
 
 func newSummary() walSummary {
-	return walSummary{nonce: rand.Uint64(), times: emptyRange(), floor: math.MaxInt64}
+	return walSummary{nonce: rand.Uint64(), times: emptyRange(), floor: noFloor}
 }
 
 // encode appends s to dst as a frame.

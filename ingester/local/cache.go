@@ -167,7 +167,7 @@ func (c *Cache) evict(index cachedIndex, ref storage.SeriesRef) {
 	}
 }
 
-// remove drops the entries of a block that has been deleted.
+// remove drops the entries of a block. The runtime calls it once the block has been garbage collected; see add.
 func (c *Cache) remove(o owner) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -26,6 +26,7 @@ func (s *selection) piecesOf(ref source.Ref) iter.Seq[*piece] {
 }
 
 // headSeriesOf returns nil if the series was not selected from the head.
+// It relies on find, which gives the head's series the first rows.
 func (s *selection) headSeriesOf(ref source.Ref) *headSeries {
 	if int(ref.Row) >= len(s.inHead) {
 		return nil
@@ -75,7 +76,8 @@ func (s *selection) appendBlockChunks(
 	return dst, nil
 }
 
-// Pace implements source.Pacer. The pace is known unless the time range is spread over several blocks, or over a block
+// Pace implements source.Pacer, which tells the deduplication of HA pairs how regularly the last samples of a series
+// are spaced. That is unknown if the time range exceeds the request, or is spread over several blocks, or over a block
 // and the head.
 func (s *selection) Pace(ref source.Ref, from, to int64) (_ dedup.Pace, known bool) {
 	if from < s.req.Start || to > s.req.End {

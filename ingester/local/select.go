@@ -97,7 +97,8 @@ func (s *selection) close() {
 	s.budget.Release(s.reserved)
 }
 
-// find selects up to s.limit series.
+// find selects up to s.limit series. It lists the blocks after reading the head. In the other order, it would miss a
+// series that a cut moves to a new block in between.
 func (s *selection) find(ctx context.Context) error {
 	if err := s.findInHead(ctx); err != nil {
 		return err
@@ -123,6 +124,7 @@ func (s *selection) findInHead(ctx context.Context) error {
 		}
 		return overBudget == nil
 	}
+	// No series is added twice, because a source.Request must not have selectors that match the same series.
 	for _, matchers := range s.req.Selectors {
 		if err := s.view.Select(ctx, matchers, s.req.ShardKeys(), add); err != nil {
 			return err

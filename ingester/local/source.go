@@ -40,6 +40,7 @@ func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, er
 		sel.close()
 		return nil, err
 	}
+	// Probe asks in which time ranges the series have samples. Spare NewList those in which no series can have any.
 	req.Probe = slices.DeleteFunc(slices.Clone(req.Probe), func(r block.TimeRange) bool { return !sel.overlaps(r) })
 	list, err := source.NewList(req, sel.names, sel)
 	if err != nil {
@@ -86,7 +87,7 @@ func (db DB) Labels(ctx context.Context, req source.Request, name string) ([]str
 	return all, nil
 }
 
-// blockLabels returns the label values or names of the open blocks, with duplicates.
+// blockLabels returns the values of a label in the open blocks, or the label names if name is empty, with duplicates.
 func (s *selection) blockLabels(ctx context.Context, name string) (all []string, _ error) {
 	if name != "" {
 		s.limit = maxExactSeries
@@ -146,8 +147,10 @@ func (s *selection) openBlocks(ctx context.Context) error {
 	s.served = series.BlockSet{}
 	for _, b := range s.view.Blocks() {
 		id := b.Meta().ULID
+		// The querier can read an uploaded block from the bucket instead. s.served tells it which ones it need not.
 		maySkip := s.req.SkipUploaded && s.req.Uploaded.Has(id)
-		if maySkip && s.req.SkipAbove == 0 {
+		skipAtAnySize := s.req.SkipAbove == 0
+		if maySkip && skipAtAnySize {
 			continue
 		}
 		if !b.OverlapsClosedInterval(s.req.Start, s.req.End) {

@@ -272,6 +272,7 @@ func sum(counts []uint32) (total uint64) {
 }
 
 // decodeSeries fills the labels of table. In the result, Ref.First and Ref.N locate the chunks.
+// The frame must have passed checkFrame.
 func (r *frameReader) decodeSeries(f *storepb.ScanFrame, table *source.NameTable) ([]source.Ref, error) {
 	refs := make([]source.Ref, len(f.LabelSizes))
 	table.Names = make([]source.Name, len(refs))
@@ -317,6 +318,7 @@ func (r *frameReader) follows(metric string, id encoding.ID) bool {
 // frameChunks holds the chunks of a frame. It implements source.Loader.
 type frameChunks []replicas.Chunk
 
+// decodeChunks requires a frame that has passed checkFrame. The chunks refer to its data.
 func decodeChunks(f *storepb.ScanFrame) (frameChunks, error) {
 	chunks := make(frameChunks, len(f.Sizes))
 	rest := f.Data

@@ -42,6 +42,8 @@ func toRequest(req source.Request) *storepb.ScanRequest {
 	return out
 }
 
+// fromRequest always sets SkipUploaded, because toRequest lists blocks only if they are to be skipped. SkipAbove is not
+// transferred; package quorum clears it.
 func fromRequest(in *storepb.ScanRequest) (req source.Request, err error) {
 	req = source.Request{
 		Tenant:       in.GetTenant(),

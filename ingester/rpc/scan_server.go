@@ -28,7 +28,8 @@ type frameStream = grpc.ServerStreamingServer[storepb.ScanFrame]
 
 // Lookup sends the summary of a selection, and also its series if they are few.
 func (s *readServer) Lookup(in *storepb.ScanRequest, stream frameStream) error {
-	return s.scan(stream, in, source.IDRange{}, maxInlineSeries)
+	allIDs := source.IDRange{}
+	return s.scan(stream, in, allIDs, maxInlineSeries)
 }
 
 // Read selects the series again, and sends the summary and all series in a range of IDs.
@@ -159,6 +160,7 @@ func (w *frameWriter) load(c source.Copy) (err error) {
 func (w *frameWriter) addSeries(c source.Copy) {
 	f := w.frame
 	before := len(f.Labels)
+	// An ingester's selections come from source.NewList, whose tables are always NameTables.
 	f.Labels = c.Table.(*source.NameTable).Names[c.Row].AppendLabelBytes(f.Labels)
 	f.LabelSizes = append(f.LabelSizes, uint32(len(f.Labels)-before))
 	f.Ids = append(f.Ids, c.ID.Locality, c.ID.Hash)

@@ -10,6 +10,8 @@ import (
 )
 
 // AddVersions implements source.Recent.
+// Each hour of samples has a version, by which queriers validate cached results. The versions of several sources are
+// summed; see package versions.
 func (c *ReadClient) AddVersions(ctx context.Context, tenant string, dst versions.Hours) error {
 	n := len(dst.Values)
 	out, err := c.rpc.Versions(ctx, &storepb.VersionsRequest{Tenant: tenant, FirstHour: dst.First, Hours: uint32(n)})
