@@ -21,6 +21,7 @@ func (s *server) closeToDeleted(routes []route) []route {
 		return routes
 	}
 	for i, route := range routes {
+		// server.routes mounts most endpoints under /prometheus too. The last element of the path matches both.
 		endpoint := path.Base(route.pattern)
 		showsDeletion := endpoint == "log" || endpoint == "tenant" // admin/log and status/tenant.
 		if route.policy.Scope == auth.Write || showsDeletion {

@@ -167,7 +167,8 @@ func (s *server) activate(ctx context.Context) error {
 	if err := s.probe.await(ctx); err != nil {
 		return err
 	}
-	// If a single process used the bucket before, its samples have no replicas, and must be dealt with first.
+	// If a single process used the bucket before, its samples have no replicas, so a quorum read would miss them. Its
+	// successor holds the bucket, which keeps the other members out, until they are uploaded or reported as lost.
 	guard := s.probe.guard
 	if s.ingester != nil && (guard.Holds() || cluster.WasStandalone(s.flags.StoragePath)) {
 		if err := s.cluster.SucceedStandalone(ctx, guard.Release); err != nil {
@@ -264,6 +265,7 @@ func (s *server) stop() error {
 	if len(errs) > 0 {
 		return errors.Join(errs...)
 	}
+	// Only a clean stop is known to have synced the WALs. Otherwise the marker stays, to reveal a crash of the host.
 	return s.bootMarker.Remove()
 }
 

@@ -31,6 +31,10 @@ const (
 // bucketProbe checks at startup that the bucket belongs to this installation, and that it works. The process is not
 // ready until the probe passes, which exposes a wrong endpoint, name or credentials during deployment. Readiness
 // ignores the probe if the same bucket has passed before, because writes must continue during a bucket outage.
+//
+// An installation is a single process or a cluster, whose ID is in its bucket and on its disks. The guard admits the
+// process to the bucket, refuses it, or has it wait for another process; see package installation. It is unrelated to
+// server.guard, which authorizes HTTP requests.
 type bucketProbe struct {
 	bucket       *bucket.Client
 	guard        *installation.Guard

@@ -30,9 +30,9 @@ func (f *serveCmd) completeReadOnly() error {
 	return nil
 }
 
-// protectBucket takes the place of guardBucket with --read-only. Any installation's bucket may be read, but an empty
-// one is most likely mistyped.
-func (s *server) protectBucket(ctx context.Context) error {
+// makeBucketReadOnly takes the place of guardBucket with --read-only. Any installation's bucket may be read, but an
+// empty one is most likely mistyped.
+func (s *server) makeBucketReadOnly(ctx context.Context) error {
 	s.bucket.Bucket = installation.ReadOnly(s.bucket.Bucket)
 	if err := installation.CheckFormats(ctx, s.flags.StoragePath, s.bucket); err != nil {
 		return err
@@ -49,6 +49,7 @@ func (s *server) protectBucket(ctx context.Context) error {
 }
 
 // refuseChanges wraps the handler of a route for --read-only.
+// It only provides a clear response. The bucket itself rejects writes; see makeBucketReadOnly.
 func refuseChanges(policy auth.Policy, h http.HandlerFunc) http.HandlerFunc {
 	if policy.Public || policy.Scope == auth.Read || policy.Tenancy == auth.AllTenants {
 		return h // These read, or manage only the process.

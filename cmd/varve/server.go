@@ -150,7 +150,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	s.bucket.Instrument(log.With("component", "bucket"), s.registry)
 	s.initCatalog()
 	if f.ReadOnly {
-		err = s.protectBucket(ctx)
+		err = s.makeBucketReadOnly(ctx)
 	} else {
 		err = s.guardBucket(ctx)
 	}
@@ -243,6 +243,7 @@ func (s *server) initIngester() (err error) {
 		options.ReplicationFactor = s.flags.ReplicationFactor
 		cluster.SetIngesterHooks(&options, func() *cluster.Cluster { return s.cluster })
 	} else {
+		// remote stays nil for the default bucket, which is on the same disk as the data directory.
 		var remote objstore.Bucket
 		if s.flags.ObjstoreConfigFile != "" {
 			remote = s.bucket
