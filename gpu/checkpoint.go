@@ -65,10 +65,10 @@ type checkpoint struct {
 // left. If two consecutive steps disagree, the first has been computed again, and the second is out of date.
 //
 // They cover the labels of the records. Their values would differ after nearly every late sample, to no effect.
-type digests map[partition]uint32
+type digests map[section]uint32
 
-// partition is a part of the state that one writer can replace. Its lane is empty for what all rulers know.
-type partition struct{ cluster, lane string }
+// section is a part of the state that one writer can replace. Its lane is empty for what all rulers know.
+type section struct{ cluster, lane string }
 
 // Values of metricDigest's label "of".
 const (
@@ -78,7 +78,7 @@ const (
 
 // save adds a record of the selected GPU to the checkpoint.
 func (o *output) save(kind string, v float64, pairs ...string) {
-	o.digests[o.device.partition()] += mix(o.place, o.hash(kind, pairs))
+	o.digests[o.device.section()] += mix(o.place, o.hash(kind, pairs))
 	o.add(metricCheckpoint, v, append([]string{"version", checkpointVersion, "record", kind}, pairs...)...)
 }
 
@@ -90,7 +90,7 @@ func (o *output) saveTotal(kind string, v float64, pairs ...string) {
 // mix combines two hashes. A sum would not notice if two GPUs swapped their records.
 func mix(a, b uint64) uint32 { return uint32((a | 1) * (b | 1) >> 32) }
 
-func (d *device) partition() partition { return partition{d.cluster, laneDigits[d.lane : d.lane+1]} }
+func (d *device) section() section { return section{d.cluster, laneDigits[d.lane : d.lane+1]} }
 
 // recordCheckpoint completes the checkpoint of the current step. The classifier has saved the activities.
 func (t *tracker) recordCheckpoint(out *output) {
@@ -108,7 +108,7 @@ func (t *tracker) recordCheckpoint(out *output) {
 			"reason", i.reason, "source", i.source, "effect", string(i.effect),
 			"counted", strconv.FormatBool(i.counted), "had_outage", strconv.FormatBool(i.hadOutage),
 		}
-		out.digests[partition{k.cluster, k.lane}] += uint32(out.hash(recordIncident, pairs))
+		out.digests[section{k.cluster, k.lane}] += uint32(out.hash(recordIncident, pairs))
 		out.saveTotal(recordIncident, seconds(i.seen), append(pairs, "since", strconv.FormatInt(i.since, 10))...)
 	}
 	if t.lanes.recordsShared() {
@@ -225,10 +225,10 @@ func (r record) cause() failure {
 func (t *tracker) saveShared(out *output) {
 	for _, d := range t.order {
 		pairs := []string{"rack", d.rack, "node", d.node, "gpu", d.index, "model", d.model, "scheduler", d.scheduler}
-		out.digests[partition{cluster: d.cluster}] += uint32(out.hash(d.id, pairs))
+		out.digests[section{cluster: d.cluster}] += uint32(out.hash(d.id, pairs))
 	}
 	save := func(kind, cluster string, v float64, pairs ...string) {
-		out.digests[partition{cluster: cluster}] += uint32(out.hash(kind, pairs))
+		out.digests[section{cluster: cluster}] += uint32(out.hash(kind, pairs))
 		out.saveTotal(kind, v, pairs...)
 	}
 	for k, lastJob := range t.jobHosts {
@@ -264,7 +264,7 @@ func (t *tracker) load(c *checkpoint) {
 		if d := t.devices[r.Get("uuid")]; d != nil {
 			d.loadHealth(r)
 		} else if r.Get("record") == recordJobHost {
-			t.jobHosts[hostKey{r.Get("cluster"), workloadOf(r.Get)}] = millis(r.value)
+			t.jobHosts[jobHostKey{r.Get("cluster"), workloadOf(r.Get)}] = millis(r.value)
 		}
 	}
 	t.loadLedger(c)
@@ -339,7 +339,7 @@ func (t *tracker) loadLedger(c *checkpoint) {
 	t.loadHosts(c)
 	clear(t.incidents)
 	t.digests = maps.Clone(c.digests)
-	maps.DeleteFunc(t.digests, func(p partition, _ uint32) bool { return !t.lanes.writes(p) })
+	maps.DeleteFunc(t.digests, func(p section, _ uint32) bool { return !t.lanes.writes(p) })
 
 	// Drop what repeat has derived, where the checkpoint has the recorded outcome. Leases that the exporter names are
 	// not saved, so they stay.
@@ -362,7 +362,7 @@ func (t *tracker) loadLedger(c *checkpoint) {
 				metric: r.Get("metric"), cluster: r.Get("cluster"), rack: r.Get("rack"), node: r.Get("node"),
 				device: r.Get("device"), port: r.Get("port"),
 			}] = r.value
-		case kind == recordIncident && t.lanes.writes(partition{lane: r.Get("lane")}):
+		case kind == recordIncident && t.lanes.writes(section{lane: r.Get("lane")}):
 			n := r.notice()
 			t.incidents[n.incidentKey] = n.incident
 		case d == nil: // The remaining kinds belong to a GPU of the inventory.
@@ -459,8 +459,8 @@ func (t *tracker) repeat(c *checkpoint, in *input) {
 type link struct{ before, after digests }
 
 // differ reports whether the digests that a step has left and those that the next one has started from disagree in a
-// partition that matters.
-func differ(left, assumed digests, matters func(partition) bool) bool {
+// section that matters.
+func differ(left, assumed digests, matters func(section) bool) bool {
 	for p, digest := range left {
 		if digest != assumed[p] && matters(p) {
 			return true
@@ -478,7 +478,7 @@ func differ(left, assumed digests, matters func(partition) bool) bool {
 func (t *tracker) firstReplaced(links map[int64]link, steps rules.Steps) int64 {
 	for at := steps.Start; at <= steps.End; at += steps.Interval {
 		next, hasNext := links[at+steps.Interval]
-		concerns := func(p partition) bool { return p.lane == "" || t.lanes.writes(p) }
+		concerns := func(p section) bool { return p.lane == "" || t.lanes.writes(p) }
 		if at == t.time {
 			// The next step will start from the state in memory, which has only the digests that this ruler writes.
 			next.before = t.digests
@@ -486,8 +486,8 @@ func (t *tracker) firstReplaced(links map[int64]link, steps rules.Steps) int64 {
 			concerns = t.lanes.writes
 		}
 		left := links[at].after
-		matters := func(p partition) bool {
-			_, isStored := left[partition{cluster: p.cluster}] // If it has been deleted, the state in memory is better.
+		matters := func(p section) bool {
+			_, isStored := left[section{cluster: p.cluster}] // If it has been deleted, the state in memory is better.
 			return isStored && concerns(p)
 		}
 		if hasNext && differ(left, next.before, matters) {

@@ -136,6 +136,7 @@ func (s *source) supply(wanted []field) (names, lines []string) {
 		if f == needRack || f == needWorkload || f == needWhole {
 			names = append(names, string(f))
 		}
+		// The first matcher of a source's selector is always that of the metric name.
 		for _, m := range s.Fields[f] {
 			name := m.Selector[0].Value
 			kind := "gauge"

@@ -47,7 +47,7 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 		if r.traits&ofHost == 0 {
 			continue
 		}
-		if _, ok := r.advance(t.time, 0); ok {
+		if _, ok := r.advance(t.time, ignorePrevious); ok {
 			node := r.node(&t.cfg)
 			dir.hosts[node] = append(dir.hosts[node], r)
 		}

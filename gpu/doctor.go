@@ -332,7 +332,7 @@ func (d *doctor) checkJoins(t *tracker, rows []*row) {
 func (d *doctor) checkOwners(t *tracker) {
 	describesJobs := false
 	for key := range t.workloads {
-		describesJobs = describesJobs || key.namespace == ""
+		describesJobs = describesJobs || key.isJob()
 	}
 	for _, g := range t.order {
 		for _, h := range g.holders {

@@ -105,7 +105,7 @@ func (d *doctor) checkFaultSources(t *tracker, rows []*row) {
 		if !r.custom || r.field != fieldNodeFault {
 			continue
 		}
-		_, isCurrent := r.advance(t.time, 0)
+		_, isCurrent := r.advance(t.time, ignorePrevious)
 		if isCurrent && t.hostOfFact[t.nodeOfFact(r)] == nil {
 			d.reportOnce("If that node has GPUs, give the checker's series the same cluster and node labels as theirs.",
 				"The source %s reports a fault that matches no GPU: %s%s.", r.Name, r.Selector[0].Value, r.labelSet)

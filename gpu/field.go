@@ -246,7 +246,7 @@ func (t *tracker) recordReadings(out *output, d *device) (utilization float64) {
 	}
 
 	if limit := known(d.reading(fieldPowerLimit), d.ratedPower); limit > 0 {
-		out.maxTotal(metricPowerLimit, limit, "model", d.model, "lane", d.partition().lane)
+		out.maxTotal(metricPowerLimit, limit, "model", d.model, "lane", d.section().lane)
 	}
 	for _, r := range d.checks {
 		t.addReading(out, r.name, 1, "check", r.first(r.Labels.Check))

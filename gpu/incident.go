@@ -41,7 +41,7 @@ type incidentKey struct {
 }
 
 func (d *device) incidentKey() incidentKey {
-	return incidentKey{nodeKey: nodeKey{d.cluster, d.node}, id: d.id, gpu: d.id, lane: d.partition().lane}
+	return incidentKey{nodeKey: nodeKey{d.cluster, d.node}, id: d.id, gpu: d.id, lane: d.section().lane}
 }
 
 func (n nodeKey) incidentKey() incidentKey {
@@ -60,7 +60,7 @@ func (k incidentKey) withFault(f fault) incidentKey {
 	return k.with(strconv.FormatUint(xxhash.Sum64String(f.source+keySeparator+f.reason), 36))
 }
 
-// notice is an incident as all rulers know it.
+// notice is an incident as all rulers know it from the bulletin, the message of one step to the next (activity.go).
 type notice struct {
 	incidentKey
 	incident
@@ -127,16 +127,16 @@ func (t *tracker) noteFaults(d *device) (disabledSince int64) {
 	isSingledOut := d.withdrawn && h.withdrawn < len(h.devices) // A restart of the device plugin withdraws all.
 	switch {
 	case !reporting && d.failed && d.isFaulty():
-		return disable(d.sampleTime, d.failure())
+		return disable(d.sampleTime, d.faultReason())
 	case !reporting && (d.failed || h.reporting > 0):
 		return disable(d.sampleTime, reasonMissing)
 	case !reporting && (h.down || isSingledOut) && !h.closed:
 		return disable(0, ReasonSilent)
 	case !reporting: // The whole node is silent, and nothing shows a fault.
 	case d.frozen():
-		return disable(max(d.fault.time, d.reportedSince, d.unchangedSince), d.failure())
+		return disable(max(d.fault.time, d.reportedSince, d.unchangedSince), d.faultReason())
 	case d.isFaulty():
-		return disable(max(d.fault.time, d.reportedSince), d.failure())
+		return disable(max(d.fault.time, d.reportedSince), d.faultReason())
 	case isNewXID && (d.withdrawn || xidMayStopJobs(d.xid.code)):
 		t.noteIncident(d.incidentKey(), d.xid.time, ownFault(d.xid.reason()), mayStopJobs)
 	case isNewXID && xidWarns(d.xid.code):

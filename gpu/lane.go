@@ -25,6 +25,7 @@ const (
 )
 
 // laneOf returns the lane of a GPU. That is the last digit of its ID if possible, for which queries can select.
+// The ID must not be empty.
 func laneOf(id string) int {
 	if serial, _, _ := strings.Cut(id, "@"); serial != "" { // Twins stay together; see row.twinID.
 		id = serial
@@ -130,8 +131,8 @@ func AwaitLanes(ctx context.Context, query rules.QueryFunc, step rules.Steps) er
 	}
 }
 
-// writes reports whether a ruler with these lanes writes a partition of the checkpoint.
-func (s laneSet) writes(p partition) bool {
+// writes reports whether a ruler with these lanes writes a section of the checkpoint.
+func (s laneSet) writes(p section) bool {
 	i := strings.Index(laneDigits, p.lane) // Shared state has the lane "", which gives 0: the first lane.
 	return i >= 0 && s[i]
 }

@@ -30,7 +30,7 @@ type lease struct {
 // Values of lease.basis.
 const (
 	byExporter = "exporter" // The exporter names the owner.
-	byRequest  = "request"  // The owner has requested GPUs of the node, and tracker.place has chosen this one.
+	byRequest  = "request"  // The owner has requested GPUs of the node, and assignRequested has chosen this one.
 	byMemory   = "memory"   // The owner, or its description, is remembered from an earlier step.
 	// The job on a silent GPU is no longer listed. It pays nothing, but may be back after a missed scrape.
 	dormant = "dormant"
@@ -63,11 +63,11 @@ func (t *tracker) allocate(h *host) {
 		if t.heldAnyAtLastStep(h, q.claims().key()) {
 			settled = append(settled, q)
 		} else {
-			t.place(h, q)
+			t.assignRequested(h, q)
 		}
 	}
 	for _, q := range settled {
-		t.place(h, q)
+		t.assignRequested(h, q)
 	}
 	for _, d := range h.devices {
 		if d.reporting(t.time) && len(d.holders) == 0 {
@@ -172,7 +172,7 @@ func (d *device) lease(key workloadKey) *lease {
 // countNamed returns how many of a pod's GPUs the exporter accounts for: all if the pod only hosts batch jobs.
 func (t *tracker) countNamed(h *host, q request) (n int) {
 	c := q.claims()
-	if t.jobHosts[hostKey{h.devices[0].cluster, c.stem()}] != 0 {
+	if t.jobHosts[jobHostKey{h.devices[0].cluster, c.stem()}] != 0 {
 		return len(h.devices)
 	}
 	for _, d := range h.devices {
@@ -192,13 +192,13 @@ func (t *tracker) findJobHost(h *host) {
 	}
 	for _, d := range h.devices {
 		if slices.ContainsFunc(d.info, func(r *row) bool { return d.current(r) && r.claims().job != "" }) {
-			t.jobHosts[hostKey{d.cluster, h.requests[0].claims().stem()}] = t.time
+			t.jobHosts[jobHostKey{d.cluster, h.requests[0].claims().stem()}] = t.time
 		}
 	}
 }
 
-// place gives a pod as many GPUs without an owner as it has requested.
-func (t *tracker) place(h *host, q request) {
+// assignRequested gives a pod GPUs without an owner, up to the number that it has requested and does not have yet.
+func (t *tracker) assignRequested(h *host, q request) {
 	if h.isSliced || h.down {
 		return
 	}
@@ -290,6 +290,7 @@ func (d *device) isWhole() bool {
 }
 
 // keepOwnersWhileBusy bridges the scrapes in which an exporter has failed to name the workload of a GPU.
+// The GPU must be reporting, so that it has a presence row in d.info.
 func (d *device) keepOwnersWhileBusy() {
 	if len(d.leases) == 0 || known(d.reading(fieldUtilization), 0) < busyThreshold || !d.isWhole() {
 		d.leases = nil

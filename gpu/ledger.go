@@ -128,7 +128,7 @@ type ledger struct {
 // addReporting records the GPU that is selected in the output. power is NaN if it is unknown.
 func (l *ledger) addReporting(d *device, disabledSince int64, utilization, power float64, usages []usage) {
 	if d.isFaulty() && !d.failed {
-		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.failure())
+		l.out.add(LedgerFailures, 1, "model", d.model, "reason", d.faultReason())
 	}
 	d.failed = d.isFaulty()
 	disabled := d.failed && !d.works()
@@ -216,8 +216,9 @@ func (l *ledger) bookAll(d *device, power float64) {
 	}
 }
 
-// failure returns the reason for which a GPU is unhealthy.
-func (d *device) failure() string {
+// faultReason returns the reason for which a GPU is unhealthy.
+// The GPU must be faulty; see isFaulty.
+func (d *device) faultReason() string {
 	switch {
 	case d.fault.code != 0:
 		return d.fault.reason()

@@ -279,6 +279,7 @@ func (o *output) write(ctx context.Context, write WriteFunc, groups ...*seriesGr
 func (g *seriesGroup) finish(stored bool) {
 	for i := range g.series {
 		s := &g.series[i]
+		// If they are stored, output.write has left each series with a value or a staleness marker.
 		s.isOpen = !stored || !value.IsStaleNaN(s.points[len(s.points)-1].F)
 		s.points = s.points[:0]
 	}

@@ -30,8 +30,8 @@ type claim struct {
 
 type targetKey struct{ instance, pod string }
 
-// hostKey identifies a set of pods that run batch jobs.
-type hostKey struct {
+// jobHostKey identifies a set of pods that run batch jobs, such as Slurm's workers in Kubernetes.
+type jobHostKey struct {
 	cluster string
 	stem    workloadKey
 }
@@ -99,7 +99,7 @@ func (t *tracker) observeClaim(r *row) {
 		t.exporterPods[c.targetPod] = true
 	}
 	if c.job != "" && c.pod.name != "" {
-		t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem()}] = t.time
+		t.jobHosts[jobHostKey{r.first(t.cfg.ClusterLabels), c.stem()}] = t.time
 	}
 }
 
@@ -203,7 +203,7 @@ func (t *tracker) namesWorkload(r *row) bool {
 	if c.pod.name == "" || c.pod.name == "N/A" {
 		return false
 	}
-	isJobHost := len(t.jobHosts) > 0 && t.jobHosts[hostKey{r.first(t.cfg.ClusterLabels), c.stem()}] != 0
+	isJobHost := len(t.jobHosts) > 0 && t.jobHosts[jobHostKey{r.first(t.cfg.ClusterLabels), c.stem()}] != 0
 	if isJobHost {
 		return false
 	}

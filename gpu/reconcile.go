@@ -289,7 +289,7 @@ func (c *reconciler) compareAllocation(a *allocation) {
 		}
 	case !running: // A pod that is starting may or may not have its GPUs yet.
 		return
-	case len(c.jobHosts) > 0 && c.jobHosts[hostKey{h.cluster, a.demand.claims().stem()}] != 0: // Its jobs pay.
+	case len(c.jobHosts) > 0 && c.jobHosts[jobHostKey{h.cluster, a.demand.claims().stem()}] != 0: // Its jobs pay.
 		return
 	case a.requested > 0 && (h.countsWholeGPUs() || hasWholeNode):
 		result.scheduler = a.requested

@@ -183,6 +183,7 @@ func (r *Recorder) catchUp(ctx context.Context, query rules.QueryFunc, from, to 
 
 // Diverges reports whether the stored steps after last, which is the recorder's last one, were computed from another
 // state than the recorder has. It compares the clusters that scope selects.
+// Record must have succeeded before.
 func (r *Recorder) Diverges(
 	ctx context.Context, query rules.QueryFunc, last int64, scope rules.Selector,
 ) (bool, error) {
@@ -199,7 +200,7 @@ func (r *Recorder) Diverges(
 	if step == last {
 		assumed = stored.after
 	}
-	inScope := func(p partition) bool { return scope.Matches(labels.FromStrings("cluster", p.cluster)) }
+	inScope := func(p section) bool { return scope.Matches(labels.FromStrings("cluster", p.cluster)) }
 	return (isComplete || step > last) && differ(r.tracker.digests, assumed, inScope), err
 }
 
@@ -304,8 +305,11 @@ func lastStep(ctx context.Context, query rules.QueryFunc, cfg Config, until int6
 	return step, nil
 }
 
+// invalidStep precedes every real step.
+const invalidStep = -1
+
 // readStep converts the result of an expression from Unix seconds to milliseconds. It returns 0 if there is none, and
-// -1 unless it is a time up to that of the query.
+// invalidStep unless it is a time up to that of the query.
 func readStep(ctx context.Context, query rules.QueryFunc, expr string, at int64) (int64, error) {
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: rules.At(at), Internal: true})
 	if err != nil || len(m) == 0 || len(m[0].Floats) == 0 {
@@ -314,7 +318,7 @@ func readStep(ctx context.Context, query rules.QueryFunc, expr string, at int64)
 	if v := m[0].Floats[0].F; v >= 1 && v <= seconds(at) {
 		return millis(v), nil
 	}
-	return -1, nil
+	return invalidStep, nil
 }
 
 // versioned selects the series of a metric that this version of Varve understands.
@@ -363,7 +367,7 @@ func readLinks(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m
 	links := map[int64]link{}
 	for _, s := range m {
 		of := s.Metric.Get("of")
-		key := partition{s.Metric.Get("cluster"), s.Metric.Get("lane")}
+		key := section{s.Metric.Get("cluster"), s.Metric.Get("lane")}
 		for _, p := range s.Floats {
 			if _, ok := links[p.T]; !ok {
 				links[p.T] = link{before: digests{}, after: digests{}}

@@ -121,6 +121,7 @@ func (s *scanner) readFields(
 // startRun forgets what the last run has not used.
 func (s *scanner) startRun() {
 	maps.DeleteFunc(s.tables, func(_ *read, t *table) bool { return t.run != s.run })
+	// Of the sampled reads (see sampled.go), keep only those of one step, which the next steps can share.
 	maps.DeleteFunc(s.samples, func(_ *read, last sample) bool { return last.steps.Len() > 1 })
 	for _, c := range s.caches {
 		c.sweep(s.run)

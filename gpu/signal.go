@@ -27,7 +27,11 @@ func (k *signalKey) labels() []string {
 	}
 }
 
+// ignorePrevious is the interval for a caller of row.advance that does not need the previous value.
+const ignorePrevious = 0
+
 // advance moves a row to a step, and reports whether it has a value there. previous is that of the step before, or NaN.
+// It drops the earlier points, so a row cannot move back.
 func (r *row) advance(t, interval int64) (previous float64, ok bool) {
 	previous = math.NaN()
 	for ; len(r.points) > 0 && r.points[0].T < t; r.points = r.points[1:] {
@@ -175,7 +179,8 @@ func (s *signalStep) addWorkloadSignal(r *row) {
 
 func (s *signalStep) addPortCounter(r *row) {
 	// A port without a link, such as an unused one, counts all kinds of errors while it tries to get one.
-	if r.Kind != "" && s.wasDown[r.labelSet] {
+	countsErrors := r.Kind != "" // A source file gives each counter of errors a kind.
+	if countsErrors && s.wasDown[r.labelSet] {
 		return
 	}
 	key := signalKey{metric: r.name}

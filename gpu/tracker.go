@@ -22,7 +22,7 @@ type tracker struct {
 
 	devices   map[string]*device       // The inventory, by ID.
 	order     []*device                // The inventory in a stable order.
-	jobHosts  map[hostKey]int64        // The last step at which each set of pods ran a job.
+	jobHosts  map[jobHostKey]int64     // The last step at which each set of pods ran a job.
 	bulletin  *bulletin                // What the last step has found out about the GPUs of all lanes.
 	fallen    map[signalKey]float64    // The level to which a port has yet to return.
 	incidents map[incidentKey]incident // The recent faults in this ruler's lanes.
@@ -41,7 +41,7 @@ type tracker struct {
 	clusters           map[string]bool // The clusters whose scheduler currently lists nodes.
 	exporterPods       map[targetKey]bool
 	twins              map[string]bool // See findTwins.
-	failures           []*row          // One for each failed read.
+	failedReads        []*row          // The rows of fieldFailure.
 	skipped            int             // Series that identify no GPU.
 
 	hosts      map[nodeKey]*host
@@ -64,7 +64,7 @@ func newTracker(spec *Spec, lanes laneSet) *tracker {
 		lanesLabel: lanes.label(),
 		thresholds: thresholds,
 		devices:    map[string]*device{},
-		jobHosts:   map[hostKey]int64{},
+		jobHosts:   map[jobHostKey]int64{},
 		bulletin:   newBulletin(),
 		incidents:  map[incidentKey]incident{},
 		factSets:   map[feed]*factSet{},
@@ -150,7 +150,7 @@ func (t *tracker) observe(in *input) {
 	t.clusterFacts = nil
 	t.clusters = map[string]bool{}
 	t.exporterPods = make(map[targetKey]bool, len(t.exporterPods))
-	t.failures = nil
+	t.failedReads = nil
 	t.skipped = 0
 	t.findTwins()
 	for _, d := range t.order {
@@ -159,12 +159,12 @@ func (t *tracker) observe(in *input) {
 
 	heard := map[feed]*factSet{}
 	for r := range in.rows {
-		if _, ok := r.advance(t.time, 0); !ok || !isFinite(r.value) {
+		if _, ok := r.advance(t.time, ignorePrevious); !ok || !isFinite(r.value) {
 			continue
 		}
 		switch {
 		case r.field == fieldFailure:
-			t.failures = append(t.failures, r)
+			t.failedReads = append(t.failedReads, r)
 		case r.traits&isFact != 0:
 			t.hear(r, heard)
 		case r.field == fieldTargetInfo:
@@ -217,7 +217,7 @@ func (t *tracker) observeDevice(r *row) {
 	case !d.own: // The remaining fields matter only to the ruler that records the GPU.
 	case r.field == fieldHolderCores, r.field == fieldHolderMemory:
 		d.grants = insertRow(d.grants, r)
-	case r.traits&isRecent != 0 && r.Function == "":
+	case r.traits&isRecent != 0 && r.Function == "": // A raw counter or its recent minimum; see source.fieldRead.
 		d.counters = append(d.counters, r)
 	case r.field == fieldFailedCheck:
 		sameCheck := func(o *row) bool { return o.first(o.Labels.Check) == r.first(r.Labels.Check) }
@@ -341,6 +341,7 @@ func (t *tracker) prune() {
 		if scaledDown && d.own {
 			t.departed = append(t.departed, d)
 		}
+		// d.host is still that of the last step, because tracker.record groups the hosts later.
 		hasExpired := t.time-d.sampleTime > t.cfg.Expiry.Milliseconds() && !d.host.awaitsRepair()
 		if scaledDown || hasExpired {
 			d.removed = true
@@ -460,7 +461,7 @@ func (t *tracker) recordLanes(out *output) {
 		}
 		out.addCompletionMarker(string(digit))
 		out.addTotal(metricSettings, t.settings, "lane", string(digit))
-		for _, r := range t.failures {
+		for _, r := range t.failedReads {
 			out.addTotal(metricFailedReads, 1, "lane", string(digit), "source", r.Name, "error", r.get("error"))
 		}
 	}

@@ -46,12 +46,13 @@ type backfill struct {
 	tenant string
 	mode   mode
 	// operation is the ID under which all that a request has replaced can be undone, or 0 before its first commit.
+	// It names a catalog.Operation. A correction has no request, and leaves the pointer nil.
 	operation *int64
 
-	subject subject
-	groups  []*rules.Group // Without alerts.
-	flows   []flow
-	slots   *fair.Gate
+	subject  subject
+	groups   []*rules.Group // Without alerts.
+	flows    []flow
+	partGate *fair.Gate // Limits the parts that all backfills of this kind of subject compute at once.
 }
 
 // subject is what a backfill computes: a tenant's rules, or its GPU model. The backfill sees to deletions, retention
@@ -64,8 +65,8 @@ type subject interface {
 	plan(_ context.Context, p *part) (bool, error)
 	// compute adds the results for p to made, and returns the stored series that they replace. It may skip p instead.
 	compute(_ context.Context, p *part, made *results) ([]block.Selector, error)
-	// published is called once the results of p are in place.
-	published(_ context.Context, p *part) error
+	// afterPublish is called once the results of p are in place.
+	afterPublish(_ context.Context, p *part) error
 }
 
 // flow says which stored series a result is computed from.
@@ -81,7 +82,7 @@ type mode int
 const (
 	adding     mode = iota // It leaves them alone.
 	replacing              // It replaces them, at the request of someone who may delete series.
-	correcting             // It replaces those of the GPU model that its plan allows.
+	correcting             // It replaces those of the GPU model that modelSubject.plan allows.
 )
 
 // part is a range within one day that a backfill computes and publishes at once, and its outcome.
@@ -166,6 +167,7 @@ func (b *backfill) addFlow(f flow) {
 }
 
 // isExclusive reports whether no client can write the series of the results.
+// The first group stands for all: a backfill has either the GPU model's group, or only the tenant's own.
 func (b *backfill) isExclusive() bool { return b.groups[0].Exclusive }
 
 // day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
@@ -179,7 +181,7 @@ func (b *backfill) day(ctx context.Context, day block.TimeRange, res *DayResult)
 			return err
 		}
 		if p.published {
-			if err := b.subject.published(ctx, &p); err != nil {
+			if err := b.subject.afterPublish(ctx, &p); err != nil {
 				return err
 			}
 		}
@@ -198,7 +200,7 @@ func (b *backfill) run(ctx context.Context, tr block.TimeRange) (p part, err err
 	if !slices.ContainsFunc(b.groups, hasSteps) {
 		return part{TimeRange: tr}, nil
 	}
-	slot := b.slots.Request(fair.Reader(ctx))
+	slot := b.partGate.Request(fair.Reader(ctx))
 	defer slot.Release()
 	if err := slot.Wait(ctx); err != nil {
 		return p, err
@@ -387,7 +389,7 @@ func (b *backfill) extend(
 	case block.TombstoneCanceled:
 		return nil, invalid("%s has been undone", op)
 	case block.TombstonePending:
-		op.Since = 0
+		op.Since = 0 // The catalog sets it to the number of this commit, which starts the window.
 		op.Tombstones = slices.Clone(op.Tombstones)
 		op.Targets = slices.Clone(op.Targets)
 	default:
@@ -402,7 +404,8 @@ func (b *backfill) extend(
 // noteOperation remembers the operation that the last commit of v has extended, if any.
 func (b *backfill) noteOperation(v *catalog.Version) {
 	for _, op := range v.Active(catalog.KindRuleBackfill) {
-		if op.Since == v.Number {
+		windowJustStarted := op.Since == v.Number // See extend.
+		if windowJustStarted {
 			*b.operation = op.ID
 		}
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// ruleSubject computes a tenant's own recording rules.
+// ruleSubject is the subject of a backfill that computes a tenant's own recording rules.
 type ruleSubject struct {
 	*backfill
 	rules []*rules.Rule
@@ -29,7 +29,7 @@ func (b backfill) ofRules(groups []*rules.Group) *backfill {
 		}
 	}
 	b.subject = s
-	b.slots = b.backfills
+	b.partGate = b.backfills
 	return &b
 }
 
@@ -37,9 +37,10 @@ func (s *ruleSubject) String() string {
 	return fmt.Sprintf("%s, starting with %s,", cliutil.Plural(len(s.rules), "rule"), s.rules[0].Name)
 }
 
+// veto, plan and afterPublish implement subject. Only the GPU model needs them.
 func (*ruleSubject) veto([]*block.Manifest, block.TimeRange) string { return "" }
 func (*ruleSubject) plan(context.Context, *part) (bool, error)      { return true, nil }
-func (*ruleSubject) published(context.Context, *part) error         { return nil }
+func (*ruleSubject) afterPublish(context.Context, *part) error      { return nil }
 
 // computeTimeout limits how long a tenant's own rules keep the other backfills waiting, for one day of results.
 const computeTimeout = time.Hour

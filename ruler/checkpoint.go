@@ -44,7 +44,7 @@ type progress struct {
 	evaluated int64      // The last complete step, or 0.
 	takenOver bool       // That step was evaluated by another runner.
 	failing   bool       // The last step was not complete.
-	gaps      []late.Gap // Gaps that are not in the tenant's queue yet.
+	gaps      []late.Gap // Gaps that are not in the tenant's queue in the bucket yet; see package late.
 
 	version  string  // See checkpoint.
 	recorded []int64 // See checkpoint.
@@ -60,7 +60,7 @@ type progress struct {
 // another ruler has got further, as when this one was frozen or cut off from the cluster. While the bucket is
 // unavailable, the group is evaluated without its checkpoint, because a late alert is better than none.
 func (r *runner) restore(ctx context.Context) {
-	if r.rank.index > 0 {
+	if r.rank.recordsOnlyLanes() {
 		return
 	}
 	data, err := readObject(ctx, r.opts.Bucket, checkpointPrefix+r.id, maxCheckpointBytes)
@@ -172,6 +172,7 @@ func (c checkpoint) hash() (sum uint64) {
 
 // save queues the gaps, and then writes the checkpoint if its alerts have changed or a step has been recorded. The
 // next owner thus knows which steps were missed. Unchanged alerts are saved less often, unless forced.
+// In the other order, a crash would leave a checkpoint beyond steps that no gap covers, and nobody would compute them.
 func (r *runner) save(ctx context.Context, force bool) {
 	writeCtx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()

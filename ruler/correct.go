@@ -36,7 +36,9 @@ func (w *worker) correct(ctx context.Context, j *job) (err error) {
 	b := backfill{Ruler: w.Ruler, tenant: w.tenant, mode: correcting}.ofModel(j.model, clusters)
 	tr := block.TimeRange{From: j.From, To: min(j.To, w.cfg.BlockRanges.Day(j.From).To)}
 	var p part
-	panicked := w.guard(asModel(ctx), modelID(w.tenant), "", func(ctx context.Context) { p, err = b.run(ctx, tr) })
+	panicked := w.guard(asModel(ctx), modelID(w.tenant), noVersion, func(ctx context.Context) {
+		p, err = b.run(ctx, tr)
+	})
 	switch {
 	case panicked != nil:
 		return panicked
@@ -73,7 +75,7 @@ func (w *worker) correctThrottled(ctx context.Context, j *job) error {
 	return err
 }
 
-// modelSubject computes a tenant's GPU model and the recording rules of its group.
+// modelSubject is the subject of a backfill that computes a tenant's GPU model and the recording rules of its group.
 type modelSubject struct {
 	*backfill
 	spec     *gpu.Spec // Without alerts.
@@ -83,7 +85,7 @@ type modelSubject struct {
 // ofModel returns a backfill like b for a GPU model.
 func (b backfill) ofModel(spec *gpu.Spec, clusters []string) *backfill {
 	b.subject = &modelSubject{backfill: &b, spec: spec, clusters: clusters}
-	b.slots = b.modelBackfills
+	b.partGate = b.modelBackfills
 	b.addFlow(flow{inputs: slices.Concat(spec.Inputs, spec.Context), output: spec.Output})
 	b.addGroup(spec.Group)
 	return &b
@@ -99,7 +101,7 @@ func (b *modelSubject) veto(stored []*block.Manifest, tr block.TimeRange) string
 	return ""
 }
 
-func (b *modelSubject) published(ctx context.Context, p *part) error {
+func (b *modelSubject) afterPublish(ctx context.Context, p *part) error {
 	if b.mode != replacing {
 		return nil
 	}
@@ -120,6 +122,7 @@ func (b *modelSubject) plan(ctx context.Context, p *part) (compute bool, _ error
 	if b.mode == replacing {
 		return true, nil
 	}
+	// There is at least one step, because backfill.run skips a range without any.
 	steps := b.stepsOf(p)
 	origins, err := b.spec.Origins(ctx, b.query, steps)
 	if err != nil {
@@ -198,7 +201,7 @@ func (b *modelSubject) deletedRanges(
 		if err != nil {
 			return nil, nil, err
 		}
-		t := tombstones[0]
+		t := tombstones[0] // The catalog validates that a deletion has exactly one.
 		if t.Matches(completionMarker.Get) {
 			erased = append(erased, t.TimeRange())
 		}

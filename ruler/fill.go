@@ -23,6 +23,7 @@ const (
 // fill records steps that a tenant's own rules have missed or failed at. It only adds samples, by the path and within
 // the limits of live evaluation.
 func (w *worker) fill(ctx context.Context, j *job) error {
+	// schedule.take gives a fill exactly one gap.
 	g := j.gaps[0]
 	if oldest := w.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
 		j.skip(min(j.To, oldest.Add(time.Hour).UnixMilli()), "the steps are more than a week old")

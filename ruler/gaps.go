@@ -28,7 +28,8 @@ const (
 	maxDistance = int64(10 * time.Minute / time.Millisecond)
 )
 
-// gapKind says why there is a gap. A tenant has one job of each kind at a time, so no kind waits for another.
+// gapKind says why there is a gap. A tenant has one job of each kind at a time. They run side by side, except
+// that a fill waits for the gaps in its inputs, and a laggingGap gives way to a modelGap.
 type gapKind int
 
 const (
@@ -58,12 +59,12 @@ type gap struct {
 	lastSample time.Time // When late samples for its steps were last reported.
 	retryAt    time.Time // The gap is not due before this time.
 	failures   int       // Raised by each job that fails, and lowered by each that succeeds.
-	rewound    bool      // Its steps precede a rewind of live evaluation.
+	rewound    bool      // Its steps precede a rewind of live evaluation; see gpu.Recorder.Follow.
 }
 
 func (g *gap) kind() gapKind {
 	switch {
-	case g.Version != "":
+	case g.Version != "": // Only the gaps of a tenant's own groups carry a fingerprint.
 		return ruleGap
 	case g.Lagging:
 		return laggingGap

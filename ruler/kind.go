@@ -40,6 +40,7 @@ type ruleKind struct{}
 func (ruleKind) maxRulers() int        { return 1 }
 func (ruleKind) describe(*groupStatus) {}
 
+// page implements kind. These alerts link to their rule's expression instead.
 func (ruleKind) page(*rules.Alert) (string, url.Values, bool) { return "", nil, false }
 
 func (ruleKind) start(ctx context.Context, r *runner, env *rules.Env) (context.Context, driver) {
@@ -47,8 +48,10 @@ func (ruleKind) start(ctx context.Context, r *runner, env *rules.Env) (context.C
 	return ctx, ruleDriver{r}
 }
 
+// ruleDriver is the driver of ruleKind.
 type ruleDriver struct{ *runner }
 
+// describe implements driver. The states of the rules already hold the whole outcome.
 func (ruleDriver) describe(*groupStatus) {}
 
 func (r ruleDriver) eval(ctx context.Context, _ *definition, step rules.Steps) []error {

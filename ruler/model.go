@@ -133,7 +133,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 	switch {
 	case err != nil && !isRejection(err):
 		return m.evaluator.Fail(errs[0])
-	case !active || m.rank.index > 0:
+	case !active || m.rank.recordsOnlyLanes():
 		return append(errs, m.evaluator.EvalEmpty(ctx, step)...)
 	case m.rank.count > 1: // The rules also read what the other rulers record.
 		if err := gpu.AwaitLanes(ctx, m.query, step); err != nil {
@@ -171,7 +171,7 @@ func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	incomplete := m.err != nil || slices.ContainsFunc(m.evaluator.States, isRejected)
 	missedSteps := step.Start > p.evaluated+step.Interval
 	// Only the first ruler has a rule group checkpoint to continue from.
-	justJoined := m.rank.index > 0 && p.evaluated == 0
+	justJoined := m.rank.recordsOnlyLanes() && p.evaluated == 0
 	switch {
 	case p.evaluated > 0 && (p.takenOver || missedSteps):
 		p.gaps = append(p.gaps, late.Gap{Group: m.id, From: p.evaluated + 1, To: step.Start})

@@ -16,8 +16,8 @@ import (
 	"github.com/varvedb/varve/pkg/format"
 )
 
-// note tells a tenant about steps that have not been computed, or about a lagging sender. Notes only inform the rules
-// API and the doctor, so a rare lost update does no harm.
+// note tells a tenant about steps that have not been computed, or about a lagging sender of samples (see
+// schedule.trackSender). Notes only inform the rules API and the doctor, so a rare lost update does no harm.
 type note struct {
 	Group  string `json:"group,omitempty"`  // Empty for a sender.
 	Sender string `json:"sender,omitempty"` // Its cluster and its lag.

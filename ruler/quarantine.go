@@ -35,6 +35,9 @@ const (
 	maxTrialWait = time.Minute
 )
 
+// noVersion is the definition.version of work that cannot be quarantined. No crashRecord applies to it.
+const noVersion = ""
+
 // crashState is a runner's copy of its crashRecord.
 type crashState struct {
 	record  crashRecord
@@ -44,7 +47,7 @@ type crashState struct {
 
 // against returns the record if it applies to the given version.
 func (c *crashState) against(version string) (_ crashRecord, found bool) {
-	if version == "" || c.record.Version != version {
+	if version == noVersion || c.record.Version != version {
 		return crashRecord{}, false
 	}
 	return c.record, true
@@ -67,7 +70,7 @@ func (r *runner) quarantine(d *definition) error {
 func (r *runner) setRecord(ctx context.Context, record crashRecord) {
 	r.crashes.record = record
 	r.crashes.unsaved = true
-	r.syncRecord(context.WithoutCancel(ctx), "")
+	r.syncRecord(context.WithoutCancel(ctx), noVersion)
 }
 
 // syncRecord completes a write that has failed. Otherwise it reads the record at first, and again as long as that
@@ -121,8 +124,8 @@ func (r *Ruler) writeRecord(ctx context.Context, id string, record crashRecord) 
 
 func (r *Ruler) timestamp() string { return r.opts.Now().UTC().Format(time.RFC3339) }
 
-// guard calls work for a group, and returns an error if that panics. Unless version is empty, a crash of the process
-// quarantines that version.
+// guard calls work for a group, and returns an error if that panics. Unless version is noVersion, a crash of the
+// process quarantines that version.
 func (r *Ruler) guard(ctx context.Context, id, version string, work func(context.Context)) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -173,11 +176,12 @@ func (r *Ruler) ReportCrash(ctx context.Context, report []byte) {
 
 // watchMemory covers an evaluation against a kill for lack of memory, which leaves no trace. If half of the free memory
 // disappears before stop is called, it writes a record in advance. Other evaluations are running too, so a first record
-// only makes the group a suspect. Suspects are evaluated one at a time, and quarantined by a second record.
+// only makes the group a suspect. A second record quarantines it, so suspects take turns, called trials. They wait
+// for at most maxTrialWait, and the GPU model does not wait at all.
 //
 // stop reports whether there is a record, which the caller must then withdraw.
 func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect bool) (stop func() bool) {
-	if r.opts.Memory == nil || version == "" {
+	if r.opts.Memory == nil || version == noVersion {
 		return func() bool { return false }
 	}
 	next := crashRecord{Version: version}
@@ -213,7 +217,7 @@ func (r *Ruler) watchMemory(ctx context.Context, id, version string, suspect boo
 	}
 }
 
-// startTrial waits until no other suspected group is being evaluated.
+// startTrial waits until no other suspected group is being evaluated, but for at most maxTrialWait.
 func (r *Ruler) startTrial(ctx context.Context) (end func()) {
 	ctx, cancel := context.WithTimeout(ctx, maxTrialWait)
 	defer cancel()

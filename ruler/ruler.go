@@ -251,7 +251,7 @@ type definition struct {
 	tenant      string
 	group       *rules.Group
 	fingerprint string
-	// version identifies the rules that a crash would quarantine. It is empty if there are none.
+	// version identifies the rules that a crash would quarantine. It is noVersion if there are none.
 	version string
 	// exemptRules, if set, run while the group is quarantined.
 	exemptRules *rules.Group
@@ -323,6 +323,9 @@ func (r *Ruler) reconcile(
 // rank is a ruler's place among those that work on a group. The first evaluates the rules, and has the alerts, the
 // checkpoint and the status.
 type rank struct{ index, count int }
+
+// recordsOnlyLanes reports whether the ruler records its lanes of a GPU model, and leaves the rules to the first.
+func (r rank) recordsOnlyLanes() bool { return r.index > 0 }
 
 // rankFor returns the zero rank if this ruler has no part in a group.
 func (r *Ruler) rankFor(id string, maxRulers int) rank {

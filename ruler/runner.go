@@ -89,8 +89,8 @@ func (r *Ruler) startRunner(ctx context.Context, wg *sync.WaitGroup, id string, 
 
 // ownPart exempts a ruler that evaluates no rules from their quarantine.
 func (r *runner) ownPart(d definition) definition {
-	if r.rank.index > 0 {
-		d.version = ""
+	if r.rank.recordsOnlyLanes() {
+		d.version = noVersion
 		d.exemptRules = nil
 	}
 	return d
@@ -125,7 +125,7 @@ func (r *runner) run(ctx context.Context) {
 	if !r.waitReady(ctx) {
 		return
 	}
-	r.syncRecord(ctx, "")
+	r.syncRecord(ctx, noVersion)
 	r.awaitSenders(ctx)
 
 	var last int64 // The latest step of this runner.
@@ -292,7 +292,7 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 	case d.exemptRules == nil:
 		return r.evaluator.Fail(err)
 	default:
-		version = "" // The built-in alerts are never quarantined.
+		version = noVersion // The built-in alerts are never quarantined.
 	}
 	r.apply(d)
 	panicked := r.guard(ctx, r.id, version, func(ctx context.Context) { errs = r.driver.eval(ctx, d, step) })
@@ -302,7 +302,7 @@ func (r *runner) evalRules(ctx context.Context, d *definition, step rules.Steps)
 	if panicked == nil {
 		return errs
 	}
-	if version != "" {
+	if version != noVersion {
 		r.setRecord(ctx, crashRecord{Version: version, Reason: "its evaluation panicked at " + r.timestamp()})
 	}
 	return r.evaluator.Fail(panicked)

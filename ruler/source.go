@@ -184,7 +184,10 @@ func (s *source) parseFile(tenantID, file string, content []byte) *entry {
 	return e
 }
 
-// sync reloads the stored groups of a tenant, or of all tenants if it is empty. A failed listing removes nothing.
+// allTenants takes the place of a tenant's name in source.sync and late.List.
+const allTenants = ""
+
+// sync reloads the stored groups of a tenant, or of allTenants. A failed listing removes nothing.
 func (s *source) sync(ctx context.Context, tenant string) error {
 	if err := s.syncing.Acquire(ctx, 1); err != nil {
 		return err
@@ -230,7 +233,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.objects = next
-	firstListing := tenant == "" && !s.listed.Swap(true)
+	firstListing := tenant == allTenants && !s.listed.Swap(true)
 	if firstListing || changed {
 		s.version++
 	}
@@ -239,7 +242,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 
 // syncAll reloads the stored groups of all tenants. Unlike sync, it also fails if one of them cannot be loaded.
 func (s *source) syncAll(ctx context.Context) error {
-	if err := s.sync(ctx, ""); err != nil {
+	if err := s.sync(ctx, allTenants); err != nil {
 		return err
 	}
 	s.mu.Lock()

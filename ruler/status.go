@@ -156,7 +156,7 @@ func (r *Ruler) localStatus(tenant string) (s tenantStatus) {
 		r.mu.Lock()
 		run := r.runners[groupID(tenant, g.File, g.Name)]
 		r.mu.Unlock()
-		if run == nil || run.rank.index > 0 || run.status.Load() == nil {
+		if run == nil || run.rank.recordsOnlyLanes() || run.status.Load() == nil {
 			status := newGroupStatus(rules.NewEvaluator(g, rules.Env{}), time.Time{}, 0, nil)
 			d.kind.describe(status)
 			s.Groups = append(s.Groups, status)

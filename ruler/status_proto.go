@@ -48,6 +48,7 @@ func ruleToProto(r *ruleStatus) *clusterpb.Rule {
 		Health: r.Health, LastError: validUTF8(r.LastError),
 		EvaluationSeconds: r.EvaluationTime, LastEvaluationNanos: timeToProto(r.LastEvaluation),
 	}
+	// ruleStatus.addAlerts sets this type together with the pointers below.
 	if r.Type == "alerting" {
 		out.Alerting = &clusterpb.Alerting{
 			State: r.State, ForSeconds: *r.Duration, KeepFiringForSeconds: *r.KeepFiringFor,

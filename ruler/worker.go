@@ -18,7 +18,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// worker processes the queue of one tenant. It evaluates no alerts, so episodes that have ended page no one, and live
+// worker processes the queue of one tenant: the objects in the bucket that report late samples and evaluation gaps
+// (see package late and gaps.go). It evaluates no alerts, so episodes that have ended page no one, and live
 // evaluation does not wait for it.
 type worker struct {
 	*Ruler
@@ -56,7 +57,7 @@ func (r *Ruler) runWorkers(ctx context.Context) {
 	defer wg.Wait()
 	var running sync.Map
 	for sleep(ctx, r.cfg.PollInterval) {
-		queues, err := late.List(ctx, r.opts.Bucket, "")
+		queues, err := late.List(ctx, r.opts.Bucket, allTenants)
 		r.fail(ctx, "recompute", "failed to list late samples", err)
 		for name := range queues {
 			if _, found := running.Load(name); found || !r.ownsQueue(name) {
@@ -205,7 +206,7 @@ func (w *worker) save(ctx context.Context) error {
 func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	s := &w.schedule
 	now := w.opts.Now()
-	// A correction for a lagging sender gives way to an ordinary one, which needs the same slot.
+	// A correction for a lagging sender gives way to an ordinary one, because Ruler.modelBackfills admits only one.
 	yields := kind == laggingGap && w.jobs[modelGap] != nil
 	if j := w.jobs[kind]; j != nil && (yields || s.rulesOf(j.gaps[0]) == nil) {
 		j.cancel()

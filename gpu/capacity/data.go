@@ -22,7 +22,7 @@ import (
 // data holds the results of a report's queries.
 type data struct {
 	charges []*charge
-	// The closed days that cannot be corrected.
+	// The days of closed months that cannot be corrected.
 	lostDays []billedDay
 	// Totals over the report's range. Those with a price can have several amounts with the same labels.
 	teams, energy, users, workloads, racks, stranded amounts
@@ -36,9 +36,9 @@ type data struct {
 	onsets  timeline
 	ongoing amounts
 	// The series of gpu.LedgerOutages in the range, and at AsOf.
-	closed, stillClosed amounts
-	sides               timeline // See readChecks.
-	tokens              tokenTotals
+	outageSeries, currentOutageSeries amounts
+	sides                             timeline // See readChecks.
+	tokens                            tokenTotals
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures timeline
 	// The faults and the inventory at AsOf.
@@ -239,8 +239,8 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (_ *data, err
 	rd.group.Go(func() error { return r.readUsage(rd, &d.teamUsage, teamUsage, []string{"team"}) })
 	d.losses = r.readLosses(rd)
 	r.readFailureTimes(rd, d)
-	r.readOutages(rd, &d.closed)
-	rd.startInstant(&d.stillClosed, r.selector(gpu.LedgerOutages), r.AsOf)
+	r.readOutages(rd, &d.outageSeries)
+	rd.startInstant(&d.currentOutageSeries, r.selector(gpu.LedgerOutages), r.AsOf)
 	d.sides = r.readChecks(rd, r.span())
 	if r.Table == "" || r.Table == tokensTable {
 		rd.group.Go(func() error { return r.readTokens(rd, &d.tokens) })

@@ -29,6 +29,7 @@ func (r *Report) findings() []Finding {
 // record maps the column IDs of a table to the cells of one row.
 type record map[string]any
 
+// records returns the rows of a table, which must exist. Build derives the findings before it drops tables or rows.
 func (r *Report) records(tableID string) (records []record) {
 	t := r.Tables[slices.IndexFunc(r.Tables, func(t *Table) bool { return t.ID == tableID })]
 	for _, row := range t.Rows {
@@ -125,6 +126,7 @@ func (r *Report) saving() Finding {
 }
 
 func (r *Report) worstGPU() Finding {
+	// builder.offenders puts the GPUs with the most failures first.
 	for _, device := range r.records("offenders") {
 		failures := device.number("recentFailures")
 		span := "six months"

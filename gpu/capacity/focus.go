@@ -36,6 +36,7 @@ func (b builder) focus() (*Table, error) {
 	for _, c := range b.data.charges {
 		groups := c.seconds.groups("cluster", "team", "model", "state")
 		for _, key := range slices.Sorted(maps.Keys(groups)) {
+			// The first price stands for the group, because no price changes within a charge.
 			x := groups[key][0]
 			if math.IsNaN(x.price) {
 				return nil, fmt.Errorf("FOCUS needs a price for the %s on %s: give one, or add it to --capacity.prices-file",

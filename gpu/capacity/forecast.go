@@ -248,6 +248,7 @@ func (t *Trend) span() string {
 
 // fit returns a line through the recent demand. Its slope is the median of the slopes between days a whole number of
 // weeks apart (the seasonal Theil-Sen estimator), so neither weekends nor a few unusual days tilt it.
+// It needs at least minFitDays days.
 func fit(days []Day) func(index float64) float64 {
 	days = days[max(0, len(days)-fitDays):]
 	var slopes []float64

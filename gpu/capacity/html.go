@@ -104,6 +104,7 @@ func (r *Report) periodChart(t *Table) (c chart) {
 }
 
 // forecastChart shows the history, and the trend until capacity runs out, for at most half a year.
+// f must have a Trend, and therefore a history.
 func (r *Report) forecastChart(f Forecast) (c chart) {
 	first, _ := time.Parse(time.DateOnly, f.History[0].Date)
 	index := func(d Day) float64 {

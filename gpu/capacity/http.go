@@ -135,6 +135,7 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 		return "", nil, err
 	}
 	j := journal{bucket: h.opts.Bucket, tenant: req.Tenant}
+	// A span without a start loads all statements that are in force.
 	if req.statements, err = j.load(ctx, span{End: req.End}); err != nil {
 		return "", nil, err
 	}
@@ -223,7 +224,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 			return "", nil, series.Errorf(series.Invalid, "format csv needs a table, such as teams or focus")
 		}
 		contentType = "text/csv; charset=utf-8"
-		err = report.Tables[0].WriteCSV(&out)
+		err = report.Tables[0].WriteCSV(&out) // Build has kept only the requested table.
 	default:
 		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
 	}

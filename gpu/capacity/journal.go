@@ -21,6 +21,7 @@ import (
 
 // journal holds a tenant's statements in the bucket. They have consecutive numbers and are never overwritten, so of two
 // concurrent changes, one fails. Each has a copy, because the loss of the last one would silently reopen its month.
+// A statement is the bill of a closed month, or its withdrawal; see statement.go.
 type journal struct {
 	bucket objstore.Bucket
 	tenant string
@@ -120,6 +121,7 @@ func decodeStatement(data []byte) (*statement, error) {
 }
 
 // append stores a statement, unless another has been stored since load.
+// load must have been called on j, because it finds the last number.
 func (j *journal) append(ctx context.Context, s *statement) error {
 	s.Number = j.last + 1
 	text, err := format.Marshal(s)

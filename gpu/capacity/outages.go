@@ -66,12 +66,12 @@ func (o *outage) cause() string { return o.reports.latest().Get("cause") }
 // failures to those, and keeps the failures whose node stayed in service. So an XID, a cordon and a second fault during
 // the repair become one failure, while two drains within an hour become two.
 func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
-	closed := map[[2]string][]*failure{}
+	byNode := map[[2]string][]*failure{}
 	for _, o := range outages {
 		if o.kind == gpu.OutageFailure {
 			f := &failure{start: hourStart(o.Start), end: hourEnd(o.End), cluster: o.cluster, node: o.node, outage: o}
 			node := [2]string{o.cluster, o.node}
-			closed[node] = append(closed[node], f)
+			byNode[node] = append(byNode[node], f)
 			failures = append(failures, f)
 		}
 	}
@@ -79,7 +79,7 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 	for _, f := range byHour {
 		explained := span{f.start, f.end.Add(time.Hour)} // The model remembers a fault for an hour.
 		isUnrelated := func(part *failure) bool { return part.outage.overlap(explained) < 0 }
-		parts := slices.DeleteFunc(slices.Clone(closed[[2]string{f.cluster, f.node}]), isUnrelated)
+		parts := slices.DeleteFunc(slices.Clone(byNode[[2]string{f.cluster, f.node}]), isUnrelated)
 		if len(parts) == 0 {
 			failures = append(failures, f)
 			continue
@@ -87,6 +87,7 @@ func joinOutages(byHour []*failure, outages []*outage) (failures []*failure) {
 		related, unrelated := splitLosses(f.losses, parts)
 		failures = append(failures, groupLosses(unrelated, f.start)...)
 		// The failure begins with its first loss, which may be hours before the node was taken out of service.
+		// outagesOf and groupLosses have put both parts and related in the order of time.
 		if first := parts[0]; len(related) > 0 && related[0].start <= first.start.Unix() {
 			first.start = time.Unix(related[0].start, 0).In(f.start.Location())
 			first.beginsWithLoss = true
@@ -138,7 +139,8 @@ func (o *outage) hasReason(reason string) bool {
 	return slices.ContainsFunc(o.reports, func(x amount) bool { return x.Get("reason") == reason })
 }
 
-// divideLoss adds a loss to the failures that were closed during its hour, in proportion, or else to the nearest.
+// divideLoss adds a loss to the failures whose outage overlaps its hour, in proportion, or else to the nearest.
+// There must be at least one, and each must have an outage.
 func divideLoss(x amount, parts []*failure) {
 	lacksReason := func(f *failure) bool { return !f.outage.hasReason(x.Get("reason")) }
 	if withReason := slices.DeleteFunc(slices.Clone(parts), lacksReason); len(withReason) > 0 {
@@ -180,16 +182,16 @@ func (f *failure) downtime(within span) float64 {
 		worst[x.start] = max(worst[x.start], min(3600, byGPU[key]))
 	}
 
-	closedDuring := func(s span) float64 {
+	outageDuring := func(s span) float64 {
 		if f.outage == nil {
 			return 0
 		}
 		return max(0, f.outage.booked.overlap(s).Seconds())
 	}
 	// Count the outage in full, and of each hour's loss only what exceeds the outage's part of that hour.
-	seconds := closedDuring(within)
+	seconds := outageDuring(within)
 	for start, lost := range worst {
-		seconds += max(0, lost-closedDuring(hourAt(start)))
+		seconds += max(0, lost-outageDuring(hourAt(start)))
 	}
 	return seconds / 3600
 }

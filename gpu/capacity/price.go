@@ -217,6 +217,7 @@ func (r *Request) priceChanges() (times []time.Time) {
 }
 
 // priceSpans divides the range wherever the price of one of its products changes.
+// r.products must have been set.
 func (r *Request) priceSpans() []span {
 	changesNothing := func(t time.Time) bool {
 		for _, of := range r.products {

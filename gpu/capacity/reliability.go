@@ -52,9 +52,11 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 		groups[key] = g
 		inventory[key] = byModel[values["model"]]
 	}
-	if len(by) == 0 {
+	isFleetTotal := len(by) == 0
+	isByModelOnly := len(by) == 1
+	if isFleetTotal {
 		inventory[""] = known.sum() / 3600
-	} else if len(by) == 1 { // Models without a failure have a row too.
+	} else if isByModelOnly { // Models without a failure have a row too.
 		inventory = byModel
 	}
 
@@ -90,7 +92,8 @@ const availabilityID = "availability"
 
 func (b builder) reliabilityTable(id, title string, by ...string) *Table {
 	rows, measures := b.reliabilityMeasures(by...)
-	t := table(id, title, by, rows, measures, measures[1])
+	downtime := measures[1]
+	t := table(id, title, by, rows, measures, downtime)
 	t.Note = "Availability is the share of the model's known GPU-hours not lost to these failures. Times are means. " +
 		"The time between failures is that of all nodes together, and the time to repair leaves out ongoing failures."
 	return t

@@ -132,7 +132,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		}
 	}
 
-	outages := r.outagesOf(d.closed, d.stillClosed)
+	outages := r.outagesOf(d.outageSeries, d.currentOutageSeries)
 	b := builder{Request: &r, data: d, outages: outages, nodeFailures: failuresOf(d.losses, outages, r.Start)}
 	b.setTimings()
 

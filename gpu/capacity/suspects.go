@@ -58,11 +58,11 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 	firing := func(names string) string {
 		return r.selector("ALERTS", `alertstate="firing"`, `severity!="info"`, fmt.Sprintf("alertname=~%q", names))
 	}
-	var recorded, flaps, faults, alerts, closed amounts
+	var recorded, flaps, faults, alerts, outageSeries amounts
 	rd := newReader(ctx, query)
 	slow := timeline{}
 	losses := r.readLosses(rd)
-	r.readOutages(rd, &closed)
+	r.readOutages(rd, &outageSeries)
 	rd.startInstant(&faults, r.selector(gpu.NodeFaults), r.AsOf)
 	rd.startInstant(&recorded, r.total(gpu.LedgerRecordedSeconds, nil), r.End)
 	rd.startInstant(&flaps, r.total("varve:port_link_downs", []string{"cluster", "node"}), r.End)
@@ -94,7 +94,7 @@ func FindSuspects(ctx context.Context, query rules.QueryFunc, r Request) (*Suspe
 		return nodes[key]
 	}
 	of := func(x amount) *Suspect { return at(x.Get("cluster"), x.Get("node")) }
-	for _, f := range failuresOf(losses, r.outagesOf(closed, nil), r.Start) {
+	for _, f := range failuresOf(losses, r.outagesOf(outageSeries, nil), r.Start) {
 		n := at(f.cluster, f.node)
 		times := f.span()
 		n.Episodes = append(n.Episodes, Episode{Start: times.Start, End: times.End, Reasons: f.reasons(r.Start)})

@@ -72,7 +72,8 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 
 // repeatsTeams reports whether t is the table of users, but no exporter has named a user.
 func repeatsTeams(t *Table) bool {
-	return t.ID == "users" && !slices.ContainsFunc(t.Rows, func(row []any) bool { return row[1] != "" })
+	const userColumn = 1 // It follows the team; see builder.users.
+	return t.ID == "users" && !slices.ContainsFunc(t.Rows, func(row []any) bool { return row[userColumn] != "" })
 }
 
 // shortTitles keep text tables narrow.

@@ -38,6 +38,7 @@ func (b builder) tokenCosts() *Table {
 	joules := b.tokens.joules.groups(byWorkload...)
 	energy := measure{
 		Column{ID: "energyPerMillion", Title: "Energy", Unit: "Wh"},
+		// The query gives one sum for each workload, and peak returns it.
 		func(key string) float64 { return joules[key].peak() / 3600 }, // That is NaN if the GPUs report no power.
 	}
 	measures := slices.Concat(
