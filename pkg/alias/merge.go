@@ -54,6 +54,7 @@ func Merge(it chunkenc.Iterator, sources []Source, now int64) chunkenc.Iterator 
 	return m
 }
 
+// mergeIterator implements chunkenc.Iterator; see Merge.
 type mergeIterator struct {
 	sources  []cursor // In order of precedence.
 	cur      *cursor  // Source of the current sample.

@@ -238,7 +238,7 @@ func (g *Guard) findToken(all *credentials, header string, r *http.Request, now 
 	if err != nil {
 		return nil, err
 	}
-	all.verified.Put(hash, found, 1)
+	all.verified.Put(hash, found, 1) // This cache counts entries, not bytes.
 	return found, nil
 }
 

@@ -87,7 +87,7 @@ func openProvider(ctx context.Context, cfg *config, wrap func(http.RoundTripper)
 		bkt, err = gcs.NewBucket(ctx, kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
 	case "AZURE":
 		bkt, err = azure.NewBucket(kitlog.NewNopLogger(), cfg.provider, "varve", wrap)
-	default:
+	default: // parseConfig accepts no other type than FILESYSTEM.
 		return OpenDir(cfg.localDir())
 	}
 	if err != nil {

@@ -308,6 +308,8 @@ func isEmptyDir(root *os.Root, dir string) bool {
 	return err == io.EOF || errors.Is(err, fs.ErrNotExist)
 }
 
+// The remaining methods complete objstore.Bucket.
+
 func (b *dirBucket) Name() string                      { return "fs: " + b.dir }
 func (*dirBucket) Provider() objstore.ObjProvider      { return objstore.FILESYSTEM }
 func (*dirBucket) Close() error                        { return nil }

@@ -17,8 +17,8 @@ import (
 )
 
 // Processes discover changes by listing the bucket, but providers charge over ten times as much for a LIST request as
-// for a GET request. Each tenant, the registry and the rule groups therefore have a change marker: a small object that
-// writers overwrite with a random value, and that readers fetch to learn whether their previous listings still hold.
+// for a GET request. Some directories (see markerOf) therefore have a change marker: a small object that writers
+// overwrite with a random value, and that readers fetch to learn whether their previous listings still hold.
 //
 // A writer updates the marker before and after each write, unless it has done so within markInterval. A reader reuses
 // only listings that it started at least settleTime after it first saw the marker's current value. A listing therefore
@@ -44,6 +44,8 @@ const (
 )
 
 // markerOf returns the change marker that covers an object or directory, or "" if there is none.
+// Each tenant's blocks have one. So do the directories of packages cluster/registry (ingesters), blocks/late (late)
+// and ruler (rules), whose prefixes are repeated here.
 func markerOf(name string) string {
 	for _, dir := range []string{"ingesters", "late", "rules"} {
 		if strings.HasPrefix(name, "__varve__/"+dir+"/") {

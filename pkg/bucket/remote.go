@@ -33,7 +33,7 @@ func (b remoteBucket) Get(ctx context.Context, name string) (io.ReadCloser, erro
 		return nil, b.Redact(err)
 	}
 	trustEOF := ctx.Value(trustEOFKey{}) != nil
-	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, end: -1, trustEOF: trustEOF}, nil
+	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, end: unknownEnd, trustEOF: trustEOF}, nil
 }
 
 func (b remoteBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
@@ -41,7 +41,7 @@ func (b remoteBucket) GetRange(ctx context.Context, name string, off, length int
 	if err != nil {
 		return nil, b.Redact(err)
 	}
-	end := int64(-1)
+	end := int64(unknownEnd)
 	if length >= 0 {
 		end = off + length
 	}

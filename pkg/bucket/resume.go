@@ -9,17 +9,21 @@ import (
 
 // resumingReader reads the byte range [offset, end) of an object. A truncated response can look like a successful
 // one, so when a body ends, it compares the offset with the object size and requests any missing bytes.
+// It assumes that the object is not overwritten meanwhile.
 type resumingReader struct {
 	io.ReadCloser
 	ctx         context.Context
 	bucket      remoteBucket
 	name        string
-	offset, end int64 // end is -1 if unknown
+	offset, end int64 // end may be unknownEnd
 	trustEOF    bool  // the caller detects truncation; see DecodeObject
 	resumes     int
 }
 
 const maxResumes = 3
+
+// unknownEnd stands for the end of the object until resume has asked for its size.
+const unknownEnd = -1
 
 // Read returns only io.EOF, context errors and series.Unavailable errors.
 func (b *resumingReader) Read(p []byte) (int, error) {

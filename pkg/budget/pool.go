@@ -129,7 +129,7 @@ func (p *Pool) tenantLimit(tenant string) int64 { return p.Limits.For(tenant).Ma
 // add lists b as running, after waiting for Drain if it must.
 func (p *Pool) add(ctx context.Context, b *Budget) error {
 	p.mu.Lock()
-	for p.holdsBack(b) {
+	for p.mustAwaitDrain(b) {
 		resumed := p.resumed
 		p.mu.Unlock()
 		select {
@@ -144,8 +144,8 @@ func (p *Pool) add(ctx context.Context, b *Budget) error {
 	return nil
 }
 
-// holdsBack reports whether b must wait until Drain returns. The caller must hold p.mu.
-func (p *Pool) holdsBack(b *Budget) bool {
+// mustAwaitDrain reports whether b must wait until Drain returns. The caller must hold p.mu.
+func (p *Pool) mustAwaitDrain(b *Budget) bool {
 	if p.resumed == nil {
 		return false
 	}
@@ -188,6 +188,8 @@ const (
 // Drain calls f at a time when no queries are running. It holds back new queries until f returns, and preempts those
 // that do not finish soon, or at once if they are large and memory is needed urgently. If a query ignores that, f is
 // called anyway. Calls must not overlap.
+//
+// An ingester that is short of memory uses it to measure the heap without queries.
 func (p *Pool) Drain(urgent bool, f func()) {
 	p.mu.Lock()
 	p.resumed = make(chan struct{})
@@ -202,11 +204,17 @@ func (p *Pool) Drain(urgent bool, f func()) {
 	if urgent {
 		p.preemptFor(drainGrace, p.capacity/graceDivisor)
 	} else {
-		p.preemptFor(drainGrace, math.MaxInt64) // Only waits.
+		p.preemptFor(drainGrace, preemptNone)
 	}
-	p.preemptFor(cancelGrace, -1) // Preempts all queries, even those that hold nothing.
+	p.preemptFor(cancelGrace, preemptAll)
 	f()
 }
+
+// The extreme thresholds of preemptFor.
+const (
+	preemptNone = math.MaxInt64 // It only waits.
+	preemptAll  = -1            // Even the queries that hold nothing.
+)
 
 // preemptFor preempts queries that hold more than the given bytes, until none are running or timeout has passed.
 func (p *Pool) preemptFor(timeout time.Duration, bytes int64) {

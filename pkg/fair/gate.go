@@ -22,7 +22,7 @@ func NewGate(slots int, tenantSlots func(tenant string) int) *Gate {
 	return &Gate{slots: int64(slots), tenantSlots: tenantSlots}
 }
 
-// Slot is a request's claim on a Gate.
+// Slot is a request's claim on a Gate. It is unrelated to the hash slots of package slots.
 type Slot struct {
 	gate    *Gate
 	account *Account

@@ -10,10 +10,11 @@ import (
 //
 // The latter is start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996). Each level has a virtual clock, to which
 // usage.served is raised when its request is chosen, so that a client cannot save up service while it is idle. For
-// example, a tenant that arrives after another has been served 100 times goes first once, not 100 times. queue.clock is
-// the clock of the tenants, and tenantAccount.clock that of one tenant's principals.
+// example, a tenant that arrives after another has been served 100 times draws level with its first request. It thus
+// goes first once, or twice if its name wins the tie, but not 100 times. queue.clock is the clock of the tenants, and
+// tenantAccount.clock that of one tenant's principals.
 //
-// The zero value is an empty queue. The owner's lock guards it, and the served and clock fields of its accounts.
+// The zero value is an empty queue. Gate.mu guards it, and the served and clock fields of its accounts.
 type queue struct {
 	waiting  map[*Account][]*Slot // INVARIANT: No list is empty.
 	clock    int64

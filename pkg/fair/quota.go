@@ -1,6 +1,8 @@
 // Package fair divides the resources of a process among tenants, and a tenant's part among its principals. A client
 // that is alone may use all of a resource, but cannot deny it to another.
 //
+// A principal is the identity under which a request has authenticated; see auth.Principal.
+//
 // A Quota divides an amount, such as bytes. A Gate adds a queue, for slots. See docs/design/isolation.md.
 package fair
 
@@ -40,7 +42,8 @@ func Writer(ctx context.Context, tenant string) Client {
 //
 // Up to the limit, it is first come, first served. A tenant that holds less than an equal share may exceed the limit by
 // a quarter, and a principal that holds less than an equal part of its tenant's share by an eighth. Clients above their
-// share get nothing until usage is below the limit again, so usage moves toward equal shares.
+// share get nothing until usage is below the limit again, except through Account.TakeSmall, so usage moves toward
+// equal shares.
 type Quota struct {
 	used       atomic.Int64
 	numTenants atomic.Int64

@@ -18,6 +18,8 @@ import (
 )
 
 // Guard admits a process to its bucket. It is safe for concurrent use.
+//
+// See decide.go for the terms disk, holder and takeover. Both callbacks must be set before Admit is called.
 type Guard struct {
 	// CheckNoCluster is called before a single process becomes the holder of the bucket, and can prevent that.
 	CheckNoCluster func(context.Context, objstore.Bucket) error
@@ -25,7 +27,7 @@ type Guard struct {
 	OnOutdated func(context.Context, objstore.Bucket) error
 
 	cfg      Config
-	bucket   bucket.Client // A copy, which Gate does not affect.
+	bucket   bucket.Client // A copy, because the server puts the original behind Gate, which calls Admit.
 	admitted atomic.Pointer[Record]
 
 	mu    sync.Mutex // Guards disk and watch, and serializes writes of the record.
@@ -140,8 +142,8 @@ func (g *Guard) save(change func(*diskRecord)) error {
 	return nil
 }
 
-// RaiseFormat durably closes the data directory to builds that would overlook the ingester's head. It does not need the
-// bucket.
+// RaiseFormat durably sets the data directory's format to dirFormat. Older builds then refuse the directory, instead of
+// overlooking the recent samples in the ingester's head. It does not need the bucket.
 func (g *Guard) RaiseFormat() error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -177,7 +179,7 @@ func (g *Guard) Probed() bool {
 	return g.disk.Probed == g.configuration() && !takingOver
 }
 
-// SetProbed records that the bucket has worked.
+// SetProbed records that the bucket has worked; see bucket.Client.Probe.
 func (g *Guard) SetProbed() error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -185,7 +187,8 @@ func (g *Guard) SetProbed() error {
 }
 
 func (g *Guard) configuration() string {
-	// Under a new name, an ingester is not in the registry, whatever its disk says. Queriers would not miss it.
+	// Under a new name, an ingester is not in the bucket's list of ingesters (package cluster/registry), whatever its
+	// disk says. Queriers would not notice if it were down.
 	return fmt.Sprintf("bucket=%s endpoint=%s single=%t member=%s",
 		g.bucket.Location, g.bucket.Endpoint, g.cfg.Single, g.cfg.Member)
 }

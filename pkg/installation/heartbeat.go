@@ -27,6 +27,8 @@ const (
 	missedHeartbeats = 3
 	// lastHeartbeatTimeout is how long a bucket outage can delay a shutdown.
 	lastHeartbeatTimeout = 3 * time.Second
+	// placeAfterShutdown is the heartbeat.Place of a disk that no process uses.
+	placeAfterShutdown = ""
 )
 
 // ErrMayBeCopy means that admission depends on whether another process still uses a copy of the data directory.
@@ -152,7 +154,7 @@ func (g *Guard) RunHeartbeat(ctx context.Context, log *slog.Logger) error {
 	// The last heartbeat outdates all earlier copies, and lets the directory start elsewhere without a wait.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastHeartbeatTimeout)
 	defer cancel()
-	if err := g.beat(ctx, ""); err != nil {
+	if err := g.beat(ctx, placeAfterShutdown); err != nil {
 		log.Warn("failed to write the last heartbeat", "err", err)
 	}
 	return nil

@@ -109,8 +109,8 @@ func MarkBackup(ctx context.Context, src objstore.BucketReader, dst objstore.Buc
 	switch {
 	case to.ID != "" && !to.Backup:
 		return fmt.Errorf("the destination is not a backup, but the bucket of installation %s; choose an empty one", to.ID)
-	case to.ID == "" || to.ID == unclaimed:
-		return Record{ID: cmp.Or(from.ID, unclaimed), Backup: true}.replace(ctx, dst, to)
+	case to.ID == "" || to.ID == unclaimedSourceID:
+		return Record{ID: cmp.Or(from.ID, unclaimedSourceID), Backup: true}.replace(ctx, dst, to)
 	case nameOf(to.ID) != nameOf(from.ID):
 		return fmt.Errorf("the destination is a backup of another installation, %s; choose a new one", to.ID)
 	}
@@ -127,7 +127,7 @@ func TransferBackup(ctx context.Context, src objstore.BucketReader, dst objstore
 	if !to.Backup || nameOf(to.ID) == nameOf(from.ID) {
 		return MarkBackup(ctx, src, dst)
 	}
-	return Record{ID: cmp.Or(from.ID, unclaimed), Backup: true}.replace(ctx, dst, to)
+	return Record{ID: cmp.Or(from.ID, unclaimedSourceID), Backup: true}.replace(ctx, dst, to)
 }
 
 // CheckSource fails if src, a backup or a copy of a bucket, belongs to another installation than dst, unless that
@@ -139,7 +139,7 @@ func CheckSource(ctx context.Context, src, dst objstore.BucketReader, accepted s
 		return err
 	}
 	source := nameOf(from.ID)
-	eitherUnclaimed := to.ID == "" || source == "" || source == unclaimed
+	eitherUnclaimed := to.ID == "" || source == "" || source == unclaimedSourceID
 	if eitherUnclaimed || source == nameOf(to.ID) || source == nameOf(accepted) {
 		return nil
 	}
@@ -171,8 +171,8 @@ func Reclaim(ctx context.Context, cfg Config, bkt objstore.Bucket) error {
 	return g.save(func(d *diskRecord) { d.SpentCode = cfg.TakeOver })
 }
 
-// unclaimed is the ID in a backup of a bucket that no server has used yet.
-const unclaimed = "none"
+// unclaimedSourceID is the ID in a backup of a bucket that no server has used yet.
+const unclaimedSourceID = "none"
 
 // diskRecord is the content of File.
 type diskRecord struct {

@@ -219,7 +219,8 @@ func (c *Cursor) fail(b []byte, i int, err error) bool {
 // check records the error of m, and returns true if it has none.
 func (c *Cursor) check(m *message) bool { return m.err == nil || c.fail(m.b, m.start, m.err) }
 
-// offset returns the position of the subslice b in the body. Both capacities extend to the end of the same array.
+// offset returns the position of the subslice b in the body. Both capacities extend to the end of the same array, so b
+// must not have been clipped or copied.
 func (c *Cursor) offset(b []byte) int { return cap(c.body) - cap(b) }
 
 func (c *Cursor) beginSeries() {

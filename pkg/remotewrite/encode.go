@@ -277,7 +277,8 @@ func appendMessage(dst []byte, number int, m marshaler) []byte {
 	return dst
 }
 
-// appendHeader appends the tag and length of a length-delimited field.
+// appendHeader appends the tag and length of a length-delimited field. Like the functions below, it writes a one-byte
+// tag, so number must be below 16.
 func appendHeader(dst []byte, number, size int) []byte {
 	dst = append(dst, byte(number<<3|wireBytes))
 	return binary.AppendUvarint(dst, uint64(size))

@@ -386,7 +386,7 @@ func (x *expander) expand(text string, s promql.Sample) (string, error) {
 	case x.meter == nil:
 		return x.execute(templateVariables+text, s, x.instantQuery, nil), nil
 	}
-	source := x.rule.metered[text]
+	source := x.rule.metered[text] // Parse has added templateVariables and the calls to the meter.
 	if err := x.meter.begin(len(source)); err != nil {
 		return "", err
 	}

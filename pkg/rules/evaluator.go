@@ -38,8 +38,8 @@ type Env struct {
 	Throttle func(context.Context) (release func(), err error)
 
 	allowance *allowance          // Shared by all evaluations of a replay. If it is nil, each rule has its own each time.
-	wrap      func(*Rule, *Query) // Lets a replay direct a query to its overlay.
-	// preserve and missed are those of a Replay.
+	wrap      func(*Rule, *Query) // Lets a replay direct a query to the results that it has in memory; see overlay.
+	// preserve and missed are Replay.Preserve and Replay.Missed.
 	preserve bool
 	missed   int64
 }
@@ -67,9 +67,9 @@ type State struct {
 	Err      error
 	Duration time.Duration
 
-	previous []labels.Labels // The series that had a value at the last step.
-	share    share           // Of Env.Quota.
-	skipped  bool            // The last evaluation stored no result.
+	previous      []labels.Labels // The series that had a value at the last step.
+	share         share           // Of Env.Quota.
+	storedNothing bool            // In the last evaluation. Err alone may mean that only some samples were rejected.
 	// advancedAt is the step that Alerts reflect, and resumedAt the first one after the last long pause.
 	advancedAt, resumedAt int64
 }
@@ -194,7 +194,7 @@ func (e *Evaluator) evalState(ctx context.Context, i int, steps Steps, result re
 	s := e.States[i]
 	start := time.Now()
 	s.Ran = true
-	s.skipped = true // Until store clears it.
+	s.storedNothing = true // Until store clears it.
 	s.Err = e.checkInputs(s.Rule, e.States[:i])
 	if s.Err == nil {
 		s.Err = e.evalRule(ctx, s, steps, result)
@@ -224,7 +224,7 @@ func (e *Evaluator) Fail(err error) (errs []error) {
 // series for ended ones, and resolve alerts.
 func (e *Evaluator) checkInputs(r *Rule, earlier []*State) error {
 	for _, s := range earlier {
-		if s.skipped && s.Err != nil && r.Reads(s.Rule) {
+		if s.storedNothing && s.Err != nil && r.Reads(s.Rule) {
 			return series.Errorf(series.KindOf(s.Err), "not evaluated, because rule %s failed", s.Rule.Name)
 		}
 	}
@@ -351,7 +351,7 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 	// After a retryable error nothing may have been stored, so the same series still need their markers.
 	if !Retryable(err) {
 		s.previous = current
-		s.skipped = false
+		s.storedNothing = false
 		e.env.Quota.shrink(&s.share, retained)
 	}
 	return err
@@ -366,8 +366,8 @@ const maxUncheckedAge = 10 * time.Minute
 func (e *Evaluator) samplesToStore(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps,
 ) (_ promql.Matrix, current []labels.Labels, _ error) {
-	isOld := e.env.Live && !e.Group.Exclusive && e.Group.Offset+e.Group.Interval > maxUncheckedAge
-	preserve := e.env.preserve || isOld
+	mayBeUploaded := e.env.Live && !e.Group.Exclusive && e.Group.Offset+e.Group.Interval > maxUncheckedAge
+	preserve := e.env.preserve || mayBeUploaded
 	if !preserve || s.Rule.Output == nil {
 		m, current = markStale(m, s.previous, steps)
 		return m, current, nil
@@ -377,12 +377,12 @@ func (e *Evaluator) samplesToStore(
 		return nil, nil, err
 	}
 	// A step that has results gets no further series. Those that it has still need markers.
-	isFinal := func(t int64) bool { return e.env.preserve && t > e.env.missed && old.steps[t] }
-	m = dropSamples(m, func(series uint64, t int64) bool { return isFinal(t) && !old.has(series, t) })
+	isRecorded := func(t int64) bool { return e.env.preserve && t > e.env.missed && old.steps[t] }
+	m = dropSamples(m, func(series uint64, t int64) bool { return isRecorded(t) && !old.has(series, t) })
 	m, current = markStale(m, s.previous, steps)
 	// A marker at such a step must not end a stored sample, whose writer may just have a longer interval.
 	m = dropSamples(m, func(series uint64, t int64) bool {
-		return old.has(series, t) || (isFinal(t) && old.has(series, t-steps.Interval))
+		return old.has(series, t) || (isRecorded(t) && old.has(series, t-steps.Interval))
 	})
 	return m, current, nil
 }
@@ -391,7 +391,7 @@ func (e *Evaluator) samplesToStore(
 // the preceding step, and current those that have one at the last step.
 //
 // For example, over the steps 1 to 5, a series with values at 2 and 3 gets a marker at 4. If it is in previous, it also
-// gets one at 1.
+// gets one at 1. Each series of m must have a sample.
 func markStale(m promql.Matrix, previous []labels.Labels, steps Steps) (_ promql.Matrix, current []labels.Labels) {
 	continues, gone := compare(m, previous)
 	current = make([]labels.Labels, 0, len(m))

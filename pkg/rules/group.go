@@ -76,7 +76,7 @@ func (r *Rule) Text() string {
 	return r.text
 }
 
-// limited reports whether a tenant has written the rule.
+// limited reports whether a tenant has written the rule, so that its results count toward a Quota.
 func (r *Rule) limited() bool { return !r.BuiltIn }
 
 // Defaults are the settings of groups that do not specify them.

@@ -18,7 +18,7 @@ import (
 // charged before it is done. A call is charged the size of its arguments, which bounds its result up to a small factor.
 // The functions for which that does not hold are replaced.
 const (
-	expansionWork = 2 << 10 // Setting up Prometheus' expander.
+	setupWork     = 2 << 10 // Setting up Prometheus' expander.
 	iterationWork = 64
 	valueWork     = 16  // Each element of a value, in addition to its text.
 	parseWork     = 8   // Each byte of a template.
@@ -67,7 +67,7 @@ type meter struct {
 	expansionWork      int64
 }
 
-// The functions that instrument inserts.
+// The functions that instrument inserts into templates; see template.go.
 const (
 	useFunc     = "_"
 	iterateFunc = "_iterate"
@@ -108,7 +108,7 @@ func (m *meter) begin(sourceBytes int) error {
 	m.sourceBytes = sourceBytes
 	m.depth = 0
 	m.expansionWork = 0
-	return m.charge(expansionWork + parseWork*int64(sourceBytes)) // Prometheus' expander parses it each time.
+	return m.charge(setupWork + parseWork*int64(sourceBytes)) // Prometheus' expander parses it each time.
 }
 
 // charge accounts for work of the current expansion.

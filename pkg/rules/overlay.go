@@ -56,6 +56,7 @@ func newOverlay(rules []*Rule, feed *Feed, from int64) *overlay {
 }
 
 // Reach returns how far before the evaluation time the rule's expression reads, apart from the lookback delta.
+// It counts only literal ranges and offsets, not duration expressions or the @ modifier.
 func (r *Rule) Reach() time.Duration { return reach(r.Expr) }
 
 func reach(node parser.Node) (d time.Duration) {
@@ -223,6 +224,7 @@ func (o *overlay) readStored(stored storage.Series) (promql.Series, error) {
 	return s, it.Err()
 }
 
+// matrixSet implements storage.SeriesSet.
 type matrixSet struct {
 	m        promql.Matrix
 	next     int

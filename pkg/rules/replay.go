@@ -47,7 +47,8 @@ type Replay struct {
 	MaxBytes int64
 }
 
-// Feed supplies a replay with series that are computed outside of PromQL. They are treated like the results of rules.
+// Feed supplies a replay with series that are computed outside of PromQL, such as the GPU model. They are treated like
+// the results of rules.
 type Feed struct {
 	// Output selects the series.
 	Output Selector
@@ -273,7 +274,7 @@ func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) 
 		switch {
 		case r.OnError == nil || Retryable(err) || overflows:
 		// The error ends the replay.
-		case s.skipped && steps.Len() > 1:
+		case s.storedNothing && steps.Len() > 1:
 			// The later rules run on each half too, so that those which read this one fail only where it does.
 			early, late := steps.Halves()
 			if err := r.eval(ctx, e, i, early); err != nil {

@@ -17,7 +17,8 @@ const (
 	Internal Kind = iota
 	// Invalid is a bad request. Retrying it will fail again.
 	Invalid
-	// Limited is a request that exceeded a rate limit. A later retry may succeed.
+	// Limited is a request that exceeded a limit, such as a rate or a query's memory. If it was a rate, a later retry
+	// may succeed.
 	Limited
 	// Unavailable is a transient server condition, such as startup, overload, a full disk or the lack of a quorum. A
 	// retry may succeed, on this or another server.

@@ -27,9 +27,10 @@ type Owners struct {
 }
 
 // Assign gives each slot up to rf (the replication factor) owners. It uses rendezvous hashing, so when a member joins
-// or leaves, slots move only to or from that member.
+// or leaves, slots move only to or from that member, unless the rules below displace others too.
 //
-// Owners of a slot never share a host, even if that leaves fewer than rf. A zone has at most ceil(rf/zones) of them.
+// Owners of a slot never share a host, even if that leaves fewer than rf. A zone has at most ceil(rf/zones) of them,
+// except to reach a quorum.
 //
 // A down member is left out of the owners without a replacement, so a restart moves no slots. If that leaves a slot
 // with fewer owners than a quorum (rf/2+1), the next-ranked members fill it up to a quorum, regardless of zone.

@@ -55,7 +55,9 @@ func (f *RetentionFlags) ReadLimits(defaults tenant.Limits, dedup *DedupFlags) (
 
 // RetentionLimits is ReadLimits for commands that use only the retention rules.
 func (f *RetentionFlags) RetentionLimits(dedup *DedupFlags) (*TenantLimits, error) {
-	return f.ReadLimits(tenant.Limits{IngestionBurstSize: 1}, dedup) // The file may rely on the flag for the burst size.
+	// tenant.Limits.Validate rejects a rate without a burst size, which the file may leave to a flag of the server.
+	const anyBurstSize = 1
+	return f.ReadLimits(tenant.Limits{IngestionBurstSize: anyBurstSize}, dedup)
 }
 
 // ParseLimits parses the content of a limits file.

@@ -33,6 +33,12 @@ func (f CheckFlags) options(e *bucketEnv, dryRun bool) backup.Options {
 	return backup.Options{DryRun: dryRun, Checksums: f.Checksums, Concurrency: f.Concurrency, Progress: show}
 }
 
+// Values of openLocation's create.
+const (
+	mustExist       = false
+	createIfMissing = true
+)
+
 // openLocation opens a directory, or the bucket that a file configures. With create, the directory may be new.
 func openLocation(e cli.Env, name string, create bool) (*bucket.Client, error) {
 	if strings.Contains(name, ":/") {
@@ -78,7 +84,7 @@ func (e *bucketEnv) existingTenants(name string) ([]string, error) {
 	case len(tenants) == 0:
 		return nil, series.Errorf(series.Invalid, "%s has nothing under %s/: check the location, or wait for an upload",
 			cmp.Or(e.bucket.LocalDir, e.bucket.Location), block.RootPrefix)
-	case name != "" && !slices.Contains(tenants, name):
+	case name != allTenants && !slices.Contains(tenants, name):
 		return nil, series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
 	}
 	return e.tenants(name)
@@ -106,7 +112,7 @@ type bucketBackupCmd struct {
 func (c *bucketBackupCmd) Run(e cli.Env, parent *bucketCmd) error { return parent.run(e, c.backup) }
 
 func (c *bucketBackupCmd) backup(e *bucketEnv) error {
-	if _, err := e.existingTenants(""); err != nil {
+	if _, err := e.existingTenants(allTenants); err != nil {
 		return err
 	}
 	if err := e.requireLive(); err != nil {
@@ -120,12 +126,13 @@ func (c *bucketBackupCmd) backup(e *bucketEnv) error {
 	dstCatalog := e.flags.OpenCatalog(dst, e.Now)
 	dstCatalog.Dir = "" // The local copy of the catalog describes the live bucket, not the destination.
 	s, copied, err := backup.Backup(e.Ctx, e.catalog, dstCatalog, int(c.Keep), c.options(e, false))
-	if s.Number == 0 {
+	madeBackup := s.Number != 0
+	if !madeBackup {
 		return err
 	}
 
 	// If only some tenants have failed, there is both a backup to print and an error to return.
-	s.Rules = nil
+	s.Rules = nil // It holds whole objects, which JSON output would print.
 	err = errors.Join(err, printRows(e, []backup.Record{s}))
 	fmt.Fprintf(e.Stderr, "copied %s; samples that ingesters have yet to upload are not included\n", cliutil.Bytes(copied))
 	if err != nil {
@@ -161,7 +168,7 @@ func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error)
 		}
 	}
 
-	dst, err := openLocation(e.Env, c.Dest, true)
+	dst, err := openLocation(e.Env, c.Dest, createIfMissing)
 	if err != nil {
 		return nil, err
 	}
@@ -201,7 +208,7 @@ type bucketBackupsCmd struct {
 }
 
 func (c *bucketBackupsCmd) Run(e cli.Env, parent *bucketCmd) error {
-	src, err := openLocation(e, c.Source, false)
+	src, err := openLocation(e, c.Source, mustExist)
 	if err != nil {
 		return err
 	}
@@ -219,7 +226,7 @@ func (c *bucketBackupsCmd) Run(e cli.Env, parent *bucketCmd) error {
 	for _, n := range numbers {
 		s, readErr := backup.Read(e.Ctx, src, n)
 		s.Number = n
-		s.Rules = nil
+		s.Rules = nil // It holds whole objects, which JSON output would print.
 		rows = append(rows, s)
 		err = errors.Join(err, readErr)
 	}
@@ -252,7 +259,7 @@ type bucketRestoreCmd struct {
 }
 
 func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
-	src, err := openLocation(e, c.Source, false)
+	src, err := openLocation(e, c.Source, mustExist)
 	if err != nil {
 		return err
 	}
@@ -293,6 +300,7 @@ func (c *bucketRestoreCmd) selectBackup(
 		rec, err = backup.Current(e.Ctx, src)
 	}
 
+	// rec has no Number if it was derived from the catalogs, for lack of a stored record.
 	switch {
 	case err != nil:
 		return rec, err
@@ -385,7 +393,7 @@ func (c *bucketRebuildCmd) Run(e cli.Env, parent *bucketCmd) error {
 // selectTenants accepts a --tenant that the bucket does not list, because all of its objects may have vanished.
 func (c *bucketRebuildCmd) selectTenants(e *bucketEnv) ([]string, error) {
 	if c.Tenant == "" {
-		return e.existingTenants("")
+		return e.existingTenants(allTenants)
 	}
 	return []string{c.Tenant}, tenant.Validate(c.Tenant)
 }
@@ -421,7 +429,8 @@ func (c *bucketRebuildCmd) summarizeLoss(changes []backup.Change) string {
 		if change.Action == backup.ActionLost {
 			return `samples were lost: see "lost" above; a backup may still have them`
 		}
-		if change.Action == "accept" {
+		lostCommits := change.Action == "accept" // backup.Rebuild reports a damaged catalog this way.
+		if lostCommits {
 			summary = "no samples were lost from any known block, but the lost commits may have added blocks that are gone"
 		}
 	}

@@ -105,9 +105,12 @@ func (e *bucketEnv) load(name string) (*inventory.Inventory, error) {
 	return inv, nil
 }
 
-// tenants returns the named tenant, or all tenants if name is empty.
+// allTenants is the value of a --tenant that was omitted.
+const allTenants = ""
+
+// tenants returns the named tenant, or every tenant for allTenants.
 func (e *bucketEnv) tenants(name string) ([]string, error) {
-	if name != "" {
+	if name != allTenants {
 		return []string{name}, nil
 	}
 	return e.catalog.Tenants(e.Ctx)
@@ -148,6 +151,7 @@ func (c *bucketLsCmd) list(e *bucketEnv) error {
 		if err != nil {
 			return err
 		}
+		// LastSeen is the version that Load has just read. A deleted tenant is gone once only its commits remain.
 		if !e.catalog.LastSeen(name).Gone() {
 			rows = append(rows, inv.Summary())
 		}

@@ -206,6 +206,7 @@ func (c *gpuActionFlags) act(e cli.Env, action, reason, condition string) error 
 	return body.Close()
 }
 
+// selectUUIDs narrows faults to the GPUs in the arguments, if any. Its error is half a sentence, which act completes.
 func (c *gpuActionFlags) selectUUIDs(faults model.Vector) (selected model.Vector, err error) {
 	if len(c.UUIDs) == 0 {
 		return faults, nil

@@ -91,6 +91,7 @@ func (c *bucketLogCmd) list(e *bucketEnv) error {
 	if err != nil {
 		return err
 	}
+	// Known is not nil, because History has read the catalog.
 	if total := e.catalog.Known(c.Tenant).Number; total > c.Commits {
 		fmt.Fprintf(e.Stderr, "read the last %d of %d commits; see --commits\n", c.Commits, total)
 	}

@@ -22,7 +22,7 @@ func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if c.Backup == "" {
 		return parent.run(e, c.verify)
 	}
-	bkt, err := openLocation(e, c.Backup, false)
+	bkt, err := openLocation(e, c.Backup, mustExist)
 	if err != nil {
 		return err
 	}
@@ -46,7 +46,9 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 	// A rollback of the whole bucket shows only in comparison with the catalog that a server has last seen.
 	mayMissRollback := c.Backup == ""
 	for _, name := range tenants {
-		if e.catalog.LastSeen(name).Number > 0 {
+		// Ask before verifyTenant reads the catalog. After that, LastSeen no longer returns the server's copy.
+		seenByServer := e.catalog.LastSeen(name).Number > 0
+		if seenByServer {
 			mayMissRollback = false
 		}
 		corrupt, err := c.verifyTenant(e, &verifier, name)
@@ -109,7 +111,8 @@ func (e *bucketEnv) unknownBlocks(name string) (rows []inventory.Corruption, _ e
 		fmt.Fprintf(e.Stderr, "warning: %s is not in the catalog, so queries ignore it\n", manifest)
 	}
 	for _, m := range u.Adoptable {
-		if m.Resolution > 0 || m.OnlyReplacements {
+		isDerived := m.Resolution > 0 || m.OnlyReplacements // Aggregates, or only recomputed results of rules.
+		if isDerived {
 			continue
 		}
 		missing, err := u.HasMissingSamples(e.Ctx, e.reader, name, m)

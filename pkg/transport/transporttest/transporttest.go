@@ -12,6 +12,7 @@ import (
 // Respond returns a connection on which every call receives the given messages.
 func Respond(messages ...[]byte) grpc.ClientConnInterface { return conn(messages) }
 
+// conn implements grpc.ClientConnInterface.
 type conn [][]byte
 
 func (c conn) Invoke(_ context.Context, _ string, _, out any, _ ...grpc.CallOption) error {
@@ -43,6 +44,7 @@ func (in *inbox) recv(m any) error {
 	return proto.Unmarshal(next, m.(proto.Message))
 }
 
+// clientStream implements part of grpc.ClientStream. The embedded interface is nil, so the other methods panic.
 type clientStream struct {
 	grpc.ClientStream
 	inbox
@@ -52,6 +54,7 @@ func (s *clientStream) RecvMsg(m any) error { return s.recv(m) }
 func (*clientStream) SendMsg(any) error     { return nil }
 func (*clientStream) CloseSend() error      { return nil }
 
+// serverStream implements part of grpc.ServerStream. The embedded interface is nil, so the other methods panic.
 type serverStream struct {
 	grpc.ServerStream
 	inbox
