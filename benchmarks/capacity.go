@@ -31,7 +31,8 @@ func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.
 	if err := c.writeLedger(ctx); err != nil {
 		return err
 	}
-	if err := compactAll(ctx, targets[0], c.Dir); err != nil { // The compactor combines the months.
+	// The compactor combines each past month's 1h blocks into one, as it would have done in production.
+	if err := compactAll(ctx, targets[0], c.Dir); err != nil {
 		return err
 	}
 	results := newTable("Request", "Store", "GPUs", "Wall, s", "CPU, s", "Peak RSS, MB")
@@ -58,6 +59,7 @@ func (c *capacityCommand) writeLedger(ctx context.Context) error {
 	}
 	return inParallel(ctx, c.Days, func(i int) error {
 		day := block.UTCDays.Day(c.End.AddDate(0, 0, -1-i).UnixMilli())
+		// writeDownsampled uploads the raw block last, so a day that has one is complete.
 		if len(block.Overlapping(written.Raw, day.From, day.To)) > 0 {
 			return nil
 		}

@@ -102,7 +102,8 @@ func (e endpoint) query(ctx context.Context, req request) ([]byte, error) {
 	return e.do(ctx, http.MethodGet, e.queryURL+req.path+"?"+params.Encode(), header, nil)
 }
 
-// value evaluates an aggregation at a time in Unix milliseconds. An empty result counts as 0.
+// value evaluates an aggregation at a time in Unix milliseconds. It returns the sum of the absolute values of the
+// finite results, which is 0 if there are none.
 func (e endpoint) value(ctx context.Context, expr string, at int64) (float64, error) {
 	params := url.Values{"query": {expr}, "time": {formatSeconds(at)}}
 	body, err := e.query(ctx, request{path: "/api/v1/query", params: params})

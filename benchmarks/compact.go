@@ -64,6 +64,7 @@ func (c *compactCommand) shipDay(ctx context.Context, dir string) error {
 	flags := loadFlags{
 		Profile: fleet.Default25, HA: true, Duration: dayLength, Interval: c.Interval, Senders: 1, Tenants: 1,
 	}
+	// newLoad ends two intervals before the given time, so this load covers exactly one UTC day.
 	l, err := newLoad(flags, c.GPUs, time.Now().Add(-2*dayLength).Truncate(dayLength).Add(2*c.Interval))
 	if err != nil {
 		return err
@@ -145,7 +146,7 @@ func (l *load) seriesIn(from, to int) (set []realdata.Series) {
 	return set
 }
 
-// measure runs Varve in dir, on a copy of the bucket directory input, until it has no more jobs, and adds one row.
+// measure runs Varve in dir, on a copy of the bucket directory input, for one pass of its compactor, and adds one row.
 func (c *compactCommand) measure(ctx context.Context, t *target, input, dir string, results *table) error {
 	before, err := listBlocks(ctx, input)
 	if err != nil {
@@ -193,6 +194,8 @@ func (c *compactCommand) measure(ctx context.Context, t *target, input, dir stri
 	if err != nil {
 		return err
 	}
+	// The bucket holds one day, which is the only catalog.Period once it is compacted. Its Received block has the
+	// samples of both HA replicas, and its Current blocks are those that the compactor has derived from that.
 	periods := after.Periods(catalog.PeriodOptions{ReplicaLabels: []string{fleet.ReplicaLabel}})
 	raw := periods.Received()
 	if len(raw) != 1 || raw[0].Samples != samples || len(after.Downsampled) < 2 {

@@ -167,7 +167,7 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 		}
 		loads = append(loads, l)
 	}
-	dir, err := os.MkdirTemp(s.Dir, "run-") // Hard links need the same file system.
+	dir, err := os.MkdirTemp(s.Dir, "run-") // copyData makes hard links, which need the same file system.
 	if err != nil {
 		return err
 	}
@@ -188,7 +188,7 @@ func (s *session) run(ctx context.Context, targets []*target, ranges []string) (
 func (s *session) measureRanges(ctx context.Context, ranges []string) error {
 	end, _ := s.data.queryTimes()
 	for _, name := range ranges {
-		if err := s.compare(ctx, s.queries, name, end, ""); err != nil {
+		if err := s.compare(ctx, s.queries, name, end, uncached); err != nil {
 			return err
 		}
 	}
@@ -289,7 +289,7 @@ func (d *dataset) requests(queries []query, rangeName string, end time.Time) ([]
 	board.end = end.Add(board.zone - board.age).Truncate(board.step).Add(-board.zone)
 	board.node = firstNode
 	if d.Copies > 1 {
-		board.node += "-0"
+		board.node += "-0" // cloneLabels appends the number of the copy.
 	}
 	if d.History {
 		board.node = nodeName(0)
@@ -330,19 +330,22 @@ func readsYearMetrics(expr parser.Expr) bool {
 	return true
 }
 
-// compare runs each query on one store after another, so that a busy machine affects all of them alike. If cached is
-// not empty, each query runs once with the results cache on, and cached names that pass in the report.
-func (s *session) compare(ctx context.Context, queries []query, rangeName string, end time.Time, cached string) error {
+// uncached is the name of a pass of queries that bypasses the results cache.
+const uncached = ""
+
+// compare runs each query on one store after another, so that a busy machine affects all of them alike. Unless pass is
+// uncached, each query runs once with the results cache on, and pass follows the name of the range in the report.
+func (s *session) compare(ctx context.Context, queries []query, rangeName string, end time.Time, pass string) error {
 	requests, err := s.data.requests(queries, rangeName, end)
 	if err != nil {
 		return err
 	}
-	if cached != "" {
-		rangeName += ", " + cached
+	if pass != uncached {
+		rangeName += ", " + pass
 	}
 	slog.Info("measuring", "range", rangeName, "queries", len(requests))
 	for _, req := range requests {
-		req.useCache = cached != ""
+		req.useCache = pass != uncached
 		o := outcome{query: req.query, rangeName: rangeName}
 		var results checker
 		for i := range s.stores {

@@ -159,7 +159,7 @@ func (d *dataset) open(ctx context.Context, root string) error {
 }
 
 // load returns a store in the state of one that has been running until d.End. Each binary writes its own, so builds
-// with different formats can be compared.
+// with different formats can be compared. The exception is a data set with History; see loadHistory.
 func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
 	switch {
 	case d.History && t.Kind != varveKind:
@@ -171,7 +171,7 @@ func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
 	err = loadOrCreate(filepath.Join(l.dir, "loaded.json"), &l, func() (err error) {
 		slog.Info("loading", "dataset", d.Name, "store", t.name)
 		if t.Kind != varveKind {
-			return d.loadPeer(ctx, t, &l)
+			return d.loadVictoriaMetrics(ctx, t, &l)
 		}
 		single, err := parseStore("varve,binary=" + t.Binary)
 		if err != nil {
@@ -186,7 +186,8 @@ func (d *dataset) load(ctx context.Context, t *target) (l loaded, err error) {
 	return l, err
 }
 
-// startAt starts a store in dir. Varve's clock is set to now, so that the data does not age between runs.
+// startAt starts a store in dir. Varve's clock is set to now, so that the data does not age between runs. Its
+// compactor works off what it finds at startup, and then sleeps for the rest of the run.
 func (d *dataset) startAt(ctx context.Context, t *target, dir string, now time.Time, args ...string) (*store, error) {
 	if t.Kind == varveKind {
 		args = append(args, "--compactor.interval=24h", fmt.Sprint("--clock-skew=", time.Until(now)))
@@ -285,8 +286,8 @@ func (d *dataset) writeLive(ctx context.Context, s *store, tr block.TimeRange) (
 	return countChecked(first), s.replay(ctx, pair, nil)
 }
 
-// loadPeer sends the whole data set to VictoriaMetrics by remote write.
-func (d *dataset) loadPeer(ctx context.Context, t *target, l *loaded) error {
+// loadVictoriaMetrics sends the whole data set to VictoriaMetrics by remote write.
+func (d *dataset) loadVictoriaMetrics(ctx context.Context, t *target, l *loaded) error {
 	s, err := d.startAt(ctx, t, l.dir, d.End)
 	if err != nil {
 		return err

@@ -62,7 +62,8 @@ func allFloods() []flood {
 			return c.stall(ctx, unfinished)
 		}},
 		{name: "new series", connections: 16, request: func(ctx context.Context, c *tenantClient) error {
-			return c.push(ctx, 0, 2000)
+			const existing, created = 0, 2000
+			return c.push(ctx, existing, created)
 		}},
 	}
 }

@@ -43,7 +43,8 @@ func (d *dataset) loadHistory(ctx context.Context, t *target) (l loaded, err err
 		if err != nil {
 			return err
 		}
-		if err := compactAll(ctx, single, days); err != nil { // The compactor combines the months.
+		// The compactor combines each past month's 1h blocks into one, as it would have done in production.
+		if err := compactAll(ctx, single, days); err != nil {
 			return err
 		}
 		if err := copyData(l.dir, days); err != nil {
@@ -118,6 +119,7 @@ func (d *dataset) writeHistory(ctx context.Context, dir string) (int, error) {
 	}
 	err = inParallel(ctx, d.Days, func(i int) error {
 		day := d.day(d.Days - 1 - i)
+		// writeDownsampled uploads the raw block last, so a day that has one is complete.
 		if len(block.Overlapping(written.Raw, day.From, day.To)) > 0 {
 			return nil
 		}
@@ -129,7 +131,7 @@ func (d *dataset) writeHistory(ctx context.Context, dir string) (int, error) {
 
 // writeDownsampled uploads a day whose raw samples have expired: a block at each resolution, and last an empty raw
 // block. It uses the production writer without ever storing the raw samples, so the blocks have the format of this
-// commit.
+// source tree, whichever binary is measured. Callers take the raw block as proof that the day is complete.
 func writeDownsampled(
 	ctx context.Context, bkt *bucket.Client, tr block.TimeRange, resolutions []downsample.Resolution,
 	shards ...build.FloatSource,
@@ -216,6 +218,7 @@ func splitShards[T any](nodes int, rows []T, id func(T) encoding.ID) (shards [][
 	return shards
 }
 
+// LabelSets implements build.FloatSource.
 func (day *historyDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 	for _, s := range day.series {
 		ids = append(ids, s.id)
@@ -224,10 +227,11 @@ func (day *historyDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 	return ids, sets
 }
 
+// Metrics implements build.FloatSource.
 func (day *historyDay) Metrics() []string { return []string{historyMetric} }
 
-// EachSeries scrapes each node shortly before the end of each interval, so that a query sees what it would with a
-// real scrape interval.
+// EachSeries implements build.FloatSource. It scrapes each node shortly before the end of each interval, so that a
+// query sees what it would with a real scrape interval.
 func (day *historyDay) EachSeries(_ string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
 	var buf downsample.Samples
 	for row, s := range day.series {

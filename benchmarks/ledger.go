@@ -14,7 +14,8 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// The metrics of the ledger that a report reads.
+// The metrics that a capacity report reads from the ledger, in which Varve books each GPU's time to an owner and a
+// state. See docs/guides/capacity.md.
 const (
 	gpuFailures     = "varve:ledger_gpu_failures"
 	gpuSeconds      = "varve:ledger_gpu_seconds"
@@ -67,7 +68,8 @@ func (b *ledgerBuilder) add(metric string, from, to int, amount int64, pairs ...
 func ledgerTeam(i int64) string { return fmt.Sprint("team-", i) }
 
 // newLedgerDay simulates nodes that each start a workload every 12 hours, for one of 20 teams. A fifth of the nodes
-// are free, and a quarter of the workloads are partly idle. A GPU fails once in 1,000 days, until its workload ends.
+// are free, and a quarter of the workloads are partly idle. A GPU fails once in 1,000 days, until its workload or
+// the day ends.
 func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 	const workloadHours = 12
 	b := &ledgerBuilder{rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16)}
@@ -136,6 +138,7 @@ func (day *ledgerDay) shards(nodes int) (shards []build.FloatSource) {
 	return shards
 }
 
+// LabelSets implements build.FloatSource.
 func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 	for _, row := range day.rows {
 		ids = append(ids, row.id)
@@ -144,10 +147,12 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 	return ids, sets
 }
 
+// Metrics implements build.FloatSource, which requires sorted names.
 func (day *ledgerDay) Metrics() []string {
 	return []string{gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds, workloadSeconds}
 }
 
+// EachSeries implements build.FloatSource.
 func (day *ledgerDay) EachSeries(metric string, f func(encoding.ID, uint32, *downsample.Samples) error) error {
 	var buf downsample.Samples
 	for i, row := range day.rows {

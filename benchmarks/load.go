@@ -66,7 +66,8 @@ type templateMetric struct {
 	values [][]float64
 }
 
-// newLoad returns a load that starts with a TSDB block and ends before now.
+// newLoad returns a load that starts at a boundary of an ingester's 2h blocks: the last one that lets it end at least
+// two intervals before now.
 func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 	if gpus < 1 || f.Senders < 1 || f.Interval < time.Second || f.Duration < f.Interval {
 		return nil, errors.New("--gpus and --senders must be positive, --interval at least 1s, and --duration no shorter")

@@ -83,6 +83,7 @@ type request struct {
 
 func (q query) bind(d dashboard) request {
 	duration := func(d time.Duration) string { return model.Duration(d).String() }
+	// The fixed values occur in the labels of simulator/fleet. $instance is the node_exporter of its first node.
 	variables := strings.NewReplacer(
 		"$__interval", duration(d.step), "$__range", duration(d.length),
 		"$__rate_interval", duration(max(d.step+scrapeInterval, 4*scrapeInterval)),

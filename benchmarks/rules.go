@@ -50,6 +50,7 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	if err != nil {
 		return err
 	}
+	// newLoad returns whole nodes in the past. This load is live, and may be smaller than a node.
 	l.start = time.Now().UnixMilli()
 	l.nodeSize = min(c.GPUs, gpusPerNode)
 	stream := l.newStream(s.endpoint)
@@ -70,7 +71,8 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 
 	var busiest time.Duration
 	for i, p := range s.processes {
-		if len(s.processes) == 1 || strings.HasPrefix(p.name, "ruler") {
+		runsRuler := len(s.processes) == 1 || strings.HasPrefix(p.name, "ruler") // A sole process runs all roles.
+		if runsRuler {
 			busiest = max(busiest, u.byProcess[i].cpu)
 		}
 	}

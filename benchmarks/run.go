@@ -57,7 +57,8 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 		}
 	}
 
-	queries, err := readQueries(c.Sets, "")
+	const anyName = ""
+	queries, err := readQueries(c.Sets, anyName)
 	if err != nil {
 		return err
 	}
@@ -182,7 +183,8 @@ func (r *runner) recordBusiest(activity string, u usage) {
 	}
 }
 
-// checkStored waits until the store returns exactly the acknowledged samples of checkedMetric.
+// checkStored waits until the store returns as many samples of checkedMetric as it has acknowledged, less those that
+// restarts have lost.
 func (r *runner) checkStored(ctx context.Context) error {
 	deadline := time.Now().Add(r.VisibleWithin)
 	return poll(ctx, 200*time.Millisecond, func() (bool, error) {

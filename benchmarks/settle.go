@@ -69,8 +69,8 @@ func (s *store) allUploaded(ctx context.Context, blocks int) (bool, error) {
 	return true, nil
 }
 
-// lastCompaction returns when Varve's compactor last finished a pass, in Unix seconds, or 0. It returns an error
-// if any compaction has failed.
+// lastCompaction returns when Varve's compactor last finished a pass over all tenants, in Unix seconds, or 0. A pass
+// runs a limited number of jobs, so some may remain. It returns an error if any compaction has failed.
 func (s *store) lastCompaction(ctx context.Context) (float64, error) {
 	failures, err := s.metric(ctx, "varve_compactor_failures_total")
 	if err != nil {

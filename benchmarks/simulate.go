@@ -114,7 +114,7 @@ func (c *collector) Sample(ls series.LabelBytes, t int64, v float64) {
 	s.Values = append(s.Values, v)
 }
 
-// Histogram implements fleet.Appender.
+// Histogram implements fleet.Appender. It drops the sample, because a memSeries holds only floats.
 func (*collector) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 // countChecked returns the number of samples of checkedMetric, without stale markers.

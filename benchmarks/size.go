@@ -20,6 +20,9 @@ type sizeCommand struct {
 	Parallel int      `default:"4" help:"Stores to run at once. Each mostly waits."`
 }
 
+// rawResolution stands for raw samples among the resolutions.
+const rawResolution time.Duration = 0
+
 // storedSize holds the bytes that one dataset takes in one store.
 type storedSize struct {
 	dataset string
@@ -27,7 +30,7 @@ type storedSize struct {
 	samples int
 
 	total, index int64
-	byResolution map[time.Duration]int64 // Raw is 0. Varve's blocks include their series and manifests.
+	byResolution map[time.Duration]int64 // Varve's blocks include their series and manifests.
 }
 
 // Run loads real data into each store, and reports the bytes per sample after compaction.
@@ -61,8 +64,8 @@ func (c *sizeCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 	results := newTable("Dataset", "Store", "Samples", "Raw, B/sample", "5m", "1h", "Index", "Total")
 	for _, r := range sizes {
 		per := func(bytes int64) float64 { return float64(bytes) / float64(r.samples) }
-		results.add(r.dataset, r.target.name, r.samples, per(r.byResolution[0]), per(r.byResolution[5*time.Minute]),
-			per(r.byResolution[time.Hour]), per(r.index), per(r.total))
+		results.add(r.dataset, r.target.name, r.samples, per(r.byResolution[rawResolution]),
+			per(r.byResolution[5*time.Minute]), per(r.byResolution[time.Hour]), per(r.index), per(r.total))
 	}
 	results.write(stdout)
 	return nil
@@ -74,7 +77,7 @@ func (r *storedSize) measure(ctx context.Context) error {
 		return err
 	}
 	_, _, r.samples = realdata.Bounds(data)
-	measure := r.measurePeer
+	measure := r.measureVictoriaMetrics
 	var args []string
 	if r.target.Kind == varveKind {
 		measure = r.measureVarve
@@ -97,6 +100,7 @@ func (r *storedSize) measure(ctx context.Context) error {
 
 // measureVarve lets Varve upload and compact its samples, measures the bucket, and returns the number of raw samples.
 func (r *storedSize) measureVarve(ctx context.Context, s *store, _ []memSeries) (stored int, err error) {
+	// measure has set a short --ingester.idle-timeout, after which the ingester uploads its whole head and closes it.
 	if err := s.waitZero(ctx, "varve_ingester_memory_series", "varve_ingester_blocks_pending_upload"); err != nil {
 		return 0, err
 	}
@@ -125,14 +129,14 @@ func (r *storedSize) measureVarve(ctx context.Context, s *store, _ []memSeries) 
 
 // resolutionPaths identifies the files, manifests and backups of manifests of each resolution in Varve's bucket.
 var resolutionPaths = map[time.Duration][]string{
-	0:               {"/resolution=raw/", "/manifests/"},
+	rawResolution:   {"/resolution=raw/", "/manifests/"},
 	5 * time.Minute: {"/resolution=5m/", "-5m-"},
 	time.Hour:       {"/resolution=1h/", "-1h-"},
 }
 
-// measurePeer lets VictoriaMetrics merge its samples, measures them and the index, and returns the number of samples.
-// Persisted caches are not counted.
-func (r *storedSize) measurePeer(ctx context.Context, s *store, data []memSeries) (stored int, err error) {
+// measureVictoriaMetrics lets the store merge its samples, measures them and the index, and returns the number of
+// samples. Persisted caches are not counted.
+func (r *storedSize) measureVictoriaMetrics(ctx context.Context, s *store, data []memSeries) (stored int, err error) {
 	if err := s.merge(ctx); err != nil {
 		return 0, err
 	}
@@ -152,10 +156,10 @@ func (r *storedSize) measurePeer(ctx context.Context, s *store, data []memSeries
 	if err := s.stop(); err != nil {
 		return 0, err
 	}
-	if r.byResolution[0], err = diskUsage(s.dataDir(), "/small/", "/big/"); err != nil {
+	if r.byResolution[rawResolution], err = diskUsage(s.dataDir(), "/small/", "/big/"); err != nil {
 		return 0, err
 	}
 	r.index, err = diskUsage(s.dataDir(), "/indexdb/")
-	r.total = r.byResolution[0] + r.index
+	r.total = r.byResolution[rawResolution] + r.index
 	return stored, err
 }

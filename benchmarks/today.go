@@ -68,6 +68,7 @@ func (c *todayCommand) Run(ctx context.Context, targets []*target, stdout io.Wri
 	if err := r.openDataset(ctx, targets[0]); err != nil {
 		return err
 	}
+	// The empty load and protocol are never printed, because this command calls only writeFigures.
 	r.report = newRunReport(&load{}, 0, targets)
 	fmt.Fprintf(stdout, "\nAn HA pair on %d GPUs at 23:30, with `--days=%d --hostname=%s`.\n",
 		c.Nodes*gpusPerNode, c.Days, c.Hostname)
@@ -98,7 +99,7 @@ type todayRunner struct {
 
 func (r *todayRunner) historyDir() string { return filepath.Join(r.data.dir, "blocks") }
 
-// openDataset generates the history unless it exists, and lets t combine its months.
+// openDataset generates the history unless it exists, and lets t combine each past month's 1h blocks into one.
 func (r *todayRunner) openDataset(ctx context.Context, t *target) error {
 	r.data = &dataset{
 		Name: fmt.Sprintf("today-%d-nodes-%d-days", r.Nodes, r.Days), Nodes: r.Nodes, Days: r.Days,
@@ -126,7 +127,7 @@ func (r *todayRunner) openDataset(ctx context.Context, t *target) error {
 
 // measure takes r.target through the writes, the compaction, and the cold and warm queries, in a new directory.
 func (r *todayRunner) measure(ctx context.Context) (err error) {
-	r.storeDir, err = os.MkdirTemp(r.Dir, "run-") // Hard links need the same file system.
+	r.storeDir, err = os.MkdirTemp(r.Dir, "run-") // copyData makes hard links, which need the same file system.
 	if err != nil {
 		return err
 	}
@@ -180,6 +181,7 @@ func (r *todayRunner) measure(ctx context.Context) (err error) {
 
 // measureWrites sends the samples in tr while the compactor sleeps, and returns their number for one replica.
 func (r *todayRunner) measureWrites(ctx context.Context, tr block.TimeRange) (sent int, err error) {
+	// The samples last until todayEnd, which is in the store's future, so it needs a longer grace period.
 	s, err := r.data.startAt(ctx, r.target, r.storeDir, r.midnight.Add(todayWriteTime),
 		append(fastUploadArgs(), "--limits.creation-grace-period=1h")...)
 	if err != nil {

@@ -51,7 +51,8 @@ func (e endpoint) write(ctx context.Context, req []byte) (retries int, _ error) 
 	}
 }
 
-// writeSeries sends one series after another, so Varve accepts only a short time range this way.
+// writeSeries sends one series after another, so Varve accepts only a short time range this way: the start of each
+// series arrives after the end of the previous one, and must not be too old by then. Use replay for longer ranges.
 func (e endpoint) writeSeries(ctx context.Context, set []memSeries) error {
 	const batchSize = 100_000
 	enc := remotewrite.NewEncoder(e.protocol)

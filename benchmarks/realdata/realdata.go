@@ -157,6 +157,7 @@ func Between(series []Series, from, to int64) (out []Series) {
 }
 
 // Bounds returns the first and last timestamp of all series, and the number of samples.
+// Each series must have a sample.
 func Bounds(series []Series) (first, last int64, samples int) {
 	first = math.MaxInt64
 	last = math.MinInt64

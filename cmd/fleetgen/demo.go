@@ -60,6 +60,7 @@ func (c *demoCommand) Run(ctx context.Context, stdout io.Writer) (err error) {
 		return err
 	}
 	defer os.RemoveAll(d.dir)
+	// Varve finds its bucket here, because serve passes d.dir as --storage.path.
 	if d.bucket, err = bucket.OpenDir(filepath.Join(d.dir, "bucket")); err != nil {
 		return err
 	}
@@ -98,6 +99,7 @@ func (d *demoRun) run(ctx context.Context) error {
 	if err := d.writeRecent(ctx); err != nil {
 		return err
 	}
+	// Run has checked the address, but another process may have taken it during the simulation.
 	if err := checkFree(d.Listen); err != nil {
 		return err
 	}

@@ -38,7 +38,7 @@ var (
 type board struct {
 	*dashboard.DashboardBuilder
 	name string
-	// matchers replace $filter in queries. Each variable adds one.
+	// matchers replace $filter in queries. The method filter adds one, which affects only what is added later.
 	matchers []string
 	// interval is the smallest step of graphs.
 	interval string
@@ -66,6 +66,7 @@ func newBoard(name, title, from, interval, description string) *board {
 // built is a builder of a finished value.
 type built[T any] struct{ value T }
 
+// Build implements cog.Builder.
 func (b built[T]) Build() (T, error) { return b.value, nil }
 
 func option(text, value string) dashboard.VariableOption {

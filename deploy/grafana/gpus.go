@@ -8,7 +8,8 @@ import (
 	"github.com/varvedb/varve/gpu"
 )
 
-// states are those of the ledger, with their colors.
+// states are those of the ledger, with their colors. The ledger's series book each GPU's time to an owner and a state.
+// Each sample is the amount of one step, not a running total, so queries add them up with sum_over_time.
 var states = []struct{ name, color string }{
 	{gpu.Busy, blue}, {gpu.Idle, orange}, {gpu.Stalled, yellow}, {gpu.Blocked, purple}, {gpu.Free, skyBlue},
 	{gpu.Unhealthy, vermillion}, {gpu.Unknown, gray}, {gpu.Unavailable, green},
@@ -124,6 +125,7 @@ func node() *board {
 	ofNode := firing(`$filter, gpu=~"$gpu|"`)
 	ofRack := firing(`cluster=~"$cluster", rack!="", node=""`) + " and on (cluster, rack) varve:gpu_info{$filter}"
 	b.annotate("Alerts", ofNode+" or "+ofRack, "cluster", "rack", "node", "gpu")
+	// This comes after the annotation, where a matcher for the GPU in $filter would hide the alerts of the whole node.
 	b.filter("gpu", "GPU", "varve:gpu_info")
 
 	b.inventory(4)

@@ -32,7 +32,8 @@ type cellLink struct {
 	URL   string `json:"url"`
 }
 
-// cellLinks returns the links of a label's cells in a table with the given columns.
+// cellLinks returns the links of a label's cells in a table with the given columns. The links of node and workload
+// read the column cluster, so the table must have it too.
 func cellLinks(label string, columns []string) []cellLink {
 	page := func(path string, labels ...string) cellLink {
 		var params []string

@@ -106,7 +106,8 @@ func scrape(ctx context.Context, head *tsdb.Head, p Period) error {
 	return group.Wait()
 }
 
-// scrapeSparsely scrapes a workload just often enough for its rates over two and five minutes at each step.
+// scrapeSparsely scrapes a workload just often enough for the rates over two and five minutes that the GPU model
+// takes at each step. It drops all metrics but those listed here.
 func scrapeSparsely(s *fleet.Scraper, p Period, app *appender) {
 	app.only = []string{
 		"megatron_training_loss", "megatron_training_tokens_per_sec_per_second",
@@ -131,7 +132,7 @@ func scrapeSparsely(s *fleet.Scraper, p Period, app *appender) {
 // appender implements fleet.Appender.
 type appender struct {
 	storage.Appender
-	from    int64
+	from    int64                        // Earlier samples are dropped.
 	only    []string                     // The metrics to keep, or nil for all.
 	refs    map[string]storage.SeriesRef // By encoded labels.
 	builder labels.ScratchBuilder
@@ -152,6 +153,7 @@ func (a *appender) add(encoded series.LabelBytes, t int64, v float64, h *histogr
 		return
 	}
 	ref, known := a.refs[string(encoded)]
+	// The head needs the labels only to create a series. Afterward, the reference identifies it.
 	ls := labels.EmptyLabels()
 	if !known {
 		ls = series.LabelBytes(slices.Clone(encoded)).Labels(&a.builder)

@@ -27,7 +27,7 @@ const (
 	v17 Version = "1.7"
 	// v482 uses the Hostname label.
 	v482 Version = "4.8.2"
-	// v483 renames Hostname to hostname.
+	// v483 renames Hostname to hostname, but only under the Mixed convention.
 	v483 Version = "4.8.3"
 	// v490 renames the driver label and deprecated fields, changing some units.
 	v490 Version = "4.9.0"

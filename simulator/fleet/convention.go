@@ -94,7 +94,7 @@ func amdMetrics() []*metric {
 	})
 	v.add(counter, "ecc_correct_total", 1, (*gpuReading).singleBitErrors)
 	v.add(counter, "ecc_uncorrect_total", 1, (*gpuReading).doubleBitErrors)
-	v.add(gauge, "health", 1, func(g *gpuReading) float64 { return boolToFloat(g.recoveryAction() == 0) })
+	v.add(gauge, "health", 1, func(g *gpuReading) float64 { return boolToFloat(g.recoveryAction() == needsNoRecovery) })
 	return v.metrics
 }
 
@@ -113,6 +113,7 @@ func amdValue(m *metric, g *gpuReading, partition int) float64 {
 // amdGroups returns one group per compute partition.
 func (s *dcgmSource) amdGroups(gpu *gpuReading, collectedAt int64) (groups []*group) {
 	partitions := gpu.partitions
+	// An unpartitioned GPU reports itself as a single partition, in the mode spx.
 	if partitions == nil {
 		partitions = []migInstance{{profile: migProfile{name: "spx"}}}
 		if gpu.job.holdsGPUs(collectedAt) {
@@ -190,17 +191,25 @@ func (g *gpuReading) id() string {
 	}
 }
 
-// recoveryAction returns 2 if the GPU needs a reboot of its node, 1 if it needs a reset, and otherwise 0.
+// The values of nvidia_smi_gpu_recovery_action.
+const (
+	needsNoRecovery = 0
+	needsGPUReset   = 1
+	needsNodeReboot = 2
+)
+
+// recoveryAction returns what the GPU needs in order to work again. A GPU that is off the bus is checked separately:
+// its g.t is the last collection before the failure, when that was not yet active.
 func (g *gpuReading) recoveryAction() float64 {
 	if !g.failure.active(g.t) && !g.offBus() {
-		return 0
+		return needsNoRecovery
 	}
 	switch g.failure.XID {
 	case 54, 79:
-		return 2
+		return needsNodeReboot
 	case 46, 48, 62, 64, 95, 109, 110, 119, 120, 136, 140, 143, 155, 156, 158, 171, 172:
-		return 1
+		return needsGPUReset
 	default:
-		return 0
+		return needsNoRecovery
 	}
 }

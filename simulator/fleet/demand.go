@@ -43,7 +43,7 @@ func (s *queueSource) refresh(t int64) bool {
 	queued := 0.0
 	for i := range f.nodes {
 		n := &f.nodes[i]
-		if n.cluster != s.target.Name {
+		if n.cluster != s.target.Name { // A queue's target is named after its cluster.
 			continue
 		}
 		for gpu := range f.cfg.GPUsPerNode {

@@ -69,6 +69,9 @@ var failureNames = [...]string{
 // String returns the kind's name.
 func (k FailureKind) String() string { return failureNames[k] }
 
+// allGPUs is the Failure.GPU of a failure that affects the whole node.
+const allGPUs = -1
+
 // Failure is a node or GPU failure. Times are Unix milliseconds.
 type Failure struct {
 	Kind  FailureKind
@@ -103,7 +106,7 @@ func (f *Failure) active(t int64) bool { return f != nil && f.At <= t && t < f.U
 func (f *Failure) affects(gpu int) bool { return f != nil && (f.GPU < 0 || f.GPU == gpu) }
 
 const (
-	// A node has at most one failure per failurePeriod.
+	// A node has at most one random failure per failurePeriod.
 	failurePeriod = 10 * day
 	// ratePerNodeDay yields 4 failures per 1,000 node-days, given that 5% of nodes fail ten times as often.
 	ratePerNodeDay = 0.004 / 1.45 // 1.45 = 0.95 + 10*0.05
@@ -168,11 +171,11 @@ func (f *Fleet) drawFailure(n *gpuNode, period int64) *Failure {
 		pickXID(119, 120)
 	case u < 0.88:
 		failure.Kind = nodeDown
-		failure.GPU = -1
+		failure.GPU = allGPUs
 		setDuration(1, 48)
 	case u < 0.94:
 		failure.Kind = hostEngineHang
-		failure.GPU = -1
+		failure.GPU = allGPUs
 		setDuration(0.4, 2)
 	default:
 		failure.Kind = narrowLink
@@ -199,7 +202,8 @@ func (f *Fleet) failures(n *gpuNode, from, to int64) iter.Seq[*Failure] {
 }
 
 // failureAt returns the latest failure of n that started by t, and the span over which that result is valid. The
-// failure may already be repaired.
+// failure may already be repaired. Failures of a node never overlap, so no earlier one can still be active. Random
+// failures from before the previous failurePeriod are ignored.
 func (f *Fleet) failureAt(n *gpuNode, t int64) (latest *Failure, valid span) {
 	valid = periodAt(t, failurePeriod)
 	for x := range f.failures(n, t-failurePeriod, t) {

@@ -156,6 +156,7 @@ type laggedPower struct {
 	dieWatts, memoryWatts float64
 }
 
+// laggedPowerAt needs a job from jobWithHistory, because the lags may reach back before the job's start.
 func laggedPowerAt(j *job, t int64) laggedPower {
 	lagged := laggedPower{job: j, t: t}
 	for i, age := range lagSeconds {

@@ -26,6 +26,7 @@ type seriesDesc struct {
 }
 
 // group is a set of series with common labels. When those labels change, the group is replaced and its series end.
+// It may also be replaced while they stay the same; see transferSent.
 type group struct {
 	// head and tail are the encoded labels that sort before and after __name__.
 	head, tail []byte
@@ -185,7 +186,7 @@ type source interface {
 // baseSource holds the state that all sources share.
 type baseSource struct {
 	fleet       *Fleet
-	node        *gpuNode // nil for a rack's target
+	node        *gpuNode // nil for the target of a rack or a cluster
 	target      *Target
 	replica     int // HA replica that scrapes the target, or noReplica
 	current     []*group
@@ -193,6 +194,7 @@ type baseSource struct {
 	filled      bool  // false if the groups have no values yet
 }
 
+// groups implements source for the types that embed baseSource.
 func (s *baseSource) groups() []*group { return s.current }
 
 func (s *baseSource) nodeDownAt(t int64) bool {

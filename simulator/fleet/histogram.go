@@ -16,7 +16,8 @@ type classicHistogram struct {
 	offset int // index of the first bucket in group.vals; the other buckets, +Inf, _sum and _count follow
 }
 
-// appendSeries appends the _bucket, _sum and _count series to extra.
+// appendSeries appends the _bucket, _sum and _count series to extra. Their group must have no plain series, so that
+// an index into extra is also one into group.vals.
 func (c *classicHistogram) appendSeries(extra []extraSeries) []extraSeries {
 	c.offset = len(extra)
 	for _, le := range append(slices.Clone(c.bounds), math.Inf(1)) {

@@ -10,24 +10,24 @@ import (
 // hostSource simulates node_exporter with a configurable number of series.
 type hostSource struct {
 	baseSource
-	readers []hostReader // parallel to the values of the only group
-	driver  driver       // its load time doubles as the boot time
-	valid   span         // times for which driver is valid
+	readers []valueReader // parallel to the values of the only group
+	driver  driver        // its load time doubles as the boot time
+	valid   span          // times for which driver is valid
 }
 
-// hostReader computes the value of a series at t.
-type hostReader func(t int64, noise randKey) float64
+// valueReader computes the value of a series at t.
+type valueReader func(t int64, noise randKey) float64
 
-func constantly(v float64) hostReader { return func(int64, randKey) float64 { return v } }
+func constantly(v float64) valueReader { return func(int64, randKey) float64 { return v } }
 
 // seriesList collects the series of a group with the functions that compute them.
 type seriesList struct {
 	help    string // of all families
 	extra   []extraSeries
-	readers []hostReader
+	readers []valueReader
 }
 
-func (l *seriesList) add(name, kind string, read hostReader, ls ...label) {
+func (l *seriesList) add(name, kind string, read valueReader, ls ...label) {
 	f := &family{name: name, kind: kind, help: l.help}
 	// A page lists series together only if they share their family.
 	if i := slices.IndexFunc(l.extra, func(x extraSeries) bool { return x.name == name }); i >= 0 {
@@ -52,7 +52,7 @@ func newHostSource(base baseSource) source {
 // InfiniBand and system metrics.
 func (s *hostSource) addSeries(i int, list *seriesList) {
 	k := s.node.key.child(300).child(uint64(i))
-	traffic := func(minRate, maxRate float64) hostReader {
+	traffic := func(minRate, maxRate float64) valueReader {
 		return func(t int64, noise randKey) float64 {
 			return math.Floor(k.between(minRate, maxRate) * s.uptime(t, noise))
 		}

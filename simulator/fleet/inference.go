@@ -91,7 +91,8 @@ func (s *vllmSource) refresh(t int64) bool {
 	return true
 }
 
-// servingJobs returns the inference jobs on n that are ready at t.
+// servingJobs returns the inference jobs on n that are ready at t. n must not be a training node, where a job's units
+// are nodes instead of GPUs.
 func (f *Fleet) servingJobs(n *gpuNode, t int64) (jobs []*job, valid span) {
 	valid = always
 	for gpu := 0; gpu < f.cfg.GPUsPerNode; {
@@ -135,6 +136,7 @@ func (s *vllmSource) findEngine(old []*engine, j *job) *engine {
 // newEngine defines the series of a job's engine, in the order in which fill sets their values.
 func (s *vllmSource) newEngine(j *job) *engine {
 	e := &engine{job: j}
+	// This repeats the draw of nameJob, so that the engine serves the model after which its pod is named.
 	model := vllmModels[j.key.child(23).pick(len(vllmModels))]
 	pod := j.pod(s.node.indexInCluster)
 	ls := []label{{"model_name", model.name}, {"engine", "0"}}

@@ -38,7 +38,7 @@ var wholeNodeKinds = []FailureKind{nodeDown, hostEngineHang, coolantLoss, hungJo
 func (f *Fleet) inject(in Injection, k randKey) error {
 	const unrepaired = 3650 * day
 	kind := FailureKind(slices.Index(FailureKinds(), in.Kind) + 1) // 0 if the name is unknown
-	failure := Failure{Kind: kind, GPU: -1, At: in.Start.UnixMilli(), XID: cmp.Or(in.XID, defaultXIDs[kind])}
+	failure := Failure{Kind: kind, GPU: allGPUs, At: in.Start.UnixMilli(), XID: cmp.Or(in.XID, defaultXIDs[kind])}
 	failure.Until = failure.At + cmp.Or(in.Duration.Milliseconds(), unrepaired)
 	name, index, oneGPU := strings.Cut(in.Target, "/")
 	if oneGPU {

@@ -39,7 +39,7 @@ type job struct {
 	busyWatts          float64
 	checkpointWatts    float64
 	capFraction        float64    // fraction of busy time spent at the default power limit
-	prevWatts          float64    // nominal power at the end of the previous job
+	prevWatts          float64    // nominal power at the end of the previous job; set only by jobWithHistory
 	peakPhase          float64    // offset of the daily load peak, in radians
 	memoryMiB          float64    // per GPU
 	caps               []powerCap // temporary power limits during the job
@@ -270,6 +270,7 @@ func slurmID(k randKey) string { return fmt.Sprint(1_000_000 + uint64(k.child(20
 
 // pod returns the name of the job's pod on a node. Training jobs have one worker per node.
 func (j *job) pod(indexInCluster int) string {
+	// The kind cannot identify a training job: a wasteful team's may have become jobIdle after it was named.
 	if j.container == "trainer" || j.spansNodes {
 		return fmt.Sprintf("%s-worker-%d", j.name, indexInCluster-j.firstUnit)
 	}

@@ -10,8 +10,8 @@ import (
 // kube-state-metrics target, whose labels its series get here, so that queries must join to find a pod's node.
 type kubeletSource struct {
 	baseSource
-	readers [][]hostReader // parallel to the groups and their values
-	valid   span           // times during which the set of pods does not change
+	readers [][]valueReader // parallel to the groups and their values
+	valid   span            // times during which the set of pods does not change
 }
 
 func (s *kubeletSource) refresh(t int64) bool {
@@ -58,6 +58,7 @@ func (s *kubeletSource) build(t int64) {
 	state.add("kube_node_status_condition", gauge, constantly(boolToFloat(down)), node, ready, label{"status", "false"})
 	state.add("kube_node_spec_unschedulable", gauge, constantly(boolToFloat(failure.is(drain, t))), node)
 
+	// The daemon is not in the schedule. Its job has only what addPod needs: a random key, names and a start time.
 	daemon := &job{key: n.key.child(311), name: "node-agent", namespace: "kube-system", container: "agent"}
 	daemon.allocatedAt = epoch
 	s.addPod(kubePod{of: daemon, workload: daemon.workload(n, noTimeSlice), owner: "DaemonSet"}, &state, &usage)
@@ -77,7 +78,7 @@ func (s *kubeletSource) build(t int64) {
 	})
 	spec.target = append(shared, label{"job", "kube-state-metrics"}, label{"instance", "kube-state-metrics:8080"})
 	s.current = append(s.current, newGroup(spec, nil, state.extra))
-	s.readers = [][]hostReader{usage.readers, state.readers}
+	s.readers = [][]valueReader{usage.readers, state.readers}
 }
 
 const gpuResource = "nvidia_com_gpu"
@@ -162,7 +163,7 @@ func (s *kubeletSource) addPod(p kubePod, state, usage *seriesList) {
 	}, pod(container)...)
 
 	// Counters lag by up to a second, which makes their rates vary.
-	total := func(perSecond float64, decimals int) hostReader {
+	total := func(perSecond float64, decimals int) valueReader {
 		return func(t int64, noise randKey) float64 {
 			return roundTo(perSecond*max(0, seconds(t-j.allocatedAt)-noise.child(uint64(k)).uniform()), decimals)
 		}

@@ -34,6 +34,7 @@ func legacyMetrics(metrics []*metric) (converted []*metric) {
 	for _, m := range metrics {
 		if name, ok := legacyFields[strings.TrimPrefix(m.name, "DCGM_FI_")]; ok {
 			m.name = name
+			// The XID series of 1.x has no err_code and err_msg labels, so it is a plain series.
 			m.isXID = false
 			converted = append(converted, m)
 		}

@@ -67,6 +67,7 @@ func (f *Fleet) migLayout(n *gpuNode, gpu int, t int64) ([]migInstance, span) {
 // partition, in order: each call draws new profiling values. Power and temperature remain those of the whole board.
 func (g *gpuReading) partition(i int) (r *gpuReading, memory float64) {
 	g.sampleKey = g.sampleKey.child(uint64(1000 + i))
+	// Under Mixed, each instance reports the whole GPU. Exporter 1.x does not see partitions at all.
 	if g.fleet.cfg.Convention == Mixed || g.partitions == nil {
 		return g, 1
 	}

@@ -21,7 +21,8 @@ type Page struct {
 func (f *Fleet) NewPage(tg *Target) *Page { return &Page{target: tg, src: tg.newSource(noReplica)} }
 
 // Write writes the target's metrics at t (Unix milliseconds) in the Prometheus text format, which has no native
-// histograms. It returns a series.Unavailable error if the target is down.
+// histograms. It returns a series.Unavailable error if the target is down. Like NewScraper, it moves an earlier t
+// to a day after Epoch.
 func (p *Page) Write(w io.Writer, t int64) error {
 	if !p.src.refresh(max(t, epoch+day)) {
 		return series.Errorf(series.Unavailable, "scrape %s: target is down", p.target.Path())

@@ -161,6 +161,7 @@ func (f *Fleet) addTargets() {
 		}
 	}
 	for _, r := range f.racks {
+		// Each cluster has one queue. Its first rack supplies the labels cluster and region.
 		if f.cfg.Demand != nil && r.nodes[0].indexInCluster == 0 {
 			add(queueTarget, r.cluster, "pending-pods", nil, r)
 		}

@@ -41,6 +41,7 @@ func (s *trainingSource) refresh(t int64) bool {
 		return false
 	}
 	if s.job == nil || !s.valid.contains(t) {
+		// Training jobs take whole nodes, so the first GPU stands for all.
 		s.job = s.fleet.jobAt(s.node, 0, t)
 		s.valid = span{s.job.start, s.job.end}.intersect(splitAt(s.job.allocatedAt, t))
 		s.build(t)

@@ -100,7 +100,7 @@ func (f *Fleet) GPUAt(node, index int, t int64) GPU {
 	gpu.Watts = g.watts
 	gpu.Celsius = g.temp
 	gpu.MemoryCelsius = g.memTemp
-	if g.recoveryAction() == 0 {
+	if g.recoveryAction() == needsNoRecovery {
 		gpu.Health = Healthy
 		gpu.Utilization = g.utilization()
 		gpu.Waiting = g.job.holdsGPUs(at) && at >= g.job.stalledAt

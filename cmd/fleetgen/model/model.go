@@ -60,12 +60,15 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 		},
 		OnResolve: func(_ *rules.Rule, a rules.Alert) { firings = append(firings, firing(a, p.To)) },
 	}
+	// The demo has neither rule groups that extend the model nor source files of its own.
 	m.Spec(nil, nil).AddTo(&r)
 	evaluators, err := r.Run(ctx)
 	if err != nil {
 		return nil, err
 	}
 
+	// Run returns one evaluator per rule group, and AddTo has added only the model's. OnResolve has not seen the alerts
+	// that are still firing.
 	for _, s := range evaluators[0].States {
 		for _, a := range s.Alerts {
 			if a.State() == "firing" {
@@ -77,6 +80,7 @@ func replay(ctx context.Context, p demo.Period, stored storage.Queryable, store 
 }
 
 // firing returns the samples of ALERTS that a ruler would have written for an alert, up to the given end.
+// It assumes steps of whole minutes: otherwise, it could skip ResolvedAt.
 func firing(a rules.Alert, end time.Time) promql.Series {
 	name := labels.NewBuilder(a.Labels).Set("__name__", "ALERTS").Set("alertstate", "firing")
 	s := promql.Series{Metric: name.Labels()}
