@@ -15,6 +15,8 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/annotations"
+
+	"github.com/varvedb/varve/pkg/promparser"
 )
 
 // overlay holds the results of a replay that its own rules read. From the time from on, it replaces the
@@ -56,8 +58,19 @@ func newOverlay(rules []*Rule, feed *Feed, from int64) *overlay {
 }
 
 // Reach returns how far before the evaluation time the rule's expression reads, apart from the lookback delta.
-// It counts only literal ranges and offsets, not duration expressions or the @ modifier.
-func (r *Rule) Reach() time.Duration { return reach(r.Expr) }
+// It ignores the @ modifier.
+func (r *Rule) Reach() time.Duration {
+	// Preprocessing evaluates durations such as [2 * 3h]. It modifies the expression, so it needs a copy.
+	expr, err := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}.ParseExpr(r.Text())
+	if err != nil {
+		return reach(r.Expr)
+	}
+	expr, err = promql.PreprocessExpr(expr, time.Time{}, time.Time{}, 0)
+	if err != nil { // Each evaluation of the rule fails in the same way.
+		return reach(r.Expr)
+	}
+	return reach(expr)
+}
 
 func reach(node parser.Node) (d time.Duration) {
 	for child := range parser.ChildrenIter(node) {
