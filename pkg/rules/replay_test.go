@@ -94,3 +94,21 @@ func newReplayStore(t *testing.T, input string) (rules.Replay, map[string]bool) 
 		},
 	}, appended
 }
+
+func TestReach(t *testing.T) {
+	for _, c := range []struct {
+		expr string
+		want time.Duration
+	}{
+		{"rate(x[5m] offset 1h)", 65 * time.Minute},
+		{"rate(x[2 * 3h])", 6 * time.Hour},
+		{"max_over_time((x offset (1h + 1h))[2 * 1h:])", 4 * time.Hour},
+	} {
+		t.Run(c.expr, func(t *testing.T) {
+			file := "groups: [{name: a, rules: [{record: y, expr: '" + c.expr + "'}]}]"
+			groups, err := rules.Parse("test", []byte(file), rules.Defaults{Interval: time.Minute})
+			require.NoError(t, err)
+			require.Equal(t, c.want, groups[0].Rules[0].Reach())
+		})
+	}
+}
