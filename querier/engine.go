@@ -204,7 +204,7 @@ func (q *query) attempt(
 	defer scans.close()
 
 	root := q.plan(ctx, parsed)
-	if q.run == nil { // The shards of a split query and their merge must agree on the plan.
+	if q.run == nil && !q.isCutBySeries() { // The shards of a split query and their merge must agree on the plan.
 		root = scans.vectorize(ctx, root)
 	}
 	x := exec.New(root, q.newEnv(ctx, scans))

@@ -92,7 +92,9 @@ func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanatio
 	scans := q.newScanOpener(ctx, q.Query, &lessons{}, false)
 	defer scans.close()
 	scans.planOnly = true
-	root = scans.vectorize(scans.ctx, root)
+	if !q.isCutBySeries() {
+		root = scans.vectorize(scans.ctx, root)
+	}
 
 	var parts []tenantScan
 	for _, n := range root.Nodes() {

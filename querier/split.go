@@ -319,6 +319,9 @@ func (s *splitter) runTasks(ctx context.Context, tasks []split.Task) ([]*split.R
 	return results, err
 }
 
+// isCutBySeries reports whether the query's tasks refer to nodes by their number, which vectorizing would change.
+func (q *query) isCutBySeries() bool { return len(q.tasks) > 0 && len(q.tasks[0].Piece.GetNodes()) > 0 }
+
 // describeSplit returns a function that adds how and why the query is split to the explanation of its plan.
 func (q *query) describeSplit(root *plan.Node, analyze bool) func(*plan.Node, *plan.Explanation) {
 	tasks := q.tasks
