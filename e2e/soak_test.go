@@ -186,7 +186,7 @@ func waitDeleted(t *testing.T, s3 *blocktest.S3, replaced []*block.Manifest) {
 	for _, m := range replaced {
 		for _, name := range m.Objects("anonymous") {
 			waitFor(t, name+" is deleted", func() bool {
-				exists, err := s3.Client.Exists(t.Context(), name)
+				exists, err := s3.Exists(t.Context(), name)
 				require.NoError(t, err)
 				return !exists
 			})

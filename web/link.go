@@ -18,7 +18,8 @@ type Link struct {
 var (
 	hasUser          = regexp.MustCompile(`^\w+://[^/?#]*@`)
 	placeholder      = regexp.MustCompile(`\{(\w+)\}`)
-	placeholderNames = strings.Fields("tenant cluster rack node gpu uuid team namespace workload start end start_ms end_ms")
+	placeholderNames = strings.Fields(
+		"tenant cluster rack node gpu uuid team namespace workload start end start_ms end_ms")
 )
 
 // ParseLink parses a title and a URL, as in "Logs=https://logs.example.com/?host={node}".

@@ -551,7 +551,7 @@ func (w *writer) onlyReplica() string {
 	return strings.ToValidUTF8(labeled[0], ",") // The separator is not valid UTF-8.
 }
 
-func isUnlabeled(haReplica string) bool { return strings.Trim(haReplica, "\xff") == "" }
+func isUnlabeled(haReplica string) bool { return strings.Count(haReplica, "\xff") == len(haReplica) }
 
 // changesReplica reports whether Input.Next has one of the label sets under another HA replica.
 func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelSetRef) (found bool, _ error) {

@@ -20,7 +20,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
-// VerifyOnly, in place of a directory, makes Fetch and FetchFile store nothing.
+// VerifyOnly takes the place of a directory, and makes Fetch and FetchFile store nothing.
 const VerifyOnly = ""
 
 // Fetch downloads a block's files into dir, for use with scan.Dir, and verifies their hashes. A missing or corrupt file

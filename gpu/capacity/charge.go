@@ -176,7 +176,7 @@ func (r *Request) visible(lines []lineItem, restriction []*labels.Matcher) (seco
 // monthStatus says, for each month of the charges, whether they are the whole of a statement.
 func (b builder) monthStatus() map[string]string {
 	status := map[string]string{}
-	for _, c := range b.data.charges {
+	for _, c := range b.charges {
 		isWhole := b.span().has(c.period.Start) && (b.span().contains(c.period) || !b.End.Before(b.Now))
 		switch {
 		case !isWhole:
@@ -195,7 +195,7 @@ func (b builder) months() *Table {
 	all := map[string]amounts{}
 	corrections := map[string]amounts{}
 	status := b.monthStatus()
-	for _, c := range b.data.charges {
+	for _, c := range b.charges {
 		for team, seconds := range c.seconds.where("state", chargedStates...).groups("team") {
 			key := strings.Join([]string{c.month, status[c.month], team}, keySeparator)
 			all[key] = append(all[key], seconds...)
@@ -216,7 +216,7 @@ func (b builder) months() *Table {
 func (b builder) corrections() *Table {
 	by := []string{"month", "day", "cluster", "team", "model", "state"}
 	groups := map[string]amounts{}
-	for _, c := range b.data.charges {
+	for _, c := range b.charges {
 		if !c.isCorrection {
 			continue
 		}
@@ -250,7 +250,7 @@ func costOf(id, title string, groups map[string]amounts) measure {
 
 func (b builder) statementNotes() (notes []string) {
 	isBilled := func(c *charge) bool { return len(c.seconds) > 0 && (c.number > 0 || c.isCorrection) }
-	if slices.ContainsFunc(b.data.charges, isBilled) {
+	if slices.ContainsFunc(b.charges, isBilled) {
 		notes = append(notes, fmt.Sprintf("The last closed month is %s. The hours and costs of teams and clusters are "+
 			"as billed, with any corrections. Other tables and all queries show the ledger as it is now.",
 			b.lastStatement().Month))

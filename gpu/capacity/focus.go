@@ -33,7 +33,7 @@ func (b builder) focus() (*Table, error) {
 		return nil, fmt.Errorf("FOCUS needs a currency code such as USD, got %q", b.currency)
 	}
 	t := table(focusTable, "FOCUS 1.2", strings.Fields(focusColumns), nil, nil, measure{})
-	for _, c := range b.data.charges {
+	for _, c := range b.charges {
 		groups := c.seconds.groups("cluster", "team", "model", "state")
 		for _, key := range slices.Sorted(maps.Keys(groups)) {
 			// The first price stands for the group, because no price changes within a charge.
