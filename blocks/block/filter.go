@@ -80,6 +80,8 @@ func (f Filter) Restrict(matchers []*labels.Matcher) (restricted Filter) {
 		if series.Disjoint(c.Series, matchers) {
 			continue
 		}
+		// An equality matcher fixes the value of its label. Had a condition on that label rejected the value, Disjoint
+		// would have ruled out the clause, so those conditions all hold and can be dropped.
 		undecided := c.Series
 		for _, known := range matchers {
 			if known.Type == labels.MatchEqual {
@@ -169,6 +171,9 @@ func (m *Manifest) Hidden(matchers []*labels.Matcher) []Filter {
 
 // Missing returns filters that describe every matching series that retention may have removed from the block.
 // Unlike Hidden, it includes PartiallyExpired, so some of those series may be present and visible.
+//
+// A filter moves from Expired to PartiallyExpired when its block is merged with one that lacks it, such as a backfill.
+// It must not hide the new series, but still records that older ones are gone.
 func (m *Manifest) Missing(matchers []*labels.Matcher) []Filter {
 	return UnionFilters(restrictAll(m.Expired, matchers), restrictAll(m.PartiallyExpired, matchers))
 }
@@ -191,6 +196,8 @@ func (m *Manifest) AffectedBy(f Filter) bool {
 
 // Covers reports whether m provably retains at least as much of the matching series as o: any series from which
 // retention removed samples in m is also incomplete in o.
+//
+// A false result means only that the filters do not prove it. With nil matchers, all series count.
 func (m *Manifest) Covers(o *Manifest, matchers []*labels.Matcher) bool {
 	return allWithin(m.Missing(matchers), o.Missing(matchers))
 }

@@ -69,6 +69,7 @@ func (m *Manifest) Join(next *Manifest) *Manifest {
 
 	combined := *m
 	combined.To = next.To
+	// combined keeps only the tombstones attached to m, so a deletion that masks only next would go unnoticed.
 	masking := m.MaskingTombstones(nil)
 	if !slices.Equal(masking, next.MaskingTombstones(nil)) || !slices.Equal(masking, combined.MaskingTombstones(nil)) {
 		return nil

@@ -31,6 +31,8 @@ func (m *Manifest) OmittedAmong(metrics []string) []string {
 }
 
 // HasMetric reports whether the block stores a metric.
+//
+// A day of a monthly block shares Data with the other days, so Omitted lists what only those have.
 func (m *Manifest) HasMetric(metric string) bool {
 	return !Contains(m.Omitted, metric) &&
 		slices.ContainsFunc(m.Data, func(f File) bool { return Contains(f.Metrics, metric) })

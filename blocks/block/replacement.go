@@ -9,6 +9,9 @@ import (
 // Replacement says that a raw block holds recomputed results of rules, in place of all other samples of those series
 // in a time range. It acts as a final Tombstone, which takes effect together with the results because it is part
 // of their manifest. See docs/design/ruler.md.
+//
+// The selectors match the results too. Those stay visible because ID is among the Sources of their block, and of every
+// block built from it, and a tombstone does not mask a block that lists its ID; see Tombstone.Masks.
 type Replacement struct {
 	ID     ulid.ULID  `json:"id"`
 	From   int64      `json:"from"` // Unix milliseconds, inclusive.

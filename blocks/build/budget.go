@@ -225,6 +225,7 @@ func downsampleWithout(
 	ctx context.Context, out Output, b Block, res downsample.Resolution, omitted []string, omittedBytes int64,
 ) (*block.Manifest, error) {
 	b.Manifest = new(*b.Manifest)
+	// The copy of the raw manifest only carries OmittedBytes to the header that planDownsample makes.
 	b.OmittedBytes = omittedBytes
 	m, err := planDownsample(b, res, omitted, nil).write(ctx, out)
 	if err != nil {

@@ -9,6 +9,8 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 )
 
+// At 1h, "large" is essential: it has 240 samples per row (largeReduction is 40), and more than essentialSamples. The
+// others rank by bytes per sample saved, so the running totals are 1000, 1020, 1520 and 1530 bytes.
 func TestChooseMetrics(t *testing.T) {
 	all := []metricCost{
 		{metric: "sparse", samples: 24, rows: 24, bytes: 10},

@@ -25,6 +25,7 @@ func PlanDownsample(b Block, res downsample.Resolution, previous ...*block.Manif
 func PlanLike(b Block, earlier *block.Manifest) *Plan {
 	res, _ := downsample.ByWidth(earlier.Resolution)
 	b.Manifest = new(*b.Manifest)
+	// The copy of the raw manifest only carries OmittedBytes to the header that planDownsample makes.
 	b.OmittedBytes = earlier.OmittedBytes
 	omitted := slices.DeleteFunc(b.MetricNames(), earlier.HasMetric)
 	return planDownsample(b, res, omitted, nil)
@@ -240,6 +241,7 @@ func (w *downsampleWriter) writeMetric(ctx context.Context, metric string) error
 	if !onlyFloats || (someExpired && hadKind(block.KindHistogram)) {
 		return w.writeHistograms(ctx, metric)
 	}
+	// A counter rarely repeats a value, so it gets no value distribution. A width of 0 tells the builder so.
 	w.builder.DistributionWidth = w.res.DistributionWidth
 	isCounter := profile.IsCounter() && (!someExpired || hadKind(block.KindCounter))
 	if w.res.DistributionWidth > 0 && isCounter {

@@ -269,6 +269,9 @@ func (w *writer) notify(desc block.File) error {
 }
 
 // fileName returns the base name of a file with the given directory, extension and content hash.
+//
+// Only a Shipper sets Output.names. Its retry writes the same files again, and skips uploading those whose names it
+// recognizes.
 func (w *writer) fileName(dir, ext string, hash []byte) string {
 	key := fmt.Sprintf("%s %v %x", dir, w.out.shard, hash)
 	if earlier := w.out.names[key]; earlier != "" {

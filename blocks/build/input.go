@@ -244,6 +244,7 @@ func (p *parquetReader) labels(ref uint64) (labels.Labels, error) {
 func (p *parquetReader) metrics(context.Context) ([]string, error) { return p.MetricNames(), nil }
 
 func (p *parquetReader) prepare(ctx context.Context, makeKey keyFunc) (err error) {
+	// Deduplication reads the samples of adjacent blocks too, so their series need keys, but no rows in the output.
 	if p.keys == nil { // The block lies outside the output's time range, so eachLabelSet skipped it.
 		err = p.eachLabelSet(ctx, p.From, p.To, func(_ uint64, ls labels.Labels) seriesKey { return makeKey(ls) })
 	}
@@ -257,6 +258,7 @@ func (p *parquetReader) selectMetric(ctx context.Context, name string, _ keyFunc
 	}
 	for i := range p.series.Len() {
 		_, row := p.series.At(i)
+		// A row outside the shard has the zero key. The output's table has no such ID, so writer.find drops it.
 		f(uint64(i), p.keys[row])
 	}
 	return nil

@@ -160,6 +160,8 @@ func (w *writer) merge(metric string, copies []inputSeries, scale, limit int) er
 	w.floats.clear()
 	w.histograms = w.histograms[:0]
 
+	// from and to are inclusive, and bound what is read. Choosing among HA replicas needs samples beyond the block's
+	// range, but dedup.Series returns only those within it.
 	from, to := w.in.From, w.in.To-1
 	hasHAReplicas := copies[0].haReplica != copies[len(copies)-1].haReplica
 	if hasHAReplicas {

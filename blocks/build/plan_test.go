@@ -8,6 +8,9 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 )
 
+// A shard holds 2^30 samples a day and 2^19 label sets, and the count is rounded up to a power of two, at most 64.
+// 100,000 GPUs have 14.4e9 samples a day, which is 13.4 shards. countShards takes the largest input or a third of their
+// sum, because three ingesters upload each sample: 12 * 270,000 / 3 label sets are 2.06 shards.
 func TestShardCount(t *testing.T) {
 	const gpu = 2 * 25 * 240 // Samples in 2h, from an HA pair that scrapes every 30s.
 	for _, c := range []struct {

@@ -60,6 +60,7 @@ func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
 		if err != nil {
 			return nil, err
 		}
+		// Both counts are powers of two, so the shard being written spans several raw shards, or lies within one.
 		if p.Shards < fresh.Shards {
 			m, err = fresh.Write(ctx, Output{Dir: dir})
 		} else {

@@ -551,6 +551,7 @@ func (w *writer) onlyReplica() string {
 	return strings.ToValidUTF8(labeled[0], ",") // The separator is not valid UTF-8.
 }
 
+// isUnlabeled reports whether a series has none of the replica labels, so that writer.key has joined only empty values.
 func isUnlabeled(haReplica string) bool { return strings.Count(haReplica, "\xff") == len(haReplica) }
 
 // changesReplica reports whether Input.Next has one of the label sets under another HA replica.

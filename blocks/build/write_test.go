@@ -292,6 +292,7 @@ func formatSamples(t testing.TB, all []storage.Series) map[string][]string {
 	return bySeries
 }
 
+// newDirReader reads the files in dir by their base names, so the tenant that a test passes does not matter.
 func newDirReader(dir string) *scan.Reader { return scan.NewReader(scan.Dir(dir), 1<<20, nil) }
 
 // Integer and float histograms, type changes within a series, start timestamps and special floats must read back as
@@ -425,6 +426,8 @@ func TestWriteSingleReplica(t *testing.T) {
 }
 
 // Backfill adds samples but does not overwrite existing ones.
+//
+// The existing block spans a day, so it outvotes the TSDB block in a conflict; see voteWeight in package scan.
 func TestWriteBackfill(t *testing.T) {
 	series := func(v float64, gpu string, hours ...int64) testSeries {
 		s := testSeries{labels: labels.FromStrings("__name__", "util", "gpu", gpu)}

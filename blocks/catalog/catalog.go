@@ -286,6 +286,7 @@ func (c *Catalog) Reset(
 
 // append writes the commit that follows v.
 func (c *Catalog) append(ctx context.Context, tenant string, v *Version, commit Commit) (*Version, error) {
+	// A store that ignores the condition of a PUT would let two writers both succeed with the same number.
 	if !c.probed.Load() {
 		if err := bucket.ProbeCreate(ctx, c.Bucket); err != nil {
 			return nil, err

@@ -42,6 +42,7 @@ func (b hookedBucket) IterWithAttributes(
 	return b.Bucket.IterWithAttributes(ctx, dir, f, o...)
 }
 
+// publishDay adds a block to tenant "t". Publish checks only the sizes of its files, so an empty object will do.
 func publishDay(t *testing.T, c *Catalog, day int64) *block.Manifest {
 	m := &block.Manifest{Version: block.Version, From: day * 24 * hour, To: (day + 1) * 24 * hour}
 	m.Sources = []ulid.ULID{ulid.Make()}
@@ -175,6 +176,7 @@ func TestDamage(t *testing.T) {
 			running.Dir = t.TempDir()
 			restarted := New(mem)
 			restarted.Dir = running.Dir
+			// Commit 1 creates the tenant, and these are commits 2 to 4. Only Dir tells restarted about them.
 			for day := range int64(3) {
 				publishDay(t, running, day)
 			}

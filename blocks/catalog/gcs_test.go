@@ -68,6 +68,7 @@ func (s *fakeGCS) upload(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	name := r.URL.Query().Get("name")
+	// In GCS, generation 0 means that the object must not exist. The order of commits rests on this condition.
 	if r.URL.Query().Get("ifGenerationMatch") != "0" {
 		s.objects.Store(name, data)
 	} else if _, exists := s.objects.LoadOrStore(name, data); exists {

@@ -93,6 +93,7 @@ func loadRange(
 	// Even after an error, the listing gets the manifests that were read, so that a retry need not fetch them again.
 	blocks, readErr := readBlocks(ctx, bkt, refs, known.All())
 	l := Listing{Version: v, Tombstones: tombstones}
+	// Newest first. block.Sort is stable, and of two equal blocks the first is used, so a rewritten one wins.
 	for _, ref := range slices.Backward(refs) {
 		switch m := blocks[ref]; {
 		case m == nil: // See readErr.
@@ -203,6 +204,8 @@ func (l Listing) WithTombstones(tombstones []*block.Tombstone) Listing {
 }
 
 // WithoutDroppedReplicas returns l as it will be once the operations of KindDeduplication have retired their targets.
+//
+// A target has the series of each HA replica. It stays if its deduplicated copy is gone, or its samples would be lost.
 func (l Listing) WithoutDroppedReplicas() Listing {
 	targets := Targets(l.Version.Active(KindDeduplication))
 	raw := l.Raw

@@ -23,6 +23,8 @@ func Live(blocks []*block.Manifest) (live []*block.Manifest) {
 	})
 	block.Sort(blocks)
 
+	// Ranges are nested or disjoint, and block.Sort puts longer blocks and those with more sources first. A block that
+	// supersedes m thus precedes it, and one pass is enough.
 	var covering []*block.Manifest // Live blocks that extend past the start of m.
 	for _, m := range blocks {
 		covering = slices.DeleteFunc(covering, func(o *block.Manifest) bool { return o.To <= m.From })

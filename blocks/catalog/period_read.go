@@ -115,6 +115,8 @@ func (p *Period) hasMetrics(m *block.Manifest, r Read) bool {
 }
 
 // rawRetention returns a raw block whose filters tell which selected series have expired, or nil if there is none.
+//
+// A nil selector selects all series.
 func (p *Period) rawRetention(selectors ...[]*labels.Matcher) *block.Manifest {
 	raw := p.Raw()
 	if len(raw) == 0 {

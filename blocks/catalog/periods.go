@@ -227,6 +227,7 @@ func (ps *Periods) redundantWith(added []*block.Manifest) []*block.Manifest {
 	block.Sort(blocks)
 
 	// Corrupt files do not count here, because a retired block is kept until its replacements have been verified.
+	// The zero Periods knows of no corrupt files and no disposable blocks.
 	assumingIntact := new(Periods).with(blocks, ps.replicaLabels)
 	var needed []*block.Manifest
 	for _, p := range assumingIntact.all {

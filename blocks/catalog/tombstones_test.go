@@ -49,6 +49,8 @@ func TestLimitOnActiveDeletions(t *testing.T) {
 	require.NoError(t, err)
 }
 
+// The operator commits between the server's read and its write. That write conflicts, and the retry sees the deletion.
+// A context without AsTenant stands for an operator.
 func TestTenantCannotCommitAfterItsDeletion(t *testing.T) {
 	bkt := objstore.NewInMemBucket()
 	server := New(bkt)

@@ -62,6 +62,7 @@ func isDeletable(tenant, name string) bool {
 	if !bucket.ValidName(name) || !strings.HasPrefix(name, block.TenantPrefix(tenant)+"/") {
 		return false
 	}
+	// Deleting a commit would damage the log, but the temporary file of an interrupted write may go.
 	inLog := strings.HasPrefix(name, LogPrefix(tenant)+"/")
 	return !inLog || strings.HasPrefix(path.Base(name), bucket.TempPrefix)
 }

@@ -26,6 +26,8 @@ func requireConfined(t *testing.T, object, field string) {
 	require.NotEqual(t, CommitName("a", 1), resolved, field)
 }
 
+// Compactors delete the objects that a commit names. In every field, a name must be rejected or stay within the tenant.
+// The commit is stored directly, because writeCommit would refuse it before a reader could.
 func FuzzCommitNames(f *testing.F) {
 	for _, name := range []string{
 		validManifest, "", "/etc/passwd", "../../x", "__varve__/installation.json", CommitName("a", 1),
@@ -71,6 +73,7 @@ func FuzzCommitNames(f *testing.F) {
 	})
 }
 
+// FuzzManifestNames does the same for the files of a block, whose names are relative to the tenant's prefix.
 func FuzzManifestNames(f *testing.F) {
 	for _, name := range []string{
 		validFile, "", "..", "../b/" + validFile, "resolution=raw/../../b/x", `resolution=raw\..\..\b\x`,

@@ -20,6 +20,7 @@ import (
 
 // HA replicas that scrape at nearly the same time can disagree slightly on a counter, which must not look like a reset.
 func TestNearlySimultaneousScrapesCauseNoFalseReset(t *testing.T) {
+	// Each replica has five or six samples that grow by 6, so its own increase is 24 or 30.
 	run := func(offsets [3]float64) {
 		at := func(i int, v float64) []sample {
 			return generate(offsets[i], 101, 20, func(at float64) float64 { return v + 6*math.Floor((at-offsets[i])/20) })

@@ -38,6 +38,8 @@ func TestFailureAfterFirstScrapeOfHour(t *testing.T) {
 // Whatever the outages, a sample is dropped only in favor of a nearby one. If the replicas of a counter have the same
 // timestamps, none is dropped.
 func TestIntermittentReplicas(t *testing.T) {
+	// At a switch, a gauge that decreases can look like a counter under clock skew, and then loses up to the package's
+	// maxSkew (ms) of samples; see switchPoint.
 	const maxSkew = 300_000
 	counter := func(t int64) float64 { return float64(t / 1000) }
 	gauge := func(t int64) float64 { return 300 + 100*rand.New(rand.NewPCG(uint64(t), 0)).Float64() }

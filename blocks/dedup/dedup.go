@@ -164,6 +164,7 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 		if !found {
 			break
 		}
+		// Later runs start at p.win.limit or after, and a switch reaches back by at most switchMargin.
 		for p.final < len(p.runs) && p.runs[p.final].to <= p.win.limit-switchMargin(p.runs[p.final].interval) {
 			p.final++
 		}

@@ -167,6 +167,7 @@ func TestResetDuringTotalOutage(t *testing.T) {
 		got := deduplicate(t, in...)
 		increase, resets := counterStats(got)
 		require.Equal(t, 1, resets)
+		// The counter grows by about 500 until the outage, and by about 600 from its reset.
 		require.InDelta(t, 1100, increase, 120)
 	}
 }

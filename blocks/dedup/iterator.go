@@ -22,6 +22,8 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	s.typ = chunkenc.ValNone
 	s.from = in.From
 	s.to = in.To
+	// Floats are served from the buffers that planning has filled. Those hold only the counts of native histograms, so
+	// such a replica is read again. No run refers to a replica that is not complete.
 	for i := range s.planner.replicas {
 		if r := &s.planner.replicas[i]; r.hasHistograms && r.complete {
 			r.it = r.Samples.Iterator(r.it)

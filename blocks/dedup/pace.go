@@ -40,6 +40,8 @@ func EmptyPace() (p Pace) {
 }
 
 // Restart makes p describe a series whose newest sample is at last, and of which nothing else is known.
+//
+// Until there is a step, Longest is 0 and Shortest is the largest value, so that the first step sets both.
 func (p *Pace) Restart(last int64) { *p = Pace{Last: last, Shortest: math.MaxInt32} }
 
 // Add adds a sample after p.Last.
@@ -146,6 +148,8 @@ func (p *planner) knownFirstIn(start int64) bool {
 	if !known || !first.steadyFrom(start) {
 		return false
 	}
+	// The conditions below mirror windowPoints.candidates at the start of the window, and run.reaches and
+	// windowPoints.repeatsLastScrape at its end. A false result only means that the samples must be read.
 	firstIsPunctual := first.offsetIn(start) < int64(first.Shortest)
 	firstReachesEnd := withinInterval(end-first.Last, int64(first.Shortest))
 	for i := 1; i < len(p.replicas); i++ {

@@ -83,6 +83,8 @@ func TestOutputMatchesIdealScraper(t *testing.T) {
 					seed, k, len(in), s.interval/1000, s.outages, s.resets, d)
 				requireIncreasing(t, got, name)
 				requireValidHints(t, got, name)
+				// The tolerance is one sample, or one interval's increase, for each disruption, plus one for the scrape
+				// offset.
 				require.LessOrEqual(t, d.count, float64(s.outages+len(s.down)+1), name)
 				require.Zero(t, d.resets, name)
 				require.LessOrEqual(t, d.increase, float64(s.outages+len(s.resets)+1), name)

@@ -40,6 +40,7 @@ func (r *replica) reset(in Replica, up bool) {
 	r.complete = false
 	r.exhausted = false
 	r.hasHistograms = false
+	// Timestamps and stale markers are enough to find gaps. planner.loadValues asks for values where it needs them.
 	r.buf.NeededValues = samples.NoSpans()
 	if up {
 		r.buf.NeededValues = samples.Spans{} // all values, because zeros count as gaps

@@ -274,6 +274,8 @@ const maxDecimal = 1e18
 // flush appends the current aggregate. It returns false if a sum might overflow its column.
 func (b *Builder) flush() bool {
 	a := &b.acc
+	// a.magnitude is at least the largest absolute decimal, less one. Times the count, it thus bounds both the sum and
+	// the correction, and the factor of 2 leaves a margin.
 	if b.Aggregates.Scale == encoding.FloatScale {
 		a.sum = int64(math.Float64bits(cmp.Or(a.overflow, a.floatSum+a.sumComp)))
 		a.correction = int64(math.Float64bits(a.floatCorrection + a.correctionComp))

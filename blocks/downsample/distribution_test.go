@@ -75,6 +75,10 @@ func TestDistributionRounding(t *testing.T) {
 }
 
 // As in a PromQL subquery, a sample lasts until the next sample or stale marker, but at most for the lookback delta.
+//
+// Minutes are the full minutes that see a sample: one at 10s that lasts until 190s has those at 60s, 120s and 180s. A
+// midnight row comes first, unless the day starts with a sample in (0s, 60s]. Its carry counts the steps before the
+// first sample or marker, at most 5. The other row's carry counts the steps that reach into the next day.
 func TestDistributionMinutes(t *testing.T) {
 	const day = 86_400
 	for _, c := range []struct {

@@ -59,6 +59,7 @@ func (r Resolution) DownsampleHistograms(points []Point) (kept []Point, err erro
 			kept = append(kept, p)
 			continue
 		}
+		// p continues its predecessor, so the last kept point is a histogram of the same interval and layout.
 		prev := &kept[len(kept)-1]
 		prev.Skipped++
 		if prev.Sum == nil {

@@ -481,6 +481,7 @@ func TestSectionIndexIsReadInParts(t *testing.T) {
 	f, err := Open(r, int64(file.Len()))
 	require.NoError(t, err)
 	require.Less(t, r.bytes, 4<<10)
+	// A shared index counts only toward the first metric, and takes more than a byte for each of these random series.
 	require.Less(t, f.SectionSize("c"), f.SectionSize("a")-3*partSeries)
 	sec, err := readSection(f, r, "c")
 	require.NoError(t, err)

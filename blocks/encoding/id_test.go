@@ -9,6 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// node_exporter numbers NUMA nodes in a label called node. Such a value is no host name, so instance identifies the
+// server. Shifting out gpuBits leaves the part of the locality that the series of a server share.
 func TestLocalityIgnoresNUMANode(t *testing.T) {
 	var h Hasher
 	locality := func(pairs ...string) uint64 { return h.ID(labels.FromStrings(pairs...)).Locality }
@@ -17,6 +19,7 @@ func TestLocalityIgnoresNUMANode(t *testing.T) {
 	require.NotEqual(t, locality("gpu", "0"), locality("gpu", "1"))
 }
 
+// Files are sorted by Locality first, and that ignores usualReplicaLabels even if Hasher.Without is empty.
 func TestHAReplicasAreAdjacent(t *testing.T) {
 	var h Hasher
 	id := func(le, replica string) ID { return h.ID(labels.FromStrings("le", le, "prometheus_replica", replica)) }

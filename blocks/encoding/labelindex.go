@@ -109,6 +109,7 @@ func (t *SeriesTable) ReadLabel(r io.ReaderAt, name string) (c *LabelColumn, err
 	for pos := 0; pos < len(b); c.rows += int(length) {
 		length, pos = uvarint(b, pos)
 		distance, pos = uvarint(b, pos)
+		// A distance greater than known wraps around, so this rejects it too.
 		if length == 0 || known-distance >= uint64(len(c.Values)) {
 			return nil, fmt.Errorf("invalid run at row %d", c.rows)
 		}

@@ -44,6 +44,8 @@ func (f *File) ReadOnce() *File {
 	return &view
 }
 
+// pageKey identifies a page by File.cacheID and its offset. A file that is opened again gets a new ID, so entries never
+// need invalidating: the old ones age out.
 type pageKey struct {
 	file   uint64
 	offset int64

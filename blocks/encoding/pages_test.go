@@ -235,6 +235,7 @@ func TestSizeByMetric(t *testing.T) {
 	f, err := Open(bytes.NewReader(data), int64(len(data)))
 	require.NoError(t, err)
 	require.Len(t, f.file.RowGroups(), 1)
+	// In writeMixed, pattern 1 is always 7, and pattern 6 has eight random bytes per row.
 	constant, random := f.directory.entries[1], f.directory.entries[6]
 	require.Less(t, f.Size(constant.first, constant.rows), constant.rows/4)
 	require.Greater(t, f.Size(random.first, random.rows), 8*random.rows)

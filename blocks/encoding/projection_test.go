@@ -34,6 +34,7 @@ func TestProjectionRoundTrip(t *testing.T) {
 	var file bytes.Buffer
 	w := encoding.NewProjectionWriter(&file)
 	want := map[string]*instants{}
+	// A metric has about 10,000 values, so this gives each several parts.
 	w.MaxPartValues = 5000
 	for metric, next := range metrics {
 		want[metric] = &instants{}

@@ -67,6 +67,8 @@ func (w *ProjectionWriter) End(metric string) {
 }
 
 // Discard is like End, but leaves the metric out.
+//
+// Parts that have already been written stay in the file, but nothing refers to them.
 func (w *ProjectionWriter) Discard() {
 	w.resetPart()
 	w.index = nil

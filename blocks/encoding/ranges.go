@@ -86,6 +86,7 @@ func (f *File) appendPageRanges(dst []ByteRange, r io.ReaderAt, column int, row 
 	first, end := f.groupStarts[group], f.groupStarts[group+1]
 	pages, _ := f.pageLocations(r, group, column) // The read will report the error.
 	next := sort.Search(len(pages), func(i int) bool { return first+pages[i].FirstRowIndex > row })
+	// The first page starts at the group's first row, so this means that the offset index is unusable. Skip the group.
 	if next == 0 {
 		return dst, end
 	}

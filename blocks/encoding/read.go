@@ -33,6 +33,7 @@ func Open(r io.ReaderAt, size int64) (f *File, err error) {
 		return nil, err
 	}
 
+	// The Kind is not stored. It follows from which columns exist, and an absent one has the index -1.
 	f.indexes = indexColumns(f.file.Schema())
 	f.HasStarts = f.indexes.numeric[Start] >= 0
 	f.RowType = detectRowType(&f.indexes)

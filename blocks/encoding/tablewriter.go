@@ -143,6 +143,7 @@ func (w *tableWriter) endGroup() error {
 	}
 
 	schema := tableSchema()
+	// Parquet lists a schema depth first. Elements 1, 4 and 5 are its leaves, which alone have column chunks.
 	chunks := [...]chunkWriter{
 		idColumn:    {element: schema[1]},
 		nameColumn:  {element: schema[4]},

@@ -37,6 +37,7 @@ func (r *Reader) Erase(tenantPrefix string) error {
 	}
 	c.mu.Unlock()
 
+	// The records stay in the index file. After a restart, the zeros fail their checksums, so a read drops them.
 	zeros := make([]byte, segmentSize)
 	for _, slot := range slots {
 		if _, err := c.segments.WriteAt(zeros, int64(slot)*segmentSize); err != nil {

@@ -17,6 +17,8 @@ func Compact(all []Chunk) ([]Chunk, error) {
 		all[i].Weight = 1
 		encoding, _ := all[i].encoded()
 		overlapsPrevious := i > 0 && all[i].MinTime <= all[i-1].MaxTime
+		// EncNone stands for samples that are not a chunkenc.Chunk, and so have no bytes to pass
+		// on.
 		if encoding == chunkenc.EncNone || overlapsPrevious {
 			return Encode(merged)
 		}

@@ -29,6 +29,8 @@ func (r *Series) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) 
 			return samples.AppendByIterator(dst, r, mint, maxt, limit)
 		}
 	}
+	// Earlier chunks may have added samples after until. A chunk that stopped at the limit would leave holes among
+	// them.
 	dst.Clip(from, math.MinInt64, until)
 	return nil
 }

@@ -81,6 +81,7 @@ func collapseIdentical(sorted []Chunk) []Chunk {
 	kept := sorted[:0]
 	for _, c := range sorted {
 		if n := len(kept); n > 0 && compareChunks(kept[n-1], c) == 0 {
+			// Chunks without bytes compare equal if their time ranges do, although their samples may differ.
 			if encoding, _ := c.encoded(); encoding != chunkenc.EncNone {
 				kept[n-1].Weight += c.Weight
 				continue

@@ -11,6 +11,8 @@ import (
 	"github.com/varvedb/varve/pkg/alias"
 )
 
+// Among the built-in aliases, dcgm_gpu_temp is another name of a DCGM_FI_ metric, and DCGM_FI_DEV_GPU_UTIL_RATIO is one
+// of DCGM_FI_DEV_GPU_UTIL. The labels Hostname and hostname are aliases only in DCGM metrics.
 func TestWithAliases(t *testing.T) {
 	table := alias.NewTable(append(alias.DCGM(), alias.Pair{Name: "new", Alias: "old", Factor: 1}))
 	expand := func(t *testing.T, text string) (Rules, error) {

@@ -167,6 +167,8 @@ func (rules Rules) Unevaluable(blocks []*block.Manifest) (found []Unevaluable) {
 
 // PastAllRetention returns a filter, with one clause per rule, that hides the series for which data that ends at to
 // (Unix ms) is older than every retention period. It returns nil if there are none.
+//
+// It asks about a made-up block of the coarsest resolution, because nothing is kept for longer than that.
 func (rules Rules) PastAllRetention(to int64, now time.Time) block.Filter {
 	return rules.expired(&block.Manifest{To: to, Resolution: downsample.Coarsest().Width}, nil, now)
 }
@@ -174,6 +176,7 @@ func (rules Rules) PastAllRetention(to int64, now time.Time) block.Filter {
 // Deletable returns a filter for the series of m that the compactor should remove. The days of a monthly block are
 // rewritten together, so they become deletable together.
 func (rules Rules) Deletable(p *catalog.Period, m *block.Manifest, now time.Time) block.Filter {
+	// The age is that of the month's end, but only the days record which labels deduplication has removed.
 	whole := *m.WholeBlock()
 	whole.RemovedReplicaLabels = m.RemovedReplicaLabels
 	return rules.Expired(p, &whole, now)

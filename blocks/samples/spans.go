@@ -10,6 +10,8 @@ import (
 type Spans struct{ Origin, Period, Length int64 }
 
 // NoSpans returns a set that contains no timestamp of a sample.
+//
+// The zero value already means all timestamps, so this set starts at the end of time instead.
 func NoSpans() Spans { return Spans{Origin: math.MaxInt64 - 1, Period: 1, Length: 1} }
 
 // Next returns the first timestamp at or after t in the set, and the last one in the same span.
@@ -45,6 +47,8 @@ func (s Spans) Within(mint, maxt int64) iter.Seq2[int64, int64] {
 }
 
 // IfApartBy returns s if its spans are at least distance ms apart, and otherwise the set of all timestamps.
+//
+// Each span takes a read of its own, so skipping a short gap costs more than it saves.
 func (s Spans) IfApartBy(distance int64) Spans {
 	if s.Period-s.Length < distance {
 		return Spans{}

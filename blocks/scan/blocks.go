@@ -168,6 +168,7 @@ func (s *selection) identify(frag *Fragment) error {
 	}
 	if r.shard != s.req.Shard {
 		frag.Series = slices.DeleteFunc(frag.Series, func(ref source.Ref) bool { return !s.req.Shard.Contains(ref.ID) })
+		// r.shard is either the request's shard or zero, so Count is not 0 here. The result is an estimate.
 		frag.rows /= int64(s.req.Shard.Count)
 	}
 	return nil

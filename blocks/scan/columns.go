@@ -142,6 +142,7 @@ func (r *rawRows) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int)
 		return err
 	}
 	ref := r.ref
+	// Inside lets the cursor skip clipping. It was decided for the lookup's whole range, so a narrower read clears it.
 	ref.Inside = ref.Inside && mint == r.mint && maxt == r.maxt
 	return cursor.floats(ref, mint, maxt, dst)
 }

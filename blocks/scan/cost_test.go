@@ -242,6 +242,7 @@ func TestLookupsUnderChurn(t *testing.T) {
 		req.LabelsOnly = true
 		req.Limit = 100
 		got, summary := list(t, cold(blocks...), req)
+		// A lookup stops at the first series beyond the limit, which proves the truncation, and returns that one too.
 		require.Len(t, got, req.Limit+1)
 		require.True(t, summary.Truncated)
 		require.Less(t, dir.bytes.Load(), tableBytes/4)

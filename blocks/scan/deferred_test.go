@@ -35,6 +35,9 @@ func writeSharded(t *testing.T, dir string, from int64, all churn) *block.Manife
 }
 
 // A partial response skips a block whose index is corrupt, also beyond its first series.
+//
+// The index of the 30 * 600 series has three parts, and the second is damaged. A deferred lookup would not reach it
+// until the series are streamed, when it is too late to skip the block.
 func TestLargePartialSelection(t *testing.T) {
 	dir := t.TempDir()
 	tr := block.TimeRange{To: day}
@@ -158,6 +161,8 @@ func TestLargeSelectionBypassesCaches(t *testing.T) {
 	wantIDs, wantRows, cached := read(1 << 30)
 	require.Len(t, wantIDs, 30*2500)
 	require.Positive(t, cached)
+	// 75,000 rows of two columns count as 300,000 bytes, more than a quarter of this cache; see
+	// selection.exceedsCaches.
 	ids, rows, cached := read(1 << 20)
 	require.Equal(t, wantIDs, ids)
 	require.Equal(t, wantRows, rows)

@@ -370,6 +370,9 @@ func (f *Fragment) Bounds(mint, maxt int64) (int64, int64) {
 }
 
 // search selects series of a fragment.
+//
+// Two kinds of rows meet here. A row of the series table is a label set: masks, Part.FirstRow and Ref.Row count those.
+// A row of the data file is a sample, an aggregate or a chunk: Part.First, Ref.First and Ref.N count those.
 type search struct {
 	rows       rowMask
 	from, to   uint32 // The rows [from, to) of the table are in the scan range's shard.

@@ -100,6 +100,9 @@ func (l *labelLookup) add(ctx context.Context, m *block.Manifest, matchers []*la
 }
 
 // mayLackData reports whether a row that satisfies matchers may still have no series to show.
+//
+// All metrics share the series table, and it keeps the rows of expired and deleted series. The caller must then ask the
+// indexes of the data files, which is slower.
 func mayLackData(m *block.Manifest, matchers []*labels.Matcher) bool {
 	return slices.ContainsFunc(matchers, isNameMatcher) || len(m.Hidden(nil)) > 0 || len(m.MaskingTombstones(nil)) > 0
 }

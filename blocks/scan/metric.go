@@ -126,6 +126,7 @@ func (r *MetricReader) Chunks(i int) (chunks []replicas.Chunk) {
 		chunks = append(chunks, rows.table.chunk(rows.Ref, r.mint, r.maxt))
 	}
 	first := r.series[i][0]
+	// Tombstones go by labels, so the masked ranges are the same in all files of the series.
 	source.Mask(chunks, first.table.MaskedRanges(first.Row))
 	return chunks
 }

@@ -8,6 +8,7 @@ import (
 
 // A canceled query must not wait for another query's load of the same entry.
 func TestGetOrLoadCanceledWaiter(t *testing.T) {
+	// The cache keeps its newest entry even if that exceeds the capacity, so one byte is enough.
 	r := NewReader(nil, 1, nil)
 	loading := make(chan struct{})
 	done := make(chan struct{})

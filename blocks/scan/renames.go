@@ -24,6 +24,7 @@ type RenameRequest struct {
 // of a label. If not, each stored series is one series to a query, and none need merging. The result is cached.
 func (r *Reader) HasRenamedSeries(ctx context.Context, req RenameRequest) (bool, error) {
 	key := cacheKey{kind: "renamed", name: fmt.Sprintf("%q %q", req.Metrics, req.Renames)}
+	// Shard counts are powers of two, so each shard of the least divided block covers whole shards of the others.
 	shards := uint32(encoding.MaxShards)
 	for _, m := range req.Blocks {
 		key.object += fmt.Sprint(m.Name(), m.Expired)

@@ -349,6 +349,7 @@ func valuesIn(column *encoding.LabelColumn, rows rowMask) iter.Seq[string] {
 
 // HasIn reports whether any row of a mask has the label.
 func (t *SeriesTable) HasIn(ctx context.Context, label string, rows []bool) (bool, error) {
+	// A nil mask selects all rows, and a table lists only the labels that some row has.
 	if rows == nil || !t.Has(label) {
 		return t.Has(label), nil
 	}

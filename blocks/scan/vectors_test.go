@@ -39,6 +39,7 @@ func (d allDay) EachSeries(metric string, f func(encoding.ID, uint32, *downsampl
 // The first day has so many values that its projection has several parts, and the second has the same series in two
 // shards. Their samples at midnight must find them across both.
 func TestVectorsAcrossPartsAndShards(t *testing.T) {
+	// 30 * 520 series with 289 instants exceed the 4 << 20 values of a part; see encoding.NewProjectionWriter.
 	const pods = 520 // 30 nodes have the metric
 	all := newChurn(0, pods)
 	dir := t.TempDir()
@@ -101,6 +102,8 @@ func (u briefUpgrade) EachSeries(metric string, f func(encoding.ID, uint32, *dow
 	return nil
 }
 
+// 40 nodes with 25 pods are the 1000 series from which a metric is projected. newTemp has only one, but is projected as
+// an alias of oldTemp, unlike "small". The rename must be found although the projection has no value of newTemp.
 func TestRenamedSeriesOfSmallAlias(t *testing.T) {
 	dir := t.TempDir()
 	src := briefUpgrade{newChurn(0, 25)}

@@ -53,6 +53,7 @@ func openSources(t *testing.T, respell bool, haReplicas ...string) map[string]sc
 		}
 		require.NoError(t, app.Commit())
 	}
+	// The samples at 0 move to a TSDB block, from which the Parquet blocks are written. Those at 2h stay in the head.
 	cut := head.CutOptions{Before: 2 * hour, BlockWidth: func(int64) int64 { return 2 * hour }}
 	require.NoError(t, db.Cut(t.Context(), cut))
 

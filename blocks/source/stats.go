@@ -105,6 +105,7 @@ func NewDistinct(values []string) Distinct {
 
 func (d Distinct) union(o Distinct) Distinct {
 	hashes := Union(d.Hashes, o.Hashes)
+	// Each of these is a lower bound. If the sets are equal, as on replicas, it is exact however large they are.
 	count := max(d.Count, o.Count, uint64(len(hashes)))
 	if len(hashes) > maxHashes {
 		// Hashes are uniform. If the smallest maxHashes span a quarter of the range, there are four times as many.

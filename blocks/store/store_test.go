@@ -175,6 +175,7 @@ func TestCorruptBlockFallsBackToInputs(t *testing.T) {
 	}
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
+	// Let the compactor run on any disk, and with a clock by which the uploads are old enough to be merged.
 	cfg.MinFreeDisk = 1
 	now := func() time.Time { return time.Now().Add(time.Hour) }
 	c, err := compactor.New(cfg, compactor.Options{Bucket: bkt, Now: now})

@@ -47,6 +47,7 @@ func TestLog(t *testing.T) {
 
 func TestLink(t *testing.T) {
 	h := Hours{First: 1, Values: []uint64{1, 2, 3, 4}}
+	// The values are those of hours 1 to 4. The range is inclusive, so hours 1 to 3 get their sum.
 	h.Link(0, 3*Hour)
 	require.Equal(t, []uint64{6, 6, 6, 4}, h.Values)
 }

@@ -42,6 +42,7 @@ func Remove(ctx context.Context, bkt objstore.Bucket, tenant string, blocks ...*
 	commit := func(c *catalog.Commit) error {
 		return Update(ctx, bkt, tenant, func(*catalog.Version) (*catalog.Commit, error) { return c, nil })
 	}
+	// Drop affects only blocks that an earlier commit has retired, so this takes two.
 	refs := catalog.Refs(blocks...)
 	if err := commit(&catalog.Commit{Retire: refs}); err != nil {
 		return err
