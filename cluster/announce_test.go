@@ -114,6 +114,7 @@ func TestSlotDroppedAndReadded(t *testing.T) {
 	c.clockOffset += c.cfg.propagationDelay()
 	require.True(t, c.accepts(t, "a"))
 
+	// A corrupt file counts as no announced slots.
 	require.NoError(t, os.WriteFile(c.registration.announcedFile(), []byte("zz"), 0o666))
 	c.registration.restoreAnnounced()
 	require.False(t, c.accepts(t, "b"))

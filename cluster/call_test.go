@@ -75,6 +75,7 @@ func TestCallsToIngesters(t *testing.T) {
 	require.Equal(t, []string{"a"}, names)
 	rejected, err := c.TooOld(t.Context(), "a")
 	require.NoError(t, err)
+	// TooOld divides by the replication factor of 3 and rounds up, so one sample stays one.
 	require.Equal(t, c.ingester.TooOld("a"), rejected)
 	require.Equal(t, old.UnixMilli(), rejected.MinTime)
 }

@@ -247,6 +247,7 @@ func advertisedAddr(a net.Addr, host string) string {
 // assume that this list is complete as soon as the member is active.
 func (c *Cluster) markActive() error {
 	err := c.updateMeta(func(s *gossip.Meta) {
+		// A member that has begun to leave must not become active again.
 		if s.State < gossip.Active {
 			s.State = gossip.Active
 		}

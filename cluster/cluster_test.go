@@ -411,6 +411,7 @@ func TestStaleSlotsUnregistered(t *testing.T) {
 	c := newMember(t)
 	ctx := t.Context()
 	require.NoError(t, c.ensureRegistered(ctx))
+	// Active since the zero time, which is long enough to drop slots; see prepareSlots.
 	c.activeSince.Store(new(time.Time))
 	before := map[string]slots.Set{"i": slots.Of(1, 2, 3)}
 	c.current.Store(newViews(state.State{Owned: before}))

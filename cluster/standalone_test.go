@@ -61,6 +61,7 @@ func TestStandaloneKeepsLostRanges(t *testing.T) {
 	dir = t.TempDir()
 	s = newStandalone(bkt, dir, 30)
 	require.NoError(t, s.sync(t.Context(), 25))
+	// A new disk loses the time from the old disk's last watermark to the start of the new process.
 	require.Equal(t, append(want, series.LostRange{From: 15, To: 30}), s.LostRanges())
 
 	mux := http.NewServeMux()

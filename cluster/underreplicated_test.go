@@ -62,6 +62,7 @@ func TestUnderReplicatedAfterHostCrash(t *testing.T) {
 	require.False(t, refresh(nil).AllowsMinimalReads(c.cfg.stateConfig(), c.cfg.Now()))
 	c.resolveLosses(ctx)
 	require.Len(t, markers(), 1, "recovery uploads are pending")
+	// Both ingesters have uploaded. VisibleAfter is 0 in this test, so the marker goes at once.
 	refresh(map[string]int64{markerName("i"): markers()[0].Written.UnixMilli()})
 	c.resolveLosses(ctx)
 	require.Empty(t, markers())

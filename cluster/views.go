@@ -165,7 +165,8 @@ func (c *Cluster) buildReadView(s *state.State) *quorum.View {
 		ReplicationFactor: c.cfg.ReplicationFactor,
 		InBucket:          c.watermarkAfter,
 		Err:               s.BucketErr,
-		Current:           func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) },
+		// While Current is false, a query reads all replicas instead of just a quorum.
+		Current: func() bool { return s.AllowsMinimalReads(cfg, c.cfg.Now()) },
 	}
 	if s.RegistryReadAt.IsZero() {
 		v.Err = errRegistryUnread

@@ -85,6 +85,7 @@ func TestLateSamplesOfExpiredSeries(t *testing.T) {
 	env.advance()
 	env.advance()
 	require.Zero(t, testutil.ToFloat64(env.c.metrics.heldDays))
+	// Of the 6 series-days, one of home is deleted. The 11 hours of util/imported are new.
 	require.EqualValues(t, 5*1440+11*60, env.compactMonth(env.c, env.now).Samples)
 }
 
@@ -149,6 +150,7 @@ func TestUnsupportedVersion(t *testing.T) {
 				require.False(t, c.RunOnce(t.Context()))
 			}
 			require.Equal(t, before, objects())
+			// Each pass fails once.
 			require.Equal(t, 3., testutil.ToFloat64(c.metrics.failures))
 		})
 	}
@@ -184,6 +186,7 @@ func TestBackfillWithDifferentAggregateKind(t *testing.T) {
 func TestBackfillWithCorruptDownsampledBlock(t *testing.T) {
 	env := newMonthEnv(t, exceptImported)
 	env.uploadSeries(int(env.startHour), 24, "util/imported")
+	// Hold back retention and the monthly block, so that the day's new aggregates can be corrupted first.
 	env.c.opts.Owns = func(key string) bool {
 		return !strings.Contains(key, "/retention/") && !strings.Contains(key, "/month/")
 	}

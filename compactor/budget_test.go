@@ -96,6 +96,8 @@ func TestDownsamplingBudget(t *testing.T) {
 					raw/float64(day.Samples), ratio, len(day.MetricNames()), len(fine.MetricNames()),
 					len(coarse.MetricNames()), float64(env.storedBytes(coarse))/raw)
 				env.requireNoOrphans()
+				// Aggregates may add half the raw size if samples are less than 25 seconds apart, and otherwise all of
+				// it.
 				if interval == 15*time.Second {
 					require.LessOrEqual(t, ratio, 1.5)
 				}
@@ -137,6 +139,7 @@ func TestRetentionOfOmittedMetrics(t *testing.T) {
 			compactor.opts.Retention = retention.Fixed(rules)
 			require.Equal(t, c.expires, env.previewExpiresRaw(rules, afterWait))
 			env.compactAt(compactor, afterWait)
+			// Pass the undo window of 7 days, which the previous run has begun.
 			env.compactAt(compactor, afterWait.AddDate(0, 0, 8))
 			raw := env.liveBlocks()[0]
 			fine := env.downsampledAt(hour / 12)

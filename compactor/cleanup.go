@@ -87,6 +87,7 @@ func (c *Compactor) retireBlocks(_ context.Context, t *tenantView) (*catalog.Com
 	for _, ref := range t.version.Blocks {
 		_, isFinal := final[ref]
 		_, isDemanded := demanded[ref]
+		// An upgrade deduplicates the day again, so the HA replicas must outlast it.
 		if isFinal && isDemanded && !awaitsUpgrade(t.periods.At(ref.TimeRange())) {
 			refs = append(refs, ref)
 		}

@@ -117,6 +117,7 @@ func TestNothingIsDeletedWhileTheCatalogIsDamaged(t *testing.T) {
 		name        string
 		first, last int64 // The numbers of the commits to delete.
 	}{
+		// 99 is beyond the last commit. 3 and 9 are among the commits of the twelve uploads.
 		{name: "missing", first: 1, last: 99},
 		{name: "damaged", first: 3, last: 3},
 		{name: "rolled back", first: 9, last: 99},
@@ -171,5 +172,6 @@ func TestCleanupBesideOtherWriters(t *testing.T) {
 	env.compactAt(c, afterWait)
 	env.compactAt(c, afterWait.Add(3*time.Hour))
 	require.Empty(t, c.opts.Catalog.Known(tenant).Garbage)
+	// Only the daily block remains: its manifest, its series table, and a data file each for floats and histograms.
 	require.Equal(t, 4, env.countRawObjects())
 }

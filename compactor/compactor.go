@@ -391,6 +391,7 @@ func (c *Compactor) tryTask(ctx context.Context, t *task) (progress bool, err er
 	progress, err = t.run(ctx)
 	c.metrics.jobSeconds.Add(time.Since(start).Seconds())
 	if errors.Is(err, catalog.ErrConflict) {
+		// This counts as progress, so that the tenant is planned again at once, without a backoff.
 		c.opts.Logger.Info("discarding block, its inputs have changed", "tenant", t.tenant.name, "job", t.job.describe())
 		return true, nil
 	}

@@ -141,6 +141,7 @@ func (env *testEnv) newCompactor(now time.Time) *Compactor {
 	cfg.DownsampleAll = !env.budgeted
 	c, err := New(cfg, Options{Bucket: env.bucket, Now: func() time.Time { return now }})
 	require.NoError(env.t, err)
+	// Uptime follows Now, so moving the clock also ends undo windows and deletion delays.
 	c.opts.Uptime = func() time.Duration { return c.opts.Now().Sub(time.Unix(0, 0)) }
 	return c
 }
@@ -178,6 +179,7 @@ func TestMergeDailyBlock(t *testing.T) {
 			require.Len(t, merged[0].Sources, 3*numRanges)
 			require.Greater(t, env.countRawObjects(), 3*numRanges, "inputs must outlive the deletion delay")
 			env.compactAt(c, afterWait.Add(3*time.Hour))
+			// A manifest, a series table, and a data file each for floats and histograms.
 			require.Equal(t, 4, env.countRawObjects(), "only the daily block must remain")
 			env.requireSamples()
 			entries, err := os.ReadDir(c.cfg.Dir)

@@ -258,6 +258,7 @@ func (sim *simulation) corruptBlock() {
 	for _, i := range sim.rng.Perm(len(intact)) {
 		victim := intact[i]
 		opts := catalog.PeriodOptions{IsCorrupt: func(m *block.Manifest) bool { return m == victim }}
+		// A corrupt block is Unreadable only if no others have its data. Losing it would be a real loss.
 		if len(catalog.Listing{Raw: received}.Periods(opts).Of(victim).Unreadable) > 0 {
 			continue
 		}
@@ -409,6 +410,7 @@ func TestNoDataLossOnOpenDay(t *testing.T) {
 			}
 			compactors := [2]*Compactor{sim.startCompactor(), sim.startCompactor()}
 			for _, c := range compactors {
+				// planCopies skips small ranges, but any range with several shards counts as large.
 				c.cfg.MinShards = 2
 			}
 			copies := 0

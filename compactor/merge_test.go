@@ -120,6 +120,7 @@ func TestDailyBlockLifecycle(t *testing.T) {
 // The block with both HA replicas is deleted after HAReplicaRetention, while its deduplicated version is kept.
 func TestHAReplicaRetention(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
+	// Twelve ranges fill testDay, and the thirteenth begins a second day.
 	for rangeIdx := range 13 {
 		buildtest.Upload(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
 			for k := range 24 {
@@ -323,6 +324,7 @@ func TestCleanupOfRetriedUpload(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket()}
 	now := time.Now().Add(time.Hour)
 	c := env.newCompactor(now)
+	// Without an undo window, an orphan is deleted as soon as it has been unchanged for uploadTimeout, two hours.
 	c.opts.Catalog.UndoWindow = 0
 	env.uploadRange(0, "0")
 	env.compactAt(c, now)

@@ -31,6 +31,7 @@ func TestSkippingFailedJobIsNoSuccess(t *testing.T) {
 	healthy := env.bucket.Bucket
 	env.bucket.Bucket = fullBucket{healthy}
 	c := env.newCompactor(afterWait)
+	// The second pass skips the job, which backs off for a minute, so it adds no failure.
 	for range 2 {
 		c.RunOnce(t.Context())
 		require.Equal(t, 1., testutil.ToFloat64(c.metrics.failures))
@@ -54,6 +55,7 @@ func TestStalledManifestFailsThePass(t *testing.T) {
 			return false
 		}
 		w.Header().Set("Last-Modified", time.Now().UTC().Format(http.TimeFormat))
+		// Promise more bytes than are sent, so that the client waits for the rest.
 		w.Header().Set("Content-Length", "22")
 		fmt.Fprint(w, `{"version":`)
 		w.(http.Flusher).Flush()

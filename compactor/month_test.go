@@ -110,6 +110,7 @@ func (env *monthEnv) applyRules(texts ...string) {
 
 // advance runs the compactor past all wait periods, grace periods and deletion delays.
 func (env *monthEnv) advance() {
+	// These pass the wait for small merges (1 day), the undo window (7 days) and the deletion delay (2 hours).
 	for _, days := range []int{2, 8, 1} {
 		env.now = env.now.AddDate(0, 0, days)
 		env.compactAt(env.c, env.now)

@@ -102,6 +102,7 @@ func (o *oracle) readProjection(m *block.Manifest) (map[sample]bool, error) {
 		}
 		ids, idIndex, idErr := v.Column("id")
 		replicas, replicaIndex, replicaErr := v.Column("replica")
+		// Instant 1 is the end of those five minutes. The label "id" holds the sample's timestamp; see sample.labels.
 		present, _, valuesErr := v.Append(1, nil, nil)
 		if err := errors.Join(idErr, replicaErr, valuesErr); err != nil {
 			return nil, err

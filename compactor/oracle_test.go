@@ -136,6 +136,7 @@ func (o *oracle) undo(id int64) {
 	}
 }
 
+// erase models an operator who ends the undo window of op early.
 func (o *oracle) erase(op catalog.Operation) {
 	o.finalAt[op.ID] = o.now
 	var metric string // The only metric that the operation can remove.
@@ -193,6 +194,7 @@ func (o *oracle) apply(c *catalog.Commit) {
 	}
 	for _, op := range c.Operations {
 		switch {
+		// An operation has the number of the commit that begins it.
 		case op.ID == c.Number:
 			o.finalAt[op.ID] = o.now + simWindow
 		case op.State == block.TombstoneFinal:
@@ -351,6 +353,7 @@ func (parquetFormat) read(ctx context.Context, bkt objstore.Bucket, blocks []*bl
 // cheapFormat keeps a block's samples in one JSON file. Its days are too short to be downsampled.
 type cheapFormat struct{}
 
+// ranges makes a base range 7 seconds long. No resolution divides a day of those, so planDownsampling skips it.
 func (cheapFormat) ranges() block.Ranges { return 7000 }
 
 func (f cheapFormat) install(c *Compactor) {

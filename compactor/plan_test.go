@@ -123,6 +123,7 @@ func parseSources(names string, created float64) []ulid.ULID {
 	ids := []ulid.ULID{}
 	for name := range strings.FieldsFuncSeq(names, func(r rune) bool { return r == '+' }) {
 		id := ulid.MustNew(uint64(created*float64(hour)), nil)
+		// The first six bytes of a ULID are its time. formatSources reads the name back from the rest.
 		copy(id[6:], name)
 		ids = append(ids, id)
 	}
@@ -164,6 +165,7 @@ func parseBlock(t *testing.T, line string) *block.Manifest {
 		case "expired":
 			m = m.Without(block.Filter{{Hidden: true}})
 		case "large":
+			// Enough for planCopies to copy the range; see build.IsWorthProjecting.
 			m.LabelSets = 1000
 		case "disposable":
 			m.Disposable = true

@@ -320,6 +320,7 @@ func TestDeletionAcrossGapDay(t *testing.T) {
 	env.uploadSeries(int(env.startHour)+48, 24, "util/home")
 	env.uploadSeries(int(env.startHour)+72, 24, "util/home", "util/guests")
 	env.advance()
+	// Of the 7 series-days, this deletes one: guests has no samples on the second day of the range.
 	env.deleteTeam("guests", env.startHour+24, env.startHour+72, env.now)
 	env.advance()
 	require.Zero(t, env.countTombstones())
@@ -376,6 +377,7 @@ func TestDeletionAfterReplicaLabelRemoval(t *testing.T) {
 	env.advance()
 	env.advance()
 	require.Zero(t, env.countTombstones())
+	// Two deduplicated series for two days, less six hours of one.
 	require.Equal(t, 3.75, env.seriesDays())
 
 	env.uploadSeries(int(env.startHour), 24, "late/a")

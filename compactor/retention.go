@@ -22,6 +22,7 @@ func (j rewriteJob) describe() string { return "rewrite block " + j.original.Nam
 
 func (j rewriteJob) plan(c *Compactor, t *tenantView, w *workspace) (out output) {
 	period := t.periods.Of(j.original)
+	// A partial block also projects metrics that it has no aggregates of, so it is rebuilt from the raw samples.
 	if raw := period.ProjectedFrom(j.original); raw != nil && j.forRetention {
 		retained := raw.WithoutTombstones().Without(j.Expired...)
 		return output{Plan: build.PlanLike(w.open(retained)[0], j.Manifest)}

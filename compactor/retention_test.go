@@ -190,6 +190,7 @@ func TestMixedSeriesOutlastDeduplication(t *testing.T) {
 			env.advance()
 			require.Equal(t, []string{"load/", "load/a", "load/b"}, onDay(0))
 			require.Empty(t, onDay(1))
+			// The aggregates are deduplicated: one series each of load, rule and util, for two days.
 			require.Equal(t, 6., env.seriesDays())
 
 			env.now = env.now.AddDate(1, 0, 0)

@@ -119,6 +119,7 @@ func TestCompactorsShareDay(t *testing.T) {
 	require.Len(t, shared.downsampledBlocks(), 2)
 	contents := func(env *testEnv) (hashes []string) {
 		for _, name := range env.objectsWith(".parquet") {
+			// A file's name starts with 32 digits of its content hash. The upload ID after them is random.
 			hashes = append(hashes, path.Dir(name)+path.Base(name)[:32])
 		}
 		return hashes
@@ -174,6 +175,7 @@ func TestNewerShardIsLeftAlone(t *testing.T) {
 	const manifest = `{"version":2}`
 	hash := sha256.Sum256([]byte(manifest))
 	name := env.objectsWith("/staged/")[0]
+	// A staged part is a name that includes the manifest's hash, followed by the manifest; see task.stage.
 	newer := fmt.Appendf(nil, "part-%x.json\n%s", hash[:8], manifest)
 	require.NoError(t, bucket.WriteObject(t.Context(), env.bucket, name, newer))
 	files := env.objectsWith(".parquet")
@@ -231,6 +233,7 @@ func TestSlowUnplannedJobKeepsShards(t *testing.T) {
 	env.uploadShards(4, 0, fleetSeries("x"))
 	writer := env.newCompactor(afterWait)
 	cleaner := env.newCompactor(afterWait)
+	// The cleaner never plans the merge. A shard arrives every 90 minutes, within the uploadTimeout of two hours.
 	cleaner.cfg.WaitPeriod = math.MaxInt64
 	for i := range 4 {
 		now := afterWait.Add(time.Duration(i) * 90 * time.Minute)

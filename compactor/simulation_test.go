@@ -131,6 +131,7 @@ func (w *world) run() {
 
 func (w *world) runOpenDay() {
 	w.baseRanges = []int64{11, 12, 13, 14} // The last of the first day, and the first three of the second.
+	// planCopies skips small ranges, but any range with several shards counts as large.
 	w.minShards = 2
 	w.isDayOpen = true
 	w.replicaLabels = []string{"replica"}
@@ -420,6 +421,7 @@ func (w *world) backfill(p *process) {
 		}
 		return ids
 	}
+	// A tombstone does not mask a block that has its ID as a source. If another appears before the commit, give up.
 	m.Sources = slices.SortedFunc(slices.Values(append(m.Sources, masks()...)), ulid.ULID.Compare)
 	m, err := w.format.write(w.ctx, p, m, samples)
 	if err != nil {

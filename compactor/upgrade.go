@@ -36,6 +36,8 @@ func awaitsUpgrade(day *catalog.Period) bool {
 
 // planUpgrade returns the next job for a compacted day, or nil.
 func (t *tenantView) planUpgrade(day *catalog.Period, rules retention.Rules) job {
+	// Deduplication reads the start of the next day. Earlier versions did not record what they saw of it, so such a
+	// block, and then its aggregates, are built again.
 	if day.HasUnknownNext(day.Compacted()) {
 		if t.awaitsUndoWindow(mergeAll(day)) {
 			return nil

@@ -63,6 +63,8 @@ func (w *workspace) close() error {
 }
 
 // open returns blocks in the bucket as build inputs.
+//
+// It reads nothing, but records them in w.blocks, from which newTask learns what the job depends on.
 func (w *workspace) open(blocks ...*block.Manifest) (inputs []build.Block) {
 	w.blocks = append(w.blocks, blocks...)
 	for _, m := range blocks {

@@ -118,6 +118,7 @@ func TestRunningJobYieldsDiskSpace(t *testing.T) {
 		wal := filepath.Join(dir, "wal")
 		c := env.observedCompactor(func(name string, isUpload bool) {
 			if isUpload && strings.HasSuffix(name, ".parquet") {
+				// Leave less than MinFreeDisk of the 4 MiB, and give disk.Guard time to notice.
 				require.NoError(t, os.WriteFile(wal, make([]byte, 3<<20), 0o666))
 				time.Sleep(5 * time.Second)
 			}
@@ -169,6 +170,7 @@ func TestCleanupSparesActiveUploads(t *testing.T) {
 				env.compactAt(cleaner, time.Now())
 			}
 		}
+		// Files with the same id belong to one upload, which is abandoned after two hours without a new file.
 		file := func(n int, id string) string { return fmt.Sprintf("resolution=raw/%032d.%s.parquet", n, id) }
 		active := upload(file(99, "aa"))
 		abandoned := upload(file(99, "bb"))

@@ -105,6 +105,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, rec *Record) err
 		return err
 	}
 
+	// Against an empty version, every final deletion of the tenant counts. The saved one is read only if there is any.
 	wasEverDeleted := isDeleted(&catalog.Version{}, l.Version)
 	c.erased[tenant] = wasEverDeleted && isDeleted(c.savedVersion(ctx, tenant), l.Version)
 	if err := rec.Tenants[tenant].checkAncestorOf(ctx, c.src.Bucket, tenant, l.Version); err != nil {
@@ -119,6 +120,7 @@ func (c *copier) copyTenant(ctx context.Context, tenant string, rec *Record) err
 	base.Retired = nil
 	base.Garbage = nil
 	base.Blocks = slices.DeleteFunc(slices.Clone(base.Blocks), isDisposable)
+	// With CopyOf, the catalog can stand in for a lost record; see Destination.Newest.
 	base.CopyOf = block.CommitRef{Epoch: base.Epoch, Number: base.Number, ID: base.ID}
 	base.Operations = slices.DeleteFunc(slices.Clone(base.Operations), func(op catalog.Operation) bool {
 		return op.Kind == catalog.KindOrphans
@@ -232,6 +234,7 @@ func (c *copier) keepStatements(rec Record) (errs []error) {
 // finish records the backup, and puts its rules where servers look for them.
 func (c *copier) finish(ctx context.Context, rec Record) error {
 	for name, data := range c.previous.Rules {
+		// A failed tenant keeps its previous blocks, so its rulers' progress must not advance either.
 		if slices.Contains(rec.Failed, tenantOf(name)) {
 			rec.Rules[name] = data
 		}

@@ -82,6 +82,8 @@ func (e *env) delete(id string) string {
 // settle runs a compactor until all undo windows have ended and all garbage is gone.
 func (e *env) settle() { e.compact(8, 8*24*time.Hour) }
 
+// compact runs a compactor until it is idle, once per pass. Its uptime, which ends undo windows and deletion delays,
+// grows by pause after each. With a single pass, the retired inputs thus stay in the bucket.
 func (e *env) compact(passes int, pause time.Duration) {
 	rules, err := retention.Parse(e.rules)
 	require.NoError(e, err)
@@ -147,6 +149,7 @@ func (e *env) tryBackup(src objstore.Bucket, keep int) (copied int64, err error)
 	return copied, err
 }
 
+// backup makes the next backup, numbered from 1, and returns the bytes copied. It removes no old ones.
 func (e *env) backup() int64 {
 	copied, err := e.tryBackup(e.live, 0)
 	require.NoError(e, err)
@@ -449,6 +452,7 @@ func TestBackupHistory(t *testing.T) {
 	e.write(1, "ab")
 	require.NoError(t, bucket.WriteObject(t.Context(), e.live, ruleGroup, []byte("{}")))
 	first := e.listing().Raw[0]
+	// The first read copies the series table, and the second, of the data file, fails.
 	_, err := e.tryBackup(&hooked{e.live, 2, func() error { return io.ErrClosedPipe }}, 0)
 	require.ErrorIs(t, err, io.ErrClosedPipe)
 	require.Equal(t, first.Data[0].Bytes, e.backup(), "it resumes")
@@ -479,6 +483,7 @@ func TestBackupHistory(t *testing.T) {
 }
 
 func TestBackupRefusesDamage(t *testing.T) {
+	// Commit 1 creates the catalog, so 002 and 003 are the commits of the two writes.
 	for _, lost := range []string{"__varve__", "catalog", "002.json.gz", "003.json.gz", "2025-06-15", ".parquet"} {
 		t.Run(lost, func(t *testing.T) {
 			e := newEnv(t)
@@ -560,6 +565,7 @@ func TestRebuild(t *testing.T) {
 	e.delete("b")
 	e.lose(catalog.CommitName(tenant, 2))
 	e.lose("2025-06-16")
+	// Commit 1 created the catalog, and 2 to 4 added the days. The deletion has the number of its commit, 5.
 	require.Regexp(t, "2025-06-16 drop.*2025-06-15 adopt.*keep 0 deletion 5", e.rebuild())
 	e.expect("a1 a49")
 
@@ -866,6 +872,7 @@ func TestInterruptedRestoreAwaitsDays(t *testing.T) {
 	e.backup()
 	for _, end := range []func(){func() { e.restore(1) }, func() { e.rebuild() }} {
 		e.lose("")
+		// Each day has two files, and the newest day comes first, so the third read is the first of June 15.
 		_, err := e.tryRestore(&hooked{e.saved, 3, func() error { return io.ErrClosedPipe }}, 1, backup.Selection{})
 		require.ErrorIs(t, err, io.ErrClosedPipe)
 		e.expect("a25")

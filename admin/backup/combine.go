@@ -166,6 +166,7 @@ func mergeable(added, kept *block.Manifest, deletions map[ulid.ULID]bool) bool {
 	case added.Resolution > 0: // The raw block has late samples.
 		return true
 	}
+	// Both are raw. kept must have lost no more than added. If added has lost more, they must share no upload.
 	return retains(kept, added) && (retains(added, kept) || !slices.ContainsFunc(kept.Sources, shared))
 }
 

@@ -143,6 +143,7 @@ func TestRebuildNamesLosses(t *testing.T) {
 			e := newEnv(t)
 			e.write(1, "a")
 			e.write(3, "b")
+			// One pass merges the day, but leaves its two inputs in the bucket. settle deletes them.
 			e.compact(1, 0)
 			if !tc.keepInputs {
 				e.settle()

@@ -54,6 +54,7 @@ func (u Unknown) HasMissingSamples(
 		}
 		tombstones = append(tombstones, compiled...)
 	}
+	// Reads skip what attached tombstones mask, so deleted samples do not count as missing.
 	m = block.AttachTombstones(blocks{m}, tombstones)[0]
 
 	live := catalog.Live(u.live.at(0).during(m.TimeRange()))

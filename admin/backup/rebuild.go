@@ -59,6 +59,7 @@ func lacksRawSamples(l catalog.Listing, day block.TimeRange) bool {
 		}
 	}
 	raw := blocks(l.Raw).during(day)
+	// A daily block accounts for the aggregates if they derive from it, or if it records that samples have expired.
 	isOrigin := func(m *block.Manifest) bool {
 		return m.TimeRange() == day && (!m.FullyRetained() || slices.ContainsFunc(sources, m.HasSource))
 	}
@@ -185,6 +186,7 @@ func (r *rebuilder) run(ctx context.Context) error {
 		r.note("keep", fmt.Sprintf("%s, whose undo window starts again: %s", op, op.Reason))
 	}
 	if r.saved == nil {
+		// Stop waiting for an unfinished restore. noteLosses has reported its days as lost.
 		v.Awaited = nil
 	}
 	v.CopyOf = block.CommitRef{}

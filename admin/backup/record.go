@@ -53,6 +53,7 @@ func (s Saved) checkAncestorOf(ctx context.Context, bkt objstore.Bucket, tenant 
 		return series.Errorf(series.Corrupt, "its catalog was rolled back: it ends at commit %d, but an earlier backup "+
 			"has commit %d; %w", v.Number, s.SourceCommit, catalog.ErrDamaged)
 	}
+	// A later epoch means that an operator has accepted a new history, which need not have the saved commit.
 	if s.SourceID.IsZero() || s.SourceEpoch != v.Epoch {
 		return nil
 	}

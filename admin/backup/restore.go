@@ -358,6 +358,7 @@ func (r *restorer) restoreDay(ctx context.Context, day block.TimeRange) (err err
 	if err := r.faults.check(ctx, r.dst.Bucket, r.tenant, live, r.Options); err != nil {
 		return err
 	}
+	// The sources that comparisons ignore, because they stand for no samples; see combine.go.
 	deletions := map[ulid.ULID]bool{}
 	for _, op := range r.live.Version.Deletions() {
 		t := op.Tombstones[0]
@@ -518,6 +519,7 @@ func (r *restorer) prepare(
 		case then.State.Active():
 			r.note("warn", fmt.Sprintf("%s began before this backup, so only an earlier one has %s", now, selector))
 			if t.State == block.TombstoneCompleted {
+				// A completed deletion no longer masks anything, so the copy itself must omit its samples.
 				apply = append(apply, t)
 			}
 		default:

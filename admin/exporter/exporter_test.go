@@ -192,6 +192,9 @@ func readBlocks(t testing.TB, dir string) seriesMap {
 func (f *fixture) compact() { f.compactAt(nil, time.Now().Add(time.Hour)) }
 
 // compactAt runs a compactor until it is idle, at each of the given times.
+//
+// Non-nil rules also bring back the default HAReplicaRetention of 30 days. testDay is older than that, so the compactor
+// then hides the separate HA replicas, and deletes them after the undo window. With nil rules, they stay.
 func (f *fixture) compactAt(rules retention.Rules, times ...time.Time) {
 	f.Helper()
 	cfg := compactor.DefaultConfig(2 * time.Hour)
@@ -219,6 +222,8 @@ func (f *fixture) expire(texts ...string) {
 	f.Helper()
 	rules, err := retention.Parse(texts)
 	require.NoError(f, err)
+	// The first run begins the undo window of 7 days, the second rewrites the blocks, and the third deletes the old
+	// ones.
 	f.compactAt(rules, f.now.AddDate(0, 0, 2), f.now.AddDate(0, 0, 20), f.now.AddDate(0, 0, 21))
 }
 
@@ -429,6 +434,7 @@ func TestExportFollowsOperations(t *testing.T) {
 	f.config.Catalog = catalog.New(f.bucket)
 	rules, err := retention.Parse([]string{`{Hostname="n0"} raw 1d`})
 	require.NoError(t, err)
+	// Each key matches the series that must vanish. With rules, compactAt also hides the separate HA replicas.
 	for hidden, begin := range map[string]func(){
 		`Hostname="n2"`:          func() { f.delete(`{Hostname="n2"}`, 0, math.MaxInt64) },
 		`Hostname="n0"|replica=`: func() { f.compactAt(rules, f.now) },

@@ -67,6 +67,7 @@ func planDay(periods *catalog.Periods, tr block.TimeRange, replicaLabels []strin
 
 	from, to := p.From, p.To-1
 	if len(replicaLabels) > 0 {
+		// The choice of an HA replica depends on nearby samples, so the inputs can extend beyond p. to is inclusive.
 		from, to = dedup.ReadRange(from, to, now)
 	}
 	p.inputs = block.Overlapping(received, from, to+1)
@@ -104,6 +105,7 @@ func planSources(periods *catalog.Periods, tr block.TimeRange, width int64, repl
 		}
 	}
 
+	// Unusable aggregates are an error only if raw samples have expired. Otherwise, the rows come from those.
 	needed := block.Overlapping(day.Unreadable, tr.From, tr.To)
 	if s.expired(nil) {
 		needed = slices.Concat(needed, corrupt, s.downsampled)

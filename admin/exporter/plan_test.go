@@ -32,6 +32,7 @@ func TestSplitDays(t *testing.T) {
 }
 
 func TestPlanDay(t *testing.T) {
+	// Deduplication keeps the sources. The backfill has another one, which makes the deduplicated block out of date.
 	original := manifest(0, 24, "ab")
 	deduplicated := manifest(0, 24, "ab")
 	backfill := manifest(4, 6, "c")

@@ -106,6 +106,7 @@ func newSchema(aggregated, hasHistograms bool, labelNames []string) schema {
 	reserved := s.columns()
 	for _, name := range labelNames {
 		if slices.Contains(reserved, name) {
+			// This runs at least once, as name is one of labelNames, and again if the new name is a label too.
 			for slices.Contains(labelNames, name) {
 				name = "label_" + name
 			}

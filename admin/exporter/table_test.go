@@ -115,6 +115,7 @@ func TestTableOfSamples(t *testing.T) {
 	want := f.export(withDedup)
 	columns, rows := f.table(0, nil)
 	require.Equal(t, []string{"time", "metric", "value", "histogram", "Hostname", "k8s.node"}, columns)
+	// Over the fixture's 480 minutes, pod.odd is stale every fifth minute and latency has a sample every tenth.
 	require.Contains(t, f.out.String(), "skipped: 96 stale markers")
 	require.Contains(t, f.out.String(), "the bucket has no samples after 2026-03-02 02:00:00")
 	got := seriesMap{}
@@ -193,6 +194,7 @@ func (f *fixture) requireAggregates(samples []record, width int64, configure fun
 // A table of intervals is the same whether it is computed from raw samples, read from aggregates or a mix of both.
 func TestTableOfIntervals(t *testing.T) {
 	f := newFixture(t)
+	// Add hours 22-24, so that the interval that ends at midnight has samples in the blocks of two days.
 	midnight := testDay.UnixMilli() + 24*hour
 	buildtest.Upload(t, f.bucket, testTenant,
 		blocktest.Write(t, func(app storage.AppenderV2) { f.fill(app, midnight-2*hour) }), "replica")

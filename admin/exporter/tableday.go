@@ -134,6 +134,8 @@ func (d *tableDay) readAggregates(cursor *scan.Cursor, rr source.Ref, rows []row
 	}
 	for i, t := range aggs.Columns[encoding.Time] {
 		at := func(c encoding.Column) float64 { return encoding.Float(aggs.Columns[c][i], aggs.Scale) }
+		// The sample at the day's first midnight has a row of its own. It gets the same end as the last row of the day
+		// before, and tableExporter.add merges the two.
 		end := downsample.RowEnd(t)
 		count := aggs.Columns[encoding.Count][i]
 		if count > 0 && end >= d.samples.From && end < d.samples.To {

@@ -509,6 +509,7 @@ func TestImportIdentity(t *testing.T) {
 		{"source tombstone", func() {
 			b, err := tsdb.OpenBlock(nil, dir, nil, nil)
 			require.NoError(t, err)
+			// Prometheus rewrites meta.json without its Thanos section, so cluster=eu applies again.
 			require.NoError(t, b.Delete(t.Context(), 0, now.UnixMilli(), block.MetricSelector("secret")...))
 			require.NoError(t, b.Close())
 		}, "15 util{cluster=eu}"},
@@ -579,6 +580,7 @@ func TestImportExpiredSeries(t *testing.T) {
 func TestImportPastRetention(t *testing.T) {
 	source := t.TempDir()
 	writeBlock(t, source, nil, gauge(0, 48, "util"), gauge(0, 48, "debug"))
+	// The clock is 365 days after baseTime, so June 15 ended exactly 364 days ago, and June 16 only 363.
 	rules, err := retention.Parse([]string{"debug raw 1d", "{} raw 1d, downsampled 364d"})
 	require.NoError(t, err)
 	for _, recorded := range []bool{false, true} {

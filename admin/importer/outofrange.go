@@ -79,6 +79,7 @@ func (v *blockView) addSeries(
 		if it.Err() != nil {
 			return it.Err()
 		}
+		// A chunk of native histograms counts as neither in nor out, and must stay.
 		if out == 0 || in > 0 {
 			kept = append(kept, m)
 		}

@@ -26,6 +26,7 @@ func TestImportDivertsOutOfRangeReadings(t *testing.T) {
 	writeBlock(t, source, map[string]string{"cluster": "eu"},
 		readings(400, "__name__", util, "gpu", "0"),
 		readings(1, "__name__", temp, "gpu", "0"),
+		// This metric has no known range, so it keeps its three sentinels (samples 0, 400 and 800).
 		readings(400, "__name__", util+":sum"),
 		// An export contains readings that have already been diverted.
 		readings(1, "__name__", "varve_out_of_range", "gpu", "1", "source_metric", util))

@@ -119,6 +119,7 @@ func supersedes(a, b *sourceBlock) bool {
 			return false
 		}
 	}
+	// Mimir's shards of a block do not match here, because bucket.ParseMeta gives each shard its own source IDs.
 	return containsAll(a.Compaction.Sources, b.Compaction.Sources)
 }
 

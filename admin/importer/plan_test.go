@@ -124,6 +124,7 @@ func TestPlan(t *testing.T) {
 			blocks: []*sourceBlock{testBlock(1, 0, 30), testBlock(2, 20, 48)},
 			want:   "16: 1 2 of 2; 15: 1 2 of 2",
 		},
+		// 30,000 days before baseTime is April 27, 1943.
 		"before 1970": {blocks: []*sourceBlock{testBlock(1, -24*30000, -24*30000+2)}, want: "27: 1 of 1"},
 		"day too recent": {
 			blocks: []*sourceBlock{testBlock(1, 0, 48)}, nowHours: 26,

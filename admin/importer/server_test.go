@@ -96,6 +96,7 @@ func (s *fakeServer) export(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
+// sleep advances the client's clock without waiting, and returns its time. sleep(0) only reads the clock.
 func (s *fakeServer) sleep(d time.Duration) time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -143,6 +144,8 @@ func TestPullLearnsLimits(t *testing.T) {
 	s := newFakeServer(t)
 	rejected := 0
 	s.respond = func(w http.ResponseWriter, start time.Time, lines []string) {
+		// A line of n samples has 2n+1 commas, so the limits admit two series of one hour (7 samples), not of two
+		// (13).
 		if len(lines) > 2 || strings.Count(lines[0], ",") > 20 {
 			rejected++
 			w.WriteHeader(http.StatusUnprocessableEntity)
@@ -215,6 +218,7 @@ func TestPullSkipsAnUnreadableDay(t *testing.T) {
 	require.ErrorContains(t, s.pull("m"), "failed to import 1 day")
 	require.Regexp(t, `skipped: .* 04:00:00: .*checksum mismatch`, s.out.String())
 	require.Regexp(t, `(?s)1 of 2 days[^\n]*; skipped .*2 of 2 days[^\n]*; finished `, progress.String())
+	// Windows are two hours long: the first day delivers two before 04:00, and the second day all twelve.
 	require.Equal(t, 2+12, delivered, "the next day must be read with undivided requests")
 	s.requireDays(1)
 
@@ -247,6 +251,7 @@ func TestPullMergesSeriesWithTheSameLabels(t *testing.T) {
 
 func TestPullShortensRequestsThatAreTooLong(t *testing.T) {
 	s := newFakeServer(t)
+	// One hour fits, but the usual window of two does not. Connect probes twice, and the division once more.
 	s.maxSeconds = 4000
 	require.NoError(t, s.pull("m"))
 	s.requireDays(2)

@@ -53,6 +53,8 @@ type viewIndex struct {
 	view *blockView
 }
 
+// Series treats a reference with divertedBit as the out-of-range readings of the series without that bit. Such a series
+// is not in the index, so its labels are derived from those of the original.
 func (ix viewIndex) Series(ref storage.SeriesRef, b *labels.ScratchBuilder, metas *[]chunks.Meta) error {
 	if err := ix.IndexReader.Series(ref&^divertedBit, b, metas); err != nil {
 		return err

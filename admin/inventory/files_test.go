@@ -52,6 +52,7 @@ func TestFilesHoldEachSampleOnce(t *testing.T) {
 	check("1h", "aggregates", 6, "^$")
 
 	upload(t, bkt, start.Add(6*time.Hour))
+	// The upload outdates March 1. Its raw files are left out, but its aggregates share a monthly block with March 2.
 	check("raw", "samples", 120, "^2026-03-01 is omitted")
 	check("1h", "aggregates", 6, "^2026-03-01 is outdated")
 	for c.RunOnce(t.Context()) { // The retired blocks keep their files.

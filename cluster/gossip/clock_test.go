@@ -11,6 +11,7 @@ import (
 
 func TestMedianClockOffset(t *testing.T) {
 	t.Parallel()
+	// The local clock adds an offset of 0 to each list. Of two middle values, the one closer to 0 wins.
 	const m = time.Minute
 	for _, test := range []struct {
 		name  string

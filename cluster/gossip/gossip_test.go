@@ -345,6 +345,7 @@ func TestIncompatiblePeersIgnored(t *testing.T) {
 		<-g.Joined()
 		require.Nil(t, a.Membership().Get(name), name)
 		require.Nil(t, g.Membership().Get("a"), name)
+		// With another bucket, the join itself succeeds. Only then does NotifyAlive reject the members.
 		require.Equal(t, name != "bucket", g.SawIncompatiblePeer(), name)
 	}
 }

@@ -18,6 +18,7 @@ func (g *Gossip) Rivals() (rivals []Member) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, m := range g.members.known {
+		// A process at this member's own address is either this one or a predecessor, which must be dead.
 		if m.Name == g.self.Name && m.Alive && m.address != g.address && m.precedes(&g.self) {
 			rivals = append(rivals, m)
 		}

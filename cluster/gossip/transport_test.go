@@ -55,6 +55,7 @@ func TestReplayWithOtherVersion(t *testing.T) {
 	require.NoError(t, err)
 	gcm, err := cipher.NewGCMWithRandomNonce(block)
 	require.NoError(t, err)
+	// Version 0 is padded, so memberlist would take the last byte for the padding's length and cut 255 of 32 bytes.
 	send("udp", gcm.Seal([]byte{0}, nil, bytes.Repeat([]byte{0xff}, 32), []byte(a.cfg.Cluster)))
 
 	// Measuring a's clock takes a probe, which a receives after the packet above.

@@ -294,6 +294,7 @@ func readVersion(ctx context.Context, bkt objstore.Bucket, object, name string) 
 	lossWithoutSlots := !d.LostAt.IsZero() && d.Lost.Empty()
 	corrupt := err != nil || d.Name != name || d.Held == nil || lossWithoutSlots
 	if corrupt {
+		// Assume the worst: if the entry counted as absent, queries would silently miss the ingester's samples.
 		return &Entry{Name: name, Held: slots.All(), Written: writtenAt(object)}, nil
 	}
 	d.Entry.Held = *d.Held

@@ -53,6 +53,8 @@ func TestRoundTrip(t *testing.T) {
 
 // All later releases must read this entry, which has every field of release 0.1.
 func TestReadsFormat1(t *testing.T) {
+	// A set of slots is 1024 little-endian bits in hex. Slot 1 is 02 in the first byte, and slot 1023 is 80 in the
+	// last.
 	zeros := strings.Repeat("0", 252)
 	stored := `{"format":1,"name":"a","zone":"z","host":"h","cluster":"c","held":"02` + zeros + `80",
 		"written":"1970-01-01T00:00:02Z","lost":"80` + zeros + `00","lost_at":"1970-01-01T00:00:01Z","joining":true,
@@ -290,6 +292,7 @@ func TestReadDuringWrite(t *testing.T) {
 	bkt := &racingBucket{Bucket: objstore.NewInMemBucket()}
 	put(t, bkt, Entry{Name: "a", Held: slots.Of(1)})
 	bkt.beforeGet = func() {
+		// Each write keeps only one earlier version, so these delete the one that Read has listed.
 		for k := range slots.Slot(3) {
 			put(t, bkt.Bucket, Entry{Name: "a", Held: slots.Of(2 + k)})
 		}

@@ -17,7 +17,8 @@ func TestCompactors(t *testing.T) {
 		running   = ingesters + "member c roles=compactor"
 		starting  = running + " state=starting"
 		killed    = running + " dead=0"
-		recorded  = ingesters + "entry b has-compactor"
+		// Only the first read of the registry counts as seeing a compactor. Ingesters take over 10 minutes after that.
+		recorded = ingesters + "entry b has-compactor"
 	)
 	type step struct {
 		minute  int

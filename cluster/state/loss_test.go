@@ -63,6 +63,8 @@ func TestAbandonedIngesters(t *testing.T) {
 		ingesterMember("partitioned", false, gossip.Active, noon.Add(-4*time.Hour)),
 		ingesterMember("unavailable", false, gossip.Active, noon.Add(-2*time.Hour)),
 	}}
+	// An ingester is abandoned after three hours of both being unreachable and not renewing its entry. "partitioned"
+	// has renewed it, whereas the far-future time of "dead" is no sign of life.
 	entries := []registry.Entry{
 		{Name: "alive"}, {Name: "unavailable"}, {Name: "partitioned", Written: noon.Add(-time.Hour)},
 		{Name: "dead", Written: noon.AddDate(2, 0, 0)}, {Name: "never seen"},

@@ -31,6 +31,7 @@ func diskLosses(entries []registry.Entry, abandoned []string) map[string]diskLos
 			continue
 		}
 		l := diskLoss{slots: lost, LostRange: series.LostRange{From: e.KnownWatermark(), To: at.UnixMilli()}}
+		// An ingester and its marker describe the same replica, which must not count twice toward a quorum.
 		name := strings.TrimSuffix(e.Name, registry.MarkerSuffix)
 		if other, ok := losses[name]; ok {
 			l.slots = l.slots.Union(other.slots)

@@ -25,10 +25,12 @@ func TestLostRanges(t *testing.T) {
 	record := func(from, to int64) registry.Entry {
 		return registry.Entry{LostRange: &series.LostRange{From: from, To: to}}
 	}
+	// With three replicas, a sample may be on only two, so a time is lost if two ingesters have lost it in one slot.
 	a := lost("a", 10, 50, 1)
 	b := lost("b", 20, 60, 1)
 	c := lost("c", 30, 70, 1)
 	gone := registry.Entry{Name: "gone", Held: slots.Of(1), Written: noon}
+	// These two know only one of their watermarks. The other one, 20, then counts; see Entry.KnownWatermark.
 	corrupt := b
 	joining := b
 	corrupt.LostWatermark = 0
