@@ -82,6 +82,7 @@ func (a *API) deleteSeries(
 
 	v, err := a.update(ctx, tenant, func(v *catalog.Version) (*catalog.Commit, error) {
 		if !auth.FromContext(ctx).IsServerAdmin() {
+			// The history never shrinks, so an operator must remain able to delete once it is full.
 			if err := v.CheckRoomInHistory(); err != nil {
 				return nil, err
 			}
@@ -133,6 +134,7 @@ func (a *API) checkTenantExists(ctx context.Context, tenant string) error {
 var deletionParams = []string{"match[]", "start", "end", "dry_run"}
 
 // parseDeletion returns the tombstone that form describes, and the requested end in Unix milliseconds.
+// The tombstone ends before the current time, so it may not reach maxt.
 func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, err error) {
 	for name, values := range form {
 		if !slices.Contains(deletionParams, name) {
@@ -240,6 +242,7 @@ func describeDeletion(op catalog.Operation) deletion {
 	if start := time.UnixMilli(t.From).UTC(); start.Year() > 0 {
 		d.Start = start
 	}
+	// To is exclusive, whereas the API's end is inclusive.
 	if end := time.UnixMilli(t.To - 1).UTC(); end.Year() > 0 {
 		d.End = end
 	}

@@ -102,6 +102,7 @@ func TestSearchIncludesMetadata(t *testing.T) {
 	require.Contains(t, s.Do(http.MethodGet, path, form, "X-Scope-OrgID", "other").Body, `{"results":[]}`)
 	form["include_score"] = []string{"true"}
 	form["search[]"] = []string{"a", "w"}
+	// The score comes from Prometheus' fuzzy matching. It only has to survive the adding of metadata.
 	require.Contains(t, s.Get(path, form).Body, `{"name":"lat_bucket","score":0.4995,"type":"histogram"}`)
 
 	s.Ingester.FailWith(series.Errorf(series.Unavailable, "ingester is starting"))

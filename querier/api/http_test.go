@@ -66,6 +66,7 @@ func TestEndpointsAndMethods(t *testing.T) {
 		{"/status/flags", get, nil, 200, `={}`},
 		{"/status/config", get, nil, 200, `={"yaml":""}`},
 		{"/status/runtimeinfo", get, nil, 200, `"startTime"`},
+		// queriertest.Ingester always reports 42 chunks.
 		{"/status/tsdb", get, nil, 200, `"chunkCount":42`},
 		{"/status/tsdb", get, nil, 200, `"numSeries":1`},
 		{"/status/tsdb/blocks", get, nil, 200, `={"blocks":[]}`},
@@ -300,6 +301,7 @@ func TestLimits(t *testing.T) {
 		{"few samples", "/query", url.Values{"query": {"x"}, "time": {queriertest.Seconds(base)}}, 200, "", ""},
 		{
 			"too many samples",
+			// Four series of 9,001 points take 563 KiB, at 16 bytes per point.
 			"/query_range", queriertest.RangeParams(base, base+hour, "query", "x", "step", "0.4"),
 			422, "execution", "--query.max-memory",
 		},
@@ -313,6 +315,7 @@ func TestLimits(t *testing.T) {
 		{"series with limit", "/series", url.Values{"match[]": {"x"}, "limit": {"2"}}, 200, "", ""},
 		{"too many values", "/label/i/values", nil, 422, "execution", "4 values of label i"},
 		{"values with limit", "/label/i/values", url.Values{"limit": {"2"}}, 200, "", ""},
+		// The names are __name__, i, and l0 to l3.
 		{"too many names", "/labels", nil, 422, "execution", "6 label names"},
 		{
 			"tiny timeout",
@@ -455,7 +458,7 @@ func TestWriteTimeout(t *testing.T) {
 		c.MaxWait = time.Minute
 		c.WriteTimeout = time.Second
 	})
-	// The response is about 20 MB, more than the socket buffers can hold.
+	// The response is about 6.5 MB, more than the socket buffers can hold.
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 		for i := range 100 {
 			queriertest.Gauge("x", base, base+hour, "i", fmt.Sprint(i))(app)

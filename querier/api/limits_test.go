@@ -98,17 +98,20 @@ func TestSlowClient(t *testing.T) {
 	require.InDelta(t, bytesPerPoint*864_000, activeQueries(t, s)[0].MemoryBytes, 2<<20)
 	require.Equal(t, "1", s.Value("vector(1)", base))
 
+	// The three responses hold about 14 MiB each, which leaves no room for a fourth.
 	pool.SetLimit(50 << 20)
 	resp := s.Query(largeQuery, base)
 	require.Equal(t, http.StatusServiceUnavailable, resp.Code, resp.Error)
 	require.Equal(t, "unavailable", resp.ErrorType)
 
+	// Draining preempts the queries, which aborts their responses.
 	pool.Drain(true, func() {})
 	awaitStates(t, s)
 	require.Zero(t, pool.Used())
 }
 
 // One tenant holds all slots, and then all memory.
+// The other still runs, because a tenant below its equal share may exceed either limit a little; see fair.Quota.
 func TestFloodDoesNotBlockOtherTenants(t *testing.T) {
 	pool := budget.NewPool(100 << 20)
 	s := queriertest.NewServer(t, func(c *querier.Config, opts *querier.Options) {

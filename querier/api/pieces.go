@@ -44,6 +44,7 @@ func (a *API) ServePiece(
 	if err != nil {
 		return err
 	}
+	// The result is sent frame by frame, so there is no encoded body to reserve memory for.
 	q.startSending(0)
 	return send(ctx, result)
 }

@@ -44,6 +44,8 @@ func TestPreemptionBeforeFirstWrite(t *testing.T) {
 			w.WriteHeader(c.code)
 			_, err = w.Write([]byte("{}"))
 			require.NoError(t, err)
+			// An abort moves the write deadline to the present. The recorder does not enforce it, so Write has
+			// succeeded.
 			require.Equal(t, c.aborted, !recorder.deadline.After(time.Now()))
 			b.Close()
 		})

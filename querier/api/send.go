@@ -79,6 +79,8 @@ func cacheStatus(cached, total int64) string {
 }
 
 func (s *sender) Write(p []byte) (int, error) {
+	// For a query result, p is empty, and WriteHeader has reserved the memory. Otherwise p is the encoded response, or
+	// its first part, whose buffer stays alive until the client has read it.
 	if !s.started {
 		s.started = true
 		s.req.startSending(int64(cap(p)))

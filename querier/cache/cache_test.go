@@ -45,6 +45,7 @@ func newFixture(t *testing.T, maxBytes int64) *fixture {
 	f := &fixture{QueryEngine: promqltest.NewTestEngine(t, false, 0, 1e6), t: t, data: data}
 	f.cached = Wrap(f, Options{
 		MaxBytes: maxBytes, Source: f, Parser: parser.NewParser(parser.Options{}), LookbackDelta: 5 * time.Minute,
+		// Steps near or after this minute have not settled, and are never cached.
 		Now: func() time.Time { return time.Unix(900*60, 0) },
 	})
 	return f
@@ -147,6 +148,8 @@ func TestOnlyChangedStepsAreEvaluated(t *testing.T) {
 	require.Equal(t, 601, f.run(`gauge`, 0, 600))
 	require.Zero(t, f.run(`gauge`, 100, 500))
 	f.log.Record(200*60_000, 200*60_000)
+	// The hour is the minutes 180 to 239. A step depends on 10m of samples on either side: the margin of aliases, plus
+	// the lookback delta before it and the margin of HA deduplication after it. That affects the steps 170 to 249.
 	require.Equal(t, 80, f.run(`gauge`, 0, 600), "want the hour and a margin on each side")
 	require.Equal(t, 1, f.run(`gauge`, 1, 601))
 

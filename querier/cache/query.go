@@ -157,6 +157,8 @@ func (q *query) count(ctx context.Context, cachedSteps int) {
 }
 
 // overlap returns how much earlier than its first step the evaluation of a piece starts, in ms.
+// With steps at 1:00 and 2:00, the whole query reports an alias that has samples only at 1:30. Pieces that end at 1:00
+// and start at 2:00 would both lose that annotation. evaluate trims the values of the extra step.
 func (q *query) overlap() int64 {
 	if q.reach.SkipsSamples {
 		return q.steps.Step
@@ -291,6 +293,7 @@ func isConfirmed(annos annotations.Annotations, cached, evaluated []note) bool {
 	for text, anno := range annos {
 		has := func(n note) bool { return n.exact && n.annos[text] != nil }
 		occursElsewhere := slices.ContainsFunc(cached, has) || slices.ContainsFunc(evaluated, has)
+		// A summary counts its occurrences, so other steps cannot stand in for these.
 		if steps.IsSummary(anno) || !occursElsewhere {
 			return false
 		}

@@ -225,6 +225,8 @@ func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (st
 		return stream.Stream{}, err
 	}
 
+	// Each part reads the part with its number from both operands, where they have one. The order of the result comes
+	// from the ranks; see rankAfter.
 	out := stream.Stream{Schema: unionSchema(left.Schema, right.Schema), Parts: max(left.Parts, right.Parts)}
 	out.Open = func(part int) stream.Iterator {
 		var rest []stream.Iterator

@@ -235,6 +235,7 @@ func (x *Execution) openScans() error {
 		if !isNeeded || evaluatedByShards {
 			continue
 		}
+		// Nodes lists a node before its inputs, so one pass finds all that are needed.
 		for _, input := range n.Inputs {
 			needed[input] = true
 		}
@@ -429,6 +430,7 @@ func (n *node) build() (value, error) {
 // buildMeasured builds the node's operator, and counts its output if the execution is analyzed.
 func (n *node) buildMeasured() (value, error) {
 	stop := n.measure()
+	// measure sees only the elapsed time. Adding the growth of overlap gives the total over all goroutines.
 	overlap := n.x.overlap.Load()
 	v, err := n.buildOperator()
 	n.nanos.Add(n.x.overlap.Load() - overlap)
@@ -632,6 +634,7 @@ func (n *node) operator(in []value) (value, error) {
 	case plan.OpBinary:
 		return n.binary(in[0], in[1])
 	case plan.OpAggregate:
+		// Without a parameter, in[0] is the operand itself, and its scalar is nil.
 		return n.aggregate(in[0].scalar, in[len(in)-1].Stream)
 	case plan.OpSort:
 		return n.sort(in[0].Stream)

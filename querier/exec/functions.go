@@ -404,6 +404,7 @@ func (n *node) histogramQuantile(q scalar, in stream.Stream) (value, error) {
 		}
 	}
 	out := generated(by.schema(in.Schema), len(list), fill, n.releaser())
+	// Unlike group.identify, fill sets no IDs.
 	out.IDScheme = ""
 	return value{Stream: n.dropMetadata(out)}, nil
 }

@@ -46,6 +46,7 @@ func (g grouping) keeps(name string) bool { return slices.Contains(g.names, name
 // schema describes the groups of a stream, in the order of sortedGroups and with their keys as IDs.
 func (g grouping) schema(in stream.Schema) stream.Schema {
 	out := stream.Schema{Has: func(name string) bool { return g.keeps(name) && in.Has(name) }, MaxRank: in.MaxRank}
+	// A key can serve as an ID only if it covers no metadata, which the default matching of a merge join ignores.
 	if slices.ContainsFunc(metadataLabels, out.Has) {
 		out.MixedMetadata = in.MixedMetadata
 	} else {

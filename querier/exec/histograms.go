@@ -12,6 +12,8 @@ import (
 // The operators in this file cover the usual query on native histograms, histogram_quantile(q, sum(rate(x[5m]))). They
 // give up on irregular input, such as a mix with floats, where Prometheus' result and annotations depend on the order
 // of the series.
+// errIrregular makes buildOperator build the inputs again and pass them to Prometheus' engine. It must therefore be
+// returned while the operator is built, and not later from its stream.
 var errIrregular = needsEngineError{reason: plan.ReasonHistograms, consumed: true}
 
 // histogramOperator returns the value of a node that has native histograms in its last input.

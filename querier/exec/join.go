@@ -124,6 +124,7 @@ func (j *join) load(one stream.Stream) (err error) {
 }
 
 // rejectDuplicates fails if the "many" side has any sample at a step with duplicates, and otherwise returns that side.
+// Prometheus skips a step at which one side is empty, so duplicates there are not an error.
 func (j *join) rejectDuplicates(many stream.Stream) (stream.Stream, error) {
 	t, err := j.materialize(many, noLimit)
 	if err != nil {

@@ -60,6 +60,7 @@ func (n *node) reduce(e *parser.BinaryExpr, large *node, small stream.Stream, sm
 		return t.stream(), nil // Any sample of the large operand can trigger the error.
 	}
 	if checksDuplicates && !smallIsOne && !unique {
+		// The large operand is the "one" side. Keep reading its possible duplicates, so that the join sees them.
 		if err := scan.addDuplicateKeys(keys, by); err != nil {
 			return stream.Stream{}, err
 		}
@@ -116,6 +117,7 @@ func (n *node) reducibleScan(by grouping) (scan *node, _ grouping, unique bool) 
 			if noLabels || !n.maySkipSeries() {
 				return nil, by, false
 			}
+			// The series of one metric differ in some other label, so each is then alone in its match group.
 			ignoresOnlyMetadata := by.without && len(by.names) == len(metadataLabels)
 			return n, by, unique || (!aggregated && ignoresOnlyMetadata)
 		case plan.OpMap, plan.OpNegate, plan.OpRepeat:

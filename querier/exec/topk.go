@@ -180,6 +180,7 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 				if len(e.points) == 0 {
 					winners = append(winners, e.contender)
 				}
+				// e is a copy, but points belongs to the contender, which all entries of a series share.
 				e.points = append(e.points, stream.Point{Step: g.state.first + i, V: e.v})
 			}
 		}

@@ -56,6 +56,8 @@ func pointsIn(points []stream.Point, from, to int) []stream.Point {
 }
 
 // transpose returns the period's part of an operand.
+// Point.Step, p.From, p.To and the argument of At all index the steps of the whole aggregation. Only vectors counts
+// from the start of the period.
 func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 	var rows []*stream.Labels
 	vectors := make([]vector.Vector, p.To-p.From)
@@ -83,6 +85,7 @@ func (p *period) transpose(in heldOperand) (out vector.Operand, err error) {
 		}
 	}
 
+	// Vectorized operators drop only the metric name, so they would leave a type or a unit in the result.
 	if names[model.MetricTypeLabel] || names[model.MetricUnitLabel] {
 		return out, ErrNeedsStreams
 	}
@@ -108,6 +111,7 @@ func (p *period) tableOf(rows []*stream.Labels, names []string) *vector.Table {
 }
 
 // slice evaluates a plan.OpSlice node.
+// Its steps are a run of its input's, renumbered from 0.
 func (n *node) slice(in value) (value, error) {
 	from := n.Inputs[0].Steps.Ceil(n.Steps.Start)
 	to := from + n.Steps.Len()

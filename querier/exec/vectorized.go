@@ -57,6 +57,7 @@ func (n *node) vectorized(inputs []value) (value, error) {
 		if in.Histograms {
 			return value{}, ErrNeedsStreams
 		}
+		// The input numbers its own steps from 0. first is where they start among those of n.
 		first := n.Steps.Ceil(n.Inputs[len(operands)+i].Steps.Start)
 		shifted := each(unranked(in.Stream), func(s *stream.Series) {
 			for k := range s.Points {
@@ -211,6 +212,8 @@ func (p *period) stepsByPage(steps plan.Steps) (order []int) {
 	for step := p.From; step < p.To; step++ {
 		order = append(order, step)
 	}
+	// A page holds the instants that are equal modulo a stride, so distances from any step group the steps correctly.
+	// Adding 1 avoids instant 0, which has a page of its own.
 	page := func(step int) int {
 		return encoding.InstantPage(1 + int((steps.At(step)-steps.At(p.From))/encoding.InstantInterval))
 	}

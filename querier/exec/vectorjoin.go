@@ -229,6 +229,7 @@ func (p *period) include(j *vectorJoin, t *vector.Table) (vector.Operand, error)
 		}
 		return v, nil
 	})
+	// Overwriting a label can make series equal that differed only in it.
 	if slices.ContainsFunc(names, t.Has) {
 		out = requireUniqueVectors(out)
 	}

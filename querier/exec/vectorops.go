@@ -219,6 +219,7 @@ func (r reduction[C]) onVectors(groups vector.Groups) vectorFunc {
 		} else {
 			r.addRuns(cells, groups.Of[0], v)
 		}
+		// The cells have all of v, so the result can reuse its memory. A row of the result is a group's number.
 		out := v.Truncate(0)
 		for group := range cells {
 			if result, ok := r.result(&cells[group], step); ok {

@@ -105,6 +105,7 @@ func (s *Set) inspectAliases(copies []source.Copy) error {
 		if name.metric == 0 {
 			continue
 		}
+		// Package reader takes aggregates and clean periods straight from the columns, without mergeAliases.
 		if columns := Columns(c); columns != nil {
 			columns.Factor = s.aliasOf(name).Factor
 		}

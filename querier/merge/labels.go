@@ -23,6 +23,7 @@ func (it *Iterator) labels(metric string, c source.Copy) stream.Labels {
 	if t := it.edited; t == nil || t.stored != c.Table || t.renames != renames {
 		it.edited = &editedLabels{stored: c.Table, renames: renames, spellings: it.set.Spellings}
 		it.edited.dropped = it.set.ReplicaLabels
+		// HA replicas that this block cannot deduplicate keep their labels, and remain separate series.
 		if columns := Columns(c); columns != nil {
 			it.edited.dropped = columns.Range().Deduplicable(it.set.ReplicaLabels)
 		}

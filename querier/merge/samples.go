@@ -15,6 +15,14 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 )
 
+// The copies of a period have the same From, which identifies the period and is not the time of a sample. Three ranges
+// go with it, each containing the one before:
+//
+//   - Bounds is what the period contributes to the query.
+//   - aliasRange adds a margin if aliases are merged, because the choice of an alias depends on nearby samples.
+//     Deduplication must produce this range.
+//   - ReadRange extends that to whole hours if there are HA replicas. Deduplication takes it as its input.
+
 // Bounds returns the part of the query's time range that belongs to the period of a copy. It is inclusive, in Unix ms.
 func (s *Set) Bounds(c source.Copy) (from, to int64) {
 	if merged := s.mergedRangeOf(c); merged != nil {

@@ -106,6 +106,8 @@ func (req *Request) thresholdsExact(m *block.Manifest) bool {
 	if !req.hasKind(m, block.KindRounded) {
 		return true
 	}
+	// Rounding changes a sum of the values themselves. It leaves a count of steps intact, as long as it moves no value
+	// across the threshold.
 	sumsValues := !t.ReturnBool && req.Func != "count_over_time"
 	return !sumsValues && downsample.SurvivesRounding(t.Number) && !slices.ContainsFunc(req.Aliases, shiftsDigits)
 }

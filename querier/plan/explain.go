@@ -170,6 +170,7 @@ func FormatSeconds(seconds float64) string {
 
 // String describes the node without its operation and inputs. Apart from those, its steps and a scan's marks, it
 // includes everything that the node's result depends on.
+// sharingKey relies on that: nodes that differ in something left out here would be merged into one.
 func (n *Node) String() string {
 	switch {
 	case n.Op == OpNumber:

@@ -163,6 +163,7 @@ func classifyCalls(n *Node) *Node {
 	case strings.HasPrefix(name, "sort"):
 		n.Op = OpSort
 	case name == "absent" || name == "scalar" || name == "histogram_quantile":
+		// OpAbsent, OpScalar and OpHistogramQuantile are spelled like their functions.
 		n.Op = Op(name)
 	default:
 		n.Op = OpFallback
@@ -241,6 +242,7 @@ func markShared(root *Node) {
 	used := map[*Node]bool{}
 	for _, n := range root.Nodes() {
 		for _, input := range n.Inputs {
+			// The first use clears the flag, which may be left from before Vectorize, and any later use sets it.
 			input.Shared = used[input]
 			used[input] = true
 		}

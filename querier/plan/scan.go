@@ -132,6 +132,7 @@ func (w *Window) Param(i int, at int64) float64 {
 }
 
 // Spans returns a set of timestamps that covers the range of each step.
+// The zero Spans, which contains all timestamps, is the result if there is no time between the ranges.
 func (w *Window) Spans() samples.Spans {
 	spans := samples.Spans{Origin: w.Steps.Start, Period: w.Steps.Step, Length: 1}
 	if w.Steps.sparse != nil {
@@ -184,6 +185,7 @@ type Scan struct {
 	Usage
 	// ReplicaLabels are the labels to deduplicate on. KeepsReplicas is set if the query matches or groups on another
 	// of the tenant's replica labels.
+	// Compacted blocks may have removed that label, so such a scan cannot rely on them.
 	ReplicaLabels []string
 	KeepsReplicas bool
 	UsedLabels    UsedLabels
@@ -191,6 +193,7 @@ type Scan struct {
 	SkipBuckets bool
 	Shard       encoding.Shard // the series to read; all unless the query is split
 	// BesideProjections is set if the selector reads projections at the other steps of the query.
+	// The scan then prefers the bucket to the ingesters even for recent samples, as a scan of all those steps would.
 	BesideProjections bool
 }
 
@@ -220,6 +223,7 @@ func FindUsages(expr parser.Expr, o Options) Usages {
 // storage. Selectors that the engine makes up have the zero Usage.
 func (u Usages) Of(matchers []*labels.Matcher) Usage {
 	for selector, usage := range u {
+		// This compares pointers, which tells apart two selectors with the same text.
 		if slices.Equal(selector.LabelMatchers, matchers) {
 			return usage
 		}
@@ -235,6 +239,8 @@ func Select(matchers []*labels.Matcher, usage Usage, replicaLabels []string) *Sc
 	for _, m := range sc.Matchers {
 		if slices.Contains(replicaLabels, m.Name) {
 			sc.KeepsReplicas = true
+			// A matcher that requires the label asks for particular HA replicas, so they stay apart. One that accepts
+			// its absence, such as != "a", only filters them, and the remaining ones are still deduplicated.
 			if !m.Matches("") {
 				sc.ReplicaLabels = Subtract(sc.ReplicaLabels, []string{m.Name})
 			}

@@ -74,6 +74,7 @@ func isOr(n *Node) bool {
 }
 
 // needOrder returns the nodes for which the order of their series may affect the result of the plan.
+// A result with several steps is sorted by labels, so the order of the root matters only for a single step.
 func needOrder(root *Node) map[*Node]bool {
 	needed := map[*Node]bool{root: root.Steps.Len() == 1}
 	for _, n := range root.Nodes() {

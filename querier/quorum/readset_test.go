@@ -58,6 +58,7 @@ func TestMinimalReadSet(t *testing.T) {
 		{members: 6, zones: 3, maxQueried: 4},
 		{members: 12, zones: 3, maxQueried: 8},
 		{members: 48, zones: 3, maxQueried: 32},
+		// Without zones, any two ingesters may share a slot, so only one standby is certain.
 		{members: 12, zones: 1, maxQueried: 11},
 	}
 	if testing.Short() {
@@ -251,7 +252,9 @@ func TestSlowIngesterAwaitedIfStandbyFails(t *testing.T) {
 				fx.fakes[dead].err = errors.New("connection refused")
 				release := make(chan struct{})
 				fx.fakes[slow].hang = release
+				// dead only serves to vary where the ingester stalls: in the call itself, or after 3 or 6 series.
 				fx.fakes[slow].hangAfter = dead * 3
+				// The stall outlasts the hedge delay, a quarter of the timeout, but not the timeout itself.
 				time.AfterFunc(700*time.Millisecond, func() { close(release) })
 				got, warnings, err := fx.query(t.Context(), eq("__name__", "m"))
 				require.NoError(t, err, "%d is dead, %d slow", dead, slow)

@@ -75,6 +75,7 @@ func TestConcurrentStreamsKeepQuorum(t *testing.T) {
 		for _, f := range fx.fakes {
 			f.hang = release
 			f.hangAfter = 1
+			// All three streams then time out before the first that was abandoned reports its failure.
 			f.cancelDelay = time.Second
 		}
 		sel, err := fx.store.Scan(t.Context(), fx.request())

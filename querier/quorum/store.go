@@ -76,6 +76,7 @@ func (s *Store) Metadata(ctx context.Context, tenant, family string) (map[string
 	if err != nil {
 		return nil, err
 	}
+	// Keep gathering after the quorum is lost. r.quorumErr reports that below.
 	r.partialResponse = true
 	all := map[string][]metadata.Metadata{}
 	fetch := func(ctx context.Context, ing source.Recent) (map[string][]metadata.Metadata, error) {

@@ -194,6 +194,7 @@ type fixture struct {
 }
 
 // newFixture returns a fixture with n ingesters and a replication factor of 3.
+// Its view is not known to be current, so reads query all replicas; see withCurrentView.
 func newFixture(t testing.TB, n int) *fixture {
 	fx := &fixture{t: t, view: View{ReplicationFactor: 3}}
 	var members []slots.Member
@@ -640,6 +641,7 @@ func TestLabelsExemplarsMetadataStats(t *testing.T) {
 		stats, err := fx.store.HeadStats(ctx, "a", nil)
 		errs = append(errs, err)
 		if err == nil && fx.fakes[0].err == nil {
+			// Three ingesters report 2 series and 4 chunks each. The sums are divided by the replication factor.
 			require.EqualValues(t, 2, stats.Series)
 			require.EqualValues(t, 4, stats.Chunks)
 		}

@@ -35,6 +35,7 @@ func TestVersions(t *testing.T) {
 	fx.fakes[0].err = errors.New("broken")
 	_, err := read()
 	require.ErrorContains(t, err, "ingester-00: broken")
+	// An ingester that is known to be down is not asked. The other two are a quorum, and the sum loses its part.
 	fx.setUnavailable(0)
 	requireChanged()
 

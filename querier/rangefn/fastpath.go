@@ -266,6 +266,8 @@ func (f *fastPath) loadIncrease(w *plan.Window) rangeFunc {
 		first, last := s.Times[low], s.Times[high-1]
 		start, end := at-w.Offset-w.Range, at-w.Offset
 		// A counter is not extrapolated below zero. If it starts close to zero, the factor depends on its values.
+		// Otherwise zero is further back than the sampled time, which is at least two intervals for n > 2, whereas
+		// extrapolation covers less than 1.1.
 		mayReachZero := counter && (n == 2 || firstValue <= delta) && delta > 0
 		if mayReachZero {
 			factor := ExtrapolationFactor(delta, firstValue, first, last, float64(n), start, end, true)

@@ -17,6 +17,7 @@ type sortedRange struct {
 }
 
 // slide returns keys[low:high] in sorted order. Neither bound may decrease between calls.
+// Setting r.to to 0 starts a new series. Keys are integers that sort like the values; see fastPath.
 func (r *sortedRange) slide(keys []int64, low, high int) []int64 {
 	if low >= r.to {
 		r.sorted = r.sorted[:0]

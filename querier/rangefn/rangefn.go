@@ -125,6 +125,7 @@ func (f *Func) evalInstant(s *Samples, dst []stream.Point) []stream.Point {
 		prevHigh := high
 		high = after(times, end, high, high+stride)
 		stride = high - prevHigh
+		// high is at least 1, because the loop starts at the first step that can see times[0].
 		t, v := times[high-1], values[high-1]
 		tooOld := t <= end-lookback
 		switch {

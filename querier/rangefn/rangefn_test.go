@@ -112,6 +112,7 @@ func evalReference(w *plan.Window, s *Samples, centered bool) (want []stream.Poi
 			}
 		}
 		var origin float64
+		// For shorter ranges, the fast path must reproduce Prometheus' rounding; see slidingMoments.level.
 		if centered && len(series.Floats) > maxRescannedSamples {
 			origin = series.Floats[0].F
 			for i := range series.Floats {

@@ -22,6 +22,7 @@ func TestSamplesMergeMixedScales(t *testing.T) {
 		next := int64(0)
 		for range random.IntN(5) { // days
 			for range 1 + random.IntN(2) { // files per day
+				// The scale is encoding.FloatScale, which is -1, or 0 to 2 decimal places.
 				scale := random.IntN(4) - 1
 				start := len(s.Values)
 				at := next

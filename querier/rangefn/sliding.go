@@ -14,6 +14,7 @@ type SlidingSum struct {
 func (t *SlidingSum) Load(values []int64, scale int) {
 	t.column.Values, t.column.Scale = values, scale
 	t.fast.Samples = &t.column
+	// With an empty previous range, fastPath.sum discards its running total at the next call.
 	t.fast.from, t.fast.to = 0, 0
 }
 
@@ -22,6 +23,7 @@ func (t *SlidingSum) Eval(low, high int) float64 {
 	if low >= high {
 		return 0
 	}
+	// Only decimals slide. Subtracting floats would leave rounding errors, so their range is summed anew.
 	if t.fast.Scale != encoding.FloatScale {
 		return t.fast.sum(low, high)
 	}
@@ -40,6 +42,7 @@ func (e *SlidingExtreme) Load(values []int64, scale int, sign int64) {
 	e.column.Values, e.column.Scale = values, scale
 	e.fast.Samples = &e.column
 	e.sign = sign
+	// These are positions in the previous column. At 0, fastPath.extreme and extremeValue start over.
 	e.fast.extremes.mid = 0
 	e.fast.found = 0
 	e.fast.buildKeys(sign)

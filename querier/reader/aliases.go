@@ -21,6 +21,7 @@ const aliasTolerance = 60_000
 // alias wins if its samples end later, or end at the same time and start earlier.
 func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredName) {
 	if preferred == other {
+		// Two files of one stored series hold different samples.
 		return
 	}
 	cols := &w.aggregates.Columns

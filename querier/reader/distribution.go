@@ -58,6 +58,7 @@ const (
 func (c *distSeries) add(duplicates map[int64]int64) {
 	var prev distDay
 	for i := 0; i < len(c.buf.Ends); {
+		// The weights never count the step at midnight. A midnight row says if they leave out more.
 		day := distDay{time: c.buf.Ends[i], lead: 1}
 		i = c.addValues(&day, i)
 		followsMidnightRow := prev.time == day.time-plan.DayMillis+downsample.MidnightOffset
@@ -94,6 +95,7 @@ func (c *distSeries) addValues(day *distDay, i int) int {
 		kept := slices.DeleteFunc(c.values[day.from:], func(w weighted) bool { return w.n == 0 })
 		c.values = c.values[:day.from+len(kept)]
 	case day.isMidnight() && rows.Minutes[i] == 0:
+		// No sample is exactly at midnight. Carry then counts the steps before the day's first sample.
 		day.lead = rows.Carry[i]
 	default:
 		c.values = appendWeighted(c.values, rows.Values[i:end], rows.Minutes[i:end], rows.Scale)

@@ -214,6 +214,8 @@ func (w *worker) evalDownsampled(points []downsample.Point, start, end int64) (v
 		factor /= (time.Duration(c.Range) * time.Millisecond).Seconds()
 		fallthrough
 	case "increase", "delta":
+		// The extrapolation depends on the number of samples, which the engine would take to be only the retained ones.
+		// It is therefore applied here, with n.
 		all := w.inRange.Histograms
 		first, last := all[0], all[len(all)-1]
 		// Use exactly the sampled range, so that the engine does not extrapolate.

@@ -28,6 +28,7 @@ func TestLabelsReadOnce(t *testing.T) {
 	const n = 3
 	objects, blocks := buildBlocks(t, 96, n)
 	c := &countingObjects{memObjects: objects}
+	// The reader's cache has a size of one byte.
 	results, err := readAll(t, scan.NewReader(c, 1, nil), "sum by (namespace, pod) (util)", baseTime+n*day, blocks)
 	check(t, err)
 	// Per block: the series table, its IDs, two labels, the data file, its index and the samples.

@@ -58,6 +58,7 @@ const minSkippedTime = 30 * 60 * 1000
 func newWorker(ctx context.Context, rd *Reader) *worker {
 	w := &worker{ctx: ctx, reader: rd, needsCounts: rd.needsCounts()}
 	w.mint, w.maxt = rd.Bounds()
+	// Spans that are left at their zero value contain all timestamps, so nothing is skipped.
 	if rd.mode != readDistributions { // Distributions widen the ranges.
 		w.needed = rd.Inner().Spans().IfApartBy(minSkippedTime)
 	}
@@ -307,6 +308,7 @@ func (w *worker) appendColumns(period []source.Copy) error {
 			return err
 		}
 		s := &w.samples
+		// A copy that is not entirely inside the scan's time range needs its timestamps in order to be cut.
 		if w.valuesOnly && c.Inside {
 			s.Values, err = cursor.Values(c.Ref, s.Values)
 		} else {

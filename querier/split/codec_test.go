@@ -45,6 +45,7 @@ func TestSeriesRoundTrip(t *testing.T) {
 	require.NoError(t, err)
 }
 
+// A value takes eight bytes. At regular steps, the delta of deltas of its timestamp is 0, which takes one.
 func TestPointTakesNineBytes(t *testing.T) {
 	var s promql.Series
 	for i := range int64(1000) {

@@ -42,6 +42,7 @@ func TestCount(t *testing.T) {
 	require.Equal(t, 1, Count(work, 2100, 8))
 	require.Equal(t, 3, Count(work, 1100, 8))
 	require.Equal(t, 8, Count(work, 1, 8))
+	// An equality matcher is assumed to select a quarter of the series, here 1,000 samples; see selectivity.
 	require.Equal(t, 1, Count(estimate(r, hour, days, labels.MustNewMatcher(labels.MatchEqual, "node", "a")), 1100, 8))
 
 	r.End = 10 * day // An hour is still in the ingesters, and the rest is in the future.
@@ -55,6 +56,7 @@ func TestByTime(t *testing.T) {
 	// Each piece gets 2,000 samples: two days, then a day and 8 hours, and then the last 16 hours.
 	require.Equal(t, []plan.Steps{r.Slice(0, 48), r.Slice(48, 80), r.Slice(80, 96)},
 		ByTime(r, estimate(r, hour, days), 3))
+	// Each cut reads 11 of 106 hours twice, so maxOverlap, which is 15%, allows only one.
 	require.Len(t, ByTime(r, estimate(r, 12*hour, days), 4), 2, "windows overlap too much for more")
 	require.Equal(t, []plan.Steps{r}, ByTime(r, estimate(r, 2*day, days), 4))
 	r.Step = 2 * day

@@ -30,6 +30,7 @@ type Work struct {
 	// would pay again if that were cut by time.
 	Recent float64
 	// Annotated is set if the result may have annotations about its accuracy, which depend on the query's range.
+	// The query is then not cut by time, because its pieces would report something else.
 	Annotated bool
 }
 
@@ -67,6 +68,7 @@ func Estimate(req plan.Request, all *catalog.Periods, vectorized bool) Work {
 		w.Aliases = nil
 	}
 	if len(periods) > 0 {
+		// All periods are assumed to be clean, because finding out would take a call to the ingesters.
 		annos := w.Plan(periods, periods)
 		omitted := func(r block.TimeRange) bool { return w.blockFor(r) == nil }
 		omitsDays := w.DownsampledOnly && slices.ContainsFunc(w.DownsampledOnlyRanges(periods), omitted)

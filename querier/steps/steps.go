@@ -22,6 +22,8 @@ func NewRange(start, end time.Time, step time.Duration) plan.Steps {
 type Reach struct {
 	From, To int64
 	// SkipsSamples is set if a selector or a subquery has samples between two steps that neither step uses.
+	// They can still cause annotations, such as the one for aliases. A piece that starts at its own first step misses
+	// those just before it, so its values are right, but it may lack an annotation that the whole query has.
 	SkipsSamples bool
 	// Summaries is set if the query is likely to have annotations for which IsSummary is true.
 	Summaries bool

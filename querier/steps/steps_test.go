@@ -25,6 +25,7 @@ func TestAnalyze(t *testing.T) {
 			Expr: expr, Start: start, End: start.Add(span), Interval: time.Minute, LookbackDelta: 5 * time.Minute,
 		})
 	}
+	// A range excludes its start, hence the +1 ms. The subquery reaches back by 10m + 1h + 2m.
 	for query, want := range map[string]Reach{
 		`time()`:                           {},
 		`topk(3, x)`:                       {From: -5*minute + 1},

@@ -52,6 +52,7 @@ func TestStory(t *testing.T) {
 
 		hot := 0
 		for _, gpu := range f.GPUs(s.Start.UnixMilli()) {
+			// Scenario.Config injects the coolant loss into this rack, which has 32 GPUs.
 			if gpu.Rack == "gpu-eu-01-r0003" && gpu.Celsius >= 84 {
 				hot++
 			}

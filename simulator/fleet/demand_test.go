@@ -19,6 +19,7 @@ func TestDemand(t *testing.T) {
 		c.Failures = 0
 		c.Demand = &Demand{At: time.UnixMilli(testTime), Level: 0.4, PerWeek: 0.1}
 	})
+	// The queue of pending pods is the last target; see addTargets.
 	page := f.NewPage(&f.targets[len(f.targets)-1])
 	// The demand for the 400 GPUs is 40% at first, and 90% five weeks later.
 	for weeks, want := range map[int64]float64{0: 160, 5: 360} {
@@ -31,6 +32,7 @@ func TestDemand(t *testing.T) {
 		var text bytes.Buffer
 		require.NoError(t, page.Write(&text, at))
 		queued := float64(gpusPerPendingPod * strings.Count(text.String(), `phase="Pending"`))
+		// drawJobKind leaves 10% of an inference node's schedule without a job. The queue makes up for that.
 		require.InEpsilon(t, 0.9*want, allocated, 0.25)
 		require.InEpsilon(t, want, allocated+queued, 0.1)
 	}

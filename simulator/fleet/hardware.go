@@ -166,6 +166,7 @@ func (f *Fleet) driverAt(n *gpuNode, t int64) (driver, span) {
 	if upgrades > 0 {
 		valid.from = f.driverUpgradeTime(n, upgrades-1)
 	}
+	// A failure that began up to a period before the upgrade may be repaired, with a reboot, after it.
 	for x := range f.failures(n, max(valid.from, epoch)-failurePeriod, t) {
 		if x.Until <= t && x.reboots() {
 			valid.from = max(valid.from, x.Until)

@@ -69,6 +69,7 @@ func (c *classicHistogram) bucketCDF(m mixture) bucketCDF {
 func (c *classicHistogram) fill(vals []float64, cdfs bucketCDF, m mixture, total, numSlow float64, k randKey) {
 	total = math.Floor(total)
 	vals = vals[c.offset:]
+	// The dither is the same for all buckets and times, so it cannot make a count fall below an earlier one.
 	dither := k.uniform()
 	typical := max(total-numSlow, 0)
 	for i := range c.bounds {

@@ -171,6 +171,7 @@ func (in *injectedJob) on(f *Fleet, n *gpuNode) *job {
 	case drain:
 		kind = jobNone
 	}
+	// A job's units are nodes on a training node, and GPUs on any other; see job.firstUnit.
 	if n.role == roleTraining {
 		first = in.firstNode
 		units = in.nodes

@@ -42,6 +42,8 @@ func readings(s *Scraper, gpu int, t int64) map[string]float64 {
 
 func TestInject(t *testing.T) {
 	type values = map[string]float64
+	// The bounds are exclusive: XID_ERRORS above 78 stands for XID 79; see defaultXIDs. A firmware hang freezes the
+	// readings before its XID shows.
 	tests := map[string]struct {
 		target       string
 		xid          int
@@ -113,6 +115,7 @@ func TestInject(t *testing.T) {
 				kind = "off_the_bus"
 			}
 			require.Equal(t, kind, truth.Failure.Kind.String())
+			// Each explicit target is a whole node or rack, and so includes the adjacent GPU.
 			require.Equal(t, tt.target != "", f.GPUAt(1, 4, testTime+2*hour).Failure != nil)
 			require.Nil(t, f.GPUAt(4, 3, testTime+2*hour).Failure)
 
@@ -182,6 +185,7 @@ func TestInvalidInjections(t *testing.T) {
 		in      Injection
 	}{
 		{"kind must be", Injection{Kind: "fire", Target: "all"}},
+		// DefaultConfig has ten nodes. Nodes 1 to 5 train, 9 transcodes video, and 10 has MIG partitions.
 		{"no such node", Injection{Kind: "hang", Target: "node-00011"}},
 		{"needs a rack", Injection{Kind: "coolant_loss", Target: "node-00002"}},
 		{"GPU must be", Injection{Kind: "idle", Target: "node-00002/8"}},

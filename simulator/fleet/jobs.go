@@ -426,6 +426,7 @@ func (j *job) demandIntegral(t int64) float64 {
 	k := j.key.child(30)
 	a := k.child(uint64(burstIndex)).uniform()
 	b := k.child(uint64(burstIndex) + 1).uniform()
+	// The completed bursts telescope to a, less a constant that cancels because callers subtract two integrals.
 	bursts := burstSeconds*a + (b-a)*(s-burstIndex*burstSeconds)
 	phase := 2*math.Pi*15/24 + j.peakPhase
 	return 0.54*s + 0.27/dailyFrequency*math.Sin(dailyFrequency*s-phase) +

@@ -29,6 +29,7 @@ func TestTargetLabels(t *testing.T) {
 		}
 		regions[get("cluster")] = get("region")
 		if get("job") == "bms" {
+			// The cooling unit of a rack belongs to no node.
 			continue
 		}
 		n := f.node(get("node"))
@@ -40,6 +41,7 @@ func TestTargetLabels(t *testing.T) {
 		partitions[get("partition")] = true
 	}
 	require.Equal(t, map[string]string{"gpu-eu-01": "eu", "gpu-us-02": "us", "gpu-ap-03": "ap"}, regions)
+	// There is one partition for each role: training, inference, video and MIG.
 	require.Len(t, partitions, 4)
 	owners := map[string]bool{}
 	for _, team := range teams {

@@ -89,6 +89,7 @@ func TestLegacyExporterValues(t *testing.T) {
 			c.Nodes = 6
 			c.NoJitter = true
 			c.Failures = 0
+			// Exporter 1.x sees neither partitions nor time slices. Without them, both versions report 6*8 whole GPUs.
 			c.MIG = 0
 			c.TimeSlicing = 0
 		})

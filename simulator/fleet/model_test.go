@@ -388,6 +388,7 @@ func checkResets(t *testing.T, f *Fleet, n *gpuNode, from, to int64) (resets int
 		loads[d.loadedAt] = true
 	}
 	for _, m := range f.metrics.all {
+		// NVLink bandwidth has the type of a counter, but its values are rates.
 		if m.kind != counter || strings.Contains(m.name, "_BANDWIDTH_") {
 			continue
 		}
@@ -827,6 +828,7 @@ func TestCoolantLoss(t *testing.T) {
 	c.each("coolant_flow_liters_per_minute", func(_ series.LabelBytes, ps []point) {
 		ratios = append(ratios, ps[len(ps)-1].v/ps[0].v)
 	})
+	// The flow falls by maxFlowLoss, 54%, within five minutes.
 	require.InDeltaSlice(t, []float64{0.5}, ratios, 0.1)
 }
 
@@ -847,6 +849,7 @@ func TestFailureRate(t *testing.T) {
 			proneFailures += byNode[f.nodes[i].name]
 		}
 	}
+	// 5% of the nodes fail ten times as often, so their share is 0.5 / (0.95 + 0.5).
 	if share := float64(proneFailures) / float64(n); share < 0.2 || share > 0.5 {
 		t.Errorf("failure-prone nodes had %.0f%% of failures, want about a third", 100*share)
 	}

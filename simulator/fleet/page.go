@@ -38,6 +38,7 @@ func (p *Page) Write(w io.Writer, t int64) error {
 			if text[desc.family] == nil {
 				order = append(order, desc.family)
 			}
+			// Clipping makes labels append to a copy of g.head.
 			ls, _ := g.labels(slices.Clip(g.head), i)
 			text[desc.family] = appendLine(text[desc.family], ls, v)
 		}

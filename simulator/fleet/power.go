@@ -11,6 +11,7 @@ var defaultCap = powerCap{watts: powerLimit}
 // powerCapIn returns the cap in week w since the epoch. It is low enough to throttle training GPUs only.
 func (f *Fleet) powerCapIn(w int64) powerCap {
 	k := f.key.child(7).child(uint64(w))
+	// A cap lasts less than 12 hours, so it ends within its week, and lookups need not check the previous one.
 	from := epoch + w*week + int64(k.uniform()*float64(week-12*hour))
 	return powerCap{
 		span:  span{from, from + int64(k.child(1).between(2, 12)*float64(hour))},

@@ -26,6 +26,7 @@ func withPowerCaps(c *Config) {
 func TestPowerCapFleetWide(t *testing.T) {
 	f := testFleet(t, withPowerCaps)
 	limit := f.powerCapIn((testTime - epoch) / week)
+	// newJob draws 585 to 645 W. The fleet has 6*8 GPUs, whose normal limit is 700 W.
 	require.Less(t, limit.watts, 585.0, "the cap must be below the power draw of every training job")
 	c := collect(f, "", limit.from-10*minute, limit.from+20*minute)
 	all := byGPU(c, "DCGM_FI_DEV_ENFORCED_POWER_LIMIT")
@@ -67,6 +68,7 @@ func TestPowerCapEnergy(t *testing.T) {
 		integral, atLimit := 0.0, 0.0
 		for i := 1; i < len(ps); i++ {
 			integral += (ps[i].v + ps[i-1].v) / 2 * seconds(ps[i].t-ps[i-1].t)
+			// Each sample near the cap stands for one scrape interval, 15 s, of throttling.
 			if ps[i].t > limit.from && ps[i].v > limit.watts-60 {
 				atLimit += 15
 			}

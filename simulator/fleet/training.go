@@ -94,6 +94,7 @@ func (j *job) stepDurations(perSecond float64) mixture {
 
 // steps returns the number of steps completed by t.
 func (j *job) steps(t int64) float64 {
+	// slowed is the compute time within j.slow, of which only slowPace counts. It is 0 if j.slow is the zero span.
 	slowed := j.busySeconds(min(t, j.slow.to)) - j.busySeconds(min(t, j.slow.from))
 	return math.Floor((j.busySeconds(t) - (1-slowPace)*slowed) / j.stepSeconds())
 }
@@ -104,6 +105,7 @@ func (s *trainingSource) fill(t int64) {
 	steps := j.steps(t)
 	slowSteps := j.steps(min(t, j.slow.to)) - j.steps(min(t, j.slow.from))
 	s.fillCheckpoints(t)
+	// build has put the native histogram right after the series of the checkpoint histogram.
 	s.rank.extra[s.checkpoints.end()].native = nativeHistogram(j.stepDurations(1), steps, slowSteps)
 	if s.leader != nil {
 		s.fillLeader(t, steps, slowSteps)

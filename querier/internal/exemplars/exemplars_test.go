@@ -20,6 +20,7 @@ func TestMergeRemovesDuplicates(t *testing.T) {
 	want := []exemplar.Exemplar{
 		x(1, math.NaN(), "a"), x(1, math.NaN(), "b"), x(1, 1, "a"), x(1, 1, "b"), x(1, 2, "a"), x(2, 1, "a"),
 	}
+	// The values are left out, because NaN is not equal to itself. The order of the trace IDs reflects them.
 	text := func(all []exemplar.Exemplar) (lines []string) {
 		for _, e := range all {
 			lines = append(lines, e.Labels.String(), string(rune('0'+e.Ts)))

@@ -77,6 +77,7 @@ func NewServer(t testing.TB, configure func(*querier.Config, *querier.Options)) 
 
 // Listen starts a new querier over the same ingester and bucket and directs subsequent requests to it. configure may be
 // nil.
+// On a later call, configure must replace Options.Registerer, which has the metrics of the first querier.
 func (s *Server) Listen(configure func(*querier.Config, *querier.Options)) {
 	s.T.Helper()
 	cfg := querier.DefaultConfig()

@@ -199,5 +199,6 @@ func (o *Objects) WasOpened(name string) bool {
 func (o *Objects) At(ctx context.Context, name string, size int64) io.ReaderAt {
 	o.Opens.Add(1)
 	o.opened.Store(name, true)
+	// A scan.Dir uses only the base name of an object, so it must point to the object's own directory.
 	return scan.Dir(filepath.Join(string(o.Dir), filepath.Dir(name))).At(ctx, name, size)
 }
