@@ -66,6 +66,7 @@ func newTestCache(maxBytes int64, hash func([]byte) uint64) *labelCache {
 
 // A cache that evicts to admit would have no hits at all on more series than it holds.
 func TestFullCacheMissesOnlyTheExcess(t *testing.T) {
+	// A series takes about 220 bytes (entryOverhead, fragmentOverhead and its label), so about 900 fit.
 	c := newTestCache(200_000, seededHash())
 	keys := makeKeys("m", 0, 1000)
 	c.lookupAll(keys)
@@ -124,6 +125,7 @@ func TestFullCacheAdmitsOtherTenants(t *testing.T) {
 	flood.lookupAll(makeKeys("k", 20_000, 40_000))
 	n, _ := other.size()
 	require.Equal(t, 500, n)
+	// fair.Quota limits the overdraft to a quarter of the limit.
 	require.Less(t, d.cacheBytes.Used(), int64(limit*5/4)) // A tenant below its share may overdraw.
 }
 

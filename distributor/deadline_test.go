@@ -92,6 +92,7 @@ func TestUnfinishedBodiesDoNotBlockOtherTenants(t *testing.T) {
 	srv := newTestServer(t, func(c *Config) { c.bodyStallTimeout = time.Hour })
 	srv.cfg.MaxInflightBytes = limit // Too low to be valid.
 	var conns []net.Conn
+	// A request that announces a large body reserves maxRead bytes before any of it arrives.
 	for range limit / maxRead {
 		conn, err := net.Dial("tcp", srv.server.Listener.Addr().String())
 		require.NoError(t, err)
@@ -105,6 +106,7 @@ func TestUnfinishedBodiesDoNotBlockOtherTenants(t *testing.T) {
 	addSample(e, 1, "__name__", "x")
 	body := e.Snappy()
 	require.Equal(t, 503, srv.post(v1, body).code)
+	// A tenant below its share may overdraw the limit; see fair.Quota.
 	want204(t, srv.post(v1, body, "X-Scope-OrgID", "other"))
 	for _, conn := range conns {
 		conn.Close()

@@ -75,6 +75,7 @@ func TestAppenderForgetsEvictedRefs(t *testing.T) {
 	for s := range 4 {
 		senders.Go(func() {
 			for round := range 200 {
+				// A new series that appears twice in a request gets two references, of which the cache keeps one.
 				names := []string{"same", "same", "twice"}
 				first := (s + 1) * round * 7 % 400 // Each sender moves through the names at its own speed.
 				for i := range 20 {
@@ -104,6 +105,7 @@ func TestAppenderForgetsTenants(t *testing.T) {
 	if len(records.records) != 1 || records.records["t19"] == nil {
 		t.Errorf("got records %v, want only tenant t19", records.records)
 	}
+	// With MaxTenants at 1, this evicts the writing tenant just before Append creates its records.
 	records.onAppend = func() { d.tenants.get("other", testNow) }
 	pushSeries(t, d, "evicted", "x")
 	if len(records.records) != 0 {

@@ -73,6 +73,7 @@ type fragmentTable struct {
 }
 
 // fragmentKey holds the bytes of a fragment before and after its nameOffset.
+// The offset is part of the key, because equal labels with the name in another place are different raw labels.
 type fragmentKey struct{ before, after string }
 
 // keyOf returns a key that is valid while the slices are unchanged.

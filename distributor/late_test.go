@@ -53,6 +53,7 @@ func TestReportsOnlyLateSamplesThatWereStored(t *testing.T) {
 		got = append(got, fmt.Sprint(r.Cluster, r.Metrics, (now-r.From)/minute, (now-r.To)/minute))
 	}
 	// Each window is shown as its cluster, its metrics, and the ages of its first and last sample in minutes.
+	// Windows are ten minutes wide (lateWindowWidth), so each sample of the backlog has its own.
 	want := []string{"[backlog] 60 60", "[backlog] 40 40", "[backlog] 5 5", "x[b] 20 20", "y[a c] 20 20"}
 	require.ElementsMatch(t, want, got)
 }

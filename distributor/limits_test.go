@@ -45,6 +45,7 @@ func TestRateLimitSharedBetweenDistributors(t *testing.T) {
 	want204(t, srv.post(v2, e.Snappy())) // The local burst is 10, so the balance is now -10.
 	resp := srv.post(v2, e.Snappy())
 	require.Equal(t, 429, resp.code, resp.body)
+	// Retry-After is the time to reach one token, here 11 tokens away, rounded up to seconds.
 	require.Equal(t, "3", resp.header.Get("Retry-After")) // At the local rate of 5/s.
 	require.Contains(t, resp.body, "ingestion rate limit of 10 samples/s (5 on this distributor), retry in 3s")
 

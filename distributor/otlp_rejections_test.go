@@ -45,6 +45,7 @@ func TestOTLPRejectionsAreReported(t *testing.T) {
 	mixed.gauge("early", 1, testNow.AddDate(1, 0, 0))
 	exportDeltas(mixed, 1)
 	got := srv.IngestionStatus(tenant.Default).OtlpRejections
+	// Temporality is reported per metric, and all other reasons share one message.
 	require.Len(t, got, 2)
 	require.Contains(t, got[0], `metric "delta0"`)
 	require.Contains(t, got[1], "too far in the future")

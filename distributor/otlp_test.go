@@ -132,6 +132,8 @@ func TestOTLPEncodings(t *testing.T) {
 	asJSON := []string{"Content-Type", "application/json"}
 	asGzip := []string{"Content-Encoding", "gzip"}
 	asZstd := []string{"Content-Encoding", "zstd"}
+	// The "too many" cases are small on the wire, but at about 256 bytes a message (messageCost) they exceed
+	// MaxRequestBytes. overflowingField has a field number that does not fit 32 bits.
 	overflowingField := append(binary.AppendUvarint(nil, (1<<32|99)<<3), 0)
 	manyJSON := `{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{}` + strings.Repeat(",{}", 1_000_000) + `]}]}]}`
 	for name, c := range map[string]struct {
@@ -532,6 +534,7 @@ func TestOTLPErrors(t *testing.T) {
 		if resp := srv.export(o.proto(t)); resp.code != 200 {
 			t.Errorf("got status %d", resp.code)
 		}
+		// The gauge and target_info have left a balance of -1, which takes 2 s to reach one token.
 		if resp := srv.export(o.proto(t)); resp.code != 429 || resp.header.Get("Retry-After") != "2" {
 			t.Errorf("got status %d, Retry-After %q", resp.code, resp.header.Get("Retry-After"))
 		}

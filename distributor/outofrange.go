@@ -43,6 +43,7 @@ func (req *request) appendOutOfRange(t *tenantState, source *cacheEntry) error {
 		return nil
 	}
 
+	// filterSamples has already truncated the batch after the source's samples, so these can follow them.
 	b := &req.batch
 	at := rangeAt(len(b.Samples))
 	b.Samples = append(b.Samples, samples...)

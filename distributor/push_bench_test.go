@@ -80,6 +80,7 @@ func BenchmarkPushV2(b *testing.B) { benchmarkPush(b, remotewrite.Protocol2, nil
 // BenchmarkPushLate is like BenchmarkPushV1 for a backlog.
 func BenchmarkPushLate(b *testing.B) {
 	benchmarkPush(b, remotewrite.Protocol1, func(c *Config) {
+		// The samples are dated at the fixed clock's time, so this makes all of them late.
 		c.LateAfter = 0
 		c.ClusterLabels = []string{"cluster"}
 	})

@@ -18,6 +18,8 @@ import (
 
 // resolve relabels and validates raw labels. It returns nil if anyone may store them as they are, and an error for
 // malformed protobuf. Validation comes last, so that a rule can remove a label that is too long.
+// A series that the rules change gets an origin, a hash of its labels as sent, which tells apart the series that they
+// have made equal.
 func (lv *labelValidator) resolve(raw []byte, rules []*relabel.Config) (*nonCanonical, error) {
 	relabeled := raw
 	var origin uint64

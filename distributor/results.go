@@ -26,6 +26,7 @@ func (d *Distributor) WriteResults(ctx context.Context, tenant string, m promql.
 	encoder.Reset()
 
 	rejected := &series.Rejections{}
+	// A batch ends only after a whole series, so leave room for the last one to overshoot.
 	batchBytes := min(resultBatchBytes, d.cfg.MaxDecodedBytes/2)
 	var ls []byte
 	for i, s := range m {

@@ -33,6 +33,7 @@ func (w *window) tick(now time.Time) int64 {
 func (w *window) add(now time.Time, n int) {
 	tick := w.tick(now)
 	b := &w.buckets[tick%windowBuckets]
+	// The buckets form a ring. One with another tick is left over from an earlier turn.
 	if b.tick != tick {
 		b.tick = tick
 		b.count = 0

@@ -16,6 +16,7 @@ import (
 )
 
 // tomorrow is an age for writeBefore that is too far in the future.
+// The arguments of writeBefore after the metric are a value, and then the age of each sample in milliseconds.
 const tomorrow = -86_400_000
 
 func (s *testServer) rejectedByReason() map[string]int64 {
@@ -54,6 +55,8 @@ func TestIngestionStatusWindows(t *testing.T) {
 	require.Empty(t, s.rejectedByReason())
 }
 
+// A refused request counts only the samples that had been decoded: none if it is malformed or rate-limited, and two in
+// the write that finds no quorum. That write is refunded, so the next one is admitted.
 func TestIngestionStatusOfRefusedRequests(t *testing.T) {
 	s := newTestServer(t, func(c *Config) { c.Limits = rateLimit(1, 1) })
 	s.post(remotewrite.Protocol1, []byte("not snappy"))

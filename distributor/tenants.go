@@ -92,6 +92,7 @@ func (t *tenants) add(name string, now time.Time) *tenantState {
 func (t *tenants) drop(s *tenantState) {
 	delete(t.byName, s.name)
 	s.cache.close()
+	// With the cache closed, forget releases all of the tenant's references, and needs no list.
 	t.d.forget(s, nil)
 }
 

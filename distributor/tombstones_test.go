@@ -71,6 +71,7 @@ func TestWriteIntoDeletedRange(t *testing.T) {
 
 	// A distributor that is not notified learns of changes by itself.
 	require.NoError(t, catalogtest.Update(t.Context(), bkt, "anonymous", catalog.Undo(y.ID.String())))
+	// After two intervals the tenant counts as idle, so its write waits for the listing.
 	s.advance(2 * tombstoneRefreshInterval)
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, 15).code)
 
@@ -131,6 +132,8 @@ func (b slowBucket) Iter(ctx context.Context, dir string, f func(string) error, 
 	return b.Bucket.Iter(ctx, dir, f, o...)
 }
 
+// Only samples from before the distributor started, which is at testNow, can be covered by a deletion that it has not
+// been told of. They get 503 while the listing hangs, and newer ones are accepted.
 func TestOldSamplesWaitForTheFirstListing(t *testing.T) {
 	s := newTestServer(t, nil)
 	bkt := slowBucket{objstore.NewInMemBucket(), make(chan struct{})}

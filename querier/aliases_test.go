@@ -35,6 +35,7 @@ const (
 
 // appendUpgrade appends two GPUs at 50% utilization and 600 W, with a sample every 15 s in [from, to). Their exporters
 // switch to the new metric names 60 and 75 minutes after base.
+// The old names are in percent and millijoules, and the new ones are a ratio and in joules.
 func appendUpgrade(from, to int64, params ...string) func(storage.AppenderV2) {
 	return func(app storage.AppenderV2) {
 		for gpu := range int64(2) {
@@ -110,6 +111,8 @@ func (s *server) queryByMinute(
 }
 
 // A graph is continuous across the exporter upgrade, under either metric name, if it names the renamed label.
+// The driver matcher selects everything, and only serves to name that label. Without it, the label keeps its stored
+// names, so each GPU is two series.
 func TestAliasesAcrossRename(t *testing.T) {
 	const driver = `{DCGM_FI_DRIVER_VERSION=~".*"}`
 	s, _ := newUpgradeServer(t)
@@ -211,6 +214,7 @@ func TestAliasesInBlocks(t *testing.T) {
 	s := newServer(t, nil)
 	reg := prometheus.NewRegistry()
 	s.Listen(func(_ *querier.Config, o *querier.Options) { o.Registerer = reg })
+	// Gauge writes a sample every 30 s, which makes 120 per hour.
 	const oldName, newName = "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_GPU_TEMP_CELSIUS"
 	s.writeBlock(base, base+2*hour, s.Upload(queriertest.Gauge(oldName, base+1, base+2*hour)))
 	s.writeBlock(base+2*hour, base+4*hour, s.Upload(queriertest.Gauge(newName, base+2*hour+1, base+4*hour)))

@@ -103,6 +103,7 @@ func (it *budgetedIterator) flush() error {
 	return reserve(it.set.ctx, bytes)
 }
 
+// AtHistogram adds the size of the histogram, which is known only once it is decoded. A later Next reserves it.
 func (it *budgetedIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := it.Iterator.AtHistogram(h)
 	it.pending += responseHistogramBytes + responseBucketBytes*(len(h.PositiveBuckets)+len(h.NegativeBuckets))

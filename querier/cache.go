@@ -53,6 +53,7 @@ func withCheckTimeout(ctx context.Context) (context.Context, context.CancelFunc)
 }
 
 // AddVersions adds up the versions of each hour over the request's tenants, from the ingesters and the bucket.
+// It fails for hours with lost samples, because their warning is part of no version, so a cached result could lack it.
 func (s cacheSource) AddVersions(ctx context.Context, dst versions.Hours) error {
 	ctx, cancel := withCheckTimeout(ctx)
 	defer cancel()

@@ -167,6 +167,7 @@ func TestMaxTotalFetchedBytes(t *testing.T) {
 }
 
 // Remote read returns series in label order, so the chunks from remote ingesters count against the memory limit.
+// Each metric takes about 108 kB (100 series of 120 samples), so the limit admits one but not three.
 func TestRemoteReadFetchLimit(t *testing.T) {
 	s := newServer(t, remoteIngester(t, 0, func(c *querier.Config) { c.MaxMemory = 250_000 }))
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { appendRandom(app, "x") })
@@ -265,6 +266,7 @@ func (s *brokenStream) SendMsg(m any) error {
 func TestIngesterFailsInMidStream(t *testing.T) {
 	const numSeries, numIngesters = 3300, 3 // Each ingester has too many series to return them with the lookup.
 	var victim atomic.Int64
+	// Current lets the first attempt read only a quorum of two. The third ingester is the standby.
 	view := &quorum.View{ReplicationFactor: numIngesters, Current: func() bool { return true }}
 	padding := strings.Repeat("x", 200) // Makes the series span several frames.
 	for member := range numIngesters {

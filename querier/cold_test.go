@@ -84,6 +84,7 @@ func TestColdQueriesTakeFewRounds(t *testing.T) {
 			require.NotEmpty(t, result)
 			rounds := int(time.Since(start) / roundTrip)
 			t.Logf("%s: %d requests in %d rounds", query, bkt.requests.Load(), rounds)
+			// The bound is below the number of days, so a query that reads one day after another exceeds it.
 			require.LessOrEqual(t, rounds, 10, query)
 		})
 	}

@@ -35,6 +35,7 @@ type failingReader func() error
 func (f failingReader) ReadAt([]byte, int64) (int, error) { return 0, f() }
 
 // Queries prefer today's copies to the ingester's blocks, but must not come to depend on the bucket for that.
+// Copies are the disposable blocks that the compactor writes for the two-hour ranges of a day that has not ended.
 func TestTodaySurvivesBucketOutage(t *testing.T) {
 	t.Parallel()
 	s := newServer(t, nil)
@@ -53,10 +54,12 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 	for _, b := range db.Blocks() {
 		s.UploadDir(b.Dir())
 	}
+	// At noon, the query starts more than six hours ago (see unsettledRange), so it prefers the bucket.
 	now := func() time.Time { return time.UnixMilli(midnight + 12*hour) }
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
 	cfg.MinFreeDisk = 1
+	// Ranges this small get copies only if they are sharded.
 	cfg.MinShards = 2
 	replicaLabels := func(string) []string { return querier.DefaultConfig().ReplicaLabels }
 	c, err := compactor.New(cfg, compactor.Options{Bucket: s.Bucket, Now: now, ReplicaLabels: replicaLabels})
@@ -71,6 +74,7 @@ func TestTodaySurvivesBucketOutage(t *testing.T) {
 		s.Listen(func(c *querier.Config, o *querier.Options) {
 			c.IngesterRetention = 24 * time.Hour
 			if _, isDown := objects.(downObjects); isDown {
+				// Give up on a hanging bucket after 120 ms of the two-minute timeout.
 				c.BucketTimeoutRatio = 0.001
 			}
 			o.Bucket = blocks

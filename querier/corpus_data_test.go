@@ -42,6 +42,8 @@ func fleetData() []fleetSeries {
 	return f.series
 }
 
+// fleetBuilder draws random values in advance, so that a series has the same sample at a step whenever it is appended.
+// Its 700 values cover the 600 steps of 30 s in fleetDuration.
 type fleetBuilder struct {
 	rand   *rand.Rand
 	series []fleetSeries

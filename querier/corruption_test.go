@@ -84,6 +84,7 @@ func TestScansDetectBitFlips(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		// Both strides are odd, so i%8 reaches every bit position.
 		for i := 0; i < len(intact); i += size(23, 5) {
 			corrupt := slices.Clone(intact)
 			corrupt[i] ^= 1 << (i % 8)

@@ -93,6 +93,7 @@ func TestDedupLongRange(t *testing.T) {
 		require.NoError(t, err, query)
 		return v
 	}
+	// One replica has four samples per minute. The tolerance is for the switches between replicas.
 	for _, name := range []string{"c", "h", "loss"} {
 		require.InDelta(t, 239*4, number(fmt.Sprintf("count_over_time(%s[239m])", name), end), 2, name)
 	}
@@ -102,6 +103,7 @@ func TestDedupLongRange(t *testing.T) {
 	require.InDelta(t, 239*60, number("increase(c[239m])", end), 60)
 	require.InDelta(t, 239*60, number("histogram_count(increase(h[239m]))", end), 60)
 	require.Equal(t, map[string]string{`{__name__="loss"}`: "NaN"}, s.Vector("loss", end))
+	// Only NaN differs from itself, so this counts the steps from minute 160 to 239.
 	require.InDelta(t, 79*4, number("count_over_time((loss != loss)[79m:15s])", end), 2)
 
 	// At every step, a long range query must agree with an instant query.

@@ -36,6 +36,7 @@ func unreliablePairs(rng *rand.Rand, hours int64) (data []oracleSeries) {
 }
 
 // Deduplication reads from Parquet only the values that a query needs. The head always supplies all of them.
+// The steps are much longer than the ranges, so most values are skipped, and the head-only server is the reference.
 func TestDedupOfFewSteps(t *testing.T) {
 	t.Parallel()
 	const hours = 8

@@ -248,6 +248,7 @@ func TestDedupLabelsAndSeries(t *testing.T) {
 	require.NoError(t, json.Unmarshal(resp.Data, &found))
 	require.Len(t, found, 1)
 	require.Equal(t, map[string]string{"__name__": "energy", "gpu": "2", "uuid": "u"}, found[0].SeriesLabels)
+	// Only the ingester stores exemplars, and it has 30 minutes of four scrapes each.
 	require.Len(t, found[0].Exemplars, 30*4, "identical exemplars must be deduplicated")
 }
 
@@ -290,6 +291,7 @@ func TestDedupRemoteRead(t *testing.T) {
 	require.Equal(t, samples, chunks, "both response types must have the same samples")
 	for ls, n := range samples {
 		require.NotContains(t, ls, "prometheus_replica")
+		// An hour has 240 scrapes, and each of two switches between replicas may add one.
 		require.InDelta(t, 241, n, 1)
 	}
 }
@@ -367,8 +369,8 @@ func BenchmarkDedup(b *testing.B) {
 	}
 }
 
-// BenchmarkDuplicateChunks runs the same query over 2,000 series of one HA replica. Remote ingesters do not report
-// which blocks they cover, so uploaded data is read twice.
+// BenchmarkDuplicateChunks runs the same query over 2,000 series of one HA replica. It compares samples that
+// only a remote ingester stores with samples that the bucket stores too.
 func BenchmarkDuplicateChunks(b *testing.B) {
 	once := newServer(b, remoteIngester(b, 0, nil))
 	twice := newServer(b, remoteIngester(b, 0, nil))

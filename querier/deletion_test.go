@@ -277,6 +277,7 @@ func TestPartialDeletionOutlastsRetention(t *testing.T) {
 	l.enableDeletion(time.Now)
 	l.admin("delete_series", 204, "match[]", "x", "start", rfc3339(10*minute), "end", rfc3339(20*minute))
 	l.setRetention(400, aggregatesForever)
+	// Exactly the ten deleted samples are missing from the day's 1440.
 	l.requireSum("count_over_time(x[2d])", 1430)
 }
 
@@ -316,5 +317,6 @@ func TestPartialDeletionBesideExpiredSeries(t *testing.T) {
 	}
 	l.requireSum(`count_over_time(x{cluster="b"}[2d])`, 1430)
 	l.requireSum(`count_over_time(x[2d])`, 1440+1430)
+	// The medians of the two clusters are 1 and 7.
 	l.requireSum(`quantile_over_time(0.5, x[2d])`, 8)
 }

@@ -156,6 +156,7 @@ func TestDownsampledOnlyInstantSelector(t *testing.T) {
 		s.queryAt(at, "sum(avg_over_time(x[1m]))").requireValue(t, want, "no longer available")
 	}
 	// Of the two enclosing days, the series is below 2 for 603 minutes.
+	// The sum is scaled back to the one day that the query asks for, which gives 301.5.
 	s.queryAt(48*hour+minute, "floor(sum(sum_over_time((x < bool (2))[1d:1m])))").requireValue(t, "301", "widened")
 }
 
@@ -172,6 +173,7 @@ func TestDownsampledOnlyPendingCompaction(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, catalogtest.Update(t.Context(), s.Bucket, testTenant, catalog.Delete(tombstone)))
 	s.setRetention(10, downsampledOnly)
+	// Team b has lost 120 samples of the value 2.
 	s.queryAt(threeDays, sumOfX).requireValue(t, "12720", "") // so do those that the deletion cuts through
 }
 
@@ -226,6 +228,7 @@ func TestDownsampledOnlyAliases(t *testing.T) {
 		constantSeries{percent, "both", 50, 0, upgrade}, constantSeries{ratio, "both", 0.5, 10*hour + 20*minute, threeDays},
 		constantSeries{percent, "old", 50, 0, threeDays}, constantSeries{ratio, "new", 0.5, 0, threeDays},
 	)
+	// Each of the five teams is one GPU at 50%, with one sample per minute: 4320 in three days, and 1441 in 1d1m.
 	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
 		s.setRetention(10, rule)
 		s.queryAt(threeDays, "sum(sum_over_time("+percent+"[3d])) / 4320").requireValue(t, "250", "per downsampling interval")
@@ -235,6 +238,7 @@ func TestDownsampledOnlyAliases(t *testing.T) {
 		s.queryAt(threeDays, "sum(sum_over_time(("+percent+" == bool 50)[40d:1m])) / 4320").requireValue(t, "5", ratio)
 	}
 	s.setRetention(10, `{__name__="`+percent+`"} raw 1d`)
+	// Only the teams "both" and "new" have samples under the remaining name by then.
 	s.queryAt(30*hour, "count(count_over_time("+ratio+"[1d]))").requireValue(t, "2", "expired")
 }
 

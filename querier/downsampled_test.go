@@ -143,6 +143,7 @@ func generateIrregular(rng *rand.Rand, from, to int64) (all []irregularSeries) {
 				v += float64(rng.IntN(10_000_000))
 			case "irregular_total":
 				v += float64(rng.IntN(3)) / 8
+				// Only one of the counters has NaNs.
 				if i == 7 && rng.IntN(50) == 0 {
 					s.times = append(s.times, at)
 					s.values = append(s.values, math.NaN())
@@ -438,6 +439,7 @@ func TestUnalignedRangesAfterExpiry(t *testing.T) {
 				continue
 			}
 			points := result.Result[0].Values
+			// The query covers hours 3 to 48, in steps of seven minutes.
 			if steps := (45*3600)/420 + 1; len(points) != steps {
 				t.Errorf("%s from %s has %d values, want %d", query, resolution, len(points), steps)
 			}

@@ -275,6 +275,7 @@ func (q *query) isInstant() bool {
 }
 
 // recordStats returns a function that records the time and the reads since the call in the query's statistics.
+// It takes differences, because the counters in ctx belong to the request, which may evaluate several queries.
 func (q *query) recordStats(ctx context.Context) func() {
 	s := q.Stats()
 	read := querystats.FromContext(ctx)

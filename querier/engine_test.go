@@ -28,6 +28,8 @@ func nested(call string, depth int) string {
 // The limits are low so that a query that slips through a broken check cannot exhaust memory.
 func TestEngineRejectsOversizedQueries(t *testing.T) {
 	// The memory suffices for 100,000 subquery steps. A label, assumed to have 32 bytes, can be doubled 11 times.
+	// Those figures follow from subqueryStepBytes (64) and maxDerivedLabelBytes (64 KiB). The steps of a subquery cover
+	// its own range plus those around it: [1h:100ms] in a range query of two hours has 108,000.
 	s := newServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 64 * 100_000 })
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base, base+hour, "a", "v", "b", "w"))
 	const overBudget = "(--query.max-memory)"
@@ -114,6 +116,7 @@ func TestEngineRejectsOversizedQueries(t *testing.T) {
 // A result is too large before it reaches the results cache, which would copy its labels.
 func TestResultWithSharedLongLabel(t *testing.T) {
 	s := newServer(t, func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 4 << 20 })
+	// Each of the 901 steps yields a series with the same 10 kB label name, which makes 9 MB once it is copied.
 	query := `count_values("` + strings.Repeat("x", 10_000) + `", vector(time()))`
 	resp := s.Do("POST", "/api/v1/explain",
 		queriertest.RangeParams(base, base+hour, "query", query, "step", "4s", "analyze", "true"))

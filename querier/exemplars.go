@@ -53,6 +53,7 @@ func (q exemplarQuerier) selectTenant(start, end int64, selectors []tenantSelect
 	if err != nil {
 		return nil, err
 	}
+	// If the listing fails, view is nil, which stands for the last known tombstones, so deletions still apply.
 	view, _ := s.view(ctx, tenantID) // Serve exemplars even if the bucket is down.
 	tombstones := s.tombstones(view, tenantID, start, end)
 	var all [][]*labels.Matcher

@@ -107,6 +107,7 @@ func TestTimeAboveThreshold(t *testing.T) {
 
 		resp := h.QueryRange("sum_over_time((sparse >= bool 700)[1d:1m])", midnight-40*day, midnight+2*day, "86400",
 			"lookback_delta", "15m")
+		// A lookback of 15m bridges the ten-minute gaps, so every minute of both days counts.
 		require.Equal(t, 2, strings.Count(resp.Body, `"1440"`), resp.Body)
 		if rule == downsampledOnly {
 			require.Contains(t, resp.Body, "5m lookback delta")
@@ -239,6 +240,8 @@ func TestRangesWidenedAfterExpiry(t *testing.T) {
 			h.leaveOnlyHourly()
 		}
 		h.setRetention(10, downsampledOnly)
+		// The query asks for 04:47 to 05:07, which widens to 04:45 to 05:10, or to 04:00 to 06:00. Sums, counts and
+		// increases are scaled back to its 20 minutes.
 		scale := float64(20*minute) / float64(c.length)
 		for form, factor := range map[string]float64{
 			"avg_over_time(x_total[%s])": 1, "max_over_time(x_total[%s])": 1, "last_over_time(x_total[%s])": 1,

@@ -144,6 +144,7 @@ func TestAnalyze(t *testing.T) {
 	require.EqualValues(t, 2*threeDays/minute, scan.Stats.SamplesRead)
 	require.Equal(t, scan.Stats.SamplesRead, data.Total.SamplesRead)
 	require.Equal(t, scan.Stats.BytesRead, data.Total.BytesRead)
+	// A sample takes 16 bytes.
 	require.GreaterOrEqual(t, sum.Stats.Bytes, 16*sum.Stats.Samples, "the root holds the result")
 	require.GreaterOrEqual(t, data.Total.PeakBytes, 16*sum.Stats.Samples)
 	require.GreaterOrEqual(t, scan.Stats.Seconds, scan.Stats.LookupSeconds)

@@ -41,6 +41,7 @@ func (o *scanOpener) fallback(
 	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
 	start, end := time.UnixMilli(steps.Start), time.UnixMilli(steps.End)
 	step := time.Duration(steps.Step) * time.Millisecond
+	// The engine takes a statement with a single time and no step for an instant query.
 	if steps.Start == steps.End {
 		step = 0
 	}

@@ -19,10 +19,12 @@ func FuzzPiece(f *testing.F) {
 	s := queriertest.NewServer(f, func(c *querier.Config, o *querier.Options) {
 		c.MaxMemory = 16 << 20
 		c.Timeout = time.Second
+		// A querier accepts pieces only if Queriers is set.
 		o.Queriers = func() []split.Querier { return nil }
 	})
 	s.Upload(queriertest.Gauge("x", base, base+hour, "job", "a"))
 	serve := func(ctx context.Context, p *split.Piece) error {
+		// With a random tenant or hash, nearly every piece would be refused or find no data.
 		p.Tenant = queriertest.Tenant
 		p.ConfigHash = s.Querier.ConfigHash()
 		return s.API().ServePiece(ctx, p, func(context.Context, *split.Result) error { return nil })

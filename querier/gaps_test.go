@@ -121,6 +121,7 @@ func TestGapsMatchReference(t *testing.T) {
 			nonEmpty++
 		}
 	}
+	// Empty results match trivially, so make sure that the queries have not mostly fallen into gaps.
 	if want := runs * 7 / 15; nonEmpty < want {
 		t.Errorf("got %d non-empty results, want at least %d", nonEmpty, want)
 	}

@@ -36,6 +36,8 @@ func TestJoinSkipsUnmatchedSeries(t *testing.T) {
 		}
 	})
 	const all = nodes * gpus
+	// Each number is the series read for both operands together. util, used and energy have one series per GPU, and
+	// info has one per node.
 	for query, wantSeries := range map[string]int64{
 		`util{node="n1"} / used`:                                      2 * gpus,
 		`abs(used) * 2 / util{node="n1"}`:                             2 * gpus,

@@ -118,6 +118,7 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 					}
 					want := evalFlat(ctx, t, referenceEngine(), reference, q, e)
 					got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, e)
+					// Ignore annotations, because Prometheus has none about aliases or retention.
 					got.annotations = want.annotations
 					if diff := diffFlat(want, got); diff != "" || want.err != "" {
 						t.Errorf("%s: %s from %d, step %s: %s%s", plan, q.text, e.start, e.step, diff, want.err)
@@ -198,6 +199,7 @@ func TestRenamedLabelsInEveryPlan(t *testing.T) {
 		constant(util, "Hostname", 3*second, rename, 100).staleAt(rename), constant(util, "hostname", rename, threeDays, 0),
 	})
 	h.setRetention(10)
+	// From ten minutes before the second day, temp exists under both names. The merge must keep to the old one (80).
 	const named = temp + `{Hostname=~".*"}`
 	for _, at := range []int64{day - minute, day + 2*second, day + 4*minute + 11*second} {
 		for _, query := range []string{named, "avg_over_time(" + named + "[4m])", "min_over_time(" + named + "[4m22s])"} {

@@ -179,6 +179,7 @@ const maxMaskedSeries = 1500
 
 // remainingLabels is like Recent.Labels, but omits deleted series, which ingesters know nothing about. ok is false
 // if no deletion applies, or if the series are too many or cannot be read.
+// The caller then keeps the ingesters' own answer, which may list the labels of deleted series.
 func (s *stores) remainingLabels(
 	ctx context.Context, view *store.View, req source.Request, name string,
 ) (values []string, ok bool) {

@@ -13,6 +13,7 @@ import (
 
 // CheckLength returns a series.Invalid error if reading a time range of the given length in milliseconds exceeds the
 // maximum query length of any tenant in ctx.
+// The length is a float64, because the difference of extreme timestamps can overflow an int64.
 func (q *Querier) CheckLength(ctx context.Context, millis float64) error {
 	for _, name := range tenant.AllFromContext(ctx) {
 		limit := q.opts.Memory.Limits.For(name).MaxQueryLength

@@ -91,6 +91,7 @@ func (l *lifecycle) backfill() {
 				mustAppend(l.T, app, guests, midnight+at, 2)
 			}
 			if !l.isSealed(own, at/day) {
+				// A deletion that has not completed also hides the samples that are uploaded after it.
 				l.present[team][at/hour] = !slices.ContainsFunc(tombstones, func(t *block.Tombstone) bool {
 					return t.From <= midnight+at && midnight+at < t.To && t.Matches(labelSet("team", fmt.Sprint(team)).Get)
 				})
@@ -219,6 +220,7 @@ func (l *lifecycle) check() {
 		}
 	}
 	requireCount(`count_over_time(x{team!="guests"}[2d])`, total)
+	// The result must be the same if the selector includes the guests, and they are only dropped afterward.
 	requireCount(`count_over_time(x[2d]) unless on (team) label_replace(vector(1), "team", "guests", "", "")`, total)
 }
 

@@ -34,6 +34,9 @@ import (
 // samples in it. For example, a query from Monday to Thursday, which is today, plans the first three days and merges
 // Thursday. If an ingester reports a late sample for Tuesday, then Tuesday is merged as well.
 //
+// Planned and merged ranges divide [read.start, read.end]. The ingesters and the blocks of merged ranges are read with
+// a margin (merge.Rules.ReadRange), because deduplication and aliases depend on the neighboring samples.
+//
 // Until a day is compacted, its two-hour ranges can be planned too, once the compactor has written disposable blocks
 // for them. This file calls those "copies". They only speed up reads: the received blocks, which hold the samples as
 // they were uploaded, remain. They are unrelated to source.Copy. See docs/design/periods.md.
@@ -52,6 +55,7 @@ type read struct {
 
 	// prefersBucket makes the read take recent periods from the bucket, although the ingesters may still have their
 	// samples. If it does so, it sets *bypassedIngesters.
+	// That flag lets a query that fails try again with the ingesters; see scanOpener.learnFromBypass.
 	prefersBucket     bool
 	bypassedIngesters *atomic.Bool
 	// forProjections is set if the read only finds out which projections are current.
@@ -333,6 +337,8 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		inBulk := sel.read.forProjections || sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
 		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasCopies)
+		// A partial response does not ask for that: if the bucket failed, it would lose samples that the ingesters
+		// have.
 		req.SkipUploaded = (inBulk || hasCopies) && sel.read.prefersBucket && !req.PartialResponse
 		if !inBulk {
 			req.SkipAbove = maxLocalSeries

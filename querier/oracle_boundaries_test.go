@@ -41,6 +41,7 @@ func boundaryChanges() []boundaryChange {
 			h.CustomValues = bounds
 		}
 	}
+	// Integer buckets are deltas, so this equals twoBuckets(100, 1).
 	integer := point{h: &histogram.Histogram{
 		Count: 101, Sum: 102, PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []int64{100, -99},
 	}}
@@ -75,6 +76,7 @@ func (c boundaryChange) series(midnights []int64, offset int64, pairs []string) 
 			} else if i == -1 && c.stale {
 				p = point{v: staleMarker}
 			}
+			// The backfilled samples give each day the second block that newOverlappingServer uploads.
 			s.samples = append(s.samples, sample{at: midnight + i*minute + offset, point: p, backfilled: i == -15 || i == 15})
 		}
 	}
@@ -93,6 +95,7 @@ func TestOracleAtBlockBoundaries(t *testing.T) {
 		}
 	}
 	m := newOracleMatrix(t, data, data)
+	// In the other layouts with blocks, the ingester overlaps the last one. Here they meet exactly at midnight.
 	m.addLayout("adjacent", newOverlappingServer(t, data, runCompactor(t), 0))
 	for _, c := range boundaryChanges() {
 		t.Run(c.name, func(t *testing.T) {

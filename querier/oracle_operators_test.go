@@ -23,6 +23,7 @@ func TestOracleOperators(t *testing.T) {
 	data := operatorData(rng)
 	canonical, renamed := renamedData(rng)
 	m := newOracleMatrix(t, slices.Concat(data, canonical), slices.Concat(data, renamed))
+	// Operands have already succeeded, so the text of an error about duplicates can be compared too.
 	m.oracle.singleFault = true
 	for m.queries < size(300, 2000) {
 		g := &composer{rng: rng, matrix: m, times: operatorTimes(rng), host: pick(rng, "Hostname", "hostname")}

@@ -52,6 +52,7 @@ func (o *oracle) diffOrder(t testing.TB, q oracleQuery, got apiResponse) string 
 		}
 	}
 	for i, n := range inversions {
+		// A pair that most shuffles did not return has had too few chances to appear in Varve's order.
 		if n > maxShuffles/2 {
 			return fmt.Sprintf("got %s before %s in\n%.1000v\nwant, for example\n%.1000v", order[i-1], order[i], order, want)
 		}

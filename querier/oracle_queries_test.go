@@ -201,6 +201,7 @@ func (g queryGenerator) randomQueries(data []oracleSeries, n int) (queries []ora
 				// the range it selected.
 				n.Range = g.randomRange() + n.Step + 5*time.Minute
 				if n.Timestamp != nil {
+					// promqlsmith picks times far outside the data, so fold them into its range.
 					*n.Timestamp = base + *n.Timestamp%(oracleEnd-base)
 				}
 				inner, err := corpusParser().ParseExpr(g.expand(pick(g.rng, subqueryTemplates()...), ""))

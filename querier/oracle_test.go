@@ -267,6 +267,7 @@ func runCompactorAt(t testing.TB, start time.Time) func(*bucket.Client) {
 		cfg := compactor.DefaultConfig(2 * time.Hour)
 		cfg.Dir = filepath.Join(t.TempDir(), "compactor")
 		cfg.MinFreeDisk = 1
+		// Sharded blocks get projections, and today's ranges get copies, however small they are.
 		cfg.MinShards = 4
 		now := start
 		c, err := compactor.New(cfg, compactor.Options{

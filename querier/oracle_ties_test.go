@@ -31,6 +31,7 @@ func (b tieBreak) apply(t testing.TB, expr *parser.Expr, oneStep bool) {
 		return
 	}
 	all := &parser.NumberLiteral{Val: math.Inf(1)}
+	// For limitk, rank ignores values, and with an infinite k it drops nothing, so it only sorts by labels.
 	byLabels := func(e *parser.Expr) { *e = rankCall(all, *e, &parser.AggregateExpr{Op: parser.LIMITK}) }
 	switch e := (*expr).(type) {
 	case *parser.ParenExpr:
@@ -44,6 +45,7 @@ func (b tieBreak) apply(t testing.TB, expr *parser.Expr, oneStep bool) {
 	case *parser.BinaryExpr:
 		b.apply(t, &e.LHS, oneStep)
 		b.apply(t, &e.RHS, oneStep)
+		// Sort the "one" side of a join, whose duplicates an error names.
 		if m := e.VectorMatching; m != nil && m.Card == parser.CardOneToMany {
 			byLabels(&e.LHS)
 		} else if m != nil && !e.Op.IsSetOperator() {
@@ -71,6 +73,8 @@ func (b tieBreak) apply(t testing.TB, expr *parser.Expr, oneStep bool) {
 		b.apply(t, &e.Param, oneStep)
 		if b == labelsWin && (e.Op == parser.TOPK || e.Op == parser.BOTTOMK || e.Op == parser.LIMITK && !ordered) {
 			b.apply(t, &k, oneStep)
+			// The inner call picks the winners, which leaves the engine no tie to break. The outer one orders the
+			// result.
 			e.Expr = rankCall(k, e.Expr, e)
 			*expr = rankCall(all, e, e)
 		}

@@ -32,6 +32,7 @@ func newTodayServer(t testing.TB, data []oracleSeries) *server {
 	for from := lastMidnight; from < lastUpload; from += 2 * hour {
 		s.Upload(between(from, from+2*hour))
 	}
+	// The compactor's clock starts at 22:00 on the last day, too early to compact that day as a whole.
 	runCompactorAt(t, time.UnixMilli(oracleEnd))(s.Bucket)
 	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
 	queriertest.Fill(t, s.Ingester.DB, between(lastUpload, oracleEnd+day))

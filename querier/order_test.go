@@ -38,6 +38,8 @@ func orderData() (data []oracleSeries) {
 }
 
 // These expressions leave Prometheus no choice, so the responses must be equal, including their order.
+// X, Y and H stand for the metrics of orderData; see overDays. All values of Y are equal, so only order breaks its
+// ties.
 func TestResultOrder(t *testing.T) {
 	t.Parallel()
 	data := orderData()

@@ -31,6 +31,7 @@ func (s *server) compactFully(now *time.Time, ruleTexts ...string) {
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = s.T.TempDir()
 	cfg.MinFreeDisk = 1
+	// Sharded blocks get projections however small they are, which the callers in projections_test.go need.
 	cfg.MinShards = 2
 	rules, err := retention.Parse(ruleTexts)
 	require.NoError(s.T, err)
@@ -94,12 +95,14 @@ func TestPartialBlocks(t *testing.T) {
 	want := results()
 
 	blocks := s.compacted(querier.DefaultConfig().ReplicaLabels, 0)
+	// Write partial blocks by hand: one with no metric at 5m, and one with the day's dense metrics at 1h.
 	for d, raw := range blocks {
 		isSparse := func(name string) bool { return intervals[name][d] == sparse }
 		for res, metrics := range map[downsample.Resolution][]string{
 			downsample.Resolutions[0]: nil, downsample.Coarsest(): slices.DeleteFunc(raw.MetricNames(), isSparse),
 		} {
 			b := build.Block{Manifest: raw.OnlyMetrics(metrics), Reader: s.Store.Reader(), Tenant: testTenant}
+			// Any positive size marks the block as partial.
 			b.OmittedBytes = 1
 			out := build.Output{Dir: t.TempDir()}
 			m, err := build.PlanDownsample(b, res).Write(t.Context(), out)
@@ -141,6 +144,7 @@ func TestPartialBlocks(t *testing.T) {
 	require.Equal(t, want, results())
 	(&lifecycle{server: s}).delete(midnight, midnight+2*day-1, "gpu", "m_sparse1")
 	s.setRetention(400)
+	// Two days of 48 samples remain.
 	require.Contains(t, s.queryAt(4*day, `count_over_time(m_sparse{gpu="m_sparse1"}[4d])`).Body, `"96"`)
 	compact()
 	want = results()

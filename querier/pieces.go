@@ -162,6 +162,8 @@ func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result,
 	}
 
 	result, _ := q.execLocally(ctx, false)
+	// ErrIndivisible makes the coordinator discard all pieces and evaluate the query alone. That also cures changed
+	// masks, because a single evaluation reads one version of the catalog.
 	if errors.Is(result.Err, exec.ErrNeedsAllSeries) || s.masksChanged(ctx, p) {
 		return nil, split.ErrIndivisible
 	}

@@ -17,6 +17,8 @@ type pins struct {
 	moved atomic.Bool           // A view became too old to use, so the reads have seen several versions.
 }
 
+// errPinMoved makes a PromQL query whose pin has moved start again, once; see query.attempt. A pin cannot simply stay,
+// because ingesters eventually drop the uploaded blocks that an old view lacks.
 var errPinMoved = errors.New("the catalog has changed during the query")
 
 type pinsKey struct{}

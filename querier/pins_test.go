@@ -137,6 +137,7 @@ func TestRolledBackCatalogReachesUser(t *testing.T) {
 	s.restart(s.catalog.Dir)
 	check()
 
+	// Resetting the catalog to the last version seen keeps the deletion, so only team b's 120 samples remain.
 	_, err := catalog.New(s.Bucket).Reset(t.Context(), testTenant, last.Number-1, *last, "rebuild", "test")
 	require.NoError(t, err)
 	s.elapsed.Add(1)
@@ -147,6 +148,7 @@ func TestUnfinishedRestoreReachesUser(t *testing.T) {
 	s := newCatalogServer(t)
 	day := []block.TimeRange{block.UTCDays.Day(base - 48*hour)}
 	form := queriertest.RangeParams(base-48*hour, base+hour, "query", "x", "step", "1h")
+	// The day is awaited only after the second step, so len(v.Awaited) is 0, 1 and 0.
 	for _, commit := range []*catalog.Commit{nil, {Await: day}, {Restored: day}} {
 		v, err := s.catalog.Update(t.Context(), testTenant, func(*catalog.Version) (*catalog.Commit, error) {
 			return commit, nil

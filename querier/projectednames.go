@@ -62,6 +62,7 @@ func (d *projectedPeriod) indexed() *block.Manifest {
 }
 
 // findRenames sets d.hasRename and d.hasRenameAtEnd. next follows d, or is nil.
+// A rename within d leaves the whole period to the usual read. One at its end leaves only the step on the boundary.
 func (p *projectedScan) findRenames(ctx context.Context, d, next *projectedPeriod) (err error) {
 	if next != nil {
 		// If the two periods together have no rename, then neither has d alone, so the usual case takes one check.

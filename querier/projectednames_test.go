@@ -31,6 +31,9 @@ func (e exporter) appendTo(t *testing.T, app storage.AppenderV2, node int) {
 }
 
 // Seven nodes keep the old exporter, and the cases differ in node n0.
+// Projections cannot merge stored series. A day on which the query sees two of them as one is therefore not projected,
+// and neither is a step at midnight across which that happens, or at which the stored metric names change. Series that
+// differ in the name of the label are one only to a query that names it.
 func TestProjectionsOfMixedExporters(t *testing.T) {
 	oldName := []string{"Hostname", "n0"}
 	newName := []string{"hostname", "n0"}

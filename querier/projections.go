@@ -386,6 +386,8 @@ func (p *projectedScan) stepsUntil(t int64) int {
 }
 
 // instant returns the instant of a period that a step reads.
+// Steps count from the start of the scan, and instants from d.Block.From. The division is exact, because a scan is
+// vectorized only if its start, step and offset are multiples of five minutes.
 func (p *projectedScan) instant(d *projectedPeriod, step int) int {
 	sc := p.sel.read.Scan
 	return int((sc.Steps.At(step) - sc.Offset - d.Block.From) / encoding.InstantInterval)

@@ -223,6 +223,7 @@ func TestProjectionsOfAliases(t *testing.T) {
 		require.Contains(t, analyzed, projectedRead(2*hour, day-2*hour))
 		require.Contains(t, analyzed, projectedRead(day+2*hour, threeDays-2*hour))
 	}
+	// The ratio 0.57 must convert to exactly 57, which a plain multiplication by 100 misses.
 	require.Contains(t, s.check(percent+`{node=~"n0"}`), `"57"`)
 	require.Contains(t, s.panel("/api/v1/query_range", "topk(1, "+percent+")").Body, `"__name__":"`+percent+`"`)
 

@@ -35,6 +35,7 @@ func TestOverlappingHeadAndBlocks(t *testing.T) {
 	s.Upload(queriertest.Gauge("x", base+hour/2, base+2*hour))
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Gauge("x", base+hour+hour/4, base+3*hour))
 
+	// Gauge writes the value 1 every 30 s, which makes 10 samples in five minutes and 120 in an hour.
 	for at := base + 5*60_000 - 1; at < base+3*hour; at += 11*60_000 + step {
 		for query, want := range map[string]string{
 			"count_over_time(x[5m])": "10",
@@ -396,6 +397,7 @@ func TestBucketTimeout(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := newServer(t, func(c *querier.Config, o *querier.Options) {
 				c.Timeout = time.Minute
+				// The bucket gets 300 ms, and the rest of the minute keeps a slow machine from failing the test.
 				c.BucketTimeoutRatio = .005
 				o.Bucket = hang(o.Bucket)
 			})

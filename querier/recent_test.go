@@ -92,6 +92,7 @@ func TestClusterReadsUploadedBlocksOnce(t *testing.T) {
 	require.NotEmpty(t, want)
 	require.EqualValues(t, 3, blocks.Load())
 
+	// A remote ingester leaves uploaded blocks to the bucket, so it now serves only the middle one.
 	s.UploadDir(dirs[0])
 	s.UploadDir(dirs[2])
 	require.Equal(t, want, s.Vector(query, recentEnd))

@@ -25,6 +25,7 @@ const (
 // recentSeries estimates how many series the ingesters hold for a scan, which no manifest tells. A series counts once
 // for each ingester that would be read. It samples one shard and remembers the result, because dashboards and rules
 // repeat their selectors.
+// The estimate only decides how a query is split, so a stale or colliding cache entry cannot change a result.
 func (s *splitter) recentSeries(ctx context.Context, tenant string, sc *plan.Scan) (int, error) {
 	mint, maxt := sc.Bounds()
 	period := maxt / recentSeriesPeriod.Milliseconds()

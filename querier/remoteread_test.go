@@ -15,6 +15,7 @@ import (
 func TestRemoteReadWithSeriesHint(t *testing.T) {
 	s, _ := newMonthServer(t, twoTeams...)
 	_, body := s.RemoteRead(midnight, midnight+threeDays, prompb.ReadRequest_SAMPLES)
+	// A lookup returns the series of a full read, each without samples.
 	want := map[string]int{}
 	for series := range countSamples(t, body) {
 		want[series] = 0

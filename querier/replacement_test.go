@@ -27,6 +27,7 @@ func TestRecomputedResultsDuringBucketOutage(t *testing.T) {
 	queriertest.Fill(t, s.Ingester.DB, queriertest.Sample(now, 3, nil, "x"))
 
 	s.replace("x", recomputed, block.TimeRange{From: base, To: base + hour/2}, 2*hour)
+	// The recomputed 2 replaces the 1, so the sum is 2+3. Without the bucket, it is 1+3 again.
 	require.Equal(t, "5", s.Value("sum(sum_over_time(x[1h]))", now))
 
 	listen := func(wrap func(querier.Bucket) querier.Bucket) {
@@ -59,6 +60,7 @@ func (s *server) replace(metric string, at int64, tr block.TimeRange, length int
 	}))
 	r := &block.Replacement{ID: ulid.Make(), From: tr.From, To: tr.To}
 	r.Series = []block.Selector{block.MetricSelector(metric)}
+	// Listing r.ID among the sources exempts the block from the replacement's own tombstone.
 	m, err := build.Write(t.Context(), build.Output{Dir: dir}, build.Input{
 		From: tr.From, To: tr.From + length, TSDBBlocks: []tsdb.BlockReader{head}, Replacement: r,
 		Sources: []ulid.ULID{ulid.Make(), r.ID},

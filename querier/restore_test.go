@@ -29,6 +29,7 @@ func TestRestoreLifecycle(t *testing.T) {
 			saved := objstore.NewInMemBucket()
 			s, _, err := backup.Backup(t.Context(), catalog.New(l.Bucket), catalog.New(saved), 0, backup.Options{})
 			require.NoError(t, err)
+			// Save the model, which is an array and so is copied, to rewind it along with the bucket.
 			present := l.present
 			rules := l.rules
 
@@ -44,6 +45,8 @@ func TestRestoreLifecycle(t *testing.T) {
 			l.present = present
 			l.rules = rules
 			// A day that had partly expired and awaited a merge cannot be compared with the result of that merge.
+			// Replace takes such a day from the backup, but only if another backup holds what it overwrites, so make
+			// one.
 			_, _, err = backup.Backup(t.Context(), catalog.New(l.Bucket), catalog.New(saved), 0, backup.Options{})
 			require.NoError(t, err)
 			sel := backup.Selection{Replace: true}

@@ -140,6 +140,7 @@ func TestRestrictionOnReplicaLabel(t *testing.T) {
 	client := s.view(`{prometheus_replica!~"0|1"}`, testTenant)
 	require.Empty(t, client.Vector(`x{team="a"}`, midnight+day+2*hour))
 	require.Empty(t, client.Vector(`x{team="a"}`, midnight+hour))
+	// So far, the block with both replicas has answered. With only the deduplicated one left, requests must fail.
 	blocks, err := catalogtest.Raw(t.Context(), s.Bucket, testTenant)
 	require.NoError(t, err)
 	for _, m := range blocks {

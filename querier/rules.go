@@ -21,6 +21,8 @@ func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	m, err := q.evaluate(ctx, query)
 	steps := query.Steps
 	kind := series.KindOf(err)
+	// The memory limit is reported as Limited, and the tenant's maximum query length as Invalid. An error that halving
+	// cannot cure ends the recursion at the first single step.
 	mayExceedLimit := kind == series.Limited || kind == series.Invalid
 	if err == nil || steps.Len() == 1 || !mayExceedLimit {
 		return m, err
@@ -33,6 +35,7 @@ func (q *Querier) Evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	}
 	query.Steps = late
 	rest, err := q.Evaluate(ctx, query)
+	// Each half had a budget of its own, so nothing else bounds their sum.
 	combinedBytes := int64(m.TotalSamples()+rest.TotalSamples()) * sampleBytes
 	if combinedBytes > q.cfg.MaxMemory {
 		return nil, fmt.Errorf("%w: the result is larger than --query.max-memory", budget.ErrExceeded)

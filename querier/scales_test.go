@@ -67,6 +67,7 @@ func TestChangingScalesMatchReference(t *testing.T) {
 	const numDays, end = 4, midnight + 5*day // The last day is in the ingester.
 	rng := rand.New(rand.NewPCG(testSeed(t), 5))
 	data := []irregularSeries{
+		// With the first day's nine decimals, the second day exceeds 2^53, and the third overflows an int64.
 		shapedCounter(rng, "c", []dayShape{{1000, 9}, {6466720051, 0}, {9.4e9, 0}, {9.5e9, 0}, {9.6e9, 0}}),
 		// These are also read under their other name, in another unit.
 		shapedCounter(rng, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION",
@@ -113,6 +114,7 @@ func TestChangingScalesMatchReference(t *testing.T) {
 				if slices.Contains(exact, function) {
 					assert.Equal(t, want.values, got.values, "%s: %s", layout, text)
 				}
+				// The reference has no aliases, but these two counts do not depend on the unit.
 				if alias := aliases[name]; alias != "" && (function == "resets" || function == "changes") {
 					text = fmt.Sprintf("%s(%s[3d])", function, alias)
 					assert.Equal(t, want.values, eval(text).values, "%s: %s", layout, text)

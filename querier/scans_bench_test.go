@@ -67,7 +67,7 @@ func BenchmarkLongQueries(b *testing.B) {
 	}
 }
 
-// BenchmarkExpiredQueries queries 12 days of 16 GPUs, scraped every 15 seconds, of which only 1h aggregates remain.
+// BenchmarkExpiredQueries queries 12 days of 16 GPUs, scraped every 15 seconds, of which only aggregates remain.
 func BenchmarkExpiredQueries(b *testing.B) {
 	const days = 12
 	s := newServer(b, nil)

@@ -191,6 +191,7 @@ func newSeamHistory(t *testing.T, seed uint64) *seamHistory {
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	cfg.Dir = t.TempDir()
 	cfg.MinFreeDisk = 1
+	// Sharding gives even this little data copies and projections, and DownsampleAll gives it all aggregates.
 	cfg.MinShards = 2
 	cfg.DownsampleAll = true
 	var err error

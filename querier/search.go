@@ -24,6 +24,8 @@ func (a *adapter) SearchLabelValues(
 	return searchResults(ctx, values, hints, warnings, err)
 }
 
+// searchResults filters and limits the complete list of names or values. ApplySearchHints takes no context, so
+// cancellation works through its filter, and the incomplete results are then replaced with the context's error.
 func searchResults(
 	ctx context.Context, sorted []string, hints *storage.SearchHints, warnings annotations.Annotations, err error,
 ) storage.SearchResultSet {

@@ -61,6 +61,8 @@ func TestSpecialValuesMatchReference(t *testing.T) {
 			} {
 				q := corpusQuery{text: fmt.Sprintf(format, name)}
 				got := evalFlat(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), q, hourly)
+				// The one exception is a result that admits to being inexact, which takes huge values and expired raw
+				// samples.
 				if strings.Contains(fmt.Sprint(got.annotations), "close to overflowing") {
 					require.Contains(t, rule, "raw 1d", q.text)
 					require.Contains(t, []string{"huge", "constant"}, name, q.text)

@@ -193,6 +193,7 @@ func (s *splitter) cutByTime(q *query, work []split.Work, n int) (pieces []*spli
 		return nil, "each piece would fetch the same series from the ingesters"
 	}
 	stmt := *q.Statement().(*parser.EvalStmt)
+	// Analyze the expression as written: the engine has already resolved start() and end() in the statement.
 	var err error
 	if stmt.Expr, err = s.parser.ParseExpr(q.String()); err != nil {
 		return nil, err.Error()

@@ -152,6 +152,8 @@ func newShardedServer(t *testing.T) *server {
 				pairs := []string{"cluster", fmt.Sprint(i % 3), "node", fmt.Sprint("n", i/2), "pod", fmt.Sprint(i % 2)}
 				extreme := []float64{1e100, 1, -1e100, 1, 1.5e308, 1.5e308, math.NaN(), math.Inf(1)}[i%8]
 				values := map[string]float64{"x": float64(i % 7), "y": float64(i), "extreme": extreme}
+				// The classes group the extreme values: those of 1 cancel out, those of 2 overflow, and those of 3 are
+				// not finite.
 				pairs = append(pairs, "class", fmt.Sprint(max(i%8/2, 1)))
 				for at := from + i; at < to; at += 30 * minute {
 					for name, v := range values {
@@ -276,6 +278,7 @@ func TestSplitCarriesOptionsAndErrors(t *testing.T) {
 	} {
 		before := m.pieces("remote")
 		want, got := s.queryTwoHours(c.query, c.params...), m.queryTwoHours(c.query, c.params...)
+		// There are four pieces, of which the coordinator evaluates one itself.
 		require.Equal(t, before+3, m.pieces("remote"), c.query)
 		require.Equal(t, c.code, got.Code, got.Body)
 		require.Equal(t, want.Body, got.Body)

@@ -192,6 +192,8 @@ func (t *tenantsLeaf) Annotations() (annos annotations.Annotations) {
 	return annos
 }
 
+// Split balances the largest tenant. Any boundaries are correct for the others, because Read reads the same range of
+// IDs from each.
 func (t *tenantsLeaf) Split(n int) []encoding.ID {
 	if len(t.leaves) == 0 {
 		return nil

@@ -106,6 +106,7 @@ func TestCacheFollowsEveryTenant(t *testing.T) {
 			require.Contains(t, count("a", testTenant, "z"), fmt.Sprintf(`"%d"`, i+2))
 		}
 	}
+	// After each of the two uploads, the first query misses and its repetition hits.
 	require.EqualValues(t, 2, counterValue(t, s.Registry, "varve_query_cache_requests_total", "hit"))
 	require.NotContains(t, count("a", testTenant), `"3"`)
 }

@@ -156,6 +156,7 @@ func (ing labelsOnlyIngester) Scan(ctx context.Context, req source.Request) (sou
 
 // A deletion must not make every label request read all samples of the tenant.
 func TestLabelsOfManySeriesAfterDeletion(t *testing.T) {
+	// Above maxMaskedSeries (1,500), a label request does not check which series have been deleted.
 	const numSeries = 2000
 	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {

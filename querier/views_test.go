@@ -126,6 +126,7 @@ func newLayouts(t *testing.T, byTenant map[string][]oracleSeries, allModes bool)
 		}
 		queriers := m.layouts[len(m.layouts)-1].queriers
 		queriers["default"] = s.client()
+		// Federation returns only current samples, so it needs a querier whose clock is at the end of the data.
 		s.Listen(func(_ *querier.Config, o *querier.Options) {
 			o.Registerer = nil
 			o.Now = func() time.Time { return time.UnixMilli(oracleEnd) }

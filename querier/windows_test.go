@@ -32,6 +32,8 @@ func (s *server) rowsRead(query string, start, end int64, step string) int {
 	return n
 }
 
+// A matcher on a replica label can rule out deduplicated blocks, but not if it matches everything. Only aggregates
+// remain here, so the result would otherwise be empty.
 func TestMatchAllMatchersKeepAggregates(t *testing.T) {
 	h := newNoisyHistory(t)
 	h.setRetention(10, downsampledOnly)
@@ -39,6 +41,7 @@ func TestMatchAllMatchersKeepAggregates(t *testing.T) {
 		want, got := h.both("avg(x{"+matcher+"})", hour, 2*day, hour)
 		require.Empty(t, diffFlat(want, got), matcher)
 	}
+	// Such a matcher still counts for absent, whose result omits a label that has two matchers.
 	want, got := h.both(`absent(y{a="1", a=~".*", b="2"})`, hour, 2*hour, hour)
 	require.Empty(t, diffFlat(want, got))
 }
@@ -48,6 +51,7 @@ func TestScansSkipSamplesBetweenRanges(t *testing.T) {
 	h := newNoisyHistory(t)
 	head := newHeadServer(t, []oracleSeries{oracleData(rand.New(rand.NewPCG(1, 2)))[0]})
 	for _, query := range queries {
+		// The 12 steps need at most 60 samples each, whereas the 47 hours have more than 11,000.
 		require.Less(t, h.rowsRead(query, midnight+hour, midnight+2*day, "4h"), 1000, query)
 		want, got := h.both(query, hour+second, 2*day, 4*hour)
 		require.Empty(t, diffFlat(want, got), query)

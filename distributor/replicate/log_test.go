@@ -21,6 +21,8 @@ func TestWriteFailureLogRateLimit(t *testing.T) {
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	writeErr := errors.New("certificate required")
 	lines := func() int { return strings.Count(log.String(), "\n") }
+	// An invalid request is not the ingester's failure. Others are logged once a minute, and a recovery is logged once
+	// and starts that minute over.
 	owner.logResult(logger, nil, noon)
 	owner.logResult(logger, series.Errorf(series.Invalid, "invalid request"), noon)
 	require.Zero(t, lines())

@@ -100,6 +100,8 @@ func (req *request) route(v *View) error {
 				len(owners), rf, rec.slot, quorumOf(rf))
 		}
 
+		// Waiting for the series' latest request keeps its samples in order, because that one waits for those before
+		// it.
 		if previous := rec.lastRequestID; previous != req.id {
 			rec.lastRequestID = req.id
 			if req.table.inflight[previous] != nil && !slices.Contains(predecessors, previous) {

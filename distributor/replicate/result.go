@@ -15,6 +15,8 @@ func (req *request) fillResult(res *series.AppendResult) {
 	res.Samples = len(b.Samples)
 	res.Histograms = len(b.Histograms)
 	res.Exemplars = len(b.Exemplars)
+	// Every rejection or request to retry gives its entry sample tallies. An entry without them has been stored,
+	// because it would otherwise have failed the whole request; see count.
 	entries := slices.Sorted(maps.Keys(req.sampleTallies))
 	for _, i := range entries {
 		req.subtractSamples(i, res)

@@ -101,6 +101,7 @@ func (req *request) countMetadataVote(err error) error {
 		return series.Errorf(series.Unavailable, "write metadata: no quorum: %d of %d ingesters accepted, %d failed: %w",
 			t.accepted, t.owners, t.inconclusive, errors.Join(req.errs...))
 	}
+	// Any other outcome counts as success, even a rejection. Senders repeat their metadata periodically.
 	req.undecided = 0
 	return nil
 }
