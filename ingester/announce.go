@@ -38,6 +38,7 @@ func (i *Ingester) AnnounceSlots(s slots.Set, from time.Time) {
 			from = a.nextFrom // Nothing was added, so the earlier time still applies.
 		}
 	}
+	// Only one set can be pending, so slots that were still waiting now wait until from too.
 	i.announced.Store(&announcement{current: current.Intersection(s), next: s, nextFrom: from})
 }
 

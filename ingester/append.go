@@ -242,6 +242,7 @@ func (a *batchAppender) appendDeferred() error {
 // appendEntry appends the i-th entry of the batch. An error fails the request; rejected samples are counted in res.
 func (a *batchAppender) appendEntry(i int) error {
 	// Yield to a waiting checkpoint or cut, which holds up all new requests.
+	// A series may leave the head during a pause, so pauses happen only between entries, before the lookup.
 	if i > 0 && a.app.Awaited() {
 		if err := a.pause(func() {}); err != nil {
 			return err
@@ -254,6 +255,7 @@ func (a *batchAppender) appendEntry(i int) error {
 	a.series = nil
 
 	// Find the series by its reference, or else by its labels. An entry with neither must be resent with labels.
+	// The epoch identifies this opening of the head. An ID from an earlier one may belong to another series by now.
 	if e.Ref.Epoch == a.head.epoch {
 		a.series = a.app.ByID(e.Ref.ID)
 	}
@@ -367,6 +369,7 @@ func validateZeroThreshold(threshold float64) error {
 
 // storeSample appends one sample to the current series, which it creates if necessary. It reports whether the sample is
 // now stored, and has rejected it otherwise.
+// Samples reach it through appendSample (origins.go), which rejects collisions that relabeling has caused.
 func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 	ageMayMatter := s.T < a.window.current || s.T < a.window.oldestLate || a.backlogFull
 	if ageMayMatter && !a.admitIfLate(s.T) {

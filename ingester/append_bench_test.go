@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// dcgmLabels returns the i-th series of a fleet with 147 metrics per GPU and 8 GPUs per node.
 func dcgmLabels(i int) series.LabelBytes {
 	return series.FromStrings(
 		"__name__", fmt.Sprintf("DCGM_FI_METRIC_%03d", i%147),
@@ -70,6 +71,7 @@ func (b *batch) setTime(at int64) {
 	}
 }
 
+// send appends x at the given time. Append leaves series references in x, so the next call looks up no labels.
 func (ti *benchIngester) send(x *batch, at int64) {
 	x.setTime(at)
 	var res series.AppendResult

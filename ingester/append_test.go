@@ -178,6 +178,7 @@ func TestBacklogAfterOutage(t *testing.T) {
 
 	res := ti.append("x", new(batch).floats(a, sampleAt(-23*time.Hour, 1)))
 	require.Equal(t, map[series.Reason]int{series.ReasonTooOld: 1}, countByReason(&res.Rejected))
+	// The newest sample is at minute 99, and 23h + 99m = 1d39m.
 	require.Contains(t, res.Rejected.First, "1d39m behind")
 	require.Contains(t, res.Rejected.First, "window of 2h")
 }

@@ -66,6 +66,7 @@ func (i *Ingester) trustedTime(now int64) int64 {
 }
 
 // loadClock continues from the last reading of the previous process. Without one, the wall clock is believed.
+// The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
 func (i *Ingester) loadClock() {
 	saved := steadyClock{uptime: i.opts.Uptime()}
 	data, err := os.ReadFile(filepath.Join(i.cfg.Dir, clockFile))

@@ -169,6 +169,7 @@ func TestFlushSkipsYearsBeforeFutureSample(t *testing.T) {
 	}
 	ti.append("a", new(batch).floats(metric("z"), sampleAt(3*time.Hour, 1)))
 	require.NoError(t, ti.Flush(t.Context()))
+	// Only the block ranges with samples get a block: those of 0, 3h, 100 days and 730 days.
 	require.Len(t, ti.manifests(), 4)
 	require.EqualValues(t, 6, ti.samplesInBucket())
 }
@@ -196,6 +197,8 @@ func TestCorrectedClockPostponesNoUpload(t *testing.T) {
 	}
 }
 
+// Samples that keep arriving from two days ahead must not be cut as stranded; see hasStrandedSamples. 150 minutes
+// exceed the 2h that it waits, but are less than the 3h after which a regular cut is due.
 func TestClockBehindCutsNoBlocksEarly(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)

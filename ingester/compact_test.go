@@ -232,6 +232,7 @@ func TestWhenCheckpointsAreDue(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) { c.minBufferSize = bufferSize })
+			// The sample of y ends the chunk range before 0, so that this checkpoint takes care of it.
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)).floats(metric("y"), sampleAt(5*time.Minute, 1)))
 			ti.checkpoint()
 			before := ti.headFiles("*.checkpoint")

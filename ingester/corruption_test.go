@@ -26,6 +26,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 		corrupt   func([]byte)
 		xSurvives bool // Series x is still readable.
 	}{
+		// The file ends with the chunk of y and its 4-byte checksum, so this damages only y.
 		{name: "chunk", file: "chunks/000001", corrupt: func(b []byte) { b[len(b)-6] ^= 1 }, xSurvives: true},
 		{name: "index", file: "index", corrupt: func(b []byte) { clear(b[:len(b)/2]) }, xSurvives: false},
 	} {

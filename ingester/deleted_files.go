@@ -48,6 +48,7 @@ func (h *tenantHead) checkFiles() error {
 	err := h.writeErr()
 	// Blocks may have been deleted too.
 	lost := series.LostRange{From: h.oldestLocalOnly(), To: max(h.ing.now().UnixMilli(), h.newest())}
+	// The range is empty if all samples are visible in the bucket: oldestLocalOnly is math.MaxInt64 then.
 	if lost.From <= lost.To {
 		err = errors.Join(err, h.ing.opts.OnDataLoss(lost))
 	}

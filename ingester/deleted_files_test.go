@@ -51,6 +51,7 @@ func TestDirectoryDeletedWhileRunning(t *testing.T) {
 				c.notice(ti)
 				require.Positive(t, ti.lossReports.Load())
 				require.EqualValues(t, 1, ti.shutdowns.Load())
+				// The ingester no longer promises, for any time, that all older samples are in the bucket.
 				require.EqualValues(t, math.MinInt64, ti.NextWatermark())
 				_, err := ti.tryAppend("b", new(batch).floats(metric("x"), sampleAt(time.Hour, 1)))
 				require.Equal(t, series.Unavailable, series.KindOf(err))

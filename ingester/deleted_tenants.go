@@ -45,6 +45,7 @@ func (t *tenantEnv) generation() (g ulid.ULID, ok bool) {
 }
 
 // checkNotErased fails if the tenant that the directory belongs to has been deleted for good.
+// A directory without a recorded generation is taken to belong to the current tenant of that name.
 func (t *tenantEnv) checkNotErased(v *catalog.Version) error {
 	g, recorded := t.generation()
 	if v.Erasing() {

@@ -80,6 +80,7 @@ func TestWALWriteFailure(t *testing.T) {
 	check()
 
 	require.NoError(t, unix.Mount("tmpfs", dir, "tmpfs", unix.MS_REMOUNT, "size=200m"))
+	// A background checkpoint replaces the WAL. The short MaintenanceInterval also caps the delay between its attempts.
 	require.Eventually(t, func() bool { return ti.head("a").writeErr() == nil }, time.Minute, time.Millisecond)
 	for range scale(5, 60) {
 		round++
@@ -156,6 +157,7 @@ func TestBackgroundWorkRecoversFromFullDisk(t *testing.T) {
 			ti := newTestIngester(t, func(c *Config) { c.MaintenanceInterval = 10 * time.Millisecond })
 			free := ti.fillDisk(c.failing)
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1), sampleAt(c.newest, 2)))
+			// A sample at present (3h) makes the first block due. A checkpoint is due after 30 minutes by the clock.
 			ti.clock.advance(time.Hour)
 			ti.waitForRetry(c.work)
 			ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Second, 3)))

@@ -153,6 +153,7 @@ func (h *tenantHead) worthEvicting(cutoff int64) bool {
 }
 
 func (h *tenantHead) evict(ctx context.Context, cutoff int64) error {
+	// While freeing is set, rejections for lack of memory stay retryable. runEviction resets it.
 	h.ing.memory.freeing.Store(true)
 	before := h.db.NumSeries()
 	if err := h.cut(ctx, allSamples, cutoff); err != nil {

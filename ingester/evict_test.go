@@ -43,6 +43,8 @@ func (ti *testIngester) appendStaleSeries(tenant string) {
 	}
 }
 
+// A nonzero Origin marks a series as relabeled. Full memory keeps this one out of the head, so the resend is found in a
+// block, and there is no series for which appendSample could record the origin.
 func TestResentSampleOfEvictedRelabeledSeries(t *testing.T) {
 	t.Parallel()
 	ti := newWithStaleSeries(t, nil)

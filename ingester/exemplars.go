@@ -210,6 +210,7 @@ func (a *batchAppender) appendExemplars(e *series.Entry) {
 			a.res.Exemplars++
 			continue
 		}
+		// Positions in an entry count its floats, then its histograms, and then its exemplars.
 		position := e.Samples.Len() + e.Histograms.Len() + k
 		a.res.NotStored(a.entryIdx, position, reason)
 		a.res.Dropped.Add(reason, 1, func() string { return fmt.Sprintf("exemplar of %s: %v", ls, err) })

@@ -85,6 +85,8 @@ func TestExemplarsSurviveRestart(t *testing.T) {
 		segments, err := filepath.Glob(filepath.Join(ti.cfg.Dir, "a", exemplarsDir, "*"))
 		require.NoError(t, err)
 		require.Len(t, segments, 1)
+		// A rewrite of the log leaves one record. Each request adds another, up to capacity of them before the next
+		// rewrite.
 		require.LessOrEqual(t, len(recordOffsets(t, segments[0])), capacity+1)
 		if round == 1 { // Tear the log: append the start of a header that announces a record of 99 bytes.
 			content, err := os.ReadFile(segments[0])

@@ -28,6 +28,7 @@ func TestFlushDuringWrites(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("x", "ooo", "yes"), sampleAt(time.Minute, 7)))
 	require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
 	require.NotEmpty(t, ti.head("a").db.Blocks())
+	// Time 0 is minute 180 of the loop above. The resend only serves to obtain a reference to x.
 	resend := new(batch).floats(x, sampleAt(0, 180))
 	ti.append("a", resend)
 	before := ti.read("a", byName("x"))

@@ -140,6 +140,7 @@ func (f *testCluster) write(second int, names ...string) (rejected int, msg stri
 		}
 	}
 
+	// This many rejections leave a series without a majority.
 	quorum := (f.rf + 1) / 2
 	rejections := map[int]int{} // By index in names.
 	for owner, b := range parts {
@@ -215,6 +216,7 @@ func TestGlobalLimitForGainedSlots(t *testing.T) {
 	require.Zero(t, numRejected(f.write(0, pods(0, limit*9/10)...)))
 	f.resize(1)
 	rejected, _ := f.write(1, pods(0, 3*limit)...)
+	// The one ingester left admits series of its gained slots until it has 2*limit in all.
 	require.Equal(t, limit, rejected)
 	f.expireGracePeriod()
 	require.Zero(t, numRejected(f.write(2, pods(0, limit*9/10)...)))

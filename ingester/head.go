@@ -49,6 +49,7 @@ func openHead(t *tenantDB) (_ *tenantHead, err error) {
 	t.seriesLoaded.Store(&h.limiter.seriesCreated)
 	defer t.seriesLoaded.Store(nil)
 	cfg := &t.ing.cfg
+	// Late samples must already wait at maxLocalBlocks. MaxBlocks is higher, so that the head can still be cut then.
 	h.db, err = head.Open(t.ing.ctx, t.dir, head.Options{
 		ChunkRange:   cfg.chunkRange(),
 		UsualLag:     cfg.usualLag(),
@@ -72,6 +73,7 @@ func openHead(t *tenantDB) (_ *tenantHead, err error) {
 
 // restore derives the rest of the state from the loaded head.
 func (h *tenantHead) restore() (err error) {
+	// The marker follows the creation of the head, because a marker without a head is reported as data loss.
 	if h.lacks(headMarker) {
 		if err := disk.WriteFile(filepath.Join(h.dir, headMarker), nil); err != nil {
 			return err

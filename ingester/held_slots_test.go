@@ -47,6 +47,7 @@ func TestMovedSlotsAreReleased(t *testing.T) {
 	ti.append("t", new(batch).floats(moved, sampleAt(0, 1)).floats(stays, sampleAt(0, 1)))
 	own(one)
 	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "samples are in the head")
+	// This makes the moved series idle, so the flush removes it from the head, and only the block holds its slot.
 	ti.append("t", new(batch).floats(stays, sampleAt(time.Hour, 1)))
 	require.Error(t, ti.Flush(t.Context()))
 	require.Equal(t, both, heldAfter(heldSlotsRefreshInterval), "block is not uploaded")

@@ -363,6 +363,7 @@ func (ti *testIngester) stallCut() breakpoint {
 }
 
 // stall stops the request after the entries that it has so far, before its commit.
+// It adds an entry without labels, for which the ingester has to call LabelsOf.
 func (b *batch) stall(t *testing.T) breakpoint {
 	stalled := newBreakpoint(t)
 	b.Entries = append(b.Entries, series.Entry{})
@@ -374,6 +375,7 @@ func (b *batch) stall(t *testing.T) breakpoint {
 }
 
 // pauseWork waits for the tenant's background checkpoint and cut, and keeps further ones from starting.
+// It claims the flags by which startWork sees that they are running. Direct calls, such as Flush, still work.
 func (ti *testIngester) pauseWork(tenant string) (resume func()) {
 	ti.t.Helper()
 	h := ti.head(tenant)

@@ -22,6 +22,8 @@ import (
 // memory and disk space, because the sender is asked to retry while checkpoints, cuts or uploads are behind.
 
 // sampleWindow decides which samples of a request are too old. Times are in Unix ms.
+// By default, oldestLate is a week before reference, and current an hour. A short out-of-order window reverses their
+// order. A sample between them is then accepted unless its series has a newer one.
 type sampleWindow struct {
 	reference int64 // The tenant's newest timestamp, capped at now.
 	// current is the time from which a sample is not late, unless its series has a newer one.
@@ -35,6 +37,7 @@ func (w sampleWindow) oldest() int64 { return min(w.current, w.oldestLate) }
 
 // windowFor returns the window for a batch that arrives at now, given head.Stats.Newest.
 func (h *tenantHead) windowFor(b *series.Batch, newest, now int64) sampleWindow {
+	// Measuring from the first series, instead of from now, lets a new tenant start a sample backfill at any age.
 	if newest == math.MinInt64 { // The tenant has no local samples yet.
 		newest = firstTime(b)
 	}

@@ -114,6 +114,7 @@ func TestBacklogOfSevenDays(t *testing.T) {
 	tenant := ti.head("a")
 	for from := present - 7*day; from < present; from += time.Hour {
 		ti.appendWithRetry("a", new(batch).floats(x, samplesFrom(from, time.Minute, 60)...))
+		// backlogFull holds from twice the buffer size, and is checked once per request of 60 samples.
 		require.LessOrEqual(t, tenant.db.Stats().BufferedBytes, int64(2*bufferSize+60*lateSampleBytes))
 	}
 	want := ti.readSeries("a", "x")
@@ -196,6 +197,7 @@ func TestBacklogIsRetriedWithoutIdleCount(t *testing.T) {
 	t.Parallel()
 	var discard atomic.Pointer[idleCountCache]
 	ti := newTestIngester(t, func(c *Config) {
+		// Limits serves as a hook: checkSeriesLimit calls it just before it reads the count.
 		c.Limits = func(string) *tenant.Limits {
 			if cache := discard.Load(); cache != nil {
 				cache.count.Store(nil)

@@ -69,6 +69,8 @@ func TestFlushReportsFailedTenants(t *testing.T) {
 	ti := newTestIngester(t, func(c *Config) { c.LocalRetention = 0 })
 	x := new(batch).floats(metric("x"), sampleAt(0, 1))
 	ti.append("idle", x)
+	// The first run uploads the idle tenant's block. Without local retention, the second deletes it and closes the
+	// tenant.
 	ti.clock.advance(ti.cfg.IdleTimeout)
 	ti.runMaintenance(t.Context())
 	ti.clock.advance(ti.cfg.VisibleAfter)

@@ -138,6 +138,7 @@ func (l *limiter) checkMemory() error {
 	case l.headExceeds(hardLimitFactor):
 		l.overLimitSince.CompareAndSwap(0, i.now().UnixMilli())
 		loop.Notify(i.evictCh)
+		// freeing means that an eviction is under way. A slow one must not make clients drop their samples.
 		permanent := !i.memory.freeing.Load() && i.memoryTimeoutExpired(l.overLimitSince.Load())
 		return &memoryFullError{limit: i.cfg.MemoryLimit, permanent: permanent, overHardLimit: true}
 	case l.overLimitSince.Load() != 0:

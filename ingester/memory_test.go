@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// With a limit of 1000, memory becomes full when used exceeds 800 and live 700. It recovers when live falls to 650.
 func TestMemoryFull(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, func(c *Config) { c.MemoryLimit = 1000 })
@@ -62,6 +63,7 @@ func TestFullMemoryHasAReserveForOtherTenants(t *testing.T) {
 	require.InEpsilon(t, reserve/2/(4*seriesBytes), flood("b", strings.Repeat("x", 3*seriesBytes), 1000), .05)
 	require.InEpsilon(t, reserve/4/seriesBytes, flood("new", "", 1000), .05)
 
+	// Pretend that memory has been full for longer than memoryFullTimeout.
 	ti.memFullSince.Store(0)
 	var full *memoryFullError
 	require.ErrorAs(t, ti.head("a").limiter.checkMemory(), &full)
@@ -119,6 +121,8 @@ func TestExistingSeriesCannotGrowWhileMemoryIsFull(t *testing.T) {
 	}
 }
 
+// The query is preempted if live, less reserved and cached, exceeds fullPercent (700), or live alone urgentPercent
+// (950). That frees its memory, so the new series is accepted in every case.
 func TestQueriesDoNotFillMemory(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {

@@ -612,6 +612,7 @@ func (h *history) attempt(req request, began int64) (again request, err error) {
 			if !failed {
 				stored++
 			} else if reason == "" {
+				// The empty reason marks a sample that was shed. The retry overwrites the outcome recorded above.
 				again = append(again, entry{writes: []*write{w}})
 			}
 		}
@@ -809,6 +810,7 @@ func (h *history) judgeWrites(writes []*write, overLimit int) {
 		case series.ReasonTooOld:
 			justified = w.t < h.newest-window
 		case series.ReasonConflict:
+			// Another value was acknowledged, and the ingester may have handled it first.
 			justified = slices.ContainsFunc(rivals, func(rival *write) bool {
 				return !w.precedes(rival) && !rival.sameValue(w.point)
 			})

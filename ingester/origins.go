@@ -109,6 +109,7 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 		return originCollides
 	default:
 		// The origin looks like a successor, and takes over.
+		// An earlier displaced owner is kept until it expires. Otherwise, in 1 2 3 1 2 3, none would be seen to return.
 		if ownerActive && t >= s.displacedUntil {
 			s.displaced = s.owner
 			s.displacedUntil = t + timeout

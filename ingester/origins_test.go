@@ -6,6 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// An origin is a series as a client has sent it, before relabeling gave several the same labels. A new origin takes
+// over, and the first sample of one that returns is rejected. If both go on sending, the lower wins; see origins.go.
 func TestReturningOrigin(t *testing.T) {
 	t.Parallel()
 	// Each digit is the origin of a sample, and x marks those that are rejected.

@@ -53,6 +53,7 @@ func (h *tenantHead) reader() local.DB {
 
 // skippable returns those of the given blocks that are uploaded in one piece. Of a longer block, the caller may see
 // only some days in the bucket.
+// Skipping that block would then leave its other days out of the result.
 func (h *tenantHead) skippable(blocks series.BlockSet) series.BlockSet {
 	if len(blocks) == 0 {
 		return nil

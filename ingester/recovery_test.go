@@ -232,6 +232,7 @@ func TestChunkFileCorruptedWhileRunning(t *testing.T) {
 	samples := samplesFrom(0, time.Second, 1000) // More than a page.
 	ti.append("a", new(batch).floats(metric("x"), samples...).floats(metric("y"), samples...))
 	ti.checkpoint()
+	// Byte 10 is just past the 8-byte header of the first page, which holds only x.
 	ti.corruptInPlace(ti.headFiles("*.chunks")[0], func(b []byte) { b[10] ^= 1 })
 	_, err := scantest.Select(t.Context(), ti, scantest.Request("a", 0, at(day), byName("x")))
 	require.Equal(t, series.Corrupt, series.KindOf(err))

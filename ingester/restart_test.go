@@ -106,6 +106,7 @@ func TestRestartOmitsCompactedSamples(t *testing.T) {
 	t.Parallel()
 	ti := newTestIngester(t, nil)
 	ti.writeEveryKind(0)
+	// Only the series only_late has samples before 0. They share a chunk file with later ones.
 	require.NoError(t, ti.head("a").cut(t.Context(), at(0), at(0)))
 	ti.restartAndCompare()
 	require.NoError(t, ti.Flush(t.Context()))

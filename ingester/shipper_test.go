@@ -153,6 +153,7 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	require.Empty(t, blockDirs(ti.tenants["a"].dir), "block is served from the bucket")
 }
 
+// Each value of failing is part of an object's name, and so stops the upload at another stage.
 func TestRetriesLeaveNoCopiesInTheBucket(t *testing.T) {
 	t.Parallel()
 	for _, failing := range []string{"uncompacted_samples", block.RawDir, "catalog"} {
@@ -273,6 +274,7 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 		Uptime: func() time.Duration { return later },
 	})
 	require.NoError(t, err)
+	// The first round merges the blocks. The second, after the deletion delay, deletes the originals.
 	for range 2 {
 		for c.RunOnce(ctx) {
 		}
@@ -387,6 +389,7 @@ func TestMinLocalOnlyTimeAdvances(t *testing.T) {
 		require.NoError(t, ti.head("a").cutDueBlocks(t.Context()))
 		ti.runMaintenance(t.Context())
 	}
+	// The block of 8h to 10h was due at 11h. The bound leaves room for late samples, which are cut up to a range later.
 	require.GreaterOrEqual(t, ti.minLocalOnlyTime(), at(7*time.Hour), "after twelve hours")
 }
 

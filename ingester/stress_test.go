@@ -38,6 +38,7 @@ func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 	seed, _ := strconv.ParseUint(os.Getenv("VARVE_SEED"), 10, 64)
 	rounds := scale(1, 20)
 	s := &stress{acked: map[string][]string{}}
+	// The tiny buffer makes checkpoints frequent.
 	s.testIngester = newTestIngester(t, func(c *Config) { c.minBufferSize = 1 })
 	s.current.Store(s.Ingester)
 	var writers sync.WaitGroup
@@ -93,6 +94,7 @@ func TestNoSampleLostDuringBackgroundWork(t *testing.T) {
 func (s *stress) writers() []func(b *batch, n int, now int64) {
 	const second = 1000
 	const minute = 60_000
+	// A value depends only on its timestamp, so writers that overlap never conflict.
 	run := func(from int64, n int) (samples []series.Sample) {
 		for t := from; len(samples) < n; t += second {
 			samples = append(samples, series.Sample{T: t, V: float64(t / second % 1000)})
@@ -114,6 +116,7 @@ func (s *stress) writers() []func(b *batch, n int, now int64) {
 		live(0),
 		live(0),       // Duplicates.
 		live(-second), // Samples that a concurrent request can overtake.
+		// A sample is late once it is an hour, half a block range, behind the tenant's newest.
 		newSeries("late", 80*minute),
 		newSeries("barely_in_order", 59*minute),
 		func(b *batch, n int, now int64) { // A backlog, in no particular order.

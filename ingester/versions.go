@@ -49,6 +49,7 @@ func (w *writtenHours) addHour(at int64) {
 }
 
 // flush records a change to each hour, and empties the set.
+// It must follow the appends, or a query could cache a result that lacks their samples under the new version.
 func (w *writtenHours) flush(log *versions.Log) {
 	for _, start := range w.starts {
 		log.Record(start, start)

@@ -31,6 +31,7 @@ func TestVersions(t *testing.T) {
 	ti.append("a", new(batch).floats(x, second))
 	require.Equal(t, changes{}, changed(func() { ti.append("b", new(batch).floats(x, first, second)) }), "other tenant")
 	require.Equal(t, changes{first: true}, changed(func() { ti.append("a", new(batch).floats(x, first)) }))
+	// Resends count too, because the request that stored the originals may not have recorded them yet.
 	require.Equal(t, both, changed(func() { ti.append("a", new(batch).floats(x, first, second)) }))
 	require.Equal(t, both, changed(func() {
 		ti.closeHead("a")

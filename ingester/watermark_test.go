@@ -41,6 +41,7 @@ func TestNextWatermark(t *testing.T) {
 	baseline := func() int64 {
 		return ti.clock.now().Truncate(time.Hour).Add(-ti.cfg.LocalRetention - WatermarkMargin).UnixMilli()
 	}
+	// The clock starts at hour 3, the local retention is 4h, and the margin 2h.
 	require.Equal(t, hour(-3), baseline())
 	require.Equal(t, baseline(), ti.NextWatermark(), "no samples")
 	ti.append("a", new(batch).floats(x, sampleAt(3*time.Hour, 1)))

@@ -204,6 +204,7 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.seal(c.closeBefore, c.head.opts.ChunkRange)
+	// The pace describes only samples in the head, so it must forget those that a cut has moved to blocks.
 	if covered := c.head.covered; covered != nil {
 		s.pace.Forget(covered.maxTime)
 	}
@@ -292,6 +293,7 @@ func (c *checkpoint) freeMemory() {
 			s.mu.Lock()
 			// Keep the chunks that were closed meanwhile. Copying them lets the old array be collected.
 			s.closed = append(chunkList(nil), s.closed[written[i]:]...)
+			// Views ignore files after s.filed, so it must change under the same lock, or they would miss these chunks.
 			s.filed = c.number
 			s.mu.Unlock()
 		}

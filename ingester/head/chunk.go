@@ -27,6 +27,7 @@ func (c chunk) decoder() chunkenc.Chunk {
 	return decoded
 }
 
+// forMerging returns c as an input of replicas.Merge. Its weight is the one vote that an ingester has on each value.
 func (c chunk) forMerging() replicas.Chunk {
 	return replicas.Chunk{Samples: c.decoder(), MinTime: c.times.Min, MaxTime: c.times.Max, Weight: 1}
 }

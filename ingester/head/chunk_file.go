@@ -56,6 +56,7 @@ func (f *chunkFile) overlaps(r Range) bool {
 }
 
 // offers reports whether a chunk of the file overlaps r, and has not been cut.
+// A chunk lies within one span, and cuts remove whole spans from the front, so its start decides the latter.
 func (f *chunkFile) offers(c chunk, r Range) bool {
 	return c.times.Min >= f.spans[0].Min && c.times.Overlaps(r)
 }

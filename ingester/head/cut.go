@@ -60,6 +60,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 
 	h.checkpointMu.Lock()
 	defer h.checkpointMu.Unlock()
+	// This checkpoint drops the covered chunks. Until then, their series do not look empty.
 	if h.covered != nil {
 		if err := h.checkpoint(ctx, keepChunksOpen); err != nil {
 			return err

@@ -59,6 +59,7 @@ func glob(t *testing.T, pattern ...string) []string {
 var divisible = []string{"remove", "write", "log", "close log", "write atomically", "create log", "write block"}
 
 // doHalf leaves the files under root as if an operation had been interrupted.
+// Except for a removal, it performs the whole operation, and then undoes part of the first path that has changed.
 func doHalf(t *testing.T, rng *rand.Rand, root, op, path string, do func() error) {
 	if op == "remove" {
 		if entries := glob(t, path, "*"); len(entries) > 0 {
@@ -150,6 +151,7 @@ func (d *durability) cutPower(rng *rand.Rand) image {
 	candidates := image{}
 	for path, isDir := range d.entries { // Their removal may be lost.
 		candidates[path] = nil
+		// The copy is never nil, which would stand for a directory.
 		if !isDir {
 			candidates[path] = append([]byte{}, d.synced[path]...)
 		}

@@ -58,6 +58,7 @@ func TestEveryOperation(t *testing.T) {
 		}
 	}
 	clean := newHistory(t, 1)
+	// Setting audited makes perform check that no file changes outside an intercepted operation.
 	clean.audited = readImage(t, clean.dir)
 	run(clean)
 	ops := slices.Clone(clean.ops)
@@ -235,6 +236,7 @@ func randomFault(rng *rand.Rand, kinds ...faultKind) fault {
 }
 
 // intercept is Options.Intercept.
+// A crash only saves an image of the files in h.crashed, and fails all further operations. history.stop restores it.
 func (h *history) intercept(op, path string, do func() error) error {
 	if meanwhile := h.meanwhile; meanwhile != nil {
 		h.meanwhile = nil // Its own file operations must not call it again.
@@ -351,6 +353,7 @@ func (h *history) damage() {
 	hit := damageFile(h.t, h.rng, how, path, data)
 	h.t.Logf("%s %s from %d to %d of %d, open: %t",
 		how, strings.TrimPrefix(path, h.dir), hit.from, hit.to, len(data), h.damagedWhileOpen)
+	// Only these two kinds may lose samples. The others hold none, or have a second copy.
 	switch kind {
 	case "wal/*":
 		h.expose(func(_ point, e *expected) bool { return e.record.overlaps(hit) })

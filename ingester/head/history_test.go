@@ -56,6 +56,7 @@ func newHistory(t *testing.T, seed uint64) *history {
 	h := &history{rng: rand.New(rand.NewPCG(seed, 0)), dir: t.TempDir()}
 	h.model = model{t: t, want: map[point]*expected{}}
 	h.disk = durability{t: t, root: h.dir, synced: image{}, entries: map[string]bool{}}
+	// A history starts either at negative timestamps, just before 0, or at a realistic time.
 	h.now = pick[int64](h.rng, -5*chunkRange, 1_800_000_003_000)
 	return h
 }
@@ -258,6 +259,7 @@ func (h *history) request(points ...point) {
 	app.Begin(h.t.Context(), h.head)
 	var accepted []*expected
 	for _, p := range points {
+		// The seed decides the value. For a known point, its old seed gives a resend, and a new one most likely a conflict.
 		seed := h.rng.Uint64()
 		if e := h.want[p]; e != nil && !oneIn(h.rng, 3) {
 			seed = e.seed
@@ -296,6 +298,8 @@ func (h *history) maintain(do func() error) bool {
 	return h.succeeded(err)
 }
 
+// interfere is a history.meanwhile. It starts a checkpoint only while a cut writes or opens a block, when the cut does
+// not hold the lock for checkpoints. Otherwise this single goroutine could deadlock.
 func (h *history) interfere(op string) {
 	betweenCheckpoints := op == "write block" || op == "open block"
 	if betweenCheckpoints && oneIn(h.rng, 4) {

@@ -53,6 +53,8 @@ func (m *model) vanished(p point) {
 	require.True(m.t, isReported, "%v is lost, but only %v was reported", p, m.reported)
 }
 
+// appended records a successful append. If the model has a sample at p that the head did not see as a duplicate or a
+// conflict, the head must have lost it, which has to be justified like any other loss.
 func (m *model) appended(p point, seed uint64, outcome head.Outcome) *expected {
 	sent := contentOf(p.sample(seed))
 	if outcome == head.Duplicate {

@@ -91,6 +91,7 @@ func (h *Head) load(ctx context.Context) error {
 	if err := h.LoadBlocks(); err != nil {
 		return err
 	}
+	// Removals are not logged, so the replay may have restored series whose samples have all been cut.
 	const keepNone = math.MaxInt64
 	if _, err := h.removeEmptySeries(keepNone); err != nil {
 		return err
@@ -99,6 +100,7 @@ func (h *Head) load(ctx context.Context) error {
 	h.warnIfNotRemoved(h.removeObsolete(checkpoint))
 	if h.wal, err = h.createWAL(lastWAL + 1); err != nil {
 		// The disk may be full. Reading and deleting blocks must work all the same, or it would stay full.
+		// This placeholder has no files and fails all commits, until a checkpoint creates WAL lastWAL+1.
 		h.wal = &wal{number: lastWAL, err: err}
 		h.walErr = err
 		return nil

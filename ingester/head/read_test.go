@@ -137,6 +137,7 @@ func TestPrometheusReadsBlocks(t *testing.T) {
 	require.NoError(t, h.Close())
 
 	db := openTSDB(t, dir)
+	// Blocks are 8 chunk ranges wide, so the first cut has written one, and the second two.
 	require.Len(t, db.Blocks(), 3)
 	everything := []*labels.Matcher{labels.MustNewMatcher(labels.MatchNotEqual, "__name__", "")}
 	got := queryTSDB(t, db, head.AllTime(), "__name__", everything)
@@ -240,6 +241,7 @@ func TestChunksDoNotDependOnCheckpoints(t *testing.T) {
 		}
 		return encoded
 	}
+	// Both intervals are multiples of the 5 ms step, and put checkpoints in the middle of chunks.
 	want := chunksOf(1700)
 	require.NotEmpty(t, want)
 	require.Equal(t, want, chunksOf(335))

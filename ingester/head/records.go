@@ -38,6 +38,7 @@ func putSet(e *encoding.Encbuf, set *labelSet) {
 	e.PutByte(tagSet)
 	e.PutUvarint64(set.id)
 	e.PutUvarint(set.Key().Len())
+	// A Name without a metric encodes only the labels of the set, in the Key().Len() bytes announced above.
 	e.B = source.Name{Set: &set.LabelSet}.AppendLabelBytes(e.B)
 }
 

@@ -271,6 +271,7 @@ func (r *replayer) restoreState(s *Series, state seriesState) error {
 			return err
 		}
 	}
+	// Restore the pace last. With pace.Last already set, store would take the samples above for late ones.
 	s.pace = state.pace
 	s.filed = r.checkpoint
 	r.head.setStale(s, state.stale)

@@ -83,6 +83,7 @@ func (r *logReader) readSegment(ctx context.Context, fs fileSystem, path string)
 }
 
 func (r *logReader) readPage(page []byte) error {
+	// No fragment starts in the trailing zeros, but the last one may end in them, so they are not cut off.
 	padding := len(page) - len(bytes.TrimRight(page, "\x00"))
 	for len(page) > padding {
 		typ, data, ok := parseFragment(page)

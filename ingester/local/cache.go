@@ -143,6 +143,7 @@ func (c *Cache) addSet(encoded series.LabelBytes) *sharedSet {
 func (c *Cache) makeRoom() {
 	for c.bytes > max(0, c.limit) {
 		for _, index := range c.indexes {
+			// Rounding down evicts at least one entry of each index that has any, so the outer loop ends.
 			keep := len(index) * 255 / 256
 			for ref := range index {
 				if len(index) == keep {

@@ -50,6 +50,8 @@ func (s *selection) AppendChunks(dst []replicas.Chunk, ref source.Ref, since int
 	}
 
 	// If any chunks overlap or are out of order, replace all of them with one that merges their samples.
+	// Each chunk votes on its samples when replicas are merged, so overlapping ones would give this ingester several
+	// votes.
 	for i := start + 1; i < len(dst); i++ {
 		if dst[i].MinTime <= dst[i-1].MaxTime { // Late samples, or a block that is still in the head too.
 			merged := replicas.Merge(slices.Clone(dst[start:]), s.req.Start, s.req.End)

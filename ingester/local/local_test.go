@@ -165,6 +165,7 @@ func TestScanMatchesTSDB(t *testing.T) {
 					require.Subset(t, want, read(t, src, limited), "series must be complete")
 					limited.LabelsOnly = true
 					require.Len(t, read(t, src, limited), 3)
+					// The cache makes room before it adds an entry, so it may exceed its limit by one.
 					require.Less(t, cache.Size(), cache.limit+1000)
 				}
 			}
@@ -220,6 +221,7 @@ func TestIndexEntriesAreDecodedOnce(t *testing.T) {
 		defer sel.close()
 		require.NoError(t, sel.find(t.Context()))
 		require.NotEmpty(t, sel.names)
+		// Only selection.decode allocates this buffer.
 		return sel.encoded != nil
 	}
 	require.True(t, decodes("__name__", "temp|power"))
@@ -273,6 +275,7 @@ func TestRangesOfIDsPartitionSeries(t *testing.T) {
 		req.Within = ids
 		sel, err := src.Scan(t.Context(), req)
 		require.NoError(t, err)
+		// Within narrows a scan only to whole shard keys, so this just checks that it selects well under all 200 series.
 		require.Less(t, sel.Summary().Series, 180)
 		for join := source.NewJoin(sel.Streams(t.Context(), req.Within)); join.Next(); {
 			streamed++

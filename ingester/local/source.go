@@ -98,6 +98,7 @@ func (s *selection) blockLabels(ctx context.Context, name string) (all []string,
 			return s.values(name), nil
 		}
 	}
+	// Names, and the values of too many series, come from the indexes. They cover each block's whole time range.
 	for _, b := range s.blocks {
 		for _, matchers := range s.req.Selectors {
 			values, err := b.labels(ctx, name, matchers)

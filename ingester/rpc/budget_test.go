@@ -15,6 +15,8 @@ import (
 // A selection reserves the frames that it holds, and releases them however it ends.
 func TestBudget(t *testing.T) {
 	const chunkBytes = 1000
+	// The limit holds about 1,000 chunks. An inline or retained selection keeps all its frames, so over 2,000 series
+	// exceed it. A streamed one releases each frame once it has been read.
 	const limit = 4 * frameBytes
 	for _, c := range []struct {
 		name      string

@@ -40,6 +40,7 @@ func (l *inflightLimiter) admit(account *fair.Account, in *ingesterpb.AppendRequ
 	if mayCreateSeries && account.TenantUsed() >= l.limit/2 {
 		return 0, l.reject(account.TenantUsed(), l.limit/2)
 	}
+	// Asking for one byte tests whether there is any room. A tenant below its fair share may exceed the limit.
 	if !account.Allows(1, l.limit) {
 		return 0, l.reject(used, l.limit)
 	}

@@ -493,6 +493,7 @@ func TestSeriesCreatedAfterLookup(t *testing.T) {
 }
 
 // If a lookup did not reach its limit, series that are created later must not push others out.
+// The selector of the new series comes first, so a read that still had the limit would drop one of the others.
 func TestLimitReachedAfterLookup(t *testing.T) {
 	r := newLargeIngester(t)
 	req := everything(labels.MustNewMatcher(labels.MatchEqual, "__name__", "first"))
@@ -531,6 +532,7 @@ func TestBlocksChangeAfterLookup(t *testing.T) {
 	beforeDeletion := scan(t, c, everything())
 	defer beforeDeletion.Close()
 	require.NoError(t, r.Close())
+	// With these settings, the restarted ingester deletes the uploaded block at once.
 	r.configure = func(cfg *ingester.Config) {
 		cfg.LocalRetention = 0
 		cfg.VisibleAfter = 0

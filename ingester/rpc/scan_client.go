@@ -232,6 +232,7 @@ func (r *frameReader) receive(frame *storepb.ScanFrame) error {
 	r.batches = table.Batches(refs, r.req.Identity)
 	if !r.req.Retain && len(r.batches) > 0 {
 		r.batches[len(r.batches)-1].Done = func() {
+			// Drop the chunks, which whoever keeps the table for its labels would otherwise keep alive.
 			table.Loader = nil
 			r.reserved.Add(-size)
 			r.budget.Release(size)

@@ -54,6 +54,8 @@ func FuzzWriteResponses(f *testing.F) {
 		check := func(entry, _ int, _ series.Reason) {
 			reported++
 			require.Less(t, entry, len(b.Entries))
+			// Each position takes at least a byte of the response, which a resend receives again. The factor of 4 leaves
+			// slack.
 			require.Less(t, reported, 4*len(response))
 		}
 		res := series.AppendResult{OnNotStored: check}

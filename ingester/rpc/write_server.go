@@ -128,6 +128,7 @@ func (req *request) decode(in *ingesterpb.AppendRequest) error {
 }
 
 // noLabels is the label lookup for entries sent by reference.
+// Its nil makes the ingester report an outdated reference as unknown, so that the distributor resends with labels.
 func noLabels(int) series.LabelBytes { return nil }
 
 // decodeByRef decodes the delta-encoded entries (series) that were sent by reference: without labels, under the series
@@ -274,6 +275,7 @@ func (req *request) response(labeledIndexes []uint32) *ingesterpb.AppendResponse
 	}
 	for _, i := range labeledIndexes {
 		ref := req.batch.Entries[i].Ref
+		// One head serves the whole request, so all references have its epoch. An entry without a series has a zero Ref.
 		if ref.Epoch != 0 {
 			out.Epoch = ref.Epoch
 		}
