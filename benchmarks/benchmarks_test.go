@@ -214,6 +214,8 @@ func report(t *testing.T, args ...string) (string, error) {
 	return out.String(), err
 }
 
+// smallRun returns a run of 2 nodes with 25 metrics per GPU, and one request per node and round. It sends 4 rounds, one
+// to create the series and 3 for the 90s, and a fifth just before SIGKILL.
 func smallRun(args ...string) []string {
 	return append([]string{
 		"run", "--gpus=16", "--no-ha", "--duration=90s", "--batch=150", "--settle=0s", "--min-cpu=0s", "--visible-within=0s",
@@ -310,6 +312,7 @@ func TestRunFails(t *testing.T) {
 		wantErr string
 		args    []string
 	}{
+		// 4 rounds have 8 requests, and 64 samples of checkedMetric per tenant.
 		{"lacks 8 acknowledged", []string{fake + ",arg=drop"}},
 		{"lacks 64 acknowledged", []string{fake, "--tenants=2"}}, // It stores only the default tenant.
 		{"--tenants must be positive", []string{fake, "--tenants=0"}},
@@ -339,6 +342,7 @@ func TestFloodCountsLostSamples(t *testing.T) {
 	}
 	out, err := report(t, smallRun(fakeTarget(t)+",arg=drop-written", "--flood", "--flood-duration=200ms")...)
 	require.NoError(t, err)
+	// 200ms are 20 queries and 2 writes, each of which loses a sample.
 	require.Regexp(t, `\n\| fake \| small queries \|.* \| 0 of 20 \| 0 of 2 \| 2 \|\n`, out)
 }
 
@@ -426,6 +430,7 @@ func TestCommands(t *testing.T) {
 		"size":    {[]string{"size", "--datasets=dcgm-15s", store("varve")}, []string{"dcgm-15s | varve"}},
 		"compact": {[]string{"compact", "--gpus=8", "--shards=2", "--metrics=2", store("varve")}, []string{"varve | 8"}},
 		"compact recorded values": {
+			// 8 GPUs * 19 recorded metrics * 2 replicas * 2,880 scrapes are 0.876 million samples.
 			[]string{"compact", "--gpus=8", "--recorded", store("varve")}, []string{"varve | 8 | 0.876"},
 		},
 		"capacity": {

@@ -146,6 +146,7 @@ func loadOrCreate(path string, v any, create func() error) error {
 func (d *dataset) open(ctx context.Context, root string) error {
 	d.dir = filepath.Join(root, d.Name)
 	return loadOrCreate(filepath.Join(d.dir, "dataset.json"), d, func() (err error) {
+		// End is the last time at which the UTC clock showed endOfData.
 		d.End = time.Now().UTC().Add(-endOfData).Truncate(dayLength).Add(endOfData)
 		if d.History {
 			return nil

@@ -137,6 +137,8 @@ func writeDownsampled(
 	shards ...build.FloatSource,
 ) error {
 	return withTempDir(func(dir string) error {
+		// This stands in for the ID of the TSDB block that the samples came from. All blocks of the day name it as their
+		// source.
 		source := ulid.MustNew(uint64(tr.From), nil)
 		cat := catalog.New(bkt)
 		reason := catalog.Because(catalog.KindImport, "benchmark")

@@ -102,6 +102,7 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 		team = nil
 		name = nil
 	} else if idle := 60 * (mix(node, workload, 2) % 200); idle > 0 && idle <= 3000 {
+		// 50 of the 200 draws get here, and are idle for 1 to 50 minutes of each hour.
 		states = map[string]int64{"busy": 3600 - idle, "idle": idle}
 	}
 
@@ -111,6 +112,7 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 	for i := range gpusPerNode {
 		gpuStates := states
 		id := []string{"node", nodeName(node), "gpu", fmt.Sprint(i), "uuid", fmt.Sprint("GPU-", node, "-", i)}
+		// A day usually has parts of three workloads, so one draw in 3,000 is about one in 1,000 days.
 		if mix(node, workload, i, from)%3000 == 0 {
 			gpuStates = map[string]int64{"unhealthy": 3600}
 			b.add(gpuFailures, from, from+1, 1, model, rack, id, []string{"reason", "xid"})

@@ -366,6 +366,7 @@ func (s *stream) send(ctx context.Context, e endpoint, req []byte) error {
 func (s *stream) missing(ctx context.Context) (int, error) {
 	missing := s.Tenants * s.gpus() * len(s.replicas) * s.round
 	for _, replica := range s.replicas {
+		// Each replica is counted by its label, because Varve would otherwise deduplicate the pair.
 		selector := fmt.Sprintf("%s{%s=%q}", checkedMetric, fleet.ReplicaLabel, replica)
 		for _, e := range s.endpoints {
 			n, err := e.countSamples(ctx, selector, s.start, s.roundStart(s.round))

@@ -196,6 +196,7 @@ func (r *todayRunner) measureWrites(ctx context.Context, tr block.TimeRange) (se
 		if err != nil {
 			return err
 		}
+		// tr starts at midnight and ends at 23:45. All its whole 2h blocks are due by then, and the rest stays in the head.
 		return s.waitShipped(ctx, int((tr.To-tr.From)/ingesterBlockDuration.Milliseconds()))
 	})
 	if err != nil {

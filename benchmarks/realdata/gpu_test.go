@@ -20,6 +20,7 @@ func TestExporterPages(t *testing.T) {
 		require.Equal(t, first, last)
 		total += samples
 	}
+	// This pins the number of series in the embedded file, each of which has one sample.
 	require.Equal(t, 493, total)
 }
 
@@ -44,6 +45,7 @@ func TestIncidentsMatchXID79(t *testing.T) {
 	for _, row := range rows[1:] {
 		at, err := time.Parse(time.RFC3339, row[0])
 		require.NoError(t, err)
+		// The dataset has a sample every 10 minutes. RFC 3339 times in one zone sort as strings.
 		for ; at.Format(time.RFC3339) < row[1]; at = at.Add(10 * time.Minute) {
 			got[sample{row[2], at.UnixMilli()}] = true
 		}

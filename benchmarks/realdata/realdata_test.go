@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// These datasets have no transforms, so the counts are those of the embedded files.
 func TestLoad(t *testing.T) {
 	for _, tc := range []struct {
 		name            string
