@@ -64,6 +64,7 @@ func (db memDB) run(node string, first, count int, job string, p phases) {
 			} {
 				add(name, v, func(int) float64 { return v })
 			}
+			// The power varies by up to a watt, which is steady enough for device.spinning.
 			add("DEV_POWER_USAGE", l.power, func(m int) float64 { return l.power + float64((m+i)%3)/2 })
 			add("DEV_TOTAL_ENERGY_CONSUMPTION", l.power, func(int) float64 {
 				energy += 60e3 * max(l.power, l.meanPower) // The millijoules of one minute.
@@ -97,6 +98,8 @@ func lookAlike(l load, minutes int) func(memDB) {
 }
 
 // activityCases list the GPU-minutes in the states stalled, blocked and idle, by "workload/state/failed node".
+// They cover the minutes 0 to lastMinute. A hang is stalled after the ten minutes of spinWindow. A failure blocks other
+// GPUs from the step after it, if they last worked within workedBefore and workedAfter of it.
 var activityCases = []struct {
 	name    string
 	setup   func(memDB)
@@ -378,6 +381,7 @@ func TestActivityIsTheSameOnAnyRulers(t *testing.T) {
 		}
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
+			// The rulers take over just before minute 20, at which most cases go wrong.
 			requireSameOnAnyRulers(t, spec, activityFleet(c.setup), 18, 52)
 		})
 	}

@@ -23,6 +23,7 @@ import (
 func TestAlertsAreDocumented(t *testing.T) {
 	runbook, err := os.ReadFile("../docs/guides/gpu-alerts.md")
 	require.NoError(t, err)
+	// names has all alerts. Its value is true for a GPU alert until the doctor's tables name a need of it.
 	names := map[string]bool{}
 	for _, r := range defaultSpec(t, time.Minute).Group.Rules {
 		if !r.Alerting {
@@ -350,6 +351,7 @@ func TestRealIncidents(t *testing.T) {
 		return float64(m.TotalSamples()) * step.Hours()
 	}
 	const lost = metricFault + `{xid="79"}`
+	// The incidents add up to 1878.7 GPU-hours; see benchmarks/realdata/README.md.
 	assert.InEpsilon(t, 1878.7, hours(lost+` unless on (uuid) `+metricFault+`{reason="missing"}`), 0.002)
 	assert.Zero(t, hours(metricUtilization+" and on (uuid) "+lost))
 }

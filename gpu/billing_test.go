@@ -104,6 +104,8 @@ const replicaA, replicaB = "ml/llama-3-7d9f8b6c5d-x2k4b", "ml/llama-3-7d9f8b6c5d
 
 // billingCases list the GPU-minutes after minute 10 by "state/team/failed node", so a GPU has 100. Faults usually begin
 // at minute 31. Most follow public reports.
+// Delays explain the uneven numbers. Most faults block a job one step later, and a hang is stalled after spinWindow. An
+// owner that nobody confirms pays for maxUnconfirmed, and a job's description lasts for the lookback.
 var billingCases = []struct {
 	name     string
 	setup    func(memDB)

@@ -88,6 +88,7 @@ func (o *output) saveTotal(kind string, v float64, pairs ...string) {
 }
 
 // mix combines two hashes. A sum would not notice if two GPUs swapped their records.
+// Digests add these up. The factors are made odd, so that neither can turn the product into zero.
 func mix(a, b uint64) uint32 { return uint32((a | 1) * (b | 1) >> 32) }
 
 func (d *device) section() section { return section{d.cluster, laneDigits[d.lane : d.lane+1]} }
@@ -429,6 +430,7 @@ func (t *tracker) loadHistory(past *tracker, since int64) {
 		p.last.energy = known(p.last.energy, d.last.energy)
 		frozeBeforeWindow := d.unchangedSince != 0 && d.unchangedSince < p.unchangedSince
 		unchangedInWindow := p.unchangedSince <= p.added
+		// p knows only the window, and would date the freeze to its first sample. The checkpoint has the real start.
 		if frozeBeforeWindow && unchangedInWindow {
 			p.unchangedSince = d.unchangedSince
 			p.repeats = d.repeats

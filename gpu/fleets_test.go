@@ -283,6 +283,7 @@ var fleetCases = []struct {
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="7",namespace="ml",pod="asr-00003-deployment-6c8d9f7b54-wq2lp"} 0
 			DCGM_FI_DEV_GPU_TEMP{H100,GPU_I_ID="8"} 40
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="8"} 0`,
+		// One of seven slices has 60/7 seconds of each step, which the ledger rounds to 549/64; see quantum.
 		ledger: map[string]float64{"idle/ml/asr-00003-deployment": 85.78125, "free//": 514.21875},
 		holds:  []string{"absent(varve:gpu_memory_used_bytes)"},
 	},
@@ -293,6 +294,7 @@ var fleetCases = []struct {
 			amd_gpu_gfx_activity{CPX,gpu_id="46",pod="default-metrics-exporter-bcdfg"} 0
 			amd_gpu_gfx_activity{CPX,gpu_id="47",pod="default-metrics-exporter-bcdfg"} 0
 			amd_gpu_gfx_activity{serial_number="8",gpu_compute_partition_type="spx",gpu_partition_id="0",pod="load-57ls6"} 99`,
+		// CPX has eight partitions. Both series count as partition 0, so the other seven are unknown.
 		ledger: map[string]float64{"busy//load": 600, "free//": 75, "unknown//": 525},
 		holds:  []string{"count(varve:gpu_info) == 2"},
 	},

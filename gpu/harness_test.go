@@ -105,6 +105,7 @@ func (db memDB) Querier(mint, maxt int64) (storage.Querier, error) {
 		SelectMockFunction: func(_ bool, _ *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
 			set := &memSet{}
 			for _, s := range db.matrix(matchers...) {
+				// Samples after maxt stay in the series, because the engine ignores them.
 				from := sort.Search(len(s.Floats), func(i int) bool { return s.Floats[i].T >= mint })
 				s.Floats = s.Floats[from:]
 				hasFloatsInRange := len(s.Floats) > 0 && s.Floats[0].T <= maxt
@@ -195,6 +196,7 @@ func modelSpec(t *testing.T, cfg Config, files ...string) *Spec {
 	return m.Spec(overrides, sources)
 }
 
+// defaultSpec returns the built-in model. The empty file adds no rule.
 func defaultSpec(t *testing.T, interval time.Duration) *Spec {
 	t.Helper()
 	cfg := DefaultConfig()

@@ -159,6 +159,7 @@ func (t *tracker) spreadIncidents() {
 			hasPassed := n.source != ownSource && !t.lasts(n.incident)
 			isWarning := slices.Contains(h.warnings, n.fault)
 			if (hasPassed || isWarning) && !n.hadOutage {
+				// The incident can still explain a hang, but idle GPUs are no longer blocked by it, so their team pays again.
 				t.bulletin.harmless[n.id] = true
 			}
 
@@ -183,6 +184,7 @@ func (t *tracker) recordIncidents(out *output, next *bulletin) {
 	for key, i := range t.incidents {
 		if t.bulletin.causes[key.id] && !i.counted {
 			i.counted = true
+			// A fault that disables a GPU is left to ledger.addReporting and ledger.addMissing, so that it counts only once.
 			if i.effect != disablesGPU && !t.repeatsFailure(key) {
 				t.countFailure(out, key, i.fault)
 			}

@@ -186,6 +186,7 @@ func (t *tracker) countNamed(h *host, q request) (n int) {
 }
 
 // findJobHost notes a pod that has all GPUs of a node on which batch jobs run.
+// Such a pod is no owner: its jobs pay, and its other GPUs are free.
 func (t *tracker) findJobHost(h *host) {
 	if len(h.requests) != 1 || h.requests[0].gpus < len(h.devices) {
 		return
@@ -199,6 +200,7 @@ func (t *tracker) findJobHost(h *host) {
 
 // assignRequested gives a pod GPUs without an owner, up to the number that it has requested and does not have yet.
 func (t *tracker) assignRequested(h *host, q request) {
+	// A request for slices does not say how many GPUs the pod has, and the pods of a dead node pay nothing.
 	if h.isSliced || h.down {
 		return
 	}

@@ -44,6 +44,7 @@ func TestGPUsAreJudgedByTheirOwnLimits(t *testing.T) {
 		{
 			name: "B200 spins, and none is empty",
 			setup: func(db memDB) {
+				// Without an empty GPU, assumedSpinPower is the limit: 35% of a B200's 1,000 W.
 				db.run("n1", 0, 1, "ml/a", phases{0: {utilization: 100, power: 279}})
 				db.setModel("NVIDIA B200")
 			},
@@ -62,6 +63,7 @@ func TestGPUsAreJudgedByTheirOwnLimits(t *testing.T) {
 		{name: "thermal slowdown", setup: throttled(0x48), minutes: oneBusy, alerts: "GPUThermalThrottling:warning=1"},
 		{name: "other slowdown", setup: throttled(0x08), minutes: oneBusy, alerts: "GPUHardwareSlowdown:warning=1"},
 		{name: "harmless throttling", setup: throttled(0x117), minutes: oneBusy},
+		// An H100 is rated at 700 W, so the power limit explains the lower clock of n1.
 		{name: "node trains at the power limit", setup: func(db memDB) { mixedJob(db, 698) }, minutes: twoBusy},
 		{
 			name: "node has a lower power limit than the others",
@@ -165,6 +167,7 @@ func TestSampledFieldsKeepTheirValue(t *testing.T) {
 	spec := defaultSpec(t, time.Minute)
 	o := replayModel(t, spec, db, minute(0), minute(40))
 	const sent = "varve:node_pcie_transmit_bytes_per_second"
+	// The samples from minute 2 to 30 are read at every fifth step, and held for five; see sampled.go.
 	assert.Equal(t, "5-34", o.spans(sent))
 	assert.Equal(t, "15-19", o.spans(sent+" == 15"))
 	requireSameOnAnyRulers(t, spec, db, 8, 16)
@@ -185,6 +188,7 @@ func TestPercentilesAndSumsOfNodes(t *testing.T) {
 	db.constant("train_grad_norm{"+ownerLabelsOf(replicaA)+"}", 0, end, 3)
 	db.constant(`coolant_pressure_pascals{rack="r1", side="return"}`, 0, end, 2e5)
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(end))
+	// The slower replica counts. Its percentiles are interpolated within its only finite bucket, from 0 to 2.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"varve:workload_request_p95_seconds":          1.9,
 		"varve:workload_request_p99_seconds":          1.98,

@@ -51,6 +51,7 @@ func TestModelOfExporterPages(t *testing.T) {
 		assert.Equal(t, want[name].gpus, get(metricHealthy), name)
 		assert.Empty(t, o.alerts(), name)
 		if name == "mig" {
+			// These are the page's own readings. It has four instances, and a workload holds one slice of seven.
 			assert.Equal(t, 112.252, get("varve:gpu_power_watts"))
 			assert.Equal(t, 6890.956, get(metricEnergy))
 			assert.Equal(t, float64(6+4384+6+13)*(1<<20), get("varve:gpu_memory_used_bytes"))
@@ -114,6 +115,7 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, o outcome, at int64, see
 		if target.Kind != fleet.NodeTarget {
 			continue
 		}
+		// The model shows the state at the node's last scrape up to the step.
 		scraped := f.NewScraper(target, 0, at-c.ScrapeInterval.Milliseconds()+1).At()
 		for index := range c.GPUsPerNode {
 			g := f.GPUAt(node, index, scraped)
@@ -250,6 +252,7 @@ func TestOverridesMatchByName(t *testing.T) {
 		{"varve.gpu.mine", "alert", "GPUClusterSilent", 0},
 		{"varve.gpu.alerts", "alert", "PortDown", 0},
 		{"varve.gpu", "record", "varve:node_hot_gpus", 0},
+		// The Kubernetes group has three rules of this name, and Slurm's has two. A new group replaces none of them.
 		{"varve.gpu.slurm", "record", "varve:scheduler_gpus", 3},
 		{"varve.gpu.pbs", "record", "varve:scheduler_gpus", 5},
 	} {

@@ -68,6 +68,7 @@ func (s *Spec) Origins(ctx context.Context, query rules.QueryFunc, steps rules.S
 	origins := make([]Origin, ahead.Len())
 	for _, result := range m {
 		for _, p := range result.Floats {
+			// This stands only if p.F is 0. Otherwise the loop below overwrites it.
 			origins[ahead.Index(p.T)] = SameSettings
 			for t := p.T; t >= steps.Start && seconds(p.T-t) < p.F; t -= steps.Interval {
 				origins[ahead.Index(t)] = OtherSettings

@@ -308,6 +308,7 @@ func (t *tracker) recordChecks(out *output) {
 		if c.isInTotal {
 			continue
 		}
+		// A zero on the scheduler's side would mark the hour as checked, even if the scheduler gives no figures at all.
 		isUnlisted := c.workload.name != "" && c.scheduler == 0
 		if !isUnlisted {
 			out.addTotal(LedgerCheckSeconds, c.scheduler*step, "cluster", c.cluster, "check", c.check, "side", SideScheduler)

@@ -16,6 +16,7 @@ func allocationCheck(scheduler, ledger float64) map[string]float64 {
 const mismatch = "GPULedgerMismatch:warning=1"
 
 func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
+	// The job pays for 25 of each GPU's 100 minutes: 20 with its label, and five for maxUnconfirmed.
 	jobLosesItsLabel := func(db memDB) {
 		db.run("n1", 0, 2, "7", phases{0: training, 31: absent})
 		db.run("n1", 0, 2, "", phases{31: training})
@@ -123,6 +124,7 @@ func TestLedgerIsComparedWithTheScheduler(t *testing.T) {
 		{
 			name: "node lacks a GPU from the start",
 			setup: func(db memDB) {
+				// Only the node of three is incomplete. Two divides the usual four, so it passes for a smaller product.
 				for i, gpus := range []int{2, 3, 4, 4, 4, 4, 4, 4} {
 					db.run(fmt.Sprint("n", i), 0, gpus, "", phases{0: resting})
 				}
@@ -184,6 +186,7 @@ func TestFractions(t *testing.T) {
 				grant(db, "a/p", 0, 90, 8)
 				grant(db, "b/p", 0, 10, 24)
 			},
+			// 90% of the cores and 24 of 80 GiB add up to 1.2 GPUs, which are scaled down to one.
 			minutes: map[string]float64{"busy/a/": 75, "busy/b/": 25},
 		},
 	})

@@ -188,6 +188,7 @@ func (r *Recorder) Diverges(
 	ctx context.Context, query rules.QueryFunc, last int64, scope rules.Selector,
 ) (bool, error) {
 	expiry := r.spec.cfg.Expiry.Milliseconds()
+	// A marker's value is its own time. Evaluated at last+expiry, this gives the first stored step after last.
 	expr := fmt.Sprintf("min(min_over_time(%s[%dms]))", metricCompletion, expiry)
 	next, err := readStep(ctx, query, expr, last+expiry)
 	if err != nil {

@@ -134,6 +134,7 @@ func (s *scanner) startRun() {
 func (s *scanner) readSteps(
 	ctx context.Context, query rules.QueryFunc, r *read, steps rules.Steps, only *labels.Matcher,
 ) ([]row, error) {
+	// Every ruler needs all that schedulers say, whichever lanes it has.
 	if r.traits&ofScheduler != 0 {
 		only = nil
 	}
@@ -142,6 +143,7 @@ func (s *scanner) readSteps(
 		sc = sc.acrossRenames(r.schema)
 	}
 	q := rules.Query{Expr: sc.expr(steps.Interval), Steps: steps, Lookback: lookback}
+	// The query runs ahead of the model's steps. table.finish moves its points back.
 	q.Steps.Start += r.scan.ahead.Milliseconds()
 	q.Steps.End += r.scan.ahead.Milliseconds()
 	if r.traits&(ofWorkload|isFact) != 0 { // These must not outlast their workload for long, even without a marker.

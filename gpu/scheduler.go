@@ -277,6 +277,7 @@ func (t *tracker) applyFacts(h *host, facts []*row, previous *host) {
 	h.outage = previous.outage
 	if t.schedulesDespiteClosure(h, previous) {
 		for _, f := range previous.closedFor {
+			// applyStatements inherits the marks of previous, and ignores an only_new entry whose mark is false.
 			previous.setMark(f.reason, false)
 		}
 	}

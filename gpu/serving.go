@@ -23,6 +23,7 @@ func (all engines) add(workload *subject, r *row) {
 	case fieldRunningRequests, fieldWaitingRequests:
 		e.requests += r.value
 	case fieldTokens, fieldPromptTokens: // An embedding model only reads tokens.
+		// Without this flag, an engine that exports no token counter would look stuck.
 		e.countsTokens = true
 		e.progresses = e.progresses || r.value > 0
 	default:

@@ -97,6 +97,8 @@ func TestWorkloadSignals(t *testing.T) {
 	db.insert(native)
 
 	o := replayModel(t, defaultSpec(t, time.Minute), db, minute(0), minute(end))
+	// For chat, 210 is 100 tokens a second for each of two engines, one of them scraped twice, and 10 for chatB. Its time
+	// to the first token is weighted: (90*1 + 10*11) / 100. The loss of job 41 is the mean of its ranks.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"varve:workload_tokens_per_second/chat":   210,
 		"varve:workload_first_token_seconds/chat": 2,
@@ -211,6 +213,8 @@ func TestPorts(t *testing.T) {
 		{
 			name: "errors",
 			setup: func(db memDB) {
+				// PortFailing needs over 120 symbol errors, which only a reaches by portEnd. The receive errors of b stay below
+				// the 10 a second of PortErrors.
 				db.port("symbol_error_total", "a", perMinute(3))
 				db.port("symbol_error_total", "b", perMinute(2))
 				db.port("symbol_error_total", "c", stairs(0, 3, math.NaN(), 4, math.Inf(1), 5, 0))
@@ -357,6 +361,7 @@ func TestSignalsDoNotBurdenTheModel(t *testing.T) {
 		return o
 	}
 	assert.Equal(t, map[string]float64{"training": 1}, record(Rank{}).by(minute(5), metricFailedReads, "source"))
+	// Of two rulers, the second has the first lane, and with it the signals; see lanesOf.
 	assert.Empty(t, record(Rank{Index: 0, Count: 2}).at(minute(5), metricFailedReads))
 	assert.Equal(t, 1, portQueries, "an absent source takes one query of one ruler")
 }

@@ -38,6 +38,7 @@ func (db memDB) constant(series string, from, to int, v float64) {
 }
 
 // working adds the readings of a GPU whose driver was loaded just before the first of them.
+// A second call for the same GPU thus restarts the energy counter, which the model takes for a reset.
 func (db memDB) working(labels string, from, to int) {
 	db.constant("DCGM_FI_DEV_GPU_TEMP{"+labels+"}", from, to, 40)
 	db.scrape("DCGM_FI_DEV_POWER_USAGE{"+labels+"}", from, to, 1, func(m int) float64 { return 100.5 + float64(m%2) })
@@ -84,7 +85,8 @@ var inventoryCases = []inventoryCase{
 			db.working(gpuB, 0, 60)
 			db.dropStaleMarkers()
 		},
-		listed:    "0-60",
+		listed: "0-60",
+		// The sample of minute 19 counts for the five minutes of minSilence.
 		unhealthy: "25-60",
 		alerts:    "GPUMissing:critical=1",
 	},
@@ -374,6 +376,7 @@ var inventoryCases = []inventoryCase{
 		name: "frozen",
 		setup: func(db memDB) {
 			db.scrape("DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", 0, 60, 1,
+				// The power is constant from minute 5 to 49, and frozenAfter is ten minutes.
 				func(m int) float64 { return 300.5 + float64(min(m, 5)+max(m, 49)) })
 		},
 		listed:    "0-60",
@@ -506,6 +509,7 @@ func TestRestoreIgnoresImpossibleHeartbeats(t *testing.T) {
 			m := recordMinutes(t, NewRecorder(spec, Options{}), stored.query, 30, 40)
 			after := outcome{t: t, recorded: memDB{}}
 			after.recorded.insert(m...)
+			// The steps 30 to 40 have 60 seconds each.
 			assert.Equal(t, map[string]float64{"a": 660, "b": 660},
 				after.by(minute(40), "sum_over_time("+LedgerGPUSeconds+"[1h])", "uuid"), "%s%s %v", metricCompletion, more, v)
 		}

@@ -60,6 +60,7 @@ func TestWorkloadAlerts(t *testing.T) {
 					"uuid", uuid, "team", team, "workload", "job")
 				db.Sample(series.AppendLabels(nil, ls), minute(at), 60)
 			}
+			// The plus sign in the node's name must be escaped in the matcher that readHolders builds.
 			hold(0, "earlier", "east", "n+1", "1")
 			hold(1, "a", "east", "n+1", "1")
 			hold(1, "b", "east", "n+1", "1")
@@ -67,6 +68,7 @@ func TestWorkloadAlerts(t *testing.T) {
 			hold(1, "c", "east", "n+1", "3")
 			hold(1, "d", "east", "n2", "4")
 			hold(1, "elsewhere", "west", "n+1", "5")
+			// The label "private" is not among sharedAlertLabels, so the results must lack it.
 			alert := &rules.Alert{
 				Labels: labels.FromStrings(append(c.labels, "alertname", c.alert, "cluster", "east", "private", "x")...),
 			}

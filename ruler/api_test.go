@@ -203,6 +203,7 @@ func TestListingDoesNotOmitUnreadableGroups(t *testing.T) {
 		w.run("querier").expect("a", http.MethodGet, "", "", http.StatusOK, "varve:one")
 
 		// What is accepted can be read again.
+		// JSON escapes each < to six bytes, so 2 MiB pass the limit of a request, but exceed the 8 MiB of an object.
 		large := "{name: l, rules: [{record: r, expr: up, labels: {l: '" + strings.Repeat("<", 2<<20) + "'}}]}"
 		running.expect("a", http.MethodPost, "/ns", large, http.StatusBadRequest, "once it is encoded")
 	})

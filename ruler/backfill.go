@@ -402,6 +402,7 @@ func (b *backfill) extend(
 }
 
 // noteOperation remembers the operation that the last commit of v has extended, if any.
+// A correction starts no undo window, so its own commit leaves the nil b.operation alone.
 func (b *backfill) noteOperation(v *catalog.Version) {
 	for _, op := range v.Active(catalog.KindRuleBackfill) {
 		windowJustStarted := op.Since == v.Number // See extend.

@@ -20,6 +20,7 @@ func TestBacktestsAreBounded(t *testing.T) {
 		return r.checkBacktest("a", replayRequest{groups: groups, to: days * 86_400_000})
 	}
 	require.NoError(t, check(1))
+	// At an interval of one second, 30 days have about 2.6 million steps, which exceeds maxBacktestSteps.
 	require.ErrorContains(t, check(30), "the limit is 2000000")
 	require.ErrorContains(t, check(101), "max_query_length")
 }

@@ -127,6 +127,8 @@ func TestCorrectionKeepsOtherClustersAndTimes(t *testing.T) {
 		}
 		w.sendUtilization("x", "x", 10, 29)
 		w.until(115.5)
+		// x is corrected from minute 10 to 29, but not from 70 to 89, and y not at all. Each GPU goes missing some minutes
+		// into its hole, because send writes no staleness markers.
 		require.Regexp(t, `^0-7\d:1 7\d-89:0 90-114:1\|0-1\d:1 1\d-29:0 `, w.points("varve:gpu_healthy"))
 	})
 }
@@ -267,6 +269,7 @@ func TestMissingFleetPagesAfterAnOutage(t *testing.T) {
 		w.until(180.5)
 		w.run("r1")
 		w.until(195)
+		// Corrections evaluate no alerts, so the alert's "for" of ten minutes starts with the new ruler.
 		require.Equal(t, []string{"GPUClusterSilent 190-"}, w.allPages())
 		require.Equal(t, 8*3600.0, w.value(`sum(sum_over_time(varve:ledger_team_seconds{state="unknown"}[1h]))`, 120))
 	})

@@ -26,6 +26,7 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 	// schedule.take gives a fill exactly one gap.
 	g := j.gaps[0]
 	if oldest := w.opts.Now().Add(-maxFillAge); j.From < oldest.UnixMilli() {
+		// Skip an hour more, or the rest of the gap would be too old again by the time of the next job.
 		j.skip(min(j.To, oldest.Add(time.Hour).UnixMilli()), "the steps are more than a week old")
 		return nil
 	}

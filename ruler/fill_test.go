@@ -258,6 +258,7 @@ func TestFillObeysTheLimitsOfWrites(t *testing.T) {
 		m := w.run("r1")
 		w.until(3*24*60 + 10)
 		w.requireEmptyQueue()
+		// Each step makes a new series. Only the ten from before the outage are stored, because this Write stores nothing.
 		require.Len(t, w.selectSeries("a", rules.Named("x")), 10)
 		require.Contains(t, m.warnings(), "series_limit")
 	})
@@ -269,6 +270,7 @@ func TestFillThatRunsOutOfMemoryIsGivenUp(t *testing.T) {
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			o.Memory = func() (int64, int64) { return used.Load(), 100 }
 			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				// Only a fill queries several steps at once.
 				if q.Steps.Len() > 1 {
 					used.Store(100)
 					<-ctx.Done()

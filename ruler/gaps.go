@@ -53,6 +53,8 @@ func (kind gapKind) waits(unit time.Duration) (minWait, quietPeriod, maxWait tim
 }
 
 // gap is a late.Gap with the state of its wait, which starts over on another ruler.
+// In a ruleGap, the steps from From to Missed have no results. Those after Missed, up to To, were evaluated live, but
+// possibly before their inputs were back.
 type gap struct {
 	late.Gap
 	since      time.Time // When the wait began.

@@ -127,6 +127,7 @@ func (r ruleDriver) resume(c checkpoint, first bool) {
 		return
 	}
 	for i, step := range c.Recorded {
+		// p.first is 0 until this runner begins a version, so an ordinary takeover adds no gap here. advance adds it.
 		if first && step < p.first && !list[i].Alerting { // This runner has started without the checkpoint.
 			r.addRuleGap(i, step, p.first)
 		}

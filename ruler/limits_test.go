@@ -108,6 +108,7 @@ func TestExpensiveTemplatesOfATenantTakeTurns(t *testing.T) {
 				<-ctx.Done()
 			}
 		})
+		// This is enough work for a template to need one of its tenant's two slots; see Ruler.templates.
 		const large = `{{ $x := printf "%99999s" "" }}`
 		rule := func(name, template string) string {
 			return fmt.Sprintf("rules: [{alert: %s, expr: '1', annotations: {a: '%s'}}]}]", name, large+template)
@@ -269,6 +270,7 @@ func TestAlertLimit(t *testing.T) {
 		w.temp(1, 20, 0, forever)
 		const second = "{name: h, rules: [{alert: Second, expr: temp}]}"
 		require.NoError(t, w.setFile("a/f.yml", "groups: [{name: g, rules: [{alert: First, expr: temp}]}]"))
+		// An alert counts once more for each 2 KiB, so Large counts as three, and does not fit beside Other.
 		require.NoError(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{alert: Other, expr: '1'}, "+
 			`{alert: Large, expr: '1', annotations: {a: '{{ printf "%5000s" "" }}'}}]}]`))
 		w.until(1.5)
@@ -377,6 +379,7 @@ func TestBacktestsEndAndLeaveRoomForOtherTenants(t *testing.T) {
 func TestLargeResultsFailTheirRules(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		const want = "take too much memory"
+		// The backtest of the source file needs the GPU model. The GPU's samples end before it would fail.
 		w.failGPUs(1, 30)
 		w.also(func(_ *ruler.Config, o *ruler.Options) {
 			query := o.Query

@@ -131,6 +131,7 @@ func (m *modelDriver) eval(ctx context.Context, d *definition, step rules.Steps)
 		errs = append(errs, fmt.Errorf("record the GPU model: %w", err))
 	}
 	switch {
+	// After a rejection, the other series are stored, so the alerts can still run. advance then makes a gap.
 	case err != nil && !isRejection(err):
 		return m.evaluator.Fail(errs[0])
 	case !active || m.rank.recordsOnlyLanes():
@@ -163,6 +164,7 @@ func isRejection(err error) bool { return errors.As(err, new(*series.Rejections)
 // advance makes a gap of the steps since the last complete one.
 func (m *modelDriver) advance(_ *definition, step rules.Steps) {
 	p := &m.progress
+	// A failing step leaves p.evaluated behind, so the gap of the next complete step covers it.
 	if p.failing || m.inactive {
 		return
 	}

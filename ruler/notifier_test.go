@@ -23,6 +23,8 @@ import (
 func TestHangingAlertmanagerDoesNotAffectOthers(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		var want []string
+		// 1,200 alerts take five batches, each of which hangs for ten seconds. So the dead Alertmanager has a queue at the
+		// end, and the shutdown must give up on it after the five seconds of drainTimeout.
 		for gpu := range 1200 {
 			w.temp(gpu, 16, 0, forever)
 			want = append(want, "1-")

@@ -78,6 +78,7 @@ func TestPanicQuarantinesGroup(t *testing.T) {
 func TestUnrelatedKillsQuarantineNothing(t *testing.T) {
 	simulate(t, func(t *testing.T, w *world) {
 		calls := w.onBomb(func(ctx context.Context) { <-ctx.Done() })
+		// The memory is nearly full, but does not grow. Only growth during an evaluation is evidence.
 		w.also(func(_ *ruler.Config, o *ruler.Options) { o.Memory = func() (int64, int64) { return 95, 100 } })
 		w.setRules(bombRule)
 		for i := range 5 {
@@ -107,6 +108,7 @@ func TestExhaustingMemoryQuarantinesGroup(t *testing.T) {
 		w.setRules(bombRule)
 		require.NoError(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{alert: Bystander, expr: '1'}]}]"))
 		w.until(1.3)
+		// The first death makes both groups suspects. Suspects take turns, so the second convicts only the bomb.
 		for range 2 {
 			m := w.run("r1")
 			for used.Load() == 0 {

@@ -115,6 +115,7 @@ func TestRestartKeepsKeepFiringFor(t *testing.T) {
 		w.until(16.5)
 		w.run("r1")
 		w.until(60)
+		// The GPU cools down at step 10, so keep_firing_for ends at step 40, which is evaluated in minute 41.
 		w.requirePages("6-41")
 	})
 }
@@ -343,6 +344,7 @@ func TestCatchUpAfterOutage(t *testing.T) {
 		m = w.run("r1")
 		w.until(40.6)
 		require.Len(t, m.get("a", "rules?rule_group[]=g").Data.Groups[0].Gaps, 1)
+		// The alerts were last sent in minute 10, and expire five minutes later; see alertValidity.
 		w.requirePages("", "6-15", "6-15 40-")
 		w.until(50.5)
 		require.Equal(t, "0-49:4", w.points("gpus"))
@@ -362,6 +364,7 @@ func TestReload(t *testing.T) {
 		const reason = `f.yml: 5:11: group "g", rule 1, "Hot": could not parse expression`
 		err := w.setFile("a/f.yml", "groups:\n- name: g\n  rules:\n  - alert: Hot\n    expr: temp >")
 		require.ErrorContains(t, err, reason)
+		// The error is still that of a/f.yml. The valid file of tenant b takes effect all the same.
 		require.Error(t, w.setFile("b/f.yml", "groups: [{name: g, rules: [{record: one, expr: '1'}]}]"))
 		w.until(12.5)
 		require.Contains(t, strings.Join(m.get("a", "rules").Warnings, ""), reason)

@@ -233,6 +233,7 @@ func (s *source) sync(ctx context.Context, tenant string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.objects = next
+	// The first listing is a change even without groups, because Ruler.defineModel waits for it.
 	firstListing := tenant == allTenants && !s.listed.Swap(true)
 	if firstListing || changed {
 		s.version++

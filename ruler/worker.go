@@ -102,6 +102,7 @@ func (w *worker) run(ctx context.Context) {
 		case <-poll:
 			err := errors.Join(w.read(ctx), w.save(ctx))
 			w.fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
+			// Any remaining gap is in one of w.objects. Senders are tracked only in memory, so the worker must outlast them.
 			idle := len(w.objects) == 0 && len(w.notes) == 0 && len(w.schedule.senders) == 0
 			if err == nil && idle {
 				return
@@ -132,6 +133,7 @@ func (w *worker) read(ctx context.Context) error {
 	if err != nil || len(queues) == 0 {
 		return err
 	}
+	// Ruler.gaps also calls read on a querier, where no poll keeps the stored groups current.
 	if !w.cfg.Evaluates {
 		if err := w.source.sync(ctx, w.tenant); err != nil {
 			return err

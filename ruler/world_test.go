@@ -57,6 +57,7 @@ type world struct {
 	// configure may change the settings of the rulers that start later.
 	configure func(*ruler.Config, *ruler.Options)
 	// The bucket fails these operations on names with the prefix.
+	// Nil fails nothing, and the empty prefix everything.
 	failList, failGet, failUpload atomic.Pointer[string]
 
 	mu       sync.Mutex
@@ -167,6 +168,8 @@ func (w *world) reload(ctx context.Context, tenant string) error {
 }
 
 // remove removes the samples that a block replaces, unless it has been loaded before.
+// It also marks the block as loaded. known tells reload to skip it, because adding its samples again could bring back
+// some that a later block has replaced.
 func (w *world) remove(tenant string, m *block.Manifest) (known bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -174,6 +177,7 @@ func (w *world) remove(tenant string, m *block.Manifest) (known bool) {
 		return true
 	}
 	w.loaded[m.Name()] = true
+	// Only backfill.publish writes blocks here, each with one replacement.
 	t := m.Replacements[0].Tombstone()
 	for _, s := range w.series[tenant] {
 		if t.Matches(s.Metric.Get) {

@@ -88,6 +88,7 @@ func (r *Request) billOf(t time.Time) bill {
 		case period.has(t):
 			b = bill{month: next, period: period}
 		case t.Before(s.Start) && b.month == s.Month:
+			// The month has begun in t's zone, but not yet in the statement's. Going back 15 days finds the month before.
 			start := monthOf(t.AddDate(0, 0, -15)).Start
 			return bill{month: start.Format(monthFormat), period: span{start, s.Start}}
 		}
@@ -116,6 +117,7 @@ func (r *Request) readStatements(ctx context.Context, query rules.QueryFunc, d *
 			seconds := r.visible(day.Lines, tenant.RestrictionFromContext(ctx).Matchers)
 			if currency != r.currency {
 				for i := range seconds {
+					// Currencies are never converted. NaN keeps the hours, and leaves every cost that includes them blank.
 					seconds[i].price = math.NaN()
 				}
 			}

@@ -75,6 +75,8 @@ func checksOf(sides timeline, clusters []string) (checks []check) {
 			c.Scheduler += scheduler
 			c.Ledger += ledger
 			ofNodes := both.where("side", "").sum() // From gpu.LedgerUnaccountedSeconds.
+			// Errors of different nodes can cancel out in the totals, but not in ofNodes. Both may show the same error, so
+			// they are not added.
 			difference := max(math.Abs(scheduler-ledger), ofNodes)
 			c.Difference += difference
 			if difference > c.worst.value {

@@ -128,6 +128,8 @@ func TestCosts(t *testing.T) {
 
 func TestFailureAloneNamesNoTeam(t *testing.T) {
 	s := newStore(t)
+	// Seven GPUs look idle for ten minutes before they count as blocked. That is under a quarter of the 14 blocked
+	// GPU-hours, so Report.mostWaste names no team, and the finding on failures comes first.
 	s.book(0, 1, 7.0/6, "team=a workload=train state=idle")
 	s.book(0, 2, 7, "team=a workload=train state=blocked failed_node=n1 failed_uuid=u1")
 	require.Equal(t, "failures", s.report("", monday.AddDate(0, 0, 7)).Findings[0].ID)
@@ -148,6 +150,7 @@ func TestMissingPrice(t *testing.T) {
 
 func TestFOCUS(t *testing.T) {
 	rows := newCosts(t).export(prices + "&table=focus&timezone=Europe/Berlin&start=2026-03-30T00:00:00Z")
+	// 317 is the operator's 312 and the unattributed 5; see TestCosts.
 	require.Equal(t, map[string]float64{"a": 1730, "b": 16, "": 317}, sums(t, rows, "BilledCost", "SubAccountId"))
 	for _, name := range strings.Fields(`BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd
 		BillingPeriodStart ChargeCategory ChargeDescription ChargePeriodEnd ChargePeriodStart ContractedCost EffectiveCost
@@ -208,6 +211,7 @@ func TestFailureOutlastsAJobOnItsGPU(t *testing.T) {
 	for _, hour := range []int{3, 6, 9} {
 		s.book(hour, hour+1, 1, "state=unhealthy node=n1 uuid=u1")
 		s.during(hour, hour+1, 60, gpu.LedgerWorkloadSeconds, "state=blocked failed_node=n1 failed_uuid=u1 workload=w")
+		// No new fault is counted in hour 6, so that hour resumes the failure of hour 3.
 		if hour != 6 {
 			s.during(hour, hour+1, 1, gpu.LedgerFailures, "node=n1 uuid=u1 reason=xid")
 		}
@@ -230,10 +234,13 @@ func TestForecastOfEachModel(t *testing.T) {
 	for _, f := range s.report("", monday.AddDate(0, 0, days)).Forecasts {
 		runsOut[f.Model] = f.Trend.RunsOut
 	}
+	// The demand for H100s equals the number of the day, so it passes their capacity of 39.5 on day 40.
 	require.Equal(t, map[string]string{"": "", "A100": "", "H100": "2026-05-09"}, runsOut)
 }
 
 func TestExportsAreComplete(t *testing.T) {
+	// 74 stands for any number above textRows that is read in full. Above maxUnranked, the text format ranks the
+	// workloads first, and reads only the top ones.
 	for _, n := range []int{74, maxUnranked + 1} {
 		s := newStore(t)
 		for i := range n {

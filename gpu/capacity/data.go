@@ -62,6 +62,7 @@ func (t timeline) between(from, to time.Time, period string) timeline {
 }
 
 // within returns the sums of all intervals that start in [from, to).
+// The period does not matter, because all joins the periods again.
 func (t timeline) within(from, to time.Time) amounts { return t.between(from, to, "year").all() }
 
 func (t timeline) all() amounts { return slices.Concat(slices.Collect(maps.Values(t))...) }
@@ -123,6 +124,7 @@ func (r *Request) total(metric string, by []string, matchers ...string) string {
 
 // selector returns PromQL for the series of a metric in the request's cluster and team.
 func (r *Request) selector(metric string, matchers ...string) string {
+	// gpu.LedgerRecordedSeconds has neither label, so a matcher would hide it.
 	if r.Cluster != "" && metric != gpu.LedgerRecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("cluster=%q", r.Cluster))
 	}

@@ -181,6 +181,7 @@ func (f *Forecast) predict(end time.Time) {
 	}
 
 	line := fit(days)
+	// The horizon takes at most half of the days after the first fit, which leaves the other half for trials.
 	t := &Trend{HorizonDays: min(maxHorizonDays, (len(days)-minFitDays)/2)}
 	t.Demand = line(last.index)
 	t.PerDay = line(1) - line(0)

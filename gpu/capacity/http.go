@@ -125,6 +125,7 @@ func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte,
 	if start, err := time.Parse(monthFormat, month); err != nil || start.After(h.opts.Now()) {
 		return "", nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
+	// Closing fixes the prices in the statement, so they must be current. Reopening stores none, and ignores the error.
 	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath { // The error may quote another tenant's prices.
 		return "", nil, series.Errorf(series.Invalid, "cannot close %s: --capacity.prices-file is invalid; "+
 			"the server's log says why", month)

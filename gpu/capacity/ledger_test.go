@@ -38,6 +38,7 @@ type store struct {
 func newStore(t *testing.T) *store {
 	opts := tsdb.DefaultHeadOptions()
 	opts.ChunkDirRoot = t.TempDir()
+	// The head rejects samples that are half a chunk range behind its newest. Tests write one whole series at a time.
 	opts.ChunkRange = 1 << 40
 	opts.IsolationDisabled = true
 	head, err := tsdb.NewHead(nil, nil, nil, nil, opts, nil)
@@ -126,6 +127,7 @@ func (s *store) report(params string, now time.Time) *Report {
 	require.NoError(s.t, err)
 	req, err := ParseRequest(values, Settings{Currency: "EUR"}, now)
 	require.NoError(s.t, err)
+	// The gap makes the last hour before now provisional.
 	req.EvaluationGaps = []block.TimeRange{{From: now.Add(-time.Hour).UnixMilli(), To: now.UnixMilli()}}
 	report, err := Build(s.t.Context(), s.query, req)
 	require.NoError(s.t, err)
@@ -215,6 +217,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		assumedBusy := s.vector(fmt.Sprintf(unobserved, "team", "busy"), to, "team")
 		assumedIdle := s.vector(fmt.Sprintf(unobserved, "team", "idle"), to, "team")
 		assumed := s.vector(fmt.Sprintf(unobserved, "", "busy|idle"), to, "")[""]
+		// Three nodes of eight GPUs, for 300 seconds each.
 		require.LessOrEqual(t, assumed, 3*8*300.0)
 
 		rows := report.records("teams")
@@ -407,6 +410,8 @@ func TestLedgerOfRealIncidents(t *testing.T) {
 	s.record(from, to, 10*time.Minute)
 	report := s.report("start="+from.UTC().Format(time.DateOnly), to)
 	t.Logf("unhealthy %.1f, busy %.1f GPU-hours", report.figure("unhealthy"), report.figure("busy"))
+	// These are GPU-hours in the raw samples: 1878.7 of dead GPUs, and 4115.3 with a utilization of at least 5%, of which
+	// 1357.3 are those of dead GPUs.
 	require.InEpsilon(t, 1878.7, report.figure("unhealthy"), 0.005)
 	require.InEpsilon(t, 4115.3-1357.3, report.figure("busy"), 0.005)
 	require.Zero(t, report.figure("idle"))

@@ -92,6 +92,7 @@ func TestOutagesInTheReport(t *testing.T) {
 	assert.Equal(t, []string{"planned | kernel upgrade"}, report.lines("maintenance", "node reasons"))
 	assert.Equal(t, []string{"reported | H100 | 1 | 10 | 3", "fan | H100 | 2 | 5 | 0.25", "PSU | H100 | 1 | 10 | 1.5"},
 		report.lines("causes", "cause model nodeFailures timeBetweenFailures timeToRepair"))
+	// The four failures have lost 6.75 GPU-hours, out of ten hours of five GPUs.
 	assert.InDelta(t, 1-6.75/50, report.figure("availability"), 1e-9)
 	assert.Equal(t, []string{"not checked", "not checked"}, report.lines("reconciliation", "status"))
 
@@ -160,6 +161,7 @@ func TestClosingChecksTheLedger(t *testing.T) {
 	}{
 		{name: "no figures", note: "was not checked"},
 		{name: "figures for one hour", ledger: []float64{100}, note: "not checked in 1 of 2 hours"},
+		// maxDifference allows 1% of the 200 GPU-hours.
 		{name: "small difference", ledger: []float64{100, 98.5}},
 		{name: "large difference", ledger: []float64{100, 97}, refused: true, note: "by 3.0 of 200.0 GPU-hours"},
 		{name: "hours do not cancel out", ledger: []float64{110, 90}, refused: true, note: "by 20.0 of 200.0"},
@@ -216,6 +218,7 @@ func TestCostPerMillionTokens(t *testing.T) {
 	s.expose(all, 720, `DCGM_FI_DEV_POWER_USAGE{UUID="a", hpc_job="7"}`)
 	s.expose(minutes(61, 121), 1000, `train_tokens_per_second{hpc_job="7"}`) // Only for the second hour.
 	s.record(all.Start, all.End, testStep)
+	// That hour has 3.6 million tokens, which share a cost of 1.80 and 720 Wh.
 	assert.Equal(t, []string{"7 | 3.6 | 0.50 | 200"},
 		s.report("price=1.8", all.End).lines(tokensTable, "workload tokens costPerMillion energyPerMillion"))
 }

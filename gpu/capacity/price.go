@@ -315,6 +315,7 @@ func (b builder) priceNotes() (notes []string) {
 		notes = append(notes, fmt.Sprintf("The %s has no price for some or all of this time, so costs that include it "+
 			"are blank.", of))
 	}
+	// The server's prices also cover GPUs that this report does not see, so an unused one is no sign of a mistake.
 	if !b.isEstimate && (b.seesSubset() || b.Cluster != "") {
 		return notes
 	}

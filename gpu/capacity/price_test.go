@@ -27,6 +27,7 @@ func TestPriceFile(t *testing.T) {
 		"lab":  {"a": 36, "b": 36, "c": 36},
 	} {
 		settings := Settings{Prices: prices.ofTenant(name)}
+		// The report has another time zone than the prices, which must still change at midnight UTC.
 		req, err := ParseRequest(url.Values{"timezone": {"Asia/Tokyo"}}, settings, monday.AddDate(0, 0, 7))
 		require.NoError(t, err)
 		report, err := Build(t.Context(), s.query, req)
@@ -38,6 +39,7 @@ func TestPriceFile(t *testing.T) {
 			}
 			require.Equal(t, want, costs, "%s of %s", id, name)
 		}
+		// This is the query of the column "cost" in the table of teams.
 		require.Equal(t, want, s.vector(report.Tables[0].Columns[1].Query, report.End, "team"))
 	}
 }

@@ -160,6 +160,7 @@ func (log faultLog) byRecentFaults(at time.Time) []string {
 // backtestSuspects ranks the nodes each day, and counts how many of the first five and twenty fail in the
 // next 30 days.
 func backtestSuspects(t *testing.T, s *store, log faultLog, bounds span) {
+	// The size of the fleet that the log is from. The log itself names only the nodes that have failed.
 	const fleetSize = 400
 	named := map[string]int{}
 	failed := map[string]int{}
@@ -203,6 +204,7 @@ func backtestSuspects(t *testing.T, s *store, log faultLog, bounds span) {
 		percent[ranking] = 100 * float64(failed[ranking]) / float64(n)
 	}
 	t.Logf("%d days: %v", named["all"]/fleetSize, percent)
+	// These percentages are measured, not derived. "all" is the base rate, which a random ranking would reach.
 	want := map[string]float64{
 		"Varve 20": 25.4, "half-life 20": 24.4, "latest 20": 25.6, "number 20": 21.8, "all": 9.4,
 		"Varve 5": 33.4, "half-life 5": 28.4, "latest 5": 31.7, "number 5": 27.2,

@@ -185,6 +185,7 @@ func TestAsOf(t *testing.T) {
 		findings = append(findings, f.Answer+": "+f.Detail)
 	}
 	require.Equal(t, []string{
+		// Last week has the days 28 to 34, with 81 GPUs on average for 168 hours. The demand reaches 100 on day 50.
 		hostile + ": 13,608 GPU-hours were idle or stalled, 100.0% of its allocation.",
 		"0 GPU-hours: Failures: 3. GPU-hours lost: 0 unhealthy, 0 missing, 0 blocked and 0 unavailable.",
 		"often: It has failed 4 times in six months, and is down (xid).",
@@ -240,6 +241,7 @@ func TestFormats(t *testing.T) {
 	}
 	// The demand on the last seven days is 78 to 84 GPUs.
 	text := get("format=text&promql=true", http.StatusOK)
+	// A mean of 81 idle GPUs for 168 hours makes 13,608 GPU-hours, at 2 EUR each.
 	require.Regexp(t, `Cost of waste +27,216\.00 EUR`, text)
 	require.Contains(t, text, "2.00 EUR per GPU-hour")
 	require.NotRegexp(t, `.{81}`, get("format=text", http.StatusOK))
@@ -295,5 +297,6 @@ func TestReportExplainsWhatItLacks(t *testing.T) {
 		Metric: labels.FromStrings("__name__", gpu.LedgerTeamSeconds, "state", gpu.Unknown),
 		Floats: []promql.FPoint{{T: end.UnixMilli(), F: 800 * 3600}},
 	}}))
+	// 800 unknown GPU-hours have joined the 2,400 of newLedger's day.
 	require.Contains(t, text("range=1d"), "25% of the GPU-hours are unknown")
 }

@@ -17,6 +17,7 @@ func (r *Request) span() span { return span{r.Start, r.End} }
 
 func monthOf(t time.Time) span {
 	start := periodStart(t, "month")
+	// Aim for the second day, because daylight saving time may skip the midnight of the first.
 	return span{start, periodStart(start.AddDate(0, 1, 1), "month")}
 }
 

@@ -144,6 +144,8 @@ func billedSoFar(statements []*statement) map[int64]billedDay {
 	billed := map[int64]billedDay{}
 	for _, s := range statements {
 		for _, day := range slices.Concat(s.Days, s.Corrections) {
+			// Lines add up, because those of a correction are differences. Its Steps are totals, and replace the earlier
+			// ones.
 			day.Lines = slices.Concat(billed[day.Start.Unix()].Lines, day.Lines)
 			billed[day.Start.Unix()] = day
 		}
@@ -312,6 +314,7 @@ func (r Request) reopen(ctx context.Context, query rules.QueryFunc, force bool) 
 	if last.Month != r.month {
 		return nil, series.Errorf(series.Invalid, "cannot reopen %s: the last closed month is %s", r.month, last.Month)
 	}
+	// readCorrections skips the statements in other currencies than the request's.
 	r.currency = last.Currency
 	_, lost, err := r.readCorrections(ctx, query)
 	if err != nil {

@@ -174,6 +174,8 @@ func (b builder) oversized() *Table {
 	workloadOf := map[string]string{}
 	oversized := c.oversized.groups(byCandidate...)
 	for workload := range c.steps.groups(byCandidate...) {
+		// The allowance is a part of the busy time. As a part of all time, it could cover all the work of a workload that
+		// is mostly idle.
 		needed := measured[workload].sum() - maxCramped*busy[workload].sum()
 		f, ok := smallestFit(oversized[workload], memory[workload].peak(), needed)
 		if ok && active[workload].sum() > 0 { // One that has never computed has not shown what it needs.
