@@ -26,6 +26,7 @@ func ruleFiles(t *testing.T, pattern string) []string {
 }
 
 func TestEveryAlertFiresInATest(t *testing.T) {
+	// A promtool test expects an alert either as a sample of an expression, or in a non-empty exp_alerts.
 	const expectation = `labels: '\{alertname="NAME"|alertname: NAME\s+exp_alerts:\s+- exp_labels`
 	for tests, pattern := range alertTests {
 		for _, file := range ruleFiles(t, pattern) {

@@ -227,6 +227,7 @@ func TestPrometheusHAPair(t *testing.T) {
 			}
 		}
 		b := readFile(t, path)
+		// The first line is a comment, which may differ.
 		_, body, _ := strings.Cut(string(b), "\n")
 		bodies = append(bodies, strings.ReplaceAll(body, "prometheus_replica: "+replica, "prometheus_replica: x"))
 	}
@@ -370,6 +371,8 @@ func TestAlerts(t *testing.T) {
 			t.Errorf("%s does not use any Varve metric", r.Alert)
 		}
 		for _, name := range names {
+			// A metric counts as exported if its name is a string literal in the code. That of a histogram lacks
+			// _count.
 			if !strings.Contains(sources.String(), `"`+strings.TrimSuffix(name, "_count")+`"`) {
 				t.Errorf("%s: unknown metric %s", r.Alert, name)
 			}

@@ -50,6 +50,7 @@ func TestSlurmGPUJobs(t *testing.T) {
 	}
 	run("prolog_slurmd", "5", "") // A job without GPUs.
 	run("epilog_slurmd", "5", "")
+	// Each GPU has a file that lists its jobs. Jobs 1 and 11 share GPU 1, and removing "1" must not affect "11".
 	run("prolog_slurmd", "1", "0,1")
 	run("prolog_slurmd", "11", "1,2")
 	require.Equal(t, "1\n11\n", string(readFile(t, dir+"/1")))
@@ -67,6 +68,8 @@ func TestSlurmJobInfo(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, "squeue"), []byte("#!/bin/sh\n"+squeue), 0o700))
 		return exec.Command("examples/slurm/job-info.sh", file).Run()
 	}
+	// The script calls squeue twice: for the jobs' names, and for their other fields. The name of job 7 has an invalid
+	// byte, and a line break after which it poses as a job 9.
 	require.NoError(t, run(`case "$*" in
 		*,Name:) printf '7|llama\377\n9|forged|eve\n' ;;
 		*) echo '7|"physics"|ada|cpu=8,gres/gpu=16,gres/gpu:h100=16|h100'; echo '8|(null)|bob|cpu=1|cpu' ;;

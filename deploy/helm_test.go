@@ -112,6 +112,7 @@ func render(t *testing.T, args ...string) helmRelease {
 		name := head.Metadata.Name
 		switch head.Kind {
 		case "Deployment":
+			// Workloads need only the strict decoding, so their map is thrown away.
 			s := decodeInto(t, new(map[string]appsv1.Deployment), name, doc).Spec
 			r.workloads[name] = workload{PodTemplateSpec: s.Template, selector: s.Selector.MatchLabels}
 		case "StatefulSet":
@@ -350,6 +351,7 @@ func (r helmRelease) files(t *testing.T, v corev1.Volume) map[string][]byte {
 	files := map[string][]byte{}
 	switch {
 	case v.Secret != nil && strings.HasPrefix(v.Secret.SecretName, "my-"):
+		// The tests give this prefix to the Secrets that the user creates, rather than the chart.
 		return existingSecret(t, v.Secret.SecretName)
 	case v.Secret != nil:
 		require.Contains(t, r.secrets, v.Secret.SecretName)
@@ -558,6 +560,7 @@ func TestHelmUpgrade(t *testing.T) {
 		require.Equal(t, new(true), s.Immutable)
 		return string(s.Data["cluster-secret"])
 	}
+	// Without --dry-run=server, Helm looks nothing up, so the chart generates a new secret each time.
 	require.NotEqual(t, generated(), generated())
 	upgrade := []string{
 		"--is-upgrade", "--dry-run=server", "--disable-openapi-validation",
@@ -565,6 +568,7 @@ func TestHelmUpgrade(t *testing.T) {
 	}
 	require.Equal(t, secret, generated(upgrade...))
 
+	// Without clusterValues the mode is single, but the server has the StatefulSet of a cluster's ingesters.
 	_, err := helm(append([]string{"template", "varve", chart, "--namespace=metrics", minimalValues}, upgrade...)...)
 	require.ErrorContains(t, err, "mode cannot change in an upgrade")
 }

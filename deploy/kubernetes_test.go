@@ -135,6 +135,8 @@ metadata: {name: %[1]s, labels: {kubernetes.io/hostname: %[1]s, pool: general, d
 spec: {taints: [%[2]s]}
 status: {capacity: {cpu: %[3]d, memory: %[4]dGi, pods: 110}}`, name, taints, cores, 4*cores)
 	}
+	// Nothing provisions volumes here. The single process asks for the class fast (see fullValues), and each of the
+	// four ingesters for a volume without a class.
 	for i, class := range []string{"fast", "", "", "", ""} {
 		create("/api/v1/persistentvolumes", `
 metadata: {name: volume%d}
@@ -167,6 +169,8 @@ spec: {storageClassName: %q, capacity: {storage: 100Gi}, accessModes: [ReadWrite
 		return s
 	}
 
+	// The chart's defaults make 10 pods: 3 ingesters, 2 distributors, 2 queriers, 2 rulers and a compactor. The backup
+	// is scheduled for February 29, so that it adds none.
 	require.NoError(t, run("install", "varve", clusterValues,
 		"--set=backup.enabled=true,backup.existingSecret=my-backup,backup.schedule=0 0 29 2 *"))
 	for role, nodes := range awaitPods(10) {
@@ -177,6 +181,7 @@ spec: {storageClassName: %q, capacity: {storage: 100Gi}, accessModes: [ReadWrite
 	require.NoError(t, run("upgrade", "varve", clusterValues, "--set=ingester.replicas=4"))
 	awaitPods(11)
 	require.Equal(t, before.Data, secret().Data)
+	// Without clusterValues, the mode is single.
 	require.ErrorContains(t, run("upgrade", "varve"), "mode cannot change in an upgrade")
 
 	require.NoError(t, run("install", "single"))
@@ -186,6 +191,7 @@ spec: {storageClassName: %q, capacity: {storage: 100Gi}, accessModes: [ReadWrite
 
 	_, err := helm("uninstall", "varve", "single", "--namespace=metrics")
 	require.NoError(t, err)
+	// The volumes of the four ingesters and of the single process must survive.
 	var claims corev1.PersistentVolumeClaimList
 	c.do(t, "GET", "/api/v1/namespaces/metrics/persistentvolumeclaims", "", &claims)
 	require.Len(t, claims.Items, 5)

@@ -60,6 +60,7 @@ func TestRulesGuidePromtool(t *testing.T) {
 	g.install(t, "promtool", "../.tools/promtool-2")
 	g.install(t, "jq", "../.tools/kubectl/bin/jq")
 	require.Contains(t, g.run(t, "sh -e test-rules.sh"), "SUCCESS")
+	// With another threshold in the guide's rule, the guide's test must fail. The "!" makes run expect that.
 	require.Contains(t, g.run(t, "sed -i.old 's/> 80/> 90/' hot.yml; ! sh -e test-rules.sh"), "alertname: RackHot")
 }
 
@@ -100,6 +101,7 @@ spec:
 
 	g.run(t, "sed 's/> 80/>/' hot.yml | kubectl apply -f -")
 	require.Regexp(t, `cluster.new:default/hot: \d+:\d+: group "temperature"`, g.run(t, "! sh sync-rules.sh"))
+	// hot.yml is no kubeconfig, so this time it is kubectl that fails.
 	g.run(t, "! KUBECONFIG=hot.yml sh sync-rules.sh")
 	require.Equal(t, loaded, string(readFile(t, file)), "a failure must not change the rules")
 

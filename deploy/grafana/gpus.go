@@ -122,6 +122,7 @@ func node() *board {
 	b.WithVariable(b.variable("cluster", "Cluster of the node", "varve:gpu_info").Name("node_cluster").
 		Hide(dashboard.VariableHideHideVariable))
 	b.linkTo("/node", "cluster=${node_cluster:percentencode}", "node=${node:percentencode}")
+	// The empty alternative in "$gpu|" admits the alerts that have no gpu label.
 	ofNode := firing(`$filter, gpu=~"$gpu|"`)
 	ofRack := firing(`cluster=~"$cluster", rack!="", node=""`) + " and on (cluster, rack) varve:gpu_info{$filter}"
 	b.annotate("Alerts", ofNode+" or "+ofRack, "cluster", "rack", "node", "gpu")
@@ -190,6 +191,8 @@ func capacity() *board {
 	b.row("Supply and demand")
 	b.gpusByState(12, teams)
 	held := averageGPUs(teams, allocated)
+	// Queued GPUs are averaged over all recorded steps, so a step without a queue counts as 0. A restricted credential
+	// cannot count those steps (see perRecordedSecond), and uses the scheduler's longest series instead.
 	b.graph(12, "Demand", "none", "Queued GPUs come from kube-state-metrics or Kueue.",
 		query{name: "Allocated", expr: held},
 		query{name: "Allocated and queued", expr: held + `

@@ -93,6 +93,8 @@ func checkQuery(t *testing.T, b *board, query, metrics string) {
 }
 
 func TestAnnotations(t *testing.T) {
+	// Annotations are evaluated at 10m with a step of 10m, so they must include ShortOnGPU, which fired only at 1m. The
+	// fleet and capacity boards show only critical alerts, and the latter has no filter for the rack.
 	storage := promqltest.LoadedStorage(t, strings.ReplaceAll(`load 1m
 		varve:gpu_info{cluster="c", rack="r", node="n", gpu="0"} 1x10
 		ALERTS{alertname="ShortOnGPU", FIRING, rack="r", node="n", gpu="0", severity="critical"} _ 1 stale

@@ -14,6 +14,7 @@ func server() *board {
 	}
 	sum := func(name, metric string) query { return query{name: name, expr: "sum(" + metric + "{$filter})"} }
 	requests := func(metric string) []query {
+		// The histogram may be stored as a classic one, which has a _count series, or as a native one.
 		byCode := func(name, codes string) query {
 			matchers := `{$filter, code=~"` + codes + `"}[$__rate_interval]`
 			return query{name: name, expr: "sum(rate(" + metric + "_count" + matchers + "))" +

@@ -42,6 +42,8 @@ func MayMatchDCGM(matchers []*labels.Matcher) (may, only bool) {
 // one of them. If the translation changes nothing, the result is the selector itself.
 //
 // For example, dcgm_fb_used{hostname="a"} becomes {Hostname="a", hostname=""} and {hostname="a", hostname!=""}.
+// The first finds the series that lack hostname, on which Hostname stands in for it. The second finds those that have
+// it.
 func Selectors(matchers []*labels.Matcher) [][]*labels.Matcher {
 	selectors := [][]*labels.Matcher{matchers}
 	may, only := MayMatchDCGM(matchers)
@@ -194,6 +196,7 @@ func (s Spellings) Merges(has func(name string) bool) bool {
 // Values takes the stored values of both labels of pair i, with "" for absent, and returns those that a query sees.
 // All series that Normalization merges get the same result, so it does not matter which of them a time range has.
 func (s Spellings) Values(i int, stored [2]string) (seen [2]string) {
+	// With two different values, neither label stands in for the other, so the query sees both.
 	areTwoLabels := stored[0] != "" && stored[1] != "" && stored[0] != stored[1]
 	if s[i] == AsStored || areTwoLabels {
 		return stored

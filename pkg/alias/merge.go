@@ -16,6 +16,7 @@ const maxSampleGap = int64(5 * time.Minute / time.Millisecond)
 
 // ReadRange returns the range to read, in Unix milliseconds, so that the result of Merge within [mint, maxt] does not
 // depend on the query range.
+// Whether a source is active at a time depends only on its samples within maxSampleGap of that time.
 func ReadRange(mint, maxt int64) (from, to int64) {
 	mint, maxt = max(mint, math.MinInt64/2), min(maxt, math.MaxInt64/2) // Avoid overflow.
 	return mint - maxSampleGap, maxt + maxSampleGap
@@ -184,6 +185,7 @@ func (c *cursor) next() {
 // accurate.
 func (c *cursor) seek(t int64) {
 	if c.typ != chunkenc.ValNone && c.t < t-maxSampleGap {
+		// The skipped samples are more than maxSampleGap before t, so none can keep the source active from t on.
 		c.hasPrev = false
 		c.load(c.it.Seek(t - maxSampleGap))
 	}

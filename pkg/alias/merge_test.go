@@ -72,6 +72,7 @@ func every(from, to int64, factor float64) (all samples) {
 }
 
 // merge returns the merged samples at or after from.
+// With farFuture as now, no source is waiting for a sample, so each ends at its last one.
 func merge(from, now int64, sources ...alias.Source) (out samples) {
 	it := alias.Merge(nil, sources, now)
 	for kind := it.Seek(from); kind != chunkenc.ValNone; kind = it.Next() {
@@ -106,6 +107,8 @@ func TestMergeAcrossRename(t *testing.T) {
 // scrapes.
 func TestMergePrefersQueriedName(t *testing.T) {
 	queried := append(every(20*minute, 30*minute, 1), every(33*minute, 40*minute, 1)...)
+	// The 3-minute gap is below the 5 minutes at which Merge switches sources. The offset of 7 s keeps the timestamps
+	// of the two apart. The alias takes over right after the last queried sample, at 40m - 15s.
 	other := every(7_000, hour, 2)
 	got := merge(0, farFuture, source(queried, 1), source(other, 1))
 	require.Equal(t, slices.Concat(other.within(0, 20*minute-1), queried, other.within(40*minute-15_000, hour)), got)

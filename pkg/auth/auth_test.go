@@ -34,6 +34,7 @@ type fixture struct {
 func newFixture(t testing.TB, cfg auth.Config, credentials string) *fixture {
 	f := &fixture{now: time.Unix(2e9, 0), policy: auth.Policy{Scope: auth.Read, Tenancy: auth.ManyTenants}}
 	cfg.Now = func() time.Time { return f.now }
+	// The level is Error, to show that audit records are written whatever the level.
 	cfg.Logger = slog.New(slog.NewTextHandler(&f.log, &slog.HandlerOptions{Level: slog.LevelError}))
 	var err error
 	f.Guard, err = auth.NewGuard(cfg)
@@ -243,6 +244,7 @@ func TestJWTClaims(t *testing.T) {
 		})
 	}
 
+	// A JWT is accepted for a minute after it expires, so this one has 10 s left.
 	expiring := issuer.Sign(claims{"groups": "x", "exp": 2e9 - 50}) // Within the allowance for clock skew.
 	require.Equal(t, "x:alice[a]", f.bearer(expiring))
 	f.now = f.now.Add(11 * time.Second)
@@ -270,6 +272,7 @@ func TestJWTKeys(t *testing.T) {
 		require.Equal(t, "503", after(time.Second/10, forged), "the key may be newer than the last fetch")
 	}
 	require.Equal(t, "401", after(time.Second/10, forged))
+	// The other two fetches were the failed one and the successful one for the first token.
 	require.EqualValues(t, 3, issuer.Fetches.Load(), "unknown keys must not flood the issuer")
 
 	issuer.Down.Store(true)
@@ -277,6 +280,7 @@ func TestJWTKeys(t *testing.T) {
 	require.Equal(t, "x:alice[a]", after(time.Hour, first), "known keys survive an outage and a reload")
 	issuer.Down.Store(false)
 	issuer.Rotate()
+	// Known keys are fetched again when they are 5 minutes old.
 	require.Equal(t, "401", after(5*time.Minute, first), "a withdrawn key stops working")
 	issuer.Rotate()
 	require.Equal(t, "x:alice[a]", after(10*time.Second, issuer.Sign(claims{"groups": "x"})), "a new key is fetched")
@@ -367,6 +371,8 @@ func TestAuditLog(t *testing.T) {
 	for range 1000 {
 		f.bearer("secret-guess")
 	}
+	// The guard logs a burst of 20 anonymous denials, and the clock stands still. Known clients have their own
+	// allowance, so the reader below is still logged.
 	require.Equal(t, 20, strings.Count(f.log.String(), "\n"), "failures must not flood the log")
 	for _, name := range []string{"reader", "ops"} {
 		f.serve(httptest.NewRequest(http.MethodPost, "/delete?end=1", strings.NewReader("match[]=up")),

@@ -220,6 +220,8 @@ func (g *Guard) authenticate(r *http.Request) (*Principal, error) {
 func (g *Guard) findToken(all *credentials, header string, r *http.Request, now time.Time) (*grant, error) {
 	scheme, token, _ := strings.Cut(header, " ")
 	if !strings.EqualFold(scheme, "Bearer") {
+		// Any other scheme yields an empty password, which matches nothing, because Load rejects the hash of an empty
+		// token.
 		user, password, _ := r.BasicAuth()
 		if found := all.tokens[sha256.Sum256([]byte(password))]; found != nil && found.Name == user {
 			return found, nil

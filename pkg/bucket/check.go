@@ -61,6 +61,8 @@ func offline(kind string, provider []byte) ([]byte, error) {
 
 // checkDir checks that a filesystem bucket exists, or can be created.
 func checkDir(dir string, inspect func(*Client) error) error {
+	// Unlike OpenDir, this creates nothing. Without dirBucket.opened, objects in a missing directory are simply not
+	// found.
 	if err := inspect(newClient(&dirBucket{dir: dir}, dir)); err != nil {
 		return err
 	}

@@ -284,6 +284,8 @@ func (c *listCache) mark(ctx context.Context, marker string) error {
 		if err == nil || (throttled && c.awaitChange(ctx, marker)) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
+			// The marker changed at some time after start. A later time could let writes skip the update for more than
+			// markInterval after readers have seen it.
 			c.markedAt[marker] = start
 			return nil
 		}

@@ -111,6 +111,8 @@ func TestListCacheFaults(t *testing.T) {
 	}
 	for name, test := range map[string]func(*testing.T, fixture){
 		"writer crashes after a write": func(t *testing.T, f fixture) {
+			// The upload takes markInterval, so the writer must update the marker again, and that fails. Both listings
+			// miss x, but come within settleTime of the first update, so the reader must not keep them.
 			written := false
 			f.raw.beforeUpload = func(name string) error {
 				if written {
@@ -153,6 +155,8 @@ func TestListCacheFaults(t *testing.T) {
 			require.Len(t, listNames(t.Context(), t, f.reader), 1)
 		},
 		"caller gives up during a write": func(t *testing.T, f fixture) {
+			// The reader caches a listing without x during the upload. Only the marker update after the write can
+			// invalidate it, so that update must outlive ctx.
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			f.raw.beforeUpload = func(name string) error {

@@ -32,6 +32,7 @@ func (b remoteBucket) Get(ctx context.Context, name string) (io.ReadCloser, erro
 	if err != nil {
 		return nil, b.Redact(err)
 	}
+	// DecodeObject sets this key. It detects truncation itself, which saves the request for the object's size.
 	trustEOF := ctx.Value(trustEOFKey{}) != nil
 	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, end: unknownEnd, trustEOF: trustEOF}, nil
 }

@@ -231,6 +231,7 @@ func (b *watchedBody) Read(p []byte) (int, error) {
 		return 0, err
 	}
 	size := min(len(p), maxReadBytes)
+	// The buffer can be reused, because a stall cancels b.ctx, so no read gets here after an abandoned one.
 	b.buf = slices.Grow(b.buf, size)
 	n, err := await(b.call, func(context.Context) (int, error) {
 		b.reading.Lock()

@@ -139,6 +139,7 @@ func TestStalledFilesystemUploadHasNoEffect(t *testing.T) {
 		}
 		require.ErrorContains(t, upload("old", time.Hour), "no progress")
 		require.NoError(t, upload(content, stallTimeout/2))
+		// The abandoned upload wakes up meanwhile, and must not replace the later one.
 		time.Sleep(2 * time.Hour)
 		require.NoError(t, readSlowly(c.Get(t.Context(), "a")))
 
@@ -163,6 +164,8 @@ func TestAbandonedCallsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // It fails if any call is still blocked at the end.
 		mount := hungMount{objstore.NewInMemBucket(), make(chan struct{})}
 		c := newClient(mount, "")
+		// The first half stall in the mount. The second half must fail without reaching it, so receiving maxAbandoned
+		// calls unblocks them all.
 		for range 2 * maxAbandoned {
 			require.ErrorContains(t, c.Delete(t.Context(), "a"), "no progress")
 		}

@@ -126,6 +126,7 @@ func (b *Budget) Release(bytes int64) {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	// A closed budget has used == 0, so a late Release cannot return the same bytes twice.
 	b.giveBack(min(bytes, b.used))
 }
 
@@ -137,6 +138,8 @@ func Scope(ctx context.Context) (_ context.Context, end func(keep int64)) {
 	if parent == nil {
 		return ctx, func(int64) {}
 	}
+	// A scope passes each reservation on to its parent, so its used is part of the parent's. Only the root draws from
+	// the pool, and locks are taken from child to parent.
 	b := &Budget{limit: parent.limit, parent: parent}
 	return NewContext(ctx, b), b.closeExcept
 }

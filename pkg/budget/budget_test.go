@@ -81,6 +81,7 @@ func TestPool(t *testing.T) {
 	require.Equal(t, series.Unavailable, series.KindOf(err))
 
 	// Small queries may overdraw the pool, but not without bound: here, 5 bytes each and 125 in total.
+	// Those are 1000/smallQueryDivisor, and the eighth of the pool that fair.Quota allows.
 	require.Error(t, pool.NewBudget(800).Reserve(6))
 	for range 25 {
 		require.NoError(t, pool.NewBudget(800).Reserve(5))
@@ -146,6 +147,8 @@ func TestDrainHoldsBackReadsOnlyAfterQueries(t *testing.T) {
 			result <- read()
 			query.Close()
 		})
+		// The read at 1 s is admitted, because the running query may depend on it. When the callback runs, no query is
+		// left, so its read waits for Drain until it times out.
 		pool.Drain(false, func() { require.ErrorIs(t, read(), context.DeadlineExceeded) })
 		require.NoError(t, <-result)
 		require.NoError(t, Preempted(ctx))
@@ -176,6 +179,7 @@ func TestSetLimit(t *testing.T) {
 	require.Error(t, b.Reserve(1001))
 	require.NoError(t, b.Reserve(1000))
 	b.Release(700)
+	// The first call returns the peak, and resets it to the 300 bytes that are still in use.
 	require.EqualValues(t, 1000, pool.ResetPeak())
 	require.EqualValues(t, 300, pool.ResetPeak())
 }
@@ -193,11 +197,15 @@ func TestTenants(t *testing.T) {
 		}
 		return &tenant.Limits{}
 	}
+	// A query of two tenants has the lower of their limits, and is charged to both. No budget is closed, so
+	// reservations add up.
 	require.Equal(t, series.Limited, series.KindOf(reserve(101, "a", "b")))
 	require.NoError(t, reserve(100, "a", "b"))
 	require.Equal(t, series.Unavailable, series.KindOf(reserve(1, "b")))
 
 	require.NoError(t, reserve(900, "a"))
+	// The pool is full. Tenant c stays below its share of a third, so fair.Quota lets it overdraw by two eighths, to
+	// 1000 + 2*125. That its queries are also small does not earn it another eighth.
 	for range 100 {
 		_ = reserve(5, "c")
 	}

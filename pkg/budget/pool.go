@@ -93,6 +93,8 @@ func (p *Pool) Admit(ctx context.Context, limit int64) (context.Context, *Budget
 type routineKey struct{}
 
 // Routine marks the queries of ctx as part of the steady state, rather than a load that comes and goes.
+// They have the same limits as other queries, but count toward RoutineTotal instead of Total. The server tunes the
+// garbage collector by these two.
 func Routine(ctx context.Context) context.Context { return context.WithValue(ctx, routineKey{}, true) }
 
 // AdmitRead is like Admit, for a read on behalf of a query that may be running in this process. Drain waits for such

@@ -36,6 +36,7 @@ func TestQuota(t *testing.T) {
 	flood.Add(-20)
 	require.Zero(t, takeAll(flood, 80))
 	flood.Add(-20)
+	// The total is now 60. Tenant b holds 10, and may overdraw until it has its share of 80/2.
 	require.Equal(t, 30, takeAll(other, 80))
 	require.EqualValues(t, 90, q.Used())
 
@@ -43,6 +44,7 @@ func TestQuota(t *testing.T) {
 		a.Add(-a.Used())
 		a.Close()
 	}
+	// The account a/z is still open.
 	require.Len(t, q.tenants, 1)
 	require.True(t, q.Open(id("c")).Take(math.MaxInt64, math.MaxInt64))
 }
@@ -50,6 +52,7 @@ func TestQuota(t *testing.T) {
 // grantOrder queues the clients at a full gate, and returns the order in which they would be granted a slot.
 func grantOrder(clients ...string) (order []string) {
 	g := NewGate(1, nil)
+	// No request is granted on arrival, so that all are queued before the loop below grants them by hand.
 	g.quota.used.Add(10) // Rules out an overdraft.
 	waiting := map[*Slot]string{}
 	for _, c := range clients {
@@ -85,6 +88,7 @@ func TestGate(t *testing.T) {
 	}
 	flood, granted := request("a", 100)
 	require.Equal(t, 8, granted)
+	// A tenant below its share may overdraw by two eighths of the 8 slots.
 	other, granted := request("b", 3)
 	require.Equal(t, 2, granted, "another tenant does not wait for the flood")
 	flood[0].Release()

@@ -65,6 +65,7 @@ func (a *Account) compareTo(b *Account) int {
 }
 
 // lastTenant returns the account's tenant that is last in line.
+// A query of several tenants waits in that tenant's place, so naming an idle tenant does not move it forward.
 func (a *Account) lastTenant() *tenantAccount {
 	return slices.MaxFunc(a.tenants, func(s, t *tenantAccount) int { return s.compare(&t.usage) })
 }

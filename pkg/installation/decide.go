@@ -56,6 +56,8 @@ type facts struct {
 
 // code returns the takeover code. Using it changes it, so it does no harm if it stays in the configuration.
 func (f facts) code() string {
+	// Each write of the bucket's record changes its Nonce. An unclaimed bucket has none, so the code then depends on
+	// the last code that this disk has used.
 	sum := sha256.Sum256([]byte(f.location + cmp.Or(f.bucket.Nonce, f.disk.ID+f.disk.SpentCode)))
 	return fmt.Sprintf("code-%x", sum[:6])
 }

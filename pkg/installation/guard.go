@@ -158,6 +158,7 @@ func (g *Guard) ID() string {
 }
 
 // Holds reports whether the process was admitted as the bucket's holder. A member must then call Release.
+// Until it does, the other members are kept out, so it can first upload the samples that only its disk has.
 func (g *Guard) Holds() bool {
 	r := g.admitted.Load()
 	return r != nil && r.Holder != ""

@@ -62,6 +62,7 @@ func (c Config) hasHeartbeat() bool { return c.Ingester && !c.Embedded && c.Hear
 // readHeartbeat returns the heartbeat of a disk in the bucket, or the zero value.
 func (g *Guard) readHeartbeat(ctx context.Context, disk string) (stored heartbeat, _ error) {
 	data, err := bucket.ReadObject(ctx, g.bucket, heartbeatPrefix+disk+".json", bucket.MaxMetadataBytes)
+	// After a failed read, data is nil, which Check accepts. The error of the read is handled below.
 	if err := format.Check(data); err != nil {
 		return stored, fmt.Errorf("%w: heartbeat of disk %s: %w", ErrRefused, disk, err)
 	}

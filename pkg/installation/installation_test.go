@@ -228,8 +228,11 @@ func TestCopiedDisk(t *testing.T) {
 			original := mustRun(cfg, 0, false)
 			hot, clone := copyDisk(t, cfg), copyDisk(t, cfg)
 			clone.Place = cfg.Dir // As in a snapshot of the whole machine.
+			// Any positive interval enables the detection of copies. run sets its own.
 			hot.HeartbeatInterval = time.Second
 			require.True(t, newGuard(t, hot, bkt).MayBeCopy(), "without asking the bucket")
+			// This waits for the original's next heartbeat. That outdates clone, which would otherwise pass for a
+			// restart.
 			refused(hot)
 			refused(cold)
 			refused(clone)
@@ -262,6 +265,8 @@ func TestCopiedDisk(t *testing.T) {
 }
 
 // Two copies that cannot be told apart at startup do not both keep running.
+// The copy has the same place and the latest heartbeat, so it passes for a restart. Its first heartbeat then outdates
+// the original, which stops at its next one.
 func TestOneOfTwoEqualDisksStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}

@@ -8,6 +8,8 @@ import (
 	"github.com/varvedb/varve/pkg/lru"
 )
 
+// Strict LRU would never hit once the keys exceed the capacity. Eviction is random, so the rates for those cases are
+// only lower bounds.
 func TestHitRateOfCycleFallsGradually(t *testing.T) {
 	const capacity, rounds = 1000, 20
 	for _, tc := range []struct {
@@ -47,6 +49,7 @@ func TestEntryInUseOutlivesScan(t *testing.T) {
 			misses++
 		}
 	}
+	// Each of the 20,000 puts would evict the key -1 with a chance of 1 in 100.
 	require.Less(t, misses, 50, "random eviction would miss 200 times")
 }
 

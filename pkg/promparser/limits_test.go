@@ -10,6 +10,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// The sizes straddle the limits in limits.go. For example, 21 times a.{1000} exceeds the 20,000 of maxRepeatedTerms,
+// and a join of 200 by 200 labels the 10,000 of maxJoinPairs. Formatting 3000 selectors costs 3000² × 15,000 bytes,
+// which exceeds the 3e10 of maxFormatCost.
 func TestLimits(t *testing.T) {
 	const uuid = "GPU-f62e3e46-d5a0-4e53-8f76-0a5d9d0b3a6c"
 	const longSelector = `DCGM_FI_DEV_GPU_TEMP{UUID="` + uuid + `"}`
@@ -70,6 +73,8 @@ func TestLimits(t *testing.T) {
 	}
 }
 
+// Each text uses more than half of one limit in limits.go, so it passes once but not twice. For example, 8000² is 64%
+// of maxTerms², and 100,000 bytes of a regular expression count as 28 MB.
 func TestLimitsApplyToAllExpressionsTogether(t *testing.T) {
 	for _, c := range []struct{ name, text, want string }{
 		{"terms", strings.Repeat("-", 8000) + "a", "too many expressions"},

@@ -139,6 +139,7 @@ func (c *Cursor) packedRefs(data []byte) bool {
 
 // resolve appends the encoded labels for refs to dst. Once it has appended more than limit bytes, it only validates the
 // remaining references.
+// A truncated result is thus always longer than limit, which is how the caller knows to reject it.
 func (c *Cursor) resolve(msg, dst []byte, refs []uint32, limit int) ([]byte, bool) {
 	if len(refs)%2 != 0 {
 		return dst, c.fail(msg, 0, fmt.Errorf("odd number of label references: %d", len(refs)))

@@ -609,6 +609,8 @@ func TestCursorLimits(t *testing.T) {
 			}
 			limits := Limits{SeriesLabels: 1 << 20, Memory: 2 << 20, Resolved: 8 << 20, Grow: grow}
 			_, err := scan(c.p, c.body, limits)
+			// The cursor stops resolving just past SeriesLabels, which is below both other limits. Rejecting that
+			// series is left to the caller.
 			if name == "long symbol in one series" {
 				if err != nil {
 					t.Errorf("got error %v, want labels truncated silently", err)

@@ -107,6 +107,8 @@ func (e *Encoder) appendLabels(dst []byte, labels series.LabelBytes, cache *[]sy
 	prev := *cache
 	n := 0
 	for ; len(labels) > 0; n++ {
+		// An encoded label starts with its length, so an equal prefix is the same label. Reset empties the cache, so
+		// its references are those of this request.
 		cached := n < len(prev) && bytes.HasPrefix(labels, prev[n].label)
 		if !cached {
 			name, value, rest, ok := labels.Next()

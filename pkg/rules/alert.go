@@ -49,6 +49,7 @@ func (a *Alert) resume(outage time.Duration) bool {
 	case a.ResolvedAt != 0:
 		return false
 	case a.FiredAt != 0: // Sending it would page again, so that waits until its expression returns it.
+		// ActiveAt stays, so the alert then fires at once, without waiting out "for" again.
 		a.FiredAt = 0
 		a.KeepFiringSince = 0
 		return true
@@ -79,6 +80,7 @@ const resolvedRetention = 15 * time.Minute
 const longPause = 3 * time.Minute
 
 // match locates a sample in the result of an alerting expression. A backtest can have millions, so it has no pointers.
+// step is a position in Steps, series one in the matrix, and index one in that series, as sampleOf counts.
 type match struct{ step, series, index int32 }
 
 func (at match) sample(m promql.Matrix) promql.Sample { return sampleOf(&m[at.series], int(at.index)) }

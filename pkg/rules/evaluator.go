@@ -337,6 +337,8 @@ func duplicateError(ls labels.Labels) error {
 
 // store adds staleness markers to a rule's result and appends it.
 func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps Steps) (err error) {
+	// admitSeries has grown the share to the larger of the old and the new result. Once the new one is stored, only its
+	// labels are kept. Alerting and built-in rules hold no bytes.
 	var retained int64
 	if s.share.bytes > 0 {
 		retained = labelBytes(m)
@@ -377,6 +379,8 @@ func (e *Evaluator) samplesToStore(
 		return nil, nil, err
 	}
 	// A step that has results gets no further series. Those that it has still need markers.
+	// This applies only to a replay, and only after env.missed: up to there the rule is known to have recorded nothing,
+	// so stored series are another writer's. In all cases, a stored sample is never written again.
 	isRecorded := func(t int64) bool { return e.env.preserve && t > e.env.missed && old.steps[t] }
 	m = dropSamples(m, func(series uint64, t int64) bool { return isRecorded(t) && !old.has(series, t) })
 	m, current = markStale(m, s.previous, steps)

@@ -128,6 +128,8 @@ func TestAlertsAreHeldAfterLongPause(t *testing.T) {
 	b.next(10)
 	clear(b.values)
 	require.Equal(t, []string{"A firing", "B inactive"}, b.next(1), "a failing rule must not hold the others")
+	// A has not advanced for over 3 minutes, which is a long pause. Although x is now empty, it keeps its alert for the
+	// bench's Hold of 2 minutes, which is two steps.
 	clear(b.errs)
 	require.Equal(t, []string{"A firing", "B inactive"}, b.next(2))
 	require.Equal(t, []string{"A inactive", "B inactive"}, b.next(1))

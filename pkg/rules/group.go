@@ -290,6 +290,7 @@ func newGroup(file string, spec rulefmt.RuleGroup, nodes groupOutline, defaults 
 	if g.Interval < MinInterval {
 		return g, errorAt(nodes.Interval, "interval must be at least %s, got %s", MinInterval, g.Interval)
 	}
+	// Validate has applied the limits to the whole file. This limiter is here to measure the group for g.Bytes.
 	var limiter promparser.Limiter
 	for i, s := range spec.Rules {
 		expr, err := promparser.Parser{Limiter: &limiter}.ParseExpr(s.Expr)

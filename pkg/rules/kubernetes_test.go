@@ -64,7 +64,9 @@ func TestParsePrometheusRules(t *testing.T) {
 
 func TestParseInvalidPrometheusRules(t *testing.T) {
 	valid := prometheusRule("name: ok", "record: r, expr: 1")
+	// The rule is at line 18, as the list has a header of two lines and two objects of eight.
 	second := func(rule string) string { return listOf(valid, prometheusRule("namespace: a, name: x", rule)) }
+	// Each object is valid, but together their 9.6 MB of annotations exceed the 8 MiB that a file may have.
 	var large []string
 	for i := range 600 {
 		rule := "alert: A, expr: up, annotations: {a: " + strings.Repeat("x", 16_000) + "}"

@@ -311,6 +311,7 @@ func (m *meter) reReplaceAll(pattern, replacement, text string) (string, error) 
 		return "", err
 	}
 	// Count the matches before replacing them, but no more than an expansion could afford.
+	// If the count is cut off, its charge and the one above together exceed maxExpansionWork, so the call fails.
 	matches := re.FindAllStringIndex(text, int(maxExpansionWork/matchWork))
 	if err := m.charge(int64(len(matches)) * matchWork); err != nil {
 		return "", err

@@ -26,6 +26,8 @@ func (n Needs) AreMet(present map[string]bool) bool {
 
 // NeedsOf returns some of the needs of an expression. A sample is recent if it is at most window old, which must not be
 // shorter than the lookback delta.
+// Omitting a need is always safe, because it only keeps the caller from skipping a query. So whatever may read outside
+// the window, or have a result without input, needs nothing.
 func NeedsOf(expr parser.Expr, window time.Duration) Needs {
 	if expr.Type() == parser.ValueTypeScalar {
 		return nil
@@ -38,6 +40,7 @@ func NeedsOf(expr parser.Expr, window time.Duration) Needs {
 	case *parser.BinaryExpr:
 		return binaryNeeds(e, NeedsOf(e.LHS, window), NeedsOf(e.RHS, window))
 	case *parser.Call:
+		// Other functions have no result if their first argument has none. A scalar argument yields no needs.
 		if len(e.Args) > 0 && e.Func.Name != "absent" && e.Func.Name != "absent_over_time" {
 			return NeedsOf(e.Args[0], window)
 		}

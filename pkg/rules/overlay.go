@@ -21,6 +21,7 @@ import (
 
 // overlay holds the results of a replay that its own rules read. From the time from on, it replaces the
 // stored series that those rules record.
+// With Replay.Preserve, from is math.MaxInt64, so the results only add to the stored samples.
 type overlay struct {
 	from    int64
 	outputs []Selector
@@ -196,6 +197,7 @@ func (q *overlayQuerier) Select(
 			}
 		}
 	}
+	// The stored series come first, so at a shared timestamp a stored value wins over a result.
 	m, _ = merge(m)
 	sort.Sort(m)
 	return &matrixSet{m: m, warnings: warnings}

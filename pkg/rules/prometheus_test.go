@@ -253,6 +253,7 @@ func TestEvaluatorMatchesPrometheus(t *testing.T) {
 		// After a move, it takes a fill to end recorded series, so only those of alerts are compared.
 		s.requireSame(t, rng, want, variant{maxWindow: 1, move: true, prefix: "ALERTS"})
 		if !faulty { // A failure affects its whole window.
+			// ALERTS is written only at the last step of a window, so only the recorded series are compared.
 			s.requireSame(t, rng, want, variant{maxWindow: 20, prefix: "r"})
 		}
 	}

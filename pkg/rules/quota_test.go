@@ -32,6 +32,8 @@ func TestQuotaLimitsRecordedSeries(t *testing.T) {
 		e.Eval(t.Context(), rules.At(firstStep))
 		return e.States[0].Err
 	}
+	// countedSeries answers the expression 1000 with that many series, which count as about 113 bytes each. The quota
+	// thus has room for one such result, but not for two.
 	large := parseRules(t, "{record: r, expr: 1000}")
 	a, b := rules.NewEvaluator(large, env), rules.NewEvaluator(large, env)
 	require.NoError(t, eval(a))
@@ -60,6 +62,9 @@ func TestReplaysLimitWhatTheyRetain(t *testing.T) {
 		ls := labels.FromStrings("l", fmt.Sprintf("%10000d", q.Steps.Start))
 		return promql.Matrix{{Metric: ls, Floats: []promql.FPoint{{T: q.Steps.Start}}}}, nil
 	}
+	// Each replay has 700 steps and may retain 1 MiB. The labels of 4000 series take about 450 kB, so three such
+	// results do not fit. A sample takes 16 bytes, so 100 series fit for an hour of lookback, but not for all steps
+	// (1.12 MB). The labels of appended series count until the end, which for churn makes 7 MB.
 	const stepByStep = "{record: n, expr: n}, " // A rule that reads itself limits windows to one step.
 	for _, c := range []struct {
 		name, list               string

@@ -270,6 +270,8 @@ func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) 
 		if err == nil {
 			continue
 		}
+		// Without Write, the replay itself retains the results, so skipping steps for lack of memory would leave gaps
+		// that are not the rule's fault.
 		overflows := r.Write == nil && errors.Is(err, errResultsTooLarge)
 		switch {
 		case r.OnError == nil || Retryable(err) || overflows:

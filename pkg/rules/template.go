@@ -135,6 +135,8 @@ func instrumentPipe(pipe *parse.PipeNode, meterResult bool) {
 		for k, arg := range command.Args {
 			mayBeLarge := instrumentOperand(arg)
 			if mayBeLarge && k > 0 { // Args[0] is the command itself.
+				// An identifier prints its text verbatim, so it can carry any source. The tree is only printed, never
+				// executed.
 				command.Args[k] = parse.NewIdentifier(fmt.Sprintf("(%s | %s)", arg, useFunc))
 			}
 		}

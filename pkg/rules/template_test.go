@@ -236,6 +236,8 @@ func TestOversizedTemplatesAreRejected(t *testing.T) {
 }
 
 // costly is a template that stays just within the limit of one expansion, and takes little time.
+// Its precision is charged as 3 million units of work; see meter.printf. A rule may spend 2^30 units, which is enough
+// for 200 expansions but not for 400. A replay may spend 16 times that.
 const costly = `'{{ printf "%.999999s" "" }}'`
 
 func TestTemplatesAreLimitedInTotal(t *testing.T) {
@@ -243,6 +245,7 @@ func TestTemplatesAreLimitedInTotal(t *testing.T) {
 	require.NoError(t, evalAlert(t.Context(), t, "expr: 200, annotations: {a: "+costly+"}", countedSeries).Err)
 	s := evalAlert(t.Context(), t, "expr: 200, labels: {a: "+costly+"}, annotations: {a: "+costly+"}", countedSeries)
 	require.ErrorContains(t, s.Err, want)
+	// Each value is within the 64 KiB of one expansion, but the five exceed the 256 KiB of an alert.
 	s = evalAlert(t.Context(), t, `expr: 1, labels: {a: &a '{{printf "%60000s" ""}}', b: *a, c: *a},
 		annotations: {a: *a, b: *a}`, countedSeries)
 	require.ErrorContains(t, s.Err, "of an alert exceed the limit")
@@ -250,6 +253,7 @@ func TestTemplatesAreLimitedInTotal(t *testing.T) {
 	// Each window of this backtest is within the limit.
 	g, err := parseAlert("expr: 200, labels: {a: " + costly + "}")
 	require.NoError(t, err)
+	// A window never spans two days, so this gives each step its own, in which the labels are expanded again.
 	g.Interval = 24 * time.Hour
 	replay := rules.Replay{Groups: []*rules.Group{g}, From: firstStep, Query: countedSeries}
 	replay.To = firstStep + 100*g.Interval.Milliseconds()

@@ -13,6 +13,8 @@ import (
 )
 
 func TestParseRejectsExpensiveFiles(t *testing.T) {
+	// 400 copies of long exceed the 32 MiB of maxExpandedBytes. The other counts exceed maxIndicators (250,000),
+	// maxKeys (1000) and the 20,000 repeated terms that package promparser allows.
 	long := strings.Repeat("x", 100_000)
 	times := func(rule string, n int) string { return strings.Repeat(rule+", ", n) }
 	var keys strings.Builder

@@ -30,6 +30,7 @@ type Entry struct {
 	// assigned to these labels, or zero. On output it is the reference to use next, or zero if the series was rejected.
 	Ref Ref
 	// Origin is a hash of the labels that the client sent if relabeling has changed them, and otherwise 0.
+	// Ingesters use it to reject samples that would interleave two of the client's series in one stored series.
 	Origin uint64
 
 	Samples    Range // Indexes Batch.Samples.

@@ -17,6 +17,7 @@ type Member struct {
 }
 
 // hostKey identifies the member's machine. Without a Host, it has a dedicated one.
+// The byte 0xff is not valid UTF-8, which keeps a member's name apart from the names of hosts.
 func (m *Member) hostKey() string { return cmp.Or(m.Host, "\xff"+m.Name) }
 
 // Owners maps each slot to the ingesters that receive its writes.

@@ -52,6 +52,8 @@ func TestAssignFailureDomains(t *testing.T) {
 			hosts[m.Host] = true
 		}
 		// A zone supplies one owner per host, up to its limit.
+		// With rf <= 5 and no member down, Assign never has to exceed that limit for a quorum: one full zone and one
+		// owner from each other zone already make one.
 		perZone := 0
 		want := 0
 		if len(zones) > 0 {
@@ -123,6 +125,8 @@ func TestAssignOrderIndependent(t *testing.T) {
 }
 
 // TestBalance checks and logs the load imbalance for a range of cluster sizes.
+// The limits grow with the cluster, because chance matters more when a member has few slots: of 1000 members, each has
+// about three.
 func TestBalance(t *testing.T) {
 	const rf = 3
 	nodes := make([]int, Count) // number of monitored GPU servers in each slot, a measure of its load

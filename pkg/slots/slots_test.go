@@ -106,6 +106,7 @@ func TestSlotSharedByNode(t *testing.T) {
 			same++
 		}
 	}
+	// 400 draws from 1024 slots collide 0.4 times on average.
 	require.Less(t, same, 6)
 }
 
@@ -119,6 +120,7 @@ func TestSlotWithoutNodeLabel(t *testing.T) {
 		require.Equal(t, a, k.SlotForLabels("a", decodeLabels(peer)))
 		used[a] = true
 	}
+	// A uniform hash uses 1016 of the 1024 slots on average.
 	require.Greater(t, len(used), 1000)
 }
 

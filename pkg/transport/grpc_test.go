@@ -71,6 +71,7 @@ func probe(t *testing.T, m TLS, target string) (string, error) {
 func TestHandshakeWithBusyPeer(t *testing.T) {
 	t.Parallel()
 	member := withSecrets(t, randomSecret(32))
+	// The delay exceeds dialTimeout, which must apply only to the TCP connection, and is below handshakeTimeout.
 	_, err := probe(t, member, serveAfter(t, member, 3*time.Second))
 	require.NoError(t, err)
 }

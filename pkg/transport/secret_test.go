@@ -60,6 +60,8 @@ func TestDerivedKeysAreStable(t *testing.T) {
 
 func TestSecretHandshake(t *testing.T) {
 	old, next := randomSecret(32), randomSecret(32)
+	// A member proves its first secret and accepts all that it lists. Two members thus connect only if each lists the
+	// other's first, which holds for equal and adjacent steps.
 	rotation := []TLS{withSecrets(t, old), withSecrets(t, old, next), withSecrets(t, next, old), withSecrets(t, next)}
 	own := newAuthority(t, "own").member()
 	own.Secret = rotation[0].Secret
@@ -81,6 +83,7 @@ func TestSecretHandshake(t *testing.T) {
 	_, err := probe(t, rotation[0], serve(t, own))
 	require.Error(t, err, "own certificates replace the derived ones")
 
+	// This client does not verify the server, so that it is the server that rejects the handshake.
 	stranger := withSecrets(t, next)
 	stranger.Secret.TLS.InsecureSkipVerify = true
 	_, err = probe(t, stranger, serve(t, rotation[0]))

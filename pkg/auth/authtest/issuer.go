@@ -29,6 +29,7 @@ func NewIssuer(t testing.TB) *Issuer {
 	i := &Issuer{t: t}
 	i.Rotate()
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// Any path but that of discovery serves the keys. Clients must skip the first key, whose type is unknown.
 		var body any = map[string]any{"keys": []any{map[string]string{"kty": "unsupported"}, i.key.Load().Public()}}
 		if r.URL.Path == "/.well-known/openid-configuration" {
 			i.Fetches.Add(1)
