@@ -208,8 +208,11 @@ func TestAnalyticsFollowsCatalog(t *testing.T) {
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindRuleBackfill, Targets: []catalog.Target{{Ref: held[0]}}}))
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindRetention, Targets: []catalog.Target{{Ref: a[0]}}}))
 	b.commit(catalog.Begin(catalog.Operation{Kind: catalog.KindDeletion, Tombstones: []block.StoredTombstone{{}}}))
+	// An operation's ID is the number of its commit, and commit 1 has created the catalog. The monthly block appears
+	// once, because its second day is retired.
 	const want = "4 backfill 5 retention 6 deletion a month pair"
 	require.Equal(t, want, b.chosen())
+	// Every 50th commit is a checkpoint.
 	for range 45 { // Commits 7 to 51.
 		b.commit(&catalog.Commit{})
 	}

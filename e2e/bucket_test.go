@@ -78,6 +78,7 @@ func testBlockUpload(t *testing.T, dir string, bkt *bucket.Client, args ...strin
 
 	written, err := catalogtest.Raw(t.Context(), bkt, "anonymous")
 	require.NoError(t, err)
+	// The ingester still has this block on its disk, so it can upload it again.
 	require.NoError(t, bkt.Delete(t.Context(), written[3].Objects("anonymous")[1]))
 	varve = startVarve(t, dir, args...)
 	waitFor(t, "the deleted object is uploaded again", func() bool {

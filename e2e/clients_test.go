@@ -36,6 +36,8 @@ func startWithHAHistory(t *testing.T, old, recent time.Time) *server {
 		code, text := varve.write(newSeries(recent, 2, "__name__", "load", "cluster", "eu", "prometheus_replica", replica))
 		require.Equal(t, 204, code, text)
 	}
+	// old must be beyond the default --compactor.ha-replica-retention of 30 days. Once the replicas are gone, a matcher
+	// on their label gets a warning.
 	waitFor(t, "the old day is deduplicated", func() bool {
 		return len(varve.query(`load{prometheus_replica="a"}`, old).Warnings) > 0
 	})

@@ -26,6 +26,7 @@ func TestClusterBackfillsRules(t *testing.T) {
 		require.NoError(t, err, "%s", out)
 		return string(out)
 	}
+	// A backfill covers each UTC day that its range touches, so the hour above stands for the whole day.
 	const stepsPerDay = 24 * 60
 	for _, value := range []int{1, 2} {
 		require.Contains(t, backfill(value), "1 replaced")

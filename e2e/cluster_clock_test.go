@@ -46,6 +46,7 @@ func TestClusterClockAhead(t *testing.T) {
 	skewed := c.start("skewed", "querier,ruler", "--clock-skew=8h")
 	skewed.waitNotReady("ahead of the cluster median")
 	skewed.requirePost(503, "/api/v1/admin/tsdb/delete_series?match[]=x", "")
+	// With this many groups, the skewed ruler would almost certainly own some if it took part.
 	const groups = 16
 	for i := range groups {
 		group := fmt.Sprintf("{name: g%d, interval: 10s, rules: [{record: r%[1]d, expr: vector(1)}]}", i)

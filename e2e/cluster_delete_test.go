@@ -74,6 +74,7 @@ func TestClusterDeletesSeries(t *testing.T) {
 	require.Equal(t, before, count(nonAdmin))
 	code, text := writeDeleted()
 	require.Equal(t, http.StatusNoContent, code, text)
+	// The sample of writeDeleted has no gpu label, so it is a fifth series of node-0.
 	require.Equal(t, []string{`"41"`, `"40"`}, count(nonAdmin))
 
 	distributor.kill()

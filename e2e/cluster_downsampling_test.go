@@ -106,8 +106,10 @@ func TestClusterProjectsToday(t *testing.T) {
 		series = 20
 	)
 	midnight := time.Now().UTC().Truncate(24 * time.Hour)
+	// With one shard, the compactor would find so few series not worth projecting.
 	c := newCluster(t, "--replication-factor=2", "--compactor.min-shards=2", "--compactor.interval=100ms",
 		"--compactor.wait-period=0s")
+	// All members start at 08:00, so that the samples are today's whenever the test runs.
 	skew := time.Until(midnight.Add(8 * time.Hour))
 	c.beforeStart = func(n *node) { n.skew = skew }
 	c.start("ingester-0", "ingester")

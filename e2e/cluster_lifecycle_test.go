@@ -66,6 +66,7 @@ func TestClusterLeaveUploadsAcknowledgedWrites(t *testing.T) {
 		case err == nil:
 			require.Empty(t, rejection, "write accepted after the final flush")
 			acked++
+		// Once the expected rejection has been seen, keep it: later errors come from the exit of the process.
 		case !strings.HasSuffix(rejection, leaving):
 			require.Equal(t, series.Unavailable, series.KindOf(err))
 			rejection = err.Error()
@@ -141,6 +142,7 @@ func TestClusterSequentialStartup(t *testing.T) {
 		n.kill()
 	}
 	require.NoError(t, os.RemoveAll(c.nodes["ingester-0"].dir()))
+	// A throwaway process with an empty disk is refused, and its error has the code for the takeover.
 	c.args = append(c.args, takeOverFlag(t, refusal(t, t.TempDir(), "--objstore.config-file="+c.bucketConfig)))
 	for i := range 3 {
 		n := c.nodes[fmt.Sprintf("ingester-%d", i)]
@@ -172,6 +174,7 @@ func TestClusterLeaveWaitsForSignal(t *testing.T) {
 	require.Equal(t, 204, l.write(distributor))
 	require.NoError(t, l.check(querier))
 	leaver.interrupt()
+	// Two ingesters, the distributor and the querier remain.
 	querier.waitStatus("sees that the ingester left", func(s clusterStatus) bool { return len(s.Members) == 4 })
 	require.Equal(t, 204, l.write(distributor))
 	require.NoError(t, l.check(querier))

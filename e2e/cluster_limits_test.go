@@ -136,6 +136,8 @@ func TestClusterRateLimit(t *testing.T) {
 		})
 	}
 	s := &sender{t: t, to: first, start: time.Now().Add(-20 * time.Minute).Truncate(time.Second)}
+	// A request may exceed the burst size. This one uses up about 100 seconds of the distributor's rate, in which even
+	// empty requests are rejected with a message that names that rate.
 	rejected, text := s.write(0, 5000)
 	require.Zero(t, rejected, text)
 	code, text := first.post(remotewrite.Protocol2, nil)

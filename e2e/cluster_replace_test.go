@@ -15,6 +15,7 @@ import (
 func TestClusterReplaceIngestersWithoutCompactor(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
+	// Without a compactor, ingesters run its jobs. The long interval keeps them from doing so.
 	c := newCluster(t, "--compactor.interval=1000h")
 	distributor, querier := c.startDefault()
 	const (

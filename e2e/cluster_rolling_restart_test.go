@@ -271,6 +271,7 @@ func rollingRestart(t *testing.T, roles, binaries []string) {
 		c.binary = binary
 		dirFormat := dirFormatOf(t, binary)
 		for i, name := range names {
+			// This is a plain SIGTERM, unless the next binary has another format of the data directory.
 			c.nodes[name].stopBefore(dirFormat)
 			c.start(name, roles[i]).waitReady()
 			c.waitSettled(3) // Returns immediately unless the machine stalled. See TestClusterReadinessGatesNextRestart.

@@ -160,6 +160,7 @@ func TestClusterSecretRotation(t *testing.T) {
 	c.waitSettled(1)
 	old := readFile(t, c.secretFile)
 	next := newSecret()
+	// A member uses the first secret and accepts all, so members that are one step apart understand each other.
 	for _, text := range []string{old + next, next + old, next} {
 		c.writeFile("secret", text)
 		for _, n := range []*node{ingester, front} {

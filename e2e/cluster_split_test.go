@@ -19,6 +19,7 @@ import (
 // freezes or dies.
 func TestClusterSplitsQueries(t *testing.T) {
 	t.Parallel()
+	// The low threshold splits even these queries, and without a cache each run evaluates them again.
 	c := newCluster(t, "--replication-factor=1", "--query.split-samples=1000", "--query.cache-size=0B")
 	start := time.Date(2025, 6, 3, 0, 0, 0, 0, time.UTC)
 	blk := blocktest.Write(t, func(app storage.AppenderV2) {

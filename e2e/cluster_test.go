@@ -32,6 +32,7 @@ func TestClusterToleratesOneIngesterFailure(t *testing.T) {
 	write(5)
 	require.NoError(t, l.check(querier))
 	// A query for one GPU node goes only to the ingesters that store its series, which here are all three.
+	// The ledger writes four series for each node.
 	got := querier.instant(`count(m{cluster="c",node="node-7"})`, l.at(4))
 	require.Equal(t, `"4"`, string(got[0].Value[1]))
 
@@ -128,6 +129,7 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 	c.start("ingester-3", "ingester")
 	for len(l.acked) < 30 {
 		writeAndCheck(1)
+		// The new ingester is the sixth member.
 		if s, err := distributor.status(); err == nil && len(s.Members) >= 6 && l.next > 15 {
 			break
 		}
@@ -158,6 +160,7 @@ func TestClusterScaleUpAndDown(t *testing.T) {
 	writeAndCheck(3)
 	c.waitSettled(3)
 	// Queries no longer depend on the ingester that left, so another one may fail.
+	// Three ingesters, the distributor and the querier remain.
 	querier.waitStatus("sees that the ingester left", func(s clusterStatus) bool { return len(s.Members) == 5 })
 	c.nodes["ingester-0"].kill()
 	writeAndCheck(3)

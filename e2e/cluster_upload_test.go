@@ -77,6 +77,8 @@ func TestClusterQueriesDuringUploads(t *testing.T) {
 		distributor.writeWithRetry(remotewrite.Protocol2, e.Snappy())
 		check(k + 60)
 	}
+	// The 18 hours make about nine blocks of two hours on each ingester. The default local retention of 6h keeps three,
+	// and both ingesters upload their own.
 	waitFor(t, "most blocks are in the bucket only", func() bool {
 		check(steps)
 		for _, i := range ingesters {

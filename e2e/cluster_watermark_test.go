@@ -41,6 +41,7 @@ func (c *cluster) waitWatermarks(upTo time.Time) {
 func TestClusterQueriesBelowWatermarkWithoutQuorum(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
+	// An idle head is uploaded at once, which lets the watermarks advance.
 	c := newCluster(t, "--ingester.idle-timeout=1s")
 	distributor, querier := c.startDefault()
 	old := newLedger(t, 40)

@@ -26,6 +26,8 @@ func (l *ledger) requireLost(querier *node) {
 	require.NotNil(l.t, match, resp.Warnings)
 	from, err := time.Parse(time.RFC3339, match[1])
 	require.NoError(l.t, err)
+	// The loss starts at the ingesters' watermarks, before which everything was uploaded. The callers have waited for
+	// those to be less than 10 hours old.
 	require.WithinRange(l.t, from, l.start.Add(-10*time.Hour), l.start)
 	for _, at := range []time.Time{from.Add(-time.Second), time.Now().Add(time.Hour)} {
 		resp := querier.query("m", at)
@@ -41,6 +43,7 @@ func (c *cluster) wipe() {
 		n.kill()
 		require.NoError(c.t, os.RemoveAll(n.dir()))
 	}
+	// A throwaway process with an empty disk is refused, and its error has the code for the takeover.
 	c.args = append(c.args, takeOverFlag(c.t, refusal(c.t, c.t.TempDir(), "--objstore.config-file="+c.bucketConfig)))
 }
 
@@ -71,6 +74,7 @@ func TestClusterAllDisksWiped(t *testing.T) {
 	for _, n := range c.nodes {
 		n.interrupt()
 	}
+	// Without the long --ingester.visible-after, the recovery can finish.
 	c.args = nil
 	_, querier = c.startDefault()
 	waitFor(t, "the data loss is recovered", func() bool {

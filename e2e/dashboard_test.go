@@ -196,6 +196,8 @@ func TestDashboards(t *testing.T) {
 			}
 		}
 	}
+	// demo.Scenario has 128 GPUs, of which one has been dead for 95 minutes. One rack loses its coolant, and GPU 5 of
+	// node-00007 is the straggler.
 	counts := map[string]float64{"GPUs": 128, "Allocated": allocated, "Unhealthy": 1, "Overheating racks": 1}
 	for title, want := range counts {
 		assert.Equal(t, want, views["fleet"].value(t, title, 0), title)

@@ -36,6 +36,7 @@ func TestDemo(t *testing.T) {
 	require.Len(t, varve.instant("varve:gpu_model_reporting_gpus == 128", time.Now()), 1)
 	if !testing.Short() {
 		varve.waitLog("The history is complete")
+		// The ledger books every second of each of the demo's 128 GPUs, so a full month averages 128.
 		const complete = `abs(sum(sum_over_time(varve:ledger_team_seconds[30d] offset 1h)) / (30 * 86400) - 128) < 0.2`
 		waitFor(t, "the ledger has a month", func() bool { return len(varve.instant(complete, time.Now())) == 1 })
 	}

@@ -123,6 +123,7 @@ func TestImportHAReplicas(t *testing.T) {
 	source := t.TempDir()
 	dir := t.TempDir()
 	options := storage.AppendV2Options{}
+	// The day is older than the default --compactor.ha-replica-retention of 30 days.
 	start := time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, -50)
 	for i, replica := range []string{"a", "b"} {
 		blockDir := blocktest.Write(t, func(app storage.AppenderV2) {
@@ -206,6 +207,7 @@ func TestImportIntoExpiredDay(t *testing.T) {
 		})
 		varve.interrupt()
 	}
+	// Retention leaves a raw block without samples in place of the expired one.
 	expired := func(live []*block.Manifest) bool { return len(live) == 1 && live[0].Samples == 0 }
 
 	runImport(t, importArgs("a", 0)...)

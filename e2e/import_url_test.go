@@ -89,6 +89,7 @@ func (h sourceHistory) startPrometheus(t *testing.T, tool string, args ...string
 	return s.url
 }
 
+// startVictoriaMetrics allows fewer series in a response than one metric has, so the import must split its requests.
 func (h sourceHistory) startVictoriaMetrics(t *testing.T, binary string) string {
 	addr := freeAddress(t)
 	s := &server{url: "http://" + addr, process: startProcess(t, binary,
@@ -146,6 +147,7 @@ func startGateway(t *testing.T, upstream string) string {
 }
 
 // check imports the history into a Varve that gets some of it by remote write, before and after the import.
+// hasMarkers says whether the source returns staleness markers. Without them, a series stays visible after its end.
 func (h sourceHistory) check(t *testing.T, wantOutput string, hasMarkers bool, args ...string) *server {
 	dir := t.TempDir()
 	varve := startVarve(t, dir, "--bucket-store.sync-interval=200ms")
@@ -178,6 +180,7 @@ func TestImportFromURL(t *testing.T) {
 	samples := func(n int) string { return fmt.Sprintf(": %d samples", n) }
 	t.Run("Prometheus 3", func(t *testing.T) {
 		varve := h.check(t, samples(3*sourceNodes*(sourceSteps+1)+1), true, h.startPrometheus(t, "prometheus-3"))
+		// GenerateTestHistogram(0) has the count 12.
 		require.Len(t, varve.instant("histogram_count(latency) == 12", h.start), 1)
 	})
 	t.Run("Prometheus 2, only GPUs", func(t *testing.T) {

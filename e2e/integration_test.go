@@ -261,6 +261,7 @@ for name, column in ("raw", "value"), ("1h", "sum"):
     print(*{str(t.groupby(["metric"])[column].sum().to_dict()) for t in tables})`
 	require.Equal(l.t, "{'kept': 4320.0, 'util': 20160.0, 'watts': 720.0}\n"+
 		"{'kept': 4320.0, 'old': 2880.0, 'util': 20160.0, 'watts': 720.0}\n", l.python(script, dir))
+	// Five series still have raw samples, 1440 each: two of util, two of watts, and kept.
 	require.Contains(l.t, l.varve(l.reader, "export", filepath.Join(dir, "blocks")), "2 days from tenant anonymous: 7200")
 }
 
@@ -276,6 +277,7 @@ files = [name.removeprefix("s3://") for name in sys.argv[1:]]
 t = pq.read_table(files, schema=schema, filesystem=pyarrow.fs.FileSystem.from_uri(sys.argv[1])[0]).to_pandas()
 print(len(t), float(t.value.sum()))
 print(len(t := pl.read_parquet([f for f in sys.argv[1:] if "/type=fixed16.2/" in f])), float(t["value"].sum()))`
+	// 25200 is the sum of util, watts and kept. Only the two series of watts need two decimal places.
 	require.Equal(l.t, "7200 25200.0\n2880 720.0\n", l.python(script, samples...))
 
 	duckDB := func(commands ...string) string {

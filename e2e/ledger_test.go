@@ -23,6 +23,7 @@ func TestLedger(t *testing.T) {
 	block := writeFleetBlock(t, start, start.AddDate(0, 0, 1))
 	runImport(t, "--tenant=anonymous", "--storage.path="+dir, filepath.Dir(block))
 	varve := startVarve(t, dir, "--gpu.model", "--compactor.interval=24h")
+	// This is the ruler's line "recomputed the GPU model" for all series, and for the last day that the import affects.
 	varve.waitLog(`series="" from="2025-06-11`) // The last samples count for some minutes of the next day.
 
 	report := func() (valuesByLabels, string) {
@@ -51,6 +52,7 @@ func TestLedger(t *testing.T) {
 	varve = startVarve(t, dir, "--retention={} raw 30d, downsampled 100y",
 		"--compactor.interval=500ms", "--compactor.wait-period=1s", "--bucket-store.sync-interval=500ms")
 	const promQL = `sum by (team) (sum_over_time(varve:ledger_team_seconds{state="busy"}[365d])) / 3600`
+	// Aggregates cannot answer exactly at 12:07, so this query says when the raw samples are gone.
 	waitFor(t, "the raw samples have expired", func() bool {
 		out, _ := exec.Command(filepath.Join(binDir, "varve"), "query", "--url="+varve.url, "--time=2025-06-10T12:07:00Z",
 			"sum(sum_over_time(varve:ledger_team_seconds[1h]))").CombinedOutput()

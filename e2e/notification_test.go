@@ -54,6 +54,7 @@ receivers:
 	}
 	scrape(0)
 	waitFor(t, "the model has the GPU", func() bool { return len(varve.instant("varve:gpu_info", time.Now())) > 0 })
+	// XID 79 means that the GPU has fallen off the bus, which fires GPULost.
 	scrape(79)
 	waitFor(t, "Slack is notified", func() bool { return received.Load() != nil })
 

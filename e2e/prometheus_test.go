@@ -168,6 +168,7 @@ func startTrainer(t *testing.T) (addr string) {
 
 // startPrometheus starts a Prometheus that scrapes the fleet and the trainer and writes to Varve. write and scrape are
 // additional YAML lines for the remote write configuration and the trainer's scrape job, respectively.
+// A nonempty write is taken to select remote write 2.0, and so turns off the separate metadata requests of 1.0.
 func startPrometheus(
 	t *testing.T, binary, fleetAddr, trainerAddr, varveAddr, tenant, write, scrape string, args ...string,
 ) *server {

@@ -100,6 +100,7 @@ func sendRemoteWrite(t *testing.T, varve *server) (check func(*testing.T, *serve
 		}`, now.Unix()), varve.exemplar(t, "steps_total"))
 		require.Equal(t, `[{"type":"counter","unit":"steps","help":"Steps done."}]`, varve.metadata(t, "steps_total"))
 		require.Equal(t, `"9"`, varve.value(t, `histogram_count(hist{kind="integer"})`, now))
+		// Buckets are delta-encoded, so the counts are 3, 2 and 1. The fourth of six values is halfway from 0.5 to 1.
 		require.Equal(t, `"0.75"`, varve.value(t, `histogram_quantile(2/3, hist{kind="custom"})`, now))
 
 		got := varve.remoteRead(t, "hist", now)

@@ -30,12 +30,14 @@ func TestQueriesDoNotRejectWrites(t *testing.T) {
 	skipIfShort(t)
 	const limit = 256 << 20
 	varve := startVarve(t, t.TempDir(), fmt.Sprintf("--memory.limit=%dMiB", limit>>20))
+	// Each request of the writer creates 1,000 new series.
 	writer := newOverloader("x", remotewrite.Protocol2, time.Now().Add(-time.Minute), true)
 	require.Equal(t, 204, writer.send(varve))
 
 	for _, query := range []string{"x[3d:50ms]", "vector(1)[100d:1s]", "x[1m:1ms]"} {
 		resp := varve.query(query, time.Now())
 		require.Equal(t, 422, resp.code, "%s: %s", query, resp.Error)
+		// The flag defaults to a quarter of --memory.limit.
 		require.Contains(t, resp.Error, "64MiB (--query.max-memory)")
 	}
 

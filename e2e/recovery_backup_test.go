@@ -96,6 +96,7 @@ func (a *archive) command(succeeds bool, args ...string) string {
 func (a *archive) await(want string) {
 	a.t.Helper()
 	waitFor(a.t, "the query returns "+want, func() bool {
+		// With the extra second, the range is not aligned with the intervals of aggregates.
 		resp := a.query("sum(count_over_time(m[5d1s]))", a.first.AddDate(0, 0, 4))
 		return strings.Contains(string(resp.Data)+resp.Error, want)
 	})
@@ -157,6 +158,7 @@ func TestRecoveryRestoreAfterDeduplication(t *testing.T) {
 	a.upload(0)
 	a.restart()
 	a.mustRun("backup", saved)
+	// This mistake merges the four series for good: the day is 40 days old, and HA replicas are kept for 30.
 	a.restart("--deduplication.replica-label=replica")
 	waitFor(t, "only the deduplicated copy is left", func() bool {
 		raw, err := catalogtest.Raw(t.Context(), a.bucket, "anonymous")
@@ -304,6 +306,7 @@ func TestRecoveryScheduledBackupAfterPartialRestore(t *testing.T) {
 	a.lose("")
 	a.mustRun("restore", saved, "--start="+a.date(1))
 	for range 2 {
+		// The last backup before a restore is exempt from --keep. Here, it is the only one that has day 0.
 		require.Contains(t, a.mustRun("backup", saved, "--keep=1"), "kept backup 1")
 	}
 	a.mustRun("restore", saved, "--backup=1")

@@ -78,6 +78,7 @@ func startWithSamples(t *testing.T, dir string, args ...string) (*node, *ledger)
 func TestRecoverySingleProcessBecomesCluster(t *testing.T) {
 	t.Parallel()
 	c, _, bucketFlag := newClusterOnS3(t)
+	// This is the data directory that the member "a" will have.
 	dir := filepath.Join(c.dir, "a")
 	single, l := startWithSamples(t, dir, bucketFlag)
 	single.kill()

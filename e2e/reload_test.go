@@ -112,6 +112,7 @@ func TestClusterLimitsFile(t *testing.T) {
 		for _, n := range c.nodes {
 			total += metricValue(t, n.server, "varve_tenant_series")
 		}
+		// Each ingester reports its share of the replicated series, so the sum counts each series once.
 		return total == 900
 	})
 	reload("max_series: 500", "max_series", 500)

@@ -296,6 +296,7 @@ func badExemplars(t *testing.T, s *server, now time.Time) func(*testing.T, *serv
 		}`, now.Unix()+1), s.exemplar(t, "x_total"))
 	}
 	// Deliberately dropped exemplars count as written. Otherwise senders would log errors.
+	// Replica a sends five, and the orphan and replica b one each.
 	send(t, s, "7", replica("a", append(bad, good)...), orphan, replica("b", good))
 	send(t, s, "1", replica("a", exemplar("too old", now.Add(-5*time.Hour))))
 	check(t, s)

@@ -123,6 +123,8 @@ func TestSilences(t *testing.T) {
 		shared := s.silenceByHand(t, "for all", hot)
 		broad := s.silenceByHand(t, "for b", hot, anyNode, `{"name": "varve_tenant", "value": "b", "isRegex": false}`)
 
+		// A silence without varve_tenant mutes every tenant's alert, but only the default tenant may read it. Tenant a
+		// learns only that its alert is muted.
 		assert.Contains(t, s.call(t, "a", "GET silences", 200),
 			`{"silences":[],"alerts":[{"labels":{"alertname":"Hot","fan":"a","node":"n1"}}]}`)
 		assert.Contains(t, s.call(t, "b", "GET silences", 200), "for b")

@@ -30,6 +30,7 @@ var hastyFlags = []string{
 }
 
 // incident is a single process on S3, with a 40-day-old day of four series that differ in the label replica.
+// The day is older than the default --compactor.ha-replica-retention, so a wrong replica label affects it at once.
 type incident struct {
 	t                  *testing.T
 	s3                 *blocktest.S3
@@ -280,6 +281,7 @@ func TestRecoveryDeletesTenantWithIngestersDown(t *testing.T) {
 	id := querier.waitOperation(catalog.KindTenantDeletion, "undoable")
 	querier.requirePost(http.StatusOK, "/api/v1/admin/erase?confirm=true&id="+id, "")
 	compactor.waitLog("deletion is waiting for ingesters")
+	// A restarted node keeps its role, so start ignores the argument.
 	c.start(late.name, "")
 	waitFor(t, "the ingester is forgotten", func() bool {
 		return postStatus(querier.url+"/cluster/forget?name="+forgotten.name) == http.StatusOK

@@ -36,6 +36,7 @@ func TestSingleProcessUpgrade(t *testing.T) {
 		n := startSingle(t, binary, dir)
 		n.waitReady()
 		require.Equal(t, http.StatusNoContent, l.write(n))
+		// This retries the request that empty had rejected, if any.
 		l.resend(n) // Out of order.
 		require.Empty(t, l.rejected)
 		require.NoError(t, l.check(n))
@@ -67,6 +68,8 @@ func TestSingleProcessUpgrade(t *testing.T) {
 }
 
 // stopBefore stops a member so that the cluster's binary, whose ingesters write nextFormat, can take its place.
+// Neither format can read the other's WAL, so if they differ, an ingester must first upload its samples. Leaving the
+// cluster does that.
 func (n *node) stopBefore(nextFormat int) {
 	isIngester := n.role == "ingester" || n.role == "all"
 	format := readDirFormat(n.t, n.dir())

@@ -146,6 +146,7 @@ func (d *demoRun) writeRecent(ctx context.Context) error {
 	for time.Since(p.To.Round(0)) > time.Minute {
 		p.From = p.To
 		p.To = time.Now()
+		// Without a recorder, only the samples are written, and no results of the GPU model.
 		if err := demo.Write(ctx, d.bucket, demoTenant, p, nil); err != nil {
 			return err
 		}

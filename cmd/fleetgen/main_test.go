@@ -161,6 +161,7 @@ func TestLoadOrdering(t *testing.T) {
 	require.Len(t, totals, 1, "every configuration must send the same samples")
 }
 
+// The failed request makes one sender back off. The other must wait for it at the end of the window.
 func TestLoadWaitsForSlowSender(t *testing.T) {
 	s, url := newStore(t, failRequests(map[int]int{3: 503}))
 	r := runLoad(t.Context(), t, url, "--from", "-1h", "--to", "now", "--interval=1m", "--only-gpus", "--concurrency=2")

@@ -61,6 +61,7 @@ func (s *simulation) replay(command, file string, from, to time.Time, args ...st
 
 // requireBackfill backfills days from the first one on, and checks their outcomes, which are separated by spaces. It
 // passes --replace if a day is to be replaced.
+// first is a number for pastDay.
 func (s *simulation) requireBackfill(file string, first int, outcomes string, args ...string) string {
 	s.t.Helper()
 	want := strings.Fields(outcomes)
@@ -261,6 +262,7 @@ func TestBackfillDependentRules(t *testing.T) {
 	counter := "groups: [{name: g, interval: 4m, rules: [{record: n, expr: (sum(n) or vector(0)) + 1}]}]"
 	for range 2 {
 		s.requireBackfill(counter, 0, "replaced replaced")
+		// Two days have 720 steps of four minutes.
 		require.Equal(t, "720", s.values("n", pastDay(2).Add(-time.Second)))
 	}
 }
@@ -428,6 +430,7 @@ func TestBackfillAddsUnlessToldToReplace(t *testing.T) {
 	require.Contains(t, s.requireBackfill(ruleFile("r", "typo"), 0, "unchanged", "--replace"), "replaces nothing")
 	s.mustSend(s.now.Add(-time.Hour), s.now, 1, "__name__", "r")
 	for range 2 {
+		// The rule skips the 60 steps at which the imported series has its name, and records the other 1380.
 		s.requireValues("60 1380", counts, pastDay(2))
 		s.requireValues("1380", `sum_over_time(r{site=""}[3d])`, pastDay(2))
 		require.Equal(t, "1", s.values("reader", noon.Add(30*time.Minute)))
@@ -449,6 +452,7 @@ func TestBackfillReportsFailingSteps(t *testing.T) {
 	s.importSeries(pastSeries{"in", pastDay(0), pastDay(1)},
 		pastSeries{`in{twin="true"}`, pastDay(0).Add(time.Hour), pastDay(0).Add(61 * time.Minute)})
 	out, err := s.replay("backfill", ruleFile("r", "vector(1) * on () in"), pastDay(0), pastDay(1))
+	// The twin has one sample, which makes the join ambiguous for the five minutes of the lookback.
 	require.ErrorContains(t, err, "5 evaluations failed")
 	require.Contains(t, out, "01:04:00, rule r failed")
 	require.Equal(t, "1435", s.values("count_over_time(r[3d])", pastDay(2)))
@@ -579,6 +583,7 @@ func gpuSeries(uuid string, from, to time.Time) pastSeries {
 
 // settle lets time pass until the rulers' queue is empty. The clock stands still during a job, or a slow machine would
 // miss steps faster than it fills them.
+// The queue holds the ranges with late samples or missed steps, so the GPU model is up to date afterward.
 func (s *simulation) settle() {
 	s.t.Helper()
 	s.server.distributor.ReportLate(s.t.Context())
@@ -605,6 +610,7 @@ func TestGPUModelIsComputedAfterImport(t *testing.T) {
 	require.Contains(t, report(), `"provisionalFrom":"`+pastDay(0).Format(time.DateOnly))
 	s.settle()
 	require.NotContains(t, report(), "rovisional")
+	// GPU 0 still reports. GPU 1 stopped after an hour, and stays in the inventory as missing.
 	require.Equal(t, "1 0", s.values("varve:gpu_healthy", end))
 
 	// Older history changes the inventory of the following days.

@@ -14,6 +14,7 @@ func TestBacklogReachesCacheAndAggregates(t *testing.T) {
 	s := newSimulation(t, 0)
 	from := s.now.Truncate(day).Add(-5 * day)
 	to := from.Add(3 * day)
+	// upload leaves the samples only in the bucket: 8 hours exceed the default --ingester.local-retention of 6.
 	upload := func() {
 		require.NoError(t, s.server.ingester.Flush(t.Context()))
 		s.setTime(s.now.Add(8 * time.Hour))
@@ -31,6 +32,7 @@ func TestBacklogReachesCacheAndAggregates(t *testing.T) {
 	require.Positive(t, s.cachedSteps(func() { s.refresh(p) }))
 
 	s.mustSend(from.Add(time.Hour), to, 1, "__name__", "m", "cluster", "cut off")
+	// Both clusters now have the same samples, so the count must be twice that of the one that was never cut off.
 	doubled := p
 	doubled.query = `2 * sum(count_over_time(m{cluster="connected"}[1h]))`
 	want := s.load(doubled)
@@ -39,6 +41,7 @@ func TestBacklogReachesCacheAndAggregates(t *testing.T) {
 	s.restart()
 	require.Equal(t, want, s.refresh(p))
 
+	// The out-of-order window of 7 days counts from the tenant's newest sample, so write a current one first.
 	s.mustSend(s.now.Add(-time.Minute), s.now, 1, "__name__", "another")
 	require.Equal(t, http.StatusBadRequest, s.send(s.now.Add(-8*day), s.now.Add(-8*day+time.Hour), 1, "__name__", "m"))
 	upload()

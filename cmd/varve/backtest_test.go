@@ -42,6 +42,8 @@ func TestBacktestReport(t *testing.T) {
 	writes := s.bucket.writes.Load()
 	out, err := s.replay("backtest", backtestFile, at(0), at(48), "--incidents="+incidents)
 	require.NoError(t, err)
+	// An hour of samples fires from minute 10 until minute 64, when the last sample leaves the lookback: 54 minutes.
+	// Node d is the false alarm, because its incident is outside the range.
 	require.Equal(t, `Backtest from 2100-01-18 00:00 to 2100-01-20 00:00 UTC
 
 Hot
@@ -78,6 +80,7 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 		require.Len(t, report.Alerts[0].Firings, 1, rule)
 		require.Equal(t, `{alertname="A", node="a"}`, report.Alerts[0].Firings[0].Labels.String())
 	}
+	// While node a fires, the template looks 23 hours ahead, where only node b is hot. The token must not see it.
 	leak := `{alert: A, expr: hot, labels: {other: '{{ range query "hot offset -23h" }}leak{{ end }}'}}`
 	out, err = s.replay("backtest", "groups: [{name: g, rules: ["+leak+"]}]", at(0), at(48), "--format=json", token)
 	require.NoError(t, err)

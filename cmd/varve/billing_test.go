@@ -100,6 +100,8 @@ func TestClosedMonths(t *testing.T) {
 	require.ErrorContains(t, billing("close", 0), "time may be missing on 1 day")
 	require.NoError(t, billing("close", 0, "--force"))
 	s.mustAdmin("undo", url.Values{"id": {deletion}})
+	// Month 0 was closed without the deleted time. The undo brings it back, so the next month bills it as a correction:
+	// 60 minutes at a price of 2.
 	s.requireBill(month(1), bill{"a*": 120})
 	require.NoError(t, billing("reopen", 0))
 	require.NoError(t, billing("close", 0))
@@ -192,6 +194,7 @@ func TestClosedMonths(t *testing.T) {
 	remove := func(name string) {
 		require.NoError(t, os.Remove(filepath.Join(s.dir, "bucket/__varve__/statements", modelTenant, name)))
 	}
+	// Each successful close or reopen above has stored one statement. The third is the one in effect for month 0.
 	remove("000006.json.gz") // The last one.
 	remove("000003.json.gz")
 	requireUnchanged()

@@ -38,6 +38,7 @@ func TestBucketLsAndInspect(t *testing.T) {
 		require.NoError(t, err)
 		return out
 	}
+	// testStore has 2 metrics from 2 HA replicas: 4 series of 120 samples, and 2 label sets without the replica label.
 	tenants := tableLines(runBucket("ls"))
 	require.Len(t, tenants, 2)
 	require.Equal(t, "TENANT FROM TO BLOCKS SAMPLES BYTES", tenants[0])
@@ -86,6 +87,7 @@ func TestBucketRetentionPreview(t *testing.T) {
 	all := runBucket("--retention={} raw 1d", "--tenant=acme")
 	require.Len(t, all, 1)
 	require.Equal(t, from, all[0].From)
+	// Expired data is only hidden until the default --undo.window of 7 days has passed.
 	require.WithinDuration(t, time.Now().Add(7*24*time.Hour), all[0].FirstDeletion, time.Hour)
 	byRule := runBucket(`--retention={__name__="up"} raw 1d`, "--retention={} raw 1d")
 	require.Len(t, byRule, 2)
@@ -153,6 +155,7 @@ func TestBucketResolutions(t *testing.T) {
 	cfg := compactor.DefaultConfig(2 * time.Hour)
 	now := time.Now()
 	cfg.Dir = t.TempDir()
+	// Otherwise, metrics with so few samples may get no aggregates.
 	cfg.DownsampleAll = true
 	started := now
 	c, err := compactor.New(cfg, compactor.Options{
@@ -169,6 +172,7 @@ func TestBucketResolutions(t *testing.T) {
 	compact()
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect")[1])
 	require.Regexp(t, `^2026-10-21 junk 1 1 `, runBucket("inspect", "--resolution=5m", "--metric=junk")[1])
+	// Each of the two replicas has three rows, because its sample at 14:00 belongs to the hour that ends then.
 	require.Regexp(t, `^2026-10 up 2 6 `, runBucket("inspect", "--resolution=1h", "--time=2026-10-20", "--metric=up")[1])
 
 	require.Len(t, runBucket("inspect", "--resolution=1h", "--time=2026-10-01"), 4)

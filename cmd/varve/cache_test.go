@@ -369,6 +369,7 @@ func TestDashboardRefreshEvaluatesOnlyNewSteps(t *testing.T) {
 }
 
 // TestCacheKeepsAnnotationsBetweenSteps has an alias whose only sample lies between a cached step and a new one.
+// The simulation's server has y as an alias of x.
 func TestCacheKeepsAnnotationsBetweenSteps(t *testing.T) {
 	s := newSimulation(t, 0)
 	p := panel{query: `x`, span: day, step: time.Hour, end: s.now.Add(-3 * time.Hour)}

@@ -29,6 +29,7 @@ func TestDamagedCatalogIsCounted(t *testing.T) {
 			s.compact()
 			require.EqualValues(t, 3, s.server.catalog.Known(modelTenant).Number)
 			require.Contains(t, metrics(), "varve_catalog_damaged_reads_total 0")
+			// The server remembers commit 3, so the compactor's next read can tell the damage from a shorter history.
 			require.NoError(t, os.RemoveAll(filepath.Join(s.server.bucket.LocalDir, c.removed)))
 			s.compact()
 			require.Regexp(t, "varve_catalog_damaged_reads_total [1-9]", metrics())

@@ -42,6 +42,8 @@ func (s *simulation) awaitErasure() {
 	}
 }
 
+// The server runs with a clock that is two years ahead, and then with the right one. Nothing that it has dated in
+// between may make an erasure or a compaction wait for those two years.
 func TestClockAheadPostponesNothing(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
@@ -95,6 +97,7 @@ func TestClockAheadPostponesNothing(t *testing.T) {
 
 			s.compact()
 			_, metrics := s.server.request(t, http.MethodGet, "/metrics", "")
+			// The gauge also counts deletions that end in the future, as one made under the wrong clock does.
 			require.Equal(t, c.erasesAtOnce, strings.Contains(metrics, "\nvarve_compactor_overdue_erasures 1\n"))
 
 			s.awaitErasure()
@@ -107,6 +110,8 @@ func TestClockAheadPostponesNothing(t *testing.T) {
 	}
 }
 
+// The long wait period stalls the compactor. A day is overdue three days after its end and its last upload, and an
+// erasure three days after its undo window of seven.
 func TestOverdueWorkIsReported(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0, "--compactor.wait-period=20d")

@@ -169,6 +169,7 @@ func (s *simulation) mustGet(path string) string {
 }
 
 // TestFixtureContent checks the kinds that TestReadsFixtures does not, because the oldest fixture lacks them.
+// The expected values follow from TestWriteFixture in compat_write_test.go.
 func TestFixtureContent(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -194,6 +195,8 @@ func TestFixtureContent(t *testing.T) {
 	}
 }
 
+// requireFixtureHead checks the samples of writeFixtureHead and writeFixtureWAL. Each value is the sample's age in
+// minutes: 311 is 100+90+80+41, 7 is 4+2+1, and 5 is 4+1.
 func (s *simulation) requireFixtureHead() {
 	require.Equal(s.t, "311", s.values("sum_over_time(chunked[2h])", fixtureEnd))
 	require.Equal(s.t, "311", s.values("histogram_sum(sum_over_time(chunked_hist[2h]))", fixtureEnd))
@@ -311,8 +314,10 @@ func checkFixtureBlocks(s *simulation) {
 	require.Equal(s.t, "0.5", s.values("quantile_over_time(0.6, decimal[40d])", fixtureDay.Add(day)))
 	require.Equal(s.t, "60", s.values("count_over_time(hist[1d])", fixtureDay.Add(day)))
 	// The range begins among the boundary samples, and includes the last two.
+	// Their values are 4 and 5.
 	require.Equal(s.t, "9", s.values("sum_over_time(frequent[23h15s])", fixtureDay.Add(day)))
 
+	// Each of two HA replicas has 60 samples from each of four nodes.
 	const count = "sum(count_over_time(paired[1d]))"
 	s.requireValues("240", count, fixtureHADay.Add(day))
 	require.Equal(s.t, "480", s.values(count, fixtureHADay.Add(day), "dedup", "false"))
@@ -383,6 +388,7 @@ func checkFixtureModel(s *simulation) {
 	s.serveFlags = gpuModelFlags
 	s.start()
 	const missingSince = `varve:gpu_model_checkpoint{version="3",record="missing",uuid="1"}`
+	// GPU 1 stopped two hours before fixtureModelEnd, and its last sample is a minute older still.
 	want := fmt.Sprint(fixtureModelEnd.Add(-121 * time.Minute).Unix())
 	end := fixtureModelEnd.Add(3 * time.Hour)
 	require.Equal(s.t, want, s.values(missingSince, fixtureModelEnd))

@@ -113,9 +113,14 @@ func (s *simulation) requireFixtureAlert() {
 
 func (s *simulation) requireFixture() {
 	s.requireFixtureBucket()
+	// These samples are only on the ingester's disk. Their values are their ages in minutes: 4, 2 and 1.
 	require.Equal(s.t, "7", s.values("sum_over_time(recent[10m])", fixtureEnd))
 }
 
+// requireFixtureBucket checks what TestWriteFixture has left in the bucket. In minute i of fixtureDay, from 0 to 1439,
+// decimal is (i%4)/4, double is i/7, requests_total is i%1000 and expired is i. The last of 60 histograms has the count
+// 12+9*59, and wide has the values 0 to 999. One sample of recent has its age of 256 minutes as its value. Team a has
+// used one GPU-hour at a price of 120.
 func (s *simulation) requireFixtureBucket() {
 	end := fixtureDay.Add(day)
 	for query, want := range map[string]string{
@@ -146,6 +151,7 @@ func (s *simulation) requireFixtureBucket() {
 	require.Contains(s.t, metrics, "varve_query_unreadable_projections_total 0")
 }
 
+// This build writes format 2 for a data directory and format 1 for a bucket. Each case has the next one.
 func TestRefusesNewerFormats(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {

@@ -37,6 +37,7 @@ var (
 	fixtureOpenRange = time.Date(2100, 2, 9, 12, 0, 0, 0, time.UTC)  // Has disposable blocks.
 )
 
+// twoShards also makes the compactor write disposable copies and projections, which it omits for small blocks.
 const twoShards = "--compactor.min-shards=2"
 
 func skipUnlessWritingFixtures(t *testing.T) {
@@ -154,6 +155,7 @@ func (s *simulation) writeFixturePendingWork() {
 		"match[]": {"hidden"}, "end": {seconds(fixtureDay.Add(day).UnixMilli() - 1)},
 	})
 
+	// All writes fail from the block's manifest on, so its shards are uploaded but never published.
 	crash := func() { s.bucket.crashAt.Store(1) }
 	s.bucket.beforeManifest.Store(&crash)
 	s.compactor.RunOnce(s.t.Context())
@@ -171,6 +173,7 @@ func (s *simulation) writeFixtureRules() {
 	groups, err := rules.Parse("team", []byte("groups: ["+crashing+"]"), s.server.flags.ruleDefaults())
 	require.NoError(s.t, err)
 	id := modelTenant + "/" + filepath.Base(s.files("bucket/__varve__/rules/*/*.json")[0])
+	// A ruler quarantines the group that the goroutine labels of a crash report name.
 	const report = `goroutine 1 [running labels:{"rule_group": "%s %s"}]:` + "\n"
 	s.server.ruler.ReportCrash(s.t.Context(), fmt.Appendf(nil, report, id, groups[0].Fingerprint()))
 

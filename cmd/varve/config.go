@@ -283,6 +283,7 @@ func (f *serveCmd) querierConfig() querier.Config {
 	c.LookbackDelta = f.Query.LookbackDelta
 	c.StartTimestamps = f.Query.StartTimestamps
 	c.MetricAliases = f.aliases
+	// Queries within this period survive a bucket outage. A read-only process has no ingesters to answer them.
 	c.IngesterRetention = f.ingesterConfig().LocalRetention
 	if f.ReadOnly {
 		c.IngesterRetention = 0

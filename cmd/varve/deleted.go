@@ -17,6 +17,7 @@ const refreshTimeout = 250 * time.Millisecond
 // closeToDeleted makes the routes reject deleted tenants, unless they manage the deletion. That takes a credential for
 // all tenants, so that a tenant cannot reverse its own offboarding. The distributor checks writes itself.
 func (s *server) closeToDeleted(routes []route) []route {
+	// Only queriers and rulers have a bucket store. The other roles serve nothing of a tenant but writes.
 	if s.bucketStore == nil {
 		return routes
 	}

@@ -361,6 +361,7 @@ func TestDoctorEndpoint(t *testing.T) {
 	limits := writeConfig(t, "tenants: {limited: {max_query_length: 1m}}")
 	p := startClinic(t, "--gpu.rack-labels=cabinet", "--limits.file="+limits)(t)
 	p.add("DCGM_FI_DEV_GPU_TEMP", 60, 0, "UUID", "GPU-1", "Hostname", "n1", "cabinet", "c1")
+	// This call only sends the samples.
 	p.examine()
 	for _, c := range []struct {
 		name, tenant, time string

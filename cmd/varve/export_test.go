@@ -21,6 +21,7 @@ import (
 )
 
 // testStore returns a storage path whose bucket holds two hours of samples from an HA pair, for tenant acme.
+// Each replica has the metrics up and temperature, with one sample a minute: 480 in all.
 func testStore(t *testing.T, from time.Time) string {
 	dir := t.TempDir()
 	bkt, err := bucket.OpenDir(filepath.Join(dir, "bucket"))
@@ -107,6 +108,8 @@ func TestExportTable(t *testing.T) {
 	dir := testStore(t, time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC))
 	outDir := t.TempDir()
 	command := []string{"export", "--storage.path", dir, "--tenant=acme", "--match=up", "--resolution=1h"}
+	// A row covers the hour that ends at its time, so the sample at 14:00 has its own. The values are minute/4, which
+	// add up to 442.5 in an hour. The drop from 14.75 to 0 at 15:00 counts as a reset.
 	const want = `time,metric,count,sum,avg,min,max,first,last,reset_correction,gpu
 2026-12-20T14:00:00.000Z,up,1,0.0,0.0,0.0,0.0,0.0,0.0,0.0,0
 2026-12-20T15:00:00.000Z,up,60,442.5,7.375,0.0,14.75,0.25,0.0,14.75,0

@@ -271,6 +271,7 @@ func (f *serveCmd) completeMemory() error {
 func (f *serveCmd) validateBacklogWindow() error {
 	window := f.Ingester.OutOfOrderTimeWindow
 	retention := f.Compactor.HAReplicaRetention
+	// A day's replicas are hidden after the retention, and gone for good one undo window later.
 	if retention < 0 || window-f.UndoWindow <= retention { // The compactor reports a negative retention.
 		return nil
 	}
@@ -301,6 +302,7 @@ func (f *serveCmd) completeCluster() error {
 	if f.ReplicationFactor < 1 || f.ReplicationFactor > 16 {
 		return fmt.Errorf("--replication-factor: must be between 1 and 16, got %d", f.ReplicationFactor)
 	}
+	// A request's samples must fit into a gRPC message to an ingester, with room to spare.
 	if limit := units.Base2Bytes(transport.MaxMessage / 4 * 3); f.Write.MaxDecoded > limit {
 		return fmt.Errorf("--write.max-decoded: must be at most %s in a cluster, got %s", limit, f.Write.MaxDecoded)
 	}

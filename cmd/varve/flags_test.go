@@ -134,6 +134,7 @@ func TestRequestLimitFitsInflightLimit(t *testing.T) {
 	f, err := parseServe(t, "", "--write.max-inflight-bytes=64MiB")
 	require.NoError(t, err)
 	// 64 MiB are given, and 121 MiB needed.
+	// That is --write.max-body (16), three times --write.max-decoded (32), and 9 MiB of slack.
 	require.Regexp(t, `in-flight bytes.*67108864.*126877696`, f.validateComponents(t.Context(), t.Output()))
 }
 

@@ -83,6 +83,7 @@ func TestGPUCommands(t *testing.T) {
 	write("XID_ERRORS", "0", "own", 119)
 	write("GPU_UTIL", "0", "own", 50)
 	write("GPU_UTIL", "1", "secret", 100)
+	// The GPUs are 50% and 100% busy. The token sees only the first.
 	s.waitModel(t, `sum(varve:gpu_workload_busy_ratio) == 1.5`)
 	s.waitModel(t, `sum(varve:gpu_workload_busy_ratio) == 0.5`, "Authorization", "Bearer token")
 	s.waitModel(t, `ALERTS{alertname="GPUNeedsReset", alertstate="firing", uuid="0"}`)

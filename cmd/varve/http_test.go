@@ -14,6 +14,7 @@ func TestHTTPErrorLogIsLimited(t *testing.T) {
 	var out bytes.Buffer
 	errorLog := log.New(&httpErrorLog{log: slog.New(slog.NewTextHandler(&out, nil))}, "", 0)
 	long := strings.Repeat("x", 50_000)
+	// The limiter treats these lines as one message. The client's words "panic serving" must not exempt them.
 	for port := range 10 {
 		errorLog.Printf("http: TLS handshake error from 10.0.0.1:%d: panic serving %s", port, long)
 	}

@@ -27,6 +27,7 @@ func (s *server) run(ctx context.Context) error {
 		s.goBackground(func() { s.distributor.Run(backgroundCtx) })
 		s.goBackground(func() { s.reportLateSamples(backgroundCtx) })
 	}
+	// In a single process, left stays nil and so never ends awaitShutdown.
 	var left <-chan struct{}
 	if s.cluster != nil {
 		left = s.cluster.Left()
@@ -149,6 +150,7 @@ func (s *server) claimDataDir() error {
 	if err != nil {
 		return err
 	}
+	// From here on, earlier builds refuse the directory, so none can write to the WALs that are removed next.
 	if err := s.probe.guard.RaiseFormat(); err != nil {
 		return fmt.Errorf("raise the format of the data directory: %w", err)
 	}

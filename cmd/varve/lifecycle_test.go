@@ -45,6 +45,7 @@ func TestLifecycleMatchesModel(t *testing.T) {
 	const incomparableFilters = 41 // A seed that has found a bug.
 	for _, seed := range append(testSeeds(t, scaled(1, 50)), incomparableFilters) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
+			// Blocks this small get projections only if they have several shards.
 			minShards := 1
 			if seed%2 == 1 {
 				minShards = 4
@@ -520,6 +521,7 @@ func (s *simulation) advance() {
 
 func (s *simulation) compact() {
 	s.logf("compact")
+	// This is a whole pass, after which only the current rules may hide samples; see storeModel.hiding.
 	s.hiding = nil
 	s.storeModel.compact()
 	for i := 0; s.compactor.RunOnce(s.t.Context()); i++ {
@@ -528,6 +530,8 @@ func (s *simulation) compact() {
 }
 
 // compactFully runs the compactor for long enough to purge deletions, apply retention and delete superseded blocks.
+// That moves the clock by more than ten days: two for today to close, eight for the undo window of seven, and twice
+// three hours for the deletion delay of two.
 func (s *simulation) compactFully() {
 	require.NoError(s.t, s.server.ingester.Flush(s.t.Context()))
 	for _, d := range []time.Duration{2 * day, 8 * day, 3 * time.Hour, 3 * time.Hour} {
@@ -578,6 +582,7 @@ func (b *crashingBucket) Delete(ctx context.Context, name string) error {
 func seconds(ms int64) string { return fmt.Sprintf("%.3f", float64(ms)/1000) }
 
 // query returns the points of a matrix result. Their IDs have the given metric name.
+// outdated reports a warning that some aggregates predate a backfill.
 func (s *simulation) query(path, name string, params url.Values) (_ map[sampleID]float64, outdated bool) {
 	params.Set("aliases", "false")
 	resp := s.post(path, params, nil)

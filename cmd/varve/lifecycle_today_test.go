@@ -21,6 +21,8 @@ func TestOpenDayMatchesModel(t *testing.T) {
 	for _, seed := range testSeeds(t, scaled(1, 30)) {
 		t.Run(fmt.Sprint("VARVE_SEED=", seed), func(t *testing.T) {
 			today := simulationStart.Truncate(day)
+			// A copy only speeds up queries until its day is compacted. With one shard, ranges this small would get
+			// none.
 			s := newStoppedSimulation(t, seed, "--compactor.min-shards=2")
 			s.setTime(today.Add(12 * time.Hour))
 			s.start()

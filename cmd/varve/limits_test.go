@@ -135,6 +135,7 @@ func TestReloadSeriesLimit(t *testing.T) {
 		_, err := execute(t, "config", "check", writeConfig(t, "limits: {file: "+s.file+"}"))
 		require.ErrorContains(t, err, s.file+": "+want)
 	}
+	// Tenant a has sent 2 samples that fit, and its third series 4 times: once at first, and after each bad file.
 	s.requireMetrics(`varve_config_last_reload_successful{file="limits"} 0`,
 		`varve_tenant_limit{limit="max_series",tenant="a"} 2`, `varve_tenant_limit{limit="max_series",tenant="b"} 3`,
 		`varve_tenant_series{tenant="a"} 2`, `varve_tenant_received_samples_total{tenant="a"} 6`,
@@ -158,6 +159,7 @@ func TestReloadIngestionRate(t *testing.T) {
 
 	const limited = " a:\n  ingestion_rate: 0.001\n  ingestion_burst_size: 2\n"
 	s.reload(limited)
+	// A request may exceed the burst size. The following ones are rejected until the rate has made up for it.
 	s.mustWrite("a", "m 1 1 1", "m 2 1 1", "m 3 1 1", "m 4 1 1")
 	// A reload must not refill the bucket, not even one that replaces the label cache.
 	for _, tenants := range []string{limited, limited + "  metric_relabel_configs: [{action: labeldrop, regex: x}]"} {
@@ -197,6 +199,8 @@ func TestReloadRelabeling(t *testing.T) {
 	// Other changes keep the cache, and cached series are not relabeled again.
 	s.reload(rules + "\n  max_series: 100")
 	s.mustWrite("a", "m 1 610 2", "debug 1 610 2")
+	// The misses are the 2 series before the rules, the 3 after them, and the one of tenant b. Of the 7 samples of
+	// tenant a, the 2 that were dropped do not count as received.
 	s.requireMetrics(`varve_distributor_label_cache_lookups_total{result="miss"} 6`,
 		`varve_tenant_relabel_dropped_samples_total{tenant="a"} 2`, `varve_tenant_received_samples_total{tenant="a"} 5`)
 

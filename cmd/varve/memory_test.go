@@ -15,6 +15,9 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 )
 
+// percent is the headroom relative to the live heap. Writes get 16% and at least 48 MiB, but no more than 100%. Queries
+// get 16 times what they have reserved, up to 256 MiB or 100%, whichever is larger; the GPU model's stop at 40%. A
+// large heap gets 20% on top, and starts after 70% of its headroom: 1120 of 1600 MiB.
 func TestPlanGC(t *testing.T) {
 	const mib = 1 << 20
 	for _, test := range []struct {
@@ -91,6 +94,7 @@ func TestTuneGC(t *testing.T) {
 	<-done
 }
 
+// The default is the lesser of the CPUs and the GiB of memory, halved if there are other roles, and from 1 to 16.
 func TestDefaultCompactorConcurrency(t *testing.T) {
 	require.Equal(t, 8, defaultCompactorConcurrency(gossip.Compactor, 8, math.MaxInt64))
 	require.Equal(t, 4, defaultCompactorConcurrency(gossip.Compactor, 64, 4<<30))

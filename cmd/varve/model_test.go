@@ -67,6 +67,7 @@ const day = 24 * time.Hour
 
 // expired reports whether a raw sample and its aggregates are past their retention periods at the given time.
 func (m *storeModel) expired(id sampleID, at time.Time) (raw, aggregates bool) {
+	// Retention applies to whole UTC days, so the age counts from the end of the sample's day.
 	age := at.Sub(time.UnixMilli(id.t).Truncate(day).Add(day))
 	for _, r := range m.rules {
 		if id.matches(r.selector) {
@@ -94,6 +95,7 @@ func (m *storeModel) cancel(deletion string) {
 }
 
 // compact allows the store to hide what has expired, and to destroy what did so more than a week ago.
+// The week is the default --undo.window. The entries of hiding and applied use only now and rules.
 func (m *storeModel) compact() {
 	m.hiding = append(m.hiding, storeModel{now: m.now, rules: slices.Clone(m.rules)})
 	m.applied = append(m.applied, storeModel{now: m.now.Add(-7 * day), rules: slices.Clone(m.rules)})
@@ -117,6 +119,7 @@ func (m *storeModel) visible(name string, raw bool) map[sampleID]bool {
 			return expired || (raw && rawExpired)
 		}
 		optional := s.lost || (raw && s.rawLost) || hides(*m) || slices.ContainsFunc(m.hiding, hides)
+		// A deduplicated sample is required if that of any HA replica is.
 		id.replica = ""
 		required[id] = required[id] || !optional
 	}

@@ -14,6 +14,8 @@ import (
 	"github.com/varvedb/varve/ingester"
 )
 
+// This build cannot replay a WAL of format 1. An earlier build must first empty it, by moving its samples to blocks.
+// Unless the files prove that it has, the server must refuse to start and leave them as they are.
 func TestRefusesOldWALUntouched(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -32,6 +34,7 @@ func TestRefusesOldWALUntouched(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			s := openFixture(t, oldWALFixture)
+			// openFixture has put the emptied tenant in place, so start over from the original.
 			if !tc.emptied {
 				s.dir = t.TempDir()
 				unzip(t, oldWALFixture, s.dir)
@@ -70,6 +73,7 @@ func TestRemovesEmptiedWAL(t *testing.T) {
 			require.NoError(t, paths[:removed].Remove())
 
 			s.start()
+			// These samples, with the values 4, 2 and 1, were in the WAL before it was emptied.
 			require.Equal(t, "7", s.values("sum_over_time(recent[10m])", fixtureEnd))
 			require.Empty(t, s.server.lostRanges())
 			for _, path := range paths {

@@ -30,6 +30,8 @@ type scraper struct {
 }
 
 var (
+	// b scrapes a second after a, but its reading is two seconds older. A careless switch from a to b, as at midnight,
+	// thus makes the counter fall, which looks like a reset.
 	scraperA = scraper{replica: "a", offset: 59500 * time.Millisecond}
 	scraperB = scraper{replica: "b", offset: 500 * time.Millisecond, readingAge: 3 * time.Second}
 )
@@ -82,6 +84,7 @@ func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
 				t.Helper()
 				s.requireValues("7200", "round(increase(c[2h]), 10)", midnight.Add(time.Hour))
 				s.requireValues("0", "resets(c[2h])", midnight.Add(time.Hour))
+				// The matcher selects every replica, but keeps the query from reading deduplicated blocks.
 				s.requireValues(s.values(`c{prometheus_replica!="none"}`, midnight), "c", midnight)
 			}
 			if c.bystander {
@@ -92,6 +95,7 @@ func TestStoredDaysDoNotDependOnArrivalOrder(t *testing.T) {
 			}
 			s.flush()
 			s.compactFor(time.Hour)
+			// The first day is downsampled to 5m and 1h before the second arrives.
 			require.Len(t, s.loadListing().Downsampled, 2)
 
 			s.sendScrapes(scraperB, 1, midnight, midnight.Add(2*time.Hour))
@@ -159,6 +163,8 @@ func newToday(t *testing.T) today {
 	}
 	s.flush()
 	s.compact()
+	// Each of the three ranges of two hours has a raw copy and a projection. Such disposable blocks only speed up
+	// queries until the day is compacted.
 	require.Len(t, s.loadListing().Disposable, 6)
 	return s
 }
@@ -180,6 +186,7 @@ func (s today) panel(path, query string, params ...string) string {
 func (s today) check() string {
 	s.t.Helper()
 	const path = "/api/v1/query_range"
+	// The matcher selects every series, but rules out the copies, which lack the replica label.
 	want := s.panel(path, `sum(c{prometheus_replica!="none"})`)
 	require.JSONEq(s.t, want, s.panel(path, "sum(c)"))
 	require.JSONEq(s.t, want, s.panel(path, "sum(c)", "max_source_resolution", "0s"))
@@ -204,6 +211,7 @@ func TestCopiesFollowLateSamples(t *testing.T) {
 	before := s.check()
 	s.requireProjected("02:30", "07:30")
 
+	// These samples fall into the range from 06:00, whose copy is then unusable until the compactor rebuilds it.
 	s.sendSeries(pastSeries{`c{node="late"}`, s.start.Add(305 * time.Minute), s.start.Add(335 * time.Minute)})
 	require.NotEqual(t, before, s.check())
 	s.requireProjected("02:30", "05:30")

@@ -52,6 +52,7 @@ func TestOnlyPromparserParsesPromQL(t *testing.T) {
 		}
 		return nil
 	}))
+	// Three entries of parserUsers name a file. Fewer uses would mean that the search is broken.
 	require.GreaterOrEqual(t, found, 3)
 }
 
@@ -81,6 +82,7 @@ func TestPromQLLimitsApplyToEveryEndpoint(t *testing.T) {
 	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--web.enable-admin-api", "--limits.min-rule-interval=1s")
 	s.waitReady(t, 200, "ready")
 	const period = "?start=1700000000&end=1700000060"
+	// Each expression exceeds a different limit of package promparser.
 	for text, want := range map[string]string{
 		strings.Repeat("-", 10_001) + "up":                      "10001 operators and brackets",
 		strings.Repeat("-", 9990) + strings.Repeat("u", 50_000): "times the length",

@@ -31,6 +31,7 @@ type dataDir struct {
 func emptyDataDir(t *testing.T) dataDir { return dataDir{t, t.TempDir()} }
 
 // filledDataDir has one block of the tenant acme.
+// It holds 480 samples.
 func filledDataDir(t *testing.T) dataDir {
 	return dataDir{t, testStore(t, time.Date(2026, 10, 20, 14, 0, 0, 0, time.UTC))}
 }
@@ -129,6 +130,7 @@ func TestRecoveryOfLostBucket(t *testing.T) {
 			d.succeed("bucket", "log")
 			d.succeed("bucket", "verify")
 			for range 2 {
+				// The last backup before a restore is exempt from --keep, because later ones may lack some of its data.
 				require.Contains(t, d.succeed("bucket", "backup", saved, "--keep=1"), "kept backup 1")
 			}
 			d.succeed("bucket", "restore", saved, "--backup=1")
@@ -204,6 +206,8 @@ func (d dataDir) upload(ids string, times ...int64) {
 	}))
 }
 
+// A flush has uploaded a block, but failed to commit it. That is a problem only if the repeated flush does not cover
+// all of the block's samples.
 func TestRecoveryVerifyAfterFailedFlush(t *testing.T) {
 	for _, tc := range []struct {
 		name    string
@@ -222,6 +226,7 @@ func TestRecoveryVerifyAfterFailedFlush(t *testing.T) {
 			t.Parallel()
 			d := emptyDataDir(t)
 			d.upload("ab", 1, 3)
+			// Commit 1 creates the catalog, and commit 2 adds the block.
 			removeMatching(t, d.path, "bucket/"+catalog.CommitName("acme", 2)) // As if it had never been written.
 			tc.repeat(d)
 			if tc.missing {

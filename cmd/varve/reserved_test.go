@@ -80,6 +80,7 @@ func TestWritesOfReservedNames(t *testing.T) {
 		} {
 			status, body := write(c.token, c.name, protocol+c.name)
 			rejected := c.want != ""
+			// OTLP reports rejected samples in the body of a successful response.
 			assert.Equal(t, rejected && protocol != "OTLP", status == http.StatusBadRequest, "%s %v", protocol, c)
 			assert.Equal(t, rejected, strings.Contains(body, "reserved_name: 1)"), "%s %v: %s", protocol, c, body)
 			assert.Contains(t, body, c.want, protocol)

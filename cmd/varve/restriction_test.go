@@ -43,10 +43,12 @@ func TestRestrictedToken(t *testing.T) {
 		"/api/v1/query", "/api/v1/series", "/api/v1/label/__name__/values", "/api/v1/search/metric_names",
 		"/api/v1/metadata", "/api/v1/status/tsdb", "/federate",
 	} {
+		// Without the token, the endpoint shows the secret, so the checks below cannot pass by accident.
 		_, body := s.send(t, "GET", path+params, tenant.Header, "a")
 		require.Contains(t, body, "secret_a", path)
 		for _, tenants := range []string{"a", "b|a"} {
 			status, body := s.send(t, "GET", path+params, tenant.Header, tenants, "Authorization", "Bearer token")
+			// This endpoint accepts only one tenant.
 			if tenants != "a" && path == "/api/v1/status/tsdb" {
 				require.Equal(t, 400, status, body)
 				continue

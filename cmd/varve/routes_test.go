@@ -134,6 +134,7 @@ func TestRoutes(t *testing.T) {
 				check("", "a", 401)
 				check("stranger", "a", 401)
 				for _, c := range clients {
+					// A route for one tenant may reject several as a bad request.
 					if strings.Contains(c.header, "|") {
 						check(c.name, c.header, 400, 403)
 					} else {

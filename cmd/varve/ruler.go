@@ -51,6 +51,7 @@ func (f *rulerFlags) validateRulesDir(dir string, warnings io.Writer) error {
 	if err != nil || !f.GPU.Model {
 		return err
 	}
+	// After an error, model is nil, which Clashes accepts.
 	model, err := gpu.New(gpu.DefaultConfig())
 	for _, warning := range model.Clashes(groups...) {
 		fmt.Fprintln(warnings, "Warning:", warning)
@@ -86,7 +87,9 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.RackLabels = cli.SplitList(f.GPU.RackLabels...)
 	model.ClusterLabels = withCustom(f.Slots.ClusterLabels, model.ClusterLabels)
 	model.NodeLabels = withCustom(f.Slots.NodeLabels, model.NodeLabels)
+	// This text is hashed into the model's settings. If it changes, late samples no longer correct earlier results.
 	model.QuerySettings = fmt.Sprint(f.aliases, f.ReplicaLabels, f.TenantReplicaLabels, f.Query.LookbackDelta)
+	// The doctor works even if the model is not recorded, which a nil c.GPU stands for.
 	c.Doctor = model
 	if f.GPU.Model {
 		c.GPU = &model

@@ -186,6 +186,7 @@ func TestCrashReportIsReadOnce(t *testing.T) {
 	defer func() { require.NoError(t, debug.SetCrashOutput(nil, debug.CrashOptions{})) }()
 	dir := t.TempDir()
 	path := filepath.Join(dir, crashReportFile)
+	// The label has the ID and the fingerprint of the group that was running. The ruler must quarantine it.
 	const header = `goroutine 7 [running labels:{"rule_group": "a/1.json 2"}]:` + "\n"
 	require.NoError(t, os.WriteFile(path, []byte(header), 0o600))
 	f, err := parseServe(t, "", "--web.listen-address=127.0.0.1:0", "--storage.path="+dir)

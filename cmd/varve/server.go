@@ -207,6 +207,7 @@ func (s *server) uptime() time.Duration {
 
 func (s *server) initCatalog() {
 	s.catalog = s.flags.OpenCatalog(s.bucket, s.flags.now)
+	// Unlike a command, the server records on its disk what it has seen, to notice a rollback of the bucket.
 	s.catalog.DirReadOnly = false
 	s.catalog.Logger = s.log.With("component", "catalog")
 	if s.flags.ReadOnly {
@@ -251,6 +252,8 @@ func (s *server) initIngester() (err error) {
 		s.standalone = cluster.NewStandalone(remote, s.flags.StoragePath, s.flags.now(), options.Logger)
 		options.OnDataLoss = s.standalone.ReportLoss
 	}
+	// A crash of the host can drop the end of the WAL without a trace. Samples that a single process has accepted have
+	// no replicas, so the ingester must then assume a loss.
 	if !s.flags.clustered() || cluster.WasStandalone(s.flags.StoragePath) {
 		crashed, err := cluster.NewBootMarker(s.flags.StoragePath).HostCrashed()
 		options.HostCrashed = crashed || err != nil // Assume a crash if the boot marker is unreadable.
@@ -387,6 +390,7 @@ func (s *server) reloadTombstones(ctx context.Context, tenant string) (err error
 	if s.bucketStore != nil {
 		err = errors.Join(err, s.bucketStore.Sync(ctx, tenant))
 	}
+	// Once the deletion of the whole tenant is final, its samples must not remain in the disk cache either.
 	if s.rangeCache != nil && s.catalog.LastSeen(tenant).Erasing() {
 		err = errors.Join(err, s.rangeCache.Erase(block.TenantPrefix(tenant)))
 	}

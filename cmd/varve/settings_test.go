@@ -23,6 +23,7 @@ func TestFlagsAndConfigByCredential(t *testing.T) {
 		{name: "team", permissions: `tenants: [short], scopes: [read], matchers: '{team="x"}'`, retention: "3d"},
 		{name: "tenant-admin", permissions: "tenants: [short], scopes: [read, admin]", retention: "3d"},
 		{name: "longest-rule", permissions: "tenants: [tiered], scopes: [read]", retention: "2y"},
+		// Series that match no rule are kept forever, which is reported as maxReportedRetention.
 		{name: "unmatched-series", permissions: "tenants: [partial], scopes: [read]", retention: "100y"},
 		{name: "two-tenants", permissions: "tenants: ['*'], scopes: [read]", header: "short|tiered", retention: "2y"},
 		{name: "operator", permissions: "tenants: ['*'], scopes: [admin]", header: "short", retention: "3d", seesAll: true},
@@ -60,6 +61,7 @@ tenants:
 				require.Contains(t, flags, "storage.path")
 				require.Equal(t, config, yaml)
 			} else {
+				// The two above, query.lookback-delta and query.timeout.
 				require.Len(t, flags, 4)
 				require.Equal(t, "global:\n  evaluation_interval: 1m0s\n", yaml)
 			}

@@ -68,6 +68,7 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 		"--cluster.join="+seed)
 
 	for i, s := range []*server{first, second} {
+		// The patient of the doctor's tests serves only to encode samples.
 		p := &patient{at: time.Now(), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
 		p.add(fmt.Sprint("good", i), 1, 0) // 21 samples.
 		p.at = p.at.AddDate(1, 0, 0)
@@ -83,6 +84,7 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 			Data struct{ Ingestion ingestionStatus }
 		}
 		require.NoError(c, json.Unmarshal([]byte(body), &response))
+		// Each of the two distributors has accepted 21 samples, and the rate is averaged over a minute.
 		require.InDelta(c, 42.0/60, response.Data.Ingestion.SamplesPerSecond, 1e-9)
 	}, 30*time.Second, 20*time.Millisecond)
 	_, body := first.send(t, http.MethodGet, "/api/v1/status/tenant", "X-Scope-OrgID", "other")

@@ -109,6 +109,7 @@ func TestUndoBackfill(t *testing.T) {
 	ops := s.logged(catalog.KindRuleBackfill)
 	require.Len(t, ops, 1)
 	id := fmt.Sprint(ops[0].ID)
+	// A replacing backfill fences its series and range: writes there are rejected, because they would be hidden.
 	sendFenced := func() int { return s.send(recent, recent.Add(time.Minute), 1, "__name__", "r", "i", "3") }
 	require.Equal(t, http.StatusBadRequest, sendFenced())
 	s.requireValues("", `count_over_time(r{i!=""}[20d])`, pastDay(12))
@@ -261,6 +262,8 @@ func TestTenantDeletionStopsLateUploads(t *testing.T) {
 		_, err := os.Stat(filepath.Join(s.dir, "ingester", modelTenant, "generation.json"))
 		return err == nil
 	}, time.Minute, 10*time.Millisecond)
+	// A second catalog commits a completed deletion behind the server's back. The long maintenance interval keeps the
+	// ingester from noticing it before the flush.
 	op := catalog.Operation{Kind: catalog.KindTenantDeletion, State: block.TombstoneCompleted, Since: 1, Time: s.now}
 	op.Tombstones = []block.StoredTombstone{{ID: ulid.Make()}}
 	_, err := catalog.New(s.bucket).Update(t.Context(), modelTenant, func(*catalog.Version) (*catalog.Commit, error) {

@@ -98,6 +98,7 @@ func TestLimitsOnDeletions(t *testing.T) {
 		require.Contains(t, resp.Body.String(), why)
 	}
 	requireRefused(regexpOf(180_000), "limit is 65536")
+	// The limit applies to the sum of the deletions in progress.
 	id := s.deleteMatching(regexpOf(40_000))
 	requireRefused(regexpOf(40_000), "1 deletion in progress")
 	s.mustAdmin("undo", url.Values{"id": {id}})
@@ -122,6 +123,8 @@ func TestOnlyOperatorsExceedTheLimitOnPastDeletions(t *testing.T) {
 	s.mustAdmin("tsdb/delete_series", url.Values{"match[]": {"in"}})
 }
 
+// A replacing backfill stores its selectors in a fence, which rejects writes to the replaced series. The fences of a
+// request may take 512 KiB, so three days of 200 kB fit only if they share one.
 func TestBackfillStoresItsSelectorsOnce(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0)

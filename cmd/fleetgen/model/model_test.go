@@ -36,6 +36,7 @@ const (
 func TestDemo(t *testing.T) {
 	start := time.Date(2026, 11, 2, 4, 0, 0, 0, time.UTC)
 	scenario := demo.Scenario{Start: start}
+	// Past returns three periods, oldest first. The test omits the oldest, and keeps the last three days of the next.
 	periods := append(scenario.Past()[1:], scenario.Recent())
 	periods[0].From = periods[0].To.Add(-72 * time.Hour)
 	results, err := build.NewHead(t.TempDir())
@@ -85,6 +86,8 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	assert.Empty(t, by(`count_over_time(ALERTS{alertname="GPUAllocatedButIdle", team!~"robotics|notebooks"}[4d])`))
 
 	// Each value is GPUs times minutes. Spinning takes ten minutes to detect, and a failure one step to block others.
+	// In demo.Scenario, a job of 16 GPUs has hung for 70 minutes, and one GPU has blocked its 15 peers for 95. Earlier
+	// it did so for 14 hours, in a period whose step is 30 minutes instead of one.
 	assert.InDeltaMapValues(t, map[string]float64{
 		"stalled " + hung:                           16 * (70 - 10),
 		"blocked " + blocked + " node-00006":        15 * (95 - 1),

@@ -38,6 +38,7 @@ func (f *StorageFlags) CheckUser() error {
 
 // checkOwner fails if root runs the command, but another user owns name, or else the nearest directory above it. Only
 // root needs the check, because file permissions stop other users.
+// Callers name the installation record of a data directory or bucket, whose owner stands for that of all its files.
 func checkOwner(name string) error {
 	if os.Geteuid() != 0 {
 		return nil

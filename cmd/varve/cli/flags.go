@@ -57,6 +57,7 @@ func (f *StorageFlags) OpenBucketAs(ctx context.Context, cfg installation.Config
 
 // Installation returns the settings that admit a process to the bucket.
 func (f *StorageFlags) Installation() installation.Config {
+	// An embedded bucket is copied along with the data directory, so it needs no heartbeat to detect a second user.
 	_, err := os.Readlink(filepath.Join(f.StoragePath, "bucket"))
 	isLink := err == nil // Copies of the data directory would share its target.
 	return installation.Config{Dir: f.StoragePath, TakeOver: f.TakeOver, Embedded: f.ObjstoreConfigFile == "" && !isLink}

@@ -147,6 +147,7 @@ func (c *bucketBackupCmd) backup(e *bucketEnv) error {
 // explainProtected names the backups that have stayed in spite of --keep.
 func (c *bucketBackupCmd) explainProtected(e *bucketEnv, dst *bucket.Client) error {
 	numbers, err := backup.List(e.Ctx, dst)
+	// The numbers ascend, and Backup has already deleted what it may, so all before the newest c.Keep are protected.
 	protected := numbers[:max(0, len(numbers)-int(c.Keep))]
 	for _, n := range protected {
 		fmt.Fprintf(e.Stderr, "kept backup %d: a catalog was restored or rebuilt after it, so later backups may lack some "+
@@ -278,6 +279,7 @@ func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
 		}
 	}
 	cfg := parent.Installation()
+	// A refusal of the bucket must not advise running this very command.
 	cfg.Restore = true
 	dst, err := parent.OpenBucketAs(e.Ctx, cfg) // Unlike for other commands, it may be new.
 	if err != nil {

@@ -94,6 +94,7 @@ func (c *exportCmd) exportFileAndReport(e cli.Env, cfg exporter.Config) error {
 	}
 	cfg.Out = &report
 	err := c.exportFile(e, cfg)
+	// Only an OpenMetrics export leaves a file in spite of corruption; see exportOpenMetrics.
 	skippedCorruptBlocks := c.Format == "openmetrics" && series.KindOf(err) == series.Corrupt
 	if err == nil || skippedCorruptBlocks {
 		fmt.Fprint(out, report.String())

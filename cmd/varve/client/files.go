@@ -24,6 +24,7 @@ func (c *bucketFilesCmd) list(e *bucketEnv) error {
 		return err
 	}
 	files, warnings := inv.Files(c.Resolution, c.Table, e.flags.ReplicaLabelsOf(c.Tenant))
+	// LastSeen is the version that load has just read. After an unfinished restore, the list may lack files.
 	if err := e.catalog.LastSeen(c.Tenant).CheckFullyRestored(); err != nil {
 		warnings = append(warnings, err.Error())
 	}

@@ -152,6 +152,7 @@ func (c *gpuActionFlags) queryFaults(e cli.Env, reason string) (model.Vector, er
 	matchIfSet("cluster", c.Cluster)
 
 	// The model is not recorded while no GPU reports, so read its last step.
+	// The value of this metric is the time of the step, so it serves as the time of the second query.
 	lastStep, err := c.vector(e.Ctx, "max(last_over_time(varve:gpu_model_timestamp_seconds[7d]) <= time())", nil)
 	if err != nil {
 		return nil, err

@@ -231,6 +231,7 @@ func (c *importCmd) gpuMetrics() (block.Selector, error) {
 	if err != nil {
 		return nil, err
 	}
+	// Only the built-in model counts, without a tenant's rule groups or source files.
 	names := model.Spec(nil, nil).InputMetrics()
 	aliases := alias.NewTable(pairs)
 	for _, name := range names {

@@ -87,6 +87,7 @@ func (c *replayFlags) replay(
 ) (start, end time.Time, err error) {
 	from := c.Start.Millis(e.Now(), 0)
 	to := c.End.Millis(e.Now(), e.Now().UnixMilli())
+	// The server gets from and to as the user gave them. start and end are only for the caller's report.
 	start = time.UnixMilli(from).UTC()
 	end = time.UnixMilli(min(to, e.Now().UnixMilli())).UTC()
 	if c.File == "" && !c.GPU {
