@@ -56,7 +56,8 @@ type fate struct {
 	// Retention and deduplication may remove the sample from the time removable on, once they have hidden it.
 	hidden    bool
 	removable time.Duration
-	// expired is set once that has happened to a deduplicated copy. The block with the replicas may still have the sample.
+	// expired is set once retention may have removed the sample from a deduplicated copy. The block with the replicas
+	// still has it, so it counts as stored, but whether it is visible depends on which of the two a query reads.
 	expired bool
 }
 
@@ -216,6 +217,8 @@ func (o *oracle) apply(c *catalog.Commit) {
 // compare checks the newest version against the model. A sample must be visible exactly if nothing masks it. Only
 // retention and deduplication are exempt, and they must hide a sample for an undo window before they remove it.
 func (o *oracle) compare() {
+	// These two can read different blocks. Of a block with HA replicas and its deduplicated copy, catalog.Live picks
+	// the former, whereas visible reads the copy once an operation is about to retire the former.
 	visible, err := o.visible(o, o.listing)
 	stored, storedErr := o.format.read(o.ctx, o, catalog.Live(o.listing.Raw))
 	o.check(err == nil, "unreadable version: %v", err)
@@ -227,6 +230,7 @@ func (o *oracle) compare() {
 		merged := sample{Metric: s.Metric, Replica: "", T: s.T}
 		expires := s.Metric == "debug" && len(settings.Retention) > 0
 		deduplicates := s.Replica != "" && len(settings.ReplicaLabels) > 0 && visible[merged]
+		// stored does not show a removal from the copy alone, so look for one in all raw manifests.
 		rewritten := func(m *block.Manifest) bool { return s.in(m.TimeRange()) && len(m.Expired) > 0 }
 		if expires && stored[s] && f.hidden && o.now >= f.removable && slices.ContainsFunc(o.listing.Raw, rewritten) {
 			f.expired = true

@@ -246,6 +246,13 @@ func (t *tracker) ownerOf(d *device, r *row) *owner {
 
 // replicaOf names the replica of a service that a pod belongs to, or returns "" for a member of a job. listing has the
 // scheduler's rows for the pod.
+//
+// An independent pod is a replica of its own, under the pod's name. In order of precedence:
+//  1. The first row with a replica label names the replica.
+//  2. The last row with a kind or a workload decides. The pod is independent only if that kind is in IndependentKinds.
+//  3. A claim with a job is not independent.
+//  4. A pod is independent if it is named like a Deployment's, or if it is listed and its name has a suffix that is
+//     not a role: notebook-1, but not train-worker-1.
 func replicaOf(c *claim, listing []*row) string {
 	independent := c.job == "" && deploymentSuffix.MatchString(c.pod.name)
 	if c.job == "" && len(listing) > 0 && c.stem() != c.pod {

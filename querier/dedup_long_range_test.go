@@ -33,8 +33,8 @@ func scrapes(t testing.TB, from, to int64, ls labels.Labels, offset int64, scrap
 	}
 }
 
-// Queries over more than an hour merge at the chunk level. The bucket holds the first two hours and the ingester the
-// rest, with some overlap. HA replica a is down from minute 100 to 130, during which the target restarts.
+// Deduplication works across sources. The bucket holds the first two hours and the ingester the rest, with some
+// overlap. HA replica a is down from minute 100 to 130, during which the target restarts.
 func TestDedupLongRange(t *testing.T) {
 	s := newServer(t, nil)
 	counter := func(at int64) float64 { // increases by 1 per second and resets at minute 115

@@ -88,11 +88,16 @@ func TestTimeAboveThreshold(t *testing.T) {
 		h.setRetention(10, rule)
 		for _, name := range []string{"below", "noise", "mixed", "sparse"} {
 			before := scanCount(t, h.Registry, "downsampled")
+			// Distributions round values, but never across a threshold of up to three significant digits, such as 700.
+			// The 40 days show that this holds beyond the 35 of plan.maxSampleDays. That cutoff allows estimates only
+			// for quantiles and merged aliases, and must have no effect here.
 			want, got := h.both("sum_over_time(("+name+" >= bool 700)[1d:1m])", -40*day, threeDays, day)
 			require.Empty(t, diffFlat(want, got), "%s: %s", rule, name)
 			require.Greater(t, scanCount(t, h.Registry, "downsampled"), before)
 		}
-		// Distributions cannot answer these exactly.
+		// Distributions cannot answer these exactly, so even 40 days are read from raw samples while those exist. In
+		// order: 699.8 has four significant digits; without bool, the rounded values themselves are summed; and steps
+		// of 15s and 7m are not the 1m steps that a distribution counts.
 		for _, query := range []string{
 			"sum_over_time((noise >= bool 699.8)[40d:1m])", "sum_over_time((noise >= 700)[40d:1m])",
 			"sum_over_time((noise >= bool 700)[40d:15s])", "sum_over_time((noise >= bool 700)[40d:7m])",
@@ -129,6 +134,8 @@ func TestThresholdsThroughAliases(t *testing.T) {
 	for _, comparison := range []string{percent + " >= bool 70.1", ratio + " < bool 0.699", percent + " == bool 70"} {
 		get := func(params ...string) queriertest.Response {
 			query := "sum_over_time((" + comparison + ")[1d:1m])"
+			// The range exceeds the 35 days of plan.maxSampleDays, but only days that may merge aliases count toward
+			// that cutoff. The day with both names is thus read from raw samples while those exist.
 			return h.QueryRange(query, midnight-40*day, midnight+threeDays, "86400", params...)
 		}
 		h.setRetention(10)

@@ -242,8 +242,8 @@ func TestUnreadableBlock(t *testing.T) {
 	}
 }
 
-// Queries over more than an hour take a different path, which merges chunks. There too, a partial response must omit
-// only the unreadable block. Remote read cannot carry the warning, so it must fail.
+// When a query spans several blocks and an ingester, a partial response must omit only the unreadable block. Remote
+// read cannot carry the warning, so it must fail.
 func TestUnreadableBlockLongRange(t *testing.T) {
 	s := newServer(t, nil)
 	dir := s.Upload(queriertest.Gauge("x", base, base+hour))

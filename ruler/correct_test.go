@@ -145,6 +145,7 @@ func TestCorrectionKeepsResultsOfOtherSettings(t *testing.T) {
 		simulateCase(t, tc.name, func(t *testing.T, w *world) {
 			w.withModel()
 			w.sendUtilization("x", "old", 0, 40)
+			// Before the outage itself, this records the steps 0 to 9 with the old settings.
 			w.outage(20.5)
 			w.also(func(c *ruler.Config, _ *ruler.Options) { tc.change(c) })
 			m := w.run("r1")
@@ -277,6 +278,8 @@ func TestMissingFleetPagesAfterAnOutage(t *testing.T) {
 
 // An XID that only the backlog shows still has to be acted on, and counts as one failure.
 func TestModelContinuesFromRecomputedState(t *testing.T) {
+	// The backlog arrives at minute 30.5, and the correction leads to a page at 32 or 33. At 31, the queue is writable
+	// in time to save the correction's outcome. At 34, saving it fails until after the page, which must not wait.
 	t.Run("at once", func(t *testing.T) { testModelContinues(t, 31) })
 	t.Run("after a retry", func(t *testing.T) { testModelContinues(t, 34) })
 }
@@ -380,6 +383,7 @@ func TestLanesGiveTheSameResults(t *testing.T) {
 		return results, pages, written
 	}
 	want, wantPages, total := run(1)
+	// GPUMissing for GPUs 5 and 9, GPUNeedsReset for GPUs 2 (XID 119) and 10 (XID 48), and PortDown for n3.
 	require.Len(t, wantPages, 5)
 	require.Contains(t, want, `{__name__="varve:workload_loss", namespace="team-0", team="team-0", workload="job0"}`)
 	for _, killed := range [][]int{nil, {0, 1, 2}} {

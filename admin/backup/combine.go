@@ -83,6 +83,8 @@ func retains(m, o *block.Manifest) bool {
 	case m.Resolution != o.Resolution:
 		return m.Resolution == 0 && m.FullyRetained()
 	}
+	// Covers alone treats Expired and PartiallyExpired alike. If x has expired from both blocks and was then backfilled
+	// into o, they cover each other, but o exceeds m.
 	return m.Covers(o, nil) && !o.Exceeds(m, nil) && (!m.Partial() || o.Partial())
 }
 
@@ -153,20 +155,31 @@ func combine(intact, damaged, saved blocks, deletions map[ulid.ULID]bool) (add, 
 }
 
 // mergeable reports whether queries and compactors arrive at the union of two blocks.
+//
+// added comes from the backup, and kept is in the bucket. The test is asymmetric: raw samples that only the bucket has
+// are taken for late arrivals, which it could also have received without a restore. If their series has expired from
+// the restored day, the compactor's holdBackLateSamples keeps them from replacing its aggregates.
 func mergeable(added, kept *block.Manifest, deletions map[ulid.ULID]bool) bool {
 	shared := func(id ulid.ULID) bool { return !deletions[id] && added.HasSource(id) }
 	newer := func(id ulid.ULID) bool { return !deletions[id] && !added.HasSource(id) }
 	switch {
 	case !added.TimeRange().Overlaps(kept.TimeRange()):
 		return true
-	case maskEachOther(added, kept):
+	case maskEachOther(added, kept): // If both have recomputed the same hour of a rule, neither result is visible.
 		return false
 	case kept.Resolution > 0: // Aggregates do not reveal which samples they have in common.
+		// A series is therefore taken whole from one version. If added has x from upload A and kept has it from B, one
+		// part is lost. So added must be of another resolution, and have all uploads of kept.
 		return added.Resolution != kept.Resolution && !slices.ContainsFunc(kept.Sources, newer)
 	case added.Resolution > 0: // The raw block has late samples.
+		// One late sample of x would replace the aggregates of its whole day, but for holdBackLateSamples.
 		return true
 	}
 	// Both are raw. kept must have lost no more than added. If added has lost more, they must share no upload.
+	//
+	// For example, if kept has uploads A and B but x has expired from it, it supersedes an added block with all of A,
+	// and x is lost again. Conversely, if added has A and B without x, it supersedes a kept block with all of A. A kept
+	// block with only upload C is not superseded: it has late samples, as above.
 	return retains(kept, added) && (retains(added, kept) || !slices.ContainsFunc(kept.Sources, shared))
 }
 

@@ -87,6 +87,8 @@ func TestCompleteSince(t *testing.T) {
 	holds := func(process uint64, held ...slots.Slot) []Replica {
 		return []Replica{{Name: "a", reporting: process != 0, reported: slots.Of(held...), reportedBy: process}}
 	}
+	// The next three calls share restarting. The first modifies it: it inherits process 1 and its slots 1 and 2, with
+	// which the other two compare the new process.
 	restarting := holds(0)
 	require.Equal(t, noon, completeSince(holds(1, 1, 2), restarting, noon, moved, later), "restarting")
 	require.Equal(t, noon, completeSince(restarting, holds(2, 1, 2, 3), noon, moved, later), "restarted with all slots")

@@ -369,6 +369,9 @@ func (e *Evaluator) samplesToStore(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps,
 ) (_ promql.Matrix, current []labels.Labels, _ error) {
 	mayBeUploaded := e.env.Live && !e.Group.Exclusive && e.Group.Offset+e.Group.Interval > maxUncheckedAge
+	// preserve protects stored samples: none is written again. env.preserve, which only a replay sets, also protects
+	// recorded steps: they get no further series. For example, if a step has a=1 stored and the rule now returns a=2
+	// and b=3, live evaluation writes only b. Such a replay writes neither, if the step is after env.missed.
 	preserve := e.env.preserve || mayBeUploaded
 	if !preserve || s.Rule.Output == nil {
 		m, current = markStale(m, s.previous, steps)
