@@ -19,7 +19,8 @@ async function findHistory(api: Client, now: number) {
   // Narrow the last day down to its last hour, and that to its last minute.
   const hours = await reportingSteps(days.at(-1)!, DAY, HOUR);
   const minutes = await reportingSteps(hours.at(-1)!, HOUR, MINUTE);
-  return { first: days[0] - DAY, last: minutes.at(-1) ?? hours.at(-1)! };
+  // The GPUs may be gone by the end of the last minute, so prefer the one before.
+  return { first: days[0] - DAY, last: minutes.at(-2) ?? minutes.at(-1) ?? hours.at(-1)! };
 }
 
 function History({ first, last }: { first: number; last: number }) {
