@@ -1,6 +1,6 @@
 // The fleet of the browser tests. It is sent as dcgm-exporter's metrics, so that the real model runs on it.
 import { createHash } from "node:crypto";
-import { eventually, startVarve, write } from "./harness.js";
+import { STALE, eventually, startVarve, write } from "./harness.js";
 
 /** Text that would break out of HTML, PromQL or a URL. */
 export const HOSTILE = `<img src=x onerror=alert(1)>"}\\ &#'`;
@@ -174,7 +174,8 @@ export async function startFleet() {
   await eventually(() => write(varve.url, [...exporterSeries(hostileGPU), hostileMetric], as("hostile")));
   await eventually(() => write(varve.url, [...jobs.flatMap(exporterSeries), ...jobSeries()], as("jobs")));
   await eventually(() => write(varve.url, siteSeries(), as("site")));
-  await eventually(() => write(varve.url, exporterSeries({ ...gpus[0], minutes: [0, 56] }), as("past")));
+  const untilNow = exporterSeries({ ...gpus[0], minutes: [0, 60] });
+  await eventually(() => write(varve.url, untilNow, as("past")));
   const call = async (tenant, path, init) => {
     const response = await fetch(`${varve.url}/${path}`, { headers: as(tenant), ...init });
     if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
@@ -197,5 +198,9 @@ export async function startFleet() {
   await waitFor("jobs", `api/v1/query?query=${recorded}`, "value");
   await waitFor("jobs", "api/v1/alerts", "GPUUncorrectableMemoryErrors");
   await waitFor("site", `api/v1/query?query=${recorded}`, "value");
+  // The model must have seen this GPU before it stops reporting.
+  await waitFor("past", `api/v1/query?query=${recorded}`, "value");
+  const ended = untilNow.map(({ labels }) => ({ labels, samples: [[Math.ceil(Date.now() / 1000) + 1, STALE]] }));
+  await write(varve.url, ended, as("past"));
   return varve;
 }

@@ -93,11 +93,18 @@ function varint(n) {
 const field = (number, bytes) => [number * 8 + 2, ...varint(bytes.length)].concat(bytes);
 const text = (number, value) => field(number, [...Buffer.from(String(value))]);
 
+/** The value of a stale marker. It is a NaN whose bits a JavaScript number would not keep. */
+export const STALE = 0x7ff0000000000002n;
+
 /** Sends series by remote write. Each has labels, and samples as pairs of Unix seconds and values. */
 export async function write(url, series, headers = {}) {
   const double = Buffer.alloc(8);
   const label = ([name, value]) => field(1, text(1, name).concat(text(2, value)));
-  const sample = ([t, v]) => (double.writeDoubleLE(v), field(2, [9, ...double, 16, ...varint(t * 1000)]));
+  const sample = ([t, v]) => {
+    if (v === STALE) double.writeBigUInt64LE(v);
+    else double.writeDoubleLE(v);
+    return field(2, [9, ...double, 16, ...varint(t * 1000)]);
+  };
   const encode = (s) =>
     Buffer.from(field(1, [].concat(...Object.entries(s.labels).map(label), ...s.samples.map(sample))));
   const message = Buffer.concat(series.map(encode));
