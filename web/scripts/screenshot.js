@@ -6,8 +6,8 @@ const query = 'varve:ledger_workload_seconds{workload="diffusion-xl-pretrain-tgj
 const { data } = await (await fetch(`${url}/api/v1/query?${new URLSearchParams({ query })}`)).json();
 const { cluster, team, workload } = data.result[0].metric;
 const pictures = {
-  job: { path: `workload?${new URLSearchParams({ cluster, team, workload, range: "3h" })}`, height: 860 },
-  fleet: { path: "?range=6h", height: 900 },
+  job: { path: `workload?${new URLSearchParams({ cluster, team, workload, range: "3h" })}`, height: 960 },
+  fleet: { path: "?range=6h", height: 1220 },
   capacity: { path: "capacity?range=last-month", height: 900 },
 };
 
