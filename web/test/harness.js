@@ -12,7 +12,10 @@ import { chromium } from "playwright-core";
 /** Generous, because a test must not fail for being on a busy machine. */
 export const TIMEOUT = Number(process.env.UI_TIMEOUT ?? 90_000);
 
-/** Calls check until it returns without throwing. */
+/**
+ * Calls check until it returns without throwing. check must not wait for something that only another attempt can bring
+ * about, because that would use up the time of all attempts.
+ */
 export async function eventually(check) {
   for (const deadline = Date.now() + TIMEOUT; ; await sleep(100)) {
     try {

@@ -52,13 +52,23 @@ export const param = (page, name) => new URL(page.url()).searchParams.get(name);
 /** Waits until the text of the first match contains a string or matches a pattern. */
 export const shows = (locator, hasText) => locator.first().filter({ hasText }).waitFor();
 
-/** Points at a chart until its tooltip has the text. A refresh closes the tooltip. */
+/**
+ * Points at a chart until its tooltip has the text. A redraw closes the tooltip, so this reads it with allTextContents,
+ * which does not wait for an element.
+ */
 export const hoverShows = (page, scope, text) =>
   eventually(async () => {
     const plot = scope.locator(".u-over").first();
     const { width } = await plot.boundingBox();
     for (const x of [width - 60, width - 40]) await plot.hover({ position: { x, y: 20 } });
     assert.ok((await page.getByRole("tooltip").allTextContents()).join().includes(text));
+  });
+
+/** Waits until a page has loaded, and read() returns the expected value. */
+export const settlesAt = (page, read, expected) =>
+  eventually(async () => {
+    await settled(page);
+    assert.deepEqual(await read(), expected);
   });
 
 export async function download(page, control) {

@@ -14,6 +14,7 @@ import {
   hoverShows,
   link,
   param,
+  settlesAt,
   shows,
   testsOf,
   tile,
@@ -36,11 +37,16 @@ uiTest("fleet: search, colors, filters and time", {}, async (page) => {
   for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
     await button(page.getByRole("group", { name: "Color by" }), mode).click();
     await page.getByRole("button", { name: mode, exact: true, pressed: true }).waitFor();
-    pictures.add(await map.evaluate((canvas) => canvas.toDataURL()));
+    await eventually(async () => {
+      const picture = await map.evaluate((canvas) => canvas.toDataURL());
+      assert.ok(!pictures.has(picture), `${mode} looks like another mode`);
+      pictures.add(picture);
+    });
   }
-  assert.equal(pictures.size, 5);
-  await map.hover({ position: { x: 100, y: 80 } });
-  await shows(page.getByRole("tooltip"), /node-a \/ 0.*95%.*vision \/ train/);
+  await eventually(async () => {
+    await map.hover({ position: { x: 100, y: 80 } });
+    assert.match((await page.getByRole("tooltip").allTextContents()).join(), /node-a \/ 0.*95%.*vision \/ train/);
+  });
   await page.keyboard.press("/");
   await page.keyboard.type("robotics");
   await shows(tile(page, "GPUs"), /^2$/);
@@ -107,7 +113,7 @@ uiTest("a large fleet is drawn by rack", { path: "status" }, async (page) => {
   for (const mode of ["Temperature", "Power", "Health", "Utilization", "Team"]) {
     await button(page.getByRole("group", { name: "Color by" }), mode).click();
     await page.getByRole("button", { name: mode, exact: true, pressed: true }).waitFor();
-    assert.ok((await pixels(page, "unhealthy")) > 100, `${mode} hides the unhealthy GPU`);
+    await eventually(async () => assert.ok((await pixels(page, "unhealthy")) > 100, `${mode} hides the unhealthy GPU`));
   }
   await visitCells(page, "vision (4)", "robotics (2)");
   await page.keyboard.press("Enter");
@@ -126,9 +132,7 @@ uiTest("a large fleet is drawn by rack", { path: "status" }, async (page) => {
     ["free", 1],
   ]) {
     await page.getByRole("searchbox").fill(text);
-    await shows(tile(page, "GPUs"), new RegExp(`^${count}$`));
-    await settled(page);
-    assert.equal(await tile(page, "GPUs").innerText(), String(count), text);
+    await settlesAt(page, () => tile(page, "GPUs").innerText(), String(count));
   }
   await page.getByRole("searchbox").fill(`unknown ${HOSTILE}($&`);
   await shows(card(page, "GPUs"), "No GPU matches at this time.");
@@ -209,33 +213,24 @@ uiTest("from the fleet to a GPU, a node and a workload", { path: "?range=1h" }, 
 });
 
 const workload = (name) => `workload?tenant=jobs&cluster=east&team=research&workload=${name}&range=1h`;
-const lanes = async (page) => (await settled(page), card(page, "Timeline").locator("h3").allTextContents());
 
 /** Waits until a chart of the timeline has a value in its middle. */
 const laneHas = (page, name, value) =>
   eventually(async () => {
+    await page.mouse.move(0, 0); // After a redraw, only a move opens the tooltip again.
     await card(page, name).locator(".u-over").hover();
-    assert.equal(await page.getByRole("tooltip").locator(".row b").innerText(), value);
+    assert.deepEqual(await page.getByRole("tooltip").locator(".row b").allTextContents(), [value]);
   });
 
 uiTest("the timeline of a slow job", { path: workload("slow") }, async (page) => {
   await shows(card(page, "Clock").locator("header"), /Below the others: slow-3$/);
-  assert.deepEqual(await lanes(page), [
-    "Step time",
-    "Loss",
-    "Power",
-    "Clock",
-    "Utilization",
-    "Temperature",
-    "GPUs by state",
-  ]);
+  const lanes = () => card(page, "Timeline").locator("h3").allTextContents();
+  await settlesAt(page, lanes, ["Step time", "Loss", "Power", "Clock", "Utilization", "Temperature", "GPUs by state"]);
   await hoverShows(page, card(page, "Step time"), "4 s");
   await hoverShows(page, card(page, "Clock"), "1.98 GHz (1 GHz to 1.98 GHz)");
   assert.doesNotMatch(await card(page, "Power").innerText(), /Below the others/);
-  const edges = await page
-    .locator(".lane .u-over")
-    .evaluateAll((plots) => plots.map((p) => p.style.left + p.style.width));
-  assert.equal(new Set(edges).size, 1, "the charts share their time axis");
+  const timeAxes = (plots) => new Set(plots.map((p) => p.style.left + p.style.width)).size;
+  await settlesAt(page, () => page.locator(".lane .u-over").evaluateAll(timeAxes), 1);
 });
 
 uiTest("the timeline of an inference server", { path: workload("chat") }, async (page) => {
@@ -290,8 +285,7 @@ uiTest("no page looks calm while an alert fires", { path: "?tenant=jobs&color=he
   for (const cells of [4, ""]) {
     await page.goto(`./?tenant=jobs&color=health&cells=${cells}`);
     await shows(card(page, "Needs attention"), /chat \/ 0GPUUncorrectableMemoryErrors/);
-    await settled(page);
-    assert.ok((await pixels(page, "alert")) > 100);
+    await eventually(async () => assert.ok((await pixels(page, "alert")) > 100));
   }
   for (const path of [`gpu?uuid=${UUID}`, "node?node=chat", "?rack=rack-c"]) {
     await page.goto(`./${path}&tenant=jobs`);
@@ -802,8 +796,11 @@ uiTest("history without live data", { path: "?tenant=past" }, async (page) => {
 });
 
 uiTest("a query with many labels", { path: "graph?tenant=jobs&g0.expr=DCGM_FI_DEV_GPU_TEMP" }, async (page) => {
-  await hoverShows(page, card(page, "Query"), "The nearest of 18 series");
-  assert.ok((await page.getByRole("tooltip").boundingBox()).height < 200);
+  await eventually(async () => {
+    await hoverShows(page, card(page, "Query"), "The nearest of 18 series");
+    const [height] = await page.getByRole("tooltip").evaluateAll((all) => all.map((tooltip) => tooltip.offsetHeight));
+    assert.ok(height < 200);
+  });
   assert.doesNotMatch(await page.locator(".legend").innerText(), /UUID|modelName/);
   await button(page, "Table").click();
   await shows(page.locator("thead"), /^HostnamegpuValue.*UUID/);
