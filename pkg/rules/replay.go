@@ -83,41 +83,14 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 	if r.Preserve {
 		overlay.from = math.MaxInt64 // No stored sample is replaced.
 	}
+	results := &replayResults{
+		overlay: overlay,
+		collect: r.Append != nil,
+		labels:  labelSets{known: map[uint64]labels.Labels{}, builder: labels.NewScratchBuilder(0)},
+		quota:   NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
+	}
 
-	var window promql.Matrix // The results of the current window, for r.Append.
-	var held share           // The memory of overlay, appended and window.
-	appended := labelSets{known: map[uint64]labels.Labels{}, builder: labels.NewScratchBuilder(0)}
-	env := Env{
-		Query:         r.Query,
-		OnResolve:     r.OnResolve,
-		ReplicaLabels: r.ReplicaLabels,
-		Quota:         NewQuota("the limit of a backtest", func() int { return maxReplayAlerts }, r.MaxBytes),
-		allowance:     new(replayAllowance),
-		wrap:          overlay.wrap,
-		preserve:      r.Preserve,
-		missed:        r.Missed,
-	}
-	// keep holds a result for later rules and for r.Append. If it is limited, it counts toward r.MaxBytes.
-	keep := func(m promql.Matrix, limited bool) error {
-		added := overlay.add(m, limited)
-		if r.Append != nil {
-			if limited {
-				added += appended.intern(m) + sampleBytes(m)
-			}
-			window = append(window, m...)
-		}
-		return env.Quota.grow(&held, held.bytes+added)
-	}
-	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
-		if r.OnResult != nil {
-			r.OnResult(rule, m)
-		}
-		return keep(m, rule.limited())
-	}
-	if r.Write != nil {
-		env.Append = r.Write
-		env.wrap = nil
-	}
+	env := r.newEnv(results)
 	for _, g := range groups {
 		e := NewEvaluator(g, env)
 		if err := r.warmUp(ctx, e); err != nil {
@@ -134,12 +107,12 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		}
 		endOfDay := from - from%day + day - 1 // Blocks hold one day each.
 		to := min(r.To, from+windowSteps*interval-1, endOfDay)
-		points, err := r.evalWindow(ctx, evaluators, from, to, keep)
+		points, err := r.evalWindow(ctx, evaluators, from, to, results)
 		if err != nil {
 			return nil, err
 		}
-		if len(window) > 0 {
-			merged, _ := merge(window) // As in live evaluation, the first rule's value wins.
+		if len(results.window) > 0 {
+			merged, _ := merge(results.window) // As in live evaluation, the first rule's value wins.
 			if err := r.Append(ctx, merged); err != nil {
 				return nil, err
 			}
@@ -147,24 +120,79 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		if r.Progress != nil {
 			r.Progress(to)
 		}
-		env.Quota.shrink(&held, overlay.trim(to)+appended.bytes)
-		window = nil
+		results.endWindow(to)
 		windowSteps = nextWindow((to-from)/interval+1, points)
 		from = to + 1
 	}
 	return evaluators, nil
 }
 
+// newEnv returns the environment of the replay's evaluators, whose output goes to r.Write, or else to results.
+func (r Replay) newEnv(results *replayResults) Env {
+	env := Env{
+		Query:         r.Query,
+		OnResolve:     r.OnResolve,
+		ReplicaLabels: r.ReplicaLabels,
+		Quota:         results.quota,
+		allowance:     new(replayAllowance),
+		preserve:      r.Preserve,
+		missed:        r.Missed,
+	}
+	if r.Write != nil {
+		env.Append = r.Write
+		return env
+	}
+	env.wrap = results.overlay.wrap
+	env.Append = func(_ context.Context, rule *Rule, m promql.Matrix) error {
+		if r.OnResult != nil {
+			r.OnResult(rule, m)
+		}
+		return results.keep(m, rule.limited())
+	}
+	return env
+}
+
+// replayResults holds the results of a replay in memory, and accounts for their size.
+type replayResults struct {
+	overlay *overlay // Serves them to later rules.
+
+	collect bool          // Replay.Append is set. Otherwise, window and labels stay empty.
+	window  promql.Matrix // The results of the current window.
+	labels  labelSets     // Those of all windows so far, because Replay.Append may have kept them.
+
+	quota *Quota
+	held  share // The memory of overlay, window and labels.
+}
+
+// keep adds a result to the current window. If it is limited, it counts toward Replay.MaxBytes.
+func (r *replayResults) keep(m promql.Matrix, limited bool) error {
+	added := r.overlay.add(m, limited)
+	if r.collect {
+		if limited {
+			added += r.labels.intern(m) + sampleBytes(m)
+		}
+		r.window = append(r.window, m...)
+	}
+	return r.quota.grow(&r.held, r.held.bytes+added)
+}
+
+// endWindow drops the window that ends at to, except for the samples that rules can still read.
+func (r *replayResults) endWindow(to int64) {
+	r.window = nil
+	overlayBytes := r.overlay.trim(to)
+	r.quota.shrink(&r.held, overlayBytes+r.labels.bytes)
+}
+
 // evalWindow evaluates the feed and then the groups in [from, to], and returns the number of samples that they yield.
 func (r Replay) evalWindow(
-	ctx context.Context, evaluators []*Evaluator, from, to int64, keep func(_ promql.Matrix, limited bool) error,
+	ctx context.Context, evaluators []*Evaluator, from, to int64, results *replayResults,
 ) (points int, _ error) {
 	fed, idle, err := r.nextOfFeed(ctx, from, to)
 	if err != nil {
 		return 0, err
 	}
 	points = 2 * fed.TotalSamples() // The feed has read about as many.
-	if err := keep(fed, false); err != nil {
+	if err := results.keep(fed, false); err != nil {
 		return 0, err
 	}
 	for _, e := range evaluators {
@@ -275,7 +303,7 @@ func (r Replay) eval(ctx context.Context, e *Evaluator, first int, steps Steps) 
 		overflows := r.Write == nil && errors.Is(err, errResultsTooLarge)
 		switch {
 		case r.OnError == nil || Retryable(err) || overflows:
-		// The error ends the replay.
+			// The error ends the replay.
 		case s.storedNothing && steps.Len() > 1:
 			// The later rules run on each half too, so that those which read this one fail only where it does.
 			early, late := steps.Halves()
