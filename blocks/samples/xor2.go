@@ -126,6 +126,8 @@ func appendXOR2(dst *Floats, b []byte, mint, maxt int64, limit int) error {
 //	10     an XOR in the same window
 //	110    a new window and an XOR
 //	111    a stale marker
+//
+// This is the inner loop of queries on recent data. It is one function so that its state stays in local variables.
 func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64) (int, error) {
 	firstStep, size := binary.Uvarint(b)
 	if size <= 0 {

@@ -73,7 +73,9 @@ func findReplicas(
 		delete(inRegistry, m.Name)
 		r := Replica{Name: m.Name, Held: m.Held.Union(owned[m.Name])}
 		r.Lost, r.since = lostSlots(m, e)
-		firstStart := m.State == gossip.Starting && m.Alive && m.FreshDisk && (!registered || e.Joining)
+		starting := m.Alive && m.State == gossip.Starting
+		neverJoined := !registered || e.Joining
+		firstStart := starting && m.FreshDisk && neverJoined
 		switch {
 		case firstStart:
 			r.Held = r.Lost

@@ -258,7 +258,12 @@ type extreme struct {
 }
 
 func (c *extreme) add(v float64, isMax bool) {
-	if !c.ok || (isMax && v > c.v) || (!isMax && v < c.v) || math.IsNaN(c.v) {
+	isBetter := v < c.v
+	if isMax {
+		isBetter = v > c.v
+	}
+	// As in Prometheus, the result is NaN only if all values are.
+	if !c.ok || isBetter || math.IsNaN(c.v) {
 		*c = extreme{v: v, ok: true}
 	}
 }
