@@ -108,6 +108,8 @@ func (r reduction[C]) onStream(n *node, in stream.Stream, by grouping) (value, e
 	if n.merging {
 		r.add = addStates(r.merge)
 	}
+	// A rank is a series' position in an ordered result, such as that of sort. As in Prometheus, a group takes the
+	// position of its first series, but only in an instant query.
 	if !n.isInstant() {
 		in = unranked(in)
 	}

@@ -260,41 +260,24 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 	// Results can have equal labels only if the join drops or overwrites a label in which series may differ.
 	mayCollide := (!filter && many.MixedMetadata) || slices.ContainsFunc(include, many.Has)
 	// A sample that a comparison filters out still counts as a duplicate, so it is only marked at first.
-	out := fragments(many, func() func(s, out *stream.Series) int {
+	out := fragments(many, func() func(s, fragment *stream.Series) int {
 		keyer := j.by.newKeyer()
-		return func(s, out *stream.Series) int {
+		return func(s, fragment *stream.Series) int {
 			g := j.groups[keyer.key(&s.Labels)]
 			if g == nil {
 				return len(s.Points)
 			}
-			var current *partner
-			points := s.Points[:0]
-			i := 0
-			for ; i < len(s.Points); i++ {
-				p := s.Points[i]
-				c := g.state.find(p.Step)
-				if c == nil || c.partner == nil {
-					continue
-				}
-				if current != nil && current != c.partner && !slices.Equal(current.include, c.include) {
-					break // The copied labels change, so the next fragment starts here.
-				}
-				current = c.partner
-				before := len(points)
-				points = j.apply(points, p, c)
-				if len(points) == before && mayCollide {
-					points = append(points, stream.Point{Step: p.Step, V: filteredOut})
-				}
+			points, matched, consumed := j.nextFragment(s.Points, &g.state, mayCollide)
+			if matched == nil {
+				return consumed
 			}
-			if current != nil {
-				out.Labels = s.Labels.With(dropped)
-				out.Points = slices.Clip(points)
-				if !filter {
-					out.Labels.Name = ""
-				}
-				out.Labels = out.Labels.With(current.include)
+			fragment.Points = points
+			fragment.Labels = s.Labels.With(dropped)
+			if !filter {
+				fragment.Labels.Name = ""
 			}
-			return i
+			fragment.Labels = fragment.Labels.With(matched.include)
+			return consumed
 		}
 	})
 
@@ -318,12 +301,40 @@ func (j *join) manyToOne(many stream.Stream, one stream.Schema) stream.Stream {
 		errDuplicate = errSameLabels // The duplicates come from the match groups of different metrics.
 	}
 	return each(j.requireUnique(out, errDuplicate), func(s *stream.Series) {
-		s.Points = slices.DeleteFunc(s.Points, func(p stream.Point) bool { return promvalue.IsStaleNaN(p.V) })
+		s.Points = slices.DeleteFunc(s.Points, isFilteredOut)
 	})
+}
+
+// nextFragment applies the operator to the leading points of a series, for as long as their partners supply the same
+// labels. It returns the results, which overwrite those points, one of the partners, or nil if no point has any, and
+// the number of points consumed. With markFiltered, a point that a comparison drops becomes filteredOut.
+func (j *join) nextFragment(
+	points []stream.Point, partners *window[match], markFiltered bool,
+) (results []stream.Point, matched *partner, consumed int) {
+	results = points[:0]
+	for i, p := range points {
+		c := partners.find(p.Step)
+		if c == nil || c.partner == nil {
+			continue
+		}
+		partnerChanges := matched != nil && matched != c.partner
+		if partnerChanges && !slices.Equal(matched.include, c.include) {
+			return slices.Clip(results), matched, i
+		}
+		matched = c.partner
+		before := len(results)
+		results = j.apply(results, p, c)
+		if len(results) == before && markFiltered {
+			results = append(results, stream.Point{Step: p.Step, V: filteredOut})
+		}
+	}
+	return slices.Clip(results), matched, len(points)
 }
 
 // filteredOut marks a point for removal. No operator returns a staleness marker.
 var filteredOut = math.Float64frombits(promvalue.StaleNaN)
+
+func isFilteredOut(p stream.Point) bool { return promvalue.IsStaleNaN(p.V) }
 
 // fragments returns a stream in which each float series of in may become several. newFunc is called once per part. Its
 // result sets out from the leading points of s, and returns how many it has consumed.

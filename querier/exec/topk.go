@@ -129,6 +129,7 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 	steps := n.Steps.Len()
 	add := func(l *leaders, s *stream.Series, m *meter) {
 		l.cover(s.Points, steps, m)
+		// Most series enter no heap, so one contender is reused until it does.
 		if l.spare == nil {
 			l.spare = &contender{}
 		}
@@ -136,7 +137,7 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 		c.labels = s.Labels
 		c.rank = s.Rank
 		c.list = c.list[:0]
-		charged := m.bytes
+		bytesBefore := m.bytes
 		for _, p := range s.Points {
 			heap := l.at(p.Step)
 			before := len(*heap)
@@ -145,7 +146,7 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 				m.bytes += entryBytes * (len(*heap) - before)
 			}
 		}
-		if m.bytes > charged { // Otherwise c has replaced another contender.
+		if m.bytes > bytesBefore { // Otherwise c has replaced another contender.
 			m.bytes += int(unsafe.Sizeof(*c)) + labelBytes*cap(c.list) + c.labels.EditBytes()
 		}
 	}
@@ -162,10 +163,12 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 	if err != nil {
 		return stream.Stream{}, err
 	}
+	return n.winners(sortedGroups(groups), in.Schema, r), nil
+}
 
-	// Turn the heaps of each step into the points of each series. For an unordered input, an instant query returns the
-	// groups in order of their labels, and the series of each group in order of the ranking.
-	list := sortedGroups(groups)
+// winners turns the heaps of each step into the points of each series. For an unordered input, an instant query returns
+// the groups in order of their labels, and the series of each group in order of the ranking.
+func (n *node) winners(list []*group[leaders], in stream.Schema, r ranking) stream.Stream {
 	setsOrder := n.isInstant() && in.MaxRank == 0
 	if setsOrder {
 		sortFunc(n, list, func(a, b *group[leaders]) int { return stream.Compare(a.labels.List(nil), b.labels.List(nil)) })
@@ -198,5 +201,5 @@ func (n *node) firstK(in stream.Stream, by grouping, param scalar, r ranking) (s
 		out.Rank = winners[i].rank
 		out.Points = append(out.Points, winners[i].points...)
 	}
-	return generated(schema, len(winners), fill, n.releaser()), nil
+	return generated(schema, len(winners), fill, n.releaser())
 }
