@@ -168,7 +168,7 @@ func newClassifier(out *output, previous *bulletin) *classifier {
 		byModel[key.model] = append(byModel[key.model], watts)
 	}
 	for model, values := range byModel {
-		c.maxSpinPower[model] = maxSpinPower(median(values))
+		c.maxSpinPower[model] = maxSpinPower(upperMedian(values))
 	}
 	return c
 }
@@ -361,7 +361,7 @@ func (c *classifier) addEmptyPower(d *device, isEmpty bool) {
 // finish records the idle power of each model and lane, which keeps its value while none of those GPUs is empty.
 func (c *classifier) finish() *bulletin {
 	for key, values := range c.emptyPower {
-		watts := known(math.Round(median(values)), c.previous.idlePower[key])
+		watts := known(math.Round(upperMedian(values)), c.previous.idlePower[key])
 		if watts > 0 {
 			c.out.addTotal(metricIdlePower, watts, "model", key.model, "lane", key.lane)
 			c.next.idlePower[key] = watts

@@ -52,12 +52,17 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 			dir.hosts[node] = append(dir.hosts[node], r)
 		}
 	}
+	dir.addNodesAndRacks()
+	if wanted&ofWorkload != 0 {
+		dir.addWorkloads(out)
+	}
+	return dir
+}
 
+func (dir *directory) addNodesAndRacks() {
 	nodes := map[nodeKey]*subject{}
-	racks := map[string]*subject{}     // By cluster, because a rack is looked up only to learn its cluster.
-	workloads := map[uint64]*subject{} // By the hash of their labels.
-	var pairs []string
-	for _, d := range t.order {
+	racks := map[string]*subject{} // By cluster, because a rack is looked up only to learn its cluster.
+	for _, d := range dir.order {
 		key := nodeKey{d.cluster, d.node}
 		if nodes[key] == nil {
 			nodes[key] = &subject{cluster: d.cluster, node: d.node}
@@ -67,18 +72,25 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 			dir.add(nodes[key], name{kind: nodeName, name: d.node}, name{kind: nodeName, name: shortName(d.node)})
 		}
 		node := nodes[key]
-		node.rack = max(node.rack, d.rack)
+		node.rack = max(node.rack, d.rack) // If its GPUs disagree, any rack beats none, whatever their order.
 		dir.add(racks[d.cluster], name{kind: rackName, name: d.rack})
 		for _, r := range d.info {
 			if d.current(r) {
 				dir.add(node, name{kind: nodeName, name: r.host()})
 			}
 		}
+	}
+}
 
-		if wanted&ofWorkload == 0 || !d.reporting(t.time) {
+// addWorkloads indexes the workloads that hold a reporting GPU.
+func (dir *directory) addWorkloads(out *output) {
+	workloads := map[uint64]*subject{} // By the hash of their labels.
+	var pairs []string
+	for _, d := range dir.order {
+		if !d.reporting(dir.time) {
 			continue
 		}
-		for _, h := range t.findHolders(d) {
+		for _, h := range dir.findHolders(d) {
 			if !h.isNamed() {
 				continue
 			}
@@ -87,6 +99,7 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 			if workloads[hash] == nil {
 				workloads[hash] = &subject{cluster: d.cluster, labels: slices.Clone(pairs)}
 			}
+			// A signal may name the holder, its pod with or without a namespace, the workload, or only where it runs.
 			pod := h.row.claim.pod
 			dir.add(workloads[hash],
 				name{kind: holderName, scope: h.key.namespace, name: h.key.name},
@@ -98,19 +111,22 @@ func (t *tracker) newDirectory(signals []*row, out *output) *directory {
 			)
 		}
 	}
-	return dir
 }
 
 // add keeps at most two subjects of a cluster under one name, which is enough to make it ambiguous.
 func (dir *directory) add(s *subject, names ...name) {
 	for _, n := range names {
+		if n.name == "" && n.kind != gpuName { // The empty gpuName stands for any GPU of a node.
+			continue
+		}
 		others := 0
 		for _, other := range dir.subjects[n] {
 			if other.cluster == s.cluster {
 				others++
 			}
 		}
-		if (n.name != "" || n.kind == gpuName) && others < 2 && !slices.Contains(dir.subjects[n], s) {
+		isAmbiguous := others >= 2
+		if !isAmbiguous && !slices.Contains(dir.subjects[n], s) {
 			dir.subjects[n] = append(dir.subjects[n], s)
 		}
 	}

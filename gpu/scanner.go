@@ -67,7 +67,7 @@ func (s *scanner) readFields(
 	s.startRun()
 	in := &input{steps: steps}
 	var ofSchedulers []*read
-	var ofFields [][]row
+	var ofFields [][]row // Held back, because all GPUs must be in the inventory before their fields are applied.
 	readAll := func(reads []*read, only *labels.Matcher) error {
 		for _, r := range reads {
 			if wanted != anyTrait && r.traits&wanted == 0 {
@@ -91,7 +91,8 @@ func (s *scanner) readFields(
 	}
 
 	for _, reader := range s.readers {
-		if reader.presence == nil {
+		isScheduler := reader.presence == nil // Only exporters have a metric that shows which GPUs exist.
+		if isScheduler {
 			ofSchedulers = append(ofSchedulers, reader.reads...)
 			continue
 		}

@@ -122,8 +122,8 @@ func (d *device) isEmpty() bool {
 		known(d.memory(fieldMemoryUsed), 0) <= maxEmptyBytes
 }
 
-// median returns NaN if there are no values. It sorts them.
-func median(values []float64) float64 {
+// upperMedian sorts the values, and returns the middle one or the larger of the middle two, or NaN if there are none.
+func upperMedian(values []float64) float64 {
 	if len(values) == 0 {
 		return math.NaN()
 	}

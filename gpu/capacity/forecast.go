@@ -147,6 +147,7 @@ func (b builder) history(f *Forecast, seconds, recorded, queued timeline) []Day 
 	return days
 }
 
+// median needs at least one value.
 func median(values []float64) float64 {
 	sorted := slices.Sorted(slices.Values(values))
 	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2

@@ -14,8 +14,8 @@ import (
 //go:embed report.html
 var reportTemplate string
 
-// WriteHTML writes the report as one page without scripts or external resources.
-func (r *Report) WriteHTML(w io.Writer) error {
+// writeHTML writes the report as one page without scripts or external resources.
+func (r *Report) writeHTML(w io.Writer) error {
 	t, err := template.New("report").Funcs(template.FuncMap{
 		"format": r.format, "unit": r.unit, "heading": r.heading, "forecastTitle": r.forecastTitle,
 		"periodChart": r.periodChart, "forecastChart": r.forecastChart,

@@ -219,7 +219,7 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		err = report.WriteText(&out, width, params.Get("promql") == "true")
 	case "html":
 		contentType = "text/html; charset=utf-8"
-		err = report.WriteHTML(&out)
+		err = report.writeHTML(&out)
 	case "csv":
 		if req.Table == "" {
 			return "", nil, series.Errorf(series.Invalid, "format csv needs a table, such as teams or focus")

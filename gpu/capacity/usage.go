@@ -25,7 +25,6 @@ var (
 // usage holds the totals of usageMetrics over the report's range, and the peak of the memory.
 type usage struct{ active, measured, memory amounts }
 
-// readUsage appends to dst.
 func (r *Request) readUsage(rd *reader, dst *usage, m usageMetrics, by []string, matchers ...string) error {
 	byReading := append(slices.Clip(by), "reading")
 	if err := rd.instant(&dst.active, r.total(m.active, byReading, matchers...), r.End); err != nil {
