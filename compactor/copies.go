@@ -50,7 +50,7 @@ func planCopies(t *tenantView, merges []mergeJob, cfg Config) (jobs []job) {
 		return build.IsWorthProjecting(m.TimeRange(), max(m.NumShards(), cfg.MinShards), m.LabelSets)
 	}
 	for _, day := range t.days {
-		if !isOpen(day, cfg, t.now) || !day.AcceptsCopies() {
+		if !isOpen(day, cfg, t.now) || !day.AcceptsDisposableParts() {
 			continue
 		}
 		for from := day.From; from < day.To; from += int64(cfg.blockRanges) {

@@ -25,9 +25,7 @@ func (c *Compactor) newReader() *scan.Reader {
 // or if any input is deduplicated, it deduplicates instead.
 func (j mergeJob) plan(c *Compactor, t *tenantView, w *workspace) output {
 	isMerged := len(j.inputs) == 1 && j.inputs[0].TimeRange() == j.TimeRange
-	hasLostReplicas := slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool {
-		return len(m.RemovedReplicaLabels) > 0
-	})
+	hasLostReplicas := slices.ContainsFunc(j.inputs, (*block.Manifest).IsDeduplicated)
 	if hasLostReplicas || (isMerged && !j.inputs[0].Deduplicated(t.replicaLabels)) {
 		return output{Plan: build.PlanRaw(c.deduplicationInput(t, w, j)), base: c.deduplicatedBeforePurge(t, j.period)}
 	}
@@ -72,7 +70,7 @@ func (t *tenantView) awaitsFinalLabels(j mergeJob) bool {
 		return false
 	}
 	return slices.ContainsFunc(j.inputs, func(m *block.Manifest) bool {
-		return len(m.RemovedReplicaLabels) > 0 || !m.FullyRetained()
+		return m.IsDeduplicated() || !m.FullyRetained()
 	})
 }
 

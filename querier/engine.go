@@ -161,7 +161,6 @@ func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, 
 	}
 }
 
-// plan returns the plan for a parsed query.
 func (q *query) plan(ctx context.Context, parsed promql.Query) *plan.Node {
 	return plan.New(parsed.Statement().(*parser.EvalStmt), q.planOptions(ctx))
 }

@@ -336,7 +336,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 		req.Uploaded = sel.uploadedBlocks(from, to)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.
 		inBulk := sel.read.forProjections || sel.read.BesideProjections || slices.ContainsFunc(probed, isDay)
-		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasCopies)
+		hasCopies := slices.ContainsFunc(probed, (*catalog.Period).HasDisposableParts)
 		// A partial response does not ask for that: if the bucket failed, it would lose samples that the ingesters
 		// have.
 		req.SkipUploaded = (inBulk || hasCopies) && sel.read.prefersBucket && !req.PartialResponse

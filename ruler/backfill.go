@@ -296,30 +296,18 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 	var raw, downsampled bool
 	for _, m := range visible {
 		within := m.TimeRange().Overlaps(tr)
-		if within {
-			raw = raw || m.Resolution == 0
-			downsampled = downsampled || m.Resolution != 0
-		}
-		if m.Resolution != 0 || m.FullyRetained() || m.From >= tr.To {
+		if m.Resolution != 0 {
+			downsampled = downsampled || within
 			continue
 		}
-		for _, f := range b.flows {
-			var needed []rules.Selector
-			// Short ranges must not rule out the oldest day that has raw samples.
-			reachesBlock := f.reach > time.Hour && m.To > tr.From-f.reach.Milliseconds()
-			if within || reachesBlock {
-				needed = f.inputs
-			}
-			// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
-			if within {
-				name := f.output[:1]
-				needed = append(needed, name)
-			}
-			for _, selector := range needed {
-				for _, s := range selector.ByMetric() {
-					if len(m.Missing(s)) > 0 {
-						return fmt.Sprintf("raw samples of %s have expired", s)
-					}
+		raw = raw || within
+		if m.FullyRetained() || m.From >= tr.To {
+			continue
+		}
+		for _, selector := range b.neededFrom(m, tr) {
+			for _, s := range selector.ByMetric() {
+				if len(m.Missing(s)) > 0 {
+					return fmt.Sprintf("raw samples of %s have expired", s)
 				}
 			}
 		}
@@ -328,6 +316,24 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 		return "the raw samples have expired"
 	}
 	return ""
+}
+
+// neededFrom returns the series that a raw block, within tr or before it, must still have for tr to be computed.
+func (b *backfill) neededFrom(m *block.Manifest, tr block.TimeRange) (needed []rules.Selector) {
+	within := m.TimeRange().Overlaps(tr)
+	for _, f := range b.flows {
+		// Short ranges must not rule out the oldest day that has raw samples.
+		reachesBlock := f.reach > time.Hour && m.To > tr.From-f.reach.Milliseconds()
+		if within || reachesBlock {
+			needed = append(needed, f.inputs...)
+		}
+		// The compactor keeps the old aggregates of a whole metric if any of its series may have expired.
+		if within {
+			name := f.output[:1]
+			needed = append(needed, name)
+		}
+	}
+	return needed
 }
 
 // results holds the output of a backfill in a temporary TSDB head, which keeps its full chunks on disk.

@@ -164,11 +164,13 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 		if samples.To < g.From-maxDistance {
 			continue
 		}
-		switch kind := g.kind(); {
-		case kind == modelGap && g.Cluster == "" && !lagging && samples.From <= g.To:
-			// This gap covers all clusters. That of the samples' own cluster was postponed by addGap above.
+		coversAllClusters := g.kind() == modelGap && g.Cluster == ""
+		feedsMissedSteps := g.kind() == ruleGap && max(g.From, samples.From) <= g.Missed
+		switch {
+		case coversAllClusters && !lagging && samples.From <= g.To:
+			// The gap of the samples' own cluster was postponed by addGap above.
 			g.lastSample = now
-		case kind == ruleGap && max(g.From, samples.From) <= g.Missed && s.rulesOf(g) != nil:
+		case feedsMissedSteps && s.rulesOf(g) != nil:
 			g.To = max(g.To, s.horizon(g, now.Add(2*s.unit))) // Live evaluation is still ahead of the backlog.
 			if slices.ContainsFunc(s.rulesOf(g), reads) {
 				g.lastSample = now

@@ -101,7 +101,8 @@ func (r ruleDriver) beginVersion(version string, step rules.Steps) {
 }
 
 // addRuleGap notes that rule i has recorded the two steps, but none between them. The gap includes the second one, at
-// which only a fill knows which series have ended.
+// which only a fill knows which series have ended. For example, between 10:00 and 10:03, the fill computes all results
+// up to Gap.Missed, which is 10:02, and adds only stale markers at 10:03.
 func (r ruleDriver) addRuleGap(i int, before, after int64) {
 	p := &r.progress
 	for k, g := range p.gaps {

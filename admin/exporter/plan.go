@@ -148,7 +148,7 @@ func (s *sources) deduplicated() bool {
 	if s.expired(nil) {
 		blocks = slices.Concat(blocks, s.downsampled)
 	}
-	return slices.ContainsFunc(blocks, func(m *block.Manifest) bool { return len(m.RemovedReplicaLabels) > 0 })
+	return slices.ContainsFunc(blocks, (*block.Manifest).IsDeduplicated)
 }
 
 // precomputed returns a downsampled block that has all of a metric's data, or nil if there is none. A block with

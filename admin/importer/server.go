@@ -145,12 +145,22 @@ func (b *buffer) Begin(tr block.TimeRange) {
 
 func (b *buffer) OmitHistograms(ls labels.Labels) { b.histograms = ls.String() }
 
-func (b *buffer) Add(ctx context.Context, ls labels.Labels, it chunkenc.Iterator) (err error) {
+func (b *buffer) Add(ctx context.Context, ls labels.Labels, it chunkenc.Iterator) error {
 	ls = ls.WithoutEmpty()
-	s := b.seriesOf(ls)
 	app := b.head.Appender(ctx)
+	appendErr := b.appendNew(app, ls, it)
+	// Commit even after an error, because the series already counts the earlier samples as stored.
+	if err := errors.Join(appendErr, app.Commit()); err != nil {
+		return fmt.Errorf("buffer %s: %w", ls, err)
+	}
+	return nil
+}
+
+// appendNew appends the requested samples of a series that the buffer does not have yet.
+func (b *buffer) appendNew(app storage.Appender, ls labels.Labels, it chunkenc.Iterator) error {
+	s := b.seriesOf(ls)
 	isMerged := false
-	for kind := it.Next(); kind != chunkenc.ValNone && err == nil; kind = it.Next() {
+	for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
 		switch t := it.AtT(); {
 		case t < b.within.From || t >= b.within.To: // Not requested.
 		case t == s.received: // This response has two values for t, and the first wins.
@@ -162,17 +172,16 @@ func (b *buffer) Add(ctx context.Context, ls labels.Labels, it chunkenc.Iterator
 		case t <= s.stored: // An earlier response had it.
 			s.received = t
 		default:
-			err = s.append(app, ls, kind, it)
+			if err := s.append(app, ls, kind, it); err != nil {
+				return err
+			}
 			b.samples++
 		}
 	}
 	if isMerged {
 		b.merged = ls.String()
 	}
-	if err := errors.Join(err, it.Err(), app.Commit()); err != nil {
-		return fmt.Errorf("buffer %s: %w", ls, err)
-	}
-	return nil
+	return it.Err()
 }
 
 func (b *buffer) seriesOf(ls labels.Labels) *bufferedSeries {

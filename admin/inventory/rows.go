@@ -92,7 +92,7 @@ func haStatus(m *block.Manifest, replicaLabels []string) string {
 	switch {
 	case m.Err() != nil:
 		return "-"
-	case len(m.RemovedReplicaLabels) > 0:
+	case m.IsDeduplicated():
 		return "deduplicated"
 	case m.HasHAReplicas(replicaLabels):
 		return "separate"

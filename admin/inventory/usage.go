@@ -37,8 +37,8 @@ type AggregateUsage struct {
 	BytesPerSample float64 `json:"bytes_per_sample" column:"B/ROW"`
 }
 
-// formatPeriod returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly.
-func formatPeriod(m *block.Manifest) string {
+// formatDayOrMonth returns a block's day ("2026-12-20"), or its month ("2026-12") if it is monthly.
+func formatDayOrMonth(m *block.Manifest) string {
 	if m.IsPartOfMonth() {
 		return utcTime(m.From).Format("2006-01")
 	}
@@ -49,7 +49,7 @@ func formatPeriod(m *block.Manifest) string {
 func (inv *Inventory) Periods(resolution string) (periods []string) {
 	for _, m := range inv.blocksAt(resolution) {
 		if len(m.Data) > 0 && m.MayContain(nil) {
-			periods = append(periods, formatPeriod(m))
+			periods = append(periods, formatDayOrMonth(m))
 		}
 	}
 	slices.Sort(periods)
@@ -63,7 +63,7 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 	var blocks []*block.Manifest
 	var names []string
 	for _, m := range inv.blocksAt(resolution) {
-		if formatPeriod(m) != period || slices.Contains(blocks, m.WholeBlock()) {
+		if formatDayOrMonth(m) != period || slices.Contains(blocks, m.WholeBlock()) {
 			continue
 		}
 		m = m.WholeBlock()

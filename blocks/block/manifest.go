@@ -24,9 +24,9 @@ import (
 // may be the only copy of its data, so future releases must continue to read this version.
 const Version = 1
 
-// DisposableVersion is the version of disposable blocks. Their format is the same, but a release that does not know
+// disposableVersion is the version of disposable blocks. Their format is the same, but a release that does not know
 // them must refuse them, or it would take them for received samples.
-const DisposableVersion = 2
+const disposableVersion = 2
 
 // Manifest describes a block. It is uploaded after the block's files and is immutable: backfill, retention and
 // compaction write new blocks that replace old ones in the catalog.
@@ -76,7 +76,7 @@ type Manifest struct {
 	// Expired describes the series removed by retention. A series is hidden if any filter hides it.
 	Expired []Filter `json:"expired,omitempty"`
 	// PartiallyExpired holds filters that were applied before other series were backfilled. Some matching series have
-	// been removed, and those that are present are visible.
+	// been removed, and those that are present are visible. This is unrelated to a partial block.
 	//
 	// INVARIANT: retention removes whole series from a day, and samples are never added to a removed series while its
 	// aggregates exist. A series in a compacted day is therefore complete. See catalog.ExpiredSeries.
@@ -215,7 +215,7 @@ func (m *Manifest) Bytes() (sum int64) {
 // Encode returns the manifest's JSON and sets its object name, which includes a hash of that JSON.
 func (m *Manifest) Encode(tenant string) ([]byte, error) {
 	if m.Disposable {
-		m.Version = DisposableVersion
+		m.Version = disposableVersion
 	}
 	data, err := json.Marshal(m)
 	if err != nil {
@@ -260,7 +260,7 @@ func DecodeManifest(name string, data []byte) (*Manifest, error) {
 func (m *Manifest) decode(data []byte) error {
 	supported := Version
 	if IsDisposable(m.name) {
-		supported = DisposableVersion
+		supported = disposableVersion
 	}
 
 	parseErr := json.Unmarshal(data, m)
@@ -396,6 +396,10 @@ func (m *Manifest) Deduplicated(replicaLabels []string) bool {
 	// The query must ignore every label that the block has removed, or left out of its series IDs.
 	return isSubset(m.RemovedReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
 }
+
+// IsDeduplicated reports whether HA deduplication has removed replica labels. Such a block no longer has the samples of
+// each replica, so it cannot be deduplicated in another way.
+func (m *Manifest) IsDeduplicated() bool { return len(m.RemovedReplicaLabels) > 0 }
 
 // HasHAReplicas reports whether the block may contain series that differ only in replicaLabels.
 func (m *Manifest) HasHAReplicas(replicaLabels []string) bool {

@@ -28,7 +28,7 @@ const (
 // IsManifest reports whether name is like "__varve__/blocks/acme/manifests/2026-11-03-5f0c2a91d7e3b684.json", the name
 // of a manifest of any tenant.
 func IsManifest(name string) bool {
-	if _, ok := ParsePeriod(name); !ok || !bucket.ValidName(name) {
+	if _, ok := parseDayOrMonth(name); !ok || !bucket.ValidName(name) {
 		return false
 	}
 	tenantPrefix, dir := path.Split(path.Dir(name))
@@ -138,7 +138,7 @@ func MayBelongToCorrupt(blocks []*Manifest, object string) bool {
 			return false
 		}
 		// The names of the files are lost with the manifest, but its own name tells which directory they are in.
-		period, _ := ParsePeriod(m.name)
+		period, _ := parseDayOrMonth(m.name)
 		placeholder := Manifest{From: period.From, To: period.To}
 		return path.Base(path.Dir(object)) == placeholder.periodDir()
 	})
@@ -151,9 +151,9 @@ func hashSuffix(data []byte) string {
 	return "-" + hex.EncodeToString(hash[:8]) + ".json"
 }
 
-// ParsePeriod returns the UTC day on which a block starts, or its month if it is monthly. It returns false if name is
-// not a manifest name.
-func ParsePeriod(name string) (TimeRange, bool) {
+// parseDayOrMonth returns the UTC day on which a block starts, or its month if it is monthly. It returns false if name
+// is not a manifest name.
+func parseDayOrMonth(name string) (TimeRange, bool) {
 	base := path.Base(name)
 	date := base[:min(len(base), len(time.DateOnly))]
 	from, err := time.Parse(time.DateOnly, date)

@@ -75,7 +75,7 @@ func containsTSDBBlock(live []*block.Manifest, b tsdb.BlockMeta) bool {
 func Uploaded(raw []*block.Manifest) series.BlockSet {
 	uploaded := series.BlockSet{}
 	for _, m := range raw {
-		if len(m.RemovedReplicaLabels) > 0 {
+		if m.IsDeduplicated() {
 			continue
 		}
 		for _, id := range m.Sources {

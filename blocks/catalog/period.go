@@ -128,18 +128,18 @@ func (p *Period) offerCopy(m *block.Manifest) {
 	}
 }
 
-// HasCopies reports whether any part is disposable.
-func (p *Period) HasCopies() bool { return slices.ContainsFunc(p.Current(), isDisposable) }
+// HasDisposableParts reports whether any part is disposable.
+func (p *Period) HasDisposableParts() bool { return slices.ContainsFunc(p.Current(), isDisposable) }
 
 func isDisposable(m *block.Manifest) bool { return m.Disposable }
 
 // CanBeCopied reports whether the received blocks have all samples as they arrived, which disposable copies assume.
 func (p *Period) CanBeCopied() bool {
-	return p.HasAllRawSamples() && len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, hasLostReplicas)
+	return p.HasAllRawSamples() && p.hasAllReplicas()
 }
 
-// AcceptsCopies reports whether queries would read disposable copies of the base ranges of a day.
-func (p *Period) AcceptsCopies() bool { return p.NeedsCompaction() && p.HasAllRawSamples() }
+// AcceptsDisposableParts reports whether queries would read disposable copies of the base ranges of a day.
+func (p *Period) AcceptsDisposableParts() bool { return p.NeedsCompaction() && p.HasAllRawSamples() }
 
 // bestPart chooses among the blocks of one resolution: by state first, and then preferring one without HA replicas.
 func (p *Period) bestPart(intact, corrupt []*block.Manifest) Part {

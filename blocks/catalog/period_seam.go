@@ -13,18 +13,20 @@ import (
 
 // Inputs returns the time range whose samples can change the parts.
 func (p *Period) Inputs() block.TimeRange {
-	canDeduplicateAgain := len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, hasLostReplicas)
-	if canDeduplicateAgain && slices.ContainsFunc(p.Received, p.hasReplicaLabel) {
+	if p.hasAllReplicas() && slices.ContainsFunc(p.Received, p.hasReplicaLabel) {
 		return block.TimeRange{From: p.From, To: block.HourFrom(p.To).To}
 	}
 	return p.TimeRange
 }
 
+// hasAllReplicas reports whether the samples of each HA replica can still be read, and thus deduplicated again.
+func (p *Period) hasAllReplicas() bool {
+	return len(p.Unreadable) == 0 && !slices.ContainsFunc(p.Received, (*block.Manifest).IsDeduplicated)
+}
+
 func (p *Period) hasReplicaLabel(m *block.Manifest) bool {
 	return slices.ContainsFunc(p.replicaLabels, func(name string) bool { return block.Contains(m.Labels, name) })
 }
-
-func hasLostReplicas(m *block.Manifest) bool { return len(m.RemovedReplicaLabels) > 0 }
 
 // findNext sets p.Next and p.nextSources.
 func (p *Period) findNext(following *Period) {
@@ -56,7 +58,7 @@ func (p *Period) maySwitchReplicas() bool {
 			return m.HasHAReplicas(p.replicaLabels)
 		}
 		isSameSender := own.SingleReplica != "" && m.SingleReplica == own.SingleReplica
-		return !isSameSender && (p.hasReplicaLabel(m) || hasLostReplicas(m))
+		return !isSameSender && (p.hasReplicaLabel(m) || (*block.Manifest).IsDeduplicated(m))
 	})
 }
 

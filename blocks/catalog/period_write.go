@@ -130,7 +130,7 @@ func (p *Period) DispensableReplicas() *block.Manifest {
 	if !hasCopy || p.Deduplicated.Block.Disposable {
 		return nil
 	}
-	if hasLostReplicas(received) || len(p.Deduplicated.Block.MixedMetrics) > 0 {
+	if (*block.Manifest).IsDeduplicated(received) || len(p.Deduplicated.Block.MixedMetrics) > 0 {
 		return nil
 	}
 	// Without the replicas, nothing would show anymore that the aggregates predate a change to Next.

@@ -80,7 +80,7 @@ func (ps *Periods) copiedRanges(day *Period) (ranges []*Period) {
 	for _, m := range block.Overlapping(ps.listing.Disposable, day.From, day.To) {
 		isListed := len(ranges) > 0 && ranges[len(ranges)-1].To > m.From
 		isShorter := m.To-m.From < day.To-day.From
-		if isShorter && !isListed && day.AcceptsCopies() {
+		if isShorter && !isListed && day.AcceptsDisposableParts() {
 			ranges = append(ranges, ps.At(m.TimeRange()))
 		}
 	}

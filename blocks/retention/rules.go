@@ -49,7 +49,7 @@ func (f Func) For(tenant string) Rules {
 	return f(tenant)
 }
 
-// Fixed returns a Func that gives every tenant the same rules.
+// Fixed returns a Func that gives every tenant the same rules, for tests.
 func Fixed(rules Rules) Func { return func(string) Rules { return rules } }
 
 // Longest returns the longest period for which any series is kept at any resolution. If some are kept indefinitely, it

@@ -245,6 +245,7 @@ func (r *Reader) findInBlock(
 	mint, maxt int64, prefetch bool,
 ) (fragments []*Fragment, err error) {
 	hasMetric := func(desc block.File) bool { return sr.needsFile(desc) && len(desc.MatchingMetrics(matchers)) > 0 }
+	// The files of an unreadable block are unknown, so it cannot be ruled out. Opening its table reports the error.
 	if sr.Err() == nil && !slices.ContainsFunc(sr.Data, hasMetric) {
 		return nil, nil
 	}
@@ -253,7 +254,7 @@ func (r *Reader) findInBlock(
 			return nil, err
 		}
 	}
-	t, rows, err := r.matchingRows(ctx, tenant, sr.Manifest, matchers)
+	t, rows, err := r.openMatching(ctx, tenant, sr.Manifest, matchers)
 	if err != nil || t == nil {
 		return nil, err
 	}

@@ -195,7 +195,7 @@ func (l *labelLookup) searchMetrics(ctx context.Context, m *block.Manifest, matc
 	if m.Err() == nil && !slices.ContainsFunc(m.Data, hasMissing) {
 		return nil
 	}
-	t, rows, err := l.reader.matchingRows(ctx, l.tenant, m, matchers)
+	t, rows, err := l.reader.openMatching(ctx, l.tenant, m, matchers)
 	if err != nil || t == nil {
 		return err
 	}

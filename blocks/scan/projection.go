@@ -135,7 +135,7 @@ func (s *projectedShard) selectRows(
 
 	selected := make(rowMask, t.Len())
 	for _, matchers := range selectors {
-		matching, rows, err := s.reader.matchingRows(ctx, s.tenant, s.manifest, matchers)
+		matching, rows, err := s.reader.openMatching(ctx, s.tenant, s.manifest, matchers)
 		if err != nil {
 			return nil, err
 		}
@@ -199,7 +199,7 @@ func (r *Reader) Selectivity(ctx context.Context, req VectorRequest) (float64, e
 	for _, shard := range req.Block.SplitShards(encoding.Shard{}) {
 		for _, matchers := range req.Selectors {
 			group.Go(func() error {
-				t, rows, err := r.matchingRows(ctx, req.Tenant, shard, matchers)
+				t, rows, err := r.openMatching(ctx, req.Tenant, shard, matchers)
 				if t != nil {
 					matching.Add(int64(rows.count(0, t.Len())))
 				}

@@ -78,7 +78,7 @@ func (t *SeriesTable) withData(
 		rows = slices.Repeat(rowMask{true}, t.Len())
 	}
 	sr := FullRanges([]*block.Manifest{t.manifest})[0]
-	return used, t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
+	err := t.eachSection(ctx, sr, matchers, func(frag *Fragment) (bool, error) {
 		s, err := frag.newSearch(ctx, rows, mint, maxt)
 		if err != nil {
 			return false, err
@@ -90,6 +90,7 @@ func (t *SeriesTable) withData(
 		})
 		return rows.count(0, len(rows)) > 0, err
 	})
+	return used, err
 }
 
 // ReclaimableBytes estimates how much storage would be freed by removing the series that f hides.

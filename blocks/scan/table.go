@@ -236,8 +236,8 @@ func (t *SeriesTable) cachedMask(ctx context.Context, key string, compute func()
 	})
 }
 
-// matchingRows returns a block's table and the result of its matchRows, or no table if no row matches.
-func (r *Reader) matchingRows(
+// openMatching returns a block's table and the result of its matchRows, or no table if no row matches.
+func (r *Reader) openMatching(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher,
 ) (*SeriesTable, rowMask, error) {
 	t, err := r.SeriesTable(ctx, tenant, m)

@@ -155,11 +155,11 @@ func planRecovery(entries []dirEntry) (checkpoint uint32, wals []uint32, _ error
 		switch e.kind {
 		case kindCheckpoint, kindCheckpointCopy:
 			checkpoint = max(checkpoint, e.number)
-			wals = append(wals, e.number)
+			wals = append(wals, e.number) // Checkpoint 7 holds what came before WAL 7.
 		case kindWAL, kindDefinitions, kindSummary:
 			wals = append(wals, e.number)
 		case kindContinued:
-			wals = append(wals, e.number+1)
+			wals = append(wals, e.number+1) // The file 7.continued says that WAL 8 exists.
 		}
 	}
 	if checkpoint == 0 && !slices.Contains(wals, 1) { // Only a checkpoint deletes the first WAL.

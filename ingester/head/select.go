@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // AllShards selects every shard key.
@@ -166,18 +167,6 @@ func (x *seriesIndex) matching(ctx context.Context, matchers []*labels.Matcher) 
 	return q.byColumn
 }
 
-// listedValues returns the values that a matcher accepts if it lists them, as in a="b" or a=~"b|c", and otherwise nil.
-func listedValues(m *labels.Matcher) []string {
-	switch m.Type {
-	case labels.MatchEqual:
-		return []string{m.Value}
-	case labels.MatchRegexp:
-		return m.SetMatches()
-	default:
-		return nil
-	}
-}
-
 // matchingColumns returns the series of the metrics whose names satisfy all matchers.
 func (x *seriesIndex) matchingColumns(ctx context.Context, matchers []*labels.Matcher) map[*metric][]*Series {
 	columns := map[*metric][]*Series{}
@@ -191,14 +180,14 @@ func (x *seriesIndex) matchingColumns(ctx context.Context, matchers []*labels.Ma
 
 // candidateColumns returns the metrics of the first matcher that lists their names, or all metrics if none does.
 func (x *seriesIndex) candidateColumns(matchers []*labels.Matcher) []column {
-	i := slices.IndexFunc(matchers, func(m *labels.Matcher) bool { return len(listedValues(m)) > 0 })
+	i := slices.IndexFunc(matchers, func(m *labels.Matcher) bool { return len(series.PossibleValues(m)) > 0 })
 	if i < 0 {
 		return x.columns()
 	}
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	var candidates []column
-	for _, name := range listedValues(matchers[i]) {
+	for _, name := range series.PossibleValues(matchers[i]) {
 		if m := x.metrics[name]; m != nil {
 			candidates = append(candidates, column{metric: m, series: m.series})
 		}
@@ -266,7 +255,7 @@ func (q *query) candidateRows() index.Postings {
 	for _, f := range q.filters {
 		switch m := f.matcher; {
 		case m.Matches("") || m.Type == labels.MatchNotEqual: // Postings would exclude few sets, if any.
-		case len(listedValues(m)) > 0:
+		case len(series.PossibleValues(m)) > 0:
 			listed = append(listed, m)
 		default:
 			patterns = append(patterns, m)
@@ -280,7 +269,7 @@ func (q *query) candidateRows() index.Postings {
 		}
 		var lists []index.Postings
 		for _, m := range listed {
-			lists = append(lists, postings.Postings(q.ctx, m.Name, listedValues(m)...))
+			lists = append(lists, postings.Postings(q.ctx, m.Name, series.PossibleValues(m)...))
 		}
 		return index.Intersect(lists...)
 	}
@@ -309,6 +298,8 @@ func expandUpTo(p index.Postings, limit int) (_ index.Postings, ok bool) {
 	return index.NewListPostings(ids), true // Postings in memory fail only if the context is done.
 }
 
+// byColumn yields the matching series metric by metric. It needs no lock, because writers only append to a column or
+// replace it. Rows, in contrast, are edited in place.
 func (q *query) byColumn(yield func(*Series) bool) {
 	for _, column := range q.columns {
 		for i, s := range column {

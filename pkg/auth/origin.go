@@ -30,6 +30,7 @@ func (g *Guard) checkOrigin(r *http.Request) error {
 	if g.crossOrigin.Check(r) != nil {
 		return deny(http.StatusForbidden, "cross-origin request denied; see --web.cors.origin")
 	}
+	// With DNS rebinding, a site points its own name at 127.0.0.1, so that its requests are not cross-origin.
 	fromNetwork := r.Context().Value(http.LocalAddrContextKey) != nil // Only an http.Server sets this key.
 	if g.cfg.LocalOnly && fromNetwork && isPublicName(r.Host) {
 		return deny(http.StatusForbidden, "without authentication, Varve accepts only local host names; "+

@@ -78,7 +78,7 @@ func (p *Pool) Cached() (bytes int64) {
 	return bytes
 }
 
-// NewBudget returns a budget of limit bytes, which the caller must Close. Requests should use Admit instead.
+// NewBudget returns a budget of limit bytes, which the caller must Close. It skips admission, and is for tests.
 func (p *Pool) NewBudget(limit int64) *Budget {
 	return &Budget{limit: limit, pool: p, account: p.quota.Open(fair.Client{})}
 }

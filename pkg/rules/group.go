@@ -195,12 +195,17 @@ type groupOutline struct {
 	Name     string
 	Interval yaml.Node
 	Labels   map[string]string
-	Rules    []struct {
-		Record              string
-		Alert, Expr         yaml.Node
-		Labels, Annotations map[string]string
-	}
+	Rules    []ruleOutline
 }
+
+type ruleOutline struct {
+	Record              string
+	Alert, Expr         yaml.Node
+	Labels, Annotations map[string]string
+}
+
+// alertName returns the rule's name, even if it is a YAML alias, or "" for a recording rule.
+func (r *ruleOutline) alertName() string { return cmp.Or(r.Alert.Alias, &r.Alert).Value }
 
 // checkSizes rejects names, templates and inherited labels that are too large to be parsed safely.
 func (p *fileParser) checkSizes(groups []groupOutline) error {
@@ -209,25 +214,14 @@ func (p *fileParser) checkSizes(groups []groupOutline) error {
 			return fmt.Errorf("group %.80q: name is longer than %d bytes", g.Name, maxNameBytes)
 		}
 		for i, r := range g.Rules {
-			alert := cmp.Or(r.Alert.Alias, &r.Alert).Value
-			if len(r.Record)+len(alert) > maxNameBytes {
+			if len(r.Record)+len(r.alertName()) > maxNameBytes {
 				return fmt.Errorf("group %q, rule %d: name is longer than %d bytes", g.Name, i+1, maxNameBytes)
 			}
 			if r.Alert.IsZero() {
 				continue
 			}
-			for _, texts := range []map[string]string{g.Labels, r.Labels, r.Annotations} {
-				for name, text := range texts {
-					p.templateBytes += len(name) + len(text) + templateOverhead
-					if p.templateBytes > maxFileTemplateBytes {
-						return fmt.Errorf("group %q: the labels and annotations of all alerts exceed the limit of %d bytes",
-							g.Name, maxFileTemplateBytes)
-					}
-					if len(text) > maxTemplateBytes && isTemplate(text) {
-						return fmt.Errorf("%d:%d: group %q: rule %q: template %q exceeds the limit of %d bytes",
-							r.Alert.Line, r.Alert.Column, g.Name, alert, name, maxTemplateBytes)
-					}
-				}
+			if err := p.checkTemplates(g, r); err != nil {
+				return err
 			}
 		}
 		for name, value := range g.Labels {
@@ -236,6 +230,24 @@ func (p *fileParser) checkSizes(groups []groupOutline) error {
 	}
 	if p.inheritedBytes > maxExpandedBytes {
 		return fmt.Errorf("labels of groups take more than %d bytes once each rule has them", maxExpandedBytes)
+	}
+	return nil
+}
+
+// checkTemplates limits the labels and annotations of an alerting rule, and their total in the file so far.
+func (p *fileParser) checkTemplates(g groupOutline, r ruleOutline) error {
+	for _, texts := range []map[string]string{g.Labels, r.Labels, r.Annotations} {
+		for name, text := range texts {
+			p.templateBytes += len(name) + len(text) + templateOverhead
+			if p.templateBytes > maxFileTemplateBytes {
+				return fmt.Errorf("group %q: the labels and annotations of all alerts exceed the limit of %d bytes",
+					g.Name, maxFileTemplateBytes)
+			}
+			if len(text) > maxTemplateBytes && isTemplate(text) {
+				return fmt.Errorf("%d:%d: group %q: rule %q: template %q exceeds the limit of %d bytes",
+					r.Alert.Line, r.Alert.Column, g.Name, r.alertName(), name, maxTemplateBytes)
+			}
+		}
 	}
 	return nil
 }

@@ -25,7 +25,6 @@ type object struct {
 	Items    []yaml.Node
 }
 
-// findSections returns the sections in the documents of a file.
 func findSections(file string, documents []*yaml.Node) ([]section, error) {
 	if len(documents) == 1 && !hasKind(documents[0]) {
 		return []section{{name: file, node: documents[0]}}, nil

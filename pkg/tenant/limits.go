@@ -91,5 +91,5 @@ func (f LimitsFunc) For(tenant string) *Limits {
 
 var unlimited Limits
 
-// FixedLimits returns a LimitsFunc that gives every tenant the limits l.
+// FixedLimits returns a LimitsFunc that gives every tenant the limits l, for tests.
 func FixedLimits(l Limits) LimitsFunc { return func(string) *Limits { return &l } }

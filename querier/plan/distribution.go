@@ -17,9 +17,9 @@ import (
 // DayMillis is one UTC day, the period over which a value distribution counts how often a series had each value.
 const DayMillis = 24 * int64(time.Hour/time.Millisecond)
 
-// maxSampleDays is the number of days up to which a scan reads every sample if value distributions would only
+// MaxSampleDays is the number of days up to which a scan reads every sample if value distributions would only
 // approximate the result. More would be too slow: a year of 1,000 GPUs has two billion samples per metric.
-const maxSampleDays = 35
+const MaxSampleDays = 35
 
 // Quantile returns q if the scan is quantile_over_time over at least a day, with a constant 0 <= q <= 1.
 func (s *Scan) Quantile() (q float64, ok bool) {
@@ -52,7 +52,7 @@ func (req *Request) distributionChooser(cands []candidates) func(candidates) sca
 
 	choose := func(c candidates) scan.Range {
 		r := req.chooseDistribution(c)
-		if roughDays <= maxSampleDays && isRough(c, r) {
+		if roughDays <= MaxSampleDays && isRough(c, r) {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 		}
 		return r
@@ -81,7 +81,7 @@ func (req *Request) chooseDistribution(c candidates) scan.Range {
 			continue
 		}
 		mint, maxt := req.Bounds()
-		accurate := maxt-mint > maxSampleDays*DayMillis // rounding barely affects quantiles
+		accurate := maxt-mint > MaxSampleDays*DayMillis // rounding barely affects quantiles
 		if req.Threshold != nil {
 			accurate = req.thresholdsExact(m)
 		}

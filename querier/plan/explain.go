@@ -377,7 +377,7 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 	case i < 0:
 		return "no " + downsample.Resolutions[next].Name + " block has the selected series"
 	case quantile:
-		return fmt.Sprintf("daily value distributions are used only for whole days, beyond %d days", maxSampleDays)
+		return fmt.Sprintf("daily value distributions are used only for whole days, beyond %d days", MaxSampleDays)
 	}
 	res, _ := downsample.ByWidth(c.Downsampled[i].Resolution) // A corrupt block would have been chosen.
 	if exact, _ := req.Inner().isAligned(max(1, res.Width), res.BoundaryWidth, c.TimeRange); exact {

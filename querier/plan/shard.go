@@ -25,9 +25,9 @@ func FindShardable(root *Node) (found []Shardable) {
 	ordered := needOrder(root)
 
 	// Classify the nodes from the leaves up.
-	constant := map[*Node]bool{}    // scalars that need no data
-	withinShard := map[*Node]bool{} // nodes in which each series of the result comes from one shard
-	sharded := func(n *Node) bool { // The inputs are shards of series, or scalars that need no data.
+	constant := map[*Node]bool{}             // scalars that need no data
+	withinShard := map[*Node]bool{}          // nodes in which each series of the result comes from one shard
+	hasShardedInputs := func(n *Node) bool { // The inputs are shards of series, or scalars that need no data.
 		anySharded := false
 		for _, in := range n.Inputs {
 			if withinShard[in] {
@@ -45,7 +45,7 @@ func FindShardable(root *Node) (found []Shardable) {
 		}
 		constant[n] = mayBeConstant(n) && constantInputs
 		losesOrder := ordered[n] && isOr(n) // The results of shards do not say which operand a series came from.
-		withinShard[n] = (n.Op == OpScan && constantInputs) || (sharded(n) && keepsShard(n) && !losesOrder)
+		withinShard[n] = (n.Op == OpScan && constantInputs) || (hasShardedInputs(n) && keepsShard(n) && !losesOrder)
 	}
 
 	// Descend from the root, and stop at the first shardable node on each path.
@@ -57,7 +57,7 @@ func FindShardable(root *Node) (found []Shardable) {
 		switch {
 		case withinShard[n]:
 			found = append(found, Shardable{Node: n})
-		case n.Op == OpAggregate && sharded(n):
+		case n.Op == OpAggregate && hasShardedInputs(n):
 			found = append(found, Shardable{Node: n, PartialAggregation: true})
 		default:
 			for _, input := range n.Inputs {

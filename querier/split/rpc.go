@@ -143,10 +143,10 @@ func (c *Client) Evaluate(ctx context.Context, piece *Piece) (_ *Result, err err
 		}
 		reserved += size
 		for _, encoded := range frame.GetSeries() {
-			s, err := decodeSeries(encoded, &builder)
 			if int(encoded.GetNode()) >= len(result.Matrices) {
-				err = errors.New("unknown node")
+				return nil, series.Errorf(series.Internal, "%s: decode result: unknown node", c.name)
 			}
+			s, err := decodeSeries(encoded, &builder)
 			if err != nil {
 				return nil, series.Errorf(series.Internal, "%s: decode result: %w", c.name, err)
 			}

@@ -32,8 +32,8 @@ type Reach struct {
 const (
 	day = 24 * time.Hour
 	// maxExactSpan is the time span beyond which the planner may approximate from daily value distributions, which it
-	// would not do for a shorter piece. It must equal maxSampleDays in package plan.
-	maxExactSpan = 35 * day
+	// would not do for a shorter piece.
+	maxExactSpan = plan.MaxSampleDays * day
 	// maxTime bounds timestamps and offsets, in ms, so that their sums cannot overflow when converted to nanoseconds.
 	maxTime = 1 << 42
 )
