@@ -89,7 +89,7 @@ func TestTimeAboveThreshold(t *testing.T) {
 		for _, name := range []string{"below", "noise", "mixed", "sparse"} {
 			before := scanCount(t, h.Registry, "downsampled")
 			// Distributions round values, but never across a threshold of up to three significant digits, such as 700.
-			// The 40 days show that this holds beyond the 35 of plan.maxSampleDays. That cutoff allows estimates only
+			// The 40 days show that this holds beyond the 35 of plan.MaxSampleDays. That cutoff allows estimates only
 			// for quantiles and merged aliases, and must have no effect here.
 			want, got := h.both("sum_over_time(("+name+" >= bool 700)[1d:1m])", -40*day, threeDays, day)
 			require.Empty(t, diffFlat(want, got), "%s: %s", rule, name)
@@ -134,7 +134,7 @@ func TestThresholdsThroughAliases(t *testing.T) {
 	for _, comparison := range []string{percent + " >= bool 70.1", ratio + " < bool 0.699", percent + " == bool 70"} {
 		get := func(params ...string) queriertest.Response {
 			query := "sum_over_time((" + comparison + ")[1d:1m])"
-			// The range exceeds the 35 days of plan.maxSampleDays, but only days that may merge aliases count toward
+			// The range exceeds the 35 days of plan.MaxSampleDays, but only days that may merge aliases count toward
 			// that cutoff. The day with both names is thus read from raw samples while those exist.
 			return h.QueryRange(query, midnight-40*day, midnight+threeDays, "86400", params...)
 		}
