@@ -1,0 +1,296 @@
+package ruler
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Event is one line of the response to a backtest or backfill. Such a response is complete only if it ends with Done.
+type Event struct {
+	// Progress is the fraction of the time range that has been evaluated.
+	Progress float64 `json:"progress,omitempty"`
+	// Alerts names the rules of a backtest, and Series describes what a backfill writes.
+	Alerts  []string       `json:"alerts,omitempty"`
+	Series  []string       `json:"series,omitempty"`
+	Firings []rules.Firing `json:"firings,omitempty"`
+	Day     *DayResult     `json:"day,omitempty"`
+	Error   string         `json:"error,omitempty"`
+	Done    bool           `json:"done,omitempty"`
+}
+
+// stream starts a response of newline-delimited JSON. finish sends the last event. It always returns nil, for the
+// handler to return, because it is too late for an error status.
+func stream(w http.ResponseWriter) (send func(Event), finish func(error) error) {
+	w.Header().Set("Content-Type", "application/x-ndjson")
+	control := http.NewResponseController(w)
+	_ = control.SetReadDeadline(time.Time{}) // The server's read timeout would cancel the request.
+	send = func(e Event) {
+		_ = control.SetWriteDeadline(time.Now().Add(time.Minute))
+		// A failed write cancels the request's context.
+		_ = json.NewEncoder(w).Encode(e)
+		_ = control.Flush()
+		_ = control.SetWriteDeadline(time.Time{}) // HTTP/2 would reset the stream while a day is being computed.
+	}
+	return send, func(err error) error {
+		if err != nil {
+			send(Event{Error: err.Error()})
+		} else {
+			send(Event{Done: true})
+		}
+		return nil
+	}
+}
+
+// replayRequest is a request for a backtest or a backfill. Its body is a rule file.
+type replayRequest struct {
+	groups   []*rules.Group
+	from, to int64 // Inclusive Unix milliseconds.
+	// model is the tenant's GPU model, with the file's groups that extend it. It is nil unless the file has such
+	// groups or the request has the parameter gpu=true.
+	model *gpu.Spec
+}
+
+// minTime is the earliest timestamp that distributors accept, 2000-01-01.
+const minTime = 946_684_800_000
+
+// parseTimeParam converts a parameter in Unix seconds to Unix milliseconds.
+func parseTimeParam(params url.Values, name string) (int64, error) {
+	seconds, err := strconv.ParseFloat(params.Get(name), 64)
+	inRange := seconds >= minTime/1000 && seconds < 1e12 // False for NaN.
+	if err != nil || !inRange {
+		return 0, invalid("%s must be a time after the year 2000 in Unix seconds, got %q", name, params.Get(name))
+	}
+	return int64(math.Round(seconds * 1000)), nil
+}
+
+func (r *Ruler) parseReplay(req *http.Request, tenantID string, body []byte) (p replayRequest, err error) {
+	params := req.URL.Query()
+	if p.from, err = parseTimeParam(params, "start"); err != nil {
+		return p, err
+	}
+	if p.to, err = parseTimeParam(params, "end"); err != nil {
+		return p, err
+	}
+	p.to = min(p.to, r.opts.Now().UnixMilli())
+	if p.from > p.to {
+		return p, invalid("start must be before end, and in the past")
+	}
+
+	groups, err := gpu.Parse(cmp.Or(params.Get("file"), "request"), body, r.cfg.Defaults)
+	if err != nil {
+		return p, err
+	}
+	var overrides []*rules.Group
+	p.groups, overrides = splitOverrides(groups)
+	var sources [][]byte
+	if gpu.IsSource(body) {
+		sources = append(sources, body)
+	}
+
+	needsModel := params.Get("gpu") == "true" || len(overrides) > 0 || len(sources) > 0
+	if !needsModel {
+		return p, nil
+	}
+	if r.model == nil {
+		return p, invalid("the GPU model is disabled by --no-gpu.model")
+	}
+	// A restricted client may not list the tenant's extensions of the model, and results would reveal their names.
+	if !tenant.RestrictionFromContext(req.Context()).Applies() {
+		if err := r.source.sync(req.Context(), tenantID); err != nil {
+			return p, err
+		}
+		stored, _ := r.source.groups(tenantID)
+		_, stored = splitOverrides(stored)
+		overrides = append(stored, overrides...)
+		sources = append(r.source.exporters(tenantID), sources...)
+	}
+	p.model = r.model.Spec(overrides, sources)
+	return p, nil
+}
+
+// serveBacktest reports when alerts would have fired. With other alerts in the file, the model only supplies series.
+func (r *Ruler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant string) error {
+	body, err := io.ReadAll(req.Body)
+	if err != nil {
+		return invalid("read rule file: %w", err)
+	}
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{}) // The server's read timeout would end the wait.
+	slot := r.backtests.Request(fair.Reader(req.Context()))        // It also covers the memory of the parsed file.
+	defer slot.Release()
+	if err := slot.Wait(req.Context()); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeoutCause(req.Context(), backtestTimeout,
+		invalid("backtest takes longer than %s; shorten the time range or test fewer rules", backtestTimeout))
+	defer cancel()
+	p, err := r.parseReplay(req, tenant, body)
+	if err != nil {
+		return err
+	}
+
+	replay := rules.Replay{Groups: p.groups, From: p.from, To: p.to, Query: r.query, MaxBytes: r.maxResultBytes()}
+	if p.model != nil && len(alertNames(p.groups)) > 0 {
+		p.model.Recording().AddTo(&replay)
+	} else if p.model != nil {
+		p.model.AddTo(&replay)
+	}
+	p.groups = replay.Groups
+	names := alertNames(p.groups)
+	if len(names) == 0 {
+		return invalid("the file has no alerting rules")
+	}
+	if err := r.checkBacktest(tenant, p); err != nil {
+		return err
+	}
+	send, finish := stream(w)
+	send(Event{Alerts: names})
+	replay.Progress = func(t int64) { send(Event{Progress: float64(t-p.from+1) / float64(p.to-p.from+1)}) }
+	firings, err := rules.Backtest(ctx, replay)
+	for chunk := range slices.Chunk(firings, 1000) {
+		if ctx.Err() == nil { // A client that reads slowly must not keep the slot either.
+			send(Event{Firings: chunk})
+		}
+	}
+	return finish(causeOr(ctx, err))
+}
+
+// backtestTimeout limits how long a backtest holds its slot.
+const backtestTimeout = 10 * time.Minute
+
+// maxBacktestSteps allows for almost four years at an interval of one minute.
+const maxBacktestSteps = 2_000_000
+
+// checkBacktest bounds the cost of a backtest, which any reader can request.
+func (r *Ruler) checkBacktest(tenant string, p replayRequest) error {
+	if limit := r.opts.Limits.For(tenant).MaxQueryLength; limit > 0 && p.to-p.from > limit.Milliseconds() {
+		return invalid("time range is longer than max_query_length, which is %s", limit)
+	}
+	for _, g := range p.groups {
+		if n := rules.StepsIn(p.from, p.to, g.Interval).Len(); n > maxBacktestSteps {
+			return invalid("group %q has %d steps in the time range, but the limit is %d", g.Name, n, maxBacktestSteps)
+		}
+	}
+	return nil
+}
+
+func alertNames(groups []*rules.Group) (names []string) {
+	for _, g := range groups {
+		for _, rule := range g.Rules {
+			if rule.Alerting && !slices.Contains(names, rule.Name) {
+				names = append(names, rule.Name)
+			}
+		}
+	}
+	return names
+}
+
+// serveBackfill computes recording rules over the days that overlap the time range.
+func (r *Ruler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant string) error {
+	body, err := io.ReadAll(req.Body)
+	if err != nil {
+		return invalid("read rule file: %w", err)
+	}
+	p, err := r.parseReplay(req, tenant, body)
+	if err != nil {
+		return err
+	}
+	params := req.URL.Query()
+	dryRun, err := strconv.ParseBool(cmp.Or(params.Get("dry_run"), "false"))
+	if err != nil {
+		return invalid("dry_run must be true or false, got %q", params.Get("dry_run"))
+	}
+	mode := adding
+	if params.Get("replace") == "true" {
+		mode = replacing
+	}
+	if mode == replacing && !r.cfg.EnableAdminAPI {
+		return fmt.Errorf("%w: replacing deletes series, so it needs --web.enable-admin-api", errForbidden)
+	}
+	backfills := r.newBackfills(tenant, p, mode)
+	if len(backfills) == 0 {
+		return invalid("the file has no recording rules")
+	}
+
+	days := r.cfg.BlockRanges.Days(block.TimeRange{From: p.from, To: max(p.to, p.from+1)})
+	send, finish := stream(w)
+	for _, b := range backfills {
+		list, err := b.listSeries(req.Context(), days)
+		if err != nil {
+			return finish(err)
+		}
+		send(Event{Series: list})
+	}
+	if dryRun {
+		return finish(nil)
+	}
+
+	for i, day := range days {
+		res := DayResult{Day: time.UnixMilli(day.From).UTC(), Outcome: Unchanged}
+		for _, b := range backfills {
+			if err := b.day(req.Context(), day, &res); err != nil {
+				return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
+			}
+		}
+		res.Operation = *backfills[0].operation // All backfills of a request share it.
+		send(Event{Day: &res, Progress: float64(i+1) / float64(len(days))})
+	}
+	return finish(nil)
+}
+
+// newBackfills returns one for the GPU model, and then one for the other groups, which may read it.
+func (r *Ruler) newBackfills(tenant string, p replayRequest, m mode) (list []*backfill) {
+	base := backfill{Ruler: r, tenant: tenant, mode: m, operation: new(int64)}
+	if p.model != nil {
+		list = append(list, base.ofModel(p.model.Recording(), nil))
+	}
+	if b := base.ofRules(p.groups); len(b.groups) > 0 {
+		list = append(list, b)
+	}
+	return list
+}
+
+// maxListedSeries is how many stored series of each rule a backfill lists before it replaces them.
+const maxListedSeries = 100
+
+// listSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
+// replace. Those that have no other writer are not listed.
+func (b *backfill) listSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
+	tr := block.TimeRange{From: days[0].From, To: min(days[len(days)-1].To, b.opts.Now().UnixMilli()+1)}
+	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
+	for _, f := range b.flows {
+		if b.mode != replacing || b.isExclusive() {
+			for _, s := range f.output.ByMetric() {
+				lines = append(lines, s.String())
+			}
+			continue
+		}
+		m, err := b.stored(ctx, f.output, tr)
+		if err != nil {
+			return nil, fmt.Errorf("list the stored series of %s: %w", f.output, err)
+		}
+		lines = append(lines, fmt.Sprintf("%s: %d stored series", f.output, len(m)))
+		for _, s := range m[:min(len(m), maxListedSeries)] {
+			lines = append(lines, "  "+s.Metric.String())
+		}
+		if len(m) > maxListedSeries {
+			lines = append(lines, fmt.Sprintf("  and %d more", len(m)-maxListedSeries))
+		}
+	}
+	return lines, nil
+}
