@@ -268,11 +268,17 @@ func (s *shipper) verifyUploads(ctx context.Context, db *head.Head, force bool) 
 // watermark and adds the block's slots to HeldSlots.
 func (s *shipper) markMissing(ctx context.Context, b *tsdb.Block) error {
 	id := b.Meta().ULID
-	s.update(id, func(b *blockState) { b.verified = 0 }) // Prevents its deletion, even if the next step fails.
+	uploaded := s.state(id).Uploaded
+	// Clear Uploaded first. As long as it is set, TryRaiseWatermark can raise the watermark past the block again.
+	s.update(id, func(b *blockState) {
+		b.Uploaded = 0
+		b.verified = 0
+	})
 	if err := s.ing.watermark.lowerTo(ctx, b.MinTime()); err != nil {
+		// Let the next verification try again. The block stays unverified, which prevents its deletion.
+		s.update(id, func(b *blockState) { b.Uploaded = uploaded })
 		return fmt.Errorf("block %s is missing from the bucket: %w", id, err)
 	}
-	s.update(id, func(b *blockState) { b.Uploaded = 0 })
 	s.ing.metrics.missingBlocks.Inc()
 	s.log.Error("uploaded block is missing or incomplete in the bucket, uploading it again", "block", id)
 	return s.addBlockSlots([]*tsdb.Block{b}, s.ing.held.add)
