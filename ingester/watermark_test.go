@@ -179,3 +179,30 @@ func TestLoweringWatermarkDoesNotBlockOtherRequests(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, series.Unavailable, series.KindOf(<-old))
 }
+
+// Once the watermark has been lowered for a block that is missing from the bucket, it cannot be raised past it again.
+func TestMissingBlockHoldsWatermarkDown(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	ti, _, lowerErr := newWithWatermark(t)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(-10*time.Hour, 1)))
+	ti.emptyHead()
+	require.NoError(t, ti.Flush(ctx))
+	ti.clock.advance(ti.cfg.VisibleAfter)
+	require.True(t, ti.TryRaiseWatermark(hour(-3)))
+	for _, object := range ti.manifests()[0].Objects("a") {
+		require.NoError(t, ti.bkt.Delete(ctx, object))
+	}
+
+	*lowerErr = errors.New("bucket is down")
+	require.ErrorIs(t, ti.Flush(ctx), *lowerErr)
+
+	// The next attempt succeeds, and the cluster tries to raise the watermark at once.
+	ti.watermark.lower = func(_ context.Context, oldest int64) error {
+		ti.SetWatermark(oldest)
+		ti.TryRaiseWatermark(hour(-3))
+		return nil
+	}
+	require.NoError(t, ti.Flush(ctx))
+	require.Equal(t, hour(-10), ti.Watermark())
+}
