@@ -102,11 +102,9 @@ func (req *request) route(v *View) error {
 
 		// Waiting for the series' latest request keeps its samples in order, because that one waits for those before
 		// it.
-		if previous := rec.lastRequestID; previous != req.id {
-			rec.lastRequestID = req.id
-			if req.table.inflight[previous] != nil && !slices.Contains(predecessors, previous) {
-				predecessors = append(predecessors, previous)
-			}
+		previous := rec.lastRequestID
+		if req.table.inflight[previous] != nil && !slices.Contains(predecessors, previous) {
+			predecessors = append(predecessors, previous)
 		}
 
 		req.refs = append(req.refs, e.Ref)
@@ -128,6 +126,12 @@ func (req *request) route(v *View) error {
 	}
 	req.undecided += len(req.batch.Entries)
 
+	// Only a request that is sent may become a series' latest. A failed one would hide its predecessors from the next.
+	for _, ref := range req.refs {
+		if rec := req.table.lookup(ref); rec != nil { // Adding a later entry may have reset the table.
+			rec.lastRequestID = req.id
+		}
+	}
 	req.table.inflight[req.id] = &inflightRequest{subBatches: slices.Clone(req.subBatches), pending: len(req.subBatches)}
 	for _, sb := range req.subBatches {
 		sb.done = make(chan struct{})
