@@ -954,6 +954,39 @@ func TestFullQueuePreservesOrder(t *testing.T) {
 	require.Empty(t, table.(*refTable).inflight)
 }
 
+// A request that fails after some of its series were routed must not let later samples overtake earlier ones.
+func TestFailedRoutingPreservesOrder(t *testing.T) {
+	tc := newTestCluster(t, 3, nil)
+	healthy := tc.view
+	// The down ingester shares a host, so only the slots for which it outranks its neighbor lack a quorum.
+	members := slices.Clone(healthy.Owners.Members())
+	members[0].Down = true
+	members[0].Host = "shared"
+	members[1].Host = "shared"
+	degraded := &View{Owners: slots.Assign(members, 3), Ingesters: healthy.Ingesters}
+	nodeWithOwners := func(n int) int {
+		return slices.IndexFunc(nodes(100), func(node int) bool {
+			return len(degraded.Owners.Of(tc.cfg.Keys.Slot("a", series.LabelBytes(nodeLabels(node))))) == n
+		})
+	}
+	routable := nodeWithOwners(2)
+	unroutable := nodeWithOwners(1)
+
+	slow := tc.ingesters[2]
+	slow.setHang(make(chan struct{}))
+	_, err := tc.send(t.Context(), 1, 1, routable)
+	require.NoError(t, err)
+
+	tc.view = degraded
+	_, err = tc.send(t.Context(), 2, 1, routable, unroutable)
+	require.ErrorContains(t, err, "too few ingesters")
+
+	tc.view = healthy
+	_, err = tc.send(t.Context(), 2, 1, routable, unroutable)
+	require.NoError(t, err)
+	slow.requireCalls(t, 1, "the second sample waits for the first")
+}
+
 // Later samples must not overtake entries that are being resent with labels.
 func TestResendPreservesOrder(t *testing.T) {
 	tc := newTestCluster(t, 3, nil)
