@@ -2,6 +2,7 @@ package bucket
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"path"
@@ -35,7 +36,21 @@ const MaxMetadataBytes = 32 << 20
 
 // ReadObject returns the content of an object, which must not exceed limit bytes. Its errors name the object, and
 // bkt.IsObjNotFoundErr recognizes that of a missing one.
+//
+// The content comes from a single response, so it never mixes two versions of an object that is being overwritten.
 func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
+	ctx = context.WithValue(ctx, noResumeKey{}, true)
+	for retries := 0; ; retries++ {
+		data, err := readOnce(ctx, bkt, name, limit)
+		if !errors.Is(err, errIncomplete) || retries == maxResumes {
+			return data, err
+		}
+	}
+}
+
+type noResumeKey struct{}
+
+func readOnce(ctx context.Context, bkt objstore.BucketReader, name string, limit int64) ([]byte, error) {
 	r, err := bkt.Get(ctx, name)
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)

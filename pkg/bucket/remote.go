@@ -34,7 +34,15 @@ func (b remoteBucket) Get(ctx context.Context, name string) (io.ReadCloser, erro
 	}
 	// DecodeObject sets this key. It detects truncation itself, which saves the request for the object's size.
 	trustEOF := ctx.Value(trustEOFKey{}) != nil
-	return &resumingReader{ReadCloser: r, ctx: ctx, bucket: b, name: name, end: unknownEnd, trustEOF: trustEOF}, nil
+	return &resumingReader{
+		ReadCloser: r,
+		ctx:        ctx,
+		bucket:     b,
+		name:       name,
+		end:        unknownEnd,
+		trustEOF:   trustEOF,
+		noResume:   ctx.Value(noResumeKey{}) != nil,
+	}, nil
 }
 
 func (b remoteBucket) GetRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {

@@ -2,6 +2,7 @@ package bucket
 
 import (
 	"context"
+	"errors"
 	"io"
 
 	"github.com/varvedb/varve/pkg/series"
@@ -9,7 +10,9 @@ import (
 
 // resumingReader reads the byte range [offset, end) of an object. A truncated response can look like a successful
 // one, so when a body ends, it compares the offset with the object size and requests any missing bytes.
-// It assumes that the object is not overwritten meanwhile.
+//
+// Providers do not tell which version of an object they return, so the missing bytes could come from a newer one.
+// An object that may be overwritten must therefore be read with ReadObject, which starts over instead of resuming.
 type resumingReader struct {
 	io.ReadCloser
 	ctx         context.Context
@@ -17,10 +20,13 @@ type resumingReader struct {
 	name        string
 	offset, end int64 // end may be unknownEnd
 	trustEOF    bool  // the caller detects truncation; see DecodeObject
+	noResume    bool  // the caller starts over after errIncomplete; see ReadObject
 	resumes     int
 }
 
 const maxResumes = 3
+
+var errIncomplete = errors.New("response truncated or object overwritten")
 
 // unknownEnd stands for the end of the object until resume has asked for its size.
 const unknownEnd = -1
@@ -50,6 +56,11 @@ func (b *resumingReader) resume(cause error) error {
 	}
 	if b.end < 0 || b.end > attrs.Size {
 		b.end = attrs.Size
+	}
+	// If the response failed, reaching the end proves nothing: the size may be that of a newer, shorter object.
+	incomplete := b.offset < b.end || cause != io.EOF
+	if b.noResume && incomplete {
+		return series.Errorf(series.Unavailable, "%w at byte %d of %d: %w", errIncomplete, b.offset, b.end, cause)
 	}
 	if b.offset >= b.end {
 		return io.EOF
