@@ -2,11 +2,15 @@ package bucket_test
 
 import (
 	"io"
+	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -49,4 +53,30 @@ func TestResumeTruncatedResponses(t *testing.T) {
 	require.ErrorContains(t, err, "of 100000")
 	_, err = s.Get(ctx, "t/nothing")
 	require.True(t, s.IsObjNotFoundErr(err))
+}
+
+// An object that grows right after it was read looks like a truncated response. Its new tail must not be appended.
+func TestReadObjectDoesNotMixVersions(t *testing.T) {
+	s := blocktest.NewS3(t)
+	ctx := t.Context()
+	require.NoError(t, s.Upload(ctx, "t/object", strings.NewReader("old")))
+	var overwritten atomic.Bool
+	s.Intercept(func(_ http.ResponseWriter, r *http.Request) bool {
+		if r.Method == http.MethodHead && !overwritten.Swap(true) {
+			assert.NoError(t, s.Upload(ctx, "t/object", strings.NewReader("new and longer")))
+		}
+		return false
+	})
+	got, err := bucket.ReadObject(ctx, s, "t/object", 100)
+	require.NoError(t, err)
+	require.Equal(t, "new and longer", string(got))
+
+	s.TruncateResponses("t/object", 3)
+	got, err = bucket.ReadObject(ctx, s, "t/object", 100)
+	require.NoError(t, err)
+	require.Equal(t, "new and longer", string(got))
+
+	s.TruncateResponses("t/object", 4)
+	_, err = bucket.ReadObject(ctx, s, "t/object", 100)
+	require.Equal(t, series.Unavailable, series.KindOf(err), "a read starts over at most three times")
 }
