@@ -202,7 +202,8 @@ func (a *otlpAppender) reserve(n int) error {
 			"translate OTLP metrics: samples exceed the per-request memory limit of %d bytes, send smaller batches: %w",
 			a.d.cfg.MaxRequestBytes, remotewrite.ErrTooLarge)
 	}
-	const step = 256 << 10
+	const minStep = 256 << 10
+	step := max(minStep, a.usedBytes-a.reservedBytes) // One data point can have any number of exemplars.
 	a.reservedBytes += step
 	return a.req.memory.grow(step)
 }
