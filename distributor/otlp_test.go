@@ -510,6 +510,20 @@ func TestOTLPTargetInfoIsBounded(t *testing.T) {
 	}
 }
 
+func TestOTLPReservesMemoryForAllExemplars(t *testing.T) {
+	const exemplars = 10_000
+	srv := newTestServer(t, nil)
+	req := &request{memory: srv.reserve(fair.Client{})}
+	defer req.memory.release()
+	app := &otlpAppender{d: srv.Distributor, req: req}
+	if err := app.reserve(exemplars * exemplarCost); err != nil {
+		t.Fatal(err)
+	}
+	if req.memory.bytes < exemplars*exemplarCost {
+		t.Errorf("reserved %d bytes, want at least %d", req.memory.bytes, exemplars*exemplarCost)
+	}
+}
+
 func TestOTLPErrors(t *testing.T) {
 	o := newOTLPBuilder()
 	o.gauge("x", 1, testNow)
