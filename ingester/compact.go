@@ -71,8 +71,8 @@ func (h *tenantHead) startWork(operation string, running *atomic.Bool, work func
 		return
 	}
 	go func() {
+		defer running.Store(false) // After the release, so that finished work never keeps an idle tenant open.
 		defer h.release()
-		defer running.Store(false)
 		ctx := h.ing.ctx
 		if err := work(ctx); err != nil && ctx.Err() == nil {
 			h.ing.metrics.headFailures.WithLabelValues(operation).Inc()
