@@ -271,3 +271,23 @@ func TestWhenCutsAreDue(t *testing.T) {
 	}
 	require.Equal(t, 3, blocksAfter(time.Hour), "or until they take many files")
 }
+
+// Work that counts as finished must not keep its tenant open. waitForWork relies on this.
+func TestWorkRunsUntilItHasReleasedTenant(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	ti.append("a", new(batch).floats(metric("x"), sampleAt(0, 1)))
+	ti.waitForWork("a")
+	h := ti.head("a")
+	stalled := newBreakpoint(t)
+	h.startWork("cut", &h.schedule.cutting, func(context.Context) error {
+		stalled.reach()
+		return nil
+	})
+	<-stalled.reached
+
+	h.tenant.mu.Lock() // Blocks the release.
+	defer h.tenant.mu.Unlock()
+	stalled.resume()
+	require.Never(t, func() bool { return !h.schedule.cutting.Load() }, 50*time.Millisecond, time.Millisecond)
+}

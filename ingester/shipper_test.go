@@ -449,12 +449,8 @@ func TestCrashWhileClosingIdleTenant(t *testing.T) {
 		ti.clock.advance(ti.cfg.IdleTimeout)
 		ti.runMaintenance(t.Context())
 		ti.waitForWork("a") // A checkpoint keeps the tenant open.
-		// A pass may start more background work, which leaves the closing to a later pass.
-		for range 3 {
-			ti.clock.advance(ti.cfg.VisibleAfter)
-			ti.runMaintenance(t.Context())
-			ti.waitForWork("a")
-		}
+		ti.clock.advance(ti.cfg.VisibleAfter)
+		ti.runMaintenance(t.Context())
 		require.Equal(t, stateClosed, ti.tenants["a"].state, "killed after %d steps", calls)
 		require.NoDirExists(t, filepath.Join(tenant.dir, head.Dir))
 		require.NoDirExists(t, filepath.Join(tenant.dir, trashDir))
