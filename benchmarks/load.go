@@ -113,7 +113,10 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 func (l *load) gpus() int { return l.nodes * l.nodeSize }
 
 // series returns the number of active series, which is also that of the samples in a round without stale markers.
-func (l *load) series() int { return l.Tenants * l.gpus() * len(l.metrics) * len(l.replicas) }
+func (l *load) series() int { return l.seriesPerMetric() * len(l.metrics) }
+
+// seriesPerMetric returns the number of active series of one metric, in all tenants and HA replicas.
+func (l *load) seriesPerMetric() int { return l.Tenants * l.gpus() * len(l.replicas) }
 
 // rounds returns the number of rounds that start within d.
 func (l *load) rounds(d time.Duration) int { return int((d + l.Interval - 1) / l.Interval) }
@@ -364,7 +367,7 @@ func (s *stream) send(ctx context.Context, e endpoint, req []byte) error {
 
 // missing returns how many of the samples of checkedMetric that were sent the store does not return.
 func (s *stream) missing(ctx context.Context) (int, error) {
-	missing := s.Tenants * s.gpus() * len(s.replicas) * s.round
+	missing := s.seriesPerMetric() * s.round
 	for _, replica := range s.replicas {
 		// Each replica is counted by its label, because Varve would otherwise deduplicate the pair.
 		selector := fmt.Sprintf("%s{%s=%q}", checkedMetric, fleet.ReplicaLabel, replica)

@@ -273,9 +273,12 @@ func (r *runner) restart(ctx context.Context, signal string, stop func() error) 
 	r.startCPU = started.cpu
 	r.record("Restart after "+signal+", CPU s", r.startCPU.Seconds())
 	missing, err := r.stream.missing(ctx)
-	r.record("Samples lost per series after "+signal, float64(missing-r.lost)/float64(r.Load.Tenants*r.stream.gpus()))
+	if err != nil {
+		return err
+	}
+	r.record("Samples lost per series after "+signal, float64(missing-r.lost)/float64(r.stream.seriesPerMetric()))
 	r.lost = missing
-	return err
+	return nil
 }
 
 // runSteadily sends the rest of the load while the queries are repeated. It restarts the store when its head is full.
