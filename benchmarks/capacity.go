@@ -23,6 +23,14 @@ type capacityCommand struct {
 	Timeout time.Duration `default:"10m" help:"Maximum duration of a request."`
 }
 
+// Validate is called by the flag parser.
+func (c *capacityCommand) Validate() error {
+	if c.Nodes < 1 || c.Days < 1 || c.Timeout <= 0 {
+		return errors.New("--nodes, --days and --timeout must be positive")
+	}
+	return nil
+}
+
 // Run measures the capacity report and the history of the fleet page, each as the first request of a new process.
 func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
 	if err := requireKinds(targets, varveKind); err != nil {

@@ -34,6 +34,17 @@ type compactCommand struct {
 
 const ingesterBlockDuration = 2 * time.Hour
 
+// Validate is called by the flag parser.
+func (c *compactCommand) Validate() error {
+	if c.Metrics < 1 {
+		return errors.New("--metrics must be positive")
+	}
+	if c.Shards < 0 {
+		return errors.New("--shards must not be negative")
+	}
+	return nil
+}
+
 // Run measures how a Varve process merges the 2h blocks of an HA pair's day, and deduplicates and downsamples it.
 func (c *compactCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
 	if err := requireKinds(targets, varveKind); err != nil {

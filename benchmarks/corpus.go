@@ -70,7 +70,10 @@ func (c *corpusCommand) Validate() error {
 			return fmt.Errorf("--ranges: %q is not one of %q", name, slices.Sorted(maps.Keys(dashboardRanges)))
 		}
 	}
-	return nil
+	if c.Nodes < 0 || c.Days < 0 || c.S3Latency < 0 {
+		return errors.New("--nodes, --days and --s3-latency must not be negative")
+	}
+	return c.Meter.validate()
 }
 
 // datasets returns the data sets to create if they do not exist.

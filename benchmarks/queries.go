@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/url"
 	"regexp"
@@ -113,6 +114,16 @@ func (q query) bind(d dashboard) request {
 type meter struct {
 	MinCPU  time.Duration `name:"min-cpu" default:"50ms" help:"Repeat each query until it has used this much CPU time. 0 runs it once, without warm-up."`
 	Timeout time.Duration `default:"1m" help:"Maximum duration of a query."`
+}
+
+func (m meter) validate() error {
+	if m.MinCPU < 0 {
+		return errors.New("--min-cpu must not be negative")
+	}
+	if m.Timeout <= 0 {
+		return errors.New("--timeout must be positive")
+	}
+	return nil
 }
 
 // cost is what a query took on one store. If it failed, the times are lower bounds.

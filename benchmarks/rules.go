@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -17,6 +18,17 @@ type rulesCommand struct {
 	Duration time.Duration `default:"20m" help:"How long to measure."`
 	Interval time.Duration `default:"1m" help:"Time between evaluations. The fleet is scraped twice as often."`
 	Offset   time.Duration `default:"1m" help:"Query offset of the rules. Samples that are sent later cause corrections."`
+}
+
+// Validate is called by the flag parser.
+func (c *rulesCommand) Validate() error {
+	if c.Duration <= 0 {
+		return errors.New("--duration must be positive")
+	}
+	if c.WarmUp < 0 || c.Offset < 0 {
+		return errors.New("--warm-up and --offset must not be negative")
+	}
+	return nil
 }
 
 // Run measures fleets that report in real time, with the GPU model and without it. The difference is its cost.

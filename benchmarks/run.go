@@ -40,8 +40,8 @@ const (
 	fullHead = blockDue - 2*time.Minute
 )
 
-// Run measures each store on the same load, in a new directory for each repetition.
-func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
+// Validate is called by the flag parser.
+func (c *runCommand) Validate() error {
 	if c.Repeat < 1 {
 		return errors.New("--repeat must be positive")
 	}
@@ -51,6 +51,20 @@ func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Write
 	if c.QueryAge < 0 || c.QueryAge >= min(c.WriteOnly, c.Load.Duration) {
 		return errors.New("--query-age must not be negative, and must be less than --write-only and --duration")
 	}
+	if c.Refresh <= 0 {
+		return errors.New("--refresh must be positive")
+	}
+	if c.FloodDuration <= 0 {
+		return errors.New("--flood-duration must be positive")
+	}
+	if c.Settle < 0 {
+		return errors.New("--settle must not be negative")
+	}
+	return c.Meter.validate()
+}
+
+// Run measures each store on the same load, in a new directory for each repetition.
+func (c *runCommand) Run(ctx context.Context, targets []*target, stdout io.Writer) error {
 	if c.Load.Tenants > 1 { // Other stores ignore the tenant header.
 		if err := requireKinds(targets, varveKind); err != nil {
 			return fmt.Errorf("--tenants: %w", err)

@@ -48,7 +48,7 @@ func (c *todayCommand) Validate() error {
 	if c.Days > 0 && c.Hostname != oldHostname {
 		return errors.New("--hostname cannot be combined with --days, whose history has only the old spelling")
 	}
-	return nil
+	return c.Meter.validate()
 }
 
 // Run lets each store receive, compact and query the same samples.
