@@ -124,7 +124,7 @@ func (s *fakeStore) write(body io.Reader, decode func([]byte) (*prompb.WriteRequ
 				continue
 			}
 			if !drop {
-				text = fmt.Appendln(text, ts.Samples[0].Timestamp)
+				text = fmt.Appendf(text, "%d,%s\n", ts.Samples[0].Timestamp, replicaOf(ts))
 			}
 			drop = false
 		}
@@ -133,6 +133,16 @@ func (s *fakeStore) write(body io.Reader, decode func([]byte) (*prompb.WriteRequ
 		}
 	}
 	return nil
+}
+
+// replicaOf returns the HA replica that sent ts, or "" if it names none.
+func replicaOf(ts prompb.TimeSeries) string {
+	for _, l := range ts.Labels {
+		if l.Name == fleet.ReplicaLabel {
+			return l.Value
+		}
+	}
+	return ""
 }
 
 var countQuery = regexp.MustCompile(`^sum\(count_over_time\((\w+)(?:{.*})?\[(\d+)ms\]\)\)$`)
@@ -149,7 +159,11 @@ func (s *fakeStore) count(r *http.Request) (n int) {
 	width, _ := strconv.Atoi(match[2])
 	text, _ := os.ReadFile(filepath.Join(s.dir, match[1]))
 	for field := range strings.FieldsSeq(string(text)) {
-		if at, _ := strconv.Atoi(field); end-width < at && at <= end {
+		timestamp, replica, _ := strings.Cut(field, ",")
+		if !strings.Contains(r.FormValue("query"), replica) {
+			continue
+		}
+		if at, _ := strconv.Atoi(timestamp); end-width < at && at <= end {
 			n++
 		}
 	}
@@ -218,7 +232,8 @@ func report(t *testing.T, args ...string) (string, error) {
 // to create the series and 3 for the 90s, and a fifth just before SIGKILL.
 func smallRun(args ...string) []string {
 	return append([]string{
-		"run", "--gpus=16", "--no-ha", "--duration=90s", "--batch=150", "--settle=0s", "--min-cpu=0s", "--visible-within=0s",
+		"run", "--gpus=16", "--ha=false", "--duration=90s", "--batch=150", "--settle=0s", "--min-cpu=0s",
+		"--visible-within=0s",
 	}, args...)
 }
 
@@ -253,6 +268,14 @@ func TestRunKillsAfterWriteOnly(t *testing.T) {
 	out, err := report(t, smallRun(fakeTarget(t)+",arg=forget", "--write-only=30s")...)
 	require.NoError(t, err)
 	require.Contains(t, out, "\n| Samples lost per series after SIGKILL | 3.00 |\n")
+}
+
+// Each series loses its 5 samples, however many replicas there are.
+func TestRunCountsLostSamplesWithHA(t *testing.T) {
+	out, err := report(t, smallRun(fakeTarget(t)+",arg=forget", "--ha")...)
+	require.NoError(t, err)
+	require.Contains(t, out, "\n16 GPUs, 800 active series")
+	require.Contains(t, out, "\n| Samples lost per series after SIGKILL | 5.00 |\n")
 }
 
 func TestRunWith147Metrics(t *testing.T) {
@@ -329,6 +352,35 @@ func TestRunFails(t *testing.T) {
 		t.Run(tc.wantErr, func(t *testing.T) {
 			_, err := report(t, smallRun(tc.args...)...)
 			require.ErrorContains(t, err, tc.wantErr)
+		})
+	}
+}
+
+func TestInvalidFlags(t *testing.T) {
+	dir := "--dir=" + t.TempDir()
+	for _, tc := range []struct {
+		command     []string
+		flag, value string
+	}{
+		{[]string{"run"}, "--refresh", "0"},
+		{[]string{"run"}, "--flood-duration", "0"},
+		{[]string{"run"}, "--settle", "-1s"},
+		{[]string{"run"}, "--min-cpu", "-1s"},
+		{[]string{"run"}, "--timeout", "0"},
+		{[]string{"corpus", dir}, "--min-cpu", "-1s"},
+		{[]string{"corpus", dir}, "--days", "-1"},
+		{[]string{"today", dir}, "--min-cpu", "-1s"},
+		{[]string{"capacity", dir}, "--nodes", "0"},
+		{[]string{"compact"}, "--metrics", "-1"},
+		{[]string{"compact"}, "--shards", "-1"},
+		{[]string{"rules"}, "--duration", "0"},
+		{[]string{"rules"}, "--warm-up", "-1s"},
+	} {
+		t.Run(tc.command[0]+" "+tc.flag, func(t *testing.T) {
+			// The missing store ends the command early if the flag is accepted.
+			_, err := report(t, append(tc.command, tc.flag+"="+tc.value, "--store=missing")...)
+			require.Error(t, err)
+			require.Regexp(t, tc.flag+".* must ", err.Error())
 		})
 	}
 }
