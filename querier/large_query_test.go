@@ -43,6 +43,9 @@ func TestLargeMatcher(t *testing.T) {
 		queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
 			for i, name := range names[:3] {
 				ls := labelSet("__name__", "temp", "UUID", name, "gpu", fmt.Sprint(i))
+				if i == 0 { // The matcher omits this GPU, so /labels must omit its extra label.
+					ls = labelSet("__name__", "temp", "UUID", name, "gpu", "0", "omitted", "true")
+				}
 				ex := exemplar.Exemplar{Labels: labelSet("t", name), Value: 1, Ts: base, HasTs: true}
 				opts := storage.AppendV2Options{Exemplars: []exemplar.Exemplar{ex}}
 				_, err := app.Append(0, ls, 0, base, float64(i), nil, nil, opts)
@@ -52,8 +55,8 @@ func TestLargeMatcher(t *testing.T) {
 		form := queriertest.RangeParams(base, base,
 			"time", queriertest.Seconds(base), "step", "60", "query", temp, "match[]", temp)
 		for path, wantFormat := range map[string]string{
-			"query": `"UUID":"%s"`, "query_range": `"UUID":"%s"`, "series": `"UUID":"%s"`, "labels": `"UUID"`,
-			"label/UUID/values": `"%s"`, "query_exemplars": `"UUID":"%s"`,
+			"query": `"UUID":"%s"`, "query_range": `"UUID":"%s"`, "series": `"UUID":"%s"`,
+			"label/UUID/values": `"%s"`, "query_exemplars": `"UUID":"%s"`, "labels": `["UUID","__name__","gpu"]`,
 		} {
 			for _, method := range []string{http.MethodGet, http.MethodPost} {
 				if path == "label/UUID/values" && method == http.MethodPost {
@@ -61,11 +64,13 @@ func TestLargeMatcher(t *testing.T) {
 				}
 				resp := s.Do(method, "/api/v1/"+path, form)
 				require.Equal(t, http.StatusOK, resp.Code, "%s: %s %s: %.300s", kind, method, path, resp.Body)
+				if path == "labels" {
+					require.JSONEq(t, wantFormat, string(resp.Data), "%s: %s %s", kind, method, path)
+					continue
+				}
 				for i, name := range names[:3] {
-					if strings.Contains(wantFormat, "%s") {
-						found := strings.Contains(string(resp.Data), fmt.Sprintf(wantFormat, name))
-						require.Equal(t, i > 0, found, "%s: %s %s: GPU %d in %.500s", kind, method, path, i, resp.Body)
-					}
+					found := strings.Contains(string(resp.Data), fmt.Sprintf(wantFormat, name))
+					require.Equal(t, i > 0, found, "%s: %s %s: GPU %d in %.500s", kind, method, path, i, resp.Body)
 				}
 			}
 		}

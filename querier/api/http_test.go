@@ -1,6 +1,7 @@
 package api_test
 
 import (
+	"bufio"
 	"compress/gzip"
 	"context"
 	"encoding/json"
@@ -17,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/metadata"
@@ -451,11 +453,10 @@ func TestQueuedQueryRuns(t *testing.T) {
 	}
 }
 
-// A client that stops reading its response must be disconnected, so that it does not block other queries.
+// A client that stops reading its response must be disconnected, so that its request frees what it holds.
 func TestWriteTimeout(t *testing.T) {
 	s := queriertest.NewServer(t, func(c *querier.Config, _ *querier.Options) {
-		c.MaxConcurrent = 1
-		c.MaxWait = time.Minute
+		c.Timeout = time.Hour // Only the write timeout may end the request.
 		c.WriteTimeout = time.Second
 	})
 	// The response is about 6.5 MB, more than the socket buffers can hold.
@@ -471,10 +472,20 @@ func TestWriteTimeout(t *testing.T) {
 	defer connection.Close()
 	form := queriertest.RangeParams(base, base+10_000_000, "query", "x", "step", "1")
 	fmt.Fprintf(connection, "GET /api/v1/query_range?%s HTTP/1.1\r\nHost: x\r\n\r\n", form.Encode())
-	require.Eventually(t, func() bool { return s.Metric("varve_queries_in_flight") == 1 }, time.Minute, time.Millisecond)
-	if resp := s.Get("/api/v1/query?query=1", nil); resp.Code != 200 {
-		t.Errorf("next query: got %d %s, want 200", resp.Code, resp.Body)
+
+	// A request gives up its slot before it sends, so only its recorded duration shows that it has ended.
+	hasEnded := func() bool {
+		n, err := testutil.GatherAndCount(s.Registry, "varve_query_duration_seconds")
+		return err == nil && n > 0
 	}
+	require.Eventually(t, hasEnded, time.Minute, 10*time.Millisecond, "the server still waits for the client")
+
+	response, err := http.ReadResponse(bufio.NewReader(connection), nil)
+	require.NoError(t, err)
+	defer response.Body.Close()
+	require.Equal(t, http.StatusOK, response.StatusCode)
+	_, err = io.Copy(io.Discard, response.Body)
+	require.ErrorIs(t, err, io.ErrUnexpectedEOF)
 }
 
 func TestExemplars(t *testing.T) {
