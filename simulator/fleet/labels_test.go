@@ -34,10 +34,10 @@ func TestTargetLabels(t *testing.T) {
 		}
 		n := f.node(get("node"))
 		require.Equal(t, []string{n.role.String(), n.rack.team}, []string{get("partition"), get("team")}, "%s", ls)
-		if teams[n.rack.name] == "" {
-			teams[n.rack.name] = n.rack.team
+		if team, ok := teams[get("rack")]; ok {
+			require.Equal(t, team, get("team"), "all nodes in a rack must belong to one team")
 		}
-		require.Equal(t, teams[n.rack.name], n.rack.team, "all nodes in a rack must belong to one team")
+		teams[get("rack")] = get("team")
 		partitions[get("partition")] = true
 	}
 	require.Equal(t, map[string]string{"gpu-eu-01": "eu", "gpu-us-02": "us", "gpu-ap-03": "ap"}, regions)
