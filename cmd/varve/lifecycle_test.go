@@ -395,8 +395,10 @@ func (s *simulation) deleteRange(from, to time.Time) {
 	s.logf("delete %s %s: %d %s %s", d.selector, describeRange(d.from, d.to), resp.Code, d.id, resp.Body)
 
 	if strings.Contains(resp.Body.String(), "has no data to delete") {
-		for id, required := range s.visible(`{__name__=~".+"}`, false) {
-			require.False(s.t, required, "rejected a deletion although %v exists", id)
+		for _, name := range modelMetrics {
+			for id, required := range s.visible(name, false) {
+				require.False(s.t, required, "rejected a deletion although %v exists", id)
+			}
 		}
 		return
 	}
