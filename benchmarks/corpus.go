@@ -20,9 +20,10 @@ import (
 )
 
 type corpusCommand struct {
-	Dir   string `required:"" type:"path" help:"Directory of the data sets. Existing ones are reused and never modified."`
-	Nodes int    `help:"Simulated nodes of 8 GPUs in new data sets, instead of their defaults. The queries need at least 6."`
-	Days  int    `help:"Whole days in new data sets, instead of their defaults."`
+	Dir string `required:"" type:"path" help:"Directory of the data sets. Existing ones are reused and never modified."`
+
+	Nodes int `help:"Simulated nodes of 8 GPUs in new data sets, instead of their defaults. The queries need at least 6."`
+	Days  int `help:"Whole days in new data sets, instead of their defaults."`
 
 	Sets   []string `default:"tuned" help:"Query sets: files, or the names of those in benchmarks/queries."`
 	Match  string   `name:"run" placeholder:"REGEX" help:"Run only the queries whose names match."`

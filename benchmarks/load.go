@@ -24,8 +24,10 @@ import (
 
 // loadFlags describe the load of the run command.
 type loadFlags struct {
-	Profile  fleet.Profile `enum:"default-25,extended,h100-147" default:"default-25" help:"Metrics per GPU: ${enum}."`
-	HA       bool          `name:"ha" default:"true" negatable:"" help:"Send every series from both servers of an HA pair."`
+	Profile fleet.Profile `enum:"default-25,extended,h100-147" default:"default-25" help:"Metrics per GPU: ${enum}."`
+
+	HA bool `name:"ha" default:"true" negatable:"" help:"Send every series from both servers of an HA pair."`
+
 	Duration time.Duration `default:"3h20m" help:"Time range of the samples. From 3h on, it includes a block cut."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
 	Batch    int           `default:"2000" help:"Samples per request, rounded down to whole nodes."`

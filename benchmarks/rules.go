@@ -17,7 +17,8 @@ type rulesCommand struct {
 	WarmUp   time.Duration `default:"5m" help:"How long to send before measuring."`
 	Duration time.Duration `default:"20m" help:"How long to measure."`
 	Interval time.Duration `default:"1m" help:"Time between evaluations. The fleet is scraped twice as often."`
-	Offset   time.Duration `default:"1m" help:"Query offset of the rules. Samples that are sent later cause corrections."`
+
+	Offset time.Duration `default:"1m" help:"Query offset of the rules. Samples that are sent later cause corrections."`
 }
 
 // Validate is called by the flag parser.

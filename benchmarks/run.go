@@ -29,7 +29,8 @@ type runCommand struct {
 	Meter    meter         `embed:""`
 	Refresh  time.Duration `default:"5m" help:"After --write-only, run the queries once for this much of the samples' time range."`
 
-	Restart       bool          `default:"true" negatable:"" help:"Restart the store after SIGKILL, and later after SIGTERM."`
+	Restart bool `default:"true" negatable:"" help:"Restart the store after SIGKILL, and later after SIGTERM."`
+
 	Flood         bool          `help:"Measure a quiet tenant while another floods the store."`
 	FloodDuration time.Duration `default:"10s" help:"How long to measure each flood."`
 }

@@ -16,7 +16,8 @@ import (
 )
 
 type todayCommand struct {
-	Dir      string           `required:"" type:"path" help:"Directory for the stores and the history, which is reused."`
+	Dir string `required:"" type:"path" help:"Directory for the stores and the history, which is reused."`
+
 	Nodes    int              `default:"200" help:"Simulated nodes of 8 GPUs."`
 	Days     int              `help:"Days of generated history. With 0, yesterday arrives by remote write instead."`
 	Hostname hostnameSpelling `enum:"old,both,mixed" default:"old" help:"Spelling of the Hostname label: ${enum}."`

@@ -26,9 +26,11 @@ type serveCmd struct {
 	ReadOnly bool     `group:"Server" help:"Only serve queries from the bucket, such as a backup, and never write to it. The process needs no ingesters and joins no cluster, so it lacks the samples that are not uploaded yet."`
 
 	Web struct {
-		ListenAddress  string   `name:"listen-address" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address to listen on for writes, queries and telemetry. Use :9433 to listen on all interfaces, which requires an --auth flag."`
-		CertFile       string   `name:"tls.cert-file" type:"path" placeholder:"FILE" help:"TLS certificate of the HTTP port. Enables HTTPS. The TLS files are reloaded when they change."`
-		KeyFile        string   `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
+		ListenAddress string `name:"listen-address" default:"127.0.0.1:9433" placeholder:"ADDRESS" help:"Address to listen on for writes, queries and telemetry. Use :9433 to listen on all interfaces, which requires an --auth flag."`
+		CertFile      string `name:"tls.cert-file" type:"path" placeholder:"FILE" help:"TLS certificate of the HTTP port. Enables HTTPS. The TLS files are reloaded when they change."`
+
+		KeyFile string `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
+
 		ClientCAFile   string   `name:"tls.client-ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying the client certificates that the credentials file names."`
 		CORSOrigins    []string `name:"cors.origin" placeholder:"ORIGIN" help:"Origins, such as https://example.com, whose web pages may call the API. Other sites can neither read responses nor post requests."`
 		ExternalURL    *url.URL `placeholder:"URL" help:"URL under which users reach Varve, for the links in alerts. Defaults to the listen address."`
@@ -48,9 +50,10 @@ type serveCmd struct {
 		Default  string `default:"anonymous" placeholder:"NAME" help:"Tenant of requests without an X-Scope-OrgID header, unless their credential has a single tenant."`
 		Required bool   `help:"Reject requests without an X-Scope-OrgID header, unless their credential has a single tenant."`
 	} `embed:"" prefix:"tenant." group:"Server"`
-	MemoryLimit   units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Queries and their caches get shares of it and yield to writes. When the rest of the process uses more than 70%, new series are rejected, with 503 for two minutes and then with 400. Existing series are still accepted. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
-	ClockSkew     time.Duration    `hidden:"" group:"Server" help:"Offset added to the clock. For tests."`
-	ClockSkewFrom int64            `hidden:"" group:"Server" help:"Time (Unix ms) from which --clock-skew applies. For tests."`
+	MemoryLimit units.Base2Bytes `name:"memory.limit" placeholder:"SIZE" group:"Server" help:"Memory limit of the process, such as 16GiB. Queries and their caches get shares of it and yield to writes. When the rest of the process uses more than 70%, new series are rejected, with 503 for two minutes and then with 400. Existing series are still accepted. Defaults to GOMEMLIMIT, or else 90% of the cgroup's or host's memory."`
+	ClockSkew   time.Duration    `hidden:"" group:"Server" help:"Offset added to the clock. For tests."`
+
+	ClockSkewFrom int64 `hidden:"" group:"Server" help:"Time (Unix ms) from which --clock-skew applies. For tests."`
 
 	cli.StorageFlags
 	cli.RetentionFlags
@@ -62,8 +65,9 @@ type serveCmd struct {
 		MinFreeDisk          units.Base2Bytes `default:"256MiB" help:"Reject writes with 503 when free disk space falls below this size. Caches and work directories leave twice as much free."`
 		VisibleAfter         time.Duration    `default:"15m" hidden:"" help:"Time after which an uploaded block is visible to all queriers. For tests."`
 		BlockDuration        time.Duration    `default:"2h" hidden:"" help:"Time range of TSDB blocks. For tests."`
-		MaintenanceInterval  time.Duration    `default:"30s" hidden:"" help:"Interval between upload attempts. For tests."`
-		HeartbeatInterval    time.Duration    `default:"30s" hidden:"" help:"Interval at which the bucket is told that the disk is in use. For tests."`
+
+		MaintenanceInterval time.Duration `default:"30s" hidden:"" help:"Interval between upload attempts. For tests."`
+		HeartbeatInterval   time.Duration `default:"30s" hidden:"" help:"Interval at which the bucket is told that the disk is in use. For tests."`
 	} `embed:"" prefix:"ingester." group:"Ingester"`
 
 	Compactor struct {
@@ -97,12 +101,13 @@ type serveCmd struct {
 		MaxRulesPerGroup         int              `default:"200" help:"Maximum number of rules in a group that is stored through the API. 0 to disable."`
 		MinRuleInterval          time.Duration    `default:"10s" help:"Shortest interval of a group that is stored through the API. --rules.evaluation-interval is always allowed. 0 to disable."`
 		MaxAlerts                int              `default:"20000" help:"Maximum number of a tenant's pending and firing alerts on one ruler, not counting the built-in GPU alerts. A rule that would exceed it fails. 0 to disable."`
-		CreationGracePeriod      time.Duration    `default:"10m" help:"How far into the future a sample's timestamp may be."`
-		MaxLabelNamesPerSeries   int              `default:"256" help:"Maximum number of labels per series, including the metric name."`
-		MaxLabelNameLength       int              `default:"1024" help:"Maximum length of a label name in bytes."`
-		MaxLabelValueLength      int              `default:"8192" help:"Maximum length of a label value in bytes."`
-		MaxExemplars             int              `default:"20000" help:"Maximum number of exemplars kept in memory per tenant. 0 to disable exemplars."`
-		MaxTenants               int              `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. Each tenant with an open head uses about 1 MB of memory."`
+
+		CreationGracePeriod    time.Duration `default:"10m" help:"How far into the future a sample's timestamp may be."`
+		MaxLabelNamesPerSeries int           `default:"256" help:"Maximum number of labels per series, including the metric name."`
+		MaxLabelNameLength     int           `default:"1024" help:"Maximum length of a label name in bytes."`
+		MaxLabelValueLength    int           `default:"8192" help:"Maximum length of a label value in bytes."`
+		MaxExemplars           int           `default:"20000" help:"Maximum number of exemplars kept in memory per tenant. 0 to disable exemplars."`
+		MaxTenants             int           `default:"1000" help:"Maximum number of tenants per ingester. Writes for further tenants are rejected with 400. Each tenant with an open head uses about 1 MB of memory."`
 	} `embed:"" prefix:"limits." group:"Limits"`
 
 	Query struct {
@@ -116,8 +121,9 @@ type serveCmd struct {
 		StartTimestamps      bool              `help:"Use start timestamps in rate and related functions, like Prometheus' use-start-timestamps feature."`
 	} `embed:"" prefix:"query." group:"Queries"`
 	BucketStore struct {
-		SyncInterval time.Duration    `default:"1m" hidden:"" help:"Interval between syncs of the block list. For tests."`
-		CacheSize    units.Base2Bytes `default:"20GiB" help:"Maximum size of the disk cache for data read from object storage. It shrinks when disk space is low. Not used with a filesystem bucket."`
+		SyncInterval time.Duration `default:"1m" hidden:"" help:"Interval between syncs of the block list. For tests."`
+
+		CacheSize units.Base2Bytes `default:"20GiB" help:"Maximum size of the disk cache for data read from object storage. It shrinks when disk space is low. Not used with a filesystem bucket."`
 	} `embed:"" prefix:"bucket-store." group:"Queries"`
 	cli.DedupFlags
 	rulerFlags
@@ -144,9 +150,11 @@ type serveCmd struct {
 	GRPC struct {
 		ListenAddress string `default:":9434" placeholder:"ADDRESS" help:"Address on which a member listens for gRPC requests from other members."`
 		CertFile      string `name:"tls.cert-file" type:"path" placeholder:"FILE" help:"TLS certificate of this member for gRPC, instead of the one derived from --cluster.secret-file. Requires a key and a CA file."`
-		KeyFile       string `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
-		CAFile        string `name:"tls.ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying other members. Both clients and servers must present a certificate."`
-		ServerName    string `name:"tls.server-name" placeholder:"NAME" help:"Name expected in the certificates of all members."`
+
+		KeyFile string `name:"tls.key-file" type:"path" placeholder:"FILE" help:"Private key of the TLS certificate."`
+
+		CAFile     string `name:"tls.ca-file" type:"path" placeholder:"FILE" help:"CA certificates for verifying other members. Both clients and servers must present a certificate."`
+		ServerName string `name:"tls.server-name" placeholder:"NAME" help:"Name expected in the certificates of all members."`
 	} `embed:"" prefix:"grpc." group:"Cluster"`
 	Slots struct {
 		ClusterLabels []string `default:"cluster" placeholder:"LABEL" help:"Labels that identify the GPU cluster of a series; the first one present is used. Series are hashed to slots by GPU cluster and node. Must be the same on all members, so changing it requires stopping them all."`
@@ -260,7 +268,8 @@ func (f *serveCmd) completeMemory() error {
 
 	f.Query.MaxMemory = cmp.Or(f.Query.MaxMemory, units.Base2Bytes(f.memory.queries/2))
 	if f.Query.MaxMemory < 0 || int64(f.Query.MaxMemory) > f.memory.queries {
-		return fmt.Errorf("--query.max-memory: must be positive and at most %s, the queries' share of --memory.limit, got %s",
+		return fmt.Errorf("--query.max-memory: must be positive and at most %s, "+
+			"the queries' share of --memory.limit, got %s",
 			units.Base2Bytes(f.memory.queries), f.Query.MaxMemory)
 	}
 	return nil

@@ -154,7 +154,8 @@ func (s *server) trackCrashes(ctx context.Context) error {
 	if err := os.MkdirAll(s.flags.StoragePath, 0o777); err != nil {
 		return err
 	}
-	file, err := os.OpenFile(filepath.Join(s.flags.StoragePath, crashReportFile), os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o600)
+	path := filepath.Join(s.flags.StoragePath, crashReportFile)
+	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
 	}

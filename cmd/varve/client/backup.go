@@ -42,7 +42,8 @@ const (
 // openLocation opens a directory, or the bucket that a file configures. With create, the directory may be new.
 func openLocation(e cli.Env, name string, create bool) (*bucket.Client, error) {
 	if strings.Contains(name, ":/") {
-		return nil, series.Errorf(series.Invalid, "expected a directory or a file like --objstore.config-file, not a URL")
+		return nil, series.Errorf(series.Invalid,
+			"expected a directory or a file like --objstore.config-file, not a URL")
 	}
 	info, err := os.Stat(name)
 	if err != nil {
@@ -85,7 +86,8 @@ func (e *bucketEnv) existingTenants(name string) ([]string, error) {
 		return nil, series.Errorf(series.Invalid, "%s has nothing under %s/: check the location, or wait for an upload",
 			cmp.Or(e.bucket.LocalDir, e.bucket.Location), block.RootPrefix)
 	case name != allTenants && !slices.Contains(tenants, name):
-		return nil, series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
+		return nil, series.Errorf(series.Invalid,
+			`tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
 	}
 	return e.tenants(name)
 }
@@ -134,7 +136,8 @@ func (c *bucketBackupCmd) backup(e *bucketEnv) error {
 	// If only some tenants have failed, there is both a backup to print and an error to return.
 	s.Rules = nil // It holds whole objects, which JSON output would print.
 	err = errors.Join(err, printRows(e, []backup.Record{s}))
-	fmt.Fprintf(e.Stderr, "copied %s; samples that ingesters have yet to upload are not included\n", cliutil.Bytes(copied))
+	fmt.Fprintf(e.Stderr, "copied %s; samples that ingesters have yet to upload are not included\n",
+		cliutil.Bytes(copied))
 	if err != nil {
 		return err
 	}
@@ -150,8 +153,9 @@ func (c *bucketBackupCmd) explainProtected(e *bucketEnv, dst *bucket.Client) err
 	// The numbers ascend, and Backup has already deleted what it may, so all before the newest c.Keep are protected.
 	protected := numbers[:max(0, len(numbers)-int(c.Keep))]
 	for _, n := range protected {
-		fmt.Fprintf(e.Stderr, "kept backup %d: a catalog was restored or rebuilt after it, so later backups may lack some "+
-			"of its data; once you no longer need it, run \"varve bucket backups %s --delete=%[1]d\"\n", n, c.Dest)
+		fmt.Fprintf(e.Stderr, "kept backup %d: a catalog was restored or rebuilt after it, "+
+			"so later backups may lack some of its data; once you no longer need it, "+
+			"run \"varve bucket backups %s --delete=%[1]d\"\n", n, c.Dest)
 	}
 	return err
 }
@@ -246,8 +250,9 @@ func listBackups(e cli.Env, src *bucket.Client) ([]int, error) {
 }
 
 type bucketRestoreCmd struct {
-	Source  string           `arg:"" help:"Directory, or a file like --objstore.config-file. It holds backups, or any other copy of a bucket."`
-	Backup  int              `placeholder:"N" help:"Number of the backup, from \"varve bucket backups\". Defaults to the newest."`
+	Source string `arg:"" help:"Directory, or a file like --objstore.config-file. It holds backups, or any other copy of a bucket."`
+	Backup int    `placeholder:"N" help:"Number of the backup, from \"varve bucket backups\". Defaults to the newest."`
+
 	Tenant  []string         `placeholder:"NAME" help:"Restore only these tenants."`
 	Start   cliutil.TimeFlag `placeholder:"TIME" help:"Start of the time range, such as 2026-12-20 or -7d. Each UTC day that overlaps the range is restored whole. With --start or --end, rule groups are not restored."`
 	End     cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, exclusive: with 2026-12-01, the last day is November 30."`
@@ -433,7 +438,8 @@ func (c *bucketRebuildCmd) summarizeLoss(changes []backup.Change) string {
 		}
 		lostCommits := change.Action == "accept" // backup.Rebuild reports a damaged catalog this way.
 		if lostCommits {
-			summary = "no samples were lost from any known block, but the lost commits may have added blocks that are gone"
+			summary = "no samples were lost from any known block, " +
+				"but the lost commits may have added blocks that are gone"
 		}
 	}
 	if !c.Checksums {

@@ -22,19 +22,25 @@ import (
 )
 
 type bucketCmd struct {
-	Ls               bucketLsCmd           `cmd:"" help:"List tenants, or the blocks of one tenant."`
-	Files            bucketFilesCmd        `cmd:"" help:"List the Parquet files that hold each sample once, for other readers."`
-	Inspect          bucketInspectCmd      `cmd:"" help:"Show storage usage by metric."`
-	Verify           bucketVerifyCmd       `cmd:"" help:"Check the catalog, and that all of its blocks are present and intact."`
-	Backup           bucketBackupCmd       `cmd:"" help:"Make an incremental backup of all uploaded samples and stored rule groups."`
-	Backups          bucketBackupsCmd      `cmd:"" help:"List the backups at a destination."`
-	Restore          bucketRestoreCmd      `cmd:"" help:"Add what the bucket lacks of a backup, and keep newer data."`
-	Rebuild          bucketRebuildCmd      `cmd:"" help:"Repair the catalog from the objects that remain, and accept the loss of the others."`
-	Log              bucketLogCmd          `cmd:"" help:"Show what has changed, when, why and by whom, and what can still be undone."`
-	Undo             bucketUndoCmd         `cmd:"" help:"Bring back what an operation has removed, and keep everything written since."`
-	Erase            bucketEraseCmd        `cmd:"" help:"End the undo window of an operation, so that the compactor removes its data for good."`
-	DeleteTenant     bucketDeleteTenantCmd `cmd:"" help:"Delete all series and rule groups of a tenant. It can be undone."`
-	RetentionPreview bucketRetentionCmd    `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
+	Ls    bucketLsCmd    `cmd:"" help:"List tenants, or the blocks of one tenant."`
+	Files bucketFilesCmd `cmd:"" help:"List the Parquet files that hold each sample once, for other readers."`
+
+	Inspect bucketInspectCmd `cmd:"" help:"Show storage usage by metric."`
+	Verify  bucketVerifyCmd  `cmd:"" help:"Check the catalog, and that all of its blocks are present and intact."`
+
+	Backup bucketBackupCmd `cmd:"" help:"Make an incremental backup of all uploaded samples and stored rule groups."`
+
+	Backups bucketBackupsCmd `cmd:"" help:"List the backups at a destination."`
+	Restore bucketRestoreCmd `cmd:"" help:"Add what the bucket lacks of a backup, and keep newer data."`
+	Rebuild bucketRebuildCmd `cmd:"" help:"Repair the catalog from the objects that remain, and accept the loss of the others."`
+	Log     bucketLogCmd     `cmd:"" help:"Show what has changed, when, why and by whom, and what can still be undone."`
+
+	Undo bucketUndoCmd `cmd:"" help:"Bring back what an operation has removed, and keep everything written since."`
+
+	Erase        bucketEraseCmd        `cmd:"" help:"End the undo window of an operation, so that the compactor removes its data for good."`
+	DeleteTenant bucketDeleteTenantCmd `cmd:"" help:"Delete all series and rule groups of a tenant. It can be undone."`
+
+	RetentionPreview bucketRetentionCmd `cmd:"" help:"Show what has expired under --retention and --limits.file, or else the rules recorded in the bucket, and when it will be deleted."`
 
 	formatFlag
 	cli.DedupFlags

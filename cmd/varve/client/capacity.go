@@ -18,18 +18,20 @@ import (
 )
 
 type capacityCmd struct {
-	Range       string           `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
-	Start       cliutil.TimeFlag `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
-	End         cliutil.TimeFlag `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now. The forecast is made as of this flag, whatever --range is."`
-	Timezone    string           `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
-	Period      string           `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
-	Cluster     string           `placeholder:"NAME" help:"Report on one cluster only."`
-	Team        string           `placeholder:"NAME" help:"Report on one team only."`
-	Sort        string           `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost."`
-	Limit       string           `xor:"rows" placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
-	Price       []string         `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name has the words MODEL, or else for all others. Can be repeated. The report is then an estimate that ignores the server's prices and closed months."`
-	EnergyPrice string           `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
-	Currency    string           `placeholder:"NAME" help:"Currency of the prices."`
+	Range    string           `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
+	Start    cliutil.TimeFlag `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
+	End      cliutil.TimeFlag `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now. The forecast is made as of this flag, whatever --range is."`
+	Timezone string           `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
+	Period   string           `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
+	Cluster  string           `placeholder:"NAME" help:"Report on one cluster only."`
+	Team     string           `placeholder:"NAME" help:"Report on one team only."`
+
+	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost."`
+
+	Limit       string   `xor:"rows" placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
+	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name has the words MODEL, or else for all others. Can be repeated. The report is then an estimate that ignores the server's prices and closed months."`
+	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
+	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
 	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with --table. HTML is a self-contained web page with charts."`
 	Table  string `xor:"rows" placeholder:"NAME" help:"Print all rows of one table, as CSV or JSON: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2."`

@@ -29,8 +29,9 @@ type gpuCmd struct {
 	Doctor   gpuDoctorCmd   `cmd:"" help:"Report the exporters and GPUs found, the alerts that cannot fire, and wrong units."`
 	Suspects gpuSuspectsCmd `cmd:"" help:"Rank nodes by their faults in the last 28 days, with the evidence for each."`
 	Retire   gpuRetireCmd   `cmd:"" help:"Remove missing GPUs from the inventory."`
-	Clear    gpuClearCmd    `cmd:"" help:"Mark GPUs as healthy again after an XID error, if no reset has been detected."`
-	Rules    gpuRulesCmd    `cmd:"" help:"List or print the built-in rule and source files."`
+
+	Clear gpuClearCmd `cmd:"" help:"Mark GPUs as healthy again after an XID error, if no reset has been detected."`
+	Rules gpuRulesCmd `cmd:"" help:"List or print the built-in rule and source files."`
 }
 
 type gpuDoctorCmd struct {

@@ -52,7 +52,8 @@ type importCmd struct {
 }
 
 func (*importCmd) Help() string {
-	return `Pass Varve's --config.file or storage flags to select the destination. Varve can keep running, and can receive
+	return `Pass Varve's --config.file or storage flags to select the destination. ` +
+		`Varve can keep running, and can receive
 live samples meanwhile. Days that were already imported with the same options are skipped, so running an interrupted
 import again resumes it.
 
@@ -90,7 +91,8 @@ func (c *importCmd) Run(e cli.Env) error {
 		Out:            e.Stdout,
 		Progress:       e.Stderr,
 		KeepOutOfRange: c.KeepOutOfRange,
-		Name:           fmt.Sprintln(c.Name, c.FromTokenFile, c.FromHTTPConfig), // Other credentials may select other data.
+		// Other credentials may select other data.
+		Name: fmt.Sprintln(c.Name, c.FromTokenFile, c.FromHTTPConfig),
 	}
 	if strings.Contains(c.Source, "://") {
 		err = c.openServer(e, &cfg)
@@ -116,8 +118,9 @@ func (c *importCmd) Run(e cli.Env) error {
 		return err
 	}
 	if c.GPU && !c.DryRun {
-		fmt.Fprintln(e.Stdout, "next: start Varve on the same storage, unless it is running. After a minute or two, it "+
-			`computes the ledger of these days. Then run "varve capacity" with a --range that has samples, such as 14d`)
+		fmt.Fprintln(e.Stdout, "next: start Varve on the same storage, unless it is running. "+
+			"After a minute or two, it computes the ledger of these days. "+
+			`Then run "varve capacity" with a --range that has samples, such as 14d`)
 	}
 	return nil
 }

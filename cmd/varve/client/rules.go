@@ -72,7 +72,8 @@ func describeRuleFile(content []byte, groups []*rules.Group) string {
 
 // replayFlags are shared by backtests and backfills.
 type replayFlags struct {
-	File  string           `arg:"" optional:"" type:"existingfile" help:"Prometheus rule file. Can be omitted with --gpu."`
+	File string `arg:"" optional:"" type:"existingfile" help:"Prometheus rule file. Can be omitted with --gpu."`
+
 	Start cliutil.TimeFlag `required:"" placeholder:"TIME" help:"Start of the time range: an RFC 3339 timestamp, a date, Unix seconds, or a duration relative to now such as -30d."`
 	End   cliutil.TimeFlag `placeholder:"TIME" help:"End of the time range, in the same formats. Defaults to now."`
 	GPU   bool             `name:"gpu" help:"Compute the GPU model as well, instead of reading its stored series."`
@@ -142,7 +143,8 @@ func readEvents(e cli.Env, body io.Reader, handle func(ruler.Event)) error {
 type rulesBacktestCmd struct {
 	Incidents string        `type:"existingfile" placeholder:"FILE" help:"CSV file of known incidents to score the alerts against. Its columns are start, optionally end, and labels that an alert must have, such as node."`
 	MaxLead   time.Duration `default:"2h" help:"How long before an incident a firing counts as a warning of it."`
-	Firings   int           `default:"10" placeholder:"N" help:"Number of firings to list for each alert. JSON has all of them."`
+
+	Firings int `default:"10" placeholder:"N" help:"Number of firings to list for each alert. JSON has all of them."`
 
 	formatFlag
 	replayFlags
