@@ -106,7 +106,7 @@ func (req *request) dropSeries(s *remotewrite.Series) {
 	req.removeFromBatch(s)
 }
 
-// advanceStaleMarkers moves the staleness markers of a relabeled series 1 ms earlier. When a dropped label changes its
+// advanceStaleMarkers moves the stale markers of a relabeled series 1 ms earlier. When a dropped label changes its
 // value, the marker of the old series and the first sample of the new one have the same timestamp, and would conflict.
 func (req *request) advanceStaleMarkers(s *remotewrite.Series) {
 	for i := s.Samples.From; i < s.Samples.To; i++ {

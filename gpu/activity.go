@@ -268,7 +268,7 @@ func (c *classifier) advance(d *device, k *task, busy bool) (state string) {
 	suspect := d.looksHung() && d.last.power < cmp.Or(c.maxSpinPower[d.model], d.assumedSpinPower())
 	wasSilent := k.silent
 	k.silent = d.late(now) && !d.host.ready
-	if k.silent { // Without staleness markers, it keeps its state for some minutes.
+	if k.silent { // Without stale markers, it keeps its state for some minutes.
 		c.record(d, k, activitySilent, d.sampleTime)
 	}
 	if busy && !suspect {

@@ -420,7 +420,7 @@ func (d *device) overdue(t int64) bool {
 func (d *device) late(t int64) bool { return t-d.sampleTime > d.interval*3/2 }
 
 // current reports whether a row whose value is a timestamp belongs to its exporter's latest scrape of the GPU. Without
-// staleness markers, a series whose labels have changed would otherwise count for the whole lookback.
+// stale markers, a series whose labels have changed would otherwise count for the whole lookback.
 func (d *device) current(r *row) bool {
 	since := cmp.Or(d.previousTime, d.sampleTime-time.Minute.Milliseconds()) // The first step has no previous one.
 	if millis(r.value) > since {

@@ -99,7 +99,7 @@ func New(cfg Config) (*Model, error) {
 					r.Annotations = labels.NewBuilder(r.Annotations).Set("runbook_url", url).Labels()
 				}
 				// The model's series have a sample at every step, so they need no lookback. With one, a series that
-				// has ended without a staleness marker would still count.
+				// has ended without a stale marker would still count.
 				if !slices.ContainsFunc(r.Inputs, isRaw) {
 					r.Lookback = time.Millisecond
 				}

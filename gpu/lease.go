@@ -12,7 +12,7 @@ import (
 // one step to the next, also while the GPU is silent.
 
 // maxUnconfirmed is how long a GPU keeps an owner that nobody confirms. A node that has crashed may be charged for that
-// long, as it is anyway without staleness markers.
+// long, as it is anyway without stale markers.
 const maxUnconfirmed = minSilence
 
 // lease is what is remembered of an owner of a GPU.
@@ -129,7 +129,7 @@ func (t *tracker) expireLeases(d *device) {
 
 		since := l.confirmed
 		if isSilent && !l.scheduled && d.overdue(t.time) {
-			// Without staleness markers, the last sample has kept confirming the lease for minutes. Counting from the
+			// Without stale markers, the last sample has kept confirming the lease for minutes. Counting from the
 			// last confirmation would grant maxUnconfirmed twice.
 			since = d.sampleTime
 		}

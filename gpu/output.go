@@ -21,7 +21,7 @@ import (
 type WriteFunc func(context.Context, promql.Matrix) error
 
 // output collects the samples of a tracker. It remembers the series that have a value, so it builds their labels only
-// once, writes them in the same order each time, and ends them with staleness markers. It outlives the tracker's state.
+// once, writes them in the same order each time, and ends them with stale markers. It outlives the tracker's state.
 type output struct {
 	groups            []*seriesGroup
 	byGPU             map[string]*seriesGroup
@@ -177,7 +177,7 @@ func (g *seriesGroup) find(key uint64) (_ *outputSeries, isNew bool) {
 }
 
 // mergeLast returns the series that has the labels of the last one. Two keys give the same labels if one pair overrides
-// another, and the staleness marker of the old series would then displace the value of the new one.
+// another, and the stale marker of the old series would then displace the value of the new one.
 func (g *seriesGroup) mergeLast() *outputSeries {
 	n := len(g.series) - 1
 	last := g.series[n]
@@ -211,7 +211,7 @@ func (o *output) accumulate(s *outputSeries, v float64) {
 	s.points = append(s.points, promql.FPoint{T: o.time, F: v})
 }
 
-// markStale adds a staleness marker if a series has lost its value at a step before next.
+// markStale adds a stale marker if a series has lost its value at a step before next.
 func (o *output) markStale(s *outputSeries, next int64) {
 	due := o.steps.Start
 	if n := len(s.points); n > 0 {
@@ -279,7 +279,7 @@ func (o *output) write(ctx context.Context, write WriteFunc, groups ...*seriesGr
 func (g *seriesGroup) finish(stored bool) {
 	for i := range g.series {
 		s := &g.series[i]
-		// If they are stored, output.write has left each series with a value or a staleness marker.
+		// If they are stored, output.write has left each series with a value or a stale marker.
 		s.isOpen = !stored || !value.IsStaleNaN(s.points[len(s.points)-1].F)
 		s.points = s.points[:0]
 	}

@@ -343,7 +343,7 @@ func readCheckpoint(ctx context.Context, query rules.QueryFunc, step int64) (c *
 	return c, err
 }
 
-// readExactly leaves out series that have ended without a staleness marker, as they do when a ruler restarts.
+// readExactly leaves out series that have ended without a stale marker, as they do when a ruler restarts.
 func readExactly(ctx context.Context, query rules.QueryFunc, expr string, steps rules.Steps) (promql.Matrix, error) {
 	return query(ctx, rules.Query{Expr: expr, Steps: steps, Lookback: time.Millisecond, Internal: true})
 }

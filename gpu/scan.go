@@ -69,7 +69,7 @@ func (s scan) narrow(m *labels.Matcher) scan {
 }
 
 // acrossRenames names the labels that dcgm-exporter has renamed, so that a series continues when its exporter is
-// upgraded. Without a staleness marker, its last reading would otherwise count for the whole lookback. A schema that
+// upgraded. Without a stale marker, its last reading would otherwise count for the whole lookback. A schema that
 // keeps only one of the two names tells them apart, and gets that label as it is stored.
 func (s scan) acrossRenames(kept *schema) scan {
 	isDCGM := func(input rules.Selector) bool { return alias.IsDCGM(input[0].Value) }

@@ -157,7 +157,7 @@ type appendRequest struct {
 	backlogFull bool
 
 	// deferred holds the entry indexes of new series that exceed the series limit. They are retried last, because
-	// staleness markers later in the batch may free capacity.
+	// stale markers later in the batch may free capacity.
 	deferred  []int
 	finalPass bool // The deferred entries are being retried.
 
@@ -217,7 +217,7 @@ func (a *batchAppender) commit() error {
 }
 
 // appendDeferred retries the new series that exceeded the series limit, which may have room by now. When labels change,
-// as after a driver upgrade, a scrape has the new series first and the staleness markers of the old ones last.
+// as after a driver upgrade, a scrape has the new series first and the stale markers of the old ones last.
 func (a *batchAppender) appendDeferred() error {
 	if len(a.deferred) == 0 {
 		return nil

@@ -9,7 +9,7 @@ import (
 )
 
 // When memory is full or a tenant has too many series, inactive series are evicted: the whole head is cut early, after
-// which they can leave it. A series is inactive if it is stale (it ends in a staleness marker) or idle (it has had no
+// which they can leave it. A series is inactive if it is stale (it ends in a stale marker) or idle (it has had no
 // sample for seriesIdleTimeout).
 //
 // Idleness is measured from the tenant's newest sample, so a head can stall: a sample backfill fills the memory, its

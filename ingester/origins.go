@@ -58,7 +58,7 @@ type originState struct {
 	mu          sync.Mutex
 	owner       uint64
 	since, last int64 // The owner's first and newest sample.
-	ended       bool  // The newest sample is a staleness marker.
+	ended       bool  // The newest sample is a stale marker.
 
 	// displaced is an earlier owner that had not ended. If it returns before displacedUntil, origins are alternating.
 	displaced      uint64
@@ -71,7 +71,7 @@ type originVerdict int
 
 const (
 	originAccepted originVerdict = iota
-	originIgnored                // A staleness marker that must not end the series of another origin.
+	originIgnored                // A stale marker that must not end the series of another origin.
 	originCollides
 )
 
@@ -96,7 +96,7 @@ func (s *originState) admit(origin uint64, t int64, stale bool) originVerdict {
 	case t < s.since: // A delayed or resent sample of a predecessor.
 		return originAccepted
 	case displacedReturned && !overlapsOwner && origin > s.owner:
-		// The owner is the lower origin, but may have ended without a staleness marker, as in 2 1 2 2 2. It is
+		// The owner is the lower origin, but may have ended without a stale marker, as in 2 1 2 2 2. It is
 		// therefore displaced, and wins only if it returns in turn.
 		s.owner, s.displaced = origin, s.owner
 		s.displacedUntil = t + timeout

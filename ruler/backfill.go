@@ -340,7 +340,7 @@ func (b *backfill) neededFrom(m *block.Manifest, tr block.TimeRange) (needed []r
 type results struct {
 	*tsdb.Head
 	dir     string
-	samples int64 // Without staleness markers.
+	samples int64 // Without stale markers.
 }
 
 func newResults(dir string) (*results, error) {
@@ -363,7 +363,7 @@ func (h *results) append(ctx context.Context, m promql.Matrix) error {
 	return build.Append(ctx, h.Head, m)
 }
 
-// countValues returns the number of samples that are not staleness markers.
+// countValues returns the number of samples that are not stale markers.
 func countValues(s promql.Series) int {
 	n := len(s.Histograms)
 	for _, p := range s.Floats {

@@ -215,7 +215,7 @@ func (b *modelSubject) deletedRanges(
 	return ranges, erased, nil
 }
 
-// maxLoss is how much of the time in which GPUs reported a new version of the model may lack. Late staleness markers
+// maxLoss is how much of the time in which GPUs reported a new version of the model may lack. Late stale markers
 // take away a little. More means that the inputs are gone, or were never imported with the results.
 const maxLoss = 45 * time.Minute
 

@@ -363,7 +363,7 @@ func (r *runner) records() bool { return len(r.evaluator.Group.Recording().Rules
 
 // delete resolves the group's alerts, removes its objects, and ends its series at the step after last.
 func (r *runner) delete(ctx context.Context, last int64) {
-	// Evaluating the group without its rules resolves their alerts, and yields the staleness markers of their series.
+	// Evaluating the group without its rules resolves their alerts, and yields the stale markers of their series.
 	var markers promql.Matrix
 	r.store = func(_ context.Context, m promql.Matrix) error {
 		markers = append(markers, m...)

@@ -16,7 +16,7 @@ import (
 
 // A projection holds what an instant selector returns at every fifth minute of a day, ordered by time instead of by
 // series. Instants are numbered from 1, at 00:05, to LastInstant, at 24:00. Instant 0 holds the samples at exactly
-// 00:00, including staleness markers, which take precedence over the last instant of the day before. The projection of
+// 00:00, including stale markers, which take precedence over the last instant of the day before. The projection of
 // a shorter block counts instants from its own start, and leaves the later ones empty.
 //
 // The format is specified in docs/reference/storage-format.md.

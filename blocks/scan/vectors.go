@@ -47,7 +47,7 @@ type Vectors struct {
 	// The samples at the closing midnight.
 	midnightSeries []uint32
 	midnightValues []float64
-	superseded     []bool // By identity, the series that have such a sample or a staleness marker; nil if none does.
+	superseded     []bool // By identity, the series that have such a sample or a stale marker; nil if none does.
 
 	identities []uint32 // The cached result of Identities.
 }

@@ -173,7 +173,7 @@ func (h *Head) FilesBefore(t int64) (n int) {
 // NumSeries returns the number of series in the head.
 func (h *Head) NumSeries() uint64 { return uint64(h.index.numSeries.Load()) }
 
-// NumStaleSeries returns the number of series that end in a staleness marker.
+// NumStaleSeries returns the number of series that end in a stale marker.
 func (h *Head) NumStaleSeries() uint64 { return uint64(h.numStale.Load()) }
 
 // Err returns the error of a failed write to the WAL. Memory may then have series that the WAL lacks, so commits fail

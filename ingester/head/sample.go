@@ -34,7 +34,7 @@ func sampleAt(it chunkenc.Iterator, typ chunkenc.ValueType) Sample {
 	return s
 }
 
-// IsStale reports whether s is a staleness marker.
+// IsStale reports whether s is a stale marker.
 func (s *Sample) IsStale() bool { return series.IsStale(s.V, s.H, s.FH) }
 
 // String formats the value for error messages.

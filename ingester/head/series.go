@@ -29,7 +29,7 @@ type Series struct {
 	//
 	// INVARIANT: No block has a sample of the series after pace.Last and before freeUntil.
 	freeUntil int64
-	stale     bool // The sample at pace.Last is a staleness marker.
+	stale     bool // The sample at pace.Last is a stale marker.
 	removed   bool // The series has left the head. Another series may have the same labels by now.
 	// filed is the number of the last checkpoint that has moved chunks out of closed. If a later chunk file has chunks of
 	// the series, then so does closed.
@@ -79,7 +79,7 @@ func (s *Series) ID() uint64 { return s.id }
 // Name returns the labels. Series that differ only in the metric name have the same Name.Set.
 func (s *Series) Name() source.Name { return source.Name{Metric: s.metric.name, Set: &s.set.LabelSet} }
 
-// Last returns the newest timestamp in Unix ms, or math.MinInt64, and whether that sample is a staleness marker.
+// Last returns the newest timestamp in Unix ms, or math.MinInt64, and whether that sample is a stale marker.
 func (s *Series) Last() (t int64, stale bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

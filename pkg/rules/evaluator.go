@@ -20,7 +20,7 @@ import (
 // Env connects an Evaluator to its surroundings.
 type Env struct {
 	Query QueryFunc
-	// Append receives the result of each rule, with staleness markers, before the next rule is evaluated. An error that
+	// Append receives the result of each rule, with stale markers, before the next rule is evaluated. An error that
 	// is not Retryable means that some samples were rejected and the others stored.
 	Append func(context.Context, *Rule, promql.Matrix) error
 	// Live enables annotations and the series ALERTS and ALERTS_FOR_STATE.
@@ -335,7 +335,7 @@ func duplicateError(ls labels.Labels) error {
 	return fmt.Errorf("result has several series with the labels %s after applying the rule's labels", ls)
 }
 
-// store adds staleness markers to a rule's result and appends it.
+// store adds stale markers to a rule's result and appends it.
 func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps Steps) (err error) {
 	// admitSeries has grown the share to the larger of the old and the new result. Once the new one is stored, only its
 	// labels are kept. Alerting and built-in rules hold no bytes.
@@ -363,7 +363,7 @@ func (e *Evaluator) store(ctx context.Context, s *State, m promql.Matrix, steps 
 // a sample. They cannot once the sample has left for the bucket.
 const maxUncheckedAge = 10 * time.Minute
 
-// samplesToStore returns a rule's result with its staleness markers, and without what would change stored samples.
+// samplesToStore returns a rule's result with its stale markers, and without what would change stored samples.
 // current holds the series that have a value at the last step.
 func (e *Evaluator) samplesToStore(
 	ctx context.Context, s *State, m promql.Matrix, steps Steps,

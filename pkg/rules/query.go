@@ -195,7 +195,7 @@ func merge(m promql.Matrix) (merged promql.Matrix, conflict labels.Labels) {
 	return merged, conflict
 }
 
-// staleRank sorts values before staleness markers.
+// staleRank sorts values before stale markers.
 func staleRank(p promql.FPoint) int {
 	if value.IsStaleNaN(p.F) {
 		return 1

@@ -54,7 +54,7 @@ type Feed struct {
 	Output Selector
 	// Group is one of the replay's groups. The feed has its steps, and it has no results while the feed is not active.
 	Group *Group
-	// Next returns the series at the steps that follow those of the previous call, with staleness markers.
+	// Next returns the series at the steps that follow those of the previous call, with stale markers.
 	Next func(context.Context, QueryFunc, Steps) (_ promql.Matrix, active bool, _ error)
 }
 
@@ -261,7 +261,7 @@ func (l *labelSets) intern(m promql.Matrix) (added int64) {
 }
 
 // warmUp evaluates the recording rules at the step before the range, and discards the result. This tells which series
-// need a staleness marker at the first step.
+// need a stale marker at the first step.
 func (r Replay) warmUp(ctx context.Context, e *Evaluator) error {
 	g := e.Group
 	steps := StepsIn(r.From-g.Interval.Milliseconds(), r.From-1, g.Interval)

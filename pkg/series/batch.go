@@ -66,7 +66,7 @@ type Histogram struct {
 	FH    *histogram.FloatHistogram
 }
 
-// IsStale reports whether a sample, given as its histogram or else its float value, is a staleness marker.
+// IsStale reports whether a sample, given as its histogram or else its float value, is a stale marker.
 func IsStale(v float64, h *histogram.Histogram, fh *histogram.FloatHistogram) bool {
 	switch {
 	case h != nil:

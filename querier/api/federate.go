@@ -119,7 +119,7 @@ func (a *API) latestSamples(ctx context.Context, selectors [][]*labels.Matcher) 
 	return samples, set.Err()
 }
 
-// latestSample returns the last sample in [mint, maxt], or false if there is none or it is a staleness marker.
+// latestSample returns the last sample in [mint, maxt], or false if there is none or it is a stale marker.
 func latestSample(it chunkenc.Iterator, mint, maxt int64) (s promql.Sample, ok bool) {
 	for kind := it.Seek(mint); kind != chunkenc.ValNone && it.AtT() <= maxt; kind = it.Next() {
 		s = promql.Sample{}

@@ -331,7 +331,7 @@ func (j *join) nextFragment(
 	return slices.Clip(results), matched, len(points)
 }
 
-// filteredOut marks a point for removal. No operator returns a staleness marker.
+// filteredOut marks a point for removal. No operator returns a stale marker.
 var filteredOut = math.Float64frombits(promvalue.StaleNaN)
 
 func isFilteredOut(p stream.Point) bool { return promvalue.IsStaleNaN(p.V) }

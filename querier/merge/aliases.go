@@ -120,7 +120,7 @@ func (s *Set) inspectAliases(copies []source.Copy) error {
 	return nil
 }
 
-// hasSample reports whether a copy has a sample other than a staleness marker within its bounds.
+// hasSample reports whether a copy has a sample other than a stale marker within its bounds.
 func (s *Set) hasSample(c source.Copy) (bool, error) {
 	if s.LabelsOnly {
 		return true, nil

@@ -147,7 +147,7 @@ func (w *Window) Spans() samples.Spans {
 	return spans.IfApartBy(1)
 }
 
-// IsInstant reports whether the window looks only at the latest sample, and therefore at staleness markers.
+// IsInstant reports whether the window looks only at the latest sample, and therefore at stale markers.
 func (w *Window) IsInstant() bool { return w.Func == "" || w.Func == "timestamp" }
 
 // KeepsName reports whether results retain the metric name, type and unit.

@@ -47,7 +47,7 @@ func New(w *plan.Window) *Func {
 // checkInterval is the number of samples, summed over ranges, after which Eval checks for cancellation.
 const checkInterval = 1 << 18
 
-// Eval appends the result at each step that has one. s may include staleness markers only if the window IsInstant. Its
+// Eval appends the result at each step that has one. s may include stale markers only if the window IsInstant. Its
 // timestamps may be omitted if IgnoresTimes and all samples are in range. Like Prometheus' functions, it panics with an
 // error if a parameter is invalid.
 func (f *Func) Eval(ctx context.Context, s *Samples, dst []stream.Point) ([]stream.Point, error) {

@@ -234,7 +234,7 @@ func (s *aggEvaluator) latest() (t int64, v float64, ok bool) {
 		}
 	}
 
-	// Then go back through the earlier aggregates, up to a staleness marker.
+	// Then go back through the earlier aggregates, up to a stale marker.
 	for i := s.high - 1; i >= 0 && cols[encoding.Stale][i] == 0; i-- {
 		if cols[encoding.Count][i] > 0 {
 			t = cols[encoding.LastTime][i]

@@ -30,7 +30,7 @@ func (a *aggregates) reset(active []encoding.Column) {
 	a.boundary.Values = a.boundary.Values[:0]
 }
 
-// addSamples appends raw samples. A staleness marker becomes an empty, stale aggregate.
+// addSamples appends raw samples. A stale marker becomes an empty, stale aggregate.
 func (a *aggregates) addSamples(s *downsample.Samples) {
 	start := a.Len()
 	a.Columns[encoding.Time] = append(a.Columns[encoding.Time], s.Times...)
@@ -89,7 +89,7 @@ func (a *aggregates) hasSample(start, end int64) bool {
 	return false
 }
 
-// staleAt returns the timestamp of the staleness marker that ends aggregate i, if there is one.
+// staleAt returns the timestamp of the stale marker that ends aggregate i, if there is one.
 func (a *aggregates) staleAt(i int) (int64, bool) {
 	stale := a.Columns[encoding.Stale][i] // 1 plus the ms from the marker to the end of the interval, or 0
 	return a.Columns[encoding.Time][i] - stale + 1, stale != 0

@@ -35,9 +35,9 @@ func (w *worker) dropDuplicates(start, mid int, preferred, other merge.StoredNam
 		}
 		k += start // The preferred name's aggregate for the same interval as the alias' aggregate i.
 		switch {
-		case counts[i] == 0: // the alias has only a staleness marker here, and the preferred name continues
+		case counts[i] == 0: // the alias has only a stale marker here, and the preferred name continues
 			return true
-		case counts[k] == 0: // the preferred name has only a staleness marker; sort it first, or it would hide the alias
+		case counts[k] == 0: // the preferred name has only a stale marker; sort it first, or it would hide the alias
 			firsts[k] = starts[k]
 			return false
 		}

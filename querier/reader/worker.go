@@ -42,7 +42,7 @@ type worker struct {
 	subqueryAggs aggregates                           // the same, when some come from value distributions
 	duplicates   map[merge.StoredName]map[int64]int64 // see countDuplicates
 	needsCounts  bool                                 // see Reader.needsCounts
-	keepStale    bool                                 // an instant selector needs staleness markers
+	keepStale    bool                                 // an instant selector needs stale markers
 	valuesOnly   bool                                 // skip reading timestamps
 
 	out       stream.Series
