@@ -192,7 +192,7 @@ func TestClusterRulerFailover(t *testing.T) {
 	waitPages("resolved", "2")
 	require.Len(t, pages.matching("resolved", ""), groups)
 
-	// Each step has a result, and none of them is a staleness marker.
+	// Each step has a result, and none of them is a stale marker.
 	for _, selector := range []string{`{__name__=~"hot:.+", gpu="0"}`, `ALERTS_FOR_STATE{gpu="0"}`} {
 		end := time.Now().Add(-5 * interval).Truncate(interval)
 		params := url.Values{"query": {"count(" + selector + ")"}, "step": {"1"}, "end": {formatTime(end)}}

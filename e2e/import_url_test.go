@@ -25,7 +25,7 @@ import (
 )
 
 // sourceHistory is what the source of an import has: a sample every five minutes for 25 hours, some of them on the
-// bounds of the import's requests, and then a staleness marker.
+// bounds of the import's requests, and then a stale marker.
 type sourceHistory struct{ start time.Time }
 
 const (
@@ -147,7 +147,7 @@ func startGateway(t *testing.T, upstream string) string {
 }
 
 // check imports the history into a Varve that gets some of it by remote write, before and after the import.
-// hasMarkers says whether the source returns staleness markers. Without them, a series stays visible after its end.
+// hasMarkers says whether the source returns stale markers. Without them, a series stays visible after its end.
 func (h sourceHistory) check(t *testing.T, wantOutput string, hasMarkers bool, args ...string) *server {
 	dir := t.TempDir()
 	varve := startVarve(t, dir, "--bucket-store.sync-interval=200ms")
@@ -176,7 +176,7 @@ func TestImportFromURL(t *testing.T) {
 	t.Parallel()
 	h := sourceHistory{start: time.Now().Add(-25*time.Hour - 10*time.Minute).Truncate(5 * time.Minute)}
 	// Each node has 3 metrics, of which --gpu selects 2. A series has one more sample than steps if the source returns
-	// its staleness marker. A full import from Prometheus also has the histogram.
+	// its stale marker. A full import from Prometheus also has the histogram.
 	samples := func(n int) string { return fmt.Sprintf(": %d samples", n) }
 	t.Run("Prometheus 3", func(t *testing.T) {
 		varve := h.check(t, samples(3*sourceNodes*(sourceSteps+1)+1), true, h.startPrometheus(t, "prometheus-3"))

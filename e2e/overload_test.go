@@ -96,7 +96,7 @@ func TestOverload(t *testing.T) {
 	}
 }
 
-// TestRecoveryFromMemoryPressure backfills more series than fit in memory, without staleness markers. Every rejected
+// TestRecoveryFromMemoryPressure backfills more series than fit in memory, without stale markers. Every rejected
 // request must eventually succeed without operator action.
 func TestRecoveryFromMemoryPressure(t *testing.T) {
 	skipIfShort(t)

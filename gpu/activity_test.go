@@ -72,7 +72,7 @@ func (db memDB) run(node string, first, count int, job string, p phases) {
 			})
 		}
 	}
-	for _, byLabels := range db { // A phase replaces the staleness marker of the previous one.
+	for _, byLabels := range db { // A phase replaces the stale marker of the previous one.
 		for _, s := range byLabels {
 			slices.Reverse(s.Floats)
 			s.Floats = slices.CompactFunc(s.Floats, func(a, b promql.FPoint) bool { return a.T == b.T })

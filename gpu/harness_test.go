@@ -222,7 +222,7 @@ func replayModel(t *testing.T, spec *Spec, db memDB, from, to int64) outcome {
 	return o
 }
 
-// recordMinutes returns the values that a recorder writes from one minute to another, without staleness markers.
+// recordMinutes returns the values that a recorder writes from one minute to another, without stale markers.
 func recordMinutes(t *testing.T, r *Recorder, query rules.QueryFunc, from, to int) (m promql.Matrix) {
 	t.Helper()
 	_, err := r.Record(t.Context(), query, rules.StepsIn(minute(from), minute(to), time.Minute), appendTo(&m))

@@ -19,7 +19,7 @@ import (
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
-// scrape adds a sample every few minutes from one minute to another, and a staleness marker in place of the next.
+// scrape adds a sample every few minutes from one minute to another, and a stale marker in place of the next.
 func (db memDB) scrape(series string, from, to, every int, v func(minute int) float64) {
 	ls, err := parser.NewParser(parser.Options{}).ParseMetric(series)
 	if err != nil {

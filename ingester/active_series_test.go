@@ -16,7 +16,7 @@ func (b *batch) gpus(driver string, from, to int, at time.Duration) *batch {
 	return b.gpuSamples(driver, from, to, at, 1)
 }
 
-// staleGPUs is like gpus, but adds staleness markers.
+// staleGPUs is like gpus, but adds stale markers.
 func (b *batch) staleGPUs(driver string, from, to int, at time.Duration) *batch {
 	return b.gpuSamples(driver, from, to, at, staleNaN)
 }
@@ -38,7 +38,7 @@ func (ti *testIngester) appendLimited(b *batch) int {
 }
 
 // A driver upgrade replaces 20 series (driver "1") with 20 new ones (driver "2") under a limit of 30. The old series
-// stop counting once they are stale (end in a staleness marker) or idle (have no sample for seriesIdleTimeout).
+// stop counting once they are stale (end in a stale marker) or idle (have no sample for seriesIdleTimeout).
 func TestInactiveSeriesDoNotCountTowardLimit(t *testing.T) {
 	t.Parallel()
 	second := time.Second
@@ -136,13 +136,13 @@ func TestStaleSeriesEvictedUnderChurn(t *testing.T) {
 		got := ti.read("a", byName("m"))[fmt.Sprintf(`{__name__="m", driver="%d", gpu="7"}`, minute)]
 		want := []string{fmt.Sprint(60*minute, ":1"), fmt.Sprint(60*(minute+1), ":stale")}
 		if minute == 12 {
-			want = want[:1] // The last driver was never replaced, so it has no staleness marker.
+			want = want[:1] // The last driver was never replaced, so it has no stale marker.
 		}
 		require.Equal(t, want, got, "driver %d", minute)
 	}
 }
 
-// Series that stop without a staleness marker, as with OTLP or a killed client, are evicted too.
+// Series that stop without a stale marker, as with OTLP or a killed client, are evicted too.
 func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	t.Parallel()
 	const limit = 20

@@ -318,7 +318,7 @@ func TestDescendingTimestampsInOneEntry(t *testing.T) {
 	require.Len(t, ti.readSeries("a", "x"), len(samples))
 }
 
-// The staleness marker of a native histogram series is sent as a float.
+// The stale marker of a native histogram series is sent as a float.
 func TestHistogramStalenessMarkerResend(t *testing.T) {
 	t.Parallel()
 	for _, floats := range []bool{false, true} {

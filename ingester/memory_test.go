@@ -212,7 +212,7 @@ func newWithRoomFor(t *testing.T, n int64) *testIngester {
 	return ti
 }
 
-// Series are replaced without staleness markers by a sender that retries, until they have filled memory several times.
+// Series are replaced without stale markers by a sender that retries, until they have filled memory several times.
 func TestFullMemoryRecovers(t *testing.T) {
 	t.Parallel()
 	const generations = 7

@@ -89,7 +89,7 @@ func (p point) floatHistogram() *histogram.FloatHistogram {
 	return p.fh.Copy().Compact(0)
 }
 
-// sameValue compares bit for bit, except for empty buckets, counter reset hints and the type of staleness markers.
+// sameValue compares bit for bit, except for empty buckets, counter reset hints and the type of stale markers.
 func (p point) sameValue(q point) bool {
 	switch {
 	case p.isStale() || q.isStale():
@@ -284,7 +284,7 @@ func (h *history) restart() {
 	h.checkQuery(fullRead())
 }
 
-// churn ends some series, with or without a staleness marker, and starts others. It may revive an old one.
+// churn ends some series, with or without a stale marker, and starts others. It may revive an old one.
 func (h *history) churn() {
 	marker := point{t: h.now.Add(second), v: math.Float64frombits(value.StaleNaN)}
 	var req request

@@ -159,7 +159,7 @@ func TestBackfillWrongReplicaLabel(t *testing.T) {
 	l.requireSum("count_over_time(x[2d])", 4320)
 }
 
-// A staleness marker is a float. The only raw sample of h is thus a float, while its aggregates are those of expired
+// A stale marker is a float. The only raw sample of h is thus a float, while its aggregates are those of expired
 // histograms. That must not keep the rest of the backfill from being read.
 func TestBackfillHistogramStaleMarker(t *testing.T) {
 	l := newLifecycle(t, `{__name__!="x",node!="b"} raw 1d, downsampled forever`)

@@ -118,7 +118,7 @@ func TestDedupLongRange(t *testing.T) {
 		if i >= 111 { // the series ends at minute 170, which is step 110
 			want = "0"
 		}
-		if i != 110 { // the result at that step depends on which HA replica's staleness marker is used
+		if i != 110 { // the result at that step depends on which HA replica's stale marker is used
 			require.Equal(t, want, v[1], "after %d minutes", 60+i)
 		}
 	}

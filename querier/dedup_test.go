@@ -109,7 +109,7 @@ func TestDedupMixedReplicaCounts(t *testing.T) {
 	require.Equal(t, want, queryWith("a", "b", "a", "b", "", "b"))
 }
 
-// A node fails and takes one HA replica with it. The survivor's staleness marker must end the series.
+// A node fails and takes one HA replica with it. The survivor's stale marker must end the series.
 func TestDedupStaleMarkerFromSurvivor(t *testing.T) {
 	s := newServer(t, nil)
 	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {

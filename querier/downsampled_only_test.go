@@ -26,7 +26,7 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-// constantSeries has one sample per minute in [from, to), followed by a staleness marker. Times are in ms after
+// constantSeries has one sample per minute in [from, to), followed by a stale marker. Times are in ms after
 // midnight.
 type constantSeries struct {
 	name, team string

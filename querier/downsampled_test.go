@@ -96,7 +96,7 @@ func testHistogram(n float64) *histogram.FloatHistogram {
 	return h
 }
 
-// irregularSeries is a random series with gaps, counter resets and staleness markers, often exactly on the boundaries
+// irregularSeries is a random series with gaps, counter resets and stale markers, often exactly on the boundaries
 // of downsampling intervals.
 type irregularSeries struct {
 	labels labels.Labels

@@ -147,7 +147,7 @@ func TestThresholdsThroughAliases(t *testing.T) {
 	}
 }
 
-// eventfulSeries returns series whose gaps, staleness markers and changes of interval cluster around midnight.
+// eventfulSeries returns series whose gaps, stale markers and changes of interval cluster around midnight.
 func eventfulSeries(rng *rand.Rand, days int64) (all []irregularSeries) {
 	for i := range 24 {
 		s := irregularSeries{labels: metric("x", "i", fmt.Sprint(i))}

@@ -32,7 +32,7 @@ func referenceEngine() *promql.Engine {
 	})
 }
 
-// appendWithGaps appends series that repeatedly stop and resume, sometimes with a staleness marker.
+// appendWithGaps appends series that repeatedly stop and resume, sometimes with a stale marker.
 func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, duration int64) {
 	t.Helper()
 	const scrape = 30_000
@@ -73,7 +73,7 @@ func appendWithGaps(t testing.TB, app storage.AppenderV2, rng *rand.Rand, durati
 // roundsDifferently matches the range functions whose last digits may differ from Prometheus'.
 var roundsDifferently = regexp.MustCompile(`(sum|avg|stddev|stdvar)_over_time|deriv|predict_linear`)
 
-// Series with gaps, staleness markers and changing types evaluate as in Prometheus, over any storage.Queryable.
+// Series with gaps, stale markers and changing types evaluate as in Prometheus, over any storage.Queryable.
 func TestGapsMatchReference(t *testing.T) {
 	t.Parallel()
 	const duration = 12 * hour

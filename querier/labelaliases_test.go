@@ -225,7 +225,7 @@ func TestRenamedLabelsInEveryPlan(t *testing.T) {
 	}
 }
 
-// The old series get no staleness markers, so their last readings would linger unless the model merged them.
+// The old series get no stale markers, so their last readings would linger unless the model merged them.
 func TestGPUModelAcrossRenamedLabels(t *testing.T) {
 	const upgrade, end = base + 10*minute, base + 30*minute
 	model, err := gpu.New(gpu.DefaultConfig())

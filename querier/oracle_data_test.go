@@ -83,7 +83,7 @@ type oracleBuilder struct {
 	series []oracleSeries
 }
 
-// add adds a series with one point per timestamp, and randomly replaces a few points with staleness markers.
+// add adds a series with one point per timestamp, and randomly replaces a few points with stale markers.
 func (b *oracleBuilder) add(times []int64, next func() point, name string, pairs ...string) {
 	s := oracleSeries{labels: labels.FromStrings(append([]string{"__name__", name}, pairs...)...)}
 	for _, at := range times {

@@ -234,7 +234,7 @@ func operatorData(rng *rand.Rand) []oracleSeries {
 		}
 		b.add(times, b.counter(0, func() float64 { return small().v }), "c_total", pairs...)
 		pod := func(n int) []string { return []string{"pod", fmt.Sprint(n % 5)} }
-		b.churn(times, small, i != 3, "work", pairs, pod) // Without staleness markers, the pods of one GPU overlap.
+		b.churn(times, small, i != 3, "work", pairs, pod) // Without stale markers, the pods of one GPU overlap.
 		b.churn(times, func() point { return point{v: 1} }, true, "owner", pairs, func(n int) []string {
 			return append(pod(n), "team", []string{"x", "x", "y", "", "y"}[n%5])
 		})
@@ -278,7 +278,7 @@ func operatorData(rng *rand.Rand) []oracleSeries {
 }
 
 // churn adds series that take turns. extra returns the further labels of the nth turn, which may recur. With stale,
-// each turn ends with a staleness marker.
+// each turn ends with a stale marker.
 func (b *oracleBuilder) churn(
 	times []int64, next func() point, stale bool, name string, pairs []string, extra func(n int) []string,
 ) {

@@ -135,7 +135,7 @@ func vectorData(rng *rand.Rand) []oracleSeries {
 	return b.series
 }
 
-// boundaryData returns series whose samples, staleness markers, beginnings and ends fall on or next to the boundaries
+// boundaryData returns series whose samples, stale markers, beginnings and ends fall on or next to the boundaries
 // of days and two-hour ranges.
 func boundaryData(rng *rand.Rand) []oracleSeries {
 	b := &oracleBuilder{rng: rng}

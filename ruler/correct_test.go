@@ -128,7 +128,7 @@ func TestCorrectionKeepsOtherClustersAndTimes(t *testing.T) {
 		w.sendUtilization("x", "x", 10, 29)
 		w.until(115.5)
 		// x is corrected from minute 10 to 29, but not from 70 to 89, and y not at all. Each GPU goes missing some minutes
-		// into its hole, because send writes no staleness markers.
+		// into its hole, because send writes no stale markers.
 		require.Regexp(t, `^0-7\d:1 7\d-89:0 90-114:1\|0-1\d:1 1\d-29:0 `, w.points("varve:gpu_healthy"))
 	})
 }

@@ -253,7 +253,7 @@ func TestBackfillDependentRules(t *testing.T) {
 	at := pastDay(0).Add(7 * time.Hour)
 	require.Equal(t, s.result("sum(rate(hist[5m]))", at), s.result("sum(h:rate)", at))
 	require.Equal(t, s.values("histogram_count(rate(hist[5m]))", at), s.values("h:count", at))
-	// Staleness markers end series, even at the first step of a day.
+	// Stale markers end series, even at the first step of a day.
 	require.NotEmpty(t, s.values("in:now", pastDay(1).Add(-time.Second)))
 	require.Empty(t, s.values("in:now", pastDay(1)))
 	require.Empty(t, s.values("h:rate", pastDay(1).Add(4*time.Minute)))

@@ -323,7 +323,7 @@ func fullRequest(p Protocol) []byte {
 	dcgm := series.AppendLabel(series.AppendLabel(nil, "UUID", "GPU-1"), "__name__", "DCGM_FI_DEV_GPU_UTIL")
 	e.Series(dcgm)
 	e.Sample(1_700_000_000_000, 1_700_000_015_000, 42)
-	e.Sample(0, 1_700_000_030_000, math.Float64frombits(0x7ff0000000000002)) // A staleness marker.
+	e.Sample(0, 1_700_000_030_000, math.Float64frombits(0x7ff0000000000002)) // A stale marker.
 	e.Exemplar(series.Exemplar{Labels: series.AppendLabel(nil, "trace_id", "abc"), T: 1_700_000_015_000, V: 1.5})
 	e.Exemplar(series.Exemplar{V: 0})
 	if p == Protocol2 {

@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// A replay, in one piece or in two, records exactly what live evaluation does, including staleness markers.
+// A replay, in one piece or in two, records exactly what live evaluation does, including stale markers.
 func TestReplayMatchesLiveEvaluation(t *testing.T) {
 	const input = `load 1m
 		in{i="steady"} 0+1x100
