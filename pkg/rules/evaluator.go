@@ -387,9 +387,13 @@ func (e *Evaluator) samplesToStore(
 	isRecorded := func(t int64) bool { return e.env.preserve && t > e.env.missed && old.steps[t] }
 	m = dropSamples(m, func(series uint64, t int64) bool { return isRecorded(t) && !old.has(series, t) })
 	m, current = markStale(m, s.previous, steps)
-	// A marker at such a step must not end a stored sample, whose writer may just have a longer interval.
+	// A marker at such a step must not end a stored sample, whose writer may just have a longer interval. A sample
+	// at a missed step is not protected: an earlier window of the replay may have written it, and live evaluation, which
+	// never saw it, has not ended it.
 	m = dropSamples(m, func(series uint64, t int64) bool {
-		return old.has(series, t) || (isRecorded(t) && old.has(series, t-steps.Interval))
+		before := t - steps.Interval
+		endsRecorded := isRecorded(t) && isRecorded(before) && old.has(series, before)
+		return old.has(series, t) || endsRecorded
 	})
 	return m, current, nil
 }
