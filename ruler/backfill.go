@@ -73,7 +73,7 @@ type subject interface {
 type flow struct {
 	inputs []rules.Selector // Under any of their names.
 	output rules.Selector   // It starts with the matcher for the metric name.
-	reach  time.Duration    // See rules.Rule.Reach.
+	rule   *rules.Rule      // It is nil for the GPU model.
 }
 
 // mode says what a backfill does to steps that have results.
@@ -146,7 +146,7 @@ func (d *DayResult) add(p part, m mode) {
 func (b *backfill) addGroup(g *rules.Group) {
 	b.groups = append(b.groups, g)
 	for _, r := range g.Rules {
-		b.addFlow(flow{inputs: r.Inputs, output: r.Output, reach: r.Reach()})
+		b.addFlow(flow{inputs: r.Inputs, output: r.Output, rule: r})
 	}
 }
 
@@ -293,6 +293,13 @@ func (b *backfill) inspect(ctx context.Context, tr block.TimeRange) (masks []uli
 // checkRetention returns the reason why retention rules out computing a range, or "". visible are the tenant's raw and
 // downsampled blocks as queries see them.
 func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange) (reason string) {
+	reaches := make([]time.Duration, len(b.flows)) // Computed once, because Reach parses the rule.
+	for i, f := range b.flows {
+		if f.rule != nil {
+			reaches[i] = f.rule.Reach(tr.From)
+		}
+	}
+
 	var raw, downsampled bool
 	for _, m := range visible {
 		within := m.TimeRange().Overlaps(tr)
@@ -304,7 +311,7 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 		if m.FullyRetained() || m.From >= tr.To {
 			continue
 		}
-		for _, selector := range b.neededFrom(m, tr) {
+		for _, selector := range b.neededFrom(m, tr, reaches) {
 			for _, s := range selector.ByMetric() {
 				if len(m.Missing(s)) > 0 {
 					return fmt.Sprintf("raw samples of %s have expired", s)
@@ -319,11 +326,13 @@ func (b *backfill) checkRetention(visible []*block.Manifest, tr block.TimeRange)
 }
 
 // neededFrom returns the series that a raw block, within tr or before it, must still have for tr to be computed.
-func (b *backfill) neededFrom(m *block.Manifest, tr block.TimeRange) (needed []rules.Selector) {
+// reaches says how far before tr each flow reads.
+func (b *backfill) neededFrom(m *block.Manifest, tr block.TimeRange, reaches []time.Duration) []rules.Selector {
+	var needed []rules.Selector
 	within := m.TimeRange().Overlaps(tr)
-	for _, f := range b.flows {
+	for i, f := range b.flows {
 		// Short ranges must not rule out the oldest day that has raw samples.
-		reachesBlock := f.reach > time.Hour && m.To > tr.From-f.reach.Milliseconds()
+		reachesBlock := reaches[i] > time.Hour && m.To > tr.From-reaches[i].Milliseconds()
 		if within || reachesBlock {
 			needed = append(needed, f.inputs...)
 		}

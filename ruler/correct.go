@@ -192,7 +192,7 @@ func (b *modelSubject) deletedRanges(
 		return nil, nil, err
 	}
 	completionMarker := labels.FromStrings(model.MetricNameLabel, gpu.CompletionMetric)
-	inputs := block.TimeRange{From: tr.From - reach(b.spec.Group.Rules), To: tr.To}
+	inputs := block.TimeRange{From: tr.From - reach(b.spec.Group.Rules, tr.From), To: tr.To}
 	for _, op := range v.Deletions() {
 		if op.State == block.TombstoneCanceled || !op.Overlaps(inputs) {
 			continue
@@ -208,7 +208,7 @@ func (b *modelSubject) deletedRanges(
 		affects := func(s rules.Selector) bool { return len(t.SelectorsFor(s)) > 0 }
 		for _, f := range b.flows {
 			if affects(f.output) || slices.ContainsFunc(f.inputs, affects) {
-				ranges = append(ranges, block.TimeRange{From: t.From, To: t.To + reach(b.spec.Group.Rules)})
+				ranges = append(ranges, block.TimeRange{From: t.From, To: t.To + reach(b.spec.Group.Rules, tr.To)})
 			}
 		}
 	}

@@ -153,7 +153,7 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
 	m := s.model
 	if m != nil && (slices.ContainsFunc(m.Inputs, metrics.Overlaps) || slices.ContainsFunc(m.Group.Rules, reads)) {
-		lastAffected := samples.To + reach(m.Group.Rules)
+		lastAffected := samples.To + reach(m.Group.Rules, samples.Stored)
 		lastEvaluated := samples.Stored - m.Group.Offset.Milliseconds() // Later steps have seen the samples live.
 		to := min(lastAffected, lastEvaluated)
 		g := late.Gap{Group: s.modelID, From: samples.From, To: to, Cluster: samples.Cluster, Lagging: lagging}
@@ -188,15 +188,16 @@ func withAliases(metrics []string, aliases *alias.Table) []string {
 	return metrics
 }
 
-// reach returns how many milliseconds after its time a sample can affect the results of any chain of the rules.
-func reach(chain []*rules.Rule) int64 {
-	total := maxLookback
+// reach returns how many milliseconds after its time a sample can affect the results of any chain of the rules,
+// at the steps up to t.
+func reach(chain []*rules.Rule, t int64) int64 {
+	total := maxLookback.Milliseconds()
 	for _, r := range chain {
 		if !r.BuiltIn {
-			total += r.Reach()
+			total += r.Reach(t).Milliseconds()
 		}
 	}
-	return total.Milliseconds()
+	return total
 }
 
 // rulesOf returns the rules that a gap is about. There are none if its group has since been changed or deleted.
@@ -277,7 +278,7 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 	for g.kind() == ruleGap {
 		others = slices.DeleteFunc(others, func(o *gap) bool { return o == g }) // This ends a cycle.
 		readers := s.rulesOf(g)
-		from := g.From - reach(readers)
+		from := g.From - reach(readers, g.From)
 		isRead := func(output rules.Selector) bool {
 			return slices.ContainsFunc(readers, func(r *rules.Rule) bool { return r.ReadsSeries(output) })
 		}

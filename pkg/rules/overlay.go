@@ -24,6 +24,7 @@ import (
 // With Replay.Preserve, from is math.MaxInt64, so the results only add to the stored samples.
 type overlay struct {
 	from    int64
+	to      int64 // The end of the replay.
 	outputs []Selector
 	readers map[*Rule]bool         // The rules that read any of outputs.
 	metrics map[string]*keptMetric // By name.
@@ -40,8 +41,8 @@ type keptMetric struct {
 // maxLookback is the largest lookback delta that the overlay allows for.
 const maxLookback = time.Hour
 
-func newOverlay(rules []*Rule, feed *Feed, from int64) *overlay {
-	o := &overlay{from: from, readers: map[*Rule]bool{}, metrics: map[string]*keptMetric{}}
+func newOverlay(rules []*Rule, feed *Feed, from, to int64) *overlay {
+	o := &overlay{from: from, to: to, readers: map[*Rule]bool{}, metrics: map[string]*keptMetric{}}
 	if feed != nil {
 		o.outputs = append(o.outputs, feed.Output)
 	}
@@ -58,34 +59,49 @@ func newOverlay(rules []*Rule, feed *Feed, from int64) *overlay {
 	return o
 }
 
-// Reach returns how far before the evaluation time the rule's expression reads, apart from the lookback delta.
-// It ignores the @ modifier.
-func (r *Rule) Reach() time.Duration {
-	// Preprocessing evaluates durations such as [2 * 3h]. It modifies the expression, so it needs a copy.
-	expr, err := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}.ParseExpr(r.Text())
-	if err != nil {
-		return reach(r.Expr)
-	}
-	expr, err = promql.PreprocessExpr(expr, time.Time{}, time.Time{}, 0)
-	if err != nil { // Each evaluation of the rule fails in the same way.
-		return reach(r.Expr)
-	}
-	return reach(expr)
+// Reach returns how far before the step t (Unix ms) the rule's expression reads, apart from the lookback delta.
+// With the @ modifier it grows with t, so the reach at the last step of a range covers all of its steps.
+func (r *Rule) Reach(t int64) time.Duration {
+	earliest := max(0, earliestRead(r.exprAt(t), t)) // A time long before 1970 would overflow the duration.
+	return time.Duration(t-earliest) * time.Millisecond
 }
 
-func reach(node parser.Node) (d time.Duration) {
-	for child := range parser.ChildrenIter(node) {
-		d = max(d, reach(child))
+// exprAt returns the rule's expression with start(), end() and durations such as [2 * 3h] evaluated for the step t.
+func (r *Rule) exprAt(t int64) parser.Expr {
+	// Preprocessing modifies the expression, so it needs a copy.
+	expr, err := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}.ParseExpr(r.Text())
+	if err != nil {
+		return r.Expr
+	}
+	expr, err = promql.PreprocessExpr(expr, time.UnixMilli(t), time.UnixMilli(t), 0)
+	if err != nil { // Each evaluation of the rule fails in the same way.
+		return r.Expr
+	}
+	return expr
+}
+
+// earliestRead returns a time, at most t, before which node reads nothing if it is evaluated at t.
+func earliestRead(node parser.Node, t int64) int64 {
+	shift := func(at *int64, offset time.Duration) int64 {
+		base := t
+		if at != nil {
+			base = min(t, *at)
+		}
+		return base - max(0, offset).Milliseconds()
 	}
 	switch n := node.(type) {
 	case *parser.VectorSelector:
-		d += max(0, n.OriginalOffset)
+		return shift(n.Timestamp, n.OriginalOffset)
 	case *parser.MatrixSelector:
-		d += n.Range
+		return earliestRead(n.VectorSelector, t) - n.Range.Milliseconds()
 	case *parser.SubqueryExpr:
-		d += n.Range + max(0, n.OriginalOffset)
+		return earliestRead(n.Expr, shift(n.Timestamp, n.OriginalOffset)-n.Range.Milliseconds())
 	}
-	return d
+	earliest := t
+	for child := range parser.ChildrenIter(node) {
+		earliest = min(earliest, earliestRead(child, t))
+	}
+	return earliest
 }
 
 func (o *overlay) metric(name string) *keptMetric {
@@ -93,7 +109,7 @@ func (o *overlay) metric(name string) *keptMetric {
 		k := &keptMetric{}
 		for r := range o.readers {
 			if slices.ContainsFunc(r.Inputs, Named(name).Overlaps) {
-				k.reach = max(k.reach, (r.Reach() + cmp.Or(r.Lookback, maxLookback)).Milliseconds())
+				k.reach = max(k.reach, (r.Reach(o.to) + cmp.Or(r.Lookback, maxLookback)).Milliseconds())
 				k.limited = k.limited || r.limited()
 			}
 		}

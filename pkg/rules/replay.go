@@ -79,7 +79,7 @@ func (r Replay) Run(ctx context.Context) (evaluators []*Evaluator, err error) {
 		all = append(all, g.Rules...)
 		interval = min(interval, g.Interval.Milliseconds())
 	}
-	overlay := newOverlay(all, r.Feed, r.From)
+	overlay := newOverlay(all, r.Feed, r.From, r.To)
 	if r.Preserve {
 		overlay.from = math.MaxInt64 // No stored sample is replaced.
 	}

@@ -108,7 +108,7 @@ func TestReach(t *testing.T) {
 			file := "groups: [{name: a, rules: [{record: y, expr: '" + c.expr + "'}]}]"
 			groups, err := rules.Parse("test", []byte(file), rules.Defaults{Interval: time.Minute})
 			require.NoError(t, err)
-			require.Equal(t, c.want, groups[0].Rules[0].Reach())
+			require.Equal(t, c.want, groups[0].Rules[0].Reach((24 * time.Hour).Milliseconds()))
 		})
 	}
 }
