@@ -41,6 +41,12 @@ func (a *API) serveFederate(w http.ResponseWriter, r *http.Request) {
 
 	format := expfmt.NegotiateAccept(r.Header, federateFormats...)
 	w.Header().Set("Content-Type", string(format))
+	if format.FormatType() == expfmt.TypeTextPlain {
+		// The text format has no native histograms. Drop them now, or they would split a family of classic ones.
+		samples = slices.DeleteFunc(samples, func(s promql.Sample) bool { return sampleFamily(s).native })
+	}
+	// A family has one type, so a name with both floats and histograms appears in several. Prometheus' /federate does
+	// the same, and its scraper accepts that.
 	encoder := expfmt.NewEncoder(w, format)
 	for len(samples) > 0 {
 		family := sampleFamily(samples[0])
@@ -51,9 +57,6 @@ func (a *API) serveFederate(w http.ResponseWriter, r *http.Request) {
 		members := samples[:n]
 		samples = samples[n:]
 
-		if family.native && format.FormatType() == expfmt.TypeTextPlain {
-			continue // The text format has no native histograms.
-		}
 		if err := encoder.Encode(family.toProto(members)); err != nil {
 			a.log.Debug("failed to write response", "err", err)
 			return
