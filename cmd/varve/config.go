@@ -33,8 +33,8 @@ type configCheckCmd struct {
 }
 
 func (*configCheckCmd) Help() string {
-	return `Validates keys, values, listen addresses and the object store, limits, credentials and rule files without
-opening a port or contacting the bucket. Node names and peer addresses are checked only at startup.
+	return `Validates keys, values, listen addresses and the object store, limits, credentials, prices and rule files
+without opening a port or contacting the bucket. Node names and peer addresses are checked only at startup.
 
 Examples:
 
@@ -93,6 +93,7 @@ func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) e
 	}
 	check("web.listen-address", f.Web.ListenAddress, validateAddress)
 	check("auth.credentials-file", f.Auth.CredentialsFile, validateCredentialsFile)
+	check("capacity.prices-file", f.Capacity.PricesFile, f.validatePricesFile)
 	check("rules.dir", f.Rules.Dir, func(dir string) error { return f.validateRulesDir(dir, warnings) })
 	check("objstore.config-file", f.ObjstoreConfigFile, func(string) error { return f.CheckBucket(ctx) })
 	if f.clustered() {

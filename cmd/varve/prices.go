@@ -1,6 +1,7 @@
 package main
 
 import (
+	"os"
 	"slices"
 	"time"
 
@@ -11,17 +12,33 @@ import (
 func (s *server) initPrices() error {
 	s.reportSettings.Store(&s.flags.capacity)
 	return s.reloader.watch("prices", s.flags.Capacity.PricesFile, func(content []byte) error {
-		settings := s.flags.capacity
-		location, err := time.LoadLocation(settings.Timezone)
+		prices, err := s.flags.parsePrices(content)
 		if err != nil {
 			return err
 		}
-		if settings.Prices, err = capacity.ParsePriceFile(content, location); err != nil {
-			return err
-		}
+		settings := s.flags.capacity
+		settings.Prices = prices
 		s.reportSettings.Store(&settings)
 		return nil
 	})
+}
+
+// parsePrices parses a prices file, whose dates are in --capacity.timezone.
+func (f *serveCmd) parsePrices(content []byte) (capacity.Prices, error) {
+	location, err := time.LoadLocation(f.capacity.Timezone)
+	if err != nil {
+		return nil, err
+	}
+	return capacity.ParsePriceFile(content, location)
+}
+
+func (f *serveCmd) validatePricesFile(path string) error {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	_, err = f.parsePrices(content)
+	return err
 }
 
 // reloadPrices applies --capacity.prices-file now, so that a month is not closed with the prices before an edit.
