@@ -27,6 +27,8 @@ func TestReplayMatchesLiveEvaluation(t *testing.T) {
 		"across groups": `[{name: a, rules: [{record: x, expr: vector(time())}]},
 			{name: b, interval: 2m, rules: [{record: y, expr: x + 1}, {record: z, expr: y - x offset 3m}]},
 			{name: c, rules: [{record: w, expr: "sum_over_time(y[20m])"}]}]`,
+		// Reading itself makes n go step by step, so the replay discards old results as early as it can.
+		"@ modifier":     `[{name: a, rules: [{record: n, expr: n or in}, {record: first, expr: n @ 60}]}]`,
 		"self-reference": `[{name: a, rules: [{record: n, expr: (n or 0 * in) + in}]}]`,
 		"later rule":     `[{name: a, rules: [{record: p, expr: q}, {record: q, expr: in}]}]`,
 		"shared name": `[{name: a, rules: [{record: s, expr: in > 20, labels: {k: high}},
@@ -73,7 +75,9 @@ func TestReplayMatchesLiveEvaluation(t *testing.T) {
 func newReplayStore(t *testing.T, input string) (rules.Replay, map[string]bool) {
 	db := promqltest.LoadedStorage(t, input)
 	appended := map[string]bool{}
-	engine := promqltest.NewTestEngineWithOpts(t, promql.EngineOpts{MaxSamples: 1e6, Timeout: time.Hour})
+	engine := promqltest.NewTestEngineWithOpts(t, promql.EngineOpts{
+		MaxSamples: 1e6, Timeout: time.Hour, EnableAtModifier: true,
+	})
 	return rules.Replay{
 		Query: func(ctx context.Context, q rules.Query) (promql.Matrix, error) { return q.Exec(ctx, engine, db) },
 		Append: func(ctx context.Context, m promql.Matrix) error {
@@ -103,6 +107,13 @@ func TestReach(t *testing.T) {
 		{"rate(x[5m] offset 1h)", 65 * time.Minute},
 		{"rate(x[2 * 3h])", 6 * time.Hour},
 		{"max_over_time((x offset (1h + 1h))[2 * 1h:])", 4 * time.Hour},
+		// The step is at 24h.
+		{"rate(x[5m] @ 7200 offset 1h)", 23*time.Hour + 5*time.Minute},
+		{"max_over_time(x[1h:] @ 7200)", 23 * time.Hour},
+		{"max_over_time((x @ 7200)[1h:])", 22 * time.Hour},
+		{"rate(x[5m] @ end())", 5 * time.Minute},
+		{"x @ 1e6", 0},
+		{"x @ -1e12", 24 * time.Hour},
 	} {
 		t.Run(c.expr, func(t *testing.T) {
 			file := "groups: [{name: a, rules: [{record: y, expr: '" + c.expr + "'}]}]"
