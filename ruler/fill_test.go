@@ -306,3 +306,25 @@ func TestGroupsThatReadEachOtherAreFilled(t *testing.T) {
 		require.Equal(t, []string{"0-49:1", "0-49:2"}, []string{w.points("x"), w.points("y")})
 	})
 }
+
+// Live evaluation resumes without knowing the series of the last missed step, so the fill must end them.
+func TestFillEndsSeriesAtTheFirstLiveStep(t *testing.T) {
+	// The fill starts at step 10, and its first window has 16 steps.
+	for _, c := range []struct {
+		name      string
+		firstLive int
+	}{
+		{name: "within a window", firstLive: 20},
+		{name: "at the start of a window", firstLive: 26},
+	} {
+		simulateCase(t, c.name, func(t *testing.T, w *world) {
+			w.setRules(`{record: copy, expr: "last_over_time(temp[1m])"}`)
+			w.temp(0, 50)
+			w.temp(1, c.firstLive-1)
+			w.outage(float64(c.firstLive) + 0.5)
+			w.run("r1")
+			w.until(50.5)
+			require.Equal(t, fmt.Sprintf("0-49:60|0-%d:60 %d:stale", c.firstLive-1, c.firstLive), w.points("copy"))
+		})
+	}
+}
