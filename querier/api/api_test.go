@@ -109,6 +109,22 @@ func TestSearchIncludesMetadata(t *testing.T) {
 	require.Equal(t, 503, s.Get(path, form).Code)
 }
 
+func TestFederationOfMixedHistograms(t *testing.T) {
+	t.Parallel()
+	const now = base + hour
+	s := queriertest.NewServer(t, func(_ *querier.Config, o *querier.Options) {
+		o.Now = func() time.Time { return time.UnixMilli(now) }
+	})
+	custom := tsdbutil.GenerateTestCustomBucketsHistogram(1)
+	native := tsdbutil.GenerateTestHistogram(1)
+	for i, h := range []*histogram.Histogram{custom, native, custom} {
+		queriertest.Fill(t, s.Ingester.DB, queriertest.Sample(now, 0, h, "latency", "job", fmt.Sprint(i)))
+	}
+	text := s.Do(http.MethodGet, "/federate", url.Values{"match[]": {"latency"}}).Body
+	require.Equal(t, 2, strings.Count(text, "latency_count"), text)
+	require.Equal(t, 1, strings.Count(text, "# TYPE"), text)
+}
+
 // Federation returns the latest sample of each series with its original timestamp.
 func TestFederation(t *testing.T) {
 	t.Parallel()
