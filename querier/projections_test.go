@@ -418,3 +418,19 @@ func TestProjectionsAreNotSplitBySeries(t *testing.T) {
 	require.Contains(t, explain("max_over_time(sum(x)[2d:2h])"), "by series: shards are not evaluated on projections")
 	require.Contains(t, explain("max_over_time(sum(x)[2d:7m])"), "split by series")
 }
+
+// The pieces of a query that is cut by series are not vectorized, so its explanation must not be either.
+func TestExplainQueryCutBySeries(t *testing.T) {
+	s := newProjectedServer(t)
+	require.NoError(t, s.Store.Sync(t.Context(), testTenant))
+	m := startSplitting(t, s.server, 1, nil)[0]
+	for _, analyze := range []string{"false", "true"} {
+		t.Run("analyze="+analyze, func(t *testing.T) {
+			resp := m.Get("/api/v1/explain", url.Values{
+				"query": {"max_over_time(sum(x)[2d:7m])"}, "time": {rfc3339(threeDays - hour)}, "analyze": {analyze},
+			})
+			require.Contains(t, resp.Body, "split by series")
+			require.NotContains(t, resp.Body, "vectorized")
+		})
+	}
+}
