@@ -166,6 +166,16 @@ func TestVersion(t *testing.T) {
 	}
 }
 
+func TestConfigCheckReadsPrices(t *testing.T) {
+	check := func(path string) error {
+		_, err := execute(t, "config", "check", "--capacity.prices-file="+path)
+		return err
+	}
+	require.NoError(t, check(writeConfig(t, "[{from: 2026-01-01, price: 2.50}]")))
+	require.ErrorContains(t, check(writeConfig(t, "[{from: soon, price: 2.50}]")), "--capacity.prices-file: entry 1")
+	require.ErrorIs(t, check(t.TempDir()+"/missing.yaml"), os.ErrNotExist)
+}
+
 func TestConfigCheck(t *testing.T) {
 	storage := t.TempDir() + "/data"
 	out, err := execute(t, "config", "check", writeConfig(t, "storage.path: "+storage))
