@@ -1,6 +1,7 @@
 package client
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -96,7 +97,9 @@ func (c *bucketCmd) runOn(e cli.Env, bkt *bucket.Client, f func(*bucketEnv) erro
 	})
 }
 
-// load returns a tenant's inventory. If the tenant has no blocks, it returns an error along with the empty inventory.
+var errNoBlocks = errors.New("has no blocks")
+
+// load returns a tenant's inventory. If the tenant has no blocks, it returns errNoBlocks with the empty inventory.
 func (e *bucketEnv) load(name string) (*inventory.Inventory, error) {
 	if err := tenant.Validate(name); err != nil {
 		return nil, err
@@ -106,7 +109,7 @@ func (e *bucketEnv) load(name string) (*inventory.Inventory, error) {
 		return inv, err
 	}
 	if len(inv.Manifests) == 0 {
-		return inv, series.Errorf(series.Invalid, `tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
+		return inv, series.Errorf(series.Invalid, `tenant %s %w; run "varve bucket ls" to list tenants`, name, errNoBlocks)
 	}
 	return inv, nil
 }
@@ -252,6 +255,9 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 		}
 		numRules += len(tenantRules)
 		expired, err := e.expired(name, tenantRules)
+		if errors.Is(err, errNoBlocks) && c.Tenant == allTenants {
+			continue // Only a name that the user has typed can be a mistake.
+		}
 		if err != nil {
 			return err
 		}
