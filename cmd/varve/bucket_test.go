@@ -108,6 +108,11 @@ func TestBucketRetentionPreview(t *testing.T) {
 	}))
 	require.Len(t, runBucket(), 1, "recorded rules apply by default")
 	require.Empty(t, runBucket("--retention={} raw 30d"))
+
+	require.NoError(t, catalogtest.Update(t.Context(), bkt, "empty", func(*catalog.Version) (*catalog.Commit, error) {
+		return &catalog.Commit{Settings: &catalog.Settings{Retention: rules.Strings()}}, nil
+	}))
+	require.Len(t, runBucket(), 1, "a tenant without blocks does not hide the others")
 }
 
 func TestBucketVerify(t *testing.T) {
