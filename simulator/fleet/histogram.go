@@ -94,13 +94,17 @@ func nativeHistogram(m mixture, n, numSlow float64) *histogram.Histogram {
 	bound := func(i int) float64 { return math.Pow(2, float64(i)/8) }
 	h := &histogram.Histogram{Schema: schema, ZeroThreshold: 1e-128}
 	prevCount := int64(0)
-	prevCumulative := 0.0
+	typicalLeft := n - numSlow
+	slowLeft := numSlow
 	offset := 0 // empty buckets since the last span
 	for i := from; i <= to; i++ {
-		cumulative := math.Floor((n-numSlow)*cdf(bound(i), m.median, m.sigma) +
-			numSlow*cdf(bound(i), m.slowMedian, m.slowSigma))
-		count := int64(cumulative - prevCumulative)
-		prevCumulative = cumulative
+		// Each bucket takes a fixed share of what the lower ones have left. One more observation then raises either the
+		// bucket or the rest, and lowers neither. A bucket that shrank would look like a counter reset.
+		typical := math.Round(typicalLeft * shareUpTo(bound(i-1), bound(i), m.median, m.sigma))
+		slow := math.Round(slowLeft * shareUpTo(bound(i-1), bound(i), m.slowMedian, m.slowSigma))
+		typicalLeft -= typical
+		slowLeft -= slow
+		count := int64(typical + slow)
 		if count == 0 {
 			offset++
 			continue
@@ -120,4 +124,13 @@ func nativeHistogram(m mixture, n, numSlow float64) *histogram.Histogram {
 	}
 	h.Sum = (float64(h.Count)-numSlow)*m.mean() + numSlow*m.slowMean()
 	return h
+}
+
+// shareUpTo returns the probability that a lognormal value above lower is at most upper.
+func shareUpTo(lower, upper, median, sigma float64) float64 {
+	below := cdf(lower, median, sigma)
+	if below == 1 {
+		return 1
+	}
+	return (cdf(upper, median, sigma) - below) / (1 - below)
 }
