@@ -300,7 +300,8 @@ func (c *Cluster) refreshViews() { loop.Notify(c.wakeViewLoop) }
 // Close stops the member. An ingester that has not left the cluster is expected to restart and keeps its slots; any
 // other member leaves. In-flight RPCs are aborted when ctx is done.
 func (c *Cluster) Close(ctx context.Context) error {
-	if c.gossip == nil {
+	started := c.cancel != nil // If Start has failed, it has closed gossip itself.
+	if !started {
 		return c.listener.Close()
 	}
 	var errs []error
