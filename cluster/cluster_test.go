@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -82,6 +84,28 @@ func (c *testMember) send(ctx context.Context, tenant string, at time.Time) erro
 	b.Entries = []series.Entry{{Labels: seriesX, Samples: series.Range{To: 1}}}
 	var res series.AppendResult
 	return errors.Join(c.ingester.Append(ctx, tenant, b, &res), res.ShedErr)
+}
+
+// Start fails at its second step if the metadata fits into gossip only without the member's addresses.
+func TestCloseAfterFailedStart(t *testing.T) {
+	t.Parallel()
+	// The addresses take over 20 bytes, so one of these lengths leaves room for everything else.
+	for length := 512; length > 0; length -= 10 {
+		cfg := Config{
+			NodeName: "q", Roles: gossip.Querier, Zone: strings.Repeat("z", length), ReplicationFactor: 3, Now: time.Now,
+			GossipListenAddress: "127.0.0.1:0", GRPCListenAddress: "127.0.0.1:0",
+		}
+		c, err := New(cfg, Options{
+			Bucket: objstore.NewInMemBucket(), Logger: slog.New(slog.DiscardHandler), HTTPAddr: &net.TCPAddr{Port: 9433},
+		})
+		require.NoError(t, err)
+		require.ErrorContains(t, c.Start(nil), "too long")
+		require.NoError(t, c.Close(t.Context()))
+		if c.gossip != nil {
+			return
+		}
+	}
+	t.Fatal("gossip never started")
 }
 
 // awaitState returns the first gossiped metadata with the wanted state.
