@@ -65,8 +65,11 @@ func readConfigFile(path string) (*configFile, error) {
 	case err != nil:
 		return nil, fmt.Errorf("parse %s: %w", path, secret.YAMLError(err))
 	}
-	if decoder.Decode(&extra) == nil {
+	switch err := decoder.Decode(&extra); {
+	case err == nil:
 		return nil, c.errorf(extra.Line, "multiple YAML documents are not supported")
+	case !errors.Is(err, io.EOF):
+		return nil, fmt.Errorf("parse %s: %w", path, secret.YAMLError(err))
 	}
 	if err := c.flatten("", doc.Content[0]); err != nil {
 		return nil, err

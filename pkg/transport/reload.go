@@ -103,18 +103,21 @@ func loadConfigs(t TLS) (configs, error) {
 // readCAs is stricter than x509.CertPool.AppendCertsFromPEM, which silently skips invalid entries. A skipped CA would
 // go unnoticed until its clients were rejected.
 func readCAs(file string) (*x509.CertPool, error) {
-	rest, err := os.ReadFile(file)
+	content, err := os.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("read TLS CA file: %w", err)
 	}
 	pool := x509.NewCertPool()
 	n := 0
-	for {
-		var block *pem.Block
-		block, rest = pem.Decode(rest)
-		if block == nil {
-			break
+	const begin = "-----BEGIN"
+	for bytes.Contains(content, []byte(begin)) {
+		block, rest := pem.Decode(content)
+		// pem.Decode, too, skips a malformed block if a valid one follows.
+		consumed := content[:len(content)-len(rest)]
+		if block == nil || bytes.Count(consumed, []byte(begin)) > 1 {
+			return nil, fmt.Errorf("TLS CA file %s: invalid or truncated data after certificate %d", file, n)
 		}
+		content = rest
 		if block.Type != "CERTIFICATE" {
 			return nil, fmt.Errorf("TLS CA file %s: unexpected %s block", file, block.Type)
 		}
@@ -124,9 +127,6 @@ func readCAs(file string) (*x509.CertPool, error) {
 		}
 		pool.AddCert(cert)
 		n++
-	}
-	if bytes.Contains(rest, []byte("-----BEGIN")) {
-		return nil, fmt.Errorf("TLS CA file %s: invalid or truncated data after certificate %d", file, n)
 	}
 	if n == 0 {
 		return nil, fmt.Errorf("TLS CA file %s: no certificates found", file)
