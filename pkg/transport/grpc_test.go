@@ -317,6 +317,7 @@ func TestValidate(t *testing.T) {
 	twoCAs := file("two.pem", caPEM, []byte("# a comment\n"), caPEM)
 	emptyCA := file("empty.pem", []byte("not PEM"))
 	truncatedCA := file("cut.pem", caPEM, caPEM[:100])
+	truncatedInMiddle := file("gap.pem", caPEM, caPEM[:100], []byte("\n"), caPEM)
 	malformedCA := file("junk.pem", encode("CERTIFICATE", []byte("junk")))
 	files := func(cert, key, ca string) TLS { return TLS{CertFile: cert, KeyFile: key, CAFile: ca} }
 	incomplete := []string{"needs a certificate, a key and a CA"}
@@ -339,6 +340,7 @@ func TestValidate(t *testing.T) {
 		{"empty CA file", files(cert, key, emptyCA), []string{"empty.pem", "no certificates found"}},
 		{"key in CA file", files(cert, key, key), []string{key, "PRIVATE KEY"}},
 		{"truncated CA file", files(cert, key, truncatedCA), []string{"cut.pem", "after certificate 1"}},
+		{"truncated CA between others", files(cert, key, truncatedInMiddle), []string{"after certificate 1"}},
 		{"malformed CA", files(cert, key, malformedCA), []string{"junk.pem", "certificate 1"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
